@@ -10,10 +10,10 @@ use bollard::query_parameters::{
     RemoveImageOptions, RemoveVolumeOptions,
 };
 
-use super::engine::remove_network;
 use super::images::Images;
 use super::listed::{Listed, labelled};
 use super::made::Made;
+use super::network;
 use super::project::{Projects, beginning};
 
 /// Tells whose something is.
@@ -51,7 +51,7 @@ pub(super) async fn remove(engine: &Docker, socket: &Path, images: &Images, proj
         is_gone &= Made { engine: engine.clone(), id }.remove().await;
     }
     for id in networks.into_iter().filter_map(|it| it.id) {
-        is_gone &= remove_network(engine, &id).await;
+        is_gone &= network::remove(engine, &id).await;
     }
     for volume in volumes.volumes.unwrap_or_default() {
         let removed = engine.remove_volume(&volume.name, None::<RemoveVolumeOptions>).await;

@@ -1,13 +1,10 @@
 //! The engine that runs containers: Docker, or Podman, which speaks its language.
 
-use std::collections::HashMap;
 use std::time::Duration;
 
 use bollard::Docker;
 use bollard::auth::DockerCredentials;
-use bollard::models::{
-    ImageInspect, Ipam, IpamConfig, NetworkCreateRequest, NetworkDisconnectRequest,
-};
+use bollard::models::ImageInspect;
 use bollard::query_parameters::CreateImageOptionsBuilder;
 use futures_util::TryStreamExt as _;
 use hyper::header::HeaderValue;
@@ -16,7 +13,6 @@ use steading_model::FailureClass;
 use super::client::is_too_much;
 use super::container::About;
 use super::images::Images;
-use super::made::{ANSWER_MAX, Made};
 use super::wanted::Login;
 
 use super::login;
@@ -57,9 +53,6 @@ const DIGEST_BYTES: usize = DIGEST.len() + 64;
 
 /// Most that is told of what an engine says, bytes.
 const SAID_BYTES_MAX: usize = 2 << 10;
-
-/// How many networks are tried that might be free.
-const NETWORKS_TRIED_MAX: u32 = 20;
 
 /// Writes to the log of whoever wants something.
 pub(super) type Say<'a> = &'a (dyn Fn(&str) + Sync);
@@ -266,77 +259,6 @@ async fn bring(
         }
     }
     unreachable!("the last try returns")
-}
-
-/// Makes a network for one job, whose containers find each other there by name.
-///
-/// # Errors
-///
-/// What the engine says.
-pub(super) async fn network(
-    engine: &Docker,
-    labels: HashMap<String, String>,
-) -> Result<String, NotHad> {
-    let mut tried = 0;
-    loop {
-        let mut number = [0; 8];
-        number.copy_from_slice(&crate::backoff::random().to_le_bytes());
-        // The engine has some thirty of its own; beyond them it is told where to look.
-        let ipam = (tried > 0).then(|| {
-            let subnet =
-                format!("10.{}.{}.{}/28", 200 + number[0] % 50, number[1], number[2] & 0xf0);
-            let config = IpamConfig { subnet: Some(subnet), ..IpamConfig::default() };
-            Ipam { config: Some(vec![config]), ..Ipam::default() }
-        });
-        let name = format!("steading-{:016x}", u64::from_le_bytes(number));
-        let wanted = NetworkCreateRequest {
-            name: name.clone(),
-            labels: Some(labels.clone()),
-            ipam,
-            ..NetworkCreateRequest::default()
-        };
-        match engine.create_network(wanted).await {
-            // By its name, as it stands in what the engine says of containers.
-            Ok(_) => return Ok(name),
-            Err(error) if tried == NETWORKS_TRIED_MAX || !answers(&error) => {
-                let message = format!("the job's network cannot be made: {}", said(&error));
-                return Err(NotHad { message, class: FailureClass::AgentLost });
-            }
-            Err(_) => tried += 1,
-        }
-    }
-}
-
-/// Removes a job's network with what was made there: steps may have started containers. False: the
-/// engine may have it still.
-pub(super) async fn remove_network(engine: &Docker, id: &str) -> bool {
-    let removed = async {
-        let about = engine.inspect_network(id, None).await?;
-        for container in about.containers.into_iter().flatten().map(|(id, _)| id) {
-            let inspected = engine.inspect_container(&container, None).await;
-            let networks = inspected.ok().and_then(|about| about.network_settings?.networks);
-            if networks.is_none_or(|networks| networks.len() < 2) {
-                Made { engine: engine.clone(), id: container }.remove().await;
-                continue;
-            }
-            // Somebody else's, which a step has let in.
-            let force = Some(true);
-            let wanted = NetworkDisconnectRequest { container, force };
-            engine.disconnect_network(id, wanted).await?;
-        }
-        engine.remove_network(id).await
-    };
-    match tokio::time::timeout(2 * ANSWER_MAX, removed).await {
-        Ok(Err(error)) if !is_missing(&error) => {
-            tracing::warn!(%error, id, "a job's network stays");
-            false
-        }
-        Ok(_) => true,
-        Err(_) => {
-            tracing::error!(id, "an engine does not answer: a job's network stays");
-            false
-        }
-    }
 }
 
 fn failed(image: &str, error: &bollard::errors::Error) -> NotHad {

@@ -14,6 +14,7 @@ mod listed;
 mod login;
 mod machine;
 mod made;
+mod network;
 mod options;
 mod own;
 mod owner;
@@ -279,7 +280,7 @@ impl JobContainers {
         };
         self.turn = Some(turn);
         let labels = self.containers()?.labels().into();
-        let network = engine::network(&engine, labels).await?;
+        let network = network::create(&engine, labels).await?;
         self.network = Some(network);
 
         let (containers, ..) = self.of.as_ref().expect("it was asked above");
@@ -442,7 +443,7 @@ impl JobContainers {
             None => false,
         };
         if let Some((network, engine)) = self.network.zip(self.engine).filter(|_| is_gone) {
-            is_gone &= engine::remove_network(&engine, &network).await;
+            is_gone &= network::remove(&engine, &network).await;
         }
         own.is_gone.store(is_gone, Ordering::Relaxed);
     }

@@ -10,10 +10,10 @@ use bollard::Docker;
 use bollard::query_parameters::ListNetworksOptionsBuilder;
 
 use super::compose;
-use super::engine::{FOLDER, JOB, LABEL, PLACE, place, remove_network};
+use super::engine::{FOLDER, JOB, LABEL, PLACE, place};
 use super::listed::{Listed, labelled};
 use super::made::Made;
-use super::{Containers, Shared};
+use super::{Containers, Shared, network};
 use crate::backoff::random;
 use crate::config::LOCK;
 
@@ -68,7 +68,7 @@ pub(super) async fn sweep(engine: &Docker, socket: &Path, containers: &Container
     }
     for left in networks.into_iter().filter(|one| is_left(&one.labels)) {
         if let Some(id) = left.id {
-            is_gone &= remove_network(engine, &id).await;
+            is_gone &= network::remove(engine, &id).await;
         }
     }
     is_gone
