@@ -4,6 +4,7 @@
 //!
 //! `cargo run --release -p steading-benches -- [--stead PATH] [MEASURE…]`
 
+mod act;
 mod containers;
 mod disk;
 mod failover;
@@ -36,6 +37,9 @@ struct Arguments {
     /// What `containers` runs. It has `sh`, and is on the engine.
     #[arg(long, default_value = "busybox")]
     image: String,
+    /// `act`, to compare `trivial` and `containers` with.
+    #[arg(long)]
+    act: Option<PathBuf>,
 }
 
 fn main() -> anyhow::Result<()> {
@@ -78,26 +82,31 @@ fn main() -> anyhow::Result<()> {
             stead.display()
         );
     }
+    let (stead, scratch) = (std::path::absolute(stead)?, std::path::absolute(scratch.path())?);
+    let pair =
+        arguments.act.as_deref().map(|act| act::Pair { stead: &stead, act, scratch: &scratch });
     if wants("trivial") {
-        runs::trivial(&stead, scratch.path())?;
+        runs::trivial(&stead, &scratch)?;
+        pair.map_or(Ok(()), act::Pair::on_host)?;
     }
     if wants("latency") {
-        farm::submit_to_start(&stead, scratch.path(), &disk)?;
+        farm::submit_to_start(&stead, &scratch, &disk)?;
     }
     if wants("failover") {
-        failover::measure(&stead, scratch.path())?;
+        failover::measure(&stead, &scratch)?;
     }
     if wants("restored") {
-        files::restored(&stead, scratch.path())?;
+        files::restored(&stead, &scratch)?;
     }
     if wants("artifact") {
-        files::artifact(&stead, scratch.path())?;
+        files::artifact(&stead, &scratch)?;
     }
     if arguments.measures.iter().any(|measure| measure == "containers") {
-        containers::measure(&stead, scratch.path(), &arguments.image)?;
+        containers::measure(&stead, &scratch, &arguments.image)?;
+        pair.map_or(Ok(()), |pair| pair.in_containers(&arguments.image))?;
     }
     if wants("thousand") {
-        runs::thousand(&stead, scratch.path())?;
+        runs::thousand(&stead, &scratch)?;
     }
     Ok(())
 }

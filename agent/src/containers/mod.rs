@@ -45,6 +45,7 @@ pub(crate) use door::{SUB_COMMAND as DOOR_COMMAND, main as door_main};
 use engine::{Say, Shelf};
 use images::Images;
 pub(crate) use machine::Machine;
+use network::Removals;
 use options::Options;
 pub(crate) use options::split;
 use own::Own;
@@ -95,6 +96,7 @@ struct Shared {
     projects: Arc<Projects>,
     images: Images,
     turns: Turns,
+    removals: Removals,
     /// This program, as containers call it.
     program: OnceCell<String>,
     /// No two jobs copy one at a time.
@@ -137,6 +139,7 @@ impl Containers {
             projects: Arc::default(),
             images: Images::new(data_dir),
             turns: Turns::default(),
+            removals: Removals::default(),
             program: OnceCell::new(),
             carrying: Arc::default(),
         });
@@ -442,10 +445,12 @@ impl JobContainers {
             }
             None => false,
         };
-        if let Some((network, engine)) = self.network.zip(self.engine).filter(|_| is_gone) {
-            is_gone &= network::remove(&engine, &network).await;
+        match self.network.zip(engine).filter(|_| is_gone) {
+            Some((network, (engine, socket))) => {
+                shared.removals.begin(&engine, &socket, network, Arc::clone(own)).await;
+            }
+            None => own.is_gone.store(is_gone, Ordering::Relaxed),
         }
-        own.is_gone.store(is_gone, Ordering::Relaxed);
     }
 }
 

@@ -1,17 +1,35 @@
 //! The network of a job, in which its containers find each other by name.
 
 use std::collections::HashMap;
+use std::path::Path;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use bollard::Docker;
+use bollard::errors::Error;
 use bollard::models::{Ipam, IpamConfig, NetworkCreateRequest, NetworkDisconnectRequest};
 use steading_model::FailureClass;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::UnixStream;
+use tokio::task::JoinSet;
 
+use super::door::short;
 use super::engine::{answers, is_missing, said};
 use super::made::{ANSWER_MAX, Made};
+use super::project::Project;
 use crate::uses::NotHad;
 
 /// How many networks are tried that might be free.
 const NETWORKS_TRIED_MAX: u32 = 20;
+
+/// Most removals that go on behind their jobs. Beyond them, a job ends when its network is gone.
+const REMOVALS_MAX: usize = 16;
+
+/// Networks that the engine was asked to remove, which takes Docker a quarter of a second: longer than
+/// all else of a short job. Neither a job nor the agent waits for that. The engine goes on when who
+/// asked is gone, and what stays all the same is swept up.
+#[derive(Debug, Default)]
+pub(super) struct Removals(Mutex<JoinSet<()>>);
 
 /// Makes a network for one job, whose containers find each other there by name.
 ///
@@ -52,25 +70,75 @@ pub(super) async fn create(
     }
 }
 
-/// Removes a job's network with what was made there: steps may have started containers. False: the
-/// engine may have it still.
+/// Removes a network with what was made there. False: the engine may have it still.
 pub(super) async fn remove(engine: &Docker, id: &str) -> bool {
-    let removed = async {
-        let about = engine.inspect_network(id, None).await?;
-        for container in about.containers.into_iter().flatten().map(|(id, _)| id) {
-            let inspected = engine.inspect_container(&container, None).await;
-            let networks = inspected.ok().and_then(|about| about.network_settings?.networks);
-            if networks.is_none_or(|networks| networks.len() < 2) {
-                Made { engine: engine.clone(), id: container }.remove().await;
-                continue;
-            }
-            // Somebody else's, which a step has let in.
-            let force = Some(true);
-            let wanted = NetworkDisconnectRequest { container, force };
-            engine.disconnect_network(id, wanted).await?;
-        }
+    is_gone(id, async {
+        empty(engine, id).await?;
         engine.remove_network(id).await
-    };
+    })
+    .await
+}
+
+impl Removals {
+    /// As [`remove`], for a job of which the engine has nothing else, and only until the engine is asked.
+    pub(super) async fn begin(&self, engine: &Docker, socket: &Path, id: String, of: Arc<Project>) {
+        let asked = async {
+            empty(engine, &id).await?;
+            // bollard does not tell when a request is sent.
+            let (_folder, place) = short(socket)?;
+            let mut stream = UnixStream::connect(place).await?;
+            let request = format!("DELETE /networks/{id} HTTP/1.1\r\nHost: engine\r\n\r\n");
+            stream.write_all(request.as_bytes()).await?;
+            Ok(stream)
+        };
+        let asked = tokio::time::timeout(2 * ANSWER_MAX, asked).await;
+        let asked = asked.unwrap_or(Err(Error::RequestTimeoutError));
+        let answered = async move {
+            let is_gone = is_gone(&id, async { answer(asked?).await }).await;
+            of.is_gone.store(is_gone, Ordering::Relaxed);
+        };
+        {
+            let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            while all.try_join_next().is_some() {}
+            if all.len() < REMOVALS_MAX {
+                all.spawn(answered);
+                return;
+            }
+        }
+        answered.await;
+    }
+}
+
+/// Whether the engine did what it was asked, by the beginning of its answer: `HTTP/1.1 204`.
+async fn answer(mut stream: UnixStream) -> Result<(), Error> {
+    let mut line = [0; 12];
+    stream.read_exact(&mut line).await?;
+    match String::from_utf8_lossy(&line[9..]).parse().unwrap_or(0) {
+        200..300 => Ok(()),
+        status_code => {
+            Err(Error::DockerResponseServerError { status_code, message: String::new() })
+        }
+    }
+}
+
+/// Removes the containers that steps started there.
+async fn empty(engine: &Docker, id: &str) -> Result<(), Error> {
+    let about = engine.inspect_network(id, None).await?;
+    for container in about.containers.into_iter().flatten().map(|(id, _)| id) {
+        let inspected = engine.inspect_container(&container, None).await;
+        let networks = inspected.ok().and_then(|about| about.network_settings?.networks);
+        if networks.is_none_or(|networks| networks.len() < 2) {
+            Made { engine: engine.clone(), id: container }.remove().await;
+            continue;
+        }
+        // Somebody else's, which a step has let in.
+        let wanted = NetworkDisconnectRequest { container, force: Some(true) };
+        engine.disconnect_network(id, wanted).await?;
+    }
+    Ok(())
+}
+
+async fn is_gone(id: &str, removed: impl Future<Output = Result<(), Error>>) -> bool {
     match tokio::time::timeout(2 * ANSWER_MAX, removed).await {
         Ok(Err(error)) if !is_missing(&error) => {
             tracing::warn!(%error, id, "a job's network stays");

@@ -231,7 +231,7 @@ async fn execute(
     end.lost |= !end_processes(agent, place, logs).await;
     // Nothing runs there that a lease would hold.
     held.supervised_by(None).await;
-    containers.stop(&workspace).await;
+    Box::pin(containers.stop(&workspace)).await;
     // Whatever became of its processes, its time is over.
     end.lost &= end.class != Some(FailureClass::Timeout);
     if contained {

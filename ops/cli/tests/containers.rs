@@ -90,6 +90,15 @@ impl Engine {
         self.listed(place, &["ps", "-aq"])
     }
 
+    /// Its containers are gone when a run ends; its networks go then, though nobody is left to ask.
+    fn has_nothing_of(&self, place: &Place) {
+        assert_eq!(self.left(place), "");
+        let until = Instant::now() + WAIT;
+        while !self.listed(place, &["network", "ls", "-q"]).is_empty() {
+            assert!(Instant::now() < until, "a network stays");
+        }
+    }
+
     fn listed(&self, place: &Place, list: &[&str]) -> String {
         let data = place.path().join("data/agent").canonicalize().unwrap();
         let label = format!("label=steading.agent={}", data.display());
@@ -170,7 +179,7 @@ fn services_are_ports_of_the_machine_or_names_in_the_jobs_network() {
     let steps = "- run: exec 3<>/dev/tcp/127.0.0.1/${{ job.services.db.ports['80'] }}; cat <&3";
     let said = Said::of(engine.run_with(&place, &service("80"), steps).output().unwrap());
     said.ended(0).said("a | hello");
-    assert_eq!(engine.left(&place) + &engine.listed(&place, &["network", "ls", "-q"]), "");
+    engine.has_nothing_of(&place);
 
     // There no port of the machine is taken: this one is.
     let taken = TcpListener::bind("0.0.0.0:0").unwrap();
@@ -180,7 +189,7 @@ fn services_are_ports_of_the_machine_or_names_in_the_jobs_network() {
     said.ended(0).said("a | hello");
     let said = Said::of(engine.run_with(&place, &service(&port), steps).output().unwrap());
     said.ended(1).said("the service `db`: the container of").said("cannot be started");
-    assert_eq!(engine.left(&place) + &engine.listed(&place, &["network", "ls", "-q"]), "");
+    engine.has_nothing_of(&place);
 }
 
 #[test]
@@ -290,7 +299,7 @@ fn steps_may_do_with_a_service_what_they_like() {
     let said = Said::of(engine.run_with(&place, &with, &steps).output().unwrap()).ended(0);
     assert_eq!(said.out.matches("a | as process 1").count(), 2, "{said}");
     said.said("a | the image");
-    assert_eq!(engine.left(&place) + &engine.listed(&place, &["network", "ls", "-q"]), "");
+    engine.has_nothing_of(&place);
     let left = engine.command(&["ps", "-aq", "--filter", &format!("name={name}")]).output();
     assert_eq!(String::from_utf8(left.unwrap().stdout).unwrap(), "");
 }
@@ -437,7 +446,7 @@ fn what_steps_start_beside_their_job_lives_as_long_as_that() {
     let name = said.out.split("it was ").nth(1).unwrap().split_whitespace().next().unwrap();
     let listed = engine.command(&["ps", "-aq", "--filter", &format!("name={name}")]).output();
     assert_eq!(String::from_utf8(listed.unwrap().stdout).unwrap(), "");
-    assert_eq!(engine.left(&place) + &engine.listed(&place, &["network", "ls", "-q"]), "");
+    engine.has_nothing_of(&place);
     let ended = engine.command(&["rm", "-f", &other]).output().unwrap();
     assert_eq!(String::from_utf8(ended.stdout).unwrap().trim(), other, "it was somebody else's");
 }

@@ -1,0 +1,105 @@
+//! `stead run` beside `act`, which runs the same workflow files on one machine: whole processes, warm,
+//! one of each in turn.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use serde_json::json;
+
+use crate::report;
+
+/// Runs of each program that count, after one that does not.
+const SAMPLES: usize = 15;
+
+/// How long an engine may take to remove a network that it was asked to.
+const SETTLE_MAX: Duration = Duration::from_secs(10);
+
+/// The two programs, and where their projects go.
+#[derive(Clone, Copy)]
+pub(crate) struct Pair<'a> {
+    pub(crate) stead: &'a Path,
+    pub(crate) act: &'a Path,
+    pub(crate) scratch: &'a Path,
+}
+
+impl Pair<'_> {
+    /// One step of `true`, and 20 legs of five, on the machine itself.
+    pub(crate) fn on_host(self) -> anyhow::Result<()> {
+        let step = "      - run: 'true'\n";
+        self.compare("act_trivial", &format!("    steps:\n{step}"), None, 0.35)?;
+        let legs: Vec<usize> = (0..20).collect();
+        let matrix =
+            format!("    strategy: {{matrix: {{leg: {legs:?}}}}}\n    steps:\n{}", step.repeat(5));
+        self.compare("act_matrix", &matrix, None, 0.15)
+    }
+
+    /// Two steps in a container, without a service and with one. `image`: has `sh`, `sleep` and `tail`,
+    /// and is here.
+    pub(crate) fn in_containers(self, image: &str) -> anyhow::Result<()> {
+        let steps = "      - run: echo it runs\n".repeat(2);
+        let job = format!("    container: {image}\n    steps:\n{steps}");
+        self.compare("act_container", &job, Some(image), 0.5)?;
+        let options = "--entrypoint /bin/sh --interactive";
+        let service = format!("    services: {{idle: {{image: '{image}', options: {options}}}}}\n");
+        self.compare("act_service", &(service + &job), Some(image), 0.5)
+    }
+
+    fn compare(
+        self,
+        name: &str,
+        job: &str,
+        image: Option<&str>,
+        budget: f64,
+    ) -> anyhow::Result<()> {
+        let dir = self.scratch.join(name);
+        std::fs::create_dir_all(dir.join(".github/workflows"))?;
+        let text = format!("on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n{job}");
+        std::fs::write(dir.join(".github/workflows/ci.yml"), text)?;
+        let who = ["-c", "user.name=bench", "-c", "user.email=bench@example.org"];
+        for words in [&["init"][..], &["add", "."], &["commit", "--message", "The workflow"]] {
+            time(Command::new("git").args(who).args(words).current_dir(&dir))?;
+        }
+        let (mut stead, mut act) = (Command::new(self.stead), Command::new(self.act));
+        stead.arg("run").current_dir(&dir);
+        let platform = format!("ubuntu-latest={}", image.unwrap_or("-self-hosted"));
+        act.args(["push", "-P", &platform, "--pull=false"]).current_dir(&dir);
+        let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+        for _ in 0..=SAMPLES {
+            ours.push(time(&mut stead)?);
+            if image.is_some() {
+                settle()?;
+            }
+            theirs.push(time(&mut act)?);
+        }
+        let [ours, theirs] = [ours, theirs].map(|mut all| report::percentile(&mut all[1..], 0.5));
+        let figures = json!({
+            "stead_ms": report::ms(ours),
+            "act_ms": report::ms(theirs),
+            "ratio_to_act": report::rounded(ours.as_secs_f64() / theirs.as_secs_f64()),
+            "budget_ratio": budget,
+        });
+        report::print(name, &figures);
+        Ok(())
+    }
+}
+
+/// The engine removes a job's network when its run is over: that must not slow the other program.
+fn settle() -> anyhow::Result<()> {
+    let until = Instant::now() + SETTLE_MAX;
+    let list = ["network", "ls", "--quiet", "--filter", "label=steading.agent"];
+    while !Command::new("docker").args(list).output().context("run docker")?.stdout.is_empty() {
+        anyhow::ensure!(Instant::now() < until, "a job's network stays, or another run has one");
+    }
+    Ok(())
+}
+
+fn time(command: &mut Command) -> anyhow::Result<Duration> {
+    let start = Instant::now();
+    let said = command.stdin(Stdio::null()).output().with_context(|| format!("run {command:?}"))?;
+    let wall = start.elapsed();
+    let [out, err] = [&said.stdout, &said.stderr].map(|said| String::from_utf8_lossy(said));
+    anyhow::ensure!(said.status.success(), "{command:?} failed: {out}{err}");
+    Ok(wall)
+}
