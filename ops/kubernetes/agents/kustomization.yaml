@@ -1,5 +1,4 @@
-# A fixed number of agents, in a namespace and on machines of their own.
+# What all pools need: a namespace, its network, a token, and rights for the leader. A pool is in `pool`.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
-namespace: steading-agents
-resources: [agents.yaml]
+resources: [namespace.yaml, rights.yaml]

@@ -40,7 +40,8 @@ spec:
       labels: {app.kubernetes.io/name: steading-coordinator}
       annotations: {prometheus.io/scrape: 'true', prometheus.io/port: '9464'}
     spec:
-      automountServiceAccountToken: false
+      # For the pools: ../agents/rights.yaml has all that it may do.
+      automountServiceAccountToken: true
       serviceAccountName: steading
       terminationGracePeriodSeconds: 60
       securityContext:
@@ -70,6 +71,7 @@ spec:
             - --object-store=$(OBJECT_STORE)
             - --listen=https://0.0.0.0:7000
             - --advertise=https://$(POD).steading.$(NAMESPACE).svc:7000
+            - --pools=steading-agents
             - --metrics=0.0.0.0:9464
             - --log-format=json
           env:
@@ -109,7 +111,7 @@ spec:
         # Half of it is for blobs; a small one fills up, and is slow besides.
         resources: {requests: {storage: 100Gi}}
 ---
-# Whom the object store lets in.
+# Whom the object store lets in, and who makes the pods of agents.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

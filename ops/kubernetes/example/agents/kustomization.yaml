@@ -1,5 +1,5 @@
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
-resources: [../../agents]
+resources: [../../agents, ../../agents/pool]
 images:
   - {name: steading/agent, newName: registry.example.org/steading/agent, newTag: 0.1.0}

@@ -1,0 +1,38 @@
+apiVersion: v1
+kind: Namespace
+metadata:
+  name: steading-agents
+  labels:
+    # Root in a user namespace of the pod's own, which has to mount what jobs see.
+    pod-security.kubernetes.io/enforce: privileged
+---
+# What jobs reach: the coordinators, DNS, the internet, and no private address but those; so no metadata server either.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: agents
+  namespace: steading-agents
+spec:
+  podSelector: {}
+  policyTypes: [Ingress, Egress]
+  ingress:
+    - ports: [{port: 9464}]
+  egress:
+    - to: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: steading}}}]
+      ports: [{port: 7000}]
+    - to:
+        - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: kube-system}}
+        # Where a node's own cache of names listens.
+        - ipBlock: {cidr: 169.254.0.0/16}
+      ports: [{port: 53, protocol: UDP}, {port: 53, protocol: TCP}]
+    - to:
+        - ipBlock:
+            cidr: 0.0.0.0/0
+            except: [10.0.0.0/8, 100.64.0.0/10, 169.254.0.0/16, 172.16.0.0/12, 192.168.0.0/16]
+---
+# The leader keeps a join token in it. It is made here, for the right to make a Secret cannot be given for one name.
+apiVersion: v1
+kind: Secret
+metadata:
+  name: agent-token
+  namespace: steading-agents

@@ -1,0 +1,60 @@
+# The leader makes pods of this as jobs want them. It tells each agent its name, pool, slots and labels, what the pod
+# has of processors, memory and disk, and how long it lasts after TERM: see ../../../docs/pools.md.
+apiVersion: v1
+kind: PodTemplate
+metadata:
+  name: agents
+  namespace: steading-agents
+  annotations:
+    steading.dev/min: '0'
+    steading.dev/max: '10'
+    steading.dev/slots: '4'
+template:
+  metadata:
+    labels: {app.kubernetes.io/name: steading-agent}
+    annotations:
+      cluster-autoscaler.kubernetes.io/safe-to-evict: 'false'
+      prometheus.io/scrape: 'true'
+      prometheus.io/port: '9464'
+  spec:
+    automountServiceAccountToken: false
+    enableServiceLinks: false
+    # Kubernetes 1.33 and later: what counts as root here is nobody on the node.
+    hostUsers: false
+    # An agent that crashed comes back with its key and its store, and reads the token anew.
+    restartPolicy: OnFailure
+    # Jobs may end when a node is upgraded. On spot machines say what pods really get there.
+    terminationGracePeriodSeconds: 3600
+    containers:
+      - name: agent
+        image: steading/agent:0.1.0
+        args:
+          - --coordinator=https://steading-0.steading.steading.svc:7000,https://steading-1.steading.steading.svc:7000,https://steading-2.steading.steading.svc:7000
+          - --data-dir=/data
+          - --metrics=0.0.0.0:9464
+          - --log-format=json
+        env:
+          - {name: STEADING_TOKEN, valueFrom: {secretKeyRef: {name: agent-token, key: token}}}
+        # So `stead status` can tell why an agent does not start.
+        terminationMessagePolicy: FallbackToLogsOnError
+        ports:
+          - {name: metrics, containerPort: 9464}
+        livenessProbe:
+          httpGet: {path: /healthz, port: metrics}
+          periodSeconds: 10
+          timeoutSeconds: 5
+          failureThreshold: 6
+        readinessProbe:
+          httpGet: {path: /readyz, port: metrics}
+          periodSeconds: 5
+          timeoutSeconds: 5
+        # One pod a node: of an n2-standard-4 there are 3.9 processors, 12.9 GiB and 43.8 GiB of disk to be had.
+        resources:
+          requests: {cpu: 3400m, memory: 11Gi, ephemeral-storage: 40Gi}
+          limits: {memory: 11Gi, ephemeral-storage: 40Gi}
+        securityContext:
+          privileged: true
+        volumeMounts:
+          - {name: data, mountPath: /data}
+    volumes:
+      - {name: data, emptyDir: {}}
