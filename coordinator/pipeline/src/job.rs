@@ -29,6 +29,19 @@ pub struct Text {
     pub column: u32,
 }
 
+/// What `runs-on` may ask for on any host: GitHub's names for its own, and those that
+/// every agent here has.
+pub const USUAL_LABELS: [&str; 8] = [
+    "ubuntu-latest",
+    "ubuntu-24.04",
+    "ubuntu-22.04",
+    "ubuntu-20.04",
+    "ubuntu-slim",
+    "self-hosted",
+    "host",
+    std::env::consts::OS,
+];
+
 /// A label of agents that run actions of others. Jobs with such actions ask for it: an older
 /// agent would refuse their steps.
 pub const ACTIONS_LABEL: &str = "steading.actions";
@@ -45,6 +58,10 @@ pub const CONTAINERS_LABEL: &str = "steading.containers";
 
 /// A label of agents that run steps in the background.
 pub const BACKGROUND_LABEL: &str = "steading.background";
+
+/// Labels that jobs get besides those of `runs-on`.
+pub const OWN_LABELS: [&str; 5] =
+    [ACTIONS_LABEL, BACKGROUND_LABEL, NATIVES_LABEL, PARTS_LABEL, CONTAINERS_LABEL];
 
 /// One job for one agent.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

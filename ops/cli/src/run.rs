@@ -8,6 +8,7 @@ use steading_agent::{ActionSource, RunAs};
 use steading_cas::source::Source;
 use steading_model::RunId;
 use steading_pipeline::Alone;
+use steading_pipeline::job::USUAL_LABELS;
 use steading_proto::v1;
 
 use crate::args;
@@ -28,19 +29,6 @@ use crate::watch::conclude;
 
 /// How long the farm is given after a second signal. What it has started dies with it.
 const ABANDON_MAX: Duration = Duration::from_secs(1);
-
-/// What `runs-on` may ask for on any host: GitHub's names for its own, and those that
-/// every agent here has.
-const USUAL_LABELS: [&str; 8] = [
-    "ubuntu-latest",
-    "ubuntu-24.04",
-    "ubuntu-22.04",
-    "ubuntu-20.04",
-    "ubuntu-slim",
-    "self-hosted",
-    "host",
-    std::env::consts::OS,
-];
 
 /// Runs the pipeline with a whole farm inside this process.
 ///

@@ -1,9 +1,9 @@
 //! Environments: which one a job deploys to, and whether it may.
 
-use super::labels::OWN_LABELS;
 use super::leg::{Planner, place, verbatim};
 use super::{Site, Verdict};
 use crate::expression::{Contexts, Value, fold_case};
+use crate::job::OWN_LABELS;
 use crate::job::{EnvironmentSpec, Text};
 use crate::pipeline::Job;
 

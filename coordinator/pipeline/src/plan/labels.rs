@@ -6,17 +6,11 @@ use steading_model::limits::LABELS_MAX;
 
 use super::leg::{Planner, place};
 use crate::expression::{Contexts, Value};
-use crate::job::{
-    ACTIONS_LABEL, BACKGROUND_LABEL, CONTAINERS_LABEL, NATIVES_LABEL, PARTS_LABEL, StepSpec,
-};
+use crate::job::{BACKGROUND_LABEL, OWN_LABELS, StepSpec};
 use crate::pipeline::{Job, RunsOn};
 
 /// Before the name of a group among a job's labels.
 const GROUP_PREFIX: &str = "group:";
-
-/// Labels that jobs get besides those of `runs-on`.
-pub(super) const OWN_LABELS: [&str; 5] =
-    [ACTIONS_LABEL, BACKGROUND_LABEL, NATIVES_LABEL, PARTS_LABEL, CONTAINERS_LABEL];
 
 impl Planner<'_> {
     /// The labels that `runs-on` asks for, in lower case, each once.

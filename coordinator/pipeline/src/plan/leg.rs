@@ -5,12 +5,12 @@ use std::rc::Rc;
 
 use super::alike::Alike;
 use super::call::Within;
-use super::labels::OWN_LABELS;
 use super::ledger::Ledger;
 use super::part::NO_LEG;
 use super::{PlannedJob, Submission, Verdict};
 use crate::expression::template::{has_expression, is_insert};
 use crate::expression::{Contexts, Nothing, Object, Value, interpolate};
+use crate::job::OWN_LABELS;
 use crate::job::{CONTAINERS_LABEL, DIALECT, JobSpec, PARTS_LABEL, Text};
 use crate::matrix::{self, Combination};
 use crate::pipeline::{Defaults, Job, Node, Pipeline};
