@@ -15,6 +15,9 @@ pub const LOCKS: &str = "/run/steading-uids";
 /// First user id that is taken by itself: above what `useradd` hands out.
 const FIRST: u32 = 70_000;
 
+/// The same in a user namespace that lacks those, as a pod's with its 65,536: up to the range of [`OUTER_ID`].
+const FIRST_OF_FEW: u32 = 60_000;
+
 /// User ids that one lock stands for: more than an agent has slots.
 const RANGE: u32 = 1_000;
 
@@ -92,19 +95,34 @@ impl Uids {
             })?;
             return Ok(Self { base, _locks: locks });
         }
-        for range in FIRST / RANGE..FIRST / RANGE + RANGES_MAX {
+        let ranges = ranges(&fs::read_to_string("/proc/self/uid_map").unwrap_or_default());
+        for range in ranges.clone() {
             if let Some(lock) = lock(dir, range)? {
                 return Ok(Self { base: range * RANGE, _locks: vec![lock] });
             }
         }
         anyhow::bail!(
-            "{RANGES_MAX} agents of this machine use all user ids that there are for jobs"
+            "{} agents of this machine use all user ids that there are for jobs",
+            ranges.len()
         )
     }
 
     /// The first of the ids.
     pub const fn base(&self) -> u32 {
         self.base
+    }
+}
+
+/// The ranges to choose from, by the lines `FIRST OUTSIDE COUNT` that say which users there are.
+fn ranges(uid_map: &str) -> std::ops::Range<u32> {
+    let has_many = |line: &str| {
+        let numbers: Vec<u64> = line.split_whitespace().flat_map(str::parse).collect();
+        let end = u64::from(FIRST + RANGES_MAX * RANGE);
+        matches!(numbers[..], [first, _, count] if first <= FIRST.into() && first + count >= end)
+    };
+    match uid_map.is_empty() || uid_map.lines().any(has_many) {
+        true => FIRST / RANGE..FIRST / RANGE + RANGES_MAX,
+        false => FIRST_OF_FEW / RANGE..OUTER_ID / RANGE,
     }
 }
 
@@ -140,6 +158,12 @@ mod tests {
         }
         assert!(i32::try_from(last + SUBORDINATES).is_ok());
         assert_eq!((subordinate(70_999), of_job(1_000)), (None, 1_000));
+    }
+
+    #[test]
+    fn jobs_get_users_that_there_are() {
+        assert_eq!(ranges("         0          0 4294967295\n"), 70..120);
+        assert_eq!(ranges("0 2013003776 65536\n"), 60..64);
     }
 
     #[test]

@@ -10,6 +10,7 @@ use steading_agent::limits;
 use steading_agent::preemption::{Preemption, gce};
 use steading_agent::uids::{self, Uids};
 use steading_agent::{ActionSettings, Cluster, ContainersSetting, Health, dial};
+use steading_model::Resources;
 
 use crate::args::{self, Containers, JobUser};
 use crate::connect::Endpoint;
@@ -103,7 +104,7 @@ pub async fn run(args: args::Agent) -> Result<Ended, Failure> {
         Some(uids) => steading_agent::RunAs::PerSlotUid { base: uids.base() },
         None => steading_agent::RunAs::SelfUser,
     };
-    let health = Health::default();
+    let (health, seen) = (Health::default(), local::resources());
     let config = steading_agent::Config {
         name,
         pool: args.pool,
@@ -126,7 +127,10 @@ pub async fn run(args: args::Agent) -> Result<Ended, Failure> {
         actions: ActionSettings { sources: args.sources, node: args.node, expected: false },
         health: health.clone(),
         program: local::program()?,
-        resources: local::resources(),
+        resources: Resources {
+            cpu_milli: args.cpu_milli.unwrap_or(seen.cpu_milli),
+            memory_mib: args.memory_mib.unwrap_or(seen.memory_mib),
+        },
     };
     if let Some(address) = args.metrics {
         let observer = Observer::listen(address).await?;

@@ -54,6 +54,12 @@ pub struct Agent {
     /// Jobs that run at once [default: one per core]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=256))]
     pub slots: Option<u32>,
+    /// What its jobs have of processors together, in thousandths [default: all that it sees]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub cpu_milli: Option<u32>,
+    /// And of memory, MiB [default: the machine's, or its container's where that can be seen]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub memory_mib: Option<u32>,
     /// Jobs held besides, so that the next one is at hand when one ends: other agents
     /// cannot have them meanwhile
     #[arg(
