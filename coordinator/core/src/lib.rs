@@ -39,6 +39,7 @@ mod members;
 pub mod mutation;
 mod outstanding;
 pub mod placement;
+pub mod pools;
 mod proposal;
 mod reads;
 mod refound;

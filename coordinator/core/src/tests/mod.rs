@@ -14,6 +14,7 @@ mod kept;
 mod leases;
 mod level;
 mod placement;
+mod pools;
 mod properties;
 mod reads;
 mod refound;

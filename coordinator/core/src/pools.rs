@@ -1,0 +1,362 @@
+//! How many pods each pool should have, and which ones go: a policy on a version of the state and a
+//! list of pods. Like placement it is no part of `apply`.
+//!
+//! 1. An agent has the name of its pod, and a pod says which pool it is of. So the list of pods and the
+//!    state are all there is to know: a new leader forgets no pod, only for how long each was idle.
+//! 2. Jobs that wait are packed into the room that agents have, then into pods that are about to be
+//!    agents, then into new ones (`demand`).
+//! 3. An agent that is to go is drained first, without a deadline. That is in the state, and from then on
+//!    `apply` grants it nothing, whoever leads.
+//! 4. Its pod is deleted when it is drained and holds no lease, which stays true once it is: so an old
+//!    leader, or a call that comes late or twice, ends no job.
+//! 5. A pod without an agent is deleted if it has no node, or has had one for minutes in vain.
+
+mod demand;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use steading_model::{AgentId, Incarnation, Provisioning, Resources, Timestamp};
+
+use crate::rows::Agent;
+use crate::state::State;
+use demand::{Demand, Wanted};
+
+/// The request id of drains that pools want. Those of operators end no pod.
+pub const DRAIN_REQUEST: &str = "pool";
+
+/// Hexadecimal digits behind the pool's name in that of a pod: no name comes twice, for it stays with its key.
+pub const SUFFIX_DIGITS: usize = 10;
+
+/// How long an agent may be away before its pod is replaced, and a pod on a node may be about to bring one,
+/// milliseconds.
+pub const AWAY_MS: u64 = 120_000;
+
+/// How long a pod may be on a node without an agent before another one is tried, milliseconds.
+const START_MS_MAX: u64 = 900_000;
+
+/// Of so many pods of a pool one may be missing, for pods of an older template to be replaced.
+const REPLACED_ONE_IN: u32 = 4;
+
+/// What an operator wants of a pool.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Pool {
+    pub name: String,
+    /// Tells pods of this template from those of earlier ones.
+    pub revision: String,
+    pub min: u32,
+    /// Pods that drain count, those that are being deleted do not.
+    pub max: u32,
+    /// Idle agents that are kept for jobs to come.
+    pub spare: u32,
+    /// How long an agent that is not needed stays, milliseconds.
+    pub idle_ms: u64,
+    /// The pool that grows as well while a pod of this one has had no node for `fallback_ms`.
+    pub fallback: Option<String>,
+    pub fallback_ms: u64,
+    /// What its agents will say of themselves.
+    pub labels: Vec<String>,
+    pub spot: bool,
+    pub slots: u32,
+    pub resources: Resources,
+}
+
+/// A pod that was made for a pool.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Pod {
+    pub name: String,
+    pub pool: String,
+    pub revision: String,
+    pub phase: Phase,
+}
+
+/// What Kubernetes says of a pod.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    Unscheduled,
+    /// It has a node, whatever its containers do.
+    Scheduled,
+    /// `Failed` or `Succeeded`: nothing of it runs, or ever will.
+    Ended,
+    Terminating,
+}
+
+/// All that a plan is made of.
+#[derive(Clone, Copy, Debug)]
+pub struct Look<'a> {
+    pub state: &'a State,
+    /// By the leader's clock.
+    pub now: Timestamp,
+    /// Agents that are connected, and do not decline what they are offered.
+    pub answering: &'a BTreeSet<(AgentId, Incarnation)>,
+    pub pools: &'a [Pool],
+    /// Pools whose template makes no sense: a slip of the pen must not empty them.
+    pub unreadable: &'a BTreeSet<String>,
+    pub pods: &'a [Pod],
+}
+
+/// What is to be done, and how the pools are.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Plan {
+    /// Agents, by name.
+    pub drain: Vec<String>,
+    /// Pods, by name.
+    pub delete: Vec<String>,
+    /// Agents whose pod is gone.
+    pub retire: Vec<(AgentId, Incarnation)>,
+    /// By pool, also of those that have pods and no template.
+    pub tallies: BTreeMap<String, Tally>,
+}
+
+/// How a pool is, in pods.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Tally {
+    /// To be made now.
+    pub create: u32,
+    pub wanted: u32,
+    /// So many more would be wanted, but for `max`.
+    pub beyond_max: u32,
+    pub ready: u32,
+    /// Without an agent yet.
+    pub starting: u32,
+    /// Their agents get no more work: drained or cordoned, by whomever.
+    pub draining: u32,
+    /// Jobs that could start, and that this pool is the one to grow for.
+    pub queued: u32,
+    /// The pod that has been starting for longest, and for how many milliseconds.
+    pub pending: Option<(String, u64)>,
+    /// Its fallback grows for it.
+    pub falls_back: bool,
+}
+
+/// What one plan tells the next, by pod. A new leader begins without.
+#[derive(Debug, Default)]
+pub struct Memory(BTreeMap<String, Known>);
+
+#[derive(Clone, Copy, Debug)]
+struct Known {
+    standing: Standing,
+    since: Timestamp,
+    /// When it last had a job, or one was counted on it.
+    needed: Timestamp,
+}
+
+/// Decides. Costs a little for each pod and agent, and for each of them and each kind of job that waits.
+pub fn plan(look: Look<'_>, memory: &mut Memory) -> Plan {
+    let before = std::mem::take(&mut memory.0);
+    let mut plan = Plan { retire: without_pods(look), ..Plan::default() };
+    let mut members: Vec<Member<'_>> =
+        look.pods.iter().map(|pod| Member::of(look, pod, before.get(&pod.name))).collect();
+    for member in members.iter_mut().filter(|member| member.is_done(look.now)) {
+        member.end(&mut plan);
+    }
+    let Demand { used, mut wanted } = demand::of(look, &members);
+    for (at, member) in members.iter_mut().enumerate() {
+        if member.leases > 0 || used.contains(&at) {
+            member.is_used = true;
+            member.known.needed = look.now;
+        }
+        memory.0.insert(member.pod.name.clone(), member.known);
+    }
+    let names = look.pools.iter().map(|pool| &pool.name);
+    let names: BTreeSet<&String> = names.chain(look.pods.iter().map(|pod| &pod.pool)).collect();
+    for name in names {
+        let mut own: Vec<_> = members.iter_mut().filter(|it| it.pod.pool == *name).collect();
+        let mut tally = count(&own, look.now);
+        if !look.unreadable.contains(name) {
+            // One without a template has room for no pod.
+            let none = Pool::default();
+            let pool = look.pools.iter().find(|pool| pool.name == *name).unwrap_or(&none);
+            size(pool, wanted.remove(name.as_str()).unwrap_or_default(), &own, &mut tally);
+            shrink(pool, &mut own, &tally, look.now, &mut plan);
+        }
+        plan.tallies.insert(name.clone(), tally);
+    }
+    plan
+}
+
+/// Whether no job runs in the pod by this version of the state, nor is about to.
+pub fn is_empty(state: &State, pod: &Pod) -> bool {
+    let is_empty = |agent: &Agent| !agent.takes_work() && state.leases_of(agent.id).count() == 0;
+    pod.phase == Phase::Ended || state.agent_by_name(&pod.name).is_none_or(is_empty)
+}
+
+/// What a pod is to its pool.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Standing {
+    Unscheduled,
+    /// It has a node, and no agent yet.
+    Starting,
+    Ready,
+    Away,
+    /// An operator cordoned or drained its agent, and may want to look at it.
+    Held,
+    Draining,
+    /// It goes by itself, and leaves its place to another.
+    Leaving,
+    Ended,
+}
+
+#[derive(Debug)]
+struct Member<'a> {
+    pod: &'a Pod,
+    agent: Option<&'a Agent>,
+    leases: usize,
+    known: Known,
+    is_outdated: bool,
+    is_used: bool,
+    /// This plan ends it.
+    goes: bool,
+}
+
+impl<'a> Member<'a> {
+    fn of(look: Look<'a>, pod: &'a Pod, before: Option<&Known>) -> Self {
+        let agent = look.state.agent_by_name(&pod.name);
+        let is_drained = |agent: &Agent| {
+            agent.drain.as_ref().is_some_and(|drain| drain.request.as_str() == DRAIN_REQUEST)
+        };
+        let standing = match (pod.phase, agent) {
+            (Phase::Terminating, _) => Standing::Leaving,
+            (Phase::Ended, _) => Standing::Ended,
+            (Phase::Unscheduled, None) => Standing::Unscheduled,
+            (Phase::Scheduled, None) => Standing::Starting,
+            (_, Some(agent)) if agent.removed || is_drained(agent) => Standing::Draining,
+            (_, Some(agent)) if agent.cordoned => Standing::Held,
+            (_, Some(agent)) if agent.leaves > look.now => Standing::Leaving,
+            (_, Some(agent))
+                if agent.takes_work()
+                    && look.answering.contains(&(agent.id, agent.incarnation)) =>
+            {
+                Standing::Ready
+            }
+            (_, Some(_)) => Standing::Away,
+        };
+        let since = before.filter(|it| it.standing == standing).map_or(look.now, |it| it.since);
+        let is_current = |pool: &Pool| pool.name == pod.pool && pool.revision == pod.revision;
+        Self {
+            pod,
+            agent,
+            leases: agent.map_or(0, |agent| look.state.leases_of(agent.id).count()),
+            known: Known { standing, since, needed: before.map_or(look.now, |it| it.needed) },
+            is_outdated: !look.unreadable.contains(&pod.pool) && !look.pools.iter().any(is_current),
+            is_used: false,
+            goes: false,
+        }
+    }
+
+    fn stands_ms(&self, now: Timestamp) -> u64 {
+        now.since_ms(self.known.since)
+    }
+
+    /// Whether it takes jobs, or is expected to.
+    const fn serves(&self) -> bool {
+        use Standing::{Away, Ready, Starting, Unscheduled};
+        !self.goes && matches!(self.known.standing, Unscheduled | Starting | Ready | Away)
+    }
+
+    /// Whether it goes however many are wanted.
+    fn is_done(&self, now: Timestamp) -> bool {
+        match self.known.standing {
+            Standing::Unscheduled => self.is_outdated,
+            Standing::Starting => {
+                self.stands_ms(now) >= if self.is_outdated { AWAY_MS } else { START_MS_MAX }
+            }
+            Standing::Away => self.stands_ms(now) >= AWAY_MS,
+            Standing::Draining => self.leases == 0,
+            Standing::Ended => true,
+            Standing::Ready | Standing::Held | Standing::Leaving => false,
+        }
+    }
+
+    /// Takes the next step towards its end.
+    fn end(&mut self, plan: &mut Plan) {
+        self.goes = true;
+        match self.known.standing {
+            Standing::Ready | Standing::Away => plan.drain.push(self.pod.name.clone()),
+            _ => plan.delete.push(self.pod.name.clone()),
+        }
+    }
+}
+
+fn count(members: &[&mut Member<'_>], now: Timestamp) -> Tally {
+    let mut tally = Tally::default();
+    for member in members {
+        match member.known.standing {
+            Standing::Leaving | Standing::Ended => (),
+            Standing::Held | Standing::Draining => tally.draining += 1,
+            _ if member.goes => tally.draining += 1,
+            Standing::Ready | Standing::Away => tally.ready += 1,
+            Standing::Unscheduled | Standing::Starting => {
+                tally.starting += 1;
+                let waits_ms = member.stands_ms(now);
+                if tally.pending.as_ref().is_none_or(|(_, longest_ms)| waits_ms > *longest_ms) {
+                    tally.pending = Some((member.pod.name.clone(), waits_ms));
+                }
+            }
+        }
+    }
+    tally
+}
+
+/// How many are wanted, and how many of them are to be made.
+fn size(pool: &Pool, wanted: Wanted, members: &[&mut Member<'_>], tally: &mut Tally) {
+    let used = members.iter().filter(|member| member.serves() && member.is_used).count() as u32;
+    let needed = used.saturating_add(wanted.new);
+    let serving = tally.ready + tally.starting;
+    tally.wanted = needed.saturating_add(pool.spare).max(pool.min).min(pool.max);
+    tally.beyond_max = needed.saturating_sub(pool.max);
+    // Idle ones of an older template may be of no use to the jobs that wait.
+    let missing = tally.wanted.saturating_sub(serving).max(wanted.new);
+    tally.create = missing.min(pool.max.saturating_sub(serving + tally.draining));
+    (tally.queued, tally.falls_back) = (wanted.queued, wanted.falls_back);
+}
+
+/// Ends those that are too many, then some of an older template: the emptiest first.
+fn shrink(
+    pool: &Pool,
+    members: &mut [&mut Member<'_>],
+    tally: &Tally,
+    now: Timestamp,
+    plan: &mut Plan,
+) {
+    members.sort_by_key(|it| (it.leases, it.is_used, it.agent.is_some(), !it.is_outdated));
+    let mut serving = tally.ready + tally.starting;
+    let held = members.iter().filter(|it| it.known.standing == Standing::Held).count() as u32;
+    let mut missing = tally.starting + tally.create + tally.draining - held;
+    let missing_max = ((serving + tally.draining) / REPLACED_ONE_IN).max(1);
+    for member in members.iter_mut().filter(|member| member.serves()) {
+        // Its agent may come at this very moment.
+        if member.known.standing == Standing::Starting && member.stands_ms(now) < AWAY_MS {
+            continue;
+        }
+        let is_idle = !member.is_used && now.since_ms(member.known.needed) >= pool.idle_ms;
+        let is_surplus = serving > pool.max || (serving > tally.wanted && is_idle);
+        if is_surplus || (member.is_outdated && missing < missing_max) {
+            member.end(plan);
+            serving -= 1;
+            missing += 1;
+        }
+    }
+}
+
+/// Agents that had a pod. Nobody is to wait for them.
+fn without_pods(look: Look<'_>) -> Vec<(AgentId, Incarnation)> {
+    let pods: BTreeSet<&String> = look.pods.iter().map(|pod| &pod.name).collect();
+    let is_gone = |agent: &&Agent| {
+        let name = &agent.definition.name;
+        let suffix = name.strip_prefix(&agent.definition.pool).and_then(|it| it.strip_prefix('-'));
+        let is_minted =
+            |it: &str| it.len() == SUFFIX_DIGITS && it.bytes().all(|it| it.is_ascii_hexdigit());
+        !agent.retired
+            && suffix.is_some_and(is_minted)
+            && !pods.contains(name)
+            && !look.answering.contains(&(agent.id, agent.incarnation))
+            && look.state.leases_of(agent.id).next().is_none()
+    };
+    look.state.agents().filter(is_gone).map(|agent| (agent.id, agent.incarnation)).collect()
+}
+
+impl Pool {
+    const fn provisioning(&self) -> Provisioning {
+        if self.spot { Provisioning::Spot } else { Provisioning::OnDemand }
+    }
+}

@@ -1,0 +1,225 @@
+//! Where the jobs that wait would go: first fit, the largest first.
+//!
+//! For a job that finds no room one pool grows: of those that will do a spot pool, then the one with the
+//! smallest agents.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use steading_model::limits::LEASE_MS;
+use steading_model::{Provisioning, Resources};
+
+use super::{Look, Member, Pool, Standing};
+use crate::index::Lane;
+use crate::rows::Agent;
+use crate::state::State;
+
+/// Most kinds of jobs that one plan provides for; others come when these are gone.
+const KINDS_MAX: usize = 1_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Demand<'a> {
+    /// Members that a job is counted on, by their place.
+    pub(super) used: BTreeSet<usize>,
+    /// By pool.
+    pub(super) wanted: BTreeMap<&'a str, Wanted>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Wanted {
+    /// Pods beyond those that are there.
+    pub(super) new: u32,
+    pub(super) queued: u32,
+    pub(super) falls_back: bool,
+}
+
+pub(super) fn of<'a>(look: Look<'a>, members: &[Member<'a>]) -> Demand<'a> {
+    let mut demand = Demand::default();
+    let pools = look.pools.iter().filter(|pool| pool.max > 0);
+    let mut pools: Vec<Growing<'_>> = pools.map(|pool| Growing::of(look, pool, members)).collect();
+    pools.sort_by_key(|it| (!it.pool.spot, it.new.free, &it.pool.name));
+    let mut at_hand = at_hand(look, members, &pools);
+    let homed = waiting(look.state).into_iter().rev().filter_map(|(needs, jobs)| {
+        Some((pools.iter().position(|it| it.new.holds(&needs) > 0)?, needs, jobs))
+    });
+    for (home, needs, jobs) in homed.take(KINDS_MAX).collect::<Vec<_>>() {
+        let left = fill(&mut at_hand, &needs, jobs, &mut demand.used);
+        pools[home].wanted.queued += jobs;
+        // It goes on asking for machines while its fallback grows.
+        pools[home].grow(&needs, left, &mut demand.used);
+        let Growing { pool, is_stalled, .. } = pools[home];
+        let takes_over = |other: &Growing<'_>| {
+            pool.fallback.as_ref() == Some(&other.pool.name) && other.new.holds(&needs) > 0
+        };
+        if let Some(other) = pools.iter().position(takes_over).filter(|_| is_stalled && left > 0) {
+            pools[other].grow(&needs, left, &mut demand.used);
+            pools[home].wanted.falls_back = true;
+        }
+    }
+    demand.wanted = pools.iter().map(|it| (it.pool.name.as_str(), it.wanted)).collect();
+    demand
+}
+
+/// What a job needs. Ordered by how hard that is to find.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Needs<'a> {
+    resources: Resources,
+    provisioning: Option<Provisioning>,
+    labels: (usize, &'a [String]),
+}
+
+/// How many jobs could start if there were room.
+fn waiting(state: &State) -> BTreeMap<Needs<'_>, u32> {
+    let mut waiting = BTreeMap::new();
+    for (Lane { labels, resources, provisioning, bounded }, clients) in &state.index.queue {
+        let mut jobs = clients.values().map(|places| places.len() as u32).sum::<u32>();
+        let first = clients.values().flatten().next().and_then(|place| state.job(place.job));
+        if let (Some(bounded), Some(job)) = (bounded, first) {
+            let leased = state.matrices.get(bounded).map_or(0, |matrix| matrix.leased);
+            jobs = jobs.min(job.definition.max_parallel.saturating_sub(leased));
+        }
+        let labels = (labels.len(), &labels[..]);
+        let needs = Needs { resources: *resources, provisioning: *provisioning, labels };
+        *waiting.entry(needs).or_default() += jobs;
+    }
+    waiting
+}
+
+/// What is free of an agent, or of one to come.
+#[derive(Clone, Copy, Debug)]
+struct Room<'a> {
+    member: Option<usize>,
+    labels: &'a [String],
+    provisioning: Provisioning,
+    slots: u32,
+    free: Resources,
+}
+
+impl<'a> Room<'a> {
+    fn whole(agent: &'a Agent) -> Self {
+        let it = &*agent.definition;
+        let (labels, provisioning) = (&it.labels[..], it.provisioning);
+        Self { member: None, labels, provisioning, slots: it.slots, free: it.resources }
+    }
+
+    fn left(state: &State, agent: &'a Agent, member: Option<usize>) -> Self {
+        Self {
+            member,
+            slots: state.free_slots(agent),
+            free: state.room(agent),
+            ..Self::whole(agent)
+        }
+    }
+
+    /// How many such jobs fit.
+    fn holds(&self, needs: &Needs<'_>) -> u32 {
+        let times = |free: u32, needed| free.checked_div(needed).unwrap_or(u32::MAX);
+        let by_cpu = times(self.free.cpu_milli, needs.resources.cpu_milli);
+        let by_memory = times(self.free.memory_mib, needs.resources.memory_mib);
+        let jobs = self.slots.min(by_cpu).min(by_memory);
+        let will_do = jobs > 0
+            && needs.provisioning.is_none_or(|kind| kind == self.provisioning)
+            && needs.labels.1.iter().all(|label| self.labels.contains(label));
+        if will_do { jobs } else { 0 }
+    }
+
+    /// Takes as many of the jobs as fit; how many.
+    fn take(&mut self, needs: &Needs<'_>, jobs: u32) -> u32 {
+        let taken = self.holds(needs).min(jobs);
+        self.slots -= taken;
+        self.free.cpu_milli -= taken * needs.resources.cpu_milli;
+        self.free.memory_mib -= taken * needs.resources.memory_mib;
+        taken
+    }
+}
+
+/// Puts jobs where they fit; how many are left.
+fn fill(rooms: &mut [Room<'_>], needs: &Needs<'_>, jobs: u32, used: &mut BTreeSet<usize>) -> u32 {
+    let mut left = jobs;
+    for room in rooms {
+        if left == 0 {
+            break;
+        }
+        let taken = room.take(needs, left);
+        used.extend(room.member.filter(|_| taken > 0));
+        left -= taken;
+    }
+    left
+}
+
+/// Room on machines that are there: of agents of no pool, of busy ones, of idle ones, and of those that start.
+fn at_hand<'a>(look: Look<'a>, members: &[Member<'a>], pools: &[Growing<'a>]) -> Vec<Room<'a>> {
+    let in_pods: BTreeSet<_> = members.iter().filter_map(|it| Some(it.agent?.id)).collect();
+    let others = look.answering.iter().filter(|(id, _)| !in_pods.contains(id));
+    let others = others.filter_map(|(id, _)| look.state.agent(*id)).filter(|it| it.takes_work());
+    let mut rooms: Vec<_> = others.map(|agent| Room::left(look.state, agent, None)).collect();
+    let mut serving: Vec<_> = members.iter().enumerate().filter(|(_, it)| it.serves()).collect();
+    serving.sort_by_key(|(_, it)| (it.leases == 0, it.agent.is_none()));
+    for (at, member) in serving {
+        let pool = pools.iter().find(|it| it.pool.name == member.pod.pool);
+        // Its jobs are back in the queue, and must not wait for it.
+        let is_lost =
+            member.known.standing == Standing::Away && member.stands_ms(look.now) >= LEASE_MS;
+        match (member.agent, pool) {
+            (Some(agent), _) if agent.takes_work() && !is_lost => {
+                rooms.push(Room::left(look.state, agent, Some(at)));
+            }
+            (None, Some(pool)) if member.known.standing == Standing::Starting => {
+                rooms.push(Room { member: Some(at), ..pool.new });
+            }
+            _ => (),
+        }
+    }
+    rooms.retain(|room| room.slots > 0);
+    rooms
+}
+
+/// A pool, and the room of its pods that have no machine yet.
+#[derive(Debug)]
+struct Growing<'a> {
+    pool: &'a Pool,
+    /// Of one pod more.
+    new: Room<'a>,
+    rooms: Vec<Room<'a>>,
+    /// Machines cannot be had.
+    is_stalled: bool,
+    wanted: Wanted,
+}
+
+impl<'a> Growing<'a> {
+    fn of(look: Look<'a>, pool: &'a Pool, members: &[Member<'a>]) -> Self {
+        let own = members.iter().enumerate();
+        let own = own.filter(|(_, it)| it.pod.pool == pool.name && !it.is_outdated);
+        let promised = Room {
+            member: None,
+            labels: &pool.labels,
+            provisioning: pool.provisioning(),
+            slots: pool.slots,
+            free: pool.resources,
+        };
+        // An agent knows better than its template, or the pool would grow for jobs that it never takes.
+        let new = own.clone().find_map(|(_, it)| it.agent).map_or(promised, Room::whole);
+        let unscheduled = own.filter(|(_, it)| it.known.standing == Standing::Unscheduled);
+        Self {
+            pool,
+            new,
+            is_stalled: unscheduled
+                .clone()
+                .any(|(_, it)| it.stands_ms(look.now) >= pool.fallback_ms),
+            rooms: unscheduled.map(|(at, _)| Room { member: Some(at), ..new }).collect(),
+            wanted: Wanted::default(),
+        }
+    }
+
+    /// For jobs of which a new pod holds one at least.
+    fn grow(&mut self, needs: &Needs<'_>, jobs: u32, used: &mut BTreeSet<usize>) {
+        let mut left = fill(&mut self.rooms, needs, jobs, used);
+        while left > 0 && self.wanted.new < self.pool.max {
+            let mut room = self.new;
+            left -= room.take(needs, left);
+            self.rooms.push(room);
+            self.wanted.new += 1;
+        }
+        // These are only told of.
+        self.wanted.new += left.div_ceil(self.new.holds(needs).max(1));
+    }
+}
