@@ -9,6 +9,7 @@ use steading_model::limits::FINISHED_RUNS_MAX;
 use steading_pipeline::Alone;
 
 use crate::peers::check_endpoint;
+use crate::pools::PoolsSetting;
 
 /// Smallest segment of the write-ahead log, bytes. One is made larger where a frame needs that.
 const SEGMENT_BYTES_MIN: u64 = 1 << 20;
@@ -81,6 +82,9 @@ pub struct Config {
     /// An empty directory may found a farm though the object store has things of another one.
     #[serde(default)]
     pub another_farm: bool,
+    /// Where the leader makes the pods of agents. None: somebody else starts them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pools: Option<PoolsSetting>,
     /// Environments that jobs may deploy to. One with another fails, for whatever guards that
     /// environment elsewhere would be missing here.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -201,6 +205,7 @@ impl Config {
             join_token: None,
             discover: false,
             another_farm: false,
+            pools: None,
             environments: Vec::new(),
             alone: None,
             feature_level: FEATURE_LEVEL,
@@ -246,6 +251,7 @@ impl Config {
         for endpoint in self.advertise.iter().chain(&self.join) {
             check_endpoint(endpoint)?;
         }
+        self.pools.as_ref().map(PoolsSetting::authority).transpose()?;
         within("ballast_bytes", self.ballast_bytes, 0, BALLAST_BYTES_MAX)?;
         within("agent_away_ms", self.agent_away_ms, 1, u64::MAX)?;
         within("unplaceable_ms", self.unplaceable_ms, 1, u64::MAX)?;

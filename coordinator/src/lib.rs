@@ -33,6 +33,7 @@ mod origin;
 mod peers;
 mod pins;
 mod planner;
+mod pools;
 mod progress;
 mod readers;
 pub mod recovery;
@@ -52,6 +53,7 @@ pub use config::{Config, GivenCa, ObjectStore};
 pub use identity::join_cluster;
 pub use leases::{LeaseBook, Look};
 pub use observed::{describe, observe_start};
+pub use pools::{Kubernetes, PoolsSetting};
 pub use retry::keys_to_plan_again;
 
 pub use secrets::SecretsError;

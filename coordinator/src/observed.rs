@@ -29,6 +29,23 @@ pub fn describe() {
             "Agents that jobs may go to, by whether they are connected.",
         ),
         ("steading_slots", Unit::Count, "Jobs that the connected agents can run at once."),
+        ("steading_pool_pods_wanted", Unit::Count, "Pods that a pool should have."),
+        ("steading_pool_pods", Unit::Count, "Pods that it has, by what their agents do."),
+        (
+            "steading_pool_jobs_queued",
+            Unit::Count,
+            "Jobs that wait, by the pool that grows for them.",
+        ),
+        (
+            "steading_pool_pending_seconds",
+            Unit::Seconds,
+            "The longest wait of a pod for its agent.",
+        ),
+        (
+            "steading_pools_failing",
+            Unit::Count,
+            "Whether Kubernetes or a template hinders the pools.",
+        ),
         ("steading_disk_free_bytes", Unit::Bytes, "Room on the coordinator's disk."),
         ("steading_disk_low", Unit::Count, "Whether it takes no runs for want of room."),
         (CERTIFICATE, Unit::Count, "Which part of its certificate's life is left."),

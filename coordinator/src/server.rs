@@ -29,6 +29,7 @@ use crate::dispatcher::Dispatcher;
 use crate::effects::Effects;
 use crate::identity::Credentials;
 use crate::planner::Planner;
+use crate::pools::Pools;
 use crate::readers::{self};
 use crate::replica::{DirLock, Notice, ReplicaThread};
 use crate::run_watch;
@@ -104,6 +105,7 @@ impl Coordinator {
             return Err(error);
         }
         coordinator.start_tasks(notices, outbound);
+        coordinator.keep_pools();
         // What the log holds is applied before the first question is answered: an agent
         // that comes back must not hear that its lease is not known. One of several must
         // be heard for that, so it serves at once, and says that it does not lead.
@@ -335,6 +337,13 @@ impl Coordinator {
         let (keep, objects) = (parts.finished_runs_kept, parts.pins.objects());
         let retention = retention::run(replica, logs, objects, run_finished, keep, stop());
         self.task("retention", retention);
+    }
+
+    fn keep_pools(&self) {
+        let Some(setting) = self.config.pools.clone() else { return };
+        let Parts { replica, sessions, secured, pools: told, .. } = self.parts.clone();
+        let pools = Pools { setting, replica, sessions, secured, told };
+        self.task("pools", pools.run(self.stop.clone()));
     }
 
     fn task(

@@ -10,6 +10,7 @@ use steading_proto::v1::fleet_server::Fleet;
 use tonic::{Request, Response, Status};
 
 use crate::auth;
+use crate::pools::Told;
 use crate::replica::{ProposeError, Replica};
 use crate::sessions::Sessions;
 
@@ -22,6 +23,7 @@ const PAGE_SIZE_MAX: u32 = 1_000;
 #[derive(Clone, Debug)]
 pub(crate) struct FleetService {
     pub(crate) replica: Replica,
+    pub(crate) pools: Told,
     pub(crate) sessions: Arc<Sessions>,
 }
 
@@ -48,6 +50,7 @@ impl Fleet for FleetService {
             return Ok(Response::new(v1::ListAgentsResponse {
                 agents,
                 next_page_token: String::new(),
+                pools: None,
             }));
         }
         let size = match page_size {
@@ -62,6 +65,7 @@ impl Fleet for FleetService {
         Ok(Response::new(v1::ListAgentsResponse {
             agents: page.into_iter().map(info).collect(),
             next_page_token: last.filter(|_| more).unwrap_or_default(),
+            pools: self.pools.get(),
         }))
     }
 

@@ -65,6 +65,7 @@ impl Coordinator {
         gauge!("steading_agents", "state" => "connected").set(count(here.len()));
         gauge!("steading_agents", "state" => "away").set(count(away.len()));
         gauge!("steading_slots").set(count(slots as usize));
+        parts.pools.observe();
     }
 
     /// Whether it may be sent requests.

@@ -24,6 +24,7 @@ use crate::logs::Logs;
 use crate::needed;
 use crate::peers::{Dialler, Me, Peers};
 use crate::pins::Pins;
+use crate::pools::Told;
 use crate::progress::Progress;
 use crate::readers::Readers;
 use crate::replica::{Joined, Notice, Options, Replica, ReplicaThread, Started, is_member};
@@ -45,6 +46,7 @@ pub(super) struct Parts {
     pub(super) progress: Arc<Progress>,
     pub(super) watch: Arc<RunWatch>,
     pub(super) pins: Pins,
+    pub(super) pools: Told,
     pub(super) caches: Caches,
     pub(super) readers: Readers,
     /// The other coordinators; none where nobody could reach this one.
@@ -121,6 +123,7 @@ pub(super) fn open(config: &Config, joined: Option<Joined>) -> anyhow::Result<Op
         documents: Arc::new(Documents::new(front, sealer, environments)),
         actions,
         pins,
+        pools: Told::default(),
         caches,
         readers: Readers::new(),
         logs: Arc::new(logs),

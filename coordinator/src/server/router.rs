@@ -122,6 +122,7 @@ impl Coordinator {
         });
         let fleet = FleetServer::new(FleetService {
             replica: parts.replica.clone(),
+            pools: parts.pools.clone(),
             sessions: Arc::clone(&parts.sessions),
         });
         let backups = BackupsServer::new(BackupsService {

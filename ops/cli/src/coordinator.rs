@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use steading_coordinator::{Config, Coordinator, ObjectStore};
+use steading_coordinator::{Config, Coordinator, ObjectStore, PoolsSetting};
 use steading_proto::tls::{self, JoinToken};
 use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio::task::JoinSet;
@@ -181,6 +181,10 @@ fn config(args: args::Coordinator) -> Result<Config, Failure> {
     }
     if !args.join.is_empty() {
         config.join = args.join;
+    }
+    if let Some(namespace) = args.pools {
+        let (server, account) = (args.kubernetes, args.kubernetes_account);
+        config.pools = Some(PoolsSetting { namespace, server, account });
     }
     config.discover |= args.discover;
     config.another_farm |= args.another_farm;

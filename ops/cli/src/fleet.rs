@@ -44,11 +44,18 @@ pub async fn run(verb: AgentVerb) -> Result<Ended, Failure> {
 /// [`Failure`] where the farm does not answer.
 pub async fn list(args: args::Agents) -> Result<Ended, Failure> {
     let Named { coordinators, .. } = context::require(&args.farm)?;
-    let agents = all(&coordinators).await?;
+    let (mut agents, pools) = all(&coordinators).await?;
     if args.json {
         for agent in &agents {
             out::line(as_json(agent))?;
         }
+    } else if let Some(pools) = pools {
+        // Thousands come and go.
+        let was_a_pod = |agent: &v1::AgentInfo| {
+            agent.state() == State::Gone && pools.pools.iter().any(|pool| pool.name == agent.pool)
+        };
+        agents.retain(|agent| !was_a_pod(agent));
+        out::print(format!("{}\n{}", as_table(&agents), crate::pools::as_table(&pools)))?;
     } else if agents.is_empty() {
         out::line("no agents yet")?;
     } else {
@@ -57,12 +64,14 @@ pub async fn list(args: args::Agents) -> Result<Ended, Failure> {
     Ok(Ended::Success)
 }
 
-/// All agents of a farm.
+/// All agents of a farm, and its pools if it has any.
 ///
 /// # Errors
 ///
 /// [`Failure`] where it does not answer.
-pub async fn all(coordinators: &Coordinators) -> Result<Vec<v1::AgentInfo>, Failure> {
+pub async fn all(
+    coordinators: &Coordinators,
+) -> Result<(Vec<v1::AgentInfo>, Option<v1::Pools>), Failure> {
     let mut agents = Vec::new();
     let mut page_token = String::new();
     loop {
@@ -76,7 +85,7 @@ pub async fn all(coordinators: &Coordinators) -> Result<Vec<v1::AgentInfo>, Fail
         agents.extend(page.agents);
         page_token = page.next_page_token;
         if page_token.is_empty() {
-            return Ok(agents);
+            return Ok((agents, page.pools));
         }
     }
 }

@@ -34,6 +34,7 @@ mod observed;
 mod out;
 mod pairs;
 mod played;
+mod pools;
 mod reach;
 mod reference;
 mod retry;

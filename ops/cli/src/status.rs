@@ -11,6 +11,7 @@ use crate::cluster::{self, SILENT_MS_MAX, takes_part};
 use crate::exit::{Ended, Failure};
 use crate::fleet;
 use crate::out;
+use crate::pools;
 use crate::reach::Reach;
 use crate::text::{clean, count, duration};
 
@@ -42,13 +43,21 @@ pub async fn run(args: Status) -> Result<Ended, Failure> {
     };
     let asked = asked.await;
     reach.stop().await?;
-    let (group, agents) = asked?;
+    let (group, (agents, pools)) = asked?;
     let agents: Vec<&v1::AgentInfo> = agents.iter().filter(|agent| is_meant(agent)).collect();
-    let problems = problems(&group, &agents);
+    let problems = problems(&group, &agents, pools.as_ref());
+    let pools = pools.unwrap_or_default().pools;
     if args.json {
-        out::line(json!({ "well": problems.is_empty(), "problems": problems }))?;
+        let pools: Vec<_> = pools.iter().map(pools::as_json).collect();
+        out::line(json!({ "well": problems.is_empty(), "problems": problems, "pools": pools }))?;
     } else {
         out::line(overview(&group, &agents))?;
+        for v1::PoolInfo { name, ready, wanted, max, .. } in &pools {
+            out::line(format!(
+                "pool `{}`: {ready} ready, {wanted} wanted, {max} at most",
+                clean(name)
+            ))?;
+        }
         match problems.is_empty() {
             true => out::line("all is well")?,
             false => problems.iter().try_for_each(|problem| out::line(format!("- {problem}")))?,
@@ -80,7 +89,11 @@ fn overview(group: &v1::ClusterStatus, agents: &[&v1::AgentInfo]) -> String {
 }
 
 /// What is wrong, the worst first, each with what to do.
-fn problems(group: &v1::ClusterStatus, agents: &[&v1::AgentInfo]) -> Vec<String> {
+fn problems(
+    group: &v1::ClusterStatus,
+    agents: &[&v1::AgentInfo],
+    pools: Option<&v1::Pools>,
+) -> Vec<String> {
     let mut found = Vec::new();
     let members = || group.members.iter().filter(|member| takes_part(member));
     let answers = |member: &v1::ClusterMember| {
@@ -127,7 +140,12 @@ fn problems(group: &v1::ClusterStatus, agents: &[&v1::AgentInfo]) -> Vec<String>
             found.push(format!("{who}: its clock is off by {}: set it", duration(ahead_ms)));
         }
     }
-    if agents.is_empty() {
+    found.extend(pools.into_iter().flat_map(pools::problems));
+    // Pools may well be empty, and their agents come and go by themselves.
+    let is_of_pool = |agent: &v1::AgentInfo| {
+        pools.is_some_and(|pools| pools.pools.iter().any(|pool| pool.name == agent.pool))
+    };
+    if agents.is_empty() && pools.is_none() {
         found.push(
             "it has no agents: start one with `stead agent --coordinator ADDRESS --data-dir DIR`; where \
              ADDRESS is https://… it needs a token of `stead token create --role agent`"
@@ -135,14 +153,19 @@ fn problems(group: &v1::ClusterStatus, agents: &[&v1::AgentInfo]) -> Vec<String>
         );
     }
     let takes = |agent: &&&v1::AgentInfo| agent.connected && agent.state() == State::Ready;
-    if agents.iter().any(|agent| agent.connected) && !agents.iter().any(|agent| takes(&agent)) {
+    if agents.iter().any(|agent| agent.connected && !is_of_pool(agent))
+        && !agents.iter().any(|agent| takes(&agent))
+    {
         found.push(
             "every agent is cordoned or drained, so that no job starts: `stead agent uncordon NAME`"
                 .to_owned(),
         );
     }
-    let away: Vec<_> =
-        agents.iter().filter(|it| !it.connected).map(|agent| clean(&agent.name)).collect();
+    let away: Vec<_> = agents
+        .iter()
+        .filter(|it| !it.connected && !is_of_pool(it))
+        .map(|agent| clean(&agent.name))
+        .collect();
     if !away.is_empty() {
         let more = match away.len().saturating_sub(NAMES_MAX) {
             0 => String::new(),
@@ -188,7 +211,7 @@ mod tests {
         let mut group = v1::ClusterStatus { members, ..Default::default() };
         let (one, two) = (agent("one", true), agent("two", false));
         assert_eq!(
-            problems(&group, &[&one, &two]),
+            problems(&group, &[&one, &two], None),
             [
                 "if one more coordinator is lost, nothing goes on",
                 "coordinator 3 at https://c3:7 does not answer since 1m30s: is its machine on?",
@@ -199,18 +222,20 @@ mod tests {
         let mut new = member(4, 5);
         new.endpoint = "https://c3:7".to_owned();
         group.members.push(new);
-        let told = problems(&group, &[&one]);
+        let told = problems(&group, &[&one], None);
         let wanted = "coordinator 4 stands where 3 was: `stead cluster remove 3`".to_owned();
         assert!(told.contains(&wanted), "{told:?}");
         group.members.pop();
         let cordoned = v1::AgentInfo { state: State::Cordoned.into(), ..one.clone() };
-        assert!(problems(&group, &[&cordoned])[2].contains("every agent is cordoned"));
+        assert!(problems(&group, &[&cordoned], None)[2].contains("every agent is cordoned"));
         group.members[2].silent_ms = 5;
-        assert_eq!(problems(&group, &[&one]), [""; 0]);
+        assert_eq!(problems(&group, &[&one], None), [""; 0]);
         assert_eq!(
             overview(&group, &[&one]),
             "3 coordinators, of which 1 leads; 1 agent, 1 of 4 slots in use"
         );
-        assert_eq!(problems(&group, &[]).len(), 1);
+        assert_eq!(problems(&group, &[], None).len(), 1);
+        let pools = v1::Pools { pools: vec![v1::PoolInfo::default()], problem: String::new() };
+        assert_eq!(problems(&group, &[], Some(&pools)), [""; 0]);
     }
 }

@@ -42,6 +42,15 @@ pub struct Coordinator {
     /// How what it logs is written to stderr
     #[arg(long, value_name = "FORMAT", default_value = "text")]
     pub log_format: LogFormat,
+    /// Make and end agents as jobs want them: pods of the PodTemplates in this namespace of Kubernetes
+    #[arg(long, value_name = "NAMESPACE")]
+    pub pools: Option<String>,
+    /// Its API server, https://HOST:PORT [default: that of this pod's cluster]
+    #[arg(long, value_name = "URL", requires = "pools")]
+    pub kubernetes: Option<String>,
+    /// A folder with `token` and `ca.crt` for it [default: those of this pod's service account]
+    #[arg(long, value_name = "DIR", requires = "pools")]
+    pub kubernetes_account: Option<PathBuf>,
     /// An environment that jobs may deploy to; may be given several times. Jobs with others fail
     #[arg(long = "environment", value_name = "NAME")]
     pub environments: Vec<String>,

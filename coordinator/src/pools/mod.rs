@@ -1,0 +1,298 @@
+//! The leader makes, drains and deletes the pods of agents, as `steading_core::pools` decides.
+//!
+//! Each second it plans with the last list of pods, which costs Kubernetes nothing. Where that would change
+//! something it lists them again, and acts on the new plan alone: so it needs no watch, and no memory of
+//! calls whose answer was lost. Two leaders at once may make some pods too many, which go when they are idle.
+
+mod kubernetes;
+mod listing;
+mod template;
+mod token;
+mod told;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use futures_util::future::{join_all, try_join_all};
+use serde_json::json;
+use steading_core::Proposal;
+use steading_core::pools::{self, DRAIN_REQUEST, Look, Memory, Phase, Plan, Pod, SUFFIX_DIGITS};
+use steading_model::Timestamp;
+use steading_proto::v1;
+use tokio::time::{Instant, MissedTickBehavior};
+use tokio_util::sync::CancellationToken;
+use tonic::codegen::http::StatusCode;
+
+use crate::identity::Secured;
+use crate::leadership::Leadership;
+use crate::peers::now_ms;
+use crate::replica::Replica;
+use crate::sessions::Sessions;
+use kubernetes::Refusal;
+use listing::Listing;
+use template::Template;
+
+pub use kubernetes::{Kubernetes, PoolsSetting};
+pub(crate) use told::Told;
+
+/// How often is planned. A new leader waits as long for its agents to come.
+const PERIOD: Duration = Duration::from_secs(1);
+/// How old the list of pods may be where nothing is to be done, and how long nothing is asked of a
+/// Kubernetes that failed.
+const LISTED_MAX: Duration = Duration::from_secs(5);
+/// How long a pool makes no pod after one was refused, or ended before it had an agent.
+const REST: Duration = Duration::from_secs(10);
+/// Most changes of one kind that are made of one plan, and calls that are under way at once.
+const CHANGES_MAX: usize = 256;
+const CALLS_MAX: usize = 16;
+
+/// What keeping pools needs.
+#[derive(Debug)]
+pub(crate) struct Pools {
+    pub(crate) setting: PoolsSetting,
+    pub(crate) replica: Replica,
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) secured: Secured,
+    pub(crate) told: Told,
+}
+
+impl Pools {
+    /// Keeps them whenever this replica leads, until `stop`.
+    ///
+    /// # Errors
+    ///
+    /// The setting makes no sense. What fails later is told, and tried again.
+    pub(crate) async fn run(self, stop: CancellationToken) -> anyhow::Result<()> {
+        let kubernetes = Kubernetes::new(&self.setting)?;
+        let leadership = Leadership::new(self.replica.clone());
+        let terms = async {
+            loop {
+                self.told.set(v1::Pools::default());
+                leadership.clone().leads().await;
+                let Ok(term) = leadership.term() else {
+                    // The replica may have stopped.
+                    tokio::time::sleep(PERIOD).await;
+                    continue;
+                };
+                tokio::select! {
+                    _ = term.over() => (),
+                    () = Keeper::new(&self, &kubernetes).run() => (),
+                }
+            }
+        };
+        stop.run_until_cancelled(terms).await;
+        Ok(())
+    }
+}
+
+/// The pools in one term.
+struct Keeper<'a> {
+    pools: &'a Pools,
+    kubernetes: &'a Kubernetes,
+    /// Its path.
+    namespace: String,
+    listing: Listing,
+    /// When the pods are to be listed again at the latest.
+    list_by: Instant,
+    memory: Memory,
+    token: token::Kept,
+    /// By pool: since when it rests, and why.
+    refused: BTreeMap<String, (Instant, String)>,
+    /// What failed at the last look.
+    problem: String,
+}
+
+impl<'a> Keeper<'a> {
+    fn new(pools: &'a Pools, kubernetes: &'a Kubernetes) -> Self {
+        Self {
+            pools,
+            kubernetes,
+            namespace: format!("/api/v1/namespaces/{}", pools.setting.namespace),
+            listing: Listing::default(),
+            list_by: Instant::now(),
+            memory: Memory::default(),
+            token: token::Kept::default(),
+            refused: BTreeMap::new(),
+            problem: String::new(),
+        }
+    }
+
+    /// Never ends.
+    async fn run(mut self) {
+        let mut ticks = tokio::time::interval_at(Instant::now() + PERIOD, PERIOD);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            let plan = self.plan();
+            let has_work = plan.tallies.values().any(|tally| tally.create > 0)
+                || plan.drain.len() + plan.delete.len() + plan.retire.len() > 0
+                || self.token.is_due(&self.pools.replica.view(), now());
+            if Instant::now() < self.list_by && !(has_work && self.problem.is_empty()) {
+                self.tell(&plan);
+                continue;
+            }
+            let problem = self.look().await.err().map(|it| format!("{it:#}")).unwrap_or_default();
+            if !problem.is_empty() && problem != self.problem {
+                tracing::warn!(problem, "the pools are not kept as they should be");
+            }
+            (self.problem, self.list_by) = (problem, Instant::now() + LISTED_MAX);
+            let plan = self.plan();
+            self.tell(&plan);
+        }
+    }
+
+    /// Lists the pods, and does what is to be done. What fails keeps nothing else from being tried.
+    async fn look(&mut self) -> anyhow::Result<()> {
+        let Pools { replica, secured, .. } = self.pools;
+        self.listing = Listing::take(self.kubernetes, &self.namespace).await?;
+        replica.read_barrier().await?;
+        let mut token = Ok(());
+        // A farm without certificates knows no tokens.
+        if let Some(credentials) = secured.get() {
+            let place = (self.kubernetes, self.namespace.as_str());
+            token = self.token.keep(place, (credentials, replica), now()).await;
+        }
+        let plan = self.plan();
+        self.grow(&plan).await;
+        let proposed = self.propose(&plan).await;
+        let deleted = self.delete(&plan).await;
+        token.and(proposed).and(deleted)?;
+        let has_pools = !self.listing.templates.is_empty();
+        ensure!(has_pools, "no PodTemplate of `{}` is a pool", self.pools.setting.namespace);
+        Ok(())
+    }
+
+    fn plan(&mut self) -> Plan {
+        let Pools { replica, sessions, .. } = self.pools;
+        let (mut answering, declined) = (sessions.connected(), sessions.declined());
+        answering.retain(|(agent, _)| !declined.contains_key(agent));
+        let look = Look {
+            state: &replica.view(),
+            now: now(),
+            answering: &answering,
+            pools: &self.listing.pools(),
+            unreadable: &self.listing.unreadable(),
+            pods: &self.listing.pods,
+        };
+        let mut plan = pools::plan(look, &mut self.memory);
+        self.refused.retain(|pool, (since, _)| match plan.tallies.get_mut(pool) {
+            Some(tally) if since.elapsed() < REST => {
+                tally.create = 0;
+                true
+            }
+            // It is told until the next try.
+            Some(tally) => tally.create > 0,
+            None => false,
+        });
+        plan
+    }
+
+    async fn grow(&mut self, plan: &Plan) {
+        for (pool, tally) in plan.tallies.iter().filter(|(_, tally)| tally.create > 0) {
+            let Some(template) = self.listing.template(pool) else { continue };
+            let pods = (tally.create as usize).min(CHANGES_MAX);
+            match self.create(template, pods).await {
+                Ok(()) => {
+                    tracing::info!(pool, pods, "pods made");
+                    self.refused.remove(pool);
+                }
+                Err(error) => self.rest(pool, format!("a pod was not made: {error:#}")),
+            }
+        }
+    }
+
+    /// Ends with the first that is refused.
+    async fn create(&self, template: &Template, pods: usize) -> anyhow::Result<()> {
+        let path = format!("{}/pods", self.namespace);
+        for made in (0..pods).step_by(CALLS_MAX) {
+            let calls = (made..pods).take(CALLS_MAX).map(|_| async {
+                let mut bytes = [0; SUFFIX_DIGITS / 2];
+                aws_lc_rs::rand::fill(&mut bytes).ok().context("there is no randomness")?;
+                let suffix: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+                self.kubernetes.call("POST", &path, Some(&template.pod(&suffix))).await
+            });
+            // All are waited for, so that the next list has them.
+            for answer in join_all(calls).await {
+                answer?;
+            }
+        }
+        Ok(())
+    }
+
+    fn rest(&mut self, pool: &str, why: String) {
+        if self.refused.insert(pool.to_owned(), (Instant::now(), why.clone())).is_none() {
+            tracing::warn!(pool, why, "a pool cannot grow");
+        }
+    }
+
+    async fn propose(&self, plan: &Plan) -> anyhow::Result<()> {
+        let mut proposals = Vec::new();
+        for name in plan.drain.iter().take(CHANGES_MAX).cloned() {
+            tracing::info!(name, "a pool drains an agent");
+            let request = DRAIN_REQUEST.parse()?;
+            proposals.push(Proposal::DrainAgent { name, request, deadline_ms: None });
+        }
+        let gone = plan.retire.iter().take(CHANGES_MAX);
+        proposals
+            .extend(gone.map(|&(agent, incarnation)| Proposal::RetireAgent { agent, incarnation }));
+        let proposed = proposals.into_iter().map(|proposal| self.pools.replica.propose(proposal));
+        try_join_all(proposed).await.context("drain and retire agents")?;
+        Ok(())
+    }
+
+    async fn delete(&mut self, plan: &Plan) -> anyhow::Result<()> {
+        let names: BTreeSet<&String> = plan.delete.iter().take(CHANGES_MAX).collect();
+        let pods = self.listing.pods.iter().filter(|pod| names.contains(&pod.name));
+        let pods: Vec<Pod> = pods.cloned().collect();
+        let state = self.pools.replica.view();
+        for pod in &pods {
+            // The next one may well end as this one did, and at once.
+            if pod.phase == Phase::Ended && state.agent_by_name(&pod.name).is_none() {
+                let said = self.listing.details.get(&pod.name).map_or("", |it| it.said.as_str());
+                let why = format!("pod `{}` ended before it had an agent: {said}", pod.name);
+                self.rest(&pod.pool, why);
+            }
+        }
+        for some in pods.chunks(CALLS_MAX) {
+            try_join_all(some.iter().map(|pod| self.delete_one(pod))).await?;
+        }
+        Ok(())
+    }
+
+    async fn delete_one(&self, pod: &Pod) -> anyhow::Result<()> {
+        // The plan is seconds old by now.
+        if !pools::is_empty(&self.pools.replica.view(), pod) {
+            return Ok(());
+        }
+        // One that got a node since it was listed may have an agent any moment.
+        let details =
+            self.listing.details.get(&pod.name).filter(|_| pod.phase == Phase::Unscheduled);
+        let options = details.map(|it| json!({"preconditions": {"resourceVersion": it.version}}));
+        let path = format!("{}/pods/{}", self.namespace, pod.name);
+        let Err(error) = self.kubernetes.call("DELETE", &path, options.as_ref()).await else {
+            tracing::info!(pod = pod.name, "pod deleted");
+            return Ok(());
+        };
+        match error.downcast_ref::<Refusal>().map(|refusal| refusal.code) {
+            Some(StatusCode::NOT_FOUND | StatusCode::CONFLICT) => Ok(()),
+            Some(_) | None => Err(error.context(format!("delete pod `{}`", pod.name))),
+        }
+    }
+
+    fn tell(&self, plan: &Plan) {
+        let names: BTreeSet<&String> =
+            plan.tallies.keys().chain(self.listing.templates.keys()).collect();
+        let pools = names.into_iter().map(|name| {
+            let tally = plan.tallies.get(name).cloned().unwrap_or_default();
+            let refusal = self.refused.get(name).map(|(_, why)| why.as_str());
+            told::of_pool(name, &tally, &self.listing, refusal)
+        });
+        self.pools.told.set(v1::Pools { pools: pools.collect(), problem: self.problem.clone() });
+    }
+}
+
+fn now() -> Timestamp {
+    Timestamp::from_ms(now_ms())
+}

@@ -1,0 +1,350 @@
+//! What a PodTemplate says of its pool, and the pods that are made of it.
+//!
+//! What the rules count on, an agent is told by arguments that are made here of the same words: so the
+//! two cannot differ, and neither can the pod's grace period and the window that its agent leaves in.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context as _, bail, ensure};
+use serde_json::{Value, json};
+use steading_core::pools::{Pool, SUFFIX_DIGITS};
+use steading_model::Resources;
+use steading_model::limits::AGENTS_MAX;
+use steading_pipeline::job::{ACTIONS_LABEL, CONTAINERS_LABEL, OWN_LABELS, USUAL_LABELS};
+
+use super::kubernetes::is_label;
+
+/// Labels of pods: whose they are, and of which template.
+pub(super) const POOL_LABEL: &str = "steading.dev/pool";
+pub(super) const REVISION_LABEL: &str = "steading.dev/revision";
+
+/// Annotations of a template, behind their prefix.
+const PREFIX: &str = "steading.dev/";
+const SETTINGS: [&str; 9] = [
+    "min",
+    "max",
+    "spare",
+    "slots",
+    "labels",
+    "spot",
+    "idle-seconds",
+    "fallback",
+    "fallback-seconds",
+];
+
+const IDLE_SECONDS_DEFAULT: u32 = 600;
+const FALLBACK_SECONDS_DEFAULT: u32 = 120;
+
+/// Longest name of a pool, bytes: that of a pod is a host's.
+const NAME_BYTES_MAX: usize = 63 - 1 - SUFFIX_DIGITS;
+/// As `stead agent --slots` has it.
+const SLOTS_MAX: u32 = 256;
+
+/// Of the grace period, what the kubelet may need to pass TERM on, milliseconds.
+const SIGNAL_MS: u64 = 1_000;
+
+/// The container that is the agent.
+const CONTAINER: &str = "agent";
+/// What only this module tells it.
+const TOLD: [&str; 9] = [
+    "--name",
+    "--pool",
+    "--spot",
+    "--slots",
+    "--labels",
+    "--cpu-milli",
+    "--memory-mib",
+    "--leave-window-ms",
+    "--leases-ahead",
+];
+
+/// A pool, and what its pods are like.
+#[derive(Debug)]
+pub(super) struct Template {
+    pub(super) pool: Pool,
+    pod: Value,
+    /// The agent's place among the containers.
+    container: usize,
+}
+
+/// Whether a PodTemplate is meant to be a pool.
+pub(super) fn is_pool(object: &Value) -> bool {
+    settings(object).next().is_some()
+}
+
+impl Template {
+    /// Reads a PodTemplate.
+    ///
+    /// # Errors
+    ///
+    /// What an operator has to change in it.
+    pub(super) fn read(object: &Value) -> anyhow::Result<Self> {
+        let mut pod = object["template"].clone();
+        let containers = pod["spec"]["containers"].as_array().into_iter().flatten();
+        let (container, agent) = containers
+            .enumerate()
+            .find(|(_, it)| it["name"] == CONTAINER)
+            .with_context(|| format!("it has no container `{CONTAINER}`"))?;
+        let mut args: Vec<String> =
+            serde_json::from_value(agent["args"].clone()).unwrap_or_default();
+        if let Some(flag) = TOLD.iter().find(|flag| argument(&args, flag).is_some()) {
+            bail!("its agent has the argument {flag}, which the leader gives: take it out");
+        }
+        let mut pool = pool(object, resources(agent)?)?;
+        let labels = setting(object, "labels").unwrap_or_default();
+        pool.labels = announced(labels, &args, &pod["spec"]);
+
+        let grace_s = pod["spec"]["terminationGracePeriodSeconds"].as_u64().unwrap_or_default();
+        let window_ms = grace_s.saturating_mul(1_000).saturating_sub(SIGNAL_MS);
+        ensure!(window_ms > 0, "`terminationGracePeriodSeconds` is {grace_s}, want 2 or more");
+        args.extend([
+            format!("--pool={}", pool.name),
+            format!("--slots={}", pool.slots),
+            format!("--cpu-milli={}", pool.resources.cpu_milli),
+            format!("--memory-mib={}", pool.resources.memory_mib),
+            format!("--leave-window-ms={window_ms}"),
+        ]);
+        args.extend(pool.spot.then(|| "--spot".to_owned()));
+        args.extend((!labels.is_empty()).then(|| format!("--labels={labels}")));
+        if let (None, Some(bytes)) =
+            (argument(&args, "--store-gib"), amount(agent, "ephemeral-storage")?)
+        {
+            // The other half is for workspaces.
+            args.push(format!("--store-gib={}", ((bytes / 2.0) as u64 >> 30).max(1)));
+        }
+        pod["spec"]["containers"][container]["args"] = json!(args);
+        pool.revision =
+            blake3::hash(pod.to_string().as_bytes()).to_hex()[..SUFFIX_DIGITS].to_owned();
+        Ok(Self { pool, pod, container })
+    }
+
+    /// A pod, whose name ends in `suffix`.
+    pub(super) fn pod(&self, suffix: &str) -> Value {
+        let name = format!("{}-{suffix}", self.pool.name);
+        let (metadata, mut spec) = (&self.pod["metadata"], self.pod["spec"].clone());
+        if let Some(args) = spec["containers"][self.container]["args"].as_array_mut() {
+            args.push(format!("--name={name}").into());
+        }
+        let mut labels = metadata["labels"].as_object().cloned().unwrap_or_default();
+        labels.insert(POOL_LABEL.into(), self.pool.name.clone().into());
+        labels.insert(REVISION_LABEL.into(), self.pool.revision.clone().into());
+        // No owner: with the template Kubernetes would delete its pods, busy or not.
+        let metadata =
+            json!({"name": name, "labels": labels, "annotations": metadata["annotations"]});
+        json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})
+    }
+}
+
+/// Without labels and revision.
+fn pool(object: &Value, resources: Resources) -> anyhow::Result<Pool> {
+    let name = object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
+    ensure!(
+        is_label(&name) && name.len() <= NAME_BYTES_MAX,
+        "its name has a dot, or more than {NAME_BYTES_MAX} letters"
+    );
+    if let Some((unknown, _)) = settings(object).find(|(key, _)| !SETTINGS.contains(key)) {
+        bail!("there is no annotation `{PREFIX}{unknown}`; there are {}", SETTINGS.join(", "));
+    }
+    let number = |key: &str, default: Option<u32>, (least, most): (u32, u32)| {
+        let text = setting(object, key);
+        let number = text.map_or(default, |text| text.parse().ok());
+        number.filter(|number| (least..=most).contains(number)).with_context(|| {
+            let text = text.map_or("missing".to_owned(), |text| format!("`{text}`"));
+            format!("`{PREFIX}{key}` is {text}, want a number from {least} to {most}")
+        })
+    };
+    let ms =
+        |key, default| anyhow::Ok(u64::from(number(key, Some(default), (0, u32::MAX))?) * 1_000);
+    let max = number("max", None, (0, AGENTS_MAX as u32))?;
+    let cores = resources.cpu_milli.div_ceil(1_000).min(SLOTS_MAX);
+    let spot = setting(object, "spot").unwrap_or("false");
+    let fallback = setting(object, "fallback").map(str::to_owned);
+    ensure!(fallback.as_ref() != Some(&name), "`{PREFIX}fallback` names this very pool");
+    Ok(Pool {
+        min: number("min", Some(0), (0, AGENTS_MAX as u32))?,
+        max,
+        spare: number("spare", Some(0), (0, AGENTS_MAX as u32))?,
+        idle_ms: ms("idle-seconds", IDLE_SECONDS_DEFAULT)?,
+        fallback,
+        fallback_ms: ms("fallback-seconds", FALLBACK_SECONDS_DEFAULT)?,
+        spot: spot
+            .parse()
+            .ok()
+            .with_context(|| format!("`{PREFIX}spot` is `{spot}`, want true or false"))?,
+        slots: number("slots", Some(cores), (1, SLOTS_MAX))?,
+        resources,
+        name,
+        ..Pool::default()
+    })
+}
+
+fn settings(object: &Value) -> impl Iterator<Item = (&str, &str)> {
+    let annotations = object["metadata"]["annotations"].as_object().into_iter().flatten();
+    annotations.filter_map(|(key, value)| Some((key.strip_prefix(PREFIX)?, value.as_str()?)))
+}
+
+fn setting<'a>(object: &'a Value, key: &str) -> Option<&'a str> {
+    settings(object).find(|(known, _)| *known == key).map(|(_, value)| value)
+}
+
+/// What follows the flag.
+fn argument<'a>(args: &'a [String], flag: &str) -> Option<&'a str> {
+    args.iter().enumerate().find_map(|(at, arg)| match arg.strip_prefix(flag)? {
+        "" => Some(args.get(at + 1).map_or("", String::as_str)),
+        rest => rest.strip_prefix('='),
+    })
+}
+
+/// The labels that an agent will have.
+fn announced(own: &str, args: &[String], spec: &Value) -> Vec<String> {
+    let is_arm = match spec["nodeSelector"]["kubernetes.io/arch"].as_str() {
+        Some(architecture) => architecture == "arm64",
+        None => cfg!(target_arch = "aarch64"),
+    };
+    let has = |label: &&str| match *label {
+        ACTIONS_LABEL => argument(args, "--actions").is_some(),
+        CONTAINERS_LABEL => argument(args, "--containers").is_some_and(|it| it != "off"),
+        _ => true,
+    };
+    let mut labels = BTreeSet::from(USUAL_LABELS);
+    labels.insert(if is_arm { "arm64" } else { "x64" });
+    labels.extend(OWN_LABELS.into_iter().filter(has));
+    labels.extend(own.split(',').filter_map(|label| label.split('=').next()));
+    labels.into_iter().filter(|label| !label.is_empty()).map(str::to_owned).collect()
+}
+
+fn resources(container: &Value) -> anyhow::Result<Resources> {
+    let needed = |name| {
+        let amount = amount(container, name)?.filter(|amount| *amount > 0.0);
+        amount.with_context(|| {
+            format!("its agent does not say how much {name} it has: give it `resources`")
+        })
+    };
+    Ok(Resources {
+        cpu_milli: ((needed("cpu")? * 1_000.0).round() as u32).max(1),
+        memory_mib: ((needed("memory")? / f64::from(1 << 20)) as u32).max(1),
+    })
+}
+
+/// What a container can count on of a resource, in processors or bytes.
+fn amount(container: &Value, name: &str) -> anyhow::Result<Option<f64>> {
+    let said = |kind: &str| container["resources"][kind][name].as_str();
+    let Some(text) = said("requests").or_else(|| said("limits")) else { return Ok(None) };
+    quantity(text).map(Some).with_context(|| format!("`{text}` is no amount of {name}"))
+}
+
+/// As Kubernetes writes amounts: `3400m`, `11Gi`, `1e3`.
+fn quantity(text: &str) -> Option<f64> {
+    let number = text.trim_end_matches(char::is_alphabetic);
+    let unit = &text[number.len()..];
+    let power = |units: [&str; 6]| Some(units.iter().position(|it| *it == unit)? as i32);
+    let factor = match unit {
+        "m" => 1e-3,
+        _ if unit.ends_with('i') => 1024_f64.powi(1 + power(["Ki", "Mi", "Gi", "Ti", "Pi", "Ei"])?),
+        _ => 1000_f64.powi(power(["", "k", "M", "G", "T", "P"])?),
+    };
+    Some(number.parse::<f64>().ok()? * factor)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_agent_is_told_what_its_pool_is_counted_on_for() {
+        let template = Template::read(&object()).unwrap();
+        let pod = template.pod("00000000aa");
+        let args: Vec<String> =
+            serde_json::from_value(pod["spec"]["containers"][1]["args"].clone()).unwrap();
+        assert_eq!(
+            args.join(" "),
+            "--containers shared --pool=p --slots=4 --cpu-milli=3400 --memory-mib=11264 --leave-window-ms=14000 \
+             --spot --labels=gpu,old=docker://debian:11 --store-gib=20 --name=p-00000000aa"
+        );
+        let labels = json!({"app": "a", POOL_LABEL: "p", REVISION_LABEL: template.pool.revision});
+        assert_eq!(pod["metadata"]["labels"], labels);
+        let has = |label: &str| template.pool.labels.iter().any(|it| it == label);
+        assert!(["ubuntu-latest", "gpu", "old", CONTAINERS_LABEL].into_iter().all(has));
+        assert!(!has(ACTIONS_LABEL));
+    }
+
+    #[test]
+    fn pods_are_replaced_for_what_they_are_and_not_for_how_many() {
+        let revision = |object: &Value| Template::read(object).unwrap().pool.revision;
+        for (pointer, value, is_same) in [
+            ("/metadata/annotations/steading.dev~1max", "7", true),
+            ("/metadata/annotations/steading.dev~1labels", "gpu", false),
+            ("/template/spec/containers/1/image", "agent:2", false),
+        ] {
+            let mut other = object();
+            *other.pointer_mut(pointer).unwrap() = value.into();
+            assert_eq!(revision(&other) == revision(&object()), is_same, "{pointer}");
+        }
+    }
+
+    #[test]
+    fn a_template_says_what_is_wrong_with_it() {
+        let (notes, agent) = ("/metadata/annotations", "/template/spec/containers/1");
+        for (at, key, value, want) in [
+            (notes, "steading.dev/max", json!("many"), "is `many`, want a number from 0 to 10000"),
+            (notes, "steading.dev/max", Value::Null, "`steading.dev/max` is missing"),
+            (notes, "steading.dev/slots", json!("0"), "want a number from 1 to 256"),
+            (notes, "steading.dev/spot", json!("yes"), "want true or false"),
+            (
+                notes,
+                "steading.dev/maks",
+                json!("1"),
+                "no annotation `steading.dev/maks`; there are min",
+            ),
+            (notes, "steading.dev/fallback", json!("p"), "names this very pool"),
+            ("/metadata", "name", json!("a.b"), "its name has a dot"),
+            (agent, "name", json!("main"), "it has no container `agent`"),
+            (agent, "args", json!(["--slots", "2"]), "--slots, which the leader gives"),
+            (agent, "resources", json!({}), "does not say how much cpu it has"),
+            ("/template/spec", "terminationGracePeriodSeconds", json!(1), "want 2 or more"),
+            ("", "template", json!(7), "it has no container"),
+        ] {
+            let mut object = object();
+            object.pointer_mut(at).unwrap()[key] = value;
+            let said = format!("{:#}", Template::read(&object).unwrap_err());
+            assert!(said.contains(want), "{key}: {said}");
+        }
+    }
+
+    #[test]
+    fn amounts_follow_a_table() {
+        for (text, want) in [
+            ("2", Some(2.0)),
+            ("500m", Some(0.5)),
+            ("1.5Ki", Some(1536.0)),
+            ("2G", Some(2e9)),
+            ("1e3", Some(1e3)),
+            ("1Xi", None),
+            ("é", None),
+            ("", None),
+        ] {
+            assert_eq!(quantity(text), want, "{text}");
+        }
+    }
+
+    fn object() -> Value {
+        let annotations = json!({
+            "steading.dev/max": "5",
+            "steading.dev/spot": "true",
+            "steading.dev/labels": "gpu,old=docker://debian:11",
+        });
+        let requests = json!({"cpu": "3400m", "memory": "11Gi"});
+        let agent = json!({
+            "name": "agent",
+            "image": "agent:1",
+            "args": ["--containers", "shared"],
+            "resources": {"requests": requests, "limits": {"ephemeral-storage": "40Gi"}},
+        });
+        let spec =
+            json!({"terminationGracePeriodSeconds": 15, "containers": [{"name": "other"}, agent]});
+        json!({
+            "metadata": {"name": "p", "annotations": annotations},
+            "template": {"metadata": {"labels": {"app": "a"}}, "spec": spec},
+        })
+    }
+}

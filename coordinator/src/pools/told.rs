@@ -1,0 +1,98 @@
+//! What operators and their monitors are told of the pools.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use metrics::gauge;
+use steading_core::pools::{AWAY_MS, Tally};
+use steading_proto::v1;
+
+use super::listing::{Listing, POOLS_MAX};
+
+/// How the pools were at the leader's last look; nothing on other replicas. Clones share.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Told(Arc<Mutex<Inner>>);
+
+#[derive(Debug, Default)]
+struct Inner {
+    pools: Option<v1::Pools>,
+    /// Pools that have series: these stay, at zero.
+    observed: BTreeSet<String>,
+}
+
+impl Told {
+    /// None where this coordinator keeps no pools.
+    pub(crate) fn get(&self) -> Option<v1::Pools> {
+        self.lock().pools.clone()
+    }
+
+    pub(super) fn set(&self, pools: v1::Pools) {
+        self.lock().pools = Some(pools);
+    }
+
+    pub(crate) fn observe(&self) {
+        let Inner { pools, observed } = &mut *self.lock();
+        let v1::Pools { pools, problem } = pools.clone().unwrap_or_default();
+        let failing = !problem.is_empty() || pools.iter().any(|pool| !pool.refusal.is_empty());
+        gauge!("steading_pools_failing").set(f64::from(u8::from(failing)));
+        let room = (2 * POOLS_MAX).saturating_sub(observed.len());
+        let new = pools.iter().map(|pool| pool.name.clone()).filter(|it| !observed.contains(it));
+        let new: Vec<String> = new.take(room).collect();
+        observed.extend(new);
+        for name in observed.iter() {
+            let it = pools.iter().find(|pool| pool.name == *name).cloned().unwrap_or_default();
+            let pool = [("pool", name.clone())];
+            gauge!("steading_pool_pods_wanted", &pool).set(it.wanted);
+            gauge!("steading_pool_jobs_queued", &pool).set(it.queued);
+            gauge!("steading_pool_pending_seconds", &pool).set(it.pending_ms as f64 / 1e3);
+            for (state, pods) in
+                [("ready", it.ready), ("starting", it.starting), ("draining", it.draining)]
+            {
+                gauge!("steading_pool_pods", "pool" => name.clone(), "state" => state).set(pods);
+            }
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Inner> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// `refusal`: why the last pod was not made.
+pub(super) fn of_pool(
+    name: &str,
+    tally: &Tally,
+    listing: &Listing,
+    refusal: Option<&str>,
+) -> v1::PoolInfo {
+    let pool = listing.template(name).map(|template| &template.pool);
+    let fallback = pool.and_then(|pool| pool.fallback.as_deref());
+    let refusal = match (listing.templates.get(name), refusal, fallback) {
+        (Some(Err(wrong)), ..) => format!("its template cannot be used: {wrong}"),
+        (_, Some(refusal), _) => refusal.to_owned(),
+        (_, _, Some(other)) if !listing.templates.contains_key(other) => {
+            format!("its fallback `{other}` is no pool")
+        }
+        _ => String::new(),
+    };
+    let (pod, pending_ms) = tally.pending.clone().unwrap_or_default();
+    let said = listing.details.get(&pod).map_or("", |details| details.said.as_str());
+    v1::PoolInfo {
+        name: name.to_owned(),
+        spot: pool.is_some_and(|pool| pool.spot),
+        min: pool.map_or(0, |pool| pool.min),
+        max: pool.map_or(0, |pool| pool.max),
+        wanted: tally.wanted,
+        beyond_max: tally.beyond_max,
+        ready: tally.ready,
+        starting: tally.starting,
+        draining: tally.draining,
+        queued: tally.queued,
+        pending_pod: pod,
+        pending_ms,
+        pending_reason: said.to_owned(),
+        overdue: pending_ms >= pool.map_or(AWAY_MS, |pool| pool.fallback_ms),
+        falls_back_to: fallback.filter(|_| tally.falls_back).unwrap_or_default().to_owned(),
+        refusal,
+    }
+}
