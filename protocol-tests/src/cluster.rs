@@ -50,6 +50,8 @@ pub struct Cluster {
     coordinator_token: String,
     /// Makes the folder of a coordinator, before its first start.
     make_folder: fn(&Path),
+    /// What coordinators are started with besides.
+    arguments: Vec<String>,
 }
 
 /// Where a coordinator is found: also after it was wiped, or killed.
@@ -149,6 +151,7 @@ impl Cluster {
             agent_token: String::new(),
             coordinator_token: String::new(),
             make_folder,
+            arguments: Vec::new(),
         };
         cluster.add_coordinator();
         cluster.make_tokens();
@@ -235,6 +238,7 @@ impl Cluster {
         let listen = self.places[number].endpoint.clone();
         let mut args = vec!["coordinator", "--data-dir", &name, "--listen", &listen];
         args.extend(["--object-store", &origin]);
+        args.extend(self.arguments.iter().map(String::as_str));
         let others = self.places.iter().enumerate().filter(|(other, _)| *other != number);
         let others: Vec<&str> = others.map(|(_, place)| place.endpoint.as_str()).collect();
         let join = others.join(",");
@@ -242,6 +246,16 @@ impl Cluster {
             args.extend(["--join", &join, "--token", &self.coordinator_token]);
         }
         self.farm.spawn_as(program, &name, &args, false)
+    }
+
+    /// Starts the coordinators again, one after the other, and from now on with these arguments, too.
+    pub fn restart_with(&mut self, arguments: &[&str]) {
+        self.arguments = arguments.iter().map(|&it| it.to_owned()).collect();
+        for number in 0..self.places.len() {
+            self.terminate(number);
+            self.start_coordinator(number);
+            self.wait_until_whole();
+        }
     }
 
     /// Where a coordinator has its data.

@@ -14,6 +14,7 @@ mod log_reader;
 mod lost_agent;
 mod old_disk;
 mod partitions;
+mod pools;
 mod power_cuts;
 mod readers;
 mod removed;

@@ -213,7 +213,7 @@ fn used(farm: &Cluster, name: &str) -> Option<u64> {
 }
 
 /// The earlier attempts of each job, by the job's name.
-fn explain(farm: &Cluster, run: &str) -> BTreeMap<String, Vec<Value>> {
+pub(crate) fn explain(farm: &Cluster, run: &str) -> BTreeMap<String, Vec<Value>> {
     let text = farm.stead(&["explain", run, "--json"]);
     let jobs = text.lines().map(|line| {
         let job: Value = serde_json::from_str(line).expect("a job");
@@ -223,6 +223,6 @@ fn explain(farm: &Cluster, run: &str) -> BTreeMap<String, Vec<Value>> {
     jobs.collect()
 }
 
-fn now_ns() -> u64 {
+pub(crate) fn now_ns() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("a clock").as_nanos() as u64
 }

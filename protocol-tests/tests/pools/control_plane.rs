@@ -1,0 +1,172 @@
+//! A real control plane of Kubernetes on loopback, without nodes.
+
+use std::net::TcpListener;
+use std::path::{Path, PathBuf};
+use std::process::Output;
+
+use serde_json::{Value, json};
+use steading_coordinator::PoolsSetting;
+use steading_protocol_tests::farm::{Farm, Process, skipped, wait_for};
+
+const PROGRAMS: [&str; 5] =
+    ["etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler", "kubectl"];
+
+pub(super) const AGENTS: &str = "steading-agents";
+
+/// Its programs end with it.
+pub(super) struct ControlPlane {
+    processes: Vec<Process>,
+    folder: Farm,
+    programs: PathBuf,
+    server: String,
+}
+
+impl ControlPlane {
+    /// None where its programs are neither in `STEADING_KUBERNETES` nor in a folder of PATH.
+    pub(super) fn start() -> Option<Self> {
+        let folders = std::env::var_os("STEADING_KUBERNETES").or_else(|| std::env::var_os("PATH"));
+        let has_all = |folder: &PathBuf| PROGRAMS.iter().all(|name| folder.join(name).is_file());
+        let Some(programs) = std::env::split_paths(&folders.unwrap_or_default()).find(has_all)
+        else {
+            skipped("kubernetes", &format!("no folder has {}", PROGRAMS.join(", ")));
+            return None;
+        };
+        // They cannot tell which port they got, so they get some that were free just now.
+        let listeners = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));
+        let [store, peers, api] = listeners.map(|it| it.local_addr().expect("an address").port());
+        let (folder, server) = (Farm::new(crate::STEAD), format!("https://127.0.0.1:{api}"));
+        let mut plane = Self { processes: Vec::new(), folder, programs, server };
+        plane.write_credentials();
+        let store = format!("http://127.0.0.1:{store}");
+        plane.spawn(&format!(
+            "etcd --data-dir=etcd --unsafe-no-fsync --listen-client-urls={store} \
+             --advertise-client-urls={store} --listen-peer-urls=http://127.0.0.1:{peers}"
+        ));
+        plane.spawn(&format!(
+            "kube-apiserver --etcd-servers={store} --bind-address=127.0.0.1 --secure-port={api} --cert-dir=. \
+             --advertise-address=127.0.0.1 --endpoint-reconciler-type=none --authorization-mode=RBAC \
+             --token-auth-file=users --service-account-issuer=test --service-account-key-file=accounts.pub \
+             --service-account-signing-key-file=accounts.key --service-cluster-ip-range=10.0.0.0/24 \
+             --allow-privileged --disable-admission-plugins=TaintNodesByCondition"
+        ));
+        wait_for("Kubernetes' certificate", || plane.folder.dir().join("apiserver.key").exists());
+        wait_for("Kubernetes", || plane.try_kubectl("get --raw /readyz").status.success());
+        let client = "--kubeconfig=config --leader-elect=false --secure-port=0 --kube-api-qps=500";
+        // Nodes give no signs of life.
+        plane.spawn(&format!(
+            "kube-controller-manager {client} --controllers=*,-nodelifecycle,-ttl"
+        ));
+        plane.spawn(&format!("kube-scheduler {client}"));
+        Some(plane)
+    }
+
+    /// Runs kubectl as the admin, which must go well and warn of nothing; what it prints.
+    pub(super) fn kubectl(&self, line: &str) -> String {
+        let out = self.try_kubectl(line);
+        let said = String::from_utf8_lossy(&out.stderr);
+        assert!(out.status.success() && said.is_empty(), "kubectl {line}: {said}");
+        String::from_utf8_lossy(&out.stdout).into_owned()
+    }
+
+    /// The same, however it ends.
+    pub(super) fn try_kubectl(&self, line: &str) -> Output {
+        self.command(line).output().expect("kubectl runs")
+    }
+
+    pub(super) fn command(&self, line: &str) -> std::process::Command {
+        let own = ["--kubeconfig=config", "--cache-dir=cache"];
+        let words: Vec<&str> = own.into_iter().chain(line.split_whitespace()).collect();
+        self.folder.command("kubectl", &self.programs.join("kubectl"), &words)
+    }
+
+    /// Makes objects, as `kubectl create` with these words more does.
+    pub(super) fn create(&self, items: &[Value], more: &str) -> Output {
+        self.write(
+            "objects.json",
+            &json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string(),
+        );
+        self.try_kubectl(&format!("create --validate=false -f objects.json {more}"))
+    }
+
+    /// Nodes of a pool of GKE, with room for one agent each.
+    pub(super) fn add_nodes(&self, pool: &str, count: usize) {
+        let spot =
+            json!([{"key": "cloud.google.com/gke-spot", "value": "true", "effect": "NoSchedule"}]);
+        let (cpu, memory, taints) = match pool {
+            "agents" => ("3920m", "13200Mi", spot),
+            _ => ("7910m", "29000Mi", json!([])),
+        };
+        let room =
+            json!({"cpu": cpu, "memory": memory, "ephemeral-storage": "43Gi", "pods": "110"});
+        let node = |number| {
+            let labels = json!({"cloud.google.com/gke-nodepool": pool});
+            json!({
+                "apiVersion": "v1",
+                "kind": "Node",
+                "metadata": {"name": format!("{pool}-{number}"), "labels": labels},
+                "spec": {"taints": taints},
+                "status": {"capacity": room, "conditions": [{"type": "Ready", "status": "True"}]},
+            })
+        };
+        let made = self.create(&(0..count).map(node).collect::<Vec<_>>(), "");
+        assert!(made.status.success(), "{made:?}");
+    }
+
+    /// How somebody with this token gets at the pools.
+    pub(super) fn account(&self, name: &str, token: &str) -> PoolsSetting {
+        let account = self.folder.dir().join(name);
+        std::fs::create_dir(&account).expect("make a folder");
+        std::fs::copy(self.folder.dir().join("apiserver.crt"), account.join("ca.crt"))
+            .expect("copy");
+        std::fs::write(account.join("token"), token).expect("write the token");
+        PoolsSetting {
+            namespace: AGENTS.into(),
+            server: Some(self.server.clone()),
+            account: Some(account),
+        }
+    }
+
+    /// As the admin.
+    pub(super) fn admin(&self) -> PoolsSetting {
+        let users = std::fs::read_to_string(self.folder.dir().join("users")).expect("read");
+        self.account("admin", users.split(',').next().expect("a token"))
+    }
+
+    fn write_credentials(&self) {
+        let key = rcgen::KeyPair::generate().expect("a key");
+        self.write("accounts.key", &key.serialize_pem());
+        self.write("accounts.pub", &key.public_key_pem());
+        let token: String = key.serialize_der().iter().map(|byte| format!("{byte:02x}")).collect();
+        self.write("users", &format!("{token},admin,admin,system:masters\n"));
+        let cluster = json!({"server": self.server, "certificate-authority": "apiserver.crt"});
+        let config = json!({
+            "clusters": [{"name": "test", "cluster": cluster}],
+            "users": [{"name": "admin", "user": {"token": token}}],
+            "contexts": [{"name": "test", "context": {"cluster": "test", "user": "admin"}}],
+            "current-context": "test",
+        });
+        self.write("config", &config.to_string());
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        std::fs::write(self.folder.dir().join(name), text).expect("write a file");
+    }
+
+    fn spawn(&mut self, line: &str) {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let program = self.programs.join(words[0]);
+        self.processes.push(self.folder.spawn_as(&program, words[0], &words[1..], false));
+    }
+}
+
+/// `ops/kubernetes`.
+pub(super) fn manifests() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../ops/kubernetes")
+}
+
+/// All files below a folder.
+pub(super) fn files(folder: &Path) -> Vec<PathBuf> {
+    let entries =
+        std::fs::read_dir(folder).expect("a folder").map(|it| it.expect("an entry").path());
+    entries.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
+}

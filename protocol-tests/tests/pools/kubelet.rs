@@ -1,0 +1,199 @@
+//! What kubelets do with the pods of agents, on all nodes at once: start them with their arguments and the token
+//! of the moment, again where they fail, and end them by TERM.
+
+use std::collections::BTreeMap;
+use std::io::{BufRead as _, BufReader};
+use std::path::PathBuf;
+use std::process::{Child, Stdio};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+use base64::Engine as _;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde_json::{Value, json};
+use steading_coordinator::Kubernetes;
+use steading_protocol_tests::cluster::Cluster;
+use tokio::runtime::Runtime;
+use tokio_util::sync::CancellationToken;
+
+use super::control_plane::{AGENTS, ControlPlane};
+use super::simulated::{self, Work};
+
+/// A line for each change of a pod.
+const EVENTS: &str = "jsonpath={.type}|{.object.metadata.name}|{.object.spec.nodeName}|\
+    {.object.metadata.deletionTimestamp}|{.object.spec.terminationGracePeriodSeconds}|\
+    {.object.spec.containers[0].args}{\"\\n\"}";
+
+/// Before a container that failed is started again. A real kubelet waits longer.
+const RESTART: Duration = Duration::from_secs(1);
+
+/// What runs in pods.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Agents {
+    Simulated,
+    Real,
+}
+
+pub(super) struct Kubelet {
+    watch: Child,
+    pub(super) nodes: Arc<Nodes>,
+    _runtime: Runtime,
+}
+
+pub(super) struct Nodes {
+    kubernetes: Kubernetes,
+    agents: Agents,
+    endpoints: String,
+    dir: PathBuf,
+    pub(super) work: Work,
+    pods: Mutex<BTreeMap<String, Pod>>,
+}
+
+/// A pod that there is, or was.
+#[derive(Clone)]
+pub(super) struct Pod {
+    pub(super) asked: Instant,
+    pub(super) args: Vec<String>,
+    pub(super) grace: Duration,
+    pub(super) is_gone: bool,
+    pub(super) is_deleted: bool,
+    /// It was deleted while its agent had a job.
+    pub(super) was_busy: bool,
+    is_started: bool,
+    jobs: Arc<AtomicUsize>,
+    term: CancellationToken,
+}
+
+impl Kubelet {
+    pub(super) fn start(plane: &ControlPlane, farm: &Cluster, agents: Agents) -> Self {
+        let runtime = Runtime::new().expect("a runtime");
+        let kubernetes = runtime.block_on(async { Kubernetes::new(&plane.admin()) });
+        let nodes = Arc::new(Nodes {
+            kubernetes: kubernetes.expect("a client"),
+            agents,
+            endpoints: farm.endpoints(),
+            dir: farm.farm().dir().to_owned(),
+            work: Work::default(),
+            pods: Mutex::default(),
+        });
+        let mut watch =
+            plane.command(&format!("-n {AGENTS} get pods --watch --output-watch-events"));
+        let mut watch = watch.args(["-o", EVENTS]).stdout(Stdio::piped()).spawn().expect("kubectl");
+        let lines = BufReader::new(watch.stdout.take().expect("a pipe")).lines();
+        let (heard, handle) = (Arc::clone(&nodes), runtime.handle().clone());
+        // Ends with kubectl.
+        std::thread::spawn(move || {
+            lines.map_while(Result::ok).for_each(|it| heard.hear(&it, &handle))
+        });
+        Self { watch, nodes, _runtime: runtime }
+    }
+
+    /// All that there ever were, by name.
+    pub(super) fn pods(&self) -> MutexGuard<'_, BTreeMap<String, Pod>> {
+        self.nodes.pods.lock().expect("nobody panicked")
+    }
+
+    /// Its machine is taken away: it gets TERM, and stays behind as `Failed`.
+    pub(super) fn shut_down(&self, pod: &str) {
+        self.pods()[pod].term.cancel();
+    }
+}
+
+impl Drop for Kubelet {
+    fn drop(&mut self) {
+        let _ = self.watch.kill();
+        let _ = self.watch.wait();
+    }
+}
+
+impl Nodes {
+    fn hear(self: &Arc<Self>, line: &str, runtime: &tokio::runtime::Handle) {
+        let fields: Vec<&str> = line.split('|').collect();
+        let [event, name, node, deleted, grace_s, args] = fields[..] else { return };
+        let mut pods = self.pods.lock().expect("nobody panicked");
+        let pod = pods.entry(name.to_owned()).or_insert_with(|| Pod {
+            asked: Instant::now(),
+            args: serde_json::from_str(args).expect("arguments"),
+            grace: Duration::from_secs(grace_s.parse().expect("seconds")),
+            is_gone: false,
+            is_deleted: false,
+            was_busy: false,
+            is_started: false,
+            jobs: Arc::default(),
+            term: CancellationToken::new(),
+        });
+        pod.is_gone = event == "DELETED";
+        if (pod.is_gone || !deleted.is_empty()) && !std::mem::replace(&mut pod.is_deleted, true) {
+            pod.was_busy = pod.jobs.load(Ordering::SeqCst) > 0;
+            pod.term.cancel();
+        }
+        if !node.is_empty() && !std::mem::replace(&mut pod.is_started, true) {
+            runtime.spawn(Arc::clone(self).run(name.to_owned(), pod.clone()));
+        }
+    }
+
+    async fn run(self: Arc<Self>, name: String, pod: Pod) {
+        let path = format!("pods/{name}/status");
+        self.call("PATCH", &path, Some(json!({"status": {"phase": "Running"}}))).await;
+        while !pod.term.is_cancelled() {
+            if let Err(error) = self.container(&name, &pod).await {
+                println!("{name} is started again: {error:#}");
+                pod.term.run_until_cancelled(tokio::time::sleep(RESTART)).await;
+            }
+        }
+        if self.pods.lock().expect("nobody panicked")[&name].is_deleted {
+            self.call("DELETE", &format!("pods/{name}?gracePeriodSeconds=0"), None).await;
+        } else {
+            self.call("PATCH", &path, Some(json!({"status": {"phase": "Failed"}}))).await;
+        }
+    }
+
+    /// Ends well after TERM alone.
+    async fn container(&self, name: &str, pod: &Pod) -> anyhow::Result<()> {
+        let secret = self.call("GET", "secrets/agent-token", None).await;
+        let token = secret["data"]["token"].as_str().unwrap_or_default();
+        let token = String::from_utf8(base64::engine::general_purpose::STANDARD.decode(token)?)?;
+        let dir = self.dir.join(name);
+        if self.agents == Agents::Simulated {
+            let start = simulated::Start {
+                args: &pod.args,
+                token: &token,
+                dir: &dir,
+                endpoints: &self.endpoints,
+            };
+            let agent = Box::pin(simulated::run(start, &self.work, &pod.jobs));
+            return pod.term.run_until_cancelled(agent).await.unwrap_or(Ok(()));
+        }
+        let of_cluster = ["--coordinator=", "--data-dir=", "--metrics="];
+        let args = pod.args.iter().filter(|arg| !of_cluster.iter().any(|it| arg.starts_with(it)));
+        let mut command = tokio::process::Command::new(crate::STEAD);
+        command
+            .args(["agent", "--coordinator", &self.endpoints, "--data-dir"])
+            .arg(&dir)
+            .args(args);
+        command.env("STEADING_TOKEN", token).stdout(Stdio::null()).kill_on_drop(true);
+        let mut child = command.spawn()?;
+        if let Some(status) = pod.term.run_until_cancelled(child.wait()).await {
+            anyhow::bail!("it ended: {}", status?);
+        }
+        kill(Pid::from_raw(child.id().expect("it runs").cast_signed()), Signal::SIGTERM)?;
+        // Else it is killed.
+        let _ = tokio::time::timeout(pod.grace, child.wait()).await;
+        Ok(())
+    }
+
+    /// Null where it is refused, as for a pod that is gone.
+    async fn call(&self, method: &str, path: &str, body: Option<Value>) -> Value {
+        let path = format!("/api/v1/namespaces/{AGENTS}/{path}");
+        match self.kubernetes.call(method, &path, body.as_ref()).await {
+            Ok(answer) if method == "GET" => serde_json::from_slice(&answer).expect("JSON"),
+            Ok(_) => Value::Null,
+            Err(error) => {
+                println!("{method} {path}: {error:#}");
+                Value::Null
+            }
+        }
+    }
+}

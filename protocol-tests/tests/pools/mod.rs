@@ -1,0 +1,301 @@
+//! Pools against a real control plane of Kubernetes, with the manifests of `ops/kubernetes` and the rights that
+//! these give. `STEADING_PODS` says how far a pool grows.
+
+mod control_plane;
+mod kubelet;
+mod pod;
+mod simulated;
+
+use std::io::{Read as _, Write as _};
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use serde_json::{Value, json};
+use steading_protocol_tests::cluster::{COORDINATORS, Cluster};
+use steading_protocol_tests::farm::{holds_in_time, wait_for, wait_for_lines};
+use steading_protocol_tests::jobs::{number, wait_for_success};
+
+use crate::STEAD;
+use control_plane::{AGENTS, ControlPlane, files, manifests};
+use kubelet::{Agents, Kubelet};
+
+/// Runs in which the jobs come, and go. The leader is killed in every other one, both ways.
+const WAVES: usize = 10;
+
+/// From a submission until all pods for it are asked for.
+const ASKED_MAX: Duration = Duration::from_secs(5);
+
+#[test]
+fn all_manifests_are_applied_without_a_warning_and_give_few_rights() {
+    let Some(plane) = ControlPlane::start() else { return };
+    let root = manifests().display().to_string();
+    plane.kubectl(&format!("apply -f {root}/base/namespace.yaml -f {root}/agents/namespace.yaml"));
+    assert!(plane.create(&[monitoring_of_gke()], "").status.success());
+    plane.kubectl("wait --for=condition=Established customresourcedefinitions --all");
+    let all = files(&manifests());
+    let overlays: Vec<_> = all.iter().filter(|it| it.ends_with("kustomization.yaml")).collect();
+    for overlay in &overlays {
+        let folder = overlay.parent().expect("a folder").display();
+        plane.kubectl(&format!("apply --dry-run=server --validate=strict -k {folder}"));
+    }
+    println!("{} overlays", overlays.len());
+    plane.kubectl(&format!("apply -k {root}/example"));
+    plane.kubectl(&format!("apply -k {root}/example/agents"));
+    // Their namespace takes restricted pods alone.
+    wait_for("the coordinators' pods", || {
+        plane.kubectl("-n steading get pods -o name").lines().count() == 3
+    });
+
+    let coordinator = "--as=system:serviceaccount:steading:steading";
+    for (what, may) in [
+        ("create pods -n steading-agents", true),
+        ("patch secrets/agent-token -n steading-agents", true),
+        ("get secrets/other -n steading-agents", false),
+        ("create secrets -n steading-agents", false),
+        ("create pods --subresource=exec -n steading-agents", false),
+        ("patch podtemplates -n steading-agents", false),
+        ("create pods -n steading", false),
+    ] {
+        let answer = plane.try_kubectl(&format!("auth can-i {what} {coordinator}"));
+        assert_eq!(answer.status.success(), may, "{what}");
+    }
+    let of_node = json!([{"name": "all", "hostPath": {"path": "/"}}]);
+    for (key, value, why) in
+        [("hostUsers", json!(true), "hostUsers: false"), ("volumes", of_node, "no path")]
+    {
+        let mut spec = json!({"hostUsers": false, "containers": [{"name": "a", "image": "a"}]});
+        spec[key] = value;
+        let metadata = json!({"name": "a", "namespace": AGENTS});
+        let pod = [json!({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec})];
+        wait_for(&format!("a pod with {key} to be refused"), || {
+            let answer = plane.create(&pod, &format!("--dry-run=server {coordinator}"));
+            String::from_utf8_lossy(&answer.stderr).contains(why)
+        });
+    }
+}
+
+#[test]
+fn a_pool_grows_and_shrinks_while_its_leader_is_killed_ten_times() {
+    let each = number("STEADING_PODS", 20).div_ceil(WAVES);
+    let pods = each * WAVES;
+    let files = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: files, maximum: files }).expect("more files");
+    let settings = format!("slots=1 max={pods} idle-seconds=2");
+    let Some(mut story) = Story::begin(COORDINATORS, Agents::Simulated, &settings) else { return };
+    story.plane.add_nodes("agents", pods);
+    let legs: Vec<usize> = (0..each).collect();
+    let pipeline = format!(
+        "on: push\njobs:\n  leg:\n    runs-on: ubuntu-latest\n    strategy: {{matrix: {{leg: {legs:?}}}}}\n    \
+         steps: [{{run: 'true'}}]\n"
+    );
+    let project = story.farm.farm().project("wave", &pipeline, &[]);
+
+    let (began, mut runs, mut asked) = (Instant::now(), Vec::new(), Vec::new());
+    for wave in 0..WAVES {
+        let (leader, before, submitted) = (story.farm.leader(), story.made(), Instant::now());
+        runs.push(story.farm.submit(&project));
+        if wave % 2 == 1 {
+            story.wait_for("a pod more", |story| story.made() > before);
+            story.kill(leader);
+        }
+        story.wait_for("the wave's jobs to start", |story| story.started() >= (wave + 1) * each);
+        let last = story.kubelet.pods().values().map(|pod| pod.asked).max().expect("pods");
+        asked.extend((wave % 2 == 0).then(|| last - submitted));
+    }
+    let up = began.elapsed();
+    story.wait_for("all to be ready", |story| story.pool("agents")["ready"] == pods);
+    for (wave, run) in runs.iter().enumerate() {
+        let (leader, before) = (story.farm.leader(), story.there());
+        let run = run.trim_start_matches("run-").parse().expect("a number");
+        story.kubelet.nodes.work.ends.send_replace(run);
+        if wave % 2 == 1 {
+            story.wait_for("a pod less", |story| story.there() < before);
+            story.kill(leader);
+        }
+        story.wait_for("the wave's pods to go", |story| story.there() <= pods - (wave + 1) * each);
+    }
+    println!(
+        "{pods} agents in {} pods: up in {up:.0?}, down in {:.0?}; {each} pods asked for within {asked:.1?}",
+        story.made(),
+        began.elapsed() - up,
+    );
+    wait_for_success(&story.farm, &runs);
+    assert!(story.kubelet.pods().values().all(|pod| !pod.was_busy), "a busy agent was ended");
+    assert_eq!(story.started(), pods, "a job was started twice");
+    story.ends_empty();
+    assert!(asked.iter().all(|took| *took <= ASKED_MAX), "{asked:?}");
+}
+
+#[test]
+fn jobs_of_a_spot_machine_that_is_taken_go_to_the_pool_that_takes_over() {
+    let settings = format!("slots={} idle-seconds=2 fallback-seconds=2", pod::JOBS);
+    let Some(story) = Story::begin(1, Agents::Real, &settings) else { return };
+    let (plane, started) = (&story.plane, story.farm.farm().dir().join("started"));
+    plane.add_nodes("agents", 1);
+    let run = pod::submit(&story.farm);
+    let spot = agent_of(&wait_for_lines(&started, pod::JOBS)[0]);
+
+    // The next pod needs another token.
+    let token = || {
+        plane.kubectl(&format!("-n {AGENTS} get secret agent-token -o jsonpath={{.data.token}}"))
+    };
+    let (old, tokens) = (token(), story.farm.stead(&["token", "list", "--json"]));
+    let tokens = tokens.lines().filter(|line| line.contains("coordinator:pools"));
+    let tokens: Vec<Value> = tokens.map(|line| serde_json::from_str(line).expect("JSON")).collect();
+    assert_eq!(tokens.len(), 1);
+    story.farm.stead(&["token", "revoke", tokens[0]["id"].as_str().expect("an id")]);
+    wait_for("another token", || token() != old);
+
+    plane.kubectl("cordon agents-0");
+    let noticed = crate::spot::now_ns();
+    story.kubelet.shut_down(&spot);
+    story.wait_for("the failed pod to go", |story| story.kubelet.pods()[&spot].is_gone);
+    pod::were_handed_back(&story.farm, &run, noticed);
+    let why = "so `reports` takes over: 0/1 nodes are available";
+    story.wait_for("a reason", |story| story.farm.stead(&["status"]).contains(why));
+    println!("{}", story.farm.stead(&["agents"]));
+    story.shows(r#"steading_pool_jobs_queued{pool="agents"} 16"#);
+    story.shows(r#"steading_pool_pods{pool="reports",state="starting"} 1"#);
+    story.shows(r#"steading_pool_pods_wanted{pool="agents"} 1"#);
+    story.shows(r#"steading_pool_pending_seconds{pool="agents"}"#);
+    plane.add_nodes("reports", 1);
+    let stays = agent_of(&wait_for_lines(&started, 2 * pod::JOBS)[pod::JOBS]);
+    for (name, pool, window_ms) in
+        [(&spot, "agents-", pod::WINDOW_MS), (&stays, "reports-", 3_599_000)]
+    {
+        let pod = story.kubelet.pods()[name].clone();
+        assert!(
+            name.starts_with(pool) && pod.args.contains(&format!("--leave-window-ms={window_ms}"))
+        );
+        assert!(Duration::from_millis(window_ms) < pod.grace);
+    }
+
+    // Neither a slip nor a new template ends what runs.
+    story.set("reports", "max=many");
+    story.wait_for("a reason", |story| {
+        story.farm.stead(&["status"]).contains("is `many`, want a number")
+    });
+    story.shows("steading_pools_failing 1");
+    story.set("reports", "max=1 labels=new");
+    story.wait_for("a drain", |story| story.pool("reports")["draining"] == 1);
+    assert!(!story.kubelet.pods()[&stays].is_deleted);
+    std::fs::write(story.farm.farm().dir().join("go"), "").expect("let the jobs end");
+    wait_for_success(&story.farm, &[run]);
+    assert_eq!(wait_for_lines(&started, 0).len(), 2 * pod::JOBS);
+    story.ends_empty();
+}
+
+/// A farm whose leader keeps the pools of GKE, which are empty and have no nodes.
+struct Story {
+    kubelet: Kubelet,
+    farm: Cluster,
+    plane: ControlPlane,
+}
+
+impl Story {
+    fn begin(coordinators: usize, agents: Agents, settings: &str) -> Option<Self> {
+        let plane = ControlPlane::start()?;
+        for overlay in ["example", "gke/agents"] {
+            plane.kubectl(&format!("apply -k {}", manifests().join(overlay).display()));
+        }
+        let setting =
+            plane.account("coordinator", &plane.kubectl("-n steading create token steading"));
+        let server = format!("--kubernetes={}", setting.server.expect("a server"));
+        let account =
+            format!("--kubernetes-account={}", setting.account.expect("a folder").display());
+        let farm = Cluster::without_agents(STEAD, coordinators);
+        let mut story = Self { kubelet: Kubelet::start(&plane, &farm, agents), farm, plane };
+        for pool in ["agents", "reports"] {
+            story.set(pool, &format!("min=0 {settings}"));
+        }
+        story.farm.restart_with(&["--pools", AGENTS, &server, &account, "--metrics=127.0.0.1:0"]);
+        story.wait_for("the pools", |story| story.pool("agents")["min"] == 0);
+        Some(story)
+    }
+
+    fn set(&self, pool: &str, settings: &str) {
+        let settings = format!(" {settings}").replace(' ', " steading.dev/");
+        self.plane
+            .kubectl(&format!("-n {AGENTS} annotate --overwrite podtemplate {pool}{settings}"));
+    }
+
+    fn kill(&mut self, leader: usize) {
+        self.farm.kill_9(leader);
+        self.farm.start_coordinator(leader);
+        self.farm.wait_until_whole();
+    }
+
+    /// Pods that there ever were.
+    fn made(&self) -> usize {
+        self.kubelet.pods().len()
+    }
+
+    fn there(&self) -> usize {
+        self.kubelet.pods().values().filter(|pod| !pod.is_gone).count()
+    }
+
+    fn started(&self) -> usize {
+        self.kubelet.nodes.work.started.load(Ordering::SeqCst)
+    }
+
+    /// What `stead status` says of it.
+    fn pool(&self, name: &str) -> Value {
+        let status: Value =
+            serde_json::from_str(&self.farm.stead(&["status", "--json"])).unwrap_or_default();
+        let mut pools = status["pools"].as_array().into_iter().flatten();
+        pools.find(|pool| pool["name"] == name).cloned().unwrap_or_default()
+    }
+
+    /// Waits until the metrics of the first coordinator have this.
+    fn shows(&self, series: &str) {
+        let log = self.farm.farm().log("c0");
+        let address = log
+            .lines()
+            .find_map(|it| it.strip_prefix("metrics on http://")?.strip_suffix("/metrics"));
+        self.wait_for(series, |_| {
+            let mut stream =
+                std::net::TcpStream::connect(address.expect("it said where")).expect("connect");
+            let mut shown = String::new();
+            stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").expect("ask");
+            stream.read_to_string(&mut shown).is_ok() && shown.contains(series)
+        });
+    }
+
+    /// No pod is left, and nobody waits for an agent.
+    fn ends_empty(&self) {
+        self.wait_for("all pods to go", |story| story.there() == 0);
+        assert_eq!(self.plane.kubectl(&format!("-n {AGENTS} get pods -o name")), "");
+        self.wait_for("all agents to be gone", |story| {
+            let agents = story.farm.stead(&["agents", "--json"]);
+            !agents.is_empty() && agents.lines().all(|agent| agent.contains(r#""state":"gone""#))
+        });
+        self.wait_for("all to be well", |story| story.farm.output(&["status"]).status.success());
+    }
+
+    fn wait_for(&self, what: &str, condition: impl Fn(&Self) -> bool) {
+        let holds = holds_in_time(|| condition(self));
+        assert!(holds, "waited for {what}:\n{}{}", self.farm.stead(&["status"]), self.farm.logs());
+    }
+}
+
+/// Of a line that a job wrote.
+fn agent_of(line: &str) -> String {
+    line.split(' ').next().expect("a name").to_owned()
+}
+
+/// A kind that only GKE has. What its objects may say is not looked at here.
+fn monitoring_of_gke() -> Value {
+    let schema = json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true});
+    json!({
+        "apiVersion": "apiextensions.k8s.io/v1",
+        "kind": "CustomResourceDefinition",
+        "metadata": {"name": "clusterpodmonitorings.monitoring.googleapis.com"},
+        "spec": {
+            "group": "monitoring.googleapis.com",
+            "scope": "Cluster",
+            "names": {"kind": "ClusterPodMonitoring", "plural": "clusterpodmonitorings"},
+            "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}}],
+        },
+    })
+}
