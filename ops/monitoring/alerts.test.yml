@@ -4,6 +4,33 @@ evaluation_interval: 1m
 tests:
   - interval: 1m
     input_series:
+      - {series: 'steading_pool_pending_seconds{pool="agents"}', values: '0+60x14 0+60x4 0x10'}
+      - {series: 'steading_pool_pods{pool="agents",state="starting"}', values: '1x19 0x10'}
+      # It grows all the time, and each pod comes in time.
+      - {series: 'steading_pool_pending_seconds{pool="reports"}', values: '90x30'}
+      - {series: 'steading_pool_pods{pool="reports",state="starting"}', values: '5x30'}
+      - {series: 'steading_pools_failing', values: '1x14 0x15'}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: SteadingPodsArePending}
+      - eval_time: 11m
+        alertname: SteadingPodsArePending
+        exp_alerts:
+          - exp_labels: {severity: warning, pool: agents}
+            exp_annotations: {summary: 'A pod of pool agents has had no agent for 11m 0s', runbook: ops/runbooks/pools.md}
+      - eval_time: 17m
+        alertname: SteadingPodsArePending
+        exp_alerts:
+          - exp_labels: {severity: warning, pool: agents}
+            exp_annotations: {summary: 'A pod of pool agents has had no agent for 14m 0s', runbook: ops/runbooks/pools.md}
+      - {eval_time: 21m, alertname: SteadingPodsArePending}
+      - eval_time: 12m
+        alertname: SteadingPoolsFail
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations: {summary: 'The leader cannot keep the pools as they should be', runbook: ops/runbooks/pools.md}
+      - {eval_time: 20m, alertname: SteadingPoolsFail}
+  - interval: 1m
+    input_series:
       - {series: 'steading_leader{instance="a"}', values: '1 0x5 1x20'}
       - {series: 'steading_leader{instance="b"}', values: '0x26'}
     alert_rule_test:

@@ -79,6 +79,20 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} takes no jobs'
           runbook: ops/runbooks/agent.md
+      # A pod that gets no agent is replaced after a while, and the next one waits anew.
+      - alert: SteadingPodsArePending
+        expr: 'max by (pool) (max_over_time(steading_pool_pending_seconds[15m])) > 600 and sum by (pool) (steading_pool_pods{state="starting"}) > 0'
+        labels: {severity: warning}
+        annotations:
+          summary: 'A pod of pool {{ $labels.pool }} has had no agent for {{ $value | humanizeDuration }}'
+          runbook: ops/runbooks/pools.md
+      - alert: SteadingPoolsFail
+        expr: 'max(max_over_time(steading_pools_failing[1m])) > 0'
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The leader cannot keep the pools as they should be'
+          runbook: ops/runbooks/pools.md
       - alert: SteadingMachinesAreTakenAway
         expr: 'sum(increase(steading_preemptions_total[1h])) > 3 and sum(increase(steading_preemptions_total[1h])) > 3 * sum(increase(steading_preemptions_total[1d])) / 24'
         for: 10m

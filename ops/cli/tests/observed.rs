@@ -76,6 +76,8 @@ fn what_alerts_and_the_dashboard_ask_for_is_shown_and_names_no_job() {
         let rare = ["steading_certificate_life_left_ratio"];
         let missing: Vec<_> = asked
             .iter()
+            // Nor are there pools without Kubernetes: their own story looks at these.
+            .filter(|it| !it.starts_with("steading_pool_"))
             .filter(|it| !known.contains(*it) && !rare.contains(&it.as_str()))
             .collect();
         assert!(asked.len() > 5 && missing.is_empty(), "{file}: {missing:?}");
