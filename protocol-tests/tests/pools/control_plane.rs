@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::Output;
+use std::process::{Command, Output};
 
 use serde_json::{Value, json};
 use steading_coordinator::PoolsSetting;
@@ -70,13 +70,20 @@ impl ControlPlane {
 
     /// The same, however it ends.
     pub(super) fn try_kubectl(&self, line: &str) -> Output {
-        self.command(line).output().expect("kubectl runs")
+        self.commands()(line).output().expect("kubectl runs")
     }
 
-    pub(super) fn command(&self, line: &str) -> std::process::Command {
-        let own = ["--kubeconfig=config", "--cache-dir=cache"];
-        let words: Vec<&str> = own.into_iter().chain(line.split_whitespace()).collect();
-        self.folder.command("kubectl", &self.programs.join("kubectl"), &words)
+    /// What makes commands of kubectl of their words.
+    pub(super) fn commands(&self) -> impl Fn(&str) -> Command + use<> {
+        let (kubectl, folder) = (self.programs.join("kubectl"), self.folder.dir().to_owned());
+        move |line| {
+            let mut command = Command::new(&kubectl);
+            command
+                .args(["--kubeconfig=config", "--cache-dir=cache"])
+                .args(line.split_whitespace());
+            command.current_dir(&folder);
+            command
+        }
     }
 
     /// Makes objects, as `kubectl create` with these words more does.

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader};
 use std::path::PathBuf;
-use std::process::{Child, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -15,16 +15,11 @@ use nix::unistd::Pid;
 use serde_json::{Value, json};
 use steading_coordinator::Kubernetes;
 use steading_protocol_tests::cluster::Cluster;
-use tokio::runtime::Runtime;
+use tokio::runtime::{Handle, Runtime};
 use tokio_util::sync::CancellationToken;
 
 use super::control_plane::{AGENTS, ControlPlane};
 use super::simulated::{self, Work};
-
-/// A line for each change of a pod.
-const EVENTS: &str = "jsonpath={.type}|{.object.metadata.name}|{.object.spec.nodeName}|\
-    {.object.metadata.deletionTimestamp}|{.object.spec.terminationGracePeriodSeconds}|\
-    {.object.spec.containers[0].args}{\"\\n\"}";
 
 /// Before a container that failed is started again. A real kubelet waits longer.
 const RESTART: Duration = Duration::from_secs(1);
@@ -37,7 +32,6 @@ pub(super) enum Agents {
 }
 
 pub(super) struct Kubelet {
-    watch: Child,
     pub(super) nodes: Arc<Nodes>,
     _runtime: Runtime,
 }
@@ -78,16 +72,10 @@ impl Kubelet {
             work: Work::default(),
             pods: Mutex::default(),
         });
-        let mut watch =
-            plane.command(&format!("-n {AGENTS} get pods --watch --output-watch-events"));
-        let mut watch = watch.args(["-o", EVENTS]).stdout(Stdio::piped()).spawn().expect("kubectl");
-        let lines = BufReader::new(watch.stdout.take().expect("a pipe")).lines();
-        let (heard, handle) = (Arc::clone(&nodes), runtime.handle().clone());
-        // Ends with kubectl.
-        std::thread::spawn(move || {
-            lines.map_while(Result::ok).for_each(|it| heard.hear(&it, &handle))
-        });
-        Self { watch, nodes, _runtime: runtime }
+        let (kubectl, watching) = (plane.commands(), Arc::clone(&nodes));
+        let handle = runtime.handle().clone();
+        std::thread::spawn(move || watching.watch(kubectl, &handle));
+        Self { nodes, _runtime: runtime }
     }
 
     /// All that there ever were, by name.
@@ -101,22 +89,38 @@ impl Kubelet {
     }
 }
 
-impl Drop for Kubelet {
-    fn drop(&mut self) {
-        let _ = self.watch.kill();
-        let _ = self.watch.wait();
-    }
-}
-
 impl Nodes {
-    fn hear(self: &Arc<Self>, line: &str, runtime: &tokio::runtime::Handle) {
-        let fields: Vec<&str> = line.split('|').collect();
-        let [event, name, node, deleted, grace_s, args] = fields[..] else { return };
+    /// Hears of every change of a pod, until the control plane ends. A watch that it cuts off is taken up again.
+    fn watch(self: &Arc<Self>, kubectl: impl Fn(&str) -> Command, runtime: &Handle) {
+        let mut version = "0".to_owned();
+        loop {
+            let path =
+                format!("/api/v1/namespaces/{AGENTS}/pods?watch=1&resourceVersion={version}");
+            let mut watch = kubectl(&format!("get --raw {path}"));
+            let mut watch = watch.stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
+            let Ok(watch) = &mut watch else { return };
+            let lines = BufReader::new(watch.stdout.take().expect("a pipe")).lines();
+            for event in lines.map_while(|line| serde_json::from_str::<Value>(&line.ok()?).ok()) {
+                let changed = event["object"]["metadata"]["resourceVersion"].as_str();
+                changed.unwrap_or_else(|| panic!("{event}")).clone_into(&mut version);
+                self.hear(&event, runtime);
+            }
+            if !watch.wait().is_ok_and(|status| status.success()) {
+                return;
+            }
+        }
+    }
+
+    fn hear(self: &Arc<Self>, event: &Value, runtime: &Handle) {
+        let (metadata, spec) = (&event["object"]["metadata"], &event["object"]["spec"]);
+        let name = metadata["name"].as_str().expect("a name");
         let mut pods = self.pods.lock().expect("nobody panicked");
         let pod = pods.entry(name.to_owned()).or_insert_with(|| Pod {
             asked: Instant::now(),
-            args: serde_json::from_str(args).expect("arguments"),
-            grace: Duration::from_secs(grace_s.parse().expect("seconds")),
+            args: serde_json::from_value(spec["containers"][0]["args"].clone()).expect("arguments"),
+            grace: Duration::from_secs(
+                spec["terminationGracePeriodSeconds"].as_u64().expect("seconds"),
+            ),
             is_gone: false,
             is_deleted: false,
             was_busy: false,
@@ -124,12 +128,14 @@ impl Nodes {
             jobs: Arc::default(),
             term: CancellationToken::new(),
         });
-        pod.is_gone = event == "DELETED";
-        if (pod.is_gone || !deleted.is_empty()) && !std::mem::replace(&mut pod.is_deleted, true) {
+        pod.is_gone = event["type"] == "DELETED";
+        if (pod.is_gone || metadata["deletionTimestamp"].is_string())
+            && !std::mem::replace(&mut pod.is_deleted, true)
+        {
             pod.was_busy = pod.jobs.load(Ordering::SeqCst) > 0;
             pod.term.cancel();
         }
-        if !node.is_empty() && !std::mem::replace(&mut pod.is_started, true) {
+        if spec["nodeName"].is_string() && !std::mem::replace(&mut pod.is_started, true) {
             runtime.spawn(Arc::clone(self).run(name.to_owned(), pod.clone()));
         }
     }

@@ -186,6 +186,27 @@ fn jobs_of_a_spot_machine_that_is_taken_go_to_the_pool_that_takes_over() {
     story.ends_empty();
 }
 
+#[test]
+fn who_is_refused_by_kubernetes_says_so_and_goes_on_when_that_is_mended() {
+    let Some(story) = Story::begin(1, Agents::Simulated, "idle-seconds=2") else { return };
+    let kubectl = |line: &str| story.plane.kubectl(&format!("-n {AGENTS} {line}"));
+    let says = |why: &str| story.wait_for(why, |story| story.farm.stead(&["status"]).contains(why));
+    story.plane.add_nodes("agents", 1);
+    kubectl("create quota none --hard=pods=0");
+    story.set("agents", "min=1");
+    says("pool `agents`: a pod was not made: pods \"agents-");
+    kubectl("delete secret agent-token");
+    says("the pools are not kept: read the agents' token: secrets \"agent-token\" not found");
+    kubectl("delete rolebinding pools");
+    says("the pools are not kept: list the templates: podtemplates is forbidden");
+    kubectl("delete quota none");
+    story.plane.kubectl(&format!("apply -k {}", manifests().join("agents").display()));
+    says("pool `agents`: 1 ready, 1 wanted");
+    // A pool that is no more takes its pods along.
+    kubectl("delete podtemplate agents");
+    story.ends_empty();
+}
+
 /// A farm whose leader keeps the pools of GKE, which are empty and have no nodes.
 struct Story {
     kubelet: Kubelet,

@@ -186,6 +186,7 @@ fn older_pods_are_replaced_by_turns_and_not_while_new_ones_do_not_come() {
          0s  pod p-5 scheduled
          0s  plan                    -> nothing
          9m  plan                    -> nothing
+         9m  retire-agent agent-2
          9m  agent p-5
          9m  plan                    -> drain p-3",
     );
