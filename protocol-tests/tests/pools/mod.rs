@@ -34,12 +34,14 @@ fn all_manifests_are_applied_without_a_warning_and_give_few_rights() {
     assert!(plane.create(&[monitoring_of_gke()], "").status.success());
     plane.kubectl("wait --for=condition=Established customresourcedefinitions --all");
     let all = files(&manifests());
-    let overlays: Vec<_> = all.iter().filter(|it| it.ends_with("kustomization.yaml")).collect();
+    let is_overlay = |text: String| text.contains("\nkind: Kustomization\n");
+    let overlays: Vec<_> =
+        all.iter().filter(|it| std::fs::read_to_string(it).is_ok_and(is_overlay)).collect();
     for overlay in &overlays {
         let folder = overlay.parent().expect("a folder").display();
         plane.kubectl(&format!("apply --dry-run=server --validate=strict -k {folder}"));
     }
-    println!("{} overlays", overlays.len());
+    assert!(overlays.len() >= 8, "{overlays:?}");
     plane.kubectl(&format!("apply -k {root}/example"));
     plane.kubectl(&format!("apply -k {root}/example/agents"));
     // Their namespace takes restricted pods alone.
