@@ -122,6 +122,8 @@ impl Namespaces {
             && made.at.elapsed() < KEPT_MAX
             && made.view == *view
             && made.shown == shown
+            // A mount goes with the folder that it is on, whoever removes that.
+            && !made.mounts.were_any()
         {
             doors.pass()?;
             (self.job, self.made) = (Some(doors), Some(made));

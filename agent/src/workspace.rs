@@ -163,15 +163,24 @@ impl Workspace {
 
     /// The folders that are the job's alone and its steps may write to, each with its mode, and
     /// with what may stay in it because it is the next one.
-    fn of_steps(&self) -> impl Iterator<Item = (PathBuf, u32, &'static str)> {
-        let private = PRIVATE.iter().map(|(folder, _)| (*folder, 0o1777, ""));
-        let tools = [(TOOLS, FOLDER_MODE, "")].into_iter().filter(|_| self.user.is_some());
-        let own = private.chain(tools);
-        [(ABOVE, NAME), (DIR, ""), (TEMP, ""), (HOME, "")]
-            .into_iter()
-            .map(|(folder, kept)| (folder, FOLDER_MODE, kept))
-            .chain(own)
-            .map(|(folder, mode, kept)| (self.root.join(folder), mode, kept))
+    fn of_steps(&self) -> impl Iterator<Item = (PathBuf, u32, &str)> {
+        let tools = self.user.map(|_| (TOOLS, ""));
+        let own = [(ABOVE, NAME), (DIR, ""), (TEMP, ""), (HOME, "")].into_iter().chain(tools);
+        let own = own.map(|(folder, kept)| (self.root.join(folder), FOLDER_MODE, kept));
+        own.chain(PRIVATE.iter().flat_map(|(folder, at)| self.private(folder, at)))
+    }
+
+    /// What the job has instead of the machine's folder `at`. Where its own folders lie in that one, they
+    /// are mounted in this one: the way there stays, or the next job could not have the same mounts.
+    fn private(&self, folder: &str, at: &str) -> Vec<(PathBuf, u32, &str)> {
+        let way = self.root.strip_prefix(at).ok().and_then(Path::to_str);
+        let way = way.filter(|_| self.user.is_none()).into_iter().flat_map(|way| way.split('/'));
+        let (mut all, mut folder, mut mode) = (Vec::new(), self.root.join(folder), 0o1777);
+        for next in way.chain([""]) {
+            all.push((folder.clone(), mode, next));
+            (folder, mode) = (folder.join(next), 0o711);
+        }
+        all
     }
 
     /// Makes the folder an empty one of the steps' user, but for what is `kept`.
@@ -357,20 +366,21 @@ impl Workspace {
     pub fn put_shared(&self, name: &str, bytes: &[u8], writable: bool) -> io::Result<PathBuf> {
         let path = self.root.join(FILES).join(name);
         let mode = if writable { 0o600 } else { 0o644 };
-        if writable {
-            remove_tree(&path)?;
-        }
-        let mut file = OpenOptions::new()
-            .create(true)
-            .truncate(true)
-            .write(true)
-            .mode(mode)
-            .custom_flags(O_NOFOLLOW)
-            .open(&path)?;
+        let mut open = OpenOptions::new();
+        open.create(true).create_new(writable).write(true).mode(mode).custom_flags(O_NOFOLLOW);
+        let mut file = match open.open(&path) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                remove_tree(&path)?;
+                open.open(&path)?
+            }
+            file => file?,
+        };
         file.write_all(bytes)?;
         if writable {
             self.own(&path)?;
         } else {
+            // Not before: ext4 sends a file to the disk at once that was cut to nothing and written.
+            file.set_len(bytes.len() as u64)?;
             // Whatever the agent's umask is.
             file.set_permissions(Permissions::from_mode(mode))?;
         }

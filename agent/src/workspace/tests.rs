@@ -32,6 +32,16 @@ fn a_new_job_finds_nothing_of_the_one_before() {
 }
 
 #[test]
+fn a_script_keeps_nothing_of_a_longer_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let job = Workspace::create(dir.path().join("0"), None).unwrap();
+    for script in ["echo one two", "echo", ""] {
+        let file = job.put_shared("script.sh", script.as_bytes(), false).unwrap();
+        assert_eq!(fs::read_to_string(file).unwrap(), script);
+    }
+}
+
+#[test]
 fn nothing_outside_is_opened_for_a_user_of_its_own() {
     let dir = tempfile::tempdir().unwrap();
     let elsewhere = dir.path().join("elsewhere");

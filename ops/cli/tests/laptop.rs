@@ -106,6 +106,26 @@ fn jobs_begin_in_the_order_in_which_they_are_written() {
 }
 
 #[test]
+fn every_job_of_a_project_in_tmp_finds_its_folders_and_nothing_of_the_one_before() {
+    let place = Place::empty();
+    let own = place.path().canonicalize().unwrap().join(".steading/state/agent/work/0");
+    // The second one spoils the way to them.
+    let run = format!(
+        "test -d {0}/w; test ! -e {0}/../left; touch {0}/../left; [ $N != 2 ] || chmod 700 {0}/..",
+        own.display()
+    );
+    let steps = format!("steps: [{{run: '{run}', env: {{N: '${{{{ matrix.n }}}}'}}}}]");
+    let job = "runs-on: ubuntu-latest\n    strategy: {matrix: {n: [1, 2, 3, 4]}}";
+    place.write("p.yml", format!("on: push\njobs:\n  a:\n    {job}\n    {steps}\n"));
+    let unshare = ["--user", "--map-root-user", "--mount", "true"];
+    let has_own = Command::new("unshare").args(unshare).status().is_ok_and(|it| it.success());
+    if !has_own || !own.starts_with("/tmp") {
+        return println!("skipped: it wants a folder in /tmp, and jobs with a /tmp of their own");
+    }
+    place.run(&["run", "p.yml", "--verbose", "--slots", "1"]).ended(0);
+}
+
+#[test]
 fn a_cache_is_restored_where_the_job_has_its_home() {
     let place = Place::empty();
     let mut jobs = String::new();
