@@ -20,6 +20,14 @@ pub struct Coordinator {
     /// or gs://NAME/PREFIX or s3://NAME/PREFIX
     #[arg(long, value_name = "DIR|URL")]
     pub object_store: Option<String>,
+    /// Where the leader writes a backup every hour: a directory that all coordinators see, or
+    /// gs://NAME/PREFIX or s3://NAME/PREFIX. Not the place of --object-store
+    #[arg(long, value_name = "DIR|URL")]
+    pub backup_store: Option<String>,
+    /// An RSA public key (PEM, 2048 to 8192 bits), with which the key that opens submitted secrets is
+    /// sealed into each backup. It is no secret; its private half is kept elsewhere, for `stead restore`
+    #[arg(long, value_name = "FILE")]
+    pub recovery_key_file: Option<PathBuf>,
     /// Find the others through the object store, which makes all coordinators start with the same
     /// arguments: the first one founds the farm, and one that lost its data joins again. Whoever can read
     /// the object store can become a coordinator
