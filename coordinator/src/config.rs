@@ -63,6 +63,18 @@ pub struct Config {
     /// store, which several coordinators cannot share.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub object_store: Option<ObjectStore>,
+    /// Where the leader writes backups. None: it takes none by itself.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup_store: Option<ObjectStore>,
+    /// One backup is taken in each period of so many milliseconds: a second to a day.
+    #[serde(default = "backup_period_ms_default")]
+    pub backup_period_ms: u64,
+    /// An RSA public key, PEM, which seals the key for secrets into each of these backups.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub recovery_key_file: Option<PathBuf>,
+    /// For how long an upgrade can be taken back once the last coordinator has it, milliseconds.
+    #[serde(default = "upgrade_grace_ms_default")]
+    pub upgrade_grace_ms: u64,
     /// Where other coordinators reach this one. None: as it was told before, or nowhere,
     /// and then it stays alone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -135,15 +147,15 @@ impl ObjectStore {
         }
     }
 
-    fn validate(&self) -> anyhow::Result<()> {
+    fn validate(&self, name: &str) -> anyhow::Result<()> {
         match (&self.directory, &self.bucket) {
             (Some(dir), None) if dir.as_os_str().is_empty() || !self.prefix.is_empty() => {
-                bail!("`object_store` wants a directory's path, and no prefix beside it")
+                bail!("`{name}` wants a directory's path, and no prefix beside it")
             }
             (Some(_), None) => Ok(()),
             (None, Some(url)) if url.starts_with("gs://") || url.starts_with("s3://") => Ok(()),
-            (None, Some(url)) => bail!("`object_store.bucket` is `{url}`, want gs://… or s3://…"),
-            _ => bail!("`object_store` wants either `directory` or `bucket`"),
+            (None, Some(url)) => bail!("`{name}.bucket` is `{url}`, want gs://… or s3://…"),
+            _ => bail!("`{name}` wants either `directory` or `bucket`"),
         }
     }
 
@@ -170,6 +182,14 @@ const fn finished_runs_kept_default() -> usize {
 
 const fn ballast_bytes_default() -> u64 {
     64 << 20
+}
+
+const fn backup_period_ms_default() -> u64 {
+    3_600_000
+}
+
+const fn upgrade_grace_ms_default() -> u64 {
+    24 * 3_600_000
 }
 
 const fn feature_level_default() -> u32 {
@@ -200,6 +220,10 @@ impl Config {
             agent_away_ms: agent_away_ms_default(),
             unplaceable_ms: unplaceable_ms_default(),
             object_store: None,
+            backup_store: None,
+            backup_period_ms: backup_period_ms_default(),
+            recovery_key_file: None,
+            upgrade_grace_ms: upgrade_grace_ms_default(),
             advertise: None,
             join: Vec::new(),
             join_token: None,
@@ -244,10 +268,19 @@ impl Config {
         within("segment_bytes", self.segment_bytes, SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX)?;
         within("store_bytes_max", self.store_bytes_max, STORE_BYTES_MIN, u64::MAX)?;
         if let Some(object_store) = &self.object_store {
-            object_store.validate()?;
+            object_store.validate("object_store")?;
         } else if self.discover {
             bail!("`discover` wants `object_store`: coordinators find each other there");
         }
+        if let Some(backup_store) = &self.backup_store {
+            backup_store.validate("backup_store")?;
+            if self.backup_store == self.object_store {
+                bail!("`backup_store` is `object_store`: name a place that is not lost with it");
+            }
+        } else if self.recovery_key_file.is_some() {
+            bail!("`recovery_key_file` wants `backup_store`: it seals what is written there");
+        }
+        within("backup_period_ms", self.backup_period_ms, 1_000, 24 * 3_600_000)?;
         for endpoint in self.advertise.iter().chain(&self.join) {
             check_endpoint(endpoint)?;
         }
@@ -291,6 +324,11 @@ mod tests {
         check(&object_store(r#"{"bucket": "b"}"#), "is `b`, want gs://… or s3://…");
         check(&object_store(r#"{"directory": "/o", "prefix": "p"}"#), "no prefix beside it");
         check(r#"{"data_dir": "/d", "join": ["unix:/a"], "advertise": "unix:/b"}"#, "ok");
+        let twice = r#"{"directory": "/o"}, "backup_store": {"directory": "/o"}"#;
+        check(&object_store(twice), "`backup_store` is `object_store`");
+        check(r#"{"data_dir": "/d", "backup_store": {}}"#, "`backup_store` wants either");
+        check(r#"{"data_dir": "/d", "recovery_key_file": "k"}"#, "wants `backup_store`");
+        check(r#"{"data_dir": "/d", "backup_period_ms": 0}"#, "is 0, want 1000 to");
         check(r#"{"data_dir": "/d", "advertise": "b"}"#, "`b` is no endpoint");
         check(r#"{"data_dir": "/d", "segments": 1}"#, "unknown field `segments`");
     }

@@ -45,14 +45,16 @@ mod run_watch;
 mod secrets;
 mod server;
 mod sessions;
+mod staged;
 mod submission;
 mod unplaceable;
+mod upgrade;
 mod watchdog;
 
 pub use config::{Config, GivenCa, ObjectStore};
 pub use identity::join_cluster;
 pub use leases::{LeaseBook, Look};
-pub use observed::{describe, observe_start};
+pub use observed::{describe, observe_certificate, observe_start};
 pub use pools::{Kubernetes, PoolsSetting};
 pub use retry::keys_to_plan_again;
 

@@ -4,6 +4,9 @@
 use metrics::{Unit, counter, describe_counter, describe_gauge, describe_histogram, histogram};
 use steading_core::{JobStatus, State};
 use steading_model::{RunId, Timestamp};
+use steading_proto::tls::Identity;
+
+use crate::peers::now_ms;
 
 /// What is shown, for whoever reads it.
 pub fn describe() {
@@ -48,6 +51,11 @@ pub fn describe() {
         ),
         ("steading_disk_free_bytes", Unit::Bytes, "Room on the coordinator's disk."),
         ("steading_disk_low", Unit::Count, "Whether it takes no runs for want of room."),
+        (
+            "steading_backup_age_seconds",
+            Unit::Seconds,
+            "Of the newest backup that was read back; without one, of the leader's process.",
+        ),
         (CERTIFICATE, Unit::Count, "Which part of its certificate's life is left."),
     ] {
         describe_gauge!(name, unit, what);
@@ -66,11 +74,17 @@ pub fn describe() {
     describe_histogram!(job, Unit::Seconds, "From a job's last start to its end, by result.");
 }
 
-pub(crate) const CERTIFICATE: &str = "steading_certificate_life_left_ratio";
+const CERTIFICATE: &str = "steading_certificate_life_left_ratio";
 
 /// What is shown of a coordinator that has not started yet.
 pub fn observe_start() {
     metrics::gauge!("steading_coordinator_ready").set(0.0);
+}
+
+/// Shows how much is left of the certificate of this process, an agent's too: one alert is for both.
+pub fn observe_certificate(identity: &Identity) {
+    let now = Timestamp::from_ms(now_ms());
+    metrics::gauge!(CERTIFICATE).set(identity.current().certified.life_left(now));
 }
 
 /// A run has ended, with all that it needed.

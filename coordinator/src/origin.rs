@@ -6,6 +6,7 @@
 //! healthy. A replica that has seen its group's origin once expects it for ever after.
 
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use steading_cas::{Front, Origin, OriginError};
@@ -17,6 +18,9 @@ use crate::replica::{FIRST_REPLICA, Membership, Replica};
 
 /// In the data directory: this group's origin was seen.
 const SEEN: &str = "origin-seen";
+
+/// How long an origin may take to show that it is there.
+const ANSWER_MAX: Duration = Duration::from_secs(3);
 
 /// Checks that the origin, if there is one, is the group's, and makes it so for the first
 /// replica of a new group.
@@ -112,5 +116,21 @@ pub(crate) async fn check(origin: &Origin, cluster: &str) -> Result<(), OriginEr
             place: origin.place().to_owned(),
             cluster: cluster.to_owned(),
         }),
+    }
+}
+
+/// Whether the origin, if there is one, answers just now.
+///
+/// # Errors
+///
+/// Why not, as it is said of a coordinator.
+pub(crate) async fn is_usable(front: &Front, cluster: &str) -> Result<(), String> {
+    let Some(origin) = front.origin() else { return Ok(()) };
+    match tokio::time::timeout(ANSWER_MAX, origin.is_adopted(cluster)).await {
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(error)) => {
+            Err(format!("its object store cannot be used: {:#}", anyhow::Error::from(error)))
+        }
+        Err(_) => Err("its object store does not answer".to_owned()),
     }
 }

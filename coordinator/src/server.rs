@@ -34,7 +34,8 @@ use crate::readers::{self};
 use crate::replica::{DirLock, Notice, ReplicaThread};
 use crate::run_watch;
 use crate::{
-    away, caches, discovery, expiry, group, kept_logs, origin, retention, unplaceable, watchdog,
+    away, caches, discovery, expiry, group, kept_logs, origin, retention, staged, unplaceable,
+    upgrade, watchdog,
 };
 
 use failure::Failure;
@@ -106,6 +107,7 @@ impl Coordinator {
         }
         coordinator.start_tasks(notices, outbound);
         coordinator.keep_pools();
+        coordinator.start_upkeep();
         // What the log holds is applied before the first question is answered: an agent
         // that comes back must not hear that its lease is not known. One of several must
         // be heard for that, so it serves at once, and says that it does not lead.
@@ -344,6 +346,22 @@ impl Coordinator {
         let Parts { replica, sessions, secured, pools: told, .. } = self.parts.clone();
         let pools = Pools { setting, replica, sessions, secured, told };
         self.task("pools", pools.run(self.stop.clone()));
+    }
+
+    /// What looks after a farm over days and months.
+    fn start_upkeep(&self) {
+        let (parts, stop) = (&self.parts, || self.stop.clone());
+        let replica = || parts.replica.clone();
+        if parts.peers.is_some() {
+            let Config { feature_level, upgrade_grace_ms, .. } = self.config;
+            self.task("upgrade", upgrade::run(replica(), feature_level, upgrade_grace_ms, stop()));
+        }
+        if let Some(backups) = parts.backups.clone() {
+            self.task("backups", backups.run(replica(), stop()));
+        }
+        if let Some(origin) = parts.documents.front().origin() {
+            self.task("staged files", staged::sweep(origin.clone(), replica(), stop()));
+        }
     }
 
     fn task(

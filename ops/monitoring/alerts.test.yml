@@ -138,6 +138,18 @@ tests:
       - {eval_time: 15m, alertname: SteadingCoordinatorIsNotReady}
   - interval: 1m
     input_series:
+      - {series: 'steading_backup_age_seconds{instance="a"}', values: '0+60x140 0+60x20'}
+      - {series: 'steading_backup_age_seconds{instance="b"}', values: '0x160'}
+    alert_rule_test:
+      - {eval_time: 119m, alertname: SteadingBackupIsOld}
+      - eval_time: 130m
+        alertname: SteadingBackupIsOld
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations: {summary: 'There was no backup for 2h 10m 0s', runbook: ops/runbooks/backup-old.md}
+      - {eval_time: 145m, alertname: SteadingBackupIsOld}
+  - interval: 1m
+    input_series:
       - {series: 'steading_agents{instance="a", state="away"}', values: '2x15 0x20'}
     alert_rule_test:
       - eval_time: 12m

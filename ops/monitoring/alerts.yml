@@ -37,6 +37,13 @@ groups:
         annotations:
           summary: '{{ $value }} of the coordinators do not answer'
           runbook: ops/runbooks/voter-missing.md
+      - alert: SteadingBackupIsOld
+        expr: 'max(steading_backup_age_seconds) > 2 * 3600'
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'There was no backup for {{ $value | humanizeDuration }}'
+          runbook: ops/runbooks/backup-old.md
       - alert: SteadingDiskIsSlow
         expr: 'histogram_quantile(0.99, sum by (instance, le) (rate(steading_log_sync_seconds_bucket[5m]))) > 0.5 and sum by (instance) (increase(steading_log_sync_seconds_count[5m])) > 20'
         for: 5m

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use nix::sys::signal::Signal;
 use steading_protocol_tests::cluster::{AGENTS, COORDINATORS, Cluster};
-use steading_protocol_tests::farm::{skipped, wait_for};
+use steading_protocol_tests::farm::{Farm, skipped, wait_for};
 use steading_protocol_tests::jobs::{Load, LongJobs, running_jobs, short_project};
 use steading_protocol_tests::small_disk::{self, SmallDisk, mount_small};
 
@@ -43,7 +43,10 @@ fn a_new_version_takes_the_place_of_the_old_one_under_jobs() {
     }
     upgrade(&mut farm, 1);
     assert_eq!(farm.probe(0), too_early);
-    // Back, for the new one displeased: that works as long as one of the old ones is there.
+    let refused = farm.output(&["cluster", "commit-upgrade"]);
+    let said = String::from_utf8_lossy(&refused.stderr);
+    assert!(!refused.status.success() && said.contains("knows no later feature level"), "{said}");
+    // Back, for the new one displeased.
     farm.terminate(0);
     farm.start_coordinator(0);
     farm.wait_until_whole();
@@ -54,7 +57,12 @@ fn a_new_version_takes_the_place_of_the_old_one_under_jobs() {
     assert_eq!(farm.probe(1), too_early);
 
     upgrade(&mut farm, 0);
-    wait_for("the feature level to be raised", || farm.status()["feature_level"] == NEXT_LEVEL);
+    wait_for("all to say what they know", || !farm.status()["upgrade"].is_null());
+    assert_eq!(farm.probe(farm.leader()), too_early);
+    for _twice in 0..2 {
+        let said = farm.stead(&["cluster", "commit-upgrade"]);
+        assert!(said.contains(&format!("is at feature level {NEXT_LEVEL}")), "{said}");
+    }
     wait_for("what is new to be accepted", || farm.probe(farm.leader()) == "accepted");
     load.wait_for(&farm, 1);
 
@@ -73,6 +81,41 @@ fn a_new_version_takes_the_place_of_the_old_one_under_jobs() {
     let done = load.finish(&farm);
     assert!(done.refused.is_empty(), "{:?}", done.refused);
     jobs.finish(&farm);
+}
+
+#[test]
+fn an_upgrade_is_committed_a_day_later_or_when_it_was_told_to() {
+    const DAY_MS: u64 = 24 * 3_600_000;
+    let now_ms = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
+    // A shorter grace counts from the same moment, which outlives the process.
+    for (setting, grace_ms) in [("--config=grace.json", 3_000), ("--commit-upgrades", 0)] {
+        let farm = Farm::new(STEAD);
+        let grace = format!(r#"{{"data_dir": "-", "upgrade_grace_ms": {grace_ms}}}"#);
+        std::fs::write(farm.dir().join("grace.json"), grace).unwrap();
+        let at = farm.endpoint();
+        let status = || {
+            let out = farm.stead(&["cluster", "status", "--json", "--coordinator", &at]);
+            serde_json::from_slice::<serde_json::Value>(&out.stdout).unwrap_or_default()
+        };
+        let start_next = |more: &[&str]| {
+            let words =
+                [&["coordinator", "--data-dir", "coordinator", "--listen", &at], more].concat();
+            farm.spawn_as(Path::new(NEXT), "coordinator", &words, false)
+        };
+        let old = farm.coordinator();
+        wait_for("it to say what it knows", || status()["members"][0]["feature_level"] == LEVEL);
+        old.terminate();
+
+        let (before_ms, new) = (now_ms(), start_next(&[]));
+        wait_for("the upgrade to be pending", || !status()["upgrade"].is_null());
+        let since_ms = status()["upgrade"]["commit_ms"].as_u64().unwrap() - DAY_MS;
+        assert!((before_ms..=now_ms()).contains(&since_ms), "{}", status());
+        new.terminate();
+
+        let _new = start_next(&[setting]);
+        wait_for("the upgrade to be committed", || status()["feature_level"] == NEXT_LEVEL);
+        assert!(now_ms() >= since_ms + grace_ms, "too early");
+    }
 }
 
 #[test]

@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use steading_model::Timestamp;
 use steading_model::limits::NAME_BYTES_MAX;
 
 use crate::effect::Rejection;
@@ -32,6 +33,13 @@ impl State {
     /// alone and has no address.
     pub fn feature_level_known(&self) -> Option<u32> {
         self.present().map(|replica| replica.level).min()
+    }
+
+    /// The later level that all replicas know, and when the last one that did not was upgraded or left.
+    /// None for a new group: it has no earlier version to go back to.
+    pub fn pending_upgrade(&self) -> Option<(u32, Timestamp)> {
+        let known = self.feature_level_known().filter(|known| *known > self.feature_level())?;
+        Some((known, self.meta.upgraded?))
     }
 
     /// Whether all replicas hash the same into the chain, as far as `replica` can tell, whose
@@ -65,6 +73,7 @@ impl State {
             return Err(Rejection::FeatureLevel { level, current: self.feature_level() });
         }
         self.meta.level = level;
+        self.meta.upgraded.take_if(|_| level == known);
         self.begin_chain();
         Ok(())
     }
@@ -142,7 +151,7 @@ impl State {
             Some(known) if known.endpoint == endpoint && known.level == level => return Ok(()),
             Some(known) => {
                 let row = Replica { endpoint, level, version: turn.version, ..known.clone() };
-                self.set_replica(row);
+                self.set_replica(turn, row);
             }
             // Never given out; and what is counted from must not be somebody's choice.
             None if id == 0 || id > self.meta.counters.replica.max(FOUNDER) => {
@@ -171,14 +180,19 @@ impl State {
         let forced = known.forced || force;
         let row = Replica { removed: true, forced, version: turn.version, ..known.clone() };
         self.retire_authority(turn, &row.storage_id);
-        self.set_replica(row);
+        self.set_replica(turn, row);
         Ok(())
     }
 
-    fn set_replica(&mut self, row: Replica) {
-        let was_of_one_version = self.is_of_one_version();
+    fn set_replica(&mut self, turn: &Turn, row: Replica) {
+        let (was_of_one_version, knew) = (self.is_of_one_version(), self.feature_level_known());
         let id = row.id;
         self.replicas.set(&id, Some(Arc::new(row)));
+        let knows = self.feature_level_known();
+        if knows != knew {
+            let is_upgrade = knew.is_some() && knows > Some(self.feature_level());
+            self.meta.upgraded = is_upgrade.then_some(turn.now);
+        }
         // What the last one of another version hashed, or sent to others, is not comparable.
         if !was_of_one_version && self.is_of_one_version() {
             self.begin_chain();
@@ -203,7 +217,7 @@ impl State {
             forced: false,
             version: turn.version,
         };
-        self.set_replica(row);
+        self.set_replica(turn, row);
     }
 
     /// Forgets the replica that was removed first, where the table is full.

@@ -71,9 +71,11 @@ pub(crate) struct Meta {
     pub(crate) level: u32,
     /// As in [`State::chain_from`].
     pub(crate) chain_from: u64,
+    /// As in [`State::pending_upgrade`]. None, too, where an earlier version wrote this.
+    pub(crate) upgraded: Option<Timestamp>,
 }
 
-record! { Meta { applied, version, now, chain, counters, level, chain_from } }
+record! { Meta { applied, version, now, chain, counters, level, chain_from, upgraded } }
 
 /// The last id of each kind. A rejected proposal uses none up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

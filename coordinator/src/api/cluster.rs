@@ -9,6 +9,7 @@ use steading_proto::v1::cluster_member::Role;
 use steading_proto::v1::cluster_server::Cluster;
 use tonic::{Request, Response, Status};
 
+use crate::backup::Hourly;
 use crate::disk::Disk;
 use crate::documents::Documents;
 use crate::group::Declined;
@@ -16,7 +17,7 @@ use crate::leadership::Leadership;
 use crate::peers::policy::may_leave;
 use crate::peers::{Peers, check_endpoint};
 use crate::replica::{ProposeError, Replica};
-use crate::{auth, group};
+use crate::{auth, group, origin, upgrade};
 
 /// How long a removal or transfer is waited for.
 const CHANGE_MAX: Duration = Duration::from_secs(30);
@@ -30,6 +31,8 @@ pub(crate) struct ClusterService {
     /// Other coordinators can have the blobs that this one takes.
     pub(crate) shares_origin: bool,
     pub(crate) disk: Disk,
+    pub(crate) upgrade_grace_ms: u64,
+    pub(crate) backups: Option<Hourly>,
 }
 
 #[tonic::async_trait]
@@ -40,6 +43,7 @@ impl Cluster for ClusterService {
     ) -> Result<Response<v1::ClusterStatus>, Status> {
         auth::principal(&request)?;
         self.leadership.term()?;
+        let usable = origin::is_usable(self.documents.front(), self.replica.cluster_id()).await;
         let status = self.replica.status().await.map_err(|error| self.refused(error))?;
         let state = self.replica.view();
         let clocks = self.peers.clocks_ahead_ms();
@@ -82,7 +86,35 @@ impl Cluster for ClusterService {
             joint: status.membership.is_joint(),
             members: members.collect(),
             feature_level: state.feature_level(),
+            upgrade: upgrade::pending(&state, self.upgrade_grace_ms),
+            backup: self.backups.as_ref().map(Hourly::status),
+            object_store_error: usable.err().unwrap_or_default(),
         }))
+    }
+
+    async fn commit_upgrade(
+        &self,
+        request: Request<v1::CommitUpgradeRequest>,
+    ) -> Result<Response<v1::CommitUpgradeResponse>, Status> {
+        let principal = auth::principal(&request)?;
+        self.leadership.term()?;
+        // Its row may still tell of the version that it was before.
+        self.propose(group::update(self.peers.me())).await?;
+        let state = self.replica.view();
+        let present = || state.replicas().filter(|row| !row.removed);
+        let level = present().map(|row| row.level).fold(state.feature_level(), u32::max);
+        if let Some(old) = present().find(|row| row.level < level) {
+            return Err(Status::failed_precondition(format!(
+                "coordinator {} knows no later feature level than {}: start it as the version that \
+                 knows {level}, or remove it",
+                old.id, old.level
+            )));
+        }
+        if level > state.feature_level() {
+            self.propose(Proposal::SetFeatureLevel { level }).await?;
+            tracing::info!(level, %principal, "upgrade.committed");
+        }
+        Ok(Response::new(v1::CommitUpgradeResponse { feature_level: level }))
     }
 
     async fn admit_replica(

@@ -78,6 +78,7 @@ const TABLE: &[(&str, Who)] = &[
     ("/steading.v1.Cluster/AdmitReplica", JOINERS),
     ("/steading.v1.Cluster/RemoveReplica", ADMINS),
     ("/steading.v1.Cluster/TransferLeadership", ADMINS),
+    ("/steading.v1.Cluster/CommitUpgrade", ADMINS),
     ("/steading.v1.Replication/Send", REPLICAS),
     ("/steading.v1.Replication/Snapshot", REPLICAS),
     ("/steading.v1.Replication/Ping", REPLICAS),

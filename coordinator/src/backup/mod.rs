@@ -5,7 +5,11 @@
 //! [`Manifest`] (JSON, so that a person can read it with `zstd`), the others rows. A file
 //! that was cut off, or changed anywhere, is none.
 
+mod hourly;
+mod key;
+mod retention;
 mod service;
+mod store;
 
 use std::fs::File;
 use std::io::{self, BufReader, Read as _};
@@ -15,7 +19,9 @@ use serde::{Deserialize, Serialize};
 use steading_core::{FEATURE_LEVEL, State};
 use steading_model::codec::{Decode as _, DecodeError, Encode as _, Reader};
 
+pub(crate) use hourly::Hourly;
 pub(crate) use service::BackupsService;
+pub use store::{Fetched, fetch};
 
 const MAGIC: &[u8; 8] = b"STBACK\0\x01";
 

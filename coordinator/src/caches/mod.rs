@@ -28,7 +28,7 @@ use tonic::Status;
 use place::{ENTRY, READ};
 pub(crate) use sweep::run as sweep;
 
-const FOLDER: &str = "caches";
+pub(crate) const FOLDER: &str = "caches";
 
 /// Longest key or version, bytes. GitHub's clients allow keys of 512 characters.
 const TEXT_BYTES_MAX: usize = 2_048;

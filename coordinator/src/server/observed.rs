@@ -7,7 +7,8 @@ use steading_model::Timestamp;
 use steading_proto::v1::disk::Room;
 
 use super::Coordinator;
-use crate::observed::CERTIFICATE;
+use crate::observed::observe_certificate;
+use crate::origin;
 use crate::peers::now_ms;
 
 /// How long its replica may take to say where it is.
@@ -29,9 +30,11 @@ impl Coordinator {
             gauge!("steading_disk_low").set(f64::from(u8::from(disk.room() != Room::Enough)));
         }
         if let Some(credentials) = parts.secured.get() {
-            let certified = &credentials.identity.current().certified;
-            let life_ms = certified.not_after.since_ms(certified.not_before);
-            gauge!(CERTIFICATE).set(certified.not_after.since_ms(now) as f64 / life_ms as f64);
+            observe_certificate(&credentials.identity);
+        }
+        if let Some(backups) = &parts.backups {
+            let age_ms = if leads { backups.status().age_ms } else { 0 };
+            gauge!("steading_backup_age_seconds").set(age_ms as f64 / 1e3);
         }
         let (mut voters, mut silent) = (0, 0);
         if leads {
@@ -85,18 +88,14 @@ impl Coordinator {
         // Else the next one might be stopped before this one counts.
         let state = replica.view();
         let place = state.replica(replica.id()).map(|row| &row.endpoint);
-        let old = state
-            .replicas()
-            .find(|row| row.id != replica.id() && !row.removed && Some(&row.endpoint) == place);
+        // Until it is out of Raft's configuration, a majority is wanted with it, too.
+        let counts = |id, removed: bool| !removed || replica.membership().contains(id);
+        let old = state.replicas().find(|row| {
+            row.id != replica.id() && Some(&row.endpoint) == place && counts(row.id, row.removed)
+        });
         if let Some(old) = old {
             return Err(format!("it has yet to take the place of coordinator {}", old.id));
         }
-        let Some(origin) = self.parts.documents.front().origin() else { return Ok(()) };
-        let asked = origin.is_adopted(self.parts.replica.cluster_id());
-        match tokio::time::timeout(STATUS_MAX, asked).await {
-            Ok(Ok(_)) => Ok(()),
-            Ok(Err(error)) => Err(format!("its object store cannot be used: {error}")),
-            Err(_) => Err("its object store does not answer".to_owned()),
-        }
+        origin::is_usable(self.parts.documents.front(), replica.cluster_id()).await
     }
 }

@@ -10,6 +10,7 @@ use steading_cas::{ActionCache, Front, Store, StoreOptions};
 use tokio::sync::mpsc;
 
 use crate::auth::Connections;
+use crate::backup::Hourly;
 use crate::caches::Caches;
 use crate::claims::Claims;
 use crate::config::{Config, ObjectStore};
@@ -58,6 +59,7 @@ pub(super) struct Parts {
     pub(super) finished_runs_kept: usize,
     pub(super) data_dir: PathBuf,
     pub(super) disk: Disk,
+    pub(super) backups: Option<Hourly>,
     pub(super) unplaceable: Duration,
     pub(super) agent_away: Duration,
 }
@@ -102,6 +104,7 @@ pub(super) fn open(config: &Config, joined: Option<Joined>) -> anyhow::Result<Op
     let pins = Pins::open(&front, dir).context("open the pins of actions")?;
     let caches = Caches::new(pins.objects(), front.clone());
     let sealer = Sealer::open(&dir.join("seal.key")).context("open the key for secrets")?;
+    let backups = Hourly::new(config, sealer.key())?;
     let logs = Logs::open(&dir.join("logs")).context("open the logs")?;
     let options = Options {
         segment_bytes: config.segment_bytes,
@@ -140,6 +143,7 @@ pub(super) fn open(config: &Config, joined: Option<Joined>) -> anyhow::Result<Op
         finished_runs_kept: config.finished_runs_kept,
         data_dir: dir.clone(),
         disk,
+        backups,
         unplaceable: Duration::from_millis(config.unplaceable_ms),
         agent_away: Duration::from_millis(config.agent_away_ms),
     };

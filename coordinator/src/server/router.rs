@@ -113,6 +113,8 @@ impl Coordinator {
                 documents: Arc::clone(&parts.documents),
                 shares_origin: parts.shares_origin,
                 disk: parts.disk.clone(),
+                upgrade_grace_ms: self.config.upgrade_grace_ms,
+                backups: parts.backups.clone(),
             })
         });
         let replication = parts.peers.as_ref().map(|peers| {

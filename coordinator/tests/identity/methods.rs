@@ -31,7 +31,7 @@ pub(crate) fn all() -> Vec<(&'static str, &'static str)> {
         ("Backups", "admin", &["Backup"]),
         ("Fleet", "client admin", &["ListAgents"]),
         ("Fleet", "admin", &["CordonAgent", "DrainAgent", "RemoveAgent"]),
-        ("Cluster", "admin", &["RemoveReplica", "TransferLeadership"]),
+        ("Cluster", "admin", &["RemoveReplica", "TransferLeadership", "CommitUpgrade"]),
         ("Cluster", "coordinator admin", &["AdmitReplica"]),
         ("Cluster", "client admin", &["GetClusterStatus"]),
     ];

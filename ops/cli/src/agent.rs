@@ -1,6 +1,7 @@
 //! `stead agent`: runs jobs for a coordinator.
 
 use std::path::Path;
+use std::sync::Arc;
 
 use anyhow::Context as _;
 use tokio::task::JoinSet;
@@ -11,6 +12,7 @@ use steading_agent::preemption::{Preemption, gce};
 use steading_agent::uids::{self, Uids};
 use steading_agent::{ActionSettings, Cluster, ContainersSetting, Health, dial};
 use steading_model::Resources;
+use steading_proto::tls::Identity;
 
 use crate::args::{self, Containers, JobUser};
 use crate::connect::Endpoint;
@@ -99,7 +101,7 @@ pub async fn run(args: args::Agent) -> Result<Ended, Failure> {
     let cluster = Cluster::new(endpoints.clone(), dial).map_err(Failure::usage)?;
     // Ends with this function.
     let mut keeping = JoinSet::new();
-    keeping.spawn(steading_agent::keep_identity(identity, endpoints));
+    keeping.spawn(steading_agent::keep_identity(identity.clone(), endpoints));
     let user = match &uids {
         Some(uids) => steading_agent::RunAs::PerSlotUid { base: uids.base() },
         None => steading_agent::RunAs::SelfUser,
@@ -134,7 +136,7 @@ pub async fn run(args: args::Agent) -> Result<Ended, Failure> {
     };
     if let Some(address) = args.metrics {
         let observer = Observer::listen(address).await?;
-        keeping.spawn(async move { match observer.serve(health).await {} });
+        keeping.spawn(async move { match observer.serve(Shown { health, identity }).await {} });
     }
     open_files(OPEN_FILES);
     let (farm, said) = (
@@ -163,13 +165,22 @@ pub async fn run(args: args::Agent) -> Result<Ended, Failure> {
     Ok(Ended::Success)
 }
 
-impl Observed for Health {
+/// What monitors see of an agent.
+struct Shown {
+    health: Health,
+    identity: Option<Arc<Identity>>,
+}
+
+impl Observed for Shown {
     async fn observe(&self) {
-        self.observe();
+        self.health.observe();
+        if let Some(identity) = &self.identity {
+            steading_coordinator::observe_certificate(identity);
+        }
     }
 
     async fn is_ready(&self) -> Result<(), String> {
-        self.is_ready()
+        self.health.is_ready()
     }
 }
 

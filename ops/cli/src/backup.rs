@@ -3,7 +3,7 @@
 
 use std::fs::File;
 use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
@@ -14,6 +14,7 @@ use steading_proto::v1::backups_client::BackupsClient;
 
 use crate::args;
 use crate::connect::failure;
+use crate::coordinator::make_data_dir;
 use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::reach::Reach;
@@ -119,11 +120,26 @@ async fn receive_into(
 ///
 /// [`Failure`] where the backup is none or the directory is somebody's.
 pub async fn restore(args: args::Restore) -> Result<Ended, Failure> {
-    let restore = Restore {
-        file: args.file,
+    let mut restore = Restore {
+        file: args.backup.clone().unwrap_or_default(),
         data_dir: std::path::absolute(&args.data_dir).map_err(anyhow::Error::from)?,
         object_store: args.object_store.as_deref().map(ObjectStore::from_text),
         keys: args.keys,
+    };
+    // Held until what was fetched into it is read.
+    let _fetched = match args.backup_store.as_deref().map(ObjectStore::from_text) {
+        Some(store) => {
+            let wanted = args.backup.as_deref().map(Path::to_string_lossy);
+            // On the disk that is to have the state and the key.
+            let dir = private_dir_in(&restore.data_dir)?;
+            let private_key_file = args.private_key_file.as_deref();
+            let backup::Fetched { name, file, keys } =
+                backup::fetch(&store, wanted.as_deref(), private_key_file, dir.path()).await?;
+            out::line(format_args!("fetched backup {name}"))?;
+            (restore.file, restore.keys) = (file, keys.or(restore.keys));
+            Some(dir)
+        }
+        None => None,
     };
     let without_key = restore.keys.is_none();
     let (manifest, group) = recovery::restore(restore).await?;
@@ -134,7 +150,8 @@ pub async fn restore(args: args::Restore) -> Result<Ended, Failure> {
     tell_of(&group)?;
     if without_key {
         out::line(format_args!(
-            "without --keys the secrets of what was submitted cannot be opened: those jobs fail"
+            "without --keys or --private-key-file the secrets of what was submitted cannot be opened: \
+             those jobs fail"
         ))?;
     }
     Ok(Ended::Success)
@@ -185,6 +202,15 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> anyhow::Result<T> + Send + 'static,
 ) -> anyhow::Result<T> {
     tokio::task::spawn_blocking(work).await?
+}
+
+/// A folder for this user alone, which goes when it is dropped.
+fn private_dir_in(data_dir: &Path) -> Result<tempfile::TempDir, Failure> {
+    make_data_dir(data_dir)?;
+    let private = std::fs::Permissions::from_mode(0o700);
+    let made =
+        tempfile::Builder::new().prefix("restore-").permissions(private).tempdir_in(data_dir);
+    Ok(made.with_context(|| format!("write into `{}`", data_dir.display()))?)
 }
 
 fn create(path: &Path) -> anyhow::Result<File> {

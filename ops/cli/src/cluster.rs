@@ -15,6 +15,7 @@ use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::reach::Reach;
 use crate::text::{clean, count, duration, table};
+use crate::upgrade;
 
 /// How long a coordinator may say nothing, milliseconds.
 pub const SILENT_MS_MAX: i64 = 10_000;
@@ -41,6 +42,8 @@ pub enum ClusterVerb {
     Remove(ClusterRemove),
     /// Let another coordinator lead
     Transfer(ClusterTransfer),
+    /// Use what the new version of all coordinators brings, now and not after a day: there is no way back
+    CommitUpgrade(Coordinated),
 }
 
 #[derive(Args, Debug)]
@@ -110,6 +113,7 @@ pub async fn run(args: Cluster) -> Result<Ended, Failure> {
         }
         ClusterVerb::Remove(args) => remove(&args).await?,
         ClusterVerb::Transfer(args) => transfer(&args).await?,
+        ClusterVerb::CommitUpgrade(coordinated) => upgrade::commit(&coordinated).await?,
     }
     Ok(Ended::Success)
 }
@@ -277,8 +281,9 @@ fn as_text(status: &v1::ClusterStatus) -> String {
     });
     let voters = status.members.iter().filter(|member| member.role() == Role::Voter).count();
     let joint = if status.joint { ", its members are being changed" } else { "" };
+    let upgrade = status.upgrade.map(|it| upgrade::describe(&it) + "\n").unwrap_or_default();
     format!(
-        "cluster {}: {}, term {}, commit {}, feature level {}{joint}\n{}{}",
+        "cluster {}: {}, term {}, commit {}, feature level {}{joint}\n{}{}{upgrade}",
         clean(&status.cluster_id),
         count(voters as u64, "voter"),
         status.term,
@@ -322,6 +327,10 @@ fn as_json(status: &v1::ClusterStatus) -> String {
         "commit": status.commit,
         "joint": status.joint,
         "feature_level": status.feature_level,
+        "upgrade": status.upgrade.map(|upgrade| json!({
+            "feature_level": upgrade.feature_level,
+            "commit_ms": upgrade.commit_ms,
+        })),
         "members": members,
     })
     .to_string()
@@ -454,7 +463,6 @@ mod tests {
             cluster_id: "c0ffee".to_owned(),
             term: 4,
             commit: 900,
-            joint: false,
             feature_level: 1,
             members: vec![
                 v1::ClusterMember {
@@ -474,6 +482,7 @@ mod tests {
                 },
                 v1::ClusterMember { lag: 900, silent_ms: -1, ..member(4) },
             ],
+            ..v1::ClusterStatus::default()
         }
     }
 }

@@ -179,6 +179,13 @@ fn config(args: args::Coordinator) -> Result<Config, Failure> {
     if let Some(text) = &args.object_store {
         config.object_store = Some(ObjectStore::from_text(text));
     }
+    if let Some(text) = &args.backup_store {
+        config.backup_store = Some(ObjectStore::from_text(text));
+    }
+    config.recovery_key_file = args.recovery_key_file.or(config.recovery_key_file);
+    if args.commit_upgrades {
+        config.upgrade_grace_ms = 0;
+    }
     if !args.join.is_empty() {
         config.join = args.join;
     }
@@ -236,7 +243,7 @@ pub fn check_token(text: &str) -> Result<(), Failure> {
 }
 
 /// What lies in it are sources, logs and the state: for the group that may operate it at most.
-fn make_data_dir(dir: &Path) -> Result<(), Failure> {
+pub(crate) fn make_data_dir(dir: &Path) -> Result<(), Failure> {
     let made = std::fs::DirBuilder::new().recursive(true).mode(DATA_DIR_MODE).create(dir);
     Ok(made.with_context(|| format!("cannot make `{}`", dir.display()))?)
 }

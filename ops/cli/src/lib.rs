@@ -49,6 +49,7 @@ mod summaries;
 mod summary;
 mod text;
 mod token;
+mod upgrade;
 mod watch;
 
 use std::path::Path;

@@ -14,6 +14,7 @@ use crate::out;
 use crate::pools;
 use crate::reach::Reach;
 use crate::text::{clean, count, duration};
+use crate::upgrade;
 
 /// How far a clock may be off, milliseconds.
 const CLOCK_MS_MAX: u64 = 1_000;
@@ -58,6 +59,7 @@ pub async fn run(args: Status) -> Result<Ended, Failure> {
                 clean(name)
             ))?;
         }
+        group.upgrade.iter().map(upgrade::describe).try_for_each(out::line)?;
         match problems.is_empty() {
             true => out::line("all is well")?,
             false => problems.iter().try_for_each(|problem| out::line(format!("- {problem}")))?,
@@ -79,8 +81,12 @@ fn overview(group: &v1::ClusterStatus, agents: &[&v1::AgentInfo]) -> String {
     let connected = || agents.iter().filter(|agent| agent.connected);
     let slots: u32 = connected().map(|agent| agent.slots).sum();
     let used: u32 = connected().map(|agent| agent.slots_used).sum();
+    let backup = group.backup.as_ref().map_or(String::new(), |backup| match backup.exists {
+        true => format!("; last backup {} ago", duration(backup.age_ms)),
+        false => "; no backup yet".to_owned(),
+    });
     format!(
-        "{}{}; {}, {used} of {} in use",
+        "{}{}; {}, {used} of {} in use{backup}",
         count(members as u64, "coordinator"),
         leads.unwrap_or_default(),
         count(connected().count() as u64, "agent"),
@@ -95,6 +101,12 @@ fn problems(
     pools: Option<&v1::Pools>,
 ) -> Vec<String> {
     let mut found = Vec::new();
+    if !group.object_store_error.is_empty() {
+        found.push(format!(
+            "the leader takes no runs, for {}; see runbooks/not-ready.md",
+            clean(&group.object_store_error)
+        ));
+    }
     let members = || group.members.iter().filter(|member| takes_part(member));
     let answers = |member: &v1::ClusterMember| {
         member.leader || (0..=SILENT_MS_MAX).contains(&member.silent_ms)
@@ -140,6 +152,7 @@ fn problems(
             found.push(format!("{who}: its clock is off by {}: set it", duration(ahead_ms)));
         }
     }
+    found.extend(group.backup.as_ref().and_then(of_backups));
     found.extend(pools.into_iter().flat_map(pools::problems));
     // Pools may well be empty, and their agents come and go by themselves.
     let is_of_pool = |agent: &v1::AgentInfo| {
@@ -184,9 +197,34 @@ fn problems(
     found
 }
 
+/// What is wrong with the backups, if anything.
+fn of_backups(backup: &v1::BackupStatus) -> Option<String> {
+    let what = match (backup.overdue, backup.error.is_empty()) {
+        (false, true) => return None,
+        (false, false) => "the last backup failed".to_owned(),
+        (true, _) => format!("there was no backup for {}", duration(backup.age_ms)),
+    };
+    let why = if backup.error.is_empty() { "" } else { ": " };
+    Some(format!("{what}{why}{}; see runbooks/backup-old.md", clean(&backup.error)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn backups_are_told_of_when_one_fails_or_the_newest_is_old() {
+        for (overdue, error, want) in [
+            (false, "", None),
+            (false, "full", Some("the last backup failed: full; see")),
+            (true, "", Some("there was no backup for 3h00m; see")),
+            (true, "full", Some("there was no backup for 3h00m: full; see")),
+        ] {
+            let error = error.to_owned();
+            let backup = v1::BackupStatus { exists: true, age_ms: 3 * 3_600_000, overdue, error };
+            assert_eq!(of_backups(&backup), want.map(|it| format!("{it} runbooks/backup-old.md")));
+        }
+    }
 
     #[test]
     fn what_is_wrong_is_told_with_what_to_do() {

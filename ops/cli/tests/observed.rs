@@ -6,7 +6,7 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use crate::support::{Place, tool};
 
@@ -45,8 +45,15 @@ fn a_coordinator_without_its_object_store_is_not_ready_and_one_without_its_folde
         assert!(Instant::now() < until);
     }
     assert!(coordinator.get("/readyz").1.contains("its object store cannot be used"));
+    let status = || place.run(&["status", "--coordinator", &at]).out;
+    assert!(
+        status().contains("takes no runs, for its object store cannot be used"),
+        "{}",
+        status()
+    );
     fs::rename(place.path().join("away"), place.path().join("store")).unwrap();
     coordinator.is_ready(true, "ok");
+    assert!(!status().contains("object store"), "{}", status());
     fs::remove_dir_all(place.path().join("data")).unwrap();
     assert_eq!(coordinator.child.wait().unwrap().code(), Some(3));
 }
@@ -81,6 +88,48 @@ fn what_alerts_and_the_dashboard_ask_for_is_shown_and_names_no_job() {
             .filter(|it| !known.contains(*it) && !rare.contains(&it.as_str()))
             .collect();
         assert!(asked.len() > 5 && missing.is_empty(), "{file}: {missing:?}");
+    }
+    let Some(promtool) = tool("STEADING_PROMTOOL", "promtool") else { return };
+    for text in shown {
+        place.write("scraped", text);
+        let scraped = fs::File::open(place.path().join("scraped")).unwrap();
+        let said =
+            Command::new(&promtool).args(["check", "metrics"]).stdin(scraped).output().unwrap();
+        assert!(said.status.success(), "{}", String::from_utf8_lossy(&said.stderr));
+    }
+}
+
+#[test]
+fn a_coordinator_sweeps_what_one_that_was_killed_left_in_their_directory() {
+    let place = Place::empty();
+    let left = ["store/cas/blake3/ab/ab12-3#1", "store/logs/c.1/job-1#2"];
+    for name in left {
+        place.write(name, "hal");
+        let file = fs::File::open(place.path().join(name)).unwrap();
+        file.set_modified(SystemTime::now() - Duration::from_secs(25 * 3_600)).unwrap();
+    }
+    let words =
+        ["coordinator", "--data-dir", "data", "--object-store", "store", "--listen", "unix:s"];
+    let mut coordinator = Served::start(&place, &words);
+    let until = Instant::now() + PATIENCE;
+    while left.iter().any(|name| place.path().join(name).exists()) {
+        coordinator.is_ready(true, "ok");
+        assert!(Instant::now() < until);
+    }
+}
+
+#[test]
+fn a_coordinator_starts_with_no_recovery_key_but_a_public_one() {
+    let place = Place::empty();
+    let words =
+        "coordinator --data-dir data --listen unix:s --backup-store b --recovery-key-file key";
+    for (label, why) in [("PRIVATE", "is to be kept elsewhere"), ("PUBLIC", "is no RSA key")] {
+        place.write(
+            "key",
+            format!("-----BEGIN {label} KEY-----\nAAAA\n-----END {label} KEY-----\n"),
+        );
+        let said = place.run(&words.split(' ').collect::<Vec<_>>()).ended(3).err;
+        assert!(said.contains(why), "{said}");
     }
 }
 
@@ -124,7 +173,9 @@ struct Served {
 impl Served {
     fn coordinator(place: &Place) -> Self {
         let at = format!("unix:{}/s", place.path().display());
-        Self::start(place, &["coordinator", "--data-dir", "coordinator", "--listen", &at])
+        fs::create_dir_all(place.path().join("backups")).unwrap();
+        let words = ["coordinator", "--data-dir", "coordinator", "--backup-store", "backups"];
+        Self::start(place, &[&words[..], &["--listen", &at]].concat())
     }
 
     fn agent(place: &Place) -> Self {

@@ -77,6 +77,11 @@ impl Certified {
         })
     }
 
+    /// Which part of its life is left: 0 once it is over.
+    pub fn life_left(&self, now: Timestamp) -> f64 {
+        self.not_after.since_ms(now) as f64 / self.not_after.since_ms(self.not_before).max(1) as f64
+    }
+
     /// When it should be renewed: at two thirds of its life.
     pub const fn renewal_due(&self) -> Timestamp {
         let life = self.not_after.since_ms(self.not_before);

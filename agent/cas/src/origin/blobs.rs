@@ -18,7 +18,7 @@ use crate::hash::{Hasher, digest_of};
 use crate::store::{Store, StoreError};
 
 /// Blobs up to this many bytes travel in one piece, larger ones in parts of this size.
-const PART_BYTES: usize = 8 << 20;
+pub(super) const PART_BYTES: usize = 8 << 20;
 
 /// Parts of one blob on the way at once.
 const PARTS_MAX: usize = 4;
@@ -269,7 +269,11 @@ impl Origin {
         }
     }
 
-    async fn range(&self, path: &ObjectPath, range: Range<u64>) -> Result<Bytes, OriginError> {
+    pub(super) async fn range(
+        &self,
+        path: &ObjectPath,
+        range: Range<u64>,
+    ) -> Result<Bytes, OriginError> {
         let read = self.0.objects.get_range(path, range).await;
         read.map_err(|source| object_error("read", path, source))
     }
@@ -288,14 +292,14 @@ impl Origin {
         Ok(())
     }
 
-    async fn parts(&self, path: &ObjectPath) -> Result<WriteMultipart, OriginError> {
+    pub(super) async fn parts(&self, path: &ObjectPath) -> Result<WriteMultipart, OriginError> {
         let upload = self.0.objects.put_multipart(path).await;
         let upload = upload.map_err(|source| object_error("write", path, source))?;
         Ok(WriteMultipart::new_with_chunk_size(upload, PART_BYTES))
     }
 }
 
-async fn push(
+pub(super) async fn push(
     parts: &mut WriteMultipart,
     part: Bytes,
     path: &ObjectPath,
@@ -306,7 +310,7 @@ async fn push(
     Ok(())
 }
 
-async fn finish(parts: WriteMultipart, path: &ObjectPath) -> Result<(), OriginError> {
+pub(super) async fn finish(parts: WriteMultipart, path: &ObjectPath) -> Result<(), OriginError> {
     parts.finish().await.map(drop).map_err(|source| object_error("write", path, source))
 }
 

@@ -14,6 +14,8 @@
 mod blobs;
 mod epoch;
 mod known;
+mod large;
+mod staged;
 
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};

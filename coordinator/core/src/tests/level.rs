@@ -28,6 +28,31 @@ fn the_level_is_raised_once_all_replicas_know_it_and_never_lowered() {
 }
 
 #[test]
+fn the_time_to_take_an_upgrade_back_begins_with_the_last_replica_that_gets_it() {
+    let mut stage = Stage::at_level(1);
+    let remove = |replica| Proposal::RemoveReplica { replica, force: false };
+    for (ms, proposal, since_ms, what) in [
+        (1, update(1, 1), None, "the founder"),
+        (2, admit("b", 1), None, "another one"),
+        (3, update(1, 2), None, "one is upgraded"),
+        (4, admit("b", 2), Some(4), "all are"),
+        (5, admit("c", 2), Some(4), "one more of the new version"),
+        (6, admit("b", 1), None, "one goes back"),
+        (7, admit("b", 2), Some(7), "and forth: the time begins anew"),
+        (8, admit("b", 1), None, "back again"),
+        (9, remove(2), Some(9), "the last old one leaves"),
+        (10, Proposal::SetFeatureLevel { level: 2 }, None, "committed"),
+    ] {
+        let at = |ms| NOW.plus_ms(ms);
+        stage.apply(at(ms), proposal).unwrap();
+        assert_eq!(stage.state.pending_upgrade(), since_ms.map(|ms| (2, at(ms))), "{what}");
+    }
+    let mut new = Stage::at_level(1);
+    new.apply(NOW, update(1, 2)).unwrap();
+    assert_eq!(new.state.pending_upgrade(), None, "a new group has nothing to go back to");
+}
+
+#[test]
 fn a_replica_that_is_alone_and_has_no_address_is_of_its_own_level() {
     let mut stage = Stage::at_level(1);
     stage.apply(NOW, Proposal::SetFeatureLevel { level: 2 }).unwrap();

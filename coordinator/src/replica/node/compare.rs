@@ -1,5 +1,5 @@
 //! What a leader proposes by itself: its hash chain, for the others to compare with theirs,
-//! and the feature level that all of them know.
+//! and the feature level of a group that is new or has no address. Upgrades wait: [`crate::upgrade`].
 
 use std::collections::VecDeque;
 
@@ -54,7 +54,8 @@ impl Node {
             None if self.is_alone() => self.known,
             None => level,
         };
-        if self.known > level && index > self.chains.raised && known() > level {
+        let waits = || self.state.pending_upgrade().is_some();
+        if self.known > level && index > self.chains.raised && known() > level && !waits() {
             let level = known();
             self.chains.raised = index;
             return Some(Proposal::SetFeatureLevel { level });

@@ -62,6 +62,10 @@ pub struct Coordinator {
     /// An environment that jobs may deploy to; may be given several times. Jobs with others fail
     #[arg(long = "environment", value_name = "NAME")]
     pub environments: Vec<String>,
+    /// Use what a new version brings as soon as all coordinators have it. Without this an upgrade can be
+    /// taken back for a day, or until `stead cluster commit-upgrade`
+    #[arg(long)]
+    pub commit_upgrades: bool,
     /// Found a farm though the object store has things of another one
     #[arg(long)]
     pub another_farm: bool,

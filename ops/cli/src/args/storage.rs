@@ -19,8 +19,16 @@ pub struct Backup {
 
 #[derive(Args, Debug)]
 pub struct Restore {
-    #[arg(value_name = "FILE")]
-    pub file: PathBuf,
+    /// A file of `stead backup`. With --backup-store CLUSTER/TIME, or CLUSTER for its newest backup, or
+    /// nothing for the newest of the only cluster there
+    #[arg(value_name = "BACKUP", required_unless_present = "backup_store")]
+    pub backup: Option<PathBuf>,
+    /// Where coordinators with --backup-store wrote their backups
+    #[arg(long, value_name = "DIR|URL")]
+    pub backup_store: Option<String>,
+    /// The private half (PEM) of their --recovery-key-file, which opens the keys in such a backup
+    #[arg(long, value_name = "FILE", requires = "backup_store", conflicts_with = "keys")]
+    pub private_key_file: Option<PathBuf>,
     /// The new coordinator's; made where it is missing
     #[arg(long, value_name = "DIR")]
     pub data_dir: PathBuf,

@@ -229,6 +229,7 @@ impl Farm {
             address.to_owned(),
             "--object-store".to_owned(),
             self.path("origin"),
+            "--commit-upgrades".to_owned(),
         ];
         let others = self.endpoints(&name);
         if !founds && !others.is_empty() {

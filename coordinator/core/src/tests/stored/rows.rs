@@ -139,6 +139,7 @@ fn meta(f: &mut Fill) -> Meta {
         counters,
         level: f.small(),
         chain_from: f.n(),
+        upgraded: f.since(5, |f| f.flags::<1>()[0].then(|| time(f))),
     }
 }
 

@@ -1,0 +1,66 @@
+//! Objects that are neither blobs nor small: they travel in parts, and are never in memory whole.
+
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt as _, stream};
+use object_store::ObjectStoreExt as _;
+
+use super::blobs::{PART_BYTES, finish, push};
+use super::{Origin, OriginError, object_error};
+
+impl Origin {
+    /// Puts an object under its name. It appears when the last part is there.
+    ///
+    /// # Errors
+    ///
+    /// [`OriginError::Object`].
+    pub async fn put_in_parts(
+        &self,
+        name: &[&str],
+        mut parts: impl Stream<Item = Bytes> + Unpin,
+    ) -> Result<(), OriginError> {
+        let path = self.path(name.iter().copied());
+        let mut upload = self.parts(&path).await?;
+        while let Some(part) = parts.next().await {
+            push(&mut upload, part, &path).await?;
+        }
+        finish(upload, &path).await?;
+        self.mounted().await
+    }
+
+    /// Reads it from end to end, 8 MiB at a time.
+    ///
+    /// # Errors
+    ///
+    /// [`OriginError::Object`], also where there is none.
+    pub async fn read_in_parts(
+        &self,
+        name: &[&str],
+    ) -> Result<impl Stream<Item = Result<Bytes, OriginError>> + Unpin + use<>, OriginError> {
+        let (origin, path) = (self.clone(), self.path(name.iter().copied()));
+        let found = self.0.objects.head(&path).await;
+        let size = found.map_err(|source| object_error("look for", &path, source))?.size;
+        Ok(Box::pin(stream::iter((0..size).step_by(PART_BYTES)).then(move |from| {
+            let (origin, path) = (origin.clone(), path.clone());
+            async move { origin.range(&path, from..size.min(from + PART_BYTES as u64)).await }
+        })))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::TryStreamExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn an_object_of_several_parts_is_read_as_it_was_put() {
+        let dir = tempfile::tempdir().unwrap();
+        let origin = Origin::directory(dir.path()).unwrap();
+        let put = [1, 2, 3].map(|byte| Bytes::from(vec![byte; PART_BYTES / 2 + 1]));
+        origin.put_in_parts(&["a", "b"], stream::iter(put.clone())).await.unwrap();
+        let parts = origin.read_in_parts(&["a", "b"]).await.unwrap();
+        let read: Vec<Bytes> = parts.try_collect().await.unwrap();
+        assert!(read.len() == 2 && read.concat() == put.concat());
+        assert!(origin.read_in_parts(&["a", "c"]).await.is_err());
+    }
+}

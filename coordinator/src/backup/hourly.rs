@@ -1,0 +1,162 @@
+//! The leader takes a backup in every hour that has none. The store alone says which has: so a new
+//! leader goes on where the last one ended, and no proposal is needed. Followers look there, too, and
+//! know how old the newest backup is when they begin to lead.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use bytes::Bytes;
+use chrono::{SubsecRound as _, Utc};
+use steading_proto::v1;
+use tokio::sync::mpsc;
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
+use tokio_stream::wrappers::ReceiverStream;
+use tokio_util::sync::CancellationToken;
+
+use super::retention::Taken;
+use super::store::{Store, WRITE_MAX};
+use super::{Manifest, key, pack};
+use crate::blocking::giving_way;
+use crate::config::{Config, ObjectStore};
+use crate::replica::Replica;
+
+/// How often it is looked whether a backup is due, which costs nothing.
+const TICK: Duration = Duration::from_millis(500);
+
+/// Between two tries, and between two looks of a follower into the store.
+const RETRY: Duration = Duration::from_secs(60);
+
+/// Parts of a backup, of 1 MiB or less each, that wait for the store.
+const PARTS_MAX: usize = 2;
+
+/// The backups that a coordinator takes by itself. Clones share what is known of them.
+#[derive(Clone, Debug)]
+pub(crate) struct Hourly {
+    store: ObjectStore,
+    period_ms: u64,
+    shared_origin: bool,
+    /// The key for secrets, sealed with the recovery key.
+    keys: Option<Bytes>,
+    started: Taken,
+    known: Arc<Mutex<Known>>,
+}
+
+#[derive(Debug, Default)]
+struct Known {
+    newest: Option<Taken>,
+    /// Why the last try failed; empty where it did not.
+    error: String,
+}
+
+impl Hourly {
+    /// None where no backups are to be taken. The store is not asked: a farm works without it. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// The recovery key is none.
+    pub(crate) fn new(config: &Config, seal_key: &[u8]) -> anyhow::Result<Option<Self>> {
+        let Some(store) = config.backup_store.clone() else { return Ok(None) };
+        let keys = config.recovery_key_file.as_deref().map(|file| key::seal(seal_key, file));
+        let keys = keys.transpose().context("use the recovery key")?.map(Bytes::from);
+        if keys.is_none() {
+            tracing::warn!("without --recovery-key-file no restored run can open its secrets");
+        }
+        Ok(Some(Self {
+            store,
+            period_ms: config.backup_period_ms,
+            shared_origin: config.shares_origin(),
+            keys,
+            started: Utc::now(),
+            known: Arc::default(),
+        }))
+    }
+
+    /// How the backups are.
+    pub(crate) fn status(&self) -> v1::BackupStatus {
+        let known = self.lock();
+        let age = Utc::now() - known.newest.unwrap_or(self.started);
+        let age_ms = u64::try_from(age.num_milliseconds()).unwrap_or(0);
+        v1::BackupStatus {
+            exists: known.newest.is_some(),
+            age_ms,
+            overdue: age_ms > 2 * self.period_ms,
+            error: known.error.clone(),
+        }
+    }
+
+    /// Runs until `stop`.
+    ///
+    /// # Errors
+    ///
+    /// None: what fails is told, and tried again.
+    pub(crate) async fn run(self, replica: Replica, stop: CancellationToken) -> anyhow::Result<()> {
+        let pause = RETRY.min(Duration::from_millis(self.period_ms));
+        let mut ticks = interval(TICK);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let work = async {
+            // When the store was last asked, and whether as the leader.
+            let mut tried: Option<(Instant, bool)> = None;
+            loop {
+                ticks.tick().await;
+                let leads = replica.standing().borrow().leads;
+                let rests = tried.is_some_and(|(at, led)| led == leads && at.elapsed() < pause);
+                if rests || !self.is_due() {
+                    continue;
+                }
+                let done = timeout(WRITE_MAX, self.catch_up(&replica, leads)).await;
+                let done = done.context("the backup store takes too long").and_then(|done| done);
+                let error = done.err().map(|error| format!("{error:#}")).unwrap_or_default();
+                if !error.is_empty() {
+                    tracing::warn!(error, "backups cannot be taken");
+                }
+                self.lock().error = error;
+                tried = Some((Instant::now(), leads));
+            }
+        };
+        stop.run_until_cancelled(work).await;
+        Ok(())
+    }
+
+    /// Whether no backup of this period is known.
+    fn is_due(&self) -> bool {
+        let period = |at: Taken| at.timestamp_millis().unsigned_abs() / self.period_ms;
+        self.lock().newest.is_none_or(|newest| period(newest) < period(Utc::now()))
+    }
+
+    /// Asks the store, and takes the backup that it lacks.
+    async fn catch_up(&self, replica: &Replica, leads: bool) -> anyhow::Result<()> {
+        let (store, cluster) = (Store::open(&self.store).await?, replica.cluster_id());
+        let newest = store.newest(cluster).await?;
+        self.lock().newest = newest;
+        if !leads || !self.is_due() {
+            return Ok(());
+        }
+        // Named first: it holds all that was acknowledged before its time.
+        let taken = Utc::now().trunc_subsecs(0);
+        replica.read_barrier().await.context("learn whether the state is current")?;
+        let (state, term) = (replica.view(), replica.standing().borrow().term);
+        let manifest = Manifest::of(&state, cluster.to_owned(), term, self.shared_origin);
+        let (parts, packed) = mpsc::channel::<Bytes>(PARTS_MAX);
+        // Ends when nobody takes its parts.
+        let packing = tokio::task::spawn_blocking(move || {
+            let mut each = |part: Vec<u8>| parts.blocking_send(part.into()).is_ok();
+            giving_way(|| pack(&manifest, &state, &mut each))
+        });
+        let sent =
+            store.send(cluster, taken, ReceiverStream::new(packed), self.keys.clone()).await?;
+        packing.await??;
+        store.check(sent).await?;
+        self.lock().newest = Some(taken);
+        tracing::info!(%taken, "backup.taken");
+        // A bucket may forbid it, and have rules of its own.
+        if let Err(error) = store.prune(cluster).await {
+            tracing::warn!(error = format!("{error:#}"), "old backups cannot be removed");
+        }
+        Ok(())
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Known> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,84 @@
+//! Which backups are kept: the newest of each of the last 24 hours, 30 days, 12 weeks and 12 months
+//! (UTC; weeks begin on Monday) *that have one*, as restic has it. No clock is asked, so neither one that
+//! is wrong nor a year without backups makes the last ones go.
+
+use std::collections::BTreeSet;
+
+use chrono::{DateTime, Datelike as _, Timelike as _, Utc};
+
+/// When a backup was taken.
+pub(super) type Taken = DateTime<Utc>;
+
+/// Names the hour, day, week or month of a time.
+type Period = fn(&Taken) -> (i32, u32);
+
+/// Of how many periods of each kind one backup is kept.
+const KEPT: [(usize, Period); 4] = [
+    (24, |at| (at.num_days_from_ce(), at.hour())),
+    (30, |at| (at.year(), at.ordinal())),
+    (12, |at| (at.iso_week().year(), at.iso_week().week())),
+    (12, |at| (at.year(), at.month())),
+];
+
+/// Those of `all` that stay: 78 at most, and always the newest.
+pub(super) fn kept(all: &BTreeSet<Taken>) -> BTreeSet<Taken> {
+    let newest_of_each = |(count, period): (usize, Period)| {
+        let mut seen = BTreeSet::new();
+        all.iter().rev().filter(move |at| seen.insert(period(at))).take(count)
+    };
+    KEPT.into_iter().flat_map(newest_of_each).copied().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use chrono::TimeDelta;
+
+    use super::*;
+
+    #[test]
+    fn the_newest_of_each_hour_day_week_and_month_stays() {
+        // Until Wednesday, 2027-01-13, for 400 days.
+        let all: BTreeSet<Taken> =
+            (0..400 * 24).map(|hours| at("2027-01-13T10:00") - TimeDelta::hours(hours)).collect();
+        let stay = kept(&all);
+        for (time, stays, why) in [
+            ("2027-01-13T10:00", true, "the newest"),
+            ("2027-01-12T11:00", true, "the 24th hour"),
+            ("2027-01-12T10:00", false, "the 25th hour"),
+            ("2027-01-11T23:00", true, "the last of its day"),
+            ("2027-01-11T22:00", false, "not the last of its day"),
+            ("2026-12-15T23:00", true, "the 30th day"),
+            ("2026-12-14T23:00", false, "the 31st day, a Monday"),
+            ("2026-12-13T23:00", true, "a Sunday"),
+            ("2026-11-01T23:00", true, "the 12th week, with one that spans two years"),
+            ("2026-10-25T23:00", false, "the 13th week"),
+            ("2026-10-31T23:00", true, "the last of its month"),
+            ("2026-02-28T23:00", true, "the 12th month"),
+            ("2026-01-31T23:00", false, "the 13th month"),
+        ] {
+            assert_eq!(stay.contains(&at(time)), stays, "{time}: {why}");
+        }
+        assert_eq!(stay.len(), 24 + 28 + 7 + 10);
+
+        // It comes to the same where some go every hour, as they do.
+        let hour_by_hour = all.iter().fold(BTreeSet::new(), |mut so_far, next| {
+            so_far.insert(*next);
+            kept(&so_far)
+        });
+        assert_eq!(hour_by_hour, stay);
+    }
+
+    #[test]
+    fn years_without_a_backup_take_none_away() {
+        let [old, same_hour, next_hour, new] =
+            ["2020-05-05T05:00", "2020-05-05T05:59", "2020-05-05T06:00", "2027-01-01T00:00"]
+                .map(at);
+        let all = BTreeSet::from([old, same_hour, next_hour, new]);
+        assert_eq!(kept(&all), BTreeSet::from([same_hour, next_hour, new]));
+        assert_eq!(kept(&BTreeSet::new()), BTreeSet::new());
+    }
+
+    fn at(minute: &str) -> Taken {
+        format!("{minute}:00Z").parse().unwrap()
+    }
+}

@@ -1,0 +1,299 @@
+//! Backups in an object store of their own.
+//!
+//! 1. `backups/CLUSTER/TIME.backup` is a file as `stead backup` writes it; TIME is `20261225T180000Z`.
+//! 2. `TIME.keys` is the key for secrets, sealed with the recovery key, if there is one.
+//! 3. `TIME.checked` is written when both were read back as they were sent, and removed first. Without it
+//!    there is no backup: whoever is killed halfway leaves nothing that counts.
+//! 4. Nothing is removed but behind a new backup, and only of the own cluster: a farm that was founded by
+//!    mistake, or restored, does not push the backups of the earlier one out.
+//! 5. An old leader may write beside the new one: objects appear whole, and either's is good. What is not
+//!    checked goes only when nobody can be at work on it any more.
+//! 6. A backup from the future, of a clock that was wrong, neither counts as the newest nor goes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use bytes::Bytes;
+use chrono::{NaiveDateTime, TimeDelta, Utc};
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
+use steading_cas::Origin;
+use tokio::io::AsyncWriteExt as _;
+
+use super::key;
+use super::retention::{Taken, kept};
+use crate::config::ObjectStore;
+
+const FOLDER: &str = "backups";
+const TIME: &str = "%Y%m%dT%H%M%SZ";
+const BACKUP: &str = "backup";
+const KEYS: &str = "keys";
+const CHECKED: &str = "checked";
+
+/// How long a backup may take, from its name to its check.
+pub(super) const WRITE_MAX: Duration = Duration::from_secs(30 * 60);
+
+/// How far ahead the clock of whoever took a backup may have been.
+const AHEAD_MAX: TimeDelta = TimeDelta::minutes(5);
+
+/// A backup that was brought out of the store.
+#[derive(Clone, Debug)]
+pub struct Fetched {
+    /// `CLUSTER/TIME`.
+    pub name: String,
+    pub file: PathBuf,
+    /// The key for secrets, opened.
+    pub keys: Option<PathBuf>,
+}
+
+/// Brings a backup into `dir`, which is private. `wanted` is `CLUSTER/TIME`, or `CLUSTER` for its newest
+/// one, or nothing where the store has those of one cluster.
+///
+/// # Errors
+///
+/// The store does not answer or has no such backup, or the private key does not open its keys.
+pub async fn fetch(
+    setting: &ObjectStore,
+    wanted: Option<&str>,
+    private_key_file: Option<&Path>,
+    dir: &Path,
+) -> anyhow::Result<Fetched> {
+    let store = Store::open(setting).await?;
+    let (cluster, taken) = store.choose(wanted).await?;
+    let mut fetched = Fetched { name: name(&cluster, taken), file: dir.join(BACKUP), keys: None };
+    if let Some(private_key_file) = private_key_file.map(Path::to_owned) {
+        let sealed = store.0.object(&[FOLDER, &cluster, &file(taken, KEYS)]).await?;
+        let sealed = sealed.with_context(|| {
+            format!("`{}` has no keys: it was taken without --recovery-key-file", fetched.name)
+        })?;
+        let keys = fetched.keys.insert(dir.join(KEYS)).clone();
+        let open =
+            move || anyhow::Ok(std::fs::write(keys, key::open(&sealed, &private_key_file)?)?);
+        tokio::task::spawn_blocking(open).await??;
+    }
+    let failed = || format!("write `{}`", fetched.file.display());
+    let mut copy = tokio::fs::File::create(&fetched.file).await.with_context(failed)?;
+    let mut parts = store.0.read_in_parts(&[FOLDER, &cluster, &file(taken, BACKUP)]).await?;
+    while let Some(part) = parts.try_next().await? {
+        copy.write_all(&part).await.with_context(failed)?;
+    }
+    copy.flush().await.with_context(failed)?;
+    Ok(fetched)
+}
+
+/// Where backups are.
+#[derive(Debug)]
+pub(super) struct Store(Origin);
+
+/// What was sent as a backup, and does not count yet.
+#[derive(Debug)]
+pub(super) struct Sent<'a> {
+    cluster: &'a str,
+    taken: Taken,
+    digest: blake3::Hash,
+    keys: Option<Bytes>,
+}
+
+impl Store {
+    /// Makes no directory: backups would end up on the disk below one that is not mounted.
+    pub(super) async fn open(setting: &ObjectStore) -> anyhow::Result<Self> {
+        let setting = setting.clone();
+        let open = move || match &setting.directory {
+            Some(dir) if !dir.is_dir() => {
+                bail!("the backup store `{}` is not there: mount or make it", dir.display())
+            }
+            _ => Ok(Self(setting.open()?)),
+        };
+        tokio::task::spawn_blocking(open).await?
+    }
+
+    /// When the newest backup of a cluster was taken.
+    pub(super) async fn newest(&self, cluster: &str) -> anyhow::Result<Option<Taken>> {
+        Ok(checked(&self.list(cluster).await?).last().copied())
+    }
+
+    /// Writes the objects of a backup.
+    pub(super) async fn send<'a>(
+        &self,
+        cluster: &'a str,
+        taken: Taken,
+        parts: impl Stream<Item = Bytes> + Unpin,
+        keys: Option<Bytes>,
+    ) -> anyhow::Result<Sent<'a>> {
+        let mut hasher = blake3::Hasher::new();
+        let parts = parts.inspect(|part| {
+            hasher.update(part);
+        });
+        self.0.put_in_parts(&[FOLDER, cluster, &file(taken, BACKUP)], parts).await?;
+        if let Some(keys) = &keys {
+            self.0.put_object(&[FOLDER, cluster, &file(taken, KEYS)], keys.clone()).await?;
+        }
+        Ok(Sent { cluster, taken, digest: hasher.finalize(), keys })
+    }
+
+    /// Reads every byte back, and makes the backup count. It is not made a state again, which would
+    /// take as much memory once more.
+    pub(super) async fn check(&self, sent: Sent<'_>) -> anyhow::Result<()> {
+        let Sent { cluster, taken, digest, keys } = sent;
+        let mut parts = self.0.read_in_parts(&[FOLDER, cluster, &file(taken, BACKUP)]).await?;
+        let mut hasher = blake3::Hasher::new();
+        while let Some(part) = parts.try_next().await? {
+            hasher.update(&part);
+        }
+        let keys_there = self.0.object(&[FOLDER, cluster, &file(taken, KEYS)]).await?;
+        ensure!(
+            hasher.finalize() == digest && keys_there == keys,
+            "`{}` gives other bytes back than were written as `{}`",
+            self.0.place(),
+            name(cluster, taken)
+        );
+        let says = Bytes::from(format!("blake3 {digest}\n"));
+        Ok(self.0.put_object(&[FOLDER, cluster, &file(taken, CHECKED)], says).await?)
+    }
+
+    /// Removes the cluster's backups that need not be kept, and what never became one.
+    pub(super) async fn prune(&self, cluster: &str) -> anyhow::Result<()> {
+        let all = self.list(cluster).await?;
+        let stay = kept(&checked(&all));
+        for (taken, is_checked) in all {
+            let may_be_written = !is_checked && taken + 2 * WRITE_MAX > Utc::now();
+            if stay.contains(&taken) || may_be_written {
+                continue;
+            }
+            for kind in [CHECKED, KEYS, BACKUP] {
+                self.0.remove_object(&[FOLDER, cluster, &file(taken, kind)]).await?;
+            }
+        }
+        self.0.sweep_staged(&[FOLDER]).await?;
+        Ok(())
+    }
+
+    /// The times of which the cluster has objects, and whether each is checked.
+    async fn list(&self, cluster: &str) -> anyhow::Result<BTreeMap<Taken, bool>> {
+        let mut all = BTreeMap::new();
+        for object in self.0.list_objects(&[FOLDER, cluster]).await? {
+            if let Some((time, kind)) = object.name.split_once('.')
+                && let Some(taken) = parse(time).filter(|taken| *taken <= Utc::now() + AHEAD_MAX)
+            {
+                *all.entry(taken).or_default() |= kind == CHECKED;
+            }
+        }
+        Ok(all)
+    }
+
+    /// The backup that is meant, as [`fetch`] says.
+    async fn choose(&self, wanted: Option<&str>) -> anyhow::Result<(String, Taken)> {
+        let place = self.0.place();
+        if let Some((cluster, time)) = wanted.and_then(|wanted| wanted.split_once('/')) {
+            let wrong = || format!("`{place}` has no backup `{cluster}/{time}` that was checked");
+            let taken = parse(time).with_context(wrong)?;
+            self.0.object(&[FOLDER, cluster, &file(taken, CHECKED)]).await?.with_context(wrong)?;
+            return Ok((cluster.to_owned(), taken));
+        }
+        let mut found = Vec::new();
+        for cluster in self.0.folders(FOLDER).await? {
+            if wanted.is_none_or(|wanted| wanted == cluster)
+                && let Some(taken) = self.newest(&cluster).await?
+            {
+                found.push((cluster, taken));
+            }
+        }
+        if found.len() > 1 {
+            found.sort_by_key(|(_, taken)| *taken);
+            let names: Vec<_> = found.iter().map(|(of, taken)| name(of, *taken)).collect();
+            bail!(
+                "`{place}` has backups of several clusters: name one. The newest of each:\n  {}",
+                names.join("\n  ")
+            );
+        }
+        let of = wanted.map(|cluster| format!(" of cluster `{cluster}`")).unwrap_or_default();
+        found.pop().with_context(|| format!("`{place}` has no backup{of}"))
+    }
+}
+
+fn checked(all: &BTreeMap<Taken, bool>) -> BTreeSet<Taken> {
+    all.iter().filter(|(_, is_checked)| **is_checked).map(|(taken, _)| *taken).collect()
+}
+
+fn name(cluster: &str, taken: Taken) -> String {
+    format!("{cluster}/{}", taken.format(TIME))
+}
+
+fn file(taken: Taken, kind: &str) -> String {
+    format!("{}.{kind}", taken.format(TIME))
+}
+
+fn parse(time: &str) -> Option<Taken> {
+    Some(NaiveDateTime::parse_from_str(time, TIME).ok()?.and_utc())
+}
+
+#[cfg(test)]
+mod tests {
+    use chrono::SubsecRound as _;
+    use futures_util::stream;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn what_is_not_read_back_as_it_was_written_is_no_backup() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = open(dir.path()).await;
+        for (kind, taken) in [(BACKUP, ago(2)), (KEYS, ago(1))] {
+            let sent = send(&store, "a", taken).await;
+            std::fs::write(dir.path().join("backups/a").join(file(taken, kind)), "rot").unwrap();
+            let refused = store.check(sent).await.unwrap_err().to_string();
+            assert!(refused.contains("gives other bytes back"), "{refused}");
+            assert!(store.choose(Some(&name("a", taken))).await.is_err());
+        }
+        assert_eq!(store.newest("a").await.unwrap(), None);
+    }
+
+    #[tokio::test]
+    async fn only_what_this_cluster_has_no_use_for_goes() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = open(dir.path()).await;
+        let [replaced, last] =
+            ["20200101T000000Z", "20200101T003000Z"].map(|it| parse(it).unwrap());
+        let (abandoned, being_written, future) = (ago(61), ago(1), ago(-600));
+        for (cluster, taken) in
+            [("a", replaced), ("a", last), ("a", future), ("b", replaced), ("b", last)]
+        {
+            store.check(send(&store, cluster, taken).await).await.unwrap();
+        }
+        for taken in [abandoned, being_written] {
+            send(&store, "a", taken).await;
+        }
+        store.prune("a").await.unwrap();
+        let times = async |cluster| -> BTreeSet<Taken> {
+            let objects = store.0.list_objects(&[FOLDER, cluster]).await.unwrap();
+            objects.iter().filter_map(|object| parse(object.name.split_once('.')?.0)).collect()
+        };
+        assert_eq!(times("a").await, [last, being_written, future].into());
+        assert_eq!(times("b").await, [replaced, last].into());
+
+        assert_eq!(store.choose(Some("a")).await.unwrap().1, last);
+        assert_eq!(store.choose(Some("b/20200101T000000Z")).await.unwrap().1, replaced);
+        for (wanted, says) in [
+            (None, "several clusters: name one"),
+            (Some("c"), "has no backup of cluster `c`"),
+            (Some("a/yesterday"), "has no backup `a/yesterday`"),
+        ] {
+            let refused = store.choose(wanted).await.unwrap_err().to_string();
+            assert!(refused.contains(says), "{refused}");
+        }
+    }
+
+    async fn open(dir: &Path) -> Store {
+        Store::open(&ObjectStore::from_text(dir.to_str().unwrap())).await.unwrap()
+    }
+
+    async fn send<'a>(store: &Store, cluster: &'a str, taken: Taken) -> Sent<'a> {
+        let parts = stream::iter(["one", "two"].map(Bytes::from));
+        store.send(cluster, taken, parts, Some("sealed".into())).await.unwrap()
+    }
+
+    fn ago(minutes: i64) -> Taken {
+        Utc::now().trunc_subsecs(0) - TimeDelta::minutes(minutes)
+    }
+}

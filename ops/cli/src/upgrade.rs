@@ -1,0 +1,43 @@
+//! `stead cluster commit-upgrade`, and what is said of an upgrade that can still be taken back.
+
+use steading_proto::v1;
+use steading_proto::v1::cluster_client::ClusterClient;
+use tonic::Code;
+
+use crate::args::Coordinated;
+use crate::connect::{FIRST_ANSWER_MAX, failure};
+use crate::exit::Failure;
+use crate::out;
+use crate::reach::Reach;
+use crate::text::date;
+
+/// Raises the feature level to what all coordinators know.
+///
+/// # Errors
+///
+/// [`Failure`] where the farm does not answer, or a coordinator is of the older version.
+pub async fn commit(coordinated: &Coordinated) -> Result<(), Failure> {
+    let reach = Reach::farm(coordinated).await?;
+    let committed = reach.coordinators.call_over(FIRST_ANSWER_MAX, |channel| async move {
+        ClusterClient::new(channel).commit_upgrade(v1::CommitUpgradeRequest {}).await
+    });
+    let committed = committed.await;
+    reach.stop().await?;
+    let committed = committed.map_err(|status| match status.code() {
+        Code::FailedPrecondition => Failure::usage(status.message()),
+        _ => failure("commit the upgrade", status),
+    })?;
+    out::line(format_args!(
+        "the farm is at feature level {}: no version that knows less starts any more",
+        committed.feature_level
+    ))
+}
+
+/// One line for people, without its end.
+pub fn describe(upgrade: &v1::PendingUpgrade) -> String {
+    format!(
+        "the upgrade to feature level {} can be taken back until {} UTC, or `stead cluster commit-upgrade`",
+        upgrade.feature_level,
+        date(upgrade.commit_ms)
+    )
+}
