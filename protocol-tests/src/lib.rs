@@ -12,3 +12,4 @@ pub mod other_version;
 pub mod replica_kit;
 pub mod sim;
 pub mod small_disk;
+pub mod stateful_set;

@@ -21,6 +21,7 @@ mod removed;
 mod simulation;
 mod slots;
 mod spot;
+mod stateful_set;
 mod tidy;
 mod upkeep;
 mod versions;

@@ -1,0 +1,237 @@
+//! What happens to the coordinators of `ops/kubernetes/base` in the years of a cluster. The runbooks
+//! to the letter.
+
+use crate::STEAD;
+use std::fs;
+use std::process::Command;
+use std::time::Instant;
+
+use steading_core::FEATURE_LEVEL;
+use steading_protocol_tests::farm::wait_for_lines;
+use steading_protocol_tests::stateful_set::{StatefulSet, volume};
+
+/// The next version, which knows one more feature level.
+const NEXT: &str = env!("CARGO_BIN_EXE_stead-next-under-test");
+
+#[test]
+fn three_that_start_at_once_are_one_farm_which_grows_to_five_and_back() {
+    let began = Instant::now();
+    let Some(mut set) = cold_start() else { return };
+    println!("three pods were one farm after {:?}", began.elapsed());
+    assert_eq!(clusters(&set), 1);
+    assert_eq!(set.status()["feature_level"], FEATURE_LEVEL, "a new farm waits for nothing");
+    let _agent = set.agent("agent");
+    let run = submit(&set, "true");
+    wait_for_success(&mut set, &run);
+    let life = figure(&set.get("agent", "/metrics"), "steading_certificate_life_left_ratio");
+    assert!((0.2..1.0).contains(&life), "the agent's certificate: {life}");
+
+    set.create([3, 4]);
+    set.wait_until_whole();
+    // Five can do without two, be it the one that leads.
+    set.stead(&["cluster", "transfer", &set.member(4)["id"].to_string()]);
+    [3, 4].into_iter().for_each(|ordinal| set.lose(ordinal));
+    set.wait("another to lead", |set| set.readiness(0) == "ok" && set.member(4)["leader"] == false);
+    let run = submit(&set, "true");
+    wait_for_success(&mut set, &run);
+    set.create([3, 4]);
+    set.wait_until_whole();
+    assert_eq!(set.restarts, 0);
+
+    let [fourth, fifth] = [3, 4].map(|ordinal| set.member(ordinal)["id"].to_string());
+    set.stead(&["cluster", "remove", &fifth, "--force"]);
+    set.stead(&["cluster", "remove", &fourth]);
+    [3, 4].into_iter().for_each(|ordinal| set.lose(ordinal));
+    set.wait_until_whole();
+    // Were the two still counted, this would be the end of the majority.
+    set.lose(2);
+    let run = submit(&set, "true");
+    wait_for_success(&mut set, &run);
+
+    // Kubernetes keeps the volumes of pods that were scaled away.
+    set.create([2, 3]);
+    set.wait("a pod on such a volume to end", |set| set.restarts > 0);
+    assert!(set.log(3).contains("removed"), "{}", set.log(3));
+    set.lose(3);
+    [3, 4].into_iter().for_each(|ordinal| set.lose_volume(ordinal));
+    set.create([3, 4]);
+    set.wait_until_whole();
+}
+
+#[test]
+fn the_founder_comes_back_first_and_with_an_empty_volume_and_then_another_is_lost() {
+    let Some(mut set) = StatefulSet::new(STEAD) else { return };
+    set.create([0]);
+    set.wait_until_whole();
+    set.create([1, 2]);
+    set.wait_until_whole();
+    let (cluster, founder) = (set.status()["cluster_id"].clone(), set.member(0)["id"].clone());
+    let before = submit(&set, "true");
+
+    // Nobody is there who could tell it of the farm, but the object store.
+    (0..3).for_each(|ordinal| set.lose(ordinal));
+    set.lose_volume(0);
+    set.create([0]);
+    let key = set.farm().dir().join(volume(0)).join("ca");
+    set.wait("it to prepare to join", |_| key.exists());
+    assert_ne!(set.readiness(0), "ok");
+    assert_eq!(clusters(&set), 1);
+
+    set.create([1, 2]);
+    let began = Instant::now();
+    // So no budget lets another pod be evicted before.
+    set.wait("it to be ready", |set| set.readiness(0) == "ok");
+    println!("the pod with an empty volume was ready after {:?}", began.elapsed());
+    set.lose(2);
+    let _agent = set.agent("agent");
+    let after = submit(&set, "true");
+    [before, after].iter().for_each(|run| wait_for_success(&mut set, run));
+    assert_eq!((&set.status()["cluster_id"], clusters(&set)), (&cluster, 1));
+    assert_ne!(set.member(0)["id"], founder);
+}
+
+#[test]
+fn an_upgrade_of_all_pods_is_rolled_back_and_one_that_was_committed_is_not() {
+    let Some(mut set) = cold_start() else { return };
+    let _agent = set.agent("agent");
+    let dir = set.farm().dir().to_owned();
+    let script =
+        format!("cd {}; echo >>started; until test -e go; do sleep 0.2; done", dir.display());
+    let long = submit(&set, &script);
+    wait_for_lines(&dir.join("started"), 1);
+
+    set.roll(NEXT);
+    set.wait("all to say what they know", |set| !set.status()["upgrade"].is_null());
+    assert!(set.stead(&["cluster", "status"]).contains("can be taken back until"));
+    let until = set.status()["upgrade"].clone();
+    set.stead(&["cluster", "transfer"]);
+    assert_eq!(set.status()["upgrade"], until, "whoever leads");
+    let meanwhile = submit(&set, "true");
+    wait_for_success(&mut set, &meanwhile);
+
+    set.roll(STEAD);
+    let status = set.status();
+    assert!(status["upgrade"].is_null() && status["feature_level"] == FEATURE_LEVEL, "{status}");
+    wait_for_success(&mut set, &meanwhile);
+
+    set.roll(NEXT);
+    set.wait("all to say what they know", |set| !set.status()["upgrade"].is_null());
+    set.stead(&["cluster", "commit-upgrade"]);
+    assert_eq!((set.restarts, &set.status()["feature_level"]), (0, &(FEATURE_LEVEL + 1).into()));
+    // The first pod of a rollback never gets ready, so that the other two stay.
+    set.delete(2);
+    set.image = STEAD.into();
+    set.create([2]);
+    set.wait("the old version to end", |set| set.restarts > 0);
+    assert!(set.log(2).contains("the group is at feature level"), "{}", set.log(2));
+
+    fs::write(dir.join("go"), "").unwrap();
+    wait_for_success(&mut set, &long);
+    assert_eq!(wait_for_lines(&dir.join("started"), 1).len(), 1, "the job was started again");
+}
+
+#[test]
+fn a_farm_that_lost_all_its_volumes_comes_back_from_the_backup_store_with_its_secrets() {
+    let Some(mut set) = StatefulSet::new(STEAD) else { return };
+    let dir = set.farm().dir().to_owned();
+    let keys = "for key in other recovery; do
+            openssl genpkey -algorithm RSA -pkeyopt rsa_keygen_bits:2048 -out $key.key || exit
+        done; openssl pkey -in recovery.key -pubout -out recovery.pub";
+    let made = Command::new("sh").args(["-c", keys]).current_dir(&dir).output().unwrap();
+    assert!(made.status.success(), "{made:?}");
+    fs::write(dir.join("often.json"), r#"{"data_dir": "-", "backup_period_ms": 1000}"#).unwrap();
+    let more =
+        ["--backup-store=backups", "--recovery-key-file=recovery.pub", "--config=often.json"];
+    set.more_arguments = more.map(Into::into).into();
+    set.create(0..3);
+    set.wait_until_whole();
+
+    // The store is not mounted: the farm works, and says so.
+    let status = |set: &StatefulSet| String::from_utf8(set.exec(&["status"]).stdout).unwrap();
+    set.wait("the backup to be overdue", |set| status(set).contains("there was no backup for"));
+    assert!(status(&set).contains("`backups` is not there"), "{}", status(&set));
+    let ages = set.metrics().into_iter().map(|text| figure(&text, "steading_backup_age_seconds"));
+    assert_eq!(ages.filter(|age| *age > 2.0).count(), 1, "the leader alone shows it");
+    let run = submit(&set, r#"test "${{ secrets.WORD }}" = hunter2"#);
+    fs::create_dir(dir.join("backups")).unwrap();
+    let folder = dir.join("backups/backups").join(set.status()["cluster_id"].as_str().unwrap());
+    let checked = || {
+        let all = fs::read_dir(&folder).into_iter().flatten().flatten().map(|entry| entry.path());
+        all.filter(|path| path.extension().is_some_and(|it| it == "checked")).max()
+    };
+    set.wait("a backup", |set| status(set).contains("; last backup"));
+    // The next leader goes on, and of one hour only the newest stays.
+    set.stead(&["cluster", "transfer"]);
+    for _ in 0..2 {
+        let last = checked().unwrap();
+        set.wait("the next backup", |_| checked().is_some_and(|newest| newest > last));
+    }
+    set.wait("older ones to go", |_| fs::read_dir(&folder).unwrap().count() <= 2 * 3);
+
+    (0..3).for_each(|ordinal| set.lose(ordinal));
+    (0..3).for_each(|ordinal| set.lose_volume(ordinal));
+    let restore = |key: &str| {
+        let words = format!(
+            "restore --backup-store backups --private-key-file {key} --object-store bucket --data-dir {}",
+            volume(0)
+        );
+        let out = set.farm().stead(&words.split(' ').collect::<Vec<_>>());
+        (out.status.success(), String::from_utf8(out.stderr).unwrap())
+    };
+    for (key, why) in [("other.key", "sealed for another key"), ("recovery.pub", "is no RSA key")] {
+        let (is_restored, said) = restore(key);
+        assert!(!is_restored && said.contains(why), "{said}");
+    }
+    assert_eq!(restore("recovery.key"), (true, String::new()));
+    // For a private key that never leaves the service that keeps it.
+    let opened = Command::new("openssl")
+        .args(["pkeyutl", "-decrypt", "-pkeyopt", "rsa_padding_mode:oaep"])
+        .args(["-pkeyopt", "rsa_oaep_md:sha256", "-inkey", "recovery.key", "-in"])
+        .arg(checked().unwrap().with_extension("keys"))
+        .current_dir(&dir)
+        .output();
+    assert_eq!(opened.unwrap().stdout, fs::read(dir.join(volume(0)).join("seal.key")).unwrap());
+
+    set.create(0..3);
+    set.wait_until_whole();
+    let _agent = set.agent("agent");
+    wait_for_success(&mut set, &run);
+    set.wait("a backup of the new farm", |set| status(set).contains("; last backup"));
+    assert!(checked().is_some(), "those of the old one stay");
+}
+
+/// Three pods that were made at the same time, on nothing, and are ready.
+fn cold_start() -> Option<StatefulSet> {
+    let mut set = StatefulSet::new(STEAD)?;
+    set.create(0..3);
+    set.wait_until_whole();
+    assert_eq!(set.restarts, 0);
+    Some(set)
+}
+
+/// How many farms were founded in the object store.
+fn clusters(set: &StatefulSet) -> usize {
+    fs::read_dir(set.farm().dir().join("bucket/clusters")).expect("their marks").count()
+}
+
+/// A run of one step, which has the secret `WORD`.
+fn submit(set: &StatefulSet, script: &str) -> String {
+    let pipeline = format!(
+        "on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    steps:\n      - run: |\n          {script}\n"
+    );
+    let project = set.farm().project("project", &pipeline, &[]);
+    set.stead(&["submit", &project.to_string_lossy(), "--secret", "WORD=hunter2"])
+}
+
+fn wait_for_success(set: &mut StatefulSet, run: &str) {
+    set.wait(&format!("{run} to succeed"), |set| {
+        let runs = String::from_utf8(set.exec(&["runs", "--json"]).stdout).expect("text");
+        let mut runs = runs.lines().filter_map(|line| serde_json::from_str(line).ok());
+        runs.any(|one: serde_json::Value| one["run"] == run && one["state"] == "success")
+    });
+}
+
+fn figure(metrics: &str, name: &str) -> f64 {
+    let found = metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
+    found.unwrap_or_else(|| panic!("no {name} in\n{metrics}"))
+}
