@@ -21,7 +21,8 @@ const SAMPLES: usize = 40;
 const START_MAX: Duration = Duration::from_secs(20);
 
 /// The digest of the empty `Directory`, which every store has: BLAKE3 of no bytes.
-const EMPTY_ROOT: &str = "af1349b9f5f9a1a6a0404dea36dcc9499bcb25c9adc112b7cc9a93cae41f3262/0";
+pub(crate) const EMPTY_ROOT: &str =
+    "af1349b9f5f9a1a6a0404dea36dcc9499bcb25c9adc112b7cc9a93cae41f3262/0";
 
 /// Prints how long a submission takes until its first step's shell runs.
 pub(crate) fn submit_to_start(stead: &Path, scratch: &Path, disk: &Disk) -> anyhow::Result<()> {
@@ -93,7 +94,7 @@ async fn one(
 }
 
 /// Connects once the coordinator listens.
-async fn connect(socket: PathBuf) -> anyhow::Result<Channel> {
+pub(crate) async fn connect(socket: PathBuf) -> anyhow::Result<Channel> {
     let deadline = tokio::time::Instant::now() + START_MAX;
     loop {
         let path = socket.clone();
@@ -113,6 +114,12 @@ async fn connect(socket: PathBuf) -> anyhow::Result<Channel> {
 
 /// A process that is killed when it is dropped.
 pub(crate) struct Process(Child);
+
+impl Process {
+    pub(crate) fn pid(&self) -> nix::unistd::Pid {
+        nix::unistd::Pid::from_raw(self.0.id().cast_signed())
+    }
+}
 
 impl Drop for Process {
     fn drop(&mut self) {

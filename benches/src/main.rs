@@ -15,6 +15,7 @@ mod placement;
 mod replica;
 mod report;
 mod runs;
+mod scrape;
 mod tree;
 
 use std::path::PathBuf;
@@ -32,7 +33,7 @@ struct Arguments {
     #[arg(long, default_value = ".")]
     dir: PathBuf,
     /// Which measures: proposals, group, placement, latency, trivial, thousand, tree,
-    /// failover, restored, artifact, containers. All unless said, but the last.
+    /// failover, restored, artifact, scrape, containers. All unless said, but the last.
     measures: Vec<String>,
     /// What `containers` runs. It has `sh`, and is on the engine.
     #[arg(long, default_value = "busybox")]
@@ -73,8 +74,16 @@ fn main() -> anyhow::Result<()> {
     if wants("tree") {
         tree::measure(scratch.path())?;
     }
-    let needs_stead =
-        ["latency", "trivial", "thousand", "failover", "restored", "artifact", "containers"];
+    let needs_stead = [
+        "latency",
+        "trivial",
+        "thousand",
+        "failover",
+        "restored",
+        "artifact",
+        "scrape",
+        "containers",
+    ];
     if needs_stead.iter().any(|name| wants(name)) {
         anyhow::ensure!(
             stead.exists(),
@@ -94,6 +103,9 @@ fn main() -> anyhow::Result<()> {
     }
     if wants("failover") {
         failover::measure(&stead, &scratch)?;
+    }
+    if wants("scrape") {
+        scrape::measure(&stead, &scratch)?;
     }
     if wants("restored") {
         files::restored(&stead, &scratch)?;
