@@ -1,5 +1,6 @@
 //! The coordinator's configuration.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
@@ -75,6 +76,12 @@ pub struct Config {
     /// For how long an upgrade can be taken back once the last coordinator has it, milliseconds.
     #[serde(default = "upgrade_grace_ms_default")]
     pub upgrade_grace_ms: u64,
+    /// By pool, what one slot costs in an hour, in any one currency.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub slot_hour_prices: BTreeMap<String, serde_json::Number>,
+    /// By project, what its jobs may cost in a month before its submissions are refused.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub monthly_caps: BTreeMap<String, serde_json::Number>,
     /// Where other coordinators reach this one. None: as it was told before, or nowhere,
     /// and then it stays alone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -220,6 +227,8 @@ impl Config {
             agent_away_ms: agent_away_ms_default(),
             unplaceable_ms: unplaceable_ms_default(),
             object_store: None,
+            slot_hour_prices: BTreeMap::new(),
+            monthly_caps: BTreeMap::new(),
             backup_store: None,
             backup_period_ms: backup_period_ms_default(),
             recovery_key_file: None,
@@ -280,6 +289,13 @@ impl Config {
         } else if self.recovery_key_file.is_some() {
             bail!("`recovery_key_file` wants `backup_store`: it seals what is written there");
         }
+        let mut amounts = self.slot_hour_prices.iter().chain(&self.monthly_caps);
+        if let Some((name, amount)) = amounts.find(|(_, amount)| amount.as_f64() < Some(0.0)) {
+            bail!("the price or cap of `{name}` is {amount}, want 0 or more");
+        }
+        if self.slot_hour_prices.is_empty() && !self.monthly_caps.is_empty() {
+            bail!("`monthly_caps` wants `slot_hour_prices`: without them nothing costs anything");
+        }
         within("backup_period_ms", self.backup_period_ms, 1_000, 24 * 3_600_000)?;
         for endpoint in self.advertise.iter().chain(&self.join) {
             check_endpoint(endpoint)?;
@@ -324,6 +340,8 @@ mod tests {
         check(&object_store(r#"{"bucket": "b"}"#), "is `b`, want gs://… or s3://…");
         check(&object_store(r#"{"directory": "/o", "prefix": "p"}"#), "no prefix beside it");
         check(r#"{"data_dir": "/d", "join": ["unix:/a"], "advertise": "unix:/b"}"#, "ok");
+        check(r#"{"data_dir": "/d", "slot_hour_prices": {"p": -0.5}}"#, "`p` is -0.5, want 0 or");
+        check(r#"{"data_dir": "/d", "monthly_caps": {"p": 5}}"#, "wants `slot_hour_prices`");
         let twice = r#"{"directory": "/o"}, "backup_store": {"directory": "/o"}"#;
         check(&object_store(twice), "`backup_store` is `object_store`");
         check(r#"{"data_dir": "/d", "backup_store": {}}"#, "`backup_store` wants either");

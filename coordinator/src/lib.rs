@@ -10,6 +10,7 @@ mod cache;
 mod caches;
 mod claims;
 mod config;
+mod cost;
 mod discovery;
 mod disk;
 mod dispatcher;

@@ -355,6 +355,10 @@ impl Coordinator {
         if parts.peers.is_some() {
             let Config { feature_level, upgrade_grace_ms, .. } = self.config;
             self.task("upgrade", upgrade::run(replica(), feature_level, upgrade_grace_ms, stop()));
+            self.task(
+                "slots",
+                parts.costs.clone().count_slots(Arc::clone(&parts.sessions), stop()),
+            );
         }
         if let Some(backups) = parts.backups.clone() {
             self.task("backups", backups.run(replica(), stop()));

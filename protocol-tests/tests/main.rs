@@ -4,6 +4,7 @@
 mod backup;
 mod cache;
 mod cluster;
+mod cost;
 mod documents;
 mod farm;
 mod hostile;

@@ -8,7 +8,8 @@ use steading_model::codec::{Decode, DecodeError, Encode};
 
 use crate::members::{Authority, Denial, Enrolled, Replica, Token};
 use crate::rows::{
-    Agent, Answered, Artifact, Claim, EndedAttempt, Group, Job, Matrix, Run, StaleResults, Waiter,
+    Agent, Answered, Artifact, Claim, EndedAttempt, Group, Job, Matrix, Run, StaleResults, Usage,
+    Waiter,
 };
 use crate::state::{Meta, State};
 use crate::table::{Row, Table, Write};
@@ -69,6 +70,7 @@ impl State {
             .chain(self.attempts.encoded())
             .chain(self.stale.encoded())
             .chain(self.identities.encoded())
+            .chain(self.usage.encoded())
     }
 
     /// The state that has these rows, in any order; the empty one for none.
@@ -122,6 +124,7 @@ impl State {
             Token::TABLE => self.identities.tokens.load(key, row),
             Denial::TABLE => self.identities.denied.load(key, row),
             Enrolled::TABLE => self.identities.members.load(key, row),
+            Usage::TABLE => self.usage.load(key, row),
             _ => return Err(ImageError::Table(Some(table))),
         };
         read(table, outcome)

@@ -225,6 +225,7 @@ impl State {
             job => job?,
         };
         let JobStatus::Leased { agent, incarnation, .. } = job.status else { return None };
+        self.count_attempt(turn, lease.work.job);
         self.count_leased(turn, lease.work.job, false);
         self.leave_claims(turn, lease);
         turn.dispatch = true;

@@ -13,7 +13,8 @@ use crate::proposal::Proposal;
 pub(crate) const LEVEL_FIRST: u32 = 1;
 
 /// From here on counts what is newer than 0.1.0: whose artifacts are, how clients share and runs
-/// take turns, what preemptions, timeouts and priorities do, and that attempts keep their results.
+/// take turns, what preemptions, timeouts and priorities do, that attempts keep their results,
+/// and that the time of slots is counted.
 pub const LEVEL_SECOND: u32 = 2;
 
 /// The newest level that this version knows. Replicas and coordinators are told it when they
@@ -27,6 +28,7 @@ impl Proposal {
     pub const fn feature_level(&self) -> u32 {
         match self {
             Self::Probe { .. } => FEATURE_LEVEL + 1,
+            Self::RecordSlots { .. } => LEVEL_SECOND,
             Self::AdmitRun { .. }
             | Self::AppendJobs { .. }
             | Self::ExtendRun { .. }

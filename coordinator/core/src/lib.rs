@@ -54,6 +54,7 @@ mod table;
 pub mod testkit;
 #[cfg(test)]
 mod tests;
+mod usage;
 
 pub use effect::{Effect, Rejection};
 pub use explain::{Explainer, Wait};
@@ -73,3 +74,4 @@ pub use rows::{
 };
 pub use state::State;
 pub use table::Write;
+pub use usage::{SlotTime, month_of};

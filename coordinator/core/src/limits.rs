@@ -50,6 +50,9 @@ pub(crate) const ATTEMPTS_KEPT_MAX: u64 = if cfg!(test) { 3 } else { limits::ATT
 
 pub(crate) const JOBS_PER_RUN_MAX: usize = if cfg!(test) { 24 } else { limits::JOBS_PER_RUN_MAX };
 
+/// Rows of one month that say who held slots for how long.
+pub(crate) const USAGE_PER_MONTH_MAX: usize = if cfg!(test) { 5 } else { 10_000 };
+
 /// Whether something is within its bound.
 pub(crate) fn at_most(what: &'static str, given: usize, max: usize) -> Result<(), Rejection> {
     if given <= max {

@@ -127,6 +127,9 @@ pub enum Proposal {
     /// A new group goes on from the state of another one: see `refound`. Applied once,
     /// before the group has a log; never proposed.
     FoundAnew { cluster_id: String },
+    /// For so many milliseconds more, summed over slots, were agents of these pools connected. Counted
+    /// each time that it is applied.
+    RecordSlots { slot_ms_by_pool: BTreeMap<String, u64> },
 }
 
 variants! { Proposal {
@@ -165,6 +168,7 @@ variants! { Proposal {
     52 = DrainAgent { name, request, deadline_ms },
     53 = RemoveAgent { name },
     60 = FoundAnew { cluster_id },
+    61 = RecordSlots { slot_ms_by_pool },
 } }
 
 /// Makes a client's mutation idempotent: (project, principal, id) has one effect.

@@ -463,3 +463,18 @@ impl Row for StaleResults {
     type Key = JobId;
     const TABLE: u8 = 15;
 }
+
+/// For how long slots were held, or there.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Usage {
+    /// Milliseconds, summed over slots.
+    pub(crate) slot_ms: u64,
+}
+
+record! { Usage { slot_ms } }
+
+impl Row for Usage {
+    /// Month, project and pool.
+    type Key = (String, String, String);
+    const TABLE: u8 = 21;
+}

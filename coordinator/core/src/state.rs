@@ -14,7 +14,7 @@ use crate::members::{Identities, Replica};
 use crate::proposal::Proposal;
 use crate::rows::{
     Agent, Answered, Artifact, Claim, EndedAttempt, Group, Job, Matrix, Member, Run, StaleResults,
-    Waiter,
+    Usage, Waiter,
 };
 use crate::table::{Row, Table, Write};
 
@@ -38,6 +38,7 @@ pub struct State {
     pub(crate) attempts: Table<EndedAttempt>,
     pub(crate) stale: Table<StaleResults>,
     pub(crate) identities: Identities,
+    pub(crate) usage: Table<Usage>,
     pub(crate) index: Index,
     /// What was written since the image was last told.
     pub(crate) unsaved: Unsaved,
@@ -237,6 +238,7 @@ impl State {
             Proposal::Deny { subject, reason, by } => self.deny(turn, subject, &reason, by),
             Proposal::Allow { subject } => self.allow(&subject),
             Proposal::SetFeatureLevel { level } => self.set_feature_level(level),
+            Proposal::RecordSlots { slot_ms_by_pool } => self.record_slots(turn, slot_ms_by_pool),
             Proposal::CompareChain { .. } => Ok(()),
             Proposal::Probe { .. } => self.check_level(FEATURE_LEVEL + 1),
             Proposal::FoundAnew { cluster_id: _ } => self.found_anew(turn),
@@ -277,6 +279,7 @@ impl State {
         self.attempts.commit(writes);
         self.stale.commit(writes);
         self.identities.commit(writes);
+        self.usage.commit(writes);
     }
 
     /// Puts back what the proposal wrote, the indices with it.
@@ -324,6 +327,9 @@ impl State {
         }
         for (id, row) in self.stale.take_journal() {
             self.stale.restore(&id, row);
+        }
+        for (key, row) in self.usage.take_journal() {
+            self.usage.restore(&key, row);
         }
         self.identities.undo();
     }

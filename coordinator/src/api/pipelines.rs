@@ -16,6 +16,7 @@ use super::explain::{self, Waits};
 use super::{Answers, convert, read_log, submit, watch};
 use crate::auth;
 use crate::blocking::blocking;
+use crate::cost::Prices;
 use crate::disk::Disk;
 use crate::documents::{Documents, Facts, Parsed};
 use crate::forward::HOP;
@@ -50,6 +51,7 @@ pub(crate) struct PipelinesService {
     pub(crate) mirror: Mirror,
     pub(crate) sources_are_local: bool,
     pub(crate) disk: Disk,
+    pub(crate) prices: Arc<Prices>,
     /// Owns the tasks behind streams.
     pub(crate) tasks: TaskTracker,
     /// Ends the streams.
@@ -70,7 +72,8 @@ impl Pipelines for PipelinesService {
         self.disk.check()?;
         let (local, request) = (self.sources_are_local, request.into_inner());
         let answer =
-            submit::submit(&self.replica, &self.documents, local, principal, request).await?;
+            submit::submit(&self.replica, &self.documents, &self.prices, local, principal, request)
+                .await?;
         tracing::Span::current().record("run", answer.run_id);
         Ok(Response::new(answer))
     }

@@ -13,6 +13,7 @@ use steading_proto::v1;
 use tonic::Status;
 
 use crate::blocking::blocking;
+use crate::cost::Prices;
 use crate::documents::{Documents, Parsed};
 use crate::planner::{self, Planned, by_keys};
 use crate::replica::{ProposeError, Replica};
@@ -31,13 +32,14 @@ struct Prepared {
 pub(super) async fn submit(
     replica: &Replica,
     documents: &Arc<Documents>,
+    prices: &Prices,
     sources_are_local: bool,
     principal: Principal,
     request: v1::SubmitRequest,
 ) -> Result<v1::SubmitResponse, Status> {
     let received = Received::from_wire(request)?;
     let body = body_digest(documents, &received);
-    if let Some(run) = answered(replica, &received, &principal, &body)? {
+    if let Some(run) = answered(replica, prices, &received, &principal, &body)? {
         // The run is there already, with all its jobs.
         return Ok(v1::SubmitResponse { run_id: run.counter(), warnings: Vec::new() });
     }
@@ -54,6 +56,7 @@ pub(super) async fn submit(
 /// The run that this request was answered with, if it is sealed.
 fn answered(
     replica: &Replica,
+    prices: &Prices,
     received: &Received,
     principal: &Principal,
     body: &Digest,
@@ -64,6 +67,7 @@ fn answered(
     if run.is_none() {
         // Before a plan is made that the state would refuse.
         state.check_room_for_run(principal).map_err(ProposeError::Rejected)?;
+        prices.check_cap(&state, &received.project, now())?;
     }
     Ok(run.filter(|run| state.run(*run).is_some_and(|run| run.sealed)))
 }

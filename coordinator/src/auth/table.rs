@@ -69,6 +69,7 @@ const TABLE: &[(&str, Who)] = &[
     ("/steading.v1.Identities/Deny", ADMINS),
     ("/steading.v1.Identities/Allow", ADMINS),
     ("/steading.v1.Identities/ListDenials", ADMINS),
+    ("/steading.v1.Costs/GetCost", CLIENTS),
     ("/steading.v1.Backups/Backup", ADMINS),
     ("/steading.v1.Fleet/ListAgents", CLIENTS),
     ("/steading.v1.Fleet/CordonAgent", ADMINS),

@@ -14,6 +14,7 @@ use crate::backup::Hourly;
 use crate::caches::Caches;
 use crate::claims::Claims;
 use crate::config::{Config, ObjectStore};
+use crate::cost::CostsService;
 use crate::discovery::{self, WayIn};
 use crate::disk::Disk;
 use crate::documents::{Documents, KnownEnvironments};
@@ -60,6 +61,7 @@ pub(super) struct Parts {
     pub(super) data_dir: PathBuf,
     pub(super) disk: Disk,
     pub(super) backups: Option<Hourly>,
+    pub(super) costs: CostsService,
     pub(super) unplaceable: Duration,
     pub(super) agent_away: Duration,
 }
@@ -122,6 +124,7 @@ pub(super) fn open(config: &Config, joined: Option<Joined>) -> anyhow::Result<Op
         KnownEnvironments { names: config.environments.clone(), alone: config.alone.clone() };
     let parts = Parts {
         leadership: Leadership::new(replica.clone()),
+        costs: CostsService::new(config, replica.clone()),
         replica,
         documents: Arc::new(Documents::new(front, sealer, environments)),
         actions,

@@ -8,6 +8,7 @@ use steading_proto::tls::Windows;
 use steading_proto::v1::agents_server::AgentsServer;
 use steading_proto::v1::backups_server::BackupsServer;
 use steading_proto::v1::cluster_server::ClusterServer;
+use steading_proto::v1::costs_server::CostsServer;
 use steading_proto::v1::fleet_server::FleetServer;
 use steading_proto::v1::identities_server::IdentitiesServer;
 use steading_proto::v1::join_server::JoinServer;
@@ -85,6 +86,7 @@ impl Coordinator {
             watch: Arc::clone(&parts.watch),
             waits: Waits::new(&parts.sessions, &parts.leadership),
             mirror,
+            prices: Arc::clone(&parts.costs.prices),
             sources_are_local: parts.sources_are_local,
             disk: parts.disk.clone(),
             tasks: self.streams.clone(),
@@ -165,6 +167,7 @@ impl Coordinator {
             .add_service(agents)
             .add_service(fleet)
             .add_service(backups)
+            .add_service(CostsServer::new(parts.costs.clone()))
             .add_optional_service(cluster)
             .add_optional_service(replication)
             .add_service(cache.cas)

@@ -28,6 +28,7 @@ pub(crate) fn all() -> Vec<(&'static str, &'static str)> {
         ("Identities", "admin", &["CreateToken", "ListTokens", "RevokeToken"]),
         ("Identities", "admin", &["Deny", "Allow", "ListDenials"]),
         ("Replication", "coordinator", &["Send", "Snapshot", "Ping"]),
+        ("Costs", "client admin", &["GetCost"]),
         ("Backups", "admin", &["Backup"]),
         ("Fleet", "client admin", &["ListAgents"]),
         ("Fleet", "admin", &["CordonAgent", "DrainAgent", "RemoveAgent"]),

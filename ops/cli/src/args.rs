@@ -55,6 +55,8 @@ pub enum Verb {
     Status(crate::status::Status),
     /// List the agents of a farm
     Agents(Agents),
+    /// Say what the jobs of each project cost in a month, and idle machines
+    Cost(crate::cost::Cost),
     /// Submit a pipeline to a coordinator
     Submit(Submit),
     /// Follow a run until it ends

@@ -15,6 +15,7 @@ mod connect;
 mod context;
 mod coordinator;
 mod coordinators;
+mod cost;
 mod dev;
 mod diagnostics;
 mod doctor;
@@ -141,6 +142,7 @@ fn in_runtime(verb: Verb, edition: Edition) -> Result<Ended, Failure> {
             Verb::Dev(args) => Box::pin(dev::run(args)).await,
             Verb::Doctor(args) => Box::pin(doctor::run(args)).await,
             Verb::Status(args) => Box::pin(status::run(args)).await,
+            Verb::Cost(args) => Box::pin(cost::run(args)).await,
             Verb::Cluster(args) => Box::pin(cluster::run(args)).await,
             Verb::Artifacts(args) => {
                 let ArtifactsVerb::Get(args) = args.verb;

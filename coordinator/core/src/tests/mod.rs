@@ -24,3 +24,4 @@ mod room;
 mod runs;
 mod shares;
 mod stored;
+mod usage;

@@ -256,6 +256,11 @@ pub(super) fn proposal(state: &State, [kind, _, a, b, c, d]: Step) -> Proposal {
             endpoint: format!("unix:{}", c % 2),
             level: FEATURE_LEVEL,
         },
+        26 if c % 2 == 0 => Proposal::RecordSlots {
+            slot_ms_by_pool: [a, b]
+                .map(|it| ("p".repeat(usize::from(it % 80)), u64::MAX / 2))
+                .into(),
+        },
         26 => Proposal::RemoveReplica { replica: u64::from(a % 6), force: b % 2 == 0 },
         27..=30 => fleet_proposal(state, kind - 27, [a, b, c, d]),
         _ => Proposal::RecordArtifact {

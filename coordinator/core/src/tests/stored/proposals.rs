@@ -108,6 +108,7 @@ const GROUP: &[fn(&mut Fill) -> Proposal] = &[
     |f| Proposal::SetFeatureLevel { level: f.small() },
     |f| Proposal::CompareChain { index: f.n(), chain: f.hash() },
     |f| Proposal::Probe { note: f.text() },
+    |f| Proposal::RecordSlots { slot_ms_by_pool: BTreeMap::from([(f.text(), f.n())]) },
     |f| Proposal::FoundAnew { cluster_id: f.text() },
 ];
 

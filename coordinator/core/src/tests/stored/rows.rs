@@ -9,7 +9,7 @@ use super::{
     agent, check_row, digest, epoch, incarnation, job, lease, principal, project, request, run,
     time,
 };
-use crate::rows::Answered;
+use crate::rows::{Answered, Usage};
 use crate::state::{Counters, Meta};
 use crate::{
     Agent, Artifact, Authority, Cancel, Claim, Denial, Drain, EndedAttempt, Enrolled, Group, Job,
@@ -126,6 +126,7 @@ fn check_members(corpus: &mut Corpus) {
     });
     check_row(corpus, Fill::text, |f| Denial { reason: f.text(), by: principal(f), at: time(f) });
     check_row(corpus, Fill::text, |f| Enrolled { key: f.hash(), until: time(f), pool: f.text() });
+    check_row(corpus, |f| (f.text(), f.text(), f.text()), |f| Usage { slot_ms: f.n() });
 }
 
 fn meta(f: &mut Fill) -> Meta {

@@ -1,0 +1,207 @@
+//! The `Costs` service, and projects' monthly caps. The state counts how long attempts hold slots; how
+//! many slots are there only the leader knows, who adds that up, and proposes the sums now and then.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use chrono::NaiveDate;
+use serde_json::Number;
+use steading_core::{LEVEL_SECOND, Proposal, SlotTime, State, month_of};
+use steading_model::{ProjectName, Timestamp};
+use steading_proto::v1;
+use steading_proto::v1::costs_server::Costs;
+use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio_util::sync::CancellationToken;
+use tonic::{Request, Response, Status};
+
+use crate::auth;
+use crate::config::Config;
+use crate::peers::now_ms;
+use crate::replica::Replica;
+use crate::sessions::Sessions;
+
+/// How often the slots are counted.
+const SAMPLE_PERIOD: Duration = Duration::from_secs(2);
+
+/// How often the sums are proposed, and so how much idle time a leader takes along when it ends.
+const RECORD_PERIOD: Duration = Duration::from_secs(300);
+
+const HOUR_MS: f64 = 3_600_000.0;
+
+/// What slots cost, and what projects may.
+#[derive(Debug)]
+pub(crate) struct Prices {
+    slot_hour: BTreeMap<String, Number>,
+    monthly_caps: BTreeMap<String, Number>,
+}
+
+impl Prices {
+    pub(crate) fn of(config: &Config) -> Self {
+        Self {
+            slot_hour: config.slot_hour_prices.clone(),
+            monthly_caps: config.monthly_caps.clone(),
+        }
+    }
+
+    /// Whether the project may submit.
+    ///
+    /// # Errors
+    ///
+    /// FAILED_PRECONDITION where its jobs have cost its cap in the month of `now`.
+    pub(crate) fn check_cap(
+        &self,
+        state: &State,
+        project: &ProjectName,
+        now: Timestamp,
+    ) -> Result<(), Status> {
+        let Some(cap) = self.monthly_caps.get(project.as_str()) else { return Ok(()) };
+        let month = month_of(now);
+        let own = state.usage(&month).filter(|row| row.project == Some(project.as_str()));
+        let spent = own.filter_map(|row| self.row(row).cost).fold(0.0, |sum, cost| sum + cost);
+        if cap.as_f64().is_some_and(|cap| spent < cap) {
+            return Ok(());
+        }
+        Err(Status::failed_precondition(format!(
+            "the jobs of project `{project}` have cost {spent:.2} in {month}, and its cap is {cap} \
+             (`stead cost`): wait for the next month, or have `monthly_caps` of the coordinators raised"
+        )))
+    }
+
+    fn cost<'a>(&self, month: &str, usage: impl Iterator<Item = SlotTime<'a>>) -> v1::Cost {
+        let (jobs, offered): (Vec<_>, Vec<_>) = usage.partition(|row| row.project.is_some());
+        let mut held: BTreeMap<&str, u64> = BTreeMap::new();
+        for row in &jobs {
+            let sum = held.entry(row.pool).or_default();
+            *sum = sum.saturating_add(row.slot_ms);
+        }
+        let idle = offered.into_iter().map(|row| {
+            let slot_ms = row.slot_ms.saturating_sub(held.get(row.pool).copied().unwrap_or(0));
+            self.row(SlotTime { slot_ms, ..row })
+        });
+        v1::Cost {
+            month: month.to_owned(),
+            idle: idle.collect(),
+            jobs: jobs.into_iter().map(|row| self.row(row)).collect(),
+        }
+    }
+
+    fn row(&self, time: SlotTime<'_>) -> v1::CostRow {
+        let price = self.slot_hour.get(time.pool).and_then(Number::as_f64);
+        v1::CostRow {
+            project: time.project.unwrap_or_default().to_owned(),
+            pool: time.pool.to_owned(),
+            slot_ms: time.slot_ms,
+            cost: price.map(|price| price * time.slot_ms as f64 / HOUR_MS),
+        }
+    }
+}
+
+/// Answers what a month cost, and counts the slots. Clones share the sums.
+#[derive(Clone, Debug)]
+pub(crate) struct CostsService {
+    pub(crate) prices: Arc<Prices>,
+    replica: Replica,
+    /// Milliseconds of slots by pool that were not proposed yet.
+    unrecorded: Arc<Mutex<BTreeMap<String, u64>>>,
+}
+
+#[tonic::async_trait]
+impl Costs for CostsService {
+    async fn get_cost(
+        &self,
+        request: Request<v1::GetCostRequest>,
+    ) -> Result<Response<v1::Cost>, Status> {
+        auth::principal(&request)?;
+        let month = match request.into_inner().month.as_str() {
+            "" => month_of(Timestamp::from_ms(now_ms())),
+            text => NaiveDate::parse_from_str(&format!("{text}-01"), "%Y-%m-%d")
+                .map(|first| first.format("%Y-%m").to_string())
+                .map_err(|_| Status::invalid_argument("that is no month: write it as 2026-11"))?,
+        };
+        self.record().await;
+        self.replica.read_barrier().await?;
+        Ok(Response::new(self.prices.cost(&month, self.replica.view().usage(&month))))
+    }
+}
+
+impl CostsService {
+    pub(crate) fn new(config: &Config, replica: Replica) -> Self {
+        Self { prices: Arc::new(Prices::of(config)), replica, unrecorded: Arc::default() }
+    }
+
+    /// Counts the slots of connected agents while this replica leads. Until `stop`.
+    ///
+    /// # Errors
+    ///
+    /// None.
+    pub(crate) async fn count_slots(
+        self,
+        sessions: Arc<Sessions>,
+        stop: CancellationToken,
+    ) -> anyhow::Result<()> {
+        let mut ticks = interval(SAMPLE_PERIOD);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        let (mut sampled, mut recorded) = (Instant::now(), Instant::now());
+        while stop.run_until_cancelled(ticks.tick()).await.is_some() {
+            let elapsed = std::mem::replace(&mut sampled, Instant::now()).elapsed();
+            let state = self.replica.view();
+            if !self.replica.standing().borrow().leads || state.feature_level() < LEVEL_SECOND {
+                self.lock().clear();
+                continue;
+            }
+            for agent in sessions.connected().into_iter().filter_map(|(id, _)| state.agent(id)) {
+                let slot_ms = u64::from(agent.definition.slots) * elapsed.as_millis() as u64;
+                *self.lock().entry(agent.definition.pool.clone()).or_default() += slot_ms;
+            }
+            if recorded.elapsed() >= RECORD_PERIOD {
+                recorded = Instant::now();
+                stop.run_until_cancelled(self.record()).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Proposes the sums once: where nobody knows what came of it, a second time might count them twice.
+    async fn record(&self) {
+        let slot_ms_by_pool = std::mem::take(&mut *self.lock());
+        if !slot_ms_by_pool.is_empty()
+            && let Err(error) =
+                self.replica.propose(Proposal::RecordSlots { slot_ms_by_pool }).await
+        {
+            tracing::debug!(%error, "some idle time is not counted");
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, u64>> {
+        self.unrecorded.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_no_job_held_of_a_pool_is_idle_and_a_pool_without_a_price_costs_nothing_known() {
+        let slot_hour = serde_json::from_str(r#"{"spot": 0.25, "short": 2}"#).unwrap();
+        let prices = Prices { slot_hour, monthly_caps: BTreeMap::new() };
+        let usage = [
+            (None, "own", 1),
+            (None, "short", 1),
+            (None, "spot", 10),
+            (Some("a"), "spot", 2),
+            (Some("b"), "short", 3),
+            (Some("b"), "spot", 4),
+        ];
+        let usage = usage.map(|(project, pool, hours)| SlotTime {
+            project,
+            pool,
+            slot_ms: hours * 3_600_000,
+        });
+        let cost = prices.cost("2026-11", usage.into_iter());
+        let costs = |rows: &[v1::CostRow]| rows.iter().map(|row| row.cost).collect::<Vec<_>>();
+        assert_eq!(costs(&cost.jobs), [Some(0.5), Some(6.0), Some(1.0)]);
+        assert_eq!(costs(&cost.idle), [None, Some(0.0), Some(1.0)]);
+    }
+}

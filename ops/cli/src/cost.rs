@@ -1,0 +1,107 @@
+//! `stead cost`: what the jobs of each project cost in a month, and apart from that idle machines.
+
+use clap::Args;
+use serde_json::{Value, json};
+use steading_proto::v1;
+use steading_proto::v1::costs_client::CostsClient;
+
+use crate::args::Coordinated;
+use crate::connect::{FIRST_ANSWER_MAX, failure};
+use crate::exit::{Ended, Failure};
+use crate::out;
+use crate::reach::Reach;
+use crate::text::{clean, table};
+
+const HOUR_MS: f64 = 3_600_000.0;
+
+#[derive(Args, Debug)]
+pub struct Cost {
+    /// UTC [default: the current one]
+    #[arg(value_name = "YYYY-MM")]
+    pub month: Option<String>,
+    #[command(flatten)]
+    pub coordinated: Coordinated,
+    /// One JSON object
+    #[arg(long)]
+    pub json: bool,
+}
+
+/// Prints what a month cost.
+///
+/// # Errors
+///
+/// [`Failure`] where the farm does not answer, or the month is none.
+pub async fn run(args: Cost) -> Result<Ended, Failure> {
+    let reach = Reach::farm(&args.coordinated).await?;
+    let request = v1::GetCostRequest { month: args.month.unwrap_or_default() };
+    let cost = reach.coordinators.call_over(FIRST_ANSWER_MAX, |channel| {
+        let request = request.clone();
+        async move { CostsClient::new(channel).get_cost(request).await }
+    });
+    let cost = cost.await;
+    reach.stop().await?;
+    let cost = cost.map_err(|status| failure("ask what the month cost", status))?;
+    match args.json {
+        true => out::line(as_json(&cost))?,
+        false => out::print(as_text(&cost))?,
+    }
+    Ok(Ended::Success)
+}
+
+fn as_text(cost: &v1::Cost) -> String {
+    let mut rows = vec![["PROJECT", "POOL", "SLOT-HOURS", "COST"].map(str::to_owned).to_vec()];
+    for row in cost.jobs.iter().chain(&cost.idle) {
+        let project = if row.project.is_empty() { "(idle)" } else { &row.project };
+        rows.push(vec![
+            clean(project).into_owned(),
+            clean(&row.pool).into_owned(),
+            format!("{:.2}", row.slot_ms as f64 / HOUR_MS),
+            row.cost.map_or("?".to_owned(), |cost| format!("{cost:.2}")),
+        ]);
+    }
+    let sum = |rows: &[v1::CostRow]| rows.iter().filter_map(|row| row.cost).fold(0.0, |a, b| a + b);
+    let unpriced = match cost.jobs.iter().chain(&cost.idle).any(|row| row.cost.is_none()) {
+        true => "; ?: `slot_hour_prices` of the coordinators lacks the pool",
+        false => "",
+    };
+    let (month, jobs, idle) = (clean(&cost.month), sum(&cost.jobs), sum(&cost.idle));
+    format!("{}{month}: jobs {jobs:.2}, idle {idle:.2}{unpriced}\n", table(&rows))
+}
+
+fn as_json(cost: &v1::Cost) -> Value {
+    let row = |row: &v1::CostRow| {
+        let project = Some(&row.project).filter(|project| !project.is_empty());
+        json!({ "project": project, "pool": row.pool, "slot_ms": row.slot_ms, "cost": row.cost })
+    };
+    let [jobs, idle] =
+        [&cost.jobs, &cost.idle].map(|rows| rows.iter().map(row).collect::<Vec<_>>());
+    json!({ "month": cost.month, "jobs": jobs, "idle": idle })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn jobs_and_idle_machines_are_summed_apart() {
+        let row = |project: &str, pool: &str, cost| v1::CostRow {
+            project: project.to_owned(),
+            pool: pool.to_owned(),
+            slot_ms: 5_400_000,
+            cost,
+        };
+        let jobs =
+            vec![row("a", "spot", Some(0.25)), row("b", "own", None), row("b", "spot", Some(1.0))];
+        let cost =
+            v1::Cost { month: "2026-11".to_owned(), jobs, idle: vec![row("", "spot", Some(3.0))] };
+        assert_eq!(
+            as_text(&cost),
+            "PROJECT  POOL  SLOT-HOURS  COST\n\
+             a        spot  1.50        0.25\n\
+             b        own   1.50        ?\n\
+             b        spot  1.50        1.00\n\
+             (idle)   spot  1.50        3.00\n\
+             2026-11: jobs 1.25, idle 3.00; ?: `slot_hour_prices` of the coordinators lacks the pool\n"
+        );
+    }
+}

@@ -1,0 +1,48 @@
+//! What a month costs, as `ops/docs/cost.md` tells it.
+
+use crate::STEAD;
+
+use serde_json::Value;
+use steading_protocol_tests::farm::{Farm, wait_for};
+
+const ONE_JOB: &str = "on: push\njobs: {a: {runs-on: ubuntu-latest, steps: [{run: sleep 0.2}]}}\n";
+
+/// A millisecond of a slot costs 1, and `capped` may spend less than its job.
+const SETTINGS: &str = r#"{"data_dir": "coordinator", "slot_hour_prices": {"default": 3600000},
+    "monthly_caps": {"capped": 199.5}}"#;
+
+#[test]
+fn a_project_that_has_spent_its_cap_is_refused_with_the_reason_and_others_are_not() {
+    let farm = Farm::new(STEAD);
+    std::fs::write(farm.dir().join("farm.json"), SETTINGS).unwrap();
+    let at = farm.endpoint();
+    let start =
+        || farm.spawn("c", &["coordinator", "--config", "farm.json", "--listen", &at], false);
+    let (coordinator, _agent) = (start(), farm.agent("a"));
+    let source = farm.project("one", ONE_JOB, &[]).display().to_string();
+    let submit = |project: &str| {
+        let words = ["submit", &source, "--wait", "--project", project];
+        let out = farm.stead(&[&words[..], &["--coordinator", &at]].concat());
+        (out.status.success(), String::from_utf8(out.stderr).unwrap())
+    };
+    let cost = |month: &[&str]| {
+        let out = farm.stead(&[&["cost", "--json", "--coordinator", &at], month].concat());
+        serde_json::from_slice::<Value>(&out.stdout).unwrap_or_default()
+    };
+    wait_for("idle slots", || cost(&[])["idle"][0]["cost"].as_f64().is_some_and(|cost| cost > 0.0));
+    assert!(submit("capped").0);
+    let jobs = cost(&[])["jobs"].clone();
+    assert_eq!((&jobs[0]["project"], &jobs[0]["pool"]), (&"capped".into(), &"default".into()));
+    assert!(jobs[0]["slot_ms"].as_u64().unwrap() >= 200, "{jobs}");
+    assert_eq!(jobs[0]["cost"].as_f64(), jobs[0]["slot_ms"].as_f64());
+
+    coordinator.kill_9();
+    let _coordinator = start();
+    wait_for("the same rows", || cost(&[])["jobs"] == jobs);
+    let (is_accepted, said) = submit("capped");
+    assert!(!is_accepted && said.contains("its cap is 199.5"), "{said}");
+    assert!(submit("free").0);
+
+    assert_eq!(cost(&["2001-2"]), serde_json::json!({"month": "2001-02", "jobs": [], "idle": []}));
+    assert_eq!(farm.stead(&["cost", "May", "--coordinator", &at]).status.code(), Some(2));
+}
