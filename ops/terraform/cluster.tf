@@ -1,0 +1,163 @@
+locals {
+  # The manifests choose a pool by its name, bear its taint, and ask for what its machines have.
+  pools = {
+    # Coordinators and nothing else, one a zone.
+    system = {
+      machine = "n2-standard-2", disk_gb = 50, spot = false, size = null
+      taints  = { "node-role" = "system" }
+    }
+    # Most jobs.
+    agents = {
+      machine = "n2-standard-4", disk_gb = 100, spot = true, size = var.machines.agents
+      taints  = { "cloud.google.com/gke-spot" = "true" }
+    }
+    # Deploys, large jobs, and what spot machines cannot take. No taint, or GKE's own pods find no place.
+    reports = {
+      machine = "n2-standard-8", disk_gb = 200, spot = false, size = var.machines.reports
+      taints  = {}
+    }
+  }
+}
+
+resource "google_container_cluster" "this" {
+  # checkov:skip=CKV_GCP_12:Dataplane V2 enforces policies, and GKE refuses `network_policy` beside it.
+  # checkov:skip=CKV_GCP_61:A node has one pod of ours: nothing passes between two pods of a node that is worth a log.
+  # checkov:skip=CKV_GCP_65:That takes a group of the operator's domain. Who may enter the cluster, IAM says.
+  name                = "steading"
+  location            = var.region
+  node_locations      = var.zones
+  deletion_protection = var.deletion_protection
+  resource_labels     = { app = "steading" }
+  release_channel {
+    channel = "REGULAR"
+  }
+
+  network    = google_compute_network.this.id
+  subnetwork = google_compute_subnetwork.nodes.id
+  ip_allocation_policy {
+    cluster_secondary_range_name = "pods"
+  }
+  # Each node takes twice as many addresses as this, and has one agent beside some twenty pods of GKE's.
+  default_max_pods_per_node = 64
+  # Dataplane V2. Without it network policies are accepted and do nothing.
+  datapath_provider = "ADVANCED_DATAPATH"
+  # Jobs may ask DNS in `kube-system` only. Cloud DNS answers at the metadata server's address.
+  dns_config {
+    cluster_dns = "KUBE_DNS"
+  }
+  # A load balancer finds its address by name only with this.
+  enable_l4_ilb_subsetting = true
+
+  # Neither machines nor the control plane have a public address. People come by its DNS name, where IAM asks who they are.
+  private_cluster_config {
+    enable_private_nodes    = true
+    enable_private_endpoint = true
+  }
+  master_authorized_networks_config {}
+  control_plane_endpoints_config {
+    dns_endpoint_config {
+      allow_external_traffic = true
+    }
+  }
+  master_auth {
+    client_certificate_config {
+      issue_client_certificate = false
+    }
+  }
+  workload_identity_config {
+    workload_pool = local.workload_pool
+  }
+  # By the project's policy, which admits every image until somebody writes another.
+  binary_authorization {
+    evaluation_mode = "PROJECT_SINGLETON_POLICY_ENFORCE"
+  }
+
+  monitoring_config {
+    enable_components = ["SYSTEM_COMPONENTS"]
+    managed_prometheus {
+      enabled = true
+    }
+  }
+  # The leader has waited before it ends an agent: its machine need not wait as long again.
+  cluster_autoscaling {
+    autoscaling_profile = "OPTIMIZE_UTILIZATION"
+  }
+
+  # A cluster cannot be made without a pool. This one goes at once, and never has Compute Engine's default account.
+  remove_default_node_pool = true
+  initial_node_count       = 1
+  node_config {
+    service_account = google_service_account.nodes.email
+    shielded_instance_config {
+      enable_secure_boot          = true
+      enable_integrity_monitoring = true
+    }
+    workload_metadata_config {
+      mode = "GKE_METADATA"
+    }
+  }
+  lifecycle {
+    # Once it is gone, another pool's settings are read here, and would replace the cluster.
+    ignore_changes = [node_config]
+  }
+  depends_on = [google_project_iam_member.nodes]
+}
+
+resource "google_container_node_pool" "this" {
+  for_each = local.pools
+  name     = each.key
+  cluster  = google_container_cluster.this.id
+
+  # In each zone. The autoscaler takes a pool's least for a bound, and makes no machines to reach it.
+  initial_node_count = each.value.size == null ? 1 : ceil(each.value.size.least / 3)
+  dynamic "autoscaling" {
+    for_each = each.value.size == null ? [] : [each.value.size]
+    content {
+      total_min_node_count = autoscaling.value.least
+      total_max_node_count = autoscaling.value.most
+      # Spot machines from whichever zone has some.
+      location_policy = each.value.spot ? "ANY" : "BALANCED"
+    }
+  }
+
+  management {
+    auto_repair  = true
+    auto_upgrade = true
+  }
+  # The new machine is there before the old one is emptied.
+  upgrade_settings {
+    max_surge       = 1
+    max_unavailable = 0
+  }
+
+  node_config {
+    machine_type    = each.value.machine
+    spot            = each.value.spot
+    image_type      = "COS_CONTAINERD"
+    disk_type       = "pd-balanced"
+    disk_size_gb    = each.value.disk_gb
+    service_account = google_service_account.nodes.email
+    oauth_scopes    = ["https://www.googleapis.com/auth/cloud-platform"]
+    dynamic "taint" {
+      for_each = each.value.taints
+      content {
+        key    = taint.key
+        value  = taint.value
+        effect = "NO_SCHEDULE"
+      }
+    }
+    # A pod that asks the metadata server is told who the pod is, not who its machine is.
+    workload_metadata_config {
+      mode = "GKE_METADATA"
+    }
+    shielded_instance_config {
+      enable_secure_boot          = true
+      enable_integrity_monitoring = true
+    }
+  }
+
+  lifecycle {
+    # Or another least would replace the pool, with all its jobs.
+    ignore_changes = [initial_node_count]
+  }
+}

@@ -1,0 +1,50 @@
+# Machines may log and pull. Coordinators may use their two buckets. Agents, and so jobs, may do nothing.
+
+locals {
+  workload_pool = "${var.project}.svc.id.goog"
+  coordinators = join("/", [
+    "principal://iam.googleapis.com/projects/${data.google_project.this.number}/locations/global",
+    "workloadIdentityPools/${local.workload_pool}/subject/ns/steading/sa/steading",
+  ])
+}
+
+resource "google_service_account" "nodes" {
+  account_id   = "steading-nodes"
+  display_name = "The machines of Steading's cluster"
+  depends_on   = [google_project_service.needed]
+}
+
+resource "google_project_iam_member" "nodes" {
+  project = var.project
+  role    = "roles/container.defaultNodeServiceAccount"
+  member  = google_service_account.nodes.member
+}
+
+resource "google_artifact_registry_repository_iam_member" "nodes" {
+  repository = google_artifact_registry_repository.images.name
+  location   = var.region
+  role       = "roles/artifactregistry.reader"
+  member     = google_service_account.nodes.member
+}
+
+# Whoever may read the bucket of blobs can become a coordinator: mind who has roles for the whole project.
+resource "google_storage_bucket_iam_member" "coordinators" {
+  for_each = local.buckets
+  bucket   = google_storage_bucket.this[each.key].name
+  role     = "roles/storage.objectUser"
+  member   = local.coordinators
+  # The pool of identities comes with the project's first cluster.
+  depends_on = [google_container_cluster.this]
+}
+
+# It is Cloud Storage that uses a bucket's key, not whoever writes.
+data "google_storage_project_service_account" "this" {
+  count = length(local.bucket_keys) > 0 ? 1 : 0
+}
+
+resource "google_kms_crypto_key_iam_member" "storage" {
+  for_each      = local.bucket_keys
+  crypto_key_id = each.value
+  role          = "roles/cloudkms.cryptoKeyEncrypterDecrypter"
+  member        = data.google_storage_project_service_account.this[0].member
+}

@@ -1,0 +1,50 @@
+locals {
+  buckets = {
+    # Sources, results, logs and the cache. Nothing expires: ARCHITECTURE.md, "What is not collected".
+    blobs = { name = "${var.project}-steading", restorable_days = 7 }
+    # The leader deletes old ones.
+    backups = { name = "${var.project}-steading-backups", restorable_days = 30 }
+  }
+  bucket_keys = { for bucket, key in var.bucket_keys : bucket => key if key != null }
+}
+
+resource "google_storage_bucket" "this" {
+  # checkov:skip=CKV_GCP_62:Only coordinators come here; Cloud Audit Logs tell of each access where that is wanted.
+  # checkov:skip=CKV_GCP_78:Soft deletion instead: whoever may delete an object may delete its versions, too.
+  for_each                    = local.buckets
+  name                        = each.value.name
+  location                    = var.bucket_locations[each.key]
+  uniform_bucket_level_access = true
+  public_access_prevention    = "enforced"
+  soft_delete_policy {
+    retention_duration_seconds = each.value.restorable_days * 24 * 3600
+  }
+  # What a coordinator was writing when it ended is in no list, and is paid for.
+  lifecycle_rule {
+    condition {
+      age = 1
+    }
+    action {
+      type = "AbortIncompleteMultipartUpload"
+    }
+  }
+  dynamic "encryption" {
+    for_each = compact([var.bucket_keys[each.key]])
+    content {
+      default_kms_key_name = encryption.value
+    }
+  }
+  depends_on = [google_project_service.needed, google_kms_crypto_key_iam_member.storage]
+}
+
+resource "google_artifact_registry_repository" "images" {
+  # checkov:skip=CKV_GCP_84:The images are made of public releases.
+  repository_id = "steading"
+  location      = var.region
+  format        = "DOCKER"
+  # So that `kubectl rollout undo` brings back what ran before.
+  docker_config {
+    immutable_tags = true
+  }
+  depends_on = [google_project_service.needed]
+}

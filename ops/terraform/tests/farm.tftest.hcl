@@ -1,0 +1,110 @@
+# Nothing is asked of Google: the provider lends its schemas, and makes up what the cloud would answer.
+mock_provider "google" {
+  mock_data "google_project" {
+    defaults = { number = "1234" }
+  }
+  mock_data "google_storage_project_service_account" {
+    defaults = { member = "serviceAccount:storage@example.iam.gserviceaccount.com" }
+  }
+  mock_resource "google_service_account" {
+    defaults = {
+      email  = "nodes@example.iam.gserviceaccount.com"
+      member = "serviceAccount:nodes@example.iam.gserviceaccount.com"
+    }
+  }
+}
+
+variables {
+  project = "example"
+}
+
+run "pools_have_their_sizes_in_all_zones_together" {
+  assert {
+    condition = {
+      for name, pool in google_container_node_pool.this : name => join(" ", concat(
+        [pool.node_config[0].machine_type, pool.node_config[0].spot ? "spot" : "on-demand"],
+        [for size in pool.autoscaling : "${size.total_min_node_count}-${size.total_max_node_count}"],
+        [for taint in pool.node_config[0].taint : "${taint.key}=${taint.value}:${taint.effect}"],
+      ))
+      } == {
+      system  = "n2-standard-2 on-demand node-role=system:NO_SCHEDULE"
+      agents  = "n2-standard-4 spot 3-50 cloud.google.com/gke-spot=true:NO_SCHEDULE"
+      reports = "n2-standard-8 on-demand 2-10"
+    }
+    error_message = "The manifests and ../simulated-cluster count on other pools."
+  }
+}
+
+run "jobs_get_no_identity_of_a_machine" {
+  assert {
+    condition = alltrue([
+      for pool in google_container_node_pool.this : pool.node_config[0].workload_metadata_config[0].mode == "GKE_METADATA"
+    ])
+    error_message = "Pods of a pool are told their machine's token."
+  }
+  assert {
+    condition     = google_container_cluster.this.datapath_provider == "ADVANCED_DATAPATH"
+    error_message = "Network policies do nothing."
+  }
+}
+
+run "coordinators_are_told_the_buckets_that_they_may_use" {
+  assert {
+    condition = alltrue([
+      for grant in google_storage_bucket_iam_member.coordinators : grant.member ==
+      "principal://iam.googleapis.com/projects/1234/locations/global/workloadIdentityPools/example.svc.id.goog/subject/ns/steading/sa/steading"
+    ])
+    error_message = "Somebody else is let in."
+  }
+  assert {
+    condition = yamldecode(output.kustomization).configMapGenerator[0].literals == [
+      "object_store=gs://${google_storage_bucket_iam_member.coordinators["blobs"].bucket}",
+      "backup_store=gs://${google_storage_bucket_iam_member.coordinators["backups"].bucket}",
+    ]
+    error_message = "The manifests name other buckets."
+  }
+}
+
+run "the_load_balancer_finds_its_address" {
+  assert {
+    condition = google_compute_address.coordinators.name == yamldecode(
+      file("../kubernetes/gke/load-balancer.yaml")
+    ).metadata.annotations["networking.gke.io/load-balancer-ip-addresses"]
+    error_message = "The Service asks for another one."
+  }
+}
+
+run "a_key_is_for_its_bucket_alone" {
+  variables {
+    bucket_keys = { backups = "projects/keys/locations/us-east1/keyRings/farm/cryptoKeys/backups" }
+  }
+  assert {
+    condition     = google_storage_bucket.this["backups"].encryption[0].default_kms_key_name == var.bucket_keys.backups
+    error_message = "Backups have another key."
+  }
+  assert {
+    condition     = length(google_storage_bucket.this["blobs"].encryption) == 0
+    error_message = "Blobs have a key that nobody gave them."
+  }
+  assert {
+    condition     = keys(google_kms_crypto_key_iam_member.storage) == ["backups"]
+    error_message = "Cloud Storage may not use the key."
+  }
+}
+
+run "what_would_lose_the_farm_or_its_dns_is_refused" {
+  command = plan
+  variables {
+    zones    = ["us-central1-a", "us-central1-b"]
+    machines = { reports = { least = 0, most = 10 } }
+  }
+  expect_failures = [var.zones, var.machines]
+}
+
+run "backups_in_the_own_region_are_refused" {
+  command = plan
+  variables {
+    region = "us-east1"
+  }
+  expect_failures = [var.bucket_locations]
+}
