@@ -1,0 +1,12 @@
+# Coordinators on the cluster of ../../terraform, whose output `kustomization` adds its names, and `agents`.
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+resources: [../base, load-balancer.yaml, network-policy.yaml, monitoring.yaml]
+configMapGenerator:
+  - name: steading
+    namespace: steading
+    behavior: merge
+    literals: [backup_store=gs://NAME]
+patches:
+  - path: coordinators.yaml
+    target: {kind: StatefulSet, name: steading}
