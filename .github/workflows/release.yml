@@ -22,7 +22,7 @@ jobs:
           mkdir -p archives "$name/completions"
           strip -o "$name/stead" "$stead"
           cp README.md CHANGELOG.md LICENSE "$name"
-          cp -r ops/systemd ops/monitoring ops/kubernetes ops/images "$name"
+          cp -r ops/systemd ops/monitoring ops/kubernetes ops/terraform ops/images "$name"
           for shell in bash fish zsh; do
             "$stead" completions "$shell" > "$name/completions/stead.$shell"
           done

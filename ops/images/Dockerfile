@@ -1,7 +1,6 @@
-# The images of coordinators and agents, from a folder with the program of a release:
-#   docker build -f ops/images/Dockerfile --target coordinator -t REGISTRY/steading/coordinator:0.1.0 FOLDER
-#   docker build -f ops/images/Dockerfile --target agent       -t REGISTRY/steading/agent:0.1.0       FOLDER
-# Pin the bases by digest where you build: --build-arg COORDINATOR_BASE=…@sha256:…
+# The images of coordinators and agents, from a folder with the program of a release: `push`, beside this, builds both.
+# checkov:skip=CKV_DOCKER_2:Kubernetes ignores an image's check, and the manifests have probes.
+# checkov:skip=CKV_DOCKER_7:Both bases have tags, in the arguments.
 
 # It wants a C library and nothing else: no shell.
 ARG COORDINATOR_BASE=gcr.io/distroless/cc-debian13:nonroot
