@@ -1,7 +1,7 @@
 locals {
   # The manifests choose a pool by its name, bear its taint, and ask for what its machines have.
   pools = {
-    # Coordinators and nothing else, one a zone.
+    # Coordinators and nothing else, one a machine.
     system = {
       machine = "n2-standard-2", disk_gb = 50, spot = false, size = null
       taints  = { "node-role" = "system" }
@@ -108,8 +108,9 @@ resource "google_container_node_pool" "this" {
   name     = each.key
   cluster  = google_container_cluster.this.id
 
-  # In each zone. The autoscaler takes a pool's least for a bound, and makes no machines to reach it.
-  initial_node_count = each.value.size == null ? 1 : ceil(each.value.size.least / 3)
+  # Both in each zone. The autoscaler takes a pool's least for a bound, and makes no machines to reach it.
+  node_count         = each.value.size == null ? ceil(var.coordinators / 3) : null
+  initial_node_count = each.value.size == null ? null : ceil(each.value.size.least / 3)
   dynamic "autoscaling" {
     for_each = each.value.size == null ? [] : [each.value.size]
     content {

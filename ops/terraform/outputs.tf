@@ -18,9 +18,10 @@ output "credentials" {
 output "kustomization" {
   description = "The farm's manifests with this project's names, as `kustomization.yaml` in this folder."
   value = templatefile("${path.module}/kustomization.yaml.tftpl", {
-    registry = local.registry
-    blobs    = google_storage_bucket.this["blobs"].name
-    backups  = google_storage_bucket.this["backups"].name
+    coordinators = var.coordinators
+    registry     = local.registry
+    blobs        = google_storage_bucket.this["blobs"].name
+    backups      = google_storage_bucket.this["backups"].name
   })
 }
 

@@ -15,7 +15,17 @@ variable "zones" {
   default     = null
   validation {
     condition     = var.zones == null ? true : length(var.zones) == 3
-    error_message = "Name three zones: each has one coordinator, so that the farm outlives the loss of any."
+    error_message = "Name three zones: coordinators are spread over them, so that the farm outlives the loss of any."
+  }
+}
+
+variable "coordinators" {
+  description = "How many there are. Before you make them fewer, say `stead cluster remove`."
+  type        = number
+  default     = 3
+  validation {
+    condition     = contains([3, 5], var.coordinators)
+    error_message = "Three outlive the loss of one, five that of two."
   }
 }
 

@@ -1,5 +1,6 @@
 # For people and CI servers in the farm's network. TLS passes through, and any coordinator answers. Certificates
 # need not name this address: a client asks which farm a coordinator is of, not what it is called.
+# A login, or a renewal, is the leader's alone, and connects again until it meets that one.
 # Not for agents, which are sent on to the leader by its name in the cluster.
 apiVersion: v1
 kind: Service

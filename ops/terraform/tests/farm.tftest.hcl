@@ -35,6 +35,16 @@ run "pools_have_their_sizes_in_all_zones_together" {
   }
 }
 
+run "five_coordinators_have_a_machine_each" {
+  variables {
+    coordinators = 5
+  }
+  assert {
+    condition     = yamldecode(output.kustomization).replicas[0].count == 5 && google_container_node_pool.this["system"].node_count == 2
+    error_message = "Five want two machines a zone."
+  }
+}
+
 run "jobs_get_no_identity_of_a_machine" {
   assert {
     condition = alltrue([
