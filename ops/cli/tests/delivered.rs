@@ -1,4 +1,5 @@
-//! The whole way of the examples that build images: a service with databases, and one that is patched.
+//! The whole way of the examples that build images: a service with databases, one that is patched,
+//! and one that is deployed to Kubernetes.
 
 use std::process::{Command, Output};
 
@@ -47,4 +48,28 @@ fn an_image_is_scanned_patched_and_pushed_with_three_tags() {
     }
     let said = run("flask-patch", &[]).ended(0).said("healthy").said("2 jobs: 2 succeeded");
     said.said("0 packages lack a security fix").said("-patched\"");
+}
+
+#[test]
+fn a_service_is_tested_built_scanned_and_rolled_out_on_kubernetes() {
+    let Some(docker) = engine(&["python:3.13-slim"]) else {
+        return;
+    };
+    if tool("STEADING_KUBERNETES", "kubernetes").is_none() {
+        return;
+    }
+    let place = Place::example("ryha");
+    let socket = tool("STEADING_ENGINE", "engine").expect("it was asked");
+    let script = r#"GCP_SA_KEY=$(cat "$KUBECONFIG") exec "$0" "$@""#;
+    let mut cluster = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../simulated-cluster"));
+    cluster.args(["sh", "-c", script, env!("CARGO_BIN_EXE_stead"), "run", "--verbose"]);
+    cluster.args(["--secret", "GCP_SA_KEY", "--actions", &place.publish()]);
+    cluster.current_dir(place.path()).env("DOCKER_HOST", format!("unix://{}", socket.display()));
+    let said = Said::of(cluster.output().unwrap());
+    // The copy is no repository, so it has no commit.
+    let image = format!("gcr.io/ryha-ai-production/master-orchestrator:{}", "0".repeat(40));
+    docker(&["rmi", &image, "gcr.io/ryha-ai-production/master-orchestrator:latest"]);
+    let said = said.ended(0).said("3 passed").said("packages lack a security fix");
+    let said = said.said("successfully rolled out").said("4 jobs: 4 succeeded");
+    assert!(said.out.lines().any(|line| line.contains(" 3/3 ") && line.contains(&image)), "{said}");
 }

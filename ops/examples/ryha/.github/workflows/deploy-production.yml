@@ -1,0 +1,88 @@
+name: Deploy to Production
+
+on:
+  push:
+    branches: [main]
+    paths: ['src/**', Dockerfile, 'k8s/**']
+
+env:
+  PROJECT_ID: ryha-ai-production
+  GKE_CLUSTER: ryha-ai-cluster
+  GKE_ZONE: us-central1-a
+  DEPLOYMENT_NAME: master-orchestrator
+
+jobs:
+  test:
+    name: Test
+    runs-on: ubuntu-latest
+    steps:
+      - uses: actions/checkout@v3
+      - uses: actions/setup-python@v4
+        with:
+          python-version: '3.11'
+      - name: Install dependencies
+        run: pip install -r requirements-dev.txt
+      - name: Run tests
+        run: pytest tests/ --cov=src/ --cov-report=xml
+      - name: Run security scan
+        run: |
+          bandit -r src/
+          safety check
+      - uses: codecov/codecov-action@v3
+
+  build:
+    name: Build and Push Container
+    runs-on: ubuntu-latest
+    needs: test
+    steps:
+      - uses: actions/checkout@v3
+      - uses: docker/setup-buildx-action@v2
+      - uses: google-github-actions/setup-gcloud@v1
+        with:
+          service_account_key: ${{ secrets.GCP_SA_KEY }}
+          project_id: ${{ env.PROJECT_ID }}
+      - name: Configure Docker for GCR
+        run: gcloud auth configure-docker
+      - name: Build and push container image
+        run: |
+          docker buildx build \
+            --platform linux/amd64,linux/arm64 \
+            --tag gcr.io/$PROJECT_ID/master-orchestrator:$GITHUB_SHA \
+            --tag gcr.io/$PROJECT_ID/master-orchestrator:latest \
+            --push .
+
+  security-scan:
+    name: Container Security Scan
+    runs-on: ubuntu-latest
+    needs: build
+    steps:
+      - uses: aquasecurity/trivy-action@master
+        with:
+          image-ref: gcr.io/${{ env.PROJECT_ID }}/master-orchestrator:${{ github.sha }}
+          format: sarif
+          output: trivy-results.sarif
+      - uses: github/codeql-action/upload-sarif@v2
+        with:
+          sarif_file: trivy-results.sarif
+
+  deploy:
+    name: Deploy to GKE
+    runs-on: ubuntu-latest
+    needs: security-scan
+    steps:
+      - uses: actions/checkout@v3
+      - uses: google-github-actions/setup-gcloud@v1
+        with:
+          service_account_key: ${{ secrets.GCP_SA_KEY }}
+          project_id: ${{ env.PROJECT_ID }}
+      - name: Get GKE credentials
+        run: gcloud container clusters get-credentials $GKE_CLUSTER --zone $GKE_ZONE
+      - name: Deploy to Kubernetes
+        run: |
+          sed -i "s|IMAGE_TAG|$GITHUB_SHA|g" k8s/production/*.yaml
+          kubectl apply -f k8s/production/
+      - name: Verify deployment
+        run: |
+          kubectl rollout status deployment/$DEPLOYMENT_NAME -n ryha-ai --timeout 2m
+          kubectl get services -n ryha-ai
+          kubectl get deployments -n ryha-ai --output wide
