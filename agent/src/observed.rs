@@ -1,8 +1,9 @@
 //! What an agent shows of itself to those who watch farms: nothing that names a job.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use metrics::{Unit, counter, describe_counter, describe_gauge, gauge};
+use parking_lot::Mutex;
 use steading_model::StepCounts;
 
 /// What is shown, for whoever reads it.
@@ -40,7 +41,7 @@ impl Health {
     ///
     /// Why not.
     pub fn is_ready(&self) -> Result<(), String> {
-        let known = self.lock();
+        let known = self.0.lock();
         match &known.lack {
             _ if !known.is_connected => Err("no coordinator has a session with it".to_owned()),
             Some(lack) => Err(format!("it takes no jobs: {lack}")),
@@ -49,15 +50,11 @@ impl Health {
     }
 
     pub(crate) fn is_connected(&self, is: bool) {
-        self.lock().is_connected = is;
+        self.0.lock().is_connected = is;
     }
 
     pub(crate) fn lacks(&self, lack: Option<String>) {
-        self.lock().lack = lack;
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Known> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().lack = lack;
     }
 }
 

@@ -1,7 +1,8 @@
 //! A small cache bounded by weight, least recently used out first.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 /// Values by key. Shared; every call is short.
 #[derive(Debug)]
@@ -33,7 +34,7 @@ impl<K: Ord + Copy, V: Clone> Cache<K, V> {
     }
 
     pub(crate) fn get(&self, key: &K) -> Option<V> {
-        let mut guard = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut guard = self.inner.lock();
         let inner = &mut *guard;
         let entry = inner.entries.get_mut(key)?;
         inner.uses += 1;
@@ -48,7 +49,7 @@ impl<K: Ord + Copy, V: Clone> Cache<K, V> {
         if weight > self.weight_max {
             return;
         }
-        let mut inner = self.inner.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut inner = self.inner.lock();
         inner.remove(&key);
         inner.uses += 1;
         let used = inner.uses;

@@ -5,8 +5,8 @@
 //! here is asked again.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use steading_core::Lease;
 use steading_model::{Digest, ProjectName};
 use tokio::sync::oneshot;
@@ -43,7 +43,7 @@ impl Claims {
     /// Registers a wait. Dropping the receiver ends it.
     pub(crate) fn wait(&self, (lease, scope, action): Wait) -> oneshot::Receiver<Decision> {
         let (sender, receiver) = oneshot::channel();
-        let mut waiting = self.lock();
+        let mut waiting = self.waiting.lock();
         let senders = waiting.entry(lease).or_default().entry((scope, action)).or_default();
         senders.retain(|sender| !sender.is_closed());
         senders.push(sender);
@@ -53,7 +53,7 @@ impl Claims {
     /// Tells one wait how it ended.
     pub(crate) fn decide(&self, (lease, scope, action): &Wait, decision: Decision) {
         let senders = {
-            let mut waiting = self.lock();
+            let mut waiting = self.waiting.lock();
             let Some(of_lease) = waiting.get_mut(lease) else {
                 return;
             };
@@ -71,7 +71,7 @@ impl Claims {
 
     /// The caller went away: drops what nobody receives any more.
     pub(crate) fn forget(&self, (lease, scope, action): &Wait) {
-        let mut waiting = self.lock();
+        let mut waiting = self.waiting.lock();
         let Some(of_lease) = waiting.get_mut(lease) else {
             return;
         };
@@ -89,7 +89,7 @@ impl Claims {
 
     /// The lease is no more: whatever it waited for.
     pub(crate) fn lease_ended(&self, lease: Lease) {
-        let ended = self.lock().remove(&lease);
+        let ended = self.waiting.lock().remove(&lease);
         for sender in ended.into_iter().flatten().flat_map(|(_, senders)| senders) {
             // Gone, as above.
             let _ = sender.send(Decision::LeaseEnded);
@@ -98,15 +98,11 @@ impl Claims {
 
     /// Everyone who waits, to compare with the state after effects were missed.
     pub(crate) fn waits(&self) -> Vec<Wait> {
-        let waiting = self.lock();
+        let waiting = self.waiting.lock();
         let waits = waiting.iter().flat_map(|(lease, of_lease)| {
             of_lease.keys().map(|(scope, action)| (*lease, scope.clone(), *action))
         });
         waits.collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,9 +1,10 @@
 //! Gives queued jobs to agents: asks the placement policy on a version of the state,
 //! and proposes what it says, one batch at a time.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use steading_core::{Effect, Proposal, placement};
 use steading_model::limits::ASSIGNMENTS_PER_PROPOSAL_MAX;
 use tokio::sync::Notify;
@@ -47,7 +48,7 @@ impl Dispatcher {
 
     /// Another leader places from now on, and does not know what this one had in mind.
     pub(crate) fn forget(&self) {
-        *self.memory.lock().unwrap_or_else(PoisonError::into_inner) = placement::Memory::default();
+        *self.memory.lock() = placement::Memory::default();
     }
 
     /// Places until `stop`.
@@ -75,8 +76,8 @@ impl Dispatcher {
             return false;
         }
         let assignments = {
-            let mut memory = self.memory.lock().unwrap_or_else(PoisonError::into_inner);
-            let now = self.clock.lock().unwrap_or_else(PoisonError::into_inner).now();
+            let mut memory = self.memory.lock();
+            let now = self.clock.lock().now();
             placement::place(&state, now, &agents, ASSIGNMENTS_PER_PROPOSAL_MAX, &mut memory)
         };
         if assignments.is_empty() {

@@ -10,9 +10,10 @@ use std::fs::{DirEntry, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use steading_model::limits::{
     JOB_LOG_STREAM, STAGES_PER_JOB_MAX, STEP_LOG_BYTES_MAX, STEPS_PER_JOB_MAX,
 };
@@ -111,11 +112,11 @@ impl Logs {
             return Err(LogError::Stream(stream));
         }
         let attempt = self.attempt(work);
-        let mut streams = lock(&attempt.streams);
+        let mut streams = attempt.streams.lock();
         let entry = streams.entry(stream).or_insert_with(|| {
             let path = self.stream_path(run, work, stream);
             let len = std::fs::metadata(&path).map_or(0, |meta| meta.len());
-            lock(&self.written).insert((run, work));
+            self.written.lock().insert((run, work));
             Stream { path, file: None, len, dirty: false }
         });
         let end = offset.saturating_add(data.len() as u64);
@@ -194,10 +195,10 @@ impl Logs {
     /// The attempt has ended: makes durable what `covered` (streams and bytes that its
     /// result names) does not, and forgets it.
     pub(crate) fn finish(&self, work: Work, covered: &BTreeMap<u32, u64>) -> Result<(), LogError> {
-        let Some(attempt) = lock(&self.open).remove(&work) else {
+        let Some(attempt) = self.open.lock().remove(&work) else {
             return Ok(());
         };
-        for (number, stream) in lock(&attempt.streams).iter_mut() {
+        for (number, stream) in attempt.streams.lock().iter_mut() {
             if stream.dirty && covered.get(number).is_none_or(|&len| len < stream.len) {
                 stream
                     .sync()
@@ -210,13 +211,13 @@ impl Logs {
 
     /// Whether anything of the attempt is in memory: written or followed since the start.
     pub(crate) fn is_open(&self, work: Work) -> bool {
-        lock(&self.open).contains_key(&work)
+        self.open.lock().contains_key(&work)
     }
 
     /// The lease was lost: forgets the attempt and wakes its followers. What was not
     /// synced is nobody's result.
     pub(crate) fn close(&self, work: Work) {
-        if let Some(attempt) = lock(&self.open).remove(&work) {
+        if let Some(attempt) = self.open.lock().remove(&work) {
             attempt.appended.send_modify(|count| *count += 1);
         }
     }
@@ -228,7 +229,7 @@ impl Logs {
 
     /// The attempts that were written to since the last call.
     pub(crate) fn take_written(&self) -> BTreeSet<(RunId, Work)> {
-        std::mem::take(&mut *lock(&self.written))
+        std::mem::take(&mut *self.written.lock())
     }
 
     /// The attempts that have a log here, whenever it was written. Runs may be retired
@@ -314,7 +315,7 @@ impl Logs {
     }
 
     fn attempt(&self, work: Work) -> Arc<AttemptLog> {
-        let mut open = lock(&self.open);
+        let mut open = self.open.lock();
         let attempt = open.entry(work).or_insert_with(|| {
             Arc::new(AttemptLog { streams: Mutex::default(), appended: watch::Sender::new(0) })
         });
@@ -401,10 +402,6 @@ fn read_up_to(file: &File, offset: u64, out: &mut [u8]) -> io::Result<usize> {
         }
     }
     Ok(len)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

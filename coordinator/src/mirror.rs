@@ -15,9 +15,10 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use steading_model::limits::JOBS_PER_RUN_MAX;
 use steading_model::{JobId, RunId};
 use steading_proto::v1;
@@ -85,7 +86,7 @@ struct Live {
 impl Mirror {
     /// The run's, from now on as long as somebody holds it.
     pub(crate) fn of(&self, run: RunId) -> Arc<Mirrored> {
-        let mut runs = lock(&self.runs);
+        let mut runs = self.runs.lock();
         if let Some(known) = runs.get(&run).and_then(Weak::upgrade) {
             return known;
         }
@@ -145,7 +146,7 @@ impl Mirror {
         request.metadata_mut().insert(HOP, MetadataValue::from_static("1"));
         let mut events = client.watch_run(request).await?.into_inner();
         while let Some(event) = events.message().await? {
-            if lock(told).take_in(event.jobs) {
+            if told.lock().take_in(event.jobs) {
                 self.watch.changed(run);
             }
         }
@@ -153,7 +154,7 @@ impl Mirror {
     }
 
     fn forget(&self, run: RunId, told: &Mutex<Told>) {
-        lock(told).jobs.clear();
+        told.lock().jobs.clear();
         self.watch.changed(run);
     }
 }
@@ -161,7 +162,7 @@ impl Mirror {
 impl Mirrored {
     /// Adds to the message what the leader said of the attempt that the row is at.
     pub(crate) fn add_to(&self, wire: &mut v1::Job) {
-        let told = lock(&self.told);
+        let told = self.told.lock();
         let live = told.jobs.get(&JobId::from_counter(wire.job_id));
         let Some(live) = live.filter(|live| live.attempt == wire.attempt) else {
             return;
@@ -175,7 +176,7 @@ impl Mirrored {
 
     /// Jobs of which something was said after `sequence`, and what to ask with next.
     pub(crate) fn changed_since(&self, sequence: u64) -> (Vec<JobId>, u64) {
-        let told = lock(&self.told);
+        let told = self.told.lock();
         let changed = told.jobs.iter().filter(|(_, live)| live.sequence > sequence);
         (changed.map(|(job, _)| *job).collect(), told.sequence)
     }
@@ -211,10 +212,6 @@ impl Told {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -223,7 +220,7 @@ mod tests {
     fn what_the_leader_says_is_told_once_and_of_its_attempt_only() {
         let stop = CancellationToken::new();
         let mirrored = Mirrored { told: Arc::default(), _asking: stop.drop_guard() };
-        let take_in = |job: v1::Job| lock(&mirrored.told).take_in(vec![job]);
+        let take_in = |job: v1::Job| mirrored.told.lock().take_in(vec![job]);
         let running = |attempt, steps: u32| {
             let steps = (0..steps).map(|index| v1::StepProgress { index, ..Default::default() });
             let status = v1::job::Status::Running.into();

@@ -4,10 +4,11 @@
 //! revision; the planner computes, and never leaves a due run without an answer.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use steading_core::{Concurrency, Job, NewJob, Outcome, Proposal, Rejection, Run, State};
 use steading_model::codec::Encode as _;
 use steading_model::limits::{
@@ -71,13 +72,13 @@ impl Planner {
 
     /// A plan of the run is due.
     pub(crate) fn due(&self, run: RunId) {
-        self.lock().insert(run);
+        self.due.lock().insert(run);
         self.wake.notify_one();
     }
 
     /// Plans are another leader's to make.
     pub(crate) fn forget(&self) {
-        self.lock().clear();
+        self.due.lock().clear();
     }
 
     /// Plans what is due until `stop`.
@@ -224,13 +225,9 @@ impl Planner {
     }
 
     fn take_due(&self, running: &BTreeSet<RunId>) -> Option<RunId> {
-        let mut due = self.lock();
+        let mut due = self.due.lock();
         let run = due.iter().find(|run| !running.contains(run)).copied()?;
         due.take(&run)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeSet<RunId>> {
-        self.due.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

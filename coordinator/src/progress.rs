@@ -1,8 +1,8 @@
 //! Steps' progress of running attempts: from memory to memory, a hint.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use steading_core::Lease;
 use steading_model::RunId;
 use steading_model::limits::{STAGES_PER_JOB_MAX, STEPS_PER_JOB_MAX};
@@ -35,7 +35,7 @@ struct Entry {
 impl Progress {
     /// Merges what the agent says of its steps.
     pub(crate) fn update(&self, run: RunId, lease: Lease, steps: Vec<StepProgress>) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.sequence += 1;
         let sequence = inner.sequence;
         let entry = inner.runs.entry(run).or_default().entry(lease).or_default();
@@ -51,7 +51,7 @@ impl Progress {
 
     /// What is known of the attempt's steps.
     pub(crate) fn of(&self, run: RunId, lease: Lease) -> Vec<StepProgress> {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         let entry = inner.runs.get(&run).and_then(|leases| leases.get(&lease));
         entry.map_or_else(Vec::new, |entry| entry.steps.clone())
     }
@@ -59,7 +59,7 @@ impl Progress {
     /// Attempts of the run of which something was said after `sequence`, and what to
     /// ask with next.
     pub(crate) fn changed_since(&self, run: RunId, sequence: u64) -> (Vec<Lease>, u64) {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         let leases = inner.runs.get(&run).into_iter().flatten();
         let changed = leases.filter(|(_, entry)| entry.sequence > sequence);
         (changed.map(|(lease, _)| *lease).collect(), inner.sequence)
@@ -67,7 +67,7 @@ impl Progress {
 
     /// The lease is no more.
     pub(crate) fn ended(&self, run: RunId, lease: Lease) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         if let Some(leases) = inner.runs.get_mut(&run) {
             leases.remove(&lease);
             if leases.is_empty() {
@@ -78,16 +78,12 @@ impl Progress {
 
     /// Forgets everything: agents tell another leader from now on.
     pub(crate) fn clear(&self) {
-        self.lock().runs.clear();
+        self.inner.lock().runs.clear();
     }
 
     /// The run has ended, and with it all its leases.
     pub(crate) fn run_ended(&self, run: RunId) {
-        self.lock().runs.remove(&run);
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock().runs.remove(&run);
     }
 }
 
@@ -113,6 +109,6 @@ mod tests {
         assert_eq!(progress.changed_since(run, seen).0, []);
         progress.ended(run, lease);
         assert_eq!(progress.of(run, lease), []);
-        assert!(progress.lock().runs.is_empty());
+        assert!(progress.inner.lock().runs.is_empty());
     }
 }

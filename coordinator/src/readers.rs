@@ -4,7 +4,7 @@
 //! most, or has to wait. Who has to go is told to ask again, and goes on where it was.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::{Either, Map};
 use http_body::{Body as HttpBody, Frame};
 use nix::sys::resource::{Resource, getrlimit};
+use parking_lot::Mutex;
 use steading_model::Role;
 use steading_proto::Crowd;
 use steading_proto::tls::Room;
@@ -81,7 +82,7 @@ impl Readers {
         let given_up = CancellationToken::new();
         let told = given_up.clone().cancelled_owned();
         let seat = Arc::new(Seat { body: Mutex::new(Some(body)), given_up });
-        let mut readers = lock(&self.0);
+        let mut readers = self.0.lock();
         readers.retain(|seat| !seat.given_up.is_cancelled());
         let oldest = readers.push(caller, Arc::clone(&seat));
         drop(readers);
@@ -100,7 +101,7 @@ impl Seat {
     /// What waits goes at once: whoever does not read would keep it.
     fn give_up(&self) {
         self.given_up.cancel();
-        lock(&self.body).take();
+        self.body.lock().take();
     }
 }
 
@@ -115,7 +116,7 @@ impl HttpBody for Seated {
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        match &mut *lock(&self.0.body) {
+        match &mut *self.0.body.lock() {
             Some(body) => Pin::new(body).poll_frame(context),
             // It is about to be told.
             None => Poll::Pending,
@@ -123,7 +124,7 @@ impl HttpBody for Seated {
     }
 
     fn is_end_stream(&self) -> bool {
-        lock(&self.0.body).as_ref().is_some_and(HttpBody::is_end_stream)
+        self.0.body.lock().as_ref().is_some_and(HttpBody::is_end_stream)
     }
 }
 
@@ -131,10 +132,6 @@ impl Drop for Seated {
     fn drop(&mut self) {
         self.0.give_up();
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl<S> Layer<S> for Readers {

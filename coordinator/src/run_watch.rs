@@ -1,9 +1,10 @@
 //! Wakes those who watch a run.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use steading_model::RunId;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -24,7 +25,7 @@ impl RunWatch {
     /// Changes whenever something of the run may have changed: rows or progress.
     /// Read the state after this call, and again after each change.
     pub(crate) fn subscribe(&self, run: RunId) -> watch::Receiver<u64> {
-        let mut runs = self.lock();
+        let mut runs = self.runs.lock();
         // Of runs that ended, or never were, nobody hears again.
         runs.retain(|_, sender| sender.receiver_count() > 0);
         runs.entry(run).or_insert_with(|| watch::Sender::new(0)).subscribe()
@@ -32,7 +33,7 @@ impl RunWatch {
 
     /// Something of the run changed.
     pub(crate) fn changed(&self, run: RunId) {
-        let mut runs = self.lock();
+        let mut runs = self.runs.lock();
         let Some(sender) = runs.get(&run) else {
             return;
         };
@@ -45,15 +46,11 @@ impl RunWatch {
 
     /// Changes were missed: everything may have changed.
     pub(crate) fn all_changed(&self) {
-        let mut runs = self.lock();
+        let mut runs = self.runs.lock();
         runs.retain(|_, sender| sender.receiver_count() > 0);
         for sender in runs.values() {
             sender.send_modify(|count| *count += 1);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<RunId, watch::Sender<u64>>> {
-        self.runs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -97,6 +94,6 @@ mod tests {
         drop((first, second));
         watch.changed(one);
         watch.all_changed();
-        assert!(watch.lock().is_empty());
+        assert!(watch.runs.lock().is_empty());
     }
 }

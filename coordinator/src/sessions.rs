@@ -1,9 +1,10 @@
 //! Agents that are connected now, and how to reach them.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use steading_core::Lease;
 use steading_model::{AgentId, Incarnation};
 use tokio::sync::{Notify, mpsc};
@@ -77,7 +78,7 @@ impl Sessions {
     pub(crate) fn open(self: &Arc<Self>, agent: AgentId, incarnation: Incarnation) -> Session {
         let (sender, outbox) = mpsc::channel(OUTBOX_MAX);
         let close = CancellationToken::new();
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         inner.last += 1;
         let number = inner.last;
         let entry = Entry {
@@ -102,7 +103,7 @@ impl Sessions {
     /// Tells the agent, if this incarnation of it is connected. What is not told now
     /// is told at its next connection.
     pub(crate) fn tell(&self, agent: AgentId, incarnation: Incarnation, notice: Notice) {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         let Some(entry) = inner.sessions.get(&agent) else {
             return;
         };
@@ -113,7 +114,7 @@ impl Sessions {
 
     /// The agent registered anew: sessions of its earlier incarnations end.
     pub(crate) fn registered(&self, agent: AgentId, incarnation: Incarnation) {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         if let Some(entry) = inner.sessions.get(&agent)
             && entry.incarnation < incarnation
         {
@@ -123,13 +124,13 @@ impl Sessions {
 
     /// The number of the latest session.
     pub(crate) fn latest(&self) -> u64 {
-        self.lock().last
+        self.inner.lock().last
     }
 
     /// The agent fell silent when `latest` was the latest session: it gets no work before it
     /// connects again, which it may have done meanwhile.
     pub(crate) fn cut_off(&self, agent: AgentId, latest: u64) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         if let Some(entry) = inner.sessions.get(&agent)
             && entry.number <= latest
         {
@@ -141,13 +142,18 @@ impl Sessions {
 
     /// Agents that have a session.
     pub(crate) fn connected(&self) -> BTreeSet<(AgentId, Incarnation)> {
-        self.lock().sessions.iter().map(|(agent, entry)| (*agent, entry.incarnation)).collect()
+        self.inner
+            .lock()
+            .sessions
+            .iter()
+            .map(|(agent, entry)| (*agent, entry.incarnation))
+            .collect()
     }
 
     /// Agents that take work.
     pub(crate) fn taking_work(&self) -> Arc<BTreeSet<(AgentId, Incarnation)>> {
         let now = Instant::now();
-        let mut inner = self.lock();
+        let mut inner = self.inner.lock();
         for entry in inner.sessions.values_mut() {
             if entry.rests_until.is_some_and(|until| until <= now) {
                 entry.rests_until = None;
@@ -172,14 +178,15 @@ impl Sessions {
 
     /// Agents that have declined an offer and accepted none since, and why they did.
     pub(crate) fn declined(&self) -> BTreeMap<AgentId, String> {
-        let inner = self.lock();
+        let inner = self.inner.lock();
         let resting = inner.sessions.iter().filter(|(_, entry)| entry.declined > 0);
         resting.map(|(agent, entry)| (*agent, entry.reason.clone())).collect()
     }
 
     /// Waits for a change of [`Sessions::taking_work`]; the end of a rest is one.
     pub(crate) async fn changed(&self) {
-        let rested = self.lock().sessions.values().filter_map(|entry| entry.rests_until).min();
+        let rested =
+            self.inner.lock().sessions.values().filter_map(|entry| entry.rests_until).min();
         match rested {
             None => self.changed.notified().await,
             Some(until) => tokio::select! {
@@ -187,10 +194,6 @@ impl Sessions {
                 () = tokio::time::sleep_until(until) => (),
             },
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -224,7 +227,7 @@ impl Session {
     /// The agent accepted an offer: whatever it lacked has come back.
     pub(crate) fn accepted(&self) {
         let declined = {
-            let inner = self.sessions.lock();
+            let inner = self.sessions.inner.lock();
             inner.sessions.get(&self.agent).is_some_and(|entry| entry.declined > 0)
         };
         if declined {
@@ -233,7 +236,7 @@ impl Session {
     }
 
     fn edit(&self, edit: impl FnOnce(&mut Entry)) {
-        let mut inner = self.sessions.lock();
+        let mut inner = self.sessions.inner.lock();
         if let Some(entry) = inner.sessions.get_mut(&self.agent)
             && entry.number == self.number
         {
@@ -247,7 +250,7 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        let mut inner = self.sessions.lock();
+        let mut inner = self.sessions.inner.lock();
         if inner.sessions.get(&self.agent).is_some_and(|entry| entry.number == self.number) {
             inner.sessions.remove(&self.agent);
             inner.takes_work = None;

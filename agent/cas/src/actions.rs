@@ -7,9 +7,10 @@
 use std::fs;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use parking_lot::Mutex;
 use steading_model::codec::{Decode, DecodeError, Encode, Reader as Decoder};
 use steading_model::{Digest, DigestFunction};
 use steading_proto::reapi;
@@ -234,7 +235,7 @@ impl ActionCache {
         let Some(folder) = path.parent() else { return };
         let name = folder.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let Ok(slot) = usize::from_str_radix(name, 16) else { return };
-        let mut counts = self.0.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.0.counts.lock();
         // Counting an entry that replaced one only makes the next count come sooner.
         let count = match counts[slot] {
             Some(count) => count + 1,

@@ -4,10 +4,11 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
+use parking_lot::Mutex;
 use steading_model::limits::BATCH_BYTES_MAX;
 use steading_model::{Digest, DigestFunction};
 use steading_proto::bytestream::byte_stream_client::ByteStreamClient;
@@ -218,7 +219,7 @@ impl RemoteBlobs {
     /// Takes those of the blobs that nobody is fetching; of the others, their end.
     fn take_off(&self, wanted: &[Digest]) -> (Flight, Vec<watch::Receiver<()>>) {
         let (sender, receiver) = watch::channel(());
-        let mut flights = self.0.flights.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut flights = self.0.flights.lock();
         let (mut mine, mut others) = (Vec::new(), Vec::new());
         for digest in wanted {
             match flights.get(digest) {
@@ -372,7 +373,7 @@ impl RemoteBlobs {
                     Ok(data) => data,
                     Err(error) => {
                         // The stream ends early; the server will not take the blob for whole.
-                        *seen.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
+                        *seen.lock() = Some(error);
                         return None;
                     }
                 };
@@ -385,7 +386,7 @@ impl RemoteBlobs {
             }
         });
         let answer = self.0.streams.clone().write(chunks).await;
-        if let Some(error) = failure.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        if let Some(error) = failure.lock().take() {
             return Err(error);
         }
         let committed = answer?.into_inner().committed_size;
@@ -410,7 +411,7 @@ struct Flight {
 
 impl Drop for Flight {
     fn drop(&mut self) {
-        let mut flights = self.inner.flights.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut flights = self.inner.flights.lock();
         for digest in &self.digests {
             flights.remove(digest);
         }

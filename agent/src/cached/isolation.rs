@@ -3,7 +3,6 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::PoisonError;
 
 use super::platform::{Platform, machine_id};
 use crate::allowed;
@@ -42,7 +41,7 @@ impl Isolation {
 /// As [`sandbox::support`]; a yes is remembered, by the process, and beside the
 /// platform's memos until the machine starts again.
 pub(super) fn support(program: &[String], platform: &Platform, scratch: &Path) -> Support {
-    let mut enforced = platform.enforced.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut enforced = platform.enforced.lock();
     if let Some(support) = &*enforced {
         return support.clone();
     }
@@ -56,7 +55,7 @@ pub(super) fn support(program: &[String], platform: &Platform, scratch: &Path) -
 /// A sandbox could not be made, though it was said that it can. False where nothing was
 /// believed, so that to ask again would not help.
 pub(super) fn distrust(platform: &Platform) -> bool {
-    let mut enforced = platform.enforced.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut enforced = platform.enforced.lock();
     let remembered = fs::remove_file(file(platform.dir())).is_ok();
     enforced.take().is_some() || remembered
 }

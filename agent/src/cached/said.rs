@@ -5,9 +5,10 @@
 use std::collections::BTreeSet;
 use std::io::{self, Read};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use aho_corasick::AhoCorasick;
+use parking_lot::Mutex;
 use steading_model::Digest;
 
 use super::around::PACKAGES;
@@ -48,12 +49,12 @@ impl Names {
 
     /// Those that were said so far.
     pub(super) fn said(&self) -> BTreeSet<String> {
-        self.found().iter().map(|index| self.names[*index].clone()).collect()
+        self.found.lock().iter().map(|index| self.names[*index].clone()).collect()
     }
 
     /// Whether nothing is left to look for.
     fn is_idle(&self) -> bool {
-        self.automaton.is_none() || self.found().len() == self.names.len()
+        self.automaton.is_none() || self.found.lock().len() == self.names.len()
     }
 
     pub(super) fn look_in(&self, text: &str) {
@@ -70,13 +71,9 @@ impl Names {
             let begins = if start == 0 { window.first } else { !is_word(&bytes[start - 1]) };
             let ends = bytes.get(end).map_or(window.last, |byte| !is_word(byte));
             if begins && ends {
-                self.found().insert(found.pattern().as_usize());
+                self.found.lock().insert(found.pattern().as_usize());
             }
         }
-    }
-
-    fn found(&self) -> MutexGuard<'_, BTreeSet<usize>> {
-        self.found.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -8,9 +8,10 @@ use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use steading_cas::name::{os, text_of};
 use steading_cas::tree::{Capture, DEPTH_MAX, Entry, Folder, Patterns, TreeError};
 use steading_cas::{BlobsError, Dir, Kind, Solid, Store, StoreError, StoreOptions};
@@ -86,7 +87,7 @@ impl Given {
     }
 
     pub(super) fn note_added(&self, added: &[Digest]) {
-        let mut blobs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut blobs = self.0.lock();
         blobs.digests.extend(added);
         blobs.added.extend(added);
     }
@@ -112,18 +113,18 @@ impl Given {
         });
         let made = made.iter().copied().filter(|digest| !given.contains(digest));
         let blobs = made.chain(outcome.said()).collect();
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.lock();
         known.search.get_or_insert_with(|| search.clone());
         known.results.retain(|result| result.order != order);
         known.results.push(Found { order, blobs });
     }
 
     pub(super) fn note_blobs(&self, digests: impl IntoIterator<Item = Digest>) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).digests.extend(digests);
+        self.0.lock().digests.extend(digests);
     }
 
     pub(super) fn note_files(&self, folder: &Folder, search: &Search) {
-        let mut blobs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut blobs = self.0.lock();
         blobs.search.get_or_insert_with(|| search.clone());
         folder.visit(&mut |_, entry| {
             if let Entry::File(file) = entry {
@@ -133,14 +134,14 @@ impl Given {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).search.is_none()
+        self.0.lock().search.is_none()
     }
 
     /// Takes back what was put into the store before it was known to be secret, and forgets the
     /// results with it. `patience`: for so long it is looked for; what could not be read until then
     /// goes, too, where this job put it there.
     pub(super) fn take_back(&self, store: &Store, search: &Search, patience: Option<Duration>) {
-        let mut blobs = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut blobs = self.0.lock();
         if blobs.search.as_ref().is_none_or(|known| known.is(search)) {
             return;
         }

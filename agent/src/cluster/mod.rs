@@ -11,9 +11,10 @@ mod warm;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use parking_lot::{Mutex, MutexGuard};
 use steading_proto::leader::{is_not_leader, leader_of};
 use steading_proto::{tls, v1};
 use tokio::sync::watch;
@@ -157,7 +158,7 @@ impl Cluster {
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.shared.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.inner.lock()
     }
 
     /// Changes the book, and tells those who wait.
@@ -231,7 +232,7 @@ impl Cluster {
         if !tls::is_stranger(error) {
             return;
         }
-        let mut strangers = self.shared.strangers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut strangers = self.shared.strangers.lock();
         if strangers.len() < STRANGERS_MAX && strangers.insert(endpoint.to_owned()) {
             tracing::error!(
                 endpoint,

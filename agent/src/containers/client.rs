@@ -5,8 +5,8 @@
 use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -19,6 +19,7 @@ use hyper::client::conn::http1;
 use hyper::header::{HOST, HeaderValue};
 use hyper::{Request, Response, Uri};
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::UnixStream;
 use tokio::task::JoinSet;
@@ -119,7 +120,7 @@ async fn send(
     let stream = TokioIo::new(Bounded { stream, left, until });
     let (mut sender, connection) = http1::handshake(stream).await?;
     {
-        let mut all = connections.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = connections.lock();
         while all.try_join_next().is_some() {}
         // Ends with the answer, or when that becomes something else. What fails, its reader hears.
         all.spawn(async { drop(connection.with_upgrades().await) });

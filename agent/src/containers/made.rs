@@ -1,6 +1,6 @@
 //! What the engine has of a container: its beginning, and its end.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bollard::Docker;
@@ -8,6 +8,7 @@ use bollard::container::LogOutput;
 use bollard::query_parameters::{AttachContainerOptionsBuilder, RemoveContainerOptionsBuilder};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
+use parking_lot::Mutex;
 use steading_model::FailureClass;
 use tokio_util::io::StreamReader;
 
@@ -50,7 +51,7 @@ impl Made {
         let said = output.map(move |piece| match piece {
             Ok(LogOutput::StdErr { message }) => {
                 // Steps can write there, too, and as much as they like.
-                let mut heard = heard.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut heard = heard.lock();
                 if heard.len() < SAID_BYTES_MAX {
                     let said = String::from_utf8_lossy(&message);
                     tracing::warn!(said = said.trim(), "a container's supervisor");
@@ -68,7 +69,7 @@ impl Made {
         match supervisor.answers().await {
             Ok(()) => Ok(supervisor),
             Err(error) => {
-                let said = errors.lock().unwrap_or_else(PoisonError::into_inner);
+                let said = errors.lock();
                 Err((FailureClass::Config, format!("{error} {}", said.trim())))
             }
         }

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bollard::models::{ContainerCreateBody, PortBinding, PortMap};
 use nix::unistd::geteuid;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 /// Most ports that one entry may stand for.
@@ -152,7 +153,7 @@ impl Turns {
     }
 
     fn taken(&self) -> MutexGuard<'_, BTreeMap<u16, String>> {
-        self.0.taken.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.taken.lock()
     }
 }
 

@@ -4,11 +4,12 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use bollard::Docker;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::client::Heard;
@@ -45,7 +46,7 @@ pub(super) struct Project {
 impl Projects {
     pub(super) fn begin(self: &Arc<Self>, folder: &str) -> Project {
         let name = format!("{}{:08x}", beginning(folder), random() as u32);
-        self.live.lock().unwrap_or_else(PoisonError::into_inner).insert(name.clone());
+        self.live.lock().insert(name.clone());
         Project {
             name,
             heard: Heard::default(),
@@ -55,13 +56,13 @@ impl Projects {
     }
 
     pub(super) fn is_live(&self, name: &str) -> bool {
-        self.live.lock().unwrap_or_else(PoisonError::into_inner).contains(name)
+        self.live.lock().contains(name)
     }
 }
 
 impl Drop for Project {
     fn drop(&mut self) {
-        self.all.live.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.name);
+        self.all.live.lock().remove(&self.name);
         if !self.is_gone.load(Ordering::Relaxed) {
             self.all.left.fetch_add(1, Ordering::Relaxed);
         }

@@ -7,9 +7,10 @@ use std::fs::{DirBuilder, File, OpenOptions};
 use std::io::{self, Seek as _, SeekFrom, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 
+use parking_lot::Mutex;
 use steading_model::limits::STEP_LOG_BYTES_MAX;
 use tokio::sync::watch;
 
@@ -80,13 +81,13 @@ impl JobLogs {
     /// Nothing follows in any stream.
     pub fn close(&self) {
         self.shared.closed.store(true, Ordering::SeqCst);
-        self.lock().values_mut().for_each(|stream| stream.file = None);
+        self.shared.streams.lock().values_mut().for_each(|stream| stream.file = None);
         self.shared.changed.send_modify(|count| *count += 1);
     }
 
     /// Streams that hold anything, with their length in bytes.
     pub fn lengths(&self) -> BTreeMap<u32, u64> {
-        self.lock().iter().map(|(stream, state)| (*stream, state.len)).collect()
+        self.shared.streams.lock().iter().map(|(stream, state)| (*stream, state.len)).collect()
     }
 
     /// The file of a stream.
@@ -114,7 +115,7 @@ impl JobLogs {
     }
 
     fn try_append(&self, stream: u32, bytes: &[u8]) -> io::Result<()> {
-        let mut streams = self.lock();
+        let mut streams = self.shared.streams.lock();
         let state = streams.entry(stream).or_default();
         if self.is_closed() || state.len > STEP_LOG_BYTES_MAX {
             return Ok(());
@@ -128,10 +129,6 @@ impl JobLogs {
         }
         // Now above the bound, so nothing more is taken.
         state.write(&[&bytes[..room], CUT_NOTICE].concat())
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<u32, Stream>> {
-        self.shared.streams.lock().expect("nothing panics while it holds the lock")
     }
 }
 

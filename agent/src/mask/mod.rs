@@ -11,7 +11,9 @@ mod stream;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use automaton::{Automaton, ROOT};
 pub(crate) use search::{SEARCHED_BYTES_MAX, Search, Window, in_windows};
@@ -100,13 +102,13 @@ impl Secrets {
     pub fn of(values: &BTreeMap<String, String>) -> Self {
         let secrets = Self::default();
         secrets.add_all(values.values().map(String::as_str));
-        secrets.shared().named.clone_from(values);
+        secrets.shared.lock().named.clone_from(values);
         secrets
     }
 
     /// The value of one of those that the job was given, by its name in any case.
     pub(crate) fn named(&self, name: &str) -> Option<String> {
-        let shared = self.shared();
+        let shared = self.shared.lock();
         let found = shared.named.iter().find(|(known, _)| known.eq_ignore_ascii_case(name));
         found.map(|(_, value)| value.clone())
     }
@@ -117,7 +119,7 @@ impl Secrets {
     ///
     /// [`TooManyMasks`]: the value is not masked, so nothing more may be shown.
     pub(crate) fn add(&self, value: &str) -> Result<(), TooManyMasks> {
-        let mut shared = self.shared();
+        let mut shared = self.shared.lock();
         let mut all = BTreeSet::new();
         spellings(value, &mut all);
         shared.keep_secret(value, &all);
@@ -128,7 +130,7 @@ impl Secrets {
     /// anything.
     pub(crate) fn add_shown(&self, value: &str) -> Result<(), TooManyMasks> {
         let is_known = self.occur_in(value);
-        let mut shared = self.shared();
+        let mut shared = self.shared.lock();
         let mut all = BTreeSet::new();
         spellings(value, &mut all);
         if !is_known {
@@ -146,14 +148,14 @@ impl Secrets {
         let before = self.search();
         self.add(value)?;
         let after = self.search().with_clean_of(&before);
-        self.shared().search = Some(after);
+        self.shared.lock().search = Some(after);
         Ok(())
     }
 
     /// Masks all these values from now on: as a whole, line by line, and in the encodings
     /// that they usually travel in.
     pub fn add_all<'a>(&self, values: impl IntoIterator<Item = &'a str>) {
-        let mut shared = self.shared();
+        let mut shared = self.shared.lock();
         for value in values {
             let mut all = BTreeSet::new();
             spellings(value, &mut all);
@@ -170,7 +172,7 @@ impl Secrets {
 
     /// Whether nothing more of the job may be shown, because it masked too many values.
     pub(crate) fn withhold(&self) -> bool {
-        self.shared().withheld
+        self.shared.lock().withheld
     }
 
     /// The text with all secrets masked. Where the job masked more than is known here, it is
@@ -199,20 +201,16 @@ impl Secrets {
 
     /// To look for what is secret by now, in large files too.
     pub(crate) fn search(&self) -> Search {
-        let mut shared = self.shared();
+        let mut shared = self.shared.lock();
         let Shared { spellings, public, search, withheld, .. } = &mut *shared;
         search.get_or_insert_with(|| Search::new(spellings.difference(public), *withheld)).clone()
     }
 
     fn automaton(&self) -> Arc<Automaton> {
-        let mut shared = self.shared();
+        let mut shared = self.shared.lock();
         let Shared { spellings, automaton, .. } = &mut *shared;
         // Not before it is asked for: a step may mask many values in a row.
         Arc::clone(automaton.get_or_insert_with(|| Arc::new(Automaton::new(spellings))))
-    }
-
-    fn shared(&self) -> MutexGuard<'_, Shared> {
-        self.shared.lock().expect("nothing panics while it holds the lock")
     }
 }
 

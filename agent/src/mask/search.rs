@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeSet, HashSet};
 use std::io::{self, Read};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use aho_corasick::{AhoCorasick, AhoCorasickKind};
+use parking_lot::Mutex;
 use steading_model::Digest;
 
 /// Shortest spelling that is looked for in files, bytes: shorter ones are found everywhere by
@@ -79,18 +80,14 @@ impl Search {
 
     /// Whether a file was searched that has this content, and holds nothing.
     pub(crate) fn knows_clean(&self, digest: &Digest) -> bool {
-        self.clean().contains(digest)
+        self.clean.lock().contains(digest)
     }
 
     pub(crate) fn remember_clean(&self, digest: &Digest) {
-        let mut clean = self.clean();
+        let mut clean = self.clean.lock();
         if clean.len() < CLEAN_MAX {
             clean.insert(*digest);
         }
-    }
-
-    fn clean(&self) -> MutexGuard<'_, HashSet<Digest>> {
-        self.clean.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Reads until a secret is found, else to the end.

@@ -10,13 +10,13 @@ use std::os::unix::fs::{
 };
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
-use std::sync::{Mutex, PoisonError};
 use std::thread::{available_parallelism, scope};
 
 use nix::fcntl::AT_FDCWD;
 use nix::sys::stat::{Mode, UtimensatFlags, futimens, umask, utimensat};
 use nix::sys::time::TimeSpec;
 use nix::unistd::geteuid;
+use parking_lot::Mutex;
 use tar::{Archive, Entry, EntryType};
 
 /// Larger files are written as they come, bytes.
@@ -246,7 +246,7 @@ fn read_all(
 fn write_all(receiver: &Mutex<Receiver<Vec<Held>>>) -> io::Result<()> {
     let mut all = Ok(());
     loop {
-        let next = receiver.lock().unwrap_or_else(PoisonError::into_inner).recv();
+        let next = receiver.lock().recv();
         let Ok(batch) = next else { return all };
         for Held { path, about, bytes } in batch {
             let made = match bytes {

@@ -23,7 +23,7 @@ use super::messages::{
     CreateRequest, CreateResponse, FindRequest, FindResponse, FinishRequest, FinishResponse,
 };
 use super::upload::Upload;
-use super::{Job, Results, artifacts, legacy, lock};
+use super::{Job, Results, artifacts, legacy};
 use crate::blocking::blocking;
 
 /// Largest request that is no upload, bytes.
@@ -151,7 +151,7 @@ async fn route(
             // Others of the job may save under the same key.
             let is_it = |upload: &Upload| upload.name == name && upload.size() == size;
             let number = {
-                let open = lock(&job.uploads);
+                let open = job.uploads.lock();
                 open.iter().rev().find(|(_, upload)| is_it(upload)).map(|(number, _)| *number)
             };
             let number = match number {
@@ -198,7 +198,7 @@ fn unauthenticated() -> Refusal {
 }
 
 pub(super) fn open_upload(job: &Job, number: u64) -> Result<Arc<Upload>, Refusal> {
-    let found = lock(&job.uploads).get(&number).cloned();
+    let found = job.uploads.lock().get(&number).cloned();
     found.ok_or_else(|| Refusal::not_found("this upload is over, or never began"))
 }
 
@@ -365,7 +365,7 @@ async fn get(
     number: u64,
     request: &Request<Incoming>,
 ) -> Result<Response<Body>, Refusal> {
-    let found = lock(&job.downloads).get(&number).cloned();
+    let found = job.downloads.lock().get(&number).cloned();
     let (digest, pin) = found.ok_or_else(|| Refusal::not_found("this address is too old"))?;
     let store = local(&results.0.blobs)?.clone();
     let open = move || store.open_blob(DigestFunction::Blake3, &digest);

@@ -14,7 +14,7 @@ use tonic::Code;
 
 use super::answer::{Body, Refusal, json as answer, open_upload, whole};
 use super::caches::{AWAY_MAX, Found, local};
-use super::{Job, Results, lock, zipped};
+use super::{Job, Results, zipped};
 use crate::blocking::blocking;
 
 /// What an upload is called besides its name: no cache has such a version.
@@ -54,7 +54,7 @@ pub(super) async fn to(
             let kind = text("mime_type").unwrap_or_else(|| ARCHIVE.to_owned());
             let name = named()?;
             let is_it = |known: &(String, String)| known.0 == name && known.1.starts_with(KIND);
-            if lock(&job.uploads).values().any(|upload| is_it(&upload.name)) {
+            if job.uploads.lock().values().any(|upload| is_it(&upload.name)) {
                 return Err(Refusal::taken(&format!("`{name}` is being uploaded by this job")));
             }
             let number = results.open(job, (name, format!("{KIND}{kind}"))).await?;
@@ -121,7 +121,7 @@ impl Results {
     /// Keeps the newest whole upload of this name. Returns the artifact's id as a key.
     async fn keep(&self, job: &Arc<Job>, name: &str) -> Result<Found, Refusal> {
         let number = {
-            let open = lock(&job.uploads);
+            let open = job.uploads.lock();
             let mut open = open.iter().rev();
             let found = open.find(|(_, upload)| {
                 upload.name.0 == name && upload.name.1.starts_with(KIND) && upload.size().is_some()

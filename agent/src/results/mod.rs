@@ -21,7 +21,7 @@ use std::io::Read as _;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use base64::Engine as _;
@@ -31,6 +31,7 @@ use futures_util::future::Shared;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use parking_lot::Mutex;
 use serde_json::json;
 use steading_cas::{Blobs, Pin};
 use steading_model::Digest;
@@ -174,7 +175,7 @@ impl Results {
             saved: Mutex::default(),
             works: Mutex::default(),
         });
-        lock(&self.0.jobs).push(Arc::clone(&job));
+        self.0.jobs.lock().push(Arc::clone(&job));
         Ok(Admission { results: self.clone(), job, token, address: *address })
     }
 
@@ -221,7 +222,7 @@ impl Results {
     }
 
     fn job(&self, is_it: impl Fn(&Job) -> bool) -> Option<Arc<Job>> {
-        lock(&self.0.jobs).iter().find(|job| is_it(job)).cloned()
+        self.0.jobs.lock().iter().find(|job| is_it(job)).cloned()
     }
 
     /// The job that the token is of.
@@ -287,8 +288,8 @@ pub(crate) fn pass_by_proxies(env: &mut Vec<(String, String)>) {
 
 impl Drop for Admission {
     fn drop(&mut self) {
-        lock(&self.results.0.jobs).retain(|job| !Arc::ptr_eq(job, &self.job));
-        lock(&self.job.works).tasks.abort_all();
+        self.results.0.jobs.lock().retain(|job| !Arc::ptr_eq(job, &self.job));
+        self.job.works.lock().tasks.abort_all();
     }
 }
 
@@ -311,12 +312,12 @@ impl Job {
     /// The upload is over, and its name stands for what it was.
     fn note_saved(&self, number: u64, upload: &Upload) {
         note(&self.saved, SAVED_MAX, number, upload.name.clone());
-        lock(&self.uploads).remove(&number);
+        self.uploads.lock().remove(&number);
     }
 
     /// An upload that was saved, of this number or name.
     fn saved(&self, is_it: impl Fn(u64, &(String, String)) -> bool) -> Option<u64> {
-        let saved = lock(&self.saved);
+        let saved = self.saved.lock();
         saved.iter().find(|(number, name)| is_it(**number, name)).map(|(number, _)| *number)
     }
 
@@ -328,7 +329,7 @@ impl Job {
         work: impl Future<Output = Answer> + Send + 'static,
     ) -> Answer {
         let answer = {
-            let Works { tasks, answers } = &mut *lock(&self.works);
+            let Works { tasks, answers } = &mut *self.works.lock();
             while tasks.try_join_next().is_some() {}
             match answers.get(&what) {
                 Some(answer) => answer.clone(),
@@ -340,7 +341,7 @@ impl Job {
                     let (job, asked) = (Arc::clone(self), what.clone());
                     tasks.spawn(async move {
                         let answer = work.await;
-                        lock(&job.works).answers.remove(&asked);
+                        job.works.lock().answers.remove(&asked);
                         let _ = tell.send(answer);
                     });
                     answers.entry(what).or_insert(answer.shared()).clone()
@@ -373,15 +374,11 @@ fn make_room(open: &mut Vec<Connection>) {
 }
 
 fn note<T>(open: &Mutex<BTreeMap<u64, T>>, max: usize, number: u64, what: T) {
-    let mut open = lock(open);
+    let mut open = open.lock();
     while open.len() >= max {
         open.pop_first();
     }
     open.insert(number, what);
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Cannot be guessed.

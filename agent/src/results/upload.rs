@@ -6,13 +6,13 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
+use parking_lot::Mutex;
 use steading_cas::Store;
 use steading_model::{Digest, DigestFunction};
 
-use super::lock;
 use crate::blocking::blocking;
 
 /// Largest archive, and most that a job uploads at once, bytes: what all entries of a project have
@@ -64,7 +64,7 @@ struct Blocks {
 
 impl Drop for Upload {
     fn drop(&mut self) {
-        self.room.0.fetch_sub(lock(&self.blocks).bytes, Ordering::Relaxed);
+        self.room.0.fetch_sub(self.blocks.lock().bytes, Ordering::Relaxed);
     }
 }
 
@@ -84,7 +84,7 @@ impl Upload {
 
     /// Makes room for a block of so many bytes.
     pub(super) fn begin(&self, bytes: u64) -> io::Result<Block> {
-        let mut blocks = lock(&self.blocks);
+        let mut blocks = self.blocks.lock();
         let taken = bytes.max(BLOCK_BYTES_MIN);
         self.room.take(taken)?;
         let at = blocks.bytes;
@@ -104,13 +104,13 @@ impl Upload {
 
     /// The block is all there.
     pub(super) fn end(&self, block: &Block, id: &str) {
-        lock(&self.blocks).known.insert(id.to_owned(), (block.at, block.written));
+        self.blocks.lock().known.insert(id.to_owned(), (block.at, block.written));
     }
 
     /// It is made of these blocks, in this order. Not so where one was never sent, or is named
     /// twice: a small upload could become as large as one likes.
     pub(super) fn compose(&self, ids: &[String]) -> bool {
-        let mut blocks = lock(&self.blocks);
+        let mut blocks = self.blocks.lock();
         let found: Option<Vec<_>> = ids.iter().map(|id| blocks.known.get(id).copied()).collect();
         let is_whole = found.is_some() && ids.iter().collect::<HashSet<_>>().len() == ids.len();
         if is_whole {
@@ -121,12 +121,12 @@ impl Upload {
 
     /// Its bytes, once it is composed.
     pub(super) fn size(&self) -> Option<u64> {
-        Some(lock(&self.blocks).whole.as_ref()?.iter().map(|(_, length)| length).sum())
+        Some(self.blocks.lock().whole.as_ref()?.iter().map(|(_, length)| length).sum())
     }
 
     /// Puts it into the store.
     pub(super) async fn join(self: &Arc<Self>, store: &Store) -> io::Result<Digest> {
-        let whole = lock(&self.blocks).whole.clone().unwrap_or_default();
+        let whole = self.blocks.lock().whole.clone().unwrap_or_default();
         let mut writer = store.writer(DigestFunction::Blake3, None).map_err(io::Error::other)?;
         for (start, length) in whole {
             for at in (start..start + length).step_by(READ_BYTES as usize) {
@@ -145,7 +145,7 @@ impl Upload {
 
     /// The blocks of a client that says where each belongs, in order; none where there is a gap.
     pub(super) fn in_order(&self) -> Option<Vec<String>> {
-        let blocks = lock(&self.blocks);
+        let blocks = self.blocks.lock();
         let mut ids: Vec<(u64, u64, &String)> = Vec::with_capacity(blocks.known.len());
         for (id, (_, length)) in &blocks.known {
             ids.push((id.parse().ok()?, *length, id));

@@ -4,10 +4,11 @@
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
+use parking_lot::Mutex;
 use steading_model::limits::BACKGROUND_STEPS_MAX;
 use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::job::{Annotation, StepKind, StepSpec};

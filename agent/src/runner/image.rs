@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use steading_model::FailureClass;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -88,7 +88,7 @@ pub(super) async fn run(
         }
     };
     let line = Mutex::new(&mut *output);
-    let say = |text: &str| line.lock().unwrap_or_else(PoisonError::into_inner).line(text);
+    let say = |text: &str| line.lock().line(text);
     let started = host.containers.of_action(&name, state.workspace, &say, unwanted);
     let started = Box::pin(started).await;
     let (mut container, about) = match started {

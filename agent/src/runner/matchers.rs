@@ -5,9 +5,10 @@ use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Component, Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use fancy_regex::{Captures, Regex, RegexBuilder};
+use parking_lot::Mutex;
 use serde::Deserialize;
 use steading_cas::Dir;
 use steading_pipeline::job::Annotation;
@@ -105,7 +106,7 @@ type Halves = BTreeMap<String, Vec<Option<Found>>>;
 impl Matchers {
     /// Whether no line needs to be looked at.
     pub(super) fn is_empty(&self) -> bool {
-        self.lock().is_empty()
+        self.0.lock().is_empty()
     }
 
     /// Adds what a file says. One of the same owner goes.
@@ -118,7 +119,7 @@ impl Matchers {
         let file: Document = serde_json::from_str(text).map_err(|error| error.to_string())?;
         for written in file.matchers {
             let matcher = Matcher::new(written)?;
-            let mut all = self.lock();
+            let mut all = self.0.lock();
             all.retain(|known| !known.owner.eq_ignore_ascii_case(&matcher.owner));
             if all.len() >= MATCHERS_MAX {
                 return Err(format!("more than {MATCHERS_MAX} matchers"));
@@ -130,13 +131,13 @@ impl Matchers {
     }
 
     pub(super) fn remove(&self, owner: &str) {
-        self.lock().retain(|known| !known.owner.eq_ignore_ascii_case(owner));
+        self.0.lock().retain(|known| !known.owner.eq_ignore_ascii_case(owner));
     }
 
     /// The problem that the line completes, by the first matcher that finds one.
     fn read(&self, line: &str, found: &mut Halves) -> Option<Annotation> {
         let line = plain(line);
-        let mut all = self.lock();
+        let mut all = self.0.lock();
         let mut problem = None;
         all.retain_mut(|matcher| {
             let found = found.entry(matcher.owner.clone()).or_default();
@@ -155,10 +156,6 @@ impl Matchers {
             }
         });
         problem
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<Matcher>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -276,12 +273,12 @@ impl Problems {
 
     /// For [`Self::take_back`].
     pub(super) fn heard(&self) -> Vec<Matcher> {
-        self.matchers.lock().clone()
+        self.matchers.0.lock().clone()
     }
 
     /// From now on these look again.
     pub(super) fn take_back(&self, heard: Vec<Matcher>) {
-        *self.matchers.lock() = heard;
+        *self.matchers.0.lock() = heard;
     }
 
     /// Takes text of one stream; returns the problems that it tells. A pattern may part a secret, so

@@ -1,8 +1,8 @@
 //! What a job knows while its steps run: contexts, environment, how it goes.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard};
 
+use parking_lot::Mutex;
 use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::action::RemoteAction;
 use steading_pipeline::expression::{self, Contexts, Object, Status, Value, World};
@@ -116,7 +116,7 @@ impl World for StepWorld<'_> {
     }
 
     fn hash_files(&self, patterns: &[String]) -> Result<String, String> {
-        let mut hashes = lock(self.hashes);
+        let mut hashes = self.hashes.lock();
         if let Some(hash) = hashes.known.get(patterns) {
             return hash.clone();
         }
@@ -182,10 +182,10 @@ impl<'a> JobState<'a> {
     /// Evaluates something: as often as it asks for the hashes of more files. Whatever may call
     /// `hashFiles` has to go this way.
     pub(super) async fn evaluate<T>(&self, evaluate: impl Fn(&Self) -> T) -> T {
-        *lock(&self.hashes) = Hashes::default();
+        *self.hashes.lock() = Hashes::default();
         loop {
             let value = evaluate(self);
-            let Some(patterns) = lock(&self.hashes).wanted.take() else {
+            let Some(patterns) = self.hashes.lock().wanted.take() else {
                 return value;
             };
             drop(value);
@@ -196,7 +196,7 @@ impl<'a> JobState<'a> {
             })
             .await;
             let hash = hash.unwrap_or_else(|error| Err(error.to_string()));
-            lock(&self.hashes).known.insert(patterns, hash);
+            self.hashes.lock().known.insert(patterns, hash);
         }
     }
 
@@ -424,10 +424,6 @@ pub(super) fn conclusion_of(status: Status) -> (Conclusion, Option<FailureClass>
         Status::Failure => (Conclusion::Failure, Some(FailureClass::User)),
         Status::Cancelled => (Conclusion::Cancelled, Some(FailureClass::Cancelled)),
     }
-}
-
-fn lock(hashes: &Mutex<Hashes>) -> MutexGuard<'_, Hashes> {
-    hashes.lock().expect("nothing panics while it holds the lock")
 }
 
 fn status_word(status: Status) -> &'static str {

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use steading_proto::v1;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -104,7 +105,7 @@ impl Held {
 
     /// From now on this supervisor hears of the lease.
     pub(super) async fn supervised_by(&self, supervisor: Option<LeaseHandle>) {
-        *self.supervisor.lock().expect("nothing panics while it holds the lock") = supervisor;
+        *self.supervisor.lock() = supervisor;
         if self.refused.is_cancelled() {
             self.fence().await;
         } else {
@@ -182,7 +183,7 @@ impl Held {
     }
 
     fn handle(&self) -> Option<LeaseHandle> {
-        self.supervisor.lock().expect("nothing panics while it holds the lock").clone()
+        self.supervisor.lock().clone()
     }
 }
 
@@ -197,7 +198,7 @@ pub(super) struct AllHeld {
 impl AllHeld {
     /// Adds a lease; none where it is held already.
     pub(super) fn add(&self, lease: v1::Lease) -> Option<std::sync::Arc<Held>> {
-        let mut held = self.lock();
+        let mut held = self.by_key.lock();
         if held.contains_key(&key(&lease)) {
             return None;
         }
@@ -210,7 +211,7 @@ impl AllHeld {
     }
 
     pub(super) fn remove(&self, lease: &v1::Lease) {
-        let mut held = self.lock();
+        let mut held = self.by_key.lock();
         if let Some(gone) = held.remove(&key(lease)) {
             gone.in_line.cancel();
         }
@@ -224,18 +225,14 @@ impl AllHeld {
     }
 
     pub(super) fn get(&self, lease: &v1::Lease) -> Option<std::sync::Arc<Held>> {
-        self.lock().get(&key(lease)).cloned()
+        self.by_key.lock().get(&key(lease)).cloned()
     }
 
     pub(super) fn all(&self) -> Vec<std::sync::Arc<Held>> {
-        self.lock().values().cloned().collect()
+        self.by_key.lock().values().cloned().collect()
     }
 
     pub(super) fn leases(&self) -> Vec<v1::Lease> {
-        self.lock().values().map(|held| held.lease).collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, std::sync::Arc<Held>>> {
-        self.by_key.lock().expect("nothing panics while it holds the lock")
+        self.by_key.lock().values().map(|held| held.lease).collect()
     }
 }

@@ -9,10 +9,11 @@ use std::collections::VecDeque;
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use nix::fcntl::posix_fallocate;
+use parking_lot::Mutex;
 use steading_cas::{Usage, usage};
 use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::job::StepResult;
@@ -74,12 +75,12 @@ impl Room {
 
     /// Why there is none for another job.
     pub(super) fn lack(&self) -> Option<String> {
-        self.lock().lack.clone()
+        self.seen.lock().lack.clone()
     }
 
     /// Something else keeps jobs from running here, or does no more.
     pub(super) fn keeps_out(&self, why: Option<String>) {
-        let mut seen = self.lock();
+        let mut seen = self.seen.lock();
         if why.is_some() != seen.other.is_some() {
             tell(why.as_ref());
         }
@@ -89,17 +90,17 @@ impl Room {
 
     /// The same, for a job that was offered.
     pub(super) fn decline(&self) -> Option<String> {
-        let mut seen = self.lock();
+        let mut seen = self.seen.lock();
         seen.declined_at = seen.lack.as_ref().map(|_| Instant::now());
         seen.lack()
     }
 
     fn has_declined(&self) -> bool {
-        self.lock().declined_at.is_some_and(|at| at.elapsed() < DECLINED_FOR)
+        self.seen.lock().declined_at.is_some_and(|at| at.elapsed() < DECLINED_FOR)
     }
 
     fn see(&self, look: &Look, dir: &Path) {
-        let mut seen = self.lock();
+        let mut seen = self.seen.lock();
         let lack = look.lack(dir);
         if lack.is_some() != seen.lack.is_some() {
             tell(lack.as_ref());
@@ -112,13 +113,9 @@ impl Room {
     /// Notes whose files the disk is full of. Who was found first stays it: what others have is
     /// looked at one after the other, and may be gone when it is their turn.
     fn blame(&self, job: Key, used: Usage) {
-        if let Some(full) = self.lock().full.back_mut() {
+        if let Some(full) = self.seen.lock().full.back_mut() {
             full.by.get_or_insert((job, used));
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Seen> {
-        self.seen.lock().expect("nothing panics while it holds the lock")
     }
 }
 
@@ -311,7 +308,7 @@ impl Agent {
         // What fails before its first step fails at once.
         let (from_ms, until_ms) =
             failed.map_or((now_ms(), u64::MAX), |step| (step.started_ms, step.finished_ms));
-        let full = self.room.lock().full_in(from_ms, until_ms);
+        let full = self.room.seen.lock().full_in(from_ms, until_ms);
         match full.map(|full| full.by) {
             None => end,
             Some(Some((job, used))) if job == key(&held.lease) => {

@@ -1,8 +1,8 @@
 //! The places where jobs run, each with a warm supervisor.
 
 use std::ops::{Deref, DerefMut};
-use std::sync::Mutex;
 
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::process::{Leftovers, SupervisorError};
@@ -106,7 +106,7 @@ impl Slots {
     /// Waits for a free place; none where all are used up.
     pub(super) async fn take(&self) -> Option<Place<'_>> {
         let permit = self.permits.acquire().await.ok()?;
-        let slot = self.lock().free.pop().expect("there are as many places as permits");
+        let slot = self.state.lock().free.pop().expect("there are as many places as permits");
         Some(Place {
             slots: self,
             slot: Some(slot),
@@ -118,25 +118,21 @@ impl Slots {
 
     /// Places that were replaced since this was asked last, with what may run in them.
     pub(super) fn spoiled(&self) -> Vec<Slot> {
-        std::mem::take(&mut self.lock().spoiled)
+        std::mem::take(&mut self.state.lock().spoiled)
     }
 
     /// Whether a place was replaced since the start.
     pub(super) fn are_as_at_first(&self) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         state.next == state.open
     }
 
     /// Ends all supervisors. What they run ends with them.
     pub(super) async fn stop(&self) {
-        let slots = std::mem::take(&mut self.lock().free);
+        let slots = std::mem::take(&mut self.state.lock().free);
         for mut slot in slots.into_iter().chain(self.spoiled()) {
             slot.discard().await;
         }
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, State> {
-        self.state.lock().expect("nothing panics while it holds the lock")
     }
 }
 
@@ -159,7 +155,7 @@ impl Place<'_> {
 impl Drop for Place<'_> {
     fn drop(&mut self) {
         let Some(slot) = self.slot.take() else { return };
-        let mut state = self.slots.lock();
+        let mut state = self.slots.state.lock();
         if self.clean {
             return state.free.push(slot);
         }

@@ -1,6 +1,6 @@
 //! For how long a lease lasts.
 
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 
 use crate::clock::boottime_ms;
 
@@ -16,7 +16,7 @@ impl LeaseClock {
     /// 0: no lease holds the tree.
     pub(super) fn lasts_until(&self, at_ms: u64) {
         let lost_ms = self.lost_ms();
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.state.lock();
         // Never shortened, as in the supervisor.
         let until = (at_ms > 0).then(|| state.0.map_or(at_ms, |old| old.max(at_ms)));
         // One that is over already changes nothing: its time is still being counted.
@@ -27,11 +27,11 @@ impl LeaseClock {
 
     /// When the lease ends, if one holds the tree.
     pub(super) fn until_ms(&self) -> Option<u64> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner).0
+        self.state.lock().0
     }
 
     pub(super) fn lost_ms(&self) -> u64 {
-        let (until, lost_ms) = *self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let (until, lost_ms) = *self.state.lock();
         lost_ms + until.map_or(0, |until| boottime_ms().saturating_sub(until))
     }
 }

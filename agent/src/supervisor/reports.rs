@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use parking_lot::Mutex;
 use tokio::io::AsyncReadExt as _;
 use tokio::sync::mpsc::{self, Receiver, Sender};
 use tokio::task::JoinSet;
@@ -55,7 +56,7 @@ impl Ear {
 
     /// Whether nobody else runs something.
     pub(super) fn is_alone(&self) -> bool {
-        lock(&self.desk.lines).keys().all(|line| [0, self.line].contains(line))
+        self.desk.lines.lock().keys().all(|line| [0, self.line].contains(line))
     }
 
     /// The next report. May be cancelled: nothing is lost.
@@ -63,7 +64,7 @@ impl Ear {
         match self.heard.recv().await {
             Some(report) => Ok(report),
             None => {
-                let end = lock(&self.desk.end).take();
+                let end = self.desk.end.lock().take();
                 Err(end.unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into()).into())
             }
         }
@@ -77,7 +78,7 @@ impl Ear {
 
 impl Drop for Ear {
     fn drop(&mut self) {
-        lock(&self.desk.lines).remove(&self.line);
+        self.desk.lines.lock().remove(&self.line);
     }
 }
 
@@ -85,7 +86,7 @@ impl Desk {
     fn take(&self) -> (Line, Receiver<Report>) {
         let (sender, heard) = mpsc::channel(WAITING_MAX);
         let line = self.next.fetch_add(1, Ordering::Relaxed);
-        lock(&self.lines).insert(line, sender);
+        self.lines.lock().insert(line, sender);
         (line, heard)
     }
 }
@@ -109,7 +110,7 @@ async fn read(mut reports: Reports, desk: Arc<Desk>) {
             Report::Frozen => tracing::warn!("lease is over: processes are frozen"),
             Report::Thawed => tracing::info!("lease goes on: processes are thawed"),
             report => {
-                let to = lock(&desk.lines).get(&report.line().unwrap_or(0)).cloned();
+                let to = desk.lines.lock().get(&report.line().unwrap_or(0)).cloned();
                 if let Some(to) = to {
                     // Who does not listen any more wants nothing.
                     let _ = to.send(report).await;
@@ -117,10 +118,6 @@ async fn read(mut reports: Reports, desk: Arc<Desk>) {
             }
         }
     };
-    *lock(&desk.end) = Some(end);
-    lock(&desk.lines).clear();
-}
-
-fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
-    shared.lock().unwrap_or_else(PoisonError::into_inner)
+    *desk.end.lock() = Some(end);
+    desk.lines.lock().clear();
 }

@@ -1,8 +1,8 @@
 //! Workflows of other repositories, for those who submit what calls them.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use steading_pipeline::action::RemoteAction;
 
 use super::git::{self, Remote};
@@ -28,7 +28,7 @@ pub async fn fetch_workflow(
         .ok_or_else(|| format!("nobody says where the repository of `{name}` is: say --actions"))?;
     let (place, RemoteAction { reference, path, .. }) = (Remote::new(&place), &workflow);
     let which = format!("{}/{}@{reference}", workflow.owner, workflow.repo).to_lowercase();
-    let known = commits.lock().unwrap_or_else(PoisonError::into_inner).get(&which).cloned();
+    let known = commits.lock().get(&which).cloned();
     let commit = match known {
         Some(commit) => commit,
         None if workflow.is_pinned() => reference.to_lowercase(),
@@ -36,7 +36,7 @@ pub async fn fetch_workflow(
             .await
             .map_err(|error| error.message)?,
     };
-    commits.lock().unwrap_or_else(PoisonError::into_inner).insert(which, commit.clone());
+    commits.lock().insert(which, commit.clone());
     let text = patiently(name, || async {
         let scratch = tempfile::tempdir();
         let scratch = scratch.map_err(|error| git::GitError::Passing(error.to_string()))?;

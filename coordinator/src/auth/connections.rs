@@ -1,7 +1,6 @@
 //! The connections that there are, so that those of a denied member can be ended.
 
-use std::sync::{Mutex, PoisonError};
-
+use parking_lot::Mutex;
 use steading_core::{State, serial_subject, subject};
 use steading_proto::tls::Peer;
 
@@ -15,7 +14,7 @@ pub(crate) struct Connections(Mutex<Vec<Peer>>);
 impl Connections {
     /// Notes a connection. Bounded by the connections that are open.
     pub(crate) fn add(&self, peer: Peer) {
-        let mut peers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut peers = self.0.lock();
         if peers.len() % SWEEP_EVERY == SWEEP_EVERY - 1 {
             peers.retain(|peer| !peer.close.is_cancelled());
         }
@@ -24,7 +23,7 @@ impl Connections {
 
     /// Ends the connections of those whom nobody is to believe.
     pub(crate) fn cut_off_denied(&self, state: &State) {
-        let mut peers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut peers = self.0.lock();
         peers.retain(|peer| {
             let denied = peer.certified.as_ref().is_some_and(|certified| {
                 state.is_denied(&subject(certified.id.role(), certified.id.id()))

@@ -1,10 +1,11 @@
 //! Removes entries that nobody reads, and those beyond what a project may have.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use parking_lot::Mutex;
 use steading_cas::{Listed, OriginError};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
@@ -49,12 +50,12 @@ struct Inner {
 
 impl Due {
     pub(super) fn note(&self, project: &str) {
-        self.lock().saved.insert(project.to_owned());
+        self.0.lock().saved.insert(project.to_owned());
     }
 
     /// Whether it is time to mark the entry as read. The caller does.
     pub(super) fn is_read(&self, path: &str) -> bool {
-        let marked = &mut self.lock().marked;
+        let marked = &mut self.0.lock().marked;
         if marked.get(path).is_some_and(|at| at.elapsed() < READ_EVERY) {
             return false;
         }
@@ -63,10 +64,6 @@ impl Due {
         }
         marked.insert(path.to_owned(), Instant::now());
         true
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -84,7 +81,7 @@ pub(crate) async fn run(
             () = stop.cancelled() => return Ok(()),
             _ = ticks.tick() => (),
         }
-        let saved = std::mem::take(&mut caches.swept.lock().saved);
+        let saved = std::mem::take(&mut caches.swept.0.lock().saved);
         if !replica.standing().borrow().leads {
             (sizes, all) = (HashMap::new(), None);
             continue;
@@ -105,7 +102,7 @@ pub(crate) async fn run(
         };
         if let Err(error) = swept.await {
             tracing::warn!(%error, "old caches of actions are not removed");
-            caches.swept.lock().saved.extend(saved);
+            caches.swept.0.lock().saved.extend(saved);
         } else if is_due {
             all = Some(Instant::now());
         }

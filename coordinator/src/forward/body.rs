@@ -3,11 +3,12 @@
 
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use http_body::{Body as HttpBody, Frame, SizeHint};
+use parking_lot::Mutex;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderMap, header};
@@ -34,13 +35,9 @@ impl Lent {
 
     /// The body as it came, unless something of it was read.
     pub(super) fn take_back(self) -> Option<Body> {
-        let mut slot = lock(&self.0);
+        let mut slot = self.0.lock();
         if slot.touched { None } else { slot.body.take() }
     }
-}
-
-fn lock(slot: &Mutex<Slot>) -> MutexGuard<'_, Slot> {
-    slot.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl HttpBody for Borrowed {
@@ -51,7 +48,7 @@ impl HttpBody for Borrowed {
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let mut slot = lock(&self.0);
+        let mut slot = self.0.lock();
         slot.touched = true;
         match &mut slot.body {
             Some(body) => Pin::new(body).poll_frame(context),
@@ -61,11 +58,11 @@ impl HttpBody for Borrowed {
     }
 
     fn is_end_stream(&self) -> bool {
-        lock(&self.0).body.as_ref().is_some_and(HttpBody::is_end_stream)
+        self.0.lock().body.as_ref().is_some_and(HttpBody::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        lock(&self.0).body.as_ref().map(HttpBody::size_hint).unwrap_or_default()
+        self.0.lock().body.as_ref().map(HttpBody::size_hint).unwrap_or_default()
     }
 }
 

@@ -19,8 +19,9 @@ mod layer;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use steading_proto::leader::not_leader;
 use steading_proto::tls::Windows;
 use tokio_util::sync::CancellationToken;
@@ -179,7 +180,7 @@ impl Forward {
     pub(crate) fn channel(&self, endpoint: &str, reads: bool) -> Result<Channel, Status> {
         let key = (endpoint.to_owned(), reads);
         let windows = if reads { Windows::PATIENT } else { Windows::FAST };
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = self.channels.lock();
         if let Some(channel) = channels.get(&key) {
             return Ok(channel.clone());
         }

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use steading_proto::block;
 use tokio::time::Instant;
 
@@ -22,7 +22,7 @@ pub(super) struct Limiter(Mutex<BTreeMap<IpAddr, (Instant, u32)>>);
 impl Limiter {
     /// Whether this address may try.
     pub(super) fn may_try(&self, address: IpAddr) -> bool {
-        let mut failed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failed = self.0.lock();
         if failed.len() >= ADDRESSES_MAX {
             failed.retain(|_, (since, _)| since.elapsed() < WINDOW);
         }
@@ -32,7 +32,7 @@ impl Limiter {
 
     /// A try from this address failed.
     pub(super) fn failed(&self, address: IpAddr) {
-        let mut failed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failed = self.0.lock();
         let address = block(address);
         if failed.len() >= ADDRESSES_MAX && !failed.contains_key(&address) {
             return;

@@ -3,9 +3,9 @@
 mod book;
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use steading_core::Lease;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -30,7 +30,7 @@ impl Default for Leases {
 
 impl Leases {
     pub(crate) fn granted(&self, lease: Lease) {
-        if self.lock().granted(self.now(), lease) {
+        if self.book.lock().granted(self.now(), lease) {
             self.changed.notify_one();
         }
     }
@@ -40,7 +40,7 @@ impl Leases {
     }
 
     pub(crate) fn ended(&self, lease: Lease) {
-        self.lock().ended(lease);
+        self.book.lock().ended(lease);
     }
 
     pub(crate) fn begin_term(&self, term: u64, leases: impl IntoIterator<Item = Lease>) {
@@ -48,7 +48,7 @@ impl Leases {
     }
 
     pub(crate) fn end_term(&self) {
-        self.lock().end_term();
+        self.book.lock().end_term();
     }
 
     pub(crate) fn resync(&self, leases: &BTreeSet<Lease>) {
@@ -64,7 +64,7 @@ impl Leases {
     /// deadlines they missed.
     pub(crate) async fn overdue(&self, max: usize) -> (u64, Vec<Lease>) {
         loop {
-            let look = self.lock().look(self.now(), max);
+            let look = self.book.lock().look(self.now(), max);
             match look {
                 Look::Overdue { term, leases } => return (term, leases),
                 Look::Never => self.changed.notified().await,
@@ -77,7 +77,7 @@ impl Leases {
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut LeaseBook, Duration) -> T) -> T {
-        let mut book = self.lock();
+        let mut book = self.book.lock();
         // Read under the lock, so that it never goes backwards in the book.
         let done = change(&mut book, self.now());
         drop(book);
@@ -87,10 +87,6 @@ impl Leases {
 
     fn now(&self) -> Duration {
         self.began.elapsed()
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, LeaseBook> {
-        self.book.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -6,11 +6,12 @@
 
 use std::error::Error;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
+use parking_lot::Mutex;
 use steading_proto::v1;
 use steading_proto::v1::replication_client::ReplicationClient;
 use tokio::sync::Notify;
@@ -110,7 +111,7 @@ impl Link {
     }
 
     fn move_to(&self, change: impl FnOnce(&mut Places)) {
-        let mut places = self.places.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut places = self.places.lock();
         let before = places.clone();
         change(&mut places);
         let moved = *places != before;
@@ -122,7 +123,7 @@ impl Link {
 
     /// Where to try, one after the other.
     pub(crate) fn candidates(&self) -> Vec<Place> {
-        let places = self.places.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let places = self.places.lock().clone();
         let mut all: Vec<Place> = places.heard.into_iter().chain(places.row).collect();
         all.dedup();
         all
@@ -141,7 +142,7 @@ impl Link {
     }
 
     pub(crate) fn disk(&self) -> Option<v1::Disk> {
-        *self.disk.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.disk.lock()
     }
 
     /// How far its clock is ahead of ours, if that was seen of late.
@@ -290,7 +291,7 @@ impl Link {
         if let Some(ahead) = clock::ahead_ms(sent_ms, answer.now_ms, super::now_ms()) {
             self.ahead_ms.store(ahead, Ordering::Relaxed);
         }
-        *self.disk.lock().unwrap_or_else(PoisonError::into_inner) = answer.disk;
+        *self.disk.lock() = answer.disk;
         let at = self.started.elapsed().as_millis() as u64;
         self.answered_ms.store(at.max(1), Ordering::Relaxed);
         Ok(())

@@ -15,11 +15,12 @@ mod service;
 mod ship;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
 use steading_model::limits::REPLICAS_MAX;
@@ -148,7 +149,7 @@ impl Peers {
         if !self.condemned.load(Ordering::Relaxed) {
             return;
         }
-        self.lock().values().for_each(|link| link.outbox.finish());
+        self.links.lock().values().for_each(|link| link.outbox.finish());
         if tokio::time::timeout(LAST_WORDS_MAX, self.tasks.wait()).await.is_err() {
             tracing::warn!("not all of the others have heard why this replica stops");
         }
@@ -156,7 +157,7 @@ impl Peers {
 
     /// How far the clocks of the peers are ahead of ours, as far as that is known.
     pub(crate) fn clocks_ahead_ms(&self) -> BTreeMap<u64, i64> {
-        let links = self.lock();
+        let links = self.links.lock();
         links.iter().filter_map(|(id, link)| Some((*id, link.ahead_ms()?))).collect()
     }
 
@@ -167,28 +168,28 @@ impl Peers {
 
     /// Whether another member leads, whatever this replica knows of it yet.
     pub(crate) fn others_go_on(&self) -> bool {
-        let led = *self.led.lock().unwrap_or_else(PoisonError::into_inner);
+        let led = *self.led.lock();
         led.is_some_and(|at| at.elapsed() <= LED_MAX)
     }
 
     /// Another member spoke as the leader.
     fn is_led_now(&self) {
-        *self.led.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *self.led.lock() = Some(Instant::now());
     }
 
     /// What the peer last said of its disk.
     pub(crate) fn disk(&self, peer: u64) -> Option<v1::Disk> {
-        self.lock().get(&peer)?.disk()
+        self.links.lock().get(&peer)?.disk()
     }
 
     /// How long ago the peer answered.
     pub(crate) fn silent(&self, peer: u64) -> Option<Duration> {
-        self.lock().get(&peer)?.silent()
+        self.links.lock().get(&peer)?.silent()
     }
 
     /// For how long it has said nothing, as far as this process knows.
     pub(crate) fn quiet_for(&self, peer: u64) -> Duration {
-        self.lock().get(&peer).map_or(Duration::ZERO, |link| link.quiet_for())
+        self.links.lock().get(&peer).map_or(Duration::ZERO, |link| link.quiet_for())
     }
 
     fn send(&self, message: Message) {
@@ -216,7 +217,7 @@ impl Peers {
 
     /// The link to a peer, made where there is none.
     fn link(&self, peer: u64) -> Arc<Link> {
-        let mut links = self.lock();
+        let mut links = self.links.lock();
         let link = links.entry(peer).or_insert_with(|| {
             let link = Arc::new(Link::new(peer, self.stop.child_token()));
             let (me, replica) = (Arc::clone(&self.me), self.replica.clone());
@@ -228,7 +229,7 @@ impl Peers {
 
     /// Whether there is a link to this peer, or room for one.
     fn may_link(&self, peer: u64) -> bool {
-        let links = self.lock();
+        let links = self.links.lock();
         links.contains_key(&peer) || links.len() < 2 * REPLICAS_MAX
     }
 
@@ -249,17 +250,13 @@ impl Peers {
         }
         // Somebody that this replica has not heard of yet may have called, and stays.
         let gone = |id: &u64| !wanted.contains(id) && state.replica(*id).is_some();
-        self.lock().retain(|id, link| {
+        self.links.lock().retain(|id, link| {
             let keep = !gone(id);
             if !keep {
                 link.stop.cancel();
             }
             keep
         });
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<Link>>> {
-        self.links.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -2,9 +2,9 @@
 //! too many is dropped rather than kept.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// Bytes in one batch, unless its one message is larger.
@@ -44,7 +44,7 @@ impl Outbox {
     /// Takes a message. `false`: it was dropped, and Raft should hear that the peer
     /// cannot be reached.
     pub(crate) fn push(&self, message: Bytes, has_entries: bool) -> bool {
-        let mut queue = self.lock();
+        let mut queue = self.queue.lock();
         if has_entries {
             let room = queue.entries_bytes + message.len() <= ENTRIES_BYTES_MAX;
             if !queue.connected || !(room || queue.entries.is_empty()) {
@@ -82,27 +82,27 @@ impl Outbox {
 
     /// Nothing comes any more.
     pub(crate) fn finish(&self) {
-        self.lock().finished = true;
+        self.queue.lock().finished = true;
         self.filled.notify_one();
     }
 
     pub(crate) fn is_finished(&self) -> bool {
-        self.lock().finished
+        self.queue.lock().finished
     }
 
     /// From now on entries are taken.
     pub(crate) fn connected(&self) {
-        self.lock().connected = true;
+        self.queue.lock().connected = true;
     }
 
     /// Forgets what was meant for a connection that is no more.
     pub(crate) fn disconnected(&self) {
-        let mut queue = self.lock();
+        let mut queue = self.queue.lock();
         *queue = Queue { finished: queue.finished, ..Queue::default() };
     }
 
     fn take(&self) -> Vec<Bytes> {
-        let queue = &mut *self.lock();
+        let queue = &mut *self.queue.lock();
         let mut batch = Vec::new();
         let mut bytes = 0;
         while let Some(next) = queue.short.front().or(queue.entries.front()) {
@@ -118,10 +118,6 @@ impl Outbox {
             }
         }
         batch
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,7 +1,9 @@
 //! The image's twin in memory, for the simulator and for tests.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 use super::image::{ImageError, ImageStore, Write};
 
@@ -12,7 +14,7 @@ pub struct MemStore(Arc<Mutex<BTreeMap<Vec<u8>, Vec<u8>>>>);
 impl MemStore {
     /// Runs over the rows as they are on "disk": for tests that damage them.
     pub fn with<T>(&self, run: impl FnOnce(&mut BTreeMap<Vec<u8>, Vec<u8>>) -> T) -> T {
-        run(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        run(&mut self.0.lock())
     }
 }
 

@@ -1,8 +1,8 @@
 //! The first failure of a background task.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use crate::watchdog::Hangs;
@@ -20,7 +20,7 @@ pub(super) struct Failure {
 impl Failure {
     pub(super) fn report(&self, error: anyhow::Error) {
         self.hangs.fetch_or(error.is::<Hangs>(), Ordering::Relaxed);
-        let mut first = self.first.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut first = self.first.lock();
         first.get_or_insert(error);
         drop(first);
         self.happened.cancel();
@@ -33,7 +33,7 @@ impl Failure {
 
     /// The same; `otherwise` where nothing has failed.
     pub(super) fn take_or(&self, otherwise: &'static str) -> anyhow::Error {
-        let first = self.first.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let first = self.first.lock().take();
         first.unwrap_or_else(|| anyhow::anyhow!(otherwise))
     }
 }

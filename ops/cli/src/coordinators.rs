@@ -8,10 +8,11 @@
 
 use std::future::Future;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
 use steading_cas::{Blobs, BlobsError, RemoteBlobs};
 use steading_proto::tls::{self, Identity};
 use steading_proto::{leader, v1};
@@ -118,7 +119,7 @@ impl Coordinators {
 
     /// The number of the connection that the next request takes, for [`Coordinators::refused`].
     pub fn connection(&self) -> u64 {
-        self.route.lock().connection
+        self.route.state.lock().connection
     }
 
     /// The request that was made over this connection was answered so: whether another
@@ -271,7 +272,7 @@ impl Route {
 
     /// In the order in which they are tried, each with the number of the one after it.
     fn candidates(&self) -> Vec<(Endpoint, usize)> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let (first, count) = (state.next, self.endpoints.len());
         let around = (0..count).map(|step| (first + step) % count);
         let listed = around.map(|number| (self.endpoints[number].clone(), (number + 1) % count));
@@ -279,7 +280,7 @@ impl Route {
     }
 
     fn connected(&self, endpoint: Endpoint, next: usize, stream: Stream) -> Leaving {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.next = next;
         state.current = Some(endpoint);
         state.connection += 1;
@@ -291,7 +292,7 @@ impl Route {
 
     /// Gives the connection up, unless that was done before or there is no other place.
     fn leave(&self, connection: u64, leader: Option<&str>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.connection != connection {
             return;
         }
@@ -311,10 +312,6 @@ impl Route {
     /// user did.
     fn may_be_followed(&self, hint: &Endpoint) -> bool {
         self.endpoints.iter().any(|known| known.is_like(hint))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -388,9 +385,9 @@ mod tests {
         let route = farm.route();
         let mut stream = route.connect().await.unwrap();
         route.leave(0, None);
-        assert!(!route.lock().leave.is_cancelled(), "an earlier connection was meant");
+        assert!(!route.state.lock().leave.is_cancelled(), "an earlier connection was meant");
         route.leave(1, None);
-        assert!(!route.lock().leave.is_cancelled(), "once is not for ever");
+        assert!(!route.state.lock().leave.is_cancelled(), "once is not for ever");
         route.leave(1, Some(&farm.endpoint(2).to_string()));
         assert_eq!(stream.read_u8().await.ok(), None, "it is left, whatever was said");
         let error = stream.read_u8().await.unwrap_err();
@@ -398,7 +395,7 @@ mod tests {
         let _stream = route.connect().await.unwrap();
         assert_eq!(farm.connected(&route), "2", "the hint is followed");
         route.leave(1, None);
-        assert!(!route.lock().leave.is_cancelled(), "somebody else left before");
+        assert!(!route.state.lock().leave.is_cancelled(), "somebody else left before");
     }
 
     #[tokio::test]
@@ -408,8 +405,8 @@ mod tests {
         let _stream = route.connect().await.unwrap();
         route.leave(1, Some("http://127.0.0.1:1"));
         route.leave(1, Some("http://127.0.0.1:1"));
-        assert!(route.lock().leave.is_cancelled());
-        assert_eq!(route.lock().hint, None);
+        assert!(route.state.lock().leave.is_cancelled());
+        assert_eq!(route.state.lock().hint, None);
     }
 
     /// Says one byte to everybody who connects.
@@ -458,7 +455,7 @@ mod tests {
         }
 
         fn connected(&self, route: &Route) -> String {
-            match route.lock().current.clone() {
+            match route.state.lock().current.clone() {
                 Some(Endpoint::Unix(path)) => {
                     path.file_name().unwrap().to_str().unwrap().to_owned()
                 }

@@ -1,9 +1,9 @@
 //! Results of actions that were read or written not long ago.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use steading_model::{Digest, DigestFunction};
 
 use crate::actions::ActionEntry;
@@ -37,7 +37,7 @@ impl Entries {
         function: DigestFunction,
         action: &Digest,
     ) -> Option<ActionEntry> {
-        let table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let table = self.0.lock();
         let (since, entry) = table.rows.get(&(scope.to_owned(), function, *action))?;
         (since.elapsed() < FRESH).then(|| entry.clone())
     }
@@ -49,7 +49,7 @@ impl Entries {
         action: &Digest,
         entry: &ActionEntry,
     ) {
-        let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.0.lock();
         let key = (scope.to_owned(), function, *action);
         // Its age counts from when it was read, not from when it was last wanted.
         if table
@@ -70,7 +70,7 @@ impl Entries {
     }
 
     pub(super) fn remove(&self, scope: &str, function: DigestFunction, action: &Digest) {
-        let mut table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.0.lock();
         table.remove(&(scope.to_owned(), function, *action));
     }
 }

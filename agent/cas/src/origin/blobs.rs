@@ -4,12 +4,13 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io::Read as _;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use object_store::path::Path as ObjectPath;
 use object_store::{ObjectStoreExt as _, WriteMultipart};
+use parking_lot::Mutex;
 use steading_model::{Digest, DigestFunction};
 
 use super::{Origin, OriginError, TRANSFERS_MAX, object_error};
@@ -313,17 +314,13 @@ async fn finish(parts: WriteMultipart, path: &ObjectPath) -> Result<(), OriginEr
 impl Fetching {
     fn enter(&self, function: DigestFunction, digest: &Digest) -> Alone<'_> {
         let key = (function, *digest);
-        let lock = Arc::clone(self.table().entry(key).or_default());
+        let lock = Arc::clone(self.0.lock().entry(key).or_default());
         Alone { fetching: self, key, lock }
     }
 
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
-        self.table().is_empty()
-    }
-
-    fn table(&self) -> MutexGuard<'_, HashMap<Key, Arc<tokio::sync::Mutex<()>>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().is_empty()
     }
 }
 
@@ -336,7 +333,7 @@ struct Alone<'a> {
 
 impl Drop for Alone<'_> {
     fn drop(&mut self) {
-        let mut table = self.fetching.table();
+        let mut table = self.fetching.0.lock();
         // The table's own, and this one.
         if Arc::strong_count(&self.lock) <= 2 {
             table.remove(&self.key);

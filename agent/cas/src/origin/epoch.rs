@@ -3,9 +3,8 @@
 //! found that a blob is gone, once the directory went back to what it was earlier, and every
 //! few minutes.
 
-use std::sync::{Mutex, PoisonError};
-
 use object_store::{ObjectStoreExt as _, PutPayload};
+use parking_lot::Mutex;
 
 use super::known::GENERATION_AGE;
 use super::{Origin, OriginError, object_error};
@@ -17,7 +16,7 @@ pub(super) struct Epoch(Mutex<Option<String>>);
 impl Epoch {
     /// Whether it is still the one that was seen before.
     fn see(&self, tag: Option<String>) -> bool {
-        let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.0.lock();
         let is_same = tag.is_some() && *seen == tag;
         *seen = tag;
         is_same

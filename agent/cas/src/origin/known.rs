@@ -1,9 +1,9 @@
 //! Which blobs the origin is known to hold, so that it is not asked for each one again.
 
 use std::collections::HashSet;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use steading_model::{Digest, DigestFunction};
 
 /// Blobs of one generation; there are two. About 60 bytes each.
@@ -38,21 +38,21 @@ impl Known {
         if digest.size == 0 {
             return true;
         }
-        let mut generations = self.lock();
+        let mut generations = self.0.lock();
         generations.turn();
         let key = (function, *digest);
         generations.young.contains(&key) || generations.old.contains(&key)
     }
 
     pub(super) fn insert(&self, function: DigestFunction, digest: &Digest) {
-        let mut generations = self.lock();
+        let mut generations = self.0.lock();
         generations.turn();
         generations.young.insert((function, *digest));
     }
 
     /// Whether it was known.
     pub(super) fn remove(&self, function: DigestFunction, digest: &Digest) -> bool {
-        let mut generations = self.lock();
+        let mut generations = self.0.lock();
         let key = (function, *digest);
         let young = generations.young.remove(&key);
         generations.old.remove(&key) || young
@@ -60,13 +60,9 @@ impl Known {
 
     /// Nothing is known any more.
     pub(super) fn clear(&self) {
-        let mut generations = self.lock();
+        let mut generations = self.0.lock();
         generations.young.clear();
         generations.old.clear();
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, Generations> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,9 +1,10 @@
 //! Uploads that broke off, kept for a client that comes back.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
 use crate::blobs::off_thread;
@@ -35,10 +36,6 @@ impl PartialUploads {
         Self { kept: Arc::default(), time }
     }
 
-    fn kept(&self) -> MutexGuard<'_, VecDeque<Partial>> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Keeps one, and of the others as many as hold `bytes_max` with it.
     pub(super) fn keep(&self, name: String, writer: BlobWriter, bytes_max: u64) {
         let mut timer = JoinSet::new();
@@ -50,7 +47,7 @@ impl PartialUploads {
             // To remove a large file takes a while.
             off_thread(move || drop(over)).await;
         });
-        let mut kept = self.kept();
+        let mut kept = self.kept.lock();
         kept.push_back(Partial { name, writer, _timer: timer });
         let mut bytes: u64 = kept.iter().map(|partial| partial.writer.written()).sum();
         while kept.len() > UPLOADS_MAX || bytes > bytes_max {
@@ -65,12 +62,12 @@ impl PartialUploads {
 
     /// Bytes that came of one.
     pub(super) fn written(&self, name: &str) -> Option<u64> {
-        let kept = self.kept();
+        let kept = self.kept.lock();
         kept.iter().find(|partial| partial.name == name).map(|partial| partial.writer.written())
     }
 
     fn remove(&self, name: &str) -> Option<Partial> {
-        let mut kept = self.kept();
+        let mut kept = self.kept.lock();
         let at = kept.iter().position(|partial| partial.name == name)?;
         kept.remove(at)
     }

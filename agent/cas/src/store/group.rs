@@ -1,7 +1,6 @@
 //! Small blobs of several callers behind one sync.
 
 use std::collections::VecDeque;
-use std::sync::PoisonError;
 
 use bytes::Bytes;
 use steading_model::{Digest, DigestFunction};
@@ -48,7 +47,7 @@ impl Store {
         }
         let (done, answer) = oneshot::channel();
         let first = {
-            let mut group = self.group();
+            let mut group = self.0.shared.group.lock();
             group.waiting.push_back(Waiting { function, blobs, done });
             !std::mem::replace(&mut group.active, true)
         };
@@ -70,7 +69,7 @@ impl Store {
         let _rest = Rest(self);
         loop {
             let batch: Vec<Waiting> = {
-                let mut group = self.group();
+                let mut group = self.0.shared.group.lock();
                 let count = group.waiting.len().min(CALLERS_MAX);
                 if count == 0 {
                     group.active = false;
@@ -101,10 +100,6 @@ impl Store {
             let _ = one.done.send(self.put_hashed(one.function, blobs));
         }
     }
-
-    fn group(&self) -> std::sync::MutexGuard<'_, Group> {
-        self.0.shared.group.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// After a panic nobody puts any more: the next caller does, and who waited is told.
@@ -113,7 +108,7 @@ struct Rest<'a>(&'a Store);
 impl Drop for Rest<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let mut group = self.0.group();
+            let mut group = self.0.0.shared.group.lock();
             group.active = false;
             group.waiting.clear();
         }
@@ -147,6 +142,6 @@ mod tests {
         while let Some(ended) = callers.join_next().await {
             ended.unwrap();
         }
-        assert!(!store.group().active);
+        assert!(!store.0.shared.group.lock().active);
     }
 }

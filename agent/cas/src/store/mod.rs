@@ -23,14 +23,13 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{
-    Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard,
-};
+use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use steading_model::{Digest, DigestFunction};
 
 use index::{Index, Key, UseClock};
@@ -139,7 +138,7 @@ struct Shared {
 impl Drop for Inner {
     fn drop(&mut self) {
         self.shared.stop.store(true, Ordering::Relaxed);
-        let handle = self.scan.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let handle = self.scan.lock().take();
         // The scan may be the last to let go, of what it asked for named blobs.
         let this = std::thread::current().id();
         if let Some(handle) = handle.filter(|handle| handle.thread().id() != this) {
@@ -193,7 +192,7 @@ impl Store {
             .name("store-scan".to_owned())
             .spawn(move || scan::run(&shared))
             .map_err(|source| io_error("start the scan of", dir, source))?;
-        *store.0.scan.lock().unwrap_or_else(PoisonError::into_inner) = Some(handle);
+        *store.0.scan.lock() = Some(handle);
         Ok(store)
     }
 
@@ -214,7 +213,7 @@ impl Store {
 
     /// Waits until the list of blobs is complete. For tests and for whoever asks for sizes.
     pub fn wait_scanned(&self) {
-        let handle = self.0.scan.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let handle = self.0.scan.lock().take();
         if let Some(handle) = handle {
             let _ = handle.join();
         }
@@ -281,7 +280,7 @@ impl Store {
             index.set_wanted(&key);
         }
         if let Some(kept) = &self.1
-            && kept.keys.lock().unwrap_or_else(PoisonError::into_inner).insert(key)
+            && kept.keys.lock().insert(key)
         {
             index.pin(key);
         }
@@ -336,7 +335,7 @@ struct Kept {
 impl Drop for Kept {
     fn drop(&mut self) {
         let mut index = self.shared.index();
-        let keys = self.keys.get_mut().unwrap_or_else(PoisonError::into_inner).drain();
+        let keys = self.keys.get_mut().drain();
         let condemned: Vec<Key> = keys.filter(|key| index.unpin(key)).collect();
         drop(index);
         if !condemned.is_empty() {
@@ -348,16 +347,16 @@ impl Drop for Kept {
 impl Shared {
     fn index(&self) -> MutexGuard<'_, Index> {
         // Nothing that holds it can leave it half changed.
-        self.index.lock().unwrap_or_else(PoisonError::into_inner)
+        self.index.lock()
     }
 
     /// See `places`. Whoever puts into several folders asks for them in order.
     fn put_into(&self, folder: u8) -> RwLockReadGuard<'_, ()> {
-        self.places[usize::from(folder)].read().unwrap_or_else(PoisonError::into_inner)
+        self.places[usize::from(folder)].read()
     }
 
     fn remove_from(&self, folder: u8) -> RwLockWriteGuard<'_, ()> {
-        self.places[usize::from(folder)].write().unwrap_or_else(PoisonError::into_inner)
+        self.places[usize::from(folder)].write()
     }
 
     /// Removes those of these that are to go and that nobody needs.

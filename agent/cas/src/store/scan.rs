@@ -2,7 +2,6 @@
 
 use std::collections::HashSet;
 use std::ffi::CStr;
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
@@ -82,7 +81,7 @@ fn parse_name(name: &CStr) -> Option<(Digest, bool)> {
 
 /// As [`evict`], also within the pause behind one that found nothing to remove.
 pub(super) fn evict_now(shared: &Shared) {
-    *shared.evicting.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    *shared.evicting.lock() = None;
     evict(shared);
 }
 
@@ -96,7 +95,7 @@ pub(super) fn evict_if_full(shared: &Shared) {
 /// Removes least recently used blobs until there is room again.
 pub(super) fn evict(shared: &Shared) {
     // Whoever is evicting makes room for this caller too.
-    let Ok(mut futile_until) = shared.evicting.try_lock() else { return };
+    let Some(mut futile_until) = shared.evicting.try_lock() else { return };
     let bytes_max = shared.bytes_max();
     let paused = futile_until.is_some_and(|until| Instant::now() < until);
     // A pin that ends is known at once; what others name is costly to find out.

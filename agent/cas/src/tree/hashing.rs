@@ -6,9 +6,9 @@ use std::io::{self, Read};
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 use nix::sys::stat::SFlag;
+use parking_lot::Mutex;
 use steading_model::{Digest, DigestFunction};
 
 use super::capture::{FileStamp, Refuse, Wanted};
@@ -76,7 +76,7 @@ impl Hashing<'_> {
         let known: Vec<Option<Digest>> = wanted.iter().map(known).collect();
         let mut round = Round { known, ..Round::default() };
         let stored = self.run(&round);
-        let added = round.added.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let added = round.added.into_inner();
         // What was put before something was refused is nobody's.
         let mut stored =
             stored.inspect_err(|_| self.store.take_back(DigestFunction::Blake3, &added))?;
@@ -108,12 +108,12 @@ impl Hashing<'_> {
                     if result.is_err() {
                         round.failed.store(true, Ordering::Relaxed);
                     }
-                    results.lock().unwrap_or_else(PoisonError::into_inner).push(result);
+                    results.lock().push(result);
                 });
             }
         });
         let mut all = Vec::with_capacity(self.wanted.len());
-        for result in results.into_inner().unwrap_or_else(PoisonError::into_inner) {
+        for result in results.into_inner() {
             all.extend(result?);
         }
         Ok(all)
@@ -258,7 +258,7 @@ struct Round {
 
 impl Round {
     fn add(&self, digest: Digest) {
-        self.added.lock().unwrap_or_else(PoisonError::into_inner).push(digest);
+        self.added.lock().push(digest);
     }
 }
 

@@ -4,13 +4,14 @@ use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::os::fd::OwnedFd;
 use std::path::Path;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag};
 use nix::sys::stat::{FileStat, Mode, SFlag, UtimensatFlags};
 use nix::sys::time::TimeSpec;
 use nix::unistd::{Gid, Uid};
+use parking_lot::{Condvar, Mutex};
 use steading_model::{Digest, DigestFunction};
 use steading_proto::reapi;
 
@@ -104,7 +105,7 @@ pub(super) fn write(
         }
         work.run();
     });
-    let mut queue = std::mem::take(&mut *work.queue());
+    let mut queue = std::mem::take(&mut *work.queue.lock());
     if let Some(error) = queue.failed {
         return Err(error);
     }
@@ -164,12 +165,8 @@ struct Hand {
 }
 
 impl Work<'_> {
-    fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn push(&self, jobs: Vec<Job>) {
-        self.queue().jobs.extend(jobs);
+        self.queue.lock().jobs.extend(jobs);
         self.changed.notify_all();
     }
 
@@ -184,7 +181,7 @@ impl Work<'_> {
                     .open(&path)
                     .and_then(|fd| self.files(&fd, &path, &message, from, &mut hand)),
             };
-            let mut queue = self.queue();
+            let mut queue = self.queue.lock();
             queue.running -= 1;
             if let Err(error) = result {
                 queue.failed.get_or_insert(error);
@@ -192,14 +189,14 @@ impl Work<'_> {
             drop(queue);
             self.changed.notify_all();
         }
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         queue.files += hand.files;
         queue.bytes += hand.bytes;
     }
 
     /// The next job; none when all is done or something failed.
     fn next(&self) -> Option<Job> {
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         loop {
             if queue.failed.is_some() {
                 return None;
@@ -211,7 +208,7 @@ impl Work<'_> {
             if queue.running == 0 {
                 return None;
             }
-            queue = self.changed.wait(queue).unwrap_or_else(PoisonError::into_inner);
+            self.changed.wait(&mut queue);
         }
     }
 
@@ -235,7 +232,7 @@ impl Work<'_> {
             return Err(TreeError::TooDeep { path });
         }
         let message = {
-            let mut reader = self.reader.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut reader = self.reader.lock();
             Arc::new(reader.read(digest)?)
         };
         let malformed = |why| TreeError::Malformed { digest: *digest, why };
@@ -285,7 +282,7 @@ impl Work<'_> {
             }
             _ => mode,
         };
-        self.queue().folders.push((path, mode, time));
+        self.queue.lock().folders.push((path, mode, time));
         Ok(())
     }
 

@@ -29,11 +29,12 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::unistd::geteuid;
+use parking_lot::Mutex;
 
 use homes::{Home, Manager};
 use links::Links;
@@ -253,7 +254,7 @@ impl Platform {
         if self.jobs.fetch_add(1, Ordering::Relaxed).is_multiple_of(JOBS_BETWEEN_SWEEPS) {
             self.forget_old();
         }
-        let mut all = self.before.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.before.lock();
         match asks {
             true => drop(all.insert(workspace, Before::now())),
             false => drop(all.remove(&workspace)),
@@ -262,7 +263,7 @@ impl Platform {
 
     /// Who took requests then; none where that is not known.
     pub(super) fn before_job(&self, workspace: &Path) -> Option<Before> {
-        self.before.lock().unwrap_or_else(PoisonError::into_inner).get(workspace).cloned()
+        self.before.lock().get(workspace).cloned()
     }
 
     /// The environment of whom the tools belong to.
@@ -282,7 +283,7 @@ impl Platform {
 
     /// Something ran that may have changed the machine: look again.
     pub fn distrust(&self) {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         known.seen.clear();
         // Otherwise the kernel tells.
         if !self.watch.is_complete() {
@@ -318,7 +319,7 @@ impl Platform {
         query: &ToolQuery<'_>,
         trust_unwatched: Duration,
     ) -> Result<Toolset, PlatformError> {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         let now = Instant::now();
         let trust = if self.watch.is_quiet() { TRUST } else { trust_unwatched };
         if trust != TRUST && self.watch.is_complete() {

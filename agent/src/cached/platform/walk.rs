@@ -7,12 +7,12 @@ use std::io;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 
 use nix::fcntl::{AtFlags, OFlag, open};
 use nix::sys::stat::Mode;
 use nix::unistd::geteuid;
 use nix::unistd::{AccessFlags, faccessat};
+use parking_lot::{Condvar, Mutex};
 
 use super::PlatformError;
 use super::watch::Watch;
@@ -130,7 +130,7 @@ pub(super) fn look(root: &Path, watch: Option<&Watch>) -> Result<Looked, Platfor
         looked.listings.push(Listing { folder: Vec::new(), entries: vec![entry] });
     } else if step.folder_kind(root, &about) == Kind::Folder {
         let walk = Walk { root, watch, step, queue: Mutex::default(), changed: Condvar::new() };
-        walk.queue().open.push(Vec::new());
+        walk.queue.lock().open.push(Vec::new());
         let threads = std::thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
         std::thread::scope(|scope| {
             for _ in 1..threads {
@@ -138,7 +138,7 @@ pub(super) fn look(root: &Path, watch: Option<&Watch>) -> Result<Looked, Platfor
             }
             walk.run();
         });
-        let queue = walk.queue.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let queue = walk.queue.into_inner();
         if let Some((path, source)) = queue.failed {
             return Err(PlatformError::Read { path, source });
         }
@@ -205,15 +205,11 @@ struct Queue {
 }
 
 impl Walk<'_> {
-    fn queue(&self) -> MutexGuard<'_, Queue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn run(&self) {
         let mut found = Vec::new();
         while let Some(folder) = self.next(&mut found) {
             let listed = self.list(folder, &mut found);
-            let mut queue = self.queue();
+            let mut queue = self.queue.lock();
             queue.running -= 1;
             match listed {
                 Ok(Some(listing)) => {
@@ -232,7 +228,7 @@ impl Walk<'_> {
     /// The next folder; none when all is done, or too much, or something failed. The last
     /// one of those just found is this thread's own, so that threads seldom meet.
     fn next(&self, found: &mut Vec<Vec<u8>>) -> Option<Vec<u8>> {
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         queue.open.append(found);
         loop {
             if queue.failed.is_some() || queue.files > FILES_MAX {
@@ -245,7 +241,7 @@ impl Walk<'_> {
             if queue.running == 0 {
                 return None;
             }
-            queue = self.changed.wait(queue).unwrap_or_else(PoisonError::into_inner);
+            self.changed.wait(&mut queue);
         }
     }
 
@@ -273,7 +269,7 @@ impl Walk<'_> {
             let Some(about) = unless_gone(entry.metadata()).map_err(failed)? else { continue };
             let name = name.into_vec();
             if about.is_file() && about.nlink() > 1 {
-                self.queue().linked.push(entry.path());
+                self.queue.lock().linked.push(entry.path());
             }
             let entry = self.step.entry(&entry.path(), name, &about).map_err(failed)?;
             if entry.kind == Kind::Folder {
