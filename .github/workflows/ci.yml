@@ -33,6 +33,7 @@ jobs:
       fail-fast: false
       matrix:
         crate:
+          - steading-base
           - steading-model
           - steading-core
           - steading-pipeline

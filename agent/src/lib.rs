@@ -3,7 +3,6 @@
 mod agents;
 mod allowed;
 mod backoff;
-mod blocking;
 pub mod cached;
 mod clock;
 mod cluster;

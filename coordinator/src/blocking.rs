@@ -17,9 +17,8 @@ const GIVES_WAY: i32 = 10;
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Status> {
-    tokio::task::spawn_blocking(work)
-        .await
-        .map_err(|error| Status::internal(format!("work did not finish: {error}")))
+    let done = steading_base::blocking(work).await;
+    done.map_err(|error| Status::internal(format!("work did not finish: {error}")))
 }
 
 /// Computes on a thread that gives way to all others, so that who asks for much holds up nobody

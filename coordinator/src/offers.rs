@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use steading_base::blocking;
 use steading_core::{Job, Lease, Outcome, Proposal, State};
 use steading_model::{Conclusion, Digest, FailureClass, StepCounts};
 use steading_proto::v1;
@@ -90,7 +91,7 @@ impl Offers {
             return Ok((bytes, BTreeMap::new()));
         }
         let documents = Arc::clone(documents);
-        let read = tokio::task::spawn_blocking(move || {
+        let read = blocking(move || {
             let parsed = documents.submission(&submission)?;
             let secrets = documents.secrets(&parsed)?;
             let bytes = documents.spec(&spec)?;

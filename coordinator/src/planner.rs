@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use steading_base::blocking;
 use steading_core::{Concurrency, Job, NewJob, Outcome, Proposal, Rejection, Run, State};
 use steading_model::codec::Encode as _;
 use steading_model::limits::{
@@ -177,7 +178,7 @@ impl Planner {
 
     async fn plan(&self, state: &Arc<State>, run: RunId, patient: bool) -> Option<Planned> {
         let (documents, state) = (Arc::clone(&self.documents), Arc::clone(state));
-        let planned = tokio::task::spawn_blocking(move || {
+        let planned = blocking(move || {
             let row = state.run(run)?;
             Some(plan_run(&documents, &state, row))
         });

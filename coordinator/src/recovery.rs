@@ -6,6 +6,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
+use steading_base::blocking;
 use steading_core::FEATURE_LEVEL;
 
 use crate::backup::{self, Manifest};
@@ -58,11 +59,11 @@ pub struct Standpoint {
 /// The backup is none, the directory is somebody's, or the origin is another one.
 pub async fn restore(restore: Restore) -> anyhow::Result<(Manifest, NewGroup)> {
     let origin = match restore.object_store.clone() {
-        Some(setting) => Some(tokio::task::spawn_blocking(move || setting.open()).await??),
+        Some(setting) => Some(blocking(move || setting.open()).await??),
         None => None,
     };
     let at = restore.clone();
-    let (_lock, manifest, state) = tokio::task::spawn_blocking(move || {
+    let (_lock, manifest, state) = blocking(move || {
         let lock = DirLock::take(&at.data_dir).context("lock the data directory")?;
         if at.data_dir.join("replica").exists() {
             bail!(
@@ -81,7 +82,7 @@ pub async fn restore(restore: Restore) -> anyhow::Result<(Manifest, NewGroup)> {
     let open_runs = state.open_runs().count();
     let at = Position { index: manifest.index.max(1), term: manifest.term.max(1) };
     let shared = manifest.shared_origin.then(|| manifest.cluster_id.clone());
-    let founded = tokio::task::spawn_blocking(move || {
+    let founded = blocking(move || {
         let data_dir = &restore.data_dir;
         if let Some(keys) = &restore.keys {
             let key = std::fs::read(keys).with_context(|| format!("read `{}`", keys.display()))?;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
+use steading_base::blocking;
 use steading_cas::Origin;
 use steading_core::Proposal;
 use steading_model::RunId;
@@ -117,7 +118,7 @@ async fn remove_left_objects(replica: &Replica, objects: &Origin) {
 /// Removes the logs of those runs (of all: none said) that the state does not know.
 async fn remove_logs(replica: &Replica, logs: &Arc<Logs>, runs: Option<Vec<RunId>>) {
     let (state, logs) = (replica.view(), Arc::clone(logs));
-    let removed = tokio::task::spawn_blocking(move || {
+    let removed = blocking(move || {
         let runs = match runs {
             Some(runs) => runs,
             None => logs.runs()?,

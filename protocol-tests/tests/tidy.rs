@@ -10,16 +10,27 @@ const FILE_LINES_MAX: usize = 500;
 
 /// Who may import whom among our own crates.
 const IMPORTS: &[(&str, &[&str])] = &[
+    ("steading-base", &[]),
     ("steading-model", &[]),
     ("steading-core", &["steading-model"]),
     ("steading-pipeline", &["steading-model"]),
-    ("steading-proto", &["steading-model"]),
-    ("steading-cas", &["steading-model", "steading-proto"]),
+    ("steading-proto", &["steading-model", "steading-base"]),
+    ("steading-cas", &["steading-model", "steading-proto", "steading-base"]),
     (
         "steading-coordinator",
-        &["steading-core", "steading-pipeline", "steading-cas", "steading-proto", "steading-model"],
+        &[
+            "steading-core",
+            "steading-pipeline",
+            "steading-cas",
+            "steading-proto",
+            "steading-model",
+            "steading-base",
+        ],
     ),
-    ("steading-agent", &["steading-pipeline", "steading-cas", "steading-proto", "steading-model"]),
+    (
+        "steading-agent",
+        &["steading-pipeline", "steading-cas", "steading-proto", "steading-model", "steading-base"],
+    ),
     ("stead", ANY),
     ("steading-protocol-tests", ANY),
     ("steading-benches", ANY),

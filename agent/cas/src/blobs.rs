@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
+use steading_base::off_thread;
 use steading_model::Digest;
 use steading_proto::ConvertError;
 
@@ -158,7 +159,7 @@ impl Blobs {
     pub async fn get(&self, digest: &Digest) -> Result<Option<Bytes>, BlobsError> {
         let digest = *digest;
         if let Some(store) = self.local().cloned() {
-            let held = blocking(move || Ok(store.get(FUNCTION, &digest)?)).await?;
+            let held = off_thread(move || store.get(FUNCTION, &digest)).await?;
             if held.is_some() {
                 return Ok(held);
             }
@@ -166,11 +167,9 @@ impl Blobs {
         let Some(remote) = self.remote() else { return Ok(None) };
         let bytes = remote.get(&digest).await?;
         if let (Some(store), Some(bytes)) = (self.local().cloned(), bytes.clone()) {
-            blocking(move || {
-                note_lost_copy(store.put_hashed(FUNCTION, [(digest, &bytes[..])]));
-                Ok(())
-            })
-            .await?;
+            note_lost_copy(
+                off_thread(move || store.put_hashed(FUNCTION, [(digest, &bytes[..])])).await,
+            );
         }
         Ok(bytes)
     }
@@ -200,7 +199,7 @@ impl Blobs {
             return Ok(digests);
         }
         let is_copy = self.remote().is_some();
-        let (digests, blobs) = blocking(move || {
+        let (digests, blobs) = off_thread(move || -> Result<_, BlobsError> {
             let hashed: Vec<(Digest, Bytes)> =
                 blobs.into_iter().map(|bytes| (digest_of(FUNCTION, &bytes), bytes)).collect();
             if let Some(store) = local {
@@ -230,7 +229,7 @@ impl Blobs {
         match self {
             Self::Local(store) => {
                 let store = store.clone();
-                blocking(move || Ok(store.put_file(FUNCTION, &path)?)).await
+                off_thread(move || Ok(store.put_file(FUNCTION, &path)?)).await
             }
             Self::Remote(remote) | Self::Tiered { remote, .. } => remote.put_file(path).await,
         }
@@ -247,7 +246,7 @@ impl Blobs {
         }
         let Some(store) = self.local().cloned() else { return Ok(digests.to_vec()) };
         let digests = digests.to_vec();
-        blocking(move || Ok(store.missing(FUNCTION, &digests))).await
+        Ok(off_thread(move || store.missing(FUNCTION, &digests)).await)
     }
 
     /// Brings blobs into the local store, and keeps them there while the guard lives.
@@ -267,7 +266,7 @@ impl Blobs {
             return remote.fetch(store, digests).await;
         }
         let (at, digests) = (store.clone(), digests.to_vec());
-        let missing = blocking(move || Ok(at.missing(FUNCTION, &digests))).await?;
+        let missing = off_thread(move || at.missing(FUNCTION, &digests)).await;
         if missing.is_empty() { Ok(()) } else { Err(BlobsError::Missing(missing)) }
     }
 
@@ -293,7 +292,7 @@ impl Blobs {
     /// As [`Blobs::upload`].
     pub async fn upload_tree(&self, root: &Digest) -> Result<(), BlobsError> {
         let (store, root) = (self.local().cloned().ok_or(BlobsError::NoStore)?, *root);
-        let blobs = blocking(move || Ok(tree::blobs_below(&store, FUNCTION, &root)?)).await?;
+        let blobs = off_thread(move || tree::blobs_below(&store, FUNCTION, &root)).await?;
         self.upload(&blobs).await
     }
 
@@ -304,14 +303,13 @@ impl Blobs {
     /// As [`Blobs::ensure_local`].
     pub async fn fetch_tree_again(&self, root: &Digest) -> Result<FetchedTree, BlobsError> {
         let (store, root) = (self.local().cloned().ok_or(BlobsError::NoStore)?, *root);
-        blocking(move || {
+        off_thread(move || {
             store.look_again(FUNCTION, &[root]);
             // As far as its folders are there.
             let blobs = tree::blobs_below(&store, FUNCTION, &root).unwrap_or_default();
             store.look_again(FUNCTION, &blobs);
-            Ok(())
         })
-        .await?;
+        .await;
         self.fetch_tree(&root).await
     }
 
@@ -334,14 +332,14 @@ impl Blobs {
             }
             pins.push(self.ensure_local(&level).await?);
             let at = store.clone();
-            let below = blocking(move || folders_below(&at, &level)).await?;
+            let below = off_thread(move || folders_below(&at, &level)).await?;
             level = below.into_iter().filter(|digest| seen.insert(*digest)).collect();
         }
         let (at, root) = (store.clone(), *root);
-        let (folder, files) = blocking(move || {
+        let (folder, files) = off_thread(move || {
             let folder = tree::load(&at, &root)?;
             let files = files_of(&folder);
-            Ok((folder, files))
+            Ok::<_, TreeError>((folder, files))
         })
         .await?;
         let mut all: Vec<Digest> = seen.into_iter().collect();
@@ -409,25 +407,6 @@ fn summary_of(root: Digest, folder: &Folder) -> TreeSummary {
 fn note_lost_copy(kept: Result<(), StoreError>) {
     if let Err(error) = kept {
         tracing::debug!(%error, "no copy of a blob is kept here");
-    }
-}
-
-/// [`off_thread`], for what ends as most things here do.
-pub(crate) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, BlobsError> + Send + 'static,
-) -> Result<T, BlobsError> {
-    off_thread(work).await
-}
-
-/// Runs what waits for the disk or hashes much, off the threads that serve the network.
-pub(crate) async fn off_thread<R: Send + 'static>(work: impl FnOnce() -> R + Send + 'static) -> R {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(result) => result,
-        Err(error) => match error.try_into_panic() {
-            Ok(panic) => std::panic::resume_unwind(panic),
-            // Only when the runtime is going down, and this future with it.
-            Err(_) => std::future::pending().await,
-        },
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::time::SystemTime;
 
+use steading_base::off_thread;
 use steading_model::Digest;
 use steading_proto::reapi;
 use steading_proto::reapi::action_cache_client::ActionCacheClient;
@@ -11,7 +12,7 @@ use tonic::codegen::http;
 use tower::Service;
 
 use crate::actions::{ActionCache, ActionCacheError, ActionEntry};
-use crate::blobs::{off_thread, status_is_transient};
+use crate::blobs::status_is_transient;
 use crate::remote::{FUNCTION, MESSAGE_BYTES_MAX, Way};
 
 /// Who writes into a cache of this process, as entries have it.

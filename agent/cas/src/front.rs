@@ -12,12 +12,13 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
+use steading_base::off_thread;
 use steading_model::{Digest, DigestFunction};
 use steading_proto::reapi;
 use tokio::runtime::Handle;
 
 use crate::actions::{self, ActionCache, ActionCacheError, ActionEntry, Found};
-use crate::blobs::{BlobsError, off_thread};
+use crate::blobs::BlobsError;
 use crate::origin::{Origin, OriginError};
 use crate::store::{Pin, Store, StoreError};
 use crate::tree::{self, DEPTH_MAX, TreeError};

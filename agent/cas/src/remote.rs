@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use parking_lot::Mutex;
+use steading_base::off_thread;
 use steading_model::limits::BATCH_BYTES_MAX;
 use steading_model::{Digest, DigestFunction};
 use steading_proto::bytestream::byte_stream_client::ByteStreamClient;
@@ -22,7 +23,7 @@ use tonic::codegen::http;
 use tower::Service;
 use tower::util::BoxCloneSyncService;
 
-use crate::blobs::{BlobsError, blocking};
+use crate::blobs::BlobsError;
 use crate::hash::digest_of;
 use crate::store::{Store, StoreError, hash_reader, read_at};
 
@@ -131,7 +132,7 @@ impl RemoteBlobs {
             bytes.extend_from_slice(&message.data);
         }
         let digest = *digest;
-        blocking(move || match digest_of(FUNCTION, &bytes) == digest {
+        off_thread(move || match digest_of(FUNCTION, &bytes) == digest {
             true => Ok(Some(Bytes::from(bytes))),
             false => Err(BlobsError::Corrupt(digest)),
         })
@@ -162,9 +163,9 @@ impl RemoteBlobs {
         let hash = move || {
             let mut file = File::open(path).map_err(BlobsError::Read)?;
             let digest = hash_reader(FUNCTION, &mut file).map_err(BlobsError::Read)?;
-            Ok((digest, Arc::new(file)))
+            Ok::<_, BlobsError>((digest, Arc::new(file)))
         };
-        let (digest, file) = blocking(hash).await?;
+        let (digest, file) = off_thread(hash).await?;
         if !self.missing(&[digest]).await?.is_empty() {
             self.write_stream(&digest, Source::File(file)).await?;
         }
@@ -178,12 +179,12 @@ impl RemoteBlobs {
             missing.into_iter().partition(|digest| digest.size <= BATCH_BYTES_MAX as u64);
         for batch in batches(small) {
             let store = store.clone();
-            let blobs = blocking(move || read_all(&store, batch)).await?;
+            let blobs = off_thread(move || read_all(&store, batch)).await?;
             self.write_batches(blobs).await?;
         }
         for digest in large {
             let store = store.clone();
-            let file = blocking(move || Ok(store.open_blob(FUNCTION, &digest)?)).await?;
+            let file = off_thread(move || store.open_blob(FUNCTION, &digest)).await?;
             let file = file.ok_or(BlobsError::Missing(vec![digest]))?;
             self.write_stream(&digest, Source::File(Arc::new(file))).await?;
         }
@@ -199,7 +200,7 @@ impl RemoteBlobs {
         let mut wanted = digests.to_vec();
         for _ in 0..FETCH_ROUNDS_MAX {
             let (asked, at) = (wanted, store.clone());
-            wanted = blocking(move || Ok(at.missing(FUNCTION, &asked))).await?;
+            wanted = off_thread(move || at.missing(FUNCTION, &asked)).await;
             if wanted.is_empty() {
                 return Ok(());
             }
@@ -242,7 +243,7 @@ impl RemoteBlobs {
             .buffer_unordered(CONCURRENT_REQUESTS);
         while let Some(got) = requests.next().await {
             let (store, got) = (store.clone(), got?);
-            missing.extend(blocking(move || put_all(&store, got)).await?);
+            missing.extend(off_thread(move || put_all(&store, got)).await?);
         }
         drop(requests);
         for digest in large {
@@ -256,16 +257,11 @@ impl RemoteBlobs {
     async fn fetch_stream(&self, store: &Store, digest: &Digest) -> Result<bool, BlobsError> {
         let Some(mut stream) = self.read_stream(digest).await? else { return Ok(false) };
         let (at, expected) = (store.clone(), *digest);
-        let mut writer = blocking(move || Ok(at.writer(FUNCTION, Some(expected))?)).await?;
+        let mut writer = off_thread(move || at.writer(FUNCTION, Some(expected))).await?;
         while let Some(message) = stream.message().await? {
-            writer = blocking(move || {
-                writer.push(&message.data)?;
-                Ok(writer)
-            })
-            .await?;
+            writer = off_thread(move || writer.push(&message.data).map(|()| writer)).await?;
         }
-        let committed = blocking(move || Ok(writer.commit()?)).await;
-        match committed {
+        match off_thread(move || writer.commit()).await.map_err(BlobsError::from) {
             Ok(_) => Ok(true),
             Err(BlobsError::Store(StoreError::Mismatch { .. } | StoreError::TooLong { .. })) => {
                 Err(BlobsError::Corrupt(expected))
@@ -434,7 +430,7 @@ impl Source {
             }
             Self::File(file) => {
                 let file = Arc::clone(file);
-                blocking(move || {
+                off_thread(move || {
                     let mut data = vec![0; CHUNK_BYTES];
                     let count = read_at(&file, &mut data, offset).map_err(BlobsError::Read)?;
                     data.truncate(count);

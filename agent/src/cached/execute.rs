@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use nix::time::ClockId;
 use nix::unistd::geteuid;
+use steading_base::off_thread;
 use steading_cas::tree::{self, Materialize, Modes, Mtime};
 use steading_cas::{Dir, Store, remove_tree};
 use tokio_util::sync::CancellationToken;
@@ -21,7 +22,7 @@ use super::history::{LAST_LOOK, clock_ns, tick_after};
 use super::key::{Key, large};
 use super::lack::lack;
 use super::layer::{Copied, Made, Rest};
-use super::result::{off_thread, replace_path};
+use super::result::replace_path;
 use super::secrets::{self, Place, open_left};
 use super::servers::working_in;
 use super::tee::Tee;

@@ -16,11 +16,11 @@ use std::time::Duration;
 use nix::sys::stat::futimens;
 use nix::sys::time::TimeSpec;
 use nix::time::{ClockId, clock_gettime};
+use steading_base::off_thread;
 use steading_cas::tree::Times;
 use steading_cas::{Blobs, Store};
 use steading_pipeline::expression::{Contexts, Object, Value};
 
-use super::result::off_thread;
 use super::secrets::Given;
 use crate::mask::Secrets;
 

@@ -10,6 +10,7 @@ use bazel_remote_apis::google::protobuf::Timestamp;
 use bytes::Bytes;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
+use steading_base::off_thread;
 use steading_cas::{Blobs, BlobsError, tree};
 use steading_model::Digest;
 use steading_proto::{blob_digest, reapi, reapi_digest};
@@ -192,18 +193,6 @@ impl SideEffects {
             ("state", &self.state),
             ("summary", &self.summary),
         ]
-    }
-}
-
-/// Runs what waits for the disk off the threads that serve the network.
-pub(super) async fn off_thread<R: Send + 'static>(work: impl FnOnce() -> R + Send + 'static) -> R {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(result) => result,
-        Err(error) => match error.try_into_panic() {
-            Ok(panic) => std::panic::resume_unwind(panic),
-            // Only when the runtime is going down, and this future with it.
-            Err(_) => std::future::pending().await,
-        },
     }
 }
 

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use steading_base::off_thread;
 use steading_cas::client::{Actions, ActionsError};
 use steading_cas::tree;
 use steading_cas::{Blobs, BlobsError, Store, remove_tree};
@@ -23,7 +24,7 @@ use super::claim::{self, Decided};
 use super::execute::{Executed, execute};
 use super::key::{Key, key};
 use super::order::Order;
-use super::result::{self, ORDER, Outcome, off_thread};
+use super::result::{self, ORDER, Outcome};
 use super::why::Parts;
 use super::{
     AWAY_WAIT, CachedError, Context, Isolation, Ran, Request, SideEffects, io_error, isolation,

@@ -6,8 +6,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use steading_base::blocking;
+
 use super::{Containers, portable};
-use crate::blocking::blocking;
 use crate::uses::NotHad;
 
 /// Where `sudo` is among the programs.

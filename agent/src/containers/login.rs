@@ -1,8 +1,7 @@
 //! As whom a registry is asked for an image.
 
 use docker_credential::{DockerCredential, get_credential};
-
-use crate::blocking::blocking;
+use steading_base::blocking;
 
 /// What `docker login` calls the registry of images that name none.
 const HUB: &str = "https://index.docker.io/v1/";

@@ -13,6 +13,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bollard::Docker;
+use steading_base::blocking;
 use steading_cas::remove_tree;
 use steading_model::FailureClass;
 use tokio::net::{UnixListener, UnixStream};
@@ -26,7 +27,6 @@ use super::door::{serve, short};
 use super::images::Images;
 use super::podman_checks::keep_checked;
 use super::rootless::{self, SOCKET};
-use crate::blocking::blocking;
 use crate::limits::{Confinement, SlotGroup};
 use crate::process::{Command, OutputSink, Stream};
 use crate::supervisor::{LeaseHandle, Supervisor};

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use http_body_util::combinators::BoxBody;
+use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, Limited, StreamBody};
 use hyper::body::{Body as _, Frame, Incoming};
 use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, HeaderMap, RANGE};
@@ -15,6 +15,7 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use steading_base::blocking;
 
 use steading_model::DigestFunction;
 
@@ -24,7 +25,6 @@ use super::messages::{
 };
 use super::upload::Upload;
 use super::{Job, Results, artifacts, legacy};
-use crate::blocking::blocking;
 
 /// Largest request that is no upload, bytes.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
@@ -40,7 +40,7 @@ const IDLE_MAX: Duration = Duration::from_secs(60);
 
 const SERVICE: &str = "/twirp/github.actions.results.api.v1.";
 
-pub(super) type Body = BoxBody<Bytes, io::Error>;
+pub(super) type Body = UnsyncBoxBody<Bytes, io::Error>;
 
 /// Why a request is refused, in words that clients of Twirp understand. Always JSON: what is not
 /// they take for a broken proxy, and ask again and again.
@@ -269,7 +269,7 @@ pub(super) fn json(status: StatusCode, message: &impl Serialize) -> Response<Bod
 
 pub(super) fn reply(status: StatusCode, kind: &str, bytes: Bytes) -> Response<Body> {
     let length = bytes.len();
-    let body = Full::new(bytes).map_err(|never| match never {}).boxed();
+    let body = Full::new(bytes).map_err(|never| match never {}).boxed_unsync();
     answer(
         status,
         &[(CONTENT_TYPE.as_str(), kind), (CONTENT_LENGTH.as_str(), &length.to_string())],
@@ -285,9 +285,9 @@ fn answer(status: StatusCode, headers: &[(&str, &str)], body: Body) -> Response<
     for (name, value) in headers {
         response = response.header(*name, *value);
     }
-    response
-        .body(body)
-        .unwrap_or_else(|_| Response::new(Full::default().map_err(|never| match never {}).boxed()))
+    response.body(body).unwrap_or_else(|_| {
+        Response::new(Full::default().map_err(|never| match never {}).boxed_unsync())
+    })
 }
 
 /// Takes a blob, or a block of one: the part of Azure's protocol that clients use.
@@ -395,7 +395,7 @@ async fn get(
         None => StatusCode::OK,
     };
     if request.method() == Method::HEAD {
-        let empty = Full::default().map_err(|never| match never {}).boxed();
+        let empty = Full::default().map_err(|never| match never {}).boxed_unsync();
         return Ok(answer(status, &headers, empty));
     }
     let pieces = futures_util::stream::try_unfold((start, pin), move |(at, pin)| {
@@ -413,7 +413,7 @@ async fn get(
             Ok::<_, io::Error>(Some((Bytes::from(piece), (at + length as u64, pin))))
         }
     });
-    let body = BodyExt::boxed(StreamBody::new(pieces.map_ok(Frame::data)));
+    let body = BodyExt::boxed_unsync(StreamBody::new(pieces.map_ok(Frame::data)));
     Ok(answer(status, &headers, body))
 }
 

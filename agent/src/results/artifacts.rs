@@ -6,6 +6,7 @@ use std::sync::Arc;
 use hyper::body::Incoming;
 use hyper::{Request, Response, StatusCode};
 use serde_json::{Value, json};
+use steading_base::blocking;
 use steading_cas::Blobs;
 use steading_cas::tree::{self, Folder, TreeSummary};
 use steading_model::{Digest, DigestFunction};
@@ -15,7 +16,6 @@ use tonic::Code;
 use super::answer::{Body, Refusal, json as answer, open_upload, whole};
 use super::caches::{AWAY_MAX, Found, local};
 use super::{Job, Results, zipped};
-use crate::blocking::blocking;
 
 /// What an upload is called besides its name: no cache has such a version.
 const KIND: &str = "artifact ";

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use steading_base::blocking;
 use steading_cas::{Blobs, BlobsError, Store};
 use steading_model::Digest;
 use steading_proto::v1;
@@ -10,7 +11,6 @@ use tonic::{Code, Status};
 use super::answer::{Refusal, open_upload};
 use super::upload::Upload;
 use super::{Job, Results};
-use crate::blocking::blocking;
 
 /// How long the coordinator may be away, which outlasts an election. Clients ask again some times,
 /// and a cache is not worth more.

@@ -10,10 +10,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
+use steading_base::blocking;
 use steading_cas::Store;
 use steading_model::{Digest, DigestFunction};
-
-use crate::blocking::blocking;
 
 /// Largest archive, and most that a job uploads at once, bytes: what all entries of a project have
 /// together.

@@ -4,6 +4,7 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use steading_base::blocking;
 use steading_cas::FetchedTree;
 use steading_cas::tree::{self, Entry, Materialize, materialize_in};
 use steading_model::DigestFunction;
@@ -12,7 +13,6 @@ use steading_pipeline::job::{StepKind, StepSpec};
 
 use super::actions::DEPTH_MAX;
 use super::{Host, Job};
-use crate::blocking::blocking;
 use crate::native;
 use crate::uses::{NotHad, Pins, Where};
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
+use steading_base::{Panicked, blocking};
 use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::action::RemoteAction;
 use steading_pipeline::expression::{self, Contexts, Object, Status, Value, World};
@@ -12,7 +13,6 @@ use tokio_util::task::TaskTracker;
 use super::effects::{Effects, FILES};
 use super::hash_files::{hash_files, unreadable};
 use super::scope::Scope;
-use crate::blocking::{Panicked, blocking};
 use crate::cached::History;
 use crate::mask::Secrets;
 use crate::workspace::Workspace;
@@ -176,7 +176,12 @@ impl<'a> JobState<'a> {
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Panicked> {
-        self.threads.spawn_blocking(work).await.map_err(|_| Panicked)
+        let counted = self.threads.token();
+        blocking(move || {
+            let _counted = counted;
+            work()
+        })
+        .await
     }
 
     /// Evaluates something: as often as it asks for the hashes of more files. Whatever may call

@@ -10,6 +10,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
+use steading_base::blocking;
 use steading_model::limits::JOB_LOG_STREAM;
 use steading_model::{Conclusion, Digest, FailureClass, Resources};
 use steading_pipeline::job::{ACTIONS_LABEL, ContainerSpec, JobSpec};
@@ -26,7 +27,6 @@ use super::kept::keep;
 use super::leftovers::TRACKING_VARIABLE;
 use super::report::{give_back, report};
 use super::slots::Place;
-use crate::blocking::blocking;
 use crate::cached::Claims;
 use crate::containers::{COMPOSE, JobContainers};
 use crate::logs::{JobLogs, ship};

@@ -2,11 +2,11 @@
 
 use std::io;
 
+use steading_base::blocking;
 use steading_cas::remove_tree;
 
 use super::Agent;
 use super::slots::Place;
-use crate::blocking::blocking;
 use crate::workspace::Workspace;
 
 /// Removes what the job left. What cannot be removed is seen to by [`vacate`].

@@ -7,6 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use steading_base::blocking;
 use steading_model::limits::{JOB_LOG_STREAM, STAGES_FROM};
 use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::job::StepResult;
@@ -16,7 +17,6 @@ use super::Agent;
 use super::attempt::{Job, failed};
 use super::held::Held;
 use super::leftovers::TRACKING_VARIABLE;
-use crate::blocking::blocking;
 use crate::clock::now_ms;
 use crate::config::ContainersSetting;
 use crate::containers::{

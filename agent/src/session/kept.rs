@@ -7,11 +7,11 @@ use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use steading_base::blocking;
 use steading_cas::remove_tree;
 
 use super::Agent;
 use super::slots::Place;
-use crate::blocking::blocking;
 use crate::cached::replace_path;
 use crate::workspace::{Seen, Workspace};
 

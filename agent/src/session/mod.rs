@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use steading_base::blocking;
 use steading_cas::client::Actions;
 use steading_cas::{ActionCache, Blobs, RemoteBlobs, Store, StoreOptions};
 use steading_pipeline::job::{
@@ -34,7 +35,6 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use crate::agents::{Agents, Retry};
-use crate::blocking::blocking;
 use crate::cached::platform::{Platform, memo_dir};
 use crate::cluster::Cluster;
 use crate::config::{BlobsSetting, Config, ContainersSetting, RunAs};

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 
 use nix::fcntl::posix_fallocate;
 use parking_lot::Mutex;
+use steading_base::blocking;
 use steading_cas::{Usage, usage};
 use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::job::StepResult;
@@ -21,7 +22,6 @@ use tokio::time::MissedTickBehavior;
 
 use super::Agent;
 use super::held::{Held, Key, key};
-use crate::blocking::blocking;
 use crate::clock::now_ms;
 use crate::config::ContainersSetting;
 use crate::disk::{Look, MIB};

@@ -1,12 +1,12 @@
 //! What a job is shown of the machine, as far as the kernel allows it.
 
+use steading_base::blocking;
 use steading_pipeline::job::{JobSpec, StepKind};
 use tokio::sync::OnceCell;
 
 use super::Agent;
 use super::named::words;
 use crate::allowed;
-use crate::blocking::blocking;
 use crate::config::RunAs;
 use crate::supervisor::can_show;
 use crate::workspace::Workspace;

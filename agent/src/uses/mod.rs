@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use steading_base::blocking;
 use steading_cas::tree::{Patterns, snapshot_dir};
 use steading_cas::{Blobs, FetchedTree};
 use steading_model::{Digest, FailureClass};
@@ -19,7 +20,6 @@ use steading_pipeline::action::RemoteAction;
 use tokio::sync::{Mutex, OnceCell};
 
 use crate::backoff::Backoff;
-use crate::blocking::blocking;
 use crate::workspace::Workspace;
 use git::{GitError, Remote};
 pub use node::find as find_node;

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use raft::eraftpb::{ConfChangeV2, Message, MessageType};
+use steading_base::blocking;
 use tokio::sync::{oneshot, watch};
 
 use super::membership::Membership;
@@ -120,7 +121,7 @@ impl Replica {
         if shipped == Shipped::Refused {
             let dir = self.names.snapshots.clone();
             let check = move || snapshot::check(&RealFs, &snapshot::find(&RealFs, &dir, index)?);
-            if let Ok(Err(error)) = tokio::task::spawn_blocking(check).await {
+            if let Ok(Err(error)) = blocking(check).await {
                 tracing::error!(index, %error, "the snapshot cannot be sent, it is made anew");
                 self.insist(|| Order::SnapshotRotten(index)).await;
             }
@@ -212,7 +213,7 @@ impl Replica {
         let wanted = message.get_snapshot().get_metadata();
         let at = Position { index: wanted.index, term: wanted.term };
         let dir = self.names.snapshots.clone();
-        let staged = tokio::task::spawn_blocking(move || stage(&incoming, &dir, at)).await;
+        let staged = blocking(move || stage(&incoming, &dir, at)).await;
         let staged = staged.map_err(|_| InstallError::Replica(ProposeError::Stopped))??;
         debug_assert_eq!(message.get_msg_type(), MessageType::MsgSnapshot, "the caller checked");
         self.order(Order::Install(Box::new(staged), message)).map_err(InstallError::Replica)

@@ -3,6 +3,7 @@
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::Context as _;
+use steading_base::blocking;
 use steading_cas::tree::{self, Entry, Materialize};
 use steading_cas::{Blobs, Store, StoreOptions};
 use steading_model::{Digest, RunId};
@@ -111,7 +112,7 @@ async fn write_out(blobs: &Blobs, artifact: &v1::Artifact, dest: PathBuf) -> any
         tree::load(&store, &root)?.visit(count);
         Ok(files_in(&dest)?.saturating_sub(own))
     };
-    tokio::task::spawn_blocking(write).await?
+    blocking(write).await?
 }
 
 fn files_in(dir: &Path) -> std::io::Result<u64> {

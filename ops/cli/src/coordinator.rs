@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use steading_base::blocking;
 use steading_coordinator::{Config, Coordinator, ObjectStore};
 use steading_proto::tls::{self, JoinToken};
 use tokio::net::{TcpListener, UnixListener, UnixStream};
@@ -123,7 +124,7 @@ pub async fn run(args: args::Coordinator, edition: Edition) -> Result<Ended, Fai
     while serving.join_next().await.is_some() {}
     observing.shutdown().await;
     // Where the disk hangs this does, too.
-    let removed = tokio::task::spawn_blocking(move || remove_sockets(&addresses));
+    let removed = blocking(move || remove_sockets(&addresses));
     let _ = tokio::time::timeout(REMOVE_MAX, removed).await;
     let stopped = match Arc::try_unwrap(coordinator) {
         Ok(coordinator) => coordinator.stop().await,

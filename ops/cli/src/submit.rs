@@ -8,6 +8,7 @@ use anyhow::Context as _;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use steading_agent::ActionSource;
+use steading_base::blocking;
 use steading_cas::source::Source;
 use steading_cas::{Blobs, RemoteBlobs, Store, StoreError, StoreOptions};
 
@@ -126,7 +127,7 @@ async fn upload(prepared: &mut Prepared, coordinators: &Coordinators) -> Result<
     let place = Place::new(dir)?;
     let store = place.store().map_err(anyhow::Error::from)?;
     let (local, memo) = (store.clone(), place.path().join("source-memo"));
-    let taken = tokio::task::spawn_blocking(move || take(&local, &memo)).await;
+    let taken = blocking(move || take(&local, &memo)).await;
     let taken = taken.map_err(anyhow::Error::from)?;
     let taken = taken.map_err(|error| submission::not_taken(dir, error))?;
     let remote = RemoteBlobs::new(coordinators.channel(), String::new());

@@ -11,10 +11,10 @@ use futures_util::{StreamExt as _, TryStreamExt as _};
 use object_store::path::Path as ObjectPath;
 use object_store::{ObjectStoreExt as _, WriteMultipart};
 use parking_lot::Mutex;
+use steading_base::off_thread;
 use steading_model::{Digest, DigestFunction};
 
 use super::{Origin, OriginError, TRANSFERS_MAX, object_error};
-use crate::blobs::off_thread;
 use crate::hash::{Hasher, digest_of};
 use crate::store::{Store, StoreError};
 

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use steading_base::off_thread;
 use steading_model::limits::BATCH_BYTES_MAX;
 use steading_model::{Digest, DigestFunction};
 use steading_proto::reapi;
@@ -11,7 +12,6 @@ use tonic::{Extensions, Request, Response, Status};
 
 use super::{Writer, check_instance, function_of, required};
 use crate::actions::ActionEntry;
-use crate::blobs::off_thread;
 use crate::client::now_ms;
 use crate::front::Front;
 use crate::store::{Store, StoreError};

@@ -4,6 +4,7 @@ use std::pin::Pin;
 
 use bytes::Bytes;
 use prost::Message as _;
+use steading_base::off_thread;
 use steading_model::limits::BATCH_BYTES_MAX;
 use steading_model::{Digest, DigestFunction};
 use steading_proto::google_rpc;
@@ -14,7 +15,6 @@ use tokio_stream::Stream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::{check_instance, function_of, required};
-use crate::blobs::off_thread;
 use crate::front::Front;
 use crate::hash::digest_of;
 use crate::store::Store;

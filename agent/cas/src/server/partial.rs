@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use steading_base::off_thread;
 use tokio::task::JoinSet;
 
-use crate::blobs::off_thread;
 use crate::store::BlobWriter;
 
 /// How long an upload that broke off can be resumed.

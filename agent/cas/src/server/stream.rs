@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, Write as _};
 use std::pin::Pin;
 
+use steading_base::off_thread;
 use steading_model::{Digest, DigestFunction};
 use steading_proto::bytestream::byte_stream_server::ByteStream;
 use steading_proto::bytestream::{
@@ -16,7 +17,6 @@ use tonic::{Request, Response, Status, Streaming};
 use super::name::Resource;
 use super::partial::{PARTIAL_UPLOAD_TIME, PartialUploads};
 use super::{check_instance, not_found};
-use crate::blobs::off_thread;
 use crate::front::Front;
 use crate::hash::Hasher;
 use crate::store::{BlobWriter, Store, StoreError, read_at};

@@ -3,11 +3,11 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use steading_base::off_thread;
 use steading_model::{Digest, DigestFunction};
 use tokio::sync::oneshot;
 
 use super::{Store, StoreError};
-use crate::blobs::off_thread;
 
 /// Most callers whose blobs share one sync.
 const CALLERS_MAX: usize = 256;

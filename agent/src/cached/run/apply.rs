@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use nix::time::ClockId;
+use steading_base::off_thread;
 use steading_cas::name::os;
 use steading_cas::tree::{self, Change, Materialize, Modes, Mtime, TreeError};
 use steading_cas::{BlobsError, Dir, Store};
@@ -11,7 +12,7 @@ use steading_model::Digest;
 use super::super::CachedError;
 use super::super::history::clock_ns;
 use super::super::order::Order;
-use super::super::result::{Outcome, off_thread};
+use super::super::result::Outcome;
 use super::Step;
 
 /// Removes what Python compiled of a module that was written: it tells new from old by the second

@@ -6,6 +6,7 @@ mod merge;
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 
+use steading_base::blocking;
 use steading_cas::Blobs;
 use steading_cas::tree::{
     Entry, Folder, Materialize, Patterns, TreeSummary, load, materialize_in, save,
@@ -21,7 +22,6 @@ use super::super::output::StepOutput;
 use super::super::state::JobState;
 use super::super::step::{Executed, StepEnd};
 use super::{flag, input};
-use crate::blocking::blocking;
 use crate::results::{artifact_of, id_of, one_file};
 use crate::workspace::leaves_workspace;
 use chosen::{Chosen, ChosenError};
