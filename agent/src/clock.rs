@@ -1,7 +1,5 @@
 //! The clocks of the machine.
 
-use std::time::{SystemTime, UNIX_EPOCH};
-
 use nix::time::{ClockId, clock_gettime};
 
 /// Milliseconds on CLOCK_BOOTTIME: never set back, and goes on while the
@@ -11,9 +9,4 @@ pub fn boottime_ms() -> u64 {
     let now =
         clock_gettime(ClockId::CLOCK_BOOTTIME).expect("Linux has had this clock since 2.6.39");
     now.tv_sec() as u64 * 1000 + now.tv_nsec() as u64 / 1_000_000
-}
-
-/// Since the Unix epoch, as steps are dated.
-pub(crate) fn now_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }

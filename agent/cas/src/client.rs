@@ -1,7 +1,6 @@
 //! Looking up and writing what actions gave, here or at a server.
 
-use std::time::SystemTime;
-
+use steading_base::now_ms;
 use steading_base::off_thread;
 use steading_model::Digest;
 use steading_proto::reapi;
@@ -130,11 +129,4 @@ impl Actions {
             }
         }
     }
-}
-
-/// Milliseconds since the Unix epoch.
-pub(crate) fn now_ms() -> u64 {
-    SystemTime::now()
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .map_or(0, |since| since.as_millis() as u64)
 }

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use serde::{Deserialize, Serialize};
 use steading_base::off_thread;
+use steading_base::since_epoch;
 use steading_cas::{Blobs, BlobsError, tree};
 use steading_model::Digest;
 use steading_proto::{blob_digest, reapi, reapi_digest};
@@ -79,7 +80,7 @@ impl Outcome {
                 ..reapi::OutputFile::default()
             })
         });
-        let now = UNIX_EPOCH.elapsed().unwrap_or_default();
+        let now = since_epoch();
         Ok(reapi::ActionResult {
             output_files: output_files.collect(),
             output_directories: vec![reapi::OutputDirectory {

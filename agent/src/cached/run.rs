@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use steading_base::now_ms;
 use steading_base::off_thread;
 use steading_cas::client::{Actions, ActionsError};
 use steading_cas::tree;
@@ -31,7 +32,6 @@ use super::{
     scan, servers,
 };
 use crate::backoff::patiently;
-use crate::clock::now_ms;
 use crate::process::{Exit, OutputSink, Stream};
 use crate::sandbox::Support;
 

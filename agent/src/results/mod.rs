@@ -22,7 +22,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -33,6 +33,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use serde_json::json;
+use steading_base::since_epoch;
 use steading_cas::{Blobs, Pin};
 use steading_model::Digest;
 use steading_pipeline::CacheMode;
@@ -151,7 +152,7 @@ impl Results {
         github: impl Fn(&str) -> Option<String>,
     ) -> std::io::Result<Admission> {
         let (address, _) = self.0.listener.get_or_try_init(|| self.listen()).await?;
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let now = since_epoch().as_secs();
         let run = github("run_id").unwrap_or_else(|| "0".to_owned());
         let scope = json!([{"Scope": github("ref").unwrap_or_default(), "Permission": 3}]);
         let claims = json!({

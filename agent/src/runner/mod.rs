@@ -29,6 +29,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use steading_base::now_ms;
 use steading_cas::Blobs;
 use steading_model::limits::{JOB_LOG_STREAM, STAGES_FROM};
 use steading_model::{Conclusion, FailureClass, StepCounts};
@@ -51,7 +52,6 @@ use step::StepEnd;
 use turn::{Place, Turn};
 
 use crate::agents::Agents;
-use crate::clock::now_ms;
 use crate::containers::JobContainers;
 use crate::logs::JobLogs;
 use crate::results::{Admission, Results};

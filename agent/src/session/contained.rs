@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use steading_base::blocking;
+use steading_base::now_ms;
 use steading_model::limits::{JOB_LOG_STREAM, STAGES_FROM};
 use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::job::StepResult;
@@ -17,7 +18,6 @@ use super::Agent;
 use super::attempt::{Job, failed};
 use super::held::Held;
 use super::leftovers::TRACKING_VARIABLE;
-use crate::clock::now_ms;
 use crate::config::ContainersSetting;
 use crate::containers::{
     ENGINE_PLACE, ENGINE_VARIABLES, JobContainers, LEGACY_BUILDER, OwnSpec, WantedByJob, try_own,

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use nix::fcntl::posix_fallocate;
 use parking_lot::Mutex;
 use steading_base::blocking;
+use steading_base::now_ms;
 use steading_cas::{Usage, usage};
 use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::job::StepResult;
@@ -22,7 +23,6 @@ use tokio::time::MissedTickBehavior;
 
 use super::Agent;
 use super::held::{Held, Key, key};
-use crate::clock::now_ms;
 use crate::config::ContainersSetting;
 use crate::disk::{Look, MIB};
 use crate::observed::Health;

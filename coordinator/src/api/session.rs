@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::stream::FuturesUnordered;
+use steading_base::now_ms;
 use steading_core::{Agent, Job, JobStatus, Lease, Proposal, State};
 use steading_model::{AgentId, FailureClass, Incarnation, Timestamp};
 use steading_proto::v1;
@@ -185,9 +186,9 @@ impl Connected<'_> {
             leases: leases().map(convert::wire_lease).collect(),
             cancelling: cancelling.map(convert::wire_lease).collect(),
             endpoints: fleet::endpoints(&state),
-            empty: state
-                .agent(self.agent)
-                .and_then(|agent| fleet::empty(agent, now().max(state.now()))),
+            empty: state.agent(self.agent).and_then(|agent| {
+                fleet::empty(agent, Timestamp::from_ms(now_ms()).max(state.now()))
+            }),
         };
         let leases: Vec<Lease> = leases().collect();
         self.tell(ToAgent::Welcome(welcome)).await?;
@@ -332,7 +333,9 @@ impl Connected<'_> {
                 {
                     return Err(End::Told(was_removed()));
                 }
-                let empty = agent.and_then(|agent| fleet::empty(agent, now().max(state.now())));
+                let empty = agent.and_then(|agent| {
+                    fleet::empty(agent, Timestamp::from_ms(now_ms()).max(state.now()))
+                });
                 self.tell(ToAgent::Empty(empty.unwrap_or_default())).await
             }
         }
@@ -438,12 +441,6 @@ fn unknown_agent() -> Status {
 fn is_held_by(state: &State, lease: Lease, agent: AgentId) -> bool {
     let holder = state.leased_job(lease).map(|job| &job.status);
     matches!(holder, Some(JobStatus::Leased { agent: holder, .. }) if *holder == agent)
-}
-
-/// By this machine's clock, which is near the one that stamps proposals.
-fn now() -> Timestamp {
-    let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    Timestamp::from_ms(since.map_or(0, |since| since.as_millis() as u64))
 }
 
 fn is_cancelling(job: &Job) -> bool {

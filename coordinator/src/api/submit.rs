@@ -1,8 +1,8 @@
 //! `Submit`: from a request to an admitted run.
 
 use std::sync::Arc;
-use std::time::SystemTime;
 
+use steading_base::now_ms;
 use steading_cas::tree::{self, Entry, TreeError};
 use steading_cas::{BlobsError, Front, Pin};
 use steading_core::{Effect, NewRun, Proposal, Rejection, Request};
@@ -60,17 +60,13 @@ fn answered(
 ) -> Result<Option<RunId>, Status> {
     let key = (received.project.clone(), principal.clone(), received.request_id.clone());
     let state = replica.view();
-    let run = state.answered(now(), key, body).map_err(ProposeError::Rejected)?;
+    let run =
+        state.answered(Timestamp::from_ms(now_ms()), key, body).map_err(ProposeError::Rejected)?;
     if run.is_none() {
         // Before a plan is made that the state would refuse.
         state.check_room_for_run(principal).map_err(ProposeError::Rejected)?;
     }
     Ok(run.filter(|run| state.run(*run).is_some_and(|run| run.sealed)))
-}
-
-fn now() -> Timestamp {
-    let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    Timestamp::from_ms(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
 }
 
 /// Names what was asked for: with the secrets' values, but not with their ciphertext,

@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::task::{Context, Poll};
 
 use futures_util::future::{Either, Ready, ready};
+use steading_base::now_ms;
 use steading_core::{Denial, REMOVED, State, serial_subject, subject};
 use steading_model::limits::RETURN_MS;
 use steading_model::{Role, Timestamp};
@@ -15,7 +16,6 @@ use tower::{Layer, Service};
 
 use super::table::who;
 use super::{Caller, ON_BEHALF_OF};
-use crate::peers::now_ms;
 use crate::replica::Replica;
 
 /// How a listener knows who calls.

@@ -17,9 +17,10 @@ mod tests;
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
+use steading_base::since_epoch;
 use steading_cas::{Front, Listed, Origin};
 use steading_model::{Digest, DigestFunction, ProjectName};
 use steading_proto::v1;
@@ -234,7 +235,7 @@ impl Caches {
         if !self.swept.is_read(path) {
             return;
         }
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let now = since_epoch().as_secs();
         let mark = format!("{}{READ}", path.trim_end_matches(ENTRY));
         if let Err(error) = self.objects.put_object(&parts(&mark), now.to_string().into()).await {
             tracing::debug!(%error, "it is not noted that a cache was read");

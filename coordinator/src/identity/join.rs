@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use aws_lc_rs::digest::{SHA256, digest};
+use steading_base::now_ms;
 use steading_core::{Effect, Proposal, Rejection};
 use steading_model::{Role, Timestamp};
 use steading_proto::tls::Peer;
@@ -15,7 +16,6 @@ use super::limiter::Limiter;
 use super::{Asked, Credentials, Secured, add_authority};
 use crate::auth;
 use crate::leadership::Leadership;
-use crate::peers::now_ms;
 use crate::replica::{ProposeError, Replica};
 
 /// Longest secret that is looked at, bytes.

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
+use steading_base::now_ms;
 use steading_proto::v1;
 use steading_proto::v1::replication_client::ReplicationClient;
 use tokio::sync::Notify;
@@ -286,9 +287,9 @@ impl Link {
         place: &Place,
     ) -> Result<(), Status> {
         let sender = me.sender(self.peer, &place.storage_id);
-        let sent_ms = super::now_ms();
+        let sent_ms = now_ms();
         let answer = client.ping(v1::PingRequest { sender: Some(sender) }).await?.into_inner();
-        if let Some(ahead) = clock::ahead_ms(sent_ms, answer.now_ms, super::now_ms()) {
+        if let Some(ahead) = clock::ahead_ms(sent_ms, answer.now_ms, now_ms()) {
             self.ahead_ms.store(ahead, Ordering::Relaxed);
         }
         *self.disk.lock() = answer.disk;

@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use protobuf::Message as _;
 use raft::eraftpb::{Message, MessageType};
+use steading_base::now_ms;
 use steading_proto::v1;
 use steading_proto::v1::replication_server::Replication;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::Peers;
 use super::link::Place;
-use super::{Peers, now_ms};
 use crate::auth;
 use crate::disk::Disk;
 

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use metrics::{counter, gauge};
+use steading_base::now_ms;
 use steading_model::Timestamp;
 use steading_proto::v1::disk::Room;
 
 use super::Coordinator;
 use crate::observed::CERTIFICATE;
-use crate::peers::now_ms;
 
 /// How long its replica may take to say where it is.
 const STATUS_MAX: Duration = Duration::from_secs(3);

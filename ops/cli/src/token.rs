@@ -1,7 +1,8 @@
 //! `stead token`, `stead deny` and `stead allow`: who is let in, and who is kept out.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
+use steading_base::since_epoch;
 use steading_model::Timestamp;
 use steading_proto::v1;
 use steading_proto::v1::identities_client::IdentitiesClient;
@@ -81,7 +82,7 @@ fn line_to_join(role: TokenRole, name: Option<&str>, token: &str) -> String {
 async fn list(args: args::TokenList) -> Result<Ended, Failure> {
     let listed = client(&args.farm)?.list_tokens(v1::ListTokensRequest {}).await;
     let listed = listed.map_err(|status| failure("list the tokens", status))?.into_inner();
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = since_epoch();
     for token in listed.tokens {
         let left = Duration::from_millis(token.expires_ms).saturating_sub(now).as_secs();
         let role = token.role().as_str_name().trim_start_matches("ROLE_").to_lowercase();

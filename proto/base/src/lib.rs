@@ -1,5 +1,7 @@
 //! What every program here asks of its machine. Knows nothing of farms.
 
 mod blocking;
+mod clock;
 
 pub use blocking::{Panicked, blocking, off_thread};
+pub use clock::{now_ms, since_epoch};

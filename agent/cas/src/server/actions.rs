@@ -3,6 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use steading_base::now_ms;
 use steading_base::off_thread;
 use steading_model::limits::BATCH_BYTES_MAX;
 use steading_model::{Digest, DigestFunction};
@@ -12,7 +13,6 @@ use tonic::{Extensions, Request, Response, Status};
 
 use super::{Writer, check_instance, function_of, required};
 use crate::actions::ActionEntry;
-use crate::client::now_ms;
 use crate::front::Front;
 use crate::store::{Store, StoreError};
 use crate::tree::wire_digest;

@@ -14,8 +14,8 @@ mod stream;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::UNIX_EPOCH;
 
+use steading_base::since_epoch;
 use steading_model::{Digest, DigestFunction};
 use steading_proto::bytestream::byte_stream_server::ByteStreamServer;
 use steading_proto::reapi::action_cache_server::ActionCacheServer;
@@ -107,7 +107,7 @@ impl From<StoreError> for Status {
             }
             StoreError::Io { source, .. } => {
                 // Of a full disk each try would say the same, into a log on it.
-                let now_s = UNIX_EPOCH.elapsed().map_or(0, |since| since.as_secs());
+                let now_s = since_epoch().as_secs();
                 if !is_full(source) || now_s >= FULL_TOLD_S.load(Relaxed) + FULL_PAUSE_S {
                     tracing::error!(%error, cause = %source, "the blob store failed");
                     if is_full(source) {

@@ -2,8 +2,8 @@
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::SystemTime;
 
+use steading_base::since_epoch;
 use steading_model::{Digest, DigestFunction};
 
 /// Names a blob file: the size is not part of it, because a verified hash has one size.
@@ -204,9 +204,7 @@ pub(super) struct UseClock(AtomicU64);
 
 impl UseClock {
     pub(super) fn tick(&self) -> u64 {
-        let wall = SystemTime::now()
-            .duration_since(SystemTime::UNIX_EPOCH)
-            .map_or(0, |since| since.as_micros() as u64);
+        let wall = since_epoch().as_micros() as u64;
         let next = |last: u64| Some(wall.max(last + 1));
         match self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next) {
             Ok(last) | Err(last) => wall.max(last + 1),

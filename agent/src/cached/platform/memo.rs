@@ -5,7 +5,9 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime};
+
+use steading_base::since_epoch;
 
 use super::walk::{Entry, Kind, Listing, Looked, Stat, path_below};
 use super::{PlatformError, machine_id};
@@ -338,9 +340,7 @@ fn write(dir: &Path, file: &Path, mut bytes: Vec<u8>) -> io::Result<()> {
 }
 
 fn now_ns() -> i64 {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .map_or(0, |since| i64::try_from(since.as_nanos()).unwrap_or(i64::MAX))
+    i64::try_from(since_epoch().as_nanos()).unwrap_or(i64::MAX)
 }
 
 #[cfg(test)]
