@@ -1,10 +1,9 @@
 //! How long to wait before the next try.
 
-use std::collections::hash_map::RandomState;
 use std::future::Future;
-use std::hash::{BuildHasher, Hasher};
 use std::time::Duration;
 
+use steading_base::random;
 use tokio::time::Instant;
 
 /// First wait, milliseconds.
@@ -70,11 +69,6 @@ impl Backoff {
         };
         Duration::from_millis(ms / 2 + random() % (ms / 2 + 1))
     }
-}
-
-/// Any number: every `RandomState` has its own keys. Not for secrets.
-pub(crate) fn random() -> u64 {
-    RandomState::new().build_hasher().finish()
 }
 
 /// Does it again and again as long as it fails only because the coordinator is away, for

@@ -93,9 +93,7 @@ pub(crate) fn storage_id(data_dir: &Path) -> io::Result<String> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => (),
         Err(error) => return Err(error),
     }
-    let mut bytes = [0; 16];
-    aws_lc_rs::rand::fill(&mut bytes).map_err(|_| io::Error::other("no randomness"))?;
-    let storage_id: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+    let storage_id = hex::encode(steading_base::random_bytes::<16>()?);
     let text = serde_json::to_vec(&Joining { storage_id: storage_id.clone() })?;
     let new = path.with_extension("new");
     std::fs::create_dir_all(data_dir)?;

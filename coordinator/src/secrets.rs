@@ -142,8 +142,7 @@ pub(crate) fn store_key(path: &Path, key: &[u8]) -> Result<(), SecretsError> {
 }
 
 fn make_key(path: &Path) -> io::Result<[u8; KEY_LEN]> {
-    let mut key = [0; KEY_LEN];
-    aws_lc_rs::rand::fill(&mut key).map_err(|_| io::Error::other("no randomness"))?;
+    let key = steading_base::random_bytes()?;
     write_key(path, &key)?;
     Ok(key)
 }

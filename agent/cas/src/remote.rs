@@ -356,7 +356,7 @@ impl RemoteBlobs {
     }
 
     async fn write_stream(&self, digest: &Digest, source: Source) -> Result<(), BlobsError> {
-        let upload = format!("uploads/{}/blobs", upload_id());
+        let upload = format!("uploads/{}/blobs", steading_base::uuid());
         let resource_name = self.resource(&upload, digest);
         let (size, digest) = (digest.size, *digest);
         let failure = Arc::new(Mutex::new(None));
@@ -475,17 +475,4 @@ fn put_all(store: &Store, got: Vec<(Digest, Option<Bytes>)>) -> Result<Vec<Diges
     let blobs = got.iter().filter_map(|(digest, bytes)| Some((*digest, &bytes.as_ref()?[..])));
     store.put_hashed(FUNCTION, blobs)?;
     Ok(got.iter().filter(|(_, bytes)| bytes.is_none()).map(|(digest, _)| *digest).collect())
-}
-
-/// Unique enough that two uploads of one process, or of two, are not taken for one.
-fn upload_id() -> String {
-    use std::sync::atomic::{AtomicU64, Ordering};
-    static LAST: AtomicU64 = AtomicU64::new(0);
-    let now = std::time::SystemTime::now()
-        .duration_since(std::time::SystemTime::UNIX_EPOCH)
-        .map_or(0, |since| since.as_nanos());
-    let (process, count) = (std::process::id(), LAST.fetch_add(1, Ordering::Relaxed));
-    let hash = blake3::hash(format!("{now}/{process}/{count}").as_bytes());
-    let hex = hash.to_hex();
-    format!("{}-{}-{}-{}-{}", &hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..32])
 }

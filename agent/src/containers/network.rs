@@ -43,7 +43,7 @@ pub(super) async fn create(
     let mut tried = 0;
     loop {
         let mut number = [0; 8];
-        number.copy_from_slice(&crate::backoff::random().to_le_bytes());
+        number.copy_from_slice(&steading_base::random().to_le_bytes());
         // The engine has some thirty of its own; beyond them it is told where to look.
         let ipam = (tried > 0).then(|| {
             let subnet =

@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use bollard::Docker;
 use parking_lot::Mutex;
+use steading_base::random;
 use tokio::time::Instant;
 
 use super::client::Heard;
 use super::{Containers, sweep};
-use crate::backoff::random;
 
 /// How long what an engine cannot remove is left alone.
 const REST: Duration = Duration::from_secs(600);

@@ -90,7 +90,7 @@ impl Service {
         options.body.env.get_or_insert_default().extend(own);
         // People look for them by their image, which GitHub's names have in them.
         let image: String = wanted.image.chars().filter(char::is_ascii_alphanumeric).collect();
-        let number = crate::backoff::random() as u32;
+        let number = steading_base::random() as u32;
         // Engines want a letter or a digit first.
         let first = name.trim_start_matches(|it: char| !it.is_ascii_alphanumeric());
         options.name.get_or_insert_with(|| format!("{first}_{image}_{number:08x}"));

@@ -8,13 +8,13 @@ use std::path::Path;
 
 use bollard::Docker;
 use bollard::query_parameters::ListNetworksOptionsBuilder;
+use steading_base::random;
 
 use super::compose;
 use super::engine::{FOLDER, JOB, LABEL, PLACE, place};
 use super::listed::{Listed, labelled};
 use super::made::Made;
 use super::{Containers, Shared, network};
-use crate::backoff::random;
 use crate::config::LOCK;
 
 /// The file with the number of an agent's folder.

@@ -14,9 +14,9 @@ use std::process::{Command, Stdio};
 use nix::poll::{PollTimeout, poll};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use steading_base::random;
 
 use super::Share;
-use crate::backoff::random;
 use crate::clock::boottime_ms;
 
 /// The hidden sub-command that joins one: the supervisor of a slot.

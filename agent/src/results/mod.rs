@@ -16,8 +16,6 @@ mod upload;
 mod zipped;
 
 use std::collections::{BTreeMap, HashMap};
-use std::fs::File;
-use std::io::Read as _;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -33,6 +31,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use parking_lot::Mutex;
 use serde_json::json;
+use steading_base::random_bytes;
 use steading_base::since_epoch;
 use steading_cas::{Blobs, Pin};
 use steading_model::Digest;
@@ -384,7 +383,5 @@ fn note<T>(open: &Mutex<BTreeMap<u64, T>>, max: usize, number: u64, what: T) {
 
 /// Cannot be guessed.
 fn secret() -> std::io::Result<String> {
-    let mut bytes = [0; 32];
-    File::open("/dev/urandom")?.read_exact(&mut bytes)?;
-    Ok(BASE64_URL_SAFE_NO_PAD.encode(bytes))
+    Ok(BASE64_URL_SAFE_NO_PAD.encode(random_bytes::<32>()?))
 }

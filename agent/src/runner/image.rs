@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use steading_base::random;
 use steading_model::FailureClass;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -15,7 +16,6 @@ use super::end::{StepEnd, end_of};
 use super::output::StepOutput;
 use super::state::{JobState, path_text};
 use super::step::{Call, Executed, Given, environment_over, run_under};
-use crate::backoff::random;
 use crate::containers::{ActionPlace, ENGINE_VARIABLES, split};
 use crate::process::{Command, Exit};
 use crate::uses::NotHad;

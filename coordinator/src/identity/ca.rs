@@ -243,8 +243,7 @@ fn authority_params(
 
 /// Random, for one made of the key would be that of every renewal, too.
 fn serial() -> anyhow::Result<SerialNumber> {
-    let mut bytes = [0; 16];
-    aws_lc_rs::rand::fill(&mut bytes).map_err(|_| anyhow::anyhow!("no randomness"))?;
+    let mut bytes = steading_base::random_bytes::<16>()?;
     // Positive, and of one length.
     bytes[0] = bytes[0] & 0x7f | 0x40;
     Ok(SerialNumber::from_slice(&bytes))

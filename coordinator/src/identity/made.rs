@@ -49,7 +49,5 @@ impl Credentials {
 }
 
 fn random<const N: usize>() -> Result<String, Status> {
-    let mut bytes = [0; N];
-    aws_lc_rs::rand::fill(&mut bytes).map_err(internal)?;
-    Ok(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+    steading_base::random_bytes::<N>().map(hex::encode).map_err(internal)
 }

@@ -313,8 +313,5 @@ fn is_refused(status: &Status) -> bool {
 
 /// Up to [`JITTER_MS_MAX`], so that two who lost each other do not keep step.
 fn jitter() -> Duration {
-    let mut byte = [0];
-    // Without randomness they may keep step.
-    let _ = aws_lc_rs::rand::fill(&mut byte);
-    Duration::from_millis(u64::from(byte[0]) * JITTER_MS_MAX / 255)
+    Duration::from_millis(steading_base::random() % (JITTER_MS_MAX + 1))
 }

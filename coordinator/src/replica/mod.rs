@@ -357,9 +357,7 @@ fn spawn<T: Send + 'static>(
 }
 
 fn random() -> Result<[u8; 32], StartError> {
-    let mut bytes = [0; 32];
-    aws_lc_rs::rand::fill(&mut bytes).map_err(|_| StartError::Random)?;
-    Ok(bytes)
+    steading_base::random_bytes().map_err(|_| StartError::Random)
 }
 
 #[cfg(test)]

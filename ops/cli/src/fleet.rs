@@ -122,7 +122,7 @@ async fn drain(args: args::Drain) -> Result<Ended, Failure> {
     let name = args.agent.name;
     let request = v1::DrainAgentRequest {
         name: name.clone(),
-        request_id: crate::id::request_id().map_err(anyhow::Error::from)?,
+        request_id: steading_base::uuid(),
         deadline_ms,
     };
     let done = call(&coordinators, |mut client| {

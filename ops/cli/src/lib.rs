@@ -24,7 +24,6 @@ mod expr;
 mod find;
 mod fleet;
 mod follow;
-mod id;
 mod leaving;
 mod lint;
 mod local;

@@ -26,7 +26,7 @@ pub async fn run(args: args::Retry) -> Result<Ended, Failure> {
                  hint: run the pipeline again; cached steps are not executed again"
             )));
         }
-        let request_id = crate::id::request_id().map_err(anyhow::Error::from)?;
+        let request_id = steading_base::uuid();
         let request = v1::RetryRunRequest { run_id: id.counter(), request_id };
         let retried = reach.coordinators.call(FIRST_ANSWER_MAX, |mut client| {
             let request = request.clone();

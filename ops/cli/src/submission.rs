@@ -84,7 +84,7 @@ pub fn prepare(
     let remote = remote(&found.source);
     let request = v1::SubmitRequest {
         project: args.project.clone(),
-        request_id: crate::id::request_id().map_err(anyhow::Error::from)?,
+        request_id: steading_base::uuid(),
         file: found.name.clone(),
         pipeline: pipeline.into(),
         overlay: overlay.unwrap_or_default().into(),

@@ -175,7 +175,7 @@ pub async fn follow(
 ///
 /// [`Failure`] where the coordinator refuses, or stays away for too long.
 pub async fn cancel(coordinators: &Coordinators, run: RunId, reason: &str) -> Result<(), Failure> {
-    let request_id = crate::id::request_id().map_err(anyhow::Error::from)?;
+    let request_id = steading_base::uuid();
     let request =
         v1::CancelRunRequest { run_id: run.counter(), request_id, reason: reason.to_owned() };
     let cancelled = coordinators.call(AWAY_MAX, |mut client| {

@@ -1,0 +1,43 @@
+//! Numbers that nobody else has, and bytes that nobody can guess.
+
+use std::hash::{BuildHasher as _, Hasher as _, RandomState};
+use std::io;
+
+/// Bytes from the kernel: for keys and secrets.
+///
+/// # Errors
+///
+/// The kernel gives none.
+pub fn random_bytes<const N: usize>() -> io::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    getrandom::fill(&mut bytes).map_err(|why| io::Error::other(format!("no randomness: {why}")))?;
+    Ok(bytes)
+}
+
+/// Any number, for names and jitter: every `RandomState` has its own keys. Not for secrets.
+pub fn random() -> u64 {
+    RandomState::new().build_hasher().finish()
+}
+
+/// A random (version 4) UUID. Not for secrets.
+pub fn uuid() -> String {
+    let mut bytes = [random().to_le_bytes(), random().to_le_bytes()].concat();
+    bytes[6] = bytes[6] & 0x0f | 0x40;
+    bytes[8] = bytes[8] & 0x3f | 0x80;
+    let hex = hex::encode(bytes);
+    [&hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..]].join("-")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_uuid_is_random_and_says_so() {
+        let (one, other) = (uuid(), uuid());
+        assert_ne!(one, other);
+        assert_eq!(one.len(), 36);
+        assert_eq!(one.as_bytes()[14], b'4');
+        assert!(matches!(one.as_bytes()[19], b'8' | b'9' | b'a' | b'b'));
+    }
+}
