@@ -277,7 +277,7 @@ mod tests {
                     .replace('"', "\\\""),
                 line.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;"),
                 line.replace('\'', "'\\''"),
-                line.bytes().map(|byte| format!("{byte:02x}")).collect(),
+                hex::encode(line),
                 line.bytes().map(|byte| format!("{byte:02X}")).collect(),
             ] {
                 assert_eq!(secrets.mask(&format!("a {spelling} z")), "a *** z", "{spelling}");

@@ -119,7 +119,7 @@ fn version(paths: &[String], places: &Places) -> String {
     let told = paths.iter().map(|path| places.told(path));
     let parts: Vec<String> = told.chain(FORMAT.map(str::to_owned)).collect();
     let hash = Sha256::digest(parts.join("|"));
-    hash.iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(hash)
 }
 
 /// As the original compares them.

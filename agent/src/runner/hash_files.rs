@@ -78,7 +78,7 @@ pub(super) fn hash_files(
         }
     }
     let total = (search.files > 0).then(|| search.total.finalize());
-    Ok(total.iter().flatten().map(|byte| format!("{byte:02x}")).collect())
+    Ok(total.map(hex::encode).unwrap_or_default())
 }
 
 pub(super) fn unreadable(error: &io::Error) -> String {

@@ -89,11 +89,10 @@ impl Identity {
 
     /// The first replica of a new group, from 32 random bytes.
     pub(crate) fn first(random: [u8; 32]) -> Self {
-        let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         Self {
-            cluster_id: hex(&random[..16]),
+            cluster_id: hex::encode(&random[..16]),
             replica_id: FIRST_REPLICA,
-            storage_id: hex(&random[16..]),
+            storage_id: hex::encode(&random[16..]),
             format: FORMAT,
         }
     }

@@ -71,7 +71,7 @@ impl Certified {
         Ok(Self {
             id,
             key: SpkiHash::of_key(parsed.public_key().raw),
-            serial: hex(serial),
+            serial: hex::encode(serial),
             not_before: time(validity.not_before.timestamp()),
             not_after: time(validity.not_after.timestamp()),
         })
@@ -105,7 +105,7 @@ impl SpkiHash {
 
 impl fmt::Display for SpkiHash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&hex(&self.0))
+        f.write_str(&hex::encode(self.0))
     }
 }
 
@@ -113,15 +113,9 @@ impl FromStr for SpkiHash {
     type Err = CertificateError;
 
     fn from_str(text: &str) -> Result<Self, CertificateError> {
-        let mut bytes = [0; 32];
-        if text.len() != 64 || !text.bytes().all(|c| matches!(c, b'0'..=b'9' | b'a'..=b'f')) {
-            return Err(CertificateError::Form);
-        }
-        for (byte, digits) in bytes.iter_mut().zip(text.as_bytes().chunks_exact(2)) {
-            let digits = std::str::from_utf8(digits).map_err(|_| CertificateError::Form)?;
-            *byte = u8::from_str_radix(digits, 16).map_err(|_| CertificateError::Form)?;
-        }
-        Ok(Self(bytes))
+        let hash = Self(hex::FromHex::from_hex(text).map_err(|_| CertificateError::Form)?);
+        // One spelling only: no capitals.
+        if hash.to_string() == text { Ok(hash) } else { Err(CertificateError::Form) }
     }
 }
 
@@ -140,8 +134,4 @@ fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>,
 /// Times before 1970 are taken for 1970.
 fn time(seconds: i64) -> Timestamp {
     Timestamp::from_ms(u64::try_from(seconds).unwrap_or(0).saturating_mul(1000))
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }

@@ -57,7 +57,7 @@ pub(super) fn encode(mut rows: Vec<Row>) -> Option<Vec<u8>> {
         let begin = bytes.len();
         bytes.resize(begin + STAT_BYTES, 0);
         bytes[begin + MODE_AT..begin + MODE_AT + 4].copy_from_slice(&row.mode.to_be_bytes());
-        let object = from_hex(&row.object)?;
+        let object = hex::decode(&*row.object).ok().filter(|id| matches!(id.len(), 20 | 32))?;
         hash_bytes = object.len();
         bytes.extend(object);
         let path = os(&row.path);
@@ -128,14 +128,4 @@ fn note(entry: &mut [u8], stat: &FileStat) {
     };
     put(0, &before);
     put(MODE_AT + 4, &after);
-}
-
-fn from_hex(text: &str) -> Option<Vec<u8>> {
-    let bytes = text.as_bytes();
-    if bytes.len() != 40 && bytes.len() != 64 {
-        return None;
-    }
-    let digit = |byte: u8| char::from(byte).to_digit(16);
-    let pair = |pair: &[u8]| u8::try_from(digit(pair[0])? * 16 + digit(pair[1])?).ok();
-    bytes.chunks_exact(2).map(pair).collect()
 }
