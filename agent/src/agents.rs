@@ -3,6 +3,7 @@
 use std::future::Future;
 use std::time::Duration;
 
+use steading_base::in_one_line;
 use steading_proto::v1::agents_client::AgentsClient;
 use tokio::time::Instant;
 use tonic::{Response, Status};
@@ -10,7 +11,6 @@ use tonic::{Response, Status};
 use crate::backoff::{ANSWERING, Backoff};
 use crate::cluster::Cluster;
 use crate::connect::is_transient;
-use crate::sandbox::in_one_line;
 
 /// Largest message either way, bytes: an offer carries secrets and a spec.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;

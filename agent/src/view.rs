@@ -16,8 +16,9 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::unistd::{Uid, User, getegid, geteuid};
 use serde::{Deserialize, Serialize};
+use steading_base::in_one_line;
 
-use crate::sandbox::{SandboxError, USER, in_one_line, map_user, mounts};
+use crate::sandbox::{SandboxError, USER, map_user, mounts};
 
 /// Deepest place that may be missing on the machine.
 const DEPTH_MAX: usize = 8;

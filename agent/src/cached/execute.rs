@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use nix::time::ClockId;
 use nix::unistd::geteuid;
+use steading_base::in_one_line;
 use steading_base::off_thread;
 use steading_cas::tree::{self, Materialize, Modes, Mtime};
 use steading_cas::{Dir, Store, remove_tree};
@@ -30,7 +31,6 @@ use super::{
     COMMAND_FILES, CachedError, Context, EVENT_FILE, Request, STEADING_DIR, SideEffects, io_error,
 };
 use crate::process::{Command, Exit, OutputSink};
-use crate::sandbox::in_one_line;
 use crate::sandbox::{Bind, HOME, OUTER_ABOVE_JOB, OUTER_ID, Running, SUB_COMMAND, Spec, Support};
 use crate::workspace::Seen;
 

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use steading_base::in_one_line;
 use steading_cas::name::{os, text_of};
 use steading_cas::tree::{Capture, DEPTH_MAX, Entry, Folder, Patterns, TreeError};
 use steading_cas::{BlobsError, Dir, Kind, Solid, Store, StoreError, StoreOptions};
@@ -21,7 +22,6 @@ use super::execute::COMMAND_FILE_BYTES_MAX;
 use super::result::Outcome;
 use super::{CachedError, Request, io_error};
 use crate::mask::Search;
-use crate::sandbox::in_one_line;
 
 /// Makes sure that nothing masked is in what every key holds, and nobody can leave out.
 ///

@@ -16,11 +16,12 @@ use nix::sys::signal::{SigSet, Signal};
 use nix::sys::stat::{Mode, umask};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Gid, Pid, Uid, setgroups, sethostname, setresgid, setresuid};
+use steading_base::in_one_line;
 
 use super::left::{Left, Running, sought};
 use super::outer::{Ended, Order, Report, map_user};
 use super::spec::HOST_NAME;
-use super::{OUTER_ID, SPEC_BYTES_MAX, SandboxError, Spec, USER_ID, in_one_line};
+use super::{OUTER_ID, SPEC_BYTES_MAX, SandboxError, Spec, USER_ID};
 use super::{failed, mounts};
 
 /// Most files that the command may have open: what build tools ask for at most.

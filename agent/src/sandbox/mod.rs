@@ -83,15 +83,3 @@ pub fn main(arguments: &[OsString]) -> ExitCode {
 fn failed(what: &'static str) -> impl Fn(nix::errno::Errno) -> SandboxError {
     move |errno| SandboxError::System { what, source: errno.into() }
 }
-
-/// An error with its causes, in one line.
-pub(crate) fn in_one_line(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text.push_str(": ");
-        text.push_str(&error.to_string());
-        cause = error.source();
-    }
-    text
-}

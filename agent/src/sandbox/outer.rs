@@ -15,10 +15,11 @@ use nix::sys::resource::{Resource, setrlimit};
 use nix::sys::signal::{SigSet, Signal, raise};
 use nix::unistd::{getegid, geteuid};
 use serde::{Deserialize, Serialize};
+use steading_base::in_one_line;
 
 use super::{
     EXIT_NOT_MADE, INNER, Running, SPEC_BYTES_MAX, SUB_COMMAND, SandboxError, Spec, failed,
-    in_one_line, loopback,
+    loopback,
 };
 
 /// What the inner process is told.

@@ -4,7 +4,6 @@
 //! for it is dropped and Raft is told that the peer cannot be reached: it then probes
 //! until an answer comes, and repeats what is missing.
 
-use std::error::Error;
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
@@ -12,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
+use steading_base::causes;
 use steading_base::now_ms;
 use steading_proto::v1;
 use steading_proto::v1::replication_client::ReplicationClient;
@@ -301,14 +301,8 @@ impl Link {
 
 /// Whether the peer's machine says that no process listens there.
 fn is_refused(status: &Status) -> bool {
-    let mut next = status.source();
-    while let Some(error) = next {
-        if let Some(error) = error.downcast_ref::<io::Error>() {
-            return error.kind() == io::ErrorKind::ConnectionRefused;
-        }
-        next = error.source();
-    }
-    false
+    let of_the_system = causes(status).find_map(|error| error.downcast_ref::<io::Error>());
+    of_the_system.is_some_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 /// Up to [`JITTER_MS_MAX`], so that two who lost each other do not keep step.

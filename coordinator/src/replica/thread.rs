@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwap;
 use raft::eraftpb::{ConfChangeV2, Message, MessageType};
+use steading_base::in_one_line;
 use steading_core::State;
 use steading_model::codec::Encode;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -124,7 +125,7 @@ impl Thread {
     pub(crate) fn run(mut self) -> Result<(), ReplicaError> {
         let outcome = self.serve();
         if let Err(error) = &outcome {
-            tracing::error!(error = %chain(error), "replica stops");
+            tracing::error!(error = %in_one_line(error), "replica stops");
         }
         // In this order: the keeper may wait for room in the queue of inputs.
         self.jobs = None;
@@ -380,15 +381,4 @@ pub(crate) fn keep(mut keeper: Keeper, jobs: &Receiver<Job>, done: &SyncSender<I
             return;
         }
     }
-}
-
-fn chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(error) = source {
-        text.push_str(": ");
-        text.push_str(&error.to_string());
-        source = error.source();
-    }
-    text
 }

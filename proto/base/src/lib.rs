@@ -1,9 +1,11 @@
 //! What every program here asks of its machine. Knows nothing of farms.
 
 mod blocking;
+mod causes;
 mod clock;
 mod random;
 
 pub use blocking::{Panicked, blocking, off_thread};
+pub use causes::{causes, in_one_line};
 pub use clock::{now_ms, since_epoch};
 pub use random::{random, random_bytes, uuid};

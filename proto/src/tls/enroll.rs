@@ -9,6 +9,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use rcgen::{CertificateParams, KeyPair};
 use rustls::CertificateError;
+use steading_base::causes;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
@@ -292,18 +293,12 @@ pub fn is_stranger(error: &(dyn std::error::Error + 'static)) -> bool {
 
 /// Why the certificate of the other end was not believed, if that is what failed.
 fn disbelief<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a CertificateError> {
-    let mut cause = Some(error);
-    while let Some(error) = cause {
-        let io = error.downcast_ref::<std::io::Error>();
-        let inner = io.and_then(std::io::Error::get_ref);
-        if let Some(rustls::Error::InvalidCertificate(why)) =
-            inner.and_then(|inner| inner.downcast_ref())
-        {
-            return Some(why);
+    causes(error).find_map(|error| {
+        match error.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref()? {
+            rustls::Error::InvalidCertificate(why) => Some(why),
+            _ => None,
         }
-        cause = error.source();
-    }
-    None
+    })
 }
 
 const fn is_about_time(why: &CertificateError) -> bool {

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
+use steading_base::causes;
 use steading_base::since_epoch;
 use steading_model::{Digest, DigestFunction};
 use steading_proto::bytestream::byte_stream_server::ByteStreamServer;
@@ -125,15 +126,8 @@ impl From<StoreError> for Status {
 }
 
 /// What the system said, where an error comes from there.
-fn of_the_system(error: &dyn std::error::Error) -> Option<&std::io::Error> {
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        if let Some(said) = error.downcast_ref() {
-            return Some(said);
-        }
-        cause = error.source();
-    }
-    None
+fn of_the_system<'a>(error: &'a (dyn std::error::Error + 'static)) -> Option<&'a std::io::Error> {
+    causes(error).skip(1).find_map(|error| error.downcast_ref())
 }
 
 impl From<OriginError> for Status {

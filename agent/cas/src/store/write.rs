@@ -430,7 +430,7 @@ fn make_folder(shared: &Shared, folder: &str) -> Result<(), Errno> {
 pub(crate) fn is_full(error: &(dyn std::error::Error + 'static)) -> bool {
     let kind =
         |error: &(dyn std::error::Error + 'static)| Some(error.downcast_ref::<io::Error>()?.kind());
-    std::iter::successors(Some(error), |error| error.source())
+    steading_base::causes(error)
         .any(|error| matches!(kind(error), Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded)))
 }
 

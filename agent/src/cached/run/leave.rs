@@ -1,9 +1,9 @@
 //! What an execution leaves for others: its result, or the end of the claim.
 
+use steading_base::in_one_line;
 use steading_cas::tree::Entry;
 
 use super::*;
-use crate::sandbox::in_one_line;
 
 impl Step<'_, '_> {
     /// Puts the outcome where others find it: a success for all, a failure for those who
