@@ -95,12 +95,8 @@ pub(crate) fn storage_id(data_dir: &Path) -> io::Result<String> {
     }
     let storage_id = hex::encode(steading_base::random_bytes::<16>()?);
     let text = serde_json::to_vec(&Joining { storage_id: storage_id.clone() })?;
-    let new = path.with_extension("new");
     std::fs::create_dir_all(data_dir)?;
-    std::fs::write(&new, text)?;
-    std::fs::File::open(&new)?.sync_all()?;
-    std::fs::rename(&new, &path)?;
-    std::fs::File::open(data_dir)?.sync_all()?;
+    steading_base::replace_durably(&path, &text, 0o666)?;
     Ok(storage_id)
 }
 

@@ -1,9 +1,9 @@
 //! Secrets at rest: AES-256-GCM under a key that never leaves the machine.
 
 use std::collections::BTreeMap;
-use std::fs::{File, OpenOptions};
-use std::io::{self, Read as _, Write as _};
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
+use std::fs::File;
+use std::io::{self, Read as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
@@ -147,18 +147,9 @@ fn make_key(path: &Path) -> io::Result<[u8; KEY_LEN]> {
     Ok(key)
 }
 
-/// Writes the key under another name first: half a key must never be found.
+/// Half a key must never be found.
 fn write_key(path: &Path, key: &[u8; KEY_LEN]) -> io::Result<()> {
-    let new = path.with_extension("key.new");
-    let mut file =
-        OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
-    file.write_all(key)?;
-    file.sync_all()?;
-    std::fs::rename(&new, path)?;
-    if let Some(dir) = path.parent() {
-        File::open(dir)?.sync_all()?;
-    }
-    Ok(())
+    steading_base::replace_durably(path, key, 0o600)
 }
 
 #[cfg(test)]

@@ -5,7 +5,6 @@
 //! again.
 
 use std::collections::HashMap;
-use std::io::Write as _;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -125,12 +124,8 @@ impl Memo {
         }
         let sum = blake3::hash(&out);
         out.extend_from_slice(sum.as_bytes());
-        let folder = path.parent().unwrap_or(Path::new("."));
-        std::fs::create_dir_all(folder)?;
-        let mut file = tempfile::NamedTempFile::new_in(folder)?;
-        file.write_all(&out)?;
-        file.persist(path).map_err(|error| error.error)?;
-        Ok(())
+        std::fs::create_dir_all(path.parent().unwrap_or(Path::new(".")))?;
+        steading_base::replace(path, &out)
     }
 }
 

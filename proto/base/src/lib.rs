@@ -3,9 +3,11 @@
 mod blocking;
 mod causes;
 mod clock;
+mod files;
 mod random;
 
 pub use blocking::{Panicked, blocking, off_thread};
 pub use causes::{causes, in_one_line};
 pub use clock::{now_ms, since_epoch};
+pub use files::{replace, replace_durably};
 pub use random::{random, random_bytes, uuid};

@@ -4,9 +4,9 @@
 //! renaming: whichever of them a power cut leaves, old or new, the directory can be read.
 //! `cert.pem` is written last, so that a directory without it was never in use.
 
-use std::fs::{File, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use rustls::pki_types::CertificateDer;
@@ -181,20 +181,8 @@ fn make_dir(dir: &Path) -> Result<(), FilesError> {
 
 /// Durable when this returns; a reader sees all of the text, or what was there before.
 fn write(dir: &Path, name: &str, text: &str, mode: u32) -> Result<(), FilesError> {
-    let (path, tmp) = (dir.join(name), dir.join(format!("{name}.tmp")));
-    // What a power cut left may have another mode.
-    match std::fs::remove_file(&tmp) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            return Err(io_error("remove", &tmp)(error));
-        }
-        Ok(()) | Err(_) => (),
-    }
-    let opened = OpenOptions::new().write(true).create_new(true).mode(mode).open(&tmp);
-    let mut file = opened.map_err(io_error("make", &tmp))?;
-    file.write_all(text.as_bytes()).map_err(io_error("write", &tmp))?;
-    file.sync_all().map_err(io_error("sync", &tmp))?;
-    std::fs::rename(&tmp, &path).map_err(io_error("rename", &tmp))?;
-    File::open(dir).and_then(|dir| dir.sync_all()).map_err(io_error("sync", dir))
+    let path = dir.join(name);
+    steading_base::replace_durably(&path, text.as_bytes(), mode).map_err(io_error("write", &path))
 }
 
 fn io_error(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> FilesError {

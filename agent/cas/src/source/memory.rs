@@ -88,14 +88,7 @@ impl Memory {
         }
         text.push_str("\nend\n");
         // In one piece, for another process may read it.
-        let write = || -> std::io::Result<()> {
-            let folder = path.parent().unwrap_or(Path::new("."));
-            let file = tempfile::NamedTempFile::new_in(folder)?;
-            std::fs::write(file.path(), text)?;
-            file.persist(path)?;
-            Ok(())
-        };
-        if let Err(error) = write() {
+        if let Err(error) = steading_base::replace(path, text.as_bytes()) {
             tracing::debug!(path = %path.display(), %error, "packs are not remembered");
         }
     }

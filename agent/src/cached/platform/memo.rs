@@ -333,10 +333,7 @@ fn write(dir: &Path, file: &Path, mut bytes: Vec<u8>) -> io::Result<()> {
     let sum = blake3::hash(&bytes);
     bytes.extend_from_slice(sum.as_bytes());
     fs::create_dir_all(dir)?;
-    let mut temporary = tempfile::NamedTempFile::new_in(dir)?;
-    io::Write::write_all(&mut temporary, &bytes)?;
-    temporary.persist(file)?;
-    Ok(())
+    steading_base::replace(file, &bytes)
 }
 
 fn now_ns() -> i64 {
