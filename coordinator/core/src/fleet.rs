@@ -128,7 +128,7 @@ impl State {
             return Ok(());
         }
         let (id, incarnation) = (agent.id, agent.incarnation);
-        one_more("denials", self.identities.denied.len(), DENIED_MAX)?;
+        one_more("denials", self.denied.len(), DENIED_MAX)?;
         let row = Agent { removed: true, retired: true, version: turn.version, ..agent };
         self.set_agent(id, Some(row));
         turn.effects.push(Effect::Empty { agent: id, incarnation });

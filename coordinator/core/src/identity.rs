@@ -43,11 +43,11 @@ pub fn serial_subject(serial: &str) -> String {
 impl State {
     /// In the order of their coordinators' names, the retired ones with them.
     pub fn authorities(&self) -> impl Iterator<Item = &Authority> {
-        self.identities.authorities.iter().map(|(_, row)| row.as_ref())
+        self.authorities.iter().map(|(_, row)| row.as_ref())
     }
 
     pub fn authority(&self, storage_id: &str) -> Option<&Authority> {
-        self.identities.authorities.get(&storage_id.to_owned()).map(Arc::as_ref)
+        self.authorities.get(&storage_id.to_owned()).map(Arc::as_ref)
     }
 
     /// Whether what the CA signed is believed at `now`.
@@ -58,15 +58,15 @@ impl State {
     }
 
     pub fn tokens(&self) -> impl Iterator<Item = &Token> {
-        self.identities.tokens.iter().map(|(_, row)| row.as_ref())
+        self.tokens.iter().map(|(_, row)| row.as_ref())
     }
 
     pub fn token(&self, id: &str) -> Option<&Token> {
-        self.identities.tokens.get(&id.to_owned()).map(Arc::as_ref)
+        self.tokens.get(&id.to_owned()).map(Arc::as_ref)
     }
 
     pub fn member(&self, role: Role, id: &str) -> Option<&Enrolled> {
-        self.identities.members.get(&subject(role, id)).map(Arc::as_ref)
+        self.members.get(&subject(role, id)).map(Arc::as_ref)
     }
 
     /// See [`subject`] and [`serial_subject`].
@@ -76,11 +76,11 @@ impl State {
 
     /// Why somebody is denied, if they are.
     pub fn denial(&self, subject: &str) -> Option<&Denial> {
-        self.identities.denied.get(&subject.to_owned()).map(Arc::as_ref)
+        self.denied.get(&subject.to_owned()).map(Arc::as_ref)
     }
 
     pub fn denials(&self) -> impl Iterator<Item = (&String, &Denial)> {
-        self.identities.denied.iter().map(|(subject, row)| (subject, row.as_ref()))
+        self.denied.iter().map(|(subject, row)| (subject, row.as_ref()))
     }
 
     pub(crate) fn create_token(&mut self, turn: &Turn, token: NewToken) -> Result<(), Rejection> {
@@ -96,7 +96,7 @@ impl State {
             return if known.definition == token { Ok(()) } else { Err(Rejection::TokenDiffers) };
         }
         // Who comes late with one is told so for a while.
-        let may_stay = self.is_at(LEVEL_SECOND) && self.identities.tokens.len() < TOKENS_MAX;
+        let may_stay = self.is_at(LEVEL_SECOND) && self.tokens.len() < TOKENS_MAX;
         let stays_ms = if may_stay { TOKEN_MS_MAX } else { 0 };
         let over: Vec<String> = self
             .tokens()
@@ -104,9 +104,9 @@ impl State {
             .map(|known| known.definition.id.clone())
             .collect();
         for id in over {
-            self.identities.tokens.set(&id, None);
+            self.tokens.set(&id, None);
         }
-        let tokens = self.identities.tokens.len();
+        let tokens = self.tokens.len();
         one_more("tokens", tokens, TOKENS_MAX)?;
         let row = Token {
             created: turn.now,
@@ -114,13 +114,13 @@ impl State {
             redeemed: BTreeMap::new(),
             definition: token,
         };
-        self.identities.tokens.set(&row.definition.id.clone(), Some(Arc::new(row)));
+        self.tokens.set(&row.definition.id.clone(), Some(Arc::new(row)));
         Ok(())
     }
 
     pub(crate) fn revoke_token(&mut self, id: &str) -> Result<(), Rejection> {
         self.token(id).ok_or(Rejection::TokenUnknown)?;
-        self.identities.tokens.set(&id.to_owned(), None);
+        self.tokens.set(&id.to_owned(), None);
         Ok(())
     }
 
@@ -170,7 +170,7 @@ impl State {
             pool: token.definition.pool.clone(),
         };
         self.put_member(turn, subject(role, &name), member)?;
-        self.identities.tokens.set(&token.definition.id.clone(), Some(Arc::new(token)));
+        self.tokens.set(&token.definition.id.clone(), Some(Arc::new(token)));
         turn.effects.push(Effect::Redeemed { role, name });
         Ok(())
     }
@@ -199,7 +199,7 @@ impl State {
 
     /// Where the table is full, forgets the member whose certificate was over first.
     fn put_member(&mut self, turn: &Turn, who: String, member: Enrolled) -> Result<(), Rejection> {
-        let members = &mut self.identities.members;
+        let members = &mut self.members;
         if members.get(&who).is_none() && members.len() >= MEMBERS_MAX {
             let over = members.iter().filter(|(_, known)| known.until <= turn.now);
             let first = over.min_by_key(|(who, known)| (known.until, *who)).map(|(who, _)| who);
@@ -226,16 +226,16 @@ impl State {
         let retired = Timestamp::default();
         let row = Authority { storage_id, certificate, ancestors, added: turn.now, retired };
         at_most("size of a CA's certificates", row.to_bytes().len(), AUTHORITY_BYTES_MAX)?;
-        let authorities = &self.identities.authorities;
+        let authorities = &self.authorities;
         if authorities.get(&row.storage_id).is_none() && authorities.len() >= AUTHORITIES_MAX {
             let retired = self.authorities().filter(|known| known.retired != retired);
             let first = retired.min_by_key(|known| (known.retired, &known.storage_id));
             let Some(first) = first.map(|known| known.storage_id.clone()) else {
                 return one_more("CAs", authorities.len(), AUTHORITIES_MAX);
             };
-            self.identities.authorities.set(&first, None);
+            self.authorities.set(&first, None);
         }
-        self.identities.authorities.set(&row.storage_id.clone(), Some(Arc::new(row)));
+        self.authorities.set(&row.storage_id.clone(), Some(Arc::new(row)));
         Ok(())
     }
 
@@ -245,7 +245,7 @@ impl State {
             && known.retired == Timestamp::default()
         {
             let row = Authority { retired: turn.now, ..known.clone() };
-            self.identities.authorities.set(&storage_id.to_owned(), Some(Arc::new(row)));
+            self.authorities.set(&storage_id.to_owned(), Some(Arc::new(row)));
         }
     }
 
@@ -260,9 +260,9 @@ impl State {
         if self.is_denied(&subject) {
             return Ok(());
         }
-        one_more("denials", self.identities.denied.len(), DENIED_MAX)?;
+        one_more("denials", self.denied.len(), DENIED_MAX)?;
         let row = Denial { reason: cut(reason, REASON_BYTES_MAX), by, at: turn.now };
-        self.identities.denied.set(&subject, Some(Arc::new(row)));
+        self.denied.set(&subject, Some(Arc::new(row)));
         Ok(())
     }
 
@@ -270,7 +270,7 @@ impl State {
         if !self.is_denied(subject) {
             return Err(Rejection::NotDenied);
         }
-        self.identities.denied.set(&subject.to_owned(), None);
+        self.denied.set(&subject.to_owned(), None);
         Ok(())
     }
 }

@@ -6,10 +6,6 @@ use steading_model::JobId;
 use steading_model::RunId;
 use steading_model::codec::{Decode, DecodeError, Encode};
 
-use crate::members::{Authority, Denial, Enrolled, Replica, Token};
-use crate::rows::{
-    Agent, Answered, Artifact, Claim, EndedAttempt, Group, Job, Matrix, Run, StaleResults, Waiter,
-};
 use crate::state::{Meta, State};
 use crate::table::{Row, Table, Write};
 
@@ -55,20 +51,7 @@ impl State {
 
     /// Every row, table by table: the whole image.
     pub fn rows(&self) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
-        std::iter::once((META_KEY.to_vec(), self.meta.to_bytes()))
-            .chain(self.runs.encoded())
-            .chain(self.jobs.encoded())
-            .chain(self.matrices.encoded())
-            .chain(self.agents.encoded())
-            .chain(self.claims.encoded())
-            .chain(self.waiters.encoded())
-            .chain(self.requests.encoded())
-            .chain(self.artifacts.encoded())
-            .chain(self.replicas.encoded())
-            .chain(self.groups.encoded())
-            .chain(self.attempts.encoded())
-            .chain(self.stale.encoded())
-            .chain(self.identities.encoded())
+        std::iter::once((META_KEY.to_vec(), self.meta.to_bytes())).chain(self.encoded())
     }
 
     /// The state that has these rows, in any order; the empty one for none.
@@ -105,26 +88,7 @@ impl State {
         let Some((&table, key)) = key.split_first() else {
             return Err(ImageError::Table(None));
         };
-        let outcome = match table {
-            Run::TABLE => self.runs.load(key, row),
-            Job::TABLE => self.jobs.load(key, row),
-            Matrix::TABLE => self.matrices.load(key, row),
-            Agent::TABLE => self.agents.load(key, row),
-            Claim::TABLE => self.claims.load(key, row),
-            Waiter::TABLE => self.waiters.load(key, row),
-            Answered::TABLE => self.requests.load(key, row),
-            Artifact::TABLE => self.artifacts.load(key, row),
-            Replica::TABLE => self.replicas.load(key, row),
-            Group::TABLE => self.groups.load(key, row),
-            EndedAttempt::TABLE => self.attempts.load(key, row),
-            StaleResults::TABLE => self.stale.load(key, row),
-            Authority::TABLE => self.identities.authorities.load(key, row),
-            Token::TABLE => self.identities.tokens.load(key, row),
-            Denial::TABLE => self.identities.denied.load(key, row),
-            Enrolled::TABLE => self.identities.members.load(key, row),
-            _ => return Err(ImageError::Table(Some(table))),
-        };
-        read(table, outcome)
+        read(table, self.load_row(table, key, row).ok_or(ImageError::Table(Some(table)))?)
     }
 
     /// Rows that name themselves must stand under that name.
@@ -142,8 +106,8 @@ impl State {
         check(&self.jobs, |key, row| *key == row.id)?;
         check(&self.agents, |key, row| *key == row.id)?;
         check(&self.replicas, |key, row| *key == row.id)?;
-        check(&self.identities.authorities, |key, row| *key == row.storage_id)?;
-        check(&self.identities.tokens, |key, row| *key == row.definition.id)
+        check(&self.authorities, |key, row| *key == row.storage_id)?;
+        check(&self.tokens, |key, row| *key == row.definition.id)
     }
 
     fn build_index(&mut self) -> Result<(), ImageError> {

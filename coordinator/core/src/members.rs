@@ -7,7 +7,6 @@ use steading_model::codec::record;
 use steading_model::{Principal, Timestamp};
 
 use crate::proposal::NewToken;
-use crate::table::{Row, Table, Write};
 
 /// A member of the group, or one that was.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,11 +28,6 @@ pub struct Replica {
 }
 
 record! { Replica { id, storage_id, endpoint, level, admitted, removed, forced, version } }
-
-impl Row for Replica {
-    type Key = u64;
-    const TABLE: u8 = 9;
-}
 
 /// A coordinator's CA.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -93,59 +87,3 @@ pub struct Denial {
 }
 
 record! { Denial { reason, by, at } }
-
-impl Row for Authority {
-    type Key = String;
-    const TABLE: u8 = 10;
-}
-
-impl Row for Token {
-    type Key = String;
-    const TABLE: u8 = 11;
-}
-
-impl Row for Denial {
-    type Key = String;
-    const TABLE: u8 = 12;
-}
-
-impl Row for Enrolled {
-    type Key = String;
-    const TABLE: u8 = 20;
-}
-
-/// The tables of this file.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Identities {
-    pub(crate) authorities: Table<Authority>,
-    pub(crate) tokens: Table<Token>,
-    pub(crate) denied: Table<Denial>,
-    pub(crate) members: Table<Enrolled>,
-}
-
-impl Identities {
-    pub(crate) fn commit(&mut self, writes: &mut Vec<Write>) {
-        self.authorities.commit(writes);
-        self.tokens.commit(writes);
-        self.denied.commit(writes);
-        self.members.commit(writes);
-    }
-
-    pub(crate) fn undo(&mut self) {
-        undo(&mut self.authorities);
-        undo(&mut self.tokens);
-        undo(&mut self.denied);
-        undo(&mut self.members);
-    }
-
-    pub(crate) fn encoded(&self) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
-        let rows = self.authorities.encoded().chain(self.tokens.encoded());
-        rows.chain(self.denied.encoded()).chain(self.members.encoded())
-    }
-}
-
-fn undo<R: Row>(table: &mut Table<R>) {
-    for (key, row) in table.take_journal() {
-        table.restore(&key, row);
-    }
-}

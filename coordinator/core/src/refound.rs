@@ -8,7 +8,6 @@
 use steading_model::{AgentId, Epoch, Incarnation, JobId, RunId};
 
 use crate::effect::{Effect, Rejection};
-use crate::members::Identities;
 use crate::proposal::Lease;
 use crate::rows::{Agent, Job};
 use crate::state::{State, Turn};
@@ -44,11 +43,10 @@ impl State {
             self.set_agent(id, Some(Agent { retired: true, incarnation, version, ..agent }));
         }
         clear(&mut self.replicas);
-        let Identities { authorities, tokens, denied, members } = &mut self.identities;
-        clear(authorities);
-        clear(tokens);
-        clear(denied);
-        clear(members);
+        clear(&mut self.authorities);
+        clear(&mut self.tokens);
+        clear(&mut self.denied);
+        clear(&mut self.members);
         // Whoever watched the old group may have seen them in a later state.
         let open: Vec<RunId> = self.open_runs().map(|run| run.id).collect();
         for run in open {

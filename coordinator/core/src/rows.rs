@@ -11,7 +11,6 @@ use steading_model::{
 };
 
 use crate::proposal::{Lease, NewAgent, NewJob, NewRun, Outcome};
-use crate::table::Row;
 
 /// One accepted submission of a pipeline.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -348,46 +347,6 @@ pub struct Artifact {
 
 record! { Artifact { root, files, bytes, job, at, attempt } }
 
-impl Row for Run {
-    type Key = RunId;
-    const TABLE: u8 = 1;
-}
-
-impl Row for Job {
-    type Key = JobId;
-    const TABLE: u8 = 2;
-}
-
-impl Row for Matrix {
-    type Key = (RunId, String);
-    const TABLE: u8 = 3;
-}
-
-impl Row for Agent {
-    type Key = AgentId;
-    const TABLE: u8 = 4;
-}
-
-impl Row for Claim {
-    type Key = ClaimKey;
-    const TABLE: u8 = 5;
-}
-
-impl Row for Waiter {
-    type Key = (ClaimKey, u64);
-    const TABLE: u8 = 6;
-}
-
-impl Row for Answered {
-    type Key = RequestKey;
-    const TABLE: u8 = 7;
-}
-
-impl Row for Artifact {
-    type Key = (RunId, String);
-    const TABLE: u8 = 8;
-}
-
 /// Who is in a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Member {
@@ -420,11 +379,6 @@ pub struct Group {
 
 record! { Group { holder, pending } }
 
-impl Row for Group {
-    type Key = GroupKey;
-    const TABLE: u8 = 13;
-}
-
 /// An attempt after which there was another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EndedAttempt {
@@ -440,12 +394,6 @@ pub struct EndedAttempt {
 
 record! { EndedAttempt { agent, class, message, started, ended, result } }
 
-impl Row for EndedAttempt {
-    /// Job and number of the attempt.
-    type Key = (JobId, u64);
-    const TABLE: u8 = 14;
-}
-
 /// Results of a job that were refused, because the lease was no longer the reporter's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StaleResults {
@@ -458,8 +406,3 @@ pub struct StaleResults {
 }
 
 record! { StaleResults { count, attempt, epoch, conclusion, at } }
-
-impl Row for StaleResults {
-    type Key = JobId;
-    const TABLE: u8 = 15;
-}

@@ -4,43 +4,92 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use imbl::Vector;
-use steading_model::codec::{Encode, record};
+use steading_model::codec::{DecodeError, Encode, record};
 use steading_model::{AgentId, Digest, Epoch, Incarnation, JobId, RunId, Timestamp};
 
 use crate::effect::{Effect, Rejection};
 use crate::index::Index;
 use crate::level::FEATURE_LEVEL;
-use crate::members::{Identities, Replica};
+use crate::members::{Authority, Denial, Enrolled, Replica, Token};
 use crate::proposal::Proposal;
 use crate::rows::{
-    Agent, Answered, Artifact, Claim, EndedAttempt, Group, Job, Matrix, Member, Run, StaleResults,
-    Waiter,
+    Agent, Answered, Artifact, Claim, ClaimKey, EndedAttempt, Group, GroupKey, Job, Matrix, Member,
+    RequestKey, Run, StaleResults, Waiter,
 };
 use crate::table::{Row, Table, Write};
 
-/// The replicated state of the farm.
-///
-/// A clone is cheap, whatever the size: it shares everything until one of the two
-/// is written to. Reads of a clone go on while the original is applied to.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct State {
-    pub(crate) meta: Meta,
-    pub(crate) runs: Table<Run>,
-    pub(crate) jobs: Table<Job>,
-    pub(crate) matrices: Table<Matrix>,
-    pub(crate) agents: Table<Agent>,
-    pub(crate) claims: Table<Claim>,
-    pub(crate) waiters: Table<Waiter>,
-    pub(crate) requests: Table<Answered>,
-    pub(crate) artifacts: Table<Artifact>,
-    pub(crate) replicas: Table<Replica>,
-    pub(crate) groups: Table<Group>,
-    pub(crate) attempts: Table<EndedAttempt>,
-    pub(crate) stale: Table<StaleResults>,
-    pub(crate) identities: Identities,
-    pub(crate) index: Index,
-    /// What was written since the image was last told.
-    pub(crate) unsaved: Unsaved,
+/// Makes of the list of tables [`State`], and all that is done to each table alike.
+macro_rules! tables {
+    ($($number:literal $name:ident: $key:ty => $row:ty,)*) => {
+        /// The replicated state of the farm.
+        ///
+        /// A clone is cheap, whatever the size: it shares everything until one of the two
+        /// is written to. Reads of a clone go on while the original is applied to.
+        #[derive(Clone, Debug, Default, PartialEq)]
+        pub struct State {
+            pub(crate) meta: Meta,
+            $(pub(crate) $name: Table<$row>,)*
+            pub(crate) index: Index,
+            /// What was written since the image was last told.
+            pub(crate) unsaved: Unsaved,
+        }
+
+        $(impl Row for $row {
+            type Key = $key;
+            const TABLE: u8 = $number;
+        })*
+
+        impl State {
+            fn commit(&mut self, writes: &mut Vec<Write>) {
+                $(self.$name.commit(writes);)*
+            }
+
+            /// Puts back what is left in the journals, and tells no index.
+            fn undo_unindexed(&mut self) {
+                $(self.$name.undo();)*
+            }
+
+            /// Every row of every table, encoded.
+            pub(crate) fn encoded(&self) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
+                std::iter::empty()$(.chain(self.$name.encoded()))*
+            }
+
+            /// Takes a row from the image; none where no table has this number.
+            pub(crate) fn load_row(
+                &mut self,
+                table: u8,
+                key: &[u8],
+                row: &[u8],
+            ) -> Option<Result<(), DecodeError>> {
+                match table {
+                    $($number => Some(self.$name.load(key, row)),)*
+                    _ => None,
+                }
+            }
+        }
+    };
+}
+
+// Numbers are for ever, and so is the order: the hash chain takes writes in it. A new table goes
+// last. One that has an index is also named in `undo` and in `build_index`.
+tables! {
+    1 runs: RunId => Run,
+    2 jobs: JobId => Job,
+    3 matrices: (RunId, String) => Matrix,
+    4 agents: AgentId => Agent,
+    5 claims: ClaimKey => Claim,
+    6 waiters: (ClaimKey, u64) => Waiter,
+    7 requests: RequestKey => Answered,
+    8 artifacts: (RunId, String) => Artifact,
+    9 replicas: u64 => Replica,
+    13 groups: GroupKey => Group,
+    // By job and number of the attempt.
+    14 attempts: (JobId, u64) => EndedAttempt,
+    15 stale: JobId => StaleResults,
+    10 authorities: String => Authority,
+    11 tokens: String => Token,
+    12 denied: String => Denial,
+    20 members: String => Enrolled,
 }
 
 /// Encoded writes by proposal, oldest first. No part of what the state *is*.
@@ -261,22 +310,6 @@ impl State {
         }
     }
 
-    fn commit(&mut self, writes: &mut Vec<Write>) {
-        self.runs.commit(writes);
-        self.jobs.commit(writes);
-        self.matrices.commit(writes);
-        self.agents.commit(writes);
-        self.claims.commit(writes);
-        self.waiters.commit(writes);
-        self.requests.commit(writes);
-        self.artifacts.commit(writes);
-        self.replicas.commit(writes);
-        self.groups.commit(writes);
-        self.attempts.commit(writes);
-        self.stale.commit(writes);
-        self.identities.commit(writes);
-    }
-
     /// Puts back what the proposal wrote, the indices with it.
     fn undo(&mut self) {
         // Jobs before runs: where a job stands in the queue depends on its run.
@@ -288,9 +321,6 @@ impl State {
         for (id, row) in self.runs.take_journal() {
             let new = self.runs.restore(&id, row.clone());
             self.reindex_run(id, new.as_deref(), row.as_deref());
-        }
-        for (key, row) in self.matrices.take_journal() {
-            self.matrices.restore(&key, row);
         }
         for (id, row) in self.agents.take_journal() {
             let new = self.agents.restore(&id, row.clone());
@@ -308,22 +338,7 @@ impl State {
             let new = self.requests.restore(&key, row.clone());
             self.index.request(&key, new.as_deref(), row.as_deref());
         }
-        for (key, row) in self.artifacts.take_journal() {
-            self.artifacts.restore(&key, row);
-        }
-        for (id, row) in self.replicas.take_journal() {
-            self.replicas.restore(&id, row);
-        }
-        for (key, row) in self.groups.take_journal() {
-            self.groups.restore(&key, row);
-        }
-        for (key, row) in self.attempts.take_journal() {
-            self.attempts.restore(&key, row);
-        }
-        for (id, row) in self.stale.take_journal() {
-            self.stale.restore(&id, row);
-        }
-        self.identities.undo();
+        self.undo_unindexed();
     }
 
     pub(crate) fn reindex_run(&mut self, id: RunId, old: Option<&Run>, new: Option<&Run>) {
@@ -377,19 +392,19 @@ impl State {
         self.index.agent(old.as_deref(), new.as_deref());
     }
 
-    pub(crate) fn set_claim(&mut self, key: &<Claim as Row>::Key, row: Option<Claim>) {
+    pub(crate) fn set_claim(&mut self, key: &ClaimKey, row: Option<Claim>) {
         let new = row.map(Arc::new);
         let old = self.claims.set(key, new.clone());
         self.index.claim(key, old.as_deref(), new.as_deref());
     }
 
-    pub(crate) fn set_waiter(&mut self, key: &<Waiter as Row>::Key, row: Option<Waiter>) {
+    pub(crate) fn set_waiter(&mut self, key: &(ClaimKey, u64), row: Option<Waiter>) {
         let new = row.map(Arc::new);
         let old = self.waiters.set(key, new.clone());
         self.index.waiter(key, old.as_deref(), new.as_deref());
     }
 
-    pub(crate) fn set_request(&mut self, key: &<Answered as Row>::Key, row: Option<Answered>) {
+    pub(crate) fn set_request(&mut self, key: &RequestKey, row: Option<Answered>) {
         let new = row.map(Arc::new);
         let old = self.requests.set(key, new.clone());
         self.index.request(key, old.as_deref(), new.as_deref());

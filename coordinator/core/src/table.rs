@@ -117,6 +117,13 @@ impl<R: Row> Table<R> {
         std::mem::take(&mut self.journal)
     }
 
+    /// Ends the write-set and puts back what was there before.
+    pub(crate) fn undo(&mut self) {
+        for (key, row) in self.take_journal() {
+            self.restore(&key, row);
+        }
+    }
+
     /// Ends the write-set and appends it, encoded.
     pub(crate) fn commit(&mut self, writes: &mut Vec<Write>) {
         for key in std::mem::take(&mut self.journal).into_keys() {

@@ -48,10 +48,10 @@ pub(super) fn check_bounds(state: &State) -> Result<(), TestCaseError> {
         ("agents", state.agents.len(), limits::AGENTS_MAX),
         ("replicas", state.replicas.len(), limits::REPLICAS_MAX),
         ("requests", state.requests.len(), limits::REQUEST_IDS_MAX),
-        ("tokens", state.identities.tokens.len(), limits::TOKENS_MAX),
-        ("denied", state.identities.denied.len(), limits::DENIED_MAX),
-        ("members", state.identities.members.len(), limits::MEMBERS_MAX),
-        ("authorities", state.identities.authorities.len(), limits::AUTHORITIES_MAX),
+        ("tokens", state.tokens.len(), limits::TOKENS_MAX),
+        ("denied", state.denied.len(), limits::DENIED_MAX),
+        ("members", state.members.len(), limits::MEMBERS_MAX),
+        ("authorities", state.authorities.len(), limits::AUTHORITIES_MAX),
     ];
     for (table, len, max) in tables {
         prop_assert!(len <= max, "{} of {}: at most {}", len, table, max);
