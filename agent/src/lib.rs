@@ -36,7 +36,7 @@ mod workspace;
 pub use agents::Agents;
 pub use cluster::{Any, Cluster};
 pub use config::{BlobsSetting, Config, ContainersSetting, LEAVE_WINDOW_MS_DEFAULT, RunAs};
-pub use connect::{Dial, EndpointError, connect, dial};
+pub use connect::{Dial, connect, dial};
 pub use containers::JobContainers;
 pub use hidden::hidden_main;
 pub use identity::{identity, keep_identity};

@@ -3,6 +3,7 @@
 
 mod convert;
 mod crowd;
+pub mod endpoint;
 pub mod leader;
 pub mod tls;
 

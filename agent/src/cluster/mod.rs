@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use parking_lot::{Mutex, MutexGuard};
+use steading_proto::endpoint::EndpointError;
 use steading_proto::leader::{is_not_leader, leader_of};
 use steading_proto::{tls, v1};
 use tokio::sync::watch;
@@ -25,7 +26,7 @@ use tonic::transport::{Channel, Error};
 use tonic::{Code, Status};
 use tower::Service;
 
-use crate::connect::{Dial, EndpointError, is_transient};
+use crate::connect::{Dial, is_transient};
 use book::Book;
 
 /// Name of the only endpoint of a coordinator that is reached by one channel alone.
@@ -86,7 +87,7 @@ impl Cluster {
             channels.insert(endpoint.clone(), dial(endpoint)?);
         }
         if channels.is_empty() {
-            return Err(EndpointError::Spelling(String::new()));
+            return Err(EndpointError::Form(String::new()));
         }
         Ok(Self::of(book, channels, Some(dial)))
     }
@@ -205,7 +206,7 @@ impl Cluster {
             return Ok(channel.clone());
         }
         let Some(dial) = &self.shared.dial else {
-            return Err(EndpointError::Spelling(endpoint.to_owned()));
+            return Err(EndpointError::Form(endpoint.to_owned()));
         };
         let channel = dial(endpoint)?;
         inner.channels.insert(endpoint.to_owned(), channel.clone());

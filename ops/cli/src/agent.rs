@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use anyhow::Context as _;
+use steading_proto::endpoint::Endpoint;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -12,7 +13,6 @@ use steading_agent::uids::{self, Uids};
 use steading_agent::{ActionSettings, Cluster, ContainersSetting, Health, dial};
 
 use crate::args::{self, Containers, JobUser};
-use crate::connect::Endpoint;
 use crate::coordinator::{check_token, open_files};
 use crate::doctor::own_engines;
 use crate::exit::{Ended, Failure};

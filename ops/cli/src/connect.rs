@@ -1,13 +1,9 @@
-//! Ways to a coordinator.
+//! What a coordinator's refusals mean, and how long it is asked again.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use steading_proto::leader;
-use steading_proto::tls::{self, Identity};
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpStream, UnixStream};
-use tonic::transport::{Endpoint as TonicEndpoint, Uri};
+use steading_proto::tls;
 use tonic::{Code, Status};
 
 use crate::exit::Failure;
@@ -28,135 +24,6 @@ const SILENT_MAX: Duration = Duration::from_secs(4);
 /// First and longest pause between attempts.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(3);
-
-/// Where a coordinator listens.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Endpoint {
-    /// A Unix socket.
-    Unix(PathBuf),
-    /// `http://HOST:PORT`, plain text, this machine only.
-    Loopback(Uri),
-    /// `https://HOST:PORT`, mTLS.
-    Tls(String),
-}
-
-/// Bytes both ways, over whatever it is.
-pub trait Bytes: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Bytes for T {}
-
-/// An open connection.
-pub type Stream = Box<dyn Bytes>;
-
-/// Why a text is no endpoint. Always the caller's mistake.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum EndpointError {
-    #[error("`{0}` is no endpoint\n  hint: write https://HOST:PORT, or unix:/PATH")]
-    Form(String),
-    #[error(
-        "`{0}` is not on this machine, and plain text does not leave it\n  \
-         hint: write https://HOST:PORT, unix:/PATH or http://127.0.0.1:PORT"
-    )]
-    NotLoopback(String),
-}
-
-impl std::str::FromStr for Endpoint {
-    type Err = EndpointError;
-
-    fn from_str(text: &str) -> Result<Self, EndpointError> {
-        let form = || EndpointError::Form(text.to_owned());
-        if let Some(path) = text.strip_prefix("unix:") {
-            // `unix:///path` is what gRPC's own names look like.
-            let path = path.strip_prefix("//").unwrap_or(path);
-            return if path.is_empty() { Err(form()) } else { Ok(Self::Unix(path.into())) };
-        }
-        if text.starts_with("https://") {
-            let authority = tls::authority(text).map_err(|_| form())?;
-            return Ok(Self::Tls(format!("https://{authority}")));
-        }
-        let uri: Uri = text.parse().map_err(|_| form())?;
-        if uri.scheme_str() != Some("http") || uri.port_u16().is_none() {
-            return Err(form());
-        }
-        match uri.host() {
-            Some("127.0.0.1" | "localhost" | "[::1]") => Ok(Self::Loopback(uri)),
-            _ => Err(EndpointError::NotLoopback(text.to_owned())),
-        }
-    }
-}
-
-impl std::fmt::Display for Endpoint {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Self::Unix(path) => write!(f, "unix:{}", path.display()),
-            Self::Loopback(uri) => write!(f, "{}", uri.to_string().trim_end_matches('/')),
-            Self::Tls(endpoint) => f.write_str(endpoint),
-        }
-    }
-}
-
-impl Endpoint {
-    /// Reads what the command line or the environment says: one or several, separated
-    /// by commas.
-    ///
-    /// # Errors
-    ///
-    /// [`Failure::Usage`] for what is no endpoint, or none at all.
-    pub fn read_all(text: &str) -> Result<Vec<Self>, Failure> {
-        let texts = text.split(',').map(str::trim).filter(|text| !text.is_empty());
-        let endpoints: Result<Vec<Self>, EndpointError> = texts.map(str::parse).collect();
-        match endpoints {
-            Ok(endpoints) if endpoints.is_empty() => {
-                Err(Failure::usage(EndpointError::Form(text.to_owned())))
-            }
-            Ok(endpoints) => Ok(endpoints),
-            Err(error) => Err(Failure::usage(error)),
-        }
-    }
-
-    /// Whether the other is reached in the same way, and so protected as well as this.
-    pub const fn is_like(&self, other: &Self) -> bool {
-        matches!(
-            (self, other),
-            (Self::Unix(_), Self::Unix(_))
-                | (Self::Loopback(_), Self::Loopback(_))
-                | (Self::Tls(_), Self::Tls(_))
-        )
-    }
-
-    /// Opens a connection, where the endpoint asks for it as `identity`. The coordinator
-    /// has answered when this returns; bound it in time.
-    ///
-    /// # Errors
-    ///
-    /// What the system or the handshake says.
-    pub async fn open(&self, identity: Option<&Identity>) -> std::io::Result<Stream> {
-        match self {
-            // A server speaks first. The system connects to one that is stopped as well.
-            Self::Unix(path) => {
-                let stream = UnixStream::connect(path).await?;
-                stream.readable().await?;
-                Ok(Box::new(stream))
-            }
-            Self::Loopback(uri) => {
-                let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
-                let stream = TcpStream::connect((host, uri.port_u16().unwrap_or_default())).await?;
-                stream.set_nodelay(true)?;
-                stream.readable().await?;
-                Ok(Box::new(stream))
-            }
-            Self::Tls(endpoint) => match identity {
-                Some(identity) => Ok(Box::new(tls::dial_stream(endpoint, identity).await?)),
-                None => Err(std::io::Error::other("no certificate to show")),
-            },
-        }
-    }
-}
-
-/// The URI of requests over a connection that has no address of its own.
-pub fn no_address() -> TonicEndpoint {
-    TonicEndpoint::from_static("http://steading.invalid")
-}
 
 /// Whether the same request may succeed when it is sent again: the connection broke,
 /// or the farm has no leader or no room at the moment.
@@ -238,44 +105,5 @@ impl Backoff {
         tokio::time::sleep(self.pause / 2 + jitter).await;
         self.pause = (self.pause * 2).min(PAUSE_MAX);
         true
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_endpoint_is_a_unix_socket_or_loopback() {
-        check("unix:/run/s", "unix:/run/s");
-        check("unix:///run/s", "unix:/run/s");
-        check("unix:rel/s", "unix:rel/s");
-        check("http://127.0.0.1:7070", "http://127.0.0.1:7070");
-        check("http://[::1]:7070/", "http://[::1]:7070");
-        check("http://localhost:1", "http://localhost:1");
-        check("https://10.0.0.1:7070/", "https://10.0.0.1:7070");
-        for text in ["", "unix:", "127.0.0.1:7070", "http://127.0.0.1", "https://10.0.0.1"] {
-            check(text, "form");
-        }
-        check("http://10.0.0.1:7070", "not loopback");
-        check("http://127.0.0.1.example.org:7070", "not loopback");
-    }
-
-    #[test]
-    fn several_endpoints_are_separated_by_commas() {
-        let all = Endpoint::read_all("unix:/a, unix:/b,").unwrap();
-        assert_eq!(all, [Endpoint::Unix("/a".into()), Endpoint::Unix("/b".into())]);
-        for bad in ["", ",", "unix:/a,b"] {
-            assert!(Endpoint::read_all(bad).is_err(), "{bad}");
-        }
-    }
-
-    fn check(text: &str, want: &str) {
-        let got = match text.parse::<Endpoint>() {
-            Ok(endpoint) => endpoint.to_string(),
-            Err(EndpointError::Form(_)) => "form".to_owned(),
-            Err(EndpointError::NotLoopback(_)) => "not loopback".to_owned(),
-        };
-        assert_eq!(got, want, "{text}");
     }
 }

@@ -6,11 +6,11 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
+use steading_proto::endpoint::Endpoint;
 
 use steading_proto::tls::Identity;
 
 use crate::args;
-use crate::connect::Endpoint;
 use crate::coordinators::Coordinators;
 use crate::exit::Failure;
 

@@ -10,6 +10,7 @@ use anyhow::Context as _;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use steading_base::blocking;
 use steading_coordinator::{Config, Coordinator, ObjectStore};
+use steading_proto::endpoint::Endpoint;
 use steading_proto::tls::{self, JoinToken};
 use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio::task::JoinSet;
@@ -18,7 +19,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::Edition;
 use crate::args;
-use crate::connect::Endpoint;
 use crate::exit::{Ended, Failure};
 use crate::observed::{Observed, Observer};
 use crate::out;
@@ -329,11 +329,8 @@ enum Address {
 
 impl Address {
     fn read(text: &str, insecure_loopback: bool) -> Result<Self, Failure> {
-        if let Some(path) = text.strip_prefix("unix:") {
-            let path = path.strip_prefix("//").unwrap_or(path);
-            if !path.is_empty() {
-                return Ok(Self::Unix(path.into()));
-            }
+        if let Ok(Endpoint::Unix(path)) = text.parse() {
+            return Ok(Self::Unix(path));
         }
         if text.starts_with("https://") {
             return tls::authority(text).map(Self::Tls).map_err(Failure::usage);

@@ -14,6 +14,7 @@ use std::time::Duration;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use steading_cas::{Blobs, BlobsError, RemoteBlobs};
+use steading_proto::endpoint::{Endpoint, Stream, no_address};
 use steading_proto::tls::{self, Identity};
 use steading_proto::{leader, v1};
 use tokio::task::JoinSet;
@@ -21,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Uri};
 use tonic::{Code, Response, Status};
 
-use crate::connect::{Backoff, Endpoint, FIRST_ANSWER_MAX, Stream, is_transient, no_address};
+use crate::connect::{Backoff, FIRST_ANSWER_MAX, is_transient};
 use crate::leaving::Leaving;
 
 /// How long one endpoint may take to answer a connection attempt: a coordinator that is

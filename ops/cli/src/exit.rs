@@ -2,6 +2,8 @@
 
 use std::process::ExitCode;
 
+use steading_proto::endpoint::EndpointError;
+
 /// How a verb ended that did what it was asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
@@ -33,6 +35,12 @@ pub enum Failure {
 impl From<anyhow::Error> for Failure {
     fn from(error: anyhow::Error) -> Self {
         Self::Farm(error)
+    }
+}
+
+impl From<EndpointError> for Failure {
+    fn from(error: EndpointError) -> Self {
+        Self::usage(error)
     }
 }
 

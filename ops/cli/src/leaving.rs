@@ -5,10 +5,9 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use steading_proto::endpoint::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::WaitForCancellationFutureOwned;
-
-use crate::connect::Stream;
 
 /// A connection that can be given up from outside.
 pub struct Leaving {

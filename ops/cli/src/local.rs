@@ -18,6 +18,7 @@ use steading_cas::{Blobs, Store};
 use steading_coordinator::Coordinator;
 use steading_model::Resources;
 use steading_pipeline::Alone;
+use steading_proto::endpoint::no_address;
 use tokio::io::DuplexStream;
 use tokio::net::UnixListener;
 use tokio::sync::mpsc;
@@ -26,7 +27,6 @@ use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Uri};
 
-use crate::connect::no_address;
 use crate::exit::Failure;
 
 /// Where `stead run` keeps its state, in the source.

@@ -2,10 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
+use steading_proto::endpoint::Endpoint;
 use steading_proto::tls::{self, EnrollError, JoinToken};
 
 use crate::args;
-use crate::connect::Endpoint;
 use crate::context::{self, Context};
 use crate::exit::{Ended, Failure};
 use crate::out;

@@ -7,10 +7,11 @@ use steading_cas::Blobs;
 use steading_model::{JobId, RunId};
 use steading_pipeline::Alone;
 use steading_pipeline::job::JobResult;
+use steading_proto::endpoint::Endpoint;
 use steading_proto::v1;
 
 use crate::args::Coordinated;
-use crate::connect::{Endpoint, FIRST_ANSWER_MAX, failure};
+use crate::connect::{FIRST_ANSWER_MAX, failure};
 use crate::context;
 use crate::coordinators::Coordinators;
 use crate::exit::Failure;

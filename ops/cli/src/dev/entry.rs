@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use steading_coordinator::replica::is_member;
+use steading_proto::endpoint::Endpoint;
 use steading_proto::tls::{self, Identity, IdentityFiles, JoinToken};
 use steading_proto::v1;
 use steading_proto::v1::identities_client::IdentitiesClient;
 
-use crate::connect::Endpoint;
 use crate::coordinators::Coordinators;
 
 /// How long a token is good: it is used at once, or a new one is made.
