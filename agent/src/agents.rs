@@ -50,14 +50,15 @@ impl Agents {
     /// # Errors
     ///
     /// What another try would not change.
-    pub async fn call<T, F>(
+    pub async fn call<R: Clone, T, F>(
         &self,
-        call: impl FnMut(AgentsClient<Cluster>) -> F,
+        request: &R,
+        call: impl Fn(AgentsClient<Cluster>, R) -> F,
     ) -> Result<T, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        self.call_for(Duration::MAX, call).await
+        self.call_for(Duration::MAX, request, call).await
     }
 
     /// As [`Agents::call`], but for at most `wait_max` on end.
@@ -65,37 +66,53 @@ impl Agents {
     /// # Errors
     ///
     /// What another try would not change, or the last failure.
-    pub async fn call_for<T, F>(
+    pub async fn call_for<R: Clone, T, F>(
         &self,
         wait_max: Duration,
-        mut call: impl FnMut(AgentsClient<Cluster>) -> F,
+        request: &R,
+        call: impl Fn(AgentsClient<Cluster>, R) -> F,
     ) -> Result<T, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let mut retry = Retry::new(&self.cluster);
-        let mut failing_since = Instant::now();
-        let mut told = false;
+        let retry = Retry::new(&self.cluster);
+        let mut tries = Tries { retry, wait_max, failing_since: Instant::now(), told: false };
         loop {
             let began = Instant::now();
-            let ended = call(self.client()).await;
-            if began.elapsed() > ANSWERING {
-                failing_since = Instant::now();
-                retry.reset();
-            }
-            match ended {
+            match call(self.client(), request.clone()).await {
                 Ok(response) => return Ok(response.into_inner()),
-                Err(status) if is_transient(&status) && failing_since.elapsed() < wait_max => {
-                    if failing_since.elapsed() > UNTOLD_MAX && !std::mem::replace(&mut told, true) {
-                        let why = in_one_line(&status);
-                        tracing::warn!(why, "no coordinator takes a call, which is repeated");
-                    }
-                    tracing::debug!(%status, "call will be repeated");
-                    retry.wait().await;
-                }
-                Err(status) => return Err(status),
+                Err(status) => tries.failed(began, status).await?,
             }
         }
+    }
+}
+
+/// Of one call. Apart from it, so that this is compiled once and not for each method.
+struct Tries<'a> {
+    retry: Retry<'a>,
+    wait_max: Duration,
+    failing_since: Instant,
+    told: bool,
+}
+
+impl Tries<'_> {
+    /// Waits for the next try, or gives the status back.
+    async fn failed(&mut self, began: Instant, status: Status) -> Result<(), Status> {
+        if began.elapsed() > ANSWERING {
+            self.failing_since = Instant::now();
+            self.retry.reset();
+        }
+        let failing = self.failing_since.elapsed();
+        if !is_transient(&status) || failing >= self.wait_max {
+            return Err(status);
+        }
+        if failing > UNTOLD_MAX && !std::mem::replace(&mut self.told, true) {
+            let why = in_one_line(&status);
+            tracing::warn!(why, "no coordinator takes a call, which is repeated");
+        }
+        tracing::debug!(%status, "call will be repeated");
+        self.retry.wait().await;
+        Ok(())
     }
 }
 

@@ -44,9 +44,8 @@ impl Claims {
             ClaimActionRequest { lease: Some(self.lease), action_digest: action.to_string() };
         // A coordinator that is away has forgotten nothing: who executes without it does
         // what another one is doing already.
-        let ask = self.agents.call_for(CLAIM_WAIT, |mut client| {
-            let request = request.clone();
-            async move { client.claim_action(request).await }
+        let ask = self.agents.call_for(CLAIM_WAIT, &request, async |mut client, request| {
+            client.claim_action(request).await
         });
         let answer = tokio::select! {
             () = cancel.cancelled() => return Decided::Cancelled,
@@ -76,9 +75,8 @@ impl Claims {
             action_digest: action.to_string(),
             resolution: Some(resolution),
         };
-        let tell = self.agents.call_for(AWAY_WAIT, |mut client| {
-            let request = request.clone();
-            async move { client.resolve_claim(request).await }
+        let tell = self.agents.call_for(AWAY_WAIT, &request, async |mut client, request| {
+            client.resolve_claim(request).await
         });
         if let Err(status) = tell.await {
             tracing::warn!(%action, %status, "claim not resolved");

@@ -106,10 +106,10 @@ pub(super) async fn to(
 impl Results {
     async fn artifacts(&self, job: &Job) -> Result<Vec<v1::Artifact>, Refusal> {
         let request = v1::ListRunArtifactsRequest { lease: Some(job.lease) };
-        let list = |mut client: v1::agents_client::AgentsClient<_>| async move {
+        let list = self.0.agents.call_for(AWAY_MAX, &request, async |mut client, request| {
             client.list_run_artifacts(request).await
-        };
-        let listed = self.0.agents.call_for(AWAY_MAX, list).await;
+        });
+        let listed = list.await;
         Ok(listed.map_err(|status| Refusal::unavailable(&status.message()))?.artifacts)
     }
 
@@ -172,11 +172,10 @@ impl Results {
             artifact: Some(artifact.clone()),
             overwrite: Some(overwrite),
         };
-        let record = |mut client: v1::agents_client::AgentsClient<_>| {
-            let request = request.clone();
-            async move { client.record_artifact(request).await }
-        };
-        match self.0.agents.call_for(AWAY_MAX, record).await {
+        let record = self.0.agents.call_for(AWAY_MAX, &request, async |mut client, request| {
+            client.record_artifact(request).await
+        });
+        match record.await {
             Ok(_) => Ok(artifact),
             Err(status) if status.code() == Code::AlreadyExists => Err(Refusal::taken(&format!(
                 "an artifact with the name `{name}` exists in this run already"

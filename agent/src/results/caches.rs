@@ -103,21 +103,20 @@ impl Results {
             ..Default::default()
         };
         let request = v1::SaveCacheRequest { lease: Some(job.lease), entry: Some(entry) };
-        let save = |mut client: v1::agents_client::AgentsClient<_>| {
-            let request = request.clone();
-            async move { client.save_cache(request).await }
-        };
-        self.0.agents.call_for(AWAY_MAX, save).await.map_err(refused)?;
+        let save = self.0.agents.call_for(AWAY_MAX, &request, async |mut client, request| {
+            client.save_cache(request).await
+        });
+        save.await.map_err(refused)?;
         job.note_saved(number, &upload);
         Ok(())
     }
 
     async fn ask(&self, ask: &v1::FindCacheRequest) -> Result<Option<v1::CacheEntry>, Refusal> {
-        let find = |mut client: v1::agents_client::AgentsClient<_>| {
-            let ask = ask.clone();
-            async move { client.find_cache(ask).await }
-        };
-        match self.0.agents.call_for(AWAY_MAX, find).await {
+        let find = self
+            .0
+            .agents
+            .call_for(AWAY_MAX, ask, async |mut client, ask| client.find_cache(ask).await);
+        match find.await {
             Ok(found) => Ok(found.entry),
             // An older coordinator: nothing is found.
             Err(status) if status.code() == Code::Unimplemented => Ok(None),

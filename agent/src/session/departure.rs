@@ -117,10 +117,9 @@ impl Agent {
             preempted,
         };
         let wait = Duration::from_millis(HAND_BACK_MS_MAX);
-        let call = self.agents.call_for(wait, |mut client| {
-            let request = request.clone();
-            async move { client.hand_back(request).await }
-        });
+        let call = self
+            .agents
+            .call_for(wait, &request, async |mut client, request| client.hand_back(request).await);
         match tokio::time::timeout(wait, call).await {
             Ok(Ok(_)) => tracing::info!(leases = unstarted.len(), "gave back what was not started"),
             Ok(Err(status)) => tracing::warn!(%status, "what was not started is not taken back"),

@@ -255,10 +255,7 @@ impl Agent {
         let request = self.registration();
         let response = self
             .agents
-            .call(|mut client| {
-                let request = request.clone();
-                async move { client.register(request).await }
-            })
+            .call(&request, async |mut client, request| client.register(request).await)
             .await
             .map_err(|status: Status| {
                 debug_assert!(!is_transient(&status));

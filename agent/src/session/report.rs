@@ -41,8 +41,9 @@ pub(super) async fn give_back(agent: &Agent, held: &Held, class: FailureClass) {
         failure_class: v1::FailureClass::from(class).into(),
         started: held.was_started(),
     };
-    let release =
-        agent.agents.call(|mut client| async move { client.release_lease(request).await });
+    let release = agent
+        .agents
+        .call(&request, async |mut client, request| client.release_lease(request).await);
     match tokio::time::timeout(Duration::from_millis(RELEASE_WAIT_MS), release).await {
         Ok(Ok(_)) => (),
         Ok(Err(status)) => tracing::debug!(%status, "lease is not taken back"),
@@ -87,10 +88,7 @@ pub(super) async fn report(agent: &Agent, held: &Held, end: JobEnd, logs: &JobLo
         };
         agent
             .agents
-            .call(|mut client| {
-                let request = request.clone();
-                async move { client.complete_attempt(request).await }
-            })
+            .call(&request, async |mut client, request| client.complete_attempt(request).await)
             .await
             .map(Some)
     };

@@ -74,11 +74,10 @@ impl Pins {
     async fn call(&self, request: v1::PinActionRequest) -> Result<Option<Commit>, Status> {
         let request = v1::PinActionRequest { lease: Some(self.lease), ..request };
         let wait = Duration::from_secs(AWAY_S_MAX);
-        let call = |mut client: v1::agents_client::AgentsClient<_>| {
-            let request = request.clone();
-            async move { client.pin_action(request).await }
-        };
-        let stands = match self.agents.call_for(wait, call).await {
+        let call = self
+            .agents
+            .call_for(wait, &request, async |mut client, request| client.pin_action(request).await);
+        let stands = match call.await {
             Ok(stands) => stands,
             // An older coordinator: each job finds out by itself.
             Err(status) if status.code() == Code::Unimplemented => return Ok(None),

@@ -55,8 +55,9 @@ pub async fn fetch(
     dir: &Path,
 ) -> Result<Vec<String>, Failure> {
     let request = v1::ListArtifactsRequest { run_id: run.counter() };
-    let listed = coordinators
-        .call(FIRST_ANSWER_MAX, |mut client| async move { client.list_artifacts(request).await });
+    let listed = coordinators.call(FIRST_ANSWER_MAX, &request, async |mut client, request| {
+        client.list_artifacts(request).await
+    });
     let listed = listed.await.map_err(|status| failure("list the artifacts", status))?;
     let all = listed.artifacts;
     let wanted: Vec<&v1::Artifact> =

@@ -136,18 +136,16 @@ impl Coordinators {
     /// # Errors
     ///
     /// What another try would not change, or the last of them.
-    pub async fn call<T, F>(
+    pub async fn call<R: Clone, T, F>(
         &self,
         bound: Duration,
-        mut call: impl FnMut(Pipelines) -> F,
+        request: &R,
+        call: impl Fn(Pipelines, R) -> F,
     ) -> Result<T, Status>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        self.call_over(bound, |channel| {
-            call(Pipelines::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
-        })
-        .await
+        self.call_over(bound, |_| call(self.pipelines(), request.clone())).await
     }
 
     /// The same for any service.

@@ -19,10 +19,10 @@ pub async fn run(args: args::Explain) -> Result<Ended, Failure> {
     let reach = Reach::new(&args.coordinated).await?;
     let request =
         v1::ExplainJobRequest { run_id: id.counter(), job: args.job.clone().unwrap_or_default() };
-    let explained = reach.coordinators.call(FIRST_ANSWER_MAX, |mut client| {
-        let request = request.clone();
-        async move { client.explain_job(request).await }
-    });
+    let explained =
+        reach.coordinators.call(FIRST_ANSWER_MAX, &request, async |mut client, request| {
+            client.explain_job(request).await
+        });
     let explained = explained.await.map_err(|status| match status.code() {
         tonic::Code::NotFound => Failure::usage(format!(
             "{}\n  hint: `stead runs` lists the runs, `stead explain {id}` its jobs",

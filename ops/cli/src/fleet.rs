@@ -68,11 +68,10 @@ pub async fn all(coordinators: &Coordinators) -> Result<Vec<v1::AgentInfo>, Fail
     loop {
         let request =
             v1::ListAgentsRequest { page_size: PAGE_SIZE, page_token, name: String::new() };
-        let page = call(coordinators, |mut client| {
-            let request = request.clone();
-            async move { client.list_agents(request).await }
-        });
-        let page = page.await.map_err(|status| failure("list the agents", status))?;
+        let page = call(coordinators, "list the agents", &request, async |mut client, request| {
+            client.list_agents(request).await
+        })
+        .await?;
         agents.extend(page.agents);
         page_token = page.next_page_token;
         if page_token.is_empty() {
@@ -84,12 +83,11 @@ pub async fn all(coordinators: &Coordinators) -> Result<Vec<v1::AgentInfo>, Fail
 async fn cordon(args: args::AgentNamed, cordoned: bool) -> Result<Ended, Failure> {
     let Named { coordinators, .. } = context::require(&args.farm)?;
     let request = v1::CordonAgentRequest { name: args.name.clone(), cordoned };
-    let done = call(&coordinators, |mut client| {
-        let request = request.clone();
-        async move { client.cordon_agent(request).await }
-    });
     let what = if cordoned { "cordon the agent" } else { "uncordon the agent" };
-    done.await.map_err(|status| failure(what, status))?;
+    call(&coordinators, what, &request, async |mut client, request| {
+        client.cordon_agent(request).await
+    })
+    .await?;
     let now = if cordoned { "gets no more work" } else { "gets work" };
     out::line(format_args!("`{}` {now}", args.name))?;
     Ok(Ended::Success)
@@ -98,11 +96,10 @@ async fn cordon(args: args::AgentNamed, cordoned: bool) -> Result<Ended, Failure
 async fn remove(args: args::AgentNamed) -> Result<Ended, Failure> {
     let Named { coordinators, .. } = context::require(&args.farm)?;
     let request = v1::RemoveAgentRequest { name: args.name.clone() };
-    let done = call(&coordinators, |mut client| {
-        let request = request.clone();
-        async move { client.remove_agent(request).await }
-    });
-    done.await.map_err(|status| failure("remove the agent", status))?;
+    call(&coordinators, "remove the agent", &request, async |mut client, request| {
+        client.remove_agent(request).await
+    })
+    .await?;
     out::line(format_args!(
         "`{}` is removed: what it runs is stopped, and runs elsewhere",
         args.name
@@ -125,11 +122,10 @@ async fn drain(args: args::Drain) -> Result<Ended, Failure> {
         request_id: steading_base::uuid(),
         deadline_ms,
     };
-    let done = call(&coordinators, |mut client| {
-        let request = request.clone();
-        async move { client.drain_agent(request).await }
-    });
-    done.await.map_err(|status| failure("drain the agent", status))?;
+    call(&coordinators, "drain the agent", &request, async |mut client, request| {
+        client.drain_agent(request).await
+    })
+    .await?;
     out::line(format_args!("`{name}` is drained: it gets no more work"))?;
     if args.monitor {
         monitor(&coordinators, &name).await?;
@@ -143,11 +139,11 @@ async fn monitor(coordinators: &Coordinators, name: &str) -> Result<(), Failure>
     loop {
         let request =
             v1::ListAgentsRequest { name: name.to_owned(), ..v1::ListAgentsRequest::default() };
-        let page = call(coordinators, |mut client| {
-            let request = request.clone();
-            async move { client.list_agents(request).await }
-        });
-        let page = page.await.map_err(|status| failure("look at the agent", status))?;
+        let page =
+            call(coordinators, "look at the agent", &request, async |mut client, request| {
+                client.list_agents(request).await
+            })
+            .await?;
         let Some(agent) = page.agents.first() else {
             return Ok(());
         };
@@ -171,15 +167,18 @@ async fn monitor(coordinators: &Coordinators, name: &str) -> Result<(), Failure>
     }
 }
 
-/// Makes the call, again and again while no replica can answer.
-async fn call<T, F>(
+/// Makes the call, again and again while no replica can answer. `what`: what it is to do.
+async fn call<R: Clone, T, F>(
     coordinators: &Coordinators,
-    mut call: impl FnMut(FleetClient<Channel>) -> F,
-) -> Result<T, Status>
+    what: &str,
+    request: &R,
+    call: impl Fn(FleetClient<Channel>, R) -> F,
+) -> Result<T, Failure>
 where
     F: Future<Output = Result<Response<T>, Status>>,
 {
-    coordinators.call_over(FIRST_ANSWER_MAX, |channel| call(FleetClient::new(channel))).await
+    let once = |channel| call(FleetClient::new(channel), request.clone());
+    coordinators.call_over(FIRST_ANSWER_MAX, once).await.map_err(|status| failure(what, status))
 }
 
 /// `90s`, `30m`, `2h`.

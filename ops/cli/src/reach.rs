@@ -102,9 +102,10 @@ impl Reach {
     /// [`Failure`] where there is none, or no coordinator answers.
     pub async fn run(&self, id: RunId) -> Result<v1::Run, Failure> {
         let request = v1::GetRunRequest { run_id: id.counter() };
-        let run = self
-            .coordinators
-            .call(FIRST_ANSWER_MAX, |mut client| async move { client.get_run(request).await });
+        let run =
+            self.coordinators.call(FIRST_ANSWER_MAX, &request, async |mut client, request| {
+                client.get_run(request).await
+            });
         run.await.map_err(|status| match status.code() {
             tonic::Code::NotFound => Failure::usage(format!(
                 "{id} is not known here\n  hint: `stead runs` lists the runs"

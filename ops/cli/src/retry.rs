@@ -28,10 +28,10 @@ pub async fn run(args: args::Retry) -> Result<Ended, Failure> {
         }
         let request_id = steading_base::uuid();
         let request = v1::RetryRunRequest { run_id: id.counter(), request_id };
-        let retried = reach.coordinators.call(FIRST_ANSWER_MAX, |mut client| {
-            let request = request.clone();
-            async move { client.retry_run(request).await }
-        });
+        let retried =
+            reach.coordinators.call(FIRST_ANSWER_MAX, &request, async |mut client, request| {
+                client.retry_run(request).await
+            });
         retried.await.map_err(|status| match status.code() {
             tonic::Code::FailedPrecondition => Failure::usage(status.message()),
             _ => failure("retry the run", status),

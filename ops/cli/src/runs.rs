@@ -44,10 +44,10 @@ async fn list(reach: &Reach, args: &args::Runs) -> Result<Vec<v1::Run>, Failure>
             page_size: args.limit,
             page_token,
         };
-        let page = reach.coordinators.call(FIRST_ANSWER_MAX, |mut client| {
-            let request = request.clone();
-            async move { client.list_runs(request).await }
-        });
+        let page =
+            reach.coordinators.call(FIRST_ANSWER_MAX, &request, async |mut client, request| {
+                client.list_runs(request).await
+            });
         let page = page.await.map_err(|status| failure("list the runs", status))?;
         runs.extend(page.runs);
         if runs.len() >= limit || page.next_page_token.is_empty() {

@@ -193,10 +193,8 @@ pub async fn submit(
     request: &v1::SubmitRequest,
     bound: Duration,
 ) -> Result<RunId, Failure> {
-    let submitted = coordinators.call(bound, |mut client| {
-        let request = request.clone();
-        async move { client.submit(request).await }
-    });
+    let submitted =
+        coordinators.call(bound, request, async |mut client, request| client.submit(request).await);
     match submitted.await {
         Ok(response) => Ok(RunId::from_counter(response.run_id)),
         Err(status) if status.code() == tonic::Code::InvalidArgument => {

@@ -194,10 +194,7 @@ async fn record(
     };
     match host
         .agents
-        .call(|mut client| {
-            let request = request.clone();
-            async move { client.record_artifact(request).await }
-        })
+        .call(&request, async |mut client, request| client.record_artifact(request).await)
         .await
     {
         Ok(_) => Ok(artifact),
@@ -292,7 +289,7 @@ async fn list(host: &mut Host<'_>) -> Result<Vec<v1::Artifact>, StepEnd> {
     let request = v1::ListRunArtifactsRequest { lease: Some(host.lease) };
     let listed = host
         .agents
-        .call(|mut client| async move { client.list_run_artifacts(request).await })
+        .call(&request, async |mut client, request| client.list_run_artifacts(request).await)
         .await;
     let failed = |status: tonic::Status| {
         cache_end(&format!("artifacts cannot be listed: {}", status.message()))

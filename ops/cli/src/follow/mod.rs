@@ -178,10 +178,8 @@ pub async fn cancel(coordinators: &Coordinators, run: RunId, reason: &str) -> Re
     let request_id = steading_base::uuid();
     let request =
         v1::CancelRunRequest { run_id: run.counter(), request_id, reason: reason.to_owned() };
-    let cancelled = coordinators.call(AWAY_MAX, |mut client| {
-        let request = request.clone();
-        async move { client.cancel_run(request).await }
-    });
+    let cancelled = coordinators
+        .call(AWAY_MAX, &request, async |mut client, request| client.cancel_run(request).await);
     cancelled.await.map_err(|status| match status.code() {
         // It has ended.
         tonic::Code::FailedPrecondition => Failure::usage(status.message()),
