@@ -183,15 +183,7 @@ where
 
 /// `90s`, `30m`, `2h`.
 fn duration_ms(text: &str) -> Option<u64> {
-    let (number, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    let number: u64 = number.parse().ok()?;
-    let seconds = match unit {
-        "s" => 1,
-        "m" => 60,
-        "h" => 3_600,
-        _ => return None,
-    };
-    number.checked_mul(seconds * 1_000)
+    steading_model::duration_s(text)?.checked_mul(1_000)
 }
 
 fn word(state: State) -> &'static str {

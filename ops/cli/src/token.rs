@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use steading_base::since_epoch;
-use steading_model::Timestamp;
+use steading_model::{Timestamp, duration_s};
 use steading_proto::v1;
 use steading_proto::v1::identities_client::IdentitiesClient;
 use tonic::transport::Channel;
@@ -172,16 +172,7 @@ fn keys(count: u32) -> String {
 /// Reads `90s`, `15m`, `12h` or `7d`.
 fn duration(text: &str) -> Result<Duration, Failure> {
     let wrong = || Failure::usage(format!("`{text}` is no duration\n  hint: write 15m, 12h or 7d"));
-    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let unit = match &text[digits.len()..] {
-        "s" => 1,
-        "m" => 60,
-        "h" => 3_600,
-        "d" => 86_400,
-        _ => return Err(wrong()),
-    };
-    let count: u64 = digits.parse().map_err(|_| wrong())?;
-    let seconds = count.checked_mul(unit).filter(|seconds| *seconds > 0).ok_or_else(wrong)?;
+    let seconds = duration_s(text).filter(|seconds| *seconds > 0).ok_or_else(wrong)?;
     Ok(Duration::from_secs(seconds))
 }
 

@@ -18,7 +18,7 @@ pub use digest::{Digest, DigestFunction, ParseDigestError};
 pub use ids::{AgentId, Epoch, Incarnation, JobId, ParseIdError, ReplicaId, RunId};
 pub use name::{ParseNameError, Principal, ProjectName, RequestId};
 pub use spiffe::{ParseSpiffeError, Role, SpiffeId};
-pub use time::Timestamp;
+pub use time::{Timestamp, duration_s};
 pub use work::{
     Conclusion, FailureClass, ParseConclusionError, Provisioning, Resources, Spot, StepCounts, Work,
 };

@@ -50,6 +50,14 @@ impl Timestamp {
     }
 }
 
+/// The seconds of `90s`, `15m`, `12h` or `7d`; none of any other text, and of too many.
+pub fn duration_s(text: &str) -> Option<u64> {
+    let units = [('s', 1), ('m', 60), ('h', 3_600), ('d', 86_400)];
+    let (count, seconds) =
+        units.into_iter().find_map(|(unit, seconds)| Some((text.strip_suffix(unit)?, seconds)))?;
+    count.parse::<u64>().ok()?.checked_mul(seconds)
+}
+
 impl fmt::Display for Timestamp {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{:03}s", self.0 / 1000, self.0 % 1000)

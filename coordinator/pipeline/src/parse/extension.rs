@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use steading_model::duration_s;
 use steading_model::limits::PRIORITY_MAX;
 use steading_model::{Resources, Spot};
 
@@ -111,7 +112,7 @@ fn spot(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<Spot> {
 
 fn deadline_ms(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<u64> {
     let node = fields.get("deadline")?;
-    let seconds = node.text().as_deref().and_then(duration_s);
+    let seconds = node.text().as_deref().and_then(duration_s).filter(|&seconds| seconds > 0);
     let ms = seconds.and_then(|seconds| seconds.checked_mul(1_000));
     if ms.is_none() {
         reader.error(node.place, "`deadline` is a time: `30m`, `24h` or `7d`");
@@ -291,23 +292,11 @@ fn network(reader: &mut Reader<'_>, node: &Node) -> Option<u64> {
     }
     let fields = reader.fields(node, "`network`", &["max-age"], &[])?;
     let age = fields.get("max-age")?;
-    let seconds = age.text().as_deref().and_then(duration_s);
+    let seconds = age.text().as_deref().and_then(duration_s).filter(|&seconds| seconds > 0);
     if seconds.is_none() {
         reader.error(age.place, "`max-age` is a time: `30m`, `24h` or `7d`");
     }
     seconds
-}
-
-fn duration_s(text: &str) -> Option<u64> {
-    let unit = text.chars().last()?;
-    let seconds = match unit {
-        's' => 1,
-        'm' => 60,
-        'h' => 3_600,
-        'd' => 24 * 3_600,
-        _ => return None,
-    };
-    text.strip_suffix(unit)?.parse::<u64>().ok()?.checked_mul(seconds).filter(|&s| s > 0)
 }
 
 /// Checks what a cached step may not do, once it is known which steps are cached.
