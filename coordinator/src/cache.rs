@@ -1,47 +1,33 @@
 //! A small cache bounded by weight, least recently used out first.
 
-use std::collections::BTreeMap;
+use std::hash::Hash;
 
+use lru::LruCache;
 use parking_lot::Mutex;
 
 /// Values by key. Shared; every call is short.
 #[derive(Debug)]
-pub(crate) struct Cache<K, V> {
+pub(crate) struct Cache<K: Hash + Eq, V> {
     inner: Mutex<Inner<K, V>>,
     weight_max: usize,
 }
 
 #[derive(Debug)]
-struct Inner<K, V> {
-    entries: BTreeMap<K, Entry<V>>,
-    by_use: BTreeMap<u64, K>,
-    uses: u64,
-    weight: usize,
+struct Inner<K: Hash + Eq, V> {
+    /// Each value with its weight.
+    entries: LruCache<K, (V, usize)>,
+    /// Of all weights.
+    sum: usize,
 }
 
-#[derive(Debug)]
-struct Entry<V> {
-    value: V,
-    used: u64,
-    weight: usize,
-}
-
-impl<K: Ord + Copy, V: Clone> Cache<K, V> {
+impl<K: Hash + Eq, V: Clone> Cache<K, V> {
     /// Holds values whose weights sum up to `weight_max` at most.
     pub(crate) fn new(weight_max: usize) -> Self {
-        let inner = Inner { entries: BTreeMap::new(), by_use: BTreeMap::new(), uses: 0, weight: 0 };
-        Self { inner: Mutex::new(inner), weight_max }
+        Self { inner: Mutex::new(Inner { entries: LruCache::unbounded(), sum: 0 }), weight_max }
     }
 
     pub(crate) fn get(&self, key: &K) -> Option<V> {
-        let mut guard = self.inner.lock();
-        let inner = &mut *guard;
-        let entry = inner.entries.get_mut(key)?;
-        inner.uses += 1;
-        inner.by_use.remove(&entry.used);
-        inner.by_use.insert(inner.uses, *key);
-        entry.used = inner.uses;
-        Some(entry.value.clone())
+        self.inner.lock().entries.get(key).map(|(value, _)| value.clone())
     }
 
     /// What weighs more than the cache holds is not kept.
@@ -49,28 +35,13 @@ impl<K: Ord + Copy, V: Clone> Cache<K, V> {
         if weight > self.weight_max {
             return;
         }
-        let mut inner = self.inner.lock();
-        inner.remove(&key);
-        inner.uses += 1;
-        let used = inner.uses;
-        inner.by_use.insert(used, key);
-        inner.weight += weight;
-        inner.entries.insert(key, Entry { value, used, weight });
-        while inner.weight > self.weight_max {
-            let Some((_, oldest)) = inner.by_use.first_key_value() else {
-                break;
-            };
-            let oldest = *oldest;
-            inner.remove(&oldest);
-        }
-    }
-}
-
-impl<K: Ord + Copy, V> Inner<K, V> {
-    fn remove(&mut self, key: &K) {
-        if let Some(entry) = self.entries.remove(key) {
-            self.by_use.remove(&entry.used);
-            self.weight -= entry.weight;
+        let Inner { entries, sum } = &mut *self.inner.lock();
+        *sum += weight;
+        *sum -= entries.put(key, (value, weight)).map_or(0, |(_, replaced)| replaced);
+        while *sum > self.weight_max
+            && let Some((_, (_, oldest))) = entries.pop_lru()
+        {
+            *sum -= oldest;
         }
     }
 }
