@@ -11,7 +11,6 @@ use steading_pipeline::job::CacheSpec;
 use tokio_util::sync::CancellationToken;
 
 use super::Host;
-use super::effects::Written;
 use super::of_the_run::variables_of_the_run;
 use super::output::StepOutput;
 use super::state::JobState;
@@ -155,7 +154,7 @@ fn tell(host: &mut Host<'_>, ran: &Ran, output: &mut StepOutput) {
     }
 }
 
-fn ended(ran: Ran, given: &Given<'_>) -> (StepEnd, Written) {
+fn ended(ran: Ran, given: &Given<'_>) -> (StepEnd, SideEffects) {
     let mut end = end_of(ran.exit, given.timeout);
     if let Some(failure) = ran.failure {
         let exit = end.exit;
@@ -164,8 +163,7 @@ fn ended(ran: Ran, given: &Given<'_>) -> (StepEnd, Written) {
     end.cached = ran.cached;
     end.action = ran.action.to_string();
     end.undeclared = ran.undeclared;
-    let SideEffects { output, env, path, state, summary } = ran.effects;
-    (end, Written { env, output, path, state, summary })
+    (end, ran.effects)
 }
 
 /// The working directory within the workspace, also where it was written absolute.

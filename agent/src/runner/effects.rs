@@ -6,17 +6,8 @@ use std::io;
 use steading_model::limits::SUMMARY_BYTES_MAX;
 
 use super::files::{parse_entries, prepend_path};
+use crate::cached::SideEffects;
 use crate::workspace::Workspace;
-
-/// The files of one step, as it left them.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Written {
-    pub(super) env: Vec<u8>,
-    pub(super) output: Vec<u8>,
-    pub(super) path: Vec<u8>,
-    pub(super) state: Vec<u8>,
-    pub(super) summary: Vec<u8>,
-}
 
 /// Variable, name in the `github` context and name of the file.
 pub(super) const FILES: [(&str, &str, &str); 5] = [
@@ -27,31 +18,29 @@ pub(super) const FILES: [(&str, &str, &str); 5] = [
     ("GITHUB_STEP_SUMMARY", "step_summary", "step_summary"),
 ];
 
-impl Written {
-    /// Makes the empty files.
-    pub(super) fn prepare(workspace: &Workspace) -> io::Result<()> {
-        for (_, _, file) in FILES {
-            workspace.put_shared(&workspace.step_file(file), b"", true)?;
-        }
-        Ok(())
+/// Makes the empty files.
+pub(super) fn prepare_files(workspace: &Workspace) -> io::Result<()> {
+    for (_, _, file) in FILES {
+        workspace.put_shared(&workspace.step_file(file), b"", true)?;
     }
-
-    /// Takes what the step left in them.
-    pub(super) fn collect(workspace: &Workspace) -> io::Result<Self> {
-        let take = |name: &str| workspace.take_shared(&workspace.step_file(name));
-        let written = Self {
-            env: take("set_env")?,
-            output: take("set_output")?,
-            path: take("add_path")?,
-            state: take("save_state")?,
-            summary: take("step_summary")?,
-        };
-        workspace.end_step(FILES.iter().map(|(_, _, file)| *file));
-        Ok(written)
-    }
+    Ok(())
 }
 
-/// The same, understood.
+/// Takes what the step left in them.
+pub(super) fn collect_files(workspace: &Workspace) -> io::Result<SideEffects> {
+    let take = |name: &str| workspace.take_shared(&workspace.step_file(name));
+    let written = SideEffects {
+        env: take("set_env")?,
+        output: take("set_output")?,
+        path: take("add_path")?,
+        state: take("save_state")?,
+        summary: take("step_summary")?,
+    };
+    workspace.end_step(FILES.iter().map(|(_, _, file)| *file));
+    Ok(written)
+}
+
+/// What the files say, understood.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Effects {
     pub(super) env: Vec<(String, String)>,
@@ -68,7 +57,7 @@ pub(super) struct Effects {
 }
 
 impl Effects {
-    pub(super) fn read(written: &Written) -> Self {
+    pub(super) fn read(written: &SideEffects) -> Self {
         let mut effects = Self { path: text(&written.path), ..Self::default() };
         effects.env = effects.entries("GITHUB_ENV", &written.env);
         effects.output = effects.entries("GITHUB_OUTPUT", &written.output);

@@ -10,7 +10,7 @@ use steading_pipeline::job::{StepKind, StepSpec, Text};
 use tokio_util::sync::CancellationToken;
 
 use super::cached::run_cached;
-use super::effects::{Effects, Written};
+use super::effects::{Effects, collect_files, prepare_files};
 use super::end::out_of_memory;
 pub(super) use super::end::{StepEnd, end_of};
 use super::image::Image;
@@ -19,6 +19,7 @@ use super::output::StepOutput;
 use super::shell::Shell;
 use super::state::{JobState, path_text};
 use super::{Host, builtin, image};
+use crate::cached::SideEffects;
 use crate::cached::in_any_run;
 use crate::process::{Command, Exit, SupervisorError};
 use crate::results;
@@ -153,7 +154,7 @@ pub(super) async fn execute(
     };
     let (mut end, written) = match done {
         Ok((end, written)) => (end, written),
-        Err(end) => (end, Written::default()),
+        Err(end) => (end, SideEffects::default()),
     };
     if end.outcome == Conclusion::Failure {
         match end.exit.filter(|exit| !exit.succeeded()) {
@@ -303,7 +304,7 @@ pub(super) fn evaluate_with(
 
 /// What executing gives: the end so far and the files that the step left, or an end
 /// of which nothing is left.
-pub(super) type Executed = Result<(StepEnd, Written), StepEnd>;
+pub(super) type Executed = Result<(StepEnd, SideEffects), StepEnd>;
 
 /// Runs a built-in action. What it does here and now comes to its end, also when the step has
 /// ended: the workspace is not free before.
@@ -427,7 +428,7 @@ pub(super) async fn run_under(
     output: &mut StepOutput,
     cancel: &CancellationToken,
 ) -> Executed {
-    Written::prepare(state.workspace)
+    prepare_files(state.workspace)
         .map_err(|error| not_done("the step's files cannot be made", error))?;
     let timeout = command.timeout;
     let end = match supervisor.run(command, output, cancel).await {
@@ -441,7 +442,7 @@ pub(super) async fn run_under(
             });
         }
     };
-    let written = Written::collect(state.workspace)
+    let written = collect_files(state.workspace)
         .map_err(|error| not_done("the step's files cannot be read", error))?;
     Ok((end, written))
 }

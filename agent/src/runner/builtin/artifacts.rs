@@ -17,11 +17,11 @@ use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
 use super::super::Host;
-use super::super::effects::Written;
 use super::super::output::StepOutput;
 use super::super::state::JobState;
 use super::super::step::{Executed, StepEnd};
 use super::{flag, input};
+use crate::cached::SideEffects;
 use crate::results::{artifact_of, id_of, one_file};
 use crate::workspace::leaves_workspace;
 use chosen::{Chosen, ChosenError};
@@ -160,7 +160,7 @@ async fn keep(
         ("artifact-url".to_owned(), url),
         ("artifact-digest".to_owned(), taken.root.hash_hex()),
     ]);
-    Ok((end, Written::default()))
+    Ok((end, SideEffects::default()))
 }
 
 /// Refuses what the original refuses, so that whoever downloads it can write it.
@@ -220,7 +220,7 @@ fn no_files(
         "ignore" => output.line(&text),
         _ => output.warning(&text),
     }
-    Ok((StepEnd::new(Conclusion::Success, ""), Written::default()))
+    Ok((StepEnd::new(Conclusion::Success, ""), SideEffects::default()))
 }
 
 pub(super) async fn download(
@@ -281,7 +281,7 @@ pub(super) async fn download(
     }
     let mut end = StepEnd::new(Conclusion::Success, "");
     end.outputs.insert("download-path".to_owned(), dest.to_string_lossy().into_owned());
-    Ok((end, Written::default()))
+    Ok((end, SideEffects::default()))
 }
 
 /// The artifacts of this run.

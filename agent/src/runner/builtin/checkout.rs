@@ -19,10 +19,10 @@ use steading_model::{Conclusion, Digest, FailureClass};
 use tokio_util::sync::CancellationToken;
 
 use super::super::Host;
-use super::super::effects::Written;
 use super::super::output::StepOutput;
 use super::super::state::{JobState, path_text};
 use super::super::step::{Executed, StepEnd};
+use crate::cached::SideEffects;
 use crate::workspace::leaves_workspace;
 use inputs::{Checkout, config, leaves};
 
@@ -50,7 +50,7 @@ pub(super) async fn run(
             true => leaves(&checkout.inside),
             false => StepEnd::failure(format!("the folder cannot be made: {error}")),
         })?;
-        return Ok((end, Written::default()));
+        return Ok((end, SideEffects::default()));
     }
     match put(state, host, &checkout, output).await {
         // What somebody removed behind the store's back is brought anew.
@@ -66,7 +66,7 @@ pub(super) async fn run(
         let value = state.github_member(member).unwrap_or_default();
         end.outputs.insert(name.to_owned(), value);
     }
-    Ok((end, Written::default()))
+    Ok((end, SideEffects::default()))
 }
 
 /// Lets git do what is left to do, once [`run`] went well.
@@ -81,7 +81,7 @@ pub(super) async fn run_programs(
     let checkout = Checkout::read(state, with)?;
     let outputs = programs::run(state, host, &checkout, output, limits).await?;
     end.outputs.extend(outputs);
-    Ok((end, Written::default()))
+    Ok((end, SideEffects::default()))
 }
 
 async fn put(

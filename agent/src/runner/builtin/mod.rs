@@ -11,10 +11,10 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 use super::Host;
-use super::effects::Written;
 use super::output::StepOutput;
 use super::state::JobState;
 use super::step::{Executed, StepEnd};
+use crate::cached::SideEffects;
 use steading_model::FailureClass;
 
 /// The inputs that each has, in the newest release.
@@ -172,7 +172,7 @@ pub(super) async fn run_programs(
     with: &BTreeMap<String, String>,
     output: &mut StepOutput,
     limits: (Option<Duration>, &CancellationToken),
-    (end, written): (StepEnd, Written),
+    (end, written): (StepEnd, SideEffects),
 ) -> Executed {
     match name_of(uses).as_str() {
         "actions/checkout" => checkout::run_programs(state, host, with, output, limits, end).await,

@@ -2,8 +2,9 @@
 
 use Stream::{Err, Out};
 
-use super::super::effects::{Effects, Written};
+use super::super::effects::Effects;
 use super::*;
+use crate::cached::SideEffects;
 
 #[test]
 fn output_follows_a_table() {
@@ -36,7 +37,8 @@ fn variables_are_set_by_output_only_where_that_is_allowed() {
         let told: Vec<&str> = said.annotations.iter().map(|told| told.level.as_str()).collect();
         assert_eq!((said.errors.is_empty(), said.path.len()), (allowed, 2 * usize::from(allowed)));
         assert_eq!(told, if allowed { ["warning"] } else { ["error"] });
-        let mut effects = Effects::read(&Written { path: b"/c\n".into(), ..Written::default() });
+        let mut effects =
+            Effects::read(&SideEffects { path: b"/c\n".into(), ..SideEffects::default() });
         effects.add_unsecure(said.env, said.path);
         let mut path = Vec::new();
         effects.prepend_to(&mut path);
