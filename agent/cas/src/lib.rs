@@ -25,7 +25,7 @@ pub use blobs::{Blobs, BlobsError, FetchedTree, held_tree};
 pub use dir::{Dir, Kind, Usage, remove_tree, usage};
 pub use front::Front;
 pub use holes::Solid;
-pub use mounts::detach_below;
+pub use mounts::{detach_below, mounts_below};
 pub use origin::{Listed, Origin, OriginError};
 pub use remote::{MESSAGE_BYTES_MAX, RemoteBlobs};
 pub use store::{BlobWriter, Named, Pin, STREAM_BYTES_MIN, Store, StoreError, StoreOptions};

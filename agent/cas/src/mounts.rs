@@ -35,21 +35,32 @@ pub fn detach_below(folder: &Path) -> io::Result<()> {
     }
 }
 
-/// Detaches what is mounted at a name in a folder and below it; the empty name is all below.
-pub(crate) fn detach(folder: impl AsFd, name: &OsStr) -> io::Result<()> {
+/// Mount points strictly below `folder`, parents first.
+///
+/// # Errors
+///
+/// The kernel's list cannot be read.
+pub fn mounts_below(folder: &Path) -> io::Result<Vec<PathBuf>> {
     // Of this thread, which may have a mount namespace of its own.
     let mounts = std::fs::read("/proc/thread-self/mountinfo")?;
-    let place = PathBuf::from(nix::fcntl::readlink(place_of(&folder).as_str())?);
     let mut below: Vec<PathBuf> = mounts
         .split(|byte| *byte == b'\n')
         .filter_map(|line| line.split(|byte| *byte == b' ').nth(4))
-        .filter_map(|point| Some(unescape(point).strip_prefix(&place).ok()?.to_owned()))
-        .filter(|point| !point.as_os_str().is_empty() && point.starts_with(name))
+        .map(unescape)
+        .filter(|point| point.starts_with(folder) && point != folder)
         .collect();
-    // What is mounted within another mount goes with that one.
     below.sort();
-    for point in below {
-        match detach_one(&folder, &point) {
+    Ok(below)
+}
+
+/// Detaches what is mounted at a name in a folder and below it; the empty name is all below.
+pub(crate) fn detach(folder: impl AsFd, name: &OsStr) -> io::Result<()> {
+    let place = PathBuf::from(nix::fcntl::readlink(place_of(&folder).as_str())?);
+    let below = mounts_below(&place)?;
+    let below = below.iter().filter_map(|point| point.strip_prefix(&place).ok());
+    // What is mounted within another mount goes with that one.
+    for point in below.filter(|point| point.starts_with(name)) {
+        match detach_one(&folder, point) {
             // Gone already; the second is what `umount` says of a folder that is no mount.
             Ok(()) | Err(Errno::ENOENT | Errno::EINVAL) => (),
             Err(source) => {

@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::Read as _;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 use steading_cas::Kind;
 use steading_cas::name::text_of;
 
 use super::path::JobPath;
+use super::platform::normal;
 use super::said::Names;
 use crate::workspace::Workspace;
 
@@ -102,14 +103,6 @@ impl Left {
 
 /// The job's file that a link of this folder leads to.
 fn linked(workspace: &Workspace, folder: &Path, link: &Path) -> Option<File> {
-    let mut at = folder.to_owned();
-    for part in fs::read_link(link).ok()?.components() {
-        match part {
-            Component::ParentDir => drop(at.pop()),
-            Component::CurDir => (),
-            // An absolute one begins anew.
-            part => at.push(part),
-        }
-    }
+    let at = normal(&folder.join(fs::read_link(link).ok()?));
     workspace.folder(at.parent()?).ok()?.file(Path::new(at.file_name()?)).ok()
 }

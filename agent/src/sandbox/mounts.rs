@@ -12,6 +12,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::stat::Mode;
 use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::unistd::pivot_root;
+use steading_cas::mounts_below;
 
 use super::{Bind, Cover, SandboxError};
 
@@ -85,7 +86,7 @@ pub(super) fn bind(root: &Path, bind: &Bind) -> Result<(), SandboxError> {
         .map_err(at("cannot show", source))?;
     restrict(&target, bind.writable)?;
     if about.is_dir() {
-        for below in mounts_below(&target)? {
+        for below in mounts_below(&target).map_err(io_at("cannot list mounts in", &target))? {
             restrict(&below, bind.writable)?;
         }
     }
@@ -145,29 +146,6 @@ fn restrict(target: &Path, writable: bool) -> Result<(), SandboxError> {
         }
     }
     mount(NONE, target, NONE, flags, NONE).map_err(at("cannot restrict", target))
-}
-
-/// Mount points strictly below `folder`, parents first.
-fn mounts_below(folder: &Path) -> Result<Vec<PathBuf>, SandboxError> {
-    let path = "/proc/self/mountinfo";
-    let text = fs::read_to_string(path).map_err(io_at("cannot read", Path::new(path)))?;
-    let mut below: Vec<PathBuf> = text
-        .lines()
-        .filter_map(|line| line.split(' ').nth(4))
-        .map(unescape)
-        .filter(|point| point.starts_with(folder) && point != folder)
-        .collect();
-    below.sort();
-    Ok(below)
-}
-
-/// `mountinfo` writes space, tab, newline and backslash in octal.
-fn unescape(text: &str) -> PathBuf {
-    let mut out = text.to_owned();
-    for (code, character) in [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")] {
-        out = out.replace(code, character);
-    }
-    PathBuf::from(out)
 }
 
 /// Makes `root` the root, and the outside unreachable.

@@ -64,7 +64,7 @@ fn is_settled(link: &Path) -> bool {
     false
 }
 
-/// Without `.` and `..`.
+/// Without `.` and `..`, by its words alone.
 pub(crate) fn normal(path: &Path) -> PathBuf {
     let mut out = PathBuf::new();
     for part in path.components() {

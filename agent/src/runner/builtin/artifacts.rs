@@ -4,7 +4,7 @@ mod chosen;
 mod merge;
 
 use std::collections::BTreeMap;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 use steading_base::blocking;
 use steading_cas::Blobs;
@@ -22,6 +22,7 @@ use super::super::state::JobState;
 use super::super::step::{Executed, StepEnd};
 use super::{flag, input};
 use crate::cached::SideEffects;
+use crate::cached::platform::normal;
 use crate::results::{artifact_of, id_of, one_file};
 use crate::workspace::leaves_workspace;
 use chosen::{Chosen, ChosenError};
@@ -429,19 +430,6 @@ fn not_opened(action: &str, folder: &str, error: &std::io::Error) -> StepEnd {
 
 fn cache_end(message: &str) -> StepEnd {
     StepEnd { class: Some(FailureClass::Cache), ..StepEnd::failure(message) }
-}
-
-/// The path without `.` and `..`, by its words alone.
-fn normal(path: &Path) -> PathBuf {
-    let mut out = PathBuf::new();
-    for component in path.components() {
-        match component {
-            Component::CurDir => (),
-            Component::ParentDir => drop(out.pop()),
-            other => out.push(other),
-        }
-    }
-    out
 }
 
 #[cfg(test)]
