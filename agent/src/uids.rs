@@ -1,11 +1,12 @@
 //! Ranges of user ids for jobs, of which no two agents of a machine use the same: jobs of
 //! two agents under one uid could signal and read each other.
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::fs::{DirBuilder, File};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::Path;
 
 use anyhow::Context as _;
+use steading_base::try_lock;
 
 use crate::sandbox::{OUTER_ABOVE_JOB, OUTER_ID};
 
@@ -111,15 +112,7 @@ impl Uids {
 /// None: another one holds it.
 fn lock(dir: &Path, range: u32) -> anyhow::Result<Option<File>> {
     let path = dir.join((range * RANGE).to_string());
-    let file = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(&path);
-    let file = file.with_context(|| format!("cannot write `{}`", path.display()))?;
-    match file.try_lock() {
-        Ok(()) => Ok(Some(file)),
-        Err(fs::TryLockError::WouldBlock) => Ok(None),
-        Err(fs::TryLockError::Error(error)) => {
-            Err(error).with_context(|| format!("cannot lock `{}`", path.display()))
-        }
-    }
+    try_lock(&path, 0o600).with_context(|| format!("cannot lock `{}`", path.display()))
 }
 
 #[cfg(test)]

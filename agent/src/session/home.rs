@@ -1,12 +1,13 @@
 //! The agent's folder, and what an earlier incarnation left of it.
 
-use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
+use std::fs::{self, DirBuilder, File, Permissions};
 use std::ops::Range;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 use nix::unistd::Pid;
+use steading_base::try_lock;
 use steading_cas::remove_tree;
 
 use super::leftovers::Marks;
@@ -138,23 +139,13 @@ fn check_passable(work: &Path) -> anyhow::Result<()> {
 }
 
 fn lock(path: &Path) -> anyhow::Result<File> {
-    let file = OpenOptions::new()
-        .create(true)
-        .truncate(false)
-        .write(true)
-        .mode(0o600)
-        .open(path)
-        .with_context(|| format!("cannot write `{}`", path.display()))?;
-    match file.try_lock() {
-        Ok(()) => Ok(file),
-        Err(fs::TryLockError::WouldBlock) => anyhow::bail!(
+    let taken = try_lock(path, 0o600);
+    taken.with_context(|| format!("cannot lock `{}`", path.display()))?.with_context(|| {
+        format!(
             "`{}` is locked: another agent uses this data directory; stop it, or choose another",
             path.display()
-        ),
-        Err(fs::TryLockError::Error(error)) => {
-            Err(error).with_context(|| format!("cannot lock `{}`", path.display()))
-        }
-    }
+        )
+    })
 }
 
 /// Removes the folders of slots and logs, not what is worth keeping. A slot whose folder cannot

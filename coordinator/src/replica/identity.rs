@@ -1,7 +1,7 @@
 //! Who this replica is: `node.json`, written last when a replica is made, so
 //! that a directory without it holds nothing that was ever acknowledged.
 
-use std::fs::{File, TryLockError};
+use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -156,17 +156,8 @@ impl DirLock {
     pub fn take(dir: &Path) -> Result<Self, IdentityError> {
         RealFs.create_dir(dir).map_err(io_error("make", dir))?;
         let path = dir.join("LOCK");
-        let file = File::options()
-            .create(true)
-            .truncate(false)
-            .write(true)
-            .open(&path)
-            .map_err(io_error("open", &path))?;
-        match file.try_lock() {
-            Ok(()) => Ok(Self(file)),
-            Err(TryLockError::WouldBlock) => Err(IdentityError::Locked { path }),
-            Err(TryLockError::Error(error)) => Err(io_error("lock", &path)(error)),
-        }
+        let taken = steading_base::try_lock(&path, 0o666).map_err(io_error("lock", &path))?;
+        taken.map(Self).ok_or(IdentityError::Locked { path })
     }
 }
 

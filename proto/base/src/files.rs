@@ -1,7 +1,7 @@
-//! Files that are replaced in one piece: a reader sees all of the new bytes, or what was there
-//! before.
+//! Files that are locked, and files that are replaced in one piece: a reader sees all of the new
+//! bytes, or what was there before.
 
-use std::fs::{self, File};
+use std::fs::{self, File, TryLockError};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
@@ -36,6 +36,21 @@ pub fn replace_durably(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     file.sync_all()?;
     fs::rename(&new, path)?;
     File::open(folder_of(path))?.sync_all()
+}
+
+/// Opens the file, made with `mode` where it is not there, and locks it until it is closed, as it is
+/// when the process ends. None: another one holds it.
+///
+/// # Errors
+///
+/// What the file system says.
+pub fn try_lock(path: &Path, mode: u32) -> io::Result<Option<File>> {
+    let file = File::options().create(true).truncate(false).write(true).mode(mode).open(path)?;
+    match file.try_lock() {
+        Ok(()) => Ok(Some(file)),
+        Err(TryLockError::WouldBlock) => Ok(None),
+        Err(TryLockError::Error(error)) => Err(error),
+    }
 }
 
 fn folder_of(path: &Path) -> &Path {
