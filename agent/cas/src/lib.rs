@@ -28,5 +28,5 @@ pub use holes::Solid;
 pub use mounts::{detach_below, mounts_below};
 pub use origin::{Listed, Origin, OriginError};
 pub use remote::{MESSAGE_BYTES_MAX, RemoteBlobs};
-pub use store::{BlobWriter, Named, Pin, STREAM_BYTES_MIN, Store, StoreError, StoreOptions};
+pub use store::{BlobWriter, Named, Pin, Store, StoreError, StoreOptions};
 pub use witness::change_mark;

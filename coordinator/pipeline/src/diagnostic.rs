@@ -32,20 +32,6 @@ impl fmt::Display for Diagnostic {
     }
 }
 
-impl Diagnostic {
-    /// The line of `text` that is meant, and below it a caret; for terminals.
-    /// `None` where no such line is.
-    pub fn excerpt(&self, text: &str) -> Option<String> {
-        let index = usize::try_from(self.line).ok()?.checked_sub(1)?;
-        let line = text.lines().nth(index)?;
-        let before = usize::try_from(self.column).ok()?.saturating_sub(1);
-        // A tab stays a tab, so that the caret stands where the terminal puts the character.
-        let indent: String =
-            line.chars().take(before).map(|c| if c == '\t' { '\t' } else { ' ' }).collect();
-        Some(format!("{line}\n{indent}^"))
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -64,7 +50,5 @@ mod tests {
             diagnostic.to_string(),
             "ci.yml:2:3: unknown key `step` (did you mean `steps`?)"
         );
-        assert_eq!(diagnostic.excerpt("a:\n\tästep:\n").unwrap(), "\tästep:\n\t ^");
-        assert_eq!(diagnostic.excerpt("a:\n"), None);
     }
 }

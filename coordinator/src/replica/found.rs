@@ -14,7 +14,7 @@ use steading_core::{FEATURE_LEVEL, Proposal, State};
 use super::identity::{FIRST_REPLICA, Identity};
 use super::image::free_name;
 use super::membership::Membership;
-use super::open::StartError;
+use super::open::{StartError, io_error};
 use super::snapshot::{self, Header};
 use super::vfs::{RealFs, Vfs};
 use super::wal::{self, Position, Promise, Wal, WalOptions};
@@ -92,9 +92,4 @@ fn take_place(vfs: &dyn Vfs, new: &Path, dir: &Path) -> Result<Option<PathBuf>, 
     };
     vfs.sync_dir(parent).map_err(io_error(parent))?;
     Ok(set_aside)
-}
-
-/// For `map_err`: what could not be used.
-fn io_error(path: &Path) -> impl FnOnce(io::Error) -> StartError {
-    move |source| StartError::Io { path: path.to_owned(), source }
 }

@@ -297,6 +297,6 @@ fn reaches(recovered: &Recovered, held: Position, what: &'static str) -> Result<
 }
 
 /// For `map_err`: what could not be used.
-fn io_error(path: &Path) -> impl FnOnce(std::io::Error) -> StartError {
+pub(super) fn io_error(path: &Path) -> impl FnOnce(std::io::Error) -> StartError {
     move |source| StartError::Io { path: path.to_owned(), source }
 }

@@ -46,10 +46,6 @@ const EVICT_TO_PERCENT: u64 = 90;
 /// it orders evictions after a restart, for which a day is fine enough.
 const ACCESS_SAVE_S: i64 = 24 * 3600;
 
-/// Blobs of at least this many bytes are not read whole into memory by [`Store::get`]'s
-/// callers on the wire, but streamed.
-pub const STREAM_BYTES_MIN: u64 = 4 << 20;
-
 /// How long an eviction that could not make enough room stands for the next ones, where
 /// what must stay is found out by reading all of it. Nobody is warned more often either.
 const EVICT_PAUSE: Duration = Duration::from_secs(10);

@@ -98,10 +98,6 @@ fn a_writer_takes_only_what_was_named() {
     let mut writer = store.writer(BLAKE3, Some(other)).unwrap();
     writer.push(b"never").unwrap();
     assert!(matches!(writer.commit(), Err(StoreError::Mismatch { .. })));
-    assert!(matches!(
-        store.put_expected(BLAKE3, &other, b"never"),
-        Err(StoreError::Mismatch { .. })
-    ));
     assert!(!store.contains(BLAKE3, &other));
     assert_eq!(fs::read_dir(dir.path().join("tmp")).unwrap().count(), 0);
 }

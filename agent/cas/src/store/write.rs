@@ -59,24 +59,6 @@ impl Store {
         Ok(digests[0])
     }
 
-    /// Puts these bytes, if they are what the digest names.
-    ///
-    /// # Errors
-    ///
-    /// [`StoreError::Mismatch`] where they are not, else as [`Store::put`].
-    pub fn put_expected(
-        &self,
-        function: DigestFunction,
-        expected: &Digest,
-        bytes: &[u8],
-    ) -> Result<(), StoreError> {
-        let actual = digest_of(function, bytes);
-        if actual != *expected {
-            return Err(StoreError::Mismatch { expected: *expected, actual });
-        }
-        self.put_hashed(function, [(actual, bytes)])
-    }
-
     /// Puts several blobs; durable ones share one sync. The digests come in order.
     ///
     /// # Errors

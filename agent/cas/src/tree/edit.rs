@@ -163,20 +163,6 @@ fn select_below(
     (!chosen.entries.is_empty()).then_some(chosen)
 }
 
-/// [`select`] of a tree in the store, saved; with it the patterns that chose nothing.
-///
-/// # Errors
-///
-/// As [`load`] and [`save`].
-pub fn subset(
-    store: &Store,
-    root: &Digest,
-    patterns: &Patterns,
-) -> Result<(TreeSummary, Vec<String>), TreeError> {
-    let selection = select(&load(store, root)?, patterns);
-    Ok((save(store, &selection.folder)?, selection.unmatched))
-}
-
 /// Visits everything in a tree, folders before what is in them, in the order of names.
 ///
 /// # Errors

@@ -25,7 +25,7 @@ use crate::store::StoreError;
 
 pub use capture::{Capture, CaptureOptions, Modes, Refuse, capture, capture_in, snapshot_dir};
 pub(crate) use capture::{FileStamp, Wanted, read_link, unsupported};
-pub use edit::{Selection, load, merge, save, select, subset, walk};
+pub use edit::{Selection, load, merge, save, select, walk};
 pub use follow::{Eyes, Stopped, capture_file, capture_followed};
 pub(crate) use hashing::Hashing;
 pub use layer::{Change, apply_layer};

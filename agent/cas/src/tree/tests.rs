@@ -124,8 +124,9 @@ fn a_selection_names_the_patterns_that_chose_nothing() {
     fs::create_dir_all(farm.dir.path().join("empty")).unwrap();
     let whole = farm.capture(&["**"]);
     let patterns = Patterns::parse(&["src/*.c", "empty", "gone/*.o", "!src/never"]).unwrap();
-    let (chosen, unmatched) = subset(&farm.store, &whole.root, &patterns).unwrap();
-    assert_eq!(unmatched, ["gone/*.o"]);
+    let selection = select(&load(&farm.store, &whole.root).unwrap(), &patterns);
+    let chosen = save(&farm.store, &selection.folder).unwrap();
+    assert_eq!(selection.unmatched, ["gone/*.o"]);
     assert_eq!(farm.paths(&chosen.root), ["empty/", "src/", "src/a.c"]);
     // Choosing on disk and choosing from the tree are the same.
     let options = CaptureOptions {
@@ -136,7 +137,7 @@ fn a_selection_names_the_patterns_that_chose_nothing() {
         bytes_max: None,
     };
     let capture = capture(&farm.store, farm.dir.path(), &options).unwrap();
-    assert_eq!((capture.summary, capture.unmatched), (chosen, unmatched));
+    assert_eq!((capture.summary, capture.unmatched), (chosen, selection.unmatched));
 }
 
 #[test]
