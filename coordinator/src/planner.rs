@@ -14,7 +14,7 @@ use steading_core::{Concurrency, Job, NewJob, Outcome, Proposal, Rejection, Run,
 use steading_model::codec::Encode as _;
 use steading_model::limits::{
     GROUP_NAME_BYTES_MAX, JOB_ROW_BYTES_MAX, JOB_ROW_GROWTH_BYTES_MAX, JOBS_PER_PROPOSAL_MAX,
-    OUTCOME_MESSAGE_BYTES_MAX,
+    OUTCOME_MESSAGE_BYTES_MAX, head,
 };
 use steading_model::{Conclusion, Digest, DigestFunction, FailureClass, JobId, RunId, StepCounts};
 use steading_pipeline::job::EndedJob;
@@ -310,7 +310,7 @@ fn new_job(job: PlannedJob, spec: Option<Digest>) -> NewJob {
     NewJob {
         key: job.key,
         leg: job.leg,
-        name: cut(job.name, JOB_NAME_BYTES_MAX),
+        name: head(&job.name, JOB_NAME_BYTES_MAX).to_owned(),
         spec: spec.unwrap_or_else(no_spec),
         labels: job.labels,
         resources: job.resources,
@@ -346,7 +346,7 @@ fn concurrency(group: Group) -> Concurrency {
     if name.len() > GROUP_NAME_BYTES_MAX {
         let digest = steading_cas::hash::digest_of(DigestFunction::Blake3, name.as_bytes());
         let digest = format!("…{:.32}", digest.to_string());
-        name = cut(name, GROUP_NAME_BYTES_MAX - digest.len()) + &digest;
+        name = head(&name, GROUP_NAME_BYTES_MAX - digest.len()).to_owned() + &digest;
     }
     Concurrency { group: name, cancel_in_progress, queue_all }
 }
@@ -394,24 +394,13 @@ fn failed_plan(why: &str) -> Planned {
 }
 
 fn outcome(conclusion: Conclusion, class: Option<FailureClass>, message: String) -> Outcome {
-    let message = cut(message, OUTCOME_MESSAGE_BYTES_MAX);
+    let message = head(&message, OUTCOME_MESSAGE_BYTES_MAX).to_owned();
     Outcome { conclusion, class, result: None, counts: StepCounts::default(), message }
 }
 
 /// The digest of nothing: a job that never runs has no spec.
 fn no_spec() -> Digest {
     steading_cas::hash::digest_of(DigestFunction::Blake3, b"")
-}
-
-fn cut(mut text: String, max: usize) -> String {
-    if text.len() > max {
-        let mut end = max;
-        while !text.is_char_boundary(end) {
-            end -= 1;
-        }
-        text.truncate(end);
-    }
-    text
 }
 
 /// What the planner is told: the created keys, and of those whose legs have all ended

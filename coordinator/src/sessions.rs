@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use steading_core::Lease;
+use steading_model::limits::head;
 use steading_model::{AgentId, Incarnation};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
@@ -213,9 +214,7 @@ impl Session {
                 entry.rests_until = Some(now + rest);
                 entry.declined += 1;
             }
-            let end =
-                (0..=REASON_BYTES_MAX.min(reason.len())).rfind(|at| reason.is_char_boundary(*at));
-            entry.reason = reason[..end.unwrap_or(0)].to_owned();
+            entry.reason = head(reason, REASON_BYTES_MAX).to_owned();
         });
     }
 

@@ -3,6 +3,7 @@
 
 use std::path::PathBuf;
 
+use steading_model::limits::head;
 use steading_pipeline::job::Annotation;
 
 use super::commands::{Command, Commands, Lines, Piece, is_command_name};
@@ -340,7 +341,7 @@ impl StepOutput {
         };
         // Before it is cut: half a secret is none that is known.
         mask_annotation(&mut annotation, &self.secrets);
-        cut(&mut annotation.message, ANNOTATION_BYTES_MAX);
+        annotation.message = head(&annotation.message, ANNOTATION_BYTES_MAX).to_owned();
         annotation
     }
 }
@@ -366,14 +367,6 @@ pub(super) fn mask_annotation(annotation: &mut Annotation, secrets: &Secrets) {
     let Annotation { message, title, file, .. } = annotation;
     for text in [Some(message), title.as_mut(), file.as_mut()].into_iter().flatten() {
         *text = secrets.mask(text);
-    }
-}
-
-/// Cuts a text to at most `max` bytes, between two characters.
-pub(super) fn cut(text: &mut String, max: usize) {
-    if text.len() > max {
-        let end = (0..=max).rev().find(|&end| text.is_char_boundary(end)).unwrap_or(0);
-        text.truncate(end);
     }
 }
 

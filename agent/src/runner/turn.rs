@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use steading_model::limits::head;
 use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::action::ActionReference;
 use steading_pipeline::expression::{Contexts, Status, Value};
@@ -9,7 +10,6 @@ use steading_pipeline::job::{StepKind, StepSpec, Text};
 use steading_proto::v1;
 use tokio_util::sync::CancellationToken;
 
-use super::output::cut;
 use super::state::{Condition, JobState};
 use super::step::{Call, Given, StepEnd, end_of, execute};
 use super::{Host, Job};
@@ -277,7 +277,7 @@ pub(super) fn name_of(state: &JobState<'_>, step: &StepSpec, given: Option<&Give
         StepKind::Wait { .. } | StepKind::Cancel { .. } => step.id.clone(),
     });
     name = state.secrets.mask(&name);
-    cut(&mut name, STEP_NAME_BYTES_MAX);
+    name.truncate(head(&name, STEP_NAME_BYTES_MAX).len());
     name
 }
 

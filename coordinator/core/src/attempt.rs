@@ -3,11 +3,12 @@
 
 use std::sync::Arc;
 
+use steading_model::limits::head;
 use steading_model::{Digest, JobId, Work};
 
 use crate::effect::Rejection;
 use crate::level::LEVEL_SECOND;
-use crate::limits::{ATTEMPTS_KEPT_MAX, cut};
+use crate::limits::ATTEMPTS_KEPT_MAX;
 use crate::proposal::{Lease, Outcome};
 use crate::rows::{EndedAttempt, Job, StaleResults};
 use crate::state::{State, Turn};
@@ -54,7 +55,8 @@ impl State {
         let row = EndedAttempt {
             agent: job.agent,
             class: outcome.and_then(|outcome| outcome.class),
-            message: outcome.map_or_else(String::new, |o| cut(&o.message, MESSAGE_BYTES_MAX)),
+            message: outcome
+                .map_or_else(String::new, |o| head(&o.message, MESSAGE_BYTES_MAX).to_owned()),
             started: job.started,
             ended: turn.now,
             result: outcome.and_then(|outcome| outcome.result).filter(|_| self.is_at(LEVEL_SECOND)),

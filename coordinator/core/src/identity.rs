@@ -12,12 +12,13 @@ use std::sync::Arc;
 use steading_model::codec::Encode as _;
 use steading_model::limits::{
     AUTHORITY_BYTES_MAX, CERTIFICATE_MS, NAME_BYTES_MAX, RETURN_MS, TOKEN_MS_MAX, TOKEN_USES_MAX,
+    head,
 };
 use steading_model::{Principal, Role, SpiffeId, Timestamp};
 
 use crate::effect::{Effect, Rejection};
 use crate::level::LEVEL_SECOND;
-use crate::limits::{AUTHORITIES_MAX, DENIED_MAX, MEMBERS_MAX, TOKENS_MAX, at_most, cut, one_more};
+use crate::limits::{AUTHORITIES_MAX, DENIED_MAX, MEMBERS_MAX, TOKENS_MAX, at_most, one_more};
 use crate::members::{Authority, Denial, Enrolled, Token};
 use crate::proposal::NewToken;
 use crate::state::{State, Turn};
@@ -261,7 +262,7 @@ impl State {
             return Ok(());
         }
         one_more("denials", self.denied.len(), DENIED_MAX)?;
-        let row = Denial { reason: cut(reason, REASON_BYTES_MAX), by, at: turn.now };
+        let row = Denial { reason: head(reason, REASON_BYTES_MAX).to_owned(), by, at: turn.now };
         self.denied.set(&subject, Some(Arc::new(row)));
         Ok(())
     }

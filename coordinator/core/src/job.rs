@@ -5,13 +5,13 @@ use std::sync::Arc;
 use steading_model::codec::Encode;
 use steading_model::limits::{
     JOB_ROW_BYTES_MAX, JOB_ROW_GROWTH_BYTES_MAX, LABELS_MAX, OUTCOME_MESSAGE_BYTES_MAX,
-    PRIORITY_MAX,
+    PRIORITY_MAX, head,
 };
 use steading_model::{Conclusion, FailureClass, JobId, RunId, StepCounts, Timestamp};
 
 use crate::effect::{Effect, Rejection};
 use crate::level::LEVEL_SECOND;
-use crate::limits::{at_most, cut};
+use crate::limits::at_most;
 use crate::proposal::{NewJob, Outcome};
 use crate::rows::{Job, JobStatus, Matrix, Member, Run};
 use crate::state::{State, Step, Turn};
@@ -77,7 +77,7 @@ impl State {
 
     /// Ends a job that has not ended. Its lease must be gone already.
     pub(crate) fn finish_job(&mut self, turn: &mut Turn, id: JobId, mut outcome: Outcome) {
-        outcome.message = cut(&outcome.message, OUTCOME_MESSAGE_BYTES_MAX);
+        outcome.message = head(&outcome.message, OUTCOME_MESSAGE_BYTES_MAX).to_owned();
         let Some(job) = self.job(id) else { return };
         let (run, definition) = (job.run, Arc::clone(&job.definition));
         let conclusion = outcome.conclusion;

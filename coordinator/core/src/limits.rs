@@ -62,12 +62,3 @@ pub(crate) fn at_most(what: &'static str, given: usize, max: usize) -> Result<()
 pub(crate) fn one_more(what: &'static str, there: usize, max: usize) -> Result<(), Rejection> {
     if there < max { Ok(()) } else { Err(Rejection::Full { what, max: max as u64 }) }
 }
-
-/// The longest head of the text that has at most so many bytes.
-pub(crate) fn cut(text: &str, bytes_max: usize) -> String {
-    let mut end = text.len().min(bytes_max);
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
-    text[..end].to_owned()
-}

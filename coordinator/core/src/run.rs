@@ -5,15 +5,13 @@ use std::sync::Arc;
 use steading_model::codec::Encode;
 use steading_model::limits::{
     CANCEL_REASON_BYTES_MAX, JOBS_PER_PROPOSAL_MAX, REQUEST_ID_TTL_MS, RUN_DEFINITION_BYTES_MAX,
-    RUNS_PER_RETIREMENT_MAX,
+    RUNS_PER_RETIREMENT_MAX, head,
 };
 use steading_model::{Conclusion, JobId, Principal, RunId, StepCounts, Timestamp};
 
 use crate::effect::{Effect, Rejection};
 use crate::level::LEVEL_SECOND;
-use crate::limits::{
-    JOBS_PER_RUN_MAX, REQUESTS_FORGOTTEN_MAX, ROWS_PER_RETIREMENT_MAX, at_most, cut,
-};
+use crate::limits::{JOBS_PER_RUN_MAX, REQUESTS_FORGOTTEN_MAX, ROWS_PER_RETIREMENT_MAX, at_most};
 use crate::proposal::{NewJob, NewRun, Request};
 use crate::rows::{Answered, Cancel, JobCounts, Member, Run};
 use crate::state::{State, Step, Turn};
@@ -165,7 +163,7 @@ impl State {
         let by_farm = principal.is_none();
         let cancel = Cancel {
             principal: principal.unwrap_or_else(|| run.definition.request.principal.clone()),
-            reason: cut(reason, CANCEL_REASON_BYTES_MAX),
+            reason: head(reason, CANCEL_REASON_BYTES_MAX).to_owned(),
             at: turn.now,
             by_farm,
         };

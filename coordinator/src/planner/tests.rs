@@ -22,7 +22,7 @@ fn a_large_plan_is_cut_between_keys() {
 
 #[test]
 fn a_name_is_cut_between_characters() {
-    assert_eq!(cut("häh".to_owned(), 2), "h");
-    assert_eq!(cut("häh".to_owned(), 3), "hä");
-    assert_eq!(cut("häh".to_owned(), 9), "häh");
+    assert_eq!(head("häh", 2), "h");
+    assert_eq!(head("häh", 3), "hä");
+    assert_eq!(head("häh", 9), "häh");
 }

@@ -199,3 +199,9 @@ pub const AUTHORITIES_MAX: usize = 64;
 
 /// Largest row of one CA, bytes: its certificate and the five above it.
 pub const AUTHORITY_BYTES_MAX: usize = 16 << 10;
+
+/// The longest head of the text that has at most so many bytes: it ends between two characters.
+pub fn head(text: &str, bytes_max: usize) -> &str {
+    let end = (0..=bytes_max.min(text.len())).rfind(|&end| text.is_char_boundary(end));
+    &text[..end.unwrap_or(0)]
+}

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use steading_model::limits::NAME_BYTES_MAX;
+use steading_model::limits::{NAME_BYTES_MAX, head};
 use steading_model::{Conclusion, Resources, Spot};
 
 use super::concurrency::Group;
@@ -138,11 +138,7 @@ impl<'a> Planner<'a> {
         let mut key = format!("{}{job}", self.within.keys);
         if key.len() > NAME_BYTES_MAX {
             let digest = blake3::hash(key.as_bytes()).to_hex();
-            let mut end = NAME_BYTES_MAX - KEY_DIGEST_DIGITS - 1;
-            while !key.is_char_boundary(end) {
-                end -= 1;
-            }
-            key.truncate(end);
+            key.truncate(head(&key, NAME_BYTES_MAX - KEY_DIGEST_DIGITS - 1).len());
             key.push('-');
             key.push_str(&digest[..KEY_DIGEST_DIGITS]);
         }
