@@ -2,11 +2,13 @@
 //! many slots are there only the leader knows, who adds that up, and proposes the sums now and then.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use chrono::NaiveDate;
+use parking_lot::Mutex;
 use serde_json::Number;
+use steading_base::now_ms;
 use steading_core::{LEVEL_SECOND, Proposal, SlotTime, State, month_of};
 use steading_model::{ProjectName, Timestamp};
 use steading_proto::v1;
@@ -17,7 +19,6 @@ use tonic::{Request, Response, Status};
 
 use crate::auth;
 use crate::config::Config;
-use crate::peers::now_ms;
 use crate::replica::Replica;
 use crate::sessions::Sessions;
 
@@ -147,12 +148,13 @@ impl CostsService {
             let elapsed = std::mem::replace(&mut sampled, Instant::now()).elapsed();
             let state = self.replica.view();
             if !self.replica.standing().borrow().leads || state.feature_level() < LEVEL_SECOND {
-                self.lock().clear();
+                self.unrecorded.lock().clear();
                 continue;
             }
             for agent in sessions.connected().into_iter().filter_map(|(id, _)| state.agent(id)) {
                 let slot_ms = u64::from(agent.definition.slots) * elapsed.as_millis() as u64;
-                *self.lock().entry(agent.definition.pool.clone()).or_default() += slot_ms;
+                *self.unrecorded.lock().entry(agent.definition.pool.clone()).or_default() +=
+                    slot_ms;
             }
             if recorded.elapsed() >= RECORD_PERIOD {
                 recorded = Instant::now();
@@ -164,17 +166,13 @@ impl CostsService {
 
     /// Proposes the sums once: where nobody knows what came of it, a second time might count them twice.
     async fn record(&self) {
-        let slot_ms_by_pool = std::mem::take(&mut *self.lock());
+        let slot_ms_by_pool = std::mem::take(&mut *self.unrecorded.lock());
         if !slot_ms_by_pool.is_empty()
             && let Err(error) =
                 self.replica.propose(Proposal::RecordSlots { slot_ms_by_pool }).await
         {
             tracing::debug!(%error, "some idle time is not counted");
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, u64>> {
-        self.unrecorded.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

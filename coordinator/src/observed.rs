@@ -2,11 +2,10 @@
 //! so that sums are right. No run, job, agent or project is named, however many there are.
 
 use metrics::{Unit, counter, describe_counter, describe_gauge, describe_histogram, histogram};
+use steading_base::now_ms;
 use steading_core::{JobStatus, State};
 use steading_model::{RunId, Timestamp};
 use steading_proto::tls::Identity;
-
-use crate::peers::now_ms;
 
 /// What is shown, for whoever reads it.
 pub fn describe() {

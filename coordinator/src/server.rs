@@ -13,6 +13,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use futures_util::StreamExt as _;
 use raft::eraftpb::Message;
+use steading_base::blocking;
 use steading_cas::{ActionCache, Store};
 use steading_proto::tls;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -84,7 +85,7 @@ impl Coordinator {
         let lock = DirLock::take(&config.data_dir).context("lock the data directory")?;
         let joined = parts::join(&config).await?;
         let opening = config.clone();
-        let opened = tokio::task::spawn_blocking(move || parts::open(&opening, joined)).await;
+        let opened = blocking(move || parts::open(&opening, joined)).await;
         let Opened { parts, thread, notices, outbound } =
             opened.context("open the data directory")??;
         let coordinator = Self {
@@ -150,7 +151,7 @@ impl Coordinator {
         }
         let (secured, config) = (self.parts.secured.clone(), self.config.clone());
         let opened = move || secured.open(&config.data_dir, config.ca.as_ref());
-        tokio::task::spawn_blocking(opened).await.context("open the identity")??;
+        blocking(opened).await.context("open the identity")??;
         let Parts { secured, replica, connections, .. } = self.parts.clone();
         self.task("identity", Credentials::keep(secured, replica, connections, self.stop.clone()));
         drop(securing);
@@ -268,7 +269,7 @@ impl Coordinator {
         let tasks = tokio::time::timeout(bound(STOP), self.tasks.wait()).await;
         self.parts.replica.stop();
         if let Some(thread) = self.thread.take() {
-            let joined = tokio::task::spawn_blocking(|| thread.join());
+            let joined = blocking(|| thread.join());
             tokio::time::timeout(bound(STOP_REPLICA), joined)
                 .await
                 .map_err(|_| self.failure.take_or("the replica does not stop: its disk hangs"))?

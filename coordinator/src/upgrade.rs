@@ -4,12 +4,12 @@
 
 use std::time::Duration;
 
+use steading_base::now_ms;
 use steading_core::{Proposal, State};
 use steading_proto::v1;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
-use crate::peers::now_ms;
 use crate::replica::Replica;
 
 /// Bounds of the time between two looks. A leader whose clock has jumped hands over sooner than the

@@ -1,7 +1,7 @@
 //! Looking up and writing what actions gave, here or at a server.
 
-use std::time::SystemTime;
-
+use steading_base::now_ms;
+use steading_base::off_thread;
 use steading_model::Digest;
 use steading_proto::reapi;
 use steading_proto::reapi::action_cache_client::ActionCacheClient;
@@ -11,7 +11,7 @@ use tonic::codegen::http;
 use tower::Service;
 
 use crate::actions::{ActionCache, ActionCacheError, ActionEntry};
-use crate::blobs::{off_thread, status_is_transient};
+use crate::blobs::status_is_transient;
 use crate::remote::{FUNCTION, MESSAGE_BYTES_MAX, Way};
 
 /// Who writes into a cache of this process, as entries have it.
@@ -129,11 +129,4 @@ impl Actions {
             }
         }
     }
-}
-
-/// Milliseconds since the Unix epoch.
-pub(crate) fn now_ms() -> u64 {
-    SystemTime::now()
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .map_or(0, |since| since.as_millis() as u64)
 }

@@ -4,10 +4,12 @@
 use std::collections::HashMap;
 use std::fs::File;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
+use parking_lot::Mutex;
+use steading_base::off_thread;
 use steading_model::limits::BATCH_BYTES_MAX;
 use steading_model::{Digest, DigestFunction};
 use steading_proto::bytestream::byte_stream_client::ByteStreamClient;
@@ -21,7 +23,7 @@ use tonic::codegen::http;
 use tower::Service;
 use tower::util::BoxCloneSyncService;
 
-use crate::blobs::{BlobsError, blocking};
+use crate::blobs::BlobsError;
 use crate::hash::digest_of;
 use crate::store::{Store, StoreError, hash_reader, read_at};
 
@@ -130,7 +132,7 @@ impl RemoteBlobs {
             bytes.extend_from_slice(&message.data);
         }
         let digest = *digest;
-        blocking(move || match digest_of(FUNCTION, &bytes) == digest {
+        off_thread(move || match digest_of(FUNCTION, &bytes) == digest {
             true => Ok(Some(Bytes::from(bytes))),
             false => Err(BlobsError::Corrupt(digest)),
         })
@@ -161,9 +163,9 @@ impl RemoteBlobs {
         let hash = move || {
             let mut file = File::open(path).map_err(BlobsError::Read)?;
             let digest = hash_reader(FUNCTION, &mut file).map_err(BlobsError::Read)?;
-            Ok((digest, Arc::new(file)))
+            Ok::<_, BlobsError>((digest, Arc::new(file)))
         };
-        let (digest, file) = blocking(hash).await?;
+        let (digest, file) = off_thread(hash).await?;
         if !self.missing(&[digest]).await?.is_empty() {
             self.write_stream(&digest, Source::File(file)).await?;
         }
@@ -177,12 +179,12 @@ impl RemoteBlobs {
             missing.into_iter().partition(|digest| digest.size <= BATCH_BYTES_MAX as u64);
         for batch in batches(small) {
             let store = store.clone();
-            let blobs = blocking(move || read_all(&store, batch)).await?;
+            let blobs = off_thread(move || read_all(&store, batch)).await?;
             self.write_batches(blobs).await?;
         }
         for digest in large {
             let store = store.clone();
-            let file = blocking(move || Ok(store.open_blob(FUNCTION, &digest)?)).await?;
+            let file = off_thread(move || store.open_blob(FUNCTION, &digest)).await?;
             let file = file.ok_or(BlobsError::Missing(vec![digest]))?;
             self.write_stream(&digest, Source::File(Arc::new(file))).await?;
         }
@@ -198,7 +200,7 @@ impl RemoteBlobs {
         let mut wanted = digests.to_vec();
         for _ in 0..FETCH_ROUNDS_MAX {
             let (asked, at) = (wanted, store.clone());
-            wanted = blocking(move || Ok(at.missing(FUNCTION, &asked))).await?;
+            wanted = off_thread(move || at.missing(FUNCTION, &asked)).await;
             if wanted.is_empty() {
                 return Ok(());
             }
@@ -218,7 +220,7 @@ impl RemoteBlobs {
     /// Takes those of the blobs that nobody is fetching; of the others, their end.
     fn take_off(&self, wanted: &[Digest]) -> (Flight, Vec<watch::Receiver<()>>) {
         let (sender, receiver) = watch::channel(());
-        let mut flights = self.0.flights.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut flights = self.0.flights.lock();
         let (mut mine, mut others) = (Vec::new(), Vec::new());
         for digest in wanted {
             match flights.get(digest) {
@@ -241,7 +243,7 @@ impl RemoteBlobs {
             .buffer_unordered(CONCURRENT_REQUESTS);
         while let Some(got) = requests.next().await {
             let (store, got) = (store.clone(), got?);
-            missing.extend(blocking(move || put_all(&store, got)).await?);
+            missing.extend(off_thread(move || put_all(&store, got)).await?);
         }
         drop(requests);
         for digest in large {
@@ -255,16 +257,11 @@ impl RemoteBlobs {
     async fn fetch_stream(&self, store: &Store, digest: &Digest) -> Result<bool, BlobsError> {
         let Some(mut stream) = self.read_stream(digest).await? else { return Ok(false) };
         let (at, expected) = (store.clone(), *digest);
-        let mut writer = blocking(move || Ok(at.writer(FUNCTION, Some(expected))?)).await?;
+        let mut writer = off_thread(move || at.writer(FUNCTION, Some(expected))).await?;
         while let Some(message) = stream.message().await? {
-            writer = blocking(move || {
-                writer.push(&message.data)?;
-                Ok(writer)
-            })
-            .await?;
+            writer = off_thread(move || writer.push(&message.data).map(|()| writer)).await?;
         }
-        let committed = blocking(move || Ok(writer.commit()?)).await;
-        match committed {
+        match off_thread(move || writer.commit()).await.map_err(BlobsError::from) {
             Ok(_) => Ok(true),
             Err(BlobsError::Store(StoreError::Mismatch { .. } | StoreError::TooLong { .. })) => {
                 Err(BlobsError::Corrupt(expected))
@@ -359,7 +356,7 @@ impl RemoteBlobs {
     }
 
     async fn write_stream(&self, digest: &Digest, source: Source) -> Result<(), BlobsError> {
-        let upload = format!("uploads/{}/blobs", upload_id());
+        let upload = format!("uploads/{}/blobs", steading_base::uuid());
         let resource_name = self.resource(&upload, digest);
         let (size, digest) = (digest.size, *digest);
         let failure = Arc::new(Mutex::new(None));
@@ -372,7 +369,7 @@ impl RemoteBlobs {
                     Ok(data) => data,
                     Err(error) => {
                         // The stream ends early; the server will not take the blob for whole.
-                        *seen.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
+                        *seen.lock() = Some(error);
                         return None;
                     }
                 };
@@ -385,7 +382,7 @@ impl RemoteBlobs {
             }
         });
         let answer = self.0.streams.clone().write(chunks).await;
-        if let Some(error) = failure.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        if let Some(error) = failure.lock().take() {
             return Err(error);
         }
         let committed = answer?.into_inner().committed_size;
@@ -410,7 +407,7 @@ struct Flight {
 
 impl Drop for Flight {
     fn drop(&mut self) {
-        let mut flights = self.inner.flights.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut flights = self.inner.flights.lock();
         for digest in &self.digests {
             flights.remove(digest);
         }
@@ -433,7 +430,7 @@ impl Source {
             }
             Self::File(file) => {
                 let file = Arc::clone(file);
-                blocking(move || {
+                off_thread(move || {
                     let mut data = vec![0; CHUNK_BYTES];
                     let count = read_at(&file, &mut data, offset).map_err(BlobsError::Read)?;
                     data.truncate(count);
@@ -478,17 +475,4 @@ fn put_all(store: &Store, got: Vec<(Digest, Option<Bytes>)>) -> Result<Vec<Diges
     let blobs = got.iter().filter_map(|(digest, bytes)| Some((*digest, &bytes.as_ref()?[..])));
     store.put_hashed(FUNCTION, blobs)?;
     Ok(got.iter().filter(|(_, bytes)| bytes.is_none()).map(|(digest, _)| *digest).collect())
-}
-
-/// Unique enough that two uploads of one process, or of two, are not taken for one.
-fn upload_id() -> String {
-    use std::sync::atomic::{AtomicU64, Ordering};
-    static LAST: AtomicU64 = AtomicU64::new(0);
-    let now = std::time::SystemTime::now()
-        .duration_since(std::time::SystemTime::UNIX_EPOCH)
-        .map_or(0, |since| since.as_nanos());
-    let (process, count) = (std::process::id(), LAST.fetch_add(1, Ordering::Relaxed));
-    let hash = blake3::hash(format!("{now}/{process}/{count}").as_bytes());
-    let hex = hash.to_hex();
-    format!("{}-{}-{}-{}-{}", &hex[..8], &hex[8..12], &hex[12..16], &hex[16..20], &hex[20..32])
 }

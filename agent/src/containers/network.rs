@@ -2,12 +2,13 @@
 
 use std::collections::HashMap;
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 
 use bollard::Docker;
 use bollard::errors::Error;
 use bollard::models::{Ipam, IpamConfig, NetworkCreateRequest, NetworkDisconnectRequest};
+use parking_lot::Mutex;
 use steading_model::FailureClass;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
@@ -43,7 +44,7 @@ pub(super) async fn create(
     let mut tried = 0;
     loop {
         let mut number = [0; 8];
-        number.copy_from_slice(&crate::backoff::random().to_le_bytes());
+        number.copy_from_slice(&steading_base::random().to_le_bytes());
         // The engine has some thirty of its own; beyond them it is told where to look.
         let ipam = (tried > 0).then(|| {
             let subnet =
@@ -98,7 +99,7 @@ impl Removals {
             of.is_gone.store(is_gone, Ordering::Relaxed);
         };
         {
-            let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut all = self.0.lock();
             while all.try_join_next().is_some() {}
             if all.len() < REMOVALS_MAX {
                 all.spawn(answered);

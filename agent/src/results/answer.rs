@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
-use http_body_util::combinators::BoxBody;
+use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full, Limited, StreamBody};
 use hyper::body::{Body as _, Frame, Incoming};
 use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, HeaderMap, RANGE};
@@ -15,6 +15,7 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use steading_base::blocking;
 
 use steading_model::DigestFunction;
 
@@ -23,8 +24,7 @@ use super::messages::{
     CreateRequest, CreateResponse, FindRequest, FindResponse, FinishRequest, FinishResponse,
 };
 use super::upload::Upload;
-use super::{Job, Results, artifacts, legacy, lock};
-use crate::blocking::blocking;
+use super::{Job, Results, artifacts, legacy};
 
 /// Largest request that is no upload, bytes.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
@@ -40,7 +40,7 @@ const IDLE_MAX: Duration = Duration::from_secs(60);
 
 const SERVICE: &str = "/twirp/github.actions.results.api.v1.";
 
-pub(super) type Body = BoxBody<Bytes, io::Error>;
+pub(super) type Body = UnsyncBoxBody<Bytes, io::Error>;
 
 /// Why a request is refused, in words that clients of Twirp understand. Always JSON: what is not
 /// they take for a broken proxy, and ask again and again.
@@ -151,7 +151,7 @@ async fn route(
             // Others of the job may save under the same key.
             let is_it = |upload: &Upload| upload.name == name && upload.size() == size;
             let number = {
-                let open = lock(&job.uploads);
+                let open = job.uploads.lock();
                 open.iter().rev().find(|(_, upload)| is_it(upload)).map(|(number, _)| *number)
             };
             let number = match number {
@@ -198,7 +198,7 @@ fn unauthenticated() -> Refusal {
 }
 
 pub(super) fn open_upload(job: &Job, number: u64) -> Result<Arc<Upload>, Refusal> {
-    let found = lock(&job.uploads).get(&number).cloned();
+    let found = job.uploads.lock().get(&number).cloned();
     found.ok_or_else(|| Refusal::not_found("this upload is over, or never began"))
 }
 
@@ -269,7 +269,7 @@ pub(super) fn json(status: StatusCode, message: &impl Serialize) -> Response<Bod
 
 pub(super) fn reply(status: StatusCode, kind: &str, bytes: Bytes) -> Response<Body> {
     let length = bytes.len();
-    let body = Full::new(bytes).map_err(|never| match never {}).boxed();
+    let body = Full::new(bytes).map_err(|never| match never {}).boxed_unsync();
     answer(
         status,
         &[(CONTENT_TYPE.as_str(), kind), (CONTENT_LENGTH.as_str(), &length.to_string())],
@@ -285,9 +285,9 @@ fn answer(status: StatusCode, headers: &[(&str, &str)], body: Body) -> Response<
     for (name, value) in headers {
         response = response.header(*name, *value);
     }
-    response
-        .body(body)
-        .unwrap_or_else(|_| Response::new(Full::default().map_err(|never| match never {}).boxed()))
+    response.body(body).unwrap_or_else(|_| {
+        Response::new(Full::default().map_err(|never| match never {}).boxed_unsync())
+    })
 }
 
 /// Takes a blob, or a block of one: the part of Azure's protocol that clients use.
@@ -365,7 +365,7 @@ async fn get(
     number: u64,
     request: &Request<Incoming>,
 ) -> Result<Response<Body>, Refusal> {
-    let found = lock(&job.downloads).get(&number).cloned();
+    let found = job.downloads.lock().get(&number).cloned();
     let (digest, pin) = found.ok_or_else(|| Refusal::not_found("this address is too old"))?;
     let store = local(&results.0.blobs)?.clone();
     let open = move || store.open_blob(DigestFunction::Blake3, &digest);
@@ -395,7 +395,7 @@ async fn get(
         None => StatusCode::OK,
     };
     if request.method() == Method::HEAD {
-        let empty = Full::default().map_err(|never| match never {}).boxed();
+        let empty = Full::default().map_err(|never| match never {}).boxed_unsync();
         return Ok(answer(status, &headers, empty));
     }
     let pieces = futures_util::stream::try_unfold((start, pin), move |(at, pin)| {
@@ -413,7 +413,7 @@ async fn get(
             Ok::<_, io::Error>(Some((Bytes::from(piece), (at + length as u64, pin))))
         }
     });
-    let body = BodyExt::boxed(StreamBody::new(pieces.map_ok(Frame::data)));
+    let body = BodyExt::boxed_unsync(StreamBody::new(pieces.map_ok(Frame::data)));
     Ok(answer(status, &headers, body))
 }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use hyper::body::Incoming;
 use hyper::{Request, Response, StatusCode};
 use serde_json::{Value, json};
+use steading_base::blocking;
 use steading_cas::Blobs;
 use steading_cas::tree::{self, Folder, TreeSummary};
 use steading_model::{Digest, DigestFunction};
@@ -14,8 +15,7 @@ use tonic::Code;
 
 use super::answer::{Body, Refusal, json as answer, open_upload, whole};
 use super::caches::{AWAY_MAX, Found, local};
-use super::{Job, Results, lock, zipped};
-use crate::blocking::blocking;
+use super::{Job, Results, zipped};
 
 /// What an upload is called besides its name: no cache has such a version.
 const KIND: &str = "artifact ";
@@ -54,7 +54,7 @@ pub(super) async fn to(
             let kind = text("mime_type").unwrap_or_else(|| ARCHIVE.to_owned());
             let name = named()?;
             let is_it = |known: &(String, String)| known.0 == name && known.1.starts_with(KIND);
-            if lock(&job.uploads).values().any(|upload| is_it(&upload.name)) {
+            if job.uploads.lock().values().any(|upload| is_it(&upload.name)) {
                 return Err(Refusal::taken(&format!("`{name}` is being uploaded by this job")));
             }
             let number = results.open(job, (name, format!("{KIND}{kind}"))).await?;
@@ -106,10 +106,10 @@ pub(super) async fn to(
 impl Results {
     async fn artifacts(&self, job: &Job) -> Result<Vec<v1::Artifact>, Refusal> {
         let request = v1::ListRunArtifactsRequest { lease: Some(job.lease) };
-        let list = |mut client: v1::agents_client::AgentsClient<_>| async move {
+        let list = self.0.agents.call_for(AWAY_MAX, &request, async |mut client, request| {
             client.list_run_artifacts(request).await
-        };
-        let listed = self.0.agents.call_for(AWAY_MAX, list).await;
+        });
+        let listed = list.await;
         Ok(listed.map_err(|status| Refusal::unavailable(&status.message()))?.artifacts)
     }
 
@@ -121,7 +121,7 @@ impl Results {
     /// Keeps the newest whole upload of this name. Returns the artifact's id as a key.
     async fn keep(&self, job: &Arc<Job>, name: &str) -> Result<Found, Refusal> {
         let number = {
-            let open = lock(&job.uploads);
+            let open = job.uploads.lock();
             let mut open = open.iter().rev();
             let found = open.find(|(_, upload)| {
                 upload.name.0 == name && upload.name.1.starts_with(KIND) && upload.size().is_some()
@@ -172,11 +172,10 @@ impl Results {
             artifact: Some(artifact.clone()),
             overwrite: Some(overwrite),
         };
-        let record = |mut client: v1::agents_client::AgentsClient<_>| {
-            let request = request.clone();
-            async move { client.record_artifact(request).await }
-        };
-        match self.0.agents.call_for(AWAY_MAX, record).await {
+        let record = self.0.agents.call_for(AWAY_MAX, &request, async |mut client, request| {
+            client.record_artifact(request).await
+        });
+        match record.await {
             Ok(_) => Ok(artifact),
             Err(status) if status.code() == Code::AlreadyExists => Err(Refusal::taken(&format!(
                 "an artifact with the name `{name}` exists in this run already"

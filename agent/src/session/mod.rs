@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use steading_base::blocking;
 use steading_cas::client::Actions;
 use steading_cas::{ActionCache, Blobs, RemoteBlobs, Store, StoreOptions};
 use steading_pipeline::job::{
@@ -34,7 +35,6 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use crate::agents::{Agents, Retry};
-use crate::blocking::blocking;
 use crate::cached::platform::{Platform, memo_dir};
 use crate::cluster::Cluster;
 use crate::config::{BlobsSetting, Config, ContainersSetting, RunAs};
@@ -255,10 +255,7 @@ impl Agent {
         let request = self.registration();
         let response = self
             .agents
-            .call(|mut client| {
-                let request = request.clone();
-                async move { client.register(request).await }
-            })
+            .call(&request, async |mut client, request| client.register(request).await)
             .await
             .map_err(|status: Status| {
                 debug_assert!(!is_transient(&status));
@@ -312,7 +309,7 @@ impl Agent {
             cpu_milli: config.resources.cpu_milli,
             memory_mib: config.resources.memory_mib,
             properties: config.properties.clone().into_iter().collect(),
-            start: crate::backoff::random(),
+            start: steading_base::random(),
         }
     }
 

@@ -2,12 +2,13 @@
 //! leader goes on where the last one ended, and no proposal is needed. Followers look there, too, and
 //! know how old the newest backup is when they begin to lead.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
 use chrono::{SubsecRound as _, Utc};
+use parking_lot::Mutex;
 use steading_proto::v1;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
@@ -74,7 +75,7 @@ impl Hourly {
 
     /// How the backups are.
     pub(crate) fn status(&self) -> v1::BackupStatus {
-        let known = self.lock();
+        let known = self.known.lock();
         let age = Utc::now() - known.newest.unwrap_or(self.started);
         let age_ms = u64::try_from(age.num_milliseconds()).unwrap_or(0);
         v1::BackupStatus {
@@ -110,7 +111,7 @@ impl Hourly {
                 if !error.is_empty() {
                     tracing::warn!(error, "backups cannot be taken");
                 }
-                self.lock().error = error;
+                self.known.lock().error = error;
                 tried = Some((Instant::now(), leads));
             }
         };
@@ -121,14 +122,14 @@ impl Hourly {
     /// Whether no backup of this period is known.
     fn is_due(&self) -> bool {
         let period = |at: Taken| at.timestamp_millis().unsigned_abs() / self.period_ms;
-        self.lock().newest.is_none_or(|newest| period(newest) < period(Utc::now()))
+        self.known.lock().newest.is_none_or(|newest| period(newest) < period(Utc::now()))
     }
 
     /// Asks the store, and takes the backup that it lacks.
     async fn catch_up(&self, replica: &Replica, leads: bool) -> anyhow::Result<()> {
         let (store, cluster) = (Store::open(&self.store).await?, replica.cluster_id());
         let newest = store.newest(cluster).await?;
-        self.lock().newest = newest;
+        self.known.lock().newest = newest;
         if !leads || !self.is_due() {
             return Ok(());
         }
@@ -147,16 +148,12 @@ impl Hourly {
             store.send(cluster, taken, ReceiverStream::new(packed), self.keys.clone()).await?;
         packing.await??;
         store.check(sent).await?;
-        self.lock().newest = Some(taken);
+        self.known.lock().newest = Some(taken);
         tracing::info!(%taken, "backup.taken");
         // A bucket may forbid it, and have rules of its own.
         if let Err(error) = store.prune(cluster).await {
             tracing::warn!(error = format!("{error:#}"), "old backups cannot be removed");
         }
         Ok(())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -18,6 +18,7 @@ use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use chrono::{NaiveDateTime, TimeDelta, Utc};
 use futures_util::{Stream, StreamExt as _, TryStreamExt as _};
+use steading_base::blocking;
 use steading_cas::Origin;
 use tokio::io::AsyncWriteExt as _;
 
@@ -70,7 +71,7 @@ pub async fn fetch(
         let keys = fetched.keys.insert(dir.join(KEYS)).clone();
         let open =
             move || anyhow::Ok(std::fs::write(keys, key::open(&sealed, &private_key_file)?)?);
-        tokio::task::spawn_blocking(open).await??;
+        blocking(open).await??;
     }
     let failed = || format!("write `{}`", fetched.file.display());
     let mut copy = tokio::fs::File::create(&fetched.file).await.with_context(failed)?;
@@ -105,7 +106,7 @@ impl Store {
             }
             _ => Ok(Self(setting.open()?)),
         };
-        tokio::task::spawn_blocking(open).await?
+        blocking(open).await?
     }
 
     /// When the newest backup of a cluster was taken.

@@ -4,13 +4,15 @@
 //! for it is dropped and Raft is told that the peer cannot be reached: it then probes
 //! until an answer comes, and repeats what is missing.
 
-use std::error::Error;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures_util::stream::{self, FuturesUnordered, StreamExt as _};
+use parking_lot::Mutex;
+use steading_base::causes;
+use steading_base::now_ms;
 use steading_proto::v1;
 use steading_proto::v1::replication_client::ReplicationClient;
 use tokio::sync::Notify;
@@ -110,7 +112,7 @@ impl Link {
     }
 
     fn move_to(&self, change: impl FnOnce(&mut Places)) {
-        let mut places = self.places.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut places = self.places.lock();
         let before = places.clone();
         change(&mut places);
         let moved = *places != before;
@@ -122,7 +124,7 @@ impl Link {
 
     /// Where to try, one after the other.
     pub(crate) fn candidates(&self) -> Vec<Place> {
-        let places = self.places.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let places = self.places.lock().clone();
         let mut all: Vec<Place> = places.heard.into_iter().chain(places.row).collect();
         all.dedup();
         all
@@ -141,7 +143,7 @@ impl Link {
     }
 
     pub(crate) fn disk(&self) -> Option<v1::Disk> {
-        *self.disk.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.disk.lock()
     }
 
     /// How far its clock is ahead of ours, if that was seen of late.
@@ -285,12 +287,12 @@ impl Link {
         place: &Place,
     ) -> Result<(), Status> {
         let sender = me.sender(self.peer, &place.storage_id);
-        let sent_ms = super::now_ms();
+        let sent_ms = now_ms();
         let answer = client.ping(v1::PingRequest { sender: Some(sender) }).await?.into_inner();
-        if let Some(ahead) = clock::ahead_ms(sent_ms, answer.now_ms, super::now_ms()) {
+        if let Some(ahead) = clock::ahead_ms(sent_ms, answer.now_ms, now_ms()) {
             self.ahead_ms.store(ahead, Ordering::Relaxed);
         }
-        *self.disk.lock().unwrap_or_else(PoisonError::into_inner) = answer.disk;
+        *self.disk.lock() = answer.disk;
         let at = self.started.elapsed().as_millis() as u64;
         self.answered_ms.store(at.max(1), Ordering::Relaxed);
         Ok(())
@@ -299,20 +301,11 @@ impl Link {
 
 /// Whether the peer's machine says that no process listens there.
 fn is_refused(status: &Status) -> bool {
-    let mut next = status.source();
-    while let Some(error) = next {
-        if let Some(error) = error.downcast_ref::<io::Error>() {
-            return error.kind() == io::ErrorKind::ConnectionRefused;
-        }
-        next = error.source();
-    }
-    false
+    let of_the_system = causes(status).find_map(|error| error.downcast_ref::<io::Error>());
+    of_the_system.is_some_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
 }
 
 /// Up to [`JITTER_MS_MAX`], so that two who lost each other do not keep step.
 fn jitter() -> Duration {
-    let mut byte = [0];
-    // Without randomness they may keep step.
-    let _ = aws_lc_rs::rand::fill(&mut byte);
-    Duration::from_millis(u64::from(byte[0]) * JITTER_MS_MAX / 255)
+    Duration::from_millis(steading_base::random() % (JITTER_MS_MAX + 1))
 }

@@ -14,6 +14,7 @@ use rustls::{ClientConfig, RootCertStore};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use steading_base::blocking;
 use steading_proto::tls;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -168,7 +169,7 @@ impl Kubernetes {
             let path = format!("{path}limit={PAGE_OBJECTS}&continue={next}");
             let answer = self.call("GET", &path, None).await?;
             // Megabytes: leases must not wait for it.
-            let page = tokio::task::spawn_blocking(move || serde_json::from_slice(&answer));
+            let page = blocking(move || serde_json::from_slice(&answer));
             let Page::<T> { metadata, items } = page.await??;
             objects.extend(items);
             match metadata["continue"].as_str() {

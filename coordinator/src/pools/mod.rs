@@ -17,6 +17,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use futures_util::future::{join_all, try_join_all};
 use serde_json::json;
+use steading_base::{now_ms, random_bytes};
 use steading_core::Proposal;
 use steading_core::pools::{self, DRAIN_REQUEST, Look, Memory, Phase, Plan, Pod, SUFFIX_DIGITS};
 use steading_model::Timestamp;
@@ -27,7 +28,6 @@ use tonic::codegen::http::StatusCode;
 
 use crate::identity::Secured;
 use crate::leadership::Leadership;
-use crate::peers::now_ms;
 use crate::replica::Replica;
 use crate::sessions::Sessions;
 use kubernetes::Refusal;
@@ -208,9 +208,7 @@ impl<'a> Keeper<'a> {
         let path = format!("{}/pods", self.namespace);
         for made in (0..pods).step_by(CALLS_MAX) {
             let calls = (made..pods).take(CALLS_MAX).map(|_| async {
-                let mut bytes = [0; SUFFIX_DIGITS / 2];
-                aws_lc_rs::rand::fill(&mut bytes).ok().context("there is no randomness")?;
-                let suffix: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+                let suffix = hex::encode(random_bytes::<{ SUFFIX_DIGITS / 2 }>()?);
                 self.kubernetes.call("POST", &path, Some(&template.pod(&suffix))).await
             });
             // All are waited for, so that the next list has them.

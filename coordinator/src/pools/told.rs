@@ -1,9 +1,10 @@
 //! What operators and their monitors are told of the pools.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use metrics::gauge;
+use parking_lot::Mutex;
 use steading_core::pools::{AWAY_MS, Tally};
 use steading_proto::v1;
 
@@ -23,15 +24,15 @@ struct Inner {
 impl Told {
     /// None where this coordinator keeps no pools.
     pub(crate) fn get(&self) -> Option<v1::Pools> {
-        self.lock().pools.clone()
+        self.0.lock().pools.clone()
     }
 
     pub(super) fn set(&self, pools: v1::Pools) {
-        self.lock().pools = Some(pools);
+        self.0.lock().pools = Some(pools);
     }
 
     pub(crate) fn observe(&self) {
-        let Inner { pools, observed } = &mut *self.lock();
+        let Inner { pools, observed } = &mut *self.0.lock();
         let v1::Pools { pools, problem } = pools.clone().unwrap_or_default();
         let failing = !problem.is_empty() || pools.iter().any(|pool| !pool.refusal.is_empty());
         gauge!("steading_pools_failing").set(f64::from(u8::from(failing)));
@@ -51,10 +52,6 @@ impl Told {
                 gauge!("steading_pool_pods", "pool" => name.clone(), "state" => state).set(pods);
             }
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

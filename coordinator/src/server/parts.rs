@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use raft::eraftpb::Message;
+use steading_base::blocking;
 use steading_cas::{ActionCache, Front, Store, StoreOptions};
 use tokio::sync::mpsc;
 
@@ -84,7 +85,7 @@ impl Parts {
         // Weak: they hold the store.
         let (replica, documents) = (self.replica.clone(), Arc::downgrade(&self.documents));
         let named = Box::new(move || needed::by_open_runs(&replica, &documents));
-        let bounded = tokio::task::spawn_blocking(move || store.bound(bytes_max, named));
+        let bounded = blocking(move || store.bound(bytes_max, named));
         bounded.await.context("bound the store")
     }
 }
@@ -170,7 +171,7 @@ pub(super) async fn join(config: &Config) -> anyhow::Result<Option<Joined>> {
     }
     let origin = match config.object_store.clone() {
         Some(setting) => {
-            let opened = tokio::task::spawn_blocking(move || setting.open()).await;
+            let opened = blocking(move || setting.open()).await;
             Some(opened.context("open the origin")??)
         }
         None => None,

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Context as _;
+use steading_proto::endpoint::Endpoint;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -15,7 +16,6 @@ use steading_model::Resources;
 use steading_proto::tls::Identity;
 
 use crate::args::{self, Containers, JobUser};
-use crate::connect::Endpoint;
 use crate::coordinator::{check_token, open_files};
 use crate::doctor::own_engines;
 use crate::exit::{Ended, Failure};

@@ -3,6 +3,7 @@
 use std::path::{Component, Path, PathBuf};
 
 use anyhow::Context as _;
+use steading_base::blocking;
 use steading_cas::tree::{self, Entry, Materialize};
 use steading_cas::{Blobs, Store, StoreOptions};
 use steading_model::{Digest, RunId};
@@ -54,8 +55,9 @@ pub async fn fetch(
     dir: &Path,
 ) -> Result<Vec<String>, Failure> {
     let request = v1::ListArtifactsRequest { run_id: run.counter() };
-    let listed = coordinators
-        .call(FIRST_ANSWER_MAX, |mut client| async move { client.list_artifacts(request).await });
+    let listed = coordinators.call(FIRST_ANSWER_MAX, &request, async |mut client, request| {
+        client.list_artifacts(request).await
+    });
     let listed = listed.await.map_err(|status| failure("list the artifacts", status))?;
     let all = listed.artifacts;
     let wanted: Vec<&v1::Artifact> =
@@ -111,7 +113,7 @@ async fn write_out(blobs: &Blobs, artifact: &v1::Artifact, dest: PathBuf) -> any
         tree::load(&store, &root)?.visit(count);
         Ok(files_in(&dest)?.saturating_sub(own))
     };
-    tokio::task::spawn_blocking(write).await?
+    blocking(write).await?
 }
 
 fn files_in(dir: &Path) -> std::io::Result<u64> {

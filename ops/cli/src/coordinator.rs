@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use steading_base::blocking;
 use steading_coordinator::{Config, Coordinator, ObjectStore, PoolsSetting};
+use steading_proto::endpoint::Endpoint;
 use steading_proto::tls::{self, JoinToken};
 use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio::task::JoinSet;
@@ -17,7 +19,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::Edition;
 use crate::args;
-use crate::connect::Endpoint;
 use crate::exit::{Ended, Failure};
 use crate::observed::{Observed, Observer};
 use crate::out;
@@ -123,7 +124,7 @@ pub async fn run(args: args::Coordinator, edition: Edition) -> Result<Ended, Fai
     while serving.join_next().await.is_some() {}
     observing.shutdown().await;
     // Where the disk hangs this does, too.
-    let removed = tokio::task::spawn_blocking(move || remove_sockets(&addresses));
+    let removed = blocking(move || remove_sockets(&addresses));
     let _ = tokio::time::timeout(REMOVE_MAX, removed).await;
     let stopped = match Arc::try_unwrap(coordinator) {
         Ok(coordinator) => coordinator.stop().await,
@@ -339,11 +340,8 @@ enum Address {
 
 impl Address {
     fn read(text: &str, insecure_loopback: bool) -> Result<Self, Failure> {
-        if let Some(path) = text.strip_prefix("unix:") {
-            let path = path.strip_prefix("//").unwrap_or(path);
-            if !path.is_empty() {
-                return Ok(Self::Unix(path.into()));
-            }
+        if let Ok(Endpoint::Unix(path)) = text.parse() {
+            return Ok(Self::Unix(path));
         }
         if text.starts_with("https://") {
             return tls::authority(text).map(Self::Tls).map_err(Failure::usage);

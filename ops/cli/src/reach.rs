@@ -7,10 +7,11 @@ use steading_cas::Blobs;
 use steading_model::{JobId, RunId};
 use steading_pipeline::Alone;
 use steading_pipeline::job::JobResult;
+use steading_proto::endpoint::Endpoint;
 use steading_proto::v1;
 
 use crate::args::Coordinated;
-use crate::connect::{Endpoint, FIRST_ANSWER_MAX, failure};
+use crate::connect::{FIRST_ANSWER_MAX, failure};
 use crate::context;
 use crate::coordinators::Coordinators;
 use crate::exit::Failure;
@@ -101,9 +102,10 @@ impl Reach {
     /// [`Failure`] where there is none, or no coordinator answers.
     pub async fn run(&self, id: RunId) -> Result<v1::Run, Failure> {
         let request = v1::GetRunRequest { run_id: id.counter() };
-        let run = self
-            .coordinators
-            .call(FIRST_ANSWER_MAX, |mut client| async move { client.get_run(request).await });
+        let run =
+            self.coordinators.call(FIRST_ANSWER_MAX, &request, async |mut client, request| {
+                client.get_run(request).await
+            });
         run.await.map_err(|status| match status.code() {
             tonic::Code::NotFound => Failure::usage(format!(
                 "{id} is not known here\n  hint: `stead runs` lists the runs"

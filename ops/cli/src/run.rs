@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use steading_agent::{ActionSource, RunAs};
+use steading_base::blocking;
 use steading_cas::source::Source;
 use steading_model::RunId;
 use steading_pipeline::Alone;
@@ -191,7 +192,7 @@ async fn snapshot(
     data_dir: &Path,
 ) -> Result<Source, Failure> {
     let (take, store, memo) = (prepared.taking(), farm.store(), data_dir.join("source-memo"));
-    let taken = tokio::task::spawn_blocking(move || take(&store, &memo)).await;
+    let taken = blocking(move || take(&store, &memo)).await;
     let source = &prepared.found.source;
     taken.map_err(anyhow::Error::from)?.map_err(|error| submission::not_taken(source, error))
 }

@@ -4,16 +4,17 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::io::Read as _;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use object_store::path::Path as ObjectPath;
 use object_store::{ObjectStoreExt as _, WriteMultipart};
+use parking_lot::Mutex;
+use steading_base::off_thread;
 use steading_model::{Digest, DigestFunction};
 
 use super::{Origin, OriginError, TRANSFERS_MAX, object_error};
-use crate::blobs::off_thread;
 use crate::hash::{Hasher, digest_of};
 use crate::store::{Store, StoreError};
 
@@ -317,17 +318,13 @@ pub(super) async fn finish(parts: WriteMultipart, path: &ObjectPath) -> Result<(
 impl Fetching {
     fn enter(&self, function: DigestFunction, digest: &Digest) -> Alone<'_> {
         let key = (function, *digest);
-        let lock = Arc::clone(self.table().entry(key).or_default());
+        let lock = Arc::clone(self.0.lock().entry(key).or_default());
         Alone { fetching: self, key, lock }
     }
 
     #[cfg(test)]
     pub(super) fn is_empty(&self) -> bool {
-        self.table().is_empty()
-    }
-
-    fn table(&self) -> MutexGuard<'_, HashMap<Key, Arc<tokio::sync::Mutex<()>>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().is_empty()
     }
 }
 
@@ -340,7 +337,7 @@ struct Alone<'a> {
 
 impl Drop for Alone<'_> {
     fn drop(&mut self) {
-        let mut table = self.fetching.table();
+        let mut table = self.fetching.0.lock();
         // The table's own, and this one.
         if Arc::strong_count(&self.lock) <= 2 {
             table.remove(&self.key);

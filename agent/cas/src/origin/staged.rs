@@ -13,8 +13,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use steading_base::off_thread;
+
 use super::{Origin, OriginError};
-use crate::blobs::off_thread;
 
 /// For how long nobody wrote to a file that is taken to be left.
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3_600);

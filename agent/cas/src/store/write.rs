@@ -59,24 +59,6 @@ impl Store {
         Ok(digests[0])
     }
 
-    /// Puts these bytes, if they are what the digest names.
-    ///
-    /// # Errors
-    ///
-    /// [`StoreError::Mismatch`] where they are not, else as [`Store::put`].
-    pub fn put_expected(
-        &self,
-        function: DigestFunction,
-        expected: &Digest,
-        bytes: &[u8],
-    ) -> Result<(), StoreError> {
-        let actual = digest_of(function, bytes);
-        if actual != *expected {
-            return Err(StoreError::Mismatch { expected: *expected, actual });
-        }
-        self.put_hashed(function, [(actual, bytes)])
-    }
-
     /// Puts several blobs; durable ones share one sync. The digests come in order.
     ///
     /// # Errors
@@ -430,7 +412,7 @@ fn make_folder(shared: &Shared, folder: &str) -> Result<(), Errno> {
 pub(crate) fn is_full(error: &(dyn std::error::Error + 'static)) -> bool {
     let kind =
         |error: &(dyn std::error::Error + 'static)| Some(error.downcast_ref::<io::Error>()?.kind());
-    std::iter::successors(Some(error), |error| error.source())
+    steading_base::causes(error)
         .any(|error| matches!(kind(error), Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded)))
 }
 

@@ -5,7 +5,9 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime};
+
+use steading_base::since_epoch;
 
 use super::walk::{Entry, Kind, Listing, Looked, Stat, path_below};
 use super::{PlatformError, machine_id};
@@ -331,16 +333,11 @@ fn write(dir: &Path, file: &Path, mut bytes: Vec<u8>) -> io::Result<()> {
     let sum = blake3::hash(&bytes);
     bytes.extend_from_slice(sum.as_bytes());
     fs::create_dir_all(dir)?;
-    let mut temporary = tempfile::NamedTempFile::new_in(dir)?;
-    io::Write::write_all(&mut temporary, &bytes)?;
-    temporary.persist(file)?;
-    Ok(())
+    steading_base::replace(file, &bytes)
 }
 
 fn now_ns() -> i64 {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .map_or(0, |since| i64::try_from(since.as_nanos()).unwrap_or(i64::MAX))
+    i64::try_from(since_epoch().as_nanos()).unwrap_or(i64::MAX)
 }
 
 #[cfg(test)]

@@ -4,8 +4,9 @@ mod chosen;
 mod merge;
 
 use std::collections::BTreeMap;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
+use steading_base::blocking;
 use steading_cas::Blobs;
 use steading_cas::tree::{
     Entry, Folder, Materialize, Patterns, TreeSummary, load, materialize_in, save,
@@ -16,12 +17,12 @@ use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
 use super::super::Host;
-use super::super::effects::Written;
 use super::super::output::StepOutput;
 use super::super::state::JobState;
 use super::super::step::{Executed, StepEnd};
 use super::{flag, input};
-use crate::blocking::blocking;
+use crate::cached::SideEffects;
+use crate::cached::platform::normal;
 use crate::results::{artifact_of, id_of, one_file};
 use crate::workspace::leaves_workspace;
 use chosen::{Chosen, ChosenError};
@@ -160,7 +161,7 @@ async fn keep(
         ("artifact-url".to_owned(), url),
         ("artifact-digest".to_owned(), taken.root.hash_hex()),
     ]);
-    Ok((end, Written::default()))
+    Ok((end, SideEffects::default()))
 }
 
 /// Refuses what the original refuses, so that whoever downloads it can write it.
@@ -194,10 +195,7 @@ async fn record(
     };
     match host
         .agents
-        .call(|mut client| {
-            let request = request.clone();
-            async move { client.record_artifact(request).await }
-        })
+        .call(&request, async |mut client, request| client.record_artifact(request).await)
         .await
     {
         Ok(_) => Ok(artifact),
@@ -223,7 +221,7 @@ fn no_files(
         "ignore" => output.line(&text),
         _ => output.warning(&text),
     }
-    Ok((StepEnd::new(Conclusion::Success, ""), Written::default()))
+    Ok((StepEnd::new(Conclusion::Success, ""), SideEffects::default()))
 }
 
 pub(super) async fn download(
@@ -284,7 +282,7 @@ pub(super) async fn download(
     }
     let mut end = StepEnd::new(Conclusion::Success, "");
     end.outputs.insert("download-path".to_owned(), dest.to_string_lossy().into_owned());
-    Ok((end, Written::default()))
+    Ok((end, SideEffects::default()))
 }
 
 /// The artifacts of this run.
@@ -292,7 +290,7 @@ async fn list(host: &mut Host<'_>) -> Result<Vec<v1::Artifact>, StepEnd> {
     let request = v1::ListRunArtifactsRequest { lease: Some(host.lease) };
     let listed = host
         .agents
-        .call(|mut client| async move { client.list_run_artifacts(request).await })
+        .call(&request, async |mut client, request| client.list_run_artifacts(request).await)
         .await;
     let failed = |status: tonic::Status| {
         cache_end(&format!("artifacts cannot be listed: {}", status.message()))
@@ -432,19 +430,6 @@ fn not_opened(action: &str, folder: &str, error: &std::io::Error) -> StepEnd {
 
 fn cache_end(message: &str) -> StepEnd {
     StepEnd { class: Some(FailureClass::Cache), ..StepEnd::failure(message) }
-}
-
-/// The path without `.` and `..`, by its words alone.
-fn normal(path: &Path) -> PathBuf {
-    let mut out = PathBuf::new();
-    for component in path.components() {
-        match component {
-            Component::CurDir => (),
-            Component::ParentDir => drop(out.pop()),
-            other => out.push(other),
-        }
-    }
-    out
 }
 
 #[cfg(test)]

@@ -1,0 +1,13 @@
+//! What every program here asks of its machine. Knows nothing of farms.
+
+mod blocking;
+mod causes;
+mod clock;
+mod files;
+mod random;
+
+pub use blocking::{Panicked, blocking, off_thread};
+pub use causes::{causes, in_one_line};
+pub use clock::{now_ms, since_epoch};
+pub use files::{replace, replace_durably, try_lock};
+pub use random::{random, random_bytes, uuid};
