@@ -54,10 +54,8 @@ pub(super) async fn run(start: Start<'_>, work: &Work, jobs: &AtomicUsize) -> an
         steading_agent::identity(start.dir, &request.name, &endpoints, Some(start.token));
     let dial = steading_agent::dial(identity.await?, false);
     let agents = Agents::new(Cluster::new(endpoints, dial)?);
-    let registered = agents.call(|mut client| {
-        let request = request.clone();
-        async move { client.register(request).await }
-    });
+    let registered =
+        agents.call(&request, async |mut client, request| client.register(request).await);
     let v1::RegisterResponse { agent_id, incarnation } = registered.await?;
     let hello = v1::Hello { agent_id, incarnation, running: Vec::new(), name: request.name };
     let mut agent = Agent { agents, hello, held: Vec::new(), work, jobs };
@@ -82,15 +80,14 @@ struct Agent<'a> {
 impl Agent<'_> {
     async fn session(&mut self) -> Result<(), Status> {
         let hello = v1::Hello { running: self.leases(), ..self.hello.clone() };
-        let mut sender = None;
-        let opened = self.agents.call(|mut client| {
-            let (new, sent) = mpsc::channel(SENT_MAX);
-            say(&new, FromAgent::Hello(hello.clone()));
-            sender = Some(new);
-            async move { client.session(ReceiverStream::new(sent)).await }
+        let opened = self.agents.call(&hello, async |mut client, hello| {
+            let (sender, sent) = mpsc::channel(SENT_MAX);
+            say(&sender, FromAgent::Hello(hello));
+            let opened = client.session(ReceiverStream::new(sent)).await;
+            opened.map(|opened| opened.map(|heard| (sender, heard)))
         });
-        let mut heard = opened.await?;
-        let (sender, mut ends) = (sender.expect("it was opened"), self.work.ends.subscribe());
+        let (sender, mut heard) = opened.await?;
+        let (sender, mut ends) = (sender, self.work.ends.subscribe());
         let mut renewals = tokio::time::interval(Duration::from_millis(RENEW_PERIOD_MS));
         for sequence in 1.. {
             let last = *ends.borrow_and_update();
@@ -124,10 +121,9 @@ impl Agent<'_> {
                 ..Default::default()
             };
             self.jobs.fetch_sub(1, Ordering::SeqCst);
-            let reported = self.agents.call(|mut client| {
-                let request = request.clone();
-                async move { client.complete_attempt(request).await }
-            });
+            let reported = self
+                .agents
+                .call(&request, async |mut client, request| client.complete_attempt(request).await);
             if let Err(status) = reported.await {
                 println!("a report of `{}` was refused: {status}", self.hello.name);
             }
