@@ -183,6 +183,20 @@ impl Workspace {
         all
     }
 
+    /// The name in the job's own `/tmp` below which there is nothing but the way to its folders.
+    pub(crate) fn way_in_tmp(&self) -> Option<&str> {
+        let (folder, at) = PRIVATE[0];
+        let way = self.root.strip_prefix(at).ok()?;
+        let folders = way.ancestors().filter(|folder| *folder != Path::new(""));
+        for (above, folder) in folders.map(|it| self.root.join(folder).join(it)).enumerate() {
+            // The last one is empty, and each other one has the next.
+            if Dir::open_itself(&folder).ok()?.entries().ok()?.len() != above.min(1) {
+                return None;
+            }
+        }
+        way.iter().next()?.to_str()
+    }
+
     /// Makes the folder an empty one of the steps' user, but for what is `kept`.
     fn fresh(&self, path: &Path, mode: u32, kept: &str) -> io::Result<()> {
         match fs::symlink_metadata(path) {

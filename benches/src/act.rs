@@ -67,6 +67,10 @@ impl Pair<'_> {
         act.args(["push", "-P", &platform, "--pull=false"]).current_dir(&dir);
         let (mut ours, mut theirs) = (Vec::new(), Vec::new());
         for _ in 0..=SAMPLES {
+            if image.is_some() {
+                // Right behind another one, whose network the engine still removes.
+                time(&mut stead)?;
+            }
             ours.push(time(&mut stead)?);
             if image.is_some() {
                 settle()?;

@@ -358,7 +358,9 @@ fn names(
                 begins.any(|word| name.starts_with(word.as_str()))
             };
             let is_said = |name: &String| words.contains(name.trim_matches('.')) || begins(name);
-            names.retain(|name| whole || is_said(name));
+            // It has the number of the slot, and no step left it.
+            let way = (place == "tmp").then(|| request.workspace.way_in_tmp()).flatten();
+            names.retain(|name| (whole || is_said(name)) && Some(name.as_str()) != way);
         }
     }
     names

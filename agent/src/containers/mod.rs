@@ -445,11 +445,13 @@ impl JobContainers {
             }
             None => false,
         };
+        let own = Arc::clone(own);
+        let ended = move |is_gone| own.is_gone.store(is_gone, Ordering::Relaxed);
         match self.network.zip(engine).filter(|_| is_gone) {
             Some((network, (engine, socket))) => {
-                shared.removals.begin(&engine, &socket, network, Arc::clone(own)).await;
+                shared.removals.begin(&engine, &socket, network, ended).await;
             }
-            None => own.is_gone.store(is_gone, Ordering::Relaxed),
+            None => ended(is_gone),
         }
     }
 }

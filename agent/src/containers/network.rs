@@ -2,8 +2,6 @@
 
 use std::collections::HashMap;
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use bollard::Docker;
 use bollard::errors::Error;
@@ -17,7 +15,6 @@ use tokio::task::JoinSet;
 use super::door::short;
 use super::engine::{answers, is_missing, said};
 use super::made::{ANSWER_MAX, Made};
-use super::project::Project;
 use crate::uses::NotHad;
 
 /// How many networks are tried that might be free.
@@ -81,8 +78,14 @@ pub(super) async fn remove(engine: &Docker, id: &str) -> bool {
 }
 
 impl Removals {
-    /// As [`remove`], for a job of which the engine has nothing else, and only until the engine is asked.
-    pub(super) async fn begin(&self, engine: &Docker, socket: &Path, id: String, of: Arc<Project>) {
+    /// As [`remove`], but only until the engine is asked. `ended` hears whether it is gone.
+    pub(super) async fn begin(
+        &self,
+        engine: &Docker,
+        socket: &Path,
+        id: String,
+        ended: impl FnOnce(bool) + Send + 'static,
+    ) {
         let asked = async {
             empty(engine, &id).await?;
             // bollard does not tell when a request is sent.
@@ -94,10 +97,7 @@ impl Removals {
         };
         let asked = tokio::time::timeout(2 * ANSWER_MAX, asked).await;
         let asked = asked.unwrap_or(Err(Error::RequestTimeoutError));
-        let answered = async move {
-            let is_gone = is_gone(&id, async { answer(asked?).await }).await;
-            of.is_gone.store(is_gone, Ordering::Relaxed);
-        };
+        let answered = async move { ended(is_gone(&id, async { answer(asked?).await }).await) };
         {
             let mut all = self.0.lock();
             while all.try_join_next().is_some() {}

@@ -28,8 +28,10 @@ pub(super) struct Projects {
     live: Mutex<BTreeSet<String>>,
     /// How many have left something.
     left: AtomicU64,
-    /// One more than there were of them at the last look, and when to look again if something stayed.
-    swept: tokio::sync::Mutex<(u64, Option<Instant>)>,
+    /// One more than there were of them at the last look.
+    swept: tokio::sync::Mutex<u64>,
+    /// When to look again, if something stayed.
+    again: Mutex<Option<Instant>>,
 }
 
 /// That of one job, which lives as long as somebody has this.
@@ -52,6 +54,13 @@ impl Projects {
             heard: Heard::default(),
             all: Arc::clone(self),
             is_gone: AtomicBool::new(false),
+        }
+    }
+
+    /// A sweep has ended, or a part of it.
+    pub(super) fn swept(&self, is_gone: bool) {
+        if !is_gone {
+            *self.again.lock() = Some(Instant::now() + REST);
         }
     }
 
@@ -80,14 +89,16 @@ impl Containers {
         let projects = &self.0.projects;
         let mut swept = projects.swept.lock().await;
         let wanted = projects.left.load(Ordering::Relaxed) + 1;
-        if swept.0 < wanted || swept.1.is_some_and(|again| Instant::now() >= again) {
+        let is_due = projects.again.lock().take_if(|again| Instant::now() >= *again).is_some();
+        if *swept < wanted || is_due {
             let swept_up =
                 tokio::time::timeout(SWEEP_MAX, sweep::sweep(engine, socket, self)).await;
             let is_gone = swept_up.unwrap_or_else(|_| {
                 tracing::warn!("the engine does not say what earlier jobs left there");
                 false
             });
-            *swept = (wanted, (!is_gone).then(|| Instant::now() + REST));
+            *swept = wanted;
+            projects.swept(is_gone);
         }
     }
 }

@@ -5,6 +5,7 @@ use std::collections::HashMap;
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
 use bollard::Docker;
 use bollard::query_parameters::ListNetworksOptionsBuilder;
@@ -14,7 +15,7 @@ use super::compose;
 use super::engine::{FOLDER, JOB, LABEL, PLACE, place};
 use super::listed::{Listed, labelled};
 use super::made::Made;
-use super::{Containers, Shared, network};
+use super::{Containers, Shared};
 use crate::config::LOCK;
 
 /// The file with the number of an agent's folder.
@@ -37,7 +38,7 @@ pub(super) fn number_of(data_dir: &Path) -> io::Result<String> {
 /// holds. False: something may be left still.
 pub(super) async fn sweep(engine: &Docker, socket: &Path, containers: &Containers) -> bool {
     let filters = HashMap::from([("label", vec![LABEL])]);
-    let (own, Shared { folder, projects, images, .. }) = (place(), &*containers.0);
+    let (own, Shared { folder, projects, images, removals, .. }) = (place(), &*containers.0);
     let is_left = |labels: &Option<HashMap<String, String>>| {
         let label = |name: &str| labels.as_ref().and_then(|labels| labels.get(name));
         if !folder.is_empty() && label(FOLDER) == Some(folder) {
@@ -68,7 +69,9 @@ pub(super) async fn sweep(engine: &Docker, socket: &Path, containers: &Container
     }
     for left in networks.into_iter().filter(|one| is_left(&one.labels)) {
         if let Some(id) = left.id {
-            is_gone &= network::remove(engine, &id).await;
+            // It may be that of a run which has just ended, and is in nobody's way.
+            let projects = Arc::clone(projects);
+            removals.begin(engine, socket, id, move |is_gone| projects.swept(is_gone)).await;
         }
     }
     is_gone

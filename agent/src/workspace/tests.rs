@@ -42,6 +42,18 @@ fn a_script_keeps_nothing_of_a_longer_one() {
 }
 
 #[test]
+fn the_way_to_folders_in_tmp_is_told_from_what_a_job_left_on_it() {
+    let dir = tempfile::tempdir_in("/tmp").unwrap();
+    let (name, root) = (dir.path().file_name().unwrap(), dir.path().join("work/0"));
+    for left in ["left", "work/left", "work/0/left"] {
+        let job = Workspace::create(root.clone(), None).unwrap();
+        assert_eq!(job.way_in_tmp(), name.to_str());
+        fs::write(root.join("tmp").join(name).join(left), "").unwrap();
+        assert_eq!(job.way_in_tmp(), None, "{left}");
+    }
+}
+
+#[test]
 fn nothing_outside_is_opened_for_a_user_of_its_own() {
     let dir = tempfile::tempdir().unwrap();
     let elsewhere = dir.path().join("elsewhere");

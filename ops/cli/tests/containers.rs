@@ -416,7 +416,7 @@ fn what_a_killed_agent_left_goes_with_the_next_one() {
     assert_ne!(networks(), "", "nobody was there to remove it");
     let other = Place::empty();
     Said::of(engine.run(&other, "- run: 'true'").output().unwrap()).ended(0);
-    assert_eq!(networks(), "");
+    engine.has_nothing_of(&place);
 }
 
 /// What bears the project's name is made as `docker compose` makes it.
