@@ -13,7 +13,9 @@ fn manifests_and_units_say_only_what_it_takes() {
     };
     let of_pods = |path: &str| {
         let text = read(path);
-        let args = text.lines().filter_map(|line| line.trim().strip_prefix("- --"));
+        let args = text.lines().map(str::trim);
+        let args =
+            args.filter_map(|line| line.strip_prefix("- --").or(line.strip_prefix("value: --")));
         args.map(|arg| format!("--{arg}")).collect::<Vec<_>>()
     };
     let of_unit = |path: &str, more: &str| {
@@ -21,16 +23,18 @@ fn manifests_and_units_say_only_what_it_takes() {
         let start = text.lines().find_map(|line| line.strip_prefix("ExecStart=")).unwrap();
         start.split(' ').skip(2).map(str::to_owned).collect::<Vec<_>>()
     };
+    let base = of_pods("kubernetes/base/coordinators.yaml");
     for (verb, args) in [
-        ("coordinator", of_pods("kubernetes/base/coordinators.yaml")),
-        ("agent", of_pods("kubernetes/agents/agents.yaml")),
+        ("coordinator", [base.clone(), of_pods("kubernetes/gke/coordinators.yaml")].concat()),
+        ("coordinator", base),
+        ("agent", of_pods("kubernetes/agents/pool/template.yaml")),
         (
             "coordinator",
             of_unit("systemd/steading-coordinator.service", "--listen https://10.0.0.2:7000"),
         ),
         ("agent", of_unit("systemd/steading-agent.service", "--coordinator https://10.0.0.1:7000")),
     ] {
-        assert!(args.len() > 4, "{verb}: {args:?}");
+        assert!(args.len() >= 4, "{verb}: {args:?}");
         let all = ["stead", verb].map(str::to_owned).into_iter().chain(args);
         let read = Cli::try_parse_from(all);
         assert!(read.is_ok(), "{verb}: {}", read.err().unwrap());
