@@ -1,4 +1,4 @@
-# What differs from cluster to cluster. Copy it, and put your own names here: `kubectl apply -k ops/kubernetes/example`.
+# What differs from cluster to cluster. Put your own names here; a copy has to stay beside `base`.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../base]
