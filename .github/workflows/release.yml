@@ -22,7 +22,8 @@ jobs:
           mkdir -p archives "$name/completions"
           strip -o "$name/stead" "$stead"
           cp README.md CHANGELOG.md LICENSE "$name"
-          cp -r ops/systemd ops/monitoring ops/kubernetes ops/terraform ops/images "$name"
+          cp -r ops/systemd ops/monitoring ops/kubernetes ops/terraform ops/images ops/docs ops/runbooks "$name"
+          cp ops/README.md "$name/OPERATING.md"
           for shell in bash fish zsh; do
             "$stead" completions "$shell" > "$name/completions/stead.$shell"
           done

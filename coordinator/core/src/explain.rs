@@ -110,6 +110,9 @@ impl Wait {
     }
 }
 
+/// How the labels begin that tell what an agent can do. No person writes them.
+const ABILITY: &str = "steading.";
+
 impl fmt::Display for Wait {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -129,9 +132,19 @@ impl fmt::Display for Wait {
                 write!(f, "as many legs of its matrix run as `max-parallel` allows: {max}")
             }
             Self::NoAgent => f.write_str("no agent is known"),
-            Self::NoLabel { label, known } => {
-                write!(f, "no agent has label `{label}`; known labels: {}", known.join(", "))
-            }
+            Self::NoLabel { label, known } => match label.strip_prefix(ABILITY) {
+                Some(option @ ("actions" | "containers")) => {
+                    write!(f, "it uses {option}, and no agent was started with `--{option}`")
+                }
+                Some(_) => {
+                    write!(f, "every agent is too old for it, and lacks `{label}`: upgrade one")
+                }
+                None => {
+                    let known = known.iter().filter(|label| !label.starts_with(ABILITY));
+                    let known: Vec<&str> = known.map(String::as_str).collect();
+                    write!(f, "no agent has label `{label}`; known labels: {}", known.join(", "))
+                }
+            },
             Self::NoLabels { labels } => {
                 write!(f, "no agent has all of its labels: {}", labels.join(", "))
             }

@@ -10,7 +10,7 @@ use steading_model::{Digest, RunId};
 use steading_proto::v1;
 
 use crate::args;
-use crate::connect::{FIRST_ANSWER_MAX, failure};
+use crate::connect::FIRST_ANSWER_MAX;
 use crate::coordinators::{Coordinators, with_blobs};
 use crate::exit::{Ended, Failure};
 use crate::out;
@@ -54,12 +54,7 @@ pub async fn fetch(
     name: Option<&str>,
     dir: &Path,
 ) -> Result<Vec<String>, Failure> {
-    let request = v1::ListArtifactsRequest { run_id: run.counter() };
-    let listed = coordinators.call(FIRST_ANSWER_MAX, &request, async |mut client, request| {
-        client.list_artifacts(request).await
-    });
-    let listed = listed.await.map_err(|status| failure("list the artifacts", status))?;
-    let all = listed.artifacts;
+    let all = crate::follow::list_artifacts(coordinators, run).await?;
     let wanted: Vec<&v1::Artifact> =
         all.iter().filter(|artifact| name.is_none_or(|name| name == artifact.name)).collect();
     if let (Some(name), true) = (name, wanted.is_empty()) {

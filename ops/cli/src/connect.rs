@@ -50,7 +50,9 @@ pub fn failure(what: &str, status: Status) -> Failure {
         Code::InvalidArgument | Code::NotFound | Code::AlreadyExists | Code::OutOfRange => {
             Failure::usage(message)
         }
-        Code::Unauthenticated => Failure::usage(format!("cannot {what}: {message}")),
+        Code::Unauthenticated | Code::PermissionDenied => {
+            Failure::usage(format!("cannot {what}: {message}"))
+        }
         Code::Unavailable if leader::is_not_leader(&status) => {
             Failure::Farm(anyhow::anyhow!("cannot {what}: {message}"))
         }
@@ -58,6 +60,7 @@ pub fn failure(what: &str, status: Status) -> Failure {
             "cannot {what}: the coordinator does not answer: {message}\n  \
              hint: is it running, and is --coordinator (or STEADING_COORDINATOR) its address?"
         )),
+        Code::FailedPrecondition => Failure::Farm(anyhow::anyhow!("cannot {what}: {message}")),
         code => Failure::Farm(anyhow::anyhow!("cannot {what}: {message} ({code:?})")),
     }
 }

@@ -51,6 +51,13 @@ pub fn run(args: &args::Lint) -> Result<Ended, Failure> {
         }
     }
     match args.format {
+        // Where nobody looks, no news is good news.
+        LintFormat::Text if is_good && std::io::IsTerminal::is_terminal(&std::io::stdout()) => {
+            out::line(format_args!(
+                "no errors in {}",
+                crate::text::count(files.len() as u64, "file")
+            ))?;
+        }
         LintFormat::Text => (),
         LintFormat::Json => out::line(Value::from_iter(all.iter().map(to_json)))?,
         LintFormat::Sarif => out::line(to_sarif(&all))?,

@@ -57,6 +57,16 @@ impl Reach {
                         here.display()
                     )));
                 };
+                if was_last_submitted(&state)
+                    && let Some(farm) = context::of_login()?
+                {
+                    // Both count their runs from 1.
+                    let dir = crate::follow::quoted(&state.to_string_lossy());
+                    eprintln!(
+                        "note: asks the farm, to which this was submitted last; for `stead run` say --data-dir {dir}"
+                    );
+                    return Ok(Self::remote(farm.coordinators, farm.arguments));
+                }
                 (state, String::new())
             }
         };
@@ -173,6 +183,12 @@ pub fn jobs<'a>(run: &'a v1::Run, named: Option<&str>) -> Result<Vec<&'a v1::Job
     })
 }
 
+/// Whether `stead submit` was said in the project after its last `stead run`: each writes there.
+fn was_last_submitted(state: &Path) -> bool {
+    let written = |path| std::fs::metadata(state.join(path)).and_then(|it| it.modified()).ok();
+    written("submit/LOCK") > written("agent/work")
+}
+
 fn state_above(here: &Path) -> Option<PathBuf> {
     // `stead submit` keeps something beside it.
     let mut states = here.ancestors().map(|folder| folder.join(local::STATE));
@@ -192,6 +208,20 @@ mod tests {
         check(None, "1 2 3");
         check(Some("deploy"), "the run has no job `deploy`; it has: build, test (a), test (b)");
         check(Some("job-9"), "the run has no job `job-9`; it has: build, test (a), test (b)");
+    }
+
+    #[test]
+    fn the_farm_is_meant_where_it_got_the_last_run() {
+        let state = tempfile::tempdir().unwrap();
+        for (path, at_s, want) in
+            [("agent/work", 1, false), ("submit/LOCK", 2, true), ("agent/work", 3, false)]
+        {
+            let path = state.path().join(path);
+            std::fs::create_dir_all(&path).unwrap();
+            let at = std::time::UNIX_EPOCH + std::time::Duration::from_secs(at_s);
+            std::fs::File::open(path).unwrap().set_modified(at).unwrap();
+            assert_eq!(was_last_submitted(state.path()), want, "at {at_s} s");
+        }
     }
 
     fn check(named: Option<&str>, want: &str) {

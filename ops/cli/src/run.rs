@@ -128,6 +128,7 @@ async fn on_farm(
     let options = Options {
         verbose: args.submission.verbose,
         cancel_on_signal: true,
+        json,
         asked: asked(id, args.data_dir.as_deref(), data_dir),
     };
     let blobs = farm.blobs();

@@ -77,7 +77,7 @@ fn overview(group: &v1::ClusterStatus, agents: &[&v1::AgentInfo]) -> String {
     let members = group.members.iter().filter(|member| takes_part(member)).count();
     let leader = group.members.iter().find(|member| member.leader);
     let leads =
-        leader.filter(|_| members > 1).map(|it| format!(", of which {} leads", it.replica_id));
+        leader.filter(|_| members > 1).map(|it| format!(", led by number {}", it.replica_id));
     let connected = || agents.iter().filter(|agent| agent.connected);
     let slots: u32 = connected().map(|agent| agent.slots).sum();
     let used: u32 = connected().map(|agent| agent.slots_used).sum();
@@ -270,7 +270,7 @@ mod tests {
         assert_eq!(problems(&group, &[&one], None), [""; 0]);
         assert_eq!(
             overview(&group, &[&one]),
-            "3 coordinators, of which 1 leads; 1 agent, 1 of 4 slots in use"
+            "3 coordinators, led by number 1; 1 agent, 1 of 4 slots in use"
         );
         assert_eq!(problems(&group, &[], None).len(), 1);
         let pools = v1::Pools { pools: vec![v1::PoolInfo::default()], problem: String::new() };

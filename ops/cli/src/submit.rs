@@ -90,6 +90,7 @@ pub async fn run(args: args::Submit) -> Result<Ended, Failure> {
         // A CI server's own log is where people look.
         verbose: true,
         cancel_on_signal: true,
+        json: args.submission.json,
         asked: format!("{} {id}", farm.arguments),
     };
     let blobs = coordinators.blobs();

@@ -1,7 +1,7 @@
 //! How a run ended, in one object and in one table.
 
 use serde::Serialize;
-use steading_model::{Conclusion, RunId};
+use steading_model::{Conclusion, JobId, RunId};
 use steading_proto::v1;
 
 use crate::text::{clean, count, duration, table};
@@ -17,6 +17,24 @@ pub struct Summary {
     pub jobs: Jobs,
     pub steps: Steps,
     pub cacheable: Cacheable,
+    /// The jobs that failed, in the order of their ids.
+    pub failures: Vec<Failed>,
+    /// Names of what the run left.
+    pub artifacts: Vec<String>,
+    /// Commands that somebody may want now.
+    pub next: Vec<String>,
+}
+
+/// A job that failed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Failed {
+    pub job: String,
+    pub name: String,
+    /// Whose fault it was, as `user`, `timeout` or `agent_lost`.
+    pub class: String,
+    pub message: String,
+    /// By `continue-on-error`.
+    pub allowed: bool,
 }
 
 /// Jobs by how they ended.
@@ -56,12 +74,25 @@ impl Summary {
             jobs: Jobs::default(),
             steps: Steps::default(),
             cacheable: Cacheable::default(),
+            failures: Vec::new(),
+            artifacts: Vec::new(),
+            next: Vec::new(),
         };
         for job in jobs {
             summary.jobs.total += 1;
             match job.conclusion().to_model() {
                 Some(Conclusion::Success) => summary.jobs.succeeded += 1,
-                Some(Conclusion::Failure) => summary.jobs.failed += 1,
+                Some(Conclusion::Failure) => {
+                    summary.jobs.failed += 1;
+                    let class = job.failure_class().as_str_name();
+                    summary.failures.push(Failed {
+                        job: JobId::from_counter(job.job_id).to_string(),
+                        name: job.name.clone(),
+                        class: class.trim_start_matches("FAILURE_CLASS_").to_lowercase(),
+                        message: job.message.clone(),
+                        allowed: job.continue_on_error,
+                    });
+                }
                 Some(Conclusion::Skipped) => summary.jobs.skipped += 1,
                 Some(Conclusion::Cancelled) | None => summary.jobs.cancelled += 1,
             }
@@ -72,6 +103,13 @@ impl Summary {
             summary.cacheable.executed += u64::from(job.cacheable_executed);
         }
         summary
+    }
+
+    /// The same with what the run left. `asked`: what commands about it end with, as ` run-7`.
+    pub fn with_artifacts(self, artifacts: Vec<String>, asked: &str) -> Self {
+        let logs = self.failures.iter().map(|it| format!("stead logs{asked} {}", it.job));
+        let get = artifacts.first().map(|_| format!("stead artifacts get{asked} --dir artifacts"));
+        Self { next: logs.chain(get).collect(), artifacts, ..self }
     }
 
     /// The object, on one line.
@@ -154,8 +192,8 @@ mod tests {
 
     #[test]
     fn the_json_object_has_the_promised_shape() {
-        let want = r#"{"run":"run-3","result":"failure","wall_ms":1234,"jobs":{"total":4,"succeeded":1,"failed":1,"cancelled":1,"skipped":1},"steps":{"executed":3,"cached":2,"skipped":4},"cacheable":{"hit":2,"executed":1}}"#;
-        assert_eq!(summary().json(), want);
+        let want = r#"{"run":"run-3","result":"failure","wall_ms":1234,"jobs":{"total":4,"succeeded":1,"failed":1,"cancelled":1,"skipped":1},"steps":{"executed":3,"cached":2,"skipped":4},"cacheable":{"hit":2,"executed":1},"failures":[{"job":"job-2","name":"te\nst","class":"user","message":"exit code 1","allowed":false}],"artifacts":["dist"],"next":["stead logs run-3 job-2","stead artifacts get run-3 --dir artifacts"]}"#;
+        assert_eq!(summary().with_artifacts(vec!["dist".to_owned()], " run-3").json(), want);
     }
 
     #[test]
@@ -200,6 +238,8 @@ mod tests {
             job("d", v1::Conclusion::Skipped, (0, 0, 0, 0)),
         ];
         jobs[3].started_ms = 0;
+        (jobs[1].job_id, jobs[1].message) = (2, "exit code 1".to_owned());
+        jobs[1].failure_class = v1::FailureClass::User.into();
         jobs
     }
 

@@ -2,19 +2,20 @@
 
 use std::time::Duration;
 
-use steading_base::since_epoch;
+use steading_base::now_ms;
 use steading_model::{Timestamp, duration_s};
 use steading_proto::v1;
+use steading_proto::v1::cluster_client::ClusterClient;
 use steading_proto::v1::identities_client::IdentitiesClient;
 use tonic::transport::Channel;
 
 use crate::args::{self, TokenRole, TokenVerb};
-use crate::cluster::line_of_coordinator;
+use crate::cluster::{line_of_coordinator, takes_part};
 use crate::connect::failure;
 use crate::context;
 use crate::exit::{Ended, Failure};
 use crate::out;
-use crate::text::clean;
+use crate::text::{self, clean};
 
 /// Makes, lists or revokes join tokens.
 ///
@@ -58,33 +59,40 @@ async fn create(args: args::TokenCreate) -> Result<Ended, Failure> {
         return Ok(Ended::Success);
     }
     out::line(&made.token)?;
-    let line = line_to_join(args.role, args.name.as_deref(), &made.token);
+    let mut farm = "https://HOST:PORT".to_owned();
+    // All of them, so that whoever joins outlives the loss of one. The token is good without.
+    let mut cluster = ClusterClient::new(context::require(&args.farm)?.coordinators.channel());
+    if let Ok(group) = cluster.get_cluster_status(v1::GetClusterStatusRequest {}).await {
+        let members = group.get_ref().members.iter().filter(|member| takes_part(member));
+        let all: Vec<&str> = members.map(|member| member.endpoint.as_str()).collect();
+        if !all.is_empty() && all.iter().all(|it| it.starts_with("https://")) {
+            farm = clean(&all.join(",")).into_owned();
+        }
+    }
+    let line = line_to_join(args.role, args.name.as_deref(), &made.token, &farm);
     eprintln!("good for {} and {}, with:\n  {line}", keys(args.uses), args.ttl);
     Ok(Ended::Success)
 }
 
 /// What whoever joins with the token runs.
-fn line_to_join(role: TokenRole, name: Option<&str>, token: &str) -> String {
+fn line_to_join(role: TokenRole, name: Option<&str>, token: &str, farm: &str) -> String {
     let name = name.map(|name| format!(" --name {name}")).unwrap_or_default();
     match role {
         TokenRole::Agent => {
-            format!(
-                "stead agent --join {token}{name} --coordinator https://HOST:PORT --data-dir DIR"
-            )
+            format!("stead agent --join {token}{name} --coordinator {farm} --data-dir DIR")
         }
         TokenRole::Client | TokenRole::Admin => {
-            format!("stead login --token {token}{name} --coordinator https://HOST:PORT")
+            format!("stead login --token {token}{name} --coordinator {farm}")
         }
-        TokenRole::Coordinator => line_of_coordinator("https://HOST:PORT", Some(token)),
+        TokenRole::Coordinator => line_of_coordinator(farm, Some(token)),
     }
 }
 
 async fn list(args: args::TokenList) -> Result<Ended, Failure> {
     let listed = client(&args.farm)?.list_tokens(v1::ListTokensRequest {}).await;
     let listed = listed.map_err(|status| failure("list the tokens", status))?.into_inner();
-    let now = since_epoch();
     for token in listed.tokens {
-        let left = Duration::from_millis(token.expires_ms).saturating_sub(now).as_secs();
+        let left = text::duration(token.expires_ms.saturating_sub(now_ms()));
         let role = token.role().as_str_name().trim_start_matches("ROLE_").to_lowercase();
         if args.json {
             out::line(serde_json::json!({
@@ -101,7 +109,7 @@ async fn list(args: args::TokenList) -> Result<Ended, Failure> {
                 .collect();
             let joined = token.joined.join(", ");
             out::line(format_args!(
-                "{}  {role}  {} left  {left} s{bound}  {joined}",
+                "{}  {role}  {} left  for {left}{bound}  {joined}",
                 token.id,
                 keys(token.uses_left)
             ))?;
@@ -186,17 +194,17 @@ mod tests {
             (
                 TokenRole::Agent,
                 Some("a"),
-                "stead agent --join T --name a --coordinator https://HOST:PORT --data-dir DIR",
+                "stead agent --join T --name a --coordinator https://c:7 --data-dir DIR",
             ),
-            (TokenRole::Client, None, "stead login --token T --coordinator https://HOST:PORT"),
+            (TokenRole::Client, None, "stead login --token T --coordinator https://c:7"),
             (
                 TokenRole::Coordinator,
                 None,
                 "stead coordinator --data-dir DIR --listen https://HOST:PORT \
-                 --object-store DIR|URL --join https://HOST:PORT --token T",
+                 --object-store DIR|URL --join https://c:7 --token T",
             ),
         ] {
-            assert_eq!(line_to_join(role, name, "T"), want);
+            assert_eq!(line_to_join(role, name, "T", "https://c:7"), want);
         }
     }
 

@@ -30,6 +30,7 @@ pub async fn run(args: args::Watch) -> Result<Ended, Failure> {
         let options = Options {
             verbose: args.verbose,
             cancel_on_signal: false,
+            json: args.json,
             asked: format!("{} {id}", reach.arguments),
         };
         let (coordinators, blobs) = (reach.coordinators.clone(), reach.blobs.clone());
@@ -65,11 +66,11 @@ fn conclude_after(screen: &Screen, over: &Over, json: bool, wall_ms: u64) -> Res
     let summary = Summary::new(over.view.run(), over.view.jobs(), wall_ms);
     if over.view.jobs().count() > 1 {
         screen.line("");
-        screen.print(job_table(over.view.jobs()));
+        screen.verdicts(&job_table(over.view.jobs()));
     }
     screen.print(summary.text());
     if json {
-        out::line(summary.json())?;
+        out::line(summary.with_artifacts(over.artifacts.clone(), &over.asked).json())?;
     }
     Ok(())
 }

@@ -55,10 +55,10 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
     let said = place.run(&[&login[..], &["--name", "ada"]].concat()).ended(0);
     let ada = said.out.trim().to_owned();
     place.run(&[&submit[..], &["ada.json"]].concat()).ended(0);
-    place.run(&["token", "list", "--context", "ada.json"]).ended(3).said("may not call");
+    place.run(&["token", "list", "--context", "ada.json"]).ended(2).said("may not call");
 
     place.run(&["deny", &ada, "--context", "admin.json"]).ended(0);
-    place.run(&["runs", "--context", "ada.json"]).ended(3).said("not to believe this member");
+    place.run(&["runs", "--context", "ada.json"]).ended(2).said("not to believe this member");
     place.run(&["allow", &ada, "--context", "admin.json"]).ended(0);
     place.run(&["runs", "--context", "ada.json"]).ended(0).said("run-1");
 }
@@ -78,7 +78,7 @@ fn who_was_away_for_a_weekend_is_let_in_again() {
     // Who is not wanted any more is not let in so, nor whose name another key has.
     farm.let_end(&identity);
     place.run(&["deny", &ada, "--coordinator", &farm.socket]).ended(0);
-    place.run(&["runs"]).ended(3).said("not to believe this member");
+    place.run(&["runs"]).ended(2).said("not to believe this member");
     place.run(&["allow", &ada, "--coordinator", &farm.socket]).ended(0);
     let token = farm.token(&["--role", "client", "--name", "ada"]);
     let login = ["login", "--token", &token, "--coordinator", &farm.endpoint];

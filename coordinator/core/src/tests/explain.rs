@@ -57,3 +57,17 @@ fn a_job_behind_a_lock_says_whose_it_is() {
          0s  show wait job-4 agent-1   -> as many legs of its matrix run as `max-parallel` allows: 1",
     );
 }
+
+#[test]
+fn a_label_that_no_person_wrote_is_told_by_what_to_do() {
+    for (label, want) in [
+        ("steading.actions", "it uses actions, and no agent was started with `--actions`"),
+        ("steading.containers", "it uses containers, and no agent was started with `--containers`"),
+        ("steading.new", "every agent is too old for it, and lacks `steading.new`: upgrade one"),
+        ("gpu", "no agent has label `gpu`; known labels: linux"),
+    ] {
+        let known = ["linux", "steading.parts"].map(str::to_owned).into();
+        let wait = crate::explain::Wait::NoLabel { label: label.to_owned(), known };
+        assert_eq!(wait.to_string(), want);
+    }
+}

@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
-use crate::connect::{AWAY_MAX, failure};
+use crate::connect::{AWAY_MAX, FIRST_ANSWER_MAX, failure};
 use crate::coordinators::{Coordinators, with_blobs};
 use crate::exit::{Ended, Failure};
 use crate::follow::ends::Ends;
@@ -59,6 +59,8 @@ pub struct Options {
     pub cancel_on_signal: bool,
     /// What commands about the run end with, as ` --data-dir state run-7`.
     pub asked: String,
+    /// A program waits for the end, and is told what the run left.
+    pub json: bool,
 }
 
 /// A run that has been followed as far as it goes.
@@ -69,6 +71,10 @@ pub struct Over {
     pub interrupted: bool,
     /// Asked twice, or the run did not end in time: not everything is known to be gone.
     pub abandoned: bool,
+    /// As in [`Options`].
+    pub asked: String,
+    /// Names of what it left, where a program is told.
+    pub artifacts: Vec<String>,
 }
 
 impl Over {
@@ -166,7 +172,34 @@ pub async fn follow(
         follower.screen.line(command);
     }
     let interrupted = follower.cancelled_at.is_some();
-    Ok(Over { view: follower.view, interrupted, abandoned })
+    let mut artifacts = Vec::new();
+    if follower.options.json && !abandoned {
+        let left = list_artifacts(&follower.coordinators, run).await?;
+        artifacts.extend(left.into_iter().map(|artifact| artifact.name));
+    }
+    Ok(Over {
+        view: follower.view,
+        interrupted,
+        abandoned,
+        asked: follower.options.asked,
+        artifacts,
+    })
+}
+
+/// What the run's jobs left.
+///
+/// # Errors
+///
+/// [`Failure`] where the coordinator refuses, or stays away.
+pub async fn list_artifacts(
+    coordinators: &Coordinators,
+    run: RunId,
+) -> Result<Vec<v1::Artifact>, Failure> {
+    let request = v1::ListArtifactsRequest { run_id: run.counter() };
+    let listed = coordinators.call(FIRST_ANSWER_MAX, &request, async |mut client, request| {
+        client.list_artifacts(request).await
+    });
+    Ok(listed.await.map_err(|status| failure("list the artifacts", status))?.artifacts)
 }
 
 /// Asks for the end of the run, until the coordinator has taken it down.
@@ -345,7 +378,7 @@ impl Follower<'_> {
         if is_skipped && !self.reasons.insert(job.message.clone()) {
             job.message.clear();
         }
-        self.screen.line(job_line(&job));
+        self.screen.verdicts(&(job_line(&job) + "\n"));
         for step in failed_steps(&result) {
             let command = format!("stead logs{} {}", self.options.asked, quoted(&job.name));
             let (text, cut) = if self.options.verbose {

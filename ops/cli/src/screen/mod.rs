@@ -28,6 +28,7 @@ pub enum Stream {
 pub struct Screen {
     stream: Stream,
     live: Option<Live>,
+    has_colour: bool,
 }
 
 #[derive(Debug)]
@@ -53,12 +54,15 @@ impl Screen {
             Stream::Stderr => std::io::stderr().is_terminal(),
         };
         let dumb = std::env::var_os("TERM").is_none_or(|term| term == "dumb");
-        Self { stream, live: (terminal && !dumb).then(|| Live::new(stream)) }
+        // As no-color.org has it.
+        let has_colour =
+            terminal && !dumb && std::env::var_os("NO_COLOR").is_none_or(|it| it.is_empty());
+        Self { stream, live: (terminal && !dumb).then(|| Live::new(stream)), has_colour }
     }
 
     /// Plain lines whatever the stream is.
     pub fn plain(stream: Stream) -> Self {
-        Self { stream, live: None }
+        Self { stream, live: None, has_colour: false }
     }
 
     /// Jobs have live lines, so that the steps of those that succeed need none.
@@ -91,6 +95,14 @@ impl Screen {
     /// Prints one line above what is live.
     pub fn line(&self, line: impl AsRef<str>) {
         self.print(format!("{}\n", line.as_ref()));
+    }
+
+    /// Prints lines that begin with the mark of a conclusion.
+    pub fn verdicts(&self, lines: &str) {
+        match self.has_colour {
+            true => self.print(render::coloured(lines)),
+            false => self.print(lines),
+        }
     }
 
     /// A job runs, or moved on.
@@ -222,7 +234,7 @@ mod tests {
         let term = InMemoryTerm::new(40, 80);
         let live = Live::new(Stream::Stderr);
         live.bars.set_draw_target(ProgressDrawTarget::term_like(Box::new(term.clone())));
-        (Screen { stream: Stream::Stderr, live: Some(live) }, term)
+        (Screen { has_colour: false, stream: Stream::Stderr, live: Some(live) }, term)
     }
 
     fn contents(term: &InMemoryTerm) -> Vec<String> {

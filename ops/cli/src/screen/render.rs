@@ -83,6 +83,22 @@ pub fn job_line(job: &v1::Job) -> String {
     line
 }
 
+/// The same lines, of which the marks that they begin with are green, red or yellow.
+pub fn coloured(lines: &str) -> String {
+    let colours =
+        [(Conclusion::Success, 32), (Conclusion::Failure, 31), (Conclusion::Cancelled, 33)];
+    let colour = |line: &str| {
+        colours.iter().find_map(|(conclusion, colour)| {
+            let mark = mark(Some(*conclusion));
+            Some(format!("\x1b[{colour}m{mark}\x1b[0m{}", line.strip_prefix(mark)?))
+        })
+    };
+    lines
+        .split_inclusive('\n')
+        .map(|line| colour(line).unwrap_or_else(|| line.to_owned()))
+        .collect()
+}
+
 /// The line of a job that runs: name, step, how long.
 pub fn live_line(job: &v1::Job, elapsed_ms: u64, cancelling: bool) -> String {
     let running = job.steps.iter().rev().find(|step| {
@@ -227,6 +243,12 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(job_line(&skipped), "- s  skipped");
+    }
+
+    #[test]
+    fn only_the_mark_that_begins_a_line_has_a_colour() {
+        let want = "\x1b[32m✓\x1b[0m a ✗\n- b\n\x1b[31m✗\x1b[0m c\n";
+        assert_eq!(coloured("✓ a ✗\n- b\n✗ c\n"), want);
     }
 
     #[test]
