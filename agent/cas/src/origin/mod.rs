@@ -12,11 +12,13 @@
 //! is hashed, and an object that is not what its name says goes away.
 
 mod blobs;
+mod cause;
 mod epoch;
 mod known;
 mod large;
 mod staged;
 
+use std::ffi::OsString;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
@@ -26,10 +28,12 @@ use bytes::Bytes;
 use futures_util::StreamExt as _;
 use object_store::path::Path as ObjectPath;
 use object_store::{ObjectStore, ObjectStoreExt as _, PutMode, PutPayload};
+use steading_base::in_one_line;
 use steading_model::{Digest, DigestFunction};
 use tokio::sync::{RwLock, Semaphore};
 
 use crate::store::StoreError;
+use cause::Cause;
 use known::Known;
 
 /// Objects sent, fetched or asked for at once; the rest waits.
@@ -60,7 +64,7 @@ pub enum OriginError {
         what: &'static str,
         path: String,
         #[source]
-        source: Box<object_store::Error>,
+        source: Box<Cause>,
     },
     #[error("the origin `{place}` cannot be used: {why}")]
     Setting { place: String, why: String },
@@ -133,24 +137,19 @@ impl Origin {
     /// [`OriginError::Setting`] where it cannot be used, or where this program was built
     /// without buckets.
     pub fn bucket(url: &str, prefix: &str) -> Result<Self, OriginError> {
-        let place = url.to_owned();
-        #[cfg(feature = "buckets")]
-        {
-            let unusable = |why: String| OriginError::Setting { place: url.to_owned(), why };
-            let parsed = url.parse().map_err(|error| unusable(format!("{error}")))?;
-            let (objects, path) = object_store::parse_url_opts(&parsed, std::env::vars())
-                .map_err(|error| unusable(error.to_string()))?;
-            let prefix =
-                ObjectPath::from_iter(path.parts().chain(ObjectPath::from(prefix).parts()));
-            Ok(Self::new(Arc::from(objects), prefix, place, None))
-        }
-        #[cfg(not(feature = "buckets"))]
-        {
-            let _ = prefix;
+        let unusable = |why: String| OriginError::Setting { place: url.to_owned(), why };
+        // Not `#[cfg]`: so every build compiles all that is ours.
+        if !cfg!(feature = "buckets") {
             let why = "this program was built without buckets: name a directory, or build it \
                        with the feature `buckets`";
-            Err(OriginError::Setting { place, why: why.to_owned() })
+            return Err(unusable(why.to_owned()));
         }
+        let parsed = url.parse().map_err(|error| unusable(format!("{error}")))?;
+        let (objects, path) = object_store::parse_url_opts(&parsed, of_clouds(std::env::vars_os()))
+            .map_err(|error| unusable(in_one_line(&Cause(error))))?;
+        let place = format!("{url}/{prefix}").trim_end_matches('/').to_owned();
+        let prefix = ObjectPath::from_iter(path.parts().chain(ObjectPath::from(prefix).parts()));
+        Ok(Self::new(Arc::from(objects), prefix, place, None))
     }
 
     /// Any store of objects, for tests.
@@ -444,6 +443,15 @@ impl Origin {
     }
 }
 
+/// The variables that are meant for a cloud's client. `object_store` would take `TOKEN`, `ENDPOINT`,
+/// `BASE_URL` and `TIMEOUT` for its own, too.
+fn of_clouds(
+    all: impl Iterator<Item = (OsString, OsString)>,
+) -> impl Iterator<Item = (String, String)> {
+    all.filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+        .filter(|(name, _)| name.starts_with("AWS_") || name.starts_with("GOOGLE_"))
+}
+
 /// A scope as a part of a path. Other names than the usual ones are hashed; the entry
 /// itself says whose it is.
 fn scope_part(scope: &str) -> String {
@@ -455,7 +463,7 @@ fn scope_part(scope: &str) -> String {
 }
 
 fn object_error(what: &'static str, path: &ObjectPath, source: object_store::Error) -> OriginError {
-    OriginError::Object { what, path: path.to_string(), source: Box::new(source) }
+    OriginError::Object { what, path: path.to_string(), source: Box::new(Cause(source)) }
 }
 
 #[cfg(test)]

@@ -334,6 +334,17 @@ fn a_scope_is_a_part_of_a_path_whatever_it_holds() {
     }
 }
 
+#[test]
+fn a_bucket_is_told_only_the_variables_of_clouds() {
+    use std::os::unix::ffi::OsStringExt as _;
+
+    let names = ["TOKEN", "AWS_REGION", "ENDPOINT", "BASE_URL", "GOOGLE_BASE_URL"];
+    let all = names.into_iter().map(|name| (name.into(), "x".into()));
+    let no_text = ("AWS_TOKEN".into(), OsString::from_vec(vec![0xff]));
+    let told: Vec<_> = of_clouds(all.chain([no_text])).map(|(name, _)| name).collect();
+    assert_eq!(told, ["AWS_REGION", "GOOGLE_BASE_URL"]);
+}
+
 /// Where coordinators keep their blobs, and their origin.
 struct Places {
     name: &'static str,

@@ -135,7 +135,7 @@ impl From<OriginError> for Status {
         match error {
             OriginError::Store(error) => error.into(),
             OriginError::Object { ref source, .. } => {
-                tracing::error!(%error, cause = %source, "the origin failed");
+                tracing::error!(%error, cause = steading_base::in_one_line(source), "the origin failed");
                 match of_the_system(source) {
                     _ if is_full(source) => Self::resource_exhausted(
                         "the directory where the farm keeps its blobs is full: free some of it",

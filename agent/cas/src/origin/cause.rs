@@ -1,0 +1,51 @@
+//! What `object_store` says, said once. Most of its errors repeat their source in their text, so that a
+//! chain of them has a server's answer five times; some hide it, and say `builder error`.
+
+use std::error::Error;
+use std::{fmt, io};
+
+use steading_base::causes;
+
+/// Why a store of objects did not do it, in one line. Its source is what the system said, if anything.
+#[derive(Debug)]
+pub struct Cause(pub(super) object_store::Error);
+
+impl fmt::Display for Cause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut said = self.0.to_string();
+        for cause in causes(&self.0).take_while(|cause| !cause.is::<io::Error>()) {
+            let text = cause.to_string();
+            if !said.contains(&text) {
+                said = format!("{said}: {text}");
+            }
+        }
+        f.write_str(&said.replace('\n', " "))
+    }
+}
+
+impl Error for Cause {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        causes(&self.0).find(|cause| cause.is::<io::Error>())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use steading_base::in_one_line;
+
+    use super::*;
+
+    #[derive(Debug, thiserror::Error)]
+    #[error("{0}")]
+    struct Link(&'static str, #[source] Box<dyn Error + Send + Sync>);
+
+    #[test]
+    fn nothing_is_said_twice_and_nothing_is_left_out() {
+        let hidden = Link("no certificates", io::Error::other("refused").into());
+        let source = Link("the client\nfailed", hidden.into()).into();
+        assert_eq!(
+            in_one_line(&Cause(object_store::Error::Generic { store: "S3", source })),
+            "Generic S3 error: the client failed: no certificates: refused"
+        );
+    }
+}
