@@ -16,7 +16,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
 use super::retention::Taken;
-use super::store::{Store, WRITE_MAX};
+use super::store::{AHEAD_MAX, Store, WRITE_MAX};
 use super::{Manifest, key, pack};
 use crate::blocking::giving_way;
 use crate::config::{Config, ObjectStore};
@@ -39,7 +39,7 @@ pub(crate) struct Hourly {
     shared_origin: bool,
     /// The key for secrets, sealed with the recovery key.
     keys: Option<Bytes>,
-    started: Taken,
+    started: Instant,
     known: Arc<Mutex<Known>>,
 }
 
@@ -48,6 +48,15 @@ struct Known {
     newest: Option<Taken>,
     /// Why the last try failed; empty where it did not.
     error: String,
+    /// The last try, if it may have left objects.
+    unfinished: Option<Taken>,
+}
+
+impl Known {
+    /// None, too, where this machine's clock was wrong then, and has gone back since.
+    fn newest(&self) -> Option<Taken> {
+        self.newest.filter(|newest| *newest <= Utc::now() + AHEAD_MAX)
+    }
 }
 
 impl Hourly {
@@ -68,7 +77,7 @@ impl Hourly {
             period_ms: config.backup_period_ms,
             shared_origin: config.shares_origin(),
             keys,
-            started: Utc::now(),
+            started: Instant::now(),
             known: Arc::default(),
         }))
     }
@@ -76,10 +85,13 @@ impl Hourly {
     /// How the backups are.
     pub(crate) fn status(&self) -> v1::BackupStatus {
         let known = self.known.lock();
-        let age = Utc::now() - known.newest.unwrap_or(self.started);
-        let age_ms = u64::try_from(age.num_milliseconds()).unwrap_or(0);
+        let age = match known.newest() {
+            Some(newest) => (Utc::now() - newest).to_std().unwrap_or_default(),
+            None => self.started.elapsed(),
+        };
+        let age_ms = age.as_millis() as u64;
         v1::BackupStatus {
-            exists: known.newest.is_some(),
+            exists: known.newest().is_some(),
             age_ms,
             overdue: age_ms > 2 * self.period_ms,
             error: known.error.clone(),
@@ -122,7 +134,7 @@ impl Hourly {
     /// Whether no backup of this period is known.
     fn is_due(&self) -> bool {
         let period = |at: Taken| at.timestamp_millis().unsigned_abs() / self.period_ms;
-        self.known.lock().newest.is_none_or(|newest| period(newest) < period(Utc::now()))
+        self.known.lock().newest().is_none_or(|newest| period(newest) < period(Utc::now()))
     }
 
     /// Asks the store, and takes the backup that it lacks.
@@ -130,6 +142,13 @@ impl Hourly {
         let (store, cluster) = (Store::open(&self.store).await?, replica.cluster_id());
         let newest = store.newest(cluster).await?;
         self.known.lock().newest = newest;
+        // Else a store that is nearly full, or cannot be read, gets one more with every try.
+        let unfinished = self.known.lock().unfinished.take();
+        if let Some(taken) = unfinished
+            && let Err(error) = store.give_up(cluster, taken).await
+        {
+            tracing::warn!(error = format!("{error:#}"), "half a backup cannot be removed");
+        }
         if !leads || !self.is_due() {
             return Ok(());
         }
@@ -144,16 +163,35 @@ impl Hourly {
             let mut each = |part: Vec<u8>| parts.blocking_send(part.into()).is_ok();
             giving_way(|| pack(&manifest, &state, &mut each))
         });
+        self.known.lock().unfinished = Some(taken);
         let sent =
             store.send(cluster, taken, ReceiverStream::new(packed), self.keys.clone()).await?;
         packing.await??;
         store.check(sent).await?;
-        self.known.lock().newest = Some(taken);
+        *self.known.lock() = Known { newest: Some(taken), ..Known::default() };
         tracing::info!(%taken, "backup.taken");
         // A bucket may forbid it, and have rules of its own.
         if let Err(error) = store.prune(cluster).await {
             tracing::warn!(error = format!("{error:#}"), "old backups cannot be removed");
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use chrono::TimeDelta;
+
+    use super::*;
+
+    #[test]
+    fn a_clock_that_was_ahead_and_is_set_right_holds_neither_backups_nor_the_alert_back() {
+        let backup_store = Some(ObjectStore::from_text("backups"));
+        let config = Config { backup_store, ..Config::new("data") };
+        let hourly = Hourly::new(&config, &[]).unwrap().unwrap();
+        for (ahead, counts) in [(TimeDelta::minutes(1), true), (TimeDelta::days(365), false)] {
+            hourly.known.lock().newest = Some(Utc::now() + ahead);
+            assert_eq!((hourly.is_due(), hourly.status().exists), (!counts, counts), "{ahead}");
+        }
     }
 }

@@ -4,10 +4,10 @@
 //! 2. `TIME.keys` is the key for secrets, sealed with the recovery key, if there is one.
 //! 3. `TIME.checked` is written when both were read back as they were sent, and removed first. Without it
 //!    there is no backup: whoever is killed halfway leaves nothing that counts.
-//! 4. Nothing is removed but behind a new backup, and only of the own cluster: a farm that was founded by
+//! 4. No backup is removed but behind a new backup, and only of the own cluster: a farm that was founded by
 //!    mistake, or restored, does not push the backups of the earlier one out.
 //! 5. An old leader may write beside the new one: objects appear whole, and either's is good. What is not
-//!    checked goes only when nobody can be at work on it any more.
+//!    checked goes when its writer tries again, or when nobody can be at work on it any more.
 //! 6. A backup from the future, of a clock that was wrong, neither counts as the newest nor goes.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,7 +36,7 @@ const CHECKED: &str = "checked";
 pub(super) const WRITE_MAX: Duration = Duration::from_secs(30 * 60);
 
 /// How far ahead the clock of whoever took a backup may have been.
-const AHEAD_MAX: TimeDelta = TimeDelta::minutes(5);
+pub(super) const AHEAD_MAX: TimeDelta = TimeDelta::minutes(5);
 
 /// A backup that was brought out of the store.
 #[derive(Clone, Debug)]
@@ -46,6 +46,8 @@ pub struct Fetched {
     pub file: PathBuf,
     /// The key for secrets, opened.
     pub keys: Option<PathBuf>,
+    /// `CLUSTER/TIME` of one from the future, where the newest was wanted.
+    pub later: Option<String>,
 }
 
 /// Brings a backup into `dir`, which is private. `wanted` is `CLUSTER/TIME`, or `CLUSTER` for its newest
@@ -62,7 +64,12 @@ pub async fn fetch(
 ) -> anyhow::Result<Fetched> {
     let store = Store::open(setting).await?;
     let (cluster, taken) = store.choose(wanted).await?;
-    let mut fetched = Fetched { name: name(&cluster, taken), file: dir.join(BACKUP), keys: None };
+    let last = checked(&store.list_all(&cluster).await?).pop_last();
+    let is_named = wanted.is_some_and(|wanted| wanted.contains('/'));
+    let later = last.filter(|last| !is_named && *last > Utc::now() + AHEAD_MAX);
+    let later = later.map(|later| name(&cluster, later));
+    let mut fetched =
+        Fetched { name: name(&cluster, taken), file: dir.join(BACKUP), keys: None, later };
     if let Some(private_key_file) = private_key_file.map(Path::to_owned) {
         let sealed = store.0.object(&[FOLDER, &cluster, &file(taken, KEYS)]).await?;
         let sealed = sealed.with_context(|| {
@@ -153,6 +160,14 @@ impl Store {
         Ok(self.0.put_object(&[FOLDER, cluster, &file(taken, CHECKED)], says).await?)
     }
 
+    /// Removes what was sent of a backup, unless it counts after all.
+    pub(super) async fn give_up(&self, cluster: &str, taken: Taken) -> anyhow::Result<()> {
+        if self.list_all(cluster).await?.get(&taken) == Some(&false) {
+            self.remove(cluster, taken).await?;
+        }
+        Ok(())
+    }
+
     /// Removes the cluster's backups that need not be kept, and what never became one.
     pub(super) async fn prune(&self, cluster: &str) -> anyhow::Result<()> {
         let all = self.list(cluster).await?;
@@ -162,20 +177,32 @@ impl Store {
             if stay.contains(&taken) || may_be_written {
                 continue;
             }
-            for kind in [CHECKED, KEYS, BACKUP] {
-                self.0.remove_object(&[FOLDER, cluster, &file(taken, kind)]).await?;
-            }
+            self.remove(cluster, taken).await?;
         }
         self.0.sweep_staged(&[FOLDER]).await?;
         Ok(())
     }
 
-    /// The times of which the cluster has objects, and whether each is checked.
+    async fn remove(&self, cluster: &str, taken: Taken) -> anyhow::Result<()> {
+        for kind in [CHECKED, KEYS, BACKUP] {
+            self.0.remove_object(&[FOLDER, cluster, &file(taken, kind)]).await?;
+        }
+        Ok(())
+    }
+
+    /// As [`Store::list_all`], without those of the future.
     async fn list(&self, cluster: &str) -> anyhow::Result<BTreeMap<Taken, bool>> {
+        let mut all = self.list_all(cluster).await?;
+        all.retain(|taken, _| *taken <= Utc::now() + AHEAD_MAX);
+        Ok(all)
+    }
+
+    /// The times of which the cluster has objects, and whether each is checked.
+    async fn list_all(&self, cluster: &str) -> anyhow::Result<BTreeMap<Taken, bool>> {
         let mut all = BTreeMap::new();
         for object in self.0.list_objects(&[FOLDER, cluster]).await? {
             if let Some((time, kind)) = object.name.split_once('.')
-                && let Some(taken) = parse(time).filter(|taken| *taken <= Utc::now() + AHEAD_MAX)
+                && let Some(taken) = parse(time)
             {
                 *all.entry(taken).or_default() |= kind == CHECKED;
             }
@@ -273,7 +300,14 @@ mod tests {
         assert_eq!(times("a").await, [last, being_written, future].into());
         assert_eq!(times("b").await, [replaced, last].into());
 
-        assert_eq!(store.choose(Some("a")).await.unwrap().1, last);
+        for taken in [last, being_written] {
+            store.give_up("a", taken).await.unwrap();
+        }
+        assert_eq!(times("a").await, [last, future].into());
+
+        let (setting, to) = (ObjectStore::from_text(store.0.place()), tempfile::tempdir().unwrap());
+        let fetched = fetch(&setting, Some("a"), None, to.path()).await.unwrap();
+        assert_eq!((fetched.name, fetched.later), (name("a", last), Some(name("a", future))));
         assert_eq!(store.choose(Some("b/20200101T000000Z")).await.unwrap().1, replaced);
         for (wanted, says) in [
             (None, "several clusters: name one"),
