@@ -3,7 +3,7 @@
 //! 1. A directory gets its name first, which it keeps.
 //! 2. Where no farm is, whoever creates the object `founder` with that name founds it; if it crashes, it goes on.
 //! 3. All others wait for the object `way-in`, and join by that: where the coordinators are, and a token.
-//! 4. The leader writes it again when an address changes, or half of the token's time or uses are gone.
+//! 4. The leader writes it again when it is not there or not true, or half of the token's time or uses are gone.
 //! 5. An old leader's is still good: tokens are the farm's, and who is gone is passed over.
 //! 6. So whoever may read the object store can become a coordinator, as who joins by a sign there can.
 
@@ -22,6 +22,7 @@ use tokio_util::sync::CancellationToken;
 use crate::identity::{Secured, Wanted};
 use crate::join::storage_id;
 use crate::replica::Replica;
+use crate::takeover;
 
 const FOUNDER: [&str; 2] = ["discovery", "founder"];
 const WAY_IN: [&str; 2] = ["discovery", "way-in"];
@@ -53,7 +54,15 @@ pub(crate) struct WayIn {
 pub(crate) async fn look(origin: &Origin, data_dir: &Path) -> anyhow::Result<Option<WayIn>> {
     let name = storage_id(data_dir).context("name the data directory")?;
     if origin.list_objects(&["clusters"]).await?.is_empty() {
-        origin.create_object(&FOUNDER, name.clone().into()).await?;
+        let create = || origin.create_object(&FOUNDER, name.clone().into());
+        if create().await? && create().await? {
+            origin.remove_object(&FOUNDER).await?;
+            bail!(
+                "`{}` writes over an object where it is told not to (`If-None-Match`), so that each coordinator \
+                 might found a farm of its own. Start the first one without --discover, and then all with it",
+                origin.place()
+            );
+        }
         if origin.object(&FOUNDER).await?.is_some_and(|founder| founder == name) {
             return Ok(None);
         }
@@ -81,9 +90,21 @@ pub(crate) async fn look(origin: &Origin, data_dir: &Path) -> anyhow::Result<Opt
 /// The object store does not answer.
 pub(crate) async fn claim(origin: &Origin, data_dir: &Path) -> anyhow::Result<()> {
     let name = storage_id(data_dir).context("name the data directory")?;
-    // Whether it is another's, is found out where the farm's origin is looked at.
-    origin.create_object(&FOUNDER, name.into()).await?;
+    // Whether it is another's, is found out where the farm's origin is looked at. It is read first: a
+    // store that is full keeps no member from starting.
+    if origin.object(&FOUNDER).await?.is_none() {
+        origin.create_object(&FOUNDER, name.into()).await?;
+    }
     Ok(())
+}
+
+/// Nobody finds the farm that was there: who looks waits for the next one.
+///
+/// # Errors
+///
+/// The object store does not answer.
+pub(crate) async fn close(origin: &Origin) -> anyhow::Result<()> {
+    Ok(origin.remove_object(&WAY_IN).await?)
 }
 
 /// As long as this replica leads, others find their way in. Until `stop`.
@@ -97,48 +118,43 @@ pub(crate) async fn keep(
     replica: Replica,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
-    let (mut ticks, mut known) = (interval(PERIOD), None);
+    let (mut ticks, mut made) = (interval(PERIOD), None);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    while stop.run_until_cancelled(ticks.tick()).await.is_some() {
-        if !replica.standing().borrow().leads {
-            known = None;
-            continue;
-        }
-        if replica.view().replica(replica.id()).is_none() {
-            // It has not said yet where it is, nor has it a certificate.
-            continue;
-        }
-        match renewed(&origin, &secured, &replica, known.take()).await {
-            Ok(way_in) => known = way_in,
-            Err(error) => {
+    let work = async {
+        loop {
+            ticks.tick().await;
+            // Until it has said where it is, it has no certificate either.
+            let is_known = replica.view().replica(replica.id()).is_some();
+            let leads = replica.standing().borrow().leads;
+            if leads
+                && is_known
+                && let Err(error) = renew(&origin, &secured, &replica, &mut made).await
+            {
                 let error = format!("{error:#}");
                 tracing::warn!(error, "others may not find their way into the farm");
             }
         }
-    }
+    };
+    stop.run_until_cancelled(work).await;
     Ok(())
 }
 
-/// What is in the object store now. `known`: what this leader put there.
-async fn renewed(
+/// Makes true what is in the object store. `made`: the last token of this coordinator, so that a store
+/// that takes nothing does not cost a token each time.
+async fn renew(
     origin: &Origin,
     secured: &Secured,
     replica: &Replica,
-    known: Option<WayIn>,
-) -> anyhow::Result<Option<WayIn>> {
-    let known = match known {
-        Some(known) => Some(known),
-        None => {
-            let there = origin.object(&WAY_IN).await?;
-            there.and_then(|there| serde_json::from_slice::<WayIn>(&there).ok())
-        }
-    };
+    made: &mut Option<String>,
+) -> anyhow::Result<()> {
+    let there = origin.object(&WAY_IN).await?;
+    let there = there.and_then(|there| serde_json::from_slice::<WayIn>(&there).ok());
     let state = replica.view();
     let replicas = state.replicas().filter(|row| !row.removed);
     let endpoints: Vec<String> = replicas.map(|row| row.endpoint.clone()).collect();
     let is_tls = endpoints.iter().any(|endpoint| endpoint.starts_with("https://"));
-    let token = known.as_ref().and_then(|known| known.token.clone());
-    let token = match token.filter(|token| is_good(&state, token)) {
+    let tokens = [there.as_ref().and_then(|there| there.token.clone()), made.clone()];
+    let token = match tokens.into_iter().flatten().find(|token| is_good(&state, token)) {
         Some(token) => Some(token),
         None if is_tls => {
             let credentials = secured.get().context("it has no certificate yet")?;
@@ -150,15 +166,18 @@ async fn renewed(
                 ttl_ms: TOKEN_MS,
                 by: "coordinator:discovery".parse()?,
             };
-            Some(credentials.make_token(replica, wanted).await?.to_string())
+            *made = Some(credentials.make_token(replica, wanted).await?.to_string());
+            made.clone()
         }
         None => None,
     };
     let new = WayIn { endpoints, token };
-    if known.as_ref() != Some(&new) {
+    if there.as_ref() != Some(&new) {
+        // If so it is about to end: nobody is to join it instead of the restored farm.
+        takeover::check(origin, replica.cluster_id()).await?;
         origin.put_object(&WAY_IN, serde_json::to_vec(&new)?.into()).await?;
     }
-    Ok(Some(new))
+    Ok(())
 }
 
 /// Whether a token lasts for a while yet.

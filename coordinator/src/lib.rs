@@ -48,6 +48,7 @@ mod server;
 mod sessions;
 mod staged;
 mod submission;
+mod takeover;
 mod unplaceable;
 mod upgrade;
 mod watchdog;

@@ -13,8 +13,8 @@ use steading_cas::{Front, Origin, OriginError};
 
 use crate::blocking::blocking;
 use crate::config::Config;
-use crate::kept_logs;
 use crate::replica::{FIRST_REPLICA, Membership, Replica};
+use crate::{kept_logs, takeover};
 
 /// In the data directory: this group's origin was seen.
 const SEEN: &str = "origin-seen";
@@ -53,6 +53,7 @@ pub(crate) async fn settle(
         return Ok(());
     };
     let (cluster, replica) = (replica.cluster_id().to_owned(), replica.id());
+    takeover::check(origin, &cluster).await?;
     let seen = std::fs::read_to_string(data_dir.join(SEEN)).unwrap_or_default();
     match seen.trim() {
         // Seen by this group, or by the one that it goes on from: this one may have to
@@ -126,8 +127,8 @@ pub(crate) async fn check(origin: &Origin, cluster: &str) -> Result<(), OriginEr
 /// Why not, as it is said of a coordinator.
 pub(crate) async fn is_usable(front: &Front, cluster: &str) -> Result<(), String> {
     let Some(origin) = front.origin() else { return Ok(()) };
-    match tokio::time::timeout(ANSWER_MAX, origin.is_adopted(cluster)).await {
-        Ok(Ok(_)) => Ok(()),
+    match tokio::time::timeout(ANSWER_MAX, check(origin, cluster)).await {
+        Ok(Ok(())) => Ok(()),
         Ok(Err(error)) => {
             Err(format!("its object store cannot be used: {:#}", anyhow::Error::from(error)))
         }

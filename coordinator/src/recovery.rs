@@ -1,8 +1,6 @@
 //! A group that is made of what is left of another one: of a backup, or of a survivor of
 //! a lost majority. Both with the coordinator stopped.
 
-use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
@@ -12,8 +10,9 @@ use steading_core::FEATURE_LEVEL;
 use crate::backup::{self, Manifest};
 use crate::config::ObjectStore;
 use crate::identity::{CA_DIR, IDENTITY_DIR};
-use crate::origin;
 use crate::replica::{DirLock, Position, found, free_name, salvage};
+use crate::secrets::{self, SecretsError};
+use crate::{discovery, origin, takeover};
 
 /// Of the new group's log, bytes. The configuration decides once it is started.
 const SEGMENT_BYTES: u64 = 64 << 20;
@@ -28,6 +27,8 @@ pub struct Restore {
     pub object_store: Option<ObjectStore>,
     /// The key that was taken with the backup.
     pub keys: Option<PathBuf>,
+    /// The coordinators of the old group end, if they can read the origin.
+    pub take_over: bool,
 }
 
 /// A group that was made anew.
@@ -81,13 +82,15 @@ pub async fn restore(restore: Restore) -> anyhow::Result<(Manifest, NewGroup)> {
     }
     let open_runs = state.open_runs().count();
     let at = Position { index: manifest.index.max(1), term: manifest.term.max(1) };
+    let takes_over = restore.take_over;
     let shared = manifest.shared_origin.then(|| manifest.cluster_id.clone());
     let founded = blocking(move || {
         let data_dir = &restore.data_dir;
         if let Some(keys) = &restore.keys {
-            let key = std::fs::read(keys).with_context(|| format!("read `{}`", keys.display()))?;
-            write_secret(&data_dir.join("seal.key"), &key)?;
+            store_key(keys, data_dir)?;
         }
+        // Of a coordinator that began to join the old group here.
+        set_identity_aside(data_dir)?;
         if let Some(cluster) = &shared {
             origin::expect(data_dir, cluster)?;
         }
@@ -95,7 +98,17 @@ pub async fn restore(restore: Restore) -> anyhow::Result<(Manifest, NewGroup)> {
     })
     .await??;
     if let Some(origin) = &origin {
-        origin.adopt(&founded.cluster_id).await?;
+        let told = async {
+            origin.adopt(&founded.cluster_id).await?;
+            if takes_over {
+                takeover::take_over(origin, &manifest.cluster_id, &founded.cluster_id).await?;
+                discovery::close(origin).await?;
+            }
+            anyhow::Ok(())
+        };
+        told.await.context(
+            "the object store does not know the new farm: restore again, into an empty directory",
+        )?;
     }
     let group = NewGroup { cluster_id: founded.cluster_id, open_runs, set_aside: None };
     Ok((manifest, group))
@@ -135,14 +148,7 @@ pub fn recover(data_dir: &Path) -> anyhow::Result<NewGroup> {
         );
     }
     let open_runs = salvaged.state.open_runs().count();
-    // Before the new group is there: it must not come up with the old one's CA.
-    for name in [CA_DIR, IDENTITY_DIR] {
-        let of_old = data_dir.join(name);
-        if of_old.exists() {
-            std::fs::rename(&of_old, free_name(&of_old))
-                .with_context(|| format!("set `{}` aside", of_old.display()))?;
-        }
-    }
+    set_identity_aside(data_dir)?;
     let founded = found(&dir, SEGMENT_BYTES, salvaged.last, salvaged.state)?;
     let set_aside = founded.set_aside;
     Ok(NewGroup { cluster_id: founded.cluster_id, open_runs, set_aside })
@@ -155,11 +161,27 @@ fn lock_existing(data_dir: &Path) -> anyhow::Result<DirLock> {
     DirLock::take(data_dir).context("stop the coordinator first")
 }
 
-fn write_secret(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
-    let written = std::fs::File::options().write(true).create_new(true).mode(0o600).open(path);
-    let written = written.and_then(|mut file| {
-        file.write_all(bytes)?;
-        file.sync_all()
-    });
-    written.with_context(|| format!("write `{}`", path.display()))
+/// Before the new group is there: it must not come up with the old one's CA.
+fn set_identity_aside(data_dir: &Path) -> anyhow::Result<()> {
+    for name in [CA_DIR, IDENTITY_DIR] {
+        let of_old = data_dir.join(name);
+        if of_old.exists() {
+            std::fs::rename(&of_old, free_name(&of_old))
+                .with_context(|| format!("set `{}` aside", of_old.display()))?;
+        }
+    }
+    Ok(())
+}
+
+/// Makes what is in the file `keys` the directory's key for secrets.
+fn store_key(keys: &Path, data_dir: &Path) -> anyhow::Result<()> {
+    let key = std::fs::read(keys).with_context(|| format!("read `{}`", keys.display()))?;
+    match secrets::store_key(&data_dir.join("seal.key"), &key) {
+        Err(SecretsError::KeyLength { .. }) => bail!(
+            "`{}` is no key for secrets. That of a backup store is sealed: say --backup-store and \
+             --private-key-file, or open it first",
+            keys.display()
+        ),
+        stored => Ok(stored?),
+    }
 }

@@ -35,8 +35,8 @@ use crate::readers::{self};
 use crate::replica::{DirLock, Notice, ReplicaThread};
 use crate::run_watch;
 use crate::{
-    away, caches, discovery, expiry, group, kept_logs, origin, retention, staged, unplaceable,
-    upgrade, watchdog,
+    away, caches, discovery, expiry, group, kept_logs, origin, retention, staged, takeover,
+    unplaceable, upgrade, watchdog,
 };
 
 use failure::Failure;
@@ -336,10 +336,10 @@ impl Coordinator {
         let kept = kept_logs::run(replica.clone(), documents, Arc::clone(&logs), stop());
         self.task("kept logs", kept);
         let sweeping = caches::sweep(replica.clone(), parts.caches.clone(), stop());
-        self.task("caches", sweeping);
+        self.task("caches", cut_off_by(stop(), sweeping));
         let (keep, objects) = (parts.finished_runs_kept, parts.pins.objects());
         let retention = retention::run(replica, logs, objects, run_finished, keep, stop());
-        self.task("retention", retention);
+        self.task("retention", cut_off_by(stop(), retention));
     }
 
     fn keep_pools(&self) {
@@ -366,6 +366,8 @@ impl Coordinator {
         }
         if let Some(origin) = parts.documents.front().origin() {
             self.task("staged files", staged::sweep(origin.clone(), replica(), stop()));
+            let cluster = parts.replica.cluster_id().to_owned();
+            self.task("takeover", takeover::watch(origin.clone(), cluster, stop()));
         }
     }
 
@@ -385,6 +387,15 @@ impl Coordinator {
             }
         });
     }
+}
+
+/// For a task that may be ended anywhere, and asks the object store: a bucket that does not answer is
+/// waited for longer than [`STOP`].
+async fn cut_off_by(
+    stop: CancellationToken,
+    task: impl Future<Output = anyhow::Result<()>>,
+) -> anyhow::Result<()> {
+    stop.run_until_cancelled(task).await.unwrap_or(Ok(()))
 }
 
 impl Drop for Coordinator {

@@ -3,6 +3,7 @@
 
 use crate::STEAD;
 use std::fs;
+use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
@@ -19,6 +20,8 @@ fn three_that_start_at_once_are_one_farm_which_grows_to_five_and_back() {
     let Some(mut set) = cold_start() else { return };
     println!("three pods were one farm after {:?}", began.elapsed());
     assert_eq!(clusters(&set), 1);
+    // The leader writes it again, or the two that come later would not find the farm.
+    fs::remove_file(set.farm().dir().join("bucket/discovery/way-in")).unwrap();
     assert_eq!(set.status()["feature_level"], FEATURE_LEVEL, "a new farm waits for nothing");
     let _agent = set.agent("agent");
     let run = submit(&set, "true");
@@ -131,14 +134,10 @@ fn an_upgrade_of_all_pods_is_rolled_back_and_one_that_was_committed_is_not() {
 }
 
 #[test]
-fn a_farm_that_lost_all_its_volumes_comes_back_from_the_backup_store_with_its_secrets() {
+fn a_farm_that_lost_its_volumes_comes_back_from_the_backup_store_with_its_secrets() {
     let Some(mut set) = StatefulSet::new(STEAD) else { return };
     let dir = set.farm().dir().to_owned();
-    let keys = "for key in other recovery; do
-            openssl genpkey -algorithm RSA -pkeyopt rsa_keygen_bits:2048 -out $key.key || exit
-        done; openssl pkey -in recovery.key -pubout -out recovery.pub";
-    let made = Command::new("sh").args(["-c", keys]).current_dir(&dir).output().unwrap();
-    assert!(made.status.success(), "{made:?}");
+    make_keys(&dir);
     fs::write(dir.join("often.json"), r#"{"data_dir": "-", "backup_period_ms": 1000}"#).unwrap();
     let more =
         ["--backup-store=backups", "--recovery-key-file=recovery.pub", "--config=often.json"];
@@ -168,11 +167,15 @@ fn a_farm_that_lost_all_its_volumes_comes_back_from_the_backup_store_with_its_se
     }
     set.wait("older ones to go", |_| fs::read_dir(&folder).unwrap().count() <= 2 * 3);
 
-    (0..3).for_each(|ordinal| set.lose(ordinal));
-    (0..3).for_each(|ordinal| set.lose_volume(ordinal));
+    // One is left that nobody knows of. Before anybody sees to it, the first pod is back, and tries to join.
+    (0..2).for_each(|ordinal| set.lose(ordinal));
+    (0..2).for_each(|ordinal| set.lose_volume(ordinal));
+    set.create([0]);
+    set.wait("it to prepare to join", |_| dir.join(volume(0)).join("ca").exists());
+    set.lose(0);
     let restore = |key: &str| {
         let words = format!(
-            "restore --backup-store backups --private-key-file {key} --object-store bucket --data-dir {}",
+            "restore --backup-store backups --private-key-file {key} --object-store bucket --take-over --data-dir {}",
             volume(0)
         );
         let out = set.farm().stead(&words.split(' ').collect::<Vec<_>>());
@@ -192,6 +195,9 @@ fn a_farm_that_lost_all_its_volumes_comes_back_from_the_backup_store_with_its_se
         .output();
     assert_eq!(opened.unwrap().stdout, fs::read(dir.join(volume(0)).join("seal.key")).unwrap());
 
+    set.wait("the old one to end", |set| set.log(2).contains("has taken over from this one"));
+    set.lose(2);
+    set.lose_volume(2);
     set.create(0..3);
     set.wait_until_whole();
     let _agent = set.agent("agent");
@@ -207,6 +213,15 @@ fn cold_start() -> Option<StatefulSet> {
     set.wait_until_whole();
     assert_eq!(set.restarts, 0);
     Some(set)
+}
+
+/// `recovery.key` with `recovery.pub`, and `other.key`.
+fn make_keys(dir: &Path) {
+    let keys = "for key in other recovery; do
+            openssl genpkey -algorithm RSA -pkeyopt rsa_keygen_bits:2048 -out $key.key || exit
+        done; openssl pkey -in recovery.key -pubout -out recovery.pub";
+    let made = Command::new("sh").args(["-c", keys]).current_dir(dir).output().unwrap();
+    assert!(made.status.success(), "{made:?}");
 }
 
 /// How many farms were founded in the object store.

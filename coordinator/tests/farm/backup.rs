@@ -52,6 +52,7 @@ async fn a_backup_under_load_comes_back_with_every_run_and_no_agent_of_the_old_g
         data_dir: old.path().into(),
         object_store: Some(setting.clone()),
         keys: Some(keys),
+        take_over: true,
     };
     let refused = format!("{:#}", recovery::restore(restore.clone()).await.unwrap_err());
     assert!(refused.contains("a coordinator's already"), "{refused}");
@@ -62,9 +63,18 @@ async fn a_backup_under_load_comes_back_with_every_run_and_no_agent_of_the_old_g
     let refused = format!("{:#}", recovery::restore(lost).await.unwrap_err());
     assert!(refused.contains("does not know cluster"), "{refused}");
 
+    let no_key = Restore { keys: Some(restore.file.clone()), ..restore.clone() };
+    let refused = format!("{:#}", recovery::restore(no_key).await.unwrap_err());
+    assert!(refused.contains("is no key for secrets"), "{refused}");
+    // Somebody began to join the old group there.
+    std::fs::create_dir(restore.data_dir.join("identity")).unwrap();
+
     let (of, group) = recovery::restore(restore.clone()).await.unwrap();
     assert_eq!((&of, group.open_runs), (&manifest, state.open_runs().count()));
     assert_ne!(group.cluster_id, manifest.cluster_id);
+    assert!(!restore.data_dir.join("identity").exists());
+    let refused = format!("{:#}", Coordinator::start(config(old.path())).await.unwrap_err());
+    assert!(refused.contains("has taken over from this one"), "{refused}");
     let farm = Farm::start_with(config(&restore.data_dir)).await;
     // What the old group's agent holds, and who it is there, is nothing here.
     agent.client = AgentsClient::new(farm.channel());

@@ -125,6 +125,7 @@ pub async fn restore(args: args::Restore) -> Result<Ended, Failure> {
         data_dir: std::path::absolute(&args.data_dir).map_err(anyhow::Error::from)?,
         object_store: args.object_store.as_deref().map(ObjectStore::from_text),
         keys: args.keys,
+        take_over: args.take_over,
     };
     // Held until what was fetched into it is read.
     let _fetched = match args.backup_store.as_deref().map(ObjectStore::from_text) {
@@ -133,9 +134,15 @@ pub async fn restore(args: args::Restore) -> Result<Ended, Failure> {
             // On the disk that is to have the state and the key.
             let dir = private_dir_in(&restore.data_dir)?;
             let private_key_file = args.private_key_file.as_deref();
-            let backup::Fetched { name, file, keys } =
+            let backup::Fetched { name, file, keys, later } =
                 backup::fetch(&store, wanted.as_deref(), private_key_file, dir.path()).await?;
             out::line(format_args!("fetched backup {name}"))?;
+            if let Some(later) = later {
+                out::line(format_args!(
+                    "{later} was passed over: by this machine's clock it is of the future. If that \
+                     clock is wrong, restore again and name it"
+                ))?;
+            }
             (restore.file, restore.keys) = (file, keys.or(restore.keys));
             Some(dir)
         }

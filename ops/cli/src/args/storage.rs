@@ -38,6 +38,9 @@ pub struct Restore {
     /// What `stead backup --include-keys` wrote beside the backup
     #[arg(long, value_name = "FILE")]
     pub keys: Option<PathBuf>,
+    /// The old farm's coordinators end and start no more, wherever they see this object store. Not for a drill
+    #[arg(long, requires = "object_store")]
+    pub take_over: bool,
 }
 
 #[derive(Args, Debug)]

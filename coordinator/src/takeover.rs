@@ -1,0 +1,99 @@
+//! A restored farm takes over from the one that it goes on from, whose coordinators may come back.
+//!
+//! 1. `stead restore --take-over` writes the object `taken-over/OLD`, which names the new cluster.
+//! 2. Where that named another one before, as when one backup is restored twice, that is taken over, too.
+//! 3. A coordinator of a cluster that was taken over does not start, and one that runs ends.
+//! 4. One that cannot read the object store goes on, but accepts no run. This is no lock.
+//! 5. Nothing else changes: who removes the object has the old farm back.
+
+use std::time::Duration;
+
+use anyhow::bail;
+use steading_cas::{Origin, OriginError};
+use tokio_util::sync::CancellationToken;
+
+const FOLDER: &str = "taken-over";
+
+/// Between two looks.
+const PERIOD: Duration = Duration::from_secs(10);
+
+/// Clusters that are followed from one to the next.
+const CHAIN_MAX: usize = 1_000;
+
+/// Ends the cluster `old`, and whichever went on from it before `new`.
+///
+/// # Errors
+///
+/// [`OriginError`]; it may be done again.
+pub(crate) async fn take_over(origin: &Origin, old: &str, new: &str) -> Result<(), OriginError> {
+    let mut chain = vec![old.to_owned()];
+    while let Some(last) = chain.last().filter(|_| chain.len() < CHAIN_MAX)
+        && let Some(next) = successor(origin, last).await?
+    {
+        chain.push(next);
+    }
+    // The last one first: who is cut off halfway has lost the way to none.
+    for cluster in chain.iter().rev() {
+        origin.put_object(&[FOLDER, cluster], format!("{new}\n").into()).await?;
+    }
+    Ok(())
+}
+
+/// Whether this cluster may go on.
+///
+/// # Errors
+///
+/// It is known to be taken over.
+pub(crate) async fn check(origin: &Origin, cluster: &str) -> anyhow::Result<()> {
+    let Ok(Some(new)) = successor(origin, cluster).await else { return Ok(()) };
+    bail!(
+        "cluster {new} was restored from a backup, and has taken over from this one: let this coordinator join it \
+         with an empty --data-dir. If that was a mistake, stop that farm, and remove `{FOLDER}/{cluster}` in `{}`",
+        origin.place()
+    )
+}
+
+/// Looks until `stop`.
+///
+/// # Errors
+///
+/// As [`check`].
+pub(crate) async fn watch(
+    origin: Origin,
+    cluster: String,
+    stop: CancellationToken,
+) -> anyhow::Result<()> {
+    let work = async {
+        loop {
+            tokio::time::sleep(PERIOD).await;
+            check(&origin, &cluster).await?;
+        }
+    };
+    stop.run_until_cancelled(work).await.unwrap_or(Ok(()))
+}
+
+async fn successor(origin: &Origin, cluster: &str) -> Result<Option<String>, OriginError> {
+    let named = origin.object(&[FOLDER, cluster]).await?;
+    Ok(named.map(|name| String::from_utf8_lossy(&name).trim().to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn of_all_farms_that_go_on_from_one_only_the_last_is_left() {
+        let dir = tempfile::tempdir().unwrap();
+        let origin = Origin::directory(dir.path()).unwrap();
+        for (old, new) in [("a", "b"), ("b", "c"), ("a", "d"), ("b", "e")] {
+            take_over(&origin, old, new).await.unwrap();
+            for cluster in ["a", "b", "c", "d", "e", "stranger"] {
+                assert_eq!(
+                    check(&origin, cluster).await.is_ok(),
+                    cluster >= new,
+                    "{cluster}, {new}"
+                );
+            }
+        }
+    }
+}
