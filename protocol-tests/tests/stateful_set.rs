@@ -220,7 +220,7 @@ fn make_keys(dir: &Path) {
     let keys = "for key in other recovery; do
             openssl genpkey -algorithm RSA -pkeyopt rsa_keygen_bits:2048 -out $key.key || exit
         done; openssl pkey -in recovery.key -pubout -out recovery.pub";
-    let made = Command::new("sh").args(["-c", keys]).current_dir(dir).output().unwrap();
+    let made = Command::new("sh").args(["-c", keys]).current_dir(dir).output().expect("sh runs");
     assert!(made.status.success(), "{made:?}");
 }
 
