@@ -31,6 +31,7 @@ template:
         args:
           - --coordinator=https://steading-0.steading.steading.svc:7000,https://steading-1.steading.steading.svc:7000,https://steading-2.steading.steading.svc:7000
           - --data-dir=/data
+          - --actions=*=https://github.com/{owner}/{repo}
           - --metrics=0.0.0.0:9464
           - --log-format=json
         env:
