@@ -19,7 +19,7 @@ use steading_proto::tls::JoinToken;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
-use crate::identity::{Secured, Wanted};
+use crate::identity::{Secured, Wanted, token_time};
 use crate::join::storage_id;
 use crate::replica::Replica;
 use crate::takeover;
@@ -185,6 +185,38 @@ fn is_good(state: &State, token: &str) -> bool {
     let Ok(token) = token.parse::<JoinToken>() else { return false };
     let row = state.token(&token.id);
     row.is_some_and(|row| {
-        row.uses_left() > TOKEN_USES / 2 && row.expires.since_ms(state.now()) > TOKEN_MS / 2
+        row.uses_left() > TOKEN_USES / 2 && row.expires.since_ms(token_time(state)) > TOKEN_MS / 2
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use steading_core::{NewToken, Proposal};
+    use steading_model::Timestamp;
+
+    use super::*;
+
+    #[test]
+    fn a_token_ages_on_an_idle_farm_and_by_a_clock_that_was_ahead() {
+        // Hours from now: when it was made, and when something last happened.
+        for (made, last, want) in [(-11, -11, true), (-13, -13, false), (0, 13, false)] {
+            let mut state = State::default();
+            for (id, hours) in [("way", made), ("other", last)] {
+                let token = NewToken {
+                    id: id.into(),
+                    secret: [0; 32],
+                    role: Role::Coordinator,
+                    pool: String::new(),
+                    name: String::new(),
+                    uses: TOKEN_USES,
+                    ttl_ms: TOKEN_MS,
+                    by: "me".parse().unwrap(),
+                };
+                let ms = steading_base::now_ms().saturating_add_signed(hours * 3_600_000);
+                state.apply(Timestamp::from_ms(ms), Proposal::CreateToken { token }).unwrap();
+            }
+            let token = format!("way.secret.{}", "0".repeat(64));
+            assert_eq!(is_good(&state, &token), want, "{made} {last}");
+        }
+    }
 }

@@ -1,7 +1,8 @@
 //! How join tokens are made.
 
-use steading_core::{NewToken, Proposal};
-use steading_model::{Principal, Role};
+use steading_base::now_ms;
+use steading_core::{NewToken, Proposal, State};
+use steading_model::{Principal, Role, Timestamp};
 use steading_proto::tls::JoinToken;
 use tonic::Status;
 
@@ -46,6 +47,12 @@ impl Credentials {
         replica.propose(Proposal::CreateToken { token: new }).await?;
         Ok(token)
     }
+}
+
+/// When a token would be redeemed that is shown now. The state's own time stands still on an idle farm,
+/// and stays ahead after a clock that was.
+pub(crate) fn token_time(state: &State) -> Timestamp {
+    state.now().max(Timestamp::from_ms(now_ms()))
 }
 
 fn random<const N: usize>() -> Result<String, Status> {

@@ -35,7 +35,7 @@ use crate::replica::{Replica, node_file};
 use ca::{Asked, Ca};
 
 pub(crate) use join::JoinService;
-pub(crate) use made::Wanted;
+pub(crate) use made::{Wanted, token_time};
 pub(crate) use service::IdentitiesService;
 
 /// Folder of the CA in the data directory.

@@ -8,7 +8,7 @@ use steading_proto::v1::identities_server::Identities;
 use tonic::{Request, Response, Status};
 
 use super::join::unsecured;
-use super::{Secured, Wanted};
+use super::{Secured, Wanted, token_time};
 use crate::auth;
 use crate::replica::{ProposeError, Replica};
 
@@ -65,7 +65,8 @@ impl Identities for IdentitiesService {
     ) -> Result<Response<v1::ListTokensResponse>, Status> {
         self.replica.read_barrier().await?;
         let state = self.replica.view();
-        let live = state.tokens().filter(|token| token.expires > state.now());
+        let now = token_time(&state);
+        let live = state.tokens().filter(|token| token.expires > now);
         Ok(Response::new(v1::ListTokensResponse { tokens: live.map(wire_token).collect() }))
     }
 
