@@ -63,6 +63,27 @@ pub const BACKGROUND_LABEL: &str = "steading.background";
 pub const OWN_LABELS: [&str; 5] =
     [ACTIONS_LABEL, BACKGROUND_LABEL, NATIVES_LABEL, PARTS_LABEL, CONTAINERS_LABEL];
 
+/// What `runs-on` may ask for on a host, in lower case as jobs have it. `architecture`: as Rust calls it;
+/// `more`: `NAME` or `NAME=IMAGE`.
+pub fn host_labels<'a>(
+    architecture: &'a str,
+    more: impl IntoIterator<Item = &'a str>,
+) -> Vec<String> {
+    let architecture = match architecture {
+        "x86_64" => "x64",
+        "aarch64" => "arm64",
+        other => other,
+    };
+    let mut labels = Vec::new();
+    for label in USUAL_LABELS.into_iter().chain([architecture]).chain(more) {
+        let name = label.split_once('=').map_or(label, |(name, _)| name).trim().to_lowercase();
+        if !name.is_empty() && !labels.contains(&name) {
+            labels.push(name);
+        }
+    }
+    labels
+}
+
 /// One job for one agent.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct JobSpec {

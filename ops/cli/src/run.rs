@@ -1,6 +1,6 @@
 //! `stead run`: a pipeline on this machine.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,7 @@ use steading_base::blocking;
 use steading_cas::source::Source;
 use steading_model::RunId;
 use steading_pipeline::Alone;
-use steading_pipeline::job::USUAL_LABELS;
+use steading_pipeline::job::host_labels;
 use steading_proto::v1;
 
 use crate::args;
@@ -219,18 +219,7 @@ fn asked(id: RunId, given: Option<&Path>, data_dir: &Path) -> String {
 
 /// The labels of this host, in the order of their first mention.
 pub fn labels(more: &[String]) -> Vec<String> {
-    let architecture = match std::env::consts::ARCH {
-        "x86_64" => "x64",
-        "aarch64" => "arm64",
-        other => other,
-    };
-    let usual = USUAL_LABELS.into_iter().chain([architecture]).map(str::to_owned);
-    let mut known = BTreeSet::new();
-    let more = more.iter().map(|label| label.split_once('=').map_or(&**label, |(name, _)| name));
-    usual
-        .chain(more.map(str::to_owned))
-        .filter(|label| !label.is_empty() && known.insert(label.to_lowercase()))
-        .collect()
+    host_labels(std::env::consts::ARCH, more.iter().map(String::as_str))
 }
 
 /// The images that stand for labels, `NAME=docker://IMAGE`, by these.
@@ -242,7 +231,7 @@ pub fn images(labels: &[String]) -> Result<BTreeMap<String, String>, Failure> {
     let with = labels.iter().filter_map(|label| Some((label, label.split_once('=')?)));
     let image =
         |(label, (name, place)): (&String, (&str, &str))| match place.strip_prefix("docker://") {
-            Some(image) if !image.is_empty() => Ok((name.to_lowercase(), image.to_owned())),
+            Some(image) if !image.is_empty() => Ok((name.trim().to_lowercase(), image.to_owned())),
             _ => Err(Failure::usage(format!("the label `{label}`: want `NAME=docker://IMAGE`"))),
         };
     with.map(image).collect()
@@ -260,7 +249,7 @@ mod tests {
 
     #[test]
     fn this_host_has_the_usual_labels_and_those_that_are_given() {
-        let labels = labels(&["gpu".to_owned(), "Self-Hosted".to_owned(), String::new()]);
+        let labels = labels(&[" GPU".to_owned(), "Self-Hosted".to_owned(), String::new()]);
         assert!(labels.contains(&"ubuntu-latest".to_owned()));
         assert!(labels.contains(&"linux".to_owned()));
         assert_eq!(labels.last().map(String::as_str), Some("gpu"));
