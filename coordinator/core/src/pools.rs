@@ -50,7 +50,7 @@ pub struct Pool {
     pub spare: u32,
     /// How long an agent that is not needed stays, milliseconds.
     pub idle_ms: u64,
-    /// The pool that grows as well while a pod of this one has had no node for `fallback_ms`.
+    /// The pool that grows as well once this one has tried to in vain for `fallback_ms`.
     pub fallback: Option<String>,
     pub fallback_ms: u64,
     /// What its agents will say of themselves.
@@ -84,13 +84,15 @@ pub enum Phase {
 #[derive(Clone, Copy, Debug)]
 pub struct Look<'a> {
     pub state: &'a State,
-    /// By the leader's clock.
+    /// By a clock that never jumps. Only the time between plans counts.
     pub now: Timestamp,
     /// Agents that are connected, and do not decline what they are offered.
     pub answering: &'a BTreeSet<(AgentId, Incarnation)>,
     pub pools: &'a [Pool],
     /// Pools whose template makes no sense: a slip of the pen must not empty them.
     pub unreadable: &'a BTreeSet<String>,
+    /// Pools whose pods Kubernetes does not take, and since when.
+    pub refused: &'a BTreeMap<String, Timestamp>,
     pub pods: &'a [Pod],
 }
 
@@ -191,8 +193,10 @@ enum Standing {
     /// An operator cordoned or drained its agent, and may want to look at it.
     Held,
     Draining,
-    /// It goes by itself, and leaves its place to another.
+    /// Its agent said that the machine goes, which may be the last that is heard of that. From here on
+    /// it leaves its place to another.
     Leaving,
+    Terminating,
     Ended,
 }
 
@@ -215,13 +219,13 @@ impl<'a> Member<'a> {
             agent.drain.as_ref().is_some_and(|drain| drain.request.as_str() == DRAIN_REQUEST)
         };
         let standing = match (pod.phase, agent) {
-            (Phase::Terminating, _) => Standing::Leaving,
+            (Phase::Terminating, _) => Standing::Terminating,
             (Phase::Ended, _) => Standing::Ended,
             (Phase::Unscheduled, None) => Standing::Unscheduled,
             (Phase::Scheduled, None) => Standing::Starting,
             (_, Some(agent)) if agent.removed || is_drained(agent) => Standing::Draining,
             (_, Some(agent)) if agent.cordoned => Standing::Held,
-            (_, Some(agent)) if agent.leaves > look.now => Standing::Leaving,
+            (_, Some(agent)) if agent.leaves > Timestamp::default() => Standing::Leaving,
             (_, Some(agent))
                 if agent.takes_work()
                     && look.answering.contains(&(agent.id, agent.incarnation)) =>
@@ -253,6 +257,11 @@ impl<'a> Member<'a> {
         !self.goes && matches!(self.known.standing, Unscheduled | Starting | Ready | Away)
     }
 
+    /// Whether it has a node, and should have had an agent by now.
+    fn is_late(&self, now: Timestamp) -> bool {
+        self.known.standing == Standing::Starting && self.stands_ms(now) >= AWAY_MS
+    }
+
     /// Whether it goes however many are wanted.
     fn is_done(&self, now: Timestamp) -> bool {
         match self.known.standing {
@@ -261,9 +270,10 @@ impl<'a> Member<'a> {
                 self.stands_ms(now) >= if self.is_outdated { AWAY_MS } else { START_MS_MAX }
             }
             Standing::Away => self.stands_ms(now) >= AWAY_MS,
+            Standing::Leaving => self.leases == 0 && self.stands_ms(now) >= AWAY_MS,
             Standing::Draining => self.leases == 0,
             Standing::Ended => true,
-            Standing::Ready | Standing::Held | Standing::Leaving => false,
+            Standing::Ready | Standing::Held | Standing::Terminating => false,
         }
     }
 
@@ -271,7 +281,9 @@ impl<'a> Member<'a> {
     fn end(&mut self, plan: &mut Plan) {
         self.goes = true;
         match self.known.standing {
-            Standing::Ready | Standing::Away => plan.drain.push(self.pod.name.clone()),
+            Standing::Ready | Standing::Away | Standing::Leaving => {
+                plan.drain.push(self.pod.name.clone());
+            }
             _ => plan.delete.push(self.pod.name.clone()),
         }
     }
@@ -281,7 +293,7 @@ fn count(members: &[&mut Member<'_>], now: Timestamp) -> Tally {
     let mut tally = Tally::default();
     for member in members {
         match member.known.standing {
-            Standing::Leaving | Standing::Ended => (),
+            Standing::Leaving | Standing::Terminating | Standing::Ended => (),
             Standing::Held | Standing::Draining => tally.draining += 1,
             _ if member.goes => tally.draining += 1,
             Standing::Ready | Standing::Away => tally.ready += 1,
@@ -319,20 +331,23 @@ fn shrink(
     plan: &mut Plan,
 ) {
     members.sort_by_key(|it| (it.leases, it.is_used, it.agent.is_some(), !it.is_outdated));
-    let mut serving = tally.ready + tally.starting;
+    let (mut serving, mut ready) = (tally.ready + tally.starting, tally.ready);
     let held = members.iter().filter(|it| it.known.standing == Standing::Held).count() as u32;
     let mut missing = tally.starting + tally.create + tally.draining - held;
     let missing_max = ((serving + tally.draining) / REPLACED_ONE_IN).max(1);
     for member in members.iter_mut().filter(|member| member.serves()) {
         // Its agent may come at this very moment.
-        if member.known.standing == Standing::Starting && member.stands_ms(now) < AWAY_MS {
+        if member.known.standing == Standing::Starting && !member.is_late(now) {
             continue;
         }
         let is_idle = !member.is_used && now.since_ms(member.known.needed) >= pool.idle_ms;
-        let is_surplus = serving > pool.max || (serving > tally.wanted && is_idle);
+        // No agent goes for a pod that may never have one.
+        let there = if member.agent.is_some() { ready } else { serving };
+        let is_surplus = there > pool.max || (there > tally.wanted && is_idle);
         if is_surplus || (member.is_outdated && missing < missing_max) {
             member.end(plan);
             serving -= 1;
+            ready -= u32::from(member.agent.is_some());
             missing += 1;
         }
     }

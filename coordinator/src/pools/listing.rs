@@ -35,17 +35,23 @@ pub(super) struct Details {
 }
 
 impl Listing {
-    /// `namespace`: its path.
+    /// `namespace`: its path. `farm`: this cluster's id.
     ///
     /// # Errors
     ///
     /// Kubernetes does not tell.
-    pub(super) async fn take(kubernetes: &Kubernetes, namespace: &str) -> anyhow::Result<Self> {
+    pub(super) async fn take(
+        kubernetes: &Kubernetes,
+        namespace: &str,
+        farm: &str,
+    ) -> anyhow::Result<Self> {
         let templates = kubernetes.list::<Value>(&format!("{namespace}/podtemplates?")).await;
         let mut listing = Self::default();
         for object in templates.context("list the templates")?.iter().filter(|it| is_pool(it)) {
             let name = object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
-            listing.templates.insert(name, Template::read(object).map_err(|it| format!("{it:#}")));
+            listing
+                .templates
+                .insert(name, Template::read(object, farm).map_err(|it| format!("{it:#}")));
         }
         ensure!(listing.templates.len() <= POOLS_MAX, "there are more than {POOLS_MAX} pools");
         let path = format!("{namespace}/pods?labelSelector={POOL_LABEL}&");

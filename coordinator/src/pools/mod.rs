@@ -17,7 +17,7 @@ use std::time::Duration;
 use anyhow::{Context as _, ensure};
 use futures_util::future::{join_all, try_join_all};
 use serde_json::json;
-use steading_base::{now_ms, random_bytes};
+use steading_base::random_bytes;
 use steading_core::Proposal;
 use steading_core::pools::{self, DRAIN_REQUEST, Look, Memory, Phase, Plan, Pod, SUFFIX_DIGITS};
 use steading_model::Timestamp;
@@ -98,10 +98,21 @@ struct Keeper<'a> {
     list_by: Instant,
     memory: Memory,
     token: token::Kept,
-    /// By pool: since when it rests, and why.
-    refused: BTreeMap<String, (Instant, String)>,
+    /// The rules count from here: a wall clock that is set would end pods, or keep them.
+    began: Instant,
+    /// By pool.
+    refused: BTreeMap<String, Refused>,
     /// What failed at the last look.
     problem: String,
+}
+
+/// Why a pool has got no pod.
+struct Refused {
+    /// By the rules' clock.
+    first: Timestamp,
+    /// It rests from then on.
+    last: Instant,
+    why: String,
 }
 
 impl<'a> Keeper<'a> {
@@ -114,6 +125,7 @@ impl<'a> Keeper<'a> {
             list_by: Instant::now(),
             memory: Memory::default(),
             token: token::Kept::default(),
+            began: Instant::now(),
             refused: BTreeMap::new(),
             problem: String::new(),
         }
@@ -128,7 +140,7 @@ impl<'a> Keeper<'a> {
             let plan = self.plan();
             let has_work = plan.tallies.values().any(|tally| tally.create > 0)
                 || plan.drain.len() + plan.delete.len() + plan.retire.len() > 0
-                || self.token.is_due(&self.pools.replica.view(), now());
+                || self.token.is_due(&self.pools.replica.view());
             if Instant::now() < self.list_by && !(has_work && self.problem.is_empty()) {
                 self.tell(&plan);
                 continue;
@@ -146,13 +158,14 @@ impl<'a> Keeper<'a> {
     /// Lists the pods, and does what is to be done. What fails keeps nothing else from being tried.
     async fn look(&mut self) -> anyhow::Result<()> {
         let Pools { replica, secured, .. } = self.pools;
-        self.listing = Listing::take(self.kubernetes, &self.namespace).await?;
+        self.listing =
+            Listing::take(self.kubernetes, &self.namespace, replica.cluster_id()).await?;
         replica.read_barrier().await?;
         let mut token = Ok(());
         // A farm without certificates knows no tokens.
         if let Some(credentials) = secured.get() {
             let place = (self.kubernetes, self.namespace.as_str());
-            token = self.token.keep(place, (credentials, replica), now()).await;
+            token = self.token.keep(place, (credentials, replica)).await;
         }
         let plan = self.plan();
         self.grow(&plan).await;
@@ -168,17 +181,19 @@ impl<'a> Keeper<'a> {
         let Pools { replica, sessions, .. } = self.pools;
         let (mut answering, declined) = (sessions.connected(), sessions.declined());
         answering.retain(|(agent, _)| !declined.contains_key(agent));
+        let refused = self.refused.iter().map(|(pool, it)| (pool.clone(), it.first));
         let look = Look {
             state: &replica.view(),
-            now: now(),
+            now: self.led(),
             answering: &answering,
             pools: &self.listing.pools(),
             unreadable: &self.listing.unreadable(),
+            refused: &refused.collect(),
             pods: &self.listing.pods,
         };
         let mut plan = pools::plan(look, &mut self.memory);
-        self.refused.retain(|pool, (since, _)| match plan.tallies.get_mut(pool) {
-            Some(tally) if since.elapsed() < REST => {
+        self.refused.retain(|pool, refused| match plan.tallies.get_mut(pool) {
+            Some(tally) if refused.last.elapsed() < REST => {
                 tally.create = 0;
                 true
             }
@@ -187,6 +202,11 @@ impl<'a> Keeper<'a> {
             None => false,
         });
         plan
+    }
+
+    /// The rules' clock.
+    fn led(&self) -> Timestamp {
+        Timestamp::from_ms(self.began.elapsed().as_millis() as u64)
     }
 
     async fn grow(&mut self, plan: &Plan) {
@@ -220,9 +240,11 @@ impl<'a> Keeper<'a> {
     }
 
     fn rest(&mut self, pool: &str, why: String) {
-        if self.refused.insert(pool.to_owned(), (Instant::now(), why.clone())).is_none() {
+        let first = self.refused.get(pool).map(|refused| refused.first).unwrap_or_else(|| {
             tracing::warn!(pool, why, "a pool cannot grow");
-        }
+            self.led()
+        });
+        self.refused.insert(pool.to_owned(), Refused { first, last: Instant::now(), why });
     }
 
     async fn propose(&self, plan: &Plan) -> anyhow::Result<()> {
@@ -284,13 +306,9 @@ impl<'a> Keeper<'a> {
             plan.tallies.keys().chain(self.listing.templates.keys()).collect();
         let pools = names.into_iter().map(|name| {
             let tally = plan.tallies.get(name).cloned().unwrap_or_default();
-            let refusal = self.refused.get(name).map(|(_, why)| why.as_str());
+            let refusal = self.refused.get(name).map(|refused| refused.why.as_str());
             told::of_pool(name, &tally, &self.listing, refusal)
         });
         self.pools.told.set(v1::Pools { pools: pools.collect(), problem: self.problem.clone() });
     }
-}
-
-fn now() -> Timestamp {
-    Timestamp::from_ms(now_ms())
 }

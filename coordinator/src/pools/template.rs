@@ -3,14 +3,12 @@
 //! What the rules count on, an agent is told by arguments that are made here of the same words: so the
 //! two cannot differ, and neither can the pod's grace period and the window that its agent leaves in.
 
-use std::collections::BTreeSet;
-
 use anyhow::{Context as _, bail, ensure};
 use serde_json::{Value, json};
 use steading_core::pools::{Pool, SUFFIX_DIGITS};
 use steading_model::Resources;
-use steading_model::limits::AGENTS_MAX;
-use steading_pipeline::job::{ACTIONS_LABEL, CONTAINERS_LABEL, OWN_LABELS, USUAL_LABELS};
+use steading_model::limits::{AGENTS_MAX, LABELS_MAX};
+use steading_pipeline::job::{ACTIONS_LABEL, CONTAINERS_LABEL, OWN_LABELS, host_labels};
 
 use super::kubernetes::is_label;
 
@@ -73,12 +71,13 @@ pub(super) fn is_pool(object: &Value) -> bool {
 }
 
 impl Template {
-    /// Reads a PodTemplate.
+    /// Reads a PodTemplate. `farm`: the cluster's id, so that pods from before a restoration are of an older
+    /// template: their agents never come.
     ///
     /// # Errors
     ///
     /// What an operator has to change in it.
-    pub(super) fn read(object: &Value) -> anyhow::Result<Self> {
+    pub(super) fn read(object: &Value, farm: &str) -> anyhow::Result<Self> {
         let mut pod = object["template"].clone();
         let containers = pod["spec"]["containers"].as_array().into_iter().flatten();
         let (container, agent) = containers
@@ -92,7 +91,7 @@ impl Template {
         }
         let mut pool = pool(object, resources(agent)?)?;
         let labels = setting(object, "labels").unwrap_or_default();
-        pool.labels = announced(labels, &args, &pod["spec"]);
+        pool.labels = announced(labels, &args, &pod["spec"])?;
 
         let grace_s = pod["spec"]["terminationGracePeriodSeconds"].as_u64().unwrap_or_default();
         let window_ms = grace_s.saturating_mul(1_000).saturating_sub(SIGNAL_MS);
@@ -113,8 +112,8 @@ impl Template {
             args.push(format!("--store-gib={}", ((bytes / 2.0) as u64 >> 30).max(1)));
         }
         pod["spec"]["containers"][container]["args"] = json!(args);
-        pool.revision =
-            blake3::hash(pod.to_string().as_bytes()).to_hex()[..SUFFIX_DIGITS].to_owned();
+        let hash = blake3::hash(format!("{farm} {pod}").as_bytes());
+        pool.revision = hash.to_hex()[..SUFFIX_DIGITS].to_owned();
         Ok(Self { pool, pod, container })
     }
 
@@ -195,22 +194,31 @@ fn argument<'a>(args: &'a [String], flag: &str) -> Option<&'a str> {
     })
 }
 
-/// The labels that an agent will have.
-fn announced(own: &str, args: &[String], spec: &Value) -> Vec<String> {
+/// The labels that an agent will have, unless it could never run a job with them.
+fn announced(own: &str, args: &[String], spec: &Value) -> anyhow::Result<Vec<String>> {
+    let containers = argument(args, "--containers").unwrap_or("off");
+    ensure!(
+        containers != "shared" || spec["hostUsers"] != false,
+        "`--containers shared` wants more users than a pod has: take the component `containers`"
+    );
+    ensure!(
+        containers != "off" || !own.contains('='),
+        "a label stands for an image, and its agent runs no containers: take the component `containers`"
+    );
     let is_arm = match spec["nodeSelector"]["kubernetes.io/arch"].as_str() {
         Some(architecture) => architecture == "arm64",
         None => cfg!(target_arch = "aarch64"),
     };
     let has = |label: &&str| match *label {
         ACTIONS_LABEL => argument(args, "--actions").is_some(),
-        CONTAINERS_LABEL => argument(args, "--containers").is_some_and(|it| it != "off"),
+        CONTAINERS_LABEL => containers != "off",
         _ => true,
     };
-    let mut labels = BTreeSet::from(USUAL_LABELS);
-    labels.insert(if is_arm { "arm64" } else { "x64" });
-    labels.extend(OWN_LABELS.into_iter().filter(has));
-    labels.extend(own.split(',').filter_map(|label| label.split('=').next()));
-    labels.into_iter().filter(|label| !label.is_empty()).map(str::to_owned).collect()
+    let more = own.split(',').chain(OWN_LABELS.into_iter().filter(has));
+    let labels = host_labels(if is_arm { "aarch64" } else { "x86_64" }, more);
+    let surplus = labels.len().saturating_sub(LABELS_MAX);
+    ensure!(surplus == 0, "`{PREFIX}labels` has {surplus} more than an agent may have");
+    Ok(labels)
 }
 
 fn resources(container: &Value) -> anyhow::Result<Resources> {
@@ -252,14 +260,14 @@ mod tests {
 
     #[test]
     fn an_agent_is_told_what_its_pool_is_counted_on_for() {
-        let template = Template::read(&object()).unwrap();
+        let template = Template::read(&object(), "f").unwrap();
         let pod = template.pod("00000000aa");
         let args: Vec<String> =
             serde_json::from_value(pod["spec"]["containers"][1]["args"].clone()).unwrap();
         assert_eq!(
             args.join(" "),
             "--containers shared --pool=p --slots=4 --cpu-milli=3400 --memory-mib=11264 --leave-window-ms=14000 \
-             --spot --labels=gpu,old=docker://debian:11 --store-gib=20 --name=p-00000000aa"
+             --spot --labels=GPU, old=docker://debian:11 --store-gib=20 --name=p-00000000aa"
         );
         let labels = json!({"app": "a", POOL_LABEL: "p", REVISION_LABEL: template.pool.revision});
         assert_eq!(pod["metadata"]["labels"], labels);
@@ -270,7 +278,7 @@ mod tests {
 
     #[test]
     fn pods_are_replaced_for_what_they_are_and_not_for_how_many() {
-        let revision = |object: &Value| Template::read(object).unwrap().pool.revision;
+        let revision = |object: &Value| Template::read(object, "f").unwrap().pool.revision;
         for (pointer, value, is_same) in [
             ("/metadata/annotations/steading.dev~1max", "7", true),
             ("/metadata/annotations/steading.dev~1labels", "gpu", false),
@@ -280,12 +288,18 @@ mod tests {
             *other.pointer_mut(pointer).unwrap() = value.into();
             assert_eq!(revision(&other) == revision(&object()), is_same, "{pointer}");
         }
+        let restored = Template::read(&object(), "another farm").unwrap();
+        assert_ne!(restored.pool.revision, revision(&object()));
     }
 
     #[test]
     fn a_template_says_what_is_wrong_with_it() {
         let (notes, agent) = ("/metadata/annotations", "/template/spec/containers/1");
+        let many: Vec<String> = (0..20).map(|number| number.to_string()).collect();
         for (at, key, value, want) in [
+            (notes, "steading.dev/labels", json!(many.join(",")), "1 more than an agent may have"),
+            (agent, "args", json!([]), "its agent runs no containers"),
+            ("/template/spec", "hostUsers", json!(false), "more users than a pod has"),
             (notes, "steading.dev/max", json!("many"), "is `many`, want a number from 0 to 10000"),
             (notes, "steading.dev/max", Value::Null, "`steading.dev/max` is missing"),
             (notes, "steading.dev/slots", json!("0"), "want a number from 1 to 256"),
@@ -306,7 +320,7 @@ mod tests {
         ] {
             let mut object = object();
             object.pointer_mut(at).unwrap()[key] = value;
-            let said = format!("{:#}", Template::read(&object).unwrap_err());
+            let said = format!("{:#}", Template::read(&object, "f").unwrap_err());
             assert!(said.contains(want), "{key}: {said}");
         }
     }
@@ -331,7 +345,7 @@ mod tests {
         let annotations = json!({
             "steading.dev/max": "5",
             "steading.dev/spot": "true",
-            "steading.dev/labels": "gpu,old=docker://debian:11",
+            "steading.dev/labels": "GPU, old=docker://debian:11",
         });
         let requests = json!({"cpu": "3400m", "memory": "11Gi"});
         let agent = json!({

@@ -14,7 +14,7 @@ use steading_model::{Role, Timestamp};
 use steading_proto::tls::JoinToken;
 
 use super::kubernetes::Kubernetes;
-use crate::identity::{Credentials, Wanted};
+use crate::identity::{Credentials, Wanted, token_time};
 use crate::replica::Replica;
 
 const SECRET: &str = "agent-token";
@@ -33,8 +33,8 @@ pub(super) struct Kept {
 
 impl Kept {
     /// Whether what was last seen in the Secret wants replacing.
-    pub(super) fn is_due(&self, state: &State, now: Timestamp) -> bool {
-        self.written.as_ref().is_some_and(|token| !is_fresh(state, token, now))
+    pub(super) fn is_due(&self, state: &State) -> bool {
+        self.written.as_ref().is_some_and(|token| !is_fresh(state, token))
     }
 
     /// Sees to it that the Secret has a fresh one. `namespace`: its path.
@@ -46,14 +46,13 @@ impl Kept {
         &mut self,
         (kubernetes, namespace): (&Kubernetes, &str),
         (credentials, replica): (&Credentials, &Replica),
-        now: Timestamp,
     ) -> anyhow::Result<()> {
         let path = format!("{namespace}/secrets/{SECRET}");
         self.written = None;
         let secret = kubernetes.call("GET", &path, None).await.context("read the agents' token")?;
         let secret: Value = serde_json::from_slice(&secret)?;
         let there = secret["data"]["token"].as_str().and_then(|it| STANDARD.decode(it).ok());
-        let is_fresh = |token: &String| is_fresh(&replica.view(), token, now);
+        let is_fresh = |token: &String| is_fresh(&replica.view(), token);
         self.written = there.and_then(|it| String::from_utf8(it).ok()).filter(is_fresh);
         if self.written.is_some() {
             return Ok(());
@@ -77,9 +76,9 @@ impl Kept {
     }
 }
 
-fn is_fresh(state: &State, token: &str, now: Timestamp) -> bool {
+fn is_fresh(state: &State, token: &str) -> bool {
     let row = token.parse::<JoinToken>().ok().and_then(|token| state.token(&token.id));
-    row.is_some_and(|row| lasts(row, now))
+    row.is_some_and(|row| lasts(row, token_time(state)))
 }
 
 fn lasts(token: &Token, now: Timestamp) -> bool {

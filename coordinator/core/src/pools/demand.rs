@@ -1,7 +1,7 @@
 //! Where the jobs that wait would go: first fit, the largest first.
 //!
 //! For a job that finds no room one pool grows: of those that will do a spot pool, then the one with the
-//! smallest agents.
+//! smallest agents, then the one with the fewest labels.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +36,7 @@ pub(super) fn of<'a>(look: Look<'a>, members: &[Member<'a>]) -> Demand<'a> {
     let mut demand = Demand::default();
     let pools = look.pools.iter().filter(|pool| pool.max > 0);
     let mut pools: Vec<Growing<'_>> = pools.map(|pool| Growing::of(look, pool, members)).collect();
-    pools.sort_by_key(|it| (!it.pool.spot, it.new.free, &it.pool.name));
+    pools.sort_by_key(|it| (!it.pool.spot, it.new.free, it.new.labels.len(), &it.pool.name));
     let mut at_hand = at_hand(look, members, &pools);
     let homed = waiting(look.state).into_iter().rev().filter_map(|(needs, jobs)| {
         Some((pools.iter().position(|it| it.new.holds(&needs) > 0)?, needs, jobs))
@@ -147,6 +147,7 @@ fn fill(rooms: &mut [Room<'_>], needs: &Needs<'_>, jobs: u32, used: &mut BTreeSe
 }
 
 /// Room on machines that are there: of agents of no pool, of busy ones, of idle ones, and of those that start.
+/// Not of those that are late: a pool with a broken image would keep all others from growing.
 fn at_hand<'a>(look: Look<'a>, members: &[Member<'a>], pools: &[Growing<'a>]) -> Vec<Room<'a>> {
     let in_pods: BTreeSet<_> = members.iter().filter_map(|it| Some(it.agent?.id)).collect();
     let others = look.answering.iter().filter(|(id, _)| !in_pods.contains(id));
@@ -159,11 +160,14 @@ fn at_hand<'a>(look: Look<'a>, members: &[Member<'a>], pools: &[Growing<'a>]) ->
         // Its jobs are back in the queue, and must not wait for it.
         let is_lost =
             member.known.standing == Standing::Away && member.stands_ms(look.now) >= LEASE_MS;
+        let is_due = member.known.standing == Standing::Starting
+            && !member.is_late(look.now)
+            && !member.is_outdated;
         match (member.agent, pool) {
             (Some(agent), _) if agent.takes_work() && !is_lost => {
                 rooms.push(Room::left(look.state, agent, Some(at)));
             }
-            (None, Some(pool)) if member.known.standing == Standing::Starting => {
+            (None, Some(pool)) if is_due => {
                 rooms.push(Room { member: Some(at), ..pool.new });
             }
             _ => (),
@@ -173,14 +177,14 @@ fn at_hand<'a>(look: Look<'a>, members: &[Member<'a>], pools: &[Growing<'a>]) ->
     rooms
 }
 
-/// A pool, and the room of its pods that have no machine yet.
+/// A pool, and the room of its pods that have no machine yet, or are late.
 #[derive(Debug)]
 struct Growing<'a> {
     pool: &'a Pool,
     /// Of one pod more.
     new: Room<'a>,
     rooms: Vec<Room<'a>>,
-    /// Machines cannot be had.
+    /// Pods, machines or agents cannot be had.
     is_stalled: bool,
     wanted: Wanted,
 }
@@ -198,14 +202,18 @@ impl<'a> Growing<'a> {
         };
         // An agent knows better than its template, or the pool would grow for jobs that it never takes.
         let new = own.clone().find_map(|(_, it)| it.agent).map_or(promised, Room::whole);
-        let unscheduled = own.filter(|(_, it)| it.known.standing == Standing::Unscheduled);
+        let works = own.clone().any(|(_, it)| it.known.standing == Standing::Ready);
+        let is_unscheduled = |it: &Member<'_>| it.known.standing == Standing::Unscheduled;
+        let pending = own.filter(|(_, it)| is_unscheduled(it) || it.is_late(look.now));
+        // Beside agents that work, one that is late says nothing of the next one.
+        let in_vain = pending.clone().filter(|(_, it)| is_unscheduled(it) || !works);
+        let mut tried =
+            in_vain.map(|(_, it)| it.known.since).chain(look.refused.get(&pool.name).copied());
         Self {
             pool,
             new,
-            is_stalled: unscheduled
-                .clone()
-                .any(|(_, it)| it.stands_ms(look.now) >= pool.fallback_ms),
-            rooms: unscheduled.map(|(at, _)| Room { member: Some(at), ..new }).collect(),
+            is_stalled: tried.any(|since| look.now.since_ms(since) >= pool.fallback_ms),
+            rooms: pending.map(|(at, _)| Room { member: Some(at), ..new }).collect(),
             wanted: Wanted::default(),
         }
     }

@@ -3,7 +3,9 @@
 //! `pool NAME max=9 …` sets a template, `pod NAME PHASE` a pod, of the pool that its name begins with; `plan`
 //! says what is decided, and carries out the drains and deletions. All agents answer that are not `away`.
 
-use std::collections::BTreeSet;
+mod troubles;
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use steading_model::{Resources, Timestamp};
 
@@ -308,10 +310,17 @@ fn check(story: &str) {
                 }
             }
             ["away", name] => world.away.push(name.into()),
+            ["refused", name] => drop(world.refused.insert(name.into(), clock(words[0]))),
             ["new-leader"] => world.memory = Memory::default(),
             _ => world.stage.tell(line),
         }
     }
+}
+
+/// It has nothing to do with the state's.
+fn clock(time: &str) -> Timestamp {
+    let (number, unit) = time.split_at(time.len() - 1);
+    Timestamp::from_ms(number.parse::<u64>().unwrap() * if unit == "m" { 60_000 } else { 1_000 })
 }
 
 #[derive(Default)]
@@ -319,6 +328,7 @@ struct World {
     stage: Stage,
     pools: Vec<Pool>,
     unreadable: BTreeSet<String>,
+    refused: BTreeMap<String, Timestamp>,
     pods: Vec<Pod>,
     away: Vec<String>,
     memory: Memory,
@@ -367,16 +377,15 @@ impl World {
     }
 
     fn decide(&mut self, time: &str) -> crate::pools::Plan {
-        let (number, unit) = time.split_at(time.len() - 1);
-        let ms = number.parse::<u64>().unwrap() * if unit == "m" { 60_000 } else { 1_000 };
         let state = &self.stage.state;
         let here = state.agents().filter(|agent| !self.away.contains(&agent.definition.name));
         let look = Look {
             state,
-            now: Timestamp::from_ms(1_000_000 + ms),
+            now: clock(time),
             answering: &here.map(|agent| (agent.id, agent.incarnation)).collect(),
             pools: &self.pools,
             unreadable: &self.unreadable,
+            refused: &self.refused,
             pods: &self.pods,
         };
         plan(look, &mut self.memory)

@@ -1,0 +1,177 @@
+//! What is known to go wrong where runners are scaled on Kubernetes, and an operator's bad days.
+
+use super::check;
+
+#[test]
+fn a_pool_whose_pods_never_start_keeps_no_other_from_growing() {
+    check(
+        "0s   pool broken min=1 cpu=8000
+         0s   pool p
+         0s   pod broken-1 scheduled
+         0s   plan                    -> nothing
+         119s admit R1 a
+         119s plan                    -> nothing
+         120s plan                    -> create p 1",
+    );
+}
+
+#[test]
+fn a_pool_whose_pods_never_start_falls_back_and_asks_for_no_more() {
+    check(
+        "0s   pool p spot fallback=stays
+         0s   pool stays
+         0s   admit R1 a
+         0s   pod p-1 scheduled
+         0s   plan                    -> nothing
+         119s plan                    -> nothing
+         120s plan                    -> create stays 1",
+    );
+}
+
+#[test]
+fn one_pod_that_is_late_beside_agents_that_work_is_no_reason_to_fall_back() {
+    check(
+        "0s   pool p spot fallback=stays
+         0s   pool stays
+         0s   ready p-1
+         0s   pod p-2 scheduled
+         0s   plan                    -> nothing
+         5m   admit R1 a b c
+         5m   plan                    -> create p 1",
+    );
+}
+
+#[test]
+fn a_pool_whose_pods_are_refused_falls_back() {
+    check(
+        "0s   pool p spot fallback=stays
+         0s   pool stays
+         0s   admit R1 a
+         0s   refused p
+         119s plan                    -> create p 1
+         120s plan                    -> create p 1, create stays 1",
+    );
+}
+
+#[test]
+fn no_job_waits_for_pods_of_the_farm_before_a_restoration() {
+    // To the new farm they are of another revision, and their agents never come.
+    check(
+        "0s   pool p
+         0s   pod p-1 scheduled
+         0s   pool p revision=restored
+         0s   admit R1 a
+         0s   plan                    -> create p 1
+         120s plan                    -> create p 1, delete p-1",
+    );
+}
+
+#[test]
+fn a_machine_that_is_taken_before_its_pod_is_told_of_leaves_its_place_for_good() {
+    check(
+        "0s   pool p max=1
+         0s   ready p-1
+         0s   admit R1 a
+         0s   hand-back agent-1 window=14s
+         0s   away p-1
+         0s   plan                    -> create p 1
+         60s  plan                    -> create p 1
+         120s plan                    -> create p 1, drain p-1
+         120s plan                    -> delete p-1
+         120s plan                    -> create p 1",
+    );
+}
+
+#[test]
+fn a_lower_max_takes_pods_that_start_before_agents_that_work() {
+    check(
+        "0s   pool p
+         0s   ready p-1
+         0s   admit R1 a b
+         0s   assign job-1 agent-1
+         0s   pod p-2 scheduled
+         0s   pool p max=1
+         0s   plan                    -> nothing
+         30s  agent p-2
+         30s  plan                    -> drain p-2",
+    );
+}
+
+#[test]
+fn the_last_agent_does_not_go_for_a_pod_that_has_none() {
+    check(
+        "0s   pool p min=1
+         0s   ready p-1
+         0s   plan                    -> nothing
+         9m   pod p-2 unscheduled
+         9m   plan                    -> nothing
+         10m  plan                    -> nothing
+         19m  plan                    -> delete p-2",
+    );
+}
+
+#[test]
+fn of_pools_that_are_alike_the_one_without_special_labels_grows() {
+    check(
+        "0s  pool gpu on=gpu
+         0s  pool p
+         0s  admit R1 a
+         0s  plan                     -> create p 1",
+    );
+}
+
+#[test]
+fn a_pod_that_never_finishes_terminating_holds_no_place() {
+    check(
+        "0s  pool p max=1
+         0s  ready p-1
+         0s  admit R1 a
+         0s  pod p-1 terminating
+         0s  plan                     -> create p 1
+         0s  pod p-2 scheduled
+         0s  agent p-2
+         0s  assign job-1 agent-2
+         60m plan                     -> nothing",
+    );
+}
+
+#[test]
+fn a_pod_that_vanishes_with_its_job_holds_no_place() {
+    check(
+        "0s  pool p max=1
+         0s  agent p-00000000aa pool=p
+         0s  admit R1 a b
+         0s  assign job-1 agent-1
+         0s  away p-00000000aa
+         0s  plan                     -> create p 1",
+    );
+}
+
+#[test]
+fn jobs_that_run_or_were_cancelled_want_no_pod_and_the_next_one_does() {
+    check(
+        "0s  pool p
+         0s  ready p-1
+         0s  admit R1 a
+         0s  assign job-1 agent-1
+         0s  plan                     -> nothing
+         1s  admit R2 a b c
+         1s  cancel run-2 C1
+         1s  plan                     -> nothing
+         2s  admit R3 a
+         2s  plan                     -> create p 1",
+    );
+}
+
+#[test]
+fn a_matrix_larger_than_the_pool_keeps_it_full() {
+    check(
+        "0s  pool p max=3
+         0s  ready p-1 p-2 p-3
+         0s  admit R1 m/0 m/1 m/2 m/3 m/4 m/5
+         0s  plan                     -> nothing
+         1s  pod p-1 ended
+         1s  pod p-2 ended
+         1s  plan                     -> create p 2, delete p-1, delete p-2",
+    );
+}
