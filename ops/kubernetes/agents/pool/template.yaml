@@ -45,13 +45,16 @@ template:
           periodSeconds: 10
           timeoutSeconds: 5
           failureThreshold: 6
+          # One that hangs does not hear TERM, and must not have the hour above.
+          terminationGracePeriodSeconds: 10
         readinessProbe:
           httpGet: {path: /readyz, port: metrics}
           periodSeconds: 5
           timeoutSeconds: 5
-        # One pod a node: of an n2-standard-4 there are 3.9 processors, 12.9 GiB and 43.8 GiB of disk to be had.
+        # One pod a node: of an n2-standard-4 there are 3920m, 12.9 GiB and 43.8 GiB of disk to be had. GKE's own
+        # pods take some 500m of each node, and `../containers` 100m.
         resources:
-          requests: {cpu: 3400m, memory: 11Gi, ephemeral-storage: 40Gi}
+          requests: {cpu: 3200m, memory: 11Gi, ephemeral-storage: 40Gi}
           limits: {memory: 11Gi, ephemeral-storage: 40Gi}
         securityContext:
           privileged: true

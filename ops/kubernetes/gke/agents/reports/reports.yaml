@@ -13,7 +13,8 @@ template:
     nodeSelector: {cloud.google.com/gke-nodepool: reports}
     containers:
       - name: agent
-        # Of an n2-standard-8, with room for GKE's own pods.
+        # Of an n2-standard-8's 7910m GKE's own pods take some 500m. Its DNS and the like have no other pool to
+        # go to, and take 1100m more where they all land on one node.
         resources:
-          requests: {cpu: 6800m, memory: 24Gi}
+          requests: {cpu: 6200m, memory: 24Gi}
           limits: {memory: 24Gi}
