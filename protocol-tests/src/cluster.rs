@@ -453,7 +453,7 @@ impl Cluster {
 
 /// A loopback address that nobody else has: processes that connect somewhere do so from
 /// 127.0.0.1, and do not take a port of it.
-fn own_address() -> std::net::Ipv4Addr {
+pub fn own_address() -> std::net::Ipv4Addr {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let number = NEXT.fetch_add(1, Ordering::Relaxed) % 64;
     let [_, high, middle, low] = std::process::id().to_be_bytes();

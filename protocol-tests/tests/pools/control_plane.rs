@@ -6,6 +6,7 @@ use std::process::{Command, Output};
 
 use serde_json::{Value, json};
 use steading_coordinator::PoolsSetting;
+use steading_protocol_tests::cluster::own_address;
 use steading_protocol_tests::farm::{Farm, Process, skipped, wait_for};
 
 const PROGRAMS: [&str; 5] =
@@ -32,19 +33,20 @@ impl ControlPlane {
             return None;
         };
         // They cannot tell which port they got, so they get some that were free just now.
-        let listeners = [(); 3].map(|()| TcpListener::bind("127.0.0.1:0").expect("a port"));
+        let host = own_address();
+        let listeners = [(); 3].map(|()| TcpListener::bind((host, 0)).expect("a port"));
         let [store, peers, api] = listeners.map(|it| it.local_addr().expect("an address").port());
-        let (folder, server) = (Farm::new(crate::STEAD), format!("https://127.0.0.1:{api}"));
+        let (folder, server) = (Farm::new(crate::STEAD), format!("https://{host}:{api}"));
         let mut plane = Self { processes: Vec::new(), folder, programs, server };
         plane.write_credentials();
-        let store = format!("http://127.0.0.1:{store}");
+        let store = format!("http://{host}:{store}");
         plane.spawn(&format!(
             "etcd --data-dir=etcd --unsafe-no-fsync --listen-client-urls={store} \
-             --advertise-client-urls={store} --listen-peer-urls=http://127.0.0.1:{peers}"
+             --advertise-client-urls={store} --listen-peer-urls=http://{host}:{peers}"
         ));
         plane.spawn(&format!(
-            "kube-apiserver --etcd-servers={store} --bind-address=127.0.0.1 --secure-port={api} --cert-dir=. \
-             --advertise-address=127.0.0.1 --endpoint-reconciler-type=none --authorization-mode=RBAC \
+            "kube-apiserver --etcd-servers={store} --bind-address={host} --secure-port={api} --cert-dir=. \
+             --advertise-address={host} --endpoint-reconciler-type=none --authorization-mode=RBAC \
              --token-auth-file=users --service-account-issuer=test --service-account-key-file=accounts.pub \
              --service-account-signing-key-file=accounts.key --service-cluster-ip-range=10.0.0.0/24 \
              --allow-privileged --disable-admission-plugins=TaintNodesByCondition"
@@ -95,14 +97,16 @@ impl ControlPlane {
         self.try_kubectl(&format!("create --validate=false -f objects.json {more}"))
     }
 
-    /// Nodes of a pool of GKE, with room for one agent each.
+    /// Nodes of a pool of GKE, less what GKE's own pods ask for: 500m and 1.2 GiB on each, and 1100m and 1 GiB
+    /// more where all those land that bear no taint, DNS among them.
     pub(super) fn add_nodes(&self, pool: &str, count: usize) {
         let spot =
             json!([{"key": "cloud.google.com/gke-spot", "value": "true", "effect": "NoSchedule"}]);
         let (cpu, memory, taints) = match pool {
-            "agents" => ("3920m", "13200Mi", spot),
-            _ => ("7910m", "29000Mi", json!([])),
+            "agents" => (3920 - 500, 13_180 - 1_200, spot),
+            _ => (7910 - 500 - 1_100, 28_600 - 2_200, json!([])),
         };
+        let (cpu, memory) = (format!("{cpu}m"), format!("{memory}Mi"));
         let room =
             json!({"cpu": cpu, "memory": memory, "ephemeral-storage": "43Gi", "pods": "110"});
         let node = |number| {
@@ -131,6 +135,11 @@ impl ControlPlane {
             server: Some(self.server.clone()),
             account: Some(account),
         }
+    }
+
+    /// As a kubelet replaces the token of an account.
+    pub(super) fn set_token(&self, account: &str, token: &str) {
+        self.write(&format!("{account}/token"), token);
     }
 
     /// As the admin.

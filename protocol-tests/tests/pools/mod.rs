@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
+use steading_model::limits::MATRIX_LEGS_MAX;
 use steading_protocol_tests::cluster::{COORDINATORS, Cluster};
 use steading_protocol_tests::farm::{holds_in_time, wait_for, wait_for_lines};
 use steading_protocol_tests::jobs::{number, wait_for_success};
@@ -25,6 +26,14 @@ const WAVES: usize = 10;
 
 /// From a submission until all pods for it are asked for.
 const ASKED_MAX: Duration = Duration::from_secs(5);
+
+/// Pods that one submission wants, unless `STEADING_PODS` says more: more than one plan makes.
+const BURST: usize = 260;
+
+/// As most workflows begin.
+const ORDINARY: &str = "on: push\njobs:\n  one:\n    runs-on: [Linux, NEW]\n    \
+                        steps: [{uses: actions/checkout@v4}, {uses: ./}]\n";
+const ACTION: &str = "runs: {using: composite, steps: [{run: 'true', shell: sh}]}\n";
 
 #[test]
 fn all_manifests_are_applied_without_a_warning_and_give_few_rights() {
@@ -86,12 +95,7 @@ fn a_pool_grows_and_shrinks_while_its_leader_is_killed_ten_times() {
     let settings = format!("slots=1 max={pods} idle-seconds=2");
     let Some(mut story) = Story::begin(COORDINATORS, Agents::Simulated, &settings) else { return };
     story.plane.add_nodes("agents", pods);
-    let legs: Vec<usize> = (0..each).collect();
-    let pipeline = format!(
-        "on: push\njobs:\n  leg:\n    runs-on: ubuntu-latest\n    strategy: {{matrix: {{leg: {legs:?}}}}}\n    \
-         steps: [{{run: 'true'}}]\n"
-    );
-    let project = story.farm.farm().project("wave", &pipeline, &[]);
+    let project = story.farm.farm().project("wave", &pipeline_of(each), &[]);
 
     let (began, mut runs, mut asked) = (Instant::now(), Vec::new(), Vec::new());
     for wave in 0..WAVES {
@@ -127,6 +131,24 @@ fn a_pool_grows_and_shrinks_while_its_leader_is_killed_ten_times() {
     assert_eq!(story.started(), pods, "a job was started twice");
     story.ends_empty();
     assert!(asked.iter().all(|took| *took <= ASKED_MAX), "{asked:?}");
+}
+
+#[test]
+fn a_burst_has_its_pods_asked_for_once_and_gives_them_up_when_it_is_cancelled() {
+    let pods = number("STEADING_PODS", BURST).max(BURST);
+    let settings = format!("slots=1 max={} idle-seconds=0 fallback-seconds=3600", 2 * pods);
+    let Some(story) = Story::begin(1, Agents::Simulated, &settings) else { return };
+    let project = story.farm.farm().project("burst", &pipeline_of(pods), &[]);
+    let submitted = Instant::now();
+    let run = story.farm.submit(&project);
+    wait_for("all pods", || story.made() >= pods);
+    let mut asked: Vec<_> = story.kubelet.pods().values().map(|it| it.asked - submitted).collect();
+    asked.sort_unstable();
+    println!("of {pods} pods the first after {:.1?}, the last {:.1?}", asked[0], asked[pods - 1]);
+    story.farm.stead(&["cancel", &run]);
+    wait_for("all pods to go", || story.there() == 0);
+    assert_eq!(story.made(), pods);
+    assert!(asked[0] <= ASKED_MAX);
 }
 
 #[test]
@@ -179,12 +201,17 @@ fn jobs_of_a_spot_machine_that_is_taken_go_to_the_pool_that_takes_over() {
         story.farm.stead(&["status"]).contains("is `many`, want a number")
     });
     story.shows("steading_pools_failing 1");
-    story.set("reports", "max=1 labels=new");
+    story.set("reports", "max=1 labels=New");
     story.wait_for("a drain", |story| story.pool("reports")["draining"] == 1);
     assert!(!story.kubelet.pods()[&stays].is_deleted);
     std::fs::write(story.farm.farm().dir().join("go"), "").expect("let the jobs end");
     wait_for_success(&story.farm, &[run]);
     assert_eq!(wait_for_lines(&started, 0).len(), 2 * pod::JOBS);
+
+    // The pool grows by the labels that its agents then have, whatever their case.
+    story.wait_for("all pods to go", |story| story.there() == 0);
+    let project = story.farm.farm().project("ordinary", ORDINARY, &[("action.yml", ACTION)]);
+    wait_for_success(&story.farm, &[story.farm.submit(&project)]);
     story.ends_empty();
 }
 
@@ -201,6 +228,9 @@ fn who_is_refused_by_kubernetes_says_so_and_goes_on_when_that_is_mended() {
     says("the pools are not kept: read the agents' token: secrets \"agent-token\" not found");
     kubectl("delete rolebinding pools");
     says("the pools are not kept: list the templates: podtemplates is forbidden");
+    story.plane.set_token("coordinator", "over");
+    says("the pools are not kept: list the templates: Unauthorized");
+    story.plane.set_token("coordinator", &story.plane.kubectl("-n steading create token steading"));
     kubectl("delete quota none");
     story.plane.kubectl(&format!("apply -k {}", manifests().join("agents").display()));
     says("pool `agents`: 1 ready, 1 wanted");
@@ -300,6 +330,16 @@ impl Story {
         let holds = holds_in_time(|| condition(self));
         assert!(holds, "waited for {what}:\n{}{}", self.farm.stead(&["status"]), self.farm.logs());
     }
+}
+
+/// With so many jobs.
+fn pipeline_of(jobs: usize) -> String {
+    let legs: Vec<usize> = (0..jobs).collect();
+    let matrices = legs.chunks(MATRIX_LEGS_MAX).map(|legs| {
+        let matrix = format!("strategy: {{matrix: {{leg: {legs:?}}}}}");
+        format!("  j{}: {{runs-on: ubuntu-latest, {matrix}, steps: [{{run: 'true'}}]}}\n", legs[0])
+    });
+    format!("on: push\njobs:\n{}", matrices.collect::<Vec<_>>().concat())
 }
 
 /// Of a line that a job wrote.
