@@ -113,6 +113,8 @@ struct Refused {
     /// It rests from then on.
     last: Instant,
     why: String,
+    /// It was a pod that ended: that the next one is made says nothing yet.
+    has_ended: bool,
 }
 
 impl<'a> Keeper<'a> {
@@ -197,6 +199,7 @@ impl<'a> Keeper<'a> {
                 tally.create = 0;
                 true
             }
+            Some(tally) if refused.has_ended && tally.ready == 0 => tally.wanted > 0,
             // It is told until the next try.
             Some(tally) => tally.create > 0,
             None => false,
@@ -216,9 +219,9 @@ impl<'a> Keeper<'a> {
             match self.create(template, pods).await {
                 Ok(()) => {
                     tracing::info!(pool, pods, "pods made");
-                    self.refused.remove(pool);
+                    self.refused.retain(|of, refused| of != pool || refused.has_ended);
                 }
-                Err(error) => self.rest(pool, format!("a pod was not made: {error:#}")),
+                Err(error) => self.rest(pool, format!("a pod was not made: {error:#}"), false),
             }
         }
     }
@@ -239,12 +242,13 @@ impl<'a> Keeper<'a> {
         Ok(())
     }
 
-    fn rest(&mut self, pool: &str, why: String) {
+    fn rest(&mut self, pool: &str, why: String, has_ended: bool) {
         let first = self.refused.get(pool).map(|refused| refused.first).unwrap_or_else(|| {
             tracing::warn!(pool, why, "a pool cannot grow");
             self.led()
         });
-        self.refused.insert(pool.to_owned(), Refused { first, last: Instant::now(), why });
+        self.refused
+            .insert(pool.to_owned(), Refused { first, last: Instant::now(), why, has_ended });
     }
 
     async fn propose(&self, plan: &Plan) -> anyhow::Result<()> {
@@ -272,7 +276,7 @@ impl<'a> Keeper<'a> {
             if pod.phase == Phase::Ended && state.agent_by_name(&pod.name).is_none() {
                 let said = self.listing.details.get(&pod.name).map_or("", |it| it.said.as_str());
                 let why = format!("pod `{}` ended before it had an agent: {said}", pod.name);
-                self.rest(&pod.pool, why);
+                self.rest(&pod.pool, why, true);
             }
         }
         for some in pods.chunks(CALLS_MAX) {

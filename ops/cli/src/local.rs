@@ -32,6 +32,9 @@ use crate::exit::Failure;
 /// Where `stead run` keeps its state, in the source.
 pub const STATE: &str = ".steading/state";
 
+/// The file in that which names the farm that took the last `stead submit`.
+pub const SUBMITTED_TO: &str = "submitted-to";
+
 /// Bytes in flight in each direction of a connection in memory. Large enough for the
 /// biggest batch of blobs' frames to pass without a switch for each.
 const DUPLEX_BYTES: usize = 256 << 10;

@@ -57,8 +57,8 @@ impl Reach {
                         here.display()
                     )));
                 };
-                if was_last_submitted(&state)
-                    && let Some(farm) = context::of_login()?
+                if let Some(name) = last_submitted_to(&state)
+                    && let Some(farm) = context::of_login()?.filter(|farm| farm.name == name)
                 {
                     // Both count their runs from 1.
                     let dir = crate::follow::quoted(&state.to_string_lossy());
@@ -183,10 +183,11 @@ pub fn jobs<'a>(run: &'a v1::Run, named: Option<&str>) -> Result<Vec<&'a v1::Job
     })
 }
 
-/// Whether `stead submit` was said in the project after its last `stead run`: each writes there.
-fn was_last_submitted(state: &Path) -> bool {
+/// The farm that took a run of the project after its last `stead run`, whose agent writes there too.
+fn last_submitted_to(state: &Path) -> Option<String> {
     let written = |path| std::fs::metadata(state.join(path)).and_then(|it| it.modified()).ok();
-    written("submit/LOCK") > written("agent/work")
+    let name = std::fs::read_to_string(state.join(local::SUBMITTED_TO)).ok();
+    name.filter(|_| written(local::SUBMITTED_TO) > written("agent/work"))
 }
 
 fn state_above(here: &Path) -> Option<PathBuf> {
@@ -213,14 +214,18 @@ mod tests {
     #[test]
     fn the_farm_is_meant_where_it_got_the_last_run() {
         let state = tempfile::tempdir().unwrap();
-        for (path, at_s, want) in
-            [("agent/work", 1, false), ("submit/LOCK", 2, true), ("agent/work", 3, false)]
-        {
+        std::fs::create_dir_all(state.path().join("agent/work")).unwrap();
+        assert_eq!(last_submitted_to(state.path()), None);
+        std::fs::write(state.path().join(local::SUBMITTED_TO), "a farm").unwrap();
+        for (path, at_s, want) in [
+            ("agent/work", 1, Some("a farm")),
+            (local::SUBMITTED_TO, 0, None),
+            (local::SUBMITTED_TO, 2, Some("a farm")),
+        ] {
             let path = state.path().join(path);
-            std::fs::create_dir_all(&path).unwrap();
             let at = std::time::UNIX_EPOCH + std::time::Duration::from_secs(at_s);
             std::fs::File::open(path).unwrap().set_modified(at).unwrap();
-            assert_eq!(was_last_submitted(state.path()), want, "at {at_s} s");
+            assert_eq!(last_submitted_to(state.path()).as_deref(), want, "at {at_s} s");
         }
     }
 

@@ -48,6 +48,7 @@ pub async fn run(args: args::Submit) -> Result<Ended, Failure> {
     let mut prepared = submission::prepare(&args.submission, &event, &[ActionSource::github()])?;
     let mut signals = Signals::catch().map_err(anyhow::Error::from)?;
     let coordinators = &farm.coordinators;
+    let note = prepared.found.source.join(STATE).join(crate::local::SUBMITTED_TO);
 
     let request = tokio::select! {
         tree = told("take the source", upload(&mut prepared, coordinators)) => {
@@ -75,6 +76,8 @@ pub async fn run(args: args::Submit) -> Result<Ended, Failure> {
             return Ok(Ended::Interrupted);
         }
     };
+    // Without it, verbs that name no farm ask the state of `stead run`.
+    let _ = std::fs::write(note, &farm.name);
     let json = args.submission.json;
     if !args.wait {
         if json {

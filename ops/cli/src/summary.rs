@@ -19,8 +19,8 @@ pub struct Summary {
     pub cacheable: Cacheable,
     /// The jobs that failed, in the order of their ids.
     pub failures: Vec<Failed>,
-    /// Names of what the run left.
-    pub artifacts: Vec<String>,
+    /// Names of what the run left; none where the farm did not say.
+    pub artifacts: Option<Vec<String>>,
     /// Commands that somebody may want now.
     pub next: Vec<String>,
 }
@@ -75,7 +75,7 @@ impl Summary {
             steps: Steps::default(),
             cacheable: Cacheable::default(),
             failures: Vec::new(),
-            artifacts: Vec::new(),
+            artifacts: None,
             next: Vec::new(),
         };
         for job in jobs {
@@ -106,9 +106,13 @@ impl Summary {
     }
 
     /// The same with what the run left. `asked`: what commands about it end with, as ` run-7`.
-    pub fn with_artifacts(self, artifacts: Vec<String>, asked: &str) -> Self {
+    pub fn with_artifacts(self, artifacts: Option<Vec<String>>, asked: &str) -> Self {
         let logs = self.failures.iter().map(|it| format!("stead logs{asked} {}", it.job));
-        let get = artifacts.first().map(|_| format!("stead artifacts get{asked} --dir artifacts"));
+        let get = artifacts
+            .iter()
+            .flatten()
+            .next()
+            .map(|_| format!("stead artifacts get{asked} --dir artifacts"));
         Self { next: logs.chain(get).collect(), artifacts, ..self }
     }
 
@@ -193,7 +197,7 @@ mod tests {
     #[test]
     fn the_json_object_has_the_promised_shape() {
         let want = r#"{"run":"run-3","result":"failure","wall_ms":1234,"jobs":{"total":4,"succeeded":1,"failed":1,"cancelled":1,"skipped":1},"steps":{"executed":3,"cached":2,"skipped":4},"cacheable":{"hit":2,"executed":1},"failures":[{"job":"job-2","name":"te\nst","class":"user","message":"exit code 1","allowed":false}],"artifacts":["dist"],"next":["stead logs run-3 job-2","stead artifacts get run-3 --dir artifacts"]}"#;
-        assert_eq!(summary().with_artifacts(vec!["dist".to_owned()], " run-3").json(), want);
+        assert_eq!(summary().with_artifacts(Some(vec!["dist".to_owned()]), " run-3").json(), want);
     }
 
     #[test]

@@ -65,7 +65,10 @@ async fn create(args: args::TokenCreate) -> Result<Ended, Failure> {
     if let Ok(group) = cluster.get_cluster_status(v1::GetClusterStatusRequest {}).await {
         let members = group.get_ref().members.iter().filter(|member| takes_part(member));
         let all: Vec<&str> = members.map(|member| member.endpoint.as_str()).collect();
-        if !all.is_empty() && all.iter().all(|it| it.starts_with("https://")) {
+        // Names within Kubernetes are of no use to people.
+        let is_person = matches!(args.role, TokenRole::Client | TokenRole::Admin);
+        let serves = |it: &&str| it.starts_with("https://") && !(is_person && it.contains(".svc"));
+        if !all.is_empty() && all.iter().all(serves) {
             farm = clean(&all.join(",")).into_owned();
         }
     }

@@ -74,7 +74,7 @@ pub struct Over {
     /// As in [`Options`].
     pub asked: String,
     /// Names of what it left, where a program is told.
-    pub artifacts: Vec<String>,
+    pub artifacts: Option<Vec<String>>,
 }
 
 impl Over {
@@ -172,10 +172,13 @@ pub async fn follow(
         follower.screen.line(command);
     }
     let interrupted = follower.cancelled_at.is_some();
-    let mut artifacts = Vec::new();
+    let mut artifacts = None;
     if follower.options.json && !abandoned {
-        let left = list_artifacts(&follower.coordinators, run).await?;
-        artifacts.extend(left.into_iter().map(|artifact| artifact.name));
+        match list_artifacts(&follower.coordinators, run).await {
+            Ok(left) => artifacts = Some(left.into_iter().map(|it| it.name).collect()),
+            // How it ended is known, and counts for more.
+            Err(error) => eprintln!("warning: {error}"),
+        }
     }
     Ok(Over {
         view: follower.view,
