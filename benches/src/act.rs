@@ -41,7 +41,8 @@ impl Pair<'_> {
         let steps = "      - run: echo it runs\n".repeat(2);
         let job = format!("    container: {image}\n    steps:\n{steps}");
         self.compare("act_container", &job, Some(image), 0.5)?;
-        let options = "--entrypoint /bin/sh --interactive";
+        // With a check, as nearly all have: one that has none and no port is watched for a moment.
+        let options = "--entrypoint /bin/sh --interactive --health-cmd true --health-interval 1s";
         let service = format!("    services: {{idle: {{image: '{image}', options: {options}}}}}\n");
         self.compare("act_service", &(service + &job), Some(image), 0.5)
     }
