@@ -17,11 +17,11 @@ use super::engine;
 use crate::supervisor::Supervisor;
 
 /// How often is asked whether a container is gone, and how long that is waited for.
-const GONE_POLL: Duration = Duration::from_millis(50);
-const GONE_POLLS_MAX: u32 = 200;
+const GONE_POLL: Duration = Duration::from_millis(10);
+const GONE_POLLS_MAX: u32 = 1_000;
 
 /// How many times that is, until its removal is asked for again.
-const POLLS_PER_REMOVAL: u32 = 20;
+const POLLS_PER_REMOVAL: u32 = 100;
 
 /// Most that is kept of what a supervisor says that does not begin, bytes.
 const SAID_BYTES_MAX: usize = 4 << 10;
