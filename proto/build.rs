@@ -10,6 +10,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "steading/v1/cost.proto",
         "steading/v1/join.proto",
         "steading/v1/fleet.proto",
+        "steading/v1/projects.proto",
     ];
     for file in files {
         println!("cargo::rerun-if-changed={file}");

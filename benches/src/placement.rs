@@ -169,6 +169,7 @@ pub(crate) fn run(number: usize) -> anyhow::Result<NewRun> {
         dialect: "2026-08".into(),
         priority: (number % 3) as i32,
         concurrency: None,
+        tenancy: None,
     })
 }
 

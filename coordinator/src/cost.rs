@@ -17,6 +17,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
+use crate::access;
 use crate::auth;
 use crate::config::Config;
 use crate::replica::Replica;
@@ -113,7 +114,7 @@ impl Costs for CostsService {
         &self,
         request: Request<v1::GetCostRequest>,
     ) -> Result<Response<v1::Cost>, Status> {
-        auth::principal(&request)?;
+        let caller = auth::caller(&request)?;
         let month = match request.into_inner().month.as_str() {
             "" => month_of(Timestamp::from_ms(now_ms())),
             text => NaiveDate::parse_from_str(&format!("{text}-01"), "%Y-%m-%d")
@@ -122,7 +123,12 @@ impl Costs for CostsService {
         };
         self.record().await;
         self.replica.read_barrier().await?;
-        Ok(Response::new(self.prices.cost(&month, self.replica.view().usage(&month))))
+        let state = self.replica.view();
+        let mut cost = self.prices.cost(&month, state.usage(&month));
+        cost.jobs.retain(|row| access::may_read(&state, &caller, &row.project));
+        // What is idle tells what all others took.
+        cost.idle.retain(|_| access::may_read(&state, &caller, steading_core::ANY));
+        Ok(Response::new(cost))
     }
 }
 

@@ -1,6 +1,7 @@
 //! The coordinator: services over the replicated core, and the tasks that do what
 //! the core asks for. `server` is the one place where the parts meet.
 
+mod access;
 mod api;
 mod auth;
 mod away;
@@ -21,6 +22,7 @@ mod forward;
 mod github;
 mod group;
 mod identity;
+mod intake;
 mod join;
 mod kept_logs;
 mod leadership;

@@ -65,7 +65,12 @@ impl Needed {
         }
         for job in state.jobs_of(run.id) {
             self.blobs.insert(job.definition.spec);
-            if job.definition.labels.iter().any(|label| label == PARTS_LABEL) {
+            if job
+                .definition
+                .labels
+                .iter()
+                .any(|label| steading_model::plain_label(label) == PARTS_LABEL)
+            {
                 let parts = unless_gone(self.documents.parts_of_spec(&job.definition.spec))?;
                 self.blobs.extend(parts.into_iter().flatten());
             }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use steading_base::blocking;
-use steading_core::{Job, Lease, Outcome, Proposal, State};
-use steading_model::{Conclusion, Digest, FailureClass, StepCounts};
+use steading_core::{Job, Lease, Outcome, Proposal, Run, State};
+use steading_model::{Conclusion, Digest, FailureClass, ProjectId, StepCounts};
 use steading_proto::v1;
 use tokio::time::Instant;
 
@@ -83,8 +83,11 @@ impl Offers {
         };
         let spec = job.definition.spec;
         let documents = &self.documents;
+        let shared = state.run(job.run).map(|run| project_secrets(documents, state, run));
+        let mut secrets = shared.transpose()?.unwrap_or_default();
         if let (Some(parsed), Some(bytes)) =
             (documents.submission_known(&submission), documents.spec_known(&spec))
+            && secrets.is_empty()
             && parsed.submission.secrets.is_empty()
             && parsed.submission.called.is_empty()
         {
@@ -93,7 +96,11 @@ impl Offers {
         let documents = Arc::clone(documents);
         let read = blocking(move || {
             let parsed = documents.submission(&submission)?;
-            let secrets = documents.secrets(&parsed)?;
+            // What the submission brings is stronger.
+            for (name, value) in documents.secrets(&parsed)?.iter() {
+                secrets.remove(&name.to_ascii_uppercase());
+                secrets.insert(name.clone(), value.clone());
+            }
             let bytes = documents.spec(&spec)?;
             // A caller may give some that the run does not have.
             if secrets.is_empty() && parsed.submission.called.is_empty() {
@@ -126,6 +133,21 @@ impl Offers {
             tracing::warn!(%error, "a job that cannot be offered was not ended");
         }
     }
+}
+
+/// The project's secrets that the run may have, as they are now.
+fn project_secrets(
+    documents: &Documents,
+    state: &State,
+    run: &Run,
+) -> Result<BTreeMap<String, String>, DocumentError> {
+    let open = |(project, name, sealed): (ProjectId, &str, &[u8])| {
+        let value = documents.sealer().open_value(project, name, sealed).map_err(|error| {
+            DocumentError::CallersSecrets(format!("`{name}` of the project: {error}; set it again"))
+        })?;
+        Ok((name.to_owned(), value))
+    };
+    state.secrets_of(run).map(open).collect()
 }
 
 fn assemble(

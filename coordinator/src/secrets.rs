@@ -8,9 +8,13 @@ use std::path::{Path, PathBuf};
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use aws_lc_rs::hmac;
+use steading_model::ProjectId;
 
 /// Says what the bytes are, and binds a ciphertext to this use of the key.
 const MAGIC: &[u8] = b"steading-sealed-1";
+/// Begins a secret of a project; the mark of its key follows, so that keys can change.
+const VALUE_MAGIC: &[u8] = b"sv1";
+const KEY_MARK_LEN: usize = 8;
 /// AES-256.
 const KEY_LEN: usize = 32;
 
@@ -74,16 +78,7 @@ impl Sealer {
 
     /// Encrypts names and values.
     pub(crate) fn seal(&self, secrets: &BTreeMap<String, String>) -> Result<Vec<u8>, SecretsError> {
-        let mut body = serde_json::to_vec(secrets).map_err(|_| SecretsError::Seal)?;
-        let nonce = self
-            .key
-            .seal_in_place_append_tag(Aad::from(MAGIC), &mut body)
-            .map_err(|_| SecretsError::Seal)?;
-        let mut out = Vec::with_capacity(MAGIC.len() + NONCE_LEN + body.len());
-        out.extend_from_slice(MAGIC);
-        out.extend_from_slice(nonce.as_ref());
-        out.extend_from_slice(&body);
-        Ok(out)
+        self.encrypt(MAGIC, &[], serde_json::to_vec(secrets).map_err(|_| SecretsError::Seal)?)
     }
 
     /// Decrypts what [`Sealer::seal`] made.
@@ -91,14 +86,53 @@ impl Sealer {
         &self,
         sealed: &[u8],
     ) -> Result<BTreeMap<String, String>, SecretsError> {
-        let rest = sealed.strip_prefix(MAGIC).ok_or(SecretsError::Open)?;
+        serde_json::from_slice(&self.decrypt(MAGIC, &[], sealed)?).map_err(|_| SecretsError::Open)
+    }
+
+    /// Encrypts a project's secret. It opens under this project and name alone.
+    pub(crate) fn seal_value(
+        &self,
+        project: ProjectId,
+        name: &str,
+        value: &str,
+    ) -> Result<Vec<u8>, SecretsError> {
+        self.encrypt(&self.value_head(), format!("{project}/{name}").as_bytes(), value.into())
+    }
+
+    /// Decrypts what [`Sealer::seal_value`] made.
+    pub(crate) fn open_value(
+        &self,
+        project: ProjectId,
+        name: &str,
+        sealed: &[u8],
+    ) -> Result<String, SecretsError> {
+        let plain =
+            self.decrypt(&self.value_head(), format!("{project}/{name}").as_bytes(), sealed)?;
+        String::from_utf8(plain).map_err(|_| SecretsError::Open)
+    }
+
+    fn value_head(&self) -> Vec<u8> {
+        [VALUE_MAGIC, &self.body_name(&[b"mark of the key"])[..KEY_MARK_LEN]].concat()
+    }
+
+    /// `head`, nonce, ciphertext and tag. The tag covers `head` and `owner`.
+    fn encrypt(
+        &self,
+        head: &[u8],
+        owner: &[u8],
+        mut body: Vec<u8>,
+    ) -> Result<Vec<u8>, SecretsError> {
+        let nonce = self.key.seal_in_place_append_tag(Aad::from([head, owner].concat()), &mut body);
+        let nonce = nonce.map_err(|_| SecretsError::Seal)?;
+        Ok([head, nonce.as_ref(), &body].concat())
+    }
+
+    fn decrypt(&self, head: &[u8], owner: &[u8], sealed: &[u8]) -> Result<Vec<u8>, SecretsError> {
+        let rest = sealed.strip_prefix(head).ok_or(SecretsError::Open)?;
         let (nonce, body) = rest.split_first_chunk::<NONCE_LEN>().ok_or(SecretsError::Open)?;
-        let mut body = body.to_vec();
-        let plain = self
-            .key
-            .open_in_place(Nonce::from(nonce), Aad::from(MAGIC), &mut body)
-            .map_err(|_| SecretsError::Open)?;
-        serde_json::from_slice(plain).map_err(|_| SecretsError::Open)
+        let (covered, mut body) = (Aad::from([head, owner].concat()), body.to_vec());
+        let plain = self.key.open_in_place(Nonce::from(nonce), covered, &mut body);
+        Ok(plain.map_err(|_| SecretsError::Open)?.to_vec())
     }
 
     /// Names a request's body that may hold secrets. Keyed, since the name is
@@ -169,6 +203,19 @@ mod tests {
 
         let other = Sealer::open(&dir.path().join("other.key")).unwrap();
         assert!(matches!(other.open_sealed(&sealed), Err(SecretsError::Open)));
+    }
+
+    #[test]
+    fn a_projects_secret_opens_under_its_project_and_name_alone() {
+        let dir = tempfile::tempdir().unwrap();
+        let sealer = Sealer::open(&dir.path().join("seal.key")).unwrap();
+        let [web, shop] = [7, 8].map(ProjectId::from_counter);
+        let sealed = sealer.seal_value(web, "TOKEN", "hunter2").unwrap();
+        assert!(sealed.len() <= "hunter2".len() + steading_model::limits::SEAL_BYTES);
+        assert_eq!(sealer.open_value(web, "TOKEN", &sealed).unwrap(), "hunter2");
+        assert!(sealer.open_value(shop, "TOKEN", &sealed).is_err());
+        assert!(sealer.open_value(web, "OTHER", &sealed).is_err());
+        assert!(sealer.open_sealed(&sealed).is_err());
     }
 
     #[test]

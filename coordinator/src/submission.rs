@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use steading_model::limits::{CALLED_FILES_MAX, EVENT_BYTES_MAX, PIPELINE_BYTES_MAX};
-use steading_model::{Digest, ProjectName, RequestId};
+use steading_model::{Digest, ProjectName, RequestId, Trust};
 use steading_pipeline::{Input, InputKind, LOCK_FILE, Pipeline};
 use steading_proto::v1;
 
@@ -67,6 +67,8 @@ pub(crate) struct Received {
     pub(crate) git: Option<Digest>,
     pub(crate) submission: Submission,
     pub(crate) secrets: BTreeMap<String, String>,
+    /// How far it is believed at most.
+    pub(crate) trust_max: Trust,
 }
 
 /// Why a request is not a submission. Always the sender's mistake.
@@ -104,6 +106,11 @@ impl Received {
             project => project.parse()?,
         };
         let request_id = request.request_id.parse()?;
+        let trust_max = match request.trust_max {
+            0 => Trust::Trusted,
+            // What a later version calls less is not taken for more.
+            _ => request.trust_max().to_model().unwrap_or(Trust::Foreign),
+        };
         let file = bounded("file", request.file)?;
         if file.is_empty() {
             return Err(SubmissionError::Empty { field: "file" });
@@ -146,7 +153,7 @@ impl Received {
             "" => None,
             digest => Some(digest.parse().map_err(SubmissionError::Repository)?),
         };
-        Ok(Self { project, request_id, source, git, submission, secrets })
+        Ok(Self { project, request_id, source, git, submission, secrets, trust_max })
     }
 }
 
@@ -293,15 +300,17 @@ fn entries(
 ) -> Result<BTreeMap<String, String>, SubmissionError> {
     let map: BTreeMap<String, String> = map.into_iter().collect();
     bounded_map(field, &map)?;
-    let named = |name: &str| {
-        !name.is_empty()
-            && !name.starts_with(|c: char| c.is_ascii_digit())
-            && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
-    };
-    match map.keys().find(|name| !named(name)) {
+    match map.keys().find(|name| !is_entry_name(name)) {
         Some(name) => Err(SubmissionError::EntryName { field, name: name.clone() }),
         None => Ok(map),
     }
+}
+
+/// Whether a secret or variable can be called so.
+pub(crate) fn is_entry_name(name: &str) -> bool {
+    !name.is_empty()
+        && !name.starts_with(|c: char| c.is_ascii_digit())
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
 }
 
 fn bounded_map(field: &'static str, map: &BTreeMap<String, String>) -> Result<(), SubmissionError> {

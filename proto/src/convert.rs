@@ -1,6 +1,8 @@
 //! Conversions between wire and model. Parsing happens here; what comes out is trusted.
 
-use steading_model::{Conclusion, Digest, DigestFunction, Epoch, FailureClass, JobId, Work};
+use steading_model::{
+    Conclusion, Digest, DigestFunction, Epoch, FailureClass, JobId, Right, Trust, Work,
+};
 
 use crate::{reapi, v1};
 
@@ -122,6 +124,50 @@ impl v1::FailureClass {
             Self::Cache => Some(FailureClass::Cache),
             Self::Config => Some(FailureClass::Config),
             Self::Oom => Some(FailureClass::Oom),
+        }
+    }
+}
+
+impl From<Right> for v1::Right {
+    fn from(right: Right) -> Self {
+        match right {
+            Right::Read => Self::Read,
+            Right::Run => Self::Run,
+            Right::Manage => Self::Manage,
+        }
+    }
+}
+
+impl v1::Right {
+    /// The model's; none for no right.
+    pub fn to_model(self) -> Option<Right> {
+        match self {
+            Self::Unspecified => None,
+            Self::Read => Some(Right::Read),
+            Self::Run => Some(Right::Run),
+            Self::Manage => Some(Right::Manage),
+        }
+    }
+}
+
+impl From<Trust> for v1::Trust {
+    fn from(trust: Trust) -> Self {
+        match trust {
+            Trust::Foreign => Self::Foreign,
+            Trust::Own => Self::Own,
+            Trust::Trusted => Self::Trusted,
+        }
+    }
+}
+
+impl v1::Trust {
+    /// The model's; none where nothing is said.
+    pub fn to_model(self) -> Option<Trust> {
+        match self {
+            Self::Unspecified => None,
+            Self::Foreign => Some(Trust::Foreign),
+            Self::Own => Some(Trust::Own),
+            Self::Trusted => Some(Trust::Trusted),
         }
     }
 }

@@ -9,6 +9,7 @@ use steading_model::limits::{
 use steading_model::{AgentId, Incarnation, Resources, Timestamp};
 
 use crate::effect::{Effect, Rejection};
+use crate::level::LEVEL_THIRD;
 use crate::limits::{AGENTS_MAX, at_most, one_more};
 use crate::proposal::{Lease, NewAgent};
 use crate::rows::{Agent, Job};
@@ -26,7 +27,9 @@ impl State {
     ) -> Result<(), Rejection> {
         at_most("size of an agent's name", agent.name.len(), NAME_BYTES_MAX)?;
         at_most("size of a pool's name", agent.pool.len(), POOL_NAME_BYTES_MAX)?;
-        at_most("number of labels of an agent", agent.labels.len(), LABELS_MAX)?;
+        // One that takes strangers' jobs too has each label twice.
+        let labels_max = LABELS_MAX * if self.is_at(LEVEL_THIRD) { 2 } else { 1 };
+        at_most("number of labels of an agent", agent.labels.len(), labels_max)?;
         at_most("size of an agent's properties", agent.to_bytes().len(), AGENT_ROW_BYTES_MAX)?;
         let earlier = self.agent_by_name(&agent.name);
         if earlier.is_some_and(|earlier| earlier.removed) {

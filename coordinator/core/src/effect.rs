@@ -148,4 +148,24 @@ pub enum Rejection {
     Denied,
     #[error("it is not denied")]
     NotDenied,
+    #[error("name has grants: it goes to the key that had it, or by a token that is bound to it")]
+    NameGranted,
+    #[error("project is not known")]
+    ProjectUnknown,
+    #[error("project is being removed: its name is free when its runs have ended")]
+    ProjectRemoved,
+    #[error("a new project's name has at most 64 letters in lower case, digits, `.`, `_` and `-`")]
+    ProjectName,
+    #[error(
+        "repository `{repository}` belongs to project `{project}`: take it from that one first"
+    )]
+    RepositoryTaken { repository: String, project: ProjectName },
+    #[error("no room for more {what} of the project, which has {has} of at most {max}: {remedy}")]
+    ProjectFull { what: &'static str, has: u32, max: u32, remedy: &'static str },
+    #[error("project holds as many slots as it may")]
+    ProjectSlots,
+    #[error("project runs nothing of forks: `stead project set --forks ask` changes that")]
+    ForksOff,
+    #[error("`vouch` is for one name, with the right to `run` at least")]
+    Vouch,
 }

@@ -6,7 +6,9 @@ use std::fmt;
 use std::ops::Bound;
 
 use steading_model::limits::JOBS_PER_PROPOSAL_MAX;
-use steading_model::{AgentId, FailureClass, Incarnation, JobId, Provisioning, Resources};
+use steading_model::{
+    AgentId, FOREIGN_PREFIX, FailureClass, Incarnation, JobId, Provisioning, Resources, plain_label,
+};
 
 use crate::effect::Rejection;
 use crate::index::{Lane, Place};
@@ -35,6 +37,10 @@ pub enum Wait {
         ahead: usize,
     },
     MaxParallel {
+        max: u32,
+    },
+    /// Its project holds as many slots as it may.
+    Slots {
         max: u32,
     },
     /// No agent was ever here.
@@ -89,6 +95,7 @@ impl Wait {
             Self::Seal
             | Self::Group { .. }
             | Self::MaxParallel { .. }
+            | Self::Slots { .. }
             | Self::NotConnected { .. }
             | Self::NotTaking { .. }
             | Self::Declined { .. }
@@ -102,6 +109,7 @@ impl Wait {
         let out_of_reach = matches!(
             self,
             Self::Group { .. }
+                | Self::Slots { .. }
                 | Self::NotConnected { .. }
                 | Self::NotTaking { .. }
                 | Self::Declined { .. }
@@ -131,8 +139,14 @@ impl fmt::Display for Wait {
             Self::MaxParallel { max } => {
                 write!(f, "as many legs of its matrix run as `max-parallel` allows: {max}")
             }
+            Self::Slots { max } => write!(f, "its project holds as many slots as it may: {max}"),
             Self::NoAgent => f.write_str("no agent is known"),
-            Self::NoLabel { label, known } => match label.strip_prefix(ABILITY) {
+            Self::NoLabel { label, known }
+                if label.starts_with(FOREIGN_PREFIX) && known.is_empty() =>
+            {
+                f.write_str("its run is a stranger's, and no agent was started with `--foreign`")
+            }
+            Self::NoLabel { label, known } => match plain_label(label).strip_prefix(ABILITY) {
                 Some(option @ ("actions" | "containers")) => {
                     write!(f, "it uses {option}, and no agent was started with `--{option}`")
                 }
@@ -140,7 +154,8 @@ impl fmt::Display for Wait {
                     write!(f, "every agent is too old for it, and lacks `{label}`: upgrade one")
                 }
                 None => {
-                    let known = known.iter().filter(|label| !label.starts_with(ABILITY));
+                    let known =
+                        known.iter().filter(|label| !plain_label(label).starts_with(ABILITY));
                     let known: Vec<&str> = known.map(String::as_str).collect();
                     write!(f, "no agent has label `{label}`; known labels: {}", known.join(", "))
                 }
@@ -235,6 +250,12 @@ impl<'a> Explainer<'a> {
         if !wait.is_hopeless() && state.is_at_max_parallel(job) {
             return Some(Wait::MaxParallel { max: job.definition.max_parallel });
         }
+        let project = &run.definition.request.project;
+        if !wait.is_hopeless() && state.slots_left(project) == Some(0) {
+            return Some(Wait::Slots {
+                max: state.project(project).map_or(0, |it| it.limits.slots),
+            });
+        }
         Some(wait.clone())
     }
 
@@ -256,12 +277,12 @@ impl State {
     pub fn unplaceable(&self, max: usize) -> Vec<(Wait, Vec<JobId>)> {
         let mut found = Vec::new();
         let mut left = max;
-        for (lane, clients) in &self.index.queue {
+        for (lane, projects) in &self.index.queue {
             if left == 0 {
                 break;
             }
             if let Some(wait) = self.hopeless(lane) {
-                let places = clients.values().flatten();
+                let places = projects.values().flatten();
                 let jobs: Vec<JobId> = places.take(left).map(|place| place.job).collect();
                 left -= jobs.len();
                 found.push((wait, jobs));
@@ -332,7 +353,9 @@ impl State {
         let known: BTreeSet<&String> =
             self.known_agents().flat_map(|agent| &agent.definition.labels).collect();
         if let Some(label) = lane.labels.iter().find(|label| !known.contains(label)) {
-            let known = known.into_iter().take(LISTED_MAX).cloned().collect();
+            let is_foreign = |label: &str| label.starts_with(FOREIGN_PREFIX);
+            let alike = known.into_iter().filter(|other| is_foreign(other) == is_foreign(label));
+            let known = alike.take(LISTED_MAX).cloned().collect();
             return Some(Wait::NoLabel { label: label.clone(), known });
         }
         let labelled = || self.known_agents().filter(|agent| has_labels(agent, lane));
@@ -397,12 +420,12 @@ impl State {
         self.agents().filter(|agent| !agent.removed)
     }
 
-    /// How many queued jobs of the same client are to be placed before this one on agents that would
-    /// do for it, and the first of them. Other clients take turns with it.
+    /// How many queued jobs of the same project are to be placed before this one on agents that would
+    /// do for it, and the first of them. Other projects take turns with it.
     fn ahead_of(&self, job: &Job) -> (usize, Option<JobId>) {
         let place = Place::of(job);
         let Some(run) = self.run(job.run) else { return (0, None) };
-        let client = &run.definition.request.principal;
+        let project = &run.definition.request.project;
         let mut ahead = 0;
         let mut first: Option<Place> = None;
         let own = Lane::of(job);
@@ -422,8 +445,8 @@ impl State {
             .index
             .queue
             .iter()
-            .filter(|(lane, clients)| clients.contains_key(client) && shares(lane));
-        for places in lanes.filter_map(|(_, clients)| clients.get(client)) {
+            .filter(|(lane, projects)| projects.contains_key(project) && shares(lane));
+        for places in lanes.filter_map(|(_, projects)| projects.get(project)) {
             let before = places.range((Bound::Unbounded, Bound::Excluded(place)));
             for other in before.take(AHEAD_MAX - ahead) {
                 ahead += 1;

@@ -16,12 +16,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use steading_model::{JobId, RunId};
+use steading_model::{JobId, RunId, Trust};
 
 use crate::limits::GROUP_PENDING_MAX;
 use crate::proposal::Concurrency;
 use crate::rows::{Group, GroupKey, Member, Run};
 use crate::state::{State, Step, Turn};
+use crate::tenancy::Tenancy;
 
 impl State {
     pub(crate) fn settle_groups(&mut self, turn: &mut Turn) {
@@ -57,7 +58,10 @@ impl State {
                 (self.run(job.run)?, job.definition.concurrency.as_ref()?)
             }
         };
-        Some(((run.definition.request.project.clone(), wants.group.clone()), wants))
+        // A stranger's run neither cancels a deployment nor holds one up.
+        let foreign = run.definition.tenancy.as_ref().filter(|it| it.trust == Trust::Foreign);
+        let owner = foreign.map_or_else(|| run.definition.request.project.clone(), Tenancy::scope);
+        Some(((owner, wants.group.clone()), wants))
     }
 
     pub fn group(&self, key: &GroupKey) -> Option<&Group> {

@@ -5,6 +5,7 @@
 //! nothing, so that a joiner whose answer was lost asks again. A name belongs to the key
 //! that joined with it for as long as that key's certificate can last, or its owner may come back,
 //! so that nobody with a token takes the name of another; only a token that is bound to the name may.
+//! A name with a grant is not free again, however long its owner is away.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -68,6 +69,12 @@ impl State {
 
     pub fn member(&self, role: Role, id: &str) -> Option<&Enrolled> {
         self.members.get(&subject(role, id)).map(Arc::as_ref)
+    }
+
+    /// The names of the clients that have joined.
+    pub fn clients(&self) -> impl Iterator<Item = &str> {
+        let prefix = subject(Role::Client, "");
+        self.members.iter().filter_map(move |(who, _)| who.strip_prefix(&prefix))
     }
 
     /// See [`subject`] and [`serial_subject`].
@@ -154,6 +161,13 @@ impl State {
         let away_ms = if away { RETURN_MS } else { 0 };
         let taken =
             known.is_some_and(|known| known.key != key && known.until.plus_ms(away_ms) > turn.now);
+        let is_own = known.is_some_and(|known| known.key == key);
+        if self.is_granted(&subject(role, &name)) && !is_own && !taken {
+            // Nor does a key that had it take it back by repeating itself.
+            if !bound || token.redeemed.contains_key(&key) {
+                return Err(Rejection::NameGranted);
+            }
+        }
         match token.redeemed.get(&key) {
             Some(before) if *before != name => return Err(Rejection::TokenName),
             // Somebody with a token that is bound to the name took it since.
@@ -193,23 +207,33 @@ impl State {
         if known.is_some_and(|known| known.key != key) {
             return Err(Rejection::MemberDiffers);
         }
+        // Its key was forgotten before it had a grant: whose name it is nobody knows.
+        if known.is_none() && self.is_granted(&who) {
+            return Err(Rejection::NameGranted);
+        }
         let pool = known.map(|known| known.pool.clone()).unwrap_or_default();
         let until = turn.now.plus_ms(CERTIFICATE_MS);
         self.put_member(turn, who, Enrolled { key, until, pool })
     }
 
+    /// Whether the member, `ROLE/ID`, is a client whom a grant names.
+    pub(crate) fn is_granted(&self, who: &str) -> bool {
+        who.strip_prefix(&subject(Role::Client, "")).is_some_and(|name| self.has_grant(name))
+    }
+
     /// Where the table is full, forgets the member whose certificate was over first.
     fn put_member(&mut self, turn: &Turn, who: String, member: Enrolled) -> Result<(), Rejection> {
-        let members = &mut self.members;
+        let members = &self.members;
         if members.get(&who).is_none() && members.len() >= MEMBERS_MAX {
             let over = members.iter().filter(|(_, known)| known.until <= turn.now);
+            let over = over.filter(|(who, _)| !self.is_granted(who));
             let first = over.min_by_key(|(who, known)| (known.until, *who)).map(|(who, _)| who);
             let Some(first) = first.cloned() else {
                 return one_more("members", members.len(), MEMBERS_MAX);
             };
-            members.set(&first, None);
+            self.members.set(&first, None);
         }
-        members.set(&who, Some(Arc::new(member)));
+        self.members.set(&who, Some(Arc::new(member)));
         Ok(())
     }
 

@@ -70,7 +70,7 @@ impl State {
             if key == META_KEY {
                 meta = Some(read(0, Meta::from_bytes(&row))?);
             } else {
-                state.load(&key, &row)?;
+                state.take_row(&key, &row)?;
             }
         }
         match meta {
@@ -84,7 +84,7 @@ impl State {
         Ok(state)
     }
 
-    fn load(&mut self, key: &[u8], row: &[u8]) -> Result<(), ImageError> {
+    fn take_row(&mut self, key: &[u8], row: &[u8]) -> Result<(), ImageError> {
         let Some((&table, key)) = key.split_first() else {
             return Err(ImageError::Table(None));
         };
@@ -107,6 +107,7 @@ impl State {
         check(&self.agents, |key, row| *key == row.id)?;
         check(&self.replicas, |key, row| *key == row.id)?;
         check(&self.authorities, |key, row| *key == row.storage_id)?;
+        check(&self.projects, |key, row| *key == row.name)?;
         check(&self.tokens, |key, row| *key == row.definition.id)
     }
 
@@ -131,6 +132,9 @@ impl State {
         }
         for (key, answered) in self.requests.iter() {
             self.index.request(key, None, Some(answered));
+        }
+        for (name, project) in self.projects.iter() {
+            self.index.project(name, Some(project));
         }
         Ok(())
     }

@@ -4,10 +4,13 @@
 
 use imbl::{OrdMap, OrdSet};
 use steading_model::limits::PRIORITY_STEP_MS;
-use steading_model::{AgentId, JobId, Principal, Provisioning, Resources, RunId, Spot, Timestamp};
+use steading_model::{
+    AgentId, JobId, Principal, ProjectName, Provisioning, Resources, RunId, Spot, Timestamp,
+};
 
 use crate::proposal::Lease;
 use crate::rows::{Agent, Answered, Claim, ClaimKey, Job, JobStatus, RequestKey, Run, Waiter};
+use crate::tenancy::{Limits, Project};
 
 /// Jobs of its run that a job lets others go before for, at most: those of a day.
 const AHEAD_MAX: u32 = 1_440;
@@ -36,6 +39,38 @@ impl Share {
         self.runs = self.runs + new.runs - old.runs;
         self.rows = self.rows + new.rows - old.rows;
         self.requests = self.requests + new.requests - old.requests;
+    }
+}
+
+/// What a project has of the farm.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Load {
+    /// Runs that the state knows.
+    pub runs: u32,
+    /// Of these, the ones that have ended.
+    pub finished: u32,
+    /// Jobs that wait, for an agent or for their group.
+    pub queued: u32,
+    /// Jobs that hold a lease.
+    pub leased: u32,
+    /// Request ids that are remembered.
+    pub requests: u32,
+}
+
+impl Load {
+    fn of(run: &Run) -> Self {
+        let (queued, leased) = (run.counts.queued(), run.counts.leased);
+        Self { runs: 1, finished: run.has_ended().into(), queued, leased, requests: 0 }
+    }
+
+    fn replace(&mut self, old: Self, new: Self) {
+        // An image may say anything.
+        let sum = |all: u32, old, new| all.wrapping_add(new).wrapping_sub(old);
+        self.runs = sum(self.runs, old.runs, new.runs);
+        self.finished = sum(self.finished, old.finished, new.finished);
+        self.queued = sum(self.queued, old.queued, new.queued);
+        self.leased = sum(self.leased, old.leased, new.leased);
+        self.requests = sum(self.requests, old.requests, new.requests);
     }
 }
 
@@ -144,8 +179,8 @@ impl Standing {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Index {
     /// Queued jobs that may be placed: their runs are sealed, and nothing waits for a group. By
-    /// whose they are, for clients take turns.
-    pub(crate) queue: OrdMap<Lane, OrdMap<Principal, OrdSet<Place>>>,
+    /// whose they are, for projects take turns.
+    pub(crate) queue: OrdMap<Lane, OrdMap<ProjectName, OrdSet<Place>>>,
     pub(crate) queue_len: usize,
     /// Queued jobs that wait for their groups, or will.
     pub(crate) waiting: OrdSet<(RunId, JobId)>,
@@ -155,7 +190,7 @@ pub(crate) struct Index {
     pub(crate) leases: OrdSet<(AgentId, JobId)>,
     pub(crate) usage: OrdMap<AgentId, Usage>,
     /// Leases of an agent by whose jobs they are for.
-    pub(crate) served: OrdMap<AgentId, OrdMap<Principal, u32>>,
+    pub(crate) served: OrdMap<AgentId, OrdMap<ProjectName, u32>>,
     pub(crate) agents_by_name: OrdMap<String, AgentId>,
     /// What each client holds of what all share; none that holds nothing.
     pub(crate) shares: OrdMap<Principal, Share>,
@@ -167,6 +202,12 @@ pub(crate) struct Index {
     pub(crate) unsealed: OrdSet<(Timestamp, RunId)>,
     /// Runs that have ended, oldest end first.
     pub(crate) finished: OrdSet<(Timestamp, RunId)>,
+    /// The same by project.
+    pub(crate) finished_of: OrdSet<(ProjectName, Timestamp, RunId)>,
+    /// None that has nothing.
+    pub(crate) loads: OrdMap<ProjectName, Load>,
+    /// Projects that bound their slots or their ended runs, or are being removed (true).
+    pub(crate) limited: OrdMap<ProjectName, (Limits, bool)>,
     pub(crate) requests_by_age: OrdSet<(Timestamp, RequestKey)>,
     pub(crate) claims_by_lease: OrdMap<Lease, OrdMap<ClaimKey, Part>>,
 }
@@ -177,6 +218,8 @@ impl Index {
         if let Some(run) = new.or(old) {
             let shares = [old, new].map(|run| run.map_or_else(Share::default, Share::of));
             self.share(&run.definition.request.principal, shares);
+            let loads = [old, new].map(|run| run.map_or_else(Load::default, Load::of));
+            self.load(project_of(run), loads);
         }
         if old.map(Standing::of) == new.map(Standing::of) {
             return;
@@ -192,6 +235,7 @@ impl Index {
                 }
                 Standing::Finished => {
                     self.finished.remove(&(run.finished, run.id));
+                    self.finished_of.remove(&(project_of(run).clone(), run.finished, run.id));
                 }
             }
         }
@@ -206,6 +250,7 @@ impl Index {
                 }
                 Standing::Finished => {
                     self.finished.insert((run.finished, run.id));
+                    self.finished_of.insert((project_of(run).clone(), run.finished, run.id));
                 }
             }
         }
@@ -224,6 +269,26 @@ impl Index {
         } else {
             self.shares.insert(client.clone(), share);
         }
+    }
+
+    /// What a project has changed by what one row is of it.
+    fn load(&mut self, project: &ProjectName, [old, new]: [Load; 2]) {
+        if old == new {
+            return;
+        }
+        let load = self.loads.entry(project.clone()).or_default();
+        load.replace(old, new);
+        if *load == Load::default() {
+            self.loads.remove(project);
+        }
+    }
+
+    /// The project's row is this now.
+    pub(crate) fn project(&mut self, name: &ProjectName, row: Option<&Project>) {
+        match row.filter(|it| it.removed || it.limits.slots > 0 || it.limits.kept > 0) {
+            Some(row) => self.limited.insert(name.clone(), (row.limits, row.removed)),
+            None => self.limited.remove(name),
+        };
     }
 
     /// The row of a job of this run changed.
@@ -264,7 +329,7 @@ impl Index {
                 self.usage.entry(agent).or_default().add(job);
                 if let Some(run) = run {
                     let served = self.served.entry(agent).or_default();
-                    *served.entry(run.definition.request.principal.clone()).or_default() += 1;
+                    *served.entry(project_of(run).clone()).or_default() += 1;
                 }
             }
             JobStatus::Done { .. } => {}
@@ -284,7 +349,7 @@ impl Index {
             JobStatus::Leased { agent, .. } => {
                 self.leases.remove(&(agent, job.id));
                 if let Some(run) = run {
-                    self.serve_less(agent, &run.definition.request.principal);
+                    self.serve_less(agent, project_of(run));
                 }
                 if let Some(usage) = self.usage.get_mut(&agent) {
                     usage.remove(job);
@@ -297,12 +362,12 @@ impl Index {
         }
     }
 
-    fn serve_less(&mut self, agent: AgentId, client: &Principal) {
+    fn serve_less(&mut self, agent: AgentId, project: &ProjectName) {
         let Some(served) = self.served.get_mut(&agent) else { return };
-        if let Some(leases) = served.get_mut(client) {
+        if let Some(leases) = served.get_mut(project) {
             *leases -= 1;
             if *leases == 0 {
-                served.remove(client);
+                served.remove(project);
             }
         }
         if served.is_empty() {
@@ -312,23 +377,23 @@ impl Index {
 
     /// Puts a job of the run into the queue or takes it out.
     pub(crate) fn set_queued(&mut self, job: &Job, run: &Run, queued: bool) {
-        let (lane, client) = (Lane::of(job), &run.definition.request.principal);
+        let (lane, project) = (Lane::of(job), project_of(run));
         if queued {
-            let places = self.queue.entry(lane).or_default().entry(client.clone()).or_default();
+            let places = self.queue.entry(lane).or_default().entry(project.clone()).or_default();
             places.insert(Place::of(job));
             self.queue_len += 1;
             return;
         }
-        let Some(clients) = self.queue.get_mut(&lane) else { return };
-        if let Some(places) = clients.get_mut(client) {
+        let Some(projects) = self.queue.get_mut(&lane) else { return };
+        if let Some(places) = projects.get_mut(project) {
             if places.remove(&Place::of(job)).is_some() {
                 self.queue_len -= 1;
             }
             if places.is_empty() {
-                clients.remove(client);
+                projects.remove(project);
             }
         }
-        if clients.is_empty() {
+        if projects.is_empty() {
             self.queue.remove(&lane);
         }
     }
@@ -377,6 +442,8 @@ impl Index {
     ) {
         let share = |row: Option<_>| Share { requests: row.iter().count(), ..Share::default() };
         self.share(&key.1, [share(old), share(new)]);
+        let load = |row: Option<_>| Load { requests: row.is_some().into(), ..Load::default() };
+        self.load(&key.0, [load(old), load(new)]);
         if let Some(answered) = old {
             self.requests_by_age.remove(&(answered.at, key.clone()));
         }
@@ -384,6 +451,10 @@ impl Index {
             self.requests_by_age.insert((answered.at, key.clone()));
         }
     }
+}
+
+fn project_of(run: &Run) -> &ProjectName {
+    &run.definition.request.project
 }
 
 fn leg(job: &Job) -> (RunId, String, u32) {

@@ -7,7 +7,9 @@ use steading_model::limits::{
     JOB_ROW_BYTES_MAX, JOB_ROW_GROWTH_BYTES_MAX, LABELS_MAX, OUTCOME_MESSAGE_BYTES_MAX,
     PRIORITY_MAX, head,
 };
-use steading_model::{Conclusion, FailureClass, JobId, RunId, StepCounts, Timestamp};
+use steading_model::{
+    Conclusion, FOREIGN_PREFIX, FailureClass, JobId, RunId, StepCounts, Timestamp, Trust,
+};
 
 use crate::effect::{Effect, Rejection};
 use crate::level::LEVEL_SECOND;
@@ -23,7 +25,7 @@ impl State {
         run: RunId,
         mut job: NewJob,
     ) -> Result<(), Rejection> {
-        let decided = job.decided.take();
+        let decided = job.decided.take().or_else(|| self.label_by_trust(run, &mut job.labels));
         at_most("number of labels of a job", job.labels.len(), LABELS_MAX)?;
         let size_max = JOB_ROW_BYTES_MAX - JOB_ROW_GROWTH_BYTES_MAX;
         at_most("size of a job's definition", job.to_bytes().len(), size_max)?;
@@ -73,6 +75,25 @@ impl State {
             turn.steps.push_back(Step::Join(Member::Job { job: id }));
         }
         Ok(())
+    }
+
+    /// A foreign run's job asks for labels that only agents for strangers bear. No other job may: how
+    /// that one ends.
+    fn label_by_trust(&self, run: RunId, labels: &mut Vec<String>) -> Option<Outcome> {
+        let trust = self.run(run)?.definition.tenancy.as_ref()?.trust;
+        if let Some(label) = labels.iter().find(|label| label.starts_with(FOREIGN_PREFIX)) {
+            let message = format!(
+                "`runs-on` has `{label}`: the farm alone puts `{FOREIGN_PREFIX}` before labels, leave it out"
+            );
+            let (conclusion, class) = (Conclusion::Failure, Some(FailureClass::Config));
+            return Some(Outcome { conclusion, class, ..cancelled(&message) });
+        }
+        if trust == Trust::Foreign {
+            // One without labels would fit everywhere.
+            labels.extend(labels.is_empty().then(|| "self-hosted".to_owned()));
+            labels.iter_mut().for_each(|label| label.insert_str(0, FOREIGN_PREFIX));
+        }
+        None
     }
 
     /// Ends a job that has not ended. Its lease must be gone already.

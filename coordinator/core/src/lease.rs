@@ -74,6 +74,9 @@ impl State {
         if self.is_at_max_parallel(job) {
             return Err(Rejection::MaxParallel);
         }
+        if self.slots_left(&run.definition.request.project) == Some(0) {
+            return Err(Rejection::ProjectSlots);
+        }
         Ok(())
     }
 

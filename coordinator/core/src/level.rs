@@ -7,7 +7,7 @@
 //! force, and begins anew once none does: with a level that is raised, and where the last
 //! replica of a later version went back or left.
 
-use crate::proposal::Proposal;
+use crate::proposal::{NewRun, Proposal};
 
 /// The level that a new group has.
 pub(crate) const LEVEL_FIRST: u32 = 1;
@@ -17,10 +17,14 @@ pub(crate) const LEVEL_FIRST: u32 = 1;
 /// and that the time of slots is counted.
 pub const LEVEL_SECOND: u32 = 2;
 
+/// From here on projects are rows, with grants, secrets and limits, and runs are trusted, own or
+/// foreign.
+pub const LEVEL_THIRD: u32 = 3;
+
 /// The newest level that this version knows. Replicas and coordinators are told it when they
 /// are made, so that the tests of upgrades can make some of the next version: what this
 /// one is to that, its predecessor was to this.
-pub const FEATURE_LEVEL: u32 = LEVEL_SECOND;
+pub const FEATURE_LEVEL: u32 = LEVEL_THIRD;
 
 impl Proposal {
     /// The level from which on it may be proposed. Every kind is named: one that is forgotten
@@ -29,7 +33,14 @@ impl Proposal {
         match self {
             Self::Probe { .. } => FEATURE_LEVEL + 1,
             Self::RecordSlots { .. } => LEVEL_SECOND,
-            Self::AdmitRun { .. }
+            // A replica that skips the field would lead later, and take a fork's run for any other.
+            Self::AdmitRun { run: NewRun { tenancy: Some(_), .. }, .. }
+            | Self::OpenProject { .. }
+            | Self::ChangeProject { .. }
+            | Self::RemoveProject { .. }
+            | Self::SetGrant { .. }
+            | Self::SetValue { .. } => LEVEL_THIRD,
+            Self::AdmitRun { run: NewRun { tenancy: None, .. }, .. }
             | Self::AppendJobs { .. }
             | Self::ExtendRun { .. }
             | Self::CancelRun { .. }

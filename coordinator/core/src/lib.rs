@@ -40,6 +40,7 @@ pub mod mutation;
 mod outstanding;
 pub mod placement;
 pub mod pools;
+mod projects;
 mod proposal;
 mod reads;
 mod refound;
@@ -50,6 +51,7 @@ mod run;
 mod share;
 mod state;
 mod table;
+mod tenancy;
 #[cfg(any(test, feature = "testkit"))]
 pub mod testkit;
 #[cfg(test)]
@@ -60,7 +62,8 @@ pub use effect::{Effect, Rejection};
 pub use explain::{Explainer, Wait};
 pub use identity::{REMOVED, serial_subject, subject};
 pub use image::ImageError;
-pub use level::{FEATURE_LEVEL, LEVEL_SECOND};
+pub use index::Load;
+pub use level::{FEATURE_LEVEL, LEVEL_SECOND, LEVEL_THIRD};
 pub use members::{Authority, Denial, Enrolled, Replica, Token};
 pub use proposal::{
     Assignment, Concurrency, Lease, NewAgent, NewJob, NewRun, NewToken, Outcome, Proposal, Request,
@@ -74,4 +77,8 @@ pub use rows::{
 };
 pub use state::State;
 pub use table::Write;
+pub use tenancy::{
+    ANY, Grant, GrantKey, Limits, NewValue, Project, ProjectChange, ProjectKey, Rights, Tenancy,
+    Value, ValueKind,
+};
 pub use usage::{SlotTime, month_of};

@@ -53,6 +53,18 @@ pub(crate) const JOBS_PER_RUN_MAX: usize = if cfg!(test) { 24 } else { limits::J
 /// Rows of one month that say who held slots for how long.
 pub(crate) const USAGE_PER_MONTH_MAX: usize = if cfg!(test) { 5 } else { 10_000 };
 
+pub(crate) const PROJECTS_MAX: usize = if cfg!(test) { 12 } else { 10_000 };
+
+pub(crate) const GRANTS_MAX: usize = if cfg!(test) { 8 } else { 20_000 };
+
+pub(crate) const GRANTS_PER_PROJECT_MAX: usize = if cfg!(test) { 3 } else { 1_000 };
+
+/// Secrets of a project, and as many variables: GitHub's limit.
+pub(crate) const VALUES_PER_PROJECT_MAX: usize = if cfg!(test) { 3 } else { 100 };
+
+/// Secrets and variables of all projects, bytes.
+pub(crate) const VALUES_BYTES_MAX: usize = 128 << 20;
+
 /// Whether something is within its bound.
 pub(crate) fn at_most(what: &'static str, given: usize, max: usize) -> Result<(), Rejection> {
     if given <= max {

@@ -1,9 +1,9 @@
 //! Who should run what: a policy on a version of the state. Not part of `apply`,
 //! which checks each decision again; so it may change without a feature level.
 //!
-//! Clients take turns: the next job is one of the client that runs fewest on the agents that would
+//! Projects take turns: the next job is one of the project that runs fewest on the agents that would
 //! do for it, of equals the one whose last job there is longest ago, so that nobody waits for
-//! another one's queue. A client's own jobs go by age, and a step of priority counts as a minute of
+//! another one's queue. A project's own jobs go by age, and a step of priority counts as a minute of
 //! it, so that every job's turn comes. So does each job of the same run ahead of one, the other way:
 //! runs take turns, too.
 //!
@@ -25,7 +25,7 @@ use std::ops::Bound;
 use std::rc::Rc;
 
 use steading_model::{
-    AgentId, Incarnation, JobId, Principal, Provisioning, Resources, RunId, Spot, Timestamp,
+    AgentId, Incarnation, JobId, ProjectName, Provisioning, Resources, RunId, Spot, Timestamp,
 };
 
 pub use memory::Memory;
@@ -39,7 +39,7 @@ use crate::state::State;
 /// How long smaller jobs may go before one that fits nowhere, milliseconds.
 pub(crate) const PASSED_BY_MS: u64 = 120_000;
 
-/// Lanes of a client that are looked at for one that is more urgent.
+/// Lanes of a project that are looked at for one that is more urgent.
 const LANES_MAX: usize = 16;
 
 /// Chooses agents for queued jobs, `max` at most, among the `connected` ones.
@@ -58,9 +58,9 @@ pub fn place(
     pass.keep_room(&mut memory.rooms, connected);
     pass.take_turns(&mut memory.rooms);
     for Assignment { job, agent, .. } in &pass.assignments {
-        let client = state.job(*job).and_then(|job| client_of(state, job));
-        if let (Some(client), Some(agent)) = (client, state.agent(*agent)) {
-            memory.had_turn(client, agent);
+        let project = state.job(*job).and_then(|job| project_of(state, job));
+        if let (Some(project), Some(agent)) = (project, state.agent(*agent)) {
+            memory.had_turn(project, agent);
         }
     }
     pass.assignments
@@ -82,8 +82,8 @@ pub(crate) fn is_urgent(job: &Job, now: Timestamp) -> bool {
     deadline_ms > 0 && now.since_ms(job.queued) >= deadline_ms / 2
 }
 
-fn client_of<'a>(state: &'a State, job: &Job) -> Option<&'a Principal> {
-    state.run(job.run).map(|run| &run.definition.request.principal)
+fn project_of<'a>(state: &'a State, job: &Job) -> Option<&'a ProjectName> {
+    state.run(job.run).map(|run| &run.definition.request.project)
 }
 
 /// Agents that are alike but for their room.
@@ -140,7 +140,7 @@ fn admits(lane: &Lane, labels: &[String], provisioning: Provisioning) -> bool {
 /// The next job of a lane.
 type Next<'a> = (Place, &'a Lane);
 
-/// When a client's next job is looked at.
+/// When a project's next job is looked at.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Turn {
     served: (u32, u64),
@@ -149,19 +149,19 @@ struct Turn {
     wants_room: bool,
 }
 
-/// A client's jobs of one kind.
+/// A project's jobs of one kind.
 struct Line<'a> {
-    client: &'a Principal,
+    project: &'a ProjectName,
     /// The classes that will do for them, in order.
     admitted: Rc<[usize]>,
-    /// How many jobs the client runs there, and its last turn.
+    /// How many jobs the project runs there, and its last turn.
     served: (u32, u64),
     /// For how many of its jobs room is kept there.
     kept: u32,
     /// The next job of each lane.
     next: BTreeSet<Next<'a>>,
     /// Those that turned out to fit nowhere, and want room kept. What is behind them in their lane
-    /// would not fit either; the client's other jobs do not wait for them.
+    /// would not fit either; the project's other jobs do not wait for them.
     wanting: BTreeSet<Next<'a>>,
 }
 
@@ -178,8 +178,8 @@ struct Pass<'a> {
     /// Agents with a free slot.
     free: usize,
     lines: Vec<Line<'a>>,
-    /// By client, which lines are its own.
-    lines_of: BTreeMap<&'a Principal, Vec<usize>>,
+    /// By project, which lines are its own.
+    lines_of: BTreeMap<&'a ProjectName, Vec<usize>>,
     /// Turns that there were when it began.
     turns: u64,
     /// The classes that will do for a kind of job, in order.
@@ -200,6 +200,8 @@ struct Pass<'a> {
     began_in_room: usize,
     /// Legs that this pass starts, of the matrices that bound theirs.
     started: BTreeMap<&'a (RunId, String), u32>,
+    /// How many more may start, of the projects that have a limit.
+    slots_left: BTreeMap<&'a ProjectName, u32>,
     assignments: Vec<Assignment>,
     max: usize,
 }
@@ -228,6 +230,7 @@ impl<'a> Pass<'a> {
             claimed: BTreeSet::new(),
             began_in_room: 0,
             started: BTreeMap::new(),
+            slots_left: state.limited_slots().collect(),
             assignments: Vec::new(),
             max,
         };
@@ -261,24 +264,24 @@ impl<'a> Pass<'a> {
         if pass.free == 0 {
             return pass;
         }
-        // By client and class, how many it runs there, and its last turn. Also where an agent is away.
-        let mut served: BTreeMap<&Principal, BTreeMap<usize, (u32, u64)>> = BTreeMap::new();
-        for (id, clients) in &state.index.served {
+        // By project and class, how many it runs there, and its last turn. Also where an agent is away.
+        let mut served: BTreeMap<&ProjectName, BTreeMap<usize, (u32, u64)>> = BTreeMap::new();
+        for (id, projects) in &state.index.served {
             let Some(agent) = state.agent(*id).filter(|agent| agent.takes_work()) else { continue };
             let NewAgent { labels, provisioning, pool, .. } = &*agent.definition;
             let Some(&at) = places.get(&(&labels[..], *provisioning, &pool[..])) else { continue };
-            for (client, jobs) in clients {
-                served.entry(client).or_default().entry(at).or_default().0 += jobs;
+            for (project, jobs) in projects {
+                served.entry(project).or_default().entry(at).or_default().0 += jobs;
             }
         }
-        let mut known: BTreeMap<(&Principal, Kind<'_>), usize> = BTreeMap::new();
-        for (lane, clients) in &state.index.queue {
-            for (client, jobs) in clients {
-                let at = *known.entry((client, kind(lane))).or_insert_with(|| {
-                    let own = pass.lines_of.entry(client).or_insert_with(|| {
-                        let served = served.entry(client).or_default();
+        let mut known: BTreeMap<(&ProjectName, Kind<'_>), usize> = BTreeMap::new();
+        for (lane, projects) in &state.index.queue {
+            for (project, jobs) in projects {
+                let at = *known.entry((project, kind(lane))).or_insert_with(|| {
+                    let own = pass.lines_of.entry(project).or_insert_with(|| {
+                        let served = served.entry(project).or_default();
                         for ((labels, provisioning, pool), turn) in
-                            memory.last.get(client).into_iter().flatten()
+                            memory.last.get(project).into_iter().flatten()
                         {
                             if let Some(at) = places.get(&(&labels[..], *provisioning, &pool[..])) {
                                 served.entry(*at).or_default().1 = *turn;
@@ -289,14 +292,14 @@ impl<'a> Pass<'a> {
                     own.push(pass.lines.len());
                     let admitted = pass.admitted(lane);
                     let mut line = Line {
-                        client,
+                        project,
                         admitted,
                         served: (0, 0),
                         kept: 0,
                         next: BTreeSet::new(),
                         wanting: BTreeSet::new(),
                     };
-                    for (class, (running, last)) in &served[client] {
+                    for (class, (running, last)) in &served[project] {
                         if line.admits(*class) {
                             line.served = (line.served.0 + running, line.served.1.max(*last));
                         }
@@ -324,14 +327,14 @@ impl<'a> Pass<'a> {
         next.into_iter().chain(wanting).min()
     }
 
-    /// Lets the clients take turns until nothing more fits.
+    /// Lets the projects take turns until nothing more fits.
     fn take_turns(&mut self, rooms: &mut Rooms) {
         let when = |pass: &Self, at: usize| pass.turn(at).map(|turn| Reverse((turn, at)));
         let mut turns: BinaryHeap<_> =
             (0..self.lines.len()).filter_map(|at| when(self, at)).collect();
         while self.assignments.len() < self.max && self.free > 0 {
             let Some(Reverse((turn, at))) = turns.pop() else { break };
-            // Else its client was served meanwhile.
+            // Else its project was served meanwhile.
             if self.turn(at) == Some(turn) {
                 self.take_turn(at, turn, rooms);
             }
@@ -342,7 +345,7 @@ impl<'a> Pass<'a> {
     fn take_turn(&mut self, at: usize, turn: Turn, rooms: &mut Rooms) {
         let line = &mut self.lines[at];
         let next = if turn.wants_room { &mut line.wanting } else { &mut line.next };
-        let (Some((place, lane)), client) = (next.pop_first(), line.client) else { return };
+        let (Some((place, lane)), project) = (next.pop_first(), line.project) else { return };
         let Some(job) = self.state.job(place.job).filter(|job| self.may_start(job, lane)) else {
             // Nor may those behind it.
             return;
@@ -358,13 +361,13 @@ impl<'a> Pass<'a> {
             if let Some((other, (earlier, of), best)) = self.more_urgent(at, place, best)
                 && let Some(job) = self.state.job(earlier.job)
             {
-                self.assign(job, best, of, client);
+                self.assign(job, best, of, project);
                 self.lines[other].next.remove(&(earlier, of));
                 self.go_on(other, earlier, of);
                 self.lines[at].next.insert((place, lane));
                 return;
             }
-            self.assign(job, best, lane, client);
+            self.assign(job, best, lane, project);
         } else if !self.has_room.contains(&job.id) {
             self.lines[at].wanting.insert((place, lane));
             return;
@@ -375,14 +378,15 @@ impl<'a> Pass<'a> {
     /// The next job of a lane comes into its line.
     fn go_on(&mut self, at: usize, behind: Place, lane: &'a Lane) {
         let line = &mut self.lines[at];
-        let places = self.state.index.queue.get(lane).and_then(|clients| clients.get(line.client));
+        let places =
+            self.state.index.queue.get(lane).and_then(|projects| projects.get(line.project));
         let mut behind = places
             .into_iter()
             .flat_map(|places| places.range((Bound::Excluded(behind), Bound::Unbounded)));
         line.next.extend(behind.next().map(|place| (*place, lane)));
     }
 
-    /// A job of the same client that is more urgent than the one at `place`, and that the agent
+    /// A job of the same project that is more urgent than the one at `place`, and that the agent
     /// would do for, too: whose turn it is says who gets an agent, not for what. With its line, and
     /// the agent that is the best one for it.
     fn more_urgent(
@@ -391,7 +395,7 @@ impl<'a> Pass<'a> {
         place: Place,
         (class, free): (usize, Free),
     ) -> Option<(usize, Next<'a>, (usize, Free))> {
-        let own = self.lines_of.get(self.lines[at].client)?;
+        let own = self.lines_of.get(self.lines[at].project)?;
         let others = own.iter().filter(|other| **other != at && self.lines[**other].admits(class));
         let fits = |(place, lane): &&Next<'a>| {
             lane.resources.fits(free.room)
@@ -422,8 +426,12 @@ impl<'a> Pass<'a> {
         Rc::clone(self.admitted.entry(kind(lane)).or_insert_with(all))
     }
 
-    /// Whether the job's matrix may start one more leg.
+    /// Whether the job's project may have one more slot, and its matrix may start one more leg.
     fn may_start(&self, job: &Job, lane: &Lane) -> bool {
+        let left = || self.slots_left.get(project_of(self.state, job)?);
+        if !self.slots_left.is_empty() && left() == Some(&0) {
+            return false;
+        }
         let Some(bounded) = &lane.bounded else { return true };
         let leased = self.state.matrices.get(bounded).map_or(0, |matrix| matrix.leased);
         let started = self.started.get(bounded).copied().unwrap_or(0);
@@ -460,14 +468,23 @@ impl<'a> Pass<'a> {
         best.map(|((.., free), at)| (at, free))
     }
 
-    fn assign(&mut self, job: &Job, (at, free): (usize, Free), lane: &'a Lane, client: &Principal) {
+    fn assign(
+        &mut self,
+        job: &Job,
+        (at, free): (usize, Free),
+        lane: &'a Lane,
+        project: &ProjectName,
+    ) {
         let Free { agent: Reverse(agent), incarnation, .. } = free;
         self.assignments.push(Assignment { job: job.id, agent, incarnation });
         if let Some(bounded) = &lane.bounded {
             *self.started.entry(bounded).or_default() += 1;
         }
+        if let Some(left) = self.slots_left.get_mut(project) {
+            *left = left.saturating_sub(1);
+        }
         let turn = self.turns + self.assignments.len() as u64;
-        for line in self.lines_of.get(client).into_iter().flatten() {
+        for line in self.lines_of.get(project).into_iter().flatten() {
             let line = &mut self.lines[*line];
             if line.admits(at) {
                 line.served = (line.served.0 + 1, line.served.1.max(turn));

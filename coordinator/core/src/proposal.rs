@@ -7,8 +7,10 @@ use std::collections::BTreeMap;
 use steading_model::codec::{record, variants};
 use steading_model::{
     AgentId, Conclusion, Digest, Epoch, FailureClass, Incarnation, JobId, Principal, ProjectName,
-    Provisioning, RequestId, Resources, Role, RunId, Spot, StepCounts, Work,
+    Provisioning, RequestId, Resources, Role, RunId, Spot, StepCounts, Trust, Work,
 };
+
+use crate::tenancy::{NewValue, ProjectChange, ProjectKey, Rights, Tenancy, ValueKind};
 
 /// Everything that can happen to the farm.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -130,6 +132,17 @@ pub enum Proposal {
     /// For so many milliseconds more, summed over slots, were agents of these pools connected. Counted
     /// each time that it is applied.
     RecordSlots { slot_ms_by_pool: BTreeMap<String, u64> },
+    /// Makes the project of this name, where there is none.
+    OpenProject { name: ProjectName },
+    /// Counts for runs that are admitted from now on; limits count at once.
+    ChangeProject { project: ProjectKey, change: ProjectChange },
+    /// Its rights and values go, its runs are cancelled and retired; then the name is free.
+    RemoveProject { project: ProjectKey },
+    /// Replaces what `client`, or everybody ([`crate::ANY`]), may do in the project, or in all of
+    /// them; no `rights` take the grant away.
+    SetGrant { client: String, project: Option<ProjectKey>, rights: Option<Rights>, by: Principal },
+    /// Replaces a secret or variable; no `value` removes it.
+    SetValue { project: ProjectKey, kind: ValueKind, name: String, value: Option<NewValue> },
 }
 
 variants! { Proposal {
@@ -169,6 +182,11 @@ variants! { Proposal {
     53 = RemoveAgent { name },
     60 = FoundAnew { cluster_id },
     61 = RecordSlots { slot_ms_by_pool },
+    70 = OpenProject { name },
+    71 = ChangeProject { project, change },
+    72 = RemoveProject { project },
+    73 = SetGrant { client, project, rights, by },
+    74 = SetValue { project, kind, name, value },
 } }
 
 /// Makes a client's mutation idempotent: (project, principal, id) has one effect.
@@ -201,9 +219,19 @@ pub struct NewRun {
     pub priority: i32,
     /// Held from the run's start to its end.
     pub concurrency: Option<Concurrency>,
+    /// None where it was admitted before the third feature level: then its blobs lie where everybody's
+    /// did, its scope is its project's name, and it gets nothing of the project's.
+    pub tenancy: Option<Tenancy>,
 }
 
-record! { NewRun { request, name, file, submission, dialect, priority, concurrency } }
+record! { NewRun { request, name, file, submission, dialect, priority, concurrency, tenancy } }
+
+impl NewRun {
+    /// Whose code it executes.
+    pub fn trust(&self) -> Trust {
+        self.tenancy.as_ref().map_or(Trust::Own, |tenancy| tenancy.trust)
+    }
+}
 
 /// What a run or a job has in common with others of its project: one of them goes on,
 /// one waits, and a newer one takes the place of the one that waits.

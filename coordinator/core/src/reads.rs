@@ -116,10 +116,10 @@ impl State {
         self.index.queue_len
     }
 
-    /// Queued jobs by age, which is the order in which those of one client are placed.
+    /// Queued jobs by age, which is the order in which those of one project are placed.
     pub fn queued(&self) -> Vec<&Job> {
-        let clients = self.index.queue.values().flat_map(|clients| clients.values());
-        let mut places: Vec<_> = clients.flatten().collect();
+        let projects = self.index.queue.values().flat_map(|projects| projects.values());
+        let mut places: Vec<_> = projects.flatten().collect();
         places.sort_unstable();
         places.into_iter().filter_map(|place| self.job(place.job)).collect()
     }
@@ -190,23 +190,26 @@ impl State {
     }
 
     /// Runs that [`crate::Proposal::RetireRuns`] may name now, `max` at most: finished
-    /// ones beyond the last `keep`, or beyond what there is room for, oldest end first, and
+    /// ones beyond `keep` or their project's limit, or beyond what there is room for, and
     /// ones whose submitter was gone for so long before sealing them that it cannot come back.
     pub fn runs_to_retire(&self, keep: usize, max: usize) -> Vec<RunId> {
-        let mut surplus = self.index.finished.len().saturating_sub(keep.min(FINISHED_RUNS_MAX));
-        let mut rows = self.rows_len();
-        let finished = self.index.finished.iter().take_while(|(ended, run)| {
+        let surplus = self.index.finished.len().saturating_sub(keep.min(FINISHED_RUNS_MAX));
+        let mut runs = self.runs_not_kept(surplus, max);
+        let rows_of = |run: &RunId| self.run(*run).map_or(0, Run::rows);
+        let mut rows = self.rows_len().saturating_sub(runs.iter().map(rows_of).sum());
+        let others = self.index.finished.iter().filter(|(_, run)| !runs.contains(run));
+        let finished = others.take_while(|(ended, run)| {
             let is_new = self.now().since_ms(*ended) < RUN_NEW_MS;
-            let rows_max = if is_new { ROWS_NEW_MAX } else { ROWS_KEPT_MAX };
-            let goes = surplus > 0 || rows > rows_max;
-            surplus = surplus.saturating_sub(1);
-            rows = rows.saturating_sub(self.run(*run).map_or(0, Run::rows));
+            let goes = rows > if is_new { ROWS_NEW_MAX } else { ROWS_KEPT_MAX };
+            rows = rows.saturating_sub(rows_of(run));
             goes
         });
         let finished = finished.map(|(_, run)| *run);
         let abandoned = self.index.unsealed.iter().map(|(_, run)| *run);
         let abandoned = abandoned.take_while(|run| self.is_abandoned(self.now(), *run));
-        finished.chain(abandoned).take(max).collect()
+        let more: Vec<RunId> = finished.chain(abandoned).take(max - runs.len()).collect();
+        runs.extend(more);
+        runs
     }
 
     /// Whether the run was never sealed, and the request that would go on with it

@@ -5,9 +5,12 @@
 //! have given out since is given out again, and nothing that it said is believed here:
 //! ids, epochs and versions jump, leases end, agents are strangers until they register.
 
-use steading_model::{AgentId, Epoch, Incarnation, JobId, RunId};
+use std::sync::Arc;
+
+use steading_model::{AgentId, Epoch, Incarnation, JobId, RunId, Timestamp};
 
 use crate::effect::{Effect, Rejection};
+use crate::members::Enrolled;
 use crate::proposal::Lease;
 use crate::rows::{Agent, Job};
 use crate::state::{State, Turn};
@@ -29,6 +32,8 @@ impl State {
         let counters = &mut self.meta.counters;
         counters.run = RunId::from_counter(counters.run.counter() + RUNS_GAP);
         counters.agent = AgentId::from_counter(counters.agent.counter() + RUNS_GAP);
+        // The other group's later projects have blobs under their numbers.
+        counters.project += RUNS_GAP;
         counters.job = JobId::from_counter(counters.job.counter() + EPOCHS_GAP);
         counters.epoch = Epoch::from_counter(counters.epoch.counter() + EPOCHS_GAP);
 
@@ -45,8 +50,8 @@ impl State {
         clear(&mut self.replicas);
         clear(&mut self.authorities);
         clear(&mut self.tokens);
+        self.forget_members();
         clear(&mut self.denied);
-        clear(&mut self.members);
         // Whoever watched the old group may have seen them in a later state.
         let open: Vec<RunId> = self.open_runs().map(|run| run.id).collect();
         for run in open {
@@ -59,6 +64,16 @@ impl State {
         }
         turn.dispatch = true;
         Ok(())
+    }
+
+    /// But for whose a name with grants is: its key gets it again, with any token.
+    fn forget_members(&mut self) {
+        let members = self.members.iter().map(|(who, row)| (who.clone(), Enrolled::clone(row)));
+        for (who, row) in members.collect::<Vec<_>>() {
+            let stays = self.is_granted(&who) && !self.is_denied(&who);
+            let row = Enrolled { until: Timestamp::default(), ..row };
+            self.members.set(&who, stays.then(|| Arc::new(row)));
+        }
     }
 }
 

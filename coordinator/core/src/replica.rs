@@ -7,7 +7,7 @@ use steading_model::Timestamp;
 use steading_model::limits::NAME_BYTES_MAX;
 
 use crate::effect::Rejection;
-use crate::level::LEVEL_FIRST;
+use crate::level::{LEVEL_FIRST, LEVEL_THIRD};
 use crate::limits::{REPLICAS_MAX, at_most, one_more};
 use crate::members::Replica;
 use crate::state::{State, Turn};
@@ -67,12 +67,16 @@ impl State {
     }
 
     /// Only ever raised, and to what everybody knows.
-    pub(crate) fn set_feature_level(&mut self, level: u32) -> Result<(), Rejection> {
+    pub(crate) fn set_feature_level(&mut self, turn: &Turn, level: u32) -> Result<(), Rejection> {
         let known = self.feature_level_known().unwrap_or(u32::MAX);
         if level <= self.feature_level() || level > known {
             return Err(Rejection::FeatureLevel { level, current: self.feature_level() });
         }
+        let had_projects = self.is_at(LEVEL_THIRD);
         self.meta.level = level;
+        if self.is_at(LEVEL_THIRD) && !had_projects {
+            self.begin_projects(turn);
+        }
         self.meta.upgraded.take_if(|_| level == known);
         self.begin_chain();
         Ok(())

@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use steading_model::limits::JOBS_PER_RUN_MAX;
-use steading_model::{Conclusion, JobId, RunId, StepCounts, Timestamp};
+use steading_model::{Conclusion, JobId, RunId, StepCounts, Timestamp, Trust};
 
 use crate::effect::Rejection;
 use crate::level::LEVEL_SECOND;
@@ -58,6 +58,16 @@ impl State {
         if nothing && run.conclusion == Some(Conclusion::Success) {
             return Err(Rejection::NothingToRetry);
         }
+        let project = &run.definition.request.project;
+        if self.is_removed(project) {
+            return Err(Rejection::ProjectRemoved);
+        }
+        if run.definition.trust() == Trust::Foreign
+            && self.project(project).is_some_and(|project| project.forks_off)
+        {
+            return Err(Rejection::ForksOff);
+        }
+        self.check_room_in_queue(project, 1)?;
         self.remember(turn.now, request, id)?;
         self.reopen(turn, id);
         self.forget_jobs(turn, id, &forgotten);

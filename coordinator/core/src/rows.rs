@@ -365,7 +365,7 @@ impl fmt::Display for Member {
     }
 }
 
-/// A group's name means something within its project.
+/// A group's name means something within its project, or within a foreign run's scope.
 pub type GroupKey = (ProjectName, String);
 
 /// A group that somebody is in.

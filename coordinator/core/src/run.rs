@@ -31,6 +31,8 @@ impl State {
         }
         at_most("size of the run's definition", run.to_bytes().len(), RUN_DEFINITION_BYTES_MAX)?;
         self.check_room_for_run(&run.request.principal)?;
+        self.check_tenancy(turn, &run)?;
+        self.check_room_in_queue(&run.request.project, jobs.len())?;
         let id = self.meta.counters.run.next();
         self.meta.counters.run = id;
         self.remember(turn.now, &run.request, id)?;
@@ -235,7 +237,11 @@ impl State {
         for key in artifacts {
             self.artifacts.set(&key, None);
         }
+        let project = self.run(id).map(|run| run.definition.request.project.clone());
         self.set_run(turn, id, None);
+        if let Some(project) = project {
+            self.forget_if_removed(&project);
+        }
     }
 
     /// Lets the jobs of a run start.
@@ -333,6 +339,7 @@ impl State {
         let key = (request.project.clone(), request.principal.clone(), request.id.clone());
         if self.requests.get(&key).is_none() && !shrinks {
             self.check_room_for_request(&request.principal)?;
+            self.check_requests_of(&request.project)?;
         }
         self.set_request(&key, Some(Answered { body: request.body, run, at: now }));
         Ok(())

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use imbl::Vector;
 use steading_model::codec::{DecodeError, Encode, record};
-use steading_model::{AgentId, Digest, Epoch, Incarnation, JobId, RunId, Timestamp};
+use steading_model::{AgentId, Digest, Epoch, Incarnation, JobId, ProjectName, RunId, Timestamp};
 
 use crate::effect::{Effect, Rejection};
 use crate::index::Index;
@@ -17,6 +17,7 @@ use crate::rows::{
     RequestKey, Run, StaleResults, Usage, Waiter,
 };
 use crate::table::{Row, Table, Write};
+use crate::tenancy::{Grant, GrantKey, Project, Value, ValueKey};
 
 /// Makes of the list of tables [`State`], and all that is done to each table alike.
 macro_rules! tables {
@@ -92,6 +93,9 @@ tables! {
     20 members: String => Enrolled,
     // By month, project and pool.
     21 usage: (String, String, String) => Usage,
+    22 projects: ProjectName => Project,
+    23 grants: GrantKey => Grant,
+    24 values: ValueKey => Value,
 }
 
 /// Encoded writes by proposal, oldest first. No part of what the state *is*.
@@ -136,9 +140,10 @@ pub(crate) struct Counters {
     pub(crate) agent: AgentId,
     pub(crate) epoch: Epoch,
     pub(crate) replica: u64,
+    pub(crate) project: u64,
 }
 
-record! { Counters { run, job, agent, epoch, replica } }
+record! { Counters { run, job, agent, epoch, replica, project } }
 
 /// One proposal being applied.
 #[derive(Debug)]
@@ -218,6 +223,7 @@ impl State {
         outcome.map(|()| turn.effects)
     }
 
+    #[expect(clippy::too_many_lines, reason = "one arm for each kind of proposal")]
     fn decide(&mut self, turn: &mut Turn, proposal: Proposal) -> Result<(), Rejection> {
         match proposal {
             Proposal::AdmitRun { run, jobs, sealed, complete } => {
@@ -287,11 +293,22 @@ impl State {
             }
             Proposal::Deny { subject, reason, by } => self.deny(turn, subject, &reason, by),
             Proposal::Allow { subject } => self.allow(&subject),
-            Proposal::SetFeatureLevel { level } => self.set_feature_level(level),
+            Proposal::SetFeatureLevel { level } => self.set_feature_level(turn, level),
             Proposal::RecordSlots { slot_ms_by_pool } => self.record_slots(turn, slot_ms_by_pool),
             Proposal::CompareChain { .. } => Ok(()),
             Proposal::Probe { .. } => self.check_level(FEATURE_LEVEL + 1),
             Proposal::FoundAnew { cluster_id: _ } => self.found_anew(turn),
+            Proposal::OpenProject { name } => self.open_project(turn, name),
+            Proposal::ChangeProject { project, change } => {
+                self.change_project(turn, &project, change)
+            }
+            Proposal::RemoveProject { project } => self.remove_project(turn, &project),
+            Proposal::SetGrant { client, project, rights, by } => {
+                self.set_grant(turn, (client, project.as_ref()), rights, by)
+            }
+            Proposal::SetValue { project, kind, name, value } => {
+                self.set_value(turn, &project, (kind, name), value)
+            }
         }
     }
 
@@ -342,6 +359,10 @@ impl State {
         for (key, row) in self.requests.take_journal() {
             let new = self.requests.restore(&key, row.clone());
             self.index.request(&key, new.as_deref(), row.as_deref());
+        }
+        for (name, row) in self.projects.take_journal() {
+            self.projects.restore(&name, row.clone());
+            self.index.project(&name, row.as_deref());
         }
         self.undo_unindexed();
     }

@@ -10,7 +10,9 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 use steading_model::codec::{Decode, DecodeError, Encode, Reader};
-use steading_model::{AgentId, Digest, JobId, Principal, ProjectName, RequestId, RunId};
+use steading_model::{AgentId, Digest, JobId, Principal, ProjectId, ProjectName, RequestId, RunId};
+
+use crate::tenancy::ValueKind;
 
 /// One write: the encoded key, and the encoded row or its deletion.
 pub type Write = (Vec<u8>, Option<Vec<u8>>);
@@ -172,7 +174,7 @@ macro_rules! id_keys {
     )*};
 }
 
-id_keys!(RunId, JobId, AgentId);
+id_keys!(RunId, JobId, AgentId, ProjectId);
 
 macro_rules! encoded_keys {
     ($($type:ty),*) => {$(
@@ -188,7 +190,7 @@ macro_rules! encoded_keys {
     )*};
 }
 
-encoded_keys!(String, Digest, ProjectName, Principal, RequestId);
+encoded_keys!(String, Digest, ProjectName, Principal, RequestId, ValueKind);
 
 impl<A: Key, B: Key> Key for (A, B) {
     fn encode_key(&self, out: &mut Vec<u8>) {

@@ -425,6 +425,7 @@ fn new_run(options: &Options<'_>) -> NewRun {
         dialect: "2026-08".into(),
         priority: options.named.get("priority").map_or(0, |text| text.parse().expect("a number")),
         concurrency: scheduling::concurrency(options),
+        tenancy: None,
     }
 }
 

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use steading_core::{Effect, Lease, NewAgent, Outcome, Proposal, Rejection, Resolution};
 use steading_model::{
-    AgentId, Digest, DigestFunction, FailureClass, Incarnation, ProjectName, Provisioning,
-    Resources, RunId, StepCounts,
+    AgentId, Digest, DigestFunction, FOREIGN_PREFIX, FailureClass, Incarnation, ProjectName,
+    Provisioning, Resources, RunId, StepCounts,
 };
 use steading_proto::v1;
 use steading_proto::v1::agents_server::Agents;
@@ -36,6 +36,9 @@ use crate::sessions::Sessions;
 
 /// Longest name, label or property of an agent, bytes.
 const TEXT_BYTES_MAX: usize = 1_000;
+
+/// How the names of pools begin whose agents take nothing but strangers' jobs.
+const FOREIGN_POOLS: &str = "foreign";
 
 /// What agents ask for.
 #[derive(Clone, Debug)]
@@ -321,6 +324,15 @@ impl AgentsService {
         caller.speaks_for(&agent.name)?;
         let state = self.replica.view();
         let pool = state.member(caller.role, &caller.id).map_or("", |member| member.pool.as_str());
+        // A stranger's job may have taken the key: it gets nobody else's jobs by saying other labels.
+        let is_ordinary = |label: &String| !label.starts_with(FOREIGN_PREFIX);
+        if pool.starts_with(FOREIGN_POOLS) && agent.labels.iter().any(is_ordinary) {
+            return Err(Status::permission_denied(format!(
+                "agent `{}` joined for pool `{pool}`, which is for strangers' jobs alone: start it \
+                 with `--foreign`",
+                agent.name
+            )));
+        }
         if pool.is_empty() || pool == agent.pool {
             return Ok(());
         }

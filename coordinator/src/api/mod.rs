@@ -9,6 +9,7 @@ pub(crate) mod explain;
 mod fleet;
 pub(crate) mod operate;
 pub(crate) mod pipelines;
+pub(crate) mod projects;
 mod read_log;
 mod saved;
 mod session;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt as _, stream};
 use steading_core::{Proposal, Request as Identified, Run, State};
-use steading_model::{Digest, DigestFunction, RunId};
+use steading_model::{Digest, DigestFunction, Right, RunId};
 use steading_proto::v1;
 use steading_proto::v1::pipelines_server::Pipelines;
 use tokio_util::sync::CancellationToken;
@@ -14,7 +14,8 @@ use tonic::{Request, Response, Status};
 
 use super::explain::{self, Waits};
 use super::{Answers, convert, read_log, submit, watch};
-use crate::auth;
+use crate::access;
+use crate::auth::{self, Caller};
 use crate::blocking::blocking;
 use crate::cost::Prices;
 use crate::disk::Disk;
@@ -68,11 +69,11 @@ impl Pipelines for PipelinesService {
         &self,
         request: Request<v1::SubmitRequest>,
     ) -> Result<Response<v1::SubmitResponse>, Status> {
-        let principal = auth::principal(&request)?;
+        let caller = auth::caller(&request)?;
         self.disk.check()?;
         let (local, request) = (self.sources_are_local, request.into_inner());
         let answer =
-            submit::submit(&self.replica, &self.documents, &self.prices, local, principal, request)
+            submit::submit(&self.replica, &self.documents, &self.prices, local, &caller, request)
                 .await?;
         tracing::Span::current().record("run", answer.run_id);
         Ok(Response::new(answer))
@@ -82,10 +83,10 @@ impl Pipelines for PipelinesService {
         &self,
         request: Request<v1::GetRunRequest>,
     ) -> Result<Response<v1::Run>, Status> {
-        auth::principal(&request)?;
+        let caller = auth::caller(&request)?;
         let id = RunId::from_counter(request.into_inner().run_id);
         let state = self.current().await?;
-        let row = known_run(&state, id)?;
+        let (row, _) = access::run(&state, &caller, id, Right::Read)?;
         let mut run = convert::run(row, &*self.facts(id, submission(row)).await);
         let jobs = state.jobs_of(id).map(|job| convert::job(&state, job, &self.progress));
         run.jobs = jobs.collect();
@@ -97,10 +98,10 @@ impl Pipelines for PipelinesService {
         &self,
         request: Request<v1::ListRunsRequest>,
     ) -> Result<Response<v1::ListRunsResponse>, Status> {
-        auth::principal(&request)?;
+        let caller = auth::caller(&request)?;
         let request = request.into_inner();
         let state = self.current().await?;
-        let (rows, next_page_token) = page(&state, &request)?;
+        let (rows, next_page_token) = page(&state, &caller, &request)?;
         let submissions: Vec<_> = rows.iter().map(|row| (row.id, submission(row))).collect();
         let facts = submissions.into_iter().map(|(run, digest)| self.facts(run, digest));
         let facts: Vec<_> = stream::iter(facts).buffered(FACTS_AT_ONCE).collect().await;
@@ -113,7 +114,7 @@ impl Pipelines for PipelinesService {
         &self,
         request: Request<v1::WatchRunRequest>,
     ) -> Result<Response<Self::WatchRunStream>, Status> {
-        auth::principal(&request)?;
+        let caller = auth::caller(&request)?;
         // Another replica, which wants to know what the leader alone does.
         if request.metadata().contains_key(HOP) {
             self.leadership.term()?;
@@ -121,8 +122,9 @@ impl Pipelines for PipelinesService {
         let request = request.into_inner();
         let run = RunId::from_counter(request.run_id);
         let changes = self.watch.subscribe(run);
-        let state = self.known(run, request.token).await?;
-        let facts = self.facts(run, submission(known_run(&state, run)?)).await;
+        let state = self.known(&caller, run, request.token).await?;
+        let (row, permit) = access::run(&state, &caller, run, Right::Read)?;
+        let facts = self.facts(run, submission(row)).await;
         let watcher = watch::Watcher {
             replica: self.replica.clone(),
             progress: Arc::clone(&self.progress),
@@ -139,7 +141,8 @@ impl Pipelines for PipelinesService {
             waits_due: watch::first_look(),
         };
         let alone = self.leadership.clone().alone();
-        Ok(Response::new(watcher.stream(&self.tasks, alone, self.stop.clone())))
+        let events = watcher.stream(&self.tasks, alone, self.stop.clone());
+        Ok(Response::new(Box::pin(permit.lasting(self.replica.clone(), events))))
     }
 
     #[tracing::instrument(name = "run.cancel", skip_all, fields(run = request.get_ref().run_id))]
@@ -147,7 +150,7 @@ impl Pipelines for PipelinesService {
         &self,
         request: Request<v1::CancelRunRequest>,
     ) -> Result<Response<v1::CancelRunResponse>, Status> {
-        let principal = auth::principal(&request)?;
+        let caller = auth::caller(&request)?;
         let v1::CancelRunRequest { run_id, request_id, reason } = request.into_inner();
         if reason.len() > REASON_BYTES_MAX {
             return Err(Status::invalid_argument(format!(
@@ -157,7 +160,7 @@ impl Pipelines for PipelinesService {
         }
         let run = RunId::from_counter(run_id);
         let state = self.current().await?;
-        let row = known_run(&state, run)?;
+        let (row, permit) = access::run(&state, &caller, run, Right::Run)?;
         let project = row.definition.request.project.clone();
         // One that names nothing means the run as it goes on since its last retry.
         let id = match request_id.as_str() {
@@ -169,7 +172,7 @@ impl Pipelines for PipelinesService {
             .map_err(|error| Status::invalid_argument(format!("`request_id`: {error}")))?;
         let body = format!("cancel {run}");
         let body = steading_cas::hash::digest_of(DigestFunction::Blake3, body.as_bytes());
-        let request = Identified { project, principal, id, body };
+        let request = Identified { project, principal: permit.principal()?, id, body };
         self.replica.propose(Proposal::CancelRun { run, request, reason }).await?;
         Ok(Response::new(v1::CancelRunResponse {}))
     }
@@ -178,11 +181,11 @@ impl Pipelines for PipelinesService {
         &self,
         request: Request<v1::ExplainJobRequest>,
     ) -> Result<Response<v1::ExplainJobResponse>, Status> {
-        auth::principal(&request)?;
+        let caller = auth::caller(&request)?;
         let v1::ExplainJobRequest { run_id, job } = request.into_inner();
         let run = RunId::from_counter(run_id);
         let state = self.current().await?;
-        let submission = known_run(&state, run)?.definition.submission;
+        let submission = submission(access::run(&state, &caller, run, Right::Read)?.0);
         let parsed = self.parsed(submission).await;
         if let Err(error) = &parsed {
             tracing::warn!(%run, %error, "a submission cannot be read");
@@ -201,11 +204,11 @@ impl Pipelines for PipelinesService {
         &self,
         request: Request<v1::RetryRunRequest>,
     ) -> Result<Response<v1::RetryRunResponse>, Status> {
-        let principal = auth::principal(&request)?;
+        let caller = auth::caller(&request)?;
         let v1::RetryRunRequest { run_id, request_id } = request.into_inner();
         let run = RunId::from_counter(run_id);
         let state = self.current().await?;
-        let row = known_run(&state, run)?;
+        let (row, permit) = access::run(&state, &caller, run, Right::Run)?;
         // One that names nothing means this end of the run.
         let id = match request_id.as_str() {
             "" => format!("retry-{run_id}-{}", row.retries),
@@ -217,7 +220,7 @@ impl Pipelines for PipelinesService {
         let body = format!("retry {run}");
         let body = steading_cas::hash::digest_of(DigestFunction::Blake3, body.as_bytes());
         let project = row.definition.request.project.clone();
-        let request = Identified { project, principal, id, body };
+        let request = Identified { project, principal: permit.principal()?, id, body };
         let parsed = self.parsed(row.definition.submission).await?;
         let keys = state.jobs_of(run).map(|job| job.definition.key.as_str());
         let needs = steading_pipeline::dependencies(&parsed.pipeline, keys);
@@ -237,29 +240,31 @@ impl Pipelines for PipelinesService {
         &self,
         request: Request<v1::ReadLogRequest>,
     ) -> Result<Response<Self::ReadLogStream>, Status> {
-        auth::principal(&request)?;
+        let caller = auth::caller(&request)?;
         let request = request.into_inner();
         // Where the agents send it.
         let term = self.leadership.term()?;
-        self.current().await?;
+        let run = RunId::from_counter(request.run_id);
+        let (_, permit) = access::run(&*self.current().await?, &caller, run, Right::Read)?;
         let reader = read_log::LogReader::new(
             self.replica.clone(),
             Arc::clone(&self.documents),
             Arc::clone(&self.logs),
-            self.watch.subscribe(RunId::from_counter(request.run_id)),
+            self.watch.subscribe(run),
             request,
         )?;
-        Ok(Response::new(reader.stream(&self.tasks, term, self.stop.clone())))
+        let chunks = reader.stream(&self.tasks, term, self.stop.clone());
+        Ok(Response::new(Box::pin(permit.lasting(self.replica.clone(), chunks))))
     }
 
     async fn list_artifacts(
         &self,
         request: Request<v1::ListArtifactsRequest>,
     ) -> Result<Response<v1::ListArtifactsResponse>, Status> {
-        auth::principal(&request)?;
+        let caller = auth::caller(&request)?;
         let run = RunId::from_counter(request.into_inner().run_id);
         let state = self.current().await?;
-        known_run(&state, run)?;
+        access::run(&state, &caller, run, Right::Read)?;
         Ok(Response::new(convert::artifacts(&state, run)))
     }
 }
@@ -281,7 +286,7 @@ impl PipelinesService {
 
     /// The state to begin a watch with: the leader's, or that of a replica which has seen
     /// what the client has. One that is behind is waited for, for a while.
-    async fn known(&self, run: RunId, token: u64) -> Result<Arc<State>, Status> {
+    async fn known(&self, caller: &Caller, run: RunId, token: u64) -> Result<Arc<State>, Status> {
         if self.leadership.term().is_ok() {
             return self.current().await;
         }
@@ -289,7 +294,8 @@ impl PipelinesService {
         let known = async {
             loop {
                 let state = self.replica.view();
-                if state.version() >= token && state.run(run).is_some() {
+                if state.version() >= token && access::run(&state, caller, run, Right::Read).is_ok()
+                {
                     return state;
                 }
                 if changes.changed().await.is_err() {
@@ -326,6 +332,7 @@ fn submission(run: &Run) -> Digest {
 /// One page of runs, newest first, and the token of the next.
 fn page<'a>(
     state: &'a State,
+    caller: &Caller,
     request: &v1::ListRunsRequest,
 ) -> Result<(Vec<&'a Run>, String), Status> {
     let before = match request.page_token.as_str() {
@@ -338,8 +345,15 @@ fn page<'a>(
         0 => PAGE_SIZE_DEFAULT,
         size => size.min(PAGE_SIZE_MAX),
     } as usize;
-    let wanted = |run: &&Run| {
-        request.project.is_empty() || run.definition.request.project.as_str() == request.project
+    let one = request.project.as_str();
+    if !one.is_empty() && !access::may_read(state, caller, one) {
+        return Ok((Vec::new(), String::new()));
+    }
+    let mut readable = BTreeMap::new();
+    let wanted = |run: &&'a Run| {
+        let project = run.definition.request.project.as_str();
+        let may_read = || access::may_read(state, caller, project);
+        project == one || (one.is_empty() && *readable.entry(project).or_insert_with(may_read))
     };
     let older = state.runs_older_than(RunId::from_counter(before));
     let mut rows: Vec<&Run> = older.filter(wanted).take(size + 1).collect();
@@ -347,8 +361,4 @@ fn page<'a>(
     rows.truncate(size);
     let next = rows.last().filter(|_| more).map(|last| last.id.counter().to_string());
     Ok((rows, next.unwrap_or_default()))
-}
-
-fn known_run(state: &State, run: RunId) -> Result<&Run, Status> {
-    state.run(run).ok_or_else(|| Status::not_found(format!("`{run}` is not known, or was retired")))
 }

@@ -29,17 +29,23 @@ impl From<ProposeError> for Status {
 fn rejected(rejection: &Rejection) -> Status {
     let code = match rejection {
         Rejection::AgentRemoved => Code::PermissionDenied,
-        Rejection::RunUnknown | Rejection::ReplicaUnknown => Code::NotFound,
+        Rejection::RunUnknown | Rejection::ReplicaUnknown | Rejection::ProjectUnknown => {
+            Code::NotFound
+        }
         Rejection::TokenUnknown | Rejection::TokenExpired | Rejection::Denied => {
             Code::PermissionDenied
         }
         Rejection::NotDenied => Code::NotFound,
-        Rejection::MemberName => Code::InvalidArgument,
-        Rejection::TokenDiffers | Rejection::MemberDiffers => Code::AlreadyExists,
+        Rejection::MemberName | Rejection::ProjectName | Rejection::Vouch => Code::InvalidArgument,
+        Rejection::TokenDiffers
+        | Rejection::MemberDiffers
+        | Rejection::NameGranted
+        | Rejection::RepositoryTaken { .. } => Code::AlreadyExists,
         Rejection::RequestBodyDiffers | Rejection::ArtifactTaken { .. } => Code::AlreadyExists,
-        Rejection::NoRoom { .. } | Rejection::Full { .. } | Rejection::ClaimFull => {
-            Code::ResourceExhausted
-        }
+        Rejection::NoRoom { .. }
+        | Rejection::Full { .. }
+        | Rejection::ProjectFull { .. }
+        | Rejection::ClaimFull => Code::ResourceExhausted,
         Rejection::Limit { .. } | Rejection::JobKeyRepeated(_) => Code::InvalidArgument,
         _ => Code::FailedPrecondition,
     };
@@ -47,6 +53,7 @@ fn rejected(rejection: &Rejection) -> Status {
         Rejection::TokenExpired | Rejection::TokenUsedUp => {
             ": let an admin make a new one (`stead token create`)"
         }
+        Rejection::NameGranted => ": let an admin make one (`stead token create --name NAME`)",
         _ => "",
     };
     Status::new(code, format!("{rejection}{what_to_do}"))

@@ -5,16 +5,20 @@ use std::sync::Arc;
 use steading_base::now_ms;
 use steading_cas::tree::{self, Entry, TreeError};
 use steading_cas::{BlobsError, Front, Pin};
-use steading_core::{Effect, NewRun, Proposal, Rejection, Request};
+use steading_core::{Effect, NewRun, Proposal, Rejection, Request, State, Tenancy, ValueKind};
 use steading_model::limits::JOBS_PER_PROPOSAL_MAX;
-use steading_model::{Digest, DigestFunction, Principal, RunId, Timestamp};
+use steading_model::{Digest, DigestFunction, Principal, RunId, Timestamp, Trust};
+use steading_pipeline::Site;
 use steading_pipeline::job::DIALECT;
 use steading_proto::v1;
 use tonic::Status;
 
+use crate::access::{self, Permit};
+use crate::auth::Caller;
 use crate::blocking::blocking;
 use crate::cost::Prices;
 use crate::documents::{Documents, Parsed};
+use crate::intake::trust;
 use crate::planner::{self, Planned, by_keys};
 use crate::replica::{ProposeError, Replica};
 use crate::submission::Received;
@@ -34,23 +38,59 @@ pub(super) async fn submit(
     documents: &Arc<Documents>,
     prices: &Prices,
     sources_are_local: bool,
-    principal: Principal,
+    caller: &Caller,
     request: v1::SubmitRequest,
 ) -> Result<v1::SubmitResponse, Status> {
-    let received = Received::from_wire(request)?;
+    let mut received = Received::from_wire(request)?;
+    let permit = access::open(replica, caller, &received.project).await?;
+    let principal = permit.principal()?;
     let body = body_digest(documents, &received);
     if let Some(run) = answered(replica, prices, &received, &principal, &body)? {
         // The run is there already, with all its jobs.
         return Ok(v1::SubmitResponse { run_id: run.counter(), warnings: Vec::new() });
     }
+    let (tenancy, told) = tenancy(documents, &permit, &received)?;
+    add_variables(&replica.view(), &permit, &mut received);
     let prepared = {
         let documents = Arc::clone(documents);
         blocking(move || prepare(&documents, sources_are_local, principal, body, received))
             .await??
     };
-    let Prepared { run, planned, warnings, _held } = prepared;
-    let run = admit(replica, run, planned).await?;
+    let Prepared { run, planned, mut warnings, _held } = prepared;
+    warnings.extend(told);
+    let run = admit(replica, NewRun { tenancy, ..run }, planned).await?;
     Ok(v1::SubmitResponse { run_id: run.counter(), warnings })
+}
+
+/// None where the farm has no projects yet.
+fn tenancy(
+    documents: &Documents,
+    permit: &Permit,
+    received: &Received,
+) -> Result<(Option<Tenancy>, Option<String>), Status> {
+    let Some(project) = permit.row() else {
+        let is_foreign = received.trust_max == Trust::Foreign;
+        return if is_foreign { Err(access::upgrade_first()) } else { Ok((None, None)) };
+    };
+    // A person's own machine has one agent and one cache, and they are that person's.
+    if matches!(documents.site(), Site::Alone(_)) {
+        return Ok((Some(Tenancy::new(project.id, Trust::Trusted, false, "")), None));
+    }
+    let (tenancy, told) = trust::tenancy(project, permit.rights().vouch, received)?;
+    Ok((Some(tenancy), told))
+}
+
+/// The project's variables become the run's, so that all its plans see the same. What the submission
+/// brings is stronger.
+fn add_variables(state: &State, permit: &Permit, received: &mut Received) {
+    let vars = &mut received.submission.vars;
+    let variables =
+        permit.row().into_iter().flat_map(|it| state.values(it.id, ValueKind::Variable));
+    for (name, value) in variables {
+        if !vars.keys().any(|given| given.eq_ignore_ascii_case(name)) {
+            vars.insert(name.to_owned(), String::from_utf8_lossy(&value.definition.bytes).into());
+        }
+    }
 }
 
 /// The run that this request was answered with, if it is sealed.
@@ -68,6 +108,7 @@ fn answered(
     if run.is_none() {
         // Before a plan is made that the state would refuse.
         state.check_room_for_run(principal).map_err(ProposeError::Rejected)?;
+        state.check_room_in_queue(&received.project, 1).map_err(ProposeError::Rejected)?;
         prices.check_cap(&state, &received.project, Timestamp::from_ms(now_ms()))?;
     }
     Ok(run.filter(|run| state.run(*run).is_some_and(|run| run.sealed)))
@@ -81,6 +122,8 @@ fn body_digest(documents: &Documents, received: &Received) -> Digest {
     for (name, value) in &received.secrets {
         parts.extend([name.as_bytes(), value.as_bytes()]);
     }
+    let trust_max = received.trust_max.to_string();
+    parts.extend((received.trust_max != Trust::Trusted).then_some(trust_max.as_bytes()));
     let size = parts.iter().map(|part| part.len() as u64).sum();
     Digest { hash: documents.sealer().body_name(&parts), size }
 }
@@ -93,7 +136,7 @@ fn prepare(
     body: Digest,
     received: Received,
 ) -> Result<Prepared, Status> {
-    let Received { project, request_id, source, git, mut submission, secrets } = received;
+    let Received { project, request_id, source, git, mut submission, secrets, .. } = received;
     let internal = |error: &dyn std::error::Error| Status::internal(error.to_string());
     let mut sealed = None;
     if !secrets.is_empty() {
@@ -127,6 +170,7 @@ fn prepare(
         dialect: DIALECT.to_owned(),
         priority: parsed.pipeline.priority,
         concurrency,
+        tenancy: None,
     };
     let warnings = parsed.warnings.iter().map(ToString::to_string).collect();
     documents.know_submission(digest, Arc::new(parsed));

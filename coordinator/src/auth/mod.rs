@@ -64,6 +64,22 @@ impl Caller {
         Some(Self { role, id: id.to_owned(), certified: None })
     }
 
+    /// Whether it is whoever reaches this process within its machine.
+    pub(crate) fn is_local(&self) -> bool {
+        self.role == Role::Admin && self.id == LOCAL
+    }
+
+    /// A client's name is its own; that of others says what they are, so that no client has it.
+    ///
+    /// # Errors
+    ///
+    /// UNAUTHENTICATED.
+    pub(crate) fn principal(&self) -> Result<Principal, Status> {
+        let is_own = self.role == Role::Client || self.is_local();
+        let name = if is_own { self.id.clone() } else { format!("{}:{}", self.role, self.id) };
+        name.parse().map_err(|_| Status::unauthenticated("the name in the certificate is too long"))
+    }
+
     /// Whether it is an agent, and then its name. Others speak for any.
     pub(crate) fn agent(&self) -> Option<&str> {
         (self.role == Role::Agent).then_some(self.id.as_str())
@@ -106,11 +122,7 @@ impl Caller {
         let number = u64::from(lease.work.attempt);
         let mut earlier = state.earlier_attempts(lease.work.job);
         match earlier.find(|(attempt, _)| *attempt == number) {
-            Some((_, attempt)) if self.agent().is_some() => {
-                let holder = attempt.agent.and_then(|agent| state.agent(agent));
-                let stale = || Status::from(ProposeError::Rejected(Rejection::LeaseStale));
-                self.speaks_for(&holder.ok_or_else(stale)?.definition.name)
-            }
+            Some((_, attempt)) if self.agent().is_some() => self.was_holder(state, attempt.agent),
             Some(_) | None => self.holds(state, lease),
         }
     }
@@ -119,19 +131,22 @@ impl Caller {
     ///
     /// # Errors
     ///
-    /// PERMISSION_DENIED where another agent held it, FAILED_PRECONDITION where it is not
-    /// known any more.
+    /// FAILED_PRECONDITION where it is not known any more, and where another agent held it: what
+    /// others run is nobody's business.
     pub(crate) fn holds(&self, state: &State, lease: Lease) -> Result<(), Status> {
         if self.agent().is_none() {
             return Ok(());
         }
-        let stale = || Status::from(ProposeError::Rejected(Rejection::LeaseStale));
-        let job = state.job(lease.work.job).ok_or_else(stale)?;
-        if job.attempts != lease.work.attempt {
-            return Err(stale());
+        let job = state.job(lease.work.job).filter(|job| job.attempts == lease.work.attempt);
+        self.was_holder(state, job.and_then(|job| job.agent))
+    }
+
+    fn was_holder(&self, state: &State, holder: Option<AgentId>) -> Result<(), Status> {
+        let own = self.agent().and_then(|name| state.agent_by_name(name));
+        match own.is_some_and(|agent| Some(agent.id) == holder) {
+            true => Ok(()),
+            false => Err(ProposeError::Rejected(Rejection::LeaseStale).into()),
         }
-        let holder = job.agent.and_then(|agent| state.agent(agent)).ok_or_else(stale)?;
-        self.speaks_for(&holder.definition.name)
     }
 }
 
@@ -162,20 +177,13 @@ pub(crate) fn coordinator<T>(request: &Request<T>) -> Result<Option<String>, Sta
     }
 }
 
-/// In whose name the request is made: that of a client is its own; of others, it says
-/// what they are, so that no client has it.
+/// In whose name the request is made.
 ///
 /// # Errors
 ///
 /// UNAUTHENTICATED.
 pub(crate) fn principal<T>(request: &Request<T>) -> Result<Principal, Status> {
-    let caller = caller(request)?;
-    let name = match (caller.role, caller.id.as_str()) {
-        (Role::Admin, LOCAL) => LOCAL.to_owned(),
-        (Role::Client, id) => id.to_owned(),
-        (role @ (Role::Admin | Role::Agent | Role::Coordinator), id) => format!("{role}:{id}"),
-    };
-    name.parse().map_err(|_| Status::unauthenticated("the name in the certificate is too long"))
+    caller(request)?.principal()
 }
 
 /// Names that nobody joins under, for they mean something else.

@@ -13,6 +13,7 @@ use steading_proto::v1::fleet_server::FleetServer;
 use steading_proto::v1::identities_server::IdentitiesServer;
 use steading_proto::v1::join_server::JoinServer;
 use steading_proto::v1::pipelines_server::PipelinesServer;
+use steading_proto::v1::projects_server::ProjectsServer;
 use steading_proto::v1::replication_server::ReplicationServer;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Server;
@@ -24,6 +25,7 @@ use crate::api::cluster::ClusterService;
 use crate::api::explain::Waits;
 use crate::api::operate::FleetService;
 use crate::api::pipelines::PipelinesService;
+use crate::api::projects::ProjectsService;
 use crate::auth::{Gate, LeaseHolders, Trust};
 use crate::backup::BackupsService;
 use crate::forward::{Forward, ForwardLayer};
@@ -164,6 +166,10 @@ impl Coordinator {
             .add_service(JoinServer::new(join).max_decoding_message_size(JOIN_BYTES_MAX))
             .add_service(IdentitiesServer::new(identities))
             .add_service(pipelines)
+            .add_service(ProjectsServer::new(ProjectsService {
+                replica: parts.replica.clone(),
+                documents: Arc::clone(&parts.documents),
+            }))
             .add_service(agents)
             .add_service(fleet)
             .add_service(backups)

@@ -93,6 +93,8 @@ ids! {
     /// Counts leases. The fencing token: a report under any other epoch than the
     /// current one is stale and changes nothing.
     Epoch = "epoch";
+    /// A project, and not the next one of its name.
+    ProjectId = "project";
     /// A member of the coordinator's Raft group. Minted when the disk is.
     ReplicaId = "replica";
 }

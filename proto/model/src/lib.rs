@@ -11,13 +11,15 @@ mod ids;
 pub mod limits;
 mod name;
 mod spiffe;
+mod tenancy;
 mod time;
 mod work;
 
 pub use digest::{Digest, DigestFunction, ParseDigestError};
-pub use ids::{AgentId, Epoch, Incarnation, JobId, ParseIdError, ReplicaId, RunId};
+pub use ids::{AgentId, Epoch, Incarnation, JobId, ParseIdError, ProjectId, ReplicaId, RunId};
 pub use name::{ParseNameError, Principal, ProjectName, RequestId};
 pub use spiffe::{ParseSpiffeError, Role, SpiffeId};
+pub use tenancy::{FOREIGN_PREFIX, Right, Trust, plain_label};
 pub use time::{Timestamp, duration_s};
 pub use work::{
     Conclusion, FailureClass, ParseConclusionError, Provisioning, Resources, Spot, StepCounts, Work,

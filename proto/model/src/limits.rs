@@ -200,6 +200,27 @@ pub const AUTHORITIES_MAX: usize = 64;
 /// Largest row of one CA, bytes: its certificate and the five above it.
 pub const AUTHORITY_BYTES_MAX: usize = 16 << 10;
 
+/// Longest name of a new project, bytes.
+pub const PROJECT_NAME_BYTES_MAX: usize = 64;
+
+/// Most repositories of a project, and most patterns of trusted refs.
+pub const PROJECT_PATTERNS_MAX: usize = 32;
+
+/// Jobs of a project that may wait, unless it has another limit.
+pub const QUEUED_JOBS_DEFAULT: u32 = 20_000;
+
+/// Largest secret or variable, bytes: GitHub's limit.
+pub const VALUE_BYTES_MAX: usize = 48 << 10;
+
+/// What its seal adds to a secret, bytes at most.
+pub const SEAL_BYTES: usize = 64;
+
+/// All secrets of a project, bytes: they fit into one offer.
+pub const SECRETS_BYTES_MAX: usize = 1 << 20;
+
+/// All variables of a project, bytes: GitHub's limit for a run.
+pub const VARIABLES_BYTES_MAX: usize = 256 << 10;
+
 /// The longest head of the text that has at most so many bytes: it ends between two characters.
 pub fn head(text: &str, bytes_max: usize) -> &str {
     let end = (0..=bytes_max.min(text.len())).rfind(|&end| text.is_char_boundary(end));

@@ -2,9 +2,12 @@
 
 use std::fmt;
 use std::str::FromStr;
+use std::sync::Arc;
 
 use crate::codec::{Decode, DecodeError, Encode, Reader};
-use crate::limits::NAME_BYTES_MAX;
+use crate::ids::ProjectId;
+use crate::limits::{NAME_BYTES_MAX, head};
+use crate::tenancy::Trust;
 
 /// Why a string is not a name. Always the sender's mistake.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -23,7 +26,7 @@ macro_rules! names {
     ($($(#[$doc:meta])* $name:ident = $what:literal;)*) => {$(
         $(#[$doc])*
         #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        pub struct $name(String);
+        pub struct $name(Arc<str>);
 
         impl $name {
             /// The name as it was given.
@@ -37,7 +40,7 @@ macro_rules! names {
 
             fn from_str(text: &str) -> Result<Self, ParseNameError> {
                 check_name($what, text)?;
-                Ok(Self(text.to_owned()))
+                Ok(Self(text.into()))
             }
         }
 
@@ -49,7 +52,7 @@ macro_rules! names {
 
         impl Encode for $name {
             fn encode(&self, out: &mut Vec<u8>) {
-                self.0.encode(out);
+                self.as_str().encode(out);
             }
         }
 
@@ -69,6 +72,31 @@ names! {
     /// Makes a client's mutation idempotent: the same id with the same body has
     /// one effect and one answer.
     RequestId = "request id";
+}
+
+impl ProjectName {
+    /// Names a scope of the cache, which stands where a project's name did: `@7`, or one below it
+    /// for a branch, of whose name letters and digits count.
+    pub fn scope(project: ProjectId, below: Option<(Trust, &str)>) -> Self {
+        let mut name = format!("@{}", project.counter());
+        if let Some((trust, branch)) = below {
+            name.push_str(&format!("/{trust}-"));
+            name.extend(head(branch, 64).chars().filter(char::is_ascii_alphanumeric));
+        }
+        Self(name.into())
+    }
+
+    /// Whether it begins as scopes do, and so is no name of a project.
+    pub fn is_scope(&self) -> bool {
+        self.0.starts_with('@')
+    }
+}
+
+impl Principal {
+    /// Who did what the farm does by itself. No certificate has this name.
+    pub fn farm() -> Self {
+        Self("farm:itself".into())
+    }
 }
 
 fn check_name(what: &'static str, text: &str) -> Result<(), ParseNameError> {

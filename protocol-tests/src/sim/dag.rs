@@ -162,6 +162,7 @@ pub(crate) fn new_run(number: u64, id: &str, priority: i32) -> NewRun {
         dialect: String::new(),
         priority,
         concurrency: some_group(&mut Dice::new(number ^ 1), 4),
+        tenancy: None,
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use steading_model::{Principal, Provisioning};
+use steading_model::{ProjectName, Provisioning};
 
 use super::room::Rooms;
 use crate::proposal::NewAgent;
@@ -17,19 +17,19 @@ pub struct Memory {
     pub(super) rooms: Rooms,
     /// How many there were.
     pub(super) turns: u64,
-    /// By client, which turn was its last one on agents that are alike.
-    pub(super) last: BTreeMap<Principal, BTreeMap<Alike, u64>>,
+    /// By project, which turn was its last one on agents that are alike.
+    pub(super) last: BTreeMap<ProjectName, BTreeMap<Alike, u64>>,
 }
 
 /// What agents of a class have in common: labels, kind of machine and pool.
 type Alike = (Vec<String>, Provisioning, String);
 
 impl Memory {
-    pub(super) fn had_turn(&mut self, client: &Principal, agent: &Agent) {
+    pub(super) fn had_turn(&mut self, project: &ProjectName, agent: &Agent) {
         self.turns += 1;
         let NewAgent { labels, provisioning, pool, .. } = &*agent.definition;
         let alike = (labels.clone(), *provisioning, pool.clone());
-        self.last.entry(client.clone()).or_default().insert(alike, self.turns);
+        self.last.entry(project.clone()).or_default().insert(alike, self.turns);
         if self.turns.is_multiple_of(TURNS_MAX) {
             let old = self.turns - TURNS_MAX;
             self.last.retain(|_, turns| {

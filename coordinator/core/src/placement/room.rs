@@ -13,9 +13,9 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use steading_model::{AgentId, Incarnation, JobId, Principal, Resources, Timestamp};
+use steading_model::{AgentId, Incarnation, JobId, ProjectName, Resources, Timestamp};
 
-use super::{Free, PASSED_BY_MS, Pass, admits, client_of, kind};
+use super::{Free, PASSED_BY_MS, Pass, admits, kind, project_of};
 use crate::index::Lane;
 use crate::proposal::{NewAgent, NewJob};
 use crate::rows::{Agent, Job, JobStatus};
@@ -121,7 +121,7 @@ impl<'a> Pass<'a> {
             }
         }
         for (agent, kept) in kept.iter().filter(|(_, kept)| kept.is_in_force(now)) {
-            let Some((job, lane, client)) = self.waiting(kept) else {
+            let Some((job, lane, project)) = self.waiting(kept) else {
                 let elsewhere = self
                     .state
                     .job(kept.job)
@@ -136,7 +136,7 @@ impl<'a> Pass<'a> {
                 Some((at, free))
                     if lane.resources.fits(free.room) && self.assignments.len() < self.max =>
                 {
-                    self.assign(job, (at, free), lane, client);
+                    self.assign(job, (at, free), lane, project);
                 }
                 Some(there) => self.keep(job, there),
                 // It is full, or away.
@@ -197,12 +197,12 @@ impl<'a> Pass<'a> {
     }
 
     /// The job, if it still waits and may start.
-    fn waiting(&self, kept: &Kept) -> Option<(&'a Job, &'a Lane, &'a Principal)> {
+    fn waiting(&self, kept: &Kept) -> Option<(&'a Job, &'a Lane, &'a ProjectName)> {
         let job = self.state.job(kept.job).filter(|job| job.is_queued() && !job.waits)?;
         self.state.run(job.run).filter(|run| run.is_started())?;
         let (lane, _) = self.state.index.queue.get_key_value(&Lane::of(job))?;
         let may_start = failures(job) == kept.failures && self.may_start(job, lane);
-        may_start.then_some((job, lane, client_of(self.state, job)?))
+        may_start.then_some((job, lane, project_of(self.state, job)?))
     }
 
     /// Since when the agent has the job.
@@ -243,12 +243,12 @@ impl<'a> Pass<'a> {
         self.claim(job, agent);
     }
 
-    /// For its client it counts as if the job ran there.
+    /// For its project it counts as if the job ran there.
     fn claim(&mut self, job: &Job, agent: AgentId) {
         self.claimed.insert(agent);
         let at = self.state.agent(agent).and_then(|agent| self.class_of(agent));
-        let client = client_of(self.state, job);
-        for line in client.and_then(|client| self.lines_of.get(client)).into_iter().flatten() {
+        let project = project_of(self.state, job);
+        for line in project.and_then(|project| self.lines_of.get(project)).into_iter().flatten() {
             let line = &mut self.lines[*line];
             line.kept += u32::from(at.is_some_and(|at| line.admits(at)));
         }

@@ -70,9 +70,17 @@ struct Needs<'a> {
 /// How many jobs could start if there were room.
 fn waiting(state: &State) -> BTreeMap<Needs<'_>, u32> {
     let mut waiting = BTreeMap::new();
-    for (Lane { labels, resources, provisioning, bounded }, clients) in &state.index.queue {
-        let mut jobs = clients.values().map(|places| places.len() as u32).sum::<u32>();
-        let first = clients.values().flatten().next().and_then(|place| state.job(place.job));
+    let mut slots_left: BTreeMap<_, _> = state.limited_slots().collect();
+    for (Lane { labels, resources, provisioning, bounded }, projects) in &state.index.queue {
+        let mut jobs = 0;
+        for (project, places) in projects {
+            let mut unlimited = u32::MAX;
+            let left = slots_left.get_mut(project).unwrap_or(&mut unlimited);
+            let may = (places.len() as u32).min(*left);
+            *left -= may;
+            jobs += may;
+        }
+        let first = projects.values().flatten().next().and_then(|place| state.job(place.job));
         if let (Some(bounded), Some(job)) = (bounded, first) {
             let leased = state.matrices.get(bounded).map_or(0, |matrix| matrix.leased);
             jobs = jobs.min(job.definition.max_parallel.saturating_sub(leased));

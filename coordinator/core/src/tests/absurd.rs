@@ -264,6 +264,7 @@ pub(super) fn absurd(state: &State, dice: &mut Dice) -> Proposal {
                 dialect: dice.text(),
                 priority: i32::MAX,
                 concurrency: dice.concurrency(),
+                tenancy: None,
             },
             jobs: dice.new_jobs(),
             sealed: dice.flag(),

@@ -430,6 +430,7 @@ fn new_run(a: u8, b: u8) -> NewRun {
             cancel_in_progress: b / 32 == 1,
             queue_all: b / 32 == 2,
         }),
+        tenancy: None,
     }
 }
 

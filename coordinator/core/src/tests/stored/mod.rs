@@ -9,11 +9,11 @@ use std::fmt::Debug;
 use steading_model::codec::{Decode, DecodeError, Encode, Reader, record};
 use steading_model::{
     AgentId, Conclusion, Digest, Epoch, FailureClass, Incarnation, JobId, Principal, ProjectName,
-    Provisioning, RequestId, Role, RunId, Spot, Timestamp, Work,
+    Provisioning, RequestId, Right, Role, RunId, Spot, Timestamp, Trust, Work,
 };
 
 use crate::table::{Row, image_key};
-use crate::{ImageError, Lease, Member, Resolution, State};
+use crate::{ImageError, Lease, Member, Resolution, State, ValueKind};
 use corpus::{Corpus, Fill};
 
 #[test]
@@ -104,6 +104,9 @@ fn names(corpus: &mut Corpus) {
         ],
     );
     corpus.check_variants("Provisioning", &[|_| Provisioning::OnDemand, |_| Provisioning::Spot]);
+    corpus.check_variants("Right", &[|_| Right::Read, |_| Right::Run, |_| Right::Manage]);
+    corpus.check_variants("Trust", &[|_| Trust::Foreign, |_| Trust::Own, |_| Trust::Trusted]);
+    corpus.check_variants("ValueKind", &[|_| ValueKind::Secret, |_| ValueKind::Variable]);
     corpus.check_variants("Spot", &[|_| Spot::Prefer, |_| Spot::Only, |_| Spot::Never]);
     corpus.check_variants(
         "Role",

@@ -1,16 +1,19 @@
 use std::collections::BTreeMap;
 
-use steading_model::{Conclusion, FailureClass, Provisioning, Resources, Role, Spot, StepCounts};
+use steading_model::{
+    Conclusion, FailureClass, ProjectId, Provisioning, Resources, Right, Role, Spot, StepCounts,
+    Trust,
+};
 
 use super::corpus::{Corpus, Fill};
 use super::{agent, digest, incarnation, job, lease, principal, project, request, run};
 use crate::{
-    Assignment, Concurrency, NewAgent, NewJob, NewRun, NewToken, Outcome, Proposal, Request,
-    Resolution,
+    Assignment, Concurrency, NewAgent, NewJob, NewRun, NewToken, NewValue, Outcome, ProjectChange,
+    ProjectKey, Proposal, Request, Resolution, Rights, Tenancy, ValueKind,
 };
 
 pub(super) fn check(corpus: &mut Corpus) {
-    let all = [RUNS, WORK, FLEET, GROUP, IDENTITIES].concat();
+    let all = [RUNS, WORK, FLEET, GROUP, IDENTITIES, PROJECTS].concat();
     corpus.check_variants("Proposal", &all);
 }
 
@@ -126,6 +129,47 @@ const IDENTITIES: &[fn(&mut Fill) -> Proposal] = &[
     |f| Proposal::Allow { subject: f.text() },
 ];
 
+const PROJECTS: &[fn(&mut Fill) -> Proposal] = &[
+    |f| Proposal::OpenProject { name: project(f) },
+    |f| {
+        let [lists, forks, off, limits] = f.flags();
+        let change = ProjectChange {
+            repositories: lists.then(|| vec![f.text()]),
+            trusted_refs: lists.then(|| vec![f.text()]),
+            forks_off: forks.then_some(off),
+            slots: limits.then(|| f.small()),
+            queued: limits.then(|| f.small()),
+            requests: limits.then(|| f.small()),
+            kept: limits.then(|| f.small()),
+        };
+        Proposal::ChangeProject { project: project_key(f), change }
+    },
+    |f| Proposal::RemoveProject { project: project_key(f) },
+    |f| {
+        let [one, vouch, gives] = f.flags();
+        Proposal::SetGrant {
+            client: f.text(),
+            project: one.then(|| project_key(f)),
+            rights: gives.then_some(Rights { right: Right::Run, vouch }),
+            by: principal(f),
+        }
+    },
+    |f| {
+        let [_, _, sets] = f.flags();
+        let (project, kind, name) = (project_key(f), ValueKind::Variable, f.text());
+        Proposal::SetValue { project, kind, name, value: sets.then(|| new_value(f)) }
+    },
+];
+
+fn project_key(f: &mut Fill) -> ProjectKey {
+    ProjectKey { id: ProjectId::from_counter(f.n()), name: project(f) }
+}
+
+pub(super) fn new_value(f: &mut Fill) -> NewValue {
+    let [trusted_only] = f.flags();
+    NewValue { bytes: vec![f.n() as u8, f.n() as u8], trusted_only, by: principal(f) }
+}
+
 fn a_request(f: &mut Fill) -> Request {
     Request { project: project(f), principal: principal(f), id: request(f), body: digest(f) }
 }
@@ -140,6 +184,11 @@ pub(super) fn new_run(f: &mut Fill) -> NewRun {
         dialect: f.text(),
         priority: -(f.small() as i32),
         concurrency: alone.then(|| concurrency(f)),
+        tenancy: f.since(6, |f| {
+            let [_, vouched, known] = f.flags();
+            let (project, trust) = (ProjectId::from_counter(f.n()), Trust::Trusted);
+            known.then(|| Tenancy { project, trust, vouched, branch: f.text() })
+        }),
     }
 }
 

@@ -1,10 +1,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use steading_model::{Conclusion, FailureClass};
+use steading_model::{Conclusion, FailureClass, ProjectId, Right};
 
 use super::corpus::{Corpus, Fill};
-use super::proposals::{counts, new_agent, new_job, new_run, new_token, outcome};
+use super::proposals::{counts, new_agent, new_job, new_run, new_token, new_value, outcome};
 use super::{
     agent, check_row, digest, epoch, incarnation, job, lease, principal, project, request, run,
     time,
@@ -12,8 +12,9 @@ use super::{
 use crate::rows::{Answered, Usage};
 use crate::state::{Counters, Meta};
 use crate::{
-    Agent, Artifact, Authority, Cancel, Claim, Denial, Drain, EndedAttempt, Enrolled, Group, Job,
-    JobCounts, JobStatus, Matrix, Member, Replica, Run, StaleResults, Token, Waiter,
+    Agent, Artifact, Authority, Cancel, Claim, Denial, Drain, EndedAttempt, Enrolled, Grant, Group,
+    Job, JobCounts, JobStatus, Limits, Matrix, Member, Project, Replica, Rights, Run, StaleResults,
+    Token, Value, ValueKind, Waiter,
 };
 
 pub(super) fn check(corpus: &mut Corpus) {
@@ -95,6 +96,42 @@ pub(super) fn check(corpus: &mut Corpus) {
         at: time(f),
     });
     check_members(corpus);
+    check_projects(corpus);
+}
+
+fn check_projects(corpus: &mut Corpus) {
+    check_row(corpus, project, |f| {
+        let [forks_off, configured, removed] = f.flags();
+        Project {
+            id: ProjectId::from_counter(f.n()),
+            name: project(f),
+            repositories: vec![f.text()],
+            trusted_refs: vec![f.text()],
+            forks_off,
+            limits: Limits {
+                slots: f.small(),
+                queued: f.small(),
+                requests: f.small(),
+                kept: f.small(),
+            },
+            created: time(f),
+            configured,
+            removed,
+        }
+    });
+    check_row(
+        corpus,
+        |f| (f.text(), f.text()),
+        |f| {
+            let [vouch] = f.flags();
+            Grant { rights: Rights { right: Right::Manage, vouch }, by: principal(f), at: time(f) }
+        },
+    );
+    check_row(
+        corpus,
+        |f| (ProjectId::from_counter(f.n()), ValueKind::Variable, f.text()),
+        |f| Value { definition: new_value(f), at: time(f) },
+    );
 }
 
 fn check_members(corpus: &mut Corpus) {
@@ -130,8 +167,14 @@ fn check_members(corpus: &mut Corpus) {
 }
 
 fn meta(f: &mut Fill) -> Meta {
-    let counters =
-        Counters { run: run(f), job: job(f), agent: agent(f), epoch: epoch(f), replica: f.n() };
+    let counters = Counters {
+        run: run(f),
+        job: job(f),
+        agent: agent(f),
+        epoch: epoch(f),
+        replica: f.n(),
+        project: f.since(6, Fill::n),
+    };
     Meta {
         applied: f.n(),
         version: f.n(),

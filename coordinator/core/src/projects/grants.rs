@@ -1,0 +1,83 @@
+//! Who may do what. Admins need no grant, and agents have what their leases give them.
+
+use std::sync::Arc;
+
+use steading_model::{Principal, ProjectName, Right, Role, SpiffeId};
+
+use crate::effect::Rejection;
+use crate::level::LEVEL_THIRD;
+use crate::limits::{GRANTS_MAX, GRANTS_PER_PROJECT_MAX, one_more};
+use crate::state::{State, Turn};
+use crate::tenancy::{ANY, Grant, GrantKey, ProjectKey, Rights};
+
+impl State {
+    /// What all grants together give a client in the project of this name, which need not exist.
+    /// Either may be [`ANY`]: what everybody has, or what one has everywhere.
+    pub fn rights(&self, client: &str, project: &str) -> Option<Rights> {
+        if !self.is_at(LEVEL_THIRD) {
+            return Some(Rights { right: Right::Run, vouch: false });
+        }
+        let keys = [(client, project), (client, ANY), (ANY, project), (ANY, ANY)];
+        let grants = keys.into_iter().filter_map(|(who, of)| self.grant_of(who, of));
+        grants.map(|grant| grant.rights).reduce(|one, other| Rights {
+            right: one.right.max(other.right),
+            vouch: one.vouch || other.vouch,
+        })
+    }
+
+    /// The one row for these two.
+    pub fn grant_of(&self, client: &str, project: &str) -> Option<&Grant> {
+        self.grants.get(&(client.to_owned(), project.to_owned())).map(Arc::as_ref)
+    }
+
+    /// By principal, then by project.
+    pub fn grants(&self) -> impl Iterator<Item = (&GrantKey, &Grant)> {
+        self.grants.iter().map(|(key, grant)| (key, grant.as_ref()))
+    }
+
+    /// Whether a grant names this client: then the name is not free, whatever became of its key.
+    pub fn has_grant(&self, client: &str) -> bool {
+        let mut from = self.grants.range((client.to_owned(), String::new())..);
+        from.next().is_some_and(|((who, _), _)| who == client)
+    }
+
+    /// `project`: none for all of them. `rights`: none takes the grant away.
+    pub(crate) fn set_grant(
+        &mut self,
+        turn: &Turn,
+        (client, project): (String, Option<&ProjectKey>),
+        rights: Option<Rights>,
+        by: Principal,
+    ) -> Result<(), Rejection> {
+        self.check_level(LEVEL_THIRD)?;
+        if client != ANY && SpiffeId::new("cluster", Role::Client, &client).is_err() {
+            return Err(Rejection::MemberName);
+        }
+        if rights.is_some_and(|it| it.vouch && (client == ANY || it.right < Right::Run)) {
+            return Err(Rejection::Vouch);
+        }
+        project.map(|key| self.configure(key)).transpose()?;
+        let key = (client, project.map_or(ANY, |key| key.name.as_str()).to_owned());
+        if rights.is_some() && self.grants.get(&key).is_none() {
+            one_more("grants", self.grants.len(), GRANTS_MAX)?;
+            let there = self.grants().filter(|((_, of), _)| *of == key.1).count();
+            one_more("grants of a project", there, GRANTS_PER_PROJECT_MAX)?;
+        }
+        self.grants.set(&key, rights.map(|rights| Arc::new(Grant { rights, by, at: turn.now })));
+        Ok(())
+    }
+
+    /// The first row: a farm of one team never hears of projects.
+    pub(super) fn let_everybody_run(&mut self, turn: &Turn) {
+        let rights = Rights { right: Right::Run, vouch: false };
+        let grant = Grant { rights, by: Principal::farm(), at: turn.now };
+        self.grants.set(&(ANY.to_owned(), ANY.to_owned()), Some(Arc::new(grant)));
+    }
+
+    pub(super) fn forget_grants(&mut self, project: &ProjectName) {
+        let its = self.grants().filter(|((_, of), _)| of == project.as_str());
+        for key in its.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+            self.grants.set(&key, None);
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! Projects: made, changed, removed; who may do what in them (`grants`), their secrets and variables
+//! (`values`), and how much of the farm each may have (`load`).
+//!
+//! All of it is of the third feature level. Before that a project is a name that runs have, and
+//! everybody may run everything; so it stays when the level is raised, until somebody closes the farm.
+
+mod grants;
+mod load;
+mod values;
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use steading_model::limits::{NAME_BYTES_MAX, PROJECT_NAME_BYTES_MAX, PROJECT_PATTERNS_MAX};
+use steading_model::{ProjectId, ProjectName, RunId, Timestamp, Trust};
+
+use crate::effect::Rejection;
+use crate::level::LEVEL_THIRD;
+use crate::limits::{PROJECTS_MAX, at_most, one_more};
+use crate::proposal::NewRun;
+use crate::state::{State, Turn};
+use crate::tenancy::{Limits, Project, ProjectChange, ProjectKey};
+
+/// What a new project trusts: a repository's default branch is one of them, mostly.
+const TRUSTED_REFS_DEFAULT: [&str; 2] = ["refs/heads/main", "refs/heads/master"];
+
+impl State {
+    /// The project of this name, unless it is being removed.
+    pub fn project(&self, name: &ProjectName) -> Option<&Project> {
+        self.projects.get(name).map(Arc::as_ref).filter(|project| !project.removed)
+    }
+
+    /// By name, those that are being removed with them.
+    pub fn projects(&self) -> impl Iterator<Item = &Project> {
+        self.projects.iter().map(|(_, project)| project.as_ref())
+    }
+
+    /// The level has come: each name that a run has is a project, and everybody keeps their rights.
+    pub(crate) fn begin_projects(&mut self, turn: &Turn) {
+        let names: BTreeSet<ProjectName> = self.index.loads.keys().cloned().collect();
+        for name in names.into_iter().filter(|name| !name.is_scope()) {
+            self.make_project(turn, name);
+        }
+        self.let_everybody_run(turn);
+    }
+
+    /// Makes the project where there is none.
+    pub(crate) fn open_project(&mut self, turn: &Turn, name: ProjectName) -> Result<(), Rejection> {
+        self.check_level(LEVEL_THIRD)?;
+        match self.projects.get(&name) {
+            Some(project) if project.removed => return Err(Rejection::ProjectRemoved),
+            Some(_) => return Ok(()),
+            None if !is_name_of_a_new_project(name.as_str()) => return Err(Rejection::ProjectName),
+            None => (),
+        }
+        if self.projects.len() >= PROJECTS_MAX {
+            let unused = |it: &&Project| !it.configured && self.load(&it.name).runs == 0;
+            match self.projects().filter(unused).min_by_key(|it| it.id).map(|it| it.name.clone()) {
+                Some(oldest) => self.set_project(&oldest, None),
+                None => one_more("projects", self.projects.len(), PROJECTS_MAX)?,
+            }
+        }
+        self.make_project(turn, name);
+        Ok(())
+    }
+
+    pub(crate) fn change_project(
+        &mut self,
+        turn: &mut Turn,
+        key: &ProjectKey,
+        change: ProjectChange,
+    ) -> Result<(), Rejection> {
+        let mut row = self.configure(key)?;
+        let ProjectChange { repositories, trusted_refs, forks_off, slots, queued, requests, kept } =
+            change;
+        for list in repositories.iter().chain(&trusted_refs) {
+            at_most("number of repositories or refs", list.len(), PROJECT_PATTERNS_MAX)?;
+            let longest = list.iter().map(String::len).max().unwrap_or(0);
+            at_most("size of a repository's name or a ref", longest, NAME_BYTES_MAX)?;
+        }
+        for repository in repositories.iter().flatten() {
+            let has =
+                |other: &&Project| other.id != key.id && other.repositories.contains(repository);
+            if let Some(other) = self.projects().find(has) {
+                let (repository, project) = (repository.clone(), other.name.clone());
+                return Err(Rejection::RepositoryTaken { repository, project });
+            }
+        }
+        row.repositories = repositories.unwrap_or(row.repositories);
+        row.trusted_refs = trusted_refs.unwrap_or(row.trusted_refs);
+        row.forks_off = forks_off.unwrap_or(row.forks_off);
+        row.limits = Limits {
+            slots: slots.unwrap_or(row.limits.slots),
+            queued: queued.unwrap_or(row.limits.queued),
+            requests: requests.unwrap_or(row.limits.requests),
+            kept: kept.unwrap_or(row.limits.kept),
+        };
+        self.set_project(&key.name, Some(row));
+        turn.dispatch = true;
+        Ok(())
+    }
+
+    /// Rights, secrets and variables go at once, runs are cancelled. The name is free when the last
+    /// of them is retired: nobody inherits runs with it.
+    pub(crate) fn remove_project(
+        &mut self,
+        turn: &mut Turn,
+        key: &ProjectKey,
+    ) -> Result<(), Rejection> {
+        let row = Project { removed: true, repositories: Vec::new(), ..self.configure(key)? };
+        self.set_project(&key.name, Some(row));
+        self.forget_grants(&key.name);
+        self.forget_values(key.id);
+        let its = self.open_runs().filter(|run| run.definition.request.project == key.name);
+        let runs: Vec<RunId> = its.filter(|run| run.cancel.is_none()).map(|run| run.id).collect();
+        for run in runs {
+            self.cancel_open_run(turn, run, None, "its project was removed");
+        }
+        self.forget_if_removed(&key.name);
+        Ok(())
+    }
+
+    /// A run of the project is gone.
+    pub(crate) fn forget_if_removed(&mut self, name: &ProjectName) {
+        if self.is_removed(name) && self.load(name).runs == 0 {
+            self.set_project(name, None);
+        }
+    }
+
+    /// Whether the run may begin in its project.
+    pub(crate) fn check_tenancy(&mut self, turn: &Turn, run: &NewRun) -> Result<(), Rejection> {
+        let name = &run.request.project;
+        let Some(tenancy) = &run.tenancy else {
+            // Proposed before the level was raised, and applied after.
+            let is_late = self.is_at(LEVEL_THIRD);
+            return if is_late { self.open_project(turn, name.clone()) } else { Ok(()) };
+        };
+        let project = self.known(&ProjectKey { id: tenancy.project, name: name.clone() })?;
+        match tenancy.trust {
+            Trust::Foreign if project.forks_off => Err(Rejection::ForksOff),
+            Trust::Foreign | Trust::Own | Trust::Trusted => Ok(()),
+        }
+    }
+
+    pub(crate) fn is_removed(&self, name: &ProjectName) -> bool {
+        self.projects.get(name).is_some_and(|project| project.removed)
+    }
+
+    fn known(&self, key: &ProjectKey) -> Result<&Project, Rejection> {
+        self.check_level(LEVEL_THIRD)?;
+        self.project(&key.name).filter(|it| it.id == key.id).ok_or(Rejection::ProjectUnknown)
+    }
+
+    /// The project, of which somebody sets something.
+    fn configure(&mut self, key: &ProjectKey) -> Result<Project, Rejection> {
+        let row = Project { configured: true, ..self.known(key)?.clone() };
+        self.set_project(&key.name, Some(row.clone()));
+        Ok(row)
+    }
+
+    fn make_project(&mut self, Turn { now, .. }: &Turn, name: ProjectName) {
+        self.meta.counters.project += 1;
+        let row = new_project(ProjectId::from_counter(self.meta.counters.project), &name, *now);
+        self.set_project(&name, Some(row));
+    }
+
+    fn set_project(&mut self, name: &ProjectName, row: Option<Project>) {
+        let new = row.map(Arc::new);
+        self.projects.set(name, new.clone());
+        self.index.project(name, new.as_deref());
+    }
+}
+
+fn new_project(id: ProjectId, name: &ProjectName, created: Timestamp) -> Project {
+    Project {
+        id,
+        name: name.clone(),
+        repositories: Vec::new(),
+        trusted_refs: TRUSTED_REFS_DEFAULT.map(str::to_owned).into(),
+        forks_off: false,
+        limits: Limits::default(),
+        created,
+        configured: false,
+        removed: false,
+    }
+}
+
+fn is_name_of_a_new_project(name: &str) -> bool {
+    let allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'_' | b'-');
+    name.len() <= PROJECT_NAME_BYTES_MAX && name.bytes().all(allowed) && !matches!(name, "." | "..")
+}

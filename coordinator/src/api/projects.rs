@@ -1,0 +1,344 @@
+//! The `Projects` service.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use steading_core::{ANY, NewValue, Project, ProjectChange, Proposal, Rights, State, ValueKind};
+use steading_model::limits::VALUE_BYTES_MAX;
+use steading_model::{ProjectName, Right, Role};
+use steading_proto::v1;
+use steading_proto::v1::projects_server::Projects;
+use tonic::{Request, Response, Status};
+
+use crate::access::{self, Permit};
+use crate::auth::{self, Caller};
+use crate::documents::Documents;
+use crate::replica::{ProposeError, Replica};
+use crate::submission::is_entry_name;
+
+/// Projects on a page: each may have 13 KiB.
+const PAGE_SIZE: usize = 200;
+/// Most losses that are told.
+const LOSSES_MAX: usize = 1_000;
+
+/// What admins and those who manage projects ask for.
+#[derive(Clone, Debug)]
+pub(crate) struct ProjectsService {
+    pub(crate) replica: Replica,
+    pub(crate) documents: Arc<Documents>,
+}
+
+#[tonic::async_trait]
+impl Projects for ProjectsService {
+    async fn open_project(
+        &self,
+        request: Request<v1::OpenProjectRequest>,
+    ) -> Result<Response<v1::Project>, Status> {
+        let (caller, _) = self.current(&request).await?;
+        let permit = access::open(&self.replica, &caller, &name(&request.get_ref().name)?).await?;
+        Ok(Response::new(project(&self.replica.view(), permit.project()?, permit.rights())))
+    }
+
+    async fn list_projects(
+        &self,
+        request: Request<v1::ListProjectsRequest>,
+    ) -> Result<Response<v1::ListProjectsResponse>, Status> {
+        let (caller, state) = self.current(&request).await?;
+        let v1::ListProjectsRequest { name: one, page_token } = request.into_inner();
+        if !one.is_empty() {
+            let permit = access::permit(&state, &caller, &name(&one)?, Right::Read)?;
+            let projects = vec![project(&state, permit.project()?, permit.rights())];
+            return Ok(Response::new(v1::ListProjectsResponse { projects, ..Default::default() }));
+        }
+        let rows = state.projects().filter(|it| it.name.as_str() > page_token.as_str());
+        let rows = rows.filter(|it| !it.removed || caller.role == Role::Admin);
+        let seen = rows.filter_map(|it| {
+            Some(project(&state, it, access::rights(&state, &caller, it.name.as_str())?))
+        });
+        let projects: Vec<v1::Project> = seen.take(PAGE_SIZE).collect();
+        let last = projects.get(PAGE_SIZE - 1).map(|it| it.name.clone());
+        Ok(Response::new(v1::ListProjectsResponse {
+            projects,
+            next_page_token: last.unwrap_or_default(),
+        }))
+    }
+
+    async fn change_project(
+        &self,
+        request: Request<v1::ChangeProjectRequest>,
+    ) -> Result<Response<v1::Project>, Status> {
+        let (caller, state) = self.current(&request).await?;
+        let request = request.into_inner();
+        let permit = access::permit(&state, &caller, &name(&request.name)?, Right::Manage)?;
+        let change = change(request)?;
+        let ProjectChange { trusted_refs, forks_off, .. } = change.clone();
+        if change != (ProjectChange { trusted_refs, forks_off, ..Default::default() })
+            && caller.role != Role::Admin
+        {
+            return Err(Status::permission_denied(
+                "a project's repositories and limits concern the others: an admin sets them",
+            ));
+        }
+        tracing::info!(%caller, project = %permit.name(), ?change, "project.change");
+        let key = permit.project()?.key();
+        self.replica.propose(Proposal::ChangeProject { project: key, change }).await?;
+        let state = self.replica.view();
+        let row = state.project(permit.name()).unwrap_or(permit.project()?);
+        Ok(Response::new(project(&state, row, permit.rights())))
+    }
+
+    async fn remove_project(
+        &self,
+        request: Request<v1::RemoveProjectRequest>,
+    ) -> Result<Response<v1::RemoveProjectResponse>, Status> {
+        let (caller, state) = self.current(&request).await?;
+        let permit =
+            access::permit(&state, &caller, &name(&request.get_ref().name)?, Right::Manage)?;
+        tracing::info!(%caller, project = %permit.name(), "project.remove");
+        self.replica.propose(Proposal::RemoveProject { project: permit.project()?.key() }).await?;
+        Ok(Response::new(v1::RemoveProjectResponse {}))
+    }
+
+    async fn list_grants(
+        &self,
+        request: Request<v1::ListGrantsRequest>,
+    ) -> Result<Response<v1::ListGrantsResponse>, Status> {
+        let (caller, state) = self.current(&request).await?;
+        let one = request.into_inner().project;
+        if !matches!(one.as_str(), "" | ANY) {
+            access::permit(&state, &caller, &name(&one)?, Right::Read)?;
+        }
+        let wanted =
+            state.grants().filter(|((_, of), _)| one.is_empty() || *of == one || of == ANY);
+        let seen = wanted.filter(|((client, of), _)| {
+            client == ANY || *client == caller.id || manages(&state, &caller, of)
+        });
+        let grants = seen.map(|((client, project), grant)| v1::Grant {
+            client: client.clone(),
+            project: project.clone(),
+            right: v1::Right::from(grant.rights.right).into(),
+            vouch: grant.rights.vouch,
+            by: grant.by.to_string(),
+            at_ms: grant.at.as_ms(),
+        });
+        Ok(Response::new(v1::ListGrantsResponse { grants: grants.collect() }))
+    }
+
+    async fn set_grant(
+        &self,
+        request: Request<v1::SetGrantRequest>,
+    ) -> Result<Response<v1::SetGrantResponse>, Status> {
+        let (caller, state) = self.current(&request).await?;
+        let request = request.into_inner();
+        let rights = request.right().to_model().map(|right| Rights { right, vouch: request.vouch });
+        if rights.is_none() && request.right != 0 {
+            return Err(Status::invalid_argument("`right` is none that this version knows"));
+        }
+        let v1::SetGrantRequest { client, project: of, dry_run, .. } = request;
+        let project = match of.as_str() {
+            ANY if manages(&state, &caller, ANY) => None,
+            ANY => return Err(Status::permission_denied("grants for all projects are an admin's")),
+            one => {
+                Some(access::permit(&state, &caller, &name(one)?, Right::Manage)?.project()?.key())
+            }
+        };
+        let existed = state.grant_of(&client, &of).is_some();
+        let name_is_new = client != ANY
+            && !auth::is_reserved(&client)
+            && state.member(Role::Client, &client).is_none();
+        let by = caller.principal()?;
+        let proposal = Proposal::SetGrant { client: client.clone(), project, rights, by };
+        let mut after = State::clone(&state);
+        after.apply(state.now(), proposal.clone()).map_err(ProposeError::Rejected)?;
+        let losses = losses(&state, &after, &of);
+        if !dry_run {
+            tracing::info!(%caller, client, project = of, ?rights, "grant.set");
+            self.replica.propose(proposal).await?;
+        }
+        Ok(Response::new(v1::SetGrantResponse { losses, existed, name_is_new }))
+    }
+
+    async fn list_values(
+        &self,
+        request: Request<v1::ListValuesRequest>,
+    ) -> Result<Response<v1::ListValuesResponse>, Status> {
+        let (caller, state) = self.current(&request).await?;
+        let request = request.into_inner();
+        let permit = access::permit(&state, &caller, &name(&request.project)?, Right::Run)?;
+        let kind = kind(request.kind())?;
+        let values = state.values(permit.project()?.id, kind).map(|(name, value)| v1::ValueInfo {
+            name: name.to_owned(),
+            value: match kind {
+                ValueKind::Secret => String::new(),
+                ValueKind::Variable => String::from_utf8_lossy(&value.definition.bytes).into(),
+            },
+            trusted_only: value.definition.trusted_only,
+            by: value.definition.by.to_string(),
+            at_ms: value.at.as_ms(),
+        });
+        Ok(Response::new(v1::ListValuesResponse { values: values.collect() }))
+    }
+
+    async fn set_value(
+        &self,
+        request: Request<v1::SetValueRequest>,
+    ) -> Result<Response<v1::SetValueResponse>, Status> {
+        let (caller, state) = self.current(&request).await?;
+        let request = request.into_inner();
+        let (of, kind) = (name(&request.project)?, kind(request.kind())?);
+        if request.value.is_some() && manages(&state, &caller, ANY) {
+            // The first secret may come before the first run.
+            access::open(&self.replica, &caller, &of).await?;
+        }
+        let state = self.replica.view();
+        let permit = access::permit(&state, &caller, &of, Right::Manage)?;
+        let (project, name) = (permit.project()?.key(), request.name.to_ascii_uppercase());
+        let before = state.values(project.id, kind).find(|(known, _)| *known == name);
+        // Who replaces a value does not open it to more runs by forgetting an option.
+        let was_trusted_only = before.is_some_and(|(_, it)| it.definition.trusted_only);
+        let trusted_only = request.trusted_only.unwrap_or(was_trusted_only);
+        let value = request.value.map(|text| self.value(&permit, kind, &name, text, trusted_only));
+        let value = value.transpose()?;
+        tracing::info!(%caller, project = %of, ?kind, name, removed = value.is_none(), "value.set");
+        self.replica.propose(Proposal::SetValue { project, kind, name, value }).await?;
+        let open_to_all = state.rights(ANY, of.as_str()).is_some_and(|it| it.right >= Right::Run);
+        let existed = before.is_some();
+        Ok(Response::new(v1::SetValueResponse { existed, open_to_all, trusted_only }))
+    }
+}
+
+impl ProjectsService {
+    /// Who asks, and the state with everything that was acknowledged before.
+    async fn current<T>(&self, request: &Request<T>) -> Result<(Caller, Arc<State>), Status> {
+        let caller = auth::caller(request)?;
+        self.replica.read_barrier().await?;
+        let state = access::settled(&self.replica).await;
+        match access::has_projects(&state) {
+            true => Ok((caller, state)),
+            false => Err(access::upgrade_first()),
+        }
+    }
+
+    fn value(
+        &self,
+        permit: &Permit,
+        kind: ValueKind,
+        name: &str,
+        text: String,
+        trusted_only: bool,
+    ) -> Result<NewValue, Status> {
+        let wrong = match kind {
+            _ if !is_entry_name(name) => "a name has letters, digits and `_`, and no digit first",
+            _ if text.len() > VALUE_BYTES_MAX => "a value has 48 KiB at most",
+            _ if text.contains('\0') => {
+                "no environment holds a NUL byte: encode it, as by `base64`"
+            }
+            ValueKind::Secret if text.is_empty() => {
+                "the secret is empty: give its value, or remove it"
+            }
+            ValueKind::Variable if trusted_only => "only secrets can be for trusted runs alone",
+            ValueKind::Secret | ValueKind::Variable => "",
+        };
+        if !wrong.is_empty() {
+            return Err(Status::invalid_argument(wrong));
+        }
+        let bytes = match kind {
+            ValueKind::Variable => text.into_bytes(),
+            ValueKind::Secret => {
+                let sealed = self.documents.sealer().seal_value(permit.project()?.id, name, &text);
+                sealed.map_err(|error| Status::internal(error.to_string()))?
+            }
+        };
+        Ok(NewValue { bytes, trusted_only, by: permit.principal()? })
+    }
+}
+
+fn manages(state: &State, caller: &Caller, project: &str) -> bool {
+    access::rights(state, caller, project).is_some_and(|it| it.right == Right::Manage)
+}
+
+/// Who can no longer do in `of`, which may be all projects, what they did.
+fn losses(before: &State, after: &State, of: &str) -> Vec<v1::Grant> {
+    let right = |state: &State, who, project| state.rights(who, project).map(|it| it.right);
+    let runs = before.runs_newest_first().map(|run| &run.definition.request);
+    let ran = runs.map(|request| (request.principal.as_str(), request.project.as_str()));
+    let ran = ran.filter(|(who, project)| {
+        (of == ANY || of == *project) && !who.contains(':') && !auth::is_reserved(who)
+    });
+    let ran: BTreeSet<(&str, &str)> = ran.collect();
+    let stopped = ran.iter().copied().filter(|(who, project)| {
+        right(before, who, project) >= Some(Right::Run)
+            && right(after, who, project) < Some(Right::Run)
+    });
+    let has_run = |who: &str| ran.range((who, "")..).next().is_some_and(|(other, _)| *other == who);
+    let shut_out = before.clients().filter(|who| {
+        let had = right(before, who, of).is_some() && right(after, who, of).is_none();
+        of == ANY && had && !after.has_grant(who) && !has_run(who)
+    });
+    let all = stopped.chain(shut_out.map(|who| (who, ANY))).take(LOSSES_MAX);
+    let loss = |(who, project): (&str, &str)| v1::Grant {
+        client: who.to_owned(),
+        project: project.to_owned(),
+        right: after.rights(who, project).map_or(0, |it| v1::Right::from(it.right).into()),
+        ..Default::default()
+    };
+    all.map(loss).collect()
+}
+
+fn change(request: v1::ChangeProjectRequest) -> Result<ProjectChange, Status> {
+    let mut repositories = request.repositories.map(|list| list.items);
+    for repository in repositories.iter_mut().flatten() {
+        let allowed = |c: char| c.is_ascii_alphanumeric() || "-_./".contains(c);
+        let is_whole = repository.contains('/') && !repository.split('/').any(str::is_empty);
+        if !is_whole || !repository.chars().all(allowed) {
+            return Err(Status::invalid_argument("a repository is named `OWNER/NAME`"));
+        }
+        repository.make_ascii_lowercase();
+    }
+    let trusted_refs = request.trusted_refs.map(|list| list.items);
+    let is_full = |it: &String| it.starts_with("refs/heads/") || it.starts_with("refs/tags/");
+    if !trusted_refs.iter().flatten().all(is_full) {
+        return Err(Status::invalid_argument(
+            "a trusted ref begins with `refs/heads/` or `refs/tags/`",
+        ));
+    }
+    let v1::ProjectLimits { slots, queued, requests, kept } = request.limits.unwrap_or_default();
+    let forks_off = request.forks_off;
+    Ok(ProjectChange { repositories, trusted_refs, forks_off, slots, queued, requests, kept })
+}
+
+fn project(state: &State, row: &Project, rights: Rights) -> v1::Project {
+    let (load, limits) = (state.load(&row.name), row.limits);
+    v1::Project {
+        name: row.name.to_string(),
+        number: row.id.counter(),
+        repositories: row.repositories.clone(),
+        trusted_refs: row.trusted_refs.clone(),
+        forks_off: row.forks_off,
+        limits: Some(v1::ProjectLimits {
+            slots: Some(limits.slots),
+            queued: Some(limits.queued_max()),
+            requests: Some(limits.requests),
+            kept: Some(limits.kept),
+        }),
+        created_ms: row.created.as_ms(),
+        removed: row.removed,
+        right: v1::Right::from(rights.right).into(),
+        vouch: rights.vouch,
+        jobs_queued: load.queued,
+        jobs_running: load.leased,
+        runs: load.runs,
+    }
+}
+
+fn name(text: &str) -> Result<ProjectName, Status> {
+    text.parse::<ProjectName>().map_err(|error| Status::invalid_argument(error.to_string()))
+}
+
+fn kind(kind: v1::ValueKind) -> Result<ValueKind, Status> {
+    match kind {
+        v1::ValueKind::Secret => Ok(ValueKind::Secret),
+        v1::ValueKind::Variable => Ok(ValueKind::Variable),
+        v1::ValueKind::Unspecified => Err(Status::invalid_argument("`kind` is missing")),
+    }
+}

@@ -1,0 +1,3 @@
+//! From what somebody asks for to a run that can be admitted.
+
+pub(crate) mod trust;

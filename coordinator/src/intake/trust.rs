@@ -1,0 +1,218 @@
+//! How far a run is believed. A caller's words can lower that, never raise it: only a grant with
+//! `vouch` makes them count.
+
+use serde_json::Value;
+use steading_core::{Project, Tenancy};
+use steading_model::Trust;
+use tonic::Status;
+
+use crate::submission::Received;
+
+/// Events that give a stranger's words to the code of a trusted ref.
+const EVENTS_OF_STRANGERS: [&str; 3] = ["pull_request_target", "issue_comment", "workflow_run"];
+
+/// What it proposes comes from other people's packages.
+const DEPENDABOT: &str = "dependabot[bot]";
+
+/// The run's place in the project, and what its submitter may not expect of that.
+///
+/// # Errors
+///
+/// INVALID_ARGUMENT for an event that no trusted run can have yet.
+pub(crate) fn tenancy(
+    project: &Project,
+    vouches: bool,
+    received: &Received,
+) -> Result<(Tenancy, Option<String>), Status> {
+    let submission = &received.submission;
+    let (git_ref, event) = (submission.git_ref.as_str(), submission.event_name.as_str());
+    if received.trust_max == Trust::Foreign || is_of_a_stranger(received) {
+        let told = "it is a stranger's run: it gets none of the project's secrets, and needs an agent \
+                    that was started with `--foreign`";
+        let tenancy = Tenancy::new(project.id, Trust::Foreign, false, &pull_request(received));
+        return Ok((tenancy, Some(told.to_owned())));
+    }
+    let own = |vouched| Tenancy::new(project.id, Trust::Own, vouched, git_ref);
+    if !vouches || received.trust_max == Trust::Own {
+        return Ok((own(false), None));
+    }
+    if EVENTS_OF_STRANGERS.contains(&event) {
+        return Err(Status::invalid_argument(format!(
+            "`{event}` gives a stranger's words to trusted code, and cannot be vouched for yet: \
+             submit it with `--trust own` or `--trust foreign`"
+        )));
+    }
+    if let Some(doubt) = doubt(project, received) {
+        return Ok((own(false), Some(format!("your word on its ref does not count: {doubt}"))));
+    }
+    // The branch of a pull request may be called anything.
+    if is_pull_request(received) {
+        return Ok((Tenancy::new(project.id, Trust::Own, true, &pull_request(received)), None));
+    }
+    match project.trusted_refs.iter().any(|pattern| matches(pattern, git_ref)) {
+        true => Ok((Tenancy::new(project.id, Trust::Trusted, true, git_ref), None)),
+        false => Ok((own(true), None)),
+    }
+}
+
+/// Why it is not known that the source is what the ref has.
+fn doubt(project: &Project, received: &Received) -> Option<String> {
+    let submission = &received.submission;
+    let repository = submission.repository.to_ascii_lowercase();
+    if submission.dirty {
+        Some("the source has changes that no commit has".to_owned())
+    } else if submission.git_ref.is_empty() || submission.sha.is_empty() {
+        Some("it names no ref, or no commit (`--ref`, `--sha`)".to_owned())
+    } else if !project.repositories.is_empty() && !project.repositories.contains(&repository) {
+        Some(format!("`{repository}` is no repository of project `{}`", project.name))
+    } else {
+        None
+    }
+}
+
+fn is_pull_request(received: &Received) -> bool {
+    let submission = &received.submission;
+    submission.event_name.starts_with("pull_request")
+        || submission.event.get("pull_request").is_some()
+}
+
+/// By the event's own words, as GitHub, Forgejo and Gitea have them.
+fn is_of_a_stranger(received: &Received) -> bool {
+    let (submission, event) = (&received.submission, &received.submission.event);
+    let text = |pointer| event.pointer(pointer).and_then(Value::as_str);
+    if submission.actor == DEPENDABOT || text("/pull_request/user/login") == Some(DEPENDABOT) {
+        return true;
+    }
+    let head = event.pointer("/pull_request/head/repo");
+    let Some(head) = head.or_else(|| event.pointer("/workflow_run/head_repository")) else {
+        return false;
+    };
+    let base = text("/pull_request/base/repo/full_name").or_else(|| text("/repository/full_name"));
+    // The repository may be a fork itself. One that was deleted is `null`.
+    let name = head["full_name"].as_str();
+    name.is_none_or(|name| !name.eq_ignore_ascii_case(base.unwrap_or(&submission.repository)))
+}
+
+/// What the runs of one pull request have in common. Not its branch: many forks call theirs alike.
+fn pull_request(received: &Received) -> String {
+    let submission = &received.submission;
+    let by_ref = || submission.git_ref.strip_prefix("refs/pull/")?.split('/').next()?.parse().ok();
+    let number = submission.event.pointer("/pull_request/number").and_then(Value::as_u64);
+    match number.or_else(by_ref) {
+        Some(number) => format!("{}#{number}", submission.repository.to_ascii_lowercase()),
+        None => format!("source {}", submission.source),
+    }
+}
+
+/// `*` stands for anything, `/` too.
+fn matches(pattern: &str, text: &str) -> bool {
+    let mut parts = pattern.split('*');
+    let Some(mut rest) = text.strip_prefix(parts.next().unwrap_or_default()) else { return false };
+    let Some(last) = parts.next_back() else { return rest.is_empty() };
+    for part in parts {
+        let Some((_, behind)) = rest.split_once(part) else { return false };
+        rest = behind;
+    }
+    rest.ends_with(last)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use steading_core::Limits;
+    use steading_model::{ProjectId, Timestamp};
+    use steading_proto::v1;
+
+    use super::*;
+
+    #[test]
+    fn only_who_vouches_makes_a_run_trusted_and_anybodys_words_make_it_less() {
+        assert_eq!(trust(true, |_| ()), "trusted vouched");
+        assert_eq!(trust(false, |_| ()), "own");
+        assert_eq!(trust(true, |it| it.r#ref = "refs/heads/main-2".into()), "own vouched");
+        assert_eq!(trust(true, |it| it.r#ref = "refs/tags/main".into()), "own vouched");
+        assert_eq!(trust(true, |it| it.r#ref = "refs/tags/v1.2".into()), "trusted vouched");
+        assert_eq!(trust(true, |it| it.dirty = true), "own, told");
+        assert_eq!(trust(true, |it| it.sha.clear()), "own, told");
+        assert_eq!(trust(true, |it| it.repository = "acme/shop".into()), "own, told");
+        assert_eq!(trust(true, |it| it.set_trust_max(v1::Trust::Own)), "own");
+        assert_eq!(trust(true, |it| it.set_trust_max(v1::Trust::Foreign)), "foreign, told");
+        assert_eq!(trust(false, |it| it.set_trust_max(v1::Trust::Trusted)), "own");
+        assert_eq!(trust(true, |it| it.actor = DEPENDABOT.into()), "foreign, told");
+        assert_eq!(trust(true, |it| it.event_name = "pull_request".into()), "own vouched");
+        assert_eq!(trust(true, |it| it.event_name = "issue_comment".into()), "refused");
+    }
+
+    #[test]
+    fn a_pull_request_is_a_strangers_where_its_head_is_elsewhere() {
+        for (head, want) in [
+            (json!({"full_name": "Acme/Web", "fork": true}), "own vouched"),
+            (json!({"full_name": "eve/web", "fork": true}), "foreign, told"),
+            (json!(null), "foreign, told"),
+        ] {
+            let event = json!({"pull_request": {"number": 7, "head": {"repo": head}}});
+            assert_eq!(trust(true, |it| it.event_payload = event.to_string().into()), want);
+        }
+    }
+
+    #[test]
+    fn two_forks_with_one_name_of_a_branch_share_no_scope() {
+        let scope = |number: u64| {
+            let event = json!({"pull_request": {"number": number, "head": {"repo": null}}});
+            let received = received(|it| it.event_payload = event.to_string().into());
+            tenancy(&project(), true, &received).unwrap().0.scope()
+        };
+        assert_eq!(scope(7), scope(7));
+        assert_ne!(scope(7), scope(8));
+    }
+
+    #[test]
+    fn a_star_stands_for_anything() {
+        for (pattern, text, want) in [
+            ("a", "a", true),
+            ("a", "ab", false),
+            ("a*", "a/b", true),
+            ("a*a", "a", false),
+            ("*b*c", "abbc", true),
+            ("a*b*b", "ab", false),
+        ] {
+            assert_eq!(matches(pattern, text), want, "{pattern} {text}");
+        }
+    }
+
+    fn trust(vouches: bool, change: impl FnOnce(&mut v1::SubmitRequest)) -> String {
+        let Ok((tenancy, told)) = tenancy(&project(), vouches, &received(change)) else {
+            return "refused".to_owned();
+        };
+        let vouched = if tenancy.vouched { " vouched" } else { "" };
+        format!("{}{vouched}{}", tenancy.trust, if told.is_some() { ", told" } else { "" })
+    }
+
+    fn received(change: impl FnOnce(&mut v1::SubmitRequest)) -> Received {
+        let mut request = v1::SubmitRequest {
+            request_id: "1".into(),
+            file: "ci.yml".into(),
+            source_digest: format!("{}/0", "0".repeat(64)),
+            r#ref: "refs/heads/main".into(),
+            sha: "a".repeat(40),
+            repository: "Acme/web".into(),
+            ..Default::default()
+        };
+        change(&mut request);
+        Received::from_wire(request).unwrap()
+    }
+
+    fn project() -> Project {
+        Project {
+            id: ProjectId::from_counter(7),
+            name: "web".parse().unwrap(),
+            repositories: vec!["acme/web".into()],
+            trusted_refs: vec!["refs/heads/main".into(), "refs/tags/v*".into()],
+            forks_off: false,
+            limits: Limits::default(),
+            created: Timestamp::default(),
+            configured: true,
+            removed: false,
+        }
+    }
+}

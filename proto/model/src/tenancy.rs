@@ -1,0 +1,59 @@
+//! What somebody may do in a project, and how far a run of it is believed.
+
+use std::fmt;
+
+use crate::codec::variants;
+
+/// Before each label of a foreign run's job, and of an agent that takes such jobs.
+pub const FOREIGN_PREFIX: &str = "foreign/";
+
+/// The label as workflows and people write it.
+pub fn plain_label(label: &str) -> &str {
+    label.strip_prefix(FOREIGN_PREFIX).unwrap_or(label)
+}
+
+/// What a grant allows. Each includes those before it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Right {
+    /// To see runs, logs, artifacts and blobs.
+    Read,
+    /// To submit, cancel and retry runs.
+    Run,
+    /// To change the project's grants, secrets, variables and trusted refs.
+    Manage,
+}
+
+variants! { Right { 0 = Read, 1 = Run, 2 = Manage } }
+
+impl fmt::Display for Right {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Read => "read",
+            Self::Run => "run",
+            Self::Manage => "manage",
+        })
+    }
+}
+
+/// Whose code a run executes. A caller's words can lower it, never raise it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Trust {
+    /// A stranger's: a pull request of a fork, or of Dependabot.
+    Foreign,
+    /// That of anybody who may run something in the project.
+    Own,
+    /// That of a trusted ref, as somebody says whose word counts.
+    Trusted,
+}
+
+variants! { Trust { 0 = Foreign, 1 = Own, 2 = Trusted } }
+
+impl fmt::Display for Trust {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Foreign => "foreign",
+            Self::Own => "own",
+            Self::Trusted => "trusted",
+        })
+    }
+}
