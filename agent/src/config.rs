@@ -23,6 +23,8 @@ pub struct Config {
     pub spot: bool,
     /// What `runs-on` may ask for, besides `self-hosted` and the host's own.
     pub labels: Vec<String>,
+    /// Whose jobs.
+    pub takes: steading_model::Takes,
     /// Jobs that it runs at once.
     pub slots: u32,
     /// Leases that it takes besides, to have the next job at hand when a slot frees. What

@@ -304,7 +304,7 @@ impl Agent {
             name: config.name.clone(),
             pool: config.pool.clone(),
             spot: config.spot,
-            labels,
+            labels: config.takes.labels(labels),
             slots: config.slots.max(1).saturating_add(config.leases_ahead),
             cpu_milli: config.resources.cpu_milli,
             memory_mib: config.resources.memory_mib,

@@ -462,6 +462,7 @@ fn config(dir: &Path, store: &Store) -> Config {
         labels: Vec::new(),
         slots: 1,
         leases_ahead: 0,
+        takes: steading_model::Takes::Ordinary,
         limits: None,
         resources: Resources { cpu_milli: 1000, memory_mib: 1000 },
         data_dir: dir.join("agent"),

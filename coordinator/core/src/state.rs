@@ -223,7 +223,6 @@ impl State {
         outcome.map(|()| turn.effects)
     }
 
-    #[expect(clippy::too_many_lines, reason = "one arm for each kind of proposal")]
     fn decide(&mut self, turn: &mut Turn, proposal: Proposal) -> Result<(), Rejection> {
         match proposal {
             Proposal::AdmitRun { run, jobs, sealed, complete } => {

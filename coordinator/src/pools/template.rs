@@ -6,8 +6,8 @@
 use anyhow::{Context as _, bail, ensure};
 use serde_json::{Value, json};
 use steading_core::pools::{Pool, SUFFIX_DIGITS};
-use steading_model::Resources;
 use steading_model::limits::{AGENTS_MAX, LABELS_MAX};
+use steading_model::{Resources, Takes};
 use steading_pipeline::job::{ACTIONS_LABEL, CONTAINERS_LABEL, OWN_LABELS, host_labels};
 
 use super::kubernetes::is_label;
@@ -218,7 +218,12 @@ fn announced(own: &str, args: &[String], spec: &Value) -> anyhow::Result<Vec<Str
     let labels = host_labels(if is_arm { "aarch64" } else { "x86_64" }, more);
     let surplus = labels.len().saturating_sub(LABELS_MAX);
     ensure!(surplus == 0, "`{PREFIX}labels` has {surplus} more than an agent may have");
-    Ok(labels)
+    let takes = match argument(args, "--foreign") {
+        None => Takes::Ordinary,
+        Some("also") => Takes::Both,
+        Some(_) => Takes::Foreign,
+    };
+    Ok(takes.labels(labels))
 }
 
 fn resources(container: &Value) -> anyhow::Result<Resources> {

@@ -12,10 +12,10 @@ use steading_agent::limits;
 use steading_agent::preemption::{Preemption, gce};
 use steading_agent::uids::{self, Uids};
 use steading_agent::{ActionSettings, Cluster, ContainersSetting, Health, dial};
-use steading_model::Resources;
+use steading_model::{Resources, Takes};
 use steading_proto::tls::Identity;
 
-use crate::args::{self, Containers, JobUser};
+use crate::args::{self, Containers, Foreign, JobUser};
 use crate::coordinator::{check_token, open_files};
 use crate::doctor::own_engines;
 use crate::exit::{Ended, Failure};
@@ -93,6 +93,7 @@ pub async fn run(args: args::Agent) -> Result<Ended, Failure> {
              hint: say --containers shared, or trusted if jobs may do with this machine what they like",
         ));
     }
+    let takes = takes(args.foreign, uids.is_some() && args.containers != Containers::Trusted)?;
     let data_dir = local::made(&args.data_dir)?;
     let containers = containers(args.containers, uids.is_some(), &data_dir).await?;
     let dir = args.identity.unwrap_or_else(|| data_dir.join("identity"));
@@ -112,6 +113,7 @@ pub async fn run(args: args::Agent) -> Result<Ended, Failure> {
         pool: args.pool,
         spot: args.spot || machine.spot,
         labels: labels(&args.labels),
+        takes,
         slots,
         leases_ahead: args.leases_ahead,
         limits: Some(limits::Setting { processes: args.processes_per_job }),
@@ -213,4 +215,23 @@ async fn containers(
         );
     }
     Ok(ContainersSetting::OfJob)
+}
+
+/// `keeps_apart`: a job reaches neither the agent's key nor another job.
+fn takes(foreign: Option<Foreign>, keeps_apart: bool) -> Result<Takes, Failure> {
+    const CURE: &str =
+        "hint: start the agent as root, without --user self and --containers trusted";
+    match foreign {
+        None => Ok(Takes::Ordinary),
+        Some(Foreign::Also) if keeps_apart => Ok(Takes::Both),
+        Some(Foreign::Also) => Err(Failure::usage(format!(
+            "`--foreign also`: a stranger's job could read the secrets of the next one here\n  {CURE}"
+        ))),
+        Some(Foreign::Only) => {
+            if !keeps_apart {
+                eprintln!("warning: a stranger's job can take this agent's key\n  {CURE}");
+            }
+            Ok(Takes::Foreign)
+        }
+    }
 }

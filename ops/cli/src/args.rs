@@ -12,7 +12,7 @@ mod identity;
 mod starts;
 mod storage;
 
-pub use agent::{Actions, Agent, Containers, JobUser};
+pub use agent::{Actions, Agent, Containers, Foreign, JobUser};
 pub use coordinator::Coordinator;
 pub use fleet::{AgentNamed, AgentOf, AgentVerb, Agents, Drain};
 pub use identity::{Allow, Deny, Login, Token, TokenCreate, TokenList, TokenRole, TokenVerb};
@@ -75,6 +75,14 @@ pub enum Verb {
     Retry(Retry),
     /// Named outputs of runs
     Artifacts(Artifacts),
+    /// Projects: what each trusts, and how much of the farm it may have
+    Project(crate::projects::Project),
+    /// Who may read, run or manage which project
+    Grant(crate::projects::Grant),
+    /// What a project's workflows find in `secrets`
+    Secret(crate::projects::Secret),
+    /// What a project's workflows find in `vars`
+    Variable(crate::projects::Variable),
     /// Keep a copy of the farm's state in a file
     Backup(Backup),
     /// Make a new farm of one coordinator from a backup
@@ -130,7 +138,7 @@ pub struct Submission {
     #[arg(long, value_name = "SHA")]
     pub sha: Option<String>,
     /// The project that the run belongs to
-    #[arg(long, value_name = "NAME", default_value = "default")]
+    #[arg(long, value_name = "NAME", default_value = "default", env = "STEADING_PROJECT")]
     pub project: String,
     /// Stream the whole log of every job
     #[arg(long, short)]
@@ -203,12 +211,24 @@ pub struct Submit {
     /// A file with the event's payload, a JSON object
     #[arg(long, value_name = "FILE")]
     pub event_payload: Option<PathBuf>,
+    /// Believe the run less than its event and your grant would have it
+    #[arg(long, value_name = "HOW")]
+    pub trust: Option<Trust>,
     /// Stream logs and annotations until the run ends, and exit as it did
     #[arg(long)]
     pub wait: bool,
     /// Where the run's artifacts are put, each in a folder of its name, also after a failure
     #[arg(long, value_name = "DIR", requires = "wait")]
     pub artifacts: Option<PathBuf>,
+}
+
+/// How far a run is believed at most.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub enum Trust {
+    /// As anybody's who may run, though you may vouch
+    Own,
+    /// As a stranger's: no secret of the project, agents and a cache of its own
+    Foreign,
 }
 
 /// Which farm is spoken to, or else the state of `stead run`.
@@ -218,7 +238,7 @@ pub struct Coordinated {
     pub farm: Farm,
     /// The state of `stead run`, where no farm is named [default for what asks of runs:
     /// .steading/state, here or in a folder above]
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", global = true)]
     pub data_dir: Option<PathBuf>,
 }
 
@@ -227,11 +247,11 @@ pub struct Coordinated {
 pub struct Farm {
     /// https://HOST:PORT, unix:/PATH or http://127.0.0.1:PORT; of several coordinators any,
     /// or all, separated by commas [env: STEADING_COORDINATOR]
-    #[arg(long, value_name = "ENDPOINT,...")]
+    #[arg(long, value_name = "ENDPOINT,...", global = true)]
     pub coordinator: Option<String>,
     /// A file that says where the coordinators are, and which certificate to show to them
     /// [env: STEADING_CONTEXT]
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", global = true)]
     pub context: Option<PathBuf>,
 }
 
@@ -387,102 +407,4 @@ pub struct ArtifactsGet {
 }
 
 #[cfg(test)]
-mod tests {
-    use clap::CommandFactory;
-
-    use super::*;
-
-    #[test]
-    fn the_command_line_is_consistent() {
-        Cli::command().debug_assert();
-    }
-
-    #[test]
-    fn what_is_valid_parses_and_what_is_not_is_bad_usage() {
-        let valid = [
-            "run",
-            "run .",
-            "run ci.yml --source . --event push --secret A=1 --env B=2 --json --slots 3",
-            "run --data-dir /tmp/x --labels gpu,big",
-            "lint",
-            "lint a.yml b.yml",
-            "expr --contexts c.json -1",
-            "expr 1",
-            "doctor --json",
-            "backup f --include-keys --coordinator unix:/s",
-            "restore f --data-dir d --object-store gs://b/p --keys k",
-            "recover --data-dir d --show",
-            "recover --data-dir d --i-accept-data-loss",
-            "coordinator --data-dir d --listen unix:/tmp/s --listen 127.0.0.1:1 --insecure-loopback",
-            "coordinator --data-dir d --listen unix:s --advertise unix:/s --join unix:/a,unix:/b",
-            "coordinator --config f --listen unix:s",
-            "coordinator --config f --data-dir d --listen unix:s",
-            "agent --coordinator unix:/s --data-dir d --name n --slots 2 --labels a,b --pool p --user self",
-            "agent --coordinator unix:/s --data-dir d --user per-slot",
-            "agent --coordinator unix:/a,unix:/b --data-dir d --spot --zone z --gce",
-            "agent drain a1 --coordinator unix:/s --deadline 30m --monitor",
-            "agent drain a1 --force",
-            "agent cordon a1",
-            "agent uncordon a1 --context c.json",
-            "agent remove a1",
-            "agents --json",
-            "submit ci.yml --coordinator unix:/s --wait --ref R --sha S --event push --event-payload e.json --input K=V --artifacts out --json",
-            "watch run-1",
-            "logs 1 test --step 2 --follow",
-            "submit --context farm.json",
-            "watch run-1 --coordinator unix:/a,unix:/b",
-            "runs --json -n 5",
-            "cancel run-1 --reason because",
-            "token create --role client --uses 3 --ttl 1h --coordinator unix:/s",
-            "token list --json",
-            "token revoke 7f3a",
-            "login --token t --coordinator https://h:1 --name ada --context c.json",
-            "deny spiffe://c/agent/a --reason lost",
-            "allow serial:7f",
-            "agent --join t --coordinator https://h:1 --data-dir d",
-            "artifacts get run-1 dist --dir out",
-            "dev",
-            "dev --coordinators 3 --agents 4 --dir d --slots 1",
-            "cluster status --json",
-            "cluster add",
-            "cluster remove 3 --force",
-            "cluster transfer",
-            "cluster transfer 2 --coordinator unix:/s",
-        ];
-        for line in valid {
-            if let Err(error) = parse(line) {
-                panic!("`stead {line}` should parse: {error}");
-            }
-        }
-        let invalid = [
-            "",
-            "sprint",
-            "run a.yml b.yml",
-            "run --slots 0",
-            "run --event",
-            "expr",
-            "coordinator --data-dir d",
-            "coordinator --listen unix:s",
-            "agent --coordinator unix:/s",
-            "agent drain",
-            "agent drain a1 --force --deadline 1h",
-            "submit --coordinator unix:/s --artifacts out",
-            "logs 1 test --step 0",
-            "runs -n 0",
-            "dev --coordinators 0",
-            "token create --uses 0",
-            "token create --role root",
-            "artifacts get 1",
-            "cluster",
-            "cluster remove",
-            "cluster remove x",
-        ];
-        for line in invalid {
-            assert!(parse(line).is_err(), "`stead {line}` should be refused");
-        }
-    }
-
-    fn parse(line: &str) -> Result<Cli, clap::Error> {
-        Cli::try_parse_from(std::iter::once("stead").chain(line.split_whitespace()))
-    }
-}
+mod tests;

@@ -215,7 +215,10 @@ fn as_table(agents: &[v1::AgentInfo]) -> String {
     for agent in agents {
         // All have the others, or have them for the farm itself.
         let labels = agent.labels.iter().map(String::as_str);
-        let labels = labels.filter(|it| *it != "self-hosted" && !it.starts_with("steading."));
+        let labels = labels.filter(|it| {
+            let plain = steading_model::plain_label(it);
+            plain != "self-hosted" && !plain.starts_with("steading.")
+        });
         rows.push(vec![
             clean(&agent.name).into_owned(),
             word(agent.state()).to_owned(),

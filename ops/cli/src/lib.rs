@@ -35,6 +35,7 @@ mod out;
 mod pairs;
 mod played;
 mod pools;
+mod projects;
 mod reach;
 mod reference;
 mod retry;
@@ -150,6 +151,10 @@ fn in_runtime(verb: Verb, edition: Edition) -> Result<Ended, Failure> {
             Verb::Backup(args) => Box::pin(backup::take(args)).await,
             Verb::Restore(args) => Box::pin(backup::restore(args)).await,
             Verb::Recover(args) => Box::pin(backup::recover(args)).await,
+            Verb::Project(args) => Box::pin(projects::project(args)).await,
+            Verb::Grant(args) => Box::pin(projects::grant(args)).await,
+            Verb::Secret(args) => Box::pin(projects::secret(args)).await,
+            Verb::Variable(args) => Box::pin(projects::variable(args)).await,
             Verb::Token(args) => Box::pin(token::run(args)).await,
             Verb::Deny(args) => Box::pin(token::deny(args)).await,
             Verb::Allow(args) => Box::pin(token::allow(args)).await,

@@ -176,6 +176,7 @@ impl Farm {
             pool: AGENT_NAME.to_owned(),
             spot: false,
             labels: options.labels,
+            takes: steading_model::Takes::Ordinary,
             slots: options.slots,
             limits: None,
             leases_ahead: options.slots.saturating_mul(LEASES_AHEAD_PER_SLOT),

@@ -11,6 +11,7 @@ use steading_agent::ActionSource;
 use steading_base::blocking;
 use steading_cas::source::Source;
 use steading_cas::{Blobs, RemoteBlobs, Store, StoreError, StoreOptions};
+use steading_proto::v1;
 
 use crate::args;
 use crate::artifacts;
@@ -56,6 +57,12 @@ pub async fn run(args: args::Submit) -> Result<Ended, Failure> {
         }
         () = signals.next() => return Ok(Ended::Interrupted),
     };
+    let trust_max = match args.trust {
+        None => v1::Trust::Unspecified,
+        Some(args::Trust::Own) => v1::Trust::Own,
+        Some(args::Trust::Foreign) => v1::Trust::Foreign,
+    };
+    let request = v1::SubmitRequest { trust_max: trust_max.into(), ..request };
     let submitted = told("take the run", submission::submit(coordinators, &request, AWAY_MAX));
     tokio::pin!(submitted);
     // To leave at once would leave a run that nobody knows of.

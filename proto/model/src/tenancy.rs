@@ -12,6 +12,28 @@ pub fn plain_label(label: &str) -> &str {
     label.strip_prefix(FOREIGN_PREFIX).unwrap_or(label)
 }
 
+/// Whose jobs an agent takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Takes {
+    /// Those of trusted and own runs.
+    Ordinary,
+    /// Those of foreign runs.
+    Foreign,
+    Both,
+}
+
+impl Takes {
+    /// What it announces of the labels that it has.
+    pub fn labels(self, plain: Vec<String>) -> Vec<String> {
+        let foreign = plain.iter().map(|label| format!("{FOREIGN_PREFIX}{label}"));
+        match self {
+            Self::Ordinary => plain,
+            Self::Foreign => foreign.collect(),
+            Self::Both => plain.iter().cloned().chain(foreign).collect(),
+        }
+    }
+}
+
 /// What a grant allows. Each includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Right {

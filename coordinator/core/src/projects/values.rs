@@ -21,7 +21,7 @@ impl State {
         kind: ValueKind,
     ) -> impl Iterator<Item = (&str, &Value)> {
         let from = self.values.range((project, kind, String::new())..);
-        from.take_while(move |((of, its), _)| (*of, *its) == (project, kind))
+        from.take_while(move |((of, its, _), _)| (*of, *its) == (project, kind))
             .map(|((.., name), value)| (name.as_str(), value.as_ref()))
     }
 

@@ -87,6 +87,10 @@ pub struct Agent {
     /// Which jobs may have containers
     #[arg(long, value_name = "WHICH", default_value = "off")]
     pub containers: Containers,
+    /// Take the jobs of strangers' runs, as of forks, and no others. Best with a token for a pool whose
+    /// name begins with `foreign`: then its key is good for nothing else
+    #[arg(long, value_name = "WHICH", num_args = 0..=1, default_missing_value = "only")]
+    pub foreign: Option<Foreign>,
     /// What it may keep on its disk of files that jobs need again, GiB
     #[arg(long, value_name = "N", default_value_t = 50)]
     pub store_gib: u64,
@@ -119,6 +123,15 @@ impl Agent {
         self.gce_metadata_host = or(self.gce_metadata_host, "GCE_METADATA_HOST");
         self
     }
+}
+
+/// Whose jobs an agent for strangers takes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Foreign {
+    /// Theirs alone
+    Only,
+    /// Everybody else's too, with their secrets: only users of this machine keep them apart
+    Also,
 }
 
 /// Where actions come from, and what runs them.

@@ -1,0 +1,97 @@
+use clap::CommandFactory;
+
+use super::*;
+
+#[test]
+fn the_command_line_is_consistent() {
+    Cli::command().debug_assert();
+}
+
+#[test]
+fn what_is_valid_parses_and_what_is_not_is_bad_usage() {
+    let valid = [
+        "run",
+        "run .",
+        "run ci.yml --source . --event push --secret A=1 --env B=2 --json --slots 3",
+        "run --data-dir /tmp/x --labels gpu,big",
+        "lint",
+        "lint a.yml b.yml",
+        "expr --contexts c.json -1",
+        "expr 1",
+        "doctor --json",
+        "backup f --include-keys --coordinator unix:/s",
+        "restore f --data-dir d --object-store gs://b/p --keys k",
+        "recover --data-dir d --show",
+        "recover --data-dir d --i-accept-data-loss",
+        "coordinator --data-dir d --listen unix:/tmp/s --listen 127.0.0.1:1 --insecure-loopback",
+        "coordinator --data-dir d --listen unix:s --advertise unix:/s --join unix:/a,unix:/b",
+        "coordinator --config f --listen unix:s",
+        "coordinator --config f --data-dir d --listen unix:s",
+        "agent --coordinator unix:/s --data-dir d --name n --slots 2 --labels a,b --pool p --user self",
+        "agent --coordinator unix:/s --data-dir d --user per-slot",
+        "agent --coordinator unix:/a,unix:/b --data-dir d --spot --zone z --gce",
+        "agent drain a1 --coordinator unix:/s --deadline 30m --monitor",
+        "agent drain a1 --force",
+        "agent cordon a1",
+        "agent uncordon a1 --context c.json",
+        "agent remove a1",
+        "agents --json",
+        "submit ci.yml --coordinator unix:/s --wait --ref R --sha S --event push --event-payload e.json --input K=V --artifacts out --json",
+        "watch run-1",
+        "logs 1 test --step 2 --follow",
+        "submit --context farm.json",
+        "watch run-1 --coordinator unix:/a,unix:/b",
+        "runs --json -n 5",
+        "cancel run-1 --reason because",
+        "token create --role client --uses 3 --ttl 1h --coordinator unix:/s",
+        "token list --json",
+        "token revoke 7f3a",
+        "login --token t --coordinator https://h:1 --name ada --context c.json",
+        "deny spiffe://c/agent/a --reason lost",
+        "allow serial:7f",
+        "agent --join t --coordinator https://h:1 --data-dir d",
+        "artifacts get run-1 dist --dir out",
+        "dev",
+        "dev --coordinators 3 --agents 4 --dir d --slots 1",
+        "cluster status --json",
+        "cluster add",
+        "cluster remove 3 --force",
+        "cluster transfer",
+        "cluster transfer 2 --coordinator unix:/s",
+    ];
+    for line in valid {
+        if let Err(error) = parse(line) {
+            panic!("`stead {line}` should parse: {error}");
+        }
+    }
+    let invalid = [
+        "",
+        "sprint",
+        "run a.yml b.yml",
+        "run --slots 0",
+        "run --event",
+        "expr",
+        "coordinator --data-dir d",
+        "coordinator --listen unix:s",
+        "agent --coordinator unix:/s",
+        "agent drain",
+        "agent drain a1 --force --deadline 1h",
+        "submit --coordinator unix:/s --artifacts out",
+        "logs 1 test --step 0",
+        "runs -n 0",
+        "dev --coordinators 0",
+        "token create --uses 0",
+        "token create --role root",
+        "artifacts get 1",
+        "cluster",
+        "cluster remove",
+        "cluster remove x",
+    ];
+    for line in invalid {
+        assert!(parse(line).is_err(), "`stead {line}` should be refused");
+    }
+}
+
+fn parse(line: &str) -> Result<Cli, clap::Error> {
+    Cli::try_parse_from(std::iter::once("stead").chain(line.split_whitespace()))
+}

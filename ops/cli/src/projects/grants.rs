@@ -1,0 +1,134 @@
+//! `stead grant`: who may do what.
+
+use serde_json::{Value, json};
+use steading_core::ANY;
+use steading_proto::v1;
+
+use super::args::{Grant, GrantVerb, Grantee, Right};
+use super::{ask, cells, print_table, right, rights, with_farm};
+use crate::exit::{Ended, Failure};
+use crate::out;
+use crate::reach::Reach;
+use crate::text::{clean, date, table};
+
+/// Lists, gives or takes away rights.
+///
+/// # Errors
+///
+/// [`Failure`] where no farm is named, or it refuses.
+pub async fn grant(Grant { verb, coordinated, json }: Grant) -> Result<Ended, Failure> {
+    with_farm(&coordinated, async |farm| match verb {
+        GrantVerb::List { project } => list(farm, project.unwrap_or_default(), json).await,
+        GrantVerb::Add { of, right, vouch } => {
+            let right = match right {
+                Right::Read => v1::Right::Read,
+                Right::Run => v1::Right::Run,
+                Right::Manage => v1::Right::Manage,
+            };
+            let request = v1::SetGrantRequest { right: right.into(), vouch, ..request(of) };
+            tell(&request, &set(farm, &request).await?, json)
+        }
+        GrantVerb::Remove { of, yes } => remove(farm, request(of), yes, json).await,
+    })
+    .await
+}
+
+async fn list(farm: &Reach, project: String, json: bool) -> Result<(), Failure> {
+    let request = v1::ListGrantsRequest { project };
+    let listed =
+        ask(farm, "list grants", &request, async |mut it, request| it.list_grants(request).await);
+    let mut rows = vec![cells(["NAME", "PROJECT", "MAY", "BY", "SINCE"])];
+    for it in listed.await?.grants {
+        if json {
+            out::line(json!({
+                "name": it.client, "project": it.project, "right": right(it.right()),
+                "vouch": it.vouch, "by": it.by, "at_ms": it.at_ms,
+            }))?;
+        }
+        let (may, since) = (rights(it.right(), it.vouch), date(it.at_ms));
+        let day = since.split(' ').next().unwrap_or_default();
+        rows.push(cells([&it.client, &it.project, &may, &it.by, day]));
+    }
+    print_table(&rows, json, "no grant that you may see")
+}
+
+async fn remove(
+    farm: &Reach,
+    request: v1::SetGrantRequest,
+    yes: bool,
+    json: bool,
+) -> Result<(), Failure> {
+    let would = set(farm, &v1::SetGrantRequest { dry_run: true, ..request.clone() }).await?;
+    if !would.existed {
+        return Err(Failure::usage(format!(
+            "`{}` has no grant of its own in `{}`\n  hint: `stead grant list` shows those that there are",
+            clean(&request.client),
+            clean(&request.project)
+        )));
+    }
+    if request.client == ANY && !yes && !would.losses.is_empty() {
+        match json {
+            true => out::line(json!({ "changed": false, "losses": losses_json(&would) }))?,
+            false => out::print(losses("WOULD KEEP", &would))?,
+        }
+        return Err(Failure::usage(
+            "these would lose what they have; nothing was changed\n  \
+             hint: give them rights first (`stead grant add NAME run --project PROJECT`), or say --yes",
+        ));
+    }
+    tell(&request, &set(farm, &request).await?, json)
+}
+
+fn tell(
+    request: &v1::SetGrantRequest,
+    answer: &v1::SetGrantResponse,
+    json: bool,
+) -> Result<(), Failure> {
+    let (name, project) = (clean(&request.client), clean(&request.project));
+    let gives = request.right() != v1::Right::Unspecified;
+    if gives && answer.name_is_new {
+        eprintln!(
+            "note: nobody has joined as `{name}` yet, and from now on only a token for that name lets \
+             somebody: `stead token create --role client --name {name}`"
+        );
+    }
+    if json {
+        return out::line(json!({
+            "changed": true, "name": name, "project": project, "right": right(request.right()),
+            "vouch": request.vouch, "losses": losses_json(answer),
+        }));
+    }
+    let who = if name == ANY { "everybody".to_owned() } else { format!("`{name}`") };
+    let of = if project == ANY { "all projects".to_owned() } else { format!("`{project}`") };
+    match gives {
+        true => {
+            out::line(format_args!("{who} may {} in {of}", rights(request.right(), request.vouch)))
+        }
+        false => out::line(format_args!("the grant of {who} in {of} is gone")),
+    }?;
+    if answer.losses.is_empty() { Ok(()) } else { out::print(losses("KEEPS", answer)) }
+}
+
+fn losses(heading: &str, answer: &v1::SetGrantResponse) -> String {
+    let row = |it: &v1::Grant| {
+        let project = if it.project == ANY { "(nowhere lately)" } else { &it.project };
+        cells([&it.client, project, &rights(it.right(), false)])
+    };
+    let rows =
+        std::iter::once(cells(["NAME", "RAN IN", heading])).chain(answer.losses.iter().map(row));
+    table(&rows.collect::<Vec<_>>())
+}
+
+fn losses_json(answer: &v1::SetGrantResponse) -> Vec<Value> {
+    let one = |it: &v1::Grant| json!({ "name": it.client, "project": it.project, "keeps": right(it.right()) });
+    answer.losses.iter().map(one).collect()
+}
+
+fn request(Grantee { name, project }: Grantee) -> v1::SetGrantRequest {
+    v1::SetGrantRequest { client: name, project, ..Default::default() }
+}
+
+async fn set(farm: &Reach, request: &v1::SetGrantRequest) -> Result<v1::SetGrantResponse, Failure> {
+    ask(farm, "change the grant", request, async |mut it, request| it.set_grant(request).await)
+        .await
+}

@@ -1,0 +1,223 @@
+//! `stead project`, `stead grant`, `stead secret` and `stead variable`: several teams on one farm.
+
+mod args;
+mod grants;
+mod values;
+
+use serde_json::{Value, json};
+use steading_proto::v1;
+use steading_proto::v1::change_project_request::List;
+use steading_proto::v1::projects_client::ProjectsClient;
+use tonic::transport::Channel;
+use tonic::{Code, Response, Status};
+
+use args::{Forks, ProjectVerb, Settings};
+pub use args::{Grant, Project, Secret, Variable};
+pub use grants::grant;
+pub use values::{secret, variable};
+
+use crate::args::Coordinated;
+use crate::connect::{FIRST_ANSWER_MAX, failure};
+use crate::exit::{Ended, Failure};
+use crate::out;
+use crate::reach::Reach;
+use crate::text::{clean, count, table};
+
+/// Lists, makes, changes or removes projects.
+///
+/// # Errors
+///
+/// [`Failure`] where no farm is named, or it refuses.
+pub async fn project(Project { verb, coordinated, json }: Project) -> Result<Ended, Failure> {
+    with_farm(&coordinated, async |farm| match verb {
+        ProjectVerb::List => list(farm, json).await,
+        ProjectVerb::Show { name } => show(&one(farm, &name).await?, json),
+        ProjectVerb::Add { name, settings } => {
+            let request = v1::OpenProjectRequest { name: name.clone() };
+            ask(farm, "make the project", &request, async |mut it, request| {
+                it.open_project(request).await
+            })
+            .await?;
+            show(&change(farm, name, settings).await?, json)
+        }
+        ProjectVerb::Set { name, settings } => show(&change(farm, name, settings).await?, json),
+        ProjectVerb::Remove { name, yes } => remove(farm, name, yes, json).await,
+    })
+    .await
+}
+
+async fn list(farm: &Reach, json: bool) -> Result<(), Failure> {
+    let mut rows = vec![cells(["PROJECT", "YOU", "RUNNING", "QUEUED", "RUNS", "REPOSITORIES"])];
+    let mut request = v1::ListProjectsRequest::default();
+    loop {
+        let page = projects(farm, &request).await?;
+        for it in &page.projects {
+            if json {
+                out::line(as_json(it))?;
+            }
+            let slots = it.limits.and_then(|limits| limits.slots).filter(|slots| *slots > 0);
+            let of = slots.map(|slots| format!(" of {slots}")).unwrap_or_default();
+            rows.push(cells([
+                &it.name,
+                &if it.removed { "(is removed)".to_owned() } else { rights(it.right(), it.vouch) },
+                &format!("{}{of}", it.jobs_running),
+                &it.jobs_queued.to_string(),
+                &it.runs.to_string(),
+                &it.repositories.join(","),
+            ]));
+        }
+        if page.next_page_token.is_empty() {
+            break;
+        }
+        request.page_token = page.next_page_token;
+    }
+    print_table(&rows, json, "no project that you may read; `stead project add NAME` makes one")
+}
+
+async fn one(farm: &Reach, name: &str) -> Result<v1::Project, Failure> {
+    let request = v1::ListProjectsRequest { name: name.to_owned(), ..Default::default() };
+    let found = projects(farm, &request).await?.projects.into_iter().find(|it| it.name == name);
+    found.ok_or_else(|| Failure::usage(format!("there is no project `{}`", clean(name))))
+}
+
+async fn projects(
+    farm: &Reach,
+    request: &v1::ListProjectsRequest,
+) -> Result<v1::ListProjectsResponse, Failure> {
+    ask(farm, "list projects", request, async |mut it, request| it.list_projects(request).await)
+        .await
+}
+
+async fn change(farm: &Reach, name: String, settings: Settings) -> Result<v1::Project, Failure> {
+    let Settings { repositories, trusted_refs, forks, slots, queued, requests, kept } = settings;
+    // An empty word empties the list.
+    let list = |items: Vec<String>, full: fn(String) -> String| {
+        let given = !items.is_empty();
+        given.then(|| List {
+            items: items.into_iter().filter(|it| !it.is_empty()).map(full).collect(),
+        })
+    };
+    let full_ref =
+        |it: String| if it.starts_with("refs/") { it } else { format!("refs/heads/{it}") };
+    let request = v1::ChangeProjectRequest {
+        name,
+        repositories: list(repositories, std::convert::identity),
+        trusted_refs: list(trusted_refs, full_ref),
+        forks_off: forks.map(|forks| forks == Forks::Off),
+        limits: Some(v1::ProjectLimits { slots, queued, requests, kept }),
+    };
+    ask(farm, "change the project", &request, async |mut it, request| {
+        it.change_project(request).await
+    })
+    .await
+}
+
+async fn remove(farm: &Reach, name: String, yes: bool, json: bool) -> Result<(), Failure> {
+    let runs = count(one(farm, &name).await?.runs.into(), "run");
+    if !yes {
+        return Err(Failure::usage(format!(
+            "project `{name}` would lose its secrets, variables, grants and cache, and {runs}\n  \
+             hint: nothing was changed; say --yes to remove it"
+        )));
+    }
+    let request = v1::RemoveProjectRequest { name: name.clone() };
+    ask(farm, "remove the project", &request, async |mut it, request| {
+        it.remove_project(request).await
+    })
+    .await?;
+    match json {
+        true => out::line(json!({ "name": name, "removed": true })),
+        false => out::line(format_args!("project `{name}` is removed, with {runs}")),
+    }
+}
+
+fn show(it: &v1::Project, json: bool) -> Result<(), Failure> {
+    if json {
+        return out::line(as_json(it));
+    }
+    let limits = it.limits.unwrap_or_default();
+    let limit = |max: Option<u32>| match max {
+        Some(max @ 1..) => format!(", at most {max}"),
+        Some(0) | None => String::new(),
+    };
+    let list =
+        |items: &[String]| if items.is_empty() { "none".to_owned() } else { items.join(", ") };
+    let mut rows = vec![
+        cells(["project", &format!("{} (number {})", it.name, it.number)]),
+        cells(["you may", &rights(it.right(), it.vouch)]),
+        cells(["repositories", &list(&it.repositories)]),
+        cells(["trusted refs", &list(&it.trusted_refs)]),
+        cells(["forks", if it.forks_off { "off" } else { "ask" }]),
+        cells(["jobs running", &format!("{}{}", it.jobs_running, limit(limits.slots))]),
+        cells(["jobs queued", &format!("{}{}", it.jobs_queued, limit(limits.queued))]),
+        cells(["runs", &it.runs.to_string()]),
+    ];
+    for (what, max) in [("ended runs", limits.kept), ("requests a day", limits.requests)] {
+        rows.extend(max.filter(|max| *max > 0).map(|max| cells([what, &format!("at most {max}")])));
+    }
+    out::print(table(&rows))
+}
+
+fn as_json(it: &v1::Project) -> Value {
+    let limits = it.limits.unwrap_or_default();
+    let [slots, queued, requests, kept] =
+        [limits.slots, limits.queued, limits.requests, limits.kept]
+            .map(|max| max.filter(|max| *max > 0));
+    json!({
+        "name": it.name, "number": it.number, "created_ms": it.created_ms, "removed": it.removed,
+        "right": right(it.right()), "vouch": it.vouch,
+        "repositories": it.repositories, "trusted_refs": it.trusted_refs,
+        "forks": if it.forks_off { "off" } else { "ask" },
+        "limits": { "slots": slots, "queued": queued, "requests": requests, "kept": kept },
+        "jobs_running": it.jobs_running, "jobs_queued": it.jobs_queued, "runs": it.runs,
+    })
+}
+
+/// The state of `stead run` is a farm, too, where it is named.
+async fn with_farm(
+    coordinated: &Coordinated,
+    verb: impl AsyncFnOnce(&Reach) -> Result<(), Failure>,
+) -> Result<Ended, Failure> {
+    let farm = Reach::farm(coordinated).await?;
+    let done = verb(&farm).await;
+    farm.stop().await?;
+    done.map(|()| Ended::Success)
+}
+
+/// One call, made again where no coordinator answered: every change can be repeated.
+async fn ask<R: Clone, T>(
+    farm: &Reach,
+    what: &str,
+    request: &R,
+    call: impl AsyncFn(ProjectsClient<Channel>, R) -> Result<Response<T>, Status>,
+) -> Result<T, Failure> {
+    let call = |channel| call(ProjectsClient::new(channel), request.clone());
+    let answer = farm.coordinators.call_over(FIRST_ANSWER_MAX, call).await;
+    answer.map_err(|status| match status.code() {
+        Code::Unimplemented => Failure::Farm(anyhow::anyhow!(
+            "cannot {what}: the farm has no projects yet: upgrade all coordinators first"
+        )),
+        _ => failure(what, status),
+    })
+}
+
+fn right(right: v1::Right) -> Option<String> {
+    right.to_model().map(|right| right.to_string())
+}
+
+fn rights(has: v1::Right, vouch: bool) -> String {
+    right(has).unwrap_or_else(|| "nothing".to_owned()) + if vouch { ", vouch" } else { "" }
+}
+
+fn cells<const N: usize>(texts: [&str; N]) -> Vec<String> {
+    texts.map(|text| clean(text).into_owned()).into()
+}
+
+/// Rows below their heading, unless they were told as JSON.
+fn print_table(rows: &[Vec<String>], json: bool, without: &str) -> Result<(), Failure> {
+    match rows {
+        _ if json => Ok(()),
+        [_heading] => out::line(without),
+        rows => out::print(table(rows)),
+    }
+}

@@ -1,0 +1,188 @@
+//! `stead secret` and `stead variable`: what a project's workflows find in `secrets` and `vars`.
+
+use std::fs::File;
+use std::io::{self, BufRead as _, IsTerminal as _, Read};
+use std::path::Path;
+
+use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
+use serde_json::json;
+use steading_base::{blocking, now_ms};
+use steading_model::limits::VALUE_BYTES_MAX;
+use steading_proto::v1::{self, ValueKind};
+
+use super::args::{Of, Secret, SecretVerb, Variable, VariableVerb};
+use super::{ask, cells, print_table, with_farm};
+use crate::exit::{Ended, Failure};
+use crate::out;
+use crate::reach::Reach;
+use crate::signals::Signals;
+use crate::text::{clean, count};
+
+/// Characters of a variable that a table shows.
+const SHOWN_MAX: usize = 30;
+
+/// Lists, sets or removes secrets.
+///
+/// # Errors
+///
+/// [`Failure`] where no farm is named, it refuses, or the value cannot be read.
+pub async fn secret(Secret { verb, of }: Secret) -> Result<Ended, Failure> {
+    let kind = ValueKind::Secret;
+    let (name, value, trusted_only) = match verb {
+        SecretVerb::List => return list(&of, kind).await,
+        SecretVerb::Remove { name } => (name, None, None),
+        // A value on the command line would be in the shell's history: so is no name with one told back.
+        SecretVerb::Set { name, .. } if name.contains('=') => {
+            return Err(Failure::usage(
+                "the value comes from stdin, or --from-file: name it alone",
+            ));
+        }
+        SecretVerb::Set { name, from_file: Some(file), trusted_only } => {
+            (name, Some(of_file(&file)?), trusted_only)
+        }
+        SecretVerb::Set { name, from_file: None, trusted_only } => {
+            let Some(value) = of_stdin(&name).await? else { return Ok(Ended::Interrupted) };
+            (name, Some(value), trusted_only)
+        }
+    };
+    set(&of, v1::SetValueRequest { name, value, trusted_only, ..request(&of, kind) }).await
+}
+
+/// Lists, sets or removes variables.
+///
+/// # Errors
+///
+/// [`Failure`] where no farm is named, or it refuses.
+pub async fn variable(Variable { verb, of }: Variable) -> Result<Ended, Failure> {
+    let kind = ValueKind::Variable;
+    let (name, value) = match verb {
+        VariableVerb::List => return list(&of, kind).await,
+        VariableVerb::Set { name, value } => (name, Some(value)),
+        VariableVerb::Remove { name } => (name, None),
+    };
+    set(&of, v1::SetValueRequest { name, value, ..request(&of, kind) }).await
+}
+
+async fn list(of: &Of, kind: ValueKind) -> Result<Ended, Failure> {
+    let request = v1::ListValuesRequest { project: of.project.clone(), kind: kind.into() };
+    let is_secret = kind == ValueKind::Secret;
+    with_farm(&of.coordinated, async |farm: &Reach| {
+        let what = format!("list {}s", noun(kind));
+        let listed =
+            ask(farm, &what, &request, async |mut it, request| it.list_values(request).await);
+        let mut rows = vec![cells(["NAME", if is_secret { "FOR" } else { "VALUE" }, "AGE", "BY"])];
+        for it in listed.await?.values {
+            let age_ms = now_ms().saturating_sub(it.at_ms);
+            let mut object =
+                json!({ "name": it.name, "by": it.by, "at_ms": it.at_ms, "age_ms": age_ms });
+            let second = if is_secret {
+                object["trusted_only"] = it.trusted_only.into();
+                runs(it.trusted_only).to_owned()
+            } else {
+                object["value"] = it.value.as_str().into();
+                let more = it.value.chars().nth(SHOWN_MAX).map(|_| '…');
+                it.value.chars().take(SHOWN_MAX).chain(more).collect()
+            };
+            if of.json {
+                out::line(object)?;
+            }
+            rows.push(cells([&it.name, &second, &age(age_ms), &it.by]));
+        }
+        print_table(&rows, of.json, &format!("project `{}` has no {}", of.project, noun(kind)))
+    })
+    .await
+}
+
+async fn set(of: &Of, request: v1::SetValueRequest) -> Result<Ended, Failure> {
+    let (kind, project) = (request.kind(), &of.project);
+    let (noun, name) = (noun(kind), clean(&request.name).to_ascii_uppercase());
+    with_farm(&of.coordinated, async |farm: &Reach| {
+        let what = format!("change the {noun}");
+        let set = ask(farm, &what, &request, async |mut it, request| it.set_value(request).await);
+        let v1::SetValueResponse { existed, open_to_all, trusted_only } = set.await?;
+        let done = match (request.value.is_some(), existed) {
+            (true, false) => "set",
+            (true, true) => "replaced",
+            (false, true) => "removed",
+            (false, false) => {
+                return Err(Failure::usage(format!("project `{project}` has no {noun} `{name}`")));
+            }
+        };
+        let is_new_secret = kind == ValueKind::Secret && request.value.is_some();
+        if is_new_secret && open_to_all && !trusted_only && !farm.is_left() {
+            eprintln!(
+                "warning: everybody with a certificate may run in `{project}`, and so have a job print \
+                 this\n  hint: `stead grant list` shows why; `stead grant remove '*' --project '*'` \
+                 closes the farm"
+            );
+        }
+        if of.json {
+            return out::line(json!({ "project": project, "name": name, "done": done }));
+        }
+        let whose = if is_new_secret { format!(", for {}", runs(trusted_only)) } else { String::new() };
+        out::line(format_args!("{noun} `{name}` of `{project}` is {done}{whose}"))
+    })
+    .await
+}
+
+fn request(of: &Of, kind: ValueKind) -> v1::SetValueRequest {
+    v1::SetValueRequest { project: of.project.clone(), kind: kind.into(), ..Default::default() }
+}
+
+fn of_file(file: &Path) -> Result<String, Failure> {
+    let read = File::open(file).and_then(bounded);
+    read.map_err(|error| Failure::usage(format!("cannot read `{}`: {error}", file.display())))
+}
+
+/// None: the person gave up.
+async fn of_stdin(name: &str) -> Result<Option<String>, Failure> {
+    let read = match tcgetattr(io::stdin()).ok().filter(|_| io::stdin().is_terminal()) {
+        None => blocking(|| bounded(io::stdin())).await,
+        Some(shown) => {
+            let mut signals = Signals::catch().map_err(anyhow::Error::from)?;
+            let mut unseen = shown.clone();
+            unseen.local_flags.remove(LocalFlags::ECHO);
+            tcsetattr(io::stdin(), SetArg::TCSANOW, &unseen).map_err(anyhow::Error::from)?;
+            eprint!("value of {}, one line, not shown: ", clean(name));
+            let line = blocking(|| io::stdin().lock().lines().next().unwrap_or(Ok(String::new())));
+            let line = tokio::select! { line = line => Some(line), () = signals.next() => None };
+            // Further lines that were pasted must not reach the shell.
+            tcsetattr(io::stdin(), SetArg::TCSAFLUSH, &shown).map_err(anyhow::Error::from)?;
+            eprintln!();
+            let Some(line) = line else { return Ok(None) };
+            line
+        }
+    };
+    let text = read.map_err(anyhow::Error::from)?;
+    let text = text.map_err(|error| Failure::usage(format!("cannot read the value: {error}")))?;
+    let line = text.strip_suffix('\n').map(|line| line.strip_suffix('\r').unwrap_or(line));
+    Ok(Some(line.unwrap_or(&text).to_owned()))
+}
+
+/// With room for the end of a line.
+fn bounded(from: impl Read) -> io::Result<String> {
+    let mut bytes = Vec::new();
+    if from.take(VALUE_BYTES_MAX as u64 + 3).read_to_end(&mut bytes)? > VALUE_BYTES_MAX + 2 {
+        return Err(io::Error::other("it has more than 48 KiB"));
+    }
+    String::from_utf8(bytes)
+        .map_err(|_| io::Error::other("it is no text: encode it, as by `base64`"))
+}
+
+const fn noun(kind: ValueKind) -> &'static str {
+    match kind {
+        ValueKind::Secret => "secret",
+        ValueKind::Variable | ValueKind::Unspecified => "variable",
+    }
+}
+
+const fn runs(trusted_only: bool) -> &'static str {
+    if trusted_only { "trusted runs" } else { "trusted and own runs" }
+}
+
+/// In the largest unit of which there is one.
+fn age(ms: u64) -> String {
+    let units = [(86_400_000, "day"), (3_600_000, "hour"), (60_000, "minute")];
+    let unit = units.into_iter().find(|(unit_ms, _)| ms >= *unit_ms);
+    unit.map_or_else(|| "new".to_owned(), |(unit_ms, name)| count(ms / unit_ms, name))
+}
