@@ -17,6 +17,7 @@ mod report;
 mod runs;
 mod scrape;
 mod tree;
+mod turns;
 
 use std::path::PathBuf;
 
@@ -33,7 +34,7 @@ struct Arguments {
     #[arg(long, default_value = ".")]
     dir: PathBuf,
     /// Which measures: proposals, group, placement, latency, trivial, thousand, tree,
-    /// failover, restored, artifact, scrape, containers. All unless said, but the last.
+    /// failover, restored, artifact, scrape, turns, containers. All unless said, but the last.
     measures: Vec<String>,
     /// What `containers` runs. It has `sh`, and is on the engine.
     #[arg(long, default_value = "busybox")]
@@ -82,6 +83,7 @@ fn main() -> anyhow::Result<()> {
         "restored",
         "artifact",
         "scrape",
+        "turns",
         "containers",
     ];
     if needs_stead.iter().any(|name| wants(name)) {
@@ -106,6 +108,9 @@ fn main() -> anyhow::Result<()> {
     }
     if wants("scrape") {
         scrape::measure(&stead, &scratch)?;
+    }
+    if wants("turns") {
+        turns::measure(&stead, &scratch)?;
     }
     if wants("restored") {
         files::restored(&stead, &scratch)?;

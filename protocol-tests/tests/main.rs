@@ -17,6 +17,7 @@ mod old_disk;
 mod partitions;
 mod pools;
 mod power_cuts;
+mod projects;
 mod readers;
 mod removed;
 mod simulation;

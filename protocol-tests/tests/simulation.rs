@@ -38,6 +38,7 @@ const FAILURES_MAX: usize = 20;
 fn no_seed_breaks_a_promise() {
     let mut tally = check_seeds(SEEDS, None);
     tally.add(&check_seeds(SEEDS / 3, Some(Focus::OldDisks)));
+    tally.add(&upgrades());
     println!("{} disks went back", tally.of(Seen::PutBack) + tally.of(Seen::PutBackWhole));
     let missing = tally.missing();
     println!("never happened: {missing:?}");
@@ -45,6 +46,16 @@ fn no_seed_breaks_a_promise() {
     let rare = if seeds * steps >= STEPS_FOR_EVERYTHING { 0 } else { RARE_MAX };
     let enough = seeds >= SEEDS && steps >= STEPS;
     assert!(!enough || missing.len() <= rare, "never happened: {missing:?}");
+}
+
+/// Worlds that begin with the version before projects.
+fn upgrades() -> Tally {
+    let tally = check_seeds(SEEDS / 4, Some(Focus::Upgrade));
+    for seen in [Seen::Upgraded, Seen::WentBack, Seen::ForeignOffered, Seen::SecretsGiven] {
+        let few = std::env::var_os("STEADING_SIM_SEEDS").is_some();
+        assert!(few || tally.of(seen) > 0, "never happened: {seen:?}");
+    }
+    tally
 }
 
 /// Plays so many seeds, or as many as asked for.
@@ -130,6 +141,11 @@ fn a_disk_that_went_back_and_is_trusted_is_found() {
     check_found(Mutation::TrustOldDisks, 60);
 }
 
+#[test]
+fn a_level_that_is_raised_above_an_old_replica_is_found() {
+    check_found(Mutation::RaiseLevelEarly, 20);
+}
+
 /// The bug breaks a promise in several of so many seeds, and without it the same seeds
 /// keep all of them.
 fn check_found(mutation: Mutation, seeds: u64) {
@@ -168,6 +184,7 @@ fn options_for(mutation: Mutation, seed: u64) -> Options {
             Options { focus: Some(Focus::OldDisks), replicas: Some(3), ..options }
         }
         Mutation::SkipEpochCheck => Options { focus: Some(Focus::LateAgents), ..options },
+        Mutation::RaiseLevelEarly => Options { focus: Some(Focus::Upgrade), ..options },
         _ => options,
     }
 }

@@ -20,6 +20,8 @@ pub enum Mutation {
     PlanTwice,
     /// A replica that starts believes its disk, whatever others know.
     TrustOldDisks,
+    /// A feature level is set whatever the replicas know.
+    RaiseLevelEarly,
 }
 
 thread_local! {

@@ -69,7 +69,7 @@ impl State {
     /// Only ever raised, and to what everybody knows.
     pub(crate) fn set_feature_level(&mut self, turn: &Turn, level: u32) -> Result<(), Rejection> {
         let known = self.feature_level_known().unwrap_or(u32::MAX);
-        if level <= self.feature_level() || level > known {
+        if level <= self.feature_level() || (level > known && !has_bug!(RaiseLevelEarly)) {
             return Err(Rejection::FeatureLevel { level, current: self.feature_level() });
         }
         let had_projects = self.is_at(LEVEL_THIRD);

@@ -339,8 +339,8 @@ impl State {
         let key = (request.project.clone(), request.principal.clone(), request.id.clone());
         if self.requests.get(&key).is_none() && !shrinks {
             self.check_room_for_request(&request.principal)?;
-            self.check_requests_of(&request.project)?;
         }
+        self.check_requests_of(now, &request.project, shrinks)?;
         self.set_request(&key, Some(Answered { body: request.body, run, at: now }));
         Ok(())
     }

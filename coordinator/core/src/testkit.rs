@@ -32,7 +32,11 @@ use crate::{
 };
 
 mod fleet;
+mod options;
+mod projects;
 mod scheduling;
+
+use options::Options;
 
 /// Plays a story, and panics at the first line that goes otherwise.
 ///
@@ -135,6 +139,12 @@ impl Stage {
         outcome
     }
 
+    /// What a line without its time proposes.
+    pub fn proposal_of(&self, line: &str) -> Proposal {
+        let words: Vec<&str> = line.split_whitespace().collect();
+        self.proposal(words[0], &words[1..])
+    }
+
     fn play(&mut self, now: Timestamp, action: &str) -> String {
         let words: Vec<&str> = action.split_whitespace().collect();
         let (verb, words) = words.split_first().expect("a line has a verb");
@@ -152,22 +162,25 @@ impl Stage {
         let options = Options::read(words);
         match verb {
             "admit" => Proposal::AdmitRun {
-                run: new_run(&options),
-                jobs: options.jobs(1),
+                run: NewRun {
+                    tenancy: projects::tenancy(&self.state, &options),
+                    ..new_run(&options)
+                },
+                jobs: jobs(&options),
                 sealed: !options.flag("open"),
                 complete: !options.flag("more"),
             },
             "append" => Proposal::AppendJobs {
                 run: id(words[0]),
                 offset: options.number("at", 0) as u32,
-                jobs: options.jobs(1),
+                jobs: jobs(&options),
                 sealed: options.flag("seal"),
             },
             "extend" => Proposal::ExtendRun {
                 run: id(words[0]),
                 revision: options.number("r", 0) as u32,
                 seen: options.number("seen", 0) as u32,
-                jobs: options.jobs(1),
+                jobs: jobs(&options),
                 complete: !options.flag("more"),
             },
             "cancel" => Proposal::CancelRun {
@@ -244,6 +257,7 @@ impl Stage {
             "group" | "why" | "wait" | "denied" | "attempts" | "stale" => {
                 scheduling::show(self, words)
             }
+            "rights" | "secrets" | "projects" | "not-kept" => projects::show(self, words),
             "outstanding" => self.render(&self.state.outstanding()),
             "place" => {
                 let connected: BTreeSet<_> = words[1..]
@@ -336,48 +350,12 @@ impl Stage {
     }
 }
 
-/// The words of a line: `key=value`, and plain ones.
-#[derive(Debug)]
-struct Options<'a> {
-    plain: Vec<&'a str>,
-    named: BTreeMap<&'a str, &'a str>,
-}
-
 /// Words that are no job's key.
 const FLAGS: &[&str] = &["open", "more", "seal", "started", "cancels", "queues"];
 
-impl<'a> Options<'a> {
-    fn read(words: &[&'a str]) -> Self {
-        let mut options = Self { plain: Vec::new(), named: BTreeMap::new() };
-        for word in words {
-            match word.split_once('=') {
-                Some((name, value)) if !name.contains('(') => {
-                    options.named.insert(name, value);
-                }
-                Some(_) | None => options.plain.push(word),
-            }
-        }
-        options
-    }
-
-    fn flag(&self, flag: &str) -> bool {
-        self.plain.contains(&flag)
-    }
-
-    fn text(&self, name: &str, otherwise: &'a str) -> &'a str {
-        self.named.get(name).copied().unwrap_or(otherwise)
-    }
-
-    fn number(&self, name: &str, otherwise: u64) -> u64 {
-        self.named.get(name).map_or(otherwise, |value| {
-            value.parse().unwrap_or_else(|_| panic!("`{name}={value}` is no number"))
-        })
-    }
-
-    fn jobs(&self, skip: usize) -> Vec<NewJob> {
-        let words = self.plain.iter().skip(skip).filter(|word| !FLAGS.contains(word));
-        words.map(|word| job(word)).collect()
-    }
+fn jobs(options: &Options<'_>) -> Vec<NewJob> {
+    let words = options.plain.iter().skip(1).filter(|word| !FLAGS.contains(word));
+    words.map(|word| job(word)).collect()
 }
 
 /// `KEY/LEG(flag,flag=value)`: needed, fast, max=N, coe, cpu=N, mem=N, on=LABEL+LABEL,

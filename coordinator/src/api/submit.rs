@@ -47,7 +47,7 @@ pub(super) async fn submit(
     let body = body_digest(documents, &received);
     if let Some(run) = answered(replica, prices, &received, &principal, &body)? {
         // The run is there already, with all its jobs.
-        return Ok(v1::SubmitResponse { run_id: run.counter(), warnings: Vec::new() });
+        return Ok(v1::SubmitResponse { run_id: run.counter(), ..Default::default() });
     }
     let (tenancy, told) = tenancy(documents, &permit, &received)?;
     add_variables(&replica.view(), &permit, &mut received);
@@ -56,10 +56,9 @@ pub(super) async fn submit(
         blocking(move || prepare(&documents, sources_are_local, principal, body, received))
             .await??
     };
-    let Prepared { run, planned, mut warnings, _held } = prepared;
-    warnings.extend(told);
+    let Prepared { run, planned, warnings, _held } = prepared;
     let run = admit(replica, NewRun { tenancy, ..run }, planned).await?;
-    Ok(v1::SubmitResponse { run_id: run.counter(), warnings })
+    Ok(v1::SubmitResponse { run_id: run.counter(), warnings, notice: told.unwrap_or_default() })
 }
 
 /// None where the farm has no projects yet.

@@ -168,7 +168,8 @@ async fn an_agent_says_nothing_of_anothers_lease() {
     let lease = offered(&farm, &one, id).await;
     for denied in methods::about(lease) {
         let refused = denied(farm.channel(&other)).await.unwrap_err();
-        assert_eq!(refused.code(), Code::PermissionDenied, "{refused}");
+        // As of a lease that there is not.
+        assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
     }
     let request = v1::GetRunRequest { run_id: run.into_inner().run_id };
     let run = PipelinesClient::new(farm.channel(&client)).get_run(request).await.unwrap();

@@ -196,7 +196,12 @@ pub async fn submit(
     let submitted =
         coordinators.call(bound, request, async |mut client, request| client.submit(request).await);
     match submitted.await {
-        Ok(response) => Ok(RunId::from_counter(response.run_id)),
+        Ok(response) => {
+            if !response.notice.is_empty() {
+                eprintln!("note: {}", crate::text::clean(&response.notice));
+            }
+            Ok(RunId::from_counter(response.run_id))
+        }
         Err(status) if status.code() == tonic::Code::InvalidArgument => {
             Err(refused(status.message()))
         }

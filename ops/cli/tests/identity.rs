@@ -135,7 +135,7 @@ fn a_coordinator_that_waits_for_others_stops_when_it_is_told_to() {
 const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Ends with the test.
-struct Running(Child);
+pub(crate) struct Running(pub(crate) Child);
 
 impl Running {
     /// The exit code of one that ends by itself.
@@ -156,15 +156,15 @@ impl Drop for Running {
 }
 
 /// A coordinator that listens for members, in a folder of its own.
-struct Farm {
+pub(crate) struct Farm {
     coordinators: Vec<Running>,
-    place: Place,
-    endpoint: String,
-    socket: String,
+    pub(crate) place: Place,
+    pub(crate) endpoint: String,
+    pub(crate) socket: String,
 }
 
 impl Farm {
-    fn start() -> Self {
+    pub(crate) fn start() -> Self {
         let (place, none) = (Place::empty(), String::new());
         let mut farm =
             Self { coordinators: Vec::new(), place, endpoint: none.clone(), socket: none };
@@ -213,7 +213,7 @@ impl Farm {
     }
 
     /// A token that somebody on the machine makes.
-    fn token(&self, words: &[&str]) -> String {
+    pub(crate) fn token(&self, words: &[&str]) -> String {
         let create = [&["token", "create", "--coordinator", &self.socket][..], words].concat();
         self.place.run(&create).ended(0).out.trim().to_owned()
     }

@@ -31,5 +31,6 @@ mod stages;
 mod startup;
 mod support;
 mod systems;
+mod teams;
 mod toolkit;
 mod unfit;

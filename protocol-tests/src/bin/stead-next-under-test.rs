@@ -1,18 +1,20 @@
 //! `stead` of the next version, as the tests of upgrades start it: it knows one more
 //! feature level, with its one kind of proposal. Nothing but the tests proposes that:
 //! whoever connects to the socket [`PROBES`] in a coordinator's data directory is told what
-//! came of one.
+//! came of one. Under the name `stead-before-projects` it knows the second level and no later one.
 
 use std::io::Write as _;
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 
 use steading_coordinator::Coordinator;
-use steading_core::{FEATURE_LEVEL, Proposal};
+use steading_core::{FEATURE_LEVEL, LEVEL_SECOND, Proposal};
 use steading_protocol_tests::cluster::PROBES;
 
 fn main() -> std::process::ExitCode {
-    stead::main_of(stead::Edition { feature_level: FEATURE_LEVEL + 1, started })
+    let is_before = std::env::args().next().is_some_and(|it| it.ends_with("stead-before-projects"));
+    let feature_level = if is_before { LEVEL_SECOND } else { FEATURE_LEVEL + 1 };
+    stead::main_of(stead::Edition { feature_level, started })
 }
 
 /// Ends with the process.

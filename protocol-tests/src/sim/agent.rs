@@ -21,6 +21,9 @@ use super::world::{AgentEvent, Event, Flow, World};
 
 const LEASE: Us = LEASE_AGENT_MS * MS;
 
+/// The labels of large agents, which take strangers' jobs too.
+const LARGE: [&str; 3] = ["large", "foreign/large", "foreign/self-hosted"];
+
 /// How long an agent tries to give a lease back.
 const RELEASE_WAIT: Us = 5 * S;
 
@@ -151,7 +154,7 @@ impl Agent {
             name: format!("a{}", self.number),
             pool: "pool".into(),
             provisioning: Provisioning::OnDemand,
-            labels: if self.large { vec!["large".into()] } else { Vec::new() },
+            labels: if self.large { LARGE.map(String::from).into() } else { Vec::new() },
             slots: self.slots + 1,
             resources: Resources { cpu_milli: 4_000, memory_mib: 4_000 },
             cache_endpoint: String::new(),

@@ -78,6 +78,7 @@ impl World {
         let next = 50 * MS + self.dice.below(2 * S);
         self.queue.push(self.now + next, Event::Client { client });
         self.watch(client);
+        self.upgrade();
         match self.dice.below(10) {
             0 | 1 => return self.cancel_some_run(client),
             2 | 3 => return self.retry_some_run(client),
@@ -94,6 +95,7 @@ impl World {
         let id = format!("c{client}-{}", self.clients[client].submitted);
         let number = self.dice.below(u64::MAX >> 11);
         let run = dag::new_run(number, &id, self.dice.below(3) as i32);
+        let run = self.owned(run);
         let mut planned = dag::first_plan(&run.submission);
         let good = !self.dice.chance(1, 12);
         if !good && let Some(job) = planned.jobs.first().cloned() {

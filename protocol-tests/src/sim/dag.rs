@@ -175,7 +175,7 @@ pub(crate) fn project() -> ProjectName {
     "p".parse().expect("a letter is a name")
 }
 
-fn principal() -> Principal {
+pub(crate) fn principal() -> Principal {
     "u".parse().expect("a letter is a name")
 }
 

@@ -11,7 +11,7 @@ use steading_coordinator::replica::sim_fs::SimFs;
 use steading_coordinator::replica::sim_member::{Happened, Joined, Kept, Letter, Member};
 use steading_coordinator::replica::testkit::{Layout, MemStore};
 use steading_coordinator::replica::{Cadence, ReplicaError};
-use steading_core::Proposal;
+use steading_core::{FEATURE_LEVEL, Proposal};
 use steading_model::Timestamp;
 
 use super::calls::Call;
@@ -76,6 +76,10 @@ pub(crate) struct Host {
     pub(crate) lacks: Option<u64>,
     /// Its disk is nearly full.
     pub(crate) is_low: bool,
+    /// The newest feature level of its version.
+    pub(crate) knows: u32,
+    /// It was of a later one before.
+    pub(crate) went_back: bool,
     /// Its own questions to the leader.
     pub(crate) calls: BTreeMap<u64, Call>,
     pub(crate) target: usize,
@@ -119,6 +123,8 @@ impl Host {
             rotten: None,
             lacks: None,
             is_low: false,
+            knows: FEATURE_LEVEL,
+            went_back: false,
             calls: BTreeMap::new(),
             target: 0,
             fs: SimFs::new(),
@@ -352,7 +358,9 @@ impl World {
             let (index, chain) = (member.applied(), member.state().chain());
             self.trace.note(index);
             self.trace.note(u64::from(chain[0]) << 8 | u64::from(chain[1]));
-            let mut compared = self.audit.compare(index, chain);
+            let of = (member.state(), host.knows);
+            let mut compared = super::upgrade::check(of, &happened.effects, &mut self.audit.tally)
+                .and(self.audit.compare(index, chain));
             if happened.installed {
                 self.audit.tally.saw(Seen::SnapshotInstalled);
                 let at_work = u64::from(happened.installed_at_work);

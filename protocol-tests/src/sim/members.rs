@@ -245,7 +245,7 @@ impl World {
         format!("{:032x}", self.number)
     }
 
-    fn operate(&mut self, proposal: Proposal) {
+    pub(crate) fn operate(&mut self, proposal: Proposal) {
         self.ask(Peer::Client(0), Purpose::Operate, proposal, Us::MAX);
     }
 
@@ -253,7 +253,7 @@ impl World {
     pub(crate) fn ask_admission(&mut self, replica: usize) {
         let host = &self.hosts[replica];
         if host.calls.is_empty() {
-            let admission = Member::admission(host.storage_id.clone());
+            let admission = Member::admission(host.storage_id.clone(), host.knows);
             self.ask(Peer::Replica(replica), Purpose::Admit, admission, Us::MAX);
         }
     }
@@ -261,7 +261,7 @@ impl World {
     /// A member says where it is, and hears whether it is one still.
     pub(crate) fn announce(&mut self, replica: usize) {
         let host = &self.hosts[replica];
-        let announcement = Member::announcement(host.id, host.storage_id.clone());
+        let announcement = Member::announcement(host.id, host.storage_id.clone(), host.knows);
         self.ask(Peer::Replica(replica), Purpose::Announce, announcement, Us::MAX);
     }
 
@@ -279,6 +279,7 @@ impl World {
                 self.restart(replica);
             }
             (Purpose::Announce, Err(Rejection::ReplicaRemoved)) => self.stop_removed(replica),
+            (Purpose::Announce, Err(Rejection::FeatureLevel { .. })) => self.is_too_old(replica),
             (purpose, Err(rejection)) => {
                 let what = format!("replica {replica}: {purpose:?} was refused: {rejection}");
                 self.ensure(Err(what));

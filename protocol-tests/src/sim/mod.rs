@@ -22,6 +22,7 @@ mod queue;
 mod shell;
 mod tally;
 mod trace;
+mod upgrade;
 mod world;
 
 pub use mutation::{Mutation, with as with_mutation};

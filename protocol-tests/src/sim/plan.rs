@@ -3,6 +3,7 @@
 
 use steading_coordinator::replica::Cadence;
 use steading_coordinator::replica::sim_fs::Dice;
+use steading_core::{FEATURE_LEVEL, LEVEL_SECOND};
 
 use super::net::{Peer, Weather};
 use super::queue::{MS, S, Us};
@@ -32,12 +33,19 @@ pub enum Focus {
     LateAgents,
     /// Disks that go back to an earlier state while others are away.
     OldDisks,
+    /// Replicas of the version before projects and of this one, among all faults.
+    Upgrade,
 }
 
 impl Options {
     /// The seed's own world.
     pub const fn new(seed: u64, steps: u64) -> Self {
         Self { seed, steps, without: Vec::new(), tell: false, replicas: None, focus: None }
+    }
+
+    /// The feature level that the founders' version knows.
+    pub(crate) fn first_level(&self) -> u32 {
+        if self.focus == Some(Focus::Upgrade) { LEVEL_SECOND } else { FEATURE_LEVEL }
     }
 }
 
@@ -316,12 +324,12 @@ impl Plan {
             Some(Focus::PausedLeaders) => vec![STRANDED],
             Some(Focus::LateAgents) => LATE_AGENTS.to_vec(),
             Some(Focus::OldDisks) => OLD_DISKS.to_vec(),
-            None => (0..KINDS).filter(|_| dice.chance(1, 2)).collect(),
+            None | Some(Focus::Upgrade) => (0..KINDS).filter(|_| dice.chance(1, 2)).collect(),
         };
         let gap = match focus {
             Some(Focus::OldDisks) => 3 * S,
             Some(Focus::PausedLeaders | Focus::LateAgents) => 15 * S,
-            None => [2 * S, 5 * S, 15 * S][dice.below(3) as usize],
+            None | Some(Focus::Upgrade) => [2 * S, 5 * S, 15 * S][dice.below(3) as usize],
         };
         let mut at = S + dice.below(gap);
         while at < horizon && !kinds.is_empty() {

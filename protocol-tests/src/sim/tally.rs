@@ -87,6 +87,10 @@ seen! {
     JointLeft = "joint configurations left",
     HandedOver = "leaderships handed over for the group's sake",
     Left = "members stopped once they were out",
+    Upgraded = "replicas upgraded",
+    WentBack = "replicas that went back to the version before",
+    ForeignOffered = "jobs of foreign runs offered",
+    SecretsGiven = "jobs offered with secrets of the project",
     // What befell the network.
     Lost = "packets lost",
     Doubled = "packets doubled",

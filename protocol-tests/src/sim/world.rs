@@ -189,12 +189,14 @@ impl World {
     pub(crate) fn new(options: Options) -> Self {
         let plan = Plan::of(&options, HORIZON);
         let mut dice = Dice::new(options.seed);
-        let replicas = plan.replicas;
+        let (voters, level) = (Vec::from_iter(1..=plan.replicas as u64), options.first_level());
         let hosts = (0..plan.replicas)
             .map(|number| {
                 let rate_ppm = dice.below(100_000) as i64 - 50_000;
                 let offset_ms = dice.below(2_000) as i64 - 1_000;
-                Host::new(number as u64 + 1, plan.disk_us, rate_ppm, offset_ms)
+                let mut host = Host::new(number as u64 + 1, plan.disk_us, rate_ppm, offset_ms);
+                host.knows = level;
+                host
             })
             .collect();
         let agents = (0..plan.agents).map(|number| Agent::new(number, &mut dice)).collect();
@@ -213,7 +215,7 @@ impl World {
             conns: BTreeMap::new(),
             dead: BTreeSet::new(),
             number: 0,
-            audit: Audit::new(Member::genesis(&(1..=replicas as u64).collect::<Vec<_>>())),
+            audit: Audit::new(Member::genesis(&voters, level)),
             running: BTreeMap::new(),
             stormy: true,
             happened: Vec::new(),
@@ -273,7 +275,8 @@ impl World {
         let voters: Vec<u64> = self.hosts.iter().map(|host| host.id).collect();
         for replica in 0..self.hosts.len() {
             let host = &self.hosts[replica];
-            let founded = Member::found(&host.layout(self.plan.cadence), host.id, &voters);
+            let founded =
+                Member::found(&host.layout(self.plan.cadence), host.id, &voters, host.knows);
             self.ensure(founded.map_err(|error| format!("no group can be founded: {error:?}")));
             self.restart(replica);
         }

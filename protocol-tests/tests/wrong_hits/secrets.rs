@@ -18,8 +18,8 @@ const MASK: &str = "
 fn a_value_that_was_not_masked_is_found() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
     machine.sh("echo x > src/in.txt");
-    machine.start(&format!("WITH='--env T={TOKEN} --project p-{TOKEN}'"));
-    machine.run("cached", &pipeline(&cached("echo $T > out.txt")));
+    machine.start(&format!("WITH='--env T={TOKEN}'"));
+    machine.run("cached", &format!("name: {TOKEN}\n{}", pipeline(&cached("echo $T > out.txt"))));
     let all = found(&machine.dir().join("cached"), TOKEN).join("\n");
     for place in ["/cas/", "the log in", "/replica/wal/"] {
         assert!(all.contains(place), "nothing in {place}: {all}");

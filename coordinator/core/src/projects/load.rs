@@ -3,6 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
+use steading_model::limits::REQUEST_ID_TTL_MS;
 use steading_model::{ProjectName, RunId, Timestamp};
 
 use crate::effect::Rejection;
@@ -45,14 +46,28 @@ impl State {
         Err(Rejection::ProjectFull { what: "queued jobs", has, max, remedy })
     }
 
-    /// As for clients, no project holds more than is left.
-    pub(crate) fn check_requests_of(&self, project: &ProjectName) -> Result<(), Rejection> {
+    /// Whether one more request of the project can be remembered. It holds three times what is left at
+    /// most: more than one of its clients may, so that none of them shuts out the others.
+    /// `shrinks`: the table gets smaller by this proposal.
+    pub(crate) fn check_requests_of(
+        &self,
+        now: Timestamp,
+        project: &ProjectName,
+        shrinks: bool,
+    ) -> Result<(), Rejection> {
         let (has, set) = (self.load(project).requests, self.limits(project).requests);
-        let left = REQUEST_IDS_MAX.saturating_sub(self.requests.len()) as u32;
-        let max = if set == 0 { left } else { left.min(set) };
-        if !self.is_at(LEVEL_THIRD) || has < max {
-            return Ok(());
-        }
+        let share = 3 * REQUEST_IDS_MAX.saturating_sub(self.requests.len()) as u32;
+        // Those that are over may wait for their turn to be forgotten.
+        let over = || {
+            let oldest = self.index.requests_by_age.iter();
+            let over = oldest.take_while(|(at, _)| now.since_ms(*at) >= REQUEST_ID_TTL_MS);
+            over.filter(|(_, key)| key.0 == *project).take((has - set) as usize + 1).count() as u32
+        };
+        let max = match self.is_at(LEVEL_THIRD) {
+            true if set > 0 && has >= set && has - over() >= set => set,
+            true if has >= share && !shrinks => share,
+            true | false => return Ok(()),
+        };
         let remedy = "each is remembered for a day, try again later";
         Err(Rejection::ProjectFull { what: "request ids", has, max, remedy })
     }

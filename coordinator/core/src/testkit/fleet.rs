@@ -34,7 +34,7 @@ pub(super) fn proposal(
             deadline_ms: options.named.get("within").map(|text| super::duration_ms(text)),
         },
         "remove-agent" => Proposal::RemoveAgent { name: words[0].into() },
-        other => panic!("no verb `{other}`"),
+        other => super::projects::proposal(&stage.state, other, words, options),
     }
 }
 

@@ -1,8 +1,8 @@
 use steading_model::limits::CERTIFICATE_MS;
-use steading_model::{Role, Timestamp};
+use steading_model::{Right, Role, Timestamp};
 
 use crate::testkit::Stage;
-use crate::{Effect, FEATURE_LEVEL, NewToken, Proposal, Rejection, State};
+use crate::{Effect, FEATURE_LEVEL, NewToken, Proposal, Rejection, Rights, State};
 
 /// When a story begins, so that nothing of it is at the time that stands for none.
 const START_MS: u64 = 1_000_000;
@@ -32,6 +32,42 @@ fn a_refused_try_uses_nothing_up() {
             "! name has other characters than letters, digits, `-`, `_` and `.`",
         ),
         (3, "redeem t s k1 a", "agent/a"),
+    ]);
+}
+
+#[test]
+fn a_name_with_a_grant_is_never_free_again() {
+    const YEAR: u64 = 365 * CERTIFICATE_MS;
+    let granted =
+        "! name has grants: it goes to the key that had it, or by a token that is bound to it";
+    check(&[
+        (0, "token t client uses=9 ttl=900000", "ok"),
+        (1, "redeem t s k1 ada", "client/ada"),
+        (1, "redeem t s k2 bo", "client/bo"),
+        (1, "redeem t s k3 cy", "client/cy"),
+        (2, "grant ada run", "ok"),
+        (2, "grant bo run", "ok"),
+        (2, "grant new run", "ok"),
+        (3, "redeem t s k4 new", granted),
+        // Long after its certificate, and with a table that is full.
+        (YEAR, "token u client uses=9 ttl=900000", "ok"),
+        (YEAR, "redeem u s k5 ada", granted),
+        (YEAR, "redeem u s k5 cy", "client/cy"),
+        (
+            YEAR,
+            "redeem u s k6 di",
+            "! no room for more members, of which there are 3: remove some, or wait until some are over",
+        ),
+        (YEAR, "deny client/bo", "ok"),
+        (YEAR, "restore", "ok"),
+        (YEAR, "token v client uses=9 ttl=900000", "ok"),
+        (YEAR, "redeem v s k5 ada", granted),
+        (YEAR, "redeem v s k1 ada", "client/ada"),
+        // The denial is forgotten, and so is the key that it was for.
+        (YEAR, "redeem v s k2 bo", granted),
+        (YEAR, "renew client bo k2", granted),
+        (YEAR, "token b client uses=1 ttl=900000 name=bo", "ok"),
+        (YEAR, "redeem b s k7 -", "client/bo"),
     ]);
 }
 
@@ -197,6 +233,13 @@ fn proposal(line: &str) -> Proposal {
         ["deny", subject] => {
             Proposal::Deny { subject: subject.into(), reason: "left".into(), by: by() }
         }
+        ["grant", name, right] => Proposal::SetGrant {
+            client: name.into(),
+            project: None,
+            rights: (right == "run").then_some(Rights { right: Right::Run, vouch: false }),
+            by: by(),
+        },
+        ["restore"] => Proposal::FoundAnew { cluster_id: String::new() },
         ["allow", subject] => Proposal::Allow { subject: subject.into() },
         _ => panic!("no proposal `{line}`"),
     }

@@ -11,7 +11,7 @@ fn the_level_is_raised_once_all_replicas_know_it_and_never_lowered() {
     stage.apply(NOW, update(1, 2)).unwrap();
     stage.apply(NOW, admit("b", 1)).unwrap();
     assert_eq!(stage.apply(NOW, Proposal::SetFeatureLevel { level: 2 }), refused(2));
-    assert_eq!(stage.apply(NOW, probe()), refused(3));
+    assert_eq!(stage.apply(NOW, probe()), refused(crate::FEATURE_LEVEL + 1));
     assert!(!stage.state.chain_is_common(1, 2));
 
     stage.apply(NOW, admit("b", 2)).unwrap();

@@ -15,6 +15,7 @@ mod leases;
 mod level;
 mod placement;
 mod pools;
+mod projects;
 mod properties;
 mod reads;
 mod refound;

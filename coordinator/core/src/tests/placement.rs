@@ -51,16 +51,16 @@ fn a_small_run_does_not_wait_behind_a_large_one() {
 }
 
 #[test]
-fn clients_take_turns() {
+fn projects_take_turns() {
     check(
         "0s   agent A1 slots=2 on=linux
          0s   agent A2 slots=1 on=gpu
-         0s   admit R1 a(on=linux) by=many
-         0s   admit R2 b(on=linux) by=many
-         0s   admit R3 c(on=linux) by=many
-         0s   admit R4 d(on=gpu) by=many
-         90s  admit R5 e(on=linux) by=one
-         91s  admit R6 f(on=linux) by=one
+         0s   admit R1 a(on=linux) project=many
+         0s   admit R2 b(on=linux) project=many
+         0s   admit R3 c(on=linux) project=many
+         0s   admit R4 d(on=gpu) project=many
+         90s  admit R5 e(on=linux) project=one
+         91s  admit R6 f(on=linux) project=one
          91s  show place agent-1           -> job-1 agent-1, job-5 agent-1
          91s  assign job-1 agent-1 job-5 agent-1
          92s  complete L1 success
@@ -68,22 +68,22 @@ fn clients_take_turns() {
          92s  assign job-2 agent-1
          93s  complete L2 success
          93s  show place agent-1           -> job-6 agent-1
-         93s  admit R7 g(on=gpu) by=one
+         93s  admit R7 g(on=gpu) project=one
          93s  show place agent-1 agent-2   -> job-4 agent-2, job-6 agent-1",
     );
 }
 
 #[test]
-fn what_cannot_start_does_not_cost_its_client_a_turn() {
+fn what_cannot_start_does_not_cost_its_project_a_turn() {
     check(
         "0s   agent A1 slots=3 cpu=3000 on=linux
          0s   agent A2 slots=2 on=gpu
-         0s   admit R1 a(on=linux,cpu=1000) b(on=linux,cpu=1000) by=one
-         0s   admit R2 c(on=gpu) by=many
+         0s   admit R1 a(on=linux,cpu=1000) b(on=linux,cpu=1000) project=one
+         0s   admit R2 c(on=gpu) project=many
          0s   assign job-1 agent-1 job-2 agent-1 job-3 agent-2
-         1s   admit R3 large(on=linux,cpu=2500) by=one
-         2s   admit R4 d(on=gpu) by=many
-         3s   admit R5 e(on=gpu) by=one
+         1s   admit R3 large(on=linux,cpu=2500) project=one
+         2s   admit R4 d(on=gpu) project=many
+         3s   admit R5 e(on=gpu) project=one
          3s   show place agent-1 agent-2   -> job-6 agent-2",
     );
 }
@@ -93,12 +93,12 @@ fn an_agent_that_is_kept_free_is_kept_for_that_job() {
     check(
         "0s   agent A1 slots=4 cpu=4000
          0s   agent A2 slots=1 cpu=1000
-         0s   admit R1 a(cpu=1000) by=one
-         0s   admit R2 b(cpu=1000) by=many
+         0s   admit R1 a(cpu=1000) project=one
+         0s   admit R2 b(cpu=1000) project=many
          0s   assign job-1 agent-2 job-2 agent-1
-         1s   admit R3 large(cpu=4000) by=one
-         2s   admit R4 c(cpu=1000) by=many
-         2s   admit R5 d(cpu=1000) by=many
+         1s   admit R3 large(cpu=4000) project=one
+         2s   admit R4 c(cpu=1000) project=many
+         2s   admit R5 d(cpu=1000) project=many
          121s agent A3 slots=1 cpu=500
          121s show place agent-1 agent-2   ->
          122s complete L2 success
@@ -110,14 +110,14 @@ fn an_agent_that_is_kept_free_is_kept_for_that_job() {
 fn what_takes_nothing_from_a_large_job_goes_before_it() {
     check(
         "0s   agent A1 slots=4 cpu=4000
-         0s   admit R1 a(cpu=4000) b(cpu=3000) c(cpu=3000) d(cpu=3000) by=many
+         0s   admit R1 a(cpu=4000) b(cpu=3000) c(cpu=3000) d(cpu=3000) project=many
          0s   assign job-1 agent-1
-         300s admit R2 small by=one
+         300s admit R2 small project=one
          300s show place agent-1   -> job-5 agent-1
          600s complete L1 success
          600s show place agent-1   -> job-2 agent-1, job-5 agent-1
          600s assign job-2 agent-1 job-5 agent-1
-         600s admit R3 e(cpu=2000) by=other
+         600s admit R3 e(cpu=2000) project=other
          800s agent A2 slots=1 cpu=500
          800s show place agent-1   ->
          801s complete L2 success
@@ -126,15 +126,15 @@ fn what_takes_nothing_from_a_large_job_goes_before_it() {
 }
 
 #[test]
-fn each_client_has_room_kept_for_its_large_job() {
+fn each_project_has_room_kept_for_its_large_job() {
     check(
         "0s   agent A1 slots=4 cpu=4000
          0s   agent A2 slots=4 cpu=4000
-         0s   admit R1 x(cpu=1000) y(cpu=1000) by=carl
+         0s   admit R1 x(cpu=1000) y(cpu=1000) project=carl
          0s   assign job-1 agent-1 job-2 agent-2
-         1s   admit R2 large(cpu=4000) by=many
-         2s   admit R3 large(cpu=4000) by=one
-         130s admit R4 z(cpu=1000) by=carl
+         1s   admit R2 large(cpu=4000) project=many
+         2s   admit R3 large(cpu=4000) project=one
+         130s admit R4 z(cpu=1000) project=carl
          130s show place agent-1 agent-2   ->
          131s complete L2 success
          131s show place agent-1 agent-2   -> job-4 agent-2",
@@ -142,11 +142,11 @@ fn each_client_has_room_kept_for_its_large_job() {
 }
 
 #[test]
-fn clients_take_turns_where_one_job_runs_at_a_time() {
+fn projects_take_turns_where_one_job_runs_at_a_time() {
     check(
         "0s   agent A1 slots=1
-         0s   admit R1 a b c by=many
-         1s   admit R2 d by=one
+         0s   admit R1 a b c project=many
+         1s   admit R2 d project=one
          2s   show place agent-1   -> job-1 agent-1
          2s   assign job-1 agent-1
          3s   complete L1 success
@@ -158,10 +158,10 @@ fn clients_take_turns_where_one_job_runs_at_a_time() {
 fn a_cancelled_job_gives_back_the_room_that_was_kept() {
     check(
         "0s   agent A1 slots=4 cpu=4000
-         0s   admit R1 a(cpu=1000) by=many
+         0s   admit R1 a(cpu=1000) project=many
          0s   assign job-1 agent-1
-         1s   admit R2 large(cpu=4000) by=one
-         2s   admit R3 b(cpu=1000) by=many
+         1s   admit R2 large(cpu=4000) project=one
+         2s   admit R3 b(cpu=1000) project=many
          121s agent A3 slots=1 cpu=500
          121s show place agent-1   ->
          121s cancel run-2 C1      -> run-2 is cancelled, dispatch
@@ -281,10 +281,10 @@ fn turns_are_taken_on_agents_that_would_do() {
     check(
         "0s   agent A1 slots=1 on=linux
          0s   agent A2 slots=1 on=gpu
-         1s   admit R1 a(on=linux) b(on=linux) c(on=linux) by=many
+         1s   admit R1 a(on=linux) b(on=linux) c(on=linux) project=many
          1s   show place agent-1 agent-2   -> job-1 agent-1
          1s   assign job-1 agent-1
-         2s   admit R2 x(on=linux) g(on=gpu) h(on=gpu) i(on=gpu) by=one
+         2s   admit R2 x(on=linux) g(on=gpu) h(on=gpu) i(on=gpu) project=one
          2s   show place agent-1 agent-2   -> job-5 agent-2
          2s   assign job-5 agent-2
          300s complete L1 success

@@ -64,7 +64,7 @@ fn ended_runs_give_way_before_anybody_is_refused() {
     let mut stage = Stage::default();
     let many = jobs(24, "(skipped)");
     for id in 1..=16 {
-        stage.tell(&format!("{id}m admit R{id} by=client-{id} {many}"));
+        stage.tell(&format!("{id}m admit R{id} by=client-{id} project=p{id} {many}"));
         let runs = stage.state.runs_to_retire(usize::MAX, 9);
         assert_eq!(runs.is_empty(), id < 4, "after run {id}: {runs:?}");
         for run in runs {

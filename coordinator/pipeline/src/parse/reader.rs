@@ -398,6 +398,7 @@ impl<'a> Reader<'a> {
                 collect_references(&tree, &mut found);
                 for Found { path, position, is_shown } in found {
                     let place = self.place_within(node, value, start + position);
+                    self.warn_of_all_secrets(&path, place);
                     self.references.push(Reference { path, place, is_shown });
                 }
             }

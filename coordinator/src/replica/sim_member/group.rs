@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use steading_core::{FEATURE_LEVEL, Proposal, State};
+use steading_core::{Proposal, State};
 use steading_model::Timestamp;
 use steading_model::codec::Encode;
 use tokio::sync::oneshot;
@@ -47,13 +47,13 @@ impl Member {
     /// # Panics
     ///
     /// More founders than a group may have members, or not counted from one.
-    pub fn genesis(voters: &[u64]) -> State {
+    pub fn genesis(voters: &[u64], level: u32) -> State {
         let mut state = State::default();
         for &replica in voters {
             let storage_id = Self::founders_storage(replica);
             let proposal = match replica {
-                1 => Self::announcement(replica, storage_id.clone()),
-                _ => Self::admission(storage_id.clone()),
+                1 => Self::announcement(replica, storage_id.clone(), level),
+                _ => Self::admission(storage_id.clone(), level),
             };
             let known = state.apply(Timestamp::default(), proposal);
             assert!(known.is_ok(), "a founder is not taken: {known:?}");
@@ -69,16 +69,16 @@ impl Member {
         Identity::first(names(id)).storage_id
     }
 
-    /// What a member says of itself.
-    pub fn announcement(replica: u64, storage_id: String) -> Proposal {
+    /// What a member says of itself, whose version knows this feature level.
+    pub fn announcement(replica: u64, storage_id: String, level: u32) -> Proposal {
         let endpoint = format!("unix:/replica-{storage_id}");
-        Proposal::UpdateReplica { replica, storage_id, endpoint, level: FEATURE_LEVEL }
+        Proposal::UpdateReplica { replica, storage_id, endpoint, level }
     }
 
     /// How an empty directory asks to belong to the group.
-    pub fn admission(storage_id: String) -> Proposal {
+    pub fn admission(storage_id: String, level: u32) -> Proposal {
         let endpoint = format!("unix:/replica-{storage_id}");
-        Proposal::AdmitReplica { storage_id, endpoint, level: FEATURE_LEVEL }
+        Proposal::AdmitReplica { storage_id, endpoint, level }
     }
 
     /// Who an empty directory is to be.
@@ -92,7 +92,7 @@ impl Member {
     /// # Errors
     ///
     /// [`StartError`].
-    pub fn found(layout: &Layout, id: u64, voters: &[u64]) -> Result<(), StartError> {
+    pub fn found(layout: &Layout, id: u64, voters: &[u64], level: u32) -> Result<(), StartError> {
         let identity = Identity { replica_id: id, ..Identity::first(names(id)) };
         let options = WalOptions {
             dir: layout.dir.join("wal"),
@@ -107,13 +107,19 @@ impl Member {
             let failed = |source| StartError::Io { path: dir.clone(), source };
             layout.vfs.create_dir(dir).map_err(failed)?;
         }
-        let state = Self::genesis(voters);
+        let state = Self::genesis(voters, level);
         let membership = Membership { voters: voters.to_vec(), ..Membership::default() };
-        let (chain, hashed_by) = (state.chain(), FEATURE_LEVEL);
+        let (chain, hashed_by) = (state.chain(), level);
         let header = Header { at: GENESIS, membership, chain, hashed_by };
         snapshot::write(&*layout.vfs, &snapshots, &header, &state)?;
         Wal::create(Arc::clone(&layout.vfs), options, GENESIS, promise)?;
         Ok(identity.store(&*layout.vfs, &layout.dir)?)
+    }
+
+    /// Makes it one of the version that knows this feature level, and no later one. False: the group
+    /// is further already.
+    pub fn know(&mut self, level: u32) -> bool {
+        self.node.set_known_level(level).is_ok()
     }
 
     /// Proposes what a leader proposes by itself, if anything is due.

@@ -157,7 +157,7 @@ impl Group {
                 frame_bytes: 1 << 10,
                 cadence,
             };
-            Member::found(&layout, id, &MEMBERS).unwrap();
+            Member::found(&layout, id, &MEMBERS, steading_core::FEATURE_LEVEL).unwrap();
             let store = Box::new(MemStore::default());
             let member = Member::open(&layout, store, None, seed * 10 + id).unwrap();
             (id, One { member, stands: false, last: BTreeMap::new() })
@@ -193,7 +193,11 @@ impl Group {
                 member.tick();
                 // Somebody always wants something.
                 if now.is_multiple_of(4) && member.leads().is_some() {
-                    let said = Member::announcement(id, Member::founders_storage(id));
+                    let said = Member::announcement(
+                        id,
+                        Member::founders_storage(id),
+                        steading_core::FEATURE_LEVEL,
+                    );
                     member.propose(Timestamp::from_ms(now * TICK_MS), vec![(now, said)]);
                 }
             });

@@ -69,7 +69,8 @@ impl Place {
     pub fn stead(&self, words: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_stead"));
         command.args(words).current_dir(self.path()).stdin(Stdio::null());
-        for name in ["STEADING_COORDINATOR", "STEADING_CONTEXT", "STEADING_LOG"] {
+        for name in ["STEADING_COORDINATOR", "STEADING_CONTEXT", "STEADING_LOG", "STEADING_PROJECT"]
+        {
             command.env_remove(name);
         }
         // What somebody logged into here is none of a test's.

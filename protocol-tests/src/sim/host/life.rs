@@ -12,6 +12,9 @@ impl World {
     /// The replica stopped by itself, which only its disk may make it do: one that failed in
     /// this very round, and none that failed before and did no harm then.
     pub(super) fn stopped(&mut self, replica: usize, error: &ReplicaError) {
+        if matches!(error, ReplicaError::Level { .. }) {
+            return self.is_too_old(replica);
+        }
         let host = &self.hosts[replica];
         if host.lacks.is_some() && matches!(error, ReplicaError::Forgot { .. }) {
             self.trace.tell(self.now, || format!("replica {replica} stops for good: {error}"));
@@ -71,8 +74,13 @@ impl World {
         let excused = host.fs.is_off() || host.fs.failures() > host.failures;
         let flipped = if excused { None } else { host.flipped.take() };
         match opened {
-            Ok(member) => {
+            Ok(mut member) => {
+                let is_new_enough = member.know(host.knows);
                 host.member = Some(member);
+                if !is_new_enough {
+                    host.flipped = flipped;
+                    return self.is_too_old(replica);
+                }
                 host.failures = host.fs.failures();
                 let life = host.life;
                 let first = 1 + self.dice.below(self.plan.tick_us);

@@ -1,0 +1,281 @@
+use proptest::collection::vec;
+use proptest::prelude::*;
+use steading_model::{FOREIGN_PREFIX, Trust};
+
+use super::properties::{elapsed_ms, everyone, proposal, some_cases, step};
+use crate::placement::{Memory, place};
+use crate::testkit::{Stage, check};
+use crate::{Effect, LEVEL_SECOND, LEVEL_THIRD, Proposal, RUNS_GAP};
+
+#[test]
+fn an_upgrade_changes_nobodys_rights_and_old_runs_get_nothing_new() {
+    Stage::at_level(LEVEL_SECOND).tell(
+        "0s admit R1 a project=Acme/Web
+         0s admit R2 a project=@1
+         0s show rights ada Acme/Web  -> run
+         0s project web               -> ! feature level 3 cannot be used or set, the group is at 2
+         0s admit R3 a trust=foreign  -> ! feature level 3 cannot be used or set, the group is at 2
+         1s level 3
+         1s show projects             -> Acme/Web@1
+         1s show rights ada Acme/Web  -> run
+         1s show rights ada to-come   -> run
+         2s secret Acme/Web token
+         2s show secrets run-1        -> none
+         3s admit R4 a project=Acme/Web trust=own
+         3s show secrets run-3        -> TOKEN
+         4s project Other             -> ! a new project's name has at most 64 letters in lower case, digits, `.`, `_` and `-`
+         5s grant * * none
+         5s level 4
+         5s show rights ada Acme/Web  -> none",
+    );
+}
+
+#[test]
+fn a_run_that_says_whose_it_is_is_of_the_third_level() {
+    let mut stage = Stage::default();
+    stage.tell("0s project p \n 0s admit R1 a trust=foreign \n 0s admit R2 a");
+    let level = |run: &crate::Run| {
+        let run = crate::NewRun::clone(&run.definition);
+        Proposal::AdmitRun { run, jobs: Vec::new(), sealed: true, complete: true }.feature_level()
+    };
+    assert_eq!(stage.state.runs_newest_first().map(level).collect::<Vec<_>>(), [1, LEVEL_THIRD]);
+}
+
+#[test]
+fn grants_add_up_and_nobody_vouches_for_all() {
+    check(
+        "0s project web
+         0s project shop
+         0s grant * web read
+         0s grant ci * run vouch
+         0s grant ada web manage
+         0s show rights eve web       -> read
+         0s show rights eve shop      -> none
+         0s show rights ada web       -> manage
+         0s show rights ada shop      -> none
+         0s show rights ci shop       -> run vouch
+         0s grant * web run vouch     -> ! `vouch` is for one name, with the right to `run` at least
+         0s grant bo web read vouch   -> ! `vouch` is for one name, with the right to `run` at least
+         0s grant admin:x web read    -> ! name has other characters than letters, digits, `-`, `_` and `.`
+         0s grant ada wiki read       -> ! project is not known
+         0s grant bo web read
+         0s grant cy web read         -> ! no room for more grants of a project, of which there are 3: remove some, or wait until some are over
+         0s grant bo web run",
+    );
+}
+
+#[test]
+fn each_run_has_the_secrets_of_its_trust() {
+    check(
+        "0s project p
+         0s project other
+         0s secret p npm
+         0s secret p deploy trusted-only
+         0s secret other theirs
+         0s admit R1 a trust=trusted
+         0s admit R2 a trust=own
+         0s admit R3 a trust=foreign
+         0s show secrets run-1          -> DEPLOY NPM
+         0s show secrets run-2          -> NPM
+         0s show secrets run-3          -> none
+         1s secret p Npm remove
+         1s show secrets run-2          -> none
+         2s secret p deploy bytes=50000 -> ! a limit is exceeded: size of a value is 50000, at most 49216
+         2s show secrets run-1          -> DEPLOY",
+    );
+}
+
+#[test]
+fn strangers_jobs_and_others_never_meet_on_an_agent() {
+    check(
+        "0s project p
+         0s agent A1 slots=9 on=linux
+         0s admit R1 a(on=linux) b trust=foreign
+         0s show wait job-1 agent-1     -> its run is a stranger's, and no agent was started with `--foreign`
+         0s agent A2 slots=9 on=foreign/linux+foreign/self-hosted
+         0s admit R2 c(on=linux) d(on=foreign/linux) trust=trusted
+         0s show why job-4              -> `runs-on` has `foreign/linux`: the farm alone puts `foreign/` before labels, leave it out
+         0s show place agent-1 agent-2  -> job-1 agent-2, job-3 agent-1, job-2 agent-2
+         0s assign job-1 agent-1        -> not job-1: agent lacks label `foreign/linux`
+         0s assign job-2 agent-1        -> not job-2: agent lacks label `foreign/self-hosted`
+         0s assign job-3 agent-2        -> not job-3: agent lacks label `linux`
+         1s set p forks=off
+         1s admit R3 a trust=foreign    -> ! project runs nothing of forks: `stead project set --forks ask` changes that",
+    );
+}
+
+#[test]
+fn a_fork_touches_no_concurrency_group_but_its_pull_requests() {
+    check(
+        "0s project p
+         0s admit R1 a(group=deploy) trust=trusted group=ci
+         1s admit R2 a(group=deploy,cancels) trust=foreign ref=7 group=ci cancels
+         1s admit R3 a trust=foreign ref=8 group=ci cancels
+         1s show group ci     -> run-1
+         1s show group deploy -> job-1
+         1s show queue        -> job-1 job-2 job-3
+         2s admit R4 a trust=foreign ref=7 group=ci cancels
+         2s show run-2        -> cancelled
+         2s show queue        -> job-1 job-3 job-4
+         3s admit R5 a trust=own ref=topic group=ci
+         3s show group ci     -> run-1 run-5",
+    );
+}
+
+#[test]
+fn a_full_queue_of_the_highest_priority_keeps_no_other_project_waiting() {
+    check(
+        "0s project big
+         0s set big queued=6
+         0s agent A1 slots=2
+         0s admit R1 a b c d e f project=big priority=60 more
+         0s admit R2 a project=big by=other  -> ! no room for more queued jobs of the project, which has 6 of at most 6: try again when some have begun, cancel runs, or let an admin raise `stead project set --queued`
+         0s assign job-1 agent-1 job-2 agent-1
+         1s admit R3 a project=small priority=-60
+         2s complete L1 success
+         2s show place agent-1               -> job-7 agent-1
+         3s extend run-1 g h i j k l m n r=0
+         3s show job-15                      -> queued",
+    );
+}
+
+#[test]
+fn a_project_holds_no_more_slots_than_it_may() {
+    check(
+        "0s project p
+         0s set p slots=2
+         0s agent A1 slots=9
+         0s admit R1 a b c
+         0s admit R2 d project=other
+         0s show place agent-1       -> job-1 agent-1, job-4 agent-1, job-2 agent-1
+         0s assign job-1 agent-1 job-2 agent-1 job-3 agent-1 -> offer L1 agent-1 job-1#1, offer L2 agent-1 job-2#1, not job-3: project holds as many slots as it may
+         0s show wait job-3 agent-1  -> its project holds as many slots as it may: 2
+         1s set p slots=0            -> dispatch
+         1s show place agent-1       -> job-4 agent-1, job-3 agent-1",
+    );
+}
+
+#[test]
+fn request_ids_are_a_projects_own_and_bounded_for_it() {
+    check(
+        "0s  project p
+         0s  set p requests=2
+         0s  admit R1 a by=ada
+         0s  admit R1 a by=ada project=other  -> run-2, dispatch
+         0s  admit R2 a by=bo
+         0s  admit R3 a by=cy                 -> ! no room for more request ids of the project, which has 2 of at most 2: each is remembered for a day, try again later
+         0s  admit R1 a by=ada                -> run-1 again
+         0s  cancel run-1 C1                  -> run-1 is cancelled, dispatch
+         25h admit R3 a by=cy",
+    );
+}
+
+#[test]
+fn a_busy_project_takes_nobodys_history_away() {
+    check(
+        "0s admit R1 project=quiet
+         1s admit R2 project=busy
+         2s admit R3 project=busy
+         3s admit R4 project=busy
+         4s admit R5 project=quiet
+         4s show not-kept 5 -> none
+         4s show not-kept 4 -> run-2
+         4s show not-kept 2 -> run-2 run-1 run-3
+         5s set quiet kept=1
+         5s show not-kept 5 -> run-1",
+    );
+}
+
+#[test]
+fn nobody_inherits_anything_with_the_name_of_a_removed_project() {
+    check(
+        "0s project p
+         0s set p repository=acme/web
+         0s grant ada p manage
+         0s secret p token
+         0s project q
+         0s set q repository=acme/web   -> ! repository `acme/web` belongs to project `p`: take it from that one first
+         0s admit R1 a trust=own
+         1s remove-project p            -> run-1 is cancelled
+         1s show rights ada p           -> none
+         1s retry run-1 Q1              -> ! project is being removed: its name is free when its runs have ended
+         1s project p                   -> ! project is being removed: its name is free when its runs have ended
+         1s set q repository=acme/web
+         1s show not-kept 100           -> run-1
+         2s retire run-1
+         2s project p
+         2s show projects               -> p@3 q@2
+         3s secret p late number=1      -> ! project is not known
+         3s admit R2 a trust=own number=1 -> ! project is not known
+         3s admit R3 a trust=trusted
+         3s show secrets run-2          -> none",
+    );
+}
+
+#[test]
+fn projects_that_nobody_uses_give_way_and_numbers_are_never_used_again() {
+    let mut stage = Stage::default();
+    stage.tell("0s project a \n 0s secret a token \n 0s admit R1 x project=b");
+    for number in 3..=13 {
+        stage.tell(&format!("0s project p{number}"));
+    }
+    let has = |stage: &Stage, name: &str| stage.state.project(&name.parse().unwrap()).is_some();
+    assert_eq!(["a", "b", "p3", "p4"].map(|name| has(&stage, name)), [true, true, false, true]);
+    let now = stage.state.now();
+    stage.apply(now, Proposal::FoundAnew { cluster_id: String::new() }).unwrap();
+    stage.tell("1s project after");
+    assert!(stage.state.project(&"after".parse().unwrap()).unwrap().id.counter() > RUNS_GAP);
+}
+
+/// Lines that come between the proposals of any story.
+const LINES: [&str; 14] = [
+    "project p",
+    "project p",
+    "set p slots=1",
+    "set p slots=0 kept=1",
+    "set p queued=3 requests=4",
+    "set p queued=0 requests=0 forks=off",
+    "remove-project p",
+    "grant ada p run",
+    "secret p token",
+    "admit F1 a b(group=g) trust=foreign group=h cancels",
+    "admit F2 a trust=foreign ref=8 group=g",
+    "admit T1 a b c trust=trusted group=g",
+    "admit O1 a b trust=own",
+    "agent a1 slots=3 on=foreign/self-hosted",
+];
+
+proptest! {
+    #![proptest_config(some_cases())]
+
+    #[test]
+    fn whatever_comes_limits_hold_and_strangers_stay_apart(steps in vec((step(), 0usize..30), 0..120)) {
+        let mut stage = Stage::default();
+        for (step, line) in steps {
+            let now = stage.state.now().plus_ms(elapsed_ms(step[1]));
+            let project = "p".parse().unwrap();
+            let left = stage.state.slots_left(&project);
+            let (connected, memory) = (everyone(&stage.state), &mut Memory::default());
+            let proposal = match LINES.get(line) {
+                Some(line) => stage.proposal_of(line),
+                None if line > 26 => {
+                    Proposal::Assign { assignments: place(&stage.state, now, &connected, 9, memory) }
+                }
+                None => proposal(&stage.state, step),
+            };
+            let effects = stage.apply(now, proposal).unwrap_or_default();
+            let offers = effects.iter().filter(|it| matches!(it, Effect::Offer { .. })).count();
+            prop_assert!(left.is_none_or(|left| offers <= left as usize));
+            let refused = effects.iter().find(|it| matches!(it, Effect::NotAssigned { .. }));
+            prop_assert!(line <= 26 || refused.is_none(), "{refused:?}");
+            for job in stage.state.leased() {
+                let run = stage.state.run(job.run).unwrap();
+                if run.definition.trust() == Trust::Foreign {
+                    let labels = &stage.state.agent(job.agent.unwrap()).unwrap().definition.labels;
+                    prop_assert!(labels.iter().any(|label| label.starts_with(FOREIGN_PREFIX)));
+                    prop_assert_eq!(stage.state.secrets_of(run).count(), 0);
+                }
+            }
+        }
+    }
+}

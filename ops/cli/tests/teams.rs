@@ -1,0 +1,144 @@
+//! Several teams on one farm, with processes of their own.
+
+use std::process::{Command, Stdio};
+use std::time::Instant;
+
+use crate::identity::{Farm, Running};
+use crate::support::{Said, wait_for};
+
+const SECRETS: &str = r#"on: [push, pull_request]
+concurrency: {group: deploy, cancel-in-progress: true}
+jobs:
+  a:
+    runs-on: self-hosted
+    steps:
+      - run: echo "on $RUNNER_NAME npm=${#NPM} deploy=${#DEPLOY} in ${{ vars.region }}, $NPM"
+        env: {NPM: "${{ secrets.npm }}", DEPLOY: "${{ secrets.DEPLOY }}"}
+"#;
+
+const FORK: &str = r#"{"pull_request": {"number": 7,
+  "head": {"ref": "main", "repo": {"full_name": "eve/web"}},
+  "base": {"ref": "main", "repo": {"full_name": "acme/web"}}}}"#;
+
+#[test]
+fn a_farm_of_one_team_becomes_one_of_several() {
+    let farm = Teams::start(&["ada", "bo", "ci"]);
+    let _agents = [farm.agent("plain", &[]), farm.agent("apart", &["--foreign"])];
+    farm.commit("web", SECRETS);
+    let submit = "submit web/ci.yml --project web --wait";
+
+    // One team never hears of projects, until it has a secret.
+    farm.as_("ada", submit).ended(0).said("on plain npm=0 deploy=0 in ,");
+    farm.0.place.write("npm", "hunter22");
+    farm.as_("ada", "secret set npm --project web --from-file npm").ended(2).said("takes `manage`");
+    farm.admin("secret set npm --project web --from-file npm").ended(0).said("everybody with");
+    farm.admin("secret set deploy --project web --from-file npm --trusted-only").ended(0);
+    // Replaced, it is not for more runs than it was.
+    farm.admin("secret set deploy --project web --from-file npm").ended(0).said("for trusted runs");
+    farm.admin("variable set region eu --project web").ended(0);
+    let listed = farm.as_("ada", "secret list --project web").ended(0).said("AGE").said("DEPLOY");
+    assert!(!listed.out.contains("hunter22"), "{listed}");
+    assert_eq!(farm.as_("ada", "variable list --project web --json").json()["value"], "eu");
+
+    farm.0.place.write("all.yml", SECRETS.replace("secrets.npm", "toJSON(secrets)"));
+    farm.run("lint all.yml").ended(0).said("all.yml:8:32: warning: the job gets every secret");
+
+    // Closing says first who would lose what.
+    farm.admin("grant remove * --project *").ended(2).said("ada   web").said("nothing was changed");
+    farm.admin("grant add ada manage --project web").ended(0);
+    farm.admin("project add shop --slots 2").ended(0).said("at most 2");
+    farm.admin("grant add bo run --project shop").ended(0);
+    farm.as_("ada", "grant add ci run --vouch --project web").ended(0);
+    farm.admin("grant remove * --project *").ended(0);
+    farm.as_("bo", submit).ended(2).said("no project `web` that you may read");
+    farm.as_("bo", "logs run-1").ended(2).said("not known");
+    assert_eq!(farm.as_("bo", "project list --json").json()["name"], "shop");
+    assert_eq!(farm.as_("bo", "grant list --json").json()["name"], "bo");
+    farm.as_("ada", "project set web --slots 99").ended(2).said("an admin sets them");
+    farm.as_("ada", "grant add ada run --project shop").ended(2).said("no project `shop`");
+
+    // Words do not make a run main's: a grant does.
+    farm.as_("ada", &format!("{submit} --ref main")).ended(0).said("npm=8 deploy=0 in eu, ***");
+    farm.as_("ci", submit).ended(0).said("on plain npm=8 deploy=8");
+    farm.as_("ci", &format!("{submit} --ref topic")).ended(0).said("npm=8 deploy=0");
+    farm.as_("ci", &format!("{submit} --trust own")).ended(0).said("npm=8 deploy=0");
+    farm.0.place.write("fork.json", FORK);
+    let fork = format!("{submit} --event pull_request --event-payload fork.json");
+    farm.as_("ci", &fork).ended(0).said("a stranger's run").said("on apart npm=0 deploy=0 in eu");
+    farm.0.place.write("web/new.txt", "no commit has this");
+    farm.as_("ci", submit).ended(0).said("no commit has").said("npm=8 deploy=0");
+    farm.as_("ada", "project set web --forks off").ended(0);
+    farm.as_("ci", &fork).said("runs nothing of forks");
+
+    farm.admin("project remove web").ended(2).said("say --yes");
+    farm.admin("project remove web --yes").ended(0);
+    farm.as_("ada", "project list").ended(0).said("no project");
+}
+
+#[test]
+fn a_grant_that_is_taken_away_ends_a_followed_log() {
+    let farm = Teams::start(&["ada"]);
+    let _agent = farm.agent("plain", &[]);
+    let step = "[{run: echo begun; sleep 1000}]";
+    farm.commit("web", &format!("on: push\njobs: {{a: {{runs-on: self-hosted, steps: {step}}}}}"));
+    farm.admin("submit web/ci.yml --project web").ended(0);
+    farm.admin("grant add ada read --project web").ended(0);
+    farm.admin("grant remove * --project * --yes").ended(0);
+    let mut follow = farm.0.place.stead(&["logs", "run-1", "--follow", "--context", "ada.json"]);
+    let follow = follow.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut taken = Instant::now();
+    let said = wait_for(follow, &["begun"], || {
+        taken = Instant::now();
+        farm.admin("grant remove ada --project web").ended(0);
+    });
+    println!(
+        "from the start of `stead grant remove` to the end of `stead logs`: {:?}",
+        taken.elapsed()
+    );
+    said.ended(2).said("you may no longer read project `web`");
+    farm.admin("cancel run-1").ended(0);
+}
+
+/// A farm over mTLS, with clients whose contexts are `NAME.json`.
+struct Teams(Farm);
+
+impl Teams {
+    fn start(clients: &[&str]) -> Self {
+        let farm = Self(Farm::start());
+        for name in clients {
+            let token = farm.0.token(&["--role", "client", "--name", name]);
+            farm.as_(name, &format!("login --token {token} --coordinator {}", farm.0.endpoint))
+                .ended(0);
+        }
+        farm
+    }
+
+    fn agent(&self, name: &str, more: &[&str]) -> Running {
+        let token = self.0.token(&["--role", "agent"]);
+        let farm = ["agent", "--coordinator", &self.0.endpoint, "--join", &token, "--user", "self"];
+        let words = [&farm[..], &["--data-dir", name, "--name", name], more].concat();
+        Running(self.0.place.stead(&words).stdout(Stdio::null()).spawn().unwrap())
+    }
+
+    /// A repository whose `main` has this workflow.
+    fn commit(&self, folder: &str, workflow: &str) {
+        let file = self.0.place.write(&format!("{folder}/ci.yml"), workflow);
+        for line in ["init -q -b main", "add .", "-c user.name=a -c user.email=a@b commit -qm a"] {
+            let mut git = Command::new("git");
+            git.args(line.split(' ')).current_dir(file.parent().unwrap());
+            assert!(git.status().unwrap().success());
+        }
+    }
+
+    fn as_(&self, client: &str, line: &str) -> Said {
+        self.run(&format!("{line} --context {client}.json"))
+    }
+
+    fn admin(&self, line: &str) -> Said {
+        self.run(&format!("{line} --coordinator {}", self.0.socket))
+    }
+
+    fn run(&self, line: &str) -> Said {
+        self.0.place.run(&line.split(' ').collect::<Vec<_>>())
+    }
+}

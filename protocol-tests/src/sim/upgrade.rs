@@ -1,0 +1,119 @@
+//! A farm from before projects, whose operator upgrades it one replica at a time, takes some of
+//! that back, and is in a hurry to commit; and its users, who submit strangers' runs as soon as they
+//! can.
+//!
+//! A program of the version before would read a foreign run as an ordinary one, and hand it what those
+//! get. Here both versions are one program, so what is checked is that such a replica never has a state
+//! with one.
+
+use steading_core::{
+    Effect, LEVEL_SECOND, LEVEL_THIRD, NewRun, NewValue, Proposal, State, Tenancy, ValueKind,
+};
+use steading_model::{FOREIGN_PREFIX, Trust};
+
+use super::audit::ensure;
+use super::dag;
+use super::plan::Focus;
+use super::queue::{MS, S};
+use super::tally::{Seen, Tally};
+use super::world::World;
+
+impl World {
+    /// What the operator does next.
+    pub(crate) fn upgrade(&mut self) {
+        if self.options.focus != Some(Focus::Upgrade) {
+            return;
+        }
+        if self.audit.state.feature_level() >= LEVEL_THIRD {
+            return self.set_up_project();
+        }
+        let replica = self.dice.below(self.hosts.len() as u64) as usize;
+        let goes_back = self.dice.chance(1, 8);
+        let host = &mut self.hosts[replica];
+        if host.knows < LEVEL_THIRD {
+            self.start_new_version(replica);
+        } else if goes_back && !host.is_empty {
+            (host.knows, host.went_back) = (LEVEL_SECOND, true);
+            self.saw(Seen::WentBack);
+            self.crash(replica, 200 * MS);
+        }
+        if self.clients[0].calls.len() < 2 {
+            self.operate(Proposal::SetFeatureLevel { level: LEVEL_THIRD });
+        }
+    }
+
+    /// The replica cannot go on, for the group has a level that it does not know. That may be only
+    /// where it had said that it does, or was asked to leave.
+    pub(crate) fn is_too_old(&mut self, replica: usize) {
+        let host = &self.hosts[replica];
+        let has_left = self.audit.state.replica(host.id).is_none_or(|row| row.removed);
+        let (id, excused) = (host.id, host.went_back || has_left);
+        self.ensure(ensure(excused, || format!("the level was raised above replica {id}")));
+        self.start_new_version(replica);
+    }
+
+    /// Whose a new run is, once the farm can say that.
+    pub(crate) fn owned(&mut self, run: NewRun) -> NewRun {
+        let project = self.audit.state.project(&dag::project()).map(|project| project.id);
+        let Some(project) = project.filter(|_| self.options.focus == Some(Focus::Upgrade)) else {
+            return run;
+        };
+        let trust = [Trust::Foreign, Trust::Own, Trust::Trusted][self.dice.below(3) as usize];
+        NewRun { tenancy: Some(Tenancy::new(project, trust, false, "main")), ..run }
+    }
+
+    fn start_new_version(&mut self, replica: usize) {
+        self.saw(Seen::Upgraded);
+        self.hosts[replica].knows = LEVEL_THIRD;
+        let down = 50 * MS + self.dice.below(S);
+        self.crash(replica, down);
+    }
+
+    fn set_up_project(&mut self) {
+        let (state, name) = (&self.audit.state, dag::project());
+        let proposal = match state.project(&name) {
+            _ if self.clients[0].calls.len() >= 2 => return,
+            None => Proposal::OpenProject { name },
+            Some(project) if state.values(project.id, ValueKind::Secret).count() > 0 => return,
+            Some(project) => Proposal::SetValue {
+                project: project.key(),
+                kind: ValueKind::Secret,
+                name: "TOKEN".to_owned(),
+                value: Some(NewValue { bytes: vec![7], trusted_only: false, by: dag::principal() }),
+            },
+        };
+        self.operate(proposal);
+    }
+}
+
+/// A replica whose version `knows` that level has this state, and as a leader these effects.
+pub(crate) fn check(
+    (state, knows): (&State, u32),
+    effects: &[Effect],
+    tally: &mut Tally,
+) -> Result<(), String> {
+    let would_skip = || state.runs_newest_first().any(|run| run.definition.tenancy.is_some());
+    ensure(knows >= LEVEL_THIRD || !would_skip(), || {
+        "a replica of the version before has a run whose trust it cannot read".to_owned()
+    })?;
+    for effect in effects {
+        let Effect::Offer { agent, lease, .. } = effect else { continue };
+        let Some(run) = state.leased_job(*lease).and_then(|job| state.run(job.run)) else {
+            continue;
+        };
+        let (id, has_secrets) = (run.id, state.secrets_of(run).next().is_some());
+        tally.saw_many(Seen::SecretsGiven, has_secrets.into());
+        if run.definition.trust() == Trust::Foreign {
+            tally.saw(Seen::ForeignOffered);
+            let mut labels = state.agent(*agent).into_iter().flat_map(|it| &it.definition.labels);
+            let is_for_strangers = labels.any(|label| label.starts_with(FOREIGN_PREFIX));
+            ensure(is_for_strangers, || format!("a job of the foreign {id} is on {agent}"))?;
+        }
+        let may = run.definition.tenancy.as_ref().is_some_and(|it| it.trust != Trust::Foreign);
+        ensure(may || !has_secrets, || format!("{id} is handed a secret of the project"))?;
+    }
+    let level = state.feature_level();
+    ensure(level < LEVEL_THIRD || state.rights("u", "p").is_some(), || {
+        "a right was lost".to_owned()
+    })
+}

@@ -1,0 +1,110 @@
+//! A farm from before projects gets them while it works.
+
+use std::path::{Path, PathBuf};
+
+use steading_core::{LEVEL_SECOND, LEVEL_THIRD};
+use steading_protocol_tests::cluster::Cluster;
+use steading_protocol_tests::farm::wait_for;
+
+use crate::STEAD;
+
+/// Its second job is planned, and fetches what the first one left, when `GATE` is there.
+const PIPELINE: &str = r#"on: push
+jobs:
+  first:
+    runs-on: ubuntu-latest
+    steps:
+      - uses: actions/checkout@v4
+      - run: tr a-z A-Z < source.txt > made.txt
+      - uses: actions/upload-artifact@v4
+        with: {name: made, path: made.txt}
+      - run: touch GATE.reached || true; until [ -e GATE ]; do sleep 0.05; done
+  second:
+    needs: first
+    runs-on: ubuntu-latest
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/download-artifact@v4
+        with: {name: made}
+      - run: echo "$(cat source.txt) $(cat made.txt) own=${#OWN} project=${#TOKEN}"
+        env: {OWN: "${{ secrets.OWN }}", TOKEN: "${{ secrets.TOKEN }}"}
+"#;
+
+/// With `STEADING_BEFORE`, the program of that version is the one that it names. Else it is this one,
+/// which then knows no later feature level.
+#[test]
+fn runs_and_rights_outlast_a_rolling_upgrade_and_no_old_replica_gets_a_foreign_run() {
+    let links = tempfile::tempdir().unwrap();
+    let before = std::env::var_os("STEADING_BEFORE").map(PathBuf::from).unwrap_or_else(|| {
+        let link = links.path().join("stead-before-projects");
+        std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_stead-next-under-test"), &link).unwrap();
+        link
+    });
+    let mut farm = Cluster::start(before.to_str().unwrap(), 3, 1, 2);
+    wait_for("the level of that version", || farm.status()["feature_level"] == LEVEL_SECOND);
+    let (token, endpoints) = (farm.token(&["--role", "client", "--name", "ada"]), farm.endpoints());
+    says(&farm, &before, &format!("login --token {token} --coordinator {endpoints}"), "");
+    let gate = farm.farm().dir().join("gate");
+    let pipeline = PIPELINE.replace("GATE", gate.to_str().unwrap());
+    farm.farm().project("web", &pipeline, &[("source.txt", "hay")]);
+    let submit = "submit web --project Acme/Web";
+    says(&farm, &before, &format!("{submit} --secret OWN=1234"), "run-1");
+    wait_for("the first job", || gate.with_extension("reached").exists());
+
+    let new = Path::new(STEAD);
+    for number in 0..3 {
+        farm.terminate(number);
+        farm.start_coordinator_as(number, new);
+        farm.wait_until_whole();
+        // Whichever version leads.
+        for leader in [0, 2] {
+            let id = farm.member(leader)["id"].to_string();
+            wait_for("it to lead", || {
+                farm.output(&["cluster", "transfer", &id]);
+                farm.leader() == leader
+            });
+            says(
+                &farm,
+                new,
+                &format!("{submit} --trust foreign"),
+                "upgrade all coordinators first",
+            );
+            says(&farm, new, "project list", "upgrade all coordinators first");
+            says(&farm, new, "explain run-1 first", "first");
+        }
+    }
+    says(&farm, new, submit, "run-2");
+    wait_for("all to say what they know", || !farm.status()["upgrade"].is_null());
+    farm.stead(&["cluster", "commit-upgrade"]);
+    assert_eq!(farm.status()["feature_level"], LEVEL_THIRD);
+
+    // Nobody lost a right, and a name of before stays one.
+    says(&farm, new, "project list", "Acme/Web  run");
+    let admin = farm.farm().dir().join("c0/admin.sock");
+    let set = "secret set TOKEN --project Acme/Web --from-file web/source.txt";
+    says(&farm, new, &format!("{set} --coordinator unix:{}", admin.display()), "is set");
+    says(&farm, new, &format!("{submit} --trust foreign"), "run-3");
+
+    // The agent is still the old one, and the runs end with the blobs that they had. Anybody may have
+    // submitted them: the project's secret is not for them.
+    std::fs::write(&gate, "").unwrap();
+    for (run, want) in [("run-1", "own=4 project=0"), ("run-2", "own=0 project=0")] {
+        says(&farm, new, &format!("watch {run}"), "success");
+        says(&farm, new, &format!("logs {run} second"), &format!("hay HAY {want}"));
+        says(&farm, new, &format!("artifacts get {run} --dir {run}"), "made");
+    }
+    // What it runs now has the secret, which is masked in the log, and it gets no stranger's job.
+    says(&farm, new, &format!("{submit} --wait"), "HAY own=0 project=3");
+    says(&farm, new, "explain run-3 first", "no agent was started with `--foreign`");
+}
+
+/// The program says so to the client `ada`, or to whom `--coordinator` makes it.
+fn says(farm: &Cluster, program: &Path, line: &str, want: &str) {
+    let mut words: Vec<&str> = line.split(' ').collect();
+    if !line.contains("unix:") {
+        words.extend(["--context", "ada.json"]);
+    }
+    let output = farm.farm().command("client", program, &words).output().expect("run stead");
+    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(said.contains(want), "`stead {line}` does not say `{want}`:\n{said}\n{}", farm.logs());
+}
