@@ -16,6 +16,7 @@
 //! A job that fits nowhere is passed by, but not for ever: once it has waited [`PASSED_BY_MS`] and
 //! its turn comes, room is kept for it on one agent (`room`).
 
+mod agents;
 mod memory;
 mod room;
 
@@ -28,12 +29,13 @@ use steading_model::{
     AgentId, Incarnation, JobId, ProjectName, Provisioning, Resources, RunId, Spot, Timestamp,
 };
 
+use agents::{Class, Free};
 pub use memory::Memory;
 use room::Rooms;
 
 use crate::index::{Lane, Place};
 use crate::proposal::{Assignment, NewAgent};
-use crate::rows::{Agent, Job};
+use crate::rows::Job;
 use crate::state::State;
 
 /// How long smaller jobs may go before one that fits nowhere, milliseconds.
@@ -84,45 +86,6 @@ pub(crate) fn is_urgent(job: &Job, now: Timestamp) -> bool {
 
 fn project_of<'a>(state: &'a State, job: &Job) -> Option<&'a ProjectName> {
     state.run(job.run).map(|run| &run.definition.request.project)
-}
-
-/// Agents that are alike but for their room.
-struct Class<'a> {
-    labels: &'a [String],
-    provisioning: Provisioning,
-    pool: &'a str,
-    /// Those with a free slot.
-    free: BTreeSet<Free>,
-    /// How many are connected, by size.
-    sizes: BTreeMap<Resources, usize>,
-    /// The most CPU and the most memory that one of them has free.
-    most: Resources,
-}
-
-/// An agent with a free slot. Ordered by how much is free.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Free {
-    slots: u32,
-    room: Resources,
-    /// Of equals the oldest.
-    agent: Reverse<AgentId>,
-    incarnation: Incarnation,
-}
-
-impl Free {
-    fn of(state: &State, agent: &Agent) -> Self {
-        Self {
-            slots: state.free_slots(agent),
-            room: state.room(agent),
-            agent: Reverse(agent.id),
-            incarnation: agent.incarnation,
-        }
-    }
-
-    /// What is left of it beside a job with such needs.
-    fn beside(self, needs: Resources) -> Self {
-        Self { slots: self.slots.saturating_sub(1), room: self.room.minus(needs), ..self }
-    }
 }
 
 /// Which agents will do for a job.
