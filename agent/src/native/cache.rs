@@ -68,7 +68,7 @@ fn find(
     if !only_look {
         let unpacked = unpack::unpack(service.read(&url)?, &|path| places.own(path));
         let files = unpacked.map_err(|error| format!("the archive of `{key}`: {error}"))?;
-        line(&format!("{files} files and folders"));
+        line(&format!("files and folders: {files}"));
     }
     Ok(Some(key))
 }

@@ -60,6 +60,7 @@ pub(super) async fn run_cached(
     let of_the_runner = own.keys().cloned().collect();
     env.extend(own);
     let working_directory = relative(&script.working_directory, &state.workspace.seen().workspace);
+    let inputs = (!spec.whole).then(|| format!("[{}]", spec.inputs.join(", ")));
     let mut spec = spec.clone();
     // What it sets itself it needs, whoever reads it.
     spec.env.extend(given.step.env.iter().map(|(name, _)| name.clone()));
@@ -104,6 +105,9 @@ pub(super) async fn run_cached(
         }
         Ok(ran) => {
             tell(host, &ran, output);
+            if let Some(inputs) = inputs.filter(|_| is_unexplained(&ran)) {
+                output.line(&format!("[steading] it sees only its `inputs`: {inputs}"));
+            }
             let home = given.env.get("HOME").or_else(|| host.environment.get("HOME"));
             let effects = match home {
                 Some(home) => ran.effects.at_home(home),
@@ -136,8 +140,8 @@ fn tell(host: &mut Host<'_>, ran: &Ran, output: &mut StepOutput) {
             "##[warning]steps are not isolated here, so the results of cached steps are not kept: {why}"
         ));
     }
-    if let Some(what) = &ran.changed {
-        output.line(&format!("[steading] executed again, because {what} changed"));
+    if let Some(why) = why_again(ran) {
+        output.line(&format!("[steading] {why}"));
     }
     for note in &ran.notes {
         output.line(&format!("[steading] {note}"));
@@ -154,8 +158,20 @@ fn tell(host: &mut Host<'_>, ran: &Ran, output: &mut StepOutput) {
     }
 }
 
+fn why_again(ran: &Ran) -> Option<String> {
+    ran.changed.as_ref().map(|what| format!("executed again, because {what} changed"))
+}
+
+/// Whether it failed without naming a file that it lacks, as `make` does that finds no makefile.
+fn is_unexplained(ran: &Ran) -> bool {
+    ran.exit.code.is_some_and(|code| code != 0) && ran.undeclared.is_empty()
+}
+
 fn ended(ran: Ran, given: &Given<'_>) -> (StepEnd, SideEffects) {
     let mut end = end_of(ran.exit, given.timeout);
+    if ran.succeeded() {
+        end.message = why_again(&ran).unwrap_or_default();
+    }
     if let Some(failure) = ran.failure {
         let exit = end.exit;
         end = StepEnd { exit, ..StepEnd::failure(failure) };

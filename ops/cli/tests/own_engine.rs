@@ -110,7 +110,7 @@ fn containers_services_and_images_are_the_job_s_alone() {
         .said("a | served from the image")
         .said("b | the image")
         .said("b | it ended with 3")
-        .said("`it`: 1 files")
+        .said("`it`: 1 file,")
         .said("a | Cache saved with key: it");
     // Root of the machine is nobody there.
     assert!(!said.out.contains("4294967295"), "{said}");

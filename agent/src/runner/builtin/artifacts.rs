@@ -143,8 +143,9 @@ async fn keep(
 ) -> Executed {
     let artifact = record(host, name, taken, overwrite).await?;
     output.line(&format!(
-        "artifact `{name}`: {} files, {} bytes, {}",
-        taken.files, taken.bytes, taken.root
+        "artifact `{name}`: {}, {} bytes",
+        super::files(taken.files),
+        taken.bytes
     ));
     let mut end = StepEnd::new(Conclusion::Success, "");
     let id = id_of(&artifact).to_string();
@@ -278,7 +279,7 @@ pub(super) async fn download(
     for artifact in &found {
         let target = if flat { dest.clone() } else { dest.join(&artifact.name) };
         put(state, host, artifact, (target, as_archives)).await?;
-        output.line(&format!("artifact `{}`: {} files", artifact.name, artifact.files));
+        output.line(&format!("artifact `{}`: {}", artifact.name, super::files(artifact.files)));
     }
     let mut end = StepEnd::new(Conclusion::Success, "");
     end.outputs.insert("download-path".to_owned(), dest.to_string_lossy().into_owned());

@@ -146,10 +146,7 @@ async fn put(
         Some(Depth { commits, .. }) => format!("with its last {commits} commits"),
         None => "without a .git: the run came without a repository".to_owned(),
     };
-    output.line(&format!(
-        "source {} with {} files, {} bytes, {git}",
-        state.spec.source, summary.files, summary.bytes
-    ));
+    output.line(&format!("checked out {}, {git}", super::files(summary.files)));
     if let Some(laid) = laid.filter(|laid| lacks(*laid, depth)) {
         output.warning(&format!(
             "fetch-depth {} did not come along with the run, which has {}: write it as a number \

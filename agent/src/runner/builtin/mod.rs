@@ -200,3 +200,11 @@ fn flag(with: &BTreeMap<String, String>, name: &str, default: bool) -> Result<bo
 fn input<'a>(with: &'a BTreeMap<String, String>, name: &str) -> Option<&'a str> {
     with.get(name).map(|value| value.trim()).filter(|value| !value.is_empty())
 }
+
+/// `1 file`, `2 files`.
+fn files(number: impl Into<u64>) -> String {
+    match number.into() {
+        1 => "1 file".to_owned(),
+        number => format!("{number} files"),
+    }
+}
