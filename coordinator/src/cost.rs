@@ -50,7 +50,8 @@ impl Prices {
     ///
     /// # Errors
     ///
-    /// FAILED_PRECONDITION where its jobs have cost its cap in the month of `now`.
+    /// OUT_OF_RANGE where its jobs have cost its cap in the month of `now`: no fault of the farm,
+    /// and of no use to ask again.
     pub(crate) fn check_cap(
         &self,
         state: &State,
@@ -64,7 +65,7 @@ impl Prices {
         if cap.as_f64().is_some_and(|cap| spent < cap) {
             return Ok(());
         }
-        Err(Status::failed_precondition(format!(
+        Err(Status::out_of_range(format!(
             "the jobs of project `{project}` have cost {spent:.2} in {month}, and its cap is {cap} \
              (`stead cost`): wait for the next month, or have `monthly_caps` of the coordinators raised"
         )))

@@ -23,14 +23,14 @@ fn a_project_that_has_spent_its_cap_is_refused_with_the_reason_and_others_are_no
     let submit = |project: &str| {
         let words = ["submit", &source, "--wait", "--project", project];
         let out = farm.stead(&[&words[..], &["--coordinator", &at]].concat());
-        (out.status.success(), String::from_utf8(out.stderr).unwrap())
+        (out.status.code(), String::from_utf8(out.stderr).unwrap())
     };
     let cost = |month: &[&str]| {
         let out = farm.stead(&[&["cost", "--json", "--coordinator", &at], month].concat());
         serde_json::from_slice::<Value>(&out.stdout).unwrap_or_default()
     };
     wait_for("idle slots", || cost(&[])["idle"][0]["cost"].as_f64().is_some_and(|cost| cost > 0.0));
-    assert!(submit("capped").0);
+    assert_eq!(submit("capped").0, Some(0));
     let jobs = cost(&[])["jobs"].clone();
     assert_eq!((&jobs[0]["project"], &jobs[0]["pool"]), (&"capped".into(), &"default".into()));
     assert!(jobs[0]["slot_ms"].as_u64().unwrap() >= 200, "{jobs}");
@@ -39,9 +39,9 @@ fn a_project_that_has_spent_its_cap_is_refused_with_the_reason_and_others_are_no
     coordinator.kill_9();
     let _coordinator = start();
     wait_for("the same rows", || cost(&[])["jobs"] == jobs);
-    let (is_accepted, said) = submit("capped");
-    assert!(!is_accepted && said.contains("its cap is 199.5"), "{said}");
-    assert!(submit("free").0);
+    let (code, said) = submit("capped");
+    assert!(code == Some(2) && said.contains("its cap is 199.5"), "{said}");
+    assert_eq!(submit("free").0, Some(0));
 
     assert_eq!(cost(&["2001-2"]), serde_json::json!({"month": "2001-02", "jobs": [], "idle": []}));
     assert_eq!(farm.stead(&["cost", "May", "--coordinator", &at]).status.code(), Some(2));

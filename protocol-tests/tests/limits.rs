@@ -87,7 +87,7 @@ fn a_job_that_starts_processes_without_end_harms_nobody_else() {
     assert_eq!(code, Some(1), "{summary}\n{}", farm.log("submit"));
     let bomb = state(&farm, "bomb");
     println!("the bomb: {bomb}");
-    assert!(bomb.starts_with("failure (") || bomb.starts_with("cancelled ("), "{bomb}");
+    assert!(bomb.starts_with("failure") || bomb.starts_with("cancelled"), "{bomb}");
     assert!(state(&farm, "next").starts_with("success, attempt 1 at a1"), "{}", farm.log("a1"));
     assert!(agent.is_running());
     // It never had to begin anew.

@@ -147,8 +147,12 @@ impl fmt::Display for Wait {
                 f.write_str("its run is a stranger's, and no agent was started with `--foreign`")
             }
             Self::NoLabel { label, known } => match plain_label(label).strip_prefix(ABILITY) {
-                Some(option @ ("actions" | "containers")) => {
-                    write!(f, "it uses {option}, and no agent was started with `--{option}`")
+                Some("actions") => f.write_str(
+                    "it uses actions (a `./path` may use others), and no agent was started with \
+                     `--actions`, such as `--actions '*=https://github.com'`",
+                ),
+                Some("containers") => {
+                    f.write_str("it uses containers, and no agent was started with `--containers`")
                 }
                 Some(_) => {
                     write!(f, "every agent is too old for it, and lacks `{label}`: upgrade one")
@@ -189,15 +193,20 @@ impl fmt::Display for Wait {
                 write!(f, "the agents that have room declined what they were offered: {said}")
             }
             Self::Full { agents, ahead, next } => {
-                write!(f, "all {agents} agents that could run it are full")?;
+                match agents {
+                    1 => f.write_str("the one agent that could run it is full")?,
+                    _ => write!(f, "all {agents} agents that could run it are full")?,
+                }
                 match (ahead, next) {
                     (0, _) | (_, None) => f.write_str("; it is the next in line"),
+                    (1, Some(next)) => write!(f, "; {next} is ahead"),
                     (ahead, Some(next)) => write!(f, "; {ahead} jobs are ahead, first {next}"),
                 }
             }
             Self::Turn { ahead: 0 } => f.write_str(
                 "an agent has room; it is about to be placed, or that is kept for a larger job",
             ),
+            Self::Turn { ahead: 1 } => f.write_str("an agent has room; 1 job is ahead"),
             Self::Turn { ahead } => write!(f, "an agent has room; {ahead} jobs are ahead"),
         }
     }

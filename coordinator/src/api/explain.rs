@@ -3,12 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use steading_core::{Explainer, Job, JobStatus, State};
-use steading_model::{AgentId, Conclusion, Incarnation, JobId, RunId};
+use steading_core::{Explainer, Job, JobStatus, State, Wait};
+use steading_model::{AgentId, Conclusion, FailureClass, Incarnation, JobId, RunId};
 use steading_pipeline::Pipeline;
 use steading_proto::v1;
 
 use crate::leadership::Leadership;
+use crate::pools::Told;
 use crate::sessions::Sessions;
 
 /// Who is connected, as far as this replica can know.
@@ -16,11 +17,19 @@ use crate::sessions::Sessions;
 pub(crate) struct Waits {
     sessions: Arc<Sessions>,
     leadership: Leadership,
+    pools: Told,
 }
 
 impl Waits {
-    pub(crate) fn new(sessions: &Arc<Sessions>, leadership: &Leadership) -> Self {
-        Self { sessions: Arc::clone(sessions), leadership: leadership.clone() }
+    pub(crate) fn new(sessions: &Arc<Sessions>, leadership: &Leadership, pools: &Told) -> Self {
+        let (leadership, pools) = (leadership.clone(), pools.clone());
+        Self { sessions: Arc::clone(sessions), leadership, pools }
+    }
+
+    /// A pool that has pods on their way for jobs that wait. Only the leader knows.
+    fn growing(&self) -> Option<String> {
+        let mut pools = self.pools.get()?.pools.into_iter();
+        pools.find(|pool| pool.starting > 0 && pool.queued > 0).map(|pool| pool.name)
     }
 
     /// The connected agents. Only the leader knows them; elsewhere all who are registered
@@ -44,9 +53,12 @@ impl Waits {
     pub(super) fn fill(&self, state: &State, jobs: &mut [v1::Job]) {
         let (connected, declined) = (self.connected(state), self.declined());
         let mut explainer = Explainer::new(state, &connected).declined(&declined);
+        let growing = self.growing();
         for job in jobs.iter_mut().filter(|job| job.status() == v1::job::Status::Queued) {
             let row = state.job(JobId::from_counter(job.job_id));
-            job.waiting = row.map_or_else(String::new, |row| worth_telling(&mut explainer, row));
+            job.waiting = row.map_or_else(String::new, |row| {
+                worth_telling(&mut explainer, row, growing.as_deref())
+            });
         }
     }
 
@@ -55,25 +67,41 @@ impl Waits {
         let (connected, declined) = (self.connected(state), self.declined());
         let mut explainer = Explainer::new(state, &connected).declined(&declined);
         let told = state.jobs_of(run).filter(|job| job.is_queued());
-        let told = told.map(|job| (job.id, worth_telling(&mut explainer, job)));
+        let growing = self.growing();
+        let told = told.map(|job| (job.id, worth_telling(&mut explainer, job, growing.as_deref())));
         told.filter(|(_, sentence)| !sentence.is_empty()).collect()
     }
 }
 
-fn worth_telling(explainer: &mut Explainer<'_>, job: &Job) -> String {
+fn worth_telling(explainer: &mut Explainer<'_>, job: &Job, growing: Option<&str>) -> String {
     let wait = explainer.wait(job).filter(|wait| wait.is_worth_telling());
-    wait.map_or_else(String::new, |wait| wait.to_string())
+    wait.map_or_else(String::new, |wait| sentence(&wait, growing))
+}
+
+/// What is waited for. `growing`: a pool whose pods are on their way, of which the state knows nothing.
+fn sentence(wait: &Wait, growing: Option<&str>) -> String {
+    match (wait, growing) {
+        (Wait::NoAgent, Some(pool)) => {
+            format!("no agent is there yet: pool `{pool}` is starting pods")
+        }
+        (_, Some(pool)) if wait.is_hopeless() || matches!(wait, Wait::NotConnected { .. }) => {
+            format!("{wait}; pool `{pool}` is starting pods, perhaps for it")
+        }
+        _ => wait.to_string(),
+    }
 }
 
 /// Explains the jobs of the run that `named` names, and those that are to be planned.
 pub(super) fn explain(
     state: &State,
-    (connected, declined): (&BTreeSet<(AgentId, Incarnation)>, &BTreeMap<AgentId, String>),
+    waits: &Waits,
     run: RunId,
     pipeline: Option<&Pipeline>,
     named: &str,
 ) -> Vec<v1::JobExplanation> {
-    let mut explainer = Explainer::new(state, connected).declined(declined);
+    let (connected, declined, growing) =
+        (waits.connected(state), waits.declined(), waits.growing());
+    let mut explainer = Explainer::new(state, &connected).declined(&declined);
     let wants = |key: &str, name: &str, id: Option<JobId>| {
         let is_id = id.is_some_and(|id| named == id.to_string() || named == counter(id));
         named.is_empty() || key.eq_ignore_ascii_case(named) || name == named || is_id
@@ -81,7 +109,8 @@ pub(super) fn explain(
     let jobs = state
         .jobs_of(run)
         .filter(|job| wants(&job.definition.key, &job.definition.name, Some(job.id)));
-    let mut explained: Vec<_> = jobs.map(|job| of_job(state, &mut explainer, job)).collect();
+    let mut explained: Vec<_> =
+        jobs.map(|job| of_job(state, &mut explainer, job, growing.as_deref())).collect();
     let goes_on = state.run(run).is_some_and(|run| !run.complete);
     let unplanned = pipeline.into_iter().flat_map(|pipeline| &pipeline.jobs).filter(|job| {
         goes_on && wants(&job.key, &job.key, None) && key_of(state, run, &job.key).is_none()
@@ -116,31 +145,41 @@ fn not_planned(state: &State, run: RunId, job: &steading_pipeline::Job) -> Strin
     });
     let open: Vec<&str> = open.map(|need| need.key.as_str()).collect();
     match open.as_slice() {
-        [] => "it is about to be planned".to_owned(),
-        open => format!("it is planned when what it needs has ended: {}", open.join(", ")),
+        [] => "it is about to be queued".to_owned(),
+        open => format!("it waits for the jobs that it needs: {}", open.join(", ")),
     }
 }
 
-fn of_job(state: &State, explainer: &mut Explainer<'_>, job: &Job) -> v1::JobExplanation {
+fn of_job(
+    state: &State,
+    explainer: &mut Explainer<'_>,
+    job: &Job,
+    growing: Option<&str>,
+) -> v1::JobExplanation {
     let agent = job.agent.and_then(|agent| state.agent(agent));
     let agent = agent.map_or("an agent that is gone", |agent| agent.definition.name.as_str());
     let wait = explainer.explain(job);
-    let sentence = match (&job.status, &wait) {
-        (JobStatus::Queued, Some(wait)) => format!("it waits: {wait}"),
+    let said = match (&job.status, &wait) {
+        (JobStatus::Queued, Some(wait)) => format!("it waits: {}", sentence(wait, growing)),
         (JobStatus::Queued, None) => "it waits".to_owned(),
         (JobStatus::Leased { cancelling: true, .. }, _) => {
             format!("attempt {} is being cancelled at {agent}", job.attempts)
         }
         (JobStatus::Leased { .. }, _) => format!("attempt {} runs at {agent}", job.attempts),
         (JobStatus::Done { outcome }, _) => {
-            let class = outcome.class.filter(|_| outcome.conclusion != Conclusion::Success);
+            // That a job fails by its own fault, or is cancelled by a cancellation, goes without saying.
+            let says_more = |class: &FailureClass| {
+                outcome.conclusion != Conclusion::Success
+                    && !matches!(class, FailureClass::User | FailureClass::Cancelled)
+            };
+            let class = outcome.class.filter(says_more);
             let class = class.map_or_else(String::new, |class| format!(" ({class})"));
             let place = match job.attempts {
                 0 => String::new(),
                 attempts => format!(", attempt {attempts} at {agent}"),
             };
             let message = match outcome.message.as_str() {
-                "" => String::new(),
+                "" | "cancelled" => String::new(),
                 message => format!(": {message}"),
             };
             format!("{}{class}{place}{message}", outcome.conclusion)
@@ -152,7 +191,7 @@ fn of_job(state: &State, explainer: &mut Explainer<'_>, job: &Job) -> v1::JobExp
         job_id: job.id.counter(),
         key: job.definition.key.clone(),
         name: job.definition.name.clone(),
-        state: sentence,
+        state: said,
         hopeless: wait.is_some_and(|wait| wait.is_hopeless()),
         attempts: attempts(state, job),
         stale_results: stale.map_or(0, |stale| stale.count),
@@ -173,4 +212,21 @@ fn attempts(state: &State, job: &Job) -> Vec<v1::EndedAttempt> {
         ended_ms: row.ended.as_ms(),
     });
     attempts.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn who_waits_for_an_agent_is_told_that_pods_start() {
+        let gone = Wait::NotConnected { agents: vec!["p-1".to_owned()] };
+        assert_eq!(sentence(&Wait::NoAgent, None), "no agent is known");
+        let want = "no agent is there yet: pool `p` is starting pods";
+        assert_eq!(sentence(&Wait::NoAgent, Some("p")), want);
+        assert!(
+            sentence(&gone, Some("p")).ends_with("p-1; pool `p` is starting pods, perhaps for it")
+        );
+        assert_eq!(sentence(&Wait::Seal, Some("p")), Wait::Seal.to_string());
+    }
 }

@@ -191,8 +191,7 @@ impl Pipelines for PipelinesService {
             tracing::warn!(%run, %error, "a submission cannot be read");
         }
         let pipeline = parsed.as_ref().ok().map(|parsed| &parsed.pipeline);
-        let (connected, declined) = (self.waits.connected(&state), self.waits.declined());
-        let jobs = explain::explain(&state, (&connected, &declined), run, pipeline, &job);
+        let jobs = explain::explain(&state, &self.waits, run, pipeline, &job);
         if jobs.is_empty() && !job.is_empty() {
             return Err(Status::not_found(format!("`{run}` has no job `{job}`")));
         }

@@ -86,7 +86,7 @@ impl Coordinator {
             logs: Arc::clone(&parts.logs),
             progress: Arc::clone(&parts.progress),
             watch: Arc::clone(&parts.watch),
-            waits: Waits::new(&parts.sessions, &parts.leadership),
+            waits: Waits::new(&parts.sessions, &parts.leadership, &parts.pools),
             mirror,
             prices: Arc::clone(&parts.costs.prices),
             sources_are_local: parts.sources_are_local,

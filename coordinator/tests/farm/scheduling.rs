@@ -43,7 +43,7 @@ async fn a_job_that_no_agent_can_run_is_told_to_who_watches_and_who_asks() {
         [
             ("here", "success, attempt 1 at a"),
             ("nowhere", "it waits: no agent has label `gpu`; known labels: ubuntu-latest"),
-            ("later", "it is planned when what it needs has ended: nowhere"),
+            ("later", "it waits for the jobs that it needs: nowhere"),
         ]
     );
     let nobody = v1::ExplainJobRequest { run_id: run, job: "nobody".into() };

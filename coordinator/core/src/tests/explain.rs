@@ -31,8 +31,8 @@ fn a_job_in_line_says_who_is_ahead() {
          0s  show wait job-1 agent-1 declined agent-1 -> the agents that have room declined what they were offered: A1 (no disk)
          0s  assign job-1 agent-1
          0s  show wait job-1 agent-1   -> it does not wait
-         0s  show wait job-2 agent-1   -> all 1 agents that could run it are full; it is the next in line
-         0s  show wait job-3 agent-1   -> all 1 agents that could run it are full; 1 jobs are ahead, first job-2
+         0s  show wait job-2 agent-1   -> the one agent that could run it is full; it is the next in line
+         0s  show wait job-3 agent-1   -> the one agent that could run it is full; job-2 is ahead
          1s  cordon A1
          1s  show wait job-3 agent-1   -> the agents that could run it take no work (cordoned, draining or leaving): A1
          2s  uncordon A1
@@ -61,7 +61,11 @@ fn a_job_behind_a_lock_says_whose_it_is() {
 #[test]
 fn a_label_that_no_person_wrote_is_told_by_what_to_do() {
     for (label, want) in [
-        ("steading.actions", "it uses actions, and no agent was started with `--actions`"),
+        (
+            "steading.actions",
+            "it uses actions (a `./path` may use others), and no agent was started with \
+             `--actions`, such as `--actions '*=https://github.com'`",
+        ),
         ("steading.containers", "it uses containers, and no agent was started with `--containers`"),
         ("steading.new", "every agent is too old for it, and lacks `steading.new`: upgrade one"),
         ("gpu", "no agent has label `gpu`; known labels: linux"),
