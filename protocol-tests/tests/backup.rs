@@ -174,7 +174,7 @@ fn a_survivor_of_a_lost_majority_goes_on_as_the_runbook_says() {
     let shown = farm.farm().stead(&["recover", "--data-dir", "c0", "--show"]);
     let shown = String::from_utf8_lossy(&shown.stdout).into_owned();
     println!("{shown}");
-    assert!(shown.contains("term ") && shown.contains("open runs"), "{shown}");
+    assert!(shown.contains("term ") && shown.contains(" open run"), "{shown}");
     // 3. Copy its data directory somewhere safe.
     let copied = std::process::Command::new("cp")
         .args(["-a", "c0", "c0.safe"])

@@ -7,6 +7,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 mod agent;
 mod coordinator;
 mod fleet;
+mod host;
 mod identity;
 #[cfg(test)]
 mod starts;
@@ -15,6 +16,7 @@ mod storage;
 pub use agent::{Actions, Agent, Containers, Foreign, JobUser};
 pub use coordinator::Coordinator;
 pub use fleet::{AgentNamed, AgentOf, AgentVerb, Agents, Drain};
+pub use host::Host;
 pub use identity::{Allow, Deny, Login, Token, TokenCreate, TokenList, TokenRole, TokenVerb};
 pub use storage::{Backup, Recover, Restore};
 
@@ -93,7 +95,7 @@ pub enum Verb {
     Login(Login),
     /// Join tokens, which let agents, clients and coordinators in
     Token(Token),
-    /// Believe a member no more: its calls are refused, its connections end
+    /// Revoke a member's access: its calls are refused, its connections end
     Deny(Deny),
     /// Take a denial back
     Allow(Allow),
@@ -110,7 +112,7 @@ pub enum Verb {
 /// What is submitted, and as what.
 #[derive(Args, Clone, Debug)]
 pub struct Submission {
-    /// The pipeline's file, or a folder that holds one; by default it is looked for
+    /// The pipeline's file or its name alone, or a folder that holds one; by default it is looked for
     /// here: .steading/pipelines/*.yml, then .github/workflows/*.yml
     #[arg(value_name = "FILE|DIR")]
     pub pipeline: Option<PathBuf>,
@@ -165,33 +167,8 @@ pub struct Run {
     /// Where the state is kept [default: .steading/state in the source]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// Jobs that run at once [default: one per core]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=256))]
-    pub slots: Option<u32>,
-    /// Labels that this host has besides the usual ones, separated by commas. With
-    /// `NAME=docker://IMAGE`, jobs that ask for this one run in the image
-    #[arg(long, value_name = "LABEL", value_delimiter = ',')]
-    pub labels: Vec<String>,
-    /// Run the jobs that deploy to this environment, too; may be given several times. Others
-    /// are left out, and what needs them
-    #[arg(long = "environment", value_name = "NAME")]
-    pub environments: Vec<String>,
-    /// Run only this job, and those that it needs; may be given several times
-    #[arg(long = "job", value_name = "ID")]
-    pub jobs: Vec<String>,
-    /// Run only the legs whose matrix has this value, where it has this key
-    #[arg(long, value_name = "KEY=VALUE")]
-    pub matrix: Vec<String>,
-    /// Give the steps your own home and environment, with all settings and keys in them, instead of
-    /// a new home and the variables that find your tools
-    #[arg(long)]
-    pub host_env: bool,
-    /// Let `sudo` in steps change this machine
-    #[arg(long)]
-    pub sudo: bool,
-    /// Keep the folders of jobs that fail, and say how to get there
-    #[arg(long)]
-    pub keep: bool,
+    #[command(flatten)]
+    pub host: Host,
     /// Where the run's artifacts are put, each in a folder of its name, also after a failure
     #[arg(long, value_name = "DIR")]
     pub artifacts: Option<PathBuf>,
@@ -341,9 +318,9 @@ pub struct Runs {
     #[arg(long, short = 'n', value_name = "N", default_value_t = 20,
           value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub limit: u32,
-    /// The project that the runs belong to
-    #[arg(long, value_name = "NAME", default_value = "default")]
-    pub project: String,
+    /// Only those of this project [default: of all that you may read]
+    #[arg(long, value_name = "NAME")]
+    pub project: Option<String>,
     /// One JSON object per line
     #[arg(long)]
     pub json: bool,
@@ -375,10 +352,13 @@ pub struct Explain {
 
 #[derive(Args, Debug)]
 pub struct Retry {
-    /// run-7, or 7
+    /// run-7, or 7; of `stead run` only the last one, which goes on here with the same options, but for
+    /// those of actions
     pub run: String,
     #[command(flatten)]
     pub coordinated: Coordinated,
+    #[command(flatten)]
+    pub actions: Actions,
 }
 
 #[derive(Args, Debug)]

@@ -18,6 +18,7 @@ use crate::coordinator::make_data_dir;
 use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::reach::Reach;
+use crate::text::count;
 
 /// Largest part of a backup, bytes.
 const PART_BYTES_MAX: usize = 8 << 20;
@@ -41,16 +42,10 @@ pub async fn take(args: args::Backup) -> Result<Ended, Failure> {
         }
     }
     let reach = Reach::farm(&args.coordinated).await?;
-    let taken = receive(&reach, &args.file, keys.as_deref()).await;
-    let stopped = reach.stop().await;
-    let manifest = taken?;
-    stopped?;
-    out::line(format_args!(
-        "backup of cluster {} at proposal {} in `{}`",
-        manifest.cluster_id,
-        manifest.index,
-        args.file.display()
-    ))?;
+    let manifest =
+        reach.ask(async |reach| receive(reach, &args.file, keys.as_deref()).await).await?;
+    let (cluster, file) = (&manifest.cluster_id, args.file.display());
+    out::line(format_args!("backup of cluster {cluster}, as it is now, in `{file}`"))?;
     if let Some(keys) = keys {
         out::line(format_args!("key for secrets in `{}`: keep it apart", keys.display()))?;
     }
@@ -175,8 +170,8 @@ pub async fn recover(args: args::Recover) -> Result<Ended, Failure> {
     let standpoint = blocking(move || recovery::standpoint(&at)).await?;
     let Standpoint { cluster_id, replica_id, term, index, open_runs } = standpoint;
     out::line(format_args!(
-        "replica {replica_id} of cluster {cluster_id}: term {term}, index {index}, \
-         {open_runs} open runs"
+        "replica {replica_id} of cluster {cluster_id}: term {term}, index {index}, {}",
+        count(open_runs as u64, "open run")
     ))?;
     if args.show {
         return Ok(Ended::Success);
@@ -196,8 +191,8 @@ pub async fn recover(args: args::Recover) -> Result<Ended, Failure> {
 fn tell_of(group: &NewGroup) -> Result<(), Failure> {
     out::line(format_args!("cluster {} has one coordinator now", group.cluster_id))?;
     out::line(format_args!(
-        "{} runs go on; agents and further coordinators have to join again",
-        group.open_runs
+        "{} will go on; agents and further coordinators have to join again",
+        count(group.open_runs as u64, "run")
     ))?;
     if let Some(dir) = &group.set_aside {
         out::line(format_args!("what was there before is in `{}`", dir.display()))?;

@@ -14,15 +14,13 @@ use crate::reach::{Reach, run_id};
 pub async fn run(args: args::Cancel) -> Result<Ended, Failure> {
     let id = run_id(&args.run)?;
     let reach = Reach::new(&args.coordinated).await?;
-    let cancelled = async {
-        // Names the run that is not there, where it is not.
-        reach.run(id).await?;
-        follow::cancel(&reach.coordinators, id, &args.reason).await
-    };
-    let cancelled = cancelled.await;
-    let stopped = reach.stop().await;
-    cancelled?;
-    stopped?;
+    reach
+        .ask(async |reach| {
+            // Names the run that is not there, where it is not.
+            reach.run(id).await?;
+            follow::cancel(&reach.coordinators, id, &args.reason).await
+        })
+        .await?;
     out::line(format_args!("{id} is being cancelled"))?;
     Ok(Ended::Success)
 }

@@ -10,11 +10,11 @@ use steading_proto::v1::cluster_member::Role;
 use tonic::Code;
 
 use crate::args::Coordinated;
-use crate::connect::{FIRST_ANSWER_MAX, failure};
+use crate::connect::{FIRST_ANSWER_MAX, failure, refusal};
 use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::reach::Reach;
-use crate::text::{clean, count, duration, table};
+use crate::text::{clean, count, duration, table_sparing};
 use crate::upgrade;
 
 /// How long a coordinator may say nothing, milliseconds.
@@ -119,10 +119,7 @@ pub async fn run(args: Cluster) -> Result<Ended, Failure> {
 }
 
 async fn ask(coordinated: &Coordinated) -> Result<v1::ClusterStatus, Failure> {
-    let reach = Reach::farm(coordinated).await?;
-    let status = of(&reach).await;
-    reach.stop().await?;
-    status
+    Reach::farm(coordinated).await?.ask(of).await
 }
 
 /// The coordinators, as the one that leads sees them.
@@ -160,8 +157,7 @@ fn not_removed(status: tonic::Status, forced: bool) -> Failure {
             "{}\n  hint: `stead cluster add` another one first, or say --force",
             status.message()
         )),
-        (Code::FailedPrecondition, true) => Failure::usage(status.message()),
-        _ => failure("remove the coordinator", status),
+        _ => refusal("remove the coordinator", status),
     }
 }
 
@@ -169,10 +165,7 @@ async fn transfer(args: &ClusterTransfer) -> Result<(), Failure> {
     let reach = Reach::farm(&args.coordinated).await?;
     let moved = ask_to_transfer(&reach, args.replica).await;
     reach.stop().await?;
-    let leader = moved.map_err(|status| match status.code() {
-        Code::FailedPrecondition => Failure::usage(status.message()),
-        _ => failure("transfer the leadership", status),
-    })?;
+    let leader = moved.map_err(|status| refusal("transfer the leadership", status))?;
     out::line(format_args!("coordinator {leader} leads"))?;
     Ok(())
 }
@@ -289,7 +282,7 @@ fn as_text(status: &v1::ClusterStatus) -> String {
         status.term,
         status.commit,
         status.feature_level,
-        table(&rows),
+        table_sparing(&rows, &["LEVEL", "CLOCK"]),
         twice.unwrap_or_default()
     )
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use steading_base::causes;
 use steading_proto::leader;
 use steading_proto::tls;
 use tonic::{Code, Status};
@@ -29,7 +30,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(3);
 /// or the farm has no leader or no room at the moment.
 pub fn is_transient(status: &Status) -> bool {
     match status.code() {
-        _ if tls::is_stranger(status) => false,
+        _ if is_hopeless(status) => false,
         Code::Unavailable | Code::ResourceExhausted | Code::Aborted => true,
         // How tonic tells of a connection that broke in the middle of an answer.
         Code::Unknown | Code::Cancelled | Code::Internal => {
@@ -39,6 +40,17 @@ pub fn is_transient(status: &Status) -> bool {
     }
 }
 
+/// Whether the coordinator cannot be reached by this caller, however long it is tried.
+pub fn is_hopeless(status: &Status) -> bool {
+    tls::is_stranger(status) || is_forbidden(status)
+}
+
+/// Whether the system lets this user not at the socket.
+fn is_forbidden(status: &Status) -> bool {
+    let of_system = causes(status).find_map(|cause| cause.downcast_ref::<std::io::Error>());
+    of_system.is_some_and(|error| error.kind() == std::io::ErrorKind::PermissionDenied)
+}
+
 /// What a status means for the caller of this process.
 pub fn failure(what: &str, status: Status) -> Failure {
     let message = status.message();
@@ -46,6 +58,10 @@ pub fn failure(what: &str, status: Status) -> Failure {
         _ if tls::is_stranger(&status) => Failure::usage(format!(
             "cannot {what}: the coordinator shows another farm's certificate\n  hint: if the farm was made anew \
              (`stead restore`, `stead recover`), ask an admin for a token, and `stead login` again"
+        )),
+        _ if is_forbidden(&status) => Failure::usage(format!(
+            "cannot {what}: {message}\n  hint: the socket is for the coordinator's user and group: be one \
+             of these, or `stead login` with a token"
         )),
         Code::InvalidArgument | Code::NotFound | Code::AlreadyExists | Code::OutOfRange => {
             Failure::usage(message)
@@ -62,6 +78,14 @@ pub fn failure(what: &str, status: Status) -> Failure {
         )),
         Code::FailedPrecondition => Failure::Farm(anyhow::anyhow!("cannot {what}: {message}")),
         code => Failure::Farm(anyhow::anyhow!("cannot {what}: {message} ({code:?})")),
+    }
+}
+
+/// The same of a wish that the farm may refuse as things stand, which is then the caller's mistake.
+pub fn refusal(what: &str, status: Status) -> Failure {
+    match status.code() {
+        Code::FailedPrecondition => Failure::usage(status.message()),
+        _ => failure(what, status),
     }
 }
 

@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Uri};
 use tonic::{Code, Response, Status};
 
-use crate::connect::{Backoff, FIRST_ANSWER_MAX, is_transient};
+use crate::connect::{Backoff, FIRST_ANSWER_MAX, is_hopeless, is_transient};
 use crate::leaving::Leaving;
 
 /// How long one endpoint may take to answer a connection attempt: a coordinator that is
@@ -199,7 +199,9 @@ where
         let done = attempt().await;
         let goes_on = match &done {
             _ if done.as_ref().err().is_none_or(|error| !error.is_transient()) => false,
-            Err(BlobsError::Remote(status)) => backoff.wait_after(status, bound).await,
+            Err(BlobsError::Remote(status)) => {
+                !is_hopeless(status) && backoff.wait_after(status, bound).await
+            }
             _ => backoff.wait(bound).await,
         };
         if !goes_on {
@@ -209,10 +211,23 @@ where
 }
 
 impl Route {
-    /// A connection to the first endpoint that answers.
+    /// A connection to the first endpoint that answers, with a certificate that is not due.
     async fn connect(&self) -> io::Result<Leaving> {
-        self.renew_if_due().await;
+        // While nobody answers, that is the trouble, and not the certificate.
+        let mut opened = self.open().await?;
+        if let Some(identity) = self.identity.as_ref().filter(|identity| tls::is_due(identity)) {
+            drop(opened);
+            self.renew(identity).await;
+            opened = self.open().await?;
+        }
+        let (endpoint, next, stream) = opened;
+        Ok(self.connected(endpoint, next, stream))
+    }
+
+    /// Fails with `PermissionDenied` only where all are sockets that this user may not use.
+    async fn open(&self) -> io::Result<(Endpoint, usize, Stream)> {
         let mut failed = io::Error::from(io::ErrorKind::AddrNotAvailable);
+        let mut are_forbidden = true;
         let mut candidates = self.candidates().into_iter();
         let mut attempts = JoinSet::new();
         loop {
@@ -231,12 +246,19 @@ impl Route {
                 () = alone, if candidates.len() > 0 => continue,
             };
             match ended {
-                (endpoint, next, Ok(stream)) => return Ok(self.connected(endpoint, next, stream)),
+                (endpoint, next, Ok(stream)) => return Ok((endpoint, next, stream)),
                 (endpoint, _, Err(error)) => {
                     tracing::debug!(%endpoint, %error, "a coordinator cannot be reached");
+                    // A packet filter says the same, and may not the next time.
+                    let is_denied = error.kind() == io::ErrorKind::PermissionDenied;
+                    are_forbidden &= is_denied && matches!(endpoint, Endpoint::Unix(_));
                     // It says more than that others are away.
                     if !tls::is_stranger(&failed) {
-                        let kind = error.kind();
+                        let kind = if is_denied && !are_forbidden {
+                            io::ErrorKind::Other
+                        } else {
+                            error.kind()
+                        };
                         failed = io::Error::new(kind, Unreached { endpoint, source: error });
                     }
                 }
@@ -244,28 +266,21 @@ impl Route {
         }
     }
 
-    /// A certificate that is due is renewed before it is shown. Best effort: it is good
-    /// for a while yet.
-    async fn renew_if_due(&self) {
-        let Some(identity) = self.identity.as_ref().filter(|identity| tls::is_due(identity)) else {
-            return;
-        };
+    /// Best effort: a certificate that is due is good for a while yet.
+    async fn renew(&self, identity: &Arc<Identity>) {
         let endpoints = self.endpoints.iter().map(ToString::to_string);
         let endpoints: Vec<String> = endpoints.filter(|it| it.starts_with("https://")).collect();
         // Without it nothing goes on.
         let bound = if tls::is_over(identity) { FIRST_ANSWER_MAX } else { RENEWAL_MAX };
         let renewed = tokio::time::timeout(bound, tls::renew(identity, &endpoints)).await;
-        let why = match renewed {
-            Ok(Ok(())) => return,
-            Ok(Err(error)) => error.to_string(),
-            Err(_) => "nobody answers in time".to_owned(),
-        };
-        tracing::warn!(why, "the certificate was not renewed");
-        if tls::is_over(identity) {
-            eprintln!(
-                "hint: it is over: unless you were denied, ask an admin for a token, and `stead login` \
-                 again"
-            );
+        match renewed {
+            Ok(Ok(())) => (),
+            Ok(Err(why)) if tls::is_over(identity) => eprintln!(
+                "the certificate has expired, and is not renewed: {why}\n  hint: unless you were \
+                 denied, ask an admin for a token, and `stead login` again"
+            ),
+            Ok(Err(why)) => tracing::warn!(%why, "the certificate was not renewed"),
+            Err(_) => tracing::warn!("the certificate is renewed once the farm has a leader"),
         }
     }
 
@@ -314,7 +329,6 @@ impl Route {
     }
 }
 
-/// One endpoint's chance to answer.
 /// Why nothing was heard from a coordinator.
 #[derive(Debug, thiserror::Error)]
 #[error("`{endpoint}`: {source}")]
@@ -323,6 +337,7 @@ struct Unreached {
     source: io::Error,
 }
 
+/// One endpoint's chance to answer.
 async fn attempt(
     endpoint: Endpoint,
     next: usize,

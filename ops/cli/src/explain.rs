@@ -1,5 +1,6 @@
 //! `stead explain`: why jobs wait, or how they got where they are.
 
+use steading_model::RunId;
 use steading_proto::v1;
 
 use crate::args;
@@ -7,9 +8,10 @@ use crate::connect::{FIRST_ANSWER_MAX, failure};
 use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::reach::{Reach, run_id};
+use crate::screen::render::executed_again;
 use crate::text::{clean, count, date};
 
-/// Prints a line a job, and what became of its earlier attempts.
+/// Prints a line a job, what became of its earlier attempts, and why cached steps ran again.
 ///
 /// # Errors
 ///
@@ -17,33 +19,53 @@ use crate::text::{clean, count, date};
 pub async fn run(args: args::Explain) -> Result<Ended, Failure> {
     let id = run_id(&args.run)?;
     let reach = Reach::new(&args.coordinated).await?;
-    let request =
-        v1::ExplainJobRequest { run_id: id.counter(), job: args.job.clone().unwrap_or_default() };
+    reach
+        .ask(async |reach| {
+            let explained = jobs(reach, id, args.job.unwrap_or_default()).await?;
+            let mut cached = reach.run(id).await?.jobs;
+            cached.retain(|job| job.cacheable_executed > 0);
+            for job in &explained {
+                let result = match cached.iter().find(|it| it.job_id == job.job_id) {
+                    Some(job) => reach.result(job).await.unwrap_or_default(),
+                    None => Default::default(),
+                };
+                let again: Vec<String> = executed_again(&result).collect();
+                out::line(if args.json {
+                    json(job, &again).to_string()
+                } else {
+                    lines(job, &again)
+                })?;
+            }
+            Ok(Ended::Success)
+        })
+        .await
+}
+
+/// What the farm says of the jobs of a run that `job` names; of all where it is empty.
+///
+/// # Errors
+///
+/// As [`run`].
+pub async fn jobs(
+    reach: &Reach,
+    id: RunId,
+    job: String,
+) -> Result<Vec<v1::JobExplanation>, Failure> {
+    let request = v1::ExplainJobRequest { run_id: id.counter(), job };
     let explained =
         reach.coordinators.call(FIRST_ANSWER_MAX, &request, async |mut client, request| {
             client.explain_job(request).await
         });
-    let explained = explained.await.map_err(|status| match status.code() {
+    explained.await.map(|answer| answer.jobs).map_err(|status| match status.code() {
         tonic::Code::NotFound => Failure::usage(format!(
             "{}\n  hint: `stead runs` lists the runs, `stead explain {id}` its jobs",
             status.message()
         )),
         _ => failure("explain the run", status),
-    });
-    let stopped = reach.stop().await;
-    let jobs = explained?.jobs;
-    stopped?;
-    for job in &jobs {
-        if args.json {
-            out::line(format_args!("{}", json(job)))?;
-        } else {
-            out::line(format_args!("{}", lines(job)))?;
-        }
-    }
-    Ok(Ended::Success)
+    })
 }
 
-fn lines(job: &v1::JobExplanation) -> String {
+fn lines(job: &v1::JobExplanation, again: &[String]) -> String {
     let mut text = format!("{}  {}", clean(&job.name), clean(&job.state));
     for ended in &job.attempts {
         let class = class(ended);
@@ -53,6 +75,7 @@ fn lines(job: &v1::JobExplanation) -> String {
             text += &format!(", {}", clean(&ended.message));
         }
     }
+    text.extend(again.iter().map(|line| format!("\n  {line}")));
     if job.stale_results > 0 {
         let results = count(u64::from(job.stale_results), "result");
         let (attempt, at) = (job.stale_attempt, date(job.stale_ms));
@@ -71,7 +94,7 @@ fn class(ended: &v1::EndedAttempt) -> &'static str {
     ended.failure_class().to_model().map_or("given back", |class| class.as_str())
 }
 
-fn json(job: &v1::JobExplanation) -> serde_json::Value {
+fn json(job: &v1::JobExplanation, again: &[String]) -> serde_json::Value {
     let attempts = job.attempts.iter().map(|ended| {
         serde_json::json!({
             "attempt": ended.attempt,
@@ -89,6 +112,7 @@ fn json(job: &v1::JobExplanation) -> serde_json::Value {
         "state": job.state,
         "hopeless": job.hopeless,
         "attempts": attempts.collect::<Vec<_>>(),
+        "executed_again": again,
         "stale_results": job.stale_results,
         "stale_attempt": job.stale_attempt,
         "stale_ms": job.stale_ms,
@@ -118,12 +142,12 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(
-            lines(&job),
+            lines(&job, &[]),
             "test (a)  attempt 2 runs at b\n  \
              attempt 1 at an agent that is gone: preempted, its agent gave it back\n  \
              1 result refused, of an attempt that was over: the last of attempt 1, \
              at 2000-02-29 00:00:00 (UTC)"
         );
-        assert_eq!(json(&job)["attempts"][0]["failure_class"], "preempted");
+        assert_eq!(json(&job, &[])["attempts"][0]["failure_class"], "preempted");
     }
 }

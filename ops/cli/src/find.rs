@@ -40,8 +40,6 @@ pub enum FindError {
     Several { folder: PathBuf, names: Vec<String> },
     #[error("`{}` is not there\n  hint: without a file, .steading/pipelines/*.yml and .github/workflows/*.yml are looked for", .0.display())]
     NotThere(PathBuf),
-    #[error("`{}` is not there\n  hint: say `{}`, or nothing", path.display(), other.display())]
-    Elsewhere { path: PathBuf, other: PathBuf },
     #[error("cannot read `{}`", path.display())]
     Read {
         path: PathBuf,
@@ -61,7 +59,7 @@ pub enum FindError {
     Fetch(String),
 }
 
-/// Finds the pipeline: `named` is a file, a folder, or nothing, which stands for
+/// Finds the pipeline: `named` is a file, a folder, a pipeline's name, or nothing, which stands for
 /// `here` and the folders above it up to the repository's.
 ///
 /// Of several files in one folder `main.yml` is meant, else `ci.yml`.
@@ -76,16 +74,13 @@ pub fn pipeline(
 ) -> Result<Found, FindError> {
     let file = match named {
         None => search_upwards(here)?,
-        Some(path) => {
-            let (named, path) = (path, here.join(path));
-            let meta = std::fs::metadata(&path).map_err(|source| {
-                let mut others = FOLDERS.iter().map(|folder| Path::new(folder).join(named));
-                match others.find(|other| here.join(other).is_file()) {
-                    Some(other) => FindError::Elsewhere { path: path.clone(), other },
-                    None => failed(&path, source),
-                }
-            })?;
-            if meta.is_dir() { one_of(&path)?.ok_or(FindError::None(path))? } else { path }
+        Some(named) => {
+            let path = here.join(named);
+            match std::fs::metadata(&path) {
+                Ok(meta) if meta.is_dir() => one_of(&path)?.ok_or(FindError::None(path))?,
+                Ok(_) => path,
+                Err(source) => by_name(named, here).ok_or_else(|| failed(&path, source))?,
+            }
         }
     };
     let file = canonical(&file)?;
@@ -197,14 +192,23 @@ pub fn repository_of(path: &Path) -> Option<&Path> {
     path.ancestors().find(|folder| folder.join(".git").exists())
 }
 
-fn search_upwards(here: &Path) -> Result<PathBuf, FindError> {
+/// `here`, and the folders above it up to the repository's.
+fn upwards(here: &Path) -> impl Iterator<Item = &Path> {
     let top = repository_of(here).unwrap_or(here);
-    for folder in here.ancestors() {
+    here.ancestors().take_while(move |folder| folder.starts_with(top))
+}
+
+/// The pipeline that is called so, with or without its ending, where pipelines are.
+fn by_name(name: &Path, here: &Path) -> Option<PathBuf> {
+    let folders = upwards(here).flat_map(|folder| FOLDERS.map(|pipelines| folder.join(pipelines)));
+    let mut files = folders.flat_map(|folder| yaml_files(&folder).unwrap_or_default());
+    files.find(|file| [file.file_name(), file.file_stem()].contains(&Some(name.as_os_str())))
+}
+
+fn search_upwards(here: &Path) -> Result<PathBuf, FindError> {
+    for folder in upwards(here) {
         if let Some(file) = one_of(folder)? {
             return Ok(file);
-        }
-        if folder == top {
-            break;
         }
     }
     Err(FindError::None(here.to_owned()))
@@ -304,13 +308,22 @@ mod tests {
             ".steading/pipelines/a.yml in .",
         );
         check(&[".github/workflows/b.yaml", "x"], None, "", ".github/workflows/b.yaml in .");
-        check(&[".github/workflows/b.yml"], Some("b.yml"), "", "at .github/workflows/b.yml");
         check(
             &["ops/x/.steading/pipelines/a.yml"],
             Some("ops/x"),
             "",
             ".steading/pipelines/a.yml in ops/x",
         );
+    }
+
+    #[test]
+    fn a_name_that_is_no_file_here_is_looked_for_where_pipelines_are() {
+        let files = [".github/workflows/b.yml", ".github/workflows/ci.yml", ".git/HEAD", "src/x"];
+        for (name, here) in [("b.yml", ""), ("b", ""), ("b.yml", "src")] {
+            check(&files, Some(name), here, ".github/workflows/b.yml in .");
+        }
+        check(&files, Some("src/b.yml"), "", "not there");
+        check(&[files[0], "b.yml"], Some("b.yml"), "", "b.yml in .");
     }
 
     #[test]
@@ -399,7 +412,6 @@ mod tests {
                 format!("several pipelines: {}", names.join(", "))
             }
             Err(FindError::NotThere(_)) => "not there".to_owned(),
-            Err(FindError::Elsewhere { other, .. }) => format!("at {}", other.display()),
             Err(other) => other.to_string(),
         };
         assert_eq!(got, want, "{files:?} {named:?}");

@@ -15,7 +15,7 @@ use crate::context::{self, Named};
 use crate::coordinators::Coordinators;
 use crate::exit::{Ended, Failure};
 use crate::out;
-use crate::text::{clean, date, table};
+use crate::text::{clean, date, row, table_sparing};
 
 /// How often a drain that is watched is looked at.
 const LOOK_PERIOD: Duration = Duration::from_millis(500);
@@ -209,9 +209,16 @@ fn word(state: State) -> &'static str {
 }
 
 fn as_table(agents: &[v1::AgentInfo]) -> String {
-    let head =
-        ["AGENT", "STATE", "CONNECTED", "USED", "POOL", "KIND", "LABELS", "REGISTERED (UTC)"];
-    let mut rows = vec![head.map(str::to_owned).to_vec()];
+    let mut rows = vec![row([
+        "AGENT",
+        "STATE",
+        "CONNECTED",
+        "USED",
+        "POOL",
+        "KIND",
+        "LABELS",
+        "REGISTERED (UTC)",
+    ])];
     for agent in agents {
         // All have the others, or have them for the farm itself.
         let labels = agent.labels.iter().map(String::as_str);
@@ -219,18 +226,18 @@ fn as_table(agents: &[v1::AgentInfo]) -> String {
             let plain = steading_model::plain_label(it);
             plain != "self-hosted" && !plain.starts_with("steading.")
         });
-        rows.push(vec![
-            clean(&agent.name).into_owned(),
-            word(agent.state()).to_owned(),
-            if agent.connected { "yes" } else { "no" }.to_owned(),
-            format!("{}/{}", agent.slots_used, agent.slots),
-            clean(&agent.pool).into_owned(),
-            kind(agent).to_owned(),
-            clean(&labels.collect::<Vec<_>>().join(",")).into_owned(),
-            date(agent.registered_ms),
-        ]);
+        rows.push(row([
+            &agent.name,
+            word(agent.state()),
+            if agent.connected { "yes" } else { "no" },
+            &format!("{}/{}", agent.slots_used, agent.slots),
+            &agent.pool,
+            kind(agent),
+            &labels.collect::<Vec<_>>().join(","),
+            &date(agent.registered_ms),
+        ]));
     }
-    let mut text = table(&rows);
+    let mut text = table_sparing(&rows, &["REGISTERED (UTC)", "KIND"]);
     for agent in agents.iter().filter(|agent| !agent.declines.is_empty()) {
         let (name, why) = (clean(&agent.name), clean(&agent.declines));
         text.push_str(&format!("`{name}` declined the last job that it was offered: {why}\n"));

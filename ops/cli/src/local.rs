@@ -156,6 +156,11 @@ impl Farm {
         self.coordinator.store()
     }
 
+    /// Where its state is.
+    pub fn data_dir(&self) -> &Path {
+        &self.data_dir
+    }
+
     /// Where the agent keeps what it has.
     pub fn agent_dir(&self) -> PathBuf {
         self.data_dir.join("agent")

@@ -1,16 +1,25 @@
 //! `stead login`: a certificate for a person or a program, and the context that names it.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use steading_proto::endpoint::Endpoint;
 use steading_proto::tls::{self, EnrollError, JoinToken};
+use steading_proto::v1;
+use steading_proto::v1::cluster_client::ClusterClient;
 
 use crate::args;
+use crate::cluster::takes_part;
 use crate::context::{self, Context};
+use crate::coordinators::Coordinators;
 use crate::exit::{Ended, Failure};
 use crate::out;
+use crate::text::count;
 
-/// Redeems the token, and writes a context file.
+/// How long the addresses of all coordinators are waited for: one can do without them.
+const ADDRESSES_MAX: Duration = Duration::from_secs(5);
+
+/// Redeems the token, and writes a context file with all coordinators, those that were named first.
 ///
 /// # Errors
 ///
@@ -20,8 +29,8 @@ pub async fn run(args: args::Login) -> Result<Ended, Failure> {
         .token
         .parse()
         .map_err(|error| Failure::usage(format!("`--token` is no join token: {error}")))?;
-    let endpoints: Vec<String> =
-        Endpoint::read_all(&args.coordinator)?.iter().map(ToString::to_string).collect();
+    let named = Endpoint::read_all(&args.coordinator)?;
+    let mut endpoints: Vec<String> = named.iter().map(ToString::to_string).collect();
     if endpoints.iter().any(|endpoint| !endpoint.starts_with("https://")) {
         return Err(Failure::usage(
             "a certificate is for https://HOST:PORT\n  hint: on this machine none is needed",
@@ -47,12 +56,20 @@ pub async fn run(args: args::Login) -> Result<Ended, Failure> {
         EnrollError::Refused(status) => Failure::usage(status.message()),
         error => Failure::Farm(error.into()),
     })?;
+    let id = joined.identity.current().certified.id.to_string();
+    let mut others = addresses(&Coordinators::new(named, Some(joined.identity)), true).await;
+    others.retain(|other| !endpoints.contains(other));
+    endpoints.extend(others);
+    let known = count(endpoints.len() as u64, "coordinator");
     let context = Context { coordinators: endpoints, identity: Some(beside(&path, &identity)) };
     context::store(&path, &context)?;
-    out::line(format_args!("{}", joined.identity.current().certified.id))?;
+    out::line(&id)?;
+    let (name, file) = (id.rsplit('/').next().unwrap_or(&id), path.display());
+    eprintln!("logged in as `{name}`, to {known}; kept in `{file}`");
     if context::default_path().as_ref() != Some(&path) {
-        eprintln!("now say\n  export STEADING_CONTEXT={}", path.display());
+        eprintln!("now say\n  export STEADING_CONTEXT={file}");
     }
+    eprintln!("`stead status` says how the farm is, `stead submit --wait` runs a pipeline there");
     Ok(Ended::Success)
 }
 
@@ -60,4 +77,16 @@ pub async fn run(args: args::Login) -> Result<Ended, Failure> {
 fn beside(context: &Path, identity: &Path) -> PathBuf {
     let name = identity.file_name().filter(|_| identity.parent() == context.parent());
     name.map_or_else(|| identity.to_owned(), PathBuf::from)
+}
+
+/// Where all coordinators listen for members. None where that is not said soon, or some do so
+/// elsewhere than on the network. Names within Kubernetes are of no use `for_people`.
+pub async fn addresses(coordinators: &Coordinators, for_people: bool) -> Vec<String> {
+    let mut cluster = ClusterClient::new(coordinators.channel());
+    let asked = cluster.get_cluster_status(v1::GetClusterStatusRequest {});
+    let Ok(Ok(group)) = tokio::time::timeout(ADDRESSES_MAX, asked).await else { return Vec::new() };
+    let members = group.into_inner().members.into_iter().filter(takes_part);
+    let all: Vec<String> = members.map(|member| member.endpoint).collect();
+    let serves = |it: &String| tls::authority(it).is_ok() && !(for_people && it.contains(".svc"));
+    if all.iter().all(serves) { all } else { Vec::new() }
 }

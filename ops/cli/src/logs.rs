@@ -25,25 +25,22 @@ use crate::text::clean;
 pub async fn run(args: args::Logs) -> Result<Ended, Failure> {
     let id = run_id(&args.run)?;
     let reach = Reach::new(&args.coordinated).await?;
-    let printed = async {
-        let run = reach.run(id).await?;
-        let wanted = jobs(&run, args.job.as_deref())?;
-        let several = wanted.len() > 1;
-        for job in wanted.into_iter().filter(|job| job.attempt > 0 || args.follow) {
-            let heading =
-                if several { format!("=== {}\n", clean(&job.name)) } else { String::new() };
-            // Who went away, as `head` does, has read enough.
-            if !out::bytes(heading.as_bytes())? || !print_job(&reach, &run, job, &args).await? {
-                break;
+    reach
+        .ask(async |reach| {
+            let run = reach.run(id).await?;
+            let wanted = jobs(&run, args.job.as_deref())?;
+            let several = wanted.len() > 1;
+            for job in wanted.into_iter().filter(|job| job.attempt > 0 || args.follow) {
+                let heading =
+                    if several { format!("=== {}\n", clean(&job.name)) } else { String::new() };
+                // Who went away, as `head` does, has read enough.
+                if !out::bytes(heading.as_bytes())? || !print_job(reach, &run, job, &args).await? {
+                    break;
+                }
             }
-        }
-        Ok::<_, Failure>(())
-    };
-    let printed = printed.await;
-    let stopped = reach.stop().await;
-    printed?;
-    stopped?;
-    Ok(Ended::Success)
+            Ok(Ended::Success)
+        })
+        .await
 }
 
 /// Whether somebody still reads.

@@ -130,9 +130,23 @@ impl Reach {
         serde_json::from_slice(&bytes).ok()
     }
 
-    /// Whether it is the state of a `stead run` that has ended: there are no agents.
-    pub const fn is_left(&self) -> bool {
-        self.farm.is_some()
+    /// The folder, where it is the state of a `stead run` that has ended: there are no agents.
+    pub fn left_in(&self) -> Option<&Path> {
+        self.farm.as_ref().map(Farm::data_dir)
+    }
+
+    /// Asks, and then stops what was started to be asked, whatever the answer was.
+    ///
+    /// # Errors
+    ///
+    /// That of the question, or else [`Failure::Farm`] where it cannot stop well.
+    pub async fn ask<T>(
+        self,
+        question: impl AsyncFnOnce(&Self) -> Result<T, Failure>,
+    ) -> Result<T, Failure> {
+        let answer = question(&self).await;
+        let stopped = self.stop().await;
+        answer.and_then(|answer| stopped.map(|()| answer))
     }
 
     /// Stops what was started to be asked.

@@ -14,7 +14,7 @@ use steading_proto::v1;
 
 use crate::args;
 use crate::artifacts;
-use crate::connect::{FIRST_ANSWER_MAX, failure};
+use crate::connect::{FIRST_ANSWER_MAX, failure, refusal};
 use crate::coordinators::Coordinators;
 use crate::exit::{Ended, Failure};
 use crate::follow::{self, Options, Over, quoted};
@@ -31,6 +31,9 @@ use crate::watch::conclude;
 /// How long the farm is given after a second signal. What it has started dies with it.
 const ABANDON_MAX: Duration = Duration::from_secs(1);
 
+/// The file of the state that has the number of the last run, and its [`args::Host`].
+const LAST_RUN: &str = "last-run.json";
+
 /// Runs the pipeline with a whole farm inside this process.
 ///
 /// # Errors
@@ -45,14 +48,94 @@ pub async fn run(args: args::Run) -> Result<Ended, Failure> {
     let mut signals = Signals::catch().map_err(anyhow::Error::from)?;
     let data_dir =
         args.data_dir.clone().unwrap_or_else(|| prepared.found.source.join(local::STATE));
-    let alone = Alone {
-        environments: args.environments.clone(),
-        labels: labels(&args.labels),
-        jobs: args.jobs.clone(),
-        matrix: pairs::read_all("matrix", &args.matrix)?,
-    };
-    let mut farm = Farm::start(&data_dir, alone).await?;
+    let mut farm = Farm::start(&data_dir, alone(&args.host)?).await?;
     let outcome = on_farm(&mut farm, &args, prepared, &data_dir, &mut signals, started).await;
+    stop(farm, outcome).await
+}
+
+/// Lets the last run of the state go on, with the files and options that it had, and follows it.
+/// `arguments`: what commands say to find that state.
+///
+/// # Errors
+///
+/// [`Failure`] for another run, one of which nothing failed, or a fault of the farm.
+pub async fn again(
+    data_dir: &Path,
+    id: RunId,
+    actions: &args::Actions,
+    arguments: &str,
+) -> Result<Ended, Failure> {
+    let started = Instant::now();
+    let last = std::fs::read(data_dir.join(LAST_RUN)).unwrap_or_default();
+    let last = serde_json::from_slice::<(u64, args::Host)>(&last).ok();
+    let Some((_, host)) = last.filter(|(last, _)| *last == id.counter()) else {
+        return Err(Failure::usage(format!(
+            "only the last `stead run` here can go on, and {id} is not that\n  \
+             hint: run the pipeline again; cached steps are not executed again"
+        )));
+    };
+    let mut signals = Signals::catch().map_err(anyhow::Error::from)?;
+    let mut farm = Farm::start(data_dir, alone(&host)?).await?;
+    let outcome = async {
+        retry(&Coordinators::here(farm.channel()), id).await?;
+        start_agent(&mut farm, &host, actions, false)?;
+        let mut screen = Screen::new(Stream::Stdout);
+        screen
+            .line(format!("{id} goes on with the files that it had; `stead run` takes them anew"));
+        let asked = format!("{arguments} {id}");
+        let options = Options { verbose: false, cancel_on_signal: true, json: false, asked };
+        let over = to_its_end(&mut farm, id, options, &mut screen, &mut signals, started).await?;
+        Ok((over.ended(), over.abandoned))
+    };
+    let outcome = outcome.await;
+    stop(farm, outcome).await
+}
+
+/// Asks a farm to let a run go on that has ended.
+///
+/// # Errors
+///
+/// [`Failure`] where it goes on, nothing of it failed, or the farm does not answer.
+pub async fn retry(coordinators: &Coordinators, id: RunId) -> Result<(), Failure> {
+    let request = v1::RetryRunRequest { run_id: id.counter(), request_id: steading_base::uuid() };
+    let retried = coordinators.call(FIRST_ANSWER_MAX, &request, async |mut client, request| {
+        client.retry_run(request).await
+    });
+    retried.await.map(drop).map_err(|status| refusal("retry the run", status))
+}
+
+fn alone(host: &args::Host) -> Result<Alone, Failure> {
+    Ok(Alone {
+        environments: host.environments.clone(),
+        labels: labels(&host.labels),
+        jobs: host.jobs.clone(),
+        matrix: pairs::read_all("matrix", &host.matrix)?,
+    })
+}
+
+/// `expected`: a job with actions is on its way.
+fn start_agent(
+    farm: &mut Farm,
+    host: &args::Host,
+    actions: &args::Actions,
+    expected: bool,
+) -> Result<(), Failure> {
+    let mut actions = actions.settings();
+    actions.sources.push(ActionSource::github());
+    actions.expected = expected;
+    let user = match host.host_env {
+        true => RunAs::SelfUser,
+        false => RunAs::SelfInNewHome { sudo: host.sudo },
+    };
+    let (labels, images) = (labels(&host.labels), images(&host.labels)?);
+    let (slots, keeps_failed) = (host.slots.unwrap_or_else(cores), host.keep);
+    farm.start_agent(AgentOptions { slots, labels, images, actions, user, keeps_failed })?;
+    farm.listen();
+    Ok(())
+}
+
+/// `outcome`: how the run ended, and whether it was abandoned.
+async fn stop(farm: Farm, outcome: Result<(Ended, bool), Failure>) -> Result<Ended, Failure> {
     if let Ok((_, true)) = outcome {
         // Asked twice. Every process under a supervisor dies when its pipe closes,
         // which the end of this one sees to.
@@ -89,18 +172,7 @@ async fn on_farm(
 ) -> Result<(Ended, bool), Failure> {
     let coordinators = Coordinators::here(farm.channel());
     end_earlier_runs(&coordinators, &args.submission.project).await?;
-    let labels = labels(&args.labels);
-    let slots = args.slots.unwrap_or_else(cores);
-    let mut actions = args.actions.settings();
-    actions.sources.push(ActionSource::github());
-    actions.expected = prepared.uses_actions;
-    let user = match args.host_env {
-        true => RunAs::SelfUser,
-        false => RunAs::SelfInNewHome { sudo: args.sudo },
-    };
-    let (labels, images, keeps_failed) = (labels.clone(), images(&args.labels)?, args.keep);
-    farm.start_agent(AgentOptions { slots, labels, images, actions, user, keeps_failed })?;
-    farm.listen();
+    start_agent(farm, &args.host, &args.actions, prepared.uses_actions)?;
 
     let tree = tokio::select! {
         tree = snapshot(farm, &mut prepared, data_dir) => tree?,
@@ -121,6 +193,11 @@ async fn on_farm(
         return Ok((Ended::Success, false));
     }
     let id = submission::submit(&coordinators, &request, FIRST_ANSWER_MAX).await?;
+    // Without it, `stead retry` says to run the pipeline again.
+    let _ = std::fs::write(
+        data_dir.join(LAST_RUN),
+        serde_json::json!([id.counter(), args.host]).to_string(),
+    );
 
     let json = args.submission.json;
     let mut screen = Screen::new(if json { Stream::Stderr } else { Stream::Stdout });
@@ -131,15 +208,8 @@ async fn on_farm(
         json,
         asked: asked(id, args.data_dir.as_deref(), data_dir),
     };
-    let blobs = farm.blobs();
-    let over = tokio::select! {
-        over = follow::follow(
-            coordinators.clone(), blobs.clone(), id, options, &mut screen, signals,
-        ) => over?,
-        error = farm.agent_ended() => return Err(Failure::Farm(error)),
-    };
-    finish(&over, args, &screen, started)?;
-    for job in over.view.jobs().filter(|_| args.keep) {
+    let over = to_its_end(farm, id, options, &mut screen, signals, started).await?;
+    for job in over.view.jobs().filter(|_| args.host.keep) {
         let way_in = steading_agent::way_in(&farm.agent_dir(), job.job_id);
         if way_in.exists() {
             screen.line(format!("a shell where {} worked: {}", clean(&job.name), way_in.display()));
@@ -149,19 +219,33 @@ async fn on_farm(
         return Err(Failure::usage(format!("no job runs here: {}", clean(why))));
     }
     if let (Some(dir), false) = (&args.artifacts, over.abandoned) {
-        for line in artifacts::fetch(&coordinators, &blobs, id, None, dir).await? {
+        for line in artifacts::fetch(&coordinators, &farm.blobs(), id, None, dir).await? {
             screen.line(line);
         }
     }
     Ok((over.ended(), over.abandoned))
 }
 
-fn finish(over: &Over, args: &args::Run, screen: &Screen, started: Instant) -> Result<(), Failure> {
-    if over.abandoned {
-        screen.line("left at once; the next run here ends what this one left");
-        return Ok(());
+/// Follows the run, and says how it ended.
+async fn to_its_end(
+    farm: &mut Farm,
+    id: RunId,
+    options: Options,
+    screen: &mut Screen,
+    signals: &mut Signals,
+    started: Instant,
+) -> Result<Over, Failure> {
+    let (coordinators, blobs, json) =
+        (Coordinators::here(farm.channel()), farm.blobs(), options.json);
+    let over = tokio::select! {
+        over = follow::follow(coordinators, blobs, id, options, screen, signals) => over?,
+        error = farm.agent_ended() => return Err(Failure::Farm(error)),
+    };
+    match over.abandoned {
+        true => screen.line("left at once; the next run here ends what this one left"),
+        false => conclude(screen, &over, json, started)?,
     }
-    conclude(screen, over, args.submission.json, started)
+    Ok(over)
 }
 
 /// Cancels what an earlier process left unfinished when it was killed: nobody waits

@@ -9,7 +9,7 @@ use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::reach::Reach;
 use crate::summary::word;
-use crate::text::{clean, date, duration, table};
+use crate::text::{date, duration, row, table_sparing};
 
 /// Lists the runs.
 ///
@@ -18,32 +18,32 @@ use crate::text::{clean, date, duration, table};
 /// [`Failure`] where the farm cannot be reached, or does not answer.
 pub async fn run(args: args::Runs) -> Result<Ended, Failure> {
     let reach = Reach::new(&args.coordinated).await?;
-    let listed = list(&reach, &args).await;
-    let stopped = reach.stop().await;
-    let runs = listed?;
-    stopped?;
+    let project = args.project.unwrap_or_default();
+    let runs = reach.ask(async |reach| list(reach, &project, args.limit).await).await?;
     if args.json {
         for run in &runs {
             out::line(as_json(run))?;
         }
     } else if runs.is_empty() {
-        out::line(format!("no runs of the project `{}` yet", clean(&args.project)))?;
+        let of = if project.is_empty() { "" } else { " of this project" };
+        out::line(format_args!("no runs{of} yet"))?;
     } else {
         out::print(as_table(&runs))?;
     }
     Ok(Ended::Success)
 }
 
-async fn list(reach: &Reach, args: &args::Runs) -> Result<Vec<v1::Run>, Failure> {
-    let limit = usize::try_from(args.limit).unwrap_or(usize::MAX);
+/// The newest runs of a project, without their jobs; of all that may be read where it is empty.
+///
+/// # Errors
+///
+/// [`Failure`] where the farm does not answer.
+pub async fn list(reach: &Reach, project: &str, page_size: u32) -> Result<Vec<v1::Run>, Failure> {
+    let limit = usize::try_from(page_size).unwrap_or(usize::MAX);
     let mut runs = Vec::new();
     let mut page_token = String::new();
     loop {
-        let request = v1::ListRunsRequest {
-            project: args.project.clone(),
-            page_size: args.limit,
-            page_token,
-        };
+        let request = v1::ListRunsRequest { project: project.to_owned(), page_size, page_token };
         let page =
             reach.coordinators.call(FIRST_ANSWER_MAX, &request, async |mut client, request| {
                 client.list_runs(request).await
@@ -66,26 +66,50 @@ fn state(run: &v1::Run) -> &'static str {
     }
 }
 
-fn as_table(runs: &[v1::Run]) -> String {
-    let head = ["RUN", "STATE", "PIPELINE", "EVENT", "REF", "CREATED (UTC)", "TOOK"];
-    let mut rows = vec![head.map(str::to_owned).to_vec()];
-    for run in runs {
-        let took = if run.finished_ms >= run.created_ms && run.finished_ms > 0 {
-            duration(run.finished_ms - run.created_ms)
-        } else {
-            "-".to_owned()
-        };
-        rows.push(vec![
-            RunId::from_counter(run.run_id).to_string(),
-            state(run).to_owned(),
-            clean(&run.name).into_owned(),
-            clean(&run.event_name).into_owned(),
-            clean(run.r#ref.strip_prefix("refs/heads/").unwrap_or(&run.r#ref)).into_owned(),
-            date(run.created_ms),
-            took,
-        ]);
+/// None of a run from before the farm had projects.
+fn trust(run: &v1::Run) -> Option<&'static str> {
+    match run.trust() {
+        v1::Trust::Unspecified => None,
+        v1::Trust::Foreign => Some("foreign"),
+        v1::Trust::Own => Some("own"),
+        v1::Trust::Trusted => Some("trusted"),
     }
-    table(&rows)
+}
+
+fn as_table(runs: &[v1::Run]) -> String {
+    let mut rows = vec![row([
+        "RUN",
+        "STATE",
+        "PROJECT",
+        "PIPELINE",
+        "EVENT",
+        "REF",
+        "BY",
+        "TRUST",
+        "CREATED (UTC)",
+        "TOOK",
+    ])];
+    let has_projects = runs.iter().any(|run| run.project != "default");
+    for run in runs {
+        let took_ms = run.finished_ms.checked_sub(run.created_ms).filter(|_| run.finished_ms > 0);
+        rows.push(row([
+            &RunId::from_counter(run.run_id).to_string(),
+            state(run),
+            if has_projects { &run.project } else { "" },
+            if run.name == run.file { last_part(&run.file) } else { &run.name },
+            &run.event_name,
+            run.r#ref.strip_prefix("refs/heads/").unwrap_or(&run.r#ref),
+            last_part(&run.principal),
+            trust(run).filter(|_| run.trust() != v1::Trust::Own).unwrap_or_default(),
+            &date(run.created_ms),
+            &took_ms.map_or("-".to_owned(), duration),
+        ]));
+    }
+    table_sparing(&rows, &["EVENT", "CREATED (UTC)", "TOOK", "REF", "BY", "PROJECT", "TRUST"])
+}
+
+fn last_part(path: &str) -> &str {
+    path.rsplit('/').next().unwrap_or(path)
 }
 
 fn as_json(run: &v1::Run) -> String {
@@ -94,6 +118,7 @@ fn as_json(run: &v1::Run) -> String {
         "state": state(run),
         "project": run.project,
         "submitted_by": run.principal,
+        "trust": trust(run),
         "name": run.name,
         "file": run.file,
         "event": run.event_name,
@@ -113,7 +138,9 @@ mod tests {
     fn runs_are_a_table_for_people_and_objects_for_programs() {
         let run = v1::Run {
             run_id: 7,
+            project: "default".to_owned(),
             name: "ci".to_owned(),
+            trust: v1::Trust::Own.into(),
             event_name: "push".to_owned(),
             r#ref: "refs/heads/main".to_owned(),
             conclusion: v1::Conclusion::Failure.into(),
@@ -121,15 +148,23 @@ mod tests {
             finished_ms: 951_782_401_500,
             ..Default::default()
         };
-        let running = v1::Run { run_id: 8, created_ms: 951_782_400_000, ..Default::default() };
+        let running = v1::Run { run_id: 8, conclusion: 0, finished_ms: 0, ..run.clone() };
         assert_eq!(
             as_table(&[running, run.clone()]),
             "RUN    STATE    PIPELINE  EVENT  REF   CREATED (UTC)        TOOK\n\
-             run-8  running                         2000-02-29 00:00:00  -\n\
+             run-8  running  ci        push   main  2000-02-29 00:00:00  -\n\
              run-7  failure  ci        push   main  2000-02-29 00:00:00  1.5s\n"
         );
         let json: serde_json::Value = serde_json::from_str(&as_json(&run)).unwrap();
         assert_eq!(json["run"], "run-7");
-        assert_eq!(json["state"], "failure");
+        assert_eq!((&json["state"], &json["trust"]), (&"failure".into(), &"own".into()));
+        let strangers = v1::Run {
+            project: "shop".to_owned(),
+            principal: "spiffe://c/client/ada".to_owned(),
+            trust: v1::Trust::Foreign.into(),
+            ..run
+        };
+        let want = "run-7  failure  shop     ci        push   main  ada  foreign  2000";
+        assert!(as_table(&[strangers]).contains(want));
     }
 }

@@ -1,7 +1,10 @@
 //! `stead status`: whether a farm is well, and if not what to look at.
 
+use std::time::Duration;
+
 use clap::Args;
 use serde_json::json;
+use steading_model::RunId;
 use steading_proto::v1;
 use steading_proto::v1::agent_info::State;
 use steading_proto::v1::cluster_member::Role;
@@ -9,15 +12,23 @@ use steading_proto::v1::cluster_member::Role;
 use crate::args::Coordinated;
 use crate::cluster::{self, SILENT_MS_MAX, takes_part};
 use crate::exit::{Ended, Failure};
+use crate::explain;
 use crate::fleet;
 use crate::out;
 use crate::pools;
 use crate::reach::Reach;
+use crate::runs;
 use crate::text::{clean, count, duration};
 use crate::upgrade;
 
 /// How far a clock may be off, milliseconds.
 const CLOCK_MS_MAX: u64 = 1_000;
+
+/// The newest runs that are looked at for jobs that no agent can take, those of them that go on, and
+/// for how long.
+const RUNS_MAX: u32 = 200;
+const OPEN_RUNS_MAX: usize = 20;
+const LOOK_MAX: Duration = Duration::from_secs(3);
 
 /// Names that are told of many.
 const NAMES_MAX: usize = 5;
@@ -38,16 +49,23 @@ pub struct Status {
 /// [`Failure`] where the farm does not answer.
 pub async fn run(args: Status) -> Result<Ended, Failure> {
     let reach = Reach::farm(&args.coordinated).await?;
-    let asked = async {
-        let group = cluster::of(&reach).await?;
-        Ok::<_, Failure>((group, fleet::all(&reach.coordinators).await?))
-    };
-    let asked = asked.await;
-    reach.stop().await?;
-    let (group, (agents, pools)) = asked?;
+    let (group, agents, pools, stuck) = reach
+        .ask(async |reach| {
+            let group = cluster::of(reach).await?;
+            let (agents, pools) = fleet::all(&reach.coordinators).await?;
+            // Runs are read from the object store. What is known of the farm is told without them, too.
+            let look = tokio::time::timeout(LOOK_MAX, stuck(reach));
+            let stuck = look.await.ok().and_then(Result::ok).unwrap_or_else(|| {
+                eprintln!("warning: the runs cannot be read, so that jobs which wait are not told");
+                Vec::new()
+            });
+            Ok((group, agents, pools, stuck))
+        })
+        .await?;
     let agents: Vec<&v1::AgentInfo> = agents.iter().filter(|agent| is_meant(agent)).collect();
-    let problems = problems(&group, &agents, pools.as_ref());
+    let mut problems = problems(&group, &agents, pools.as_ref());
     let pools = pools.unwrap_or_default().pools;
+    problems.extend(of_stuck(&stuck, &pools));
     if args.json {
         let pools: Vec<_> = pools.iter().map(pools::as_json).collect();
         out::line(json!({ "well": problems.is_empty(), "problems": problems, "pools": pools }))?;
@@ -66,6 +84,28 @@ pub async fn run(args: Status) -> Result<Ended, Failure> {
         }
     }
     Ok(if problems.is_empty() { Ended::Success } else { Ended::FarmFailed })
+}
+
+/// The jobs of the newest runs that no agent that is known could take.
+async fn stuck(reach: &Reach) -> Result<Vec<(RunId, v1::JobExplanation)>, Failure> {
+    let runs = runs::list(reach, "", RUNS_MAX).await?;
+    let open = runs.iter().filter(|run| run.conclusion() == v1::Conclusion::Unspecified);
+    let mut found = Vec::new();
+    // Those of the oldest have waited longest.
+    for id in open.rev().take(OPEN_RUNS_MAX).map(|run| RunId::from_counter(run.run_id)) {
+        let jobs = explain::jobs(reach, id, String::new()).await?;
+        found.extend(jobs.into_iter().filter(|job| job.hopeless).map(|job| (id, job)));
+    }
+    Ok(found)
+}
+
+/// Tells of them, unless pools grow for as many: what holds these up is told of the pools.
+fn of_stuck(stuck: &[(RunId, v1::JobExplanation)], pools: &[v1::PoolInfo]) -> Option<String> {
+    let awaited: u64 = pools.iter().map(|pool| u64::from(pool.queued)).sum();
+    let (run, job) = stuck.first().filter(|_| stuck.len() as u64 > awaited)?;
+    let jobs = count(stuck.len() as u64 - awaited, "job");
+    let (name, why) = (clean(&job.name), clean(job.state.trim_start_matches("it waits: ")));
+    Some(format!("no agent can take {jobs}; `{name}` of {run}: {why}; see `stead explain {run}`"))
 }
 
 /// Whether somebody expects it to be there.
@@ -224,6 +264,13 @@ mod tests {
             let backup = v1::BackupStatus { exists: true, age_ms: 3 * 3_600_000, overdue, error };
             assert_eq!(of_backups(&backup), want.map(|it| format!("{it} runbooks/backup-old.md")));
         }
+    }
+
+    #[test]
+    fn jobs_that_a_pool_grows_for_are_no_problem() {
+        let stuck = [(RunId::from_counter(7), v1::JobExplanation::default())];
+        assert!(of_stuck(&stuck, &[]).is_some_and(|it| it.starts_with("no agent can take 1 job;")));
+        assert_eq!(of_stuck(&stuck, &[v1::PoolInfo { queued: 1, ..Default::default() }]), None);
     }
 
     #[test]

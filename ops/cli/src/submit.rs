@@ -10,12 +10,12 @@ use nix::fcntl::{Flock, FlockArg};
 use steading_agent::ActionSource;
 use steading_base::blocking;
 use steading_cas::source::Source;
-use steading_cas::{Blobs, RemoteBlobs, Store, StoreError, StoreOptions};
+use steading_cas::{Blobs, BlobsError, RemoteBlobs, Store, StoreError, StoreOptions};
 use steading_proto::v1;
 
 use crate::args;
 use crate::artifacts;
-use crate::connect::{AWAY_MAX, FIRST_ANSWER_MAX};
+use crate::connect::{AWAY_MAX, FIRST_ANSWER_MAX, failure, is_hopeless};
 use crate::context;
 use crate::coordinators::{Coordinators, with_blobs};
 use crate::exit::{Ended, Failure};
@@ -145,7 +145,14 @@ async fn upload(prepared: &mut Prepared, coordinators: &Coordinators) -> Result<
     let blobs = Blobs::Tiered { local: store, remote };
     for root in [Some(taken.root), taken.repository].into_iter().flatten() {
         let uploaded = with_blobs(FIRST_ANSWER_MAX, || blobs.upload_tree(&root)).await;
-        uploaded.context("cannot bring the source to the farm")?;
+        match uploaded {
+            Err(BlobsError::Remote(status))
+                if status.code() == tonic::Code::Unavailable || is_hopeless(&status) =>
+            {
+                return Err(failure("bring the source to the farm", status));
+            }
+            uploaded => uploaded.context("cannot bring the source to the farm")?,
+        };
     }
     Ok(taken)
 }

@@ -15,21 +15,19 @@ use crate::text::{clean, clean_lines};
 pub async fn run(args: args::Summary) -> Result<Ended, Failure> {
     let id = run_id(&args.run)?;
     let reach = Reach::new(&args.coordinated).await?;
-    let read = async {
-        let run = reach.run(id).await?;
-        let mut found = Vec::new();
-        for job in jobs(&run, args.job.as_deref())? {
-            let summary = reach.result(job).await.unwrap_or_default().summary;
-            if !summary.is_empty() {
-                found.push((clean(&job.name).into_owned(), summary));
+    reach
+        .ask(async |reach| {
+            let run = reach.run(id).await?;
+            let mut found = Vec::new();
+            for job in jobs(&run, args.job.as_deref())? {
+                let summary = reach.result(job).await.unwrap_or_default().summary;
+                if !summary.is_empty() {
+                    found.push((clean(&job.name).into_owned(), summary));
+                }
             }
-        }
-        Ok::<_, Failure>(found)
-    };
-    let read = read.await;
-    let stopped = reach.stop().await;
-    out::print(document(&read?))?;
-    stopped?;
+            out::print(document(&found))
+        })
+        .await?;
     Ok(Ended::Success)
 }
 

@@ -1,10 +1,16 @@
-//! How a run ended, in one object and in one table.
+//! How a run ended, in one object and in a line or two.
 
 use serde::Serialize;
 use steading_model::{Conclusion, JobId, RunId};
 use steading_proto::v1;
 
-use crate::text::{clean, count, duration, table};
+use crate::text::{clean, duration};
+
+/// What every terminal shows in one line.
+const LINE_CHARS_MAX: usize = 80;
+
+/// Most jobs that are named as failed.
+const NAMES_MAX: usize = 5;
 
 /// The one JSON object that `--json` prints. Its shape is stable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -121,52 +127,38 @@ impl Summary {
         serde_json::to_string(self).expect("numbers and plain strings are always JSON")
     }
 
-    /// The last lines that a person reads.
+    /// The last lines that a person reads. Each job had its line when it ended; of several, those
+    /// that failed are named, for their lines may be far above.
     pub fn text(&self) -> String {
+        let told = |counts: &[(u64, &str)]| {
+            let some = counts.iter().filter(|(number, _)| *number > 0);
+            let some: Vec<String> = some.map(|(number, word)| format!("{number} {word}")).collect();
+            if some.is_empty() { "none".to_owned() } else { some.join(", ") }
+        };
         let Jobs { total, succeeded, failed, cancelled, skipped } = self.jobs;
-        let mut ends = vec![format!("{succeeded} succeeded")];
-        for (number, word) in [(failed, "failed"), (cancelled, "cancelled"), (skipped, "skipped")] {
-            if number > 0 {
-                ends.push(format!("{number} {word}"));
-            }
-        }
+        let jobs = told(&[
+            (succeeded, "succeeded"),
+            (failed, "failed"),
+            (cancelled, "cancelled"),
+            (skipped, "skipped"),
+        ]);
         let Steps { executed, cached, skipped } = self.steps;
-        let mut steps = vec![format!("{executed} executed"), format!("{cached} cached")];
-        if skipped > 0 {
-            steps.push(format!("{skipped} skipped"));
+        let steps = told(&[(executed, "executed"), (cached, "cached"), (skipped, "skipped")]);
+        let (run, result, wall) = (&self.run, self.result, duration(self.wall_ms));
+        let mut text = format!("{run}: {result} in {wall}; jobs: {jobs}; steps: {steps}");
+        if text.len() > LINE_CHARS_MAX {
+            text = text.replace("; steps", "\n  steps");
         }
-        let (run, result) = (&self.run, self.result);
-        let jobs = count(total, "job");
-        let ends = ends.join(", ");
-        let steps = steps.join(", ");
-        let wall = duration(self.wall_ms);
-        format!("{run}: {result} in {wall}; {jobs}: {ends}; steps: {steps}\n")
+        let failed = self.failures.iter().filter(|it| !it.allowed && total > 1);
+        let mut names: Vec<_> = failed.take(NAMES_MAX + 1).map(|it| clean(&it.name)).collect();
+        if let Some(more) = names.get_mut(NAMES_MAX) {
+            *more = "…".into();
+        }
+        if !names.is_empty() {
+            text += &format!("\n  failed: {}", names.join(", "));
+        }
+        text + "\n"
     }
-}
-
-/// One line per job: how it ended, how long it took, what its steps did.
-pub fn job_table<'a>(jobs: impl Iterator<Item = &'a v1::Job>) -> String {
-    let rows: Vec<Vec<String>> = jobs
-        .map(|job| {
-            let conclusion = job.conclusion().to_model();
-            let mut steps = vec![format!("{} executed", job.steps_executed)];
-            if job.steps_cached > 0 {
-                steps.push(format!("{} cached", job.steps_cached));
-            }
-            if job.steps_skipped > 0 {
-                steps.push(format!("{} skipped", job.steps_skipped));
-            }
-            let ran = job.started_ms > 0 && job.finished_ms >= job.started_ms;
-            let took = if ran { duration(job.finished_ms - job.started_ms) } else { "-".into() };
-            let steps = if ran { steps.join(", ") } else { String::new() };
-            let allowed = conclusion == Some(Conclusion::Failure) && job.continue_on_error;
-            let word = conclusion.map_or("unfinished", word);
-            let word = if allowed { format!("{word} (allowed)") } else { word.to_owned() };
-            let name = clean(&job.name).into_owned();
-            vec![mark(conclusion).to_owned(), name, word, took, steps]
-        })
-        .collect();
-    table(&rows)
 }
 
 /// One character for a conclusion.
@@ -204,28 +196,13 @@ mod tests {
     fn the_text_leaves_out_what_did_not_happen() {
         assert_eq!(
             summary().text(),
-            "run-3: failure in 1.2s; 4 jobs: 1 succeeded, 1 failed, 1 cancelled, 1 skipped; \
-             steps: 3 executed, 2 cached, 4 skipped\n"
+            "run-3: failure in 1.2s; jobs: 1 succeeded, 1 failed, 1 cancelled, 1 skipped\n  \
+             steps: 3 executed, 2 cached, 4 skipped\n  failed: te st\n"
         );
         let run = v1::Run { run_id: 1, conclusion: 1, ..Default::default() };
         let one = job("a", v1::Conclusion::Success, (1, 0, 0, 0));
         let text = Summary::new(&run, std::iter::once(&one), 40).text();
-        assert_eq!(
-            text,
-            "run-1: success in 40ms; 1 job: 1 succeeded; steps: 1 executed, 0 cached\n"
-        );
-    }
-
-    #[test]
-    fn the_table_has_one_line_per_job() {
-        let jobs = jobs();
-        assert_eq!(
-            job_table(jobs.iter()),
-            "✓  build  success    1.5s  2 executed, 2 cached\n\
-             ✗  te st  failure    1.5s  1 executed, 4 skipped\n\
-             ■  c      cancelled  1.5s  0 executed\n\
-             -  d      skipped    -\n"
-        );
+        assert_eq!(text, "run-1: success in 40ms; jobs: 1 succeeded; steps: 1 executed\n");
     }
 
     fn summary() -> Summary {

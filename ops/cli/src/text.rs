@@ -4,6 +4,9 @@ use std::borrow::Cow;
 
 use steading_model::Timestamp;
 
+/// No cell of a table is cut to fewer characters: a date has so many.
+const CUT_CHARS_MIN: usize = 19;
+
 /// The text without control characters: a job's or step's name must not move the
 /// reader's cursor, ring a bell or end a line.
 pub fn clean(text: &str) -> Cow<'_, str> {
@@ -59,24 +62,59 @@ pub fn bytes(number: u64) -> String {
     format!("{whole}.{} {}", rest * 10 / 1024, units[unit])
 }
 
-/// Lines in columns as wide as their widest cell, two spaces between them.
+/// The cells of a table's line, each [`clean`].
+pub fn row<const N: usize>(cells: [&str; N]) -> Vec<String> {
+    cells.map(|cell| clean(cell).into_owned()).to_vec()
+}
+
+/// Lines in columns as wide as their widest cell, two spaces between them; the first one is the head.
+/// Where stdout is a terminal that is too narrow, the longest cells are cut, but never a line's first.
 pub fn table(rows: &[Vec<String>]) -> String {
-    let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
-    let widths: Vec<usize> = (0..columns)
-        .map(|at| rows.iter().filter_map(|row| row.get(at)).map(|cell| width(cell)).max())
-        .map(Option::unwrap_or_default)
-        .collect();
-    let mut text = String::new();
-    for row in rows {
-        let mut line = String::new();
-        for (cell, wide) in row.iter().zip(&widths) {
-            line.push_str(cell);
-            line.extend(std::iter::repeat_n(' ', wide - width(cell) + 2));
+    table_sparing(rows, &[])
+}
+
+/// The same, but the columns with these heads are left out where they are empty, and, in this
+/// order, where cutting is not enough.
+pub fn table_sparing(rows: &[Vec<String>], spare: &[&str]) -> String {
+    // What a test expects does not depend on the window that it is started in.
+    let terminal = terminal_size::terminal_size_of(std::io::stdout()).filter(|_| !cfg!(test));
+    fitted(rows, spare, terminal.map_or(usize::MAX, |(columns, _)| columns.0.into()))
+}
+
+fn fitted(rows: &[Vec<String>], spare: &[&str], room: usize) -> String {
+    let Some((head, body)) = rows.split_first() else { return String::new() };
+    let widest = |rows: &[Vec<String>], at: usize| {
+        rows.iter().filter_map(|row| row.get(at)).map(|cell| width(cell)).max().unwrap_or(0)
+    };
+    let count = rows.iter().map(Vec::len).max().unwrap_or(0);
+    // Position and width.
+    let mut columns: Vec<(usize, usize)> = (0..count).map(|at| (at, widest(rows, at))).collect();
+    let spare = spare.iter().filter_map(|name| head.iter().position(|cell| cell == name));
+    let (empty, spare): (Vec<usize>, Vec<usize>) = spare.partition(|at| widest(body, *at) == 0);
+    columns.retain(|(at, _)| !empty.contains(at));
+    let cut = |(at, wide): (usize, usize), most: usize| if at == 0 { wide } else { wide.min(most) };
+    let fits = |columns: &[(usize, usize)], most: usize| {
+        columns.iter().map(|column| cut(*column, most) + 2).sum::<usize>().saturating_sub(2) <= room
+    };
+    for spared in spare {
+        if !fits(&columns, CUT_CHARS_MIN) {
+            columns.retain(|(at, _)| *at != spared);
         }
-        text.push_str(line.trim_end());
-        text.push('\n');
     }
-    text
+    let longest = columns.iter().map(|(_, wide)| *wide).max().unwrap_or(0);
+    let most = (CUT_CHARS_MIN..=longest).rev().find(|most| fits(&columns, *most));
+    let most = most.unwrap_or(CUT_CHARS_MIN);
+    let line = |row: &Vec<String>| {
+        let cells = columns.iter().map(|column| {
+            let (cell, wide) = (row.get(column.0).map_or("", String::as_str), cut(*column, most));
+            match width(cell) > wide {
+                true => cell.chars().take(wide - 1).chain("…  ".chars()).collect(),
+                false => cell.to_owned() + &" ".repeat(wide - width(cell) + 2),
+            }
+        });
+        cells.collect::<String>().trim_end().to_owned() + "\n"
+    };
+    rows.iter().map(line).collect()
 }
 
 fn width(cell: &str) -> usize {
@@ -130,5 +168,23 @@ mod tests {
     fn columns_line_up() {
         let rows = [vec!["a".into(), "bb".into()], vec!["ccc".into(), "d".into()]];
         assert_eq!(table(&rows), "a    bb\nccc  d\n");
+    }
+
+    #[test]
+    fn a_narrow_terminal_gets_cut_cells_and_then_fewer_columns() {
+        let (id, long) = ("i".repeat(22), "é".repeat(30));
+        let rows = [row(["ID", "NONE", "KIND", "LONG"]), row([&id, "", "spot", &long])];
+        for (room, want) in [
+            (60, format!("{id}  spot  {long}")),
+            (50, format!("{id}  spot  {}…", "é".repeat(19))),
+            (48, format!("{id}  {}…", "é".repeat(23))),
+            (0, format!("{id}  {}…", "é".repeat(18))),
+        ] {
+            assert_eq!(
+                fitted(&rows, &["KIND", "NONE"], room).lines().nth(1),
+                Some(&*want),
+                "{room}"
+            );
+        }
     }
 }

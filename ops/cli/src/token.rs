@@ -3,19 +3,19 @@
 use std::time::Duration;
 
 use steading_base::now_ms;
-use steading_model::{Timestamp, duration_s};
+use steading_model::duration_s;
 use steading_proto::v1;
-use steading_proto::v1::cluster_client::ClusterClient;
 use steading_proto::v1::identities_client::IdentitiesClient;
 use tonic::transport::Channel;
 
 use crate::args::{self, TokenRole, TokenVerb};
-use crate::cluster::{line_of_coordinator, takes_part};
+use crate::cluster::line_of_coordinator;
 use crate::connect::failure;
 use crate::context;
 use crate::exit::{Ended, Failure};
+use crate::login::addresses;
 use crate::out;
-use crate::text::{self, clean};
+use crate::text::{self, count, date, row, table};
 
 /// Makes, lists or revokes join tokens.
 ///
@@ -59,21 +59,12 @@ async fn create(args: args::TokenCreate) -> Result<Ended, Failure> {
         return Ok(Ended::Success);
     }
     out::line(&made.token)?;
-    let mut farm = "https://HOST:PORT".to_owned();
     // All of them, so that whoever joins outlives the loss of one. The token is good without.
-    let mut cluster = ClusterClient::new(context::require(&args.farm)?.coordinators.channel());
-    if let Ok(group) = cluster.get_cluster_status(v1::GetClusterStatusRequest {}).await {
-        let members = group.get_ref().members.iter().filter(|member| takes_part(member));
-        let all: Vec<&str> = members.map(|member| member.endpoint.as_str()).collect();
-        // Names within Kubernetes are of no use to people.
-        let is_person = matches!(args.role, TokenRole::Client | TokenRole::Admin);
-        let serves = |it: &&str| it.starts_with("https://") && !(is_person && it.contains(".svc"));
-        if !all.is_empty() && all.iter().all(serves) {
-            farm = clean(&all.join(",")).into_owned();
-        }
-    }
+    let is_person = matches!(args.role, TokenRole::Client | TokenRole::Admin);
+    let all = addresses(&context::require(&args.farm)?.coordinators, is_person).await;
+    let farm = if all.is_empty() { "https://HOST:PORT".to_owned() } else { all.join(",") };
     let line = line_to_join(args.role, args.name.as_deref(), &made.token, &farm);
-    eprintln!("good for {} and {}, with:\n  {line}", keys(args.uses), args.ttl);
+    eprintln!("good for {} and {}, with:\n  {line}", count(args.uses.into(), "use"), args.ttl);
     Ok(Ended::Success)
 }
 
@@ -94,6 +85,8 @@ fn line_to_join(role: TokenRole, name: Option<&str>, token: &str, farm: &str) ->
 async fn list(args: args::TokenList) -> Result<Ended, Failure> {
     let listed = client(&args.farm)?.list_tokens(v1::ListTokensRequest {}).await;
     let listed = listed.map_err(|status| failure("list the tokens", status))?.into_inner();
+    let mut rows =
+        vec![row(["TOKEN", "ROLE", "USES LEFT", "EXPIRES IN", "POOL", "NAME", "JOINED"])];
     for token in listed.tokens {
         let left = text::duration(token.expires_ms.saturating_sub(now_ms()));
         let role = token.role().as_str_name().trim_start_matches("ROLE_").to_lowercase();
@@ -103,20 +96,12 @@ async fn list(args: args::TokenList) -> Result<Ended, Failure> {
                 "uses_left": token.uses_left, "expires_ms": token.expires_ms,
                 "created_by": token.created_by, "joined": token.joined,
             }))?;
-        } else {
-            let bound = [("pool", &token.pool), ("name", &token.name)];
-            let bound: String = bound
-                .into_iter()
-                .filter(|(_, value)| !value.is_empty())
-                .map(|(what, value)| format!("  {what} {value}"))
-                .collect();
-            let joined = token.joined.join(", ");
-            out::line(format_args!(
-                "{}  {role}  {} left  for {left}{bound}  {joined}",
-                token.id,
-                keys(token.uses_left)
-            ))?;
         }
+        let (uses, joined) = (token.uses_left.to_string(), token.joined.join(", "));
+        rows.push(row([&token.id, &role, &uses, &left, &token.pool, &token.name, &joined]));
+    }
+    if !args.json {
+        out::print(if rows.len() > 1 { table(&rows) } else { "no tokens\n".to_owned() })?;
     }
     Ok(Ended::Success)
 }
@@ -147,12 +132,10 @@ pub async fn deny(args: args::Deny) -> Result<Ended, Failure> {
 async fn list_denials(farm: &args::Farm) -> Result<Ended, Failure> {
     let listed = client(farm)?.list_denials(v1::ListDenialsRequest {}).await;
     let listed = listed.map_err(|status| failure("list who is denied", status))?.into_inner();
-    for denial in listed.denials {
-        let reason = if denial.reason.is_empty() { "no reason given" } else { &denial.reason };
-        let at = Timestamp::from_ms(denial.at_ms);
-        let (subject, by) = (clean(&denial.subject), clean(&denial.by));
-        out::line(format_args!("{subject}  by {by}, {}  {}", at.date(), clean(reason)))?;
-    }
+    let mut rows = vec![row(["DENIED", "BY", "SINCE (UTC)", "REASON"])];
+    let all = listed.denials.iter();
+    rows.extend(all.map(|it| row([&it.subject, &it.by, &date(it.at_ms), &it.reason])));
+    out::print(if rows.len() > 1 { table(&rows) } else { "nobody is denied\n".to_owned() })?;
     Ok(Ended::Success)
 }
 
@@ -171,13 +154,6 @@ pub async fn allow(args: args::Allow) -> Result<Ended, Failure> {
 
 fn client(farm: &args::Farm) -> Result<IdentitiesClient<Channel>, Failure> {
     Ok(IdentitiesClient::new(context::require(farm)?.coordinators.channel()))
-}
-
-fn keys(count: u32) -> String {
-    match count {
-        1 => "one use".to_owned(),
-        count => format!("{count} uses"),
-    }
 }
 
 /// Reads `90s`, `15m`, `12h` or `7d`.

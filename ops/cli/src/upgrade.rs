@@ -2,10 +2,9 @@
 
 use steading_proto::v1;
 use steading_proto::v1::cluster_client::ClusterClient;
-use tonic::Code;
 
 use crate::args::Coordinated;
-use crate::connect::{FIRST_ANSWER_MAX, failure};
+use crate::connect::{FIRST_ANSWER_MAX, refusal};
 use crate::exit::Failure;
 use crate::out;
 use crate::reach::Reach;
@@ -23,10 +22,7 @@ pub async fn commit(coordinated: &Coordinated) -> Result<(), Failure> {
     });
     let committed = committed.await;
     reach.stop().await?;
-    let committed = committed.map_err(|status| match status.code() {
-        Code::FailedPrecondition => Failure::usage(status.message()),
-        _ => failure("commit the upgrade", status),
-    })?;
+    let committed = committed.map_err(|status| refusal("commit the upgrade", status))?;
     out::line(format_args!(
         "the farm is at feature level {}: no version that knows less starts any more",
         committed.feature_level

@@ -9,7 +9,7 @@ use crate::out;
 use crate::reach::{Reach, run_id};
 use crate::screen::{Screen, Stream};
 use crate::signals::Signals;
-use crate::summary::{Summary, job_table};
+use crate::summary::Summary;
 use crate::text::{clean, count};
 
 /// Follows the run. INT and TERM end the watching, not the run.
@@ -23,23 +23,21 @@ pub async fn run(args: args::Watch) -> Result<Ended, Failure> {
     let mut signals = Signals::catch().map_err(anyhow::Error::from)?;
     let reach = Reach::new(&args.coordinated).await?;
     let mut screen = Screen::new(if args.json { Stream::Stderr } else { Stream::Stdout });
-    let watched = async {
-        let run = reach.run(id).await?;
-        let jobs = count(run.jobs.len() as u64, "job");
-        screen.line(format!("{id}: {}, {jobs} so far", clean(&run.name)));
-        let options = Options {
-            verbose: args.verbose,
-            cancel_on_signal: false,
-            json: args.json,
-            asked: format!("{} {id}", reach.arguments),
-        };
-        let (coordinators, blobs) = (reach.coordinators.clone(), reach.blobs.clone());
-        follow::follow(coordinators, blobs, id, options, &mut screen, &mut signals).await
-    };
-    let watched = watched.await;
-    let stopped = reach.stop().await;
-    let over = watched?;
-    stopped?;
+    let over = reach
+        .ask(async |reach| {
+            let run = reach.run(id).await?;
+            let jobs = count(run.jobs.len() as u64, "job");
+            screen.line(format!("{id}: {}, {jobs} so far", clean(&run.name)));
+            let options = Options {
+                verbose: args.verbose,
+                cancel_on_signal: false,
+                json: args.json,
+                asked: format!("{} {id}", reach.arguments),
+            };
+            let (coordinators, blobs) = (reach.coordinators.clone(), reach.blobs.clone());
+            follow::follow(coordinators, blobs, id, options, &mut screen, &mut signals).await
+        })
+        .await?;
     if !over.interrupted {
         // It may have ended long ago.
         let run = over.view.run();
@@ -64,10 +62,6 @@ fn ms_since(started: Instant) -> u64 {
 
 fn conclude_after(screen: &Screen, over: &Over, json: bool, wall_ms: u64) -> Result<(), Failure> {
     let summary = Summary::new(over.view.run(), over.view.jobs(), wall_ms);
-    if over.view.jobs().count() > 1 {
-        screen.line("");
-        screen.verdicts(&job_table(over.view.jobs()));
-    }
     screen.print(summary.text());
     if json {
         out::line(summary.with_artifacts(over.artifacts.clone(), &over.asked).json())?;

@@ -22,7 +22,11 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
     let login = ["login", "--token", &token, "--coordinator", &farm.endpoint];
     place.run(&[&login[..], &["--context", "admin.json"]].concat()).ended(0).said("/admin/root");
     place.run(&[&login[..], &["--context", "other.json"]].concat()).ended(2).said("as often as");
-    place.run(&["token", "list", "--context", "admin.json"]).ended(0).said("root");
+    place
+        .run(&["token", "list", "--context", "admin.json"])
+        .ended(0)
+        .said("USES LEFT")
+        .said("root");
     // Who says nowhere where the context is need not say it again either.
     place.run(&["status"]).ended(2).said("`stead login`");
     let token = farm.token(&["--role", "admin", "--name", "eve"]);
@@ -43,6 +47,14 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
     let submit = ["submit", "work/ci.yml", "--source", "work", "--wait", "--context"];
     place.run(&[&submit[..], &["admin.json"]].concat()).ended(0).said("a | it ran");
     place.run(&["status"]).ended(0).said("all is well");
+    place.write("work/gpu.yml", "on: push\njobs: {b: {runs-on: gpu, steps: [{run: 'true'}]}}");
+    place.run(&["submit", "work/gpu.yml", "--project", "other"]).ended(0);
+    place
+        .run(&["status"])
+        .ended(3)
+        .said("no agent can take 1 job; `b` of run-2: no agent has label `gpu`");
+    place.run(&["runs"]).ended(0).said("PROJECT").said(" other ").said(" eve ").said(" root ");
+    place.run(&["cancel", "run-2"]).ended(0);
     drop(first);
     let _second = Running(place.stead(&named).spawn().unwrap());
     place.run(&[&submit[..], &["admin.json"]].concat()).ended(0).said("a | it ran");
@@ -87,6 +99,17 @@ fn who_was_away_for_a_weekend_is_let_in_again() {
 }
 
 #[test]
+fn an_expired_certificate_is_not_blamed_while_the_farm_is_down() {
+    let mut farm = Farm::start();
+    let token = farm.token(&["--role", "admin", "--name", "ada"]);
+    farm.place.run(&["login", "--token", &token, "--coordinator", &farm.endpoint]).ended(0);
+    farm.let_end(&farm.place.path().join("config/steading/context.identity"));
+    farm.coordinators.clear();
+    let said = farm.place.run(&["token", "list"]).ended(3).said("does not answer");
+    assert!(!said.err.contains("certificate") && !said.err.contains("stead login"), "{said}");
+}
+
+#[test]
 fn coordinators_join_by_token_and_any_of_them_lets_others_in() {
     let mut farm = Farm::start();
     let token = farm.token(&["--role", "coordinator", "--uses", "2"]);
@@ -105,7 +128,9 @@ fn coordinators_join_by_token_and_any_of_them_lets_others_in() {
     let token = farm.token(&["--role", "admin", "--name", "root"]);
     let others = joined.join(",");
     let login = ["login", "--token", &token, "--coordinator", &others, "--context", "c.json"];
-    farm.place.run(&login).ended(0).said("/admin/root");
+    farm.place.run(&login).ended(0).said("logged in as `root`, to 3 coordinators");
+    let context = std::fs::read_to_string(farm.place.path().join("c.json")).unwrap();
+    assert!(context.contains(&format!("{first:?}")), "it learns of the third: {context}");
     farm.place.run(&["token", "list", "--context", "c.json"]).ended(0).said("root");
     farm.place.run(&["cluster", "status", "--context", "c.json"]).ended(0).said("3 voters");
 }

@@ -21,6 +21,7 @@ mod identity;
 mod laptop;
 mod lost;
 mod masked;
+mod newcomer;
 mod observed;
 mod own_engine;
 mod part;

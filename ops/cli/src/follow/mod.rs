@@ -15,13 +15,13 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
-use crate::connect::{AWAY_MAX, FIRST_ANSWER_MAX, failure};
+use crate::connect::{AWAY_MAX, FIRST_ANSWER_MAX, failure, refusal};
 use crate::coordinators::{Coordinators, with_blobs};
 use crate::exit::{Ended, Failure};
 use crate::follow::ends::Ends;
 use crate::follow::feed::{INPUTS_MAX, Input, LogOf, Place};
 use crate::screen::render::{
-    annotation_line, as_progress, failed_step, failed_steps, job_line, step_line,
+    annotation_line, as_progress, executed_again, failed_step, failed_steps, job_line, step_line,
 };
 use crate::screen::{Lines, Screen, tail};
 use crate::signals::Signals;
@@ -34,6 +34,9 @@ const TICK: Duration = Duration::from_millis(100);
 
 /// Last lines of a failed step that are shown.
 const TAIL_LINES: usize = 30;
+
+/// Of so many steps of a job it is shown why they ran again; `stead explain` has all.
+const AGAIN_MAX: usize = 3;
 
 /// What is read of a log to show its last lines, bytes.
 const TAIL_BYTES: u64 = 64 << 10;
@@ -216,11 +219,7 @@ pub async fn cancel(coordinators: &Coordinators, run: RunId, reason: &str) -> Re
         v1::CancelRunRequest { run_id: run.counter(), request_id, reason: reason.to_owned() };
     let cancelled = coordinators
         .call(AWAY_MAX, &request, async |mut client, request| client.cancel_run(request).await);
-    cancelled.await.map_err(|status| match status.code() {
-        // It has ended.
-        tonic::Code::FailedPrecondition => Failure::usage(status.message()),
-        _ => failure("cancel the run", status),
-    })?;
+    cancelled.await.map_err(|status| refusal("cancel the run", status))?;
     Ok(())
 }
 
@@ -382,6 +381,10 @@ impl Follower<'_> {
             job.message.clear();
         }
         self.screen.verdicts(&(job_line(&job) + "\n"));
+        // A log that is streamed has said it.
+        for line in executed_again(&result).take(AGAIN_MAX).filter(|_| !self.options.verbose) {
+            self.screen.line(format!("  {line}"));
+        }
         for step in failed_steps(&result) {
             let command = format!("stead logs{} {}", self.options.asked, quoted(&job.name));
             let (text, cut) = if self.options.verbose {

@@ -1,5 +1,6 @@
 //! Where a run shows itself: live lines on a terminal, plain lines elsewhere.
 
+mod echo;
 mod lines;
 pub mod render;
 
@@ -37,6 +38,7 @@ struct Live {
     jobs: BTreeMap<u64, Bar>,
     /// How many jobs have no line of their own.
     rest: ProgressBar,
+    _echo: Option<echo::Plain>,
 }
 
 #[derive(Debug)]
@@ -146,7 +148,11 @@ impl Live {
             Stream::Stderr => ProgressDrawTarget::stderr(),
         });
         let rest = bars.add(ProgressBar::new_spinner().with_style(plain_style()));
-        Self { bars, jobs: BTreeMap::new(), rest }
+        let _echo = match stream {
+            Stream::Stdout => echo::Plain::at(std::io::stdout()),
+            Stream::Stderr => echo::Plain::at(std::io::stderr()),
+        };
+        Self { bars, jobs: BTreeMap::new(), rest, _echo }
     }
 
     fn job_runs(&mut self, job: &v1::Job) {

@@ -77,7 +77,7 @@ pub fn job_line(job: &v1::Job) -> String {
             let _ = write!(line, " executed, {} cached", job.steps_cached);
         }
     }
-    if conclusion != Some(Conclusion::Success) && !job.message.is_empty() {
+    if conclusion != Some(Conclusion::Success) && !matches!(&*job.message, "" | "cancelled") {
         let _ = write!(line, ": {}", clean(&job.message));
     }
     line
@@ -142,6 +142,9 @@ pub fn failed_step(step: &StepResult, tail: &str, cut: bool, logs_command: &str)
         }
         text.push_str("  hint: a cached step sees only its `cache.inputs`\n");
     }
+    if tail.contains("No names found, cannot describe") || tail.contains("No tags can describe") {
+        text.push_str("  hint: as on GitHub, a checkout has tags only with `fetch-depth: 0`, or\n    with `fetch-tags: true` for one at its commit\n");
+    }
     let _ = match step.index {
         ..STAGES_FROM => writeln!(text, "  whole log: {logs_command} --step {}", step.index + 1),
         _ => writeln!(text, "  whole log: {logs_command}"),
@@ -188,6 +191,13 @@ pub fn annotation_line(job: &str, annotation: &Annotation) -> String {
     let message: Vec<_> = annotation.message.lines().map(clean).collect();
     line.push_str(&message.join("\n    "));
     line
+}
+
+/// Of each cached step that succeeded by running again, why: `step 2 Link: executed again, because …`.
+pub fn executed_again(result: &JobResult) -> impl Iterator<Item = String> {
+    let again = |step: &&StepResult| step.cacheable && step.outcome == "success";
+    let told = result.steps.iter().filter(again).filter(|step| !step.message.is_empty());
+    told.map(|step| format!("{}: {}", called(step.index, &step.name), clean(&step.message)))
 }
 
 /// Steps whose failure failed the job.
@@ -243,6 +253,8 @@ mod tests {
             ..Default::default()
         };
         assert_eq!(job_line(&skipped), "- s  skipped");
+        let (conclusion, message) = (v1::Conclusion::Cancelled.into(), "cancelled".to_owned());
+        assert_eq!(job_line(&v1::Job { conclusion, message, ..skipped }), "■ s  cancelled");
     }
 
     #[test]
@@ -304,22 +316,7 @@ mod tests {
     }
 
     fn result() -> StepResult {
-        StepResult {
-            id: String::new(),
-            name: String::new(),
-            outcome: "failure".to_owned(),
-            conclusion: "failure".to_owned(),
-            index: 0,
-            exit_code: None,
-            signal: None,
-            cacheable: false,
-            cached: false,
-            message: String::new(),
-            failure_class: None,
-            undeclared: Vec::new(),
-            started_ms: 0,
-            finished_ms: 0,
-            action: String::new(),
-        }
+        let failure = "failure".to_owned();
+        StepResult { outcome: failure.clone(), conclusion: failure, ..Default::default() }
     }
 }

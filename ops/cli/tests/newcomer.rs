@@ -1,0 +1,94 @@
+//! What a newcomer stumbled over, and is told now.
+
+use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::process::CommandExt as _;
+use std::process::Command;
+
+use crate::support::{Place, Said};
+
+#[test]
+fn a_socket_that_one_may_not_use_is_not_tried_again() {
+    let place = Place::empty();
+    place.write("p.yml", "on: push\njobs: {a: {runs-on: host, steps: [{run: 'true'}]}}");
+    let socket = place.path().join("s");
+    let _listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();
+    std::fs::set_permissions(&socket, std::fs::Permissions::from_mode(0o000)).unwrap();
+    let at = format!("unix:{}", socket.display());
+    for verb in [&["runs"][..], &["token", "list"], &["submit", "p.yml"]] {
+        let mut command = place.stead(&[verb, &["--coordinator", &at]].concat());
+        if nix::unistd::geteuid().is_root() {
+            std::fs::set_permissions(place.path(), std::fs::Permissions::from_mode(0o777)).unwrap();
+            command.uid(65_534).gid(65_534);
+        }
+        let Ok(output) = command.output() else {
+            return println!("skipped: root may use any socket, and nobody else the program");
+        };
+        let said = Said::of(output).ended(2).said("the coordinator's user and group");
+        assert!(!said.err.contains("still trying"), "{said}");
+    }
+}
+
+#[test]
+fn the_last_run_here_goes_on_with_the_options_that_it_had() {
+    let place = Place::empty();
+    place.write(
+        ".github/workflows/release.yml",
+        "on: push
+jobs:
+  first: {runs-on: gpu, steps: [{run: '[ $GITHUB_RUN_ATTEMPT = 1 ]'}]}
+  flaky: {runs-on: gpu, needs: first, steps: [{run: '[ $GITHUB_RUN_ATTEMPT = 2 ]'}]}
+  unasked: {runs-on: gpu, needs: flaky, steps: [{run: exit 1}]}
+",
+    );
+    let run = ["run", "release", "--labels", "gpu", "--job", "flaky"];
+    let said = place.run(&run).ended(1).said("failed: flaky");
+    assert_eq!(said.out.matches('✓').count(), 1, "one line a job: {said}");
+    place.run(&["explain", "1", "flaky"]).ended(0).said("flaky  failure, attempt 1");
+    place.run(&run).ended(1);
+    place.run(&["retry", "1"]).ended(2).said("only the last `stead run`");
+    place.run(&["retry", "2"]).ended(0).said("✓ flaky").said("run-2: success");
+    place.run(&["retry", "2"]).ended(2);
+}
+
+#[test]
+fn a_cached_step_says_why_it_ran_again_and_what_it_could_not_see() {
+    let place = Place::empty();
+    place.write("src/a.c", "one");
+    place.write("Makefile", "");
+    place.write(
+        "p.yml",
+        "on: push
+jobs:
+  a:
+    runs-on: host
+    steps:
+      - uses: actions/checkout@v6
+      - {name: Copy, run: cp src/a.c out, x-steading: {cache: {inputs: [src], outputs: [out]}}}
+      - {run: test -e Makefile, x-steading: {cache: {inputs: [src], outputs: ['?x']}}}
+",
+    );
+    let said = place.run(&["run", "p.yml"]).ended(1).said("it sees only its `inputs`: [src]");
+    assert!(!said.out.contains("executed again"), "{said}");
+    place.write("src/a.c", "two");
+    let why = "step 2 Copy: executed again, because the input `src/a.c` changed";
+    place.run(&["run", "p.yml"]).ended(1).said(why);
+    place.run(&["explain", "2"]).ended(0).said(why);
+    assert_eq!(place.run(&["explain", "2", "--json"]).json()["executed_again"][0], why);
+}
+
+#[test]
+fn who_misses_a_tag_is_told_how_to_get_it() {
+    let place = Place::empty();
+    let steps =
+        "[{uses: actions/checkout@v6, with: {fetch-tags: false}}, {run: git describe --tags}]";
+    place.write("p.yml", format!("on: push\njobs: {{a: {{runs-on: host, steps: {steps}}}}}"));
+    for words in ["init -q", "add .", "commit -qm one", "tag v1.0"] {
+        let mut git = Command::new("git");
+        git.current_dir(place.path()).args(["-c", "user.name=a", "-c", "user.email=a@b"]);
+        assert!(git.args(words.split(' ')).status().unwrap().success());
+    }
+    place.run(&["run", "p.yml"]).ended(1).said("`fetch-tags: true`");
+    place.replace("p.yml", "false", "true");
+    let said = place.run(&["run", "p.yml", "--verbose"]).ended(0).said("a | v1.0\n");
+    said.said("a | checked out 1 file, with its last commit");
+}
