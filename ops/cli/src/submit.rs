@@ -149,7 +149,7 @@ async fn upload(prepared: &mut Prepared, coordinators: &Coordinators) -> Result<
             Err(BlobsError::Remote(status))
                 if status.code() == tonic::Code::Unavailable || is_hopeless(&status) =>
             {
-                return Err(failure("bring the source to the farm", status));
+                return Err(failure("bring the source to the farm", *status));
             }
             uploaded => uploaded.context("cannot bring the source to the farm")?,
         };

@@ -109,7 +109,7 @@ async fn set(of: &Of, request: v1::SetValueRequest) -> Result<Ended, Failure> {
             }
         };
         let is_new_secret = kind == ValueKind::Secret && request.value.is_some();
-        if is_new_secret && open_to_all && !trusted_only && !farm.is_left() {
+        if is_new_secret && open_to_all && !trusted_only && farm.left_in().is_none() {
             eprintln!(
                 "warning: everybody with a certificate may run in `{project}`, and so have a job print \
                  this\n  hint: `stead grant list` shows why; `stead grant remove '*' --project '*'` \
