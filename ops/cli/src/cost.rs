@@ -10,7 +10,7 @@ use crate::connect::{FIRST_ANSWER_MAX, failure};
 use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::reach::Reach;
-use crate::text::{clean, table};
+use crate::text::{self, clean, table};
 
 const HOUR_MS: f64 = 3_600_000.0;
 
@@ -49,7 +49,7 @@ pub async fn run(args: Cost) -> Result<Ended, Failure> {
 }
 
 fn as_text(cost: &v1::Cost) -> String {
-    let mut rows = vec![["PROJECT", "POOL", "SLOT-HOURS", "COST"].map(str::to_owned).to_vec()];
+    let mut rows = vec![text::row(["PROJECT", "POOL", "SLOT-HOURS", "COST"])];
     for row in cost.jobs.iter().chain(&cost.idle) {
         let project = if row.project.is_empty() { "(idle)" } else { &row.project };
         rows.push(vec![

@@ -77,7 +77,10 @@ pub fn pipeline(
         Some(named) => {
             let path = here.join(named);
             match std::fs::metadata(&path) {
-                Ok(meta) if meta.is_dir() => one_of(&path)?.ok_or(FindError::None(path))?,
+                Ok(meta) if meta.is_dir() => {
+                    // `docs` may be a folder without pipelines, and a pipeline's name.
+                    one_of(&path)?.or_else(|| by_name(named, here)).ok_or(FindError::None(path))?
+                }
                 Ok(_) => path,
                 Err(source) => by_name(named, here).ok_or_else(|| failed(&path, source))?,
             }
@@ -322,6 +325,7 @@ mod tests {
         for (name, here) in [("b.yml", ""), ("b", ""), ("b.yml", "src")] {
             check(&files, Some(name), here, ".github/workflows/b.yml in .");
         }
+        check(&[files[0], "b/x"], Some("b"), "", ".github/workflows/b.yml in .");
         check(&files, Some("src/b.yml"), "", "not there");
         check(&[files[0], "b.yml"], Some("b.yml"), "", "b.yml in .");
     }

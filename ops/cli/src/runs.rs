@@ -91,25 +91,22 @@ fn as_table(runs: &[v1::Run]) -> String {
     ])];
     let has_projects = runs.iter().any(|run| run.project != "default");
     for run in runs {
+        let file = run.file.rsplit('/').next().unwrap_or_default();
         let took_ms = run.finished_ms.checked_sub(run.created_ms).filter(|_| run.finished_ms > 0);
         rows.push(row([
             &RunId::from_counter(run.run_id).to_string(),
             state(run),
             if has_projects { &run.project } else { "" },
-            if run.name == run.file { last_part(&run.file) } else { &run.name },
+            if run.name == run.file { file } else { &run.name },
             &run.event_name,
             run.r#ref.strip_prefix("refs/heads/").unwrap_or(&run.r#ref),
-            last_part(&run.principal),
+            &run.principal,
             trust(run).filter(|_| run.trust() != v1::Trust::Own).unwrap_or_default(),
             &date(run.created_ms),
             &took_ms.map_or("-".to_owned(), duration),
         ]));
     }
     table_sparing(&rows, &["EVENT", "CREATED (UTC)", "TOOK", "REF", "BY", "PROJECT", "TRUST"])
-}
-
-fn last_part(path: &str) -> &str {
-    path.rsplit('/').next().unwrap_or(path)
 }
 
 fn as_json(run: &v1::Run) -> String {
@@ -160,11 +157,11 @@ mod tests {
         assert_eq!((&json["state"], &json["trust"]), (&"failure".into(), &"own".into()));
         let strangers = v1::Run {
             project: "shop".to_owned(),
-            principal: "spiffe://c/client/ada".to_owned(),
+            principal: "client:ada".to_owned(),
             trust: v1::Trust::Foreign.into(),
             ..run
         };
-        let want = "run-7  failure  shop     ci        push   main  ada  foreign  2000";
+        let want = "run-7  failure  shop     ci        push   main  client:ada  foreign  2000";
         assert!(as_table(&[strangers]).contains(want));
     }
 }

@@ -4,8 +4,11 @@ use std::borrow::Cow;
 
 use steading_model::Timestamp;
 
-/// No cell of a table is cut to fewer characters: a date has so many.
-const CUT_CHARS_MIN: usize = 19;
+/// Rather than cut cells to fewer characters, a table does without columns: a date has so many.
+const CUT_CHARS_FAIR: usize = 19;
+
+/// No cell is cut to fewer.
+const CUT_CHARS_MIN: usize = 8;
 
 /// The text without control characters: a job's or step's name must not move the
 /// reader's cursor, ring a bell or end a line.
@@ -97,7 +100,7 @@ fn fitted(rows: &[Vec<String>], spare: &[&str], room: usize) -> String {
         columns.iter().map(|column| cut(*column, most) + 2).sum::<usize>().saturating_sub(2) <= room
     };
     for spared in spare {
-        if !fits(&columns, CUT_CHARS_MIN) {
+        if !fits(&columns, CUT_CHARS_FAIR) {
             columns.retain(|(at, _)| *at != spared);
         }
     }
@@ -178,7 +181,8 @@ mod tests {
             (60, format!("{id}  spot  {long}")),
             (50, format!("{id}  spot  {}…", "é".repeat(19))),
             (48, format!("{id}  {}…", "é".repeat(23))),
-            (0, format!("{id}  {}…", "é".repeat(18))),
+            (40, format!("{id}  {}…", "é".repeat(15))),
+            (0, format!("{id}  {}…", "é".repeat(7))),
         ] {
             assert_eq!(
                 fitted(&rows, &["KIND", "NONE"], room).lines().nth(1),

@@ -15,7 +15,7 @@ use crate::context;
 use crate::exit::{Ended, Failure};
 use crate::login::addresses;
 use crate::out;
-use crate::text::{self, count, date, row, table};
+use crate::text::{self, count, date, row, table, table_sparing};
 
 /// Makes, lists or revokes join tokens.
 ///
@@ -101,7 +101,11 @@ async fn list(args: args::TokenList) -> Result<Ended, Failure> {
         rows.push(row([&token.id, &role, &uses, &left, &token.pool, &token.name, &joined]));
     }
     if !args.json {
-        out::print(if rows.len() > 1 { table(&rows) } else { "no tokens\n".to_owned() })?;
+        out::print(if rows.len() > 1 {
+            table_sparing(&rows, &["POOL", "NAME"])
+        } else {
+            "no tokens\n".to_owned()
+        })?;
     }
     Ok(Ended::Success)
 }

@@ -53,7 +53,13 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
         .run(&["status"])
         .ended(3)
         .said("no agent can take 1 job; `b` of run-2: no agent has label `gpu`");
-    place.run(&["runs"]).ended(0).said("PROJECT").said(" other ").said(" eve ").said(" root ");
+    place
+        .run(&["runs"])
+        .ended(0)
+        .said("PROJECT")
+        .said(" other ")
+        .said("admin:eve")
+        .said("admin:root");
     place.run(&["cancel", "run-2"]).ended(0);
     drop(first);
     let _second = Running(place.stead(&named).spawn().unwrap());
