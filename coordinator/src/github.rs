@@ -29,13 +29,14 @@ pub(crate) fn context(submission: &Submission, title: &str, inputs: &Value) -> V
         "" => format!("git://github.com/{repository}.git"),
         url => url.to_owned(),
     };
+    let has_secrets = submission.has_secrets || !submission.secrets.is_empty();
     json!({
         "event": event(submission, owner, name, actor, git_ref, sha, inputs),
         "event_name": submission.event_name,
         "ref": git_ref,
         "ref_name": ref_name(git_ref),
         "ref_type": if git_ref.starts_with("refs/tags/") { "tag" } else { "branch" },
-        "ref_protected": false,
+        "ref_protected": submission.is_protected,
         "head_ref": branch_of("head"),
         "base_ref": branch_of("base"),
         "sha": sha,
@@ -49,7 +50,7 @@ pub(crate) fn context(submission: &Submission, title: &str, inputs: &Value) -> V
         "workflow_sha": sha,
         "run_attempt": "1",
         "retention_days": "90",
-        "secret_source": if submission.secrets.is_empty() { "None" } else { "Actions" },
+        "secret_source": if has_secrets { "Actions" } else { "None" },
         "server_url": SERVER_URL,
         "api_url": API_URL,
         "graphql_url": GRAPHQL_URL,

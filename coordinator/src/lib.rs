@@ -55,6 +55,7 @@ mod unplaceable;
 mod upgrade;
 mod watchdog;
 
+pub use auth::methods;
 pub use config::{Config, GivenCa, ObjectStore};
 pub use identity::join_cluster;
 pub use leases::{LeaseBook, Look};

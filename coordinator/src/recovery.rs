@@ -94,7 +94,7 @@ pub async fn restore(restore: Restore) -> anyhow::Result<(Manifest, NewGroup)> {
         if let Some(cluster) = &shared {
             origin::expect(data_dir, cluster)?;
         }
-        Ok::<_, anyhow::Error>(found(&data_dir.join("replica"), SEGMENT_BYTES, at, state)?)
+        Ok::<_, anyhow::Error>(found(&data_dir.join("replica"), SEGMENT_BYTES, at, state, true)?)
     })
     .await??;
     if let Some(origin) = &origin {
@@ -149,7 +149,7 @@ pub fn recover(data_dir: &Path) -> anyhow::Result<NewGroup> {
     }
     let open_runs = salvaged.state.open_runs().count();
     set_identity_aside(data_dir)?;
-    let founded = found(&dir, SEGMENT_BYTES, salvaged.last, salvaged.state)?;
+    let founded = found(&dir, SEGMENT_BYTES, salvaged.last, salvaged.state, false)?;
     let set_aside = founded.set_aside;
     Ok(NewGroup { cluster_id: founded.cluster_id, open_runs, set_aside })
 }

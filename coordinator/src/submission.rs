@@ -55,6 +55,12 @@ pub(crate) struct Submission {
     /// Where git finds the repository, if not where `repository` says.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) repository_url: String,
+    /// Its project had secrets, and it is no stranger's.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) has_secrets: bool,
+    /// Its ref is a trusted one, by a word that counts.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_protected: bool,
 }
 
 /// A request to submit, read and bounded.
@@ -144,6 +150,8 @@ impl Received {
             git: request.repository_digest,
             repository_url: bounded("repository_url", request.repository_url)?,
             file,
+            has_secrets: false,
+            is_protected: false,
         };
         for (field, map) in [("inputs", &submission.inputs), ("env", &submission.env)] {
             bounded_map(field, map)?;

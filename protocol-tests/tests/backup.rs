@@ -121,6 +121,11 @@ fn a_backup_under_load_becomes_a_new_farm_that_has_every_run_and_knows_nobody_of
     let _agent = old_agent(&old, &new, &["--join", &token]);
     let _another = new.start_agent("b0", 3, &[]);
 
+    // It may be a drill.
+    said(&new, &["explain", &long], "waits for `stead cluster resume`");
+    assert!(new.stead(&["status"]).contains("`stead cluster resume`"));
+    said(&new, &["cluster", "resume"], "jobs begin");
+
     // What ran when the backup was taken begins again, and everything ends well.
     wait_for_lines(&old.farm().dir().join("started"), 2);
     println!("{}", new.stead(&["explain", &long]));

@@ -168,4 +168,8 @@ pub enum Rejection {
     ForksOff,
     #[error("`vouch` is for one name, with the right to `run` at least")]
     Vouch,
+    #[error("the right to do this was taken away meanwhile")]
+    RightLost,
+    #[error("farm was restored, and waits for `stead cluster resume`")]
+    Held,
 }

@@ -12,6 +12,7 @@ use steading_model::{
 
 use crate::effect::Rejection;
 use crate::index::{Lane, Place};
+use crate::level::LEVEL_THIRD;
 use crate::limits::at_most;
 use crate::proposal::Outcome;
 use crate::rows::{Agent, Job, Member, Run};
@@ -26,6 +27,8 @@ const AHEAD_MAX: usize = 10_000;
 /// What a job waits for. `Display` is the sentence that a person reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Wait {
+    /// The farm was restored, and nobody has resumed it.
+    Held,
     /// Its run is still being submitted.
     Seal,
     /// Another one has the concurrency group of the run, or of the job.
@@ -92,7 +95,8 @@ impl Wait {
             | Self::NoLabels { .. }
             | Self::NoKind { .. }
             | Self::NoResources { .. } => true,
-            Self::Seal
+            Self::Held
+            | Self::Seal
             | Self::Group { .. }
             | Self::MaxParallel { .. }
             | Self::Slots { .. }
@@ -109,6 +113,7 @@ impl Wait {
         let out_of_reach = matches!(
             self,
             Self::Group { .. }
+                | Self::Held
                 | Self::Slots { .. }
                 | Self::NotConnected { .. }
                 | Self::NotTaking { .. }
@@ -124,6 +129,9 @@ const ABILITY: &str = "steading.";
 impl fmt::Display for Wait {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::Held => {
+                f.write_str("the farm was restored, and waits for `stead cluster resume`")
+            }
             Self::Seal => f.write_str("its run is still being submitted"),
             Self::Group { who, group, holder, of, ahead } => {
                 let whose = if matches!(who, Member::Run { .. }) { "the run's " } else { "" };
@@ -260,7 +268,7 @@ impl<'a> Explainer<'a> {
             return Some(Wait::MaxParallel { max: job.definition.max_parallel });
         }
         let project = &run.definition.request.project;
-        if !wait.is_hopeless() && state.slots_left(project) == Some(0) {
+        if !wait.is_hopeless() && state.is_at_slots(run) {
             return Some(Wait::Slots {
                 max: state.project(project).map_or(0, |it| it.limits.slots),
             });
@@ -285,7 +293,7 @@ impl State {
     /// reason of each kind of them.
     pub fn unplaceable(&self, max: usize) -> Vec<(Wait, Vec<JobId>)> {
         let mut found = Vec::new();
-        let mut left = max;
+        let mut left = if self.is_held() { 0 } else { max };
         for (lane, projects) in &self.index.queue {
             if left == 0 {
                 break;
@@ -325,6 +333,9 @@ impl State {
     }
 
     fn wait_of_run(&self, run: &Run) -> Option<Wait> {
+        if self.is_held() {
+            return Some(Wait::Held);
+        }
         if !run.sealed {
             return Some(Wait::Seal);
         }
@@ -362,7 +373,8 @@ impl State {
         let known: BTreeSet<&String> =
             self.known_agents().flat_map(|agent| &agent.definition.labels).collect();
         if let Some(label) = lane.labels.iter().find(|label| !known.contains(label)) {
-            let is_foreign = |label: &str| label.starts_with(FOREIGN_PREFIX);
+            let is_foreign =
+                |label: &str| self.is_at(LEVEL_THIRD) && label.starts_with(FOREIGN_PREFIX);
             let alike = known.into_iter().filter(|other| is_foreign(other) == is_foreign(label));
             let known = alike.take(LISTED_MAX).cloned().collect();
             return Some(Wait::NoLabel { label: label.clone(), known });

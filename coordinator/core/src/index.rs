@@ -5,7 +5,7 @@
 use imbl::{OrdMap, OrdSet};
 use steading_model::limits::PRIORITY_STEP_MS;
 use steading_model::{
-    AgentId, JobId, Principal, ProjectName, Provisioning, Resources, RunId, Spot, Timestamp,
+    AgentId, JobId, Principal, ProjectName, Provisioning, Resources, RunId, Spot, Timestamp, Trust,
 };
 
 use crate::proposal::Lease;
@@ -49,18 +49,23 @@ pub struct Load {
     pub runs: u32,
     /// Of these, the ones that have ended.
     pub finished: u32,
-    /// Jobs that wait, for an agent or for their group.
-    pub queued: u32,
-    /// Jobs that hold a lease.
-    pub leased: u32,
+    /// Jobs and artifacts of these.
+    pub finished_rows: u32,
+    /// Jobs that wait, for an agent or for their group: of trusted and own runs, and of foreign ones.
+    pub queued: [u32; 2],
+    /// Jobs that hold a lease, likewise.
+    pub leased: [u32; 2],
     /// Request ids that are remembered.
     pub requests: u32,
 }
 
 impl Load {
     fn of(run: &Run) -> Self {
-        let (queued, leased) = (run.counts.queued(), run.counts.leased);
-        Self { runs: 1, finished: run.has_ended().into(), queued, leased, requests: 0 }
+        let (ended, side) = (u32::from(run.has_ended()), side(run.definition.trust()));
+        let finished_rows = ended * run.rows() as u32;
+        let mut load = Self { runs: 1, finished: ended, finished_rows, ..Self::default() };
+        (load.queued[side], load.leased[side]) = (run.counts.queued(), run.counts.leased);
+        load
     }
 
     fn replace(&mut self, old: Self, new: Self) {
@@ -68,10 +73,18 @@ impl Load {
         let sum = |all: u32, old, new| all.wrapping_add(new).wrapping_sub(old);
         self.runs = sum(self.runs, old.runs, new.runs);
         self.finished = sum(self.finished, old.finished, new.finished);
-        self.queued = sum(self.queued, old.queued, new.queued);
-        self.leased = sum(self.leased, old.leased, new.leased);
+        self.finished_rows = sum(self.finished_rows, old.finished_rows, new.finished_rows);
         self.requests = sum(self.requests, old.requests, new.requests);
+        for side in 0..2 {
+            self.queued[side] = sum(self.queued[side], old.queued[side], new.queued[side]);
+            self.leased[side] = sum(self.leased[side], old.leased[side], new.leased[side]);
+        }
     }
+}
+
+/// Where a run's jobs count in a [`Load`].
+pub(crate) fn side(trust: Trust) -> usize {
+    usize::from(trust == Trust::Foreign)
 }
 
 /// Jobs that are alike to the dispatcher: where the first of a lane cannot be

@@ -74,7 +74,10 @@ impl State {
         if self.is_at_max_parallel(job) {
             return Err(Rejection::MaxParallel);
         }
-        if self.slots_left(&run.definition.request.project) == Some(0) {
+        if self.is_held() {
+            return Err(Rejection::Held);
+        }
+        if self.is_at_slots(run) {
             return Err(Rejection::ProjectSlots);
         }
         Ok(())

@@ -35,6 +35,8 @@ impl Proposal {
             Self::RecordSlots { .. } => LEVEL_SECOND,
             // A replica that skips the field would lead later, and take a fork's run for any other.
             Self::AdmitRun { run: NewRun { tenancy: Some(_), .. }, .. }
+            | Self::FoundAnew { held: true, .. }
+            | Self::Resume
             | Self::OpenProject { .. }
             | Self::ChangeProject { .. }
             | Self::RemoveProject { .. }
@@ -73,7 +75,7 @@ impl Proposal {
             | Self::CordonAgent { .. }
             | Self::DrainAgent { .. }
             | Self::RemoveAgent { .. }
-            | Self::FoundAnew { .. } => LEVEL_FIRST,
+            | Self::FoundAnew { held: false, .. } => LEVEL_FIRST,
         }
     }
 }

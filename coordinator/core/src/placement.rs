@@ -56,6 +56,9 @@ pub fn place(
     max: usize,
     memory: &mut Memory,
 ) -> Vec<Assignment> {
+    if state.is_held() {
+        return Vec::new();
+    }
     let mut pass = Pass::new((state, now), connected, max, memory);
     pass.keep_room(&mut memory.rooms, connected);
     pass.take_turns(&mut memory.rooms);
@@ -164,7 +167,7 @@ struct Pass<'a> {
     /// Legs that this pass starts, of the matrices that bound theirs.
     started: BTreeMap<&'a (RunId, String), u32>,
     /// How many more may start, of the projects that have a limit.
-    slots_left: BTreeMap<&'a ProjectName, u32>,
+    slots_left: BTreeMap<&'a ProjectName, [u32; 2]>,
     assignments: Vec<Assignment>,
     max: usize,
 }
@@ -391,8 +394,9 @@ impl<'a> Pass<'a> {
 
     /// Whether the job's project may have one more slot, and its matrix may start one more leg.
     fn may_start(&self, job: &Job, lane: &Lane) -> bool {
-        let left = || self.slots_left.get(project_of(self.state, job)?);
-        if !self.slots_left.is_empty() && left() == Some(&0) {
+        let left =
+            || Some(self.slots_left.get(project_of(self.state, job)?)?[self.state.side(job)]);
+        if !self.slots_left.is_empty() && left() == Some(0) {
             return false;
         }
         let Some(bounded) = &lane.bounded else { return true };
@@ -444,6 +448,7 @@ impl<'a> Pass<'a> {
             *self.started.entry(bounded).or_default() += 1;
         }
         if let Some(left) = self.slots_left.get_mut(project) {
+            let left = &mut left[self.state.side(job)];
             *left = left.saturating_sub(1);
         }
         let turn = self.turns + self.assignments.len() as u64;

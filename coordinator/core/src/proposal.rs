@@ -127,22 +127,30 @@ pub enum Proposal {
     /// Takes a denial back.
     Allow { subject: String },
     /// A new group goes on from the state of another one: see `refound`. Applied once,
-    /// before the group has a log; never proposed.
-    FoundAnew { cluster_id: String },
+    /// before the group has a log; never proposed. `held`: no job begins before [`Proposal::Resume`].
+    FoundAnew { cluster_id: String, held: bool },
+    /// Jobs may begin in a farm that was restored.
+    Resume,
     /// For so many milliseconds more, summed over slots, were agents of these pools connected. Counted
     /// each time that it is applied.
     RecordSlots { slot_ms_by_pool: BTreeMap<String, u64> },
     /// Makes the project of this name, where there is none.
     OpenProject { name: ProjectName },
     /// Counts for runs that are admitted from now on; limits count at once.
-    ChangeProject { project: ProjectKey, change: ProjectChange },
+    ChangeProject { project: ProjectKey, change: ProjectChange, by: Principal },
     /// Its rights and values go, its runs are cancelled and retired; then the name is free.
     RemoveProject { project: ProjectKey },
     /// Replaces what `client`, or everybody ([`crate::ANY`]), may do in the project, or in all of
     /// them; no `rights` take the grant away.
     SetGrant { client: String, project: Option<ProjectKey>, rights: Option<Rights>, by: Principal },
     /// Replaces a secret or variable; no `value` removes it.
-    SetValue { project: ProjectKey, kind: ValueKind, name: String, value: Option<NewValue> },
+    SetValue {
+        project: ProjectKey,
+        kind: ValueKind,
+        name: String,
+        value: Option<NewValue>,
+        by: Principal,
+    },
 }
 
 variants! { Proposal {
@@ -180,13 +188,14 @@ variants! { Proposal {
     51 = CordonAgent { name, cordoned },
     52 = DrainAgent { name, request, deadline_ms },
     53 = RemoveAgent { name },
-    60 = FoundAnew { cluster_id },
+    60 = FoundAnew { cluster_id, held },
+    62 = Resume,
     61 = RecordSlots { slot_ms_by_pool },
     70 = OpenProject { name },
-    71 = ChangeProject { project, change },
+    71 = ChangeProject { project, change, by },
     72 = RemoveProject { project },
     73 = SetGrant { client, project, rights, by },
-    74 = SetValue { project, kind, name, value },
+    74 = SetValue { project, kind, name, value, by },
 } }
 
 /// Makes a client's mutation idempotent: (project, principal, id) has one effect.

@@ -8,7 +8,6 @@ use steading_model::{
 };
 
 use crate::effect::Rejection;
-use crate::limits::{ROWS_KEPT_MAX, ROWS_NEW_MAX, RUN_NEW_MS};
 use crate::proposal::Lease;
 use crate::rows::{Agent, Artifact, Claim, Job, JobStatus, Run};
 use crate::state::State;
@@ -193,23 +192,10 @@ impl State {
     /// ones beyond `keep` or their project's limit, or beyond what there is room for, and
     /// ones whose submitter was gone for so long before sealing them that it cannot come back.
     pub fn runs_to_retire(&self, keep: usize, max: usize) -> Vec<RunId> {
-        let surplus = self.index.finished.len().saturating_sub(keep.min(FINISHED_RUNS_MAX));
-        let mut runs = self.runs_not_kept(surplus, max);
-        let rows_of = |run: &RunId| self.run(*run).map_or(0, Run::rows);
-        let mut rows = self.rows_len().saturating_sub(runs.iter().map(rows_of).sum());
-        let others = self.index.finished.iter().filter(|(_, run)| !runs.contains(run));
-        let finished = others.take_while(|(ended, run)| {
-            let is_new = self.now().since_ms(*ended) < RUN_NEW_MS;
-            let goes = rows > if is_new { ROWS_NEW_MAX } else { ROWS_KEPT_MAX };
-            rows = rows.saturating_sub(rows_of(run));
-            goes
-        });
-        let finished = finished.map(|(_, run)| *run);
+        let finished = self.runs_not_kept(keep.min(FINISHED_RUNS_MAX), max).into_iter();
         let abandoned = self.index.unsealed.iter().map(|(_, run)| *run);
         let abandoned = abandoned.take_while(|run| self.is_abandoned(self.now(), *run));
-        let more: Vec<RunId> = finished.chain(abandoned).take(max - runs.len()).collect();
-        runs.extend(more);
-        runs
+        finished.chain(abandoned).take(max).collect()
     }
 
     /// Whether the run was never sealed, and the request that would go on with it

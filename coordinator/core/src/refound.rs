@@ -10,6 +10,7 @@ use std::sync::Arc;
 use steading_model::{AgentId, Epoch, Incarnation, JobId, RunId, Timestamp};
 
 use crate::effect::{Effect, Rejection};
+use crate::level::LEVEL_THIRD;
 use crate::members::Enrolled;
 use crate::proposal::Lease;
 use crate::rows::{Agent, Job};
@@ -27,7 +28,9 @@ pub const EPOCHS_GAP: u64 = 10_000_000_000;
 impl State {
     /// Makes this the state of a new group. Who was a member of the old one, and whoever it
     /// knew by certificate or token, is none here. Jobs that ran begin again, uncounted.
-    pub(crate) fn found_anew(&mut self, turn: &mut Turn) -> Result<(), Rejection> {
+    pub(crate) fn found_anew(&mut self, turn: &mut Turn, held: bool) -> Result<(), Rejection> {
+        // An earlier version would not know of it, and there are no secrets but a run's own.
+        self.meta.held |= held && self.is_at(LEVEL_THIRD);
         turn.version += EPOCHS_GAP;
         let counters = &mut self.meta.counters;
         counters.run = RunId::from_counter(counters.run.counter() + RUNS_GAP);
@@ -63,6 +66,18 @@ impl State {
             turn.effects.push(Effect::RunChanged { run });
         }
         turn.dispatch = true;
+        Ok(())
+    }
+
+    /// Whether the farm was restored, and no job begins before an admin says so: it may be a drill,
+    /// and jobs deploy.
+    pub const fn is_held(&self) -> bool {
+        self.meta.held
+    }
+
+    pub(crate) fn resume(&mut self, turn: &mut Turn) -> Result<(), Rejection> {
+        self.check_level(LEVEL_THIRD)?;
+        (self.meta.held, turn.dispatch) = (false, true);
         Ok(())
     }
 

@@ -67,7 +67,7 @@ impl State {
         {
             return Err(Rejection::ForksOff);
         }
-        self.check_room_in_queue(project, 1)?;
+        self.check_room_in_queue(project, run.definition.trust())?;
         self.remember(turn.now, request, id)?;
         self.reopen(turn, id);
         self.forget_jobs(turn, id, &forgotten);

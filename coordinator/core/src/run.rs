@@ -29,10 +29,12 @@ impl State {
             turn.effects.push(Effect::Admitted { run, repeated: true });
             return Ok(());
         }
-        at_most("size of the run's definition", run.to_bytes().len(), RUN_DEFINITION_BYTES_MAX)?;
+        // As the version before counts it, which has no byte for the lack of a tenancy.
+        let size = run.to_bytes().len() - usize::from(run.tenancy.is_none());
+        at_most("size of the run's definition", size, RUN_DEFINITION_BYTES_MAX)?;
         self.check_room_for_run(&run.request.principal)?;
         self.check_tenancy(turn, &run)?;
-        self.check_room_in_queue(&run.request.project, jobs.len())?;
+        self.check_room_in_queue(&run.request.project, run.trust())?;
         let id = self.meta.counters.run.next();
         self.meta.counters.run = id;
         self.remember(turn.now, &run.request, id)?;

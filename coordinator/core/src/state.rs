@@ -128,9 +128,11 @@ pub(crate) struct Meta {
     pub(crate) chain_from: u64,
     /// As in [`State::pending_upgrade`]. None, too, where an earlier version wrote this.
     pub(crate) upgraded: Option<Timestamp>,
+    /// As in [`State::is_held`].
+    pub(crate) held: bool,
 }
 
-record! { Meta { applied, version, now, chain, counters, level, chain_from, upgraded } }
+record! { Meta { applied, version, now, chain, counters, level, chain_from, upgraded, held } }
 
 /// The last id of each kind. A rejected proposal uses none up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -296,17 +298,18 @@ impl State {
             Proposal::RecordSlots { slot_ms_by_pool } => self.record_slots(turn, slot_ms_by_pool),
             Proposal::CompareChain { .. } => Ok(()),
             Proposal::Probe { .. } => self.check_level(FEATURE_LEVEL + 1),
-            Proposal::FoundAnew { cluster_id: _ } => self.found_anew(turn),
+            Proposal::FoundAnew { cluster_id: _, held } => self.found_anew(turn, held),
+            Proposal::Resume => self.resume(turn),
             Proposal::OpenProject { name } => self.open_project(turn, name),
-            Proposal::ChangeProject { project, change } => {
-                self.change_project(turn, &project, change)
+            Proposal::ChangeProject { project, change, by } => {
+                self.change_project(turn, &project, change, &by)
             }
             Proposal::RemoveProject { project } => self.remove_project(turn, &project),
             Proposal::SetGrant { client, project, rights, by } => {
                 self.set_grant(turn, (client, project.as_ref()), rights, by)
             }
-            Proposal::SetValue { project, kind, name, value } => {
-                self.set_value(turn, &project, (kind, name), value)
+            Proposal::SetValue { project, kind, name, value, by } => {
+                self.set_value(turn, &project, (kind, name), value, by)
             }
         }
     }

@@ -47,7 +47,8 @@ record! { ProjectKey { id, name } }
 /// How much of the farm a project may have. 0: none was set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Limits {
-    /// Jobs that hold a lease at once.
+    /// Jobs that hold a lease at once. Those of foreign runs count apart, here and below: a stranger
+    /// shuts out nobody but strangers.
     pub slots: u32,
     /// Jobs that wait, beyond which no run is admitted.
     pub queued: u32,
@@ -125,19 +126,19 @@ pub struct NewValue {
     pub bytes: Vec<u8>,
     /// For trusted runs alone.
     pub trusted_only: bool,
-    pub by: Principal,
 }
 
-record! { NewValue { bytes, trusted_only, by } }
+record! { NewValue { bytes, trusted_only } }
 
 /// A secret or variable of a project.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Value {
     pub definition: NewValue,
+    pub by: Principal,
     pub at: Timestamp,
 }
 
-record! { Value { definition, at } }
+record! { Value { definition, by, at } }
 
 /// Whose a run is, and how far it is believed. Decided once, when it is admitted.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -410,7 +410,10 @@ fn new_run(options: &Options<'_>) -> NewRun {
 fn request(request: &str, options: &Options<'_>) -> Request {
     Request {
         project: name(options.text("project", "p")),
-        principal: name(options.text("by", "me")),
+        // Who says whose a run is needs a right, or to be an admin.
+        principal: name(
+            options.text("by", if options.named.contains_key("trust") { "local" } else { "me" }),
+        ),
         id: name(request),
         body: digest(options.text("body", "body")),
     }

@@ -79,6 +79,14 @@ impl State {
         Ok(())
     }
 
+    pub(crate) fn rename_usage(&mut self, project: &str, name: &str) {
+        let its = self.usage.iter().filter(|((_, of, _), _)| of == project);
+        for key in its.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+            let row = self.usage.set(&key, None);
+            self.usage.set(&(key.0, name.to_owned(), key.2), row);
+        }
+    }
+
     fn add_usage(&mut self, turn: &Turn, project: String, pool: String, slot_ms: u64) {
         let mut key = (month_of(turn.now), project, pool);
         // Two rows are left for these.

@@ -37,7 +37,7 @@ use crate::sessions::Sessions;
 /// Longest name, label or property of an agent, bytes.
 const TEXT_BYTES_MAX: usize = 1_000;
 
-/// How the names of pools begin whose agents take nothing but strangers' jobs.
+/// The last word in the names of pools whose agents take nothing but strangers' jobs.
 const FOREIGN_POOLS: &str = "foreign";
 
 /// What agents ask for.
@@ -326,7 +326,9 @@ impl AgentsService {
         let pool = state.member(caller.role, &caller.id).map_or("", |member| member.pool.as_str());
         // A stranger's job may have taken the key: it gets nobody else's jobs by saying other labels.
         let is_ordinary = |label: &String| !label.starts_with(FOREIGN_PREFIX);
-        if pool.starts_with(FOREIGN_POOLS) && agent.labels.iter().any(is_ordinary) {
+        let is_for_strangers =
+            crate::access::has_projects(&state) && pool.rsplit('-').next() == Some(FOREIGN_POOLS);
+        if is_for_strangers && agent.labels.iter().any(is_ordinary) {
             return Err(Status::permission_denied(format!(
                 "agent `{}` joined for pool `{pool}`, which is for strangers' jobs alone: start it \
                  with `--foreign`",

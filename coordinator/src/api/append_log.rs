@@ -102,11 +102,11 @@ fn write(
             append.data.len()
         )));
     }
-    let Some(job) = state.leased_job(lease) else {
+    // Another agent's is refused like one that is over.
+    let Some(job) = caller.holds(state, lease).ok().and_then(|()| state.leased_job(lease)) else {
         ack.refused = true;
         return Ok(ack);
     };
-    caller.holds(state, lease)?;
     let v1::LogAppend { stream, offset, data, last, .. } = append;
     match logs.append(job.run, lease.work, stream, offset, &data, last) {
         Ok(end) => ack.durable = end,

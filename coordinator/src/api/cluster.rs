@@ -88,6 +88,7 @@ impl Cluster for ClusterService {
             feature_level: state.feature_level(),
             upgrade: upgrade::pending(&state, self.upgrade_grace_ms),
             backup: self.backups.as_ref().map(Hourly::status),
+            held: state.is_held(),
             object_store_error: usable.err().unwrap_or_default(),
         }))
     }

@@ -29,6 +29,20 @@ pub(crate) struct FleetService {
 
 #[tonic::async_trait]
 impl Fleet for FleetService {
+    async fn resume(
+        &self,
+        request: Request<v1::ResumeRequest>,
+    ) -> Result<Response<v1::ResumeResponse>, Status> {
+        let principal = auth::principal(&request)?;
+        self.replica.read_barrier().await?;
+        let was_held = self.replica.view().is_held();
+        if was_held {
+            self.replica.propose(Proposal::Resume).await?;
+            tracing::info!(%principal, "farm.resumed");
+        }
+        Ok(Response::new(v1::ResumeResponse { was_held }))
+    }
+
     async fn list_agents(
         &self,
         request: Request<v1::ListAgentsRequest>,

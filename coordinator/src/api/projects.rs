@@ -81,7 +81,9 @@ impl Projects for ProjectsService {
         }
         tracing::info!(%caller, project = %permit.name(), ?change, "project.change");
         let key = permit.project()?.key();
-        self.replica.propose(Proposal::ChangeProject { project: key, change }).await?;
+        self.replica
+            .propose(Proposal::ChangeProject { project: key, change, by: permit.principal()? })
+            .await?;
         let state = self.replica.view();
         let row = state.project(permit.name()).unwrap_or(permit.project()?);
         Ok(Response::new(project(&state, row, permit.rights())))
@@ -146,6 +148,16 @@ impl Projects for ProjectsService {
         let name_is_new = client != ANY
             && !auth::is_reserved(&client)
             && state.member(Role::Client, &client).is_none();
+        if rights.is_some()
+            && name_is_new
+            && !state.has_grant(&client)
+            && caller.role != Role::Admin
+        {
+            // It would keep the name from whoever is to join with it.
+            return Err(Status::permission_denied(
+                "nobody has joined under this name: let them first, or ask an admin for the grant",
+            ));
+        }
         let by = caller.principal()?;
         let proposal = Proposal::SetGrant { client: client.clone(), project, rights, by };
         let mut after = State::clone(&state);
@@ -170,7 +182,7 @@ impl Projects for ProjectsService {
             name: name.to_owned(),
             value: match kind {
                 ValueKind::Secret => String::new(),
-                ValueKind::Variable => String::from_utf8_lossy(&value.definition.bytes).into(),
+                ValueKind::Variable => String::from_utf8_lossy(&value.bytes).into(),
             },
             trusted_only: value.definition.trusted_only,
             by: value.definition.by.to_string(),
@@ -200,7 +212,9 @@ impl Projects for ProjectsService {
         let value = request.value.map(|text| self.value(&permit, kind, &name, text, trusted_only));
         let value = value.transpose()?;
         tracing::info!(%caller, project = %of, ?kind, name, removed = value.is_none(), "value.set");
-        self.replica.propose(Proposal::SetValue { project, kind, name, value }).await?;
+        self.replica
+            .propose(Proposal::SetValue { project, kind, name, value, by: permit.principal()? })
+            .await?;
         let open_to_all = state.rights(ANY, of.as_str()).is_some_and(|it| it.right >= Right::Run);
         let existed = before.is_some();
         Ok(Response::new(v1::SetValueResponse { existed, open_to_all, trusted_only }))
@@ -249,7 +263,7 @@ impl ProjectsService {
                 sealed.map_err(|error| Status::internal(error.to_string()))?
             }
         };
-        Ok(NewValue { bytes, trusted_only, by: permit.principal()? })
+        Ok(NewValue { bytes, trusted_only })
     }
 }
 
@@ -261,10 +275,9 @@ fn manages(state: &State, caller: &Caller, project: &str) -> bool {
 fn losses(before: &State, after: &State, of: &str) -> Vec<v1::Grant> {
     let right = |state: &State, who, project| state.rights(who, project).map(|it| it.right);
     let runs = before.runs_newest_first().map(|run| &run.definition.request);
-    let ran = runs.map(|request| (request.principal.as_str(), request.project.as_str()));
-    let ran = ran.filter(|(who, project)| {
-        (of == ANY || of == *project) && !who.contains(':') && !auth::is_reserved(who)
-    });
+    let ran =
+        runs.filter(|it| it.principal.is_client() && (of == ANY || of == it.project.as_str()));
+    let ran = ran.map(|request| (request.principal.as_str(), request.project.as_str()));
     let ran: BTreeSet<(&str, &str)> = ran.collect();
     let stopped = ran.iter().copied().filter(|(who, project)| {
         right(before, who, project) >= Some(Right::Run)
@@ -325,8 +338,8 @@ fn project(state: &State, row: &Project, rights: Rights) -> v1::Project {
         removed: row.removed,
         right: v1::Right::from(rights.right).into(),
         vouch: rights.vouch,
-        jobs_queued: load.queued,
-        jobs_running: load.leased,
+        jobs_queued: load.queued.iter().sum(),
+        jobs_running: load.leased.iter().sum(),
         runs: load.runs,
     }
 }

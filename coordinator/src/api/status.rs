@@ -28,7 +28,7 @@ impl From<ProposeError> for Status {
 /// of what agents propose.
 fn rejected(rejection: &Rejection) -> Status {
     let code = match rejection {
-        Rejection::AgentRemoved => Code::PermissionDenied,
+        Rejection::AgentRemoved | Rejection::RightLost => Code::PermissionDenied,
         Rejection::RunUnknown | Rejection::ReplicaUnknown | Rejection::ProjectUnknown => {
             Code::NotFound
         }

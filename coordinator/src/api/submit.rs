@@ -21,7 +21,7 @@ use crate::documents::{Documents, Parsed};
 use crate::intake::trust;
 use crate::planner::{self, Planned, by_keys};
 use crate::replica::{ProposeError, Replica};
-use crate::submission::Received;
+use crate::submission::{Received, Submission};
 
 /// A submission, checked and planned, all its documents durable.
 struct Prepared {
@@ -50,7 +50,9 @@ pub(super) async fn submit(
         return Ok(v1::SubmitResponse { run_id: run.counter(), ..Default::default() });
     }
     let (tenancy, told) = tenancy(documents, &permit, &received)?;
-    add_variables(&replica.view(), &permit, &mut received);
+    let trust = tenancy.as_ref().map_or(Trust::Own, |it| it.trust);
+    replica.view().check_room_in_queue(permit.name(), trust).map_err(ProposeError::Rejected)?;
+    add_the_projects(&replica.view(), tenancy.as_ref(), &mut received.submission);
     let prepared = {
         let documents = Arc::clone(documents);
         blocking(move || prepare(&documents, sources_are_local, principal, body, received))
@@ -81,11 +83,13 @@ fn tenancy(
 
 /// The project's variables become the run's, so that all its plans see the same. What the submission
 /// brings is stronger.
-fn add_variables(state: &State, permit: &Permit, received: &mut Received) {
-    let vars = &mut received.submission.vars;
-    let variables =
-        permit.row().into_iter().flat_map(|it| state.values(it.id, ValueKind::Variable));
-    for (name, value) in variables {
+fn add_the_projects(state: &State, tenancy: Option<&Tenancy>, submission: &mut Submission) {
+    let Some(tenancy) = tenancy else { return };
+    submission.has_secrets = tenancy.trust != Trust::Foreign
+        && state.values(tenancy.project, ValueKind::Secret).next().is_some();
+    submission.is_protected = tenancy.trust == Trust::Trusted && tenancy.vouched;
+    let vars = &mut submission.vars;
+    for (name, value) in state.values(tenancy.project, ValueKind::Variable) {
         if !vars.keys().any(|given| given.eq_ignore_ascii_case(name)) {
             vars.insert(name.to_owned(), String::from_utf8_lossy(&value.definition.bytes).into());
         }
@@ -107,7 +111,6 @@ fn answered(
     if run.is_none() {
         // Before a plan is made that the state would refuse.
         state.check_room_for_run(principal).map_err(ProposeError::Rejected)?;
-        state.check_room_in_queue(&received.project, 1).map_err(ProposeError::Rejected)?;
         prices.check_cap(&state, &received.project, Timestamp::from_ms(now_ms()))?;
     }
     Ok(run.filter(|run| state.run(*run).is_some_and(|run| run.sealed)))

@@ -21,6 +21,7 @@ use crate::replica::ProposeError;
 
 pub(crate) use connections::Connections;
 pub(crate) use gate::{Gate, Trust, may_return};
+pub use table::methods;
 pub(crate) use writers::LeaseHolders;
 
 /// Metadata of a request that was passed on by another replica: who asked, `ROLE/ID`.

@@ -80,6 +80,7 @@ const TABLE: &[(&str, Who)] = &[
     ("/steading.v1.Costs/GetCost", CLIENTS),
     ("/steading.v1.Backups/Backup", ADMINS),
     ("/steading.v1.Fleet/ListAgents", CLIENTS),
+    ("/steading.v1.Fleet/Resume", ADMINS),
     ("/steading.v1.Fleet/CordonAgent", ADMINS),
     ("/steading.v1.Fleet/DrainAgent", ADMINS),
     ("/steading.v1.Fleet/RemoveAgent", ADMINS),
@@ -110,6 +111,11 @@ const TABLE: &[(&str, Who)] = &[
 /// Who may call the method at this path; none: nobody.
 pub(super) fn who(path: &str) -> Option<Who> {
     TABLE.iter().find(|(known, _)| *known == path).map(|(_, who)| *who)
+}
+
+/// The paths of all methods that somebody may call.
+pub fn methods() -> impl Iterator<Item = &'static str> {
+    TABLE.iter().map(|(path, _)| *path)
 }
 
 #[cfg(test)]

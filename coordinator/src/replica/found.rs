@@ -29,7 +29,8 @@ pub(crate) struct Founded {
 }
 
 /// Makes `dir` the directory of the one replica of a new group, which goes on from `state`,
-/// the state after `at` of another group. What is there now is set aside.
+/// the state after `at` of another group. What is there now is set aside. `held`: no job begins
+/// before an admin says so.
 ///
 /// # Errors
 ///
@@ -39,10 +40,11 @@ pub(crate) fn found(
     segment_bytes: u64,
     at: Position,
     mut state: State,
+    held: bool,
 ) -> Result<Founded, StartError> {
     let vfs: Arc<dyn Vfs> = Arc::new(RealFs);
     let identity = Identity::first(super::random()?);
-    let proposal = Proposal::FoundAnew { cluster_id: identity.cluster_id.clone() };
+    let proposal = Proposal::FoundAnew { cluster_id: identity.cluster_id.clone(), held };
     state.apply(state.now(), proposal).map_err(|why| StartError::Unfit { why })?;
     drop(state.take_writes());
 

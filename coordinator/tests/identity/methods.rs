@@ -33,6 +33,7 @@ pub(crate) fn all() -> Vec<(&'static str, &'static str)> {
         ("Projects", "admin", &["RemoveProject"]),
         ("Costs", "client admin", &["GetCost"]),
         ("Backups", "admin", &["Backup"]),
+        ("Fleet", "admin", &["Resume"]),
         ("Fleet", "client admin", &["ListAgents"]),
         ("Fleet", "admin", &["CordonAgent", "DrainAgent", "RemoveAgent"]),
         ("Cluster", "admin", &["RemoveReplica", "TransferLeadership", "CommitUpgrade"]),
@@ -134,7 +135,7 @@ pub(crate) fn about(lease: v1::Lease) -> Vec<Call> {
 
 /// Bytes as they are.
 #[derive(Clone, Copy, Debug, Default)]
-struct Raw;
+pub(crate) struct Raw;
 
 impl Codec for Raw {
     type Encode = Bytes;

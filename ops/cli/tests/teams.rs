@@ -12,7 +12,7 @@ jobs:
   a:
     runs-on: self-hosted
     steps:
-      - run: echo "on $RUNNER_NAME npm=${#NPM} deploy=${#DEPLOY} in ${{ vars.region }}, $NPM"
+      - run: echo "on $RUNNER_NAME npm=${#NPM} deploy=${#DEPLOY} in ${{ vars.region }}, $NPM ${{ github.secret_source }} ${{ github.ref_protected }}"
         env: {NPM: "${{ secrets.npm }}", DEPLOY: "${{ secrets.DEPLOY }}"}
 "#;
 
@@ -41,7 +41,7 @@ fn a_farm_of_one_team_becomes_one_of_several() {
     assert_eq!(farm.as_("ada", "variable list --project web --json").json()["value"], "eu");
 
     farm.0.place.write("all.yml", SECRETS.replace("secrets.npm", "toJSON(secrets)"));
-    farm.run("lint all.yml").ended(0).said("all.yml:8:32: warning: the job gets every secret");
+    farm.run("lint all.yml").ended(0).said("warning: all.yml:8:32: the job gets every secret");
 
     // Closing says first who would lose what.
     farm.admin("grant remove * --project *").ended(2).said("ada   web").said("nothing was changed");
@@ -54,17 +54,23 @@ fn a_farm_of_one_team_becomes_one_of_several() {
     farm.as_("bo", "logs run-1").ended(2).said("not known");
     assert_eq!(farm.as_("bo", "project list --json").json()["name"], "shop");
     assert_eq!(farm.as_("bo", "grant list --json").json()["name"], "bo");
+    farm.as_("ada", "grant add newhire read --project web").ended(2).said("nobody has joined");
     farm.as_("ada", "project set web --slots 99").ended(2).said("an admin sets them");
     farm.as_("ada", "grant add ada run --project shop").ended(2).said("no project `shop`");
 
     // Words do not make a run main's: a grant does.
-    farm.as_("ada", &format!("{submit} --ref main")).ended(0).said("npm=8 deploy=0 in eu, ***");
-    farm.as_("ci", submit).ended(0).said("on plain npm=8 deploy=8");
+    farm.as_("ada", &format!("{submit} --ref main"))
+        .ended(0)
+        .said("npm=8 deploy=0 in eu, *** Actions false");
+    farm.as_("ci", submit).ended(0).said("on plain npm=8 deploy=8 in eu, *** Actions true");
     farm.as_("ci", &format!("{submit} --ref topic")).ended(0).said("npm=8 deploy=0");
     farm.as_("ci", &format!("{submit} --trust own")).ended(0).said("npm=8 deploy=0");
     farm.0.place.write("fork.json", FORK);
     let fork = format!("{submit} --event pull_request --event-payload fork.json");
-    farm.as_("ci", &fork).ended(0).said("a stranger's run").said("on apart npm=0 deploy=0 in eu");
+    farm.as_("ci", &fork)
+        .ended(0)
+        .said("a stranger's run")
+        .said("on apart npm=0 deploy=0 in eu,  None");
     farm.0.place.write("web/new.txt", "no commit has this");
     farm.as_("ci", submit).ended(0).said("no commit has").said("npm=8 deploy=0");
     farm.as_("ada", "project set web --forks off").ended(0);

@@ -97,6 +97,12 @@ impl Principal {
     pub fn farm() -> Self {
         Self("farm:itself".into())
     }
+
+    /// Whether grants say what it may do: it is neither an admin's name, nor that of who reaches a
+    /// coordinator on its own machine.
+    pub fn is_client(&self) -> bool {
+        !self.0.contains(':') && self.as_str() != "local"
+    }
 }
 
 fn check_name(what: &'static str, text: &str) -> Result<(), ParseNameError> {

@@ -175,7 +175,7 @@ pub(crate) fn project() -> ProjectName {
     "p".parse().expect("a letter is a name")
 }
 
-pub(crate) fn principal() -> Principal {
+fn principal() -> Principal {
     "u".parse().expect("a letter is a name")
 }
 

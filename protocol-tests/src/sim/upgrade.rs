@@ -79,7 +79,8 @@ impl World {
                 project: project.key(),
                 kind: ValueKind::Secret,
                 name: "TOKEN".to_owned(),
-                value: Some(NewValue { bytes: vec![7], trusted_only: false, by: dag::principal() }),
+                value: Some(NewValue { bytes: vec![7], trusted_only: false }),
+                by: steading_model::Principal::farm(),
             },
         };
         self.operate(proposal);

@@ -38,7 +38,8 @@ pub(super) fn of<'a>(look: Look<'a>, members: &[Member<'a>]) -> Demand<'a> {
     let mut pools: Vec<Growing<'_>> = pools.map(|pool| Growing::of(look, pool, members)).collect();
     pools.sort_by_key(|it| (!it.pool.spot, it.new.free, it.new.labels.len(), &it.pool.name));
     let mut at_hand = at_hand(look, members, &pools);
-    let homed = waiting(look.state).into_iter().rev().filter_map(|(needs, jobs)| {
+    let serves = |needs: &Needs<'_>| pools.iter().any(|it| it.new.holds(needs) > 0);
+    let homed = waiting(look.state, serves).into_iter().rev().filter_map(|(needs, jobs)| {
         Some((pools.iter().position(|it| it.new.holds(&needs) > 0)?, needs, jobs))
     });
     for (home, needs, jobs) in homed.take(KINDS_MAX).collect::<Vec<_>>() {
@@ -67,27 +68,29 @@ struct Needs<'a> {
     labels: (usize, &'a [String]),
 }
 
-/// How many jobs could start if there were room.
-fn waiting(state: &State) -> BTreeMap<Needs<'_>, u32> {
+/// How many jobs could start if there were room, of those that some pool `serves`.
+fn waiting(state: &State, serves: impl Fn(&Needs<'_>) -> bool) -> BTreeMap<Needs<'_>, u32> {
     let mut waiting = BTreeMap::new();
     let mut slots_left: BTreeMap<_, _> = state.limited_slots().collect();
-    for (Lane { labels, resources, provisioning, bounded }, projects) in &state.index.queue {
-        let mut jobs = 0;
-        for (project, places) in projects {
-            let mut unlimited = u32::MAX;
-            let left = slots_left.get_mut(project).unwrap_or(&mut unlimited);
-            let may = (places.len() as u32).min(*left);
-            *left -= may;
-            jobs += may;
-        }
-        let first = projects.values().flatten().next().and_then(|place| state.job(place.job));
-        if let (Some(bounded), Some(job)) = (bounded, first) {
-            let leased = state.matrices.get(bounded).map_or(0, |matrix| matrix.leased);
-            jobs = jobs.min(job.definition.max_parallel.saturating_sub(leased));
-        }
+    let lanes = state.index.queue.iter().filter(|_| !state.is_held());
+    for (Lane { labels, resources, provisioning, bounded }, projects) in lanes {
         let labels = (labels.len(), &labels[..]);
         let needs = Needs { resources: *resources, provisioning: *provisioning, labels };
-        *waiting.entry(needs).or_default() += jobs;
+        for (project, places) in projects.iter().filter(|_| serves(&needs)) {
+            let Some(job) = places.get_min().and_then(|place| state.job(place.job)) else {
+                continue;
+            };
+            let mut jobs = places.len() as u32;
+            if let Some(bounded) = bounded {
+                let leased = state.matrices.get(bounded).map_or(0, |matrix| matrix.leased);
+                jobs = jobs.min(job.definition.max_parallel.saturating_sub(leased));
+            }
+            if let Some(left) = slots_left.get_mut(project).map(|left| &mut left[state.side(job)]) {
+                jobs = jobs.min(*left);
+                *left -= jobs;
+            }
+            *waiting.entry(needs).or_default() += jobs;
+        }
     }
     waiting
 }

@@ -58,6 +58,7 @@ impl State {
         }
         project.map(|key| self.configure(key)).transpose()?;
         let key = (client, project.map_or(ANY, |key| key.name.as_str()).to_owned());
+        self.check_right(&by, &key.1, Right::Manage, false)?;
         if rights.is_some() && self.grants.get(&key).is_none() {
             one_more("grants", self.grants.len(), GRANTS_MAX)?;
             let there = self.grants().filter(|((_, of), _)| *of == key.1).count();
@@ -65,6 +66,22 @@ impl State {
         }
         self.grants.set(&key, rights.map(|rights| Arc::new(Grant { rights, by, at: turn.now })));
         Ok(())
+    }
+
+    /// The coordinator has asked that, on a version of the state that may have been overtaken: who
+    /// loses a right must not take it back by a proposal that was under way.
+    pub(super) fn check_right(
+        &self,
+        by: &Principal,
+        project: &str,
+        right: Right,
+        vouch: bool,
+    ) -> Result<(), Rejection> {
+        let suffice = |has: Rights| has.right >= right && (has.vouch || !vouch);
+        match !by.is_client() || self.rights(by.as_str(), project).is_some_and(suffice) {
+            true => Ok(()),
+            false => Err(Rejection::RightLost),
+        }
     }
 
     /// The first row: a farm of one team never hears of projects.

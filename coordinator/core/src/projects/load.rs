@@ -4,12 +4,13 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use steading_model::limits::REQUEST_ID_TTL_MS;
-use steading_model::{ProjectName, RunId, Timestamp};
+use steading_model::{ProjectName, RunId, Timestamp, Trust};
 
 use crate::effect::Rejection;
-use crate::index::Load;
+use crate::index::{Load, side};
 use crate::level::LEVEL_THIRD;
-use crate::limits::REQUEST_IDS_MAX;
+use crate::limits::{REQUEST_IDS_MAX, ROWS_KEPT_MAX, ROWS_NEW_MAX, RUN_NEW_MS};
+use crate::rows::{Job, Run};
 use crate::state::State;
 use crate::tenancy::Limits;
 
@@ -19,31 +20,52 @@ impl State {
         self.index.loads.get(project).copied().unwrap_or_default()
     }
 
-    /// How many more leases the project may hold; none where it has no limit.
-    pub fn slots_left(&self, project: &ProjectName) -> Option<u32> {
+    /// How many more leases the project's runs of this trust may hold; none where it has no limit.
+    pub fn slots_left(&self, project: &ProjectName, trust: Trust) -> Option<u32> {
         let max = self.index.limited.get(project)?.0.slots;
-        (max > 0).then(|| max.saturating_sub(self.load(project).leased))
+        (max > 0).then(|| max.saturating_sub(self.load(project).leased[side(trust)]))
     }
 
-    /// [`State::slots_left`] of each project that has a limit.
-    pub(crate) fn limited_slots(&self) -> impl Iterator<Item = (&ProjectName, u32)> {
-        self.index.limited.keys().filter_map(|name| Some((name, self.slots_left(name)?)))
+    /// Whether the run's project may hold no more leases for it.
+    pub(crate) fn is_at_slots(&self, run: &Run) -> bool {
+        self.slots_left(&run.definition.request.project, run.definition.trust()) == Some(0)
     }
 
-    /// Whether a run with so many jobs may begin. Runs that go on are not asked again: they would be
+    /// [`State::slots_left`] of each project that has a limit, by [`side`].
+    pub(crate) fn limited_slots(&self) -> impl Iterator<Item = (&ProjectName, [u32; 2])> {
+        self.index.limited.keys().filter_map(|name| {
+            Some((
+                name,
+                [self.slots_left(name, Trust::Own)?, self.slots_left(name, Trust::Foreign)?],
+            ))
+        })
+    }
+
+    /// Where the job counts, of the two numbers of [`State::limited_slots`].
+    pub(crate) fn side(&self, job: &Job) -> usize {
+        self.run(job.run).map_or(0, |run| side(run.definition.trust()))
+    }
+
+    /// Whether another run of this trust may begin. Runs that go on are not asked again: they would be
     /// left half planned.
     ///
     /// # Errors
     ///
     /// [`Rejection::ProjectFull`].
-    pub fn check_room_in_queue(&self, project: &ProjectName, more: usize) -> Result<(), Rejection> {
-        let (has, max) = (self.load(project).queued, self.limits(project).queued_max());
-        if !self.is_at(LEVEL_THIRD) || has as usize + more.max(1) <= max as usize {
+    pub fn check_room_in_queue(
+        &self,
+        project: &ProjectName,
+        trust: Trust,
+    ) -> Result<(), Rejection> {
+        let (has, max) =
+            (self.load(project).queued[side(trust)], self.limits(project).queued_max());
+        if !self.is_at(LEVEL_THIRD) || has < max {
             return Ok(());
         }
+        let what = ["queued jobs", "queued jobs of foreign runs"][side(trust)];
         let remedy = "try again when some have begun, cancel runs, or let an admin raise \
                       `stead project set --queued`";
-        Err(Rejection::ProjectFull { what: "queued jobs", has, max, remedy })
+        Err(Rejection::ProjectFull { what, has, max, remedy })
     }
 
     /// Whether one more request of the project can be remembered. It holds three times what is left at
@@ -72,10 +94,10 @@ impl State {
         Err(Rejection::ProjectFull { what: "request ids", has, max, remedy })
     }
 
-    /// Ended runs that are not kept, `max` at most: those of removed projects, those beyond a
-    /// project's limit, and `surplus` of the projects that have most, so that a busy one takes nobody's
-    /// history away.
-    pub(crate) fn runs_not_kept(&self, surplus: usize, max: usize) -> Vec<RunId> {
+    /// Ended runs that are not kept, `max` at most: those of removed projects and beyond a project's
+    /// limit; else, while there are more than `keep` or than there is room for, the oldest of the project
+    /// that has most, so that a busy one takes nobody's history away.
+    pub(crate) fn runs_not_kept(&self, keep: usize, max: usize) -> Vec<RunId> {
         let beyond = |name: &ProjectName| match self.index.limited.get(name) {
             Some((_, true)) => self.load(name).finished,
             Some((Limits { kept: kept @ 1.., .. }, _)) => {
@@ -86,21 +108,30 @@ impl State {
         let limited = self.index.limited.keys();
         let limited = limited.flat_map(|name| self.finished_of(name).take(beyond(name) as usize));
         let mut runs: Vec<RunId> = limited.map(|(_, run)| run).take(max).collect();
-        let wanted = surplus.min(max);
-        if !runs.is_empty() || wanted == 0 {
+        let (mut surplus, mut rows) =
+            (self.index.finished.len().saturating_sub(keep), self.rows_len());
+        if !runs.is_empty() || (surplus == 0 && rows <= ROWS_KEPT_MAX) {
             // The surplus is counted anew when these are gone.
             return runs;
         }
+        let by_rows = rows > ROWS_KEPT_MAX;
+        let weight = |load: &Load| if by_rows { load.finished_rows } else { load.finished };
         let mut lists: Vec<_> = self.index.loads.keys().map(|it| self.finished_of(it)).collect();
-        let counts = self.index.loads.values().map(|load| load.finished).enumerate();
-        let mut most: BinaryHeap<_> = counts
-            .filter_map(|(at, count)| Some((count, Reverse(lists[at].next()?), at)))
-            .collect();
-        while runs.len() < wanted
-            && let Some((count, Reverse((_, run)), at)) = most.pop()
+        let weights = self.index.loads.values().map(weight).enumerate();
+        let mut most: BinaryHeap<_> =
+            weights.filter_map(|(at, has)| Some((has, Reverse(lists[at].next()?), at))).collect();
+        while runs.len() < max
+            && let Some((has, Reverse((ended, run)), at)) = most.pop()
         {
+            let is_new = self.now().since_ms(ended) < RUN_NEW_MS;
+            if surplus == 0 && rows <= if is_new { ROWS_NEW_MAX } else { ROWS_KEPT_MAX } {
+                break;
+            }
+            let its = self.run(run).map_or(0, Run::rows);
+            (surplus, rows) = (surplus.saturating_sub(1), rows.saturating_sub(its));
+            let left = has.saturating_sub(if by_rows { its as u32 } else { 1 });
             runs.push(run);
-            most.extend(lists[at].next().map(|next| (count - 1, Reverse(next), at)));
+            most.extend(lists[at].next().map(|next| (left, Reverse(next), at)));
         }
         runs
     }

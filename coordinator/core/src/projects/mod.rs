@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use steading_model::limits::{NAME_BYTES_MAX, PROJECT_NAME_BYTES_MAX, PROJECT_PATTERNS_MAX};
-use steading_model::{ProjectId, ProjectName, RunId, Timestamp, Trust};
+use steading_model::{Principal, ProjectId, ProjectName, Right, RunId, Timestamp, Trust};
 
 use crate::effect::Rejection;
 use crate::level::LEVEL_THIRD;
@@ -35,9 +35,14 @@ impl State {
         self.projects.iter().map(|(_, project)| project.as_ref())
     }
 
-    /// The level has come: each name that a run has is a project, and everybody keeps their rights.
+    /// The level has come: each name that a run has, or had lately, is a project, and everybody keeps their rights.
     pub(crate) fn begin_projects(&mut self, turn: &Turn) {
-        let names: BTreeSet<ProjectName> = self.index.loads.keys().cloned().collect();
+        let mut names: BTreeSet<ProjectName> = self.index.loads.keys().cloned().collect();
+        for ((_, name, _), _) in self.usage.iter().rev() {
+            if names.len() < PROJECTS_MAX {
+                names.extend(name.parse());
+            }
+        }
         for name in names.into_iter().filter(|name| !name.is_scope()) {
             self.make_project(turn, name);
         }
@@ -56,7 +61,7 @@ impl State {
         if self.projects.len() >= PROJECTS_MAX {
             let unused = |it: &&Project| !it.configured && self.load(&it.name).runs == 0;
             match self.projects().filter(unused).min_by_key(|it| it.id).map(|it| it.name.clone()) {
-                Some(oldest) => self.set_project(&oldest, None),
+                Some(oldest) => self.forget_project(&oldest),
                 None => one_more("projects", self.projects.len(), PROJECTS_MAX)?,
             }
         }
@@ -69,8 +74,10 @@ impl State {
         turn: &mut Turn,
         key: &ProjectKey,
         change: ProjectChange,
+        by: &Principal,
     ) -> Result<(), Rejection> {
         let mut row = self.configure(key)?;
+        self.check_right(by, key.name.as_str(), Right::Manage, false)?;
         let ProjectChange { repositories, trusted_refs, forks_off, slots, queued, requests, kept } =
             change;
         for list in repositories.iter().chain(&trusted_refs) {
@@ -123,7 +130,7 @@ impl State {
     /// A run of the project is gone.
     pub(crate) fn forget_if_removed(&mut self, name: &ProjectName) {
         if self.is_removed(name) && self.load(name).runs == 0 {
-            self.set_project(name, None);
+            self.forget_project(name);
         }
     }
 
@@ -136,6 +143,7 @@ impl State {
             return if is_late { self.open_project(turn, name.clone()) } else { Ok(()) };
         };
         let project = self.known(&ProjectKey { id: tenancy.project, name: name.clone() })?;
+        self.check_right(&run.request.principal, name.as_str(), Right::Run, tenancy.vouched)?;
         match tenancy.trust {
             Trust::Foreign if project.forks_off => Err(Rejection::ForksOff),
             Trust::Foreign | Trust::Own | Trust::Trusted => Ok(()),
@@ -162,6 +170,14 @@ impl State {
         self.meta.counters.project += 1;
         let row = new_project(ProjectId::from_counter(self.meta.counters.project), &name, *now);
         self.set_project(&name, Some(row));
+    }
+
+    /// What it cost stays, under its number.
+    fn forget_project(&mut self, name: &ProjectName) {
+        if let Some(id) = self.projects.get(name).map(|project| project.id) {
+            self.rename_usage(name.as_str(), ProjectName::scope(id, None).as_str());
+        }
+        self.set_project(name, None);
     }
 
     fn set_project(&mut self, name: &ProjectName, row: Option<Project>) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use steading_model::limits::{
     NAME_BYTES_MAX, SEAL_BYTES, SECRETS_BYTES_MAX, VALUE_BYTES_MAX, VARIABLES_BYTES_MAX,
 };
-use steading_model::{ProjectId, Trust};
+use steading_model::{Principal, ProjectId, Right, Trust};
 
 use crate::effect::Rejection;
 use crate::limits::{VALUES_BYTES_MAX, VALUES_PER_PROJECT_MAX, at_most, one_more};
@@ -46,8 +46,10 @@ impl State {
         project: &ProjectKey,
         (kind, name): (ValueKind, String),
         value: Option<NewValue>,
+        by: Principal,
     ) -> Result<(), Rejection> {
         self.configure(project)?;
+        self.check_right(&by, project.name.as_str(), Right::Manage, false)?;
         at_most("size of a name", name.len(), NAME_BYTES_MAX)?;
         let key = (project.id, kind, name.to_ascii_uppercase());
         self.values.set(&key, None);
@@ -58,7 +60,7 @@ impl State {
         };
         at_most("size of a value", definition.bytes.len(), one_max)?;
         one_more(what, self.values(project.id, kind).count(), VALUES_PER_PROJECT_MAX)?;
-        self.values.set(&key, Some(Arc::new(Value { definition, at: turn.now })));
+        self.values.set(&key, Some(Arc::new(Value { definition, by, at: turn.now })));
         let size = |name: &str, value: &Value| name.len() + value.definition.bytes.len();
         let own = self.values(project.id, kind).map(|(name, value)| size(name, value)).sum();
         at_most("size of all of a project's values of this kind", own, all_max)?;

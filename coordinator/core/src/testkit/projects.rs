@@ -14,7 +14,10 @@ pub(super) fn proposal(
     options: &Options<'_>,
 ) -> Proposal {
     let limit = |name| options.named.contains_key(name).then(|| options.number(name, 0) as u32);
+    let by = name(options.text("by", "local"));
     match verb {
+        "restore" => Proposal::FoundAnew { cluster_id: String::new(), held: true },
+        "resume" => Proposal::Resume,
         "level" => Proposal::SetFeatureLevel { level: id(words[0]) },
         "project" => Proposal::OpenProject { name: name(words[0]) },
         "set" => Proposal::ChangeProject {
@@ -28,6 +31,7 @@ pub(super) fn proposal(
                 requests: limit("requests"),
                 kept: limit("kept"),
             },
+            by,
         },
         "remove-project" => Proposal::RemoveProject { project: key(state, words[0], options) },
         // `grant NAME PROJECT RIGHT|none [vouch]`
@@ -38,7 +42,7 @@ pub(super) fn proposal(
                 client: words[0].into(),
                 project: (words[1] != ANY).then(|| key(state, words[1], options)),
                 rights: right.map(|right| Rights { right, vouch: options.flag("vouch") }),
-                by: name("root"),
+                by,
             }
         }
         // `secret PROJECT NAME [trusted-only|remove] [bytes=N]`
@@ -49,8 +53,8 @@ pub(super) fn proposal(
             value: (!options.flag("remove")).then(|| NewValue {
                 bytes: vec![7; options.number("bytes", 1) as usize],
                 trusted_only: options.flag("trusted-only"),
-                by: name("root"),
             }),
+            by,
         },
         other => panic!("no verb `{other}`"),
     }
@@ -61,7 +65,7 @@ pub(super) fn tenancy(state: &State, options: &Options<'_>) -> Option<Tenancy> {
     let mut all = [Trust::Foreign, Trust::Own, Trust::Trusted].into_iter();
     let trust = all.find(|trust| trust.to_string() == options.text("trust", ""))?;
     let project = key(state, options.text("project", "p"), options).id;
-    Some(Tenancy::new(project, trust, false, options.text("ref", "main")))
+    Some(Tenancy::new(project, trust, trust == Trust::Trusted, options.text("ref", "main")))
 }
 
 pub(super) fn show(Stage { state, .. }: &Stage, words: &[&str]) -> String {

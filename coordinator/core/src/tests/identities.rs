@@ -239,7 +239,7 @@ fn proposal(line: &str) -> Proposal {
             rights: (right == "run").then_some(Rights { right: Right::Run, vouch: false }),
             by: by(),
         },
-        ["restore"] => Proposal::FoundAnew { cluster_id: String::new() },
+        ["restore"] => Proposal::FoundAnew { cluster_id: String::new(), held: false },
         ["allow", subject] => Proposal::Allow { subject: subject.into() },
         _ => panic!("no proposal `{line}`"),
     }

@@ -33,6 +33,17 @@ fn a_pool_grows_by_what_waits_and_counts_what_is_on_its_way() {
 }
 
 #[test]
+fn a_pool_grows_for_no_more_than_a_project_may_run() {
+    check(
+        "0s  pool p slots=1 max=9
+         0s  project p
+         0s  set p slots=2
+         0s  admit R1 x(on=a-label-of-no-pool) y(on=a-label-of-no-pool) a b c d
+         0s  plan -> create p 2",
+    );
+}
+
+#[test]
 fn jobs_are_packed_by_what_they_need() {
     // Agents have four slots and four processors.
     for (jobs, want) in [

@@ -65,6 +65,80 @@ fn grants_add_up_and_nobody_vouches_for_all() {
 }
 
 #[test]
+fn what_is_under_way_when_a_right_goes_changes_nothing() {
+    let lost = "! the right to do this was taken away meanwhile";
+    check(&format!(
+        "0s project p
+         0s grant ada p manage
+         0s grant ci p run vouch by=ada
+         0s admit R1 a trust=trusted by=ci
+         1s grant ci p run by=ada
+         1s admit R2 a trust=trusted by=ci  -> {lost}
+         1s admit R2 a trust=own by=ci
+         2s grant ada p none
+         2s grant ada p manage by=ada       -> {lost}
+         2s secret p token by=ada           -> {lost}
+         2s set p forks=off by=ada          -> {lost}
+         2s admit R3 a trust=own by=ada     -> {lost}"
+    ));
+}
+
+#[test]
+fn forks_shut_out_nobody_but_forks() {
+    check(
+        "0s project p
+         0s set p queued=1 slots=1
+         0s agent A1 slots=9 on=foreign/self-hosted
+         0s admit R1 a b trust=foreign
+         0s assign job-1 agent-1
+         1s admit R2 a trust=foreign  -> ! no room for more queued jobs of foreign runs of the project, which has 1 of at most 1: try again when some have begun, cancel runs, or let an admin raise `stead project set --queued`
+         1s admit R3 a b trust=trusted
+         1s show place agent-1        -> job-3 agent-1",
+    );
+}
+
+#[test]
+fn a_restored_farm_begins_nothing_until_it_is_resumed() {
+    check(
+        "0s admit R1 a
+         1s restore
+         2s agent A1
+         2s show place agent-10000001        ->
+         2s assign job-1 agent-10000001      -> not job-1: farm was restored, and waits for `stead cluster resume`
+         2s show wait job-1 agent-10000001   -> the farm was restored, and waits for `stead cluster resume`
+         3s resume                           -> dispatch
+         3s show place agent-10000001        -> job-1 agent-10000001",
+    );
+}
+
+#[test]
+fn large_runs_make_room_among_their_own() {
+    let mut stage = Stage::default();
+    stage.tell("0s admit R0 a(skipped) project=quiet");
+    let legs: Vec<String> = (0..24).map(|leg| format!("a/{leg}(skipped)")).collect();
+    for id in 1..=4 {
+        stage.tell(&format!("{id}m admit R{id} project=busy by=c{id} {}", legs.join(" ")));
+    }
+    stage.tell("4m show not-kept 100 -> run-2");
+}
+
+#[test]
+fn the_next_project_of_a_name_has_not_spent_what_the_last_one_did() {
+    let mut stage = Stage::default();
+    stage.tell(
+        "0s agent A1
+         0s admit R1 a
+         0s assign job-1 agent-1
+         1s complete L1 success
+         2s remove-project p
+         2s retire run-1",
+    );
+    let month = crate::month_of(stage.state.now());
+    let rows: Vec<_> = stage.state.usage(&month).map(|row| (row.project, row.slot_ms)).collect();
+    assert_eq!(rows, [(Some("@1"), 1_000)]);
+}
+
+#[test]
 fn each_run_has_the_secrets_of_its_trust() {
     check(
         "0s project p
@@ -222,7 +296,7 @@ fn projects_that_nobody_uses_give_way_and_numbers_are_never_used_again() {
     let has = |stage: &Stage, name: &str| stage.state.project(&name.parse().unwrap()).is_some();
     assert_eq!(["a", "b", "p3", "p4"].map(|name| has(&stage, name)), [true, true, false, true]);
     let now = stage.state.now();
-    stage.apply(now, Proposal::FoundAnew { cluster_id: String::new() }).unwrap();
+    stage.apply(now, Proposal::FoundAnew { cluster_id: String::new(), held: false }).unwrap();
     stage.tell("1s project after");
     assert!(stage.state.project(&"after".parse().unwrap()).unwrap().id.counter() > RUNS_GAP);
 }
@@ -254,7 +328,8 @@ proptest! {
         for (step, line) in steps {
             let now = stage.state.now().plus_ms(elapsed_ms(step[1]));
             let project = "p".parse().unwrap();
-            let left = stage.state.slots_left(&project);
+            let left = [Trust::Own, Trust::Foreign].map(|it| stage.state.slots_left(&project, it));
+            let left: Option<u32> = left.into_iter().sum();
             let (connected, memory) = (everyone(&stage.state), &mut Memory::default());
             let proposal = match LINES.get(line) {
                 Some(line) => stage.proposal_of(line),

@@ -28,7 +28,7 @@ fn a_new_group_goes_on_with_the_runs_and_believes_nobody_of_the_old_one() {
     let lease = before.leased().find_map(Job::lease).unwrap();
     let agent = before.agent_by_name("A1").unwrap();
 
-    stage.apply(NOW, Proposal::FoundAnew { cluster_id: "b".repeat(32) }).unwrap();
+    stage.apply(NOW, Proposal::FoundAnew { cluster_id: "b".repeat(32), held: false }).unwrap();
     let state = &stage.state;
     assert_eq!((state.leased().count(), state.queue_len(), state.replicas().count()), (0, 2, 0));
     assert!(state.version() > before.version() + EPOCHS_GAP);

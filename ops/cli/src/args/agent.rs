@@ -87,8 +87,8 @@ pub struct Agent {
     /// Which jobs may have containers
     #[arg(long, value_name = "WHICH", default_value = "off")]
     pub containers: Containers,
-    /// Take the jobs of strangers' runs, as of forks, and no others. Best with a token for a pool whose
-    /// name begins with `foreign`: then its key is good for nothing else
+    /// Take the jobs of strangers' runs, as of forks, and no others. Best with a token for the pool
+    /// `foreign` or `NAME-foreign`: then its key is good for nothing else
     #[arg(long, value_name = "WHICH", num_args = 0..=1, default_missing_value = "only")]
     pub foreign: Option<Foreign>,
     /// What it may keep on its disk of files that jobs need again, GiB

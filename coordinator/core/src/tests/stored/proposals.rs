@@ -112,7 +112,8 @@ const GROUP: &[fn(&mut Fill) -> Proposal] = &[
     |f| Proposal::CompareChain { index: f.n(), chain: f.hash() },
     |f| Proposal::Probe { note: f.text() },
     |f| Proposal::RecordSlots { slot_ms_by_pool: BTreeMap::from([(f.text(), f.n())]) },
-    |f| Proposal::FoundAnew { cluster_id: f.text() },
+    |f| Proposal::FoundAnew { cluster_id: f.text(), held: f.since(6, |f| f.flags::<1>()[0]) },
+    |_| Proposal::Resume,
 ];
 
 const IDENTITIES: &[fn(&mut Fill) -> Proposal] = &[
@@ -142,7 +143,7 @@ const PROJECTS: &[fn(&mut Fill) -> Proposal] = &[
             requests: limits.then(|| f.small()),
             kept: limits.then(|| f.small()),
         };
-        Proposal::ChangeProject { project: project_key(f), change }
+        Proposal::ChangeProject { project: project_key(f), change, by: principal(f) }
     },
     |f| Proposal::RemoveProject { project: project_key(f) },
     |f| {
@@ -157,7 +158,13 @@ const PROJECTS: &[fn(&mut Fill) -> Proposal] = &[
     |f| {
         let [_, _, sets] = f.flags();
         let (project, kind, name) = (project_key(f), ValueKind::Variable, f.text());
-        Proposal::SetValue { project, kind, name, value: sets.then(|| new_value(f)) }
+        Proposal::SetValue {
+            project,
+            kind,
+            name,
+            value: sets.then(|| new_value(f)),
+            by: principal(f),
+        }
     },
 ];
 
@@ -167,7 +174,7 @@ fn project_key(f: &mut Fill) -> ProjectKey {
 
 pub(super) fn new_value(f: &mut Fill) -> NewValue {
     let [trusted_only] = f.flags();
-    NewValue { bytes: vec![f.n() as u8, f.n() as u8], trusted_only, by: principal(f) }
+    NewValue { bytes: vec![f.n() as u8, f.n() as u8], trusted_only }
 }
 
 fn a_request(f: &mut Fill) -> Request {

@@ -130,7 +130,7 @@ fn check_projects(corpus: &mut Corpus) {
     check_row(
         corpus,
         |f| (ProjectId::from_counter(f.n()), ValueKind::Variable, f.text()),
-        |f| Value { definition: new_value(f), at: time(f) },
+        |f| Value { definition: new_value(f), by: principal(f), at: time(f) },
     );
 }
 
@@ -184,6 +184,7 @@ fn meta(f: &mut Fill) -> Meta {
         level: f.small(),
         chain_from: f.n(),
         upgraded: f.since(5, |f| f.flags::<1>()[0].then(|| time(f))),
+        held: f.since(6, |f| f.flags::<2>()[1]),
     }
 }
 
