@@ -201,6 +201,7 @@ fn a_farm_that_lost_its_volumes_comes_back_from_the_backup_store_with_its_secret
     set.create(0..3);
     set.wait_until_whole();
     let _agent = set.agent("agent");
+    set.stead(&["cluster", "resume"]);
     wait_for_success(&mut set, &run);
     set.wait("a backup of the new farm", |set| status(set).contains("; last backup"));
     assert!(checked().is_some(), "those of the old one stay");

@@ -108,6 +108,17 @@ impl Wait {
         }
     }
 
+    /// What a job that is given up keeps of it. Replicas of two versions must write the same, so the
+    /// sentences of what is hopeless change only with a feature level.
+    fn in_a_row(&self) -> String {
+        match self {
+            Self::NoLabel { label, .. } if label.strip_prefix(ABILITY) == Some("actions") => {
+                "it uses actions, and no agent was started with `--actions`".to_owned()
+            }
+            other => other.to_string(),
+        }
+    }
+
     /// Whether it may take longer than a queue does, so that whoever watches wants to know.
     pub const fn is_worth_telling(&self) -> bool {
         let out_of_reach = matches!(
@@ -324,7 +335,7 @@ impl State {
                     class: Some(FailureClass::Config),
                     result: None,
                     counts: Default::default(),
-                    message: format!("it waited too long: {wait}"),
+                    message: format!("it waited too long: {}", wait.in_a_row()),
                 };
                 self.finish_job(turn, id, outcome);
             }

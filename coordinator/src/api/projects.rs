@@ -182,10 +182,10 @@ impl Projects for ProjectsService {
             name: name.to_owned(),
             value: match kind {
                 ValueKind::Secret => String::new(),
-                ValueKind::Variable => String::from_utf8_lossy(&value.bytes).into(),
+                ValueKind::Variable => String::from_utf8_lossy(&value.definition.bytes).into(),
             },
             trusted_only: value.definition.trusted_only,
-            by: value.definition.by.to_string(),
+            by: value.by.to_string(),
             at_ms: value.at.as_ms(),
         });
         Ok(Response::new(v1::ListValuesResponse { values: values.collect() }))

@@ -13,7 +13,7 @@ use steading_proto::v1;
 use steading_proto::v1::backups_client::BackupsClient;
 
 use crate::args;
-use crate::connect::failure;
+use crate::connect::{FIRST_ANSWER_MAX, failure};
 use crate::coordinator::make_data_dir;
 use crate::exit::{Ended, Failure};
 use crate::out;
@@ -150,6 +150,9 @@ pub async fn restore(args: args::Restore) -> Result<Ended, Failure> {
         manifest.cluster_id, manifest.index
     ))?;
     tell_of(&group)?;
+    if manifest.feature_level >= steading_core::LEVEL_THIRD {
+        out::line("no job begins before `stead cluster resume`: it may deploy")?;
+    }
     if without_key {
         out::line(format_args!(
             "without --keys or --private-key-file the secrets of what was submitted cannot be opened: \
@@ -157,6 +160,25 @@ pub async fn restore(args: args::Restore) -> Result<Ended, Failure> {
         ))?;
     }
     Ok(Ended::Success)
+}
+
+/// Lets jobs begin in a farm that was restored.
+///
+/// # Errors
+///
+/// [`Failure`] where the farm does not answer.
+pub async fn resume(coordinated: &args::Coordinated) -> Result<(), Failure> {
+    let resumed = Reach::farm(coordinated).await?.ask(async |reach| {
+        let resumed = reach.coordinators.call_over(FIRST_ANSWER_MAX, |channel| async move {
+            v1::fleet_client::FleetClient::new(channel).resume(v1::ResumeRequest {}).await
+        });
+        resumed.await.map_err(|status| failure("resume the farm", status))
+    });
+    out::line(if resumed.await?.was_held {
+        "jobs begin from now on"
+    } else {
+        "the farm was not held"
+    })
 }
 
 /// Goes on from what one stopped coordinator holds.

@@ -44,6 +44,8 @@ pub enum ClusterVerb {
     Transfer(ClusterTransfer),
     /// Use what the new version of all coordinators brings, now and not after a day: there is no way back
     CommitUpgrade(Coordinated),
+    /// Let jobs begin in a farm that was restored
+    Resume(Coordinated),
 }
 
 #[derive(Args, Debug)]
@@ -114,6 +116,7 @@ pub async fn run(args: Cluster) -> Result<Ended, Failure> {
         ClusterVerb::Remove(args) => remove(&args).await?,
         ClusterVerb::Transfer(args) => transfer(&args).await?,
         ClusterVerb::CommitUpgrade(coordinated) => upgrade::commit(&coordinated).await?,
+        ClusterVerb::Resume(coordinated) => crate::backup::resume(&coordinated).await?,
     }
     Ok(Ended::Success)
 }

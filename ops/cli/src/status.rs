@@ -141,6 +141,11 @@ fn problems(
     pools: Option<&v1::Pools>,
 ) -> Vec<String> {
     let mut found = Vec::new();
+    if group.held {
+        found.push(
+            "the farm was restored, and begins no job before `stead cluster resume`".to_owned(),
+        );
+    }
     if !group.object_store_error.is_empty() {
         found.push(format!(
             "the leader takes no runs, for {}; see runbooks/not-ready.md",

@@ -5,11 +5,11 @@ use steading_core::ANY;
 use steading_proto::v1;
 
 use super::args::{Grant, GrantVerb, Grantee, Right};
-use super::{ask, cells, print_table, right, rights, with_farm};
+use super::{ask, print_table, right, rights, with_farm};
 use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::reach::Reach;
-use crate::text::{clean, date, table};
+use crate::text::{clean, date, row, table};
 
 /// Lists, gives or takes away rights.
 ///
@@ -37,7 +37,7 @@ async fn list(farm: &Reach, project: String, json: bool) -> Result<(), Failure> 
     let request = v1::ListGrantsRequest { project };
     let listed =
         ask(farm, "list grants", &request, async |mut it, request| it.list_grants(request).await);
-    let mut rows = vec![cells(["NAME", "PROJECT", "MAY", "BY", "SINCE"])];
+    let mut rows = vec![row(["NAME", "PROJECT", "MAY", "BY", "SINCE"])];
     for it in listed.await?.grants {
         if json {
             out::line(json!({
@@ -47,7 +47,7 @@ async fn list(farm: &Reach, project: String, json: bool) -> Result<(), Failure> 
         }
         let (may, since) = (rights(it.right(), it.vouch), date(it.at_ms));
         let day = since.split(' ').next().unwrap_or_default();
-        rows.push(cells([&it.client, &it.project, &may, &it.by, day]));
+        rows.push(row([&it.client, &it.project, &may, &it.by, day]));
     }
     print_table(&rows, json, "no grant that you may see")
 }
@@ -110,12 +110,12 @@ fn tell(
 }
 
 fn losses(heading: &str, answer: &v1::SetGrantResponse) -> String {
-    let row = |it: &v1::Grant| {
+    let loss = |it: &v1::Grant| {
         let project = if it.project == ANY { "(nowhere lately)" } else { &it.project };
-        cells([&it.client, project, &rights(it.right(), false)])
+        row([&it.client, project, &rights(it.right(), false)])
     };
     let rows =
-        std::iter::once(cells(["NAME", "RAN IN", heading])).chain(answer.losses.iter().map(row));
+        std::iter::once(row(["NAME", "RAN IN", heading])).chain(answer.losses.iter().map(loss));
     table(&rows.collect::<Vec<_>>())
 }
 

@@ -21,7 +21,7 @@ use crate::connect::{FIRST_ANSWER_MAX, failure};
 use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::reach::Reach;
-use crate::text::{clean, count, table};
+use crate::text::{clean, count, row, table};
 
 /// Lists, makes, changes or removes projects.
 ///
@@ -47,7 +47,7 @@ pub async fn project(Project { verb, coordinated, json }: Project) -> Result<End
 }
 
 async fn list(farm: &Reach, json: bool) -> Result<(), Failure> {
-    let mut rows = vec![cells(["PROJECT", "YOU", "RUNNING", "QUEUED", "RUNS", "REPOSITORIES"])];
+    let mut rows = vec![row(["PROJECT", "YOU", "RUNNING", "QUEUED", "RUNS", "REPOSITORIES"])];
     let mut request = v1::ListProjectsRequest::default();
     loop {
         let page = projects(farm, &request).await?;
@@ -57,7 +57,7 @@ async fn list(farm: &Reach, json: bool) -> Result<(), Failure> {
             }
             let slots = it.limits.and_then(|limits| limits.slots).filter(|slots| *slots > 0);
             let of = slots.map(|slots| format!(" of {slots}")).unwrap_or_default();
-            rows.push(cells([
+            rows.push(row([
                 &it.name,
                 &if it.removed { "(is removed)".to_owned() } else { rights(it.right(), it.vouch) },
                 &format!("{}{of}", it.jobs_running),
@@ -143,17 +143,17 @@ fn show(it: &v1::Project, json: bool) -> Result<(), Failure> {
     let list =
         |items: &[String]| if items.is_empty() { "none".to_owned() } else { items.join(", ") };
     let mut rows = vec![
-        cells(["project", &format!("{} (number {})", it.name, it.number)]),
-        cells(["you may", &rights(it.right(), it.vouch)]),
-        cells(["repositories", &list(&it.repositories)]),
-        cells(["trusted refs", &list(&it.trusted_refs)]),
-        cells(["forks", if it.forks_off { "off" } else { "ask" }]),
-        cells(["jobs running", &format!("{}{}", it.jobs_running, limit(limits.slots))]),
-        cells(["jobs queued", &format!("{}{}", it.jobs_queued, limit(limits.queued))]),
-        cells(["runs", &it.runs.to_string()]),
+        row(["project", &format!("{} (number {})", it.name, it.number)]),
+        row(["you may", &rights(it.right(), it.vouch)]),
+        row(["repositories", &list(&it.repositories)]),
+        row(["trusted refs", &list(&it.trusted_refs)]),
+        row(["forks", if it.forks_off { "off" } else { "ask" }]),
+        row(["jobs running", &format!("{}{}", it.jobs_running, limit(limits.slots))]),
+        row(["jobs queued", &format!("{}{}", it.jobs_queued, limit(limits.queued))]),
+        row(["runs", &it.runs.to_string()]),
     ];
     for (what, max) in [("ended runs", limits.kept), ("requests a day", limits.requests)] {
-        rows.extend(max.filter(|max| *max > 0).map(|max| cells([what, &format!("at most {max}")])));
+        rows.extend(max.filter(|max| *max > 0).map(|max| row([what, &format!("at most {max}")])));
     }
     out::print(table(&rows))
 }
@@ -178,10 +178,7 @@ async fn with_farm(
     coordinated: &Coordinated,
     verb: impl AsyncFnOnce(&Reach) -> Result<(), Failure>,
 ) -> Result<Ended, Failure> {
-    let farm = Reach::farm(coordinated).await?;
-    let done = verb(&farm).await;
-    farm.stop().await?;
-    done.map(|()| Ended::Success)
+    Reach::farm(coordinated).await?.ask(verb).await.map(|()| Ended::Success)
 }
 
 /// One call, made again where no coordinator answered: every change can be repeated.
@@ -207,10 +204,6 @@ fn right(right: v1::Right) -> Option<String> {
 
 fn rights(has: v1::Right, vouch: bool) -> String {
     right(has).unwrap_or_else(|| "nothing".to_owned()) + if vouch { ", vouch" } else { "" }
-}
-
-fn cells<const N: usize>(texts: [&str; N]) -> Vec<String> {
-    texts.map(|text| clean(text).into_owned()).into()
 }
 
 /// Rows below their heading, unless they were told as JSON.

@@ -11,12 +11,12 @@ use steading_model::limits::VALUE_BYTES_MAX;
 use steading_proto::v1::{self, ValueKind};
 
 use super::args::{Of, Secret, SecretVerb, Variable, VariableVerb};
-use super::{ask, cells, print_table, with_farm};
+use super::{ask, print_table, with_farm};
 use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::reach::Reach;
 use crate::signals::Signals;
-use crate::text::{clean, count};
+use crate::text::{clean, count, row};
 
 /// Characters of a variable that a table shows.
 const SHOWN_MAX: usize = 30;
@@ -70,7 +70,7 @@ async fn list(of: &Of, kind: ValueKind) -> Result<Ended, Failure> {
         let what = format!("list {}s", noun(kind));
         let listed =
             ask(farm, &what, &request, async |mut it, request| it.list_values(request).await);
-        let mut rows = vec![cells(["NAME", if is_secret { "FOR" } else { "VALUE" }, "AGE", "BY"])];
+        let mut rows = vec![row(["NAME", if is_secret { "FOR" } else { "VALUE" }, "AGE", "BY"])];
         for it in listed.await?.values {
             let age_ms = now_ms().saturating_sub(it.at_ms);
             let mut object =
@@ -86,7 +86,7 @@ async fn list(of: &Of, kind: ValueKind) -> Result<Ended, Failure> {
             if of.json {
                 out::line(object)?;
             }
-            rows.push(cells([&it.name, &second, &age(age_ms), &it.by]));
+            rows.push(row([&it.name, &second, &age(age_ms), &it.by]));
         }
         print_table(&rows, of.json, &format!("project `{}` has no {}", of.project, noun(kind)))
     })
