@@ -382,7 +382,7 @@ impl Job {
         let platform = Arc::new(Platform::new(home.join("memo"), BTreeMap::from([path])));
         let library = Library::new(ActionSettings::default(), dir.path());
         let agents = Agents::new(Cluster::single(channel));
-        let results = Results::new(agents.clone(), blobs.clone(), dir.path().to_owned());
+        let results = Results::new(agents.clone(), dir.path().to_owned());
         let host = Host {
             is_beside: false,
             before: Before::default(),
@@ -405,7 +405,7 @@ impl Job {
                 program: &program,
                 scratch: dir.path().join("scratch"),
                 agent: "agent",
-                scope: String::new(),
+                scopes: steading_agent::cached::Scopes::default(),
                 isolation_told: false,
             },
         };

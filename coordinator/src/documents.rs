@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use serde_json::Value;
 use steading_cas::{Front, OriginError};
-use steading_model::{Digest, DigestFunction};
+use steading_model::{Digest, DigestFunction, Space};
 use steading_pipeline::job::{JobResult, JobSpec};
 use steading_pipeline::{Alone, Diagnostic, Pipeline, Site, StoredSpec, StoredSpecError};
 
@@ -166,7 +166,7 @@ pub(crate) struct KnownEnvironments {
     pub(crate) alone: Option<Alone>,
 }
 
-/// The documents. All methods that read the store block, and say so.
+/// The documents of all projects. They are read and put through [`Documents::of`].
 #[derive(Debug)]
 pub(crate) struct Documents {
     front: Front,
@@ -174,7 +174,8 @@ pub(crate) struct Documents {
     environments: KnownEnvironments,
     submissions: Cache<Digest, Arc<Parsed>>,
     specs: Cache<Digest, Bytes>,
-    results: Cache<Digest, Arc<ResultFacts>>,
+    /// By space, for it is an agent that names them. The state names all others.
+    results: Cache<(Space, Digest), Arc<ResultFacts>>,
     facts: Cache<Digest, Arc<Facts>>,
 }
 
@@ -191,7 +192,7 @@ impl Documents {
         }
     }
 
-    /// The store, with the origin behind it.
+    /// The store, with the origin behind it: for what is of no project.
     pub(crate) fn front(&self) -> &Front {
         &self.front
     }
@@ -206,6 +207,30 @@ impl Documents {
         &self.sealer
     }
 
+    /// Those of one project.
+    pub(crate) fn of(self: &Arc<Self>, space: Space) -> ProjectDocuments {
+        ProjectDocuments { front: self.front.of(space), all: Arc::clone(self) }
+    }
+}
+
+/// The documents in one space. All methods that read the store block, and say so.
+#[derive(Clone, Debug)]
+pub(crate) struct ProjectDocuments {
+    all: Arc<Documents>,
+    front: Front,
+}
+
+impl ProjectDocuments {
+    /// The project's blobs.
+    pub(crate) fn front(&self) -> &Front {
+        &self.front
+    }
+
+    /// What all projects have in common.
+    pub(crate) fn all(&self) -> &Documents {
+        &self.all
+    }
+
     /// Puts blobs, durable when this returns. Blocks.
     pub(crate) fn put_many<'a>(
         &self,
@@ -216,20 +241,20 @@ impl Documents {
 
     /// Remembers a submission that was just put.
     pub(crate) fn know_submission(&self, digest: Digest, parsed: Arc<Parsed>) {
-        self.facts.insert(digest, Arc::new(facts_of(&parsed.submission)), 1);
+        self.all.facts.insert(digest, Arc::new(facts_of(&parsed.submission)), 1);
         let weight = usize::try_from(digest.size).unwrap_or(usize::MAX);
-        self.submissions.insert(digest, parsed, weight);
+        self.all.submissions.insert(digest, parsed, weight);
     }
 
     /// Remembers a spec that was just put.
     pub(crate) fn know_spec(&self, digest: Digest, bytes: Bytes) {
         let weight = bytes.len();
-        self.specs.insert(digest, bytes, weight);
+        self.all.specs.insert(digest, bytes, weight);
     }
 
     /// The submission. Blocks, unless it is remembered.
     pub(crate) fn submission(&self, digest: &Digest) -> Result<Arc<Parsed>, DocumentError> {
-        if let Some(parsed) = self.submissions.get(digest) {
+        if let Some(parsed) = self.all.submissions.get(digest) {
             return Ok(parsed);
         }
         let unreadable = |why| DocumentError::Unreadable { what: SUBMISSION, digest: *digest, why };
@@ -252,7 +277,7 @@ impl Documents {
             let [secrets, git] = [&submission.secrets, &submission.git].map(|d| d.parse().ok());
             Ok(Named { source, secrets, git })
         };
-        match self.submissions.get(digest) {
+        match self.all.submissions.get(digest) {
             Some(parsed) => named(&parsed.submission),
             None => named(&self.read_submission(digest)?),
         }
@@ -260,17 +285,17 @@ impl Documents {
 
     /// What lists tell of the submission. Blocks, unless it is remembered.
     pub(crate) fn facts(&self, digest: &Digest) -> Result<Arc<Facts>, DocumentError> {
-        if let Some(facts) = self.facts.get(digest) {
+        if let Some(facts) = self.all.facts.get(digest) {
             return Ok(facts);
         }
         let facts = Arc::new(facts_of(&self.read_submission(digest)?));
-        self.facts.insert(*digest, Arc::clone(&facts), 1);
+        self.all.facts.insert(*digest, Arc::clone(&facts), 1);
         Ok(facts)
     }
 
     /// The facts, if they are remembered.
     pub(crate) fn facts_known(&self, digest: &Digest) -> Option<Arc<Facts>> {
-        self.facts.get(digest)
+        self.all.facts.get(digest)
     }
 
     /// The secrets of a submission. Blocks, unless they are remembered.
@@ -290,7 +315,8 @@ impl Documents {
                     why: format!("`{digest}` is no digest"),
                 })?;
                 let sealed = self.read("sealed secrets", &digest)?;
-                self.sealer
+                self.all
+                    .sealer
                     .open_sealed(&sealed)
                     .map_err(|source| DocumentError::Secrets { digest, source })?
             }
@@ -300,19 +326,20 @@ impl Documents {
 
     /// A spec's bytes, if they are remembered.
     pub(crate) fn spec_known(&self, digest: &Digest) -> Option<Bytes> {
-        self.specs.get(digest)
+        self.all.specs.get(digest)
     }
 
     /// The submission, if it is remembered with its secrets.
     pub(crate) fn submission_known(&self, digest: &Digest) -> Option<Arc<Parsed>> {
-        self.submissions
+        self.all
+            .submissions
             .get(digest)
             .filter(|parsed| parsed.submission.secrets.is_empty() || parsed.secrets.get().is_some())
     }
 
     /// A spec's bytes. Blocks, unless they are remembered.
     pub(crate) fn spec(&self, digest: &Digest) -> Result<Bytes, DocumentError> {
-        if let Some(bytes) = self.specs.get(digest) {
+        if let Some(bytes) = self.all.specs.get(digest) {
             return Ok(bytes);
         }
         let bytes = self.read("job spec", digest)?;
@@ -339,7 +366,7 @@ impl Documents {
 
     /// What a job left. Blocks, unless it is remembered.
     pub(crate) fn result(&self, digest: &Digest) -> Result<Arc<ResultFacts>, DocumentError> {
-        if let Some(facts) = self.results.get(digest) {
+        if let Some(facts) = self.all.results.get(&(self.front.space(), *digest)) {
             return Ok(facts);
         }
         const WHAT: &str = "job result";
@@ -350,7 +377,7 @@ impl Documents {
         let logs =
             result.logs.iter().filter_map(|(stream, blob)| Some((*stream, blob.parse().ok()?)));
         let facts = Arc::new(ResultFacts { logs: logs.collect(), outputs: result.outputs });
-        self.results.insert(*digest, Arc::clone(&facts), bytes.len());
+        self.all.results.insert((self.front.space(), *digest), Arc::clone(&facts), bytes.len());
         Ok(facts)
     }
 

@@ -28,7 +28,7 @@ use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::{Deserialize, Serialize};
 use steading_cas::{Front, Origin, OriginError};
 use steading_core::{LEVEL_SECOND, State};
-use steading_model::{Conclusion, Digest, DigestFunction, RunId, Work};
+use steading_model::{Conclusion, Digest, DigestFunction, RunId, Space, Work};
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
@@ -201,10 +201,14 @@ async fn look_after(
     (run, work): (RunId, Work),
     fate: Fate,
 ) -> anyhow::Result<bool> {
+    // Where the run is gone, nothing is read.
+    let space = replica.view().run(run).map(|run| run.definition.space());
+    let documents = documents.of(space.unwrap_or_default());
     let front = documents.front();
     let named = match fate {
         Fate::Wait => return Ok(false),
         Fate::Forget => None,
+        _ if space.is_none() => None,
         // They are here, and nowhere else to be looked for.
         Fate::Keep if front.origin().is_none() => return Ok(true),
         Fate::Keep => {
@@ -219,7 +223,7 @@ async fn look_after(
             Some(known)
         }
         Fate::Named(result) => {
-            let reading = Arc::clone(documents);
+            let reading = documents.clone();
             match blocking(move || reading.result(&result)).await? {
                 Ok(facts) => Some(stored(front, facts.logs.clone()).await?),
                 Err(error) if error.is_transient() => return Err(error.into()),
@@ -299,7 +303,7 @@ pub(crate) async fn keep_results(
     });
     let failed: Vec<_> = failed.collect();
     let name = |(work, result)| async move {
-        let reading = Arc::clone(documents);
+        let reading = documents.of(Space::UNDIVIDED);
         // One that is lost names nothing.
         let Ok(Ok(facts)) = blocking(move || reading.result(&result)).await else { return Ok(()) };
         put_index(documents.front(), cluster, run, work, &facts.logs).await

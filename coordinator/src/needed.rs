@@ -5,14 +5,14 @@
 //! their logs, and artifacts, each of runs that go on. What ended runs left, and results of
 //! actions, goes when it was not used for long, as in any cache.
 
-use std::collections::HashSet;
-use std::sync::{Arc, Weak};
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Weak;
 
 use steading_core::{Run, State};
-use steading_model::{Digest, DigestFunction};
+use steading_model::{Digest, DigestFunction, Space};
 use steading_pipeline::job::PARTS_LABEL;
 
-use crate::documents::{DocumentError, Documents};
+use crate::documents::{DocumentError, Documents, ProjectDocuments};
 use crate::replica::Replica;
 
 const FUNCTION: DigestFunction = DigestFunction::Blake3;
@@ -22,14 +22,19 @@ const FUNCTION: DigestFunction = DigestFunction::Blake3;
 pub(crate) fn by_open_runs(
     replica: &Replica,
     documents: &Weak<Documents>,
-) -> Option<Vec<(DigestFunction, Digest)>> {
+) -> Option<Vec<(Space, DigestFunction, Digest)>> {
     let documents = documents.upgrade()?;
     if !replica.standing().borrow().leads {
         return None;
     }
     let state = replica.view();
-    let mut needed = Needed { documents, blobs: HashSet::new(), roots: HashSet::new() };
+    let mut spaces = BTreeMap::new();
     for run in state.open_runs() {
+        let needed = spaces.entry(run.definition.space()).or_insert_with_key(|space| Needed {
+            documents: documents.of(*space),
+            blobs: HashSet::new(),
+            roots: HashSet::new(),
+        });
         if let Err(error) = needed.add_run(&state, run) {
             tracing::warn!(
                 run_id = %run.id,
@@ -39,11 +44,14 @@ pub(crate) fn by_open_runs(
             return None;
         }
     }
-    Some(needed.blobs.into_iter().map(|digest| (FUNCTION, digest)).collect())
+    let named = spaces.into_iter().flat_map(|(space, needed)| {
+        needed.blobs.into_iter().map(move |digest| (space, FUNCTION, digest))
+    });
+    Some(named.collect())
 }
 
 struct Needed {
-    documents: Arc<Documents>,
+    documents: ProjectDocuments,
     blobs: HashSet<Digest>,
     /// Trees that were walked.
     roots: HashSet<Digest>,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use steading_base::blocking;
 use steading_core::{Job, Lease, Outcome, Proposal, Run, State};
-use steading_model::{Conclusion, Digest, FailureClass, ProjectId, StepCounts};
+use steading_model::{Conclusion, Digest, FailureClass, ProjectId, Space, StepCounts, Trust};
 use steading_proto::v1;
 use tokio::time::Instant;
 
@@ -77,13 +77,13 @@ impl Offers {
         state: &State,
         job: &Job,
     ) -> Result<(Bytes, BTreeMap<String, String>), DocumentError> {
-        let submission: Digest = match state.run(job.run) {
-            Some(run) => run.definition.submission,
-            None => job.definition.spec,
+        let (space, submission): (Space, Digest) = match state.run(job.run) {
+            Some(run) => (run.definition.space(), run.definition.submission),
+            None => (Space::UNDIVIDED, job.definition.spec),
         };
         let spec = job.definition.spec;
-        let documents = &self.documents;
-        let shared = state.run(job.run).map(|run| project_secrets(documents, state, run));
+        let documents = self.documents.of(space);
+        let shared = state.run(job.run).map(|run| project_secrets(&self.documents, state, run));
         let mut secrets = shared.transpose()?.unwrap_or_default();
         if let (Some(parsed), Some(bytes)) =
             (documents.submission_known(&submission), documents.spec_known(&spec))
@@ -93,7 +93,6 @@ impl Offers {
         {
             return Ok((bytes, BTreeMap::new()));
         }
-        let documents = Arc::clone(documents);
         let read = blocking(move || {
             let parsed = documents.submission(&submission)?;
             // What the submission brings is stronger.
@@ -162,7 +161,9 @@ fn assemble(
     Some(v1::Offer {
         lease: Some(v1::Lease::new(lease.work, lease.epoch)),
         run_id: job.run.counter(),
-        project: run.definition.request.project.to_string(),
+        project: run.definition.scope().to_string(),
+        project_number: run.definition.space().number(),
+        shares_hermetic: run.definition.tenancy.as_ref().is_some_and(|it| it.trust == Trust::Own),
         spec_digest: job.definition.spec.to_string(),
         secrets: secrets.into_iter().collect(),
         spec: if inline { spec } else { Bytes::new() },

@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::blocking::giving_way;
-use crate::documents::{DocumentError, Documents, Parsed};
+use crate::documents::{DocumentError, Documents, Parsed, ProjectDocuments};
 use crate::replica::{ProposeError, Replica};
 
 /// Plans made at once. They take a core each while nobody else wants it, and a large one lets small
@@ -180,7 +180,7 @@ impl Planner {
         let (documents, state) = (Arc::clone(&self.documents), Arc::clone(state));
         let planned = blocking(move || {
             let row = state.run(run)?;
-            Some(plan_run(&documents, &state, row))
+            Some(plan_run(&documents.of(row.definition.space()), &state, row))
         });
         Some(match planned.await {
             Ok(Some(Ok(planned))) => planned,
@@ -233,7 +233,11 @@ impl Planner {
 }
 
 /// Plans a run on this version of the state. Blocks.
-fn plan_run(documents: &Documents, state: &State, run: &Run) -> Result<Planned, DocumentError> {
+fn plan_run(
+    documents: &ProjectDocuments,
+    state: &State,
+    run: &Run,
+) -> Result<Planned, DocumentError> {
     let parsed = documents.submission(&run.definition.submission)?;
     let results = results_of(documents, state, run.id)?;
     let id = run.id.counter().to_string();
@@ -241,18 +245,21 @@ fn plan_run(documents: &Documents, state: &State, run: &Run) -> Result<Planned, 
         run: Some(RunName { id: &id, attempt: run.retries + 1 }),
         jobs: run.counts.total as usize,
         cancelled: run.cancel.is_some(),
-        ..submission(&parsed, documents.site())
+        ..submission(&parsed, documents.all().site())
     };
     plan(documents, &submission, &results)
 }
 
 /// The first plan of a submission, before it is a run. Blocks.
-pub(crate) fn first_plan(documents: &Documents, parsed: &Parsed) -> Result<Planned, DocumentError> {
-    plan(documents, &submission(parsed, documents.site()), &Results::default())
+pub(crate) fn first_plan(
+    documents: &ProjectDocuments,
+    parsed: &Parsed,
+) -> Result<Planned, DocumentError> {
+    plan(documents, &submission(parsed, documents.all().site()), &Results::default())
 }
 
 fn plan(
-    documents: &Documents,
+    documents: &ProjectDocuments,
     submission: &steading_pipeline::Submission<'_>,
     results: &Results,
 ) -> Result<Planned, DocumentError> {
@@ -405,7 +412,11 @@ fn no_spec() -> Digest {
 
 /// What the planner is told: the created keys, and of those whose legs have all ended
 /// how each ended.
-fn results_of(documents: &Documents, state: &State, run: RunId) -> Result<Results, DocumentError> {
+fn results_of(
+    documents: &ProjectDocuments,
+    state: &State,
+    run: RunId,
+) -> Result<Results, DocumentError> {
     let mut results = Results::default();
     let mut open: BTreeSet<&str> = BTreeSet::new();
     // In the order in which they ended: of the legs of a matrix the last one has its say.
@@ -431,7 +442,7 @@ fn results_of(documents: &Documents, state: &State, run: RunId) -> Result<Result
 }
 
 fn ended_job(
-    documents: &Documents,
+    documents: &ProjectDocuments,
     job: JobId,
     definition: &NewJob,
     outcome: &Outcome,

@@ -7,3 +7,4 @@ mod farm;
 mod group;
 mod identity;
 mod memory;
+mod stores;

@@ -20,6 +20,7 @@ mod power_cuts;
 mod projects;
 mod readers;
 mod removed;
+mod scopes;
 mod simulation;
 mod slots;
 mod spot;

@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use steading_model::codec::{Decode, DecodeError, Encode, Reader as Decoder};
-use steading_model::{Digest, DigestFunction};
+use steading_model::{Digest, DigestFunction, RunId, Space};
 use steading_proto::reapi;
 
 use crate::origin::OriginError;
@@ -57,7 +57,7 @@ pub enum ActionCacheError {
 }
 
 /// An entry with where it came from.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct ActionEntry {
     pub result: reapi::ActionResult,
     /// Who wrote it, `ROLE/ID` as their certificate says; `local` within one process, empty
@@ -65,15 +65,46 @@ pub struct ActionEntry {
     pub writer: String,
     /// Milliseconds since the Unix epoch.
     pub written_ms: u64,
+    /// Whose job held the claim on the action. This and the next are kept in projects only.
+    pub run: Option<RunId>,
+    /// The action's `isolation` property; empty where it has none, or was not at hand.
+    pub isolation: String,
+}
+
+/// Metadata of a hit: who wrote it, when, and for which run.
+const WRITER: &str = "steading-writer";
+const WRITTEN_MS: &str = "steading-written-ms";
+const RUN: &str = "steading-run";
+
+impl ActionEntry {
+    /// Where it came from travels beside the result, which is as its writer likes.
+    pub(crate) fn into_answer(self) -> tonic::Response<reapi::ActionResult> {
+        let mut answer = tonic::Response::new(self.result);
+        let run = self.run.map(|run| (RUN, run.to_string()));
+        let told = [(WRITER, self.writer), (WRITTEN_MS, self.written_ms.to_string())];
+        for (name, value) in told.into_iter().chain(run) {
+            if let Ok(value) = value.parse() {
+                answer.metadata_mut().insert(name, value);
+            }
+        }
+        answer
+    }
+
+    /// An earlier version tells nothing but the result.
+    pub(crate) fn from_answer(answer: tonic::Response<reapi::ActionResult>) -> Self {
+        let (metadata, result, _) = answer.into_parts();
+        let told = |name| metadata.get(name).and_then(|it| it.to_str().ok()).unwrap_or_default();
+        let (writer, written_ms) = (told(WRITER).to_owned(), told(WRITTEN_MS).parse().unwrap_or(0));
+        Self { result, writer, written_ms, run: told(RUN).parse().ok(), ..Self::default() }
+    }
 }
 
 /// The action cache of a store. Clones share it.
 #[derive(Clone, Debug)]
-pub struct ActionCache(Arc<Inner>);
+pub struct ActionCache(Arc<Inner>, Store);
 
 #[derive(Debug)]
 struct Inner {
-    store: Store,
     dir: PathBuf,
     /// Entries per folder, counted when a folder is first written to.
     counts: Mutex<Vec<Option<usize>>>,
@@ -89,12 +120,17 @@ impl ActionCache {
         let dir = store.dir().join("actions");
         fs::create_dir_all(&dir).map_err(|source| io_error("make", &dir, source))?;
         let counts = Mutex::new(vec![None; 256]);
-        Ok(Self(Arc::new(Inner { store: store.clone(), dir, counts })))
+        Ok(Self(Arc::new(Inner { dir, counts }), store.clone()))
+    }
+
+    /// The same cache, with the results and blobs of this space.
+    pub fn of(&self, space: Space) -> Self {
+        Self(Arc::clone(&self.0), self.1.of(space))
     }
 
     /// The store that holds what the results name.
     pub fn store(&self) -> &Store {
-        &self.0.store
+        &self.1
     }
 
     /// The result of an action, if it is known and every blob that it names is there.
@@ -114,7 +150,7 @@ impl ActionCache {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(source) => return Err(io_error("read", &path, source)),
         };
-        let entry = match decode(&bytes, scope, function, action) {
+        let entry = match decode(&bytes, (self.1.space(), scope), function, action) {
             Ok(entry) => entry,
             Err(error) => {
                 tracing::warn!(path = %path.display(), %error, "removed a corrupt action cache entry");
@@ -149,7 +185,7 @@ impl ActionCache {
         check_size(&entry.result)?;
         self.check(function, &entry.result)?;
         let path = self.path(scope, function, action);
-        self.write(&path, &encode(entry, scope, function, action))
+        self.write(&path, &encode(entry, (self.1.space(), scope), function, action))
             .map_err(|source| io_error("write", &path, source))?;
         self.bound(&path);
         Ok(())
@@ -186,6 +222,9 @@ impl ActionCache {
         scope.to_owned().encode(&mut key);
         function.as_str().to_owned().encode(&mut key);
         action.encode(&mut key);
+        if let Some(project) = self.1.space().project() {
+            project.encode(&mut key);
+        }
         let hex = blake3::hash(&key).to_hex();
         self.0.dir.join(&hex[..2]).join(&hex[2..])
     }
@@ -196,7 +235,7 @@ impl ActionCache {
         result: &reapi::ActionResult,
     ) -> Result<(), ActionCacheError> {
         // To look is not to want.
-        let store = self.0.store.on_trial();
+        let store = self.1.on_trial();
         let named = named_blobs(&store, function, result)?;
         let missing = store.missing(function, &named);
         if missing.is_empty() { Ok(()) } else { Err(ActionCacheError::Incomplete(missing)) }
@@ -208,7 +247,7 @@ impl ActionCache {
         fs::create_dir_all(folder)?;
         let mut file = tempfile::Builder::new().prefix(".tmp").tempfile_in(folder)?;
         file.write_all(bytes)?;
-        let durable = self.0.store.is_durable();
+        let durable = self.1.is_durable();
         if durable {
             file.as_file().sync_data()?;
         }
@@ -336,7 +375,7 @@ pub(crate) fn named_blobs(
 
 pub(crate) fn encode(
     entry: &ActionEntry,
-    scope: &str,
+    (space, scope): (Space, &str),
     function: DigestFunction,
     action: &Digest,
 ) -> Vec<u8> {
@@ -349,6 +388,12 @@ pub(crate) fn encode(
     let result = prost::Message::encode_to_vec(&entry.result);
     (result.len() as u64).encode(&mut out);
     out.extend_from_slice(&result);
+    // What an earlier version reads is written as it would.
+    if space != Space::UNDIVIDED {
+        space.number().encode(&mut out);
+        entry.run.encode(&mut out);
+        entry.isolation.encode(&mut out);
+    }
     let sum = blake3::hash(&out);
     out.extend_from_slice(sum.as_bytes());
     out
@@ -356,12 +401,13 @@ pub(crate) fn encode(
 
 pub(crate) fn decode(
     bytes: &[u8],
-    scope: &str,
+    (space, scope): (Space, &str),
     function: DigestFunction,
     action: &Digest,
 ) -> Result<ActionEntry, DecodeError> {
     let found = decode_any(bytes)?;
-    if (found.scope.as_str(), found.function, &found.action) != (scope, function, action) {
+    let place = (found.space, found.scope.as_str(), found.function, &found.action);
+    if place != (space, scope, function, action) {
         return Err(DecodeError::Invalid("action cache entry"));
     }
     Ok(found.entry)
@@ -370,6 +416,7 @@ pub(crate) fn decode(
 /// An entry with the action that it is of.
 #[derive(Debug)]
 pub(crate) struct Found {
+    pub(crate) space: Space,
     pub(crate) scope: String,
     pub(crate) function: DigestFunction,
     pub(crate) action: Digest,
@@ -391,8 +438,13 @@ fn decode_any(bytes: &[u8]) -> Result<Found, DecodeError> {
     let len = usize::try_from(u64::decode(&mut reader)?).map_err(|_| DecodeError::Truncated)?;
     let result =
         <reapi::ActionResult as prost::Message>::decode(reader.take(len)?).map_err(|_| wrong())?;
-    let entry = ActionEntry { result, writer, written_ms };
-    Ok(Found { scope, function, action, entry })
+    let mut entry = ActionEntry { result, writer, written_ms, ..ActionEntry::default() };
+    let mut space = Space::UNDIVIDED;
+    if !reader.is_empty() {
+        space = Space::from_number(u64::decode(&mut reader)?);
+        (entry.run, entry.isolation) = (Option::decode(&mut reader)?, String::decode(&mut reader)?);
+    }
+    Ok(Found { space, scope, function, action, entry })
 }
 
 fn io_error(what: &'static str, path: &Path, source: io::Error) -> ActionCacheError {

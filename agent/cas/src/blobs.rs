@@ -5,7 +5,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use steading_base::off_thread;
-use steading_model::Digest;
+use steading_model::{Digest, Space};
 use steading_proto::ConvertError;
 
 use crate::hash::digest_of;
@@ -110,6 +110,17 @@ impl Blobs {
         match self {
             Self::Local(store) | Self::Tiered { local: store, .. } => Some(store),
             Self::Remote(_) => None,
+        }
+    }
+
+    /// Those of this space and no others, here as at the server. Costs nothing.
+    pub fn of(&self, space: Space) -> Self {
+        match self {
+            Self::Local(store) => Self::Local(store.of(space)),
+            Self::Remote(remote) => Self::Remote(remote.of(space)),
+            Self::Tiered { local, remote } => {
+                Self::Tiered { local: local.of(space), remote: remote.of(space) }
+            }
         }
     }
 

@@ -2,7 +2,7 @@
 
 use steading_base::now_ms;
 use steading_base::off_thread;
-use steading_model::Digest;
+use steading_model::{Digest, Space};
 use steading_proto::reapi;
 use steading_proto::reapi::action_cache_client::ActionCacheClient;
 use steading_proto::{reapi_digest, reapi_digest_function};
@@ -64,8 +64,16 @@ impl Actions {
         )
     }
 
+    /// That of this space. A server knows the space by the scope.
+    pub fn of(&self, space: Space) -> Self {
+        match self {
+            Self::Local(cache) => Self::Local(cache.of(space)),
+            Self::Remote(_) => self.clone(),
+        }
+    }
+
     /// What the action gave, if the scope (a REAPI instance name) knows it and every
-    /// blob of it is there.
+    /// blob of it is there; and who wrote that, as far as it is told.
     ///
     /// # Errors
     ///
@@ -74,12 +82,11 @@ impl Actions {
         &self,
         scope: &str,
         action: &Digest,
-    ) -> Result<Option<reapi::ActionResult>, ActionsError> {
+    ) -> Result<Option<ActionEntry>, ActionsError> {
         match self {
             Self::Local(cache) => {
                 let (cache, scope, action) = (cache.clone(), scope.to_owned(), *action);
-                let entry = off_thread(move || cache.get(&scope, FUNCTION, &action)).await?;
-                Ok(entry.map(|entry| entry.result))
+                Ok(off_thread(move || cache.get(&scope, FUNCTION, &action)).await?)
             }
             Self::Remote(client) => {
                 let request = reapi::GetActionResultRequest {
@@ -89,7 +96,7 @@ impl Actions {
                     ..<_>::default()
                 };
                 match client.clone().get_action_result(request).await {
-                    Ok(response) => Ok(Some(response.into_inner())),
+                    Ok(response) => Ok(Some(ActionEntry::from_answer(response))),
                     Err(status) if status.code() == tonic::Code::NotFound => Ok(None),
                     Err(status) => Err(ActionsError::Remote(Box::new(status))),
                 }
@@ -111,7 +118,8 @@ impl Actions {
         match self {
             Self::Local(cache) => {
                 let (cache, scope, action) = (cache.clone(), scope.to_owned(), *action);
-                let entry = ActionEntry { result, writer: LOCAL.to_owned(), written_ms: now_ms() };
+                let (writer, written_ms) = (LOCAL.to_owned(), now_ms());
+                let entry = ActionEntry { result, writer, written_ms, ..ActionEntry::default() };
                 Ok(off_thread(move || cache.update(&scope, FUNCTION, &action, &entry)).await?)
             }
             Self::Remote(client) => {

@@ -4,31 +4,24 @@
 //! With an origin the store is a copy, bounded, and may lose anything; what is
 //! acknowledged is in the origin.
 
+mod copy;
 mod entries;
 
 use std::collections::HashSet;
 use std::fs::File;
-use std::path::PathBuf;
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, TryStreamExt as _};
 use steading_base::off_thread;
-use steading_model::{Digest, DigestFunction};
+use steading_model::{Digest, DigestFunction, Space};
 use steading_proto::reapi;
 use tokio::runtime::Handle;
 
-use crate::actions::{self, ActionCache, ActionCacheError, ActionEntry, Found};
+use crate::actions::{self, ActionCache, ActionCacheError, ActionEntry};
 use crate::blobs::BlobsError;
 use crate::origin::{Origin, OriginError};
 use crate::store::{Pin, Store, StoreError};
 use crate::tree::{self, DEPTH_MAX, TreeError};
 use entries::Entries;
-
-/// Blobs of a store that are sent to the origin in one go.
-const PUBLISH_MAX: usize = 1_000;
-
-/// Results of actions that are sent there at once.
-const ENTRIES_MAX: usize = 8;
 
 /// A store in front of the origin. Clones share it.
 #[derive(Clone, Debug)]
@@ -50,6 +43,18 @@ impl Front {
     pub fn new(store: Store, actions: ActionCache, origin: Option<Origin>) -> Self {
         let shared = origin.map(|origin| Shared { origin, entries: std::sync::Arc::default() });
         Self { store, actions, shared }
+    }
+
+    /// The same, with the blobs and results of this space and no others. Costs nothing.
+    pub fn of(&self, space: Space) -> Self {
+        let of = |it: &Shared| Shared { origin: it.origin.of(space), entries: it.entries.clone() };
+        let shared = self.shared.as_ref().map(of);
+        Self { store: self.store.of(space), actions: self.actions.of(space), shared }
+    }
+
+    /// Whose blobs and results it has.
+    pub fn space(&self) -> Space {
+        self.store.space()
     }
 
     /// The store: with a shared origin, a copy of some of it.
@@ -167,47 +172,6 @@ impl Front {
         }
     }
 
-    /// Sends all that the store has, results of actions as well: for a store that was the
-    /// origin so far. Returns how many blobs and results there are.
-    ///
-    /// # Errors
-    ///
-    /// [`ActionCacheError`].
-    pub async fn publish_all(&self) -> Result<(usize, usize), ActionCacheError> {
-        let store = self.store.clone();
-        let all = off_thread(move || store.list()).await;
-        for function in [DigestFunction::Blake3, DigestFunction::Sha256] {
-            let ours = all.iter().filter(|(of, _)| *of == function);
-            let digests: Vec<Digest> = ours.map(|(_, digest)| *digest).collect();
-            for some in digests.chunks(PUBLISH_MAX) {
-                // What was evicted meanwhile is nowhere, and was nobody's.
-                self.publish(function, some.to_vec()).await?;
-            }
-        }
-        let actions = self.actions.clone();
-        let files = off_thread(move || actions.files()).await;
-        let sent = futures_util::stream::iter(files)
-            .map(|file| self.publish_entry(file))
-            .buffer_unordered(ENTRIES_MAX);
-        let sent: Vec<bool> = sent.try_collect().await?;
-        Ok((all.len(), sent.into_iter().filter(|sent| *sent).count()))
-    }
-
-    /// Sends what one file of the store's own action cache holds. False: it is no use.
-    async fn publish_entry(&self, file: PathBuf) -> Result<bool, ActionCacheError> {
-        let actions = self.actions.clone();
-        let Some(found) = off_thread(move || actions.read_file(&file)).await else {
-            return Ok(false);
-        };
-        let Found { scope, function, action, entry } = found;
-        match self.put_action(&scope, function, &action, entry).await {
-            Ok(()) => Ok(true),
-            // A blob that it names was evicted: the action is executed again.
-            Err(ActionCacheError::Incomplete(_) | ActionCacheError::Malformed(_)) => Ok(false),
-            Err(error) => Err(error),
-        }
-    }
-
     /// Sends a tree likewise, its messages and its files.
     ///
     /// # Errors
@@ -242,13 +206,14 @@ impl Front {
             let (actions, scope, action) = (self.actions.clone(), scope.to_owned(), *action);
             return off_thread(move || actions.get(&scope, function, &action)).await;
         };
-        let entry = match entries.get(scope, function, action) {
+        let key = (self.space(), scope.to_owned(), function, *action);
+        let entry = match entries.get(&key) {
             Some(entry) => entry,
             None => {
                 let Some(bytes) = origin.entry(scope, function, action).await? else {
                     return Ok(None);
                 };
-                match actions::decode(&bytes, scope, function, action) {
+                match actions::decode(&bytes, (self.space(), scope), function, action) {
                     Ok(entry) => entry,
                     Err(error) => {
                         tracing::warn!(%action, %error, "removed a corrupt action cache entry");
@@ -260,12 +225,12 @@ impl Front {
         };
         match self.check(function, &entry.result).await {
             Ok(()) => {
-                entries.insert(scope, function, action, &entry);
+                entries.insert(key, &entry);
                 Ok(Some(entry))
             }
             // The action is executed again.
             Err(ActionCacheError::Incomplete(_) | ActionCacheError::Malformed(_)) => {
-                entries.remove(scope, function, action);
+                entries.remove(&key);
                 origin.remove_entry(scope, function, action).await?;
                 Ok(None)
             }
@@ -291,9 +256,9 @@ impl Front {
         };
         actions::check_size(&entry.result)?;
         self.check(function, &entry.result).await?;
-        let bytes = actions::encode(&entry, scope, function, action);
+        let bytes = actions::encode(&entry, (self.space(), scope), function, action);
         origin.put_entry(scope, function, action, bytes.into()).await?;
-        entries.insert(scope, function, action, &entry);
+        entries.insert((self.space(), scope.to_owned(), function, *action), &entry);
         Ok(())
     }
 

@@ -11,7 +11,7 @@ use futures_util::StreamExt as _;
 use parking_lot::Mutex;
 use steading_base::off_thread;
 use steading_model::limits::BATCH_BYTES_MAX;
-use steading_model::{Digest, DigestFunction};
+use steading_model::{Digest, DigestFunction, Space};
 use steading_proto::bytestream::byte_stream_client::ByteStreamClient;
 use steading_proto::bytestream::{ReadRequest, WriteRequest};
 use steading_proto::reapi;
@@ -55,17 +55,16 @@ const FETCH_ROUNDS_MAX: usize = 16;
 pub(crate) type Way =
     BoxCloneSyncService<http::Request<Body>, http::Response<Body>, tonic::transport::Error>;
 
-/// The blobs of a server. Clones share it.
+/// The blobs of a server in one of its instances. Clones share it.
 #[derive(Clone, Debug)]
-pub struct RemoteBlobs(Arc<Inner>);
+pub struct RemoteBlobs(Arc<Inner>, String);
 
 #[derive(Debug)]
 struct Inner {
     cas: ContentAddressableStorageClient<Way>,
     streams: ByteStreamClient<Way>,
-    instance: String,
     /// Blobs that somebody is fetching; the sender is dropped when they are done.
-    flights: Mutex<HashMap<Digest, watch::Receiver<()>>>,
+    flights: Mutex<HashMap<(Space, Digest), watch::Receiver<()>>>,
 }
 
 impl RemoteBlobs {
@@ -89,7 +88,12 @@ impl RemoteBlobs {
         let streams = ByteStreamClient::new(way)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        Self(Arc::new(Inner { cas, streams, instance, flights: Mutex::default() }))
+        Self(Arc::new(Inner { cas, streams, flights: Mutex::default() }), instance)
+    }
+
+    /// Those of a space of the same farm. One from before projects gives the same for all.
+    pub fn of(&self, space: Space) -> Self {
+        Self(Arc::clone(&self.0), space.to_string())
     }
 
     /// Those of the digests that the server lacks.
@@ -101,7 +105,7 @@ impl RemoteBlobs {
         let mut missing = Vec::new();
         for part in digests.chunks(FIND_DIGESTS_MAX) {
             let request = reapi::FindMissingBlobsRequest {
-                instance_name: self.0.instance.clone(),
+                instance_name: self.1.clone(),
                 blob_digests: part.iter().map(reapi_digest).collect(),
                 digest_function: reapi_digest_function(FUNCTION),
             };
@@ -204,7 +208,7 @@ impl RemoteBlobs {
             if wanted.is_empty() {
                 return Ok(());
             }
-            let (flight, others) = self.take_off(&wanted);
+            let (flight, others) = self.take_off(store.space(), &wanted);
             let fetched = self.fetch_mine(store, &flight.digests).await;
             // Landed before waiting for others, who may wait for these.
             drop(flight);
@@ -218,20 +222,20 @@ impl RemoteBlobs {
     }
 
     /// Takes those of the blobs that nobody is fetching; of the others, their end.
-    fn take_off(&self, wanted: &[Digest]) -> (Flight, Vec<watch::Receiver<()>>) {
+    fn take_off(&self, space: Space, wanted: &[Digest]) -> (Flight, Vec<watch::Receiver<()>>) {
         let (sender, receiver) = watch::channel(());
         let mut flights = self.0.flights.lock();
         let (mut mine, mut others) = (Vec::new(), Vec::new());
         for digest in wanted {
-            match flights.get(digest) {
+            match flights.get(&(space, *digest)) {
                 Some(other) => others.push(other.clone()),
                 None => {
-                    flights.insert(*digest, receiver.clone());
+                    flights.insert((space, *digest), receiver.clone());
                     mine.push(*digest);
                 }
             }
         }
-        (Flight { inner: Arc::clone(&self.0), digests: mine, _sender: sender }, others)
+        (Flight { inner: Arc::clone(&self.0), space, digests: mine, _sender: sender }, others)
     }
 
     async fn fetch_mine(&self, store: &Store, digests: &[Digest]) -> Result<(), BlobsError> {
@@ -290,7 +294,7 @@ impl RemoteBlobs {
         digests: &[Digest],
     ) -> Result<Vec<(Digest, Option<Bytes>)>, BlobsError> {
         let request = reapi::BatchReadBlobsRequest {
-            instance_name: self.0.instance.clone(),
+            instance_name: self.1.clone(),
             digests: digests.iter().map(reapi_digest).collect(),
             acceptable_compressors: Vec::new(),
             digest_function: reapi_digest_function(FUNCTION),
@@ -335,7 +339,7 @@ impl RemoteBlobs {
                     Some(reapi::batch_update_blobs_request::Request { digest, data, compressor: 0 })
                 });
                 reapi::BatchUpdateBlobsRequest {
-                    instance_name: self.0.instance.clone(),
+                    instance_name: self.1.clone(),
                     requests: requests.collect(),
                     digest_function: reapi_digest_function(FUNCTION),
                 }
@@ -393,14 +397,15 @@ impl RemoteBlobs {
     }
 
     fn resource(&self, kind: &str, digest: &Digest) -> String {
-        let slash = if self.0.instance.is_empty() { "" } else { "/" };
-        format!("{}{slash}{kind}/{}/{digest}", self.0.instance, FUNCTION.as_str())
+        let slash = if self.1.is_empty() { "" } else { "/" };
+        format!("{}{slash}{kind}/{}/{digest}", self.1, FUNCTION.as_str())
     }
 }
 
 /// Blobs that this caller is fetching. However it ends, those who wait for it go on.
 struct Flight {
     inner: Arc<Inner>,
+    space: Space,
     digests: Vec<Digest>,
     _sender: watch::Sender<()>,
 }
@@ -409,7 +414,7 @@ impl Drop for Flight {
     fn drop(&mut self) {
         let mut flights = self.inner.flights.lock();
         for digest in &self.digests {
-            flights.remove(digest);
+            flights.remove(&(self.space, *digest));
         }
     }
 }

@@ -31,7 +31,7 @@ pub(super) enum Decided {
     Published,
     /// Somebody else did, and it failed; the blob with the details.
     Failed(Digest),
-    /// Nobody decides just now: execute it, and owe nobody an answer.
+    /// Nobody decides just now: execute it, keep nothing, and owe nobody an answer.
     Unclaimed,
     Cancelled,
 }
@@ -39,9 +39,17 @@ pub(super) enum Decided {
 impl Claims {
     /// Waits for the decision, which may take as long as an execution. Cancelling ends
     /// the waiting, and only this one's.
-    pub(super) async fn claim(&self, action: &Digest, cancel: &CancellationToken) -> Decided {
-        let request =
-            ClaimActionRequest { lease: Some(self.lease), action_digest: action.to_string() };
+    pub(super) async fn claim(
+        &self,
+        scope: &str,
+        action: &Digest,
+        cancel: &CancellationToken,
+    ) -> Decided {
+        let request = ClaimActionRequest {
+            lease: Some(self.lease),
+            action_digest: action.to_string(),
+            scope: scope.to_owned(),
+        };
         // A coordinator that is away has forgotten nothing: who executes without it does
         // what another one is doing already.
         let ask = self.agents.call_for(CLAIM_WAIT, &request, async |mut client, request| {
@@ -69,11 +77,12 @@ impl Claims {
     }
 
     /// Tells what came of it. Who cannot be told finds out when the lease ends.
-    pub(super) async fn resolve(&self, action: &Digest, resolution: Resolution) {
+    pub(super) async fn resolve(&self, scope: &str, action: &Digest, resolution: Resolution) {
         let request = ResolveClaimRequest {
             lease: Some(self.lease),
             action_digest: action.to_string(),
             resolution: Some(resolution),
+            scope: scope.to_owned(),
         };
         let tell = self.agents.call_for(AWAY_WAIT, &request, async |mut client, request| {
             client.resolve_claim(request).await

@@ -28,6 +28,7 @@ mod result;
 mod run;
 mod said;
 mod scan;
+mod scopes;
 mod secrets;
 mod servers;
 mod tee;
@@ -44,7 +45,7 @@ use steading_cas::client::{Actions, ActionsError};
 use steading_cas::tree::{PatternError, TreeError};
 use steading_cas::{Blobs, BlobsError};
 use steading_model::Digest;
-use steading_pipeline::job::CacheSpec;
+use steading_pipeline::job::{CacheSpec, Hit};
 
 pub use claim::Claims;
 pub(crate) use execute::NETWORK_ENV;
@@ -54,6 +55,7 @@ pub use isolation::Isolation;
 use platform::{Platform, PlatformError};
 pub(crate) use result::replace_path;
 pub use run::run;
+pub use scopes::Scopes;
 
 use crate::mask::Secrets;
 use crate::process::{Exit, SupervisorError};
@@ -122,8 +124,7 @@ pub struct Request {
     pub history: History,
     /// All of the job's, also what it masked itself: nothing that holds one is kept.
     pub secrets: Secrets,
-    /// Whose results these are: REAPI's instance name.
-    pub scope: String,
+    pub scopes: Scopes,
     pub timeout: Option<Duration>,
 }
 
@@ -132,6 +133,8 @@ pub struct Request {
 pub struct Ran {
     /// The result was found, not made here.
     pub cached: bool,
+    /// Who wrote it then, where that is known.
+    pub hit: Option<Hit>,
     pub exit: Exit,
     /// Why the step failed though its command did not: a missing output, a write outside
     /// of the outputs under `strict`, a secret in an output.

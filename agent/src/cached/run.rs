@@ -39,6 +39,8 @@ use crate::sandbox::Support;
 /// here, whatever the claims say.
 const ROUNDS_MAX: u32 = 3;
 
+const UNCLAIMED: &str = "the result is not kept, because the farm granted no claim on it";
+
 /// What Python compiles beside its modules, and would again.
 const BYTECODE: &str = "__pycache__/";
 
@@ -124,12 +126,12 @@ async fn run_in_scratch(
         }
         let action = step.key.action;
         let decided = match &step.context.claims {
-            Some(claims) => claims.claim(&action, cancel).await,
-            None => Decided::Unclaimed,
+            Some(claims) => claims.claim(step.scope(), &action, cancel).await,
+            None => Decided::Build,
         };
         match decided {
             Decided::Build => return step.build(log, cancel).await,
-            Decided::Unclaimed => return step.execute(None, log, cancel).await.map(|(ran, _)| ran),
+            Decided::Unclaimed => break,
             Decided::Published => (),
             Decided::Failed(detail) => {
                 if let Some(ran) = step.replay_failure(&detail, log).await? {
@@ -141,8 +143,8 @@ async fn run_in_scratch(
             }
         }
     }
-    // Others say that they publish, and nothing is to be found.
-    step.execute(None, log, cancel).await.map(|(ran, _)| ran)
+    // Nobody decides; or others say that they publish, and nothing is to be found.
+    step.execute(Some(UNCLAIMED.to_owned()), log, cancel).await.map(|(ran, _)| ran)
 }
 
 /// One cached step under way.
@@ -206,30 +208,6 @@ impl Step<'_, '_> {
             ran.notes = self.key.env.note().into_iter().collect();
         }
         Ok(ran)
-    }
-
-    /// Executes under a claim, and tells those who wait.
-    async fn build(
-        &mut self,
-        log: &mut dyn OutputSink,
-        cancel: &CancellationToken,
-    ) -> Result<Ran, CachedError> {
-        let (claims, action) = (self.context.claims.clone(), self.key.action);
-        // Who was granted the claim may have missed a result by a moment.
-        let found = self.look_up(log).await?;
-        let (ran, resolution) = match found {
-            Some(ran) => (Ok(ran), claim::published()),
-            None => match self.execute(None, log, cancel).await {
-                Ok((ran, Left::Published)) => (Ok(ran), claim::published()),
-                Ok((ran, Left::Failed(detail))) => (Ok(ran), claim::failed(&detail)),
-                Ok((ran, Left::Nothing)) => (Ok(ran), claim::abandoned()),
-                Err(error) => (Err(error), claim::abandoned()),
-            },
-        };
-        if let Some(claims) = claims {
-            claims.resolve(&action, resolution).await;
-        }
-        ran
     }
 
     /// `alone`: why the result must not be used again, where that is known before.
@@ -475,6 +453,7 @@ impl Step<'_, '_> {
     fn ended(&self, exit: Exit) -> Ran {
         Ran {
             cached: false,
+            hit: None,
             exit,
             failure: None,
             effects: SideEffects::default(),
@@ -491,5 +470,5 @@ impl Step<'_, '_> {
 /// Tells the step from all others that are executed on this machine: other sources have jobs of
 /// the same names, and data folders of their own.
 fn name_of(request: &Request, store: &Store) -> String {
-    format!("{}\n{}\n{}", store.dir().display(), request.scope, request.name)
+    format!("{}\n{}\n{}", store.dir().display(), request.scopes.own, request.name)
 }

@@ -113,7 +113,7 @@ async fn route(
         let _ = caller.set(job.token);
         return match *request.method() {
             Method::PUT => put(&job, number, request).await,
-            Method::GET | Method::HEAD => get(results, &job, number, &request).await,
+            Method::GET | Method::HEAD => get(&job, number, &request).await,
             _ => Err(Refusal::not_found(&path)),
         };
     }
@@ -360,14 +360,13 @@ pub(super) async fn take(
 }
 
 async fn get(
-    results: &Results,
     job: &Job,
     number: u64,
     request: &Request<Incoming>,
 ) -> Result<Response<Body>, Refusal> {
     let found = job.downloads.lock().get(&number).cloned();
     let (digest, pin) = found.ok_or_else(|| Refusal::not_found("this address is too old"))?;
-    let store = local(&results.0.blobs)?.clone();
+    let store = local(&job.blobs)?.clone();
     let open = move || store.open_blob(DigestFunction::Blake3, &digest);
     let file = blocking(open).await.map_err(|panicked| Refusal::unavailable(&panicked))?;
     let file = file.map_err(|error| Refusal::unavailable(&error))?;

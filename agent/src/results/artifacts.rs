@@ -94,7 +94,7 @@ pub(super) async fn to(
         }
         "DeleteArtifact" => {
             let artifact = results.artifact(job, &named()?).await?;
-            let nothing = TreeSummary { files: 0, bytes: 0, ..results.nothing().await? };
+            let nothing = TreeSummary { files: 0, bytes: 0, ..Results::nothing(job).await? };
             results.record(job, &artifact.name, &nothing, true).await?;
             json!({"ok": true, "artifact_id": id_of(&artifact).to_string()})
         }
@@ -139,7 +139,7 @@ impl Results {
         };
         let upload = open_upload(job, number)?;
         // Nothing else names it yet, so that the store would let it go.
-        let blobs = self.0.blobs.keeping();
+        let blobs = job.blobs.keeping();
         let store = local(&blobs)?.clone();
         let failed = |error: &dyn std::fmt::Display| Refusal::unavailable(error);
         let content = upload.join(&store).await.map_err(|error| failed(&error))?;
@@ -188,12 +188,12 @@ impl Results {
     }
 
     /// The tree without a file.
-    async fn nothing(&self) -> Result<TreeSummary, Refusal> {
-        let store = local(&self.0.blobs)?.clone();
+    async fn nothing(job: &Job) -> Result<TreeSummary, Refusal> {
+        let store = local(&job.blobs)?.clone();
         let saved = blocking(move || tree::save(&store, &Folder::default())).await;
         let saved = saved.map_err(|panicked| Refusal::unavailable(&panicked))?;
         let saved = saved.map_err(|error| Refusal::unavailable(&error))?;
-        let uploaded = self.0.blobs.upload_tree(&saved.root).await;
+        let uploaded = job.blobs.upload_tree(&saved.root).await;
         uploaded.map_err(|error| Refusal::unavailable(&error))?;
         Ok(saved)
     }
@@ -203,7 +203,7 @@ impl Results {
         let failed = |error: &dyn std::fmt::Display| Refusal::unavailable(error);
         let artifact = self.artifact(job, name).await?;
         let root: Digest = artifact.root_digest.parse().map_err(|error| failed(&error))?;
-        let blobs = self.0.blobs.keeping();
+        let blobs = job.blobs.keeping();
         let content = self.pack(&blobs, &root).await.map_err(|error| failed(&error))?;
         let pin = blobs.ensure_local(&[content]).await.map_err(|error| failed(&error))?;
         // By its end a client knows an archive.

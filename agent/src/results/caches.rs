@@ -39,7 +39,7 @@ impl Results {
         loop {
             let Some(entry) = self.ask(&ask).await? else { return Ok(None) };
             let Ok(digest) = entry.archive_digest.parse::<Digest>() else { return Ok(None) };
-            match self.0.blobs.ensure_local(&[digest]).await {
+            match job.blobs.ensure_local(&[digest]).await {
                 Ok(pin) => {
                     let path = format!("blobs/{}", job.note_download(digest, pin));
                     return Ok(Some(Found { key: entry.key, path }));
@@ -90,7 +90,7 @@ impl Results {
     pub(super) async fn finish(&self, job: &Job, number: u64) -> Result<(), Refusal> {
         let upload = open_upload(job, number)?;
         // Nothing else names it yet, so that the store would let it go.
-        let blobs = self.0.blobs.keeping();
+        let blobs = job.blobs.keeping();
         let digest = upload.join(local(&blobs)?).await;
         let digest = digest.map_err(|error| Refusal::unavailable(&error))?;
         blobs.upload(&[digest]).await.map_err(|error| Refusal::unavailable(&error))?;

@@ -78,7 +78,6 @@ pub struct Results(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     agents: Agents,
-    blobs: Blobs,
     /// For what is not whole yet.
     scratch: PathBuf,
     jobs: Mutex<Vec<Arc<Job>>>,
@@ -92,6 +91,8 @@ struct Inner {
 #[derive(Debug)]
 struct Job {
     lease: v1::Lease,
+    /// Its project's.
+    blobs: Blobs,
     /// What it may do with caches.
     mode: CacheMode,
     /// Of its token, and of what makes its addresses secret.
@@ -133,10 +134,10 @@ pub(crate) struct Admission {
 
 impl Results {
     /// `scratch`: a folder of the agent's alone, on the disk of its store.
-    pub fn new(agents: Agents, blobs: Blobs, scratch: PathBuf) -> Self {
+    pub fn new(agents: Agents, scratch: PathBuf) -> Self {
         let (jobs, listener) = (Mutex::default(), OnceCell::new());
         let packing = tokio::sync::Mutex::default();
-        Self(Arc::new(Inner { agents, blobs, scratch, jobs, packing, listener }))
+        Self(Arc::new(Inner { agents, scratch, jobs, packing, listener }))
     }
 
     /// Lets the job of the lease ask. `github`: members of its context.
@@ -147,6 +148,7 @@ impl Results {
     pub(crate) async fn admit(
         &self,
         lease: v1::Lease,
+        blobs: Blobs,
         mode: CacheMode,
         github: impl Fn(&str) -> Option<String>,
     ) -> std::io::Result<Admission> {
@@ -165,6 +167,7 @@ impl Results {
         let token = format!("{header}.{}.{}", text(&claims), secret()?);
         let job = Arc::new(Job {
             lease,
+            blobs,
             mode,
             token: blake3::hash(token.as_bytes()),
             secret: secret()?,

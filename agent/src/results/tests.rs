@@ -173,7 +173,10 @@ fn a_range_behind_the_end_is_not_taken_for_the_whole() {
 async fn admitted(dir: &tempfile::TempDir) -> Admission {
     let nobody = Endpoint::from_static("http://127.0.0.1:1").connect_lazy();
     let agents = Agents::new(Cluster::single(nobody));
-    let results = Results::new(agents, Blobs::Local(store(dir)), dir.path().to_owned());
+    let results = Results::new(agents, dir.path().to_owned());
     let github = |name: &str| (name == "run_id").then(|| "7".to_owned());
-    results.admit(v1::Lease::default(), CacheMode::Write, github).await.unwrap()
+    results
+        .admit(v1::Lease::default(), Blobs::Local(store(dir)), CacheMode::Write, github)
+        .await
+        .unwrap()
 }

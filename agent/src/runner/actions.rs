@@ -200,7 +200,7 @@ impl Job<'_> {
         if self.admission.is_none() {
             let github = |name: &str| self.state.github_member(name);
             let mode = self.state.spec.cache_mode.unwrap_or(CacheMode::Write);
-            let admission = host.results.admit(host.lease, mode, github).await;
+            let admission = host.results.admit(host.lease, host.blobs.clone(), mode, github).await;
             let admission = admission
                 .map_err(|error| format!("the service for actions cannot listen: {error}"))?;
             self.state.secrets.add_new(&admission.token).map_err(|error| error.to_string())?;

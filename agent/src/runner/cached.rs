@@ -16,7 +16,9 @@ use super::output::StepOutput;
 use super::state::JobState;
 use super::step::{Executed, Given, Script, StepEnd, end_of};
 use crate::cached::platform::Platform;
-use crate::cached::{CachedError, Claims, Context, Isolation, Ran, Request, SideEffects, run};
+use crate::cached::{
+    CachedError, Claims, Context, Isolation, Ran, Request, Scopes, SideEffects, run,
+};
 
 /// What cached steps need of the agent.
 #[derive(Clone, Debug)]
@@ -32,7 +34,7 @@ pub struct CacheHost<'a> {
     /// The agent's name.
     pub agent: &'a str,
     /// Whose results are read and written.
-    pub scope: String,
+    pub scopes: Scopes,
     /// It was said already that steps are not isolated here.
     pub isolation_told: bool,
 }
@@ -80,7 +82,7 @@ pub(super) async fn run_cached(
         workspace: state.workspace.clone(),
         history: state.history.clone(),
         secrets: state.secrets.clone(),
-        scope: host.cache.scope.clone(),
+        scopes: host.cache.scopes.clone(),
         timeout: given.timeout,
     };
     let context = Context {
@@ -176,7 +178,7 @@ fn ended(ran: Ran, given: &Given<'_>) -> (StepEnd, SideEffects) {
         let exit = end.exit;
         end = StepEnd { exit, ..StepEnd::failure(failure) };
     }
-    end.cached = ran.cached;
+    (end.cached, end.hit) = (ran.cached, ran.hit);
     end.action = ran.action.to_string();
     end.undeclared = ran.undeclared;
     (end, ran.effects)

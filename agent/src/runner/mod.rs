@@ -280,6 +280,7 @@ impl Job<'_> {
             started_ms,
             finished_ms,
             action: end.action,
+            hit: end.hit,
         };
         all.insert(at, result);
     }

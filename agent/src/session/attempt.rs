@@ -11,8 +11,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use steading_base::blocking;
+use steading_cas::Blobs;
 use steading_model::limits::JOB_LOG_STREAM;
-use steading_model::{Conclusion, Digest, FailureClass, Resources};
+use steading_model::{Conclusion, Digest, FailureClass, Resources, Space};
 use steading_pipeline::job::{ACTIONS_LABEL, ContainerSpec, JobSpec};
 use steading_pipeline::{StoredSpec, StoredSpecError};
 use steading_proto::v1;
@@ -27,7 +28,7 @@ use super::kept::keep;
 use super::leftovers::TRACKING_VARIABLE;
 use super::report::{give_back, report};
 use super::slots::Place;
-use crate::cached::Claims;
+use crate::cached::{Claims, Scopes};
 use crate::containers::{COMPOSE, JobContainers};
 use crate::logs::{JobLogs, ship};
 use crate::observed::{Running, steps_ended};
@@ -45,7 +46,10 @@ const LEFT_LOG_WAIT_MS: u64 = 1_500;
 
 /// What is known of a job.
 pub(super) struct Job {
-    project: String,
+    space: Space,
+    /// Its project's, and no other's.
+    blobs: Blobs,
+    scopes: Scopes,
     pub(super) spec: JobSpec,
     pub(super) secrets: BTreeMap<String, String>,
     /// Its container stands for a machine that it asked for.
@@ -120,8 +124,9 @@ async fn work(agent: &Arc<Agent>, held: &Arc<Held>, offer: v1::Offer) {
     let stop_shipping = CancellationToken::new();
     shipping.spawn(ship(agent.agents.clone(), held.lease, logs.clone(), stop_shipping.clone()));
 
+    let blobs = agent.blobs.of(Space::from_number(offer.project_number));
     let running = Running::begin();
-    let mut end = execute(agent, held, &mut place, offer, &logs).await;
+    let mut end = execute(agent, held, &mut place, (offer, &blobs), &logs).await;
     drop(running);
     steps_ended(&end.counts);
     // Said after its last step, it comes too late.
@@ -162,7 +167,7 @@ async fn work(agent: &Arc<Agent>, held: &Arc<Held>, offer: v1::Offer) {
                 let wait = Duration::from_millis(LOG_WAIT_MS);
                 let _ = tokio::time::timeout(wait, shipping.join_next()).await;
             }
-            report(agent, held, end, &logs).await;
+            report(agent, held, &blobs, end, &logs).await;
         }
     };
     tokio::join!(clear, tell);
@@ -177,14 +182,14 @@ async fn execute(
     agent: &Arc<Agent>,
     held: &Arc<Held>,
     place: &mut Place<'_>,
-    offer: v1::Offer,
+    (offer, blobs): (v1::Offer, &Blobs),
     logs: &JobLogs,
 ) -> JobEnd {
-    let mut job = match load(agent, offer).await {
+    let mut job = match load(blobs, offer).await {
         Ok(job) => job.at_home(&agent.config.images),
         Err((class, message)) => return failed(class, message),
     };
-    let workspace = match workspace(agent, place, &job.spec).await {
+    let workspace = match workspace(agent, place, &job).await {
         Ok(workspace) => workspace,
         Err(end) => return end,
     };
@@ -263,10 +268,11 @@ async fn run_steps(
     }
     environment.extend(own_engine(containers, workspace));
     let path = environment.get("PATH").cloned().unwrap_or_default();
+    let actions = agent.actions.of(job.space);
     let host = Host {
         supervisor,
         containers,
-        blobs: &agent.blobs,
+        blobs: &job.blobs,
         agents: agent.agents.clone(),
         lease: held.lease,
         environment,
@@ -275,13 +281,13 @@ async fn run_steps(
         library: &agent.library,
         results: &agent.results,
         cache: CacheHost {
-            actions: &agent.actions,
+            actions: &actions,
             claims: Some(Claims { agents: agent.agents.clone(), lease: held.lease }),
             platform: &agent.platform,
             program: &agent.config.program,
             scratch: agent.home.slot(index).join("x"),
             agent: &agent.config.name,
-            scope: job.project.clone(),
+            scopes: job.scopes.clone(),
             isolation_told: false,
         },
         is_beside: false,
@@ -359,11 +365,7 @@ impl Agent {
 }
 
 /// The folders of the job, made unless they are there, and placed in what its steps see.
-async fn workspace(
-    agent: &Agent,
-    place: &mut Place<'_>,
-    spec: &JobSpec,
-) -> Result<Workspace, JobEnd> {
+async fn workspace(agent: &Agent, place: &mut Place<'_>, job: &Job) -> Result<Workspace, JobEnd> {
     let (root, user) = (agent.home.slot(place.index), agent.config.user.of_slot(place.index));
     let made = match place.workspace.take() {
         Some(clean) => Ok(Ok(clean)),
@@ -377,7 +379,7 @@ async fn workspace(
         JobEnd { lost: true, ..failed(FailureClass::AgentLost, message) }
     })?;
     (place.workspace, place.unseen) = (Some(workspace.clone()), false);
-    Ok(agent.sight.place(agent, workspace, spec).await)
+    Ok(agent.sight.place(agent, workspace, &job.spec, &job.blobs).await)
 }
 
 /// Kills what the job left, and says so in its log, as GitHub's runner does. False where the
@@ -423,13 +425,14 @@ async fn end_leftovers(agent: &Agent, slot: u32) -> bool {
     ended.is_ok()
 }
 
-async fn load(agent: &Agent, offer: v1::Offer) -> Result<Job, (FailureClass, String)> {
+async fn load(blobs: &Blobs, offer: v1::Offer) -> Result<Job, (FailureClass, String)> {
+    let (space, scopes) = (Space::from_number(offer.project_number), Scopes::of(&offer));
     let bytes: Bytes = if offer.spec.is_empty() {
         let digest: Digest = offer
             .spec_digest
             .parse()
             .map_err(|error| (FailureClass::Config, format!("the job's digest: {error}")))?;
-        blob(agent, &digest).await?
+        blob(blobs, &digest).await?
     } else {
         offer.spec
     };
@@ -438,18 +441,26 @@ async fn load(agent: &Agent, offer: v1::Offer) -> Result<Job, (FailureClass, Str
     };
     let mut stored = StoredSpec::read(&bytes).map_err(unreadable)?;
     for (place, digest) in stored.parts().map_err(unreadable)? {
-        let part = blob(agent, &digest).await?;
+        let part = blob(blobs, &digest).await?;
         stored.fill(&place, &part).map_err(unreadable)?;
     }
     let mut spec = stored.spec().map_err(unreadable)?;
     name_run(&mut spec, offer.run_id, offer.run_attempt);
     let secrets = offer.secrets.into_iter().collect();
-    Ok(Job { project: offer.project, spec, secrets, is_machine: false, before: Before::default() })
+    Ok(Job {
+        space,
+        blobs: blobs.clone(),
+        scopes,
+        spec,
+        secrets,
+        is_machine: false,
+        before: Before::default(),
+    })
 }
 
 /// A blob of which the job's spec is made.
-async fn blob(agent: &Agent, digest: &Digest) -> Result<Bytes, (FailureClass, String)> {
-    let got = agent.blobs.get(digest).await;
+async fn blob(blobs: &Blobs, digest: &Digest) -> Result<Bytes, (FailureClass, String)> {
+    let got = blobs.get(digest).await;
     got.map_err(|error| (FailureClass::Cache, format!("the job's spec: {error}")))?
         .ok_or_else(|| (FailureClass::Cache, format!("the job's spec {digest} is gone")))
 }

@@ -75,6 +75,7 @@ struct Identity {
 struct Agent {
     config: Config,
     home: Home,
+    /// Of no project: a job has those of its own.
     blobs: Blobs,
     actions: Actions,
     platform: Arc<Platform>,
@@ -139,7 +140,7 @@ pub async fn run_until(
         has_bash: has_bash(),
         platform: Arc::new(Platform::new(memo_dir(&config.data_dir), inherited(&config))),
         actions: open_actions(&config, &cluster)?,
-        results: Results::new(agents.clone(), blobs.clone(), config.data_dir.clone()),
+        results: Results::new(agents.clone(), config.data_dir.clone()),
         agents,
         held: AllHeld::default(),
         limits,

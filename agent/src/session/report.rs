@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use steading_cas::BlobsError;
-use steading_model::{Conclusion, FailureClass};
+use steading_cas::{Blobs, BlobsError};
+use steading_model::{Conclusion, Digest, FailureClass};
 use steading_pipeline::job::JobResult;
 use steading_proto::v1;
 use tonic::{Code, Status};
@@ -54,24 +54,28 @@ pub(super) async fn give_back(agent: &Agent, held: &Held, class: FailureClass) {
 
 /// Reports the end, over and over until it is accepted or refused. Where the lease is
 /// refused first, the coordinator shall still hear that there was a result.
-pub(super) async fn report(agent: &Agent, held: &Held, end: JobEnd, logs: &JobLogs) {
+pub(super) async fn report(agent: &Agent, held: &Held, blobs: &Blobs, end: JobEnd, logs: &JobLogs) {
     let given_up = async {
         held.signals.cancel.cancelled().await;
         tokio::time::sleep(Duration::from_millis(CANCELLED_MS_MAX)).await;
     };
     let work = async {
         let stored = tokio::select! {
-            stored = store_result(agent, end.result, logs) => stored,
+            stored = store_result(blobs, end.result, logs) => stored,
             () = given_up => {
                 tracing::warn!(job = held.lease.job_id, "a cancelled job ends without its result");
-                Some(String::new())
+                Stored::GivenUp
             }
         };
-        let Some(result_digest) = stored else { return Ok(None) };
-        // Nobody could know what it came to.
-        let (conclusion, class) = match result_digest.is_empty() {
-            true => (Conclusion::Cancelled, Some(FailureClass::Cancelled)),
-            false => (end.conclusion, end.class),
+        let (result_digest, conclusion, class) = match stored {
+            Stored::As(digest) => (digest.to_string(), end.conclusion, end.class),
+            // For the record.
+            Stored::TooLate => (String::new(), end.conclusion, end.class),
+            // Nobody could know what it came to.
+            Stored::GivenUp => {
+                (String::new(), Conclusion::Cancelled, Some(FailureClass::Cancelled))
+            }
+            Stored::NotHere => return Ok(None),
         };
         let request = v1::CompleteAttemptRequest {
             lease: Some(held.lease),
@@ -117,10 +121,20 @@ pub(super) async fn report(agent: &Agent, held: &Held, end: JobEnd, logs: &JobLo
     agent.held.remove(&held.lease);
 }
 
+/// What became of a job's result.
+enum Stored {
+    As(Digest),
+    /// The coordinator says that the agent has no lease in the project any more.
+    TooLate,
+    GivenUp,
+    /// This machine itself cannot, its disk is full, say; another one has to do the job.
+    NotHere,
+}
+
 /// Puts logs and result into the CAS, over and over until that works: what the
 /// coordinator does not have of a log yet, it has only so. A log that cannot be read is
-/// left out. None: this machine itself cannot, its disk is full, say; another one has to do the job.
-async fn store_result(agent: &Agent, mut result: JobResult, logs: &JobLogs) -> Option<String> {
+/// left out.
+async fn store_result(blobs: &Blobs, mut result: JobResult, logs: &JobLogs) -> Stored {
     let mut backoff = Backoff::default();
     let until = Instant::now() + Duration::from_secs(STORE_S_MAX);
     let full_until = Instant::now() + Duration::from_secs(LOG_S_MAX);
@@ -130,7 +144,7 @@ async fn store_result(agent: &Agent, mut result: JobResult, logs: &JobLogs) -> O
     };
     for stream in logs.lengths().into_keys() {
         let path = logs.path(stream);
-        let put = patiently(Duration::MAX, may_pass, || agent.blobs.put_file(&path));
+        let put = patiently(Duration::MAX, may_pass, || blobs.put_file(&path));
         match put.await {
             Ok(digest) => {
                 result.logs.insert(stream, digest.to_string());
@@ -141,11 +155,14 @@ async fn store_result(agent: &Agent, mut result: JobResult, logs: &JobLogs) -> O
     let json = serde_json::to_vec(&result).expect("texts and numbers always have a JSON form");
     let json = Bytes::from(json);
     loop {
-        match agent.blobs.put(json.clone()).await {
-            Ok(digest) => return Some(digest.to_string()),
+        match blobs.put(json.clone()).await {
+            Ok(digest) => return Stored::As(digest),
+            Err(BlobsError::Remote(status)) if status.code() == Code::NotFound => {
+                return Stored::TooLate;
+            }
             Err(error) if !error.is_transient() && Instant::now() >= until => {
                 tracing::error!(%error, "result cannot be stored, the job is given back");
-                return None;
+                return Stored::NotHere;
             }
             Err(error) => {
                 tracing::warn!(%error, "result cannot be stored, trying again");

@@ -1,6 +1,7 @@
 //! What a job is shown of the machine, as far as the kernel allows it.
 
 use steading_base::blocking;
+use steading_cas::Blobs;
 use steading_pipeline::job::{JobSpec, StepKind};
 use tokio::sync::OnceCell;
 
@@ -58,6 +59,7 @@ impl Sight {
         agent: &Agent,
         workspace: Workspace,
         spec: &JobSpec,
+        blobs: &Blobs,
     ) -> Workspace {
         let workspace = match agent.config.user {
             RunAs::SelfInNewHome { .. } => workspace.with_home(),
@@ -75,7 +77,7 @@ impl Sight {
         }
         let (has_home, is_other) = (workspace.has_home(), workspace.user().is_some());
         let wants = cached || has_home;
-        let needs = wants && !(cached && is_other) && needs_the_machine(agent, spec).await;
+        let needs = wants && !(cached && is_other) && needs_the_machine(blobs, spec).await;
         if wants && !needs {
             let placed = workspace.clone().placed(true);
             if can(&self.constant, agent, &placed, CONSTANT).await {
@@ -115,12 +117,12 @@ async fn can(known: &OnceCell<bool>, agent: &Agent, placed: &Workspace, what: &s
     *known.get_or_init(look).await
 }
 
-async fn needs_the_machine(agent: &Agent, spec: &JobSpec) -> bool {
+async fn needs_the_machine(blobs: &Blobs, spec: &JobSpec) -> bool {
     let scripts = spec.steps.iter().map(|step| match &step.kind {
         StepKind::Run { script, .. } => script.value.clone(),
         StepKind::Uses { action, .. } => action.clone(),
         StepKind::Wait { .. } | StepKind::Cancel { .. } => String::new(),
     });
-    let words = words(&agent.blobs, &spec.source, scripts.collect()).await;
+    let words = words(blobs, &spec.source, scripts.collect()).await;
     NEED_THE_MACHINE.iter().any(|program| words.contains(*program))
 }

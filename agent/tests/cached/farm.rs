@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use steading_agent::Workspace;
 use steading_agent::cached::platform::Platform;
-use steading_agent::cached::{CachedError, Claims, Context, History, Ran, Request, run};
+use steading_agent::cached::{CachedError, Claims, Context, History, Ran, Request, Scopes, run};
 use steading_agent::process::{OutputSink, Stream};
 use steading_agent::runner::Secrets;
 use steading_agent::supervisor::Supervisor;
@@ -233,7 +233,7 @@ impl Farm {
             workspace: job,
             history,
             secrets: Secrets::of(&step.secrets),
-            scope: "test".to_owned(),
+            scopes: Scopes::only("test"),
             timeout: self.timeout,
         };
         let mut log = Log {

@@ -10,8 +10,7 @@ use std::time::Duration;
 
 use steading_agent::preemption::Preemption;
 use steading_agent::{BlobsSetting, Cluster, Config, RunAs, dial};
-use steading_cas::server::{Services, Writers, services};
-use steading_cas::{ActionCache, Front, Store, StoreOptions};
+use steading_cas::{Store, StoreOptions};
 use steading_model::{DigestFunction, Resources};
 use steading_pipeline::job::{JobResult, StepKind, StepSpec};
 use steading_proto::v1;
@@ -30,6 +29,7 @@ use tonic::{Request, Response, Status, Streaming};
 /// Longest that a test waits for something that must happen.
 const PATIENCE: Duration = Duration::from_secs(30);
 
+mod blobs;
 mod departures;
 mod disks;
 mod failover;
@@ -251,7 +251,7 @@ impl Farm {
         let known = Arc::new(Mutex::new(Known::default()));
         let coordinator = Coordinator { events: sender, known: known.clone() };
         let listener = UnixListener::bind(dir.path().join("socket")).unwrap();
-        let cache = cache_services(&store);
+        let cache = blobs::cache_services(&store);
         let mut config = config(dir.path(), &store);
         change(&mut config);
         let mut server = JoinSet::new();
@@ -478,18 +478,4 @@ fn config(dir: &Path, store: &Store) -> Config {
         health: Default::default(),
         program: vec![env!("CARGO_BIN_EXE_steading-agent").to_owned()],
     }
-}
-
-/// The coordinator's, for agents with a store of their own.
-fn cache_services(store: &Store) -> Services {
-    #[derive(Debug)]
-    struct Nobody;
-    #[tonic::async_trait]
-    impl Writers for Nobody {
-        async fn may_write(&self, _: &tonic::Extensions, _: &str) -> Result<(), Status> {
-            Err(Status::permission_denied("no story writes results"))
-        }
-    }
-    let front = Front::new(store.clone(), ActionCache::open(store).unwrap(), None);
-    services(front, Arc::new(Nobody))
 }

@@ -41,6 +41,8 @@ impl Proposal {
             | Self::ChangeProject { .. }
             | Self::RemoveProject { .. }
             | Self::SetGrant { .. }
+            | Self::Quarantine { .. }
+            | Self::LiftQuarantine { .. }
             | Self::SetValue { .. } => LEVEL_THIRD,
             Self::AdmitRun { run: NewRun { tenancy: None, .. }, .. }
             | Self::AppendJobs { .. }

@@ -42,6 +42,7 @@ pub mod placement;
 pub mod pools;
 mod projects;
 mod proposal;
+mod quarantine;
 mod reads;
 mod refound;
 mod replica;
@@ -78,7 +79,7 @@ pub use rows::{
 pub use state::State;
 pub use table::Write;
 pub use tenancy::{
-    ANY, Grant, GrantKey, Limits, NewValue, Project, ProjectChange, ProjectKey, Rights, Tenancy,
-    Value, ValueKind,
+    ANY, Grant, GrantKey, Limits, NewValue, Project, ProjectChange, ProjectKey, Quarantine, Rights,
+    Tenancy, Value, ValueKind,
 };
 pub use usage::{SlotTime, month_of};

@@ -77,3 +77,6 @@ pub(crate) fn at_most(what: &'static str, given: usize, max: usize) -> Result<()
 pub(crate) fn one_more(what: &'static str, there: usize, max: usize) -> Result<(), Rejection> {
     if there < max { Ok(()) } else { Err(Rejection::Full { what, max: max as u64 }) }
 }
+
+/// Agents whose results are not believed.
+pub(crate) const QUARANTINES_MAX: usize = 1_000;

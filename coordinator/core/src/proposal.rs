@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use steading_model::codec::{record, variants};
 use steading_model::{
     AgentId, Conclusion, Digest, Epoch, FailureClass, Incarnation, JobId, Principal, ProjectName,
-    Provisioning, RequestId, Resources, Role, RunId, Spot, StepCounts, Trust, Work,
+    Provisioning, RequestId, Resources, Role, RunId, Space, Spot, StepCounts, Timestamp, Trust,
+    Work,
 };
 
 use crate::tenancy::{NewValue, ProjectChange, ProjectKey, Rights, Tenancy, ValueKind};
@@ -151,6 +152,10 @@ pub enum Proposal {
         value: Option<NewValue>,
         by: Principal,
     },
+    /// What the agent of this name wrote into the cache since then is no hit.
+    Quarantine { agent: String, since: Timestamp, by: Principal },
+    /// It is again.
+    LiftQuarantine { agent: String },
 }
 
 variants! { Proposal {
@@ -196,6 +201,8 @@ variants! { Proposal {
     72 = RemoveProject { project },
     73 = SetGrant { client, project, rights, by },
     74 = SetValue { project, kind, name, value, by },
+    75 = Quarantine { agent, since, by },
+    76 = LiftQuarantine { agent },
 } }
 
 /// Makes a client's mutation idempotent: (project, principal, id) has one effect.
@@ -236,6 +243,16 @@ pub struct NewRun {
 record! { NewRun { request, name, file, submission, dialect, priority, concurrency, tenancy } }
 
 impl NewRun {
+    /// Where its blobs are.
+    pub fn space(&self) -> Space {
+        self.tenancy.as_ref().map_or(Space::UNDIVIDED, |tenancy| tenancy.project.into())
+    }
+
+    /// The scope of the cache that is its own.
+    pub fn scope(&self) -> ProjectName {
+        self.tenancy.as_ref().map_or_else(|| self.request.project.clone(), Tenancy::scope)
+    }
+
     /// Whose code it executes.
     pub fn trust(&self) -> Trust {
         self.tenancy.as_ref().map_or(Trust::Own, |tenancy| tenancy.trust)

@@ -17,7 +17,7 @@ use crate::rows::{
     RequestKey, Run, StaleResults, Usage, Waiter,
 };
 use crate::table::{Row, Table, Write};
-use crate::tenancy::{Grant, GrantKey, Project, Value, ValueKey};
+use crate::tenancy::{Grant, GrantKey, Project, Quarantine, Value, ValueKey};
 
 /// Makes of the list of tables [`State`], and all that is done to each table alike.
 macro_rules! tables {
@@ -96,6 +96,8 @@ tables! {
     22 projects: ProjectName => Project,
     23 grants: GrantKey => Grant,
     24 values: ValueKey => Value,
+    // By the name of the agent.
+    25 quarantines: String => Quarantine,
 }
 
 /// Encoded writes by proposal, oldest first. No part of what the state *is*.
@@ -300,6 +302,10 @@ impl State {
             Proposal::Probe { .. } => self.check_level(FEATURE_LEVEL + 1),
             Proposal::FoundAnew { cluster_id: _, held } => self.found_anew(turn, held),
             Proposal::Resume => self.resume(turn),
+            Proposal::Quarantine { agent, since, by } => {
+                self.quarantine_agent(turn, &agent, since, by)
+            }
+            Proposal::LiftQuarantine { agent } => self.lift_quarantine(&agent),
             Proposal::OpenProject { name } => self.open_project(turn, name),
             Proposal::ChangeProject { project, change, by } => {
                 self.change_project(turn, &project, change, &by)

@@ -140,6 +140,16 @@ pub struct Value {
 
 record! { Value { definition, by, at } }
 
+/// What an agent wrote into the cache from a time on is not believed, in any project.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Quarantine {
+    pub since: Timestamp,
+    pub by: Principal,
+    pub at: Timestamp,
+}
+
+record! { Quarantine { since, by, at } }
+
 /// Whose a run is, and how far it is believed. Decided once, when it is admitted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tenancy {

@@ -384,6 +384,21 @@ pub struct StepResult {
     /// Of the REAPI `Action`, of cacheable steps.
     #[serde(default)]
     pub action: String,
+    /// Who wrote the result that came from the cache.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hit: Option<Hit>,
+}
+
+/// Where a result of the cache came from, as the coordinators noted it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Hit {
+    /// `ROLE/ID`: `agent/NAME`, mostly.
+    pub writer: String,
+    /// Milliseconds since the Unix epoch.
+    pub written_ms: u64,
+    /// The number of the run that executed the step.
+    #[serde(default)]
+    pub run: Option<u64>,
 }
 
 /// An `::error::`, `::warning::` or `::notice::`.

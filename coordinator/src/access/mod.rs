@@ -3,6 +3,7 @@
 //! Handlers get runs and projects from here alone, with a [`Permit`]. What one may not see is answered
 //! as what is not there, by the same line of code.
 
+pub(crate) mod cache;
 mod lasting;
 
 use std::time::Duration;

@@ -3,28 +3,25 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use steading_core::{Effect, Lease, NewAgent, Outcome, Proposal, Rejection, Resolution};
+use steading_core::{Effect, Lease, NewAgent, Outcome, Proposal, Rejection};
 use steading_model::{
-    AgentId, Digest, DigestFunction, FOREIGN_PREFIX, FailureClass, Incarnation, ProjectName,
-    Provisioning, Resources, RunId, StepCounts,
+    AgentId, Digest, DigestFunction, FOREIGN_PREFIX, FailureClass, Incarnation, Provisioning,
+    Resources, RunId, Space, StepCounts,
 };
 use steading_proto::v1;
 use steading_proto::v1::agents_server::Agents;
-use steading_proto::v1::claim_action_response::{
-    Build, Decision as WireDecision, Failed, Published,
-};
-use steading_proto::v1::resolve_claim_request::Resolution as WireResolution;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{Answers, append_log, convert, fleet, session};
+use crate::access::cache::may_bring_along;
 use crate::auth;
 use crate::blocking::blocking;
 use crate::caches::Caches;
-use crate::claims::{Claims, Decision, Wait};
-use crate::documents::{DocumentError, Documents};
-use crate::leadership::{Leadership, Term};
+use crate::claims::Claims;
+use crate::documents::{DocumentError, Documents, ProjectDocuments};
+use crate::leadership::Leadership;
 use crate::leases::Leases;
 use crate::logs::Logs;
 use crate::offers::Offers;
@@ -127,7 +124,7 @@ impl Agents for AgentsService {
         caller.held(&self.replica.view(), lease)?;
         tracing::Span::current().record("work", tracing::field::display(lease.work));
         let outcome = outcome(request)?;
-        let covered = self.durable_logs(&outcome).await?;
+        let covered = self.durable_logs(&caller, lease, &outcome).await?;
         let run = self.replica.view().leased_job(lease).map(|job| job.run);
         let synced = self.finish_logs(lease, covered);
         let proposal = Proposal::CompleteAttempt { lease, outcome: outcome.clone() };
@@ -208,55 +205,14 @@ impl Agents for AgentsService {
         &self,
         request: Request<v1::ClaimActionRequest>,
     ) -> Result<Response<v1::ClaimActionResponse>, Status> {
-        let term = self.leadership.term()?;
-        let caller = auth::caller(&request)?;
-        let request = request.into_inner();
-        let lease = convert::lease(request.lease)?;
-        caller.holds(&self.replica.view(), lease)?;
-        let action = convert::digest("action_digest", &request.action_digest)?;
-        let scope = self.scope(lease)?;
-        let decision = self.claim(term, (lease, scope, action)).await?;
-        let decision = match decision {
-            Decision::Build => WireDecision::Build(Build {}),
-            Decision::Published => WireDecision::Published(Published {}),
-            Decision::Failed(detail) => {
-                WireDecision::Failed(Failed { detail_digest: detail.to_string() })
-            }
-            Decision::LeaseEnded => return Err(lease_stale()),
-            Decision::AskAgain => {
-                return Err(Status::unavailable("the decision was missed: ask again"));
-            }
-        };
-        Ok(Response::new(v1::ClaimActionResponse { decision: Some(decision) }))
+        self.claimed(request).await
     }
 
     async fn resolve_claim(
         &self,
         request: Request<v1::ResolveClaimRequest>,
     ) -> Result<Response<v1::ResolveClaimResponse>, Status> {
-        self.leadership.term()?;
-        let caller = auth::caller(&request)?;
-        let request = request.into_inner();
-        let lease = convert::lease(request.lease)?;
-        caller.holds(&self.replica.view(), lease)?;
-        let action = convert::digest("action_digest", &request.action_digest)?;
-        let resolution = match request.resolution {
-            Some(WireResolution::Published(_)) => Resolution::Published,
-            Some(WireResolution::Failed(failed)) => Resolution::Failed {
-                detail: convert::digest("detail_digest", &failed.detail_digest)?,
-            },
-            Some(WireResolution::Abandoned(_)) => Resolution::Abandoned,
-            None => return Err(Status::invalid_argument("`resolution` is missing")),
-        };
-        let scope = self.scope(lease)?;
-        let proposal = Proposal::ResolveClaim { scope, action, lease, resolution };
-        match self.replica.propose(proposal).await {
-            // Resolved before, by the first try of this report.
-            Ok(_) | Err(ProposeError::Rejected(Rejection::ClaimNotHeld)) => {
-                Ok(Response::new(v1::ResolveClaimResponse {}))
-            }
-            Err(error) => Err(error.into()),
-        }
+        self.resolved(request).await
     }
 
     async fn record_artifact(
@@ -348,13 +304,33 @@ impl AgentsService {
 
     /// The result must be here before it is named in the log, and what it names of the
     /// logs need not be kept twice.
-    async fn durable_logs(&self, outcome: &Outcome) -> Result<BTreeMap<u32, u64>, Status> {
+    async fn durable_logs(
+        &self,
+        caller: &auth::Caller,
+        lease: Lease,
+        outcome: &Outcome,
+    ) -> Result<BTreeMap<u32, u64>, Status> {
         let Some(digest) = outcome.result else {
             return Ok(BTreeMap::new());
         };
-        let documents = Arc::clone(&self.documents);
+        let documents = self.documents_of(lease)?;
+        // An agent of an earlier version on this machine cannot be told from such a client.
+        let brings_along = may_bring_along(&self.replica.view(), caller);
         let covered = blocking(move || {
-            let result = documents.result(&digest)?;
+            let bring_along = |blobs: Vec<Digest>| {
+                let copy =
+                    documents.front().copy_from(Space::UNDIVIDED, DigestFunction::Blake3, blobs);
+                if brings_along { tokio::runtime::Handle::current().block_on(copy) } else { Ok(()) }
+            };
+            let result = match documents.result(&digest) {
+                Err(DocumentError::Missing { .. }) => {
+                    bring_along(vec![digest])?;
+                    let result = documents.result(&digest)?;
+                    bring_along(result.logs.values().copied().collect())?;
+                    result
+                }
+                result => result?,
+            };
             let mut named: Vec<Digest> = result.logs.values().copied().collect();
             named.push(digest);
             let nowhere = documents.front().publish_blocking(DigestFunction::Blake3, &named)?;
@@ -389,52 +365,11 @@ impl AgentsService {
         }
     }
 
-    /// The cache scope of a lease: its run's project.
-    fn scope(&self, lease: Lease) -> Result<ProjectName, Status> {
+    /// The documents and blobs of the lease's project, also where the lease has ended.
+    pub(super) fn documents_of(&self, lease: Lease) -> Result<ProjectDocuments, Status> {
         let state = self.replica.view();
-        let run = state.leased_job(lease).and_then(|job| state.run(job.run));
-        run.map(|run| run.definition.request.project.clone()).ok_or_else(lease_stale)
-    }
-
-    async fn claim(&self, term: Term, wait: Wait) -> Result<Decision, Status> {
-        // Declared first, so that it is dropped last.
-        let _forget = ForgetOnDrop { claims: &self.claims, wait: &wait };
-        // Before the proposal: the decision may be made before its answer is read.
-        let decided = self.claims.wait(wait.clone());
-        let (lease, scope, action) = wait.clone();
-        let proposed = self.replica.propose(Proposal::ClaimAction { scope, action, lease }).await;
-        let granted = |effect: &Effect| matches!(effect, Effect::ClaimGranted { lease: holder, .. } if *holder == lease);
-        if proposed?.iter().any(granted) {
-            return Ok(Decision::Build);
-        }
-        tokio::select! {
-            decision = decided => Ok(decision.unwrap_or(Decision::AskAgain)),
-            // The decision is made elsewhere from now on.
-            refusal = term.over() => Err(refusal),
-            () = self.stop.cancelled() => Err(Status::unavailable("the coordinator stops")),
-        }
-    }
-
-    pub(super) async fn present(&self, field: &'static str, digest: Digest) -> Result<(), Status> {
-        let nowhere = self.documents.front().publish(DigestFunction::Blake3, vec![digest]);
-        match nowhere.await?.is_empty() {
-            true => Ok(()),
-            false => Err(Status::not_found(format!(
-                "`{field}` names `{digest}`, which is not in the store: put it and ask again"
-            ))),
-        }
-    }
-}
-
-/// Forgets a wait whose caller went away. The receiver must be dropped before.
-struct ForgetOnDrop<'a> {
-    claims: &'a Claims,
-    wait: &'a Wait,
-}
-
-impl Drop for ForgetOnDrop<'_> {
-    fn drop(&mut self) {
-        self.claims.forget(self.wait);
+        let run = state.job(lease.work.job).and_then(|job| state.run(job.run));
+        Ok(self.documents.of(run.ok_or_else(lease_stale)?.definition.space()))
     }
 }
 

@@ -1,11 +1,13 @@
 //! What agents say and ask of artifacts.
 
 use steading_core::Proposal;
+use steading_model::{DigestFunction, Space};
 use steading_proto::v1;
 use tonic::{Request, Response, Status};
 
 use super::agents::{AgentsService, lease_stale};
 use super::convert;
+use crate::access::cache::may_bring_along;
 use crate::auth;
 
 impl AgentsService {
@@ -25,7 +27,18 @@ impl AgentsService {
             return Err(Status::invalid_argument(format!("no artifact can be called `{name}`")));
         }
         let root = convert::digest("root_digest", &root_digest)?;
-        self.present("root_digest", root).await?;
+        let (documents, function) = (self.documents_of(lease)?, DigestFunction::Blake3);
+        let lacked = || documents.front().publish(function, vec![root]);
+        // As with results, for an agent of an earlier version on this machine.
+        if may_bring_along(&self.replica.view(), &caller) && !lacked().await?.is_empty() {
+            let copied = documents.front().copy_tree_from(Space::UNDIVIDED, function, root).await;
+            copied.map_err(|error| Status::unavailable(error.to_string()))?;
+        }
+        if !lacked().await?.is_empty() {
+            return Err(Status::not_found(format!(
+                "`root_digest` names `{root}`, which is not in the store: put it and ask again"
+            )));
+        }
         let state = self.replica.view();
         let run = state.leased_job(lease).map(|job| job.run);
         let mut there = run.into_iter().flat_map(|run| state.artifacts_of(run));

@@ -44,6 +44,7 @@ pub(super) fn run(run: &Run, facts: &Facts) -> v1::Run {
         jobs: Vec::new(),
         principal: request.principal.to_string(),
         trust: run.definition.tenancy.as_ref().map_or(0, |it| v1::Trust::from(it.trust).into()),
+        project_number: run.definition.space().number(),
     }
 }
 

@@ -3,6 +3,7 @@
 pub(crate) mod agents;
 mod append_log;
 mod artifacts;
+mod claims;
 pub(crate) mod cluster;
 mod convert;
 pub(crate) mod explain;

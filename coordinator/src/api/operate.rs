@@ -9,6 +9,7 @@ use steading_proto::v1::agent_info::State as Standing;
 use steading_proto::v1::fleet_server::Fleet;
 use tonic::{Request, Response, Status};
 
+use crate::access;
 use crate::auth;
 use crate::pools::Told;
 use crate::replica::{ProposeError, Replica};
@@ -120,6 +121,45 @@ impl Fleet for FleetService {
         let proposal = Proposal::RemoveAgent { name: name.clone() };
         self.propose(&name, proposal).await?;
         Ok(Response::new(v1::RemoveAgentResponse {}))
+    }
+
+    async fn set_quarantine(
+        &self,
+        request: Request<v1::SetQuarantineRequest>,
+    ) -> Result<Response<v1::SetQuarantineResponse>, Status> {
+        let by = auth::principal(&request)?;
+        let v1::SetQuarantineRequest { agent, since_ms } = request.into_inner();
+        self.replica.read_barrier().await?;
+        let state = access::settled(&self.replica).await;
+        if !access::has_projects(&state) {
+            return Err(access::upgrade_first());
+        }
+        tracing::info!(%by, agent, since_ms, "cache.quarantine");
+        let proposal = match since_ms.map(Timestamp::from_ms) {
+            Some(_) if agent.is_empty() => {
+                return Err(Status::invalid_argument("`agent` is empty"));
+            }
+            Some(since) => Proposal::Quarantine { agent, since, by },
+            None if state.quarantine(&agent).is_some() => Proposal::LiftQuarantine { agent },
+            None => return Err(Status::not_found(format!("no agent `{agent}` is in quarantine"))),
+        };
+        self.replica.propose(proposal).await?;
+        Ok(Response::new(v1::SetQuarantineResponse {}))
+    }
+
+    async fn list_quarantines(
+        &self,
+        _: Request<v1::ListQuarantinesRequest>,
+    ) -> Result<Response<v1::ListQuarantinesResponse>, Status> {
+        self.replica.read_barrier().await?;
+        let state = self.replica.view();
+        let quarantines = state.quarantines().map(|(agent, row)| v1::Quarantine {
+            agent: agent.to_owned(),
+            since_ms: row.since.as_ms(),
+            by: row.by.to_string(),
+            at_ms: row.at.as_ms(),
+        });
+        Ok(Response::new(v1::ListQuarantinesResponse { quarantines: quarantines.collect() }))
     }
 }
 

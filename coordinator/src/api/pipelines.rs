@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use futures_util::{StreamExt as _, stream};
 use steading_core::{Proposal, Request as Identified, Run, State};
-use steading_model::{Digest, DigestFunction, Right, RunId};
+use steading_model::{Digest, DigestFunction, Right, RunId, Space};
 use steading_proto::v1;
 use steading_proto::v1::pipelines_server::Pipelines;
 use tokio_util::sync::CancellationToken;
@@ -220,7 +220,7 @@ impl Pipelines for PipelinesService {
         let body = steading_cas::hash::digest_of(DigestFunction::Blake3, body.as_bytes());
         let project = row.definition.request.project.clone();
         let request = Identified { project, principal: permit.principal()?, id, body };
-        let parsed = self.parsed(row.definition.submission).await?;
+        let parsed = self.parsed(submission(row)).await?;
         let keys = state.jobs_of(run).map(|job| job.definition.key.as_str());
         let needs = steading_pipeline::dependencies(&parsed.pipeline, keys);
         let needs: Vec<(&str, Vec<&str>)> = needs
@@ -244,10 +244,11 @@ impl Pipelines for PipelinesService {
         // Where the agents send it.
         let term = self.leadership.term()?;
         let run = RunId::from_counter(request.run_id);
-        let (_, permit) = access::run(&*self.current().await?, &caller, run, Right::Read)?;
+        let state = self.current().await?;
+        let (row, permit) = access::run(&state, &caller, run, Right::Read)?;
         let reader = read_log::LogReader::new(
             self.replica.clone(),
-            Arc::clone(&self.documents),
+            self.documents.of(row.definition.space()),
             Arc::clone(&self.logs),
             self.watch.subscribe(run),
             request,
@@ -269,8 +270,8 @@ impl Pipelines for PipelinesService {
 }
 
 impl PipelinesService {
-    async fn parsed(&self, submission: Digest) -> Result<Arc<Parsed>, Status> {
-        let documents = Arc::clone(&self.documents);
+    async fn parsed(&self, (space, submission): (Space, Digest)) -> Result<Arc<Parsed>, Status> {
+        let documents = self.documents.of(space);
         Ok(blocking(move || documents.submission(&submission)).await??)
     }
 
@@ -308,11 +309,11 @@ impl PipelinesService {
 
     /// What the submission says of the run. One that is lost leaves gaps, and the run
     /// can be looked at all the same.
-    async fn facts(&self, run: RunId, digest: Digest) -> Arc<Facts> {
-        if let Some(facts) = self.documents.facts_known(&digest) {
+    async fn facts(&self, run: RunId, (space, digest): (Space, Digest)) -> Arc<Facts> {
+        let documents = self.documents.of(space);
+        if let Some(facts) = documents.facts_known(&digest) {
             return facts;
         }
-        let documents = Arc::clone(&self.documents);
         match blocking(move || documents.facts(&digest)).await {
             Ok(Ok(facts)) => facts,
             Ok(Err(error)) => {
@@ -324,8 +325,8 @@ impl PipelinesService {
     }
 }
 
-fn submission(run: &Run) -> Digest {
-    run.definition.submission
+fn submission(run: &Run) -> (Space, Digest) {
+    (run.definition.space(), run.definition.submission)
 }
 
 /// One page of runs, newest first, and the token of the next.

@@ -15,7 +15,7 @@ use tonic::Status;
 
 use super::Answers;
 use crate::blocking::blocking;
-use crate::documents::Documents;
+use crate::documents::ProjectDocuments;
 use crate::kept_logs::{self, Index};
 use crate::leadership::Term;
 use crate::logs::Logs;
@@ -58,7 +58,7 @@ pub(super) struct LogReader {
 /// Where the bytes come from.
 #[derive(Clone, Debug)]
 struct Source {
-    documents: Arc<Documents>,
+    documents: ProjectDocuments,
     logs: Arc<Logs>,
     run: RunId,
 }
@@ -69,7 +69,7 @@ impl LogReader {
     /// NOT_FOUND: no such job in the run, or no such attempt.
     pub(super) fn new(
         replica: Replica,
-        documents: Arc<Documents>,
+        documents: ProjectDocuments,
         logs: Arc<Logs>,
         changes: watch::Receiver<u64>,
         request: v1::ReadLogRequest,
@@ -222,7 +222,7 @@ impl LogReader {
             let index = self.kept.iter().flatten().next();
             return Ok(index.map(Index::blobs).unwrap_or_default());
         };
-        let documents = Arc::clone(&self.source.documents);
+        let documents = self.source.documents.clone();
         // A result that is lost takes nothing from the files.
         let facts = blocking(move || documents.result(&digest)).await?;
         self.result_lost = facts.is_err();

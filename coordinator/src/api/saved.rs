@@ -1,12 +1,11 @@
 //! What agents ask of the caches of actions.
 
-use std::sync::Arc;
-
 use steading_proto::v1;
 use tonic::{Request, Response, Status};
 
-use super::agents::AgentsService;
+use super::agents::{AgentsService, lease_stale};
 use super::convert;
+use crate::access::cache::check_quarantine;
 use crate::auth;
 use crate::blocking::blocking;
 use crate::caches::Scope;
@@ -29,6 +28,7 @@ impl AgentsService {
         let caller = auth::caller(&request)?;
         let v1::SaveCacheRequest { lease, entry } = request.into_inner();
         let scope = self.cache_scope(&caller, lease).await?;
+        check_quarantine(&self.replica.view(), &scope.agent)?;
         let entry = entry.ok_or_else(|| Status::invalid_argument("`entry` is missing"))?;
         let created = self.caches.save(&scope, entry).await?;
         Ok(Response::new(v1::SaveCacheResponse { taken: !created }))
@@ -43,11 +43,16 @@ impl AgentsService {
         self.leadership.term()?;
         let (lease, state) = (convert::lease(lease)?, self.replica.view());
         caller.holds(&state, lease)?;
-        let job = state.leased_job(lease).ok_or_else(super::agents::lease_stale)?;
+        let job = state.leased_job(lease).ok_or_else(lease_stale)?;
         let run = state.run(job.run).ok_or_else(|| Status::not_found("the job's run is gone"))?;
-        let project = run.definition.request.project.clone();
-        let (documents, digest) = (Arc::clone(&self.documents), run.definition.submission);
+        let agent = job.agent.and_then(|agent| state.agent(agent)).ok_or_else(lease_stale)?;
+        let documents = self.documents.of(run.definition.space());
+        let digest = run.definition.submission;
         let submission = blocking(move || documents.submission(&digest)).await??;
-        Ok(Scope::new(self.replica.cluster_id(), project, &submission.github))
+        let (project, tenancy) = (&run.definition.request.project, run.definition.tenancy.as_ref());
+        let scope = Scope::new(self.replica.cluster_id(), project, tenancy, &submission.github);
+        let doubted = state.quarantines().map(|(agent, it)| (agent.to_owned(), it.since.as_ms()));
+        let (agent, run) = (agent.definition.name.clone(), run.id.counter());
+        Ok(Scope { agent, run, quarantined: doubted.collect(), ..scope })
     }
 }

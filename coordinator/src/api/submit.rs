@@ -7,17 +7,18 @@ use steading_cas::tree::{self, Entry, TreeError};
 use steading_cas::{BlobsError, Front, Pin};
 use steading_core::{Effect, NewRun, Proposal, Rejection, Request, State, Tenancy, ValueKind};
 use steading_model::limits::JOBS_PER_PROPOSAL_MAX;
-use steading_model::{Digest, DigestFunction, Principal, RunId, Timestamp, Trust};
+use steading_model::{Digest, DigestFunction, Principal, RunId, Space, Timestamp, Trust};
 use steading_pipeline::Site;
 use steading_pipeline::job::DIALECT;
 use steading_proto::v1;
 use tonic::Status;
 
+use crate::access::cache::may_bring_along;
 use crate::access::{self, Permit};
 use crate::auth::Caller;
 use crate::blocking::blocking;
 use crate::cost::Prices;
-use crate::documents::{Documents, Parsed};
+use crate::documents::{Documents, Parsed, ProjectDocuments};
 use crate::intake::trust;
 use crate::planner::{self, Planned, by_keys};
 use crate::replica::{ProposeError, Replica};
@@ -54,9 +55,13 @@ pub(super) async fn submit(
     replica.view().check_room_in_queue(permit.name(), trust).map_err(ProposeError::Rejected)?;
     add_the_projects(&replica.view(), tenancy.as_ref(), &mut received.submission);
     let prepared = {
-        let documents = Arc::clone(documents);
-        blocking(move || prepare(&documents, sources_are_local, principal, body, received))
-            .await??
+        let documents =
+            documents.of(tenancy.as_ref().map_or(Space::UNDIVIDED, |it| it.project.into()));
+        let sources = Sources {
+            are_local: sources_are_local,
+            may_be_undivided: tenancy.is_some() && may_bring_along(&replica.view(), caller),
+        };
+        blocking(move || prepare(&documents, sources, principal, body, received)).await??
     };
     let Prepared { run, planned, warnings, _held } = prepared;
     let run = admit(replica, NewRun { tenancy, ..run }, planned).await?;
@@ -132,8 +137,8 @@ fn body_digest(documents: &Documents, received: &Received) -> Digest {
 
 /// Parses, plans and stores. Blocks.
 fn prepare(
-    documents: &Documents,
-    sources_are_local: bool,
+    documents: &ProjectDocuments,
+    sources: Sources,
     principal: Principal,
     body: Digest,
     received: Received,
@@ -142,7 +147,7 @@ fn prepare(
     let internal = |error: &dyn std::error::Error| Status::internal(error.to_string());
     let mut sealed = None;
     if !secrets.is_empty() {
-        let bytes = documents.sealer().seal(&secrets).map_err(|error| internal(&error))?;
+        let bytes = documents.all().sealer().seal(&secrets).map_err(|error| internal(&error))?;
         let digest = steading_cas::hash::digest_of(DigestFunction::Blake3, &bytes);
         submission.secrets = digest.to_string();
         sealed = Some(bytes);
@@ -150,13 +155,8 @@ fn prepare(
     let parsed =
         Parsed::new(submission).map_err(|error| Status::invalid_argument(error.to_string()))?;
     parsed.know_secrets(secrets);
-    let held = match sources_are_local {
-        true => [None, None],
-        false => {
-            let repository = git.map(|git| check_source(documents.front(), &git)).transpose()?;
-            [check_source(documents.front(), &source)?, repository.flatten()]
-        }
-    };
+    let repository = git.map(|git| sources.hold(documents.front(), &git)).transpose()?;
+    let held = [sources.hold(documents.front(), &source)?, repository.flatten()];
     let planned = planner::first_plan(documents, &parsed)?;
     let concurrency =
         planner::run_concurrency(&parsed, request_id.as_str()).map_err(Status::invalid_argument)?;
@@ -177,6 +177,38 @@ fn prepare(
     let warnings = parsed.warnings.iter().map(ToString::to_string).collect();
     documents.know_submission(digest, Arc::new(parsed));
     Ok(Prepared { run, planned, warnings, _held: held })
+}
+
+/// Where a submission's trees may be.
+#[derive(Clone, Copy, Debug)]
+struct Sources {
+    /// This process has put them, whole.
+    are_local: bool,
+    /// A `stead` of an earlier version names no project; nor one that began before the farm had any.
+    may_be_undivided: bool,
+}
+
+impl Sources {
+    /// As [`check_source`], once the tree is in its project. Blocks.
+    fn hold(self, front: &Front, root: &Digest) -> Result<Option<Pin>, Status> {
+        let function = DigestFunction::Blake3;
+        if self.are_local && front.store().contains(function, root) {
+            return Ok(None);
+        }
+        match check_source(front, root) {
+            Err(lack)
+                if self.may_be_undivided && lack.code() == tonic::Code::FailedPrecondition =>
+            {
+                let copy = front.copy_tree_from(Space::UNDIVIDED, function, *root);
+                match tokio::runtime::Handle::current().block_on(copy) {
+                    Ok(()) => check_source(front, root),
+                    Err(BlobsError::Origin(error)) => Err(error.into()),
+                    Err(error) => Err(Status::internal(error.to_string())),
+                }
+            }
+            checked => checked,
+        }
+    }
 }
 
 /// Whether every blob of the source tree is durable; it stays so while the guard lives.

@@ -7,7 +7,6 @@
 mod connections;
 mod gate;
 mod table;
-mod writers;
 
 use std::fmt;
 use std::sync::Arc;
@@ -22,7 +21,6 @@ use crate::replica::ProposeError;
 pub(crate) use connections::Connections;
 pub(crate) use gate::{Gate, Trust, may_return};
 pub use table::methods;
-pub(crate) use writers::LeaseHolders;
 
 /// Metadata of a request that was passed on by another replica: who asked, `ROLE/ID`.
 /// Believed from coordinators, and within this machine.

@@ -84,6 +84,8 @@ const TABLE: &[(&str, Who)] = &[
     ("/steading.v1.Fleet/CordonAgent", ADMINS),
     ("/steading.v1.Fleet/DrainAgent", ADMINS),
     ("/steading.v1.Fleet/RemoveAgent", ADMINS),
+    ("/steading.v1.Fleet/SetQuarantine", ADMINS),
+    ("/steading.v1.Fleet/ListQuarantines", ADMINS),
     ("/steading.v1.Cluster/GetClusterStatus", CLIENTS),
     ("/steading.v1.Cluster/AdmitReplica", JOINERS),
     ("/steading.v1.Cluster/RemoveReplica", ADMINS),

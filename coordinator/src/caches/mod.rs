@@ -1,8 +1,8 @@
 //! What jobs save for later ones under keys of their own, as `actions/cache` does.
 //!
-//! `caches/CLUSTER.PROJECT/BRANCH.VERSION/KEY.e` is an entry, `….r` says when it was read last.
+//! `caches/CLUSTER+PROJECT/BRANCH.VERSION/KEY.e` is an entry, `….r` says when it was read last.
 //! A job reads what its branch has, then what the target of its pull request and the default
-//! branch have; it writes to its own branch only. Which those are, its run knows.
+//! branch have; it writes to its own branch only. Which those are, its run knows ([`scope`]).
 //!
 //! Attacked. *Late, or lost answer*: who saves again hears that the key is taken, and by what.
 //! *Two at once*, or *an old leader*: an object is created only if there is none, so the first
@@ -11,6 +11,7 @@
 //! to no other folder ([`place`]), and a pull request cannot change what other branches find.
 
 mod place;
+mod scope;
 mod sweep;
 #[cfg(test)]
 mod tests;
@@ -20,13 +21,14 @@ use std::collections::hash_map::Entry;
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
-use steading_base::since_epoch;
+use steading_base::{now_ms, since_epoch};
 use steading_cas::{Front, Listed, Origin};
-use steading_model::{Digest, DigestFunction, ProjectName};
+use steading_model::{Digest, DigestFunction, Space};
 use steading_proto::v1;
 use tonic::Status;
 
 use place::{ENTRY, READ};
+pub(crate) use scope::Scope;
 pub(crate) use sweep::run as sweep;
 
 pub(crate) const FOLDER: &str = "caches";
@@ -51,41 +53,6 @@ pub(crate) struct Caches {
     swept: sweep::Due,
 }
 
-/// Whose caches a job sees.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Scope {
-    pub(crate) cluster: String,
-    pub(crate) project: ProjectName,
-    /// Its own first, to which it writes.
-    pub(crate) branches: Vec<String>,
-}
-
-impl Scope {
-    /// `github`: the context of the job's run.
-    pub(crate) fn new(cluster: &str, project: ProjectName, github: &serde_json::Value) -> Self {
-        let text = |at: &str| github.pointer(at).and_then(|value| value.as_str()).unwrap_or("");
-        let mut branches = vec![text("/ref").to_owned()];
-        for branch in [text("/base_ref"), text("/event/repository/default_branch")] {
-            let branch = format!("refs/heads/{branch}");
-            if !branch.ends_with('/') && !branches.contains(&branch) {
-                branches.push(branch);
-            }
-        }
-        Self { cluster: cluster.to_owned(), project, branches }
-    }
-
-    /// The project's folder. No name of one has a `=`.
-    fn folder(&self) -> String {
-        format!("{}.{}", self.cluster, self.project).replace('/', "=")
-    }
-
-    /// Where the entries of a branch and a version lie.
-    fn shelf(&self, branch: &str, version: &str) -> String {
-        let hash = blake3::hash(format!("{branch}\n{version}").as_bytes()).to_hex();
-        format!("{FOLDER}/{}/{hash}", self.folder())
-    }
-}
-
 /// An entry as it is kept.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Kept {
@@ -97,6 +64,17 @@ struct Kept {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     root: String,
     bytes: u64,
+    /// None for a run from before the farm had projects.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    saved: Option<Saved>,
+}
+
+/// Where an entry came from.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+struct Saved {
+    agent: String,
+    run: u64,
+    at_ms: u64,
 }
 
 impl Kept {
@@ -125,15 +103,16 @@ impl Caches {
             return Err(Status::invalid_argument(message));
         }
         for branch in &scope.branches {
-            let shelf = scope.shelf(branch, &version);
+            let shelf = branch.shelf(&version);
+            let gone = if branch.may_remove { gone_digest.as_str() } else { "" };
             let exact = format!("{shelf}/{}{ENTRY}", place::of(&key));
-            let exact = self.read(&exact, &gone_digest).await?;
+            let exact = self.read(scope, &exact, gone).await?;
             if exact.is_some() || taken {
                 return Ok(exact);
             }
             let mut folders = HashMap::new();
             for key in std::iter::once(&key).chain(&restore_keys) {
-                let found = self.newest(&shelf, key, &gone_digest, &mut folders).await?;
+                let found = self.newest(scope, &shelf, key, gone, &mut folders).await?;
                 if found.is_some() {
                     return Ok(found);
                 }
@@ -146,19 +125,21 @@ impl Caches {
     pub(crate) async fn save(&self, scope: &Scope, entry: v1::CacheEntry) -> Result<bool, Status> {
         check("key", &entry.key)?;
         check("version", &entry.version)?;
-        let branch = scope.branches.first().cloned().unwrap_or_default();
-        let shelf = scope.shelf(&branch, &entry.version);
+        let branch = scope.branches.first().ok_or_else(|| Status::internal("a run has no ref"))?;
+        let shelf = branch.shelf(&entry.version);
+        let saved = |_| Saved { agent: scope.agent.clone(), run: scope.run, at_ms: now_ms() };
         let path = format!("{shelf}/{}{ENTRY}", place::of(&entry.key));
         let kept = Kept {
             key: entry.key,
             version: entry.version,
-            branch,
+            branch: branch.name.clone(),
+            saved: scope.space.project().map(saved),
             // Of an archive it is known.
             bytes: entry.archive_digest.parse().map_or(entry.bytes, |digest: Digest| digest.size),
             archive: entry.archive_digest,
             root: entry.root_digest,
         };
-        if !self.is_there(&kept).await? {
+        if !self.is_there(scope.space, &kept).await? {
             let message = format!("`{}` is not in the cache, so it cannot be kept", kept.content());
             return Err(Status::failed_precondition(message));
         }
@@ -166,7 +147,7 @@ impl Caches {
             serde_json::to_vec(&kept).map_err(|error| Status::internal(error.to_string()))?;
         let created = self.objects.create_object(&parts(&path), bytes.into()).await?;
         if created {
-            self.swept.note(&scope.folder());
+            self.swept.note(&branch.folder);
         }
         Ok(created)
     }
@@ -175,6 +156,7 @@ impl Caches {
     /// for the question before, which may take seconds.
     async fn newest(
         &self,
+        scope: &Scope,
         shelf: &str,
         prefix: &str,
         gone: &str,
@@ -194,7 +176,7 @@ impl Caches {
             .collect();
         found.sort_unstable();
         for (.., name) in found.into_iter().rev().take(BROKEN_MAX) {
-            let found = self.read(&format!("{folder}/{name}"), gone).await?;
+            let found = self.read(scope, &format!("{folder}/{name}"), gone).await?;
             if found.is_some() {
                 return Ok(found);
             }
@@ -202,12 +184,22 @@ impl Caches {
         Ok(None)
     }
 
-    /// The entry that lies there, and marks it as read. One whose content is gone goes.
-    async fn read(&self, path: &str, gone: &str) -> Result<Option<v1::CacheEntry>, Status> {
+    /// The entry that lies there, and marks it as read. One whose content is gone goes, and one
+    /// that is not believed: its key is free again.
+    async fn read(
+        &self,
+        scope: &Scope,
+        path: &str,
+        gone: &str,
+    ) -> Result<Option<v1::CacheEntry>, Status> {
         let Some(bytes) = self.objects.object(&parts(path)).await? else { return Ok(None) };
         let kept: Option<Kept> = serde_json::from_slice(&bytes).ok();
-        let kept = match kept {
-            Some(kept) if kept.content() != gone && self.is_there(&kept).await? => kept,
+        let is_doubted =
+            |it: &Saved| scope.quarantined.get(&it.agent).is_some_and(|since| *since <= it.at_ms);
+        let kept = match kept.filter(|kept| !kept.saved.as_ref().is_some_and(is_doubted)) {
+            Some(kept) if kept.content() != gone && self.is_there(scope.space, &kept).await? => {
+                kept
+            }
             _ => {
                 self.objects.remove_object(&parts(path)).await?;
                 return Ok(None);
@@ -223,9 +215,9 @@ impl Caches {
         }))
     }
 
-    async fn is_there(&self, kept: &Kept) -> Result<bool, Status> {
+    async fn is_there(&self, space: Space, kept: &Kept) -> Result<bool, Status> {
         let Ok(digest) = kept.content().parse::<Digest>() else { return Ok(false) };
-        let missing = self.front.missing(DigestFunction::Blake3, vec![digest]).await;
+        let missing = self.front.of(space).missing(DigestFunction::Blake3, vec![digest]).await;
         Ok(missing.map_err(|error| Status::unavailable(error.to_string()))?.is_empty())
     }
 

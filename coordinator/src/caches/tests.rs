@@ -24,7 +24,8 @@ impl Farm {
     }
 
     async fn save(&self, scope: &Scope, key: &str, content: &str) -> bool {
-        let digest = self.store.put(DigestFunction::Blake3, content.as_bytes()).unwrap();
+        let digest =
+            self.store.of(scope.space).put(DigestFunction::Blake3, content.as_bytes()).unwrap();
         let entry = v1::CacheEntry {
             key: key.to_owned(),
             version: "v".to_owned(),
@@ -50,7 +51,7 @@ impl Farm {
 fn on(project: &str, git_ref: &str, base: &str) -> Scope {
     let event = json!({"repository": {"default_branch": "main"}});
     let github = json!({"ref": git_ref, "base_ref": base, "event": event});
-    Scope::new("c1", project.parse().unwrap(), &github)
+    Scope::new("c1", &project.parse().unwrap(), None, &github)
 }
 
 #[tokio::test]
@@ -58,7 +59,8 @@ async fn a_branch_finds_its_own_then_what_it_comes_from() {
     let farm = Farm::start();
     let main = on("a/b", "refs/heads/main", "");
     let request = on("a/b", "refs/pull/7/merge", "next");
-    assert_eq!(request.branches, ["refs/pull/7/merge", "refs/heads/next", "refs/heads/main"]);
+    let names: Vec<&str> = request.branches.iter().map(|it| it.name.as_str()).collect();
+    assert_eq!(names, ["refs/pull/7/merge", "refs/heads/next", "refs/heads/main"]);
     assert!(farm.save(&main, "npm-1", "of main").await);
     assert!(!farm.save(&main, "npm-1", "another one").await, "the first stands");
     assert_eq!(farm.find(&request, &["npm-2"]).await, None);

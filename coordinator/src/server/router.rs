@@ -20,13 +20,14 @@ use tonic::transport::Server;
 use tonic::transport::server::Router;
 use tower::layer::util::Stack;
 
+use crate::access::cache::CacheAccess;
 use crate::api::agents::AgentsService;
 use crate::api::cluster::ClusterService;
 use crate::api::explain::Waits;
 use crate::api::operate::FleetService;
 use crate::api::pipelines::PipelinesService;
 use crate::api::projects::ProjectsService;
-use crate::auth::{Gate, LeaseHolders, Trust};
+use crate::auth::{Gate, Trust};
 use crate::backup::BackupsService;
 use crate::forward::{Forward, ForwardLayer};
 use crate::identity::{IdentitiesService, JoinService};
@@ -137,8 +138,8 @@ impl Coordinator {
             shared_origin: parts.documents.front().origin().is_some(),
             tasks: self.streams.clone(),
         });
-        let writers = Arc::new(LeaseHolders(parts.replica.clone()));
-        let cache = steading_cas::server::services(parts.documents.front().clone(), writers);
+        let access = Arc::new(CacheAccess(parts.replica.clone()));
+        let cache = steading_cas::server::services(parts.documents.front().clone(), access);
         let (_, health) = tonic_health::server::health_reporter();
         // Nobody explores a farm of one, whose user waits while this is built.
         let explored = (!parts.sources_are_local).then(|| {

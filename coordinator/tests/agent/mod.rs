@@ -23,13 +23,16 @@ pub(crate) struct Agent {
 }
 
 impl Agent {
-    /// Registers; no session yet.
+    /// Registers; no session yet. One whose name begins with `foreign` takes strangers' jobs.
     pub(crate) async fn register(coordinator: impl Into<Channel>, name: &str) -> Self {
         let mut client = AgentsClient::new(coordinator.into());
         let request = v1::RegisterRequest {
             name: name.into(),
             pool: "test".into(),
-            labels: vec!["ubuntu-latest".into()],
+            labels: vec![
+                if name.starts_with("foreign") { "foreign/ubuntu-latest" } else { "ubuntu-latest" }
+                    .into(),
+            ],
             slots: 4,
             cpu_milli: 64_000,
             memory_mib: 64_000,

@@ -23,8 +23,11 @@ async fn an_action_is_executed_once_and_everyone_gets_its_result() {
     ] {
         let action = farm.coordinator.store().put(DigestFunction::Blake3, name.as_bytes()).unwrap();
         let action = action.to_string();
-        let claim =
-            |lease| v1::ClaimActionRequest { lease: Some(lease), action_digest: action.clone() };
+        let claim = |lease| v1::ClaimActionRequest {
+            lease: Some(lease),
+            action_digest: action.clone(),
+            ..Default::default()
+        };
         let granted = a.client.claim_action(claim(lease_a)).await.unwrap().into_inner();
         assert_eq!(granted.decision, Some(Decision::Build(Default::default())), "{name}");
         let mut other = b.client.clone();
@@ -33,6 +36,7 @@ async fn an_action_is_executed_once_and_everyone_gets_its_result() {
             lease: Some(lease_a),
             action_digest: action.clone(),
             resolution: Some(resolution),
+            ..Default::default()
         };
         let resolving = async {
             // The wait may begin before or after this: it must not matter.
@@ -60,6 +64,7 @@ async fn who_waits_takes_over_when_the_claimant_is_lost() {
     let claim = |lease| v1::ClaimActionRequest {
         lease: Some(lease),
         action_digest: format!("{}/7", "a".repeat(64)),
+        scope: String::new(),
     };
     a.client.claim_action(claim(lease_a)).await.unwrap();
     let mut waiter = b.client.clone();

@@ -36,6 +36,7 @@ pub(crate) fn all() -> Vec<(&'static str, &'static str)> {
         ("Fleet", "admin", &["Resume"]),
         ("Fleet", "client admin", &["ListAgents"]),
         ("Fleet", "admin", &["CordonAgent", "DrainAgent", "RemoveAgent"]),
+        ("Fleet", "admin", &["SetQuarantine", "ListQuarantines"]),
         ("Cluster", "admin", &["RemoveReplica", "TransferLeadership", "CommitUpgrade"]),
         ("Cluster", "coordinator admin", &["AdmitReplica"]),
         ("Cluster", "client admin", &["GetClusterStatus"]),
@@ -125,8 +126,17 @@ pub(crate) fn about(lease: v1::Lease) -> Vec<Call> {
             ..Default::default()
         }),
         release_lease(v1::ReleaseLeaseRequest { lease, ..Default::default() }),
-        claim_action(v1::ClaimActionRequest { lease, action_digest: digest() }),
-        resolve_claim(v1::ResolveClaimRequest { lease, action_digest: digest(), resolution: None }),
+        claim_action(v1::ClaimActionRequest {
+            lease,
+            action_digest: digest(),
+            scope: String::new()
+        }),
+        resolve_claim(v1::ResolveClaimRequest {
+            lease,
+            action_digest: digest(),
+            resolution: None,
+            scope: String::new()
+        }),
         record_artifact(v1::RecordArtifactRequest { lease, ..Default::default() }),
         list_run_artifacts(v1::ListRunArtifactsRequest { lease }),
         pin_action(v1::PinActionRequest { lease, ..Default::default() }),

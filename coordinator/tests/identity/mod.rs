@@ -2,18 +2,17 @@
 
 mod departed;
 mod methods;
-mod support;
+pub(crate) mod support;
 
 use std::sync::Arc;
 
 use steading_model::{DigestFunction, Role};
-use steading_proto::reapi::action_cache_client::ActionCacheClient;
 use steading_proto::tls::{self, Identity, IdentityFiles, JoinToken, SpkiHash};
+use steading_proto::v1;
 use steading_proto::v1::agent_message::Message as FromAgent;
 use steading_proto::v1::agents_client::AgentsClient;
 use steading_proto::v1::join_client::JoinClient;
 use steading_proto::v1::pipelines_client::PipelinesClient;
-use steading_proto::{reapi, reapi_digest, reapi_digest_function, v1};
 use tonic::{Code, Status};
 
 use support::{Farm, role, soon};
@@ -175,22 +174,6 @@ async fn an_agent_says_nothing_of_anothers_lease() {
     let run = PipelinesClient::new(farm.channel(&client)).get_run(request).await.unwrap();
     let run = run.into_inner();
     assert_eq!(run.principal, "ada");
-    // What actions gave it says where it works, and nowhere else.
-    let says = async |who: &Arc<Identity>, scope: &str| {
-        let request = reapi::UpdateActionResultRequest {
-            instance_name: scope.to_owned(),
-            action_digest: Some(reapi::Digest { hash: "a".repeat(64), size_bytes: 1 }),
-            action_result: Some(reapi::ActionResult::default()),
-            ..Default::default()
-        };
-        let mut client = ActionCacheClient::new(farm.channel(who));
-        client.update_action_result(request).await.map(|_| ())
-    };
-    says(&one, &run.project).await.unwrap();
-    for (who, scope) in [(&one, "another"), (&one, ""), (&other, &run.project)] {
-        let refused = says(who, scope).await.unwrap_err();
-        assert_eq!(refused.code(), Code::PermissionDenied, "{refused}");
-    }
     farm.stop().await;
 }
 
@@ -383,23 +366,4 @@ async fn offered(farm: &Farm, identity: &Arc<Identity>, agent_id: u64) -> v1::Le
             return offer.lease.unwrap();
         }
     }
-}
-
-#[tokio::test]
-async fn a_result_is_stored_under_the_name_of_who_wrote_it() {
-    let farm = Farm::start().await;
-    let admin = farm.member(v1::Role::Admin, "a").await;
-    let action = steading_cas::hash::digest_of(DigestFunction::Blake3, b"action");
-    let request = reapi::UpdateActionResultRequest {
-        instance_name: "project".into(),
-        action_digest: Some(reapi_digest(&action)),
-        action_result: Some(reapi::ActionResult { exit_code: 0, ..Default::default() }),
-        digest_function: reapi_digest_function(DigestFunction::Blake3),
-        ..Default::default()
-    };
-    ActionCacheClient::new(farm.channel(&admin)).update_action_result(request).await.unwrap();
-    let actions = farm.coordinator.actions();
-    let entry = actions.get("project", DigestFunction::Blake3, &action).unwrap().unwrap();
-    assert_eq!(entry.writer, "admin/a");
-    farm.stop().await;
 }

@@ -48,8 +48,17 @@ impl Farm {
         .await
     }
 
-    async fn start_with(set: impl FnOnce(&mut Config, &str)) -> Self {
-        let dir = tempfile::tempdir().unwrap();
+    pub(crate) async fn start_with(set: impl FnOnce(&mut Config, &str)) -> Self {
+        Self::start_in(tempfile::tempdir().unwrap(), set).await
+    }
+
+    /// On the same data, at another address.
+    pub(crate) async fn restart_with(self, set: impl FnOnce(&mut Config, &str)) -> Self {
+        self.served.stop().await;
+        Self::start_in(self.dir, set).await
+    }
+
+    async fn start_in(dir: TempDir, set: impl FnOnce(&mut Config, &str)) -> Self {
         let listener = TcpListener::bind(SocketAddr::from(([127, 0, 0, 1], 0))).await.unwrap();
         let endpoint = format!("https://{}", listener.local_addr().unwrap());
         let mut config = Config::new(dir.path().join("coordinator"));

@@ -85,6 +85,8 @@ pub enum Verb {
     Secret(crate::projects::Secret),
     /// What a project's workflows find in `vars`
     Variable(crate::projects::Variable),
+    /// What a farm keeps of cached steps, and whom it believes
+    Cache(crate::cache::Cache),
     /// Keep a copy of the farm's state in a file
     Backup(Backup),
     /// Make a new farm of one coordinator from a backup

@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use steading_base::blocking;
 use steading_cas::tree::{self, Entry, Materialize};
 use steading_cas::{Blobs, Store, StoreOptions};
-use steading_model::{Digest, RunId};
+use steading_model::{Digest, RunId, Space};
 use steading_proto::v1;
 
 use crate::args;
@@ -30,8 +30,8 @@ pub async fn run(args: args::ArtifactsGet) -> Result<Ended, Failure> {
     let id = run_id(&args.run)?;
     let reach = Reach::new(&args.coordinated).await?;
     let fetched = async {
-        reach.run(id).await?;
-        fetch(&reach.coordinators, &reach.blobs, id, args.name.as_deref(), &args.dir).await
+        let run = reach.run(id).await?;
+        fetch(&reach.coordinators, &reach.blobs, &run, args.name.as_deref(), &args.dir).await
     };
     let fetched = fetched.await;
     let stopped = reach.stop().await;
@@ -50,10 +50,12 @@ pub async fn run(args: args::ArtifactsGet) -> Result<Ended, Failure> {
 pub async fn fetch(
     coordinators: &Coordinators,
     blobs: &Blobs,
-    run: RunId,
+    run: &v1::Run,
     name: Option<&str>,
     dir: &Path,
 ) -> Result<Vec<String>, Failure> {
+    let blobs = &blobs.of(Space::from_number(run.project_number));
+    let run = RunId::from_counter(run.run_id);
     let all = crate::follow::list_artifacts(coordinators, run).await?;
     let wanted: Vec<&v1::Artifact> =
         all.iter().filter(|artifact| name.is_none_or(|name| name == artifact.name)).collect();

@@ -177,7 +177,12 @@ async fn monitor(coordinators: &Coordinators, name: &str) -> Result<(), Failure>
 }
 
 /// Makes the call, again and again while no replica can answer. `what`: what it is to do.
-async fn call<R: Clone, T, F>(
+/// One call of the `Fleet` service. `what` it is for, for messages.
+///
+/// # Errors
+///
+/// [`Failure`] where the farm refuses, or does not answer.
+pub async fn call<R: Clone, T, F>(
     coordinators: &Coordinators,
     what: &str,
     request: &R,

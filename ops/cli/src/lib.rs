@@ -9,6 +9,7 @@ mod agent;
 mod args;
 mod artifacts;
 mod backup;
+mod cache;
 mod cancel;
 mod cluster;
 mod connect;
@@ -130,6 +131,7 @@ fn in_runtime(verb: Verb, edition: Edition) -> Result<Ended, Failure> {
                 (None, Some(serve)) => Box::pin(agent::run(serve)).await,
                 (None, None) => Err(Failure::usage("`stead agent` wants --data-dir")),
             },
+            Verb::Cache(args) => Box::pin(cache::run(args)).await,
             Verb::Agents(args) => Box::pin(fleet::list(args)).await,
             Verb::Submit(args) => Box::pin(submit::run(args)).await,
             Verb::Watch(args) => Box::pin(watch::run(args)).await,

@@ -57,7 +57,7 @@ async fn print_job(
         stream: args.step.map(|step| step - 1),
         follow: args.follow,
     };
-    let result = reach.result(job).await.unwrap_or_default();
+    let result = reach.result(run, job).await.unwrap_or_default();
     let steps = job.steps.iter().map(|step| (step.index, &step.name));
     let steps = steps.chain(result.steps.iter().map(|step| (step.index, &step.name)));
     let mut log = Log {

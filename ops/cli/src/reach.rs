@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use steading_cas::Blobs;
-use steading_model::{JobId, RunId};
+use steading_model::{JobId, RunId, Space};
 use steading_pipeline::Alone;
 use steading_pipeline::job::JobResult;
 use steading_proto::endpoint::Endpoint;
@@ -100,7 +100,8 @@ impl Reach {
         Self::new(coordinated).await
     }
 
-    fn remote(coordinators: Coordinators, arguments: String) -> Self {
+    /// Reaches these coordinators.
+    pub fn remote(coordinators: Coordinators, arguments: String) -> Self {
         let blobs = coordinators.blobs();
         Self { coordinators, blobs, arguments, farm: None }
     }
@@ -125,8 +126,9 @@ impl Reach {
     }
 
     /// What a job left; none while it runs, and where that cannot be had any more.
-    pub async fn result(&self, job: &v1::Job) -> Option<JobResult> {
-        let bytes = self.blobs.get(&job.result_digest.parse().ok()?).await.ok()??;
+    pub async fn result(&self, run: &v1::Run, job: &v1::Job) -> Option<JobResult> {
+        let blobs = self.blobs.of(Space::from_number(run.project_number));
+        let bytes = blobs.get(&job.result_digest.parse().ok()?).await.ok()??;
         serde_json::from_slice(&bytes).ok()
     }
 

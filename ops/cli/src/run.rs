@@ -171,11 +171,14 @@ async fn on_farm(
     started: Instant,
 ) -> Result<(Ended, bool), Failure> {
     let coordinators = Coordinators::here(farm.channel());
-    end_earlier_runs(&coordinators, &args.submission.project).await?;
+    let ((), space) = tokio::try_join!(
+        end_earlier_runs(&coordinators, &args.submission.project),
+        crate::projects::open(&coordinators, &args.submission.project, false),
+    )?;
     start_agent(farm, &args.host, &args.actions, prepared.uses_actions)?;
 
     let tree = tokio::select! {
-        tree = snapshot(farm, &mut prepared, data_dir) => tree?,
+        tree = snapshot(farm.store().of(space), &mut prepared, data_dir) => tree?,
         () = signals.next() => return Ok((Ended::Interrupted, false)),
     };
     let (source, triggers) = (prepared.found.source.clone(), prepared.triggers.clone());
@@ -219,7 +222,7 @@ async fn on_farm(
         return Err(Failure::usage(format!("no job runs here: {}", clean(why))));
     }
     if let (Some(dir), false) = (&args.artifacts, over.abandoned) {
-        for line in artifacts::fetch(&coordinators, &farm.blobs(), id, None, dir).await? {
+        for line in artifacts::fetch(&coordinators, &blobs, over.view.run(), None, dir).await? {
             screen.line(line);
         }
     }
@@ -272,11 +275,11 @@ async fn end_earlier_runs(coordinators: &Coordinators, project: &str) -> Result<
 const EARLIER_RUNS: u32 = 10;
 
 async fn snapshot(
-    farm: &Farm,
+    store: steading_cas::Store,
     prepared: &mut Prepared,
     data_dir: &Path,
 ) -> Result<Source, Failure> {
-    let (take, store, memo) = (prepared.taking(), farm.store(), data_dir.join("source-memo"));
+    let (take, memo) = (prepared.taking(), data_dir.join("source-memo"));
     let taken = blocking(move || take(&store, &memo)).await;
     let source = &prepared.found.source;
     taken.map_err(anyhow::Error::from)?.map_err(|error| submission::not_taken(source, error))

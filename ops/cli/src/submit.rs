@@ -52,7 +52,7 @@ pub async fn run(args: args::Submit) -> Result<Ended, Failure> {
     let note = prepared.found.source.join(STATE).join(crate::local::SUBMITTED_TO);
 
     let request = tokio::select! {
-        tree = told("take the source", upload(&mut prepared, coordinators)) => {
+        tree = told("take the source", upload(&mut prepared, coordinators, &args)) => {
             prepared.with_source(&tree?)
         }
         () = signals.next() => return Ok(Ended::Interrupted),
@@ -108,7 +108,7 @@ pub async fn run(args: args::Submit) -> Result<Ended, Failure> {
     let over =
         follow::follow(followed, blobs.clone(), id, options, &mut screen, &mut signals).await?;
     if let Some(dir) = &args.artifacts {
-        for line in artifacts::fetch(coordinators, &blobs, id, None, dir).await? {
+        for line in artifacts::fetch(coordinators, &blobs, over.view.run(), None, dir).await? {
             screen.line(line);
         }
     }
@@ -132,7 +132,17 @@ async fn told<T>(what: &str, work: impl Future<Output = T>) -> T {
 }
 
 /// Takes the tree and brings to the farm what it lacks of it.
-async fn upload(prepared: &mut Prepared, coordinators: &Coordinators) -> Result<Source, Failure> {
+async fn upload(
+    prepared: &mut Prepared,
+    coordinators: &Coordinators,
+    args: &args::Submit,
+) -> Result<Source, Failure> {
+    let space = crate::projects::open(
+        coordinators,
+        &args.submission.project,
+        matches!(args.trust, Some(args::Trust::Foreign)),
+    )
+    .await?;
     let take = prepared.taking();
     let dir = &prepared.found.source;
     let place = Place::new(dir)?;
@@ -141,7 +151,8 @@ async fn upload(prepared: &mut Prepared, coordinators: &Coordinators) -> Result<
     let taken = blocking(move || take(&local, &memo)).await;
     let taken = taken.map_err(anyhow::Error::from)?;
     let taken = taken.map_err(|error| submission::not_taken(dir, error))?;
-    let remote = RemoteBlobs::new(coordinators.channel(), String::new());
+    // What is kept here is this person's, whichever farm or project it goes to.
+    let remote = RemoteBlobs::new(coordinators.channel(), space.to_string());
     let blobs = Blobs::Tiered { local: store, remote };
     for root in [Some(taken.root), taken.repository].into_iter().flatten() {
         let uploaded = with_blobs(FIRST_ANSWER_MAX, || blobs.upload_tree(&root)).await;

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use crate::codec::variants;
+use crate::ids::ProjectId;
 
 /// Before each label of a foreign run's job, and of an agent that takes such jobs.
 pub const FOREIGN_PREFIX: &str = "foreign/";
@@ -77,5 +78,48 @@ impl fmt::Display for Trust {
             Self::Own => "own",
             Self::Trusted => "trusted",
         })
+    }
+}
+
+/// Whose blobs and results of actions: a project's. A digest opens nothing in another space.
+///
+/// Written `@7`, by the project's number.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Space(u64);
+
+impl Space {
+    /// `@0`: where everybody's lay before the farm had projects, and where a client keeps its own.
+    pub const UNDIVIDED: Self = Self(0);
+
+    /// As messages have it: 0 where there is no project.
+    pub const fn from_number(number: u64) -> Self {
+        Self(number)
+    }
+
+    pub const fn number(self) -> u64 {
+        self.0
+    }
+
+    /// None for the undivided one.
+    pub const fn project(self) -> Option<ProjectId> {
+        if self.0 == 0 { None } else { Some(ProjectId::from_counter(self.0)) }
+    }
+
+    /// Reads the one spelling that it is written in.
+    pub fn parse(text: &str) -> Option<Self> {
+        let space = Self(text.strip_prefix('@')?.parse().ok()?);
+        (space.to_string() == text).then_some(space)
+    }
+}
+
+impl From<ProjectId> for Space {
+    fn from(project: ProjectId) -> Self {
+        Self(project.counter())
+    }
+}
+
+impl fmt::Display for Space {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "@{}", self.0)
     }
 }

@@ -158,7 +158,12 @@ fn entry(outputs: &[Digest]) -> ActionEntry {
         })
         .collect();
     let result = reapi::ActionResult { output_files, ..<_>::default() };
-    ActionEntry { result, writer: "agent-1".to_owned(), written_ms: 1_000 }
+    ActionEntry {
+        result,
+        writer: "agent-1".to_owned(),
+        written_ms: 1_000,
+        ..ActionEntry::default()
+    }
 }
 
 fn lose(store: &Store, digest: &Digest) {

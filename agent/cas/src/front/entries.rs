@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use steading_model::{Digest, DigestFunction};
+use steading_model::{Digest, DigestFunction, Space};
 
 use crate::actions::ActionEntry;
 
@@ -28,29 +28,17 @@ struct Table {
     bytes: usize,
 }
 
-type Key = (String, DigestFunction, Digest);
+pub(super) type Key = (Space, String, DigestFunction, Digest);
 
 impl Entries {
-    pub(super) fn get(
-        &self,
-        scope: &str,
-        function: DigestFunction,
-        action: &Digest,
-    ) -> Option<ActionEntry> {
+    pub(super) fn get(&self, key: &Key) -> Option<ActionEntry> {
         let table = self.0.lock();
-        let (since, entry) = table.rows.get(&(scope.to_owned(), function, *action))?;
+        let (since, entry) = table.rows.get(key)?;
         (since.elapsed() < FRESH).then(|| entry.clone())
     }
 
-    pub(super) fn insert(
-        &self,
-        scope: &str,
-        function: DigestFunction,
-        action: &Digest,
-        entry: &ActionEntry,
-    ) {
+    pub(super) fn insert(&self, key: Key, entry: &ActionEntry) {
         let mut table = self.0.lock();
-        let key = (scope.to_owned(), function, *action);
         // Its age counts from when it was read, not from when it was last wanted.
         if table
             .rows
@@ -69,9 +57,9 @@ impl Entries {
         table.rows.insert(key, (Instant::now(), entry.clone()));
     }
 
-    pub(super) fn remove(&self, scope: &str, function: DigestFunction, action: &Digest) {
+    pub(super) fn remove(&self, key: &Key) {
         let mut table = self.0.lock();
-        table.remove(&(scope.to_owned(), function, *action));
+        table.remove(key);
     }
 }
 

@@ -12,8 +12,9 @@ use object_store::path::Path as ObjectPath;
 use object_store::{ObjectStoreExt as _, WriteMultipart};
 use parking_lot::Mutex;
 use steading_base::off_thread;
-use steading_model::{Digest, DigestFunction};
+use steading_model::{Digest, DigestFunction, Space};
 
+use super::known::Key;
 use super::{Origin, OriginError, TRANSFERS_MAX, object_error};
 use crate::hash::{Hasher, digest_of};
 use crate::store::{Store, StoreError};
@@ -27,8 +28,6 @@ const PARTS_MAX: usize = 4;
 /// Blobs that are being fetched; who wants one of them as well waits.
 #[derive(Debug, Default)]
 pub(super) struct Fetching(Mutex<HashMap<Key, Arc<tokio::sync::Mutex<()>>>>);
-
-type Key = (DigestFunction, Digest);
 
 impl Origin {
     /// Those of the digests that are not here, each once, in the order given.
@@ -45,7 +44,9 @@ impl Origin {
         let mut seen = std::collections::HashSet::with_capacity(digests.len());
         let unknown: Vec<Digest> = digests
             .iter()
-            .filter(|digest| !self.0.known.holds(function, digest) && seen.insert(**digest))
+            .filter(|digest| {
+                !self.0.known.holds(self.key(function, digest)) && seen.insert(**digest)
+            })
             .copied()
             .collect();
         let look = |digest: Digest| async move {
@@ -65,11 +66,20 @@ impl Origin {
         let mut missing = Vec::new();
         for (digest, young) in found {
             match young {
-                Some(_) => self.0.known.insert(function, &digest),
+                Some(_) => self.0.known.insert(self.key(function, &digest)),
                 None => missing.push(digest),
             }
         }
         Ok(missing)
+    }
+
+    /// The same origin, with the blobs and results of this space.
+    pub(crate) fn of(&self, space: Space) -> Self {
+        Self(Arc::clone(&self.0), space)
+    }
+
+    fn key(&self, function: DigestFunction, digest: &Digest) -> Key {
+        (self.1, function, *digest)
     }
 
     /// What others have just put is on the disk when this returns.
@@ -96,7 +106,8 @@ impl Origin {
         function: DigestFunction,
         blobs: Vec<(Digest, Bytes)>,
     ) -> Result<(), OriginError> {
-        let unknown = blobs.into_iter().filter(|(digest, _)| !self.0.known.holds(function, digest));
+        let unknown =
+            blobs.into_iter().filter(|(digest, _)| !self.0.known.holds(self.key(function, digest)));
         futures_util::stream::iter(unknown)
             .map(|(digest, bytes)| async move {
                 let _turn = self.0.transfers.acquire().await;
@@ -111,7 +122,7 @@ impl Origin {
                     finish(parts, &path).await?;
                     self.mounted().await?;
                 }
-                self.0.known.insert(function, &digest);
+                self.0.known.insert(self.key(function, &digest));
                 Ok(())
             })
             .buffer_unordered(TRANSFERS_MAX)
@@ -192,7 +203,7 @@ impl Origin {
         }
         finish(parts, &path).await?;
         self.mounted().await?;
-        self.0.known.insert(function, digest);
+        self.0.known.insert(self.key(function, digest));
         Ok(true)
     }
 
@@ -210,7 +221,7 @@ impl Origin {
     ) -> Result<(), OriginError> {
         futures_util::stream::iter(digests)
             .map(|digest| async move {
-                let alone = self.0.fetching.enter(function, &digest);
+                let alone = self.0.fetching.enter(self.key(function, &digest));
                 let _alone = alone.lock.lock().await;
                 let at = store.clone();
                 if !off_thread(move || at.contains(function, &digest)).await {
@@ -235,7 +246,7 @@ impl Origin {
             Some((size, _)) if size == digest.size => (),
             Some(_) => return self.discard(function, digest, &path).await,
             None => {
-                if self.0.known.remove(function, digest) {
+                if self.0.known.remove(self.key(function, digest)) {
                     self.begin_epoch().await;
                 }
                 return Ok(());
@@ -251,7 +262,7 @@ impl Origin {
             if !off_thread(put).await? {
                 return self.discard(function, &digest, &path).await;
             }
-            self.0.known.insert(function, &digest);
+            self.0.known.insert(self.key(function, &digest));
             return Ok(());
         }
         let mut writer = off_thread(move || at.writer(function, Some(digest))).await?;
@@ -262,7 +273,7 @@ impl Origin {
         }
         match off_thread(move || writer.commit()).await {
             Ok(_) => {
-                self.0.known.insert(function, &digest);
+                self.0.known.insert(self.key(function, &digest));
                 Ok(())
             }
             Err(StoreError::Mismatch { .. }) => self.discard(function, &digest, &path).await,
@@ -287,7 +298,7 @@ impl Origin {
         path: &ObjectPath,
     ) -> Result<(), OriginError> {
         tracing::error!(%digest, origin = self.place(), "removed a corrupt blob of the origin");
-        self.0.known.remove(function, digest);
+        self.0.known.remove(self.key(function, digest));
         self.remove(path).await?;
         self.begin_epoch().await;
         Ok(())
@@ -316,8 +327,7 @@ pub(super) async fn finish(parts: WriteMultipart, path: &ObjectPath) -> Result<(
 }
 
 impl Fetching {
-    fn enter(&self, function: DigestFunction, digest: &Digest) -> Alone<'_> {
-        let key = (function, *digest);
+    fn enter(&self, key: Key) -> Alone<'_> {
         let lock = Arc::clone(self.0.lock().entry(key).or_default());
         Alone { fetching: self, key, lock }
     }

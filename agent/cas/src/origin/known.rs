@@ -4,16 +4,16 @@ use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use steading_model::{Digest, DigestFunction};
+use steading_model::{Digest, DigestFunction, Space};
 
-/// Blobs of one generation; there are two. About 60 bytes each.
+/// Blobs of one generation; there are two. About 70 bytes each.
 const GENERATION_MAX: usize = 200_000;
 
 /// A generation's time. Somebody may remove objects: what was there long ago is asked
 /// for again.
 pub(super) const GENERATION_AGE: Duration = Duration::from_secs(300);
 
-type Key = (DigestFunction, Digest);
+pub(super) type Key = (Space, DigestFunction, Digest);
 
 /// Blobs that were seen in the origin, or put there, not long ago.
 #[derive(Debug)]
@@ -34,26 +34,24 @@ impl Default for Known {
 }
 
 impl Known {
-    pub(super) fn holds(&self, function: DigestFunction, digest: &Digest) -> bool {
-        if digest.size == 0 {
+    pub(super) fn holds(&self, key: Key) -> bool {
+        if key.2.size == 0 {
             return true;
         }
         let mut generations = self.0.lock();
         generations.turn();
-        let key = (function, *digest);
         generations.young.contains(&key) || generations.old.contains(&key)
     }
 
-    pub(super) fn insert(&self, function: DigestFunction, digest: &Digest) {
+    pub(super) fn insert(&self, key: Key) {
         let mut generations = self.0.lock();
         generations.turn();
-        generations.young.insert((function, *digest));
+        generations.young.insert(key);
     }
 
     /// Whether it was known.
-    pub(super) fn remove(&self, function: DigestFunction, digest: &Digest) -> bool {
+    pub(super) fn remove(&self, key: Key) -> bool {
         let mut generations = self.0.lock();
-        let key = (function, *digest);
         let young = generations.young.remove(&key);
         generations.old.remove(&key) || young
     }

@@ -1,8 +1,9 @@
 //! The origin: where blobs and results of actions outlive the coordinator that took them.
 //! A directory that all coordinators see, or a bucket.
 //!
-//! `cas/FUNCTION/AB/HASH-SIZE` are blobs, `ac/FUNCTION/SCOPE/HASH-SIZE` results of
-//! actions, `clusters/ID` says which groups keep theirs here, `joining/NAME` that somebody
+//! `cas/@7/FUNCTION/AB/HASH-SIZE` are blobs of project 7, `ac/@7/FUNCTION/SCOPE/HASH-SIZE` its
+//! results of actions; without `@7` they are from before the farm had projects.
+//! `clusters/ID` says which groups keep theirs here, `joining/NAME` that somebody
 //! who is about to join a group sees this very place, `known/since` how long what they
 //! remember of it is true. Others put what they name.
 //!
@@ -29,7 +30,7 @@ use futures_util::StreamExt as _;
 use object_store::path::Path as ObjectPath;
 use object_store::{ObjectStore, ObjectStoreExt as _, PutMode, PutPayload};
 use steading_base::in_one_line;
-use steading_model::{Digest, DigestFunction};
+use steading_model::{Digest, DigestFunction, Space};
 use tokio::sync::{RwLock, Semaphore};
 
 use crate::store::StoreError;
@@ -89,7 +90,7 @@ pub struct Listed {
 
 /// The origin. Clones share it.
 #[derive(Clone, Debug)]
-pub struct Origin(Arc<Inner>);
+pub struct Origin(Arc<Inner>, Space);
 
 #[derive(Debug)]
 struct Inner {
@@ -169,7 +170,7 @@ impl Origin {
         let (mark, epoch, folders) = (OnceLock::new(), epoch::Epoch::default(), RwLock::default());
         let inner =
             Inner { objects, prefix, place, dir, folders, mark, known, epoch, transfers, fetching };
-        Self(Arc::new(inner))
+        Self(Arc::new(inner), Space::UNDIVIDED)
     }
 
     /// Where it is, for messages.
@@ -389,13 +390,18 @@ impl Origin {
 
     fn entry_path(&self, scope: &str, function: DigestFunction, action: &Digest) -> ObjectPath {
         let name = format!("{}-{}", action.hash_hex(), action.size);
-        self.path(["ac", function.as_str(), &scope_part(scope), &name])
+        self.path_in_space("ac", [function.as_str(), &scope_part(scope), &name])
     }
 
     fn blob_path(&self, function: DigestFunction, digest: &Digest) -> ObjectPath {
         let hex = digest.hash_hex();
         let name = format!("{hex}-{}", digest.size);
-        self.path(["cas", function.as_str(), &hex[..2], &name])
+        self.path_in_space("cas", [function.as_str(), &hex[..2], &name])
+    }
+
+    fn path_in_space(&self, first: &str, rest: [&str; 3]) -> ObjectPath {
+        let space = self.1.project().map(|_| self.1.to_string());
+        self.path([first].into_iter().chain(space.as_deref()).chain(rest))
     }
 
     fn path<'a>(&self, parts: impl IntoIterator<Item = &'a str>) -> ObjectPath {

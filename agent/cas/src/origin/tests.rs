@@ -158,7 +158,7 @@ async fn a_result_that_names_what_is_nowhere_is_refused() {
     let one = places.coordinator();
     let lost = digest_of(Blake3, b"lost");
     let result = reapi::ActionResult { stdout_digest: Some(reapi_digest(&lost)), ..<_>::default() };
-    let entry = ActionEntry { result, writer: String::new(), written_ms: 1 };
+    let entry = ActionEntry { result, written_ms: 1, ..ActionEntry::default() };
     let refused = one.put_action("project", Blake3, &lost, entry).await;
     assert!(matches!(refused, Err(crate::ActionCacheError::Incomplete(named)) if named == [lost]));
 }
@@ -418,5 +418,5 @@ fn tree_result(front: &Front) -> ActionEntry {
         ..<_>::default()
     };
     let result = reapi::ActionResult { output_directories: vec![directory], ..<_>::default() };
-    ActionEntry { result, writer: String::new(), written_ms: 1 }
+    ActionEntry { result, written_ms: 1, ..ActionEntry::default() }
 }

@@ -1,44 +1,32 @@
 //! The `ActionCache` service.
 
-use std::fmt;
-use std::sync::Arc;
-
 use steading_base::now_ms;
 use steading_base::off_thread;
 use steading_model::limits::BATCH_BYTES_MAX;
 use steading_model::{Digest, DigestFunction};
 use steading_proto::reapi;
 use steading_proto::reapi::action_cache_server::ActionCache as Service;
-use tonic::{Extensions, Request, Response, Status};
+use tonic::{Request, Response, Status};
 
-use super::{Writer, check_instance, function_of, required};
+use super::access::{Guarded, Writing, checked};
+use super::{function_of, required};
 use crate::actions::ActionEntry;
 use crate::front::Front;
 use crate::store::{Store, StoreError};
 use crate::tree::wire_digest;
 
-/// Knows who may say what an action gave. What is said there is believed by all who run
-/// in the scope.
-#[tonic::async_trait]
-pub trait Writers: fmt::Debug + Send + Sync {
-    /// Whether who sent a request with these extensions may write in the scope.
-    ///
-    /// # Errors
-    ///
-    /// PERMISSION_DENIED, or another that the caller is to hear.
-    async fn may_write(&self, sender: &Extensions, scope: &str) -> Result<(), Status>;
-}
+/// Largest `Action` that is looked into, bytes.
+const ACTION_BYTES_MAX: u64 = 4 << 20;
 
 /// Results of actions, each in the scope that its instance name says.
 #[derive(Clone, Debug)]
 pub struct ActionCacheService {
-    front: Front,
-    writers: Arc<dyn Writers>,
+    guarded: Guarded,
 }
 
 impl ActionCacheService {
-    pub(super) fn new(front: Front, writers: Arc<dyn Writers>) -> Self {
-        Self { front, writers }
+    pub(super) fn new(guarded: Guarded) -> Self {
+        Self { guarded }
     }
 }
 
@@ -49,26 +37,26 @@ impl Service for ActionCacheService {
         &self,
         request: Request<reapi::GetActionResultRequest>,
     ) -> Result<Response<reapi::ActionResult>, Status> {
-        let request = request.into_inner();
-        check_instance(&request.instance_name)?;
+        let (_, sender, request) = request.into_parts();
+        let access = &self.guarded.access;
+        let scope = access.reads(&sender, checked(&request.instance_name)?).await?;
         let function = function_of(request.digest_function)?;
         let action = required("action_digest", request.action_digest.as_ref())?;
-        let entry = self.front.action(&request.instance_name, function, &action).await?;
-        let Some(entry) = entry else {
+        let front = self.guarded.results(&scope);
+        let entry = front.action(&scope.name, function, &action).await?;
+        let Some(mut entry) = entry.filter(|entry| access.believes(entry)) else {
             return Err(Status::not_found(format!("no result of action `{action}` is known")));
         };
-        let mut result = entry.result;
-        let inlined = inlined(&request, &result);
+        let inlined = inlined(&request, &entry.result);
         if inlined.is_empty() {
-            return Ok(Response::new(result));
+            return Ok(entry.into_answer());
         }
-        let _pin = self.front.bring(function, &inlined).await?;
-        let store = self.front.store().clone();
-        let result = off_thread(move || -> Result<_, Status> {
-            inline(&store, function, &request, &mut result)?;
-            Ok(result)
-        });
-        Ok(Response::new(result.await?))
+        let _pin = front.bring(function, &inlined).await?;
+        off_thread(move || {
+            inline(front.store(), function, &request, &mut entry.result)?;
+            Ok(entry.into_answer())
+        })
+        .await
     }
 
     #[tracing::instrument(name = "action.update", skip_all)]
@@ -77,18 +65,46 @@ impl Service for ActionCacheService {
         request: Request<reapi::UpdateActionResultRequest>,
     ) -> Result<Response<reapi::ActionResult>, Status> {
         let (_, sender, request) = request.into_parts();
-        let Writer(writer) = sender.get().cloned().unwrap_or_default();
-        check_instance(&request.instance_name)?;
-        self.writers.may_write(&sender, &request.instance_name).await?;
+        let instance = checked(&request.instance_name)?;
         let function = function_of(request.digest_function)?;
         let action = required("action_digest", request.action_digest.as_ref())?;
+        let Writing { scope, writer, run, hermetic_only } =
+            self.guarded.access.writes(&sender, instance, &action).await?;
         let result = request
             .action_result
             .ok_or_else(|| Status::invalid_argument("`action_result` is missing"))?;
-        let entry = ActionEntry { result: result.clone(), writer, written_ms: now_ms() };
-        self.front.put_action(&request.instance_name, function, &action, entry).await?;
+        let front = self.guarded.results(&scope);
+        let platform = platform_of(&front, function, action).await?;
+        let property = |name: &str| {
+            let found = platform.properties.iter().find(|property| property.name == name);
+            found.map_or("", |property| property.value.as_str())
+        };
+        if hermetic_only && (property("isolation"), property("network")) != ("enforced", "none") {
+            return Err(Status::permission_denied(format!(
+                "a run that is not trusted writes to `{instance}` only what was executed in the \
+                 enforced sandbox without a network, and action `{action}` does not say so"
+            )));
+        }
+        let (isolation, written_ms) = (property("isolation").to_owned(), now_ms());
+        let entry = ActionEntry { result: result.clone(), writer, written_ms, run, isolation };
+        front.put_action(&scope.name, function, &action, entry).await?;
         Ok(Response::new(result))
     }
+}
+
+/// How the action is executed, as its own message says; nothing where that is not here.
+async fn platform_of(
+    front: &Front,
+    function: DigestFunction,
+    action: Digest,
+) -> Result<reapi::Platform, Status> {
+    if action.size > ACTION_BYTES_MAX {
+        return Ok(reapi::Platform::default());
+    }
+    let (_pin, store) = (front.bring(function, &[action]).await?, front.store().clone());
+    let bytes = off_thread(move || store.get(function, &action)).await?;
+    let action = bytes.and_then(|bytes| <reapi::Action as prost::Message>::decode(bytes).ok());
+    Ok(action.and_then(|action| action.platform).unwrap_or_default())
 }
 
 /// What the client wants in the answer itself.

@@ -14,8 +14,8 @@ use steading_proto::{blob_digest, reapi_digest};
 use tokio_stream::Stream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::{check_instance, function_of, required};
-use crate::front::Front;
+use super::access::{Guarded, Wish};
+use super::{function_of, required};
 use crate::hash::digest_of;
 use crate::store::Store;
 use crate::tree::{self, TreeReader};
@@ -34,12 +34,12 @@ type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 /// Blobs in batches.
 #[derive(Clone, Debug)]
 pub struct CasService {
-    front: Front,
+    guarded: Guarded,
 }
 
 impl CasService {
-    pub(super) fn new(front: Front) -> Self {
-        Self { front }
+    pub(super) fn new(guarded: Guarded) -> Self {
+        Self { guarded }
     }
 }
 
@@ -50,15 +50,19 @@ impl ContentAddressableStorage for CasService {
         &self,
         request: Request<reapi::FindMissingBlobsRequest>,
     ) -> Result<Response<reapi::FindMissingBlobsResponse>, Status> {
-        let request = request.into_inner();
-        check_instance(&request.instance_name)?;
+        let (_, sender, request) = request.into_parts();
+        let opened = self.guarded.blobs(&sender, &request.instance_name, Wish::Ask).await?;
         let function = function_of(request.digest_function)?;
         let digests = request
             .blob_digests
             .iter()
             .map(|digest| blob_digest("blob_digests", digest))
             .collect::<Result<Vec<Digest>, _>>()?;
-        let missing = self.front.missing(function, digests).await?;
+        let (mut missing, mut seen) = (Vec::new(), std::collections::HashSet::new());
+        for front in opened.all() {
+            let lacked = front.missing(function, digests.clone()).await?;
+            missing.extend(lacked.into_iter().filter(|digest| seen.insert(*digest)));
+        }
         let missing_blob_digests = missing.iter().map(reapi_digest).collect();
         Ok(Response::new(reapi::FindMissingBlobsResponse { missing_blob_digests }))
     }
@@ -68,14 +72,16 @@ impl ContentAddressableStorage for CasService {
         &self,
         request: Request<reapi::BatchUpdateBlobsRequest>,
     ) -> Result<Response<reapi::BatchUpdateBlobsResponse>, Status> {
-        let request = request.into_inner();
-        check_instance(&request.instance_name)?;
+        let (_, sender, request) = request.into_parts();
+        let opened = self.guarded.blobs(&sender, &request.instance_name, Wish::Write).await?;
         let function = function_of(request.digest_function)?;
         let bytes: u64 = request.requests.iter().map(|blob| blob.data.len() as u64).sum();
         check_batch(bytes)?;
         let checked = off_thread(move || check_blobs(function, request.requests));
         let (responses, fine) = checked.await;
-        self.front.put_hashed(function, fine).await?;
+        for front in opened.all() {
+            front.put_hashed(function, fine.clone()).await?;
+        }
         Ok(Response::new(reapi::BatchUpdateBlobsResponse { responses }))
     }
 
@@ -84,8 +90,8 @@ impl ContentAddressableStorage for CasService {
         &self,
         request: Request<reapi::BatchReadBlobsRequest>,
     ) -> Result<Response<reapi::BatchReadBlobsResponse>, Status> {
-        let request = request.into_inner();
-        check_instance(&request.instance_name)?;
+        let (_, sender, request) = request.into_parts();
+        let opened = self.guarded.blobs(&sender, &request.instance_name, Wish::Read).await?;
         let function = function_of(request.digest_function)?;
         let digests = request
             .digests
@@ -94,9 +100,12 @@ impl ContentAddressableStorage for CasService {
             .collect::<Result<Vec<Digest>, _>>()?;
         // A client may name a size that no blob has: the sum must not overflow.
         check_batch(digests.iter().fold(0, |sum: u64, digest| sum.saturating_add(digest.size)))?;
-        let _pin = self.front.bring(function, &digests).await?;
-        let store = self.front.store().clone();
-        let responses = off_thread(move || read(&store, function, &digests)).await;
+        let (mut stores, mut pins) = (Vec::new(), Vec::new());
+        for front in opened.all() {
+            pins.push(front.bring(function, &digests).await?);
+            stores.push(front.store().clone());
+        }
+        let responses = off_thread(move || read(&stores, function, &digests)).await;
         Ok(Response::new(reapi::BatchReadBlobsResponse { responses }))
     }
 
@@ -107,8 +116,8 @@ impl ContentAddressableStorage for CasService {
         &self,
         request: Request<reapi::GetTreeRequest>,
     ) -> Result<Response<Self::GetTreeStream>, Status> {
-        let request = request.into_inner();
-        check_instance(&request.instance_name)?;
+        let (_, sender, request) = request.into_parts();
+        let opened = self.guarded.blobs(&sender, &request.instance_name, Wish::Read).await?;
         let function = function_of(request.digest_function)?;
         let root = required("root_digest", request.root_digest.as_ref())?;
         let skip = page_token(&request.page_token)?;
@@ -117,8 +126,9 @@ impl ContentAddressableStorage for CasService {
             Ok(size) => size.min(TREE_PAGE_FOLDERS),
             Err(_) => return Err(Status::invalid_argument("`page_size` is negative")),
         };
-        let _pins = self.front.bring_folders(function, &root).await?;
-        let store = self.front.store().clone();
+        let front = opened.holder(function, root).await?;
+        let _pins = front.bring_folders(function, &root).await?;
+        let store = front.store().clone();
         let folders = off_thread(move || tree_folders(&store, function, &root)).await?;
         let pages = pages(folders, skip, page)?;
         Ok(Response::new(Box::pin(tokio_stream::iter(pages.into_iter().map(Ok)))))
@@ -205,12 +215,13 @@ fn check_blob(
 }
 
 fn read(
-    store: &Store,
+    stores: &[Store],
     function: DigestFunction,
     digests: &[Digest],
 ) -> Vec<reapi::batch_read_blobs_response::Response> {
     let answer = |digest: &Digest| {
-        let (data, status) = match store.get(function, digest) {
+        let found = stores.iter().find_map(|store| store.get(function, digest).transpose());
+        let (data, status) = match found.transpose() {
             Ok(Some(bytes)) => (Vec::from(bytes), google_rpc::Status::default()),
             Ok(None) => (Vec::new(), rpc_status(&super::not_found(digest))),
             Err(error) => (Vec::new(), rpc_status(&error.into())),

@@ -1,9 +1,10 @@
 //! The server's end of the cache services of the Remote Execution API: CAS,
 //! ByteStream, ActionCache and Capabilities over one store.
 //!
-//! Blobs are shared between instance names: who knows a digest has the blob. Results
-//! of actions are not: there the instance name is the scope.
+//! The instance name says whose blobs and results are meant, and [`Access`] what it opens for the
+//! caller. Within a space a digest is enough.
 
+mod access;
 mod actions;
 mod capabilities;
 mod cas;
@@ -32,18 +33,12 @@ use crate::remote::MESSAGE_BYTES_MAX;
 use crate::store::{StoreError, is_full};
 use crate::tree::TreeError;
 
-pub use actions::{ActionCacheService, Writers};
+use access::Guarded;
+pub use access::{Access, Scope, Wish, Writing};
+pub use actions::ActionCacheService;
 pub use capabilities::CapabilitiesService;
 pub use cas::CasService;
 pub use stream::ByteStreamService;
-
-/// Longest instance name, bytes.
-const INSTANCE_BYTES_MAX: usize = 1024;
-
-/// Who makes a request, `ROLE/ID`. Put into it by whoever authenticates callers; results of
-/// actions are stored with it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Writer(pub String);
 
 /// The four services, ready to be added to a router.
 #[derive(Clone, Debug)]
@@ -55,10 +50,11 @@ pub struct Services {
 }
 
 /// The cache services over this store, with the origin behind it.
-pub fn services(front: Front, writers: Arc<dyn Writers>) -> Services {
+pub fn services(front: Front, access: Arc<dyn Access>) -> Services {
+    let front = Guarded::new(front, access);
     let cas = ContentAddressableStorageServer::new(CasService::new(front.clone()));
     let streams = ByteStreamServer::new(ByteStreamService::new(front.clone()));
-    let actions = ActionCacheServer::new(ActionCacheService::new(front, writers));
+    let actions = ActionCacheServer::new(ActionCacheService::new(front));
     Services {
         cas: cas
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -71,16 +67,6 @@ pub fn services(front: Front, writers: Arc<dyn Writers>) -> Services {
             .max_encoding_message_size(MESSAGE_BYTES_MAX),
         capabilities: CapabilitiesServer::new(CapabilitiesService),
     }
-}
-
-fn check_instance(name: &str) -> Result<(), Status> {
-    if name.len() > INSTANCE_BYTES_MAX {
-        return Err(Status::invalid_argument(format!(
-            "the instance name has {} bytes, at most {INSTANCE_BYTES_MAX} are allowed",
-            name.len()
-        )));
-    }
-    Ok(())
 }
 
 fn function_of(value: i32) -> Result<DigestFunction, Status> {

@@ -14,10 +14,10 @@ use steading_proto::bytestream::{
 use tokio_stream::Stream;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::access::{Guarded, Opened, Wish};
 use super::name::Resource;
+use super::not_found;
 use super::partial::{PARTIAL_UPLOAD_TIME, PartialUploads};
-use super::{check_instance, not_found};
-use crate::front::Front;
 use crate::hash::Hasher;
 use crate::store::{BlobWriter, Store, StoreError, read_at};
 
@@ -32,23 +32,24 @@ type Answers = Pin<Box<dyn Stream<Item = Result<ReadResponse, Status>> + Send>>;
 /// Blobs in streams.
 #[derive(Clone, Debug)]
 pub struct ByteStreamService {
-    front: Front,
+    guarded: Guarded,
     partial: PartialUploads,
 }
 
 impl ByteStreamService {
-    pub(super) fn new(front: Front) -> Self {
-        Self { front, partial: PartialUploads::new(PARTIAL_UPLOAD_TIME) }
-    }
-
-    /// Whether the blob is durable: then there is no need to send it.
-    async fn holds(&self, resource: &Resource) -> Result<bool, Status> {
-        Ok(self.front.publish(resource.function, vec![resource.digest]).await?.is_empty())
+    pub(super) fn new(guarded: Guarded) -> Self {
+        Self { guarded, partial: PartialUploads::new(PARTIAL_UPLOAD_TIME) }
     }
 
     fn keep(&self, name: String, writer: BlobWriter) {
-        self.partial.keep(name, writer, self.front.store().bytes_max() / 2);
+        let bytes_max = writer.store().bytes_max() / 2;
+        self.partial.keep(name, writer, bytes_max);
     }
+}
+
+/// Names an upload among those of all spaces.
+fn upload_key(opened: &Opened, name: &str) -> String {
+    format!("{} {name}", opened.first.space())
 }
 
 #[tonic::async_trait]
@@ -60,13 +61,14 @@ impl ByteStream for ByteStreamService {
         &self,
         request: Request<ReadRequest>,
     ) -> Result<Response<Self::ReadStream>, Status> {
-        let request = request.into_inner();
+        let (_, sender, request) = request.into_parts();
         let resource = Resource::parse_read(&request.resource_name)?;
-        check_instance(&resource.instance)?;
+        let opened = self.guarded.blobs(&sender, &resource.instance, Wish::Read).await?;
         let span = Span::of(&request, &resource)?;
         let (digest, function) = (resource.digest, resource.function);
-        let _pin = self.front.bring(function, &[digest]).await?;
-        let store = self.front.store().clone();
+        let front = opened.holder(function, digest).await?;
+        let _pin = front.bring(function, &[digest]).await?;
+        let store = front.store().clone();
         let at = store.clone();
         let file = off_thread(move || at.open_blob(function, &digest)).await?;
         let file = file.ok_or_else(|| not_found(&digest))?;
@@ -101,25 +103,26 @@ impl ByteStream for ByteStreamService {
         &self,
         request: Request<Streaming<WriteRequest>>,
     ) -> Result<Response<WriteResponse>, Status> {
-        let mut messages = request.into_inner();
+        let (_, sender, mut messages) = request.into_parts();
         let first = messages.message().await?;
         let first = first.ok_or_else(|| Status::invalid_argument("the stream is empty"))?;
         let name = first.resource_name.clone();
         let resource = Resource::parse_write(&name)?;
-        check_instance(&resource.instance)?;
-        if self.holds(&resource).await? {
+        let opened = self.guarded.blobs(&sender, &resource.instance, Wish::Write).await?;
+        if opened.hold(resource.function, resource.digest).await? {
             // Somebody else was faster: there is no need to go on.
             let committed_size = if resource.zstd { -1 } else { resource.digest.size as i64 };
             return Ok(Response::new(WriteResponse { committed_size }));
         }
-        let max = self.front.store().bytes_max();
+        let (store, key) = (opened.first.store().clone(), upload_key(&opened, &name));
+        let max = store.bytes_max();
         if resource.digest.size > max {
             return Err(Status::invalid_argument(format!(
                 "the blob has {} bytes, and the whole store has room for {max}",
                 resource.digest.size
             )));
         }
-        let mut upload = self.start(&name, &resource, first.write_offset).await?;
+        let mut upload = self.start(store, &key, &resource, first.write_offset).await?;
         let mut message = first;
         loop {
             if !message.resource_name.is_empty() && message.resource_name != name {
@@ -137,18 +140,19 @@ impl ByteStream for ByteStreamService {
                 Ok(Some(message)) => message,
                 Ok(None) => {
                     let committed_size = upload.received as i64;
-                    upload.suspend(self, name);
+                    upload.suspend(self, key);
                     return Ok(Response::new(WriteResponse { committed_size }));
                 }
                 Err(status) => {
-                    upload.suspend(self, name);
+                    upload.suspend(self, key);
                     return Err(status);
                 }
             };
         }
         let committed_size = upload.received as i64;
         off_thread(move || upload.commit()).await?;
-        if self.front.origin().is_some() && !self.holds(&resource).await? {
+        let goes_further = opened.first.origin().is_some() || !opened.others.is_empty();
+        if goes_further && !opened.hold(resource.function, resource.digest).await? {
             return Err(Status::unavailable(
                 "the blob went away before it was durable: send it again",
             ));
@@ -160,23 +164,28 @@ impl ByteStream for ByteStreamService {
         &self,
         request: Request<QueryWriteStatusRequest>,
     ) -> Result<Response<QueryWriteStatusResponse>, Status> {
-        let name = request.into_inner().resource_name;
+        let (_, sender, QueryWriteStatusRequest { resource_name: name }) = request.into_parts();
         let resource = Resource::parse_write(&name)?;
-        check_instance(&resource.instance)?;
-        if self.holds(&resource).await? {
+        let opened = self.guarded.blobs(&sender, &resource.instance, Wish::Write).await?;
+        if opened.hold(resource.function, resource.digest).await? {
             let committed_size = if resource.zstd { -1 } else { resource.digest.size as i64 };
             return Ok(Response::new(QueryWriteStatusResponse { committed_size, complete: true }));
         }
         // Nothing is known of an upload that never started, or whose rest was dropped:
         // it starts at the beginning.
-        let committed_size = self.partial.written(&name).unwrap_or(0) as i64;
+        let committed_size = self.partial.written(&upload_key(&opened, &name)).unwrap_or(0) as i64;
         Ok(Response::new(QueryWriteStatusResponse { committed_size, complete: false }))
     }
 }
 
 impl ByteStreamService {
-    async fn start(&self, name: &str, resource: &Resource, offset: i64) -> Result<Upload, Status> {
-        let store = self.front.store().clone();
+    async fn start(
+        &self,
+        store: Store,
+        name: &str,
+        resource: &Resource,
+        offset: i64,
+    ) -> Result<Upload, Status> {
         let (function, digest) = (resource.function, resource.digest);
         if !resource.zstd
             && let Some(writer) = self.partial.take(name)

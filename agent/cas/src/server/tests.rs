@@ -1,6 +1,7 @@
 use bytes::Bytes;
 use prost::Message as _;
 use steading_model::DigestFunction::{Blake3, Sha256};
+use steading_model::Space;
 use steading_proto::bytestream::byte_stream_client::ByteStreamClient;
 use steading_proto::bytestream::{QueryWriteStatusRequest, ReadRequest, WriteRequest};
 use steading_proto::reapi::capabilities_client::CapabilitiesClient;
@@ -8,8 +9,8 @@ use steading_proto::reapi::content_addressable_storage_client::ContentAddressabl
 use steading_proto::{reapi_digest, reapi_digest_function};
 use tempfile::TempDir;
 use tokio::task::JoinSet;
-use tonic::Code;
 use tonic::transport::Channel;
+use tonic::{Code, Extensions};
 
 use super::*;
 use crate::actions::ActionCache;
@@ -248,7 +249,7 @@ async fn results_of_actions_are_kept_by_scope() {
     assert!(early.unwrap_err().to_string().contains("upload them first"));
     farm.store.put(Blake3, b"output").unwrap();
     actions.update_action_result("a/b", &action, result.clone()).await.unwrap();
-    assert_eq!(actions.get_action_result("a/b", &action).await.unwrap(), Some(result));
+    assert_eq!(actions.get_action_result("a/b", &action).await.unwrap().unwrap().result, result);
     assert_eq!(actions.get_action_result("a", &action).await.unwrap(), None);
 }
 
@@ -338,9 +339,22 @@ struct Farm {
 struct Anybody;
 
 #[tonic::async_trait]
-impl Writers for Anybody {
-    async fn may_write(&self, _: &tonic::Extensions, _: &str) -> Result<(), Status> {
-        Ok(())
+impl Access for Anybody {
+    async fn spaces(&self, _: &Extensions, _: &str, _: Wish) -> Result<Vec<Space>, Status> {
+        Ok(vec![Space::UNDIVIDED])
+    }
+
+    async fn reads(&self, _: &Extensions, instance: &str) -> Result<Scope, Status> {
+        Ok(Scope { space: Space::UNDIVIDED, name: instance.to_owned() })
+    }
+
+    async fn writes(&self, by: &Extensions, instance: &str, _: &Digest) -> Result<Writing, Status> {
+        let scope = self.reads(by, instance).await?;
+        Ok(Writing { scope, writer: String::new(), run: None, hermetic_only: false })
+    }
+
+    fn believes(&self, _: &crate::ActionEntry) -> bool {
+        true
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use steading_base::off_thread;
-use steading_model::{Digest, DigestFunction};
+use steading_model::{Digest, DigestFunction, Space};
 use tokio::sync::oneshot;
 
 use super::{Store, StoreError};
@@ -15,6 +15,7 @@ const CALLERS_MAX: usize = 256;
 /// Blobs of one caller, and where the answer goes.
 #[derive(Debug)]
 struct Waiting {
+    space: Space,
     function: DigestFunction,
     blobs: Vec<(Digest, Bytes)>,
     done: oneshot::Sender<Result<(), StoreError>>,
@@ -48,7 +49,7 @@ impl Store {
         let (done, answer) = oneshot::channel();
         let first = {
             let mut group = self.0.shared.group.lock();
-            group.waiting.push_back(Waiting { function, blobs, done });
+            group.waiting.push_back(Waiting { space: self.3, function, blobs, done });
             !std::mem::replace(&mut group.active, true)
         };
         if first {
@@ -82,11 +83,11 @@ impl Store {
     }
 
     fn put_batch(&self, batch: Vec<Waiting>) {
-        let together = batch.len() > 1 && batch.iter().all(|one| one.function == batch[0].function);
-        if together {
+        let kind = |one: &Waiting| (one.space, one.function);
+        if batch.len() > 1 && batch.iter().all(|one| kind(one) == kind(&batch[0])) {
             let blobs = batch.iter().flat_map(|one| &one.blobs);
             let blobs = blobs.map(|(digest, bytes)| (*digest, &bytes[..]));
-            if self.put_hashed(batch[0].function, blobs).is_ok() {
+            if self.of(batch[0].space).put_hashed(batch[0].function, blobs).is_ok() {
                 for one in batch {
                     // Who does not wait any more does not want to know.
                     let _ = one.done.send(Ok(()));
@@ -97,7 +98,7 @@ impl Store {
         // Alone, so that each one hears of its own failure.
         for one in batch {
             let blobs = one.blobs.iter().map(|(digest, bytes)| (*digest, &bytes[..]));
-            let _ = one.done.send(self.put_hashed(one.function, blobs));
+            let _ = one.done.send(self.of(one.space).put_hashed(one.function, blobs));
         }
     }
 }
@@ -130,7 +131,7 @@ mod tests {
         let store = Store::open(dir.path(), options).unwrap();
         let mut callers = tokio::task::JoinSet::new();
         for number in 0..40_u8 {
-            let store = store.clone();
+            let store = store.of(Space::from_number(u64::from(number % 3)));
             callers.spawn(async move {
                 // Some put the same.
                 let bytes = Bytes::from(vec![number % 30; 100]);

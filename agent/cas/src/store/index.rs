@@ -4,18 +4,33 @@ use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use steading_base::since_epoch;
-use steading_model::{Digest, DigestFunction};
+use steading_model::{Digest, DigestFunction, Space};
 
 /// Names a blob file: the size is not part of it, because a verified hash has one size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Key {
+    pub(super) space: Space,
     pub(super) function: DigestFunction,
     pub(super) hash: [u8; 32],
 }
 
 impl Key {
-    pub(super) fn new(function: DigestFunction, digest: &Digest) -> Self {
-        Self { function, hash: digest.hash }
+    /// The empty blob is everybody's, so that a space takes nothing to begin.
+    pub(super) fn new(space: Space, function: DigestFunction, digest: &Digest) -> Self {
+        let space = if digest.size == 0 { Space::UNDIVIDED } else { space };
+        Self { space, function, hash: digest.hash }
+    }
+
+    /// The blob's file, relative to `blobs/`.
+    pub(super) fn path(&self, size: u64) -> String {
+        use std::fmt::Write as _;
+        let hex = Digest { hash: self.hash, size }.hash_hex();
+        let mut path = String::with_capacity(120);
+        if self.space != Space::UNDIVIDED {
+            let _ = write!(path, "{}/", self.space);
+        }
+        let _ = write!(path, "{}/{}/{hex}-{size}", self.function.as_str(), &hex[..2]);
+        path
     }
 }
 
@@ -26,7 +41,7 @@ const FILE_BYTES_MIN: u64 = 16 << 10;
 /// Files take whole blocks of the disk, bytes.
 const BLOCK_BYTES: u64 = 4096;
 
-/// About 60 bytes a blob with its key: a million blobs cost less than 128 MiB.
+/// About 70 bytes a blob with its key: a million blobs cost less than 160 MiB.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Meta {
     pub(super) size: u64,
@@ -184,9 +199,10 @@ impl Index {
         self.blobs.len()
     }
 
-    pub(super) fn digests(&self) -> Vec<(DigestFunction, Digest)> {
-        let digest =
-            |(key, meta): (&Key, &Meta)| (key.function, Digest { hash: key.hash, size: meta.size });
+    pub(super) fn digests(&self) -> Vec<(Space, DigestFunction, Digest)> {
+        let digest = |(key, meta): (&Key, &Meta)| {
+            (key.space, key.function, Digest { hash: key.hash, size: meta.size })
+        };
         self.blobs.iter().map(digest).collect()
     }
 

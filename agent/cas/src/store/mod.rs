@@ -1,10 +1,13 @@
 //! Blobs by digest on the local disk.
 //!
-//! One plain file per blob, `blobs/FUNCTION/AB/HASH-SIZE`, mode 0444, dated
+//! One plain file per blob, `blobs/@PROJECT/FUNCTION/AB/HASH-SIZE`, mode 0444, dated
 //! 2000-01-01, so that hard links of it can stand in read-only trees; executables
 //! get a second file, `HASH-SIZE.x`, mode 0555, when such a tree first wants one.
 //! Files arrive by rename from `tmp/`, so a process that is killed leaves nothing
 //! but rubbish there, which the next start sweeps out.
+//!
+//! A handle sees one [`Space`]; all of them share one bound and one index. The undivided one, which
+//! [`Store::open`] gives, has no `@PROJECT` in its paths.
 //!
 //! The folder belongs to one process at a time: whoever owns the data directory
 //! holds its lock.
@@ -30,7 +33,7 @@ use std::time::{Duration, Instant};
 use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
-use steading_model::{Digest, DigestFunction};
+use steading_model::{Digest, DigestFunction, Space};
 
 use index::{Index, Key, UseClock};
 pub(crate) use read::{Linked, read_at};
@@ -52,7 +55,7 @@ const EVICT_PAUSE: Duration = Duration::from_secs(10);
 
 /// Lists the blobs that must stay, whenever others are to go. None: nobody can tell now,
 /// and nothing goes.
-pub type Named = Box<dyn Fn() -> Option<Vec<(DigestFunction, Digest)>> + Send + Sync>;
+pub type Named = Box<dyn Fn() -> Option<Vec<(Space, DigestFunction, Digest)>> + Send + Sync>;
 
 struct Bound {
     bytes_max: u64,
@@ -95,9 +98,9 @@ pub enum StoreError {
     Changing { path: PathBuf },
 }
 
-/// A content-addressed store. Clones share it. The last part: see [`Store::on_trial`].
+/// A content-addressed store. Clones share it. The third part: see [`Store::on_trial`].
 #[derive(Clone, Debug)]
-pub struct Store(Arc<Inner>, Option<Arc<Kept>>, bool);
+pub struct Store(Arc<Inner>, Option<Arc<Kept>>, bool, Space);
 
 #[derive(Debug)]
 struct Inner {
@@ -180,6 +183,7 @@ impl Store {
             Arc::new(Inner { shared: Arc::clone(&shared), scan: Mutex::default() }),
             None,
             false,
+            Space::UNDIVIDED,
         );
         for function in [DigestFunction::Blake3, DigestFunction::Sha256] {
             store.put(function, b"")?;
@@ -190,6 +194,25 @@ impl Store {
             .map_err(|source| io_error("start the scan of", dir, source))?;
         *store.0.scan.lock() = Some(handle);
         Ok(store)
+    }
+
+    /// The same store, as far as it is this space's. Costs nothing.
+    pub fn of(&self, space: Space) -> Self {
+        Self(Arc::clone(&self.0), self.1.clone(), self.2, space)
+    }
+
+    /// Whose blobs this handle sees.
+    pub fn space(&self) -> Space {
+        self.3
+    }
+
+    fn key(&self, function: DigestFunction, digest: &Digest) -> Key {
+        Key::new(self.3, function, digest)
+    }
+
+    /// The blob's file, relative to `blobs/`.
+    fn blob_path(&self, function: DigestFunction, digest: &Digest) -> String {
+        self.key(function, digest).path(digest.size)
     }
 
     /// The folder that it was opened in.
@@ -215,8 +238,8 @@ impl Store {
         }
     }
 
-    /// All blobs, in no order. Waits for the scan.
-    pub(crate) fn list(&self) -> Vec<(DigestFunction, Digest)> {
+    /// The blobs of all spaces, in no order. Waits for the scan.
+    pub(crate) fn list(&self) -> Vec<(Space, DigestFunction, Digest)> {
         self.wait_scanned();
         self.0.shared.index().digests()
     }
@@ -238,7 +261,7 @@ impl Store {
 
     /// Keeps these blobs, which need not be there yet, from eviction while the guard lives.
     pub fn pin(&self, function: DigestFunction, digests: &[Digest]) -> Pin {
-        let keys: HashSet<Key> = digests.iter().map(|digest| Key::new(function, digest)).collect();
+        let keys: HashSet<Key> = digests.iter().map(|digest| self.key(function, digest)).collect();
         let shared = Arc::clone(&self.0.shared);
         let mut index = shared.index();
         keys.iter().for_each(|key| index.pin(*key));
@@ -261,13 +284,13 @@ impl Store {
 
     fn kept(&self, unsynced: bool) -> Self {
         let (shared, keys) = (Arc::clone(&self.0.shared), Mutex::default());
-        Self(Arc::clone(&self.0), Some(Arc::new(Kept { shared, keys, unsynced })), false)
+        Self(Arc::clone(&self.0), Some(Arc::new(Kept { shared, keys, unsynced })), false, self.3)
     }
 
     /// The same store, but what is put through this handle and asked for through no other one may be
     /// taken back: see [`Store::take_back`].
     pub fn on_trial(&self) -> Self {
-        Self(Arc::clone(&self.0), self.1.clone(), true)
+        Self(Arc::clone(&self.0), self.1.clone(), true, self.3)
     }
 
     /// The blob is put or asked for.
@@ -362,8 +385,7 @@ impl Shared {
             let mut index = self.index();
             if let Some(meta) = index.is_to_go(key).then(|| index.remove(key)).flatten() {
                 drop(index);
-                let digest = Digest { hash: key.hash, size: meta.size };
-                scan::unlink(self, key.function, &digest);
+                scan::unlink(self, key, meta.size);
             }
         }
     }
@@ -392,15 +414,6 @@ impl Shared {
     fn path(&self, relative: &str) -> PathBuf {
         self.root.join("blobs").join(relative)
     }
-}
-
-/// The blob's file, relative to `blobs/`.
-fn blob_path(function: DigestFunction, digest: &Digest) -> String {
-    use std::fmt::Write as _;
-    let hex = digest.hash_hex();
-    let mut path = String::with_capacity(100);
-    let _ = write!(path, "{}/{}/{hex}-{}", function.as_str(), &hex[..2], digest.size);
-    path
 }
 
 fn io_error(what: &'static str, path: &Path, source: impl Into<io::Error>) -> StoreError {

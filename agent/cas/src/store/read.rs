@@ -13,7 +13,7 @@ use nix::sys::time::TimeSpec;
 use steading_model::{Digest, DigestFunction};
 
 use super::index::{Key, Known};
-use super::{ACCESS_SAVE_S, Shared, Store, StoreError, blob_path, io_error, scan};
+use super::{ACCESS_SAVE_S, Shared, Store, StoreError, io_error, scan};
 use crate::hash::{Hasher, digest_of};
 use crate::name::os;
 
@@ -34,7 +34,7 @@ impl Store {
     ) -> Result<Option<Bytes>, StoreError> {
         let known = self.look(function, digest);
         let Some(mut file) = self.open_file(function, digest, known)? else { return Ok(None) };
-        let path = || self.0.shared.path(&blob_path(function, digest));
+        let path = || self.0.shared.path(&self.blob_path(function, digest));
         let mut bytes = Vec::with_capacity(digest.size as usize);
         match file.read_to_end(&mut bytes) {
             Ok(_) if digest_of(function, &bytes) == *digest => (),
@@ -67,7 +67,7 @@ impl Store {
         match is_blob(function, digest, &file) {
             Ok(true) => Ok(self.admit(function, digest, &file).then_some(file)),
             Err(source) if !is_rot(&source) => {
-                let path = self.0.shared.path(&blob_path(function, digest));
+                let path = self.0.shared.path(&self.blob_path(function, digest));
                 Err(io_error("read", &path, source))
             }
             Ok(false) | Err(_) => {
@@ -96,7 +96,7 @@ impl Store {
 
     fn look(&self, function: DigestFunction, digest: &Digest) -> Known {
         let shared = &self.0.shared;
-        let (key, mut index) = (Key::new(function, digest), shared.index());
+        let (key, mut index) = (self.key(function, digest), shared.index());
         self.keep(key, &mut index);
         index.look(&key, digest.size, shared.clock.tick())
     }
@@ -111,7 +111,7 @@ impl Store {
             return Ok(None);
         }
         let shared = &self.0.shared;
-        let path = blob_path(function, digest);
+        let path = self.blob_path(function, digest);
         let flags = OFlag::O_RDONLY | OFlag::O_CLOEXEC | OFlag::O_NOFOLLOW;
         match nix::fcntl::openat(&shared.blobs, path.as_str(), flags, Mode::empty()) {
             Ok(fd) => Ok(Some(File::from(fd))),
@@ -149,10 +149,10 @@ impl Store {
         if !self.contains(function, digest) {
             return Ok(Linked::Missing);
         }
-        let mut path = blob_path(function, digest);
+        let mut path = self.blob_path(function, digest);
         if executable {
             path.push_str(".x");
-            let twin = shared.index().get(&Key::new(function, digest)).is_some_and(|it| it.twin);
+            let twin = shared.index().get(&self.key(function, digest)).is_some_and(|it| it.twin);
             if !twin && !self.make_twin(digest)? {
                 return Ok(Linked::Missing);
             }
@@ -184,7 +184,7 @@ impl Store {
         {
             let _ = nix::sys::stat::futimens(file, &TimeSpec::UTIME_NOW, &TimeSpec::UTIME_OMIT);
         }
-        shared.index().set_checked(Key::new(function, digest), digest.size, used)
+        shared.index().set_checked(self.key(function, digest), digest.size, used)
     }
 
     /// Removes a blob that is not what its name says, as this file of it shows. One that
@@ -195,8 +195,8 @@ impl Store {
         let _place = shared.remove_from(digest.hash[0]);
         let inode = nix::sys::stat::fstat(file).map(|stat| stat.st_ino);
         if self.inode(function, digest) == inode {
-            shared.index().remove(&Key::new(function, digest));
-            scan::unlink(shared, function, digest);
+            shared.index().remove(&self.key(function, digest));
+            scan::unlink(shared, &self.key(function, digest), digest.size);
         }
     }
 
@@ -204,7 +204,7 @@ impl Store {
     pub fn on_trial_among(&self, function: DigestFunction, digests: &[Digest]) -> Vec<Digest> {
         let index = self.0.shared.index();
         let is_on_trial = |digest: &&Digest| {
-            index.get(&Key::new(function, digest)).is_some_and(|meta| meta.on_trial)
+            index.get(&self.key(function, digest)).is_some_and(|meta| meta.on_trial)
         };
         digests.iter().filter(is_on_trial).copied().collect()
     }
@@ -212,7 +212,7 @@ impl Store {
     /// Removes blobs that were on trial and should not have been put, as soon as nobody needs them:
     /// at the latest when the last handle is gone that [keeps](Store::keeping) them.
     pub fn take_back(&self, function: DigestFunction, digests: &[Digest]) {
-        let keys: Vec<Key> = digests.iter().map(|digest| Key::new(function, digest)).collect();
+        let keys: Vec<Key> = digests.iter().map(|digest| self.key(function, digest)).collect();
         let mut index = self.0.shared.index();
         keys.iter().for_each(|key| index.condemn(key));
         drop(index);
@@ -226,7 +226,7 @@ impl Store {
 
     /// Takes a blob out of the index whose file was seen to be gone.
     fn forget(&self, function: DigestFunction, digest: &Digest) {
-        let (shared, key) = (&self.0.shared, Key::new(function, digest));
+        let (shared, key) = (&self.0.shared, self.key(function, digest));
         if shared.index().get(&key).is_none() {
             return;
         }
@@ -238,7 +238,7 @@ impl Store {
     }
 
     fn inode(&self, function: DigestFunction, digest: &Digest) -> Result<u64, Errno> {
-        crate::sys::stat_at(&self.0.shared.blobs, blob_path(function, digest).as_str())
+        crate::sys::stat_at(&self.0.shared.blobs, self.blob_path(function, digest).as_str())
             .map(|stat| stat.st_ino)
     }
 }

@@ -10,60 +10,77 @@ use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag};
 use nix::sys::stat::Mode;
 use nix::unistd::UnlinkatFlags;
-use steading_model::{Digest, DigestFunction};
+use steading_model::{Digest, DigestFunction, Space};
 
 use super::index::{Key, Meta};
-use super::{EVICT_PAUSE, EVICT_TO_PERCENT, Shared, blob_path};
+use super::{EVICT_PAUSE, EVICT_TO_PERCENT, Shared};
 
 /// Lists the blobs, folder by folder, without a look at the files: their names say
 /// all that the index needs.
 pub(super) fn run(shared: &Shared) {
-    for function in [DigestFunction::Blake3, DigestFunction::Sha256] {
-        for prefix in 0..=255_u8 {
-            if shared.stop.load(Ordering::Relaxed) {
-                return;
+    let projects = names_in(shared, ".").into_iter();
+    let projects = projects.filter_map(|name| Some((Space::parse(&name)?, format!("{name}/"))));
+    for (space, above) in [(Space::UNDIVIDED, String::new())].into_iter().chain(projects) {
+        for function in [DigestFunction::Blake3, DigestFunction::Sha256] {
+            let above = format!("{above}{}", function.as_str());
+            for name in names_in(shared, &above) {
+                if shared.stop.load(Ordering::Relaxed) {
+                    return;
+                }
+                if let Ok(prefix) = u8::from_str_radix(&name, 16) {
+                    let key = |digest: &Digest| Key::new(space, function, digest);
+                    scan_folder(shared, &format!("{above}/{name}"), prefix, key);
+                }
             }
-            scan_folder(shared, function, prefix);
         }
     }
     shared.index().complete = true;
     evict(shared);
 }
 
-fn scan_folder(shared: &Shared, function: DigestFunction, prefix: u8) {
-    let path = format!("{}/{prefix:02x}", function.as_str());
+fn names_in(shared: &Shared, path: &str) -> Vec<String> {
+    let Some(mut folder) = open(shared, path) else { return Vec::new() };
+    let entries = folder.iter().flatten();
+    entries.filter_map(|entry| Some(entry.file_name().to_str().ok()?.to_owned())).collect()
+}
+
+fn open(shared: &Shared, path: &str) -> Option<Dir> {
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
-    let mut folder = match Dir::openat(&shared.blobs, path.as_str(), flags, Mode::empty()) {
-        Ok(folder) => folder,
-        Err(Errno::ENOENT) => return,
+    match Dir::openat(&shared.blobs, path, flags, Mode::empty()) {
+        Ok(folder) => Some(folder),
+        Err(Errno::ENOENT) => None,
         Err(error) => {
-            tracing::warn!(path = %shared.path(&path).display(), %error, "cannot list blobs");
-            return;
+            tracing::warn!(path = %shared.path(path).display(), %error, "cannot list blobs");
+            None
         }
-    };
+    }
+}
+
+fn scan_folder(shared: &Shared, path: &str, prefix: u8, key: impl Fn(&Digest) -> Key) {
+    let Some(mut folder) = open(shared, path) else { return };
     let (mut found, mut twins) = (Vec::new(), Vec::new());
     for entry in folder.iter().flatten() {
         match parse_name(entry.file_name()) {
             Some((digest, false)) => found.push(digest),
-            Some((digest, true)) => twins.push(digest),
+            Some((digest, true)) => twins.push((key(&digest), digest.size)),
             None => (),
         }
     }
-    remove_old_twins(shared, function, &twins);
+    remove_old_twins(shared, &twins);
     // Held while the index learns of it, so that nothing found is evicted meanwhile.
     let _place = shared.put_into(prefix);
     let mut index = shared.index();
     for digest in found {
-        index.found(Key::new(function, &digest), digest.size);
+        index.found(key(&digest), digest.size);
     }
 }
 
 /// Second files from before the start are not believed: who wants one makes it again.
-fn remove_old_twins(shared: &Shared, function: DigestFunction, twins: &[Digest]) {
-    for digest in twins {
-        let _place = shared.remove_from(digest.hash[0]);
-        if !shared.index().get(&Key::new(function, digest)).is_some_and(|meta| meta.twin) {
-            remove_file(shared, &format!("{}.x", blob_path(function, digest)));
+fn remove_old_twins(shared: &Shared, twins: &[(Key, u64)]) {
+    for (key, size) in twins {
+        let _place = shared.remove_from(key.hash[0]);
+        if !shared.index().get(key).is_some_and(|meta| meta.twin) {
+            remove_file(shared, &format!("{}.x", key.path(*size)));
         }
     }
 }
@@ -116,8 +133,10 @@ pub(super) fn evict(shared: &Shared) {
             *futile_until = Some(Instant::now() + EVICT_PAUSE);
             return;
         };
-        let named: HashSet<Key> =
-            named.iter().map(|(function, digest)| Key::new(*function, digest)).collect();
+        let named: HashSet<Key> = named
+            .iter()
+            .map(|(space, function, digest)| Key::new(*space, *function, digest))
+            .collect();
         candidates.retain(|(key, _)| !named.contains(key));
     }
     remove_to(shared, bytes_max / 100 * EVICT_TO_PERCENT, candidates);
@@ -155,7 +174,7 @@ fn last_use(shared: &Shared, key: &Key, meta: &Meta) -> u64 {
     if meta.used > 0 {
         return meta.used;
     }
-    let path = blob_path(key.function, &Digest { hash: key.hash, size: meta.size });
+    let path = key.path(meta.size);
     match nix::sys::stat::fstatat(&shared.blobs, path.as_str(), AtFlags::AT_SYMLINK_NOFOLLOW) {
         Ok(stat) => u64::try_from(stat.st_atime).unwrap_or(0) * 1_000_000,
         Err(_) => 0,
@@ -172,12 +191,12 @@ fn remove_unless_used(shared: &Shared, key: &Key, seen: &Meta) {
         }
         index.remove(key);
     }
-    unlink(shared, key.function, &Digest { hash: key.hash, size: seen.size });
+    unlink(shared, key, seen.size);
 }
 
 /// Removes a blob's files. The caller has taken it out of the index.
-pub(super) fn unlink(shared: &Shared, function: DigestFunction, digest: &Digest) {
-    let path = blob_path(function, digest);
+pub(super) fn unlink(shared: &Shared, key: &Key, size: u64) {
+    let path = key.path(size);
     remove_file(shared, &format!("{path}.x"));
     remove_file(shared, &path);
 }

@@ -185,7 +185,10 @@ fn a_store_that_is_larger_than_it_may_be_says_so_once_a_pause() {
         let warnings = Warnings::default();
         tracing::subscriber::with_default(warnings.clone(), || {
             if is_named {
-                let named = digests.iter().map(|digest| (BLAKE3, *digest)).collect::<Vec<_>>();
+                let named = digests
+                    .iter()
+                    .map(|digest| (Space::UNDIVIDED, BLAKE3, *digest))
+                    .collect::<Vec<_>>();
                 store.bound(FILE * 3 / 2, Box::new(move || Some(named.clone())));
             }
             for blob in &blobs {
@@ -204,7 +207,7 @@ fn what_is_named_stays_and_nothing_goes_while_nobody_can_tell() {
         (1..=5_u8).map(|byte| store.put(BLAKE3, &[byte; 200]).unwrap()).collect();
     store.wait_scanned();
     let can_tell = Arc::new(AtomicBool::new(false));
-    let (tells, named) = (Arc::clone(&can_tell), vec![(BLAKE3, digests[0])]);
+    let (tells, named) = (Arc::clone(&can_tell), vec![(Space::UNDIVIDED, BLAKE3, digests[0])]);
     let named = move || tells.load(Ordering::Relaxed).then(|| named.clone());
     store.bound(FILE * 5 / 2, Box::new(named));
     assert_eq!(store.missing(BLAKE3, &digests), []);
@@ -310,11 +313,35 @@ fn store(bytes_max: u64) -> (TempDir, Store) {
 }
 
 fn file_of(dir: &TempDir, digest: &Digest) -> PathBuf {
-    dir.path().join("blobs").join(blob_path(BLAKE3, digest))
+    dir.path().join("blobs").join(Key::new(Space::UNDIVIDED, BLAKE3, digest).path(digest.size))
 }
 
 fn overwrite(path: &Path, content: &[u8]) {
     fs::set_permissions(path, fs::Permissions::from_mode(0o644)).unwrap();
     let mut file = fs::OpenOptions::new().write(true).truncate(true).open(path).unwrap();
     file.write_all(content).unwrap();
+}
+
+#[test]
+fn spaces_share_one_bound_and_no_blob() {
+    let (dir, store) = store(u64::MAX);
+    let [web, shop] = [7, 8].map(|number| store.of(Space::from_number(number)));
+    let digest = web.put(BLAKE3, b"of web").unwrap();
+    let nothing = crate::hash::digest_of(BLAKE3, b"");
+    assert!(!shop.contains(BLAKE3, &digest) && !store.contains(BLAKE3, &digest));
+    assert!(shop.contains(BLAKE3, &nothing));
+    shop.put(BLAKE3, b"of shop").unwrap();
+    drop((store, web, shop));
+
+    let options = StoreOptions { bytes_max: u64::MAX, durable: true };
+    let store = Store::open(dir.path(), options).unwrap();
+    let [web, shop] = [7, 8].map(|number| store.of(Space::from_number(number)));
+    store.wait_scanned();
+    assert_eq!(store.bytes(), 2 * FILE);
+    assert_eq!(shop.get(BLAKE3, &digest).unwrap(), None);
+    // What one keeps is not kept for the other.
+    let _pin = shop.pin(BLAKE3, &[digest]);
+    assert!(web.contains(BLAKE3, &digest));
+    shop.make_room(u64::MAX);
+    assert_eq!((store.bytes(), web.contains(BLAKE3, &digest)), (0, false));
 }

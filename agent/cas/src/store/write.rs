@@ -14,8 +14,8 @@ use nix::sys::time::TimeSpec;
 use nix::unistd::UnlinkatFlags;
 use steading_model::{Digest, DigestFunction};
 
-use super::index::{Key, Meta};
-use super::{Shared, Store, StoreError, blob_path, io_error, scan};
+use super::index::Meta;
+use super::{Shared, Store, StoreError, io_error, scan};
 use crate::hash::{Hasher, digest_of};
 use crate::holes::{self, Solid};
 
@@ -210,10 +210,10 @@ impl Store {
             })
             .map_err(errno)?;
         tmp.close_with_mode(0o555)?;
-        let path = format!("{}.x", blob_path(function, digest));
+        let path = format!("{}.x", self.blob_path(function, digest));
         let _place = shared.put_into(digest.hash[0]);
         tmp.rename(&path)?;
-        shared.index().set_twin(Key::new(function, digest));
+        shared.index().set_twin(self.key(function, digest));
         Ok(true)
     }
 
@@ -263,16 +263,19 @@ impl Store {
         {
             let folders: BTreeSet<u8> = staged.iter().map(|(digest, _)| digest.hash[0]).collect();
             let _places: Vec<_> = folders.iter().map(|folder| shared.put_into(*folder)).collect();
-            let mut made_folder = false;
+            let mut changed = BTreeSet::new();
             for (digest, tmp) in &mut staged {
                 tmp.close()?;
-                let path = blob_path(function, digest);
-                made_folder |= tmp
+                let path = self.blob_path(function, digest);
+                let made = tmp
                     .rename(&path)
                     .map_err(|source| io_error("put in place", &shared.path(&path), source))?;
+                if durable {
+                    changed.extend(folders_above(&path).take(1 + made).map(str::to_owned));
+                }
             }
             if durable {
-                sync_names(shared, function, &staged, made_folder)?;
+                sync_names(shared, staged.len(), changed)?;
             }
             // Last, so that nobody takes a blob for durable before it is.
             let mut index = shared.index();
@@ -280,7 +283,7 @@ impl Store {
                 let used = shared.clock.tick();
                 let (size, on_trial) = (digest.size, self.2);
                 let meta = Meta { size, used, checked: true, on_trial, ..Meta::default() };
-                let key = Key::new(function, digest);
+                let key = self.key(function, digest);
                 self.keep(key, &mut index);
                 index.insert(key, meta);
             }
@@ -302,22 +305,11 @@ fn sync_files(shared: &Shared, staged: &[(Digest, TmpFile)]) -> Result<(), Store
     Ok(())
 }
 
-/// Syncs the names of placed files, and those of folders made for them.
-fn sync_names(
-    shared: &Shared,
-    function: DigestFunction,
-    placed: &[(Digest, TmpFile)],
-    made_folder: bool,
-) -> Result<(), StoreError> {
-    if placed.len() >= SYNCFS_BLOBS_MIN {
+/// Syncs the folders that have new names in them, for so many files that were placed.
+fn sync_names(shared: &Shared, placed: usize, paths: BTreeSet<String>) -> Result<(), StoreError> {
+    if placed >= SYNCFS_BLOBS_MIN {
         return nix::unistd::syncfs(&shared.tmp)
             .map_err(|source| io_error("sync", &shared.root, source));
-    }
-    let folders: BTreeSet<u8> = placed.iter().map(|(digest, _)| digest.hash[0]).collect();
-    let mut paths: Vec<String> =
-        folders.iter().map(|prefix| format!("{}/{prefix:02x}", function.as_str())).collect();
-    if made_folder {
-        paths.push(function.as_str().to_owned());
     }
     for path in paths {
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
@@ -368,17 +360,16 @@ impl TmpFile {
         nix::sys::stat::futimens(&file, &TimeSpec::UTIME_NOW, &fixed)
     }
 
-    /// Gives it its name; true if a folder had to be made for it.
-    fn rename(&mut self, path: &str) -> Result<bool, Errno> {
+    /// Gives it its name, and says how many folders had to be made for it.
+    fn rename(&mut self, path: &str) -> Result<usize, Errno> {
         let shared = &self.store.0.shared;
         let rename = || nix::fcntl::renameat(&shared.tmp, self.name.as_str(), &shared.blobs, path);
         let made = match rename() {
             Err(Errno::ENOENT) => {
-                let folder = path.rsplit_once('/').map_or("", |(folder, _)| folder);
-                make_folder(shared, folder)?;
-                rename().map(|()| true)
+                let made = make_folders(shared, path)?;
+                rename().map(|()| made)
             }
-            result => result.map(|()| false),
+            result => result.map(|()| 0),
         };
         self.placed = made.is_ok();
         made
@@ -401,11 +392,26 @@ impl Drop for TmpFile {
     }
 }
 
-fn make_folder(shared: &Shared, folder: &str) -> Result<(), Errno> {
-    match nix::sys::stat::mkdirat(&shared.blobs, folder, Mode::from_bits_truncate(0o700)) {
-        Ok(()) | Err(Errno::EEXIST) => Ok(()),
-        Err(error) => Err(error),
+/// Makes the folder that the path lies in, and those above it that are missing: how many.
+fn make_folders(shared: &Shared, path: &str) -> Result<usize, Errno> {
+    let Some((folder, _)) = path.rsplit_once('/') else { return Ok(0) };
+    let mode = Mode::from_bits_truncate(0o700);
+    let make = || match nix::sys::stat::mkdirat(&shared.blobs, folder, mode) {
+        Err(Errno::EEXIST) => Ok(()),
+        made => made,
+    };
+    match make() {
+        Err(Errno::ENOENT) => {
+            let above = make_folders(shared, folder)?;
+            make().map(|()| above + 1)
+        }
+        made => made.map(|()| 1),
     }
+}
+
+/// From the nearest up to `blobs/` itself.
+fn folders_above(path: &str) -> impl Iterator<Item = &str> {
+    path.rmatch_indices('/').map(|(at, _)| &path[..at]).chain(["."])
 }
 
 /// Whether the reason is a disk without room.

@@ -61,6 +61,11 @@ pub struct BlobWriter {
 }
 
 impl BlobWriter {
+    /// Where the blob goes.
+    pub(crate) fn store(&self) -> &Store {
+        &self.store
+    }
+
     /// Bytes taken so far.
     pub fn written(&self) -> u64 {
         self.arriving.bytes

@@ -6,6 +6,35 @@ use steading_cas::tree::Entry;
 use super::*;
 
 impl Step<'_, '_> {
+    /// Where it is claimed, and its result is written.
+    pub(super) fn scope(&self) -> &str {
+        self.request.scopes.written(&self.request.spec, self.support.is_enforced())
+    }
+
+    /// Executes under a claim, and tells those who wait.
+    pub(super) async fn build(
+        &mut self,
+        log: &mut dyn OutputSink,
+        cancel: &CancellationToken,
+    ) -> Result<Ran, CachedError> {
+        let (claims, action) = (self.context.claims.clone(), self.key.action);
+        // Who was granted the claim may have missed a result by a moment.
+        let found = self.look_up(log).await?;
+        let (ran, resolution) = match found {
+            Some(ran) => (Ok(ran), claim::published()),
+            None => match self.execute(None, log, cancel).await {
+                Ok((ran, Left::Published)) => (Ok(ran), claim::published()),
+                Ok((ran, Left::Failed(detail))) => (Ok(ran), claim::failed(&detail)),
+                Ok((ran, Left::Nothing)) => (Ok(ran), claim::abandoned()),
+                Err(error) => (Err(error), claim::abandoned()),
+            },
+        };
+        if let Some(claims) = claims {
+            claims.resolve(self.scope(), &action, resolution).await;
+        }
+        ran
+    }
+
     /// Puts the outcome where others find it: a success for all, a failure for those who
     /// wait for it.
     pub(super) async fn leave(
@@ -55,7 +84,7 @@ impl Step<'_, '_> {
         // What it was given is nobody else's: the digests are all that others need.
         let result = outcome.to_action_result(blobs, self.context.agent).await?;
         given.note_blobs(result::trees_of(&result));
-        let (scope, action) = (&self.request.scope, &self.key.action);
+        let (scope, action) = (self.scope(), &self.key.action);
         self.context.actions.update_action_result(scope, action, result).await?;
         Ok(Left::Published)
     }

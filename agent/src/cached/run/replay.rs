@@ -1,6 +1,8 @@
 //! Uses a result that was made before, or elsewhere.
 
-use steading_cas::FetchedTree;
+use steading_cas::{ActionEntry, FetchedTree};
+use steading_model::RunId;
+use steading_pipeline::job::Hit;
 
 use super::*;
 
@@ -13,12 +15,25 @@ impl Step<'_, '_> {
         &mut self,
         log: &mut dyn OutputSink,
     ) -> Result<Option<Ran>, CachedError> {
+        for scope in self.request.scopes.read(self.scope()) {
+            if let Some(ran) = self.look_into(&scope, log).await? {
+                return Ok(Some(ran));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn look_into(
+        &mut self,
+        scope: &str,
+        log: &mut dyn OutputSink,
+    ) -> Result<Option<Ran>, CachedError> {
         let action = self.key.action;
         let found = patiently(AWAY_WAIT, ActionsError::is_transient, || {
-            self.context.actions.get_action_result(&self.request.scope, &action)
+            self.context.actions.get_action_result(scope, &action)
         });
-        let result = match found.await {
-            Ok(Some(result)) => result,
+        let ActionEntry { result, writer, written_ms, run, .. } = match found.await {
+            Ok(Some(entry)) => entry,
             Ok(None) => return Ok(None),
             Err(error) => {
                 tracing::warn!(%action, %error, "action cache not read, taken for a miss");
@@ -37,7 +52,9 @@ impl Step<'_, '_> {
             return Ok(None);
         }
         self.request.history.given.note_blobs(result::trees_of(&result));
-        self.replay(&outcome, log).await
+        let hit = Some(Hit { writer, written_ms, run: run.map(RunId::counter) });
+        let hit = hit.filter(|hit| !hit.writer.is_empty());
+        Ok(self.replay(&outcome, log).await?.map(|ran| Ran { hit, ..ran }))
     }
 
     /// The same failure as of the execution that this step waited for.

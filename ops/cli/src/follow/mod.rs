@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use steading_cas::Blobs;
-use steading_model::{Conclusion, Digest, FailureClass, RunId, limits};
+use steading_model::{Conclusion, Digest, FailureClass, RunId, Space, limits};
 use steading_pipeline::job::{JobResult, StepResult};
 use steading_proto::v1;
 use tokio::sync::mpsc;
@@ -399,7 +399,8 @@ impl Follower<'_> {
     /// What the attempt left; nothing where it cannot be had, which fails no run.
     async fn result(&self, job: &v1::Job) -> Option<JobResult> {
         let digest: Digest = job.result_digest.parse().ok()?;
-        match with_blobs(RESULT_WAIT, || self.blobs.get(&digest)).await {
+        let blobs = self.blobs.of(Space::from_number(self.view.run().project_number));
+        match with_blobs(RESULT_WAIT, || blobs.get(&digest)).await {
             Ok(Some(bytes)) => serde_json::from_slice(&bytes).ok(),
             Ok(None) => None,
             Err(error) => {

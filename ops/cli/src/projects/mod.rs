@@ -2,6 +2,7 @@
 
 mod args;
 mod grants;
+mod open;
 mod values;
 
 use serde_json::{Value, json};
@@ -14,6 +15,7 @@ use tonic::{Code, Response, Status};
 use args::{Forks, ProjectVerb, Settings};
 pub use args::{Grant, Project, Secret, Variable};
 pub use grants::grant;
+pub use open::open;
 pub use values::{secret, variable};
 
 use crate::args::Coordinated;

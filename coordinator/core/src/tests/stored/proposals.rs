@@ -166,6 +166,8 @@ const PROJECTS: &[fn(&mut Fill) -> Proposal] = &[
             by: principal(f),
         }
     },
+    |f| Proposal::Quarantine { agent: f.text(), since: super::time(f), by: principal(f) },
+    |f| Proposal::LiftQuarantine { agent: f.text() },
 ];
 
 fn project_key(f: &mut Fill) -> ProjectKey {

@@ -13,8 +13,8 @@ use crate::rows::{Answered, Usage};
 use crate::state::{Counters, Meta};
 use crate::{
     Agent, Artifact, Authority, Cancel, Claim, Denial, Drain, EndedAttempt, Enrolled, Grant, Group,
-    Job, JobCounts, JobStatus, Limits, Matrix, Member, Project, Replica, Rights, Run, StaleResults,
-    Token, Value, ValueKind, Waiter,
+    Job, JobCounts, JobStatus, Limits, Matrix, Member, Project, Quarantine, Replica, Rights, Run,
+    StaleResults, Token, Value, ValueKind, Waiter,
 };
 
 pub(super) fn check(corpus: &mut Corpus) {
@@ -132,6 +132,7 @@ fn check_projects(corpus: &mut Corpus) {
         |f| (ProjectId::from_counter(f.n()), ValueKind::Variable, f.text()),
         |f| Value { definition: new_value(f), by: principal(f), at: time(f) },
     );
+    check_row(corpus, Fill::text, |f| Quarantine { since: time(f), by: principal(f), at: time(f) });
 }
 
 fn check_members(corpus: &mut Corpus) {

@@ -1,0 +1,35 @@
+//! The coordinator's blobs, for agents with a store of their own.
+
+use std::sync::Arc;
+
+use steading_cas::server::{Access, Scope, Services, Wish, Writing, services};
+use steading_cas::{ActionCache, ActionEntry, Front, Store};
+use steading_model::{Digest, Space};
+use tonic::{Extensions, Status};
+
+pub(crate) fn cache_services(store: &Store) -> Services {
+    let front = Front::new(store.clone(), ActionCache::open(store).unwrap(), None);
+    services(front, Arc::new(BlobsOnly))
+}
+
+#[derive(Debug)]
+struct BlobsOnly;
+
+#[tonic::async_trait]
+impl Access for BlobsOnly {
+    async fn spaces(&self, _: &Extensions, instance: &str, _: Wish) -> Result<Vec<Space>, Status> {
+        Ok(Space::parse(instance).into_iter().collect())
+    }
+
+    async fn reads(&self, _: &Extensions, _: &str) -> Result<Scope, Status> {
+        Err(Status::not_found("no story has results"))
+    }
+
+    async fn writes(&self, _: &Extensions, _: &str, _: &Digest) -> Result<Writing, Status> {
+        Err(Status::permission_denied("no story writes results"))
+    }
+
+    fn believes(&self, _: &ActionEntry) -> bool {
+        true
+    }
+}

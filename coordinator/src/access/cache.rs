@@ -1,0 +1,316 @@
+//! What an instance name of the cache services opens, and for whom.
+//!
+//! | name | blobs | results of actions |
+//! | --- | --- | --- |
+//! | `web`, `@7` | the project's | its trusted scope |
+//! | `web/SCOPE[/TOOL]`, `@7/SCOPE[/TOOL]` | the same | that scope, or a tool's below it |
+//! | `@0` | those from before the farm had projects | none that a run reads |
+//! | none | see [`unnamed`] | likewise |
+//!
+//! Clients read with `read` and put blobs with `run`. Agents have what their leases need, by the
+//! names that their offers say. A result in a scope of runs is taken from who holds the claim.
+//!
+//! Attacked. *A replica that is behind*: it asks the leader before it refuses, and before it takes a
+//! result; a right that was taken away it honours until it hears of that. *Late*: a lease that ended
+//! has no claim, and opens nothing. *An old project called `@7`*: its runs are in the undivided space,
+//! and claim under another name. *Hostile agent*: it has the blobs of projects in which it has a
+//! lease, and writes no scope but its runs'.
+
+use steading_cas::ActionEntry;
+use steading_cas::server::{Access, Scope, Wish, Writing};
+use steading_core::{ANY, NewRun, State};
+use steading_model::{Digest, ProjectName, Right, Role, Space, Timestamp, Trust};
+use tonic::{Extensions, Status};
+
+use super::{has_projects, may_read, permit, rights};
+use crate::auth::Caller;
+use crate::replica::Replica;
+
+/// Projects that are looked into for a client that names none: those of its newest runs.
+const UNNAMED_SPACES_MAX: usize = 8;
+
+/// Stands for the trusted scope where a tool's name follows.
+const TRUSTED: &str = "trusted";
+
+/// The cache services' rights, by the state of this replica.
+#[derive(Debug)]
+pub(crate) struct CacheAccess(pub(crate) Replica);
+
+#[tonic::async_trait]
+impl Access for CacheAccess {
+    async fn spaces(
+        &self,
+        sender: &Extensions,
+        instance: &str,
+        wish: Wish,
+    ) -> Result<Vec<Space>, Status> {
+        let caller = caller(sender)?;
+        if instance.is_empty() && caller.agent().is_some() && has_projects(&self.0.view()) {
+            // Nothing tells that its newest lease is not known here yet.
+            return spaces(&*self.current().await?, caller, instance, wish);
+        }
+        self.decide(|state| spaces(state, caller, instance, wish)).await
+    }
+
+    async fn reads(&self, sender: &Extensions, instance: &str) -> Result<Scope, Status> {
+        let caller = caller(sender)?;
+        self.decide(|state| reads(state, caller, instance)).await
+    }
+
+    async fn writes(
+        &self,
+        sender: &Extensions,
+        instance: &str,
+        action: &Digest,
+    ) -> Result<Writing, Status> {
+        let caller = caller(sender)?;
+        writes(&*self.current().await?, caller, instance, action)
+    }
+
+    fn believes(&self, entry: &ActionEntry) -> bool {
+        let written = Timestamp::from_ms(entry.written_ms);
+        let agent = entry.writer.strip_prefix("agent/");
+        agent.is_none_or(|agent| !self.0.view().is_quarantined(agent, written))
+    }
+}
+
+impl CacheAccess {
+    /// A yes by what is known here; a no by all that was acknowledged.
+    async fn decide<T>(&self, by: impl Fn(&State) -> Result<T, Status>) -> Result<T, Status> {
+        if let Ok(granted) = by(&self.0.view()) {
+            return Ok(granted);
+        }
+        by(&*self.current().await?)
+    }
+
+    async fn current(&self) -> Result<std::sync::Arc<State>, Status> {
+        self.0.read_barrier_anywhere().await.map_err(|error| {
+            Status::unavailable(format!("no leader can say just now who may do this: {error}"))
+        })?;
+        Ok(self.0.view())
+    }
+}
+
+/// Under which name a run claims an action whose result it is to write in the scope `wanted`, its own
+/// if that is empty. None: it writes nothing there.
+pub(crate) fn claim_scope(state: &State, run: &NewRun, wanted: &str) -> Option<ProjectName> {
+    let own = run.scope();
+    if wanted.is_empty() || wanted == own.as_str() {
+        let is_alike = run.tenancy.is_none() && own.is_scope() && has_projects(state);
+        return Some(if is_alike { undivided_scope() } else { own });
+    }
+    let trusted = run.tenancy.as_ref().filter(|it| it.trust == Trust::Own)?.trusted_scope();
+    (wanted == trusted.as_str()).then_some(trusted)
+}
+
+/// Whether what the caller names may be taken from the undivided space, where programs of an earlier
+/// version put it: they may read everything anyway.
+pub(crate) fn may_bring_along(state: &State, caller: &Caller) -> bool {
+    rights(state, caller, ANY).is_some_and(|it| it.right >= Right::Run)
+}
+
+fn spaces(
+    state: &State,
+    caller: &Caller,
+    instance: &str,
+    wish: Wish,
+) -> Result<Vec<Space>, Status> {
+    let numbered = numbered(instance).map(|(space, _)| space);
+    if !has_projects(state) && numbered.is_none_or(|space| space == Space::UNDIVIDED) {
+        return Ok(vec![Space::UNDIVIDED]);
+    }
+    if instance.is_empty() {
+        return unnamed(state, caller, wish);
+    }
+    if caller.agent().is_some() {
+        let leased = |space: &Space| leased(state, caller).any(|run| run.space() == *space);
+        return numbered.filter(leased).map(|space| vec![space]).ok_or_else(not_found);
+    }
+    let right = if wish == Wish::Write { Right::Run } else { Right::Read };
+    Ok(vec![named(state, caller, instance, right)?.space])
+}
+
+/// Programs from before projects name no instance. An agent means those in which it has leases. A
+/// client puts blobs into the undivided space, from where `Submit` takes them, and reads there and in
+/// the projects of the newest runs that it sees.
+fn unnamed(state: &State, caller: &Caller, wish: Wish) -> Result<Vec<Space>, Status> {
+    let mut spaces = Vec::new();
+    if caller.agent().is_some() {
+        spaces.extend(leased(state, caller).map(NewRun::space));
+        spaces.sort_unstable();
+        spaces.dedup();
+        return if spaces.is_empty() { Err(not_found()) } else { Ok(spaces) };
+    }
+    let right = if wish == Wish::Read { Right::Read } else { Right::Run };
+    spaces.extend(has_undivided(state, caller, right).then_some(Space::UNDIVIDED));
+    if wish == Wish::Read {
+        for run in state.runs_newest_first().map(|run| &run.definition) {
+            if spaces.len() > UNNAMED_SPACES_MAX {
+                break;
+            }
+            let project = run.request.project.as_str();
+            if !spaces.contains(&run.space()) && may_read(state, caller, project) {
+                spaces.push(run.space());
+            }
+        }
+    }
+    if spaces.is_empty() {
+        return Err(Status::failed_precondition(
+            "this farm keeps blobs by project, and none is named: upgrade `stead`; other clients \
+             name the project as their instance",
+        ));
+    }
+    Ok(spaces)
+}
+
+fn reads(state: &State, caller: &Caller, instance: &str) -> Result<Scope, Status> {
+    let scope = |space| Scope { space, name: instance.to_owned() };
+    let numbered = numbered(instance);
+    if caller.agent().is_some() {
+        let reads = |run: &&NewRun| {
+            let mut scopes = run.tenancy.iter().map(|it| it.trusted_scope()).chain([run.scope()]);
+            scopes.any(|scope| scope.as_str() == instance)
+        };
+        // The largest: a project's before that of an old run which is called like it.
+        let space = leased(state, caller).filter(reads).map(NewRun::space).max();
+        return space.map(scope).ok_or_else(not_found);
+    }
+    // An agent on this machine has no name but that of who operates the farm.
+    let is_old = |run: &NewRun| run.tenancy.is_none() && run.request.project.as_str() == instance;
+    let is_undivided = !has_projects(state)
+        || caller.is_local() && leased(state, caller).any(is_old)
+        || instance.is_empty() && has_undivided(state, caller, Right::Read);
+    if numbered.is_none() && is_undivided {
+        return Ok(scope(Space::UNDIVIDED));
+    }
+    named(state, caller, instance, Right::Read)
+}
+
+fn writes(
+    state: &State,
+    caller: &Caller,
+    instance: &str,
+    action: &Digest,
+) -> Result<Writing, Status> {
+    let claimed = |name: ProjectName| {
+        let job = state.leased_job(state.claim(&name, action)?.holder)?;
+        let (run, agent) = (state.run(job.run)?, &state.agent(job.agent?)?.definition.name);
+        let is_its = claim_scope(state, &run.definition, instance) == Some(name);
+        (is_its && caller.speaks_for(agent).is_ok()).then_some((run, agent))
+    };
+    let names = instance.parse().into_iter().flat_map(|name| [name, undivided_scope()]);
+    if let Some((run, agent)) = names.filter_map(claimed).next() {
+        check_quarantine(state, agent)?;
+        return Ok(Writing {
+            scope: Scope { space: run.definition.space(), name: instance.to_owned() },
+            writer: format!("{}/{agent}", Role::Agent),
+            run: Some(run.id),
+            hermetic_only: run.definition.scope().as_str() != instance,
+        });
+    }
+    let by_hand = match caller.role {
+        Role::Admin if !has_projects(state) => {
+            Some(Scope { space: Space::UNDIVIDED, name: instance.to_owned() })
+        }
+        // A tool's entries, where no cached step looks.
+        Role::Admin => Some(named(state, caller, instance, Right::Run)?)
+            .filter(|scope| scope.name.matches('/').count() > 1),
+        Role::Agent | Role::Client | Role::Coordinator => None,
+    };
+    let scope = by_hand.ok_or_else(|| {
+        Status::permission_denied(
+            "what an action gave is taken from who holds the claim on it in this scope, and you do not",
+        )
+    })?;
+    Ok(Writing { scope, writer: caller.to_string(), run: None, hermetic_only: false })
+}
+
+/// # Errors
+///
+/// PERMISSION_DENIED where nothing that this agent writes is believed.
+pub(crate) fn check_quarantine(state: &State, agent: &str) -> Result<(), Status> {
+    match state.quarantine(agent) {
+        None => Ok(()),
+        Some(_) => Err(Status::permission_denied(format!(
+            "agent `{agent}` is in quarantine, and writes nothing into the cache: see `stead cache quarantine`"
+        ))),
+    }
+}
+
+/// What a name means to who is no agent. Of the projects that it may begin with the longest counts
+/// which the caller sees: names from before may hold `/`.
+fn named(state: &State, caller: &Caller, instance: &str, right: Right) -> Result<Scope, Status> {
+    let scope = |space: Space, below: &str| match below {
+        "" | TRUSTED => Scope { space, name: space.to_string() },
+        below => Scope { space, name: format!("{space}/{below}") },
+    };
+    let is_seen = |name: &ProjectName| may_read(state, caller, name.as_str());
+    let (project, below) = match numbered(instance) {
+        Some((space, below)) if matches!(caller.role, Role::Admin | Role::Coordinator) => {
+            return Ok(scope(space, below));
+        }
+        Some((Space::UNDIVIDED, below)) => {
+            let has = has_undivided(state, caller, right);
+            return has.then(|| scope(Space::UNDIVIDED, below)).ok_or_else(not_found);
+        }
+        Some((space, below)) => {
+            // To the end, so that it takes as long whether there is one or not.
+            let its = state.projects().filter(|it| space == it.id.into() && !it.removed).last();
+            let is_seen = may_read(state, caller, its.map_or(ANY, |it| it.name.as_str()));
+            its.filter(|_| is_seen).map(|project| (project, below))
+        }
+        None => {
+            let parts = instance.rmatch_indices('/');
+            let parts = parts.map(|(at, _)| (&instance[..at], &instance[at + 1..]));
+            [(instance, "")].into_iter().chain(parts).find_map(|(name, below)| {
+                Some((state.project(&name.parse().ok().filter(is_seen)?)?, below))
+            })
+        }
+    }
+    .ok_or_else(not_found)?;
+    if caller.role != Role::Coordinator {
+        permit(state, caller, &project.name, right)?;
+    }
+    Ok(scope(project.id.into(), below))
+}
+
+/// Everybody's blobs from before lie there: for who may do this in all projects, and to be read by who
+/// sees a run from then, as long as one is kept.
+fn has_undivided(state: &State, caller: &Caller, right: Right) -> bool {
+    let old = state.runs_newest_first().filter(|run| run.definition.tenancy.is_none());
+    let mut projects = old.map(|run| run.definition.request.project.as_str());
+    caller.role == Role::Coordinator
+        || rights(state, caller, ANY).is_some_and(|it| it.right >= right)
+        || right == Right::Read && projects.any(|project| may_read(state, caller, project))
+}
+
+/// The runs of which an agent has jobs; for others, those of all agents.
+fn leased<'a>(state: &'a State, caller: &Caller) -> impl Iterator<Item = &'a NewRun> + use<'a> {
+    let own = caller.agent().and_then(|name| state.agent_by_name(name));
+    let own = own.into_iter().flat_map(|agent| state.leases_of(agent.id));
+    let all = caller.agent().is_none().then(|| state.leased()).into_iter().flatten();
+    own.chain(all).filter_map(|job| state.run(job.run)).map(|run| &*run.definition)
+}
+
+/// `@7/BELOW`.
+fn numbered(instance: &str) -> Option<(Space, &str)> {
+    let (first, below) = instance.split_once('/').unwrap_or((instance, ""));
+    Some((Space::parse(first)?, below))
+}
+
+/// `@0`, which is no project's.
+fn undivided_scope() -> ProjectName {
+    ProjectName::scope(steading_model::ProjectId::default(), None)
+}
+
+fn caller(sender: &Extensions) -> Result<&Caller, Status> {
+    sender.get().ok_or_else(|| Status::unauthenticated("it is not known who asks"))
+}
+
+/// The same whatever was named, and whether it is there.
+fn not_found() -> Status {
+    Status::not_found(
+        "the instance name is that of no project that you may read: `stead project list` shows \
+         yours, and an agent has those of its jobs",
+    )
+}

@@ -1,0 +1,128 @@
+//! What agents say of claims on actions.
+
+use steading_core::{Effect, Lease, Proposal, Rejection, Resolution};
+use steading_model::ProjectName;
+use steading_proto::v1;
+use steading_proto::v1::claim_action_response::{
+    Build, Decision as WireDecision, Failed, Published,
+};
+use steading_proto::v1::resolve_claim_request::Resolution as WireResolution;
+use tonic::{Request, Response, Status};
+
+use super::agents::{AgentsService, lease_stale};
+use super::convert;
+use crate::access::cache::claim_scope;
+use crate::auth;
+use crate::claims::{Claims, Decision, Wait};
+use crate::leadership::Term;
+use crate::replica::ProposeError;
+
+impl AgentsService {
+    pub(super) async fn claimed(
+        &self,
+        request: Request<v1::ClaimActionRequest>,
+    ) -> Result<Response<v1::ClaimActionResponse>, Status> {
+        let term = self.leadership.term()?;
+        let caller = auth::caller(&request)?;
+        let request = request.into_inner();
+        let lease = convert::lease(request.lease)?;
+        caller.holds(&self.replica.view(), lease)?;
+        let action = convert::digest("action_digest", &request.action_digest)?;
+        let scope = self.scope(lease, &request.scope)?;
+        let decision = self.claim(term, (lease, scope, action)).await?;
+        let decision = match decision {
+            Decision::Build => WireDecision::Build(Build {}),
+            Decision::Published => WireDecision::Published(Published {}),
+            Decision::Failed(detail) => {
+                WireDecision::Failed(Failed { detail_digest: detail.to_string() })
+            }
+            Decision::LeaseEnded => return Err(lease_stale()),
+            Decision::AskAgain => {
+                return Err(Status::unavailable("the decision was missed: ask again"));
+            }
+        };
+        Ok(Response::new(v1::ClaimActionResponse { decision: Some(decision) }))
+    }
+
+    pub(super) async fn resolved(
+        &self,
+        request: Request<v1::ResolveClaimRequest>,
+    ) -> Result<Response<v1::ResolveClaimResponse>, Status> {
+        self.leadership.term()?;
+        let caller = auth::caller(&request)?;
+        let request = request.into_inner();
+        let lease = convert::lease(request.lease)?;
+        caller.holds(&self.replica.view(), lease)?;
+        let action = convert::digest("action_digest", &request.action_digest)?;
+        let resolution = match request.resolution {
+            Some(WireResolution::Published(_)) => Resolution::Published,
+            Some(WireResolution::Failed(failed)) => Resolution::Failed {
+                detail: convert::digest("detail_digest", &failed.detail_digest)?,
+            },
+            Some(WireResolution::Abandoned(_)) => Resolution::Abandoned,
+            None => return Err(Status::invalid_argument("`resolution` is missing")),
+        };
+        let scope = self.scope(lease, &request.scope)?;
+        // Its failures are believed no more than its results.
+        let is_doubted = self.is_in_quarantine(lease);
+        let resolution = if is_doubted { Resolution::Abandoned } else { resolution };
+        let proposal = Proposal::ResolveClaim { scope, action, lease, resolution };
+        match self.replica.propose(proposal).await {
+            // Resolved before, by the first try of this report.
+            Ok(_) | Err(ProposeError::Rejected(Rejection::ClaimNotHeld)) => {
+                Ok(Response::new(v1::ResolveClaimResponse {}))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Where the lease claims. Its run says what it may ask for.
+    fn scope(&self, lease: Lease, wanted: &str) -> Result<ProjectName, Status> {
+        let state = self.replica.view();
+        let run = state.leased_job(lease).and_then(|job| state.run(job.run));
+        let run = &run.ok_or_else(lease_stale)?.definition;
+        claim_scope(&state, run, wanted).ok_or_else(|| {
+            let (trust, own) = (run.trust(), run.scope());
+            Status::permission_denied(format!(
+                "the job's run is {trust}, and writes nothing in that scope: its own is `{own}`"
+            ))
+        })
+    }
+
+    fn is_in_quarantine(&self, lease: Lease) -> bool {
+        let state = self.replica.view();
+        let agent = state.leased_job(lease).and_then(|job| state.agent(job.agent?));
+        agent.is_some_and(|agent| state.quarantine(&agent.definition.name).is_some())
+    }
+
+    async fn claim(&self, term: Term, wait: Wait) -> Result<Decision, Status> {
+        // Declared first, so that it is dropped last.
+        let _forget = ForgetOnDrop { claims: &self.claims, wait: &wait };
+        // Before the proposal: the decision may be made before its answer is read.
+        let decided = self.claims.wait(wait.clone());
+        let (lease, scope, action) = wait.clone();
+        let proposed = self.replica.propose(Proposal::ClaimAction { scope, action, lease }).await;
+        let granted = |effect: &Effect| matches!(effect, Effect::ClaimGranted { lease: holder, .. } if *holder == lease);
+        if proposed?.iter().any(granted) {
+            return Ok(Decision::Build);
+        }
+        tokio::select! {
+            decision = decided => Ok(decision.unwrap_or(Decision::AskAgain)),
+            // The decision is made elsewhere from now on.
+            refusal = term.over() => Err(refusal),
+            () = self.stop.cancelled() => Err(Status::unavailable("the coordinator stops")),
+        }
+    }
+}
+
+/// Forgets a wait whose caller went away. The receiver must be dropped before.
+struct ForgetOnDrop<'a> {
+    claims: &'a Claims,
+    wait: &'a Wait,
+}
+
+impl Drop for ForgetOnDrop<'_> {
+    fn drop(&mut self) {
+        self.claims.forget(self.wait);
+    }
+}

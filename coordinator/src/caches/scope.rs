@@ -1,0 +1,88 @@
+//! Whose caches a job reads, and where it writes.
+//!
+//! | run | reads | writes |
+//! | --- | --- | --- |
+//! | trusted | what trusted runs saved for its branches | that of its own branch |
+//! | own | for each of its branches what own runs saved, then what trusted ones did | the first |
+//! | foreign | what its pull request saved, then what trusted runs did for its branches | the first |
+//!
+//! Its branches are its ref, the target of its pull request, and the default branch. A run from before
+//! the farm had projects has them as they were, by the project's name.
+
+use std::collections::BTreeMap;
+
+use steading_core::Tenancy;
+use steading_model::{ProjectName, Space, Trust};
+
+use super::FOLDER;
+
+/// Whose caches a job sees.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Scope {
+    pub(crate) space: Space,
+    /// Its own first, to which it writes.
+    pub(crate) branches: Vec<Branch>,
+    /// Who asks, and for which run.
+    pub(crate) agent: String,
+    pub(crate) run: u64,
+    /// Agents, each with the time from which on what it saved is not believed, in milliseconds.
+    pub(crate) quarantined: BTreeMap<String, u64>,
+}
+
+/// What runs of one kind saved for one ref.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Branch {
+    /// Its entries share a bound with all others there.
+    pub(super) folder: String,
+    pub(super) name: String,
+    /// The job's word counts that an entry's content is gone.
+    pub(super) may_remove: bool,
+}
+
+impl Scope {
+    /// `github`: the context of the job's run.
+    pub(crate) fn new(
+        cluster: &str,
+        project: &ProjectName,
+        tenancy: Option<&Tenancy>,
+        github: &serde_json::Value,
+    ) -> Self {
+        let text = |at: &str| github.pointer(at).and_then(|value| value.as_str()).unwrap_or("");
+        let mut refs = vec![text("/ref").to_owned()];
+        for branch in [text("/base_ref"), text("/event/repository/default_branch")] {
+            let branch = format!("refs/heads/{branch}");
+            if !branch.ends_with('/') && !refs.contains(&branch) {
+                refs.push(branch);
+            }
+        }
+        let Some(tenancy) = tenancy else {
+            // No name of a project has a `=`.
+            let folder = format!("{cluster}.{project}").replace('/', "=");
+            let branch = |name| Branch { folder: folder.clone(), name, may_remove: true };
+            return Self { branches: refs.into_iter().map(branch).collect(), ..Self::default() };
+        };
+        let branch = |of: Trust, name: &str| {
+            // Nor a `+`. Strangers fill a bound of their own, and so push out nobody else's entries.
+            let apart = if of == Trust::Foreign { "+foreign" } else { "" };
+            let folder = format!("{cluster}+{}{apart}", tenancy.project.counter());
+            Branch { folder, name: format!("{of} {name}"), may_remove: of == tenancy.trust }
+        };
+        let mut branches = Vec::new();
+        if tenancy.trust == Trust::Foreign {
+            branches.push(branch(Trust::Foreign, &tenancy.branch));
+        }
+        for name in &refs {
+            branches.extend((tenancy.trust == Trust::Own).then(|| branch(Trust::Own, name)));
+            branches.push(branch(Trust::Trusted, name));
+        }
+        Self { space: tenancy.project.into(), branches, ..Self::default() }
+    }
+}
+
+impl Branch {
+    /// Where its entries of a version lie.
+    pub(super) fn shelf(&self, version: &str) -> String {
+        let hash = blake3::hash(format!("{}\n{version}", self.name).as_bytes()).to_hex();
+        format!("{FOLDER}/{}/{hash}", self.folder)
+    }
+}

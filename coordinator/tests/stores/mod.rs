@@ -1,0 +1,130 @@
+//! Whose a blob and a result are, over the wire, with real certificates.
+
+mod blobs;
+mod results;
+
+use steading_cas::client::{Actions, ActionsError};
+use steading_cas::{ActionEntry, Blobs, BlobsError, RemoteBlobs};
+use steading_model::{Digest, DigestFunction};
+use steading_proto::v1::pipelines_client::PipelinesClient;
+use steading_proto::v1::projects_client::ProjectsClient;
+use steading_proto::{reapi, reapi_digest, v1};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use crate::agent::Agent;
+use crate::identity::support::{Farm, soon};
+
+const PIPELINE: &str = "on: push\njobs: {a: {runs-on: ubuntu-latest, steps: [{run: 'true'}]}}";
+
+/// An agent with the lease of one job.
+struct Worker {
+    agent: Agent,
+    channel: Channel,
+    offer: v1::Offer,
+    lease: v1::Lease,
+}
+
+impl Farm {
+    async fn client(&self, name: &str) -> Channel {
+        self.channel(&self.member(v1::Role::Client, name).await)
+    }
+
+    async fn grant(&self, client: &str, project: &str, right: v1::Right, vouch: bool) {
+        let mut projects = ProjectsClient::new(self.here());
+        if project != "*" {
+            projects.open_project(v1::OpenProjectRequest { name: project.into() }).await.unwrap();
+        }
+        let (client, project, right) = (client.into(), project.into(), right.into());
+        let request = v1::SetGrantRequest { client, project, right, vouch, ..Default::default() };
+        projects.set_grant(request).await.unwrap();
+    }
+
+    /// Nobody has a right but by a grant of their own.
+    async fn close(&self) {
+        self.grant("*", "*", v1::Right::Unspecified, false).await;
+    }
+
+    /// Submits the request, and has a new agent of this name take its job, and no other.
+    async fn work(&self, by: &Channel, request: v1::SubmitRequest, name: &str) -> Worker {
+        let channel = self.channel(&self.member(v1::Role::Agent, name).await);
+        let mut agent = Agent::join(channel.clone(), name).await;
+        let request = v1::SubmitRequest { request_id: name.into(), ..request };
+        PipelinesClient::new(by.clone()).submit(request).await.unwrap();
+        let offer = agent.offer().await;
+        let lease = agent.accept(&offer).await;
+        let cordon = v1::CordonAgentRequest { name: name.into(), cordoned: true };
+        v1::fleet_client::FleetClient::new(self.here()).cordon_agent(cordon).await.unwrap();
+        Worker { agent, channel, offer, lease }
+    }
+}
+
+impl Worker {
+    fn blobs(&self) -> Blobs {
+        blobs(&self.channel, &format!("@{}", self.offer.project_number))
+    }
+
+    async fn claim(&self, scope: &str, action: Digest) -> Result<String, Code> {
+        let (lease, action_digest) = (Some(self.lease), action.to_string());
+        let request = v1::ClaimActionRequest { lease, action_digest, scope: scope.into() };
+        let mut client = self.agent.client.clone();
+        let answer = soon("the decision", client.claim_action(request)).await;
+        Ok(format!("{:?}", answer.map_err(|it| it.code())?.into_inner().decision.unwrap()))
+    }
+
+    async fn write(&self, scope: &str, action: Digest) -> Result<(), Code> {
+        write(&self.channel, scope, action, reapi::ActionResult::default())
+            .await
+            .map_err(|it| it.code())
+    }
+
+    async fn read(&self, scope: &str, action: Digest) -> Option<ActionEntry> {
+        Actions::remote(self.channel.clone()).get_action_result(scope, &action).await.unwrap()
+    }
+
+    async fn save(&self, key: &str, archive: Digest) -> Result<bool, Status> {
+        let (key, archive_digest) = (key.into(), archive.to_string());
+        let entry =
+            v1::CacheEntry { key, version: "v".into(), archive_digest, ..Default::default() };
+        let request = v1::SaveCacheRequest { lease: Some(self.lease), entry: Some(entry) };
+        Ok(!self.agent.client.clone().save_cache(request).await?.into_inner().taken)
+    }
+}
+
+const BUILD: &str = "Build(Build)";
+
+/// Of a clean `main` without a file.
+fn request(project: &str) -> v1::SubmitRequest {
+    v1::SubmitRequest {
+        project: project.into(),
+        request_id: "r".into(),
+        file: "ci.yml".into(),
+        pipeline: PIPELINE.into(),
+        source_digest: digest(b"").to_string(),
+        event_name: "push".into(),
+        r#ref: "refs/heads/main".into(),
+        sha: "a".repeat(40),
+        ..Default::default()
+    }
+}
+
+fn digest(bytes: &[u8]) -> Digest {
+    steading_cas::hash::digest_of(DigestFunction::Blake3, bytes)
+}
+
+fn blobs(channel: &Channel, instance: &str) -> Blobs {
+    Blobs::Remote(RemoteBlobs::new(channel.clone(), instance.to_owned()))
+}
+
+async fn write(
+    channel: &Channel,
+    scope: &str,
+    action: Digest,
+    result: reapi::ActionResult,
+) -> Result<(), Status> {
+    match Actions::remote(channel.clone()).update_action_result(scope, &action, result).await {
+        Ok(()) => Ok(()),
+        Err(ActionsError::Remote(status)) => Err(*status),
+        Err(error) => panic!("{error}"),
+    }
+}

@@ -1,0 +1,201 @@
+//! Who is believed, and by whom: results of actions, and what `actions/cache` saves.
+
+use prost::Message as _;
+use steading_proto::v1::fleet_client::FleetClient;
+use steading_proto::v1::resolve_claim_request::Resolution;
+
+use super::*;
+
+const DENIED: Result<(), Code> = Err(Code::PermissionDenied);
+
+/// Runs of one project, all of which say that they are of `main`.
+struct Runs {
+    farm: Farm,
+    ci: Channel,
+    main: Worker,
+    own: Worker,
+    fork: Worker,
+}
+
+impl Runs {
+    async fn start() -> Self {
+        let farm = Farm::start_group().await;
+        let (ci, ada) = (farm.client("ci").await, farm.client("ada").await);
+        farm.grant("ci", "web", v1::Right::Run, true).await;
+        let main = farm.work(&ci, request("web"), "main").await;
+        let own = farm.work(&ada, request("web"), "own").await;
+        let foreign = v1::SubmitRequest { trust_max: v1::Trust::Foreign.into(), ..request("web") };
+        let fork = farm.work(&ci, foreign, "foreign").await;
+        assert_eq!(main.offer.project, "@1");
+        Self { farm, ci, main, own, fork }
+    }
+
+    /// Since when it is, after this.
+    async fn quarantine(&self, agent: &str, since_ms: Option<u64>) -> Option<u64> {
+        let mut fleet = FleetClient::new(self.farm.here());
+        fleet
+            .set_quarantine(v1::SetQuarantineRequest { agent: agent.into(), since_ms })
+            .await
+            .unwrap();
+        let all = fleet.list_quarantines(v1::ListQuarantinesRequest {}).await.unwrap().into_inner();
+        all.quarantines.first().map(|it| it.since_ms)
+    }
+}
+
+#[tokio::test]
+async fn a_fork_writes_nothing_trusted_and_neither_delays_nor_fails_main() {
+    let Runs { farm, main, fork, .. } = Runs::start().await;
+    let (action, its) = (action(&fork, "enforced", "none").await, fork.offer.project.as_str());
+    assert_eq!(fork.claim("@1", action).await, Err(Code::PermissionDenied));
+    assert_eq!(fork.claim("", action).await.as_deref(), Ok(BUILD));
+    assert_eq!(fork.write("@1", action).await, DENIED);
+    fork.write(its, action).await.unwrap();
+    assert_eq!((main.read("@1", action).await, main.read(its, action).await), (None, None));
+    // While the fork holds its claim.
+    assert_eq!(main.claim("", action).await.as_deref(), Ok(BUILD));
+    let failed = v1::claim_action_response::Failed { detail_digest: action.to_string() };
+    let mut resolve = v1::ResolveClaimRequest {
+        lease: Some(fork.lease),
+        action_digest: action.to_string(),
+        resolution: Some(Resolution::Failed(failed)),
+        scope: "@1".into(),
+    };
+    let refused = fork.agent.client.clone().resolve_claim(resolve.clone()).await.unwrap_err();
+    assert_eq!(refused.code(), Code::PermissionDenied);
+    resolve.scope.clear();
+    fork.agent.client.clone().resolve_claim(resolve).await.unwrap();
+    main.write("@1", action).await.unwrap();
+    assert_eq!(fork.read("@1", action).await.unwrap().writer, "agent/main");
+    farm.stop().await;
+}
+
+#[tokio::test]
+async fn an_own_run_gives_main_what_was_hermetic_and_nothing_else() {
+    let Runs { farm, main, own, .. } = Runs::start().await;
+    let unknown = digest(b"an action whose message nobody sent");
+    for action in
+        [action(&own, "enforced", "host").await, action(&own, "none:1", "none").await, unknown]
+    {
+        own.claim("@1", action).await.unwrap();
+        assert_eq!(own.write("@1", action).await, DENIED);
+        own.claim("", action).await.unwrap();
+        own.write(&own.offer.project, action).await.unwrap();
+        assert_eq!(main.read("@1", action).await, None);
+    }
+    let action = action(&own, "enforced", "none").await;
+    own.claim("@1", action).await.unwrap();
+    own.write("@1", action).await.unwrap();
+    let hit = main.read("@1", action).await.unwrap();
+    let run = hit.run.map(steading_model::RunId::counter);
+    assert_eq!((hit.writer.as_str(), run), ("agent/own", Some(own.offer.run_id)));
+    farm.stop().await;
+}
+
+#[tokio::test]
+async fn a_result_is_taken_from_who_holds_the_claim_on_that_very_action() {
+    let Runs { farm, ci, mut main, .. } = Runs::start().await;
+    let other = farm.work(&ci, request("web"), "other").await;
+    let (action, another) = (digest(b"an action"), digest(b"another"));
+    assert_eq!(main.write("@1", action).await, DENIED);
+    main.claim("", action).await.unwrap();
+    assert_eq!(main.write("@1", another).await, DENIED);
+    assert_eq!(main.write("@1/trusted/ccache", action).await, DENIED);
+    assert_eq!(other.write("@1", action).await, DENIED);
+    main.write("@1", action).await.unwrap();
+    main.agent.complete(main.lease, String::new()).await.unwrap();
+    assert_eq!(main.write("@1", action).await, DENIED);
+    // An admin may fill in for a tool, where no cached step looks.
+    let admin = farm.channel(&farm.member(v1::Role::Admin, "root").await);
+    let refused = write(&admin, "web", another, Default::default()).await.unwrap_err();
+    assert_eq!(refused.code(), Code::PermissionDenied);
+    write(&admin, "web/trusted/ccache", another, Default::default()).await.unwrap();
+    assert_eq!(other.read("@1", another).await, None);
+    let found = Actions::remote(ci).get_action_result("web/trusted/ccache", &another).await;
+    assert_eq!(found.unwrap().unwrap().writer, "admin/root");
+    farm.stop().await;
+}
+
+#[tokio::test]
+async fn who_merely_says_main_saves_no_cache_for_main() {
+    let Runs { farm, main, own, fork, .. } = Runs::start().await;
+    let colleague = farm.work(&farm.client("bob").await, request("web"), "bob").await;
+    for (worker, key) in [(&main, "of main"), (&own, "of own"), (&fork, "of fork")] {
+        assert!(saves(worker, key).await.unwrap());
+    }
+    for (worker, want) in [
+        (&main, [true, false, false]),
+        (&colleague, [true, true, false]),
+        (&fork, [true, false, true]),
+    ] {
+        let found = [
+            finds(worker, "of main").await,
+            finds(worker, "of own").await,
+            finds(worker, "of fork").await,
+        ];
+        assert_eq!(found, want, "{}", worker.agent.name);
+    }
+    // Nor does a fork take a key from main, or an entry.
+    assert!(saves(&main, "of fork").await.unwrap());
+    let gone = v1::FindCacheRequest {
+        gone_digest: digest(b"of main").to_string(),
+        ..find(&fork, "of main")
+    };
+    fork.agent.client.clone().find_cache(gone).await.unwrap();
+    assert!(finds(&main, "of main").await);
+    farm.stop().await;
+}
+
+#[tokio::test]
+async fn what_an_agent_wrote_since_its_quarantine_is_no_hit() {
+    let runs = Runs::start().await;
+    let (main, own, action) = (&runs.main, &runs.own, digest(b"an action"));
+    assert!(saves(main, "key").await.unwrap());
+    main.claim("", action).await.unwrap();
+    main.write("@1", action).await.unwrap();
+    let written_ms = own.read("@1", action).await.unwrap().written_ms;
+
+    // No quarantine begins later than now.
+    while runs.quarantine("main", Some(written_ms + 1)).await != Some(written_ms + 1) {
+        runs.quarantine("main", None).await;
+    }
+    assert!(own.read("@1", action).await.is_some() && finds(own, "key").await);
+    assert_eq!(main.write("@1", action).await, DENIED);
+    assert_eq!(saves(main, "more").await.unwrap_err().code(), Code::PermissionDenied);
+    runs.quarantine("main", Some(written_ms)).await;
+    assert_eq!(own.read("@1", action).await, None);
+    runs.quarantine("main", Some(0)).await;
+    runs.quarantine("main", Some(u64::MAX)).await;
+    assert!(own.read("@1", action).await.is_none() && !finds(own, "key").await);
+    // Its key is free for another.
+    assert!(saves(&runs.farm.work(&runs.ci, request("web"), "other").await, "key").await.unwrap());
+
+    runs.quarantine("main", None).await;
+    assert!(own.read("@1", action).await.is_some());
+    runs.farm.stop().await;
+}
+
+/// Puts an action that is executed so.
+async fn action(by: &Worker, isolation: &str, network: &str) -> Digest {
+    let properties = [("isolation", isolation), ("network", network)];
+    let properties = properties
+        .map(|(name, value)| reapi::platform::Property { name: name.into(), value: value.into() });
+    let platform = Some(reapi::Platform { properties: properties.into() });
+    by.blobs()
+        .put(reapi::Action { platform, ..Default::default() }.encode_to_vec().into())
+        .await
+        .unwrap()
+}
+
+async fn saves(worker: &Worker, key: &'static str) -> Result<bool, Status> {
+    worker.save(key, worker.blobs().put(key.into()).await.unwrap()).await
+}
+
+async fn finds(worker: &Worker, key: &str) -> bool {
+    let found = worker.agent.client.clone().find_cache(find(worker, key)).await;
+    found.unwrap().into_inner().entry.is_some()
+}
+
+fn find(worker: &Worker, key: &str) -> v1::FindCacheRequest {
+    let (lease, key) = (Some(worker.lease), key.into());
+    v1::FindCacheRequest { lease, key, version: "v".into(), ..Default::default() }
+}
