@@ -18,9 +18,9 @@ jobs:
       - name: hermetic
         run: cat input > program
         x-steading: {cache: {inputs: [input], outputs: [program]}}
-      - name: fetches
-        run: cat input > packages
-        x-steading: {cache: {inputs: [input], outputs: [packages], network: true}}
+      - name: signs
+        run: cat input > signed
+        x-steading: {cache: {inputs: [input], outputs: [signed], secrets: [TOKEN]}}
       - uses: actions/upload-artifact@v4
         with: {name: program, path: program}
 "#;
@@ -39,7 +39,7 @@ fn main_finds_what_its_pull_request_built_and_nothing_of_a_fork_or_an_agent_in_q
     assert_eq!(as_main(&["--trust", "foreign"]), 2, "a fork finds its own");
     assert_eq!(team.submit(&["--ref", "feature"]), 0, "a branch finds nothing of it");
     assert_eq!(team.submit(&["--ref", "feature"]), 2);
-    assert_eq!(as_main(&[]), 1, "the merge finds what needed no network");
+    assert_eq!(as_main(&[]), 1, "the merge finds what needed no secret");
     assert_eq!(team.submit(&["--ref", "another"]), 2, "and all find what main built");
     assert_eq!(as_main(&["--project", "shop"]), 0, "but for another project, on the same agent");
     let hash = digest_of(DigestFunction::Blake3, b"the source").hash_hex();
@@ -105,7 +105,10 @@ impl Team {
     /// How many steps were hits.
     fn submit(&self, more: &[&str]) -> u64 {
         let project = self.project.display().to_string();
-        let summary = self.stead(&[&["submit", "--wait", "--json", &project], more].concat());
+        let summary = self.stead(
+            &[&["submit", "--wait", "--json", "--secret", "TOKEN=a-long-secret", &project], more]
+                .concat(),
+        );
         let summary: Value = serde_json::from_str(&summary).expect("a summary");
         summary["cacheable"]["hit"].as_u64().expect("a number")
     }

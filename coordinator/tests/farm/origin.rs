@@ -66,7 +66,7 @@ async fn a_store_that_is_the_origin_loses_nothing_that_an_open_run_needs() {
     let mut config = at(dir.path(), None);
     config.store_bytes_max = 64 << 20;
     let farm = Farm::start_with(config).await;
-    let store = farm.coordinator.store();
+    let store = farm.coordinator.store().of(steading_model::Space::from_number(1));
     store.wait_scanned();
     let source = tempfile::tempdir().unwrap();
     std::fs::write(source.path().join("main.c"), "int main(void) { return 0; }\n").unwrap();
@@ -80,7 +80,7 @@ async fn a_store_that_is_the_origin_loses_nothing_that_an_open_run_needs() {
 
     // What the sources are cannot be read for a while: the file of a blob is never a link.
     let (hex, aside) = (source.hash_hex(), dir.path().join("aside"));
-    let root = format!("cas/blobs/blake3/{}/{hex}-{}", &hex[..2], source.size);
+    let root = format!("cas/blobs/@1/blake3/{}/{hex}-{}", &hex[..2], source.size);
     let root = dir.path().join(root);
     std::fs::rename(&root, &aside).unwrap();
     std::os::unix::fs::symlink(&aside, &root).unwrap();

@@ -116,10 +116,10 @@ fn a_source_that_rotted_is_the_farms_fault_and_another_submission_mends_it() {
     let at = ["--coordinator", &farm.endpoint];
     let run = |words: &[&str]| place.run(&[words, &at[..]].concat());
     run(&["submit", "p.yml", "--wait"]).ended(1).said(text);
-    let blob = blob_of(&farm.place.path().join("coordinator/cas/blobs/blake3"), text).unwrap();
+    let blob = blob_of(&farm.place.path().join("coordinator/cas/blobs/@1/blake3"), text).unwrap();
     std::fs::remove_file(&blob).unwrap();
     std::fs::write(&blob, vec![b'x'; text.len()]).unwrap();
-    let of_agent = blob_of(&farm.place.path().join("agent/cas/blobs/blake3"), text).unwrap();
+    let of_agent = blob_of(&farm.place.path().join("agent/cas/blobs/@1/blake3"), text).unwrap();
     std::fs::remove_file(of_agent).unwrap();
     run(&["retry", "run-1"]).ended(0);
     run(&["watch", "run-1"]).ended(3).said("lost, or corrupt and removed; submit again");
