@@ -143,6 +143,12 @@ mod tests {
         while let Some(ended) = callers.join_next().await {
             ended.unwrap();
         }
-        assert!(!store.0.shared.group.lock().active);
+        // Who put for all stops a moment after the last answer.
+        let stopped = async {
+            while store.0.shared.group.lock().active {
+                tokio::task::yield_now().await;
+            }
+        };
+        tokio::time::timeout(std::time::Duration::from_secs(60), stopped).await.unwrap();
     }
 }
