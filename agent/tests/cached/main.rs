@@ -466,12 +466,13 @@ async fn who_waited_gets_the_result_or_the_very_failure() {
 }
 
 #[tokio::test]
-async fn a_coordinator_that_does_not_answer_fails_no_step() {
+async fn a_coordinator_that_does_not_answer_fails_no_step_and_nothing_is_kept() {
     let Some(mut farm) = Farm::new().await else { return };
     farm.coordinator(vec![]);
     let done = farm.run(&Step::new(">out.txt")).await;
     assert!(done.ran.succeeded() && !done.ran.cached);
-    assert!(farm.run(&Step::new(">out.txt")).await.ran.cached);
+    assert!(done.ran.notes.iter().any(|note| note.contains("granted no claim")));
+    assert!(!farm.run(&Step::new(">out.txt")).await.ran.cached);
 }
 
 #[tokio::test]
