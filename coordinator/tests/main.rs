@@ -7,4 +7,4 @@ mod farm;
 mod group;
 mod identity;
 mod memory;
-mod stores;
+mod tenants;
