@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use steading_base::blocking;
-use steading_core::{Job, Lease, Outcome, Proposal, Run, State};
-use steading_model::{Conclusion, Digest, FailureClass, ProjectId, Space, StepCounts, Trust};
+use steading_core::{Job, Lease, Outcome, Proposal, State};
+use steading_model::{Conclusion, Digest, FailureClass, Space, StepCounts, Trust};
 use steading_proto::v1;
 use tokio::time::Instant;
 
@@ -74,7 +74,7 @@ impl Offers {
     /// mostly: what was planned a moment ago.
     async fn documents_of(
         &self,
-        state: &State,
+        state: &Arc<State>,
         job: &Job,
     ) -> Result<(Bytes, BTreeMap<String, String>), DocumentError> {
         let (space, submission): (Space, Digest) = match state.run(job.run) {
@@ -83,30 +83,34 @@ impl Offers {
         };
         let spec = job.definition.spec;
         let documents = self.documents.of(space);
-        let shared = state.run(job.run).map(|run| project_secrets(&self.documents, state, run));
-        let mut secrets = shared.transpose()?.unwrap_or_default();
+        let has_shared = state.run(job.run).is_some_and(|it| state.secrets_of(it).next().is_some());
         if let (Some(parsed), Some(bytes)) =
             (documents.submission_known(&submission), documents.spec_known(&spec))
-            && secrets.is_empty()
+            && !has_shared
             && parsed.submission.secrets.is_empty()
             && parsed.submission.called.is_empty()
         {
             return Ok((bytes, BTreeMap::new()));
         }
+        let (state, run) = (Arc::clone(state), job.run);
         let read = blocking(move || {
             let parsed = documents.submission(&submission)?;
-            // What the submission brings is stronger.
-            for (name, value) in documents.secrets(&parsed)?.iter() {
-                secrets.remove(&name.to_ascii_uppercase());
-                secrets.insert(name.clone(), value.clone());
-            }
-            let bytes = documents.spec(&spec)?;
+            let (own, bytes) = (documents.secrets(&parsed)?, documents.spec(&spec)?);
             // A caller may give some that the run does not have.
-            if secrets.is_empty() && parsed.submission.called.is_empty() {
+            if own.is_empty() && !has_shared && parsed.submission.called.is_empty() {
                 return Ok((bytes, BTreeMap::new()));
             }
-            let visible = documents.whole_spec(&spec)?.visible_secrets(&secrets);
-            Ok((bytes, visible.map_err(DocumentError::CallersSecrets)?))
+            let (spec, mut secrets) = (documents.whole_spec(&spec)?, BTreeMap::clone(&own));
+            // What the submission brings is stronger.
+            let is_own = |name: &str| own.keys().any(|own| own.eq_ignore_ascii_case(name));
+            let shared = state.run(run).into_iter().flat_map(|run| state.secrets_of(run));
+            for (project, name, sealed) in shared.filter(|it| spec.may_read(it.1) && !is_own(it.1)) {
+                let value = documents.all().sealer().open_value(project, name, sealed);
+                let lost = |error| format!("`{name}` of the project: {error}; set it again");
+                let value = value.map_err(|error| DocumentError::CallersSecrets(lost(error)))?;
+                secrets.insert(name.to_owned(), value);
+            }
+            Ok((bytes, spec.visible_secrets(&secrets).map_err(DocumentError::CallersSecrets)?))
         });
         match read.await {
             Ok(read) => read,
@@ -132,21 +136,6 @@ impl Offers {
             tracing::warn!(%error, "a job that cannot be offered was not ended");
         }
     }
-}
-
-/// The project's secrets that the run may have, as they are now.
-fn project_secrets(
-    documents: &Documents,
-    state: &State,
-    run: &Run,
-) -> Result<BTreeMap<String, String>, DocumentError> {
-    let open = |(project, name, sealed): (ProjectId, &str, &[u8])| {
-        let value = documents.sealer().open_value(project, name, sealed).map_err(|error| {
-            DocumentError::CallersSecrets(format!("`{name}` of the project: {error}; set it again"))
-        })?;
-        Ok((name.to_owned(), value))
-    };
-    state.secrets_of(run).map(open).collect()
 }
 
 fn assemble(

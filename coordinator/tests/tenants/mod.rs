@@ -2,6 +2,7 @@
 
 mod blobs;
 mod results;
+mod table;
 
 use steading_cas::client::{Actions, ActionsError};
 use steading_cas::{ActionEntry, Blobs, BlobsError, RemoteBlobs};

@@ -26,7 +26,7 @@ pub async fn run(args: args::Explain) -> Result<Ended, Failure> {
             cached.retain(|job| job.cacheable_executed > 0);
             for job in &explained {
                 let result = match cached.iter().find(|it| it.job_id == job.job_id) {
-                    Some(job) => reach.result(job).await.unwrap_or_default(),
+                    Some(job) => reach.result(&run, job).await.unwrap_or_default(),
                     None => Default::default(),
                 };
                 let again: Vec<String> = executed_again(&result).collect();
