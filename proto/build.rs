@@ -9,6 +9,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "steading/v1/backup.proto",
         "steading/v1/cost.proto",
         "steading/v1/join.proto",
+        "steading/v1/oidc.proto",
         "steading/v1/fleet.proto",
         "steading/v1/projects.proto",
     ];

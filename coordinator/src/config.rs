@@ -108,6 +108,9 @@ pub struct Config {
     /// environment elsewhere would be missing here.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub environments: Vec<String>,
+    /// Where the keys are published that sign the identity tokens of jobs. None: they get none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub issuer: Option<String>,
     /// It is a person's own machine, with one run at a time.
     #[serde(skip)]
     pub alone: Option<Alone>,
@@ -240,6 +243,7 @@ impl Config {
             another_farm: false,
             pools: None,
             environments: Vec::new(),
+            issuer: None,
             alone: None,
             feature_level: FEATURE_LEVEL,
         }
@@ -288,6 +292,12 @@ impl Config {
             }
         } else if self.recovery_key_file.is_some() {
             bail!("`recovery_key_file` wants `backup_store`: it seals what is written there");
+        }
+        if let Some(issuer) = &self.issuer {
+            crate::oidc::check_url(issuer)?;
+            if issuer.ends_with('/') {
+                bail!("`issuer` ends in `/`: leave that out, here and for the clouds");
+            }
         }
         let mut amounts = self.slot_hour_prices.iter().chain(&self.monthly_caps);
         if let Some((name, amount)) = amounts.find(|(_, amount)| amount.as_f64() < Some(0.0)) {

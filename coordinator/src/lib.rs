@@ -32,6 +32,7 @@ mod mirror;
 mod needed;
 mod observed;
 mod offers;
+mod oidc;
 mod origin;
 mod peers;
 mod pins;

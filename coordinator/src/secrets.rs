@@ -14,6 +14,8 @@ use steading_model::ProjectId;
 const MAGIC: &[u8] = b"steading-sealed-1";
 /// Begins a secret of a project; the mark of its key follows, so that keys can change.
 const VALUE_MAGIC: &[u8] = b"sv1";
+/// Begins a key that signs identity tokens.
+const SIGNING_MAGIC: &[u8] = b"sk1";
 const KEY_MARK_LEN: usize = 8;
 /// AES-256.
 const KEY_LEN: usize = 32;
@@ -109,6 +111,20 @@ impl Sealer {
         let plain =
             self.decrypt(&self.value_head(), format!("{project}/{name}").as_bytes(), sealed)?;
         String::from_utf8(plain).map_err(|_| SecretsError::Open)
+    }
+
+    /// Encrypts a key that signs identity tokens. It opens under this id alone.
+    pub(crate) fn seal_signing_key(&self, id: &str, key: &[u8]) -> Result<Vec<u8>, SecretsError> {
+        self.encrypt(SIGNING_MAGIC, id.as_bytes(), key.to_vec())
+    }
+
+    /// Decrypts what [`Sealer::seal_signing_key`] made.
+    pub(crate) fn open_signing_key(
+        &self,
+        id: &str,
+        sealed: &[u8],
+    ) -> Result<Vec<u8>, SecretsError> {
+        self.decrypt(SIGNING_MAGIC, id.as_bytes(), sealed)
     }
 
     fn value_head(&self) -> Vec<u8> {

@@ -63,6 +63,12 @@ pub(crate) struct Submission {
     pub(crate) is_protected: bool,
 }
 
+impl Submission {
+    pub(crate) fn is_pull_request(&self) -> bool {
+        self.event_name.starts_with("pull_request") || self.event.get("pull_request").is_some()
+    }
+}
+
 /// A request to submit, read and bounded.
 #[derive(Debug)]
 pub(crate) struct Received {

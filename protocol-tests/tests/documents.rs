@@ -17,7 +17,7 @@ const CRATES: &[(&str, &str)] = &[
 ];
 
 /// What a row may wait for.
-const REASONS: &[&str] = &["containers", "identity tokens", "the forge", "other systems"];
+const REASONS: &[&str] = &["containers", "the forge", "other systems"];
 
 /// How many rows the tables of the page have, in their order.
 const ROWS: &[usize] = &[55, 24];

@@ -13,6 +13,7 @@ mod kill9_replica;
 mod limits;
 mod log_reader;
 mod lost_agent;
+mod oidc;
 mod old_disk;
 mod partitions;
 mod pools;

@@ -24,7 +24,7 @@ use super::messages::{
     CreateRequest, CreateResponse, FindRequest, FindResponse, FinishRequest, FinishResponse,
 };
 use super::upload::Upload;
-use super::{Job, Results, artifacts, legacy};
+use super::{Job, Results, artifacts, id_token, legacy};
 
 /// Largest request that is no upload, bytes.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
@@ -67,8 +67,11 @@ impl Refusal {
 
     /// No other try will do.
     pub(super) fn denied(why: &str) -> Self {
-        let message = format!("cache write denied: {why}");
-        Self::new(StatusCode::FORBIDDEN, "permission_denied", &message)
+        Self::forbidden(&format!("cache write denied: {why}"))
+    }
+
+    pub(super) fn forbidden(message: &str) -> Self {
+        Self::new(StatusCode::FORBIDDEN, "permission_denied", message)
     }
 
     /// Any other answer stops some clients for the rest of the build.
@@ -119,6 +122,11 @@ async fn route(
     }
     let token = request.headers().get(AUTHORIZATION).and_then(|value| value.to_str().ok());
     let token = token.and_then(|value| value.split_once(' ')).map_or("", |(_, token)| token.trim());
+    if path == id_token::PATH {
+        let job = results.job(|job| job.asks_with(token)).ok_or_else(unauthenticated)?;
+        let _ = caller.set(job.token);
+        return id_token::answer(results, &job, parameter(request.uri(), "audience")).await;
+    }
     let job = results.by_token(token).ok_or_else(unauthenticated)?;
     let _ = caller.set(job.token);
     if let Some(rest) = path.strip_prefix("/_apis/artifactcache/") {

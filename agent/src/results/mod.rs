@@ -1,4 +1,5 @@
-//! What actions of others lean on: the service that GitHub's runner gives them for caches.
+//! What actions of others lean on: the service that GitHub's runner gives them for caches, artifacts
+//! and identity tokens.
 //!
 //! One listener for an agent, on loopback, from the first action that may ask for it. Clients keep
 //! nothing of an address but its origin, so a job is known by its token alone; which project and
@@ -8,6 +9,7 @@
 mod answer;
 mod artifacts;
 mod caches;
+mod id_token;
 mod legacy;
 mod messages;
 #[cfg(test)]
@@ -98,6 +100,8 @@ struct Job {
     /// Of its token, and of what makes its addresses secret.
     token: blake3::Hash,
     secret: String,
+    /// Set where it may ask for identity tokens.
+    asker: OnceLock<id_token::Asker>,
     count: AtomicU64,
     uploads: Mutex<BTreeMap<u64, Arc<Upload>>>,
     /// What its uploads have on the disk.
@@ -171,6 +175,7 @@ impl Results {
             mode,
             token: blake3::hash(token.as_bytes()),
             secret: secret()?,
+            asker: OnceLock::new(),
             count: AtomicU64::new(1),
             uploads: Mutex::default(),
             room: Room::default(),

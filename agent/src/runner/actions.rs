@@ -213,6 +213,18 @@ impl Job<'_> {
         Ok(self.admission.as_deref().into_iter().flat_map(Admission::variables).collect())
     }
 
+    /// Scripts may ask for identity tokens, too: so the service is there before the first step.
+    pub(super) async fn offer_identity(&mut self, host: &mut Host<'_>) -> Result<(), String> {
+        if self.state.spec.has_identity() {
+            self.services(host).await?;
+            let admission = self.admission.as_ref();
+            let variables = admission.map(|it| it.let_ask_for_identity(&self.state.secrets));
+            self.state.identity =
+                variables.transpose().map_err(|it| it.to_string())?.unwrap_or_default();
+        }
+        Ok(())
+    }
+
     async fn run_composite(
         &mut self,
         place: &Place,

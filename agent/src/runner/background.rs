@@ -310,6 +310,7 @@ impl JobState<'_> {
             secrets: self.secrets.clone(),
             scope: self.scope.clone(),
             env: self.env.clone(),
+            identity: self.identity.clone(),
             path: self.path.clone(),
             history: self.history.fork(),
             contexts: self.contexts.clone(),

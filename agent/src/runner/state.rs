@@ -81,6 +81,8 @@ pub(super) struct JobState<'a> {
     pub(super) scope: Scope,
     /// Of the workflow, the job and GITHUB_ENV.
     pub(super) env: BTreeMap<String, String>,
+    /// How steps ask for identity tokens. Apart from `env`, which cached steps get.
+    pub(super) identity: Vec<(String, String)>,
     /// What GITHUB_PATH put in front, first comes first.
     pub(super) path: Vec<String>,
     /// Which steps wrote into the workspace, and when they began.
@@ -167,6 +169,7 @@ impl<'a> JobState<'a> {
             around: Object::new(),
             hashes: Mutex::default(),
             threads: TaskTracker::new(),
+            identity: Vec::new(),
             told: None,
         }
     }

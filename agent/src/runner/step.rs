@@ -351,7 +351,10 @@ async fn run_script(
         .put_shared(&name, script.shell.script(&script.text).as_bytes(), false)
         .map_err(|error| not_done("the script cannot be written", error))?;
     let argv = script.shell.argv(&path_text(&file));
-    let env = environment(state, host, given);
+    let mut env = environment(state, host, given);
+    if !state.identity.is_empty() {
+        results::pass_by_proxies(&mut env);
+    }
     run_process(state, host, given, (argv, env, &script.working_directory), output, cancel).await
 }
 
@@ -478,5 +481,6 @@ pub(super) fn environment_over(
     // What speaks of the run is stronger than what anybody set.
     env.extend(state.github_variables(&given.step.id));
     env.extend(host.runner_variables());
+    env.extend(state.identity.clone());
     env
 }

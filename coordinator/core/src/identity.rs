@@ -216,9 +216,10 @@ impl State {
         self.put_member(turn, who, Enrolled { key, until, pool })
     }
 
-    /// Whether the member, `ROLE/ID`, is a client whom a grant names.
+    /// Whether the member, `ROLE/ID`, is a client whom a grant or an issuer names.
     pub(crate) fn is_granted(&self, who: &str) -> bool {
-        who.strip_prefix(&subject(Role::Client, "")).is_some_and(|name| self.has_grant(name))
+        who.strip_prefix(&subject(Role::Client, ""))
+            .is_some_and(|name| self.has_grant(name) || self.has_issuer(name))
     }
 
     /// Where the table is full, forgets the member whose certificate was over first.

@@ -37,6 +37,9 @@ impl Proposal {
             Self::AdmitRun { run: NewRun { tenancy: Some(_), .. }, .. }
             | Self::FoundAnew { held: true, .. }
             | Self::Resume
+            | Self::AddSigningKey { .. }
+            | Self::SetIssuer { .. }
+            | Self::SetIssuerKeys { .. }
             | Self::OpenProject { .. }
             | Self::ChangeProject { .. }
             | Self::RemoveProject { .. }

@@ -37,6 +37,7 @@ mod limits;
 mod members;
 #[cfg(any(test, feature = "testkit"))]
 pub mod mutation;
+mod oidc;
 mod outstanding;
 pub mod placement;
 pub mod pools;
@@ -50,6 +51,7 @@ mod retry;
 mod rows;
 mod run;
 mod share;
+mod signers;
 mod state;
 mod table;
 mod tenancy;
@@ -76,6 +78,7 @@ pub use rows::{
     Agent, Artifact, Cancel, Claim, ClaimKey, Drain, EndedAttempt, Group, GroupKey, Job, JobCounts,
     JobStatus, Matrix, Member, Run, StaleResults, Waiter,
 };
+pub use signers::{Issuer, PublicKey, Rotation, SigningKey};
 pub use state::State;
 pub use table::Write;
 pub use tenancy::{

@@ -11,6 +11,7 @@ use steading_model::{
     Work,
 };
 
+use crate::signers::{Issuer, PublicKey, Rotation};
 use crate::tenancy::{NewValue, ProjectChange, ProjectKey, Rights, Tenancy, ValueKind};
 
 /// Everything that can happen to the farm.
@@ -135,6 +136,12 @@ pub enum Proposal {
     /// For so many milliseconds more, summed over slots, were agents of these pools connected. Counted
     /// each time that it is applied.
     RecordSlots { slot_ms_by_pool: BTreeMap<String, u64> },
+    /// A key that signs the identity tokens of jobs. Those whose tokens are all over go.
+    AddSigningKey { public: PublicKey, sealed: Vec<u8>, rotation: Rotation },
+    /// Replaces which tokens of another system stand for a client; no `issuer` removes that.
+    SetIssuer { name: String, issuer: Option<Issuer> },
+    /// Replaces the keys of all issuers that have this URL.
+    SetIssuerKeys { url: String, keys: Vec<PublicKey> },
     /// Makes the project of this name, where there is none.
     OpenProject { name: ProjectName },
     /// Counts for runs that are admitted from now on; limits count at once.
@@ -196,6 +203,9 @@ variants! { Proposal {
     60 = FoundAnew { cluster_id, held },
     62 = Resume,
     61 = RecordSlots { slot_ms_by_pool },
+    77 = AddSigningKey { public, sealed, rotation },
+    78 = SetIssuer { name, issuer },
+    79 = SetIssuerKeys { url, keys },
     70 = OpenProject { name },
     71 = ChangeProject { project, change, by },
     72 = RemoveProject { project },

@@ -53,6 +53,8 @@ impl State {
         clear(&mut self.replicas);
         clear(&mut self.authorities);
         clear(&mut self.tokens);
+        // One may have been removed or denied since.
+        clear(&mut self.issuers);
         self.forget_members();
         clear(&mut self.denied);
         // Whoever watched the old group may have seen them in a later state.

@@ -16,6 +16,7 @@ use crate::rows::{
     Agent, Answered, Artifact, Claim, ClaimKey, EndedAttempt, Group, GroupKey, Job, Matrix, Member,
     RequestKey, Run, StaleResults, Usage, Waiter,
 };
+use crate::signers::{Issuer, SigningKey};
 use crate::table::{Row, Table, Write};
 use crate::tenancy::{Grant, GrantKey, Project, Quarantine, Value, ValueKey};
 
@@ -98,6 +99,8 @@ tables! {
     24 values: ValueKey => Value,
     // By the name of the agent.
     25 quarantines: String => Quarantine,
+    26 keys: String => SigningKey,
+    27 issuers: String => Issuer,
 }
 
 /// Encoded writes by proposal, oldest first. No part of what the state *is*.
@@ -306,6 +309,11 @@ impl State {
                 self.quarantine_agent(turn, &agent, since, by)
             }
             Proposal::LiftQuarantine { agent } => self.lift_quarantine(&agent),
+            Proposal::AddSigningKey { public, sealed, rotation } => {
+                self.add_signing_key(turn, (public, sealed), rotation)
+            }
+            Proposal::SetIssuer { name, issuer } => self.set_issuer(name, issuer),
+            Proposal::SetIssuerKeys { url, keys } => self.set_issuer_keys(&url, &keys),
             Proposal::OpenProject { name } => self.open_project(turn, name),
             Proposal::ChangeProject { project, change, by } => {
                 self.change_project(turn, &project, change, &by)

@@ -11,7 +11,7 @@ use steading_model::{Conclusion, FailureClass};
 
 use crate::uses::ActionReference;
 
-use crate::rights::CacheMode;
+use crate::rights::{CacheMode, ID_TOKEN, Level};
 
 /// The language as this version understands it. A run keeps the dialect that it
 /// was planned with.
@@ -153,6 +153,14 @@ pub struct JobSpec {
     /// there is one that lists the workflow, no other action runs by a tag or branch.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub locked: Option<BTreeMap<String, String>>,
+}
+
+impl JobSpec {
+    /// Whether it may ask for identity tokens, as far as its pipeline goes.
+    pub fn has_identity(&self) -> bool {
+        let level = self.permissions.as_ref().and_then(|all| all.get(ID_TOKEN));
+        level.is_some_and(|level| level == Level::Write.as_str())
+    }
 }
 
 /// The environment that a job deploys to.

@@ -26,6 +26,9 @@ impl Level {
     }
 }
 
+/// The scope of identity tokens. Nobody has it unless a pipeline says so.
+pub(crate) const ID_TOKEN: &str = "id-token";
+
 /// Every scope of a token, and the levels that it knows.
 pub(crate) const SCOPES: &[(&str, &[Level])] = &[
     ("actions", ANY),
@@ -38,7 +41,7 @@ pub(crate) const SCOPES: &[(&str, &[Level])] = &[
     ("deployments", ANY),
     ("discussions", ANY),
     ("drives", ANY),
-    ("id-token", &[Write, No]),
+    (ID_TOKEN, &[Write, No]),
     ("issues", ANY),
     ("models", &[Read, No]),
     ("packages", ANY),

@@ -8,6 +8,7 @@ pub(crate) mod cluster;
 mod convert;
 pub(crate) mod explain;
 mod fleet;
+pub(crate) mod oidc;
 pub(crate) mod operate;
 pub(crate) mod pipelines;
 pub(crate) mod projects;

@@ -105,6 +105,9 @@ impl Gate {
             return Err(denied(denial));
         }
         let now = Timestamp::from_ms(now_ms());
+        if shown.guest {
+            return check_guest(shown, path, now);
+        }
         // The leader alone knows when a key was used last, and others say who that is.
         let may_return =
             || !self.replica.standing().borrow().leads || may_return(state, shown, now);
@@ -148,6 +151,23 @@ impl Gate {
 
 /// What a member may still call whose certificate is over.
 const RENEWS: &str = "/steading.v1.Join/Renew";
+
+/// For how long a call may be under way while its connection ends with the certificate, milliseconds.
+const UNDER_WAY_MS: u64 = 2_000;
+
+/// A guest has its name beside whoever else has it, and for no longer than its certificate says.
+fn check_guest(shown: &Certified, path: &str, now: Timestamp) -> Result<(), Status> {
+    const OVER: &str = "the certificate is over: it takes a new identity token to get another";
+    if path == RENEWS {
+        Err(Status::permission_denied("what was given for an identity token is not renewed"))
+    } else if shown.not_after.plus_ms(UNDER_WAY_MS) <= now {
+        Err(Status::unauthenticated(OVER))
+    } else if shown.not_after <= now {
+        Err(Status::unavailable(OVER))
+    } else {
+        Ok(())
+    }
+}
 
 /// Whether a key was used lately enough to get another certificate: people are away for a weekend, and
 /// some keep the first one for ever, where nobody can write.

@@ -67,8 +67,9 @@ const TABLE: &[(&str, Who)] = &[
     ("/steading.v1.Agents/AppendLog", AGENTS),
     ("/steading.v1.Agents/WatchLeader", AGENTS),
     ("/steading.v1.Agents/HandBack", AGENTS),
-    // The one call without a certificate: its token is looked at instead.
+    // The calls without a certificate: a token is looked at instead.
     ("/steading.v1.Join/Join", Who::Anybody),
+    ("/steading.v1.Join/Exchange", Who::Anybody),
     ("/steading.v1.Join/Renew", MEMBERS),
     ("/steading.v1.Join/GetBundle", MEMBERS),
     ("/steading.v1.Identities/CreateToken", ADMINS),
@@ -77,6 +78,12 @@ const TABLE: &[(&str, Who)] = &[
     ("/steading.v1.Identities/Deny", ADMINS),
     ("/steading.v1.Identities/Allow", ADMINS),
     ("/steading.v1.Identities/ListDenials", ADMINS),
+    ("/steading.v1.Oidc/IssueIdToken", AGENTS),
+    ("/steading.v1.Oidc/GetKeys", ADMINS),
+    ("/steading.v1.Oidc/RotateKeys", ADMINS),
+    ("/steading.v1.Oidc/SetIssuer", ADMINS),
+    ("/steading.v1.Oidc/SetIssuerKeys", ADMINS),
+    ("/steading.v1.Oidc/ListIssuers", ADMINS),
     ("/steading.v1.Costs/GetCost", CLIENTS),
     ("/steading.v1.Backups/Backup", ADMINS),
     ("/steading.v1.Fleet/ListAgents", CLIENTS),
@@ -152,10 +159,10 @@ mod tests {
     }
 
     #[test]
-    fn one_method_is_for_strangers() {
+    fn two_methods_are_for_strangers() {
         let open = TABLE.iter().filter(|(_, who)| who.includes(None));
         let open: Vec<&str> = open.map(|(path, _)| *path).collect();
-        assert_eq!(open, ["/steading.v1.Join/Join"]);
+        assert_eq!(open, ["/steading.v1.Join/Join", "/steading.v1.Join/Exchange"]);
         assert_eq!(who("/steading.v1.Join/join"), None);
         let paths: BTreeSet<&str> = TABLE.iter().map(|(path, _)| *path).collect();
         assert_eq!(paths.len(), TABLE.len(), "a method stands there twice");

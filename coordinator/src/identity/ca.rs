@@ -13,7 +13,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer};
 use steading_model::limits::CERTIFICATE_MS;
 use steading_model::{Role, SpiffeId};
-use steading_proto::tls::{IdentityFiles, SERVER_NAME, SpkiHash, to_pem};
+use steading_proto::tls::{GUEST_UNIT, IdentityFiles, SERVER_NAME, SpkiHash, to_pem};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer as _;
 
@@ -136,6 +136,24 @@ impl Ca {
         let params = self.member_params(role, id, SystemTime::now())?;
         let leaf = params.signed_by(&asked.request.public_key, &self.issuer)?;
         Ok(self.below(leaf.der()))
+    }
+
+    /// The same for a client who is here for a short `life`, and whose key does not own the name.
+    ///
+    /// # Errors
+    ///
+    /// As [`Ca::sign`].
+    pub(crate) fn sign_guest(
+        &self,
+        asked: &Asked,
+        id: &str,
+        life: Duration,
+    ) -> anyhow::Result<Vec<Vec<u8>>> {
+        let now = SystemTime::now();
+        let mut params = self.member_params(Role::Client, id, now)?;
+        params.distinguished_name.push(DnType::OrganizationalUnitName, GUEST_UNIT);
+        params.not_after = (now + life).into();
+        Ok(self.below(params.signed_by(&asked.request.public_key, &self.issuer)?.der()))
     }
 
     /// A CA's certificate, and those above it, DER.

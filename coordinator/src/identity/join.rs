@@ -1,11 +1,12 @@
 //! The `Join` service.
 
 use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
 use aws_lc_rs::digest::{SHA256, digest};
 use steading_base::now_ms;
-use steading_core::{Effect, Proposal, Rejection};
+use steading_core::{Effect, Proposal, Rejection, subject};
 use steading_model::{Role, Timestamp};
 use steading_proto::tls::Peer;
 use steading_proto::v1;
@@ -14,9 +15,9 @@ use tonic::{Request, Response, Status};
 
 use super::limiter::Limiter;
 use super::{Asked, Credentials, Secured, add_authority};
-use crate::auth;
 use crate::leadership::Leadership;
 use crate::replica::{ProposeError, Replica};
+use crate::{auth, oidc};
 
 /// Longest secret that is looked at, bytes.
 const SECRET_BYTES_MAX: usize = 128;
@@ -87,6 +88,37 @@ impl JoinService {
         self.answer(credentials, &asked, role, &name, authority)
     }
 
+    /// The certificate for an identity token, or why there is none.
+    fn admit_guest(
+        &self,
+        credentials: &Credentials,
+        request: &v1::ExchangeRequest,
+    ) -> Result<v1::Credentials, String> {
+        let state = self.replica.view();
+        let (name, issuer) = oidc::issuer_of(state.issuers(), &request.token, now_ms() / 1_000)?;
+        let (client, life) = (issuer.client.as_str(), Duration::from_millis(issuer.ttl_ms));
+        if state.is_denied(&subject(Role::Client, client)) {
+            return Err(format!("`{client}` is denied"));
+        }
+        let why = |status: Status| status.message().to_owned();
+        let asked = read(&request.csr).map_err(why)?;
+        let chain = credentials.ca.load().sign_guest(&asked, client, life).map_err(internal);
+        tracing::info!(issuer = name, client, key = %asked.key, "identity token exchanged");
+        chain
+            .and_then(|chain| self.wire(credentials, chain, Role::Client, client, Vec::new()))
+            .map_err(why)
+    }
+
+    /// Where the request came from, unless too many tokens from there failed.
+    fn may_try<T>(&self, request: &Request<T>) -> Result<IpAddr, Status> {
+        let peer = request.extensions().get::<Peer>();
+        let address = peer.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |peer| peer.address.ip());
+        match self.limiter.may_try(address) {
+            true => Ok(address),
+            false => Err(Status::resource_exhausted("too many tokens failed: try again later")),
+        }
+    }
+
     /// What the token makes of its holder. Looked at before anything is proposed, so that
     /// who guesses writes no log.
     fn role_of(&self, id: &str, secret: &[u8; 32]) -> Result<Role, Status> {
@@ -154,6 +186,17 @@ impl JoinService {
         authority: Vec<Vec<u8>>,
     ) -> Result<v1::Credentials, Status> {
         let chain = credentials.ca.load().sign(asked, role, name).map_err(internal)?;
+        self.wire(credentials, chain, role, name, authority)
+    }
+
+    fn wire(
+        &self,
+        credentials: &Credentials,
+        chain: Vec<Vec<u8>>,
+        role: Role,
+        name: &str,
+        authority: Vec<Vec<u8>>,
+    ) -> Result<v1::Credentials, Status> {
         let cluster = &credentials.identity.current().certified.id;
         let id = steading_model::SpiffeId::new(cluster.cluster(), role, name);
         Ok(v1::Credentials {
@@ -172,11 +215,7 @@ impl Join for JoinService {
         &self,
         request: Request<v1::JoinRequest>,
     ) -> Result<Response<v1::Credentials>, Status> {
-        let peer = request.extensions().get::<Peer>();
-        let address = peer.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |peer| peer.address.ip());
-        if !self.limiter.may_try(address) {
-            return Err(Status::resource_exhausted("too many tokens failed: try again later"));
-        }
+        let address = self.may_try(&request)?;
         let request = request.into_inner();
         // Whoever it is may have written a book there, or the whole token.
         let token: String = request.token_id.chars().take(TOKEN_LOGGED_CHARS).collect();
@@ -191,6 +230,23 @@ impl Join for JoinService {
                 Err(status)
             }
         }
+    }
+
+    #[tracing::instrument(name = "member.exchange", skip_all)]
+    async fn exchange(
+        &self,
+        request: Request<v1::ExchangeRequest>,
+    ) -> Result<Response<v1::Credentials>, Status> {
+        let (address, credentials) = (self.may_try(&request)?, self.credentials()?);
+        // An issuer that was removed lets nobody in by a replica that is behind.
+        self.replica.read_barrier_anywhere().await?;
+        self.admit_guest(credentials, request.get_ref()).map(Response::new).map_err(|why| {
+            self.limiter.failed(address);
+            tracing::warn!(%address, why, "identity token refused");
+            Status::permission_denied(
+                "the identity token stands for nobody here: the coordinator's log tells an admin why",
+            )
+        })
     }
 
     #[tracing::instrument(name = "member.renew", skip_all)]

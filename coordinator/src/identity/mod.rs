@@ -73,6 +73,15 @@ impl Secured {
         self.0.get()
     }
 
+    /// What strangers know the farm by.
+    ///
+    /// # Errors
+    ///
+    /// FAILED_PRECONDITION where the coordinator listens on its machine only.
+    pub(crate) fn pin(&self, state: &State) -> Result<SpkiHash, tonic::Status> {
+        self.get().ok_or_else(join::unsecured)?.pin(state).map_err(join::internal)
+    }
+
     /// Opens the credentials in the data directory, making what is missing. Blocks.
     ///
     /// # Errors

@@ -147,7 +147,8 @@ impl IdentitiesService {
             )));
         }
         let is_known = state.member(id.role(), id.id()).is_some()
-            || state.replica_by_storage(id.id()).is_some();
+            || state.replica_by_storage(id.id()).is_some()
+            || id.role() == Role::Client && state.has_issuer(id.id());
         match is_known {
             true => Ok(()),
             false => Err(Status::failed_precondition(format!(

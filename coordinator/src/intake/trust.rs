@@ -46,7 +46,7 @@ pub(crate) fn tenancy(
         return Ok((own(false), Some(format!("your word on its ref does not count: {doubt}"))));
     }
     // The branch of a pull request may be called anything.
-    if is_pull_request(received) {
+    if submission.is_pull_request() {
         return Ok((Tenancy::new(project.id, Trust::Own, true, &pull_request(received)), None));
     }
     match project.trusted_refs.iter().any(|pattern| matches(pattern, git_ref)) {
@@ -68,12 +68,6 @@ fn doubt(project: &Project, received: &Received) -> Option<String> {
     } else {
         None
     }
-}
-
-fn is_pull_request(received: &Received) -> bool {
-    let submission = &received.submission;
-    submission.event_name.starts_with("pull_request")
-        || submission.event.get("pull_request").is_some()
 }
 
 /// By the event's own words, as GitHub, Forgejo and Gitea have them.

@@ -12,6 +12,7 @@ use steading_proto::v1::costs_server::CostsServer;
 use steading_proto::v1::fleet_server::FleetServer;
 use steading_proto::v1::identities_server::IdentitiesServer;
 use steading_proto::v1::join_server::JoinServer;
+use steading_proto::v1::oidc_server::OidcServer;
 use steading_proto::v1::pipelines_server::PipelinesServer;
 use steading_proto::v1::projects_server::ProjectsServer;
 use steading_proto::v1::replication_server::ReplicationServer;
@@ -24,6 +25,7 @@ use crate::access::cache::CacheAccess;
 use crate::api::agents::AgentsService;
 use crate::api::cluster::ClusterService;
 use crate::api::explain::Waits;
+use crate::api::oidc::OidcService;
 use crate::api::operate::FleetService;
 use crate::api::pipelines::PipelinesService;
 use crate::api::projects::ProjectsService;
@@ -166,6 +168,12 @@ impl Coordinator {
             .layer(ForwardLayer(forward))
             .add_service(JoinServer::new(join).max_decoding_message_size(JOIN_BYTES_MAX))
             .add_service(IdentitiesServer::new(identities))
+            .add_service(OidcServer::new(OidcService {
+                replica: parts.replica.clone(),
+                documents: Arc::clone(&parts.documents),
+                secured: parts.secured.clone(),
+                issuer: self.config.issuer.clone(),
+            }))
             .add_service(pipelines)
             .add_service(ProjectsServer::new(ProjectsService {
                 replica: parts.replica.clone(),

@@ -97,6 +97,10 @@ pub enum Verb {
     Login(Login),
     /// Join tokens, which let agents, clients and coordinators in
     Token(Token),
+    /// Let jobs of other CI systems in by their own identity tokens, without a stored key
+    Issuer(crate::oidc::issuer::Issuer),
+    /// The keys that sign the identity tokens of jobs, for clouds
+    Keys(crate::oidc::keys::Keys),
     /// Revoke a member's access: its calls are refused, its connections end
     Deny(Deny),
     /// Take a denial back

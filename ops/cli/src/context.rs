@@ -13,6 +13,7 @@ use steading_proto::tls::Identity;
 use crate::args;
 use crate::coordinators::Coordinators;
 use crate::exit::Failure;
+use crate::guest::{Guest, PIN};
 
 /// Names the coordinators.
 const COORDINATOR: &str = "STEADING_COORDINATOR";
@@ -182,9 +183,13 @@ fn named(said: Said) -> Result<Named, Failure> {
             Some(loaded.map_err(Failure::Usage)?)
         }
         None if secure => {
+            if let Some(guest) = Guest::enter(&endpoints)? {
+                let coordinators = Coordinators::of_guest(endpoints, guest);
+                return Ok(Named { coordinators, name, arguments: said.arguments });
+            }
             return Err(Failure::usage(format!(
                 "`{name}` wants to know who asks\n  hint: name a context with an `identity` by \
-                 --context or {CONTEXT}"
+                 --context or {CONTEXT}; in another CI system, set {PIN}"
             )));
         }
         _ => None,

@@ -197,6 +197,7 @@ fn config(args: args::Coordinator) -> Result<Config, Failure> {
     config.discover |= args.discover;
     config.another_farm |= args.another_farm;
     config.environments.extend(args.environments);
+    config.issuer = args.issuer.or(config.issuer);
     config.advertise = args.advertise.or(config.advertise);
     config.join_token = args.token.or(config.join_token);
     Ok(config)

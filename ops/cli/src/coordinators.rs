@@ -23,6 +23,7 @@ use tonic::transport::{Channel, Uri};
 use tonic::{Code, Response, Status};
 
 use crate::connect::{Backoff, FIRST_ANSWER_MAX, is_hopeless, is_transient};
+use crate::guest::Guest;
 use crate::leaving::Leaving;
 
 /// How long one endpoint may take to answer a connection attempt: a coordinator that is
@@ -63,6 +64,8 @@ struct Route {
     endpoints: Vec<Endpoint>,
     /// Who this is, for those that ask.
     identity: Option<Arc<Identity>>,
+    /// Or who gets one for a while, again and again.
+    guest: Option<Guest>,
     state: Mutex<State>,
 }
 
@@ -85,7 +88,21 @@ struct State {
 impl Coordinators {
     /// Those that listen there. Nothing is connected before the first request.
     pub fn new(endpoints: Vec<Endpoint>, identity: Option<Arc<Identity>>) -> Self {
-        let route = Arc::new(Route { endpoints, identity, state: Mutex::default() });
+        Self::along(Route { endpoints, identity, guest: None, state: Mutex::default() })
+    }
+
+    /// The same for who has no certificate of their own.
+    pub fn of_guest(endpoints: Vec<Endpoint>, guest: Guest) -> Self {
+        Self::along(Route {
+            endpoints,
+            identity: None,
+            guest: Some(guest),
+            state: Mutex::default(),
+        })
+    }
+
+    fn along(route: Route) -> Self {
+        let route = Arc::new(route);
         let connector = Arc::clone(&route);
         let channel = no_address()
             .http2_keep_alive_interval(SILENCE_MAX)
@@ -99,7 +116,8 @@ impl Coordinators {
 
     /// The one at the other end of this channel.
     pub fn here(channel: Channel) -> Self {
-        let route = Route { endpoints: Vec::new(), identity: None, state: Mutex::default() };
+        let route =
+            Route { endpoints: Vec::new(), identity: None, guest: None, state: Mutex::default() };
         Self { channel, route: Arc::new(route) }
     }
 
@@ -226,6 +244,10 @@ impl Route {
 
     /// Fails with `PermissionDenied` only where all are sockets that this user may not use.
     async fn open(&self) -> io::Result<(Endpoint, usize, Stream)> {
+        let identity = match &self.guest {
+            Some(guest) => Some(guest.identity().await),
+            None => self.identity.clone(),
+        };
         let mut failed = io::Error::from(io::ErrorKind::AddrNotAvailable);
         let mut are_forbidden = true;
         let mut candidates = self.candidates().into_iter();
@@ -233,8 +255,7 @@ impl Route {
         loop {
             match candidates.next() {
                 Some((endpoint, next)) => {
-                    let identity = self.identity.clone();
-                    attempts.spawn(attempt(endpoint, next, identity));
+                    attempts.spawn(attempt(endpoint, next, identity.clone()));
                 }
                 None if attempts.is_empty() => return Err(failed),
                 None => (),
@@ -465,7 +486,7 @@ mod tests {
 
         fn route(&self) -> Route {
             let endpoints = (0..3).map(|number| self.endpoint(number)).collect();
-            Route { endpoints, identity: None, state: Mutex::default() }
+            Route { guest: None, endpoints, identity: None, state: Mutex::default() }
         }
 
         fn connected(&self, route: &Route) -> String {

@@ -22,7 +22,8 @@ pub async fn run(args: args::Explain) -> Result<Ended, Failure> {
     reach
         .ask(async |reach| {
             let explained = jobs(reach, id, args.job.unwrap_or_default()).await?;
-            let mut cached = reach.run(id).await?.jobs;
+            let mut run = reach.run(id).await?;
+            let mut cached = std::mem::take(&mut run.jobs);
             cached.retain(|job| job.cacheable_executed > 0);
             for job in &explained {
                 let result = match cached.iter().find(|it| it.job_id == job.job_id) {

@@ -17,6 +17,7 @@ mod context;
 mod coordinator;
 mod coordinators;
 mod cost;
+mod curl;
 mod dev;
 mod diagnostics;
 mod doctor;
@@ -26,12 +27,14 @@ mod expr;
 mod find;
 mod fleet;
 mod follow;
+mod guest;
 mod leaving;
 mod lint;
 mod local;
 mod login;
 mod logs;
 mod observed;
+mod oidc;
 mod out;
 mod pairs;
 mod played;
@@ -160,6 +163,8 @@ fn in_runtime(verb: Verb, edition: Edition) -> Result<Ended, Failure> {
             Verb::Token(args) => Box::pin(token::run(args)).await,
             Verb::Deny(args) => Box::pin(token::deny(args)).await,
             Verb::Allow(args) => Box::pin(token::allow(args)).await,
+            Verb::Keys(args) => Box::pin(oidc::keys::run(args)).await,
+            Verb::Issuer(args) => Box::pin(oidc::issuer::run(args)).await,
             Verb::Login(args) => Box::pin(login::run(args)).await,
             Verb::Lint(args) => lint::run(&args),
             Verb::Expr(args) => expr::run(&args),

@@ -69,7 +69,7 @@ impl Engine {
     }
 
     /// A job whose steps run in a container.
-    fn run(&self, place: &Place, steps: &str) -> Command {
+    pub(crate) fn run(&self, place: &Place, steps: &str) -> Command {
         let container = format!("container: {{image: '{IMAGE}', env: {{GREETING: hello}}}}");
         self.run_with(place, &container, steps)
     }

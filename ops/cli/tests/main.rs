@@ -17,6 +17,7 @@ mod dev;
 mod doctor;
 mod engine_lost;
 mod farm;
+mod id_token;
 mod identity;
 mod laptop;
 mod lost;

@@ -175,6 +175,9 @@ pub const JOB_LOG_STREAM: u32 = 65_535;
 /// How long a member's certificate lasts, milliseconds.
 pub const CERTIFICATE_MS: u64 = 24 * 3_600_000;
 
+/// How long the certificate lasts at most that a token of another system is exchanged for, milliseconds.
+pub const GUEST_MS_MAX: u64 = 15 * 60_000;
+
 /// How long after its last certificate was over a key still gets a new one, milliseconds: less one
 /// day, 30 days after it was last used.
 pub const RETURN_MS: u64 = 29 * 24 * 3_600_000;

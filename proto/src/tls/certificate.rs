@@ -13,6 +13,9 @@ use x509_parser::prelude::FromDer as _;
 /// Longest serial number, bytes, as RFC 5280 has it.
 const SERIAL_BYTES_MAX: usize = 20;
 
+/// The organisational unit in the subject of a guest's certificate.
+pub const GUEST_UNIT: &str = "steading guest";
+
 /// Why a certificate names no member of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CertificateError {
@@ -38,6 +41,8 @@ pub struct Certified {
     pub serial: String,
     pub not_before: Timestamp,
     pub not_after: Timestamp,
+    /// It was given for a token of another system: its key does not own the name.
+    pub guest: bool,
 }
 
 impl Certified {
@@ -68,12 +73,15 @@ impl Certified {
             return Err(CertificateError::Form);
         }
         let validity = parsed.validity();
+        let guest =
+            parsed.subject().iter_organizational_unit().any(|it| it.as_str() == Ok(GUEST_UNIT));
         Ok(Self {
             id,
             key: SpkiHash::of_key(parsed.public_key().raw),
             serial: hex::encode(serial),
             not_before: time(validity.not_before.timestamp()),
             not_after: time(validity.not_after.timestamp()),
+            guest,
         })
     }
 

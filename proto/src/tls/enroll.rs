@@ -207,7 +207,7 @@ fn store(dir: &Path, key: String, answer: v1::Credentials) -> Result<(), EnrollE
     Ok(IdentityFiles::replace(dir, &files.certificates, &files.bundle, &files.retired)?)
 }
 
-fn files_of(key: String, answer: v1::Credentials) -> IdentityFiles {
+pub(super) fn files_of(key: String, answer: v1::Credentials) -> IdentityFiles {
     let bundle = answer.bundle.unwrap_or_default();
     IdentityFiles {
         key,
@@ -218,7 +218,7 @@ fn files_of(key: String, answer: v1::Credentials) -> IdentityFiles {
 }
 
 /// Who asks.
-enum As {
+pub(super) enum As {
     /// Somebody with a token, who knows the farm by the hash of a key.
     Joiner(SpkiHash),
     Member(Arc<Identity>),
@@ -234,7 +234,7 @@ impl As {
 }
 
 /// Asks one coordinator after another, and whom they say leads, until one answers.
-async fn ask<T, F: Future<Output = Result<tonic::Response<T>, Status>>>(
+pub(super) async fn ask<T, F: Future<Output = Result<tonic::Response<T>, Status>>>(
     endpoints: &[String],
     who: As,
     call: impl Fn(JoinClient<Channel>) -> F,

@@ -66,6 +66,12 @@ impl Identity {
         Ok(Arc::new(Self { dir: dir.to_owned(), current, renewing: Mutex::default() }))
     }
 
+    /// One that lies nowhere, and is never renewed.
+    pub(super) fn held(files: &IdentityFiles) -> Result<Arc<Self>, IdentityError> {
+        let current = ArcSwap::from_pointee(Current::new(files)?);
+        Ok(Arc::new(Self { dir: PathBuf::new(), current, renewing: Mutex::default() }))
+    }
+
     /// Reads the directory again. New connections use what is there now.
     ///
     /// # Errors

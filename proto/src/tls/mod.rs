@@ -15,12 +15,13 @@ mod connect;
 mod connection;
 mod enroll;
 mod files;
+mod guest;
 mod identity;
 mod token;
 mod verify;
 
 pub use accept::{Room, accept};
-pub use certificate::{CertificateError, Certified, SpkiHash};
+pub use certificate::{CertificateError, Certified, GUEST_UNIT, SpkiHash};
 pub use connect::{
     ChannelError, Windows, authority, channel, channel_with, dial_stream, pinned_channel,
 };
@@ -29,6 +30,7 @@ pub use enroll::{
     EnrollError, Joined, is_due, is_over, is_stranger, join, keep, renew, request_for, to_pem,
 };
 pub use files::{FilesError, IdentityFiles};
+pub use guest::{audience_of, exchange};
 pub use identity::{Current, Identity, IdentityError};
 pub use token::{JoinToken, ParseTokenError};
 

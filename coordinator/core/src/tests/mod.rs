@@ -13,6 +13,7 @@ mod image;
 mod kept;
 mod leases;
 mod level;
+mod oidc;
 mod placement;
 mod pools;
 mod projects;

@@ -16,7 +16,7 @@ use crate::expression::{Contexts, Object, Value, fold_case};
 use crate::job::{SecretScope, Text};
 use crate::matrix::Combination;
 use crate::pipeline::{Call, CallSecrets, Input, InputKind, Job, Trigger};
-use crate::rights::{CacheMode, Permissions};
+use crate::rights::{CacheMode, ID_TOKEN, Level, Permissions};
 
 /// Of a key's digest, how many hexadecimal digits it ends in where it would be too long.
 const KEY_DIGEST_DIGITS: usize = 32;
@@ -32,6 +32,8 @@ pub(super) struct Within {
     needed: bool,
     pub(super) secrets: Vec<Rc<SecretScope>>,
     permissions: Option<Permissions>,
+    /// A caller lacks `id-token: write`, if only by saying nothing.
+    without_identity: bool,
     cache_mode: Option<CacheMode>,
     /// For its one job.
     pub(super) group: Option<Group>,
@@ -159,9 +161,13 @@ impl<'a> Planner<'a> {
     }
 
     /// What the job's token may do, if somebody says it.
-    pub(super) fn permissions<'s>(&'s self, job: &'s Job) -> Option<&'s Permissions> {
+    pub(super) fn permissions(&self, job: &Job) -> Option<Permissions> {
         let own = job.permissions.as_ref().or(self.pipeline.permissions.as_ref());
-        own.or(self.within.permissions.as_ref())
+        let mut permissions = own.or(self.within.permissions.as_ref())?.clone();
+        if self.within.without_identity {
+            permissions.set(ID_TOKEN, Level::None);
+        }
+        Some(permissions)
     }
 
     /// A called pipeline gets no more than its caller has.
@@ -211,7 +217,10 @@ impl<'a> Planner<'a> {
                 names: self.full_name(&self.name(job, &contexts, matrix.as_ref())?) + " / ",
                 needed,
                 secrets: self.within.secrets.clone(),
-                permissions: self.permissions(job).cloned(),
+                permissions: self.permissions(job),
+                without_identity: self
+                    .permissions(job)
+                    .is_none_or(|it| it.level(ID_TOKEN) != Level::Write),
                 cache_mode: self.cache_mode(job),
                 group: None,
                 resources: self.resources(job),

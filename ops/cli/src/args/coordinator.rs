@@ -62,6 +62,10 @@ pub struct Coordinator {
     /// An environment that jobs may deploy to; may be given several times. Jobs with others fail
     #[arg(long = "environment", value_name = "NAME")]
     pub environments: Vec<String>,
+    /// Give jobs with `id-token: write` identity tokens of this issuer: https://HOST[/PATH], where
+    /// clouds find what `stead keys publish` writes. The same for all coordinators
+    #[arg(long, value_name = "URL")]
+    pub issuer: Option<String>,
     /// Use what a new version brings as soon as all coordinators have it. Without this an upgrade can be
     /// taken back for a day, or until `stead cluster commit-upgrade`
     #[arg(long)]

@@ -1,6 +1,7 @@
 //! Bytes that earlier versions wrote: every kind of proposal, every row of every table.
 
 mod corpus;
+mod oidc;
 mod proposals;
 mod rows;
 
@@ -22,6 +23,7 @@ fn what_was_stored_is_read_as_what_it_was() {
     names(&mut corpus);
     proposals::check(&mut corpus);
     rows::check(&mut corpus);
+    oidc::check(&mut corpus);
     corpus.verdict().unwrap_or_else(|what| panic!("{what}"));
 }
 

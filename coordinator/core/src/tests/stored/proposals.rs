@@ -13,7 +13,7 @@ use crate::{
 };
 
 pub(super) fn check(corpus: &mut Corpus) {
-    let all = [RUNS, WORK, FLEET, GROUP, IDENTITIES, PROJECTS].concat();
+    let all = [RUNS, WORK, FLEET, GROUP, IDENTITIES, super::oidc::PROPOSALS, PROJECTS].concat();
     corpus.check_variants("Proposal", &all);
 }
 

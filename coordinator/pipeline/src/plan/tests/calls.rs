@@ -71,6 +71,20 @@ fn a_called_pipeline_is_planned_within_its_caller() {
 }
 
 #[test]
+fn a_called_job_has_an_identity_only_if_every_caller_gives_one() {
+    let (gives, inner) = ("permissions: {id-token: write}", ".github/workflows/inner.yml");
+    for (outer, job, want) in
+        [(gives, "", true), (gives, "permissions: {}", false), ("", gives, false)]
+    {
+        let caller = format!("on: push\n{outer}\njobs: {{a: {{uses: ./{PATH}}}}}");
+        let between = format!("on: workflow_call\n{gives}\njobs: {{b: {{uses: ./{inner}}}}}");
+        let called = format!("on: workflow_call\njobs: {{c: {{runs-on: x, steps: [], {job}}}}}");
+        let plan = Story::calling(&caller, &[(PATH, &between), (inner, &called)]).plan();
+        assert_eq!(specs(&plan).next().unwrap().has_identity(), want, "`{outer}`, `{job}`");
+    }
+}
+
+#[test]
 fn a_called_job_has_what_its_caller_gives() {
     let mut run = Story::calling(CALLER, &[(PATH, CALLED)]);
     run.plan();

@@ -1,0 +1,112 @@
+//! OpenID Connect, both ways: the keys that sign the identity tokens of jobs, and the issuers of other
+//! systems whose tokens stand for clients. Nothing here is cryptography: the state keeps bytes.
+
+use std::sync::Arc;
+
+use steading_model::codec::Encode as _;
+use steading_model::{Role, SpiffeId, Timestamp};
+
+use crate::effect::Rejection;
+use crate::level::LEVEL_THIRD;
+use crate::limits::{at_most, one_more};
+use crate::signers::{Issuer, PublicKey, Rotation, SigningKey};
+use crate::state::{State, Turn};
+
+/// How long a new key is published before its first use, milliseconds: clouds keep what they fetched.
+const KEY_NOTICE_MS: u64 = 24 * 3_600_000;
+
+/// How long a key stays published after its last use, milliseconds: its tokens last ten minutes, and
+/// clocks differ.
+const KEY_LINGER_MS: u64 = 3_600_000;
+
+/// Largest signing key, encoded, bytes.
+const KEY_BYTES_MAX: usize = 8 << 10;
+
+/// Largest issuer with its claims and keys, encoded, bytes.
+const ISSUER_BYTES_MAX: usize = 32 << 10;
+
+const ISSUERS_MAX: usize = if cfg!(test) { 3 } else { 1_000 };
+
+impl State {
+    /// The keys that have to be published at `now`, in the order in which they sign.
+    pub fn signing_keys(&self, now: Timestamp) -> Vec<&SigningKey> {
+        let mut keys: Vec<&SigningKey> = self.keys.iter().map(|(_, key)| key.as_ref()).collect();
+        keys.sort_by_key(|key| key.from);
+        let over = keys.iter().skip(1).filter(|next| next.from.plus_ms(KEY_LINGER_MS) <= now);
+        keys.split_off(over.count())
+    }
+
+    /// The key that signs at `now`.
+    pub fn signing_key(&self, now: Timestamp) -> Option<&SigningKey> {
+        // A clock that went back finds the key that a proposal made.
+        let now = now.max(self.now());
+        self.signing_keys(now).into_iter().rfind(|key| key.from <= now)
+    }
+
+    /// By the names that admins gave them.
+    pub fn issuers(&self) -> impl Iterator<Item = (&str, &Issuer)> {
+        self.issuers.iter().map(|(name, issuer)| (name.as_str(), issuer.as_ref()))
+    }
+
+    /// Whether tokens stand for this client: then nobody else can choose its name.
+    pub fn has_issuer(&self, client: &str) -> bool {
+        self.issuers().any(|(_, issuer)| issuer.client == client)
+    }
+
+    pub(crate) fn add_signing_key(
+        &mut self,
+        turn: &Turn,
+        (public, sealed): (PublicKey, Vec<u8>),
+        rotation: Rotation,
+    ) -> Result<(), Rejection> {
+        self.check_level(LEVEL_THIRD)?;
+        let published = self.signing_keys(turn.now);
+        let (from, stay) = match (rotation, published.last()) {
+            (Rotation::Now, _) | (_, None) => (turn.now, Vec::new()),
+            (Rotation::Planned, Some(last)) if last.from <= turn.now => {
+                let ids = published.iter().map(|key| key.public.id.clone());
+                (turn.now.plus_ms(KEY_NOTICE_MS), ids.collect())
+            }
+            (Rotation::First | Rotation::Planned, Some(_)) => return Ok(()),
+        };
+        let row = SigningKey { public, sealed, from };
+        at_most("size of a key", row.to_bytes().len(), KEY_BYTES_MAX)?;
+        let gone = self.keys.iter().map(|(id, _)| id.clone()).filter(|id| !stay.contains(id));
+        for id in gone.collect::<Vec<_>>() {
+            self.keys.set(&id, None);
+        }
+        self.keys.set(&row.public.id.clone(), Some(Arc::new(row)));
+        Ok(())
+    }
+
+    /// `issuer`: none removes it.
+    pub(crate) fn set_issuer(
+        &mut self,
+        name: String,
+        issuer: Option<Issuer>,
+    ) -> Result<(), Rejection> {
+        self.check_level(LEVEL_THIRD)?;
+        self.issuers.set(&name, None);
+        let Some(issuer) = issuer else { return Ok(()) };
+        for name in [&name, &issuer.client] {
+            SpiffeId::new("cluster", Role::Client, name).map_err(|_| Rejection::MemberName)?;
+        }
+        at_most("size of an issuer with its keys", issuer.to_bytes().len(), ISSUER_BYTES_MAX)?;
+        one_more("issuers", self.issuers.len(), ISSUERS_MAX)?;
+        self.issuers.set(&name, Some(Arc::new(issuer)));
+        Ok(())
+    }
+
+    pub(crate) fn set_issuer_keys(
+        &mut self,
+        url: &str,
+        keys: &[PublicKey],
+    ) -> Result<(), Rejection> {
+        self.check_level(LEVEL_THIRD)?;
+        let its = self.issuers().filter(|(_, it)| it.url == url && it.keys != keys);
+        let its: Vec<_> = its.map(|(name, it)| (name.to_owned(), it.clone())).collect();
+        its.into_iter().try_for_each(|(name, issuer)| {
+            self.set_issuer(name, Some(Issuer { keys: keys.to_vec(), ..issuer }))
+        })
+    }
+}

@@ -1,0 +1,61 @@
+//! Rows of who signs identity tokens: the farm's own keys, and the issuers of other systems.
+
+use std::collections::BTreeMap;
+
+use steading_model::codec::{record, variants};
+use steading_model::{Principal, Timestamp};
+
+/// An RSA public key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PublicKey {
+    /// What tokens call it: `kid`.
+    pub id: String,
+    /// Big-endian, without zeros in front.
+    pub modulus: Vec<u8>,
+    pub exponent: Vec<u8>,
+}
+
+record! { PublicKey { id, modulus, exponent } }
+
+/// A key of the farm's own.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SigningKey {
+    pub public: PublicKey,
+    /// The private half, as the coordinators sealed it.
+    pub sealed: Vec<u8>,
+    /// It signs from then on, until the next one does.
+    pub from: Timestamp,
+}
+
+record! { SigningKey { public, sealed, from } }
+
+/// Why a key is added.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Rotation {
+    /// There is none. It signs at once; where another one came first, nothing changes.
+    First,
+    /// It signs in a day; where another one waits for that, nothing changes.
+    Planned,
+    /// It signs at once, and all others go: one of them may be known to strangers.
+    Now,
+}
+
+variants! { Rotation { 0 = First, 1 = Planned, 2 = Now } }
+
+/// Which tokens of another system stand for a client.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Issuer {
+    /// What they have as `iss`, and among `aud`.
+    pub url: String,
+    pub audience: String,
+    /// What else they must say, exactly.
+    pub claims: BTreeMap<String, String>,
+    /// One of them signed it.
+    pub keys: Vec<PublicKey>,
+    /// The name that its holder gets, and for how many milliseconds.
+    pub client: String,
+    pub ttl_ms: u64,
+    pub by: Principal,
+}
+
+record! { Issuer { url, audience, claims, keys, client, ttl_ms, by } }

@@ -1,0 +1,82 @@
+use std::collections::BTreeMap;
+
+use steading_model::{Principal, Role, Timestamp};
+
+use crate::testkit::Stage;
+use crate::{Issuer, NewToken, Proposal, PublicKey, Rejection, Rotation};
+
+const HOUR_MS: u64 = 3_600_000;
+
+#[test]
+fn a_key_is_published_a_day_before_it_signs_and_for_as_long_as_its_tokens_last() {
+    let mut stage = Stage::at_level(3);
+    for (hour, added, published, signs) in [
+        (1, Some(("b", Rotation::First)), "b", "b"),
+        (1, Some(("late", Rotation::First)), "b", "b"),
+        (2, Some(("a", Rotation::Planned)), "b a", "b"),
+        (3, Some(("again", Rotation::Planned)), "b a", "b"),
+        (25, None, "b a", "b"),
+        (26, None, "b a", "a"),
+        (27, None, "a", "a"),
+        (28, Some(("c", Rotation::Planned)), "a c", "a"),
+        (29, Some(("d", Rotation::Now)), "d", "d"),
+    ] {
+        let now = Timestamp::from_ms(hour * HOUR_MS);
+        if let Some((id, rotation)) = added {
+            let add = Proposal::AddSigningKey { public: key(id), sealed: vec![1], rotation };
+            stage.apply(now, add).unwrap();
+        }
+        let ids: Vec<&str> =
+            stage.state.signing_keys(now).iter().map(|key| key.public.id.as_str()).collect();
+        assert_eq!(ids.join(" "), published, "in hour {hour}");
+        assert_eq!(stage.state.signing_key(now).unwrap().public.id, signs, "in hour {hour}");
+        assert!(stage.state.keys.len() <= 2, "keys that are over go");
+    }
+}
+
+#[test]
+fn nobody_chooses_a_name_that_tokens_stand_for_and_a_restored_farm_knows_no_issuer() {
+    let (mut stage, now) = (Stage::at_level(3), Timestamp::from_ms(HOUR_MS));
+    for (name, url) in [("one", "https://a"), ("other", "https://b")] {
+        let issuer = Some(issuer(url));
+        stage.apply(now, Proposal::SetIssuer { name: name.into(), issuer }).unwrap();
+    }
+    let keys = vec![key("new")];
+    stage.apply(now, Proposal::SetIssuerKeys { url: "https://a".into(), keys }).unwrap();
+    let ids: Vec<&str> = stage.state.issuers().map(|(_, it)| it.keys[0].id.as_str()).collect();
+    assert_eq!(ids, ["new", "old"]);
+
+    let token = NewToken {
+        id: "t".into(),
+        secret: [1; 32],
+        role: Role::Client,
+        pool: String::new(),
+        name: String::new(),
+        uses: 1,
+        ttl_ms: HOUR_MS,
+        by: Principal::farm(),
+    };
+    stage.apply(now, Proposal::CreateToken { token }).unwrap();
+    let join =
+        Proposal::RedeemToken { id: "t".into(), secret: [1; 32], key: [2; 32], name: "ci".into() };
+    assert_eq!(stage.apply(now, join), Err(Rejection::NameGranted));
+
+    stage.state.apply(now, Proposal::FoundAnew { cluster_id: "new".into() }).unwrap();
+    assert_eq!(stage.state.issuers().count(), 0);
+}
+
+fn key(id: &str) -> PublicKey {
+    PublicKey { id: id.into(), modulus: vec![1], exponent: vec![3] }
+}
+
+fn issuer(url: &str) -> Issuer {
+    Issuer {
+        url: url.into(),
+        audience: "farm".into(),
+        claims: BTreeMap::new(),
+        keys: vec![key("old")],
+        client: "ci".into(),
+        ttl_ms: 1,
+        by: Principal::farm(),
+    }
+}

@@ -1,0 +1,244 @@
+//! The `Oidc` service.
+
+use std::sync::Arc;
+
+use steading_base::now_ms;
+use steading_core::{Issuer, Proposal, Rotation, State};
+use steading_model::limits::GUEST_MS_MAX;
+use steading_model::{Principal, Timestamp, Trust};
+use steading_proto::tls::{SpkiHash, audience_of};
+use steading_proto::v1;
+use steading_proto::v1::oidc_server::Oidc;
+use tonic::{Request, Response, Status};
+
+use super::agents::lease_stale;
+use super::convert;
+use crate::blocking::blocking;
+use crate::documents::Documents;
+use crate::identity::{Secured, token_time};
+use crate::oidc::{self, Subject};
+use crate::replica::Replica;
+use crate::{access, auth};
+
+/// Longest audience of a token, bytes.
+const AUDIENCE_BYTES_MAX: usize = 1_024;
+
+/// Signs for jobs, and keeps whose signatures count.
+#[derive(Debug)]
+pub(crate) struct OidcService {
+    pub(crate) replica: Replica,
+    pub(crate) documents: Arc<Documents>,
+    pub(crate) secured: Secured,
+    /// Where the farm's keys are published.
+    pub(crate) issuer: Option<String>,
+}
+
+#[tonic::async_trait]
+impl Oidc for OidcService {
+    #[tracing::instrument(name = "id_token.issue", skip_all)]
+    async fn issue_id_token(
+        &self,
+        request: Request<v1::IssueIdTokenRequest>,
+    ) -> Result<Response<v1::IssueIdTokenResponse>, Status> {
+        let caller = auth::caller(&request)?;
+        let v1::IssueIdTokenRequest { lease, audience } = request.into_inner();
+        if audience.len() > AUDIENCE_BYTES_MAX {
+            return Err(invalid(format!("an audience has at most {AUDIENCE_BYTES_MAX} bytes")));
+        }
+        // A leader that was deposed knows of leases that are over, and of keys that were withdrawn.
+        self.replica.read_barrier().await?;
+        let (lease, state) = (convert::lease(lease)?, self.replica.view());
+        caller.holds(&state, lease)?;
+        let job = state.leased_job(lease).ok_or_else(lease_stale)?;
+        let (spec, run) =
+            (job.definition.spec, state.run(job.run).ok_or_else(lease_stale)?.clone());
+        let tenancy = match run.definition.tenancy.clone() {
+            Some(tenancy) if tenancy.trust != Trust::Foreign => tenancy,
+            Some(_) => return Err(none("its run is a stranger's")),
+            None => return Err(none("its run began before all coordinators knew projects")),
+        };
+        let project = state.project(&run.definition.request.project);
+        let project = project.filter(|it| it.id == tenancy.project).cloned();
+        let project = project.ok_or_else(|| none("its project was removed"))?;
+        let (issuer, state) = self.signer().await?;
+        let key = state.signing_key(Timestamp::from_ms(now_ms())).cloned();
+        let key = key.ok_or_else(|| Status::unavailable("the farm has no key yet"))?;
+        let documents = Arc::clone(&self.documents);
+        let sign = move || {
+            let spec = documents.whole_spec(&spec)?;
+            if !spec.has_identity() {
+                return Err(none("its `permissions` lack `id-token: write`"));
+            }
+            let parsed = documents.submission(&run.definition.submission)?;
+            let subject = Subject {
+                project: &project,
+                tenancy: &tenancy,
+                submitted_by: &run.definition.request.principal,
+                run: (run.id.counter(), run.retries + 1),
+                submission: &parsed.submission,
+                workflow: parsed.pipeline.title(),
+                spec: &spec,
+            };
+            let id = hex::encode(steading_base::random_bytes::<16>().map_err(internal)?);
+            let audience = if audience.is_empty() { &issuer } else { &audience };
+            let claims = subject.claims(&issuer, audience, &id, now_ms() / 1_000);
+            let token = oidc::sign(documents.sealer(), &key, &claims).map_err(internal)?;
+            let (work, sub) = (lease.work, claims["sub"].as_str());
+            tracing::info!(%work, jti = id, sub, audience, "identity token issued");
+            Ok(token)
+        };
+        Ok(Response::new(v1::IssueIdTokenResponse { token: blocking(sign).await?? }))
+    }
+
+    async fn get_keys(&self, _: Request<v1::GetKeysRequest>) -> Result<Response<v1::Keys>, Status> {
+        self.current().await?;
+        self.keys().await
+    }
+
+    async fn rotate_keys(
+        &self,
+        request: Request<v1::RotateKeysRequest>,
+    ) -> Result<Response<v1::Keys>, Status> {
+        let (by, now) = (auth::principal(&request)?, request.get_ref().now);
+        self.issuer()?;
+        self.current().await?;
+        self.add_key(if now { Rotation::Now } else { Rotation::Planned }).await?;
+        tracing::info!(%by, now, "keys rotated");
+        self.keys().await
+    }
+
+    async fn set_issuer(
+        &self,
+        request: Request<v1::SetIssuerRequest>,
+    ) -> Result<Response<v1::Issuers>, Status> {
+        let by = auth::principal(&request)?;
+        let v1::SetIssuerRequest { name, issuer, jwks } = request.into_inner();
+        let state = self.current().await?;
+        let pin = self.secured.pin(&state)?;
+        let issuer = issuer.map(|wire| issuer_of(wire, &jwks, pin, by.clone())).transpose()?;
+        if issuer.is_none() && !state.issuers().any(|(known, _)| known == name) {
+            return Err(Status::not_found(format!("there is no issuer `{name}`, or no more")));
+        }
+        let client = issuer.as_ref().map(|issuer| issuer.client.clone());
+        self.replica.propose(Proposal::SetIssuer { name: name.clone(), issuer }).await?;
+        tracing::info!(name, client, %by, "issuer set");
+        self.issuers()
+    }
+
+    async fn set_issuer_keys(
+        &self,
+        request: Request<v1::SetIssuerKeysRequest>,
+    ) -> Result<Response<v1::Issuers>, Status> {
+        let by = auth::principal(&request)?;
+        let v1::SetIssuerKeysRequest { url, jwks } = request.into_inner();
+        if !self.current().await?.issuers().any(|(_, issuer)| issuer.url == url) {
+            return Err(Status::not_found(format!("no issuer has the URL `{url}`")));
+        }
+        let keys = oidc::read_jwks(&jwks).map_err(invalid)?;
+        self.replica.propose(Proposal::SetIssuerKeys { url: url.clone(), keys }).await?;
+        tracing::info!(url, %by, "an issuer's keys set");
+        self.issuers()
+    }
+
+    async fn list_issuers(
+        &self,
+        _: Request<v1::ListIssuersRequest>,
+    ) -> Result<Response<v1::Issuers>, Status> {
+        self.current().await?;
+        self.issuers()
+    }
+}
+
+impl OidcService {
+    /// The state as the group has it, once it may have keys and issuers.
+    async fn current(&self) -> Result<Arc<State>, Status> {
+        self.replica.read_barrier().await?;
+        let state = access::settled(&self.replica).await;
+        if access::has_projects(&state) { Ok(state) } else { Err(access::upgrade_first()) }
+    }
+
+    fn issuer(&self) -> Result<String, Status> {
+        self.issuer.clone().ok_or_else(|| {
+            Status::failed_precondition(
+                "this farm gives out no identity tokens, for it has no issuer: that takes coordinators \
+                 that were started with `--issuer URL`, and `stead keys publish`",
+            )
+        })
+    }
+
+    /// The issuer, and a state with a key. That is made when it is first wanted, so that who has no
+    /// use for one never waits for it.
+    async fn signer(&self) -> Result<(String, Arc<State>), Status> {
+        let (issuer, state) = (self.issuer()?, self.replica.view());
+        if state.signing_key(token_time(&state)).is_none() {
+            self.add_key(Rotation::First).await?;
+        }
+        Ok((issuer, self.replica.view()))
+    }
+
+    async fn add_key(&self, rotation: Rotation) -> Result<(), Status> {
+        let documents = Arc::clone(&self.documents);
+        let made = blocking(move || oidc::new_key(documents.sealer())).await?;
+        let (public, sealed) = made.map_err(internal)?;
+        self.replica.propose(Proposal::AddSigningKey { public, sealed, rotation }).await?;
+        Ok(())
+    }
+
+    async fn keys(&self) -> Result<Response<v1::Keys>, Status> {
+        let (issuer, state) = self.signer().await?;
+        let now = token_time(&state);
+        let (published, signs) = (state.signing_keys(now), state.signing_key(now));
+        let documents = oidc::documents(&issuer, &published).map(|(path, json)| {
+            v1::keys::Document { path: path.to_owned(), text: format!("{json:#}\n") }
+        });
+        let keys = published.into_iter().map(|key| v1::keys::Key {
+            id: key.public.id.clone(),
+            from_ms: key.from.as_ms(),
+            signs: signs == Some(key),
+        });
+        Ok(Response::new(v1::Keys { issuer, keys: keys.collect(), documents: documents.into() }))
+    }
+
+    fn issuers(&self) -> Result<Response<v1::Issuers>, Status> {
+        let state = self.replica.view();
+        let wire = |issuer: &Issuer| v1::Issuer {
+            url: issuer.url.clone(),
+            audience: issuer.audience.clone(),
+            claims: issuer.claims.clone().into_iter().collect(),
+            client: issuer.client.clone(),
+            ttl_ms: issuer.ttl_ms,
+            key_ids: issuer.keys.iter().map(|key| key.id.clone()).collect(),
+            by: issuer.by.to_string(),
+        };
+        let issuers = state.issuers().map(|(name, it)| (name.to_owned(), wire(it))).collect();
+        Ok(Response::new(v1::Issuers { issuers, pin: self.secured.pin(&state)?.to_string() }))
+    }
+}
+
+fn issuer_of(wire: v1::Issuer, jwks: &str, pin: SpkiHash, by: Principal) -> Result<Issuer, Status> {
+    let v1::Issuer { url, audience, claims, client, ttl_ms, .. } = wire;
+    let claims = claims.into_iter().collect();
+    oidc::check_url(&url).and_then(|()| oidc::check_claims(&claims)).map_err(invalid)?;
+    if auth::is_reserved(&client) {
+        return Err(invalid("the name `local` is reserved"));
+    }
+    if !(1_000..=GUEST_MS_MAX).contains(&ttl_ms) {
+        return Err(invalid("a token's holder is let in for a second to 15 minutes"));
+    }
+    let keys = oidc::read_jwks(jwks).map_err(invalid)?;
+    let audience = if audience.is_empty() { audience_of(pin) } else { audience };
+    Ok(Issuer { url, audience, claims, keys, client, ttl_ms, by })
+}
+
+fn none(why: &str) -> Status {
+    Status::permission_denied(format!("this job gets no identity token: {why}"))
+}
+
+fn invalid(why: impl std::fmt::Display) -> Status {
+    Status::invalid_argument(format!("{why:#}"))
+}
+
+fn internal(error: impl std::fmt::Display) -> Status {
+    tracing::error!(%error, "an identity token cannot be signed");
+    Status::internal(error.to_string())
+}

@@ -1,0 +1,264 @@
+//! What a job's identity token says. Clouds hand out rights for it, so it says nothing that is a
+//! submitter's mere word: such a claim is left out, and a condition on it fails.
+
+use serde_json::{Value, json};
+use steading_core::{Project, Tenancy};
+use steading_model::{Principal, Trust};
+use steading_pipeline::job::JobSpec;
+
+use crate::submission::Submission;
+
+/// How long a token lasts, seconds.
+const TOKEN_S: u64 = 600;
+
+/// How far the clock of who reads a token may be behind, seconds.
+const SKEW_S: u64 = 60;
+
+/// All that a token may have.
+pub(super) const NAMES: &[&str] = &[
+    "iss",
+    "aud",
+    "sub",
+    "jti",
+    "iat",
+    "nbf",
+    "exp",
+    "project",
+    "project_id",
+    "trust",
+    "submitted_by",
+    "run_id",
+    "run_attempt",
+    "runner_environment",
+    "event_name",
+    "actor",
+    "workflow",
+    "sha",
+    "ref",
+    "ref_type",
+    "environment",
+    "repository",
+    "repository_owner",
+    "workflow_ref",
+    "job_workflow_ref",
+];
+
+/// The job that a token is about.
+pub(crate) struct Subject<'a> {
+    pub(crate) project: &'a Project,
+    pub(crate) tenancy: &'a Tenancy,
+    pub(crate) submitted_by: &'a Principal,
+    /// The run's number, and how often it began.
+    pub(crate) run: (u64, u32),
+    pub(crate) submission: &'a Submission,
+    /// The pipeline's title.
+    pub(crate) workflow: &'a str,
+    pub(crate) spec: &'a JobSpec,
+}
+
+impl Subject<'_> {
+    /// The claims of the token `id` that is made `now_s` seconds after the Unix epoch.
+    pub(crate) fn claims(&self, issuer: &str, audience: &str, id: &str, now_s: u64) -> Value {
+        let mut claims = json!({
+            "iss": issuer,
+            "aud": audience,
+            "sub": self.sub(),
+            "jti": id,
+            "iat": now_s,
+            "nbf": now_s.saturating_sub(SKEW_S),
+            "exp": now_s + TOKEN_S,
+            "project": self.project.name.as_str(),
+            "project_id": self.project.id.counter().to_string(),
+            "trust": self.tenancy.trust.to_string(),
+            "submitted_by": self.submitted_by.to_string(),
+            "run_id": self.run.0.to_string(),
+            "run_attempt": self.run.1.to_string(),
+            "runner_environment": "self-hosted",
+        });
+        if self.tenancy.vouched {
+            for (name, value) in self.vouched_for() {
+                if let Some(value) = value {
+                    claims[name] = value.into();
+                }
+            }
+        }
+        claims
+    }
+
+    /// Each of the three kinds begins otherwise, so that no pattern for one covers another.
+    fn sub(&self) -> String {
+        let Project { name, id, .. } = self.project;
+        let project = format!("{}@{}", part(name.as_str()), id.counter());
+        if !self.tenancy.vouched {
+            return format!("submit:{project}:by:{}", part(self.submitted_by.as_str()));
+        }
+        let whose = match self.repository() {
+            Some(repository) => format!("repo:{}", part(repository)),
+            None => format!("project:{project}"),
+        };
+        match self.environment() {
+            Some(environment) => format!("{whose}:environment:{}", part(environment)),
+            None if self.submission.is_pull_request() => format!("{whose}:pull_request"),
+            None => format!("{whose}:ref:{}", part(&self.submission.git_ref)),
+        }
+    }
+
+    fn vouched_for(&self) -> [(&'static str, Option<String>); 11] {
+        let Submission { event_name, actor, sha, git_ref, file, .. } = self.submission;
+        // The branch of a pull request may be called anything.
+        let is_named = !self.submission.is_pull_request() || git_ref.starts_with("refs/pull/");
+        let git_ref = is_named.then_some(git_ref);
+        let ref_type =
+            git_ref.map(|it| if it.starts_with("refs/tags/") { "tag" } else { "branch" });
+        let repository = self.repository();
+        // Whoever pushes names the files.
+        let own =
+            |file: &str| Some(format!("{}/{}@{}", repository?, file.replace('@', "%40"), git_ref?));
+        // `OWNER/REPO/PATH@REF`. A file of the source ends as one, whatever else is in its name.
+        let called = &self.spec.file;
+        let is_own = called == file || called.ends_with(".yml") || called.ends_with(".yaml");
+        [
+            ("event_name", Some(event_name.clone())),
+            ("actor", Some(actor.clone())),
+            ("workflow", Some(self.workflow.to_owned())),
+            ("sha", Some(sha.clone())),
+            ("ref", git_ref.cloned()),
+            ("ref_type", ref_type.map(str::to_owned)),
+            ("environment", self.environment().map(str::to_owned)),
+            ("repository", repository.map(str::to_owned)),
+            ("repository_owner", repository.and_then(|it| Some(it.split_once('/')?.0.to_owned()))),
+            ("workflow_ref", own(file)),
+            ("job_workflow_ref", if is_own { own(called) } else { Some(called.clone()) }),
+        ]
+    }
+
+    /// As an admin has it in the project.
+    fn repository(&self) -> Option<&str> {
+        let mut listed = self.project.repositories.iter().map(String::as_str);
+        listed.find(|listed| listed.eq_ignore_ascii_case(&self.submission.repository))
+    }
+
+    /// Environments have no rules yet on who deploys to them, and any branch can name one.
+    fn environment(&self) -> Option<&str> {
+        let environment = self.spec.environment.as_ref();
+        environment.filter(|_| self.tenancy.trust == Trust::Trusted).map(|it| it.name.as_str())
+    }
+}
+
+/// Cannot be taken for several parts of a subject. GitHub writes a colon so, too.
+fn part(text: &str) -> String {
+    text.replace('%', "%25").replace(':', "%3A")
+}
+
+#[cfg(test)]
+mod tests {
+    use steading_core::Limits;
+    use steading_model::{ProjectId, Timestamp};
+    use steading_pipeline::job::EnvironmentSpec;
+
+    use super::*;
+
+    #[test]
+    fn a_subject_names_a_branch_or_an_environment_only_where_that_is_established() {
+        let sub = |change: fn(&mut Case)| claims(change)["sub"].as_str().unwrap().to_owned();
+        assert_eq!(sub(|_| ()), "repo:acme/web:ref:refs/heads/main");
+        assert_eq!(sub(|it| it.deploys("live")), "repo:acme/web:environment:live");
+        assert_eq!(sub(|it| it.deploys("a:ref:b%")), "repo:acme/web:environment:a%3Aref%3Ab%25");
+        assert_eq!(sub(|it| it.project.repositories.clear()), "project:web@7:ref:refs/heads/main");
+        assert_eq!(sub(Case::is_a_pull_request), "repo:acme/web:pull_request");
+        let of_a_branch = |it: &mut Case| {
+            it.deploys("live");
+            it.tenancy.trust = Trust::Own;
+            it.submission.git_ref = "refs/heads/x:environment:live".into();
+        };
+        assert_eq!(sub(of_a_branch), "repo:acme/web:ref:refs/heads/x%3Aenvironment%3Alive");
+        assert_eq!(claims(of_a_branch).get("environment"), None);
+    }
+
+    #[test]
+    fn nothing_that_a_submitter_merely_says_is_in_a_token() {
+        let claims = claims(|it| {
+            it.deploys("live");
+            (it.tenancy.trust, it.tenancy.vouched) = (Trust::Own, false);
+        });
+        assert_eq!(claims["sub"], "submit:web@7:by:admin%3Aada");
+        for said in ["acme", "main", "live", "ci.yml", "push", "octocat", "c0ffee", "Title"] {
+            assert!(!claims.to_string().contains(said), "{said} in {claims}");
+        }
+    }
+
+    #[test]
+    fn files_and_pull_requests_cannot_be_named_like_something_else() {
+        let of_pull_request = claims(Case::is_a_pull_request);
+        assert!(!of_pull_request.to_string().contains("main"), "{of_pull_request}");
+        for (file, want) in [
+            ("ci.yml", "acme/web/ci.yml@refs/heads/main"),
+            ("acme/all/deploy.yml@v1", "acme/all/deploy.yml@v1"),
+            ("acme/all/deploy.yml@v1.yml", "acme/web/acme/all/deploy.yml%40v1.yml@refs/heads/main"),
+        ] {
+            assert_eq!(claims(|it| it.spec.file = file.into())["job_workflow_ref"], want);
+        }
+    }
+
+    #[test]
+    fn discovery_lists_the_claims_that_there_are() {
+        let claims = claims(|it| it.deploys("live"));
+        assert_eq!(claims.as_object().unwrap().keys().collect::<Vec<_>>(), NAMES);
+    }
+
+    struct Case {
+        project: Project,
+        tenancy: Tenancy,
+        submission: Submission,
+        spec: JobSpec,
+    }
+
+    impl Case {
+        fn deploys(&mut self, name: &str) {
+            self.spec.environment = Some(EnvironmentSpec { name: name.into(), url: None });
+        }
+
+        fn is_a_pull_request(&mut self) {
+            (self.tenancy.trust, self.submission.event_name) = (Trust::Own, "pull_request".into());
+        }
+    }
+
+    /// Of a trusted push to main, after the change.
+    fn claims(change: impl FnOnce(&mut Case)) -> Value {
+        let id = ProjectId::from_counter(7);
+        let mut case = Case {
+            project: Project {
+                id,
+                name: "web".parse().unwrap(),
+                repositories: vec!["acme/web".into()],
+                trusted_refs: Vec::new(),
+                forks_off: false,
+                limits: Limits::default(),
+                created: Timestamp::default(),
+                configured: true,
+                removed: false,
+            },
+            tenancy: Tenancy::new(id, Trust::Trusted, true, ""),
+            submission: Submission {
+                file: "ci.yml".into(),
+                event_name: "push".into(),
+                git_ref: "refs/heads/main".into(),
+                sha: "c0ffee".into(),
+                repository: "Acme/web".into(),
+                actor: "octocat".into(),
+                ..Submission::default()
+            },
+            spec: JobSpec { file: "ci.yml".into(), ..JobSpec::default() },
+        };
+        change(&mut case);
+        let Case { project, tenancy, submission, spec } = &case;
+        let submitted_by = &"admin:ada".parse().unwrap();
+        let (run, workflow) = ((3, 1), "Title");
+        Subject { project, tenancy, submitted_by, run, submission, workflow, spec }.claims(
+            "https://farm",
+            "cloud",
+            "1",
+            1_000,
+        )
+    }
+}

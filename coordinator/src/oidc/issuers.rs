@@ -1,0 +1,211 @@
+//! Whom a token of another system stands for.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use anyhow::{bail, ensure};
+use serde_json::Value;
+use steading_core::Issuer;
+use steading_model::limits::head;
+use tonic::codegen::http::Uri;
+
+use super::jwt::Shown;
+
+/// Claims that tell one customer of an issuer from another: everybody's, GitHub's and Forgejo's,
+/// GitLab's and ours, Buildkite's, CircleCI's, Bitbucket's. Not `job_workflow_ref`: anybody can call a
+/// public workflow.
+const SPECIFIC: [&str; 14] = [
+    "sub",
+    "repository_id",
+    "repository_owner_id",
+    "repository",
+    "repository_owner",
+    "workflow_ref",
+    "project_id",
+    "namespace_id",
+    "project_path",
+    "namespace_path",
+    "organization_id",
+    "organization_slug",
+    "oidc.circleci.com/project-id",
+    "repositoryUuid",
+];
+
+/// How far the issuer's clock may be ahead, seconds.
+const SKEW_S: f64 = 60.0;
+
+/// Of what a stranger wrote, how much is logged, bytes.
+const LOGGED_BYTES: usize = 200;
+
+/// Whether this can be what tokens have as `iss`.
+///
+/// # Errors
+///
+/// What is wanted instead.
+pub(crate) fn check_url(url: &str) -> anyhow::Result<()> {
+    let uri: Uri = url.parse().unwrap_or_default();
+    let is_here = matches!(uri.host(), Some("127.0.0.1" | "localhost" | "[::1]"));
+    let is_safe = uri.scheme_str() == Some("https") || uri.scheme_str() == Some("http") && is_here;
+    ensure!(
+        is_safe && !url.contains(['?', '#', '@']),
+        "`{url}` is no issuer: want https://HOST[/PATH]"
+    );
+    Ok(())
+}
+
+/// Whether these claims keep the issuer's other customers out, who can ask for any audience.
+///
+/// # Errors
+///
+/// What to say instead.
+pub(crate) fn check_claims(claims: &BTreeMap<String, String>) -> anyhow::Result<()> {
+    if let Some((name, _)) = claims.iter().find(|(_, it)| it.is_empty() || it.contains('*')) {
+        bail!("the claim `{name}` is empty or a pattern: claims are compared exactly");
+    }
+    ensure!(
+        SPECIFIC.iter().any(|name| claims.contains_key(*name)),
+        "anybody with an account at the issuer could meet these claims: name one of `{}`",
+        SPECIFIC.join("`, `")
+    );
+    Ok(())
+}
+
+/// The issuer whose claims the token has, with its name: of several the one with most claims, then
+/// the first. `now_s`: seconds since the Unix epoch.
+///
+/// # Errors
+///
+/// Why there is none. For the log: whoever shows a token learns nothing of who is let in.
+pub(crate) fn issuer_of<'a>(
+    issuers: impl Iterator<Item = (&'a str, &'a Issuer)>,
+    token: &str,
+    now_s: u64,
+) -> Result<(&'a str, &'a Issuer), String> {
+    let shown = Shown::read(token)?;
+    let said = |name: &str| {
+        let value = shown.claims.get(name).unwrap_or(&Value::Null).to_string();
+        format!("its `{name}` is {}", head(&value, LOGGED_BYTES))
+    };
+    let has = |name: &str, want: &str| match shown.claims.get(name) {
+        Some(Value::String(text)) => text == want,
+        Some(Value::Number(number)) => number.as_u64().is_some_and(|it| want.parse() == Ok(it)),
+        Some(Value::Bool(yes)) => want.parse() == Ok(*yes),
+        Some(Value::Array(all)) => name == "aud" && all.iter().any(|one| one == want),
+        Some(Value::Null | Value::Object(_)) | None => false,
+    };
+    let lacks = |issuer: &'a Issuer| {
+        let claims = issuer.claims.iter().map(|(name, want)| (name.as_str(), want));
+        let wanted = [("aud", &issuer.audience)].into_iter().chain(claims);
+        wanted.filter(|(name, want)| !has(name, want)).map(|(name, _)| name).collect::<Vec<_>>()
+    };
+    let known = issuers.filter(|(_, issuer)| has("iss", &issuer.url));
+    let best = known.min_by_key(|(_, it)| (lacks(it).len(), Reverse(it.claims.len())));
+    let (name, issuer) = best.ok_or_else(|| format!("{}, which no issuer has", said("iss")))?;
+    if let Some(claim) = lacks(issuer).first() {
+        return Err(format!("{}, and `{name}` wants another", said(claim)));
+    }
+    let mut keys = issuer
+        .keys
+        .iter()
+        .filter(|key| key.id.is_empty() || shown.key_id.as_ref().is_none_or(|id| *id == key.id));
+    if !keys.any(|key| shown.is_signed_by(key)) {
+        let url = &issuer.url;
+        return Err(format!("no key of `{name}` signed it: `stead issuer refresh {url}` may help"));
+    }
+    let (time, now) = (|name: &str| shown.claims.get(name).map(Value::as_f64), now_s as f64);
+    if !time("exp").flatten().is_some_and(|end| now < end) {
+        return Err(format!("it is over: {}", said("exp")));
+    }
+    if time("nbf").is_some_and(|start| start.is_none_or(|start| now + SKEW_S < start)) {
+        return Err(format!("it is yet to begin: {}", said("nbf")));
+    }
+    Ok((name, issuer))
+}
+
+#[cfg(test)]
+mod tests {
+    use aws_lc_rs::rsa::{KeyPair, KeySize};
+    use base64::Engine as _;
+    use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
+    use serde_json::json;
+    use steading_model::Principal;
+
+    use super::super::{jwt, keys};
+    use super::*;
+
+    #[test]
+    fn a_token_stands_for_a_client_only_if_all_of_it_is_right() {
+        let pair = KeyPair::generate(KeySize::Rsa2048).unwrap();
+        let key = keys::public_half(&pair).unwrap();
+        let issuer = |claims: &[(&str, &str)]| Issuer {
+            url: "https://ci".into(),
+            audience: "farm".into(),
+            claims: pairs(claims),
+            keys: jwt::read_jwks(&jwt::write_jwks([&key].into_iter()).to_string()).unwrap(),
+            client: String::new(),
+            ttl_ms: 0,
+            by: Principal::farm(),
+        };
+        let any = issuer(&[("repository_id", "7")]);
+        let main = issuer(&[("repository_id", "7"), ("ref", "main")]);
+        let verdict = |token: &str| {
+            let found = issuer_of([("any", &any), ("main", &main)].into_iter(), token, 1_000);
+            found.map_or_else(|why| why, |(name, _)| name.to_owned())
+        };
+        let token = |name: &str, value: Value| {
+            let mut claims =
+                json!({"iss": "https://ci", "aud": "farm", "exp": 1_001, "repository_id": "7"});
+            claims[name] = value;
+            jwt::sign(&pair, &key.id, &claims).unwrap()
+        };
+        for (name, value, want) in [
+            ("ref", json!("other"), "any"),
+            ("ref", json!("main"), "main"),
+            ("repository_id", json!(7), "any"),
+            ("repository_id", json!("77"), "its `repository_id` is \"77\""),
+            ("repository_id", json!(["7"]), "its `repository_id` is"),
+            ("aud", json!(["cloud", "farm"]), "any"),
+            ("aud", json!("cloud"), "its `aud` is \"cloud\""),
+            ("iss", json!("https://ci/"), "its `iss` is"),
+            ("exp", json!(1_000), "it is over"),
+            ("exp", json!("2000"), "it is over"),
+            ("exp", json!(null), "it is over"),
+            ("nbf", json!(1_060), "any"),
+            ("nbf", json!(1_061), "it is yet to begin"),
+            ("nbf", json!("0"), "it is yet to begin"),
+            ("more", json!("x".repeat(20_000)), "it is too long"),
+        ] {
+            let got = verdict(&token(name, value));
+            assert!(got.starts_with(want), "{name}: {got}");
+        }
+        let (good, better) = (token("ref", json!("other")), token("ref", json!("main")));
+        let [header, _, signature] = good.split('.').collect::<Vec<_>>()[..] else { panic!() };
+        let claims = better.split('.').nth(1).unwrap();
+        assert!(verdict(&format!("{header}.{claims}.{signature}")).starts_with("no key of"));
+        for algorithm in ["none", "HS256"] {
+            let header = BASE64.encode(json!({"alg": algorithm}).to_string());
+            assert!(verdict(&format!("{header}.{claims}.")).contains("not signed by"));
+        }
+        for broken in ["", ".", "..", "a.b.c", &format!("{good}.")] {
+            assert_eq!(verdict(broken), "it is no JSON Web Token");
+        }
+    }
+
+    #[test]
+    fn claims_that_strangers_could_meet_are_refused() {
+        for (claims, is_good) in [
+            (&[("repository_id", "7"), ("ref", "refs/heads/main")][..], true),
+            (&[], false),
+            (&[("ref", "refs/heads/main"), ("environment", "live")], false),
+            (&[("job_workflow_ref", "acme/all/deploy.yml@refs/heads/main")], false),
+            (&[("sub", "repo:acme/*")], false),
+            (&[("sub", "")], false),
+        ] {
+            assert_eq!(check_claims(&pairs(claims)).is_ok(), is_good, "{claims:?}");
+        }
+    }
+
+    fn pairs(claims: &[(&str, &str)]) -> BTreeMap<String, String> {
+        claims.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect()
+    }
+}

@@ -1,0 +1,114 @@
+//! JSON Web Tokens (RFC 7519) and their keys (RFC 7517), with RS256 and nothing else: a token cannot
+//! choose how it is checked, nor say where keys are.
+
+use anyhow::{Context as _, bail, ensure};
+use aws_lc_rs::digest::{SHA256, digest};
+use aws_lc_rs::rand::SystemRandom;
+use aws_lc_rs::rsa::{KeyPair, PublicKeyComponents};
+use aws_lc_rs::signature::{RSA_PKCS1_2048_8192_SHA256, RSA_PKCS1_SHA256};
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
+use serde_json::{Map, Value, json};
+use steading_core::PublicKey;
+
+pub(super) const ALGORITHM: &str = "RS256";
+
+/// Longest token that is looked at, bytes.
+const TOKEN_BYTES_MAX: usize = 16 << 10;
+
+/// Longest set of keys, bytes: they may come with their certificates.
+const JWKS_BYTES_MAX: usize = 256 << 10;
+
+/// Of the keys that are taken, bytes: 2,048 to 8,192 bits.
+const MODULUS_BYTES: std::ops::RangeInclusive<usize> = 256..=1_024;
+
+/// A token as somebody showed it. Nothing in it is true before [`Shown::is_signed_by`].
+pub(super) struct Shown<'a> {
+    pub(super) key_id: Option<String>,
+    pub(super) claims: Map<String, Value>,
+    signed: &'a str,
+    signature: Vec<u8>,
+}
+
+impl<'a> Shown<'a> {
+    /// # Errors
+    ///
+    /// Why it is no token that could be checked.
+    pub(super) fn read(token: &'a str) -> Result<Self, &'static str> {
+        const FORM: &str = "it is no JSON Web Token";
+        if token.len() > TOKEN_BYTES_MAX {
+            return Err("it is too long");
+        }
+        let (signed, signature) = token.rsplit_once('.').ok_or(FORM)?;
+        let (header, claims) = signed.split_once('.').ok_or(FORM)?;
+        let object = |text: &str| -> Option<Map<String, Value>> {
+            serde_json::from_slice(&BASE64.decode(text).ok()?).ok()
+        };
+        let (header, claims) = object(header).zip(object(claims)).ok_or(FORM)?;
+        let text = |name: &str| header.get(name).and_then(Value::as_str);
+        if text("alg") != Some(ALGORITHM) || header.contains_key("crit") {
+            return Err("it is not signed by plain RS256");
+        }
+        let signature = BASE64.decode(signature).map_err(|_| FORM)?;
+        Ok(Self { key_id: text("kid").map(str::to_owned), claims, signed, signature })
+    }
+
+    pub(super) fn is_signed_by(&self, key: &PublicKey) -> bool {
+        let key = PublicKeyComponents { n: &key.modulus, e: &key.exponent };
+        key.verify(&RSA_PKCS1_2048_8192_SHA256, self.signed.as_bytes(), &self.signature).is_ok()
+    }
+}
+
+/// The token that says these claims.
+pub(super) fn sign(key: &KeyPair, key_id: &str, claims: &Value) -> anyhow::Result<String> {
+    let header = json!({"alg": ALGORITHM, "typ": "JWT", "kid": key_id});
+    let signed = [&header, claims].map(|part| BASE64.encode(part.to_string())).join(".");
+    let mut signature = vec![0; key.public_modulus_len()];
+    key.sign(&RSA_PKCS1_SHA256, &SystemRandom::new(), signed.as_bytes(), &mut signature)?;
+    Ok(format!("{signed}.{}", BASE64.encode(signature)))
+}
+
+/// A key under its thumbprint (RFC 7638).
+pub(super) fn named(modulus: &[u8], exponent: &[u8]) -> PublicKey {
+    let (modulus, exponent) = (unsigned(modulus), unsigned(exponent));
+    let (n, e) = (BASE64.encode(&modulus), BASE64.encode(&exponent));
+    let id = digest(&SHA256, format!(r#"{{"e":"{e}","kty":"RSA","n":"{n}"}}"#).as_bytes());
+    PublicKey { id: BASE64.encode(id), modulus, exponent }
+}
+
+pub(super) fn write_jwks<'a>(keys: impl Iterator<Item = &'a PublicKey>) -> Value {
+    let jwk = |key: &PublicKey| {
+        let (n, e) = (BASE64.encode(&key.modulus), BASE64.encode(&key.exponent));
+        json!({"kty": "RSA", "use": "sig", "alg": ALGORITHM, "kid": key.id, "n": n, "e": e})
+    };
+    json!({"keys": keys.map(jwk).collect::<Vec<_>>()})
+}
+
+/// The keys of a set that RS256 can be checked with.
+///
+/// # Errors
+///
+/// It is no set, or has no such key.
+pub(crate) fn read_jwks(text: &str) -> anyhow::Result<Vec<PublicKey>> {
+    ensure!(text.len() <= JWKS_BYTES_MAX, "the keys have more than {JWKS_BYTES_MAX} bytes");
+    let set: Value = serde_json::from_str(text).context("the keys are not JSON")?;
+    let Some(all) = set["keys"].as_array() else { bail!("want a JWKS: `{{\"keys\": [...]}}`") };
+    let read = |jwk: &Value| {
+        let allows = |name: &str, value: &str| jwk[name].is_null() || jwk[name] == value;
+        let number = |name: &str| BASE64.decode(jwk[name].as_str()?.trim_end_matches('=')).ok();
+        let key = PublicKey {
+            id: jwk["kid"].as_str().unwrap_or_default().to_owned(),
+            modulus: unsigned(&number("n")?),
+            exponent: unsigned(&number("e")?),
+        };
+        let signs = jwk["kty"] == "RSA" && allows("use", "sig") && allows("alg", ALGORITHM);
+        (signs && MODULUS_BYTES.contains(&key.modulus.len())).then_some(key)
+    };
+    let keys: Vec<PublicKey> = all.iter().filter_map(read).collect();
+    ensure!(!keys.is_empty(), "no key is for RS256 and has 2,048 to 8,192 bits");
+    Ok(keys)
+}
+
+fn unsigned(number: &[u8]) -> Vec<u8> {
+    number.iter().copied().skip_while(|byte| *byte == 0).collect()
+}

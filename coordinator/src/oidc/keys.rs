@@ -1,0 +1,56 @@
+//! The farm's own keys: made, used, and shown to the world.
+
+use anyhow::{Context as _, bail};
+use aws_lc_rs::encoding::AsDer as _;
+use aws_lc_rs::rsa::{KeyPair, KeySize};
+use aws_lc_rs::signature::KeyPair as _;
+use serde_json::{Value, json};
+use steading_core::{PublicKey, SigningKey};
+use x509_parser::prelude::{FromDer as _, SubjectPublicKeyInfo};
+
+use super::{claims, jwt};
+use crate::secrets::Sealer;
+
+/// Below the issuer's URL: what OpenID Connect Discovery prescribes, and where GitHub has its keys.
+const CONFIGURATION: &str = ".well-known/openid-configuration";
+const JWKS: &str = ".well-known/jwks";
+
+/// A new key: its public half, and the other one sealed. Computes for some tenths of a second.
+pub(crate) fn new_key(sealer: &Sealer) -> anyhow::Result<(PublicKey, Vec<u8>)> {
+    let pair = KeyPair::generate(KeySize::Rsa2048)?;
+    let public = public_half(&pair)?;
+    let sealed = sealer.seal_signing_key(&public.id, pair.as_der()?.as_ref())?;
+    Ok((public, sealed))
+}
+
+/// The token that says these claims. Computes for some milliseconds.
+pub(crate) fn sign(sealer: &Sealer, key: &SigningKey, claims: &Value) -> anyhow::Result<String> {
+    let private = sealer.open_signing_key(&key.public.id, &key.sealed).context(
+        "the farm's key cannot be opened, as after a restore without `seal.key`: an admin makes \
+         another by `stead keys rotate --now`",
+    )?;
+    jwt::sign(&KeyPair::from_pkcs8(&private)?, &key.public.id, claims)
+}
+
+/// What has to lie below the issuer's URL, by path. The keys come first, for the other names them.
+pub(crate) fn documents(issuer: &str, keys: &[&SigningKey]) -> [(&'static str, Value); 2] {
+    let configuration = json!({
+        "issuer": issuer,
+        "jwks_uri": format!("{issuer}/{JWKS}"),
+        "subject_types_supported": ["public"],
+        "response_types_supported": ["id_token"],
+        "id_token_signing_alg_values_supported": [jwt::ALGORITHM],
+        "scopes_supported": ["openid"],
+        "claims_supported": claims::NAMES,
+    });
+    [(JWKS, jwt::write_jwks(keys.iter().map(|key| &key.public))), (CONFIGURATION, configuration)]
+}
+
+pub(super) fn public_half(pair: &KeyPair) -> anyhow::Result<PublicKey> {
+    let der = pair.public_key().as_der()?;
+    let (_, info) = SubjectPublicKeyInfo::from_der(der.as_ref())?;
+    let x509_parser::public_key::PublicKey::RSA(key) = info.parsed()? else {
+        bail!("the key is not RSA")
+    };
+    Ok(jwt::named(key.modulus, key.exponent))
+}

@@ -1,0 +1,12 @@
+//! OpenID Connect, both ways. Out: the farm signs what it knows of a job (`claims`) with a key that
+//! operators publish (`keys`). In: a token that another system signed stands for a client (`issuers`).
+
+mod claims;
+mod issuers;
+mod jwt;
+mod keys;
+
+pub(crate) use claims::Subject;
+pub(crate) use issuers::{check_claims, check_url, issuer_of};
+pub(crate) use jwt::read_jwks;
+pub(crate) use keys::{documents, new_key, sign};

@@ -1,0 +1,49 @@
+//! Asks the web by the machine's `curl`, which knows its CAs and proxies. This program knows the
+//! farm's CAs alone.
+
+use std::process::Stdio;
+
+use anyhow::{Context as _, ensure};
+use tokio::io::AsyncWriteExt as _;
+use tonic::transport::Uri;
+
+use crate::text::clean;
+
+/// How long an answer may take, seconds, and how large it may be, bytes.
+const ANSWER_S_MAX: &str = "20";
+const ANSWER_BYTES_MAX: &str = "262144";
+
+/// What is at the URL: https, or http on loopback. Redirections are not followed.
+///
+/// # Errors
+///
+/// There is no `curl`, or no answer that says success.
+pub async fn get(url: &str, bearer: Option<&str>) -> anyhow::Result<String> {
+    let uri: Uri = url.parse().unwrap_or_default();
+    let is_here = matches!(uri.host(), Some("127.0.0.1" | "localhost" | "[::1]"));
+    let mut curl = tokio::process::Command::new("curl");
+    // First, or it reads somebody's settings.
+    curl.args(["--disable", "--silent", "--show-error", "--globoff", "--header", "@-"]);
+    curl.args(["--max-time", ANSWER_S_MAX, "--max-filesize", ANSWER_BYTES_MAX]);
+    match is_here {
+        true => curl.args(["--proto", "=http,https", "--noproxy", "*"]),
+        false => curl.args(["--proto", "=https"]),
+    };
+    curl.args(["--write-out", "\n%{http_code}", "--url", url]).kill_on_drop(true);
+    let piped = curl.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = piped.spawn().context("cannot start `curl`: install it")?;
+    // Not among the arguments, which everybody on the machine sees.
+    if let (Some(mut input), Some(bearer)) = (child.stdin.take(), bearer) {
+        input.write_all(format!("Authorization: Bearer {bearer}\n").as_bytes()).await?;
+    }
+    let said = child.wait_with_output().await?;
+    ensure!(said.status.success(), "{}", clean(String::from_utf8_lossy(&said.stderr).trim()));
+    let answer = String::from_utf8_lossy(&said.stdout);
+    let (body, code) = answer.rsplit_once('\n').unwrap_or_default();
+    ensure!(
+        code == "200",
+        "the answer is {code}: {}",
+        clean(steading_model::limits::head(body, 400))
+    );
+    Ok(body.to_owned())
+}

@@ -1,0 +1,105 @@
+//! Being a client by an identity token of the CI system that this runs in, without a stored key.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use serde_json::Value;
+use steading_base::now_ms;
+use steading_proto::endpoint::Endpoint;
+use steading_proto::tls::{self, EnrollError, Identity, SpkiHash};
+use tokio::sync::Mutex;
+
+use crate::connect::{FIRST_ANSWER_MAX, failure};
+use crate::curl;
+use crate::exit::Failure;
+
+/// Says which farm is meant, and that it is entered so.
+pub const PIN: &str = "STEADING_PIN";
+
+/// How long a certificate is shown to new connections at most, whatever this machine's clock says.
+const FRESH_MAX: Duration = Duration::from_secs(300);
+
+/// Somebody who gets one short certificate after the other.
+#[derive(Debug)]
+pub struct Guest {
+    endpoints: Vec<String>,
+    pin: SpkiHash,
+    /// The certificate, and when another one is wanted.
+    held: Mutex<(Arc<Identity>, Instant)>,
+}
+
+impl Guest {
+    /// Gets the first certificate, if the environment names a pin. Blocks: who is refused is to hear
+    /// that at once, not as a connection that is tried again.
+    ///
+    /// # Errors
+    ///
+    /// [`Failure`] where no token can be had, or the farm does not take it.
+    pub fn enter(endpoints: &[Endpoint]) -> Result<Option<Self>, Failure> {
+        let Some(pin) = variable(PIN) else { return Ok(None) };
+        let pin = pin.parse().map_err(|_| {
+            Failure::usage(format!("{PIN} is no pin\n  hint: `stead issuer list` prints it"))
+        })?;
+        let endpoints = endpoints.iter().filter(|endpoint| matches!(endpoint, Endpoint::Tls(_)));
+        let endpoints: Vec<String> = endpoints.map(ToString::to_string).collect();
+        let first = || tokio::runtime::Handle::current().block_on(exchange(&endpoints, pin));
+        let held = Mutex::new(tokio::task::block_in_place(first)?);
+        Ok(Some(Self { endpoints, pin, held }))
+    }
+
+    /// What a new connection shows. One ends with its certificate, and what went over it resumes.
+    pub async fn identity(&self) -> Arc<Identity> {
+        let mut held = self.held.lock().await;
+        if held.1 <= Instant::now() {
+            match exchange(&self.endpoints, self.pin).await {
+                Ok(new) => *held = new,
+                Err(why) => eprintln!("warning: no new certificate: {why:#}"),
+            }
+        }
+        Arc::clone(&held.0)
+    }
+}
+
+async fn exchange(
+    endpoints: &[String],
+    pin: SpkiHash,
+) -> Result<(Arc<Identity>, Instant), Failure> {
+    let token = token(pin).await.context("cannot get an identity token").map_err(Failure::Usage)?;
+    let exchanged = tokio::time::timeout(FIRST_ANSWER_MAX, tls::exchange(endpoints, pin, token));
+    let silent = || EnrollError::Refused(tonic::Status::unavailable("no answer came in time"));
+    let identity =
+        exchanged.await.unwrap_or_else(|_| Err(silent())).map_err(|error| match error {
+            EnrollError::Refused(status) => failure("enter the farm", status),
+            error => Failure::Farm(error.into()),
+        })?;
+    let left_ms = identity.current().certified.not_after.as_ms().saturating_sub(now_ms());
+    Ok((identity, Instant::now() + FRESH_MAX.min(Duration::from_millis(left_ms / 2))))
+}
+
+/// As new a one as there is.
+async fn token(pin: SpkiHash) -> anyhow::Result<String> {
+    if let Some(token) = variable("STEADING_ID_TOKEN") {
+        return Ok(token.trim().to_owned());
+    }
+    if let Some(file) = variable("STEADING_ID_TOKEN_FILE").map(PathBuf::from) {
+        let read = std::fs::read_to_string(&file);
+        return Ok(read.with_context(|| format!("read `{}`", file.display()))?.trim().to_owned());
+    }
+    let asks =
+        variable("ACTIONS_ID_TOKEN_REQUEST_URL").zip(variable("ACTIONS_ID_TOKEN_REQUEST_TOKEN"));
+    let (url, bearer) = asks.context(
+        "give the job `permissions: {id-token: write}`, or set STEADING_ID_TOKEN or \
+         STEADING_ID_TOKEN_FILE",
+    )?;
+    let audience = variable("STEADING_AUDIENCE").unwrap_or_else(|| tls::audience_of(pin));
+    let audience: String = audience.bytes().map(|byte| format!("%{byte:02X}")).collect();
+    let answer = curl::get(&format!("{url}&audience={audience}"), Some(&bearer)).await?;
+    let answer: Value = serde_json::from_str(&answer).unwrap_or_default();
+    Ok(answer["value"].as_str().context("the CI system's answer has none")?.to_owned())
+}
+
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}

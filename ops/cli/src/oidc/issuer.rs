@@ -1,0 +1,182 @@
+//! `stead issuer`: which identity tokens of other systems stand for a client.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, ensure};
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+use steading_model::duration_s;
+use steading_proto::tls::audience_of;
+use steading_proto::v1;
+
+use super::client;
+use crate::args::Farm;
+use crate::connect::failure;
+use crate::exit::{Ended, Failure};
+use crate::text::{self, clean};
+use crate::{curl, out, pairs};
+
+#[derive(Args, Debug)]
+pub struct Issuer {
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Debug, Subcommand)]
+enum Verb {
+    /// Let tokens with these claims stand for a client; replaces what had the name
+    Add(Add),
+    /// List them, and what their holders know the farm by
+    List {
+        /// One JSON object per line
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        farm: Farm,
+    },
+    /// Take the keys that a system signs with now, for all that have its URL
+    Refresh {
+        /// As it was added
+        url: String,
+        /// A file with them (JWKS) [default: fetched from the URL, by curl]
+        #[arg(long, value_name = "FILE")]
+        keys: Option<PathBuf>,
+        #[command(flatten)]
+        farm: Farm,
+    },
+    /// Let nobody in by it any more. Who is in stays for some minutes: `stead deny` ends that
+    Remove {
+        /// As it was added
+        name: String,
+        #[command(flatten)]
+        farm: Farm,
+    },
+}
+
+#[derive(Args, Debug)]
+struct Add {
+    /// What it is called here
+    name: String,
+    /// What its tokens have as `iss`, such as https://token.actions.githubusercontent.com
+    #[arg(long, value_name = "URL")]
+    url: String,
+    /// What they must say, exactly; may be given several times. One at least tells your jobs from
+    /// everybody else's, as `repository_id`, `project_id` and `sub` do
+    #[arg(long = "claim", value_name = "KEY=VALUE", required = true)]
+    claims: Vec<String>,
+    /// The client that they stand for, as grants name it [default: NAME]
+    #[arg(long, value_name = "NAME")]
+    client: Option<String>,
+    /// What they have as `aud` [default: `steading:` and the farm's pin]
+    #[arg(long, value_name = "TEXT")]
+    audience: Option<String>,
+    /// A file with the keys that sign them (JWKS) [default: fetched from the URL, by curl]
+    #[arg(long, value_name = "FILE")]
+    keys: Option<PathBuf>,
+    /// For how long one lets in, 15m at most
+    #[arg(long, value_name = "DURATION", default_value = "15m")]
+    ttl: String,
+    #[command(flatten)]
+    farm: Farm,
+}
+
+/// Adds, lists, refreshes or removes issuers.
+///
+/// # Errors
+///
+/// [`Failure`] where the keys cannot be had, or the farm refuses.
+pub async fn run(args: Issuer) -> Result<Ended, Failure> {
+    match args.verb {
+        Verb::Add(args) => add(args).await?,
+        Verb::List { json, farm } => {
+            let all = client(&farm)?.list_issuers(v1::ListIssuersRequest {}).await;
+            list(all.map_err(|status| failure("list the issuers", status))?.into_inner(), json)?;
+        }
+        Verb::Refresh { url, keys, farm } => {
+            let jwks = jwks(&url, keys.as_deref()).await.map_err(Failure::Usage)?;
+            let request = v1::SetIssuerKeysRequest { url: url.clone(), jwks };
+            let all = client(&farm)?.set_issuer_keys(request).await;
+            let all = all.map_err(|status| failure("set the keys", status))?.into_inner().issuers;
+            let keys = all.values().find(|it| it.url == url).map_or(0, |it| it.key_ids.len());
+            out::line(format_args!("{url} has {}", text::count(keys as u64, "key")))?;
+        }
+        Verb::Remove { name, farm } => {
+            let request = v1::SetIssuerRequest { name: name.clone(), ..Default::default() };
+            let removed = client(&farm)?.set_issuer(request).await;
+            removed.map_err(|status| failure("remove the issuer", status))?;
+            out::line(format_args!("{name} lets nobody in any more"))?;
+        }
+    }
+    Ok(Ended::Success)
+}
+
+async fn add(args: Add) -> Result<(), Failure> {
+    let claims = pairs::read("claim", &args.claims)?;
+    if claims.len() < args.claims.len() {
+        return Err(Failure::usage("a claim has one value\n  hint: add an issuer for each"));
+    }
+    let wrong =
+        || Failure::usage(format!("`{}` is no duration\n  hint: write 90s or 5m", args.ttl));
+    let ttl_ms = duration_s(&args.ttl).ok_or_else(wrong)?.saturating_mul(1_000);
+    let jwks = jwks(&args.url, args.keys.as_deref()).await.map_err(Failure::Usage)?;
+    let (name, audience) = (args.name, args.audience.unwrap_or_default());
+    let stands_for = args.client.unwrap_or_else(|| name.clone());
+    let issuer = v1::Issuer {
+        url: args.url,
+        audience: audience.clone(),
+        claims,
+        client: stands_for.clone(),
+        ttl_ms,
+        ..Default::default()
+    };
+    let request = v1::SetIssuerRequest { name, issuer: Some(issuer), jwks };
+    let all = client(&args.farm)?.set_issuer(request).await;
+    let pin = all.map_err(|status| failure("add the issuer", status))?.into_inner().pin;
+    eprintln!("such tokens stand for `{stands_for}`. Jobs say this, and STEADING_COORDINATOR:");
+    out::line(format_args!("STEADING_PIN={}", clean(&pin)))?;
+    if !audience.is_empty() && pin.parse().map(audience_of).as_ref() != Ok(&audience) {
+        out::line(format_args!("STEADING_AUDIENCE={audience}"))?;
+    }
+    Ok(())
+}
+
+fn list(v1::Issuers { issuers, pin }: v1::Issuers, json: bool) -> Result<(), Failure> {
+    let mut rows =
+        vec![["NAME", "CLIENT", "URL", "CLAIMS", "AUDIENCE"].map(str::to_owned).to_vec()];
+    for (name, it) in issuers.into_iter().collect::<BTreeMap<_, _>>() {
+        let claims: BTreeMap<_, _> = it.claims.into_iter().collect();
+        if json {
+            out::line(json!({
+                "name": name, "client": it.client, "url": it.url, "claims": claims, "pin": pin,
+                "audience": it.audience, "ttl_ms": it.ttl_ms, "key_ids": it.key_ids, "by": it.by,
+            }))?;
+        }
+        let claims: Vec<String> = claims.iter().map(|(key, it)| format!("{key}={it}")).collect();
+        let row = [name, it.client, it.url, claims.join(" "), it.audience];
+        rows.push(row.map(|text| clean(&text).into_owned()).to_vec());
+    }
+    match json {
+        true => Ok(()),
+        false => out::line(format_args!("{}STEADING_PIN={}", text::table(&rows), clean(&pin))),
+    }
+}
+
+/// The issuer's keys: from the file, or as OpenID Connect Discovery finds them.
+async fn jwks(url: &str, file: Option<&Path>) -> anyhow::Result<String> {
+    if let Some(file) = file {
+        let read = std::fs::read_to_string(file);
+        return read.with_context(|| format!("cannot read `{}`", file.display()));
+    }
+    let fetch = async {
+        let at = format!("{}/.well-known/openid-configuration", url.trim_end_matches('/'));
+        let configuration: Value = serde_json::from_str(&curl::get(&at, None).await?)?;
+        let issuer = &configuration["issuer"];
+        ensure!(issuer == url, "its tokens have {issuer} as `iss`: say that");
+        let keys = configuration["jwks_uri"].as_str().context("it names no `jwks_uri`")?;
+        curl::get(keys, None).await
+    };
+    fetch
+        .await
+        .with_context(|| format!("cannot fetch the keys of `{url}` (--keys FILE takes a file)"))
+}

@@ -1,0 +1,111 @@
+//! `stead keys`: what clouds check the identity tokens of jobs with.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::Context as _;
+use clap::{Args, Subcommand};
+use serde_json::json;
+use steading_proto::v1;
+
+use super::client;
+use crate::args::Farm;
+use crate::connect::failure;
+use crate::exit::{Ended, Failure};
+use crate::out;
+use crate::text::{self, clean};
+
+#[derive(Args, Debug)]
+pub struct Keys {
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Debug, Subcommand)]
+enum Verb {
+    /// Write what has to be served at the farm's --issuer: its public keys, and what names them
+    Publish {
+        /// What is served at that URL; `.well-known` is made in it
+        dir: PathBuf,
+        #[command(flatten)]
+        farm: Farm,
+    },
+    /// List the keys, and when each signs
+    List {
+        /// One JSON object per line
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        farm: Farm,
+    },
+    /// Make a key that signs from tomorrow on, and publish it
+    Rotate {
+        /// As for `publish`
+        dir: PathBuf,
+        /// Sign with it at once and withdraw all others, for one may be known to strangers. Clouds
+        /// refuse jobs until they have fetched it
+        #[arg(long)]
+        now: bool,
+        #[command(flatten)]
+        farm: Farm,
+    },
+}
+
+/// Publishes, lists or rotates the keys.
+///
+/// # Errors
+///
+/// [`Failure`] where the farm refuses, or nothing can be written.
+pub async fn run(args: Keys) -> Result<Ended, Failure> {
+    let get = async |farm| {
+        let keys = client(farm)?.get_keys(v1::GetKeysRequest {}).await;
+        keys.map(tonic::Response::into_inner).map_err(|status| failure("read the keys", status))
+    };
+    match &args.verb {
+        Verb::Publish { dir, farm } => publish(&get(farm).await?, dir)?,
+        Verb::List { json, farm } => list(&get(farm).await?, *json)?,
+        Verb::Rotate { dir, now, farm } => {
+            // First: no key is to sign that could not be published.
+            publish_quietly(&get(farm).await?, dir)?;
+            let keys = client(farm)?.rotate_keys(v1::RotateKeysRequest { now: *now }).await;
+            publish(keys.map_err(|status| failure("rotate the keys", status))?.get_ref(), dir)?;
+        }
+    }
+    Ok(Ended::Success)
+}
+
+fn publish(keys: &v1::Keys, dir: &Path) -> Result<(), Failure> {
+    publish_quietly(keys, dir)?;
+    list(keys, false)?;
+    let (dir, issuer) = (dir.display(), clean(&keys.issuer));
+    eprintln!("serve `{dir}/.well-known` as {issuer}/.well-known, with the type application/json");
+    Ok(())
+}
+
+fn publish_quietly(keys: &v1::Keys, dir: &Path) -> Result<(), Failure> {
+    let folder = dir.join(".well-known");
+    for document in &keys.documents {
+        let path = folder.join(Path::new(&document.path).file_name().unwrap_or_default());
+        std::fs::create_dir_all(&folder)
+            .and_then(|()| steading_base::replace_durably(&path, document.text.as_bytes(), 0o644))
+            .with_context(|| format!("cannot write `{}`", path.display()))
+            .map_err(Failure::Usage)?;
+    }
+    Ok(())
+}
+
+fn list(keys: &v1::Keys, json: bool) -> Result<(), Failure> {
+    let mut rows = vec![["KEY", "STATE", "SIGNS FROM"].map(str::to_owned).to_vec()];
+    let signs = keys.keys.iter().position(|key| key.signs).unwrap_or_default();
+    for (place, key) in keys.keys.iter().enumerate() {
+        let state = match place.cmp(&signs) {
+            std::cmp::Ordering::Less => "retired",
+            std::cmp::Ordering::Equal => "signs",
+            std::cmp::Ordering::Greater => "next",
+        };
+        if json {
+            out::line(json!({"id": key.id, "state": state, "from_ms": key.from_ms}))?;
+        }
+        rows.push(vec![clean(&key.id).into_owned(), state.to_owned(), text::date(key.from_ms)]);
+    }
+    if json { Ok(()) } else { out::print(text::table(&rows)) }
+}

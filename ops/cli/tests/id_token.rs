@@ -1,0 +1,60 @@
+//! Who can ask for identity tokens. `stead run` has no issuer, and says so to whoever gets through.
+
+use crate::containers::engine;
+use crate::support::{Place, Said, tool};
+
+const NO_ISSUER: &str = "this farm gives out no identity tokens, for it has no issuer";
+
+const PIPELINE: &str = r#"on: push
+permissions: {id-token: write}
+jobs:
+  may:
+    runs-on: linux
+    steps:
+      - run: |
+          curl -sS -H "Authorization: bearer $ACTIONS_ID_TOKEN_REQUEST_TOKEN" "$ACTIONS_ID_TOKEN_REQUEST_URL"
+          echo; curl -sS -H "Authorization: bearer guessed" "$ACTIONS_ID_TOKEN_REQUEST_URL"
+        env: {http_proxy: 'http://127.0.0.1:1'}
+      - run: echo "cached has [$ACTIONS_ID_TOKEN_REQUEST_URL$ACTIONS_ID_TOKEN_REQUEST_TOKEN]" | tee out
+        x-steading: {cache: {inputs: [], outputs: [out]}}
+  other:
+    runs-on: linux
+    permissions: {contents: read}
+    steps:
+      - run: echo "other has [$ACTIONS_ID_TOKEN_REQUEST_URL$ACTIONS_ID_TOKEN_REQUEST_TOKEN]"
+"#;
+
+#[test]
+fn a_job_with_the_permission_can_ask_and_neither_its_cached_steps_nor_other_jobs() {
+    let place = Place::empty();
+    place.write("ci.yml", PIPELINE);
+    let said = place.run(&["run", "ci.yml", "--verbose"]).ended(0).said(NO_ISSUER);
+    said.said("is not of a job that runs here").said("cached has []").said("other has []");
+}
+
+#[test]
+fn the_toolkit_gets_through_with_its_audience() {
+    let Some(toolkit) = tool("STEADING_TOOLKIT", "toolkit") else { return };
+    let place = Place::empty();
+    let core = toolkit.join("@actions/core/lib/core.js");
+    let script = format!("await (await import('{}')).getIDToken('a b')", core.display());
+    place.write("it/main.mjs", script);
+    place.write("it/action.yml", "name: it\nruns: {using: node24, main: main.mjs}");
+    let steps = "[uses: actions/checkout@v6, uses: ./it]";
+    let job = format!("{{runs-on: linux, permissions: write-all, steps: {steps}}}");
+    place.write("ci.yml", format!("on: push\njobs: {{a: {job}}}"));
+    place.run(&["run", "ci.yml", "--verbose"]).ended(1).said(NO_ISSUER);
+}
+
+#[test]
+fn a_script_in_a_container_gets_through() {
+    let Some(engine) = engine() else { return };
+    let place = Place::empty();
+    let steps = r#"- run: |
+          at=${ACTIONS_ID_TOKEN_REQUEST_URL#http://127.0.0.1:}
+          printf 'GET /%s HTTP/1.0\r\nAuthorization: bearer %s\r\n\r\n' "${at#*/}" "$ACTIONS_ID_TOKEN_REQUEST_TOKEN" > asks
+          busybox nc 127.0.0.1 "${at%%/*}" -e sh -c 'cat asks; cat > answer'; cat answer"#;
+    let mut stead = engine.run(&place, steps);
+    place.replace("ci.yml", "\njobs:", "\npermissions: {id-token: write}\njobs:");
+    Said::of(stead.output().unwrap()).ended(0).said(NO_ISSUER);
+}

@@ -1,0 +1,190 @@
+//! Jobs of another CI system, which have its tokens and no key.
+
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::{TcpListener, TcpStream};
+use std::process::{Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::SystemTime;
+
+use aws_lc_rs::rand::SystemRandom;
+use aws_lc_rs::rsa::{KeyPair, KeySize};
+use aws_lc_rs::signature::{KeyPair as _, RSA_PKCS1_SHA256};
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
+use serde_json::{Value, json};
+use steading_proto::v1::join_client::JoinClient;
+use steading_proto::{tls, v1};
+use steading_protocol_tests::cluster::Cluster;
+use steading_protocol_tests::farm::wait_for;
+
+use super::{said, well};
+use crate::STEAD;
+
+const REFUSED: &str = "the identity token stands for nobody here";
+
+#[test]
+fn a_token_with_the_right_claims_stands_for_a_name_and_nothing_else_does() {
+    let (farm, system) = (Cluster::without_agents(STEAD, 1), System::start());
+    let add = ["issuer", "add", "ci", "--url", &system.url, "--claim"];
+    let for_all = farm.output(&[&add[..], &["ref=refs/heads/main"]].concat());
+    assert!(said(&for_all).contains("anybody with an account"), "{}", said(&for_all));
+    let pin = system.add_to(&farm, &[]);
+    let with = |token: String| {
+        job(&farm, &pin, &["runs"]).env("STEADING_ID_TOKEN", token).output().unwrap()
+    };
+    let audience = format!("steading:{pin}");
+    let good = || system.token(&audience, json!({}));
+
+    // Beside the member who has the name, and beside each other.
+    let token = farm.token(&["--role", "client", "--name", "ci"]);
+    let login = ["login", "--token", &token, "--coordinator", &farm.endpoints()];
+    well(&farm.farm().stead(&[&login[..], &["--context", "ci.json"]].concat()));
+    well(&with(good()));
+    well(&with(good()));
+    well(&farm.farm().stead(&["runs", "--context", "ci.json"]));
+
+    let other_key = System { url: system.url.clone(), ..System::start() };
+    let mut answers = Vec::new();
+    for (token, logged) in [
+        (system.token("a cloud", json!({})), "its `aud` is"),
+        (system.token(&audience, json!({"exp": now_s() - 1})), "it is over"),
+        (system.token(&audience, json!({"repository_id": "8"})), "its `repository_id` is"),
+        (other_key.token(&audience, json!({})), "no key of `ci` signed it"),
+    ] {
+        answers.push(said(&with(token)));
+        assert!(farm.logs().contains(logged), "{}", farm.logs());
+    }
+    assert!(answers.iter().all(|it| *it == answers[0] && it.contains(REFUSED)), "{answers:?}");
+    let mut elsewhere = job(&farm, &"0".repeat(64), &["runs"]);
+    let elsewhere = said(&elsewhere.env("STEADING_ID_TOKEN", good()).output().unwrap());
+    assert!(elsewhere.contains("no coordinator of this farm"), "{elsewhere}");
+    it_lasts_a_quarter_of_an_hour_and_is_not_renewed(&farm, &pin, good());
+
+    // The system has changed its key.
+    std::fs::write(farm.farm().dir().join("jwks"), other_key.jwks().to_string()).unwrap();
+    well(&farm.output(&["issuer", "refresh", &system.url, "--keys", "jwks"]));
+    assert!(said(&with(good())).contains(REFUSED));
+    let good = || other_key.token(&audience, json!({}));
+    well(&with(good()));
+
+    well(&farm.output(&["deny", "client/ci"]));
+    assert!(said(&with(good())).contains(REFUSED));
+    well(&farm.output(&["allow", "client/ci"]));
+    well(&with(good()));
+    well(&farm.output(&["issuer", "remove", "ci"]));
+    // Six were refused so far.
+    (0..4).for_each(|_| assert!(said(&with(good())).contains(REFUSED)));
+    assert!(said(&with(good())).contains("too many tokens failed"));
+}
+
+#[test]
+fn a_submit_that_outlasts_its_certificate_asks_for_tokens_as_on_github_and_goes_on() {
+    let (farm, system) = (Cluster::start(STEAD, 1, 1, 1), System::start());
+    let pin = system.add_to(&farm, &["--ttl", "3s"]);
+    let go = farm.farm().dir().join("go");
+    let script =
+        format!("echo begun; until test -e {}; do sleep 0.1; done; echo ended", go.display());
+    let pipeline = format!("on: push\njobs: {{a: {{runs-on: linux, steps: [run: '{script}']}}}}");
+    let source = farm.farm().project("web", &pipeline, &[]).display().to_string();
+    let mut submit = job(&farm, &pin, &["submit", &source, "--wait", "--verbose"]);
+    submit.env("ACTIONS_ID_TOKEN_REQUEST_URL", format!("{}/token?api-version=2.0", system.url));
+    submit.env("ACTIONS_ID_TOKEN_REQUEST_TOKEN", "for-this-job");
+    let mut submit = submit.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    wait_for("a third token", || {
+        system.given.load(Ordering::Relaxed) >= 3 || submit.try_wait().unwrap().is_some()
+    });
+    std::fs::write(go, "").unwrap();
+    let log = well(&submit.wait_with_output().unwrap());
+    assert_eq!([log.matches("| begun").count(), log.matches("| ended").count()], [1, 1], "{log}");
+}
+
+fn it_lasts_a_quarter_of_an_hour_and_is_not_renewed(farm: &Cluster, pin: &str, token: String) {
+    tokio::runtime::Runtime::new().unwrap().block_on(async {
+        let (endpoint, before_s) = (farm.endpoint(0), now_s());
+        let endpoints = std::slice::from_ref(&endpoint);
+        let identity = tls::exchange(endpoints, pin.parse().unwrap(), token).await.unwrap();
+        let ends_s = identity.current().certified.not_after.as_ms() / 1_000;
+        assert!((before_s + 900..=now_s() + 900).contains(&ends_s));
+        let mut join = JoinClient::new(tls::channel(&endpoint, identity).unwrap());
+        let refusal = join.renew(v1::RenewRequest::default()).await.unwrap_err();
+        assert_eq!(refusal.message(), "what was given for an identity token is not renewed");
+    });
+}
+
+/// `stead` in a job of the other system.
+fn job(farm: &Cluster, pin: &str, words: &[&str]) -> Command {
+    let mut command = farm.farm().command("client", farm.farm().program(), words);
+    command.env("STEADING_COORDINATOR", farm.endpoints()).env("STEADING_PIN", pin);
+    command
+}
+
+/// A CI system: it publishes its key, and gives tokens to the jobs of repository 7.
+#[derive(Clone)]
+struct System {
+    url: String,
+    key: Arc<KeyPair>,
+    given: Arc<AtomicUsize>,
+}
+
+impl System {
+    fn start() -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("http://{}", listener.local_addr().unwrap());
+        let key = Arc::new(KeyPair::generate(KeySize::Rsa2048).unwrap());
+        let system = Self { url, key, given: Arc::default() };
+        let serves = system.clone();
+        // Ends with the test's process.
+        std::thread::spawn(move || listener.incoming().for_each(|it| serves.answer(&it.unwrap())));
+        system
+    }
+
+    /// Lets its jobs in as `ci`. The farm's pin.
+    fn add_to(&self, farm: &Cluster, more: &[&str]) -> String {
+        let add = ["issuer", "add", "ci", "--url", &self.url, "--claim", "repository_id=7"];
+        let added = well(&farm.output(&[&add[..], more].concat()));
+        added.lines().find_map(|line| line.strip_prefix("STEADING_PIN=")).unwrap().to_owned()
+    }
+
+    fn answer(&self, mut stream: &TcpStream) {
+        let lines = BufReader::new(stream).lines().map(Result::unwrap);
+        let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
+        let body = match head[0].split(' ').nth(1).unwrap() {
+            "/.well-known/openid-configuration" => {
+                json!({"issuer": self.url, "jwks_uri": format!("{}/keys", self.url)})
+            }
+            "/keys" => self.jwks(),
+            path => {
+                assert!(head.contains(&"Authorization: Bearer for-this-job".to_owned()));
+                let audience = path.strip_prefix("/token?api-version=2.0&audience=").unwrap();
+                let audience = percent_encoding::percent_decode_str(audience).decode_utf8_lossy();
+                self.given.fetch_add(1, Ordering::Relaxed);
+                json!({"value": self.token(&audience, json!({}))})
+            }
+        };
+        let body = body.to_string();
+        write!(stream, "HTTP/1.0 200 OK\r\nContent-Length: {}\r\n\r\n{body}", body.len()).unwrap();
+    }
+
+    fn jwks(&self) -> Value {
+        // PKCS #1, of 2,048 bits: two headers and a zero stand before the modulus.
+        let modulus = &self.key.public_key().as_ref()[9..265];
+        json!({"keys": [{"kty": "RSA", "kid": "1", "n": BASE64.encode(modulus), "e": "AQAB"}]})
+    }
+
+    /// `other`: claims that replace the usual ones.
+    fn token(&self, audience: &str, other: Value) -> String {
+        let mut claims =
+            json!({"iss": self.url, "aud": audience, "exp": now_s() + 300, "repository_id": "7"});
+        claims.as_object_mut().unwrap().extend(other.as_object().unwrap().clone());
+        let parts = [json!({"alg": "RS256", "kid": "1"}), claims];
+        let signed = parts.map(|part| BASE64.encode(part.to_string())).join(".");
+        let (random, mut signature) = (SystemRandom::new(), [0; 256]);
+        self.key.sign(&RSA_PKCS1_SHA256, &random, signed.as_bytes(), &mut signature).unwrap();
+        format!("{signed}.{}", BASE64.encode(signature))
+    }
+}
+
+fn now_s() -> u64 {
+    SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs()
+}
