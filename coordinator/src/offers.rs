@@ -104,7 +104,8 @@ impl Offers {
             // What the submission brings is stronger.
             let is_own = |name: &str| own.keys().any(|own| own.eq_ignore_ascii_case(name));
             let shared = state.run(run).into_iter().flat_map(|run| state.secrets_of(run));
-            for (project, name, sealed) in shared.filter(|it| spec.may_read(it.1) && !is_own(it.1)) {
+            for (project, name, sealed) in shared.filter(|it| spec.may_read(it.1) && !is_own(it.1))
+            {
                 let value = documents.all().sealer().open_value(project, name, sealed);
                 let lost = |error| format!("`{name}` of the project: {error}; set it again");
                 let value = value.map_err(|error| DocumentError::CallersSecrets(lost(error)))?;

@@ -15,7 +15,8 @@ fn is_unnamed(name: &str) -> bool {
 impl JobSpec {
     /// Whether [`JobSpec::visible_secrets`] may have a use for the run's secret of this name.
     pub fn may_read(&self, name: &str) -> bool {
-        let is_named = self.reads_secrets.as_ref().is_none_or(|it| it.contains(&name.to_lowercase()));
+        let is_named =
+            self.reads_secrets.as_ref().is_none_or(|it| it.contains(&name.to_lowercase()));
         is_named || is_unnamed(name) || !self.secrets.is_empty()
     }
 

@@ -63,7 +63,7 @@ impl Oidc for OidcService {
         let (issuer, state) = self.signer().await?;
         let key = state.signing_key(Timestamp::from_ms(now_ms())).cloned();
         let key = key.ok_or_else(|| Status::unavailable("the farm has no key yet"))?;
-        let documents = Arc::clone(&self.documents);
+        let documents = self.documents.of(run.definition.space());
         let sign = move || {
             let spec = documents.whole_spec(&spec)?;
             if !spec.has_identity() {
@@ -82,7 +82,7 @@ impl Oidc for OidcService {
             let id = hex::encode(steading_base::random_bytes::<16>().map_err(internal)?);
             let audience = if audience.is_empty() { &issuer } else { &audience };
             let claims = subject.claims(&issuer, audience, &id, now_ms() / 1_000);
-            let token = oidc::sign(documents.sealer(), &key, &claims).map_err(internal)?;
+            let token = oidc::sign(documents.all().sealer(), &key, &claims).map_err(internal)?;
             let (work, sub) = (lease.work, claims["sub"].as_str());
             tracing::info!(%work, jti = id, sub, audience, "identity token issued");
             Ok(token)

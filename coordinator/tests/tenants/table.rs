@@ -110,7 +110,9 @@ async fn what_is_not_yours_is_not_there() {
     let named: Vec<&str> = named.collect();
     let all = async || {
         let mut answers = Vec::new();
-        for (path, (who, channel)) in named.iter().flat_map(|path| outsiders.iter().map(move |it| (path, it))) {
+        for (path, (who, channel)) in
+            named.iter().flat_map(|path| outsiders.iter().map(move |it| (path, it)))
+        {
             answers.push((*path, *who, call(channel, path, WEB, *who).await));
         }
         answers
@@ -142,10 +144,15 @@ async fn what_is_not_yours_is_not_there() {
     let mut wrong = Vec::new();
     for (path, want) in &rows {
         let mut got = Vec::new();
-        for (who, channel) in [&stranger, &reader, &runner, &theirs.channel].into_iter().enumerate() {
+        for (who, channel) in [&stranger, &reader, &runner, &theirs.channel].into_iter().enumerate()
+        {
             got.push(word(&call(channel, path, WEB, who).await));
         }
-        println!("{:44}{}", short(path), got.iter().map(|it| format!("{it:8}")).collect::<String>());
+        println!(
+            "{:44}{}",
+            short(path),
+            got.iter().map(|it| format!("{it:8}")).collect::<String>()
+        );
         wrong.extend((got != *want).then(|| format!("{}: {got:?}, not {want:?}", short(path))));
     }
     assert!(wrong.is_empty(), "{wrong:#?}");
@@ -163,7 +170,10 @@ async fn compare_times(channel: &Channel, path: &'static str, who: usize, calls:
     let [hidden, absent] = times.map(|mut times| *times.select_nth_unstable(calls / 2).1);
     let ratio = hidden.as_secs_f64() / absent.as_secs_f64();
     let who = if who == 0 { "stranger" } else { "agent" };
-    println!("{:44}{who:10}not yours {hidden:>9.0?}  not there {absent:>9.0?}  {ratio:.3}", short(path));
+    println!(
+        "{:44}{who:10}not yours {hidden:>9.0?}  not there {absent:>9.0?}  {ratio:.3}",
+        short(path)
+    );
     assert!((1.0 / 1.1..1.1).contains(&ratio), "{path} tells by its time");
 }
 
@@ -172,7 +182,9 @@ async fn compare_times(channel: &Channel, path: &'static str, who: usize, calls:
 fn rows() -> Vec<(&'static str, Vec<&'static str>)> {
     let files = FileDescriptorSet::decode(steading_proto::FILE_DESCRIPTOR_SET).unwrap();
     let mut served: BTreeSet<&str> = steading_coordinator::methods().collect();
-    for (file, service) in files.file.iter().flat_map(|file| file.service.iter().map(move |it| (file, it))) {
+    for (file, service) in
+        files.file.iter().flat_map(|file| file.service.iter().map(move |it| (file, it)))
+    {
         let path = |name| &*format!("/{}.{}/{name}", file.package(), service.name()).leak();
         served.extend(service.method.iter().map(|method| path(method.name())));
     }
@@ -210,7 +222,8 @@ async fn call(channel: &Channel, path: &'static str, about: About, who: usize) -
     client.ready().await.unwrap();
     let request = Request::new(body(path, about, who).unwrap_or_default().into());
     let first = async {
-        let answers = client.server_streaming(request, PathAndQuery::from_static(path), Raw).await?;
+        let answers =
+            client.server_streaming(request, PathAndQuery::from_static(path), Raw).await?;
         answers.into_inner().message().await
     };
     let first = soon(path, first).await.map(Option::unwrap_or_default);
@@ -245,7 +258,11 @@ fn body(path: &str, about: About, who: usize) -> Option<Vec<u8>> {
     let digest_function = reapi_digest_function(steading_model::DigestFunction::Blake3);
     let read = format!("{instance_name}/blobs/blake3/{action_digest}");
     let resource_name = format!("{instance_name}/uploads/1/blobs/blake3/{action_digest}");
-    let put = reapi::batch_update_blobs_request::Request { digest: one.clone(), data: BLOB.into(), compressor: 0 };
+    let put = reapi::batch_update_blobs_request::Request {
+        digest: one.clone(),
+        data: BLOB.into(),
+        compressor: 0,
+    };
     let (requests, root_digest) = (vec![put], Some(reapi_digest(&digest(b""))));
     let (conclusion, action_result) = (v1::Conclusion::Success.into(), Some(Default::default()));
     bodies! {
@@ -295,7 +312,9 @@ impl Farm {
     /// One whose name has a grant already.
     async fn bound_client(&self, name: &str) -> Channel {
         let (role, name) = (v1::Role::Client.into(), name.to_owned());
-        let token = self.token(v1::CreateTokenRequest { role, name: name.clone(), ..Default::default() }).await;
+        let token = self
+            .token(v1::CreateTokenRequest { role, name: name.clone(), ..Default::default() })
+            .await;
         self.channel(&self.join(&token, &name, &name).await.unwrap())
     }
 }

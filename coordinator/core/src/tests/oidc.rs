@@ -61,7 +61,7 @@ fn nobody_chooses_a_name_that_tokens_stand_for_and_a_restored_farm_knows_no_issu
         Proposal::RedeemToken { id: "t".into(), secret: [1; 32], key: [2; 32], name: "ci".into() };
     assert_eq!(stage.apply(now, join), Err(Rejection::NameGranted));
 
-    stage.state.apply(now, Proposal::FoundAnew { cluster_id: "new".into() }).unwrap();
+    stage.state.apply(now, Proposal::FoundAnew { cluster_id: "new".into(), held: false }).unwrap();
     assert_eq!(stage.state.issuers().count(), 0);
 }
 
