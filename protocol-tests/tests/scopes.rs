@@ -86,6 +86,7 @@ impl Team {
         team
     }
 
+    /// One after the other, they have the same data.
     fn agent(&self, name: &str) -> Process {
         let endpoint = self.farm.endpoint();
         let args = [
@@ -93,7 +94,7 @@ impl Team {
             "--coordinator",
             &endpoint,
             "--data-dir",
-            name,
+            "a",
             "--name",
             name,
             "--foreign",
