@@ -82,8 +82,8 @@ async fn a_backup_under_load_comes_back_with_every_run_and_no_agent_of_the_old_g
     assert_eq!(refused.code(), Code::FailedPrecondition, "{refused}");
     assert_eq!(agent.try_connect(&farm, &[]).await.unwrap_err().code(), Code::AlreadyExists);
     let mut agent = Agent::join(&farm, "a").await;
-    let mut fleet = steading_proto::v1::fleet_client::FleetClient::new(farm.channel());
-    assert!(fleet.resume(steading_proto::v1::ResumeRequest {}).await.unwrap().get_ref().was_held);
+    let mut fleet = v1::fleet_client::FleetClient::new(farm.channel());
+    assert!(fleet.resume(v1::ResumeRequest {}).await.unwrap().get_ref().was_held);
     let mut done = 0;
     while !matches!(farm.run(run).await.conclusion(), Success) {
         agent.work(&farm, &[("answer", "42")]).await;

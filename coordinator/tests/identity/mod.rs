@@ -1,7 +1,7 @@
 //! Who may do what, over the wire, with real certificates.
 
 mod departed;
-mod methods;
+pub(crate) mod methods;
 pub(crate) mod support;
 
 use std::sync::Arc;

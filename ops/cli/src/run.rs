@@ -222,7 +222,9 @@ async fn on_farm(
         return Err(Failure::usage(format!("no job runs here: {}", clean(why))));
     }
     if let (Some(dir), false) = (&args.artifacts, over.abandoned) {
-        for line in artifacts::fetch(&coordinators, &blobs, over.view.run(), None, dir).await? {
+        for line in
+            artifacts::fetch(&coordinators, &farm.blobs(), over.view.run(), None, dir).await?
+        {
             screen.line(line);
         }
     }
