@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use steading_base::blocking;
 use steading_core::{Job, Lease, Outcome, Proposal, State};
-use steading_model::{Conclusion, Digest, FailureClass, Space, StepCounts, Trust};
+use steading_model::{Conclusion, Digest, FailureClass, Space, StepCounts};
 use steading_proto::v1;
 use tokio::time::Instant;
 
@@ -153,7 +153,7 @@ fn assemble(
         run_id: job.run.counter(),
         project: run.definition.scope().to_string(),
         project_number: run.definition.space().number(),
-        shares_hermetic: run.definition.tenancy.as_ref().is_some_and(|it| it.trust == Trust::Own),
+        shares_hermetic: state.shares_hermetic(&run.definition),
         spec_digest: job.definition.spec.to_string(),
         secrets: secrets.into_iter().collect(),
         spec: if inline { spec } else { Bytes::new() },

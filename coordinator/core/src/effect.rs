@@ -164,12 +164,14 @@ pub enum Rejection {
     ProjectFull { what: &'static str, has: u32, max: u32, remedy: &'static str },
     #[error("project holds as many slots as it may")]
     ProjectSlots,
-    #[error("project runs nothing of forks: `stead project set --forks ask` changes that")]
+    #[error("project runs nothing of forks: `stead project set NAME --forks ask` changes that")]
     ForksOff,
     #[error("`vouch` is for one name, with the right to `run` at least")]
     Vouch,
     #[error("the right to do this was taken away meanwhile")]
     RightLost,
+    #[error("who vouched for the run no longer does: submit it anew")]
+    VouchLost,
     #[error("farm was restored, and waits for `stead cluster resume`")]
     Held,
 }

@@ -28,15 +28,22 @@ pub const EPOCHS_GAP: u64 = 10_000_000_000;
 impl State {
     /// Makes this the state of a new group. Who was a member of the old one, and whoever it
     /// knew by certificate or token, is none here. Jobs that ran begin again, uncounted.
-    pub(crate) fn found_anew(&mut self, turn: &mut Turn, held: bool) -> Result<(), Rejection> {
+    pub(crate) fn found_anew(
+        &mut self,
+        turn: &mut Turn,
+        cluster: &str,
+        held: bool,
+    ) -> Result<(), Rejection> {
         // An earlier version would not know of it, and there are no secrets but a run's own.
         self.meta.held |= held && self.is_at(LEVEL_THIRD);
         turn.version += EPOCHS_GAP;
         let counters = &mut self.meta.counters;
         counters.run = RunId::from_counter(counters.run.counter() + RUNS_GAP);
         counters.agent = AgentId::from_counter(counters.agent.counter() + RUNS_GAP);
-        // The other group's later projects have blobs under their numbers.
-        counters.project += RUNS_GAP;
+        // The other group's later projects have blobs under their numbers, and so have those of a
+        // drill with the same backup.
+        let [a, b, c, ..] = *blake3::hash(cluster.as_bytes()).as_bytes();
+        counters.project += RUNS_GAP * (1 + u64::from_be_bytes([0, 0, 0, 0, 0, a, b, c]));
         counters.job = JobId::from_counter(counters.job.counter() + EPOCHS_GAP);
         counters.epoch = Epoch::from_counter(counters.epoch.counter() + EPOCHS_GAP);
 

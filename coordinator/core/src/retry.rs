@@ -10,9 +10,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use steading_model::limits::JOBS_PER_RUN_MAX;
-use steading_model::{Conclusion, JobId, RunId, StepCounts, Timestamp, Trust};
+use steading_model::{Conclusion, JobId, Right, Role, RunId, StepCounts, Timestamp, Trust};
 
 use crate::effect::Rejection;
+use crate::identity::subject;
 use crate::level::LEVEL_SECOND;
 use crate::limits::at_most;
 use crate::proposal::Request;
@@ -66,6 +67,13 @@ impl State {
             && self.project(project).is_some_and(|project| project.forks_off)
         {
             return Err(Rejection::ForksOff);
+        }
+        let by = &run.definition.request.principal;
+        if run.definition.tenancy.as_ref().is_some_and(|tenancy| tenancy.vouched)
+            && (self.is_denied(&subject(Role::Client, by.as_str()))
+                || self.check_right(by, project.as_str(), Right::Run, true).is_err())
+        {
+            return Err(Rejection::VouchLost);
         }
         self.check_room_in_queue(project, run.definition.trust())?;
         self.remember(turn.now, request, id)?;

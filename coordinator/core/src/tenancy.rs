@@ -22,10 +22,12 @@ pub struct Project {
     pub configured: bool,
     /// Nobody has a right in it any more. The row goes with its last run.
     pub removed: bool,
+    /// Own runs write nothing that trusted runs read.
+    pub own_apart: bool,
 }
 
 record! { Project {
-    id, name, repositories, trusted_refs, forks_off, limits, created, configured, removed,
+    id, name, repositories, trusted_refs, forks_off, limits, created, configured, removed, own_apart,
 } }
 
 impl Project {
@@ -77,9 +79,12 @@ pub struct ProjectChange {
     pub queued: Option<u32>,
     pub requests: Option<u32>,
     pub kept: Option<u32>,
+    pub own_apart: Option<bool>,
 }
 
-record! { ProjectChange { repositories, trusted_refs, forks_off, slots, queued, requests, kept } }
+record! { ProjectChange {
+    repositories, trusted_refs, forks_off, slots, queued, requests, kept, own_apart,
+} }
 
 /// Stands for every name, and for every project.
 pub const ANY: &str = "*";
@@ -166,7 +171,9 @@ record! { Tenancy { project, trust, vouched, branch } }
 impl Tenancy {
     /// `git_ref`: what runs have in common that share a scope.
     pub fn new(project: ProjectId, trust: Trust, vouched: bool, git_ref: &str) -> Self {
-        let branch = blake3::hash(git_ref.as_bytes()).to_hex()[..32].to_owned();
+        // Who merely says a ref leaves nothing for the runs of which that is known.
+        let branch =
+            blake3::hash(format!("{vouched} {git_ref}").as_bytes()).to_hex()[..32].to_owned();
         Self { project, trust, vouched, branch }
     }
 

@@ -19,7 +19,7 @@
 use steading_cas::ActionEntry;
 use steading_cas::server::{Access, Scope, Wish, Writing};
 use steading_core::{ANY, NewRun, State};
-use steading_model::{Digest, ProjectName, Right, Role, Space, Timestamp, Trust};
+use steading_model::{Digest, ProjectName, Right, Role, Space, Timestamp};
 use tonic::{Extensions, Status};
 
 use super::{has_projects, may_read, permit, rights};
@@ -99,7 +99,7 @@ pub(crate) fn claim_scope(state: &State, run: &NewRun, wanted: &str) -> Option<P
         let is_alike = run.tenancy.is_none() && own.is_scope() && has_projects(state);
         return Some(if is_alike { undivided_scope() } else { own });
     }
-    let trusted = run.tenancy.as_ref().filter(|it| it.trust == Trust::Own)?.trusted_scope();
+    let trusted = run.tenancy.as_ref().filter(|_| state.shares_hermetic(run))?.trusted_scope();
     (wanted == trusted.as_str()).then_some(trusted)
 }
 

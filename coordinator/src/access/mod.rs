@@ -187,6 +187,6 @@ fn check(
 fn no_project(project: &ProjectName) -> Status {
     Status::not_found(format!(
         "there is no project `{project}` that you may read: `stead project list` shows yours, \
-         `--project` chooses one"
+         `--project` chooses one, an admin makes them and gives grants"
     ))
 }

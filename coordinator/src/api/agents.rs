@@ -34,9 +34,6 @@ use crate::sessions::Sessions;
 /// Longest name, label or property of an agent, bytes.
 const TEXT_BYTES_MAX: usize = 1_000;
 
-/// The last word in the names of pools whose agents take nothing but strangers' jobs.
-const FOREIGN_POOLS: &str = "foreign";
-
 /// What agents ask for.
 #[derive(Clone, Debug)]
 pub(crate) struct AgentsService {
@@ -283,7 +280,7 @@ impl AgentsService {
         // A stranger's job may have taken the key: it gets nobody else's jobs by saying other labels.
         let is_ordinary = |label: &String| !label.starts_with(FOREIGN_PREFIX);
         let is_for_strangers =
-            crate::access::has_projects(&state) && pool.rsplit('-').next() == Some(FOREIGN_POOLS);
+            crate::access::has_projects(&state) && steading_model::is_foreign_pool(pool);
         if is_for_strangers && agent.labels.iter().any(is_ordinary) {
             return Err(Status::permission_denied(format!(
                 "agent `{}` joined for pool `{pool}`, which is for strangers' jobs alone: start it \

@@ -29,6 +29,10 @@ impl AgentsService {
         caller.holds(&self.replica.view(), lease)?;
         let action = convert::digest("action_digest", &request.action_digest)?;
         let scope = self.scope(lease, &request.scope)?;
+        if self.is_in_quarantine(lease) {
+            // Others would wait for what is not kept.
+            return Err(Status::permission_denied("an agent in quarantine claims nothing"));
+        }
         let decision = self.claim(term, (lease, scope, action)).await?;
         let decision = match decision {
             Decision::Build => WireDecision::Build(Build {}),

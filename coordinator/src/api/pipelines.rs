@@ -21,6 +21,7 @@ use crate::cost::Prices;
 use crate::disk::Disk;
 use crate::documents::{Documents, Facts, Parsed};
 use crate::forward::HOP;
+use crate::intake::trust;
 use crate::kept_logs;
 use crate::leadership::{LEADER_WAIT, Leadership};
 use crate::logs::Logs;
@@ -221,6 +222,11 @@ impl Pipelines for PipelinesService {
         let project = row.definition.request.project.clone();
         let request = Identified { project, principal: permit.principal()?, id, body };
         let parsed = self.parsed(submission(row)).await?;
+        let (git_ref, is_protected) = (&parsed.submission.git_ref, parsed.submission.is_protected);
+        if is_protected && !permit.row().is_some_and(|it| trust::trusts(it, git_ref)) {
+            let why = format!("`{git_ref}` is no longer trusted, and the run was: submit it anew");
+            return Err(Status::failed_precondition(why));
+        }
         let keys = state.jobs_of(run).map(|job| job.definition.key.as_str());
         let needs = steading_pipeline::dependencies(&parsed.pipeline, keys);
         let needs: Vec<(&str, Vec<&str>)> = needs

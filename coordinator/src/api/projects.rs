@@ -71,8 +71,8 @@ impl Projects for ProjectsService {
         let request = request.into_inner();
         let permit = access::permit(&state, &caller, &name(&request.name)?, Right::Manage)?;
         let change = change(request)?;
-        let ProjectChange { trusted_refs, forks_off, .. } = change.clone();
-        if change != (ProjectChange { trusted_refs, forks_off, ..Default::default() })
+        let ProjectChange { trusted_refs, forks_off, own_apart, .. } = change.clone();
+        if change != (ProjectChange { trusted_refs, forks_off, own_apart, ..Default::default() })
             && caller.role != Role::Admin
         {
             return Err(Status::permission_denied(
@@ -147,6 +147,7 @@ impl Projects for ProjectsService {
         let existed = state.grant_of(&client, &of).is_some();
         let name_is_new = client != ANY
             && !auth::is_reserved(&client)
+            && state.issuers().all(|(_, issuer)| issuer.client != client)
             && state.member(Role::Client, &client).is_none();
         if rights.is_some()
             && name_is_new
@@ -198,8 +199,10 @@ impl Projects for ProjectsService {
         let (caller, state) = self.current(&request).await?;
         let request = request.into_inner();
         let (of, kind) = (name(&request.project)?, kind(request.kind())?);
-        if request.value.is_some() && manages(&state, &caller, ANY) {
-            // The first secret may come before the first run.
+        let is_open = state.rights(ANY, ANY).is_some_and(|it| it.right >= Right::Run);
+        if request.value.is_some() && is_open && manages(&state, &caller, ANY) {
+            // The first secret may come before the first run. Where projects are made on purpose, a
+            // mistyped name would leave a leaked value in use.
             access::open(&self.replica, &caller, &of).await?;
         }
         let state = self.replica.view();
@@ -316,8 +319,17 @@ fn change(request: v1::ChangeProjectRequest) -> Result<ProjectChange, Status> {
         ));
     }
     let v1::ProjectLimits { slots, queued, requests, kept } = request.limits.unwrap_or_default();
-    let forks_off = request.forks_off;
-    Ok(ProjectChange { repositories, trusted_refs, forks_off, slots, queued, requests, kept })
+    let (forks_off, own_apart) = (request.forks_off, request.own_apart);
+    Ok(ProjectChange {
+        repositories,
+        trusted_refs,
+        forks_off,
+        slots,
+        queued,
+        requests,
+        kept,
+        own_apart,
+    })
 }
 
 fn project(state: &State, row: &Project, rights: Rights) -> v1::Project {
@@ -336,6 +348,7 @@ fn project(state: &State, row: &Project, rights: Rights) -> v1::Project {
         }),
         created_ms: row.created.as_ms(),
         removed: row.removed,
+        own_apart: row.own_apart,
         right: v1::Right::from(rights.right).into(),
         vouch: rights.vouch,
         jobs_queued: load.queued.iter().sum(),

@@ -28,13 +28,18 @@ impl From<ProposeError> for Status {
 /// of what agents propose.
 fn rejected(rejection: &Rejection) -> Status {
     let code = match rejection {
-        Rejection::AgentRemoved | Rejection::RightLost => Code::PermissionDenied,
+        Rejection::AgentRemoved
+        | Rejection::RightLost
+        | Rejection::VouchLost
+        | Rejection::ForksOff => Code::PermissionDenied,
         Rejection::RunUnknown | Rejection::ReplicaUnknown | Rejection::ProjectUnknown => {
             Code::NotFound
         }
         Rejection::TokenUnknown | Rejection::TokenExpired | Rejection::Denied => {
             Code::PermissionDenied
         }
+        // As a cap of costs: no fault of the farm's, and not over in a moment.
+        Rejection::ProjectFull { .. } => Code::OutOfRange,
         Rejection::NotDenied => Code::NotFound,
         Rejection::MemberName | Rejection::ProjectName | Rejection::Vouch => Code::InvalidArgument,
         Rejection::TokenDiffers
@@ -42,10 +47,9 @@ fn rejected(rejection: &Rejection) -> Status {
         | Rejection::NameGranted
         | Rejection::RepositoryTaken { .. } => Code::AlreadyExists,
         Rejection::RequestBodyDiffers | Rejection::ArtifactTaken { .. } => Code::AlreadyExists,
-        Rejection::NoRoom { .. }
-        | Rejection::Full { .. }
-        | Rejection::ProjectFull { .. }
-        | Rejection::ClaimFull => Code::ResourceExhausted,
+        Rejection::NoRoom { .. } | Rejection::Full { .. } | Rejection::ClaimFull => {
+            Code::ResourceExhausted
+        }
         Rejection::Limit { .. } | Rejection::JobKeyRepeated(_) => Code::InvalidArgument,
         _ => Code::FailedPrecondition,
     };

@@ -102,19 +102,24 @@ impl Caches {
             let message = format!("more than {RESTORE_KEYS_MAX} keys to restore from");
             return Err(Status::invalid_argument(message));
         }
-        for branch in &scope.branches {
-            let shelf = branch.shelf(&version);
-            let gone = if branch.may_remove { gone_digest.as_str() } else { "" };
-            let exact = format!("{shelf}/{}{ENTRY}", place::of(&key));
-            let exact = self.read(scope, &exact, gone).await?;
-            if exact.is_some() || taken {
-                return Ok(exact);
+        let gone =
+            |branch: &scope::Branch| if branch.may_remove { gone_digest.as_str() } else { "" };
+        for of_one_ref in scope.branches.chunk_by(|one, other| one.git_ref() == other.git_ref()) {
+            for branch in of_one_ref {
+                let exact = format!("{}/{}{ENTRY}", branch.shelf(&version), place::of(&key));
+                let exact = self.read(scope, &exact, gone(branch)).await?;
+                if exact.is_some() || taken {
+                    return Ok(exact);
+                }
             }
-            let mut folders = HashMap::new();
-            for key in std::iter::once(&key).chain(&restore_keys) {
-                let found = self.newest(scope, &shelf, key, gone, &mut folders).await?;
-                if found.is_some() {
-                    return Ok(found);
+            // What trusted runs saved first: somebody's try from a checkout of main must not hide it.
+            for branch in of_one_ref.iter().rev() {
+                let (shelf, mut folders) = (branch.shelf(&version), HashMap::new());
+                for key in std::iter::once(&key).chain(&restore_keys) {
+                    let found = self.newest(scope, &shelf, key, gone(branch), &mut folders).await?;
+                    if found.is_some() {
+                        return Ok(found);
+                    }
                 }
             }
         }

@@ -65,7 +65,9 @@ impl Scope {
             // Nor a `+`. Strangers fill a bound of their own, and so push out nobody else's entries.
             let apart = if of == Trust::Foreign { "+foreign" } else { "" };
             let folder = format!("{cluster}+{}{apart}", tenancy.project.counter());
-            Branch { folder, name: format!("{of} {name}"), may_remove: of == tenancy.trust }
+            // Who merely says a ref leaves nothing for the runs of which that is known.
+            let mark = if of == Trust::Own && tenancy.vouched { "+vouched" } else { "" };
+            Branch { folder, name: format!("{of}{mark} {name}"), may_remove: of == tenancy.trust }
         };
         let mut branches = Vec::new();
         if tenancy.trust == Trust::Foreign {
@@ -80,6 +82,11 @@ impl Scope {
 }
 
 impl Branch {
+    /// Without the kind of runs.
+    pub(super) fn git_ref(&self) -> &str {
+        self.name.split_once(' ').map_or(&self.name, |(_, git_ref)| git_ref)
+    }
+
     /// Where its entries of a version lie.
     pub(super) fn shelf(&self, version: &str) -> String {
         let hash = blake3::hash(format!("{}\n{version}", self.name).as_bytes()).to_hex();

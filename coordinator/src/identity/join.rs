@@ -32,11 +32,19 @@ pub(crate) struct JoinService {
     leadership: Leadership,
     secured: Secured,
     limiter: Limiter,
+    /// The same for identity tokens.
+    refused: Limiter,
 }
 
 impl JoinService {
     pub(crate) fn new(replica: Replica, leadership: Leadership, secured: Secured) -> Self {
-        Self { replica, leadership, secured, limiter: Limiter::default() }
+        Self {
+            replica,
+            leadership,
+            secured,
+            limiter: Limiter::default(),
+            refused: Limiter::default(),
+        }
     }
 
     fn credentials(&self) -> Result<&Credentials, Status> {
@@ -111,8 +119,7 @@ impl JoinService {
 
     /// Where the request came from, unless too many tokens from there failed.
     fn may_try<T>(&self, request: &Request<T>) -> Result<IpAddr, Status> {
-        let peer = request.extensions().get::<Peer>();
-        let address = peer.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |peer| peer.address.ip());
+        let address = address_of(request);
         match self.limiter.may_try(address) {
             true => Ok(address),
             false => Err(Status::resource_exhausted("too many tokens failed: try again later")),
@@ -237,15 +244,22 @@ impl Join for JoinService {
         &self,
         request: Request<v1::ExchangeRequest>,
     ) -> Result<Response<v1::Credentials>, Status> {
-        let (address, credentials) = (self.may_try(&request)?, self.credentials()?);
+        const NOBODY: &str =
+            "the identity token stands for nobody here: the coordinator's log tells an admin why";
+        let (address, credentials) = (address_of(&request), self.credentials()?);
+        // Nobody guesses a signature, and many repositories share a runner's address: who fails often
+        // troubles neither the leader nor the log, and shuts nobody out.
+        if !self.refused.may_try(address)
+            && self.admit_guest(credentials, request.get_ref()).is_err()
+        {
+            return Err(Status::permission_denied(NOBODY));
+        }
         // An issuer that was removed lets nobody in by a replica that is behind.
         self.replica.read_barrier_anywhere().await?;
         self.admit_guest(credentials, request.get_ref()).map(Response::new).map_err(|why| {
-            self.limiter.failed(address);
+            self.refused.failed(address);
             tracing::warn!(%address, why, "identity token refused");
-            Status::permission_denied(
-                "the identity token stands for nobody here: the coordinator's log tells an admin why",
-            )
+            Status::permission_denied(NOBODY)
         })
     }
 
@@ -286,6 +300,11 @@ impl Join for JoinService {
         self.replica.read_barrier_anywhere().await?;
         Ok(Response::new(credentials.bundle(&self.replica.view())))
     }
+}
+
+fn address_of<T>(request: &Request<T>) -> IpAddr {
+    let peer = request.extensions().get::<Peer>();
+    peer.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |peer| peer.address.ip())
 }
 
 fn read(csr: &[u8]) -> Result<Asked, Status> {

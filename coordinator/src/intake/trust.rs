@@ -32,9 +32,15 @@ pub(crate) fn tenancy(
         let tenancy = Tenancy::new(project.id, Trust::Foreign, false, &pull_request(received));
         return Ok((tenancy, Some(told.to_owned())));
     }
+    let is_unsaid = submission.event.pointer("/pull_request/head/repo").is_none();
+    let whose = (submission.is_pull_request() && is_unsaid).then(|| {
+        "nothing says whose pull request it is, so it gets the project's secrets: pass \
+         `--event-payload`, or `--trust foreign` for a fork's"
+            .to_owned()
+    });
     let own = |vouched| Tenancy::new(project.id, Trust::Own, vouched, git_ref);
     if !vouches || received.trust_max == Trust::Own {
-        return Ok((own(false), None));
+        return Ok((own(false), whose));
     }
     if EVENTS_OF_STRANGERS.contains(&event) {
         return Err(Status::invalid_argument(format!(
@@ -47,12 +53,16 @@ pub(crate) fn tenancy(
     }
     // The branch of a pull request may be called anything.
     if submission.is_pull_request() {
-        return Ok((Tenancy::new(project.id, Trust::Own, true, &pull_request(received)), None));
+        return Ok((Tenancy::new(project.id, Trust::Own, true, &pull_request(received)), whose));
     }
-    match project.trusted_refs.iter().any(|pattern| matches(pattern, git_ref)) {
+    match trusts(project, git_ref) {
         true => Ok((Tenancy::new(project.id, Trust::Trusted, true, git_ref), None)),
         false => Ok((own(true), None)),
     }
+}
+
+pub(crate) fn trusts(project: &Project, git_ref: &str) -> bool {
+    project.trusted_refs.iter().any(|pattern| matches(pattern, git_ref))
 }
 
 /// Why it is not known that the source is what the ref has.
@@ -60,8 +70,9 @@ fn doubt(project: &Project, received: &Received) -> Option<String> {
     let submission = &received.submission;
     let repository = submission.repository.to_ascii_lowercase();
     if submission.dirty {
-        Some("the source has changes that no commit has".to_owned())
-    } else if submission.git_ref.is_empty() || submission.sha.is_empty() {
+        Some("the source is not what its commit has".to_owned())
+    } else if received.ref_is_guessed || submission.git_ref.is_empty() || submission.sha.is_empty()
+    {
         Some("it names no ref, or no commit (`--ref`, `--sha`)".to_owned())
     } else if !project.repositories.is_empty() && !project.repositories.contains(&repository) {
         Some(format!("`{repository}` is no repository of project `{}`", project.name))
@@ -133,7 +144,7 @@ mod tests {
         assert_eq!(trust(true, |it| it.set_trust_max(v1::Trust::Foreign)), "foreign, told");
         assert_eq!(trust(false, |it| it.set_trust_max(v1::Trust::Trusted)), "own");
         assert_eq!(trust(true, |it| it.actor = DEPENDABOT.into()), "foreign, told");
-        assert_eq!(trust(true, |it| it.event_name = "pull_request".into()), "own vouched");
+        assert_eq!(trust(true, |it| it.event_name = "pull_request".into()), "own vouched, told");
         assert_eq!(trust(true, |it| it.event_name = "issue_comment".into()), "refused");
     }
 
@@ -206,6 +217,7 @@ mod tests {
             limits: Limits::default(),
             created: Timestamp::default(),
             configured: true,
+            own_apart: false,
             removed: false,
         }
     }

@@ -4,6 +4,7 @@
 use serde_json::{Value, json};
 use steading_core::{Project, Tenancy};
 use steading_model::{Principal, Trust};
+use steading_pipeline::LOCK_FILE;
 use steading_pipeline::job::JobSpec;
 
 use crate::submission::Submission;
@@ -117,6 +118,9 @@ impl Subject<'_> {
         // `OWNER/REPO/PATH@REF`. A file of the source ends as one, whatever else is in its name.
         let called = &self.spec.file;
         let is_own = called == file || called.ends_with(".yml") || called.ends_with(".yaml");
+        // With these the caller changes what a workflow of another repository does.
+        let Submission { overlay, called: files, env, .. } = self.submission;
+        let is_as_written = overlay.is_none() && env.is_empty() && !files.contains_key(LOCK_FILE);
         [
             ("event_name", Some(event_name.clone())),
             ("actor", Some(actor.clone())),
@@ -128,7 +132,10 @@ impl Subject<'_> {
             ("repository", repository.map(str::to_owned)),
             ("repository_owner", repository.and_then(|it| Some(it.split_once('/')?.0.to_owned()))),
             ("workflow_ref", own(file)),
-            ("job_workflow_ref", if is_own { own(called) } else { Some(called.clone()) }),
+            (
+                "job_workflow_ref",
+                if is_own { own(called) } else { is_as_written.then(|| called.clone()) },
+            ),
         ]
     }
 
@@ -198,6 +205,11 @@ mod tests {
         ] {
             assert_eq!(claims(|it| it.spec.file = file.into())["job_workflow_ref"], want);
         }
+        let pinned = claims(|it| {
+            it.spec.file = "acme/all/deploy.yml@v1".into();
+            it.submission.called.insert(LOCK_FILE.into(), String::new());
+        });
+        assert_eq!(pinned.get("job_workflow_ref"), None);
     }
 
     #[test]
@@ -236,6 +248,7 @@ mod tests {
                 limits: Limits::default(),
                 created: Timestamp::default(),
                 configured: true,
+                own_apart: false,
                 removed: false,
             },
             tenancy: Tenancy::new(id, Trust::Trusted, true, ""),

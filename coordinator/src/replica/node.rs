@@ -383,7 +383,10 @@ impl Node {
         let mut outcomes: Vec<Result<Vec<Effect>, Rejection>> = Vec::new();
         for proposal in proposals {
             self.compare(&proposal)?;
-            if let Proposal::SetFeatureLevel { level } = proposal {
+            // One that is refused, for this replica went back meanwhile, is no reason to stop.
+            if let Proposal::SetFeatureLevel { level } = proposal
+                && self.state.feature_level_known().is_none_or(|known| known >= level)
+            {
                 self.check_known(level)?;
             }
             let outcome = self.hash(|state| state.apply(now, proposal));

@@ -160,6 +160,7 @@ async fn what_an_agent_wrote_since_its_quarantine_is_no_hit() {
     }
     assert!(own.read("@1", action).await.is_some() && finds(own, "key").await);
     assert_eq!(main.write("@1", action).await, DENIED);
+    assert_eq!(main.claim("", digest(b"another action")).await, Err(Code::PermissionDenied));
     assert_eq!(saves(main, "more").await.unwrap_err().code(), Code::PermissionDenied);
     runs.quarantine("main", Some(written_ms)).await;
     assert_eq!(own.read("@1", action).await, None);
@@ -172,6 +173,46 @@ async fn what_an_agent_wrote_since_its_quarantine_is_no_hit() {
     runs.quarantine("main", None).await;
     assert!(own.read("@1", action).await.is_some());
     runs.farm.stop().await;
+}
+
+#[tokio::test]
+async fn a_project_keeps_own_results_apart_where_it_says_so() {
+    let Runs { farm, ci, own, .. } = Runs::start().await;
+    let action = action(&own, "enforced", "none").await;
+    let apart = v1::ChangeProjectRequest {
+        name: "web".into(),
+        own_apart: Some(true),
+        ..Default::default()
+    };
+    ProjectsClient::new(farm.here()).change_project(apart).await.unwrap();
+    assert_eq!(own.claim("@1", action).await, Err(Code::PermissionDenied));
+    let of_topic = v1::SubmitRequest { r#ref: "refs/heads/topic".into(), ..request("web") };
+    assert!(
+        own.offer.shares_hermetic && !farm.work(&ci, of_topic, "later").await.offer.shares_hermetic
+    );
+    farm.stop().await;
+}
+
+#[tokio::test]
+async fn who_merely_says_a_tag_leaves_nothing_for_its_release() {
+    let Runs { farm, ci, .. } = Runs::start().await;
+    let of_tag = || v1::SubmitRequest { r#ref: "refs/tags/v2".into(), ..request("web") };
+    let said = farm.work(&ci, v1::SubmitRequest { dirty: true, ..of_tag() }, "said").await;
+    assert!(saves(&said, "key").await.unwrap());
+    let release = farm.work(&ci, of_tag(), "release").await;
+    assert!(!finds(&release, "key").await && finds(&said, "key").await);
+    assert_ne!(said.offer.project, release.offer.project);
+    farm.stop().await;
+}
+
+#[tokio::test]
+async fn somebodys_try_of_main_does_not_hide_what_main_saved() {
+    let Runs { farm, ci, main, .. } = Runs::start().await;
+    let tried = farm.work(&ci, v1::SubmitRequest { dirty: true, ..request("web") }, "tried").await;
+    assert!(saves(&tried, "key-old").await.unwrap() && saves(&main, "key").await.unwrap());
+    let found = tried.agent.client.clone().find_cache(find(&tried, "key")).await.unwrap();
+    assert_eq!(found.into_inner().entry.unwrap().key, "key");
+    farm.stop().await;
 }
 
 /// Puts an action that is executed so.

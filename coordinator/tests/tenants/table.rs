@@ -102,7 +102,7 @@ async fn what_is_not_yours_is_not_there() {
     let farm = Farm::start_group().await;
     farm.close().await;
     farm.grant("stranger", "shop", v1::Right::Manage, false).await;
-    let stranger = farm.client("stranger").await;
+    let stranger = farm.bound_client("stranger").await;
     let mut theirs = farm.work(&stranger, request("shop"), "theirs").await;
     let outsiders = [(0, stranger.clone()), (3, theirs.channel.clone())];
     let rows = rows();

@@ -359,7 +359,7 @@ pub struct Explain {
 #[derive(Args, Debug)]
 pub struct Retry {
     /// run-7, or 7; of `stead run` only the last one, which goes on here with the same options, but for
-    /// those of actions
+    /// those of actions and `--artifacts`
     pub run: String,
     #[command(flatten)]
     pub coordinated: Coordinated,

@@ -152,6 +152,9 @@ pub async fn restore(args: args::Restore) -> Result<Ended, Failure> {
     tell_of(&group)?;
     if manifest.feature_level >= steading_core::LEVEL_THIRD {
         out::line("no job begins before `stead cluster resume`: it may deploy")?;
+        out::line("before that, deny, quarantine and take away again what was since the backup")?;
+    } else {
+        out::line("its jobs begin as soon as an agent joins, in a drill too: they may deploy")?;
     }
     if without_key {
         out::line(format_args!(

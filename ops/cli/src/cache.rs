@@ -99,6 +99,16 @@ pub async fn run(Cache { verb: Verb::Quarantine(args) }: Cache) -> Result<Ended,
             if !args.json {
                 let (agent, since) = (clean(&agent), date(its.since_ms));
                 out::line(format_args!("what `{agent}` wrote since {since} UTC is no hit"))?;
+                eprintln!(
+                    "note: it still gets jobs and their secrets. If it is in other hands, `stead agent \
+                     remove {agent}`, and replace the secrets of the runs below"
+                );
+            }
+            if fleet::all(&reach.coordinators).await?.0.iter().all(|it| it.name != agent) {
+                eprintln!(
+                    "warning: the farm knows no agent `{}`: `stead agents` lists them",
+                    clean(&agent)
+                );
             }
             tell(&affected(&reach, its).await?, args.json)?;
         }

@@ -13,7 +13,7 @@ use crate::reach::{Reach, run_id};
 /// [`Failure`] where there is no such run, or the farm does not answer.
 pub async fn run(args: args::Cancel) -> Result<Ended, Failure> {
     let id = run_id(&args.run)?;
-    let reach = Reach::new(&args.coordinated).await?;
+    let reach = Reach::surely(&args.coordinated).await?;
     reach
         .ask(async |reach| {
             // Names the run that is not there, where it is not.

@@ -93,12 +93,8 @@ impl Coordinators {
 
     /// The same for who has no certificate of their own.
     pub fn of_guest(endpoints: Vec<Endpoint>, guest: Guest) -> Self {
-        Self::along(Route {
-            endpoints,
-            identity: None,
-            guest: Some(guest),
-            state: Mutex::default(),
-        })
+        let guest = Some(guest);
+        Self::along(Route { endpoints, identity: None, guest, state: Mutex::default() })
     }
 
     fn along(route: Route) -> Self {

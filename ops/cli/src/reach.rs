@@ -25,6 +25,8 @@ pub struct Reach {
     /// What a command for people has to say to reach it again: ` --coordinator E`.
     pub arguments: String,
     farm: Option<Farm>,
+    /// The state of `stead run` that could have been meant as well.
+    other: Option<String>,
 }
 
 impl Reach {
@@ -65,7 +67,8 @@ impl Reach {
                     eprintln!(
                         "note: asks the farm, to which this was submitted last; for `stead run` say --data-dir {dir}"
                     );
-                    return Ok(Self::remote(farm.coordinators, farm.arguments));
+                    let other = state.join("coordinator").is_dir().then_some(dir);
+                    return Ok(Self { other, ..Self::remote(farm.coordinators, farm.arguments) });
                 }
                 (state, String::new())
             }
@@ -83,7 +86,23 @@ impl Reach {
         }
         let farm = Farm::start(&state, Alone::default()).await?;
         let (coordinators, blobs) = (Coordinators::here(farm.channel()), farm.blobs());
-        Ok(Self { coordinators, blobs, arguments, farm: Some(farm) })
+        Ok(Self { coordinators, blobs, arguments, farm: Some(farm), other: None })
+    }
+
+    /// The same for verbs that change a run: its number may be somebody else's on the farm.
+    ///
+    /// # Errors
+    ///
+    /// [`Failure`] also where both a farm and the state of `stead run` could be meant.
+    pub async fn surely(coordinated: &Coordinated) -> Result<Self, Failure> {
+        let reach = Self::new(coordinated).await?;
+        let Some(dir) = &reach.other else { return Ok(reach) };
+        let login = context::default_path().unwrap_or_default();
+        Err(Failure::usage(format!(
+            "this project ran here and on the farm, and both count runs from 1; nothing was changed\n  \
+             hint: say --data-dir {dir}, or --context {}",
+            crate::follow::quoted(&login.to_string_lossy())
+        )))
     }
 
     /// Reaches the farm that is named, for what makes no sense on a state that just happens to be
@@ -103,7 +122,7 @@ impl Reach {
     /// Reaches these coordinators.
     pub fn remote(coordinators: Coordinators, arguments: String) -> Self {
         let blobs = coordinators.blobs();
-        Self { coordinators, blobs, arguments, farm: None }
+        Self { coordinators, blobs, arguments, farm: None, other: None }
     }
 
     /// The run, with all its jobs.

@@ -15,7 +15,7 @@ use crate::run::{again, retry};
 /// does not answer.
 pub async fn run(args: args::Retry) -> Result<Ended, Failure> {
     let id = run_id(&args.run)?;
-    let reach = Reach::new(&args.coordinated).await?;
+    let reach = Reach::surely(&args.coordinated).await?;
     let (state, arguments) = (reach.left_in().map(ToOwned::to_owned), reach.arguments.clone());
     reach
         .ask(async |reach| {

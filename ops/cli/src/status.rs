@@ -90,6 +90,8 @@ pub async fn run(args: Status) -> Result<Ended, Failure> {
 async fn stuck(reach: &Reach) -> Result<Vec<(RunId, v1::JobExplanation)>, Failure> {
     let runs = runs::list(reach, "", RUNS_MAX).await?;
     let open = runs.iter().filter(|run| run.conclusion() == v1::Conclusion::Unspecified);
+    // A stranger must not be able to ring the operator's bell.
+    let open = open.filter(|run| run.trust() != v1::Trust::Foreign);
     let mut found = Vec::new();
     // Those of the oldest have waited longest.
     for id in open.rev().take(OPEN_RUNS_MAX).map(|run| RunId::from_counter(run.run_id)) {

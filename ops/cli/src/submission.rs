@@ -154,11 +154,14 @@ impl Prepared {
             request.r#ref = of_event.unwrap_or_default();
         }
         if request.r#ref.is_empty() {
+            request.ref_is_guessed = source.git_ref.is_none();
             request.r#ref = source.git_ref.clone().unwrap_or_else(|| REF_DEFAULT.to_owned());
         }
         if request.sha.is_empty() {
             request.sha = source.head.clone().unwrap_or_default();
         }
+        request.dirty |=
+            !source.head.as_ref().is_some_and(|it| it.eq_ignore_ascii_case(&request.sha));
         if request.event_payload.is_empty() {
             let known = self.known.join().unwrap_or_default();
             request.event_payload = played::payload(&request, known).to_string().into();

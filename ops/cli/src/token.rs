@@ -46,7 +46,7 @@ async fn create(args: args::TokenCreate) -> Result<Ended, Failure> {
     let ttl = duration(&args.ttl)?;
     let request = v1::CreateTokenRequest {
         role: role.into(),
-        pool: args.pool.unwrap_or_default(),
+        pool: args.pool.clone().unwrap_or_default(),
         name: args.name.clone().unwrap_or_default(),
         uses: args.uses,
         ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
@@ -63,7 +63,11 @@ async fn create(args: args::TokenCreate) -> Result<Ended, Failure> {
     let is_person = matches!(args.role, TokenRole::Client | TokenRole::Admin);
     let all = addresses(&context::require(&args.farm)?.coordinators, is_person).await;
     let farm = if all.is_empty() { "https://HOST:PORT".to_owned() } else { all.join(",") };
-    let line = line_to_join(args.role, args.name.as_deref(), &made.token, &farm);
+    let mut line = line_to_join(args.role, args.name.as_deref(), &made.token, &farm);
+    if let Some(pool) = args.pool.filter(|_| matches!(args.role, TokenRole::Agent)) {
+        let foreign = if steading_model::is_foreign_pool(&pool) { " --foreign" } else { "" };
+        line = format!("{line} --pool {pool}{foreign}");
+    }
     eprintln!("good for {} and {}, with:\n  {line}", count(args.uses.into(), "use"), args.ttl);
     Ok(Ended::Success)
 }

@@ -58,6 +58,11 @@ fn a_farm_of_one_team_becomes_one_of_several() {
     farm.as_("ada", "project set web --slots 99").ended(2).said("an admin sets them");
     farm.as_("ada", "grant add ada run --project shop").ended(2).said("no project `shop`");
 
+    farm.admin("secret set npm --project wbe --from-file npm").ended(2).said("no project `wbe`");
+    farm.admin("project set shop --requests 1").ended(0);
+    farm.as_("bo", "submit web/ci.yml --project shop").ended(0);
+    farm.as_("bo", "submit web/ci.yml --project shop").ended(2).said("--requests");
+
     // Words do not make a run main's: a grant does.
     farm.as_("ada", &format!("{submit} --ref main"))
         .ended(0)
@@ -71,14 +76,56 @@ fn a_farm_of_one_team_becomes_one_of_several() {
         .ended(0)
         .said("a stranger's run")
         .said("on apart npm=0 deploy=0 in eu,  None");
+    // CI systems check commits out, of whatever branch.
+    farm.git("web", "checkout -q --detach");
+    farm.as_("ci", submit).ended(0).said("names no ref").said("npm=8 deploy=0");
+    let submit = &format!("{submit} --ref main");
+    farm.as_("ci", submit).ended(0).said("npm=8 deploy=8");
+    farm.git("web", "-c user.name=a -c user.email=a@b commit -q --allow-empty -m later");
+    let main =
+        std::fs::read_to_string(farm.0.place.path().join("web/.git/refs/heads/main")).unwrap();
+    farm.as_("ci", &format!("{submit} --sha {}", main.trim())).said("not what its commit has");
     farm.0.place.write("web/new.txt", "no commit has this");
-    farm.as_("ci", submit).ended(0).said("no commit has").said("npm=8 deploy=0");
+    farm.as_("ci", submit).ended(0).said("not what its commit has").said("npm=8 deploy=0");
     farm.as_("ada", "project set web --forks off").ended(0);
-    farm.as_("ci", &fork).said("runs nothing of forks");
+    farm.as_("ci", &fork).ended(2).said("runs nothing of forks");
 
     farm.admin("project remove web").ended(2).said("say --yes");
     farm.admin("project remove web --yes").ended(0);
     farm.as_("ada", "project list").ended(0).said("no project");
+}
+
+#[test]
+fn the_key_of_an_agent_for_strangers_is_good_for_nothing_else() {
+    let farm = Teams::start(&[]);
+    let made = farm.admin("token create --role agent --pool spot-foreign");
+    let token = made.said("--pool spot-foreign --foreign").out;
+    let (token, at) = (token.trim(), &farm.0.endpoint);
+    let agent = format!(
+        "agent --coordinator {at} --join {token} --data-dir a --user self --pool spot-foreign"
+    );
+    farm.run(&agent).said("for strangers' jobs alone");
+    farm.run(&format!("{agent} --foreign also")).ended(2).said("could read the secrets");
+}
+
+#[test]
+fn a_retry_does_not_bring_back_trust_that_was_taken_away() {
+    let farm = Teams::start(&["ada", "ci"]);
+    farm.commit("web", SECRETS);
+    farm.admin("project add web").ended(0);
+    farm.admin("grant add ci run --vouch --project web").ended(0);
+    farm.as_("ci", "submit web/ci.yml --project web").ended(0);
+    farm.admin("cancel run-1").ended(0);
+    farm.admin("project set web --trusted-ref release").ended(0);
+    farm.as_("ada", "retry run-1").said("is no longer trusted");
+    farm.admin("project set web --trusted-ref main").ended(0);
+    farm.admin("deny client/ci").ended(0);
+    farm.as_("ada", "retry run-1").said("no longer does");
+    farm.admin("allow client/ci").ended(0);
+    farm.admin("grant add ci run --project web").ended(0);
+    farm.as_("ada", "retry run-1").said("no longer does");
+    farm.admin("grant add ci run --vouch --project web").ended(0);
+    farm.as_("ada", "retry run-1").ended(0);
 }
 
 #[test]
@@ -128,12 +175,16 @@ impl Teams {
 
     /// A repository whose `main` has this workflow.
     fn commit(&self, folder: &str, workflow: &str) {
-        let file = self.0.place.write(&format!("{folder}/ci.yml"), workflow);
+        self.0.place.write(&format!("{folder}/ci.yml"), workflow);
         for line in ["init -q -b main", "add .", "-c user.name=a -c user.email=a@b commit -qm a"] {
-            let mut git = Command::new("git");
-            git.args(line.split(' ')).current_dir(file.parent().unwrap());
-            assert!(git.status().unwrap().success());
+            self.git(folder, line);
         }
+    }
+
+    fn git(&self, folder: &str, line: &str) {
+        let mut git = Command::new("git");
+        git.args(line.split(' ')).current_dir(self.0.place.path().join(folder));
+        assert!(git.status().unwrap().success());
     }
 
     fn as_(&self, client: &str, line: &str) -> Said {

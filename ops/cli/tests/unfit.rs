@@ -188,7 +188,7 @@ fn a_full_home_costs_no_hits() {
         x-steading: {cache: {network: true}}",
     );
     let Some(first) = run_where_nothing_else_serves(&place) else { return };
-    first.ended(0).said("0 cached");
+    first.ended(0).said(" executed\n");
     run_where_nothing_else_serves(&place).unwrap().ended(0).said("2 cached");
 }
 
@@ -247,7 +247,7 @@ fn what_the_source_has_may_be_masked() {
       - run: echo ::add-mask::us-east-1",
     );
     place.write("src/conf.txt", "region: us-east-1\n");
-    run(&place).ended(0).said("0 cached");
+    run(&place).ended(0).said(" executed\n");
     run(&place).ended(0).said("1 cached");
 }
 
@@ -285,7 +285,7 @@ fn nor_is_one_that_an_artifact_has_a_part_of() {
       - run: echo \"::add-mask::token-$((12345678 * 91))\"",
     );
     run(&place).ended(0);
-    run(&place).ended(0).said("0 cached");
+    run(&place).ended(0).said(" executed\n");
 }
 
 #[test]

@@ -19,7 +19,7 @@ pub use digest::{Digest, DigestFunction, ParseDigestError};
 pub use ids::{AgentId, Epoch, Incarnation, JobId, ParseIdError, ProjectId, ReplicaId, RunId};
 pub use name::{ParseNameError, Principal, ProjectName, RequestId};
 pub use spiffe::{ParseSpiffeError, Role, SpiffeId};
-pub use tenancy::{FOREIGN_PREFIX, Right, Space, Takes, Trust, plain_label};
+pub use tenancy::{FOREIGN_PREFIX, Right, Space, Takes, Trust, is_foreign_pool, plain_label};
 pub use time::{Timestamp, duration_s};
 pub use work::{
     Conclusion, FailureClass, ParseConclusionError, Provisioning, Resources, Spot, StepCounts, Work,

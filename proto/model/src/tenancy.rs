@@ -13,6 +13,11 @@ pub fn plain_label(label: &str) -> &str {
     label.strip_prefix(FOREIGN_PREFIX).unwrap_or(label)
 }
 
+/// Whether agents that joined for this pool take nothing but strangers' jobs: `foreign`, `NAME-foreign`.
+pub fn is_foreign_pool(pool: &str) -> bool {
+    pool.rsplit('-').next() == Some("foreign")
+}
+
 /// Whose jobs an agent takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Takes {

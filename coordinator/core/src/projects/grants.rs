@@ -70,7 +70,7 @@ impl State {
 
     /// The coordinator has asked that, on a version of the state that may have been overtaken: who
     /// loses a right must not take it back by a proposal that was under way.
-    pub(super) fn check_right(
+    pub(crate) fn check_right(
         &self,
         by: &Principal,
         project: &str,

@@ -90,8 +90,8 @@ impl State {
             true if has >= share && !shrinks => share,
             true | false => return Ok(()),
         };
-        let remedy = "each is remembered for a day, try again later";
-        Err(Rejection::ProjectFull { what: "request ids", has, max, remedy })
+        let remedy = "each counts for a day, or an admin raises `stead project set --requests`";
+        Err(Rejection::ProjectFull { what: "requests", has, max, remedy })
     }
 
     /// Ended runs that are not kept, `max` at most: those of removed projects and beyond a project's

@@ -35,6 +35,12 @@ impl State {
         self.projects.iter().map(|(_, project)| project.as_ref())
     }
 
+    /// Whether the run writes to the trusted scope what it executes without network and secrets.
+    pub fn shares_hermetic(&self, run: &NewRun) -> bool {
+        let is_own = run.tenancy.as_ref().is_some_and(|tenancy| tenancy.trust == Trust::Own);
+        is_own && self.project(&run.request.project).is_some_and(|project| !project.own_apart)
+    }
+
     /// The level has come: each name that a run has, or had lately, is a project, and everybody keeps their rights.
     pub(crate) fn begin_projects(&mut self, turn: &Turn) {
         let mut names: BTreeSet<ProjectName> = self.index.loads.keys().cloned().collect();
@@ -78,8 +84,17 @@ impl State {
     ) -> Result<(), Rejection> {
         let mut row = self.configure(key)?;
         self.check_right(by, key.name.as_str(), Right::Manage, false)?;
-        let ProjectChange { repositories, trusted_refs, forks_off, slots, queued, requests, kept } =
-            change;
+        row.own_apart = change.own_apart.unwrap_or(row.own_apart);
+        let ProjectChange {
+            repositories,
+            trusted_refs,
+            forks_off,
+            slots,
+            queued,
+            requests,
+            kept,
+            ..
+        } = change;
         for list in repositories.iter().chain(&trusted_refs) {
             at_most("number of repositories or refs", list.len(), PROJECT_PATTERNS_MAX)?;
             let longest = list.iter().map(String::len).max().unwrap_or(0);
@@ -198,6 +213,7 @@ fn new_project(id: ProjectId, name: &ProjectName, created: Timestamp) -> Project
         created,
         configured: false,
         removed: false,
+        own_apart: false,
     }
 }
 

@@ -25,6 +25,7 @@ pub(super) fn proposal(
             change: ProjectChange {
                 repositories: options.named.get("repository").map(|it| vec![(*it).to_owned()]),
                 trusted_refs: None,
+                own_apart: None,
                 forks_off: options.named.get("forks").map(|forks| *forks == "off"),
                 slots: limit("slots"),
                 queued: limit("queued"),

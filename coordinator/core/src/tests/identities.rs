@@ -237,7 +237,7 @@ fn proposal(line: &str) -> Proposal {
             client: name.into(),
             project: None,
             rights: (right == "run").then_some(Rights { right: Right::Run, vouch: false }),
-            by: by(),
+            by: "local".parse().unwrap(),
         },
         ["restore"] => Proposal::FoundAnew { cluster_id: String::new(), held: false },
         ["allow", subject] => Proposal::Allow { subject: subject.into() },

@@ -174,7 +174,7 @@ fn strangers_jobs_and_others_never_meet_on_an_agent() {
          0s assign job-2 agent-1        -> not job-2: agent lacks label `foreign/self-hosted`
          0s assign job-3 agent-2        -> not job-3: agent lacks label `linux`
          1s set p forks=off
-         1s admit R3 a trust=foreign    -> ! project runs nothing of forks: `stead project set --forks ask` changes that",
+         1s admit R3 a trust=foreign    -> ! project runs nothing of forks: `stead project set NAME --forks ask` changes that",
     );
 }
 
@@ -237,7 +237,7 @@ fn request_ids_are_a_projects_own_and_bounded_for_it() {
          0s  admit R1 a by=ada
          0s  admit R1 a by=ada project=other  -> run-2, dispatch
          0s  admit R2 a by=bo
-         0s  admit R3 a by=cy                 -> ! no room for more request ids of the project, which has 2 of at most 2: each is remembered for a day, try again later
+         0s  admit R3 a by=cy                 -> ! no room for more requests of the project, which has 2 of at most 2: each counts for a day, or an admin raises `stead project set --requests`
          0s  admit R1 a by=ada                -> run-1 again
          0s  cancel run-1 C1                  -> run-1 is cancelled, dispatch
          25h admit R3 a by=cy",
@@ -295,10 +295,14 @@ fn projects_that_nobody_uses_give_way_and_numbers_are_never_used_again() {
     }
     let has = |stage: &Stage, name: &str| stage.state.project(&name.parse().unwrap()).is_some();
     assert_eq!(["a", "b", "p3", "p4"].map(|name| has(&stage, name)), [true, true, false, true]);
-    let now = stage.state.now();
-    stage.apply(now, Proposal::FoundAnew { cluster_id: String::new(), held: false }).unwrap();
-    stage.tell("1s project after");
-    assert!(stage.state.project(&"after".parse().unwrap()).unwrap().id.counter() > RUNS_GAP);
+    let after = ["a drill", "in earnest"].map(|cluster| {
+        let (mut state, name) = (stage.state.clone(), "after".parse().unwrap());
+        let found = Proposal::FoundAnew { cluster_id: cluster.into(), held: true };
+        state.apply(state.now(), found).unwrap();
+        state.apply(state.now(), Proposal::OpenProject { name: Clone::clone(&name) }).unwrap();
+        state.project(&name).unwrap().id.counter()
+    });
+    assert!(after[0].min(after[1]) > RUNS_GAP && after[0].abs_diff(after[1]) >= RUNS_GAP);
 }
 
 /// Lines that come between the proposals of any story.

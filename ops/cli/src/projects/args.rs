@@ -57,13 +57,16 @@ pub struct Settings {
     /// Whether strangers' pull requests run [at first: ask]
     #[arg(long, value_name = "WHEN")]
     pub forks: Option<Forks>,
+    /// Whether trusted runs use what own runs built in the sandbox [at first: shared]
+    #[arg(long, value_name = "HOW")]
+    pub own_results: Option<OwnResults>,
     /// Jobs that may run at once; 0 for no limit (admins)
     #[arg(long, value_name = "N")]
     pub slots: Option<u32>,
     /// Waiting jobs beyond which no run is taken; 0 for 20,000 (admins)
     #[arg(long, value_name = "N")]
     pub queued: Option<u32>,
-    /// Submissions and retries in a day; 0 for no limit of its own (admins)
+    /// Submissions, retries and cancels in a day; 0 for no limit of its own (admins)
     #[arg(long, value_name = "N")]
     pub requests: Option<u32>,
     /// Ended runs that are kept; 0 for no limit of its own (admins)
@@ -77,6 +80,14 @@ pub enum Forks {
     Ask,
     /// Never
     Off,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum OwnResults {
+    /// A merge finds what its pull request built
+    Shared,
+    /// Each ref keeps its own: nobody who may only run has a hand in what trusted runs build
+    Apart,
 }
 
 #[derive(Args, Debug)]

@@ -89,7 +89,7 @@ fn tell(
     if gives && answer.name_is_new {
         eprintln!(
             "note: nobody has joined as `{name}` yet, and from now on only a token for that name lets \
-             somebody: `stead token create --role client --name {name}`"
+             somebody in: `stead token create --role client --name {name}`"
         );
     }
     if json {

@@ -12,7 +12,7 @@ use steading_proto::v1::projects_client::ProjectsClient;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
-use args::{Forks, ProjectVerb, Settings};
+use args::{Forks, OwnResults, ProjectVerb, Settings};
 pub use args::{Grant, Project, Secret, Variable};
 pub use grants::grant;
 pub use open::open;
@@ -73,7 +73,7 @@ async fn list(farm: &Reach, json: bool) -> Result<(), Failure> {
         }
         request.page_token = page.next_page_token;
     }
-    print_table(&rows, json, "no project that you may read; `stead project add NAME` makes one")
+    print_table(&rows, json, "no project that you may read; an admin makes them and gives grants")
 }
 
 async fn one(farm: &Reach, name: &str) -> Result<v1::Project, Failure> {
@@ -91,7 +91,8 @@ async fn projects(
 }
 
 async fn change(farm: &Reach, name: String, settings: Settings) -> Result<v1::Project, Failure> {
-    let Settings { repositories, trusted_refs, forks, slots, queued, requests, kept } = settings;
+    let Settings { repositories, trusted_refs, forks, slots, queued, requests, kept, own_results } =
+        settings;
     // An empty word empties the list.
     let list = |items: Vec<String>, full: fn(String) -> String| {
         let given = !items.is_empty();
@@ -106,6 +107,7 @@ async fn change(farm: &Reach, name: String, settings: Settings) -> Result<v1::Pr
         repositories: list(repositories, std::convert::identity),
         trusted_refs: list(trusted_refs, full_ref),
         forks_off: forks.map(|forks| forks == Forks::Off),
+        own_apart: own_results.map(|it| it == OwnResults::Apart),
         limits: Some(v1::ProjectLimits { slots, queued, requests, kept }),
     };
     ask(farm, "change the project", &request, async |mut it, request| {
@@ -115,11 +117,13 @@ async fn change(farm: &Reach, name: String, settings: Settings) -> Result<v1::Pr
 }
 
 async fn remove(farm: &Reach, name: String, yes: bool, json: bool) -> Result<(), Failure> {
-    let runs = count(one(farm, &name).await?.runs.into(), "run");
+    let it = one(farm, &name).await?;
+    let jobs = count(u64::from(it.jobs_running + it.jobs_queued), "job");
+    let runs = format!("{} ({jobs} under way)", count(it.runs.into(), "run"));
     if !yes {
         return Err(Failure::usage(format!(
             "project `{name}` would lose its secrets, variables, grants and cache, and {runs}\n  \
-             hint: nothing was changed; say --yes to remove it"
+             hint: nothing was changed; say --yes to remove it. A new one of its name has another number"
         )));
     }
     let request = v1::RemoveProjectRequest { name: name.clone() };
@@ -150,6 +154,7 @@ fn show(it: &v1::Project, json: bool) -> Result<(), Failure> {
         row(["repositories", &list(&it.repositories)]),
         row(["trusted refs", &list(&it.trusted_refs)]),
         row(["forks", if it.forks_off { "off" } else { "ask" }]),
+        row(["own results", if it.own_apart { "apart" } else { "shared" }]),
         row(["jobs running", &format!("{}{}", it.jobs_running, limit(limits.slots))]),
         row(["jobs queued", &format!("{}{}", it.jobs_queued, limit(limits.queued))]),
         row(["runs", &it.runs.to_string()]),
@@ -170,6 +175,7 @@ fn as_json(it: &v1::Project) -> Value {
         "right": right(it.right()), "vouch": it.vouch,
         "repositories": it.repositories, "trusted_refs": it.trusted_refs,
         "forks": if it.forks_off { "off" } else { "ask" },
+        "own_results": if it.own_apart { "apart" } else { "shared" },
         "limits": { "slots": slots, "queued": queued, "requests": requests, "kept": kept },
         "jobs_running": it.jobs_running, "jobs_queued": it.jobs_queued, "runs": it.runs,
     })

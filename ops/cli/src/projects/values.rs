@@ -2,8 +2,10 @@
 
 use std::fs::File;
 use std::io::{self, BufRead as _, IsTerminal as _, Read};
+use std::os::fd::AsFd as _;
 use std::path::Path;
 
+use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 use serde_json::json;
 use steading_base::{blocking, now_ms};
@@ -17,6 +19,9 @@ use crate::out;
 use crate::reach::Reach;
 use crate::signals::Signals;
 use crate::text::{clean, count, row};
+
+/// How long the rest of what is pasted may take to come, milliseconds.
+const PASTE_MS: u16 = 100;
 
 /// Characters of a variable that a table shows.
 const SHOWN_MAX: usize = 30;
@@ -146,10 +151,19 @@ async fn of_stdin(name: &str) -> Result<Option<String>, Failure> {
             eprint!("value of {}, one line, not shown: ", clean(name));
             let line = blocking(|| io::stdin().lock().lines().next().unwrap_or(Ok(String::new())));
             let line = tokio::select! { line = line => Some(line), () = signals.next() => None };
-            // Further lines that were pasted must not reach the shell.
+            // Further lines that were pasted, whole or not, must not reach the shell, nor be lost unsaid.
+            unseen.local_flags.remove(LocalFlags::ICANON);
+            tcsetattr(io::stdin(), SetArg::TCSANOW, &unseen).map_err(anyhow::Error::from)?;
+            let stdin = io::stdin();
+            let more = poll(&mut [PollFd::new(stdin.as_fd(), PollFlags::POLLIN)], PASTE_MS);
             tcsetattr(io::stdin(), SetArg::TCSAFLUSH, &shown).map_err(anyhow::Error::from)?;
             eprintln!();
             let Some(line) = line else { return Ok(None) };
+            if more.is_ok_and(|ready| ready > 0) {
+                return Err(Failure::usage(
+                    "it has several lines, and is not set: use --from-file",
+                ));
+            }
             line
         }
     };

@@ -142,6 +142,7 @@ const PROJECTS: &[fn(&mut Fill) -> Proposal] = &[
             queued: limits.then(|| f.small()),
             requests: limits.then(|| f.small()),
             kept: limits.then(|| f.small()),
+            own_apart: f.since(8, |_| lists.then_some(off)),
         };
         Proposal::ChangeProject { project: project_key(f), change, by: principal(f) }
     },

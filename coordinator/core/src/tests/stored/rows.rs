@@ -117,6 +117,7 @@ fn check_projects(corpus: &mut Corpus) {
             created: time(f),
             configured,
             removed,
+            own_apart: f.since(8, |f| f.flags::<4>()[3]),
         }
     });
     check_row(
