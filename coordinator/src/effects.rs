@@ -10,11 +10,11 @@ use tokio_util::sync::CancellationToken;
 
 use crate::claims::{Claims, Decision};
 use crate::dispatcher::Dispatcher;
+use crate::intake::planner::Planner;
 use crate::leadership::Leadership;
 use crate::leases::Leases;
 use crate::logs::Logs;
 use crate::observed;
-use crate::planner::Planner;
 use crate::progress::Progress;
 use crate::replica::{Notice, Replica, Standing};
 use crate::run_watch::RunWatch;

@@ -17,9 +17,9 @@ use tokio::time::timeout;
 use tonic::{Code, Status};
 
 use crate::config::Config;
+use crate::intake::secrets::store_key;
 use crate::peers::Dialler;
 use crate::replica::Joined;
-use crate::secrets::store_key;
 
 /// How long the group is asked before the start is given up: an election may be going on.
 const JOIN_MAX: Duration = Duration::from_secs(60);

@@ -33,7 +33,7 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 use crate::blocking::blocking;
-use crate::documents::Documents;
+use crate::intake::documents::Documents;
 use crate::logs::Logs;
 use crate::replica::Replica;
 use crate::run_objects::{LOGS, of_run};

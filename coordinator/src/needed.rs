@@ -12,7 +12,7 @@ use steading_core::{Run, State};
 use steading_model::{Digest, DigestFunction, Space};
 use steading_pipeline::job::PARTS_LABEL;
 
-use crate::documents::{DocumentError, Documents, ProjectDocuments};
+use crate::intake::documents::{DocumentError, Documents, ProjectDocuments};
 use crate::replica::Replica;
 
 const FUNCTION: DigestFunction = DigestFunction::Blake3;

@@ -11,7 +11,7 @@ use steading_model::{Conclusion, Digest, FailureClass, Space, StepCounts};
 use steading_proto::v1;
 use tokio::time::Instant;
 
-use crate::documents::{DocumentError, Documents};
+use crate::intake::documents::{DocumentError, Documents};
 use crate::replica::Replica;
 
 /// Specs up to this many bytes travel in the offer; larger ones are fetched.

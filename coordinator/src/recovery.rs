@@ -10,8 +10,8 @@ use steading_core::FEATURE_LEVEL;
 use crate::backup::{self, Manifest};
 use crate::config::ObjectStore;
 use crate::identity::{CA_DIR, IDENTITY_DIR};
+use crate::intake::secrets::{self, SecretsError};
 use crate::replica::{DirLock, Position, found, free_name, salvage};
-use crate::secrets::{self, SecretsError};
 use crate::{discovery, origin, takeover};
 
 /// Of the new group's log, bytes. The configuration decides once it is started.

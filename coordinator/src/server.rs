@@ -29,7 +29,7 @@ use crate::config::Config;
 use crate::dispatcher::Dispatcher;
 use crate::effects::Effects;
 use crate::identity::Credentials;
-use crate::planner::Planner;
+use crate::intake::planner::Planner;
 use crate::pools::Pools;
 use crate::readers::{self};
 use crate::replica::{DirLock, Notice, ReplicaThread};

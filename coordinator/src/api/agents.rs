@@ -20,7 +20,7 @@ use crate::auth;
 use crate::blocking::blocking;
 use crate::caches::Caches;
 use crate::claims::Claims;
-use crate::documents::{DocumentError, Documents, ProjectDocuments};
+use crate::intake::documents::{DocumentError, Documents, ProjectDocuments};
 use crate::leadership::Leadership;
 use crate::leases::Leases;
 use crate::logs::Logs;

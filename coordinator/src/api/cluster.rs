@@ -11,8 +11,8 @@ use tonic::{Request, Response, Status};
 
 use crate::backup::Hourly;
 use crate::disk::Disk;
-use crate::documents::Documents;
 use crate::group::Declined;
+use crate::intake::documents::Documents;
 use crate::leadership::Leadership;
 use crate::peers::policy::may_leave;
 use crate::peers::{Peers, check_endpoint};

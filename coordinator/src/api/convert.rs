@@ -5,7 +5,7 @@ use steading_model::{Digest, RunId, StepCounts};
 use steading_proto::v1;
 use tonic::Status;
 
-use crate::documents::Facts;
+use crate::intake::documents::Facts;
 use crate::progress::Progress;
 
 /// The lease of a message.

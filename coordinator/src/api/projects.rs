@@ -12,9 +12,9 @@ use tonic::{Request, Response, Status};
 
 use crate::access::{self, Permit};
 use crate::auth::{self, Caller};
-use crate::documents::Documents;
+use crate::intake::documents::Documents;
+use crate::intake::submission::is_entry_name;
 use crate::replica::{ProposeError, Replica};
-use crate::submission::is_entry_name;
 
 /// Projects on a page: each may have 13 KiB.
 const PAGE_SIZE: usize = 200;

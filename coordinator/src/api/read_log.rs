@@ -15,7 +15,7 @@ use tonic::Status;
 
 use super::Answers;
 use crate::blocking::blocking;
-use crate::documents::ProjectDocuments;
+use crate::intake::documents::ProjectDocuments;
 use crate::kept_logs::{self, Index};
 use crate::leadership::Term;
 use crate::logs::Logs;

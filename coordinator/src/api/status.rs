@@ -4,9 +4,9 @@ use steading_core::Rejection;
 use steading_proto::leader::not_leader;
 use tonic::{Code, Status};
 
-use crate::documents::DocumentError;
+use crate::intake::documents::DocumentError;
+use crate::intake::submission::SubmissionError;
 use crate::replica::ProposeError;
-use crate::submission::SubmissionError;
 
 impl From<ProposeError> for Status {
     fn from(error: ProposeError) -> Self {

@@ -18,11 +18,11 @@ use crate::access::{self, Permit};
 use crate::auth::Caller;
 use crate::blocking::blocking;
 use crate::cost::Prices;
-use crate::documents::{Documents, Parsed, ProjectDocuments};
+use crate::intake::documents::{Documents, Parsed, ProjectDocuments};
+use crate::intake::planner::{self, Planned, by_keys};
+use crate::intake::submission::{Received, Submission};
 use crate::intake::trust;
-use crate::planner::{self, Planned, by_keys};
 use crate::replica::{ProposeError, Replica};
-use crate::submission::{Received, Submission};
 
 /// A submission, checked and planned, all its documents durable.
 struct Prepared {

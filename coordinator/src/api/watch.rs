@@ -18,7 +18,7 @@ use tonic::Status;
 
 use super::explain::Waits;
 use super::{Answers, convert};
-use crate::documents::Facts;
+use crate::intake::documents::Facts;
 use crate::mirror::Mirrored;
 use crate::progress::Progress;
 use crate::replica::Replica;

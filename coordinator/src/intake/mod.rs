@@ -1,3 +1,8 @@
-//! From what somebody asks for to a run that can be admitted.
+//! From what somebody asks for to a run that is admitted and planned.
 
+pub(crate) mod documents;
+mod github;
+pub(crate) mod planner;
+pub(crate) mod secrets;
+pub(crate) mod submission;
 pub(crate) mod trust;

@@ -6,7 +6,7 @@ use steading_core::{Project, Tenancy};
 use steading_model::Trust;
 use tonic::Status;
 
-use crate::submission::Received;
+use crate::intake::submission::Received;
 
 /// Events that give a stranger's words to the code of a trusted ref.
 const EVENTS_OF_STRANGERS: [&str; 3] = ["pull_request_target", "issue_comment", "workflow_run"];

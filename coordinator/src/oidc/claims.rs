@@ -7,7 +7,7 @@ use steading_model::{Principal, Trust};
 use steading_pipeline::LOCK_FILE;
 use steading_pipeline::job::JobSpec;
 
-use crate::submission::Submission;
+use crate::intake::submission::Submission;
 
 /// How long a token lasts, seconds.
 const TOKEN_S: u64 = 600;

@@ -9,7 +9,7 @@ use steading_core::{PublicKey, SigningKey};
 use x509_parser::prelude::{FromDer as _, SubjectPublicKeyInfo};
 
 use super::{claims, jwt};
-use crate::secrets::Sealer;
+use crate::intake::secrets::Sealer;
 
 /// Below the issuer's URL: what OpenID Connect Discovery prescribes, and where GitHub has its keys.
 const CONFIGURATION: &str = ".well-known/openid-configuration";

@@ -18,8 +18,9 @@ use crate::config::{Config, ObjectStore};
 use crate::cost::CostsService;
 use crate::discovery::{self, WayIn};
 use crate::disk::Disk;
-use crate::documents::{Documents, KnownEnvironments};
 use crate::identity::{Secured, join_cluster};
+use crate::intake::documents::{Documents, KnownEnvironments};
+use crate::intake::secrets::Sealer;
 use crate::join;
 use crate::leadership::Leadership;
 use crate::leases::Leases;
@@ -32,7 +33,6 @@ use crate::progress::Progress;
 use crate::readers::Readers;
 use crate::replica::{Joined, Notice, Options, Replica, ReplicaThread, Started, is_member};
 use crate::run_watch::RunWatch;
-use crate::secrets::Sealer;
 use crate::sessions::Sessions;
 
 /// What more than one service or task uses.

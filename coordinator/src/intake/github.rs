@@ -6,7 +6,7 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::submission::Submission;
+use crate::intake::submission::Submission;
 
 /// The farm has no web server of its own; tools build links from it.
 const SERVER_URL: &str = "https://github.com";

@@ -12,9 +12,9 @@ use steading_pipeline::job::{JobResult, JobSpec};
 use steading_pipeline::{Alone, Diagnostic, Pipeline, Site, StoredSpec, StoredSpecError};
 
 use crate::cache::Cache;
-use crate::github;
-use crate::secrets::{Sealer, SecretsError};
-use crate::submission::{Submission, SubmissionError};
+use crate::intake::github;
+use crate::intake::secrets::{Sealer, SecretsError};
+use crate::intake::submission::{Submission, SubmissionError};
 
 /// Submissions kept in memory, bytes of their documents. A parsed one takes several times that.
 const SUBMISSION_BYTES_MAX: usize = 8 << 20;

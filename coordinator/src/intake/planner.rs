@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::blocking::giving_way;
-use crate::documents::{DocumentError, Documents, Parsed, ProjectDocuments};
+use crate::intake::documents::{DocumentError, Documents, Parsed, ProjectDocuments};
 use crate::replica::{ProposeError, Replica};
 
 /// Plans made at once. They take a core each while nobody else wants it, and a large one lets small
