@@ -58,14 +58,14 @@ const TABLE: &str = "
     ActionCache/UpdateActionResult   -       -       -       right
     ByteStream/Read                  absent  ok      ok      absent
     ByteStream/Write                 absent  right   ok      absent
-    ByteStream/QueryWriteStatus      absent  ok      ok      absent
+    ByteStream/QueryWriteStatus      absent  right   ok      absent
 
     Agents/Register                  -       -       -       bad
     Agents/Session                   -       -       -       bad
     Agents/WatchLeader               -       -       -       ok
     Fleet/ListAgents                 ok      ok      ok      -
     Cluster/GetClusterStatus         ok      ok      ok      -
-    Join/Join                        right   right   right   right
+    Join/Join                        bad     bad     bad     bad
     Join/Exchange                    right   right   right   right
     Join/Renew                       bad     bad     bad     bad
     Join/GetBundle                   ok      ok      ok      ok
