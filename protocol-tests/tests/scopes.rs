@@ -25,7 +25,7 @@ jobs:
         with: {name: program, path: program}
 "#;
 
-const MAIN: [&str; 4] = ["--ref", "main", "--sha", "0123456789012345678901234567890123456789"];
+const MAIN: [&str; 2] = ["--ref", "main"];
 
 #[test]
 fn main_finds_what_its_pull_request_built_and_nothing_of_a_fork_or_an_agent_in_quarantine() {

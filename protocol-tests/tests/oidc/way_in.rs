@@ -73,9 +73,10 @@ fn a_token_with_the_right_claims_stands_for_a_name_and_nothing_else_does() {
     well(&farm.output(&["allow", "client/ci"]));
     well(&with(good()));
     well(&farm.output(&["issuer", "remove", "ci"]));
-    // Six were refused so far.
-    (0..4).for_each(|_| assert!(said(&with(good())).contains(REFUSED)));
-    assert!(said(&with(good())).contains("too many tokens failed"));
+    (0..11).for_each(|_| assert!(said(&with(good())).contains(REFUSED)));
+    // However often its neighbours on the runner fail, a job with a good token gets in.
+    system.add_to(&farm, &[]);
+    well(&with(system.token(&audience, json!({}))));
 }
 
 #[test]
