@@ -1,7 +1,7 @@
 //! What agents say of claims on actions.
 
 use steading_core::{Effect, Lease, Proposal, Rejection, Resolution};
-use steading_model::ProjectName;
+use steading_model::{ProjectName, Trust};
 use steading_proto::v1;
 use steading_proto::v1::claim_action_response::{
     Build, Decision as WireDecision, Failed, Published,
@@ -66,9 +66,12 @@ impl AgentsService {
             Some(WireResolution::Abandoned(_)) => Resolution::Abandoned,
             None => return Err(Status::invalid_argument("`resolution` is missing")),
         };
-        let scope = self.scope(lease, &request.scope)?;
-        // Its failures are believed no more than its results.
-        let is_doubted = self.is_in_quarantine(lease);
+        let (scope, is_doubted) = match self.scope(lease, &request.scope) {
+            // Its failures are believed no more than its results.
+            Ok(scope) => (scope, self.is_in_quarantine(lease)),
+            // The project may have ceased to share: what it holds there it gives up, or main would wait.
+            Err(refusal) => (self.shared_scope(lease, &request.scope).ok_or(refusal)?, true),
+        };
         let resolution = if is_doubted { Resolution::Abandoned } else { resolution };
         let proposal = Proposal::ResolveClaim { scope, action, lease, resolution };
         match self.replica.propose(proposal).await {
@@ -91,6 +94,14 @@ impl AgentsService {
                 "the job's run is {trust}, and writes nothing in that scope: its own is `{own}`"
             ))
         })
+    }
+
+    /// The trusted scope, if that is wanted by the lease of an own run.
+    fn shared_scope(&self, lease: Lease, wanted: &str) -> Option<ProjectName> {
+        let state = self.replica.view();
+        let tenancy = state.run(state.leased_job(lease)?.run)?.definition.tenancy.as_ref()?;
+        let trusted = tenancy.trusted_scope();
+        (tenancy.trust == Trust::Own && wanted == trusted.as_str()).then_some(trusted)
     }
 
     fn is_in_quarantine(&self, lease: Lease) -> bool {

@@ -222,9 +222,10 @@ impl Pipelines for PipelinesService {
         let project = row.definition.request.project.clone();
         let request = Identified { project, principal: permit.principal()?, id, body };
         let parsed = self.parsed(submission(row)).await?;
-        let (git_ref, is_protected) = (&parsed.submission.git_ref, parsed.submission.is_protected);
-        if is_protected && !permit.row().is_some_and(|it| trust::trusts(it, git_ref)) {
-            let why = format!("`{git_ref}` is no longer trusted, and the run was: submit it anew");
+        let is_vouched = row.definition.tenancy.as_ref().is_some_and(|it| it.vouched);
+        let vouched_in = permit.row().filter(|_| is_vouched);
+        if let Some(why) = vouched_in.and_then(|it| trust::withdrawn(it, &parsed.submission)) {
+            let why = format!("the run was vouched for, but {why}: submit it anew");
             return Err(Status::failed_precondition(why));
         }
         let keys = state.jobs_of(run).map(|job| job.definition.key.as_str());

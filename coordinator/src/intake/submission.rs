@@ -81,7 +81,7 @@ pub(crate) struct Received {
     pub(crate) secrets: BTreeMap<String, String>,
     /// How far it is believed at most.
     pub(crate) trust_max: Trust,
-    pub(crate) ref_is_guessed: bool,
+    pub(crate) ref_is_known: bool,
 }
 
 /// Why a request is not a submission. Always the sender's mistake.
@@ -168,17 +168,8 @@ impl Received {
             "" => None,
             digest => Some(digest.parse().map_err(SubmissionError::Repository)?),
         };
-        let ref_is_guessed = request.ref_is_guessed;
-        Ok(Self {
-            project,
-            request_id,
-            source,
-            git,
-            submission,
-            secrets,
-            trust_max,
-            ref_is_guessed,
-        })
+        let ref_is_known = request.ref_is_known;
+        Ok(Self { project, request_id, source, git, submission, secrets, trust_max, ref_is_known })
     }
 }
 

@@ -6,7 +6,7 @@ use steading_core::{Project, Tenancy};
 use steading_model::Trust;
 use tonic::Status;
 
-use crate::intake::submission::Received;
+use crate::intake::submission::{Received, Submission};
 
 /// Events that give a stranger's words to the code of a trusted ref.
 const EVENTS_OF_STRANGERS: [&str; 3] = ["pull_request_target", "issue_comment", "workflow_run"];
@@ -49,7 +49,9 @@ pub(crate) fn tenancy(
         )));
     }
     if let Some(doubt) = doubt(project, received) {
-        return Ok((own(false), Some(format!("your word on its ref does not count: {doubt}"))));
+        let whose = whose.map(|it| format!("; and {it}")).unwrap_or_default();
+        let told = format!("your word on its ref does not count: {doubt}{whose}");
+        return Ok((own(false), Some(told)));
     }
     // The branch of a pull request may be called anything.
     if submission.is_pull_request() {
@@ -61,24 +63,34 @@ pub(crate) fn tenancy(
     }
 }
 
-pub(crate) fn trusts(project: &Project, git_ref: &str) -> bool {
+/// Why a word that was given on this submission would get it less today.
+pub(crate) fn withdrawn(project: &Project, submission: &Submission) -> Option<String> {
+    let git_ref = &submission.git_ref;
+    let is_untrusted = submission.is_protected && !trusts(project, git_ref);
+    let untrusted = is_untrusted.then(|| format!("`{git_ref}` is no longer trusted"));
+    untrusted.or_else(|| of_another_repository(project, submission))
+}
+
+fn trusts(project: &Project, git_ref: &str) -> bool {
     project.trusted_refs.iter().any(|pattern| matches(pattern, git_ref))
 }
 
 /// Why it is not known that the source is what the ref has.
 fn doubt(project: &Project, received: &Received) -> Option<String> {
     let submission = &received.submission;
-    let repository = submission.repository.to_ascii_lowercase();
     if submission.dirty {
         Some("the source is not what its commit has".to_owned())
-    } else if received.ref_is_guessed || submission.git_ref.is_empty() || submission.sha.is_empty()
-    {
+    } else if !received.ref_is_known || submission.git_ref.is_empty() || submission.sha.is_empty() {
         Some("it names no ref, or no commit (`--ref`, `--sha`)".to_owned())
-    } else if !project.repositories.is_empty() && !project.repositories.contains(&repository) {
-        Some(format!("`{repository}` is no repository of project `{}`", project.name))
     } else {
-        None
+        of_another_repository(project, submission)
     }
+}
+
+fn of_another_repository(project: &Project, submission: &Submission) -> Option<String> {
+    let repository = submission.repository.to_ascii_lowercase();
+    (!project.repositories.is_empty() && !project.repositories.contains(&repository))
+        .then(|| format!("`{repository}` is no repository of project `{}`", project.name))
 }
 
 /// By the event's own words, as GitHub, Forgejo and Gitea have them.
@@ -138,6 +150,7 @@ mod tests {
         assert_eq!(trust(true, |it| it.r#ref = "refs/tags/main".into()), "own vouched");
         assert_eq!(trust(true, |it| it.r#ref = "refs/tags/v1.2".into()), "trusted vouched");
         assert_eq!(trust(true, |it| it.dirty = true), "own, told");
+        assert_eq!(trust(true, |it| it.ref_is_known = false), "own, told", "as older clients say");
         assert_eq!(trust(true, |it| it.sha.clear()), "own, told");
         assert_eq!(trust(true, |it| it.repository = "acme/shop".into()), "own, told");
         assert_eq!(trust(true, |it| it.set_trust_max(v1::Trust::Own)), "own");
@@ -199,6 +212,7 @@ mod tests {
             file: "ci.yml".into(),
             source_digest: format!("{}/0", "0".repeat(64)),
             r#ref: "refs/heads/main".into(),
+            ref_is_known: true,
             sha: "a".repeat(40),
             repository: "Acme/web".into(),
             ..Default::default()

@@ -104,6 +104,7 @@ fn request(project: &str) -> v1::SubmitRequest {
         source_digest: digest(b"").to_string(),
         event_name: "push".into(),
         r#ref: "refs/heads/main".into(),
+        ref_is_known: true,
         sha: "a".repeat(40),
         ..Default::default()
     }

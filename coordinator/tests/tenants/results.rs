@@ -177,8 +177,9 @@ async fn what_an_agent_wrote_since_its_quarantine_is_no_hit() {
 
 #[tokio::test]
 async fn a_project_keeps_own_results_apart_where_it_says_so() {
-    let Runs { farm, ci, own, .. } = Runs::start().await;
+    let Runs { farm, ci, own, main, .. } = Runs::start().await;
     let action = action(&own, "enforced", "none").await;
+    assert_eq!(own.claim("@1", action).await.as_deref(), Ok(BUILD));
     let apart = v1::ChangeProjectRequest {
         name: "web".into(),
         own_apart: Some(true),
@@ -186,6 +187,16 @@ async fn a_project_keeps_own_results_apart_where_it_says_so() {
     };
     ProjectsClient::new(farm.here()).change_project(apart).await.unwrap();
     assert_eq!(own.claim("@1", action).await, Err(Code::PermissionDenied));
+    // What it held there it gives up, and is not believed.
+    let failed = v1::claim_action_response::Failed { detail_digest: action.to_string() };
+    let resolve = v1::ResolveClaimRequest {
+        lease: Some(own.lease),
+        action_digest: action.to_string(),
+        resolution: Some(Resolution::Failed(failed)),
+        scope: "@1".into(),
+    };
+    own.agent.client.clone().resolve_claim(resolve).await.unwrap();
+    assert_eq!(main.claim("", action).await.as_deref(), Ok(BUILD));
     let of_topic = v1::SubmitRequest { r#ref: "refs/heads/topic".into(), ..request("web") };
     assert!(
         own.offer.shares_hermetic && !farm.work(&ci, of_topic, "later").await.offer.shares_hermetic

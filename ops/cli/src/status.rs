@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
-use steading_model::RunId;
+use steading_model::{RunId, is_foreign_pool};
 use steading_proto::v1;
 use steading_proto::v1::agent_info::State;
 use steading_proto::v1::cluster_member::Role;
@@ -103,7 +103,8 @@ async fn stuck(reach: &Reach) -> Result<Vec<(RunId, v1::JobExplanation)>, Failur
 
 /// Tells of them, unless pools grow for as many: what holds these up is told of the pools.
 fn of_stuck(stuck: &[(RunId, v1::JobExplanation)], pools: &[v1::PoolInfo]) -> Option<String> {
-    let awaited: u64 = pools.iter().map(|pool| u64::from(pool.queued)).sum();
+    let ordinary = pools.iter().filter(|pool| !is_foreign_pool(&pool.name));
+    let awaited: u64 = ordinary.map(|pool| u64::from(pool.queued)).sum();
     let (run, job) = stuck.first().filter(|_| stuck.len() as u64 > awaited)?;
     let jobs = count(stuck.len() as u64 - awaited, "job");
     let (name, why) = (clean(&job.name), clean(job.state.trim_start_matches("it waits: ")));
@@ -278,6 +279,8 @@ mod tests {
         let stuck = [(RunId::from_counter(7), v1::JobExplanation::default())];
         assert!(of_stuck(&stuck, &[]).is_some_and(|it| it.starts_with("no agent can take 1 job;")));
         assert_eq!(of_stuck(&stuck, &[v1::PoolInfo { queued: 1, ..Default::default() }]), None);
+        let foreign = v1::PoolInfo { name: "foreign".into(), queued: 1, ..Default::default() };
+        assert!(of_stuck(&stuck, &[foreign]).is_some());
     }
 
     #[test]

@@ -153,8 +153,8 @@ impl Prepared {
             let of_event = played::ref_of(&request.event_name, &request.event_payload);
             request.r#ref = of_event.unwrap_or_default();
         }
+        request.ref_is_known = !request.r#ref.is_empty() || source.git_ref.is_some();
         if request.r#ref.is_empty() {
-            request.ref_is_guessed = source.git_ref.is_none();
             request.r#ref = source.git_ref.clone().unwrap_or_else(|| REF_DEFAULT.to_owned());
         }
         if request.sha.is_empty() {

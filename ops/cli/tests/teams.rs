@@ -112,6 +112,7 @@ fn the_key_of_an_agent_for_strangers_is_good_for_nothing_else() {
 fn a_retry_does_not_bring_back_trust_that_was_taken_away() {
     let farm = Teams::start(&["ada", "ci"]);
     farm.commit("web", SECRETS);
+    farm.git("web", "remote add origin https://forge.example/acme/web");
     farm.admin("project add web").ended(0);
     farm.admin("grant add ci run --vouch --project web").ended(0);
     farm.as_("ci", "submit web/ci.yml --project web").ended(0);
@@ -119,6 +120,9 @@ fn a_retry_does_not_bring_back_trust_that_was_taken_away() {
     farm.admin("project set web --trusted-ref release").ended(0);
     farm.as_("ada", "retry run-1").said("is no longer trusted");
     farm.admin("project set web --trusted-ref main").ended(0);
+    farm.admin("project set web --repository acme/new").ended(0);
+    farm.as_("ada", "retry run-1").said("is no repository of project `web`");
+    farm.admin("project set web --repository acme/web").ended(0);
     farm.admin("deny client/ci").ended(0);
     farm.as_("ada", "retry run-1").said("no longer does");
     farm.admin("allow client/ci").ended(0);
@@ -126,6 +130,13 @@ fn a_retry_does_not_bring_back_trust_that_was_taken_away() {
     farm.as_("ada", "retry run-1").said("no longer does");
     farm.admin("grant add ci run --vouch --project web").ended(0);
     farm.as_("ada", "retry run-1").ended(0);
+
+    // Who has the admins' socket may do everything else, but vouches by a grant like all others.
+    farm.admin("grant add local run --vouch --project web").ended(0);
+    farm.admin("submit web/ci.yml --project web").ended(0);
+    farm.admin("cancel run-2").ended(0);
+    farm.admin("grant remove local --project web").ended(0);
+    farm.as_("ada", "retry run-2").said("no longer does");
 }
 
 #[test]

@@ -77,8 +77,10 @@ impl State {
         right: Right,
         vouch: bool,
     ) -> Result<(), Rejection> {
-        let suffice = |has: Rights| has.right >= right && (has.vouch || !vouch);
-        match !by.is_client() || self.rights(by.as_str(), project).is_some_and(suffice) {
+        let has = self.rights(by.as_str(), project);
+        let may = !by.is_client() || has.is_some_and(|it| it.right >= right);
+        // Admins may do everything else. `local` vouches by a grant, as clients do.
+        match may && (!vouch || has.is_some_and(|it| it.vouch)) {
             true => Ok(()),
             false => Err(Rejection::RightLost),
         }

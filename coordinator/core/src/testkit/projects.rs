@@ -66,7 +66,9 @@ pub(super) fn tenancy(state: &State, options: &Options<'_>) -> Option<Tenancy> {
     let mut all = [Trust::Foreign, Trust::Own, Trust::Trusted].into_iter();
     let trust = all.find(|trust| trust.to_string() == options.text("trust", ""))?;
     let project = key(state, options.text("project", "p"), options).id;
-    Some(Tenancy::new(project, trust, trust == Trust::Trusted, options.text("ref", "main")))
+    // Without `by=` it is trusted as those of `stead run` are, on nobody's word.
+    let vouched = trust == Trust::Trusted && !options.text("by", "").is_empty();
+    Some(Tenancy::new(project, trust, vouched, options.text("ref", "main")))
 }
 
 pub(super) fn show(Stage { state, .. }: &Stage, words: &[&str]) -> String {

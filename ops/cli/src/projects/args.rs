@@ -57,7 +57,7 @@ pub struct Settings {
     /// Whether strangers' pull requests run [at first: ask]
     #[arg(long, value_name = "WHEN")]
     pub forks: Option<Forks>,
-    /// Whether trusted runs use what own runs built in the sandbox [at first: shared]
+    /// Whether trusted runs use what own runs build in the sandbox from now on [at first: shared]
     #[arg(long, value_name = "HOW")]
     pub own_results: Option<OwnResults>,
     /// Jobs that may run at once; 0 for no limit (admins)
