@@ -185,9 +185,6 @@ async fn a_project_keeps_own_results_apart_where_it_says_so() {
         own_apart: Some(true),
         ..Default::default()
     };
-    ProjectsClient::new(farm.here()).change_project(apart).await.unwrap();
-    assert_eq!(own.claim("@1", action).await, Err(Code::PermissionDenied));
-    // What it held there it gives up, and is not believed.
     let failed = v1::claim_action_response::Failed { detail_digest: action.to_string() };
     let resolve = v1::ResolveClaimRequest {
         lease: Some(own.lease),
@@ -195,8 +192,14 @@ async fn a_project_keeps_own_results_apart_where_it_says_so() {
         resolution: Some(Resolution::Failed(failed)),
         scope: "@1".into(),
     };
-    own.agent.client.clone().resolve_claim(resolve).await.unwrap();
-    assert_eq!(main.claim("", action).await.as_deref(), Ok(BUILD));
+    let meanwhile = async {
+        ProjectsClient::new(farm.here()).change_project(apart).await.unwrap();
+        assert_eq!(own.claim("@1", action).await, Err(Code::PermissionDenied));
+        own.agent.client.clone().resolve_claim(resolve).await.unwrap();
+    };
+    // What it held there goes to main, which waits for it, and its failure is not believed.
+    let (decided, ()) = tokio::join!(main.claim("", action), meanwhile);
+    assert_eq!(decided.as_deref(), Ok(BUILD));
     let of_topic = v1::SubmitRequest { r#ref: "refs/heads/topic".into(), ..request("web") };
     assert!(
         own.offer.shares_hermetic && !farm.work(&ci, of_topic, "later").await.offer.shares_hermetic
