@@ -314,8 +314,9 @@ impl Farm {
             step.id = format!("s{index}");
             if let StepKind::Run { script, .. } = &mut step.kind {
                 let path = |name| self.dir.path().join(name).display().to_string();
-                let text = script.value.replace("MARK", &path("mark"));
-                script.value = text.replace("GO", &path("go"));
+                // No path is searched again: a temporary folder may have `GO` in its name.
+                let parts = script.value.split("MARK").map(|it| it.replace("GO", &path("go")));
+                script.value = parts.collect::<Vec<_>>().join(&path("mark"));
             }
         }
         let spec = serde_json::to_vec(&spec(steps)).unwrap();
