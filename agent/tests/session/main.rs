@@ -314,9 +314,14 @@ impl Farm {
             step.id = format!("s{index}");
             if let StepKind::Run { script, .. } = &mut step.kind {
                 let path = |name| self.dir.path().join(name).display().to_string();
-                // No path is searched again: a temporary folder may have `GO` in its name.
-                let parts = script.value.split("MARK").map(|it| it.replace("GO", &path("go")));
-                script.value = parts.collect::<Vec<_>>().join(&path("mark"));
+                // Only where a word begins: a temporary folder may be called `.tmpGOx`.
+                let words = script.value.split_inclusive(|it: char| !it.is_alphanumeric());
+                let filled = words.map(|word| {
+                    let fill = |(key, name)| Some(path(name) + word.strip_prefix(key)?);
+                    let filled = [("MARK", "mark"), ("GO", "go")].into_iter().find_map(fill);
+                    filled.unwrap_or_else(|| word.to_owned())
+                });
+                script.value = filled.collect();
             }
         }
         let spec = serde_json::to_vec(&spec(steps)).unwrap();
