@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::process::ExitCode;
 
-use crate::{containers, native, sandbox, supervisor};
+use crate::{containers, hooks, native, sandbox, supervisor};
 
 /// Runs a hidden sub-command if `arguments` (the program's name first) names one,
 /// and returns its exit code.
@@ -12,7 +12,12 @@ use crate::{containers, native, sandbox, supervisor};
 /// reads its arguments or starts a runtime: the sub-commands must be the only
 /// thread of their process.
 pub fn hidden_main(arguments: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
-    let mut arguments = arguments.into_iter().skip(1);
+    let mut arguments = arguments.into_iter();
+    let (name, arguments): (_, Vec<OsString>) = (arguments.next()?, arguments.collect());
+    if let Some(code) = hooks::main(&name, &arguments) {
+        return Some(code);
+    }
+    let mut arguments = arguments.into_iter();
     let first = arguments.next()?;
     if let Some(code) = native::main(&first) {
         return Some(code);

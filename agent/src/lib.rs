@@ -12,6 +12,7 @@ mod containers;
 mod disk;
 mod globs;
 mod hidden;
+mod hooks;
 mod identity;
 mod keyrings;
 pub mod limits;

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use steading_core::{JobStatus, Proposal};
+use parking_lot::Mutex;
+use steading_core::{JobStatus, Lease, Proposal};
 use steading_model::AgentId;
 use steading_model::limits::ASSIGNMENTS_PER_PROPOSAL_MAX;
 use tokio_util::sync::CancellationToken;
@@ -17,12 +18,13 @@ use crate::sessions::Sessions;
 /// Before the fate of a proposal is asked for again.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// Runs until `stop`.
+/// Runs until `stop`. Leases that only a forge can end are put into `waiting`, each time that they are overdue.
 pub(crate) async fn run(
     replica: Replica,
     leadership: Leadership,
     leases: Arc<Leases>,
     sessions: Arc<Sessions>,
+    waiting: Arc<Mutex<BTreeSet<Lease>>>,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
     let sweep = async {
@@ -35,8 +37,15 @@ pub(crate) async fn run(
                 leases.not_expired(&overdue);
                 continue;
             }
-            tracing::warn!(leases = overdue.len(), "leases were not renewed in time");
             let state = replica.view();
+            let (waits, overdue): (Vec<_>, Vec<_>) =
+                overdue.into_iter().partition(|lease| state.lease_waits(*lease));
+            leases.not_expired(&waits);
+            waiting.lock().extend(waits);
+            if overdue.is_empty() {
+                continue;
+            }
+            tracing::warn!(leases = overdue.len(), "leases were not renewed in time");
             let silent =
                 overdue.iter().filter_map(|lease| match state.leased_job(*lease)?.status {
                     JobStatus::Leased { agent, .. } => Some(agent),

@@ -7,6 +7,7 @@ mod auth;
 mod away;
 pub mod backup;
 mod blocking;
+mod bridges;
 mod cache;
 mod caches;
 mod claims;

@@ -2,7 +2,7 @@
 //! has them: an eviction leaves these.
 //!
 //! What nobody evicts: submissions with their secrets and sources, specs, results with
-//! their logs, and artifacts, each of runs that go on. What ended runs left, and results of
+//! their logs, and artifacts, each of runs that go on; and the runners of bridges. What ended runs left, and results of
 //! actions, goes when it was not used for long, as in any cache.
 
 use std::collections::{BTreeMap, HashSet};
@@ -29,12 +29,17 @@ pub(crate) fn by_open_runs(
     }
     let state = replica.view();
     let mut spaces = BTreeMap::new();
+    let nothing = |space: &Space| Needed {
+        documents: documents.of(*space),
+        blobs: HashSet::new(),
+        roots: HashSet::new(),
+    };
+    for (_, bridge) in state.bridges() {
+        let needed = spaces.entry(bridge.definition.project.id.into()).or_insert_with_key(nothing);
+        bridge.runner.iter().try_for_each(|runner| needed.add_tree(runner.root)).ok()?;
+    }
     for run in state.open_runs() {
-        let needed = spaces.entry(run.definition.space()).or_insert_with_key(|space| Needed {
-            documents: documents.of(*space),
-            blobs: HashSet::new(),
-            roots: HashSet::new(),
-        });
+        let needed = spaces.entry(run.definition.space()).or_insert_with_key(nothing);
         if let Err(error) = needed.add_run(&state, run) {
             tracing::warn!(
                 run_id = %run.id,

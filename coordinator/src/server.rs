@@ -322,7 +322,10 @@ impl Coordinator {
         let leases = Arc::clone(&parts.leases);
         let (replica, leadership) = (parts.replica.clone(), parts.leadership.clone());
         let sessions = Arc::clone(&parts.sessions);
-        let expiry = expiry::run(replica.clone(), leadership.clone(), leases, sessions, stop());
+        let silent = Arc::clone(&parts.bridges.farm.silent);
+        let expiry =
+            expiry::run(replica.clone(), leadership.clone(), leases, sessions, silent, stop());
+        self.task("bridges", parts.bridges.clone().run(stop()));
         self.task("expiry", expiry);
         let (farm, leads, patience) = (replica.clone(), leadership.clone(), parts.unplaceable);
         let (sessions, away_max) = (Arc::clone(&parts.sessions), parts.agent_away);

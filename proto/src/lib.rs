@@ -4,6 +4,7 @@
 mod convert;
 mod crowd;
 pub mod endpoint;
+pub mod forge;
 pub mod leader;
 pub mod tls;
 

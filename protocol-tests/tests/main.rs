@@ -2,6 +2,7 @@
 //! and the processors.
 
 mod backup;
+mod bridges;
 mod cache;
 mod cluster;
 mod cost;

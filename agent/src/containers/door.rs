@@ -82,7 +82,7 @@ fn keep(place: &OsStr) -> io::Result<()> {
 }
 
 /// A path for the socket that is never too long for one, as long as its folder stays open.
-pub(super) fn short(socket: &Path) -> io::Result<(File, PathBuf)> {
+pub(crate) fn short(socket: &Path) -> io::Result<(File, PathBuf)> {
     // Some may pass through it and not look.
     let path = OFlag::O_PATH.bits();
     let folder =

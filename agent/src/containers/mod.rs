@@ -39,9 +39,9 @@ use bollard::Docker;
 use futures_util::future::{join_all, try_join_all};
 use tokio::sync::OnceCell;
 
-pub(crate) use container::proxies;
-use container::{About, Blueprint, Container};
-pub(crate) use door::{SUB_COMMAND as DOOR_COMMAND, main as door_main};
+use container::{About, Blueprint};
+pub(crate) use container::{Container, proxies};
+pub(crate) use door::{SUB_COMMAND as DOOR_COMMAND, main as door_main, short};
 use engine::{Say, Shelf};
 use images::Images;
 pub(crate) use machine::Machine;
@@ -373,7 +373,7 @@ impl JobContainers {
     pub(crate) async fn of_action(
         &mut self,
         image: &str,
-        workspace: &Workspace,
+        (workspace, places): (&Workspace, &[ActionPlace]),
         say: Say<'_>,
         unwanted: impl Future<Output = ()>,
     ) -> Result<Option<(Container, About)>, NotHad> {
@@ -394,8 +394,7 @@ impl JobContainers {
         );
         blueprint.mounts = mounts(workspace, &self.socket, "");
         blueprint.share = self.share;
-        let places = ActionPlace::all(workspace);
-        blueprint.mounts.extend(places.iter().map(|place| mount(&place.outside, place.inside)));
+        blueprint.mounts.extend(places.iter().map(|place| mount(&place.outside, &place.inside)));
         let mut made = containers.make(&engine, blueprint).await?;
         made.join(self.own.as_deref());
         made.environment.entry(COMPOSE.to_owned()).or_insert_with(|| self.project.clone());

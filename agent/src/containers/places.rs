@@ -16,10 +16,15 @@ pub(crate) struct ActionPlace {
     pub(super) outside: PathBuf,
     /// As the job's steps call it.
     pub(crate) seen: PathBuf,
-    pub(crate) inside: &'static str,
+    pub(crate) inside: String,
 }
 
 impl ActionPlace {
+    /// A folder that the engine finds where the job does.
+    pub(crate) fn new(folder: &str, inside: &str) -> Self {
+        Self { outside: folder.into(), seen: folder.into(), inside: inside.to_owned() }
+    }
+
     /// As on GitHub.
     pub(crate) fn all(workspace: &Workspace) -> Vec<Self> {
         let seen = workspace.seen();
@@ -30,9 +35,9 @@ impl ActionPlace {
             (&seen.files, "/github/file_commands"),
             (&seen.files, "/github/workflow"),
         ];
-        let place = |(seen, inside): (&PathBuf, _)| {
+        let place = |(seen, inside): (&PathBuf, &str)| {
             let outside = workspace.outside(seen);
-            Self { outside, seen: seen.clone(), inside }
+            Self { outside, seen: seen.clone(), inside: inside.to_owned() }
         };
         places.map(place).into()
     }

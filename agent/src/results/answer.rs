@@ -173,7 +173,11 @@ async fn route(
             Ok(kind.write(&FinishResponse { ok: true, entry_id: number as i64 }))
         }
         Some(method) if let Some(method) = method.strip_prefix("ArtifactService/") => {
-            artifacts::to(results, &job, method, request, url).await
+            let forge = job.forge.lock().clone();
+            match forge {
+                Some(forge) => forge.ask(method, request).await,
+                None => artifacts::to(results, &job, method, request, url).await,
+            }
         }
         _ => Err(Refusal::new(
             StatusCode::NOT_FOUND,

@@ -9,6 +9,7 @@
 mod answer;
 mod artifacts;
 mod caches;
+mod forge;
 mod id_token;
 mod legacy;
 mod messages;
@@ -47,6 +48,7 @@ use crate::agents::Agents;
 use answer::Refusal;
 pub(crate) use artifacts::{artifact_of, id_of};
 use caches::Found;
+pub(crate) use forge::FORGE_TOKEN;
 use upload::{Room, Upload};
 pub(crate) use zipped::one_file;
 
@@ -102,6 +104,8 @@ struct Job {
     secret: String,
     /// Set where it may ask for identity tokens.
     asker: OnceLock<id_token::Asker>,
+    /// Set where it is a job of a forge's CI.
+    forge: Mutex<Option<forge::Forge>>,
     count: AtomicU64,
     uploads: Mutex<BTreeMap<u64, Arc<Upload>>>,
     /// What its uploads have on the disk.
@@ -176,6 +180,7 @@ impl Results {
             token: blake3::hash(token.as_bytes()),
             secret: secret()?,
             asker: OnceLock::new(),
+            forge: Mutex::default(),
             count: AtomicU64::new(1),
             uploads: Mutex::default(),
             room: Room::default(),
@@ -236,7 +241,8 @@ impl Results {
     /// The job that the token is of.
     fn by_token(&self, token: &str) -> Option<Arc<Job>> {
         let hash = blake3::hash(token.as_bytes());
-        self.job(|job| job.token == hash)
+        let by_forge = |job: &Job| job.forge.lock().as_ref().is_some_and(|it| it.token == hash);
+        self.job(|job| job.token == hash).or_else(|| self.job(by_forge))
     }
 
     /// The job that was given this address.

@@ -20,7 +20,7 @@ use super::step::{Call, Given, Program, StepEnd, evaluate_with};
 use super::turn::{Place, Turn};
 use super::{Host, Job};
 use crate::native;
-use crate::results::Admission;
+use crate::results::{Admission, FORGE_TOKEN};
 use crate::uses::NotHad;
 
 /// How many actions may lead to a step: as many as for GitHub's runner.
@@ -210,7 +210,12 @@ impl Job<'_> {
             }
             self.admission = Some(Arc::new(admission));
         }
-        Ok(self.admission.as_deref().into_iter().flat_map(Admission::variables).collect())
+        let forge = self.state.spec.hired.as_ref().zip(self.state.secrets.named(FORGE_TOKEN));
+        let variables = |admission: &Admission| match forge {
+            Some((hired, token)) => admission.variables_at(&token, &hired.server),
+            None => admission.variables().into(),
+        };
+        Ok(self.admission.as_deref().map(variables).unwrap_or_default())
     }
 
     /// Scripts may ask for identity tokens, too: so the service is there before the first step.

@@ -89,7 +89,8 @@ pub(super) async fn run(
     };
     let line = Mutex::new(&mut *output);
     let say = |text: &str| line.lock().line(text);
-    let started = host.containers.of_action(&name, state.workspace, &say, unwanted);
+    let places = ActionPlace::all(state.workspace);
+    let started = host.containers.of_action(&name, (state.workspace, &places), &say, unwanted);
     let started = Box::pin(started).await;
     let (mut container, about) = match started {
         Ok(Some(started)) => started,
@@ -118,7 +119,6 @@ pub(super) async fn run(
         }
     }
     env.insert("HOME".to_owned(), path_text(&state.workspace.seen().home));
-    let places = ActionPlace::all(state.workspace);
     let env = call.environment(env.into_iter().collect()).into_iter().map(|(name, value)| {
         let inside = match name.as_str() {
             "GITHUB_EVENT_PATH" => EVENT.to_owned(),
@@ -149,7 +149,11 @@ fn inside(places: &[ActionPlace], value: &str) -> Option<String> {
     places.iter().find_map(|place| {
         let rest = Path::new(value).strip_prefix(&place.seen).ok()?;
         let rest = rest.to_str()?;
-        Some(if rest.is_empty() { place.inside.into() } else { format!("{}/{rest}", place.inside) })
+        Some(if rest.is_empty() {
+            place.inside.clone()
+        } else {
+            format!("{}/{rest}", place.inside)
+        })
     })
 }
 

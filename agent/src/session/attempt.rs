@@ -1,6 +1,5 @@
 //! One attempt at a job, from the acknowledged accept to the report.
 
-use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::io;
@@ -9,13 +8,11 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
-use bytes::Bytes;
 use steading_base::blocking;
 use steading_cas::Blobs;
 use steading_model::limits::JOB_LOG_STREAM;
-use steading_model::{Conclusion, Digest, FailureClass, Resources, Space};
-use steading_pipeline::job::{ACTIONS_LABEL, ContainerSpec, JobSpec};
-use steading_pipeline::{StoredSpec, StoredSpecError};
+use steading_model::{Conclusion, FailureClass, Resources, Space};
+use steading_pipeline::job::ACTIONS_LABEL;
 use steading_proto::v1;
 use tokio::task::JoinSet;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -24,16 +21,18 @@ use super::Agent;
 use super::cleared::{clean, vacate};
 use super::contained::{begin, containers, own_engine, tell_services, view_of};
 use super::held::Held;
+use super::hired::{self, Hired, Reporter};
+use super::job::{Job, load};
 use super::kept::keep;
 use super::leftovers::TRACKING_VARIABLE;
 use super::report::{give_back, report};
 use super::slots::Place;
-use crate::cached::{Claims, Scopes};
+use crate::cached::Claims;
 use crate::containers::{COMPOSE, JobContainers};
 use crate::logs::{JobLogs, ship};
 use crate::observed::{Running, steps_ended};
 use crate::process::SupervisorError;
-use crate::runner::{Before, CacheHost, Host, JobEnd, run};
+use crate::runner::{CacheHost, Host, JobEnd, run};
 use crate::supervisor::Supervisor;
 use crate::workspace::Workspace;
 
@@ -43,32 +42,6 @@ const LOG_WAIT_MS: u64 = 5_000;
 
 /// The same where the attempt is given back, milliseconds: its machine may be about to go.
 const LEFT_LOG_WAIT_MS: u64 = 1_500;
-
-/// What is known of a job.
-pub(super) struct Job {
-    space: Space,
-    /// Its project's, and no other's.
-    blobs: Blobs,
-    scopes: Scopes,
-    pub(super) spec: JobSpec,
-    pub(super) secrets: BTreeMap<String, String>,
-    /// Its container stands for a machine that it asked for.
-    pub(super) is_machine: bool,
-    pub(super) before: Before,
-}
-
-impl Job {
-    /// The same, in an image that stands for one of its labels, unless it names one itself.
-    fn at_home(mut self, images: &BTreeMap<String, String>) -> Self {
-        let image = self.spec.runs_on.iter().find_map(|label| images.get(label));
-        if let (None, Some(image)) = (&self.spec.container, image) {
-            let image = image.clone();
-            self.spec.container = Some(ContainerSpec { image, ..ContainerSpec::default() });
-            self.is_machine = true;
-        }
-        self
-    }
-}
 
 /// Runs the offered job and reports it. Ends early, and silently, where the lease is
 /// refused; but a job that had ended by then is reported, for the record.
@@ -189,6 +162,24 @@ async fn execute(
         Ok(job) => job.at_home(&agent.config.images),
         Err((class, message)) => return failed(class, message),
     };
+    let Some(spec) = job.spec.hired.clone().filter(|hired| hired.idle_ms.is_none()) else {
+        return Box::pin(execute_job(agent, held, place, job, logs)).await;
+    };
+    match Box::pin(Reporter::begin(Hired { agent, held, spec: &spec, logs }, &mut job)).await {
+        Ok(reporter) => {
+            Box::pin(reporter.follow(Box::pin(execute_job(agent, held, place, job, logs)))).await
+        }
+        Err(end) => *end,
+    }
+}
+
+async fn execute_job(
+    agent: &Agent,
+    held: &Held,
+    place: &mut Place<'_>,
+    mut job: Job,
+    logs: &JobLogs,
+) -> JobEnd {
     let workspace = match workspace(agent, place, &job).await {
         Ok(workspace) => workspace,
         Err(end) => return end,
@@ -267,6 +258,10 @@ async fn run_steps(
         environment.entry(COMPOSE.to_owned()).or_insert_with(|| containers.project.clone());
     }
     environment.extend(own_engine(containers, workspace));
+    if let Some(spec) = job.spec.hired.as_ref().filter(|hired| hired.idle_ms.is_some()) {
+        let place = hired::Place { supervisor, containers, workspace, environment };
+        return Box::pin(hired::run_runner(Hired { agent, held, spec, logs }, job, place)).await;
+    }
     let path = environment.get("PATH").cloned().unwrap_or_default();
     let actions = agent.actions.of(job.space);
     let host = Host {
@@ -354,6 +349,7 @@ impl Agent {
     /// Tells how a step does, from the first of which on the attempt counts.
     pub(super) fn tell_step(&self, held: &Held, step: v1::StepProgress) {
         held.mark_started();
+        held.note_step(&step);
         // From memory to memory: a full queue loses it.
         let _ = self.progress.try_send((held.lease, step));
     }
@@ -423,58 +419,6 @@ async fn end_leftovers(agent: &Agent, slot: u32) -> bool {
         tracing::error!(?pids, slot, "processes of a lost supervisor cannot be ended");
     }
     ended.is_ok()
-}
-
-async fn load(blobs: &Blobs, offer: v1::Offer) -> Result<Job, (FailureClass, String)> {
-    let (space, scopes) = (Space::from_number(offer.project_number), Scopes::of(&offer));
-    let bytes: Bytes = if offer.spec.is_empty() {
-        let digest: Digest = offer
-            .spec_digest
-            .parse()
-            .map_err(|error| (FailureClass::Config, format!("the job's digest: {error}")))?;
-        blob(blobs, &digest).await?
-    } else {
-        offer.spec
-    };
-    let unreadable = |error: StoredSpecError| {
-        (FailureClass::Config, format!("the job's spec is unreadable: {error}"))
-    };
-    let mut stored = StoredSpec::read(&bytes).map_err(unreadable)?;
-    for (place, digest) in stored.parts().map_err(unreadable)? {
-        let part = blob(blobs, &digest).await?;
-        stored.fill(&place, &part).map_err(unreadable)?;
-    }
-    let mut spec = stored.spec().map_err(unreadable)?;
-    name_run(&mut spec, offer.run_id, offer.run_attempt);
-    let secrets = offer.secrets.into_iter().collect();
-    Ok(Job {
-        space,
-        blobs: blobs.clone(),
-        scopes,
-        spec,
-        secrets,
-        is_machine: false,
-        before: Before::default(),
-    })
-}
-
-/// A blob of which the job's spec is made.
-async fn blob(blobs: &Blobs, digest: &Digest) -> Result<Bytes, (FailureClass, String)> {
-    let got = blobs.get(digest).await;
-    got.map_err(|error| (FailureClass::Cache, format!("the job's spec: {error}")))?
-        .ok_or_else(|| (FailureClass::Cache, format!("the job's spec {digest} is gone")))
-}
-
-/// Which run it is, which the spec does not say: equal jobs of two runs have the same one.
-fn name_run(spec: &mut JobSpec, run_id: u64, run_attempt: u32) {
-    if let Some(github) = spec.contexts.get_mut("github").and_then(|github| github.as_object_mut())
-    {
-        for name in ["run_id", "run_number"] {
-            github.insert(name.to_owned(), run_id.to_string().into());
-        }
-        // None from an older coordinator.
-        github.insert("run_attempt".to_owned(), run_attempt.max(1).to_string().into());
-    }
 }
 
 pub(super) fn failed(class: FailureClass, message: String) -> JobEnd {

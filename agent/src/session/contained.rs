@@ -15,8 +15,9 @@ use steading_pipeline::job::StepResult;
 use steading_proto::v1;
 
 use super::Agent;
-use super::attempt::{Job, failed};
+use super::attempt::failed;
 use super::held::Held;
+use super::job::Job;
 use super::leftovers::TRACKING_VARIABLE;
 use crate::config::ContainersSetting;
 use crate::containers::{

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::runner::Signals;
-use crate::supervisor::LeaseHandle;
+use crate::supervisor::{LeaseHandle, boottime_ms};
 
 /// Names a lease.
 pub(super) type Key = (u64, u32, u64);
@@ -41,12 +41,17 @@ pub(super) struct Held {
     decided: AtomicBool,
     /// On CLOCK_BOOTTIME, milliseconds; 0: never acknowledged, so nothing may start.
     deadline_ms: watch::Sender<u64>,
+    /// What its steps did and nobody has taken yet, where somebody wants to know: two for each at most.
+    steps: Mutex<Option<Vec<v1::StepProgress>>>,
     /// Of the supervisor that runs it.
     supervisor: Mutex<Option<LeaseHandle>>,
     /// It waits for a place, or need not any more; and the same of the job before it.
     in_line: CancellationToken,
     before: Option<CancellationToken>,
 }
+
+/// A deadline that no machine lives to see, and to which times can still be added, milliseconds.
+const NEVER_MS: u64 = 1 << 48;
 
 /// So long a job lets the one before it go first to where places are waited for: that one may be
 /// held up by its coordinator.
@@ -65,6 +70,7 @@ impl Held {
             started: AtomicBool::new(false),
             decided: AtomicBool::new(false),
             deadline_ms: watch::Sender::new(0),
+            steps: Mutex::new(None),
             supervisor: Mutex::new(None),
             in_line: CancellationToken::new(),
             before,
@@ -81,6 +87,30 @@ impl Held {
         if longer {
             self.feed().await;
         }
+    }
+
+    /// Nobody else will ever get the job, so it goes on whatever becomes of the coordinators: until they refuse it.
+    pub(super) async fn go_on_alone(&self) {
+        self.extend(NEVER_MS).await;
+    }
+
+    /// Waits until the lease is known to last.
+    pub(super) async fn is_good(&self) {
+        // The sender is in `self`, so waiting cannot fail.
+        let _ = self.deadline_ms.subscribe().wait_for(|deadline| *deadline > boottime_ms()).await;
+    }
+
+    /// From now on [`Held::take_steps`] tells what steps did.
+    pub(super) fn note_steps(&self) {
+        *self.steps.lock() = Some(Vec::new());
+    }
+
+    pub(super) fn take_steps(&self) -> Vec<v1::StepProgress> {
+        self.steps.lock().as_mut().map(std::mem::take).unwrap_or_default()
+    }
+
+    pub(super) fn note_step(&self, step: &v1::StepProgress) {
+        self.steps.lock().iter_mut().for_each(|steps| steps.push(step.clone()));
     }
 
     /// Waits for the first acknowledgement.

@@ -6,7 +6,9 @@ mod contained;
 mod departure;
 mod environment;
 mod held;
+mod hired;
 mod home;
+mod job;
 mod kept;
 mod leftovers;
 mod named;
@@ -26,7 +28,7 @@ use steading_base::blocking;
 use steading_cas::client::Actions;
 use steading_cas::{ActionCache, Blobs, RemoteBlobs, Store, StoreOptions};
 use steading_pipeline::job::{
-    ACTIONS_LABEL, BACKGROUND_LABEL, CONTAINERS_LABEL, NATIVES_LABEL, PARTS_LABEL,
+    ACTIONS_LABEL, BACKGROUND_LABEL, CONTAINERS_LABEL, HIRED_LABEL, NATIVES_LABEL, PARTS_LABEL,
 };
 use steading_proto::v1;
 use tokio::sync::mpsc;
@@ -93,6 +95,7 @@ struct Agent {
     library: Library,
     containers: Containers,
     results: Results,
+    program: hired::Program,
     /// Programs that refuse in place of others.
     refuses: Option<PathBuf>,
 }
@@ -141,6 +144,7 @@ pub async fn run_until(
         platform: Arc::new(Platform::new(memo_dir(&config.data_dir), inherited(&config))),
         actions: open_actions(&config, &cluster)?,
         results: Results::new(agents.clone(), config.data_dir.clone()),
+        program: hired::Program::default(),
         agents,
         held: AllHeld::default(),
         limits,
@@ -296,7 +300,7 @@ impl Agent {
             ["self-hosted", "linux", &architecture, BACKGROUND_LABEL, NATIVES_LABEL, PARTS_LABEL];
         let containers = config.containers != ContainersSetting::None;
         let containers = containers.then_some(CONTAINERS_LABEL);
-        for own in always.into_iter().chain(actions).chain(containers) {
+        for own in always.into_iter().chain([HIRED_LABEL]).chain(actions).chain(containers) {
             if !labels.iter().any(|label| label.eq_ignore_ascii_case(own)) {
                 labels.push(own.to_owned());
             }

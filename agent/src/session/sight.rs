@@ -8,7 +8,7 @@ use tokio::sync::OnceCell;
 use super::Agent;
 use super::named::words;
 use crate::allowed;
-use crate::config::RunAs;
+use crate::config::{ContainersSetting, RunAs};
 use crate::supervisor::can_show;
 use crate::workspace::Workspace;
 
@@ -77,7 +77,11 @@ impl Sight {
         }
         let (has_home, is_other) = (workspace.has_home(), workspace.user().is_some());
         let wants = cached || has_home;
-        let needs = wants && !(cached && is_other) && needs_the_machine(blobs, spec).await;
+        // Nobody knows what a forge's own runner will be asked to do.
+        let is_runner = spec.hired.as_ref().is_some_and(|hired| hired.idle_ms.is_some());
+        let may_need = is_runner && agent.config.containers != ContainersSetting::None;
+        let needs =
+            wants && !(cached && is_other) && (may_need || needs_the_machine(blobs, spec).await);
         if wants && !needs {
             let placed = workspace.clone().placed(true);
             if can(&self.constant, agent, &placed, CONSTANT).await {

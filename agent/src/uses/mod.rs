@@ -16,7 +16,7 @@ use steading_cas::tree::{Patterns, snapshot_dir};
 use steading_cas::{Blobs, FetchedTree};
 use steading_model::{Digest, FailureClass};
 use steading_pipeline::LOCK_FILE;
-use steading_pipeline::action::RemoteAction;
+use steading_pipeline::action::{GITHUB, RemoteAction};
 use tokio::sync::{Mutex, OnceCell};
 
 use crate::backoff::Backoff;
@@ -149,11 +149,16 @@ impl Library {
             None => None,
         };
         let action = locked.as_ref().unwrap_or(action);
-        let (name, RemoteAction { owner, repo, reference, .. }) = (action.locked_name(), action);
+        let (name, RemoteAction { server, owner, repo, reference, .. }) =
+            (action.locked_name(), action);
         let Some(place) = sources::place_of(&self.settings.sources, action) else {
+            let (from, server) = match server.as_str() {
+                "" | GITHUB => (GITHUB, String::new()),
+                server => (server, format!("{server}/")),
+            };
             return Err(NotHad::config(format!(
-                "no source of actions is known for `{owner}/{repo}`: the agent takes actions only \
-                 from where its --actions says, as in `--actions '{owner}/*=https://github.com'`"
+                "no source of actions is known for `{server}{owner}/{repo}`: the agent takes actions only \
+                 from where its --actions says, as in `--actions '{server}{owner}/*={from}'`"
             )));
         };
         let refused = |status: tonic::Status| {

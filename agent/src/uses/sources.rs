@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use steading_pipeline::action::RemoteAction;
+use steading_pipeline::action::{GITHUB, RemoteAction};
 
 /// What stands for the parts of a repository's name in a place.
 const OWNER: &str = "{owner}";
@@ -10,9 +10,11 @@ const REPO: &str = "{repo}";
 
 /// Which repositories of actions are where: `PATTERN=PLACE`. The pattern is `*`, `OWNER/*` or
 /// `OWNER/REPO`; the place a git URL or a folder, with `{owner}` and `{repo}` in it, or else
-/// with `/OWNER/REPO` after it.
+/// with `/OWNER/REPO` after it. An action that names another server than GitHub is matched only by a
+/// pattern that begins with this server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ActionSource {
+    server: String,
     /// None: any.
     owner: Option<String>,
     repo: Option<String>,
@@ -35,15 +37,16 @@ pub enum ParseActionSourceError {
 impl ActionSource {
     /// All from github.com.
     pub fn github() -> Self {
-        let place = format!("https://github.com/{OWNER}/{REPO}");
-        Self { owner: None, repo: None, place }
+        let place = format!("{GITHUB}/{OWNER}/{REPO}");
+        Self { server: GITHUB.to_owned(), owner: None, repo: None, place }
     }
 
     fn matches(&self, action: &RemoteAction) -> bool {
         let is = |want: &Option<String>, name: &str| {
             want.as_ref().is_none_or(|want| want.eq_ignore_ascii_case(name))
         };
-        is(&self.owner, &action.owner) && is(&self.repo, &action.repo)
+        let server = if action.server.is_empty() { GITHUB } else { &action.server };
+        self.server == server && is(&self.owner, &action.owner) && is(&self.repo, &action.repo)
     }
 
     fn of(&self, action: &RemoteAction) -> String {
@@ -66,6 +69,9 @@ impl FromStr for ActionSource {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (pattern, place) =
             text.split_once('=').ok_or_else(|| ParseActionSourceError::NoPlace(text.to_owned()))?;
+        let host = pattern.find("://").and_then(|at| Some(at + 3 + pattern[at + 3..].find('/')?));
+        let (server, pattern) =
+            host.map_or((GITHUB, pattern), |end| (&pattern[..end], &pattern[end + 1..]));
         let name = |name: &str| match name {
             "*" => Ok(None),
             "" => Err(ParseActionSourceError::Pattern(pattern.to_owned())),
@@ -83,7 +89,7 @@ impl FromStr for ActionSource {
         if !place.starts_with('/') && !place.contains(':') {
             return Err(ParseActionSourceError::Place(place.to_owned()));
         }
-        Ok(Self { owner, repo, place: place.to_owned() })
+        Ok(Self { server: server.to_ascii_lowercase(), owner, repo, place: place.to_owned() })
     }
 }
 
@@ -97,6 +103,7 @@ mod tests {
             "actions/*=/srv/mirror",
             "me/tool=git@forge.example:{owner}-{repo}.git",
             "*=https://github.com/{owner}/{repo}",
+            "https://Forge.example:3000/me/*=/srv/forge",
         ]
         .map(|source| source.parse::<ActionSource>().unwrap());
         let place = |action: &str| place_of(&sources, &action.parse().unwrap());
@@ -104,6 +111,10 @@ mod tests {
         assert_eq!(place("me/tool/sub@v1").unwrap(), "git@forge.example:me-tool.git");
         assert_eq!(place("me/other@v1").unwrap(), "https://github.com/me/other");
         assert_eq!(place_of(&sources[..1], &"me/other@v1".parse().unwrap()), None);
+        assert_eq!(place("https://github.com/actions/x@v1").unwrap(), "/srv/mirror/actions/x");
+        assert_eq!(place("https://forge.example:3000/me/x@v1").unwrap(), "/srv/forge/me/x");
+        assert_eq!(place("https://forge.example:3000/you/x@v1"), None);
+        assert_eq!(place("https://other.example/actions/x@v1"), None);
         assert_eq!(ActionSource::github(), sources[2]);
     }
 

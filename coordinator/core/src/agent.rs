@@ -134,7 +134,7 @@ impl State {
     }
 
     /// How many more jobs the agent can run.
-    pub(crate) fn free_slots(&self, agent: &Agent) -> u32 {
+    pub fn free_slots(&self, agent: &Agent) -> u32 {
         let taken = self.index.usage.get(&agent.id).map_or(0, |usage| usage.slots);
         agent.definition.slots.saturating_sub(taken)
     }

@@ -174,4 +174,16 @@ pub enum Rejection {
     VouchLost,
     #[error("farm was restored, and waits for `stead cluster resume`")]
     Held,
+    #[error("bridge is not known")]
+    BridgeUnknown,
+    #[error(
+        "a bridge of this name has another forge, address or project: choose another `--name`, or remove it first"
+    )]
+    BridgeDiffers,
+    #[error("bridge `{bridge}` has the label `{label}` there: choose other `--labels`")]
+    LabelTaken { label: String, bridge: String },
+    #[error("the bridge has hired since")]
+    HiredMeanwhile,
+    #[error("run was a job of a forge's CI: run it again there")]
+    RunHired,
 }

@@ -265,7 +265,9 @@ impl State {
             true => job.preemptions < PREEMPTIONS_MAX,
             false => job.infrastructure_retries < INFRASTRUCTURE_RETRIES_MAX,
         };
-        if left {
+        if !self.may_begin_again(work.job) {
+            self.finish_job(turn, work.job, outcome);
+        } else if left {
             let pool = job.agent.filter(|_| preempted).and_then(|agent| self.agent(agent));
             let pool = pool.map(|agent| agent.definition.pool.clone());
             self.remember_attempt(turn, work.job, Some(&outcome));
@@ -302,6 +304,10 @@ impl State {
     }
 
     pub(crate) fn requeue(&mut self, turn: &mut Turn, id: JobId) {
+        if !self.may_begin_again(id) {
+            let lost = failure(FailureClass::AgentLost, "it had begun, and is not repeated");
+            return self.finish_job(turn, id, lost);
+        }
         self.edit_job(turn, id, |job| job.status = JobStatus::Queued);
         turn.dispatch = true;
     }

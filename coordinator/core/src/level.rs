@@ -21,10 +21,13 @@ pub const LEVEL_SECOND: u32 = 2;
 /// foreign.
 pub const LEVEL_THIRD: u32 = 3;
 
+/// From here on there are bridges to the CI of forges.
+pub const LEVEL_FOURTH: u32 = 4;
+
 /// The newest level that this version knows. Replicas and coordinators are told it when they
 /// are made, so that the tests of upgrades can make some of the next version: what this
 /// one is to that, its predecessor was to this.
-pub const FEATURE_LEVEL: u32 = LEVEL_THIRD;
+pub const FEATURE_LEVEL: u32 = LEVEL_FOURTH;
 
 impl Proposal {
     /// The level from which on it may be proposed. Every kind is named: one that is forgotten
@@ -33,6 +36,12 @@ impl Proposal {
         match self {
             Self::Probe { .. } => FEATURE_LEVEL + 1,
             Self::RecordSlots { .. } => LEVEL_SECOND,
+            Self::SetBridge { .. }
+            | Self::RemoveBridge { .. }
+            | Self::NoteSession { .. }
+            | Self::Hire { .. }
+            | Self::BeginHire { .. }
+            | Self::SettleHires { .. } => LEVEL_FOURTH,
             // A replica that skips the field would lead later, and take a fork's run for any other.
             Self::AdmitRun { run: NewRun { tenancy: Some(_), .. }, .. }
             | Self::FoundAnew { held: true, .. }

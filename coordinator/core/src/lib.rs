@@ -21,11 +21,13 @@ macro_rules! has_bug {
 mod agent;
 mod artifact;
 mod attempt;
+mod bridge;
 mod claim;
 mod effect;
 mod explain;
 mod fleet;
 mod group;
+mod hiring;
 mod identity;
 mod image;
 mod index;
@@ -63,10 +65,11 @@ mod usage;
 
 pub use effect::{Effect, Rejection};
 pub use explain::{Explainer, Wait};
+pub use hiring::{Bridge, BridgeLabel, ForgeJob, ForgeRunner, Hire, NewBridge, Title};
 pub use identity::{REMOVED, serial_subject, subject};
 pub use image::ImageError;
 pub use index::Load;
-pub use level::{FEATURE_LEVEL, LEVEL_SECOND, LEVEL_THIRD};
+pub use level::{FEATURE_LEVEL, LEVEL_FOURTH, LEVEL_SECOND, LEVEL_THIRD};
 pub use members::{Authority, Denial, Enrolled, Replica, Token};
 pub use proposal::{
     Assignment, Concurrency, Lease, NewAgent, NewJob, NewRun, NewToken, Outcome, Proposal, Request,

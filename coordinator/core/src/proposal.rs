@@ -3,6 +3,7 @@
 //! changed, a new kind is added instead (see CONTRIBUTING, "add a proposal").
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use steading_model::codec::{record, variants};
 use steading_model::{
@@ -11,6 +12,7 @@ use steading_model::{
     Work,
 };
 
+use crate::hiring::{ForgeJob, ForgeRunner, Hire, NewBridge, Title};
 use crate::signers::{Issuer, PublicKey, Rotation};
 use crate::tenancy::{NewValue, ProjectChange, ProjectKey, Rights, Tenancy, ValueKind};
 
@@ -163,6 +165,19 @@ pub enum Proposal {
     Quarantine { agent: String, since: Timestamp, by: Principal },
     /// It is again.
     LiftQuarantine { agent: String },
+    /// Makes or changes a bridge; what is not said stays.
+    SetBridge { name: String, bridge: Option<NewBridge>, runner: Option<ForgeRunner> },
+    /// It hires no more, and goes with its last hire and session.
+    RemoveBridge { name: String },
+    /// Replaces what the forge knows the leader by for this label; no `session` forgets it.
+    NoteSession { bridge: String, label: String, session: Option<Vec<u8>> },
+    /// Admits `count` such runs of this one job. `hired` must be the bridge's. A hire that has a
+    /// registration has taken the label's session.
+    Hire { hire: Arc<Hire>, hired: u64, count: u32, run: Arc<NewRun>, job: Arc<NewJob> },
+    /// The forge's job is about to begin under this lease. Another one changes nothing.
+    BeginHire { lease: Lease, job: Option<ForgeJob>, title: Option<Title> },
+    /// Nothing of these runs, which have ended, is left at their forge.
+    SettleHires { runs: Vec<RunId> },
 }
 
 variants! { Proposal {
@@ -213,6 +228,12 @@ variants! { Proposal {
     74 = SetValue { project, kind, name, value, by },
     75 = Quarantine { agent, since, by },
     76 = LiftQuarantine { agent },
+    80 = SetBridge { name, bridge, runner },
+    81 = RemoveBridge { name },
+    82 = NoteSession { bridge, label, session },
+    83 = Hire { hire, hired, count, run, job },
+    84 = BeginHire { lease, job, title },
+    85 = SettleHires { runs },
 } }
 
 /// Makes a client's mutation idempotent: (project, principal, id) has one effect.
@@ -261,6 +282,11 @@ impl NewRun {
     /// The scope of the cache that is its own.
     pub fn scope(&self) -> ProjectName {
         self.tenancy.as_ref().map_or_else(|| self.request.project.clone(), Tenancy::scope)
+    }
+
+    /// Whether a bridge hired it: what it runs is a forge's, and gets nothing of the project's but caches.
+    pub fn is_hired(&self) -> bool {
+        self.request.principal == Principal::bridge()
     }
 
     /// Whose code it executes.

@@ -34,6 +34,9 @@ impl State {
         }
         at_most("number of keys to plan again", again.len(), JOBS_PER_RUN_MAX)?;
         let run = self.run(id).ok_or(Rejection::RunUnknown)?;
+        if run.definition.is_hired() {
+            return Err(Rejection::RunHired);
+        }
         if !run.has_ended() {
             return Err(Rejection::RunGoesOn);
         }

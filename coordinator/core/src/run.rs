@@ -29,15 +29,29 @@ impl State {
             turn.effects.push(Effect::Admitted { run, repeated: true });
             return Ok(());
         }
+        self.check_new_run(turn, &run)?;
+        self.remember(turn.now, &run.request, self.meta.counters.run.next())?;
+        self.begin_run(turn, run, jobs, (sealed, complete)).map(drop)
+    }
+
+    pub(crate) fn check_new_run(&mut self, turn: &Turn, run: &NewRun) -> Result<(), Rejection> {
         // As the version before counts it, which has no byte for the lack of a tenancy.
         let size = run.to_bytes().len() - usize::from(run.tenancy.is_none());
         at_most("size of the run's definition", size, RUN_DEFINITION_BYTES_MAX)?;
         self.check_room_for_run(&run.request.principal)?;
-        self.check_tenancy(turn, &run)?;
-        self.check_room_in_queue(&run.request.project, run.trust())?;
+        self.check_tenancy(turn, run)?;
+        self.check_room_in_queue(&run.request.project, run.trust())
+    }
+
+    pub(crate) fn begin_run(
+        &mut self,
+        turn: &mut Turn,
+        run: NewRun,
+        jobs: Vec<NewJob>,
+        (sealed, complete): (bool, bool),
+    ) -> Result<RunId, Rejection> {
         let id = self.meta.counters.run.next();
         self.meta.counters.run = id;
-        self.remember(turn.now, &run.request, id)?;
         turn.effects.push(Effect::Admitted { run: id, repeated: false });
         let waits = run.concurrency.is_some();
         let row = Run {
@@ -66,7 +80,7 @@ impl State {
         if sealed {
             self.seal(turn, id);
         }
-        Ok(())
+        Ok(id)
     }
 
     pub(crate) fn append_jobs(

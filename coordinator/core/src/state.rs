@@ -8,6 +8,7 @@ use steading_model::codec::{DecodeError, Encode, record};
 use steading_model::{AgentId, Digest, Epoch, Incarnation, JobId, ProjectName, RunId, Timestamp};
 
 use crate::effect::{Effect, Rejection};
+use crate::hiring::{Bridge, Hire};
 use crate::index::Index;
 use crate::level::FEATURE_LEVEL;
 use crate::members::{Authority, Denial, Enrolled, Replica, Token};
@@ -101,6 +102,8 @@ tables! {
     25 quarantines: String => Quarantine,
     26 keys: String => SigningKey,
     27 issuers: String => Issuer,
+    28 bridges: String => Bridge,
+    29 hires: RunId => Hire,
 }
 
 /// Encoded writes by proposal, oldest first. No part of what the state *is*.
@@ -325,6 +328,18 @@ impl State {
             Proposal::SetValue { project, kind, name, value, by } => {
                 self.set_value(turn, &project, (kind, name), value, by)
             }
+            Proposal::SetBridge { name, bridge, runner } => {
+                self.set_bridge(turn, &name, bridge, runner)
+            }
+            Proposal::RemoveBridge { name } => self.remove_bridge(&name),
+            Proposal::NoteSession { bridge, label, session } => {
+                self.note_session(&bridge, label, session)
+            }
+            Proposal::Hire { hire, hired, count, run, job } => {
+                self.hire_runs(turn, (&hire, hired, count), &run, &job)
+            }
+            Proposal::BeginHire { lease, job, title } => self.begin_hire(turn, lease, job, title),
+            Proposal::SettleHires { runs } => self.settle_hires(&runs),
         }
     }
 

@@ -59,6 +59,9 @@ pub const CONTAINERS_LABEL: &str = "steading.containers";
 /// A label of agents that run steps in the background.
 pub const BACKGROUND_LABEL: &str = "steading.background";
 
+/// A label of agents that are runners of forges, which bridges ask for.
+pub const HIRED_LABEL: &str = "steading.hired";
+
 /// Labels that jobs get besides those of `runs-on`.
 pub const OWN_LABELS: [&str; 5] =
     [ACTIONS_LABEL, BACKGROUND_LABEL, NATIVES_LABEL, PARTS_LABEL, CONTAINERS_LABEL];
@@ -153,6 +156,24 @@ pub struct JobSpec {
     /// there is one that lists the workflow, no other action runs by a tag or branch.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub locked: Option<BTreeMap<String, String>>,
+    /// It is a job of a forge's CI.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hired: Option<HiredSpec>,
+}
+
+/// For whom a job works that a bridge hired.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HiredSpec {
+    /// As [`steading_model::Forge`] reads it.
+    pub forge: String,
+    /// The forge's address, without an organisation.
+    pub server: String,
+    pub label: String,
+    /// It may begin again elsewhere, and so freezes without its lease.
+    pub spot: bool,
+    /// The job's source is the forge's own runner, which waits for so many milliseconds for something to
+    /// do. None: the job's steps are the forge's, and its source is there.
+    pub idle_ms: Option<u64>,
 }
 
 impl JobSpec {

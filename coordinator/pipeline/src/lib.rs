@@ -24,11 +24,16 @@ mod uses;
 pub mod action {
     pub use crate::metadata::{Action, ActionImage, ActionInput, Runs, Stages};
     pub use crate::parse::parse_action;
-    pub use crate::uses::{ActionReference, NativeAction, ParseActionReferenceError, RemoteAction};
+    pub use crate::uses::{
+        ActionReference, GITHUB, NativeAction, ParseActionReferenceError, RemoteAction,
+    };
 }
 
 pub use diagnostic::Diagnostic;
-pub use parse::{Called, LOCK_FILE, Locked, Parsed, calls, parse, parse_here, parse_with};
+pub use parse::{
+    Called, ForgePipeline, LOCK_FILE, Locked, Parsed, calls, of_forge, parse, parse_here,
+    parse_with,
+};
 pub use pipeline::{
     Call, CallSecrets, Concurrency, Defaults, Environment, EventFilter, Input, InputKind, Job,
     Need, Node, Pipeline, RunsOn, Strategy, Trigger,

@@ -26,9 +26,14 @@ pub enum ActionReference {
     },
 }
 
-/// `OWNER/REPO[/PATH]@REF`. Every part is safe as a name of folders.
+/// Whose names those are that name no server.
+pub const GITHUB: &str = "https://github.com";
+
+/// `[SERVER/]OWNER/REPO[/PATH]@REF`. Every part but the server is safe as a name of folders.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RemoteAction {
+    /// `https://HOST[:PORT]` in lower case, as Forgejo and Gitea allow; mostly empty.
+    pub server: String,
     pub owner: String,
     pub repo: String,
     /// Folder of the action in its repository; empty for the root.
@@ -82,7 +87,9 @@ impl NativeAction {
         let RemoteAction { owner, repo, path, .. } = remote;
         let name = format!("{owner}/{repo}/{path}");
         let name = name.trim_end_matches('/');
-        Self::ALL.into_iter().find(|native| native.name().eq_ignore_ascii_case(name))
+        let native = Self::ALL.into_iter().find(|native| native.name().eq_ignore_ascii_case(name));
+        // Who names a server wants what is there.
+        native.filter(|_| remote.server.is_empty())
     }
 }
 
@@ -95,14 +102,18 @@ impl RemoteAction {
 
     /// What its repository is called at this reference, in a lock file and in a run's memory.
     pub fn locked_name(&self) -> String {
-        let Self { owner, repo, reference, .. } = self;
-        format!("{owner}/{repo}").to_lowercase() + "@" + reference
+        let Self { server, owner, repo, reference, .. } = self;
+        let name = format!("{server}/{owner}/{repo}").to_lowercase();
+        format!("{}@{reference}", name.trim_start_matches('/'))
     }
 }
 
 impl fmt::Display for RemoteAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { owner, repo, path, reference } = self;
+        let Self { server, owner, repo, path, reference } = self;
+        if !server.is_empty() {
+            write!(f, "{server}/")?;
+        }
         let slash = if path.is_empty() { "" } else { "/" };
         write!(f, "{owner}/{repo}{slash}{path}@{reference}")
     }
@@ -171,6 +182,7 @@ impl FromStr for RemoteAction {
             }
             None => return Err(ParseActionReferenceError::Shape(text.to_owned())),
         };
+        let (server, name) = split_server(name);
         let parts = folders(name);
         let [owner, repo, path @ ..] = parts.as_slice() else {
             return Err(ParseActionReferenceError::Shape(text.to_owned()));
@@ -185,11 +197,22 @@ impl FromStr for RemoteAction {
             return Err(ParseActionReferenceError::Reference(reference.to_owned()));
         }
         Ok(Self {
+            server: server.to_ascii_lowercase(),
             owner: (*owner).to_owned(),
             repo: (*repo).to_owned(),
             path: inner_path(&path.join("/"))?,
             reference: reference.to_owned(),
         })
+    }
+}
+
+/// `https://HOST[:PORT]` where a name begins so, and the rest.
+fn split_server(name: &str) -> (&str, &str) {
+    let behind = name.strip_prefix("https://").or_else(|| name.strip_prefix("http://"));
+    let is_of_host = |c: char| c.is_ascii_alphanumeric() || ".-:".contains(c);
+    match behind.map(|behind| behind.trim_start_matches(is_of_host)) {
+        Some(rest) if rest.starts_with('/') => name.split_at(name.len() - rest.len()),
+        Some(_) | None => ("", name),
     }
 }
 
@@ -229,6 +252,7 @@ mod tests {
     #[test]
     fn every_kind_of_action_is_told_apart() {
         let remote = |owner: &str, repo: &str, path: &str, reference: &str| RemoteAction {
+            server: String::new(),
             owner: owner.into(),
             repo: repo.into(),
             path: path.into(),

@@ -3,6 +3,7 @@
 pub(crate) mod agents;
 mod append_log;
 mod artifacts;
+pub(crate) mod bridges;
 mod claims;
 pub(crate) mod cluster;
 mod convert;

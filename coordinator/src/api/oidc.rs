@@ -53,6 +53,7 @@ impl Oidc for OidcService {
         let (spec, run) =
             (job.definition.spec, state.run(job.run).ok_or_else(lease_stale)?.clone());
         let tenancy = match run.definition.tenancy.clone() {
+            Some(_) if run.definition.is_hired() => return Err(none("it is a forge's")),
             Some(tenancy) if tenancy.trust != Trust::Foreign => tenancy,
             Some(_) => return Err(none("its run is a stranger's")),
             None => return Err(none("its run began before all coordinators knew projects")),

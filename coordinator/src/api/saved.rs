@@ -46,11 +46,23 @@ impl AgentsService {
         let job = state.leased_job(lease).ok_or_else(lease_stale)?;
         let run = state.run(job.run).ok_or_else(|| Status::not_found("the job's run is gone"))?;
         let agent = job.agent.and_then(|agent| state.agent(agent)).ok_or_else(lease_stale)?;
-        let documents = self.documents.of(run.definition.space());
-        let digest = run.definition.submission;
-        let submission = blocking(move || documents.submission(&digest)).await??;
         let (project, tenancy) = (&run.definition.request.project, run.definition.tenancy.as_ref());
-        let scope = Scope::new(self.replica.cluster_id(), project, tenancy, &submission.github);
+        let scope = if let Some(hire) = state.hire(run.id) {
+            let unknown = || Status::permission_denied("the forge has not said whose job this is");
+            let (bridge, job) =
+                state.bridge(&hire.bridge).zip(hire.job.as_ref()).ok_or_else(unknown)?;
+            Scope::of_forge(
+                self.replica.cluster_id(),
+                bridge.definition.project.id,
+                &bridge.definition.url,
+                job,
+            )
+        } else {
+            let documents = self.documents.of(run.definition.space());
+            let digest = run.definition.submission;
+            let submission = blocking(move || documents.submission(&digest)).await??;
+            Scope::new(self.replica.cluster_id(), project, tenancy, &submission.github)
+        };
         let doubted = state.quarantines().map(|(agent, it)| (agent.to_owned(), it.since.as_ms()));
         let (agent, run) = (agent.definition.name.clone(), run.id.counter());
         Ok(Scope { agent, run, quarantined: doubted.collect(), ..scope })

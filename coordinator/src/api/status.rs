@@ -40,11 +40,13 @@ fn rejected(rejection: &Rejection) -> Status {
         }
         // As a cap of costs: no fault of the farm's, and not over in a moment.
         Rejection::ProjectFull { .. } => Code::OutOfRange,
-        Rejection::NotDenied => Code::NotFound,
+        Rejection::NotDenied | Rejection::BridgeUnknown => Code::NotFound,
         Rejection::MemberName | Rejection::ProjectName | Rejection::Vouch => Code::InvalidArgument,
         Rejection::TokenDiffers
         | Rejection::MemberDiffers
         | Rejection::NameGranted
+        | Rejection::BridgeDiffers
+        | Rejection::LabelTaken { .. }
         | Rejection::RepositoryTaken { .. } => Code::AlreadyExists,
         Rejection::RequestBodyDiffers | Rejection::ArtifactTaken { .. } => Code::AlreadyExists,
         Rejection::NoRoom { .. } | Rejection::Full { .. } | Rejection::ClaimFull => {

@@ -213,7 +213,7 @@ impl Sources {
 
 /// Whether every blob of the source tree is durable; it stays so while the guard lives.
 /// Blocks.
-fn check_source(front: &Front, root: &Digest) -> Result<Option<Pin>, Status> {
+pub(super) fn check_source(front: &Front, root: &Digest) -> Result<Option<Pin>, Status> {
     let (nowhere, held) = match front.publish_tree_blocking(DigestFunction::Blake3, root) {
         Ok(found) => found,
         Err(BlobsError::Origin(error)) => return Err(error.into()),

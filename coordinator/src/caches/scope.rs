@@ -11,8 +11,8 @@
 
 use std::collections::BTreeMap;
 
-use steading_core::Tenancy;
-use steading_model::{ProjectName, Space, Trust};
+use steading_core::{ForgeJob, Tenancy};
+use steading_model::{ProjectId, ProjectName, Space, Trust};
 
 use super::FOLDER;
 
@@ -61,6 +61,19 @@ impl Scope {
             let branch = |name| Branch { folder: folder.clone(), name, may_remove: true };
             return Self { branches: refs.into_iter().map(branch).collect(), ..Self::default() };
         };
+        Self::of_refs(cluster, tenancy, &refs)
+    }
+
+    /// Of a job of a forge's CI. Its names have the forge and the repository before them, so that they are no other
+    /// job's.
+    pub(crate) fn of_forge(cluster: &str, project: ProjectId, url: &str, job: &ForgeJob) -> Self {
+        let server = url.split('/').nth(2).unwrap_or(url);
+        let refs: Vec<String> = job.refs.iter().map(|name| format!("{server} {name}")).collect();
+        let own = refs.first().map_or("", String::as_str);
+        Self::of_refs(cluster, &Tenancy::new(project, job.trust, true, own), &refs)
+    }
+
+    fn of_refs(cluster: &str, tenancy: &Tenancy, refs: &[String]) -> Self {
         let branch = |of: Trust, name: &str| {
             // Nor a `+`. Strangers fill a bound of their own, and so push out nobody else's entries.
             let apart = if of == Trust::Foreign { "+foreign" } else { "" };
@@ -73,7 +86,7 @@ impl Scope {
         if tenancy.trust == Trust::Foreign {
             branches.push(branch(Trust::Foreign, &tenancy.branch));
         }
-        for name in &refs {
+        for name in refs {
             branches.extend((tenancy.trust == Trust::Own).then(|| branch(Trust::Own, name)));
             branches.push(branch(Trust::Trusted, name));
         }

@@ -14,7 +14,7 @@ use steading_pipeline::{Alone, Diagnostic, Pipeline, Site, StoredSpec, StoredSpe
 use crate::cache::Cache;
 use crate::intake::github;
 use crate::intake::secrets::{Sealer, SecretsError};
-use crate::intake::submission::{Submission, SubmissionError};
+use crate::intake::submission::{OfForge, Submission, SubmissionError};
 
 /// Submissions kept in memory, bytes of their documents. A parsed one takes several times that.
 const SUBMISSION_BYTES_MAX: usize = 8 << 20;
@@ -114,8 +114,12 @@ impl Parsed {
         )
         .map_err(ParseError::Diagnostics)?;
         let inputs = submission.inputs_context(&parsed.pipeline).map_err(ParseError::Inputs)?;
+        let (github, inputs) = match submission.of_forge.clone() {
+            Some(OfForge { github, inputs }) => (github, inputs),
+            None => (github::context(&submission, parsed.pipeline.title(), &inputs), inputs),
+        };
         Ok(Self {
-            github: github::context(&submission, parsed.pipeline.title(), &inputs),
+            github,
             inputs,
             vars: serde_json::json!(submission.vars),
             env: submission.env.clone().into_iter().collect(),

@@ -5,4 +5,5 @@ mod github;
 pub(crate) mod planner;
 pub(crate) mod secrets;
 pub(crate) mod submission;
+pub(crate) mod task;
 pub(crate) mod trust;

@@ -4,6 +4,7 @@
 //! revision; the planner computes, and never leaves a due run without an answer.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::convert::identity;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -247,7 +248,7 @@ fn plan_run(
         cancelled: run.cancel.is_some(),
         ..submission(&parsed, documents.all().site())
     };
-    plan(documents, &submission, &results)
+    plan(documents, &submission, &results, identity)
 }
 
 /// The first plan of a submission, before it is a run. Blocks.
@@ -255,13 +256,15 @@ pub(crate) fn first_plan(
     documents: &ProjectDocuments,
     parsed: &Parsed,
 ) -> Result<Planned, DocumentError> {
-    plan(documents, &submission(parsed, documents.all().site()), &Results::default())
+    plan(documents, &submission(parsed, documents.all().site()), &Results::default(), identity)
 }
 
-fn plan(
+/// `finish` has the last word on each spec.
+pub(super) fn plan(
     documents: &ProjectDocuments,
     submission: &steading_pipeline::Submission<'_>,
     results: &Results,
+    finish: impl Fn(Bytes) -> Bytes,
 ) -> Result<Planned, DocumentError> {
     let plan = || steading_pipeline::plan(submission, &results.ended, &results.created);
     let plan = giving_way(plan);
@@ -272,7 +275,7 @@ fn plan(
     }
     // Before the specs that name them.
     documents.put_many(plan.parts.values().map(|part| &**part))?;
-    let specs: Vec<Option<Bytes>> = plan.jobs.iter_mut().map(spec_bytes).collect();
+    let specs: Vec<_> = plan.jobs.iter_mut().map(|job| spec_bytes(job).map(&finish)).collect();
     let digests = documents.put_many(specs.iter().flatten().map(Bytes::as_ref))?;
     let mut digests = digests.into_iter();
     let mut jobs = Vec::with_capacity(plan.jobs.len());
@@ -359,7 +362,10 @@ fn concurrency(group: Group) -> Concurrency {
 }
 
 /// The submission before it is a run.
-fn submission<'a>(parsed: &'a Parsed, site: Site<'a>) -> steading_pipeline::Submission<'a> {
+pub(super) fn submission<'a>(
+    parsed: &'a Parsed,
+    site: Site<'a>,
+) -> steading_pipeline::Submission<'a> {
     steading_pipeline::Submission {
         pipeline: &parsed.pipeline,
         source: &parsed.submission.source,

@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 
 use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use aws_lc_rs::hmac;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use steading_model::ProjectId;
 
 /// Says what the bytes are, and binds a ciphertext to this use of the key.
@@ -16,6 +18,8 @@ const MAGIC: &[u8] = b"steading-sealed-1";
 const VALUE_MAGIC: &[u8] = b"sv1";
 /// Begins a key that signs identity tokens.
 const SIGNING_MAGIC: &[u8] = b"sk1";
+/// Begins what a bridge keeps of its forge.
+const FORGE_MAGIC: &[u8] = b"sf1";
 const KEY_MARK_LEN: usize = 8;
 /// AES-256.
 const KEY_LEN: usize = 32;
@@ -125,6 +129,26 @@ impl Sealer {
         sealed: &[u8],
     ) -> Result<Vec<u8>, SecretsError> {
         self.decrypt(SIGNING_MAGIC, id.as_bytes(), sealed)
+    }
+
+    /// Encrypts a key or session of a forge. It opens for this address alone, and so is sent to no other.
+    pub(crate) fn seal_for_forge(
+        &self,
+        url: &str,
+        what: &impl Serialize,
+    ) -> Result<Vec<u8>, SecretsError> {
+        let plain = serde_json::to_vec(what).map_err(|_| SecretsError::Seal)?;
+        self.encrypt(FORGE_MAGIC, url.as_bytes(), plain)
+    }
+
+    /// Decrypts what [`Sealer::seal_for_forge`] made.
+    pub(crate) fn open_for_forge<T: DeserializeOwned>(
+        &self,
+        url: &str,
+        sealed: &[u8],
+    ) -> Result<T, SecretsError> {
+        let plain = self.decrypt(FORGE_MAGIC, url.as_bytes(), sealed)?;
+        serde_json::from_slice(&plain).map_err(|_| SecretsError::Open)
     }
 
     fn value_head(&self) -> Vec<u8> {

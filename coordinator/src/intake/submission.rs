@@ -61,6 +61,16 @@ pub(crate) struct Submission {
     /// Its ref is a trusted one, by a word that counts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_protected: bool,
+    /// It is a job of a forge's CI.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) of_forge: Option<OfForge>,
+}
+
+/// Contexts as a forge has made them.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct OfForge {
+    pub(crate) github: serde_json::Value,
+    pub(crate) inputs: serde_json::Value,
 }
 
 impl Submission {
@@ -159,6 +169,7 @@ impl Received {
             file,
             has_secrets: false,
             is_protected: false,
+            of_forge: None,
         };
         for (field, map) in [("inputs", &submission.inputs), ("env", &submission.env)] {
             bounded_map(field, map)?;

@@ -63,6 +63,52 @@ pub(crate) fn tenancy(
     }
 }
 
+/// What a forge says of a job of its own CI.
+#[derive(Debug)]
+pub(crate) struct Origin<'a> {
+    pub(crate) repository: &'a str,
+    /// Whose commit it is about; none where that repository was deleted.
+    pub(crate) head: Option<&'a str>,
+    pub(crate) actor: &'a str,
+    pub(crate) event: &'a str,
+    pub(crate) git_ref: &'a str,
+    /// The forge itself named this ref, and not only its runner.
+    pub(crate) is_confirmed: bool,
+    /// The target of its pull request and the default branch, by their short names; may be empty.
+    pub(crate) bases: [&'a str; 2],
+}
+
+/// How far such a job is believed, and whose caches it reads: first those that it writes. `is_foreign`: it runs
+/// among strangers, whoever's it is.
+pub(crate) fn of_forge(
+    project: &Project,
+    job: &Origin<'_>,
+    is_foreign: bool,
+) -> (Trust, Vec<String>) {
+    let is_own = job.head.is_some_and(|head| head.eq_ignore_ascii_case(job.repository));
+    let is_of_its_ref =
+        !EVENTS_OF_STRANGERS.contains(&job.event) && !job.event.starts_with("pull_request");
+    let trust = match () {
+        () if is_foreign || !is_own || job.actor == DEPENDABOT => Trust::Foreign,
+        () if is_of_its_ref && job.is_confirmed && trusts(project, job.git_ref) => Trust::Trusted,
+        () => Trust::Own,
+    };
+    let name = |git_ref: &str| format!("{} {git_ref}", job.repository.to_ascii_lowercase());
+    // Some events have the default branch as their ref, whoever caused them.
+    let apart = match trust {
+        Trust::Foreign => Some(format!("of {}", job.head.unwrap_or_default().to_ascii_lowercase())),
+        Trust::Own if EVENTS_OF_STRANGERS.contains(&job.event) => Some(format!("on {}", job.event)),
+        Trust::Own | Trust::Trusted => None,
+    };
+    let mut refs: Vec<String> =
+        apart.map(|it| format!("{} {it}", name(job.git_ref))).into_iter().collect();
+    let bases = job.bases.iter().filter(|it| !it.is_empty()).map(|it| format!("refs/heads/{it}"));
+    for git_ref in [job.git_ref.to_owned()].into_iter().chain(bases).map(|it| name(&it)) {
+        refs.extend((!refs.contains(&git_ref)).then_some(git_ref));
+    }
+    (trust, refs)
+}
+
 /// Why a word that was given on this submission would get it less today.
 pub(crate) fn withdrawn(project: &Project, submission: &Submission) -> Option<String> {
     let git_ref = &submission.git_ref;

@@ -59,9 +59,12 @@ impl<'a> Shown<'a> {
     }
 }
 
-/// The token that says these claims.
-pub(super) fn sign(key: &KeyPair, key_id: &str, claims: &Value) -> anyhow::Result<String> {
-    let header = json!({"alg": ALGORITHM, "typ": "JWT", "kid": key_id});
+/// The token that says these claims. `key_id`: empty where its reader knows of one key alone.
+pub(crate) fn sign(key: &KeyPair, key_id: &str, claims: &Value) -> anyhow::Result<String> {
+    let mut header = json!({"alg": ALGORITHM, "typ": "JWT"});
+    if !key_id.is_empty() {
+        header["kid"] = key_id.into();
+    }
     let signed = [&header, claims].map(|part| BASE64.encode(part.to_string())).join(".");
     let mut signature = vec![0; key.public_modulus_len()];
     key.sign(&RSA_PKCS1_SHA256, &SystemRandom::new(), signed.as_bytes(), &mut signature)?;

@@ -8,5 +8,5 @@ mod keys;
 
 pub(crate) use claims::Subject;
 pub(crate) use issuers::{check_claims, check_url, issuer_of};
-pub(crate) use jwt::read_jwks;
+pub(crate) use jwt::{read_jwks, sign as sign_claims};
 pub(crate) use keys::{documents, new_key, sign};

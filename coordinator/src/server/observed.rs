@@ -69,6 +69,7 @@ impl Coordinator {
         gauge!("steading_agents", "state" => "away").set(count(away.len()));
         gauge!("steading_slots").set(count(slots as usize));
         parts.pools.observe();
+        parts.bridges.observe();
     }
 
     /// Whether it may be sent requests.

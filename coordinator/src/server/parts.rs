@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 
 use crate::auth::Connections;
 use crate::backup::Hourly;
+use crate::bridges::{Bridges, Farm};
 use crate::caches::Caches;
 use crate::claims::Claims;
 use crate::config::{Config, ObjectStore};
@@ -50,6 +51,7 @@ pub(super) struct Parts {
     pub(super) watch: Arc<RunWatch>,
     pub(super) pins: Pins,
     pub(super) pools: Told,
+    pub(super) bridges: Bridges,
     pub(super) caches: Caches,
     pub(super) readers: Readers,
     /// The other coordinators; none where nobody could reach this one.
@@ -123,18 +125,26 @@ pub(super) fn open(config: &Config, joined: Option<Joined>) -> anyhow::Result<Op
     let peers = me(config, &replica, &secured).map(|me| Arc::new(Peers::new(me, replica.clone())));
     let environments =
         KnownEnvironments { names: config.environments.clone(), alone: config.alone.clone() };
+    let farm = Farm {
+        replica: replica.clone(),
+        documents: Arc::new(Documents::new(front, sealer, environments)),
+        sessions: Arc::default(),
+        pools: Told::default(),
+        silent: Arc::default(),
+    };
     let parts = Parts {
         leadership: Leadership::new(replica.clone()),
         costs: CostsService::new(config, replica.clone()),
         replica,
-        documents: Arc::new(Documents::new(front, sealer, environments)),
+        documents: Arc::clone(&farm.documents),
         actions,
         pins,
-        pools: Told::default(),
+        pools: farm.pools.clone(),
         caches,
         readers: Readers::new(),
         logs: Arc::new(logs),
-        sessions: Arc::default(),
+        sessions: Arc::clone(&farm.sessions),
+        bridges: Bridges::new(farm),
         leases: Arc::default(),
         claims: Arc::default(),
         progress: Arc::default(),

@@ -7,6 +7,7 @@ use anyhow::Context as _;
 use steading_proto::tls::Windows;
 use steading_proto::v1::agents_server::AgentsServer;
 use steading_proto::v1::backups_server::BackupsServer;
+use steading_proto::v1::bridges_server::BridgesServer;
 use steading_proto::v1::cluster_server::ClusterServer;
 use steading_proto::v1::costs_server::CostsServer;
 use steading_proto::v1::fleet_server::FleetServer;
@@ -23,6 +24,7 @@ use tower::layer::util::Stack;
 
 use crate::access::cache::CacheAccess;
 use crate::api::agents::AgentsService;
+use crate::api::bridges::BridgesService;
 use crate::api::cluster::ClusterService;
 use crate::api::explain::Waits;
 use crate::api::oidc::OidcService;
@@ -179,6 +181,7 @@ impl Coordinator {
                 replica: parts.replica.clone(),
                 documents: Arc::clone(&parts.documents),
             }))
+            .add_service(BridgesServer::new(BridgesService(parts.bridges.clone())))
             .add_service(agents)
             .add_service(fleet)
             .add_service(backups)

@@ -49,6 +49,10 @@ const TABLE: &str = "
     Agents/AppendLog                 -       -       -       ok
     Agents/HandBack                  -       -       -       ok
     Oidc/IssueIdToken                -       -       -       stale
+    Bridges/ListBridges              ok      ok      ok      -
+    Bridges/Enlist                   -       -       -       stale
+    Bridges/BeginJob                 -       -       -       stale
+    Bridges/Dismiss                  -       -       -       stale
     Capabilities/GetCapabilities     ok      ok      ok      ok
     ContentAddressableStorage/FindMissingBlobs  absent  ok     ok  absent
     ContentAddressableStorage/BatchUpdateBlobs  absent  right  ok  absent
@@ -79,7 +83,8 @@ const OTHERS: &str = "
     Identities/ListDenials Backups/Backup Fleet/CordonAgent Fleet/DrainAgent Fleet/RemoveAgent
     Fleet/Resume Fleet/SetQuarantine Fleet/ListQuarantines Cluster/AdmitReplica Cluster/RemoveReplica
     Cluster/TransferLeadership Cluster/CommitUpgrade Replication/Send Replication/Snapshot
-    Replication/Ping Oidc/GetKeys Oidc/RotateKeys Oidc/SetIssuer Oidc/SetIssuerKeys Oidc/ListIssuers";
+    Replication/Ping Oidc/GetKeys Oidc/RotateKeys Oidc/SetIssuer Oidc/SetIssuerKeys Oidc/ListIssuers
+    Bridges/SetBridge Bridges/SetRunner Bridges/RemoveBridge";
 
 const BLOB: &[u8] = b"what web built";
 
@@ -289,6 +294,9 @@ fn body(path: &str, about: About, who: usize) -> Option<Vec<u8>> {
         "ResolveClaim" => v1::ResolveClaimRequest { lease, action_digest },
         "RecordArtifact" => v1::RecordArtifactRequest { lease },
         "ListRunArtifacts" => v1::ListRunArtifactsRequest { lease },
+        "Enlist" => v1::EnlistRequest { lease },
+        "BeginJob" => v1::BeginJobRequest { lease },
+        "Dismiss" => v1::DismissRequest { lease },
         "PinAction" => v1::PinActionRequest { lease },
         "FindCache" => v1::FindCacheRequest { lease },
         "SaveCache" => v1::SaveCacheRequest { lease },

@@ -97,6 +97,8 @@ pub enum Verb {
     Login(Login),
     /// Join tokens, which let agents, clients and coordinators in
     Token(Token),
+    /// Be the self-hosted runners of GitHub, Forgejo or Gitea
+    Bridge(crate::bridge::Bridge),
     /// Let jobs of other CI systems in by their own identity tokens, without a stored key
     Issuer(crate::oidc::issuer::Issuer),
     /// The keys that sign the identity tokens of jobs, for clouds

@@ -9,6 +9,7 @@ mod agent;
 mod args;
 mod artifacts;
 mod backup;
+mod bridge;
 mod cache;
 mod cancel;
 mod cluster;
@@ -160,6 +161,7 @@ fn in_runtime(verb: Verb, edition: Edition) -> Result<Ended, Failure> {
             Verb::Grant(args) => Box::pin(projects::grant(args)).await,
             Verb::Secret(args) => Box::pin(projects::secret(args)).await,
             Verb::Variable(args) => Box::pin(projects::variable(args)).await,
+            Verb::Bridge(args) => Box::pin(bridge::run(args)).await,
             Verb::Token(args) => Box::pin(token::run(args)).await,
             Verb::Deny(args) => Box::pin(token::deny(args)).await,
             Verb::Allow(args) => Box::pin(token::allow(args)).await,

@@ -1,6 +1,6 @@
 //! `stead runs`: the runs of a farm, the newest first.
 
-use steading_model::RunId;
+use steading_model::{Principal, RunId};
 use steading_proto::v1;
 
 use crate::args;
@@ -76,6 +76,11 @@ fn trust(run: &v1::Run) -> Option<&'static str> {
     }
 }
 
+/// Where a job of a forge's CI has its page.
+fn link(run: &v1::Run) -> Option<&str> {
+    (run.principal == Principal::bridge().as_str()).then_some(&run.file)
+}
+
 fn as_table(runs: &[v1::Run]) -> String {
     let mut rows = vec![row([
         "RUN",
@@ -88,6 +93,7 @@ fn as_table(runs: &[v1::Run]) -> String {
         "TRUST",
         "CREATED (UTC)",
         "TOOK",
+        "LINK",
     ])];
     let has_projects = runs.iter().any(|run| run.project != "default");
     for run in runs {
@@ -104,9 +110,13 @@ fn as_table(runs: &[v1::Run]) -> String {
             trust(run).filter(|_| run.trust() != v1::Trust::Own).unwrap_or_default(),
             &date(run.created_ms),
             &took_ms.map_or("-".to_owned(), duration),
+            link(run).unwrap_or_default(),
         ]));
     }
-    table_sparing(&rows, &["EVENT", "CREATED (UTC)", "TOOK", "REF", "BY", "PROJECT", "TRUST"])
+    table_sparing(
+        &rows,
+        &["EVENT", "CREATED (UTC)", "TOOK", "REF", "BY", "PROJECT", "TRUST", "LINK"],
+    )
 }
 
 fn as_json(run: &v1::Run) -> String {
@@ -118,6 +128,7 @@ fn as_json(run: &v1::Run) -> String {
         "trust": trust(run),
         "name": run.name,
         "file": run.file,
+        "link": link(run),
         "event": run.event_name,
         "ref": run.r#ref,
         "sha": run.sha,

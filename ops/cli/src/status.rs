@@ -10,6 +10,7 @@ use steading_proto::v1::agent_info::State;
 use steading_proto::v1::cluster_member::Role;
 
 use crate::args::Coordinated;
+use crate::bridge;
 use crate::cluster::{self, SILENT_MS_MAX, takes_part};
 use crate::exit::{Ended, Failure};
 use crate::explain;
@@ -49,7 +50,7 @@ pub struct Status {
 /// [`Failure`] where the farm does not answer.
 pub async fn run(args: Status) -> Result<Ended, Failure> {
     let reach = Reach::farm(&args.coordinated).await?;
-    let (group, agents, pools, stuck) = reach
+    let (group, agents, pools, stuck, bridges) = reach
         .ask(async |reach| {
             let group = cluster::of(reach).await?;
             let (agents, pools) = fleet::all(&reach.coordinators).await?;
@@ -59,13 +60,14 @@ pub async fn run(args: Status) -> Result<Ended, Failure> {
                 eprintln!("warning: the runs cannot be read, so that jobs which wait are not told");
                 Vec::new()
             });
-            Ok((group, agents, pools, stuck))
+            Ok((group, agents, pools, stuck, bridge::all(&reach.coordinators).await?))
         })
         .await?;
     let agents: Vec<&v1::AgentInfo> = agents.iter().filter(|agent| is_meant(agent)).collect();
     let mut problems = problems(&group, &agents, pools.as_ref());
     let pools = pools.unwrap_or_default().pools;
     problems.extend(of_stuck(&stuck, &pools));
+    problems.extend(bridge::problems(&bridges));
     if args.json {
         let pools: Vec<_> = pools.iter().map(pools::as_json).collect();
         out::line(json!({ "well": problems.is_empty(), "problems": problems, "pools": pools }))?;

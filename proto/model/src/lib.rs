@@ -7,6 +7,7 @@
 
 pub mod codec;
 mod digest;
+mod forge;
 mod ids;
 pub mod limits;
 mod name;
@@ -16,6 +17,7 @@ mod time;
 mod work;
 
 pub use digest::{Digest, DigestFunction, ParseDigestError};
+pub use forge::{Forge, ParseForgeError};
 pub use ids::{AgentId, Epoch, Incarnation, JobId, ParseIdError, ProjectId, ReplicaId, RunId};
 pub use name::{ParseNameError, Principal, ProjectName, RequestId};
 pub use spiffe::{ParseSpiffeError, Role, SpiffeId};

@@ -96,6 +96,9 @@ pub const PRIORITY_STEP_MS: i64 = 60_000;
 /// and no further.
 pub const PRIORITY_MAX: i32 = 60;
 
+/// Most runs of one bridge that go on at once.
+pub const BRIDGE_RUNS_MAX: u32 = 5_000;
+
 /// Most labels that a job may ask for, or an agent may have.
 pub const LABELS_MAX: usize = 32;
 

@@ -98,6 +98,11 @@ impl Principal {
         Self("farm:itself".into())
     }
 
+    /// Whose the runs are that bridges hire. No certificate has this name.
+    pub fn bridge() -> Self {
+        Self("farm:bridge".into())
+    }
+
     /// Whether grants say what it may do: it is neither an admin's name, nor that of who reaches a
     /// coordinator on its own machine.
     pub fn is_client(&self) -> bool {

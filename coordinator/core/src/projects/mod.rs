@@ -133,6 +133,7 @@ impl State {
         self.set_project(&key.name, Some(row));
         self.forget_grants(&key.name);
         self.forget_values(key.id);
+        self.remove_bridges_of(&key.name)?;
         let its = self.open_runs().filter(|run| run.definition.request.project == key.name);
         let runs: Vec<RunId> = its.filter(|run| run.cancel.is_none()).map(|run| run.id).collect();
         for run in runs {
@@ -175,7 +176,7 @@ impl State {
     }
 
     /// The project, of which somebody sets something.
-    fn configure(&mut self, key: &ProjectKey) -> Result<Project, Rejection> {
+    pub(crate) fn configure(&mut self, key: &ProjectKey) -> Result<Project, Rejection> {
         let row = Project { configured: true, ..self.known(key)?.clone() };
         self.set_project(&key.name, Some(row.clone()));
         Ok(row)

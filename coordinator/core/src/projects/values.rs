@@ -32,6 +32,7 @@ impl State {
         run: &'a Run,
     ) -> impl Iterator<Item = (ProjectId, &'a str, &'a [u8])> {
         let tenancy = run.definition.tenancy.iter().filter(|it| it.trust != Trust::Foreign);
+        let tenancy = tenancy.filter(|_| !run.definition.is_hired());
         tenancy.flat_map(|&Tenancy { project, trust, .. }| {
             let all = self.values(project, ValueKind::Secret);
             all.filter(move |(_, it)| trust == Trust::Trusted || !it.definition.trusted_only)

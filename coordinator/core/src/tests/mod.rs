@@ -3,6 +3,7 @@
 mod absurd;
 mod agents;
 mod artifacts;
+mod bridges;
 mod claims;
 mod explain;
 mod fleet;

@@ -18,6 +18,8 @@ pub(super) struct Checkout {
     /// Another one than the run's source: git has to fetch it. The ref, or the commit; the
     /// default branch if it is empty.
     pub(super) elsewhere: Option<String>,
+    /// The commit that this ref had when the run began.
+    pub(super) at: Option<String>,
     /// Relative to the workspace.
     pub(super) inside: PathBuf,
     pub(super) clean: bool,
@@ -71,7 +73,14 @@ impl Checkout {
             .filter_map(|member| state.github_member(member))
             .any(|known| known == git_ref);
         let own = repository.eq_ignore_ascii_case(&own);
-        let elsewhere = !own || !(ours || git_ref.is_empty());
+        let is_the_runs = own && (ours || git_ref.is_empty());
+        // A forge's job has brought nothing along.
+        let at_forge = is_the_runs && state.spec.hired.is_some();
+        let at = state.github_member("sha").filter(|_| at_forge && git_ref.is_empty());
+        let elsewhere = match at {
+            Some(_) => state.github_member("ref"),
+            None => (at_forge || !is_the_runs).then(|| git_ref.to_owned()),
+        };
         let server = input(with, "github-server-url").map(str::to_owned);
         // The run's own repository is where its source came from.
         let known = state
@@ -89,7 +98,8 @@ impl Checkout {
             _ => Submodules::No,
         };
         Ok(Self {
-            elsewhere: elsewhere.then(|| git_ref.to_owned()),
+            elsewhere,
+            at,
             inside: destination(&state.workspace.seen().workspace, path)?,
             clean: flag(with, "clean", true),
             depth: depth(with),

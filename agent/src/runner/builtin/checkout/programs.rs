@@ -159,16 +159,26 @@ impl Git<'_, '_> {
         } else {
             Vec::new()
         };
+        let from = self.checkout.at.as_ref().unwrap_or(&wanted);
+        if self.checkout.at.is_some() && commits == 0 {
+            // Two specs must not lead to one ref, and the branch may have moved on.
+            self.try_again(
+                &[&["fetch", "--no-tags", "origin"][..], &[&specs[0], &specs[1]]].concat(),
+            )
+            .await?;
+            specs.clear();
+        }
         if is_commit(&wanted) {
             specs.push(wanted.clone());
         } else if let Some(branch) = named("refs/heads/") {
-            specs.push(format!("+{wanted}:refs/remotes/origin/{branch}"));
+            specs.push(format!("+{from}:refs/remotes/origin/{branch}"));
         } else if let Some(pull) = named("refs/pull/") {
-            specs.push(format!("+{wanted}:refs/remotes/pull/{pull}"));
-        } else if !(tags && wanted.starts_with("refs/tags/")) {
+            specs.push(format!("+{from}:refs/remotes/pull/{pull}"));
+        } else if specs.is_empty() || !(tags && wanted.starts_with("refs/tags/")) {
             specs.push(format!("+{wanted}:{wanted}"));
         }
-        let mut arguments = vec!["-c", "protocol.version=2", "fetch", "--no-tags", "--prune"];
+        let mut arguments = vec!["-c", "protocol.version=2", "fetch", "--no-tags"];
+        arguments.extend(self.checkout.at.is_none().then_some("--prune"));
         arguments.push("--no-recurse-submodules");
         if self.checkout.progress {
             arguments.push("--progress");

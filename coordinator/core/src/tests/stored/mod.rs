@@ -1,5 +1,6 @@
 //! Bytes that earlier versions wrote: every kind of proposal, every row of every table.
 
+mod bridges;
 mod corpus;
 mod oidc;
 mod proposals;
@@ -24,6 +25,7 @@ fn what_was_stored_is_read_as_what_it_was() {
     proposals::check(&mut corpus);
     rows::check(&mut corpus);
     oidc::check(&mut corpus);
+    bridges::check(&mut corpus);
     corpus.verdict().unwrap_or_else(|what| panic!("{what}"));
 }
 

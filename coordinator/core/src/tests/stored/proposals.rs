@@ -14,6 +14,7 @@ use crate::{
 
 pub(super) fn check(corpus: &mut Corpus) {
     let all = [RUNS, WORK, FLEET, GROUP, IDENTITIES, super::oidc::PROPOSALS, PROJECTS].concat();
+    let all = [&all, super::bridges::PROPOSALS].concat();
     corpus.check_variants("Proposal", &all);
 }
 
@@ -171,7 +172,7 @@ const PROJECTS: &[fn(&mut Fill) -> Proposal] = &[
     |f| Proposal::LiftQuarantine { agent: f.text() },
 ];
 
-fn project_key(f: &mut Fill) -> ProjectKey {
+pub(super) fn project_key(f: &mut Fill) -> ProjectKey {
     ProjectKey { id: ProjectId::from_counter(f.n()), name: project(f) }
 }
 

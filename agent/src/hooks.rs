@@ -1,0 +1,175 @@
+//! What GitHub's runner starts of ours, as the job's user: its hooks, and what stands where its `node` was. Each
+//! asks the agent one thing, over a socket in the job's folder.
+//!
+//! The question is a line of JSON. The answer is frames of a kind, four bytes of length and so many bytes; the
+//! last one is [`END`].
+
+use std::env;
+use std::ffi::{OsStr, OsString};
+use std::fs;
+use std::io::{self, Read as _, Write as _};
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt as _;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::containers::short;
+use crate::results::pass_by_proxies;
+
+/// The hidden sub-commands.
+pub(crate) const STARTED_COMMAND: &str = "__job-started";
+pub(crate) const CONTAINER_COMMAND: &str = "__container-hook";
+
+/// Names the socket.
+pub(crate) const SOCKET_VARIABLE: &str = "STEADING_HOOKS";
+
+/// What this program is called where it stands for node, and what that is called then.
+pub(crate) const NODE: &str = "node";
+pub(crate) const REAL_NODE: &str = "node.real";
+
+/// Kinds of frames.
+pub(crate) const OUT: u8 = 1;
+pub(crate) const ERR: u8 = 2;
+pub(crate) const END: u8 = 3;
+
+/// How long an action waits to hear where the cache is. Then it talks to GitHub.
+const NODE_WAIT: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) enum Question {
+    /// May this job run here?
+    Started(Started),
+    /// Where are caches for an action that was given these?
+    Action { token: String, results: String },
+    /// What the runner says to its container hooks, and what the job's services are called.
+    Container { input: Value, services: Vec<String> },
+}
+
+#[derive(Debug, Default, Deserialize, Serialize)]
+pub(crate) struct Started {
+    pub(crate) repository: String,
+    pub(crate) run_id: u64,
+    pub(crate) run_attempt: u32,
+    pub(crate) job: String,
+    pub(crate) git_ref: String,
+    pub(crate) base_ref: String,
+    pub(crate) default_branch: String,
+}
+
+/// The last frame.
+#[derive(Debug, Default, Deserialize, Serialize)]
+pub(crate) struct End {
+    pub(crate) code: u8,
+    /// An action's variables, or what a container hook answers.
+    pub(crate) answer: Value,
+}
+
+/// Runs what these arguments stand for, if they are one of ours. `name`: by which this program was started.
+pub(crate) fn main(name: &OsStr, arguments: &[OsString]) -> Option<ExitCode> {
+    let done = match arguments.first().and_then(|first| first.to_str()) {
+        _ if Path::new(name).file_name() == Some(OsStr::new(NODE)) => node(arguments),
+        Some(STARTED_COMMAND) => started(),
+        Some(CONTAINER_COMMAND) => container(),
+        Some(_) | None => return None,
+    };
+    Some(ExitCode::from(done.unwrap_or_else(|error| {
+        let _ = writeln!(io::stdout(), "::error::the farm's hook has failed: {error}");
+        1
+    })))
+}
+
+fn started() -> io::Result<u8> {
+    let said = |name: &str| env::var(format!("GITHUB_{name}")).unwrap_or_default();
+    let event = fs::read(said("EVENT_PATH")).unwrap_or_default();
+    let event: Value = serde_json::from_slice(&event).unwrap_or_default();
+    let started = Started {
+        repository: said("REPOSITORY"),
+        run_id: said("RUN_ID").parse().unwrap_or(0),
+        run_attempt: said("RUN_ATTEMPT").parse().unwrap_or(0),
+        job: said("JOB"),
+        git_ref: said("REF"),
+        base_ref: said("BASE_REF"),
+        default_branch: event["repository"]["default_branch"].as_str().unwrap_or("").to_owned(),
+    };
+    Ok(ask(&Question::Started(started), None)?.code)
+}
+
+/// No script would do here: a shell drops variables like `INPUT_FETCH-DEPTH`.
+fn node(arguments: &[OsString]) -> io::Result<u8> {
+    let mut node = Command::new(env::current_exe()?.with_file_name(REAL_NODE));
+    if let (Ok(token), Ok(results)) =
+        (env::var("ACTIONS_RUNTIME_TOKEN"), env::var("ACTIONS_RESULTS_URL"))
+        && let Ok(End { code: 0, answer }) =
+            ask(&Question::Action { token, results }, Some(NODE_WAIT))
+    {
+        let texts = env::vars_os()
+            .filter_map(|(name, it)| name.into_string().ok().zip(it.into_string().ok()));
+        let mut env: Vec<(String, String)> = texts.collect();
+        env.extend(serde_json::from_value::<Vec<_>>(answer).unwrap_or_default());
+        pass_by_proxies(&mut env);
+        node.envs(env);
+    }
+    Err(node.args(arguments).exec())
+}
+
+fn container() -> io::Result<u8> {
+    let input: Value = serde_json::from_reader(io::stdin().lock())?;
+    let response = PathBuf::from(input["responseFile"].as_str().unwrap_or_default());
+    let args = &input["args"];
+    let mounts = [args, &args["container"]].map(|it| it["systemMountVolumes"].as_array());
+    for mount in mounts.into_iter().flatten().flatten() {
+        // Docker would make them for root, and Podman not at all. One is a socket.
+        let _ = fs::create_dir_all(mount["sourceVolumePath"].as_str().unwrap_or_default());
+    }
+    // It lies in `ROOT/_work/_temp/FOLDER`.
+    let root = response.ancestors().nth(4).filter(|_| input["command"] == "prepare_job");
+    let services = root.and_then(service_names).unwrap_or_default();
+    let End { code, answer } = ask(&Question::Container { input, services }, None)?;
+    if !answer.is_null() {
+        fs::write(response, answer.to_string())?;
+    }
+    Ok(code)
+}
+
+/// A hook is not told what services are called, and that is their host name. The runner has written all that
+/// GitHub told it of the job into its own log, though.
+fn service_names(root: &Path) -> Option<Vec<String>> {
+    let mut logs =
+        fs::read_dir(root.join("_diag")).ok()?.filter_map(|entry| Some(entry.ok()?.path()));
+    logs.find_map(|log| {
+        let text = fs::read_to_string(log).ok()?;
+        let (_, behind) = text.split_once("\n  \"jobServiceContainers\":")?;
+        let services: Value =
+            serde_json::Deserializer::from_str(behind).into_iter().next()?.ok()?;
+        let name = |pair: &Value| {
+            let key = pair.get("Key").or_else(|| pair.get("key"))?;
+            key.as_str().or_else(|| key["lit"].as_str()).map(str::to_owned)
+        };
+        services["map"].as_array()?.iter().map(name).collect()
+    })
+}
+
+/// Passes on what the agent says until its answer ends.
+fn ask(question: &Question, wait_max: Option<Duration>) -> io::Result<End> {
+    let socket = env::var_os(SOCKET_VARIABLE).ok_or(io::ErrorKind::NotFound)?;
+    let (_folder, socket) = short(Path::new(&socket))?;
+    let mut agent = UnixStream::connect(socket)?;
+    agent.set_read_timeout(wait_max)?;
+    agent.write_all(format!("{}\n", serde_json::to_string(question)?).as_bytes())?;
+    loop {
+        let mut head = [0; 5];
+        agent.read_exact(&mut head)?;
+        let [kind, len @ ..] = head;
+        let mut bytes = Vec::new();
+        (&mut agent).take(u32::from_be_bytes(len).into()).read_to_end(&mut bytes)?;
+        match kind {
+            OUT => io::stdout().write_all(&bytes).and_then(|()| io::stdout().flush())?,
+            ERR => io::stderr().write_all(&bytes)?,
+            _ => return Ok(serde_json::from_slice(&bytes)?),
+        }
+    }
+}

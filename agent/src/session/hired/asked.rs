@@ -1,0 +1,127 @@
+//! The agent's end of what [`crate::hooks`] ask. Whoever asks is a process of the job.
+
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+use crate::containers::short;
+use crate::hooks::{END, ERR, End, OUT, Question};
+use crate::process::{OutputSink, Stream};
+use crate::workspace::Workspace;
+
+pub(super) const SOCKET: &str = "hooks.sock";
+
+/// Largest question, bytes: one has a step's environment.
+const QUESTION_BYTES_MAX: u64 = 8 << 20;
+const QUESTION_MAX: Duration = Duration::from_secs(30);
+
+/// Output that waits for a runner that does not read, bytes; what is more is dropped.
+const BACKLOG_BYTES_MAX: usize = 32 << 20;
+const DROPPED: &[u8] = b"\n[steading] the runner does not keep up: some output is dropped\n";
+
+pub(super) fn listen(workspace: &Workspace) -> io::Result<UnixListener> {
+    let socket = workspace.outside(&workspace.shared_file(SOCKET));
+    let (_folder, place) = short(&socket)?;
+    let listener = UnixListener::bind(place)?;
+    if let Some((_, group)) = workspace.user() {
+        chown(&socket, None, Some(group))?;
+        fs::set_permissions(&socket, Permissions::from_mode(0o660))?;
+    }
+    Ok(listener)
+}
+
+/// Somebody who has asked.
+pub(super) struct Asker {
+    from: BufReader<OwnedReadHalf>,
+    to: OwnedWriteHalf,
+}
+
+/// What is told to an [`Asker`] before the end. Clones share it.
+#[derive(Clone, Default)]
+pub(super) struct Told(Arc<(Mutex<Vec<u8>>, Notify)>);
+
+impl Asker {
+    pub(super) async fn hear(stream: UnixStream) -> io::Result<(Self, Question)> {
+        let (from, to) = stream.into_split();
+        let (mut from, mut line) = (BufReader::new(from), Vec::new());
+        let mut bounded = (&mut from).take(QUESTION_BYTES_MAX);
+        tokio::time::timeout(QUESTION_MAX, bounded.read_until(b'\n', &mut line)).await??;
+        Ok((Self { from, to }, serde_json::from_slice(&line)?))
+    }
+
+    /// Passes on what the work tells, then its end. `gone` is cancelled where nobody listens any more; the work
+    /// comes to its end all the same.
+    pub(super) async fn answer(
+        mut self,
+        (told, gone): (&Told, &CancellationToken),
+        work: impl Future<Output = End>,
+    ) {
+        let ended = CancellationToken::new();
+        let work = async {
+            let end = serde_json::to_vec(&work.await).unwrap_or_default();
+            told.frame(END, &end);
+            ended.cancel();
+        };
+        let (backlog, more) = &*told.0;
+        let pass_on = async {
+            loop {
+                let is_last = ended.is_cancelled();
+                let bytes = std::mem::take(&mut *backlog.lock());
+                if self.to.write_all(&bytes).await.is_err() || is_last {
+                    return;
+                }
+                more.notified().await;
+            }
+        };
+        let listens = async {
+            tokio::select! {
+                () = pass_on => (),
+                // It says nothing more, so this is its end.
+                _ = self.from.read_u8() => (),
+            }
+            gone.cancel();
+        };
+        tokio::join!(work, listens);
+    }
+}
+
+impl Told {
+    pub(super) fn line(&self, line: &str) {
+        self.clone().write(Stream::Out, format!("{}\n", line.trim_end()).as_bytes());
+    }
+
+    /// As an annotation of the job.
+    pub(super) fn error(&self, why: &str) -> End {
+        let why = why.replace('%', "%25").replace('\r', "%0D").replace('\n', "%0A");
+        self.line(&format!("::error::{why}"));
+        End { code: 1, ..End::default() }
+    }
+
+    fn frame(&self, kind: u8, bytes: &[u8]) {
+        let (backlog, more) = &*self.0;
+        let head = [kind].into_iter().chain((bytes.len() as u32).to_be_bytes());
+        backlog.lock().extend(head.chain(bytes.iter().copied()));
+        more.notify_one();
+    }
+}
+
+impl OutputSink for Told {
+    fn write(&mut self, stream: Stream, bytes: &[u8]) {
+        let waiting = self.0.0.lock().len();
+        if waiting < BACKLOG_BYTES_MAX {
+            self.frame(if stream == Stream::Out { OUT } else { ERR }, bytes);
+            if self.0.0.lock().len() >= BACKLOG_BYTES_MAX {
+                self.frame(ERR, DROPPED);
+            }
+        }
+    }
+}

@@ -1,0 +1,308 @@
+//! The container hooks of GitHub's runner (its ADR 1891), carried out with the job's own containers: so these have
+//! its limits, hear of its lease, and go with it however the runner ends.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+
+use serde::Deserialize;
+use serde_json::{Value, json};
+use tokio_util::sync::CancellationToken;
+
+use super::asked::Told;
+use crate::containers::{
+    ActionPlace, Container, ENGINE_VARIABLES, JobContainers, Wanted, WantedByJob, split,
+};
+use crate::hooks::{End, NODE, REAL_NODE};
+use crate::process::{Command, OutputSink, Stream};
+use crate::results::{Admission, pass_by_proxies};
+use crate::supervisor::Supervisor;
+use crate::workspace::Workspace;
+
+/// Where the runner mounts its `externals`.
+const EXTERNALS: &str = "/__e/";
+
+/// Who hears of a hook's work, and whether anybody still does.
+type Asked<'a> = (&'a Told, &'a CancellationToken);
+
+pub(super) struct Contained<'a> {
+    containers: &'a mut JobContainers,
+    workspace: &'a Workspace,
+    /// Builds images, beside the runner.
+    supervisor: Supervisor,
+    /// Of processes on the machine.
+    environment: BTreeMap<String, String>,
+    /// What the job's container was asked to have; none before that.
+    variables: Option<BTreeMap<String, String>>,
+}
+
+/// A container or a step in one. The runner writes `null` for what is not there.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Args {
+    container: Option<Box<Args>>,
+    services: Vec<Args>,
+    image: Option<String>,
+    dockerfile: Option<PathBuf>,
+    entry_point: Option<String>,
+    /// A command line that was cut at its blanks.
+    entry_point_args: Vec<String>,
+    working_directory: Option<PathBuf>,
+    create_options: Option<String>,
+    registry: Option<Login>,
+    environment_variables: BTreeMap<String, Option<String>>,
+    prepend_path: Vec<String>,
+    port_mappings: Vec<String>,
+    system_mount_volumes: Vec<Volume>,
+    user_mount_volumes: Vec<Volume>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Login {
+    username: String,
+    password: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Volume {
+    user_provided_value: Option<String>,
+    source_volume_path: Option<String>,
+    target_volume_path: String,
+    read_only: bool,
+}
+
+impl<'a> Contained<'a> {
+    pub(super) const fn new(
+        containers: &'a mut JobContainers,
+        workspace: &'a Workspace,
+        supervisor: Supervisor,
+        environment: BTreeMap<String, String>,
+    ) -> Self {
+        Self { containers, workspace, supervisor, environment, variables: None }
+    }
+
+    /// `names`: of the job's services, if they are known.
+    pub(super) async fn obey(
+        &mut self,
+        mut input: Value,
+        names: Vec<String>,
+        admission: &Admission,
+        asked: Asked<'_>,
+    ) -> End {
+        let args = serde_json::from_value(input["args"].take());
+        let done = match (input["command"].as_str().unwrap_or_default(), args) {
+            ("prepare_job", Ok(args)) => Box::pin(self.prepare(args, names, asked)).await,
+            ("run_script_step", Ok(args)) => match (&mut self.containers.steps, &self.variables) {
+                (Some(container), Some(variables)) => {
+                    let argv = args.entry_point.iter().cloned().chain(args.arguments()).collect();
+                    run(
+                        container,
+                        (argv, variables.clone(), args),
+                        (admission, self.workspace),
+                        asked,
+                    )
+                    .await
+                }
+                _ => Err("the job has no container".to_owned()),
+            },
+            ("run_container_step", Ok(args)) => Box::pin(self.action(args, admission, asked)).await,
+            // They go with the job.
+            ("cleanup_job", _) => {
+                self.containers.told().await.iter().for_each(|said| asked.0.line(said));
+                Ok(End::default())
+            }
+            (command, _) => Err(format!("this agent does not understand the hook `{command}`")),
+        };
+        done.unwrap_or_else(|why| asked.0.error(&why))
+    }
+
+    async fn prepare(
+        &mut self,
+        args: Args,
+        names: Vec<String>,
+        (told, gone): Asked<'_>,
+    ) -> Result<End, String> {
+        if self.variables.is_some() {
+            return Err("the job has its containers already".to_owned());
+        }
+        self.variables = Some(args.container.as_ref().map(|it| it.variables()).unwrap_or_default());
+        // An expression may stand for several, or leave one out. Most are called as their image is.
+        let are_named = names.len() == args.services.len();
+        let name = |(at, service): (usize, &Args)| match names.get(at).filter(|_| are_named) {
+            Some(name) => name.clone(),
+            None => {
+                let image = service.image.as_deref().unwrap_or_default();
+                let image = image.rsplit('/').next().unwrap_or(image);
+                image.split([':', '@']).next().unwrap_or(image).to_owned()
+            }
+        };
+        let names: Vec<String> = args.services.iter().enumerate().map(name).collect();
+        let wanted = WantedByJob {
+            name: "of GitHub".to_owned(),
+            steps: args.container.map(|container| container.wanted()),
+            services: names.iter().cloned().zip(args.services.iter().map(Args::wanted)).collect(),
+            ..WantedByJob::default()
+        };
+        let say = |line: &str| told.line(line);
+        let started = self.containers.start(&wanted, self.workspace, &say, gone.cancelled());
+        if !Box::pin(started).await.map_err(|it| it.message)? {
+            return Err("cancelled".to_owned());
+        }
+        let mut is_alpine = false;
+        if let Some(container) = &mut self.containers.steps {
+            let argv = ["/bin/sh", "-c", "[ -e /etc/alpine-release ]"].map(str::to_owned).into();
+            let command = Command { argv, cwd: "/".into(), ..Command::default() };
+            is_alpine = container
+                .supervisor
+                .run(command, &mut Vec::new(), gone)
+                .await
+                .is_ok_and(|it| it.succeeded());
+        }
+        let context =
+            steading_pipeline::expression::Value::object(self.containers.context()).to_json();
+        let services: Vec<&Value> = names.iter().map(|name| &context["services"][name]).collect();
+        let context = json!({"container": context["container"], "services": services});
+        Ok(End { code: 0, answer: json!({"state": {}, "isAlpine": is_alpine, "context": context}) })
+    }
+
+    async fn action(
+        &mut self,
+        args: Args,
+        admission: &Admission,
+        (told, gone): Asked<'_>,
+    ) -> Result<End, String> {
+        let image = match &args.dockerfile {
+            Some(file) => self.build(file, (told, gone)).await?,
+            None => args.image.clone().unwrap_or_default(),
+        };
+        // The engine's socket it gets anyway.
+        let folders = args
+            .system_mount_volumes
+            .iter()
+            .filter(|it| it.target_volume_path.starts_with("/github/"));
+        let place = |it: &Volume| {
+            Some(ActionPlace::new(it.source_volume_path.as_ref()?, &it.target_volume_path))
+        };
+        let (places, say): (Vec<_>, _) =
+            (folders.filter_map(place).collect(), |line: &str| told.line(line));
+        let started =
+            self.containers.of_action(&image, (self.workspace, &places), &say, gone.cancelled());
+        let (mut container, about) =
+            Box::pin(started).await.map_err(|it| it.message)?.ok_or("cancelled")?;
+        let entrypoint = args.entry_point.clone().filter(|it| !it.is_empty()).map(|it| vec![it]);
+        let step = (about.command(entrypoint, args.arguments()), BTreeMap::new(), args);
+        let end = run(&mut container, step, (admission, self.workspace), (told, gone)).await;
+        container.stop(self.workspace).await;
+        end
+    }
+
+    /// Answers what the image is called.
+    async fn build(&mut self, file: &Path, (told, gone): Asked<'_>) -> Result<String, String> {
+        struct Built(Vec<u8>, Told);
+        impl OutputSink for Built {
+            fn write(&mut self, stream: Stream, bytes: &[u8]) {
+                match stream {
+                    Stream::Out => {
+                        self.0 = [&self.0[self.0.len().saturating_sub(128)..], bytes].concat()
+                    }
+                    Stream::Err => self.1.write(stream, bytes),
+                }
+            }
+        }
+        let mut env = self.environment.clone();
+        let address = self.containers.address().await.map_err(|it| it.message)?;
+        env.extend(ENGINE_VARIABLES.map(|name| (name.to_owned(), address.clone())));
+        let script = "exec \"$(command -v docker || command -v podman || echo docker)\" build -q -f \"$0\" .";
+        let command = Command {
+            argv: ["/bin/sh", "-c", script, &file.to_string_lossy()].map(str::to_owned).into(),
+            env: env.into_iter().collect(),
+            cwd: file.parent().unwrap_or(file).to_owned(),
+            user: self.workspace.user().filter(|_| self.containers.has_own()),
+            ..Command::default()
+        };
+        let mut built = Built(Vec::new(), told.clone());
+        let exit =
+            self.supervisor.run(command, &mut built, gone).await.map_err(|it| it.to_string())?;
+        let id = String::from_utf8_lossy(&built.0).lines().last().map(str::to_owned);
+        let id = id.filter(|_| exit.succeeded()).ok_or("the action's image cannot be built")?;
+        self.containers.made_image(&id);
+        Ok(id)
+    }
+}
+
+/// Runs a step in a container, on top of these variables.
+async fn run(
+    container: &mut Container,
+    (mut argv, variables, args): (Vec<String>, BTreeMap<String, String>, Args),
+    (admission, workspace): (&Admission, &Workspace),
+    (told, gone): Asked<'_>,
+) -> Result<End, String> {
+    let mut env = container.environment.clone();
+    env.extend(variables.into_iter().chain(args.variables()));
+    let path =
+        args.prepend_path.iter().chain(env.get("PATH")).map(String::as_str).collect::<Vec<_>>();
+    env.insert("PATH".to_owned(), path.join(":"));
+    if let (Some(token), Some(results)) =
+        (env.get("ACTIONS_RUNTIME_TOKEN"), env.get("ACTIONS_RESULTS_URL"))
+        && container.open_door(admission.port(), workspace).await.is_ok()
+    {
+        env.extend(admission.stand_in(token, results));
+    }
+    let mut env = env.into_iter().collect();
+    pass_by_proxies(&mut env);
+    // This program stands in its place, and may not run there.
+    if let Some(program) =
+        argv.first_mut().filter(|it| it.starts_with(EXTERNALS) && !it.contains("_alpine/"))
+        && let Some(folder) = program.strip_suffix(NODE)
+    {
+        *program = format!("{folder}{REAL_NODE}");
+    }
+    let (user, groups) = (container.user, container.groups.clone());
+    let cwd = args.working_directory.unwrap_or_else(|| "/".into());
+    let command = Command { argv, env, cwd, user, groups, ..Command::default() };
+    let exit = container
+        .supervisor
+        .run(command, &mut told.clone(), gone)
+        .await
+        .map_err(|it| it.to_string())?;
+    let code = exit.code.or(exit.signal.map(|signal| 128 + signal)).unwrap_or(1);
+    Ok(End { code: u8::try_from(code).unwrap_or(1), ..End::default() })
+}
+
+impl Args {
+    fn arguments(&self) -> Vec<String> {
+        split(&self.entry_point_args.join(" "))
+    }
+
+    fn variables(&self) -> BTreeMap<String, String> {
+        let all = self.environment_variables.iter();
+        all.map(|(name, value)| (name.clone(), value.clone().unwrap_or_default())).collect()
+    }
+
+    fn wanted(&self) -> Wanted {
+        let text = |it: &Volume| match (&it.user_provided_value, &it.source_volume_path) {
+            (Some(written), _) => written.clone(),
+            (None, Some(from)) => {
+                format!("{from}:{}{}", it.target_volume_path, if it.read_only { ":ro" } else { "" })
+            }
+            (None, None) => it.target_volume_path.clone(),
+        };
+        let login = |it: &Login| (it.username.clone(), it.password.clone().unwrap_or_default());
+        Wanted {
+            image: self.image.clone().unwrap_or_default(),
+            env: self.variables(),
+            credentials: self.registry.as_ref().map(login),
+            token: None,
+            options: self.create_options.clone().unwrap_or_default(),
+            ports: self.port_mappings.clone(),
+            volumes: self
+                .system_mount_volumes
+                .iter()
+                .chain(&self.user_mount_volumes)
+                .map(text)
+                .collect(),
+            entrypoint: self.entry_point.clone(),
+            command: Some(self.entry_point_args.join(" ")),
+        }
+    }
+}

@@ -1,0 +1,142 @@
+//! The own runners of Gitea and Forgejo, unmodified, for one job on the machine.
+//!
+//! They are never told to end, only killed: Gitea's reports a job that it broke off as a success (`findings/`). What
+//! the forge has to hear then, the agent says under the runner's name.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::time::Duration;
+
+use serde_json::json;
+use steading_base::now_ms;
+use steading_model::{Conclusion, FailureClass, Forge};
+use steading_proto::forge::runner_v1::{LogRow, Runner, TaskState};
+use steading_proto::v1;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+use super::super::attempt::failed;
+use super::{Hired, Place, Said, ended, idle, known, not_had, not_prepared};
+use crate::runner::JobEnd;
+
+/// The one file that `stead bridge runner` makes of a program.
+const PROGRAM: &str = "runner";
+
+/// How often the forge is asked whether the job is still wanted: it tells no runner of one job of a cancel.
+const ASK: Duration = Duration::from_secs(3);
+
+/// How long it is tried to tell the forge of a runner that was killed.
+const TELL_MAX: Duration = Duration::from_secs(3);
+
+pub(super) async fn run(
+    hired: Hired<'_>,
+    forge: Forge,
+    place: Place<'_>,
+    registration: v1::Registration,
+) -> JobEnd {
+    let v1::Registration { id, uuid, token, .. } = registration;
+    let runner = Runner { server: hired.spec.server.clone(), id, uuid, token };
+    let command = match arguments(forge, &place, &runner, &hired.spec.label) {
+        Ok(argv) => place.command(argv, []),
+        Err(error) => return not_prepared(&error),
+    };
+    let task = watch::Sender::new(None);
+    let mut said = Said::new(hired.logs, &runner.token, |line: &str| {
+        if let Some(number) = task_of(line).filter(|_| task.borrow().is_none()) {
+            task.send_replace(Some(number));
+        }
+    });
+    let follow = async {
+        let task = known(&task).await;
+        if let Err(status) = hired.begin(v1::BeginJobRequest::default()).await {
+            return not_had("leave to begin", &status);
+        }
+        while !runner.update_log((task, 0), &[], false).await.is_err_and(|error| error.is_gone()) {
+            tokio::time::sleep(ASK).await;
+        }
+        // Where it has ended the job itself, it is gone by then.
+        tokio::time::sleep(ASK).await;
+        let message = format!("{forge} has ended the job");
+        JobEnd { conclusion: Conclusion::Cancelled, ..failed(FailureClass::Cancelled, message) }
+    };
+    let (lease, never) = (place.supervisor.lease(), CancellationToken::new());
+    let (exit, why) = {
+        let mut running = std::pin::pin!(place.supervisor.run(command, &mut said, &never));
+        let why = tokio::select! {
+            exit = &mut running => Err(exit),
+            () = hired.unwanted() => Ok(hired.stopped()),
+            end = follow => Ok(end),
+            _ = hired.dismissed(|| task.borrow().is_some()) => Ok(idle()),
+        };
+        match why {
+            Err(exit) => (exit, None),
+            Ok(end) => {
+                // If it is gone, who runs it says so.
+                let _ = lease.fence().await;
+                (running.await, Some(end))
+            }
+        }
+    };
+    let task = *task.borrow();
+    let end = why.unwrap_or_else(|| ended(exit, task.is_some(), &said.last));
+    if let Some(task) = task.filter(|_| end.conclusion != Conclusion::Success) {
+        let why = if hired.held.is_leaving() { "its machine is taken away" } else { &end.message };
+        let told = async {
+            let (index, time) = (runner.update_log((task, 0), &[], false).await?, Some(now_ms()));
+            let row = LogRow { time, content: format!("The farm has ended the runner: {why}") };
+            runner.update_log((task, index), &[row], true).await?;
+            let state = TaskState {
+                id: task,
+                result: Some(Conclusion::Failure),
+                stopped_at: time,
+                steps: vec![],
+            };
+            runner.update_task(&state, &BTreeMap::new()).await
+        };
+        // Else the forge finds out by itself, in a quarter of an hour.
+        let _ = tokio::time::timeout(TELL_MAX, told).await;
+    }
+    end
+}
+
+/// Writes what the runner reads, and answers how it is started.
+fn arguments(
+    forge: Forge,
+    place: &Place<'_>,
+    runner: &Runner,
+    label: &str,
+) -> io::Result<Vec<String>> {
+    let put = |name: &str, text: String| {
+        let path = place.workspace.put_shared(name, text.as_bytes(), true)?;
+        io::Result::Ok(path.to_string_lossy().into_owned())
+    };
+    let (root, label) = (place.root(), format!("{label}:host"));
+    // JSON is YAML. Its own cache would go with the job.
+    let mut config =
+        json!({"cache": {"enabled": false}, "host": {"workdir_parent": root.join("work")}});
+    let program = root.join(PROGRAM).to_string_lossy().into_owned();
+    let Runner { server, id, uuid, token } = runner;
+    if forge == Forge::Forgejo {
+        let (config, token) =
+            (put("runner.yml", config.to_string())?, put("token", token.clone())?);
+        let words = [
+            "-c", &config, "one-job", "--wait", "--url", server, "--uuid", uuid, "--label", &label,
+        ];
+        let token = ["--token-url".to_owned(), format!("file://{token}")];
+        return Ok([program].into_iter().chain(words.map(str::to_owned)).chain(token).collect());
+    }
+    let me = json!({"id": id, "uuid": uuid, "token": token, "address": server, "labels": [label], "ephemeral": true});
+    // It makes a lock beside that file, so in a folder of its own.
+    let file = place.workspace.dir().join(".runner");
+    std::fs::write(&file, me.to_string())?;
+    if let Some((user, group)) = place.workspace.user() {
+        std::os::unix::fs::lchown(&file, Some(user), Some(group))?;
+    }
+    config["runner"] = json!({"file": root.join(".runner")});
+    Ok(vec![program, "daemon".to_owned(), "-c".to_owned(), put("runner.yml", config.to_string())?])
+}
+
+/// Both say `task 6 repo is …` when they have one.
+fn task_of(line: &str) -> Option<i64> {
+    line.split_once("task ")?.1.split_once(" repo is ")?.0.parse().ok()
+}

@@ -1,0 +1,319 @@
+//! GitHub's own runner, unmodified, for one job.
+//!
+//! Its *job started* hook asks whether the job may run here. A refusal does not end that hook, since steps for
+//! failures would follow it: the runner is ended instead, and the hook with it.
+
+use std::fs;
+use std::io;
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use nix::sys::signal::Signal;
+use nix::unistd::Pid;
+use steading_base::blocking;
+use steading_model::{Conclusion, FailureClass};
+use steading_pipeline::CacheMode;
+use steading_proto::v1;
+use tokio::net::UnixStream;
+use tokio::sync::{Mutex, OnceCell, watch};
+use tokio_util::sync::CancellationToken;
+
+use super::super::attempt::failed;
+use super::super::job::Job;
+use super::asked::{self, Asker, SOCKET, Told};
+use super::contained::Contained;
+use super::{Hired, Place, Said, ended, idle, known, not_prepared};
+use crate::hooks::{
+    CONTAINER_COMMAND, End, NODE, Question, REAL_NODE, SOCKET_VARIABLE, STARTED_COMMAND, Started,
+};
+use crate::process::Exit;
+use crate::results::Admission;
+use crate::runner::JobEnd;
+use crate::supervisor::tree::{descendants, signal_all};
+use crate::workspace::Workspace;
+
+/// Not `run.sh`, which hides how it ended.
+const LISTENER: &str = "bin/Runner.Listener";
+const WORKER: &str = "bin/Runner.Worker";
+
+/// The listener's exit code where GitHub finds it too old.
+const TOO_OLD: i32 = 7;
+
+/// This program, among the job's files.
+const PROGRAM: &str = "stead";
+
+/// Questions that are answered at once.
+const QUESTIONS_MAX: usize = 32;
+
+/// After INT to the listener: until the step hears of it too, which the runner tells only the step's shell, and
+/// until all is killed. A machine that is about to go has less time.
+const STEP_HEARS: Duration = Duration::from_millis(750);
+const GRACE: Duration = Duration::from_secs(15);
+const GRACE_LEAVING: Duration = Duration::from_secs(3);
+
+/// A copy of this program that jobs can be given a link to: its own file may be out of their reach, or replaced.
+#[derive(Debug, Default)]
+pub(in crate::session) struct Program(OnceCell<PathBuf>);
+
+/// What the hooks of one runner are served with.
+struct Hooks<'a> {
+    hired: Hired<'a>,
+    job: &'a Job,
+    /// Only the first question counts: a later one could be the job's own.
+    is_asked: AtomicBool,
+    /// There once the job may run.
+    admission: OnceLock<Admission>,
+    refusal: watch::Sender<Option<JobEndKind>>,
+    contained: Mutex<Contained<'a>>,
+}
+
+type JobEndKind = (FailureClass, String);
+
+pub(super) async fn run(
+    hired: Hired<'_>,
+    job: &Job,
+    place: Place<'_>,
+    registration: v1::Registration,
+) -> JobEnd {
+    let prepared = async {
+        let (variables, beside) =
+            (prepare(hired, place.workspace).await?, place.supervisor.beside().await);
+        io::Result::Ok((
+            variables,
+            asked::listen(place.workspace)?,
+            beside.map_err(io::Error::other)?,
+        ))
+    };
+    let (mut variables, listener, beside) = match prepared.await {
+        Ok(prepared) => prepared,
+        Err(error) => return not_prepared(&error),
+    };
+    variables.push(("ACTIONS_RUNNER_INPUT_JITCONFIG".to_owned(), registration.config.clone()));
+    let argv = vec![place.root().join(LISTENER).to_string_lossy().into_owned(), "run".to_owned()];
+    let command = place.command(argv, variables);
+    let Place { supervisor, containers, workspace, environment } = place;
+    let hooks = Hooks {
+        hired,
+        job,
+        is_asked: AtomicBool::new(false),
+        admission: OnceLock::new(),
+        refusal: watch::Sender::new(None),
+        contained: Mutex::new(Contained::new(containers, workspace, beside, environment)),
+    };
+    let (lease, tree) = (supervisor.lease(), supervisor.id().map(|id| Pid::from_raw(id as i32)));
+    let (has_job, mut result) = (AtomicBool::new(false), None);
+    let mut said = Said::new(hired.logs, &registration.config, |line: &str| {
+        has_job.fetch_or(line.contains("Z: Running job: "), Ordering::Relaxed);
+        result = line
+            .rsplit_once(" completed with result: ")
+            .map(|(_, it)| it.to_owned())
+            .or(result.take());
+    });
+    let (interrupt, why) = (CancellationToken::new(), OnceLock::new());
+    let ending = async {
+        let is_at_work =
+            || hooks.is_asked.load(Ordering::Relaxed) || !find(tree, WORKER).is_empty();
+        let _ = why.set(tokio::select! {
+            () = hired.unwanted() => hired.stopped(),
+            (class, message) = known(&hooks.refusal) => JobEnd { lost: class.is_infrastructure(), ..failed(class, message) },
+            is_stuck = hired.dismissed(is_at_work) => match is_stuck {
+                true => failed(FailureClass::User, "the runner took a job, and began nothing".to_owned()),
+                false => idle(),
+            },
+        });
+        // The listener alone: then it tells GitHub, and runs no further step.
+        signal_all(&find(tree, LISTENER), Signal::SIGINT);
+        tokio::time::sleep(STEP_HEARS).await;
+        if hooks.admission.get().is_some() {
+            interrupt.cancel();
+        }
+        tokio::time::sleep(if hired.held.is_leaving() { GRACE_LEAVING } else { GRACE }).await;
+        // If it is gone, who runs the listener says so.
+        let _ = lease.fence().await;
+        std::future::pending::<()>().await;
+    };
+    let (over, hooks) = (CancellationToken::new(), &hooks);
+    let runner = async {
+        let _over = over.clone().drop_guard();
+        tokio::select! {
+            exit = supervisor.run(command, &mut said, &interrupt) => exit,
+            () = ending => unreachable!("it waits for ever"),
+        }
+    };
+    // What a hook has begun comes to its end: containers that were made have to go again.
+    let serve = async {
+        let mut asked = FuturesUnordered::new();
+        loop {
+            tokio::select! {
+                () = over.cancelled() => break,
+                Some(()) = asked.next() => (),
+                came = listener.accept(), if asked.len() < QUESTIONS_MAX => match came {
+                    Ok((stream, _)) => asked.push(hooks.answer(stream, &over)),
+                    // No more files may be open.
+                    Err(_) => tokio::time::sleep(STEP_HEARS).await,
+                },
+            }
+        }
+        while asked.next().await.is_some() {}
+    };
+    let (exit, ()) = tokio::join!(runner, serve);
+    let last = std::mem::take(&mut said.last);
+    drop(said);
+    match (why.into_inner(), exit, result.as_deref()) {
+        // It came too late to change anything.
+        (_, Ok(exit), Some("Succeeded" | "SucceededWithIssues")) if !exit.fenced => JobEnd::empty(),
+        (Some(end), ..) => end,
+        (None, Ok(Exit { code: Some(TOO_OLD), .. }), _) => {
+            let why =
+                "GitHub refuses this runner as too old: give a new one by `stead bridge runner`";
+            failed(FailureClass::Config, why.to_owned())
+        }
+        (None, Ok(exit), Some("Canceled")) if exit.succeeded() => JobEnd {
+            conclusion: Conclusion::Cancelled,
+            ..failed(FailureClass::Cancelled, "cancelled at GitHub".into())
+        },
+        (None, Ok(exit), Some(_)) if exit.succeeded() => {
+            failed(FailureClass::User, "the job failed: its log is at GitHub".to_owned())
+        }
+        (None, exit, _) => ended(exit, has_job.into_inner(), &last),
+    }
+}
+
+impl Hooks<'_> {
+    /// `over`: the runner has ended.
+    async fn answer(&self, stream: UnixStream, over: &CancellationToken) {
+        let Some(Ok((asker, question))) = over.run_until_cancelled(Asker::hear(stream)).await
+        else {
+            return;
+        };
+        let (told, gone) = (Told::default(), over.child_token());
+        let work = async {
+            match (question, self.admission.get()) {
+                (Question::Started(started), _) if !self.is_asked.swap(true, Ordering::Relaxed) => {
+                    let refusal = match gone.run_until_cancelled(self.admit(started)).await {
+                        Some(Ok(notice)) => {
+                            told.line(&notice);
+                            return End::default();
+                        }
+                        Some(Err(refusal)) => refusal,
+                        None => {
+                            (FailureClass::User, "the job ended before it was let in".to_owned())
+                        }
+                    };
+                    let end = told.error(&refusal.1);
+                    self.refusal.send_replace(Some(refusal));
+                    end
+                }
+                (Question::Action { token, results }, Some(admission)) => {
+                    let variables = admission.stand_in(&token, &results);
+                    End { code: 0, answer: serde_json::json!(variables) }
+                }
+                (Question::Container { input, services }, Some(admission)) => {
+                    let mut contained = self.contained.lock().await;
+                    contained.obey(input, services, admission, (&told, &gone)).await
+                }
+                _ => End { code: 1, ..End::default() },
+            }
+        };
+        asker.answer((&told, &gone), Box::pin(work)).await;
+    }
+
+    async fn admit(&self, started: Started) -> Result<String, JobEndKind> {
+        let Started { repository, run_id, run_attempt, job, git_ref, base_ref, default_branch } =
+            started;
+        let (lease, r#ref) = (None, git_ref);
+        let request = v1::BeginJobRequest {
+            lease,
+            repository,
+            run_id,
+            run_attempt,
+            job,
+            r#ref,
+            base_ref,
+            default_branch,
+        };
+        let notice =
+            self.hired.begin(request).await.map_err(
+                |status| match crate::connect::is_transient(&status) {
+                    true => (
+                        FailureClass::User,
+                        format!("nobody says whose job this is: {}", status.message()),
+                    ),
+                    false => (FailureClass::User, status.message().to_owned()),
+                },
+            )?;
+        let Hired { agent, held, .. } = self.hired;
+        let admitted = agent
+            .results
+            .admit(held.lease, self.job.blobs.clone(), CacheMode::Write, |_| None)
+            .await;
+        let why = |error| {
+            (FailureClass::AgentLost, format!("the service for actions cannot listen: {error}"))
+        };
+        let _ = self.admission.set(admitted.map_err(why)?);
+        Ok(notice)
+    }
+}
+
+/// Processes below this one that run a program of the runner's, or a script of its name.
+fn find(tree: Option<Pid>, program: &str) -> Vec<Pid> {
+    let runs = |pid: &Pid| {
+        let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        line.split(|byte| *byte == 0).take(2).any(|word| word.ends_with(program.as_bytes()))
+    };
+    tree.into_iter().flat_map(descendants).filter(runs).collect()
+}
+
+/// Puts our hooks beside the runner and this program in the place of its nodes, before anything of the job runs.
+/// Answers the variables by which it finds them.
+async fn prepare(hired: Hired<'_>, workspace: &Workspace) -> io::Result<Vec<(String, String)>> {
+    let data_dir = hired.agent.config.data_dir.clone();
+    let copy =
+        || async { blocking(move || copy_program(&data_dir)).await.map_err(io::Error::other)? };
+    let (program, workspace) =
+        (hired.agent.program.0.get_or_try_init(copy).await?.clone(), workspace.clone());
+    let prepare = move || {
+        fs::hard_link(&program, workspace.outside(&workspace.shared_file(PROGRAM)))?;
+        for external in fs::read_dir(workspace.dir().join("externals")).into_iter().flatten() {
+            let node = external?.path().join("bin").join(NODE);
+            // Those for musl run in containers alone, where the agent sets their variables.
+            if !node.to_string_lossy().ends_with("_alpine/bin/node")
+                && node.symlink_metadata().is_ok()
+            {
+                fs::rename(&node, node.with_file_name(REAL_NODE))?;
+                fs::hard_link(&program, node)?;
+            }
+        }
+        let ours = format!("\"${{0%/*}}/{PROGRAM}\"");
+        let started = format!("{ours} {STARTED_COMMAND} && exit\nexec sleep 2147483647\n");
+        let started = workspace.put_shared("job-started.sh", started.as_bytes(), false)?;
+        let container = format!("exec {ours} {CONTAINER_COMMAND}\n");
+        let container = workspace.put_shared("container.sh", container.as_bytes(), false)?;
+        let paths = [
+            ("ACTIONS_RUNNER_HOOK_JOB_STARTED", started),
+            ("ACTIONS_RUNNER_CONTAINER_HOOKS", container),
+            (SOCKET_VARIABLE, workspace.shared_file(SOCKET)),
+        ];
+        let paths = paths.map(|(name, path)| (name, path.to_string_lossy().into_owned()));
+        let flags =
+            ["RUNNER_ALLOW_RUNASROOT", "ACTIONS_RUNNER_RETURN_VERSION_DEPRECATED_EXIT_CODE"];
+        let all = paths.into_iter().chain(flags.map(|name| (name, "1".to_owned())));
+        Ok(all.map(|(name, value)| (name.to_owned(), value)).collect())
+    };
+    blocking(prepare).await.map_err(io::Error::other)?
+}
+
+/// Blocks.
+fn copy_program(data_dir: &Path) -> io::Result<PathBuf> {
+    let mut copy = tempfile::NamedTempFile::new_in(data_dir)?;
+    io::copy(&mut fs::File::open("/proc/self/exe")?, copy.as_file_mut())?;
+    copy.as_file().set_permissions(fs::Permissions::from_mode(0o555))?;
+    let path = data_dir.join("hooks");
+    copy.into_temp_path().persist(&path)?;
+    Ok(path)
+}

@@ -1,0 +1,301 @@
+//! Jobs that a bridge hired: the agent is a runner of a forge's CI.
+//!
+//! It starts the forge's own runner (`github`, `gitea`), or runs the forge's job as any other and reports it there
+//! (`task`). Either way the leader is asked for a registration first, and told before the first step.
+
+mod asked;
+mod contained;
+mod gitea;
+mod github;
+mod rows;
+mod task;
+
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use steading_base::{blocking, now_ms};
+use steading_cas::tree::{Materialize, materialize_in};
+use steading_model::{Conclusion, Digest, FailureClass, Forge};
+use steading_pipeline::job::{HiredSpec, StepResult};
+use steading_proto::v1;
+use steading_proto::v1::bridges_client::BridgesClient;
+use tokio::sync::watch;
+use tonic::{Code, Status};
+
+use super::Agent;
+use super::attempt::failed;
+use super::held::Held;
+use super::job::Job;
+use crate::connect::is_transient;
+use crate::containers::JobContainers;
+use crate::logs::JobLogs;
+use crate::mask::Secrets;
+use crate::process::{Command, Exit, OutputSink, Stream, SupervisorError};
+use crate::runner::JobEnd;
+use crate::supervisor::Supervisor;
+use crate::workspace::Workspace;
+pub(super) use github::Program;
+pub(super) use task::Reporter;
+
+/// How long coordinators or their forge may be away: about as long as a forge waits for its runner.
+const AWAY_MAX: Duration = Duration::from_secs(600);
+
+/// Of a runner's output, so long a line is looked at, bytes.
+const LINE_BYTES_MAX: usize = 4 << 10;
+
+/// An attempt of a hired job.
+#[derive(Clone, Copy)]
+pub(super) struct Hired<'a> {
+    pub(super) agent: &'a Agent,
+    pub(super) held: &'a Held,
+    pub(super) spec: &'a HiredSpec,
+    pub(super) logs: &'a JobLogs,
+}
+
+/// Where a forge's own runner runs.
+pub(super) struct Place<'a> {
+    pub(super) supervisor: &'a mut Supervisor,
+    pub(super) containers: &'a mut JobContainers,
+    pub(super) workspace: &'a Workspace,
+    /// What the runner, and so every step, begins with.
+    pub(super) environment: std::collections::BTreeMap<String, String>,
+}
+
+/// Runs the forge's own runner for one job, as the one step of this one.
+pub(super) async fn run_runner(hired: Hired<'_>, job: &Job, place: Place<'_>) -> JobEnd {
+    let Hired { agent, held, spec, .. } = hired;
+    let running = v1::StepProgress {
+        name: format!("Runner for {}", spec.label),
+        status: v1::step_progress::Status::Running.into(),
+        started_ms: now_ms(),
+        ..v1::StepProgress::default()
+    };
+    agent.tell_step(held, running.clone());
+    // Side by side: one waits for the disk, the other for the forge.
+    let ready = async { tokio::try_join!(lay_out(job, place.workspace), hired.enlist()) };
+    let mut end = match (hired.unless_unwanted(ready).await, spec.forge.parse()) {
+        (Err(end), _) => *end,
+        (Ok(((), registration)), Ok(Forge::GitHub)) => {
+            github::run(hired, job, place, registration).await
+        }
+        (Ok(((), registration)), Ok(forge)) => gitea::run(hired, forge, place, registration).await,
+        (Ok(_), Err(error)) => failed(FailureClass::Config, error.to_string()),
+    };
+    if end.conclusion == Conclusion::Failure {
+        hired.logs.append(0, format!("##[error]{}\n", end.message).as_bytes());
+    }
+    let (conclusion, finished_ms) = (end.conclusion.as_str().to_owned(), now_ms());
+    end.counts.executed = 1;
+    end.result.steps.push(StepResult {
+        name: running.name.clone(),
+        outcome: conclusion.clone(),
+        conclusion,
+        message: end.message.clone(),
+        started_ms: running.started_ms,
+        finished_ms,
+        ..StepResult::default()
+    });
+    let (status, conclusion) =
+        (v1::step_progress::Status::Done, v1::Conclusion::from(end.conclusion));
+    let (status, conclusion) = (status.into(), conclusion.into());
+    agent.tell_step(held, v1::StepProgress { status, conclusion, finished_ms, ..running });
+    end
+}
+
+/// Puts the runner's files into the workspace. They are hundreds of megabytes, so a job with a user of its own gets
+/// links: neither the files nor their folders are that user's.
+async fn lay_out(job: &Job, workspace: &Workspace) -> Result<(), Box<JobEnd>> {
+    let lacks =
+        |why: String| Box::new(failed(FailureClass::Cache, format!("the runner's files: {why}")));
+    let root: Digest = job.spec.source.parse().map_err(|error| lacks(format!("{error}")))?;
+    let tree = job.blobs.fetch_tree(&root).await.map_err(|error| lacks(error.to_string()))?;
+    let store = job.blobs.local().cloned().ok_or_else(|| lacks("no local store".to_owned()))?;
+    let workspace = workspace.clone();
+    let put = blocking(move || {
+        let how =
+            if workspace.user().is_some() { Materialize::LOWER } else { Materialize::WRITABLE };
+        materialize_in(&store, &root, &workspace.open()?, &how)?;
+        drop(tree);
+        anyhow::Ok(())
+    });
+    let put = put.await.map_err(anyhow::Error::from).and_then(|put| put);
+    put.map_err(|error| lacks(format!("{error:#}")))
+}
+
+impl Hired<'_> {
+    async fn enlist(self) -> Result<v1::Registration, Box<JobEnd>> {
+        let (agents, request) =
+            (&self.agent.agents, v1::EnlistRequest { lease: Some(self.held.lease) });
+        let enlisted = agents.call_for(AWAY_MAX, &request, async |_, request| {
+            BridgesClient::new(agents.cluster().clone()).enlist(request).await
+        });
+        enlisted.await.map_err(|status| Box::new(not_had("a registration", &status)))
+    }
+
+    /// From here on the forge's job counts as begun. Answers a line for its log.
+    async fn begin(self, request: v1::BeginJobRequest) -> Result<String, Status> {
+        let (agents, held) = (&self.agent.agents, self.held);
+        let request = v1::BeginJobRequest { lease: Some(held.lease), ..request };
+        held.mark_started();
+        let begun = agents.call_for(AWAY_MAX, &request, async |_, request| {
+            BridgesClient::new(agents.cluster().clone()).begin_job(request).await
+        });
+        let notice = begun.await?.notice;
+        if !self.spec.spot {
+            held.go_on_alone().await;
+        }
+        let (name, pool) = (&self.agent.config.name, &self.agent.config.pool);
+        Ok(format!("Agent `{name}` of pool `{pool}`, {notice}"))
+    }
+
+    /// Resolves once the runner has waited for long enough, and has no registration any more. `has_begun`: it works
+    /// on a job. True: it got one, and began nothing of it for as long again.
+    async fn dismissed(self, has_begun: impl Fn() -> bool) -> bool {
+        let (agents, request) =
+            (&self.agent.agents, v1::DismissRequest { lease: Some(self.held.lease) });
+        let mut has_job = false;
+        loop {
+            tokio::time::sleep(Duration::from_millis(self.spec.idle_ms.unwrap_or(u64::MAX))).await;
+            if has_begun() {
+                return std::future::pending().await;
+            } else if has_job {
+                return true;
+            }
+            let asked = agents.call(&request, async |_, request| {
+                BridgesClient::new(agents.cluster().clone()).dismiss(request).await
+            });
+            has_job = asked.await.is_ok_and(|it| it.busy);
+            if !has_job && !has_begun() {
+                return false;
+            }
+        }
+    }
+
+    /// Resolves when the attempt is to end.
+    async fn unwanted(self) {
+        tokio::select! {
+            () = self.held.signals.stop.cancelled() => (),
+            () = self.held.signals.cancel.cancelled() => (),
+        }
+    }
+
+    async fn unless_unwanted<T>(
+        self,
+        work: impl Future<Output = Result<T, Box<JobEnd>>>,
+    ) -> Result<T, Box<JobEnd>> {
+        tokio::select! {
+            done = work => done,
+            () = self.unwanted() => Err(Box::new(self.stopped())),
+        }
+    }
+
+    /// How it ends where it was not wanted any more.
+    fn stopped(self) -> JobEnd {
+        let (conclusion, lost) = (Conclusion::Cancelled, self.held.refused.is_cancelled());
+        JobEnd { conclusion, lost, ..failed(FailureClass::Cancelled, "cancelled".to_owned()) }
+    }
+}
+
+impl Place<'_> {
+    /// Where the runner's files are, as it sees them.
+    fn root(&self) -> PathBuf {
+        self.workspace.seen().workspace.clone()
+    }
+
+    fn command(
+        &self,
+        argv: Vec<String>,
+        more: impl IntoIterator<Item = (String, String)>,
+    ) -> Command {
+        let mut env = self.environment.clone();
+        env.extend(more);
+        let (env, user) = (env.into_iter().collect(), self.workspace.user());
+        Command { argv, env, cwd: self.root(), user, ..Command::default() }
+    }
+}
+
+fn not_had(what: &str, status: &Status) -> JobEnd {
+    // Its lease is over, or another agent may be luckier.
+    let lost = is_transient(status) || status.code() == Code::FailedPrecondition;
+    let class = if lost { FailureClass::AgentLost } else { FailureClass::Config };
+    JobEnd { lost, ..failed(class, format!("{what} cannot be had: {}", status.message())) }
+}
+
+fn not_prepared(error: &io::Error) -> JobEnd {
+    failed(FailureClass::Config, format!("the runner's folder cannot be prepared: {error}"))
+}
+
+/// A runner that no job came for.
+fn idle() -> JobEnd {
+    JobEnd { conclusion: Conclusion::Skipped, message: "no job came".to_owned(), ..JobEnd::empty() }
+}
+
+/// What a runner's own end comes to; `last`: what it said last. One that fails without a job makes its label rest.
+fn ended(exit: Result<Exit, SupervisorError>, has_job: bool, last: &str) -> JobEnd {
+    let class = if has_job { FailureClass::User } else { FailureClass::Config };
+    match exit {
+        Ok(exit) if exit.succeeded() && has_job => JobEnd::empty(),
+        Ok(exit) if exit.fenced => JobEnd {
+            lost: true,
+            ..failed(FailureClass::AgentLost, "its lease was over".to_owned())
+        },
+        Ok(Exit { out_of_memory_mib: Some(_), .. }) => {
+            failed(FailureClass::Oom, "the runner had too little memory".to_owned())
+        }
+        Ok(exit) => {
+            let how =
+                exit.code.map_or_else(|| "a signal".to_owned(), |code| format!("code {code}"));
+            failed(class, format!("the runner ended with {how}: {last}"))
+        }
+        Err(error @ SupervisorError::NotStarted { .. }) => failed(class, error.to_string()),
+        Err(error) => JobEnd { lost: true, ..failed(FailureClass::AgentLost, error.to_string()) },
+    }
+}
+
+/// A runner's own output: the log of the one step, and read for what it tells.
+struct Said<'a, F> {
+    logs: &'a JobLogs,
+    secrets: Secrets,
+    open: [Vec<u8>; 2],
+    last: String,
+    /// Hears every line.
+    hear: F,
+}
+
+impl<'a, F: FnMut(&str) + Send> Said<'a, F> {
+    fn new(logs: &'a JobLogs, secret: &str, hear: F) -> Self {
+        let secrets = Secrets::of(&[(String::new(), secret.to_owned())].into());
+        Self { logs, secrets, open: Default::default(), last: String::new(), hear }
+    }
+}
+
+impl<F: FnMut(&str) + Send> OutputSink for Said<'_, F> {
+    fn write(&mut self, stream: Stream, bytes: &[u8]) {
+        let open = &mut self.open[usize::from(stream == Stream::Err)];
+        for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
+            open.extend_from_slice(piece);
+            if open.ends_with(b"\n") || open.len() > LINE_BYTES_MAX {
+                let line = self.secrets.mask(String::from_utf8_lossy(open).trim_end());
+                open.clear();
+                self.logs.append(0, format!("{line}\n").as_bytes());
+                (self.hear)(&line);
+                if !line.is_empty() {
+                    self.last = line;
+                }
+            }
+        }
+    }
+}
+
+/// Waits until there is a value.
+async fn known<T: Clone>(value: &watch::Sender<Option<T>>) -> T {
+    let mut changes = value.subscribe();
+    loop {
+        if let Some(value) = changes.borrow_and_update().clone() {
+            return value;
+        }
+        // The sender is here, so waiting cannot fail.
+        let _ = changes.changed().await;
+    }
+}

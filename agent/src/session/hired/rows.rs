@@ -1,0 +1,177 @@
+//! A job's logs, one for each step, as the one list of rows that Forgejo and Gitea keep.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::fs::File;
+use std::os::unix::fs::FileExt as _;
+
+use steading_base::now_ms;
+use steading_model::limits::JOB_LOG_STREAM;
+use steading_proto::forge::runner_v1::{LogRow, StepState};
+use steading_proto::v1;
+use steading_proto::v1::step_progress::Status;
+
+use crate::logs::JobLogs;
+
+/// Longest row, bytes: the forges cut at 64 KiB without a word. A longer line becomes several.
+const ROW_BYTES_MAX: usize = 60 << 10;
+
+/// Rows that wait for the forge, bytes. The rest waits in the files.
+const WAITING_BYTES_MAX: usize = 512 << 10;
+
+#[derive(Debug)]
+pub(super) struct Rows {
+    logs: JobLogs,
+    /// By stream: how far it was read.
+    read: BTreeMap<u32, u64>,
+    /// What steps did, as far as their rows are not all made.
+    events: VecDeque<v1::StepProgress>,
+    /// The step whose rows come now.
+    current: Option<u32>,
+    /// How many rows the forge has, and those behind them.
+    pub(super) index: u64,
+    pub(super) waiting: Vec<LogRow>,
+    pub(super) steps: Vec<StepState>,
+}
+
+impl Rows {
+    /// `index`: rows of earlier attempts; `steps`: how many the job has.
+    pub(super) fn new(logs: JobLogs, index: u64, steps: usize) -> Self {
+        let steps = (0..steps as u32).map(|id| StepState { id, ..StepState::default() }).collect();
+        let (read, events, waiting) = Default::default();
+        Self { logs, read, events, current: None, index, waiting, steps }
+    }
+
+    /// Adds rows of the farm's own.
+    pub(super) fn say(&mut self, text: &str) {
+        let row = |line: &str| LogRow { time: Some(now_ms()), content: line.to_owned() };
+        self.waiting.extend(text.lines().map(row));
+    }
+
+    /// The forge has so many now.
+    pub(super) fn acknowledged(&mut self, count: u64) {
+        let taken = usize::try_from(count.saturating_sub(self.index)).unwrap_or(usize::MAX);
+        self.waiting.drain(..taken.min(self.waiting.len()));
+        // Where that is less than before it has lost some, which are not made again.
+        self.index = count;
+    }
+
+    /// Makes rows of what is new, step by step. False: there is more than may wait. `is_over`: nothing follows.
+    pub(super) fn gather(&mut self, events: Vec<v1::StepProgress>, is_over: bool) -> bool {
+        self.events.extend(events);
+        while let Some(event) = self.events.front().cloned() {
+            if self.current != Some(event.index) {
+                if !self.take(JOB_LOG_STREAM, false) {
+                    return false;
+                }
+                self.current = Some(event.index);
+                let log_index = self.next();
+                if let Some(step) = self.steps.get_mut(event.index as usize) {
+                    (step.started_at, step.log_index) = (Some(event.started_ms), log_index);
+                }
+            }
+            if event.status() == Status::Done {
+                if !self.take(event.index, true) {
+                    return false;
+                }
+                self.current = None;
+                if let Some(step) = self.steps.get_mut(event.index as usize) {
+                    (step.result, step.stopped_at) =
+                        (event.conclusion().to_model(), Some(event.finished_ms));
+                }
+            }
+            self.events.pop_front();
+        }
+        // A step that is not known to have begun may have written already.
+        if !self.take(self.current.unwrap_or(JOB_LOG_STREAM), is_over) {
+            return false;
+        }
+        self.current.take_if(|_| is_over);
+        !is_over || self.logs.lengths().into_keys().all(|stream| self.take(stream, true))
+    }
+
+    fn next(&self) -> u64 {
+        self.index + self.waiting.len() as u64
+    }
+
+    /// Makes rows of a stream's whole lines; with `to_end` of an open one, too. False: there is no room for all.
+    fn take(&mut self, stream: u32, to_end: bool) -> bool {
+        let len = self.logs.lengths().get(&stream).copied().unwrap_or(0);
+        let mut waiting: usize = self.waiting.iter().map(|row| row.content.len() + 64).sum();
+        let mut from = self.read.get(&stream).copied().unwrap_or(0);
+        let file = (from < len).then(|| File::open(self.logs.path(stream)));
+        while from < len && waiting < WAITING_BYTES_MAX {
+            let mut bytes = vec![0; ROW_BYTES_MAX.min((len - from) as usize)];
+            if !matches!(&file, Some(Ok(file)) if file.read_exact_at(&mut bytes, from).is_ok()) {
+                self.say("[steading] a part of the log cannot be read");
+                from = len;
+                break;
+            }
+            let whole = match bytes.iter().rposition(|byte| *byte == b'\n') {
+                Some(end) => end + 1,
+                // Not within a character.
+                None if bytes.len() == ROW_BYTES_MAX => bytes
+                    .iter()
+                    .rposition(|byte| byte & 0xc0 != 0x80)
+                    .filter(|at| *at > 0)
+                    .unwrap_or(bytes.len()),
+                None if to_end => bytes.len(),
+                None => break,
+            };
+            let before = self.waiting.len();
+            self.say(&String::from_utf8_lossy(&bytes[..whole]));
+            waiting += whole + 64 * (self.waiting.len() - before);
+            from += whole as u64;
+        }
+        self.read.insert(stream, from);
+        let next = self.next();
+        if let Some(step) =
+            self.steps.get_mut(stream as usize).filter(|_| self.current == Some(stream))
+        {
+            step.log_length = next.saturating_sub(step.log_index);
+        }
+        from >= len || waiting < WAITING_BYTES_MAX
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_step_has_its_own_rows_behind_those_of_earlier_attempts_however_much_it_says() {
+        let dir = tempfile::tempdir().unwrap();
+        let logs = JobLogs::new(dir.path().to_owned());
+        let mut rows = Rows::new(logs.clone(), 7, 3);
+        let event = |index, status: Status| v1::StepProgress {
+            index,
+            status: status.into(),
+            ..Default::default()
+        };
+        logs.append(JOB_LOG_STREAM, b"set up\n");
+        logs.append(0, b"one\nop");
+        assert!(rows.gather(vec![event(0, Status::Running)], false));
+        assert_eq!(
+            rows.waiting.iter().map(|row| &*row.content).collect::<Vec<_>>(),
+            ["set up", "one"]
+        );
+
+        logs.append(0, b"en");
+        let much = format!("{}\n{}", "é".repeat(50_000), "x\n".repeat(100_000));
+        logs.append(2, much.as_bytes());
+        let mut events = [0, 1, 2].map(|index| event(index, Status::Done)).to_vec();
+        let (mut all, mut calls) = (Vec::new(), 0);
+        loop {
+            let is_all = rows.gather(std::mem::take(&mut events), true);
+            all.extend(rows.waiting.iter().map(|row| row.content.clone()));
+            rows.acknowledged(7 + all.len() as u64);
+            calls += 1;
+            if is_all {
+                break;
+            }
+        }
+        let ranges: Vec<_> = rows.steps.iter().map(|it| (it.log_index, it.log_length)).collect();
+        assert_eq!(ranges, [(8, 2), (10, 0), (10, 100_002)]);
+        assert_eq!((&*all[2], all[3..5].concat()), ("open", "é".repeat(50_000)));
+        assert!(calls > 2, "not all of it waits at once");
+    }
+}

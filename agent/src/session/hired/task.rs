@@ -1,0 +1,206 @@
+//! A job of Forgejo or Gitea whose steps the agent runs itself: the forge hears of them as they go, and of their end
+//! before the farm does.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use steading_base::now_ms;
+use steading_model::{Conclusion, FailureClass};
+use steading_proto::forge::ForgeError;
+use steading_proto::forge::runner_v1::{Runner, TaskState};
+use steading_proto::v1;
+use tokio::time::Instant;
+
+use super::super::attempt::failed;
+use super::super::job::Job;
+use super::rows::Rows;
+use super::{AWAY_MAX, Hired, not_had};
+use crate::results::FORGE_TOKEN;
+use crate::runner::JobEnd;
+
+/// How often the forge hears of the job, which is also how it learns of a cancel.
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// How long a result is kept for a forge that is away: by then it has given the job up. And how long where the
+/// machine is about to go.
+const KEPT_MAX: Duration = Duration::from_secs(3 * 3_600);
+const LEAVING_MAX: Duration = Duration::from_secs(1);
+
+/// Tells a forge of one attempt.
+pub(in crate::session) struct Reporter<'a> {
+    hired: Hired<'a>,
+    runner: Runner,
+    task: i64,
+    rows: Rows,
+}
+
+/// Takes up the task where the attempt before left it.
+async fn take_up<'a>(hired: Hired<'a>, job: &mut Job) -> Result<Reporter<'a>, Box<JobEnd>> {
+    let v1::Registration { id, uuid, token, task_id: task, runtime_token, earlier, .. } =
+        hired.enlist().await?;
+    let (runner, until) =
+        (Runner { server: hired.spec.server.clone(), id, uuid, token }, Instant::now() + AWAY_MAX);
+    let index = loop {
+        match runner.update_log((task, 0), &[], false).await {
+            Ok(index) => break index,
+            // Also by an attempt that ended before it could tell the farm.
+            Err(error) if error.is_gone() => {
+                let end = failed(FailureClass::Cancelled, "the forge has ended its job".to_owned());
+                return Err(Box::new(JobEnd { conclusion: Conclusion::Cancelled, ..end }));
+            }
+            Err(error) if Instant::now() >= until || !error.is_passing() => {
+                return Err(Box::new(failed(FailureClass::Cache, error.to_string())));
+            }
+            Err(_) => tokio::time::sleep(PERIOD).await,
+        }
+    };
+    let notice = hired.begin(v1::BeginJobRequest::default()).await;
+    let notice = notice.map_err(|status| Box::new(not_had("leave to begin", &status)))?;
+    job.secrets.insert(FORGE_TOKEN.to_owned(), runtime_token);
+    let mut rows = Rows::new(hired.logs.clone(), index, job.spec.steps.len());
+    if !earlier.is_empty() {
+        rows.say(&format!("The job begins again from its first step: {earlier}"));
+    }
+    rows.say(&notice);
+    Ok(Reporter { hired, runner, task, rows })
+}
+
+impl<'a> Reporter<'a> {
+    /// Before the job does anything.
+    pub(in crate::session) async fn begin(
+        hired: Hired<'a>,
+        job: &mut Job,
+    ) -> Result<Self, Box<JobEnd>> {
+        hired.unless_unwanted(take_up(hired, job)).await
+    }
+
+    /// Reports beside the job, and then its end.
+    pub(in crate::session) async fn follow(mut self, job: impl Future<Output = JobEnd>) -> JobEnd {
+        let (hired, held, mut is_gone) = (self.hired, self.hired.held, false);
+        held.note_steps();
+        let report = async {
+            loop {
+                let began = Instant::now();
+                match self.tell(false).await {
+                    Ok(false) => continue,
+                    Err(error) if error.is_gone() => break,
+                    Err(error) => {
+                        tracing::debug!(%error, "the forge does not hear of a job for now")
+                    }
+                    Ok(true) => (),
+                }
+                tokio::time::sleep_until(began + PERIOD).await;
+            }
+            is_gone = true;
+            held.signals.cancel.cancel();
+            std::future::pending().await
+        };
+        let end = tokio::select! {
+            end = job => end,
+            never = report => never,
+        };
+        if is_gone || held.refused.is_cancelled() {
+            return end;
+        }
+        let patience = async {
+            let _ = tokio::time::timeout(KEPT_MAX, hired.unwanted()).await;
+            tokio::time::sleep(if held.is_leaving() { LEAVING_MAX } else { 5 * PERIOD }).await;
+        };
+        tokio::select! {
+            () = self.finish(&end) => (),
+            () = patience => tracing::warn!("the forge has not heard how a job ended"),
+        }
+        end
+    }
+
+    /// Sends rows and the state of the steps. False: there are more rows.
+    async fn tell(&mut self, is_over: bool) -> Result<bool, ForgeError> {
+        // Without its lease another attempt may write the same log.
+        self.hired.held.is_good().await;
+        let is_all = self.rows.gather(self.hired.held.take_steps(), is_over);
+        self.send_rows(false).await?;
+        self.send_state(None, &BTreeMap::new()).await?;
+        Ok(is_all && self.rows.waiting.is_empty())
+    }
+
+    /// Tells all that is left, over and over until the forge has it.
+    async fn finish(&mut self, end: &JobEnd) {
+        let Hired { held, spec, .. } = self.hired;
+        let is_done = end.conclusion == Conclusion::Success && !end.lost;
+        let is_lost =
+            held.is_leaving() || end.lost || end.class.is_some_and(FailureClass::is_infrastructure);
+        let is_cancelled =
+            end.class == Some(FailureClass::Cancelled) && held.signals.cancel.is_cancelled();
+        let why = if held.is_leaving() {
+            "its machine is taken away"
+        } else {
+            held.ended_for().unwrap_or(&end.message)
+        };
+        let (result, last) = match () {
+            () if is_done => (Some(Conclusion::Success), "Job succeeded".to_owned()),
+            () if is_cancelled => (Some(Conclusion::Cancelled), "Cancelled in the farm".to_owned()),
+            // The next attempt goes on, or the leader ends it.
+            () if is_lost && spec.spot => (None, format!("Broken off: {why}")),
+            () => (Some(Conclusion::Failure), format!("Job failed: {why}")),
+        };
+        let (mut last, mut is_closed) = (Some(last), false);
+        loop {
+            let told = async {
+                while last.is_some() && !self.tell(true).await? {}
+                // A log is closed only by a call that has a new row.
+                last.take().iter().for_each(|last| self.rows.say(last));
+                held.is_good().await;
+                if !is_closed {
+                    self.send_rows(result.is_some()).await?;
+                    is_closed = true;
+                }
+                let outputs = result.map(|_| end.result.outputs.clone()).unwrap_or_default();
+                self.send_state(result, &outputs).await
+            };
+            match told.await {
+                Err(error) if error.is_passing() && !error.is_gone() => {
+                    tokio::time::sleep(PERIOD).await
+                }
+                Err(error) if !error.is_gone() => {
+                    return tracing::warn!(%error, "the forge refuses a job's result");
+                }
+                Ok(()) | Err(_) => return,
+            }
+        }
+    }
+
+    async fn send_rows(&mut self, no_more: bool) -> Result<(), ForgeError> {
+        let Rows { index, waiting, .. } = &self.rows;
+        if !waiting.is_empty() {
+            let all = index + waiting.len() as u64;
+            let count = match self.runner.update_log((self.task, *index), waiting, no_more).await {
+                // An attempt has closed it, and ended before its result was told: this one's counts all the same.
+                Err(error) if error.says("archived") => all,
+                count => count?,
+            };
+            self.rows.acknowledged(count);
+        }
+        Ok(())
+    }
+
+    async fn send_state(
+        &self,
+        result: Option<Conclusion>,
+        outputs: &BTreeMap<String, String>,
+    ) -> Result<(), ForgeError> {
+        let steps = self.rows.steps.clone();
+        let state =
+            TaskState { id: self.task, result, stopped_at: result.map(|_| now_ms()), steps };
+        if self.runner.update_task(&state, outputs).await?.is_some() && result.is_none() {
+            // As forges say it that do not delete the runner with its task.
+            let said = "the task has ended".to_owned();
+            return Err(ForgeError::Refused {
+                call: "UpdateTask".to_owned(),
+                status: 401,
+                said,
+                rest: None,
+            });
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,93 @@
+//! A job as it was offered: its spec, its secrets, and where its blobs are.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use steading_cas::Blobs;
+use steading_model::{Digest, FailureClass, Space};
+use steading_pipeline::job::{ContainerSpec, JobSpec};
+use steading_pipeline::{StoredSpec, StoredSpecError};
+use steading_proto::v1;
+
+use crate::cached::Scopes;
+use crate::runner::Before;
+
+/// What is known of a job.
+pub(super) struct Job {
+    pub(super) space: Space,
+    /// Its project's, and no other's.
+    pub(super) blobs: Blobs,
+    pub(super) scopes: Scopes,
+    pub(super) spec: JobSpec,
+    pub(super) secrets: BTreeMap<String, String>,
+    /// Its container stands for a machine that it asked for.
+    pub(super) is_machine: bool,
+    pub(super) before: Before,
+}
+
+impl Job {
+    /// The same, in an image that stands for one of its labels, unless it names one itself.
+    pub(super) fn at_home(mut self, images: &BTreeMap<String, String>) -> Self {
+        let image = self.spec.runs_on.iter().find_map(|label| images.get(label));
+        if let (None, Some(image)) = (&self.spec.container, image) {
+            let image = image.clone();
+            self.spec.container = Some(ContainerSpec { image, ..ContainerSpec::default() });
+            self.is_machine = true;
+        }
+        self
+    }
+}
+
+pub(super) async fn load(blobs: &Blobs, offer: v1::Offer) -> Result<Job, (FailureClass, String)> {
+    let (space, scopes) = (Space::from_number(offer.project_number), Scopes::of(&offer));
+    let bytes: Bytes = if offer.spec.is_empty() {
+        let digest: Digest = offer
+            .spec_digest
+            .parse()
+            .map_err(|error| (FailureClass::Config, format!("the job's digest: {error}")))?;
+        blob(blobs, &digest).await?
+    } else {
+        offer.spec
+    };
+    let unreadable = |error: StoredSpecError| {
+        (FailureClass::Config, format!("the job's spec is unreadable: {error}"))
+    };
+    let mut stored = StoredSpec::read(&bytes).map_err(unreadable)?;
+    for (place, digest) in stored.parts().map_err(unreadable)? {
+        let part = blob(blobs, &digest).await?;
+        stored.fill(&place, &part).map_err(unreadable)?;
+    }
+    let mut spec = stored.spec().map_err(unreadable)?;
+    if spec.hired.is_none() {
+        name_run(&mut spec, offer.run_id, offer.run_attempt);
+    }
+    let secrets = offer.secrets.into_iter().collect();
+    Ok(Job {
+        space,
+        blobs: blobs.clone(),
+        scopes,
+        spec,
+        secrets,
+        is_machine: false,
+        before: Before::default(),
+    })
+}
+
+/// A blob of which the job's spec is made.
+async fn blob(blobs: &Blobs, digest: &Digest) -> Result<Bytes, (FailureClass, String)> {
+    let got = blobs.get(digest).await;
+    got.map_err(|error| (FailureClass::Cache, format!("the job's spec: {error}")))?
+        .ok_or_else(|| (FailureClass::Cache, format!("the job's spec {digest} is gone")))
+}
+
+/// Which run it is, which the spec does not say: equal jobs of two runs have the same one.
+fn name_run(spec: &mut JobSpec, run_id: u64, run_attempt: u32) {
+    if let Some(github) = spec.contexts.get_mut("github").and_then(|github| github.as_object_mut())
+    {
+        for name in ["run_id", "run_number"] {
+            github.insert(name.to_owned(), run_id.to_string().into());
+        }
+        // None from an older coordinator.
+        github.insert("run_attempt".to_owned(), run_attempt.max(1).to_string().into());
+    }
+}

@@ -1,0 +1,139 @@
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use steading_model::{Forge, JobId, Principal, RunId, Timestamp, Trust};
+
+use crate::testkit::Stage;
+use crate::{BridgeLabel, ForgeJob, Hire, NewBridge, NewRun, Proposal, Rejection, Tenancy};
+
+const NOW: Timestamp = Timestamp::from_ms(1_000_000);
+
+#[test]
+fn two_leaders_hire_once_and_none_more_than_the_bridge_may_have() {
+    let mut stage = stage();
+    hire(&mut stage, (0, 2), false, b"").unwrap();
+    assert_eq!(hire(&mut stage, (0, 2), false, b""), Err(Rejection::HiredMeanwhile));
+    assert!(matches!(hire(&mut stage, (2, 2), false, b""), Err(Rejection::Limit { .. })));
+    hire(&mut stage, (2, 1), false, b"").unwrap();
+    assert_eq!(stage.state.hires_of("b").count(), 3);
+}
+
+#[test]
+fn only_a_spot_job_that_the_farm_executes_itself_begins_again_and_only_the_lease_of_another_waits()
+{
+    // Spot, the farm's own executor, begun; and what comes of it.
+    for (spot, registration, begun, waits, again) in [
+        (false, &b""[..], false, false, true),
+        (false, b"", true, true, false),
+        (true, b"", true, false, false),
+        (false, b"r", false, false, true),
+        (false, b"r", true, true, false),
+        (true, b"r", true, false, true),
+    ] {
+        for end in ["expire L1", "release L1 preempted", "agent A1", "restore"] {
+            let mut stage = stage();
+            hire(&mut stage, (0, 1), spot, registration).unwrap();
+            stage.tell("0s assign job-2 agent-1");
+            let job = JobId::from_counter(2);
+            let lease = stage.state.job(job).unwrap().lease().unwrap();
+            if begun {
+                stage.apply(NOW, Proposal::BeginHire { lease, job: None, title: None }).unwrap();
+            }
+            assert_eq!(stage.state.lease_waits(lease), waits);
+            match end {
+                "restore" => drop(
+                    stage
+                        .apply(NOW, Proposal::FoundAnew { cluster_id: "c".into(), held: true })
+                        .unwrap(),
+                ),
+                end => stage.tell(&format!("1s {end}")),
+            }
+            assert_eq!(
+                stage.state.job(job).unwrap().is_queued(),
+                again,
+                "{spot} {registration:?} {begun} {end}"
+            );
+        }
+    }
+}
+
+#[test]
+fn the_first_word_on_whose_job_it_is_stands() {
+    let mut stage = stage();
+    hire(&mut stage, (0, 1), false, b"").unwrap();
+    stage.tell("0s assign job-2 agent-1");
+    let lease = stage.state.job(JobId::from_counter(2)).unwrap().lease().unwrap();
+    for trust in [Trust::Own, Trust::Trusted] {
+        let job = Some(ForgeJob {
+            repository: "o/r".into(),
+            run: 1,
+            attempt: 1,
+            trust,
+            refs: Vec::new(),
+        });
+        stage.apply(NOW, Proposal::BeginHire { lease, job, title: None }).unwrap();
+    }
+    assert_eq!(
+        stage.state.hire(RunId::from_counter(2)).unwrap().job.as_ref().unwrap().trust,
+        Trust::Own
+    );
+}
+
+#[test]
+fn a_bridge_goes_with_its_project_but_not_before_its_forge_has_heard_of_all_its_runs() {
+    let mut stage = stage();
+    let note = |session| Proposal::NoteSession { bridge: "b".into(), label: "l".into(), session };
+    let settle = || Proposal::SettleHires { runs: vec![RunId::from_counter(2)] };
+    hire(&mut stage, (0, 1), false, b"").unwrap();
+    stage.apply(NOW, note(Some(vec![1]))).unwrap();
+    stage.apply(NOW, settle()).unwrap();
+    assert_eq!(stage.state.hires_of("b").count(), 1, "its run goes on");
+
+    let project = stage.state.bridge("b").unwrap().definition.project.clone();
+    stage.apply(NOW, Proposal::RemoveProject { project }).unwrap();
+    assert_eq!(hire(&mut stage, (1, 1), false, b""), Err(Rejection::BridgeUnknown));
+    stage.apply(NOW, settle()).unwrap();
+    assert!(stage.state.bridge("b").is_some_and(|it| it.removed), "it has a session");
+    stage.apply(NOW, note(None)).unwrap();
+    assert_eq!(stage.state.bridges().count(), 0);
+}
+
+/// An agent, a run that those of the bridge are made after, and the bridge `b`, which may have three.
+fn stage() -> Stage {
+    let mut stage = Stage::default();
+    stage.tell("0s agent A1\n0s admit R1 model");
+    let name = &stage.state.run(RunId::from_counter(1)).unwrap().definition.request.project;
+    let bridge = NewBridge {
+        forge: Forge::Gitea,
+        url: "https://forge".into(),
+        project: stage.state.project(name).unwrap().key(),
+        labels: BTreeMap::from([("l".into(), BridgeLabel { spot: false, needs: Vec::new() })]),
+        most: 3,
+        foreign: false,
+        group: String::new(),
+        app: String::new(),
+        sealed: vec![1],
+        idle_ms: 1_000,
+        by: Principal::farm(),
+    };
+    stage
+        .apply(NOW, Proposal::SetBridge { name: "b".into(), bridge: Some(bridge), runner: None })
+        .unwrap();
+    stage
+}
+
+fn hire(
+    stage: &mut Stage,
+    (hired, count): (u64, u32),
+    spot: bool,
+    registration: &[u8],
+) -> Result<(), Rejection> {
+    let project = stage.state.bridge("b").unwrap().definition.project.id;
+    let mut run = NewRun::clone(&stage.state.run(RunId::from_counter(1)).unwrap().definition);
+    (run.request.principal, run.tenancy) =
+        (Principal::bridge(), Some(Tenancy::new(project, Trust::Own, false, "")));
+    let job = Arc::clone(&stage.state.job(JobId::from_counter(1)).unwrap().definition);
+    let (bridge, label, registration) = ("b".into(), "l".into(), registration.to_vec());
+    let hire = Arc::new(Hire { bridge, label, spot, registration, job: None, begun: false });
+    stage.apply(NOW, Proposal::Hire { hire, hired, count, run: run.into(), job }).map(drop)
+}

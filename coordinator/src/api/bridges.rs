@@ -1,0 +1,353 @@
+//! The `Bridges` service.
+
+use std::sync::Arc;
+
+use steading_core::{
+    BridgeLabel, ForgeRunner, Hire, LEVEL_FOURTH, Lease, NewBridge, Project, Proposal, State,
+};
+use steading_model::limits::{BRIDGE_RUNS_MAX, head};
+use steading_model::{FOREIGN_PREFIX, Forge, Principal, RunId, Timestamp, Trust};
+use steading_proto::forge::{ForgeError, Url};
+use steading_proto::v1;
+use tonic::{Request, Response, Status};
+
+use super::agents::lease_stale;
+use super::convert;
+use super::submit::check_source;
+use crate::blocking::blocking;
+use crate::bridges::{Bridges, Link, Removal, Taken, Whose, check_key};
+use crate::{access, auth};
+
+/// Most labels of a bridge, and of agents that one of them asks for.
+const LABELS_MAX: usize = 16;
+const NEEDS_MAX: usize = 4;
+
+/// Longest label and version, and longest address or ref, bytes.
+const WORD_BYTES_MAX: usize = 60;
+const TEXT_BYTES_MAX: usize = 1_000;
+
+/// How long a runner may wait for a job, milliseconds.
+const IDLE_MS: std::ops::RangeInclusive<u64> = 1_000..=3_600_000;
+
+#[derive(Debug)]
+pub(crate) struct BridgesService(pub(crate) Bridges);
+
+#[tonic::async_trait]
+impl v1::bridges_server::Bridges for BridgesService {
+    async fn set_bridge(
+        &self,
+        request: Request<v1::SetBridgeRequest>,
+    ) -> Result<Response<v1::BridgeInfo>, Status> {
+        let (caller, farm) = (auth::caller(&request)?, &self.0.farm);
+        let v1::SetBridgeRequest { name, bridge, key, runner } = request.into_inner();
+        let wire = bridge.ok_or_else(|| invalid("`bridge` is missing"))?;
+        let state = self.current().await?;
+        let permit =
+            access::open(&farm.replica, &caller, &wire.project.parse().map_err(invalid)?).await?;
+        let project = permit.row().ok_or_else(access::upgrade_first)?;
+        let mut bridge = bridge_of(wire, project, permit.principal()?)?;
+        let key = key.trim();
+        bridge.sealed = match state.bridge(&name).map(|known| &known.definition) {
+            Some(known) if key.is_empty() && known.url == bridge.url => known.sealed.clone(),
+            _ if key.is_empty() => return Err(invalid("a new bridge needs a key: `--key FILE`")),
+            _ => {
+                check_key(&bridge.app, key).map_err(invalid)?;
+                let sealed = farm.documents.sealer().seal_for_forge(&bridge.url, &key);
+                sealed.map_err(|error| Status::internal(error.to_string()))?
+            }
+        };
+        let link = Link::new(farm.clone(), &name, Arc::new(bridge.clone())).map_err(invalid)?;
+        link.check()
+            .await
+            .map_err(|error| invalid(format!("{error}{}", rights(bridge.forge, &error))))?;
+        let runner = self.runner(&bridge, runner).await?;
+        tracing::info!(name, bridge.url, by = %bridge.by, "bridge set");
+        self.set(Proposal::SetBridge { name: name.clone(), bridge: Some(bridge), runner }, &name)
+            .await
+    }
+
+    async fn set_runner(
+        &self,
+        request: Request<v1::SetRunnerRequest>,
+    ) -> Result<Response<v1::BridgeInfo>, Status> {
+        let v1::SetRunnerRequest { name, runner } = request.into_inner();
+        let state = self.current().await?;
+        let bridge = state.bridge(&name).ok_or_else(|| no_bridge(&name))?;
+        let runner = self.runner(&bridge.definition, runner).await?;
+        self.set(Proposal::SetBridge { name: name.clone(), bridge: None, runner }, &name).await
+    }
+
+    async fn remove_bridge(
+        &self,
+        request: Request<v1::RemoveBridgeRequest>,
+    ) -> Result<Response<v1::BridgeInfo>, Status> {
+        let (by, name) = (auth::principal(&request)?, request.into_inner().name);
+        let state = self.current().await?;
+        let info = self.0.info(&name, state.bridge(&name).ok_or_else(|| no_bridge(&name))?);
+        self.0.farm.replica.propose(Proposal::RemoveBridge { name }).await?;
+        tracing::info!(info.name, %by, "bridge removed");
+        Ok(Response::new(v1::BridgeInfo { removed: true, ..info }))
+    }
+
+    async fn list_bridges(
+        &self,
+        request: Request<v1::ListBridgesRequest>,
+    ) -> Result<Response<v1::ListBridgesResponse>, Status> {
+        let caller = auth::caller(&request)?;
+        self.0.farm.replica.read_barrier().await?;
+        let state = self.0.farm.replica.view();
+        let seen = state.bridges();
+        let seen = seen.filter(|(_, it)| {
+            access::may_read(&state, &caller, it.definition.project.name.as_str())
+        });
+        let bridges = seen.map(|(name, bridge)| self.0.info(name, bridge)).collect();
+        Ok(Response::new(v1::ListBridgesResponse { bridges }))
+    }
+
+    #[tracing::instrument(name = "runner.enlist", skip_all)]
+    async fn enlist(
+        &self,
+        request: Request<v1::EnlistRequest>,
+    ) -> Result<Response<v1::Registration>, Status> {
+        let Held { lease, run, hire, link } = self.held(&request, request.get_ref().lease).await?;
+        if hire.registration.is_empty() {
+            let used = || Status::permission_denied("its runner has had a job of the forge");
+            let made = if hire.begun {
+                None
+            } else {
+                link.register(run, &hire.label).await.map_err(of_forge)?
+            };
+            return made.map(Response::new).ok_or_else(used);
+        }
+        let lost = || Status::permission_denied("its registration cannot be opened");
+        let Taken { runner, task, runtime_token } =
+            link.open(&hire.registration).ok_or_else(lost)?;
+        let state = self.0.farm.replica.view();
+        let earlier = state.earlier_attempts(lease.work.job).last().filter(|_| hire.begun);
+        let earlier = earlier.map(|(_, it)| match it.class {
+            Some(steading_model::FailureClass::Preempted) => {
+                "its machine was taken away".to_owned()
+            }
+            Some(_) | None => it.message.clone(),
+        });
+        Ok(Response::new(v1::Registration {
+            id: runner.id,
+            uuid: runner.uuid,
+            token: runner.token,
+            task_id: task,
+            runtime_token,
+            earlier: earlier.unwrap_or_default(),
+            ..Default::default()
+        }))
+    }
+
+    #[tracing::instrument(name = "runner.begin", skip_all)]
+    async fn begin_job(
+        &self,
+        request: Request<v1::BeginJobRequest>,
+    ) -> Result<Response<v1::BeginJobResponse>, Status> {
+        let Held { lease, run, hire, link } = self.held(&request, request.get_ref().lease).await?;
+        let said = request.into_inner();
+        let texts =
+            [&said.repository, &said.job, &said.r#ref, &said.base_ref, &said.default_branch];
+        if texts.iter().any(|text| text.len() > TEXT_BYTES_MAX) {
+            return Err(invalid(format!("a name or ref has more than {TEXT_BYTES_MAX} bytes")));
+        }
+        let mut trust = hire.job.as_ref().map(|job| job.trust);
+        if !hire.begun {
+            let unknown = |error| match of_forge(error) {
+                status if status.code() == tonic::Code::Unavailable => status,
+                status => Status::permission_denied(format!(
+                    "GitHub does not say whose job this is, so let the bridge's key read Actions: {}",
+                    status.message()
+                )),
+            };
+            let (job, title) = match link.whose(&said).await.map_err(unknown)? {
+                Whose::Unknown => (None, None),
+                Whose::Known(job, title) => (Some(job), Some(title)),
+                Whose::Elsewhere => {
+                    return Err(Status::permission_denied(
+                        "this job is of no repository of its bridge",
+                    ));
+                }
+            };
+            if let Some(why) = job.as_ref().and_then(|job| link.refusal(job.trust)) {
+                return Err(Status::permission_denied(why));
+            }
+            trust = trust.or(job.as_ref().map(|job| job.trust));
+            self.0.farm.replica.propose(Proposal::BeginHire { lease, job, title }).await?;
+        }
+        let caches = match trust {
+            Some(Trust::Foreign) => {
+                "; it is a stranger's, and saves caches for its pull request alone"
+            }
+            Some(Trust::Own) => "; its caches are its branch's",
+            Some(Trust::Trusted) => "; it is trusted, and other branches read its caches",
+            None => "",
+        };
+        let notice = format!("run {} of the farm{caches}", run.counter());
+        Ok(Response::new(v1::BeginJobResponse { notice }))
+    }
+
+    async fn dismiss(
+        &self,
+        request: Request<v1::DismissRequest>,
+    ) -> Result<Response<v1::DismissResponse>, Status> {
+        let Held { run, hire, link, .. } = self.held(&request, request.get_ref().lease).await?;
+        let busy = hire.begun || link.remove(run).await.map_err(of_forge)? == Removal::Busy;
+        Ok(Response::new(v1::DismissResponse { busy }))
+    }
+}
+
+/// A hire whose lease the caller holds.
+struct Held {
+    lease: Lease,
+    run: RunId,
+    hire: Hire,
+    link: Arc<Link>,
+}
+
+impl BridgesService {
+    /// The state as the group has it, once it may have bridges.
+    async fn current(&self) -> Result<Arc<State>, Status> {
+        self.0.farm.replica.read_barrier().await?;
+        let state = access::settled(&self.0.farm.replica).await;
+        if state.feature_level() < LEVEL_FOURTH {
+            return Err(Status::failed_precondition(
+                "the farm has no bridges yet: upgrade all coordinators first, then `stead cluster commit-upgrade`",
+            ));
+        }
+        Ok(state)
+    }
+
+    async fn held<T: Sync>(
+        &self,
+        request: &Request<T>,
+        lease: Option<v1::Lease>,
+    ) -> Result<Held, Status> {
+        let (caller, lease) = (auth::caller(request)?, convert::lease(lease)?);
+        // A leader that was deposed would end the registration of a later attempt.
+        self.0.farm.replica.read_barrier().await?;
+        let state = self.0.farm.replica.view();
+        caller.holds(&state, lease)?;
+        let run = state.leased_job(lease).ok_or_else(lease_stale)?.run;
+        let hire = state.hire(run).ok_or_else(|| invalid("no bridge hired this run"))?.clone();
+        let bridge = state.bridge(&hire.bridge).ok_or_else(|| no_bridge(&hire.bridge))?;
+        let link = self.0.link(&hire.bridge, bridge);
+        let link = link.map_err(|error| Status::permission_denied(format!("{error:#}")))?;
+        Ok(Held { lease, run, hire, link })
+    }
+
+    /// Once all of its files are durable in the bridge's project.
+    async fn runner(
+        &self,
+        bridge: &NewBridge,
+        wire: Option<v1::ForgeRunner>,
+    ) -> Result<Option<ForgeRunner>, Status> {
+        let Some(wire) = wire else { return Ok(None) };
+        let root = convert::digest("root_digest", &wire.root_digest)?;
+        let documents = self.0.farm.documents.of(bridge.project.id.into());
+        blocking(move || check_source(documents.front(), &root).map(drop)).await??;
+        let version = head(&wire.version, WORD_BYTES_MAX).to_owned();
+        Ok(Some(ForgeRunner { root, version, since: Timestamp::default() }))
+    }
+
+    async fn set(
+        &self,
+        proposal: Proposal,
+        name: &str,
+    ) -> Result<Response<v1::BridgeInfo>, Status> {
+        self.0.farm.replica.propose(proposal).await?;
+        let state = self.0.farm.replica.view();
+        Ok(Response::new(self.0.info(name, state.bridge(name).ok_or_else(|| no_bridge(name))?)))
+    }
+}
+
+/// Without its key.
+fn bridge_of(wire: v1::Bridge, project: &Project, by: Principal) -> Result<NewBridge, Status> {
+    let v1::Bridge { forge, url, labels, most, foreign, group, app, idle_ms, .. } = wire;
+    let forge: Forge = forge.parse().map_err(invalid)?;
+    let is_plain = |it: &Url| {
+        ["https", "http"].contains(&it.scheme())
+            && (it.username(), it.password(), it.query(), it.fragment()) == ("", None, None, None)
+    };
+    let url = url.parse().ok().filter(|it| is_plain(it) && url.len() <= TEXT_BYTES_MAX);
+    let url = url.ok_or_else(|| {
+        invalid("the forge's address is none: want https://HOST/OWNER, without a password")
+    })?;
+    if forge != Forge::GitHub && !(group.is_empty() && app.is_empty()) {
+        return Err(invalid(format!("{forge} has neither Apps nor runner groups")));
+    }
+    if !(1..=LABELS_MAX).contains(&labels.len())
+        || labels.values().any(|it| it.needs.len() > NEEDS_MAX)
+    {
+        return Err(invalid(format!(
+            "a bridge has 1 to {LABELS_MAX} labels, each with at most {NEEDS_MAX} of agents"
+        )));
+    }
+    let is_word = |word: &str, more: &str| {
+        let is_plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || more.contains(c);
+        (1..=WORD_BYTES_MAX).contains(&word.len())
+            && word.chars().all(is_plain)
+            && !word.starts_with(FOREIGN_PREFIX)
+    };
+    for (label, it) in &labels {
+        let wrong = Some(label).filter(|label| !is_word(label, "-_."));
+        if let Some(wrong) = wrong.or_else(|| it.needs.iter().find(|need| !is_word(need, "-_.:/")))
+        {
+            let wrong = head(wrong, WORD_BYTES_MAX);
+            return Err(invalid(format!(
+                "`{wrong}` is no label: want at most {WORD_BYTES_MAX} letters in lower case, digits, `-`, `_` and `.`"
+            )));
+        }
+    }
+    if !(1..=BRIDGE_RUNS_MAX).contains(&most) || !IDLE_MS.contains(&idle_ms) {
+        return Err(invalid(format!(
+            "want `--most` from 1 to {BRIDGE_RUNS_MAX}, and `--idle` from 1s to 1h"
+        )));
+    }
+    let label = |(name, v1::bridge::Label { spot, needs })| (name, BridgeLabel { spot, needs });
+    Ok(NewBridge {
+        forge,
+        url: url.as_str().trim_end_matches('/').to_owned(),
+        project: project.key(),
+        labels: labels.into_iter().map(label).collect(),
+        most,
+        foreign,
+        group,
+        app,
+        sealed: Vec::new(),
+        idle_ms,
+        by,
+    })
+}
+
+/// What a key needs, where that may be what it lacks.
+fn rights(forge: Forge, error: &ForgeError) -> &'static str {
+    match (forge, error.status()) {
+        (Forge::GitHub, Some(401 | 403 | 404)) => {
+            "\n  hint: the key needs to write \"Self-hosted runners\" of the organisation, or \"Administration\" of \
+             the repository, and an App has to be installed there"
+        }
+        (_, Some(401 | 403 | 404)) => {
+            "\n  hint: the token needs write:organization, write:repository, write:user or write:admin, for what the \
+             address names; and it takes Gitea 1.25 or Forgejo 15"
+        }
+        _ => "",
+    }
+}
+
+fn of_forge(error: ForgeError) -> Status {
+    match error.is_passing() {
+        true => Status::unavailable(error.to_string()),
+        false => Status::permission_denied(error.to_string()),
+    }
+}
+
+fn no_bridge(name: &str) -> Status {
+    Status::not_found(format!("there is no bridge `{name}`: `stead bridge list` names them"))
+}
+
+fn invalid(why: impl std::fmt::Display) -> Status {
+    Status::invalid_argument(format!("{why:#}"))
+}

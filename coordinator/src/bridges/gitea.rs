@@ -1,0 +1,255 @@
+//! The REST APIs of Gitea (from 1.25 on) and Forgejo (from 15 on), as far as runners go.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use steading_core::NewBridge;
+use steading_model::Forge;
+use steading_proto::forge::runner_v1::Runner;
+use steading_proto::forge::{ForgeError, Method, ask, request};
+use tokio::sync::{Mutex, OnceCell};
+use tokio::time::Instant;
+
+use super::link::Removal;
+
+/// How long a list of waiting jobs serves those who only look whether to ask for one.
+const LISTED_MAX: Duration = Duration::from_millis(500);
+
+/// Forgejo's runners are read by pages: how many on one, and most pages.
+const PAGE_RUNNERS: usize = 50;
+const PAGES_MAX: u32 = 200;
+
+pub(super) struct Gitea {
+    pub(super) forge: Forge,
+    url: String,
+    token: String,
+    place: OnceCell<Place>,
+    listed: Mutex<Option<(Instant, Arc<Vec<Waiting>>)>>,
+}
+
+#[derive(Debug)]
+struct Place {
+    server: String,
+    /// `admin`, `user`, `orgs/O` or `repos/O/R`.
+    scope: String,
+}
+
+/// A job that any runner with all its labels may take.
+#[derive(Debug, Deserialize)]
+pub(super) struct Waiting {
+    pub(super) id: u64,
+    /// Gitea gives one that calls a workflow none.
+    #[serde(default, alias = "runs_on")]
+    labels: Option<Vec<String>>,
+    #[serde(default)]
+    status: String,
+}
+
+impl Waiting {
+    pub(super) fn is_anybodys(&self) -> bool {
+        self.labels.as_ref().is_none_or(Vec::is_empty)
+    }
+
+    pub(super) fn fits(&self, label: &str) -> bool {
+        self.labels.iter().flatten().all(|wanted| wanted == label)
+    }
+}
+
+#[derive(Deserialize)]
+struct Listed {
+    id: i64,
+    name: String,
+    #[serde(default)]
+    status: String,
+}
+
+impl std::fmt::Debug for Gitea {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Gitea").field("url", &self.url).finish_non_exhaustive()
+    }
+}
+
+impl Gitea {
+    pub(super) fn new(bridge: &NewBridge, token: String) -> Self {
+        let (forge, url) = (bridge.forge, bridge.url.clone());
+        Self { forge, url, token, place: OnceCell::new(), listed: Mutex::default() }
+    }
+
+    pub(super) async fn server(&self) -> Result<String, ForgeError> {
+        Ok(self.place().await?.server.clone())
+    }
+
+    pub(super) async fn check(&self) -> Result<(), ForgeError> {
+        self.jobs().await?;
+        self.registration_token().await.map(drop)
+    }
+
+    /// How many jobs wait that a runner with this label alone would get. `takes_any`: also those without one.
+    pub(super) async fn waiting(&self, label: &str, takes_any: bool) -> Result<u32, ForgeError> {
+        let jobs = self.jobs().await?;
+        Ok(jobs.iter().filter(|it| it.fits(label) && (takes_any || !it.is_anybodys())).count()
+            as u32)
+    }
+
+    /// Oldest first, as they were a moment ago: one call serves all labels.
+    pub(super) async fn jobs_lately(&self) -> Result<Arc<Vec<Waiting>>, ForgeError> {
+        let mut listed = self.listed.lock().await;
+        if let Some((_, jobs)) = listed.as_ref().filter(|(until, _)| Instant::now() < *until) {
+            return Ok(Arc::clone(jobs));
+        }
+        let began = Instant::now();
+        let jobs = Arc::new(self.jobs().await?);
+        // A forge that takes long over it is asked less often.
+        *listed = Some((Instant::now() + LISTED_MAX.max(4 * began.elapsed()), Arc::clone(&jobs)));
+        Ok(jobs)
+    }
+
+    async fn jobs(&self) -> Result<Vec<Waiting>, ForgeError> {
+        #[derive(Deserialize)]
+        struct Jobs {
+            jobs: Option<Vec<Waiting>>,
+        }
+        // Both answer with all of them where no page is asked for.
+        let (jobs, waits) = match self.forge {
+            Forge::Forgejo => (self.call(Method::GET, "runners/jobs", None).await?, "waiting"),
+            _ => (self.call::<Jobs>(Method::GET, "jobs?status=queued", None).await?.jobs, "queued"),
+        };
+        let mut jobs: Vec<Waiting> = jobs.unwrap_or_default();
+        jobs.retain(|job| job.status == waits);
+        jobs.sort_by_key(|job| job.id);
+        Ok(jobs)
+    }
+
+    /// A runner for one job with this label.
+    pub(super) async fn register(&self, name: &str, label: &str) -> Result<Runner, ForgeError> {
+        let (server, token) = (self.server().await?, self.registration_token().await?);
+        Runner::register(&server, &token, name, label).await
+    }
+
+    async fn registration_token(&self) -> Result<String, ForgeError> {
+        #[derive(Deserialize)]
+        struct Token {
+            token: String,
+        }
+        let method = if self.forge == Forge::Forgejo { Method::GET } else { Method::POST };
+        Ok(self.call::<Token>(method, "runners/registration-token", None).await?.token)
+    }
+
+    /// Deletes the runners of this name. Both forges would delete one that has a job, too.
+    pub(super) async fn remove(&self, name: &str) -> Result<Removal, ForgeError> {
+        let runners = self.runners(name).await?;
+        if runners.is_empty() {
+            return Ok(Removal::Gone);
+        }
+        let is_busy = match self.forge {
+            Forge::Forgejo => runners.iter().any(|runner| runner.status == "active"),
+            // Its `busy` is false also for one that has a job.
+            _ => {
+                let jobs: Value = self.call(Method::GET, "jobs?status=in_progress", None).await?;
+                jobs["jobs"].as_array().into_iter().flatten().any(|job| job["runner_name"] == name)
+            }
+        };
+        if is_busy {
+            return Ok(Removal::Busy);
+        }
+        for runner in runners {
+            self.delete(runner.id).await?;
+        }
+        Ok(Removal::Gone)
+    }
+
+    pub(super) async fn delete(&self, runner: i64) -> Result<(), ForgeError> {
+        match self.call::<Value>(Method::DELETE, &format!("runners/{runner}"), None).await {
+            Err(error) if error.status() != Some(404) => Err(error),
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+
+    /// Whether a runner of this name is there: one is deleted with the end of its job.
+    pub(super) async fn has_runner(&self, name: &str) -> Result<bool, ForgeError> {
+        Ok(!self.runners(name).await?.is_empty())
+    }
+
+    async fn runners(&self, name: &str) -> Result<Vec<Listed>, ForgeError> {
+        #[derive(Deserialize)]
+        struct Runners {
+            runners: Option<Vec<Listed>>,
+        }
+        let mut all = Vec::new();
+        if self.forge == Forge::Forgejo {
+            for page in 1..=PAGES_MAX {
+                let path = format!("runners?limit={PAGE_RUNNERS}&page={page}");
+                let listed: Option<Vec<Listed>> = self.call(Method::GET, &path, None).await?;
+                let Some(listed) = listed.filter(|listed| !listed.is_empty()) else { break };
+                all.extend(listed);
+            }
+        } else {
+            all = self.call::<Runners>(Method::GET, "runners", None).await?.runners.unwrap_or(all);
+        }
+        all.retain(|runner| runner.name == name);
+        Ok(all)
+    }
+
+    /// A call below `actions` of the bridge's scope.
+    async fn call<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<T, ForgeError> {
+        let Place { server, scope } = self.place().await?;
+        self.api(method, server, &format!("{scope}/actions/{path}"), body).await
+    }
+
+    async fn api<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        server: &str,
+        path: &str,
+        body: Option<&Value>,
+    ) -> Result<T, ForgeError> {
+        let is_post = method == Method::POST;
+        let request = request(method, &format!("{server}/api/v1/{path}"))?;
+        let request = request.header("authorization", format!("token {}", self.token));
+        ask(if is_post { request.json(body.unwrap_or(&json!({}))) } else { request }).await
+    }
+
+    /// A server may be below a path of its own, so its API tells where that ends.
+    async fn place(&self) -> Result<&Place, ForgeError> {
+        let find = async || {
+            let (mut server, mut names) = (self.url.as_str(), Vec::new());
+            loop {
+                let above = server.rsplit_once('/').filter(|(above, _)| !above.ends_with('/'));
+                match (self.api::<Value>(Method::GET, server, "version", None).await, above) {
+                    (Ok(_), _) => break,
+                    (Err(error), Some((above, name))) if names.len() < 2 && !error.is_passing() => {
+                        names.insert(0, name);
+                        server = above;
+                    }
+                    (Err(error), _) => return Err(error),
+                }
+            }
+            let scope = match names[..] {
+                [] => "admin".to_owned(),
+                // A token that may not ask who it is, is an organisation's.
+                [name] => match self.api::<Value>(Method::GET, server, "user", None).await {
+                    Err(error) if error.is_passing() => return Err(error),
+                    Ok(user)
+                        if user["login"]
+                            .as_str()
+                            .is_some_and(|it| it.eq_ignore_ascii_case(name)) =>
+                    {
+                        "user".to_owned()
+                    }
+                    Ok(_) | Err(_) => format!("orgs/{name}"),
+                },
+                _ => format!("repos/{}", names.join("/")),
+            };
+            Ok(Place { server: server.to_owned(), scope })
+        };
+        self.place.get_or_try_init(find).await
+    }
+}

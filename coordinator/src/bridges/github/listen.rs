@@ -1,0 +1,195 @@
+//! The one session that a scale set may have, and its messages.
+
+use std::time::Duration;
+
+use anyhow::Context as _;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use steading_proto::forge::{ForgeError, Method, RequestBuilder, Url, ask, request};
+use tokio::sync::Notify;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::super::link::{Link, Pause};
+use super::super::room::Counts;
+use super::{GitHub, SETS, address, to_service};
+
+/// GitHub answers within some 50 seconds.
+const POLL_MAX: Duration = Duration::from_secs(90);
+
+/// Least time of a poll that brings nothing, and how often it is seen whether the farm has more room than
+/// GitHub was told.
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// By which the next leader ends it.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(in crate::bridges) struct SessionName {
+    pub(super) set: u64,
+    pub(super) id: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Opened {
+    session_id: String,
+    message_queue_url: String,
+    message_queue_access_token: String,
+}
+
+struct Session {
+    name: SessionName,
+    queue: Url,
+    token: String,
+    /// Of the last message that was dealt with.
+    last: u64,
+    /// No poll has gone well with this token yet.
+    is_new: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Message {
+    message_id: u64,
+    /// JSON in a text: what happened to jobs.
+    #[serde(default)]
+    body: String,
+}
+
+/// Takes the jobs that GitHub offers, until `stop`. `wake` hears of every change.
+pub(in crate::bridges) async fn listen(
+    link: &Link,
+    github: &GitHub,
+    label: &str,
+    wake: &Notify,
+    stop: &CancellationToken,
+) {
+    let (about, mut pause, mut session) = (format!("listen {label}"), Pause::default(), None);
+    while !stop.is_cancelled() {
+        let result = match &mut session {
+            // Not given up halfway: nobody could end a session that nobody knows.
+            None => match open(link, github, label).await {
+                Ok(opened) => {
+                    session = Some(opened);
+                    link.tell(&about, None);
+                    wake.notify_one();
+                    continue;
+                }
+                Err(error) => Err(error),
+            },
+            Some(open) => {
+                let polled = stop.run_until_cancelled(poll(link, github, label, open, wake)).await;
+                match polled.unwrap_or(Ok(())) {
+                    Err(error) if !error.is_passing() => {
+                        // Its token is over, or GitHub has lost it, maybe with its scale set.
+                        let was_new = open.is_new;
+                        if was_new || refresh(github, open).await.is_err() {
+                            session = None;
+                        }
+                        if was_new { Err(error.into()) } else { Ok(()) }
+                    }
+                    polled => polled.map_err(Into::into),
+                }
+            }
+        };
+        link.went(&about, result, &mut pause, stop).await;
+    }
+}
+
+async fn open(link: &Link, github: &GitHub, label: &str) -> anyhow::Result<Session> {
+    if let Some(before) = link.session::<SessionName>(label).await? {
+        github.close(&before, false).await?;
+        github.forget_set(before.set).await;
+    }
+    let set = github.set(label).await?;
+    let (path, owner) = (format!("{SETS}/{set}/sessions"), link.prefix() + &link.name);
+    let opened = github.call(Method::POST, &path, &[], Some(&json!({"ownerName": owner}))).await;
+    if opened.as_ref().is_err_and(|error| error.status() == Some(404)) {
+        github.forget_set(set).await;
+    }
+    let opened: Opened = match opened {
+        Err(error) if error.status() == Some(409) => anyhow::bail!(
+            "somebody else listens for `{label}`: another farm or controller, or a leader that ended before \
+             it could say so, whose session GitHub ends by itself"
+        ),
+        opened => opened?,
+    };
+    let name = SessionName { set, id: opened.session_id };
+    if let Err(error) = link.note_session(label, Some(&name)).await {
+        github.close(&name, false).await?;
+        return Err(error).context("a session cannot be noted");
+    }
+    let (queue, token) = (address(&opened.message_queue_url)?, opened.message_queue_access_token);
+    Ok(Session { name, queue, token, last: 0, is_new: true })
+}
+
+async fn refresh(github: &GitHub, session: &mut Session) -> Result<(), ForgeError> {
+    let path = format!("{SETS}/{}/sessions/{}", session.name.set, session.name.id);
+    let opened: Opened = github.call(Method::PATCH, &path, &[], None).await?;
+    session.queue = address(&opened.message_queue_url)?;
+    (session.token, session.is_new) = (opened.message_queue_access_token, true);
+    Ok(())
+}
+
+/// Waits for a message, and deals with it. It comes again until it is deleted.
+async fn poll(
+    link: &Link,
+    github: &GitHub,
+    label: &str,
+    session: &mut Session,
+    wake: &Notify,
+) -> Result<(), ForgeError> {
+    let capacity = || {
+        let state = link.farm.replica.view();
+        Counts::of(&state, &link.name, |_, hire| hire.label == label).open()
+            + link.room(&state, label)
+    };
+    let (told, began, mut url) = (capacity(), Instant::now(), session.queue.clone());
+    if session.last > 0 {
+        url.query_pairs_mut().append_pair("lastMessageId", &session.last.to_string());
+    }
+    let asked = to_queue(Method::GET, &url, session)?.header("X-ScaleSetMaxCapacity", told);
+    let grown = async {
+        loop {
+            tokio::time::sleep(PERIOD).await;
+            if capacity() > told {
+                break;
+            }
+        }
+    };
+    let message: Option<Message> = tokio::select! {
+        message = ask(asked.timeout(POLL_MAX)) => message?,
+        () = grown => return Ok(()),
+    };
+    session.is_new = false;
+    let Some(Message { message_id, body }) = message else {
+        tokio::time::sleep_until(began + PERIOD).await;
+        return Ok(());
+    };
+    // What cannot be read is passed over: the statistics tell what matters.
+    let events: Vec<Value> = serde_json::from_str(&body).unwrap_or_default();
+    let offered = events.iter().filter(|event| event["messageType"] == "JobAvailable");
+    let offered: Vec<&Value> = offered.map(|event| &event["runnerRequestId"]).collect();
+    if !offered.is_empty() {
+        let (service, path) =
+            (github.keys.service().await?, format!("{SETS}/{}/acquirejobs", session.name.set));
+        let request = to_service(Method::POST, &service.url, &path, &[])?;
+        ask::<Value>(request.bearer_auth(&session.token).json(&offered)).await?;
+    }
+    {
+        let (state, mut started) = (link.farm.replica.view(), link.started.lock());
+        started
+            .extend(events.iter().filter_map(|event| link.run_of(event["runnerName"].as_str()?)));
+        started.retain(|run| state.hire(*run).is_some());
+    }
+    wake.notify_one();
+    let mut url = session.queue.clone();
+    url.set_path(&format!("{}/{message_id}", session.queue.path().trim_end_matches('/')));
+    ask::<Value>(to_queue(Method::DELETE, &url, session)?).await?;
+    session.last = message_id;
+    Ok(())
+}
+
+fn to_queue(method: Method, url: &Url, session: &Session) -> Result<RequestBuilder, ForgeError> {
+    let request = request(method, url.as_str())?.bearer_auth(&session.token);
+    Ok(request.header("accept", "application/json; api-version=6.0-preview"))
+}

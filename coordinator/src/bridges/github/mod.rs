@@ -1,0 +1,270 @@
+//! GitHub's runner scale sets, one for each label. The calls are those of its own client, `actions/scaleset`
+//! 0.4, with the version 6.0-preview.
+
+mod keys;
+mod listen;
+mod runs;
+
+use std::collections::BTreeMap;
+
+use anyhow::Context as _;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use steading_core::NewBridge;
+use steading_proto::forge::{ForgeError, Method, RequestBuilder, Url, ask, request};
+use tokio::sync::{Mutex, OnceCell};
+
+use super::link::Removal;
+use crate::cache::Cache;
+use keys::Keys;
+pub(crate) use keys::check_key;
+pub(super) use listen::{SessionName, listen};
+pub(super) use runs::Rerun;
+pub(crate) use runs::Whose;
+
+const SETS: &str = "_apis/runtime/runnerscalesets";
+const RUNNERS: &str = "_apis/distributedtask/pools/0/agents";
+const VERSION: &str = "api-version=6.0-preview";
+
+/// The runner group that every organisation has.
+const GROUP_DEFAULT: u64 = 1;
+
+/// Runs of workflows that are remembered, so that GitHub is asked once for all their jobs.
+const RUNS_KNOWN_MAX: usize = 1_000;
+
+#[derive(Debug)]
+pub(super) struct GitHub {
+    url: Url,
+    keys: Keys,
+    group_name: String,
+    group: OnceCell<u64>,
+    /// By label.
+    sets: Mutex<BTreeMap<String, u64>>,
+    runs: Cache<(String, u64), runs::WorkflowRun>,
+}
+
+#[derive(Deserialize)]
+struct List<T> {
+    value: Option<Vec<T>>,
+}
+
+#[derive(Deserialize)]
+struct Named {
+    id: u64,
+    name: String,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Statistics {
+    /// Those that run with them.
+    #[serde(default)]
+    total_assigned_jobs: u32,
+    #[serde(default)]
+    total_running_jobs: u32,
+}
+
+impl GitHub {
+    pub(super) fn new(bridge: &NewBridge, key: String) -> anyhow::Result<Self> {
+        let url: Url = bridge.url.parse().context("its address is none")?;
+        Ok(Self {
+            keys: Keys::new(&url, &bridge.app, key)?,
+            url,
+            group_name: bridge.group.clone(),
+            group: OnceCell::new(),
+            sets: Mutex::default(),
+            runs: Cache::new(RUNS_KNOWN_MAX),
+        })
+    }
+
+    pub(super) fn server(&self) -> String {
+        self.url.origin().ascii_serialization()
+    }
+
+    pub(super) async fn check(&self) -> Result<(), ForgeError> {
+        self.keys.service().await?;
+        self.group().await.map(drop)
+    }
+
+    /// How many jobs of the label were given to us, and have no runner.
+    pub(super) async fn waiting(&self, label: &str) -> Result<u32, ForgeError> {
+        #[derive(Deserialize)]
+        struct Set {
+            statistics: Option<Statistics>,
+        }
+        let Set { statistics } = self.of_set(label, Method::GET, "", None).await?;
+        let lacks = || ForgeError::Unreadable("a scale set without statistics".to_owned());
+        let it = statistics.ok_or_else(lacks)?;
+        Ok(it.total_assigned_jobs.saturating_sub(it.total_running_jobs))
+    }
+
+    /// The configuration of a runner for one job. None: one of this name has a job.
+    pub(super) async fn register(
+        &self,
+        label: &str,
+        name: &str,
+    ) -> Result<Option<String>, ForgeError> {
+        #[derive(Deserialize)]
+        struct Made {
+            #[serde(rename = "encodedJITConfig")]
+            config: String,
+        }
+        let body = json!({"name": name, "workFolder": "_work"});
+        let make = || self.of_set::<Made>(label, Method::POST, "/generatejitconfig", Some(&body));
+        let made = match make().await {
+            Err(error) if error.status() == Some(409) || error.says("AgentExistsException") => {
+                if self.remove(name).await? == Removal::Busy {
+                    return Ok(None);
+                }
+                make().await
+            }
+            made => made,
+        };
+        Ok(Some(made?.config))
+    }
+
+    pub(super) async fn remove(&self, name: &str) -> Result<Removal, ForgeError> {
+        let Some(id) = self.runner(name).await? else { return Ok(Removal::Gone) };
+        match self.call::<Value>(Method::DELETE, &format!("{RUNNERS}/{id}"), &[], None).await {
+            Err(error) if error.says("JobStillRunningException") => Ok(Removal::Busy),
+            Err(error) if error.status() != Some(404) => Err(error),
+            Ok(_) | Err(_) => Ok(Removal::Gone),
+        }
+    }
+
+    /// The id of a runner; GitHub forgets one when its job has ended.
+    pub(super) async fn runner(&self, name: &str) -> Result<Option<u64>, ForgeError> {
+        self.find(RUNNERS, &[("agentName", name)], name).await
+    }
+
+    /// Ends a session, and with `for_good` its scale set.
+    pub(super) async fn close(&self, name: &SessionName, for_good: bool) -> Result<(), ForgeError> {
+        let set = format!("{SETS}/{}", name.set);
+        let session = format!("{set}/sessions/{}", name.id);
+        for path in [Some(session), for_good.then_some(set)].into_iter().flatten() {
+            match self.call::<Value>(Method::DELETE, &path, &[], None).await {
+                // It is gone already.
+                Err(error) if !matches!(error.status(), Some(400 | 404)) => return Err(error),
+                Ok(_) | Err(_) => (),
+            }
+        }
+        if for_good {
+            self.sets.lock().await.retain(|_, set| *set != name.set);
+        }
+        Ok(())
+    }
+
+    /// A call below the label's scale set, which is made anew if GitHub has lost it.
+    async fn of_set<T: DeserializeOwned>(
+        &self,
+        label: &str,
+        method: Method,
+        below: &str,
+        body: Option<&Value>,
+    ) -> Result<T, ForgeError> {
+        let set = self.set(label).await?;
+        match self.call(method.clone(), &format!("{SETS}/{set}{below}"), &[], body).await {
+            Err(error) if error.status() == Some(404) => {
+                self.forget_set(set).await;
+                let set = self.set(label).await?;
+                self.call(method, &format!("{SETS}/{set}{below}"), &[], body).await
+            }
+            answer => answer,
+        }
+    }
+
+    async fn forget_set(&self, set: u64) {
+        self.sets.lock().await.retain(|_, known| *known != set);
+    }
+
+    /// Found by its name, or made.
+    async fn set(&self, label: &str) -> Result<u64, ForgeError> {
+        let mut sets = self.sets.lock().await;
+        if let Some(set) = sets.get(label) {
+            return Ok(*set);
+        }
+        let group = self.group().await?;
+        let query = [("runnerGroupId", &*group.to_string()), ("name", label)];
+        let set = match self.find(SETS, &query, label).await? {
+            Some(set) => set,
+            None => {
+                let body = json!({
+                    "name": label, "runnerGroupId": group, "labels": [{"name": label, "type": "System"}],
+                    // Each job has a copy of its own, which would fetch the update again.
+                    "RunnerSetting": {"disableUpdate": true},
+                });
+                self.call::<Named>(Method::POST, SETS, &[], Some(&body)).await?.id
+            }
+        };
+        sets.insert(label.to_owned(), set);
+        Ok(set)
+    }
+
+    async fn group(&self) -> Result<u64, ForgeError> {
+        let name = self.group_name.as_str();
+        let find = async || match name {
+            "" => Ok(GROUP_DEFAULT),
+            _ => {
+                let found =
+                    self.find("_apis/runtime/runnergroups/", &[("groupName", name)], name).await?;
+                found.ok_or_else(|| ForgeError::Refused {
+                    call: format!("the question for the runner group `{name}`"),
+                    status: 404,
+                    said: "there is none: make it in GitHub's settings".to_owned(),
+                    rest: None,
+                })
+            }
+        };
+        self.group.get_or_try_init(find).await.copied()
+    }
+
+    async fn find(
+        &self,
+        path: &str,
+        query: &[(&str, &str)],
+        name: &str,
+    ) -> Result<Option<u64>, ForgeError> {
+        let all: List<Named> = self.call(Method::GET, path, query, None).await?;
+        let mut all = all.value.into_iter().flatten();
+        Ok(all.find(|it| it.name.eq_ignore_ascii_case(name)).map(|it| it.id))
+    }
+
+    /// A call to the service for runners, once more with a new token where the one that it had is over.
+    async fn call<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        query: &[(&str, &str)],
+        body: Option<&Value>,
+    ) -> Result<T, ForgeError> {
+        let mut is_again = false;
+        loop {
+            let service = self.keys.service().await?;
+            let request = to_service(method.clone(), &service.url, path, query)?;
+            let request = request.bearer_auth(&service.token);
+            match ask(if let Some(body) = body { request.json(body) } else { request }).await {
+                Err(error) if error.status() == Some(401) && !is_again => {
+                    self.keys.forget(&service.token).await;
+                    is_again = true;
+                }
+                answer => return answer,
+            }
+        }
+    }
+}
+
+fn to_service(
+    method: Method,
+    service: &str,
+    path: &str,
+    query: &[(&str, &str)],
+) -> Result<RequestBuilder, ForgeError> {
+    let mut url = address(&format!("{}/{path}?{VERSION}", service.trim_end_matches('/')))?;
+    url.query_pairs_mut().extend_pairs(query);
+    request(method, url.as_str())
+}
+
+fn address(text: &str) -> Result<Url, ForgeError> {
+    text.parse().map_err(|_| ForgeError::Unreadable("an address that GitHub gave".to_owned()))
+}

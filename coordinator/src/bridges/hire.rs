@@ -1,0 +1,252 @@
+//! Hires as many of a forge's own runners as jobs wait for one.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use steading_base::blocking;
+use steading_core::{ForgeRunner, Hire, NewJob, NewRun, Proposal, Rejection, Request, Tenancy};
+use steading_model::limits::JOBS_PER_PROPOSAL_MAX;
+use steading_model::{Digest, Principal, Resources, RunId, Spot, Trust};
+use steading_pipeline::job::{DIALECT, HiredSpec, JobSpec};
+use tokio::sync::Notify;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::LOOK;
+use super::link::{Api, Link, Pause};
+use super::room::{Counts, wishes};
+use crate::intake::submission::Submission;
+use crate::replica::ProposeError;
+
+/// How often is asked what waits: GitHub, which says when that changes, and the others.
+const ASK_GITHUB: Duration = Duration::from_secs(30);
+const ASK_OTHERS: Duration = Duration::from_secs(1);
+
+/// Longest that a runner may live, milliseconds: GitHub gives a job five days.
+pub(super) const LIFE_MS_MAX: u64 = 6 * 86_400_000;
+
+/// What the run is to whoever reads its submission. Its job's spec is not planned from it.
+const PIPELINE: &str = "on: push\njobs: {runner: {runs-on: self-hosted, steps: [run: ':']}}\n";
+const KEY: &str = "runner";
+
+/// Until `stop`. `wake`: the forge said that something has changed.
+pub(super) async fn keep(link: &Link, label: &str, wake: &Notify, stop: &CancellationToken) {
+    let (about, mut pause) = (format!("hire {label}"), Pause::default());
+    let period = if matches!(link.api, Api::GitHub(_)) { ASK_GITHUB } else { ASK_OTHERS };
+    let rounds = async {
+        loop {
+            let hired = hire(link, label).await;
+            let waiting = hired.as_ref().ok().copied();
+            link.went(&about, hired.map(drop), &mut pause, stop).await;
+            let Some(waiting) = waiting else { continue };
+            let lacks = async {
+                // Not before something has changed: a farm without room asks no more than another.
+                loop {
+                    tokio::time::sleep(LOOK).await;
+                    match waiting {
+                        0 => std::future::pending().await,
+                        _ if wanted(link, label, waiting, spare(link, label)) > 0 => break,
+                        _ => (),
+                    }
+                }
+            };
+            tokio::select! {
+                () = wake.notified() => (),
+                () = lacks => (),
+                () = tokio::time::sleep(period) => (),
+            }
+        }
+    };
+    stop.run_until_cancelled(rounds).await;
+}
+
+/// Runs of the label that have no job of the forge.
+fn spare(link: &Link, label: &str) -> Counts {
+    let (state, started) = (link.farm.replica.view(), link.started.lock());
+    Counts::of(&state, &link.name, |run, hire| {
+        hire.label == label && !hire.begun && !started.contains(&run)
+    })
+}
+
+/// How many to hire now.
+fn wanted(link: &Link, label: &str, waiting: u32, spare: Counts) -> u32 {
+    let lacking = waiting.saturating_sub(spare.open());
+    let rests_until = link.labels.lock().get(label).and_then(|it| it.rests_until);
+    if lacking == 0 || rests_until.is_some_and(|until| Instant::now() < until) {
+        return 0;
+    }
+    let state = link.farm.replica.view();
+    let may = match link.api {
+        // It has given them to us, by the capacity that it was told.
+        Api::GitHub(_) => link.left(&state),
+        Api::Gitea(_) => link.room(&state, label),
+    };
+    // While runners do not come up, one tries for all.
+    let most = if rests_until.is_some() { 1_u32.saturating_sub(spare.open()) } else { u32::MAX };
+    lacking.min(may).min(most).min(JOBS_PER_PROPOSAL_MAX as u32)
+}
+
+/// Answers how many jobs wait.
+async fn hire(link: &Link, label: &str) -> anyhow::Result<u32> {
+    let replica = &link.farm.replica;
+    // Before the forge is asked: a runner that gets a job in between is then counted once too often, which the
+    // next round mends. The other way round it would be hired again.
+    let (state, spare) = (replica.view(), spare(link, label));
+    let waiting = match &link.api {
+        Api::GitHub(github) => github.waiting(label).await?,
+        Api::Gitea(gitea) => {
+            let is_first = link.definition.labels.keys().next().is_some_and(|it| it == label);
+            gitea.waiting(label, is_first).await?
+        }
+    };
+    let queued = state.hires_of(&link.name).filter(|(_, hire, job)| {
+        hire.label == label && hire.registration.is_empty() && job.is_some_and(|it| it.is_queued())
+    });
+    for run in queued.skip(waiting as usize).map(|(run, ..)| run).collect::<Vec<_>>() {
+        link.cancel(run, "the forge has no job for it any more").await?;
+    }
+    let (bridge, wanted) = (state.bridge(&link.name), wanted(link, label, waiting, spare));
+    let Some((mut hired, runner)) = bridge.and_then(|it| Some((it.hired, it.runner.clone()?)))
+    else {
+        return Ok(0);
+    };
+    if wanted == 0 {
+        return Ok(waiting);
+    }
+    let on_demand = link.labels.lock().get(label).map_or(0, |it| it.on_demand).min(wanted);
+    let (hire, run, job) = runner_run(link, label, runner).await?;
+    let (hire, run) = (Arc::new(hire), Arc::new(run));
+    let has_on_demand = |agent: &steading_core::Agent| {
+        let it = &agent.definition;
+        agent.takes_work()
+            && Spot::Never.admits(it.provisioning)
+            && job.labels.iter().all(|label| it.labels.contains(label))
+    };
+    let instead = if state.agents().any(has_on_demand) { Some(Spot::Never) } else { job.spot };
+    for (count, spot) in [(on_demand, instead), (wanted - on_demand, job.spot)] {
+        if count > 0 {
+            let (hire, run) = (Arc::clone(&hire), Arc::clone(&run));
+            let job = Arc::new(NewJob { spot, ..job.clone() });
+            match replica.propose(Proposal::Hire { hire, hired, count, run, job }).await {
+                // For another label: the next round counts anew.
+                Err(ProposeError::Rejected(Rejection::HiredMeanwhile)) => return Ok(waiting),
+                other => other.context("no runner can be hired")?,
+            };
+            hired += u64::from(count);
+        }
+    }
+    link.labels.lock().entry(label.to_owned()).or_default().on_demand -= on_demand;
+    Ok(waiting)
+}
+
+/// One run that is the forge's own runner, its documents durable.
+async fn runner_run(
+    link: &Link,
+    label: &str,
+    runner: ForgeRunner,
+) -> anyhow::Result<(Hire, NewRun, NewJob)> {
+    let it = &link.definition;
+    let offered = it.labels.get(label).context("the label is gone")?;
+    let name = format!("{} runner for {label}", it.forge);
+    let spec = JobSpec {
+        dialect: DIALECT.to_owned(),
+        key: KEY.to_owned(),
+        name: name.clone(),
+        source: runner.root.to_string(),
+        contexts: serde_json::json!({}),
+        timeout_ms: LIFE_MS_MAX,
+        hired: Some(HiredSpec { idle_ms: Some(it.idle_ms), ..link.hired_spec(label).await? }),
+        ..JobSpec::default()
+    };
+    let submission = Submission {
+        file: it.url.clone(),
+        pipeline: PIPELINE.to_owned(),
+        source: spec.source.clone(),
+        event_name: it.forge.as_str().to_owned(),
+        ..Submission::default()
+    };
+    let documents = link.farm.documents.of(it.project.id.into());
+    let blobs = [submission.to_bytes(), serde_json::to_vec(&spec)?];
+    let put = blocking(move || documents.put_many(blobs.iter().map(Vec::as_slice))).await??;
+    let [submission, spec] = put[..] else { anyhow::bail!("nothing was stored") };
+    let (labels, spot) = wishes(offered);
+    let job = NewJob {
+        key: KEY.to_owned(),
+        leg: 0,
+        name: KEY.to_owned(),
+        spec,
+        labels,
+        resources: Resources::default(),
+        needed: false,
+        fail_fast: false,
+        max_parallel: 0,
+        continue_on_error: false,
+        decided: None,
+        priority: None,
+        spot: Some(spot),
+        deadline_ms: 0,
+        user_retries: 0,
+        concurrency: None,
+    };
+    let run = link.new_run((name, it.url.clone()), submission, (it.foreign, label))?;
+    Ok((link.new_hire(label), run, job))
+}
+
+impl Link {
+    pub(super) fn new_hire(&self, label: &str) -> Hire {
+        Hire {
+            bridge: self.name.clone(),
+            label: label.to_owned(),
+            spot: self.definition.labels.get(label).is_some_and(|it| it.spot),
+            registration: Vec::new(),
+            job: None,
+            begun: false,
+        }
+    }
+
+    /// Never a trusted one: what the forge says of its job counts for the caches of actions alone.
+    pub(super) fn new_run(
+        &self,
+        (name, file): (String, String),
+        submission: Digest,
+        (is_foreign, scope): (bool, &str),
+    ) -> anyhow::Result<NewRun> {
+        let trust = if is_foreign { Trust::Foreign } else { Trust::Own };
+        let scope = format!("bridge {} {scope}", self.name);
+        Ok(NewRun {
+            request: self.request("hire", submission)?,
+            name,
+            file,
+            submission,
+            dialect: DIALECT.to_owned(),
+            priority: 0,
+            concurrency: None,
+            tenancy: Some(Tenancy::new(self.definition.project.id, trust, false, &scope)),
+        })
+    }
+
+    pub(super) async fn hired_spec(&self, label: &str) -> anyhow::Result<HiredSpec> {
+        let server = match &self.api {
+            Api::GitHub(github) => github.server(),
+            Api::Gitea(gitea) => gitea.server().await?,
+        };
+        let (forge, spot) = (self.definition.forge.as_str().to_owned(), self.new_hire(label).spot);
+        Ok(HiredSpec { forge, server, label: label.to_owned(), spot, idle_ms: None })
+    }
+
+    /// Ends a run that nobody wants any more, unless it has ended.
+    pub(super) async fn cancel(&self, run: RunId, why: &str) -> anyhow::Result<()> {
+        let request = self.request(&run.to_string(), Digest { hash: [0; 32], size: 0 })?;
+        let cancel = Proposal::CancelRun { run, request, reason: why.to_owned() };
+        match self.farm.replica.propose(cancel).await {
+            Ok(_) | Err(ProposeError::Rejected(Rejection::RunEnded)) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    fn request(&self, id: &str, body: Digest) -> anyhow::Result<Request> {
+        let project = self.definition.project.name.clone();
+        Ok(Request { project, principal: Principal::bridge(), id: id.parse()?, body })
+    }
+}

@@ -1,0 +1,243 @@
+//! Bridges: the leader is a forge's supply of self-hosted runners, and admits one run for each job.
+//!
+//! | | the leader | the agent |
+//! | --- | --- | --- |
+//! | a forge's own runner | asks how many jobs wait, and hires so many (`hire`) | gets a registration, and starts the runner |
+//! | our executor | takes the job, and plans it as any other (`tasks`) | runs its steps, and reports to the forge |
+//!
+//! What is wanted is asked anew each time, and never counted from messages: so one that is lost, doubled or
+//! late changes nothing. What ended runs leave at the forge, `settle` clears up.
+
+mod gitea;
+mod github;
+mod hire;
+mod link;
+mod room;
+mod settle;
+mod tasks;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{join, join_all};
+use parking_lot::Mutex;
+use steading_core::{Bridge, Lease, NewBridge};
+use steading_proto::v1;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use crate::intake::documents::Documents;
+use crate::leadership::Leadership;
+use crate::pools;
+use crate::replica::Replica;
+use crate::sessions::Sessions;
+pub(crate) use github::{Whose, check_key};
+use link::Api;
+pub(crate) use link::{Link, Removal};
+use room::Counts;
+pub(crate) use tasks::Taken;
+
+/// Least time between two looks at a state that changes.
+const LOOK: Duration = Duration::from_millis(50);
+
+/// After so many days GitHub may refuse a runner within a week: it does about 30 after the next release.
+const RUNNER_OLD_DAYS: u64 = 23;
+
+/// What all bridges work with. Clones share it.
+#[derive(Clone, Debug)]
+pub(crate) struct Farm {
+    pub(crate) replica: Replica,
+    pub(crate) documents: Arc<Documents>,
+    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) pools: pools::Told,
+    /// Leases that wait for a silent agent, until their forge was asked about them.
+    pub(crate) silent: Arc<Mutex<BTreeSet<Lease>>>,
+}
+
+/// The bridges of a farm. Clones share them.
+#[derive(Clone, Debug)]
+pub(crate) struct Bridges {
+    pub(crate) farm: Farm,
+    links: Arc<Mutex<BTreeMap<String, Arc<Link>>>>,
+}
+
+/// What a keeper was started for: it is another one's turn when any of it changes.
+type Shape = (Arc<NewBridge>, bool, bool);
+
+impl Bridges {
+    pub(crate) fn new(farm: Farm) -> Self {
+        Self { farm, links: Arc::default() }
+    }
+
+    /// The way to the forge of this bridge.
+    ///
+    /// # Errors
+    ///
+    /// Its key cannot be opened.
+    pub(crate) fn link(&self, name: &str, bridge: &Bridge) -> anyhow::Result<Arc<Link>> {
+        let mut links = self.links.lock();
+        if let Some(link) = links.get(name).filter(|it| it.definition == bridge.definition) {
+            return Ok(Arc::clone(link));
+        }
+        let link = Arc::new(Link::new(self.farm.clone(), name, Arc::clone(&bridge.definition))?);
+        links.insert(name.to_owned(), Arc::clone(&link));
+        Ok(link)
+    }
+
+    /// The bridge as people are shown it.
+    pub(crate) fn info(&self, name: &str, bridge: &Bridge) -> v1::BridgeInfo {
+        let (state, it) = (self.farm.replica.view(), &bridge.definition);
+        let mut problems = match self.link(name, bridge) {
+            Ok(link) => link.problems(),
+            Err(error) => vec![format!("{error:#}")],
+        };
+        if state.is_held() {
+            problems.push("the farm was restored, and waits for `stead cluster resume`".to_owned());
+        }
+        if let Some(days) = runner_days(bridge).filter(|days| *days >= RUNNER_OLD_DAYS) {
+            problems.push(format!(
+                "its runner was given {days} days ago, and GitHub refuses one about 30 days after the next \
+                 release: `stead bridge runner {name} FILE`"
+            ));
+        }
+        let label = |(name, label): (&String, &steading_core::BridgeLabel)| {
+            (name.clone(), v1::bridge::Label { spot: label.spot, needs: label.needs.clone() })
+        };
+        let Counts { queued, idle, busy } = Counts::of(&state, name, |_, _| true);
+        v1::BridgeInfo {
+            name: name.to_owned(),
+            bridge: Some(v1::Bridge {
+                forge: it.forge.as_str().to_owned(),
+                url: it.url.clone(),
+                project: it.project.name.to_string(),
+                labels: it.labels.iter().map(label).collect(),
+                most: it.most,
+                foreign: it.foreign,
+                group: it.group.clone(),
+                app: it.app.clone(),
+                idle_ms: it.idle_ms,
+            }),
+            runner: bridge.runner.as_ref().map(|runner| v1::ForgeRunner {
+                root_digest: runner.root.to_string(),
+                version: runner.version.clone(),
+                since_ms: runner.since.as_ms(),
+            }),
+            removed: bridge.removed,
+            hired: bridge.hired,
+            queued,
+            idle,
+            busy,
+            problems,
+        }
+    }
+
+    /// Sets the figures for monitors; those of all bridges together, and zeros where another one leads.
+    pub(crate) fn observe(&self) {
+        let (state, leads) =
+            (self.farm.replica.view(), self.farm.replica.standing().borrow().leads);
+        let all = || state.bridges().filter(|_| leads);
+        let troubled = all().filter(|(name, it)| !self.info(name, it).problems.is_empty());
+        metrics::gauge!("steading_bridges_troubled").set(troubled.count() as f64);
+        let days = all().filter_map(|(_, bridge)| runner_days(bridge)).max();
+        metrics::gauge!("steading_bridge_runner_age_days").set(days.unwrap_or(0) as f64);
+    }
+
+    /// Keeps them whenever this replica leads, until `stop`.
+    pub(crate) async fn run(self, stop: CancellationToken) -> anyhow::Result<()> {
+        let leadership = Leadership::new(self.farm.replica.clone());
+        let terms = async {
+            loop {
+                leadership.clone().leads().await;
+                match leadership.term() {
+                    Ok(term) => self.keep_all(term.over()).await,
+                    // The replica may have stopped.
+                    Err(_) => tokio::time::sleep(LOOK).await,
+                }
+                self.links.lock().clear();
+                self.farm.silent.lock().clear();
+            }
+        };
+        stop.run_until_cancelled(terms).await;
+        Ok(())
+    }
+
+    /// One keeper for each bridge. None is cut off: it may hold what the forge has just given away.
+    async fn keep_all(&self, over: impl Future) {
+        let mut over = std::pin::pin!(over);
+        let mut changes = self.farm.replica.changes();
+        let mut kept: BTreeMap<String, (Shape, CancellationToken)> = BTreeMap::new();
+        let mut keepers: JoinSet<String> = JoinSet::new();
+        loop {
+            let state = self.farm.replica.view();
+            self.links.lock().retain(|name, _| state.bridge(name).is_some());
+            for (name, (was, stop)) in &kept {
+                if state.bridge(name).map(shape).as_ref() != Some(was) {
+                    stop.cancel();
+                }
+            }
+            // A drill must not take the session of the farm that is in use.
+            for (name, bridge) in state.bridges().filter(|_| !state.is_held()) {
+                if !kept.contains_key(name)
+                    && let Ok(link) = self.link(name, bridge)
+                {
+                    let stop = CancellationToken::new();
+                    kept.insert(name.to_owned(), (shape(bridge), stop.clone()));
+                    keepers.spawn(keep(link, bridge.clone(), stop));
+                }
+            }
+            drop(state);
+            tokio::select! {
+                _ = &mut over => break,
+                Some(ended) = keepers.join_next() => match ended {
+                    Ok(name) => drop(kept.remove(&name)),
+                    Err(error) => {
+                        tracing::error!(%error, "a bridge failed: all begin anew");
+                        break;
+                    }
+                },
+                Ok(()) = changes.changed() => tokio::time::sleep(LOOK).await,
+            }
+        }
+        kept.values().for_each(|(_, stop)| stop.cancel());
+        while keepers.join_next().await.is_some() {}
+    }
+}
+
+fn shape(bridge: &Bridge) -> Shape {
+    (Arc::clone(&bridge.definition), bridge.removed, bridge.runner.is_some())
+}
+
+/// Of GitHub's alone: others take old ones.
+fn runner_days(bridge: &Bridge) -> Option<u64> {
+    let runner = bridge.runner.as_ref()?;
+    let is_github = bridge.definition.forge == steading_model::Forge::GitHub;
+    is_github.then(|| steading_base::now_ms().saturating_sub(runner.since.as_ms()) / 86_400_000)
+}
+
+/// Serves one bridge until `stop`, and says which.
+async fn keep(link: Arc<Link>, bridge: Bridge, stop: CancellationToken) -> String {
+    link.forget_problems();
+    let labels = link.definition.labels.keys().filter(|_| !bridge.removed);
+    let serve = async |label: &String| match (&link.api, &bridge.runner) {
+        (Api::GitHub(_), None) => {
+            let name = &link.name;
+            link.tell(
+                "runner",
+                Some(format!("it has no runner: `stead bridge runner {name} FILE`")),
+            );
+        }
+        (Api::GitHub(github), Some(_)) => {
+            let wake = tokio::sync::Notify::new();
+            let hire = hire::keep(&link, label, &wake, &stop);
+            join(github::listen(&link, github, label, &wake, &stop), hire).await;
+        }
+        (Api::Gitea(_), Some(_)) => {
+            hire::keep(&link, label, &tokio::sync::Notify::new(), &stop).await;
+        }
+        (Api::Gitea(gitea), None) => tasks::take(&link, gitea, label, &stop).await,
+    };
+    let serving: Vec<_> = labels.map(|label| Box::pin(serve(label))).collect();
+    join(join_all(serving), stop.run_until_cancelled(settle::keep(&link))).await;
+    link.name.clone()
+}

@@ -1,0 +1,306 @@
+//! What a bridge owes its forge: registrations of runs that have ended are deleted, jobs that lost a spot machine
+//! run again, jobs that wait here are kept alive there, and labels that are no more are given up.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use steading_core::{Explainer, Hire, Job, Lease, Proposal, State};
+use steading_model::limits::JOBS_PER_PROPOSAL_MAX;
+use steading_model::{Conclusion, FailureClass, RunId};
+use steading_proto::forge::ForgeError;
+use steading_proto::forge::runner_v1::Runner;
+use tokio::time::Instant;
+
+use super::LOOK;
+use super::github::{Rerun, SessionName};
+use super::hire::LIFE_MS_MAX;
+use super::link::{Api, Link, Pause, Removal};
+use super::tasks::Taken;
+
+/// Longest time between two looks.
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// Calls to the forge at once.
+const CALLS_MAX: usize = 8;
+
+/// Before the forge is asked again about a run: at first, and at most. GitHub allows 5,000 calls an hour.
+const AGAIN_FIRST: Duration = Duration::from_secs(1);
+const AGAIN_MAX: Duration = Duration::from_secs(120);
+
+/// How long that goes on, and how long for a bridge that is being removed.
+const PATIENCE: Duration = Duration::from_secs(24 * 3_600);
+const PATIENCE_REMOVED: Duration = Duration::from_secs(10);
+
+/// How long a label rests after a runner that did not come up: at first, and at most.
+const REST_FIRST: Duration = Duration::from_secs(1);
+const REST_MAX: Duration = Duration::from_secs(60);
+
+/// Never ends.
+pub(super) async fn keep(link: &Link) {
+    let mut settler = Settler { link, tries: BTreeMap::new(), began: Instant::now() };
+    let mut changes = link.farm.replica.changes();
+    loop {
+        let done = settler.look().await;
+        link.tell("settle", done.as_ref().err().map(|error| format!("{error:#}")));
+        if done.is_ok() {
+            let _ = tokio::time::timeout(PERIOD, changes.changed()).await;
+        }
+        tokio::time::sleep(if done.is_ok() { LOOK } else { PERIOD }).await;
+    }
+}
+
+struct Settler<'a> {
+    link: &'a Link,
+    /// By run, and whether that has ended.
+    tries: BTreeMap<(RunId, bool), Tries>,
+    began: Instant,
+}
+
+struct Tries {
+    first: Instant,
+    next: Instant,
+    pause: Pause,
+    count: u32,
+    /// Why the last one failed.
+    failure: Option<ForgeError>,
+}
+
+/// A hire, with its job while the state has that.
+type Row<'a> = (RunId, &'a Hire, Option<&'a Job>);
+
+impl Settler<'_> {
+    async fn look(&mut self) -> anyhow::Result<()> {
+        let (link, state) = (self.link, self.link.farm.replica.view());
+        let Some(bridge) = state.bridge(&link.name) else { return Ok(()) };
+        let has_ended = |job: Option<&Job>| job.is_none_or(|job| job.outcome().is_some());
+        let mut rows: Vec<Row<'_>> = state.hires_of(&link.name).collect();
+        let kept: BTreeSet<_> = rows.iter().map(|(run, _, job)| (*run, has_ended(*job))).collect();
+        self.tries.retain(|key, _| kept.contains(key));
+        let is_offered =
+            |label: &str| !bridge.removed && link.definition.labels.contains_key(label);
+        for (run, hire, job) in &rows {
+            if job.is_some_and(Job::is_queued)
+                && hire.registration.is_empty()
+                && !is_offered(&hire.label)
+            {
+                link.cancel(*run, "its bridge has this label no more").await?;
+            }
+            if hire.begun && !has_ended(*job) {
+                self.note_health(&hire.label, None);
+            }
+        }
+        let in_use: BTreeSet<&str> = rows.iter().map(|(_, hire, _)| &*hire.label).collect();
+        let given_up =
+            bridge.sessions.keys().filter(|it| !is_offered(it) && !in_use.contains(it.as_str()));
+        for label in given_up {
+            self.give_up(label).await?;
+        }
+        self.ask_about_silent(&state).await?;
+
+        let waits = |(_, hire, job): &Row<'_>| {
+            !hire.registration.is_empty() && job.is_some_and(Job::is_queued)
+        };
+        rows.retain(|row| (has_ended(row.2) || waits(row)) && self.is_due(*row, has_ended(row.2)));
+        rows.truncate(JOBS_PER_PROPOSAL_MAX);
+        let calls: Vec<_> = rows.iter().map(|row| self.serve(&state, *row)).collect();
+        let mut done: Vec<_> =
+            futures_util::stream::iter(calls).buffered(CALLS_MAX).collect().await;
+        let mut asked = BTreeMap::new();
+        for (row, done) in rows.iter().zip(&mut done).filter(|(row, _)| is_owed(**row)) {
+            if *done == Ok(true) {
+                *done = self.run_again(&state, row.1, &mut asked).await;
+            }
+        }
+        let patience = if bridge.removed { PATIENCE_REMOVED } else { PATIENCE };
+        let mut runs = Vec::new();
+        for ((run, _, job), done) in rows.into_iter().zip(done) {
+            let Some(tries) = self.tries.get_mut(&(run, has_ended(job))) else { continue };
+            tries.next = Instant::now() + tries.pause.next(AGAIN_FIRST, AGAIN_MAX.min(patience));
+            (tries.count, tries.failure) = (tries.count + 1, done.clone().err());
+            match (has_ended(job), done == Ok(true)) {
+                (true, is_done) if is_done || tries.first.elapsed() > patience => runs.push(run),
+                (false, true) => link.cancel(run, "the forge has ended its job").await?,
+                _ => (),
+            }
+        }
+        if !runs.is_empty() {
+            self.tries.retain(|(run, _), _| !runs.contains(run));
+            link.farm.replica.propose(Proposal::SettleHires { runs }).await?;
+        }
+        let failure = self.tries.values().find_map(|tries| tries.failure.as_ref());
+        link.tell("owed", failure.map(ToString::to_string));
+        Ok(())
+    }
+
+    fn is_due(&mut self, (run, hire, job): Row<'_>, has_ended: bool) -> bool {
+        let now = Instant::now();
+        if !self.tries.contains_key(&(run, has_ended)) {
+            let outcome = job.and_then(Job::outcome).filter(|_| hire.registration.is_empty());
+            match outcome {
+                Some(_) if hire.begun => self.note_health(&hire.label, None),
+                Some(it) if it.class == Some(FailureClass::Config) => {
+                    self.note_health(
+                        &hire.label,
+                        Some(format!("{} (`stead logs {}`)", it.message, run.counter())),
+                    );
+                }
+                Some(_) | None => (),
+            }
+            // Most have their agent by then.
+            let next = if has_ended { now } else { now + 2 * AGAIN_FIRST };
+            let tries =
+                Tries { first: now, next, pause: Pause::default(), count: 0, failure: None };
+            self.tries.insert((run, has_ended), tries);
+        }
+        self.tries.get(&(run, has_ended)).is_some_and(|tries| tries.next <= now)
+    }
+
+    /// A runner of the label has failed before it had a job, or one has got so far.
+    fn note_health(&self, label: &str, failure: Option<String>) {
+        let mut labels = self.link.labels.lock();
+        let it = labels.entry(label.to_owned()).or_default();
+        if failure.is_none() {
+            it.pause = Pause::default();
+        }
+        it.rests_until =
+            failure.as_ref().map(|_| Instant::now() + it.pause.next(REST_FIRST, REST_MAX));
+        let problem = failure.map(|why| format!("runners for `{label}` do not come up: {why}"));
+        self.link.tell(&format!("runners {label}"), problem);
+    }
+
+    /// Whether nothing of the run is left at the forge.
+    async fn serve(&self, state: &State, (run, hire, job): Row<'_>) -> Result<bool, ForgeError> {
+        if hire.registration.is_empty() {
+            let never_began = job.is_some_and(|job| job.attempts == 0);
+            return Ok(never_began || self.link.remove(run).await? == Removal::Gone);
+        }
+        let Some(taken) = self.link.open::<Taken>(&hire.registration) else { return Ok(true) };
+        if let Some(job) = job.filter(|job| job.is_queued()) {
+            let is_open = taken.keep_alive().await?;
+            if is_open && self.tries.get(&(run, false)).is_some_and(|tries| tries.count == 0) {
+                let working = self.link.farm.sessions.taking_work();
+                let wait = Explainer::new(state, &working).explain(job).map(|it| format!(": {it}"));
+                let line = format!(
+                    "Waits in the farm as run {}{}",
+                    run.counter(),
+                    wait.unwrap_or_default()
+                );
+                taken.say(&line, false).await?;
+            }
+            return Ok(!is_open);
+        }
+        let (result, why) = match job.and_then(Job::outcome) {
+            Some(it) if it.conclusion == Conclusion::Skipped => {
+                (it.conclusion, "Skipped".to_owned())
+            }
+            Some(it) if it.conclusion == Conclusion::Cancelled => {
+                (it.conclusion, "Cancelled in the farm".into())
+            }
+            Some(it) if it.conclusion == Conclusion::Failure => {
+                (it.conclusion, format!("Failed: {}", it.message))
+            }
+            // Without its outputs what needs it must not go on.
+            Some(_) | None => {
+                (Conclusion::Failure, "Its result did not reach the forge".to_owned())
+            }
+        };
+        taken.end(result, &why).await.map(|()| true)
+    }
+
+    /// Whether nothing more is owed for this lost job. `asked`: of workflows' runs, in this look.
+    async fn run_again(
+        &self,
+        state: &State,
+        hire: &Hire,
+        asked: &mut BTreeMap<u64, Result<bool, ForgeError>>,
+    ) -> Result<bool, ForgeError> {
+        let (link, Api::GitHub(github), Some(job)) = (self.link, &self.link.api, &hire.job) else {
+            return Ok(true);
+        };
+        if let Some(answer) = asked.get(&job.run) {
+            return answer.clone();
+        }
+        let is_of_it = |hire: &Hire| hire.job.as_ref().is_some_and(|it| it.run == job.run);
+        let its = || state.hires_of(&link.name).filter(|row| is_of_it(row.1));
+        // GitHub may know of a loss before the lease is over, and until then the job may still act.
+        let answer = match its().any(|(.., job)| job.is_some_and(|it| it.outcome().is_none())) {
+            true => Ok(Rerun::Later),
+            false => {
+                let is_lost =
+                    |name: &str| its().any(|row| is_owed(row) && link.run_of(name) == Some(row.0));
+                let may_repeat = |label: &str| link.new_hire(&label.to_lowercase()).spot;
+                github.rerun(job, is_lost, may_repeat).await
+            }
+        };
+        if answer == Ok(Rerun::Begun) {
+            tracing::info!(job.repository, job.run, "jobs that lost their machines run again");
+            for (_, hire, _) in its().filter(|row| is_owed(*row)) {
+                link.labels.lock().entry(hire.label.clone()).or_default().on_demand += 1;
+            }
+        }
+        asked.entry(job.run).or_insert(answer.map(|it| it != Rerun::Later)).clone()
+    }
+
+    /// Ends the leases of silent agents whose jobs the forge has ended.
+    async fn ask_about_silent(&self, state: &State) -> anyhow::Result<()> {
+        let link = self.link;
+        let of = |lease: &Lease| {
+            let job = state.leased_job(*lease)?;
+            Some((job, state.hire(job.run)?))
+        };
+        let is_others = |lease: &Lease| of(lease).is_some_and(|(_, hire)| hire.bridge != link.name);
+        let silent: BTreeSet<Lease>;
+        {
+            let mut all = link.farm.silent.lock();
+            (*all, silent) = all.iter().copied().partition(is_others);
+        }
+        for (lease, (job, hire)) in silent.iter().filter_map(|lease| Some((*lease, of(lease)?))) {
+            let name = link.runner_name(job.run);
+            let goes_on = match (link.open::<Taken>(&hire.registration), &link.api) {
+                _ if state.now().since_ms(job.started) > LIFE_MS_MAX => false,
+                (Some(taken), _) => taken.is_open().await?,
+                (None, Api::GitHub(github)) => github.runner(&name).await?.is_some(),
+                (None, Api::Gitea(gitea)) => gitea.has_runner(&name).await?,
+            };
+            if !goes_on {
+                link.farm.replica.propose(Proposal::ExpireLeases { leases: vec![lease] }).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A label that the bridge has no more, and no runs of: its scale set goes, or its spare runner.
+    async fn give_up(&self, label: &str) -> anyhow::Result<()> {
+        let link = self.link;
+        let closed = match &link.api {
+            Api::GitHub(github) => match link.session::<SessionName>(label).await? {
+                Some(session) => github.close(&session, true).await,
+                None => Ok(()),
+            },
+            Api::Gitea(gitea) => match link.session::<Runner>(label).await? {
+                Some(runner) => gitea.delete(runner.id).await,
+                None => Ok(()),
+            },
+        };
+        match closed {
+            Err(error) if self.began.elapsed() < PATIENCE_REMOVED => return Err(error.into()),
+            Err(error) => {
+                tracing::warn!(label, %error, "a label stays at the forge: remove it there")
+            }
+            Ok(()) => (),
+        }
+        link.note_session(label, None::<&Runner>).await
+    }
+}
+
+/// Whether the farm lost a job that may run twice, and that only its forge can begin again. Only of a first
+/// attempt, so that it happens once.
+fn is_owed((_, hire, job): Row<'_>) -> bool {
+    let class = job.and_then(Job::outcome).and_then(|outcome| outcome.class);
+    hire.spot
+        && hire.begun
+        && hire.registration.is_empty()
+        && hire.job.as_ref().is_some_and(|job| job.attempt == 1)
+        && class.is_some_and(FailureClass::is_infrastructure)
+}

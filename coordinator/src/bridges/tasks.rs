@@ -1,0 +1,319 @@
+//! Jobs of Forgejo and Gitea that the farm executes itself: the leader takes one from the forge, and admits it
+//! as a pipeline of one job. Every attempt reports under the same registration, so the forge sees one job.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use steading_base::now_ms;
+use steading_core::{ForgeJob, Hire, NewJob, NewRun, Proposal, Rejection};
+use steading_model::limits::{NAME_BYTES_MAX, head};
+use steading_model::{Conclusion, DigestFunction, Forge, Trust};
+use steading_pipeline::job::{EndedJob, HiredSpec};
+use steading_proto::forge::ForgeError;
+use steading_proto::forge::runner_v1::{LogRow, Runner, Task, TaskState};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::gitea::Gitea;
+use super::link::{Link, Pause};
+use super::room::wishes;
+use crate::intake::documents::{Parsed, ProjectDocuments};
+use crate::intake::planner::Results;
+use crate::intake::submission::{OfForge, Submission};
+use crate::intake::task::plan_task;
+use crate::intake::trust::{Origin, of_forge};
+use crate::replica::ProposeError;
+
+/// How often it is seen whether a job waits.
+const LOOK: Duration = Duration::from_millis(250);
+
+/// So long a job without labels is left to runners that can call workflows. Those behind it wait, too.
+const LEFT_TO_OTHERS: Duration = Duration::from_secs(10);
+
+/// How long it is tried to admit a job that the forge has given away: well before it takes that for dead.
+const ADMIT_MAX: Duration = Duration::from_secs(120);
+
+/// What an attempt reports with.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct Taken {
+    pub(crate) runner: Runner,
+    pub(crate) task: i64,
+    pub(crate) runtime_token: String,
+}
+
+/// Takes jobs with this label while there is room for them, until `stop`.
+pub(super) async fn take(link: &Link, gitea: &Gitea, label: &str, stop: &CancellationToken) {
+    let (about, mut pause) = (format!("take {label}"), Pause::default());
+    let mut taker = Taker { link, gitea, label, runner: None, is_unsure: true, anybodys: None };
+    while !stop.is_cancelled() {
+        let took = taker.take_one().await;
+        if let Ok(false) = took {
+            stop.run_until_cancelled(tokio::time::sleep(LOOK)).await;
+        }
+        link.went(&about, took.map(drop), &mut pause, stop).await;
+    }
+}
+
+struct Taker<'a> {
+    link: &'a Link,
+    gitea: &'a Gitea,
+    label: &'a str,
+    /// The label's session: a registration that has no task yet.
+    runner: Option<Runner>,
+    /// The session may have been given a task that nobody heard of.
+    is_unsure: bool,
+    /// The newest job without labels, and since when that is in the way.
+    anybodys: Option<(u64, Instant)>,
+}
+
+impl Taker<'_> {
+    async fn take_one(&mut self) -> anyhow::Result<bool> {
+        let Self { link, gitea, label, .. } = *self;
+        if self.is_unsure {
+            self.runner = link.session(label).await?;
+            // Forgejo gives it again. With Gitea it is lost, and this runner would get no other.
+            if let Some(runner) = self.runner.take_if(|_| gitea.forge == Forge::Gitea) {
+                gitea.delete(runner.id).await?;
+                link.note_session(label, None::<&Runner>).await?;
+            }
+            self.is_unsure = self.runner.is_some();
+        }
+        if !self.is_unsure && !self.is_wanted().await? {
+            return Ok(false);
+        }
+        self.is_unsure = true;
+        let runner = match self.runner.take() {
+            Some(runner) => runner,
+            None => {
+                let name = format!("{}{}-{label}", link.prefix(), link.name);
+                let runner = gitea.register(&name, label).await?;
+                if let Err(error) = link.note_session(label, Some(&runner)).await {
+                    gitea.delete(runner.id).await?;
+                    return Err(error);
+                }
+                runner
+            }
+        };
+        let took = match runner.fetch_task().await {
+            Ok(Some(task)) => self.admit(runner, task).await.map(|()| true)?,
+            Ok(None) => {
+                self.runner = Some(runner);
+                false
+            }
+            Err(error) if error.is_gone() => {
+                link.note_session(label, None::<&Runner>).await.map(|()| false)?
+            }
+            Err(error) => return Err(error.into()),
+        };
+        self.is_unsure = false;
+        Ok(took)
+    }
+
+    /// The forge gives out the oldest job that fits.
+    async fn is_wanted(&mut self) -> Result<bool, ForgeError> {
+        let has_room = self.link.room(&self.link.farm.replica.view(), self.label) > 0;
+        let jobs = self.gitea.jobs_lately().await?;
+        let fitting = || jobs.iter().filter(|job| job.fits(self.label));
+        if !has_room || fitting().all(|job| job.is_anybodys()) {
+            return Ok(false);
+        }
+        // The list is a moment old, and those before it may be taken by now: so it counts wherever it stands.
+        let Some(anybodys) = fitting().rfind(|job| job.is_anybodys()) else { return Ok(true) };
+        let known = self.anybodys.filter(|(id, _)| *id == anybodys.id);
+        let (_, since) = *self.anybodys.insert(known.unwrap_or((anybodys.id, Instant::now())));
+        Ok(since.elapsed() >= LEFT_TO_OTHERS)
+    }
+
+    /// Makes a run of the task, or tells the forge why there is none.
+    async fn admit(&self, runner: Runner, mut task: Task) -> anyhow::Result<()> {
+        let Self { link, label, .. } = *self;
+        let runtime_token = take_tokens(&mut task);
+        let taken = Taken { runner, task: task.id, runtime_token };
+        let (task, until) = (Arc::new(task), Instant::now() + ADMIT_MAX);
+        let mut pause = Pause::default();
+        let why = loop {
+            let error = match self.propose(&taken, &task).await {
+                Ok(()) => return Ok(()),
+                Err(error) => error,
+            };
+            match error.downcast_ref() {
+                Some(ProposeError::Rejected(Rejection::HiredMeanwhile)) => continue,
+                Some(ProposeError::Busy) if Instant::now() < until => (),
+                None if Instant::now() < until && !error.is::<Unfit>() => (),
+                // It may be in the log all the same, and then the next leader has it.
+                Some(ProposeError::Unknown | ProposeError::Stopped) => return Err(error),
+                Some(ProposeError::NotLeader) if self.gitea.forge == Forge::Forgejo => {
+                    return Err(error);
+                }
+                Some(_) | None => break format!("{error:#}"),
+            }
+            tokio::time::sleep(pause.next(LOOK, ADMIT_MAX / 10)).await;
+        };
+        tracing::info!(bridge = link.name, task = taken.task, why, "a forge's job is refused");
+        taken.end(Conclusion::Failure, &format!("The farm cannot run this job: {why}")).await?;
+        link.note_session(label, None::<&Runner>).await
+    }
+
+    async fn propose(&self, taken: &Taken, task: &Arc<Task>) -> anyhow::Result<()> {
+        let Self { link, label, .. } = *self;
+        let (it, state) = (&link.definition, link.farm.replica.view());
+        let project = state.project(&it.project.name).ok_or(Unfit("its project is gone".into()))?;
+        let context = Value::Object(task.context.clone());
+        let text = |pointer: &str| context.pointer(pointer).and_then(Value::as_str).unwrap_or("");
+        let repository = text("/repository");
+        let head_repository = match context.pointer("/event/pull_request/head") {
+            Some(head) => head["repo"]["full_name"].as_str(),
+            None => Some(repository),
+        };
+        let origin = Origin {
+            repository,
+            head: head_repository,
+            actor: text("/actor"),
+            event: text("/event_name"),
+            git_ref: text("/ref"),
+            is_confirmed: true,
+            bases: [text("/base_ref"), text("/event/repository/default_branch")],
+        };
+        let (trust, refs) = of_forge(project, &origin, it.foreign);
+        let (run, attempt) = (text("/run_id").parse(), text("/run_attempt").parse());
+        let (run, attempt, scope) = (run.unwrap_or(0), attempt.unwrap_or(1), refs[0].clone());
+        let job = ForgeJob { repository: repository.to_owned(), run, attempt, trust, refs };
+        let hire = Hire { registration: link.seal(taken)?, job: Some(job), ..link.new_hire(label) };
+
+        let (labels, spot) = wishes(it.labels.get(label).context("the label is gone")?);
+        let (spec, planned) = (link.hired_spec(label).await?, Arc::clone(task));
+        let page = format!("{}/{repository}/actions/runs/{}", spec.server, text("/run_number"));
+        let documents = link.farm.documents.of(it.project.id.into());
+        let plan = move || plan(&documents, &planned, &labels, &spec);
+        let (submission, job) = steading_base::blocking(plan).await??;
+        let name = format!("{repository}: {} / {}", text("/workflow"), job.name);
+        let title = [name, page].map(|text| head(&text, NAME_BYTES_MAX).to_owned());
+        let run: NewRun =
+            link.new_run(title.into(), submission, (trust == Trust::Foreign, &scope))?;
+        let hired = link.farm.replica.view().bridge(&link.name).map_or(0, |bridge| bridge.hired);
+        let (hire, run, job) = (hire.into(), run.into(), NewJob { spot: Some(spot), ..job }.into());
+        link.farm.replica.propose(Proposal::Hire { hire, hired, count: 1, run, job }).await?;
+        Ok(())
+    }
+}
+
+/// Another try would change nothing.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Unfit(String);
+
+/// Out of the context, which is stored as it is; answers the one for artifacts.
+fn take_tokens(task: &mut Task) -> String {
+    let mut runtime_token = String::new();
+    task.context.retain(|name, value| {
+        let text = value.as_str().unwrap_or_default().to_owned();
+        if name == "token" {
+            task.secrets.entry("GITHUB_TOKEN".to_owned()).or_insert(text);
+        } else if name.ends_with("_runtime_token") && !text.is_empty() {
+            runtime_token = text;
+        }
+        name != "token" && !name.ends_with("_token")
+    });
+    runtime_token
+}
+
+/// The task's submission and its one job, their documents durable. Blocks.
+fn plan(
+    documents: &ProjectDocuments,
+    task: &Task,
+    labels: &[String],
+    spec: &HiredSpec,
+) -> anyhow::Result<(steading_model::Digest, NewJob)> {
+    let text = |name: &str| task.context.get(name).and_then(Value::as_str).unwrap_or("").to_owned();
+    let github = Value::Object(task.context.clone());
+    let file = Some(text("workflow")).filter(|it| !it.is_empty()).unwrap_or("workflow.yml".into());
+    let needs: Vec<&str> = task.needs.keys().map(String::as_str).collect();
+    let given = (labels, &github["event"]["inputs"]);
+    let made = steading_pipeline::of_forge(&file, &task.workflow_payload, &needs, given);
+    let made = made.map_err(Unfit)?;
+    let sealed = documents.all().sealer().seal(&task.secrets)?;
+    let digest_of =
+        |bytes| steading_cas::hash::digest_of(DigestFunction::Blake3, bytes).to_string();
+    let submission = Submission {
+        file,
+        pipeline: made.text,
+        // An empty folder: the source is at the forge.
+        source: digest_of(b""),
+        event_name: text("event_name"),
+        git_ref: text("ref"),
+        sha: text("sha"),
+        repository: text("repository"),
+        vars: task.vars.clone(),
+        env: BTreeMap::from([(
+            format!("{}_ACTIONS", spec.forge.to_uppercase()),
+            "true".to_owned(),
+        )]),
+        secrets: digest_of(&sealed),
+        of_forge: Some(OfForge { github, inputs: made.inputs }),
+        ..Submission::default()
+    };
+    let parsed = Parsed::new(submission).map_err(|error| Unfit(error.to_string()))?;
+    let ended = |(key, need): (&String, &steading_proto::forge::runner_v1::Need)| {
+        let (conclusion, outputs) =
+            (need.result.unwrap_or(Conclusion::Failure), need.outputs.clone());
+        let job = EndedJob { leg: 0, conclusion, class: None, continue_on_error: false, outputs };
+        (key.clone(), vec![job])
+    };
+    let created: BTreeSet<String> = task.needs.keys().cloned().collect();
+    let results = Results { ended: task.needs.iter().map(ended).collect(), created };
+    let job = match plan_task(documents, &parsed, &results, spec) {
+        Err(error) if !error.is_transient() => return Err(Unfit(error.to_string()).into()),
+        job => job?,
+    };
+    let stored = documents.put_many([&sealed[..], &parsed.submission.to_bytes()])?;
+    Ok((*stored.last().context("nothing was stored")?, job))
+}
+
+impl Taken {
+    /// Whether the forge still waits for the task. Asking is no sign of life.
+    pub(super) async fn is_open(&self) -> Result<bool, ForgeError> {
+        match self.runner.update_log((self.task, 0), &[], false).await {
+            Err(error) if error.is_gone() => Ok(false),
+            asked => asked.map(|_| true),
+        }
+    }
+
+    /// Keeps the task alive; false where the forge has ended it.
+    pub(super) async fn keep_alive(&self) -> Result<bool, ForgeError> {
+        let state = TaskState { id: self.task, ..TaskState::default() };
+        match self.runner.update_task(&state, &BTreeMap::new()).await {
+            Err(error) if error.is_gone() => Ok(false),
+            told => told.map(|ended| ended.is_none()),
+        }
+    }
+
+    /// Adds lines to the task's log.
+    pub(super) async fn say(&self, text: &str, is_last: bool) -> Result<(), ForgeError> {
+        let row = |line: &str| LogRow { time: Some(now_ms()), content: line.to_owned() };
+        let rows: Vec<LogRow> = text.lines().map(row).collect();
+        let index = self.runner.update_log((self.task, 0), &[], false).await?;
+        match self.runner.update_log((self.task, index), &rows, is_last).await {
+            // An attempt has closed it.
+            Err(error) if error.says("archived") => Ok(()),
+            said => said.map(drop),
+        }
+    }
+
+    /// Ends the task, unless an attempt or the forge has.
+    pub(super) async fn end(&self, result: Conclusion, why: &str) -> Result<(), ForgeError> {
+        let (result, stopped_at) = (Some(result), Some(now_ms()));
+        let state = TaskState { id: self.task, result, stopped_at, steps: Vec::new() };
+        let ended = async {
+            self.say(why, true).await?;
+            self.runner.update_task(&state, &BTreeMap::new()).await
+        };
+        match ended.await {
+            Err(error) if !error.is_gone() => Err(error),
+            Ok(_) | Err(_) => Ok(()),
+        }
+    }
+}

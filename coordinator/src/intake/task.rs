@@ -1,0 +1,34 @@
+//! The plan of a job that a forge has given to the farm.
+
+use bytes::Bytes;
+use serde_json::Value;
+use steading_core::NewJob;
+use steading_pipeline::job::HiredSpec;
+use steading_pipeline::{RunName, Submission};
+
+use crate::intake::documents::{DocumentError, Parsed, ProjectDocuments};
+use crate::intake::planner::{Results, plan, submission};
+
+/// Its one job, whose spec is durable. `results`: of the jobs that it needs. Blocks.
+pub(crate) fn plan_task(
+    documents: &ProjectDocuments,
+    parsed: &Parsed,
+    results: &Results,
+    hired: &HiredSpec,
+) -> Result<NewJob, DocumentError> {
+    let text = |name: &str| parsed.github[name].as_str().unwrap_or_default();
+    let run =
+        Some(RunName { id: text("run_id"), attempt: text("run_attempt").parse().unwrap_or(1) });
+    let submission = Submission { run, ..submission(parsed, documents.all().site()) };
+    let mark = |spec: Bytes| {
+        let mut spec: Value = serde_json::from_slice(&spec).unwrap_or_default();
+        spec["hired"] = serde_json::json!(hired);
+        Bytes::from(spec.to_string())
+    };
+    let jobs = plan(documents, &submission, results, mark)?.jobs;
+    let count = jobs.len();
+    let [job] = jobs
+        .try_into()
+        .map_err(|_| DocumentError::Plan(format!("the forge's job comes to {count} jobs")))?;
+    Ok(NewJob { fail_fast: false, ..job })
+}

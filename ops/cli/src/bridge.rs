@@ -1,0 +1,324 @@
+//! `stead bridge`: the farm as self-hosted runners of GitHub, Forgejo and Gitea.
+
+mod runner;
+
+use std::collections::{BTreeMap, HashMap};
+use std::path::PathBuf;
+
+use anyhow::Context as _;
+use clap::{Args, Subcommand};
+use serde_json::json;
+use steading_model::{Forge, duration_s};
+use steading_proto::v1;
+use steading_proto::v1::bridges_client::BridgesClient;
+use tonic::Code;
+
+use crate::args::Coordinated;
+use crate::connect::{FIRST_ANSWER_MAX, failure};
+use crate::coordinators::Coordinators;
+use crate::exit::{Ended, Failure};
+use crate::out;
+use crate::reach::Reach;
+use crate::text::{clean, count, row, table_sparing};
+
+/// What the label ends in whose jobs may run twice, unless that is said.
+const SPOT: &str = "-spot";
+
+#[derive(Args, Debug)]
+pub struct Bridge {
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Debug, Subcommand)]
+enum Verb {
+    /// Be GitHub's runners. Said again it replaces all but key and runner, which stay unless they are named
+    Github(Set),
+    /// Be Forgejo's runners, from release 15 on; likewise
+    Forgejo(Set),
+    /// Be Gitea's runners, from release 1.25 on; likewise
+    Gitea(Set),
+    /// Give the forge's own runner, or a newer one: GitHub refuses one that is about a month behind
+    Runner {
+        /// The bridge's
+        name: String,
+        /// GitHub's `actions-runner-linux-….tar.gz`, or its folder; the program of Forgejo or Gitea
+        file: PathBuf,
+        #[command(flatten)]
+        coordinated: Coordinated,
+    },
+    /// List them, what they are doing, and what is wrong with them
+    List {
+        /// One JSON object per line
+        #[arg(long)]
+        json: bool,
+        #[command(flatten)]
+        coordinated: Coordinated,
+    },
+    /// Take no more jobs. Those that run come to their end, then its labels are removed at the forge
+    Remove {
+        /// The bridge's
+        name: String,
+        #[command(flatten)]
+        coordinated: Coordinated,
+    },
+}
+
+#[derive(Args, Debug)]
+struct Set {
+    /// The organisation or repository whose jobs it takes, as a browser has it; of Forgejo and Gitea also the server
+    url: String,
+    /// A file with a token that may manage its runners, or with the App's private key; `-` for standard input
+    #[arg(long, value_name = "FILE")]
+    key: Option<PathBuf>,
+    /// The GitHub App whose key that is: its id or client id
+    #[arg(long, value_name = "ID")]
+    app: Option<String>,
+    /// The forge's own runner, as for `stead bridge runner`. GitHub needs it; without it the farm executes the jobs
+    /// of Forgejo and Gitea itself, and they outlive their machines
+    #[arg(long, value_name = "FILE")]
+    runner: Option<PathBuf>,
+    /// Whose runs, caches, limits and costs they are
+    #[arg(long, value_name = "NAME", env = "STEADING_PROJECT", default_value = "default")]
+    project: String,
+    /// What it is called here [default: the end of the address]
+    #[arg(long)]
+    name: Option<String>,
+    /// What workflows write in `runs-on`: LABEL[=spot|on-demand][+LABEL OF AGENTS]…. Jobs of a spot label prefer spot
+    /// machines and run again when these are lost; others never run there, nor twice [default: NAME,NAME-spot]
+    #[arg(long, value_name = "LIST", value_delimiter = ',')]
+    labels: Vec<String>,
+    /// Most runners at once
+    #[arg(long, value_name = "NUMBER", default_value_t = 100)]
+    most: u32,
+    /// Hire on agents for strangers alone, and take the jobs of forks
+    #[arg(long)]
+    foreign: bool,
+    /// GitHub's runner group [default: the default one]
+    #[arg(long, value_name = "NAME")]
+    group: Option<String>,
+    /// How long a runner waits for a job
+    #[arg(long, value_name = "DURATION", default_value = "2m")]
+    idle: String,
+    #[command(flatten)]
+    coordinated: Coordinated,
+}
+
+/// Makes, lists or removes bridges.
+///
+/// # Errors
+///
+/// [`Failure`] where a file cannot be read, or the farm or the forge refuses.
+pub async fn run(args: Bridge) -> Result<Ended, Failure> {
+    match args.verb {
+        Verb::Github(args) => set(Forge::GitHub, args).await?,
+        Verb::Forgejo(args) => set(Forge::Forgejo, args).await?,
+        Verb::Gitea(args) => set(Forge::Gitea, args).await?,
+        Verb::Runner { name, file, coordinated } => {
+            let farm = Reach::farm(&coordinated).await?.coordinators;
+            let known =
+                all(&farm).await?.into_iter().find(|it| it.name == name).and_then(|it| it.bridge);
+            let known = known.ok_or_else(|| {
+                Failure::usage(format!(
+                    "there is no bridge `{name}`: `stead bridge list` names them"
+                ))
+            })?;
+            let forge = known.forge.parse().map_err(anyhow::Error::from)?;
+            let runner = Some(runner::upload(&farm, &known.project, forge, &file).await?);
+            let request = v1::SetRunnerRequest { name: name.clone(), runner };
+            let set = farm.call_over(FIRST_ANSWER_MAX, async |it| {
+                BridgesClient::new(it).set_runner(request.clone()).await
+            });
+            let version = set
+                .await
+                .map_err(|status| failure("set the runner", status))?
+                .runner
+                .unwrap_or_default()
+                .version;
+            out::line(format_args!("bridge `{name}` starts {} from now on", clean(&version)))?;
+        }
+        Verb::List { json, coordinated } => {
+            list(&all(&Reach::farm(&coordinated).await?.coordinators).await?, json)?
+        }
+        Verb::Remove { name, coordinated } => {
+            let (farm, request) =
+                (Reach::farm(&coordinated).await?.coordinators, v1::RemoveBridgeRequest { name });
+            let removed = farm.call_over(FIRST_ANSWER_MAX, async |it| {
+                BridgesClient::new(it).remove_bridge(request.clone()).await
+            });
+            let it = removed.await.map_err(|status| failure("remove the bridge", status))?;
+            let left = Some(it.idle + it.busy).filter(|left| *left > 0);
+            let left =
+                left.map(|left| format!(", and goes with its {}", count(left.into(), "runner")));
+            out::line(format_args!(
+                "bridge `{}` takes no more jobs{}",
+                it.name,
+                left.unwrap_or_default()
+            ))?;
+        }
+    }
+    Ok(Ended::Success)
+}
+
+/// Those that the caller may see; none of a farm from before there were any.
+///
+/// # Errors
+///
+/// [`Failure`] where the farm does not answer.
+pub async fn all(farm: &Coordinators) -> Result<Vec<v1::BridgeInfo>, Failure> {
+    let ask = async |it| BridgesClient::new(it).list_bridges(v1::ListBridgesRequest {}).await;
+    match farm.call_over(FIRST_ANSWER_MAX, ask).await {
+        Ok(all) => Ok(all.bridges),
+        // Its gate knows no such method.
+        Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
+            Ok(Vec::new())
+        }
+        Err(status) => Err(failure("list the bridges", status)),
+    }
+}
+
+/// What is wrong with them, a line each.
+pub fn problems(all: &[v1::BridgeInfo]) -> impl Iterator<Item = String> {
+    all.iter().flat_map(|it| {
+        it.problems.iter().map(|why| format!("bridge `{}`: {}", it.name, clean(why)))
+    })
+}
+
+async fn set(forge: Forge, args: Set) -> Result<(), Failure> {
+    let url = args.url.trim_end_matches('/').trim_end_matches(".git").to_owned();
+    let end = url.rsplit('/').next().and_then(|end| end.split(':').next()).unwrap_or_default();
+    let name = args.name.unwrap_or_else(|| end.to_ascii_lowercase());
+    let labels = labels(&name, &args.labels)?;
+    let wrong =
+        || Failure::usage(format!("`{}` is no duration\n  hint: write 90s or 5m", args.idle));
+    let idle_ms = duration_s(&args.idle).ok_or_else(wrong)?.saturating_mul(1_000);
+    let key = match &args.key {
+        Some(file) if file.as_os_str() == "-" => {
+            std::io::read_to_string(std::io::stdin()).context("cannot read the key")
+        }
+        // It may be the token itself.
+        Some(file) => {
+            std::fs::read_to_string(file).context("cannot read the file that `--key` names")
+        }
+        None => Ok(String::new()),
+    };
+    let (key, farm) =
+        (key.map_err(Failure::Usage)?, Reach::farm(&args.coordinated).await?.coordinators);
+    let runner = match &args.runner {
+        Some(file) => Some(runner::upload(&farm, &args.project, forge, file).await?),
+        None => None,
+    };
+    let bridge = v1::Bridge {
+        forge: forge.as_str().to_owned(),
+        url,
+        project: args.project,
+        labels,
+        most: args.most,
+        foreign: args.foreign,
+        group: args.group.unwrap_or_default(),
+        app: args.app.unwrap_or_default(),
+        idle_ms,
+    };
+    let request = v1::SetBridgeRequest { name: name.clone(), bridge: Some(bridge), key, runner };
+    let set = farm.call_over(FIRST_ANSWER_MAX, async |it| {
+        BridgesClient::new(it).set_bridge(request.clone()).await
+    });
+    let info = set.await.map_err(|status| failure("set the bridge", status))?;
+    let bridge = info.bridge.unwrap_or_default();
+    out::line(format_args!("bridge `{name}` takes the jobs of {} that say", clean(&bridge.url)))?;
+    for (label, it) in bridge.labels.iter().collect::<BTreeMap<_, _>>() {
+        let again = if forge == Forge::GitHub || info.runner.is_none() {
+            "and again if that is lost"
+        } else {
+            "once"
+        };
+        let how = if it.spot {
+            format!("on a spot machine, {again}")
+        } else {
+            "on demand, never twice".to_owned()
+        };
+        out::line(format_args!("  runs-on: {label:<24} # {how}"))?;
+    }
+    if forge == Forge::GitHub && info.runner.is_none() {
+        eprintln!(
+            "next: `stead bridge runner {name} FILE`, with an archive from github.com/actions/runner/releases"
+        );
+    }
+    Ok(())
+}
+
+fn labels(name: &str, given: &[String]) -> Result<HashMap<String, v1::bridge::Label>, Failure> {
+    let usual = [name.to_owned(), format!("{name}{SPOT}")];
+    let read = |text: &String| {
+        let text = text.trim().to_lowercase();
+        let mut parts = text.split('+');
+        let first = parts.next().unwrap_or_default();
+        let (label, spot) = match first.split_once('=') {
+            None => (first, first.ends_with(SPOT)),
+            Some((label, "spot")) => (label, true),
+            Some((label, "on-demand")) => (label, false),
+            Some(_) => {
+                return Err(Failure::usage(format!(
+                    "`{first}` is neither LABEL=spot nor LABEL=on-demand"
+                )));
+            }
+        };
+        Ok((
+            label.to_owned(),
+            v1::bridge::Label { spot, needs: parts.map(str::to_owned).collect() },
+        ))
+    };
+    if given.is_empty() { &usual[..] } else { given }.iter().map(read).collect()
+}
+
+fn list(all: &[v1::BridgeInfo], json: bool) -> Result<(), Failure> {
+    let mut rows = vec![row([
+        "BRIDGE", "LABELS", "BUSY", "IDLE", "QUEUED", "MOST", "PROJECT", "RUNNER", "FORGE",
+    ])];
+    for it in all {
+        let bridge = it.bridge.clone().unwrap_or_default();
+        let labels = bridge
+            .labels
+            .iter()
+            .map(|(name, it)| (name.as_str(), json!({"spot": it.spot, "needs": it.needs})));
+        let labels: BTreeMap<_, _> = labels.collect();
+        let runner = it.runner.as_ref();
+        if json {
+            out::line(json!({
+                "name": it.name, "forge": bridge.forge, "url": bridge.url, "project": bridge.project, "labels": labels,
+                "most": bridge.most, "foreign": bridge.foreign, "group": bridge.group, "app": bridge.app,
+                "runner": runner.map(|it| json!({"version": it.version, "since_ms": it.since_ms})),
+                "removed": it.removed, "hired": it.hired, "queued": it.queued, "idle": it.idle, "busy": it.busy,
+                "problems": it.problems,
+            }))?;
+        }
+        let labels = if it.removed {
+            "(is removed)".to_owned()
+        } else {
+            labels.into_keys().collect::<Vec<_>>().join(",")
+        };
+        let [busy, idle, queued, most] =
+            [it.busy, it.idle, it.queued, bridge.most].map(|it| it.to_string());
+        let runner = runner
+            .map_or(if bridge.forge == "github" { "none" } else { "the farm" }, |it| &it.version);
+        rows.push(row([
+            &it.name,
+            &labels,
+            &busy,
+            &idle,
+            &queued,
+            &most,
+            &bridge.project,
+            runner,
+            &bridge.url,
+        ]));
+    }
+    match (json, all.is_empty()) {
+        (true, _) => Ok(()),
+        (false, true) => out::line("no bridges yet: `stead bridge github --help`"),
+        (false, false) => {
+            out::print(table_sparing(&rows, &["MOST", "PROJECT", "RUNNER", "FORGE"]))?;
+            problems(all).try_for_each(|problem| out::line(format!("- {problem}")))
+        }
+    }
+}

@@ -1,0 +1,271 @@
+//! A real Gitea on loopback, whose jobs the farm executes; and with its own runner, where that is at hand.
+
+use std::io::Write as _;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use hyper::Method;
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use steading_proto::forge::{request, send};
+use steading_protocol_tests::cluster::{Cluster, own_address};
+use steading_protocol_tests::farm::{holds_in_time, wait_for};
+
+use super::server::{self, Server};
+use super::{bridge_when, ends, objects, ok, tool};
+use crate::STEAD;
+
+struct Gitea {
+    url: String,
+    token: String,
+    process: Child,
+    /// For marks and gates.
+    server: Server,
+}
+
+impl Gitea {
+    /// With the private repository `boss/web`.
+    fn start(program: &Path, farm: &Cluster) -> Self {
+        steading_proto::tls::install_crypto_provider();
+        let (dir, address) = (farm.farm().dir().join("gitea"), own_address());
+        // Nobody else has this address.
+        let port = std::net::TcpListener::bind((address, 0)).unwrap().local_addr().unwrap().port();
+        let url = format!("http://{address}:{port}");
+        std::fs::create_dir_all(dir.join("custom/conf")).unwrap();
+        let mut settings = std::fs::File::create(dir.join("custom/conf/app.ini")).unwrap();
+        write!(
+            settings,
+            "I_AM_BEING_UNSAFE_RUNNING_AS_ROOT = true\n[server]\nHTTP_ADDR = {address}\nHTTP_PORT = {port}\nROOT_URL = {url}/\n\
+             DISABLE_SSH = true\n[database]\nDB_TYPE = sqlite3\nSQLITE_TIMEOUT = 20000\n[security]\nINSTALL_LOCK = true\n[log]\nLEVEL = error\n"
+        )
+        .unwrap();
+        let gitea = |words: &str| {
+            let mut command = Command::new(program);
+            command
+                .args(["-c", "custom/conf/app.ini"])
+                .args(words.split(' '))
+                .current_dir(&dir)
+                .stdin(Stdio::null());
+            command.env("GITEA_WORK_DIR", &dir).env("HOME", &dir);
+            command
+        };
+        let mut said = String::new();
+        for words in [
+            "migrate",
+            "admin user create --admin --username boss --password pass12345 --email boss@example.com",
+            "admin user generate-access-token -u boss --scopes all --raw",
+        ] {
+            let out = gitea(words).output().unwrap();
+            assert!(out.status.success(), "{out:?}");
+            said = String::from_utf8(out.stdout).unwrap();
+        }
+        let (token, process) =
+            (said.lines().last().unwrap().to_owned(), gitea("web").spawn().unwrap());
+        std::fs::write(farm.farm().dir().join("token"), &token).unwrap();
+        let server =
+            Server::start(server::runtime(), Arc::<Mutex<super::forgejo::State>>::default());
+        let it = Self { url, token, process, server };
+        wait_for("Gitea", || it.ask("version", None).is_some());
+        it.ask("user/repos", Some(json!({"name": "web", "auto_init": true, "private": true})))
+            .unwrap();
+        it
+    }
+
+    fn ask(&self, path: &str, body: Option<Value>) -> Option<String> {
+        let method = if body.is_some() { Method::POST } else { Method::GET };
+        let asked = request(method, &format!("{}/api/v1/{path}", self.url))
+            .unwrap()
+            .bearer_auth(&self.token);
+        let sent =
+            async { send(if let Some(body) = body { asked.json(&body) } else { asked }).await };
+        let answer =
+            self.server.runtime.block_on(sent).ok().filter(|answer| answer.status < 300)?;
+        String::from_utf8(answer.body).ok()
+    }
+
+    fn push(&self, file: &str, text: &str) {
+        let text = text.replace("TOOLS", &self.server.script(":"));
+        self.ask(
+            &format!("repos/boss/web/contents/{file}"),
+            Some(json!({"content": BASE64_STANDARD.encode(text)})),
+        )
+        .unwrap();
+    }
+
+    /// Name, conclusion and log of all jobs, once so many have ended.
+    fn jobs(&self, count: usize, farm: &Cluster) -> Vec<(String, String)> {
+        let mut jobs = Vec::new();
+        let holds = holds_in_time(|| {
+            let all: Value =
+                serde_json::from_str(&self.ask("repos/boss/web/actions/jobs", None).unwrap())
+                    .unwrap();
+            jobs = all["jobs"].as_array().unwrap().clone();
+            jobs.iter().filter(|job| job["status"] == "completed").count() >= count
+        });
+        assert!(holds, "{jobs:#?}\n{}", farm.logs());
+        jobs.sort_by_key(|job| job["id"].as_u64());
+        let log = |job: &Value| {
+            self.ask(&format!("repos/boss/web/actions/jobs/{}/logs", job["id"]), None)
+                .unwrap_or_default()
+        };
+        let title = |job: &Value| {
+            format!(
+                "{} {}",
+                job["name"].as_str().unwrap(),
+                job["conclusion"].as_str().unwrap_or("goes on")
+            )
+        };
+        jobs.iter().map(|job| (title(job), log(job))).collect()
+    }
+}
+
+impl Drop for Gitea {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
+const WORKFLOW: &str = "
+on: push
+jobs:
+  plan:
+    runs-on: web
+    outputs: {word: '${{ steps.it.outputs.word }}'}
+    steps:
+      - uses: actions/checkout@v4
+        with: {fetch-depth: 0}
+      - id: it
+        run: |
+          echo \"word=$(cat word)\" >>$GITHUB_OUTPUT
+          echo \"on $(git branch --show-current), $(git rev-list --count HEAD) commits\"
+          test $(git rev-parse HEAD) = ${{ gitea.sha }} && echo kept >made
+      - uses: actions/cache/save@v4
+        with: {path: made, key: made}
+  test:
+    needs: plan
+    runs-on: web-spot
+    timeout-minutes: 5
+    strategy: {fail-fast: false, matrix: {leg: [1, 2]}}
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/cache/restore@v4
+        with: {path: made, key: made}
+      - run: echo \"leg ${{ matrix.leg }} has ${{ needs.plan.outputs.word }}, $(cat word) and $(cat made)\"; test ${{ matrix.leg }} = 1
+  after:
+    needs: test
+    if: failure()
+    runs-on: web
+    steps: [run: 'echo it was a ${{ needs.test.result }}']
+  unless:
+    needs: plan
+    if: needs.plan.outputs.word == 'other'
+    runs-on: web
+    steps: [run: 'false']
+";
+
+#[test]
+fn a_workflow_of_a_real_gitea_runs_with_its_source_needs_matrix_and_cache() {
+    let Some(program) = tool("STEADING_GITEA", "gitea") else { return };
+    let farm = Cluster::start(STEAD, 1, 1, 2);
+    let gitea = Gitea::start(&program, &farm);
+    ok(&farm, &["bridge", "gitea", &format!("{}/boss/web", gitea.url), "--key", "token"]);
+    gitea.push("word", "hello");
+    gitea.push(".gitea/workflows/ci.yml", WORKFLOW);
+    let jobs = gitea.jobs(5, &farm);
+    let want = [
+        ("plan success", "on main, 3 commits"),
+        ("test (1) success", "leg 1 has hello, hello and kept"),
+        ("test (2) failure", "leg 2 has hello"),
+        ("after success", "it was a failure"),
+        ("unless skipped", ""),
+    ];
+    for (title, line) in want {
+        assert!(
+            jobs.iter().any(|job| job.0 == title && job.1.contains(line)),
+            "{title}: {jobs:#?}"
+        );
+    }
+    let first = objects(&farm, &["runs", "--json"]).pop().unwrap();
+    assert_eq!(
+        (&first["name"], &first["link"]),
+        (
+            &json!("boss/web: ci.yml / plan"),
+            &json!(format!("{}/boss/web/actions/runs/1", gitea.url))
+        )
+    );
+    ok(&farm, &["bridge", "remove", "web"]);
+    bridge_when(&farm, Value::is_null);
+    assert!(gitea.ask("admin/actions/runners", None).unwrap().contains("\"total_count\":0"));
+}
+
+#[test]
+fn a_real_gitea_shows_one_job_that_lost_its_agent_and_its_cancel_ends_a_run() {
+    let Some(program) = tool("STEADING_GITEA", "gitea") else { return };
+    let mut farm = Cluster::start(STEAD, 1, 1, 1);
+    let gitea = Gitea::start(&program, &farm);
+    ok(&farm, &["bridge", "gitea", &gitea.url, "--key", "token", "--name", "web"]);
+    let job = "runs-on: web-spot\n    steps:\n      - run: |\n          TOOLS\n          echo \"on $RUNNER_NAME\"; mark began; gate end-$GITHUB_RUN_NUMBER";
+    gitea.push(".gitea/workflows/ci.yml", &format!("on: push\njobs:\n  it:\n    {job}\n"));
+    wait_for("its first line", || gitea.jobs(0, &farm).iter().any(|job| job.1.contains("Z on a0")));
+    let _other = farm.start_agent("other", 1, &[]);
+    farm.agents().remove(0).kill_9();
+    gitea.server.open("end-1");
+    let [(title, log)] = &gitea.jobs(1, &farm)[..] else { panic!("one job") };
+    let said = ["Z on a0", "The job begins again", "Z on other", "Job succeeded"]
+        .map(|it| log.find(it).unwrap_or_else(|| panic!("{log}")));
+    assert!(title == "it success" && said.is_sorted(), "{title}: {log}");
+
+    // A push cancels the run of the one before.
+    let began = gitea.server.marks("began").len();
+    gitea.push("one", "");
+    gitea.server.marked("began", began + 1);
+    gitea.server.open("end-3");
+    gitea.push("two", "");
+    assert_eq!(ends(&farm, 3), ["success", "cancelled", "success"]);
+}
+
+#[test]
+fn giteas_own_runner_is_hired_and_a_job_that_it_loses_is_red() {
+    let Some((program, runner)) =
+        tool("STEADING_GITEA", "gitea").zip(tool("STEADING_GITEA_RUNNER", "gitea-runner"))
+    else {
+        return;
+    };
+    let farm = Cluster::without_agents(STEAD, 1);
+    let agent = farm.start_agent("a", 2, &["--leave-window-ms", "6000"]);
+    let gitea = Gitea::start(&program, &farm);
+    let url = format!("{}/boss", gitea.url);
+    ok(
+        &farm,
+        &[
+            "bridge",
+            "gitea",
+            &url,
+            "--key",
+            "token",
+            "--labels",
+            "web",
+            "--runner",
+            runner.to_str().unwrap(),
+        ],
+    );
+    let jobs = "  first:\n    runs-on: web\n    strategy: {matrix: {leg: [1, 2, 3]}}\n    steps: [run: echo hello]\n  \
+                last:\n    needs: first\n    runs-on: web\n    steps:\n      - run: |\n          TOOLS\n          mark last; gate never\n";
+    gitea.push(".gitea/workflows/ci.yml", &format!("on: push\njobs:\n{jobs}"));
+    gitea.server.marked("last", 1);
+    agent.terminate();
+    let jobs = gitea.jobs(4, &farm);
+    assert!(
+        jobs[..3].iter().all(|job| job.0.ends_with("success") && job.1.contains("Z hello")),
+        "{jobs:#?}"
+    );
+    assert!(
+        jobs[3].0 == "last failure" && jobs[3].1.contains("its machine is taken away"),
+        "{jobs:#?}"
+    );
+    assert_eq!(ends(&farm, 4), ["success", "success", "success", "failure"]);
+}

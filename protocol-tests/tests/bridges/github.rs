@@ -1,0 +1,282 @@
+//! Hiring for GitHub, and whose job it is.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use scaleset::testing::{Endpoint, Fault};
+use steading_protocol_tests::cluster::Cluster;
+use steading_protocol_tests::farm::wait_for;
+
+use super::hub::{Hub, Job};
+use super::server::Trap;
+use super::server::When::{After, Before};
+use super::{bridge_when, caching, ends, objects, ok, put_node, refused, replace_leader, tool};
+use crate::STEAD;
+
+/// Each step between a message and a runner that works.
+const STEPS: [Trap; 11] = [
+    Trap("GET", "/queue/", After),
+    Trap("POST", "/acquirejobs", Before),
+    Trap("POST", "/acquirejobs", After),
+    Trap("DELETE", "/queue/", Before),
+    Trap("DELETE", "/queue/", After),
+    Trap("GET", "/runnerscalesets/", After),
+    Trap("POST", "/generatejitconfig", Before),
+    Trap("POST", "/generatejitconfig", After),
+    Trap("GET", "/actions/runs/", Before),
+    Trap("GET", "/actions/runs/", After),
+    Trap("GET", "/agents?", After),
+];
+
+/// Each step of taking a session over.
+const TAKEOVER: [Trap; 3] = [
+    Trap("DELETE", "/sessions/", Before),
+    Trap("DELETE", "/sessions/", After),
+    Trap("POST", "/sessions", Before),
+];
+
+#[test]
+fn five_hundred_jobs_get_a_runner_each_whatever_happens_to_leader_tokens_session_and_scale_set() {
+    let (hub, mut farm) = (Hub::start(), Cluster::start(STEAD, 3, 2, 4));
+    hub.bridge(&farm, &["--labels", "org", "--most", "40"]);
+    let queue = |count| {
+        (0..count)
+            .map(|_| hub.queue("org", Job::of_main("mark ran-$GITHUB_RUN_ID")))
+            .collect::<Vec<_>>()
+    };
+    let all_succeed =
+        |jobs: Vec<i64>| jobs.into_iter().for_each(|job| assert_eq!(hub.result(job), "succeeded"));
+    for step in STEPS {
+        let leader = farm.leader();
+        hub.server.set(step);
+        let jobs = queue(25);
+        hub.server.wait_until_sprung();
+        replace_leader(&mut farm, leader);
+        all_succeed(jobs);
+    }
+    for step in TAKEOVER {
+        let (jobs, leader) = (queue(25), farm.leader());
+        hub.server.set(step);
+        replace_leader(&mut farm, leader);
+        hub.server.wait_until_sprung();
+        let leader = farm.leader();
+        replace_leader(&mut farm, leader);
+        all_succeed(jobs);
+    }
+    let (emulator, set) = (&hub.front.emulator, hub.set("org"));
+    let troubles: [&dyn Fn(); 5] = [
+        &|| emulator.expire_admin_tokens(),
+        &|| emulator.expire_queue_token(set),
+        &|| emulator.expire_session(set),
+        &|| emulator.inject(Fault::status(Endpoint::Any, 500).times(10)),
+        &|| {
+            emulator.inject(
+                Fault::too_many_requests(Endpoint::GenerateJitConfig, Some(Duration::from_secs(1)))
+                    .times(5),
+            )
+        },
+    ];
+    for trouble in troubles {
+        let jobs = queue(25);
+        trouble();
+        all_succeed(jobs);
+    }
+    hub.server.runtime.block_on(emulator.client().delete_runner_scale_set(set)).unwrap();
+    assert_ne!(hub.set("org"), set);
+    all_succeed(queue(25));
+
+    assert_eq!(ends(&farm, 500), vec!["success"; 500], "none hired twice");
+    let ran = hub.server.marks("ran-");
+    assert_eq!((ran.len(), ran.iter().map(|it| &it.0).collect::<BTreeSet<_>>().len()), (500, 500));
+    let bridge = bridge_when(&farm, |it| it["problems"] == serde_json::json!([]));
+    assert_eq!((&bridge["hired"], hub.runners()), (&500.into(), 0), "none left over");
+    assert!(emulator.requests().iter().filter_map(|it| it.max_capacity).all(|told| told <= 40));
+}
+
+#[test]
+fn from_an_empty_farm_to_the_first_job_with_an_app_and_back_to_nothing() {
+    let (hub, farm) = (Hub::start(), Cluster::start(STEAD, 1, 1, 2));
+    let (url, dir) = (format!("{}/org", hub.server.url), farm.farm().dir());
+    std::fs::write(dir.join("wrong"), "ghp_wrong").unwrap();
+    let said = refused(&farm, &["bridge", "github", &url, "--key", "wrong"]);
+    assert!(
+        said.contains("401: Bad credentials") && said.contains("Self-hosted runners"),
+        "{said}"
+    );
+    assert!(
+        refused(&farm, &["bridge", "github", &url, "--key", "wrong", "--app", "7"])
+            .contains("is no App's")
+    );
+
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_RSA_SHA256).unwrap().serialize_pem();
+    std::fs::write(dir.join("app.pem"), &key).unwrap();
+    let said = ok(
+        &farm,
+        &["bridge", "github", &url, "--app", "7", "--key", "app.pem", "--project", "web"],
+    );
+    assert!(said.contains("runs-on: org ") && said.contains("runs-on: org-spot "), "{said}");
+    bridge_when(&farm, |it| it["problems"].to_string().contains("stead bridge runner org FILE"));
+    assert!(farm.stead(&["status"]).contains("bridge `org`: it has no runner"));
+    let again = refused(
+        &farm,
+        &["bridge", "github", &url, "--app", "7", "--key", "app.pem", "--name", "other"],
+    );
+    assert!(again.contains("bridge `org` has the label `org`"), "{again}");
+
+    let mut tar = std::process::Command::new("tar");
+    let archive = "actions-runner-linux-x64-2.336.0.tar";
+    assert!(
+        tar.current_dir(dir)
+            .args(["-cf", archive, "-C"])
+            .arg(Hub::runner(&farm))
+            .arg(".")
+            .status()
+            .unwrap()
+            .success()
+    );
+    assert!(refused(&farm, &["bridge", "runner", "org", "app.pem"]).contains("it is no archive"));
+    ok(&farm, &["bridge", "runner", "org", archive]);
+    let job = hub.queue("org", Job::of_main("mark began; gate end"));
+    hub.server.marked("began", 1);
+    let run = objects(&farm, &["runs", "--json"]).remove(0);
+    assert_eq!((&run["name"], &run["project"]), (&"org/repo: CI / build".into(), &"web".into()));
+    assert_eq!(run["link"], format!("{}/org/repo/actions/runs/{job}", hub.server.url));
+
+    // The job that runs comes to its end.
+    assert!(ok(&farm, &["bridge", "remove", "org"]).contains("goes with its 1 runner"));
+    hub.server.open("end");
+    assert_eq!((hub.result(job), ends(&farm, 1)), ("succeeded".into(), vec!["success".into()]));
+    bridge_when(&farm, serde_json::Value::is_null);
+    assert!(hub.front.emulator.state().scale_sets.is_empty());
+    let log = ok(&farm, &["logs", run["run"].as_str().unwrap()]);
+    assert!(log.contains("it is trusted"), "{log}");
+    let mut grep = std::process::Command::new("grep");
+    assert_eq!(
+        grep.arg("-rqF")
+            .arg(key.lines().nth(2).unwrap())
+            .arg(farm.folder(0))
+            .status()
+            .unwrap()
+            .code(),
+        Some(1)
+    );
+}
+
+#[test]
+fn a_forks_job_runs_nothing_on_an_ordinary_agent_and_all_on_one_for_strangers() {
+    let (hub, farm) = (Hub::start(), Cluster::start(STEAD, 1, 1, 2));
+    let _foreign = farm.start_agent("outside", 1, &["--foreign"]);
+    hub.bridge(&farm, &["--labels", "org"]);
+    hub.bridge(&farm, &["--name", "forks", "--labels", "forks", "--foreign"]);
+    let fork = Job { always: "mark always".to_owned(), ..Job::of_fork("mark step") };
+    assert_eq!(hub.result(hub.queue("org", fork.clone())), "failed");
+    assert_eq!(ends(&farm, 1), ["failure"]);
+    assert!(hub.server.marks("step").is_empty() && hub.server.marks("always").is_empty());
+    let log = farm.stead(&["logs", "run-1"]);
+    assert!(log.contains("::error::this job is a fork's") && log.contains("`--foreign`"), "{log}");
+
+    assert_eq!(hub.result(hub.queue("forks", fork)), "succeeded");
+    assert_eq!((hub.server.marks("step").len(), hub.server.marks("always").len()), (1, 1));
+    assert_eq!(ends(&farm, 2)[1], "success");
+    assert!(farm.stead(&["logs", "run-2"]).contains("Agent `outside`"));
+
+    // What a job itself says of whose it is, nobody listens to.
+    let asks_again = "GITHUB_RUN_ID=1 \"${ACTIONS_RUNNER_HOOK_JOB_STARTED%/*}/stead\" __job-started || mark refused";
+    assert_eq!(hub.result(hub.queue("org", Job::of_main(asks_again))), "succeeded");
+    assert_eq!(hub.server.marks("refused").len(), 1);
+}
+
+#[test]
+fn githubs_own_client_saves_and_restores_caches_here_by_whose_job_it_is_and_artifacts_go_on() {
+    let Some(toolkit) = tool("STEADING_TOOLKIT", "toolkit") else { return };
+    let (hub, farm) = (Hub::start(), Cluster::start(STEAD, 1, 1, 1));
+    let _foreign = farm.start_agent("outside", 1, &["--foreign"]);
+    put_node(&Hub::runner(&farm));
+    hub.bridge(&farm, &["--labels", "org"]);
+    hub.bridge(&farm, &["--name", "forks", "--labels", "forks", "--foreign"]);
+    let (main, topic) = (Job::of_main(":"), Job { branch: "topic", ..Job::of_main(":") });
+    for (label, job, who, found) in [
+        ("forks", Job::of_fork(":"), "fork", "nothing"),
+        ("org", topic.clone(), "topic", "nothing"),
+        ("org", main.clone(), "main", "nothing"),
+        ("org", main.clone(), "later", "main"),
+        ("org", topic, "again", "topic"),
+        ("org", Job { branch: "other", ..main.clone() }, "other", "main"),
+        ("forks", Job::of_fork(":"), "pushed", "fork"),
+    ] {
+        let action = caching(&toolkit, &hub.server.url, who);
+        assert_eq!(hub.result(hub.queue(label, Job { action, ..job })), "succeeded", "{who}");
+        assert_eq!(hub.server.marked(&format!("cache-{who}-"), 1), found, "{who}");
+    }
+    let action = "const {ACTIONS_RESULTS_URL: url, ACTIONS_RUNTIME_TOKEN: token} = process.env;
+        const asked = {method: 'POST', headers: {authorization: `Bearer ${token}`}, body: '{}'};
+        const answer = await fetch(`${url}twirp/github.actions.results.api.v1.ArtifactService/CreateArtifact`, asked);
+        process.exit((await answer.json()).ok && process.env['INPUT_WITH-DASH'] == 'kept' ? 0 : 1);";
+    assert_eq!(
+        hub.result(hub.queue("org", Job { action: action.to_owned(), ..main })),
+        "succeeded"
+    );
+    assert_eq!(*hub.front.artifacts.lock(), ["CreateArtifact \"Bearer githubs\""]);
+}
+
+#[test]
+fn a_runner_that_gets_no_job_leaves_and_one_that_cannot_start_is_not_hired_without_end() {
+    let (hub, farm) = (Hub::start(), Cluster::start(STEAD, 1, 1, 1));
+    hub.bridge(&farm, &["--labels", "org", "--idle", "1s"]);
+    *hub.front.holds_jobs.lock() = true;
+    let jobs = [(); 3].map(|()| hub.queue("org", Job::of_main(":")));
+    hub.server.marked("listening-", 1);
+    jobs.into_iter().for_each(|job| hub.give_up(job));
+    assert!(ends(&farm, 1).iter().all(|end| end != "failure"));
+    wait_for("registrations to go", || hub.runners() == 0);
+
+    *hub.front.holds_jobs.lock() = false;
+    let runner = Hub::runner(&farm);
+    std::fs::write(runner.join("bin/Runner.Listener"), "#!/bin/sh\necho 'no libicu' >&2; exit 1\n")
+        .unwrap();
+    ok(&farm, &["bridge", "runner", "org", runner.to_str().unwrap()]);
+    let (before, began) = (bridge_when(&farm, |_| true)["hired"].as_u64().unwrap(), Instant::now());
+    let job = hub.queue("org", Job::of_main(":"));
+    let bridge = bridge_when(&farm, |it| it["hired"].as_u64().unwrap() >= before + 3);
+    assert!(began.elapsed() >= Duration::from_secs(3), "it rests a second, then two");
+    assert!(bridge["problems"].to_string().contains("ended with code 1: no libicu"), "{bridge}");
+    ok(&farm, &["bridge", "runner", "org", Hub::runner(&farm).to_str().unwrap()]);
+    assert_eq!(hub.result(job), "succeeded");
+    bridge_when(&farm, |it| it["problems"] == serde_json::json!([]));
+    wait_for("registrations to go", || hub.runners() == 0);
+}
+
+#[test]
+fn a_session_that_no_leader_noted_is_waited_out() {
+    let (hub, mut farm) = (Hub::start(), Cluster::start(STEAD, 1, 1, 1));
+    hub.server.set(Trap("POST", "/sessions", After));
+    hub.bridge(&farm, &["--labels", "org"]);
+    hub.server.wait_until_sprung();
+    replace_leader(&mut farm, 0);
+    let job = hub.queue("org", Job::of_main(":"));
+    bridge_when(&farm, |it| it["problems"].to_string().contains("somebody else listens for `org`"));
+    hub.front.emulator.expire_session(hub.set("org"));
+    assert_eq!(hub.result(job), "succeeded");
+}
+
+/// Prints a figure, and holds it to its budget where `STEADING_BUDGETS` is set: that takes an idle machine.
+#[test]
+fn on_an_idle_farm_a_runner_listens_soon_after_its_job_was_offered() {
+    let (hub, farm) = (Hub::start(), Cluster::start(STEAD, 3, 1, 2));
+    hub.bridge(&farm, &["--labels", "org"]);
+    hub.set("org");
+    let mut times: Vec<Duration> = (0..11)
+        .map(|round| {
+            let (offered, job) = (Instant::now(), hub.queue("org", Job::of_main(":")));
+            assert_eq!(hub.result(job), "succeeded");
+            ends(&farm, round + 1);
+            hub.server.marks("listening-")[round].1 - offered
+        })
+        .collect();
+    times.sort();
+    println!(
+        "from the message to a runner that listens: median {:?}, at most {:?}",
+        times[5], times[10]
+    );
+    assert!(std::env::var_os("STEADING_BUDGETS").is_none() || times[10] <= Duration::from_secs(1));
+}

@@ -1,0 +1,100 @@
+//! The farm as self-hosted runners: of an emulated GitHub with a stand-in for its runner (`github`, `deaths`) and
+//! with the real one (`official`); of a Forgejo that is made after its source (`tasks`), and of a real Gitea (`gitea`).
+
+#![allow(clippy::unwrap_used, reason = "a test that cannot go on says where")]
+
+mod deaths;
+mod forgejo;
+mod gitea;
+mod github;
+mod hub;
+mod official;
+mod server;
+mod tasks;
+
+use std::path::PathBuf;
+
+use serde_json::Value;
+use steading_protocol_tests::cluster::Cluster;
+use steading_protocol_tests::farm::{holds_in_time, skipped};
+
+/// What `stead` prints, if it goes well.
+fn ok(farm: &Cluster, words: &[&str]) -> String {
+    let out = farm.output(words);
+    assert!(out.status.success(), "{words:?}: {}", String::from_utf8_lossy(&out.stderr));
+    String::from_utf8(out.stdout).unwrap()
+}
+
+/// What it says, if it does not.
+fn refused(farm: &Cluster, words: &[&str]) -> String {
+    let out = farm.output(words);
+    assert_eq!(out.status.code(), Some(2), "{words:?}: {out:?}");
+    String::from_utf8(out.stderr).unwrap()
+}
+
+fn objects(farm: &Cluster, words: &[&str]) -> Vec<Value> {
+    farm.stead(words).lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+}
+
+/// The first bridge, once it is so.
+fn bridge_when(farm: &Cluster, is_so: impl Fn(&Value) -> bool) -> Value {
+    let mut bridge = Value::Null;
+    let holds = holds_in_time(|| {
+        bridge =
+            objects(farm, &["bridge", "list", "--json"]).into_iter().next().unwrap_or_default();
+        is_so(&bridge)
+    });
+    assert!(holds, "{bridge}\n{}", farm.logs());
+    bridge
+}
+
+/// How all runs ended, oldest first, once there are so many and none goes on.
+fn ends(farm: &Cluster, count: usize) -> Vec<String> {
+    let mut states = Vec::new();
+    let holds = holds_in_time(|| {
+        let runs = objects(farm, &["runs", "--json", "--limit", "1000"]);
+        states = runs.iter().rev().map(|run| run["state"].as_str().unwrap().to_owned()).collect();
+        states.len() >= count
+            && !states.iter().any(|state| ["running", "cancelling"].contains(&&**state))
+    });
+    assert!(holds, "{states:?}\n{}", farm.logs());
+    states
+}
+
+/// Kills a coordinator, and starts it again.
+fn replace_leader(farm: &mut Cluster, leader: usize) {
+    farm.kill_9(leader);
+    farm.start_coordinator(leader);
+}
+
+/// What a variable names; none, and why, where it is not set. `need`: what STEADING_REQUIRE calls it.
+fn tool(variable: &str, need: &str) -> Option<PathBuf> {
+    let found = std::env::var_os(variable).map(PathBuf::from);
+    if found.is_none() {
+        skipped(need, &format!("{variable} names nothing"));
+    }
+    found
+}
+
+/// A copy of the first node on PATH, at a place of a runner's.
+fn put_node(runner: &std::path::Path) {
+    let path = std::env::var_os("PATH").unwrap();
+    let node =
+        std::env::split_paths(&path).map(|it| it.join("node")).find(|it| it.exists()).unwrap();
+    std::fs::create_dir_all(runner.join("externals/node20/bin")).unwrap();
+    std::fs::copy(node, runner.join("externals/node20/bin/node")).unwrap();
+}
+
+/// A module that restores a cache with GitHub's own client, saves it if it was not there, and leaves a mark of what it
+/// found: `cache-WHO-FOUND`.
+fn caching(toolkit: &std::path::Path, url: &str, who: &str) -> String {
+    format!(
+        "const cache = await import('{}/@actions/cache/lib/cache.js');
+         const fs = await import('node:fs');
+         const hit = await cache.restoreCache(['made'], 'key');
+         const found = hit ? fs.readFileSync('made', 'utf8') : 'nothing';
+         if (!hit) {{ fs.writeFileSync('made', '{who}'); await cache.saveCache(['made'], 'key'); }}
+         await fetch(`{url}/mark/cache-{who}-${{found}}`);",
+        toolkit.display()
+    )
+}

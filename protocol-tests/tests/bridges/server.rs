@@ -1,0 +1,177 @@
+//! What the forges of these stories have in common: a server on loopback at which jobs leave marks and wait at
+//! gates, which can be away, and which holds a call up until a test has done something.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::Incoming;
+use hyper::header::HeaderMap;
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Method, Request, Response};
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use serde_json::Value;
+use steading_protocol_tests::farm::wait_for;
+use tokio::runtime::Runtime;
+
+/// Between two looks of a call that waits.
+pub(super) const LOOK: Duration = Duration::from_millis(5);
+
+/// Defines `ask PATH`, `mark NAME` and `gate NAME` for a script, which need nothing but bash and sed.
+const FUNCTIONS: &str = r#"ask() { (exec 3<>/dev/tcp/127.0.0.1/PORT; printf 'GET %s HTTP/1.0\r\n\r\n' "$1" >&3; sed '1,/^\r$/d' <&3); }; mark() { ask "/mark/$1"; }; gate() { ask "/gate/$1"; }"#;
+
+pub(super) struct Call {
+    pub(super) method: Method,
+    /// With its query.
+    pub(super) path: String,
+    pub(super) headers: HeaderMap,
+    pub(super) body: Bytes,
+}
+
+impl Call {
+    pub(super) fn json(&self) -> Value {
+        serde_json::from_slice(&self.body).unwrap_or_default()
+    }
+
+    pub(super) fn parts(&self) -> Vec<&str> {
+        self.path.split('?').next().unwrap().split('/').skip(1).collect()
+    }
+}
+
+pub(super) type Answer = (u16, String);
+
+pub(super) trait Forge: Send + Sync + 'static {
+    fn answer(&self, call: Call, url: &str) -> impl Future<Output = Answer> + Send;
+}
+
+/// A call at which somebody is to be killed: by its method and a part of its path, before the forge has done it or
+/// after. It is never answered.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Trap(pub(super) &'static str, pub(super) &'static str, pub(super) When);
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum When {
+    Before,
+    After,
+}
+
+#[derive(Default)]
+struct Stage {
+    marks: Vec<(String, Instant)>,
+    gates: BTreeSet<String>,
+    trap: Option<Trap>,
+    is_away: bool,
+    refused: usize,
+}
+
+pub(super) struct Server {
+    pub(super) url: String,
+    stage: Arc<Mutex<Stage>>,
+    pub(super) runtime: Runtime,
+}
+
+pub(super) fn runtime() -> Runtime {
+    tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap()
+}
+
+impl Server {
+    pub(super) fn start(runtime: Runtime, forge: Arc<impl Forge>) -> Self {
+        let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+        let (url, stage) = (format!("http://{}", listener.local_addr().unwrap()), Arc::default());
+        let shared = (Arc::clone(&stage), forge, url.clone());
+        runtime.spawn(async move {
+            let mut connections = tokio::task::JoinSet::new();
+            while let Ok((stream, _)) = listener.accept().await {
+                while connections.try_join_next().is_some() {}
+                let shared = shared.clone();
+                let service = service_fn(move |request| answer(shared.clone(), request));
+                stream.set_nodelay(true).unwrap();
+                connections.spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
+            }
+        });
+        Self { url, stage, runtime }
+    }
+
+    /// A script with `ask`, `mark` and `gate`.
+    pub(super) fn script(&self, script: &str) -> String {
+        format!("{}; {script}", FUNCTIONS.replace("PORT", self.url.rsplit(':').next().unwrap()))
+    }
+
+    /// When each mark was left that begins so, and what follows that.
+    pub(super) fn marks(&self, name: &str) -> Vec<(String, Instant)> {
+        let marks = &self.stage.lock().marks;
+        marks
+            .iter()
+            .filter_map(|(mark, at)| Some((mark.strip_prefix(name)?.to_owned(), *at)))
+            .collect()
+    }
+
+    /// Waits for so many such marks; what follows the name in the last one.
+    pub(super) fn marked(&self, name: &str, count: usize) -> String {
+        wait_for(&format!("{count} marks `{name}`"), || self.marks(name).len() >= count);
+        self.marks(name).swap_remove(count - 1).0
+    }
+
+    pub(super) fn open(&self, gate: &str) {
+        self.stage.lock().gates.insert(gate.to_owned());
+    }
+
+    pub(super) fn set(&self, trap: Trap) {
+        self.stage.lock().trap = Some(trap);
+    }
+
+    pub(super) fn wait_until_sprung(&self) {
+        let trap = self.stage.lock().trap;
+        wait_for(&format!("{trap:?}"), || self.stage.lock().trap.is_none());
+    }
+
+    /// Answers nothing but 503 to the farm while this is done, and until it has refused so many calls.
+    pub(super) fn away(&self, calls: usize, meanwhile: impl FnOnce()) {
+        self.stage.lock().is_away = true;
+        meanwhile();
+        let before = self.stage.lock().refused;
+        wait_for("calls in vain", || self.stage.lock().refused >= before + calls);
+        self.stage.lock().is_away = false;
+    }
+}
+
+async fn answer(
+    (stage, forge, url): (Arc<Mutex<Stage>>, Arc<impl Forge>, String),
+    request: Request<Incoming>,
+) -> Result<Response<Full<Bytes>>, hyper::Error> {
+    let (head, body) = request.into_parts();
+    let (path, body) = (head.uri.to_string(), body.collect().await?.to_bytes());
+    let call = Call { method: head.method, path: path.clone(), headers: head.headers, body };
+    let method = call.method.clone();
+    let springs = |when| {
+        let is_it = |trap: &mut Trap| method == trap.0 && path.contains(trap.1) && when == trap.2;
+        stage.lock().trap.take_if(is_it).is_some()
+    };
+    let (status, body) = if let Some(mark) = path.strip_prefix("/mark/") {
+        stage.lock().marks.push((mark.to_owned(), Instant::now()));
+        (200, String::new())
+    } else if let Some(gate) = path.strip_prefix("/gate/") {
+        while !stage.lock().gates.contains(gate) {
+            tokio::time::sleep(LOOK).await;
+        }
+        (200, String::new())
+    } else if stage.lock().is_away {
+        stage.lock().refused += 1;
+        (503, "away".to_owned())
+    } else if springs(When::Before) {
+        std::future::pending().await
+    } else {
+        let answer = forge.answer(call, &url).await;
+        // Not at a poll that brought nothing.
+        if answer.0 != 202 && springs(When::After) {
+            std::future::pending::<()>().await;
+        }
+        answer
+    };
+    let response = Response::builder().status(status).header("content-type", "application/json");
+    Ok(response.body(body.into()).unwrap())
+}
