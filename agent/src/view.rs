@@ -388,12 +388,12 @@ fn bind(from: &Path, to: &Path) -> io::Result<()> {
     })
 }
 
-/// Makes sure of a folder to show another one at, or of a file. Others pass through what is made on
-/// the way, and see nothing there.
+/// Makes sure of a folder to show another one at, or of a file. What is made on the way holds
+/// nothing else, and may be listed: GitHub's runner does not start below a folder that may not.
 fn place(root: &Path, at: &Path, is_folder: bool) -> io::Result<PathBuf> {
     let target = below(root, at);
     let folder = if is_folder { Some(target.as_path()) } else { target.parent() };
-    DirBuilder::new().recursive(true).mode(0o711).create(folder.unwrap_or(root))?;
+    DirBuilder::new().recursive(true).mode(0o755).create(folder.unwrap_or(root))?;
     if !is_folder && !target.exists() {
         File::create(&target)?;
     }

@@ -140,7 +140,7 @@ jobs:
         with: {fetch-depth: 0}
       - id: it
         run: |
-          echo \"word=$(cat word)\" >>$GITHUB_OUTPUT
+          echo \"word=$(head -1 README.md | cut -c3-)\" >>$GITHUB_OUTPUT
           echo \"on $(git branch --show-current), $(git rev-list --count HEAD) commits\"
           test $(git rev-parse HEAD) = ${{ gitea.sha }} && echo kept >made
       - uses: actions/cache/save@v4
@@ -154,7 +154,7 @@ jobs:
       - uses: actions/checkout@v4
       - uses: actions/cache/restore@v4
         with: {path: made, key: made}
-      - run: echo \"leg ${{ matrix.leg }} has ${{ needs.plan.outputs.word }}, $(cat word) and $(cat made)\"; test ${{ matrix.leg }} = 1
+      - run: echo \"leg ${{ matrix.leg }} has ${{ needs.plan.outputs.word }}, $(ls *.md) and $(cat made)\"; test ${{ matrix.leg }} = 1
   after:
     needs: test
     if: failure()
@@ -173,13 +173,12 @@ fn a_workflow_of_a_real_gitea_runs_with_its_source_needs_matrix_and_cache() {
     let farm = Cluster::start(STEAD, 1, 1, 2);
     let gitea = Gitea::start(&program, &farm);
     ok(&farm, &["bridge", "gitea", &format!("{}/boss/web", gitea.url), "--key", "token"]);
-    gitea.push("word", "hello");
     gitea.push(".gitea/workflows/ci.yml", WORKFLOW);
     let jobs = gitea.jobs(5, &farm);
     let want = [
-        ("plan success", "on main, 3 commits"),
-        ("test (1) success", "leg 1 has hello, hello and kept"),
-        ("test (2) failure", "leg 2 has hello"),
+        ("plan success", "on main, 2 commits"),
+        ("test (1) success", "leg 1 has web, README.md and kept"),
+        ("test (2) failure", "leg 2 has web"),
         ("after success", "it was a failure"),
         ("unless skipped", ""),
     ];

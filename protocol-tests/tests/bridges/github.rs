@@ -119,7 +119,10 @@ fn from_an_empty_farm_to_the_first_job_with_an_app_and_back_to_nothing() {
     assert!(farm.stead(&["status"]).contains("bridge `org`: it has no runner"));
     let again = refused(
         &farm,
-        &["bridge", "github", &url, "--app", "7", "--key", "app.pem", "--name", "other"],
+        &[
+            "bridge", "github", &url, "--app", "7", "--key", "app.pem", "--name", "other",
+            "--labels", "org",
+        ],
     );
     assert!(again.contains("bridge `org` has the label `org`"), "{again}");
 

@@ -90,7 +90,8 @@ impl Server {
                 let shared = shared.clone();
                 let service = service_fn(move |request| answer(shared.clone(), request));
                 stream.set_nodelay(true).unwrap();
-                connections.spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
+                connections
+                    .spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
             }
         });
         Self { url, stage, runtime }

@@ -278,6 +278,7 @@ async fn prepare(hired: Hired<'_>, workspace: &Workspace) -> io::Result<Vec<(Str
     let (program, workspace) =
         (hired.agent.program.0.get_or_try_init(copy).await?.clone(), workspace.clone());
     let prepare = move || {
+        make_listable(&workspace)?;
         fs::hard_link(&program, workspace.outside(&workspace.shared_file(PROGRAM)))?;
         for external in fs::read_dir(workspace.dir().join("externals")).into_iter().flatten() {
             let node = external?.path().join("bin").join(NODE);
@@ -306,6 +307,17 @@ async fn prepare(hired: Hired<'_>, workspace: &Workspace) -> io::Result<Vec<(Str
         Ok(all.map(|(name, value)| (name.to_owned(), value)).collect())
     };
     blocking(prepare).await.map_err(io::Error::other)?
+}
+
+/// The runner refuses to start unless it may list every folder above its own. Where it sees the real ones, these
+/// are the slot's, that of all slots and the agent's: names, of which none is a secret. Blocks.
+fn make_listable(workspace: &Workspace) -> io::Result<()> {
+    if workspace.user().is_some() && workspace.seen().workspace == workspace.dir() {
+        for (folder, mode) in workspace.root().ancestors().zip([0o750, 0o755, 0o755]) {
+            fs::set_permissions(folder, fs::Permissions::from_mode(mode))?;
+        }
+    }
+    Ok(())
 }
 
 /// Blocks.
