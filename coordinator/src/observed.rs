@@ -48,6 +48,8 @@ pub fn describe() {
             Unit::Count,
             "Whether Kubernetes or a template hinders the pools.",
         ),
+        ("steading_bridges_troubled", Unit::Count, "Bridges to forges that have a problem."),
+        ("steading_bridge_runner_age_days", Unit::Count, "Since GitHub's runner was given."),
         ("steading_disk_free_bytes", Unit::Bytes, "Room on the coordinator's disk."),
         ("steading_disk_low", Unit::Count, "Whether it takes no runs for want of room."),
         (

@@ -17,7 +17,7 @@ ENTRYPOINT ["/usr/local/bin/stead", "coordinator"]
 FROM ${NODE_BASE} AS node
 
 FROM ${AGENT_BASE} AS agent
-ARG PACKAGES="bash ca-certificates curl git gzip jq libatomic1 libsqlite3-0 lsb-release make openssh-client tar unzip xz-utils zstd"
+ARG PACKAGES="bash ca-certificates curl git gzip jq libatomic1 libicu74 libsqlite3-0 lsb-release make openssh-client tar unzip xz-utils zstd"
 RUN apt-get update && apt-get install --yes --no-install-recommends ${PACKAGES} && rm -rf /var/lib/apt/lists/*
 COPY --from=node /usr/local/bin/node /usr/local/bin/node
 COPY --from=node /usr/local/lib/node_modules/npm /usr/local/lib/node_modules/npm

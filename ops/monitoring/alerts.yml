@@ -100,6 +100,13 @@ groups:
         annotations:
           summary: 'The leader cannot keep the pools as they should be'
           runbook: ops/runbooks/pools.md
+      - alert: SteadingBridgeHasAProblem
+        expr: 'max(max_over_time(steading_bridges_troubled[1m])) > 0'
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'Jobs of a forge may get no runners, now or within a week'
+          runbook: ops/runbooks/bridge.md
       - alert: SteadingMachinesAreTakenAway
         expr: 'sum(increase(steading_preemptions_total[1h])) > 3 and sum(increase(steading_preemptions_total[1h])) > 3 * sum(increase(steading_preemptions_total[1d])) / 24'
         for: 10m
