@@ -388,12 +388,14 @@ fn bind(from: &Path, to: &Path) -> io::Result<()> {
     })
 }
 
-/// Makes sure of a folder to show another one at, or of a file. What is made on the way holds
-/// nothing else, and may be listed: GitHub's runner does not start below a folder that may not.
+/// Makes sure of a folder to show another one at, or of a file. Others pass through what is made on
+/// the way, and see nothing there; but for the constant places: GitHub's runner does not start below
+/// a folder that it may not list.
 fn place(root: &Path, at: &Path, is_folder: bool) -> io::Result<PathBuf> {
     let target = below(root, at);
     let folder = if is_folder { Some(target.as_path()) } else { target.parent() };
-    DirBuilder::new().recursive(true).mode(0o755).create(folder.unwrap_or(root))?;
+    let mode = if at.starts_with("/runner") { 0o755 } else { 0o711 };
+    DirBuilder::new().recursive(true).mode(mode).create(folder.unwrap_or(root))?;
     if !is_folder && !target.exists() {
         File::create(&target)?;
     }

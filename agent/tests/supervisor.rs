@@ -226,6 +226,17 @@ async fn a_lease_that_is_over_freezes_the_tree_and_a_new_deadline_thaws_it() {
 }
 
 #[tokio::test]
+async fn a_lease_without_end_is_not_the_next_jobs() {
+    let (mut supervisor, never) = (start(), CancellationToken::new());
+    let lease = supervisor.lease();
+    lease.deadline(boottime_ms() + 86_400_000).await.unwrap();
+    supervisor.run(shell(":"), &mut Vec::new(), &never).await.unwrap();
+    supervisor.end_job().await.unwrap();
+    lease.deadline(boottime_ms() + 1).await.unwrap();
+    eventually("the next one is over", || !lease.frozen().is_zero()).await;
+}
+
+#[tokio::test]
 async fn a_frozen_tree_stays_frozen_though_somebody_else_lets_it_go_on() {
     let folder = tempfile::tempdir().unwrap();
     let mut supervisor = start();

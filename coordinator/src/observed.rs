@@ -49,7 +49,11 @@ pub fn describe() {
             "Whether Kubernetes or a template hinders the pools.",
         ),
         ("steading_bridges_troubled", Unit::Count, "Bridges to forges that have a problem."),
-        ("steading_bridge_runner_age_days", Unit::Count, "Since GitHub's runner was given."),
+        (
+            "steading_bridge_runner_age_seconds",
+            Unit::Seconds,
+            "Since GitHub's runner was given, by whole days.",
+        ),
         ("steading_disk_free_bytes", Unit::Bytes, "Room on the coordinator's disk."),
         ("steading_disk_low", Unit::Count, "Whether it takes no runs for want of room."),
         (

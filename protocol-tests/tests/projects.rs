@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use steading_core::{LEVEL_SECOND, LEVEL_THIRD};
+use steading_core::{FEATURE_LEVEL, LEVEL_SECOND};
 use steading_protocol_tests::cluster::Cluster;
 use steading_protocol_tests::farm::wait_for;
 
@@ -76,7 +76,7 @@ fn runs_and_rights_outlast_a_rolling_upgrade_and_no_old_replica_gets_a_foreign_r
     says(&farm, new, submit, "run-2");
     wait_for("all to say what they know", || !farm.status()["upgrade"].is_null());
     farm.stead(&["cluster", "commit-upgrade"]);
-    assert_eq!(farm.status()["feature_level"], LEVEL_THIRD);
+    assert_eq!(farm.status()["feature_level"], FEATURE_LEVEL);
 
     // Nobody lost a right, and a name of before stays one.
     says(&farm, new, "project list", "Acme/Web  run");

@@ -175,7 +175,10 @@ async fn route(
         Some(method) if let Some(method) = method.strip_prefix("ArtifactService/") => {
             let forge = job.forge.lock().clone();
             match forge {
-                Some(forge) => forge.ask(method, request).await,
+                Some(forge) => {
+                    let _turn = job.passed_on.acquire().await;
+                    forge.ask(method, request).await
+                }
                 None => artifacts::to(results, &job, method, request, url).await,
             }
         }

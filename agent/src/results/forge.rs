@@ -12,6 +12,10 @@ use super::answer::{self, Body, Refusal};
 /// What a job's secrets call the token for its forge's artifacts. No workflow can name one so.
 pub(crate) const FORGE_TOKEN: &str = "steading.artifacts";
 
+/// Calls of one job that are passed on at once, and the largest answer, bytes: the job chooses who answers.
+pub(super) const CALLS_MAX: usize = 4;
+const ANSWER_BYTES_MAX: usize = 1 << 20;
+
 /// Where a job's artifacts are.
 #[derive(Clone, Debug)]
 pub(super) struct Forge {
@@ -78,6 +82,11 @@ impl Forge {
         let answer = send(call.header(CONTENT_TYPE, &kind).body(answer::whole(asked).await?))
             .await
             .map_err(away)?;
+        if answer.body.len() > ANSWER_BYTES_MAX {
+            return Err(Refusal::invalid(&format!(
+                "the answer has more than {ANSWER_BYTES_MAX} bytes"
+            )));
+        }
         let status = StatusCode::from_u16(answer.status).unwrap_or(StatusCode::BAD_GATEWAY);
         Ok(answer::reply(
             status,

@@ -16,7 +16,7 @@ mod messages;
 #[cfg(test)]
 mod tests;
 mod upload;
-mod zipped;
+pub(crate) mod zipped;
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -106,6 +106,7 @@ struct Job {
     asker: OnceLock<id_token::Asker>,
     /// Set where it is a job of a forge's CI.
     forge: Mutex<Option<forge::Forge>>,
+    passed_on: tokio::sync::Semaphore,
     count: AtomicU64,
     uploads: Mutex<BTreeMap<u64, Arc<Upload>>>,
     /// What its uploads have on the disk.
@@ -181,6 +182,7 @@ impl Results {
             secret: secret()?,
             asker: OnceLock::new(),
             forge: Mutex::default(),
+            passed_on: tokio::sync::Semaphore::new(forge::CALLS_MAX),
             count: AtomicU64::new(1),
             uploads: Mutex::default(),
             room: Room::default(),

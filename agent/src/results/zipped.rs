@@ -24,7 +24,7 @@ const LARGE_BYTES: u64 = u32::MAX as u64;
 const MODE: u32 = 0o644;
 
 /// Puts the files of an archive into the store.
-pub(super) fn unpack(store: &Store, archive: File) -> anyhow::Result<TreeSummary> {
+pub(crate) fn unpack(store: &Store, archive: File) -> anyhow::Result<TreeSummary> {
     let mut archive = ZipArchive::new(io::BufReader::new(archive))?;
     anyhow::ensure!(archive.len() <= FILES_MAX, "more than {FILES_MAX} files");
     let (mut all, mut left) = (Folder::default(), BYTES_MAX);
@@ -56,7 +56,7 @@ pub(crate) fn one_file(store: &Store, name: &str, content: Digest) -> anyhow::Re
 }
 
 /// An archive of all files. `scratch`: a folder on the disk of the store.
-pub(super) fn pack(store: &Store, root: &Digest, scratch: &Path) -> anyhow::Result<Digest> {
+pub(crate) fn pack(store: &Store, root: &Digest, scratch: &Path) -> anyhow::Result<Digest> {
     let all = tree::load(store, root)?;
     let mut files = Vec::new();
     all.visit(&mut |path, entry| {

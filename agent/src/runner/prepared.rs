@@ -9,6 +9,7 @@ use steading_cas::FetchedTree;
 use steading_cas::tree::{self, Entry, Materialize, materialize_in};
 use steading_model::DigestFunction;
 use steading_pipeline::action::{Action, ActionReference, RemoteAction, Runs, parse_action};
+use steading_pipeline::action_of_forge;
 use steading_pipeline::job::{StepKind, StepSpec};
 
 use super::actions::DEPTH_MAX;
@@ -192,7 +193,7 @@ impl Job<'_> {
             "" => repository.folder.clone(),
             path => repository.folder.join(path),
         };
-        let prepared = prepare(&key, read, folder, Some(repository))?;
+        let prepared = prepare(&key, self.in_our_words(read), folder, Some(repository))?;
         self.actions.insert(key, Arc::clone(&prepared));
         Ok(prepared)
     }
@@ -252,7 +253,17 @@ impl Job<'_> {
         let name = format!("./{path}");
         let read = blocking(read).await.map_err(io::Error::other).and_then(|read| read);
         let read = read.map_err(|error| NotHad::config(format!("`{name}`: {error}")))?;
-        prepare(&name, read, self.state.workspace.seen().workspace.join(path), None)
+        prepare(
+            &name,
+            self.in_our_words(read),
+            self.state.workspace.seen().workspace.join(path),
+            None,
+        )
+    }
+
+    fn in_our_words(&self, read: Option<(String, Vec<u8>)>) -> Option<(String, Vec<u8>)> {
+        let (path, text) = read?;
+        Some((path, if self.state.spec.hired.is_some() { action_of_forge(text) } else { text }))
     }
 
     /// The action of a step, if it is one of those that were fetched.

@@ -374,10 +374,10 @@ impl<'a> JobState<'a> {
             variables.push(("GITHUB_ACTION_PATH".to_owned(), within.folder.clone()));
         }
         variables.push(("GITHUB_ACTIONS".to_owned(), "true".to_owned()));
-        // Forgejo has each under its own name, too.
-        if self.spec.hired.as_ref().is_some_and(|it| it.forge == "forgejo") {
+        // Forgejo and Gitea have each under their own names, too.
+        if let Some(forge) = self.spec.hired.as_ref().map(|it| it.forge.to_uppercase()) {
             let twin =
-                |(name, it): &(String, String)| (name.replacen("GITHUB", "FORGEJO", 1), it.clone());
+                |(name, it): &(String, String)| (name.replacen("GITHUB", &forge, 1), it.clone());
             variables.extend(variables.iter().map(twin).collect::<Vec<_>>());
         }
         variables

@@ -277,6 +277,10 @@ fn evaluate_script(
     let defaults = state.scope.within.is_none().then_some(state.spec);
     let shell_name = shell.as_ref().or(defaults.and_then(|spec| spec.default_shell.as_ref()));
     let shell = match shell_name {
+        // With `pipefail`, as by the runners of Forgejo and Gitea.
+        None if has_bash && state.spec.hired.is_some() => {
+            Shell::named("bash").map_err(|it| it.to_string())?
+        }
         None => Shell::unnamed(has_bash),
         Some(name) => Shell::named(&text(name)?)
             .map_err(|error| state.error(name, &error.to_string()).to_string())?,

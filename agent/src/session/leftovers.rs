@@ -15,6 +15,9 @@ use crate::{supervisor, uids};
 /// runner uses the same name for the same purpose.
 pub(super) const TRACKING_VARIABLE: &str = "RUNNER_TRACKING_ID";
 
+/// The same where that runner runs, which gives its steps a value of its own.
+pub(super) const LASTING_VARIABLE: &str = "STEADING_TRACKING_ID";
+
 /// How often leftovers are looked for, milliseconds, and how often in all: they are
 /// killed or their own supervisor is doing so.
 const POLL_MS: u64 = 10;
@@ -67,11 +70,12 @@ impl Marks {
     }
 
     fn is_marked(&self, pid: Pid) -> bool {
-        let wanted = format!("{TRACKING_VARIABLE}={}", self.tracking);
+        let wanted =
+            [TRACKING_VARIABLE, LASTING_VARIABLE].map(|it| format!("{it}={}", self.tracking));
         // Of another user, or gone: no answer.
         let environment = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
         let mut variables = environment.split(|byte| *byte == 0);
-        variables.any(|variable| variable.starts_with(wanted.as_bytes()))
+        variables.any(|variable| wanted.iter().any(|it| variable.starts_with(it.as_bytes())))
             || (!self.users.is_empty()
                 && user_of(pid).is_some_and(|user| self.users.contains(&uids::of_job(user))))
     }

@@ -51,6 +51,11 @@ impl LeaseHandle {
         self.tell(&Order::Deadline(at_ms)).await
     }
 
+    /// Its job has ended.
+    pub(super) fn forget(&self) {
+        self.clock.lasts_until(0);
+    }
+
     /// The lease is no more: everything is killed at once.
     ///
     /// # Errors

@@ -367,6 +367,8 @@ impl Supervisor {
             return Ok(Leftovers::default());
         }
         self.lease.send(&Order::EndJob).await?;
+        // It may have lasted for ever, and the next job's containers would be told so.
+        self.lease.forget();
         let silent = |_| SupervisorError::from(io::Error::from(io::ErrorKind::TimedOut));
         let ended = tokio::time::timeout(Duration::from_millis(END_MS_MAX), self.job_ended());
         let left = ended.await.map_err(silent)??;

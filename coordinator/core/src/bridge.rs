@@ -66,6 +66,14 @@ impl State {
         hire.is_none_or(|hire| !hire.begun || (hire.spot && !hire.registration.is_empty()))
     }
 
+    /// In a state from a backup: a task that must not run twice may have begun since.
+    pub(crate) fn doubt_hires(&mut self) {
+        let tasks = self.hires.iter().filter(|(_, it)| !it.spot && !it.registration.is_empty());
+        for (run, hire) in tasks.map(|(run, it)| (*run, Hire::clone(it))).collect::<Vec<_>>() {
+            self.hires.set(&run, Some(Arc::new(Hire { begun: true, ..hire })));
+        }
+    }
+
     /// `bridge`, `runner`: none leaves it as it is.
     pub(crate) fn set_bridge(
         &mut self,
@@ -81,7 +89,10 @@ impl State {
             (Some(row), None) => row,
             (Some(row), Some(new)) => {
                 let old = &row.definition;
-                if (old.forge, &old.url, &old.project) != (new.forge, &new.url, &new.project) {
+                if (old.forge, &old.url, &old.project) != (new.forge, &new.url, &new.project)
+ // Runners that it has hired stay where they are.
+|| old.foreign != new.foreign
+                {
                     return Err(Rejection::BridgeDiffers);
                 }
                 Bridge { definition: Arc::new(new), removed: false, ..row }

@@ -177,7 +177,7 @@ pub enum Rejection {
     #[error("bridge is not known")]
     BridgeUnknown,
     #[error(
-        "a bridge of this name has another forge, address or project: choose another `--name`, or remove it first"
+        "a bridge of this name has another forge, address, project or `--foreign`: choose another `--name`, or remove it first"
     )]
     BridgeDiffers,
     #[error("bridge `{bridge}` has the label `{label}` there: choose other `--labels`")]

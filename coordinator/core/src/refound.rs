@@ -47,6 +47,7 @@ impl State {
         counters.job = JobId::from_counter(counters.job.counter() + EPOCHS_GAP);
         counters.epoch = Epoch::from_counter(counters.epoch.counter() + EPOCHS_GAP);
 
+        self.doubt_hires();
         let leases: Vec<Lease> = self.leased().filter_map(Job::lease).collect();
         for lease in leases {
             self.end_with_its_group(turn, lease);

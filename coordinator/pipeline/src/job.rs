@@ -63,8 +63,8 @@ pub const BACKGROUND_LABEL: &str = "steading.background";
 pub const HIRED_LABEL: &str = "steading.hired";
 
 /// Labels that jobs get besides those of `runs-on`.
-pub const OWN_LABELS: [&str; 5] =
-    [ACTIONS_LABEL, BACKGROUND_LABEL, NATIVES_LABEL, PARTS_LABEL, CONTAINERS_LABEL];
+pub const OWN_LABELS: [&str; 6] =
+    [ACTIONS_LABEL, BACKGROUND_LABEL, NATIVES_LABEL, PARTS_LABEL, HIRED_LABEL, CONTAINERS_LABEL];
 
 /// What `runs-on` may ask for on a host, in lower case as jobs have it. `architecture`: as Rust calls it;
 /// `more`: `NAME` or `NAME=IMAGE`.

@@ -31,8 +31,8 @@ pub mod action {
 
 pub use diagnostic::Diagnostic;
 pub use parse::{
-    Called, ForgePipeline, LOCK_FILE, Locked, Parsed, calls, of_forge, parse, parse_here,
-    parse_with,
+    Called, ForgePipeline, LOCK_FILE, Locked, Parsed, action_of_forge, calls, of_forge, parse,
+    parse_here, parse_with,
 };
 pub use pipeline::{
     Call, CallSecrets, Concurrency, Defaults, Environment, EventFilter, Input, InputKind, Job,

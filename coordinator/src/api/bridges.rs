@@ -119,6 +119,10 @@ impl v1::bridges_server::Bridges for BridgesService {
             };
             return made.map(Response::new).ok_or_else(used);
         }
+        if hire.begun && !hire.spot {
+            let why = "the farm was restored from a backup, and this job may have run since";
+            return Err(Status::permission_denied(why));
+        }
         let lost = || Status::permission_denied("its registration cannot be opened");
         let Taken { runner, task, runtime_token } =
             link.open(&hire.registration).ok_or_else(lost)?;
@@ -273,7 +277,9 @@ fn bridge_of(wire: v1::Bridge, project: &Project, by: Principal) -> Result<NewBr
     };
     let url = url.parse().ok().filter(|it| is_plain(it) && url.len() <= TEXT_BYTES_MAX);
     let url = url.ok_or_else(|| {
-        invalid("the forge's address is none: want https://HOST/OWNER, without a password")
+        invalid(
+            "want the forge's address as a browser has it, https://HOST/OWNER, without a password",
+        )
     })?;
     if forge != Forge::GitHub && !(group.is_empty() && app.is_empty()) {
         return Err(invalid(format!("{forge} has neither Apps nor runner groups")));
@@ -325,13 +331,21 @@ fn bridge_of(wire: v1::Bridge, project: &Project, by: Principal) -> Result<NewBr
 /// What a key needs, where that may be what it lacks.
 fn rights(forge: Forge, error: &ForgeError) -> &'static str {
     match (forge, error.status()) {
-        (Forge::GitHub, Some(401 | 403 | 404)) => {
+        (Forge::GitHub, Some(404)) => {
+            "\n  hint: is that the address of an organisation or a repository at GitHub, and may the key see it? An \
+             App has to be installed there"
+        }
+        (_, Some(404)) => {
+            "\n  hint: want the address of an account or a repository, and nothing behind it. `bridge gitea` is for \
+             Gitea from 1.25 on, `bridge forgejo` for Forgejo from 15 on"
+        }
+        (Forge::GitHub, Some(401 | 403)) => {
             "\n  hint: the key needs to write \"Self-hosted runners\" of the organisation, or \"Administration\" of \
              the repository, and an App has to be installed there"
         }
-        (_, Some(401 | 403 | 404)) => {
+        (_, Some(401 | 403)) => {
             "\n  hint: the token needs write:organization, write:repository, write:user or write:admin, for what the \
-             address names; and it takes Gitea 1.25 or Forgejo 15"
+             address names"
         }
         _ => "",
     }

@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use steading_core::NewBridge;
 use steading_model::Forge;
+use steading_model::limits::head;
 use steading_proto::forge::runner_v1::Runner;
 use steading_proto::forge::{ForgeError, Method, ask, request};
 use tokio::sync::{Mutex, OnceCell};
@@ -55,6 +56,20 @@ impl Waiting {
 
     pub(super) fn fits(&self, label: &str) -> bool {
         self.labels.iter().flatten().all(|wanted| wanted == label)
+    }
+
+    /// Why it gets no runner of this label, although it seems to want one.
+    pub(super) fn misfit(&self, label: &str) -> Option<String> {
+        let all = self.labels.as_deref().unwrap_or_default();
+        (!self.fits(label) && all.iter().any(|wanted| wanted.eq_ignore_ascii_case(label))).then(
+            || {
+                let (id, all) = (self.id, all.join(", "));
+                format!(
+                    "the forge's job {id} waits for [{}]: want `runs-on: {label}` alone",
+                    head(&all, 200)
+                )
+            },
+        )
     }
 }
 

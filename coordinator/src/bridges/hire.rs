@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use steading_base::blocking;
-use steading_core::{ForgeRunner, Hire, NewJob, NewRun, Proposal, Rejection, Request, Tenancy};
+use steading_core::{
+    ForgeRunner, Hire, Job, NewJob, NewRun, Proposal, Rejection, Request, Tenancy,
+};
 use steading_model::limits::JOBS_PER_PROPOSAL_MAX;
 use steading_model::{Digest, Principal, Resources, RunId, Spot, Trust};
 use steading_pipeline::job::{DIALECT, HiredSpec, JobSpec};
@@ -79,7 +81,7 @@ fn wanted(link: &Link, label: &str, waiting: u32, spare: Counts) -> u32 {
     let state = link.farm.replica.view();
     let may = match link.api {
         // It has given them to us, by the capacity that it was told.
-        Api::GitHub(_) => link.left(&state),
+        Api::GitHub(_) => link.left(&state, 0),
         Api::Gitea(_) => link.room(&state, label),
     };
     // While runners do not come up, one tries for all.
@@ -104,7 +106,10 @@ async fn hire(link: &Link, label: &str) -> anyhow::Result<u32> {
         hire.label == label && hire.registration.is_empty() && job.is_some_and(|it| it.is_queued())
     });
     for run in queued.skip(waiting as usize).map(|(run, ..)| run).collect::<Vec<_>>() {
-        link.cancel(run, "the forge has no job for it any more").await?;
+        // The forge may have been slow: then none waits because this one has got it meanwhile.
+        if replica.view().jobs_of(run).all(Job::is_queued) {
+            link.cancel(run, "the forge has no job for it any more").await?;
+        }
     }
     let (bridge, wanted) = (state.bridge(&link.name), wanted(link, label, waiting, spare));
     let Some((mut hired, runner)) = bridge.and_then(|it| Some((it.hired, it.runner.clone()?)))

@@ -140,7 +140,8 @@ impl Bridges {
         let troubled = all().filter(|(name, it)| !self.info(name, it).problems.is_empty());
         metrics::gauge!("steading_bridges_troubled").set(troubled.count() as f64);
         let days = all().filter_map(|(_, bridge)| runner_days(bridge)).max();
-        metrics::gauge!("steading_bridge_runner_age_days").set(days.unwrap_or(0) as f64);
+        metrics::gauge!("steading_bridge_runner_age_seconds")
+            .set(days.unwrap_or(0) as f64 * 86_400.0);
     }
 
     /// Keeps them whenever this replica leads, until `stop`.

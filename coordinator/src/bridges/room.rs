@@ -1,7 +1,9 @@
 //! What a bridge has, and how much more the farm can take.
 
-use steading_core::{Agent, BridgeLabel, Hire, Job, NewBridge, State};
-use steading_model::{FOREIGN_PREFIX, Provisioning, RunId, Spot};
+use std::collections::BTreeMap;
+
+use steading_core::{Agent, BridgeLabel, Hire, NewBridge, State};
+use steading_model::{FOREIGN_PREFIX, Principal, Provisioning, RunId, Spot, Trust};
 use steading_pipeline::job::HIRED_LABEL;
 
 use super::link::Link;
@@ -42,12 +44,18 @@ pub(super) fn wishes(label: &BridgeLabel) -> (Vec<String>, Spot) {
 }
 
 impl Link {
-    /// How many more runs the bridge may have.
-    pub(super) fn left(&self, state: &State) -> u32 {
-        self.definition.most.saturating_sub(Counts::of(state, &self.name, |_, _| true).open())
+    /// How many more runs the bridge may have, where so many of its own do not count.
+    pub(super) fn left(&self, state: &State, aside: u32) -> u32 {
+        let NewBridge { most, foreign, project, .. } = &*self.definition;
+        if state.check_room_for_run(&Principal::bridge()).is_err() {
+            return 0;
+        }
+        let open = Counts::of(state, &self.name, |_, _| true).open() - aside;
+        let trust = if *foreign { Trust::Foreign } else { Trust::Own };
+        most.saturating_sub(open).min(state.room_in_queue(&project.name, trust))
     }
 
-    /// How many more jobs of the label could begin soon: free slots, and one for each pod that pools may still
+    /// How many more jobs of the label could begin soon: free slots, and those of the pods that pools may still
     /// make. One at least, if any agent would do: the farm's own queue may never be empty.
     pub(super) fn room(&self, state: &State, label: &str) -> u32 {
         let NewBridge { labels, foreign, .. } = &*self.definition;
@@ -61,21 +69,35 @@ impl Link {
         };
         let agents = fits(&needs);
         let free = agents.iter().map(|agent| state.free_slots(agent)).fold(0, u32::saturating_add);
-        let pools = self.farm.pools.get().unwrap_or_default().pools;
-        let growth = pools.iter().filter(|it| !it.spot || spot.admits(Provisioning::Spot));
-        let growth: u32 = growth.map(|it| it.max.saturating_sub(it.ready + it.draining)).sum();
-        let all = free.saturating_add(growth).max(u32::from(!agents.is_empty()));
+        let grows = |needs: &[String]| {
+            self.farm.pools.growth(|pool| {
+                let kind = if pool.spot { Provisioning::Spot } else { Provisioning::OnDemand };
+                spot.admits(kind) && needs.iter().all(|need| pool.labels.contains(need))
+            })
+        };
+        let all = free.saturating_add(grows(&needs)).max(u32::from(!agents.is_empty()));
         let problem = (all == 0).then(|| {
-            let kind = if spot == Spot::Never { " that is no spot machine" } else { "" };
-            format!("`{label}` takes no jobs: no agent{kind} has the labels {}", needs.join(", "))
+            let kind = if spot == Spot::Never { "on demand" } else { "of any kind" };
+            let strangers = if *foreign { " with `--foreign`" } else { "" };
+            let own = labels[label].needs.iter().map(|need| format!(", labelled `{need}`"));
+            format!(
+                "`{label}` takes no jobs: no agent {kind}{strangers}{} is there",
+                own.collect::<String>()
+            )
         });
         self.tell(&format!("room {label}"), problem);
-        // One that wants other agents than these, as a stranger's does, is in nobody's way.
-        let competes = |job: &&Job| {
-            job.is_queued() && (agents.is_empty() || !fits(&job.definition.labels).is_empty())
-        };
-        let its = state.hires_of(&self.name).filter(|(_, hire, _)| hire.label == label);
-        let queued = its.filter_map(|(.., job)| job).filter(competes).take(all as usize).count();
-        (all - queued as u32).min(self.left(state))
+        // One that wants other agents than there are, as a stranger's may, is in nobody's way: only the project's
+        // queue bounds these.
+        let (mut queued, mut aside, mut known) = (0, 0, BTreeMap::new());
+        for (_, hire, job) in state.hires_of(&self.name) {
+            let Some(job) = job.filter(|job| job.is_queued()) else { continue };
+            let needs = &job.definition.labels;
+            let has_agent = || !fits(needs).is_empty() || grows(needs) > 0;
+            match hire.registration.is_empty() || *known.entry(needs).or_insert_with(has_agent) {
+                true => queued += u32::from(hire.label == label),
+                false => aside += 1,
+            }
+        }
+        all.saturating_sub(queued).min(self.left(state, aside))
     }
 }

@@ -38,7 +38,7 @@ const REST_MAX: Duration = Duration::from_secs(60);
 
 /// Never ends.
 pub(super) async fn keep(link: &Link) {
-    let mut settler = Settler { link, tries: BTreeMap::new(), began: Instant::now() };
+    let mut settler = Settler { link, tries: BTreeMap::new(), refused: BTreeMap::new() };
     let mut changes = link.farm.replica.changes();
     loop {
         let done = settler.look().await;
@@ -54,7 +54,8 @@ struct Settler<'a> {
     link: &'a Link,
     /// By run, and whether that has ended.
     tries: BTreeMap<(RunId, bool), Tries>,
-    began: Instant,
+    /// Since when labels cannot be given up.
+    refused: BTreeMap<String, Instant>,
 }
 
 struct Tries {
@@ -139,7 +140,10 @@ impl Settler<'_> {
             let outcome = job.and_then(Job::outcome).filter(|_| hire.registration.is_empty());
             match outcome {
                 Some(_) if hire.begun => self.note_health(&hire.label, None),
-                Some(it) if it.class == Some(FailureClass::Config) => {
+                Some(it)
+                    if it.conclusion == Conclusion::Failure
+                        && it.class != Some(FailureClass::User) =>
+                {
                     self.note_health(
                         &hire.label,
                         Some(format!("{} (`stead logs {}`)", it.message, run.counter())),
@@ -271,7 +275,7 @@ impl Settler<'_> {
     }
 
     /// A label that the bridge has no more, and no runs of: its scale set goes, or its spare runner.
-    async fn give_up(&self, label: &str) -> anyhow::Result<()> {
+    async fn give_up(&mut self, label: &str) -> anyhow::Result<()> {
         let link = self.link;
         let closed = match &link.api {
             Api::GitHub(github) => match link.session::<SessionName>(label).await? {
@@ -283,8 +287,9 @@ impl Settler<'_> {
                 None => Ok(()),
             },
         };
+        let since = *self.refused.entry(label.to_owned()).or_insert_with(Instant::now);
         match closed {
-            Err(error) if self.began.elapsed() < PATIENCE_REMOVED => return Err(error.into()),
+            Err(error) if since.elapsed() < PATIENCE_REMOVED => return Err(error.into()),
             Err(error) => {
                 tracing::warn!(label, %error, "a label stays at the forge: remove it there")
             }

@@ -37,6 +37,9 @@ const LEFT_TO_OTHERS: Duration = Duration::from_secs(10);
 /// How long it is tried to admit a job that the forge has given away: well before it takes that for dead.
 const ADMIT_MAX: Duration = Duration::from_secs(120);
 
+/// What the forges call a job's own token among its secrets.
+const TOKENS: [&str; 3] = ["GITHUB_TOKEN", "GITEA_TOKEN", "FORGEJO_TOKEN"];
+
 /// What an attempt reports with.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct Taken {
@@ -117,6 +120,8 @@ impl Taker<'_> {
     async fn is_wanted(&mut self) -> Result<bool, ForgeError> {
         let has_room = self.link.room(&self.link.farm.replica.view(), self.label) > 0;
         let jobs = self.gitea.jobs_lately().await?;
+        let misfit = jobs.iter().find_map(|job| job.misfit(self.label));
+        self.link.tell(&format!("misfit {}", self.label), misfit);
         let fitting = || jobs.iter().filter(|job| job.fits(self.label));
         if !has_room || fitting().all(|job| job.is_anybodys()) {
             return Ok(false);
@@ -165,15 +170,11 @@ impl Taker<'_> {
         let context = Value::Object(task.context.clone());
         let text = |pointer: &str| context.pointer(pointer).and_then(Value::as_str).unwrap_or("");
         let repository = text("/repository");
-        let head_repository = match context.pointer("/event/pull_request/head") {
-            Some(head) => head["repo"]["full_name"].as_str(),
-            None => Some(repository),
-        };
         let origin = Origin {
             repository,
-            head: head_repository,
+            head: head_of(&context["event"], repository),
             actor: text("/actor"),
-            event: text("/event_name"),
+            event: cause_of(&context["event"], text("/event_name")),
             git_ref: text("/ref"),
             is_confirmed: true,
             bases: [text("/base_ref"), text("/event/repository/default_branch")],
@@ -185,12 +186,16 @@ impl Taker<'_> {
         let hire = Hire { registration: link.seal(taken)?, job: Some(job), ..link.new_hire(label) };
 
         let (labels, spot) = wishes(it.labels.get(label).context("the label is gone")?);
-        let (spec, planned) = (link.hired_spec(label).await?, Arc::clone(task));
+        let (spec, mut planned) = (link.hired_spec(label).await?, Arc::clone(task));
+        if trust == Trust::Foreign && !it.foreign {
+            // The forge gives `pull_request_target` all of them, and its agent runs strangers' jobs.
+            Arc::make_mut(&mut planned).secrets.retain(|name, _| TOKENS.contains(&name.as_str()));
+        }
         let page = format!("{}/{repository}/actions/runs/{}", spec.server, text("/run_number"));
         let documents = link.farm.documents.of(it.project.id.into());
         let plan = move || plan(&documents, &planned, &labels, &spec);
-        let (submission, job) = steading_base::blocking(plan).await??;
-        let name = format!("{repository}: {} / {}", text("/workflow"), job.name);
+        let (submission, job, name) = steading_base::blocking(plan).await??;
+        let name = format!("{repository}: {} / {name}", text("/workflow"));
         let title = [name, page].map(|text| head(&text, NAME_BYTES_MAX).to_owned());
         let run: NewRun =
             link.new_run(title.into(), submission, (trust == Trust::Foreign, &scope))?;
@@ -199,6 +204,30 @@ impl Taker<'_> {
         link.farm.replica.propose(Proposal::Hire { hire, hired, count: 1, run, job }).await?;
         Ok(())
     }
+}
+
+/// Whose commit an event is about, if that is known.
+fn head_of<'a>(event: &'a Value, repository: &'a str) -> Option<&'a str> {
+    match (event.pointer("/pull_request/head"), event.pointer("/workflow_run/head_repository")) {
+        // Pushed to `refs/for/` (AGit): that needs no fork, and no right to write.
+        (Some(head), _) if head["ref"].as_str().is_some_and(|it| it.starts_with("refs/pull/")) => {
+            None
+        }
+        (Some(head), _) => head["repo"]["full_name"].as_str(),
+        (None, Some(head)) => head["full_name"].as_str(),
+        (None, None) => Some(repository),
+    }
+}
+
+/// What caused a job: of one in a called workflow Forgejo says only that.
+fn cause_of<'a>(event: &Value, name: &'a str) -> &'a str {
+    let causes = [
+        ("comment", "issue_comment"),
+        ("pull_request", "pull_request_target"),
+        ("workflow_run", "workflow_run"),
+    ];
+    let cause = causes.iter().find(|(key, _)| name == "workflow_call" && event.get(key).is_some());
+    cause.map_or(name, |(_, cause)| cause)
 }
 
 /// Another try would change nothing.
@@ -221,20 +250,23 @@ fn take_tokens(task: &mut Task) -> String {
     runtime_token
 }
 
-/// The task's submission and its one job, their documents durable. Blocks.
+/// The task's submission and its one job, their documents durable, and what the forge calls that. Blocks.
 fn plan(
     documents: &ProjectDocuments,
     task: &Task,
     labels: &[String],
     spec: &HiredSpec,
-) -> anyhow::Result<(steading_model::Digest, NewJob)> {
+) -> anyhow::Result<(steading_model::Digest, NewJob, String)> {
     let text = |name: &str| task.context.get(name).and_then(Value::as_str).unwrap_or("").to_owned();
-    let github = Value::Object(task.context.clone());
+    let mut github = Value::Object(task.context.clone());
     let file = Some(text("workflow")).filter(|it| !it.is_empty()).unwrap_or("workflow.yml".into());
     let needs: Vec<&str> = task.needs.keys().map(String::as_str).collect();
-    let given = (labels, &github["event"]["inputs"]);
-    let made = steading_pipeline::of_forge(&file, &task.workflow_payload, &needs, given);
+    let made =
+        steading_pipeline::of_forge(&file, &task.workflow_payload, &needs, (labels, &github));
     let made = made.map_err(Unfit)?;
+    // As the forges' own runners have them.
+    github["server_url"] = text("server_url").trim_end_matches('/').into();
+    github["workflow"] = made.name.unwrap_or_else(|| file.clone()).into();
     let sealed = documents.all().sealer().seal(&task.secrets)?;
     let digest_of =
         |bytes| steading_cas::hash::digest_of(DigestFunction::Blake3, bytes).to_string();
@@ -270,7 +302,7 @@ fn plan(
         job => job?,
     };
     let stored = documents.put_many([&sealed[..], &parsed.submission.to_bytes()])?;
-    Ok((*stored.last().context("nothing was stored")?, job))
+    Ok((*stored.last().context("nothing was stored")?, job, made.job))
 }
 
 impl Taken {

@@ -231,6 +231,33 @@ mod tests {
     }
 
     #[test]
+    fn a_forges_job_writes_the_caches_of_main_only_where_a_member_pushed_it() {
+        let main = "acme/web refs/heads/main";
+        let of = |change: fn(&mut Origin<'_>)| {
+            let (repository, git_ref) = ("Acme/web", "refs/heads/main");
+            let mut job = Origin {
+                repository,
+                head: Some("acme/Web"),
+                actor: "ann",
+                event: "push",
+                git_ref,
+                is_confirmed: true,
+                bases: ["", "main"],
+            };
+            change(&mut job);
+            let (trust, refs) = of_forge(&project(), &job, false);
+            (trust, refs[0] == main)
+        };
+        assert_eq!(of(|_| ()), (Trust::Trusted, true));
+        assert_eq!(of(|it| it.is_confirmed = false).0, Trust::Own);
+        assert_eq!(of(|it| it.git_ref = "refs/heads/topic"), (Trust::Own, false));
+        assert_eq!(of(|it| it.event = "issue_comment"), (Trust::Own, false));
+        assert_eq!(of(|it| it.head = Some("eve/web")), (Trust::Foreign, false));
+        assert_eq!(of(|it| it.head = None), (Trust::Foreign, false));
+        assert_eq!(of(|it| it.actor = DEPENDABOT), (Trust::Foreign, false));
+    }
+
+    #[test]
     fn a_star_stands_for_anything() {
         for (pattern, text, want) in [
             ("a", "a", true),

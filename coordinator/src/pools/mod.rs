@@ -69,7 +69,7 @@ impl Pools {
         let leadership = Leadership::new(self.replica.clone());
         let terms = async {
             loop {
-                self.told.set(v1::Pools::default());
+                self.told.set(v1::Pools::default(), Vec::new());
                 leadership.clone().leads().await;
                 let Ok(term) = leadership.term() else {
                     // The replica may have stopped.
@@ -313,6 +313,8 @@ impl<'a> Keeper<'a> {
             let refusal = self.refused.get(name).map(|refused| refused.why.as_str());
             told::of_pool(name, &tally, &self.listing, refusal)
         });
-        self.pools.told.set(v1::Pools { pools: pools.collect(), problem: self.problem.clone() });
+        let usable = self.listing.templates.values().flatten().map(|it| it.pool.clone()).collect();
+        let pools = v1::Pools { pools: pools.collect(), problem: self.problem.clone() };
+        self.pools.told.set(pools, usable);
     }
 }

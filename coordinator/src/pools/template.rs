@@ -277,7 +277,11 @@ mod tests {
         let labels = json!({"app": "a", POOL_LABEL: "p", REVISION_LABEL: template.pool.revision});
         assert_eq!(pod["metadata"]["labels"], labels);
         let has = |label: &str| template.pool.labels.iter().any(|it| it == label);
-        assert!(["ubuntu-latest", "gpu", "old", CONTAINERS_LABEL].into_iter().all(has));
+        assert!(
+            ["ubuntu-latest", "gpu", "old", CONTAINERS_LABEL, steading_pipeline::job::HIRED_LABEL]
+                .into_iter()
+                .all(has)
+        );
         assert!(!has(ACTIONS_LABEL));
     }
 
@@ -300,7 +304,7 @@ mod tests {
     #[test]
     fn a_template_says_what_is_wrong_with_it() {
         let (notes, agent) = ("/metadata/annotations", "/template/spec/containers/1");
-        let many: Vec<String> = (0..20).map(|number| number.to_string()).collect();
+        let many: Vec<String> = (0..19).map(|number| number.to_string()).collect();
         for (at, key, value, want) in [
             (notes, "steading.dev/labels", json!(many.join(",")), "1 more than an agent may have"),
             (agent, "args", json!([]), "its agent runs no containers"),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use metrics::gauge;
 use parking_lot::Mutex;
-use steading_core::pools::{AWAY_MS, Tally};
+use steading_core::pools::{AWAY_MS, Pool, Tally};
 use steading_proto::v1;
 
 use super::listing::{Listing, POOLS_MAX};
@@ -17,6 +17,8 @@ pub(crate) struct Told(Arc<Mutex<Inner>>);
 #[derive(Debug, Default)]
 struct Inner {
     pools: Option<v1::Pools>,
+    /// Those of them whose templates can be used.
+    usable: Vec<Pool>,
     /// Pools that have series: these stay, at zero.
     observed: BTreeSet<String>,
 }
@@ -27,12 +29,23 @@ impl Told {
         self.0.lock().pools.clone()
     }
 
-    pub(super) fn set(&self, pools: v1::Pools) {
-        self.0.lock().pools = Some(pools);
+    pub(super) fn set(&self, pools: v1::Pools, usable: Vec<Pool>) {
+        let mut inner = self.0.lock();
+        (inner.pools, inner.usable) = (Some(pools), usable);
+    }
+
+    /// The slots that the pools which would do may still get.
+    pub(crate) fn growth(&self, would_do: impl Fn(&Pool) -> bool) -> u32 {
+        let Inner { pools, usable, .. } = &*self.0.lock();
+        let more = |it: &v1::PoolInfo| {
+            let pool = usable.iter().find(|pool| pool.name == it.name && would_do(pool))?;
+            Some(it.max.saturating_sub(it.ready + it.draining).saturating_mul(pool.slots))
+        };
+        pools.iter().flat_map(|it| &it.pools).filter_map(more).fold(0, u32::saturating_add)
     }
 
     pub(crate) fn observe(&self) {
-        let Inner { pools, observed } = &mut *self.0.lock();
+        let Inner { pools, observed, .. } = &mut *self.0.lock();
         let v1::Pools { pools, problem } = pools.clone().unwrap_or_default();
         let failing = !problem.is_empty() || pools.iter().any(|pool| !pool.refusal.is_empty());
         gauge!("steading_pools_failing").set(f64::from(u8::from(failing)));

@@ -32,7 +32,7 @@ pub struct Bridge {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Be GitHub's runners. Said again it replaces all but key and runner, which stay unless they are named
+    /// Be GitHub's runners. Said again it changes what is named, as the key, and the rest stays
     Github(Set),
     /// Be Forgejo's runners, from release 15 on; likewise
     Forgejo(Set),
@@ -71,16 +71,16 @@ struct Set {
     /// A file with a token that may manage its runners, or with the App's private key; `-` for standard input
     #[arg(long, value_name = "FILE")]
     key: Option<PathBuf>,
-    /// The GitHub App whose key that is: its id or client id
+    /// The GitHub App whose key that is: its id or client id; `--app=` where a token takes its place
     #[arg(long, value_name = "ID")]
     app: Option<String>,
     /// The forge's own runner, as for `stead bridge runner`. GitHub needs it; without it the farm executes the jobs
     /// of Forgejo and Gitea itself, and they outlive their machines
     #[arg(long, value_name = "FILE")]
     runner: Option<PathBuf>,
-    /// Whose runs, caches, limits and costs they are
-    #[arg(long, value_name = "NAME", env = "STEADING_PROJECT", default_value = "default")]
-    project: String,
+    /// Whose runs, caches, limits and costs they are [default: default]
+    #[arg(long, value_name = "NAME", env = "STEADING_PROJECT")]
+    project: Option<String>,
     /// What it is called here [default: the end of the address]
     #[arg(long)]
     name: Option<String>,
@@ -88,18 +88,18 @@ struct Set {
     /// machines and run again when these are lost; others never run there, nor twice [default: NAME,NAME-spot]
     #[arg(long, value_name = "LIST", value_delimiter = ',')]
     labels: Vec<String>,
-    /// Most runners at once
-    #[arg(long, value_name = "NUMBER", default_value_t = 100)]
-    most: u32,
+    /// Most runners at once [default: 100]
+    #[arg(long, value_name = "NUMBER")]
+    most: Option<u32>,
     /// Hire on agents for strangers alone, and take the jobs of forks
     #[arg(long)]
     foreign: bool,
     /// GitHub's runner group [default: the default one]
     #[arg(long, value_name = "NAME")]
     group: Option<String>,
-    /// How long a runner waits for a job
-    #[arg(long, value_name = "DURATION", default_value = "2m")]
-    idle: String,
+    /// How long a runner waits for a job [default: 2m]
+    #[arg(long, value_name = "DURATION")]
+    idle: Option<String>,
     #[command(flatten)]
     coordinated: Coordinated,
 }
@@ -147,7 +147,7 @@ pub async fn run(args: Bridge) -> Result<Ended, Failure> {
                 BridgesClient::new(it).remove_bridge(request.clone()).await
             });
             let it = removed.await.map_err(|status| failure("remove the bridge", status))?;
-            let left = Some(it.idle + it.busy).filter(|left| *left > 0);
+            let left = Some(it.queued + it.idle + it.busy).filter(|left| *left > 0);
             let left =
                 left.map(|left| format!(", and goes with its {}", count(left.into(), "runner")));
             out::line(format_args!(
@@ -189,9 +189,14 @@ async fn set(forge: Forge, args: Set) -> Result<(), Failure> {
     let end = url.rsplit('/').next().and_then(|end| end.split(':').next()).unwrap_or_default();
     let name = args.name.unwrap_or_else(|| end.to_ascii_lowercase());
     let labels = labels(&name, &args.labels)?;
-    let wrong =
-        || Failure::usage(format!("`{}` is no duration\n  hint: write 90s or 5m", args.idle));
-    let idle_ms = duration_s(&args.idle).ok_or_else(wrong)?.saturating_mul(1_000);
+    let wrong = |it: &str| {
+        Failure::usage(format!(
+            "`{it}` is no duration
+  hint: write 90s or 5m"
+        ))
+    };
+    let idle =
+        args.idle.as_deref().map(|it| duration_s(it).ok_or_else(|| wrong(it))).transpose()?;
     let key = match &args.key {
         Some(file) if file.as_os_str() == "-" => {
             std::io::read_to_string(std::io::stdin()).context("cannot read the key")
@@ -204,20 +209,36 @@ async fn set(forge: Forge, args: Set) -> Result<(), Failure> {
     };
     let (key, farm) =
         (key.map_err(Failure::Usage)?, Reach::farm(&args.coordinated).await?.coordinators);
+    if args.key.is_some() && key.trim().is_empty() {
+        return Err(Failure::usage("the file that `--key` names is empty"));
+    }
+    let known = all(&farm).await?.into_iter().find(|it| it.name == name).and_then(|it| it.bridge);
+    let labels =
+        known.as_ref().filter(|_| args.labels.is_empty()).map_or(labels, |it| it.labels.clone());
+    let usual =
+        v1::Bridge { project: "default".into(), most: 100, idle_ms: 120_000, ..Default::default() };
+    let known = known.unwrap_or(usual);
+    let project = args.project.unwrap_or_else(|| known.project.clone());
+    if !known.url.is_empty() && project != known.project {
+        return Err(Failure::usage(format!(
+            "bridge `{name}` is of project `{}`: choose another `--name`, or remove it first",
+            known.project
+        )));
+    }
     let runner = match &args.runner {
-        Some(file) => Some(runner::upload(&farm, &args.project, forge, file).await?),
+        Some(file) => Some(runner::upload(&farm, &project, forge, file).await?),
         None => None,
     };
     let bridge = v1::Bridge {
         forge: forge.as_str().to_owned(),
         url,
-        project: args.project,
+        project,
         labels,
-        most: args.most,
-        foreign: args.foreign,
-        group: args.group.unwrap_or_default(),
-        app: args.app.unwrap_or_default(),
-        idle_ms,
+        most: args.most.unwrap_or(known.most),
+        foreign: args.foreign || known.foreign,
+        group: args.group.unwrap_or(known.group),
+        app: args.app.unwrap_or(known.app),
+        idle_ms: idle.map_or(known.idle_ms, |it| it.saturating_mul(1_000)),
     };
     let request = v1::SetBridgeRequest { name: name.clone(), bridge: Some(bridge), key, runner };
     let set = farm.call_over(FIRST_ANSWER_MAX, async |it| {
@@ -238,6 +259,11 @@ async fn set(forge: Forge, args: Set) -> Result<(), Failure> {
             "on demand, never twice".to_owned()
         };
         out::line(format_args!("  runs-on: {label:<24} # {how}"))?;
+    }
+    if forge != Forge::GitHub && info.runner.is_some() && !bridge.foreign {
+        eprintln!(
+            "note: its own runner does not say whose job it has, so forks' jobs run on ordinary agents"
+        );
     }
     if forge == Forge::GitHub && info.runner.is_none() {
         eprintln!(
@@ -293,9 +319,10 @@ fn list(all: &[v1::BridgeInfo], json: bool) -> Result<(), Failure> {
             }))?;
         }
         let labels = if it.removed {
-            "(is removed)".to_owned()
+            "(goes)".to_owned()
         } else {
             labels.into_keys().collect::<Vec<_>>().join(",")
+                + if bridge.foreign { " (foreign)" } else { "" }
         };
         let [busy, idle, queued, most] =
             [it.busy, it.idle, it.queued, bridge.most].map(|it| it.to_string());

@@ -33,7 +33,7 @@ impl std::fmt::Debug for Runner {
 }
 
 /// A job that the forge has given away.
-#[derive(Default, Deserialize)]
+#[derive(Clone, Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Task {
     #[serde(deserialize_with = "int64")]
@@ -56,7 +56,7 @@ impl std::fmt::Debug for Task {
 }
 
 /// How a job ended that a task needs.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Need {
     pub outputs: BTreeMap<String, String>,

@@ -143,6 +143,11 @@ jobs:
           echo \"word=$(head -1 README.md | cut -c3-)\" >>$GITHUB_OUTPUT
           echo \"on $(git branch --show-current), $(git rev-list --count HEAD) commits\"
           test $(git rev-parse HEAD) = ${{ gitea.sha }} && echo kept >made
+          mkdir out; head -c 9000000 /dev/urandom >out/large; (cd out; sha256sum large >sum)
+      - uses: actions/upload-artifact@v4
+        with: {name: built, path: made}
+      - uses: actions/upload-artifact@v4
+        with: {name: built, path: out, overwrite: true}
       - uses: actions/cache/save@v4
         with: {path: made, key: made}
   test:
@@ -150,16 +155,20 @@ jobs:
     runs-on: web-spot
     timeout-minutes: 5
     strategy: {fail-fast: false, matrix: {leg: [1, 2]}}
+    outputs: {of1: '${{ steps.it.outputs.of1 }}', of2: '${{ steps.it.outputs.of2 }}'}
     steps:
+      - {id: it, run: 'echo of${{ matrix.leg }}=${{ matrix.leg }} >>$GITEA_OUTPUT'}
       - uses: actions/checkout@v4
       - uses: actions/cache/restore@v4
         with: {path: made, key: made}
-      - run: echo \"leg ${{ matrix.leg }} has ${{ needs.plan.outputs.word }}, $(ls *.md) and $(cat made)\"; test ${{ matrix.leg }} = 1
+      - run: echo \"leg ${{ matrix.leg }} has ${{ needs.plan.outputs.word }}, $(ls *.md) and $(cat made)\"; test ${{ matrix.leg }} = 1 | cat
   after:
     needs: test
     if: failure()
     runs-on: web
-    steps: [run: 'echo it was a ${{ needs.test.result }}']
+    steps:
+      - uses: actions/download-artifact@v4
+      - run: cd built; echo it was a ${{ needs.test.result }} ${{ join(needs.test.outputs.*) }}, $(sha256sum -c sum)
   unless:
     needs: plan
     if: needs.plan.outputs.word == 'other'
@@ -179,7 +188,7 @@ fn a_workflow_of_a_real_gitea_runs_with_its_source_needs_matrix_and_cache() {
         ("plan success", "on main, 2 commits"),
         ("test (1) success", "leg 1 has web, README.md and kept"),
         ("test (2) failure", "leg 2 has web"),
-        ("after success", "it was a failure"),
+        ("after success", "it was a failure 1,2, large: OK"),
         ("unless skipped", ""),
     ];
     for (title, line) in want {

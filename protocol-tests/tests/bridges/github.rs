@@ -145,6 +145,12 @@ fn from_an_empty_farm_to_the_first_job_with_an_app_and_back_to_nothing() {
     assert_eq!((&run["name"], &run["project"]), (&"org/repo: CI / build".into(), &"web".into()));
     assert_eq!(run["link"], format!("{}/org/repo/actions/runs/{job}", hub.server.url));
 
+    // A new key changes nothing else.
+    let before = objects(&farm, &["bridge", "list", "--json"]);
+    ok(&farm, &["bridge", "github", &url, "--key", "app.pem"]);
+    assert_eq!(objects(&farm, &["bridge", "list", "--json"]), before);
+    assert!(refused(&farm, &["bridge", "github", &url, "--foreign"]).contains("remove it first"));
+
     // The job that runs comes to its end.
     assert!(ok(&farm, &["bridge", "remove", "org"]).contains("goes with its 1 runner"));
     hub.server.open("end");

@@ -13,7 +13,7 @@ use scaleset::{JobRequestId, ScaleSetId};
 use serde_json::{Value, json};
 use steading_proto::forge::{request, send};
 use steading_protocol_tests::cluster::Cluster;
-use steading_protocol_tests::farm::wait_for;
+use steading_protocol_tests::farm::{holds_in_time, wait_for};
 
 use super::ok;
 use super::server::{self, Answer, Call, Forge, LOOK, Server};
@@ -129,12 +129,10 @@ impl Hub {
 
     /// `succeeded` or `failed`, once it has ended.
     pub(super) fn result(&self, job: i64) -> String {
-        let mut result = None;
-        wait_for(&format!("the end of job {job}"), || {
-            result = self.front.result(job);
-            result.is_some()
-        });
-        result.unwrap()
+        holds_in_time(|| self.front.result(job).is_some());
+        let result = self.front.result(job);
+        result
+            .unwrap_or_else(|| panic!("job {job} does not end: {:#?}", self.front.emulator.state()))
     }
 
     /// As GitHub does with a job whose runner is silent for ten minutes.

@@ -202,6 +202,8 @@ fn the_official_runners_containers_are_the_agents() {
         "steps": [
             {"run": "echo \"in $(cat /where), $OF_JOB, at $HOME\"; echo \"left by $((1 + 1))\" >left; echo A=b >>$GITHUB_ENV"},
             {"run": "until said=$(nc store 7000); do sleep 0.1; done; echo \"store has $said, A is $A\""},
+            {"run": "(sleep 1000 >/dev/null 2>&1 & echo $! >pid)"},
+            {"run": "kill $(cat pid) && echo \"it has $((2 + 1)) lives\""},
             {"uses": "me/asks@v1"},
             {"uses": format!("docker://{IMAGE}"), "with": {"args": "sh -c \"echo an action sees $(cat left)\""}},
             {"uses": "me/built@v1"},
@@ -211,6 +213,7 @@ fn the_official_runners_containers_are_the_agents() {
     for line in [
         "in the image, yes, at /github/home",
         "store has the image, A is b",
+        "it has 3 lives",
         "the cache says true",
         "an action sees left by 2",
         "Z left by 2",

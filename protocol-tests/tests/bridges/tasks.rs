@@ -70,21 +70,22 @@ fn a_job_gets_what_its_forge_gives_and_nothing_of_the_projects_and_the_forge_hea
 fn a_strangers_job_waits_for_an_agent_for_strangers_and_is_in_nobodys_way_and_a_cancel_is_heard_both_ways()
  {
     let (forge, farm) = (Forgejo::start(), Cluster::start(STEAD, 1, 1, 1));
-    forge.bridge(&farm, &[]);
-    let of_fork = || {
-        forge.queue_with("org", &json!({"steps": [{"run": "echo on $RUNNER_NAME"}]}), |given| {
-            given["context"]["event"] =
-                json!({"pull_request": {"head": {"repo": {"full_name": "eve/repo"}}}});
+    forge.bridge(&farm, &["--most", "1"]);
+    let of_fork = |head: serde_json::Value| {
+        let job = json!({"steps": [{"run": "echo on $RUNNER_NAME [${{ secrets.KEY }}]"}]});
+        forge.queue_with("org", &job, |given| {
+            given["context"]["event"] = json!({"pull_request": {"head": head}});
         })
     };
-    let [fork, withdrawn] = [of_fork(), of_fork()];
+    let fork = of_fork(json!({"repo": {"full_name": "eve/repo"}}));
+    let withdrawn = of_fork(json!({"ref": "refs/pull/2/head", "repo": {"full_name": "org/repo"}}));
     assert_eq!(forge.ended(forge.queue("org", &[":"])).0, "success");
     let waits = forge.task(fork, |task| task.updates > 1).rows.join("\n");
     assert!(waits.contains("Waits in the farm as run 1") && waits.contains("foreign"), "{waits}");
     forge.stop(withdrawn, "cancelled");
     bridge_when(&farm, |it| it["queued"] == 1);
     let _foreign = farm.start_agent("outside", 1, &["--foreign"]);
-    assert!(forge.ended(fork).1.contains("on outside"));
+    assert!(forge.ended(fork).1.contains("on outside []"));
 
     let there = forge.queue("org", &["mark there; gate never"]);
     forge.server.marked("there", 1);
@@ -94,6 +95,18 @@ fn a_strangers_job_waits_for_an_agent_for_strangers_and_is_in_nobodys_way_and_a_
     ok(&farm, &["cancel", "run-5"]);
     assert_eq!(forge.ended(here).0, "cancelled");
     assert_eq!(ends(&farm, 5), ["success", "cancelled", "success", "cancelled", "cancelled"]);
+}
+
+#[test]
+fn what_a_projects_queue_has_no_room_for_waits_at_the_forge() {
+    let (forge, farm) = (Forgejo::start(), Cluster::start(STEAD, 1, 1, 4));
+    forge.bridge(&farm, &["--labels", "org"]);
+    ok(&farm, &["project", "set", "default", "--slots", "1", "--queued", "1"]);
+    let tasks = [(); 4].map(|()| forge.queue("org", &["mark began; gate end"]));
+    bridge_when(&farm, |it| it["queued"] == 1 && it["busy"] == 1);
+    forge.task(tasks[1], |task| task.updates > 1);
+    forge.server.open("end");
+    assert_eq!(tasks.map(|task| forge.ended(task).0), ["success"; 4]);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! `actions/upload-artifact` and `actions/download-artifact`.
 
+mod at_forge;
 mod chosen;
 mod merge;
 
@@ -25,6 +26,7 @@ use crate::cached::SideEffects;
 use crate::cached::platform::normal;
 use crate::results::{artifact_of, id_of, one_file};
 use crate::workspace::leaves_workspace;
+use at_forge::{AtForge, NUMBERED};
 use chosen::{Chosen, ChosenError};
 pub(super) use merge::merge;
 
@@ -141,14 +143,14 @@ async fn keep(
     (name, taken, overwrite): (&str, &TreeSummary, bool),
     output: &mut StepOutput,
 ) -> Executed {
-    let artifact = record(host, name, taken, overwrite).await?;
+    let artifact = record(state, host, (name, taken, overwrite)).await?;
     output.line(&format!(
         "artifact `{name}`: {}, {} bytes",
         super::files(taken.files),
         taken.bytes
     ));
     let mut end = StepEnd::new(Conclusion::Success, "");
-    let id = id_of(&artifact).to_string();
+    let id = number(&artifact);
     let github = state.github_variables("").into_iter().collect::<BTreeMap<_, _>>();
     let of = |name: &str| github.get(name).map_or("", String::as_str);
     let url = format!(
@@ -178,12 +180,23 @@ fn check_names(files: &Folder) -> Result<(), ChosenError> {
     }
 }
 
+/// What workflows know it by.
+fn number(artifact: &v1::Artifact) -> String {
+    let of_forge = artifact.root_digest.strip_prefix(NUMBERED);
+    of_forge.map_or_else(|| id_of(artifact).to_string(), str::to_owned)
+}
+
 async fn record(
+    state: &JobState<'_>,
     host: &mut Host<'_>,
-    name: &str,
-    taken: &TreeSummary,
-    overwrite: bool,
+    (name, taken, overwrite): (&str, &TreeSummary, bool),
 ) -> Result<v1::Artifact, StepEnd> {
+    if let Some(forge) = AtForge::of(state) {
+        let put = Box::pin(forge.put(&host.blobs.keeping(), name, taken)).await;
+        return put.map_err(|error| {
+            StepEnd::failure(format!("artifact `{name}` is not taken: {error:#}"))
+        });
+    }
     host.blobs
         .upload_tree(&taken.root)
         .await
@@ -255,10 +268,10 @@ pub(super) async fn download(
     let path = input(with, "path").unwrap_or(".");
     let home = home_of(state, host);
     let dest = absolute(path, &state.workspace.seen().workspace, home.as_deref());
-    let mut found = list(host).await?;
+    let mut found = list(state, host).await?;
     found.retain(|artifact| match (wanted, &ids, &pattern) {
         (Some(name), ..) => artifact.name == name,
-        (None, Some(ids), _) => ids.contains(&id_of(artifact).to_string().as_str()),
+        (None, Some(ids), _) => ids.contains(&number(artifact).as_str()),
         (None, None, Some(pattern)) => pattern.matches(&artifact.name),
         (None, None, None) => true,
     });
@@ -277,6 +290,8 @@ pub(super) async fn download(
     });
     let flat = merges || wanted.is_some() || found.len() == 1 && !is_old;
     for artifact in &found {
+        let blobs = host.blobs.keeping();
+        let artifact = &bring(state, &blobs, artifact).await?;
         let target = if flat { dest.clone() } else { dest.join(&artifact.name) };
         put(state, host, artifact, (target, as_archives)).await?;
         output.line(&format!("artifact `{}`: {}", artifact.name, super::files(artifact.files)));
@@ -287,7 +302,12 @@ pub(super) async fn download(
 }
 
 /// The artifacts of this run.
-async fn list(host: &mut Host<'_>) -> Result<Vec<v1::Artifact>, StepEnd> {
+async fn list(state: &JobState<'_>, host: &mut Host<'_>) -> Result<Vec<v1::Artifact>, StepEnd> {
+    if let Some(forge) = AtForge::of(state) {
+        let listed = Box::pin(forge.list()).await;
+        return listed
+            .map_err(|error| StepEnd::failure(format!("artifacts cannot be listed: {error}")));
+    }
     let request = v1::ListRunArtifactsRequest { lease: Some(host.lease) };
     let listed = host
         .agents
@@ -297,6 +317,17 @@ async fn list(host: &mut Host<'_>) -> Result<Vec<v1::Artifact>, StepEnd> {
         cache_end(&format!("artifacts cannot be listed: {}", status.message()))
     };
     Ok(listed.map_err(failed)?.artifacts)
+}
+
+/// One that was listed, with its files where `blobs` finds them.
+async fn bring(
+    state: &JobState<'_>,
+    blobs: &Blobs,
+    it: &v1::Artifact,
+) -> Result<v1::Artifact, StepEnd> {
+    let Some(forge) = AtForge::of(state) else { return Ok(it.clone()) };
+    let brought = Box::pin(forge.bring(blobs, &it.name)).await;
+    brought.map_err(|error| StepEnd::failure(format!("artifact `{}`: {error:#}", it.name)))
 }
 
 /// Which artifacts are meant, by name.

@@ -4,6 +4,7 @@ use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -20,13 +21,13 @@ use crate::workspace::Workspace;
 
 pub(super) const SOCKET: &str = "hooks.sock";
 
-/// Largest question, bytes: one has a step's environment.
-const QUESTION_BYTES_MAX: u64 = 8 << 20;
+/// Largest question, bytes: one has a step's environment, of which the kernel takes no more.
+const QUESTION_BYTES_MAX: u64 = 2 << 20;
 const QUESTION_MAX: Duration = Duration::from_secs(30);
 
-/// Output that waits for a runner that does not read, bytes; what is more is dropped.
+/// Output that waits for a runner that does not read, bytes. Beyond it all the rest is dropped: the gap may
+/// have said what is to be masked.
 const BACKLOG_BYTES_MAX: usize = 32 << 20;
-const DROPPED: &[u8] = b"\n[steading] the runner does not keep up: some output is dropped\n";
 
 pub(super) fn listen(workspace: &Workspace) -> io::Result<UnixListener> {
     let socket = workspace.outside(&workspace.shared_file(SOCKET));
@@ -47,7 +48,7 @@ pub(super) struct Asker {
 
 /// What is told to an [`Asker`] before the end. Clones share it.
 #[derive(Clone, Default)]
-pub(super) struct Told(Arc<(Mutex<Vec<u8>>, Notify)>);
+pub(super) struct Told(Arc<(Mutex<Vec<u8>>, Notify)>, Arc<AtomicBool>);
 
 impl Asker {
     pub(super) async fn hear(stream: UnixStream) -> io::Result<(Self, Question)> {
@@ -99,10 +100,17 @@ impl Told {
         self.clone().write(Stream::Out, format!("{}\n", line.trim_end()).as_bytes());
     }
 
+    pub(super) fn has_dropped(&self) -> bool {
+        self.1.load(Ordering::Relaxed)
+    }
+
     /// As an annotation of the job.
     pub(super) fn error(&self, why: &str) -> End {
         let why = why.replace('%', "%25").replace('\r', "%0D").replace('\n', "%0A");
-        self.line(&format!("::error::{why}"));
+        self.frame(
+            OUT,
+            format!("{}::error::{why}\n", if self.has_dropped() { "\n" } else { "" }).as_bytes(),
+        );
         End { code: 1, ..End::default() }
     }
 
@@ -116,12 +124,9 @@ impl Told {
 
 impl OutputSink for Told {
     fn write(&mut self, stream: Stream, bytes: &[u8]) {
-        let waiting = self.0.0.lock().len();
-        if waiting < BACKLOG_BYTES_MAX {
+        self.1.fetch_or(self.0.0.lock().len() >= BACKLOG_BYTES_MAX, Ordering::Relaxed);
+        if !self.has_dropped() {
             self.frame(if stream == Stream::Out { OUT } else { ERR }, bytes);
-            if self.0.0.lock().len() >= BACKLOG_BYTES_MAX {
-                self.frame(ERR, DROPPED);
-            }
         }
     }
 }

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 use serde_json::{Value, json};
+use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::asked::Told;
@@ -13,7 +14,7 @@ use crate::containers::{
     ActionPlace, Container, ENGINE_VARIABLES, JobContainers, Wanted, WantedByJob, split,
 };
 use crate::hooks::{End, NODE, REAL_NODE};
-use crate::process::{Command, OutputSink, Stream};
+use crate::process::{Command, OutputSink, Stream, SupervisorError};
 use crate::results::{Admission, pass_by_proxies};
 use crate::supervisor::Supervisor;
 use crate::workspace::Workspace;
@@ -27,12 +28,21 @@ type Asked<'a> = (&'a Told, &'a CancellationToken);
 pub(super) struct Contained<'a> {
     containers: &'a mut JobContainers,
     workspace: &'a Workspace,
-    /// Builds images, beside the runner.
+    /// The runner's, beside which images are built.
     supervisor: Supervisor,
     /// Of processes on the machine.
     environment: BTreeMap<String, String>,
     /// What the job's container was asked to have; none before that.
     variables: Option<BTreeMap<String, String>>,
+}
+
+/// What one step has: others may run beside it.
+struct Step<'a> {
+    containers: JobContainers,
+    workspace: &'a Workspace,
+    supervisor: Supervisor,
+    environment: BTreeMap<String, String>,
+    variables: BTreeMap<String, String>,
 }
 
 /// A container or a step in one. The runner writes `null` for what is not there.
@@ -83,43 +93,55 @@ impl<'a> Contained<'a> {
 
     /// `names`: of the job's services, if they are known.
     pub(super) async fn obey(
-        &mut self,
+        this: &Mutex<Self>,
         mut input: Value,
         names: Vec<String>,
         admission: &Admission,
         asked: Asked<'_>,
     ) -> End {
-        let args = serde_json::from_value(input["args"].take());
-        let done = match (input["command"].as_str().unwrap_or_default(), args) {
-            ("prepare_job", Ok(args)) => Box::pin(self.prepare(args, names, asked)).await,
-            ("run_script_step", Ok(args)) => match (&mut self.containers.steps, &self.variables) {
-                (Some(container), Some(variables)) => {
-                    let argv = args.entry_point.iter().cloned().chain(args.arguments()).collect();
-                    run(
-                        container,
-                        (argv, variables.clone(), args),
-                        (admission, self.workspace),
-                        asked,
-                    )
-                    .await
+        let args = serde_json::from_value::<Args>(input["args"].take());
+        let step = async || this.lock().await.step().await.map_err(|it| it.to_string());
+        let done = async {
+            match (input["command"].as_str().unwrap_or_default(), args) {
+                ("prepare_job", Ok(args)) => {
+                    Box::pin(this.lock().await.prepare(args, names, admission, asked)).await
                 }
-                _ => Err("the job has no container".to_owned()),
-            },
-            ("run_container_step", Ok(args)) => Box::pin(self.action(args, admission, asked)).await,
-            // They go with the job.
-            ("cleanup_job", _) => {
-                self.containers.told().await.iter().for_each(|said| asked.0.line(said));
-                Ok(End::default())
+                ("run_script_step", Ok(args)) => {
+                    let Step { mut containers, variables, .. } = step().await?;
+                    let container = containers.steps.as_mut().ok_or("the job has no container")?;
+                    let argv = args.entry_point.iter().cloned().chain(args.arguments()).collect();
+                    run(container, (argv, variables, args), Some(admission), asked).await
+                }
+                ("run_container_step", Ok(args)) => {
+                    Box::pin(step().await?.action(args, admission, asked)).await
+                }
+                // They go with the job.
+                ("cleanup_job", _) => {
+                    let said = this.lock().await.containers.told().await;
+                    said.iter().for_each(|said| asked.0.line(said));
+                    Ok(End::default())
+                }
+                (command, _) => Err(format!("this agent does not understand the hook `{command}`")),
             }
-            (command, _) => Err(format!("this agent does not understand the hook `{command}`")),
         };
-        done.unwrap_or_else(|why| asked.0.error(&why))
+        done.await.unwrap_or_else(|why| asked.0.error(&why))
+    }
+
+    async fn step(&mut self) -> Result<Step<'a>, SupervisorError> {
+        Ok(Step {
+            containers: self.containers.beside().await?,
+            workspace: self.workspace,
+            supervisor: self.supervisor.beside().await?,
+            environment: self.environment.clone(),
+            variables: self.variables.clone().unwrap_or_default(),
+        })
     }
 
     async fn prepare(
         &mut self,
         args: Args,
         names: Vec<String>,
+        admission: &Admission,
         (told, gone): Asked<'_>,
     ) -> Result<End, String> {
         if self.variables.is_some() {
@@ -150,6 +172,8 @@ impl<'a> Contained<'a> {
         }
         let mut is_alpine = false;
         if let Some(container) = &mut self.containers.steps {
+            let opened = container.open_door(admission.port(), self.workspace).await;
+            opened.map_err(|error| format!("the job's container has no way out: {error}"))?;
             let argv = ["/bin/sh", "-c", "[ -e /etc/alpine-release ]"].map(str::to_owned).into();
             let command = Command { argv, cwd: "/".into(), ..Command::default() };
             is_alpine = container
@@ -164,7 +188,9 @@ impl<'a> Contained<'a> {
         let context = json!({"container": context["container"], "services": services});
         Ok(End { code: 0, answer: json!({"state": {}, "isAlpine": is_alpine, "context": context}) })
     }
+}
 
+impl Step<'_> {
     async fn action(
         &mut self,
         args: Args,
@@ -191,7 +217,9 @@ impl<'a> Contained<'a> {
             Box::pin(started).await.map_err(|it| it.message)?.ok_or("cancelled")?;
         let entrypoint = args.entry_point.clone().filter(|it| !it.is_empty()).map(|it| vec![it]);
         let step = (about.command(entrypoint, args.arguments()), BTreeMap::new(), args);
-        let end = run(&mut container, step, (admission, self.workspace), (told, gone)).await;
+        // Without a way to our cache it has GitHub's.
+        let has_door = container.open_door(admission.port(), self.workspace).await.is_ok();
+        let end = run(&mut container, step, has_door.then_some(admission), (told, gone)).await;
         container.stop(self.workspace).await;
         end
     }
@@ -234,7 +262,7 @@ impl<'a> Contained<'a> {
 async fn run(
     container: &mut Container,
     (mut argv, variables, args): (Vec<String>, BTreeMap<String, String>, Args),
-    (admission, workspace): (&Admission, &Workspace),
+    admission: Option<&Admission>,
     (told, gone): Asked<'_>,
 ) -> Result<End, String> {
     let mut env = container.environment.clone();
@@ -244,7 +272,7 @@ async fn run(
     env.insert("PATH".to_owned(), path.join(":"));
     if let (Some(token), Some(results)) =
         (env.get("ACTIONS_RUNTIME_TOKEN"), env.get("ACTIONS_RESULTS_URL"))
-        && container.open_door(admission.port(), workspace).await.is_ok()
+        && let Some(admission) = admission
     {
         env.extend(admission.stand_in(token, results));
     }
@@ -265,6 +293,11 @@ async fn run(
         .run(command, &mut told.clone(), gone)
         .await
         .map_err(|it| it.to_string())?;
+    if told.has_dropped() {
+        return Err(
+            "the runner did not keep up with the step's output, so the rest was dropped".into()
+        );
+    }
     let code = exit.code.or(exit.signal.map(|signal| 128 + signal)).unwrap_or(1);
     Ok(End { code: u8::try_from(code).unwrap_or(1), ..End::default() })
 }

@@ -16,7 +16,8 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::super::attempt::failed;
-use super::{Hired, Place, Said, ended, idle, known, not_had, not_prepared};
+use super::super::job::Job;
+use super::{Hired, Place, Said, ended, known, not_had, not_prepared};
 use crate::runner::JobEnd;
 
 /// The one file that `stead bridge runner` makes of a program.
@@ -30,7 +31,7 @@ const TELL_MAX: Duration = Duration::from_secs(3);
 
 pub(super) async fn run(
     hired: Hired<'_>,
-    forge: Forge,
+    (job, forge): (&Job, Forge),
     place: Place<'_>,
     registration: v1::Registration,
 ) -> JobEnd {
@@ -66,7 +67,7 @@ pub(super) async fn run(
             exit = &mut running => Err(exit),
             () = hired.unwanted() => Ok(hired.stopped()),
             end = follow => Ok(end),
-            _ = hired.dismissed(|| task.borrow().is_some()) => Ok(idle()),
+            end = hired.dismissed(job, || task.borrow().is_some()) => Ok(end),
         };
         match why {
             Err(exit) => (exit, None),

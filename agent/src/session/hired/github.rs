@@ -27,7 +27,7 @@ use super::super::attempt::failed;
 use super::super::job::Job;
 use super::asked::{self, Asker, SOCKET, Told};
 use super::contained::Contained;
-use super::{Hired, Place, Said, ended, idle, known, not_prepared};
+use super::{Hired, Place, Said, ended, known, not_prepared};
 use crate::hooks::{
     CONTAINER_COMMAND, End, NODE, Question, REAL_NODE, SOCKET_VARIABLE, STARTED_COMMAND, Started,
 };
@@ -48,7 +48,7 @@ const TOO_OLD: i32 = 7;
 const PROGRAM: &str = "stead";
 
 /// Questions that are answered at once.
-const QUESTIONS_MAX: usize = 32;
+const QUESTIONS_MAX: usize = 16;
 
 /// After INT to the listener: until the step hears of it too, which the runner tells only the step's shell, and
 /// until all is killed. A machine that is about to go has less time.
@@ -108,11 +108,13 @@ pub(super) async fn run(
     let (lease, tree) = (supervisor.lease(), supervisor.id().map(|id| Pid::from_raw(id as i32)));
     let (has_job, mut result) = (AtomicBool::new(false), None);
     let mut said = Said::new(hired.logs, &registration.config, |line: &str| {
-        has_job.fetch_or(line.contains("Z: Running job: "), Ordering::Relaxed);
-        result = line
-            .rsplit_once(" completed with result: ")
-            .map(|(_, it)| it.to_owned())
-            .or(result.take());
+        // The job's name is in both lines, and may look like the other one.
+        if line.contains("Z: Running job: ") && !has_job.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        if let Some((_, it)) = line.rsplit_once(" completed with result: ") {
+            result = Some(it.to_owned());
+        }
     });
     let (interrupt, why) = (CancellationToken::new(), OnceLock::new());
     let ending = async {
@@ -121,10 +123,7 @@ pub(super) async fn run(
         let _ = why.set(tokio::select! {
             () = hired.unwanted() => hired.stopped(),
             (class, message) = known(&hooks.refusal) => JobEnd { lost: class.is_infrastructure(), ..failed(class, message) },
-            is_stuck = hired.dismissed(is_at_work) => match is_stuck {
-                true => failed(FailureClass::User, "the runner took a job, and began nothing".to_owned()),
-                false => idle(),
-            },
+            end = hired.dismissed(job, is_at_work) => end,
         });
         // The listener alone: then it tells GitHub, and runs no further step.
         signal_all(&find(tree, LISTENER), Signal::SIGINT);
@@ -214,8 +213,8 @@ impl Hooks<'_> {
                     End { code: 0, answer: serde_json::json!(variables) }
                 }
                 (Question::Container { input, services }, Some(admission)) => {
-                    let mut contained = self.contained.lock().await;
-                    contained.obey(input, services, admission, (&told, &gone)).await
+                    Contained::obey(&self.contained, input, services, admission, (&told, &gone))
+                        .await
                 }
                 _ => End { code: 1, ..End::default() },
             }
@@ -315,6 +314,12 @@ fn make_listable(workspace: &Workspace) -> io::Result<()> {
     if workspace.user().is_some() && workspace.seen().workspace == workspace.dir() {
         for (folder, mode) in workspace.root().ancestors().zip([0o750, 0o755, 0o755]) {
             fs::set_permissions(folder, fs::Permissions::from_mode(mode))?;
+        }
+        // In a `/tmp` of the job's own the way there is made anew.
+        let way = workspace.root().ancestors().filter(|it| !it.ends_with("tmp"));
+        for folder in way.filter_map(|it| Some(workspace.outside(it)).filter(|own| own != it)) {
+            fs::create_dir_all(&folder)?;
+            fs::set_permissions(folder, fs::Permissions::from_mode(0o755))?;
         }
     }
     Ok(())

@@ -27,6 +27,7 @@ use super::Agent;
 use super::attempt::failed;
 use super::held::Held;
 use super::job::Job;
+use super::leftovers::{LASTING_VARIABLE, TRACKING_VARIABLE};
 use crate::connect::is_transient;
 use crate::containers::JobContainers;
 use crate::logs::JobLogs;
@@ -79,7 +80,9 @@ pub(super) async fn run_runner(hired: Hired<'_>, job: &Job, place: Place<'_>) ->
         (Ok(((), registration)), Ok(Forge::GitHub)) => {
             github::run(hired, job, place, registration).await
         }
-        (Ok(((), registration)), Ok(forge)) => gitea::run(hired, forge, place, registration).await,
+        (Ok(((), registration)), Ok(forge)) => {
+            gitea::run(hired, (job, forge), place, registration).await
+        }
         (Ok(_), Err(error)) => failed(FailureClass::Config, error.to_string()),
     };
     if end.conclusion == Conclusion::Failure {
@@ -149,25 +152,28 @@ impl Hired<'_> {
         Ok(format!("Agent `{name}` of pool `{pool}`, {notice}"))
     }
 
-    /// Resolves once the runner has waited for long enough, and has no registration any more. `has_begun`: it works
-    /// on a job. True: it got one, and began nothing of it for as long again.
-    async fn dismissed(self, has_begun: impl Fn() -> bool) -> bool {
+    /// Resolves once the runner has waited for long enough, and has no registration any more; or got a job, and
+    /// began nothing of it for as long again; or has outlived any job. `has_begun`: it works on one.
+    async fn dismissed(self, job: &Job, has_begun: impl Fn() -> bool) -> JobEnd {
         let (agents, request) =
             (&self.agent.agents, v1::DismissRequest { lease: Some(self.held.lease) });
         let mut has_job = false;
         loop {
             tokio::time::sleep(Duration::from_millis(self.spec.idle_ms.unwrap_or(u64::MAX))).await;
             if has_begun() {
-                return std::future::pending().await;
+                tokio::time::sleep(Duration::from_millis(job.spec.timeout_ms)).await;
+                return failed(FailureClass::User, "the runner has outlived its job".to_owned());
             } else if has_job {
-                return true;
+                let why = "the runner took a job, and began nothing";
+                return failed(FailureClass::User, why.to_owned());
             }
             let asked = agents.call(&request, async |_, request| {
                 BridgesClient::new(agents.cluster().clone()).dismiss(request).await
             });
             has_job = asked.await.is_ok_and(|it| it.busy);
             if !has_job && !has_begun() {
-                return false;
+                let message = "no job came".to_owned();
+                return JobEnd { conclusion: Conclusion::Skipped, message, ..JobEnd::empty() };
             }
         }
     }
@@ -209,7 +215,8 @@ impl Place<'_> {
         more: impl IntoIterator<Item = (String, String)>,
     ) -> Command {
         let mut env = self.environment.clone();
-        env.extend(more);
+        let mark = env.get(TRACKING_VARIABLE).map(|it| (LASTING_VARIABLE.to_owned(), it.clone()));
+        env.extend(more.into_iter().chain(mark));
         let (env, user) = (env.into_iter().collect(), self.workspace.user());
         Command { argv, env, cwd: self.root(), user, ..Command::default() }
     }
@@ -224,11 +231,6 @@ fn not_had(what: &str, status: &Status) -> JobEnd {
 
 fn not_prepared(error: &io::Error) -> JobEnd {
     failed(FailureClass::Config, format!("the runner's folder cannot be prepared: {error}"))
-}
-
-/// A runner that no job came for.
-fn idle() -> JobEnd {
-    JobEnd { conclusion: Conclusion::Skipped, message: "no job came".to_owned(), ..JobEnd::empty() }
 }
 
 /// What a runner's own end comes to; `last`: what it said last. One that fails without a job makes its label rest.

@@ -106,8 +106,9 @@ impl Rows {
                 from = len;
                 break;
             }
-            let whole = match bytes.iter().rposition(|byte| *byte == b'\n') {
-                Some(end) => end + 1,
+            let ends = bytes.iter().enumerate().filter(|(_, byte)| **byte == b'\n');
+            let whole = match ends.take(1 + (WAITING_BYTES_MAX - waiting) / 64).last() {
+                Some((end, _)) => end + 1,
                 // Not within a character.
                 None if bytes.len() == ROW_BYTES_MAX => bytes
                     .iter()
@@ -162,6 +163,10 @@ mod tests {
         let (mut all, mut calls) = (Vec::new(), 0);
         loop {
             let is_all = rows.gather(std::mem::take(&mut events), true);
+            assert!(
+                rows.waiting.len() <= WAITING_BYTES_MAX / 64 + 1,
+                "proxies refuse a large call"
+            );
             all.extend(rows.waiting.iter().map(|row| row.content.clone()));
             rows.acknowledged(7 + all.len() as u64);
             calls += 1;

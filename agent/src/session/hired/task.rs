@@ -7,7 +7,7 @@ use std::time::Duration;
 use steading_base::now_ms;
 use steading_model::{Conclusion, FailureClass};
 use steading_proto::forge::ForgeError;
-use steading_proto::forge::runner_v1::{Runner, TaskState};
+use steading_proto::forge::runner_v1::{LogRow, Runner, TaskState};
 use steading_proto::v1;
 use tokio::time::Instant;
 
@@ -32,6 +32,8 @@ pub(in crate::session) struct Reporter<'a> {
     runner: Runner,
     task: i64,
     rows: Rows,
+    /// All that the job declares, empty: of the legs of a matrix Gitea keeps the names that the last one has.
+    outputs: BTreeMap<String, String>,
 }
 
 /// Takes up the task where the attempt before left it.
@@ -62,7 +64,8 @@ async fn take_up<'a>(hired: Hired<'a>, job: &mut Job) -> Result<Reporter<'a>, Bo
         rows.say(&format!("The job begins again from its first step: {earlier}"));
     }
     rows.say(&notice);
-    Ok(Reporter { hired, runner, task, rows })
+    let outputs = job.spec.outputs.iter().map(|(name, _)| (name.clone(), String::new())).collect();
+    Ok(Reporter { hired, runner, task, rows, outputs })
 }
 
 impl<'a> Reporter<'a> {
@@ -118,8 +121,10 @@ impl<'a> Reporter<'a> {
         // Without its lease another attempt may write the same log.
         self.hired.held.is_good().await;
         let is_all = self.rows.gather(self.hired.held.take_steps(), is_over);
-        self.send_rows(false).await?;
+        // Whatever becomes of the rows, the forge hears that the job lives.
+        let sent = self.send_rows(false).await;
         self.send_state(None, &BTreeMap::new()).await?;
+        sent?;
         Ok(is_all && self.rows.waiting.is_empty())
     }
 
@@ -154,7 +159,14 @@ impl<'a> Reporter<'a> {
                     self.send_rows(result.is_some()).await?;
                     is_closed = true;
                 }
-                let outputs = result.map(|_| end.result.outputs.clone()).unwrap_or_default();
+                let mut outputs = BTreeMap::new();
+                if result.is_some() {
+                    outputs
+                        .extend(self.outputs.clone().into_iter().chain(end.result.outputs.clone()));
+                    for step in &mut self.rows.steps {
+                        step.result.get_or_insert(Conclusion::Skipped);
+                    }
+                }
                 self.send_state(result, &outputs).await
             };
             match told.await {
@@ -176,6 +188,15 @@ impl<'a> Reporter<'a> {
             let count = match self.runner.update_log((self.task, *index), waiting, no_more).await {
                 // An attempt has closed it, and ended before its result was told: this one's counts all the same.
                 Err(error) if error.says("archived") => all,
+                // It would refuse them again.
+                Err(error) if matches!(error.status(), Some(400 | 413)) => {
+                    let note = format!("[steading] {} lines are lost: {error}", waiting.len());
+                    let row = LogRow { time: Some(now_ms()), content: note };
+                    let noted = self.runner.update_log((self.task, *index), &[row], no_more).await;
+                    self.rows.index = noted.unwrap_or(*index);
+                    self.rows.waiting.clear();
+                    return Ok(());
+                }
                 count => count?,
             };
             self.rows.acknowledged(count);

@@ -46,6 +46,11 @@ impl State {
         self.run(job.run).map_or(0, |run| side(run.definition.trust()))
     }
 
+    /// How many more jobs of such runs may wait.
+    pub fn room_in_queue(&self, project: &ProjectName, trust: Trust) -> u32 {
+        self.limits(project).queued_max().saturating_sub(self.load(project).queued[side(trust)])
+    }
+
     /// Whether another run of this trust may begin. Runs that go on are not asked again: they would be
     /// left half planned.
     ///

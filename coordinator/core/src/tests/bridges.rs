@@ -50,10 +50,21 @@ fn only_a_spot_job_that_the_farm_executes_itself_begins_again_and_only_the_lease
             }
             assert_eq!(
                 stage.state.job(job).unwrap().is_queued(),
-                again,
+                // Who knows what has begun since the backup?
+                again && (spot || registration.is_empty() || end != "restore"),
                 "{spot} {registration:?} {begun} {end}"
             );
         }
+    }
+}
+
+#[test]
+fn a_task_that_waited_in_a_backup_counts_as_begun_unless_it_may_run_twice() {
+    for spot in [false, true] {
+        let mut stage = stage();
+        hire(&mut stage, (0, 1), spot, b"r").unwrap();
+        stage.apply(NOW, Proposal::FoundAnew { cluster_id: "c".into(), held: true }).unwrap();
+        assert_eq!(stage.state.hires_of("b").next().unwrap().1.begun, !spot);
     }
 }
 

@@ -4,6 +4,7 @@
 //! what is left to a runner is kept, and all else goes, so that no key that a forge adds is refused.
 
 use serde_json::{Map, Value, json};
+use steading_model::limits::head;
 
 use super::yaml::{Kind, Node};
 use super::{decode, tree};
@@ -26,6 +27,26 @@ const OF_JOB: [&str; 9] = [
 /// What the forges call the `github` context besides.
 const CONTEXTS: [&str; 3] = ["gitea", "forgejo", "forge"];
 
+/// Those of its members that their runners put into the `env` context, too.
+const VARIABLES: [&str; 16] = [
+    "actor",
+    "api_url",
+    "base_ref",
+    "event_name",
+    "head_ref",
+    "job",
+    "ref",
+    "ref_name",
+    "ref_type",
+    "repository",
+    "repository_owner",
+    "run_id",
+    "run_number",
+    "server_url",
+    "sha",
+    "workspace",
+];
+
 /// A forge's job, ready to be parsed and planned.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ForgePipeline {
@@ -33,10 +54,13 @@ pub struct ForgePipeline {
     pub text: String,
     /// The `inputs` context.
     pub inputs: Value,
+    /// Of the workflow, if it has one, and of its job, with the values of its matrix.
+    pub name: Option<String>,
+    pub job: String,
 }
 
-/// `needs`: keys of the jobs that it needs; `labels`: of the agents that may run it; `given`: the inputs of the
-/// run's event.
+/// `needs`: keys of the jobs that it needs; `labels`: of the agents that may run it; `github`: its
+/// context of that name.
 ///
 /// # Errors
 ///
@@ -45,23 +69,28 @@ pub fn of_forge(
     file: &str,
     payload: &[u8],
     needs: &[&str],
-    (labels, given): (&[String], &Value),
+    (labels, github): (&[String], &Value),
 ) -> Result<ForgePipeline, String> {
-    let root = decode(file, payload).and_then(|text| tree(file, text));
-    let root = root.map_err(|all| all.iter().map(ToString::to_string).collect::<String>())?;
-    let root = root.as_ref().map(to_json).unwrap_or_default();
+    let root = decode(file, payload).and_then(|text| Ok((tree(file, text)?, text)));
+    let (root, text) =
+        root.map_err(|all| all.iter().map(ToString::to_string).collect::<String>())?;
+    let lines: Vec<&str> = text.lines().collect();
+    let root = root.map(|root| to_json(&root, &lines, false)).unwrap_or_default();
     let jobs = root["jobs"].as_object().filter(|jobs| jobs.len() == 1);
     let (key, job) =
         jobs.and_then(|jobs| jobs.iter().next()).ok_or("the forge sent no single job")?;
     if let Some(called) = job["uses"].as_str().filter(|called| !called.is_empty()) {
         return Err(format!(
             "the job calls the workflow `{called}`, which the forge left to its runner, and the farm \
-             cannot do that yet: give this job the label of a bridge with the forge's own runner"
+             cannot do that yet: add `runs-on` to it, with the label of a bridge that has the forge's own runner"
         ));
     }
     let matrix = job["strategy"].get("matrix").filter(|it| !it.is_null());
+    let mut strategy = kept(&job["strategy"], &["matrix", "fail-fast"]);
+    strategy.get_mut("fail-fast").into_iter().for_each(unquote);
+    let job_name = job["name"].as_str().unwrap_or(key).to_owned();
     let mut job = kept(job, &OF_JOB);
-    job.extend(matrix.map(|matrix| ("strategy".to_owned(), json!({"matrix": matrix}))));
+    job.extend(matrix.map(|_| ("strategy".to_owned(), strategy.into())));
     job.get_mut("timeout-minutes").into_iter().for_each(unquote);
     for step in job.get_mut("steps").and_then(Value::as_array_mut).into_iter().flatten() {
         send_artifacts_to_forge(step);
@@ -79,15 +108,53 @@ pub fn of_forge(
     pipeline.extend([("on".to_owned(), json!("push")), ("jobs".to_owned(), jobs.into())]);
     let mut pipeline = Value::from(pipeline);
     rename_contexts(&mut pipeline, false);
-    Ok(ForgePipeline { text: format!("{pipeline:#}\n"), inputs: inputs(&root["on"], given) })
+    let (text, name) =
+        (format!("{pipeline:#}\n"), root["name"].as_str().filter(|it| !it.is_empty()));
+    // Its author has never seen these lines, so they are quoted and not counted.
+    super::parse(file, text.as_bytes(), None).map_err(|all| {
+        let told = all.iter().filter(|it| !it.warning).map(|it| {
+            let line = text.lines().nth((it.line as usize).saturating_sub(1)).unwrap_or_default();
+            let hint = it.hint.as_ref().map(|hint| format!("\n  hint: {hint}")).unwrap_or_default();
+            format!(
+                "{file}: {}\n  in: {}{hint}",
+                it.message,
+                head(line.trim().trim_end_matches(','), 200)
+            )
+        });
+        told.collect::<Vec<_>>().join("\n")
+    })?;
+    Ok(ForgePipeline {
+        text,
+        inputs: inputs(&root["on"], github),
+        name: name.map(str::to_owned),
+        job: job_name,
+    })
 }
 
-fn to_json(node: &Node) -> Value {
+/// `is_text`: there the forges take a number as it is written, `3.10` or `007`.
+fn to_json(node: &Node, lines: &[&str], is_text: bool) -> Value {
     match &node.kind {
-        Kind::Scalar { value, .. } => value.to_json(),
-        Kind::Sequence(items) => items.iter().map(to_json).collect(),
+        Kind::Scalar { value, .. } => {
+            let value = value.to_json();
+            let line = lines
+                .get((node.place.line as usize).wrapping_sub(1))
+                .filter(|_| is_text && value.is_number());
+            let from = line
+                .into_iter()
+                .flat_map(|it| it.chars())
+                .skip((node.place.column as usize).saturating_sub(1));
+            let written: String =
+                from.take_while(|c| c.is_ascii_alphanumeric() || "+-.".contains(*c)).collect();
+            if written.is_empty() { value } else { written.into() }
+        }
+        Kind::Sequence(items) => items.iter().map(|it| to_json(it, lines, false)).collect(),
         Kind::Mapping(entries) => {
-            let entry = |(key, value): &(Node, Node)| Some((key.text()?, to_json(value)));
+            let entry = |(key, value): &(Node, Node)| {
+                let key = key.text()?;
+                let is_text =
+                    is_text || (matches!(&*key, "env" | "with") && !value.members().is_empty());
+                Some((key, to_json(value, lines, is_text)))
+            };
             Value::Object(entries.iter().filter_map(entry).collect())
         }
     }
@@ -108,11 +175,13 @@ fn unquote(value: &mut Value) {
     }
 }
 
-/// The other jobs of the workflow are other runs here, so what is part of the agent would not do: the
-/// originals speak to the forge.
+/// Those before release 4 have a protocol of their own, in which several jobs add to one artifact: the originals
+/// speak it to the forge.
 fn send_artifacts_to_forge(step: &mut Value) {
     let uses = step["uses"].as_str().and_then(|uses| uses.parse().ok());
+    let major = |it: &str| it.rsplit_once("@v")?.1.split('.').next()?.parse::<u32>().ok();
     if let Some(ActionReference::Native { action, original }) = uses
+        && major(&original.to_string()).is_some_and(|major| major < 4)
         && matches!(
             action,
             NativeAction::UploadArtifact
@@ -125,10 +194,11 @@ fn send_artifacts_to_forge(step: &mut Value) {
 }
 
 /// Those that a forge has put in for a called workflow stand there as defaults.
-fn inputs(on: &Value, given: &Value) -> Value {
-    let declared = ["workflow_call", "workflow_dispatch"].map(|event| &on[event]["inputs"]);
+fn inputs(on: &Value, github: &Value) -> Value {
+    let (event, given) =
+        (github["event_name"].as_str().unwrap_or_default(), &github["event"]["inputs"]);
     let mut inputs = Map::new();
-    for (name, input) in declared.into_iter().filter_map(Value::as_object).flatten() {
+    for (name, input) in on[event]["inputs"].as_object().into_iter().flatten() {
         let mut value = given.get(name).unwrap_or(&input["default"]).clone();
         if matches!(input["type"].as_str(), Some("boolean" | "number")) {
             unquote(&mut value);
@@ -153,6 +223,21 @@ fn rename_contexts(value: &mut Value, is_condition: bool) {
     }
 }
 
+/// The metadata of an action, for a job of these forges: with their names of the context, as far as they stand in
+/// `${{ }}`.
+pub fn action_of_forge(text: Vec<u8>) -> Vec<u8> {
+    String::from_utf8(text).map_or_else(|it| it.into_bytes(), |it| renamed(&it, false).into_bytes())
+}
+
+/// `env.GITHUB_SHA` is `github.sha` there. Answers the member, and what follows.
+fn variable<'a>(word: &str, behind: &'a str) -> Option<(&'static str, &'a str)> {
+    let names = [".GITHUB_", ".GITEA_", ".FORGEJO_"].iter().filter(|_| word == "env");
+    let name = names.into_iter().find_map(|it| behind.strip_prefix(it))?;
+    let len = name.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(name.len());
+    let member = VARIABLES.into_iter().find(|it| it.eq_ignore_ascii_case(&name[..len]))?;
+    Some((member, &name[len..]))
+}
+
 /// Only where an expression names a context: not in its texts, nor as a member of another one.
 fn renamed(text: &str, mut inside: bool) -> String {
     let is_word = |c: char| c.is_alphanumeric() || "_-".contains(c);
@@ -166,7 +251,12 @@ fn renamed(text: &str, mut inside: bool) -> String {
         };
         let (piece, behind) = rest.split_at(len);
         let is_context = inside && CONTEXTS.iter().any(|name| piece.eq_ignore_ascii_case(name));
-        out.push_str(if is_context && !out.trim_end().ends_with('.') { "github" } else { piece });
+        let is_first = inside && !out.trim_end().ends_with('.');
+        if let Some((member, behind)) = variable(piece, behind).filter(|_| is_first) {
+            (out, rest) = (format!("{out}github.{member}"), behind);
+            continue;
+        }
+        out.push_str(if is_context && is_first { "github" } else { piece });
         inside = !inside || !rest.starts_with("}}");
         rest = behind;
     }
@@ -188,6 +278,10 @@ mod tests {
             (
                 "${{ env.gitea }} ${{ 'gitea }} it''s' }} é",
                 "${{ env.gitea }} ${{ 'gitea }} it''s' }} é",
+            ),
+            (
+                "${{ env.GITEA_REF_NAME }}${{ env.GITHUB_TOKEN }}",
+                "${{ github.ref_name }}${{ env.GITHUB_TOKEN }}",
             ),
             ("${{ steps.gitea-x.outputs.a }} ${{ '", "${{ steps.gitea-x.outputs.a }} ${{ '"),
         ] {
@@ -212,9 +306,13 @@ jobs:
         unheard-of: true
         steps:
             - uses: actions/upload-artifact@v3
+            - {run: ':', env: {A: 3.10, B: 007}}
             - run: echo ${{ needs.build.outputs.a }} ${{ inputs.fast }}
 ";
-        let given = (&["linux".to_owned()][..], &json!({"fast": "true"}));
+        let given = (
+            &["linux".to_owned()][..],
+            &json!({"event_name": "workflow_dispatch", "event": {"inputs": {"fast": "true"}}}),
+        );
         let made = of_forge("ci.yml", payload.as_bytes(), &["build"], given).unwrap();
         assert_eq!(made.inputs, json!({"fast": true, "who": "me"}));
         let pipeline = crate::parse("ci.yml", made.text.as_bytes(), None).unwrap().pipeline;
@@ -222,6 +320,16 @@ jobs:
         assert!(job.environment.is_none() && pipeline.concurrency.is_none());
         assert_eq!(job.steps[0].label(), Some(crate::job::ACTIONS_LABEL));
 
+        assert!(made.text.contains("\"3.10\"") && made.text.contains("\"007\""), "{}", made.text);
+        let pushed = (given.0, &json!({"event_name": "push"}));
+        assert_eq!(
+            of_forge("ci.yml", payload.as_bytes(), &["build"], pushed).unwrap().inputs,
+            json!({})
+        );
+
+        let wrong = b"jobs: {a: {steps: [{run: x, if: secrets.A}]}}";
+        let said = of_forge("ci.yml", wrong, &[], given).unwrap_err();
+        assert!(said.contains("in: \"if\": \"secrets.A\""), "{said}");
         let calls = b"jobs: {a: {uses: ./b.yml}}";
         assert!(of_forge("ci.yml", calls, &[], given).unwrap_err().contains("calls the workflow"));
     }

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::super::link::{Link, Pause};
 use super::super::room::Counts;
-use super::{GitHub, SETS, address, to_service};
+use super::{GitHub, SETS, Statistics, address, to_service};
 
 /// GitHub answers within some 50 seconds.
 const POLL_MAX: Duration = Duration::from_secs(90);
@@ -34,6 +34,7 @@ struct Opened {
     session_id: String,
     message_queue_url: String,
     message_queue_access_token: String,
+    statistics: Option<Statistics>,
 }
 
 struct Session {
@@ -53,6 +54,7 @@ struct Message {
     /// JSON in a text: what happened to jobs.
     #[serde(default)]
     body: String,
+    statistics: Option<Statistics>,
 }
 
 /// Takes the jobs that GitHub offers, until `stop`. `wake` hears of every change.
@@ -113,6 +115,7 @@ async fn open(link: &Link, github: &GitHub, label: &str) -> anyhow::Result<Sessi
         ),
         opened => opened?,
     };
+    github.hear(label, opened.statistics);
     let name = SessionName { set, id: opened.session_id };
     if let Err(error) = link.note_session(label, Some(&name)).await {
         github.close(&name, false).await?;
@@ -160,8 +163,8 @@ async fn poll(
         message = ask(asked.timeout(POLL_MAX)) => message?,
         () = grown => return Ok(()),
     };
-    session.is_new = false;
-    let Some(Message { message_id, body }) = message else {
+    let Some(Message { message_id, body, statistics }) = message else {
+        session.is_new = false;
         tokio::time::sleep_until(began + PERIOD).await;
         return Ok(());
     };
@@ -181,11 +184,12 @@ async fn poll(
             .extend(events.iter().filter_map(|event| link.run_of(event["runnerName"].as_str()?)));
         started.retain(|run| state.hire(*run).is_some());
     }
+    github.hear(label, statistics);
     wake.notify_one();
     let mut url = session.queue.clone();
     url.set_path(&format!("{}/{message_id}", session.queue.path().trim_end_matches('/')));
     ask::<Value>(to_queue(Method::DELETE, &url, session)?).await?;
-    session.last = message_id;
+    (session.last, session.is_new) = (message_id, false);
     Ok(())
 }
 

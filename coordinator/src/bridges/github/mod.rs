@@ -41,6 +41,8 @@ pub(super) struct GitHub {
     group: OnceCell<u64>,
     /// By label.
     sets: Mutex<BTreeMap<String, u64>>,
+    /// By label: what its session said last.
+    heard: parking_lot::Mutex<BTreeMap<String, Statistics>>,
     runs: Cache<(String, u64), runs::WorkflowRun>,
 }
 
@@ -55,7 +57,7 @@ struct Named {
     name: String,
 }
 
-#[derive(Deserialize)]
+#[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Statistics {
     /// Those that run with them.
@@ -74,6 +76,7 @@ impl GitHub {
             group_name: bridge.group.clone(),
             group: OnceCell::new(),
             sets: Mutex::default(),
+            heard: Default::default(),
             runs: Cache::new(RUNS_KNOWN_MAX),
         })
     }
@@ -95,8 +98,13 @@ impl GitHub {
         }
         let Set { statistics } = self.of_set(label, Method::GET, "", None).await?;
         let lacks = || ForgeError::Unreadable("a scale set without statistics".to_owned());
-        let it = statistics.ok_or_else(lacks)?;
+        // GitHub's own listener goes by its session's alone, so nobody promises these.
+        let it = statistics.or_else(|| self.heard.lock().get(label).copied()).ok_or_else(lacks)?;
         Ok(it.total_assigned_jobs.saturating_sub(it.total_running_jobs))
+    }
+
+    fn hear(&self, label: &str, statistics: Option<Statistics>) {
+        self.heard.lock().extend(statistics.map(|it| (label.to_owned(), it)));
     }
 
     /// The configuration of a runner for one job. None: one of this name has a job.

@@ -39,6 +39,22 @@ struct Actor {
     login: String,
 }
 
+#[derive(Deserialize)]
+struct Jobs {
+    jobs: Vec<Job>,
+}
+
+/// Its times are in UTC, and written alike.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Job {
+    conclusion: Option<String>,
+    runner_name: Option<String>,
+    labels: Vec<String>,
+    started_at: Option<String>,
+    completed_at: Option<String>,
+}
+
 /// Whose job a runner has got.
 #[derive(Debug)]
 pub(crate) enum Whose {
@@ -133,25 +149,18 @@ impl GitHub {
             return Ok(Rerun::Never);
         }
         let path = format!("repos/{}/actions/runs/{}", job.repository, job.run);
-        let may = |job: &Value| match job["conclusion"].as_str() {
-            Some("success" | "skipped") => true,
-            // As by `fail-fast`: GitHub runs these again, too.
-            Some("cancelled") => {
-                let mut labels = job["labels"].as_array().into_iter().flatten();
-                labels.any(|label| label.as_str().is_some_and(&may_repeat))
-            }
-            Some(_) | None => job["runner_name"].as_str().is_some_and(&is_lost),
-        };
+        let mut all = Vec::new();
         for page in 1..=PAGES_MAX {
             let jobs =
                 format!("{path}/attempts/{}/jobs?per_page={PAGE_JOBS}&page={page}", job.attempt);
-            let jobs: Value = self.keys.rest(Method::GET, &jobs).await?;
-            let jobs = jobs["jobs"].as_array().map_or(&[][..], Vec::as_slice);
-            if !jobs.iter().all(may) {
-                break;
-            } else if jobs.len() < PAGE_JOBS {
+            let jobs: Jobs = self.keys.rest(Method::GET, &jobs).await?;
+            let is_last = jobs.jobs.len() < PAGE_JOBS;
+            all.extend(jobs.jobs);
+            if is_last && may_run_again(&all, &is_lost, &may_repeat) {
                 self.keys.rest::<Value>(Method::POST, &format!("{path}/rerun-failed-jobs")).await?;
                 return Ok(Rerun::Begun);
+            } else if is_last {
+                break;
             }
         }
         Ok(Rerun::Never)
@@ -159,5 +168,61 @@ impl GitHub {
 
     async fn run(&self, repository: &str, run: u64) -> Result<WorkflowRun, ForgeError> {
         self.keys.rest(Method::GET, &format!("repos/{repository}/actions/runs/{run}")).await
+    }
+}
+
+/// GitHub runs again what failed or was cancelled, and what needs that: which is not told, but began after it.
+fn may_run_again(
+    jobs: &[Job],
+    is_lost: impl Fn(&str) -> bool,
+    may_repeat: impl Fn(&str) -> bool,
+) -> bool {
+    let went_well = |job: &Job| matches!(job.conclusion.as_deref(), Some("success" | "skipped"));
+    let first_loss =
+        jobs.iter().filter(|it| !went_well(it)).filter_map(|it| it.completed_at.as_ref()).min();
+    jobs.iter().all(|job| {
+        let may_repeat = job.labels.iter().any(|label| may_repeat(label));
+        match job.conclusion.as_deref() {
+            Some("skipped") => true,
+            Some("success") => {
+                may_repeat || first_loss.is_none_or(|it| job.started_at.as_ref() < Some(it))
+            }
+            Some("cancelled") => may_repeat,
+            Some(_) | None => job.runner_name.as_deref().is_some_and(&is_lost),
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_job_runs_again_with_a_lost_one_unless_its_label_allows_it() {
+        let job = |conclusion: &str, label: &str, minute: u32| Job {
+            conclusion: Some(conclusion.into()),
+            runner_name: Some(format!("runner-{minute}")),
+            labels: vec![label.into()],
+            started_at: Some(format!("2026-01-01T10:{minute}:00Z")),
+            completed_at: Some(format!("2026-01-01T10:{}:00Z", minute + 5)),
+        };
+        for (beside, may) in [
+            (job("success", "acme", 21), true),
+            (job("success", "acme", 25), false),
+            (job("success", "acme-spot", 30), true),
+            (job("skipped", "acme", 30), true),
+            (job("cancelled", "acme", 21), false),
+            (job("cancelled", "acme-spot", 21), true),
+            (job("failure", "acme-spot", 21), false),
+        ] {
+            let said =
+                format!("{:?} {:?} {:?}", beside.conclusion, beside.labels, beside.started_at);
+            let jobs = [job("failure", "acme-spot", 20), beside];
+            assert_eq!(
+                may_run_again(&jobs, |it| it == "runner-20", |it| it == "acme-spot"),
+                may,
+                "{said}"
+            );
+        }
     }
 }

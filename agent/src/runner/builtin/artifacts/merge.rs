@@ -10,7 +10,7 @@ use super::super::super::output::StepOutput;
 use super::super::super::state::JobState;
 use super::super::super::step::{Executed, StepEnd};
 use super::super::input;
-use super::{cache_end, keep, list, name_of, pattern_of, record, switch};
+use super::{bring, cache_end, keep, list, name_of, pattern_of, record, switch};
 
 pub(in super::super) async fn merge(
     state: &mut JobState<'_>,
@@ -24,7 +24,7 @@ pub(in super::super) async fn merge(
     let apart = switch(with, "separate-directories", false)?;
     let hidden = switch(with, "include-hidden-files", false)?;
     let removes = switch(with, "delete-merged", false)?;
-    let mut found = list(host).await?;
+    let mut found = list(state, host).await?;
     found.retain(|artifact| pattern.matches(&artifact.name));
     if found.is_empty() {
         return Err(StepEnd::failure(format!("this run has no artifact that matches `{text}`")));
@@ -34,6 +34,7 @@ pub(in super::super) async fn merge(
     let failed = |error: &dyn std::fmt::Display| cache_end(&format!("merge: {error}"));
     let (mut trees, mut roots) = (Vec::new(), Vec::new());
     for artifact in &found {
+        let artifact = bring(state, &blobs, artifact).await?;
         let root: Digest = artifact.root_digest.parse().map_err(|error| failed(&error))?;
         trees.push(blobs.fetch_tree(&root).await.map_err(|error| failed(&error))?);
         roots.push((artifact.name.clone(), root));
@@ -70,7 +71,7 @@ pub(in super::super) async fn merge(
         let root = nothing.map_err(|error| failed(&error))?.root;
         for artifact in found.iter().filter(|artifact| artifact.name != name) {
             let nothing = TreeSummary { root, files: 0, bytes: 0 };
-            record(host, &artifact.name, &nothing, true).await?;
+            record(state, host, (&artifact.name, &nothing, true)).await?;
         }
     }
     Ok(done)

@@ -1,0 +1,165 @@
+//! The artifacts of a job of Forgejo or Gitea are the forge's: the other jobs of its workflow are other runs here.
+//!
+//! By GitHub's protocol of release 4, whose own actions refuse every server but GitHub's.
+
+use std::io::{Read as _, Seek as _, Write as _};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+use steading_base::blocking;
+use steading_cas::Blobs;
+use steading_cas::tree::TreeSummary;
+use steading_model::DigestFunction;
+use steading_proto::forge::{ForgeError, Method, RequestBuilder, ask, request};
+use steading_proto::v1;
+
+use super::super::super::state::JobState;
+use crate::results::{FORGE_TOKEN, artifact_of, zipped};
+
+const SERVICE: &str = "twirp/github.actions.results.api.v1.ArtifactService";
+
+/// Stands for the digest of an artifact that is not here, before the forge's number of it.
+pub(super) const NUMBERED: &str = "forge:";
+
+/// Sent at once, bytes, as by GitHub's client; and the largest archive that is fetched.
+const BLOCK_BYTES: u64 = 8 << 20;
+const ARCHIVE_BYTES_MAX: u64 = 10 << 30;
+
+/// Longest that a block or an archive may take.
+const TRANSFER_MAX: Duration = Duration::from_secs(3_600);
+
+/// How often a call is tried while the forge is away, and the pause before the second time, which doubles.
+const TRIES_MAX: u32 = 7;
+const PAUSE: Duration = Duration::from_secs(1);
+
+pub(super) struct AtForge {
+    server: String,
+    token: String,
+    run: String,
+    scratch: std::path::PathBuf,
+}
+
+impl AtForge {
+    /// None for a job of the farm's own.
+    pub(super) fn of(state: &JobState<'_>) -> Option<Self> {
+        Some(Self {
+            server: state.spec.hired.as_ref()?.server.clone(),
+            token: state.secrets.named(FORGE_TOKEN)?,
+            run: state.github_member("run_id")?,
+            scratch: state.workspace.root().to_owned(),
+        })
+    }
+
+    pub(super) async fn list(&self) -> Result<Vec<v1::Artifact>, ForgeError> {
+        let listed = match self.call("ListArtifacts", json!({})).await {
+            // Older releases, where there is none.
+            Err(error) if error.status() == Some(404) => Value::Null,
+            listed => listed?,
+        };
+        let all = listed["artifacts"].as_array().into_iter().flatten();
+        let named = all.filter_map(|it| Some(numbered(it["name"].as_str()?, &it["databaseId"])));
+        // Each is put into a folder of its name.
+        Ok(named
+            .filter(|it| !it.name.contains('/') && !matches!(&*it.name, "" | "." | ".."))
+            .collect())
+    }
+
+    /// In the place of one of this name: it may be of an attempt before. One without files is removed.
+    pub(super) async fn put(
+        &self,
+        blobs: &Blobs,
+        name: &str,
+        taken: &TreeSummary,
+    ) -> anyhow::Result<v1::Artifact> {
+        if self.list().await?.iter().any(|it| it.name == name) {
+            self.call("DeleteArtifact", json!({"name": name})).await?;
+        }
+        if taken.files == 0 {
+            return Ok(artifact_of(name, taken));
+        }
+        let store = blobs.local().cloned().context("no local store")?;
+        let (root, scratch) = (taken.root, self.scratch.clone());
+        let pack = move || {
+            let digest = zipped::pack(&store, &root, &scratch)?;
+            let file = store.open_blob(DigestFunction::Blake3, &digest)?;
+            anyhow::Ok((file.context("its archive is gone")?, digest.size))
+        };
+        let (mut archive, size) = blocking(pack).await??;
+        let made = self.call("CreateArtifact", json!({"name": name, "version": 4})).await?;
+        let url = made["signedUploadUrl"].as_str().context("the forge names no place for it")?;
+        let (mut hash, mut list) = (Sha256::new(), String::new());
+        for number in 0..size.div_ceil(BLOCK_BYTES) {
+            let read = move || {
+                let mut block = Vec::new();
+                (&mut archive).take(BLOCK_BYTES).read_to_end(&mut block)?;
+                hash.update(&block);
+                anyhow::Ok((archive, hash, bytes::Bytes::from(block)))
+            };
+            let block;
+            (archive, hash, block) = blocking(read).await??;
+            // Digits alone, and a multiple of three: nothing in it has to be escaped.
+            let id = BASE64_STANDARD.encode(format!("{number:09}"));
+            upload(&format!("{url}&comp=block&blockid={id}"), block).await?;
+            list += &format!("<Latest>{id}</Latest>");
+        }
+        upload(&format!("{url}&comp=blocklist"), format!("<BlockList>{list}</BlockList>").into())
+            .await?;
+        let hash = format!("sha256:{}", hex::encode(hash.finalize()));
+        let whole = json!({"name": name, "size": size.to_string(), "hash": hash});
+        Ok(numbered(name, &self.call("FinalizeArtifact", whole).await?["artifactId"]))
+    }
+
+    /// Puts its files into the store, and answers it as one of the farm's.
+    pub(super) async fn bring(&self, blobs: &Blobs, name: &str) -> anyhow::Result<v1::Artifact> {
+        let signed = self.call("GetSignedArtifactURL", json!({"name": name})).await?;
+        let url = signed["signedUrl"].as_str().context("the forge names no place of it")?;
+        let got = request(Method::GET, url)?.timeout(TRANSFER_MAX).send().await;
+        let mut got = got.and_then(|it| it.error_for_status()).map_err(|it| it.without_url())?;
+        let (mut archive, mut size) = (tempfile::tempfile_in(&self.scratch)?, 0);
+        while let Some(bytes) = got.chunk().await.map_err(|it| it.without_url())? {
+            size += bytes.len() as u64;
+            anyhow::ensure!(
+                size <= ARCHIVE_BYTES_MAX,
+                "it has more than {ARCHIVE_BYTES_MAX} bytes"
+            );
+            archive = blocking(move || archive.write_all(&bytes).map(|()| archive)).await??;
+        }
+        archive.rewind()?;
+        let store = blobs.local().cloned().context("no local store")?;
+        Ok(artifact_of(name, &blocking(move || zipped::unpack(&store, archive)).await??))
+    }
+
+    async fn call(&self, method: &str, mut body: Value) -> Result<Value, ForgeError> {
+        body["workflow_run_backend_id"] = self.run.clone().into();
+        let url = format!("{}/{SERVICE}/{method}", self.server);
+        patiently(|| Ok(request(Method::POST, &url)?.bearer_auth(&self.token).json(&body)), ask)
+            .await
+    }
+}
+
+fn numbered(name: &str, number: &Value) -> v1::Artifact {
+    let root_digest = format!("{NUMBERED}{}", number.as_str().unwrap_or_default());
+    v1::Artifact { name: name.to_owned(), root_digest, ..v1::Artifact::default() }
+}
+
+async fn upload(url: &str, bytes: bytes::Bytes) -> Result<(), ForgeError> {
+    let put = || Ok(request(Method::PUT, url)?.timeout(TRANSFER_MAX).body(bytes.clone()));
+    patiently(put, ask::<Value>).await.map(drop)
+}
+
+async fn patiently<T, F: Future<Output = Result<T, ForgeError>>>(
+    make: impl Fn() -> Result<RequestBuilder, ForgeError>,
+    call: impl Fn(RequestBuilder) -> F,
+) -> Result<T, ForgeError> {
+    for tries in 0..TRIES_MAX - 1 {
+        match call(make()?).await {
+            Err(error) if error.is_passing() => tokio::time::sleep(PAUSE * (1 << tries)).await,
+            done => return done,
+        }
+    }
+    call(make()?).await
+}
