@@ -374,11 +374,13 @@ impl<'a> JobState<'a> {
             variables.push(("GITHUB_ACTION_PATH".to_owned(), within.folder.clone()));
         }
         variables.push(("GITHUB_ACTIONS".to_owned(), "true".to_owned()));
-        // Forgejo and Gitea have each under their own names, too.
+        // Forgejo has each under its own name too, and Gitea some.
         if let Some(forge) = self.spec.hired.as_ref().map(|it| it.forge.to_uppercase()) {
-            let twin =
-                |(name, it): &(String, String)| (name.replacen("GITHUB", &forge, 1), it.clone());
-            variables.extend(variables.iter().map(twin).collect::<Vec<_>>());
+            let is_file = |name: &str| FILES.iter().any(|file| file.0 == name);
+            let has = |name: &str| forge == "FORGEJO" || is_file(name) || name == "GITHUB_RUN_ID";
+            let twins = variables.iter().filter(|(name, _)| has(name));
+            let twins = twins.map(|(name, it)| (name.replacen("GITHUB", &forge, 1), it.clone()));
+            variables.extend(twins.collect::<Vec<_>>());
         }
         variables
     }

@@ -89,9 +89,9 @@ impl State {
             (Some(row), None) => row,
             (Some(row), Some(new)) => {
                 let old = &row.definition;
+                // Runners that it has hired stay on the agents where they are.
                 if (old.forge, &old.url, &old.project) != (new.forge, &new.url, &new.project)
- // Runners that it has hired stay where they are.
-|| old.foreign != new.foreign
+                    || old.foreign != new.foreign
                 {
                     return Err(Rejection::BridgeDiffers);
                 }

@@ -6,10 +6,10 @@ use std::time::Duration;
 use anyhow::Context as _;
 use steading_base::blocking;
 use steading_core::{
-    ForgeRunner, Hire, Job, NewJob, NewRun, Proposal, Rejection, Request, Tenancy,
+    ForgeRunner, Hire, Job, NewJob, NewRun, Proposal, Rejection, Request, State, Tenancy,
 };
 use steading_model::limits::JOBS_PER_PROPOSAL_MAX;
-use steading_model::{Digest, Principal, Resources, RunId, Spot, Trust};
+use steading_model::{Conclusion, Digest, FailureClass, Principal, Resources, RunId, Spot, Trust};
 use steading_pipeline::job::{DIALECT, HiredSpec, JobSpec};
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -24,6 +24,10 @@ use crate::replica::ProposeError;
 /// How often is asked what waits: GitHub, which says when that changes, and the others.
 const ASK_GITHUB: Duration = Duration::from_secs(30);
 const ASK_OTHERS: Duration = Duration::from_secs(1);
+
+/// How long a label rests after a runner that did not come up: at first, and at most.
+const REST_FIRST: Duration = Duration::from_secs(1);
+const REST_MAX: Duration = Duration::from_secs(60);
 
 /// Longest that a runner may live, milliseconds: GitHub gives a job five days.
 pub(super) const LIFE_MS_MAX: u64 = 6 * 86_400_000;
@@ -74,11 +78,15 @@ fn spare(link: &Link, label: &str) -> Counts {
 /// How many to hire now.
 fn wanted(link: &Link, label: &str, waiting: u32, spare: Counts) -> u32 {
     let lacking = waiting.saturating_sub(spare.open());
-    let rests_until = link.labels.lock().get(label).and_then(|it| it.rests_until);
-    if lacking == 0 || rests_until.is_some_and(|until| Instant::now() < until) {
+    if lacking == 0 {
         return 0;
     }
     let state = link.farm.replica.view();
+    link.note_health(&state);
+    let rests_until = link.labels.lock().get(label).and_then(|it| it.rests_until);
+    if rests_until.is_some_and(|until| Instant::now() < until) {
+        return 0;
+    }
     let may = match link.api {
         // It has given them to us, by the capacity that it was told.
         Api::GitHub(_) => link.left(&state, 0),
@@ -199,6 +207,37 @@ async fn runner_run(
 }
 
 impl Link {
+    /// Lets labels rest whose newest runner has failed before it had a job, until one gets so far.
+    pub(super) fn note_health(&self, state: &State) {
+        let mut labels = self.labels.lock();
+        for (run, hire, job) in
+            state.hires_of(&self.name).filter(|row| row.1.registration.is_empty())
+        {
+            let failure = job.and_then(Job::outcome).filter(|it| {
+                !hire.begun
+                    && it.conclusion == Conclusion::Failure
+                    && it.class != Some(FailureClass::User)
+            });
+            let (label, it) = (&hire.label, labels.entry(hire.label.clone()).or_default());
+            if Some(run) <= it.judged || (failure.is_none() && !hire.begun) {
+                continue;
+            }
+            it.judged = Some(run);
+            it.rests_until = failure.map(|_| Instant::now() + it.pause.next(REST_FIRST, REST_MAX));
+            if failure.is_none() {
+                it.pause = Pause::default();
+            }
+            let problem = failure.map(|it| {
+                format!(
+                    "runners for `{label}` do not come up: {} (`stead logs {}`)",
+                    it.message,
+                    run.counter()
+                )
+            });
+            self.tell(&format!("runners {label}"), problem);
+        }
+    }
+
     pub(super) fn new_hire(&self, label: &str) -> Hire {
         Hire {
             bridge: self.name.clone(),

@@ -54,6 +54,8 @@ pub(super) struct OfLabel {
     /// After runners that did not come up.
     pub(super) pause: Pause,
     pub(super) rests_until: Option<Instant>,
+    /// The newest run that these go by.
+    pub(super) judged: Option<RunId>,
     /// So many stand in for jobs that lost a spot machine.
     pub(super) on_demand: u32,
 }

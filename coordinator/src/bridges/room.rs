@@ -47,11 +47,14 @@ impl Link {
     /// How many more runs the bridge may have, where so many of its own do not count.
     pub(super) fn left(&self, state: &State, aside: u32) -> u32 {
         let NewBridge { most, foreign, project, .. } = &*self.definition;
-        if state.check_room_for_run(&Principal::bridge()).is_err() {
+        let trust = if *foreign { Trust::Foreign } else { Trust::Own };
+        let room = state.check_room_for_run(&Principal::bridge());
+        let room = room.and_then(|()| state.check_room_in_queue(&project.name, trust));
+        self.tell("full", room.as_ref().err().map(|why| format!("it takes no jobs: {why}")));
+        if room.is_err() {
             return 0;
         }
         let open = Counts::of(state, &self.name, |_, _| true).open() - aside;
-        let trust = if *foreign { Trust::Foreign } else { Trust::Own };
         most.saturating_sub(open).min(state.room_in_queue(&project.name, trust))
     }
 
@@ -62,20 +65,20 @@ impl Link {
         let Some((mut needs, spot)) = labels.get(label).map(wishes) else { return 0 };
         needs.iter_mut().filter(|_| *foreign).for_each(|need| need.insert_str(0, FOREIGN_PREFIX));
         let working = self.farm.sessions.taking_work();
-        let fits = |needs: &[String]| -> Vec<&Agent> {
+        let fits = |needs: &[String], spot: Spot| -> Vec<&Agent> {
             let all = working.iter().filter_map(|(agent, _)| state.agent(*agent));
             let all = all.filter(|it| it.takes_work() && spot.admits(it.definition.provisioning));
             all.filter(|it| needs.iter().all(|need| it.definition.labels.contains(need))).collect()
         };
-        let agents = fits(&needs);
+        let agents = fits(&needs, spot);
         let free = agents.iter().map(|agent| state.free_slots(agent)).fold(0, u32::saturating_add);
-        let grows = |needs: &[String]| {
+        let grows = |needs: &[String], spot: Spot| {
             self.farm.pools.growth(|pool| {
                 let kind = if pool.spot { Provisioning::Spot } else { Provisioning::OnDemand };
                 spot.admits(kind) && needs.iter().all(|need| pool.labels.contains(need))
             })
         };
-        let all = free.saturating_add(grows(&needs)).max(u32::from(!agents.is_empty()));
+        let all = free.saturating_add(grows(&needs, spot)).max(u32::from(!agents.is_empty()));
         let problem = (all == 0).then(|| {
             let kind = if spot == Spot::Never { "on demand" } else { "of any kind" };
             let strangers = if *foreign { " with `--foreign`" } else { "" };
@@ -92,8 +95,11 @@ impl Link {
         for (_, hire, job) in state.hires_of(&self.name) {
             let Some(job) = job.filter(|job| job.is_queued()) else { continue };
             let needs = &job.definition.labels;
-            let has_agent = || !fits(needs).is_empty() || grows(needs) > 0;
-            match hire.registration.is_empty() || *known.entry(needs).or_insert_with(has_agent) {
+            let spot = if hire.spot { Spot::Prefer } else { Spot::Never };
+            let has_agent = || !fits(needs, spot).is_empty() || grows(needs, spot) > 0;
+            match hire.registration.is_empty()
+                || *known.entry((needs, hire.spot)).or_insert_with(has_agent)
+            {
                 true => queued += u32::from(hire.label == label),
                 false => aside += 1,
             }

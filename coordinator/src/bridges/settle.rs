@@ -32,10 +32,6 @@ const AGAIN_MAX: Duration = Duration::from_secs(120);
 const PATIENCE: Duration = Duration::from_secs(24 * 3_600);
 const PATIENCE_REMOVED: Duration = Duration::from_secs(10);
 
-/// How long a label rests after a runner that did not come up: at first, and at most.
-const REST_FIRST: Duration = Duration::from_secs(1);
-const REST_MAX: Duration = Duration::from_secs(60);
-
 /// Never ends.
 pub(super) async fn keep(link: &Link) {
     let mut settler = Settler { link, tries: BTreeMap::new(), refused: BTreeMap::new() };
@@ -74,6 +70,7 @@ impl Settler<'_> {
     async fn look(&mut self) -> anyhow::Result<()> {
         let (link, state) = (self.link, self.link.farm.replica.view());
         let Some(bridge) = state.bridge(&link.name) else { return Ok(()) };
+        link.note_health(&state);
         let has_ended = |job: Option<&Job>| job.is_none_or(|job| job.outcome().is_some());
         let mut rows: Vec<Row<'_>> = state.hires_of(&link.name).collect();
         let kept: BTreeSet<_> = rows.iter().map(|(run, _, job)| (*run, has_ended(*job))).collect();
@@ -87,9 +84,6 @@ impl Settler<'_> {
             {
                 link.cancel(*run, "its bridge has this label no more").await?;
             }
-            if hire.begun && !has_ended(*job) {
-                self.note_health(&hire.label, None);
-            }
         }
         let in_use: BTreeSet<&str> = rows.iter().map(|(_, hire, _)| &*hire.label).collect();
         let given_up =
@@ -102,7 +96,7 @@ impl Settler<'_> {
         let waits = |(_, hire, job): &Row<'_>| {
             !hire.registration.is_empty() && job.is_some_and(Job::is_queued)
         };
-        rows.retain(|row| (has_ended(row.2) || waits(row)) && self.is_due(*row, has_ended(row.2)));
+        rows.retain(|row| (has_ended(row.2) || waits(row)) && self.is_due(row.0, has_ended(row.2)));
         rows.truncate(JOBS_PER_PROPOSAL_MAX);
         let calls: Vec<_> = rows.iter().map(|row| self.serve(&state, *row)).collect();
         let mut done: Vec<_> =
@@ -134,43 +128,12 @@ impl Settler<'_> {
         Ok(())
     }
 
-    fn is_due(&mut self, (run, hire, job): Row<'_>, has_ended: bool) -> bool {
+    fn is_due(&mut self, run: RunId, has_ended: bool) -> bool {
         let now = Instant::now();
-        if !self.tries.contains_key(&(run, has_ended)) {
-            let outcome = job.and_then(Job::outcome).filter(|_| hire.registration.is_empty());
-            match outcome {
-                Some(_) if hire.begun => self.note_health(&hire.label, None),
-                Some(it)
-                    if it.conclusion == Conclusion::Failure
-                        && it.class != Some(FailureClass::User) =>
-                {
-                    self.note_health(
-                        &hire.label,
-                        Some(format!("{} (`stead logs {}`)", it.message, run.counter())),
-                    );
-                }
-                Some(_) | None => (),
-            }
-            // Most have their agent by then.
-            let next = if has_ended { now } else { now + 2 * AGAIN_FIRST };
-            let tries =
-                Tries { first: now, next, pause: Pause::default(), count: 0, failure: None };
-            self.tries.insert((run, has_ended), tries);
-        }
-        self.tries.get(&(run, has_ended)).is_some_and(|tries| tries.next <= now)
-    }
-
-    /// A runner of the label has failed before it had a job, or one has got so far.
-    fn note_health(&self, label: &str, failure: Option<String>) {
-        let mut labels = self.link.labels.lock();
-        let it = labels.entry(label.to_owned()).or_default();
-        if failure.is_none() {
-            it.pause = Pause::default();
-        }
-        it.rests_until =
-            failure.as_ref().map(|_| Instant::now() + it.pause.next(REST_FIRST, REST_MAX));
-        let problem = failure.map(|why| format!("runners for `{label}` do not come up: {why}"));
-        self.link.tell(&format!("runners {label}"), problem);
+        // Most have their agent by then.
+        let next = if has_ended { now } else { now + 2 * AGAIN_FIRST };
+        let first = Tries { first: now, next, pause: Pause::default(), count: 0, failure: None };
+        self.tries.entry((run, has_ended)).or_insert(first).next <= now
     }
 
     /// Whether nothing of the run is left at the forge.

@@ -209,10 +209,8 @@ impl Taker<'_> {
 /// Whose commit an event is about, if that is known.
 fn head_of<'a>(event: &'a Value, repository: &'a str) -> Option<&'a str> {
     match (event.pointer("/pull_request/head"), event.pointer("/workflow_run/head_repository")) {
-        // Pushed to `refs/for/` (AGit): that needs no fork, and no right to write.
-        (Some(head), _) if head["ref"].as_str().is_some_and(|it| it.starts_with("refs/pull/")) => {
-            None
-        }
+        // Pushed to `refs/for/` (AGit), so of no branch: that needs no fork, and no right to write.
+        (Some(head), _) if head["label"] == "" => None,
         (Some(head), _) => head["repo"]["full_name"].as_str(),
         (None, Some(head)) => head["full_name"].as_str(),
         (None, None) => Some(repository),

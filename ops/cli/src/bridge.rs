@@ -212,7 +212,11 @@ async fn set(forge: Forge, args: Set) -> Result<(), Failure> {
     if args.key.is_some() && key.trim().is_empty() {
         return Err(Failure::usage("the file that `--key` names is empty"));
     }
-    let known = all(&farm).await?.into_iter().find(|it| it.name == name).and_then(|it| it.bridge);
+    let known = all(&farm)
+        .await?
+        .into_iter()
+        .find(|it| it.name == name && !it.removed)
+        .and_then(|it| it.bridge);
     let labels =
         known.as_ref().filter(|_| args.labels.is_empty()).map_or(labels, |it| it.labels.clone());
     let usual =

@@ -28,10 +28,10 @@ const STEPS: [Trap; 11] = [
     Trap("GET", "/agents?", After),
 ];
 
-/// Each step of taking a session over.
+/// Each step of taking a session over, or of replacing one that GitHub has lost.
 const TAKEOVER: [Trap; 3] = [
-    Trap("DELETE", "/sessions/", Before),
-    Trap("DELETE", "/sessions/", After),
+    Trap("PATCH", "/sessions/", Before),
+    Trap("PATCH", "/sessions/", After),
     Trap("POST", "/sessions", Before),
 ];
 
@@ -57,6 +57,9 @@ fn five_hundred_jobs_get_a_runner_each_whatever_happens_to_leader_tokens_session
     for step in TAKEOVER {
         let (jobs, leader) = (queue(25), farm.leader());
         hub.server.set(step);
+        if step.0 == "POST" {
+            hub.front.emulator.expire_session(hub.set("org"));
+        }
         replace_leader(&mut farm, leader);
         hub.server.wait_until_sprung();
         let leader = farm.leader();
@@ -264,6 +267,17 @@ fn a_session_that_no_leader_noted_is_waited_out() {
     replace_leader(&mut farm, 0);
     let job = hub.queue("org", Job::of_main(":"));
     bridge_when(&farm, |it| it["problems"].to_string().contains("somebody else listens for `org`"));
+    hub.front.emulator.expire_session(hub.set("org"));
+    assert_eq!(hub.result(job), "succeeded");
+}
+
+#[test]
+fn a_job_that_was_offered_to_a_lost_session_is_found_by_the_next() {
+    let (hub, farm) = (Hub::start(), Cluster::start(STEAD, 1, 1, 1));
+    hub.bridge(&farm, &["--labels", "org"]);
+    assert_eq!(hub.result(hub.queue("org", Job::of_main(":"))), "succeeded");
+    *hub.front.hides_offers.lock() = true;
+    let job = hub.queue("org", Job::of_main(":"));
     hub.front.emulator.expire_session(hub.set("org"));
     assert_eq!(hub.result(job), "succeeded");
 }

@@ -63,6 +63,8 @@ pub(super) struct Front {
     pub(super) artifacts: Mutex<Vec<String>>,
     /// No runner gets a job meanwhile.
     pub(super) holds_jobs: Mutex<bool>,
+    /// No session hears of new jobs.
+    pub(super) hides_offers: Mutex<bool>,
     /// Where configurations for the real runner come from.
     pub(super) service: Mutex<Option<String>>,
     functions: Mutex<String>,
@@ -78,9 +80,18 @@ impl Hub {
         steading_proto::tls::install_crypto_provider();
         let runtime = server::runtime();
         let emulator = runtime.block_on(Emulator::builder().github_app(INSTALLATION).start());
-        let (jobs, reruns, artifacts, holds_jobs, service, functions) = Default::default();
-        let front =
-            Arc::new(Front { emulator, jobs, reruns, artifacts, holds_jobs, service, functions });
+        let (jobs, reruns, artifacts, holds_jobs, hides_offers, service, functions) =
+            Default::default();
+        let front = Arc::new(Front {
+            emulator,
+            jobs,
+            reruns,
+            artifacts,
+            holds_jobs,
+            hides_offers,
+            service,
+            functions,
+        });
         let server = Server::start(runtime, Arc::clone(&front));
         *front.functions.lock() = server.script("export -f ask mark gate");
         Self { front, server }
@@ -132,7 +143,7 @@ impl Hub {
         holds_in_time(|| self.front.result(job).is_some());
         let result = self.front.result(job);
         result
-            .unwrap_or_else(|| panic!("job {job} does not end: {:#?}", self.front.emulator.state()))
+            .unwrap_or_else(|| panic!("job {job} does not end: {:?}", self.front.emulator.state()))
     }
 
     /// As GitHub does with a job whose runner is silent for ten minutes.
@@ -233,6 +244,9 @@ impl Front {
             };
             body = made.to_string();
         }
+        if *self.hides_offers.lock() {
+            body = body.replace("JobAvailable", "Nothing");
+        }
         (answer.status, body)
     }
 }
@@ -250,6 +264,14 @@ impl Forge for Front {
             }
             ["api", "v3", "repos", "org", "repo", "actions", "runs", id, ref below @ ..] => {
                 self.of_run(id.parse().unwrap(), below)
+            }
+            // The emulator lacks it.
+            [.., set, "acquirablejobs"] => {
+                let state = self.emulator.state();
+                let jobs = state.jobs_in(ScaleSetId(set.parse().unwrap()), JobState::Available);
+                let jobs: Vec<_> =
+                    jobs.map(|job| json!({"runnerRequestId": job.id.get()})).collect();
+                (200, json!({"value": jobs}).to_string())
             }
             ["twirp", _, method] => {
                 self.artifacts.lock().push(format!("{method} {:?}", call.headers["authorization"]));

@@ -78,7 +78,7 @@ fn a_strangers_job_waits_for_an_agent_for_strangers_and_is_in_nobodys_way_and_a_
         })
     };
     let fork = of_fork(json!({"repo": {"full_name": "eve/repo"}}));
-    let withdrawn = of_fork(json!({"ref": "refs/pull/2/head", "repo": {"full_name": "org/repo"}}));
+    let withdrawn = of_fork(json!({"label": "", "repo": {"full_name": "org/repo"}}));
     assert_eq!(forge.ended(forge.queue("org", &[":"])).0, "success");
     let waits = forge.task(fork, |task| task.updates > 1).rows.join("\n");
     assert!(waits.contains("Waits in the farm as run 1") && waits.contains("foreign"), "{waits}");

@@ -192,7 +192,11 @@ async fn record(
     (name, taken, overwrite): (&str, &TreeSummary, bool),
 ) -> Result<v1::Artifact, StepEnd> {
     if let Some(forge) = AtForge::of(state) {
-        let put = Box::pin(forge.put(&host.blobs.keeping(), name, taken)).await;
+        // The forge keeps what an attempt before has left.
+        let is_again = host.lease.attempt > 1
+            || state.github_member("run_attempt").is_some_and(|it| it != "1");
+        let put =
+            Box::pin(forge.put(&host.blobs.keeping(), (name, taken), overwrite || is_again)).await;
         return put.map_err(|error| {
             StepEnd::failure(format!("artifact `{name}` is not taken: {error:#}"))
         });

@@ -34,6 +34,7 @@ pub(super) struct Contained<'a> {
     environment: BTreeMap<String, String>,
     /// What the job's container was asked to have; none before that.
     variables: Option<BTreeMap<String, String>>,
+    has_door: bool,
 }
 
 /// What one step has: others may run beside it.
@@ -88,7 +89,7 @@ impl<'a> Contained<'a> {
         supervisor: Supervisor,
         environment: BTreeMap<String, String>,
     ) -> Self {
-        Self { containers, workspace, supervisor, environment, variables: None }
+        Self { containers, workspace, supervisor, environment, variables: None, has_door: false }
     }
 
     /// `names`: of the job's services, if they are known.
@@ -110,7 +111,8 @@ impl<'a> Contained<'a> {
                     let Step { mut containers, variables, .. } = step().await?;
                     let container = containers.steps.as_mut().ok_or("the job has no container")?;
                     let argv = args.entry_point.iter().cloned().chain(args.arguments()).collect();
-                    run(container, (argv, variables, args), Some(admission), asked).await
+                    let admission = this.lock().await.has_door.then_some(admission);
+                    run(container, (argv, variables, args), admission, asked).await
                 }
                 ("run_container_step", Ok(args)) => {
                     Box::pin(step().await?.action(args, admission, asked)).await
@@ -172,8 +174,8 @@ impl<'a> Contained<'a> {
         }
         let mut is_alpine = false;
         if let Some(container) = &mut self.containers.steps {
-            let opened = container.open_door(admission.port(), self.workspace).await;
-            opened.map_err(|error| format!("the job's container has no way out: {error}"))?;
+            // Without a way to our cache it has GitHub's.
+            self.has_door = container.open_door(admission.port(), self.workspace).await.is_ok();
             let argv = ["/bin/sh", "-c", "[ -e /etc/alpine-release ]"].map(str::to_owned).into();
             let command = Command { argv, cwd: "/".into(), ..Command::default() };
             is_alpine = container
@@ -217,7 +219,6 @@ impl Step<'_> {
             Box::pin(started).await.map_err(|it| it.message)?.ok_or("cancelled")?;
         let entrypoint = args.entry_point.clone().filter(|it| !it.is_empty()).map(|it| vec![it]);
         let step = (about.command(entrypoint, args.arguments()), BTreeMap::new(), args);
-        // Without a way to our cache it has GitHub's.
         let has_door = container.open_door(admission.port(), self.workspace).await.is_ok();
         let end = run(&mut container, step, has_door.then_some(admission), (told, gone)).await;
         container.stop(self.workspace).await;

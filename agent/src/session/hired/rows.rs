@@ -55,6 +55,15 @@ impl Rows {
         self.index = count;
     }
 
+    /// What waits is given up, and the forge has so many.
+    pub(super) fn lose(&mut self, count: u64) {
+        (self.index, self.waiting) = (count, Vec::new());
+        for step in &mut self.steps {
+            step.log_index = step.log_index.min(count);
+            step.log_length = step.log_length.min(count - step.log_index);
+        }
+    }
+
     /// Makes rows of what is new, step by step. False: there is more than may wait. `is_over`: nothing follows.
     pub(super) fn gather(&mut self, events: Vec<v1::StepProgress>, is_over: bool) -> bool {
         self.events.extend(events);

@@ -193,8 +193,7 @@ impl<'a> Reporter<'a> {
                     let note = format!("[steading] {} lines are lost: {error}", waiting.len());
                     let row = LogRow { time: Some(now_ms()), content: note };
                     let noted = self.runner.update_log((self.task, *index), &[row], no_more).await;
-                    self.rows.index = noted.unwrap_or(*index);
-                    self.rows.waiting.clear();
+                    self.rows.lose(noted.unwrap_or(*index));
                     return Ok(());
                 }
                 count => count?,

@@ -231,8 +231,7 @@ pub fn action_of_forge(text: Vec<u8>) -> Vec<u8> {
 
 /// `env.GITHUB_SHA` is `github.sha` there. Answers the member, and what follows.
 fn variable<'a>(word: &str, behind: &'a str) -> Option<(&'static str, &'a str)> {
-    let names = [".GITHUB_", ".GITEA_", ".FORGEJO_"].iter().filter(|_| word == "env");
-    let name = names.into_iter().find_map(|it| behind.strip_prefix(it))?;
+    let name = behind.strip_prefix(".GITHUB_").filter(|_| word == "env")?;
     let len = name.find(|c: char| !c.is_alphanumeric() && c != '_').unwrap_or(name.len());
     let member = VARIABLES.into_iter().find(|it| it.eq_ignore_ascii_case(&name[..len]))?;
     Some((member, &name[len..]))
@@ -280,7 +279,7 @@ mod tests {
                 "${{ env.gitea }} ${{ 'gitea }} it''s' }} é",
             ),
             (
-                "${{ env.GITEA_REF_NAME }}${{ env.GITHUB_TOKEN }}",
+                "${{ env.GITHUB_REF_NAME }}${{ env.GITHUB_TOKEN }}",
                 "${{ github.ref_name }}${{ env.GITHUB_TOKEN }}",
             ),
             ("${{ steps.gitea-x.outputs.a }} ${{ '", "${{ steps.gitea-x.outputs.a }} ${{ '"),

@@ -21,7 +21,7 @@ const POLL_MAX: Duration = Duration::from_secs(90);
 /// GitHub was told.
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// By which the next leader ends it.
+/// By which the next leader takes it up, or ends it.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(in crate::bridges) struct SessionName {
     pub(super) set: u64,
@@ -31,6 +31,7 @@ pub(in crate::bridges) struct SessionName {
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Opened {
+    #[serde(default)]
     session_id: String,
     message_queue_url: String,
     message_queue_access_token: String,
@@ -66,12 +67,14 @@ pub(in crate::bridges) async fn listen(
     stop: &CancellationToken,
 ) {
     let (about, mut pause, mut session) = (format!("listen {label}"), Pause::default(), None);
+    // Until a session has failed: that one is not taken up again.
+    let mut takes_over = true;
     while !stop.is_cancelled() {
         let result = match &mut session {
             // Not given up halfway: nobody could end a session that nobody knows.
-            None => match open(link, github, label).await {
+            None => match open(link, github, label, takes_over).await {
                 Ok(opened) => {
-                    session = Some(opened);
+                    (session, takes_over) = (Some(opened), false);
                     link.tell(&about, None);
                     wake.notify_one();
                     continue;
@@ -84,9 +87,10 @@ pub(in crate::bridges) async fn listen(
                     Err(error) if !error.is_passing() => {
                         // Its token is over, or GitHub has lost it, maybe with its scale set.
                         let was_new = open.is_new;
-                        if was_new || refresh(github, open).await.is_err() {
-                            session = None;
-                        }
+                        session = match was_new {
+                            true => None,
+                            false => refresh(github, label, open.name.clone()).await.ok(),
+                        };
                         if was_new { Err(error.into()) } else { Ok(()) }
                     }
                     polled => polled.map_err(Into::into),
@@ -97,8 +101,20 @@ pub(in crate::bridges) async fn listen(
     }
 }
 
-async fn open(link: &Link, github: &GitHub, label: &str) -> anyhow::Result<Session> {
+async fn open(
+    link: &Link,
+    github: &GitHub,
+    label: &str,
+    takes_over: bool,
+) -> anyhow::Result<Session> {
     if let Some(before) = link.session::<SessionName>(label).await? {
+        // Rather than a new one: a leader that dies before it has noted that, shuts out the next for minutes.
+        if takes_over && before.set == github.set(label).await? {
+            match refresh(github, label, before.clone()).await {
+                Err(error) if !error.is_passing() => (),
+                refreshed => return Ok(refreshed?),
+            }
+        }
         github.close(&before, false).await?;
         github.forget_set(before.set).await;
     }
@@ -115,21 +131,48 @@ async fn open(link: &Link, github: &GitHub, label: &str) -> anyhow::Result<Sessi
         ),
         opened => opened?,
     };
-    github.hear(label, opened.statistics);
-    let name = SessionName { set, id: opened.session_id };
+    let name = SessionName { set, id: opened.session_id.clone() };
     if let Err(error) = link.note_session(label, Some(&name)).await {
         github.close(&name, false).await?;
         return Err(error).context("a session cannot be noted");
     }
-    let (queue, token) = (address(&opened.message_queue_url)?, opened.message_queue_access_token);
-    Ok(Session { name, queue, token, last: 0, is_new: true })
+    let session = Session::of(github, label, name, opened)?;
+    // What was offered to the session before, this one may never hear of. GitHub's own listener no longer asks.
+    let listed =
+        github.call::<Value>(Method::GET, &format!("{SETS}/{set}/acquirablejobs"), &[], None).await;
+    if let Some(jobs) = listed.as_ref().ok().and_then(|listed| listed["value"].as_array())
+        && let Err(error) = acquire(github, &session, jobs.iter()).await
+    {
+        tracing::warn!(label, %error, "jobs that waited for a session cannot be taken");
+    }
+    Ok(session)
 }
 
-async fn refresh(github: &GitHub, session: &mut Session) -> Result<(), ForgeError> {
-    let path = format!("{SETS}/{}/sessions/{}", session.name.set, session.name.id);
-    let opened: Opened = github.call(Method::PATCH, &path, &[], None).await?;
-    session.queue = address(&opened.message_queue_url)?;
-    (session.token, session.is_new) = (opened.message_queue_access_token, true);
+async fn refresh(github: &GitHub, label: &str, name: SessionName) -> Result<Session, ForgeError> {
+    let path = format!("{SETS}/{}/sessions/{}", name.set, name.id);
+    Session::of(github, label, name, github.call(Method::PATCH, &path, &[], None).await?)
+}
+
+impl Session {
+    fn of(github: &GitHub, label: &str, name: SessionName, it: Opened) -> Result<Self, ForgeError> {
+        github.hear(label, it.statistics);
+        let (queue, token) = (address(&it.message_queue_url)?, it.message_queue_access_token);
+        Ok(Self { name, queue, token, last: 0, is_new: true })
+    }
+}
+
+async fn acquire(
+    github: &GitHub,
+    session: &Session,
+    jobs: impl Iterator<Item = &Value>,
+) -> Result<(), ForgeError> {
+    let ids: Vec<&Value> = jobs.map(|job| &job["runnerRequestId"]).collect();
+    if !ids.is_empty() {
+        let (service, path) =
+            (github.keys.service().await?, format!("{SETS}/{}/acquirejobs", session.name.set));
+        let request = to_service(Method::POST, &service.url, &path, &[])?;
+        ask::<Value>(request.bearer_auth(&session.token).json(&ids)).await?;
+    }
     Ok(())
 }
 
@@ -171,13 +214,7 @@ async fn poll(
     // What cannot be read is passed over: the statistics tell what matters.
     let events: Vec<Value> = serde_json::from_str(&body).unwrap_or_default();
     let offered = events.iter().filter(|event| event["messageType"] == "JobAvailable");
-    let offered: Vec<&Value> = offered.map(|event| &event["runnerRequestId"]).collect();
-    if !offered.is_empty() {
-        let (service, path) =
-            (github.keys.service().await?, format!("{SETS}/{}/acquirejobs", session.name.set));
-        let request = to_service(Method::POST, &service.url, &path, &[])?;
-        ask::<Value>(request.bearer_auth(&session.token).json(&offered)).await?;
-    }
+    acquire(github, session, offered).await?;
     {
         let (state, mut started) = (link.farm.replica.view(), link.started.lock());
         started

@@ -29,7 +29,8 @@ pub(super) const NUMBERED: &str = "forge:";
 const BLOCK_BYTES: u64 = 8 << 20;
 const ARCHIVE_BYTES_MAX: u64 = 10 << 30;
 
-/// Longest that a block or an archive may take.
+/// Longest that a call may take, and a block or an archive.
+const CALL_MAX: Duration = Duration::from_secs(60);
 const TRANSFER_MAX: Duration = Duration::from_secs(3_600);
 
 /// How often a call is tried while the forge is away, and the pause before the second time, which doubles.
@@ -68,14 +69,18 @@ impl AtForge {
             .collect())
     }
 
-    /// In the place of one of this name: it may be of an attempt before. One without files is removed.
+    /// `replaces`: one of this name that is there. One without files is removed.
     pub(super) async fn put(
         &self,
         blobs: &Blobs,
-        name: &str,
-        taken: &TreeSummary,
+        (name, taken): (&str, &TreeSummary),
+        replaces: bool,
     ) -> anyhow::Result<v1::Artifact> {
         if self.list().await?.iter().any(|it| it.name == name) {
+            anyhow::ensure!(
+                replaces,
+                "this run has one of that name: give each its own, or say `overwrite: true`"
+            );
             self.call("DeleteArtifact", json!({"name": name})).await?;
         }
         if taken.files == 0 {
@@ -91,6 +96,8 @@ impl AtForge {
         let (mut archive, size) = blocking(pack).await??;
         let made = self.call("CreateArtifact", json!({"name": name, "version": 4})).await?;
         let url = made["signedUploadUrl"].as_str().context("the forge names no place for it")?;
+        // Forgejo keeps the blocks of all of a run's artifacts in one folder, by their ids.
+        let own = steading_base::random();
         let (mut hash, mut list) = (Sha256::new(), String::new());
         for number in 0..size.div_ceil(BLOCK_BYTES) {
             let read = move || {
@@ -102,7 +109,7 @@ impl AtForge {
             let block;
             (archive, hash, block) = blocking(read).await??;
             // Digits alone, and a multiple of three: nothing in it has to be escaped.
-            let id = BASE64_STANDARD.encode(format!("{number:09}"));
+            let id = BASE64_STANDARD.encode(format!("{own:021}{number:09}"));
             upload(&format!("{url}&comp=block&blockid={id}"), block).await?;
             list += &format!("<Latest>{id}</Latest>");
         }
@@ -136,8 +143,13 @@ impl AtForge {
     async fn call(&self, method: &str, mut body: Value) -> Result<Value, ForgeError> {
         body["workflow_run_backend_id"] = self.run.clone().into();
         let url = format!("{}/{SERVICE}/{method}", self.server);
-        patiently(|| Ok(request(Method::POST, &url)?.bearer_auth(&self.token).json(&body)), ask)
-            .await
+        // In that one the forge copies all of it.
+        let time = if method == "FinalizeArtifact" { TRANSFER_MAX } else { CALL_MAX };
+        patiently(
+            || Ok(request(Method::POST, &url)?.timeout(time).bearer_auth(&self.token).json(&body)),
+            ask,
+        )
+        .await
     }
 }
 
