@@ -123,17 +123,18 @@ fn no_job_is_lost_or_doubled_where_the_leader_dies_while_it_takes_one() {
     for step in steps {
         let leader = farm.leader();
         forge.server.set(step);
-        let task = forge.queue("org", &["mark ran"]);
+        // Two, for the leader may have registered a runner ahead.
+        let tasks = [(); 2].map(|()| forge.queue("org", &["mark ran"]));
         forge.server.wait_until_sprung();
         replace_leader(&mut farm, leader);
-        assert_eq!(forge.ended(task).0, "success", "{step:?}");
+        assert_eq!(tasks.map(|task| forge.ended(task).0), ["success"; 2], "{step:?}");
     }
     forge.server.open("end");
     assert_eq!(
-        (forge.ended(running).0, ends(&farm, 4)),
-        ("success".into(), vec!["success".into(); 4])
+        (forge.ended(running).0, ends(&farm, 7)),
+        ("success".into(), vec!["success".into(); 7])
     );
-    assert_eq!((forge.server.marks("ran").len(), forge.server.marks("running").len()), (3, 1));
+    assert_eq!((forge.server.marks("ran").len(), forge.server.marks("running").len()), (6, 1));
 }
 
 #[test]
