@@ -58,6 +58,9 @@ fn open(shared: &Shared, path: &str) -> Option<Dir> {
 
 fn scan_folder(shared: &Shared, path: &str, prefix: u8, key: impl Fn(&Digest) -> Key) {
     let Some(mut folder) = open(shared, path) else { return };
+    // Alone: a blob that is being put, or was just taken back, would pass for one from before the start,
+    // which is on nobody's trial.
+    let place = shared.remove_from(prefix);
     let (mut found, mut twins) = (Vec::new(), Vec::new());
     for entry in folder.iter().flatten() {
         match parse_name(entry.file_name()) {
@@ -66,13 +69,12 @@ fn scan_folder(shared: &Shared, path: &str, prefix: u8, key: impl Fn(&Digest) ->
             None => (),
         }
     }
-    remove_old_twins(shared, &twins);
-    // Held while the index learns of it, so that nothing found is evicted meanwhile.
-    let _place = shared.put_into(prefix);
     let mut index = shared.index();
     for digest in found {
         index.found(key(&digest), digest.size);
     }
+    drop((index, place));
+    remove_old_twins(shared, &twins);
 }
 
 /// Second files from before the start are not believed: who wants one makes it again.

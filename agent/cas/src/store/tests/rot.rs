@@ -106,3 +106,25 @@ fn twin_of(dir: &TempDir, digest: &Digest) -> PathBuf {
     let path = file_of(dir, digest);
     path.with_file_name(format!("{}.x", path.file_name().unwrap().to_str().unwrap()))
 }
+
+#[test]
+fn what_is_put_on_trial_while_the_store_is_listed_can_be_taken_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = StoreOptions { bytes_max: 1 << 30, durable: false };
+    let store = Store::open(dir.path(), options).unwrap().on_trial();
+    let done = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !done.load(Ordering::Relaxed) {
+                scan::run(&store.0.shared);
+            }
+        });
+        let stays = (0..500).find(|_| {
+            let digest = store.put(DigestFunction::Blake3, b"a secret").unwrap();
+            store.take_back(DigestFunction::Blake3, &[digest]);
+            store.contains(DigestFunction::Blake3, &digest)
+        });
+        done.store(true, Ordering::Relaxed);
+        assert_eq!(stays, None);
+    });
+}
