@@ -1,0 +1,248 @@
+//! `stead cache quarantine`: what an agent wrote is not believed, and what was made from it is listed.
+
+use chrono::{DateTime, NaiveDate, NaiveDateTime};
+use clap::{Args, Subcommand};
+use serde_json::json;
+use steading_base::now_ms;
+use steading_model::{RunId, duration_s};
+use steading_pipeline::job::StepResult;
+use steading_proto::v1;
+
+use crate::args::Farm;
+use crate::connect::{FIRST_ANSWER_MAX, failure};
+use crate::context;
+use crate::exit::{Ended, Failure};
+use crate::reach::Reach;
+use crate::text::{clean, count, date, table};
+use crate::{fleet, follow, out};
+
+/// Runs asked for at once.
+const PAGE_SIZE: u32 = 1_000;
+
+#[derive(Args, Debug)]
+pub struct Cache {
+    #[command(subcommand)]
+    verb: Verb,
+}
+
+#[derive(Debug, Subcommand)]
+enum Verb {
+    /// Believe nothing that an agent wrote since a time, and list the jobs and artifacts made from it
+    ///
+    /// Its results of cached steps and its entries of `actions/cache` are no hits, in any project, and
+    /// it writes no more of them. It still gets jobs, and their secrets: `stead agent remove` ends
+    /// that. Without --agent, the agents in quarantine are listed. For admins.
+    Quarantine(Quarantine),
+}
+
+#[derive(Args, Debug)]
+struct Quarantine {
+    /// Its name; it need not be known any more. Alone: list once more what was made from it
+    #[arg(long, value_name = "NAME")]
+    agent: Option<String>,
+    /// So long ago (90m, 12h, 7d), or a time: 2026-11-21, "2026-11-21 06:31:27" in UTC, or as RFC 3339
+    #[arg(long, value_name = "TIME", requires = "agent", value_parser = since_ms)]
+    since: Option<u64>,
+    /// Believe it again
+    #[arg(long, requires = "agent", conflicts_with = "since")]
+    lift: bool,
+    /// One JSON object per line
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    farm: Farm,
+}
+
+/// A run of which something is in doubt.
+struct Affected {
+    run: v1::Run,
+    /// The names of its jobs, each with why.
+    jobs: Vec<(String, String)>,
+    /// All of them: later jobs may have built on the earlier ones.
+    artifacts: Vec<String>,
+}
+
+/// Does what the verb says.
+///
+/// # Errors
+///
+/// [`Failure`] where the farm refuses, or does not answer.
+pub async fn run(Cache { verb: Verb::Quarantine(args) }: Cache) -> Result<Ended, Failure> {
+    let farm = context::require(&args.farm)?;
+    let reach = Reach::remote(farm.coordinators, farm.arguments);
+    let coordinators = &reach.coordinators;
+    if let Some(agent) = args.agent.clone().filter(|_| args.lift || args.since.is_some()) {
+        let request = v1::SetQuarantineRequest { agent, since_ms: args.since };
+        fleet::call(coordinators, "set the quarantine", &request, async |mut client, request| {
+            client.set_quarantine(request).await
+        })
+        .await?;
+    }
+    let request = v1::ListQuarantinesRequest {};
+    let all =
+        fleet::call(coordinators, "list quarantines", &request, async |mut client, request| {
+            client.list_quarantines(request).await
+        });
+    let all = all.await?.quarantines;
+    match args.agent {
+        None => list(&all, args.json)?,
+        Some(_) if args.lift && args.json => (),
+        Some(agent) if args.lift => {
+            out::line(format_args!("`{}` is believed again", clean(&agent)))?
+        }
+        Some(agent) => {
+            let its = all.iter().find(|it| it.agent == agent).ok_or_else(|| {
+                Failure::usage(format!(
+                    "`{agent}` is not in quarantine: say --since when it is to be"
+                ))
+            })?;
+            if !args.json {
+                let (agent, since) = (clean(&agent), date(its.since_ms));
+                out::line(format_args!("what `{agent}` wrote since {since} UTC is no hit"))?;
+                eprintln!(
+                    "note: it still gets jobs and their secrets. If it is in other hands, `stead agent \
+                     remove {agent}`, and replace the secrets of the runs below"
+                );
+            }
+            if fleet::all(&reach.coordinators).await?.0.iter().all(|it| it.name != agent) {
+                eprintln!(
+                    "warning: the farm knows no agent `{}`: `stead agents` lists them",
+                    clean(&agent)
+                );
+            }
+            tell(&affected(&reach, its).await?, args.json)?;
+        }
+    }
+    Ok(Ended::Success)
+}
+
+fn list(all: &[v1::Quarantine], json: bool) -> Result<(), Failure> {
+    if json {
+        return all.iter().try_for_each(|v1::Quarantine { agent, since_ms, by, at_ms }| {
+            out::line(json!({"agent": agent, "since_ms": since_ms, "by": by, "at_ms": at_ms}))
+        });
+    }
+    if all.is_empty() {
+        return out::line("no agent is in quarantine");
+    }
+    let mut rows = vec![["AGENT", "SINCE", "BY", "AT"].map(str::to_owned).to_vec()];
+    rows.extend(all.iter().map(|it| {
+        vec![clean(&it.agent).into(), date(it.since_ms), clean(&it.by).into(), date(it.at_ms)]
+    }));
+    out::print(table(&rows))
+}
+
+fn tell(affected: &[Affected], json: bool) -> Result<(), Failure> {
+    if json {
+        return affected.iter().try_for_each(|Affected { run, jobs, artifacts }| {
+            let jobs: Vec<_> =
+                jobs.iter().map(|(job, why)| json!({"job": job, "why": why})).collect();
+            let (id, project) = (RunId::from_counter(run.run_id).to_string(), &run.project);
+            out::line(json!({"run": id, "project": project, "jobs": jobs, "artifacts": artifacts}))
+        });
+    }
+    out::line(format_args!(
+        "in doubt, of those that are kept: {}",
+        count(affected.len() as u64, "run")
+    ))?;
+    for Affected { run, jobs, artifacts } in affected {
+        out::line(format_args!("{} of {}", RunId::from_counter(run.run_id), clean(&run.project)))?;
+        for (job, why) in jobs {
+            out::line(format_args!("  job {}: {}", clean(job), clean(why)))?;
+        }
+        for artifact in artifacts {
+            out::line(format_args!("  artifact {}", clean(artifact)))?;
+        }
+    }
+    Ok(())
+}
+
+/// Looks through the runs that had not ended by then, the newest first.
+async fn affected(reach: &Reach, of: &v1::Quarantine) -> Result<Vec<Affected>, Failure> {
+    let (mut affected, mut page_token) = (Vec::new(), String::new());
+    let is_later = |finished_ms: u64| finished_ms == 0 || finished_ms >= of.since_ms;
+    loop {
+        let request =
+            v1::ListRunsRequest { page_size: PAGE_SIZE, page_token, ..Default::default() };
+        let page =
+            reach.coordinators.call(FIRST_ANSWER_MAX, &request, async |mut client, request| {
+                client.list_runs(request).await
+            });
+        let page = page.await.map_err(|status| failure("list the runs", status))?;
+        for run in page.runs.iter().filter(|run| is_later(run.finished_ms)) {
+            let id = RunId::from_counter(run.run_id);
+            let run = match reach.run(id).await {
+                // Retired meanwhile.
+                Err(Failure::Usage(_)) => continue,
+                run => run?,
+            };
+            let mut jobs = Vec::new();
+            for job in run.jobs.iter().filter(|job| is_later(job.finished_ms)) {
+                jobs.extend(doubt(reach, &run, job, of).await.map(|why| (job.name.clone(), why)));
+            }
+            if !jobs.is_empty() {
+                let artifacts = follow::list_artifacts(&reach.coordinators, id).await?;
+                let artifacts = artifacts.into_iter().map(|artifact| artifact.name).collect();
+                affected.push(Affected { run, jobs, artifacts });
+            }
+        }
+        page_token = page.next_page_token;
+        if page_token.is_empty() {
+            return Ok(affected);
+        }
+    }
+}
+
+/// Why what the job's last attempt made is in doubt, if it is.
+async fn doubt(reach: &Reach, run: &v1::Run, job: &v1::Job, of: &v1::Quarantine) -> Option<String> {
+    if job.agent == of.agent {
+        return Some(format!("ran on `{}`", of.agent));
+    }
+    if job.steps_cached == 0 && !job.steps.iter().any(|step| step.cached) {
+        return None;
+    }
+    let unknown = || Some("had hits, and it is not known whose".to_owned());
+    let Some(result) = reach.result(run, job).await else { return unknown() };
+    let writer = format!("agent/{}", of.agent);
+    let is_its = |step: &&StepResult| {
+        step.hit.as_ref().is_some_and(|hit| hit.writer == writer && hit.written_ms >= of.since_ms)
+    };
+    match result.steps.iter().find(is_its) {
+        Some(step) => Some(format!("step `{}` took its result", step.name)),
+        // An agent of an earlier version does not say.
+        None if result.steps.iter().any(|step| step.cached && step.hit.is_none()) => unknown(),
+        None => None,
+    }
+}
+
+/// Milliseconds since the Unix epoch.
+fn since_ms(text: &str) -> Result<u64, String> {
+    if let Some(seconds) = duration_s(text) {
+        return Ok(now_ms().saturating_sub(seconds.saturating_mul(1_000)));
+    }
+    let time = DateTime::parse_from_rfc3339(text).map(|time| time.naive_utc()).ok();
+    let time = time
+        .or_else(|| NaiveDateTime::parse_from_str(text, "%Y-%m-%d %H:%M:%S").ok())
+        .or_else(|| NaiveDate::parse_from_str(text, "%Y-%m-%d").ok()?.and_hms_opt(0, 0, 0));
+    time.and_then(|time| u64::try_from(time.and_utc().timestamp_millis()).ok()).ok_or_else(|| {
+        "want how long ago (90m, 12h, 7d), or a time (2026-11-21, 2026-11-21T06:31:27Z)".to_owned()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_is_read_as_it_is_printed_and_as_logs_have_it() {
+        for (text, want) in [
+            ("2026-11-21 06:31:27", "2026-11-21 06:31:27"),
+            ("2026-11-21T08:31:27+02:00", "2026-11-21 06:31:27"),
+            ("2026-11-21", "2026-11-21 00:00:00"),
+            ("99999d", "1970-01-01 00:00:00"),
+        ] {
+            assert_eq!(date(since_ms(text).unwrap()), want);
+        }
+        assert!(["yesterday", "", "1969-01-01"].iter().all(|text| since_ms(text).is_err()));
+    }
+}
