@@ -8,6 +8,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "steading/v1/cluster.proto",
         "steading/v1/backup.proto",
         "steading/v1/bridges.proto",
+        "steading/v1/cache.proto",
         "steading/v1/cost.proto",
         "steading/v1/join.proto",
         "steading/v1/oidc.proto",

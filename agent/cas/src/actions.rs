@@ -423,7 +423,7 @@ pub(crate) struct Found {
     pub(crate) entry: ActionEntry,
 }
 
-fn decode_any(bytes: &[u8]) -> Result<Found, DecodeError> {
+pub(crate) fn decode_any(bytes: &[u8]) -> Result<Found, DecodeError> {
     let wrong = || DecodeError::Invalid("action cache entry");
     let (body, sum) = bytes.split_last_chunk::<32>().ok_or(DecodeError::Truncated)?;
     if blake3::hash(body).as_bytes() != sum || !body.starts_with(MAGIC) {

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use steading_base::off_thread;
@@ -10,7 +11,7 @@ use steading_proto::ConvertError;
 
 use crate::hash::digest_of;
 use crate::origin::OriginError;
-use crate::remote::{FUNCTION, RemoteBlobs};
+use crate::remote::{FUNCTION, Peers, RemoteBlobs};
 use crate::store::{Pin, Store, StoreError};
 use crate::tree::{self, DEPTH_MAX, Entry, Folder, TreeError, TreeSummary};
 
@@ -124,6 +125,16 @@ impl Blobs {
         }
     }
 
+    /// The same, of which much at once comes from these peers as far as they have it.
+    pub fn with_peers(&self, peers: Arc<dyn Peers>) -> Self {
+        match self {
+            Self::Tiered { local, remote } => {
+                Self::Tiered { local: local.clone(), remote: remote.with_peers(peers) }
+            }
+            Self::Local(_) | Self::Remote(_) => self.clone(),
+        }
+    }
+
     /// The same, but what goes through the local store this way stays there while this lives: see
     /// [`Store::keeping`].
     pub fn keeping(&self) -> Self {
@@ -155,7 +166,7 @@ impl Blobs {
         }
     }
 
-    fn remote(&self) -> Option<&RemoteBlobs> {
+    pub(crate) fn remote(&self) -> Option<&RemoteBlobs> {
         match self {
             Self::Local(_) => None,
             Self::Remote(remote) | Self::Tiered { remote, .. } => Some(remote),
@@ -268,16 +279,20 @@ impl Blobs {
     pub async fn ensure_local(&self, digests: &[Digest]) -> Result<Pin, BlobsError> {
         let store = self.local().ok_or(BlobsError::NoStore)?;
         let pin = store.pin(FUNCTION, digests);
-        self.bring(store, digests).await?;
+        self.bring(store, digests, None).await?;
         Ok(pin)
     }
 
-    async fn bring(&self, store: &Store, digests: &[Digest]) -> Result<(), BlobsError> {
+    async fn bring(
+        &self,
+        store: &Store,
+        digests: &[Digest],
+        root: Option<Digest>,
+    ) -> Result<(), BlobsError> {
         if let Some(remote) = self.remote() {
-            return remote.fetch(store, digests).await;
+            return Box::pin(remote.fetch(store, digests, root)).await;
         }
-        let (at, digests) = (store.clone(), digests.to_vec());
-        let missing = off_thread(move || at.missing(FUNCTION, &digests)).await;
+        let missing = store.lacks(FUNCTION, digests.to_vec()).await;
         if missing.is_empty() { Ok(()) } else { Err(BlobsError::Missing(missing)) }
     }
 
@@ -287,8 +302,12 @@ impl Blobs {
     ///
     /// [`BlobsError::Missing`] for what the local store lacks too.
     pub async fn upload(&self, digests: &[Digest]) -> Result<(), BlobsError> {
+        self.upload_as(digests, None).await
+    }
+
+    async fn upload_as(&self, digests: &[Digest], root: Option<Digest>) -> Result<(), BlobsError> {
         match self {
-            Self::Tiered { local, remote } => remote.upload(local, digests).await,
+            Self::Tiered { local, remote } => Box::pin(remote.upload(local, digests, root)).await,
             Self::Local(_) | Self::Remote(_) => {
                 let missing = self.missing(digests).await?;
                 if missing.is_empty() { Ok(()) } else { Err(BlobsError::Missing(missing)) }
@@ -304,7 +323,7 @@ impl Blobs {
     pub async fn upload_tree(&self, root: &Digest) -> Result<(), BlobsError> {
         let (store, root) = (self.local().cloned().ok_or(BlobsError::NoStore)?, *root);
         let blobs = off_thread(move || tree::blobs_below(&store, FUNCTION, &root)).await?;
-        self.upload(&blobs).await
+        self.upload_as(&blobs, Some(root)).await
     }
 
     /// [`Blobs::fetch_tree`] where files of the local store are gone that it still knows of.
@@ -356,7 +375,7 @@ impl Blobs {
         let mut all: Vec<Digest> = seen.into_iter().collect();
         all.extend(&files);
         let pin = store.pin(FUNCTION, &all);
-        self.bring(store, &files).await?;
+        self.bring(store, &files, Some(root)).await?;
         drop(pins);
         Ok(FetchedTree { summary: summary_of(root, &folder), files, pin })
     }

@@ -2,7 +2,7 @@
 
 use steading_base::now_ms;
 use steading_base::off_thread;
-use steading_model::{Digest, Space};
+use steading_model::{Digest, DigestFunction, Space};
 use steading_proto::reapi;
 use steading_proto::reapi::action_cache_client::ActionCacheClient;
 use steading_proto::{reapi_digest, reapi_digest_function};
@@ -83,16 +83,25 @@ impl Actions {
         scope: &str,
         action: &Digest,
     ) -> Result<Option<ActionEntry>, ActionsError> {
+        self.get(scope, FUNCTION, action).await
+    }
+
+    pub(crate) async fn get(
+        &self,
+        scope: &str,
+        function: DigestFunction,
+        action: &Digest,
+    ) -> Result<Option<ActionEntry>, ActionsError> {
         match self {
             Self::Local(cache) => {
                 let (cache, scope, action) = (cache.clone(), scope.to_owned(), *action);
-                Ok(off_thread(move || cache.get(&scope, FUNCTION, &action)).await?)
+                Ok(off_thread(move || cache.get(&scope, function, &action)).await?)
             }
             Self::Remote(client) => {
                 let request = reapi::GetActionResultRequest {
                     instance_name: scope.to_owned(),
                     action_digest: Some(reapi_digest(action)),
-                    digest_function: reapi_digest_function(FUNCTION),
+                    digest_function: reapi_digest_function(function),
                     ..<_>::default()
                 };
                 match client.clone().get_action_result(request).await {
@@ -115,12 +124,22 @@ impl Actions {
         action: &Digest,
         result: reapi::ActionResult,
     ) -> Result<(), ActionsError> {
+        self.put(scope, FUNCTION, action, result).await
+    }
+
+    pub(crate) async fn put(
+        &self,
+        scope: &str,
+        function: DigestFunction,
+        action: &Digest,
+        result: reapi::ActionResult,
+    ) -> Result<(), ActionsError> {
         match self {
             Self::Local(cache) => {
                 let (cache, scope, action) = (cache.clone(), scope.to_owned(), *action);
                 let (writer, written_ms) = (LOCAL.to_owned(), now_ms());
                 let entry = ActionEntry { result, writer, written_ms, ..ActionEntry::default() };
-                Ok(off_thread(move || cache.update(&scope, FUNCTION, &action, &entry)).await?)
+                Ok(off_thread(move || cache.update(&scope, function, &action, &entry)).await?)
             }
             Self::Remote(client) => {
                 let request = reapi::UpdateActionResultRequest {
@@ -128,7 +147,7 @@ impl Actions {
                     action_digest: Some(reapi_digest(action)),
                     action_result: Some(result),
                     results_cache_policy: None,
-                    digest_function: reapi_digest_function(FUNCTION),
+                    digest_function: reapi_digest_function(function),
                 };
                 match client.clone().update_action_result(request).await {
                     Ok(_) => Ok(()),

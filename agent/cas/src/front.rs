@@ -3,25 +3,31 @@
 //!
 //! With an origin the store is a copy, bounded, and may lose anything; what is
 //! acknowledged is in the origin.
+//!
+//! A door serves the same over its machine's store, with the farm behind it: see [`upstream`].
 
 mod copy;
 mod entries;
+mod results;
+mod upstream;
 
 use std::collections::HashSet;
 use std::fs::File;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use steading_base::off_thread;
 use steading_model::{Digest, DigestFunction, Space};
-use steading_proto::reapi;
 use tokio::runtime::Handle;
 
-use crate::actions::{self, ActionCache, ActionCacheError, ActionEntry};
+use crate::actions::ActionCache;
 use crate::blobs::BlobsError;
 use crate::origin::{Origin, OriginError};
 use crate::store::{Pin, Store, StoreError};
 use crate::tree::{self, DEPTH_MAX, TreeError};
 use entries::Entries;
+pub use upstream::Fared;
+pub(crate) use upstream::Upstream;
 
 /// A store in front of the origin. Clones share it.
 #[derive(Clone, Debug)]
@@ -30,26 +36,48 @@ pub struct Front {
     /// Used where there is no shared origin.
     actions: ActionCache,
     shared: Option<Shared>,
+    farm: Option<Arc<Upstream>>,
 }
 
 #[derive(Clone, Debug)]
 struct Shared {
     origin: Origin,
-    entries: std::sync::Arc<Entries>,
+    entries: Arc<Entries>,
 }
 
 impl Front {
     /// This store, which is the origin itself unless there is a shared one.
     pub fn new(store: Store, actions: ActionCache, origin: Option<Origin>) -> Self {
-        let shared = origin.map(|origin| Shared { origin, entries: std::sync::Arc::default() });
-        Self { store, actions, shared }
+        origin.iter().for_each(|origin| origin.keep_indexes_in(store.dir()));
+        let shared = origin.map(|origin| Shared { origin, entries: Arc::default() });
+        Self { store, actions, shared, farm: None }
+    }
+
+    /// The same, in front of a farm's blobs and results of this space.
+    pub(crate) fn before(self, farm: Option<Arc<Upstream>>) -> Self {
+        Self { farm, ..self }
+    }
+
+    /// The same, but what is looked at this way does not count as used.
+    pub fn lent(&self) -> Self {
+        Self { store: self.store.lent(), ..self.clone() }
+    }
+
+    /// Whether what is put into the store has to be [published](Front::publish).
+    pub(crate) fn goes_further(&self) -> bool {
+        self.shared.is_some() || self.farm.is_some()
     }
 
     /// The same, with the blobs and results of this space and no others. Costs nothing.
     pub fn of(&self, space: Space) -> Self {
         let of = |it: &Shared| Shared { origin: it.origin.of(space), entries: it.entries.clone() };
         let shared = self.shared.as_ref().map(of);
-        Self { store: self.store.of(space), actions: self.actions.of(space), shared }
+        Self {
+            store: self.store.of(space),
+            actions: self.actions.of(space),
+            shared,
+            farm: self.farm.clone(),
+        }
     }
 
     /// Whose blobs and results it has.
@@ -77,12 +105,10 @@ impl Front {
         function: DigestFunction,
         digests: Vec<Digest>,
     ) -> Result<Vec<Digest>, OriginError> {
-        match self.origin() {
-            Some(origin) => origin.missing(function, &digests).await,
-            None => {
-                let store = self.store.clone();
-                Ok(off_thread(move || store.missing(function, &digests)).await)
-            }
+        match (self.origin(), &self.farm) {
+            (Some(origin), _) => origin.missing(function, &digests).await,
+            (None, Some(farm)) => Ok(farm.missing(function, digests).await),
+            (None, None) => Ok(self.store.lacks(function, digests).await),
         }
     }
 
@@ -97,12 +123,14 @@ impl Front {
         function: DigestFunction,
         digests: &[Digest],
     ) -> Result<Option<Pin>, OriginError> {
-        let Some(origin) = self.origin() else { return Ok(None) };
-        let pin = self.store.pin(function, digests);
-        let (store, wanted) = (self.store.clone(), digests.to_vec());
-        let missing = off_thread(move || store.missing(function, &wanted)).await;
-        origin.fetch(&self.store, function, missing).await?;
-        Ok(Some(pin))
+        let pin = self.goes_further().then(|| self.store.pin(function, digests));
+        if let Some(origin) = self.origin() {
+            let missing = self.store.lacks(function, digests.to_vec()).await;
+            Box::pin(origin.fetch(&self.store, function, missing)).await?;
+        } else if let Some(farm) = &self.farm {
+            farm.bring(function, digests).await;
+        }
+        Ok(pin)
     }
 
     /// Brings the folders of a tree likewise, without the files in them.
@@ -146,9 +174,15 @@ impl Front {
             store.put_hashed(function, local.iter().map(|(digest, bytes)| (*digest, &bytes[..])))
         });
         match self.origin() {
-            None => Ok(put.await?),
+            None => {
+                put.await?;
+                if let Some(farm) = &self.farm {
+                    farm.send(function, blobs.iter().map(|(digest, _)| *digest).collect()).await;
+                }
+                Ok(())
+            }
             Some(origin) => {
-                let (local, shared) = tokio::join!(put, origin.put(function, blobs));
+                let (local, shared) = tokio::join!(put, Box::pin(origin.put(function, blobs)));
                 local?;
                 shared
             }
@@ -166,9 +200,10 @@ impl Front {
         function: DigestFunction,
         digests: Vec<Digest>,
     ) -> Result<Vec<Digest>, OriginError> {
-        match self.origin() {
-            Some(origin) => origin.upload(&self.store, function, &digests).await,
-            None => self.missing(function, digests).await,
+        match (self.origin(), &self.farm) {
+            (Some(origin), _) => Box::pin(origin.upload(&self.store, function, &digests)).await,
+            (None, Some(farm)) => Ok(farm.send(function, digests).await),
+            (None, None) => self.missing(function, digests).await,
         }
     }
 
@@ -189,99 +224,6 @@ impl Front {
             Err(TreeError::Missing(digest)) => Ok(vec![digest]),
             Err(error) => Err(error.into()),
         }
-    }
-
-    /// The result of an action, if it is known and every blob that it names is durable.
-    ///
-    /// # Errors
-    ///
-    /// [`ActionCacheError`].
-    pub async fn action(
-        &self,
-        scope: &str,
-        function: DigestFunction,
-        action: &Digest,
-    ) -> Result<Option<ActionEntry>, ActionCacheError> {
-        let Some(Shared { origin, entries }) = &self.shared else {
-            let (actions, scope, action) = (self.actions.clone(), scope.to_owned(), *action);
-            return off_thread(move || actions.get(&scope, function, &action)).await;
-        };
-        let key = (self.space(), scope.to_owned(), function, *action);
-        let entry = match entries.get(&key) {
-            Some(entry) => entry,
-            None => {
-                let Some(bytes) = origin.entry(scope, function, action).await? else {
-                    return Ok(None);
-                };
-                match actions::decode(&bytes, (self.space(), scope), function, action) {
-                    Ok(entry) => entry,
-                    Err(error) => {
-                        tracing::warn!(%action, %error, "removed a corrupt action cache entry");
-                        origin.remove_entry(scope, function, action).await?;
-                        return Ok(None);
-                    }
-                }
-            }
-        };
-        match self.check(function, &entry.result).await {
-            Ok(()) => {
-                entries.insert(key, &entry);
-                Ok(Some(entry))
-            }
-            // The action is executed again.
-            Err(ActionCacheError::Incomplete(_) | ActionCacheError::Malformed(_)) => {
-                entries.remove(&key);
-                origin.remove_entry(scope, function, action).await?;
-                Ok(None)
-            }
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Remembers the result of an action. Durable when this returns.
-    ///
-    /// # Errors
-    ///
-    /// [`ActionCacheError::Incomplete`] where a blob that it names is nowhere.
-    pub async fn put_action(
-        &self,
-        scope: &str,
-        function: DigestFunction,
-        action: &Digest,
-        entry: ActionEntry,
-    ) -> Result<(), ActionCacheError> {
-        let Some(Shared { origin, entries }) = &self.shared else {
-            let (actions, scope, action) = (self.actions.clone(), scope.to_owned(), *action);
-            return off_thread(move || actions.update(&scope, function, &action, &entry)).await;
-        };
-        actions::check_size(&entry.result)?;
-        self.check(function, &entry.result).await?;
-        let bytes = actions::encode(&entry, (self.space(), scope), function, action);
-        origin.put_entry(scope, function, action, bytes.into()).await?;
-        entries.insert((self.space(), scope.to_owned(), function, *action), &entry);
-        Ok(())
-    }
-
-    /// Whether everything that a result names is in the origin. What only this store has
-    /// is sent there.
-    async fn check(
-        &self,
-        function: DigestFunction,
-        result: &reapi::ActionResult,
-    ) -> Result<(), ActionCacheError> {
-        let mut pins = Vec::new();
-        for directory in &result.output_directories {
-            if let Ok(tree) = tree::wire_digest(directory.tree_digest.as_ref()) {
-                pins.extend(self.bring(function, &[tree]).await?);
-            }
-            if let Ok(root) = tree::wire_digest(directory.root_directory_digest.as_ref()) {
-                pins.extend(self.bring_folders(function, &root).await?);
-            }
-        }
-        let (store, result) = (self.store.clone(), result.clone());
-        let named = off_thread(move || actions::named_blobs(&store, function, &result)).await?;
-        let nowhere = self.publish(function, named).await?;
-        if nowhere.is_empty() { Ok(()) } else { Err(ActionCacheError::Incomplete(nowhere)) }
     }
 
     /// As [`Store::get`], from the origin where the store has it not. Blocks: only on a

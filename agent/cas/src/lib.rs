@@ -2,9 +2,11 @@
 //! both ends of the Remote Execution API's cache services.
 
 mod actions;
+mod batches;
 mod blobs;
 pub mod client;
 mod dir;
+pub mod door;
 mod front;
 pub mod hash;
 mod holes;
@@ -21,12 +23,13 @@ pub mod tree;
 mod witness;
 
 pub use actions::{ActionCache, ActionCacheError, ActionEntry, RESULT_BYTES_MAX};
+use batches::in_batches;
 pub use blobs::{Blobs, BlobsError, FetchedTree, held_tree};
 pub use dir::{Dir, Kind, Usage, remove_tree, usage};
 pub use front::Front;
 pub use holes::Solid;
 pub use mounts::{detach_below, mounts_below};
-pub use origin::{Listed, Origin, OriginError};
-pub use remote::{MESSAGE_BYTES_MAX, RemoteBlobs};
+pub use origin::{Amount, Listed, Origin, OriginError, Pass, Purpose, Root, Tally};
+pub use remote::{Fault, Holder, MESSAGE_BYTES_MAX, Peers, RemoteBlobs};
 pub use store::{BlobWriter, Named, Pin, Store, StoreError, StoreOptions};
 pub use witness::change_mark;

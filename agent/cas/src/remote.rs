@@ -1,13 +1,15 @@
 //! The client's end of the cache services: blobs of a coordinator, or of anyone who
 //! speaks the Remote Execution API.
 
+mod fetch;
+
 use std::collections::HashMap;
 use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures_util::StreamExt as _;
+use futures_util::{StreamExt as _, TryStreamExt as _};
 use parking_lot::Mutex;
 use steading_base::off_thread;
 use steading_model::limits::BATCH_BYTES_MAX;
@@ -17,7 +19,6 @@ use steading_proto::bytestream::{ReadRequest, WriteRequest};
 use steading_proto::reapi;
 use steading_proto::reapi::content_addressable_storage_client::ContentAddressableStorageClient;
 use steading_proto::{blob_digest, reapi_digest, reapi_digest_function};
-use tokio::sync::watch;
 use tonic::body::Body;
 use tonic::codegen::http;
 use tower::Service;
@@ -25,7 +26,8 @@ use tower::util::BoxCloneSyncService;
 
 use crate::blobs::BlobsError;
 use crate::hash::digest_of;
-use crate::store::{Store, StoreError, hash_reader, read_at};
+use crate::store::{Store, hash_reader, read_at};
+pub use fetch::{Fault, Holder, Peers};
 
 /// What the farm's own programs name blobs by.
 pub(crate) const FUNCTION: DigestFunction = DigestFunction::Blake3;
@@ -36,8 +38,8 @@ pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// Digests of one existence question; a digest takes about 80 bytes.
 const FIND_DIGESTS_MAX: usize = 20_000;
 
-/// Blobs of one batch, so that a batch of tiny blobs is not all overhead.
-const BATCH_BLOBS_MAX: usize = 4_000;
+/// What a blob counts in a batch at least, bytes, so that one has some 4,000 at most.
+const BLOB_BYTES_MIN: u64 = 768;
 
 /// Bytes that a blob adds to a batch besides its own.
 const BLOB_OVERHEAD_BYTES: u64 = 128;
@@ -46,10 +48,7 @@ const BLOB_OVERHEAD_BYTES: u64 = 128;
 const CHUNK_BYTES: usize = 1 << 20;
 
 /// Requests under way at once for one caller.
-const CONCURRENT_REQUESTS: usize = 4;
-
-/// How often blobs that somebody else was fetching are looked for again.
-const FETCH_ROUNDS_MAX: usize = 16;
+const CONCURRENT_REQUESTS: usize = 8;
 
 /// How a server is reached: a channel, or what chooses among several.
 pub(crate) type Way =
@@ -57,14 +56,18 @@ pub(crate) type Way =
 
 /// The blobs of a server in one of its instances. Clones share it.
 #[derive(Clone, Debug)]
-pub struct RemoteBlobs(Arc<Inner>, String);
+pub struct RemoteBlobs {
+    inner: Arc<Inner>,
+    instance: String,
+    function: DigestFunction,
+    peers: Option<Arc<dyn Peers>>,
+}
 
 #[derive(Debug)]
 struct Inner {
     cas: ContentAddressableStorageClient<Way>,
     streams: ByteStreamClient<Way>,
-    /// Blobs that somebody is fetching; the sender is dropped when they are done.
-    flights: Mutex<HashMap<(Space, Digest), watch::Receiver<()>>>,
+    flights: fetch::Flights,
 }
 
 impl RemoteBlobs {
@@ -88,12 +91,22 @@ impl RemoteBlobs {
         let streams = ByteStreamClient::new(way)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        Self(Arc::new(Inner { cas, streams, flights: Mutex::default() }), instance)
+        let inner = Arc::new(Inner { cas, streams, flights: Mutex::default() });
+        Self { inner, instance, function: FUNCTION, peers: None }
     }
 
     /// Those of a space of the same farm. One from before projects gives the same for all.
     pub fn of(&self, space: Space) -> Self {
-        Self(Arc::clone(&self.0), space.to_string())
+        Self { instance: space.to_string(), ..self.clone() }
+    }
+
+    /// The same, of which much at once comes from these as far as they have it.
+    pub fn with_peers(&self, peers: Arc<dyn Peers>) -> Self {
+        Self { peers: Some(peers), ..self.clone() }
+    }
+
+    pub(crate) fn named_by(&self, function: DigestFunction) -> Self {
+        Self { function, ..self.clone() }
     }
 
     /// Those of the digests that the server lacks.
@@ -105,11 +118,11 @@ impl RemoteBlobs {
         let mut missing = Vec::new();
         for part in digests.chunks(FIND_DIGESTS_MAX) {
             let request = reapi::FindMissingBlobsRequest {
-                instance_name: self.1.clone(),
+                instance_name: self.instance.clone(),
                 blob_digests: part.iter().map(reapi_digest).collect(),
-                digest_function: reapi_digest_function(FUNCTION),
+                digest_function: reapi_digest_function(self.function),
             };
-            let response = self.0.cas.clone().find_missing_blobs(request).await?.into_inner();
+            let response = self.inner.cas.clone().find_missing_blobs(request).await?.into_inner();
             for digest in &response.missing_blob_digests {
                 missing.push(blob_digest("missing_blob_digests", digest)?);
             }
@@ -135,8 +148,8 @@ impl RemoteBlobs {
             }
             bytes.extend_from_slice(&message.data);
         }
-        let digest = *digest;
-        off_thread(move || match digest_of(FUNCTION, &bytes) == digest {
+        let (digest, function) = (*digest, self.function);
+        off_thread(move || match digest_of(function, &bytes) == digest {
             true => Ok(Some(Bytes::from(bytes))),
             false => Err(BlobsError::Corrupt(digest)),
         })
@@ -164,9 +177,10 @@ impl RemoteBlobs {
 
     /// Sends what a file holds, if the server lacks it.
     pub(crate) async fn put_file(&self, path: PathBuf) -> Result<Digest, BlobsError> {
+        let function = self.function;
         let hash = move || {
             let mut file = File::open(path).map_err(BlobsError::Read)?;
-            let digest = hash_reader(FUNCTION, &mut file).map_err(BlobsError::Read)?;
+            let digest = hash_reader(function, &mut file).map_err(BlobsError::Read)?;
             Ok::<_, BlobsError>((digest, Arc::new(file)))
         };
         let (digest, file) = off_thread(hash).await?;
@@ -176,102 +190,36 @@ impl RemoteBlobs {
         Ok(digest)
     }
 
-    /// Sends blobs out of the store that the server lacks.
-    pub(crate) async fn upload(&self, store: &Store, digests: &[Digest]) -> Result<(), BlobsError> {
-        let missing = self.missing(digests).await?;
-        let (small, large): (Vec<Digest>, Vec<Digest>) =
-            missing.into_iter().partition(|digest| digest.size <= BATCH_BYTES_MAX as u64);
-        for batch in batches(small) {
+    /// Sends blobs out of the store that the server lacks. `root`: as for [`RemoteBlobs::fetch`].
+    pub(crate) async fn upload(
+        &self,
+        store: &Store,
+        digests: &[Digest],
+        root: Option<Digest>,
+    ) -> Result<(), BlobsError> {
+        let function = self.function;
+        let send = |batch: Vec<Digest>| async move {
             let store = store.clone();
-            let blobs = off_thread(move || read_all(&store, batch)).await?;
-            self.write_batches(blobs).await?;
-        }
-        for digest in large {
-            let store = store.clone();
-            let file = off_thread(move || store.open_blob(FUNCTION, &digest)).await?;
-            let file = file.ok_or(BlobsError::Missing(vec![digest]))?;
-            self.write_stream(&digest, Source::File(Arc::new(file))).await?;
-        }
+            let lacked = |digest| BlobsError::Missing(vec![digest]);
+            if let [large] = batch[..]
+                && large.size > BATCH_BYTES_MAX as u64
+            {
+                let file = off_thread(move || store.open_blob(function, &large)).await?;
+                let file = Arc::new(file.ok_or_else(|| lacked(large))?);
+                return self.write_stream(&large, Source::File(file)).await;
+            }
+            let read = move |it| Ok((it, store.get(function, &it)?.ok_or_else(|| lacked(it))?));
+            let read: Result<_, BlobsError> =
+                off_thread(|| batch.into_iter().map(read).collect()).await;
+            self.write_batches(read?).await
+        };
+        let mut missing = self.missing(digests).await?;
+        // Small ones side by side, so that they share requests.
+        missing.sort_by_key(|digest| digest.size > BATCH_BYTES_MAX as u64);
+        let sent = futures_util::stream::iter(batches(missing)).map(send);
+        sent.buffer_unordered(CONCURRENT_REQUESTS).try_collect::<()>().await?;
+        self.share(digests, root.or(fetch::alone(digests))).await;
         Ok(())
-    }
-
-    /// Fetches into the store what it lacks of these blobs, each once however many ask.
-    ///
-    /// # Errors
-    ///
-    /// [`BlobsError::Missing`] names all that the server lacks.
-    pub(crate) async fn fetch(&self, store: &Store, digests: &[Digest]) -> Result<(), BlobsError> {
-        let mut wanted = digests.to_vec();
-        for _ in 0..FETCH_ROUNDS_MAX {
-            let (asked, at) = (wanted, store.clone());
-            wanted = off_thread(move || at.missing(FUNCTION, &asked)).await;
-            if wanted.is_empty() {
-                return Ok(());
-            }
-            let (flight, others) = self.take_off(store.space(), &wanted);
-            let fetched = self.fetch_mine(store, &flight.digests).await;
-            // Landed before waiting for others, who may wait for these.
-            drop(flight);
-            fetched?;
-            for mut other in others {
-                // Closed, whether they got it or not: the next round tells.
-                let _ = other.changed().await;
-            }
-        }
-        Err(BlobsError::Missing(wanted))
-    }
-
-    /// Takes those of the blobs that nobody is fetching; of the others, their end.
-    fn take_off(&self, space: Space, wanted: &[Digest]) -> (Flight, Vec<watch::Receiver<()>>) {
-        let (sender, receiver) = watch::channel(());
-        let mut flights = self.0.flights.lock();
-        let (mut mine, mut others) = (Vec::new(), Vec::new());
-        for digest in wanted {
-            match flights.get(&(space, *digest)) {
-                Some(other) => others.push(other.clone()),
-                None => {
-                    flights.insert((space, *digest), receiver.clone());
-                    mine.push(*digest);
-                }
-            }
-        }
-        (Flight { inner: Arc::clone(&self.0), space, digests: mine, _sender: sender }, others)
-    }
-
-    async fn fetch_mine(&self, store: &Store, digests: &[Digest]) -> Result<(), BlobsError> {
-        let (small, large): (Vec<Digest>, Vec<Digest>) =
-            digests.iter().partition(|digest| digest.size <= BATCH_BYTES_MAX as u64);
-        let mut missing = Vec::new();
-        let mut requests = futures_util::stream::iter(batches(small))
-            .map(|batch| async move { self.read_batch(&batch).await })
-            .buffer_unordered(CONCURRENT_REQUESTS);
-        while let Some(got) = requests.next().await {
-            let (store, got) = (store.clone(), got?);
-            missing.extend(off_thread(move || put_all(&store, got)).await?);
-        }
-        drop(requests);
-        for digest in large {
-            if !self.fetch_stream(store, &digest).await? {
-                missing.push(digest);
-            }
-        }
-        if missing.is_empty() { Ok(()) } else { Err(BlobsError::Missing(missing)) }
-    }
-
-    async fn fetch_stream(&self, store: &Store, digest: &Digest) -> Result<bool, BlobsError> {
-        let Some(mut stream) = self.read_stream(digest).await? else { return Ok(false) };
-        let (at, expected) = (store.clone(), *digest);
-        let mut writer = off_thread(move || at.writer(FUNCTION, Some(expected))).await?;
-        while let Some(message) = stream.message().await? {
-            writer = off_thread(move || writer.push(&message.data).map(|()| writer)).await?;
-        }
-        match off_thread(move || writer.commit()).await.map_err(BlobsError::from) {
-            Ok(_) => Ok(true),
-            Err(BlobsError::Store(StoreError::Mismatch { .. } | StoreError::TooLong { .. })) => {
-                Err(BlobsError::Corrupt(expected))
-            }
-            Err(error) => Err(error),
-        }
     }
 
     async fn read_stream(
@@ -281,7 +229,7 @@ impl RemoteBlobs {
     {
         let resource_name = self.resource("blobs", digest);
         let request = ReadRequest { resource_name, read_offset: 0, read_limit: 0 };
-        match self.0.streams.clone().read(request).await {
+        match self.inner.streams.clone().read(request).await {
             Ok(response) => Ok(Some(response.into_inner())),
             Err(status) if status.code() == tonic::Code::NotFound => Ok(None),
             Err(status) => Err(status.into()),
@@ -294,18 +242,18 @@ impl RemoteBlobs {
         digests: &[Digest],
     ) -> Result<Vec<(Digest, Option<Bytes>)>, BlobsError> {
         let request = reapi::BatchReadBlobsRequest {
-            instance_name: self.1.clone(),
+            instance_name: self.instance.clone(),
             digests: digests.iter().map(reapi_digest).collect(),
             acceptable_compressors: Vec::new(),
-            digest_function: reapi_digest_function(FUNCTION),
+            digest_function: reapi_digest_function(self.function),
         };
-        let response = self.0.cas.clone().batch_read_blobs(request).await?.into_inner();
+        let response = self.inner.cas.clone().batch_read_blobs(request).await?.into_inner();
         let mut got: HashMap<Digest, Option<Bytes>> = HashMap::with_capacity(digests.len());
         for blob in response.responses {
             let digest = blob.digest.as_ref().ok_or(BlobsError::Answer("a blob has no digest"))?;
             let digest = blob_digest("digest", digest)?;
             match blob.status.map_or(0, |status| status.code) {
-                0 if digest_of(FUNCTION, &blob.data) == digest => {
+                0 if digest_of(self.function, &blob.data) == digest => {
                     got.insert(digest, Some(Bytes::from(blob.data)));
                 }
                 0 => return Err(BlobsError::Corrupt(digest)),
@@ -339,14 +287,14 @@ impl RemoteBlobs {
                     Some(reapi::batch_update_blobs_request::Request { digest, data, compressor: 0 })
                 });
                 reapi::BatchUpdateBlobsRequest {
-                    instance_name: self.1.clone(),
+                    instance_name: self.instance.clone(),
                     requests: requests.collect(),
-                    digest_function: reapi_digest_function(FUNCTION),
+                    digest_function: reapi_digest_function(self.function),
                 }
             })
             .collect();
         let mut answers = futures_util::stream::iter(requests)
-            .map(|request| async move { self.0.cas.clone().batch_update_blobs(request).await })
+            .map(|request| async move { self.inner.cas.clone().batch_update_blobs(request).await })
             .buffer_unordered(CONCURRENT_REQUESTS);
         while let Some(answer) = answers.next().await {
             for blob in answer?.into_inner().responses {
@@ -385,7 +333,7 @@ impl RemoteBlobs {
                 Some((request, (!finish_write).then_some(end)))
             }
         });
-        let answer = self.0.streams.clone().write(chunks).await;
+        let answer = self.inner.streams.clone().write(chunks).await;
         if let Some(error) = failure.lock().take() {
             return Err(error);
         }
@@ -397,25 +345,8 @@ impl RemoteBlobs {
     }
 
     fn resource(&self, kind: &str, digest: &Digest) -> String {
-        let slash = if self.1.is_empty() { "" } else { "/" };
-        format!("{}{slash}{kind}/{}/{digest}", self.1, FUNCTION.as_str())
-    }
-}
-
-/// Blobs that this caller is fetching. However it ends, those who wait for it go on.
-struct Flight {
-    inner: Arc<Inner>,
-    space: Space,
-    digests: Vec<Digest>,
-    _sender: watch::Sender<()>,
-}
-
-impl Drop for Flight {
-    fn drop(&mut self) {
-        let mut flights = self.inner.flights.lock();
-        for digest in &self.digests {
-            flights.remove(&(self.space, *digest));
-        }
+        let slash = if self.instance.is_empty() { "" } else { "/" };
+        format!("{}{slash}{kind}/{}/{digest}", self.instance, self.function.as_str())
     }
 }
 
@@ -449,35 +380,6 @@ impl Source {
 
 /// Cuts blobs into batches that fit one message.
 fn batches(digests: Vec<Digest>) -> Vec<Vec<Digest>> {
-    let mut batches: Vec<Vec<Digest>> = Vec::new();
-    let mut bytes = 0;
-    for digest in digests {
-        bytes += digest.size + BLOB_OVERHEAD_BYTES;
-        match batches.last_mut() {
-            Some(batch) if bytes <= BATCH_BYTES_MAX as u64 && batch.len() < BATCH_BLOBS_MAX => {
-                batch.push(digest);
-            }
-            _ => {
-                bytes = digest.size + BLOB_OVERHEAD_BYTES;
-                batches.push(vec![digest]);
-            }
-        }
-    }
-    batches
-}
-
-fn read_all(store: &Store, digests: Vec<Digest>) -> Result<Vec<(Digest, Bytes)>, BlobsError> {
-    let mut blobs = Vec::with_capacity(digests.len());
-    for digest in digests {
-        let bytes = store.get(FUNCTION, &digest)?.ok_or(BlobsError::Missing(vec![digest]))?;
-        blobs.push((digest, bytes));
-    }
-    Ok(blobs)
-}
-
-/// Puts verified blobs; gives back those that the server lacked.
-fn put_all(store: &Store, got: Vec<(Digest, Option<Bytes>)>) -> Result<Vec<Digest>, BlobsError> {
-    let blobs = got.iter().filter_map(|(digest, bytes)| Some((*digest, &bytes.as_ref()?[..])));
-    store.put_hashed(FUNCTION, blobs)?;
-    Ok(got.iter().filter(|(_, bytes)| bytes.is_none()).map(|(digest, _)| *digest).collect())
+    let weight = |digest: &Digest| (digest.size + BLOB_OVERHEAD_BYTES).max(BLOB_BYTES_MIN);
+    crate::in_batches(digests, BATCH_BYTES_MAX as u64, weight)
 }

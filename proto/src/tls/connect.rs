@@ -1,4 +1,4 @@
-//! Channels to coordinators.
+//! Channels to coordinators, and from one agent to another.
 
 use std::io;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use super::certificate::SpkiHash;
 use super::connection::Connection;
 use super::identity::Identity;
 use super::verify::Pinned;
-use super::{ALPN, SERVER_NAME, provider};
+use super::{AGENT_NAME, ALPN, SERVER_NAME, provider};
 
 /// How long a connection may take to come about, its handshake included.
 const CONNECT_MAX: Duration = Duration::from_secs(5);
@@ -98,7 +98,21 @@ pub fn channel_with(
     identity: Arc<Identity>,
     windows: Windows,
 ) -> Result<Channel, ChannelError> {
-    dial(endpoint, windows, move || Arc::clone(&identity.current().client))
+    dial(endpoint, windows, None, move || Arc::clone(&identity.current().client))
+}
+
+/// A channel to the agent of this name, and to no other, at `endpoint`. Otherwise as [`channel`].
+///
+/// # Errors
+///
+/// [`ChannelError::Spelling`].
+pub fn channel_to_agent(
+    endpoint: &str,
+    name: &str,
+    identity: Arc<Identity>,
+) -> Result<Channel, ChannelError> {
+    let config = move || Arc::clone(&identity.current().to_agents);
+    dial(endpoint, Windows::FAST, Some(name.to_owned()), config)
 }
 
 /// One connection to the coordinator at `endpoint`, for those who make channels of their
@@ -124,7 +138,7 @@ pub async fn dial_stream(
 /// [`ChannelError`].
 pub fn pinned_channel(endpoint: &str, pin: SpkiHash) -> Result<Channel, ChannelError> {
     let config = pinned_config(pin)?;
-    dial(endpoint, Windows::FAST, move || Arc::clone(&config))
+    dial(endpoint, Windows::FAST, None, move || Arc::clone(&config))
 }
 
 pub(super) fn pinned_config(pin: SpkiHash) -> Result<Arc<ClientConfig>, rustls::Error> {
@@ -141,13 +155,15 @@ pub(super) fn pinned_config(pin: SpkiHash) -> Result<Arc<ClientConfig>, rustls::
 fn dial(
     endpoint: &str,
     windows: Windows,
+    agent: Option<String>,
     config: impl Fn() -> Arc<ClientConfig> + Send + Sync + 'static,
 ) -> Result<Channel, ChannelError> {
     let authority = authority(endpoint)?;
     let connector = service_fn(move |_: Uri| {
-        let (authority, config) = (authority.clone(), config());
+        let (authority, config, agent) = (authority.clone(), config(), agent.clone());
         async move {
-            let connected = tokio::time::timeout(CONNECT_MAX, connect(&authority, config));
+            let connect = connect_to(&authority, config, agent.as_deref());
+            let connected = tokio::time::timeout(CONNECT_MAX, connect);
             connected.await?.map(TokioIo::new)
         }
     });
@@ -165,13 +181,26 @@ pub(super) async fn connect(
     authority: &str,
     config: Arc<ClientConfig>,
 ) -> io::Result<Connection<TlsStream<TcpStream>>> {
+    connect_to(authority, config, None).await
+}
+
+/// `agent`: who is to be there; none for any coordinator.
+async fn connect_to(
+    authority: &str,
+    config: Arc<ClientConfig>,
+    agent: Option<&str>,
+) -> io::Result<Connection<TlsStream<TcpStream>>> {
     let stream = TcpStream::connect(authority).await?;
     // Small requests must not wait for the peer's acknowledgement. Best effort.
     let _ = stream.set_nodelay(true);
     let address = stream.peer_addr()?;
-    let name = ServerName::try_from(SERVER_NAME).map_err(io::Error::other)?;
+    let name = ServerName::try_from(agent.map_or(SERVER_NAME, |_| AGENT_NAME))
+        .map_err(io::Error::other)?;
     let stream = TlsConnector::from(config).connect(name, stream).await?;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let certified = first(chain)?;
+    if agent.is_some_and(|agent| agent != certified.id.id()) {
+        return Err(io::Error::other("another agent listens there"));
+    }
     Ok(Connection::new(stream, address, Some(certified)))
 }

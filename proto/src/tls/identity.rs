@@ -13,7 +13,7 @@ use tokio::sync::Mutex;
 
 use super::certificate::{CertificateError, Certified, SpkiHash};
 use super::files::{FilesError, IdentityFiles};
-use super::verify::{Coordinators, Members, anchors};
+use super::verify::{Members, Servers, anchors};
 use super::{ALPN, provider};
 
 /// Why an identity directory gives no identity.
@@ -51,7 +51,9 @@ pub struct Current {
     /// Who this is.
     pub certified: Certified,
     pub(super) server: Arc<ServerConfig>,
+    /// Towards coordinators, and towards agents.
     pub(super) client: Arc<ClientConfig>,
+    pub(super) to_agents: Arc<ClientConfig>,
 }
 
 impl Identity {
@@ -130,14 +132,19 @@ impl Current {
         server.send_tls13_tickets = 0;
         server.session_storage = Arc::new(NoServerSessionStorage {});
 
-        let mut client = ClientConfig::builder_with_provider(provider())
-            .with_protocol_versions(&[&rustls::version::TLS13])?
-            .dangerous()
-            .with_custom_certificate_verifier(Arc::new(Coordinators::new(roots, cluster, retired)?))
-            .with_client_auth_cert(chain, key)?;
-        client.alpn_protocols = vec![ALPN.to_vec()];
-        client.resumption = rustls::client::Resumption::disabled();
-        Ok(Self { certified, server: Arc::new(server), client: Arc::new(client) })
+        let towards = |role| {
+            let servers = Servers::new(Arc::clone(&roots), (cluster, role), retired.clone())?;
+            let mut client = ClientConfig::builder_with_provider(provider())
+                .with_protocol_versions(&[&rustls::version::TLS13])?
+                .dangerous()
+                .with_custom_certificate_verifier(Arc::new(servers))
+                .with_client_auth_cert(chain.clone(), key.clone_key())?;
+            client.alpn_protocols = vec![ALPN.to_vec()];
+            client.resumption = rustls::client::Resumption::disabled();
+            Ok::<_, rustls::Error>(Arc::new(client))
+        };
+        let (client, to_agents) = (towards(Role::Coordinator)?, towards(Role::Agent)?);
+        Ok(Self { certified, server: Arc::new(server), client, to_agents })
     }
 
     /// Whether its time is over at `now`.

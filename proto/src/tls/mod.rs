@@ -23,7 +23,8 @@ mod verify;
 pub use accept::{Room, accept};
 pub use certificate::{CertificateError, Certified, GUEST_UNIT, SpkiHash};
 pub use connect::{
-    ChannelError, Windows, authority, channel, channel_with, dial_stream, pinned_channel,
+    ChannelError, Windows, authority, channel, channel_to_agent, channel_with, dial_stream,
+    pinned_channel,
 };
 pub use connection::{Connection, Peer};
 pub use enroll::{
@@ -36,6 +37,9 @@ pub use token::{JoinToken, ParseTokenError};
 
 /// The name in every coordinator's certificate. Constant, so that addresses can change.
 pub const SERVER_NAME: &str = "coordinator.steading.internal";
+
+/// The name in every agent's, by which it serves other agents. Never the coordinators'.
+pub const AGENT_NAME: &str = "agent.steading.internal";
 
 /// HTTP/2, which is all that gRPC speaks.
 const ALPN: &[u8] = b"h2";

@@ -38,22 +38,23 @@ pub(super) fn anchors(
     Ok(Arc::new(roots))
 }
 
-/// Believes a coordinator of the cluster.
+/// Believes a server of the cluster that has this role.
 #[derive(Debug)]
-pub(super) struct Coordinators {
+pub(super) struct Servers {
     inner: Arc<WebPkiServerVerifier>,
+    role: Role,
     cluster: String,
     retired: Vec<SpkiHash>,
 }
 
-impl Coordinators {
+impl Servers {
     pub(super) fn new(
         roots: Arc<RootCertStore>,
-        cluster: &str,
+        (cluster, role): (&str, Role),
         retired: Vec<SpkiHash>,
     ) -> Result<Self, Error> {
         let cluster = cluster.to_owned();
-        Ok(Self { inner: server_verifier(roots)?, cluster, retired })
+        Ok(Self { inner: server_verifier(roots)?, role, cluster, retired })
     }
 }
 
@@ -108,7 +109,7 @@ const fn refused() -> Error {
     Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure)
 }
 
-impl ServerCertVerifier for Coordinators {
+impl ServerCertVerifier for Servers {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -135,7 +136,7 @@ impl ServerCertVerifier for Coordinators {
             }
         };
         let id = certified(end_entity)?.id;
-        match id.role() == Role::Coordinator && id.cluster() == self.cluster {
+        match id.role() == self.role && id.cluster() == self.cluster {
             true => Ok(verified),
             false => Err(refused()),
         }

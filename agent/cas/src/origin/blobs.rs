@@ -1,6 +1,6 @@
-//! Blobs between a store and the origin.
+//! Blobs on their way into the origin.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::Read as _;
 use std::ops::Range;
@@ -10,27 +10,26 @@ use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use object_store::path::Path as ObjectPath;
 use object_store::{ObjectStoreExt as _, WriteMultipart};
-use parking_lot::Mutex;
 use steading_base::off_thread;
 use steading_model::{Digest, DigestFunction, Space};
 
 use super::known::Key;
-use super::{Origin, OriginError, TRANSFERS_MAX, object_error};
-use crate::hash::{Hasher, digest_of};
+use super::{Origin, OriginError, TRANSFERS_MAX, object_error, packs};
+use crate::hash::Hasher;
 use crate::store::{Store, StoreError};
 
 /// Blobs up to this many bytes travel in one piece, larger ones in parts of this size.
 pub(super) const PART_BYTES: usize = 8 << 20;
 
 /// Parts of one blob on the way at once.
-const PARTS_MAX: usize = 4;
+pub(super) const PARTS_MAX: usize = 4;
 
-/// Blobs that are being fetched; who wants one of them as well waits.
-#[derive(Debug, Default)]
-pub(super) struct Fetching(Mutex<HashMap<Key, Arc<tokio::sync::Mutex<()>>>>);
+/// From more small blobs on than are asked for at once, they are looked for in packs alone.
+const LOOSE_LOOKS_MAX: usize = TRANSFERS_MAX;
 
 impl Origin {
-    /// Those of the digests that are not here, each once, in the order given.
+    /// Those of the digests that are not here, each once, in the order given; the others stay for a day at least.
+    /// Of many small ones, those that are in no pack: to send them again costs less than to ask for each.
     ///
     /// # Errors
     ///
@@ -40,37 +39,70 @@ impl Origin {
         function: DigestFunction,
         digests: &[Digest],
     ) -> Result<Vec<Digest>, OriginError> {
+        self.lacking(function, digests, !self.is_packing()).await
+    }
+
+    async fn lacking(
+        &self,
+        function: DigestFunction,
+        digests: &[Digest],
+        exactly: bool,
+    ) -> Result<Vec<Digest>, OriginError> {
         self.recheck().await?;
-        let mut seen = std::collections::HashSet::with_capacity(digests.len());
-        let unknown: Vec<Digest> = digests
-            .iter()
-            .filter(|digest| {
-                !self.0.known.holds(self.key(function, digest)) && seen.insert(**digest)
-            })
-            .copied()
-            .collect();
+        self.spare(function, digests).await?;
+        let mut seen = HashSet::with_capacity(digests.len());
+        let is_new =
+            |it: &&Digest| !self.0.known.holds(self.key(function, it)) && seen.insert(**it);
+        let unknown: Vec<Digest> = digests.iter().filter(is_new).copied().collect();
+        let missing = self.not_there(function, unknown.clone(), exactly).await?;
+        let is_missing: HashSet<&Digest> = missing.iter().collect();
+        for digest in unknown.iter().filter(|digest| !is_missing.contains(digest)) {
+            self.0.known.insert(self.key(function, digest));
+        }
+        Ok(missing)
+    }
+
+    /// Asks the origin itself, and wants nothing by that.
+    pub(super) async fn not_there(
+        &self,
+        function: DigestFunction,
+        mut digests: Vec<Digest>,
+        exactly: bool,
+    ) -> Result<Vec<Digest>, OriginError> {
+        let is_packed = |digest: &Digest| self.place_of(function, digest).is_some();
+        let small = digests.iter().filter(|digest| self.may_be_packed(digest)).count();
+        let has_news = small > 0;
+        // A few are asked for beside the news, which saves a round.
+        let is_beside = !exactly && small <= LOOSE_LOOKS_MAX;
+        if has_news && !is_beside {
+            self.hear_news(function).await?;
+        }
+        let (mut packed, mut loose): (Vec<Digest>, Vec<Digest>) =
+            digests.iter().partition(|it| is_packed(it));
+        if !exactly && loose.iter().filter(|it| self.may_be_packed(it)).count() > LOOSE_LOOKS_MAX {
+            loose.retain(|digest| !self.may_be_packed(digest));
+        }
         let look = |digest: Digest| async move {
             let found = self.size(&self.blob_path(function, &digest)).await?;
             // Of another size: what a power cut left, or somebody's mistake.
-            let young = found.filter(|(size, _)| *size == digest.size).map(|(_, young)| young);
-            Ok::<_, OriginError>((digest, young))
+            let found = found.filter(|(size, _)| *size == digest.size);
+            Ok::<_, OriginError>(found.map(|(_, young)| (digest, young)))
         };
-        let found: Vec<(Digest, Option<bool>)> = futures_util::stream::iter(unknown)
-            .map(look)
-            .buffered(TRANSFERS_MAX)
-            .try_collect()
-            .await?;
-        if found.iter().any(|(_, young)| *young == Some(true)) {
+        let looks = |all: Vec<Digest>| {
+            futures_util::stream::iter(all).map(look).buffer_unordered(TRANSFERS_MAX).try_collect()
+        };
+        let news =
+            async { if has_news && is_beside { self.hear_news(function).await } else { Ok(()) } };
+        let (mut found, ()): (Vec<_>, ()) = tokio::try_join!(looks(loose), news)?;
+        // Their pack is gone by the news; they may have been put again since.
+        packed.retain(|digest| !is_packed(digest));
+        found.extend(looks(packed).await?);
+        let found: HashMap<Digest, bool> = found.into_iter().flatten().collect();
+        if found.values().any(|young| *young) {
             self.settle().await?;
         }
-        let mut missing = Vec::new();
-        for (digest, young) in found {
-            match young {
-                Some(_) => self.0.known.insert(self.key(function, &digest)),
-                None => missing.push(digest),
-            }
-        }
-        Ok(missing)
+        digests.retain(|digest| !found.contains_key(digest) && !is_packed(digest));
+        Ok(digests)
     }
 
     /// The same origin, with the blobs and results of this space.
@@ -78,7 +110,7 @@ impl Origin {
         Self(Arc::clone(&self.0), space)
     }
 
-    fn key(&self, function: DigestFunction, digest: &Digest) -> Key {
+    pub(super) fn key(&self, function: DigestFunction, digest: &Digest) -> Key {
         (self.1, function, *digest)
     }
 
@@ -106,9 +138,28 @@ impl Origin {
         function: DigestFunction,
         blobs: Vec<(Digest, Bytes)>,
     ) -> Result<(), OriginError> {
+        let digests: Vec<Digest> = blobs.iter().map(|(digest, _)| *digest).collect();
+        self.spare(function, &digests).await?;
         let unknown =
             blobs.into_iter().filter(|(digest, _)| !self.0.known.holds(self.key(function, digest)));
-        futures_util::stream::iter(unknown)
+        let (small, mut loose): (Vec<_>, Vec<_>) =
+            unknown.partition(|(digest, _)| self.is_packing() && self.may_be_packed(digest));
+        if small.len() < packs::BLOBS_MIN {
+            loose.extend(small);
+            return self.put_loose(function, loose).await;
+        }
+        let packed: Vec<Digest> = small.iter().map(|(digest, _)| *digest).collect();
+        tokio::try_join!(self.pack(function, small), self.put_loose(function, loose))?;
+        packed.iter().for_each(|digest| self.0.known.insert(self.key(function, digest)));
+        Ok(())
+    }
+
+    async fn put_loose(
+        &self,
+        function: DigestFunction,
+        blobs: Vec<(Digest, Bytes)>,
+    ) -> Result<(), OriginError> {
+        futures_util::stream::iter(blobs)
             .map(|(digest, bytes)| async move {
                 let _turn = self.0.transfers.acquire().await;
                 let path = self.blob_path(function, &digest);
@@ -144,31 +195,42 @@ impl Origin {
     ) -> Result<Vec<Digest>, OriginError> {
         let missing = self.missing(function, digests).await?;
         let _pin = store.pin(function, &missing);
-        let sent: Vec<Option<Digest>> = futures_util::stream::iter(missing)
-            .map(|digest| async move {
-                let sent = self.upload_one(store, function, &digest).await?;
-                Ok::<_, OriginError>((!sent).then_some(digest))
-            })
-            .buffered(TRANSFERS_MAX)
-            .try_collect()
-            .await?;
-        Ok(sent.into_iter().flatten().collect())
+        let send = |batch: Vec<Digest>| async move {
+            if let [large] = batch[..]
+                && large.size > PART_BYTES as u64
+            {
+                let is_sent = self.upload_large(store, function, &large).await?;
+                return Ok(if is_sent { Vec::new() } else { batch });
+            }
+            let at = store.clone();
+            let read = move |digest| Ok::<_, StoreError>((digest, at.get(function, &digest)?));
+            let read: Result<Vec<_>, _> =
+                off_thread(|| batch.into_iter().map(read).collect()).await;
+            let (mut held, mut lacked) = (Vec::new(), Vec::new());
+            for (digest, bytes) in read? {
+                match bytes {
+                    Some(bytes) => held.push((digest, bytes)),
+                    None => lacked.push(digest),
+                }
+            }
+            self.put(function, held).await.map(|()| lacked)
+        };
+        let batches = crate::in_batches(missing, PART_BYTES as u64, |digest| digest.size);
+        let sent = futures_util::stream::iter(batches).map(send).buffered(PARTS_MAX);
+        let lacked: Vec<Digest> = sent.try_concat().await?;
+        match self.is_packing() && !lacked.is_empty() {
+            true => self.lacking(function, &lacked, true).await,
+            false => Ok(lacked),
+        }
     }
 
-    async fn upload_one(
+    /// False: the store does not have it.
+    async fn upload_large(
         &self,
         store: &Store,
         function: DigestFunction,
         digest: &Digest,
     ) -> Result<bool, OriginError> {
-        if digest.size <= PART_BYTES as u64 {
-            let (at, digest) = (store.clone(), *digest);
-            let Some(bytes) = off_thread(move || at.get(function, &digest)).await? else {
-                return Ok(false);
-            };
-            self.put(function, vec![(digest, bytes)]).await?;
-            return Ok(true);
-        }
         let _turn = self.0.transfers.acquire().await;
         let (at, wanted) = (store.clone(), *digest);
         let Some(mut file) = off_thread(move || at.open_blob(function, &wanted)).await? else {
@@ -207,80 +269,6 @@ impl Origin {
         Ok(true)
     }
 
-    /// Brings blobs into the store, those that are here. Each is fetched once, however
-    /// many want it.
-    ///
-    /// # Errors
-    ///
-    /// [`OriginError`].
-    pub(crate) async fn fetch(
-        &self,
-        store: &Store,
-        function: DigestFunction,
-        digests: Vec<Digest>,
-    ) -> Result<(), OriginError> {
-        futures_util::stream::iter(digests)
-            .map(|digest| async move {
-                let alone = self.0.fetching.enter(self.key(function, &digest));
-                let _alone = alone.lock.lock().await;
-                let at = store.clone();
-                if !off_thread(move || at.contains(function, &digest)).await {
-                    let _turn = self.0.transfers.acquire().await;
-                    self.fetch_one(store, function, &digest).await?;
-                }
-                Ok(())
-            })
-            .buffer_unordered(TRANSFERS_MAX)
-            .try_collect()
-            .await
-    }
-
-    async fn fetch_one(
-        &self,
-        store: &Store,
-        function: DigestFunction,
-        digest: &Digest,
-    ) -> Result<(), OriginError> {
-        let path = self.blob_path(function, digest);
-        match self.size(&path).await? {
-            Some((size, _)) if size == digest.size => (),
-            Some(_) => return self.discard(function, digest, &path).await,
-            None => {
-                if self.0.known.remove(self.key(function, digest)) {
-                    self.begin_epoch().await;
-                }
-                return Ok(());
-            }
-        }
-        let (at, digest) = (store.clone(), *digest);
-        if digest.size <= PART_BYTES as u64 {
-            let bytes = self.range(&path, 0..digest.size).await?;
-            let put = move || match digest_of(function, &bytes) == digest {
-                true => at.put_hashed(function, [(digest, &bytes[..])]).map(|()| true),
-                false => Ok(false),
-            };
-            if !off_thread(put).await? {
-                return self.discard(function, &digest, &path).await;
-            }
-            self.0.known.insert(self.key(function, &digest));
-            return Ok(());
-        }
-        let mut writer = off_thread(move || at.writer(function, Some(digest))).await?;
-        for from in (0..digest.size).step_by(PART_BYTES) {
-            let until = digest.size.min(from + PART_BYTES as u64);
-            let part = self.range(&path, from..until).await?;
-            writer = off_thread(move || writer.push(&part).map(|()| writer)).await?;
-        }
-        match off_thread(move || writer.commit()).await {
-            Ok(_) => {
-                self.0.known.insert(self.key(function, &digest));
-                Ok(())
-            }
-            Err(StoreError::Mismatch { .. }) => self.discard(function, &digest, &path).await,
-            Err(error) => Err(error.into()),
-        }
-    }
-
     pub(super) async fn range(
         &self,
         path: &ObjectPath,
@@ -291,15 +279,15 @@ impl Origin {
     }
 
     /// Removes an object that is not what its name says.
-    async fn discard(
+    pub(super) async fn discard(
         &self,
         function: DigestFunction,
         digest: &Digest,
-        path: &ObjectPath,
     ) -> Result<(), OriginError> {
         tracing::error!(%digest, origin = self.place(), "removed a corrupt blob of the origin");
         self.0.known.remove(self.key(function, digest));
-        self.remove(path).await?;
+        self.doubt();
+        self.remove(&self.blob_path(function, digest)).await?;
         self.begin_epoch().await;
         Ok(())
     }
@@ -324,33 +312,4 @@ pub(super) async fn push(
 
 pub(super) async fn finish(parts: WriteMultipart, path: &ObjectPath) -> Result<(), OriginError> {
     parts.finish().await.map(drop).map_err(|source| object_error("write", path, source))
-}
-
-impl Fetching {
-    fn enter(&self, key: Key) -> Alone<'_> {
-        let lock = Arc::clone(self.0.lock().entry(key).or_default());
-        Alone { fetching: self, key, lock }
-    }
-
-    #[cfg(test)]
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.lock().is_empty()
-    }
-}
-
-/// Wants one blob. The last to go forgets it.
-struct Alone<'a> {
-    fetching: &'a Fetching,
-    key: Key,
-    lock: Arc<tokio::sync::Mutex<()>>,
-}
-
-impl Drop for Alone<'_> {
-    fn drop(&mut self) {
-        let mut table = self.fetching.0.lock();
-        // The table's own, and this one.
-        if Arc::strong_count(&self.lock) <= 2 {
-            table.remove(&self.key);
-        }
-    }
 }

@@ -70,6 +70,10 @@ impl Generations {
             return;
         }
         self.old = std::mem::take(&mut self.young);
+        if self.since.elapsed() >= 2 * GENERATION_AGE {
+            // Nobody asked meanwhile.
+            self.old.clear();
+        }
         self.since = Instant::now();
     }
 }

@@ -2,7 +2,8 @@
 //! A directory that all coordinators see, or a bucket.
 //!
 //! `cas/@7/FUNCTION/AB/HASH-SIZE` are blobs of project 7, `ac/@7/FUNCTION/SCOPE/HASH-SIZE` its
-//! results of actions; without `@7` they are from before the farm had projects.
+//! results of actions; without `@7` they are from before the farm had projects. In a bucket small blobs lie in
+//! [`packs`]. What nobody needs is removed by [`collect`].
 //! `clusters/ID` says which groups keep theirs here, `joining/NAME` that somebody
 //! who is about to join a group sees this very place, `known/since` how long what they
 //! remember of it is true. Others put what they name.
@@ -14,9 +15,14 @@
 
 mod blobs;
 mod cause;
+mod collect;
+mod condemned;
 mod epoch;
 mod known;
 mod large;
+mod objects;
+mod packs;
+mod read;
 mod staged;
 
 use std::ffi::OsString;
@@ -26,7 +32,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use futures_util::StreamExt as _;
+use futures_util::{StreamExt as _, TryStreamExt as _};
 use object_store::path::Path as ObjectPath;
 use object_store::{ObjectStore, ObjectStoreExt as _, PutMode, PutPayload};
 use steading_base::in_one_line;
@@ -35,7 +41,9 @@ use tokio::sync::{RwLock, Semaphore};
 
 use crate::store::StoreError;
 use cause::Cause;
+pub use collect::{Amount, Pass, Purpose, Root, Tally};
 use known::Known;
+pub use objects::Listed;
 
 /// Objects sent, fetched or asked for at once; the rest waits.
 const TRANSFERS_MAX: usize = 32;
@@ -50,6 +58,9 @@ const PLAIN_SCOPE_BYTES_MAX: usize = 100;
 /// An object of a directory that is younger than this may have its name, but not on
 /// the disk yet: whoever put it is about to sync it.
 const YOUNG: Duration = Duration::from_secs(10);
+
+/// A result that is older than this is written anew when it is found: its date tells the collector of its last use.
+const USE_SAVE: Duration = Duration::from_secs(24 * 3_600);
 
 /// Of a directory that is made here. What lies in it are sources, logs and artifacts: for
 /// the group that may operate the farm at most.
@@ -78,14 +89,11 @@ pub enum OriginError {
     /// It was the group's, and what stands there now is not.
     #[error("the origin `{place}` is not there any more: is it still mounted?")]
     NotMounted { place: String },
-}
-
-/// An object that is there.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Listed {
-    /// Below the folder that was asked for, with `/`.
-    pub name: String,
-    pub written: SystemTime,
+    /// Worth another try.
+    #[error("the origin cannot do that now: {0}")]
+    Busy(&'static str),
+    #[error("the object `{path}` of the origin is damaged or gone: see the runbook on the cache")]
+    Damaged { path: String },
 }
 
 /// The origin. Clones share it.
@@ -109,7 +117,10 @@ struct Inner {
     known: Known,
     epoch: epoch::Epoch,
     transfers: Semaphore,
-    fetching: blobs::Fetching,
+    fetching: read::Fetching,
+    doubts: read::Doubts,
+    packs: packs::Packs,
+    collector: condemned::Heard,
 }
 
 impl Origin {
@@ -165,11 +176,21 @@ impl Origin {
         place: String,
         dir: Option<PathBuf>,
     ) -> Self {
-        let transfers = Semaphore::new(TRANSFERS_MAX);
-        let (known, fetching) = (Known::default(), blobs::Fetching::default());
-        let (mark, epoch, folders) = (OnceLock::new(), epoch::Epoch::default(), RwLock::default());
-        let inner =
-            Inner { objects, prefix, place, dir, folders, mark, known, epoch, transfers, fetching };
+        let inner = Inner {
+            objects,
+            prefix,
+            place,
+            dir,
+            folders: RwLock::default(),
+            mark: OnceLock::new(),
+            known: Known::default(),
+            epoch: epoch::Epoch::default(),
+            transfers: Semaphore::new(TRANSFERS_MAX),
+            fetching: read::Fetching::default(),
+            doubts: read::Doubts::default(),
+            packs: packs::Packs::default(),
+            collector: condemned::Heard::default(),
+        };
         Self(Arc::new(inner), Space::UNDIVIDED)
     }
 
@@ -254,119 +275,23 @@ impl Origin {
         Ok(self.size(&self.path(["joining", name])).await?.is_some())
     }
 
-    /// Puts an object of another kind than blobs and results under its name.
-    ///
-    /// # Errors
-    ///
-    /// [`OriginError::Object`].
-    pub async fn put_object(&self, name: &[&str], bytes: Bytes) -> Result<(), OriginError> {
-        let _folder = self.0.folders.read().await;
-        self.write(&self.path(name.iter().copied()), bytes).await
-    }
-
-    /// The same, unless there is one of the name. Whether it was put.
-    ///
-    /// # Errors
-    ///
-    /// [`OriginError::Object`].
-    pub async fn create_object(&self, name: &[&str], bytes: Bytes) -> Result<bool, OriginError> {
-        let path = self.path(name.iter().copied());
-        let create = PutMode::Create.into();
-        let _folder = self.0.folders.read().await;
-        match self.0.objects.put_opts(&path, PutPayload::from_bytes(bytes), create).await {
-            Ok(_) => self.mounted().await.map(|()| true),
-            Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
-            Err(source) => Err(object_error("create", &path, source)),
-        }
-    }
-
-    /// Reads it; none where there is none, or it is larger than any of ours.
-    ///
-    /// # Errors
-    ///
-    /// [`OriginError::Object`].
-    pub async fn object(&self, name: &[&str]) -> Result<Option<Bytes>, OriginError> {
-        self.read(&self.path(name.iter().copied())).await
-    }
-
-    /// The names of the folders right below one.
-    ///
-    /// # Errors
-    ///
-    /// [`OriginError::Object`].
-    pub async fn folders(&self, folder: &str) -> Result<Vec<String>, OriginError> {
-        let folder = self.path([folder]);
-        let found = self.0.objects.list_with_delimiter(Some(&folder)).await;
-        let found = found.map_err(|source| object_error("list", &folder, source))?;
-        let name = |path: &ObjectPath| path.filename().map(str::to_owned);
-        Ok(found.common_prefixes.iter().filter_map(name).collect())
-    }
-
-    /// What lies below a folder, by the names that it has there.
-    ///
-    /// # Errors
-    ///
-    /// [`OriginError::Object`].
-    pub async fn list_objects(&self, folder: &[&str]) -> Result<Vec<Listed>, OriginError> {
-        let folder = self.path(folder.iter().copied());
-        let mut found = self.0.objects.list(Some(&folder));
-        let mut listed = Vec::new();
-        while let Some(object) = found.next().await {
-            let object = object.map_err(|source| object_error("list", &folder, source))?;
-            let below = object.location.as_ref().strip_prefix(folder.as_ref());
-            let name = below.unwrap_or_default().trim_start_matches('/').to_owned();
-            listed.push(Listed { name, written: object.last_modified.into() });
-        }
-        Ok(listed)
-    }
-
-    /// Removes one object, if it is there, and the folders that are empty then, but for the first
-    /// of its name.
-    ///
-    /// # Errors
-    ///
-    /// [`OriginError::Object`].
-    pub async fn remove_object(&self, name: &[&str]) -> Result<(), OriginError> {
-        let path = self.path(name.iter().copied());
-        self.remove(&path).await?;
-        if let Some(dir) = &self.0.dir {
-            let _alone = self.0.folders.write().await;
-            let folders = Path::new(path.as_ref()).ancestors().skip(1);
-            let mut below_first = folders.take_while(|folder| folder.iter().count() > 1);
-            // Ends at the first that holds something.
-            below_first.all(|folder| std::fs::remove_dir(dir.join(folder)).is_ok());
-        }
-        Ok(())
-    }
-
-    /// Removes all objects whose names begin so.
-    ///
-    /// # Errors
-    ///
-    /// [`OriginError::Object`]; some may be gone.
-    pub async fn remove_objects(&self, folder: [&str; 2]) -> Result<(), OriginError> {
-        let prefix = self.path(folder);
-        let mut found = self.0.objects.list(Some(&prefix));
-        while let Some(object) = found.next().await {
-            let object = object.map_err(|source| object_error("list", &prefix, source))?;
-            self.remove(&object.location).await?;
-        }
-        if let Some(dir) = &self.0.dir {
-            let _alone = self.0.folders.write().await;
-            // An empty folder harms nobody.
-            let _ = std::fs::remove_dir(dir.join(folder[0]).join(folder[1]));
-        }
-        Ok(())
-    }
-
-    /// The bytes of an action cache entry, unread; none where there is none.
+    /// The bytes of an action cache entry, unread; none where there is none. It counts as used.
     pub(crate) async fn entry(
         &self,
         scope: &str,
         function: DigestFunction,
         action: &Digest,
     ) -> Result<Option<Bytes>, OriginError> {
-        self.read(&self.entry_path(scope, function, action)).await
+        let path = self.entry_path(scope, function, action);
+        let Some((bytes, written)) = self.read_dated(&path, ENTRY_BYTES_MAX).await? else {
+            return Ok(None);
+        };
+        if written.elapsed().is_ok_and(|age| age >= USE_SAVE)
+            && let Err(error) = self.write(&path, bytes.clone()).await
+        {
+            tracing::debug!(%error, "it is not noted that a result was used");
+        }
+        Ok(Some(bytes))
     }
 
     pub(crate) async fn put_entry(
@@ -399,7 +324,7 @@ impl Origin {
         self.path_in_space("cas", [function.as_str(), &hex[..2], &name])
     }
 
-    fn path_in_space(&self, first: &str, rest: [&str; 3]) -> ObjectPath {
+    fn path_in_space<const N: usize>(&self, first: &str, rest: [&str; N]) -> ObjectPath {
         let space = self.1.project().map(|_| self.1.to_string());
         self.path([first].into_iter().chain(space.as_deref()).chain(rest))
     }
@@ -410,15 +335,49 @@ impl Origin {
 
     /// A small object.
     async fn read(&self, path: &ObjectPath) -> Result<Option<Bytes>, OriginError> {
+        Ok(self.read_dated(path, ENTRY_BYTES_MAX).await?.map(|(bytes, _)| bytes))
+    }
+
+    /// One of any size.
+    async fn read_any(&self, path: &ObjectPath) -> Result<Option<Bytes>, OriginError> {
+        Ok(self.read_dated(path, u64::MAX).await?.map(|(bytes, _)| bytes))
+    }
+
+    async fn read_dated(
+        &self,
+        path: &ObjectPath,
+        bytes_max: u64,
+    ) -> Result<Option<(Bytes, SystemTime)>, OriginError> {
         let found = match self.0.objects.get(path).await {
-            Ok(found) if found.meta.size <= ENTRY_BYTES_MAX => found,
+            Ok(found) if found.meta.size <= bytes_max => found,
             Ok(_) => return Ok(None),
             Err(object_store::Error::NotFound { .. }) => {
                 return self.mounted().await.map(|()| None);
             }
             Err(source) => return Err(object_error("read", path, source)),
         };
-        found.bytes().await.map(Some).map_err(|source| object_error("read", path, source))
+        let written = found.meta.last_modified.into();
+        let bytes = found.bytes().await.map_err(|source| object_error("read", path, source))?;
+        Ok(Some((bytes, written)))
+    }
+
+    /// Whether there was none.
+    async fn create(&self, path: &ObjectPath, bytes: Bytes) -> Result<bool, OriginError> {
+        let (bytes, create) = (PutPayload::from_bytes(bytes), PutMode::Create.into());
+        match self.0.objects.put_opts(path, bytes, create).await {
+            Ok(_) => self.mounted().await.map(|()| true),
+            Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
+            Err(source) => Err(object_error("create", path, source)),
+        }
+    }
+
+    async fn remove_all(&self, paths: Vec<ObjectPath>) -> Result<(), OriginError> {
+        let remove = |path: ObjectPath| async move { self.remove(&path).await };
+        futures_util::stream::iter(paths)
+            .map(remove)
+            .buffer_unordered(TRANSFERS_MAX)
+            .try_collect()
+            .await
     }
 
     async fn write(&self, path: &ObjectPath, bytes: Bytes) -> Result<(), OriginError> {
@@ -473,4 +432,4 @@ fn object_error(what: &'static str, path: &ObjectPath, source: object_store::Err
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -1,3 +1,6 @@
+pub(crate) mod bucket;
+mod packs;
+
 use std::fs::File;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -105,6 +108,11 @@ async fn a_result_is_shared_and_goes_when_a_blob_of_it_is_gone() {
         let third = places.coordinator();
         let origin = third.origin().unwrap();
         origin.remove(&origin.blob_path(Blake3, &file)).await.unwrap();
+        assert!(
+            third.action("project", Blake3, &action).await.unwrap().is_some(),
+            "a hit asks for no blob"
+        );
+        third.bring(Blake3, &[file]).await.unwrap();
         assert_eq!(third.action("project", Blake3, &action).await.unwrap(), None);
         let fourth = places.coordinator();
         assert_eq!(fourth.action("project", Blake3, &action).await.unwrap(), None);
@@ -122,8 +130,9 @@ async fn a_blob_that_is_gone_is_put_back_by_whoever_still_has_it() {
     let origin = Some(Origin::directory(places.dir.path()).unwrap());
     let actions = ActionCache::open(one.store()).unwrap();
     let again = Front::new(one.store().clone(), actions, origin);
+    again.bring(Blake3, &[digest_of(Blake3, b"another that is gone")]).await.unwrap();
     assert!(again.action("project", Blake3, &action).await.unwrap().is_some());
-    assert!(places.coordinator().action("project", Blake3, &action).await.unwrap().is_some());
+    assert!(places.file(&digest_of(Blake3, b"deep")).exists());
 }
 
 #[tokio::test]

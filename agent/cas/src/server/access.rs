@@ -3,6 +3,8 @@
 use std::fmt;
 use std::sync::Arc;
 
+use futures_util::TryStreamExt as _;
+use futures_util::stream::FuturesOrdered;
 use steading_model::{Digest, DigestFunction, RunId, Space};
 use tonic::{Extensions, Status};
 
@@ -24,8 +26,8 @@ pub trait Access: fmt::Debug + Send + Sync {
         wish: Wish,
     ) -> Result<Vec<Space>, Status>;
 
-    /// Where the results are that are asked for.
-    async fn reads(&self, sender: &Extensions, instance: &str) -> Result<Scope, Status>;
+    /// Where the results are that are asked for: the first of these that has one counts.
+    async fn reads(&self, sender: &Extensions, instance: &str) -> Result<Vec<Scope>, Status>;
 
     /// Where what this action gave is written, and in whose name.
     async fn writes(
@@ -64,6 +66,15 @@ pub struct Writing {
     pub run: Option<RunId>,
     /// Only if the action is one that is executed in the enforced sandbox, without a network.
     pub hermetic_only: bool,
+    /// Of a cached step, whose action is an `Action`. What tools name so is never looked into.
+    pub is_of_step: bool,
+}
+
+impl Writing {
+    /// The right to write a tool's entry.
+    pub const fn of_tool(scope: Scope, writer: String, run: Option<RunId>) -> Self {
+        Self { scope, writer, run, hermetic_only: false, is_of_step: false }
+    }
 }
 
 /// The store, behind who knows the rights.
@@ -95,6 +106,30 @@ impl Guarded {
         let mut fronts = spaces.into_iter().map(|space| self.front.of(space));
         let first = fronts.next().ok_or_else(|| Status::internal("a right names no space"))?;
         Ok(Opened { first, others: fronts.collect() })
+    }
+
+    /// What the action gave, and where its blobs are.
+    pub(super) async fn result(
+        &self,
+        sender: &Extensions,
+        instance: &str,
+        function: DigestFunction,
+        action: &Digest,
+    ) -> Result<Option<(Front, ActionEntry)>, Status> {
+        let look = |scope: Scope| async move {
+            let front = self.results(&scope);
+            let entry = front.action(&scope.name, function, action).await?;
+            Ok::<_, Status>(entry.filter(|it| self.access.believes(it)).map(|it| (front, it)))
+        };
+        // All at once: most that is asked for is in none, or in the last.
+        let scopes = self.access.reads(sender, checked(instance)?).await?;
+        let mut looks: FuturesOrdered<_> = scopes.into_iter().map(look).collect();
+        while let Some(found) = looks.try_next().await? {
+            if found.is_some() {
+                return Ok(found);
+            }
+        }
+        Ok(None)
     }
 
     pub(super) fn results(&self, scope: &Scope) -> Front {

@@ -38,13 +38,10 @@ impl Service for ActionCacheService {
         request: Request<reapi::GetActionResultRequest>,
     ) -> Result<Response<reapi::ActionResult>, Status> {
         let (_, sender, request) = request.into_parts();
-        let access = &self.guarded.access;
-        let scope = access.reads(&sender, checked(&request.instance_name)?).await?;
         let function = function_of(request.digest_function)?;
         let action = required("action_digest", request.action_digest.as_ref())?;
-        let front = self.guarded.results(&scope);
-        let entry = front.action(&scope.name, function, &action).await?;
-        let Some(mut entry) = entry.filter(|entry| access.believes(entry)) else {
+        let found = self.guarded.result(&sender, &request.instance_name, function, &action).await?;
+        let Some((front, mut entry)) = found else {
             return Err(Status::not_found(format!("no result of action `{action}` is known")));
         };
         let inlined = inlined(&request, &entry.result);
@@ -68,13 +65,16 @@ impl Service for ActionCacheService {
         let instance = checked(&request.instance_name)?;
         let function = function_of(request.digest_function)?;
         let action = required("action_digest", request.action_digest.as_ref())?;
-        let Writing { scope, writer, run, hermetic_only } =
+        let Writing { scope, writer, run, hermetic_only, is_of_step } =
             self.guarded.access.writes(&sender, instance, &action).await?;
         let result = request
             .action_result
             .ok_or_else(|| Status::invalid_argument("`action_result` is missing"))?;
         let front = self.guarded.results(&scope);
-        let platform = platform_of(&front, function, action).await?;
+        let platform = match is_of_step {
+            true => platform_of(&front, function, action).await?,
+            false => reapi::Platform::default(),
+        };
         let property = |name: &str| {
             let found = platform.properties.iter().find(|property| property.name == name);
             found.map_or("", |property| property.value.as_str())

@@ -6,8 +6,10 @@
 
 mod access;
 mod actions;
+mod assets;
 mod capabilities;
 mod cas;
+mod lend;
 mod name;
 mod partial;
 mod stream;
@@ -16,6 +18,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
+use bazel_remote_apis::build::bazel::remote::asset::v1::fetch_server::FetchServer;
+use bazel_remote_apis::build::bazel::remote::asset::v1::push_server::PushServer;
 use steading_base::causes;
 use steading_base::since_epoch;
 use steading_model::{Digest, DigestFunction};
@@ -36,17 +40,21 @@ use crate::tree::TreeError;
 use access::Guarded;
 pub use access::{Access, Scope, Wish, Writing};
 pub use actions::ActionCacheService;
+pub use assets::AssetService;
 pub use capabilities::CapabilitiesService;
 pub use cas::CasService;
+pub use lend::{lend, ticket};
 pub use stream::ByteStreamService;
 
-/// The four services, ready to be added to a router.
+/// The services, ready to be added to a router.
 #[derive(Clone, Debug)]
 pub struct Services {
     pub cas: ContentAddressableStorageServer<CasService>,
     pub streams: ByteStreamServer<ByteStreamService>,
     pub actions: ActionCacheServer<ActionCacheService>,
     pub capabilities: CapabilitiesServer<CapabilitiesService>,
+    pub fetch: FetchServer<AssetService>,
+    pub push: PushServer<AssetService>,
 }
 
 /// The cache services over this store, with the origin behind it.
@@ -54,6 +62,7 @@ pub fn services(front: Front, access: Arc<dyn Access>) -> Services {
     let front = Guarded::new(front, access);
     let cas = ContentAddressableStorageServer::new(CasService::new(front.clone()));
     let streams = ByteStreamServer::new(ByteStreamService::new(front.clone()));
+    let assets = AssetService(front.clone());
     let actions = ActionCacheServer::new(ActionCacheService::new(front));
     Services {
         cas: cas
@@ -66,6 +75,8 @@ pub fn services(front: Front, access: Arc<dyn Access>) -> Services {
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX),
         capabilities: CapabilitiesServer::new(CapabilitiesService),
+        fetch: FetchServer::new(assets.clone()),
+        push: PushServer::new(assets),
     }
 }
 
@@ -132,8 +143,10 @@ impl From<OriginError> for Status {
                     }
                 }
             }
+            OriginError::Busy(_) => Self::unavailable(error.to_string()),
             OriginError::Setting { .. }
             | OriginError::NotShared { .. }
+            | OriginError::Damaged { .. }
             | OriginError::NotMounted { .. } => {
                 tracing::error!(%error, "the origin failed");
                 Self::unavailable(error.to_string())
@@ -178,4 +191,4 @@ impl From<ActionCacheError> for Status {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -70,6 +70,14 @@ impl ByteStream for ByteStreamService {
         let _pin = front.bring(function, &[digest]).await?;
         let store = front.store().clone();
         let at = store.clone();
+        // Bazel reads each of its small blobs so.
+        if digest.size <= CHUNK_BYTES as u64 && !resource.zstd {
+            let bytes = off_thread(move || at.get(function, &digest)).await?;
+            let bytes = bytes.ok_or_else(|| not_found(&digest))?;
+            let data = Vec::from(bytes.slice(span.from as usize..span.until as usize));
+            let message = (!data.is_empty()).then_some(Ok(ReadResponse { data }));
+            return Ok(Response::new(Box::pin(tokio_stream::iter(message))));
+        }
         let file = off_thread(move || at.open_blob(function, &digest)).await?;
         let file = file.ok_or_else(|| not_found(&digest))?;
         let whole = span.from == 0 && span.until == digest.size;
@@ -151,7 +159,7 @@ impl ByteStream for ByteStreamService {
         }
         let committed_size = upload.received as i64;
         off_thread(move || upload.commit()).await?;
-        let goes_further = opened.first.origin().is_some() || !opened.others.is_empty();
+        let goes_further = opened.first.goes_further() || !opened.others.is_empty();
         if goes_further && !opened.hold(resource.function, resource.digest).await? {
             return Err(Status::unavailable(
                 "the blob went away before it was durable: send it again",

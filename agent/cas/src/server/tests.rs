@@ -187,13 +187,13 @@ async fn an_upload_of_other_bytes_leaves_nothing() {
 #[tokio::test]
 async fn a_corrupt_blob_is_found_out_by_a_stream() {
     let farm = Farm::start().await;
-    let content = vec![1; 100_000];
+    let content = vec![1; 2_000_000];
     let digest = farm.store.put(Blake3, &content).unwrap();
     let hex = digest.hash_hex();
     let file = format!("blobs/blake3/{}/{hex}-{}", &hex[..2], digest.size);
     let path = farm.store.dir().join(file);
     std::fs::remove_file(&path).unwrap();
-    std::fs::write(&path, vec![2; 100_000]).unwrap();
+    std::fs::write(&path, vec![2; 2_000_000]).unwrap();
     let name = format!("blobs/blake3/{digest}");
     assert_eq!(farm.read(&name, 0, 0).await.unwrap_err().code(), Code::DataLoss);
     assert_eq!(farm.read(&name, 0, 0).await.unwrap_err().code(), Code::NotFound);
@@ -336,7 +336,7 @@ struct Farm {
 }
 
 #[derive(Debug)]
-struct Anybody;
+pub(crate) struct Anybody;
 
 #[tonic::async_trait]
 impl Access for Anybody {
@@ -344,13 +344,12 @@ impl Access for Anybody {
         Ok(vec![Space::UNDIVIDED])
     }
 
-    async fn reads(&self, _: &Extensions, instance: &str) -> Result<Scope, Status> {
-        Ok(Scope { space: Space::UNDIVIDED, name: instance.to_owned() })
+    async fn reads(&self, _: &Extensions, instance: &str) -> Result<Vec<Scope>, Status> {
+        Ok(vec![Scope { space: Space::UNDIVIDED, name: instance.to_owned() }])
     }
 
     async fn writes(&self, by: &Extensions, instance: &str, _: &Digest) -> Result<Writing, Status> {
-        let scope = self.reads(by, instance).await?;
-        Ok(Writing { scope, writer: String::new(), run: None, hermetic_only: false })
+        Ok(Writing::of_tool(self.reads(by, instance).await?.remove(0), String::new(), None))
     }
 
     fn believes(&self, _: &crate::ActionEntry) -> bool {

@@ -37,7 +37,7 @@ impl Store {
         function: DigestFunction,
         blobs: Vec<(Digest, Bytes)>,
     ) -> Result<(), StoreError> {
-        if self.2 {
+        if self.2 == super::Use::OnTrial {
             // What others put is not on trial.
             let store = self.clone();
             let put = move || {

@@ -94,7 +94,7 @@ impl Index {
     pub(super) fn look(&mut self, key: &Key, size: u64, now: u64) -> Known {
         match self.blobs.get_mut(key) {
             Some(meta) if meta.size == size => {
-                meta.used = now;
+                meta.used = meta.used.max(now);
                 if meta.checked { Known::Present } else { Known::Unknown }
             }
             // The hash of a blob that has another size: such a blob cannot exist.

@@ -98,9 +98,19 @@ pub enum StoreError {
     Changing { path: PathBuf },
 }
 
-/// A content-addressed store. Clones share it. The third part: see [`Store::on_trial`].
+/// A content-addressed store. Clones share it.
 #[derive(Clone, Debug)]
-pub struct Store(Arc<Inner>, Option<Arc<Kept>>, bool, Space);
+pub struct Store(Arc<Inner>, Option<Arc<Kept>>, Use, Space);
+
+/// What it means for a blob to go through a handle.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Use {
+    Wanted,
+    /// See [`Store::on_trial`].
+    OnTrial,
+    /// Another machine reads it, which keeps it here no longer.
+    Lent,
+}
 
 #[derive(Debug)]
 struct Inner {
@@ -182,7 +192,7 @@ impl Store {
         let store = Self(
             Arc::new(Inner { shared: Arc::clone(&shared), scan: Mutex::default() }),
             None,
-            false,
+            Use::Wanted,
             Space::UNDIVIDED,
         );
         for function in [DigestFunction::Blake3, DigestFunction::Sha256] {
@@ -239,7 +249,7 @@ impl Store {
     }
 
     /// The blobs of all spaces, in no order. Waits for the scan.
-    pub(crate) fn list(&self) -> Vec<(Space, DigestFunction, Digest)> {
+    pub fn list(&self) -> Vec<(Space, DigestFunction, Digest)> {
         self.wait_scanned();
         self.0.shared.index().digests()
     }
@@ -284,18 +294,27 @@ impl Store {
 
     fn kept(&self, unsynced: bool) -> Self {
         let (shared, keys) = (Arc::clone(&self.0.shared), Mutex::default());
-        Self(Arc::clone(&self.0), Some(Arc::new(Kept { shared, keys, unsynced })), false, self.3)
+        Self(
+            Arc::clone(&self.0),
+            Some(Arc::new(Kept { shared, keys, unsynced })),
+            Use::Wanted,
+            self.3,
+        )
     }
 
     /// The same store, but what is put through this handle and asked for through no other one may be
     /// taken back: see [`Store::take_back`].
     pub fn on_trial(&self) -> Self {
-        Self(Arc::clone(&self.0), self.1.clone(), true, self.3)
+        Self(Arc::clone(&self.0), self.1.clone(), Use::OnTrial, self.3)
+    }
+
+    pub(crate) fn lent(&self) -> Self {
+        Self(Arc::clone(&self.0), None, Use::Lent, self.3)
     }
 
     /// The blob is put or asked for.
     fn keep(&self, key: Key, index: &mut Index) {
-        if !self.2 {
+        if self.2 == Use::Wanted {
             index.set_wanted(&key);
         }
         if let Some(kept) = &self.1

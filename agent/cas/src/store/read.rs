@@ -10,15 +10,19 @@ use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag};
 use nix::sys::stat::Mode;
 use nix::sys::time::TimeSpec;
+use steading_base::off_thread;
 use steading_model::{Digest, DigestFunction};
 
 use super::index::{Key, Known};
-use super::{ACCESS_SAVE_S, Shared, Store, StoreError, io_error, scan};
+use super::{ACCESS_SAVE_S, Shared, Store, StoreError, Use, io_error, scan};
 use crate::hash::{Hasher, digest_of};
 use crate::name::os;
 
 /// What is read at a time of a blob that is verified, bytes.
 const CHECK_BYTES: u64 = 256 << 10;
+
+/// So many blobs are looked for in the index without a change of the thread.
+const AT_ONCE_MAX: usize = 64;
 
 impl Store {
     /// The blob's bytes, verified; none where it is missing. A corrupt one is removed
@@ -77,6 +81,28 @@ impl Store {
         }
     }
 
+    /// Reads all of the blob, and says whether it is what its name says. It goes if not. No use of it.
+    ///
+    /// # Errors
+    ///
+    /// [`StoreError::Io`] where the disk fails.
+    pub fn verify(&self, function: DigestFunction, digest: &Digest) -> Result<bool, StoreError> {
+        // One that was evicted meanwhile is not corrupt.
+        let Some(file) = self.open_file(function, digest, Known::Unknown)? else { return Ok(true) };
+        match is_blob(function, digest, &file) {
+            Ok(true) => return Ok(true),
+            Err(source) if !is_rot(&source) => {
+                return Err(io_error(
+                    "read",
+                    &self.0.shared.path(&self.blob_path(function, digest)),
+                    source,
+                ));
+            }
+            Ok(false) | Err(_) => self.discard(function, digest, &file),
+        }
+        Ok(false)
+    }
+
     /// Whether the blob is there, as [`Store::open_blob`] says; a use of it. Reads all of
     /// it the first time.
     pub fn contains(&self, function: DigestFunction, digest: &Digest) -> bool {
@@ -98,7 +124,7 @@ impl Store {
         let shared = &self.0.shared;
         let (key, mut index) = (self.key(function, digest), shared.index());
         self.keep(key, &mut index);
-        index.look(&key, digest.size, shared.clock.tick())
+        index.look(&key, digest.size, if self.2 == Use::Lent { 0 } else { shared.clock.tick() })
     }
 
     fn open_file(
@@ -132,6 +158,25 @@ impl Store {
             .filter(|digest| !self.contains(function, digest))
             .copied()
             .collect()
+    }
+
+    /// [`Store::missing`] for who must not block.
+    pub(crate) async fn lacks(
+        &self,
+        function: DigestFunction,
+        digests: Vec<Digest>,
+    ) -> Vec<Digest> {
+        let is_known = |digest: &Digest| self.look(function, digest) == Known::Present;
+        if digests.len() <= AT_ONCE_MAX && digests.iter().all(is_known) {
+            return Vec::new();
+        }
+        let store = self.clone();
+        off_thread(move || store.missing(function, &digests)).await
+    }
+
+    /// [`Store::contains`] likewise.
+    pub(crate) async fn has(&self, function: DigestFunction, digest: Digest) -> bool {
+        self.lacks(function, vec![digest]).await.is_empty()
     }
 
     /// Puts a hard link of the blob at `name` in `dir`; false where the blob is missing.

@@ -281,7 +281,7 @@ impl Store {
             let mut index = shared.index();
             for (digest, _) in &staged {
                 let used = shared.clock.tick();
-                let (size, on_trial) = (digest.size, self.2);
+                let (size, on_trial) = (digest.size, self.2 == super::Use::OnTrial);
                 let meta = Meta { size, used, checked: true, on_trial, ..Meta::default() };
                 let key = self.key(function, digest);
                 self.keep(key, &mut index);

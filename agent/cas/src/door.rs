@@ -1,0 +1,231 @@
+//! The door: one port on loopback where build tools find a cache, each in its own protocol and unpatched. Behind it are
+//! this machine's store and the farm.
+//!
+//! HTTP/1.1 is for [`keyed`] entries, HTTP/2 for the cache of the Remote Execution API and Remote Asset. A token opens
+//! it: as `Authorization` there, as the instance name here, which every client can say. Where entries go is fixed when
+//! the door is made; each tool has a scope of its own below that.
+
+mod keyed;
+#[cfg(test)]
+mod tests;
+mod tools;
+
+use std::collections::VecDeque;
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hyper::body::Incoming;
+use hyper::header::CONTENT_TYPE;
+use hyper::{Request, Response};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
+use steading_model::{Digest, Space};
+use steading_proto::tls::Windows;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio::task::{AbortHandle, JoinSet};
+use tonic::body::Body;
+use tonic::service::Routes;
+use tonic::{Extensions, Status};
+use tower::ServiceExt as _;
+
+use crate::actions::{ActionCache, ActionCacheError, ActionEntry};
+use crate::blobs::Blobs;
+use crate::client::Actions;
+pub use crate::front::Fared;
+use crate::front::{Front, Upstream};
+use crate::server::{Access, Scope, Wish, Writing, services};
+pub use tools::{TOKEN_VARIABLE, TOOLS, Tool, URL_VARIABLE};
+
+/// Connections at once; for another one the oldest goes. Bazel has up to a hundred.
+const CONNECTIONS_MAX: usize = 512;
+
+/// How long a request's head may take.
+const HEAD_MAX: Duration = Duration::from_secs(30);
+
+/// How long nobody is let in where no more files may be open.
+const ACCEPT_REST: Duration = Duration::from_millis(100);
+
+/// The scope of all that speak the Remote Execution API: their keys say whose they are.
+const REAPI: &str = "reapi";
+
+/// Who may come in, and to what.
+#[derive(Clone, Debug)]
+pub struct Opening {
+    /// Any of them opens it.
+    pub tokens: Vec<String>,
+    /// A REAPI instance name, to which `/TOOL` is added.
+    pub scope: String,
+    pub reads: bool,
+    pub writes: bool,
+}
+
+/// A door. Clones share it.
+#[derive(Clone, Debug)]
+pub struct Door {
+    front: Front,
+    farm: Option<Arc<Upstream>>,
+    lock: Arc<Lock>,
+}
+
+#[derive(Debug)]
+struct Lock {
+    tokens: Vec<blake3::Hash>,
+    space: Space,
+    scope: String,
+    reads: bool,
+    writes: bool,
+}
+
+impl Door {
+    /// A door to these blobs, which have a local store, and these results. Blocks for a moment.
+    ///
+    /// # Errors
+    ///
+    /// [`ActionCacheError`] where there is no store, or it cannot be written.
+    pub fn new(
+        blobs: &Blobs,
+        actions: &Actions,
+        opening: Opening,
+    ) -> Result<Self, ActionCacheError> {
+        let no_store = || ActionCacheError::Malformed("a door wants a store".to_owned());
+        let store = blobs.local().ok_or_else(no_store)?.clone();
+        let own = match actions {
+            Actions::Local(own) => own.clone(),
+            Actions::Remote(_) => ActionCache::open(&store)?,
+        };
+        let farm =
+            blobs.remote().map(|it| Upstream::new(store.clone(), it.clone(), actions.clone()));
+        let (farm, Opening { tokens, scope, reads, writes }) = (farm.map(Arc::new), opening);
+        let tokens = tokens.iter().map(|token| blake3::hash(token.as_bytes())).collect();
+        let lock = Arc::new(Lock { tokens, space: store.space(), scope, reads, writes });
+        Ok(Self { front: Front::new(store, own, None).before(farm.clone()), farm, lock })
+    }
+
+    /// Serves, and sends what is put to the farm, until it is dropped.
+    pub async fn serve(self, listener: TcpListener) -> Infallible {
+        let send = async {
+            if let Some(farm) = &self.farm {
+                Box::pin(farm.run()).await;
+            }
+        };
+        tokio::join!(self.accept(listener), send).0
+    }
+
+    /// Until the farm has what was put, or has refused it. Only while the door is served.
+    pub async fn drained(&self) {
+        if let Some(farm) = &self.farm {
+            farm.drained().await;
+        }
+    }
+
+    /// It changes where something new goes wrong. None: there is no farm but this machine's store.
+    pub fn fared(&self) -> Option<watch::Receiver<Fared>> {
+        self.farm.as_ref().map(|farm| farm.fared.subscribe())
+    }
+
+    async fn accept(&self, listener: TcpListener) -> Infallible {
+        let all = services(self.front.clone(), Arc::clone(&self.lock) as _);
+        let routes = Routes::new(all.cas)
+            .add_service(all.streams)
+            .add_service(all.actions)
+            .add_service(all.capabilities)
+            .add_service(all.fetch)
+            .add_service(all.push)
+            .prepare();
+        let mut server = auto::Builder::new(TokioExecutor::new());
+        server.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_MAX);
+        let Windows { stream, connection } = Windows::FAST;
+        server
+            .http2()
+            .initial_stream_window_size(stream)
+            .initial_connection_window_size(connection);
+        let (mut connections, mut open) = (JoinSet::new(), VecDeque::<AbortHandle>::new());
+        loop {
+            let Ok((stream, _)) = listener.accept().await else {
+                tokio::time::sleep(ACCEPT_REST).await;
+                continue;
+            };
+            // Small answers must not wait for an acknowledgement. Best effort.
+            let _ = stream.set_nodelay(true);
+            while connections.try_join_next().is_some() {}
+            open.retain(|connection| !connection.is_finished());
+            if open.len() >= CONNECTIONS_MAX {
+                open.pop_front().inspect(|oldest| oldest.abort());
+            }
+            let (door, routes, server) = (self.clone(), routes.clone(), server.clone());
+            let answer = hyper::service::service_fn(move |request| {
+                Box::pin(door.clone().answer(routes.clone(), request))
+            });
+            open.push_back(connections.spawn(async move {
+                if let Err(error) = server.serve_connection(TokioIo::new(stream), answer).await {
+                    tracing::debug!(%error, "a tool's connection broke");
+                }
+            }));
+        }
+    }
+
+    async fn answer(
+        self,
+        routes: Routes,
+        request: Request<Incoming>,
+    ) -> Result<Response<Body>, Infallible> {
+        let kind = request.headers().get(CONTENT_TYPE);
+        match kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
+            true => routes.oneshot(request).await,
+            false => Ok(self.answer_keyed(request).await),
+        }
+    }
+}
+
+impl Lock {
+    fn fits(&self, token: &[u8]) -> bool {
+        self.tokens.contains(&blake3::hash(token))
+    }
+
+    fn scope(&self, tool: &str) -> Scope {
+        Scope { space: self.space, name: format!("{}/{tool}", self.scope) }
+    }
+
+    fn check(&self, instance: &str, writes: bool) -> Result<(), Status> {
+        if !self.fits(instance.as_bytes()) {
+            let hint = format!(
+                "the instance name is to be the door's token, `${TOKEN_VARIABLE}` in a job"
+            );
+            return Err(Status::unauthenticated(hint));
+        }
+        match writes && !self.writes {
+            true => Err(Status::permission_denied(
+                "the workflow's `cache-mode` lets nothing be written",
+            )),
+            false => Ok(()),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Access for Lock {
+    async fn spaces(
+        &self,
+        _: &Extensions,
+        instance: &str,
+        wish: Wish,
+    ) -> Result<Vec<Space>, Status> {
+        self.check(instance, wish == Wish::Write).map(|()| vec![self.space])
+    }
+
+    async fn reads(&self, _: &Extensions, instance: &str) -> Result<Vec<Scope>, Status> {
+        self.check(instance, false)?;
+        Ok(self.reads.then(|| self.scope(REAPI)).into_iter().collect())
+    }
+
+    async fn writes(&self, _: &Extensions, instance: &str, _: &Digest) -> Result<Writing, Status> {
+        self.check(instance, true)?;
+        Ok(Writing::of_tool(self.scope(REAPI), String::new(), None))
+    }
+
+    fn believes(&self, _: &ActionEntry) -> bool {
+        true
+    }
+}

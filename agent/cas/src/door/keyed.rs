@@ -1,0 +1,221 @@
+//! Caches that are GET and PUT of one archive under a key. Each entry is the result of an action with one output file.
+//!
+//! Tools fail their builds for much that a server may say: so a PUT is answered by exactly 200, also where nothing is
+//! kept, and whatever goes wrong with a GET is a 404. A body that breaks off is never kept.
+
+use std::fs::File;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use bytes::Bytes;
+use futures_util::{StreamExt as _, stream};
+use http_body_util::{BodyExt as _, Full, StreamBody};
+use hyper::body::{Frame, Incoming};
+use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
+use hyper::{Method, Request, Response, StatusCode};
+use steading_base::{in_one_line, now_ms, off_thread};
+use steading_model::Digest;
+use steading_proto::{reapi, reapi_digest};
+use tonic::body::Body;
+
+use super::Door;
+use crate::actions::{ActionCacheError, ActionEntry};
+use crate::hash::digest_of;
+use crate::remote::FUNCTION;
+use crate::store::{Pin, read_at};
+use crate::tree::wire_digest;
+
+/// What paths begin with, and whose they are.
+const PATHS: [(&str, &str); 5] = [
+    ("/ccache/", "ccache"),
+    ("/sccache/", "sccache"),
+    ("/gradle/", "gradle"),
+    ("/v8/artifacts/", "turbo"),
+    ("/v1/cache/", "nx"),
+];
+
+/// What turbo says of an entry and wants to hear again: without its tag a signed one is a miss.
+const KEPT_HEADERS: [&str; 4] =
+    ["x-artifact-tag", "x-artifact-duration", "x-artifact-sha", "x-artifact-dirty-hash"];
+const HEADER_BYTES_MAX: usize = 1_024;
+
+/// sccache writes this when it starts, to see whether it may.
+const PROBE: &str = ".sccache_check";
+
+/// WebDAV's word that a folder is there. Without the date sccache never writes, and does not say so.
+const FOLDER: &str = "<D:multistatus xmlns:D=\"DAV:\"><D:response><D:href>/</D:href><D:propstat><D:prop>\
+    <D:resourcetype><D:collection/></D:resourcetype>\
+    <D:getlastmodified>Sat, 01 Jan 2000 00:00:00 GMT</D:getlastmodified>\
+    </D:prop><D:status>HTTP/1.1 200 OK</D:status></D:propstat></D:response></D:multistatus>";
+
+/// Read from the disk and written to it at once, bytes.
+const PIECE_BYTES: usize = 1 << 20;
+
+/// How long a tool may say nothing within a request.
+const IDLE_MAX: Duration = Duration::from_secs(60);
+
+impl Door {
+    pub(super) async fn answer_keyed(&self, request: Request<Incoming>) -> Response<Body> {
+        let (head, mut body) = request.into_parts();
+        if !token_of(&head.headers).is_some_and(|token| self.lock.fits(&token)) {
+            let mut answer =
+                text(StatusCode::UNAUTHORIZED, "text/plain", "not this door's token\n");
+            let challenge = HeaderValue::from_static("Basic realm=\"steading\"");
+            answer.headers_mut().insert(header::WWW_AUTHENTICATE, challenge);
+            return answer;
+        }
+        let of = |(path, tool): &(&str, &'static str)| {
+            Some((*tool, head.uri.path().strip_prefix(path)?))
+        };
+        let Some((tool, key)) = PATHS.iter().find_map(of) else {
+            return text(StatusCode::NOT_FOUND, "text/plain", "no tool's cache is at this path\n");
+        };
+        let plain = |status| text(status, "text/plain", "");
+        let (scope, action) = (self.lock.scope(tool).name, digest_of(FUNCTION, key.as_bytes()));
+        let answer = match (head.method.as_str(), tool, key) {
+            ("GET", "turbo", "status") => {
+                text(StatusCode::OK, "application/json", r#"{"status":"enabled"}"#)
+            }
+            ("PROPFIND", ..) => text(StatusCode::MULTI_STATUS, "application/xml", FOLDER),
+            ("MKCOL", ..) => plain(StatusCode::CREATED),
+            ("GET" | "HEAD", ..) if self.lock.reads && key != PROBE => {
+                let found = self.get(&scope, &action, head.method == Method::HEAD).await;
+                let failed = |error: &ActionCacheError| {
+                    tracing::warn!(tool, why = in_one_line(error), "taken for a miss")
+                };
+                found
+                    .inspect_err(failed)
+                    .ok()
+                    .flatten()
+                    .unwrap_or_else(|| plain(StatusCode::NOT_FOUND))
+            }
+            ("GET" | "HEAD", ..) => plain(StatusCode::NOT_FOUND),
+            ("PUT", ..) if self.lock.writes && key != PROBE => {
+                if let Err(error) = self.put(&scope, &action, &head.headers, &mut body).await {
+                    tracing::warn!(tool, why = in_one_line(&error), "an entry is not kept");
+                }
+                plain(StatusCode::OK)
+            }
+            ("PUT" | "DELETE", ..) | ("POST", "turbo", "events") => plain(StatusCode::OK),
+            _ => plain(StatusCode::METHOD_NOT_ALLOWED),
+        };
+        // Who is cut off while it writes calls that an error.
+        while let Ok(Some(_)) = next(&mut body).await {}
+        answer
+    }
+
+    async fn get(
+        &self,
+        scope: &str,
+        action: &Digest,
+        is_head: bool,
+    ) -> Result<Option<Response<Body>>, ActionCacheError> {
+        let Some(ActionEntry { result, .. }) = self.front.action(scope, FUNCTION, action).await?
+        else {
+            return Ok(None);
+        };
+        let digest = result.output_files.first().and_then(|file| file.digest.as_ref());
+        let Ok(digest) = wire_digest(digest) else { return Ok(None) };
+        let mut answer = Response::new(Body::empty());
+        if !is_head {
+            let (pin, store) =
+                (self.front.bring(FUNCTION, &[digest]).await?, self.front.store().clone());
+            let Some(file) = off_thread(move || store.open_blob(FUNCTION, &digest)).await? else {
+                return Ok(None);
+            };
+            *answer.body_mut() = content(file, digest.size, pin);
+        }
+        let headers = answer.headers_mut();
+        headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
+        headers.insert(header::CONTENT_LENGTH, digest.size.into());
+        for (name, value) in
+            KEPT_HEADERS.into_iter().zip(result.stdout_raw.split(|it| *it == b'\n'))
+        {
+            if let (false, Ok(value)) = (value.is_empty(), HeaderValue::from_bytes(value)) {
+                headers.insert(HeaderName::from_static(name), value);
+            }
+        }
+        Ok(Some(answer))
+    }
+
+    async fn put(
+        &self,
+        scope: &str,
+        action: &Digest,
+        headers: &HeaderMap,
+        body: &mut Incoming,
+    ) -> Result<(), ActionCacheError> {
+        // Until it waits for the farm, or a result names it.
+        let store = self.front.store().keeping();
+        let (bytes_max, own) = (store.bytes_max() / 2, store.clone());
+        let mut writer = off_thread(move || own.writer(FUNCTION, None)).await?;
+        let mut piece = Vec::new();
+        while let Some(bytes) = next(body).await? {
+            piece.extend_from_slice(&bytes);
+            if writer.written() + piece.len() as u64 > bytes_max {
+                let why =
+                    format!("it has more than {bytes_max} bytes, half of this machine's store");
+                return Err(ActionCacheError::Malformed(why));
+            }
+            if piece.len() >= PIECE_BYTES {
+                let piece = std::mem::take(&mut piece);
+                writer = off_thread(move || writer.push(&piece).map(|()| writer)).await?;
+            }
+        }
+        let digest = off_thread(move || writer.push(&piece).and_then(|()| writer.commit())).await?;
+        self.front.publish(FUNCTION, vec![digest]).await?;
+        let said = |name| headers.get(name).map(HeaderValue::as_bytes);
+        let said = KEPT_HEADERS.map(|name| said(name).filter(|it| it.len() <= HEADER_BYTES_MAX));
+        let (path, digest) = ("entry".to_owned(), Some(reapi_digest(&digest)));
+        let result = reapi::ActionResult {
+            output_files: vec![reapi::OutputFile { path, digest, ..<_>::default() }],
+            stdout_raw: said.map(Option::unwrap_or_default).join(&b'\n'),
+            ..<_>::default()
+        };
+        let entry = ActionEntry { result, written_ms: now_ms(), ..ActionEntry::default() };
+        self.front.put_action(scope, FUNCTION, action, entry).await
+    }
+}
+
+/// `Bearer TOKEN`, or `Basic` with the token as anybody's password.
+fn token_of(headers: &HeaderMap) -> Option<Vec<u8>> {
+    let (scheme, said) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    if !scheme.eq_ignore_ascii_case("basic") {
+        return Some(said.trim().into());
+    }
+    let pair = BASE64_STANDARD.decode(said.trim()).ok()?;
+    pair.splitn(2, |byte| *byte == b':').nth(1).map(<[u8]>::to_vec)
+}
+
+async fn next(body: &mut Incoming) -> Result<Option<Bytes>, ActionCacheError> {
+    let broke =
+        |why: &dyn std::fmt::Display| ActionCacheError::Malformed(format!("it broke off: {why}"));
+    let frame = tokio::time::timeout(IDLE_MAX, body.frame()).await.map_err(|late| broke(&late))?;
+    let frame = frame.transpose().map_err(|error| broke(&error))?;
+    Ok(frame.map(|frame| frame.into_data().unwrap_or_default()))
+}
+
+fn text(status: StatusCode, kind: &'static str, text: &'static str) -> Response<Body> {
+    let mut answer = Response::new(Body::new(Full::new(Bytes::from_static(text.as_bytes()))));
+    *answer.status_mut() = status;
+    answer.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
+    answer
+}
+
+fn content(file: File, size: u64, pin: Option<Pin>) -> Body {
+    let held = Arc::new((file, pin));
+    let piece = move |at: u64| {
+        let held = Arc::clone(&held);
+        off_thread(move || {
+            let mut piece = vec![0; PIECE_BYTES.min((size - at) as usize)];
+            match read_at(&held.0, &mut piece, at)? == piece.len() {
+                true => Ok(Frame::data(Bytes::from(piece))),
+                false => Err(io::Error::from(io::ErrorKind::UnexpectedEof)),
+            }
+        })
+    };
+    Body::new(StreamBody::new(stream::iter((0..size).step_by(PIECE_BYTES)).then(piece)))
+}

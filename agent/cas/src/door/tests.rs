@@ -1,0 +1,236 @@
+use bazel_remote_apis::build::bazel::remote::asset::v1 as asset;
+use bazel_remote_apis::google::protobuf::Timestamp;
+use parking_lot::Mutex;
+use steading_model::DigestFunction::Sha256;
+use steading_proto::reapi::action_cache_client::ActionCacheClient;
+use steading_proto::reapi::content_addressable_storage_client::ContentAddressableStorageClient;
+use steading_proto::{reapi, reapi_digest};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tonic::Code;
+use tonic::transport::Channel;
+
+use super::*;
+use crate::server::tests::Anybody;
+use crate::{RemoteBlobs, Store, StoreOptions};
+
+const TOKEN: &str = "open-sesame";
+const BEARER: &str = "authorization: Bearer open-sesame\r\n";
+
+#[tokio::test]
+async fn what_a_tool_put_at_one_door_it_finds_at_another_and_no_other_tool_does() {
+    let farm = Farm::new();
+    let (one, other) = (farm.door(true).await, farm.door(true).await);
+    let large = "large".repeat(1 << 20);
+    for (path, body) in [
+        ("/ccache/ab/cdef", "an object"),
+        ("/sccache/a/b/c/abc", &large),
+        ("/gradle/abcdef", ""),
+        ("/v8/artifacts/abcdef?slug=steading", "an archive"),
+        ("/v1/cache/123", "another"),
+    ] {
+        assert_eq!(one.ask("GET", path, BEARER, "").await.0, 404, "{path}");
+        let headers = format!("{BEARER}x-artifact-tag: signed\r\n");
+        assert_eq!(one.ask("PUT", path, &headers, body).await.0, 200, "{path}");
+        assert!(one.ask("GET", path, BEARER, "").await.2 == body, "{path}");
+        one.door.drained().await;
+        // As Gradle says it.
+        let basic = "authorization: Basic YW55Om9wZW4tc2VzYW1l\r\n";
+        let (status, head, found) = other.ask("GET", path, basic, "").await;
+        assert!(
+            status == 200 && found == body && head.contains("x-artifact-tag: signed"),
+            "{path}"
+        );
+        assert_eq!(other.ask("HEAD", path, BEARER, "").await.0, 200);
+    }
+    assert_eq!(other.ask("GET", "/gradle/123", BEARER, "").await.0, 404);
+    for (method, path, headers, want) in [
+        ("GET", "/v1/cache/123", "", 401),
+        ("PUT", "/v1/cache/123", "authorization: Bearer open\r\n", 401),
+        ("GET", "/v8/artifacts/status", BEARER, 200),
+        ("POST", "/v8/artifacts/events", BEARER, 200),
+        ("PROPFIND", "/sccache/a/", BEARER, 207),
+        ("MKCOL", "/sccache/a/", BEARER, 201),
+        ("GET", "/", BEARER, 404),
+    ] {
+        assert_eq!(other.ask(method, path, headers, "").await.0, want, "{method} {path}");
+    }
+    let fared = one.door.fared().unwrap().borrow().clone();
+    assert_eq!(fared, Fared { hits: 5, misses: 5, kept: 5, lost: 0, trouble: None });
+}
+
+#[tokio::test]
+async fn half_an_archive_is_never_kept_nor_anything_behind_a_door_that_only_reads() {
+    let farm = Farm::new();
+    let (writes, reads) = (farm.door(true).await, farm.door(false).await);
+    let mut stream = TcpStream::connect(writes.address).await.unwrap();
+    let half =
+        format!("PUT /gradle/a HTTP/1.1\r\nhost: a\r\n{BEARER}content-length: 8\r\n\r\nhalf");
+    stream.write_all(half.as_bytes()).await.unwrap();
+    stream.shutdown().await.unwrap();
+    let _ = stream.read_to_end(&mut Vec::new()).await;
+    assert_eq!(reads.ask("PUT", "/gradle/a", BEARER, "whole").await.0, 200);
+    for opened in [&reads, &writes] {
+        opened.door.drained().await;
+        assert_eq!(opened.ask("GET", "/gradle/a", BEARER, "").await.0, 404);
+    }
+}
+
+#[tokio::test]
+async fn a_farm_that_refuses_costs_hits_and_nothing_else_and_that_is_told() {
+    let farm = Farm::new();
+    let opened = farm.door(true).await;
+    *farm.refusal.lock() = Some(Status::permission_denied("may only read"));
+    assert_eq!(opened.ask("GET", "/v1/cache/1", BEARER, "").await.0, 404);
+    assert_eq!(opened.ask("PUT", "/v1/cache/1", BEARER, "built").await.0, 200);
+    opened.door.drained().await;
+    let Fared { kept, lost, trouble, .. } = opened.door.fared().unwrap().borrow().clone();
+    assert!((kept, lost) == (0, 1) && trouble.is_some_and(|it| it.contains("may only read")));
+}
+
+#[tokio::test]
+async fn results_and_assets_go_from_door_to_door_by_the_token_alone() {
+    let farm = Farm::new();
+    let (one, other) = (farm.door(true).await.grpc().await, farm.door(true).await.grpc().await);
+    let (data, instance_name) = (b"built".to_vec(), TOKEN.to_owned());
+    let digest = Some(reapi_digest(&crate::hash::digest_of(Sha256, &data)));
+    let requests = vec![reapi::batch_update_blobs_request::Request {
+        digest: digest.clone(),
+        data,
+        compressor: 0,
+    }];
+    let put = reapi::BatchUpdateBlobsRequest {
+        instance_name: instance_name.clone(),
+        requests,
+        ..<_>::default()
+    };
+    let mut cas = ContentAddressableStorageClient::new(one.1.clone());
+    let stranger = reapi::BatchUpdateBlobsRequest { instance_name: "open".into(), ..put.clone() };
+    assert_eq!(cas.batch_update_blobs(stranger).await.unwrap_err().code(), Code::Unauthenticated);
+    cas.batch_update_blobs(put).await.unwrap();
+    let update = reapi::UpdateActionResultRequest {
+        instance_name: instance_name.clone(),
+        action_digest: digest.clone(),
+        action_result: Some(reapi::ActionResult {
+            stdout_digest: digest.clone(),
+            ..<_>::default()
+        }),
+        ..<_>::default()
+    };
+    ActionCacheClient::new(one.1.clone()).update_action_result(update).await.unwrap();
+    let mut pushes = asset::push_client::PushClient::new(one.1.clone());
+    let probe = asset::PushBlobRequest { instance_name: instance_name.clone(), ..<_>::default() };
+    assert_eq!(pushes.push_blob(probe.clone()).await.unwrap_err().code(), Code::InvalidArgument);
+    for (uris, expire_at) in
+        [(["strong", "weak"], None), (["old", "older"], Some(Timestamp::default()))]
+    {
+        let (uris, blob_digest) = (uris.map(str::to_owned).into(), digest.clone());
+        pushes
+            .push_blob(asset::PushBlobRequest { uris, blob_digest, expire_at, ..probe.clone() })
+            .await
+            .unwrap();
+    }
+    one.0.door.drained().await;
+
+    let get = reapi::GetActionResultRequest {
+        instance_name: instance_name.clone(),
+        action_digest: digest.clone(),
+        inline_stdout: true,
+        ..<_>::default()
+    };
+    let found = ActionCacheClient::new(other.1.clone()).get_action_result(get).await.unwrap();
+    assert_eq!(found.into_inner().stdout_raw, b"built");
+    for (uris, want) in [(["none", "weak"], "weak"), (["old", "none"], "")] {
+        let (uris, instance_name) = (uris.map(str::to_owned).into(), instance_name.clone());
+        let fetch = asset::FetchBlobRequest { instance_name, uris, ..<_>::default() };
+        let found = asset::fetch_client::FetchClient::new(other.1.clone()).fetch_blob(fetch).await;
+        let found = found.unwrap().into_inner();
+        assert_eq!(
+            (found.uri.as_str(), found.blob_digest),
+            (want, digest.clone().filter(|_| !want.is_empty()))
+        );
+    }
+}
+
+struct Farm {
+    dir: tempfile::TempDir,
+    routes: Routes,
+    refusal: Arc<Mutex<Option<Status>>>,
+}
+
+struct Opened {
+    door: Door,
+    address: std::net::SocketAddr,
+    _serving: JoinSet<Infallible>,
+}
+
+impl Farm {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let store = store_in(&dir);
+        let all = services(
+            Front::new(store.clone(), ActionCache::open(&store).unwrap(), None),
+            Arc::new(Anybody),
+        );
+        let routes = Routes::new(all.cas).add_service(all.streams).add_service(all.actions);
+        Self { dir, routes, refusal: Arc::default() }
+    }
+
+    async fn door(&self, writes: bool) -> Opened {
+        let (routes, refusal) = (self.routes.clone(), Arc::clone(&self.refusal));
+        let way = tower::service_fn(move |request: Request<Body>| {
+            let (routes, refusal) = (routes.clone(), refusal.lock().clone());
+            async move {
+                let Ok(answer) = match refusal {
+                    Some(refusal) => Ok(refusal.into_http()),
+                    None => routes.oneshot(request).await,
+                };
+                Ok::<_, tonic::transport::Error>(answer)
+            }
+        });
+        let blobs = Blobs::Tiered {
+            local: store_in(&self.dir),
+            remote: RemoteBlobs::new(way.clone(), "web".into()),
+        };
+        let opening =
+            Opening { tokens: vec![TOKEN.into()], scope: "web/own".into(), reads: true, writes };
+        let door = Door::new(&blobs, &Actions::remote(way), opening).unwrap();
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (address, mut serving) = (listener.local_addr().unwrap(), JoinSet::new());
+        serving.spawn(door.clone().serve(listener));
+        Opened { door, address, _serving: serving }
+    }
+}
+
+fn store_in(dir: &tempfile::TempDir) -> Store {
+    let options = StoreOptions { bytes_max: 1 << 30, durable: false };
+    Store::open(&dir.path().join(steading_base::uuid()), options).unwrap()
+}
+
+impl Opened {
+    /// Status, head and body.
+    async fn ask(
+        &self,
+        method: &str,
+        path: &str,
+        headers: &str,
+        body: &str,
+    ) -> (u16, String, String) {
+        let mut stream = TcpStream::connect(self.address).await.unwrap();
+        let length = body.len();
+        let request = format!(
+            "{method} {path} HTTP/1.1\r\nhost: a\r\nconnection: close\r\n{headers}content-length: {length}\r\n\r\n{body}"
+        );
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).await.unwrap();
+        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+        (head[9..12].parse().unwrap(), head.to_owned(), body.to_owned())
+    }
+
+    async fn grpc(self) -> (Self, Channel) {
+        let channel =
+            Channel::from_shared(format!("http://{}", self.address)).unwrap().connect().await;
+        (self, channel.unwrap())
+    }
+}

@@ -1,0 +1,171 @@
+//! What tells each tool where a door is.
+
+use std::net::SocketAddr;
+
+/// Where a job's door is, `http://HOST:PORT`, and what opens it.
+pub const URL_VARIABLE: &str = "STEADING_CACHE_URL";
+pub const TOKEN_VARIABLE: &str = "STEADING_CACHE_TOKEN";
+
+/// A build tool with a remote cache.
+#[derive(Debug)]
+pub struct Tool {
+    pub name: &'static str,
+    /// Files at the top of a source of which one shows that it is used.
+    pub signs: &'static [&'static str],
+    /// What the variables begin with by which somebody has told it of another cache. Without any, jobs do not tell it of
+    /// their door: its own files may say what does not go with that.
+    pub told_by: &'static [&'static str],
+    /// `{address}` and `{token}` stand for the door's, here and in `file`.
+    variables: &'static [(&'static str, &'static str)],
+    /// Where it has no variables for that: a file, and lines of it.
+    file: Option<(&'static str, &'static str)>,
+}
+
+const GRADLE: &str = "gradle.startParameter.buildCacheEnabled = true
+gradle.settingsEvaluated { settings ->
+    settings.buildCache.remote(HttpBuildCache) {
+        url = 'http://{address}/gradle/'
+        credentials.username = 'steading'
+        credentials.password = '{token}'
+        push = true
+    }
+}
+";
+
+const BAZEL: &str = "build --remote_cache=grpc://{address}
+build --remote_instance_name={token}
+build --remote_local_fallback
+";
+
+const BUILDSTREAM: &str = "artifacts:
+  servers:
+  - url: http://{address}
+    instance-name: \"{token}\"
+    push: true
+";
+
+/// All that were tried.
+pub const TOOLS: [Tool; 10] = [
+    Tool::by_file("bazel", ("~/.bazelrc", BAZEL), &["MODULE.bazel", "WORKSPACE", ".bazelrc"]),
+    Tool {
+        name: "buildgrid",
+        signs: &[],
+        told_by: &[],
+        variables: &[
+            ("BUILDGRID_CAS_REMOTE", "http://{address}"),
+            ("BUILDGRID_CAS_INSTANCE_NAME", "{token}"),
+        ],
+        file: None,
+    },
+    Tool::by_file("buildstream", ("~/.config/buildstream.conf", BUILDSTREAM), &[]),
+    Tool {
+        name: "ccache",
+        signs: &[],
+        told_by: &["CCACHE_REMOTE_", "CCACHE_SECONDARY_", "CCACHE_CONFIGPATH"],
+        variables: &[("CCACHE_REMOTE_STORAGE", "http://{address}/ccache|bearer-token={token}")],
+        file: None,
+    },
+    Tool::by_file(
+        "gradle",
+        ("~/.gradle/init.d/steading.gradle", GRADLE),
+        &["settings.gradle", "settings.gradle.kts"],
+    ),
+    Tool {
+        name: "moon",
+        signs: &[".moon"],
+        told_by: &[],
+        variables: &[
+            ("MOON_REMOTE_HOST", "grpc://{address}"),
+            ("MOON_REMOTE_CACHE_INSTANCE_NAME", "{token}"),
+        ],
+        file: None,
+    },
+    Tool {
+        name: "nx",
+        signs: &["nx.json"],
+        told_by: &["NX_SELF_HOSTED_", "NX_CLOUD_", "NX_KEY", "NX_POWERPACK_"],
+        variables: &[
+            ("NX_SELF_HOSTED_REMOTE_CACHE_SERVER", "http://{address}"),
+            ("NX_SELF_HOSTED_REMOTE_CACHE_ACCESS_TOKEN", "{token}"),
+        ],
+        file: None,
+    },
+    Tool {
+        name: "pants",
+        signs: &["pants.toml"],
+        told_by: &[],
+        variables: &[
+            ("PANTS_REMOTE_STORE_ADDRESS", "grpc://{address}"),
+            ("PANTS_REMOTE_INSTANCE_NAME", "{token}"),
+            ("PANTS_REMOTE_CACHE_READ", "true"),
+            ("PANTS_REMOTE_CACHE_WRITE", "true"),
+        ],
+        file: None,
+    },
+    Tool {
+        name: "sccache",
+        signs: &[],
+        told_by: &[
+            "SCCACHE_AZURE_",
+            "SCCACHE_BUCKET",
+            "SCCACHE_CONF",
+            "SCCACHE_COS_",
+            "SCCACHE_DIR",
+            "SCCACHE_GCS_",
+            "SCCACHE_GHA_",
+            "SCCACHE_MEMCACHED",
+            "SCCACHE_MULTILEVEL_",
+            "SCCACHE_OSS_",
+            "SCCACHE_REDIS",
+            "SCCACHE_WEBDAV_",
+        ],
+        variables: &[
+            ("SCCACHE_WEBDAV_ENDPOINT", "http://{address}/sccache"),
+            ("SCCACHE_WEBDAV_TOKEN", "{token}"),
+        ],
+        file: None,
+    },
+    Tool {
+        name: "turbo",
+        signs: &["turbo.json", "turbo.jsonc"],
+        told_by: &["TURBO_API", "TURBO_TOKEN", "TURBO_TEAM", "VERCEL_ARTIFACTS_"],
+        variables: &[
+            ("TURBO_API", "http://{address}"),
+            ("TURBO_TOKEN", "{token}"),
+            ("TURBO_TEAM", "steading"),
+        ],
+        file: None,
+    },
+];
+
+impl Tool {
+    const fn by_file(
+        name: &'static str,
+        file: (&'static str, &'static str),
+        signs: &'static [&'static str],
+    ) -> Self {
+        Self { name, signs, told_by: &[], variables: &[], file: Some(file) }
+    }
+
+    /// What tells it of this door; none where only a file does.
+    pub fn variables(&self, address: SocketAddr, token: &str) -> Vec<(String, String)> {
+        let all = self.variables.iter();
+        all.map(|(name, value)| ((*name).to_owned(), fill(value, address, token))).collect()
+    }
+
+    /// Where its lines belong.
+    pub fn place(&self) -> &'static str {
+        self.file.map_or("its environment", |(file, _)| file)
+    }
+
+    /// Its configuration, for a shell or its file. The token has no `'`.
+    pub fn lines(&self, address: SocketAddr, token: &str) -> String {
+        let exports = self.variables(address, token).into_iter();
+        let exports = exports.map(|(name, value)| format!("export {name}='{value}'\n"));
+        exports.chain(self.file.map(|(_, lines)| fill(lines, address, token))).collect()
+    }
+}
+
+fn fill(text: &str, address: SocketAddr, token: &str) -> String {
+    text.replace("{address}", &address.to_string()).replace("{token}", token)
+}

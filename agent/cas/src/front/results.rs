@@ -1,0 +1,113 @@
+//! Results of actions, wherever they are kept.
+
+use steading_base::off_thread;
+use steading_model::{Digest, DigestFunction};
+use steading_proto::reapi;
+
+use super::{Front, Shared};
+use crate::actions::{self, ActionCacheError, ActionEntry};
+use crate::tree;
+
+impl Front {
+    /// The result of an action, if it is known. Its blobs were durable when it was written, and the collector removes
+    /// results days before their blobs: so they are asked for only where one of the space was lately found to be gone.
+    ///
+    /// # Errors
+    ///
+    /// [`ActionCacheError`].
+    pub async fn action(
+        &self,
+        scope: &str,
+        function: DigestFunction,
+        action: &Digest,
+    ) -> Result<Option<ActionEntry>, ActionCacheError> {
+        if let Some(farm) = &self.farm {
+            return Ok(farm.action((scope.to_owned(), function, *action)).await);
+        }
+        let Some(Shared { origin, entries }) = &self.shared else {
+            let (actions, scope, action) = (self.actions.clone(), scope.to_owned(), *action);
+            return off_thread(move || actions.get(&scope, function, &action)).await;
+        };
+        let key = (self.space(), scope.to_owned(), function, *action);
+        let is_in_doubt = origin.is_in_doubt();
+        // Another coordinator may have replaced it, and that one must not go.
+        if let Some(entry) = entries.get(&key).filter(|_| !is_in_doubt) {
+            return Ok(Some(entry));
+        }
+        let Some(bytes) = origin.entry(scope, function, action).await? else {
+            entries.remove(&key);
+            return Ok(None);
+        };
+        let found = match actions::decode(&bytes, (self.space(), scope), function, action) {
+            Ok(entry) if !is_in_doubt => Some(entry),
+            Ok(entry) => match Box::pin(self.check(function, &entry.result)).await {
+                Ok(()) => Some(entry),
+                // The action is executed again.
+                Err(ActionCacheError::Incomplete(_) | ActionCacheError::Malformed(_)) => None,
+                Err(error) => return Err(error),
+            },
+            Err(error) => {
+                tracing::warn!(%action, %error, "removed a corrupt action cache entry");
+                None
+            }
+        };
+        match &found {
+            Some(entry) => entries.insert(key, entry),
+            None => {
+                entries.remove(&key);
+                origin.remove_entry(scope, function, action).await?;
+            }
+        }
+        Ok(found)
+    }
+
+    /// Remembers the result of an action. Durable when this returns.
+    ///
+    /// # Errors
+    ///
+    /// [`ActionCacheError::Incomplete`] where a blob that it names is nowhere.
+    pub async fn put_action(
+        &self,
+        scope: &str,
+        function: DigestFunction,
+        action: &Digest,
+        entry: ActionEntry,
+    ) -> Result<(), ActionCacheError> {
+        actions::check_size(&entry.result)?;
+        if let Some(farm) = &self.farm {
+            farm.put_action((scope.to_owned(), function, *action), entry);
+            return Ok(());
+        }
+        let Some(Shared { origin, entries }) = &self.shared else {
+            let (actions, scope, action) = (self.actions.clone(), scope.to_owned(), *action);
+            return off_thread(move || actions.update(&scope, function, &action, &entry)).await;
+        };
+        Box::pin(self.check(function, &entry.result)).await?;
+        let bytes = actions::encode(&entry, (self.space(), scope), function, action);
+        origin.put_entry(scope, function, action, bytes.into()).await?;
+        entries.insert((self.space(), scope.to_owned(), function, *action), &entry);
+        Ok(())
+    }
+
+    /// Whether everything that a result names is in the origin. What only this store has
+    /// is sent there.
+    async fn check(
+        &self,
+        function: DigestFunction,
+        result: &reapi::ActionResult,
+    ) -> Result<(), ActionCacheError> {
+        let mut pins = Vec::new();
+        for directory in &result.output_directories {
+            if let Ok(tree) = tree::wire_digest(directory.tree_digest.as_ref()) {
+                pins.extend(self.bring(function, &[tree]).await?);
+            }
+            if let Ok(root) = tree::wire_digest(directory.root_directory_digest.as_ref()) {
+                pins.extend(self.bring_folders(function, &root).await?);
+            }
+        }
+        let (store, result) = (self.store.clone(), result.clone());
+        let named = off_thread(move || actions::named_blobs(&store, function, &result)).await?;
+        let nowhere = self.publish(function, named).await?;
+        if nowhere.is_empty() { Ok(()) } else { Err(ActionCacheError::Incomplete(nowhere)) }
+    }
+}

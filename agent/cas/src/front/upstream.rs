@@ -1,0 +1,288 @@
+//! The farm, as a door has it behind its store. A cache never decides whether a build passes, only whether it is quick.
+//!
+//! What is put is taken at once, and goes to the farm behind the tool's back: blobs before the results that came after
+//! them. What the farm does not take is counted, and lost. What it does not answer in time is a miss, and then it is not
+//! asked for a while.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, stream};
+use parking_lot::Mutex;
+use steading_base::in_one_line;
+use steading_model::{Digest, DigestFunction};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+
+use crate::actions::ActionEntry;
+use crate::blobs::BlobsError;
+use crate::client::{Actions, ActionsError};
+use crate::remote::RemoteBlobs;
+use crate::store::{Pin, Store};
+
+/// How long an answer may take: ccache gives up after ten seconds, and wants two. Blobs have a second more for
+/// so many bytes.
+const ANSWER_MAX: Duration = Duration::from_millis(4_500);
+const SLOWEST_BYTES_A_SECOND: u64 = 256 << 10;
+
+/// For how long a farm that failed is not asked: twice as long each time in a row.
+const REST: Duration = Duration::from_secs(1);
+const DOUBLINGS_MAX: u32 = 7;
+
+/// How often what waits is offered, each time after a pause twice as long. An election is over by then.
+const TRIES_MAX: u32 = 5;
+const PAUSE: Duration = Duration::from_millis(250);
+
+/// What may wait: blobs, and results by their encoded bytes. Blobs take half of the store at most.
+const BLOBS_MAX: usize = 500_000;
+const RESULT_BYTES_MAX: usize = 64 << 20;
+const RESULT_BYTES_MIN: usize = 512;
+
+/// Results that are sent at once.
+const RESULTS_AT_ONCE: usize = 32;
+
+/// How a door fared with its farm.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Fared {
+    pub hits: u64,
+    pub misses: u64,
+    /// Results that the farm took, and that it did not.
+    pub kept: u64,
+    pub lost: u64,
+    /// What went wrong last.
+    pub trouble: Option<String>,
+}
+
+type Key = (String, DigestFunction, Digest);
+
+#[derive(Debug)]
+pub(crate) struct Upstream {
+    store: Store,
+    blobs: RemoteBlobs,
+    actions: Actions,
+    queue: Mutex<Queue>,
+    /// Whether something waits, or is on its way.
+    is_busy: watch::Sender<bool>,
+    /// Failures in a row, and until when nothing is asked.
+    resting: Mutex<(u32, Option<Instant>)>,
+    pub(crate) fared: watch::Sender<Fared>,
+}
+
+#[derive(Debug, Default)]
+struct Queue {
+    waiting: Round,
+    /// Its blobs and pins are with who sends them.
+    sent: Arc<HashMap<Key, ActionEntry>>,
+    bytes_sent: u64,
+}
+
+#[derive(Debug, Default)]
+struct Round {
+    blobs: BTreeMap<DigestFunction, BTreeSet<Digest>>,
+    pins: Vec<Pin>,
+    results: HashMap<Key, ActionEntry>,
+    bytes: u64,
+    result_bytes: usize,
+}
+
+impl Upstream {
+    pub(crate) fn new(store: Store, blobs: RemoteBlobs, actions: Actions) -> Self {
+        let (queue, resting) = (Mutex::default(), Mutex::default());
+        let (is_busy, fared) = (watch::Sender::new(false), watch::Sender::default());
+        Self { store, blobs, actions, queue, is_busy, resting, fared }
+    }
+
+    /// Those of these that the store lacks. The others go to the farm, unless they are there.
+    pub(crate) async fn send(
+        &self,
+        function: DigestFunction,
+        mut digests: Vec<Digest>,
+    ) -> Vec<Digest> {
+        let _pin = self.store.pin(function, &digests);
+        let lacked = self.store.lacks(function, digests.clone()).await;
+        let is_lacked: BTreeSet<&Digest> = lacked.iter().collect();
+        let Queue { waiting, bytes_sent, .. } = &mut *self.queue.lock();
+        let blobs = waiting.blobs.entry(function).or_default();
+        digests.retain(|digest| {
+            if is_lacked.contains(digest) || blobs.contains(digest) {
+                return false;
+            }
+            let bytes = waiting.bytes + digest.size;
+            // The results that name it will be refused, and counted.
+            if blobs.len() >= BLOBS_MAX || bytes + *bytes_sent > self.store.bytes_max() / 2 {
+                return false;
+            }
+            waiting.bytes = bytes;
+            blobs.insert(*digest)
+        });
+        if !digests.is_empty() {
+            waiting.pins.push(self.store.pin(function, &digests));
+            self.is_busy.send_replace(true);
+        }
+        lacked
+    }
+
+    /// Those that the tool has to put.
+    pub(crate) async fn missing(
+        &self,
+        function: DigestFunction,
+        digests: Vec<Digest>,
+    ) -> Vec<Digest> {
+        let lacked = self.send(function, digests).await;
+        if lacked.is_empty() {
+            return lacked;
+        }
+        let blobs = self.blobs.named_by(function);
+        let missing = self.ask(ANSWER_MAX, blobs.missing(&lacked)).await;
+        missing.unwrap_or(lacked)
+    }
+
+    /// Brings what the farm has of these into the store.
+    pub(crate) async fn bring(&self, function: DigestFunction, digests: &[Digest]) {
+        let lacked = self.store.lacks(function, digests.to_vec()).await;
+        if lacked.is_empty() {
+            return;
+        }
+        let seconds = lacked.iter().map(|it| it.size as f64 / SLOWEST_BYTES_A_SECOND as f64).sum();
+        let more = Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX);
+        let fetch = async {
+            match self.blobs.named_by(function).fetch(&self.store, &lacked, None).await {
+                Err(BlobsError::Missing(_)) => Ok(()),
+                fetched => fetched,
+            }
+        };
+        self.ask(ANSWER_MAX.saturating_add(more), Box::pin(fetch)).await;
+    }
+
+    pub(crate) async fn action(&self, key: Key) -> Option<ActionEntry> {
+        let own = {
+            let Queue { waiting, sent, .. } = &*self.queue.lock();
+            waiting.results.get(&key).or_else(|| sent.get(&key)).cloned()
+        };
+        let found = match own {
+            Some(own) => Some(own),
+            None => self.ask(ANSWER_MAX, self.actions.get(&key.0, key.1, &key.2)).await.flatten(),
+        };
+        self.count(|it| if found.is_some() { &mut it.hits } else { &mut it.misses });
+        found
+    }
+
+    pub(crate) fn put_action(&self, key: Key, entry: ActionEntry) {
+        let waiting = &mut self.queue.lock().waiting;
+        let bytes = prost::Message::encoded_len(&entry.result).max(RESULT_BYTES_MIN);
+        if waiting.result_bytes + bytes > RESULT_BYTES_MAX {
+            self.trouble("more is put than the farm takes in time".to_owned());
+            return self.count(|it| &mut it.lost);
+        }
+        waiting.result_bytes += bytes;
+        waiting.results.insert(key, entry);
+        self.is_busy.send_replace(true);
+    }
+
+    /// Until nothing waits any more.
+    pub(crate) async fn drained(&self) {
+        let _ = self.is_busy.subscribe().wait_for(|is_busy| !is_busy).await;
+    }
+
+    /// Sends what is put, for ever.
+    pub(crate) async fn run(&self) {
+        let mut is_busy = self.is_busy.subscribe();
+        while is_busy.wait_for(|is_busy| *is_busy).await.is_ok() {
+            let (round, results) = {
+                let mut queue = self.queue.lock();
+                let mut round = std::mem::take(&mut queue.waiting);
+                (queue.sent, queue.bytes_sent) =
+                    (Arc::new(std::mem::take(&mut round.results)), round.bytes);
+                if round.pins.is_empty() && queue.sent.is_empty() {
+                    self.is_busy.send_replace(false);
+                }
+                (round, Arc::clone(&queue.sent))
+            };
+            let mut are_sent = true;
+            for (function, digests) in round.blobs {
+                let (blobs, digests) = (self.blobs.named_by(function), Vec::from_iter(digests));
+                let upload = || Box::pin(blobs.upload(&self.store, &digests, None));
+                are_sent = are_sent && self.offer(BlobsError::is_transient, upload).await;
+            }
+            let (results, is_away) = (&*results, &Mutex::new(!are_sent));
+            let keys: Vec<Key> = results.keys().cloned().collect();
+            let send = |key: Key| async move {
+                let put = || self.actions.put(&key.0, key.1, &key.2, results[&key].result.clone());
+                let is_kept = !*is_away.lock() && self.offer(ActionsError::is_transient, put).await;
+                // Nobody waits for each of thousands.
+                *is_away.lock() |= !is_kept && self.rests();
+                self.count(|it| if is_kept { &mut it.kept } else { &mut it.lost });
+            };
+            stream::iter(keys).for_each_concurrent(RESULTS_AT_ONCE, send).await;
+        }
+    }
+
+    /// Whether the farm took it.
+    async fn offer<E: std::error::Error + 'static, F: Future<Output = Result<(), E>>>(
+        &self,
+        is_transient: impl Fn(&E) -> bool,
+        send: impl Fn() -> F,
+    ) -> bool {
+        for tries in 1.. {
+            let Err(error) = send().await else { return true };
+            if !is_transient(&error) || tries == TRIES_MAX {
+                if tries == TRIES_MAX {
+                    self.rest();
+                }
+                self.trouble(in_one_line(&error));
+                break;
+            }
+            tokio::time::sleep(PAUSE * (1 << (tries - 1))).await;
+        }
+        false
+    }
+
+    /// None: the farm rests, fails, or takes too long.
+    async fn ask<T, E: std::error::Error + 'static>(
+        &self,
+        patience: Duration,
+        question: impl Future<Output = Result<T, E>>,
+    ) -> Option<T> {
+        if self.rests() {
+            return None;
+        }
+        let why = match timeout(patience, question).await {
+            Ok(Ok(answer)) => {
+                *self.resting.lock() = (0, None);
+                return Some(answer);
+            }
+            Ok(Err(error)) => in_one_line(&error),
+            Err(_) => "the farm does not answer in time".to_owned(),
+        };
+        self.rest();
+        self.trouble(why);
+        None
+    }
+
+    fn rests(&self) -> bool {
+        self.resting.lock().1.is_some_and(|until| Instant::now() < until)
+    }
+
+    /// Those that fail together count once.
+    fn rest(&self) {
+        if !self.rests() {
+            let (failures, until) = &mut *self.resting.lock();
+            *until = Some(Instant::now() + REST * (1 << DOUBLINGS_MAX.min(*failures)));
+            *failures = failures.saturating_add(1);
+        }
+    }
+
+    fn trouble(&self, why: String) {
+        let why = Some(why);
+        self.fared.send_if_modified(|it| std::mem::replace(&mut it.trouble, why.clone()) != why);
+    }
+
+    /// Wakes nobody.
+    fn count(&self, which: impl FnOnce(&mut Fared) -> &mut u64) {
+        self.fared.send_if_modified(|fared| {
+            *which(fared) += 1;
+            false
+        });
+    }
+}

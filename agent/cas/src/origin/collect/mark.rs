@@ -1,0 +1,228 @@
+//! Which blobs of a space are reached.
+
+use std::collections::HashSet;
+use std::hash::{BuildHasher as _, RandomState};
+use std::time::SystemTime;
+
+use futures_util::stream::BoxStream;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use object_store::path::Path as ObjectPath;
+use prost::Message as _;
+use steading_model::{Digest, DigestFunction};
+use steading_proto::reapi;
+
+use super::super::{Origin, OriginError, TRANSFERS_MAX, object_error};
+use super::{Pass, Purpose, Root, Tally, is_older};
+use crate::actions::decode_any;
+use crate::tree::wire_digest;
+
+/// Results, or folders, that are read in one go.
+const BATCH_MAX: usize = 256;
+
+/// Blobs that were not listed and are looked for once more; the others count as missing.
+const ABSENT_MAX: usize = 100_000;
+
+/// What is known of a blob.
+const REACHED: u8 = 1;
+const READ_AS_FOLDER: u8 = 2;
+const READ_AS_TREE: u8 = 4;
+
+/// The blobs that there were when the pass came here.
+#[derive(Debug, Default)]
+pub(super) struct Marks {
+    /// Makes 64 bits of a digest, others in each pass.
+    short: RandomState,
+    /// In order.
+    blobs: Vec<u64>,
+    known: Vec<u8>,
+    /// What was reached and is not among them, with as what.
+    absent: HashSet<(Digest, u8)>,
+}
+
+/// A blob that names others, and how it is read.
+type Naming = (Digest, u8);
+
+impl Marks {
+    /// One that came later is reached.
+    pub(super) fn is_reached(&self, digest: &Digest) -> bool {
+        self.position(digest).is_none_or(|at| self.known[at] != 0)
+    }
+
+    fn position(&self, digest: &Digest) -> Option<usize> {
+        self.blobs.binary_search(&self.short.hash_one(digest)).ok()
+    }
+
+    /// `to_read` gets it where it names others, and was not reached as that before.
+    fn reach(&mut self, digest: Digest, how: u8, to_read: &mut Vec<Naming>) {
+        let is_new = match self.position(&digest) {
+            _ if digest.size == 0 => false,
+            Some(at) => {
+                let before = self.known[at];
+                self.known[at] |= how;
+                before & how == 0
+            }
+            None if how == REACHED && self.absent.len() >= ABSENT_MAX => false,
+            None => self.absent.insert((digest, how)),
+        };
+        to_read.extend((is_new && how != REACHED).then_some((digest, how)));
+    }
+
+    fn reach_wire(&mut self, digest: &Option<reapi::Digest>, how: u8, to_read: &mut Vec<Naming>) {
+        if let Ok(digest) = wire_digest(digest.as_ref()) {
+            self.reach(digest, how, to_read);
+        }
+    }
+
+    fn reach_result(&mut self, result: &reapi::ActionResult, to_read: &mut Vec<Naming>) {
+        let files = result.output_files.iter().map(|file| &file.digest);
+        for digest in files.chain([&result.stdout_digest, &result.stderr_digest]) {
+            self.reach_wire(digest, REACHED, to_read);
+        }
+        for directory in &result.output_directories {
+            self.reach_wire(&directory.tree_digest, READ_AS_TREE, to_read);
+            self.reach_wire(&directory.root_directory_digest, READ_AS_FOLDER, to_read);
+        }
+    }
+
+    /// What is not the message that it was named as names nothing.
+    fn reach_below(&mut self, bytes: &[u8], how: u8, to_read: &mut Vec<Naming>) {
+        let folders = if how == READ_AS_TREE {
+            let reapi::Tree { root, children } = reapi::Tree::decode(bytes).unwrap_or_default();
+            root.into_iter().chain(children).collect()
+        } else {
+            let folder = reapi::Directory::decode(bytes).unwrap_or_default();
+            for inner in &folder.directories {
+                self.reach_wire(&inner.digest, READ_AS_FOLDER, to_read);
+            }
+            vec![folder]
+        };
+        for file in folders.iter().flat_map(|folder| &folder.files) {
+            self.reach_wire(&file.digest, REACHED, to_read);
+        }
+    }
+
+    async fn walk(
+        &mut self,
+        origin: &Origin,
+        function: DigestFunction,
+        mut to_read: Vec<Naming>,
+    ) -> Result<(), OriginError> {
+        while !to_read.is_empty() {
+            let batch = to_read.split_off(to_read.len().saturating_sub(BATCH_MAX));
+            let read = |(digest, how): Naming| async move {
+                origin.read_blob(function, &digest).await.map(|bytes| (bytes, how))
+            };
+            let mut batch = stream::iter(batch).map(read).buffer_unordered(TRANSFERS_MAX);
+            while let Some((bytes, how)) = batch.try_next().await? {
+                self.reach_below(&bytes.unwrap_or_default(), how, &mut to_read);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Pass {
+    /// Lists the blobs, removes results that are old, and marks what the others and the roots reach.
+    pub(super) async fn mark(
+        &self,
+        origin: &Origin,
+        function: DigestFunction,
+        roots: Vec<Root>,
+        tally: &mut Tally,
+    ) -> Result<Marks, OriginError> {
+        let mut marks = Marks::default();
+        let mut note = |digest: &Digest| {
+            tally.stored.add(digest);
+            marks.blobs.push(marks.short.hash_one(digest));
+        };
+        let mut loose = origin.loose_blobs(function);
+        while let Some((digest, _)) = loose.try_next().await? {
+            note(&digest);
+        }
+        for pack in origin.packs_now(function).await? {
+            origin.index_of(function, pack).await?.iter().flatten().for_each(&mut note);
+        }
+        marks.blobs.sort_unstable();
+        marks.blobs.dedup();
+        marks.known = vec![0; marks.blobs.len()];
+        self.mark_results(origin, function, &mut marks, tally).await?;
+        let mut to_read = Vec::new();
+        for root in roots {
+            match root {
+                Root::Blob(digest) => marks.reach(digest, REACHED, &mut to_read),
+                Root::Tree(digest) => marks.reach(digest, READ_AS_FOLDER, &mut to_read),
+            }
+        }
+        marks.walk(origin, function, to_read).await?;
+        // What was not found was looked for in the right place.
+        origin.mounted().await?;
+        let absent: HashSet<Digest> = marks.absent.drain().map(|(digest, _)| digest).collect();
+        let absent = origin.not_there(function, absent.into_iter().collect(), true).await?;
+        absent.into_iter().for_each(|digest| tally.miss(digest));
+        Ok(marks)
+    }
+
+    async fn mark_results(
+        &self,
+        origin: &Origin,
+        function: DigestFunction,
+        marks: &mut Marks,
+        tally: &mut Tally,
+    ) -> Result<(), OriginError> {
+        let folder = origin.path_in_space("ac", [function.as_str()]);
+        let mut batches = origin.dated(folder).chunks(BATCH_MAX);
+        while let Some(batch) = batches.next().await {
+            let (mut old, mut used) = (Vec::new(), Vec::new());
+            for found in batch {
+                let (path, written) = found?;
+                let is_old = is_older(written, self.now, self.results_for);
+                if is_old { old.push(path) } else { used.push(path) }
+            }
+            tally.results += (old.len() + used.len()) as u64;
+            tally.results_old += old.len() as u64;
+            match self.purpose {
+                Purpose::Count => continue,
+                Purpose::Collect => origin.remove_all(old).await?,
+                Purpose::Tell | Purpose::Read => (),
+            }
+            let read = |path: ObjectPath| async move { origin.read(&path).await };
+            let mut entries = stream::iter(used).map(read).buffer_unordered(TRANSFERS_MAX);
+            let mut to_read = Vec::new();
+            while let Some(bytes) = entries.try_next().await? {
+                if let Some(found) = bytes.and_then(|bytes| decode_any(&bytes).ok()) {
+                    marks.reach_result(&found.entry.result, &mut to_read);
+                }
+            }
+            marks.walk(origin, function, to_read).await?;
+        }
+        Ok(())
+    }
+}
+
+impl Origin {
+    /// The objects below a folder, each with when it was written.
+    pub(super) fn dated(
+        &self,
+        folder: ObjectPath,
+    ) -> BoxStream<'static, Result<(ObjectPath, SystemTime), OriginError>> {
+        let listed = self.0.objects.list(Some(&folder));
+        let listed = listed.map_ok(|object| (object.location, object.last_modified.into()));
+        listed.map_err(move |source| object_error("list", &folder, source)).boxed()
+    }
+
+    /// The blobs that are objects of their own, likewise.
+    pub(super) fn loose_blobs(
+        &self,
+        function: DigestFunction,
+    ) -> BoxStream<'static, Result<(Digest, SystemTime), OriginError>> {
+        let origin = self.clone();
+        let digest = move |path: &ObjectPath| {
+            let (hash, size) = path.filename()?.split_once('-')?;
+            let digest = Digest::from_hex(hash, size.parse().ok()?).ok()?;
+            (origin.blob_path(function, &digest) == *path).then_some(digest)
+        };
+        let all = self.dated(self.path_in_space("cas", [function.as_str()]));
+        all.try_filter_map(move |(path, at)| std::future::ready(Ok(digest(&path).zip(Some(at)))))
+            .boxed()
+    }
+}

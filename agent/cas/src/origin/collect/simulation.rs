@@ -1,0 +1,289 @@
+//! The real collector and the real origin, over a bucket in virtual time. Each day collectors come, some of them twice,
+//! stalled for a day or cut off, and in the same seconds clients ask for the few blobs that there are, put and name them.
+//!
+//! `STEADING_SEEDS=2000`, or `17..18`, says which seeds.
+
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use prost::Message as _;
+use steading_model::DigestFunction::Blake3;
+use steading_proto::{reapi, reapi_digest};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::super::tests::bucket::{Bucket, Dice, Weather};
+use super::*;
+use crate::actions::{ActionEntry, encode};
+use crate::hash::digest_of;
+
+const HOUR: Duration = Duration::from_secs(3_600);
+const DAY: Duration = Duration::from_secs(24 * 3_600 + 600);
+const RESULTS_FOR: Duration = Duration::from_secs(2 * 24 * 3_600);
+
+const DAYS: usize = 9;
+const TREES: u64 = 6;
+
+const OF_CLIENTS: Weather =
+    Weather { ms: 300, fails: 150, stalls: 100, stall: Duration::from_secs(40) };
+const OF_COLLECTORS: Weather =
+    Weather { ms: 100, fails: 1_500, stalls: 600, stall: Duration::from_secs(100) };
+const OF_OLD_LEADERS: Weather =
+    Weather { stalls: 60, stall: Duration::from_secs(50 * 3_600), ..OF_COLLECTORS };
+
+#[test]
+fn nothing_that_a_root_reaches_is_ever_deleted_and_all_else_in_the_end() {
+    let (seeds, mut all) = (Dice::seeds(150), Counts::default());
+    for seed in seeds.clone() {
+        let counts = play(seed, false).unwrap_or_else(|wrong| panic!("seed {seed}: {wrong}"));
+        all = Counts {
+            named: all.named + counts.named,
+            deleted: all.deleted + counts.deleted,
+            pardons: all.pardons + counts.pardons,
+        };
+    }
+    println!("seeds {seeds:?}: {all:?}");
+    let least = (seeds.end - seeds.start) / 10;
+    assert!(all.named >= least && all.deleted >= least && all.pardons >= least, "{all:?}");
+}
+
+#[test]
+fn a_root_that_is_left_out_on_purpose_is_found() {
+    let found = (0..50).find_map(|seed| Some((seed, play(seed, true).err()?)));
+    let (seed, wrong) = found.expect("no seed found it");
+    println!("seed {seed}: {wrong}");
+    assert!(wrong.contains("is gone"), "{wrong}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_push_that_pauses_over_two_collections_goes_on_or_is_told_what_to_send_again() {
+    for (pause, passes, is_kept) in [(HOUR * 11, 2, true), (DAY, 2, true), (DAY, 3, false)] {
+        let bucket = Bucket::new(0);
+        let (origin, blobs) = (bucket.origin(Weather::default()), tree(0));
+        origin.put(Blake3, blobs.clone()).await.unwrap();
+        sleep(DAY).await;
+        assert_eq!(collect(&origin).await.unreached.blobs, blobs.len() as u64, "condemned");
+        sleep(HOUR * 20).await;
+        // The push begins, and has nothing to send.
+        assert_eq!(origin.missing(Blake3, &digests(0)).await.unwrap(), []);
+        for _ in 0..passes {
+            sleep(pause).await;
+            collect(&origin).await;
+        }
+        sleep(HOUR).await;
+        let missing = origin.missing(Blake3, &digests(0)).await.unwrap();
+        assert_eq!(missing, if is_kept { Vec::new() } else { digests(0) }, "{pause:?}");
+        assert_eq!(bucket.paths().await.len(), usize::from(is_kept));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_a_pass_that_is_told_to_deletes_and_a_result_stays_while_it_is_used() {
+    let bucket = Bucket::new(0);
+    let origin = bucket.origin(Weather::default());
+    for number in [0, 3] {
+        origin.put(Blake3, tree(number)).await.unwrap();
+        put_result(&origin, number).await.unwrap();
+    }
+    let mut told = Vec::new();
+    for _ in 0..5 {
+        sleep(DAY).await;
+        assert!(origin.entry("s", Blake3, &root(0)).await.unwrap().is_some());
+        let before = bucket.paths().await;
+        let pass = origin.begin_pass(Purpose::Tell, RESULTS_FOR).await.unwrap();
+        let would = pass.run(&BTreeMap::new()).await.unwrap().remove(&Space::UNDIVIDED).unwrap();
+        assert_eq!(bucket.paths().await, before);
+        assert_eq!(collect(&origin).await, would, "it does what it told");
+        told.push((would.results_old, would.unreached.blobs, would.due.blobs));
+    }
+    assert_eq!(told, [(0, 0, 0), (1, 10, 0), (0, 0, 10), (0, 0, 0), (0, 0, 0)]);
+    assert_eq!(check(&bucket, 0).await, Ok(()));
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Counts {
+    named: u64,
+    deleted: u64,
+    pardons: u64,
+}
+
+#[derive(Clone)]
+struct World {
+    bucket: Bucket,
+    /// The trees that the state names, by their numbers.
+    roots: Arc<Mutex<BTreeSet<u64>>>,
+    counts: Arc<Mutex<Counts>>,
+    /// The collector is not told of tree 0.
+    forgets: bool,
+}
+
+fn play(seed: u64, forgets: bool) -> Result<Counts, String> {
+    let mut runtime = tokio::runtime::Builder::new_current_thread();
+    runtime.enable_time().start_paused(true).build().unwrap().block_on(async {
+        let (roots, counts) = (Arc::default(), Arc::default());
+        Box::pin(World { bucket: Bucket::new(seed), roots, counts, forgets }.play()).await
+    })
+}
+
+impl World {
+    async fn play(self) -> Result<Counts, String> {
+        let (bucket, dice) = (&self.bucket, &self.bucket.dice);
+        let mut origins = [(); 3].map(|()| bucket.origin(OF_CLIENTS));
+        let mut actors = JoinSet::new();
+        for day in 0..DAYS {
+            if dice.one_in(3) {
+                origins[dice.below(3) as usize] = bucket.origin(OF_CLIENTS);
+            }
+            self.roots.lock().retain(|number| self.forgets && *number == 0 || dice.one_in(3));
+            actors.spawn(self.clone().collector(OF_COLLECTORS));
+            if dice.one_in(2) {
+                actors.spawn(
+                    self.clone().collector([OF_COLLECTORS, OF_OLD_LEADERS][dice.below(2) as usize]),
+                );
+            }
+            for _ in 0..if day == 0 { 6 } else { dice.below(4) } {
+                actors.spawn(self.clone().client(origins.clone()));
+            }
+            sleep(HOUR).await;
+            self.check().await?;
+            let pardons = origins[0].list_objects(&[FOLDER, PARDONS]).await.unwrap_or_default();
+            self.counts.lock().pardons += pardons.len() as u64;
+            sleep(DAY - HOUR).await;
+            while let Some(ended) = actors.try_join_next() {
+                ended.unwrap()?;
+            }
+        }
+        actors.shutdown().await;
+        self.check().await?;
+        for _ in 0..6 {
+            sleep(DAY).await;
+            collect(&bucket.origin(Weather::default())).await;
+        }
+        match &bucket.paths().await[..] {
+            [] => Ok(*self.counts.lock()),
+            left => Err(format!("nothing is needed, and these stay: {left:?}")),
+        }
+    }
+
+    async fn collector(self, weather: Weather) -> Result<(), String> {
+        let (origin, dice) = (self.bucket.origin(weather), &self.bucket.dice);
+        sleep(Duration::from_millis(dice.below(2_000))).await;
+        let pass = async {
+            let pass = origin.begin_pass(Purpose::Collect, RESULTS_FOR).await?;
+            let mut roots = self.roots.lock().clone();
+            roots.retain(|number| !self.forgets || *number != 0);
+            let roots = roots.into_iter().map(|number| Root::Tree(root(number))).collect();
+            pass.run(&BTreeMap::from([(Space::UNDIVIDED, roots)])).await
+        };
+        let power_cut =
+            if dice.one_in(6) { Duration::from_millis(dice.below(6_000)) } else { DAY * 9 };
+        if let Ok(Ok(tallies)) = timeout(power_cut, Box::pin(pass)).await {
+            self.counts.lock().deleted += tallies.values().map(|it| it.due.blobs).sum::<u64>();
+        }
+        Ok(())
+    }
+
+    /// Asks one coordinator, puts at another, and names at a third; gives up where a request fails.
+    async fn client(self, origins: [Origin; 3]) -> Result<(), String> {
+        let dice = &self.bucket.dice;
+        let any = || &origins[dice.below(3) as usize];
+        let number = dice.below(TREES);
+        sleep(Duration::from_millis(dice.below(5_000))).await;
+        if dice.one_in(4) {
+            return any().entry("s", Blake3, &root(number)).await.map_or(Ok(()), |_| Ok(()));
+        }
+        let (began, all) = (Instant::now(), digests(number));
+        let Ok(missing) = any().missing(Blake3, &all).await else { return Ok(()) };
+        let mut blobs = tree(number);
+        // Some send what they have without asking, and some blob by blob.
+        blobs.retain(|(digest, _)| missing.contains(digest) || dice.one_in(8));
+        for some in blobs.chunks(if dice.one_in(2) { 1 } else { usize::MAX }) {
+            let Ok(()) = any().put(Blake3, some.to_vec()).await else { return Ok(()) };
+        }
+        if dice.one_in(3) {
+            sleep(HOUR * dice.below(23) as u32).await;
+        }
+        // What was there stays for a day: so even who names without asking again is right.
+        if dice.one_in(2) && began.elapsed() < HOUR * 23 {
+            match any().missing(Blake3, &all).await {
+                Ok(lacked) if !lacked.is_empty() => {
+                    return Err(format!("acknowledged, and is gone: {lacked:?}"));
+                }
+                Ok(_) | Err(_) => (),
+            }
+        }
+        self.counts.lock().named += 1;
+        match dice.one_in(3) {
+            true => put_result(any(), number).await.unwrap_or(()),
+            false => self.roots.lock().extend([number]),
+        }
+        Ok(())
+    }
+
+    async fn check(&self) -> Result<(), String> {
+        let origin = self.bucket.origin(Weather::default());
+        for number in 0..TREES {
+            let result = origin.read(&origin.entry_path("s", Blake3, &root(number))).await.unwrap();
+            if result.is_some() || self.roots.lock().contains(&number) {
+                check(&self.bucket, number).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn check(bucket: &Bucket, number: u64) -> Result<(), String> {
+    let origin = bucket.origin(Weather::default());
+    for (digest, bytes) in tree(number) {
+        if origin.read_blob(Blake3, &digest).await.unwrap() != Some(bytes) {
+            return Err(format!("{digest} of tree {number} is gone"));
+        }
+    }
+    Ok(())
+}
+
+async fn collect(origin: &Origin) -> Tally {
+    let pass = origin.begin_pass(Purpose::Collect, RESULTS_FOR).await.unwrap();
+    Box::pin(pass.run(&BTreeMap::new()))
+        .await
+        .unwrap()
+        .remove(&Space::UNDIVIDED)
+        .unwrap_or_default()
+}
+
+async fn put_result(origin: &Origin, number: u64) -> Result<(), OriginError> {
+    let root_directory_digest = Some(reapi_digest(&root(number)));
+    let output_directories =
+        vec![reapi::OutputDirectory { root_directory_digest, ..<_>::default() }];
+    let result = reapi::ActionResult { output_directories, ..<_>::default() };
+    let entry = ActionEntry { result, ..ActionEntry::default() };
+    let bytes = encode(&entry, (Space::UNDIVIDED, "s"), Blake3, &root(number));
+    origin.put_entry("s", Blake3, &root(number), bytes.into()).await
+}
+
+/// Its root first, then a folder in that, and the eight files of this, of which the next tree has five.
+fn tree(number: u64) -> Vec<(Digest, Bytes)> {
+    let blob = |bytes: Vec<u8>| (digest_of(Blake3, &bytes), Bytes::from(bytes));
+    let files: Vec<_> =
+        (3 * number..3 * number + 8).map(|it| blob(format!("{it:0200}").into())).collect();
+    let node = |(it, _): &(Digest, Bytes)| reapi::FileNode {
+        digest: Some(reapi_digest(it)),
+        ..<_>::default()
+    };
+    let inner = blob(
+        reapi::Directory { files: files.iter().map(node).collect(), ..<_>::default() }
+            .encode_to_vec(),
+    );
+    let directories =
+        vec![reapi::DirectoryNode { name: "a".into(), digest: Some(reapi_digest(&inner.0)) }];
+    let root = blob(reapi::Directory { directories, ..<_>::default() }.encode_to_vec());
+    [root, inner].into_iter().chain(files).collect()
+}
+
+fn digests(number: u64) -> Vec<Digest> {
+    tree(number).into_iter().map(|(digest, _)| digest).collect()
+}
+
+fn root(number: u64) -> Digest {
+    tree(number)[0].0
+}

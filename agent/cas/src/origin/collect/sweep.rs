@@ -1,0 +1,235 @@
+//! What becomes of the blobs of a space that nothing reaches.
+
+use std::collections::{HashMap, HashSet};
+use std::time::SystemTime;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use steading_model::{Digest, DigestFunction};
+use tokio::time::Instant;
+
+use super::super::condemned::{CLOSING_MAX, CLOSINGS, FOLDER, List, PARDONS, decode, encode};
+use super::super::packs::{self, Pack};
+use super::super::{Origin, OriginError};
+use super::mark::Marks;
+use super::{CONDEMNED_MAX, GRACE, Pass, Purpose, Tally, is_older};
+
+pub(super) const OVERTAKEN: &str = "another coordinator has collected meanwhile";
+
+/// What is deleted under one closing, so that it takes seconds: objects of blobs, and packs.
+const BLOBS_AT_ONCE: usize = 1_000;
+const PACKS_AT_ONCE: usize = 32;
+
+/// Blobs that are read at once to be verified.
+const READS_AT_ONCE: usize = 8;
+
+/// The pardons of the list that is due, as far as they were read.
+#[derive(Debug, Default)]
+pub(super) struct Pardons {
+    read: HashSet<String>,
+    marks: HashSet<u64>,
+}
+
+/// A blob that is due, with its mark in the list.
+type Due = (Digest, u64);
+
+/// A pack that is less than half alive.
+struct Thin {
+    pack: Pack,
+    due: HashMap<Digest, u64>,
+}
+
+impl Pass {
+    pub(super) async fn sweep(
+        &mut self,
+        origin: &Origin,
+        function: DigestFunction,
+        marks: &Marks,
+        tally: &mut Tally,
+    ) -> Result<(), OriginError> {
+        let mut batches = origin.loose_blobs(function).chunks(BLOBS_AT_ONCE);
+        let mut due = Vec::new();
+        while let Some(batch) = batches.next().await {
+            let batch: Vec<(Digest, SystemTime)> = batch.into_iter().collect::<Result<_, _>>()?;
+            for (digest, written) in batch.iter().filter(|(digest, _)| !marks.is_reached(digest)) {
+                match self.mark_if_due(origin, function, digest) {
+                    Some(mark) => due.push((*digest, mark)),
+                    None => self.condemn(origin, function, (digest, *written), tally),
+                }
+                if due.len() == BLOBS_AT_ONCE {
+                    self.delete(origin, function, std::mem::take(&mut due), tally).await?;
+                }
+            }
+            if self.purpose == Purpose::Read {
+                let check = |(digest, _)| async move { origin.is_sound(function, &digest).await };
+                let sound = stream::iter(batch).map(check).buffer_unordered(READS_AT_ONCE);
+                let sound: Vec<bool> = sound.try_collect().await?;
+                tally.corrupt += sound.into_iter().filter(|is| !is).count() as u64;
+            }
+        }
+        self.delete(origin, function, due, tally).await?;
+        self.sweep_packs(origin, function, marks, tally).await
+    }
+
+    async fn sweep_packs(
+        &mut self,
+        origin: &Origin,
+        function: DigestFunction,
+        marks: &Marks,
+        tally: &mut Tally,
+    ) -> Result<(), OriginError> {
+        // What is a day old and not among these never will be.
+        let counting = origin.packs_now(function).await?;
+        let folder = origin.path_in_space(packs::FOLDER, [function.as_str()]);
+        let (mut listed, mut thin) = (origin.dated(folder.clone()), Vec::new());
+        while let Some((path, written)) = listed.try_next().await? {
+            let name = path.as_ref().get(folder.as_ref().len() + 1..).unwrap_or_default();
+            let Some(pack) = Pack::parse(name).filter(|pack| counting.contains(pack)) else {
+                let is_left =
+                    Pack::parse(name).is_some() || origin.is_old_news(function, name).await;
+                if is_left && self.purpose == Purpose::Collect && is_older(written, self.now, GRACE)
+                {
+                    origin.remove(&path).await?;
+                }
+                continue;
+            };
+            let index = origin.index_of(function, pack).await?.unwrap_or_default();
+            if self.purpose == Purpose::Read {
+                let sound = origin.unpack(function, pack).await?.len();
+                tally.corrupt += index.len().saturating_sub(sound) as u64;
+            }
+            let unreached: Vec<&Digest> = index.iter().filter(|it| !marks.is_reached(it)).collect();
+            let due = |it: &&Digest| Some((**it, self.mark_if_due(origin, function, it)?));
+            let mut due: HashMap<Digest, u64> = unreached.iter().filter_map(due).collect();
+            let bytes = |all: &mut dyn Iterator<Item = &Digest>| all.map(|it| it.size).sum::<u64>();
+            if 2 * bytes(&mut due.keys()) <= bytes(&mut index.iter()) {
+                due.clear();
+            }
+            for digest in unreached.into_iter().filter(|digest| !due.contains_key(digest)) {
+                self.condemn(origin, function, (digest, written), tally);
+            }
+            thin.extend((!due.is_empty()).then_some(Thin { pack, due }));
+            if thin.len() == PACKS_AT_ONCE {
+                self.thin_out(origin, function, std::mem::take(&mut thin), tally).await?;
+            }
+        }
+        self.thin_out(origin, function, thin, tally).await
+    }
+
+    fn mark_if_due(&self, origin: &Origin, function: DigestFunction, it: &Digest) -> Option<u64> {
+        self.due.as_ref()?.find(origin.1, function, it)
+    }
+
+    fn condemn(
+        &mut self,
+        origin: &Origin,
+        function: DigestFunction,
+        (digest, written): (&Digest, SystemTime),
+        tally: &mut Tally,
+    ) {
+        tally.unreached.add(digest);
+        let has_room = |list: &&mut List| list.marks.len() < CONDEMNED_MAX;
+        if let Some(next) = self.next.as_mut().filter(has_room)
+            && is_older(written, self.now, GRACE)
+        {
+            next.marks.push(next.mark(origin.1, function, digest));
+        }
+    }
+
+    async fn delete(
+        &mut self,
+        origin: &Origin,
+        function: DigestFunction,
+        mut due: Vec<Due>,
+        tally: &mut Tally,
+    ) -> Result<(), OriginError> {
+        let Some(closing) = self.close(due.iter().map(|(_, mark)| *mark).collect()).await? else {
+            return Ok(());
+        };
+        due.retain(|due| self.goes(*due, tally));
+        let paths = due.iter().map(|(digest, _)| origin.blob_path(function, digest)).collect();
+        self.under(closing, origin.remove_all(paths)).await
+    }
+
+    /// Writes what stays of these packs into new ones.
+    async fn thin_out(
+        &mut self,
+        origin: &Origin,
+        function: DigestFunction,
+        thin: Vec<Thin>,
+        tally: &mut Tally,
+    ) -> Result<(), OriginError> {
+        let due: HashMap<Digest, u64> = thin.iter().flat_map(|it| it.due.clone()).collect();
+        let packs: Vec<Pack> = thin.iter().map(|it| it.pack).collect();
+        let mut blobs = HashMap::new();
+        if self.purpose == Purpose::Collect {
+            let read = stream::iter(packs.clone()).map(|pack| origin.unpack(function, pack));
+            let read: Vec<_> = read.buffer_unordered(READS_AT_ONCE).try_collect().await?;
+            blobs.extend(read.into_iter().flatten());
+        }
+        let Some(closing) = self.close(due.values().copied().collect()).await? else {
+            return Ok(());
+        };
+        for (digest, _) in due.into_iter().filter(|due| self.goes(*due, tally)) {
+            blobs.remove(&digest);
+        }
+        self.under(closing, origin.repack(function, blobs.into_iter().collect(), &packs)).await
+    }
+
+    /// Says that these are about to go, and hears who wants them. None: there are none.
+    async fn close(&mut self, marks: Vec<u64>) -> Result<Option<Closing>, OriginError> {
+        let Some(list) = self.due.as_ref().map(List::name).filter(|_| !marks.is_empty()) else {
+            return Ok(None);
+        };
+        let name = format!("{list}-{}", steading_base::uuid());
+        let closing = Closing { name, until: Instant::now() + CLOSING_MAX / 2 };
+        if self.purpose == Purpose::Collect {
+            self.origin.put_object(&[FOLDER, CLOSINGS, &closing.name], encode(&marks)).await?;
+        }
+        let mut listed = self.origin.list_objects(&[FOLDER, PARDONS, &list]).await?;
+        listed.retain(|pardon| !self.pardons.read.contains(&pardon.name));
+        let (origin, list) = (&self.origin, list.as_str());
+        let read = |name: String| async move {
+            let marks = origin.read_any(&origin.path([FOLDER, PARDONS, list, &name])).await?;
+            Ok::<_, OriginError>((name, marks.unwrap_or_default()))
+        };
+        let names: Vec<String> = listed.into_iter().map(|pardon| pardon.name).collect();
+        let mut pardons = stream::iter(names).map(read).buffer_unordered(PACKS_AT_ONCE);
+        while let Some((name, marks)) = pardons.try_next().await? {
+            self.pardons.read.insert(name);
+            self.pardons.marks.extend(decode(&marks));
+        }
+        // Pardons go once their list was replaced.
+        self.check_list().await?;
+        Ok(Some(closing))
+    }
+
+    fn goes(&self, (digest, mark): Due, tally: &mut Tally) -> bool {
+        let goes = !self.pardons.marks.contains(&mark);
+        if goes { &mut tally.due } else { &mut tally.unreached }.add(&digest);
+        goes
+    }
+
+    /// Deletes, as long as the closing is heeded. It stays where that fails: a request may be under way.
+    async fn under(
+        &self,
+        closing: Closing,
+        delete: impl Future<Output = Result<(), OriginError>>,
+    ) -> Result<(), OriginError> {
+        if self.purpose != Purpose::Collect {
+            return Ok(());
+        }
+        tokio::select! {
+            biased;
+            () = tokio::time::sleep_until(closing.until) => {
+                return Err(OriginError::Busy("it is too slow for blobs to be deleted safely"));
+            }
+            deleted = delete => deleted?,
+        }
+        self.origin.remove_object(&[FOLDER, CLOSINGS, &closing.name]).await
+    }
+}
+
+struct Closing {
+    name: String,
+    until: Instant,
+}

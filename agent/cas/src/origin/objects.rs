@@ -1,0 +1,119 @@
+//! Objects that are neither blobs nor results of actions, by the names that others give them.
+
+use std::path::Path;
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use object_store::path::Path as ObjectPath;
+
+use super::{Origin, OriginError, object_error};
+
+/// An object that is there.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Listed {
+    /// Below the folder that was asked for, with `/`.
+    pub name: String,
+    pub written: SystemTime,
+}
+
+impl Origin {
+    /// Puts an object of another kind than blobs and results under its name.
+    ///
+    /// # Errors
+    ///
+    /// [`OriginError::Object`].
+    pub async fn put_object(&self, name: &[&str], bytes: Bytes) -> Result<(), OriginError> {
+        let _folder = self.0.folders.read().await;
+        self.write(&self.path(name.iter().copied()), bytes).await
+    }
+
+    /// The same, unless there is one of the name. Whether it was put.
+    ///
+    /// # Errors
+    ///
+    /// [`OriginError::Object`].
+    pub async fn create_object(&self, name: &[&str], bytes: Bytes) -> Result<bool, OriginError> {
+        let _folder = self.0.folders.read().await;
+        self.create(&self.path(name.iter().copied()), bytes).await
+    }
+
+    /// Reads it; none where there is none, or it is larger than any of ours.
+    ///
+    /// # Errors
+    ///
+    /// [`OriginError::Object`].
+    pub async fn object(&self, name: &[&str]) -> Result<Option<Bytes>, OriginError> {
+        self.read(&self.path(name.iter().copied())).await
+    }
+
+    /// The names of the folders right below one.
+    ///
+    /// # Errors
+    ///
+    /// [`OriginError::Object`].
+    pub async fn folders(&self, folder: &str) -> Result<Vec<String>, OriginError> {
+        let folder = self.path([folder]);
+        let found = self.0.objects.list_with_delimiter(Some(&folder)).await;
+        let found = found.map_err(|source| object_error("list", &folder, source))?;
+        let name = |path: &ObjectPath| path.filename().map(str::to_owned);
+        Ok(found.common_prefixes.iter().filter_map(name).collect())
+    }
+
+    /// What lies below a folder, by the names that it has there.
+    ///
+    /// # Errors
+    ///
+    /// [`OriginError::Object`].
+    pub async fn list_objects(&self, folder: &[&str]) -> Result<Vec<Listed>, OriginError> {
+        let folder = self.path(folder.iter().copied());
+        let mut found = self.0.objects.list(Some(&folder));
+        let mut listed = Vec::new();
+        while let Some(object) = found.next().await {
+            let object = object.map_err(|source| object_error("list", &folder, source))?;
+            let below = object.location.as_ref().strip_prefix(folder.as_ref());
+            let name = below.unwrap_or_default().trim_start_matches('/').to_owned();
+            listed.push(Listed { name, written: object.last_modified.into() });
+        }
+        Ok(listed)
+    }
+
+    /// Removes one object, if it is there, and the folders that are empty then, but for the first
+    /// of its name.
+    ///
+    /// # Errors
+    ///
+    /// [`OriginError::Object`].
+    pub async fn remove_object(&self, name: &[&str]) -> Result<(), OriginError> {
+        let path = self.path(name.iter().copied());
+        self.remove(&path).await?;
+        if let Some(dir) = &self.0.dir {
+            let _alone = self.0.folders.write().await;
+            let folders = Path::new(path.as_ref()).ancestors().skip(1);
+            let mut below_first = folders.take_while(|folder| folder.iter().count() > 1);
+            // Ends at the first that holds something.
+            below_first.all(|folder| std::fs::remove_dir(dir.join(folder)).is_ok());
+        }
+        Ok(())
+    }
+
+    /// Removes all objects whose names begin so.
+    ///
+    /// # Errors
+    ///
+    /// [`OriginError::Object`]; some may be gone.
+    pub async fn remove_objects(&self, folder: [&str; 2]) -> Result<(), OriginError> {
+        let prefix = self.path(folder);
+        let mut found = self.0.objects.list(Some(&prefix));
+        while let Some(object) = found.next().await {
+            let object = object.map_err(|source| object_error("list", &prefix, source))?;
+            self.remove(&object.location).await?;
+        }
+        if let Some(dir) = &self.0.dir {
+            let _alone = self.0.folders.write().await;
+            // An empty folder harms nobody.
+            let _ = std::fs::remove_dir(dir.join(folder[0]).join(folder[1]));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,273 @@
+//! Small blobs in a bucket: those that come together are one object, for a request costs more than their bytes.
+//!
+//! 1. A pack is `packs/@7/FUNCTION/ID-COUNT`: its blobs one behind the other, then for each its hash and size
+//!    (32 and 4 bytes), then the BLAKE3 of that index. It never changes.
+//! 2. Which packs count is said by [`news`], and a blob is acknowledged once its pack is said there.
+//! 3. Whoever is asked for a small blob that it does not remember reads the news first.
+//! 4. A pack is removed after it was said to be gone; who reads in vain reads the news, and looks again.
+//!
+//! Attacked. *Power cut* between pack and news: nobody counts on it, and the collector removes it. *Doubled*: a blob
+//! in two packs is found in either. *Rot*: the pack is written anew without what is bad. *Old leader*: all
+//! coordinators write alike.
+
+mod news;
+
+use std::collections::HashMap;
+use std::fmt;
+use std::hash::{BuildHasher as _, RandomState};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use object_store::path::Path as ObjectPath;
+use object_store::{GetOptions, GetRange};
+use parking_lot::Mutex;
+use steading_base::off_thread;
+use steading_model::{Digest, DigestFunction, Space};
+
+use super::{Origin, OriginError, TRANSFERS_MAX, object_error};
+use crate::hash::digest_of;
+use news::Shelf;
+
+pub(super) const FOLDER: &str = "packs";
+
+/// Largest blob of a pack, bytes.
+const BLOB_BYTES_MAX: u64 = 64 << 10;
+
+/// Most that the blobs of a pack have together, with their lines of its index, bytes.
+const PACK_BYTES_MAX: u64 = 4 << 20;
+
+/// Fewer blobs are an object each: a pack takes two requests, one after the other.
+pub(super) const BLOBS_MIN: usize = 8;
+
+/// A line of an index, and the sum at its end, bytes.
+const LINE_BYTES: usize = 36;
+const SUM_BYTES: usize = 32;
+
+/// What a coordinator knows of packs.
+#[derive(Debug, Default)]
+pub(super) struct Packs {
+    /// All coordinators can read them.
+    are_written: AtomicBool,
+    /// Where copies of their indexes lie.
+    copies: OnceLock<PathBuf>,
+    /// Makes 64 bits of a digest that nobody can aim at.
+    short: RandomState,
+    shelves: Mutex<HashMap<(Space, DigestFunction), Arc<Shelf>>>,
+}
+
+/// Names a pack.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(super) struct Pack {
+    id: u64,
+    blobs: u32,
+}
+
+/// Where a blob lies: its pack, and the bytes before it.
+pub(super) type Place = (Pack, u32);
+
+impl Pack {
+    pub(super) fn parse(name: &str) -> Option<Self> {
+        let (id, blobs) = name.split_once('-')?;
+        let pack = Self { id: u64::from_str_radix(id, 16).ok()?, blobs: blobs.parse().ok()? };
+        (pack.to_string() == name).then_some(pack)
+    }
+
+    fn index_bytes(self) -> usize {
+        self.blobs as usize * LINE_BYTES + SUM_BYTES
+    }
+}
+
+impl fmt::Display for Pack {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}-{}", self.id, self.blobs)
+    }
+}
+
+impl Origin {
+    /// From now on small blobs that come together are packed, where this is a bucket. For when all
+    /// coordinators of the group can read packs.
+    pub fn begin_packing(&self) {
+        self.0.packs.are_written.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn keep_indexes_in(&self, dir: &Path) {
+        let _ = self.0.packs.copies.set(dir.join(FOLDER));
+    }
+
+    /// Whether such a blob may lie in a pack.
+    pub(super) fn may_be_packed(&self, digest: &Digest) -> bool {
+        self.0.dir.is_none() && digest.size <= BLOB_BYTES_MAX
+    }
+
+    pub(super) fn is_packing(&self) -> bool {
+        self.0.packs.are_written.load(Ordering::Relaxed)
+    }
+
+    /// Puts small blobs, and says so.
+    pub(super) async fn pack(
+        &self,
+        function: DigestFunction,
+        blobs: Vec<(Digest, Bytes)>,
+    ) -> Result<(), OriginError> {
+        let packs = self.write_packs(function, blobs).await?;
+        self.announce(function, &packs, &[]).await
+    }
+
+    /// Puts these blobs in the place of those packs.
+    pub(super) async fn repack(
+        &self,
+        function: DigestFunction,
+        blobs: Vec<(Digest, Bytes)>,
+        gone: &[Pack],
+    ) -> Result<(), OriginError> {
+        let packs = self.write_packs(function, blobs).await?;
+        self.announce(function, &packs, gone).await?;
+        let paths = gone.iter().map(|pack| self.pack_path(function, *pack)).collect();
+        self.remove_all(paths).await
+    }
+
+    async fn write_packs(
+        &self,
+        function: DigestFunction,
+        blobs: Vec<(Digest, Bytes)>,
+    ) -> Result<Vec<Pack>, OriginError> {
+        let weight = |(digest, _): &(Digest, Bytes)| digest.size + LINE_BYTES as u64;
+        let write = |blobs: Vec<(Digest, Bytes)>| async move {
+            let _turn = self.0.transfers.acquire().await;
+            let pack = Pack { id: steading_base::random(), blobs: blobs.len() as u32 };
+            let (mut bytes, mut index) = (Vec::new(), Vec::with_capacity(pack.index_bytes()));
+            for (digest, content) in blobs {
+                bytes.extend_from_slice(&content);
+                index.extend(digest.hash);
+                index.extend((digest.size as u32).to_le_bytes());
+            }
+            index.extend(*blake3::hash(&index).as_bytes());
+            bytes.extend_from_slice(&index);
+            self.write(&self.pack_path(function, pack), bytes.into()).await?;
+            self.copy_index(function, pack, index.into()).await;
+            Ok(pack)
+        };
+        let all = crate::in_batches(blobs, PACK_BYTES_MAX, weight);
+        stream::iter(all).map(write).buffer_unordered(TRANSFERS_MAX).try_collect().await
+    }
+
+    /// All blobs of a pack that are what they should be. One that is gone has none. A pack that lacks some does not
+    /// count any more when this returns.
+    pub(super) async fn unpack(
+        &self,
+        function: DigestFunction,
+        pack: Pack,
+    ) -> Result<Vec<(Digest, Bytes)>, OriginError> {
+        let bytes = self.read_any(&self.pack_path(function, pack)).await?.unwrap_or_default();
+        let index = bytes.len().checked_sub(pack.index_bytes());
+        let index = index.and_then(|at| read_index(&bytes[at..])).unwrap_or_default();
+        let (mut good, mut at) = (Vec::with_capacity(index.len()), 0);
+        for digest in index {
+            let range = at..at + digest.size as usize;
+            at = range.end;
+            if bytes.get(range.clone()).is_some_and(|it| digest_of(function, it) == digest) {
+                good.push((digest, bytes.slice(range)));
+            }
+        }
+        if good.len() < pack.blobs as usize && self.packs_now(function).await?.contains(&pack) {
+            let lost = pack.blobs as usize - good.len();
+            tracing::error!(%pack, lost, origin = self.place(), "a pack is corrupt or gone");
+            self.repack(function, good.clone(), &[pack]).await?;
+        }
+        Ok(good)
+    }
+
+    /// One blob of a pack; none where it is not there after all.
+    pub(super) async fn read_packed(
+        &self,
+        function: DigestFunction,
+        digest: &Digest,
+        (pack, at): Place,
+    ) -> Result<Option<Bytes>, OriginError> {
+        let range = GetRange::Bounded(at.into()..u64::from(at) + digest.size);
+        // Of a pack that was cut short a bucket may say anything.
+        if let Ok(Some(bytes)) = self.read_of_pack(function, pack, range).await
+            && digest_of(function, &bytes) == *digest
+        {
+            return Ok(Some(bytes));
+        }
+        let mut all = self.unpack(function, pack).await?.into_iter();
+        Ok(all.find(|(found, _)| found == digest).map(|(_, bytes)| bytes))
+    }
+
+    /// Its blobs, in order; none where it is gone, or its index is bad.
+    pub(super) async fn index_of(
+        &self,
+        function: DigestFunction,
+        pack: Pack,
+    ) -> Result<Option<Vec<Digest>>, OriginError> {
+        if let Some(copy) = self.copy_path(function, pack)
+            && let Some(index) = off_thread(move || read_index(&std::fs::read(copy).ok()?)).await
+        {
+            return Ok(Some(index));
+        }
+        let end = GetRange::Suffix(pack.index_bytes() as u64);
+        let Some(bytes) = self.read_of_pack(function, pack, end).await? else { return Ok(None) };
+        let index = read_index(&bytes);
+        if index.is_some() {
+            self.copy_index(function, pack, bytes).await;
+        }
+        Ok(index)
+    }
+
+    async fn read_of_pack(
+        &self,
+        function: DigestFunction,
+        pack: Pack,
+        range: GetRange,
+    ) -> Result<Option<Bytes>, OriginError> {
+        let path = self.pack_path(function, pack);
+        let options = GetOptions::new().with_range(Some(range));
+        match async { self.0.objects.get_opts(&path, options).await?.bytes().await }.await {
+            Ok(bytes) => Ok(Some(bytes)),
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            Err(source) => Err(object_error("read", &path, source)),
+        }
+    }
+
+    /// Only spares the next start a request: what fails is left.
+    async fn copy_index(&self, function: DigestFunction, pack: Pack, index: Bytes) {
+        let Some(copy) = self.copy_path(function, pack) else { return };
+        let write = move || {
+            copy.parent().map_or(Ok(()), std::fs::create_dir_all)?;
+            std::fs::write(copy, index)
+        };
+        if let Err(error) = off_thread(write).await {
+            tracing::debug!(%error, %pack, "no copy of an index is kept");
+        }
+    }
+
+    fn copies(&self, function: DigestFunction) -> Option<PathBuf> {
+        Some(self.0.packs.copies.get()?.join(format!("{}-{}", self.1, function.as_str())))
+    }
+
+    fn copy_path(&self, function: DigestFunction, pack: Pack) -> Option<PathBuf> {
+        Some(self.copies(function)?.join(pack.to_string()))
+    }
+
+    pub(super) fn pack_path(&self, function: DigestFunction, pack: Pack) -> ObjectPath {
+        self.path_in_space(FOLDER, [function.as_str(), &pack.to_string()])
+    }
+
+    fn short(&self, digest: &Digest) -> u64 {
+        self.0.packs.short.hash_one(digest)
+    }
+}
+
+fn read_index(bytes: &[u8]) -> Option<Vec<Digest>> {
+    let (lines, sum) = bytes.split_last_chunk::<SUM_BYTES>()?;
+    let digest = |line: &[u8]| {
+        let (hash, size) = line.split_first_chunk()?;
+        Some(Digest { hash: *hash, size: u32::from_le_bytes(size.try_into().ok()?).into() })
+    };
+    let is_right = blake3::hash(lines).as_bytes() == sum;
+    lines.chunks(LINE_BYTES).map(digest).collect::<Option<_>>().filter(|_| is_right)
+}

@@ -1,0 +1,300 @@
+//! Which packs count: a log in the bucket, `packs/@7/FUNCTION/news/NUMBER`, that any coordinator adds to.
+//!
+//! 1. A record has a line `+PACK` for each new one, and `-PACK` for each that is gone.
+//! 2. It is created only where there is none of its number, by who has read all before it.
+//! 3. Every thousandth names all packs, so that nobody reads further back. Those before it go when they are a day old.
+//! 4. So a number is free again after a day at the earliest: who has not looked for an hour lists the records.
+
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use object_store::path::Path as ObjectPath;
+use parking_lot::{Mutex, RwLock};
+use steading_base::off_thread;
+use steading_model::{Digest, DigestFunction};
+use tokio::time::Instant;
+
+use super::super::{Origin, OriginError, TRANSFERS_MAX, object_error};
+use super::{FOLDER, Pack, Place};
+
+const NEWS: &str = "news";
+
+/// So many records lie between two that name all packs.
+const WHOLE_EVERY: u64 = if cfg!(test) { 5 } else { 1_000 };
+
+/// For how long nothing that was seen or written can have been collected: far less than the day that it takes.
+const SAFE_FOR: Duration = Duration::from_secs(3_600);
+
+/// How often others may be faster with a record.
+const TRIES_MAX: usize = 100;
+
+/// The packs of one space and function.
+#[derive(Debug, Default)]
+pub(super) struct Shelf {
+    /// By 64 bits of their digests: some 30 bytes a blob.
+    places: RwLock<HashMap<u64, Place>>,
+    /// Held by who reads or writes the news.
+    log: tokio::sync::Mutex<Log>,
+    /// Counts the looks that began.
+    looks: AtomicU64,
+    /// Written, and waiting for the next record.
+    unsaid: Mutex<Vec<(Pack, Instant)>>,
+}
+
+#[derive(Debug, Default)]
+struct Log {
+    /// The first number that was not read.
+    next: u64,
+    packs: BTreeSet<Pack>,
+    /// The last look that ended: its number, and when it began.
+    looked: Option<(u64, Instant)>,
+}
+
+#[derive(Debug, Default)]
+struct Record {
+    new: Vec<Pack>,
+    gone: Vec<Pack>,
+}
+
+impl Origin {
+    /// Where the blob lies, as far as is known.
+    pub(in super::super) fn place_of(
+        &self,
+        function: DigestFunction,
+        digest: &Digest,
+    ) -> Option<Place> {
+        let shelf = self.may_be_packed(digest).then(|| self.shelf(function))?;
+        shelf.places.read().get(&self.short(digest)).copied()
+    }
+
+    /// Learns of all packs that were acknowledged before this began. Many who ask at once share a request.
+    pub(in super::super) async fn hear_news(
+        &self,
+        function: DigestFunction,
+    ) -> Result<(), OriginError> {
+        let shelf = self.shelf(function);
+        let begun = shelf.looks.load(Ordering::SeqCst);
+        let mut log = shelf.log.lock().await;
+        if log.looked.is_some_and(|(look, _)| look >= begun) {
+            return Ok(());
+        }
+        self.follow(function, &shelf, &mut log).await
+    }
+
+    /// The packs that count.
+    pub(in super::super) async fn packs_now(
+        &self,
+        function: DigestFunction,
+    ) -> Result<BTreeSet<Pack>, OriginError> {
+        if self.0.dir.is_none() {
+            self.hear_news(function).await?;
+        }
+        Ok(self.shelf(function).log.lock().await.packs.clone())
+    }
+
+    /// Of the names below a shelf's folder, whether this is a record that nobody reads any more.
+    pub(in super::super) async fn is_old_news(&self, function: DigestFunction, name: &str) -> bool {
+        let newest = self.shelf(function).log.lock().await.next.saturating_sub(1);
+        let number = name.strip_prefix(NEWS).and_then(|it| it.strip_prefix('/')?.parse().ok());
+        number.is_some_and(|number: u64| number < last_whole(newest))
+    }
+
+    /// Says that these packs are there, and those are gone. What others have to say meanwhile goes along.
+    pub(super) async fn announce(
+        &self,
+        function: DigestFunction,
+        new: &[Pack],
+        gone: &[Pack],
+    ) -> Result<(), OriginError> {
+        let (shelf, since) = (self.shelf(function), Instant::now());
+        shelf.unsaid.lock().extend(new.iter().map(|pack| (*pack, since)));
+        let mut log = shelf.log.lock().await;
+        let mut is_behind = false;
+        for _ in 0..TRIES_MAX {
+            if is_behind || log.looked.is_none_or(|(_, at)| at.elapsed() >= SAFE_FOR) {
+                self.follow(function, &shelf, &mut log).await?;
+            }
+            if since.elapsed() >= SAFE_FOR {
+                break;
+            }
+            let is_said = |pack: &Pack| log.packs.contains(pack);
+            let new: Vec<Pack> = {
+                let mut unsaid = shelf.unsaid.lock();
+                unsaid.retain(|(pack, at)| !is_said(pack) && at.elapsed() < SAFE_FOR);
+                if !gone.iter().any(is_said) && !unsaid.iter().any(|(pack, _)| new.contains(pack)) {
+                    return Ok(());
+                }
+                unsaid.iter().map(|(pack, _)| *pack).collect()
+            };
+            let mut record = Record { new, gone: gone.to_vec() };
+            if log.next.is_multiple_of(WHOLE_EVERY) {
+                record.new.extend(log.packs.iter().filter(|pack| !gone.contains(pack)));
+            }
+            let path = self.news_path(function, log.next);
+            is_behind = !self.create(&path, record.to_text().into()).await?;
+            if !is_behind {
+                let next = log.next;
+                self.take_in(function, &shelf, &mut log, (next, vec![record])).await?;
+            }
+        }
+        Err(OriginError::Busy("it takes no record of a pack in time"))
+    }
+
+    async fn follow(
+        &self,
+        function: DigestFunction,
+        shelf: &Shelf,
+        log: &mut Log,
+    ) -> Result<(), OriginError> {
+        let look = (shelf.looks.fetch_add(1, Ordering::SeqCst), Instant::now());
+        for _ in 0..TRIES_MAX {
+            let Some(records) = self.unread(function, log).await? else { break };
+            // A pack that is gone may have been put into another one since.
+            if self.take_in(function, shelf, log, records).await? {
+                break;
+            }
+        }
+        log.looked = Some(look);
+        Ok(())
+    }
+
+    /// The records that are new, and the number of the first.
+    async fn unread(
+        &self,
+        function: DigestFunction,
+        log: &Log,
+    ) -> Result<Option<(u64, Vec<Record>)>, OriginError> {
+        let (folder, next) = (self.news_folder(function), self.news_path(function, log.next));
+        let is_current = log.looked.is_some_and(|(_, at)| at.elapsed() < SAFE_FOR);
+        if is_current && self.size(&next).await?.is_none() {
+            return Ok(None);
+        }
+        let mut listed = match log.next.checked_sub(1) {
+            Some(last) => {
+                self.0.objects.list_with_offset(Some(&folder), &self.news_path(function, last))
+            }
+            None => self.0.objects.list(Some(&folder)),
+        };
+        let mut newest = None;
+        while let Some(object) = listed.next().await {
+            let object = object.map_err(|source| object_error("list", &folder, source))?;
+            newest = newest.max(object.location.filename().and_then(|it| it.parse::<u64>().ok()));
+        }
+        let Some(newest) = newest.filter(|newest| *newest >= log.next) else { return Ok(None) };
+        let first = log.next.max(last_whole(newest));
+        let read = |number| async move {
+            let path = self.news_path(function, number);
+            let record = self.read_any(&path).await?.and_then(|it| Record::parse(&it));
+            record.ok_or_else(|| OriginError::Damaged { path: path.to_string() })
+        };
+        let records = stream::iter(first..=newest).map(read).buffered(TRANSFERS_MAX);
+        Ok(Some((first, records.try_collect().await?)))
+    }
+
+    /// Whether all packs that they name are there. May be dropped at any time.
+    async fn take_in(
+        &self,
+        function: DigestFunction,
+        shelf: &Shelf,
+        log: &mut Log,
+        (first, records): (u64, Vec<Record>),
+    ) -> Result<bool, OriginError> {
+        let (next, is_whole) = (first + records.len() as u64, first.is_multiple_of(WHOLE_EVERY));
+        let (mut new, mut gone) = (BTreeSet::new(), BTreeSet::new());
+        for record in records {
+            new.extend(record.new);
+            gone.extend(record.gone);
+        }
+        if is_whole {
+            gone.extend(log.packs.difference(&new));
+        }
+        shelf.unsaid.lock().retain(|(pack, _)| !gone.contains(pack));
+        new.retain(|pack| !gone.contains(pack) && !log.packs.contains(pack));
+        // All of it anew where one goes: its blobs may be in others, too.
+        let is_anew = gone.iter().any(|pack| log.packs.contains(pack));
+        let kept = log.packs.iter().filter(|pack| !gone.contains(pack));
+        let wanted: Vec<Pack> =
+            is_anew.then_some(kept).into_iter().flatten().chain(&new).copied().collect();
+        let mut indexes = stream::iter(wanted)
+            .map(|pack| async move { self.index_of(function, pack).await.map(|it| (pack, it)) })
+            .buffer_unordered(TRANSFERS_MAX);
+        let (mut places, mut are_there) = (HashMap::new(), true);
+        while let Some(found) = indexes.next().await {
+            let (pack, index) = found?;
+            are_there &= index.is_some();
+            let mut at = 0_u32;
+            for digest in index.into_iter().flatten() {
+                places.insert(self.short(&digest), (pack, at));
+                at = at.saturating_add(digest.size as u32);
+            }
+        }
+        if is_anew || log.next == 0 {
+            *shelf.places.write() = places;
+        } else {
+            shelf.places.write().extend(places);
+        }
+        let is_first = log.next == 0;
+        log.next = next;
+        log.packs.extend(new);
+        if is_anew {
+            log.packs.retain(|pack| !gone.contains(pack));
+            self.0.known.clear();
+        }
+        if is_anew || is_first && first > 0 {
+            self.remove_copies(function, log.packs.clone()).await;
+        }
+        Ok(are_there)
+    }
+
+    /// Of the indexes of all other packs.
+    async fn remove_copies(&self, function: DigestFunction, but: BTreeSet<Pack>) {
+        let Some(dir) = self.copies(function) else { return };
+        off_thread(move || {
+            for copy in std::fs::read_dir(dir).into_iter().flatten().flatten() {
+                let pack = copy.file_name().to_str().and_then(Pack::parse);
+                if pack.is_none_or(|pack| !but.contains(&pack)) {
+                    let _ = std::fs::remove_file(copy.path());
+                }
+            }
+        })
+        .await;
+    }
+
+    fn shelf(&self, function: DigestFunction) -> Arc<Shelf> {
+        Arc::clone(self.0.packs.shelves.lock().entry((self.1, function)).or_default())
+    }
+
+    fn news_folder(&self, function: DigestFunction) -> ObjectPath {
+        self.path_in_space(FOLDER, [function.as_str(), NEWS])
+    }
+
+    fn news_path(&self, function: DigestFunction, number: u64) -> ObjectPath {
+        self.news_folder(function).join(format!("{number:020}"))
+    }
+}
+
+const fn last_whole(number: u64) -> u64 {
+    number - number % WHOLE_EVERY
+}
+
+impl Record {
+    fn to_text(&self) -> String {
+        let new = self.new.iter().map(|pack| format!("+{pack}\n"));
+        new.chain(self.gone.iter().map(|pack| format!("-{pack}\n"))).collect()
+    }
+
+    fn parse(bytes: &[u8]) -> Option<Self> {
+        let mut record = Self::default();
+        for line in std::str::from_utf8(bytes).ok()?.lines() {
+            match line.split_at_checked(1)? {
+                ("+", pack) => record.new.push(Pack::parse(pack)?),
+                ("-", pack) => record.gone.push(Pack::parse(pack)?),
+                _ => return None,
+            }
+        }
+        Some(record)
+    }
+}

@@ -1,0 +1,260 @@
+//! Blobs on their way out of the origin.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use parking_lot::Mutex;
+use steading_base::off_thread;
+use steading_model::{Digest, DigestFunction, Space};
+use tokio::time::Instant;
+
+use super::blobs::{PART_BYTES, PARTS_MAX};
+use super::known::Key;
+use super::packs::Pack;
+use super::{Origin, OriginError, TRANSFERS_MAX};
+use crate::hash::{Hasher, digest_of};
+use crate::store::{Store, StoreError};
+
+/// Who wants so many blobs of a pack gets all of it into the store: the others will be wanted next.
+const WHOLE_PACK_FROM: usize = 4;
+
+/// How often a blob is followed from one pack to the next.
+const MOVES_MAX: usize = 4;
+
+/// For how long the results of a space are checked after one of its blobs was not found.
+const DOUBT_FOR: Duration = Duration::from_secs(600);
+
+/// What is being fetched; who wants one of them as well waits.
+#[derive(Debug, Default)]
+pub(super) struct Fetching(Mutex<HashMap<Wanted, Arc<tokio::sync::Mutex<()>>>>);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Wanted {
+    Blob(Key),
+    Pack(Pack),
+}
+
+/// When a blob of a space was not found last.
+#[derive(Debug, Default)]
+pub(super) struct Doubts(Mutex<HashMap<Space, Instant>>);
+
+impl Origin {
+    /// Whether a blob was not found lately, so that results may name what is gone.
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        self.0.doubts.0.lock().get(&self.1).is_some_and(|since| since.elapsed() < DOUBT_FOR)
+    }
+
+    pub(super) fn doubt(&self) {
+        self.0.doubts.0.lock().insert(self.1, Instant::now());
+    }
+
+    /// Brings blobs into the store, those that are here. Each is fetched once, however
+    /// many want it.
+    ///
+    /// # Errors
+    ///
+    /// [`OriginError`].
+    pub(crate) async fn fetch(
+        &self,
+        store: &Store,
+        function: DigestFunction,
+        digests: Vec<Digest>,
+    ) -> Result<(), OriginError> {
+        if digests.iter().filter(|it| self.may_be_packed(it)).count() >= WHOLE_PACK_FROM {
+            self.hear_news(function).await?;
+            self.fetch_packs(store, function, &digests).await?;
+        }
+        stream::iter(digests)
+            .map(|digest| async move {
+                let alone = self.0.fetching.enter(Wanted::Blob(self.key(function, &digest)));
+                let _alone = alone.lock.lock().await;
+                if !store.has(function, digest).await {
+                    let _turn = self.0.transfers.acquire().await;
+                    self.fetch_one(store, function, digest).await?;
+                }
+                Ok(())
+            })
+            .buffer_unordered(TRANSFERS_MAX)
+            .try_collect()
+            .await
+    }
+
+    async fn fetch_packs(
+        &self,
+        store: &Store,
+        function: DigestFunction,
+        digests: &[Digest],
+    ) -> Result<(), OriginError> {
+        let mut packs: HashMap<Pack, Vec<Digest>> = HashMap::new();
+        for digest in digests {
+            if let Some((pack, _)) = self.place_of(function, digest) {
+                packs.entry(pack).or_default().push(*digest);
+            }
+        }
+        packs.retain(|_, wanted| wanted.len() >= WHOLE_PACK_FROM);
+        let fetch = |(pack, wanted): (Pack, Vec<Digest>)| async move {
+            let alone = self.0.fetching.enter(Wanted::Pack(pack));
+            let _alone = alone.lock.lock().await;
+            if store.has(function, wanted[0]).await {
+                return Ok(());
+            }
+            let (blobs, store) = (self.unpack(function, pack).await?, store.clone());
+            let put = move || store.put_hashed(function, blobs.iter().map(|it| (it.0, &it.1[..])));
+            Ok(off_thread(put).await?)
+        };
+        stream::iter(packs).map(fetch).buffer_unordered(PARTS_MAX).try_collect().await
+    }
+
+    async fn fetch_one(
+        &self,
+        store: &Store,
+        function: DigestFunction,
+        digest: Digest,
+    ) -> Result<(), OriginError> {
+        let store = store.clone();
+        if digest.size <= PART_BYTES as u64 {
+            let Some(bytes) = self.read_blob(function, &digest).await? else { return Ok(()) };
+            return Ok(
+                off_thread(move || store.put_hashed(function, [(digest, &bytes[..])])).await?
+            );
+        }
+        let Some(mut parts) = self.read_parts(function, digest).await? else { return Ok(()) };
+        let mut writer = off_thread(move || store.writer(function, Some(digest))).await?;
+        while let Some(part) = parts.try_next().await? {
+            writer = off_thread(move || writer.push(&part).map(|()| writer)).await?;
+        }
+        match off_thread(move || writer.commit()).await {
+            Ok(_) => Ok(()),
+            Err(StoreError::Mismatch { .. }) => self.discard(function, &digest).await,
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// A blob in memory, verified; none where it is not here.
+    pub(super) async fn read_blob(
+        &self,
+        function: DigestFunction,
+        digest: &Digest,
+    ) -> Result<Option<Bytes>, OriginError> {
+        for _ in 0..MOVES_MAX {
+            let found = match self.place_of(function, digest) {
+                Some(place) => self.read_packed(function, digest, place).await?,
+                None => {
+                    let found = self.read_loose(function, digest).await?;
+                    if found.is_none() && self.may_be_packed(digest) {
+                        self.hear_news(function).await?;
+                    }
+                    if found.is_none() && self.place_of(function, digest).is_none() {
+                        self.note_gone(function, digest).await;
+                        return Ok(None);
+                    }
+                    found
+                }
+            };
+            if found.is_some() {
+                return Ok(found);
+            }
+        }
+        Err(OriginError::Busy("a blob goes from one pack to the next"))
+    }
+
+    async fn read_loose(
+        &self,
+        function: DigestFunction,
+        digest: &Digest,
+    ) -> Result<Option<Bytes>, OriginError> {
+        let path = self.blob_path(function, digest);
+        match self.read_dated(&path, digest.size).await? {
+            Some((bytes, _)) if digest_of(function, &bytes) == *digest => return Ok(Some(bytes)),
+            // It may be too large to have been read.
+            None if self.size(&path).await?.is_none_or(|(size, _)| size == digest.size) => (),
+            Some(_) | None => self.discard(function, digest).await?,
+        }
+        Ok(None)
+    }
+
+    /// The parts of a large blob in their order, several on the way at once; not verified.
+    async fn read_parts(
+        &self,
+        function: DigestFunction,
+        digest: Digest,
+    ) -> Result<Option<impl Stream<Item = Result<Bytes, OriginError>> + Unpin>, OriginError> {
+        let path = self.blob_path(function, &digest);
+        match self.size(&path).await? {
+            Some((size, _)) if size == digest.size => (),
+            Some(_) => return self.discard(function, &digest).await.map(|()| None),
+            None => {
+                self.note_gone(function, &digest).await;
+                return Ok(None);
+            }
+        }
+        let part = move |from: u64| {
+            let path = path.clone();
+            async move { self.range(&path, from..digest.size.min(from + PART_BYTES as u64)).await }
+        };
+        Ok(Some(stream::iter((0..digest.size).step_by(PART_BYTES)).map(part).buffered(PARTS_MAX)))
+    }
+
+    /// Whether the blob's own object is what its name says. It goes if not.
+    pub(super) async fn is_sound(
+        &self,
+        function: DigestFunction,
+        digest: &Digest,
+    ) -> Result<bool, OriginError> {
+        if digest.size <= PART_BYTES as u64 {
+            return Ok(self.read_loose(function, digest).await?.is_some());
+        }
+        let Some(mut parts) = self.read_parts(function, *digest).await? else { return Ok(false) };
+        let mut hasher = Hasher::new(function);
+        while let Some(part) = parts.try_next().await? {
+            hasher = off_thread(move || {
+                hasher.update(&part);
+                hasher
+            })
+            .await;
+        }
+        match hasher.finish() == *digest {
+            true => Ok(true),
+            false => self.discard(function, digest).await.map(|()| false),
+        }
+    }
+
+    async fn note_gone(&self, function: DigestFunction, digest: &Digest) {
+        self.doubt();
+        if self.0.known.remove(self.key(function, digest)) {
+            self.begin_epoch().await;
+        }
+    }
+}
+
+impl Fetching {
+    fn enter(&self, key: Wanted) -> Alone<'_> {
+        let lock = Arc::clone(self.0.lock().entry(key).or_default());
+        Alone { fetching: self, key, lock }
+    }
+
+    #[cfg(test)]
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.lock().is_empty()
+    }
+}
+
+/// Wants one thing. The last to go forgets it.
+struct Alone<'a> {
+    fetching: &'a Fetching,
+    key: Wanted,
+    lock: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl Drop for Alone<'_> {
+    fn drop(&mut self) {
+        let mut table = self.fetching.0.lock();
+        // The table's own, and this one.
+        if Arc::strong_count(&self.lock) <= 2 {
+            table.remove(&self.key);
+        }
+    }
+}

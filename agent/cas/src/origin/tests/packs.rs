@@ -1,0 +1,97 @@
+//! Small blobs in a bucket, by the requests that they cost.
+
+use super::bucket::{Bucket, Weather};
+use super::*;
+
+#[tokio::test]
+async fn thousands_of_small_blobs_cost_a_few_requests_and_a_hit_on_them_one() {
+    let (bucket, dir) = (Bucket::new(0), tempfile::tempdir().unwrap());
+    let [one, other] = ["one", "other"].map(|name| coordinator(&bucket, &dir, name));
+    let blobs = numbered(0..3_000);
+    let digests: Vec<Digest> = blobs.iter().map(|(digest, _)| *digest).collect();
+    assert_eq!(other.missing(Blake3, digests.clone()).await.unwrap().len(), 3_000);
+    one.put_hashed(Blake3, blobs).await.unwrap();
+    assert_eq!(other.missing(Blake3, digests.clone()).await.unwrap(), [], "at once");
+    let _pin = other.bring(Blake3, &digests).await.unwrap();
+    assert_eq!(other.store().missing(Blake3, &digests), []);
+    let requests = bucket.requests();
+    assert!(requests < 20, "{requests}");
+
+    let file = |it| reapi::OutputFile { digest: Some(reapi_digest(it)), ..<_>::default() };
+    let result =
+        reapi::ActionResult { output_files: digests.iter().map(file).collect(), ..<_>::default() };
+    let entry = ActionEntry { result, ..ActionEntry::default() };
+    one.put_action("s", Blake3, &digests[0], entry.clone()).await.unwrap();
+    let third = coordinator(&bucket, &dir, "third");
+    bucket.requests();
+    assert_eq!(third.action("s", Blake3, &digests[0]).await.unwrap(), Some(entry));
+    assert_eq!(bucket.requests(), 2, "it is read; and dated anew, for this bucket lives in 1970");
+
+    // Started again on its disk, it has the indexes.
+    let again = coordinator(&bucket, &dir, "other");
+    assert_eq!(again.missing(Blake3, digests).await.unwrap(), []);
+    assert_eq!(bucket.requests(), 3, "the collector's list, which records there are, and the one");
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_coordinators_pack_at_once_all_of_them_find() {
+    let bucket = Bucket::new(1);
+    let origins = [(); 3].map(|()| bucket.origin(Weather { ms: 30, ..Weather::default() }));
+    let put = |at: u32| origins[at as usize % 3].put(Blake3, numbered(at * 10..at * 10 + 10));
+    futures_util::future::try_join_all((0..60).map(put)).await.unwrap();
+    let all: Vec<Digest> = numbered(0..600).into_iter().map(|(digest, _)| digest).collect();
+    for origin in origins.iter().chain([&bucket.origin(Weather::default())]) {
+        assert_eq!(origin.missing(Blake3, &all).await.unwrap(), []);
+    }
+    assert_eq!(bucket.paths().await.len(), 60);
+}
+
+#[tokio::test]
+async fn of_a_pack_that_rots_the_rest_stays_and_what_is_lost_may_come_again() {
+    for (damage, lost) in [("a byte", 1), ("its end", 10), ("all", 10)] {
+        let bucket = Bucket::new(0);
+        let [one, other] = [(); 2].map(|()| bucket.origin(Weather::default()));
+        let blobs = numbered(0..10);
+        let digests: Vec<Digest> = blobs.iter().map(|(digest, _)| *digest).collect();
+        one.put(Blake3, blobs.clone()).await.unwrap();
+        assert_eq!(other.missing(Blake3, &digests).await.unwrap(), []);
+        let pack = bucket.paths().await.remove(0);
+        let mut bytes = bucket.objects.get(&pack).await.unwrap().bytes().await.unwrap().to_vec();
+        bytes[0] ^= 1;
+        bytes.truncate(if damage == "its end" { 20 } else { usize::MAX });
+        bucket.objects.put(&pack, bytes.into()).await.unwrap();
+        if damage == "all" {
+            bucket.objects.delete(&pack).await.unwrap();
+        }
+        assert_eq!(other.read_blob(Blake3, &digests[0]).await.unwrap(), None, "{damage}");
+        assert!(other.is_in_doubt());
+        assert_eq!(other.missing(Blake3, &digests).await.unwrap(), digests[..lost], "{damage}");
+        other.put(Blake3, blobs.clone()).await.unwrap();
+        for (digest, bytes) in blobs {
+            assert_eq!(one.read_blob(Blake3, &digest).await.unwrap(), Some(bytes), "{damage}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn blobs_from_before_packs_are_named_without_being_sent_again() {
+    let (bucket, dir) = (Bucket::new(0), tempfile::tempdir().unwrap());
+    let earlier = Origin::over(Arc::new(bucket.clone()), "farm");
+    earlier.put(Blake3, numbered(0..100)).await.unwrap();
+    assert_eq!(bucket.paths().await.len(), 100, "not before all coordinators can read packs");
+    let digests: Vec<Digest> = numbered(0..101).into_iter().map(|(digest, _)| digest).collect();
+    let nowhere = coordinator(&bucket, &dir, "new").publish(Blake3, digests.clone()).await.unwrap();
+    assert_eq!(nowhere, digests[100..]);
+}
+
+fn numbered(numbers: std::ops::Range<u32>) -> Vec<(Digest, Bytes)> {
+    let bytes = numbers.map(|number| Bytes::from(format!("blob {number}")));
+    bytes.map(|bytes| (digest_of(Blake3, &bytes), bytes)).collect()
+}
+
+fn coordinator(bucket: &Bucket, dir: &TempDir, name: &str) -> Front {
+    let options = StoreOptions { bytes_max: 1 << 30, durable: false };
+    let store = Store::open(&dir.path().join(name), options).unwrap();
+    let actions = ActionCache::open(&store).unwrap();
+    Front::new(store, actions, Some(bucket.origin(Weather::default())))
+}

@@ -1,0 +1,333 @@
+//! Blobs into a store: from other agents as far as they have them at once, and from the server.
+//!
+//! Peers only save bytes. What a holder lacks, refuses or does not begin to send in time is asked of the next one, and in
+//! the end of the server; whatever comes is hashed. So a holder may still be fetching, have evicted half, hang or lie.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+use std::fmt;
+use std::hash::{BuildHasher as _, RandomState};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use parking_lot::Mutex;
+use steading_base::off_thread;
+use steading_model::limits::BATCH_BYTES_MAX;
+use steading_model::{Digest, Space};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+use tonic::body::Body;
+use tonic::codegen::http;
+use tonic::{Code, Status};
+use tower::{Service, ServiceExt as _};
+
+use super::{CONCURRENT_REQUESTS, Inner, RemoteBlobs, batches};
+use crate::blobs::BlobsError;
+use crate::store::{Store, StoreError};
+
+/// For less than this nobody is asked who has it, bytes.
+const SHARED_BYTES_MIN: u64 = if cfg!(test) { 0 } else { 16 << 20 };
+
+/// How long a holder may take to begin its answer, and then for each message of it.
+const BEGIN_MAX: Duration = Duration::from_millis(200);
+const MESSAGE_MAX: Duration = Duration::from_secs(3);
+
+/// For how long a holder that was late is not asked; twice as long each time in a row, and after so many not at all.
+const REST: Duration = Duration::from_millis(250);
+const LATE_MAX: u32 = 5;
+
+/// How often blobs that somebody else was fetching are looked for again.
+const FETCH_ROUNDS_MAX: usize = 16;
+
+/// Blobs that somebody is fetching; the sender is dropped when they are done.
+pub(super) type Flights = Mutex<HashMap<(Space, Digest), watch::Receiver<()>>>;
+
+/// Knows who else has something. Its answers come soon, or are empty.
+#[tonic::async_trait]
+pub trait Peers: fmt::Debug + Send + Sync {
+    /// Says that this machine has this tree or blob, or is about to. Answers who said so before.
+    async fn share(&self, root: Digest) -> Vec<Holder>;
+
+    /// The holder is not to be named again for a while.
+    async fn blame(&self, holder: &str, fault: Fault);
+}
+
+/// What a holder did wrong.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fault {
+    Unreachable,
+    WrongBytes,
+}
+
+/// Another agent that may have what is wanted.
+#[derive(Debug)]
+pub struct Holder {
+    name: String,
+    blobs: RemoteBlobs,
+    seen: Mutex<Seen>,
+}
+
+/// Within one fetch.
+#[derive(Debug, Default)]
+struct Seen {
+    has_answered: bool,
+    /// How often it was late in a row, and until when it rests for that.
+    late: u32,
+    rests_until: Option<Instant>,
+    fault: Option<Fault>,
+}
+
+impl Holder {
+    /// `ticket`: what opens its store.
+    pub fn new<S>(name: String, service: S, ticket: String) -> Self
+    where
+        S: Service<
+                http::Request<Body>,
+                Response = http::Response<Body>,
+                Error = tonic::transport::Error,
+                Future: Send + 'static,
+            > + Clone
+            + Send
+            + Sync
+            + 'static,
+    {
+        let prompt = tower::service_fn(move |request| {
+            let answer = timeout(BEGIN_MAX, service.clone().oneshot(request));
+            async { answer.await.unwrap_or_else(|_| Ok(late().into_http())) }
+        });
+        Self { name, blobs: RemoteBlobs::new(prompt, ticket), seen: Mutex::default() }
+    }
+
+    fn may_be_asked(&self) -> bool {
+        let seen = self.seen.lock();
+        seen.fault.is_none() && seen.late < LATE_MAX && !seen.rests()
+    }
+
+    /// How a request ended. `began`: when.
+    fn note(&self, began: Instant, error: Option<&BlobsError>) {
+        let mut seen = self.seen.lock();
+        match error {
+            None => (seen.has_answered, seen.late) = (true, 0),
+            Some(BlobsError::Remote(status)) => match status.code() {
+                // Those that were late together count once.
+                Code::DeadlineExceeded if seen.rests_until.is_some_and(|it| began < it) => (),
+                Code::DeadlineExceeded => {
+                    seen.rests_until = Some(Instant::now() + REST * (1 << seen.late.min(LATE_MAX)));
+                    seen.late += 1;
+                }
+                Code::ResourceExhausted | Code::DataLoss => seen.has_answered = true,
+                // The ticket is over, or of an earlier start.
+                Code::PermissionDenied => (seen.has_answered, seen.late) = (true, LATE_MAX),
+                _ => seen.fault = seen.fault.or(Some(Fault::Unreachable)),
+            },
+            Some(BlobsError::Corrupt(_) | BlobsError::Answer(_) | BlobsError::Convert(_)) => {
+                seen.fault = Some(Fault::WrongBytes);
+            }
+            // This machine's.
+            Some(_) => (),
+        }
+    }
+}
+
+impl Seen {
+    fn rests(&self) -> bool {
+        self.rests_until.is_some_and(|until| Instant::now() < until)
+    }
+}
+
+impl RemoteBlobs {
+    /// Fetches into the store what it lacks of these blobs, each once however many ask. `root`: what others
+    /// know all of them by; a blob that is wanted alone is its own.
+    ///
+    /// # Errors
+    ///
+    /// [`BlobsError::Missing`] names all that the server lacks.
+    pub(crate) async fn fetch(
+        &self,
+        store: &Store,
+        digests: &[Digest],
+        root: Option<Digest>,
+    ) -> Result<(), BlobsError> {
+        let mut wanted = store.lacks(self.function, digests.to_vec()).await;
+        let holders = self.share(&wanted, root.or(alone(digests))).await;
+        for _ in 0..FETCH_ROUNDS_MAX {
+            if wanted.is_empty() {
+                return Ok(());
+            }
+            let (flight, others) = self.take_off(store.space(), &wanted);
+            let fetched = self.fetch_mine(store, flight.digests.clone(), &holders).await;
+            // Landed before waiting for others, who may wait for these.
+            drop(flight);
+            self.blame(&holders).await;
+            fetched?;
+            for mut other in others {
+                // Closed, whether they got it or not: the next round tells.
+                let _ = other.changed().await;
+            }
+            wanted = store.lacks(self.function, wanted).await;
+        }
+        Err(BlobsError::Missing(wanted))
+    }
+
+    /// Says that this machine has these blobs, or will, if they are worth it. Answers who else does.
+    pub(super) async fn share(&self, digests: &[Digest], root: Option<Digest>) -> Vec<Holder> {
+        let bytes = digests.iter().fold(0, |sum: u64, digest| sum.saturating_add(digest.size));
+        match (&self.peers, root) {
+            (Some(peers), Some(root)) if bytes > SHARED_BYTES_MIN => peers.share(root).await,
+            _ => Vec::new(),
+        }
+    }
+
+    async fn blame(&self, holders: &[Holder]) {
+        for holder in holders {
+            let fault = {
+                let mut seen = holder.seen.lock();
+                let is_silent = !seen.has_answered && seen.late > 1;
+                let fault = seen.fault.take().or(is_silent.then_some(Fault::Unreachable));
+                if fault.is_some() {
+                    (seen.has_answered, seen.late) = (true, LATE_MAX);
+                }
+                fault
+            };
+            if let Some((peers, fault)) = self.peers.as_ref().zip(fault) {
+                peers.blame(&holder.name, fault).await;
+            }
+        }
+    }
+
+    /// Takes those of the blobs that nobody is fetching; of the others, their end.
+    fn take_off(&self, space: Space, wanted: &[Digest]) -> (Flight, Vec<watch::Receiver<()>>) {
+        let (sender, receiver) = watch::channel(());
+        let mut flights = self.inner.flights.lock();
+        let (mut mine, mut others) = (Vec::new(), Vec::new());
+        for digest in wanted {
+            match flights.get(&(space, *digest)) {
+                Some(other) => others.push(other.clone()),
+                None => {
+                    flights.insert((space, *digest), receiver.clone());
+                    mine.push(*digest);
+                }
+            }
+        }
+        (Flight { inner: Arc::clone(&self.inner), space, digests: mine, _sender: sender }, others)
+    }
+
+    async fn fetch_mine(
+        &self,
+        store: &Store,
+        mut digests: Vec<Digest>,
+        holders: &[Holder],
+    ) -> Result<(), BlobsError> {
+        // An order of its own: those who begin together soon have something for each other.
+        let order = RandomState::new();
+        digests.sort_by_cached_key(|digest| order.hash_one(digest));
+        let (small, large): (Vec<Digest>, Vec<Digest>) =
+            digests.iter().partition(|digest| digest.size <= BATCH_BYTES_MAX as u64);
+        let mut requests = batches(small);
+        requests.extend(large.into_iter().map(|digest| vec![digest]));
+        requests.sort_by_cached_key(|request| order.hash_one(request.first()));
+        let fetch = |(number, mut wanted): (usize, Vec<Digest>)| async move {
+            for turn in 0..holders.len() {
+                let (holder, began) = (&holders[(number + turn) % holders.len()], Instant::now());
+                if wanted.is_empty() || !holder.may_be_asked() {
+                    continue;
+                }
+                let theirs = holder.blobs.named_by(self.function);
+                let lacked = theirs.request(store, &wanted, MESSAGE_MAX).await;
+                holder.note(began, lacked.as_ref().err());
+                if let Ok(lacked) = lacked {
+                    count("peer", &wanted, &lacked);
+                    wanted = lacked;
+                }
+            }
+            let lacked = self.request(store, &wanted, Duration::MAX).await;
+            lacked.inspect(|lacked| count("coordinator", &wanted, lacked))
+        };
+        let requests = stream::iter(requests.into_iter().enumerate()).map(fetch);
+        let missing: Vec<Digest> =
+            requests.buffer_unordered(CONCURRENT_REQUESTS).try_concat().await?;
+        if missing.is_empty() { Ok(()) } else { Err(BlobsError::Missing(missing)) }
+    }
+
+    /// Fetches a batch, or one large blob. Answers what the server lacks. `patience`: for each message.
+    async fn request(
+        &self,
+        store: &Store,
+        digests: &[Digest],
+        patience: Duration,
+    ) -> Result<Vec<Digest>, BlobsError> {
+        let (store, function) = (store.clone(), self.function);
+        let expected = match *digests {
+            [] => return Ok(Vec::new()),
+            [large] if large.size > BATCH_BYTES_MAX as u64 => large,
+            _ => {
+                let got =
+                    timeout(patience, self.read_batch(digests)).await.map_err(|_| late())??;
+                let lacked = got.iter().filter(|(_, it)| it.is_none()).map(|it| it.0).collect();
+                return off_thread(move || {
+                    let blobs =
+                        got.iter().filter_map(|(it, bytes)| Some((*it, &bytes.as_ref()?[..])));
+                    Ok(store.put_hashed(function, blobs).map(|()| lacked)?)
+                })
+                .await;
+            }
+        };
+        let Some(mut stream) = self.read_stream(&expected).await? else {
+            return Ok(vec![expected]);
+        };
+        let mut writer = off_thread(move || store.writer(function, Some(expected))).await?;
+        let wrong = |error| match error {
+            StoreError::Mismatch { .. } | StoreError::TooLong { .. } => {
+                BlobsError::Corrupt(expected)
+            }
+            error => error.into(),
+        };
+        // Who drips is late, too.
+        let (began, mut messages) = (Instant::now(), 1);
+        loop {
+            let left = patience.saturating_mul(messages).saturating_sub(began.elapsed());
+            let message = timeout(left.min(patience), stream.message()).await;
+            let Some(message) = message.map_err(|_| late())?? else { break };
+            let push = move || writer.push(&message.data).map(|()| writer);
+            writer = off_thread(push).await.map_err(wrong)?;
+            messages = 1 + (writer.written() / BATCH_BYTES_MAX as u64) as u32;
+        }
+        off_thread(move || writer.commit()).await.map_err(wrong)?;
+        Ok(Vec::new())
+    }
+}
+
+/// The one of a list of one.
+pub(super) fn alone(digests: &[Digest]) -> Option<Digest> {
+    digests.first().copied().filter(|_| digests.len() == 1)
+}
+
+fn count(from: &'static str, wanted: &[Digest], lacked: &[Digest]) {
+    let bytes = |all: &[Digest]| all.iter().fold(0, |sum: u64, it| sum.saturating_add(it.size));
+    let fetched = bytes(wanted).saturating_sub(bytes(lacked));
+    metrics::counter!("steading_agent_fetched_bytes_total", "from" => from).increment(fetched);
+}
+
+fn late() -> Status {
+    Status::deadline_exceeded("it does not answer in time")
+}
+
+/// Blobs that this caller is fetching. However it ends, those who wait for it go on.
+struct Flight {
+    inner: Arc<Inner>,
+    space: Space,
+    digests: Vec<Digest>,
+    _sender: watch::Sender<()>,
+}
+
+impl Drop for Flight {
+    fn drop(&mut self) {
+        let mut flights = self.inner.flights.lock();
+        for digest in &self.digests {
+            flights.remove(&(self.space, *digest));
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! Fetches among holders that evict, lie, hang, drip, are busy and lose power: real stores and services, in virtual time.
+//!
+//! `STEADING_SEEDS=2000`, or `17..18`, says which seeds.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, BodyStream, StreamBody};
+use hyper::body::Frame;
+use steading_model::DigestFunction::Blake3;
+use tonic::service::Routes;
+
+use super::*;
+use crate::origin::tests::bucket::Dice;
+use crate::server::services;
+use crate::server::tests::Anybody;
+use crate::{ActionCache, Front, StoreOptions};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Manner {
+    HasAll,
+    EvictedHalf,
+    Busy,
+    Lies,
+    Hangs,
+    Drips,
+    LosesPower,
+    IsGone,
+}
+
+use Manner::{Busy, Drips, EvictedHalf, Hangs, HasAll, IsGone, Lies, LosesPower};
+
+#[tokio::test(start_paused = true)]
+async fn whatever_holders_do_all_comes_and_soon() {
+    let stage = Stage::new();
+    let seeds = Dice::seeds(200);
+    for seed in seeds.clone() {
+        let dice = Dice::new(seed);
+        let all = [HasAll, EvictedHalf, Busy, Lies, Hangs, Drips, LosesPower, IsGone];
+        let manners: Vec<Manner> =
+            (0..dice.below(4)).map(|_| all[dice.below(8) as usize]).collect();
+        let mut wanted: Vec<Digest> =
+            stage.small.iter().copied().filter(|_| dice.one_in(2)).collect();
+        wanted.extend(stage.large.iter().filter(|_| dice.one_in(25)));
+        let (took, sent, blamed) = stage.fetch(seed, &manners, &wanted).await;
+        let story = format!("seed {seed}: {manners:?} took {took:?}, {sent} requests, {blamed:?}");
+        let stalls = manners.iter().filter(|it| **it == Drips).count() as u32;
+        assert!(took <= BEGIN_MAX * 4 + MESSAGE_MAX * 2 * stalls, "{story}");
+        assert!(sent == 0 || !manners.contains(&HasAll), "{story}");
+        for (number, fault) in blamed {
+            let is_fair = match manners[number] {
+                HasAll | EvictedHalf | Busy => false,
+                Lies => true,
+                Hangs | Drips | LosesPower | IsGone => fault == Fault::Unreachable,
+            };
+            assert!(is_fair, "{story}");
+        }
+    }
+    println!("seeds {seeds:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn who_lies_and_who_is_not_there_is_left_alone() {
+    let stage = Stage::new();
+    for (seed, (manner, fault)) in [
+        (Lies, Some(Fault::WrongBytes)),
+        (IsGone, Some(Fault::Unreachable)),
+        (LosesPower, Some(Fault::Unreachable)),
+        (EvictedHalf, None),
+        (Busy, None),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let (took, sent, blamed) = stage.fetch(seed as u64, &[manner], &stage.large).await;
+        assert_eq!((took, blamed.get(&0).copied()), (Duration::ZERO, fault), "{manner:?}");
+        assert_eq!(sent, if manner == EvictedHalf { 1 } else { 2 }, "{manner:?}");
+    }
+    let (took, sent, _) = stage.fetch(9, &[Hangs], &stage.large).await;
+    assert_eq!((took, sent), (BEGIN_MAX, 2));
+}
+
+struct Stage {
+    _dir: tempfile::TempDir,
+    all: Routes,
+    half: Routes,
+    /// Each fetch has a space of its own there.
+    asker: Store,
+    small: Vec<Digest>,
+    large: Vec<Digest>,
+}
+
+#[derive(Debug, Default)]
+struct Named {
+    holders: Mutex<Vec<Holder>>,
+    blamed: Mutex<BTreeMap<usize, Fault>>,
+}
+
+#[tonic::async_trait]
+impl Peers for Named {
+    async fn share(&self, _: Digest) -> Vec<Holder> {
+        std::mem::take(&mut self.holders.lock())
+    }
+
+    async fn blame(&self, holder: &str, fault: Fault) {
+        assert!(self.blamed.lock().insert(holder.parse().unwrap(), fault).is_none(), "once");
+    }
+}
+
+impl Stage {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let options = StoreOptions { bytes_max: 64 << 20, durable: false };
+        let [all, half, asker] =
+            ["all", "half", "asker"].map(|it| Store::open(&dir.path().join(it), options).unwrap());
+        let put = |number: u8, size| {
+            let bytes = vec![number + 1; size];
+            number.is_multiple_of(2).then(|| half.put(Blake3, &bytes).unwrap());
+            all.put(Blake3, &bytes).unwrap()
+        };
+        let small = (0..40).map(|number| put(number, 2_000)).collect();
+        let large = (0..2).map(|number| put(number, BATCH_BYTES_MAX + 1)).collect();
+        let serve = |store: &Store| {
+            let front = Front::new(store.clone(), ActionCache::open(store).unwrap(), None);
+            let served = services(front, Arc::new(Anybody));
+            Routes::new(served.cas).add_service(served.streams)
+        };
+        Self { all: serve(&all), half: serve(&half), _dir: dir, asker, small, large }
+    }
+
+    /// How long it took, how often the coordinator was asked, and who was blamed.
+    async fn fetch(
+        &self,
+        seed: u64,
+        manners: &[Manner],
+        wanted: &[Digest],
+    ) -> (Duration, u64, BTreeMap<usize, Fault>) {
+        let holder = |(number, manner): (usize, &Manner)| {
+            let (routes, manner) =
+                (if *manner == EvictedHalf { &self.half } else { &self.all }.clone(), *manner);
+            let service = tower::service_fn(move |request| answer(routes.clone(), manner, request));
+            Holder::new(number.to_string(), service, String::new())
+        };
+        let holders = Mutex::new(manners.iter().enumerate().map(holder).collect());
+        let (named, sent) =
+            (Arc::new(Named { holders, ..Named::default() }), Arc::new(AtomicU64::new(0)));
+        let (routes, count) = (self.all.clone(), Arc::clone(&sent));
+        let coordinator = tower::service_fn(move |request| {
+            count.fetch_add(1, Ordering::Relaxed);
+            answer(routes.clone(), HasAll, request)
+        });
+        let remote =
+            RemoteBlobs::new(coordinator, String::new()).with_peers(Arc::clone(&named) as _);
+        let (store, began) = (self.asker.of(Space::from_number(seed + 1)), Instant::now());
+        let _pin = store.pin(Blake3, wanted);
+        Box::pin(remote.fetch(&store, wanted, Some(self.small[0]))).await.unwrap();
+        assert!(wanted.iter().all(|it| store.get(Blake3, it).unwrap().is_some()), "seed {seed}");
+        (began.elapsed(), sent.load(Ordering::Relaxed), named.blamed.lock().clone())
+    }
+}
+
+async fn answer(
+    routes: Routes,
+    manner: Manner,
+    request: http::Request<Body>,
+) -> Result<http::Response<Body>, tonic::transport::Error> {
+    match manner {
+        Busy => return Ok(Status::resource_exhausted("busy").into_http()),
+        IsGone => return Ok(Status::unavailable("connection refused").into_http()),
+        Hangs => return std::future::pending().await,
+        HasAll | EvictedHalf | Lies | Drips | LosesPower => (),
+    }
+    let Ok(answer) = routes.oneshot(request).await;
+    let spoil = move |frame: Frame<Bytes>| async move {
+        match manner {
+            Lies => Ok(frame.map_data(|bytes| {
+                // The last letter but a few is a blob's own.
+                let (mut bytes, at) =
+                    (bytes.to_vec(), bytes.len().saturating_sub(10).max(bytes.len().min(8) - 1));
+                bytes[at] ^= 1;
+                bytes.into()
+            })),
+            Drips => {
+                tokio::time::sleep(MESSAGE_MAX * 2 / 3).await;
+                Ok(frame)
+            }
+            LosesPower => Err(Status::unavailable("connection reset")),
+            _ => Ok(frame),
+        }
+    };
+    let spoilt = |body: Body| StreamBody::new(BodyStream::new(body).and_then(spoil)).boxed_unsync();
+    Ok(answer.map(|body| Body::new(spoilt(body))))
+}
