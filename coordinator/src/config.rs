@@ -64,6 +64,12 @@ pub struct Config {
     /// store, which several coordinators cannot share.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub object_store: Option<ObjectStore>,
+    /// For how long a result of an action stays there after its last use, milliseconds: two days at least.
+    #[serde(default = "results_kept_ms_default")]
+    pub results_kept_ms: u64,
+    /// The leader does not collect there once a day, but only for `stead cache gc --delete`.
+    #[serde(default)]
+    pub collect_by_hand: bool,
     /// Where the leader writes backups. None: it takes none by itself.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup_store: Option<ObjectStore>,
@@ -211,6 +217,10 @@ const fn unplaceable_ms_default() -> u64 {
     24 * 3_600_000
 }
 
+const fn results_kept_ms_default() -> u64 {
+    30 * 86_400_000
+}
+
 const fn agent_away_ms_default() -> u64 {
     3_600_000
 }
@@ -230,6 +240,8 @@ impl Config {
             agent_away_ms: agent_away_ms_default(),
             unplaceable_ms: unplaceable_ms_default(),
             object_store: None,
+            results_kept_ms: results_kept_ms_default(),
+            collect_by_hand: false,
             slot_hour_prices: BTreeMap::new(),
             monthly_caps: BTreeMap::new(),
             backup_store: None,
@@ -312,6 +324,8 @@ impl Config {
         }
         self.pools.as_ref().map(PoolsSetting::authority).transpose()?;
         within("ballast_bytes", self.ballast_bytes, 0, BALLAST_BYTES_MAX)?;
+        // A result's date is renewed once a day.
+        within("results_kept_ms", self.results_kept_ms, 2 * 86_400_000, u64::MAX)?;
         within("agent_away_ms", self.agent_away_ms, 1, u64::MAX)?;
         within("unplaceable_ms", self.unplaceable_ms, 1, u64::MAX)?;
         let kept = self.finished_runs_kept as u64;

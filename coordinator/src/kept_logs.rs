@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::{Deserialize, Serialize};
-use steading_cas::{Front, Origin, OriginError};
+use steading_cas::{Front, Origin, OriginError, Root};
 use steading_core::{LEVEL_SECOND, State};
 use steading_model::{Conclusion, Digest, DigestFunction, RunId, Space, Work};
 use tokio::time::MissedTickBehavior;
@@ -75,6 +75,12 @@ impl Index {
         let streams = blobs.iter().map(|(stream, digest)| (*stream, digest.to_string()));
         Self { streams: streams.collect() }
     }
+}
+
+/// What an index names.
+pub(crate) fn roots(index: &[u8]) -> Vec<Root> {
+    let index: Index = serde_json::from_slice(index).unwrap_or_default();
+    index.blobs().into_values().map(Root::Blob).collect()
 }
 
 /// What to do about the log of an attempt.

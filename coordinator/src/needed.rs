@@ -1,15 +1,16 @@
-//! Which blobs open runs need, where the coordinator's own store is the only place that
-//! has them: an eviction leaves these.
+//! Which blobs runs need: submissions with their secrets and sources, specs, results with their logs, and artifacts.
 //!
-//! What nobody evicts: submissions with their secrets and sources, specs, results with
-//! their logs, and artifacts, each of runs that go on; and the runners of bridges. What ended runs left, and results of
-//! actions, goes when it was not used for long, as in any cache.
+//! In an origin the collector leaves those of all runs. Where the coordinator's own store is the only place that has
+//! them, an eviction leaves those of runs that go on; what ended runs left, and results of actions, goes when it was not
+//! used for long, as in any cache.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Weak;
 
+use steading_cas::tree::TreeError;
+use steading_cas::{Front, Root};
 use steading_core::{Run, State};
-use steading_model::{Digest, DigestFunction, Space};
+use steading_model::{Digest, DigestFunction, Space, plain_label};
 use steading_pipeline::job::PARTS_LABEL;
 
 use crate::intake::documents::{DocumentError, Documents, ProjectDocuments};
@@ -28,86 +29,83 @@ pub(crate) fn by_open_runs(
         return None;
     }
     let state = replica.view();
-    let mut spaces = BTreeMap::new();
-    let nothing = |space: &Space| Needed {
-        documents: documents.of(*space),
-        blobs: HashSet::new(),
-        roots: HashSet::new(),
+    let list = || {
+        let mut spaces: BTreeMap<Space, BTreeSet<Root>> = BTreeMap::new();
+        for (space, root) in by_bridges(&state) {
+            spaces.entry(space).or_default().insert(root);
+        }
+        for run in state.open_runs() {
+            let space = run.definition.space();
+            spaces.entry(space).or_default().extend(by_run(&documents.of(space), &state, run)?);
+        }
+        let mut named = Vec::new();
+        for (space, roots) in spaces {
+            let blobs = below(&documents.front().of(space), roots)?;
+            named.extend(blobs.into_iter().map(|digest| (space, FUNCTION, digest)));
+        }
+        anyhow::Ok(named)
     };
-    for (_, bridge) in state.bridges() {
-        let needed = spaces.entry(bridge.definition.project.id.into()).or_insert_with_key(nothing);
-        bridge.runner.iter().try_for_each(|runner| needed.add_tree(runner.root)).ok()?;
-    }
-    for run in state.open_runs() {
-        let needed = spaces.entry(run.definition.space()).or_insert_with_key(nothing);
-        if let Err(error) = needed.add_run(&state, run) {
-            tracing::warn!(
-                run_id = %run.id,
-                error = &*error as &dyn std::error::Error,
-                "cannot tell what an open run needs: nothing is evicted"
-            );
-            return None;
-        }
-    }
-    let named = spaces.into_iter().flat_map(|(space, needed)| {
-        needed.blobs.into_iter().map(move |digest| (space, FUNCTION, digest))
-    });
-    Some(named.collect())
+    let unknown = |error: &anyhow::Error| {
+        tracing::warn!(
+            error = format!("{error:#}"),
+            "cannot tell what open runs need: nothing is evicted"
+        );
+    };
+    list().inspect_err(unknown).ok()
 }
 
-struct Needed {
-    documents: ProjectDocuments,
-    blobs: HashSet<Digest>,
-    /// Trees that were walked.
-    roots: HashSet<Digest>,
+/// The runners of forges.
+pub(crate) fn by_bridges(state: &State) -> impl Iterator<Item = (Space, Root)> {
+    state.bridges().filter_map(|(_, bridge)| {
+        Some((bridge.definition.project.id.into(), Root::Tree(bridge.runner.as_ref()?.root)))
+    })
 }
 
-impl Needed {
-    /// What is gone or unreadable for ever names nothing: the run fails where it needs it.
-    ///
-    /// # Errors
-    ///
-    /// The store failed, so that what it names is not known.
-    fn add_run(&mut self, state: &State, run: &Run) -> anyhow::Result<()> {
-        let submission = run.definition.submission;
-        self.blobs.insert(submission);
-        if let Some(named) = unless_gone(self.documents.named_by_submission(&submission))? {
-            self.add_tree(named.source)?;
-            named.git.map_or(Ok(()), |git| self.add_tree(git))?;
-            self.blobs.extend(named.secrets);
-        }
-        for job in state.jobs_of(run.id) {
-            self.blobs.insert(job.definition.spec);
-            if job
-                .definition
-                .labels
-                .iter()
-                .any(|label| steading_model::plain_label(label) == PARTS_LABEL)
-            {
-                let parts = unless_gone(self.documents.parts_of_spec(&job.definition.spec))?;
-                self.blobs.extend(parts.into_iter().flatten());
-            }
-            let last = job.outcome().and_then(|outcome| outcome.result);
-            let earlier = state.earlier_attempts(job.id).filter_map(|(_, row)| row.result);
-            for result in earlier.chain(last) {
-                self.blobs.insert(result);
-                if let Some(facts) = unless_gone(self.documents.result(&result))? {
-                    self.blobs.extend(facts.logs.values());
-                }
-            }
-        }
-        for (_, artifact) in state.artifacts_of(run.id) {
-            self.add_tree(artifact.root)?;
-        }
-        Ok(())
+/// What is gone or unreadable for ever names nothing: the run fails where it needs it. Blocks.
+///
+/// # Errors
+///
+/// The store failed, so that what it names is not known.
+pub(crate) fn by_run(
+    documents: &ProjectDocuments,
+    state: &State,
+    run: &Run,
+) -> Result<Vec<Root>, DocumentError> {
+    let submission = run.definition.submission;
+    let mut blobs = vec![submission];
+    let mut trees: Vec<Digest> = state.artifacts_of(run.id).map(|(_, it)| it.root).collect();
+    if let Some(named) = unless_gone(documents.named_by_submission(&submission))? {
+        trees.extend([named.source].into_iter().chain(named.git));
+        blobs.extend(named.secrets);
     }
+    for job in state.jobs_of(run.id) {
+        blobs.push(job.definition.spec);
+        if job.definition.labels.iter().any(|label| plain_label(label) == PARTS_LABEL) {
+            let parts = unless_gone(documents.parts_of_spec(&job.definition.spec))?;
+            blobs.extend(parts.into_iter().flatten());
+        }
+        let last = job.outcome().and_then(|outcome| outcome.result);
+        let earlier = state.earlier_attempts(job.id).filter_map(|(_, row)| row.result);
+        for result in earlier.chain(last) {
+            blobs.push(result);
+            if let Some(facts) = unless_gone(documents.result(&result))? {
+                blobs.extend(facts.logs.values());
+            }
+        }
+    }
+    Ok(blobs.into_iter().map(Root::Blob).chain(trees.into_iter().map(Root::Tree)).collect())
+}
 
-    fn add_tree(&mut self, root: Digest) -> anyhow::Result<()> {
-        if self.roots.insert(root) {
-            self.blobs.extend(self.documents.front().tree_blobs(FUNCTION, &root)?);
+/// All blobs that these reach in the store. Blocks.
+pub(crate) fn below(front: &Front, roots: BTreeSet<Root>) -> Result<HashSet<Digest>, TreeError> {
+    let mut blobs = HashSet::new();
+    for root in roots {
+        match root {
+            Root::Blob(blob) => blobs.extend([blob]),
+            Root::Tree(root) => blobs.extend(front.tree_blobs(FUNCTION, &root)?),
         }
-        Ok(())
     }
+    Ok(blobs)
 }
 
 /// A document; none where it is gone, or is none of ours. An error where that is not known.

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use steading_cas::{Front, Origin, OriginError};
+use steading_cas::{Front, Origin, OriginError, Root};
 use steading_model::RunId;
 use steading_proto::v1;
 use tonic::Status;
@@ -28,6 +28,12 @@ struct Pin {
     action: String,
     commit: String,
     tree: String,
+}
+
+/// What a pin names.
+pub(crate) fn roots(pin: &[u8]) -> Vec<Root> {
+    let pin = serde_json::from_slice::<Pin>(pin).ok();
+    pin.and_then(|pin| pin.tree.parse().ok()).map(Root::Tree).into_iter().collect()
 }
 
 impl Pins {

@@ -369,6 +369,9 @@ impl Coordinator {
         }
         if let Some(origin) = parts.documents.front().origin() {
             self.task("staged files", staged::sweep(origin.clone(), replica(), stop()));
+            let collector =
+                parts.collector.clone().run(origin.clone(), !self.config.collect_by_hand);
+            self.task("collector", cut_off_by(stop(), collector));
             let cluster = parts.replica.cluster_id().to_owned();
             self.task("takeover", takeover::watch(origin.clone(), cluster, stop()));
         }

@@ -10,7 +10,8 @@ use crate::replica::Replica;
 use crate::run_objects::{LOGS, PINS};
 
 /// The folders of an origin that are written to all the time.
-const FOLDERS: [&str; 7] = ["cas", "ac", "known", "discovery", caches::FOLDER, LOGS, PINS];
+const FOLDERS: [&str; 8] =
+    ["cas", "ac", "collector", "known", "discovery", caches::FOLDER, LOGS, PINS];
 
 /// Between two sweeps of one coordinator: each reads all those folders.
 const PERIOD: Duration = Duration::from_secs(24 * 3_600);

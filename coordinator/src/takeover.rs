@@ -72,7 +72,10 @@ pub(crate) async fn watch(
     stop.run_until_cancelled(work).await.unwrap_or(Ok(()))
 }
 
-async fn successor(origin: &Origin, cluster: &str) -> Result<Option<String>, OriginError> {
+pub(crate) async fn successor(
+    origin: &Origin,
+    cluster: &str,
+) -> Result<Option<String>, OriginError> {
     let named = origin.object(&[FOLDER, cluster]).await?;
     Ok(named.map(|name| String::from_utf8_lossy(&name).trim().to_owned()))
 }

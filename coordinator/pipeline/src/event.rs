@@ -139,6 +139,20 @@ fn fits(patterns: &[Pattern], name: &str) -> bool {
     last.is_some_and(|pattern| !pattern.excludes)
 }
 
+/// The refs whose caches a run looks into, by its `github` context: its own, then the target of its pull request and the
+/// default branch, each once.
+pub fn refs_of(github: &serde_json::Value) -> Vec<String> {
+    let text = |at: &str| github.pointer(at).and_then(|value| value.as_str()).unwrap_or("");
+    let mut refs = vec![text("/ref").to_owned()];
+    for branch in [text("/base_ref"), text("/event/repository/default_branch")] {
+        let branch = format!("refs/heads/{branch}");
+        if !branch.ends_with('/') && !refs.contains(&branch) {
+            refs.push(branch);
+        }
+    }
+    refs
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -30,6 +30,7 @@ pub mod action {
 }
 
 pub use diagnostic::Diagnostic;
+pub use event::refs_of;
 pub use parse::{
     Called, ForgePipeline, LOCK_FILE, Locked, Parsed, action_of_forge, calls, of_forge, parse,
     parse_here, parse_with,

@@ -3,7 +3,7 @@
 //! | name | blobs | results of actions |
 //! | --- | --- | --- |
 //! | `web`, `@7` | the project's | its trusted scope |
-//! | `web/SCOPE[/TOOL]`, `@7/SCOPE[/TOOL]` | the same | that scope, or a tool's below it |
+//! | `web/SCOPE[/TOOL]`, `@7/SCOPE[/TOOL]` | the same | that scope, or a [tool's](super::tools) below it |
 //! | `@0` | those from before the farm had projects | none that a run reads |
 //! | none | see [`unnamed`] | likewise |
 //!
@@ -16,25 +16,26 @@
 //! and claim under another name. *Hostile agent*: it has the blobs of projects in which it has a
 //! lease, and writes no scope but its runs'.
 
+use std::sync::Arc;
+
 use steading_cas::ActionEntry;
 use steading_cas::server::{Access, Scope, Wish, Writing};
 use steading_core::{ANY, NewRun, State};
-use steading_model::{Digest, ProjectName, Right, Role, Space, Timestamp};
+use steading_model::{Digest, ProjectName, Right, Role, RunId, Space, Timestamp};
 use tonic::{Extensions, Status};
 
+use super::tools::{self, OWN, OfJob, TRUSTED};
 use super::{has_projects, may_read, permit, rights};
 use crate::auth::Caller;
+use crate::intake::documents::Documents;
 use crate::replica::Replica;
 
 /// Projects that are looked into for a client that names none: those of its newest runs.
 const UNNAMED_SPACES_MAX: usize = 8;
 
-/// Stands for the trusted scope where a tool's name follows.
-const TRUSTED: &str = "trusted";
-
 /// The cache services' rights, by the state of this replica.
 #[derive(Debug)]
-pub(crate) struct CacheAccess(pub(crate) Replica);
+pub(crate) struct CacheAccess(pub(crate) Replica, pub(crate) Arc<Documents>);
 
 #[tonic::async_trait]
 impl Access for CacheAccess {
@@ -52,9 +53,19 @@ impl Access for CacheAccess {
         self.decide(|state| spaces(state, caller, instance, wish)).await
     }
 
-    async fn reads(&self, sender: &Extensions, instance: &str) -> Result<Scope, Status> {
+    async fn reads(&self, sender: &Extensions, instance: &str) -> Result<Vec<Scope>, Status> {
         let caller = caller(sender)?;
-        self.decide(|state| reads(state, caller, instance)).await
+        if let Some(of) = OfJob::parse(instance) {
+            return Ok(self.of_job(caller, of).await?.0);
+        }
+        let scope = self.decide(|state| reads(state, caller, instance)).await?;
+        Ok(match of_tool(&scope) {
+            Some((OWN, tool)) => vec![
+                tools::own(scope.space, caller, tool),
+                tools::scope(scope.space, TRUSTED, tool),
+            ],
+            _ => vec![scope],
+        })
     }
 
     async fn writes(
@@ -64,6 +75,16 @@ impl Access for CacheAccess {
         action: &Digest,
     ) -> Result<Writing, Status> {
         let caller = caller(sender)?;
+        if let Some(of) = OfJob::parse(instance) {
+            let (scopes, agent, run) = self.of_job(caller, of).await?;
+            check_quarantine(&self.0.view(), &agent)?;
+            let unknown = || Status::permission_denied("the forge has not said whose job this is");
+            let scope = scopes.into_iter().next().ok_or_else(unknown)?;
+            return Ok(Writing::of_tool(scope, format!("{}/{agent}", Role::Agent), Some(run)));
+        }
+        if caller.role == Role::Client {
+            return self.decide(|state| writes_for_tool(state, caller, instance)).await;
+        }
         writes(&*self.current().await?, caller, instance, action)
     }
 
@@ -75,6 +96,21 @@ impl Access for CacheAccess {
 }
 
 impl CacheAccess {
+    /// The scopes of a job's tool, with its agent and its run.
+    async fn of_job(
+        &self,
+        caller: &Caller,
+        of: OfJob<'_>,
+    ) -> Result<(Vec<Scope>, String, RunId), Status> {
+        let mut state = self.0.view();
+        let is_told = |run: RunId| state.hire(run).is_none_or(|hire| hire.job.is_some());
+        if !of.held(&state, caller).is_some_and(|(run, _)| is_told(run.id)) {
+            state = self.current().await?;
+        }
+        let (run, agent) = of.held(&state, caller).ok_or_else(not_found)?;
+        Ok((of.scopes(&state, run, &self.1).await?, agent.to_owned(), run.id))
+    }
+
     /// A yes by what is known here; a no by all that was acknowledged.
     async fn decide<T>(&self, by: impl Fn(&State) -> Result<T, Status>) -> Result<T, Status> {
         if let Ok(granted) = by(&self.0.view()) {
@@ -83,7 +119,7 @@ impl CacheAccess {
         by(&*self.current().await?)
     }
 
-    async fn current(&self) -> Result<std::sync::Arc<State>, Status> {
+    async fn current(&self) -> Result<Arc<State>, Status> {
         self.0.read_barrier_anywhere().await.map_err(|error| {
             Status::unavailable(format!("no leader can say just now who may do this: {error}"))
         })?;
@@ -206,23 +242,52 @@ fn writes(
             writer: format!("{}/{agent}", Role::Agent),
             run: Some(run.id),
             hermetic_only: run.definition.scope().as_str() != instance,
+            is_of_step: true,
         });
     }
-    let by_hand = match caller.role {
+    match caller.role {
         Role::Admin if !has_projects(state) => {
-            Some(Scope { space: Space::UNDIVIDED, name: instance.to_owned() })
+            let scope = Scope { space: Space::UNDIVIDED, name: instance.to_owned() };
+            Ok(Writing::of_tool(scope, caller.to_string(), None))
         }
-        // A tool's entries, where no cached step looks.
-        Role::Admin => Some(named(state, caller, instance, Right::Run)?)
-            .filter(|scope| scope.name.matches('/').count() > 1),
-        Role::Agent | Role::Client | Role::Coordinator => None,
+        Role::Admin => writes_for_tool(state, caller, instance),
+        Role::Agent | Role::Client | Role::Coordinator => Err(not_claimed()),
+    }
+}
+
+/// A tool's entries, where no cached step looks.
+fn writes_for_tool(state: &State, caller: &Caller, instance: &str) -> Result<Writing, Status> {
+    let scope = named(state, caller, instance, Right::Run)?;
+    let vouches = || {
+        let project = state.projects().find(|it| scope.space == it.id.into());
+        project.and_then(|it| rights(state, caller, it.name.as_str())).is_some_and(|it| it.vouch)
     };
-    let scope = by_hand.ok_or_else(|| {
-        Status::permission_denied(
-            "what an action gave is taken from who holds the claim on it in this scope, and you do not",
-        )
-    })?;
-    Ok(Writing { scope, writer: caller.to_string(), run: None, hermetic_only: false })
+    let scope = match of_tool(&scope) {
+        Some((OWN, tool)) => tools::own(scope.space, caller, tool),
+        Some(_) if caller.role == Role::Admin => scope,
+        Some((TRUSTED, _)) if vouches() => scope,
+        Some((TRUSTED, _)) => {
+            return Err(Status::permission_denied(format!(
+                "what trusted runs believe is written by those whose word on a ref counts: who manages the \
+                 project says `stead grant add {} run --vouch`",
+                caller.id
+            )));
+        }
+        Some(_) | None => return Err(not_claimed()),
+    };
+    Ok(Writing::of_tool(scope, caller.to_string(), None))
+}
+
+/// Below which scope of a project it is, and which tool's.
+fn of_tool(scope: &Scope) -> Option<(&str, &str)> {
+    scope.space.project().and_then(|_| tools::split(numbered(&scope.name)?.1))
+}
+
+fn not_claimed() -> Status {
+    Status::permission_denied(
+        "what an action gave is taken from who holds the claim on it in this scope, and you do not; \
+         build tools name the instance `PROJECT/own/TOOL`",
+    )
 }
 
 /// # Errors

@@ -5,6 +5,7 @@
 
 pub(crate) mod cache;
 mod lasting;
+mod tools;
 
 use std::time::Duration;
 

@@ -30,6 +30,7 @@ use crate::progress::Progress;
 use crate::replica::{ProposeError, Replica};
 use crate::run_watch::RunWatch;
 use crate::sessions::Sessions;
+use crate::shares::Shares;
 
 /// Longest name, label or property of an agent, bytes.
 const TEXT_BYTES_MAX: usize = 1_000;
@@ -48,6 +49,7 @@ pub(crate) struct AgentsService {
     pub(crate) watch: Arc<RunWatch>,
     pub(crate) pins: Pins,
     pub(crate) caches: Caches,
+    pub(crate) shares: Arc<Shares>,
     /// Owns the tasks behind streams.
     pub(crate) tasks: TaskTracker,
     /// Ends the streams.
@@ -251,6 +253,13 @@ impl Agents for AgentsService {
         request: Request<v1::SaveCacheRequest>,
     ) -> Result<Response<v1::SaveCacheResponse>, Status> {
         self.saved(request).await
+    }
+
+    async fn share_tree(
+        &self,
+        request: Request<v1::ShareTreeRequest>,
+    ) -> Result<Response<v1::ShareTreeResponse>, Status> {
+        Ok(Response::new(v1::ShareTreeResponse { holders: self.shared(&request)? }))
     }
 
     async fn append_log(

@@ -1,5 +1,8 @@
-//! What agents ask of the caches of actions.
+//! What agents ask of the caches of actions, and of each other's stores.
 
+use steading_base::now_ms;
+use steading_model::Trust;
+use steading_proto::tls::Peer;
 use steading_proto::v1;
 use tonic::{Request, Response, Status};
 
@@ -9,6 +12,7 @@ use crate::access::cache::check_quarantine;
 use crate::auth;
 use crate::blocking::blocking;
 use crate::caches::Scope;
+use crate::shares::Asker;
 
 impl AgentsService {
     pub(super) async fn found(
@@ -32,6 +36,30 @@ impl AgentsService {
         let entry = entry.ok_or_else(|| Status::invalid_argument("`entry` is missing"))?;
         let created = self.caches.save(&scope, entry).await?;
         Ok(Response::new(v1::SaveCacheResponse { taken: !created }))
+    }
+
+    pub(super) fn shared(
+        &self,
+        request: &Request<v1::ShareTreeRequest>,
+    ) -> Result<Vec<v1::Holder>, Status> {
+        self.leadership.term()?;
+        let (lease, state) = (convert::lease(request.get_ref().lease)?, self.replica.view());
+        auth::caller(request)?.holds(&state, lease)?;
+        let job = state.leased_job(lease).ok_or_else(lease_stale)?;
+        let found = state.run(job.run).zip(job.agent.and_then(|agent| state.agent(agent)));
+        let (run, agent) = found.ok_or_else(lease_stale)?;
+        // A store holds more of a project than the farm does: what its steps were given.
+        if run.definition.trust() == Trust::Foreign || run.definition.tenancy.is_none() {
+            return Ok(Vec::new());
+        }
+        let address = request.extensions().get::<Peer>().map(|peer| peer.address.ip());
+        let asker = Asker { agent, address, space: run.definition.space() };
+        self.shares.share(
+            (&state, &self.sessions.taking_work()),
+            asker,
+            request.get_ref(),
+            now_ms(),
+        )
     }
 
     /// Whose caches the job of the lease sees. Its run says so, not the request.

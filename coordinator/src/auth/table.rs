@@ -29,6 +29,8 @@ const WATCHERS: Who = Who::Roles(&[Role::Client, Role::Admin, Role::Coordinator]
 const ADMINS: Who = Who::Roles(&[Role::Admin]);
 /// Who runs jobs; an admin on this machine may do so by hand.
 const AGENTS: Who = Who::Roles(&[Role::Agent, Role::Admin]);
+/// Who runs jobs, or build tools of their own.
+const BUILDERS: Who = Who::Roles(&[Role::Agent, Role::Client, Role::Admin]);
 /// Replicas among themselves.
 const REPLICAS: Who = Who::Roles(&[Role::Coordinator]);
 /// A coordinator that joins, or somebody on its machine.
@@ -64,6 +66,7 @@ const TABLE: &[(&str, Who)] = &[
     ("/steading.v1.Agents/PinAction", AGENTS),
     ("/steading.v1.Agents/FindCache", AGENTS),
     ("/steading.v1.Agents/SaveCache", AGENTS),
+    ("/steading.v1.Agents/ShareTree", AGENTS),
     ("/steading.v1.Agents/AppendLog", AGENTS),
     ("/steading.v1.Agents/WatchLeader", AGENTS),
     ("/steading.v1.Agents/HandBack", AGENTS),
@@ -91,6 +94,7 @@ const TABLE: &[(&str, Who)] = &[
     ("/steading.v1.Bridges/Enlist", AGENTS),
     ("/steading.v1.Bridges/BeginJob", AGENTS),
     ("/steading.v1.Bridges/Dismiss", AGENTS),
+    ("/steading.v1.Cache/Survey", ADMINS),
     ("/steading.v1.Costs/GetCost", CLIENTS),
     ("/steading.v1.Backups/Backup", ADMINS),
     ("/steading.v1.Fleet/ListAgents", CLIENTS),
@@ -115,7 +119,7 @@ const TABLE: &[(&str, Who)] = &[
     ("/build.bazel.remote.execution.v2.ContentAddressableStorage/GetTree", MEMBERS),
     ("/build.bazel.remote.execution.v2.ActionCache/GetActionResult", MEMBERS),
     // What an action made is said by who executed it.
-    ("/build.bazel.remote.execution.v2.ActionCache/UpdateActionResult", AGENTS),
+    ("/build.bazel.remote.execution.v2.ActionCache/UpdateActionResult", BUILDERS),
     ("/google.bytestream.ByteStream/Read", MEMBERS),
     ("/google.bytestream.ByteStream/Write", MEMBERS),
     ("/google.bytestream.ByteStream/QueryWriteStatus", MEMBERS),

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 
 use steading_core::{ForgeJob, Tenancy};
 use steading_model::{ProjectId, ProjectName, Space, Trust};
+use steading_pipeline::refs_of;
 
 use super::FOLDER;
 
@@ -47,14 +48,7 @@ impl Scope {
         tenancy: Option<&Tenancy>,
         github: &serde_json::Value,
     ) -> Self {
-        let text = |at: &str| github.pointer(at).and_then(|value| value.as_str()).unwrap_or("");
-        let mut refs = vec![text("/ref").to_owned()];
-        for branch in [text("/base_ref"), text("/event/repository/default_branch")] {
-            let branch = format!("refs/heads/{branch}");
-            if !branch.ends_with('/') && !refs.contains(&branch) {
-                refs.push(branch);
-            }
-        }
+        let refs = refs_of(github);
         let Some(tenancy) = tenancy else {
             // No name of a project has a `=`.
             let folder = format!("{cluster}.{project}").replace('/', "=");
@@ -92,6 +86,12 @@ impl Scope {
         }
         Self { space: tenancy.project.into(), branches, ..Self::default() }
     }
+}
+
+/// Whose blobs the entries of a folder name.
+pub(super) fn space_of(folder: &str) -> Space {
+    let number = folder.split('+').nth(1).and_then(|number| number.parse().ok());
+    number.map_or(Space::UNDIVIDED, Space::from_number)
 }
 
 impl Branch {

@@ -6,11 +6,13 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
-use steading_cas::{Listed, OriginError};
+use steading_cas::{Listed, OriginError, Root};
+use steading_model::Space;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 use super::place::{ENTRY, READ};
+use super::scope::space_of;
 use super::{Caches, FOLDER, Kept, READ_EVERY, parts};
 use crate::replica::Replica;
 
@@ -153,6 +155,22 @@ impl Caches {
             }
         }
         Ok(())
+    }
+
+    /// What all entries name.
+    pub(crate) async fn roots(&self) -> Result<Vec<(Space, Root)>, OriginError> {
+        let read = |name: String| async move {
+            let bytes = self.objects.object(&parts(&format!("{FOLDER}/{name}"))).await?;
+            let root = || {
+                let kept: Kept = serde_json::from_slice(&bytes?).ok()?;
+                let root = if kept.archive.is_empty() { Root::Tree } else { Root::Blob };
+                Some((space_of(name.split('/').next()?), root(kept.content().parse().ok()?)))
+            };
+            Ok(Vec::from_iter(root()))
+        };
+        let listed = self.objects.list_objects(&[FOLDER]).await?.into_iter().map(|it| it.name);
+        let entries: Vec<String> = listed.filter(|name| name.ends_with(ENTRY)).collect();
+        stream::iter(entries).map(read).buffer_unordered(READS_AT_ONCE).try_concat().await
     }
 
     /// With its size, which is read unless it is known.

@@ -13,7 +13,7 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer};
 use steading_model::limits::CERTIFICATE_MS;
 use steading_model::{Role, SpiffeId};
-use steading_proto::tls::{GUEST_UNIT, IdentityFiles, SERVER_NAME, SpkiHash, to_pem};
+use steading_proto::tls::{AGENT_NAME, GUEST_UNIT, IdentityFiles, SERVER_NAME, SpkiHash, to_pem};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer as _;
 
@@ -220,8 +220,9 @@ impl Ca {
         params.distinguished_name.push(DnType::CommonName, format!("steading {role}"));
         params.subject_alt_names = vec![SanType::URI(uri.as_str().try_into()?)];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        if role == Role::Coordinator {
-            params.subject_alt_names.push(SanType::DnsName(SERVER_NAME.try_into()?));
+        if matches!(role, Role::Coordinator | Role::Agent) {
+            let name = if role == Role::Agent { AGENT_NAME } else { SERVER_NAME };
+            params.subject_alt_names.push(SanType::DnsName(name.try_into()?));
             params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
         }
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];

@@ -57,10 +57,7 @@ impl DocumentError {
     /// Whether it may be had later: the store or the origin was away, or had no room.
     pub(crate) const fn is_transient(&self) -> bool {
         let Self::Store(error) = self else { return false };
-        matches!(
-            error,
-            OriginError::Store(_) | OriginError::Object { .. } | OriginError::NotMounted { .. }
-        )
+        !matches!(error, OriginError::Setting { .. } | OriginError::NotShared { .. })
     }
 }
 

@@ -15,6 +15,7 @@ use crate::backup::Hourly;
 use crate::bridges::{Bridges, Farm};
 use crate::caches::Caches;
 use crate::claims::Claims;
+use crate::collector::Collector;
 use crate::config::{Config, ObjectStore};
 use crate::cost::CostsService;
 use crate::discovery::{self, WayIn};
@@ -35,6 +36,7 @@ use crate::readers::Readers;
 use crate::replica::{Joined, Notice, Options, Replica, ReplicaThread, Started, is_member};
 use crate::run_watch::RunWatch;
 use crate::sessions::Sessions;
+use crate::shares::Shares;
 
 /// What more than one service or task uses.
 #[derive(Clone, Debug)]
@@ -53,6 +55,8 @@ pub(super) struct Parts {
     pub(super) pools: Told,
     pub(super) bridges: Bridges,
     pub(super) caches: Caches,
+    pub(super) collector: Collector,
+    pub(super) shares: Arc<Shares>,
     pub(super) readers: Readers,
     /// The other coordinators; none where nobody could reach this one.
     pub(super) peers: Option<Arc<Peers>>,
@@ -132,8 +136,20 @@ pub(super) fn open(config: &Config, joined: Option<Joined>) -> anyhow::Result<Op
         pools: Told::default(),
         silent: Arc::default(),
     };
+    let leadership = Leadership::new(replica.clone());
+    let collector = Collector {
+        replica: replica.clone(),
+        leadership: leadership.clone(),
+        documents: Arc::clone(&farm.documents),
+        caches: caches.clone(),
+        objects: pins.objects(),
+        results_kept: Duration::from_millis(config.results_kept_ms),
+        busy: Arc::default(),
+    };
     let parts = Parts {
-        leadership: Leadership::new(replica.clone()),
+        leadership,
+        collector,
+        shares: Arc::default(),
         costs: CostsService::new(config, replica.clone()),
         replica,
         documents: Arc::clone(&farm.documents),

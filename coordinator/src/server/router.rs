@@ -8,6 +8,7 @@ use steading_proto::tls::Windows;
 use steading_proto::v1::agents_server::AgentsServer;
 use steading_proto::v1::backups_server::BackupsServer;
 use steading_proto::v1::bridges_server::BridgesServer;
+use steading_proto::v1::cache_server::CacheServer;
 use steading_proto::v1::cluster_server::ClusterServer;
 use steading_proto::v1::costs_server::CostsServer;
 use steading_proto::v1::fleet_server::FleetServer;
@@ -111,6 +112,7 @@ impl Coordinator {
             watch: Arc::clone(&parts.watch),
             pins: parts.pins.clone(),
             caches: parts.caches.clone(),
+            shares: Arc::clone(&parts.shares),
             tasks: self.streams.clone(),
             stop: stop.clone(),
         };
@@ -142,7 +144,7 @@ impl Coordinator {
             shared_origin: parts.documents.front().origin().is_some(),
             tasks: self.streams.clone(),
         });
-        let access = Arc::new(CacheAccess(parts.replica.clone()));
+        let access = Arc::new(CacheAccess(parts.replica.clone(), Arc::clone(&parts.documents)));
         let cache = steading_cas::server::services(parts.documents.front().clone(), access);
         let (_, health) = tonic_health::server::health_reporter();
         // Nobody explores a farm of one, whose user waits while this is built.
@@ -185,6 +187,7 @@ impl Coordinator {
             .add_service(agents)
             .add_service(fleet)
             .add_service(backups)
+            .add_service(CacheServer::new(parts.collector.clone()))
             .add_service(CostsServer::new(parts.costs.clone()))
             .add_optional_service(cluster)
             .add_optional_service(replication)

@@ -22,7 +22,7 @@ pub(crate) fn all() -> Vec<(&'static str, &'static str)> {
         ("Agents", "agent admin", &["Register", "Session", "CompleteAttempt", "ReleaseLease"]),
         ("Agents", "agent admin", &["ClaimAction", "ResolveClaim", "RecordArtifact", "PinAction"]),
         ("Agents", "agent admin", &["ListRunArtifacts", "AppendLog", "WatchLeader", "HandBack"]),
-        ("Agents", "agent admin", &["FindCache", "SaveCache"]),
+        ("Agents", "agent admin", &["FindCache", "SaveCache", "ShareTree"]),
         ("Join", "stranger", &["Join", "Exchange"]),
         ("Oidc", "agent admin", &["IssueIdToken"]),
         ("Oidc", "admin", &["GetKeys", "RotateKeys", "SetIssuer", "SetIssuerKeys", "ListIssuers"]),
@@ -37,6 +37,7 @@ pub(crate) fn all() -> Vec<(&'static str, &'static str)> {
         ("Bridges", "client admin", &["ListBridges"]),
         ("Bridges", "agent admin", &["Enlist", "BeginJob", "Dismiss"]),
         ("Costs", "client admin", &["GetCost"]),
+        ("Cache", "admin", &["Survey"]),
         ("Backups", "admin", &["Backup"]),
         ("Fleet", "admin", &["Resume"]),
         ("Fleet", "client admin", &["ListAgents"]),
@@ -56,7 +57,7 @@ pub(crate) fn all() -> Vec<(&'static str, &'static str)> {
         ("/build.bazel.remote.execution.v2.ContentAddressableStorage/BatchReadBlobs", MEMBERS),
         ("/build.bazel.remote.execution.v2.ContentAddressableStorage/GetTree", MEMBERS),
         ("/build.bazel.remote.execution.v2.ActionCache/GetActionResult", MEMBERS),
-        ("/build.bazel.remote.execution.v2.ActionCache/UpdateActionResult", "agent admin"),
+        ("/build.bazel.remote.execution.v2.ActionCache/UpdateActionResult", "agent client admin"),
         ("/google.bytestream.ByteStream/Read", MEMBERS),
         ("/google.bytestream.ByteStream/Write", MEMBERS),
         ("/google.bytestream.ByteStream/QueryWriteStatus", MEMBERS),
@@ -144,6 +145,7 @@ pub(crate) fn about(lease: v1::Lease) -> Vec<Call> {
         }),
         record_artifact(v1::RecordArtifactRequest { lease, ..Default::default() }),
         list_run_artifacts(v1::ListRunArtifactsRequest { lease }),
+        share_tree(v1::ShareTreeRequest { lease, ..Default::default() }),
         pin_action(v1::PinActionRequest { lease, ..Default::default() }),
     ]
 }

@@ -116,6 +116,46 @@ async fn a_result_is_taken_from_who_holds_the_claim_on_that_very_action() {
 }
 
 #[tokio::test]
+async fn a_persons_tools_write_for_that_person_and_for_all_only_by_a_word_that_counts() {
+    let farm = Farm::start().await;
+    farm.close().await;
+    let mut people = Vec::new();
+    for (name, right, vouch) in [
+        ("reader", v1::Right::Read, false),
+        ("runner", v1::Right::Run, false),
+        ("ci", v1::Right::Run, true),
+    ] {
+        farm.grant(name, "web", right, vouch).await;
+        people.push(farm.bound_client(name).await);
+    }
+    let scopes = ["web/own/nx", "web/trusted/nx", "web", "web/own", "web/own-0/nx", "@1/job-1/nx"];
+    let mut told = Vec::new();
+    for (number, person) in people.iter().enumerate() {
+        let mut line = String::new();
+        for scope in scopes {
+            let action = digest(format!("{number} {scope}").as_bytes());
+            line += if write(person, scope, action, Default::default()).await.is_ok() {
+                "w"
+            } else {
+                "-"
+            };
+        }
+        told.push(line);
+    }
+    for (person, line) in people.iter().zip(&mut told) {
+        line.push(' ');
+        for written in ["1 web/own/nx", "2 web/own/nx", "2 web/trusted/nx"] {
+            let found = Actions::remote(person.clone())
+                .get_action_result(scopes[0], &digest(written.as_bytes()))
+                .await;
+            line.push(if found.unwrap().is_some() { 'r' } else { '-' });
+        }
+    }
+    assert_eq!(told, ["------ --r", "w----- r-r", "ww---- -rr"]);
+    farm.stop().await;
+}
+
+#[tokio::test]
 async fn who_merely_says_main_saves_no_cache_for_main() {
     let Runs { farm, main, own, fork, .. } = Runs::start().await;
     let colleague = farm.work(&farm.client("bob").await, request("web"), "bob").await;

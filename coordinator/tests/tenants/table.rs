@@ -46,6 +46,7 @@ const TABLE: &str = "
     Agents/PinAction                 -       -       -       stale
     Agents/FindCache                 -       -       -       stale
     Agents/SaveCache                 -       -       -       stale
+    Agents/ShareTree                 -       -       -       stale
     Agents/AppendLog                 -       -       -       ok
     Agents/HandBack                  -       -       -       ok
     Oidc/IssueIdToken                -       -       -       stale
@@ -59,7 +60,7 @@ const TABLE: &str = "
     ContentAddressableStorage/BatchReadBlobs    absent  ok     ok  absent
     ContentAddressableStorage/GetTree           absent  ok     ok  absent
     ActionCache/GetActionResult      absent  ok      ok      absent
-    ActionCache/UpdateActionResult   -       -       -       right
+    ActionCache/UpdateActionResult   absent  right   right   right
     ByteStream/Read                  absent  ok      ok      absent
     ByteStream/Write                 absent  right   ok      absent
     ByteStream/QueryWriteStatus      absent  right   ok      absent
@@ -84,7 +85,7 @@ const OTHERS: &str = "
     Fleet/Resume Fleet/SetQuarantine Fleet/ListQuarantines Cluster/AdmitReplica Cluster/RemoveReplica
     Cluster/TransferLeadership Cluster/CommitUpgrade Replication/Send Replication/Snapshot
     Replication/Ping Oidc/GetKeys Oidc/RotateKeys Oidc/SetIssuer Oidc/SetIssuerKeys Oidc/ListIssuers
-    Bridges/SetBridge Bridges/SetRunner Bridges/RemoveBridge";
+    Bridges/SetBridge Bridges/SetRunner Bridges/RemoveBridge Cache/Survey";
 
 const BLOB: &[u8] = b"what web built";
 
@@ -298,6 +299,7 @@ fn body(path: &str, about: About, who: usize) -> Option<Vec<u8>> {
         "BeginJob" => v1::BeginJobRequest { lease },
         "Dismiss" => v1::DismissRequest { lease },
         "PinAction" => v1::PinActionRequest { lease },
+        "ShareTree" => v1::ShareTreeRequest { lease },
         "FindCache" => v1::FindCacheRequest { lease },
         "SaveCache" => v1::SaveCacheRequest { lease },
         "AppendLog" => v1::LogAppend { lease, data: BLOB.into() },
@@ -318,7 +320,7 @@ fn body(path: &str, about: About, who: usize) -> Option<Vec<u8>> {
 
 impl Farm {
     /// One whose name has a grant already.
-    async fn bound_client(&self, name: &str) -> Channel {
+    pub(super) async fn bound_client(&self, name: &str) -> Channel {
         let (role, name) = (v1::Role::Client.into(), name.to_owned());
         let token = self
             .token(v1::CreateTokenRequest { role, name: name.clone(), ..Default::default() })

@@ -1,0 +1,248 @@
+//! The leader keeps the origin from growing for ever: it says what the roots are, and `steading_cas` does the rest.
+//!
+//! Roots: what the runs of the state name ([`needed`]), their kept logs and pinned actions, the runners of bridges, and
+//! the entries of `actions/cache`. Whoever gives blobs another kind of name adds it to [`Collector::roots`].
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use steading_cas::{Amount, Front, Origin, Purpose, Root, Tally};
+use steading_core::{LEVEL_FOURTH, State};
+use steading_model::{Digest, DigestFunction, RunId, Space};
+use steading_proto::v1;
+use steading_proto::v1::survey_request::Purpose as Wanted;
+use tokio::sync::Mutex;
+use tonic::{Request, Response, Status};
+
+use crate::blocking::blocking;
+use crate::caches::Caches;
+use crate::intake::documents::Documents;
+use crate::leadership::Leadership;
+use crate::replica::Replica;
+use crate::run_objects::{LOGS, PINS};
+use crate::{kept_logs, needed, pins, takeover};
+
+/// Between two looks whether a pass is due, and before the first one.
+const PERIOD: Duration = Duration::from_secs(3_600);
+
+/// Runs, or objects, that are read at once.
+const READS_AT_ONCE: usize = 16;
+
+type Roots = BTreeMap<Space, BTreeSet<Root>>;
+
+/// The collector, and the `Cache` service. Clones share it.
+#[derive(Clone, Debug)]
+pub(crate) struct Collector {
+    pub(crate) replica: Replica,
+    pub(crate) leadership: Leadership,
+    pub(crate) documents: Arc<Documents>,
+    pub(crate) caches: Caches,
+    /// Where the group keeps what is no blob.
+    pub(crate) objects: Origin,
+    pub(crate) results_kept: Duration,
+    /// Held during a pass that marks.
+    pub(crate) busy: Arc<Mutex<()>>,
+}
+
+#[tonic::async_trait]
+impl v1::cache_server::Cache for Collector {
+    async fn survey(
+        &self,
+        request: Request<v1::SurveyRequest>,
+    ) -> Result<Response<v1::SurveyResponse>, Status> {
+        let purpose = match request.get_ref().purpose() {
+            Wanted::Unspecified => Purpose::Count,
+            Wanted::Tell => Purpose::Tell,
+            Wanted::Read => Purpose::Read,
+            Wanted::Collect => Purpose::Collect,
+        };
+        let (tallies, due_in) = Box::pin(self.pass(purpose, false)).await?;
+        let state = self.replica.view();
+        let names: BTreeMap<Space, &str> =
+            state.projects().map(|it| (it.id.into(), it.name.as_str())).collect();
+        let amount = |Amount { blobs, bytes }| Some(v1::Amount { blobs, bytes });
+        let told = |(space, tally): (Space, Tally)| v1::ProjectSurvey {
+            project: names.get(&space).map_or_else(|| space.to_string(), |name| (*name).to_owned()),
+            stored: amount(tally.stored),
+            results: tally.results,
+            results_old: tally.results_old,
+            unreached: amount(tally.unreached),
+            due: amount(tally.due),
+            missing: tally.missing,
+            missing_digests: tally.missing_named.iter().map(Digest::to_string).collect(),
+            corrupt: tally.corrupt,
+        };
+        let tallies = tallies.into_iter().filter(|(_, tally)| *tally != Tally::default());
+        Ok(Response::new(v1::SurveyResponse {
+            projects: tallies.map(told).collect(),
+            due_in_ms: due_in.as_millis() as u64,
+            results_kept_ms: self.results_kept.as_millis() as u64,
+            has_origin: self.documents.front().origin().is_some(),
+        }))
+    }
+}
+
+impl Collector {
+    /// Has small blobs packed once all coordinators can read that; and collects once a day, if it is to.
+    pub(crate) async fn run(self, origin: Origin, collects: bool) -> anyhow::Result<()> {
+        let is_known = |_: &_| self.replica.view().feature_level() >= LEVEL_FOURTH;
+        if self.replica.changes().wait_for(is_known).await.is_ok() {
+            origin.begin_packing();
+        }
+        loop {
+            tokio::time::sleep(PERIOD).await;
+            if collects
+                && self.leadership.term().is_ok()
+                && let Err(status) = Box::pin(self.pass(Purpose::Collect, true)).await
+            {
+                tracing::warn!(why = status.message(), "the object store is not collected");
+            }
+        }
+    }
+
+    /// What it found, and how long it is until one can delete. `if_due`: else it does nothing.
+    async fn pass(
+        &self,
+        purpose: Purpose,
+        if_due: bool,
+    ) -> Result<(BTreeMap<Space, Tally>, Duration), Status> {
+        let term = self.leadership.term()?;
+        let busy = |_| Status::aborted("another pass over the cache is under way: ask again later");
+        let _alone =
+            (purpose != Purpose::Count).then(|| self.busy.try_lock()).transpose().map_err(busy)?;
+        let Some(origin) = self.documents.front().origin() else {
+            return Ok((self.pass_over_own_store(purpose).await?, Duration::ZERO));
+        };
+        let work = async {
+            if purpose == Purpose::Collect {
+                self.check_alone(origin).await?;
+            }
+            let pass = origin.begin_pass(purpose, self.results_kept).await?;
+            let due_in = pass.due_in();
+            if if_due && !due_in.is_zero() {
+                return Ok((BTreeMap::new(), due_in));
+            }
+            let roots = if purpose == Purpose::Count { Roots::new() } else { self.roots().await? };
+            let tallies = Box::pin(pass.run(&roots)).await?;
+            if purpose == Purpose::Collect {
+                let bytes = tallies.values().map(|tally| tally.due.bytes).sum();
+                metrics::counter!("steading_collected_bytes_total").increment(bytes);
+                tracing::info!(bytes, "origin.collected");
+            }
+            Ok((tallies, due_in))
+        };
+        tokio::select! {
+            done = work => done,
+            refusal = term.over() => Err(refusal),
+        }
+    }
+
+    /// Whoever else puts blobs there has roots that are not known here, or does not heed the collector.
+    async fn check_alone(&self, origin: &Origin) -> Result<(), Status> {
+        if self.replica.view().feature_level() < LEVEL_FOURTH {
+            return Err(Status::failed_precondition(
+                "not all coordinators know the collector: upgrade them, then `stead cluster commit-upgrade`",
+            ));
+        }
+        let own = self.replica.cluster_id();
+        for name in origin.list_objects(&["clusters"]).await?.into_iter().map(|it| it.name) {
+            if (name == own) == takeover::successor(origin, &name).await?.is_some() {
+                return Err(Status::failed_precondition(format!(
+                    "the object store is also that of farm `{name}`, or this one was taken over. If that farm is \
+                     gone for good, say so: write `{own}` into the object `taken-over/{name}` there"
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// All that was acknowledged before this began is among them.
+    async fn roots(&self) -> Result<Roots, Status> {
+        self.replica.read_barrier().await?;
+        let state = self.replica.view();
+        let mut roots = Roots::new();
+        let mut add = |space, all: Vec<Root>| roots.entry(space).or_default().extend(all);
+        for (space, root) in needed::by_bridges(&state).chain(self.caches.roots().await?) {
+            add(space, vec![root]);
+        }
+        let of_run = |run: RunId| {
+            let (state, documents) = (Arc::clone(&state), Arc::clone(&self.documents));
+            blocking(move || {
+                let run = state.run(run).expect("it is of this version of the state");
+                let space = run.definition.space();
+                needed::by_run(&documents.of(space), &state, run).map(|roots| (space, roots))
+            })
+        };
+        let runs: Vec<RunId> = state.runs_newest_first().map(|run| run.id).collect();
+        let mut runs = stream::iter(runs).map(of_run).buffer_unordered(READS_AT_ONCE);
+        while let Some(found) = runs.try_next().await? {
+            let (space, all) = found?;
+            add(space, all);
+        }
+        for (folder, named) in [(LOGS, kept_logs::roots as fn(&[u8]) -> _), (PINS, pins::roots)] {
+            let listed = self.objects.list_objects(&[folder]).await?;
+            let read = |name: String| self.read_of_run(&state, folder, name);
+            let names: Vec<String> = listed.into_iter().map(|it| it.name).collect();
+            let mut objects = stream::iter(names).map(read).buffer_unordered(READS_AT_ONCE);
+            while let Some(found) = objects.try_next().await? {
+                found.into_iter().for_each(|(space, bytes)| add(space, named(&bytes)));
+            }
+        }
+        Ok(roots)
+    }
+
+    /// An object `CLUSTER.RUN/NAME`, if the run is known: also of the cluster that this one goes on from.
+    async fn read_of_run(
+        &self,
+        state: &State,
+        folder: &str,
+        name: String,
+    ) -> Result<Option<(Space, bytes::Bytes)>, Status> {
+        let of_run = || {
+            let (run, name) = name.split_once('/')?;
+            let id = RunId::from_counter(run.rsplit_once('.')?.1.parse().ok()?);
+            Some((state.run(id)?.definition.space(), [folder, run, name]))
+        };
+        let Some((space, name)) = of_run() else { return Ok(None) };
+        Ok(self.objects.object(&name).await?.map(|bytes| (space, bytes)))
+    }
+
+    async fn pass_over_own_store(
+        &self,
+        purpose: Purpose,
+    ) -> Result<BTreeMap<Space, Tally>, Status> {
+        if purpose == Purpose::Collect {
+            return Err(Status::failed_precondition(
+                "this farm has no object store: its coordinator evicts by itself, beyond `store_bytes_max`",
+            ));
+        }
+        let roots = if purpose == Purpose::Count { Roots::new() } else { self.roots().await? };
+        let front = self.documents.front().clone();
+        blocking(move || survey_store(&front, purpose, roots)).await?
+    }
+}
+
+/// Blocks.
+fn survey_store(
+    front: &Front,
+    purpose: Purpose,
+    roots: Roots,
+) -> Result<BTreeMap<Space, Tally>, Status> {
+    let mut tallies: BTreeMap<Space, Tally> = BTreeMap::new();
+    for (space, function, digest) in front.store().list().into_iter().filter(|it| it.2.size > 0) {
+        let tally = tallies.entry(space).or_default();
+        tally.stored.add(&digest);
+        let is_bad =
+            purpose == Purpose::Read && !front.store().of(space).verify(function, &digest)?;
+        tally.corrupt += u64::from(is_bad);
+    }
+    for (space, roots) in roots {
+        let front = front.of(space).lent();
+        let blobs = Vec::from_iter(needed::below(&front, roots)?);
+        let missing = front.store().missing(DigestFunction::Blake3, &blobs);
+        missing.into_iter().for_each(|digest| tallies.entry(space).or_default().miss(digest));
+    }
+    Ok(tallies)
+}

@@ -1,0 +1,185 @@
+//! Which agents said that they have a large tree: the leader's memory, so that those who want it next ask them.
+//!
+//! The question is the announcement, so a holder may have little of it yet. Nothing depends on any of this being true:
+//! what is forgotten, late or a lie costs the coordinators' bytes, and no more.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher as _, RandomState};
+use std::net::{IpAddr, SocketAddr};
+
+use parking_lot::Mutex;
+use steading_cas::server::ticket;
+use steading_core::{Agent, State};
+use steading_model::{AgentId, Digest, Incarnation, Space};
+use steading_proto::{tls, v1};
+use tonic::Status;
+
+use crate::cache::Cache;
+
+/// Trees that are remembered, and agents of each: those that said so last.
+const TREES_MAX: usize = 100_000;
+const HOLDERS_MAX: usize = 16;
+
+/// Holders that are named.
+const NAMED_MAX: usize = 3;
+
+/// So many agents have to complain of one.
+const COMPLAINTS_MIN: usize = 2;
+
+/// Longest endpoint, bytes.
+const ENDPOINT_BYTES_MAX: usize = 300;
+
+type Connected = BTreeSet<(AgentId, Incarnation)>;
+
+/// Who has what.
+#[derive(Debug)]
+pub(crate) struct Shares {
+    trees: Cache<(Space, Digest), Vec<AgentId>>,
+    /// Held while a tree's agents change, too.
+    servers: Mutex<BTreeMap<AgentId, Server>>,
+}
+
+/// An agent that serves others.
+#[derive(Debug)]
+struct Server {
+    incarnation: Incarnation,
+    endpoint: String,
+    key: [u8; 32],
+    complaints: BTreeSet<AgentId>,
+}
+
+/// Who asks.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Asker<'a> {
+    pub(crate) agent: &'a Agent,
+    /// Where the call comes from.
+    pub(crate) address: Option<IpAddr>,
+    pub(crate) space: Space,
+}
+
+impl Default for Shares {
+    fn default() -> Self {
+        Self { trees: Cache::new(TREES_MAX), servers: Mutex::default() }
+    }
+}
+
+impl Shares {
+    /// Notes what the request says, and names holders among the agents that take work.
+    pub(crate) fn share(
+        &self,
+        (state, connected): (&State, &Connected),
+        asker: Asker<'_>,
+        request: &v1::ShareTreeRequest,
+        now_ms: u64,
+    ) -> Result<Vec<v1::Holder>, Status> {
+        let Asker { agent, space, .. } = asker;
+        let mut servers = self.servers.lock();
+        let liar = state.agent_by_name(&request.liar).and_then(|it| servers.get_mut(&it.id));
+        if let Some(liar) = liar.filter(|liar| liar.complaints.len() < COMPLAINTS_MIN) {
+            tracing::warn!(
+                holder = request.liar,
+                by = agent.definition.name,
+                "an agent sent wrong bytes"
+            );
+            liar.complaints.insert(agent.id);
+        }
+        let Ok(root) = request.root_digest.parse() else { return Ok(Vec::new()) };
+        let mut holders = self.trees.get(&(space, root)).unwrap_or_default();
+        holders.retain(|id| *id != agent.id);
+        let zone = agent.definition.properties.get("zone");
+        let holder = |id: &AgentId| {
+            let (server, it) = (servers.get(id)?, &state.agent(*id)?.definition);
+            let is_fit = connected.contains(&(*id, server.incarnation))
+                && server.complaints.len() < COMPLAINTS_MIN
+                && it.properties.get("zone") == zone
+                && state.quarantine(&it.name).is_none();
+            let ticket = || ticket(&server.key, space, &agent.definition.name, now_ms);
+            let (name, endpoint) = (it.name.clone(), server.endpoint.clone());
+            is_fit.then(|| v1::Holder { name, endpoint, ticket: ticket() })
+        };
+        let (mut by_chance, order) = (holders.clone(), RandomState::new());
+        by_chance.sort_by_cached_key(|id| order.hash_one(id.counter()));
+        let named = by_chance.iter().filter_map(holder).take(NAMED_MAX).collect();
+        if request.endpoint.is_empty() {
+            return Ok(named);
+        }
+        let new = Server::of(asker, request)?;
+        match servers.get_mut(&agent.id).filter(|known| known.key == new.key) {
+            Some(known) => (known.incarnation, known.endpoint) = (new.incarnation, new.endpoint),
+            None => {
+                servers.retain(|id, it| {
+                    state.agent(*id).is_some_and(|row| row.incarnation == it.incarnation)
+                });
+                servers.insert(agent.id, new);
+            }
+        }
+        holders.drain(..holders.len().saturating_sub(HOLDERS_MAX - 1));
+        holders.push(agent.id);
+        self.trees.insert((space, root), holders, 1);
+        Ok(named)
+    }
+}
+
+impl Server {
+    fn of(asker: Asker<'_>, request: &v1::ShareTreeRequest) -> Result<Self, Status> {
+        let key = request.ticket_key[..].try_into();
+        let key = key.map_err(|_| Status::invalid_argument("`ticket_key` has not 32 bytes"))?;
+        let place =
+            tls::authority(&request.endpoint).ok().filter(|it| it.len() <= ENDPOINT_BYTES_MAX);
+        let place =
+            place.ok_or_else(|| Status::invalid_argument("`endpoint` is not https://HOST:PORT"))?;
+        let anywhere = place.parse().ok().filter(|it: &SocketAddr| it.ip().is_unspecified());
+        let seen = anywhere
+            .zip(asker.address)
+            .map(|(it, ip)| SocketAddr::new(ip.to_canonical(), it.port()));
+        let endpoint = format!("https://{}", seen.map_or(place, |seen| seen.to_string()));
+        Ok(Self {
+            incarnation: asker.agent.incarnation,
+            endpoint,
+            key,
+            complaints: BTreeSet::new(),
+        })
+    }
+}
+
+#[cfg(all(test, feature = "testkit"))]
+mod tests {
+    use steading_core::testkit::{Stage, digest};
+
+    use super::*;
+
+    #[test]
+    fn those_are_named_who_said_so_before_in_the_project_are_there_and_do_not_lie() {
+        let mut stage = Stage::default();
+        (1..=6).for_each(|number| stage.tell(&format!("0s agent A{number}")));
+        let (state, shares) = (&stage.state, Shares::default());
+        let mut connected: Connected = state.agents().map(|it| (it.id, it.incarnation)).collect();
+        let ask =
+            |connected: &Connected, (name, project): (&str, u64), serves: bool, liar: &str| {
+                let request = v1::ShareTreeRequest {
+                    root_digest: digest("tree").to_string(),
+                    endpoint: if serves { "https://0.0.0.0:7".to_owned() } else { String::new() },
+                    ticket_key: vec![1; 32].into(),
+                    liar: liar.to_owned(),
+                    lease: None,
+                };
+                let (agent, address) =
+                    (state.agent_by_name(name).unwrap(), "10.0.0.9".parse().ok());
+                let asker = Asker { agent, address, space: Space::from_number(project) };
+                let named = shares.share((state, connected), asker, &request, 0).unwrap();
+                assert!(named.iter().all(|it| it.endpoint == "https://10.0.0.9:7"), "{named:?}");
+                Vec::from_iter(BTreeSet::from_iter(named.into_iter().map(|it| it.name))).join(" ")
+            };
+        assert_eq!(ask(&connected, ("A1", 1), true, ""), "");
+        assert_eq!(ask(&connected, ("A1", 1), true, ""), "", "not itself");
+        assert_eq!(ask(&connected, ("A2", 2), true, ""), "", "another project");
+        assert_eq!(ask(&connected, ("A3", 1), false, ""), "A1");
+        assert_eq!(ask(&connected, ("A4", 1), true, ""), "A1", "who does not serve is not named");
+        assert_eq!(ask(&connected, ("A3", 1), false, "A1"), "A1 A4");
+        assert_eq!(ask(&connected, ("A3", 1), false, "A1"), "A1 A4", "one alone is not believed");
+        assert_eq!(ask(&connected, ("A5", 1), true, "A1"), "A4");
+        ask(&connected, ("A1", 1), true, "");
+        connected.retain(|(id, _)| *id != state.agent_by_name("A4").unwrap().id);
+        assert_eq!(ask(&connected, ("A6", 1), true, ""), "A5");
+    }
+}
