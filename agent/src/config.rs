@@ -9,6 +9,7 @@ use steading_model::Resources;
 
 use crate::limits;
 use crate::observed::Health;
+use crate::peers::Sharing;
 use crate::preemption::Preemption;
 use crate::uids;
 use crate::uses::ActionSettings;
@@ -34,6 +35,8 @@ pub struct Config {
     /// Everything it keeps; mode 0700. Workspaces are under `work/`.
     pub data_dir: PathBuf,
     pub blobs: BlobsSetting,
+    /// None: it has nothing to do with other agents.
+    pub sharing: Option<Sharing>,
     pub user: RunAs,
     /// The folders of failed jobs are moved to `kept/` in the data folder, not removed.
     pub keeps_failed: bool,

@@ -16,6 +16,9 @@ pub fn describe() {
         describe_gauge!(name, Unit::Count, what);
     }
     describe_counter!("steading_agent_steps_total", "Steps of jobs that ended, by what they took.");
+    let fetched =
+        "Blobs that were brought into its store, by whether from a peer or a coordinator.";
+    describe_counter!("steading_agent_fetched_bytes_total", Unit::Bytes, fetched);
 }
 
 /// Whether the agent takes jobs.

@@ -407,6 +407,8 @@ impl Job {
                 agent: "agent",
                 scopes: steading_agent::cached::Scopes::default(),
                 isolation_told: false,
+                behind: None,
+                door: None,
             },
         };
         let (signals, told) = (Signals::default(), Mutex::new(Vec::new()));

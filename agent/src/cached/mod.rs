@@ -8,6 +8,7 @@
 
 mod action;
 mod around;
+mod behind;
 mod beside;
 mod claim;
 mod decoys;
@@ -18,6 +19,7 @@ mod history;
 mod isolation;
 mod key;
 mod lack;
+mod last;
 mod layer;
 mod left;
 mod order;
@@ -47,6 +49,7 @@ use steading_cas::{Blobs, BlobsError};
 use steading_model::Digest;
 use steading_pipeline::job::{CacheSpec, Hit};
 
+pub use behind::Behind;
 pub use claim::Claims;
 pub(crate) use execute::NETWORK_ENV;
 pub use history::History;
@@ -98,6 +101,8 @@ pub struct Context<'a> {
     pub scratch: &'a Path,
     /// The agent's name, for the result's records.
     pub agent: &'a str,
+    /// None: a step ends when its result is kept.
+    pub behind: Option<&'a Behind>,
 }
 
 /// What a cached step is: the job's side.

@@ -1,10 +1,12 @@
 //! One cached step from the key to the workspace.
 
+mod again;
 mod apply;
 mod leave;
 mod lost;
 mod replay;
 
+use leave::Leaving;
 pub(super) use lost::WANTS;
 
 use std::fs;
@@ -13,11 +15,10 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use steading_base::now_ms;
 use steading_base::off_thread;
 use steading_cas::client::{Actions, ActionsError};
 use steading_cas::tree;
-use steading_cas::{Blobs, BlobsError, Store, remove_tree};
+use steading_cas::{Blobs, BlobsError, remove_tree};
 use steading_model::{Digest, DigestFunction};
 use tokio_util::sync::CancellationToken;
 
@@ -26,7 +27,6 @@ use super::execute::{Executed, execute};
 use super::key::{Key, key};
 use super::order::Order;
 use super::result::{self, ORDER, Outcome};
-use super::why::Parts;
 use super::{
     AWAY_WAIT, CachedError, Context, Isolation, Ran, Request, SideEffects, io_error, isolation,
     scan, servers,
@@ -66,13 +66,13 @@ pub async fn run(
     let mut context = Context { blobs: &blobs, ..context };
     let request = Arc::new(request);
     let scratch = context.scratch.to_owned();
-    let mut ran = run_in_scratch(&mut context, &request, log, cancel).await;
+    let mut ran = Box::pin(run_in_scratch(&mut context, &request, log, cancel)).await;
     if let Err(CachedError::Sandbox(why)) = &ran
         && isolation::distrust(context.platform)
     {
         // This process may do less than the one that tried it.
         tracing::warn!(why, "no sandbox, though there was one");
-        ran = run_in_scratch(&mut context, &request, log, cancel).await;
+        ran = Box::pin(run_in_scratch(&mut context, &request, log, cancel)).await;
     }
     off_thread(move || {
         // What was condemned meanwhile goes with it.
@@ -115,36 +115,13 @@ async fn run_in_scratch(
     .await?;
     let mut step = Step { context, request, key: Arc::new(key), support, lost: None };
     if let Some(why) = step.not_to_be_kept(serves) {
-        return step.execute_alone(why, log, cancel).await;
+        return Box::pin(step.execute_alone(why, log, cancel)).await;
     }
-    for _ in 0..ROUNDS_MAX {
-        if cancel.is_cancelled() {
-            return Ok(step.ended(Exit { cancelled: true, ..Exit::default() }));
-        }
-        if let Some(ran) = step.look_up(log).await? {
-            return Ok(ran);
-        }
-        let action = step.key.action;
-        let decided = match &step.context.claims {
-            Some(claims) => claims.claim(step.scope(), &action, cancel).await,
-            None => Decided::Build,
-        };
-        match decided {
-            Decided::Build => return step.build(log, cancel).await,
-            Decided::Unclaimed => break,
-            Decided::Published => (),
-            Decided::Failed(detail) => {
-                if let Some(ran) = step.replay_failure(&detail, log).await? {
-                    return Ok(ran);
-                }
-            }
-            Decided::Cancelled => {
-                return Ok(step.ended(Exit { cancelled: true, ..Exit::default() }));
-            }
-        }
+    let ran = Box::pin(step.find_or_execute(log, cancel)).await?;
+    if let Some((behind, last)) = step.context.behind.zip(step.last()) {
+        behind.begin(None, last.remember()).await;
     }
-    // Nobody decides; or others say that they publish, and nothing is to be found.
-    step.execute(Some(UNCLAIMED.to_owned()), log, cancel).await.map(|(ran, _)| ran)
+    Ok(ran)
 }
 
 /// One cached step under way.
@@ -157,14 +134,45 @@ struct Step<'c, 'a> {
     lost: Option<Digest>,
 }
 
-/// What an execution leaves for those who wait for it.
-enum Left {
-    Published,
-    Failed(Digest),
-    Nothing,
-}
-
 impl Step<'_, '_> {
+    async fn find_or_execute(
+        &mut self,
+        log: &mut dyn OutputSink,
+        cancel: &CancellationToken,
+    ) -> Result<Ran, CachedError> {
+        if let Some(behind) = self.context.behind {
+            cancel.run_until_cancelled(behind.wait_for(&self.key.action)).await;
+        }
+        for _ in 0..ROUNDS_MAX {
+            if cancel.is_cancelled() {
+                return Ok(self.ended(Exit { cancelled: true, ..Exit::default() }));
+            }
+            if let Some(ran) = self.look_up(log).await? {
+                return Ok(ran);
+            }
+            let action = self.key.action;
+            let decided = match &self.context.claims {
+                Some(claims) => claims.claim(self.scope(), &action, cancel).await,
+                None => Decided::Build,
+            };
+            match decided {
+                Decided::Build => return self.build(log, cancel).await,
+                Decided::Unclaimed => break,
+                Decided::Published => (),
+                Decided::Failed(detail) => {
+                    if let Some(ran) = self.replay_failure(&detail, log).await? {
+                        return Ok(ran);
+                    }
+                }
+                Decided::Cancelled => {
+                    return Ok(self.ended(Exit { cancelled: true, ..Exit::default() }));
+                }
+            }
+        }
+        // Nobody decides; or others say that they publish, and nothing is to be found.
+        self.execute(Some(UNCLAIMED.to_owned()), log, cancel).await.map(|(ran, _)| ran)
+    }
+
     /// Why no result of this step may be used again: neither looked up nor kept.
     fn not_to_be_kept(&self, serves: bool) -> Option<String> {
         let spec = &self.request.spec;
@@ -216,33 +224,35 @@ impl Step<'_, '_> {
         alone: Option<String>,
         log: &mut dyn OutputSink,
         cancel: &CancellationToken,
-    ) -> Result<(Ran, Left), CachedError> {
+    ) -> Result<(Ran, Option<Leaving>), CachedError> {
         let scratch = self.context.scratch;
         fs::create_dir_all(scratch).map_err(io_error("create", scratch))?;
         let changed = self.changed_since_last().await?;
-        let executed =
-            execute(self.context, self.request, &self.key, &self.support, log, cancel).await;
+        let last = self.last();
+        let since_last = async { last.as_ref()?.changed().await };
+        let executed = execute(self.context, self.request, &self.key, &self.support, log, cancel);
+        let (executed, since_last) = tokio::join!(Box::pin(executed), Box::pin(since_last));
         if let Err(CachedError::Unfit(why)) = &executed {
             self.remember_unfit(why).await;
         }
         let executed = executed?;
         let mut ran = self.ended(executed.exit);
-        ran.changed = changed;
+        ran.changed = since_last.unwrap_or(changed);
         let exit = executed.exit;
         if exit.fenced {
-            return Ok((ran, Left::Nothing));
+            return Ok((ran, None));
         }
         let out_of_memory = exit.out_of_memory_mib.is_some() && !exit.succeeded();
         if exit.cancelled || exit.timed_out || out_of_memory {
             if executed.unreadable {
                 ran.notes.push("what the step left cannot be read, and is lost".to_owned());
-                return Ok((ran, Left::Nothing));
+                return Ok((ran, None));
             }
             // For the steps that run all the same; another time it may get further.
             let outcome = self.keep_here(&executed, &ran).await?;
             self.apply(&executed.place.store, &outcome.layer, &executed.made.order).await?;
             ran.effects = self.key.told(executed.effects);
-            return Ok((ran, Left::Nothing));
+            return Ok((ran, None));
         }
         let lost = self.lost(&executed);
         if let Some(why) = &lost {
@@ -270,45 +280,15 @@ impl Step<'_, '_> {
         let left = match refused {
             Some(why) => {
                 ran.notes.push(why);
-                Left::Nothing
+                None
             }
-            None => self.leave(&outcome, &executed, &mut ran).await,
+            None => {
+                let prepared = self.prepare(outcome, &executed).await;
+                prepared.inspect_err(|error| ran.notes.push(leave::not_kept(error))).ok()
+            }
         };
         ran.effects = self.key.told(executed.effects);
         Ok((ran, left))
-    }
-
-    /// Why it is executed again; from now on this execution is the last one.
-    async fn changed_since_last(&self) -> Result<Option<String>, CachedError> {
-        let Some(store) = self.context.blobs.local().cloned() else { return Ok(None) };
-        let (platform, request) = (self.context.platform.clone(), self.request.clone());
-        let key = self.key.clone();
-        off_thread(move || {
-            let name = name_of(&request, &store);
-            let (parts, dir) = (&key.parts, platform.dir());
-            let Some(last) = Parts::of_last(dir, &name) else {
-                parts.remember(dir, &name);
-                return Ok(None);
-            };
-            if let Some(why) = last.unfit_for(parts, now_ms()) {
-                return Err(CachedError::Unfit(why.clone()));
-            }
-            let changed = parts.changed_since(&last, &store, &key.input_folder);
-            parts.remember(dir, &name);
-            Ok(changed)
-        })
-        .await
-    }
-
-    /// The next time it need not be tried.
-    async fn remember_unfit(&self, why: &str) {
-        let (platform, request) = (self.context.platform.clone(), self.request.clone());
-        // What is masked in this run may not be in the next one.
-        let unfit = Some(request.secrets.mask(why));
-        let parts = Parts { unfit, unfit_ms: now_ms(), ..self.key.parts.clone() };
-        let Some(store) = self.context.blobs.local().cloned() else { return };
-        let name = name_of(&request, &store);
-        off_thread(move || parts.remember(platform.dir(), &name)).await;
     }
 
     /// Missing outputs, writes outside of them, and files that were not declared.
@@ -465,10 +445,4 @@ impl Step<'_, '_> {
             notes: self.key.env.note().into_iter().collect(),
         }
     }
-}
-
-/// Tells the step from all others that are executed on this machine: other sources have jobs of
-/// the same names, and data folders of their own.
-fn name_of(request: &Request, store: &Store) -> String {
-    format!("{}\n{}\n{}", store.dir().display(), request.scopes.own, request.name)
 }

@@ -1,5 +1,5 @@
-//! Why a step was executed again: what differs from its last execution on this machine, in
-//! one sentence. Only for people, so what cannot be read or written is left.
+//! Why a step was executed again: what differs from its last execution on this machine, or what the farm
+//! knows of it ([`super::last`]), in one sentence. Only for people, so what cannot be read or written is left.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -58,20 +58,17 @@ impl Parts {
         unfit.filter(|why| self.action == now.action || does_so_again(why))
     }
 
-    /// What has changed since then; none where the same was executed.
+    /// What has changed since then; none where the same was executed. `input`: the path of one that differs.
     pub(super) fn changed_since(
         &self,
         last: &Self,
-        store: &Store,
-        inputs: &Folder,
+        input: impl FnOnce() -> Option<String>,
     ) -> Option<String> {
         if last.action == self.action {
             return None;
         }
         if last.inputs != self.inputs {
-            let before = last.inputs.parse::<Digest>().ok();
-            let before = before.and_then(|root| tree::load(store, &root).ok());
-            return Some(match before.and_then(|before| first_difference(&before, inputs)) {
+            return Some(match input() {
                 Some(path) => format!("the input `{path}`"),
                 None => "an input".to_owned(),
             });
@@ -80,6 +77,11 @@ impl Parts {
         let changed = names.filter(|name| self.named.get(*name) != last.named.get(*name));
         // Whatever an earlier step runs changes the order, too.
         changed.min_by_key(|name| name.as_str() == ORDER).cloned()
+    }
+
+    /// The first of its inputs that is not as among these, if the store still has their folders.
+    pub(super) fn differs_from(&self, store: &Store, inputs: &Folder) -> Option<String> {
+        first_difference(&tree::load(store, &self.inputs.parse::<Digest>().ok()?).ok()?, inputs)
     }
 
     /// To be compared with by the next execution.
@@ -160,7 +162,8 @@ mod tests {
             (Parts { action: action.to_owned(), inputs: root, named, ..Parts::default() }, inputs)
         };
         let told = |(parts, inputs): &(Parts, Folder)| {
-            parts.changed_since(&Parts::of_last(dir.path(), "build")?, &store, inputs)
+            let last = Parts::of_last(dir.path(), "build")?;
+            parts.changed_since(&last, || last.differs_from(&store, inputs))
         };
         let first = make("1", 1, "gcc 12");
         assert_eq!(told(&first), None, "there is nothing to compare with");

@@ -145,7 +145,7 @@ pub(crate) struct Container {
     /// This program, as it is called there.
     program: String,
     /// What serves its way to this machine's loopback.
-    pub(super) door: Option<JoinSet<()>>,
+    pub(super) doors: Vec<(u16, JoinSet<()>)>,
     pub(super) made: Made,
 }
 
@@ -194,7 +194,7 @@ impl Containers {
                 groups: Vec::new(),
                 has_bash: false,
                 program,
-                door: None,
+                doors: Vec::new(),
                 made,
             };
             if let Some(user) = user {
@@ -290,7 +290,7 @@ impl Container {
             user: self.user,
             groups: self.groups.clone(),
             program: self.program.clone(),
-            door: None,
+            doors: Vec::new(),
             made: self.made.clone(),
         })
     }

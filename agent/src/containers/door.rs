@@ -140,11 +140,12 @@ impl Container {
 
     /// Lets what runs there reach a port of this machine's loopback at its own.
     pub(crate) async fn open_door(&mut self, port: u16, workspace: &Workspace) -> io::Result<()> {
-        if self.door.is_some() {
+        if self.doors.iter().any(|(open, _)| *open == port) {
             return Ok(());
         }
-        // One for each container.
-        let socket = workspace.outside(&workspace.shared_file(&format!("door-{}", self.id())));
+        // One for each container and port.
+        let socket =
+            workspace.outside(&workspace.shared_file(&format!("door-{}-{port}", self.id())));
         let (_folder, place) = short(&socket)?;
         let listener = tokio::net::UnixListener::bind(place)?;
         if let Some((_, group)) = workspace.user() {
@@ -155,9 +156,11 @@ impl Container {
         let mut serving = JoinSet::new();
         let connect = move || tokio::net::TcpStream::connect((Ipv4Addr::LOCALHOST, port));
         serving.spawn(serve(listener, CONNECTIONS_MAX, connect));
-        let (socket, port) = (text(&socket), port.to_string());
-        self.run_own(&[SUB_COMMAND, &socket, &port], ANSWER_MAX).await.map_err(io::Error::other)?;
-        self.door = Some(serving);
+        let (socket, number) = (text(&socket), port.to_string());
+        self.run_own(&[SUB_COMMAND, &socket, &number], ANSWER_MAX)
+            .await
+            .map_err(io::Error::other)?;
+        self.doors.push((port, serving));
         Ok(())
     }
 }

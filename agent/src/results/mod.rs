@@ -295,6 +295,7 @@ pub(crate) fn pass_by_proxies(env: &mut Vec<(String, String)>) {
         let hosts = match others.as_deref() {
             // Only alone it means everything.
             Some("*") => "*".to_owned(),
+            Some(all) if all.split(',').any(|host| host == "127.0.0.1") => all.to_owned(),
             Some(others) => format!("{others},{}", Ipv4Addr::LOCALHOST),
             None => Ipv4Addr::LOCALHOST.to_string(),
         };

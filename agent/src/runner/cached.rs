@@ -17,8 +17,9 @@ use super::state::JobState;
 use super::step::{Executed, Given, Script, StepEnd, end_of};
 use crate::cached::platform::Platform;
 use crate::cached::{
-    CachedError, Claims, Context, Isolation, Ran, Request, Scopes, SideEffects, run,
+    Behind, CachedError, Claims, Context, Isolation, Ran, Request, Scopes, SideEffects, run,
 };
+use crate::tools::JobDoor;
 
 /// What cached steps need of the agent.
 #[derive(Clone, Debug)]
@@ -37,6 +38,10 @@ pub struct CacheHost<'a> {
     pub scopes: Scopes,
     /// It was said already that steps are not isolated here.
     pub isolation_told: bool,
+    /// None: a step ends when its result is kept.
+    pub behind: Option<Arc<Behind>>,
+    /// For build tools.
+    pub door: Option<Arc<JobDoor>>,
 }
 
 /// Runs a script through the cache. None: it has to run like one that is not cached.
@@ -94,6 +99,7 @@ pub(super) async fn run_cached(
         program: host.cache.program,
         scratch: &host.cache.scratch,
         agent: host.cache.agent,
+        behind: host.cache.behind.as_deref(),
     };
     let heard = output.heard();
     output.works_in(Some(host.cache.scratch.join("workspace")));

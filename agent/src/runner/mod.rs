@@ -7,6 +7,7 @@ mod cached;
 mod clock;
 mod commands;
 mod contained;
+mod door;
 mod effects;
 mod end;
 mod files;

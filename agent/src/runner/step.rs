@@ -355,10 +355,7 @@ async fn run_script(
         .put_shared(&name, script.shell.script(&script.text).as_bytes(), false)
         .map_err(|error| not_done("the script cannot be written", error))?;
     let argv = script.shell.argv(&path_text(&file));
-    let mut env = environment(state, host, given);
-    if !state.identity.is_empty() {
-        results::pass_by_proxies(&mut env);
-    }
+    let env = environment(state, host, given);
     run_process(state, host, given, (argv, env, &script.working_directory), output, cancel).await
 }
 
@@ -465,7 +462,12 @@ fn environment(state: &JobState<'_>, host: &Host<'_>, given: &Given<'_>) -> Vec<
         let path = env.remove("PATH").unwrap_or_default();
         env.insert("PATH".to_owned(), format!("{}:{path}", state.path.join(":")));
     }
-    env.into_iter().collect()
+    let has_door = host.cache.door.as_ref().is_some_and(|door| door.tell(&mut env));
+    let mut env = env.into_iter().collect();
+    if has_door || !state.identity.is_empty() {
+        results::pass_by_proxies(&mut env);
+    }
+    env
 }
 
 /// What a step adds to what there is where it runs.

@@ -27,6 +27,7 @@ use super::kept::keep;
 use super::leftovers::TRACKING_VARIABLE;
 use super::report::{give_back, report};
 use super::slots::Place;
+use super::stored::Stored;
 use crate::cached::Claims;
 use crate::containers::{COMPOSE, JobContainers};
 use crate::logs::{JobLogs, ship};
@@ -97,7 +98,10 @@ async fn work(agent: &Arc<Agent>, held: &Arc<Held>, offer: v1::Offer) {
     let stop_shipping = CancellationToken::new();
     shipping.spawn(ship(agent.agents.clone(), held.lease, logs.clone(), stop_shipping.clone()));
 
-    let blobs = agent.blobs.of(Space::from_number(offer.project_number));
+    let mut blobs = agent.blobs.of(Space::from_number(offer.project_number));
+    if let Some(neighbours) = &agent.neighbours {
+        blobs = blobs.with_peers(neighbours.of(held.lease));
+    }
     let running = Running::begin();
     let mut end = execute(agent, held, &mut place, (offer, &blobs), &logs).await;
     drop(running);
@@ -258,12 +262,16 @@ async fn run_steps(
         environment.entry(COMPOSE.to_owned()).or_insert_with(|| containers.project.clone());
     }
     environment.extend(own_engine(containers, workspace));
+    let actions = agent.actions.of(job.space);
+    let stored = Stored::new(job, held, &actions);
     if let Some(spec) = job.spec.hired.as_ref().filter(|hired| hired.idle_ms.is_some()) {
-        let place = hired::Place { supervisor, containers, workspace, environment };
-        return Box::pin(hired::run_runner(Hired { agent, held, spec, logs }, job, place)).await;
+        let door = stored.door.as_deref();
+        let place = hired::Place { supervisor, containers, workspace, environment, door };
+        let end = Box::pin(hired::run_runner(Hired { agent, held, spec, logs }, job, place)).await;
+        stored.finish(held, logs).await;
+        return end;
     }
     let path = environment.get("PATH").cloned().unwrap_or_default();
-    let actions = agent.actions.of(job.space);
     let host = Host {
         supervisor,
         containers,
@@ -284,6 +292,8 @@ async fn run_steps(
             agent: &agent.config.name,
             scopes: job.scopes.clone(),
             isolation_told: false,
+            behind: stored.behind.clone(),
+            door: stored.door.clone(),
         },
         is_beside: false,
         before: job.before.clone(),
@@ -305,6 +315,7 @@ async fn run_steps(
         end.conclusion = Conclusion::Cancelled;
     }
     end.lost |= held.refused.is_cancelled() && !whole;
+    stored.finish(held, logs).await;
     end
 }
 

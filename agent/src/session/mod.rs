@@ -16,6 +16,7 @@ mod report;
 mod room;
 mod sight;
 mod slots;
+mod stored;
 mod stream;
 
 use std::collections::BTreeMap;
@@ -43,6 +44,7 @@ use crate::config::{BlobsSetting, Config, ContainersSetting, RunAs};
 use crate::connect::is_transient;
 use crate::containers::{Containers, Machine};
 use crate::limits::Limits;
+use crate::peers::Neighbours;
 use crate::results::Results;
 use crate::uses::Library;
 use crate::workspace::Workspace;
@@ -80,6 +82,7 @@ struct Agent {
     /// Of no project: a job has those of its own.
     blobs: Blobs,
     actions: Actions,
+    neighbours: Option<Arc<Neighbours>>,
     platform: Arc<Platform>,
     agents: Agents,
     held: AllHeld,
@@ -135,6 +138,10 @@ pub async fn run_until(
     home.clean(config.user.users(indices)).await?;
     let blobs = open_blobs(&config, &cluster).await?;
     let agents = Agents::new(cluster.clone());
+    let neighbours = match config.sharing.clone() {
+        Some(sharing) => Some(Arc::new(Neighbours::start(sharing, agents.clone(), &blobs).await?)),
+        None => None,
+    };
     let (progress, mut reports) = mpsc::channel(PROGRESS_MAX);
     let agent = Arc::new(Agent {
         slots: Slots::new(count, indices),
@@ -146,6 +153,7 @@ pub async fn run_until(
         results: Results::new(agents.clone(), config.data_dir.clone()),
         program: hired::Program::default(),
         agents,
+        neighbours,
         held: AllHeld::default(),
         limits,
         library: Library::new(config.actions.clone(), &config.data_dir),

@@ -59,6 +59,13 @@ impl Agents for Script {
         unscripted()
     }
 
+    async fn share_tree(
+        &self,
+        _: tonic::Request<v1::ShareTreeRequest>,
+    ) -> Result<tonic::Response<v1::ShareTreeResponse>, tonic::Status> {
+        unscripted()
+    }
+
     async fn find_cache(
         &self,
         _: tonic::Request<v1::FindCacheRequest>,

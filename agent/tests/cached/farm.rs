@@ -213,6 +213,7 @@ impl Farm {
             program: &self.program,
             scratch: &scratch,
             agent: "test",
+            behind: None,
         };
         let request = Request {
             // Of this test alone.

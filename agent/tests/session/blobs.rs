@@ -21,7 +21,7 @@ impl Access for BlobsOnly {
         Ok(Space::parse(instance).into_iter().collect())
     }
 
-    async fn reads(&self, _: &Extensions, _: &str) -> Result<Scope, Status> {
+    async fn reads(&self, _: &Extensions, _: &str) -> Result<Vec<Scope>, Status> {
         Err(Status::not_found("no story has results"))
     }
 

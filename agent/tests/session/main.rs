@@ -167,6 +167,13 @@ impl Agents for Coordinator {
         Err(Status::unimplemented("no story uses an action"))
     }
 
+    async fn share_tree(
+        &self,
+        _: Request<v1::ShareTreeRequest>,
+    ) -> Result<Response<v1::ShareTreeResponse>, Status> {
+        Ok(Response::new(v1::ShareTreeResponse::default()))
+    }
+
     async fn find_cache(
         &self,
         _: Request<v1::FindCacheRequest>,
@@ -474,6 +481,7 @@ fn config(dir: &Path, store: &Store) -> Config {
         data_dir: dir.join("agent"),
         blobs: BlobsSetting::Shared(store.clone()),
         user: RunAs::SelfUser,
+        sharing: None,
         keeps_failed: false,
         containers: steading_agent::ContainersSetting::None,
         images: Default::default(),

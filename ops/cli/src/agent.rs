@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 use steading_agent::limits;
 use steading_agent::preemption::{Preemption, gce};
 use steading_agent::uids::{self, Uids};
-use steading_agent::{ActionSettings, Cluster, ContainersSetting, Health, dial};
+use steading_agent::{ActionSettings, Cluster, ContainersSetting, Health, Sharing, dial};
 use steading_model::{Resources, Takes};
 use steading_proto::tls::Identity;
 
@@ -98,6 +98,13 @@ pub async fn run(args: args::Agent) -> Result<Ended, Failure> {
     let containers = containers(args.containers, uids.is_some(), &data_dir).await?;
     let dir = args.identity.unwrap_or_else(|| data_dir.join("identity"));
     let identity = steading_agent::identity(&dir, &name, &endpoints, args.join.as_deref()).await?;
+    let (listen, endpoint) = (args.cache_listen, args.cache_endpoint);
+    let sharing = identity.clone().map(|identity| Sharing { identity, listen, endpoint });
+    if listen.is_some() && sharing.is_none() {
+        return Err(Failure::usage(
+            "`--cache-listen` wants a certificate\n  hint: join the farm at https://HOST:PORT",
+        ));
+    }
     let dial = dial(identity.clone(), true);
     let cluster = Cluster::new(endpoints.clone(), dial).map_err(Failure::usage)?;
     // Ends with this function.
@@ -121,6 +128,7 @@ pub async fn run(args: args::Agent) -> Result<Ended, Failure> {
         blobs: steading_agent::BlobsSetting::Own {
             bytes_max: args.store_gib.saturating_mul(1 << 30),
         },
+        sharing,
         user,
         keeps_failed: false,
         containers,

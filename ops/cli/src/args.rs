@@ -85,7 +85,9 @@ pub enum Verb {
     Secret(crate::projects::Secret),
     /// What a project's workflows find in `vars`
     Variable(crate::projects::Variable),
-    /// What a farm keeps of cached steps, and whom it believes
+    /// Serve a farm's cache to this machine's build tools: Bazel, Gradle, ccache, sccache, turbo, nx and more
+    Door(crate::door::Door),
+    /// What a farm keeps in its cache, what can go, and whom it believes
     Cache(crate::cache::Cache),
     /// Keep a copy of the farm's state in a file
     Backup(Backup),

@@ -19,7 +19,7 @@ use crate::guest::{Guest, PIN};
 const COORDINATOR: &str = "STEADING_COORDINATOR";
 
 /// Names the context file.
-const CONTEXT: &str = "STEADING_CONTEXT";
+pub const CONTEXT: &str = "STEADING_CONTEXT";
 
 /// A context file.
 #[derive(Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

@@ -22,6 +22,7 @@ mod curl;
 mod dev;
 mod diagnostics;
 mod doctor;
+mod door;
 mod exit;
 mod explain;
 mod expr;
@@ -136,6 +137,7 @@ fn in_runtime(verb: Verb, edition: Edition) -> Result<Ended, Failure> {
                 (None, None) => Err(Failure::usage("`stead agent` wants --data-dir")),
             },
             Verb::Cache(args) => Box::pin(cache::run(args)).await,
+            Verb::Door(args) => Box::pin(door::run(args)).await,
             Verb::Agents(args) => Box::pin(fleet::list(args)).await,
             Verb::Submit(args) => Box::pin(submit::run(args)).await,
             Verb::Watch(args) => Box::pin(watch::run(args)).await,

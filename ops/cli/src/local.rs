@@ -188,6 +188,7 @@ impl Farm {
             data_dir: self.agent_dir(),
             blobs: steading_agent::BlobsSetting::Shared(self.store()),
             user: options.user,
+            sharing: None,
             keeps_failed: options.keeps_failed,
             containers: steading_agent::ContainersSetting::OfMachine,
             images: options.images,

@@ -63,6 +63,7 @@ pub async fn run(args: args::Login) -> Result<Ended, Failure> {
     let known = count(endpoints.len() as u64, "coordinator");
     let context = Context { coordinators: endpoints, identity: Some(beside(&path, &identity)) };
     context::store(&path, &context)?;
+    crate::door::tokens(&path, Some(&args.token))?;
     out::line(&id)?;
     let (name, file) = (id.rsplit('/').next().unwrap_or(&id), path.display());
     eprintln!("logged in as `{name}`, to {known}; kept in `{file}`");

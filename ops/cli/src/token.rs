@@ -12,6 +12,7 @@ use crate::args::{self, TokenRole, TokenVerb};
 use crate::cluster::line_of_coordinator;
 use crate::connect::failure;
 use crate::context;
+use crate::door;
 use crate::exit::{Ended, Failure};
 use crate::login::addresses;
 use crate::out;
@@ -36,7 +37,10 @@ pub async fn run(args: args::Token) -> Result<Ended, Failure> {
     }
 }
 
-async fn create(args: args::TokenCreate) -> Result<Ended, Failure> {
+async fn create(mut args: args::TokenCreate) -> Result<Ended, Failure> {
+    if args.for_cache.is_some() {
+        args.role = TokenRole::Client;
+    }
     let role = match args.role {
         TokenRole::Agent => v1::Role::Agent,
         TokenRole::Client => v1::Role::Client,
@@ -54,7 +58,10 @@ async fn create(args: args::TokenCreate) -> Result<Ended, Failure> {
     let made = client(&args.farm)?.create_token(request).await;
     let made = made.map_err(|status| failure("make a token", status))?.into_inner();
     if args.json {
-        let object = serde_json::json!({ "token": made.token, "expires_ms": made.expires_ms });
+        let mut object = serde_json::json!({ "token": made.token, "expires_ms": made.expires_ms });
+        if args.for_cache.is_some() {
+            object["lines"] = door::lines_for(&made.token).into();
+        }
         out::line(object)?;
         return Ok(Ended::Success);
     }
@@ -69,6 +76,14 @@ async fn create(args: args::TokenCreate) -> Result<Ended, Failure> {
         line = format!("{line} --pool {pool}{foreign}");
     }
     eprintln!("good for {} and {}, with:\n  {line}", count(args.uses.into(), "use"), args.ttl);
+    if let Some(project) = &args.for_cache {
+        let name = args.name.as_deref().unwrap_or("NAME");
+        eprintln!(
+            "  stead door --project {project}\non a farm that is not open to all, say first\n  stead grant add \
+             {name} read --project {project}\nand for as long as that door runs, tools find it by these lines:\n{}",
+            door::lines_for(&made.token)
+        );
+    }
     Ok(Ended::Success)
 }
 

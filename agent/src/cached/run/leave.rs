@@ -2,8 +2,20 @@
 
 use steading_base::in_one_line;
 use steading_cas::tree::Entry;
+use steading_proto::reapi;
+use steading_proto::v1::resolve_claim_request::Resolution;
 
 use super::*;
+
+/// An outcome that is all in the local store, and stays there while this lives.
+pub(super) struct Leaving {
+    blobs: Blobs,
+    layer: Digest,
+    /// Its blobs besides those of the layer.
+    others: Vec<Digest>,
+    /// A success for all, or the document of a failure for those who wait for it.
+    end: Result<reapi::ActionResult, Digest>,
+}
 
 impl Step<'_, '_> {
     /// Where it is claimed, and its result is written.
@@ -11,59 +23,64 @@ impl Step<'_, '_> {
         self.request.scopes.written(&self.request.spec, self.support.is_enforced())
     }
 
-    /// Executes under a claim, and tells those who wait.
+    /// Executes under a claim, and tells those who wait: on a farm, beside the job's next steps.
     pub(super) async fn build(
         &mut self,
         log: &mut dyn OutputSink,
         cancel: &CancellationToken,
     ) -> Result<Ran, CachedError> {
-        let (claims, action) = (self.context.claims.clone(), self.key.action);
         // Who was granted the claim may have missed a result by a moment.
-        let found = self.look_up(log).await?;
-        let (ran, resolution) = match found {
-            Some(ran) => (Ok(ran), claim::published()),
-            None => match self.execute(None, log, cancel).await {
-                Ok((ran, Left::Published)) => (Ok(ran), claim::published()),
-                Ok((ran, Left::Failed(detail))) => (Ok(ran), claim::failed(&detail)),
-                Ok((ran, Left::Nothing)) => (Ok(ran), claim::abandoned()),
-                Err(error) => (Err(error), claim::abandoned()),
+        let (mut ran, leaving, otherwise) = match self.look_up(log).await? {
+            Some(ran) => (Ok(ran), None, claim::published()),
+            None => match Box::pin(self.execute(None, log, cancel)).await {
+                Ok((ran, leaving)) => (Ok(ran), leaving, claim::abandoned()),
+                Err(error) => (Err(error), None, claim::abandoned()),
             },
         };
-        if let Some(claims) = claims {
-            claims.resolve(self.scope(), &action, resolution).await;
+        let (claims, actions) = (self.context.claims.clone(), self.context.actions.clone());
+        let (scope, action) = (self.scope().to_owned(), self.key.action);
+        let behind = self.context.behind.filter(|_| leaving.is_some());
+        let tell = Box::pin(async move {
+            let left = match &leaving {
+                Some(leaving) => {
+                    let leave = || leaving.leave(&actions, &scope, &action);
+                    Some(patiently(AWAY_WAIT, CachedError::is_transient, leave).await)
+                }
+                None => None,
+            };
+            let note = left.as_ref().and_then(|left| left.as_ref().err()).map(not_kept);
+            if let Some(claims) = claims {
+                claims
+                    .resolve(&scope, &action, left.and_then(Result::ok).unwrap_or(otherwise))
+                    .await;
+            }
+            note
+        });
+        match behind {
+            Some(behind) => {
+                let name = self.request.name.clone();
+                let named = async move { tell.await.map(|note| format!("{name}: {note}")) };
+                behind.begin(Some(action), named).await;
+            }
+            None => {
+                let note = tell.await;
+                ran.iter_mut().for_each(|ran| ran.notes.extend(note.clone()));
+            }
         }
         ran
     }
 
-    /// Puts the outcome where others find it: a success for all, a failure for those who
-    /// wait for it.
-    pub(super) async fn leave(
-        &self,
-        outcome: &Outcome,
-        executed: &Executed,
-        ran: &mut Ran,
-    ) -> Left {
-        let left = patiently(AWAY_WAIT, CachedError::is_transient, || {
-            self.try_leave(outcome.clone(), executed)
-        });
-        match left.await {
-            Ok(left) => left,
-            Err(error) => {
-                ran.notes.push(format!("the result is not kept: {}", in_one_line(&error)));
-                Left::Nothing
-            }
-        }
-    }
-
-    async fn try_leave(
+    /// Puts all of the outcome into the local store.
+    pub(super) async fn prepare(
         &self,
         mut outcome: Outcome,
         executed: &Executed,
-    ) -> Result<Left, CachedError> {
-        let (blobs, given) = (self.context.blobs, &self.request.history.given);
-        outcome.effects = result::put_effects(blobs, &executed.effects).await?;
+    ) -> Result<Leaving, CachedError> {
+        let (blobs, given) = (self.context.blobs.clone(), &self.request.history.given);
+        let here = Blobs::Local(blobs.local().cloned().ok_or(BlobsError::NoStore)?);
+        outcome.effects = result::put_effects(&here, &executed.effects).await?;
         let order = serde_json::to_vec(&executed.made.order).expect("paths have a JSON form");
-        let order = blobs.put(order.into()).await?;
+        let order = here.put(order.into()).await?;
         outcome.effects.push((ORDER.to_owned(), order.to_string()));
         let mut made = Vec::new();
         executed.made.outputs.visit(&mut |_, entry| {
@@ -72,20 +89,40 @@ impl Step<'_, '_> {
             }
         });
         self.note(&outcome, made).await;
-        blobs.upload_tree(&outcome.layer).await?;
-        blobs.upload(&[outcome.log]).await?;
-        if !outcome.succeeded() {
+        let (mut others, end) = if outcome.succeeded() {
+            // What it was given is nobody else's: the digests are all that others need.
+            let mut others = here.put_many(self.key.messages.clone()).await?;
+            let result = outcome.to_action_result(&here, self.context.agent).await?;
+            others.extend(result::trees_of(&result));
+            (others, Ok(result))
+        } else {
             let bytes = serde_json::to_vec(&outcome).expect("an outcome is text and numbers");
-            let failure = blobs.put(bytes.into()).await?;
-            given.note_blobs([failure]);
-            return Ok(Left::Failed(failure));
-        }
-        given.note_blobs(blobs.put_many(self.key.messages.clone()).await?);
-        // What it was given is nobody else's: the digests are all that others need.
-        let result = outcome.to_action_result(blobs, self.context.agent).await?;
-        given.note_blobs(result::trees_of(&result));
-        let (scope, action) = (self.scope(), &self.key.action);
-        self.context.actions.update_action_result(scope, action, result).await?;
-        Ok(Left::Published)
+            let failure = here.put(bytes.into()).await?;
+            (vec![failure], Err(failure))
+        };
+        given.note_blobs(others.iter().copied());
+        others.extend(outcome.said());
+        Ok(Leaving { blobs, layer: outcome.layer, others, end })
     }
+}
+
+impl Leaving {
+    /// Puts it where others find it.
+    async fn leave(
+        &self,
+        actions: &Actions,
+        scope: &str,
+        action: &Digest,
+    ) -> Result<Resolution, CachedError> {
+        tokio::try_join!(self.blobs.upload_tree(&self.layer), self.blobs.upload(&self.others))?;
+        match &self.end {
+            Ok(result) => actions.update_action_result(scope, action, result.clone()).await?,
+            Err(failure) => return Ok(claim::failed(failure)),
+        }
+        Ok(claim::published())
+    }
+}
+
+pub(super) fn not_kept(error: &CachedError) -> String {
+    format!("the result is not kept: {}", in_one_line(error))
 }

@@ -64,6 +64,7 @@ pub(in crate::session) struct Program(OnceCell<PathBuf>);
 struct Hooks<'a> {
     hired: Hired<'a>,
     job: &'a Job,
+    door_token: Option<&'a str>,
     /// Only the first question counts: a later one could be the job's own.
     is_asked: AtomicBool,
     /// There once the job may run.
@@ -94,12 +95,16 @@ pub(super) async fn run(
         Err(error) => return not_prepared(&error),
     };
     variables.push(("ACTIONS_RUNNER_INPUT_JITCONFIG".to_owned(), registration.config.clone()));
+    // Nothing is known of its steps, so tools are told nothing but where it is. Without it they do, too.
+    let door = async { place.door?.open(|_, _| std::future::ready(Ok(()))).await.ok() }.await;
+    variables.extend(door.iter().flat_map(|door| door.variables()));
     let argv = vec![place.root().join(LISTENER).to_string_lossy().into_owned(), "run".to_owned()];
     let command = place.command(argv, variables);
-    let Place { supervisor, containers, workspace, environment } = place;
+    let Place { supervisor, containers, workspace, environment, .. } = place;
     let hooks = Hooks {
         hired,
         job,
+        door_token: door.map(|door| door.token.as_str()),
         is_asked: AtomicBool::new(false),
         admission: OnceLock::new(),
         refusal: watch::Sender::new(None),
@@ -196,6 +201,9 @@ impl Hooks<'_> {
                 (Question::Started(started), _) if !self.is_asked.swap(true, Ordering::Relaxed) => {
                     let refusal = match gone.run_until_cancelled(self.admit(started)).await {
                         Some(Ok(notice)) => {
+                            self.door_token
+                                .iter()
+                                .for_each(|it| told.line(&format!("::add-mask::{it}")));
                             told.line(&notice);
                             return End::default();
                         }

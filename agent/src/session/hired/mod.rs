@@ -35,6 +35,7 @@ use crate::mask::Secrets;
 use crate::process::{Command, Exit, OutputSink, Stream, SupervisorError};
 use crate::runner::JobEnd;
 use crate::supervisor::Supervisor;
+use crate::tools::JobDoor;
 use crate::workspace::Workspace;
 pub(super) use github::Program;
 pub(super) use task::Reporter;
@@ -61,6 +62,7 @@ pub(super) struct Place<'a> {
     pub(super) workspace: &'a Workspace,
     /// What the runner, and so every step, begins with.
     pub(super) environment: std::collections::BTreeMap<String, String>,
+    pub(super) door: Option<&'a JobDoor>,
 }
 
 /// Runs the forge's own runner for one job, as the one step of this one.

@@ -94,6 +94,13 @@ pub struct Agent {
     /// What it may keep on its disk of files that jobs need again, GiB
     #[arg(long, value_name = "N", default_value_t = 50)]
     pub store_gib: u64,
+    /// Where it lets other agents read what it has of large trees, over mTLS: 0.0.0.0:7001. Without this it only
+    /// reads theirs
+    #[arg(long, value_name = "ADDRESS")]
+    pub cache_listen: Option<SocketAddr>,
+    /// Where they reach that, https://HOST:PORT [default: the address that coordinators see it at]
+    #[arg(long, value_name = "ENDPOINT", requires = "cache_listen", value_parser = endpoint)]
+    pub cache_endpoint: Option<String>,
     /// What `runs-on` may ask for, besides the usual labels of this host. With
     /// `NAME=docker://IMAGE`, jobs that ask for this one run in the image
     #[arg(long, value_name = "LABEL", value_delimiter = ',')]
@@ -123,6 +130,10 @@ impl Agent {
         self.gce_metadata_host = or(self.gce_metadata_host, "GCE_METADATA_HOST");
         self
     }
+}
+
+fn endpoint(text: &str) -> Result<String, steading_proto::tls::ChannelError> {
+    steading_proto::tls::authority(text).map(|_| text.to_owned())
 }
 
 /// Whose jobs an agent for strangers takes.

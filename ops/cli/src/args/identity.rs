@@ -44,6 +44,10 @@ pub struct TokenCreate {
     /// What who joins with it becomes
     #[arg(long, value_enum, default_value_t = TokenRole::Agent)]
     pub role: TokenRole,
+    /// For a client whose build tools are to use this project's cache: also print each tool's lines
+    #[arg(long, value_name = "PROJECT", num_args = 0..=1, default_missing_value = "default",
+          conflicts_with_all = ["role", "pool"])]
+    pub for_cache: Option<String>,
     /// The pool that the agent must be in [default: any]
     #[arg(long, value_name = "NAME")]
     pub pool: Option<String>,

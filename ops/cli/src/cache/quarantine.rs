@@ -1,7 +1,7 @@
 //! `stead cache quarantine`: what an agent wrote is not believed, and what was made from it is listed.
 
 use chrono::{DateTime, NaiveDate, NaiveDateTime};
-use clap::{Args, Subcommand};
+use clap::Args;
 use serde_json::json;
 use steading_base::now_ms;
 use steading_model::{RunId, duration_s};
@@ -20,23 +20,7 @@ use crate::{fleet, follow, out};
 const PAGE_SIZE: u32 = 1_000;
 
 #[derive(Args, Debug)]
-pub struct Cache {
-    #[command(subcommand)]
-    verb: Verb,
-}
-
-#[derive(Debug, Subcommand)]
-enum Verb {
-    /// Believe nothing that an agent wrote since a time, and list the jobs and artifacts made from it
-    ///
-    /// Its results of cached steps and its entries of `actions/cache` are no hits, in any project, and
-    /// it writes no more of them. It still gets jobs, and their secrets: `stead agent remove` ends
-    /// that. Without --agent, the agents in quarantine are listed. For admins.
-    Quarantine(Quarantine),
-}
-
-#[derive(Args, Debug)]
-struct Quarantine {
+pub struct Quarantine {
     /// Its name; it need not be known any more. Alone: list once more what was made from it
     #[arg(long, value_name = "NAME")]
     agent: Option<String>,
@@ -67,7 +51,7 @@ struct Affected {
 /// # Errors
 ///
 /// [`Failure`] where the farm refuses, or does not answer.
-pub async fn run(Cache { verb: Verb::Quarantine(args) }: Cache) -> Result<Ended, Failure> {
+pub async fn run(args: &Quarantine) -> Result<Ended, Failure> {
     let farm = context::require(&args.farm)?;
     let reach = Reach::remote(farm.coordinators, farm.arguments);
     let coordinators = &reach.coordinators;
@@ -84,7 +68,7 @@ pub async fn run(Cache { verb: Verb::Quarantine(args) }: Cache) -> Result<Ended,
             client.list_quarantines(request).await
         });
     let all = all.await?.quarantines;
-    match args.agent {
+    match args.agent.clone() {
         None => list(&all, args.json)?,
         Some(_) if args.lift && args.json => (),
         Some(agent) if args.lift => {

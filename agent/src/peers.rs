@@ -1,0 +1,163 @@
+//! Other agents, as far as they spare the coordinators bytes: asking who has something, and serving the store.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use parking_lot::Mutex;
+use steading_cas::{ActionCache, Blobs, Fault, Holder, Peers};
+use steading_model::Digest;
+use steading_proto::tls::{self, Identity, Room, Windows};
+use steading_proto::v1;
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use tonic::transport::{Channel, Server};
+
+use crate::agents::Agents;
+
+/// How long the leader may take to name holders. Then there are none.
+const ANSWER_MAX: Duration = Duration::from_secs(1);
+
+/// For how long a holder is left alone that could not be reached, and one that sent wrong bytes.
+const UNREACHABLE_FOR: Duration = Duration::from_secs(600);
+const LIAR_FOR: Duration = Duration::from_secs(24 * 3_600);
+
+/// Holders that are left alone, and connections that are kept for the next fetch.
+const SHUNNED_MAX: usize = 10_000;
+const CHANNELS_MAX: usize = 32;
+
+/// Nobody but agents gets anything here.
+const ROOM: Room = Room { handshakes: 64, strangers: 4, clients: 4 };
+
+/// How often a connection is asked for a sign of life, and for how long: who is gone must not keep a turn.
+const SIGN_OF_LIFE: Duration = Duration::from_secs(10);
+
+/// How an agent deals with others.
+#[derive(Clone, Debug)]
+pub struct Sharing {
+    pub identity: Arc<Identity>,
+    /// Where it serves them. None: it only fetches.
+    pub listen: Option<SocketAddr>,
+    /// Where they reach that, `https://HOST:PORT`, if not as it is.
+    pub endpoint: Option<String>,
+}
+
+/// What an agent knows of others.
+#[derive(Debug)]
+pub(crate) struct Neighbours {
+    agents: Agents,
+    identity: Arc<Identity>,
+    /// Empty where it does not serve.
+    endpoint: String,
+    key: [u8; 32],
+    shunned: Mutex<HashMap<String, Instant>>,
+    /// By name and endpoint, the last one that was used at the end.
+    channels: Mutex<Vec<((String, String), Channel)>>,
+    _serving: JoinSet<()>,
+}
+
+impl Neighbours {
+    /// Serves the store of these blobs for as long as it lives, if it is to.
+    pub(crate) async fn start(
+        sharing: Sharing,
+        agents: Agents,
+        blobs: &Blobs,
+    ) -> anyhow::Result<Self> {
+        let Sharing { identity, listen, endpoint } = sharing;
+        let (key, mut serving) = (steading_base::random_bytes()?, JoinSet::new());
+        let mut told = String::new();
+        if let Some((address, store)) = listen.zip(blobs.local()) {
+            let listener = TcpListener::bind(address).await;
+            let listener =
+                listener.with_context(|| format!("cannot serve other agents at {address}"))?;
+            told = endpoint.unwrap_or(format!("https://{}", listener.local_addr()?));
+            let service = steading_cas::server::lend(&ActionCache::open(store)?, key);
+            let incoming = Box::pin(tls::accept(listener, Arc::clone(&identity), ROOM));
+            let server = Server::builder()
+                .http2_keepalive_interval(Some(SIGN_OF_LIFE))
+                .http2_keepalive_timeout(Some(SIGN_OF_LIFE))
+                .initial_connection_window_size(Windows::FAST.connection);
+            serving.spawn(async move {
+                if let Err(error) = server.serve_with_incoming(service, incoming).await {
+                    tracing::warn!(%error, "other agents are not served any more");
+                }
+            });
+        }
+        let (shunned, channels) = (Mutex::default(), Mutex::default());
+        Ok(Self { agents, identity, endpoint: told, key, shunned, channels, _serving: serving })
+    }
+
+    /// Those of the job that has this lease.
+    pub(crate) fn of(self: &Arc<Self>, lease: v1::Lease) -> Arc<dyn Peers> {
+        Arc::new(OfJob { all: Arc::clone(self), lease })
+    }
+
+    fn holder(&self, v1::Holder { name, endpoint, ticket }: v1::Holder) -> Option<Holder> {
+        if self.shunned.lock().get(&name).is_some_and(|until| Instant::now() < *until) {
+            return None;
+        }
+        let (mut channels, key) = (self.channels.lock(), (name.clone(), endpoint));
+        let channel = match channels.iter().position(|(known, _)| *known == key) {
+            Some(at) => channels.remove(at).1,
+            None => tls::channel_to_agent(&key.1, &name, Arc::clone(&self.identity)).ok()?,
+        };
+        if channels.len() >= CHANNELS_MAX {
+            channels.remove(0);
+        }
+        channels.push((key, channel.clone()));
+        Some(Holder::new(name, channel, ticket))
+    }
+}
+
+#[derive(Debug)]
+struct OfJob {
+    all: Arc<Neighbours>,
+    lease: v1::Lease,
+}
+
+impl OfJob {
+    /// Once: a leader that is away, or of an earlier version, names nobody.
+    async fn ask(&self, request: v1::ShareTreeRequest) -> Vec<v1::Holder> {
+        let request = v1::ShareTreeRequest { lease: Some(self.lease), ..request };
+        let mut client = self.all.agents.client();
+        match tokio::time::timeout(ANSWER_MAX, client.share_tree(request)).await {
+            Ok(Ok(answer)) => answer.into_inner().holders,
+            failed => {
+                tracing::debug!(?failed, "no holders are named");
+                Vec::new()
+            }
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Peers for OfJob {
+    async fn share(&self, root: Digest) -> Vec<Holder> {
+        let request = v1::ShareTreeRequest {
+            root_digest: root.to_string(),
+            endpoint: self.all.endpoint.clone(),
+            ticket_key: self.all.key.to_vec().into(),
+            ..Default::default()
+        };
+        self.ask(request).await.into_iter().filter_map(|it| self.all.holder(it)).collect()
+    }
+
+    async fn blame(&self, holder: &str, fault: Fault) {
+        let left_alone = if fault == Fault::WrongBytes { LIAR_FOR } else { UNREACHABLE_FOR };
+        tracing::warn!(holder, ?fault, ?left_alone, "another agent is not asked for blobs");
+        self.all.channels.lock().retain(|((name, _), _)| name != holder);
+        {
+            let (mut shunned, now) = (self.all.shunned.lock(), Instant::now());
+            shunned.retain(|_, until| now < *until);
+            if shunned.len() < SHUNNED_MAX {
+                shunned.insert(holder.to_owned(), now + left_alone);
+            }
+        }
+        if fault == Fault::WrongBytes {
+            self.ask(v1::ShareTreeRequest { liar: holder.to_owned(), ..Default::default() }).await;
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! What a job has to do with the cache besides what its steps wait for.
+
+use std::sync::Arc;
+
+use steading_cas::client::Actions;
+use steading_model::limits::JOB_LOG_STREAM;
+use steading_pipeline::{CacheMode, refs_of};
+
+use super::held::Held;
+use super::job::Job;
+use crate::cached::Behind;
+use crate::logs::JobLogs;
+use crate::tools::JobDoor;
+
+/// Of one job. Dropped, all of it ends.
+pub(super) struct Stored {
+    /// None where the farm is in this process.
+    pub(super) behind: Option<Arc<Behind>>,
+    /// None for a run from before projects.
+    pub(super) door: Option<Arc<JobDoor>>,
+}
+
+impl Stored {
+    pub(super) fn new(job: &Job, held: &Held, actions: &Actions) -> Self {
+        let is_remote = matches!(actions, Actions::Remote(_));
+        // Coordinators say which scopes are the job's.
+        let scope = job.space.project().map(|_| match is_remote {
+            true => format!("{}/job-{}", job.space, held.lease.job_id),
+            false => format!("{}/trusted", job.space),
+        });
+        let last = || scope.clone().map(|scope| (scope, refs_of(&job.spec.contexts["github"])));
+        let behind = is_remote.then(|| Arc::new(Behind::new(last())));
+        let mode = job.spec.cache_mode.unwrap_or(CacheMode::Write);
+        let door = |scope| Arc::new(JobDoor::new(job.blobs.clone(), actions.clone(), scope, mode));
+        Self { behind, door: scope.map(door) }
+    }
+
+    /// Waits until the farm has it all, unless the job is to end at once.
+    pub(super) async fn finish(self, held: &Held, logs: &JobLogs) {
+        let results = async {
+            let Some(behind) = &self.behind else { return Vec::new() };
+            behind.finish().await.into_iter().map(|note| format!("[steading] {note}")).collect()
+        };
+        let entries = async { self.door.as_ref()?.finish().await };
+        let (results, entries) = tokio::select! {
+            biased;
+            lines = async { tokio::join!(results, entries) } => lines,
+            () = held.signals.stop.cancelled() => return,
+            () = held.signals.cancel.cancelled() => return,
+        };
+        for line in results.into_iter().chain(entries) {
+            logs.append(JOB_LOG_STREAM, format!("{line}\n").as_bytes());
+        }
+    }
+}

@@ -1,0 +1,245 @@
+//! `stead door`: the farm's cache for the build tools of this machine.
+
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use clap::Args;
+use clap::builder::PossibleValuesParser;
+use steading_base::{replace, try_lock};
+use steading_cas::client::Actions;
+use steading_cas::door::{Door as Served, Fared, Opening, TOOLS};
+use steading_cas::hash::digest_of;
+use steading_cas::{Blobs, RemoteBlobs, Store, StoreOptions};
+use steading_model::DigestFunction;
+use steading_proto::v1;
+use steading_proto::v1::projects_client::ProjectsClient;
+use tokio::net::TcpListener;
+use tokio::time::timeout;
+
+use crate::args::Farm;
+use crate::connect::{failure, is_transient};
+use crate::context;
+use crate::coordinators::Coordinators;
+use crate::exit::{Ended, Failure};
+use crate::out;
+use crate::signals::Signals;
+use crate::text::clean;
+
+/// Where a door listens unless it is told otherwise.
+pub const ADDRESS: &str = "127.0.0.1:7007";
+
+/// Tokens that open a person's doors: those of their last logins, so that lines which they once copied go on working.
+const TOKENS_MAX: usize = 16;
+
+/// Their file has this ending in place of the context's.
+const TOKENS: &str = "door";
+
+/// How long the farm may take to say what the caller may do. A door opens without it, too.
+const ANSWER_MAX: Duration = Duration::from_secs(3);
+
+/// How long the end waits for what tools have put.
+const DRAIN_MAX: Duration = Duration::from_secs(300);
+
+/// The same trouble is told at most so often.
+const TOLD_EVERY: Duration = Duration::from_secs(30);
+
+#[derive(Args, Debug)]
+pub struct Door {
+    /// Whose cache
+    #[arg(long, value_name = "NAME", default_value = "default")]
+    project: String,
+    /// On loopback. Whoever has the token of the printed lines comes in
+    #[arg(long, value_name = "ADDRESS", default_value = ADDRESS)]
+    listen: SocketAddr,
+    /// Write what trusted runs and everybody else read: for a CI server, when it builds a trusted ref. Wants a
+    /// grant with --vouch [default: write for yourself alone]
+    #[arg(long)]
+    trusted: bool,
+    /// Print the lines that tell this tool of the door, and end
+    #[arg(long, value_name = "TOOL", value_parser = PossibleValuesParser::new(TOOLS.iter().map(|it| it.name)))]
+    lines: Option<String>,
+    /// Where it keeps what it fetched [default: below ~/.cache/steading/door]
+    #[arg(long, value_name = "DIR")]
+    data_dir: Option<PathBuf>,
+    /// What that may take, GiB
+    #[arg(long, value_name = "N", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
+    store_gib: u64,
+    #[command(flatten)]
+    farm: Farm,
+}
+
+/// Serves until it is told to stop, and then until the farm has what tools put, or a second signal.
+///
+/// # Errors
+///
+/// [`Failure`] where it cannot listen, or the farm says that there is no such project.
+pub async fn run(args: Door) -> Result<Ended, Failure> {
+    if !args.listen.ip().is_loopback() {
+        return Err(Failure::usage(format!(
+            "{} is not on loopback, and tools speak plain text\n  hint: start a door on each machine",
+            args.listen
+        )));
+    }
+    // Beside the context, if a login has left them there: it may lie where nobody can write.
+    let named =
+        args.farm.context.clone().or_else(|| std::env::var_os(context::CONTEXT).map(PathBuf::from));
+    let named = named.filter(|context| context.with_extension(TOKENS).exists());
+    let tokens = tokens(&named.or_else(context::default_path).ok_or_else(no_home)?, None)?;
+    if let Some(tool) = TOOLS.iter().find(|tool| Some(tool.name) == args.lines.as_deref()) {
+        eprintln!("for {}:", tool.place());
+        return out::print(tool.lines(args.listen, &tokens[0])).map(|()| Ended::Success);
+    }
+    let farm = context::require(&args.farm)?;
+    let may = may(&farm.coordinators, &args).await?;
+    let listener = TcpListener::bind(args.listen).await.map_err(|error| {
+        let hint = "hint: is another door there? --listen chooses another port";
+        Failure::usage(format!("cannot listen on {}: {error}\n  {hint}", args.listen))
+    })?;
+    let address = listener.local_addr().map_err(anyhow::Error::from)?;
+    let dir = args.data_dir.map_or_else(|| folder(&farm.name, &args.project), Ok)?;
+    let (_lock, local) = store(&dir, args.store_gib.saturating_mul(1 << 30))?;
+    let channel = farm.coordinators.channel();
+    let blobs =
+        Blobs::Tiered { local, remote: RemoteBlobs::new(channel.clone(), args.project.clone()) };
+    let scope = format!("{}/{}", args.project, if args.trusted { "trusted" } else { "own" });
+    let opening = Opening { tokens, scope, reads: true, writes: true };
+    let door =
+        Served::new(&blobs, &Actions::remote(channel), opening).map_err(anyhow::Error::from)?;
+    let mut signals = Signals::catch().map_err(anyhow::Error::from)?;
+    out::line(format_args!("listening on http://{address}"))?;
+    let listen =
+        if address.to_string() == ADDRESS { String::new() } else { format!(" --listen {address}") };
+    let names: Vec<&str> = TOOLS.iter().map(|tool| tool.name).collect();
+    eprintln!("the cache of `{}`: {may}", clean(&args.project));
+    eprintln!(
+        "`stead door{listen} --lines TOOL` prints what tells a tool of it:\n  {}",
+        names.join(" ")
+    );
+    let end = async {
+        signals.next().await;
+        tokio::select! {
+            drained = timeout(DRAIN_MAX, door.drained()) => drained.is_ok(),
+            () = signals.next() => false,
+        }
+    };
+    let is_drained = tokio::select! {
+        never = Box::pin(door.clone().serve(listener)) => match never {},
+        never = tell_troubles(&door) => match never {},
+        is_drained = end => is_drained,
+    };
+    let Fared { hits, misses, kept, lost, trouble } =
+        door.fared().map(|it| it.borrow().clone()).unwrap_or_default();
+    let why =
+        trouble.filter(|_| lost > 0).map(|why| format!(": {}", clean(&why))).unwrap_or_default();
+    eprintln!("{hits} found, {misses} not found, {kept} kept, {lost} not kept{why}");
+    Ok(if is_drained { Ended::Success } else { Ended::Interrupted })
+}
+
+/// The configuration of all tools, for who joins with this token.
+pub fn lines_for(join_token: &str) -> String {
+    let (address, token) = (ADDRESS.parse().expect("it is an address"), token_of(join_token));
+    let lines = |it: &steading_cas::door::Tool| {
+        format!("\n# {}, in {}\n{}", it.name, it.place(), it.lines(address, &token))
+    };
+    TOOLS.iter().map(lines).collect()
+}
+
+/// What opens this person's doors, the newest first; that of `join_token` is among them from now on.
+///
+/// # Errors
+///
+/// [`Failure`] where their file cannot be written.
+pub fn tokens(context: &Path, join_token: Option<&str>) -> Result<Vec<String>, Failure> {
+    let path = context.with_extension(TOKENS);
+    let known = std::fs::read_to_string(&path).unwrap_or_default();
+    let mut tokens: Vec<String> = known.split_whitespace().map(str::to_owned).collect();
+    let new = match join_token {
+        Some(join_token) => token_of(join_token),
+        None if tokens.is_empty() => token_of(&format!(
+            "{:?}",
+            steading_base::random_bytes::<32>().map_err(anyhow::Error::from)?
+        )),
+        None => return Ok(tokens),
+    };
+    tokens.retain(|token| *token != new);
+    tokens.insert(0, new);
+    tokens.truncate(TOKENS_MAX);
+    let folder = path.parent().map_or(Ok(()), std::fs::create_dir_all);
+    let written = folder.and_then(|()| replace(&path, (tokens.join("\n") + "\n").as_bytes()));
+    written.with_context(|| format!("cannot write `{}`", path.display()))?;
+    Ok(tokens)
+}
+
+/// Tells nothing of what it is made of.
+fn token_of(secret: &str) -> String {
+    short_hash(&format!("opens a door\n{}", secret.trim()))
+}
+
+fn short_hash(text: &str) -> String {
+    digest_of(DigestFunction::Blake3, text.as_bytes()).hash_hex()[..40].to_owned()
+}
+
+/// What the caller may do there, in words.
+async fn may(coordinators: &Coordinators, args: &Door) -> Result<&'static str, Failure> {
+    let request = v1::ListProjectsRequest { name: args.project.clone(), ..Default::default() };
+    let mut client = ProjectsClient::new(coordinators.channel());
+    let project = match timeout(ANSWER_MAX, client.list_projects(request)).await {
+        Ok(Ok(listed)) => listed.into_inner().projects.pop().unwrap_or_default(),
+        Ok(Err(status)) if !is_transient(&status) => return Err(failure("open the door", status)),
+        Ok(Err(_)) | Err(_) => {
+            return Ok("the farm does not answer; tools find nothing until it does");
+        }
+    };
+    match (project.right() == v1::Right::Read, args.trusted) {
+        (false, false) => {
+            Ok("reads what trusted runs built, and keeps what you build for yourself")
+        }
+        (true, false) => {
+            Ok("reads what trusted runs built; to keep something takes the right `run`")
+        }
+        (false, true) if project.vouch => Ok("reads and writes what trusted runs believe"),
+        (_, true) => Err(Failure::usage(format!(
+            "`--trusted` is for those whose word on a ref counts\n  hint: who manages the project says \
+             `stead grant add NAME run --vouch --project {}`",
+            clean(&args.project)
+        ))),
+    }
+}
+
+async fn tell_troubles(door: &Served) -> std::convert::Infallible {
+    if let Some(mut fared) = door.fared() {
+        while fared.changed().await.is_ok() {
+            let why = fared.borrow_and_update().trouble.clone().unwrap_or_default();
+            eprintln!("warning: builds go on without the farm's cache: {}", clean(&why));
+            tokio::time::sleep(TOLD_EVERY).await;
+        }
+    }
+    std::future::pending().await
+}
+
+fn folder(farm: &str, project: &str) -> Result<PathBuf, Failure> {
+    let of =
+        |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let caches =
+        of("XDG_CACHE_HOME").or_else(|| Some(of("HOME")?.join(".cache"))).ok_or_else(no_home)?;
+    Ok(caches.join("steading/door").join(&short_hash(&format!("{farm}\n{project}"))[..16]))
+}
+
+fn store(dir: &Path, bytes_max: u64) -> Result<(std::fs::File, Store), Failure> {
+    let locked = std::fs::create_dir_all(dir).and_then(|()| try_lock(&dir.join("LOCK"), 0o600));
+    let lock =
+        locked.with_context(|| format!("cannot use `{}`", dir.display()))?.ok_or_else(|| {
+            Failure::usage(format!(
+                "another door has `{}`\n  hint: --data-dir chooses another",
+                dir.display()
+            ))
+        })?;
+    let store = Store::open(&dir.join("cas"), StoreOptions { bytes_max, durable: false });
+    Ok((lock, store.context("cannot open the door's store")?))
+}
+
+fn no_home() -> Failure {
+    Failure::usage("there is no home for the door's token and store\n  hint: set HOME")
+}
