@@ -162,6 +162,11 @@ impl Farm {
 
     /// The same with another program.
     pub fn spawn_as(&self, program: &Path, name: &str, args: &[&str], capture: bool) -> Process {
+        self.start_command(name, self.command(name, program, args), capture)
+    }
+
+    /// The same with any command.
+    pub fn start_command(&self, name: &str, mut command: Command, capture: bool) -> Process {
         let log = File::options()
             .create(true)
             .append(true)
@@ -169,12 +174,11 @@ impl Farm {
             .expect("open a log");
         let out =
             if capture { Stdio::piped() } else { log.try_clone().expect("share a log").into() };
-        let child = self
-            .command(name, program, args)
+        let child = command
             .stdout(out)
             .stderr(log)
             .spawn()
-            .unwrap_or_else(|error| panic!("start {}: {error}", program.display()));
+            .unwrap_or_else(|error| panic!("start {name}: {error}"));
         Process { child, name: name.into() }
     }
 

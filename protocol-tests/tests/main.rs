@@ -16,6 +16,7 @@ mod log_reader;
 mod lost_agent;
 mod oidc;
 mod old_disk;
+mod one_cache;
 mod partitions;
 mod pools;
 mod power_cuts;

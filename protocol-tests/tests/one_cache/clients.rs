@@ -1,0 +1,183 @@
+//! Real build tools, told nothing but the lines that `stead door` prints. `../../clients/NAME.sh` builds three things with
+//! one, and says how many of them the tool itself counts as hits.
+//!
+//! They are looked for in the folders of `STEADING_CLIENTS`, as in PATH. `--nocapture` prints a row of the table in
+//! `ops/docs/tools.md` for each.
+
+use std::convert::Infallible;
+use std::path::PathBuf;
+use std::process::Command;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
+use steading_protocol_tests::farm::{Farm, Process, skipped, wait_for};
+use tokio_stream::wrappers::UnixListenerStream;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::http::Request;
+use tower::ServiceExt as _;
+
+use crate::STEAD;
+
+macro_rules! clients {
+    ($($name:ident: $program:literal),*) => {$(
+        #[test]
+        fn $name() {
+            builds_whatever_the_cache_does(stringify!($name), $program);
+        }
+    )*};
+}
+
+clients!(bazel: "bazel", buildgrid: "bgd", buildstream: "bst", ccache: "ccache", gradle: "gradle", moon: "moon",
+    nx: "nx", pants: "pants", sccache: "sccache", turbo: "turbo");
+
+/// What is between a door and its farm.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Way {
+    Fine,
+    /// Each request takes two seconds more.
+    Slow,
+    Full,
+    ReadOnly,
+    /// All of it ends in the third request.
+    Killed,
+}
+
+fn builds_whatever_the_cache_does(tool: &str, program: &str) {
+    let folders = std::env::var("STEADING_CLIENTS").unwrap_or_default();
+    if !folders.split(':').any(|it| !it.is_empty() && PathBuf::from(it).join(program).exists()) {
+        return skipped(&format!("client-{tool}"), &format!("no `{program}` in STEADING_CLIENTS"));
+    }
+    let farm = Farm::new(STEAD);
+    let _coordinator = farm.coordinator();
+    assert!(
+        farm.stead(&["project", "add", "default", "--coordinator", &farm.endpoint()])
+            .status
+            .success()
+    );
+    let path = format!("{folders}:{}", std::env::var("PATH").unwrap_or_default());
+    let client = Client { farm, tool, path, builds: AtomicU32::new(0) };
+    let (version, clean) = client.build(Way::Fine, "a");
+    let [again, slow, killed, read_only] =
+        [Way::Fine, Way::Slow, Way::Killed, Way::ReadOnly].map(|way| client.build(way, "a").1);
+    let new = [
+        (Way::Killed, "b"),
+        (Way::Full, "c"),
+        (Way::ReadOnly, "c"),
+        (Way::Slow, "c"),
+        (Way::Fine, "c"),
+    ];
+    let new = new.map(|(way, salt)| client.build(way, salt).1);
+    println!("| {tool} | {version} | {clean} | {again} | {slow} | {killed} | {read_only} |");
+    assert_eq!((clean, again, read_only), (0, 3, 3));
+    assert!(slow == 3 || tool == "pants", "only Pants runs what it does not find in a moment");
+    assert!(killed < 3 || tool == "buildgrid", "only BuildGrid has all by the third request");
+    assert_eq!(
+        new,
+        [0, 0, 0, 0, 3],
+        "what a slow cache is given it keeps, and a full one does not"
+    );
+}
+
+struct Client<'a> {
+    farm: Farm,
+    tool: &'a str,
+    path: String,
+    builds: AtomicU32,
+}
+
+impl Client<'_> {
+    /// From an empty folder and home, at a door with an empty store: the tool's version, and its hits.
+    fn build(&self, way: Way, salt: &str) -> (String, u32) {
+        let name = format!("b{}", self.builds.fetch_add(1, Ordering::Relaxed));
+        let dir = self.farm.dir().join(&name);
+        ["home", "source"]
+            .iter()
+            .for_each(|it| std::fs::create_dir_all(dir.join(it)).expect("make it"));
+        let _between = between(&self.farm, dir.join("s"), way).drop_guard();
+        let stead = |args: &[&str]| {
+            let mut command = self.farm.command(&name, self.farm.program(), args);
+            command.env("HOME", &dir).env_remove("XDG_CONFIG_HOME").env_remove("XDG_CACHE_HOME");
+            command
+        };
+        let endpoint = format!("unix:{}", dir.join("s").display());
+        let door = stead(&["door", "--listen", "127.0.0.1:0", "--coordinator", &endpoint]);
+        let door: Process = self.farm.start_command(&name, door, false);
+        wait_for("the door", || self.farm.log(&name).contains("--lines"));
+        let log = self.farm.log(&name);
+        let address = log
+            .lines()
+            .find_map(|it| it.strip_prefix("listening on http://"))
+            .expect("it says where");
+        let lines =
+            stead(&["door", "--listen", address, "--lines", self.tool]).output().expect("it runs");
+        std::fs::write(dir.join("lines"), lines.stdout).expect("write them");
+        let driver = format!("{}/clients/{}.sh", env!("CARGO_MANIFEST_DIR"), self.tool);
+        let mut build = Command::new("bash");
+        build.arg(driver).current_dir(dir.join("source")).env_clear().env("PATH", &self.path);
+        build.env("HOME", dir.join("home")).env("LINES", dir.join("lines")).env("SALT", salt);
+        let out = build.env("LANG", "C.UTF-8").output().expect("there is bash");
+        let [said, warned] = [&out.stdout, &out.stderr].map(|it| String::from_utf8_lossy(it));
+        assert!(out.status.success(), "{way:?} {salt}: {said}\n{warned}\n{}", self.farm.log(&name));
+        if matches!(way, Way::Fine | Way::Slow | Way::ReadOnly) {
+            door.terminate();
+        }
+        let told =
+            |what| said.lines().rev().find_map(|it| it.strip_prefix(what)).expect("it says so");
+        (told("version: ").to_owned(), told("hits: ").parse().expect("a number"))
+    }
+}
+
+/// Passes what comes to this socket on to the farm, until the token is cancelled.
+fn between(farm: &Farm, socket: PathBuf, way: Way) -> CancellationToken {
+    let listener = std::os::unix::net::UnixListener::bind(socket).expect("listen");
+    listener.set_nonblocking(true).expect("for tokio");
+    let (end, endpoint, requests) =
+        (CancellationToken::new(), farm.endpoint(), Arc::new(AtomicU32::new(0)));
+    let (kill, ended) = (end.clone(), end.clone());
+    let serve = async move {
+        let channel = steading_agent::connect(&endpoint, false).expect("an endpoint");
+        let pass_on = tower::service_fn(move |request: Request<Body>| {
+            let (channel, kill, requests) = (channel.clone(), kill.clone(), Arc::clone(&requests));
+            async move {
+                let writes =
+                    ["Update", "/Write"].iter().any(|it| request.uri().path().contains(it));
+                match way {
+                    Way::Slow => tokio::time::sleep(Duration::from_secs(2)).await,
+                    Way::Full if writes => {
+                        return Ok(Status::resource_exhausted("full").into_http());
+                    }
+                    Way::ReadOnly if writes => {
+                        return Ok(Status::permission_denied("no").into_http());
+                    }
+                    Way::Killed if requests.fetch_add(1, Ordering::Relaxed) >= 2 => {
+                        kill.cancel();
+                        std::future::pending::<()>().await;
+                    }
+                    _ => (),
+                }
+                let answer = channel.oneshot(request).await;
+                Ok::<_, Infallible>(
+                    answer.unwrap_or_else(|_| Status::unavailable("away").into_http()),
+                )
+            }
+        });
+        let incoming =
+            UnixListenerStream::new(tokio::net::UnixListener::from_std(listener).expect("listen"));
+        ended
+            .run_until_cancelled(
+                tonic::transport::Server::builder().serve_with_incoming(pass_on, incoming),
+            )
+            .await;
+    };
+    std::thread::spawn(move || {
+        tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .expect("a runtime")
+            .block_on(serve);
+    });
+    end
+}

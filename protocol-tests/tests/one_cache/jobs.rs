@@ -1,0 +1,165 @@
+//! Jobs on several agents: what they execute once, what their tools share, and why a step ran again.
+
+use std::collections::BTreeMap;
+use std::process::Command;
+
+use steading_protocol_tests::cluster::Cluster;
+use steading_protocol_tests::farm::wait_for;
+
+use super::{has, isolates, submit};
+use crate::STEAD;
+
+const STEPS: usize = 50;
+const RUNS: usize = 20;
+
+#[test]
+fn fifty_steps_that_twenty_runs_want_at_once_execute_once_though_the_leader_dies() {
+    if !isolates() {
+        return;
+    }
+    let mut cluster = Cluster::without_agents(STEAD, 3);
+    let step = |number| {
+        format!(
+            "      - run: head -c 9 /dev/urandom | base64 | tee out{number} | sed 's/^/made {number} /'\n        \
+             x-steading: {{cache: {{inputs: [none], outputs: [out{number}]}}}}\n"
+        )
+    };
+    let steps: String = (0..STEPS).map(step).collect();
+    let pipeline =
+        format!("on: push\njobs:\n  all:\n    runs-on: ubuntu-latest\n    steps:\n{steps}");
+    let project = cluster.farm().project("web", &pipeline, &[]);
+    let runs: Vec<String> = (0..RUNS).map(|_| cluster.submit(&project)).collect();
+    cluster.add_agents(10, 2);
+    wait_for("the tenth step", || cluster.stead(&["logs", &runs[0]]).contains("made 9 "));
+    let leader = cluster.leader();
+    cluster.kill_9(leader);
+    let before = cluster.stead(&["logs", &runs[0]]).matches("made ").count();
+
+    let (mut executed, mut hit, mut made) = (0, 0, BTreeMap::<String, usize>::new());
+    for run in &runs {
+        let summary: serde_json::Value =
+            serde_json::from_str(&cluster.stead(&["watch", run, "--json"])).expect("a summary");
+        let count = |what: &str| summary["cacheable"][what].as_u64().expect("a number") as usize;
+        (executed, hit) = (executed + count("executed"), hit + count("hit"));
+        for line in cluster.stead(&["logs", run]).lines().filter(|it| !it.contains("urandom")) {
+            line.split_once("made ")
+                .into_iter()
+                .for_each(|(_, what)| *made.entry(what.to_owned()).or_default() += 1);
+        }
+    }
+    println!(
+        "{RUNS} runs of {STEPS} steps, the leader killed by step {before}: {executed} executed, {hit} hits"
+    );
+    assert_eq!((executed, hit), (STEPS, STEPS * (RUNS - 1)), "{}", cluster.logs());
+    assert_eq!(Vec::from_iter(made.into_values()), [RUNS; STEPS], "all have the same of each");
+}
+
+const BUILD: &str = "on: push
+jobs:
+  build:
+    runs-on: ubuntu-latest
+    steps:
+      - uses: actions/checkout@v4
+      - name: compile
+        run: cat a.c b.c > program
+        x-steading: {cache: {inputs: ['*.c'], outputs: [program]}}
+";
+
+#[test]
+fn why_a_step_missed_is_told_by_an_agent_that_never_ran_it() {
+    if !isolates() {
+        return;
+    }
+    let cluster = Cluster::without_agents(STEAD, 1);
+    let project = cluster.farm().project("web", BUILD, &[("a.c", "a"), ("b.c", "b")]);
+    let payload = cluster.farm().dir().join("event.json");
+    std::fs::write(&payload, r#"{"repository": {"default_branch": "main"}}"#).expect("write it");
+    let payload = payload.display().to_string();
+    for (run, (git_ref, change, want)) in [
+        ("main", None, None),
+        ("main", Some(("b.c", "b2")), Some("the input `b.c`")),
+        // Against the default branch, and from then on against itself.
+        ("topic", Some(("a.c", "a2")), Some("the input `a.c`")),
+        ("topic", Some(("c.c", "c")), Some("the input `c.c`")),
+        ("main", Some(("c.c", "c2")), Some("the input `a.c`")),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        change
+            .iter()
+            .for_each(|(file, text)| std::fs::write(project.join(file), text).expect("write it"));
+        let agent = cluster.start_agent(&format!("new{run}"), 1, &[]);
+        submit(&cluster, &project, &["--ref", git_ref, "--event-payload", &payload]);
+        agent.terminate();
+        let (run, want) =
+            ((run + 1).to_string(), want.map(|it| format!("executed again, because {it} changed")));
+        for words in [&["explain", &run][..], &["explain", &run, "--json"], &["logs", &run]] {
+            let told = cluster.stead(words);
+            assert!(
+                want.as_ref().map_or(!told.contains("because"), |it| told.contains(it)),
+                "{words:?}: {told}"
+            );
+        }
+    }
+}
+
+const TOOL: &str = r#"on: push
+jobs:
+  tool:
+    runs-on: ubuntu-latest
+    steps:
+      - run: test -z "$TURBO_API"
+      - uses: actions/checkout@v4
+      - run: |
+          ask() { curl -s -H "authorization: Bearer $TURBO_TOKEN" "$@"; }
+          echo "finds $(for key in main topic fork; do ask "$TURBO_API/v8/artifacts/$key"; done), by $TURBO_TOKEN"
+          ask -T - "$TURBO_API/v8/artifacts/$KEY" < <(printf %s. $KEY)
+        env: {KEY: '${{ github.ref_name }}'}
+      - run: test -z "$TURBO_API" -a -n "$NX_SELF_HOSTED_REMOTE_CACHE_SERVER"
+        env: {TURBO_TOKEN: of-another-cache}
+"#;
+
+#[test]
+fn a_tool_in_a_job_finds_what_it_may_believe_without_being_told() {
+    if !has("curl") {
+        return;
+    }
+    let cluster = Cluster::without_agents(STEAD, 1);
+    let project = cluster.farm().project("web", TOOL, &[("turbo.json", "{}")]);
+    for words in ["init -q", "add .", "-c user.name=a -c user.email=a@b commit -qm one"] {
+        assert!(
+            Command::new("git")
+                .args(words.split(' '))
+                .current_dir(&project)
+                .status()
+                .expect("git")
+                .success()
+        );
+    }
+    cluster.stead(&["project", "add", "default"]);
+    cluster.stead(&["grant", "add", "local", "run", "--vouch", "--project", "default"]);
+    let socket = format!("unix:{}", cluster.folder(0).join("admin.sock").display());
+    let _agents = [cluster.start_agent("a", 1, &[]), cluster.start_agent("f", 1, &["--foreign"])];
+    for (run, (git_ref, more, want)) in [
+        ("fork", &["--trust", "foreign"][..], ""),
+        ("topic", &[], ""),
+        ("main", &[], ""),
+        ("fork", &["--trust", "foreign"], "main.fork."),
+        ("topic", &[], "main.topic."),
+        ("main", &[], "main."),
+        ("main", &["--project", "shop"], ""),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let words = ["submit", "--wait", "--coordinator", &socket, "--ref", git_ref, "web"];
+        let out = cluster.farm().stead(&[&words[..], more].concat());
+        let log = cluster.stead(&["logs", &(run + 1).to_string()]);
+        assert!(
+            out.status.success() && log.contains(&format!("finds {want}, by ***")),
+            "{git_ref}: {log}"
+        );
+        assert!(log.contains("not found, 1 kept"), "{log}");
+    }
+}

@@ -1,0 +1,40 @@
+//! One cache for a farm: build tools at their doors, agents that serve each other, why a step missed, the collector.
+
+mod clients;
+mod collector;
+mod jobs;
+mod peers;
+
+use std::path::Path;
+use std::process::Command;
+
+use serde_json::Value;
+use steading_protocol_tests::cluster::Cluster;
+use steading_protocol_tests::farm::skipped;
+
+/// What `stead submit --wait` sums up; the run has to end well.
+fn submit(cluster: &Cluster, project: &Path, more: &[&str]) -> Value {
+    let project = project.display().to_string();
+    let out = cluster.output(&[&["submit", "--wait", "--json", &project], more].concat());
+    let said = [&out.stdout, &out.stderr].map(|it| String::from_utf8_lossy(it));
+    assert!(out.status.success(), "{said:?}\n{}", cluster.logs());
+    serde_json::from_slice(&out.stdout).expect("a summary")
+}
+
+/// Whether cached steps can have a sandbox here; if not, that is said.
+fn isolates() -> bool {
+    let words = "--user --map-root-user --mount --pid --net --fork true".split(' ');
+    let isolates = Command::new("unshare").args(words).status().is_ok_and(|it| it.success());
+    if !isolates {
+        skipped("namespaces", "steps are not isolated here, and no result is kept");
+    }
+    isolates
+}
+
+fn has(program: &str) -> bool {
+    let has = Command::new(program).arg("--version").output().is_ok();
+    if !has {
+        skipped(program, &format!("there is no `{program}`"));
+    }
+    has
+}

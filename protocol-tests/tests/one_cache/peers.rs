@@ -1,0 +1,176 @@
+//! Real agents that serve each other, over mTLS. Holders that hang, drip and lie are played in `steading-cas`.
+
+use std::io::{Read as _, Write as _};
+use std::path::Path;
+
+use nix::sys::signal::Signal;
+use steading_cas::hash::digest_of;
+use steading_cas::{Blobs, BlobsError, RemoteBlobs};
+use steading_model::{DigestFunction, Space};
+use steading_proto::tls;
+use steading_protocol_tests::cluster::{Cluster, own_address};
+use steading_protocol_tests::farm::{Process, wait_for};
+
+use super::submit;
+use crate::STEAD;
+
+const FILES: u64 = 18;
+const FILE_BYTES: u64 = 1 << 20;
+
+const PIPELINE: &str = "on: push
+jobs:
+  read:
+    runs-on: ${{ vars.AGENT }}
+    steps:
+      - uses: actions/checkout@v4
+      - run: sha256sum --quiet -c sums
+";
+
+#[test]
+fn who_comes_later_has_it_from_those_who_have_it_whatever_became_of_them_and_of_the_leader() {
+    let mut cluster = Cluster::without_agents(STEAD, 3);
+    let project = cluster.farm().project("web", PIPELINE, &[]);
+    let line = |number: u64| format!("head -c {FILE_BYTES} /dev/urandom > f{number}");
+    let script = (0..FILES).map(line).collect::<Vec<_>>().join(";") + "; sha256sum f* > sums";
+    assert!(
+        std::process::Command::new("sh")
+            .args(["-c", &script])
+            .current_dir(&project)
+            .status()
+            .expect("sh")
+            .success()
+    );
+    let all = FILES * FILE_BYTES;
+
+    let (first, from_peers) = fetch(&cluster, &project, "first", &[]);
+    assert_eq!(from_peers, 0);
+    assert_eq!(fetch(&cluster, &project, "zoned", &["--zone", "b"]).1, 0, "not from another zone");
+    // Within a fifth of a second: on a busy machine some of it may be late, but not all each time.
+    let is_served = |cluster: &Cluster, name: &str| {
+        (0..20).any(|number| fetch(cluster, &project, &format!("{name}{number}"), &[]).1 > 0)
+    };
+    assert!(is_served(&cluster, "second"));
+
+    first.signal(Signal::SIGSTOP);
+    assert_eq!(fetch(&cluster, &project, "beside-a-hung-one", &[]).1, 0);
+    first.signal(Signal::SIGCONT);
+
+    // Somebody has removed half of its files, and spoilt one.
+    let store = cluster.farm().dir().join("first/cas/blobs/@1/blake3");
+    for number in 0..=FILES / 2 {
+        let digest = digest_of(
+            DigestFunction::Blake3,
+            &std::fs::read(project.join(format!("f{number}"))).expect("read"),
+        );
+        let file =
+            store.join(&digest.hash_hex()[..2]).join(format!("{}-{FILE_BYTES}", digest.hash_hex()));
+        std::fs::remove_file(&file).expect("it has it");
+        (number == 0)
+            .then(|| std::fs::write(&file, vec![0; FILE_BYTES as usize]).expect("spoil it"));
+    }
+    assert!(fetch(&cluster, &project, "beside-a-poor-one", &[]).1 < all / 2);
+
+    let leader = cluster.leader();
+    cluster.kill_9(leader);
+    let (holder, from_peers) = fetch(&cluster, &project, "under-a-new-leader", &[]);
+    assert_eq!(from_peers, 0, "a new leader knows of nobody");
+    assert!(is_served(&cluster, "third"), "and learns");
+    holder.kill_9();
+    fetch(&cluster, &project, "beside-a-dead-one", &[]);
+}
+
+#[test]
+fn a_holder_serves_its_projects_blobs_to_the_agent_of_the_ticket_and_to_nobody_else() {
+    let cluster = Cluster::without_agents(STEAD, 1);
+    let runtime =
+        tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    tls::install_crypto_provider();
+    let member = async |role: &str, name: &str| {
+        let token = cluster.token(&["--role", role, "--name", name]).parse().expect("a token");
+        let dir = cluster.farm().dir().join(format!("{role}-{name}"));
+        tls::join(&[cluster.endpoint(0)], &token, name, &dir, Vec::new())
+            .await
+            .expect("join")
+            .identity
+    };
+    runtime.block_on(Box::pin(async {
+        let options = steading_cas::StoreOptions { bytes_max: 1 << 20, durable: false };
+        let store = steading_cas::Store::open(&cluster.farm().dir().join("store"), options)
+            .expect("a store");
+        let [web, shop] = [1, 2].map(Space::from_number);
+        let digest = store.of(web).put(DigestFunction::Blake3, b"web's").expect("put");
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("listen");
+        let endpoint = format!("https://{}", listener.local_addr().expect("an address"));
+        let room = tls::Room { handshakes: 8, strangers: 8, clients: 8 };
+        let incoming = Box::pin(tls::accept(listener, member("agent", "holder").await, room));
+        let service = steading_cas::server::lend(
+            &steading_cas::ActionCache::open(&store).expect("open"),
+            [7; 32],
+        );
+        let mut serving = tokio::task::JoinSet::new();
+        serving.spawn(tonic::transport::Server::builder().serve_with_incoming(service, incoming));
+
+        let (asker, other, person) =
+            (member("agent", "a").await, member("agent", "b").await, member("client", "a").await);
+        let now = std::time::UNIX_EPOCH.elapsed().expect("a time").as_millis() as u64;
+        let ticket = |key, space, at| steading_cas::server::ticket(&[key; 32], space, "a", at);
+        let good = ticket(7, web, now);
+        for (story, who, holder, ticket, want) in [
+            ("its own ticket", &asker, "holder", good.clone(), "found"),
+            ("another project's digest", &asker, "holder", ticket(7, shop, now), "not there"),
+            (
+                "made over for that project",
+                &asker,
+                "holder",
+                ticket(7, shop, now).replace("@2", "@1"),
+                "refused",
+            ),
+            ("over", &asker, "holder", ticket(7, web, now - 600_001), "refused"),
+            ("of an earlier start", &asker, "holder", ticket(8, web, now), "refused"),
+            ("none", &asker, "holder", "@1".to_owned(), "refused"),
+            ("another agent's", &other, "holder", good.clone(), "refused"),
+            ("a person of that name", &person, "holder", good.clone(), "refused"),
+            ("another agent listens there", &asker, "b", good.clone(), "no connection"),
+        ] {
+            let channel = tls::channel_to_agent(&endpoint, holder, who.clone()).expect("a channel");
+            let blobs = Blobs::Remote(RemoteBlobs::new(channel, ticket));
+            let got = match blobs.get(&digest).await {
+                Ok(found) => found.map_or("not there", |_| "found"),
+                Err(BlobsError::Remote(it)) if it.code() == tonic::Code::PermissionDenied => {
+                    "refused"
+                }
+                Err(_) => "no connection",
+            };
+            assert_eq!(got, want, "{story}");
+            assert!(blobs.put("anything".into()).await.is_err(), "{story}");
+        }
+        let as_coordinator = tls::dial_stream(&endpoint, &asker).await;
+        assert!(as_coordinator.is_err(), "an agent passes for no coordinator");
+    }));
+}
+
+/// Has a new agent check the project out. Answers it, and how many bytes it had from peers.
+fn fetch(cluster: &Cluster, project: &Path, name: &str, more: &[&str]) -> (Process, u64) {
+    let metrics = format!("{}:0", own_address());
+    let own = ["--labels", name, "--cache-listen", "0.0.0.0:0", "--metrics", &metrics];
+    let agent = cluster.start_agent(name, 1, &[&own, more].concat());
+    wait_for("the agent", || cluster.farm().log(name).contains("connected as"));
+    submit(cluster, project, &["--var", &format!("AGENT={name}")]);
+    let log = cluster.farm().log(name);
+    let address = log.split("http://").nth(1).and_then(|it| it.split(['/', '\n']).next());
+    let mut stream =
+        std::net::TcpStream::connect(address.expect("it says where")).expect("connect");
+    stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").expect("ask");
+    let mut shown = String::new();
+    stream.read_to_string(&mut shown).expect("an answer");
+    let from = |whom: &str| {
+        let name = format!("steading_agent_fetched_bytes_total{{from=\"{whom}\"}} ");
+        shown.lines().find_map(|it| it.strip_prefix(&name)?.parse().ok()).unwrap_or(0_u64)
+    };
+    let all = from("peer") + from("coordinator");
+    assert!(
+        (FILES * FILE_BYTES..(FILES + 1) * FILE_BYTES).contains(&all),
+        "each blob once: {shown}"
+    );
+    (agent, from("peer"))
+}
