@@ -134,17 +134,23 @@ pub(crate) fn process(
     scratch: &Path,
     name: &str,
 ) -> anyhow::Result<Process> {
+    let mut command = Command::new(stead);
+    command.args(args);
+    start(command, scratch, name)
+}
+
+/// Its data is in the folder of that name, and its log beside it.
+pub(crate) fn start(mut command: Command, scratch: &Path, name: &str) -> anyhow::Result<Process> {
     let data = scratch.join(name);
     std::fs::create_dir_all(&data)?;
     let log = std::fs::File::create(scratch.join(format!("{name}.log")))?;
-    let child = Command::new(stead)
-        .args(args)
+    let child = command
         .arg("--data-dir")
         .arg(&data)
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log)
         .spawn()
-        .with_context(|| format!("start `{} {}`", stead.display(), args.join(" ")))?;
+        .with_context(|| format!("start {command:?}"))?;
     Ok(Process(child))
 }

@@ -5,6 +5,7 @@
 //! `cargo run --release -p steading-benches -- [--stead PATH] [MEASURE…]`
 
 mod act;
+mod cache;
 mod containers;
 mod disk;
 mod failover;
@@ -34,7 +35,8 @@ struct Arguments {
     #[arg(long, default_value = ".")]
     dir: PathBuf,
     /// Which measures: proposals, group, placement, latency, trivial, thousand, tree,
-    /// failover, restored, artifact, scrape, turns, containers. All unless said, but the last.
+    /// failover, restored, artifact, scrape, turns, peers, lookups, bucket, crowd, containers.
+    /// All unless said, but the last three.
     measures: Vec<String>,
     /// What `containers` runs. It has `sh`, and is on the engine.
     #[arg(long, default_value = "busybox")]
@@ -42,6 +44,12 @@ struct Arguments {
     /// `act`, to compare `trivial` and `containers` with.
     #[arg(long)]
     act: Option<PathBuf>,
+    /// For `bucket`: `http://HOST:PORT/BUCKET` of an S3 server. The `stead` has the feature `buckets`.
+    #[arg(long, default_value = "http://127.0.0.1:9000/bench")]
+    bucket: String,
+    /// Other REAPI caches to compare `lookups` with, each `NAME=http://HOST:PORT`.
+    #[arg(long)]
+    reapi: Vec<String>,
 }
 
 fn main() -> anyhow::Result<()> {
@@ -61,6 +69,7 @@ fn main() -> anyhow::Result<()> {
     let wants = |name: &str| {
         arguments.measures.is_empty() || arguments.measures.iter().any(|measure| measure == name)
     };
+    let names = |name: &str| arguments.measures.iter().any(|measure| measure == name);
     let disk = disk::measure(scratch.path())?;
     report::print("disk", &disk.to_json());
     if wants("proposals") {
@@ -85,6 +94,10 @@ fn main() -> anyhow::Result<()> {
         "scrape",
         "turns",
         "containers",
+        "peers",
+        "lookups",
+        "bucket",
+        "crowd",
     ];
     if needs_stead.iter().any(|name| wants(name)) {
         anyhow::ensure!(
@@ -118,12 +131,26 @@ fn main() -> anyhow::Result<()> {
     if wants("artifact") {
         files::artifact(&stead, &scratch)?;
     }
-    if arguments.measures.iter().any(|measure| measure == "containers") {
+    if names("containers") {
         containers::measure(&stead, &scratch, &arguments.image)?;
         pair.map_or(Ok(()), |pair| pair.in_containers(&arguments.image))?;
     }
     if wants("thousand") {
         runs::thousand(&stead, &scratch)?;
     }
-    Ok(())
+    tokio::runtime::Runtime::new()?.block_on(Box::pin(async {
+        if wants("peers") {
+            cache::peers::fetch(&stead, &scratch).await?;
+        }
+        if wants("lookups") {
+            cache::lookups::measure(&stead, &scratch, &arguments.reapi).await?;
+        }
+        if names("bucket") {
+            cache::bucket::measure(&stead, &scratch, &arguments.bucket).await?;
+        }
+        if names("crowd") {
+            cache::peers::crowd(&stead, &scratch).await?;
+        }
+        Ok(())
+    }))
 }

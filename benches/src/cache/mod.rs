@@ -1,0 +1,59 @@
+//! The cache of a farm: in a bucket, between agents, and beside other servers of its protocol.
+
+pub(crate) mod bucket;
+pub(crate) mod lookups;
+pub(crate) mod peers;
+
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use steading_cas::{Store, StoreOptions};
+
+const FILES_PER_FOLDER: usize = 100;
+
+/// How long a process may take to say what is waited for.
+const SAY_MAX: Duration = Duration::from_secs(60);
+
+/// So many files of so many bytes, all different and not to be compressed.
+fn make_tree(dir: &Path, files: usize, bytes: usize) -> anyhow::Result<()> {
+    let mut state = std::time::UNIX_EPOCH.elapsed()?.as_nanos() as u64;
+    let mut content = vec![0; bytes];
+    for file in 0..files {
+        for word in content.chunks_exact_mut(8) {
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+            word.copy_from_slice(&(state ^ (state >> 32)).to_le_bytes());
+        }
+        let folder = dir.join(format!("{}", file / FILES_PER_FOLDER));
+        std::fs::create_dir_all(&folder)?;
+        std::fs::write(folder.join(file.to_string()), &content)?;
+    }
+    Ok(())
+}
+
+/// As an agent has one.
+fn store(dir: &Path) -> anyhow::Result<Store> {
+    Ok(Store::open(dir, StoreOptions { bytes_max: 100 << 30, durable: false })?)
+}
+
+/// What follows these words in the log of a process, up to the end of their line, once it is there.
+async fn said(scratch: &Path, name: &str, words: &str) -> anyhow::Result<String> {
+    let until = Instant::now() + SAY_MAX;
+    loop {
+        let log = std::fs::read_to_string(scratch.join(format!("{name}.log")))?;
+        if let Some((rest, _)) = log.split_once(words).and_then(|it| it.1.split_once('\n')) {
+            return Ok(rest.to_owned());
+        }
+        anyhow::ensure!(Instant::now() < until, "{name} does not say `{words}`:\n{log}");
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+/// What a command prints; it has to end well.
+fn output(command: &mut Command) -> anyhow::Result<String> {
+    let out = command.output().with_context(|| format!("run {command:?}"))?;
+    let [said, warned] = [out.stdout, out.stderr].map(String::from_utf8);
+    anyhow::ensure!(out.status.success(), "{command:?}: {}{}", said?, warned?);
+    Ok(said?.trim().to_owned())
+}

@@ -1,0 +1,221 @@
+//! Trees from other agents, over mTLS on loopback.
+
+use std::path::Path;
+use std::process::Command;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use anyhow::Context as _;
+use serde_json::json;
+use steading_cas::{ActionCache, Blobs, Fault, Holder, Peers, RemoteBlobs, server, source};
+use steading_model::{Digest, Space};
+use steading_proto::tls::{self, Identity};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinSet;
+use tokio_stream::StreamExt as _;
+
+use super::{make_tree, output, said, store};
+use crate::farm::{Process, process};
+use crate::report;
+
+const FILES: usize = 20_000;
+const FILE_BYTES: usize = 100_000;
+const ROUNDS: usize = 3;
+const KEY: [u8; 32] = [7; 32];
+const ROOM: tls::Room = tls::Room { handshakes: 64, strangers: 64, clients: 64 };
+
+const AGENTS: usize = 20;
+const CROWD_FILES: usize = 5_000;
+
+/// A coordinator that speaks TLS.
+struct Farm<'a> {
+    stead: &'a Path,
+    scratch: &'a Path,
+    endpoint: String,
+    _coordinator: Process,
+}
+
+impl<'a> Farm<'a> {
+    async fn start(stead: &'a Path, scratch: &'a Path) -> anyhow::Result<Self> {
+        tls::install_crypto_provider();
+        let words = ["coordinator", "--listen", "https://127.0.0.1:0"];
+        let coordinator = process(stead, &words, scratch, "c")?;
+        let endpoint = format!("https://{}", said(scratch, "c", "listening on https://").await?);
+        Ok(Self { stead, scratch, endpoint, _coordinator: coordinator })
+    }
+
+    /// On the coordinator's machine.
+    fn stead(&self, words: &[&str]) -> anyhow::Result<String> {
+        let mut command = Command::new(self.stead);
+        command.args(words).env("STEADING_COORDINATOR", "unix:c/admin.sock");
+        output(command.current_dir(self.scratch))
+    }
+
+    async fn agent(&self, name: &str) -> anyhow::Result<Arc<Identity>> {
+        let token = self.stead(&["token", "create", "--role", "agent"])?.parse()?;
+        let (endpoints, dir) = ([self.endpoint.clone()], self.scratch.join(name));
+        Ok(tls::join(&endpoints, &token, name, &dir, Vec::new()).await?.identity)
+    }
+}
+
+/// Holders that are named whatever is asked for: their names and where they listen.
+#[derive(Debug)]
+struct Named(Vec<(&'static str, String)>, Arc<Identity>);
+
+#[tonic::async_trait]
+impl Peers for Named {
+    async fn share(&self, _: Digest) -> Vec<Holder> {
+        let holder = |(name, endpoint): &(&str, String)| {
+            let channel = tls::channel_to_agent(endpoint, name, Arc::clone(&self.1)).ok()?;
+            Some(Holder::new((*name).to_owned(), channel, ticket()))
+        };
+        self.0.iter().filter_map(holder).collect()
+    }
+
+    async fn blame(&self, _: &str, _: Fault) {}
+}
+
+fn ticket() -> String {
+    let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+    server::ticket(&KEY, Space::UNDIVIDED, "asker", now)
+}
+
+/// 2 GB into a fresh store: from two peers, with two that never answer, and with none; beside `cp -a`, and the same
+/// number of bytes through one connection. A third holder stands for the coordinator.
+pub(crate) async fn fetch(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
+    let scratch = &tempfile::tempdir_in(scratch)?;
+    let (scratch, dir) = (scratch.path(), scratch.path().join("tree"));
+    let farm = Farm::start(stead, scratch).await?;
+    make_tree(&dir, FILES, FILE_BYTES)?;
+    let full = store(&scratch.join("full"))?;
+    let root = source::snapshot(&full, &dir, &scratch.join("memo"))?.root;
+    let (asker, cache) = (farm.agent("asker").await?, ActionCache::open(&full)?);
+    let (mut serving, mut holders) = (JoinSet::new(), Vec::new());
+    for name in ["a", "b", "server"] {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        holders.push((name, format!("https://{}", listener.local_addr()?)));
+        let incoming = Box::pin(tls::accept(listener, farm.agent(name).await?, ROOM));
+        let builder = tonic::transport::Server::builder()
+            .initial_connection_window_size(tls::Windows::FAST.connection);
+        serving.spawn(builder.serve_with_incoming(server::lend(&cache, KEY), incoming));
+    }
+    let (_, endpoint) = holders.pop().context("there are three")?;
+    let silent = TcpListener::bind("127.0.0.1:0").await?;
+    let nowhere = format!("https://{}", silent.local_addr()?);
+    let ways = [holders, vec![("a", nowhere.clone()), ("b", nowhere)], Vec::new()];
+
+    let fresh = scratch.join("fresh");
+    let clear =
+        || output(Command::new("sh").args(["-c", "rm -rf fresh; sync"]).current_dir(scratch));
+    let mut times = [const { Vec::new() }; 5];
+    for _ in 0..ROUNDS {
+        for (way, times) in ways.iter().zip(&mut times) {
+            clear()?;
+            let channel = tls::channel_to_agent(&endpoint, "server", Arc::clone(&asker))?;
+            let blobs = Blobs::Tiered {
+                local: store(&fresh)?,
+                remote: RemoteBlobs::new(channel, ticket()),
+            };
+            let blobs = blobs.with_peers(Arc::new(Named(way.clone(), Arc::clone(&asker))));
+            let began = Instant::now();
+            Box::pin(blobs.fetch_tree(&root)).await?;
+            times.push(began.elapsed());
+        }
+        clear()?;
+        let began = Instant::now();
+        output(Command::new("cp").arg("-a").args([&dir, &fresh]))?;
+        times[3].push(began.elapsed());
+        times[4].push(Box::pin(stream(&farm, &asker)).await?);
+    }
+    let [peers, silent, alone, copy, wire] = times.each_mut().map(|it| report::percentile(it, 0.5));
+    report::print(
+        "tree_of_2_gb",
+        &json!({
+            "two_peers_p50_ms": report::ms(peers),
+            "cp_a_p50_ms": report::ms(copy),
+            "loopback_mtls_p50_ms": report::ms(wire),
+            "speed_ratio": report::rounded(copy.max(wire).div_duration_f64(peers)),
+            "budget_speed_ratio": 0.7,
+            "no_peer_in_reach_p50_ms": report::ms(silent),
+            "without_peers_p50_ms": report::ms(alone),
+            "out_of_reach_ratio": report::rounded(silent.div_duration_f64(alone)),
+            "budget_out_of_reach_ratio": 1.1,
+        }),
+    );
+    Ok(())
+}
+
+/// How long the tree's number of bytes takes from memory to memory.
+async fn stream(farm: &Farm<'_>, asker: &Identity) -> anyhow::Result<Duration> {
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let endpoint = format!("https://{}", listener.local_addr()?);
+    let identity = Identity::load(&farm.scratch.join("c/identity"))?;
+    let mut sending = JoinSet::new();
+    sending.spawn(async move {
+        let accepted = Box::pin(tls::accept(listener, identity, ROOM)).next().await;
+        let (mut to, bytes) = (accepted.context("nobody came")??, vec![1; FILE_BYTES]);
+        for _ in 0..FILES {
+            to.write_all(&bytes).await?;
+        }
+        anyhow::Ok((to.flush().await?, to))
+    });
+    let (mut from, mut bytes) = (tls::dial_stream(&endpoint, asker).await?, vec![0; FILE_BYTES]);
+    let began = Instant::now();
+    for _ in 0..FILES {
+        from.read_exact(&mut bytes).await?;
+    }
+    Ok(began.elapsed())
+}
+
+/// Twenty new agents check the same 500 MB out at once. Without peers all that they fetch is the coordinator's to send.
+pub(crate) async fn crowd(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
+    let scratch = &tempfile::tempdir_in(scratch)?;
+    let (scratch, project) = (scratch.path(), scratch.path().join("project"));
+    let farm = Farm::start(stead, scratch).await?;
+    make_tree(&project, CROWD_FILES, FILE_BYTES)?;
+    let legs: Vec<usize> = (0..AGENTS).collect();
+    let job =
+        format!("runs-on: a${{{{ matrix.leg }}}}\n    strategy: {{matrix: {{leg: {legs:?}}}}}");
+    let steps = "steps: [{uses: actions/checkout@v4}]";
+    std::fs::write(
+        project.join("ci.yml"),
+        format!("on: push\njobs:\n  a:\n    {job}\n    {steps}\n"),
+    )?;
+    let mut agents = Vec::new();
+    for name in legs.iter().map(|leg| format!("a{leg}")) {
+        let token = farm.stead(&["token", "create", "--role", "agent"])?;
+        let words = ["agent", "--user", "self", "--coordinator", &farm.endpoint, "--join", &token];
+        let own = ["--name", &name, "--labels", &name];
+        let listens = ["--cache-listen", "127.0.0.1:0", "--metrics", "127.0.0.1:0"];
+        let agent = process(stead, &[&words[..], &own, &listens].concat(), scratch, &name)?;
+        said(scratch, &name, "connected as").await?;
+        agents.push((agent, said(scratch, &name, "http://").await?));
+    }
+    let began = Instant::now();
+    let mut submit = Command::new(stead);
+    submit.args(["submit", "ci.yml", "--wait", "--coordinator", "unix:../c/admin.sock"]);
+    output(submit.current_dir(&project))?;
+    let (took, mut bytes) = (began.elapsed(), [0_u64; 2]);
+    for (_, address) in &agents {
+        let mut stream = TcpStream::connect(address.split('/').next().unwrap_or_default()).await?;
+        stream.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").await?;
+        let mut shown = String::new();
+        stream.read_to_string(&mut shown).await?;
+        for (from, sum) in ["coordinator", "peer"].into_iter().zip(&mut bytes) {
+            let name = format!("steading_agent_fetched_bytes_total{{from=\"{from}\"}} ");
+            *sum += shown.lines().find_map(|it| it.strip_prefix(&name)?.parse().ok()).unwrap_or(0);
+        }
+    }
+    report::print(
+        "twenty_agents_want_500_mb",
+        &json!({
+            "ms": report::ms(took),
+            "from_coordinator_mb": bytes[0] / 1_000_000,
+            "from_peers_mb": bytes[1] / 1_000_000,
+            "coordinator_share": report::rounded(bytes[0] as f64 / (bytes[0] + bytes[1]) as f64),
+            "budget_share": 0.5,
+        }),
+    );
+    Ok(())
+}
