@@ -19,6 +19,9 @@ use tokio::task::JoinSet;
 /// A step that says one of these has use for a door.
 const WORDS: [&str; 2] = ["ccache", "STEADING_CACHE_"];
 
+/// What the tools of one job may put, bytes: as much as `actions/cache` keeps.
+const SENT_BYTES_MAX: u64 = 10 << 30;
+
 /// How long a job's end waits for what its tools put.
 const DRAIN_MAX: Duration = Duration::from_secs(300);
 
@@ -70,7 +73,8 @@ impl JobDoor {
         let open = async {
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
             let (address, token) = (listener.local_addr()?, hex::encode(random_bytes::<20>()?));
-            let (reads, writes) = (self.mode.reads(), self.mode.writes());
+            let (reads, writes) =
+                (self.mode.reads(), u64::from(self.mode.writes()) * SENT_BYTES_MAX);
             let opening =
                 Opening { tokens: vec![token.clone()], scope: self.scope.clone(), reads, writes };
             let door = Door::new(&self.blobs, &self.actions, opening).map_err(io::Error::other)?;
@@ -108,6 +112,9 @@ impl JobDoor {
         let counts = format!("cache of build tools: {hits} found, {misses} not found, {kept} kept");
         match trouble {
             Some(why) => Some(format!("##[warning]{counts}, {lost} not kept: {why}")),
+            None if misses > 0 && !self.mode.writes() => Some(format!(
+                "[steading] {counts}: this job only reads, for its secrets or by its `cache-mode`"
+            )),
             None => (hits + misses + kept > 0).then(|| format!("[steading] {counts}")),
         }
     }

@@ -88,10 +88,17 @@ impl Collector {
     /// Has small blobs packed once all coordinators can read that; and collects once a day, if it is to.
     pub(crate) async fn run(self, origin: Origin, collects: bool) -> anyhow::Result<()> {
         let is_known = |_: &_| self.replica.view().feature_level() >= LEVEL_FOURTH;
-        if self.replica.changes().wait_for(is_known).await.is_ok() {
-            origin.begin_packing();
-        }
+        let mut is_to_pack = self.replica.changes().wait_for(is_known).await.is_ok();
         loop {
+            if is_to_pack && let Ok(heeds) = origin.heeds_conditions().await {
+                is_to_pack = false;
+                match heeds {
+                    true => origin.begin_packing(),
+                    false => tracing::warn!(
+                        "the bucket ignores `If-None-Match`: each small blob takes a request"
+                    ),
+                }
+            }
             tokio::time::sleep(PERIOD).await;
             if collects
                 && self.leadership.term().is_ok()

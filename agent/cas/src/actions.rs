@@ -349,16 +349,11 @@ pub(crate) fn named_blobs(
         }
         if let Some(digest) = &directory.tree_digest {
             let digest = tree::wire_digest(Some(digest)).map_err(at)?;
+            tree::named::check_size(&digest).map_err(at)?;
             named.push(digest);
             let bytes = store.get(function, &digest)?;
             let bytes = bytes.ok_or(ActionCacheError::Incomplete(vec![digest]))?;
-            let message = <reapi::Tree as prost::Message>::decode(bytes)
-                .map_err(|error| at(error.to_string()))?;
-            for folder in message.root.iter().chain(&message.children) {
-                for file in &folder.files {
-                    named.push(tree::wire_digest(file.digest.as_ref()).map_err(at)?);
-                }
-            }
+            tree::named::in_tree(&bytes, |file| named.push(file)).map_err(at)?;
         }
         if let Some(digest) = &directory.root_directory_digest {
             let digest = tree::wire_digest(Some(digest)).map_err(at)?;

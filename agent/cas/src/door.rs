@@ -58,7 +58,8 @@ pub struct Opening {
     /// A REAPI instance name, to which `/TOOL` is added.
     pub scope: String,
     pub reads: bool,
-    pub writes: bool,
+    /// How much may go to the farm through it, bytes. Nothing can be put where this is zero.
+    pub writes: u64,
 }
 
 /// A door. Clones share it.
@@ -95,9 +96,11 @@ impl Door {
             Actions::Local(own) => own.clone(),
             Actions::Remote(_) => ActionCache::open(&store)?,
         };
-        let farm =
-            blobs.remote().map(|it| Upstream::new(store.clone(), it.clone(), actions.clone()));
-        let (farm, Opening { tokens, scope, reads, writes }) = (farm.map(Arc::new), opening);
+        let Opening { tokens, scope, reads, writes } = opening;
+        let farm = blobs
+            .remote()
+            .map(|it| Arc::new(Upstream::new(store.clone(), it.clone(), actions.clone(), writes)));
+        let writes = writes > 0;
         let tokens = tokens.iter().map(|token| blake3::hash(token.as_bytes())).collect();
         let lock = Arc::new(Lock { tokens, space: store.space(), scope, reads, writes });
         Ok(Self { front: Front::new(store, own, None).before(farm.clone()), farm, lock })
@@ -197,7 +200,7 @@ impl Lock {
         }
         match writes && !self.writes {
             true => Err(Status::permission_denied(
-                "the workflow's `cache-mode` lets nothing be written",
+                "this job only reads: it gets secrets, or its `cache-mode` says so. `cache-mode: write` changes that",
             )),
             false => Ok(()),
         }

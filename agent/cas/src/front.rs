@@ -128,7 +128,7 @@ impl Front {
             let missing = self.store.lacks(function, digests.to_vec()).await;
             Box::pin(origin.fetch(&self.store, function, missing)).await?;
         } else if let Some(farm) = &self.farm {
-            farm.bring(function, digests).await;
+            farm.bring(function, digests).await?;
         }
         Ok(pin)
     }
@@ -362,12 +362,12 @@ fn folders_below(
     level: &[Digest],
 ) -> Result<Vec<Digest>, StoreError> {
     let mut below = Vec::new();
-    for digest in level {
+    for digest in level.iter().filter(|it| tree::named::check_size(it).is_ok()) {
         let Some(bytes) = store.get(function, digest)? else { continue };
         // What is none is found out by whoever reads the tree.
-        let Ok(folder) = tree::decode_directory(digest, &bytes) else { continue };
-        let inner = folder.directories.iter();
-        below.extend(inner.filter_map(|node| tree::wire_digest(node.digest.as_ref()).ok()));
+        let _ = tree::named::in_folder(&bytes, &mut |it, is_folder| {
+            below.extend(is_folder.then_some(it))
+        });
     }
     Ok(below)
 }

@@ -15,6 +15,8 @@ use steading_cas::Dir;
 use steading_cas::name::os;
 use steading_cas::tree::{Entry, Folder};
 
+use super::platform::insist;
+
 const NAME: &str = ".git";
 
 /// What a repository has at least, so that no library gives up before it opens anything.
@@ -58,10 +60,10 @@ impl Decoys {
         }
         let events = Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC)?;
         if let Some(program) = program {
-            events.add_watch(program, AddWatchFlags::IN_OPEN)?;
+            insist(&events, program, AddWatchFlags::IN_OPEN)?;
         }
         let event =
-            event.map(|event| events.add_watch(event, AddWatchFlags::IN_OPEN)).transpose()?;
+            event.map(|event| insist(&events, event, AddWatchFlags::IN_OPEN)).transpose()?;
         let (copy, mut above) = (Dir::open(copy)?, Vec::new());
         for path in repositories {
             let folder = copy.beneath(&Path::new(".").join(os(path)))?;
@@ -83,7 +85,7 @@ impl Decoys {
                     | AddWatchFlags::IN_DELETE
                     | AddWatchFlags::IN_MOVE
                     | AddWatchFlags::IN_MOVE_SELF;
-                events.add_watch(&decoy.place(), flags)?;
+                insist(&events, &decoy.place(), flags)?;
                 Ok(())
             })?;
             above.push(folder);

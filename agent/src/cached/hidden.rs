@@ -127,8 +127,10 @@ impl Hidden {
     fn watch(&mut self) -> io::Result<()> {
         for Link { at, seen, .. } in &self.links {
             let (Some(at), Some(seen)) = (at.parent(), seen.parent()) else { continue };
-            self.folders
-                .insert(self.events.add_watch(at, AddWatchFlags::IN_OPEN)?, seen.to_owned());
+            self.folders.insert(
+                super::platform::insist(&self.events, at, AddWatchFlags::IN_OPEN)?,
+                seen.to_owned(),
+            );
         }
         Ok(())
     }

@@ -12,6 +12,9 @@ use crate::cached::Behind;
 use crate::logs::JobLogs;
 use crate::tools::JobDoor;
 
+/// Secrets that every job may get, and that end with it.
+const FORGE_TOKENS: [&str; 3] = ["GITHUB_TOKEN", "GITEA_TOKEN", "FORGEJO_TOKEN"];
+
 /// Of one job. Dropped, all of it ends.
 pub(super) struct Stored {
     /// None where the farm is in this process.
@@ -30,7 +33,14 @@ impl Stored {
         });
         let last = || scope.clone().map(|scope| (scope, refs_of(&job.spec.contexts["github"])));
         let behind = is_remote.then(|| Arc::new(Behind::new(last())));
-        let mode = job.spec.cache_mode.unwrap_or(CacheMode::Write);
+        // What tools put holds their logs unmasked, and forks read it: that takes the workflow's word.
+        let has_secrets =
+            is_remote && job.secrets.keys().any(|it| !FORGE_TOKENS.contains(&it.as_str()));
+        let mode = job.spec.cache_mode.unwrap_or(if has_secrets {
+            CacheMode::Read
+        } else {
+            CacheMode::Write
+        });
         let door = |scope| Arc::new(JobDoor::new(job.blobs.clone(), actions.clone(), scope, mode));
         Self { behind, door: scope.map(door) }
     }

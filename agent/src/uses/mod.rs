@@ -246,7 +246,9 @@ impl Library {
 /// The tree that a note tells of, if it can still be had.
 async fn known(note: &Path, blobs: &Blobs) -> Option<Digest> {
     let tree = fs::read_to_string(note).ok()?.parse().ok()?;
-    blobs.fetch_tree(&tree).await.is_ok().then_some(tree)
+    let _held = blobs.fetch_tree(&tree).await.ok()?;
+    // The farm may have collected what this machine still has.
+    blobs.upload_tree(&tree).await.is_ok().then_some(tree)
 }
 
 /// Tries again what may go well then.

@@ -92,7 +92,10 @@ fn of_forge(state: &State, run: &Tenancy, hire: &Hire) -> Option<Vec<ProjectName
     let ForgeJob { repository, trust, refs, .. } = hire.job.as_ref()?;
     let bridge = &state.bridge(&hire.bridge)?.definition;
     let repositories = &state.project(&bridge.project.name)?.repositories;
-    let is_the_projects = repositories.iter().any(|it| it.eq_ignore_ascii_case(repository));
+    // Names say no forge: on a server that is served as a whole, anybody may have taken this one.
+    let owners = bridge.url.split('/').nth(3).zip(repository.split('/').next());
+    let is_the_projects = owners.is_some_and(|(served, its)| served.eq_ignore_ascii_case(its))
+        && repositories.iter().any(|it| it.eq_ignore_ascii_case(repository));
     let server = bridge.url.split('/').nth(2).unwrap_or(&bridge.url);
     let of = |trust, name: &str| {
         let branch = Tenancy::new(run.project, trust, true, &format!("{server} {name}")).branch;

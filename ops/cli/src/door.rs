@@ -104,7 +104,7 @@ pub async fn run(args: Door) -> Result<Ended, Failure> {
     let blobs =
         Blobs::Tiered { local, remote: RemoteBlobs::new(channel.clone(), args.project.clone()) };
     let scope = format!("{}/{}", args.project, if args.trusted { "trusted" } else { "own" });
-    let opening = Opening { tokens, scope, reads: true, writes: true };
+    let opening = Opening { tokens, scope, reads: true, writes: u64::MAX };
     let door =
         Served::new(&blobs, &Actions::remote(channel), opening).map_err(anyhow::Error::from)?;
     let mut signals = Signals::catch().map_err(anyhow::Error::from)?;

@@ -6,7 +6,7 @@ metadata:
     # Root in a user namespace of the pod's own, which has to mount what jobs see.
     pod-security.kubernetes.io/enforce: privileged
 ---
-# What jobs reach: the coordinators, DNS, the internet, and no private address but those; so no metadata server either.
+# What jobs reach: the coordinators, the caches of other agents (with a certificate), DNS, the internet, and no private address but those; so no metadata server either.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -17,7 +17,9 @@ spec:
   policyTypes: [Ingress, Egress]
   ingress:
     - ports: [{port: 9464}]
+    - {from: [{podSelector: {}}], ports: [{port: 7001}]}
   egress:
+    - {to: [{podSelector: {}}], ports: [{port: 7001}]}
     - to: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: steading}}}]
       ports: [{port: 7000}]
     - to:

@@ -42,7 +42,7 @@ fn one_of_each_kind_of_root_outlives_collections_and_nothing_else_does() {
     if !isolates() {
         return;
     }
-    let cluster = Cluster::without_agents(STEAD, 2);
+    let cluster = Cluster::without_agents(STEAD, 3);
     let (dir, origin) = (cluster.farm().dir(), cluster.farm().dir().join("origin"));
     let action = dir.join("team/greet");
     fs::create_dir_all(&action).expect("make it");
@@ -104,7 +104,7 @@ fn one_of_each_kind_of_root_outlives_collections_and_nothing_else_does() {
     assert_eq!((out.status.code(), program.exists()), (Some(3), false));
     let told = cluster.stead(&["cache", "verify"]);
     assert!(told.contains(&digest_of(DigestFunction::Blake3, b"ecruos eht").to_string()), "{told}");
-    for number in 0..2 {
+    for number in 0..3 {
         let _ = fs::remove_dir_all(cluster.folder(number).join("cas/blobs/@1"));
     }
     let _third = agent("third");

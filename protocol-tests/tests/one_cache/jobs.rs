@@ -12,6 +12,12 @@ use crate::STEAD;
 const STEPS: usize = 50;
 const RUNS: usize = 20;
 
+/// Hides most of what is installed: ten agents that watch it all would leave the other tests no watch of the kernel's.
+const SMALL_MACHINE: &str = r#"for folder in /usr/share/ /usr/include/ /usr/local/ /usr/lib/*/; do
+  case "$folder:$0" in *-linux-*:* | *":$folder"*) ;; *) mount -t tmpfs none "$folder" ;; esac
+done
+exec "$0" "$@""#;
+
 #[test]
 fn fifty_steps_that_twenty_runs_want_at_once_execute_once_though_the_leader_dies() {
     if !isolates() {
@@ -29,7 +35,16 @@ fn fifty_steps_that_twenty_runs_want_at_once_execute_once_though_the_leader_dies
         format!("on: push\njobs:\n  all:\n    runs-on: ubuntu-latest\n    steps:\n{steps}");
     let project = cluster.farm().project("web", &pipeline, &[]);
     let runs: Vec<String> = (0..RUNS).map(|_| cluster.submit(&project)).collect();
-    cluster.add_agents(10, 2);
+    let (endpoints, program) =
+        (cluster.endpoints(), cluster.farm().program().display().to_string());
+    let _agents = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9].map(|number| {
+        let (name, token) = (format!("a{number}"), cluster.token(&["--role", "agent"]));
+        let small = ["--map-root-user", "--mount", "sh", "-c", SMALL_MACHINE, &program, "agent"];
+        let own =
+            ["--coordinator", &endpoints, "--join", &token, "--name", &name, "--data-dir", &name];
+        let words = [&small[..], &own, &["--slots", "2", "--user", "self"]].concat();
+        cluster.farm().spawn_as("unshare".as_ref(), &name, &words, false)
+    });
     wait_for("the tenth step", || cluster.stead(&["logs", &runs[0]]).contains("made 9 "));
     let leader = cluster.leader();
     cluster.kill_9(leader);
@@ -97,7 +112,7 @@ fn why_a_step_missed_is_told_by_an_agent_that_never_ran_it() {
         for words in [&["explain", &run][..], &["explain", &run, "--json"], &["logs", &run]] {
             let told = cluster.stead(words);
             assert!(
-                want.as_ref().map_or(!told.contains("because"), |it| told.contains(it)),
+                want.as_ref().map_or(!told.contains("again, because"), |it| told.contains(it)),
                 "{words:?}: {told}"
             );
         }
@@ -115,7 +130,7 @@ jobs:
           ask() { curl -s -H "authorization: Bearer $TURBO_TOKEN" "$@"; }
           echo "finds $(for key in main topic fork; do ask "$TURBO_API/v8/artifacts/$key"; done), by $TURBO_TOKEN"
           ask -T - "$TURBO_API/v8/artifacts/$KEY" < <(printf %s. $KEY)
-        env: {KEY: '${{ github.ref_name }}'}
+        env: {KEY: '${{ github.ref_name }}', DEPLOY: '${{ secrets.DEPLOY }}'}
       - run: test -z "$TURBO_API" -a -n "$NX_SELF_HOSTED_REMOTE_CACHE_SERVER"
         env: {TURBO_TOKEN: of-another-cache}
 "#;
@@ -143,6 +158,7 @@ fn a_tool_in_a_job_finds_what_it_may_believe_without_being_told() {
     let _agents = [cluster.start_agent("a", 1, &[]), cluster.start_agent("f", 1, &["--foreign"])];
     for (run, (git_ref, more, want)) in [
         ("fork", &["--trust", "foreign"][..], ""),
+        ("main", &["--secret", "DEPLOY=a-long-secret"], ""),
         ("topic", &[], ""),
         ("main", &[], ""),
         ("fork", &["--trust", "foreign"], "main.fork."),
@@ -160,6 +176,8 @@ fn a_tool_in_a_job_finds_what_it_may_believe_without_being_told() {
             out.status.success() && log.contains(&format!("finds {want}, by ***")),
             "{git_ref}: {log}"
         );
-        assert!(log.contains("not found, 1 kept"), "{log}");
+        let kept =
+            if more.contains(&"--secret") { "0 kept: this job only reads" } else { "1 kept" };
+        assert!(log.contains(kept), "{log}");
     }
 }

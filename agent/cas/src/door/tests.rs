@@ -20,7 +20,7 @@ const BEARER: &str = "authorization: Bearer open-sesame\r\n";
 #[tokio::test]
 async fn what_a_tool_put_at_one_door_it_finds_at_another_and_no_other_tool_does() {
     let farm = Farm::new();
-    let (one, other) = (farm.door(true).await, farm.door(true).await);
+    let (one, other) = (farm.door(u64::MAX).await, farm.door(u64::MAX).await);
     let large = "large".repeat(1 << 20);
     for (path, body) in [
         ("/ccache/ab/cdef", "an object"),
@@ -62,7 +62,7 @@ async fn what_a_tool_put_at_one_door_it_finds_at_another_and_no_other_tool_does(
 #[tokio::test]
 async fn half_an_archive_is_never_kept_nor_anything_behind_a_door_that_only_reads() {
     let farm = Farm::new();
-    let (writes, reads) = (farm.door(true).await, farm.door(false).await);
+    let (writes, reads) = (farm.door(u64::MAX).await, farm.door(0).await);
     let mut stream = TcpStream::connect(writes.address).await.unwrap();
     let half =
         format!("PUT /gradle/a HTTP/1.1\r\nhost: a\r\n{BEARER}content-length: 8\r\n\r\nhalf");
@@ -79,7 +79,7 @@ async fn half_an_archive_is_never_kept_nor_anything_behind_a_door_that_only_read
 #[tokio::test]
 async fn a_farm_that_refuses_costs_hits_and_nothing_else_and_that_is_told() {
     let farm = Farm::new();
-    let opened = farm.door(true).await;
+    let opened = farm.door(u64::MAX).await;
     *farm.refusal.lock() = Some(Status::permission_denied("may only read"));
     assert_eq!(opened.ask("GET", "/v1/cache/1", BEARER, "").await.0, 404);
     assert_eq!(opened.ask("PUT", "/v1/cache/1", BEARER, "built").await.0, 200);
@@ -89,9 +89,37 @@ async fn a_farm_that_refuses_costs_hits_and_nothing_else_and_that_is_told() {
 }
 
 #[tokio::test]
+async fn a_door_sends_no_more_than_it_may() {
+    let farm = Farm::new();
+    let opened = farm.door(2_000).await;
+    for key in ["/gradle/a", "/gradle/b", "/gradle/c"] {
+        assert_eq!(opened.ask("PUT", key, BEARER, &key.repeat(50)).await.0, 200);
+    }
+    opened.door.drained().await;
+    let Fared { kept, lost, trouble, .. } = opened.door.fared().unwrap().borrow().clone();
+    assert_eq!((kept, lost, trouble.unwrap().as_str()), (2, 1, "more is put than one job may"));
+}
+
+#[tokio::test]
+async fn a_blob_that_the_farm_fails_to_send_is_not_said_to_be_gone() {
+    let farm = Farm::new();
+    let (one, other) = (farm.door(u64::MAX).await, farm.door(0).await);
+    one.ask("PUT", "/gradle/a", BEARER, "built").await;
+    one.door.drained().await;
+    let function = steading_model::DigestFunction::Blake3;
+    let blob = [crate::hash::digest_of(function, b"built")];
+    *farm.refusal.lock() = Some(Status::permission_denied("not now"));
+    assert!(other.door.front.bring(function, &blob).await.is_err());
+    *farm.refusal.lock() = None;
+    other.door.front.bring(function, &blob).await.unwrap();
+    assert_eq!(other.door.front.store().missing(function, &blob), []);
+}
+
+#[tokio::test]
 async fn results_and_assets_go_from_door_to_door_by_the_token_alone() {
     let farm = Farm::new();
-    let (one, other) = (farm.door(true).await.grpc().await, farm.door(true).await.grpc().await);
+    let (one, other) =
+        (farm.door(u64::MAX).await.grpc().await, farm.door(u64::MAX).await.grpc().await);
     let (data, instance_name) = (b"built".to_vec(), TOKEN.to_owned());
     let digest = Some(reapi_digest(&crate::hash::digest_of(Sha256, &data)));
     let requests = vec![reapi::batch_update_blobs_request::Request {
@@ -176,7 +204,7 @@ impl Farm {
         Self { dir, routes, refusal: Arc::default() }
     }
 
-    async fn door(&self, writes: bool) -> Opened {
+    async fn door(&self, writes: u64) -> Opened {
         let (routes, refusal) = (self.routes.clone(), Arc::clone(&self.refusal));
         let way = tower::service_fn(move |request: Request<Body>| {
             let (routes, refusal) = (routes.clone(), refusal.lock().clone());

@@ -18,6 +18,7 @@ use tokio::time::{Instant, timeout};
 use crate::actions::ActionEntry;
 use crate::blobs::BlobsError;
 use crate::client::{Actions, ActionsError};
+use crate::origin::OriginError;
 use crate::remote::RemoteBlobs;
 use crate::store::{Pin, Store};
 
@@ -39,7 +40,9 @@ const BLOBS_MAX: usize = 500_000;
 const RESULT_BYTES_MAX: usize = 64 << 20;
 const RESULT_BYTES_MIN: usize = 512;
 
-/// Results that are sent at once.
+/// Blobs above so many bytes are sent each by itself, so many at once; and results.
+const LARGE_BYTES_MIN: u64 = 16 << 20;
+const UPLOADS_AT_ONCE: usize = 4;
 const RESULTS_AT_ONCE: usize = 32;
 
 /// How a door fared with its farm.
@@ -75,6 +78,8 @@ struct Queue {
     /// Its blobs and pins are with who sends them.
     sent: Arc<HashMap<Key, ActionEntry>>,
     bytes_sent: u64,
+    /// What the door may still send.
+    bytes_left: u64,
 }
 
 #[derive(Debug, Default)]
@@ -87,8 +92,9 @@ struct Round {
 }
 
 impl Upstream {
-    pub(crate) fn new(store: Store, blobs: RemoteBlobs, actions: Actions) -> Self {
-        let (queue, resting) = (Mutex::default(), Mutex::default());
+    pub(crate) fn new(store: Store, blobs: RemoteBlobs, actions: Actions, bytes_left: u64) -> Self {
+        let (queue, resting) =
+            (Mutex::new(Queue { bytes_left, ..Queue::default() }), Mutex::default());
         let (is_busy, fared) = (watch::Sender::new(false), watch::Sender::default());
         Self { store, blobs, actions, queue, is_busy, resting, fared }
     }
@@ -102,7 +108,7 @@ impl Upstream {
         let _pin = self.store.pin(function, &digests);
         let lacked = self.store.lacks(function, digests.clone()).await;
         let is_lacked: BTreeSet<&Digest> = lacked.iter().collect();
-        let Queue { waiting, bytes_sent, .. } = &mut *self.queue.lock();
+        let Queue { waiting, bytes_sent, bytes_left, .. } = &mut *self.queue.lock();
         let blobs = waiting.blobs.entry(function).or_default();
         digests.retain(|digest| {
             if is_lacked.contains(digest) || blobs.contains(digest) {
@@ -110,9 +116,13 @@ impl Upstream {
             }
             let bytes = waiting.bytes + digest.size;
             // The results that name it will be refused, and counted.
-            if blobs.len() >= BLOBS_MAX || bytes + *bytes_sent > self.store.bytes_max() / 2 {
+            if blobs.len() >= BLOBS_MAX
+                || bytes + *bytes_sent > self.store.bytes_max() / 2
+                || digest.size > *bytes_left
+            {
                 return false;
             }
+            *bytes_left -= digest.size;
             waiting.bytes = bytes;
             blobs.insert(*digest)
         });
@@ -138,11 +148,16 @@ impl Upstream {
         missing.unwrap_or(lacked)
     }
 
-    /// Brings what the farm has of these into the store.
-    pub(crate) async fn bring(&self, function: DigestFunction, digests: &[Digest]) {
+    /// Brings what the farm has of these into the store, also while it rests: they are of hits that were served. Who is
+    /// told that such a blob is not there gives up; who hears of trouble tries again.
+    pub(crate) async fn bring(
+        &self,
+        function: DigestFunction,
+        digests: &[Digest],
+    ) -> Result<(), OriginError> {
         let lacked = self.store.lacks(function, digests.to_vec()).await;
         if lacked.is_empty() {
-            return;
+            return Ok(());
         }
         let seconds = lacked.iter().map(|it| it.size as f64 / SLOWEST_BYTES_A_SECOND as f64).sum();
         let more = Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX);
@@ -152,7 +167,8 @@ impl Upstream {
                 fetched => fetched,
             }
         };
-        self.ask(ANSWER_MAX.saturating_add(more), Box::pin(fetch)).await;
+        let fetched = self.insist(ANSWER_MAX.saturating_add(more), Box::pin(fetch)).await;
+        fetched.ok_or(OriginError::Busy("the farm does not answer"))
     }
 
     pub(crate) async fn action(&self, key: Key) -> Option<ActionEntry> {
@@ -169,8 +185,13 @@ impl Upstream {
     }
 
     pub(crate) fn put_action(&self, key: Key, entry: ActionEntry) {
-        let waiting = &mut self.queue.lock().waiting;
+        let Queue { waiting, bytes_left, .. } = &mut *self.queue.lock();
         let bytes = prost::Message::encoded_len(&entry.result).max(RESULT_BYTES_MIN);
+        let Some(left) = bytes_left.checked_sub(bytes as u64) else {
+            self.trouble("more is put than one job may".to_owned());
+            return self.count(|it| &mut it.lost);
+        };
+        *bytes_left = left;
         if waiting.result_bytes + bytes > RESULT_BYTES_MAX {
             self.trouble("more is put than the farm takes in time".to_owned());
             return self.count(|it| &mut it.lost);
@@ -199,18 +220,28 @@ impl Upstream {
                 }
                 (round, Arc::clone(&queue.sent))
             };
-            let mut are_sent = true;
+            // Nobody waits for each of thousands.
+            let is_away = &Mutex::new(false);
             for (function, digests) in round.blobs {
-                let (blobs, digests) = (self.blobs.named_by(function), Vec::from_iter(digests));
-                let upload = || Box::pin(blobs.upload(&self.store, &digests, None));
-                are_sent = are_sent && self.offer(BlobsError::is_transient, upload).await;
+                // A large one that is refused takes no other with it.
+                let (large, small): (Vec<_>, _) =
+                    digests.into_iter().partition(|it| it.size > LARGE_BYTES_MIN);
+                let groups: Vec<Vec<Digest>> =
+                    large.into_iter().map(|it| vec![it]).chain([small]).collect();
+                let blobs = &self.blobs.named_by(function);
+                let send = |group: Vec<Digest>| async move {
+                    let upload = || Box::pin(blobs.upload(&self.store, &group, None));
+                    let is_sent =
+                        !*is_away.lock() && self.offer(BlobsError::is_transient, upload).await;
+                    *is_away.lock() |= !is_sent && self.rests();
+                };
+                stream::iter(groups).for_each_concurrent(UPLOADS_AT_ONCE, send).await;
             }
-            let (results, is_away) = (&*results, &Mutex::new(!are_sent));
+            let results = &*results;
             let keys: Vec<Key> = results.keys().cloned().collect();
             let send = |key: Key| async move {
                 let put = || self.actions.put(&key.0, key.1, &key.2, results[&key].result.clone());
                 let is_kept = !*is_away.lock() && self.offer(ActionsError::is_transient, put).await;
-                // Nobody waits for each of thousands.
                 *is_away.lock() |= !is_kept && self.rests();
                 self.count(|it| if is_kept { &mut it.kept } else { &mut it.lost });
             };
@@ -244,9 +275,14 @@ impl Upstream {
         patience: Duration,
         question: impl Future<Output = Result<T, E>>,
     ) -> Option<T> {
-        if self.rests() {
-            return None;
-        }
+        if self.rests() { None } else { self.insist(patience, question).await }
+    }
+
+    async fn insist<T, E: std::error::Error + 'static>(
+        &self,
+        patience: Duration,
+        question: impl Future<Output = Result<T, E>>,
+    ) -> Option<T> {
         let why = match timeout(patience, question).await {
             Ok(Ok(answer)) => {
                 *self.resting.lock() = (0, None);

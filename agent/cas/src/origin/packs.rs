@@ -93,6 +93,16 @@ impl Origin {
         self.0.packs.are_written.store(true, Ordering::Relaxed);
     }
 
+    /// Whether an object that is to be created is refused where there is one. Without that, packs would be lost.
+    ///
+    /// # Errors
+    ///
+    /// [`OriginError::Object`].
+    pub async fn heeds_conditions(&self) -> Result<bool, OriginError> {
+        let create = || self.create_object(&["conditions"], Bytes::new());
+        Ok(self.0.dir.is_some() || !create().await? || !create().await?)
+    }
+
     pub(crate) fn keep_indexes_in(&self, dir: &Path) {
         let _ = self.0.packs.copies.set(dir.join(FOLDER));
     }
@@ -136,7 +146,7 @@ impl Origin {
     ) -> Result<Vec<Pack>, OriginError> {
         let weight = |(digest, _): &(Digest, Bytes)| digest.size + LINE_BYTES as u64;
         let write = |blobs: Vec<(Digest, Bytes)>| async move {
-            let _turn = self.0.transfers.acquire().await;
+            // Without a turn among the transfers: who mends a pack has one already.
             let pack = Pack { id: steading_base::random(), blobs: blobs.len() as u32 };
             let (mut bytes, mut index) = (Vec::new(), Vec::with_capacity(pack.index_bytes()));
             for (digest, content) in blobs {

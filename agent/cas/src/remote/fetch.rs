@@ -169,7 +169,7 @@ impl RemoteBlobs {
             }
             wanted = store.lacks(self.function, wanted).await;
         }
-        Err(BlobsError::Missing(wanted))
+        if wanted.is_empty() { Ok(()) } else { Err(BlobsError::Missing(wanted)) }
     }
 
     /// Says that this machine has these blobs, or will, if they are worth it. Answers who else does.

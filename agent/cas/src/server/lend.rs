@@ -32,6 +32,9 @@ const TICKET_MS: u64 = 600_000;
 /// Requests that are answered at once. Who comes then is refused, and asks somebody else.
 const READS_MAX: usize = 8;
 
+/// How long one may hold its turn before its answer begins.
+const REQUEST_MAX: std::time::Duration = std::time::Duration::from_secs(3);
+
 /// What lets the agent `asker` read the blobs of a space at the holder that has this key.
 pub fn ticket(key: &[u8; 32], space: Space, asker: &str, now_ms: u64) -> String {
     let end_ms = now_ms.saturating_add(TICKET_MS);
@@ -65,7 +68,11 @@ pub fn lend(
                 let _turn = &turn;
                 frame
             };
-            Ok(routes.oneshot(request).await?.map(|body| Body::new(body.map_frame(hold))))
+            let Ok(answer) = tokio::time::timeout(REQUEST_MAX, routes.oneshot(request)).await
+            else {
+                return Ok(Status::deadline_exceeded("the request does not end").into_http());
+            };
+            Ok(answer?.map(|body| Body::new(body.map_frame(hold))))
         }
     }))
 }

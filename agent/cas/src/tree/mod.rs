@@ -11,6 +11,7 @@ mod follow;
 mod hashing;
 mod layer;
 mod materialize;
+pub(crate) mod named;
 mod options;
 mod patterns;
 mod wire;

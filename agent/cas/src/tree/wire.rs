@@ -15,6 +15,9 @@ use super::{
 use crate::name::os;
 use crate::store::Store;
 
+/// A larger message is looked through for empty nodes before it is decoded, bytes.
+const SMALL_BYTES_MAX: usize = 64 << 10;
+
 /// One folder as a canonical message: names in byte order, the messages below by digest.
 pub fn encode_directory(
     folder: &Folder,
@@ -58,6 +61,9 @@ fn properties(mode: Option<u32>) -> Option<reapi::NodeProperties> {
 /// `.`, `..`, too long, hold `/` or NUL, repeat, or are out of order.
 pub fn decode_directory(digest: &Digest, bytes: &[u8]) -> Result<reapi::Directory, TreeError> {
     let malformed = |why: String| TreeError::Malformed { digest: *digest, why };
+    if bytes.len() > SMALL_BYTES_MAX {
+        super::named::in_folder(bytes, &mut |_, _| ()).map_err(malformed)?;
+    }
     let message = reapi::Directory::decode(bytes).map_err(|error| malformed(error.to_string()))?;
     check_directory(&message).map_err(malformed)?;
     Ok(message)
@@ -179,6 +185,8 @@ impl<'a> Reader<'a> {
         let message = match self.known.get(digest) {
             Some(message) => message.clone(),
             None => {
+                let malformed = |why| TreeError::Malformed { digest: *digest, why };
+                super::named::check_size(digest).map_err(malformed)?;
                 let bytes =
                     self.store.get(self.function, digest)?.ok_or(TreeError::Missing(*digest))?;
                 let message = decode_directory(digest, &bytes)?;

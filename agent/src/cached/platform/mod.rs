@@ -43,6 +43,7 @@ use memo::Hash;
 use plan::Plan;
 use walk::{Kind, Looked, Stat};
 use watch::Watch;
+pub(super) use watch::insist;
 pub(crate) use words::{asked_beside, asks_git, words};
 
 use super::path::Place;

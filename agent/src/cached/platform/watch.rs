@@ -6,19 +6,43 @@
 //! hear of links on the way to a folder: so those are followed anew each time.
 
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use nix::errno::Errno;
-use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, InotifyEvent};
+use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, InotifyEvent, WatchDescriptor};
+use parking_lot::RwLock;
 
 use crate::sandbox::mounts::Changes;
 
+/// How often a step asks for a watch of which the machine has none left, and the pause between.
+const TRIES_MAX: usize = 40;
+const PAUSE: Duration = Duration::from_millis(50);
+
+/// A watch that a step needs. Where another agent of the machine has just taken the last, it is about to give all of
+/// its own back. Blocks.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the kernel does not tell when there are watches again"
+)]
+pub(in super::super) fn insist(
+    events: &Inotify,
+    path: &Path,
+    flags: AddWatchFlags,
+) -> nix::Result<WatchDescriptor> {
+    for _ in 1..TRIES_MAX {
+        match events.add_watch(path, flags) {
+            Err(Errno::ENOSPC) => std::thread::sleep(PAUSE),
+            added => return added,
+        }
+    }
+    events.add_watch(path, flags)
+}
+
 #[derive(Debug)]
 pub(super) struct Watch {
-    /// None where the kernel gives no more of them.
-    events: Option<Inotify>,
-    /// Some folder is not watched: its bound is the machine's (`max_user_watches`).
-    incomplete: AtomicBool,
+    /// None where the kernel gives no more of them, or some folder cannot be watched (`max_user_watches`): then the
+    /// others are of no use, and steps and other agents need them.
+    events: RwLock<Option<Inotify>>,
     /// A mount over a folder is no event in it.
     mounts: Option<Changes>,
 }
@@ -26,7 +50,7 @@ pub(super) struct Watch {
 impl Watch {
     pub(super) fn new() -> Self {
         let events = Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC).ok();
-        Self { events, incomplete: AtomicBool::new(false), mounts: Changes::hear().ok() }
+        Self { events: RwLock::new(events), mounts: Changes::hear().ok() }
     }
 
     /// To be called before the folder, or the file that is a root, is looked at.
@@ -38,27 +62,29 @@ impl Watch {
             | AddWatchFlags::IN_DELETE_SELF
             | AddWatchFlags::IN_MOVE
             | AddWatchFlags::IN_MOVE_SELF;
-        let Some(events) = self.events.as_ref().filter(|_| self.is_complete()) else { return };
-        match events.add_watch(path, flags) {
+        let Some(added) = self.events.read().as_ref().map(|it| it.add_watch(path, flags)) else {
+            return;
+        };
+        match added {
             // Gone or closed by now: whoever looks sees that.
             Ok(_) | Err(Errno::ENOENT | Errno::EACCES | Errno::ENOTDIR) => (),
             Err(error) => {
                 tracing::debug!(%error, "tools are not watched, but looked at again and again");
-                self.incomplete.store(true, Ordering::SeqCst);
+                *self.events.write() = None;
             }
         }
     }
 
     /// Whether it would hear of a change.
     pub(super) fn is_complete(&self) -> bool {
-        self.events.is_some() && !self.incomplete.load(Ordering::SeqCst)
+        self.events.read().is_some()
     }
 
     /// Whether nothing happened since this was asked last.
     pub(super) fn is_quiet(&self) -> bool {
         let mounted = self.mounts.as_ref().is_none_or(Changes::were_any);
-        let mut quiet = !mounted && self.is_complete();
-        let Some(events) = &self.events else { return false };
+        let mut quiet = !mounted;
+        let Some(events) = &*self.events.read() else { return false };
         loop {
             match events.read_events() {
                 Ok(read) => quiet &= !read.iter().any(matters),

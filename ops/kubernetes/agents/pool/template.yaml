@@ -32,6 +32,7 @@ template:
           - --coordinator=https://steading-0.steading.steading.svc:7000,https://steading-1.steading.steading.svc:7000,https://steading-2.steading.steading.svc:7000
           - --data-dir=/data
           - --actions=*=https://github.com/{owner}/{repo}
+          - --cache-listen=0.0.0.0:7001
           - --metrics=0.0.0.0:9464
           - --log-format=json
         env:

@@ -7,14 +7,13 @@ use std::time::SystemTime;
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::path::Path as ObjectPath;
-use prost::Message as _;
 use steading_model::{Digest, DigestFunction};
 use steading_proto::reapi;
 
 use super::super::{Origin, OriginError, TRANSFERS_MAX, object_error};
 use super::{Pass, Purpose, Root, Tally, is_older};
 use crate::actions::decode_any;
-use crate::tree::wire_digest;
+use crate::tree::{named, wire_digest};
 
 /// Results, or folders, that are read in one go.
 const BATCH_MAX: usize = 256;
@@ -86,19 +85,12 @@ impl Marks {
 
     /// What is not the message that it was named as names nothing.
     fn reach_below(&mut self, bytes: &[u8], how: u8, to_read: &mut Vec<Naming>) {
-        let folders = if how == READ_AS_TREE {
-            let reapi::Tree { root, children } = reapi::Tree::decode(bytes).unwrap_or_default();
-            root.into_iter().chain(children).collect()
-        } else {
-            let folder = reapi::Directory::decode(bytes).unwrap_or_default();
-            for inner in &folder.directories {
-                self.reach_wire(&inner.digest, READ_AS_FOLDER, to_read);
-            }
-            vec![folder]
+        let _ = match how {
+            READ_AS_TREE => named::in_tree(bytes, |file| self.reach(file, REACHED, to_read)),
+            _ => named::in_folder(bytes, &mut |digest, is_folder| {
+                self.reach(digest, if is_folder { READ_AS_FOLDER } else { REACHED }, to_read);
+            }),
         };
-        for file in folders.iter().flat_map(|folder| &folder.files) {
-            self.reach_wire(&file.digest, REACHED, to_read);
-        }
     }
 
     async fn walk(

@@ -180,14 +180,23 @@ impl Pass {
         let Some(list) = self.due.as_ref().map(List::name).filter(|_| !marks.is_empty()) else {
             return Ok(None);
         };
+        // There may be too many to be read in the time of a closing.
+        self.read_pardons(&list).await?;
         let name = format!("{list}-{}", steading_base::uuid());
         let closing = Closing { name, until: Instant::now() + CLOSING_MAX / 2 };
         if self.purpose == Purpose::Collect {
             self.origin.put_object(&[FOLDER, CLOSINGS, &closing.name], encode(&marks)).await?;
         }
-        let mut listed = self.origin.list_objects(&[FOLDER, PARDONS, &list]).await?;
+        self.read_pardons(&list).await?;
+        // Pardons go once their list was replaced.
+        self.check_list().await?;
+        Ok(Some(closing))
+    }
+
+    async fn read_pardons(&mut self, list: &str) -> Result<(), OriginError> {
+        let mut listed = self.origin.list_objects(&[FOLDER, PARDONS, list]).await?;
         listed.retain(|pardon| !self.pardons.read.contains(&pardon.name));
-        let (origin, list) = (&self.origin, list.as_str());
+        let origin = &self.origin;
         let read = |name: String| async move {
             let marks = origin.read_any(&origin.path([FOLDER, PARDONS, list, &name])).await?;
             Ok::<_, OriginError>((name, marks.unwrap_or_default()))
@@ -198,9 +207,7 @@ impl Pass {
             self.pardons.read.insert(name);
             self.pardons.marks.extend(decode(&marks));
         }
-        // Pardons go once their list was replaced.
-        self.check_list().await?;
-        Ok(Some(closing))
+        Ok(())
     }
 
     fn goes(&self, (digest, mark): Due, tally: &mut Tally) -> bool {

@@ -34,14 +34,33 @@ const TRIES_MAX: usize = 100;
 /// The packs of one space and function.
 #[derive(Debug, Default)]
 pub(super) struct Shelf {
-    /// By 64 bits of their digests: some 30 bytes a blob.
-    places: RwLock<HashMap<u64, Place>>,
+    places: RwLock<Places>,
     /// Held by who reads or writes the news.
     log: tokio::sync::Mutex<Log>,
     /// Counts the looks that began.
     looks: AtomicU64,
     /// Written, and waiting for the next record.
     unsaid: Mutex<Vec<(Pack, Instant)>>,
+}
+
+/// Blobs by 64 bits of their digests: some 30 bytes each.
+#[derive(Debug, Default)]
+struct Places {
+    first: HashMap<u64, Place>,
+    /// Of those that lie in several packs.
+    further: Vec<(u64, Place)>,
+}
+
+impl Places {
+    fn change(&mut self, mut new: Vec<(u64, Place)>, gone: &BTreeSet<Pack>) {
+        if !gone.is_empty() {
+            self.first.retain(|_, (pack, _)| !gone.contains(pack));
+            new.extend(self.further.drain(..).filter(|(_, (pack, _))| !gone.contains(pack)));
+        }
+        for (blob, place) in new {
+            self.further.extend(self.first.insert(blob, place).map(|before| (blob, before)));
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -67,7 +86,7 @@ impl Origin {
         digest: &Digest,
     ) -> Option<Place> {
         let shelf = self.may_be_packed(digest).then(|| self.shelf(function))?;
-        shelf.places.read().get(&self.short(digest)).copied()
+        shelf.places.read().first.get(&self.short(digest)).copied()
     }
 
     /// Learns of all packs that were acknowledged before this began. Many who ask at once share a request.
@@ -213,37 +232,29 @@ impl Origin {
         }
         shelf.unsaid.lock().retain(|(pack, _)| !gone.contains(pack));
         new.retain(|pack| !gone.contains(pack) && !log.packs.contains(pack));
-        // All of it anew where one goes: its blobs may be in others, too.
-        let is_anew = gone.iter().any(|pack| log.packs.contains(pack));
-        let kept = log.packs.iter().filter(|pack| !gone.contains(pack));
-        let wanted: Vec<Pack> =
-            is_anew.then_some(kept).into_iter().flatten().chain(&new).copied().collect();
-        let mut indexes = stream::iter(wanted)
+        gone.retain(|pack| log.packs.contains(pack));
+        let mut indexes = stream::iter(new.clone())
             .map(|pack| async move { self.index_of(function, pack).await.map(|it| (pack, it)) })
             .buffer_unordered(TRANSFERS_MAX);
-        let (mut places, mut are_there) = (HashMap::new(), true);
+        let (mut places, mut are_there) = (Vec::new(), true);
         while let Some(found) = indexes.next().await {
             let (pack, index) = found?;
             are_there &= index.is_some();
             let mut at = 0_u32;
             for digest in index.into_iter().flatten() {
-                places.insert(self.short(&digest), (pack, at));
+                places.push((self.short(&digest), (pack, at)));
                 at = at.saturating_add(digest.size as u32);
             }
         }
-        if is_anew || log.next == 0 {
-            *shelf.places.write() = places;
-        } else {
-            shelf.places.write().extend(places);
-        }
+        shelf.places.write().change(places, &gone);
         let is_first = log.next == 0;
         log.next = next;
         log.packs.extend(new);
-        if is_anew {
+        if !gone.is_empty() {
             log.packs.retain(|pack| !gone.contains(pack));
             self.0.known.clear();
         }
-        if is_anew || is_first && first > 0 {
+        if !gone.is_empty() || is_first && first > 0 {
             self.remove_copies(function, log.packs.clone()).await;
         }
         Ok(are_there)

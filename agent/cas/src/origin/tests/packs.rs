@@ -33,6 +33,34 @@ async fn thousands_of_small_blobs_cost_a_few_requests_and_a_hit_on_them_one() {
     assert_eq!(bucket.requests(), 3, "the collector's list, which records there are, and the one");
 }
 
+#[tokio::test]
+async fn a_result_is_refused_whose_folders_are_huge_or_full_of_nothing() {
+    let (bucket, dir) = (Bucket::new(0), tempfile::tempdir().unwrap());
+    let front = coordinator(&bucket, &dir, "one");
+    // A folder of files without a digest, and a tree of that.
+    let folder = [0x0a, 0].repeat(50_000);
+    let tree = [&[0x0a, 0xa0, 0x8d, 0x06], &folder[..]].concat();
+    let blobs = [folder, tree].map(|it| (digest_of(Blake3, &it), Bytes::from(it)));
+    front.put_hashed(Blake3, blobs.to_vec()).await.unwrap();
+    let [folder, tree] = blobs.map(|(digest, _)| digest);
+    let huge = Digest { size: 33 << 20, ..tree };
+    for (root, tree, why) in [
+        (Some(folder), None, "it has no digest"),
+        (None, Some(tree), "it has no digest"),
+        (Some(huge), None, "divide the folder"),
+        (None, Some(huge), "divide the folder"),
+    ] {
+        let [root_directory_digest, tree_digest] =
+            [root, tree].map(|it| it.as_ref().map(reapi_digest));
+        let output_directories =
+            vec![reapi::OutputDirectory { root_directory_digest, tree_digest, ..<_>::default() }];
+        let result = reapi::ActionResult { output_directories, ..<_>::default() };
+        let entry = ActionEntry { result, ..ActionEntry::default() };
+        let refusal = front.put_action("s", Blake3, &folder, entry).await.unwrap_err().to_string();
+        assert!(refusal.contains(why), "{refusal}");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn what_coordinators_pack_at_once_all_of_them_find() {
     let bucket = Bucket::new(1);

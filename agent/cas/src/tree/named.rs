@@ -1,0 +1,70 @@
+//! What a `Directory` or a `Tree` names, read off its bytes. Decoded as a whole, two bytes of such a message can take
+//! two hundred of memory, and any job may put one.
+
+use prost::Message as _;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+use steading_model::Digest;
+use steading_proto::reapi;
+
+use super::wire_digest;
+
+/// Largest such message that is read, bytes: some 300,000 files.
+const MESSAGE_BYTES_MAX: u64 = 32 << 20;
+
+/// Fields of a `Directory`, of both of its kinds of nodes, and of a `Tree`.
+const FILES: u32 = 1;
+const FOLDERS: u32 = 2;
+const DIGEST: u32 = 2;
+const ROOT: u32 = 1;
+const CHILDREN: u32 = 2;
+
+/// To be asked before the message is read.
+pub(crate) fn check_size(message: &Digest) -> Result<(), String> {
+    match message.size <= MESSAGE_BYTES_MAX {
+        true => Ok(()),
+        false => Err(format!("it has more than {MESSAGE_BYTES_MAX} bytes: divide the folder")),
+    }
+}
+
+/// Tells each digest of a `Directory`, and whether it is a folder's.
+pub(crate) fn in_folder(bytes: &[u8], tell: &mut impl FnMut(Digest, bool)) -> Result<(), String> {
+    fields(bytes, [FILES, FOLDERS], |kind, node| {
+        let mut digest = None;
+        fields(node, [DIGEST], |_, bytes| {
+            digest
+                .get_or_insert_with(reapi::Digest::default)
+                .merge(bytes)
+                .map_err(|it| it.to_string())
+        })?;
+        wire_digest(digest.as_ref()).map(|digest| tell(digest, kind == FOLDERS))
+    })
+}
+
+/// Tells the digest of each file of a `Tree`.
+pub(crate) fn in_tree(bytes: &[u8], mut tell: impl FnMut(Digest)) -> Result<(), String> {
+    let mut of_file = |digest, is_folder: bool| {
+        if !is_folder {
+            tell(digest)
+        }
+    };
+    fields(bytes, [ROOT, CHILDREN], |_, folder| in_folder(folder, &mut of_file))
+}
+
+/// Shows the messages that have one of these numbers.
+fn fields<const N: usize>(
+    mut bytes: &[u8],
+    wanted: [u32; N],
+    mut show: impl FnMut(u32, &[u8]) -> Result<(), String>,
+) -> Result<(), String> {
+    let bad = |error: prost::DecodeError| error.to_string();
+    while !bytes.is_empty() {
+        let (number, kind) = decode_key(&mut bytes).map_err(bad)?;
+        if kind == WireType::LengthDelimited && wanted.contains(&number) {
+            let length = decode_varint(&mut bytes).map_err(bad)? as usize;
+            show(number, bytes.split_off(..length).ok_or("it breaks off")?)?;
+        } else {
+            skip_field(kind, number, &mut bytes, DecodeContext::default()).map_err(bad)?;
+        }
+    }
+    Ok(())
+}
