@@ -15,6 +15,10 @@ use crate::report;
 const KILLS: usize = 50;
 const RUNNING_JOBS: usize = 50;
 
+const RUNS: usize = 20;
+const STEPS: usize = 50;
+const HALF_MAX: Duration = Duration::from_secs(600);
+
 /// How long the farm may take to be whole.
 const WHOLE_MAX: Duration = Duration::from_secs(30);
 
@@ -27,13 +31,7 @@ struct Farm<'a> {
 }
 
 pub(crate) fn measure(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
-    let sockets = tempfile::tempdir()?;
-    let mut farm = Farm { stead, scratch, sockets, coordinators: vec![None, None, None] };
-    for number in 0..farm.coordinators.len() {
-        farm.start(number)?;
-        farm.wait(|status| status.matches("unix:").count() == number + 1)?;
-    }
-    farm.wait(|status| status.matches(" voter ").count() == 2)?;
+    let mut farm = Farm::of_three(stead, scratch)?;
     let (all, slots) = (farm.all(), (RUNNING_JOBS + 10).to_string());
     let words = ["agent", "--user", "self", "--coordinator", &all, "--slots", &slots];
     let _agent = process(stead, &words, scratch, "agent")?;
@@ -65,7 +63,74 @@ pub(crate) fn measure(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-impl Farm<'_> {
+/// Twenty runs on ten agents want the same fifty cached steps at the same instant, and the leader is killed in the
+/// middle: how often each is executed.
+pub(crate) fn once(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
+    let scratch = tempfile::tempdir_in(scratch)?;
+    let mut farm = Farm::of_three(stead, scratch.path())?;
+    let step = |number| {
+        let cache = format!("{{cache: {{inputs: [none], outputs: [out{number}]}}}}");
+        format!(
+            "      - run: echo made {number} $RANDOM$RANDOM$RANDOM | tee out{number}\n        x-steading: {cache}\n"
+        )
+    };
+    let steps: String = (0..STEPS).map(step).collect();
+    let pipeline =
+        format!("on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    steps:\n{steps}");
+    fs::write(scratch.path().join("project/ci.yml"), pipeline)?;
+    (0..RUNS).try_for_each(|_| farm.stead(&["submit", "ci.yml"]).map(drop))?;
+    let (all, began) = (farm.all(), Instant::now());
+    let agent = |number| {
+        let name = format!("a{number}");
+        let words =
+            ["agent", "--user", "self", "--coordinator", &all, "--slots", "2", "--name", &name];
+        process(stead, &words, scratch.path(), &name)
+    };
+    let _agents = (0..RUNS / 2).map(agent).collect::<anyhow::Result<Vec<_>>>()?;
+    let made = |farm: &Farm<'_>, run: usize| {
+        let log = String::from_utf8(farm.stead(&["logs", &run.to_string()])?.stdout)?;
+        anyhow::Ok(
+            log.lines().filter(|it| it.starts_with("made ")).map(str::to_owned).collect::<Vec<_>>(),
+        )
+    };
+    while made(&farm, 1)?.len() < STEPS / 2 {
+        anyhow::ensure!(began.elapsed() < HALF_MAX, "the first run does not come half way");
+        std::thread::park_timeout(Duration::from_millis(200));
+    }
+    let leader = farm.leader()?;
+    farm.coordinators[leader] = None;
+    let killed_at = made(&farm, 1)?.len();
+    let (mut executed, mut hits, mut outputs) = (0, 0, std::collections::BTreeSet::new());
+    for run in 1..=RUNS {
+        let summary = farm.stead(&["watch", &run.to_string(), "--json"])?.stdout;
+        let summary: serde_json::Value = serde_json::from_slice(&summary)?;
+        let count = |what: &str| summary["cacheable"][what].as_u64().context("a count");
+        (executed, hits) = (executed + count("executed")?, hits + count("hit")?);
+        outputs.extend(made(&farm, run)?);
+    }
+    report::print(
+        "each_step_once",
+        &json!({
+            "agents": RUNS / 2, "runs": RUNS, "steps": STEPS, "leader_killed_by_step": killed_at,
+            "executed": executed, "hits": hits, "different_outputs": outputs.len(),
+            "ms": report::ms(began.elapsed()),
+        }),
+    );
+    Ok(())
+}
+
+impl<'a> Farm<'a> {
+    fn of_three(stead: &'a Path, scratch: &'a Path) -> anyhow::Result<Self> {
+        let sockets = tempfile::tempdir()?;
+        let mut farm = Farm { stead, scratch, sockets, coordinators: vec![None, None, None] };
+        for number in 0..farm.coordinators.len() {
+            farm.start(number)?;
+            farm.wait(|status| status.matches("unix:").count() == number + 1)?;
+        }
+        farm.wait(|status| status.matches(" voter ").count() == 2)?;
+        Ok(farm)
+    }
+
     fn endpoint(&self, number: usize) -> String {
         format!("unix:{}/{number}", self.sockets.path().display())
     }

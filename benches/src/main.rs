@@ -35,8 +35,8 @@ struct Arguments {
     #[arg(long, default_value = ".")]
     dir: PathBuf,
     /// Which measures: proposals, group, placement, latency, trivial, thousand, tree,
-    /// failover, restored, artifact, scrape, turns, peers, lookups, bucket, crowd, containers.
-    /// All unless said, but the last three.
+    /// failover, restored, artifact, scrape, turns, peers, lookups, bucket, crowd, once, containers.
+    /// All unless said, but the last four.
     measures: Vec<String>,
     /// What `containers` runs. It has `sh`, and is on the engine.
     #[arg(long, default_value = "busybox")]
@@ -98,6 +98,7 @@ fn main() -> anyhow::Result<()> {
         "lookups",
         "bucket",
         "crowd",
+        "once",
     ];
     if needs_stead.iter().any(|name| wants(name)) {
         anyhow::ensure!(
@@ -118,6 +119,9 @@ fn main() -> anyhow::Result<()> {
     }
     if wants("failover") {
         failover::measure(&stead, &scratch)?;
+    }
+    if names("once") {
+        failover::once(&stead, &scratch)?;
     }
     if wants("scrape") {
         scrape::measure(&stead, &scratch)?;

@@ -9,17 +9,12 @@ use steading_protocol_tests::farm::wait_for;
 use super::{has, isolates, submit};
 use crate::STEAD;
 
-const STEPS: usize = 50;
-const RUNS: usize = 20;
-
-/// Hides most of what is installed: ten agents that watch it all would leave the other tests no watch of the kernel's.
-const SMALL_MACHINE: &str = r#"for folder in /usr/share/ /usr/include/ /usr/local/ /usr/lib/*/; do
-  case "$folder:$0" in *-linux-*:* | *":$folder"*) ;; *) mount -t tmpfs none "$folder" ;; esac
-done
-exec "$0" "$@""#;
+/// `steading-bench once` has ten agents, fifty steps and twenty runs.
+const STEPS: usize = 8;
+const RUNS: usize = 4;
 
 #[test]
-fn fifty_steps_that_twenty_runs_want_at_once_execute_once_though_the_leader_dies() {
+fn steps_that_all_runs_want_at_once_execute_once_though_the_leader_dies() {
     if !isolates() {
         return;
     }
@@ -35,17 +30,8 @@ fn fifty_steps_that_twenty_runs_want_at_once_execute_once_though_the_leader_dies
         format!("on: push\njobs:\n  all:\n    runs-on: ubuntu-latest\n    steps:\n{steps}");
     let project = cluster.farm().project("web", &pipeline, &[]);
     let runs: Vec<String> = (0..RUNS).map(|_| cluster.submit(&project)).collect();
-    let (endpoints, program) =
-        (cluster.endpoints(), cluster.farm().program().display().to_string());
-    let _agents = [0, 1, 2, 3, 4, 5, 6, 7, 8, 9].map(|number| {
-        let (name, token) = (format!("a{number}"), cluster.token(&["--role", "agent"]));
-        let small = ["--map-root-user", "--mount", "sh", "-c", SMALL_MACHINE, &program, "agent"];
-        let own =
-            ["--coordinator", &endpoints, "--join", &token, "--name", &name, "--data-dir", &name];
-        let words = [&small[..], &own, &["--slots", "2", "--user", "self"]].concat();
-        cluster.farm().spawn_as("unshare".as_ref(), &name, &words, false)
-    });
-    wait_for("the tenth step", || cluster.stead(&["logs", &runs[0]]).contains("made 9 "));
+    cluster.add_agents(2, 2);
+    wait_for("the second step", || cluster.stead(&["logs", &runs[0]]).contains("\nmade 1 "));
     let leader = cluster.leader();
     cluster.kill_9(leader);
     let before = cluster.stead(&["logs", &runs[0]]).matches("made ").count();
