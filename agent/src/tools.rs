@@ -22,6 +22,9 @@ const WORDS: [&str; 2] = ["ccache", "STEADING_CACHE_"];
 /// What the tools of one job may put, bytes: as much as `actions/cache` keeps.
 const SENT_BYTES_MAX: u64 = 10 << 30;
 
+/// Longest path of a Unix socket.
+const SOCKET_BYTES_MAX: usize = 107;
+
 /// How long a job's end waits for what its tools put.
 const DRAIN_MAX: Duration = Duration::from_secs(300);
 
@@ -39,6 +42,8 @@ pub struct JobDoor {
 pub(crate) struct Open {
     pub(crate) address: SocketAddr,
     pub(crate) token: String,
+    /// One that was free, for the job's own server of sccache.
+    spare_port: u16,
     door: Door,
     _serving: JoinSet<std::convert::Infallible>,
 }
@@ -73,6 +78,8 @@ impl JobDoor {
         let open = async {
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
             let (address, token) = (listener.local_addr()?, hex::encode(random_bytes::<20>()?));
+            let spare_port =
+                TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?.local_addr()?.port();
             let (reads, writes) =
                 (self.mode.reads(), u64::from(self.mode.writes()) * SENT_BYTES_MAX);
             let opening =
@@ -81,7 +88,7 @@ impl JobDoor {
             prepare(address, token.clone()).await?;
             let mut serving = JoinSet::new();
             serving.spawn(door.clone().serve(listener));
-            Ok(Open { address, token, door, _serving: serving })
+            Ok(Open { address, token, spare_port, door, _serving: serving })
         };
         self.open.get_or_try_init(|| open).await
     }
@@ -97,6 +104,14 @@ impl JobDoor {
             if !tool.told_by.iter().any(said) {
                 env.extend(tool.variables(open.address, &open.token));
             }
+        }
+        // Else all jobs of a machine find the server of the first: it compiles that one's files, and keeps them in its name.
+        if !env.keys().any(|name| name.starts_with("SCCACHE_SERVER_")) {
+            let socket = env.get("RUNNER_TEMP").map(|temp| format!("{temp}/sccache.sock"));
+            let socket = socket.filter(|path| path.len() <= SOCKET_BYTES_MAX);
+            env.extend(socket.map(|path| ("SCCACHE_SERVER_UDS".to_owned(), path)));
+            // Where that is too long, and for releases that do not know it.
+            env.insert("SCCACHE_SERVER_PORT".to_owned(), open.spare_port.to_string());
         }
         env.extend(open.variables());
         true

@@ -97,9 +97,8 @@ pub(crate) fn once(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
         anyhow::ensure!(began.elapsed() < HALF_MAX, "the first run does not come half way");
         std::thread::park_timeout(Duration::from_millis(200));
     }
-    let leader = farm.leader()?;
+    let (leader, killed_at) = (farm.leader()?, made(&farm, 1)?.len());
     farm.coordinators[leader] = None;
-    let killed_at = made(&farm, 1)?.len();
     let (mut executed, mut hits, mut outputs) = (0, 0, std::collections::BTreeSet::new());
     for run in 1..=RUNS {
         let summary = farm.stead(&["watch", &run.to_string(), "--json"])?.stdout;

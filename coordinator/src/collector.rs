@@ -126,12 +126,13 @@ impl Collector {
             if purpose == Purpose::Collect {
                 self.check_alone(origin).await?;
             }
-            let pass = origin.begin_pass(purpose, self.results_kept).await?;
+            let mut pass = origin.begin_pass(purpose, self.results_kept).await?;
             let due_in = pass.due_in();
             if if_due && !due_in.is_zero() {
                 return Ok((BTreeMap::new(), due_in));
             }
             let roots = if purpose == Purpose::Count { Roots::new() } else { self.roots().await? };
+            pass.keep_only(projects(&self.replica.view()));
             let tallies = Box::pin(pass.run(&roots)).await?;
             if purpose == Purpose::Collect {
                 let bytes = tallies.values().map(|tally| tally.due.bytes).sum();
@@ -171,7 +172,12 @@ impl Collector {
         let state = self.replica.view();
         let mut roots = Roots::new();
         let mut add = |space, all: Vec<Root>| roots.entry(space).or_default().extend(all);
-        for (space, root) in needed::by_bridges(&state).chain(self.caches.roots().await?) {
+        let mut entries = self.caches.roots().await?;
+        // After them: who saved one had a project before.
+        self.replica.read_barrier().await?;
+        let projects = projects(&self.replica.view());
+        entries.retain(|(space, _)| projects.contains(space));
+        for (space, root) in needed::by_bridges(&state).chain(entries) {
             add(space, vec![root]);
         }
         let of_run = |run: RunId| {
@@ -229,6 +235,16 @@ impl Collector {
         let front = self.documents.front().clone();
         blocking(move || survey_store(&front, purpose, roots)).await?
     }
+}
+
+/// The caches of those that were removed go; their runs keep what they need until they are retired.
+fn projects(state: &State) -> BTreeSet<Space> {
+    state
+        .projects()
+        .filter(|it| !it.removed)
+        .map(|it| it.id.into())
+        .chain([Space::UNDIVIDED])
+        .collect()
 }
 
 /// Blocks.

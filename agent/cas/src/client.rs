@@ -23,7 +23,7 @@ pub enum ActionsError {
     #[error(transparent)]
     Local(#[from] ActionCacheError),
     #[error("the action cache says: {} ({})", .0.message(), .0.code())]
-    Remote(#[source] Box<tonic::Status>),
+    Remote(Box<tonic::Status>),
 }
 
 impl ActionsError {

@@ -15,7 +15,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use super::{make_tree, store};
+use super::{make_tree, output, store};
 use crate::farm::{connect, start};
 use crate::report;
 
@@ -23,7 +23,8 @@ const FILES: usize = 20_000;
 const FILE_BYTES: usize = 5_000;
 const ROUNDS: usize = 5;
 const LATENCY: Duration = Duration::from_millis(30);
-const SCOPE: &str = "bench";
+const PROJECT: &str = "default";
+const SCOPE: &str = "default/own/bench";
 
 /// `url`: `http://HOST:PORT/BUCKET` of an S3 server; who we are there is in the environment.
 pub(crate) async fn measure(stead: &Path, scratch: &Path, url: &str) -> anyhow::Result<()> {
@@ -50,7 +51,9 @@ pub(crate) async fn measure(stead: &Path, scratch: &Path, url: &str) -> anyhow::
 
     let running = coordinator()?;
     let channel = connect(socket.clone()).await?;
-    let remote = RemoteBlobs::new(channel.clone(), SCOPE.to_owned());
+    let farm = format!("unix:{}", socket.display());
+    output(Command::new(stead).args(["project", "add", PROJECT, "--coordinator", &farm]))?;
+    let remote = RemoteBlobs::new(channel.clone(), PROJECT.to_owned());
     let (blobs, actions) =
         (Blobs::Tiered { local: local.clone(), remote }, Actions::remote(channel));
     for round in 0..ROUNDS {

@@ -80,7 +80,7 @@ async fn create(mut args: args::TokenCreate) -> Result<Ended, Failure> {
         let name = args.name.as_deref().unwrap_or("NAME");
         eprintln!(
             "  stead door --project {project}\non a farm that is not open to all, say first\n  stead grant add \
-             {name} read --project {project}\nand for as long as that door runs, tools find it by these lines:\n{}",
+             {name} run --project {project}   # `read` finds, and keeps nothing\nand for as long as that door runs, tools find it by these lines:\n{}",
             door::lines_for(&made.token)
         );
     }

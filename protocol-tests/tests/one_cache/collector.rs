@@ -125,6 +125,17 @@ fn one_of_each_kind_of_root_outlives_collections_and_nothing_else_does() {
     assert!(!program.exists());
     assert_eq!(survey(&cluster, &["verify"])["missing"], 0);
 
+    assert_eq!([again(), again()], [0, 1]);
+    cluster.stead(&["project", "remove", "default", "--yes"]);
+    assert_eq!(survey(&cluster, &["gc", "--delete"])["results_old"], 2, "however young they are");
+
+    let away = origin.with_extension("away");
+    fs::rename(&origin, &away).expect("somebody moves it");
+    let _asking = cluster.spawn("stats", &["cache", "stats"], false);
+    wait_for("its answer", || cluster.farm().log("stats").contains("is not there any more"));
+    assert!(!origin.join("collector").exists());
+    fs::rename(&away, &origin).expect("and puts it back");
+
     fs::write(origin.join("clusters/other"), "").expect("another farm comes");
     let refused =
         String::from_utf8_lossy(&cluster.output(&["cache", "gc", "--delete"]).stderr).into_owned();

@@ -119,6 +119,7 @@ jobs:
         env: {KEY: '${{ github.ref_name }}', DEPLOY: '${{ secrets.DEPLOY }}'}
       - run: test -z "$TURBO_API" -a -n "$NX_SELF_HOSTED_REMOTE_CACHE_SERVER"
         env: {TURBO_TOKEN: of-another-cache}
+      - run: test "$SCCACHE_SERVER_UDS" = "$RUNNER_TEMP/sccache.sock" -a "$SCCACHE_SERVER_PORT" != 4226
 "#;
 
 #[test]

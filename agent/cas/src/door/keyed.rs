@@ -80,6 +80,16 @@ impl Door {
                 text(StatusCode::OK, "application/json", r#"{"status":"enabled"}"#)
             }
             ("PROPFIND", ..) => text(StatusCode::MULTI_STATUS, "application/xml", FOLDER),
+            // Without the header turbo leaves its token out of what follows.
+            ("OPTIONS", ..) => {
+                let (mut answer, allowed) =
+                    (plain(StatusCode::OK), HeaderValue::from_static("Authorization"));
+                answer.headers_mut().insert(header::ACCESS_CONTROL_ALLOW_HEADERS, allowed);
+                answer
+            }
+            ("PUT", ..) if head.headers.contains_key(header::CONTENT_RANGE) => {
+                plain(StatusCode::BAD_REQUEST)
+            }
             ("MKCOL", ..) => plain(StatusCode::CREATED),
             ("GET" | "HEAD", ..) if self.lock.reads && key != PROBE => {
                 let found = self.get(&scope, &action, head.method == Method::HEAD).await;
@@ -121,11 +131,12 @@ impl Door {
         let Ok(digest) = wire_digest(digest) else { return Ok(None) };
         let mut answer = Response::new(Body::empty());
         if !is_head {
-            let (pin, store) =
-                (self.front.bring(FUNCTION, &[digest]).await?, self.front.store().clone());
-            let Some(file) = off_thread(move || store.open_blob(FUNCTION, &digest)).await? else {
-                return Ok(None);
+            // A copy that has rotted is gone after the first time.
+            let opened = match self.open(digest).await? {
+                None => self.open(digest).await?,
+                opened => opened,
             };
+            let Some((file, pin)) = opened else { return Ok(None) };
             *answer.body_mut() = content(file, digest.size, pin);
         }
         let headers = answer.headers_mut();
@@ -139,6 +150,17 @@ impl Door {
             }
         }
         Ok(Some(answer))
+    }
+
+    /// Verified: these tools have no digest, and what is sent cannot be taken back.
+    async fn open(&self, digest: Digest) -> Result<Option<(File, Option<Pin>)>, ActionCacheError> {
+        let (pin, store) =
+            (self.front.bring(FUNCTION, &[digest]).await?, self.front.store().clone());
+        let open = move || match store.verify(FUNCTION, &digest)? {
+            true => store.open_blob(FUNCTION, &digest),
+            false => Ok(None),
+        };
+        Ok(off_thread(open).await?.map(|file| (file, pin)))
     }
 
     async fn put(

@@ -52,6 +52,8 @@ async fn what_a_tool_put_at_one_door_it_finds_at_another_and_no_other_tool_does(
         ("PROPFIND", "/sccache/a/", BEARER, 207),
         ("MKCOL", "/sccache/a/", BEARER, 201),
         ("GET", "/", BEARER, 404),
+        ("OPTIONS", "/v8/artifacts/abcdef", BEARER, 200),
+        ("PUT", "/gradle/part", &format!("{BEARER}content-range: bytes 0-2/9\r\n"), 400),
     ] {
         assert_eq!(other.ask(method, path, headers, "").await.0, want, "{method} {path}");
     }
@@ -86,6 +88,21 @@ async fn a_farm_that_refuses_costs_hits_and_nothing_else_and_that_is_told() {
     opened.door.drained().await;
     let Fared { kept, lost, trouble, .. } = opened.door.fared().unwrap().borrow().clone();
     assert!((kept, lost) == (0, 1) && trouble.is_some_and(|it| it.contains("may only read")));
+}
+
+#[tokio::test]
+async fn a_copy_that_has_rotted_is_fetched_anew() {
+    let farm = Farm::new();
+    let opened = farm.door(u64::MAX).await;
+    opened.ask("PUT", "/gradle/a", BEARER, "built").await;
+    opened.door.drained().await;
+    let hex = crate::hash::digest_of(steading_model::DigestFunction::Blake3, b"built").hash_hex();
+    let file = opened.door.front.store().dir().join(format!("blobs/blake3/{}/{hex}-5", &hex[..2]));
+    for rotten in ["bUilt", "bu"] {
+        std::fs::remove_file(&file).unwrap();
+        std::fs::write(&file, rotten).unwrap();
+        assert_eq!(opened.ask("GET", "/gradle/a", BEARER, "").await.2, "built");
+    }
 }
 
 #[tokio::test]

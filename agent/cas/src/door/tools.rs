@@ -162,7 +162,18 @@ impl Tool {
     pub fn lines(&self, address: SocketAddr, token: &str) -> String {
         let exports = self.variables(address, token).into_iter();
         let exports = exports.map(|(name, value)| format!("export {name}='{value}'\n"));
-        exports.chain(self.file.map(|(_, lines)| fill(lines, address, token))).collect()
+        // These speak HTTP, and would ask a proxy for loopback.
+        let direct = ["no_proxy", "NO_PROXY"].into_iter().filter(|_| !self.told_by.is_empty());
+        let direct = direct.map(|name| {
+            format!(
+                "export {name}=\"{},${{{name}:-${{no_proxy:-${{NO_PROXY:-localhost}}}}}}\"\n",
+                address.ip()
+            )
+        });
+        exports
+            .chain(direct)
+            .chain(self.file.map(|(_, lines)| fill(lines, address, token)))
+            .collect()
     }
 }
 

@@ -96,6 +96,7 @@ pub struct Pass {
     origin: Origin,
     purpose: Purpose,
     results_for: Duration,
+    projects: Option<BTreeSet<Space>>,
     /// By the origin's own clock.
     now: SystemTime,
     version: Option<Version>,
@@ -117,7 +118,13 @@ impl Origin {
         purpose: Purpose,
         results_for: Duration,
     ) -> Result<Pass, OriginError> {
-        let (now, version) = (self.now().await?, self.list_version().await?);
+        self.mounted().await?;
+        let now = match self.now().await {
+            // One that takes no writes can still be looked at.
+            Err(_) if purpose != Purpose::Collect => SystemTime::now(),
+            now => now?,
+        };
+        let version = self.list_version().await?;
         let is_due = version.as_ref().is_none_or(|(_, written)| is_older(*written, now, GRACE));
         let (mut due, mut next) = (None, None);
         if is_due && purpose != Purpose::Count {
@@ -131,7 +138,7 @@ impl Origin {
             next = Some(List { key, marks: Vec::new() }).filter(|_| purpose == Purpose::Collect);
         }
         let (origin, pardons) = (self.clone(), sweep::Pardons::default());
-        Ok(Pass { origin, purpose, results_for, now, version, due, next, pardons })
+        Ok(Pass { origin, purpose, results_for, projects: None, now, version, due, next, pardons })
     }
 
     async fn now(&self) -> Result<SystemTime, OriginError> {
@@ -147,6 +154,11 @@ impl Pass {
     pub fn due_in(&self) -> Duration {
         let due = self.version.as_ref().map(|(_, written)| *written + GRACE);
         due.and_then(|due| due.duration_since(self.now).ok()).unwrap_or_default()
+    }
+
+    /// Results of other projects than these are old, unless they were written since the pass began.
+    pub fn keep_only(&mut self, projects: BTreeSet<Space>) {
+        self.projects = Some(projects);
     }
 
     /// Does it. `roots`: BLAKE3 digests; results of actions need not be among them. May be dropped at any time.

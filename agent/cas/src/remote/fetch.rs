@@ -77,6 +77,8 @@ struct Seen {
     /// How often it was late in a row, and until when it rests for that.
     late: u32,
     rests_until: Option<Instant>,
+    /// After its rest one request tries it, and the others go on.
+    asked: Option<Instant>,
     fault: Option<Fault>,
 }
 
@@ -102,8 +104,11 @@ impl Holder {
     }
 
     fn may_be_asked(&self) -> bool {
-        let seen = self.seen.lock();
-        seen.fault.is_none() && seen.late < LATE_MAX && !seen.rests()
+        let mut seen = self.seen.lock();
+        let is_tried = seen.late > 0 && seen.asked.is_some_and(|at| at.elapsed() <= BEGIN_MAX);
+        let may = seen.fault.is_none() && seen.late < LATE_MAX && !seen.rests() && !is_tried;
+        seen.asked = if may { Some(Instant::now()) } else { seen.asked };
+        may
     }
 
     /// How a request ended. `began`: when.

@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 use std::hash::{BuildHasher as _, RandomState};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -162,12 +162,14 @@ impl Pass {
         tally: &mut Tally,
     ) -> Result<(), OriginError> {
         let folder = origin.path_in_space("ac", [function.as_str()]);
+        let is_removed = self.projects.as_ref().is_some_and(|all| !all.contains(&origin.1));
+        let kept_for = if is_removed { Duration::ZERO } else { self.results_for };
         let mut batches = origin.dated(folder).chunks(BATCH_MAX);
         while let Some(batch) = batches.next().await {
             let (mut old, mut used) = (Vec::new(), Vec::new());
             for found in batch {
                 let (path, written) = found?;
-                let is_old = is_older(written, self.now, self.results_for);
+                let is_old = is_older(written, self.now, kept_for);
                 if is_old { old.push(path) } else { used.push(path) }
             }
             tally.results += (old.len() + used.len()) as u64;
