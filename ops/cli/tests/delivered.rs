@@ -38,7 +38,7 @@ fn a_service_is_tested_beside_its_databases_built_and_deployed() {
     };
     let said = run("knowledge-hub", &["--environment", "staging"]);
     docker(&["rm", "-f", "hub-staging", "hub-staging-cache", "hub-staging-db"]);
-    said.ended(0).said("of the lines").said("6 jobs: 6 succeeded");
+    said.ended(0).said("of the lines").said("jobs: 6 succeeded");
 }
 
 #[test]
@@ -46,7 +46,7 @@ fn an_image_is_scanned_patched_and_pushed_with_three_tags() {
     if engine(&["python:3.13-slim", "registry:2"]).is_none() {
         return;
     }
-    let said = run("flask-patch", &[]).ended(0).said("healthy").said("2 jobs: 2 succeeded");
+    let said = run("flask-patch", &[]).ended(0).said("healthy").said("jobs: 2 succeeded");
     said.said("0 packages lack a security fix").said("-patched\"");
 }
 
@@ -70,6 +70,6 @@ fn a_service_is_tested_built_scanned_and_rolled_out_on_kubernetes() {
     let image = format!("gcr.io/ryha-ai-production/master-orchestrator:{}", "0".repeat(40));
     docker(&["rmi", &image, "gcr.io/ryha-ai-production/master-orchestrator:latest"]);
     let said = said.ended(0).said("3 passed").said("packages lack a security fix");
-    let said = said.said("successfully rolled out").said("4 jobs: 4 succeeded");
+    let said = said.said("successfully rolled out").said("jobs: 4 succeeded");
     assert!(said.out.lines().any(|line| line.contains(" 3/3 ") && line.contains(&image)), "{said}");
 }

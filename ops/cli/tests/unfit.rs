@@ -295,11 +295,15 @@ fn what_a_cancelled_job_made_is_kept_though_it_masks_something() {
     write(&place, &format!("{first}\n      - run: echo ::add-mask::it; echo begun; sleep 1000"));
     let child = command(&place).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let pid = Pid::from_raw(i32::try_from(child.id()).unwrap());
-    wait_for(child, &["a | begun"], || kill(pid, Signal::SIGINT).unwrap()).ended(130);
+    let cancelled =
+        wait_for(child, &["a | begun"], || kill(pid, Signal::SIGINT).unwrap()).ended(130);
     write(&place, first);
     let said = run(&place).ended(0);
     let all = format!("{}{}", said.out, said.err);
-    assert!(all.lines().any(|it| it.contains("first") && it.ends_with("(cached)")), "{said}");
+    assert!(
+        all.lines().any(|it| it.contains("first") && it.ends_with("(cached)")),
+        "{cancelled}{said}"
+    );
 }
 
 fn write(place: &Place, steps: &str) {
