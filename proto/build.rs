@@ -16,6 +16,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "steading/v1/oidc.proto",
         "steading/v1/fleet.proto",
         "steading/v1/projects.proto",
+        "steading/v1/promotion.proto",
     ];
     for file in files {
         println!("cargo::rerun-if-changed={file}");

@@ -45,6 +45,7 @@ pub use containers::JobContainers;
 pub use depths::depths;
 pub use hidden::hidden_main;
 pub use identity::{identity, keep_identity};
+pub use native::deploy::registry::attach;
 pub use observed::{Health, describe};
 pub use passable::{closed_to_others, command_to_open};
 pub use peers::Sharing;

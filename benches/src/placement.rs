@@ -191,6 +191,7 @@ pub(crate) fn job(number: usize) -> NewJob {
         spot: [None, Some(Spot::Prefer), Some(Spot::Never), None][number / 2 % 4],
         deadline_ms: 0,
         user_retries: 0,
+        deploy: None,
         concurrency: None,
     }
 }

@@ -1,6 +1,6 @@
 //! The leader keeps the origin from growing for ever: it says what the roots are, and `steading_cas` does the rest.
 //!
-//! Roots: what the runs of the state name ([`needed`]), their kept logs and pinned actions, the runners of bridges, the payloads of events, and
+//! Roots: what the runs of the state name ([`needed`]), their kept logs and pinned actions, the runners of bridges, the payloads of events, releases, and
 //! the entries of `actions/cache`. Whoever gives blobs another kind of name adds it to [`Collector::roots`].
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -177,7 +177,9 @@ impl Collector {
         self.replica.read_barrier().await?;
         let projects = projects(&self.replica.view());
         entries.retain(|(space, _)| projects.contains(space));
-        for (space, root) in needed::by_forges(&state).chain(entries) {
+        let (own, documents) = (Arc::clone(&state), Arc::clone(&self.documents));
+        let releases = blocking(move || needed::by_releases(&documents, &own)).await??;
+        for (space, root) in needed::by_forges(&state).chain(entries).chain(releases) {
             add(space, vec![root]);
         }
         let of_run = |run: RunId| {

@@ -111,10 +111,6 @@ pub struct Config {
     /// Where the leader makes the pods of agents. None: somebody else starts them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pools: Option<PoolsSetting>,
-    /// Environments that jobs may deploy to. One with another fails, for whatever guards that
-    /// environment elsewhere would be missing here.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub environments: Vec<String>,
     /// Where the keys are published that sign the identity tokens of jobs. None: they get none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issuer: Option<String>,
@@ -269,7 +265,6 @@ impl Config {
             discover: false,
             another_farm: false,
             pools: None,
-            environments: Vec::new(),
             issuer: None,
             http_url: None,
             notify_hosts: Vec::new(),

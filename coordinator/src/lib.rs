@@ -42,6 +42,7 @@ mod peers;
 mod pins;
 mod pools;
 mod progress;
+mod promotion;
 mod readers;
 pub mod recovery;
 pub mod replica;
@@ -61,11 +62,12 @@ mod watchdog;
 
 pub use auth::methods;
 pub use config::{Config, GivenCa, ObjectStore};
-pub use http::HttpCertificate;
+pub use http::{HttpCertificate, json_of};
 pub use identity::join_cluster;
 pub use leases::{LeaseBook, Look};
 pub use observed::{describe, observe_certificate, observe_start};
 pub use pools::{Kubernetes, PoolsSetting};
+pub use promotion::signing;
 pub use retry::keys_to_plan_again;
 
 pub use intake::secrets::SecretsError;

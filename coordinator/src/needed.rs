@@ -5,7 +5,7 @@
 //! used for long, as in any cache.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 
 use steading_cas::tree::TreeError;
 use steading_cas::{Front, Root};
@@ -31,7 +31,7 @@ pub(crate) fn by_open_runs(
     let state = replica.view();
     let list = || {
         let mut spaces: BTreeMap<Space, BTreeSet<Root>> = BTreeMap::new();
-        for (space, root) in by_forges(&state) {
+        for (space, root) in by_forges(&state).chain(by_releases(&documents, &state)?) {
             spaces.entry(space).or_default().insert(root);
         }
         for run in state.open_runs() {
@@ -52,6 +52,27 @@ pub(crate) fn by_open_runs(
         );
     };
     list().inspect_err(unknown).ok()
+}
+
+/// Their files and provenance, and the sources on which they are promoted. Blocks.
+pub(crate) fn by_releases(
+    documents: &Arc<Documents>,
+    state: &State,
+) -> Result<Vec<(Space, Root)>, DocumentError> {
+    let (mut roots, mut seen) = (Vec::new(), BTreeSet::new());
+    for release in state.all_releases() {
+        let (space, it) = (Space::from(release.tenancy.project), &release.definition);
+        let mut trees = Vec::from_iter(it.files.into_iter().chain(it.sboms));
+        if seen.insert((space, release.submission))
+            && let Some(named) =
+                unless_gone(documents.of(space).named_by_submission(&release.submission))?
+        {
+            trees.extend([named.source].into_iter().chain(named.git));
+        }
+        let blobs = [it.statement, release.submission].map(Root::Blob);
+        roots.extend(trees.into_iter().map(Root::Tree).chain(blobs).map(|root| (space, root)));
+    }
+    Ok(roots)
 }
 
 /// The runners of forges, and the payloads of events that can still start something.

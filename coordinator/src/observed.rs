@@ -48,6 +48,7 @@ pub fn describe() {
             Unit::Count,
             "Whether Kubernetes or a template hinders the pools.",
         ),
+        ("steading_rollouts_stuck", Unit::Count, "Rollouts of which nobody knows what serves."),
         ("steading_bridges_troubled", Unit::Count, "Bridges to forges that have a problem."),
         (
             "steading_repositories_troubled",

@@ -87,7 +87,8 @@ impl Offers {
         };
         let spec = job.definition.spec;
         let documents = self.documents.of(space);
-        let has_shared = state.run(job.run).is_some_and(|it| state.secrets_of(it).next().is_some());
+        let has_shared = state.run(job.run).is_some_and(|it| state.secrets_of(it).next().is_some())
+            || !state.secrets_of_deploy(job.id).is_empty();
         if let (Some(parsed), Some(bytes)) =
             (documents.submission_known(&submission), documents.spec_known(&spec))
             && !has_shared
@@ -96,7 +97,7 @@ impl Offers {
         {
             return Ok((bytes, BTreeMap::new()));
         }
-        let (state, run) = (Arc::clone(state), job.run);
+        let (state, run, job) = (Arc::clone(state), job.run, job.id);
         let read = blocking(move || {
             let parsed = documents.submission(&submission)?;
             let (own, bytes) = (documents.secrets(&parsed)?, documents.spec(&spec)?);
@@ -115,7 +116,27 @@ impl Offers {
                 let value = value.map_err(|error| DocumentError::CallersSecrets(lost(error)))?;
                 secrets.insert(name.to_owned(), value);
             }
-            Ok((bytes, spec.visible_secrets(&secrets).map_err(DocumentError::CallersSecrets)?))
+            let mut secrets =
+                spec.visible_secrets(&secrets).map_err(DocumentError::CallersSecrets)?;
+            // The environment's are the strongest, and no caller has to pass them on, as on GitHub.
+            let is_named = |name: &str| {
+                spec.reads_secrets.as_ref().is_none_or(|it| it.contains(&name.to_lowercase()))
+            };
+            for (project, name, whole, sealed) in state
+                .secrets_of_deploy(job)
+                .into_iter()
+                .filter(|it| is_named(it.1) || it.1 == "GITHUB_TOKEN")
+            {
+                let value = documents.all().sealer().open_value(project, &whole, sealed);
+                let lost = |error| {
+                    DocumentError::CallersSecrets(format!(
+                        "`{name}` of the environment: {error}; set it again"
+                    ))
+                };
+                secrets.retain(|other, _| !other.eq_ignore_ascii_case(name));
+                secrets.insert(name.to_owned(), value.map_err(lost)?);
+            }
+            Ok((bytes, secrets))
         });
         match read.await {
             Ok(read) => read,

@@ -36,6 +36,24 @@ pub(crate) fn roots(pin: &[u8]) -> Vec<Root> {
     pin.and_then(|pin| pin.tree.parse().ok()).map(Root::Tree).into_iter().collect()
 }
 
+/// What the run has pinned so far, each with its commit or digest, by name.
+pub(crate) async fn of(
+    objects: &Origin,
+    cluster: &str,
+    run: RunId,
+) -> Result<Vec<(String, String)>, OriginError> {
+    let (folder, mut all) = (of_run(cluster, run), Vec::new());
+    for it in objects.list_objects(&[PINS, &folder]).await? {
+        let pin = objects
+            .object(&[PINS, &folder, &it.name])
+            .await?
+            .and_then(|it| serde_json::from_slice::<Pin>(&it).ok());
+        all.extend(pin.map(|it| (it.action, it.commit)));
+    }
+    all.sort();
+    Ok(all)
+}
+
 impl Pins {
     /// In the group's origin; a coordinator without one keeps them itself.
     ///

@@ -366,6 +366,7 @@ impl Coordinator {
                 parts.costs.clone().count_slots(Arc::clone(&parts.sessions), stop()),
             );
         }
+        self.task("promotion", cut_off_by(stop(), parts.promoter.clone().run()));
         let waited = parts.insights.waited.clone().run(replica(), Arc::clone(&parts.sessions));
         self.task("waits", cut_off_by(stop(), waited));
         if self.config.http_url.is_some() {

@@ -7,7 +7,7 @@ use steading_base::blocking;
 const HUB: &str = "https://index.docker.io/v1/";
 
 /// Name and password: those that the pipeline gives, or that `docker login` left on this machine.
-pub(super) async fn known(
+pub(crate) async fn known(
     image: &str,
     given: Option<&(String, String)>,
 ) -> Option<(String, String)> {

@@ -44,6 +44,7 @@ pub(crate) use container::{Container, proxies};
 pub(crate) use door::{SUB_COMMAND as DOOR_COMMAND, main as door_main, short};
 use engine::{Say, Shelf};
 use images::Images;
+pub(crate) use login::known as login_for;
 pub(crate) use machine::Machine;
 use network::Removals;
 use options::Options;

@@ -2,6 +2,7 @@
 //! user of the job, where its steps see the machine, with the same variables and files.
 
 mod cache;
+pub(crate) mod deploy;
 mod pack;
 mod paths;
 mod places;
@@ -39,6 +40,9 @@ pub(crate) const fn metadata(action: NativeAction) -> Option<&'static str> {
         | NativeAction::MergeArtifacts
         | NativeAction::UploadSarif
         | NativeAction::Split
+        | NativeAction::Release
+        | NativeAction::DownloadRelease
+        | NativeAction::Rollout
         | NativeAction::DownloadArtifact => None,
     }
 }
@@ -50,7 +54,7 @@ pub(crate) fn main(name: &OsStr) -> Option<ExitCode> {
         RESTORE_ONLY => cache::restore(false),
         SAVE => cache::save(true),
         SAVE_ONLY => cache::save(false),
-        _ => return None,
+        other => return deploy::main(other),
     };
     Some(match done {
         Ok(()) => ExitCode::SUCCESS,

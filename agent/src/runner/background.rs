@@ -322,6 +322,7 @@ impl JobState<'_> {
             around: self.around.clone(),
             hashes: Mutex::default(),
             threads: TaskTracker::new(),
+            stop: self.stop.clone(),
             told: Some(Vec::new()),
         }
     }

@@ -145,7 +145,7 @@ pub async fn run(
     let secrets = Secrets::of(secret_values);
     let debug = is_on(secret_values.get("ACTIONS_STEP_DEBUG"));
     let mut state = JobState::new(spec, workspace, secrets, secret_values, &host.runner);
-    state.around = host.containers.context();
+    (state.around, state.stop) = (host.containers.context(), signals.stop.clone());
     // What its services say is shown after its end.
     host.containers.secrets = state.secrets.clone();
     let limit = Duration::from_millis(spec.timeout_ms).saturating_sub(host.before.spent);

@@ -96,6 +96,8 @@ pub(super) struct JobState<'a> {
     pub(super) hashes: Mutex<Hashes>,
     /// Where built-in actions work. What a thread began, it brings to its end.
     pub(super) threads: TaskTracker,
+    /// The agent leaves, or has lost the lease: what is ended then is not undone.
+    pub(super) stop: tokio_util::sync::CancellationToken,
     /// What steps left that the job is yet to be told; none: it is the job's own.
     pub(super) told: Option<Vec<Effects>>,
 }
@@ -146,6 +148,15 @@ impl<'a> JobState<'a> {
                 contexts.set(name, Value::object(Object::new()));
             }
         }
+        if let Some(own) = spec.environment.as_ref().filter(|it| !it.vars.is_empty()) {
+            let all = spec.contexts["vars"].as_object().into_iter().flatten();
+            let mut all: serde_json::Map<_, _> = all
+                .filter(|it| !own.vars.contains_key(&it.0.to_ascii_uppercase()))
+                .map(|(name, it)| (name.clone(), it.clone()))
+                .collect();
+            all.extend(own.vars.iter().map(|(name, it)| (name.clone(), it.as_str().into())));
+            contexts.set("vars", Value::from_json(&all.into()));
+        }
         let mut github = Object::new();
         if let Some(Value::Object(given)) = contexts.get("github") {
             for (name, value) in given.entries() {
@@ -172,6 +183,7 @@ impl<'a> JobState<'a> {
             around: Object::new(),
             hashes: Mutex::default(),
             threads: TaskTracker::new(),
+            stop: Default::default(),
             identity: Vec::new(),
             told: None,
         }

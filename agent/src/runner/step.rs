@@ -328,9 +328,8 @@ async fn run_action(
     };
     let exit = tokio::select! {
         done = Box::pin(builtin::run(state, host, action, with, output)) => {
-            let limits = (given.timeout, cancel);
-            return Box::pin(builtin::run_programs(state, host, action, with, output, limits, done?))
-                .await;
+            let run = builtin::run_programs(state, host, (action, with), output, (given, cancel), done?);
+            return Box::pin(run).await;
         }
         () = cancel.cancelled() => Exit { cancelled: true, ..Exit::default() },
         () = time_is_over => Exit { timed_out: true, ..Exit::default() },
@@ -452,7 +451,11 @@ pub(super) async fn run_under(
 }
 
 /// The whole environment of a step's process.
-fn environment(state: &JobState<'_>, host: &Host<'_>, given: &Given<'_>) -> Vec<(String, String)> {
+pub(super) fn environment(
+    state: &JobState<'_>,
+    host: &Host<'_>,
+    given: &Given<'_>,
+) -> Vec<(String, String)> {
     let place = match &host.containers.steps {
         Some(container) => container.environment.clone(),
         None => host.environment.clone(),

@@ -97,10 +97,17 @@ impl State {
 
     /// Forgets the job with all that is remembered of it.
     pub(crate) fn forget_job(&mut self, turn: &Turn, id: JobId) {
+        // Of a run that was never sealed.
+        if let Some(key) = self.request_of(id).map(|(project, it)| (project, it.ballot.number)) {
+            self.deploy_requests.set(&key, None);
+        }
         self.set_job(turn, id, None);
         let attempts: Vec<u64> = self.earlier_attempts(id).map(|(number, _)| number).collect();
         for number in attempts {
             self.attempts.set(&(id, number), None);
+        }
+        if self.deploys.get(&id).is_some() {
+            self.deploys.set(&id, None);
         }
         if self.stale.get(&id).is_some() {
             self.stale.set(&id, None);

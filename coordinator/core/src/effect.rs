@@ -202,4 +202,7 @@ pub enum Rejection {
     NoNews,
     #[error("link was used or is over: `stead web` prints another")]
     LinkUsed,
+    /// By a rule of promotion.
+    #[error("{0}")]
+    Refused(String),
 }

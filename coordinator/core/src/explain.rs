@@ -7,16 +7,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
 use steading_model::limits::JOBS_PER_PROPOSAL_MAX;
-use steading_model::{
-    AgentId, FOREIGN_PREFIX, FailureClass, Incarnation, JobId, Provisioning, Resources,
-};
+use steading_model::{AgentId, FOREIGN_PREFIX, FailureClass, Incarnation, JobId};
 
 pub use wait::Wait;
 
+use crate::deploys::RequestStage;
 use crate::effect::Rejection;
 use crate::index::{Lane, Place};
 use crate::level::LEVEL_THIRD;
 use crate::limits::at_most;
+use crate::promotion::Unmet;
 use crate::proposal::Outcome;
 use crate::rows::{Agent, Job, Member, Run};
 use crate::state::{State, Turn};
@@ -54,7 +54,8 @@ impl<'a> Explainer<'a> {
             return None;
         }
         let run = self.state.run(job.run)?;
-        if let Some(wait) = self.state.wait_of_run(run).or_else(|| self.state.group_wait(job)) {
+        let wait = self.state.request_wait(job).or_else(|| self.state.wait_of_run(run));
+        if let Some(wait) = wait.or_else(|| self.state.group_wait(job)) {
             return Some(wait);
         }
         let lane = Lane { bounded: None, ..Lane::of(job) };
@@ -138,6 +139,27 @@ impl State {
             return Some(Wait::Seal);
         }
         run.waits.then(|| self.wait_for_group(Member::Run { run: run.id })).flatten()
+    }
+
+    fn request_wait(&self, job: &Job) -> Option<Wait> {
+        let (project, request) = self.request_of(job.id).filter(|_| job.waits)?;
+        let environment = request.environment.clone();
+        let lacks = match self.judge(self.now(), project, request) {
+            Err(Unmet::NotYet(lacks)) => lacks,
+            Err(Unmet::Never(why)) => vec![why],
+            Ok(()) if request.stage == RequestStage::Asks => {
+                vec!["it is about to go on".to_owned()]
+            }
+            Ok(()) => {
+                let holder = self.holder_of_target(project, request)?;
+                return Some(Wait::Target {
+                    environment,
+                    holder: holder.ballot.number,
+                    run: self.job(holder.job)?.run,
+                });
+            }
+        };
+        Some(Wait::Request { number: request.ballot.number, environment, lacks })
     }
 
     fn group_wait(&self, job: &Job) -> Option<Wait> {

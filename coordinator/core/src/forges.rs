@@ -5,6 +5,7 @@ use std::sync::Arc;
 use steading_model::codec::{record, variants};
 use steading_model::{Conclusion, Digest, Forge, Principal, ProjectId, Role, RunId, Timestamp};
 
+use crate::deploys::Record;
 use crate::tenancy::ProjectKey;
 
 /// A forge, and who the farm is there.
@@ -323,9 +324,11 @@ pub struct Delivery {
     pub at: Timestamp,
     /// None while it waits.
     pub fate: Option<Fate>,
+    /// In place of a run's end: this record of the audit trail, with its number.
+    pub record: Option<(u64, Arc<Record>)>,
 }
 
-record! { Delivery { run, conclusion, retries, at, fate } }
+record! { Delivery { run, conclusion, retries, at, fate, record } }
 
 /// What became of a delivery.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -18,6 +18,7 @@ use std::sync::Arc;
 
 use steading_model::{JobId, RunId, Trust};
 
+use crate::deploys::RequestStage;
 use crate::limits::GROUP_PENDING_MAX;
 use crate::proposal::Concurrency;
 use crate::rows::{Group, GroupKey, Member, Run};
@@ -75,21 +76,57 @@ impl State {
                 run.sealed && run.waits && !run.has_ended() && run.cancel.is_none()
             }),
             Member::Job { job } => self.job(job).is_some_and(|job| {
-                job.is_queued() && job.waits && self.run(job.run).is_some_and(Run::is_started)
+                let asks = self.stage_of(job.id) == Some(RequestStage::Asks);
+                job.is_queued()
+                    && job.waits
+                    && !asks
+                    && self.run(job.run).is_some_and(Run::is_started)
             }),
         }
     }
 
     /// Jobs of the run that wait for their groups.
-    fn waiting_jobs(&self, run: RunId) -> impl Iterator<Item = JobId> + '_ {
+    pub(crate) fn waiting_jobs(&self, run: RunId) -> impl Iterator<Item = JobId> + '_ {
         let last = JobId::from_counter(u64::MAX);
         let range = self.index.waiting.range((run, JobId::default())..=(run, last));
         range.map(|(_, job)| *job)
     }
 
+    /// A run that only waits for people gives its group back, and later returns to the head of the line, where it
+    /// cancels nobody.
+    pub(crate) fn park_or_resume(&mut self, turn: &mut Turn, id: RunId) {
+        let member = Member::Run { run: id };
+        let Some(run) = self
+            .run(id)
+            .filter(|it| it.sealed && it.cancel.is_none() && it.counts.unfinished() > 0)
+        else {
+            return;
+        };
+        let Some((key, _)) = self.group_of(member) else { return };
+        let mut group = self.group(&key).cloned();
+        if !run.waits && !run.is_plan_due() && self.only_asks(run) {
+            self.edit_run(turn, id, |run| run.waits = true);
+            turn.steps.push_back(Step::Leave(member));
+        } else if run.waits
+            && group.as_ref().is_none_or(|it| it.holder != member && !it.pending.contains(&member))
+            && !self.only_asks(run)
+        {
+            let row = group.get_or_insert_with(|| Group { holder: member, pending: Vec::new() });
+            let is_free = row.holder == member;
+            row.pending.splice(..0, (!is_free).then_some(member));
+            self.groups.set(&key, group.map(Arc::new));
+            if is_free {
+                self.go_on(turn, member);
+            }
+        }
+    }
+
     fn join_group(&mut self, turn: &mut Turn, member: Member) {
         if !self.is_waiting(member) {
             return;
+        }
+        if let Member::Job { job } = member {
+            turn.review.extend(self.request_of(job).map(|it| it.0));
         }
         let Some((key, wants)) = self.group_of(member) else { return };
         let (cancel, queue_all) = (wants.cancel_in_progress, wants.queue_all);
@@ -151,7 +188,10 @@ impl State {
                 self.start_run(turn, run);
             }
             Member::Job { job } => {
-                self.edit_job(turn, job, |job| job.waits = false);
+                // One that deploys wants its target next.
+                let project = self.request_of(job).map(|it| it.0);
+                turn.review.extend(project);
+                self.edit_job(turn, job, |job| job.waits = project.is_some());
                 self.touch_run_of(turn, job);
             }
         }
@@ -218,7 +258,9 @@ impl State {
                 }
                 return Some(cycle);
             }
-            for job in self.waiting_jobs(at) {
+            for job in
+                self.waiting_jobs(at).filter(|job| self.stage_of(*job) != Some(RequestStage::Asks))
+            {
                 let key = self.group_of(Member::Job { job }).map(|(key, _)| key);
                 let group = key.and_then(|key| self.group(&key));
                 if let Some(Group { holder: Member::Run { run: next }, .. }) = group
@@ -232,7 +274,7 @@ impl State {
         None
     }
 
-    fn touch_run_of(&mut self, turn: &Turn, job: JobId) {
+    pub(crate) fn touch_run_of(&mut self, turn: &Turn, job: JobId) {
         if let Some(run) = self.job(job).map(|job| job.run) {
             self.edit_run(turn, run, |_| ());
         }

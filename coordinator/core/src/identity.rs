@@ -185,6 +185,9 @@ impl State {
             pool: token.definition.pool.clone(),
         };
         self.put_member(turn, subject(role, &name), member)?;
+        if !is_own {
+            self.note_new_key(turn, role, &name);
+        }
         self.tokens.set(&token.definition.id.clone(), Some(Arc::new(token)));
         turn.effects.push(Effect::Redeemed { role, name });
         Ok(())
@@ -216,10 +219,13 @@ impl State {
         self.put_member(turn, who, Enrolled { key, until, pool })
     }
 
-    /// Whether the member, `ROLE/ID`, is a client whom a grant or an issuer names.
+    /// Whether the member, `ROLE/ID`, is a client whom a grant, an issuer or a person names.
     pub(crate) fn is_granted(&self, who: &str) -> bool {
-        who.strip_prefix(&subject(Role::Client, ""))
-            .is_some_and(|name| self.has_grant(name) || self.has_issuer(name))
+        who.strip_prefix(&subject(Role::Client, "")).is_some_and(|name| {
+            self.has_grant(name)
+                || self.has_issuer(name)
+                || self.holder_of(&format!("cert:{name}")).is_some()
+        })
     }
 
     /// Where the table is full, forgets the member whose certificate was over first.

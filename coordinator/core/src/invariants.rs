@@ -6,6 +6,7 @@ use steading_model::codec::Encode;
 use steading_model::limits::JOB_ROW_BYTES_MAX;
 use steading_model::{Conclusion, RunId};
 
+use crate::deploys::RequestStage;
 use crate::index::Part;
 use crate::rows::{Job, JobCounts, JobStatus, Member, Run};
 use crate::state::State;
@@ -33,6 +34,7 @@ impl State {
         self.check_replicas()?;
         self.check_claims()?;
         self.check_groups()?;
+        self.check_deploys()?;
         let remembered = self.attempts.iter().map(|((job, _), _)| job);
         for job in remembered.chain(self.stale.iter().map(|(job, _)| job)) {
             ensure(self.job(*job).is_some(), || format!("{job} is gone, but remembered"))?;
@@ -170,9 +172,12 @@ impl State {
                 let of = self.group_of(*member).map(|(key, _)| key);
                 ensure(of.as_ref() == Some(key), || format!("{member} does not name `{name}`"))?;
             }
-            for member in group.pending.iter().skip(1) {
+            for (ahead, member) in group.pending.iter().zip(group.pending.iter().skip(1)) {
                 let queues = self.group_of(*member).is_some_and(|(_, wants)| wants.queue_all);
-                ensure(queues, || format!("{member} stands behind others for `{name}`"))?;
+                let came_back = matches!(ahead, Member::Run { run } if self.jobs_of(*run).any(|it| self.deploy(it.id).is_some()));
+                ensure(queues || came_back, || {
+                    format!("{member} stands behind others for `{name}`")
+                })?;
             }
         }
         for (id, run) in self.runs.iter() {
@@ -180,17 +185,47 @@ impl State {
             let goes_on = run.sealed && !run.has_ended();
             let want = (wants && goes_on).then_some(!run.waits);
             let found = members.remove(&Member::Run { run: *id });
-            ensure(found == want, || format!("{id} is {found:?} in its group, not {want:?}"))?;
+            let is_parked = run.waits && found.is_none() && self.only_asks(run);
+            ensure(found == want || is_parked, || {
+                format!("{id} is {found:?} in its group, not {want:?}")
+            })?;
         }
         for (id, job) in self.jobs.iter() {
             let wants = job.definition.concurrency.is_some();
             let started = self.run(job.run).is_some_and(Run::is_started);
             let goes_on = started && job.outcome().is_none();
-            let want = (wants && goes_on).then_some(!job.waits);
-            let found = members.remove(&Member::Job { job: *id });
+            let (stage, found) = (self.stage_of(*id), members.remove(&Member::Job { job: *id }));
+            let holds = !job.waits || stage == Some(RequestStage::Met) && found == Some(true);
+            let want = (wants && goes_on && stage != Some(RequestStage::Asks)).then_some(holds);
             ensure(found == want, || format!("{id} is {found:?} in its group, not {want:?}"))?;
         }
         ensure(members.is_empty(), || format!("{members:?} left a group"))
+    }
+
+    /// A job that deploys has a request until it ends, runs only when that has begun, and has its target alone.
+    fn check_deploys(&self) -> Result<(), String> {
+        for (id, _) in self.deploys.iter() {
+            let job = self.job(*id).ok_or_else(|| format!("{id} is gone, but deploys"))?;
+            let holds = match (self.stage_of(*id), &job.status) {
+                (stage, JobStatus::Done { .. }) => stage.is_none(),
+                (stage, JobStatus::Leased { .. }) => stage == Some(RequestStage::Begun),
+                (stage, JobStatus::Queued) => {
+                    stage.is_some_and(|it| job.waits == (it < RequestStage::Cleared))
+                }
+            };
+            ensure(holds, || {
+                format!("{id} is {:?}, and its request {:?}", job.status, self.stage_of(*id))
+            })?;
+        }
+        for ((project, number), request) in self.deploy_requests.iter() {
+            ensure(self.deploy(request.job).is_some_and(|it| it.request == *number), || {
+                format!("request-{number} has no job")
+            })?;
+            let is_alone = request.stage < RequestStage::Cleared
+                || self.holder_of_target(*project, request).is_none();
+            ensure(is_alone, || format!("request-{number} shares its target"))?;
+        }
+        Ok(())
     }
 
     fn check_claims(&self) -> Result<(), String> {

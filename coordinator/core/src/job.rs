@@ -11,9 +11,10 @@ use steading_model::{
     Conclusion, FOREIGN_PREFIX, FailureClass, JobId, RunId, StepCounts, Timestamp, Trust,
 };
 
+use crate::deploys::Deploy;
 use crate::effect::{Effect, Rejection};
-use crate::level::LEVEL_SECOND;
-use crate::limits::at_most;
+use crate::level::{LEVEL_SECOND, LEVEL_SIXTH};
+use crate::limits::{DEPLOY_BYTES_MAX, at_most};
 use crate::proposal::{NewJob, Outcome};
 use crate::rows::{Job, JobStatus, Matrix, Member, Run};
 use crate::state::{State, Step, Turn};
@@ -27,8 +28,9 @@ impl State {
     ) -> Result<(), Rejection> {
         let decided = job.decided.take().or_else(|| self.label_by_trust(run, &mut job.labels));
         at_most("number of labels of a job", job.labels.len(), LABELS_MAX)?;
-        let size_max = JOB_ROW_BYTES_MAX - JOB_ROW_GROWTH_BYTES_MAX;
-        at_most("size of a job's definition", job.to_bytes().len(), size_max)?;
+        let (size_max, deploy) = (JOB_ROW_BYTES_MAX - JOB_ROW_GROWTH_BYTES_MAX, job.deploy.take());
+        // As the version before counts it, which has no byte for the lack of a deploy.
+        at_most("size of a job's definition", job.to_bytes().len() - 1, size_max)?;
         let there = self.leg(run, &job.key, job.leg);
         if there.is_some_and(|leg| leg.version == turn.version || !has_bug!(PlanTwice)) {
             return Err(Rejection::JobKeyRepeated(job.key));
@@ -40,7 +42,7 @@ impl State {
             self.matrices.set(&matrix, Some(Arc::new(Matrix::default())));
         }
         let failed = job.fail_fast && self.matrices.get(&matrix).is_some_and(|row| row.failed);
-        let waits = job.concurrency.is_some();
+        let waits = job.concurrency.is_some() || deploy.is_some();
         let run_priority = self.run(run).map_or(0, |run| run.definition.priority);
         let priority = job.priority.unwrap_or(run_priority);
         let bounded = self.is_at(LEVEL_SECOND);
@@ -67,10 +69,18 @@ impl State {
         self.set_job(turn, id, Some(row));
         self.edit_run(turn, run, |run| run.counts.total += 1);
         turn.dispatch = true;
+        // Also of one that ends at once: a retry must not let it run unasked.
+        if let Some(definition) = deploy.clone() {
+            self.check_level(LEVEL_SIXTH)?;
+            at_most("size of what a job deploys", definition.to_bytes().len(), DEPLOY_BYTES_MAX)?;
+            self.deploys.set(&id, Some(Arc::new(Deploy { definition, request: 0 })));
+        }
         if let Some(outcome) = decided {
             self.finish_job(turn, id, outcome);
         } else if failed {
             self.cancel_job(turn, id, SIBLING_FAILED);
+        } else if let Some(deploy) = deploy {
+            self.open_request(turn, id, deploy, None);
         } else if waits && self.run(run).is_some_and(Run::is_started) {
             turn.steps.push_back(Step::Join(Member::Job { job: id }));
         }
@@ -117,6 +127,7 @@ impl State {
             run.needed_ended += u32::from(definition.needed);
             run.steps = run.steps.plus(steps);
         });
+        self.end_deploy(turn, id);
         if fails && definition.fail_fast {
             self.fail_matrix(turn, run, &definition.key);
         }

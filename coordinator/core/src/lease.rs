@@ -27,7 +27,12 @@ impl State {
             // The dispatcher chose on a version that may be stale by now. The choice is
             // checked here, where every replica gets the same answer.
             match self.check_assignment(assignment) {
-                Ok(()) => self.grant(turn, assignment),
+                Ok(()) if self.begin_deploy(turn, assignment.job) => self.grant(turn, assignment),
+                Ok(()) => turn.effects.push(Effect::NotAssigned {
+                    job: assignment.job,
+                    agent: assignment.agent,
+                    why: Rejection::JobNotQueued,
+                }),
                 Err(why) => turn.effects.push(Effect::NotAssigned {
                     job: assignment.job,
                     agent: assignment.agent,
@@ -153,7 +158,12 @@ impl State {
         }
         match cancelling {
             true => self.finish_job(turn, lease.work.job, cancelled(WAS_CANCELLED)),
-            false => self.requeue(turn, lease.work.job),
+            false if self.may_deploy_again(lease.work.job) => self.requeue(turn, lease.work.job),
+            false => self.finish_job(
+                turn,
+                lease.work.job,
+                failure(FailureClass::AgentLost, &format!("the farm was restored{NOT_REPEATED}")),
+            ),
         }
     }
 
@@ -267,6 +277,12 @@ impl State {
         };
         if !self.may_begin_again(work.job) {
             self.finish_job(turn, work.job, outcome);
+        } else if !self.may_deploy_again(work.job) {
+            self.finish_job(
+                turn,
+                work.job,
+                Outcome { message: format!("{}{NOT_REPEATED}", outcome.message), ..outcome },
+            );
         } else if left {
             let pool = job.agent.filter(|_| preempted).and_then(|agent| self.agent(agent));
             let pool = pool.map(|agent| agent.definition.pool.clone());
@@ -313,6 +329,8 @@ impl State {
     }
 }
 
+const NOT_REPEATED: &str =
+    "; a deploy is not repeated by itself: look at what it did, then `stead retry`";
 pub(crate) const WAS_CANCELLED: &str = "it was cancelled";
 
 fn failure(class: FailureClass, why: &str) -> Outcome {

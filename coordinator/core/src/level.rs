@@ -27,10 +27,13 @@ pub const LEVEL_FOURTH: u32 = 4;
 /// From here on events of forges start runs, and there is a page.
 pub const LEVEL_FIFTH: u32 = 5;
 
+/// From here on jobs deploy to environments that are rows, and there are releases and an audit trail.
+pub const LEVEL_SIXTH: u32 = 6;
+
 /// The newest level that this version knows. Replicas and coordinators are told it when they
 /// are made, so that the tests of upgrades can make some of the next version: what this
 /// one is to that, its predecessor was to this.
-pub const FEATURE_LEVEL: u32 = LEVEL_FIFTH;
+pub const FEATURE_LEVEL: u32 = LEVEL_SIXTH;
 
 impl Proposal {
     /// The level from which on it may be proposed. Every kind is named: one that is forgotten
@@ -38,6 +41,7 @@ impl Proposal {
     pub const fn feature_level(&self) -> u32 {
         match self {
             Self::Probe { .. } => FEATURE_LEVEL + 1,
+            Self::Promotion { .. } => LEVEL_SIXTH,
             Self::RecordSlots { .. } => LEVEL_SECOND,
             Self::SetAccount { .. }
             | Self::SetRepository { .. }

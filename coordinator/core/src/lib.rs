@@ -23,6 +23,7 @@ mod artifact;
 mod attempt;
 mod bridge;
 mod claim;
+mod deploys;
 mod effect;
 mod events;
 mod explain;
@@ -46,6 +47,7 @@ mod outstanding;
 pub mod placement;
 pub mod pools;
 mod projects;
+mod promotion;
 mod proposal;
 mod quarantine;
 mod reads;
@@ -68,6 +70,11 @@ mod visits;
 mod webhooks;
 mod writes;
 
+pub use deploys::{
+    Ballot, Deploy, DeployRequest, Emergency, Environment, EnvironmentKey, Ledger, NewDeploy,
+    NewRelease, Order, Person, Phase, Policy, Record, Refusals, Release, ReleaseKey, RequestStage,
+    Rollout, Source, Standing, Stay, Target,
+};
 pub use effect::{Effect, Rejection};
 pub use explain::{Explainer, Wait};
 pub use forges::{
@@ -79,11 +86,12 @@ pub use hiring::{Bridge, BridgeLabel, ForgeJob, ForgeRunner, Hire, NewBridge, Ti
 pub use identity::{REMOVED, serial_subject, subject};
 pub use image::ImageError;
 pub use index::Load;
-pub use level::{FEATURE_LEVEL, LEVEL_FIFTH, LEVEL_FOURTH, LEVEL_SECOND, LEVEL_THIRD};
+pub use level::{FEATURE_LEVEL, LEVEL_FIFTH, LEVEL_FOURTH, LEVEL_SECOND, LEVEL_SIXTH, LEVEL_THIRD};
 pub use members::{Authority, Denial, Enrolled, Replica, Token};
+pub use promotion::{Unmet, alias_of, matches, topic_of};
 pub use proposal::{
-    Assignment, Concurrency, Lease, NewAgent, NewJob, NewRun, NewToken, Outcome, Proposal, Request,
-    Resolution,
+    Assignment, Concurrency, Lease, NewAgent, NewJob, NewRun, NewToken, Outcome, Promotion,
+    Proposal, Request, Resolution, Word,
 };
 pub use refound::{EPOCHS_GAP, RUNS_GAP};
 pub use replica::FOUNDER;

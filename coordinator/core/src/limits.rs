@@ -65,6 +65,9 @@ pub(crate) const VALUES_PER_PROJECT_MAX: usize = if cfg!(test) { 3 } else { 100 
 /// Secrets and variables of all projects, bytes.
 pub(crate) const VALUES_BYTES_MAX: usize = 128 << 20;
 
+/// What a job deploys, encoded, bytes.
+pub(crate) const DEPLOY_BYTES_MAX: usize = 4 << 10;
+
 /// Whether something is within its bound.
 pub(crate) fn at_most(what: &'static str, given: usize, max: usize) -> Result<(), Rejection> {
     if given <= max {

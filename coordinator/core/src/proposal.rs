@@ -3,6 +3,7 @@
 //! changed, a new kind is added instead (see CONTRIBUTING, "add a proposal").
 
 mod parts;
+mod promotion;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,6 +24,7 @@ pub use parts::{
     Assignment, Concurrency, Lease, NewAgent, NewJob, NewRun, NewToken, Outcome, Request,
     Resolution,
 };
+pub use promotion::{Promotion, Word};
 
 /// Everything that can happen to the farm.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -210,6 +212,8 @@ pub enum Proposal {
     SetWebhook { project: ProjectKey, name: String, webhook: Option<Webhook>, by: Principal },
     /// What became of a webhook's deliveries, each by its number and run.
     SettleDeliveries { webhook: (ProjectId, String), settled: Vec<((u64, RunId), Option<Fate>)> },
+    /// Of environments, releases and rollouts.
+    Promotion { change: Arc<Promotion> },
 }
 
 variants! { Proposal {
@@ -264,6 +268,7 @@ variants! { Proposal {
     81 = RemoveBridge { name },
     82 = NoteSession { bridge, label, session },
     83 = Hire { hire, hired, count, run, job },
+    110 = Promotion { change },
     84 = BeginHire { lease, job, title },
     85 = SettleHires { runs },
     90 = SetAccount { name, account },
@@ -279,3 +284,9 @@ variants! { Proposal {
         100 = SetWebhook { project, name, webhook, by },
         101 = SettleDeliveries { webhook, settled },
 } }
+
+impl From<Promotion> for Proposal {
+    fn from(change: Promotion) -> Self {
+        Self::Promotion { change: Arc::new(change) }
+    }
+}

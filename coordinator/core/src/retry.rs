@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use steading_model::limits::JOBS_PER_RUN_MAX;
+use steading_model::limits::{JOBS_PER_RUN_MAX, PRIORITY_MAX};
 use steading_model::{Conclusion, JobId, Right, Role, RunId, StepCounts, Timestamp, Trust};
 
 use crate::effect::Rejection;
@@ -85,10 +85,23 @@ impl State {
         self.forget_jobs(turn, id, &forgotten);
         // Who is ahead of whom is another question than when the run began.
         let takes_turns = self.is_at(LEVEL_SECOND);
-        for (ahead, job) in (0..).zip(queued) {
-            self.queue_again(turn, job, if takes_turns { ahead } else { 0 });
+        for (ahead, job) in (0..).zip(&queued) {
+            self.queue_again(turn, *job, if takes_turns { ahead } else { 0 });
         }
         self.count_anew(turn, id);
+        for job in queued {
+            // Votes are used up, and one that is refused may have ended the other legs.
+            if let Some(deploy) =
+                self.deploy(job).filter(|_| self.job(job).is_some_and(Job::is_queued))
+            {
+                self.open_request(
+                    turn,
+                    job,
+                    Arc::clone(&deploy.definition),
+                    Some(&request.principal),
+                );
+            }
+        }
         self.start_run(turn, id);
         turn.dispatch = true;
         Ok(())
@@ -135,9 +148,13 @@ impl State {
         if self.job(id).is_some_and(|job| job.attempts > 0) {
             self.remember_attempt(turn, id, outcome.as_ref());
         }
+        let deploys = self.deploy(id).is_some();
         self.edit_job(turn, id, |job| {
             job.status = JobStatus::Queued;
-            job.waits = job.definition.concurrency.is_some();
+            job.waits = job.definition.concurrency.is_some() || deploys;
+            if deploys {
+                job.priority = job.priority.min(PRIORITY_MAX);
+            }
             job.infrastructure_retries = 0;
             job.user_retries = 0;
             job.preemptions = 0;

@@ -152,7 +152,7 @@ impl JobCounts {
 pub struct Job {
     pub id: JobId,
     pub run: RunId,
-    /// As the planner made it; `decided` is moved to `status`.
+    /// As the planner made it; `decided` is moved to `status`, `deploy` to a row of its own.
     pub definition: Arc<NewJob>,
     /// The run's, so that the queue needs one row only.
     pub priority: i32,
@@ -178,7 +178,7 @@ pub struct Job {
     pub preemptions: u32,
     /// The pool that the last of these was in: the next attempt goes elsewhere where it can.
     pub avoid_pool: Option<String>,
-    /// Waits for its concurrency group.
+    /// Waits for its concurrency group, or for its environment.
     pub waits: bool,
     /// Jobs of its run that had not ended when it came, or came back with a retry: runs take
     /// turns. None once it was leased.

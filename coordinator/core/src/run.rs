@@ -301,6 +301,7 @@ impl State {
             run.finished = turn.now;
             run.complete = true;
         });
+        self.note_passed(id);
         self.owe_deliveries(turn, id, conclusion);
         turn.steps.push_back(Step::Leave(Member::Run { run: id }));
     }

@@ -1,6 +1,6 @@
 //! The state as a whole: its tables, the one way in, and what is hashed.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use imbl::Vector;
@@ -9,6 +9,10 @@ use steading_model::{
     AgentId, Digest, Epoch, Incarnation, JobId, ProjectId, ProjectName, RunId, Timestamp,
 };
 
+use crate::deploys::{
+    Deploy, DeployRequest, Environment, EnvironmentKey, Ledger, Numbered, Person, Record, Refusals,
+    Release, ReleaseKey, Target, TargetKey,
+};
 use crate::effect::{Effect, Rejection};
 use crate::forges::{
     Account, Check, CheckKey, Delivery, DeliveryKey, Event, EventKey, Head, Report, Repository,
@@ -121,6 +125,17 @@ tables! {
     37 visits: String => Visit,
     38 webhooks: (ProjectId, String) => Webhook,
     39 deliveries: DeliveryKey => Delivery,
+    40 ledger: u64 => Ledger,
+    41 persons: String => Person,
+    42 environments: EnvironmentKey => Environment,
+    43 deploys: JobId => Deploy,
+    44 deploy_requests: Numbered => DeployRequest,
+    45 releases: Numbered => Release,
+    46 targets: TargetKey => Target,
+    47 release_keys: u64 => ReleaseKey,
+    48 records: u64 => Record,
+    // By hour and person.
+    49 refusals: (u64, String) => Refusals,
 }
 
 /// Encoded writes by proposal, oldest first. No part of what the state *is*.
@@ -183,6 +198,8 @@ pub(crate) struct Turn {
     pub(crate) dispatch: bool,
     /// Concurrency groups to join and to leave, done when all else is.
     pub(crate) steps: VecDeque<Step>,
+    /// Projects whose requests to deploy are looked at then.
+    pub(crate) review: BTreeSet<ProjectId>,
 }
 
 /// What is left to do at the end of a proposal.
@@ -228,7 +245,9 @@ impl State {
             effects: Vec::new(),
             dispatch: false,
             steps: VecDeque::new(),
+            review: BTreeSet::new(),
         };
+        self.audit_proposal(&turn, &proposal);
         let outcome = self.decide(&mut turn, proposal);
         let mut writes = Vec::new();
         if outcome.is_ok() {
@@ -375,6 +394,7 @@ impl State {
             Proposal::SettleDeliveries { webhook, settled } => {
                 self.settle_deliveries(&webhook, settled)
             }
+            Proposal::Promotion { change } => self.promote(turn, Arc::unwrap_or_clone(change)),
             Proposal::Invite { link, visit } => self.invite(turn, &link, visit),
             Proposal::EndVisit { hash, session } => self.end_visit(turn, &hash, session.as_ref()),
         }
@@ -384,11 +404,16 @@ impl State {
     fn settle(&mut self, turn: &mut Turn) {
         loop {
             self.settle_groups(turn);
+            if let Some(project) = turn.review.pop_first() {
+                self.review(turn, project);
+                continue;
+            }
             let written: Vec<RunId> = self.runs.written().copied().collect();
             for run in written {
                 self.end_if_over(turn, run);
+                self.park_or_resume(turn, run);
             }
-            if turn.steps.is_empty() {
+            if turn.steps.is_empty() && turn.review.is_empty() {
                 break;
             }
         }

@@ -34,6 +34,7 @@ use crate::{
 mod fleet;
 mod options;
 mod projects;
+mod promotion;
 mod scheduling;
 
 use options::Options;
@@ -229,7 +230,8 @@ impl Stage {
             },
             "retire" => Proposal::RetireRuns { runs: words.iter().map(|word| id(word)).collect() },
             "retry" | "give-up" | "late" => scheduling::proposal(self, verb, words, &options),
-            other => fleet::proposal(self, other, words, &options),
+            other => promotion::proposal(self, other, words)
+                .unwrap_or_else(|| fleet::proposal(self, other, words, &options)),
         }
     }
 
@@ -258,6 +260,7 @@ impl Stage {
                 scheduling::show(self, words)
             }
             "rights" | "secrets" | "projects" | "not-kept" => projects::show(self, words),
+            "live" | "trail" => promotion::show(self, words),
             "outstanding" => self.render(&self.state.outstanding()),
             "place" => {
                 let connected: BTreeSet<_> = words[1..]
@@ -392,6 +395,7 @@ pub fn job(word: &str) -> NewJob {
         deadline_ms: options.number("due", 0),
         user_retries: options.number("retry", 0) as u32,
         concurrency: scheduling::concurrency(&options),
+        deploy: promotion::deploy(&options),
     }
 }
 

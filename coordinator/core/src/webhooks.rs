@@ -7,6 +7,7 @@ use steading_model::codec::Encode as _;
 use steading_model::limits::{OUTCOME_MESSAGE_BYTES_MAX, head};
 use steading_model::{Conclusion, Principal, ProjectId, Right, Role, RunId, SpiffeId, Trust};
 
+use crate::deploys::Record;
 use crate::effect::Rejection;
 use crate::forges::{Delivery, DeliveryKey, Fate, Webhook};
 use crate::level::LEVEL_FIFTH;
@@ -85,20 +86,49 @@ impl State {
             return;
         };
         let Some(project) = row.definition.tenancy.as_ref().map(|it| it.project) else { return };
-        let delivery =
-            Arc::new(Delivery { run, conclusion, retries: row.retries, at: turn.now, fate: None });
-        for (name, webhook) in self
-            .webhooks_of(project)
-            .map(|(name, it)| (name.to_owned(), it.clone()))
-            .collect::<Vec<_>>()
-        {
+        let delivery = Delivery {
+            run,
+            conclusion,
+            retries: row.retries,
+            at: turn.now,
+            fate: None,
+            record: None,
+        };
+        let keys = self.webhooks_of(project).map(|it| (project, it.0.to_owned())).collect();
+        self.owe_to(keys, delivery);
+    }
+
+    /// To the webhooks that ask for this topic: those of its project, or of all that have approvers.
+    pub(crate) fn owe_record(&mut self, topic: &str, (number, record): (u64, &Arc<Record>)) {
+        let cares = |project: ProjectId| match &record.project {
+            Some((_, own)) => *own == project,
+            None => self.environments(project).any(|it| it.1.policy.approvals > 0),
+        };
+        let keys = self
+            .webhooks()
+            .filter(|(key, it)| it.on.iter().any(|it| it == topic) && cares(key.0))
+            .map(|it| it.0.clone());
+        let (run, conclusion, at, record) =
+            (RunId::default(), Conclusion::Skipped, record.at, Some((number, Arc::clone(record))));
+        self.owe_to(
+            keys.collect(),
+            Delivery { run, conclusion, retries: 0, at, fate: None, record },
+        );
+    }
+
+    fn owe_to(&mut self, webhooks: Vec<(ProjectId, String)>, delivery: Delivery) {
+        let delivery = Arc::new(delivery);
+        for key in webhooks {
+            let Some(webhook) = self.webhooks.get(&key).map(|it| Webhook::clone(it)) else {
+                continue;
+            };
             let last = webhook.last + 1;
-            let oldest = (project, name.clone(), last.saturating_sub(WAITING_MAX));
+            let oldest = (key.0, key.1.clone(), last.saturating_sub(WAITING_MAX));
             if self.deliveries.get(&oldest).is_some_and(|it| it.fate.is_none()) {
                 self.deliveries.set(&oldest, None);
             }
-            self.deliveries.set(&(project, name.clone(), last), Some(Arc::clone(&delivery)));
-            self.webhooks.set(&(project, name), Some(Arc::new(Webhook { last, ..webhook })));
+            self.deliveries.set(&(key.0, key.1.clone(), last), Some(Arc::clone(&delivery)));
+            self.webhooks.set(&key, Some(Arc::new(Webhook { last, ..webhook })));
         }
     }
 

@@ -49,6 +49,9 @@ pub struct Imported {
     pub commit: String,
     /// Of that commit; of a merge, that of the commit which it merges.
     pub message: String,
+    /// The mail address of who wrote that one.
+    #[serde(default)]
+    pub author: String,
     /// Root `Directory` of its files, and what checkouts make a `.git` of: `HASH/SIZE`; the second may be empty.
     pub source: String,
     pub git: String,

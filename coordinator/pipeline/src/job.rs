@@ -206,6 +206,9 @@ pub struct EnvironmentSpec {
     /// Evaluated after the steps.
     #[serde(default)]
     pub url: Option<Text>,
+    /// Its variables, which are stronger than the project's.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub vars: BTreeMap<String, String>,
 }
 
 /// A container that a job's steps run in, or that serves them. All but the image is evaluated

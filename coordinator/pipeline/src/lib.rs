@@ -35,15 +35,15 @@ pub use diagnostic::Diagnostic;
 pub use event::refs_of;
 pub use parse::{
     Called, ForgePipeline, LOCK_FILE, Locked, Parsed, action_of_forge, calls, gather, of_forge,
-    parse, parse_here, parse_with,
+    parse, parse_here, parse_with, yaml_texts,
 };
 pub use pipeline::{
     Call, CallSecrets, Concurrency, Defaults, Environment, EventFilter, Input, InputKind, Job,
     Need, Node, Pipeline, RunsOn, Strategy, Trigger,
 };
 pub use plan::{
-    Alone, Group, Plan, PlannedJob, RunName, Site, Submission, Verdict, dependencies, plan,
-    run_group,
+    Alone, Deploys, Group, Plan, PlannedJob, RunName, Site, Submission, Verdict, dependencies,
+    plan, run_group,
 };
 pub use rights::{CacheMode, Level, Permissions};
 pub use stored::{StoredSpec, StoredSpecError};

@@ -184,6 +184,8 @@ pub struct Job {
     /// Of another pipeline's jobs. Then it has no steps of its own.
     pub call: Option<Call>,
     pub environment: Option<Environment>,
+    /// What it deploys there.
+    pub release: Option<Text>,
     pub container: Option<Container>,
     /// By name. One without a name is an expression that gives them all.
     pub services: Vec<(String, Container)>,

@@ -54,10 +54,13 @@ pub enum NativeAction {
     MergeArtifacts,
     UploadSarif,
     Split,
+    Release,
+    DownloadRelease,
+    Rollout,
 }
 
 impl NativeAction {
-    const ALL: [Self; 9] = [
+    const ALL: [Self; 12] = [
         Self::Checkout,
         Self::UploadArtifact,
         Self::DownloadArtifact,
@@ -67,6 +70,9 @@ impl NativeAction {
         Self::MergeArtifacts,
         Self::UploadSarif,
         Self::Split,
+        Self::Release,
+        Self::DownloadRelease,
+        Self::Rollout,
     ];
 
     /// Whether every agent has it, also of release 0.1.
@@ -86,6 +92,9 @@ impl NativeAction {
             Self::MergeArtifacts => "actions/upload-artifact/merge",
             Self::UploadSarif => "github/codeql-action/upload-sarif",
             Self::Split => "steading/split",
+            Self::Release => "steading/release",
+            Self::DownloadRelease => "steading/release/download",
+            Self::Rollout => "steading/rollout",
         }
     }
 
@@ -168,7 +177,11 @@ impl FromStr for ActionReference {
         if let Some(path) = text.strip_prefix("$/") {
             return Ok(Self::SameRepository { path: inner_path(path)? });
         }
-        let remote: RemoteAction = text.parse()?;
+        // Ours have no versions but the agent's.
+        let is_ours =
+            text.starts_with("steading/") && NativeAction::ALL.iter().any(|it| it.name() == text);
+        let remote: RemoteAction =
+            if is_ours { format!("{text}@v1").parse()? } else { text.parse()? };
         Ok(match NativeAction::of(&remote) {
             Some(action) => Self::Native { action, original: remote },
             None => Self::Remote(remote),

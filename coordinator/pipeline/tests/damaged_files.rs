@@ -181,13 +181,14 @@ fn play(dice: &mut Dice) -> bool {
             github: &github,
             inputs: &json!({"level": "a", "dry": false}),
             vars: &json!({"V": "v"}),
+            environment_vars: &Default::default(),
             env: &[],
             run: (round > 0).then_some(RunName { id: "7", attempt: 1 }),
             jobs: created.len(),
             cancelled: dice.below(9) == 0,
             site: match dice.below(3) {
                 0 => Site::Nowhere,
-                1 => Site::Farm(&environments),
+                1 => Site::Farm,
                 _ => Site::Alone(&alone),
             },
         };

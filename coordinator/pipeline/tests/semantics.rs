@@ -47,6 +47,7 @@ fn planned(text: &str) -> Plan {
         github: &json!({"ref": "refs/heads/main"}),
         inputs: &json!({}),
         vars: &json!({}),
+        environment_vars: &Default::default(),
         env: &[],
         cancelled: false,
         run: None,

@@ -82,6 +82,7 @@ fn planned(pipeline: &Pipeline, event: &str) -> Result<(), String> {
         github: &github,
         inputs: &inputs.into(),
         vars: &serde_json::json!({}),
+        environment_vars: &Default::default(),
         env: &[],
         cancelled: false,
         run: None,

@@ -15,6 +15,7 @@ pub(crate) mod oidc;
 pub(crate) mod operate;
 pub(crate) mod pipelines;
 pub(crate) mod projects;
+pub(crate) mod promotion;
 mod read_log;
 mod saved;
 mod session;

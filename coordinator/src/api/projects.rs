@@ -179,16 +179,18 @@ impl Projects for ProjectsService {
         let request = request.into_inner();
         let permit = access::permit(&state, &caller, &name(&request.project)?, Right::Run)?;
         let kind = kind(request.kind())?;
-        let values = state.values(permit.project()?.id, kind).map(|(name, value)| v1::ValueInfo {
-            name: name.to_owned(),
-            value: match kind {
-                ValueKind::Secret => String::new(),
-                ValueKind::Variable => String::from_utf8_lossy(&value.definition.bytes).into(),
+        let values = state.values_of(permit.project()?.id, &request.environment, kind).map(
+            |(name, value)| v1::ValueInfo {
+                name: name.to_owned(),
+                value: match kind {
+                    ValueKind::Secret => String::new(),
+                    ValueKind::Variable => String::from_utf8_lossy(&value.definition.bytes).into(),
+                },
+                trusted_only: value.definition.trusted_only,
+                by: value.by.to_string(),
+                at_ms: value.at.as_ms(),
             },
-            trusted_only: value.definition.trusted_only,
-            by: value.by.to_string(),
-            at_ms: value.at.as_ms(),
-        });
+        );
         Ok(Response::new(v1::ListValuesResponse { values: values.collect() }))
     }
 
@@ -208,7 +210,18 @@ impl Projects for ProjectsService {
         let state = self.replica.view();
         let permit = access::permit(&state, &caller, &of, Right::Manage)?;
         let (project, name) = (permit.project()?.key(), request.name.to_ascii_uppercase());
-        let before = state.values(project.id, kind).find(|(known, _)| *known == name);
+        let (environment, own) = name.rsplit_once('/').unwrap_or(("", &name));
+        if name != own
+            && (environment.is_empty()
+                || state.environment(project.id, &environment.to_lowercase()).is_none())
+        {
+            return Err(Status::not_found(format!(
+                "there is no environment `{}`: `stead environment list`",
+                environment.to_lowercase()
+            )));
+        }
+        let before =
+            state.values_of(project.id, environment, kind).find(|(known, _)| *known == own);
         // Who replaces a value does not open it to more runs by forgetting an option.
         let was_trusted_only = before.is_some_and(|(_, it)| it.definition.trusted_only);
         let trusted_only = request.trusted_only.unwrap_or(was_trusted_only);
@@ -245,7 +258,9 @@ impl ProjectsService {
         trusted_only: bool,
     ) -> Result<NewValue, Status> {
         let wrong = match kind {
-            _ if !is_entry_name(name) => "a name has letters, digits and `_`, and no digit first",
+            _ if !name.rsplit('/').next().is_some_and(is_entry_name) => {
+                "a name has letters, digits and `_`, and no digit first"
+            }
             _ if text.len() > VALUE_BYTES_MAX => "a value has 48 KiB at most",
             _ if text.contains('\0') => {
                 "no environment holds a NUL byte: encode it, as by `base64`"

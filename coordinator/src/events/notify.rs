@@ -16,7 +16,7 @@ use futures_util::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use steading_base::{blocking, now_ms};
-use steading_core::{Delivery, Fate, Project, Proposal, State, Webhook};
+use steading_core::{Delivery, Fate, Project, Proposal, Record, State, Webhook};
 use steading_model::{Conclusion, FailureClass, Principal, ProjectId};
 use steading_proto::forge::{Method, Url, request, send};
 use steading_proto::v1;
@@ -24,11 +24,12 @@ use tokio::time::Instant;
 
 use super::{Events, event_of, speaks_for_its_ref};
 use crate::intake::documents::{Facts, ProjectDocuments};
-use crate::intake::trust;
 use crate::lines::first_failed;
+use crate::promotion::record_json;
 
-/// The ends that a webhook can ask for.
-const ENDS: [&str; 4] = ["failure", "recovery", "success", "cancelled"];
+/// What a webhook can ask for: ends of runs, and topics of the audit trail.
+const ENDS: [&str; 7] =
+    ["failure", "recovery", "success", "cancelled", "approval", "rollout", "alarm"];
 /// Between two looks, and before what failed is tried again: at first and at most.
 const LOOK: Duration = Duration::from_millis(200);
 const PAUSE_FIRST: Duration = Duration::from_secs(1);
@@ -210,10 +211,11 @@ impl Events {
                 settled.push(((number, it.run), fate));
                 continue;
             };
+            let which = it.record.as_ref().map_or(u64::from(it.retries), |it| it.0);
             match self
                 .post(
                     webhook,
-                    &format!("msg_{}_{}_{}", it.run.counter(), it.retries, it.at.as_ms()),
+                    &format!("msg_{}_{which}_{}", it.run.counter(), it.at.as_ms()),
                     &message,
                 )
                 .await
@@ -278,6 +280,9 @@ fn message(
     (webhook, it): (&Webhook, &Delivery),
     page: Option<String>,
 ) -> anyhow::Result<Option<Value>> {
+    if let Some((number, record)) = &it.record {
+        return Ok(Some(of_record((*number, record), page)));
+    }
     let Some(run) = state.run(it.run).filter(|run| {
         event_of(&run.definition).is_none_or(|it| !it.1) && speaks_for_its_ref(state, run)
     }) else {
@@ -318,7 +323,8 @@ fn message(
         Conclusion::Success | Conclusion::Skipped => ("success", "passed"),
     };
     if !wants(end)
-        || !webhook.refs.is_empty() && !webhook.refs.iter().any(|it| trust::matches(it, git_ref))
+        || !webhook.refs.is_empty()
+            && !webhook.refs.iter().any(|it| steading_core::matches(it, git_ref))
     {
         return Ok(None);
     }
@@ -348,6 +354,48 @@ fn message(
             "title": title, "actor": actor, "job": job, "url": url, "text": text.trim_end(),
         }}),
     ))
+}
+
+/// The link opens the page, and approves nothing.
+fn of_record((number, record): (u64, &Record), page: Option<String>) -> Value {
+    let (mut data, project) =
+        (record_json(number, record), record.project.as_ref().map(|it| it.0.as_str()));
+    let url = page
+        .zip(project)
+        .map(|(url, it)| format!("{url}/projects/{it}/environments"))
+        .unwrap_or_default();
+    let field = |name: &str| record.fields.get(name).map_or("", String::as_str);
+    let request = format!("request-{} for {}", field("request"), field("environment"));
+    let what = format!(
+        "{} {:.19}",
+        field("release"),
+        if field("digest").is_empty() { field("commit") } else { field("digest") }
+    );
+    let words = match record.what.as_str() {
+        "request.asks" => format!("{request} asks for approval: {}", what.trim()),
+        "change.asks" => format!("{request} asks for other rules: {}", field("policy")),
+        "request.emergency" => {
+            format!("{} declared an emergency for {request}: {}", record.by, field("reason"))
+        }
+        "rollout.live" => format!("{what} is live in {}", field("environment")),
+        "rollout.stuck" => {
+            format!("{request} is stuck: {}. By hand: {}", field("why"), field("by_hand"))
+        }
+        "rollout.returned" | "rollout.stopped" => format!(
+            "{what} was {} in {}: {}",
+            &record.what[8..],
+            field("environment"),
+            field("why")
+        ),
+        other => record
+            .fields
+            .iter()
+            .fold(other.replace('.', " "), |all, (name, it)| format!("{all}; {name} {it}")),
+    };
+    let text = format!("{}: {words} {url}", project.unwrap_or("farm"));
+    (data["end"], data["text"], data["url"]) =
+        (steading_core::topic_of(&record.what).into(), text.trim_end().into(), url.into());
+    json!({"type": record.what, "timestamp": data["at"], "data": data})
 }
 
 /// What is put in is not looked at again.

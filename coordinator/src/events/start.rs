@@ -212,6 +212,7 @@ impl Events {
             event: payload.clone(),
             git_ref: event.git_ref.clone(),
             sha: imported.commit.clone(),
+            author: imported.author.clone(),
             repository: found.name.clone(),
             repository_url: format!("{}/{}", link.api.url, found.name),
             server: Some(Server { url: link.api.url.clone(), api_url: link.api.root() }),

@@ -30,6 +30,7 @@ use tonic::transport::Channel;
 use crate::auth::ON_BEHALF_OF;
 use crate::events::Events;
 pub use listen::HttpCertificate;
+pub use page::json_of;
 
 /// On every answer. Nothing runs, and nothing is loaded, but this door's own two files.
 const HEADERS: [(&str, &str); 5] = [

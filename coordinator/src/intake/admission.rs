@@ -5,7 +5,9 @@ use std::sync::Arc;
 use steading_base::now_ms;
 use steading_cas::tree::{self, Entry, TreeError};
 use steading_cas::{BlobsError, Front, Pin};
-use steading_core::{Effect, NewRun, Proposal, Rejection, Request, State, Tenancy, ValueKind};
+use steading_core::{
+    Effect, LEVEL_SIXTH, NewRun, Proposal, Rejection, Request, State, Tenancy, ValueKind,
+};
 use steading_model::limits::JOBS_PER_PROPOSAL_MAX;
 use steading_model::{Digest, DigestFunction, Principal, RunId, Space, Timestamp, Trust};
 use steading_pipeline::job::DIALECT;
@@ -38,9 +40,12 @@ pub(crate) async fn admit(
     let trust = tenancy.as_ref().map_or(Trust::Own, |it| it.trust);
     replica.view().check_room_in_queue(&received.project, trust).map_err(ProposeError::Rejected)?;
     add_the_projects(&replica.view(), tenancy.as_ref(), &mut received.submission);
+    let has_environments = replica.view().feature_level() >= LEVEL_SIXTH;
     let documents = documents.of(tenancy.as_ref().map_or(Space::UNDIVIDED, |it| it.project.into()));
-    let prepared =
-        blocking(move || prepare(&documents, sources, principal, body, received)).await??;
+    let prepared = blocking(move || {
+        prepare(&documents, (sources, has_environments), principal, body, received)
+    })
+    .await??;
     let Prepared { run, planned, warnings, _held } = prepared;
     Ok((propose(replica, NewRun { tenancy, ..run }, planned).await?, warnings))
 }
@@ -52,6 +57,15 @@ fn add_the_projects(state: &State, tenancy: Option<&Tenancy>, submission: &mut S
     submission.has_secrets = tenancy.trust != Trust::Foreign
         && state.values(tenancy.project, ValueKind::Secret).next().is_some();
     submission.is_protected = tenancy.trust == Trust::Trusted && tenancy.vouched;
+    for (name, _) in state.environments(tenancy.project).filter(|_| tenancy.trust != Trust::Foreign)
+    {
+        for (key, value) in state.values_of(tenancy.project, name, ValueKind::Variable) {
+            let vars = submission.environment_vars.entry(name.to_owned()).or_default();
+            vars.insert(key.to_owned(), String::from_utf8_lossy(&value.definition.bytes).into());
+        }
+        submission.has_secrets |=
+            state.values_of(tenancy.project, name, ValueKind::Secret).next().is_some();
+    }
     let vars = &mut submission.vars;
     for (name, value) in state.values(tenancy.project, ValueKind::Variable) {
         if !vars.keys().any(|given| given.eq_ignore_ascii_case(name)) {
@@ -83,7 +97,7 @@ pub(crate) fn answered(
 /// Parses, plans and stores. Blocks.
 fn prepare(
     documents: &ProjectDocuments,
-    sources: Sources,
+    (sources, has_environments): (Sources, bool),
     principal: Principal,
     body: Digest,
     received: Received,
@@ -102,7 +116,7 @@ fn prepare(
     parsed.know_secrets(secrets);
     let repository = git.map(|git| sources.hold(documents.front(), &git)).transpose()?;
     let held = [sources.hold(documents.front(), &source)?, repository.flatten()];
-    let planned = planner::first_plan(documents, &parsed)?;
+    let planned = planner::first_plan(documents, &parsed, has_environments)?;
     let concurrency =
         planner::run_concurrency(&parsed, request_id.as_str()).map_err(Status::invalid_argument)?;
     let document = parsed.submission.to_bytes();

@@ -164,20 +164,13 @@ pub(crate) struct ResultFacts {
     pub(crate) tests: Option<Digest>,
 }
 
-/// The environments that the operator knows, until rows of the state say more of them.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct KnownEnvironments {
-    pub(crate) names: Vec<String>,
-    /// A person's machine: jobs with others are left out, instead of failing.
-    pub(crate) alone: Option<Alone>,
-}
-
 /// The documents of all projects. They are read and put through [`Documents::of`].
 #[derive(Debug)]
 pub(crate) struct Documents {
     front: Front,
     sealer: Sealer,
-    environments: KnownEnvironments,
+    /// On a person's own machine.
+    alone: Option<Alone>,
     submissions: Cache<Digest, Arc<Parsed>>,
     specs: Cache<Digest, Bytes>,
     /// By space, for it is an agent that names them. The state names all others.
@@ -186,11 +179,11 @@ pub(crate) struct Documents {
 }
 
 impl Documents {
-    pub(crate) fn new(front: Front, sealer: Sealer, environments: KnownEnvironments) -> Self {
+    pub(crate) fn new(front: Front, sealer: Sealer, alone: Option<Alone>) -> Self {
         Self {
             front,
             sealer,
-            environments,
+            alone,
             submissions: Cache::new(SUBMISSION_BYTES_MAX),
             specs: Cache::new(SPEC_BYTES_MAX),
             results: Cache::new(RESULT_BYTES_MAX),
@@ -203,10 +196,9 @@ impl Documents {
         &self.front
     }
 
-    /// Where jobs run, and which environments they may deploy to.
+    /// Where jobs run.
     pub(crate) fn site(&self) -> Site<'_> {
-        let KnownEnvironments { names, alone } = &self.environments;
-        alone.as_ref().map_or(Site::Farm(names), Site::Alone)
+        self.alone.as_ref().map_or(Site::Farm, Site::Alone)
     }
 
     pub(crate) fn sealer(&self) -> &Sealer {

@@ -1,6 +1,7 @@
 //! From what somebody asks for to a run that is admitted and planned.
 
 pub(crate) mod admission;
+pub(crate) mod deploys;
 pub(crate) mod documents;
 mod github;
 pub(crate) mod planner;

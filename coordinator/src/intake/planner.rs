@@ -3,6 +3,8 @@
 //! The core says when a plan is due and refuses all but the one that names its
 //! revision; the planner computes, and never leaves a due run without an answer.
 
+mod rows;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::identity;
 use std::sync::Arc;
@@ -11,15 +13,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use steading_base::blocking;
-use steading_core::{Concurrency, Job, NewJob, Outcome, Proposal, Rejection, Run, State};
-use steading_model::codec::Encode as _;
-use steading_model::limits::{
-    GROUP_NAME_BYTES_MAX, JOB_ROW_BYTES_MAX, JOB_ROW_GROWTH_BYTES_MAX, JOBS_PER_PROPOSAL_MAX,
-    OUTCOME_MESSAGE_BYTES_MAX, head,
+use steading_core::{
+    Concurrency, Job, LEVEL_SIXTH, NewJob, Outcome, Proposal, Rejection, Run, State,
 };
-use steading_model::{Conclusion, Digest, DigestFunction, FailureClass, JobId, RunId, StepCounts};
+use steading_model::limits::JOBS_PER_PROPOSAL_MAX;
+use steading_model::{Conclusion, FailureClass, JobId, RunId};
 use steading_pipeline::job::EndedJob;
-use steading_pipeline::{Group, PlannedJob, RunName, Site, Verdict};
+use steading_pipeline::{RunName, Site, Verdict};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -28,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 use crate::blocking::giving_way;
 use crate::intake::documents::{DocumentError, Documents, Parsed, ProjectDocuments};
 use crate::replica::{ProposeError, Replica};
+use rows::{concurrency, fitting, new_job, no_spec, outcome, spec_bytes};
 
 /// Plans made at once. They take a core each while nobody else wants it, and a large one lets small
 /// ones by.
@@ -38,8 +39,6 @@ const BUSY_PAUSE: Duration = Duration::from_millis(20);
 /// long: then the run ends with the reason.
 const AWAY_PAUSE: Duration = Duration::from_secs(1);
 const AWAY_MAX: Duration = Duration::from_secs(600);
-/// Longest name of a job, bytes; the rest is cut. It is part of a bounded row.
-const JOB_NAME_BYTES_MAX: usize = 100;
 /// Under which key a run tells that it could not be planned.
 const PLAN_FAILURE_KEY: &str = "plan";
 
@@ -248,22 +247,36 @@ fn plan_run(
         cancelled: run.cancel.is_some(),
         ..submission(&parsed, documents.all().site())
     };
-    plan(documents, &submission, &results, identity)
+    plan(
+        documents,
+        &submission,
+        &results,
+        Some(&*parsed).filter(|_| state.feature_level() >= LEVEL_SIXTH),
+        identity,
+    )
 }
 
 /// The first plan of a submission, before it is a run. Blocks.
 pub(crate) fn first_plan(
     documents: &ProjectDocuments,
     parsed: &Parsed,
+    has_environments: bool,
 ) -> Result<Planned, DocumentError> {
-    plan(documents, &submission(parsed, documents.all().site()), &Results::default(), identity)
+    plan(
+        documents,
+        &submission(parsed, documents.all().site()),
+        &Results::default(),
+        has_environments.then_some(parsed),
+        identity,
+    )
 }
 
-/// `finish` has the last word on each spec.
+/// `deploys`: none where no job may. `finish` has the last word on each spec.
 pub(super) fn plan(
     documents: &ProjectDocuments,
     submission: &steading_pipeline::Submission<'_>,
     results: &Results,
+    deploys: Option<&Parsed>,
     finish: impl Fn(Bytes) -> Bytes,
 ) -> Result<Planned, DocumentError> {
     let plan = || steading_pipeline::plan(submission, &results.ended, &results.created);
@@ -273,68 +286,30 @@ pub(super) fn plan(
         // The run's number is known once it is admitted: its first plan comes then.
         return Ok(Planned { jobs: Vec::new(), complete: false });
     }
+    for job in plan.jobs.iter_mut().filter(|it| deploys.is_none() && it.deploys.is_some()) {
+        let why = "the farm knows no environments yet: upgrade all coordinators, then `stead cluster commit-upgrade`";
+        job.verdict = Verdict::Fail(why.to_owned());
+    }
     // Before the specs that name them.
     documents.put_many(plan.parts.values().map(|part| &**part))?;
     let specs: Vec<_> = plan.jobs.iter_mut().map(|job| spec_bytes(job).map(&finish)).collect();
     let digests = documents.put_many(specs.iter().flatten().map(Bytes::as_ref))?;
     let mut digests = digests.into_iter();
     let mut jobs = Vec::with_capacity(plan.jobs.len());
-    for (job, spec) in plan.jobs.into_iter().zip(specs) {
+    let is_alone = matches!(submission.site, Site::Alone(_));
+    for (mut job, spec) in plan.jobs.into_iter().zip(specs) {
         let digest = spec.as_ref().and_then(|_| digests.next());
         if let (Some(digest), Some(bytes)) = (digest, spec) {
             documents.know_spec(digest, bytes);
         }
-        jobs.push(fitting(new_job(job, digest)));
+        let deploy = job
+            .deploys
+            .take()
+            .zip(deploys)
+            .map(|(it, parsed)| parsed.submission.deploy(it, is_alone));
+        jobs.push(NewJob { deploy, ..fitting(new_job(job, digest)) });
     }
     Ok(Planned { jobs, complete: plan.complete })
-}
-
-fn spec_bytes(job: &mut PlannedJob) -> Option<Bytes> {
-    match &mut job.verdict {
-        Verdict::Run(spec) => Some(std::mem::take(spec).into()),
-        Verdict::Skip | Verdict::LeaveOut(_) | Verdict::Fail(_) => None,
-    }
-}
-
-/// A job whose row would be too large fails by itself, and not the whole plan.
-fn fitting(mut job: NewJob) -> NewJob {
-    let max = JOB_ROW_BYTES_MAX - JOB_ROW_GROWTH_BYTES_MAX;
-    // How it ends is no part of what it is.
-    let decided = job.decided.take();
-    let len = job.to_bytes().len();
-    if len <= max {
-        return NewJob { decided, ..job };
-    }
-    let why = format!("its name, labels and concurrency group have {len} bytes, at most {max} fit");
-    let decided = Some(outcome(Conclusion::Failure, Some(FailureClass::Config), why));
-    NewJob { labels: Vec::new(), concurrency: None, spec: no_spec(), decided, ..job }
-}
-
-fn new_job(job: PlannedJob, spec: Option<Digest>) -> NewJob {
-    let decided = match job.verdict {
-        Verdict::Run(_) => None,
-        Verdict::Skip => Some(outcome(Conclusion::Skipped, None, String::new())),
-        Verdict::LeaveOut(why) => Some(outcome(Conclusion::Skipped, None, why)),
-        Verdict::Fail(why) => Some(outcome(Conclusion::Failure, Some(FailureClass::Config), why)),
-    };
-    NewJob {
-        key: job.key,
-        leg: job.leg,
-        name: head(&job.name, JOB_NAME_BYTES_MAX).to_owned(),
-        spec: spec.unwrap_or_else(no_spec),
-        labels: job.labels,
-        resources: job.resources,
-        needed: job.needed,
-        fail_fast: job.fail_fast,
-        max_parallel: job.max_parallel,
-        continue_on_error: job.continue_on_error,
-        decided,
-        priority: Some(job.priority),
-        spot: job.spot,
-        deadline_ms: job.deadline_ms,
-        user_retries: job.retries,
-        concurrency: job.concurrency.map(concurrency),
-    }
 }
 
 /// The concurrency group of the run. `stand_in` is the run's id to expressions: they use
@@ -350,17 +325,6 @@ pub(crate) fn run_concurrency(
     Ok(steading_pipeline::run_group(&submission)?.map(concurrency))
 }
 
-/// A long name is told apart by its digest: names are kept in bounded rows.
-fn concurrency(group: Group) -> Concurrency {
-    let Group { mut name, cancel_in_progress, queue_all } = group;
-    if name.len() > GROUP_NAME_BYTES_MAX {
-        let digest = steading_cas::hash::digest_of(DigestFunction::Blake3, name.as_bytes());
-        let digest = format!("…{:.32}", digest.to_string());
-        name = head(&name, GROUP_NAME_BYTES_MAX - digest.len()).to_owned() + &digest;
-    }
-    Concurrency { group: name, cancel_in_progress, queue_all }
-}
-
 /// The submission before it is a run.
 pub(super) fn submission<'a>(
     parsed: &'a Parsed,
@@ -373,6 +337,7 @@ pub(super) fn submission<'a>(
         github: &parsed.github,
         inputs: &parsed.inputs,
         vars: &parsed.vars,
+        environment_vars: &parsed.submission.environment_vars,
         env: &parsed.env,
         run: None,
         jobs: 0,
@@ -391,16 +356,6 @@ fn failed_plan(why: &str) -> Planned {
         ..NewJob::alone(PLAN_FAILURE_KEY, no_spec())
     };
     Planned { jobs: vec![job], complete: true }
-}
-
-fn outcome(conclusion: Conclusion, class: Option<FailureClass>, message: String) -> Outcome {
-    let message = head(&message, OUTCOME_MESSAGE_BYTES_MAX).to_owned();
-    Outcome { conclusion, class, result: None, counts: StepCounts::default(), message }
-}
-
-/// The digest of nothing: a job that never runs has no spec.
-fn no_spec() -> Digest {
-    steading_cas::hash::digest_of(DigestFunction::Blake3, b"")
 }
 
 /// What the planner is told: the created keys, and of those whose legs have all ended

@@ -67,6 +67,14 @@ pub(crate) struct Submission {
     /// The forge that told of its event.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) server: Option<Server>,
+    /// The mail address of who wrote its commit.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(crate) author: String,
+    /// The variables of its project's environments.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) environment_vars: BTreeMap<String, BTreeMap<String, String>>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) order: Option<super::deploys::Ordered>,
 }
 
 /// `github.server_url` and `github.api_url`.
@@ -173,14 +181,11 @@ impl Received {
             vars: entries("vars", request.vars)?,
             env: request.env.into_iter().collect(),
             dirty: request.dirty,
-            secrets: String::new(),
             git: request.repository_digest,
             repository_url: bounded("repository_url", request.repository_url)?,
             file,
-            has_secrets: false,
-            is_protected: false,
-            of_forge: None,
-            server: None,
+            author: bounded("author", request.author)?,
+            ..Submission::default()
         };
         for (field, map) in [("inputs", &submission.inputs), ("env", &submission.env)] {
             bounded_map(field, map)?;

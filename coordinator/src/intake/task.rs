@@ -25,7 +25,7 @@ pub(crate) fn plan_task(
         spec["hired"] = serde_json::json!(hired);
         Bytes::from(spec.to_string())
     };
-    let jobs = plan(documents, &submission, results, mark)?.jobs;
+    let jobs = plan(documents, &submission, results, None, mark)?.jobs;
     let count = jobs.len();
     let [job] = jobs
         .try_into()

@@ -2,7 +2,7 @@
 //! `vouch` makes them count.
 
 use serde_json::Value;
-use steading_core::{Project, Tenancy};
+use steading_core::{Project, Tenancy, matches};
 use steading_model::Trust;
 use tonic::Status;
 
@@ -194,18 +194,6 @@ fn pull_request(received: &Received) -> String {
         Some(number) => format!("{}#{number}", submission.repository.to_ascii_lowercase()),
         None => format!("source {}", submission.source),
     }
-}
-
-/// `*` stands for anything, `/` too.
-pub(crate) fn matches(pattern: &str, text: &str) -> bool {
-    let mut parts = pattern.split('*');
-    let Some(mut rest) = text.strip_prefix(parts.next().unwrap_or_default()) else { return false };
-    let Some(last) = parts.next_back() else { return rest.is_empty() };
-    for part in parts {
-        let Some((_, behind)) = rest.split_once(part) else { return false };
-        rest = behind;
-    }
-    rest.ends_with(last)
 }
 
 #[cfg(test)]

@@ -227,7 +227,8 @@ mod tests {
 
     impl Case {
         fn deploys(&mut self, name: &str) {
-            self.spec.environment = Some(EnvironmentSpec { name: name.into(), url: None });
+            self.spec.environment =
+                Some(EnvironmentSpec { name: name.into(), url: None, vars: Default::default() });
         }
 
         fn is_a_pull_request(&mut self) {

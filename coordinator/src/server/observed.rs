@@ -68,6 +68,7 @@ impl Coordinator {
         gauge!("steading_agents", "state" => "connected").set(count(here.len()));
         gauge!("steading_agents", "state" => "away").set(count(away.len()));
         gauge!("steading_slots").set(count(slots as usize));
+        gauge!("steading_rollouts_stuck").set(count(state.rollouts_stuck()));
         parts.pools.observe();
         parts.bridges.observe();
         parts.events.observe();

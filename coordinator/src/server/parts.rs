@@ -23,7 +23,7 @@ use crate::disk::Disk;
 use crate::events::Events;
 use crate::identity::{Secured, join_cluster};
 use crate::insights::Insights;
-use crate::intake::documents::{Documents, KnownEnvironments};
+use crate::intake::documents::Documents;
 use crate::intake::secrets::Sealer;
 use crate::join;
 use crate::leadership::Leadership;
@@ -35,6 +35,7 @@ use crate::peers::{Dialler, Me, Peers};
 use crate::pins::Pins;
 use crate::pools::Told;
 use crate::progress::Progress;
+use crate::promotion::Promoter;
 use crate::readers::Readers;
 use crate::replica::{Joined, Notice, Options, Replica, ReplicaThread, Started, is_member};
 use crate::run_watch::RunWatch;
@@ -59,6 +60,7 @@ pub(super) struct Parts {
     pub(super) bridges: Bridges,
     pub(super) events: Events,
     pub(super) insights: Insights,
+    pub(super) promoter: Promoter,
     pub(super) caches: Caches,
     pub(super) collector: Collector,
     pub(super) shares: Arc<Shares>,
@@ -132,11 +134,9 @@ pub(super) fn open(config: &Config, joined: Option<Joined>) -> anyhow::Result<Op
         Replica::start(options).context("start the replica")?;
     let secured = Secured::default();
     let peers = me(config, &replica, &secured).map(|me| Arc::new(Peers::new(me, replica.clone())));
-    let environments =
-        KnownEnvironments { names: config.environments.clone(), alone: config.alone.clone() };
     let farm = Farm {
         replica: replica.clone(),
-        documents: Arc::new(Documents::new(front, sealer, environments)),
+        documents: Arc::new(Documents::new(front, sealer, config.alone.clone())),
         sessions: Arc::default(),
         pools: Told::default(),
         silent: Arc::default(),
@@ -155,6 +155,12 @@ pub(super) fn open(config: &Config, joined: Option<Joined>) -> anyhow::Result<Op
     let parts = Parts {
         events: events(config, &farm, &logs, &costs),
         insights: Insights::new(Arc::clone(&farm.documents), dir.join("search")),
+        promoter: Promoter::new(
+            replica.clone(),
+            Arc::clone(&farm.documents),
+            Arc::clone(&costs.prices),
+            pins.objects(),
+        ),
         leadership,
         collector,
         shares: Arc::default(),

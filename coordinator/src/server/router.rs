@@ -19,6 +19,7 @@ use steading_proto::v1::join_server::JoinServer;
 use steading_proto::v1::oidc_server::OidcServer;
 use steading_proto::v1::pipelines_server::PipelinesServer;
 use steading_proto::v1::projects_server::ProjectsServer;
+use steading_proto::v1::promotion_server::PromotionServer;
 use steading_proto::v1::replication_server::ReplicationServer;
 use steading_proto::v1::visits_server::VisitsServer;
 use tokio_util::sync::CancellationToken;
@@ -37,6 +38,7 @@ use crate::api::oidc::OidcService;
 use crate::api::operate::FleetService;
 use crate::api::pipelines::PipelinesService;
 use crate::api::projects::ProjectsService;
+use crate::api::promotion::PromotionService;
 use crate::auth::{Gate, Trust};
 use crate::backup::BackupsService;
 use crate::forward::{Forward, ForwardLayer};
@@ -198,6 +200,7 @@ impl Coordinator {
             .add_service(BridgesServer::new(BridgesService(parts.bridges.clone())))
             .add_service(EventsServer::new(EventsService(parts.events.clone())))
             .add_service(VisitsServer::new(EventsService(parts.events.clone())))
+            .add_service(PromotionServer::new(PromotionService(parts.promoter.clone())))
             .add_service(agents)
             .add_service(fleet)
             .add_service(backups)

@@ -52,6 +52,15 @@ const TABLE: &str = "
     Events/ListWorkflows             absent  ok      ok      -
     Events/ApproveEvent              absent  right   absent  -
     Events/Dispatch                  absent  right   bad     -
+    Promotion/ApplyEnvironment       absent  right   right   -
+    Promotion/ListEnvironments       absent  ok      ok      -
+    Promotion/Vote                   absent  stale   stale   -
+    Promotion/Promote                absent  right   stale   -
+    Promotion/ListReleases           absent  ok      ok      -
+    Promotion/ReadAudit              absent  right   right   -
+    Promotion/MakeRelease            -       -       -       stale
+    Promotion/FindRelease            -       -       -       stale
+    Promotion/RecordPhase            -       -       -       stale
     Costs/GetCost                    ok      ok      ok      -
     Agents/CompleteAttempt           -       -       -       stale
     Agents/ReleaseLease              -       -       -       stale
@@ -85,6 +94,7 @@ const TABLE: &str = "
     Agents/Register                  -       -       -       bad
     Agents/Session                   -       -       -       bad
     Agents/WatchLeader               -       -       -       ok
+    Promotion/GetReleaseKeys         ok      ok      ok      -
     Visits/Invite                    stale   stale   stale   -
     Fleet/ListAgents                 ok      ok      ok      -
     Cluster/GetClusterStatus         ok      ok      ok      -
@@ -104,7 +114,8 @@ const OTHERS: &str = "
     Cluster/TransferLeadership Cluster/CommitUpgrade Replication/Send Replication/Snapshot
     Replication/Ping Oidc/GetKeys Oidc/RotateKeys Oidc/SetIssuer Oidc/SetIssuerKeys Oidc/ListIssuers
     Bridges/SetBridge Bridges/SetRunner Bridges/RemoveBridge Cache/Survey Events/SetForge
-    Events/RemoveForge Events/ListForges Events/AddRepository Events/Deliver Visits/EndVisit";
+    Events/RemoveForge Events/ListForges Events/AddRepository Events/Deliver Visits/EndVisit
+    Promotion/SetPerson Promotion/RotateReleaseKey";
 
 const BLOB: &[u8] = b"what web built";
 
@@ -323,6 +334,15 @@ fn body(path: &str, about: About, who: usize) -> Option<Vec<u8>> {
         "SetGrant" => v1::SetGrantRequest { project, client: "eve".into(), right: 1 },
         "ListValues" => v1::ListValuesRequest { project, kind },
         "SetValue" => v1::SetValueRequest { project, kind, name: "A".into(), value: Some("b".into()) },
+        "ApplyEnvironment" => v1::ApplyEnvironmentRequest { project, name },
+        "ListEnvironments" => v1::ListEnvironmentsRequest { project },
+        "Vote" => v1::VoteRequest { project, request: 1, word: 1 },
+        "Promote" => v1::PromoteRequest { project, request_id: name },
+        "ListReleases" => v1::ListReleasesRequest { project },
+        "ReadAudit" => v1::ReadAuditRequest { project },
+        "MakeRelease" => v1::MakeReleaseRequest { lease },
+        "FindRelease" => v1::FindReleaseRequest { lease },
+        "RecordPhase" => v1::RecordPhaseRequest { lease },
         "GetCost" => v1::GetCostRequest {},
         "CompleteAttempt" => v1::CompleteAttemptRequest { lease, conclusion },
         "ReleaseLease" => v1::ReleaseLeaseRequest { lease },

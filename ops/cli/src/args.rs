@@ -83,7 +83,7 @@ pub enum Verb {
     Forge(crate::events::Forge),
     /// List what happened in a project's repositories, and what came of it
     Events(crate::events::Events),
-    /// Let a stranger's commit run, or have an event that failed tried again
+    /// Approve a request to deploy; let a stranger's commit run, or have an event that failed tried again
     Approve(crate::events::Approve),
     /// Start a workflow of a project's repository by hand
     Dispatch(crate::events::Dispatch),
@@ -95,6 +95,20 @@ pub enum Verb {
     Tests(crate::insights::Tests),
     /// Have chat, mail or a pager hear of a project's runs, by signed webhooks
     Notify(crate::events::Notify),
+    /// Where jobs deploy to: its rules, what is live there, what waits
+    Environment(crate::promotion::Environment),
+    /// What was built once, with its provenance
+    Release(crate::promotion::Release),
+    /// Ask for a release in an environment
+    Promote(crate::promotion::Promote),
+    /// Have an environment go back at once to what was live before
+    Rollback(crate::promotion::Rollback),
+    /// Check that a farm made a file or an image, and say of what; exits with 1 where not
+    Verify(crate::promotion::Verify),
+    /// Those who approve, each under all of their names
+    Person(crate::promotion::Person),
+    /// Print who asked for, approved, released and deployed what, as lines of JSON
+    Audit(crate::promotion::Audit),
     /// Who may read, run or manage which project
     Grant(crate::projects::Grant),
     /// What a project's workflows find in `secrets`
@@ -119,7 +133,7 @@ pub enum Verb {
     Bridge(crate::bridge::Bridge),
     /// Let jobs of other CI systems in by their own identity tokens, without a stored key
     Issuer(crate::oidc::issuer::Issuer),
-    /// The keys that sign the identity tokens of jobs, for clouds
+    /// The keys that sign releases, and the identity tokens of jobs
     Keys(crate::oidc::keys::Keys),
     /// Revoke a member's access: its calls are refused, its connections end
     Deny(Deny),

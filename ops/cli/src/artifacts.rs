@@ -85,7 +85,11 @@ pub async fn fetch(
 }
 
 /// Returns how many other files are there.
-async fn write_out(blobs: &Blobs, artifact: &v1::Artifact, dest: PathBuf) -> anyhow::Result<u64> {
+pub async fn write_out(
+    blobs: &Blobs,
+    artifact: &v1::Artifact,
+    dest: PathBuf,
+) -> anyhow::Result<u64> {
     let root: Digest = artifact.root_digest.parse()?;
     let (store, _passing) = match blobs {
         Blobs::Local(store) => (store.clone(), None),
@@ -124,7 +128,7 @@ fn files_in(dir: &Path) -> std::io::Result<u64> {
 
 /// The artifact's name as the name of one folder: it comes from a job, and must not
 /// lead out of where artifacts are put.
-fn folder_of(name: &str) -> Result<&Path, Failure> {
+pub fn folder_of(name: &str) -> Result<&Path, Failure> {
     let path = Path::new(name);
     let mut parts = path.components();
     match (parts.next(), parts.next()) {

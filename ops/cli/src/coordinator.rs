@@ -212,7 +212,6 @@ fn config(args: args::Coordinator) -> Result<Config, Failure> {
     }
     config.discover |= args.discover;
     config.another_farm |= args.another_farm;
-    config.environments.extend(args.environments);
     config.issuer = args.issuer.or(config.issuer);
     config.http_url =
         args.http_url.map(|url| url.trim_end_matches('/').to_owned()).or(config.http_url);

@@ -44,6 +44,7 @@ mod pairs;
 mod played;
 mod pools;
 mod projects;
+mod promotion;
 mod reach;
 mod reference;
 mod retry;
@@ -184,6 +185,13 @@ fn in_runtime(verb: Verb, edition: Edition) -> Result<Ended, Failure> {
             Verb::Events(args) => Box::pin(events::list(args)).await,
             Verb::Approve(args) => Box::pin(events::approve(args)).await,
             Verb::Dispatch(args) => Box::pin(events::dispatch(args)).await,
+            Verb::Environment(args) => Box::pin(promotion::environment(args)).await,
+            Verb::Person(args) => Box::pin(promotion::person(args)).await,
+            Verb::Promote(args) => Box::pin(promotion::promote(args)).await,
+            Verb::Rollback(args) => Box::pin(promotion::rollback(args)).await,
+            Verb::Release(args) => Box::pin(promotion::release(args)).await,
+            Verb::Verify(args) => Box::pin(promotion::verify(args)).await,
+            Verb::Audit(args) => Box::pin(promotion::audit(args)).await,
             Verb::Web(args) => Box::pin(events::web(args)).await,
             Verb::Notify(args) => Box::pin(events::notify(args)).await,
             Verb::Search(args) => Box::pin(insights::search(args)).await,

@@ -23,6 +23,15 @@ pub struct Known {
 }
 
 impl Known {
+    /// The mail address of who wrote the commit; empty where there is none.
+    pub fn author(&self) -> String {
+        self.head
+            .as_ref()
+            .and_then(|it| it["author"]["email"].as_str())
+            .unwrap_or_default()
+            .to_owned()
+    }
+
     /// `commit`: empty for the one that is checked out.
     pub fn of(source: &Path, commit: &str) -> Self {
         let branches = ["refs/remotes/origin/HEAD", "refs/heads/main", "refs/heads/master"];

@@ -163,8 +163,9 @@ impl Prepared {
         }
         request.dirty |=
             !source.head.as_ref().is_some_and(|it| it.eq_ignore_ascii_case(&request.sha));
+        let known = self.known.join().unwrap_or_default();
+        request.author = known.author();
         if request.event_payload.is_empty() {
-            let known = self.known.join().unwrap_or_default();
             request.event_payload = played::payload(&request, known).to_string().into();
         }
         request

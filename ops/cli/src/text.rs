@@ -2,6 +2,10 @@
 
 use std::borrow::Cow;
 
+use chrono::{DateTime, NaiveDate, NaiveDateTime};
+use steading_base::now_ms;
+use steading_model::duration_s;
+
 use steading_model::Timestamp;
 
 /// Rather than cut cells to fewer characters, a table does without columns: a date has so many.
@@ -36,6 +40,20 @@ pub use steading_model::duration_text as duration;
 /// `1 job`, `2 jobs`.
 pub fn count(number: u64, noun: &str) -> String {
     if number == 1 { format!("1 {noun}") } else { format!("{number} {noun}s") }
+}
+
+/// Milliseconds since the Unix epoch.
+pub fn since_ms(text: &str) -> Result<u64, String> {
+    if let Some(seconds) = duration_s(text) {
+        return Ok(now_ms().saturating_sub(seconds.saturating_mul(1_000)));
+    }
+    let time = DateTime::parse_from_rfc3339(text).map(|time| time.naive_utc()).ok();
+    let time = time
+        .or_else(|| NaiveDateTime::parse_from_str(text, "%Y-%m-%d %H:%M:%S").ok())
+        .or_else(|| NaiveDate::parse_from_str(text, "%Y-%m-%d").ok()?.and_hms_opt(0, 0, 0));
+    time.and_then(|time| u64::try_from(time.and_utc().timestamp_millis()).ok()).ok_or_else(|| {
+        "want how long ago (90m, 12h, 7d), or a time (2026-11-21, 2026-11-21T06:31:27Z)".to_owned()
+    })
 }
 
 /// `2026-11-21 06:31:27`, UTC, of milliseconds since the Unix epoch.

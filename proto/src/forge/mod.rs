@@ -74,10 +74,16 @@ pub struct Answer {
     call: String,
     pub status: u16,
     pub body: Vec<u8>,
+    headers: reqwest::header::HeaderMap,
     rest: Option<Duration>,
 }
 
 impl Answer {
+    /// Empty where there is none.
+    pub fn header(&self, name: &str) -> &str {
+        self.headers.get(name).and_then(|it| it.to_str().ok()).unwrap_or_default()
+    }
+
     /// The same, where the server did what it was asked.
     ///
     /// # Errors
@@ -87,7 +93,7 @@ impl Answer {
         if (200..300).contains(&self.status) {
             return Ok(self);
         }
-        let Self { call, status, body, rest } = self;
+        let Self { call, status, body, rest, .. } = self;
         let said = reason(body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body));
         Err(ForgeError::Refused { call, status, said, rest })
     }
@@ -138,7 +144,7 @@ pub async fn send(request: RequestBuilder) -> Result<Answer, ForgeError> {
         }
         body.extend_from_slice(&bytes);
     }
-    Ok(Answer { call, status, body, rest })
+    Ok(Answer { call, status, body, headers: std::mem::take(response.headers_mut()), rest })
 }
 
 /// Sends a request, and reads the JSON of a good answer; one without a body is `null`.
@@ -162,7 +168,10 @@ fn reason(body: &[u8]) -> String {
     // `A.B.SomeException, A.B`
     let kind =
         json["typeName"].as_str().and_then(|name| name.split(',').next()?.rsplit('.').next());
-    let said: Vec<&str> = [kind, json["message"].as_str()].into_iter().flatten().collect();
+    let said: Vec<&str> = [kind, json["message"].as_str(), json["error"]["message"].as_str()]
+        .into_iter()
+        .flatten()
+        .collect();
     let said = match said.is_empty() {
         true => String::from_utf8_lossy(body).trim().to_owned(),
         false => said.join(": "),

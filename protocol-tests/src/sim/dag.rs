@@ -130,6 +130,7 @@ fn new_job(key: &Key, leg: u32, needed: bool, decided: Option<Outcome>) -> NewJo
         spot: None,
         deadline_ms: 0,
         user_retries: 0,
+        deploy: None,
         concurrency: key.concurrency.clone(),
     }
 }

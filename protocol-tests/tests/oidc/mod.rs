@@ -129,7 +129,8 @@ fn whoever_leads_signs_with_a_published_key_also_after_a_rotation_and_a_restore(
 }
 
 fn with_issuer(mut farm: Cluster) -> Cluster {
-    farm.restart_with(&["--issuer", ISSUER, "--environment", "live"]);
+    farm.restart_with(&["--issuer", ISSUER]);
+    well(&farm.output(&["environment", "add", "live", "--project", "web"]));
     farm
 }
 

@@ -3,6 +3,7 @@
 mod at_forge;
 mod chosen;
 mod merge;
+pub(super) mod release;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};

@@ -3,12 +3,14 @@
 
 mod artifacts;
 mod checkout;
+mod process;
+mod rollout;
 mod sarif;
 mod split;
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::path::Path;
-use std::time::Duration;
 
 use steading_pipeline::job::{Moves, StepKind, StepSpec};
 use tokio_util::sync::CancellationToken;
@@ -16,12 +18,39 @@ use tokio_util::sync::CancellationToken;
 use super::Host;
 use super::output::StepOutput;
 use super::state::JobState;
-use super::step::{Executed, StepEnd};
+use super::step::{Executed, Given, StepEnd};
 use crate::cached::SideEffects;
-use steading_model::FailureClass;
+use steading_model::{Conclusion, FailureClass};
 
 /// The inputs that each has, in the newest release.
-const INPUTS: [(&str, &[&str]); 5] = [
+const INPUTS: [(&str, &[&str]); 8] = [
+    (
+        "steading/release",
+        &["attach", "from", "image", "include-hidden-files", "name", "path", "sbom"],
+    ),
+    ("steading/release/download", &["path", "release"]),
+    (
+        "steading/rollout",
+        &[
+            "adopt",
+            "check",
+            "every",
+            "finish",
+            "for",
+            "manifest",
+            "namespace",
+            "observe",
+            "project",
+            "region",
+            "returns",
+            "route",
+            "service",
+            "settle",
+            "shift",
+            "steps",
+            "watch",
+        ],
+    ),
     ("steading/split", &["files", "index", "names", "total"]),
     (
         "actions/checkout",
@@ -102,8 +131,12 @@ pub(super) async fn run(
     let name = name_of(uses);
     if let Some((_, known)) = INPUTS.iter().find(|(action, _)| *action == name) {
         for unknown in with.keys().filter(|input| !known.contains(&input.as_str())) {
-            let known = known.join(", ");
-            output.warning(&format!("`{name}` has no input {unknown}; it has: {known}"));
+            let why = format!("`{name}` has no input {unknown}; it has: {}", known.join(", "));
+            // A mistyped `check` would let anything go live.
+            if name == "steading/rollout" {
+                return Err(StepEnd::failure(why));
+            }
+            output.warning(&why);
         }
     }
     let mut with = with.clone();
@@ -121,6 +154,9 @@ pub(super) async fn run(
         "actions/upload-artifact/merge" => artifacts::merge(state, host, with, output).await,
         "actions/download-artifact" => artifacts::download(state, host, (uses, with), output).await,
         "github/codeql-action/upload-sarif" => sarif::upload(state, with, output).await,
+        "steading/release" | "steading/release/download" | "steading/rollout" => {
+            Ok((StepEnd::new(Conclusion::Success, ""), SideEffects::default()))
+        }
         "steading/split" => Box::pin(split::run(state, host, with, output)).await,
         _ => Err(StepEnd {
             class: Some(FailureClass::Config),
@@ -184,15 +220,47 @@ fn check_in_container(
 pub(super) async fn run_programs(
     state: &mut JobState<'_>,
     host: &mut Host<'_>,
-    uses: &str,
-    with: &BTreeMap<String, String>,
+    (uses, with): (&str, &BTreeMap<String, String>),
     output: &mut StepOutput,
-    limits: (Option<Duration>, &CancellationToken),
+    (given, cancel): (&Given<'_>, &CancellationToken),
     (end, written): (StepEnd, SideEffects),
 ) -> Executed {
-    match name_of(uses).as_str() {
-        "actions/checkout" => checkout::run_programs(state, host, with, output, limits, end).await,
-        _ => Ok((end, written)),
+    let name = name_of(uses);
+    if name == "actions/checkout" {
+        return checkout::run_programs(state, host, with, output, (given.timeout, cancel), end)
+            .await;
+    }
+    let (place, own) = (process::Place { state, host, given, output }, cancel.child_token());
+    let work = async {
+        match name.as_str() {
+            "steading/release" => Box::pin(artifacts::release::release(place, with, &own)).await,
+            "steading/release/download" => {
+                Box::pin(artifacts::release::download(place, with, &own)).await
+            }
+            "steading/rollout" => Box::pin(rollout::run(place, with, &own)).await,
+            _ => Ok((end, written)),
+        }
+    };
+    let time_is_over = async {
+        if let Some(timeout) = given.timeout {
+            tokio::time::sleep(timeout).await;
+            own.cancel();
+        }
+        std::future::pending::<Infallible>().await
+    };
+    let done = tokio::select! { done = work => done, never = time_is_over => match never {} };
+    if !own.is_cancelled() {
+        return done;
+    }
+    state.threads.close();
+    state.threads.wait().await;
+    state.threads.reopen();
+    match done {
+        Err(end) if !cancel.is_cancelled() && !end.lost => Err(StepEnd {
+            class: Some(FailureClass::Timeout),
+            ..StepEnd::failure(format!("timed out; {}", end.message))
+        }),
+        other => other,
     }
 }
 

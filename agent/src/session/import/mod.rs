@@ -125,14 +125,16 @@ impl Import<'_> {
         check_size(&git.bytes(&["ls-tree", "-r", "-l", "-z", &commit]).await?)?;
         git.bytes(&["checkout", "--quiet", "--force", "--detach", &commit]).await?;
         let said = if spec.merges.is_empty() { &commit } else { &spec.merges };
-        let message = git.text(&["log", "-1", "--format=%B", said]).await?;
+        let said = git.text(&["log", "-1", "--format=%ae%x00%B", said]).await?;
+        let (author, message) = said.split_once('\0').unwrap_or_default();
 
         let (root, sources) =
             (self.workspace.open().map_err(passing)?, self.agent.config.actions.sources.clone());
         let found = blocking(move || workflows::read(&root, &sources)).await.map_err(passing)?;
         let found = found.map_err(|why| Stopped(FailureClass::User, why))?;
         let mut imported = Imported {
-            message: head(&message, MESSAGE_BYTES_MAX).to_owned(),
+            message: head(message, MESSAGE_BYTES_MAX).to_owned(),
+            author: head(author, steading_model::limits::NAME_BYTES_MAX).to_owned(),
             commit,
             workflows: found.paths,
             texts: found.texts,

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use steading_model::{FOREIGN_PREFIX, JobId, Provisioning, Resources, plain_label};
+use steading_model::{FOREIGN_PREFIX, JobId, Provisioning, Resources, RunId, plain_label};
 
 use crate::rows::Member;
 
@@ -20,6 +20,18 @@ pub enum Wait {
         holder: Member,
         of: Option<String>,
         ahead: usize,
+    },
+    /// Its environment asks for what it lacks.
+    Request {
+        number: u64,
+        environment: String,
+        lacks: Vec<String>,
+    },
+    /// Another request has the release's place in the environment.
+    Target {
+        environment: String,
+        holder: u64,
+        run: RunId,
     },
     MaxParallel {
         max: u32,
@@ -79,6 +91,8 @@ impl Wait {
             | Self::NoResources { .. } => true,
             Self::Held
             | Self::Seal
+            | Self::Request { .. }
+            | Self::Target { .. }
             | Self::Group { .. }
             | Self::MaxParallel { .. }
             | Self::Slots { .. }
@@ -107,6 +121,8 @@ impl Wait {
             self,
             Self::Group { .. }
                 | Self::Held
+                | Self::Request { .. }
+                | Self::Target { .. }
                 | Self::Slots { .. }
                 | Self::NotConnected { .. }
                 | Self::NotTaking { .. }
@@ -136,6 +152,12 @@ impl fmt::Display for Wait {
                     0 => Ok(()),
                     ahead => write!(f, "; {ahead} more before it"),
                 }
+            }
+            Self::Request { number, environment, lacks } => {
+                write!(f, "request-{number} for `{environment}`: {}", lacks.join("; "))
+            }
+            Self::Target { environment, holder, run } => {
+                write!(f, "request-{holder} of {run} deploys to `{environment}` first")
             }
             Self::MaxParallel { max } => {
                 write!(f, "as many legs of its matrix run as `max-parallel` allows: {max}")

@@ -138,7 +138,8 @@ impl State {
         let row = Project { removed: true, repositories: Vec::new(), ..self.configure(key)? };
         self.set_project(&key.name, Some(row));
         self.forget_grants(&key.name);
-        self.forget_values(key.id);
+        self.forget_promotion(turn, key.id);
+        self.forget_values_of(key.id, "");
         self.keep_repositories(key.id, &[]);
         self.forget_events(key.id);
         self.forget_webhooks(key.id);

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use steading_model::limits::{
     NAME_BYTES_MAX, SEAL_BYTES, SECRETS_BYTES_MAX, VALUE_BYTES_MAX, VARIABLES_BYTES_MAX,
 };
-use steading_model::{Principal, ProjectId, Right, Trust};
+use steading_model::{JobId, Principal, ProjectId, Right, Trust};
 
+use crate::deploys::RequestStage;
 use crate::effect::Rejection;
 use crate::limits::{VALUES_BYTES_MAX, VALUES_PER_PROJECT_MAX, at_most, one_more};
 use crate::rows::Run;
@@ -14,8 +15,30 @@ use crate::state::{State, Turn};
 use crate::tenancy::{NewValue, ProjectKey, Tenancy, Value, ValueKind};
 
 impl State {
-    /// By name.
+    /// The project's own, by name.
     pub fn values(
+        &self,
+        project: ProjectId,
+        kind: ValueKind,
+    ) -> impl Iterator<Item = (&str, &Value)> {
+        self.values_of(project, "", kind)
+    }
+
+    /// Those of an environment, or with none the project's own, by name. In the table they are `ENVIRONMENT/NAME`.
+    pub fn values_of<'a>(
+        &'a self,
+        project: ProjectId,
+        environment: &str,
+        kind: ValueKind,
+    ) -> impl Iterator<Item = (&'a str, &'a Value)> + use<'a> {
+        let wanted = environment.to_ascii_uppercase();
+        self.all_values(project, kind).filter_map(move |(name, value)| {
+            let (of, name) = name.rsplit_once('/').unwrap_or(("", name));
+            (of == wanted).then_some((name, value))
+        })
+    }
+
+    fn all_values(
         &self,
         project: ProjectId,
         kind: ValueKind,
@@ -23,6 +46,32 @@ impl State {
         let from = self.values.range((project, kind, String::new())..);
         from.take_while(move |((of, its, _), _)| (*of, *its) == (project, kind))
             .map(|((.., name), value)| (name.as_str(), value.as_ref()))
+    }
+
+    /// The sealed secrets of the environment that the job has begun to deploy to, with their names and the names
+    /// that they were sealed under.
+    pub fn secrets_of_deploy(&self, job: JobId) -> Vec<(ProjectId, &str, String, &[u8])> {
+        let Some((project, request)) =
+            self.request_of(job).filter(|it| it.1.stage == RequestStage::Begun)
+        else {
+            return Vec::new();
+        };
+        let is_trusted = self
+            .job(job)
+            .and_then(|it| self.run(it.run))
+            .is_some_and(|it| it.definition.trust() == Trust::Trusted);
+        let all = self
+            .values_of(project, &request.environment, ValueKind::Secret)
+            .filter(|it| is_trusted || !it.1.definition.trusted_only);
+        all.map(|(name, it)| {
+            (
+                project,
+                name,
+                format!("{}/{name}", request.environment.to_ascii_uppercase()),
+                it.definition.bytes.as_slice(),
+            )
+        })
+        .collect()
     }
 
     /// The sealed secrets of its project that a run may have, with their names. One from before the
@@ -55,23 +104,40 @@ impl State {
         let key = (project.id, kind, name.to_ascii_uppercase());
         self.values.set(&key, None);
         let Some(definition) = value else { return Ok(()) };
+        let environment = name.rsplit_once('/').map_or("", |it| it.0).to_ascii_lowercase();
+        if !environment.is_empty() && self.environment(project.id, &environment).is_none() {
+            return Err(Rejection::Refused(format!(
+                "there is no environment `{environment}`: `stead environment list`"
+            )));
+        }
         let (one_max, all_max, what) = match kind {
             ValueKind::Secret => (VALUE_BYTES_MAX + SEAL_BYTES, SECRETS_BYTES_MAX, "secrets"),
             ValueKind::Variable => (VALUE_BYTES_MAX, VARIABLES_BYTES_MAX, "variables"),
         };
         at_most("size of a value", definition.bytes.len(), one_max)?;
-        one_more(what, self.values(project.id, kind).count(), VALUES_PER_PROJECT_MAX)?;
+        one_more(
+            what,
+            self.values_of(project.id, &environment, kind).count(),
+            VALUES_PER_PROJECT_MAX,
+        )?;
         self.values.set(&key, Some(Arc::new(Value { definition, by, at: turn.now })));
         let size = |name: &str, value: &Value| name.len() + value.definition.bytes.len();
-        let own = self.values(project.id, kind).map(|(name, value)| size(name, value)).sum();
+        let own = self.all_values(project.id, kind).map(|(name, value)| size(name, value)).sum();
         at_most("size of all of a project's values of this kind", own, all_max)?;
         let all = self.values.iter().map(|((.., name), value)| size(name, value)).sum();
         at_most("size of all secrets and variables of the farm", all, VALUES_BYTES_MAX)
     }
 
-    pub(super) fn forget_values(&mut self, project: ProjectId) {
+    pub(crate) fn forget_values_of(&mut self, project: ProjectId, environment: &str) {
+        let prefix = if environment.is_empty() {
+            String::new()
+        } else {
+            format!("{}/", environment.to_ascii_uppercase())
+        };
         for kind in [ValueKind::Secret, ValueKind::Variable] {
-            let names = self.values(project, kind).map(|(name, _)| name.to_owned());
+            let names = self
+                .values_of(project, environment, kind)
+                .map(|(name, _)| format!("{prefix}{name}"));
             for name in names.collect::<Vec<_>>() {
                 self.values.set(&(project, kind, name), None);
             }

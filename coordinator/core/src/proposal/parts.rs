@@ -1,6 +1,7 @@
 //! What proposals are made of.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use steading_model::codec::{record, variants};
 use steading_model::{
@@ -8,6 +9,7 @@ use steading_model::{
     Provisioning, RequestId, Resources, Role, Space, Spot, StepCounts, Trust, Work,
 };
 
+use crate::deploys::NewDeploy;
 use crate::tenancy::Tenancy;
 
 /// Makes a client's mutation idempotent: (project, principal, id) has one effect.
@@ -118,11 +120,13 @@ pub struct NewJob {
     pub user_retries: u32,
     /// Held from when the job may start to its end, retries and all.
     pub concurrency: Option<Concurrency>,
+    /// It has an environment. Not before the sixth feature level: an earlier replica would let it run.
+    pub deploy: Option<Arc<NewDeploy>>,
 }
 
 record! { NewJob {
     key, leg, name, spec, labels, resources, needed, fail_fast, max_parallel,
-    continue_on_error, decided, priority, spot, deadline_ms, user_retries, concurrency,
+    continue_on_error, decided, priority, spot, deadline_ms, user_retries, concurrency, deploy,
 } }
 
 impl NewJob {
@@ -145,6 +149,7 @@ impl NewJob {
             deadline_ms: 0,
             user_retries: 0,
             concurrency: None,
+            deploy: None,
         }
     }
 }

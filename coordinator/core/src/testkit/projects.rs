@@ -95,7 +95,7 @@ pub(super) fn show(Stage { state, .. }: &Stage, words: &[&str]) -> String {
 }
 
 /// `number=N` names an earlier project of the name.
-fn key(state: &State, project: &str, options: &Options<'_>) -> ProjectKey {
+pub(super) fn key(state: &State, project: &str, options: &Options<'_>) -> ProjectKey {
     let name = name(project);
     let number = state.projects.get(&name).map_or(0, |it| it.id.counter());
     ProjectKey { id: ProjectId::from_counter(options.number("number", number)), name }

@@ -216,6 +216,7 @@ impl Dice {
             spot: self.flag().then_some(Spot::Only),
             deadline_ms: self.number(),
             user_retries: self.small(),
+            deploy: None,
             concurrency: self.concurrency(),
         }
     }

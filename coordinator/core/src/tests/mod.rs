@@ -2,6 +2,7 @@
 
 mod absurd;
 mod agents;
+mod approvals;
 mod artifacts;
 mod bridges;
 mod claims;
@@ -24,6 +25,7 @@ mod reads;
 mod refound;
 mod replicas;
 mod retry;
+mod rollouts;
 mod room;
 mod runs;
 mod shares;

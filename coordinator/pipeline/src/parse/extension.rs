@@ -9,8 +9,8 @@ use steading_model::{Resources, Spot};
 use super::job::ParsedJob;
 use super::names::list;
 use super::reader::{Fields, Reader};
-use super::step;
 use super::yaml::{Kind, Node};
+use super::{allowed, step};
 use crate::expression::{Value, fold_case};
 use crate::job::{CacheSpec, StepKind, StepSpec};
 use crate::pipeline::Pipeline;
@@ -83,7 +83,9 @@ fn apply_pipeline_fields(
 
 /// Applies `x-steading` of a job.
 pub(super) fn apply_to_job(reader: &mut Reader<'_>, node: &Node, job: &mut ParsedJob) {
-    let Some(fields) = fields(reader, node, JOB_KEYS, STEP_KEYS) else { return };
+    let Some(fields) = fields(reader, node, &[JOB_KEYS, &["release"]].concat(), STEP_KEYS) else {
+        return;
+    };
     apply_job_fields(reader, &fields, job);
 }
 
@@ -97,6 +99,16 @@ fn apply_job_fields(reader: &mut Reader<'_>, fields: &Fields<'_>, job: &mut Pars
     job.job.spot = spot(reader, fields).or(job.job.spot);
     job.job.deadline_ms = deadline_ms(reader, fields).or(job.job.deadline_ms);
     job.job.retries = retries(reader, fields).or(job.job.retries);
+    if let Some(node) = fields.get("release") {
+        job.job.release = reader.full_text(node, "`release`", allowed::JOB);
+        if job.job.environment.is_none() {
+            reader.error_with(
+                node.place,
+                "`release` says what a job deploys, and this one has no `environment`",
+                "as in `environment: production`",
+            );
+        }
+    }
 }
 
 fn spot(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<Spot> {
@@ -371,7 +383,7 @@ fn overlay_job(reader: &mut Reader<'_>, key: &Node, section: &Node, jobs: &mut [
         reader.error(key.place, format!("the overlay's job `{name}` is not in the pipeline"));
         return;
     };
-    let known = [JOB_KEYS, &["steps"]].concat();
+    let known = [JOB_KEYS, &["release", "steps"]].concat();
     let fields = reader.fields(section, "a job of the overlay", &known, STEP_KEYS);
     let Some(fields) = fields else { return };
     apply_job_fields(reader, &fields, job);

@@ -45,6 +45,27 @@ pub struct Parsed {
     pub warnings: Vec<Diagnostic>,
 }
 
+/// Any YAML document, within the bounds of a pipeline's, with all scalars as texts.
+///
+/// # Errors
+///
+/// `LINE:COLUMN: what is wrong`.
+pub fn yaml_texts(text: &str) -> Result<serde_json::Value, String> {
+    fn json(node: &Node) -> serde_json::Value {
+        match &node.kind {
+            yaml::Kind::Scalar { .. } if node.is_null() => serde_json::Value::Null,
+            yaml::Kind::Scalar { .. } => node.text().into(),
+            yaml::Kind::Sequence(items) => items.iter().map(json).collect(),
+            yaml::Kind::Mapping(all) => {
+                all.iter().map(|(key, it)| (key.text().unwrap_or_default(), json(it))).collect()
+            }
+        }
+    }
+    let read = yaml::read(text)
+        .map_err(|it| format!("{}:{}: {}", it.place.line, it.place.column, it.message))?;
+    Ok(read.as_ref().map(json).unwrap_or_default())
+}
+
 /// Parses and validates a pipeline file that calls no other; `overlay` is the text of
 /// `.steading/overlay.yml`.
 ///

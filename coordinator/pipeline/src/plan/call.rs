@@ -183,7 +183,7 @@ impl<'a> Planner<'a> {
     fn locks_several(&self, (job, call): (&Job, &Call)) -> Option<Verdict> {
         let groups = call.pipeline.groups_of_several(job);
         let locks = groups.iter().any(|group| !group.always_cancels());
-        (locks && matches!(self.submission.site, Site::Farm(_))).then(|| {
+        (locks && matches!(self.submission.site, Site::Farm)).then(|| {
             let place = place(self.file(), &call.workflow);
             Verdict::Fail(format!(
                 "{place}: `concurrency` over several called jobs is not supported yet"

@@ -1,11 +1,27 @@
 //! Environments: which one a job deploys to, and whether it may.
 
+use steading_model::Spot;
+use steading_model::limits::head;
+
 use super::leg::{Planner, place, verbatim};
-use super::{Site, Verdict};
+use super::{Deploys, PlannedJob, Site, Verdict};
 use crate::expression::{Contexts, Value, fold_case};
-use crate::job::OWN_LABELS;
-use crate::job::{EnvironmentSpec, Text};
+use crate::job::{EnvironmentSpec, NATIVES_LABEL, OWN_LABELS, StepKind, Text};
 use crate::pipeline::Job;
+use crate::uses::{ActionReference, NativeAction};
+
+/// Longest way to name an environment or a release, bytes.
+const NAMED_BYTES_MAX: usize = 400;
+
+impl PlannedJob {
+    /// Never on a machine that may be taken away, nor by an agent that knows no variables of environments.
+    pub(super) fn deploying(mut self, deploys: Deploys) -> Self {
+        if !self.labels.iter().any(|it| it == NATIVES_LABEL) {
+            self.labels.push(NATIVES_LABEL.to_owned());
+        }
+        Self { spot: Some(Spot::Never), deploys: Some(deploys), ..self }
+    }
+}
 
 impl Planner<'_> {
     /// The environment that the job deploys to; an empty name is none.
@@ -26,26 +42,56 @@ impl Planner<'_> {
             }
             other => (other.to_text(), wants.url.clone()),
         };
-        Ok((!name.is_empty()).then_some(EnvironmentSpec { name, url }))
+        let vars =
+            self.submission.environment_vars.get(&name.to_lowercase()).cloned().unwrap_or_default();
+        Ok((!name.is_empty()).then_some(EnvironmentSpec { name, url, vars }))
     }
 
-    /// What to do with a job whose environment nobody knows here.
-    pub(super) fn stranger(&self, job: &Job, name: &str) -> Option<Verdict> {
-        let knows = |known: &[String]| known.iter().any(|one| fold_case(one) == fold_case(name));
-        let at = job.environment.as_ref().map(|wants| wants.name.clone()).unwrap_or_default();
-        let place = place(self.file(), &at);
-        match self.submission.site {
-            Site::Nowhere => None,
-            Site::Farm(known) => (!knows(known)).then(|| {
-                Verdict::Fail(format!(
-                    "{place}: the environment `{name}` is not known here, nor what guards it; \
-                     coordinators learn it by `--environment {name}`"
-                ))
-            }),
-            Site::Alone(alone) => (!knows(&alone.environments)).then(|| {
-                Verdict::LeaveOut(format!("it deploys to `{name}`: `--environment {name}` runs it"))
-            }),
+    /// What the job asks of its environment.
+    pub(super) fn deploys(
+        &self,
+        job: &Job,
+        environment: &EnvironmentSpec,
+        contexts: &Contexts,
+    ) -> Result<Deploys, String> {
+        let mut release = String::new();
+        if let Some(text) = &job.release {
+            release = self.value("release", text, contexts)?.to_text().trim().to_owned();
+            // Else a mistyped output would make it a job that is approved for its commit.
+            if release.is_empty() || release.len() > NAMED_BYTES_MAX {
+                return Err(format!(
+                    "{}: `release` comes to {} bytes, want a name or a digest",
+                    place(self.file(), text),
+                    release.len()
+                ));
+            }
         }
+        let rollouts = job.steps.iter().filter_map(|step| match &step.kind {
+            StepKind::Uses { action, with }
+                if matches!(
+                    action.parse(),
+                    Ok(ActionReference::Native { action: NativeAction::Rollout, .. })
+                ) =>
+            {
+                Some(with)
+            }
+            _ => None,
+        });
+        let rollouts = Vec::from_iter(rollouts);
+        let one_way = rollouts.iter().flat_map(|with| *with).any(|(name, it)| {
+            name.eq_ignore_ascii_case("returns") && it.value.trim().eq_ignore_ascii_case("false")
+        });
+        let environment = head(&environment.name, NAMED_BYTES_MAX).to_lowercase();
+        Ok(Deploys { environment, release, rolls_out: !rollouts.is_empty(), one_way })
+    }
+
+    /// What to do on a person's machine with a job whose environment they have not named.
+    pub(super) fn stranger(&self, name: &str) -> Option<Verdict> {
+        let Site::Alone(alone) = self.submission.site else { return None };
+        let is_named = alone.environments.iter().any(|one| fold_case(one) == fold_case(name));
+        (!is_named).then(|| {
+            Verdict::LeaveOut(format!("it deploys to `{name}`: `--environment {name}` runs it"))
+        })
     }
 
     /// What to do with a job that runs elsewhere than on a person's machine: no other one will come.

@@ -109,6 +109,7 @@ impl<'a> Planner<'a> {
             deadline_ms: job.deadline_ms.or(within.deadline_ms).unwrap_or(0),
             retries: job.retries.or(within.retries).unwrap_or(0),
             concurrency: None,
+            deploys: None,
             verdict,
         }
     }
@@ -228,9 +229,11 @@ impl<'a> Planner<'a> {
         }
         let (container, services) = self.containers(job, &contexts)?;
         let environment = self.environment(job, &contexts)?;
-        if let Some(verdict) = environment.as_ref().and_then(|one| self.stranger(job, &one.name)) {
+        if let Some(verdict) = environment.as_ref().and_then(|one| self.stranger(&one.name)) {
             return Ok(PlannedJob { name, ..self.decided(job, verdict) });
         }
+        let deploys =
+            environment.as_ref().map(|it| self.deploys(job, it, &contexts)).transpose()?;
         let spec = JobSpec {
             dialect: DIALECT.to_owned(),
             file: self.file().to_owned(),
@@ -272,8 +275,14 @@ impl<'a> Planner<'a> {
         if alike.has_parts() {
             labels.push(PARTS_LABEL.to_owned());
         }
-        let decided = self.decided(job, verdict);
-        Ok(PlannedJob { name, labels, continue_on_error, concurrency, ..decided })
+        let decided = PlannedJob {
+            name,
+            labels,
+            continue_on_error,
+            concurrency,
+            ..self.decided(job, verdict)
+        };
+        Ok(deploys.into_iter().fold(decided, PlannedJob::deploying))
     }
 
     fn default(&self, job: &Job, which: impl Fn(&Defaults) -> Option<&Text>) -> Option<Text> {

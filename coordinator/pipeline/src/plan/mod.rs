@@ -42,6 +42,8 @@ pub struct Submission<'a> {
     pub inputs: &'a serde_json::Value,
     /// The `vars` context. An object.
     pub vars: &'a serde_json::Value,
+    /// The variables of each environment, by its name in lower case.
+    pub environment_vars: &'a BTreeMap<String, BTreeMap<String, String>>,
     /// `--env K=V` of the submission: a layer over the pipeline's `env`.
     pub env: &'a [(String, String)],
     /// `None` before it is a run.
@@ -62,16 +64,14 @@ pub struct RunName<'a> {
     pub attempt: u32,
 }
 
-/// Where the jobs run, and which environments they may deploy to from there. The names of these
-/// differ in more than case.
+/// Where the jobs run.
 #[derive(Clone, Copy, Debug, Default)]
 pub enum Site<'a> {
     /// The pipeline is only looked at.
     #[default]
     Nowhere,
-    /// Beside other runs. A job with another environment fails, for whatever guards that one
-    /// would be missing.
-    Farm(&'a [String]),
+    /// Beside other runs.
+    Farm,
     Alone(&'a Alone),
 }
 
@@ -109,7 +109,20 @@ pub struct PlannedJob {
     /// How often it is tried again after a failure of its own.
     pub retries: u32,
     pub concurrency: Option<Group>,
+    pub deploys: Option<Deploys>,
     pub verdict: Verdict,
+}
+
+/// What a job with an environment asks of it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Deploys {
+    /// In lower case.
+    pub environment: String,
+    /// As `x-steading` names it; empty where it does not.
+    pub release: String,
+    /// One of its own steps is a rollout; and that says `returns: false`.
+    pub rolls_out: bool,
+    pub one_way: bool,
 }
 
 /// What to do with a planned job.

@@ -356,13 +356,14 @@ impl Story {
             github: &json!({"ref": "refs/heads/main"}),
             inputs: &json!({}),
             vars: &json!({}),
+            environment_vars: &Default::default(),
             env: &[("G".to_owned(), "${{ it's }}".to_owned())],
             run: None,
             jobs: 0,
             cancelled: self.cancelled,
             site: match self.is_alone {
                 true => Site::Alone(&alone),
-                false => Site::Farm(&known),
+                false => Site::Farm,
             },
         })
     }

@@ -17,12 +17,12 @@ pub(super) struct Json(pub(super) Option<Mutex<Map<String, Value>>>);
 
 impl Json {
     pub(super) fn note<T: Message>(&self, name: &str, message: T) -> T {
-        self.put(name, || value(&message));
+        self.put(name, || json_of(&message));
         message
     }
 
     pub(super) fn note_all<T: Message>(&self, name: &str, messages: Vec<T>) -> Vec<T> {
-        self.put(name, || messages.iter().map(value).collect());
+        self.put(name, || messages.iter().map(json_of).collect());
         messages
     }
 
@@ -34,7 +34,8 @@ impl Json {
     }
 }
 
-fn value<T: Message>(message: &T) -> Value {
+/// One of our messages, as the page and `--json` have it.
+pub fn json_of<T: Message>(message: &T) -> Value {
     // Rust calls them as the files do.
     of_bytes(
         std::any::type_name::<T>().rsplit("::").next().unwrap_or_default(),

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `/`, `/projects/P` | runs |
 //! | `/projects/P/events[/N]`, `/projects/P/workflows` | events, with approval; runs by hand |
+//! | `/projects/P/environments`, `/releases` | what waits for approval, what is live; what was built |
 //! | `/projects/P/tests`, `/search`, `/cache`, `/deliveries`; `/farm` | what its runs tell together; agents and the queue |
 //! | `/runs/R?lens=waterfall&job=J&q=…`, `/runs/R/failure` | a run with its jobs; the way to its first failing line |
 //! | `/runs/R/artifact?name=N&path=P` | a folder of an artifact, or a file to save |
@@ -11,6 +12,7 @@
 //!
 //! With `?json`, or for who accepts nothing before `application/json`, each is JSON.
 
+mod environments;
 mod events;
 mod farm;
 mod found;
@@ -34,6 +36,7 @@ use tonic::{Code, Status};
 
 use super::{Door, Fields, Response, call, whole};
 use json::Json;
+pub use json::json_of;
 
 /// Largest answer of a service, bytes: a run with all its jobs, or a job's result.
 const ANSWER_BYTES_MAX: usize = 80 << 20;
@@ -108,6 +111,15 @@ impl<'a> Visitor<'a> {
             }
             (["projects", project, "deliveries"], None) => {
                 self.deliveries(&self.project(project).await?).await?
+            }
+            (["projects", project, "environments"], None) => {
+                self.environments(&self.project(project).await?).await?
+            }
+            (["projects", project, "releases"], None) => {
+                self.releases(&self.project(project).await?, query).await?
+            }
+            (["projects", project, "requests", request], Some(form)) => {
+                return self.vote(project, number(request)?, form).await;
             }
             (["farm"], None) => self.farm(query).await?,
             (["runs", run, "artifact"], None) => return self.artifact(number(run)?, query).await,

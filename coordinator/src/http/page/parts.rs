@@ -77,7 +77,7 @@ pub(super) fn tabs(project: &str, current: &str) -> Markup {
     html! {
         h1 { (project) }
         nav.tabs aria-label="Of the project" {
-            @for (name, path) in [("Runs", ""), ("Events", "/events"), ("Workflows", "/workflows"), ("Tests", "/tests"), ("Search", "/search"), ("Cache", "/cache"), ("Deliveries", "/deliveries")] {
+            @for (name, path) in [("Runs", ""), ("Events", "/events"), ("Workflows", "/workflows"), ("Environments", "/environments"), ("Releases", "/releases"), ("Tests", "/tests"), ("Search", "/search"), ("Cache", "/cache"), ("Deliveries", "/deliveries")] {
                 a href={ "/projects/" (project) (path) } aria-current=[(name == current).then_some("page")] { (name) }
             }
         }

@@ -1,3 +1,5 @@
+use steading_model::limits::head;
+
 use super::*;
 
 #[test]

@@ -72,9 +72,6 @@ pub struct Coordinator {
     /// A folder with `token` and `ca.crt` for it [default: those of this pod's service account]
     #[arg(long, value_name = "DIR", requires = "pools")]
     pub kubernetes_account: Option<PathBuf>,
-    /// An environment that jobs may deploy to; may be given several times. Jobs with others fail
-    #[arg(long = "environment", value_name = "NAME")]
-    pub environments: Vec<String>,
     /// Give jobs with `id-token: write` identity tokens of this issuer: https://HOST[/PATH], where
     /// clouds find what `stead keys publish` writes. The same for all coordinators
     #[arg(long, value_name = "URL")]

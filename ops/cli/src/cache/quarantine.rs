@@ -1,10 +1,8 @@
 //! `stead cache quarantine`: what an agent wrote is not believed, and what was made from it is listed.
 
-use chrono::{DateTime, NaiveDate, NaiveDateTime};
 use clap::Args;
 use serde_json::json;
-use steading_base::now_ms;
-use steading_model::{RunId, duration_s};
+use steading_model::RunId;
 use steading_pipeline::job::StepResult;
 use steading_proto::v1;
 
@@ -13,7 +11,7 @@ use crate::connect::{FIRST_ANSWER_MAX, failure};
 use crate::context;
 use crate::exit::{Ended, Failure};
 use crate::reach::Reach;
-use crate::text::{clean, count, date, table};
+use crate::text::{clean, count, date, since_ms, table};
 use crate::{fleet, follow, out};
 
 /// Runs asked for at once.
@@ -197,20 +195,6 @@ async fn doubt(reach: &Reach, run: &v1::Run, job: &v1::Job, of: &v1::Quarantine)
         None if result.steps.iter().any(|step| step.cached && step.hit.is_none()) => unknown(),
         None => None,
     }
-}
-
-/// Milliseconds since the Unix epoch.
-fn since_ms(text: &str) -> Result<u64, String> {
-    if let Some(seconds) = duration_s(text) {
-        return Ok(now_ms().saturating_sub(seconds.saturating_mul(1_000)));
-    }
-    let time = DateTime::parse_from_rfc3339(text).map(|time| time.naive_utc()).ok();
-    let time = time
-        .or_else(|| NaiveDateTime::parse_from_str(text, "%Y-%m-%d %H:%M:%S").ok())
-        .or_else(|| NaiveDate::parse_from_str(text, "%Y-%m-%d").ok()?.and_hms_opt(0, 0, 0));
-    time.and_then(|time| u64::try_from(time.and_utc().timestamp_millis()).ok()).ok_or_else(|| {
-        "want how long ago (90m, 12h, 7d), or a time (2026-11-21, 2026-11-21T06:31:27Z)".to_owned()
-    })
 }
 
 #[cfg(test)]

@@ -68,11 +68,14 @@ pub struct Events {
 
 #[derive(Args, Debug)]
 pub struct Approve {
-    /// Its number, as `stead events` has it
-    pub event: u64,
+    /// request-7, or run-7 for all of its requests; or an event's number, as `stead events` has it
+    #[arg(value_name = "REQUEST|RUN|EVENT")]
+    pub what: String,
     /// Only if it is of this commit, or one that begins so
     #[arg(long, value_name = "SHA")]
     pub commit: Option<String>,
+    #[command(flatten)]
+    pub word: crate::promotion::Word,
     #[command(flatten)]
     pub of: Of,
 }
@@ -122,8 +125,9 @@ pub enum NotifyVerb {
         name: String,
         /// `-` for standard input, where the address is a secret
         url: String,
-        /// Of which ends; a recovery is a success after a failure of the same workflow and ref
-        #[arg(long, value_delimiter = ',', default_value = "failure,recovery", value_parser = ["failure", "recovery", "success", "cancelled"])]
+        /// Of which ends; a recovery is a success after a failure of the same workflow and ref. Of environments: requests for
+        /// `approval`, how a `rollout` ended, and as `alarm` emergencies, what is stuck, new rules and new names of persons
+        #[arg(long, value_delimiter = ',', default_value = "failure,recovery,approval,alarm", value_parser = ["failure", "recovery", "success", "cancelled", "approval", "rollout", "alarm"])]
         on: Vec<String>,
         /// Only runs of these branches or full refs, with `*` [default: of all]
         #[arg(long = "ref", value_name = "REF", value_delimiter = ',')]

@@ -91,7 +91,15 @@ pub async fn list(Events { of, limit }: Events) -> Result<Ended, Failure> {
 }
 
 /// Lets a stranger's commit run, and says which runs came of it.
-pub async fn approve(Approve { event, commit, of }: Approve) -> Result<Ended, Failure> {
+pub async fn approve(Approve { what, commit, word, of }: Approve) -> Result<Ended, Failure> {
+    let Ok(event) = what.parse() else {
+        return crate::promotion::vote(&what, commit, word, of).await;
+    };
+    if word.withdraw || word.sign_off || word.digest.or(word.reject).or(word.emergency).is_some() {
+        return Err(Failure::usage(format!(
+            "`{what}` is an event, and that is said of requests: `request-{what}`"
+        )));
+    }
     let farm = Reach::farm(&of.coordinated).await?;
     let request = v1::ApproveEventRequest {
         project: of.project.clone(),

@@ -41,7 +41,7 @@ pub async fn notify(Notify { verb, of }: Notify) -> Result<Ended, Failure> {
             eprintln!(
                 "`{}` hears of each {}. Who checks signatures (Standard Webhooks) needs this secret:",
                 request.name,
-                request.on.join(" and ")
+                request.on.join(", ")
             );
             out::line(secret)?;
         }

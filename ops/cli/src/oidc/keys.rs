@@ -37,10 +37,22 @@ enum Verb {
         #[command(flatten)]
         farm: Farm,
     },
-    /// Make a key that signs from tomorrow on, and publish it
+    /// Print the public keys that sign releases, as PEM, the newest first: for `stead verify --key` and cosign
+    Export {
+        #[command(flatten)]
+        farm: Farm,
+    },
+    /// Make a key that signs identity tokens from tomorrow on, and publish it; or one that signs releases from now on
     Rotate {
         /// As for `publish`
-        dir: PathBuf,
+        #[arg(required_unless_present_any = ["releases", "stolen_since"])]
+        dir: Option<PathBuf>,
+        /// The key of releases, as happens each year by itself
+        #[arg(long, conflicts_with_all = ["dir", "now"])]
+        releases: bool,
+        /// The key of releases, which others may have had since then: how long ago (12h, 7d), or a time in UTC
+        #[arg(long, value_name = "WHEN", value_parser = text::since_ms, conflicts_with_all = ["dir", "now"])]
+        stolen_since: Option<u64>,
         /// Sign with it at once and withdraw all others, for one may be known to strangers. Clouds
         /// refuse jobs until they have fetched it
         #[arg(long)]
@@ -63,7 +75,11 @@ pub async fn run(args: Keys) -> Result<Ended, Failure> {
     match &args.verb {
         Verb::Publish { dir, farm } => publish(&get(farm).await?, dir)?,
         Verb::List { json, farm } => list(&get(farm).await?, *json)?,
-        Verb::Rotate { dir, now, farm } => {
+        Verb::Export { farm } => return crate::promotion::export_keys(farm.clone()).await,
+        Verb::Rotate { dir: None, stolen_since, farm, .. } => {
+            return crate::promotion::rotate_key(farm.clone(), *stolen_since).await;
+        }
+        Verb::Rotate { dir: Some(dir), now, farm, .. } => {
             // First: no key is to sign that could not be published.
             publish_quietly(&get(farm).await?, dir)?;
             let keys = client(farm)?.rotate_keys(v1::RotateKeysRequest { now: *now }).await;

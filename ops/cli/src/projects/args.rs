@@ -175,6 +175,9 @@ pub struct Of {
 pub struct Secret {
     #[command(subcommand)]
     pub verb: SecretVerb,
+    /// Of this environment: only jobs that deploy there have them, and they are stronger than the project's
+    #[arg(long, value_name = "NAME", global = true)]
+    pub environment: Option<String>,
     #[command(flatten)]
     pub of: Of,
 }
@@ -201,6 +204,9 @@ pub enum SecretVerb {
 pub struct Variable {
     #[command(subcommand)]
     pub verb: VariableVerb,
+    /// Of this environment: only jobs that deploy there have them, and they are stronger than the project's
+    #[arg(long, value_name = "NAME", global = true)]
+    pub environment: Option<String>,
     #[command(flatten)]
     pub of: Of,
 }

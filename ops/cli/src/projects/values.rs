@@ -31,10 +31,10 @@ const SHOWN_MAX: usize = 30;
 /// # Errors
 ///
 /// [`Failure`] where no farm is named, it refuses, or the value cannot be read.
-pub async fn secret(Secret { verb, of }: Secret) -> Result<Ended, Failure> {
+pub async fn secret(Secret { verb, environment, of }: Secret) -> Result<Ended, Failure> {
     let kind = ValueKind::Secret;
     let (name, value, trusted_only) = match verb {
-        SecretVerb::List => return list(&of, kind).await,
+        SecretVerb::List => return list(&of, kind, environment).await,
         SecretVerb::Remove { name } => (name, None, None),
         // A value on the command line would be in the shell's history: so is no name with one told back.
         SecretVerb::Set { name, .. } if name.contains('=') => {
@@ -50,7 +50,16 @@ pub async fn secret(Secret { verb, of }: Secret) -> Result<Ended, Failure> {
             (name, Some(value), trusted_only)
         }
     };
-    set(&of, v1::SetValueRequest { name, value, trusted_only, ..request(&of, kind) }).await
+    set(
+        &of,
+        v1::SetValueRequest {
+            name: within(environment, name),
+            value,
+            trusted_only,
+            ..request(&of, kind)
+        },
+    )
+    .await
 }
 
 /// Lists, sets or removes variables.
@@ -58,18 +67,23 @@ pub async fn secret(Secret { verb, of }: Secret) -> Result<Ended, Failure> {
 /// # Errors
 ///
 /// [`Failure`] where no farm is named, or it refuses.
-pub async fn variable(Variable { verb, of }: Variable) -> Result<Ended, Failure> {
+pub async fn variable(Variable { verb, environment, of }: Variable) -> Result<Ended, Failure> {
     let kind = ValueKind::Variable;
     let (name, value) = match verb {
-        VariableVerb::List => return list(&of, kind).await,
+        VariableVerb::List => return list(&of, kind, environment).await,
         VariableVerb::Set { name, value } => (name, Some(value)),
         VariableVerb::Remove { name } => (name, None),
     };
-    set(&of, v1::SetValueRequest { name, value, ..request(&of, kind) }).await
+    set(&of, v1::SetValueRequest { name: within(environment, name), value, ..request(&of, kind) })
+        .await
 }
 
-async fn list(of: &Of, kind: ValueKind) -> Result<Ended, Failure> {
-    let request = v1::ListValuesRequest { project: of.project.clone(), kind: kind.into() };
+async fn list(of: &Of, kind: ValueKind, environment: Option<String>) -> Result<Ended, Failure> {
+    let request = v1::ListValuesRequest {
+        project: of.project.clone(),
+        kind: kind.into(),
+        environment: environment.unwrap_or_default(),
+    };
     let is_secret = kind == ValueKind::Secret;
     with_farm(&of.coordinated, async |farm: &Reach| {
         let what = format!("list {}s", noun(kind));
@@ -114,7 +128,7 @@ async fn set(of: &Of, request: v1::SetValueRequest) -> Result<Ended, Failure> {
             }
         };
         let is_new_secret = kind == ValueKind::Secret && request.value.is_some();
-        if is_new_secret && open_to_all && !trusted_only && farm.left_in().is_none() {
+        if is_new_secret && open_to_all && !trusted_only && !name.contains('/') && farm.left_in().is_none() {
             eprintln!(
                 "warning: everybody with a certificate may run in `{project}`, and so have a job print \
                  this\n  hint: `stead grant list` shows why; `stead grant remove '*' --project '*'` \
@@ -128,6 +142,10 @@ async fn set(of: &Of, request: v1::SetValueRequest) -> Result<Ended, Failure> {
         out::line(format_args!("{noun} `{name}` of `{project}` is {done}{whose}"))
     })
     .await
+}
+
+fn within(environment: Option<String>, name: String) -> String {
+    Vec::from_iter(environment.into_iter().chain([name])).join("/")
 }
 
 fn request(of: &Of, kind: ValueKind) -> v1::SetValueRequest {

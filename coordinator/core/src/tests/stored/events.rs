@@ -119,6 +119,7 @@ pub(super) fn check(corpus: &mut Corpus) {
             retries: f.small(),
             at: time(f),
             fate: Some(fate(f)),
+            record: f.since(9, |f| Some((f.n(), Arc::default()))),
         },
     );
 }

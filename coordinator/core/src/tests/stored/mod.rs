@@ -4,6 +4,7 @@ mod bridges;
 mod corpus;
 mod events;
 mod oidc;
+mod promotion;
 mod proposals;
 mod rows;
 
@@ -28,6 +29,7 @@ fn what_was_stored_is_read_as_what_it_was() {
     oidc::check(&mut corpus);
     bridges::check(&mut corpus);
     events::check(&mut corpus);
+    promotion::check(&mut corpus);
     corpus.verdict().unwrap_or_else(|what| panic!("{what}"));
 }
 

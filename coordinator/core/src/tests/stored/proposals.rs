@@ -14,7 +14,9 @@ use crate::{
 
 pub(super) fn check(corpus: &mut Corpus) {
     let all = [RUNS, WORK, FLEET, GROUP, IDENTITIES, super::oidc::PROPOSALS, PROJECTS].concat();
-    let all = [&all, super::bridges::PROPOSALS, super::events::PROPOSALS].concat();
+    let all =
+        [&all, super::bridges::PROPOSALS, super::events::PROPOSALS, super::promotion::PROPOSALS]
+            .concat();
     corpus.check_variants("Proposal", &all);
 }
 
@@ -227,6 +229,7 @@ pub(super) fn new_job(f: &mut Fill) -> NewJob {
         deadline_ms: f.n(),
         user_retries: f.small(),
         concurrency: alone.then(|| concurrency(f)),
+        deploy: f.since(9, |f| Some(super::promotion::deploy(f))),
     }
 }
 

@@ -210,7 +210,7 @@ fn a_group_is_for_one_called_job_or_for_a_machine_without_other_runs() {
 }
 
 #[test]
-fn a_job_of_an_unknown_environment_does_not_start() {
+fn a_job_asks_its_environment_and_on_a_persons_machine_runs_only_where_that_is_named() {
     let text = "on: push
 jobs:
   known: {runs-on: x, steps: [], environment: test}
@@ -218,11 +218,15 @@ jobs:
   other: {runs-on: x, steps: [], environment: {name: prod, url: 'http://${{ steps.a.outputs.b }}'}}
   after: {runs-on: x, steps: [], needs: other}
 ";
-    let mut run = Story::new(text);
-    assert_eq!(
-        describe(&run.plan()),
-        "run known, run none, fail other (ci.yml:5:54: the environment `prod` is not known here, nor what guards it; coordinators learn it by `--environment prod`), skip after; complete"
+    let asks = Vec::from_iter(
+        Story::new(text)
+            .plan()
+            .jobs
+            .into_iter()
+            .map(|it| it.deploys.map(|it| it.environment).zip(it.spot)),
     );
+    let never = steading_model::Spot::Never;
+    assert_eq!(asks, [Some(("test".into(), never)), None, Some(("prod".into(), never))]);
     let mut local = Story { is_alone: true, ..Story::new(text) };
     let plan = local.plan();
     assert_eq!(

@@ -1,0 +1,209 @@
+//! `shift: steading/cloud-run`, by the Admin API v2: a revision for each release, and the service's `traffic`.
+//!
+//! The service is replaced with the `etag` that was read, and with NUMBER. Its settings are whoever's who made it.
+
+use std::collections::BTreeMap;
+use std::env;
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::{Context as _, bail, ensure};
+use serde_json::{Value, json};
+use steading_proto::forge::{ForgeError, Method, ask, request};
+
+use super::super::{input, required};
+use super::{Shift, items, set_image, short, text};
+
+/// On a revision: its release. The image that it shows may be one platform's of an index.
+const DIGEST: &str = "steading.dev/digest";
+
+/// Between two looks at a service that is being changed, and how many; how often it is read again after a conflict.
+const LOOK: Duration = Duration::from_millis(500);
+const LOOKS_MAX: u32 = 1_200;
+const TRIES: u32 = 5;
+
+struct Service<'a> {
+    url: String,
+    token: String,
+    it: &'a Shift,
+}
+
+pub(super) async fn main(words: &[&str], it: &Shift) -> anyhow::Result<String> {
+    let variable = |name| env::var(name).ok().filter(|it| !it.is_empty());
+    let project = Some(input("project"))
+        .filter(|it| !it.is_empty())
+        .or_else(|| variable("CLOUDSDK_CORE_PROJECT"))
+        .context("the input `project` is missing")?;
+    let root = variable("CLOUDSDK_API_ENDPOINT_OVERRIDES_RUN")
+        .unwrap_or_else(|| "https://run.googleapis.com".to_owned());
+    let url = format!(
+        "{}/v2/projects/{project}/locations/{}/services/{}",
+        root.trim_end_matches('/'),
+        required("region").map_err(anyhow::Error::msg)?,
+        it.service
+    );
+    let service = || {
+        anyhow::Ok(Service {
+            url,
+            token: variable("CLOUDSDK_AUTH_ACCESS_TOKEN").map_or_else(token, Ok)?,
+            it,
+        })
+    };
+    match words {
+        ["shift"] => service()?.shift().await,
+        ["observe"] => service()?.observe().await,
+        // A revision without traffic has no instances.
+        ["finish"] => Ok(String::new()),
+        _ => bail!("want `shift`, `observe` or `finish`"),
+    }
+}
+
+fn token() -> anyhow::Result<String> {
+    let out = Command::new("gcloud")
+        .args(["auth", "print-access-token"])
+        .output()
+        .context("want CLOUDSDK_AUTH_ACCESS_TOKEN, or `gcloud`")?;
+    ensure!(out.status.success(), "gcloud: {}", String::from_utf8_lossy(&out.stderr).trim());
+    Ok(String::from_utf8_lossy(&out.stdout).trim().to_owned())
+}
+
+impl Service<'_> {
+    async fn shift(&self) -> anyhow::Result<String> {
+        let mut tries = 1;
+        let (wanted, generation) = loop {
+            let service = self.changed().await?;
+            match ask::<Value>(
+                request(Method::PATCH, &self.url)?.bearer_auth(&self.token).json(&service),
+            )
+            .await
+            {
+                Err(error)
+                    if (error.status() == Some(409) || error.is_passing()) && tries < TRIES =>
+                {
+                    tries += 1
+                }
+                answer => {
+                    break answer
+                        .map(|_| (shares(&service, "traffic"), number(&service["generation"])))?;
+                }
+            }
+            tokio::time::sleep(LOOK).await;
+        };
+        for _ in 0..LOOKS_MAX {
+            let service = self.get("").await?;
+            if service["reconciling"] != true
+                && number(&service["observedGeneration"]) >= generation
+            {
+                // A revision that failed is the service's condition also after the return from it.
+                let has_failed = !self.it.is_return
+                    && service["terminalCondition"]["state"] == "CONDITION_FAILED";
+                ensure!(
+                    !has_failed && shares(&service, "trafficStatuses") == wanted,
+                    "Cloud Run did not take it: {}",
+                    text(&service["terminalCondition"]["message"])
+                );
+                return Ok(self.it.name_of(&self.it.new));
+            }
+            tokio::time::sleep(LOOK).await;
+        }
+        bail!("Cloud Run has not finished the change")
+    }
+
+    /// The service as it is to be.
+    async fn changed(&self) -> anyhow::Result<Value> {
+        let (it, mut service) = (self.it, self.get("").await?);
+        it.fence(&mut service["annotations"])?;
+        let (new, mut traffic) = (it.name_of(&it.new), Vec::new());
+        let target = |revision: &str, percent: u64| json!({"type": "TRAFFIC_TARGET_ALLOCATION_TYPE_REVISION", "revision": revision, "percent": percent});
+        if it.weight < 100 {
+            traffic.push(target(&self.old(&service).await?, 100 - it.weight));
+        }
+        if !it.is_return {
+            match self.get(&format!("/revisions/{new}")).await {
+                Err(error) if error.status() == Some(404) => {
+                    let template = &mut service["template"];
+                    set_image(&mut template["containers"], &it.new_image)?;
+                    (template["revision"], template["annotations"][DIGEST]) =
+                        (new.as_str().into(), it.new.as_str().into());
+                }
+                other => drop(other?),
+            }
+            // Its tag gives it an address of its own, for `check`.
+            traffic.push(target(&new, it.weight));
+            traffic.iter_mut().rev().take(1).for_each(|it| it["tag"] = "new".into());
+        }
+        // Others' tags stay.
+        let tagged = items(&service["traffic"])
+            .iter()
+            .filter(|it| !["", "new"].contains(&text(&it["tag"])))
+            .cloned();
+        traffic.extend(tagged.map(|mut it| {
+            it["percent"] = 0.into();
+            it
+        }));
+        service["traffic"] = traffic.into();
+        Ok(service)
+    }
+
+    /// The revision that a return goes to: one that is named in the traffic, else ours for it.
+    async fn old(&self, service: &Value) -> anyhow::Result<String> {
+        ensure!(
+            !self.it.old.is_empty(),
+            "something always serves on Cloud Run: say `adopt: true` for the first rollout"
+        );
+        for revision in shares(service, "trafficStatuses").into_keys() {
+            if self.digest_of(&revision).await? == self.it.old {
+                return Ok(revision);
+            }
+        }
+        let all = self.get("/revisions?pageSize=100").await?;
+        let found = items(&all["revisions"]).iter().find(|it| self.digest_in(it) == self.it.old);
+        Ok(found
+            .map_or_else(|| self.it.name_of(&self.it.old), |it| last_part(&it["name"]).to_owned()))
+    }
+
+    async fn observe(&self) -> anyhow::Result<String> {
+        let mut weights: BTreeMap<String, u64> = BTreeMap::new();
+        for (revision, percent) in shares(&self.get("").await?, "trafficStatuses") {
+            *weights.entry(self.digest_of(&revision).await?).or_default() += percent;
+        }
+        Ok(json!(weights).to_string())
+    }
+
+    async fn digest_of(&self, revision: &str) -> anyhow::Result<String> {
+        Ok(self.digest_in(&self.get(&format!("/revisions/{revision}")).await?))
+    }
+
+    /// Later revisions inherit the annotation, and not the name.
+    fn digest_in(&self, revision: &Value) -> String {
+        let said = text(&revision["annotations"][DIGEST]);
+        let is_ours = !said.is_empty() && last_part(&revision["name"]).ends_with(&short(said));
+        let image = text(&revision["containers"][0]["image"]);
+        if is_ours { said } else { image.rsplit('@').next().unwrap_or(image) }.to_owned()
+    }
+
+    async fn get(&self, below: &str) -> Result<Value, ForgeError> {
+        ask(request(Method::GET, &format!("{}{below}", self.url))?.bearer_auth(&self.token)).await
+    }
+}
+
+/// Per cent by revision; none is 0.
+fn shares(service: &Value, list: &str) -> BTreeMap<String, u64> {
+    let mut all = BTreeMap::new();
+    for it in items(&service[list]).iter().filter(|it| number(&it["percent"]) > 0) {
+        let revision = Some(last_part(&it["revision"]))
+            .filter(|it| !it.is_empty())
+            .unwrap_or_else(|| last_part(&service["latestReadyRevision"]));
+        *all.entry(revision.to_owned()).or_default() += number(&it["percent"]);
+    }
+    all
+}
+
+/// Those of 64 bits come as texts.
+fn number(value: &Value) -> u64 {
+    value.as_u64().or_else(|| text(value).parse().ok()).unwrap_or_default()
+}
+
+fn last_part(name: &Value) -> &str {
+    text(name).rsplit('/').next().unwrap_or_default()
+}

@@ -1,0 +1,144 @@
+//! What releases and rollouts ask of registries and platforms. Each is told by variables, as a script would be, and
+//! a person can run it by hand: `stead action-kubernetes shift`.
+
+mod cloud_run;
+mod kubernetes;
+pub(crate) mod registry;
+
+use std::env;
+use std::process::ExitCode;
+
+use anyhow::{Context as _, bail, ensure};
+use serde_json::Value;
+
+/// As sub-commands of this program.
+pub(crate) const REGISTRY: &str = "action-registry";
+pub(crate) const KUBERNETES: &str = "action-kubernetes";
+pub(crate) const CLOUD_RUN: &str = "action-cloud-run";
+
+/// Those of `steading/rollout` that are for the ready-made shifts.
+pub(crate) const INPUTS: [&str; 6] =
+    ["manifest", "namespace", "project", "region", "route", "service"];
+
+/// The annotation in which a platform remembers the last NUMBER.
+const NUMBER: &str = "steading.dev/number";
+
+/// What a shift is told.
+struct Shift {
+    service: String,
+    new: String,
+    old: String,
+    new_image: String,
+    weight: u64,
+    number: u64,
+    /// Nothing of the new release is started for it.
+    is_return: bool,
+}
+
+/// None where this is no name of one.
+pub(super) fn main(name: &str) -> Option<ExitCode> {
+    let words = Vec::from_iter(env::args_os().skip(2).map(|it| it.to_string_lossy().into_owned()));
+    let words = Vec::from_iter(words.iter().map(String::as_str));
+    let done = match name {
+        REGISTRY => in_runtime(registry::main(&words)),
+        KUBERNETES => Shift::read().and_then(|it| kubernetes::main(&words, &it)),
+        CLOUD_RUN => Shift::read().and_then(|it| in_runtime(cloud_run::main(&words, &it))),
+        _ => return None,
+    };
+    Some(match done {
+        Ok(said) => {
+            super::line(&said);
+            ExitCode::SUCCESS
+        }
+        Err(error) => {
+            super::say("error", &format!("{error:#}"));
+            ExitCode::FAILURE
+        }
+    })
+}
+
+fn in_runtime(work: impl Future<Output = anyhow::Result<String>>) -> anyhow::Result<String> {
+    steading_proto::tls::install_crypto_provider();
+    tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(Box::pin(work))
+}
+
+impl Shift {
+    fn read() -> anyhow::Result<Self> {
+        let text = |name| env::var(name).unwrap_or_default();
+        let number = |name| text(name).parse().with_context(|| format!("{name} is no number"));
+        let service = Some(super::input("service"))
+            .filter(|it| !it.is_empty())
+            .unwrap_or_else(|| text("RELEASE"));
+        let is_label = |it: &str| {
+            (1..=50).contains(&it.len())
+                && it.bytes().all(|it| it.is_ascii_lowercase() || it.is_ascii_digit() || it == b'-')
+                && !it.starts_with('-')
+        };
+        ensure!(
+            is_label(&service),
+            "`{service}` is no name of a service: say `service`, with up to 50 letters in lower case, digits and `-`"
+        );
+        let new_image = text("NEW_IMAGE");
+        ensure!(!new_image.is_empty(), "release `{}` is no image", text("RELEASE"));
+        Ok(Self {
+            service,
+            new: text("NEW"),
+            old: text("OLD"),
+            new_image,
+            weight: number("WEIGHT")?,
+            number: number("NUMBER")?,
+            is_return: text("PHASE") == "returning",
+        })
+    }
+
+    /// What a version is called on the platform.
+    fn name_of(&self, digest: &str) -> String {
+        format!("{}-{}", self.service, short(digest))
+    }
+
+    /// Writes NUMBER down, unless a later call has.
+    fn fence(&self, annotations: &mut Value) -> anyhow::Result<()> {
+        if let Some(last) = annotations[NUMBER]
+            .as_str()
+            .and_then(|it| it.parse::<u64>().ok())
+            .filter(|it| *it > self.number)
+        {
+            bail!(
+                "this is call {}, and call {last} has been there: if that was another farm's, remove the annotation `{NUMBER}`",
+                self.number
+            );
+        }
+        annotations[NUMBER] = self.number.to_string().into();
+        Ok(())
+    }
+}
+
+/// Twelve digits of a digest.
+fn short(digest: &str) -> String {
+    format!("{:.12}", digest.trim_start_matches("sha256:"))
+}
+
+fn items(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or_default()
+}
+
+/// Gives the image to the containers of its repository, or to the only one.
+fn set_image(containers: &mut Value, image: &str) -> anyhow::Result<()> {
+    let repository = image.split('@').next().unwrap_or_default();
+    let is_its = |it: &Value| {
+        text(&it["image"])
+            .strip_prefix(repository)
+            .is_some_and(|rest| rest.is_empty() || rest.starts_with([':', '@']))
+    };
+    let is_alone = items(containers).len() == 1;
+    let its = containers.as_array_mut().into_iter().flatten().filter(|it| is_alone || is_its(it));
+    ensure!(
+        its.map(|it| it["image"] = image.into()).count() > 0,
+        "none of its containers has an image of `{repository}`"
+    );
+    Ok(())
+}

@@ -1,0 +1,292 @@
+//! An image's registry (OCI distribution 1.1): whether it has the image, and its provenance beside it.
+//!
+//! In both forms: a Sigstore bundle that refers to the image, which cosign 3 looks for, and the tag
+//! `sha256-….att` of cosign 2. A registry that knows no referrers has them listed under the tag `sha256-…`.
+
+use anyhow::{Context as _, bail, ensure};
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use serde_json::{Value, json};
+use sha2::{Digest as _, Sha256};
+use steading_proto::forge::{Answer, Method, Url, ask, request, send};
+
+use super::{items, text};
+use crate::containers::login_for;
+
+const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
+const INDEX: &str = "application/vnd.oci.image.index.v1+json";
+const DOCKERS: &str = "application/vnd.docker.distribution.manifest.v2+json, application/vnd.docker.distribution.manifest.list.v2+json";
+const BUNDLE: &str = "application/vnd.dev.sigstore.bundle.v0.3+json";
+const PROVENANCE: &str = "https://slsa.dev/provenance/v1";
+
+/// On what was attached: who signed which statement. Signatures differ each time.
+const MARK: &str = "dev.steading.attached";
+
+struct Repository {
+    /// `…/v2/NAME/`.
+    url: Url,
+    login: Option<(String, String)>,
+    /// The header that was last found to do.
+    authorization: Option<String>,
+}
+
+/// `has IMAGE` prints `yes` or `no`; `attach IMAGE ENVELOPE [SBOM…]` takes files.
+pub(super) async fn main(words: &[&str]) -> anyhow::Result<String> {
+    let read = |path: &&str| std::fs::read(path).with_context(|| format!("cannot read `{path}`"));
+    match words {
+        ["has", image] => {
+            let (mut repository, digest) = Repository::of(image).await?;
+            Ok(if repository.manifest(digest).await?.is_some() { "yes" } else { "no" }.to_owned())
+        }
+        ["attach", image, envelope, sboms @ ..] => {
+            attach(image, &read(envelope)?, &sboms.iter().map(read).collect::<Result<Vec<_>, _>>()?)
+                .await
+                .map(|()| String::new())
+        }
+        _ => bail!("want `has IMAGE` or `attach IMAGE ENVELOPE [SBOM…]`"),
+    }
+}
+
+/// Puts a DSSE envelope beside `REPOSITORY@sha256:…`, and SBOMs, with the login that `docker login` left. What is
+/// there already is not put again.
+///
+/// # Errors
+///
+/// The registry does not have the image, or refuses.
+pub async fn attach(image: &str, envelope: &[u8], sboms: &[Vec<u8>]) -> anyhow::Result<()> {
+    let (mut repository, digest) = Repository::of(image).await?;
+    let bytes = repository
+        .manifest(digest)
+        .await?
+        .with_context(|| format!("the registry does not have `{image}`"))?;
+    let of_image: Value = serde_json::from_slice(&bytes).context("its manifest is no JSON")?;
+    let kind = of_image["mediaType"].as_str().unwrap_or(if of_image["manifests"].is_array() {
+        INDEX
+    } else {
+        MANIFEST
+    });
+    let (subject, envelope) = (
+        descriptor(kind, &bytes),
+        serde_json::from_slice::<Value>(envelope).context("the envelope is no JSON")?,
+    );
+    let key = text(&envelope["signatures"][0]["keyid"]);
+    let mark = digest_of(format!("{key} {}", text(&envelope["payload"])).as_bytes());
+    let hint = BASE64_STANDARD.encode(hex::decode(key).unwrap_or_default());
+    let bundle = json!({"mediaType": BUNDLE, "verificationMaterial": {"publicKey": {"hint": hint}}, "dsseEnvelope": envelope});
+    let annotations = json!({"dev.sigstore.bundle.content": "dsse-envelope", "dev.sigstore.bundle.predicateType": PROVENANCE, MARK: mark});
+    repository.refer(&subject, (BUNDLE, bundle.to_string().as_bytes()), annotations).await?;
+    for sbom in sboms {
+        let read: Value = serde_json::from_slice(sbom).unwrap_or_default();
+        let kind = match () {
+            () if read["spdxVersion"].is_string() => "application/spdx+json",
+            () if read["bomFormat"] == "CycloneDX" => "application/vnd.cyclonedx+json",
+            () => "application/octet-stream",
+        };
+        repository.refer(&subject, (kind, sbom), json!({MARK: digest_of(sbom)})).await?;
+    }
+    let tag = format!("{}.att", digest.replace(':', "-"));
+    let mut layers = repository.listed(&tag, "layers").await?;
+    if layers.iter().any(|it| it["annotations"][MARK] == mark) {
+        return Ok(());
+    }
+    let mut layer = repository
+        .put_blob("application/vnd.dsse.envelope.v1+json", envelope.to_string().as_bytes())
+        .await?;
+    layer["annotations"] =
+        json!({"dev.cosignproject.cosign/signature": "", "predicateType": PROVENANCE, MARK: mark});
+    layers.push(layer);
+    let config = json!({"architecture": "", "os": "", "config": {}, "rootfs": {"type": "layers", "diff_ids": Vec::from_iter(layers.iter().map(|it| &it["digest"]))}});
+    let config = repository
+        .put_blob("application/vnd.oci.image.config.v1+json", config.to_string().as_bytes())
+        .await?;
+    repository
+        .put_manifest(
+            Some(&tag),
+            &json!({"schemaVersion": 2, "mediaType": MANIFEST, "config": config, "layers": layers}),
+        )
+        .await
+        .map(drop)
+}
+
+impl Repository {
+    async fn of(image: &str) -> anyhow::Result<(Self, &str)> {
+        let (name, digest) = image
+            .split_once('@')
+            .filter(|it| it.1.starts_with("sha256:"))
+            .with_context(|| format!("`{image}` has no digest"))?;
+        let (host, path) = name
+            .split_once('/')
+            .filter(|it| it.0.contains(['.', ':']) || it.0 == "localhost")
+            .unwrap_or(("docker.io", name));
+        let mut url: Url = match host {
+            "docker.io" => format!(
+                "https://registry-1.docker.io/v2/{}{path}/",
+                if path.contains('/') { "" } else { "library/" }
+            ),
+            _ => format!("https://{host}/v2/{path}/"),
+        }
+        .parse()?;
+        // As for Docker.
+        if url.host_str().is_some_and(|it| {
+            it == "localhost"
+                || it
+                    .trim_matches(['[', ']'])
+                    .parse()
+                    .is_ok_and(|it: std::net::IpAddr| it.is_loopback())
+        }) {
+            url = format!("http://{host}/v2/{path}/").parse()?;
+        }
+        Ok((Self { url, login: login_for(image, None).await, authorization: None }, digest))
+    }
+
+    /// One artifact of one file, unless one with its mark is there.
+    async fn refer(
+        &mut self,
+        subject: &Value,
+        (kind, file): (&str, &[u8]),
+        annotations: Value,
+    ) -> anyhow::Result<()> {
+        let (digest, tag) = (text(&subject["digest"]), text(&subject["digest"]).replace(':', "-"));
+        let known = self.call(Method::GET, &format!("referrers/{digest}"), None).await?;
+        let knows_referrers = known.status == 200;
+        let mut all = match knows_referrers {
+            true => items(
+                &serde_json::from_slice::<Value>(&known.body).unwrap_or_default()["manifests"],
+            )
+            .to_vec(),
+            false => self.listed(&tag, "manifests").await?,
+        };
+        if all.iter().any(|it| it["annotations"][MARK] == annotations[MARK]) {
+            return Ok(());
+        }
+        let (config, layer) = (
+            self.put_blob("application/vnd.oci.empty.v1+json", b"{}").await?,
+            self.put_blob(kind, file).await?,
+        );
+        let manifest = json!({"schemaVersion": 2, "mediaType": MANIFEST, "artifactType": kind, "config": config, "layers": [layer], "subject": subject, "annotations": annotations});
+        let mut own = self.put_manifest(None, &manifest).await?;
+        if !knows_referrers {
+            (own["artifactType"], own["annotations"]) = (kind.into(), annotations);
+            all.push(own);
+            self.put_manifest(
+                Some(&tag),
+                &json!({"schemaVersion": 2, "mediaType": INDEX, "manifests": all}),
+            )
+            .await?;
+        }
+        Ok(())
+    }
+
+    /// What the manifest under this tag has in this list.
+    async fn listed(&mut self, tag: &str, list: &str) -> anyhow::Result<Vec<Value>> {
+        let Some(bytes) = self.manifest(tag).await? else { return Ok(Vec::new()) };
+        Ok(items(
+            &serde_json::from_slice::<Value>(&bytes)
+                .with_context(|| format!("`{tag}` is no manifest"))?[list],
+        )
+        .to_vec())
+    }
+
+    async fn manifest(&mut self, reference: &str) -> anyhow::Result<Option<Vec<u8>>> {
+        let answer = self.call(Method::GET, &format!("manifests/{reference}"), None).await?;
+        let bytes = (answer.status != 404).then(|| answer.good()).transpose()?.map(|it| it.body);
+        ensure!(
+            bytes
+                .as_ref()
+                .is_none_or(|it| !reference.starts_with("sha256:") || digest_of(it) == reference),
+            "the registry has other bytes under `{reference}`"
+        );
+        Ok(bytes)
+    }
+
+    async fn put_manifest(&mut self, tag: Option<&str>, manifest: &Value) -> anyhow::Result<Value> {
+        let (kind, bytes) = (text(&manifest["mediaType"]), manifest.to_string().into_bytes());
+        let own = descriptor(kind, &bytes);
+        self.call(
+            Method::PUT,
+            &format!("manifests/{}", tag.unwrap_or(text(&own["digest"]))),
+            Some((kind, &bytes)),
+        )
+        .await?
+        .good()?;
+        Ok(own)
+    }
+
+    async fn put_blob(&mut self, kind: &str, bytes: &[u8]) -> anyhow::Result<Value> {
+        let (own, body) =
+            (descriptor(kind, bytes), |bytes| Some(("application/octet-stream", bytes)));
+        let begun = self.call(Method::POST, "blobs/uploads/", body(&[][..])).await?.good()?;
+        let mut to = self.url.join("blobs/uploads/")?.join(begun.header("location"))?;
+        to.query_pairs_mut().append_pair("digest", text(&own["digest"]));
+        self.call(Method::PUT, to.as_str(), body(bytes)).await?.good()?;
+        Ok(own)
+    }
+
+    /// Signs in when it is asked to. The login goes to the registry, and to whom that names for tokens.
+    async fn call(
+        &mut self,
+        method: Method,
+        below: &str,
+        body: Option<(&str, &[u8])>,
+    ) -> anyhow::Result<Answer> {
+        let url = self.url.join(below)?;
+        let is_own = url.origin() == self.url.origin();
+        let made = |authorization: Option<&String>| {
+            let call = request(method.clone(), url.as_str())?
+                .header("accept", format!("{MANIFEST}, {INDEX}, {DOCKERS}"));
+            let call = authorization
+                .filter(|_| is_own)
+                .into_iter()
+                .fold(call, |call, it| call.header("authorization", it));
+            anyhow::Ok(body.into_iter().fold(call, |call, (kind, bytes)| {
+                call.header("content-type", kind)
+                    .header("content-length", bytes.len())
+                    .body(bytes.to_vec())
+            }))
+        };
+        let answer = send(made(self.authorization.as_ref())?).await?;
+        if answer.status != 401 || !is_own {
+            return Ok(answer);
+        }
+        self.authorization = self.sign_in(answer.header("www-authenticate")).await?;
+        Ok(send(made(self.authorization.as_ref())?).await?)
+    }
+
+    /// `Basic realm="…"`, or `Bearer realm="…",service="…",scope="…"`.
+    async fn sign_in(&self, challenge: &str) -> anyhow::Result<Option<String>> {
+        let basic = self.login.as_ref().map(|(name, password)| {
+            format!("Basic {}", BASE64_STANDARD.encode(format!("{name}:{password}")))
+        });
+        if !challenge.to_ascii_lowercase().starts_with("bearer ") {
+            return Ok(basic);
+        }
+        let said = |name: &str| {
+            challenge.split_once(&format!("{name}=\"")).and_then(|it| it.1.split('"').next())
+        };
+        let mut realm: Url =
+            said("realm").context("the registry names nobody who gives tokens")?.parse()?;
+        ensure!(
+            realm.scheme() == "https" || self.url.scheme() == "http",
+            "the registry wants the password sent without TLS"
+        );
+        realm.query_pairs_mut().extend_pairs(
+            ["service", "scope"].into_iter().filter_map(|name| Some((name, said(name)?))),
+        );
+        let call = basic.into_iter().fold(request(Method::GET, realm.as_str())?, |call, it| {
+            call.header("authorization", it)
+        });
+        let given: Value = ask(call).await.context("`docker login` first")?;
+        Ok(given["token"]
+            .as_str()
+            .or(given["access_token"].as_str())
+            .map(|it| format!("Bearer {it}")))
+    }
+}
+
+fn descriptor(kind: &str, bytes: &[u8]) -> Value {
+    json!({"mediaType": kind, "digest": digest_of(bytes), "size": bytes.len()})
+}
+
+fn digest_of(bytes: &[u8]) -> String {
+    format!("sha256:{}", hex::encode(Sha256::digest(bytes)))
+}

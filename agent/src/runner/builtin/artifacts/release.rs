@@ -1,0 +1,208 @@
+//! `steading/release` and `steading/release/download`. The coordinator hashes, and signs; the job carries the
+//! provenance of an image to its registry, with its own login.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use steading_cas::tree::{TreeSummary, save};
+use steading_model::Conclusion;
+use steading_proto::v1;
+use steading_proto::v1::promotion_client::PromotionClient;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+
+use super::super::super::state::path_text;
+use super::super::super::step::{Executed, StepEnd};
+use super::super::process::{Place, Start, own};
+use super::super::{flag, input};
+use super::chosen::{Chosen, ChosenError};
+use super::{absolute, cache_end, home_of, put};
+use crate::cached::SideEffects;
+use crate::native::deploy::REGISTRY;
+
+/// How long a registry may take for all that is asked of it at once.
+const REGISTRY_MAX: Duration = Duration::from_secs(300);
+
+pub(in super::super) async fn release(
+    mut place: Place<'_, '_, '_>,
+    with: &BTreeMap<String, String>,
+    cancel: &CancellationToken,
+) -> Executed {
+    let text = |name| input(with, name).unwrap_or_default();
+    let (name, path, image, hidden) =
+        (text("name"), text("path"), text("image"), flag(with, "include-hidden-files", false)?);
+    if name.is_empty() || path.is_empty() == image.is_empty() {
+        return Err(failed("want a `name`, and either `path` or `image`"));
+    }
+    // What `docker build` prints may have a tag before the digest.
+    let image = match image.split_once('@') {
+        Some((named, digest)) => format!(
+            "{}@{digest}",
+            named.rsplit_once(':').filter(|it| !it.1.contains('/')).map_or(named, |it| it.0)
+        ),
+        None if image.is_empty() => String::new(),
+        None => {
+            return Err(failed(&format!(
+                "`{image}` is a tag, which can move: want `REPOSITORY@sha256:…`"
+            )));
+        }
+    };
+    let attaches = !image.is_empty() && flag(with, "attach", true)?;
+    if attaches && registry(&mut place, &["has", &image], cancel).await?.trim() != "yes" {
+        return Err(failed(&format!("its registry does not have `{image}`: push it first")));
+    }
+    let mut request = v1::MakeReleaseRequest {
+        lease: Some(place.host.lease),
+        name: name.to_owned(),
+        image,
+        from: text("from").to_owned(),
+        ..Default::default()
+    };
+    for (tree, paths) in [(&mut request.files, path), (&mut request.sboms, text("sbom"))]
+        .into_iter()
+        .filter(|it| !it.1.is_empty())
+    {
+        *tree = until(cancel, upload(&mut place, paths, hidden)).await?.root.to_string();
+    }
+    let agents = place.host.agents.clone();
+    let made = agents.call(&request, async |_, it| {
+        PromotionClient::new(agents.cluster().clone()).make_release(it).await
+    });
+    let release = until(cancel, async { made.await.map_err(refused) }).await?;
+    let end = told(&mut place, &release)?;
+    if attaches {
+        let words = ["attach", &request.image, &end.outputs["provenance"]]
+            .into_iter()
+            .chain(text("sbom").lines().map(str::trim));
+        registry(&mut place, &Vec::from_iter(words.filter(|it| !it.is_empty())), cancel).await?;
+    }
+    Ok((end, SideEffects::default()))
+}
+
+pub(in super::super) async fn download(
+    mut place: Place<'_, '_, '_>,
+    with: &BTreeMap<String, String>,
+    cancel: &CancellationToken,
+) -> Executed {
+    let request = v1::FindReleaseRequest {
+        lease: Some(place.host.lease),
+        release: input(with, "release").unwrap_or_default().to_owned(),
+    };
+    let agents = place.host.agents.clone();
+    let found = agents.call(&request, async |_, it| {
+        PromotionClient::new(agents.cluster().clone()).find_release(it).await
+    });
+    let release = until(cancel, async { found.await.map_err(refused) }).await?;
+    if !release.files.is_empty() {
+        let home = home_of(place.state, place.host);
+        let to = absolute(
+            input(with, "path").unwrap_or("."),
+            &place.state.workspace.seen().workspace,
+            home.as_deref(),
+        );
+        let files = v1::Artifact {
+            name: release.name.clone(),
+            root_digest: release.files.clone(),
+            ..Default::default()
+        };
+        until(cancel, put(place.state, place.host, &files, (to, false))).await?;
+        place.state.downloaded.extend(release.files.parse::<steading_model::Digest>());
+    }
+    Ok((told(&mut place, &release)?, SideEffects::default()))
+}
+
+async fn upload(
+    place: &mut Place<'_, '_, '_>,
+    paths: &str,
+    hidden: bool,
+) -> Result<TreeSummary, StepEnd> {
+    let (home, workspace) = (home_of(place.state, place.host), place.state.workspace.clone());
+    let chosen = Chosen::parse(paths, hidden, &workspace.seen().workspace, home.as_deref())
+        .map_err(|error| failed(&error.to_string()))?;
+    let (blobs, stop) = (place.host.blobs.keeping(), CancellationToken::new());
+    let (store, _stopped) = (
+        blobs.local().cloned().ok_or_else(|| cache_end("no local store"))?,
+        stop.clone().drop_guard(),
+    );
+    let taken = place
+        .state
+        .blocking(move || {
+            Ok::<_, ChosenError>(save(&store, &chosen.take(&store, &workspace, &stop)?)?)
+        })
+        .await;
+    let taken = taken
+        .map_err(|error| cache_end(&error.to_string()))?
+        .map_err(|error| failed(&error.to_string()))?;
+    if taken.files == 0 {
+        return Err(failed(&format!("no files match `{paths}`")));
+    }
+    blobs
+        .upload_tree(&taken.root)
+        .await
+        .map_err(|error| cache_end(&format!("the release cannot be stored: {error}")))?;
+    Ok(taken)
+}
+
+/// A step that went well, with what later ones may want to know.
+fn told(place: &mut Place<'_, '_, '_>, it: &v1::Release) -> Result<StepEnd, StepEnd> {
+    let file = place.state.workspace.put_shared(
+        &format!("{}.intoto.jsonl", it.name),
+        format!("{}\n", it.provenance).as_bytes(),
+        false,
+    );
+    let file =
+        file.map_err(|error| failed(&format!("its provenance cannot be written: {error}")))?;
+    place.output.line(&format!("release-{} `{}`: {}", it.number, it.name, it.digest));
+    let image =
+        if it.image.is_empty() { String::new() } else { format!("{}@{}", it.image, it.digest) };
+    let outputs = [
+        ("release", format!("release-{}", it.number)),
+        ("name", it.name.clone()),
+        ("digest", it.digest.clone()),
+        ("image", image),
+        ("provenance", path_text(&file)),
+    ];
+    Ok(StepEnd {
+        outputs: outputs.into_iter().map(|(name, it)| (name.to_owned(), it)).collect(),
+        ..StepEnd::new(Conclusion::Success, "")
+    })
+}
+
+async fn registry(
+    place: &mut Place<'_, '_, '_>,
+    words: &[&str],
+    cancel: &CancellationToken,
+) -> Result<String, StepEnd> {
+    let start = Start {
+        argv: own(&[&[REGISTRY], words].concat()),
+        env: Vec::new(),
+        timeout: REGISTRY_MAX,
+        is_quiet: true,
+        cancel,
+    };
+    place.run(start).await.map_err(|end| StepEnd {
+        message: format!("steading/release: the registry: {}", end.message),
+        ..end
+    })
+}
+
+async fn until<T>(
+    cancel: &CancellationToken,
+    work: impl Future<Output = Result<T, StepEnd>>,
+) -> Result<T, StepEnd> {
+    cancel
+        .run_until_cancelled(Box::pin(work))
+        .await
+        .unwrap_or_else(|| Err(StepEnd::new(Conclusion::Cancelled, "cancelled")))
+}
+
+fn refused(status: Status) -> StepEnd {
+    match status.code() {
+        tonic::Code::Unimplemented => failed("the coordinators are too old for releases"),
+        _ => failed(status.message()),
+    }
+}
+
+fn failed(why: &str) -> StepEnd {
+    StepEnd::failure(format!("steading/release: {why}"))
+}

@@ -1,0 +1,118 @@
+//! Processes of built-in actions that deploy. They are the job's: its user, its network, its logins, its container.
+
+use std::time::Duration;
+
+use steading_model::FailureClass;
+use tokio_util::sync::CancellationToken;
+
+use super::super::Host;
+use super::super::output::StepOutput;
+use super::super::state::JobState;
+use super::super::step::{Given, StepEnd, end_of, environment};
+use crate::process::{Command, OutputSink, Stream, SupervisorError};
+
+/// Of what a process says on each stream, so many bytes of the end are kept.
+const KEPT_BYTES_MAX: usize = 64 << 10;
+
+/// A step, for as long as it starts processes.
+pub(super) struct Place<'p, 's, 'h> {
+    pub(super) state: &'p mut JobState<'s>,
+    pub(super) host: &'p mut Host<'h>,
+    pub(super) given: &'p Given<'p>,
+    pub(super) output: &'p mut StepOutput,
+}
+
+/// What is started.
+pub(super) struct Start<'a> {
+    pub(super) argv: Vec<String>,
+    /// Over the step's.
+    pub(super) env: Vec<(String, String)>,
+    pub(super) timeout: Duration,
+    /// What it says is shown only if it fails.
+    pub(super) is_quiet: bool,
+    pub(super) cancel: &'a CancellationToken,
+}
+
+struct Heard<'a> {
+    shown: Option<&'a mut StepOutput>,
+    said: [Vec<u8>; 2],
+}
+
+impl OutputSink for Heard<'_> {
+    fn write(&mut self, stream: Stream, bytes: &[u8]) {
+        self.shown.iter_mut().for_each(|it| it.write(stream, bytes));
+        let said = &mut self.said[usize::from(stream != Stream::Out)];
+        said.extend_from_slice(bytes);
+        if said.len() > 2 * KEPT_BYTES_MAX {
+            // From the beginning of a line: half of a secret would not be masked.
+            let from = said.len() - KEPT_BYTES_MAX;
+            said.drain(
+                ..said[from..]
+                    .iter()
+                    .position(|it| *it == b'\n')
+                    .map_or(said.len(), |at| from + at + 1),
+            );
+        }
+    }
+}
+
+impl Place<'_, '_, '_> {
+    /// The end of its standard output, if it succeeds.
+    pub(super) async fn run(
+        &mut self,
+        Start { argv, env: more, timeout, is_quiet, cancel }: Start<'_>,
+    ) -> Result<String, StepEnd> {
+        let mut env = environment(self.state, self.host, self.given);
+        env.retain(|(name, _)| more.iter().all(|it| it.0 != *name));
+        env.extend(more);
+        let (supervisor, user, groups) = match &mut self.host.containers.steps {
+            Some(container) => {
+                let (user, groups) = (container.runs_as(), container.groups.clone());
+                (&mut container.supervisor, user, groups)
+            }
+            None => (&mut *self.host.supervisor, self.state.workspace.user(), Vec::new()),
+        };
+        let cwd = self.state.workspace.seen().workspace.clone();
+        let command =
+            Command { argv, env, cwd, user, groups, timeout: Some(timeout), ..Command::default() };
+        let mut heard =
+            Heard { shown: (!is_quiet).then_some(&mut *self.output), said: Default::default() };
+        let exit = supervisor.run(command, &mut heard, cancel).await;
+        let [out, complaint] = heard.said;
+        self.host.cache.platform.distrust();
+        let end = match exit {
+            Ok(exit) if exit.succeeded() => return Ok(String::from_utf8_lossy(&out).into_owned()),
+            Ok(exit) if exit.timed_out => {
+                StepEnd::failure(format!("no end after {} s", timeout.as_secs()))
+            }
+            Ok(exit) => end_of(exit, None),
+            Err(error @ SupervisorError::NotStarted { .. }) => StepEnd::failure(error.to_string()),
+            Err(error) => StepEnd {
+                class: Some(FailureClass::AgentLost),
+                lost: true,
+                ..StepEnd::failure(error.to_string())
+            },
+        };
+        for (stream, said) in [(Stream::Out, out), (Stream::Err, complaint)]
+            .into_iter()
+            .filter(|it| is_quiet && !it.1.is_empty())
+        {
+            self.output.write(stream, &[said.trim_ascii_end(), b"\n"].concat());
+        }
+        Err(end)
+    }
+
+    /// What runs a line of the pipeline.
+    pub(super) fn shell(&self, script: &str) -> Vec<String> {
+        let has_bash =
+            self.host.containers.steps.as_ref().map_or(self.host.has_bash, |it| it.has_bash);
+        let shell: &[&str] =
+            if has_bash { &["bash", "-eo", "pipefail", "-c"] } else { &["sh", "-ec"] };
+        shell.iter().chain([&script]).map(|it| (*it).to_owned()).collect()
+    }
+}
+
+/// What runs a part of this program: see [`crate::native`].
+pub(super) fn own(words: &[&str]) -> Vec<String> {
+    [crate::native::PROGRAM].iter().chain(words).map(|it| (*it).to_owned()).collect()
+}

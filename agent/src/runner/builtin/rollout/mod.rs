@@ -1,0 +1,494 @@
+//! `steading/rollout`: observe, then shift and check step by step, watch; in doubt, back.
+//!
+//! A phase is written down under the lease before it is done, and the next attempt does the last one again: `shift`
+//! sets all weights, so it may run twice. A return alone does not wait for that.
+//!
+//! *Agent lost, or leaving*: nothing is shifted any more, the next attempt goes on. *Leader lost*: the word is said
+//! again. *No majority*: the job's processes freeze, and no phase begins; checks count probes, not time, so what
+//! thaws has not passed them asleep. *A call that is still under way* has a lower NUMBER than the next attempt's.
+
+mod plan;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use steading_model::limits::{OUTCOME_MESSAGE_BYTES_MAX, head};
+use steading_model::{Conclusion, FailureClass};
+use steading_proto::v1;
+use steading_proto::v1::promotion_client::PromotionClient;
+use steading_proto::v1::rollout::Phase;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+use super::super::step::{Executed, StepEnd};
+use super::input;
+use super::process::{Place, Start, own};
+use crate::cached::SideEffects;
+use crate::native::deploy::{self, REGISTRY};
+use plan::{Plan, Probes, Script, Weights};
+
+/// How long a shift may take, a probe at least, and `observe`.
+const SHIFT_MAX: Duration = Duration::from_secs(900);
+const PROBE_MAX: Duration = Duration::from_secs(10);
+const OBSERVE_MAX: Duration = Duration::from_secs(30);
+
+/// A return has so many tries, each so long with its look at what serves: five minutes in all.
+const RETURN_TRIES: u32 = 3;
+const RETURN_MAX: Duration = Duration::from_secs(100);
+
+/// Between two of these, and between two looks at what serves at most.
+const PAUSE: Duration = Duration::from_secs(1);
+
+/// NUMBER is the lease's epoch times this, plus the count of its shifts.
+const SHIFTS_MAX: u64 = 1_000;
+
+/// Longest handle, and longest command for people, bytes.
+const HANDLE_BYTES_MAX: usize = 200;
+const BY_HAND_BYTES_MAX: usize = 2 << 10;
+
+struct Rollout<'p, 's, 'h> {
+    place: Place<'p, 's, 'h>,
+    with: &'p BTreeMap<String, String>,
+    plan: Plan,
+    orders: v1::RolloutOrders,
+    at: v1::Rollout,
+    /// Of this attempt.
+    words: u32,
+    shifts: u64,
+    probes: Probes,
+    /// Ends what is being done: somebody's cancel, until a return begins.
+    cancel: CancellationToken,
+}
+
+/// Why it does not go on.
+enum Halt {
+    Failed(String),
+    /// This attempt may do nothing more.
+    Over(Box<StepEnd>),
+}
+
+pub(super) async fn run<'p>(
+    place: Place<'p, '_, '_>,
+    with: &'p BTreeMap<String, String>,
+    cancel: &CancellationToken,
+) -> Executed {
+    let (plan, cancel, (orders, at, probes)) =
+        (Plan::read(with)?, cancel.clone(), Default::default());
+    let mut it = Rollout {
+        place,
+        with,
+        plan,
+        orders,
+        at,
+        words: 0,
+        shifts: 0,
+        probes,
+        cancel: cancel.clone(),
+    };
+    if let Err(halt) = it.go().await {
+        return Err(match halt {
+            Halt::Over(end) => *end,
+            Halt::Failed(why) if cancel.is_cancelled() => StepEnd::new(Conclusion::Cancelled, why),
+            Halt::Failed(why) => StepEnd::failure(why),
+        });
+    }
+    let v1::Rollout { new, old, new_handle, .. } = it.at;
+    let outputs = [("new", new), ("old", old), ("handle", new_handle)]
+        .map(|(name, it)| (name.to_owned(), it));
+    Ok((
+        StepEnd { outputs: outputs.into(), ..StepEnd::new(Conclusion::Success, "") },
+        SideEffects::default(),
+    ))
+}
+
+impl Rollout<'_, '_, '_> {
+    async fn go(&mut self) -> Result<(), Halt> {
+        self.orders = self.unless_cancelled(|it| it.say(Phase::Observing)).await?;
+        self.at = self.orders.rollout.take().unwrap_or_default();
+        let halted = match self.at.phase() {
+            Phase::Live => return Ok(()),
+            Phase::Returned | Phase::Stopped | Phase::Stuck => return Err(self.verdict()),
+            _ if self.orders.rollback => return self.roll_back().await,
+            Phase::Returning => Err(Halt::Failed(self.at.why.clone())),
+            Phase::Observing | Phase::Shifting | Phase::Checking | Phase::Watching => {
+                Box::pin(self.forward()).await
+            }
+        };
+        match halted {
+            Ok(()) => self.end(Phase::Live).await,
+            Err(Halt::Failed(why)) => Box::pin(self.go_back(&why)).await,
+            Err(over) => Err(over),
+        }
+    }
+
+    async fn forward(&mut self) -> Result<(), Halt> {
+        if self.at.phase() == Phase::Observing {
+            self.look_first().await?;
+            if self.at.old == self.at.new {
+                self.at.weight = 100;
+                self.line("it is live already");
+                return Ok(());
+            }
+        }
+        let steps = if self.at.old.is_empty() { vec![0, 100] } else { self.plan.steps.clone() };
+        for (step, weight) in (0..).zip(&steps).skip((self.at.step as usize).min(steps.len() - 1)) {
+            (self.at.step, self.at.weight) = (step, *weight);
+            self.unless_cancelled(|it| it.say(Phase::Shifting)).await?;
+            self.shift(SHIFT_MAX).await?;
+            let (phase, time) = if *weight == 100 {
+                (Phase::Watching, self.plan.watch)
+            } else {
+                (Phase::Checking, self.plan.each)
+            };
+            self.unless_cancelled(|it| it.say(phase)).await?;
+            self.check(time).await?;
+        }
+        // Somebody may have turned it back by hand meanwhile.
+        self.until_it_serves(self.plan.settle).await
+    }
+
+    /// Whether what serves is what the farm knows of, and can be gone back to.
+    async fn look_first(&mut self) -> Result<(), Halt> {
+        let known = Weights::of([(&self.at.old, 100), ("", 0)]);
+        if let Some(serves) = self.observe().await?.filter(|it| *it != known) {
+            if !self.plan.adopt || serves.0.len() > 1 {
+                let hint = if serves.0.len() > 1 {
+                    "let one of them serve alone"
+                } else {
+                    "`adopt: true` takes that for what a return goes to"
+                };
+                return Err(Halt::Failed(format!(
+                    "{serves} serves, and the farm knows of {known}: {hint}"
+                )));
+            }
+            self.line(&format!("adopted: {serves}"));
+            (self.at.old, self.at.old_handle) =
+                (serves.0.into_keys().next().unwrap_or_default(), String::new());
+            return Ok(());
+        }
+        if self.orders.old_image.is_empty()
+            || [&self.at.new, ""].contains(&self.at.old.as_str())
+            || !self.plan.returns
+        {
+            return Ok(());
+        }
+        let image = format!("{}@{}", self.orders.old_image, self.at.old);
+        match self.start(own(&[REGISTRY, "has", &image]), OBSERVE_MAX, true).await {
+            Ok(said) if said.trim() == "no" => {
+                return Err(Halt::Failed(format!(
+                    "no return could pull `{image}`: push it again, or say `returns: false`"
+                )));
+            }
+            // The platform may have a login that the job lacks.
+            Err(Halt::Failed(_)) if !self.cancel.is_cancelled() => self
+                .place
+                .output
+                .warning(&format!("nobody can tell whether `{image}` can still be pulled")),
+            other => drop(other?),
+        }
+        Ok(())
+    }
+
+    async fn shift(&mut self, time: Duration) -> Result<(), Halt> {
+        let (began, script) = (Instant::now(), self.plan.shift.clone());
+        self.shifts += 1;
+        self.line(&format!("{} {}", self.word(), self.wanted()));
+        let said = self.script("shift", &script, time, false).await?;
+        let handle = said
+            .lines()
+            .map(str::trim)
+            .rfind(|it| !it.is_empty())
+            .filter(|_| self.at.phase() == Phase::Shifting);
+        if let Some(handle) = handle
+            .filter(|it| it.len() <= HANDLE_BYTES_MAX && !self.place.state.secrets.occur_in(it))
+        {
+            handle.clone_into(&mut self.at.new_handle);
+        }
+        self.until_it_serves(self.plan.settle.min(time.saturating_sub(began.elapsed()))).await
+    }
+
+    async fn until_it_serves(&mut self, time: Duration) -> Result<(), Halt> {
+        let (until, wanted) = (Instant::now() + time, self.wanted());
+        // Once more after the end, which may have passed while the job was frozen.
+        loop {
+            let is_last = Instant::now() >= until;
+            match self.observe().await {
+                Ok(serves) if serves.as_ref().is_none_or(|it| *it == wanted) => return Ok(()),
+                Ok(Some(serves)) if is_last => {
+                    return Err(Halt::Failed(format!("{serves} serves, and {wanted} was set")));
+                }
+                Err(halt) if is_last || matches!(halt, Halt::Over(_)) => return Err(halt),
+                Ok(_) | Err(_) => self.rest(Instant::now() + PAUSE.min(self.plan.every)).await?,
+            }
+        }
+    }
+
+    /// Ends with a probe that passed.
+    async fn check(&mut self, time: Duration) -> Result<(), Halt> {
+        let (Some(script), every) = (self.plan.check.clone(), self.plan.every) else {
+            return self.rest(Instant::now() + time).await;
+        };
+        let count = time.as_millis().div_ceil(every.as_millis()) + 1;
+        self.line(&format!("{} it with {count} probes", self.word()));
+        for probe in 1.. {
+            let next = Instant::now() + every;
+            let failure = match self.script("check", &script, PROBE_MAX.max(every), true).await {
+                Err(Halt::Failed(why)) if !self.cancel.is_cancelled() => Some(why),
+                other => other.map(|_| None)?,
+            };
+            failure.iter().for_each(|why| self.line(&format!("probe {probe}: {why}")));
+            if let Some(why) = self.probes.note(failure.is_some()) {
+                return Err(Halt::Failed(format!("{why} at {}%", self.at.weight)));
+            }
+            if probe >= count && failure.is_none() {
+                break;
+            }
+            self.rest(next).await?;
+        }
+        Ok(())
+    }
+
+    async fn go_back(&mut self, why: &str) -> Result<(), Halt> {
+        self.at.why =
+            head(&self.place.state.secrets.mask(why), OUTCOME_MESSAGE_BYTES_MAX).to_owned();
+        if self.at.phase() == Phase::Observing {
+            return self.end(Phase::Stopped).await;
+        }
+        if !self.plan.returns {
+            self.at.why.push_str("; it says `returns: false`, and holds");
+            return self.end(Phase::Stuck).await;
+        }
+        self.at.weight = 0;
+        let said = self.say(Phase::Returning);
+        let (said, is_back) = tokio::join!(said, self.insist());
+        said?;
+        self.end(if is_back? { Phase::Returned } else { Phase::Stuck }).await
+    }
+
+    /// At once to 100, whatever serves, and whoever cancels.
+    async fn roll_back(&mut self) -> Result<(), Halt> {
+        if self.at.old == self.at.new {
+            (self.at.old, self.at.old_handle) = Default::default();
+        }
+        self.at.weight = 100;
+        self.say(Phase::Shifting).await?;
+        let is_back = Box::pin(self.insist()).await?;
+        self.end(if is_back { Phase::Live } else { Phase::Stuck }).await
+    }
+
+    /// Whether the shift came about.
+    async fn insist(&mut self) -> Result<bool, Halt> {
+        self.cancel = self.place.state.stop.child_token();
+        for tries in 1..=RETURN_TRIES {
+            let Err(halt) = self.shift(RETURN_MAX).await else { return Ok(true) };
+            let Halt::Failed(why) = halt else { return Err(halt) };
+            self.line(&format!("try {tries} of {RETURN_TRIES}: {why}"));
+            if tries < RETURN_TRIES {
+                self.rest(Instant::now() + PAUSE.min(self.plan.every)).await?;
+            } else {
+                let why = self.place.state.secrets.mask(&why);
+                self.at.why = format!(
+                    "{}; the way back failed: {}",
+                    self.at.why,
+                    head(&why, OUTCOME_MESSAGE_BYTES_MAX)
+                )
+                .trim_start_matches("; ")
+                .to_owned();
+            }
+        }
+        self.shifts += 1;
+        self.at.by_hand = self.by_hand();
+        Ok(false)
+    }
+
+    async fn end(&mut self, phase: Phase) -> Result<(), Halt> {
+        self.say(phase).await?;
+        if let Some(script) =
+            self.plan.finish.clone().filter(|_| matches!(phase, Phase::Live | Phase::Returned))
+            && let Err(Halt::Failed(why)) = self.script("finish", &script, RETURN_MAX, false).await
+        {
+            self.place.output.warning(&why);
+        }
+        if phase != Phase::Live {
+            return Err(self.verdict());
+        }
+        self.line(&format!("{} is live in {}", self.at.new, self.orders.environment));
+        Ok(())
+    }
+
+    fn verdict(&mut self) -> Halt {
+        if self.at.phase() == Phase::Stuck {
+            let v1::Rollout { by_hand, request, .. } = self.at.clone();
+            (!by_hand.is_empty()).then(|| self.line(&format!("by hand: {by_hand}")));
+            self.line(&format!("then say what serves: `stead environment settle request-{request} --serves old` (or `new`)"));
+        }
+        Halt::Failed(format!("{}: {}", self.word(), self.at.why))
+    }
+
+    /// From now on it is in this phase. Resolves when that is written down, and borrows nothing.
+    fn say(
+        &mut self,
+        phase: Phase,
+    ) -> impl Future<Output = Result<v1::RolloutOrders, Halt>> + use<> {
+        self.at.set_phase(phase);
+        let (lease, rollout) = (Some(self.place.host.lease), Some(self.at.clone()));
+        let request = v1::RecordPhaseRequest {
+            lease,
+            count: self.words,
+            rollout,
+            one_way: !self.plan.returns,
+        };
+        let (agents, stop) = (self.place.host.agents.clone(), self.place.state.stop.clone());
+        self.words += 1;
+        Box::pin(async move {
+            let call = agents.call(&request, async |_, it| {
+                PromotionClient::new(agents.cluster().clone()).record_phase(it).await
+            });
+            let said = stop.run_until_cancelled(call).await.ok_or_else(left)?;
+            said.map_err(|status| {
+                Halt::Over(Box::new(StepEnd::failure(format!(
+                    "steading/rollout: {}",
+                    status.message()
+                ))))
+            })
+        })
+    }
+
+    async fn unless_cancelled<T, F: Future<Output = Result<T, Halt>>>(
+        &mut self,
+        work: impl FnOnce(&mut Self) -> F,
+    ) -> Result<T, Halt> {
+        let work = work(self);
+        self.cancel.clone().run_until_cancelled(work).await.unwrap_or_else(|| Err(self.cancelled()))
+    }
+
+    async fn rest(&mut self, until: Instant) -> Result<(), Halt> {
+        self.unless_cancelled(|_| tokio::time::sleep_until(until).map(Ok)).await
+    }
+
+    fn cancelled(&self) -> Halt {
+        if self.place.state.stop.is_cancelled() {
+            left()
+        } else {
+            Halt::Failed("it was cancelled, or its time was over".to_owned())
+        }
+    }
+
+    /// None where nobody says.
+    async fn observe(&mut self) -> Result<Option<Weights>, Halt> {
+        let Some(script) = self.plan.observe.clone() else { return Ok(None) };
+        let said = self.script("observe", &script, OBSERVE_MAX, true).await?;
+        Weights::read(&self.place.state.secrets.mask(&said))
+            .map(Some)
+            .map_err(|why| Halt::Failed(format!("`observe`: {why}")))
+    }
+
+    async fn script(
+        &mut self,
+        name: &str,
+        script: &Script,
+        time: Duration,
+        is_quiet: bool,
+    ) -> Result<String, Halt> {
+        let argv = match script {
+            Script::Line(line) => self.place.shell(line),
+            Script::Ready(program, verb) => own(&[program, verb]),
+        };
+        match self.start(argv, time, is_quiet).await {
+            Err(Halt::Failed(why)) if !self.cancel.is_cancelled() => {
+                Err(Halt::Failed(format!("`{name}`: {why}")))
+            }
+            other => other,
+        }
+    }
+
+    async fn start(
+        &mut self,
+        argv: Vec<String>,
+        timeout: Duration,
+        is_quiet: bool,
+    ) -> Result<String, Halt> {
+        if self.cancel.is_cancelled() {
+            return Err(self.cancelled());
+        }
+        let (env, cancel) = (self.variables(), self.cancel.clone());
+        match Box::pin(self.place.run(Start { argv, env, timeout, is_quiet, cancel: &cancel }))
+            .await
+        {
+            Ok(said) => Ok(said),
+            Err(end) if end.lost => Err(Halt::Over(Box::new(end))),
+            Err(_) if cancel.is_cancelled() => Err(self.cancelled()),
+            Err(end) => Err(Halt::Failed(end.message)),
+        }
+    }
+
+    fn variables(&self) -> Vec<(String, String)> {
+        let (at, orders) = (&self.at, &self.orders);
+        let image = |repository: &str, digest: &str| {
+            if repository.is_empty() || digest.is_empty() {
+                String::new()
+            } else {
+                format!("{repository}@{digest}")
+            }
+        };
+        let all = [
+            ("NEW", at.new.clone()),
+            ("OLD", at.old.clone()),
+            ("WEIGHT", at.weight.to_string()),
+            ("NUMBER", (self.place.host.lease.epoch * SHIFTS_MAX + self.shifts).to_string()),
+            ("PHASE", self.word()),
+            ("NEW_HANDLE", at.new_handle.clone()),
+            ("OLD_HANDLE", at.old_handle.clone()),
+            ("NEW_IMAGE", image(&orders.new_image, &at.new)),
+            ("OLD_IMAGE", image(&orders.old_image, &at.old)),
+            ("RELEASE", orders.name.clone()),
+            ("ENVIRONMENT", orders.environment.clone()),
+        ];
+        let inputs = deploy::INPUTS.iter().filter_map(|name| {
+            Some((format!("INPUT_{}", name.to_uppercase()), input(self.with, name)?.to_owned()))
+        });
+        all.into_iter().map(|(name, it)| (name.to_owned(), it)).chain(inputs).collect()
+    }
+
+    /// The shift that failed, for a shell in a checkout.
+    fn by_hand(&self) -> String {
+        let quoted = |text: &str| format!("'{}'", text.replace('\'', "'\\''"));
+        let command = match &self.plan.shift {
+            Script::Line(line) => format!("bash -ec {}", quoted(line)),
+            Script::Ready(program, verb) => format!("stead {program} {verb}"),
+        };
+        let words =
+            self.variables().into_iter().map(|(name, it)| format!("{name}={} ", quoted(&it)));
+        let line = self.place.state.secrets.mask(&(String::from_iter(words) + &command));
+        if line.len() <= BY_HAND_BYTES_MAX {
+            line
+        } else {
+            format!(
+                "the step's `shift`, with WEIGHT={} OLD={} NEW={}",
+                self.at.weight, self.at.old, self.at.new
+            )
+        }
+    }
+
+    fn wanted(&self) -> Weights {
+        Weights::of([(&self.at.new, self.at.weight), (&self.at.old, 100 - self.at.weight.min(100))])
+    }
+
+    fn word(&self) -> String {
+        self.at.phase().as_str_name().trim_start_matches("PHASE_").to_lowercase()
+    }
+
+    fn line(&mut self, text: &str) {
+        self.place.output.line(&format!("[rollout] {text}"));
+    }
+}
+
+/// The agent leaves, or has lost the lease.
+fn left() -> Halt {
+    let class = Some(FailureClass::AgentLost);
+    Halt::Over(Box::new(StepEnd {
+        class,
+        ..StepEnd::new(Conclusion::Cancelled, "another attempt goes on with the rollout")
+    }))
+}

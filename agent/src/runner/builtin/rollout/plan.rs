@@ -1,0 +1,217 @@
+//! What a rollout is told, and the two judgements that it makes.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use steading_model::duration_s;
+
+use super::super::super::step::StepEnd;
+use super::super::{flag, input};
+use crate::native::deploy::{CLOUD_RUN, KUBERNETES};
+
+const STEPS_MAX: usize = 20;
+
+/// It goes back where so many probes in a row fail, or so many of the last ten.
+const IN_A_ROW_MAX: usize = 2;
+const OF_TEN_MAX: usize = 3;
+
+/// Longest that anything of it is said to take.
+const DURATION_MAX: Duration = Duration::from_secs(7 * 86_400);
+
+/// Longest name of what serves, bytes.
+const NAME_BYTES_MAX: usize = 300;
+
+pub(super) struct Plan {
+    /// Per cent for the new release, rising to 100.
+    pub(super) steps: Vec<u32>,
+    pub(super) shift: Script,
+    pub(super) observe: Option<Script>,
+    pub(super) check: Option<Script>,
+    /// After it is over.
+    pub(super) finish: Option<Script>,
+    /// For how long each step is checked, and the last; between two probes; until weights are as they were set.
+    pub(super) each: Duration,
+    pub(super) watch: Duration,
+    pub(super) every: Duration,
+    pub(super) settle: Duration,
+    pub(super) adopt: bool,
+    pub(super) returns: bool,
+}
+
+#[derive(Clone)]
+pub(super) enum Script {
+    Line(String),
+    /// A part of this program, and what it is to do.
+    Ready(&'static str, &'static str),
+}
+
+impl Plan {
+    pub(super) fn read(with: &BTreeMap<String, String>) -> Result<Self, StepEnd> {
+        let wrong = |why: &str| StepEnd::failure(format!("steading/rollout: {why}"));
+        let words = input(with, "steps")
+            .unwrap_or("100")
+            .split([' ', ',', '\n'])
+            .filter(|it| !it.is_empty());
+        let steps: Option<Vec<u32>> =
+            words.map(|it| it.trim_end_matches('%').parse().ok()).collect();
+        let steps = steps.filter(|it| {
+            it.len() <= STEPS_MAX
+                && it.is_sorted_by(|one, next| one < next)
+                && it.last() == Some(&100)
+        });
+        let steps =
+            steps.ok_or_else(|| wrong("`steps` are per cent that rise to 100, as `10 50 100`"))?;
+        let ready = match input(with, "shift").ok_or_else(|| {
+            wrong("`shift` is missing: a script, `steading/kubernetes` or `steading/cloud-run`")
+        })? {
+            "steading/kubernetes"
+                if input(with, "route").is_none() && steps.iter().any(|it| it % 100 > 0) =>
+            {
+                return Err(wrong(
+                    "a Service has no weights, and counting pods gives others than were asked for: say `steps: 0 100`, or name a `route`",
+                ));
+            }
+            "steading/kubernetes" => Some(KUBERNETES),
+            "steading/cloud-run" => Some(CLOUD_RUN),
+            _ => None,
+        };
+        let line = |name| input(with, name).map(|it| Script::Line(it.to_owned()));
+        let script = |name| line(name).or(ready.map(|it| Script::Ready(it, name)));
+        let time = |name: &str, usual: Duration| {
+            let read = |text: &str| {
+                text.strip_suffix("ms").map_or_else(
+                    || duration_s(text).map(Duration::from_secs),
+                    |it| it.parse().ok().map(Duration::from_millis),
+                )
+            };
+            let said = input(with, name).map_or(Some(usual), read).filter(|it| *it <= DURATION_MAX);
+            said.ok_or_else(|| {
+                wrong(&format!("`{name}` is a time of up to 7 days: `500ms`, `30s`, `10m`"))
+            })
+        };
+        let minute = Duration::from_secs(60);
+        let each = time("for", if line("check").is_some() { minute } else { Duration::ZERO })?;
+        Ok(Self {
+            steps,
+            shift: ready.map_or_else(
+                || Script::Line(with["shift"].trim().to_owned()),
+                |it| Script::Ready(it, "shift"),
+            ),
+            observe: script("observe"),
+            check: line("check"),
+            finish: script("finish"),
+            each,
+            watch: time("watch", each)?,
+            every: time("every", Duration::from_secs(5))?.max(Duration::from_millis(10)),
+            settle: time("settle", minute)?,
+            adopt: flag(with, "adopt", false)?,
+            returns: flag(with, "returns", true)?,
+        })
+    }
+}
+
+/// Whether the last ten failed, oldest first.
+#[derive(Default)]
+pub(super) struct Probes(VecDeque<bool>);
+
+impl Probes {
+    /// Why it has to go back, if it has.
+    pub(super) fn note(&mut self, has_failed: bool) -> Option<String> {
+        self.0.push_back(has_failed);
+        self.0.drain(..self.0.len().saturating_sub(10));
+        let (in_a_row, all) = (
+            self.0.iter().rev().take_while(|it| **it).count(),
+            self.0.iter().filter(|it| **it).count(),
+        );
+        match () {
+            () if in_a_row >= IN_A_ROW_MAX => Some(format!("{in_a_row} probes in a row failed")),
+            () if all >= OF_TEN_MAX => Some(format!("{all} of the last 10 probes failed")),
+            () => None,
+        }
+    }
+}
+
+/// Per cent by digest; none is 0.
+#[derive(PartialEq, Eq)]
+pub(super) struct Weights(pub(super) BTreeMap<String, u32>);
+
+impl Weights {
+    pub(super) fn of(all: [(&str, u32); 2]) -> Self {
+        Self(
+            all.into_iter()
+                .filter(|it| !it.0.is_empty() && it.1 > 0)
+                .map(|(name, it)| (name.to_owned(), it))
+                .collect(),
+        )
+    }
+
+    /// What `observe` printed: all of it, or its last line. An image stands for its digest.
+    #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "from 0 to 100")]
+    pub(super) fn read(said: &str) -> Result<Self, String> {
+        let read = |text: &str| serde_json::from_str::<BTreeMap<String, f64>>(text).ok();
+        let all = read(said).or_else(|| read(said.trim().lines().last()?));
+        let all = all.filter(|all| {
+            all.iter().all(|(name, it)| name.len() <= NAME_BYTES_MAX && (0.0..=100.0).contains(it))
+        });
+        let mut weights = BTreeMap::new();
+        for (name, it) in all
+            .ok_or("it printed no object like {\"sha256:…\": 100}")?
+            .into_iter()
+            .filter(|it| it.1 > 0.0)
+        {
+            *weights.entry(name.rsplit('@').next().unwrap_or_default().to_owned()).or_default() +=
+                (it.round() as u32).max(1);
+        }
+        Ok(Self(weights))
+    }
+}
+
+impl std::fmt::Display for Weights {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let all =
+            Vec::from_iter(self.0.iter().take(3).map(|(name, it)| format!("{name:.19} at {it}%")));
+        f.write_str(&if all.is_empty() { "nothing".to_owned() } else { all.join(", ") })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn two_probes_in_a_row_send_it_back_and_so_do_three_of_ten() {
+        for (story, back_at) in [
+            ("x.x.......x.", None),
+            ("..xx", Some(3)),
+            ("x...x....x", Some(9)),
+            ("x....x....x", None),
+        ] {
+            let mut probes = Probes::default();
+            assert_eq!(
+                story.chars().position(|it| probes.note(it == 'x').is_some()),
+                back_at,
+                "{story}"
+            );
+        }
+    }
+
+    #[test]
+    fn what_serves_is_read_as_scripts_print_it() {
+        for (said, want) in [
+            ("{}", Some("nothing")),
+            (
+                "a warning\n{\"r/web@sha256:a\": 90.0, \"sha256:b\": 10, \"sha256:c\": 0}\n",
+                Some("sha256:a at 90%, sha256:b at 10%"),
+            ),
+            ("{\"sha256:a\": 99.9, \"sha256:b\": 0.1}", Some("sha256:a at 100%, sha256:b at 1%")),
+            ("", None),
+            ("{\"sha256:a\": -1}", None),
+        ] {
+            assert_eq!(
+                Weights::read(said).ok().map(|it| it.to_string()).as_deref(),
+                want,
+                "{said}"
+            );
+        }
+    }
+}

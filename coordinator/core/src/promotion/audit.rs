@@ -1,0 +1,205 @@
+//! The audit trail. The step that changes something writes its record; the leader moves records into signed
+//! segments, each of which names the one before, and the state keeps the name of the last.
+
+use std::sync::Arc;
+
+use steading_model::limits::{NAME_BYTES_MAX, OUTCOME_MESSAGE_BYTES_MAX, head};
+use steading_model::{Principal, ProjectId, Role, Timestamp};
+
+use crate::deploys::{Record, Refusals};
+use crate::effect::Rejection;
+use crate::level::LEVEL_SIXTH;
+use crate::limits::{at_most, one_more};
+use crate::proposal::Proposal;
+use crate::state::{State, Turn};
+
+const HOUR_MS: u64 = 3_600_000;
+
+/// Records that are in no segment, beyond which nothing new is asked for or released. What takes something away,
+/// and what is under way, goes on.
+const UNSEALED_MAX: usize = 50_000;
+
+/// Longest field of a record, bytes: a policy is one.
+const FIELD_BYTES_MAX: usize = 8 << 10;
+
+/// Persons and hours whose refusals are being counted.
+const REFUSED_MAX: usize = 1_000;
+
+/// Under which word webhooks ask for a record, if they can.
+pub fn topic_of(what: &str) -> Option<&'static str> {
+    match what {
+        "request.asks" | "change.asks" => Some("approval"),
+        "rollout.live" | "rollout.returned" | "rollout.stopped" | "rollout.settled" => {
+            Some("rollout")
+        }
+        "request.emergency"
+        | "rollout.stuck"
+        | "environment.changed"
+        | "environment.removed"
+        | "person.changed"
+        | "person.key"
+        | "key.stolen" => Some("alarm"),
+        _ => None,
+    }
+}
+
+impl State {
+    /// Those that are in no segment yet, with their numbers, oldest first.
+    pub fn records(&self) -> impl DoubleEndedIterator<Item = (u64, &Record)> {
+        self.records.iter().map(|(number, row)| (*number, row.as_ref()))
+    }
+
+    /// The counts that have not become records yet: the beginning of the hour, and whose they are.
+    pub fn refusals(&self) -> impl Iterator<Item = (Timestamp, &str, &Refusals)> {
+        self.refusals
+            .iter()
+            .map(|((hour, who), row)| (Timestamp::from_ms(*hour), who.as_str(), row.as_ref()))
+    }
+
+    /// Whether an hour with refusals is over.
+    pub(super) fn has_refusals_to_count(&self, now: Timestamp) -> bool {
+        self.refusals().next().is_some_and(|it| now.since_ms(it.0) >= HOUR_MS)
+    }
+
+    /// `head`: what happened, by whom, in which project. Empty fields are left out.
+    pub(crate) fn audit(
+        &mut self,
+        turn: &Turn,
+        (what, by, project): (&str, &str, Option<ProjectId>),
+        fields: &[(&str, &str)],
+    ) {
+        let fields = fields.iter().filter(|it| !it.1.is_empty());
+        let project = project
+            .and_then(|id| Some((self.projects().find(|it| it.id == id)?.name.to_string(), id)));
+        let record = Arc::new(Record {
+            at: turn.now,
+            what: what.to_owned(),
+            by: by.to_owned(),
+            project,
+            fields: fields
+                .map(|(name, it)| ((*name).to_owned(), head(it, FIELD_BYTES_MAX).to_owned()))
+                .collect(),
+        });
+        let number = self.count(|it| &mut it.records);
+        self.records.set(&number, Some(Arc::clone(&record)));
+        if let Some(topic) = topic_of(what) {
+            self.owe_record(topic, (number, &record));
+        }
+    }
+
+    /// Of who may do what, and with which secrets. Before it is decided: a rejection takes the record back.
+    pub(crate) fn audit_proposal(&mut self, turn: &Turn, proposal: &Proposal) {
+        if !self.is_at(LEVEL_SIXTH) {
+            return;
+        }
+        let done =
+            |is_set: bool, [set, removed]: [&'static str; 2]| if is_set { set } else { removed };
+        match proposal {
+            Proposal::SetGrant { client, project, rights, by } => {
+                let what = done(rights.is_some(), ["grant.set", "grant.removed"]);
+                let right = rights
+                    .map(|it| format!("{}{}", it.right, if it.vouch { " vouch" } else { "" }));
+                let fields = [("client", client.as_str()), ("right", &right.unwrap_or_default())];
+                self.audit(turn, (what, by.as_str(), project.as_ref().map(|it| it.id)), &fields);
+            }
+            Proposal::SetValue { project, name, value, by, .. } => {
+                let what = done(value.is_some(), ["value.set", "value.removed"]);
+                self.audit(turn, (what, by.as_str(), Some(project.id)), &[("name", name)]);
+            }
+            Proposal::ChangeProject { project, change, by } => {
+                let refs = change.trusted_refs.as_ref().map(|it| it.join(" ")).unwrap_or_default();
+                self.audit(
+                    turn,
+                    ("project.changed", by.as_str(), Some(project.id)),
+                    &[("trusted_refs", &refs)],
+                );
+            }
+            Proposal::RemoveProject { project } => {
+                self.audit(turn, ("project.removed", "", Some(project.id)), &[])
+            }
+            Proposal::Deny { subject, reason, by } => {
+                self.audit(
+                    turn,
+                    ("member.denied", by.as_str(), None),
+                    &[("member", subject), ("reason", reason)],
+                );
+            }
+            Proposal::Allow { subject } => {
+                self.audit(turn, ("member.allowed", "", None), &[("member", subject)])
+            }
+            Proposal::CreateToken { token } if token.role != Role::Agent => {
+                let fields = [("role", &*token.role.to_string()), ("name", &token.name)];
+                self.audit(turn, ("token.created", token.by.as_str(), None), &fields);
+            }
+            Proposal::SetIssuer { name, issuer: Some(issuer) } => {
+                self.audit(
+                    turn,
+                    ("issuer.set", issuer.by.as_str(), None),
+                    &[("name", name), ("client", &issuer.client)],
+                );
+                self.note_new_key(turn, Role::Client, &issuer.client);
+            }
+            _ => (),
+        }
+    }
+
+    pub(super) fn check_room_in_audit(&self) -> Result<(), Rejection> {
+        one_more(
+            "records of the audit trail that the object store has not taken",
+            self.records.len(),
+            UNSEALED_MAX,
+        )
+    }
+
+    pub(super) fn seal_audit(
+        &mut self,
+        before: &str,
+        last: u64,
+        segment: String,
+    ) -> Result<(), Rejection> {
+        let mut ledger = self.ledger();
+        if ledger.segment != before || self.records.get(&last).is_none() {
+            return Err(Rejection::NoNews);
+        }
+        at_most("size of a segment's name", segment.len(), NAME_BYTES_MAX)?;
+        for number in Vec::from_iter(self.records.range(..=last).map(|it| *it.0)) {
+            self.records.set(&number, None);
+        }
+        ledger.segment = segment;
+        self.ledger.set(&0, Some(Arc::new(ledger)));
+        Ok(())
+    }
+
+    pub(super) fn note_refusal(
+        &mut self,
+        turn: &Turn,
+        by: &Principal,
+        why: &str,
+    ) -> Result<(), Rejection> {
+        self.count_refusals(turn);
+        let who = self.person_of(by).unwrap_or(by.as_str()).to_owned();
+        let key = (turn.now.as_ms() / HOUR_MS * HOUR_MS, who);
+        let count = self.refusals.get(&key).map_or(0, |it| it.count) + 1;
+        self.refusals.set(
+            &key,
+            Some(Arc::new(Refusals {
+                count,
+                why: head(why, OUTCOME_MESSAGE_BYTES_MAX).to_owned(),
+            })),
+        );
+        at_most("number of those who were refused in an hour", self.refusals.len(), REFUSED_MAX)
+    }
+
+    /// Those of hours that are over become records.
+    pub(super) fn count_refusals(&mut self, turn: &Turn) {
+        let over = self.refusals().take_while(|it| turn.now.since_ms(it.0) >= HOUR_MS);
+        for (hour, who, it) in
+            Vec::from_iter(over.map(|(hour, who, it)| (hour, who.to_owned(), it.clone())))
+        {
+            let fields =
+                [("hour", &*hour.date()), ("count", &it.count.to_string()), ("last", &it.why)];
+            self.audit(turn, ("refused", &who, None), &fields);
+            self.refusals.set(&(hour.as_ms(), who), None);
+        }
+    }
+}

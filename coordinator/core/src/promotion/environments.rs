@@ -1,0 +1,223 @@
+//! Environments: made by who manages the project, and changed only as they themselves ask.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use steading_model::codec::Encode as _;
+use steading_model::{Principal, ProjectId, Right, Timestamp, duration_text};
+
+use super::persons::alias_of;
+use super::rules::REQUEST_MS;
+use super::{check_name, listed, refused};
+use crate::deploys::{Environment, EnvironmentKey, Policy, RequestStage};
+use crate::effect::Rejection;
+use crate::limits::{at_most, one_more};
+use crate::state::{State, Turn};
+use crate::tenancy::ProjectKey;
+
+/// Of a project, and of all.
+const ENVIRONMENTS_OF_ONE_MAX: usize = 200;
+const ENVIRONMENTS_MAX: usize = 20_000;
+
+/// Largest policy, encoded, bytes.
+const POLICY_BYTES_MAX: usize = 4 << 10;
+
+impl State {
+    /// By name.
+    pub fn environments(&self, project: ProjectId) -> impl Iterator<Item = (&str, &Environment)> {
+        let from = self.environments.range((project, String::new())..);
+        from.take_while(move |(key, _)| key.0 == project)
+            .map(|(key, row)| (key.1.as_str(), row.as_ref()))
+    }
+
+    /// `name`: in lower case.
+    pub fn environment(&self, project: ProjectId, name: &str) -> Option<&Environment> {
+        self.environments.get(&(project, name.to_owned())).map(Arc::as_ref)
+    }
+
+    pub(super) fn set_environment(
+        &mut self,
+        turn: &mut Turn,
+        (project, name): (&ProjectKey, String),
+        revision: u64,
+        policy: Option<Policy>,
+        by: &Principal,
+    ) -> Result<(), Rejection> {
+        self.configure(project)?;
+        self.check_right(by, project.name.as_str(), Right::Manage, false)?;
+        let (key, row) = ((project.id, name.clone()), self.environment(project.id, &name).cloned());
+        let asked = row.as_ref().and_then(|it| it.open_change(turn.now));
+        if row.as_ref().map(|it| &it.policy) == policy.as_ref()
+            || asked.is_some_and(|it| it.1 == policy)
+        {
+            return Ok(());
+        }
+        if row.as_ref().map_or(0, |it| it.revision) != revision {
+            return refused(format!(
+                "environment `{name}` was changed meanwhile: look at it, and apply again"
+            ));
+        }
+        self.check_room_in_audit()?;
+        policy.as_ref().map_or(Ok(()), |it| self.check_policy(&name, it))?;
+        let Some(mut row) = row.filter(|it| it.policy.approvals > 0) else {
+            return self.put_policy(turn, &key, policy, (by.as_str(), ""));
+        };
+        let ballot = self.open_ballot(turn.now, [alias_of(by)].into());
+        let (number, text) = (
+            ballot.number.to_string(),
+            policy.as_ref().map_or("removed".to_owned(), Policy::to_string),
+        );
+        row.change = Some((ballot, policy));
+        self.environments.set(&key, Some(Arc::new(row)));
+        let fields = [("environment", &*name), ("request", &number), ("policy", &text)];
+        self.audit(turn, ("change.asks", by.as_str(), Some(project.id)), &fields);
+        Ok(())
+    }
+
+    /// What was asked under the old rules ends. `who`: asked, and approved.
+    pub(super) fn put_policy(
+        &mut self,
+        turn: &mut Turn,
+        key: &EnvironmentKey,
+        policy: Option<Policy>,
+        (by, approved): (&str, &str),
+    ) -> Result<(), Rejection> {
+        let (project, name) = (key.0, key.1.as_str());
+        let before = self.environment(project, name).cloned();
+        let Some(policy) = policy else {
+            if self
+                .deploy_requests(project)
+                .any(|it| it.1.environment == name && it.1.stage == RequestStage::Begun)
+            {
+                return refused(format!("a job deploys to `{name}` now: wait for its end"));
+            }
+            self.forget_environment(turn, key);
+            self.audit(
+                turn,
+                ("environment.removed", by, Some(project)),
+                &[("environment", name), ("approved_by", approved)],
+            );
+            return Ok(());
+        };
+        if before.is_none() {
+            check_name("an environment", name, "._- /")?;
+            one_more(
+                "environments of a project",
+                self.environments(project).count(),
+                ENVIRONMENTS_OF_ONE_MAX,
+            )?;
+            one_more("environments", self.environments.len(), ENVIRONMENTS_MAX)?;
+        }
+        self.void_requests(turn, key, "was changed: `stead retry` asks anew");
+        let what = if before.is_some() { "environment.changed" } else { "environment.made" };
+        self.audit(
+            turn,
+            (what, by, Some(project)),
+            &[("environment", name), ("policy", &policy.to_string()), ("approved_by", approved)],
+        );
+        // Where nobody approved before, nobody is got around.
+        let guarded = before.as_ref().filter(|it| it.policy.approvals > 0);
+        let from = |person: &String| match guarded? {
+            old if old.policy.approvers.contains(person) => old.counts_from.get(person).copied(),
+            _ => Some(self.counts_from(turn.now)),
+        };
+        let counts_from: BTreeMap<_, _> =
+            policy.approvers.iter().filter_map(|it| Some((it.clone(), from(it)?))).collect();
+        let emergencies =
+            before.filter(|_| policy.approvals > 0).map(|it| it.emergencies).unwrap_or_default();
+        let row = Environment {
+            policy,
+            revision: self.ledger().records,
+            counts_from,
+            emergencies,
+            ..Environment::default()
+        };
+        self.environments.set(key, Some(Arc::new(row)));
+        Ok(())
+    }
+
+    pub(super) fn open_windows(&mut self, open: Vec<((EnvironmentKey, u64), Timestamp)>) {
+        for ((key, revision), open_until) in open {
+            if let Some(row) = self
+                .environments
+                .get(&key)
+                .filter(|it| it.revision == revision && it.open_until < open_until)
+            {
+                self.environments.set(
+                    &key,
+                    Some(Arc::new(Environment { open_until, ..Environment::clone(row) })),
+                );
+            }
+        }
+    }
+
+    pub(super) fn forget_environment(&mut self, turn: &mut Turn, key: &EnvironmentKey) {
+        self.void_requests(turn, key, "was removed");
+        for name in Vec::from_iter(self.targets(key.0, &key.1).map(|it| it.0.to_owned())) {
+            self.targets.set(&(key.0, key.1.clone(), name), None);
+        }
+        self.forget_values_of(key.0, &key.1);
+        self.environments.set(key, None);
+    }
+
+    fn void_requests(&mut self, turn: &mut Turn, (project, name): &EnvironmentKey, why: &str) {
+        let open = self
+            .deploy_requests(*project)
+            .filter(|it| it.1.environment == *name && it.1.stage < RequestStage::Begun);
+        for job in Vec::from_iter(open.map(|it| it.1.job)) {
+            self.cancel_job(turn, job, &format!("environment `{name}` {why}"));
+        }
+    }
+
+    fn check_policy(&self, name: &str, policy: &Policy) -> Result<(), Rejection> {
+        at_most("size of an environment's rules", policy.to_bytes().len(), POLICY_BYTES_MAX)?;
+        let is_nobody = |it: &&String| self.persons.get(it).is_none_or(|it| it.aliases.is_empty());
+        let (count, of) = (policy.approvals as usize, policy.approvers.len());
+        match policy.approvers.iter().find(is_nobody) {
+            Some(who) => refused(format!(
+                "`{who}` is no person: an admin says `stead person add {who} --cert NAME`"
+            )),
+            None if count > of || (count == 0 && of > 0) => {
+                refused(format!("`approvals` asks for {count} of {of} persons"))
+            }
+            None if policy.after.contains_key(name) => {
+                refused(format!("`{name}` cannot come `after` itself"))
+            }
+            None if policy.wait_ms >= REQUEST_MS => {
+                refused("`wait` is longer than the 7 days that a request lasts")
+            }
+            None => Ok(()),
+        }
+    }
+}
+
+impl Environment {
+    /// The change that waits for approval, unless it is too old.
+    pub fn open_change(&self, now: Timestamp) -> Option<&(crate::deploys::Ballot, Option<Policy>)> {
+        self.change.as_ref().filter(|it| now.since_ms(it.0.opened) < REQUEST_MS)
+    }
+}
+
+/// One line for people.
+impl fmt::Display for Policy {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let after = Vec::from_iter(
+            self.after.iter().map(|(name, ms)| format!("{} in `{name}`", duration_text(*ms))),
+        );
+        let approvals = format!("{} of {}", self.approvals, listed(&self.approvers));
+        let parts = [
+            ("refs", listed(&self.refs)),
+            ("after", after.join(", ")),
+            ("jobs", listed(&self.jobs)),
+            ("approvals", if self.approvals > 0 { approvals } else { String::new() }),
+            ("wait", if self.wait_ms > 0 { duration_text(self.wait_ms) } else { String::new() }),
+            ("closed", listed(&self.closed)),
+            ("workflow", self.workflow.clone()),
+        ];
+        let parts = Vec::from_iter(
+            parts.iter().filter(|it| !it.1.is_empty()).map(|(name, it)| format!("{name} {it}")),
+        );
+        f.write_str(&if parts.is_empty() { "no rules".to_owned() } else { parts.join("; ") })
+    }
+}

@@ -1,0 +1,182 @@
+//! Build once, promote many.
+//!
+//! | | |
+//! | --- | --- |
+//! | who may say yes | `persons`, `votes` |
+//! | to what | `environments`; `requests` moves a job through its rules, which `rules` reads |
+//! | what goes live | `releases`, `rollouts` |
+//! | what is told of it | `audit` |
+//!
+//! A job with an environment opens a request, and is not in the queue before that is *cleared*. Nothing of a request
+//! is believed from an earlier look: all is judged again in the step that grants the job's first lease.
+//!
+//! *Late or doubled*: a vote names its request's number, which is never used again; a change names the revision
+//! that it was made on; a phase names its lease, and counts. *An old leader* says until when a window is open, not
+//! that it is. *A hostile manager* changes no rules without their approvers, and what is changed ends all that waits.
+//! *A hostile admin* makes new names, which count tomorrow, and everybody hears of them today.
+
+mod audit;
+mod environments;
+mod persons;
+mod releases;
+mod requests;
+mod rollouts;
+mod rules;
+mod votes;
+
+use std::sync::Arc;
+
+use steading_model::{Principal, ProjectId, Timestamp};
+
+pub use audit::topic_of;
+pub use persons::alias_of;
+pub use rules::{Unmet, matches};
+
+use crate::deploys::{Ledger, Numbered, ReleaseKey};
+use crate::effect::Rejection;
+use crate::level::LEVEL_SIXTH;
+use crate::limits::{at_most, one_more};
+use crate::proposal::Promotion;
+use crate::state::{State, Turn};
+use crate::table::{Row, Table};
+
+const DAY_MS: u64 = 86_400_000;
+
+/// Longest name of a person, an environment or a release, bytes.
+const NAME_BYTES_MAX: usize = 64;
+
+/// Keys that have ever signed, and the bytes of one.
+const KEYS_MAX: usize = 1_000;
+const KEY_BYTES_MAX: usize = 1 << 10;
+
+impl State {
+    /// The counters of promotion.
+    pub fn ledger(&self) -> Ledger {
+        self.ledger.get(&0).map(|it| Ledger::clone(it)).unwrap_or_default()
+    }
+
+    /// With their numbers, oldest first; the last one signs.
+    pub fn release_keys(&self) -> impl DoubleEndedIterator<Item = (u64, &ReleaseKey)> {
+        self.release_keys.iter().map(|(number, key)| (*number, key.as_ref()))
+    }
+
+    pub(crate) fn promote(&mut self, turn: &mut Turn, change: Promotion) -> Result<(), Rejection> {
+        self.check_level(LEVEL_SIXTH)?;
+        match change {
+            Promotion::SetPerson { name, aliases, by } => {
+                self.set_person(turn, name, &aliases, &by)
+            }
+            Promotion::SetEnvironment { project, name, revision, policy, by } => {
+                self.set_environment(turn, (&project, name), revision, policy, &by)
+            }
+            Promotion::Vote { project, request, subject, word, by } => {
+                self.vote(turn, (&project, request), &subject, word, &by)
+            }
+            Promotion::Review { open } => {
+                self.open_windows(open);
+                self.count_refusals(turn);
+                turn.review.extend(self.deploy_requests.iter().map(|(key, _)| key.0));
+                Ok(())
+            }
+            Promotion::RecordRelease { lease, release } => {
+                self.record_release(turn, lease, release)
+            }
+            Promotion::RecordPhase { lease, count, one_way, standing } => {
+                self.record_phase(turn, (lease, count), one_way, standing)
+            }
+            Promotion::SettleRollout { project, request, serves_new, by } => {
+                self.settle_rollout(turn, (&project, request), serves_new, &by)
+            }
+            Promotion::AddKey { after, public, sealed, stolen_since, by } => {
+                let key = ReleaseKey { public, sealed, from: turn.now, stolen_since: None };
+                self.add_release_key(turn, (after, key), stolen_since, &by)
+            }
+            Promotion::SealAudit { before, last, segment } => {
+                self.seal_audit(&before, last, segment)
+            }
+            Promotion::NoteRefusal { by, why } => self.note_refusal(turn, &by, &why),
+        }
+    }
+
+    /// All that promotion has of a project that is removed.
+    pub(crate) fn forget_promotion(&mut self, turn: &mut Turn, project: ProjectId) {
+        let names: Vec<String> = self.environments(project).map(|it| it.0.to_owned()).collect();
+        for name in names {
+            self.forget_environment(turn, &(project, name));
+        }
+        for number in Vec::from_iter(self.releases(project).map(|it| it.0)) {
+            self.releases.set(&(project, number), None);
+        }
+    }
+
+    /// Whoever had the key that signed at `stolen_since` may have had the later ones, too.
+    fn add_release_key(
+        &mut self,
+        turn: &Turn,
+        (after, key): (u64, ReleaseKey),
+        stolen_since: Option<Timestamp>,
+        by: &Principal,
+    ) -> Result<(), Rejection> {
+        if self.release_keys().next_back().map_or(0, |it| it.0) != after {
+            return Err(Rejection::NoNews);
+        }
+        one_more("keys that sign releases", self.release_keys.len(), KEYS_MAX)?;
+        at_most("size of a key", key.public.len() + key.sealed.len(), KEY_BYTES_MAX)?;
+        let mut until = turn.now;
+        for (number, old) in
+            Vec::from_iter(self.release_keys().rev().map(|it| (it.0, it.1.clone())))
+        {
+            let stolen = stolen_since.filter(|since| number == after || *since <= until);
+            until = old.from;
+            let stolen_since = stolen.into_iter().chain(old.stolen_since).min();
+            self.release_keys.set(
+                &number,
+                Some(Arc::new(ReleaseKey { sealed: Vec::new(), stolen_since, ..old })),
+            );
+        }
+        self.release_keys.set(&(after + 1), Some(Arc::new(key)));
+        let what = if stolen_since.is_some() { "key.stolen" } else { "key.added" };
+        let (number, since) =
+            ((after + 1).to_string(), stolen_since.map(Timestamp::date).unwrap_or_default());
+        self.audit(turn, (what, by.as_str(), None), &[("key", &number), ("since", &since)]);
+        Ok(())
+    }
+
+    /// The next of the numbers that `counter` names.
+    fn count(&mut self, counter: fn(&mut Ledger) -> &mut u64) -> u64 {
+        let mut ledger = self.ledger();
+        *counter(&mut ledger) += 1;
+        let number = *counter(&mut ledger);
+        self.ledger.set(&0, Some(Arc::new(ledger)));
+        number
+    }
+}
+
+/// A project's rows with their numbers, oldest first.
+fn numbered<R: Row<Key = Numbered>>(
+    table: &Table<R>,
+    project: ProjectId,
+) -> impl DoubleEndedIterator<Item = (u64, &R)> {
+    table.range((project, 0)..=(project, u64::MAX)).map(|(key, row)| (key.1, row.as_ref()))
+}
+
+fn refused<T>(why: impl Into<String>) -> Result<T, Rejection> {
+    Err(Rejection::Refused(why.into()))
+}
+
+/// `more`: the characters that it may have besides letters in lower case and digits.
+fn check_name(what: &str, name: &str, more: &str) -> Result<(), Rejection> {
+    let allowed = |it: char| it.is_ascii_lowercase() || it.is_ascii_digit() || more.contains(it);
+    let begins_well = name.starts_with(|it: char| it.is_ascii_alphanumeric());
+    match begins_well && name.len() <= NAME_BYTES_MAX && name.chars().all(allowed) {
+        true => Ok(()),
+        false => refused(format!(
+            "the name of {what} has up to {NAME_BYTES_MAX} letters in lower case, digits and `{more}`, and none of those first"
+        )),
+    }
+}
+
+/// `` `a`, `b` ``.
+fn listed<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
+    Vec::from_iter(names.into_iter().map(|it| format!("`{it}`"))).join(", ")
+}

@@ -1,0 +1,167 @@
+//! Persons: approvals count them, and not names.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use steading_model::limits::NAME_BYTES_MAX;
+use steading_model::{Principal, Role, Timestamp};
+
+use super::{DAY_MS, check_name, listed, refused};
+use crate::deploys::Person;
+use crate::effect::Rejection;
+use crate::limits::{at_most, one_more};
+use crate::state::{State, Turn};
+
+/// Persons, and the aliases of one, the former ones with them.
+const PERSONS_MAX: usize = 2_000;
+const ALIASES_MAX: usize = 64;
+
+/// For so long a former alias is remembered, milliseconds: as long as a release that was made under it.
+const FORMER_MS: u64 = 90 * DAY_MS;
+
+/// The alias of a certificate.
+pub fn alias_of(by: &Principal) -> String {
+    format!("cert:{by}")
+}
+
+impl State {
+    /// By name.
+    pub fn persons(&self) -> impl Iterator<Item = (&str, &Person)> {
+        self.persons.iter().map(|(name, row)| (name.as_str(), row.as_ref()))
+    }
+
+    /// Whose this certificate is.
+    pub fn person_of(&self, by: &Principal) -> Option<&str> {
+        self.holder_of(&alias_of(by))
+    }
+
+    pub(crate) fn holder_of(&self, alias: &str) -> Option<&str> {
+        self.persons().find(|it| it.1.aliases.contains_key(alias)).map(|it| it.0)
+    }
+
+    /// Those who have, or had, one of these aliases.
+    pub(super) fn persons_behind<'a>(
+        &'a self,
+        aliases: &'a BTreeSet<String>,
+    ) -> impl Iterator<Item = String> {
+        self.persons().filter(|it| it.1.is_among(aliases)).map(|it| it.0.to_owned())
+    }
+
+    /// From when what is new now counts.
+    pub(super) fn counts_from(&self, now: Timestamp) -> Timestamp {
+        if now < self.ledger().first_day { now } else { now.plus_ms(DAY_MS) }
+    }
+
+    pub(super) fn set_person(
+        &mut self,
+        turn: &mut Turn,
+        name: String,
+        aliases: &BTreeSet<String>,
+        by: &Principal,
+    ) -> Result<(), Rejection> {
+        check_name("a person", &name, "._-")?;
+        if by.is_client() {
+            return Err(Rejection::RightLost);
+        }
+        for alias in aliases {
+            check_alias(alias)?;
+            if let Some(other) = self.holder_of(alias).filter(|other| *other != name) {
+                return refused(format!(
+                    "`{alias}` is `{other}` already: take it from that person first"
+                ));
+            }
+        }
+        let before = self.persons.get(&name).map(|it| Person::clone(it)).unwrap_or_default();
+        if before.aliases.keys().eq(aliases) {
+            return Ok(());
+        }
+        let mut ledger = self.ledger();
+        if ledger.first_day == Timestamp::default() {
+            ledger.first_day = turn.now.plus_ms(DAY_MS);
+            self.ledger.set(&0, Some(Arc::new(ledger)));
+        }
+        let (from, mut row) = (self.counts_from(turn.now), before.clone());
+        row.former.extend(before.aliases.keys().map(|alias| (alias.clone(), turn.now)));
+        row.former
+            .retain(|alias, at| !aliases.contains(alias) && turn.now.since_ms(*at) < FORMER_MS);
+        row.aliases = aliases
+            .iter()
+            .map(|it| (it.clone(), before.aliases.get(it).copied().unwrap_or(from)))
+            .collect();
+        at_most(
+            "number of a person's aliases, with those of the last 90 days",
+            row.aliases.len() + row.former.len(),
+            ALIASES_MAX,
+        )?;
+        if self.persons.get(&name).is_none() {
+            self.forget_a_person(turn.now);
+            one_more("persons", self.persons.len(), PERSONS_MAX)?;
+        }
+        self.persons.set(&name, Some(Arc::new(row)));
+        let added = listed(aliases.iter().filter(|it| !before.aliases.contains_key(*it)));
+        let removed = listed(before.aliases.keys().filter(|it| !aliases.contains(*it)));
+        let from = if added.is_empty() { String::new() } else { from.date() };
+        let fields =
+            [("person", &*name), ("added", &added), ("counts_from", &from), ("removed", &removed)];
+        self.audit(turn, ("person.changed", by.as_str(), None), &fields);
+        turn.review.extend(self.deploy_requests.iter().map(|(key, _)| key.0));
+        Ok(())
+    }
+
+    /// Another key has this name now, or may get it: for votes that is a new alias.
+    pub(crate) fn note_new_key(&mut self, turn: &Turn, role: Role, name: &str) {
+        let alias = if role == Role::Client {
+            format!("cert:{name}")
+        } else {
+            format!("cert:{role}:{name}")
+        };
+        let Some(person) = self.holder_of(&alias).map(str::to_owned) else { return };
+        let Some(mut row) = self.persons.get(&person).map(|it| Person::clone(it)) else { return };
+        let from = self.counts_from(turn.now);
+        row.aliases.insert(alias.clone(), from);
+        self.persons.set(&person, Some(Arc::new(row)));
+        self.audit(
+            turn,
+            ("person.key", "", None),
+            &[("person", &person), ("alias", &alias), ("counts_from", &from.date())],
+        );
+    }
+
+    /// One who has had no name for long.
+    fn forget_a_person(&mut self, now: Timestamp) {
+        let is_gone = |it: &Person| {
+            it.aliases.is_empty() && it.former.values().all(|at| now.since_ms(*at) >= FORMER_MS)
+        };
+        let gone = self.persons().find(|it| is_gone(it.1)).map(|it| it.0.to_owned());
+        if let Some(name) = gone {
+            self.persons.set(&name, None);
+        }
+    }
+}
+
+impl Person {
+    pub(super) fn is_among(&self, aliases: &BTreeSet<String>) -> bool {
+        aliases.iter().any(|it| self.aliases.contains_key(it) || self.former.contains_key(it))
+    }
+}
+
+fn check_alias(alias: &str) -> Result<(), Rejection> {
+    at_most("size of an alias", alias.len(), NAME_BYTES_MAX)?;
+    let is_good = match alias.split_once(':') {
+        Some(("cert", name)) => {
+            name.parse::<Principal>().is_ok_and(|it| it.is_client() || name.starts_with("admin:"))
+        }
+        Some(("forge" | "mail", name)) => {
+            !name.is_empty()
+                && !name
+                    .contains(|it: char| it.is_uppercase() || it.is_whitespace() || it.is_control())
+        }
+        _ => false,
+    };
+    match is_good {
+        true => Ok(()),
+        false => refused(format!(
+            "`{alias}` is no alias: want a client's name or `admin:NAME`, an account of a forge, or a mail address"
+        )),
+    }
+}

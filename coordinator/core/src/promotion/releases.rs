@@ -1,0 +1,250 @@
+//! Releases: recorded by a job, found by name or digest, kept after their run.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use steading_model::codec::Encode as _;
+use steading_model::{Conclusion, ProjectId, RunId, Trust};
+
+use super::{DAY_MS, check_name, listed, numbered, refused};
+use crate::deploys::{NewRelease, Release};
+use crate::effect::Rejection;
+use crate::limits::{at_most, one_more};
+use crate::proposal::Lease;
+use crate::state::{State, Turn};
+
+/// So many of a project's stay whatever their age, and the others for so long, milliseconds.
+const NEWEST_KEPT: usize = if cfg!(test) { 2 } else { 200 };
+const KEPT_MS: u64 = 90 * DAY_MS;
+
+/// Of a project, beyond which younger ones go too; and of all.
+const RELEASES_OF_ONE_MAX: usize = if cfg!(test) { 8 } else { 10_000 };
+const RELEASES_MAX: usize = 200_000;
+
+/// Old ones that a new one takes away.
+const FORGOTTEN_MAX: usize = 8;
+
+/// Largest definition, encoded, and the keys of the jobs that passed, bytes.
+const RELEASE_BYTES_MAX: usize = 2 << 10;
+const PASSED_BYTES_MAX: usize = 1 << 10;
+
+/// Fewest digits by which a digest is named.
+const DIGITS_MIN: usize = 8;
+
+impl State {
+    /// With their numbers, oldest first.
+    pub fn releases(&self, project: ProjectId) -> impl DoubleEndedIterator<Item = (u64, &Release)> {
+        numbered(&self.releases, project)
+    }
+
+    /// Of all projects.
+    pub fn all_releases(&self) -> impl Iterator<Item = &Release> {
+        self.releases.iter().map(|it| it.1.as_ref())
+    }
+
+    pub fn release(&self, project: ProjectId, number: u64) -> Option<&Release> {
+        self.releases.get(&(project, number)).map(Arc::as_ref)
+    }
+
+    /// By `NAME`, which is one of `run`, or without a run the newest; by `sha256:…` or its beginning; by both with
+    /// `@` between, where the name may be the image's; or by `release-N`. Of those with one digest: the run's own,
+    /// else the most trusted, else the newest.
+    ///
+    /// # Errors
+    ///
+    /// There is none, or several.
+    pub fn find_release(
+        &self,
+        project: ProjectId,
+        run: Option<RunId>,
+        named: &str,
+    ) -> Result<(u64, &Release), String> {
+        let number = named.strip_prefix("release-").and_then(|it| it.parse().ok());
+        if let Some(found) =
+            number.and_then(|number| Some((number, self.release(project, number)?)))
+        {
+            return Ok(found);
+        }
+        let (name, digest) = match named.rsplit_once('@') {
+            Some(both) => both,
+            None if named.starts_with("sha256:") => ("", named),
+            None => (named, ""),
+        };
+        let is_digest = digest.strip_prefix("sha256:").is_some_and(|it| it.len() >= DIGITS_MIN);
+        let is_meant = |it: &Release| {
+            let NewRelease { name: own, image, .. } = &*it.definition;
+            let is_called = name.is_empty() || *own == name || *image == name;
+            is_called
+                && if digest.is_empty() {
+                    !name.is_empty() && !it.replaced && run.is_none_or(|run| run == it.run)
+                } else {
+                    is_digest && it.definition.digest.starts_with(digest)
+                }
+        };
+        let found = Vec::from_iter(self.releases(project).filter(|it| is_meant(it.1)));
+        let kinds = BTreeSet::from_iter(
+            found.iter().map(|it| format!("{}@{}", it.1.definition.name, it.1.definition.digest)),
+        );
+        if !digest.is_empty() && kinds.len() > 1 {
+            return Err(format!(
+                "`{named}` names several releases: say one of {}",
+                listed(kinds.iter().take(2))
+            ));
+        }
+        let best = found.into_iter().max_by_key(|(number, it)| {
+            (Some(it.run) == run, it.tenancy.trust, it.tenancy.vouched, !it.replaced, *number)
+        });
+        best.ok_or_else(|| match run.filter(|_| digest.is_empty()) {
+            Some(run) => format!(
+                "{run} has made no release `{name}`: the job `needs` one with `steading/release`"
+            ),
+            None => format!("the project has no release `{named}`: `stead release list`"),
+        })
+    }
+
+    /// Whether all legs of this key succeeded in the release's run.
+    pub fn has_passed(&self, release: &Release, key: &str) -> bool {
+        let Some(run) = self.run(release.run).filter(|it| !it.has_ended()) else {
+            return !release.replaced && release.passed.contains(key);
+        };
+        let legs =
+            self.index.legs.range((run.id, key.to_owned(), 0)..=(run.id, key.to_owned(), u32::MAX));
+        let mut ends = legs
+            .map(|(_, job)| self.job(*job).and_then(|it| it.outcome()).map(|it| it.conclusion))
+            .peekable();
+        !release.replaced && ends.peek().is_some() && ends.all(|it| it == Some(Conclusion::Success))
+    }
+
+    pub(super) fn record_release(
+        &mut self,
+        turn: &mut Turn,
+        lease: Lease,
+        release: Arc<NewRelease>,
+    ) -> Result<(), Rejection> {
+        let job = self.leased_job(lease).ok_or(Rejection::LeaseStale)?;
+        let (job, run) = (job.id, self.run(job.run).ok_or(Rejection::RunUnknown)?.clone());
+        let tenancy = run
+            .definition
+            .tenancy
+            .clone()
+            .filter(|it| it.trust != Trust::Foreign && !run.definition.is_hired());
+        let Some(tenancy) = tenancy.filter(|_| !self.is_removed(&run.definition.request.project))
+        else {
+            return refused("the runs of strangers, and of a forge's own CI, make no releases");
+        };
+        let (project, name) = (tenancy.project, release.name.clone());
+        check_name("a release", &name, "._-")?;
+        at_most("size of a release", release.to_bytes().len(), RELEASE_BYTES_MAX)?;
+        if let Ok((number, before)) = self.find_release(project, Some(run.id), &name) {
+            if let Some(other) = self.job(before.job).filter(|it| it.id != job) {
+                return refused(format!(
+                    "job `{}` has made a release `{name}` in this run: choose another name",
+                    other.definition.name
+                ));
+            }
+            let files = |it: &NewRelease| (it.digest.clone(), it.image.clone(), it.files, it.sboms);
+            if files(&before.definition) == files(&release) {
+                return Ok(());
+            }
+            self.releases.set(
+                &(project, number),
+                Some(Arc::new(Release { replaced: true, ..before.clone() })),
+            );
+        }
+        self.check_room_in_audit()?;
+        self.make_room_for_a_release(turn, project)?;
+        let by = run.definition.request.principal.as_str();
+        let fields = [
+            ("release", &*name),
+            ("digest", &release.digest),
+            ("image", &release.image),
+            ("run", &run.id.to_string()),
+            ("commit", &release.source.commit),
+            ("statement", &release.statement.to_string()),
+        ];
+        self.audit(turn, ("release.made", by, Some(project)), &fields);
+        let (submission, passed) = (run.definition.submission, BTreeSet::new());
+        let row = Release {
+            definition: release,
+            run: run.id,
+            job,
+            tenancy,
+            submission,
+            at: turn.now,
+            passed,
+            replaced: false,
+        };
+        let number = self.count(|it| &mut it.releases);
+        self.releases.set(&(project, number), Some(Arc::new(row)));
+        Ok(())
+    }
+
+    /// The run has ended: its releases remember how, first what environments ask about.
+    pub(crate) fn note_passed(&mut self, run: RunId) {
+        let Some((project, created)) = self
+            .run(run)
+            .and_then(|it| Some((it.definition.tenancy.as_ref()?.project, it.created)))
+        else {
+            return;
+        };
+        let its = self
+            .releases(project)
+            .rev()
+            .take_while(|it| it.1.at >= created)
+            .filter(|it| it.1.run == run);
+        let its = Vec::from_iter(its.map(|(number, it)| (number, it.clone())));
+        if its.is_empty() {
+            return;
+        }
+        let mut keys: BTreeMap<&String, bool> = BTreeMap::new();
+        for job in self.jobs_of(run) {
+            *keys.entry(&job.definition.key).or_insert(true) &=
+                job.outcome().is_some_and(|it| it.conclusion == Conclusion::Success);
+        }
+        let asked =
+            BTreeSet::from_iter(self.environments(project).flat_map(|it| &it.1.policy.jobs));
+        let (mut passed, mut bytes) = (BTreeSet::new(), 0);
+        for key in keys.into_iter().filter(|it| it.1).map(|it| it.0) {
+            bytes += key.len();
+            passed.extend((asked.contains(key) || bytes <= PASSED_BYTES_MAX).then(|| key.clone()));
+        }
+        for (number, it) in its {
+            self.releases
+                .set(&(project, number), Some(Arc::new(Release { passed: passed.clone(), ..it })));
+        }
+    }
+
+    /// What is or was live stays, and what is asked for. Where young ones have to go, branches' go first.
+    fn make_room_for_a_release(
+        &mut self,
+        turn: &Turn,
+        project: ProjectId,
+    ) -> Result<(), Rejection> {
+        let count = self.releases(project).count();
+        let old = || self.releases(project).take((count + 1).saturating_sub(NEWEST_KEPT));
+        let (is_full, is_old) =
+            (count >= RELEASES_OF_ONE_MAX, |it: &Release| turn.now.since_ms(it.at) >= KEPT_MS);
+        if is_full || old().next().is_some_and(|it| is_old(it.1)) {
+            let targets = self.environments(project).flat_map(|it| self.targets(project, it.0));
+            let stays = targets
+                .flat_map(|(_, it)| it.history.iter().chain(it.rollout.as_ref().map(|it| &it.new)));
+            let used = BTreeSet::from_iter(
+                stays
+                    .map(|it| it.release)
+                    .chain(self.deploy_requests(project).map(|it| it.1.release)),
+            );
+            let free = || old().filter(|it| !used.contains(&it.0));
+            let mut gone = Vec::from_iter(
+                free().take_while(|it| is_old(it.1)).take(FORGOTTEN_MAX).map(|it| it.0),
+            );
+            if is_full && gone.is_empty() {
+                gone.extend(free().min_by_key(|it| it.1.tenancy.trust).map(|it| it.0));
+            }
+            for number in gone {
+                self.releases.set(&(project, number), None);
+            }
+        }
+        one_more("releases of a project", self.releases(project).count(), RELEASES_OF_ONE_MAX)?;
+        one_more("releases", self.releases.len(), RELEASES_MAX)
+    }
+}

@@ -1,0 +1,451 @@
+//! The way of a job that deploys: asks, met, cleared, begun.
+//!
+//! Locks are taken in one order: the run's group, the job's group, the target, a slot. What is no longer met gives
+//! all of them back.
+
+use std::sync::Arc;
+
+use steading_model::{Conclusion, FailureClass, JobId, Principal, ProjectId, Timestamp};
+
+use super::persons::alias_of;
+use super::rules::Unmet;
+use super::{listed, numbered};
+use crate::deploys::{
+    Deploy, DeployRequest, Environment, EnvironmentKey, NewDeploy, Policy, RequestStage,
+};
+use crate::job::cancelled;
+use crate::limits::one_more;
+use crate::proposal::Outcome;
+use crate::rows::{Member, Run};
+use crate::state::{State, Step, Turn};
+
+/// Open requests of a project, and of all.
+const REQUESTS_OF_ONE_MAX: usize = 500;
+const REQUESTS_MAX: usize = 10_000;
+
+/// The priority of a return, and of a rollout that lost its agent: nothing has waited for so many minutes.
+pub(super) const URGENT: i32 = 1_000_000;
+
+impl State {
+    /// With their numbers, oldest first.
+    pub fn deploy_requests(
+        &self,
+        project: ProjectId,
+    ) -> impl DoubleEndedIterator<Item = (u64, &DeployRequest)> {
+        numbered(&self.deploy_requests, project)
+    }
+
+    /// What the job deploys, if it has an environment.
+    pub fn deploy(&self, job: JobId) -> Option<&Deploy> {
+        self.deploys.get(&job).map(Arc::as_ref)
+    }
+
+    /// The request of a job that has not ended, and its project.
+    pub fn request_of(&self, job: JobId) -> Option<(ProjectId, &DeployRequest)> {
+        let number = self.deploy(job)?.request;
+        let project = self.run(self.job(job)?.run)?.definition.tenancy.as_ref()?.project;
+        Some((project, self.deploy_requests.get(&(project, number))?))
+    }
+
+    /// What a vote names: the release's digest, else the commit.
+    pub fn subject_of(&self, project: ProjectId, request: &DeployRequest) -> &str {
+        let of_release =
+            self.release(project, request.release).map(|it| it.definition.digest.as_str());
+        of_release
+            .or_else(|| Some(&self.deploy(request.job)?.definition.source.commit))
+            .unwrap_or_default()
+    }
+
+    /// The environments with windows at which something waits.
+    pub fn windows_wanted(&self) -> impl Iterator<Item = (EnvironmentKey, &Environment)> {
+        let open = self.deploy_requests.iter().filter(|it| it.1.stage < RequestStage::Begun);
+        let keys = std::collections::BTreeSet::from_iter(
+            open.map(|(key, it)| (key.0, it.environment.clone())),
+        );
+        keys.into_iter().filter_map(|key| {
+            Some((
+                key.clone(),
+                self.environment(key.0, &key.1).filter(|it| !it.policy.closed.is_empty())?,
+            ))
+        })
+    }
+
+    /// Whether a review at this time would change something.
+    pub fn is_review_due(&self, now: Timestamp) -> bool {
+        let is_stale = |project, it: &DeployRequest| match self.judge(now, project, it) {
+            Ok(()) => it.stage == RequestStage::Asks,
+            Err(Unmet::NotYet(_)) => it.stage != RequestStage::Asks,
+            Err(Unmet::Never(_)) => true,
+        };
+        let mut open = self.deploy_requests.iter().filter(|it| it.1.stage < RequestStage::Begun);
+        self.has_refusals_to_count(now) || open.any(|(key, it)| is_stale(key.0, it))
+    }
+
+    /// The request that has the target which this one wants.
+    pub fn holder_of_target(
+        &self,
+        project: ProjectId,
+        request: &DeployRequest,
+    ) -> Option<&DeployRequest> {
+        self.rivals(project, request).find(|it| it.stage >= RequestStage::Cleared)
+    }
+
+    pub(crate) fn stage_of(&self, job: JobId) -> Option<RequestStage> {
+        self.request_of(job).map(|it| it.1.stage)
+    }
+
+    /// For a job that is queued, and waits. `again`: who retried its run.
+    pub(crate) fn open_request(
+        &mut self,
+        turn: &mut Turn,
+        job: JobId,
+        deploy: Arc<NewDeploy>,
+        again: Option<&Principal>,
+    ) {
+        if let Err(why) = self.try_to_open(turn, job, deploy, again) {
+            self.refuse_job(turn, job, &why);
+        }
+    }
+
+    fn try_to_open(
+        &mut self,
+        turn: &mut Turn,
+        job: JobId,
+        deploy: Arc<NewDeploy>,
+        again: Option<&Principal>,
+    ) -> Result<(), String> {
+        let name = deploy.environment.clone();
+        let run = self.job(job).and_then(|it| self.run(it.run)).cloned();
+        let Some((project, run)) =
+            run.and_then(|it| Some((it.definition.tenancy.as_ref()?.project, it)))
+        else {
+            return Err("its run began before the farm had environments: submit it anew".to_owned());
+        };
+        if deploy.opens && self.environment(project, &name).is_none() {
+            self.put_policy(turn, &(project, name.clone()), Some(Policy::default()), ("", ""))
+                .map_err(|it| it.to_string())?;
+        }
+        if self.environment(project, &name).is_none() {
+            return Err(format!(
+                "environment `{name}` is not known, nor what guards it: who manages the project says `stead environment add '{name}'`"
+            ));
+        }
+        let room = one_more(
+            "open requests of a project",
+            self.deploy_requests(project).count(),
+            REQUESTS_OF_ONE_MAX,
+        )
+        .and_then(|()| one_more("open requests", self.deploy_requests.len(), REQUESTS_MAX))
+        .and_then(|()| self.check_room_in_audit());
+        // A retry is not what was ordered then.
+        let order = deploy.order.clone().filter(|_| run.retries == 0);
+        let is_return = order.as_ref().is_some_and(|it| it.is_return);
+        room.or_else(|why| if is_return { Ok(()) } else { Err(why.to_string()) })?;
+        let release = match deploy.release.as_str() {
+            "" => None,
+            named => Some(self.find_release(project, Some(run.id), named)?),
+        };
+        let sources = release.iter().map(|it| &it.1.definition.source).chain([&deploy.source]);
+        let named = sources
+            .flat_map(|it| it.parties.iter().chain([&it.author]))
+            .filter(|it| !it.is_empty())
+            .cloned();
+        let asked = again
+            .into_iter()
+            .chain(deploy.order.as_ref().map(|it| &it.by))
+            .chain([&run.definition.request.principal]);
+        let (parties, release) =
+            (named.chain(asked.map(alias_of)).collect(), release.map_or(0, |it| it.0));
+        let ballot = self.open_ballot(turn.now, parties);
+        self.deploys
+            .set(&job, Some(Arc::new(Deploy { definition: deploy, request: ballot.number })));
+        let by = again
+            .or(order.as_ref().map(|it| &it.by))
+            .unwrap_or(&run.definition.request.principal)
+            .clone();
+        let request = DeployRequest {
+            job,
+            environment: name,
+            release,
+            ballot,
+            emergency: None,
+            order,
+            stage: RequestStage::Asks,
+        };
+        let asks = matches!(self.judge(turn.now, project, &request), Err(Unmet::NotYet(_)))
+            && self.votes_needed(project, &request).0 > 0;
+        let what = if asks {
+            "request.asks"
+        } else if is_return {
+            "request.rollback"
+        } else {
+            "request.opened"
+        };
+        self.audit_request(turn, (what, by.as_str(), project), &request, &[]);
+        if is_return {
+            self.edit_job(turn, job, |job| job.priority = URGENT);
+        }
+        self.put_request(turn, project, request);
+        turn.review.insert(project);
+        Ok(())
+    }
+
+    /// Moves each request of the project as far as it may go; returns first.
+    pub(crate) fn review(&mut self, turn: &mut Turn, project: ProjectId) {
+        let mut open = Vec::from_iter(
+            self.deploy_requests(project).map(|(number, it)| (!it.is_return(), number)),
+        );
+        open.sort_unstable();
+        for pass in [Self::judge_anew, Self::clear] {
+            for (_, number) in &open {
+                if let Some(request) = self
+                    .deploy_requests
+                    .get(&(project, *number))
+                    .filter(|it| it.stage < RequestStage::Begun)
+                {
+                    pass(self, turn, project, DeployRequest::clone(request));
+                }
+            }
+        }
+    }
+
+    /// The job is about to get a lease. Whether it may: else it has left the queue.
+    pub(crate) fn begin_deploy(&mut self, turn: &mut Turn, job: JobId) -> bool {
+        let Some((project, request)) =
+            self.request_of(job).filter(|it| it.1.stage < RequestStage::Begun)
+        else {
+            return true;
+        };
+        let request = request.clone();
+        if self.judge(turn.now, project, &request).is_err() {
+            self.judge_anew(turn, project, request);
+            return false;
+        }
+        let row = self
+            .environment(project, &request.environment)
+            .zip(self.job(job).and_then(|it| self.run(it.run)));
+        let counted = row.map(|(row, run)| {
+            self.counted(turn.now, (run.definition.request.project.as_str(), row), &request.ballot)
+        });
+        let spec = self.job(job).map(|it| it.definition.spec.to_string()).unwrap_or_default();
+        let fields = [("approved_by", &*listed(&counted.unwrap_or_default())), ("spec", &spec)];
+        self.audit_request(turn, ("request.begun", "", project), &request, &fields);
+        self.put_request(turn, project, DeployRequest { stage: RequestStage::Begun, ..request });
+        true
+    }
+
+    /// The job has ended.
+    pub(crate) fn end_deploy(&mut self, turn: &mut Turn, job: JobId) {
+        let Some((project, request)) =
+            self.request_of(job).map(|(project, it)| (project, it.clone()))
+        else {
+            return;
+        };
+        let Some(Outcome { conclusion, message, .. }) =
+            self.job(job).and_then(|it| it.outcome()).cloned()
+        else {
+            return;
+        };
+        if request.stage == RequestStage::Begun {
+            self.end_rollout(turn, (project, &request), conclusion, &message);
+        }
+        self.audit_request(
+            turn,
+            ("request.ended", "", project),
+            &request,
+            &[("conclusion", conclusion.as_str()), ("why", &message)],
+        );
+        self.deploy_requests.set(&(project, request.ballot.number), None);
+        turn.review.insert(project);
+    }
+
+    /// Whether the farm may try the job again by itself: what a deploy has done it cannot know, but of a rollout.
+    pub(crate) fn may_deploy_again(&self, job: JobId) -> bool {
+        self.deploy(job).is_none_or(|it| it.definition.rolls_out || self.rollout_of(job).is_some())
+    }
+
+    /// Whether all that is left of the run waits for people, and so holds nothing.
+    pub(crate) fn only_asks(&self, run: &Run) -> bool {
+        let asking =
+            self.waiting_jobs(run.id).filter(|job| self.stage_of(*job) == Some(RequestStage::Asks));
+        asking.count() == run.counts.unfinished() as usize
+    }
+
+    pub(super) fn put_request(&mut self, turn: &Turn, project: ProjectId, request: DeployRequest) {
+        // Who watches the run hears what it waits for now.
+        self.edit_job(turn, request.job, |job| job.waits = request.stage < RequestStage::Cleared);
+        self.touch_run_of(turn, request.job);
+        self.deploy_requests.set(&(project, request.ballot.number), Some(Arc::new(request)));
+    }
+
+    pub(super) fn refuse_job(&mut self, turn: &mut Turn, job: JobId, why: &str) {
+        let outcome = Outcome {
+            conclusion: Conclusion::Failure,
+            class: Some(FailureClass::Config),
+            ..cancelled(why)
+        };
+        self.finish_job(turn, job, outcome);
+    }
+
+    pub(super) fn audit_request(
+        &mut self,
+        turn: &Turn,
+        (what, by, project): (&str, &str, ProjectId),
+        request: &DeployRequest,
+        more: &[(&str, &str)],
+    ) {
+        let (release, deploy) = (
+            self.release(project, request.release).map(|it| Arc::clone(&it.definition)),
+            self.deploy(request.job),
+        );
+        let commit = deploy.map(|it| it.definition.source.commit.clone()).unwrap_or_default();
+        let (name, digest) = release.as_ref().map_or(("", ""), |it| (&it.name, &it.digest));
+        let (number, run) = (
+            request.ballot.number.to_string(),
+            self.job(request.job).map(|it| it.run.to_string()).unwrap_or_default(),
+        );
+        let fields = [
+            ("environment", &*request.environment),
+            ("request", &number),
+            ("run", &run),
+            ("commit", &commit),
+            ("release", name),
+            ("digest", digest),
+        ];
+        self.audit(turn, (what, by, Some(project)), &[&fields, more].concat());
+    }
+
+    fn judge_anew(&mut self, turn: &mut Turn, project: ProjectId, request: DeployRequest) {
+        let member = Member::Job { job: request.job };
+        match (self.judge(turn.now, project, &request), request.stage) {
+            (Err(Unmet::Never(why)), _) => self.refuse_job(turn, request.job, &why),
+            (Ok(()), RequestStage::Asks) => {
+                self.put_request(
+                    turn,
+                    project,
+                    DeployRequest { stage: RequestStage::Met, ..request },
+                );
+                turn.steps.push_back(Step::Join(member));
+            }
+            (Err(Unmet::NotYet(_)), RequestStage::Met | RequestStage::Cleared) => {
+                self.put_request(
+                    turn,
+                    project,
+                    DeployRequest { stage: RequestStage::Asks, ..request },
+                );
+                turn.steps.push_back(Step::Leave(member));
+                turn.review.insert(project);
+            }
+            (Ok(()) | Err(Unmet::NotYet(_)), _) => (),
+        }
+    }
+
+    fn clear(&mut self, turn: &mut Turn, project: ProjectId, request: DeployRequest) {
+        let Some(job) = self.job(request.job).filter(|_| request.stage == RequestStage::Met) else {
+            return;
+        };
+        let (id, run, member) = (job.id, job.run, Member::Job { job: job.id });
+        let has_group = self
+            .group_of(member)
+            .is_none_or(|(key, _)| self.group(&key).is_some_and(|it| it.holder == member));
+        let is_ready = has_group && self.run(run).is_some_and(Run::is_started);
+        if let Some(why) = self.overtaken(project, &request) {
+            return self.cancel_job(turn, id, &why);
+        }
+        let supersedes = request.order.as_ref().is_some_and(|it| it.supersede);
+        match self.holder_of_target(project, &request) {
+            Some(holder) if supersedes && !holder.is_return() => {
+                self.cancel_job(
+                    turn,
+                    holder.job,
+                    &format!("request-{} supersedes it", request.ballot.number),
+                );
+            }
+            None if is_ready => {
+                // Its time in the queue begins now.
+                self.edit_job(turn, id, |job| job.queued = turn.now);
+                self.put_request(
+                    turn,
+                    project,
+                    DeployRequest { stage: RequestStage::Cleared, ..request },
+                );
+                turn.dispatch = true;
+            }
+            Some(_) | None => (),
+        }
+    }
+
+    /// Why a later release makes this request pointless. What somebody asked for by its digest only gives way to
+    /// what was asked for after it.
+    fn overtaken(&self, project: ProjectId, request: &DeployRequest) -> Option<String> {
+        let release = self.release(project, request.release).filter(|_| !request.is_return())?;
+        let is_own = self.job(request.job).is_some_and(|it| it.run == release.run);
+        // By their runs: a slow build of an older commit is released later.
+        let is_later = |other: u64| {
+            self.release(project, other).is_some_and(|it| {
+                (it.run, other) > (release.run, request.release)
+                    && it.definition.digest != release.definition.digest
+            })
+        };
+        let live = self
+            .target(project, &request.environment, &release.definition.name)
+            .and_then(|it| it.history.last());
+        if let Some(live) =
+            live.filter(|it| is_later(it.release) && (is_own || it.since > request.ballot.opened))
+        {
+            return Some(format!(
+                "a newer release is live there, by request-{}: `stead promote` asks for an older one",
+                live.request
+            ));
+        }
+        let mut waiting = self
+            .rivals(project, request)
+            .filter(|it| it.stage == RequestStage::Met && !it.is_return());
+        let newer = waiting.find(|it| {
+            is_later(it.release) && (is_own || it.ballot.number > request.ballot.number)
+        })?;
+        Some(format!("request-{}, of a newer release, took its place in line", newer.ballot.number))
+    }
+
+    /// What went live ends what asks for older releases.
+    pub(super) fn end_overtaken(
+        &mut self,
+        turn: &mut Turn,
+        project: ProjectId,
+        request: &DeployRequest,
+    ) {
+        let open = self
+            .rivals(project, request)
+            .filter(|it| it.stage < RequestStage::Begun && it.release != request.release);
+        for (job, why) in
+            Vec::from_iter(open.filter_map(|it| Some((it.job, self.overtaken(project, it)?))))
+        {
+            self.cancel_job(turn, job, &why);
+        }
+    }
+
+    /// The other requests for its target. A job without a release has none, as on GitHub.
+    fn rivals<'a>(
+        &'a self,
+        project: ProjectId,
+        request: &DeployRequest,
+    ) -> impl Iterator<Item = &'a DeployRequest> {
+        let name = move |it: &DeployRequest| {
+            self.release(project, it.release).map(|it| &it.definition.name)
+        };
+        let (own, others) = (
+            name(request),
+            self.deploy_requests(project).filter(|it| it.0 != request.ballot.number),
+        );
+        others.map(|it| it.1).filter(move |it| {
+            own.is_some() && it.environment == request.environment && name(it) == own
+        })
+    }
+}
+
+impl DeployRequest {
+    /// Whether it is a rollback.
+    pub fn is_return(&self) -> bool {
+        self.order.as_ref().is_some_and(|it| it.is_return)
+    }
+}

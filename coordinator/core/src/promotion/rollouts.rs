@@ -1,0 +1,349 @@
+//! What is live, and what a rollout has done so far. The agent does the work; here it is written down, under its lease.
+
+use std::sync::Arc;
+
+use steading_model::codec::Encode as _;
+use steading_model::{Conclusion, JobId, Principal, ProjectId, Trust};
+
+use super::refused;
+use super::requests::URGENT;
+use crate::deploys::{DeployRequest, Phase, Rollout, Standing, Stay, Target, TargetKey};
+use crate::effect::Rejection;
+use crate::limits::at_most;
+use crate::proposal::Lease;
+use crate::state::{State, Turn};
+use crate::tenancy::ProjectKey;
+
+/// So many that were live are remembered, and kept.
+const HISTORY_MAX: usize = if cfg!(test) { 4 } else { 20 };
+
+/// Names of releases in one environment, beyond which the one that went live first is forgotten.
+const TARGETS_MAX: usize = 500;
+
+/// Largest word on a rollout, encoded, bytes.
+const STANDING_BYTES_MAX: usize = 4 << 10;
+
+impl State {
+    /// Of an environment, by the names of their releases.
+    pub fn targets<'a>(
+        &'a self,
+        project: ProjectId,
+        environment: &'a str,
+    ) -> impl Iterator<Item = (&'a str, &'a Target)> {
+        let from = self.targets.range((project, environment.to_owned(), String::new())..);
+        from.take_while(move |(key, _)| (key.0, key.1.as_str()) == (project, environment))
+            .map(|(key, row)| (key.2.as_str(), row.as_ref()))
+    }
+
+    pub fn target(&self, project: ProjectId, environment: &str, name: &str) -> Option<&Target> {
+        self.targets.get(&(project, environment.to_owned(), name.to_owned())).map(Arc::as_ref)
+    }
+
+    /// How many rollouts of all projects wait for a person.
+    pub fn rollouts_stuck(&self) -> usize {
+        self.targets
+            .iter()
+            .filter(|it| it.1.rollout.as_ref().is_some_and(|it| it.standing.phase == Phase::Stuck))
+            .count()
+    }
+
+    /// The one that the job's open request has begun.
+    pub fn rollout_of(&self, job: JobId) -> Option<&Rollout> {
+        let (project, request) = self.request_of(job)?;
+        let target = self.targets.get(&self.target_key(project, request)?)?;
+        target.rollout.as_ref().filter(|it| it.new.request == request.ballot.number)
+    }
+
+    pub(super) fn record_phase(
+        &mut self,
+        turn: &mut Turn,
+        (lease, count): (Lease, u32),
+        one_way: bool,
+        standing: Standing,
+    ) -> Result<(), Rejection> {
+        let job = self.leased_job(lease).ok_or(Rejection::LeaseStale)?.id;
+        at_most(
+            "size of what is said of a rollout",
+            standing.to_bytes().len(),
+            STANDING_BYTES_MAX,
+        )?;
+        let found = self
+            .request_of(job)
+            .and_then(|(project, it)| Some((self.target_key(project, it)?, it.clone())));
+        let Some((key, request)) = found else {
+            return refused(
+                "a rollout's job needs an `environment`, and `x-steading: {release: NAME}`",
+            );
+        };
+        let (said, known) = ((lease.epoch, count), self.rollout_of(job).cloned());
+        let rollout = match known {
+            Some(it) if count == 0 && it.said.0 == lease.epoch && it.standing.phase.is_over() => {
+                return refused(
+                    "the job has had its rollout: another one needs a job and an environment of its own",
+                );
+            }
+            Some(it) if count == 0 || said <= it.said || it.standing.phase.is_over() => {
+                return Ok(());
+            }
+            Some(it) => Rollout {
+                new: Stay { handle: standing.new_handle.clone(), ..it.new },
+                said,
+                standing,
+                at: turn.now,
+                job,
+            },
+            None if count > 0 => return Err(Rejection::LeaseStale),
+            None => {
+                let is_shown = self.deploy(job).is_some_and(|it| it.definition.one_way);
+                if one_way && !is_shown {
+                    return refused(
+                        "approvers have to see `returns: false`: write it as it is, in a step of the job itself",
+                    );
+                }
+                self.edit_job(turn, job, |job| job.priority = URGENT);
+                self.touch_run_of(turn, job);
+                self.first_of_rollout(turn, &key, &request, lease)
+            }
+        };
+        self.put_rollout(turn, (&key, &request), rollout);
+        Ok(())
+    }
+
+    /// The job has ended. Without a rollout its success is believed.
+    pub(super) fn end_rollout(
+        &mut self,
+        turn: &mut Turn,
+        (project, request): (ProjectId, &DeployRequest),
+        conclusion: Conclusion,
+        why: &str,
+    ) {
+        let Some(key) =
+            self.target_key(project, request).filter(|it| self.environment(it.0, &it.1).is_some())
+        else {
+            return;
+        };
+        let rolls_out = self.deploy(request.job).is_some_and(|it| it.definition.rolls_out);
+        match self.rollout_of(request.job).cloned() {
+            None if conclusion == Conclusion::Success && !rolls_out => {
+                let mut target =
+                    self.targets.get(&key).map(|it| Target::clone(it)).unwrap_or_default();
+                target.rollout = None;
+                let stay = self.stay_of(project, request);
+                self.go_live(turn, (&key, request), target, stay);
+                self.audit_request(turn, ("rollout.live", "", project), request, &[]);
+            }
+            Some(mut it) if !it.standing.phase.is_over() => {
+                let is_untouched = it.standing.phase == Phase::Observing && !request.is_return();
+                it.standing.phase = if is_untouched { Phase::Stopped } else { Phase::Stuck };
+                (it.standing.why, it.at) =
+                    (format!("its job ended in the middle: {why}"), turn.now);
+                self.put_rollout(turn, (&key, request), it);
+            }
+            Some(_) | None => (),
+        }
+    }
+
+    pub(super) fn settle_rollout(
+        &mut self,
+        turn: &mut Turn,
+        (project, number): (&ProjectKey, u64),
+        serves_new: bool,
+        by: &Principal,
+    ) -> Result<(), Rejection> {
+        self.configure(project)?;
+        let mut all = self
+            .targets
+            .range((project.id, String::new(), String::new())..)
+            .take_while(|it| it.0.0 == project.id);
+        let found = all.find_map(|(key, it)| {
+            Some((
+                key.clone(),
+                Target::clone(it),
+                it.rollout.clone().filter(|it| it.new.request == number)?,
+            ))
+        });
+        drop(all);
+        let Some((key, mut target, mut rollout)) =
+            found.filter(|it| it.2.standing.phase == Phase::Stuck)
+        else {
+            return refused(format!("the rollout of request-{number} is not stuck"));
+        };
+        self.check_steward(turn.now, (project.name.as_str(), project.id, &key.1), by)
+            .or_else(refused)?;
+        (rollout.standing.phase, rollout.at) =
+            (if serves_new { Phase::Live } else { Phase::Returned }, turn.now);
+        let (digest, serves) = (rollout.new.digest.clone(), if serves_new { "new" } else { "old" });
+        if serves_new {
+            target.push(Stay { since: turn.now, ..rollout.new.clone() });
+        }
+        target.rollout = Some(rollout);
+        self.targets.set(&key, Some(Arc::new(target)));
+        let fields = [
+            ("environment", &*key.1),
+            ("request", &number.to_string()),
+            ("release", &key.2),
+            ("digest", &digest),
+            ("serves", serves),
+        ];
+        self.audit(turn, ("rollout.settled", by.as_str(), Some(project.id)), &fields);
+        turn.review.insert(project.id);
+        Ok(())
+    }
+
+    /// From what is live; a rollback from what is stuck, if that is not where it goes.
+    fn first_of_rollout(
+        &self,
+        turn: &Turn,
+        key: &TargetKey,
+        request: &DeployRequest,
+        lease: Lease,
+    ) -> Rollout {
+        let (target, mut new) = (self.targets.get(key), self.stay_of(key.0, request));
+        let history = target.map_or(&[][..], |it| &it.history);
+        new.handle = history
+            .iter()
+            .rfind(|it| it.digest == new.digest)
+            .map(|it| it.handle.clone())
+            .unwrap_or_default();
+        let stuck = target
+            .and_then(|it| it.rollout.as_ref())
+            .filter(|it| it.standing.phase == Phase::Stuck && it.new.digest != new.digest);
+        let old = stuck.map(|it| &it.new).or(history.last()).cloned().unwrap_or_default();
+        let (why, by_hand, new_handle) = (String::new(), String::new(), new.handle.clone());
+        let standing = Standing {
+            phase: Phase::Observing,
+            step: 0,
+            weight: 0,
+            old: old.digest,
+            old_handle: old.handle,
+            new_handle,
+            why,
+            by_hand,
+        };
+        Rollout { job: request.job, new, said: (lease.epoch, 0), standing, at: turn.now }
+    }
+
+    fn put_rollout(
+        &mut self,
+        turn: &mut Turn,
+        (key, request): (&TargetKey, &DeployRequest),
+        rollout: Rollout,
+    ) {
+        let mut target = self.targets.get(key).map(|it| Target::clone(it)).unwrap_or_default();
+        let Standing { phase, weight, why, by_hand, old, .. } = rollout.standing.clone();
+        let stay = rollout.new.clone();
+        let is_news = target
+            .rollout
+            .replace(rollout)
+            .is_none_or(|it| (it.standing.phase, it.standing.weight) != (phase, weight));
+        if phase == Phase::Returned && stay.digest != old {
+            target.mark_returned(&stay.digest);
+        }
+        match phase {
+            Phase::Live => self.go_live(turn, (key, request), target, stay),
+            _ => self.put_target(key, target),
+        }
+        let what = match phase {
+            Phase::Shifting => "rollout.shifting",
+            Phase::Returning => "rollout.returning",
+            Phase::Live => "rollout.live",
+            Phase::Returned => "rollout.returned",
+            Phase::Stopped => "rollout.stopped",
+            Phase::Stuck => "rollout.stuck",
+            Phase::Observing | Phase::Checking | Phase::Watching => return,
+        };
+        if is_news {
+            let by_hand = if phase == Phase::Stuck { by_hand.as_str() } else { "" };
+            let fields = [
+                ("weight", &*weight.to_string()),
+                ("old", &old),
+                ("why", &why),
+                ("by_hand", by_hand),
+            ];
+            self.audit_request(turn, (what, "", key.0), request, &fields);
+        }
+    }
+
+    fn go_live(
+        &mut self,
+        turn: &mut Turn,
+        (key, request): (&TargetKey, &DeployRequest),
+        mut target: Target,
+        stay: Stay,
+    ) {
+        let left = target
+            .history
+            .last()
+            .map(|it| it.digest.clone())
+            .filter(|it| request.is_return() && *it != stay.digest);
+        target.mark_returned(&left.unwrap_or_default());
+        target.push(Stay { since: turn.now, ..stay });
+        self.put_target(key, target);
+        self.end_overtaken(turn, key.0, request);
+    }
+
+    fn put_target(&mut self, key: &TargetKey, target: Target) {
+        if self.targets.set(key, Some(Arc::new(target))).is_none()
+            && self.targets(key.0, &key.1).count() > TARGETS_MAX
+        {
+            let is_calm = |it: &Target| {
+                it.rollout.as_ref().is_none_or(|it| {
+                    it.standing.phase.is_over() && it.standing.phase != Phase::Stuck
+                })
+            };
+            let calm = self.targets(key.0, &key.1).filter(|it| it.0 != key.2 && is_calm(it.1));
+            if let Some(name) = calm
+                .min_by_key(|it| it.1.history.last().map(|it| it.since))
+                .map(|it| it.0.to_owned())
+            {
+                self.targets.set(&(key.0, key.1.clone(), name), None);
+            }
+        }
+    }
+
+    fn stay_of(&self, project: ProjectId, request: &DeployRequest) -> Stay {
+        let run = self.job(request.job).and_then(|it| self.run(it.run));
+        Stay {
+            release: request.release,
+            digest: self.subject_of(project, request).to_owned(),
+            request: request.ballot.number,
+            trusted: run.is_some_and(|it| it.definition.trust() == Trust::Trusted),
+            // Going back to it changes no schema.
+            one_way: !request.is_return()
+                && self.deploy(request.job).is_some_and(|it| it.definition.one_way),
+            ..Stay::default()
+        }
+    }
+
+    fn target_key(&self, project: ProjectId, request: &DeployRequest) -> Option<TargetKey> {
+        Some((
+            project,
+            request.environment.clone(),
+            self.release(project, request.release)?.definition.name.clone(),
+        ))
+    }
+}
+
+impl Target {
+    /// Where a rollback goes unless it is told: to what is live where a rollout is stuck, else to the one before.
+    pub fn way_back(&self) -> Option<&Stay> {
+        let live = self.history.last()?;
+        let is_stuck = self.rollout.as_ref().is_some_and(|it| it.standing.phase == Phase::Stuck);
+        let goes_back = self
+            .rollout
+            .as_ref()
+            .is_some_and(|it| self.history.iter().any(|was| was.digest == it.new.digest));
+        self.history
+            .iter()
+            .rfind(|it| !it.returned && (it.digest != live.digest || is_stuck && !goes_back))
+    }
+
+    fn push(&mut self, stay: Stay) {
+        self.history.push(stay);
+        self.history.drain(..self.history.len().saturating_sub(HISTORY_MAX));
+    }
+
+    fn mark_returned(&mut self, digest: &str) {
+        self.history.iter_mut().filter(|it| it.digest == digest).for_each(|it| it.returned = true);
+    }
+}

@@ -1,0 +1,292 @@
+//! What a request lacks: a reading of the state at one time. Nothing is changed here.
+
+use std::collections::BTreeSet;
+
+use steading_model::{ProjectId, Right, Timestamp, Trust, duration_text};
+
+use super::{DAY_MS, listed};
+use crate::deploys::{
+    DeployRequest, Environment, NewDeploy, Order, Phase, Policy, Release, Source,
+};
+use crate::rows::Run;
+use crate::state::State;
+use crate::tenancy::Tenancy;
+
+/// After so long a request ends, milliseconds.
+pub(super) const REQUEST_MS: u64 = 7 * DAY_MS;
+
+/// Why a job may not deploy, in sentences for people.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Unmet {
+    /// Nothing can change that.
+    Never(String),
+    /// At least one.
+    NotYet(Vec<String>),
+}
+
+/// `*` stands for anything, `/` too.
+pub fn matches(pattern: &str, text: &str) -> bool {
+    let mut parts = pattern.split('*');
+    let Some(mut rest) = parts.next().and_then(|first| text.strip_prefix(first)) else {
+        return false;
+    };
+    let Some(last) = parts.next_back() else { return rest.is_empty() };
+    for part in parts {
+        let Some((_, after)) = rest.split_once(part) else { return false };
+        rest = after;
+    }
+    rest.ends_with(last)
+}
+
+/// A request, with all that it names.
+struct Case<'a> {
+    project: ProjectId,
+    request: &'a DeployRequest,
+    deploy: &'a NewDeploy,
+    run: &'a Run,
+    row: &'a Environment,
+    release: Option<&'a Release>,
+}
+
+impl State {
+    /// Whether all that its environment asks for is met at this time.
+    ///
+    /// # Errors
+    ///
+    /// What is not.
+    pub fn judge(
+        &self,
+        now: Timestamp,
+        project: ProjectId,
+        request: &DeployRequest,
+    ) -> Result<(), Unmet> {
+        let (name, number) = (&request.environment, request.ballot.number);
+        let case = self.case(project, request).ok_or_else(|| {
+            Unmet::Never(format!("environment `{name}`, or the release, is gone"))
+        })?;
+        if now.since_ms(request.ballot.opened) >= REQUEST_MS {
+            return Err(Unmet::Never(format!(
+                "request-{number} for `{name}` has waited for 7 days: `stead retry` asks anew"
+            )));
+        }
+        if let Some((order, release)) =
+            request.order.as_ref().filter(|it| it.is_return).zip(case.release)
+        {
+            let place = (case.run.definition.request.project.as_str(), project, name.as_str());
+            return self.check_return(now, place, order, release).map_err(Unmet::Never);
+        }
+        self.check_sources(&case).map_err(Unmet::Never)?;
+        let mut lacks = self.lacks_of_release(now, &case);
+        if request.emergency.is_none() {
+            lacks.extend(self.lacks_of_people(now, &case));
+        }
+        if lacks.is_empty() { Ok(()) } else { Err(Unmet::NotYet(lacks)) }
+    }
+
+    /// How many votes it takes: one more where nobody knows whose an author is.
+    pub fn votes_needed(&self, project: ProjectId, request: &DeployRequest) -> (u32, Option<&str>) {
+        let Some(case) = self.case(project, request).filter(|it| it.row.policy.approvals > 0)
+        else {
+            return (0, None);
+        };
+        let Some(deploy) = self.deploy(request.job) else { return (0, None) };
+        let release = self.release(project, request.release).map(|it| &it.definition.source);
+        let mut authors =
+            release.into_iter().chain([&deploy.definition.source]).map(|it| it.author.as_str());
+        let unknown = authors
+            .find(|it| self.persons_behind(&BTreeSet::from([(*it).to_owned()])).next().is_none());
+        (case.row.policy.approvals + u32::from(unknown.is_some()), unknown)
+    }
+
+    /// Whether somebody may send an environment back to this release. `place`: the project's name and number, and
+    /// the environment.
+    ///
+    /// # Errors
+    ///
+    /// Why not.
+    pub fn check_return(
+        &self,
+        now: Timestamp,
+        (of, project, name): (&str, ProjectId, &str),
+        order: &Order,
+        release: &Release,
+    ) -> Result<(), String> {
+        self.check_steward(now, (of, project, name), &order.by)?;
+        let (digest, target) =
+            (&release.definition.digest, self.target(project, name, &release.definition.name));
+        let history = target.map_or(&[][..], |it| &it.history);
+        let Some(at) = history.iter().rposition(|it| it.digest == *digest && !it.returned) else {
+            return Err(format!(
+                "`{digest}` was not live in `{name}`, or was returned there: `stead promote` asks for it"
+            ));
+        };
+        let stuck = target
+            .and_then(|it| it.rollout.as_ref())
+            .filter(|it| it.standing.phase == Phase::Stuck);
+        match history[at + 1..].iter().chain(stuck.map(|it| &it.new)).find(|it| it.one_way) {
+            Some(it) => Err(format!(
+                "`{}` came with `returns: false`: what was before cannot run",
+                it.digest
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Who may do what needs no request: an approver; where there are none, who may run, or with rules manage.
+    pub(super) fn check_steward(
+        &self,
+        now: Timestamp,
+        (of, project, name): (&str, ProjectId, &str),
+        by: &steading_model::Principal,
+    ) -> Result<(), String> {
+        let row = self
+            .environment(project, name)
+            .ok_or_else(|| format!("there is no environment `{name}`"))?;
+        if row.policy.approvals > 0 {
+            return self.approver(now, (of, row), by).map(drop);
+        }
+        let right = if row.policy.refs.is_empty() && !row.policy.wants_a_known_commit() {
+            Right::Run
+        } else {
+            Right::Manage
+        };
+        self.check_right(by, of, right, false)
+            .map_err(|_| format!("in `{name}` that takes the right `{right}`"))
+    }
+
+    fn case<'a>(&'a self, project: ProjectId, request: &'a DeployRequest) -> Option<Case<'a>> {
+        let release =
+            if request.release == 0 { None } else { Some(self.release(project, request.release)?) };
+        let (deploy, run) =
+            (&self.deploy(request.job)?.definition, self.run(self.job(request.job)?.run)?);
+        Some(Case {
+            project,
+            request,
+            deploy,
+            run,
+            row: self.environment(project, &request.environment)?,
+            release,
+        })
+    }
+
+    /// Of the job's run, and of the release's.
+    fn check_sources(
+        &self,
+        Case { request, deploy, run, row, release, .. }: &Case<'_>,
+    ) -> Result<(), String> {
+        let (name, policy) = (&request.environment, &row.policy);
+        if release.is_none() && !(policy.after.is_empty() && policy.jobs.is_empty()) {
+            return Err(format!(
+                "`{name}` takes releases alone: give the job `x-steading: {{release: NAME}}`"
+            ));
+        }
+        let of_run = run.definition.tenancy.as_ref().map(|it| ("this run", it, &deploy.source));
+        let of_release =
+            release.map(|it| ("the release's run", &it.tenancy, &it.definition.source));
+        let check = |(whose, tenancy, Source { git_ref, .. }): (&str, &Tenancy, &Source)| {
+            match tenancy.trust {
+                Trust::Foreign => {
+                    Err(format!("a stranger's run deploys nowhere, and not to `{name}`"))
+                }
+                _ if !policy.refs.is_empty()
+                    && !policy.refs.iter().any(|it| matches(it, git_ref)) =>
+                {
+                    Err(format!(
+                        "{whose} is of `{git_ref}`, and `{name}` takes {}",
+                        listed(&policy.refs)
+                    ))
+                }
+                Trust::Own if !policy.refs.is_empty() => Err(format!(
+                    "`{name}` takes trusted runs alone, and {whose} is none: a forge, or a grant with `--vouch`, has to tell its ref"
+                )),
+                Trust::Own if policy.wants_a_known_commit() && !tenancy.vouched => Err(format!(
+                    "`{name}` has rules, and nobody vouches for the commit of {whose}: a forge does, or a grant with `--vouch`"
+                )),
+                Trust::Own | Trust::Trusted => Ok(()),
+            }
+        };
+        of_run.into_iter().chain(of_release).try_for_each(check)
+    }
+
+    fn lacks_of_release(
+        &self,
+        now: Timestamp,
+        Case { project, request, row, release, .. }: &Case<'_>,
+    ) -> Vec<String> {
+        let Some(release) = release else { return Vec::new() };
+        let (it, mut lacks) = (&release.definition, Vec::new());
+        let rollout = self
+            .target(*project, &request.environment, &it.name)
+            .and_then(|it| it.rollout.as_ref());
+        if let Some(stuck) = rollout.filter(|it| it.standing.phase == Phase::Stuck) {
+            lacks.push(format!(
+                "the rollout of request-{} is stuck: `stead environment show {}`",
+                stuck.new.request, request.environment
+            ));
+        }
+        for (other, ms) in &row.policy.after {
+            let history = self.target(*project, other, &it.name).map_or(&[][..], |it| &it.history);
+            let ends = history.iter().skip(1).map(|it| it.since).chain([now]);
+            // What any branch may claim opens nothing that only trusted refs may enter.
+            let stays = history.iter().zip(ends).filter(|(stay, _)| {
+                stay.digest == it.digest && (stay.trusted || row.policy.refs.is_empty())
+            });
+            let stays: Vec<_> = stays.collect();
+            match stays
+                .iter()
+                .filter(|it| !it.0.returned)
+                .map(|(stay, until)| until.since_ms(stay.since))
+                .max()
+            {
+                Some(was) if was >= *ms => (),
+                Some(_) => lacks
+                    .push(format!("it has not been live in `{other}` for {}", duration_text(*ms))),
+                None if stays.is_empty() => {
+                    lacks.push(format!("it has not been live in `{other}`"))
+                }
+                None => lacks.push(format!("it was returned in `{other}`")),
+            }
+        }
+        let missing = listed(row.policy.jobs.iter().filter(|key| !self.has_passed(release, key)));
+        if request.emergency.is_none() && !missing.is_empty() {
+            lacks.push(format!("{missing} has not succeeded in {}", release.run));
+        }
+        lacks
+    }
+
+    fn lacks_of_people(
+        &self,
+        now: Timestamp,
+        Case { project, request, run, row, .. }: &Case<'_>,
+    ) -> Vec<String> {
+        let (policy, mut lacks) = (&row.policy, Vec::new());
+        let has = self
+            .counted(now, (run.definition.request.project.as_str(), row), &request.ballot)
+            .len();
+        let (needed, unknown) = self.votes_needed(*project, request);
+        if has < needed as usize {
+            let more = match unknown {
+                Some("") => " (one more, for its commit's author is not known)".to_owned(),
+                Some(author) => format!(" (one more, for `{author}` is no person's)"),
+                None => String::new(),
+            };
+            lacks.push(format!("it has {has} of {needed} approvals{more}"));
+        }
+        let until = request.ballot.opened.plus_ms(policy.wait_ms);
+        lacks.extend((now < until).then(|| format!("it waits until {} UTC", until.date())));
+        lacks.extend(
+            (!policy.closed.is_empty() && now >= row.open_until)
+                .then(|| format!("it is closed: {}", listed(&policy.closed))),
+        );
+        lacks.extend(row.emergencies.keys().next().map(|it| {
+            format!("an emergency is not signed off: `stead approve request-{it} --sign-off`")
+        }));
+        lacks
+    }
+}
+
+impl Policy {
+    fn wants_a_known_commit(&self) -> bool {
+        self.approvals > 0 || !self.after.is_empty() || !self.jobs.is_empty()
+    }
+}

@@ -1,0 +1,329 @@
+//! Votes: cast, withdrawn, and counted again each time that they matter.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use steading_model::limits::{OUTCOME_MESSAGE_BYTES_MAX, head};
+use steading_model::{Principal, Right, Role, Timestamp};
+
+use super::persons::alias_of;
+use super::{listed, refused};
+use crate::deploys::{Ballot, DeployRequest, Emergency, Environment, EnvironmentKey, RequestStage};
+use crate::effect::Rejection;
+use crate::identity::subject;
+use crate::limits::one_more;
+use crate::proposal::Word;
+use crate::state::{State, Turn};
+use crate::tenancy::ProjectKey;
+
+/// Of one environment that nobody has signed off.
+const EMERGENCIES_MAX: usize = 100;
+
+impl State {
+    /// The person as whom this certificate may approve there now.
+    ///
+    /// # Errors
+    ///
+    /// Why it may not.
+    pub fn approver(
+        &self,
+        now: Timestamp,
+        (project, row): (&str, &Environment),
+        by: &Principal,
+    ) -> Result<&str, String> {
+        let alias = alias_of(by);
+        let is_tool = by.is_client() && self.has_issuer(by.as_str());
+        let mut approvers = row
+            .policy
+            .approvers
+            .iter()
+            .filter_map(|it| self.persons.range(it.clone()..=it.clone()).next());
+        let Some((person, from)) = approvers
+            .find_map(|(name, it)| Some((name, *it.aliases.get(&alias)?)))
+            .filter(|_| !is_tool)
+        else {
+            return Err(format!(
+                "`{by}` is none of the approvers, who are {}",
+                listed(&row.policy.approvers)
+            ));
+        };
+        let from = from.max(row.counts_from.get(person).copied().unwrap_or_default());
+        let member = by
+            .as_str()
+            .strip_prefix("admin:")
+            .map_or_else(|| subject(Role::Client, by.as_str()), |it| subject(Role::Admin, it));
+        if self.is_denied(&member) || self.check_right(by, project, Right::Read, false).is_err() {
+            Err(format!("`{by}` may no longer read the project"))
+        } else if now < from {
+            Err(format!("`{by}` is new as an approver, and counts from {} UTC", from.date()))
+        } else {
+            Ok(person)
+        }
+    }
+
+    /// The same, for one request.
+    ///
+    /// # Errors
+    ///
+    /// Why its vote does not count.
+    pub fn voter(
+        &self,
+        now: Timestamp,
+        place: (&str, &Environment),
+        ballot: &Ballot,
+        by: &Principal,
+    ) -> Result<&str, String> {
+        let person = self.approver(now, place, by)?;
+        let is_party =
+            self.persons.get(&person.to_owned()).is_some_and(|it| it.is_among(&ballot.parties));
+        match is_party || ballot.persons.contains(person) {
+            true => Err(format!(
+                "`{person}` asked for this, or pushed or wrote its commit: others have to approve it"
+            )),
+            false => Ok(person),
+        }
+    }
+
+    /// The persons whose votes count now.
+    pub fn counted(
+        &self,
+        now: Timestamp,
+        place: (&str, &Environment),
+        ballot: &Ballot,
+    ) -> Vec<String> {
+        let counts = |(person, by): &(&String, &Principal)| {
+            self.voter(now, place, ballot, by) == Ok(person.as_str())
+        };
+        ballot.votes.iter().filter(counts).map(|it| it.0.clone()).collect()
+    }
+
+    pub(super) fn open_ballot(&mut self, now: Timestamp, parties: BTreeSet<String>) -> Ballot {
+        let persons = self.persons_behind(&parties).collect();
+        Ballot {
+            number: self.count(|it| &mut it.requests),
+            opened: now,
+            parties,
+            persons,
+            ..Ballot::default()
+        }
+    }
+
+    pub(super) fn vote(
+        &mut self,
+        turn: &mut Turn,
+        (project, number): (&ProjectKey, u64),
+        shown: &str,
+        word: Word,
+        by: &Principal,
+    ) -> Result<(), Rejection> {
+        self.configure(project)?;
+        let has = |it: &Environment| match word {
+            Word::SignOff => it.emergencies.contains_key(&number),
+            _ => it.open_change(turn.now).is_some_and(|it| it.0.number == number),
+        };
+        let found = self
+            .environments(project.id)
+            .find(|it| has(it.1))
+            .map(|(name, it)| (name.to_owned(), it.clone()));
+        match (
+            found,
+            self.deploy_requests.get(&(project.id, number)).map(|it| DeployRequest::clone(it)),
+        ) {
+            (Some((name, row)), _) if word == Word::SignOff => {
+                self.sign_off(turn, (project, name, row), number, by)
+            }
+            (Some((name, row)), _) => self.vote_on_change(turn, (project, name, row), &word, by),
+            (None, _) if word == Word::SignOff => {
+                refused(format!("request-{number} is no emergency that waits to be signed off"))
+            }
+            (None, Some(request)) => self.vote_on_deploy(turn, (project, request), shown, word, by),
+            (None, None) => refused(format!(
+                "request-{number} has ended, or is not of project `{}`",
+                project.name
+            )),
+        }
+    }
+
+    fn vote_on_deploy(
+        &mut self,
+        turn: &mut Turn,
+        (project, mut request): (&ProjectKey, DeployRequest),
+        shown: &str,
+        word: Word,
+        by: &Principal,
+    ) -> Result<(), Rejection> {
+        let (key, number): (EnvironmentKey, _) =
+            ((project.id, request.environment.clone()), request.ballot.number);
+        let mut row = self.environment(key.0, &key.1).cloned().unwrap_or_default();
+        let subject = self.subject_of(project.id, &request).to_owned();
+        if subject != shown {
+            return refused(format!(
+                "request-{number} is for `{subject}`, and not for what you were shown"
+            ));
+        }
+        if request.stage == RequestStage::Begun {
+            // Who did not hear the answer says it again.
+            let is_known = match word {
+                Word::Approve => request.ballot.votes.values().any(|it| it == by),
+                Word::Emergency { .. } => request.emergency.is_some_and(|it| it.by == *by),
+                _ => false,
+            };
+            return if is_known {
+                Ok(())
+            } else {
+                refused(format!("request-{number} has begun: `stead cancel` ends its run"))
+            };
+        }
+        let what = match &word {
+            Word::Emergency { reason } => {
+                self.check_right(by, project.name.as_str(), Right::Manage, false)?;
+                if reason.trim().is_empty() {
+                    return refused("an emergency needs its reason");
+                }
+                let emergency = Emergency {
+                    by: by.clone(),
+                    reason: head(reason, OUTCOME_MESSAGE_BYTES_MAX).to_owned(),
+                };
+                if request.emergency.is_some() {
+                    return Ok(());
+                }
+                if row.policy.approvals > 0 {
+                    one_more(
+                        "emergencies that nobody has signed off",
+                        row.emergencies.len(),
+                        EMERGENCIES_MAX,
+                    )?;
+                    row.emergencies.insert(number, emergency.clone());
+                    self.environments.set(&key, Some(Arc::new(row)));
+                }
+                request.emergency = Some(emergency);
+                Some("request.emergency")
+            }
+            word => {
+                self.cast(turn.now, (project.name.as_str(), &row), &mut request.ballot, word, by)?
+            }
+        };
+        let Some(what) = what else { return Ok(()) };
+        self.audit_request(
+            turn,
+            (what, by.as_str(), project.id),
+            &request,
+            &[("reason", word.reason())],
+        );
+        match word {
+            Word::Reject { reason } => self.refuse_job(
+                turn,
+                request.job,
+                &format!("`{by}` rejected request-{number}: {reason}"),
+            ),
+            _ => self.put_request(turn, project.id, request),
+        }
+        turn.review.insert(project.id);
+        Ok(())
+    }
+
+    fn vote_on_change(
+        &mut self,
+        turn: &mut Turn,
+        (project, name, mut row): (&ProjectKey, String, Environment),
+        word: &Word,
+        by: &Principal,
+    ) -> Result<(), Rejection> {
+        let Some((mut ballot, policy)) = row.change.take() else { return Ok(()) };
+        let (key, place) = ((project.id, name), (project.name.as_str(), &row));
+        // Who asked may take it back.
+        let what = match word {
+            Word::Reject { .. } if ballot.parties.contains(&alias_of(by)) => {
+                Some("request.rejected")
+            }
+            word => self.cast(turn.now, place, &mut ballot, word, by)?,
+        };
+        let counted = self.counted(turn.now, place, &ballot);
+        if let Some(what) = what {
+            let fields = [
+                ("environment", &*key.1),
+                ("request", &ballot.number.to_string()),
+                ("reason", word.reason()),
+            ];
+            self.audit(turn, (what, by.as_str(), Some(project.id)), &fields);
+        }
+        if *word == Word::Approve && counted.len() >= row.policy.approvals as usize {
+            let asked = ballot.parties.first().map_or("", |it| it.trim_start_matches("cert:"));
+            return self.put_policy(turn, &key, policy, (asked, &listed(&counted)));
+        }
+        row.change = (!matches!(word, Word::Reject { .. })).then_some((ballot, policy));
+        self.environments.set(&key, Some(Arc::new(row)));
+        Ok(())
+    }
+
+    /// What the audit trail calls it; none where it changes nothing.
+    fn cast(
+        &self,
+        now: Timestamp,
+        place: (&str, &Environment),
+        ballot: &mut Ballot,
+        word: &Word,
+        by: &Principal,
+    ) -> Result<Option<&'static str>, Rejection> {
+        match word {
+            Word::Approve => {
+                self.check_room_in_audit()?;
+                if place.1.policy.approvals == 0 {
+                    return refused(
+                        "its environment has no approvers: it waits for something else",
+                    );
+                }
+                let person = self.voter(now, place, ballot, by).or_else(refused)?;
+                Ok((ballot.votes.insert(person.to_owned(), by.clone()).as_ref() != Some(by))
+                    .then_some("request.approved"))
+            }
+            Word::Withdraw => {
+                let (person, before) = (self.person_of(by), ballot.votes.len());
+                ballot.votes.retain(|whose, name| name != by && Some(whose.as_str()) != person);
+                Ok((ballot.votes.len() < before).then_some("request.withdrawn"))
+            }
+            Word::Reject { .. } => {
+                self.approver(now, place, by).or_else(refused).map(|_| Some("request.rejected"))
+            }
+            Word::Emergency { .. } | Word::SignOff => {
+                refused("the rules of an environment know no emergency")
+            }
+        }
+    }
+
+    fn sign_off(
+        &mut self,
+        turn: &mut Turn,
+        (project, name, mut row): (&ProjectKey, String, Environment),
+        number: u64,
+        by: &Principal,
+    ) -> Result<(), Rejection> {
+        let parties =
+            row.emergencies.remove(&number).map(|it| alias_of(&it.by)).into_iter().collect();
+        // The only approver has nobody else to ask.
+        let parties = if row.policy.approvers.len() > 1 { parties } else { BTreeSet::new() };
+        self.voter(
+            turn.now,
+            (project.name.as_str(), &row),
+            &Ballot { parties, ..Ballot::default() },
+            by,
+        )
+        .or_else(refused)?;
+        let fields = [("environment", &*name), ("request", &number.to_string())];
+        self.audit(turn, ("request.signed_off", by.as_str(), Some(project.id)), &fields);
+        self.environments.set(&(project.id, name), Some(Arc::new(row)));
+        turn.review.insert(project.id);
+        Ok(())
+    }
+}
+
+impl Word {
+    fn reason(&self) -> &str {
+        match self {
+            Self::Reject { reason } | Self::Emergency { reason } => {
+                head(reason, OUTCOME_MESSAGE_BYTES_MAX)
+            }
+            Self::Approve | Self::Withdraw | Self::SignOff => "",
+        }
+    }
+}

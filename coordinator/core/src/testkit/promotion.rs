@@ -1,0 +1,172 @@
+//! The lines about promotion. All are of project `p`; digests are `sha256:` and a word eight times.
+
+use std::sync::Arc;
+
+use steading_model::Timestamp;
+
+use super::{Options, Stage, digest, duration_ms, id, name, projects};
+use crate::{
+    NewDeploy, NewRelease, Order, Phase, Policy, Promotion, Proposal, Source, Standing, Word,
+};
+
+pub(super) fn proposal(stage: &Stage, verb: &str, words: &[&str]) -> Option<Proposal> {
+    let (state, options) = (&stage.state, &Options::read(words));
+    let (project, by) = (projects::key(state, "p", options), name(options.text("by", "local")));
+    let vote = |word| {
+        let request = id(words[0]);
+        let found = state.deploy_requests(project.id).find(|it| it.0 == request);
+        let subject = found.map_or("", |it| state.subject_of(project.id, it.1));
+        let subject = options.named.get("shown").map_or_else(|| subject.into(), |it| sha256(it));
+        let by = name(options.text("by", "local"));
+        Promotion::Vote { project: project.clone(), request, subject, word, by }
+    };
+    let reason = "the shop is down".to_owned();
+    let change = match verb {
+        // `person NAME [ALIAS+ALIAS]`
+        "person" => {
+            let own = format!("cert:{}", words[0]);
+            let aliases = list(options.plain.get(1).copied().unwrap_or(&own))
+                .filter(|it| it != "none")
+                .collect();
+            Promotion::SetPerson { name: words[0].into(), aliases, by }
+        }
+        "environment" => {
+            let now = state.environment(project.id, words[0]).map_or(0, |it| it.revision);
+            let (revision, policy) =
+                (options.number("on", now), (!options.flag("remove")).then(|| policy(options)));
+            Promotion::SetEnvironment { project, name: words[0].into(), revision, policy, by }
+        }
+        "approve" => vote(Word::Approve),
+        "withdraw" => vote(Word::Withdraw),
+        "reject" => vote(Word::Reject { reason }),
+        "emergency" => vote(Word::Emergency { reason }),
+        "sign-off" => vote(Word::SignOff),
+        // `review [open=UNTIL]`
+        "review" => {
+            let until =
+                options.named.get("open").map(|it| Timestamp::from_ms(1_000_000 + duration_ms(it)));
+            let open =
+                state.windows_wanted().filter_map(|(key, it)| Some(((key, it.revision), until?)));
+            Promotion::Review { open: open.collect() }
+        }
+        // `made LEASE NAME WORD`
+        "made" => {
+            let (name, image, source) = (words[1].into(), String::new(), source(options));
+            let (files, statement) = (Some(digest(words[2])), digest("statement"));
+            let release = NewRelease {
+                name,
+                digest: sha256(words[2]),
+                image,
+                files,
+                sboms: None,
+                statement,
+                source,
+            };
+            Promotion::RecordRelease { lease: stage.lease(words[0]), release: Arc::new(release) }
+        }
+        // `phase LEASE COUNT PHASE`
+        "phase" => {
+            let lease = stage.lease(words[0]);
+            let known = state.rollout_of(lease.work.job).map(|it| it.standing.old.clone());
+            let [old_handle, new_handle, why, by_hand] = [const { String::new() }; 4];
+            let (phase, weight, old) =
+                (phase(words[2]), options.number("weight", 0) as u32, known.unwrap_or_default());
+            let standing =
+                Standing { phase, step: 0, weight, old, old_handle, new_handle, why, by_hand };
+            Promotion::RecordPhase {
+                lease,
+                count: id(words[1]),
+                one_way: options.flag("one-way"),
+                standing,
+            }
+        }
+        "settle" => Promotion::SettleRollout {
+            project,
+            request: id(words[0]),
+            serves_new: words[1] == "new",
+            by,
+        },
+        _ => return None,
+    };
+    Some(change.into())
+}
+
+/// Of a job's flags `to=ENVIRONMENT`, `release=NAME` or `digest=WORD`, `rolls`, `one-way`, `order=WHO` or `back=WHO`,
+/// `supersede`, `author=ALIAS`, `ref=BRANCH`.
+pub(super) fn deploy(options: &Options<'_>) -> Option<Arc<NewDeploy>> {
+    let order = |key, is_return| {
+        let by = name(options.named.get(key)?);
+        Some(Order { by, is_return, supersede: options.flag("supersede") })
+    };
+    let release = options.named.get("digest").map(|it| sha256(it));
+    Some(Arc::new(NewDeploy {
+        environment: (*options.named.get("to")?).to_owned(),
+        release: release.unwrap_or_else(|| options.text("release", "").into()),
+        source: source(options),
+        rolls_out: options.flag("rolls"),
+        one_way: options.flag("one-way"),
+        opens: false,
+        order: order("order", false).or_else(|| order("back", true)),
+    }))
+}
+
+/// `show live ENVIRONMENT`: what was live there, oldest first, and the last rollout. `show trail N`: the last records.
+pub(super) fn show(Stage { state, .. }: &Stage, words: &[&str]) -> String {
+    if words[0] == "trail" {
+        let mut last =
+            Vec::from_iter(state.records().rev().take(id(words[1])).map(|it| it.1.what.as_str()));
+        last.reverse();
+        return last.join(" ");
+    }
+    let project = projects::key(state, "p", &Options::read(&[])).id;
+    let Some(target) = state.target(project, words[1], "app") else { return "nothing".into() };
+    let word =
+        |digest: &str| digest["sha256:".len()..][..(digest.len() - "sha256:".len()) / 8].to_owned();
+    let stays = target
+        .history
+        .iter()
+        .map(|it| word(&it.digest) + if it.returned { "(returned)" } else { "" });
+    let rollout = target
+        .rollout
+        .iter()
+        .map(|it| format!("[{} {:?}]", word(&it.new.digest), it.standing.phase).to_lowercase());
+    Vec::from_iter(stays.chain(rollout)).join(" ")
+}
+
+fn policy(options: &Options<'_>) -> Policy {
+    let after = options.named.get("after").and_then(|it| it.split_once(':'));
+    Policy {
+        refs: list(options.text("refs", "")).map(|it| format!("refs/heads/{it}")).collect(),
+        after: after.map(|(name, time)| (name.to_owned(), duration_ms(time))).into_iter().collect(),
+        jobs: list(options.text("jobs", "")).collect(),
+        approvals: options.number("approvals", 0) as u32,
+        approvers: list(options.text("of", "")).collect(),
+        wait_ms: duration_ms(options.text("wait", "0s")),
+        closed: list(options.text("closed", "")).collect(),
+        workflow: String::new(),
+    }
+}
+
+fn source(options: &Options<'_>) -> Source {
+    let (git_ref, author) = (
+        format!("refs/heads/{}", options.text("ref", "main")),
+        options.text("author", "mail:dev").into(),
+    );
+    Source { git_ref, commit: "c0ffee".into(), author, ..Source::default() }
+}
+
+fn phase(word: &str) -> Phase {
+    use Phase::{
+        Checking, Live, Observing, Returned, Returning, Shifting, Stopped, Stuck, Watching,
+    };
+    let all = [Observing, Shifting, Checking, Watching, Returning, Live, Returned, Stopped, Stuck];
+    all.into_iter().find(|it| format!("{it:?}").eq_ignore_ascii_case(word)).expect("a phase")
+}
+
+fn list(text: &str) -> impl Iterator<Item = String> {
+    text.split('+').filter(|it| !it.is_empty()).map(str::to_owned)
+}
+
+fn sha256(word: &str) -> String {
+    format!("sha256:{}", word.repeat(8))
+}

@@ -1,0 +1,235 @@
+//! Who may say yes, and to what.
+
+use crate::testkit::Stage;
+
+/// `ci` vouches for what it submits; `dev` writes the commits; `boss` manages; all may read.
+pub(super) fn farm() -> Stage {
+    let mut stage = Stage::default();
+    stage.tell(
+        "0s project p
+         0s grant * p read
+         0s grant ci * run vouch
+         0s grant boss * manage
+         0s person dev cert:dev+mail:dev
+         0s person ada
+         0s person bo
+         0s person cy
+         0s agent A1 slots=9",
+    );
+    stage
+}
+
+fn guarded() -> Stage {
+    let mut stage = farm();
+    stage.tell("0s environment production approvals=2 of=ada+bo+cy by=boss");
+    stage
+}
+
+const DEPLOY: &str = "admit R1 ship(to=production) trust=trusted by=ci";
+
+#[test]
+fn a_job_holds_nothing_until_two_persons_said_yes_and_their_votes_are_used_up() {
+    guarded().tell(&format!(
+        "1s {DEPLOY}
+         1s show queue                ->
+         1s show wait job-1 agent-1   -> ?
+         1s assign job-1 agent-1      -> ?
+         2s approve 1 by=ada          -> nothing
+         2s approve 1 by=ada          -> nothing
+         2s approve 1 by=dev          -> ! `dev` is none of the approvers, who are `ada`, `bo`, `cy`
+         2s approve 1 by=local        -> ! `local` is none of the approvers, who are `ada`, `bo`, `cy`
+         2s approve 1 by=bo shown=x   -> ! request-1 is for `c0ffee`, and not for what you were shown
+         3s approve 1 by=bo           -> dispatch
+         4s withdraw 1 by=ada
+         4s show queue                ->
+         5s approve 1 by=cy           -> dispatch
+         6s assign job-1 agent-1      -> offer L1 agent-1 job-1#1, dispatch
+         7s withdraw 1 by=cy          -> ! request-1 has begun: `stead cancel` ends its run
+         8s complete L1 failure user
+         9s retry run-1 R2 job-1 by=ci
+         9s show wait job-1 agent-1   -> ?
+         9s show trail 8              -> ?"
+    ));
+}
+
+#[test]
+fn a_submitter_is_no_approver_under_another_name() {
+    let own = "! `ada` asked for this, or pushed or wrote its commit: others have to approve it";
+    guarded().tell(&format!(
+        "0s person ada cert:ada+cert:ci+mail:ada
+         1s {DEPLOY}
+         2s approve 1 by=ada            -> {own}
+         3s person ada cert:ada
+         3s approve 1 by=ada            -> {own}
+         4s admit R2 ship(to=production,author=mail:ada) trust=trusted
+         4s approve 2 by=ada            -> {own}"
+    ));
+}
+
+#[test]
+fn one_person_has_one_vote_under_all_names_and_nobody_becomes_two_overnight() {
+    guarded().tell(&format!(
+        "0s  person ada cert:ada+cert:laptop
+         25h {DEPLOY}
+         25h approve 1 by=ada
+         25h approve 1 by=laptop         -> nothing
+         25h person bo cert:laptop       -> ! `cert:laptop` is `ada` already: take it from that person first
+         25h person bo cert:bo+cert:spare
+         25h approve 1 by=spare          -> ?
+         25h person bo by=boss           -> ! the right to do this was taken away meanwhile
+         49h approve 1 by=spare          -> dispatch"
+    ));
+}
+
+#[test]
+fn an_author_who_is_nobody_costs_one_vote_more() {
+    guarded().tell(
+        "1s admit R1 ship(to=production,author=mail:who) trust=trusted by=ci
+         2s approve 1 by=ada
+         2s approve 1 by=bo          -> nothing
+         2s show wait job-1 agent-1  -> ?
+         2s approve 1 by=cy          -> dispatch",
+    );
+}
+
+#[test]
+fn rules_are_not_lowered_for_a_minute() {
+    guarded().tell(&format!(
+        "1s environment production by=boss
+         1s {DEPLOY}
+         1s show queue                            ->
+         2s environment production remove by=boss
+         2s show queue                            ->
+         3s emergency 3 by=boss                   -> ! the rules of an environment know no emergency
+         3s approve 1 by=ada                      -> ! request-1 has ended, or is not of project `p`
+         3s environment production by=ada         -> ! the right to do this was taken away meanwhile
+         4s show trail 3                          -> change.asks request.asks change.asks"
+    ));
+}
+
+#[test]
+fn two_approvals_and_a_change_at_once_end_the_same_in_any_order() {
+    let lines = ["approve 1 by=ada", "approve 1 by=bo", "approve 2 by=bo"];
+    for order in [[0, 1, 2], [0, 2, 1], [2, 0, 1]] {
+        let mut stage = guarded();
+        stage.tell(&format!(
+            "1s {DEPLOY}
+             1s environment production approvals=1 of=ada by=boss
+             1s approve 2 by=cy"
+        ));
+        for line in order.map(|at| lines[at]) {
+            let _ = stage.apply(stage.state.meta.now, stage.proposal_of(line));
+        }
+        stage.tell(
+            "2s show job-1            -> cancelled cancelled
+             2s assign job-1 agent-1  -> ?",
+        );
+    }
+}
+
+#[test]
+fn a_vote_counts_no_more_when_the_right_is_gone_even_in_the_queue() {
+    for taken in ["grant * p none", "person ada none", "deny client/ada"] {
+        guarded().tell(&format!(
+            "1s {DEPLOY}
+             1s grant bo p read
+             2s approve 1 by=ada
+             2s approve 1 by=bo        -> dispatch
+             3s {taken}
+             4s assign job-1 agent-1
+             4s show job-1             -> queued
+             4s show queue             ->"
+        ));
+    }
+    guarded().tell(&format!(
+        "1s {DEPLOY}
+         2s grant * p none
+         3s approve 1 by=ada  -> ! `ada` may no longer read the project"
+    ));
+}
+
+#[test]
+fn waits_and_windows_go_by_the_logs_time_and_a_request_lasts_seven_days() {
+    farm().tell(&format!(
+        "0s   environment production wait=5m closed=nights
+         0s   {DEPLOY}
+         4m   review open=10m          -> nothing
+         5m   review                   -> dispatch
+         10m  assign job-1 agent-1
+         10m  show wait job-1 agent-1  -> ?
+         168h review
+         168h show job-1               -> failure config"
+    ));
+}
+
+#[test]
+fn an_emergency_goes_at_once_and_the_next_request_waits_until_it_is_signed_off() {
+    guarded().tell(&format!(
+        "1s {DEPLOY}
+         2s emergency 1 by=ada        -> ! the right to do this was taken away meanwhile
+         2s emergency 1 by=boss       -> dispatch
+         3s assign job-1 agent-1
+         4s admit R2 ship(to=production) trust=trusted by=ci
+         5s approve 2 by=ada
+         5s approve 2 by=bo           -> nothing
+         5s show wait job-2 agent-1   -> ?
+         6s sign-off 1 by=boss        -> ! `boss` is none of the approvers, who are `ada`, `bo`, `cy`
+         6s sign-off 1 by=cy          -> dispatch"
+    ));
+}
+
+#[test]
+fn a_run_that_only_asks_gives_its_group_back_and_returns_to_the_head_of_the_line() {
+    farm().tell(
+        "0s environment production approvals=1 of=ada
+         1s admit R1 ship(to=production) trust=trusted by=ci group=main queues
+         2s admit R2 build trust=trusted by=ci group=main queues
+         2s admit R3 build trust=trusted by=ci group=main queues
+         2s show queue             -> job-2
+         3s assign job-2 agent-1
+         4s approve 1 by=ada
+         4s show queue             ->
+         5s complete L1 success
+         5s show queue             -> job-1",
+    );
+}
+
+#[test]
+fn what_can_never_be_met_fails_at_once_and_says_why() {
+    let mut stage = farm();
+    stage.tell(
+        "0s environment dev
+         0s environment production refs=main
+         0s environment gated jobs=test
+         0s environment x approvals=2 of=ada   -> ! `approvals` asks for 2 of 1 persons
+         0s environment x approvals=1 of=zed   -> ! `zed` is no person: an admin says `stead person add zed --cert NAME`
+         0s environment dev wait=1s on=0       -> ! environment `dev` was changed meanwhile: look at it, and apply again",
+    );
+    let cases = [
+        ("ship(to=typo) trust=trusted", "environment `typo` is not known"),
+        ("ship(to=dev) trust=foreign", "a stranger's run deploys nowhere"),
+        ("ship(to=production) trust=own", "takes trusted runs alone"),
+        ("ship(to=production,ref=topic) trust=trusted", "this run is of `refs/heads/topic`"),
+        ("ship(to=gated) trust=trusted", "give the job `x-steading: {release: NAME}`"),
+        ("ship(to=dev,release=app) trust=own", "has made no release `app`"),
+    ];
+    for (at, (run, why)) in (1..).zip(cases) {
+        stage.tell(&format!("1s admit R{at} {run}"));
+        let job = stage.state.job(steading_model::JobId::from_counter(at));
+        let said = &job.and_then(|it| it.outcome()).expect("it has ended").message;
+        assert!(said.contains(why), "{run}: {said}");
+    }
+}
+
+#[test]
+fn a_deploy_is_not_tried_again_by_itself_and_never_runs_on_a_spot_machine() {
+    farm().tell(
+        "0s environment dev
+         0s agent A2 spot
+         1s admit R1 ship(to=dev,spot=never) trust=own
+         1s show place agent-2  ->
+         2s assign job-1 agent-1
+         3s expire L1
+         3s show job-1          -> failure agent_lost",
+    );
+}

@@ -1,0 +1,167 @@
+//! Releases, what is live, and the ways back.
+
+use super::approvals::farm;
+use crate::testkit::Stage;
+
+/// Runs 1 to 3 (jobs 1 to 3, leases 1 to 3) have released `a`, `b` and `c` as `app`.
+fn released() -> Stage {
+    let mut stage = farm();
+    stage.tell(
+        "0s environment staging \n 0s environment production after=staging:10m jobs=test refs=main",
+    );
+    for (at, word) in (1..).zip(["a", "b", "c"]) {
+        stage.tell(&format!(
+            "0s admit B{at} test trust=trusted by=ci
+             0s assign job-{at} agent-1
+             0s made L{at} app {word}
+             0s made L{at} app {word}
+             0s complete L{at} success"
+        ));
+    }
+    stage
+}
+
+/// Job and lease `at` take a release to staging, as far as `phase`.
+fn roll(time: &str, at: u32, flags: &str, phase: &str) -> String {
+    format!(
+        "{time} admit R{at} ship(to=staging,rolls,{flags}) trust=trusted by=ci
+         {time} assign job-{at} agent-1
+         {time} phase L{at} 0 observing
+         {time} phase L{at} 1 {phase}"
+    )
+}
+
+fn live(time: &str, at: u32, flags: &str) -> String {
+    format!("{} \n {time} complete L{at} success", roll(time, at, flags, "live"))
+}
+
+#[test]
+fn production_takes_what_was_live_in_staging_for_long_enough_and_was_not_returned() {
+    released().tell(&format!(
+        "1m  admit P1 ship(to=production,digest=a) trust=trusted by=ci
+         1m  cancel run-4 C1
+         1m  admit P2 ship(to=production,digest=b) trust=trusted by=ci
+         1m  show wait job-5 agent-1  -> ?
+         2m  admit S1 ship(to=staging,digest=b) trust=trusted by=ci
+         2m  assign job-6 agent-1
+         2m  complete L4 success
+         11m review                   -> nothing
+         12m review                   -> dispatch
+         13m admit S2 ship(to=staging,rolls,digest=c) trust=trusted by=ci
+         13m assign job-7 agent-1
+         13m phase L5 0 observing
+         13m phase L5 1 live
+         13m complete L5 success
+         30m admit S3 ship(to=staging,digest=b,back=ci) trust=trusted by=ci
+         30m assign job-8 agent-1
+         30m complete L6 success
+         30m show live staging        -> b c(returned) b
+         31m admit P3 ship(to=production,digest=c) trust=trusted by=ci
+         31m show wait job-9 agent-1  -> {}",
+        "?"
+    ));
+}
+
+#[test]
+fn one_rollout_at_a_time_and_of_those_that_wait_the_newest_stays() {
+    released().tell(&format!(
+        "{}
+         2s admit R5 ship(to=staging,rolls,digest=b) trust=trusted by=ci
+         2s show wait job-5 agent-1  -> ?
+         3s admit R6 ship(to=staging,rolls,digest=c) trust=trusted by=ci
+         3s show job-5               -> cancelled cancelled
+         3s show queue               ->
+         4s admit R7 ship(to=staging,rolls,digest=c,order=ci,supersede) trust=trusted by=ci
+         4s show job-4               -> L4 cancelling
+         5s phase L4 2 returned
+         5s complete L4 cancelled cancelled
+         5s show queue               -> job-6",
+        roll("1s", 4, "digest=a", "checking")
+    ));
+}
+
+#[test]
+fn the_next_attempt_takes_a_rollout_up_and_the_lost_one_is_not_heard() {
+    released().tell(&format!(
+        "{}
+         1s phase L4 3 watching
+         1s phase L4 2 checking
+         1s show live staging     -> [a watching]
+         2s admit R5 build trust=trusted by=ci
+         9s expire L4
+         9s show queue            -> job-4 job-5
+         9s assign job-4 agent-1
+         9s phase L4 4 live       -> ! lease is not held under this epoch
+         9s phase L5 0 observing
+         9s show live staging     -> [a watching]
+         9s phase L5 1 live
+         9s phase L5 2 returning
+         9s show live staging     -> a [a live]",
+        roll("1s", 4, "digest=a", "shifting")
+    ));
+}
+
+#[test]
+fn where_a_rollout_is_stuck_nothing_starts_but_the_way_back() {
+    let stuck = format!(
+        "{}
+         {}
+         2s complete L5 failure user
+         2s show live staging        -> a [b stuck]
+         3s admit R6 ship(to=staging,rolls,digest=c) trust=trusted by=ci
+         3s show queue               ->",
+        live("1s", 4, "digest=a"),
+        roll("2s", 5, "digest=b", "shifting"),
+    );
+    released().tell(&format!(
+        "{stuck}
+         4s settle 2 old by=ada      -> ! in `staging` that takes the right `run`
+         4s settle 2 old by=ci       -> dispatch
+         4s show live staging        -> a [b returned]"
+    ));
+    released().tell(&format!(
+        "{stuck}
+         4s admit R7 ship(to=staging,rolls,digest=a,back=ci) trust=trusted by=ci
+         4s show queue               -> job-7"
+    ));
+}
+
+#[test]
+fn a_rollback_goes_only_to_what_was_live_and_not_past_a_release_without_return() {
+    let mut stage = released();
+    stage.tell(&format!("{} \n {}", live("1s", 4, "digest=a"), live("2s", 5, "digest=b,one-way")));
+    for (at, word, why) in
+        [(6, "c", "was not live in `staging`"), (7, "a", "came with `returns: false`")]
+    {
+        stage.tell(&format!(
+            "3s admit R{at} ship(to=staging,rolls,digest={word},back=ci) trust=trusted by=ci"
+        ));
+        let job = stage.state.job(steading_model::JobId::from_counter(at));
+        let said = &job.and_then(|it| it.outcome()).expect("it has ended").message;
+        assert!(said.contains(why), "{said}");
+    }
+    stage.tell(
+        "4s admit R8 ship(to=staging,rolls,digest=c) trust=trusted by=ci
+         4s assign job-8 agent-1
+         4s phase L6 0 observing one-way  -> ! approvers have to see `returns: false`: write it as it is, in a step of the job itself",
+    );
+}
+
+#[test]
+fn a_release_outlives_its_run_and_old_ones_go_unless_they_were_live() {
+    let mut stage = released();
+    stage.tell(&format!(
+        "{}
+         1s    retire run-1 run-2 run-3
+         2160h admit B4 test trust=trusted by=ci
+         2160h assign job-5 agent-1
+         2160h made L5 app d
+         2160h admit F1 test trust=foreign
+         2160h agent A2 on=foreign/self-hosted
+         2160h assign job-6 agent-2
+         2160h made L6 app e  -> ! the runs of strangers, and of a forge's own CI, make no releases",
+        live("1s", 4, "digest=a")
+    ));
+    let kept = stage.state.all_releases().map(|it| &it.definition.digest[7..8]);
+    assert_eq!(Vec::from_iter(kept), ["a", "c", "d"]);
+}

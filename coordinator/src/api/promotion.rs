@@ -1,0 +1,360 @@
+//! The `Promotion` service.
+
+use std::sync::Arc;
+
+use steading_core::{LEVEL_SIXTH, Lease, Project, Promotion, Rejection, State, Word};
+use steading_model::{Principal, ProjectId, Right, Role, Timestamp, Trust};
+use steading_proto::v1;
+use steading_proto::v1::vote_request::Word as Wire;
+use tonic::{Code, Request, Response, Status};
+
+use super::agents::lease_stale;
+use super::convert;
+use crate::promotion::signing::sha256;
+use crate::promotion::windows::Window;
+use crate::promotion::{Promoter, views};
+use crate::{access, auth};
+
+/// Releases on a page that asks for no number, and at most.
+const PAGE_SIZE_DEFAULT: u32 = 50;
+const PAGE_SIZE_MAX: u32 = 500;
+
+#[derive(Clone, Debug)]
+pub(crate) struct PromotionService(pub(crate) Promoter);
+
+type Answer<T> = Result<Response<T>, Status>;
+
+#[tonic::async_trait]
+impl v1::promotion_server::Promotion for PromotionService {
+    async fn apply_environment(
+        &self,
+        request: Request<v1::ApplyEnvironmentRequest>,
+    ) -> Answer<v1::Environments> {
+        let (caller, state) = (auth::caller(&request)?, self.current().await?);
+        let v1::ApplyEnvironmentRequest { project, name, policy, revision } = request.into_inner();
+        let (of, policy) = (project.parse().map_err(invalid)?, policy.map(views::policy_of));
+        policy
+            .iter()
+            .flat_map(|it| &it.closed)
+            .try_for_each(|it| Window::read(it).map(drop))
+            .map_err(invalid)?;
+        if policy.is_some()
+            && state.rights(steading_core::ANY, steading_core::ANY).is_some()
+            && caller.role == Role::Admin
+        {
+            // In a farm of one team the first environment may come before the first run.
+            access::open(&self.0.replica, &caller, &of).await?;
+        }
+        let by = caller.principal()?;
+        let applied = async {
+            let project = access::permit(&self.0.replica.view(), &caller, &of, Right::Manage)?
+                .project()?
+                .clone();
+            self.propose(Promotion::SetEnvironment {
+                project: project.key(),
+                name: name.to_lowercase(),
+                revision,
+                policy,
+                by: by.clone(),
+            })
+            .await?;
+            Ok(views::environments(&self.0.replica.view(), &project, &by))
+        };
+        self.counted(&by, applied.await).await
+    }
+
+    async fn list_environments(
+        &self,
+        request: Request<v1::ListEnvironmentsRequest>,
+    ) -> Answer<v1::Environments> {
+        let (state, project, by) =
+            self.permit(auth::caller(&request)?, &request.get_ref().project, Right::Read).await?;
+        Ok(Response::new(views::environments(&state, &project, &by)))
+    }
+
+    async fn vote(&self, request: Request<v1::VoteRequest>) -> Answer<v1::Environments> {
+        let (_, project, by) =
+            self.permit(auth::caller(&request)?, &request.get_ref().project, Right::Read).await?;
+        let (said, v1::VoteRequest { request, subject, reason, .. }) =
+            (request.get_ref().word(), request.into_inner());
+        let reason = steading_model::limits::head(
+            &reason,
+            steading_model::limits::OUTCOME_MESSAGE_BYTES_MAX,
+        )
+        .to_owned();
+        let vote = |word| Promotion::Vote {
+            project: project.key(),
+            request,
+            subject,
+            word,
+            by: by.clone(),
+        };
+        let change = match said {
+            Wire::Unspecified => return Err(invalid("`word` is missing")),
+            Wire::Approve => vote(Word::Approve),
+            Wire::Withdraw => vote(Word::Withdraw),
+            Wire::Reject => vote(Word::Reject { reason }),
+            Wire::Emergency => vote(Word::Emergency { reason }),
+            Wire::SignOff => vote(Word::SignOff),
+            Wire::ServesOld | Wire::ServesNew => Promotion::SettleRollout {
+                project: project.key(),
+                request,
+                serves_new: said == Wire::ServesNew,
+                by: by.clone(),
+            },
+        };
+        let voted = self
+            .propose(change)
+            .await
+            .map(|()| views::environments(&self.0.replica.view(), &project, &by));
+        self.counted(&by, voted).await
+    }
+
+    async fn promote(&self, request: Request<v1::PromoteRequest>) -> Answer<v1::PromoteResponse> {
+        let right = if request.get_ref().rollback { Right::Read } else { Right::Run };
+        let (state, project, by) =
+            self.permit(auth::caller(&request)?, &request.get_ref().project, right).await?;
+        let ordered = Box::pin(self.0.order(&state, &project, by.clone(), request.into_inner()))
+            .await
+            .map(|(run, number)| {
+                let release = state
+                    .release(project.id, number)
+                    .map(|it| views::release(&state, project.id, (number, it)));
+                v1::PromoteResponse { run_id: run.counter(), release }
+            });
+        self.counted(&by, ordered).await
+    }
+
+    async fn list_releases(
+        &self,
+        request: Request<v1::ListReleasesRequest>,
+    ) -> Answer<v1::Releases> {
+        let (state, project, _) =
+            self.permit(auth::caller(&request)?, &request.get_ref().project, Right::Read).await?;
+        let v1::ListReleasesRequest { release, before, page_size, .. } = request.into_inner();
+        let releases = if release.is_empty() {
+            let older = state.releases(project.id).rev().filter(|it| before == 0 || it.0 < before);
+            let page = older.take(if page_size == 0 {
+                PAGE_SIZE_DEFAULT
+            } else {
+                page_size.min(PAGE_SIZE_MAX)
+            } as usize);
+            page.map(|it| views::release(&state, project.id, it)).collect()
+        } else {
+            vec![
+                self.signed((
+                    project.id,
+                    state.find_release(project.id, None, &release).map_err(Status::not_found)?.0,
+                ))
+                .await?,
+            ]
+        };
+        Ok(Response::new(v1::Releases { releases, project_number: project.id.counter() }))
+    }
+
+    async fn set_person(&self, request: Request<v1::Person>) -> Answer<v1::Persons> {
+        let (by, v1::Person { name, aliases }) = (auth::principal(&request)?, request.into_inner());
+        self.current().await?;
+        if !name.is_empty() {
+            self.propose(Promotion::SetPerson { name, aliases: aliases.into_keys().collect(), by })
+                .await?;
+        }
+        let state = self.0.replica.view();
+        let persons =
+            state.persons().filter(|it| !it.1.aliases.is_empty()).map(|(name, it)| v1::Person {
+                name: name.to_owned(),
+                aliases: it
+                    .aliases
+                    .iter()
+                    .map(|(alias, from)| (alias.clone(), from.as_ms()))
+                    .collect(),
+            });
+        Ok(Response::new(v1::Persons { persons: persons.collect() }))
+    }
+
+    async fn get_release_keys(
+        &self,
+        _: Request<v1::GetReleaseKeysRequest>,
+    ) -> Answer<v1::ReleaseKeys> {
+        self.current().await?;
+        self.0.signer().await?;
+        Ok(self.keys())
+    }
+
+    async fn rotate_release_key(
+        &self,
+        request: Request<v1::RotateReleaseKeyRequest>,
+    ) -> Answer<v1::ReleaseKeys> {
+        let (by, state) = (auth::principal(&request)?, self.current().await?);
+        self.0
+            .add_key(&state, request.get_ref().stolen_since_ms.map(Timestamp::from_ms), by)
+            .await?;
+        Ok(self.keys())
+    }
+
+    async fn read_audit(&self, request: Request<v1::ReadAuditRequest>) -> Answer<v1::AuditPage> {
+        let (caller, request) = (auth::caller(&request)?, request.into_inner());
+        if (request.project.is_empty() || request.seal) && caller.role != Role::Admin {
+            return Err(Status::permission_denied(
+                "the trail of the whole farm is an admin's, and so is sealing: say `--project`",
+            ));
+        }
+        let project = match request.project.as_str() {
+            "" => self.current().await.map(|_| None)?,
+            name => Some(self.permit(caller, name, Right::Manage).await?.1.id),
+        };
+        let last = self.0.replica.view().ledger().records;
+        while request.seal && self.0.replica.view().records().next().is_some_and(|it| it.0 <= last)
+        {
+            self.0.seal().await?;
+        }
+        self.0.read_audit(&self.0.replica.view(), project, &request).await.map(Response::new)
+    }
+
+    async fn make_release(&self, request: Request<v1::MakeReleaseRequest>) -> Answer<v1::Release> {
+        let (_, lease) = self.lease(auth::caller(&request)?, request.get_ref().lease).await?;
+        let made = Box::pin(self.0.make_release(lease, request.into_inner())).await?;
+        self.signed(made).await.map(Response::new)
+    }
+
+    async fn find_release(&self, request: Request<v1::FindReleaseRequest>) -> Answer<v1::Release> {
+        let (state, lease) = self.lease(auth::caller(&request)?, request.get_ref().lease).await?;
+        let run =
+            state.leased_job(lease).and_then(|it| state.run(it.run)).ok_or_else(lease_stale)?;
+        let tenancy = run
+            .definition
+            .tenancy
+            .as_ref()
+            .filter(|it| it.trust != Trust::Foreign && !run.definition.is_hired());
+        let project = tenancy
+            .ok_or_else(|| {
+                Status::permission_denied(
+                    "the runs of strangers, and of a forge's own CI, get no releases",
+                )
+            })?
+            .project;
+        let number = match request.get_ref().release.as_str() {
+            "" => state.request_of(lease.work.job).map(|it| it.1.release).filter(|it| *it > 0).ok_or_else(|| {
+                Status::not_found("the job deploys no release: give it an `environment` and `x-steading: {release: NAME}`, or the step `release`")
+            })?,
+            named => state.find_release(project, Some(run.id), named).map_err(Status::not_found)?.0,
+        };
+        self.signed((project, number)).await.map(Response::new)
+    }
+
+    async fn record_phase(
+        &self,
+        request: Request<v1::RecordPhaseRequest>,
+    ) -> Answer<v1::RolloutOrders> {
+        let (caller, v1::RecordPhaseRequest { lease, count, rollout, one_way }) =
+            (auth::caller(&request)?, request.into_inner());
+        let lease = convert::lease(lease)?;
+        caller.holds(&self.0.replica.view(), lease)?;
+        self.propose(Promotion::RecordPhase {
+            lease,
+            count,
+            one_way,
+            standing: views::standing_of(rollout.unwrap_or_default()),
+        })
+        .await?;
+        let state = self.0.replica.view();
+        let ((project, request), it) = state
+            .request_of(lease.work.job)
+            .zip(state.rollout_of(lease.work.job))
+            .ok_or_else(lease_stale)?;
+        let new = &state.release(project, request.release).ok_or_else(lease_stale)?.definition;
+        let old = state
+            .find_release(project, None, &format!("{}@{}", new.name, it.standing.old))
+            .ok()
+            .filter(|_| !it.standing.old.is_empty());
+        Ok(Response::new(v1::RolloutOrders {
+            rollout: Some(views::rollout(&state, it)),
+            environment: request.environment.clone(),
+            name: new.name.clone(),
+            new_image: new.image.clone(),
+            old_image: old.map_or(&new.image, |it| &it.1.definition.image).clone(),
+            rollback: request.is_return(),
+        }))
+    }
+}
+
+impl PromotionService {
+    /// The state as the group has it, once it may have environments.
+    async fn current(&self) -> Result<Arc<State>, Status> {
+        self.0.replica.read_barrier().await?;
+        let state = access::settled(&self.0.replica).await;
+        match state.feature_level() >= LEVEL_SIXTH {
+            true => Ok(state),
+            false => Err(Status::failed_precondition(
+                "the farm knows no environments and releases yet: upgrade all coordinators first, then `stead cluster commit-upgrade`",
+            )),
+        }
+    }
+
+    async fn permit(
+        &self,
+        caller: auth::Caller,
+        project: &str,
+        right: Right,
+    ) -> Result<(Arc<State>, Project, Principal), Status> {
+        let state = self.current().await?;
+        let permit = access::permit(&state, &caller, &project.parse().map_err(invalid)?, right)?;
+        Ok((state, permit.project()?.clone(), permit.principal()?))
+    }
+
+    async fn lease(
+        &self,
+        caller: auth::Caller,
+        lease: Option<v1::Lease>,
+    ) -> Result<(Arc<State>, Lease), Status> {
+        let (state, lease) = (self.current().await?, convert::lease(lease)?);
+        caller.holds(&state, lease)?;
+        Ok((state, lease))
+    }
+
+    async fn propose(&self, change: Promotion) -> Result<(), Status> {
+        Ok(self.0.replica.propose(change.into()).await.map(drop)?)
+    }
+
+    /// A refusal leaves no trace by itself.
+    async fn counted<T: Send>(&self, by: &Principal, answer: Result<T, Status>) -> Answer<T> {
+        if let Err(status) = &answer
+            && matches!(status.code(), Code::FailedPrecondition | Code::PermissionDenied)
+            && let Err(lost) = self
+                .propose(Promotion::NoteRefusal {
+                    by: by.clone(),
+                    why: status.message().chars().take(200).collect(),
+                })
+                .await
+        {
+            tracing::warn!(%by, why = status.message(), lost = lost.message(), "a refusal is not counted");
+        }
+        answer.map(Response::new)
+    }
+
+    async fn signed(&self, (project, number): (ProjectId, u64)) -> Result<v1::Release, Status> {
+        let state = self.0.replica.view();
+        let it = state
+            .release(project, number)
+            .ok_or_else(|| Status::not_found(Rejection::ProjectUnknown.to_string()))?;
+        Ok(v1::Release {
+            provenance: self.0.provenance(it).await?,
+            ..views::release(&state, project, (number, it))
+        })
+    }
+
+    fn keys(&self) -> Response<v1::ReleaseKeys> {
+        let state = self.0.replica.view();
+        let keys = state.release_keys().map(|(_, it)| v1::release_keys::Key {
+            id: sha256(&it.public),
+            public: it.public.clone().into(),
+            from_ms: it.from.as_ms(),
+            stolen_since_ms: it.stolen_since.map(Timestamp::as_ms),
+        });
+        Response::new(v1::ReleaseKeys { keys: keys.collect() })
+    }
+}
+
+fn invalid(why: impl std::fmt::Display) -> Status {
+    Status::invalid_argument(why.to_string())
+}

@@ -1,0 +1,81 @@
+//! What environments are told of a submission: whose it is, and what was ordered.
+
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use steading_core::{NewDeploy, Order, Source, alias_of};
+use steading_model::Principal;
+use steading_model::limits::{NAME_BYTES_MAX, REF_BYTES_MAX, head};
+use steading_pipeline::Deploys;
+
+use super::submission::Submission;
+
+/// Longest title of a commit that is kept, bytes.
+const TITLE_BYTES_MAX: usize = 100;
+
+/// What `stead promote` or `stead rollback` asked for.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Ordered {
+    pub(crate) by: String,
+    pub(crate) environment: String,
+    /// `release-N`.
+    pub(crate) release: String,
+    pub(crate) rollback: bool,
+    pub(crate) supersede: bool,
+}
+
+impl Submission {
+    /// `opens`: on a person's own machine.
+    pub(super) fn deploy(
+        &self,
+        Deploys { environment, release, rolls_out, one_way }: Deploys,
+        opens: bool,
+    ) -> Arc<NewDeploy> {
+        // The workflow's other jobs ask as any do.
+        let order = self
+            .order
+            .as_ref()
+            .filter(|it| (&it.environment, &it.release) == (&environment, &release));
+        let order = order.and_then(|it| {
+            Some(Order { by: it.by.parse().ok()?, is_return: it.rollback, supersede: it.supersede })
+        });
+        Arc::new(NewDeploy {
+            environment,
+            release,
+            source: self.source_of(None),
+            rolls_out,
+            one_way,
+            opens,
+            order,
+        })
+    }
+
+    /// Too many parties cost a vote at worst; so the actor is one as an account of a forge, and as a certificate.
+    pub(crate) fn source_of(&self, submitter: Option<&Principal>) -> Source {
+        let text =
+            |pointer: &str| self.event.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
+        let alias = |kind: &str, name: &str| {
+            (!name.is_empty())
+                .then(|| format!("{kind}:{}", head(&name.to_lowercase(), NAME_BYTES_MAX / 2)))
+        };
+        let accounts =
+            [&*self.actor, text("/head_commit/author/username"), text("/pull_request/user/login")];
+        let mut parties: std::collections::BTreeSet<String> =
+            accounts.into_iter().filter_map(|it| alias("forge", it)).collect();
+        parties.extend(self.actor.parse().ok().iter().chain(submitter).map(alias_of));
+        parties.extend(alias("mail", text("/head_commit/committer/email")));
+        let title = ["/head_commit/message", "/pull_request/title", "/release/name"]
+            .into_iter()
+            .find_map(|it| text(it).lines().next());
+        Source {
+            git_ref: head(&self.git_ref, REF_BYTES_MAX).to_owned(),
+            commit: self.sha.clone(),
+            title: head(title.unwrap_or_default(), TITLE_BYTES_MAX).to_owned(),
+            parties,
+            author: alias("mail", &self.author)
+                .or_else(|| alias("mail", text("/head_commit/author/email")))
+                .unwrap_or_default(),
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! From what the planner made to what the state takes.
+
+use bytes::Bytes;
+use steading_core::{Concurrency, NewJob, Outcome};
+use steading_model::codec::Encode as _;
+use steading_model::limits::{
+    GROUP_NAME_BYTES_MAX, JOB_ROW_BYTES_MAX, JOB_ROW_GROWTH_BYTES_MAX, OUTCOME_MESSAGE_BYTES_MAX,
+    head,
+};
+use steading_model::{Conclusion, Digest, DigestFunction, FailureClass, StepCounts};
+use steading_pipeline::{Group, PlannedJob, Verdict};
+
+/// Longest name of a job, bytes; the rest is cut. It is part of a bounded row.
+const JOB_NAME_BYTES_MAX: usize = 100;
+
+pub(super) fn spec_bytes(job: &mut PlannedJob) -> Option<Bytes> {
+    match &mut job.verdict {
+        Verdict::Run(spec) => Some(std::mem::take(spec).into()),
+        Verdict::Skip | Verdict::LeaveOut(_) | Verdict::Fail(_) => None,
+    }
+}
+
+/// A job whose row would be too large fails by itself, and not the whole plan.
+pub(super) fn fitting(mut job: NewJob) -> NewJob {
+    let max = JOB_ROW_BYTES_MAX - JOB_ROW_GROWTH_BYTES_MAX;
+    // How it ends is no part of what it is.
+    let decided = job.decided.take();
+    let len = job.to_bytes().len();
+    if len <= max {
+        return NewJob { decided, ..job };
+    }
+    let why = format!("its name, labels and concurrency group have {len} bytes, at most {max} fit");
+    let decided = Some(outcome(Conclusion::Failure, Some(FailureClass::Config), why));
+    NewJob { labels: Vec::new(), concurrency: None, spec: no_spec(), decided, ..job }
+}
+
+pub(super) fn new_job(job: PlannedJob, spec: Option<Digest>) -> NewJob {
+    let decided = match job.verdict {
+        Verdict::Run(_) => None,
+        Verdict::Skip => Some(outcome(Conclusion::Skipped, None, String::new())),
+        Verdict::LeaveOut(why) => Some(outcome(Conclusion::Skipped, None, why)),
+        Verdict::Fail(why) => Some(outcome(Conclusion::Failure, Some(FailureClass::Config), why)),
+    };
+    NewJob {
+        key: job.key,
+        leg: job.leg,
+        name: head(&job.name, JOB_NAME_BYTES_MAX).to_owned(),
+        spec: spec.unwrap_or_else(no_spec),
+        labels: job.labels,
+        resources: job.resources,
+        needed: job.needed,
+        fail_fast: job.fail_fast,
+        max_parallel: job.max_parallel,
+        continue_on_error: job.continue_on_error,
+        decided,
+        priority: Some(job.priority),
+        spot: job.spot,
+        deadline_ms: job.deadline_ms,
+        user_retries: job.retries,
+        concurrency: job.concurrency.map(concurrency),
+        deploy: None,
+    }
+}
+
+/// A long name is told apart by its digest: names are kept in bounded rows.
+pub(super) fn concurrency(group: Group) -> Concurrency {
+    let Group { mut name, cancel_in_progress, queue_all } = group;
+    if name.len() > GROUP_NAME_BYTES_MAX {
+        let digest = steading_cas::hash::digest_of(DigestFunction::Blake3, name.as_bytes());
+        let digest = format!("…{:.32}", digest.to_string());
+        name = head(&name, GROUP_NAME_BYTES_MAX - digest.len()).to_owned() + &digest;
+    }
+    Concurrency { group: name, cancel_in_progress, queue_all }
+}
+
+pub(super) fn outcome(
+    conclusion: Conclusion,
+    class: Option<FailureClass>,
+    message: String,
+) -> Outcome {
+    let message = head(&message, OUTCOME_MESSAGE_BYTES_MAX).to_owned();
+    Outcome { conclusion, class, result: None, counts: StepCounts::default(), message }
+}
+
+/// The digest of nothing: a job that never runs has no spec.
+pub(super) fn no_spec() -> Digest {
+    steading_cas::hash::digest_of(DigestFunction::Blake3, b"")
+}

@@ -1,0 +1,175 @@
+//! The audit trail in the object store: `audit/LAST-SHA256`, each a signed envelope of `{"before": NAME, "records": […]}`.
+//!
+//! A segment is put before the state names it, under a name that holds its hash. *Lost answer, old leader, restored
+//! farm*: what they put is named by nobody, and takes nobody's place. *Changed or removed*: reading follows the names
+//! from the state backwards, and says where that fails.
+
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use serde_json::{Value, json};
+use steading_core::{Promotion, Record, Rejection, State};
+use steading_model::{ProjectId, Timestamp};
+use steading_proto::v1;
+use tonic::Status;
+
+use super::signing::sha256;
+use super::{Promoter, now};
+use crate::replica::ProposeError;
+
+const FOLDER: &str = "audit";
+const KIND: &str = "application/vnd.steading.audit+json";
+
+/// Between two looks; and a segment is due with so many records, or one that is so old, milliseconds.
+const LOOK: Duration = Duration::from_secs(5);
+const DUE_RECORDS: usize = 500;
+const DUE_MS: u64 = 600_000;
+
+/// A segment, and a page, ends with the record that makes it larger than this, bytes.
+const BYTES_MAX: usize = 512 << 10;
+
+/// Segments that are read for one page.
+const READ_MAX: usize = 64;
+
+/// Begins the token of a page that goes on within the state.
+const BELOW: &str = "below-";
+
+/// As `stead audit` prints it.
+pub(crate) fn record_json(number: u64, record: &Record) -> Value {
+    let mut it = json!({"number": number, "at": rfc_3339(record.at), "at_ms": record.at.as_ms(), "what": record.what, "by": record.by});
+    if let Some((name, id)) = &record.project {
+        (it["project"], it["project_number"]) = (name.as_str().into(), id.counter().into());
+    }
+    record.fields.iter().for_each(|(name, value)| it[name] = value.as_str().into());
+    it
+}
+
+pub(super) fn rfc_3339(at: Timestamp) -> String {
+    format!("{}Z", at.date().replace(' ', "T"))
+}
+
+impl Promoter {
+    pub(super) async fn keep_sealing(&self) {
+        loop {
+            tokio::time::sleep(LOOK).await;
+            let is_due = |state: &State| {
+                state.records().nth(DUE_RECORDS).is_some()
+                    || state
+                        .records()
+                        .next()
+                        .is_some_and(|it| now(state).since_ms(it.1.at) >= DUE_MS)
+            };
+            while self.led().is_some_and(|it| is_due(&it)) {
+                if let Err(status) = self.seal().await {
+                    tracing::warn!(
+                        why = status.message(),
+                        "the audit trail stays in the state for now"
+                    );
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Moves the oldest records into a segment.
+    pub(crate) async fn seal(&self) -> Result<(), Status> {
+        self.signer().await?;
+        let state = self.replica.view();
+        let (before, (records, last)) = (state.ledger().segment, within_bound(state.records()));
+        let Some(last) = last else { return Ok(()) };
+        let envelope = self
+            .sign(KIND, json!({"before": before, "records": records}).to_string().as_bytes())
+            .await?;
+        let segment = format!("{last:012}-{}", sha256(envelope.as_bytes()));
+        self.objects.put_object(&[FOLDER, &segment], envelope.into()).await?;
+        match self.replica.propose(Promotion::SealAudit { before, last, segment }.into()).await {
+            Ok(_) | Err(ProposeError::Rejected(Rejection::NoNews)) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    /// `project`: none for all.
+    pub(crate) async fn read_audit(
+        &self,
+        state: &State,
+        project: Option<ProjectId>,
+        request: &v1::ReadAuditRequest,
+    ) -> Result<v1::AuditPage, Status> {
+        let is_recent = |it: &Value| it["at_ms"].as_u64().is_some_and(|ms| ms >= request.since_ms);
+        let is_wanted = |it: &&Value| {
+            is_recent(it) && project.is_none_or(|id| it["project_number"] == id.counter())
+        };
+        let (mut records, mut next, mut below) = (Vec::new(), request.page_token.clone(), u64::MAX);
+        if next.is_empty() || next.starts_with(BELOW) {
+            // What was sealed since the page before is found there.
+            below = next.trim_start_matches(BELOW).parse().unwrap_or(u64::MAX);
+            let (mut own, first) = within_bound(state.records().rev().filter(|it| it.0 < below));
+            own.reverse();
+            if next.is_empty() {
+                own.extend(state.refusals().map(|(hour, who, it)| json!({"at": rfc_3339(hour), "at_ms": now(state).as_ms(), "what": "refused", "by": who, "hour": hour.date(), "count": it.count.to_string(), "last": it.why})));
+            }
+            records.extend(own.iter().filter(is_wanted).map(Value::to_string));
+            next = match first
+                .filter(|first| state.records().next().is_some_and(|it| it.0 < *first))
+            {
+                Some(first) => {
+                    return Ok(v1::AuditPage {
+                        records,
+                        next_page_token: format!("{BELOW}{first}"),
+                    });
+                }
+                None => state.ledger().segment,
+            };
+        }
+        let mut read = 0;
+        while !next.is_empty() && records.is_empty() && read < READ_MAX {
+            let segment = self.segment(&next).await?;
+            let all = segment["records"].as_array().map_or(&[][..], Vec::as_slice);
+            records.extend(
+                all.iter()
+                    .filter(|it| it["number"].as_u64() < Some(below))
+                    .filter(is_wanted)
+                    .map(Value::to_string),
+            );
+            next = segment["before"]
+                .as_str()
+                .filter(|_| all.first().is_some_and(is_recent))
+                .unwrap_or_default()
+                .to_owned();
+            read += 1;
+        }
+        Ok(v1::AuditPage { records, next_page_token: next })
+    }
+
+    async fn segment(&self, name: &str) -> Result<Value, Status> {
+        let lost = |what: &str| {
+            Status::data_loss(format!(
+                "the audit trail is not whole: `{FOLDER}/{name}` {what} the object store"
+            ))
+        };
+        let bytes =
+            self.objects.object(&[FOLDER, name]).await?.ok_or_else(|| lost("is missing in"))?;
+        let read = || {
+            let envelope: Value =
+                serde_json::from_slice(&bytes).ok().filter(|_| name.ends_with(&sha256(&bytes)))?;
+            serde_json::from_slice(&BASE64_STANDARD.decode(envelope["payload"].as_str()?).ok()?)
+                .ok()
+        };
+        read().ok_or_else(|| lost("was changed in"))
+    }
+}
+
+/// The first of them, and the number of the last of these.
+fn within_bound<'a>(records: impl Iterator<Item = (u64, &'a Record)>) -> (Vec<Value>, Option<u64>) {
+    let (mut taken, mut last, mut bytes) = (Vec::new(), None, 0);
+    for (number, record) in records {
+        let it = record_json(number, record);
+        (bytes, last) = (bytes + it.to_string().len(), Some(number));
+        taken.push(it);
+        if bytes > BYTES_MAX {
+            break;
+        }
+    }
+    (taken, last)
+}

@@ -1,0 +1,222 @@
+//! `stead promote` and `stead rollback`: a run of the environment's workflow, on the source that the release was
+//! made of. So neither asks a forge, and a rollback runs no script that came after what it goes back to.
+
+use std::collections::BTreeMap;
+
+use serde_json::json;
+use steading_cas::tree::{self, Entry};
+use steading_core::{Order, Project, Release, State};
+use steading_model::limits::PIPELINE_BYTES_MAX;
+use steading_model::{DigestFunction, Principal, RunId, Trust};
+use steading_pipeline::import::OVERLAY_FILE;
+use steading_pipeline::{gather, parse_with};
+use steading_proto::v1;
+use tonic::Status;
+
+use super::{Promoter, now};
+use crate::blocking::blocking;
+use crate::intake::admission::{Sources, admit, answered, check_source};
+use crate::intake::deploys::Ordered;
+use crate::intake::documents::ProjectDocuments;
+use crate::intake::submission::{Received, Submission};
+use crate::intake::trust;
+
+const EVENT: &str = "workflow_dispatch";
+
+impl Promoter {
+    /// Answers the run, and the number of the release.
+    pub(crate) async fn order(
+        &self,
+        state: &State,
+        project: &Project,
+        by: Principal,
+        wanted: v1::PromoteRequest,
+    ) -> Result<(RunId, u64), Status> {
+        let name = wanted.environment.to_lowercase();
+        let row = state.environment(project.id, &name).ok_or_else(|| {
+            refused(format!("there is no environment `{name}`: `stead environment list`"))
+        })?;
+        if row.policy.workflow.is_empty() {
+            return Err(refused(format!(
+                "environment `{name}` names no `workflow` that deploys there: add one, and apply it"
+            )));
+        }
+        let (number, release) = meant(state, project, (&name, &wanted)).map_err(refused)?;
+        if wanted.rollback {
+            let order = Order { by: by.clone(), is_return: true, supersede: wanted.supersede };
+            state
+                .check_return(
+                    now(state),
+                    (project.name.as_str(), project.id, &name),
+                    &order,
+                    release,
+                )
+                .map_err(refused)?;
+        }
+        let order = Ordered {
+            by: by.to_string(),
+            environment: name.clone(),
+            release: format!("release-{number}"),
+            rollback: wanted.rollback,
+            supersede: wanted.supersede,
+        };
+        let (documents, own, file) =
+            (self.documents.of(project.id.into()), release.clone(), row.policy.workflow.clone());
+        let submission = blocking(move || submission(&documents, &own, file, order)).await??;
+        if let Some(why) = trust::withdrawn(project, &submission).filter(|_| !wanted.rollback) {
+            return Err(refused(why));
+        }
+        let said = json!([
+            project.id.counter(),
+            by.as_str(),
+            wanted.request_id,
+            wanted.environment,
+            wanted.release,
+            wanted.rollback
+        ]);
+        let body =
+            steading_cas::hash::digest_of(DigestFunction::Blake3, said.to_string().as_bytes());
+        let invalid = |error: &dyn std::error::Error| Status::invalid_argument(error.to_string());
+        let received = Received {
+            project: project.name.clone(),
+            request_id: format!("promote-{:.32}", body.hash_hex())
+                .parse()
+                .map_err(|it| invalid(&it))?,
+            source: submission.source.parse().map_err(|it| invalid(&it))?,
+            git: submission.git.parse().ok(),
+            submission,
+            secrets: BTreeMap::new(),
+            trust_max: Trust::Trusted,
+            ref_is_known: true,
+        };
+        // No cap of costs holds a rollback up.
+        if !wanted.rollback
+            && let Some(run) =
+                answered(&self.replica, &self.prices, &received, &Principal::event(), &body)?
+        {
+            return Ok((run, number));
+        }
+        let asked = (Principal::event(), body, Some(release.tenancy.clone()));
+        Ok((
+            admit(&self.replica, &self.documents, Sources::default(), asked, received).await?.0,
+            number,
+        ))
+    }
+}
+
+fn meant<'a>(
+    state: &'a State,
+    project: &Project,
+    (name, wanted): (&'a str, &v1::PromoteRequest),
+) -> Result<(u64, &'a Release), String> {
+    if !wanted.rollback {
+        return state.find_release(project.id, None, &wanted.release);
+    }
+    let (of, digest) = match wanted.release.rsplit_once('@') {
+        Some(both) => both,
+        None if wanted.release.starts_with("sha256:") => ("", wanted.release.as_str()),
+        None => (wanted.release.as_str(), ""),
+    };
+    let targets =
+        Vec::from_iter(state.targets(project.id, name).filter(|it| of.is_empty() || it.0 == of));
+    // As it was deployed there, and not as a later run made the same bytes.
+    let stays = Vec::from_iter(targets.iter().filter_map(|(_, it)| match digest {
+        "" => it.way_back(),
+        _ => it.history.iter().rfind(|it| it.digest.starts_with(digest) && !it.returned),
+    }));
+    match stays[..] {
+        _ if digest.is_empty() && targets.len() > 1 => Err(format!(
+            "say which to take back: {}",
+            Vec::from_iter(targets.iter().map(|it| it.0)).join(", ")
+        )),
+        [stay] => state
+            .release(project.id, stay.release)
+            .map(|it| (stay.release, it))
+            .ok_or_else(|| "that release is no longer kept".to_owned()),
+        [] => Err(format!(
+            "nothing of the kind was live in `{name}` before, and was not returned: `stead environment show {name}`"
+        )),
+        _ => Err("that was live under several names: say `NAME@DIGEST`".to_owned()),
+    }
+}
+
+/// Blocks.
+fn submission(
+    documents: &ProjectDocuments,
+    release: &Release,
+    file: String,
+    order: Ordered,
+) -> Result<Submission, Status> {
+    let made = &documents.submission(&release.submission)?.submission;
+    let root =
+        made.source.parse().map_err(|_| Status::data_loss("the release's source has no digest"))?;
+    let _held = check_source(documents.front(), &root)?;
+    let source = tree::load(documents.front().store(), &root)
+        .map_err(|error| Status::data_loss(error.to_string()))?;
+    let mut text_of = |path: &str| match source.get(path.trim_start_matches("./")) {
+        Some(Entry::File(it)) if it.digest.size <= PIPELINE_BYTES_MAX as u64 => {
+            Ok::<_, Status>(String::from_utf8(documents.read("workflow", &it.digest)?.into()).ok())
+        }
+        // Of other repositories: as the release's run had them.
+        _ => Ok(made.called.get(path).cloned()),
+    };
+    let pipeline = text_of(&file)?
+        .ok_or_else(|| refused(format!("the release's commit has no workflow `{file}`")))?;
+    let (overlay, called) =
+        (text_of(OVERLAY_FILE)?, gather(&file, pipeline.as_bytes(), &mut text_of)?);
+    let parsed =
+        parse_with(&file, pipeline.as_bytes(), overlay.as_ref().map(String::as_bytes), &called);
+    let parsed = parsed
+        .map_err(|all| refused(all.first().map(ToString::to_string).unwrap_or_default()))?
+        .pipeline;
+    let takes = |name: &str| parsed.inputs(EVENT).iter().any(|it| it.name == name);
+    if !takes("release") {
+        return Err(refused(format!(
+            "`{file}` takes no release: give it `on: {{{EVENT}: {{inputs: {{release: {{}}, environment: {{}}}}}}}}`, and its job `x-steading: {{release: '${{{{ inputs.release }}}}'}}`"
+        )));
+    }
+    let given = [
+        ("release", &order.release),
+        ("environment", &order.environment),
+        ("name", &release.definition.name),
+    ];
+    let inputs: BTreeMap<String, String> = given
+        .into_iter()
+        .filter(|it| takes(it.0))
+        .map(|(name, it)| (name.to_owned(), it.clone()))
+        .collect();
+    let title = format!(
+        "{} {} to {}",
+        if order.rollback { "Roll back" } else { "Promote" },
+        release.definition.name,
+        order.environment
+    );
+    let event = json!({"inputs": inputs, "ref": made.git_ref, "repository": made.event["repository"], "sender": {"login": order.by}, "release": {"name": title}});
+    let (source, git, git_ref, sha) =
+        (made.source.clone(), made.git.clone(), made.git_ref.clone(), made.sha.clone());
+    Ok(Submission {
+        file,
+        pipeline,
+        overlay,
+        called,
+        source,
+        git,
+        git_ref,
+        sha,
+        event,
+        inputs,
+        event_name: EVENT.to_owned(),
+        repository: made.repository.clone(),
+        repository_url: made.repository_url.clone(),
+        server: made.server.clone(),
+        author: made.author.clone(),
+        is_protected: made.is_protected,
+        actor: order.by.clone(),
+        order: Some(order),
+        ..Submission::default()
+    })
+}
+
+fn refused(why: String) -> Status {
+    Status::failed_precondition(why)
+}

@@ -1,0 +1,290 @@
+//! From what a job hands in to a release and its provenance (SLSA v1.0, build level 2).
+//!
+//! The statement says what the coordinator knows, or has hashed itself. A job's word is in it twice: which files or
+//! which image it releases, and what it patched. It is kept unsigned, and signed whenever somebody wants it: so all
+//! that is kept has the current key.
+
+use std::io::Read as _;
+use std::sync::Arc;
+
+use aws_lc_rs::digest::{Context, SHA256};
+use serde_json::{Value, json};
+use steading_cas::Front;
+use steading_cas::tree::{self, Entry};
+use steading_core::{Job, Lease, NewRelease, Promotion, Rejection, Release, Run, State};
+use steading_model::{Digest, DigestFunction, ProjectId, Role, Trust};
+use steading_pipeline::Site;
+use steading_proto::v1;
+use tonic::Status;
+
+use super::Promoter;
+use super::audit::rfc_3339;
+use super::signing::{IN_TOTO, PROVENANCE, STATEMENT, sha256};
+use crate::blocking::blocking;
+use crate::intake::admission::check_source;
+use crate::intake::documents::Parsed;
+use crate::pins;
+use crate::replica::ProposeError;
+
+/// Says how `externalParameters` are to be read: `ops/docs/releases.md`.
+const BUILD_TYPE: &str = "urn:steading:build-type:workflow:v1";
+
+/// Files that are subjects each; of more, their list alone is.
+const SUBJECTS_MAX: usize = 1_000;
+
+/// Of one release.
+const SBOMS_MAX: usize = 16;
+
+/// Largest statement, bytes: signed, it is one message.
+const STATEMENT_BYTES_MAX: usize = 2 << 20;
+
+/// Paths with their SHA-256, in the order of their bytes.
+type Sums = Vec<(String, String)>;
+
+impl Promoter {
+    /// Answers its project and number.
+    pub(crate) async fn make_release(
+        &self,
+        lease: Lease,
+        wanted: v1::MakeReleaseRequest,
+    ) -> Result<(ProjectId, u64), Status> {
+        let state = self.replica.view();
+        let stale = || Status::from(ProposeError::Rejected(Rejection::LeaseStale));
+        let job = state.leased_job(lease).ok_or_else(stale)?;
+        let run = state.run(job.run).ok_or_else(stale)?;
+        let tenancy = run
+            .definition
+            .tenancy
+            .as_ref()
+            .filter(|it| it.trust != Trust::Foreign && !run.definition.is_hired());
+        let project = tenancy
+            .ok_or_else(|| {
+                refused("the runs of strangers, and of a forge's own CI, make no releases")
+            })?
+            .project;
+        let (documents, submission) =
+            (self.documents.of(project.into()), run.definition.submission);
+        let own = documents.clone();
+        let parsed = blocking(move || own.submission(&submission)).await??;
+        // On a person's own machine the key is theirs, and says no more than that.
+        if parsed.submission.dirty && !matches!(self.documents.site(), Site::Alone(_)) {
+            return Err(refused(
+                "the source is not what its commit has, and makes no release: commit it",
+            ));
+        }
+        let tree = |text: &str| {
+            (!text.is_empty())
+                .then(|| text.parse::<Digest>())
+                .transpose()
+                .map_err(|error| Status::invalid_argument(error.to_string()))
+        };
+        let (files, sboms, front) =
+            (tree(&wanted.files)?, tree(&wanted.sboms)?, documents.front().clone());
+        let seat = Arc::clone(&self.hashing).acquire_owned().await;
+        let (sums, of_sboms) = blocking(move || {
+            let _seat = seat;
+            Ok::<_, Status>((sums(&front, files)?, sums(&front, sboms)?))
+        })
+        .await??;
+        if of_sboms.len() > SBOMS_MAX {
+            return Err(refused(&format!(
+                "`sbom` names {} files, at most {SBOMS_MAX}",
+                of_sboms.len()
+            )));
+        }
+        let (image, digest, subjects) = subjects(&wanted, &sums)?;
+        let mut statement = statement(&state, (run, job), &parsed, self.replica.cluster_id());
+        (statement["subject"], statement["predicate"]["runDetails"]["byproducts"]) =
+            (subjects.into(), descriptors(&of_sboms).into());
+        let definition = &mut statement["predicate"]["buildDefinition"];
+        definition["externalParameters"]["release"] =
+            json!({"name": wanted.name, "digest": digest});
+        let mut used = self.used_by(run, &parsed).await?;
+        if !wanted.from.is_empty() {
+            let it = &state
+                .find_release(project, Some(run.id), &wanted.from)
+                .map_err(|why| refused(&format!("`from`: {why}")))?
+                .1
+                .definition;
+            used.push(json!({"name": "from", "uri": format!("urn:steading:release:{}", it.name), "digest": {"sha256": it.digest.trim_start_matches("sha256:")}}));
+        }
+        definition["resolvedDependencies"] = used.into();
+        let bytes = statement.to_string();
+        if bytes.len() > STATEMENT_BYTES_MAX {
+            return Err(refused(&format!(
+                "its provenance has {} bytes, at most {STATEMENT_BYTES_MAX}: release an archive",
+                bytes.len()
+            )));
+        }
+        let stored = blocking(move || documents.put_many([bytes.as_bytes()])).await??;
+        let statement = *stored.first().ok_or_else(|| Status::internal("nothing was stored"))?;
+        let source = parsed.submission.source_of(Some(&run.definition.request.principal));
+        let release = Arc::new(NewRelease {
+            name: wanted.name.clone(),
+            digest,
+            image,
+            files,
+            sboms,
+            statement,
+            source,
+        });
+        self.replica.propose(Promotion::RecordRelease { lease, release }.into()).await?;
+        let number = self
+            .replica
+            .view()
+            .find_release(project, Some(run.id), &wanted.name)
+            .map_err(|why| refused(&why))?
+            .0;
+        Ok((project, number))
+    }
+
+    /// Its envelope.
+    pub(crate) async fn provenance(&self, release: &Release) -> Result<String, Status> {
+        let (documents, statement) =
+            (self.documents.of(release.tenancy.project.into()), release.definition.statement);
+        self.sign(IN_TOTO, &blocking(move || documents.read("provenance", &statement)).await??)
+            .await
+    }
+
+    /// The source, and the actions and images that the run has pinned so far.
+    async fn used_by(&self, run: &Run, parsed: &Parsed) -> Result<Vec<Value>, Status> {
+        let it = &parsed.submission;
+        let mut source =
+            json!({"name": "source", "digest": {"steadingTree": it.source.split('/').next()}});
+        if run.definition.tenancy.as_ref().is_some_and(|it| it.vouched) {
+            let url =
+                if it.repository_url.is_empty() { &it.repository } else { &it.repository_url };
+            (source["uri"], source["digest"]["gitCommit"]) =
+                (format!("git+{url}@{}", it.git_ref).into(), it.sha.as_str().into());
+        }
+        let pinned = pins::of(&self.objects, self.replica.cluster_id(), run.id)
+            .await?
+            .into_iter()
+            .filter_map(|(name, id)| match name.starts_with("docker://") {
+                true => Some(json!({"uri": name, "digest": {"sha256": id}})),
+                false => {
+                    name.contains('@').then(|| json!({"name": name, "digest": {"gitCommit": id}}))
+                }
+            });
+        Ok([source].into_iter().chain(pinned).collect())
+    }
+}
+
+/// All of it that does not depend on what is released.
+fn statement(state: &State, (run, job): (&Run, &Job), parsed: &Parsed, cluster: &str) -> Value {
+    let (it, definition) = (&parsed.submission, &run.definition);
+    let mut workflow = json!({"path": it.file, "sha256": sha256(it.pipeline.as_bytes()), "job": job.definition.key});
+    let vouched = definition.tenancy.as_ref().is_some_and(|it| it.vouched);
+    if vouched {
+        (workflow["repository"], workflow["ref"]) =
+            (it.repository.as_str().into(), it.git_ref.as_str().into());
+    }
+    // Not the pool that the agent names itself.
+    let agent = job
+        .agent
+        .and_then(|it| state.agent(it))
+        .map(|it| it.definition.name.as_str())
+        .unwrap_or_default();
+    let pool =
+        state.member(Role::Agent, agent).map(|it| it.pool.as_str()).filter(|it| !it.is_empty());
+    json!({
+        "_type": STATEMENT,
+        "subject": [],
+        "predicateType": PROVENANCE,
+        "predicate": {
+            "buildDefinition": {
+                "buildType": BUILD_TYPE,
+                // Of variables the names alone: provenance is handed out.
+                "externalParameters": {"workflow": workflow, "event": it.event_name, "inputs": parsed.inputs, "env": Vec::from_iter(it.env.keys()), "vars": Vec::from_iter(it.vars.keys())},
+                "internalParameters": {"project": definition.request.project.as_str(), "trust": definition.trust().to_string(), "vouched": vouched, "agent": agent, "pool": pool},
+            },
+            "runDetails": {
+                "builder": {"id": format!("urn:steading:farm:{cluster}:{}", definition.trust())},
+                "metadata": {"invocationId": format!("{}/{}/{}", run.id, job.id, job.attempts), "startedOn": rfc_3339(job.started)},
+            },
+        },
+    })
+}
+
+/// The image's repository, the release's digest, and what the statement is about.
+fn subjects(
+    wanted: &v1::MakeReleaseRequest,
+    sums: &Sums,
+) -> Result<(String, String, Vec<Value>), Status> {
+    let is_hash =
+        |it: &str| it.len() == 64 && it.bytes().all(|it| matches!(it, b'0'..=b'9' | b'a'..=b'f'));
+    let is_repository = |it: &str| {
+        !it.is_empty()
+            && it.bytes().all(|it| it.is_ascii_alphanumeric() || b"._-/:[]".contains(&it))
+    };
+    let (image, named) = match (wanted.image.split_once("@sha256:"), sums.as_slice()) {
+        (Some((image, hash)), []) if is_repository(image) && is_hash(hash) => {
+            (image, vec![(image.to_owned(), hash.to_owned())])
+        }
+        (None, [_]) if wanted.image.is_empty() => ("", sums.clone()),
+        (None, [_, ..]) if wanted.image.is_empty() => {
+            let list: String = sums.iter().map(|(path, sum)| format!("{sum}  {path}\n")).collect();
+            let each = sums.iter().filter(|_| sums.len() <= SUBJECTS_MAX).cloned();
+            (
+                "",
+                [(format!("{}.sha256sums", wanted.name), sha256(list.as_bytes()))]
+                    .into_iter()
+                    .chain(each)
+                    .collect(),
+            )
+        }
+        _ => {
+            return Err(refused(
+                "a release is some files, or one image by its digest: `REPOSITORY@sha256:…`, never a tag",
+            ));
+        }
+    };
+    Ok((image.to_owned(), format!("sha256:{}", named[0].1), descriptors(&named)))
+}
+
+fn descriptors(sums: &Sums) -> Vec<Value> {
+    sums.iter().map(|(name, sum)| json!({"name": name, "digest": {"sha256": sum}})).collect()
+}
+
+/// Of the bytes that the tree names, not of what a disk has made of them. Blocks.
+fn sums(front: &Front, root: Option<Digest>) -> Result<Sums, Status> {
+    let Some(root) = root else { return Ok(Vec::new()) };
+    let (_held, mut entries) = (check_source(front, &root)?, Vec::new());
+    let walked = tree::walk(front.store(), &root, &mut |path, entry| match entry {
+        Entry::File(file) => entries.push((path.to_owned(), Some(file.digest))),
+        Entry::Symlink { .. } => entries.push((path.to_owned(), None)),
+        Entry::Folder(_) => (),
+    });
+    walked.map_err(|error| Status::invalid_argument(error.to_string()))?;
+    entries.sort();
+    let mut buffer = vec![0; 1 << 20];
+    let sum = |(path, digest): (String, Option<Digest>)| {
+        let digest = digest.filter(|_| !path.contains(['\\', '\n', '\r']));
+        let digest = digest.ok_or_else(|| {
+            refused(&format!(
+                "`{path}` is a link, or has a name that `sha256sum` cannot list: release an archive"
+            ))
+        })?;
+        let lost = |why: String| Status::data_loss(format!("`{path}` cannot be hashed: {why}"));
+        let mut file = front.open_blocking(DigestFunction::Blake3, &digest)?;
+        let (mut theirs, mut ours) = (Context::new(&SHA256), blake3::Hasher::new());
+        while let Some(len @ 1..) = file
+            .as_mut()
+            .map(|it| it.read(&mut buffer))
+            .transpose()
+            .map_err(|it| lost(it.to_string()))?
+        {
+            theirs.update(&buffer[..len]);
+            ours.update(&buffer[..len]);
+        }
+        match *ours.finalize().as_bytes() == digest.hash {
+            true => Ok((path, hex::encode(theirs.finish()))),
+            false => Err(lost("the store has other bytes under its digest".to_owned())),
+        }
+    };
+    entries.into_iter().map(sum).collect()
+}
+
+fn refused(why: &str) -> Status {
+    Status::failed_precondition(why)
+}

@@ -1,0 +1,141 @@
+//! When an environment is closed. Each minute is judged by what the wall clock of the zone shows in it, so an hour
+//! that comes twice is closed twice, and one that is left out needs no rule.
+
+use chrono::{DateTime, Datelike as _, NaiveDateTime, NaiveTime, Timelike as _, Weekday};
+use chrono_tz::Tz;
+use steading_model::Timestamp;
+
+const MINUTE_MS: u64 = 60_000;
+const DAY_MINUTES: i64 = 24 * 60;
+
+/// So far the leader looks ahead, milliseconds.
+pub(super) const AHEAD_MS: u64 = 60 * MINUTE_MS;
+
+/// From its beginning to before its end, in minutes of the day, of the week, or since 1970.
+pub(crate) struct Window {
+    kind: Kind,
+    from: i64,
+    until: i64,
+    zone: Tz,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Daily,
+    Weekly,
+    Once,
+}
+
+impl Window {
+    pub(crate) fn read(text: &str) -> Result<Self, String> {
+        let wrong = || {
+            format!(
+                "`{text}` is no window: want `Fri 16:00 - Mon 07:00`, `22:00 - 06:00` or `2026-12-23 00:00 - 2027-01-04 08:00`, and after it a zone like `Europe/Paris`"
+            )
+        };
+        let (from, rest) = text.split_once(" - ").ok_or_else(wrong)?;
+        let (until, zone) = match rest.trim().rsplit_once(' ') {
+            Some((until, zone)) if !zone.contains(':') => (
+                until,
+                zone.parse().map_err(|_| {
+                    format!("`{zone}` is no time zone: want one like `Europe/Paris`")
+                })?,
+            ),
+            _ => (rest, Tz::UTC),
+        };
+        match moment(from.trim()).zip(moment(until.trim())).ok_or_else(wrong)? {
+            ((kind, from), (other, until))
+                if kind == other && (from < until || from > until && kind != Kind::Once) =>
+            {
+                Ok(Self { kind, from, until, zone })
+            }
+            _ => Err(wrong()),
+        }
+    }
+
+    fn holds(&self, ms: u64) -> bool {
+        let Some(local) = DateTime::from_timestamp_millis(ms as i64)
+            .map(|it| it.with_timezone(&self.zone).naive_local())
+        else {
+            return true;
+        };
+        let minute = match self.kind {
+            Kind::Daily => minute_of(local.time()),
+            Kind::Weekly => {
+                i64::from(local.weekday().num_days_from_monday()) * DAY_MINUTES
+                    + minute_of(local.time())
+            }
+            Kind::Once => local.and_utc().timestamp() / 60,
+        };
+        if self.from < self.until {
+            (self.from..self.until).contains(&minute)
+        } else {
+            !(self.until..self.from).contains(&minute)
+        }
+    }
+}
+
+/// None where it is closed now, or a window cannot be read here.
+pub(super) fn open_until(closed: &[String], now: Timestamp) -> Option<Timestamp> {
+    let windows: Vec<Window> =
+        closed.iter().map(|it| Window::read(it).ok()).collect::<Option<_>>()?;
+    let first = now.as_ms() / MINUTE_MS * MINUTE_MS;
+    let mut minutes = (first..first + AHEAD_MS).step_by(MINUTE_MS as usize);
+    let until =
+        minutes.find(|ms| windows.iter().any(|it| it.holds(*ms))).unwrap_or(first + AHEAD_MS);
+    (until > first).then(|| Timestamp::from_ms(until))
+}
+
+fn moment(text: &str) -> Option<(Kind, i64)> {
+    if let Ok(once) = NaiveDateTime::parse_from_str(text, "%Y-%m-%d %H:%M") {
+        return Some((Kind::Once, once.and_utc().timestamp() / 60));
+    }
+    let minute = |text| NaiveTime::parse_from_str(text, "%H:%M").ok().map(minute_of);
+    match text.split_once(' ') {
+        Some((day, time)) => Some((
+            Kind::Weekly,
+            i64::from(day.parse::<Weekday>().ok()?.num_days_from_monday()) * DAY_MINUTES
+                + minute(time)?,
+        )),
+        None => Some((Kind::Daily, minute(text)?)),
+    }
+}
+
+fn minute_of(time: NaiveTime) -> i64 {
+    i64::from(time.num_seconds_from_midnight() / 60)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_window_follows_the_wall_clock_of_its_zone() {
+        let weekend = "Fri 16:00 - Mon 07:00 Europe/Paris";
+        // In UTC: now, and until when it is open.
+        for (closed, now, want) in [
+            (weekend, "2026-03-27 14:30", Some("2026-03-27 15:00")),
+            (weekend, "2026-03-27 15:00", None),
+            // Summer time has begun meanwhile.
+            (weekend, "2026-03-30 04:59", None),
+            (weekend, "2026-03-30 05:00", Some("2026-03-30 06:00")),
+            // That hour comes twice in this night.
+            ("02:00 - 03:00 Europe/Paris", "2026-10-25 01:30", None),
+            ("22:00 - 06:00", "2026-01-01 05:59", None),
+            ("2026-12-23 00:00 - 2027-01-04 08:00", "2026-12-22 23:59", Some("2026-12-23 00:00")),
+            ("22:00 - 06:00 Nowhere/Land", "2026-01-01 12:00", None),
+        ] {
+            let now = Timestamp::from_ms(moment(now).unwrap().1 as u64 * MINUTE_MS + 5_000);
+            let until = open_until(&[closed.to_owned()], now).map(|it| it.date()[..16].to_owned());
+            assert_eq!(until.as_deref(), want, "{closed} at {}", now.date());
+        }
+        for wrong in [
+            "Fri - Mon",
+            "Fri 16:00 - 07:00",
+            "10:00 - 10:00",
+            "2027-01-04 08:00 - 2026-12-23 00:00",
+        ] {
+            assert!(Window::read(wrong).is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,291 @@
+//! `stead environment`.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use serde::Deserialize;
+use serde_json::Value;
+use steading_coordinator::json_of;
+use steading_model::duration_s;
+use steading_proto::v1;
+use steading_proto::v1::rollout::Phase;
+use steading_proto::v1::vote_request::Word;
+
+use super::args::{Environment, EnvironmentVerb};
+use super::votes::describe;
+use super::{ask, environments, print, request_number};
+use crate::exit::{Ended, Failure};
+use crate::out;
+use crate::projects::Of;
+use crate::reach::Reach;
+use crate::text::{date, row, table_sparing};
+
+/// An environment as a file has it.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct Written {
+    name: String,
+    refs: Vec<String>,
+    after: BTreeMap<String, String>,
+    jobs: Vec<String>,
+    approvals: Option<Approvals>,
+    wait: Option<String>,
+    closed: Vec<String>,
+    workflow: String,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Approvals {
+    count: Option<String>,
+    of: Vec<String>,
+}
+
+/// Lists, shows, changes or removes environments.
+pub async fn environment(Environment { verb, of }: Environment) -> Result<Ended, Failure> {
+    let farm = Reach::farm(&of.coordinated).await?;
+    let unknown = |name: &str| {
+        Failure::usage(format!("project `{}` has no environment `{name}`", of.project))
+    };
+    let find = async |name: &str| {
+        environments(&farm, &of.project)
+            .await?
+            .into_iter()
+            .find(|it| it.name == name.to_lowercase())
+            .ok_or_else(|| unknown(name))
+    };
+    match verb {
+        EnvironmentVerb::List => list(&environments(&farm, &of.project).await?, &of)?,
+        EnvironmentVerb::Show { name } => show(&find(&name).await?, &of)?,
+        EnvironmentVerb::Add { name } => match find(&name).await {
+            Ok(it) if it.policy != Some(v1::Policy::default()) => {
+                return Err(Failure::usage(format!(
+                    "`{name}` is there, with rules: `stead environment apply` changes them"
+                )));
+            }
+            Ok(_) | Err(_) => apply(&farm, &of, name, Some(v1::Policy::default())).await?,
+        },
+        EnvironmentVerb::Remove { name } => {
+            apply(&farm, &of, find(&name).await?.name, None).await?
+        }
+        EnvironmentVerb::Apply { files } => {
+            let read = |file: &Path| {
+                read(file).map_err(|why| Failure::usage(format!("{}: {why}", file.display())))
+            };
+            for (name, policy) in
+                files.iter().map(|it| read(it)).collect::<Result<Vec<_>, _>>()?.concat()
+            {
+                apply(&farm, &of, name, Some(policy)).await?;
+            }
+        }
+        EnvironmentVerb::Settle { request, serves } => {
+            let word = if serves == "new" { Word::ServesNew } else { Word::ServesOld }.into();
+            let request = v1::VoteRequest {
+                project: of.project.clone(),
+                request: request_number(&request)?,
+                word,
+                ..Default::default()
+            };
+            list(
+                &ask(&farm, "settle the rollout", async |mut it| it.vote(request.clone()).await)
+                    .await?
+                    .environments,
+                &of,
+            )?;
+        }
+    }
+    Ok(Ended::Success)
+}
+
+async fn apply(
+    farm: &Reach,
+    of: &Of,
+    name: String,
+    policy: Option<v1::Policy>,
+) -> Result<(), Failure> {
+    let name = name.to_lowercase();
+    // A project that is not there yet has none; whether it may be made, the next call says.
+    let before = match environments(farm, &of.project).await {
+        Err(Failure::Usage(_)) => None,
+        all => all?.into_iter().find(|it| it.name == name),
+    };
+    let request = v1::ApplyEnvironmentRequest {
+        project: of.project.clone(),
+        name: name.clone(),
+        policy,
+        revision: before.as_ref().map_or(0, |it| it.revision),
+    };
+    let all = ask(farm, "change the environment", async |mut it| {
+        it.apply_environment(request.clone()).await
+    })
+    .await?
+    .environments;
+    let after = all.iter().find(|it| it.name == name);
+    if of.json {
+        return out::line(
+            after.map_or_else(|| serde_json::json!({"name": name, "removed": true}), json_of),
+        );
+    }
+    let Some(after) = after else { return print([format!("environment `{name}` is removed")]) };
+    let unknown = after
+        .policy
+        .iter()
+        .flat_map(|it| it.after_ms.keys())
+        .filter(|other| all.iter().all(|it| it.name != **other));
+    unknown.for_each(|other| {
+        eprintln!("warning: nothing goes to `{name}` while there is no environment `{other}`")
+    });
+    let done = match before.map(|it| it.revision) {
+        None => "is made",
+        Some(revision) if revision == after.revision => "stays",
+        Some(_) => "is changed",
+    };
+    let change = after.requests.iter().find(|it| it.kind == "change").map(|it| {
+        format!("request-{0} asks for: {1}\n  {2} of its approvers say `stead approve request-{0} --project {3}`", it.number, it.rules, it.approvals_needed, of.project)
+    });
+    print(
+        [format!("environment `{name}` {done}: {}", after.rules)]
+            .into_iter()
+            .chain(change.iter().flat_map(|it| it.lines().map(str::to_owned))),
+    )
+}
+
+fn read(file: &Path) -> Result<Vec<(String, v1::Policy)>, String> {
+    let all = match steading_pipeline::yaml_texts(
+        &std::fs::read_to_string(file).map_err(|it| it.to_string())?,
+    )? {
+        Value::Array(all) => all,
+        one => vec![one],
+    };
+    let ms = |text: &str| {
+        duration_s(text)
+            .and_then(|it| it.checked_mul(1_000))
+            .ok_or_else(|| format!("`{text}` is no time: want one like 0s, 10m, 2h or 1d"))
+    };
+    let one = |it: Value| {
+        let hint = |error| format!("{error}\n  hint: `stead environment apply --help` shows one");
+        let Written { name, refs, after, jobs, approvals, wait, closed, workflow } =
+            serde_json::from_value(it).map_err(hint)?;
+        let after_ms = after
+            .into_iter()
+            .map(|(name, time)| Ok((name, ms(&time)?)))
+            .collect::<Result<_, String>>()?;
+        let (count, approvers) = approvals
+            .map_or(("0".to_owned(), Vec::new()), |it| (it.count.unwrap_or("1".to_owned()), it.of));
+        let approvals =
+            count.parse().map_err(|_| format!("`count` is `{count}`, want a number"))?;
+        let policy = v1::Policy {
+            refs,
+            after_ms,
+            jobs,
+            approvals,
+            approvers,
+            wait_ms: wait.as_deref().map_or(Ok(0), ms)?,
+            closed,
+            workflow,
+        };
+        if name.is_empty() { Err("`name` is missing".to_owned()) } else { Ok((name, policy)) }
+    };
+    all.into_iter().map(one).collect()
+}
+
+fn list(all: &[v1::Environment], of: &Of) -> Result<(), Failure> {
+    if of.json {
+        return all.iter().try_for_each(|it| out::line(json_of(it)));
+    }
+    if all.is_empty() {
+        return print([
+            "no environments yet: `stead environment add NAME`, or `apply FILE`".to_owned()
+        ]);
+    }
+    let (mut rows, mut notes) =
+        (vec![row(["ENVIRONMENT", "RELEASE", "LIVE", "COMMIT", "SINCE (UTC)"])], Vec::new());
+    for it in all {
+        let live = Vec::from_iter(
+            it.targets.iter().filter_map(|target| Some((&target.name, target.history.first()?))),
+        );
+        rows.extend(live.iter().map(|(name, stay)| {
+            row([
+                &it.name,
+                name,
+                &format!("{:.19}", stay.digest),
+                &format!("{:.8}", stay.commit),
+                &date(stay.since_ms),
+            ])
+        }));
+        rows.extend(live.is_empty().then(|| row([&it.name, "", "", "", ""])));
+        let rollouts =
+            it.targets.iter().filter_map(|target| Some((&target.name, target.rollout.as_ref()?)));
+        notes.extend(
+            rollouts
+                .filter(|it| it.1.phase() != Phase::Live)
+                .map(|(name, rollout)| format!("- {}, {name}: {}", it.name, standing(rollout))),
+        );
+        let open = it.requests.iter().filter(|it| it.stage != "deploys");
+        notes.extend(open.map(|one| {
+            format!(
+                "- {}: request-{} ({}) {}",
+                it.name,
+                one.number,
+                one.release.as_ref().map_or(&one.kind, |it| &it.name),
+                one.stage
+            )
+        }));
+    }
+    out::print(table_sparing(&rows, &["COMMIT"]))?;
+    print(notes)
+}
+
+fn show(it: &v1::Environment, of: &Of) -> Result<(), Failure> {
+    if of.json {
+        return out::line(json_of(it));
+    }
+    let mut lines = vec![it.name.clone()];
+    lines.extend(
+        it.rules.split("; ").chain(it.notes.iter().map(String::as_str)).map(|it| format!("  {it}")),
+    );
+    for request in &it.requests {
+        lines.push(String::new());
+        lines.extend(describe(&it.name, request));
+    }
+    for target in &it.targets {
+        lines.extend([String::new(), target.name.clone()]);
+        for rollout in target.rollout.iter().filter(|it| it.phase() != Phase::Live) {
+            lines.push(format!("  {}", standing(rollout)));
+            if rollout.phase() == Phase::Stuck {
+                lines.extend(
+                    (!rollout.by_hand.is_empty())
+                        .then(|| format!("  by hand: {}", rollout.by_hand)),
+                );
+                lines.push(format!("  then `stead environment settle request-{} --serves old` (or `new`); or `stead rollback {} {}`", rollout.request, it.name, target.name));
+            }
+        }
+        for (place, stay) in target.history.iter().enumerate() {
+            let word = if place == 0 {
+                "live"
+            } else if stay.returned {
+                "returned"
+            } else {
+                "before"
+            };
+            lines.push(format!(
+                "  {word:8} {:.19} {} {:.8} {:.18}",
+                stay.digest,
+                date(stay.since_ms),
+                stay.commit,
+                stay.title
+            ));
+        }
+    }
+    print(lines)
+}
+
+fn standing(it: &v1::Rollout) -> String {
+    let word = it.phase().as_str_name().trim_start_matches("PHASE_").to_lowercase();
+    let weight = if matches!(it.phase(), Phase::Shifting | Phase::Checking | Phase::Watching) {
+        format!(" at {}%", it.weight)
+    } else {
+        String::new()
+    };
+    format!("{:.19} {word}{weight}{}{}", it.new, if it.why.is_empty() { "" } else { ": " }, it.why)
+}

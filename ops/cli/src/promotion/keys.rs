@@ -1,0 +1,52 @@
+//! The keys that sign releases, for `stead keys`.
+
+use steading_coordinator::signing::pem;
+use steading_proto::v1;
+
+use super::ask;
+use crate::args::{Coordinated, Farm};
+use crate::exit::{Ended, Failure};
+use crate::out;
+use crate::reach::Reach;
+use crate::text::date;
+
+/// Prints those that were not stolen, the newest first: some verifiers read only one.
+pub async fn export_keys(farm: Farm) -> Result<Ended, Failure> {
+    print(&keys(&Reach::farm(&Coordinated { farm, data_dir: None }).await?).await?)
+}
+
+/// Makes a key that signs from now on, and prints the same.
+pub async fn rotate_key(farm: Farm, stolen_since_ms: Option<u64>) -> Result<Ended, Failure> {
+    let farm = Reach::farm(&Coordinated { farm, data_dir: None }).await?;
+    let all = ask(&farm, "rotate the key", async |mut it| {
+        it.rotate_release_key(v1::RotateReleaseKeyRequest { stolen_since_ms }).await
+    })
+    .await?
+    .keys;
+    eprintln!(
+        "hand these out. `stead release get` signs with the new key, and `stead release attach` tells registries"
+    );
+    print(&all)
+}
+
+pub(super) async fn keys(farm: &Reach) -> Result<Vec<v1::release_keys::Key>, Failure> {
+    Ok(ask(farm, "read the keys", async |mut it| {
+        it.get_release_keys(v1::GetReleaseKeysRequest {}).await
+    })
+    .await?
+    .keys)
+}
+
+fn print(all: &[v1::release_keys::Key]) -> Result<Ended, Failure> {
+    for key in all.iter().rev() {
+        match key.stolen_since_ms {
+            Some(ms) => eprintln!(
+                "left out: key {:.12}, which others may have had since {} UTC",
+                key.id,
+                date(ms)
+            ),
+            None => out::print(pem(&key.public))?,
+        }
+    }
+    Ok(Ended::Success)
+}

@@ -1,0 +1,160 @@
+//! Build once, promote many: `stead environment`, `person`, `promote`, `rollback`, `release`, `verify` and `audit`.
+
+mod args;
+mod environments;
+mod keys;
+mod releases;
+mod verify;
+mod votes;
+
+use steading_coordinator::json_of;
+use steading_proto::v1;
+use steading_proto::v1::promotion_client::PromotionClient;
+use tonic::transport::Channel;
+use tonic::{Code, Response, Status};
+
+pub use args::{Audit, Environment, Person, Promote, Release, Rollback, Verify, Word};
+pub use environments::environment;
+pub use keys::{export_keys, rotate_key};
+pub use releases::release;
+pub use verify::verify;
+pub use votes::{person, vote};
+
+use crate::connect::{FIRST_ANSWER_MAX, refusal};
+use crate::exit::{Ended, Failure};
+use crate::projects::Of;
+use crate::reach::Reach;
+use crate::text::clean;
+use crate::{out, watch};
+
+/// Largest answer, bytes.
+const ANSWER_BYTES_MAX: usize = 64 << 20;
+
+/// Asks for a release in an environment, and says which run does that.
+///
+/// # Errors
+///
+/// [`Failure`] where the farm does not answer, or refuses; so for all of these.
+pub async fn promote(Promote { release, environment, how, of }: Promote) -> Result<Ended, Failure> {
+    order(v1::PromoteRequest { environment, release, ..Default::default() }, how, of).await
+}
+
+/// Has an environment go back.
+pub async fn rollback(
+    Rollback { environment, name, to, how, of }: Rollback,
+) -> Result<Ended, Failure> {
+    let release = Vec::from_iter(name.into_iter().chain(to)).join("@");
+    order(
+        v1::PromoteRequest { environment, release, rollback: true, ..Default::default() },
+        how,
+        of,
+    )
+    .await
+}
+
+/// Prints the audit trail, oldest first.
+pub async fn audit(Audit { since, project, seal, coordinated }: Audit) -> Result<Ended, Failure> {
+    let farm = Reach::farm(&coordinated).await?;
+    let (mut request, mut pages) = (
+        v1::ReadAuditRequest {
+            project: project.unwrap_or_default(),
+            since_ms: since,
+            seal,
+            ..Default::default()
+        },
+        Vec::new(),
+    );
+    // What can be read is printed, also where the rest cannot.
+    let read = async {
+        loop {
+            let page = ask(&farm, "read the audit trail", async |mut it| {
+                it.read_audit(request.clone()).await
+            })
+            .await?;
+            pages.push(page.records);
+            if page.next_page_token.is_empty() {
+                return Ok(Ended::Success);
+            }
+            (request.page_token, request.seal) = (page.next_page_token, false);
+        }
+    };
+    let read = read.await;
+    pages.iter().rev().flatten().try_for_each(out::line)?;
+    read
+}
+
+async fn order(request: v1::PromoteRequest, how: args::Order, of: Of) -> Result<Ended, Failure> {
+    let farm = Reach::farm(&of.coordinated).await?;
+    let request = v1::PromoteRequest {
+        project: of.project,
+        supersede: how.supersede,
+        request_id: steading_base::uuid(),
+        ..request
+    };
+    let answer =
+        ask(&farm, "start the workflow", async |mut it| it.promote(request.clone()).await).await?;
+    let (run, release) = (format!("run-{}", answer.run_id), answer.release.unwrap_or_default());
+    eprintln!(
+        "{} {:.19} of {:.8} goes to {}",
+        release.name,
+        release.digest,
+        release.commit,
+        clean(&request.environment)
+    );
+    if how.wait {
+        return watch::run(crate::args::Watch {
+            run,
+            coordinated: of.coordinated,
+            verbose: false,
+            json: of.json,
+            web: false,
+        })
+        .await;
+    }
+    match of.json {
+        true => out::line(
+            serde_json::json!({"run": run, "release": json_of(&release), "next": [format!("stead watch {run}")]}),
+        )?,
+        false => out::line(run)?,
+    }
+    Ok(Ended::Success)
+}
+
+/// One call, made again where no coordinator answered: every change can be repeated.
+async fn ask<T>(
+    farm: &Reach,
+    what: &str,
+    call: impl AsyncFn(PromotionClient<Channel>) -> Result<Response<T>, Status>,
+) -> Result<T, Failure> {
+    let call =
+        |channel| call(PromotionClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX));
+    farm.coordinators.call_over(FIRST_ANSWER_MAX, call).await.map_err(|status| {
+        match status.code() {
+            Code::Unimplemented => {
+                Failure::Farm(anyhow::anyhow!("cannot {what}: upgrade all coordinators first"))
+            }
+            _ => refusal(what, status),
+        }
+    })
+}
+
+async fn environments(farm: &Reach, project: &str) -> Result<Vec<v1::Environment>, Failure> {
+    let request = v1::ListEnvironmentsRequest { project: project.to_owned() };
+    Ok(ask(farm, "list the environments", async |mut it| {
+        it.list_environments(request.clone()).await
+    })
+    .await?
+    .environments)
+}
+
+/// Whatever others wrote in them does nothing to a terminal.
+fn print(lines: impl IntoIterator<Item = String>) -> Result<(), Failure> {
+    lines.into_iter().try_for_each(|line| out::line(clean(line.trim_end())))
+}
+
+/// `request-7`, or 7.
+fn request_number(text: &str) -> Result<u64, Failure> {
+    text.trim_start_matches("request-")
+        .parse()
+        .map_err(|_| Failure::usage(format!("`{text}` is no request: want one like request-7")))
+}

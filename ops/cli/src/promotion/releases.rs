@@ -1,0 +1,137 @@
+//! `stead release`.
+
+use std::path::Path;
+
+use anyhow::Context as _;
+use steading_coordinator::json_of;
+use steading_model::Space;
+use steading_proto::v1;
+
+use super::args::{Release, ReleaseVerb};
+use super::{ask, print};
+use crate::artifacts::write_out;
+use crate::exit::{Ended, Failure};
+use crate::out;
+use crate::reach::Reach;
+use crate::text::{date, row, table_sparing};
+
+/// Lists, shows or fetches releases.
+pub async fn release(Release { verb, of }: Release) -> Result<Ended, Failure> {
+    let farm = Reach::farm(&of.coordinated).await?;
+    let (named, page_size) = match &verb {
+        ReleaseVerb::List { limit } => ("", *limit),
+        ReleaseVerb::Show { release }
+        | ReleaseVerb::Get { release, .. }
+        | ReleaseVerb::Attach { release, .. } => (release.as_str(), 1),
+    };
+    let v1::Releases { releases, project_number } =
+        releases(&farm, &of.project, named, page_size).await?;
+    let it = releases.first().cloned().unwrap_or_default();
+    let lines = match verb {
+        ReleaseVerb::List { .. } if releases.is_empty() => {
+            vec!["no releases yet: a step `uses: steading/release` makes one".to_owned()]
+        }
+        ReleaseVerb::List { .. } => list(&releases),
+        _ if it.provenance.is_empty() => return Err(Failure::usage("name a release")),
+        ReleaseVerb::Show { .. } => show(&it),
+        ReleaseVerb::Get { dir, .. } => {
+            get(&farm, (Space::from_number(project_number), &it), &dir).await?
+        }
+        ReleaseVerb::Attach { .. } if it.image.is_empty() => {
+            return Err(Failure::usage(format!("release `{}` is no image", it.name)));
+        }
+        ReleaseVerb::Attach { to, .. } => {
+            let image = format!("{}@{}", to.as_ref().unwrap_or(&it.image), it.digest);
+            Box::pin(steading_agent::attach(&image, it.provenance.as_bytes(), &[])).await?;
+            vec![format!("{image} has its provenance")]
+        }
+    };
+    if of.json {
+        releases.iter().try_for_each(|it| out::line(json_of(it)))?
+    } else {
+        print(lines)?
+    }
+    Ok(Ended::Success)
+}
+
+/// `named`: empty for the newest.
+pub(super) async fn releases(
+    farm: &Reach,
+    project: &str,
+    named: &str,
+    page_size: u32,
+) -> Result<v1::Releases, Failure> {
+    let request = v1::ListReleasesRequest {
+        project: project.to_owned(),
+        release: named.to_owned(),
+        before: 0,
+        page_size,
+    };
+    ask(farm, "list the releases", async |mut it| it.list_releases(request.clone()).await).await
+}
+
+fn list(all: &[v1::Release]) -> Vec<String> {
+    let mut rows =
+        vec![row(["RELEASE", "NAME", "DIGEST", "COMMIT", "TRUST", "MADE (UTC)", "LIVE IN"])];
+    rows.extend(all.iter().map(|it| {
+        row([
+            &format!("release-{}", it.number),
+            &it.name,
+            &format!("{:.19}", it.digest),
+            &format!("{:.8}", it.commit),
+            &it.trust,
+            &date(it.at_ms),
+            &it.live.join(","),
+        ])
+    }));
+    table_sparing(&rows, &["MADE (UTC)", "COMMIT"]).lines().map(str::to_owned).collect()
+}
+
+fn show(it: &v1::Release) -> Vec<String> {
+    let facts = [
+        ("digest", it.digest.clone()),
+        ("image", it.image.clone()),
+        ("made", format!("{} UTC by run-{}, {}", date(it.at_ms), it.run_id, it.trust)),
+        ("commit", format!("{:.8} of {}: {}", it.commit, it.r#ref, it.title)),
+        ("passed", it.passed.join(", ")),
+        ("not", it.not_passed.join(", ")),
+        ("live", it.live.join(", ")),
+    ];
+    let facts = facts
+        .into_iter()
+        .filter(|it| !it.1.is_empty())
+        .map(|(name, it)| format!("  {name:6} {it}"));
+    [format!("release-{}: {}", it.number, it.name)].into_iter().chain(facts).collect()
+}
+
+async fn get(
+    farm: &Reach,
+    (space, it): (Space, &v1::Release),
+    dir: &Path,
+) -> Result<Vec<String>, Failure> {
+    let (name, mut written) = (crate::artifacts::folder_of(&it.name)?.display(), Vec::new());
+    for (root, to) in
+        [(&it.files, dir.join(name.to_string())), (&it.sboms, dir.join(format!("{name}.sbom")))]
+            .into_iter()
+            .filter(|it| !it.0.is_empty())
+    {
+        // Mixed with others they would not be the release.
+        if to.read_dir().is_ok_and(|mut it| it.next().is_some()) {
+            return Err(Failure::usage(format!(
+                "`{}` is not empty: say another --dir",
+                to.display()
+            )));
+        }
+        let tree = v1::Artifact { root_digest: root.clone(), ..Default::default() };
+        write_out(&farm.blobs.of(space), &tree, to.clone())
+            .await
+            .context("cannot fetch the release")?;
+        written.push(to.display().to_string());
+    }
+    let file = dir.join(format!("{name}.intoto.jsonl"));
+    let put = std::fs::create_dir_all(dir)
+        .and_then(|()| std::fs::write(&file, format!("{}\n", it.provenance)));
+    put.map_err(|error| Failure::usage(format!("cannot write `{}`: {error}", file.display())))?;
+    written.push(file.display().to_string());
+    Ok(written)
+}

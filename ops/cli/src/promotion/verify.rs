@@ -1,0 +1,219 @@
+//! `stead verify`: whether the farm made this, and of what. Only bytes whose signature is good are read.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, anyhow, bail, ensure};
+use serde_json::Value;
+use steading_coordinator::signing::{
+    IN_TOTO, PROVENANCE, STATEMENT, open, read_pem, sha256, sha256_of,
+};
+
+use super::args::Verify;
+use super::keys::keys;
+use super::print;
+use super::releases::releases;
+use crate::exit::{Ended, Failure};
+use crate::out;
+use crate::reach::Reach;
+use crate::text::clean;
+
+const ENDING: &str = ".intoto.jsonl";
+
+/// Largest file of envelopes or keys, bytes.
+const FILE_BYTES_MAX: u64 = 64 << 20;
+
+/// Exits with 1 where it is refused.
+pub async fn verify(args: Verify) -> Result<Ended, Failure> {
+    let (sum, envelopes) =
+        (sum_of(&args.subject).map_err(Failure::Usage)?, envelopes(&args).map_err(Failure::Usage)?);
+    let (farm, known) = match &args.key {
+        Some(file) => (
+            None,
+            Vec::from_iter(
+                read(file)
+                    .and_then(|it| read_pem(&it))
+                    .map_err(Failure::Usage)?
+                    .into_iter()
+                    .map(|it| (it, None)),
+            ),
+        ),
+        None => {
+            let farm = Reach::farm(&args.coordinated).await?;
+            let known = Vec::from_iter(
+                keys(&farm).await?.into_iter().map(|it| (it.public.to_vec(), it.stolen_since_ms)),
+            );
+            (Some(farm), known)
+        }
+    };
+    let (public, mut refused) =
+        (Vec::from_iter(known.iter().map(|it| it.0.clone())), anyhow!("its provenance is empty"));
+    for envelope in envelopes.lines().filter(|it| !it.trim().is_empty()) {
+        let judged = async {
+            let (payload, key) = open(envelope.as_bytes(), IN_TOTO, &public)?;
+            let statement = judge(&payload, &sum, &args)?;
+            if let Some((farm, since_ms)) = farm.as_ref().zip(known[key].1) {
+                ensure!(
+                    was_made_before(farm, (&payload, &statement), since_ms, &public).await,
+                    "its key was stolen, and the farm does not know it from before that"
+                );
+            }
+            Ok(statement)
+        };
+        match judged.await {
+            Ok(statement) if args.json => return out::line(statement).map(|()| Ended::Success),
+            Ok(statement) => return print(told(&statement, &sum)).map(|()| Ended::Success),
+            Err(why) => refused = why,
+        }
+    }
+    eprintln!("refused: {}", clean(&format!("{refused:#}")));
+    Ok(Ended::RunFailed)
+}
+
+fn judge(payload: &[u8], sum: &str, args: &Verify) -> anyhow::Result<Value> {
+    let it: Value = serde_json::from_slice(payload).context("what is signed is no JSON")?;
+    ensure!(
+        it["_type"] == STATEMENT && it["predicateType"] == PROVENANCE,
+        "what is signed is no provenance, but {}",
+        it["predicateType"]
+    );
+    let mut subjects = it["subject"].as_array().into_iter().flatten();
+    ensure!(
+        subjects.any(|it| it["digest"]["sha256"] == sum),
+        "the provenance is good, and of something else than sha256:{sum}"
+    );
+    let definition = &it["predicate"]["buildDefinition"];
+    let said = |name: &str| {
+        definition["externalParameters"]["workflow"][name]
+            .as_str()
+            .unwrap_or("nothing that is known")
+    };
+    ensure!(
+        args.untrusted || definition["internalParameters"]["trust"] == "trusted",
+        "no trusted run made it: anybody who may run in its project could have (`--untrusted` takes it)"
+    );
+    ensure!(
+        args.repository.as_ref().is_none_or(|it| it.eq_ignore_ascii_case(said("repository"))),
+        "it is of {}",
+        said("repository")
+    );
+    let pattern = args
+        .git_ref
+        .as_ref()
+        .map(|it| if it.starts_with("refs/") { it.clone() } else { format!("refs/heads/{it}") });
+    ensure!(
+        pattern.is_none_or(|it| steading_core::matches(&it, said("ref"))),
+        "it is of {}",
+        said("ref")
+    );
+    Ok(it)
+}
+
+/// Whether the farm's own record, which no key can change, has this very statement.
+async fn was_made_before(
+    farm: &Reach,
+    (payload, statement): (&[u8], &Value),
+    since_ms: u64,
+    keys: &[Vec<u8>],
+) -> bool {
+    let definition = &statement["predicate"]["buildDefinition"];
+    let text = |it: &Value| it.as_str().unwrap_or_default().to_owned();
+    let named = ["name", "digest"]
+        .map(|it| text(&definition["externalParameters"]["release"][it]))
+        .join("@");
+    let Ok(all) =
+        releases(farm, &text(&definition["internalParameters"]["project"]), &named, 1).await
+    else {
+        return false;
+    };
+    all.releases.iter().any(|it| {
+        it.at_ms < since_ms
+            && open(it.provenance.as_bytes(), IN_TOTO, keys).is_ok_and(|it| it.0 == payload)
+    })
+}
+
+fn told(statement: &Value, sum: &str) -> Vec<String> {
+    let text = |pointer: &str| {
+        statement["predicate"].pointer(pointer).and_then(Value::as_str).unwrap_or("not known")
+    };
+    let [given, own] = ["external", "internal"]
+        .map(|kind| move |name: &str| text(&format!("/buildDefinition/{kind}Parameters/{name}")));
+    vec![
+        format!("good: sha256:{sum}"),
+        format!(
+            "  release {} of project {}, {}",
+            given("release/name"),
+            own("project"),
+            own("trust")
+        ),
+        format!("  source  {}, {}", given("workflow/repository"), given("workflow/ref")),
+        format!("  commit  {}", text("/buildDefinition/resolvedDependencies/0/digest/gitCommit")),
+        format!(
+            "  made by {}, {}, {}",
+            given("workflow/path"),
+            text("/runDetails/metadata/invocationId"),
+            text("/runDetails/metadata/startedOn")
+        ),
+    ]
+}
+
+/// Of a file; of a folder's one file, or of the list of its files; or what an image's name says.
+fn sum_of(subject: &str) -> anyhow::Result<String> {
+    let (root, mut sums) = (Path::new(subject), Vec::new());
+    let of_file = |path: &Path| {
+        std::fs::File::open(path)
+            .and_then(sha256_of)
+            .with_context(|| format!("cannot read `{}`", path.display()))
+    };
+    match subject.rsplit_once("sha256:") {
+        Some((_, hash)) if !root.exists() => return Ok(hash.to_owned()),
+        _ if !root.is_dir() => return of_file(root),
+        _ => (),
+    }
+    let mut folders = vec![PathBuf::new()];
+    while let Some(folder) = folders.pop() {
+        for entry in root.join(&folder).read_dir()? {
+            let (path, entry) = entry.map(|it| (folder.join(it.file_name()), it))?;
+            let name = path.to_str().filter(|it| !it.contains(['\\', '\n', '\r']));
+            match (entry.file_type()?, name) {
+                (kind, _) if kind.is_dir() => folders.push(path),
+                (kind, Some(name)) if kind.is_file() => {
+                    sums.push((name.to_owned(), of_file(&entry.path())?))
+                }
+                _ => bail!("`{}` is nothing that a release has", entry.path().display()),
+            }
+        }
+    }
+    sums.sort();
+    Ok(match &sums[..] {
+        [(_, sum)] => sum.clone(),
+        all => sha256(
+            String::from_iter(all.iter().map(|(path, sum)| format!("{sum}  {path}\n"))).as_bytes(),
+        ),
+    })
+}
+
+fn envelopes(args: &Verify) -> anyhow::Result<String> {
+    if let Some(file) = &args.provenance {
+        return read(file);
+    }
+    let subject = std::fs::canonicalize(&args.subject)
+        .or_else(|_| std::env::current_dir().map(|it| it.join("image")))?;
+    for folder in subject.ancestors().skip(1) {
+        let names = folder.read_dir().into_iter().flatten().flatten().map(|it| it.path());
+        let found = Vec::from_iter(
+            names.filter(|it| it.is_file() && it.to_string_lossy().ends_with(ENDING)),
+        );
+        if !found.is_empty() {
+            return Ok(found.iter().map(|it| read(it)).collect::<Result<Vec<_>, _>>()?.join("\n"));
+        }
+    }
+    bail!(
+        "there is no *{ENDING} beside it: say --provenance FILE, which `stead release get` writes"
+    )
+}
+
+fn read(file: &Path) -> anyhow::Result<String> {
+    let text = std::fs::File::open(file)
+        .and_then(|it| std::io::read_to_string(std::io::Read::take(it, FILE_BYTES_MAX)));
+    text.with_context(|| format!("cannot read `{}`", file.display()))
+}

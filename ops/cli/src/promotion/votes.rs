@@ -1,0 +1,225 @@
+//! `stead approve` of requests, and `stead person`.
+
+use std::io::{self, IsTerminal as _};
+
+use steading_base::now_ms;
+use steading_coordinator::json_of;
+use steading_proto::v1;
+use steading_proto::v1::vote_request::Word as Wire;
+
+use super::args::{Aliases, Person, PersonVerb, Word};
+use super::{ask, environments, print, request_number};
+use crate::exit::{Ended, Failure};
+use crate::out;
+use crate::projects::Of;
+use crate::reach::{Reach, run_id};
+use crate::text::{count, date};
+
+/// Shows a request, or those of a run, and says the word on what was shown.
+pub async fn vote(
+    what: &str,
+    commit: Option<String>,
+    word: Word,
+    of: Of,
+) -> Result<Ended, Failure> {
+    let (farm, Word { digest, yes, withdraw, reject, emergency, sign_off }) =
+        (Reach::farm(&of.coordinated).await?, word);
+    let (said, reason, verb) = match (reject, emergency) {
+        (Some(reason), _) => (Wire::Reject, reason, "reject"),
+        (_, Some(reason)) => (Wire::Emergency, reason, "declare an emergency for"),
+        _ if withdraw => (Wire::Withdraw, String::new(), "withdraw from"),
+        _ if sign_off => (Wire::SignOff, String::new(), "sign off"),
+        _ => (Wire::Approve, String::new(), "approve"),
+    };
+    let (run, number) = if what.starts_with("run-") {
+        (run_id(what)?.counter(), 0)
+    } else {
+        (0, request_number(what)?)
+    };
+    let is_meant = |it: &v1::DeployRequest| {
+        (it.kind == "emergency") == sign_off
+            && (it.number == number || run > 0 && it.run_id == run && it.stage != "deploys")
+    };
+    let all = environments(&farm, &of.project).await?;
+    // Of a run, what has no approvers waits for something else.
+    let meant =
+        all.iter().flat_map(|it| it.requests.iter().map(move |request| (&it.name, request)));
+    let meant = Vec::from_iter(meant.filter(|it| {
+        is_meant(it.1) && (run == 0 || said != Wire::Approve || it.1.approvals_needed > 0)
+    }));
+    if meant.is_empty() {
+        return Err(Failure::usage(format!(
+            "project `{0}` has nothing of {what} to {verb}: `stead environment list --project {0}`",
+            of.project
+        )));
+    }
+    for (environment, it) in &meant {
+        describe(environment, it).iter().for_each(|line| eprintln!("{}", crate::text::clean(line)));
+        let fits = |given: &Option<String>, own: &str| {
+            given.as_ref().is_none_or(|it| {
+                it.trim_start_matches("sha256:").len() >= 7
+                    && own
+                        .trim_start_matches("sha256:")
+                        .starts_with(it.trim_start_matches("sha256:"))
+            })
+        };
+        if !fits(&digest, &it.subject)
+            || !fits(&commit, it.release.as_ref().map_or(&it.commit, |it| &it.commit))
+        {
+            return Err(Failure::usage(format!(
+                "request-{} is for something else than you said, or that has less than 7 digits",
+                it.number
+            )));
+        }
+    }
+    let is_sure = yes
+        || digest.is_some()
+        || commit.is_some()
+        || matches!(said, Wire::Withdraw | Wire::Reject);
+    if !is_sure && !confirmed(&format!("{verb} {}", count(meant.len() as u64, "request"))).await? {
+        return Err(Failure::usage(
+            "nothing was said: `--yes`, or `--digest DIGEST`, says it without asking",
+        ));
+    }
+    for (environment, it) in meant {
+        let request = v1::VoteRequest {
+            project: of.project.clone(),
+            request: it.number,
+            subject: it.subject.clone(),
+            word: said.into(),
+            reason: reason.clone(),
+        };
+        let all = ask(&farm, &format!("{verb} it"), async |mut it| it.vote(request.clone()).await)
+            .await?
+            .environments;
+        let after = all
+            .iter()
+            .flat_map(|it| &it.requests)
+            .find(|one| one.number == it.number && one.kind == it.kind);
+        let standing = match after {
+            Some(it) if it.kind == "change" => {
+                format!("has {} of {} approvals", it.approved_by.len(), it.approvals_needed)
+            }
+            Some(it) if it.stage == "asks" => format!("waits: {}", it.lacks.join("; ")),
+            Some(it) => format!("goes on: `stead watch run-{}`", it.run_id),
+            None if said == Wire::SignOff => "is signed off".to_owned(),
+            None if it.kind == "change" && said == Wire::Approve => {
+                format!("is approved: {}", it.rules)
+            }
+            None => "has ended".to_owned(),
+        };
+        match of.json {
+            true => out::line(
+                serde_json::json!({"number": it.number, "environment": environment, "request": after.map(json_of)}),
+            )?,
+            false => print([format!("request-{} {standing}", it.number)])?,
+        }
+    }
+    Ok(Ended::Success)
+}
+
+/// Lists or changes persons.
+pub async fn person(Person { verb, coordinated, json }: Person) -> Result<Ended, Failure> {
+    let farm = Reach::farm(&coordinated).await?;
+    let set = async |person: v1::Person| {
+        ask(&farm, "ask for persons", async |mut it| it.set_person(person.clone()).await)
+            .await
+            .map(|it| it.persons)
+    };
+    let (mut all, adds) = (set(v1::Person::default()).await?, matches!(verb, PersonVerb::Add(_)));
+    if let PersonVerb::Add(Aliases { name, cert, forge, mail })
+    | PersonVerb::Remove(Aliases { name, cert, forge, mail }) = verb
+    {
+        let of_kind = |kind: &str, all: Vec<String>| {
+            Vec::from_iter(all.iter().map(|it| {
+                format!("{kind}:{}", if kind == "cert" { it.clone() } else { it.to_lowercase() })
+            }))
+        };
+        let (named, known) = (
+            [of_kind("cert", cert), of_kind("forge", forge), of_kind("mail", mail)].concat(),
+            all.iter().find(|it| it.name == name),
+        );
+        let mut aliases = known.map(|it| it.aliases.clone()).unwrap_or_default();
+        match named.iter().find(|it| !aliases.contains_key(*it)) {
+            _ if adds && named.is_empty() => {
+                return Err(Failure::usage("say at least one of --cert, --forge and --mail"));
+            }
+            _ if adds => aliases.extend(named.into_iter().map(|it| (it, 0))),
+            _ if known.is_none() => {
+                return Err(Failure::usage(format!("there is no person `{name}`")));
+            }
+            Some(other) => return Err(Failure::usage(format!("`{name}` has no alias `{other}`"))),
+            None => aliases.retain(|alias, _| !named.is_empty() && !named.contains(alias)),
+        }
+        all = set(v1::Person { name: name.clone(), aliases }).await?;
+        all.retain(|it| it.name == name);
+    } else if all.is_empty() && !json {
+        print(["no persons yet: `stead person add NAME --cert NAME --mail ADDRESS`".to_owned()])?;
+    }
+    for it in &all {
+        let mut aliases = Vec::from_iter(it.aliases.iter().map(|(alias, from)| {
+            if *from > now_ms() && alias.starts_with("cert:") {
+                format!("{alias} (votes from {} UTC)", date(*from))
+            } else {
+                alias.clone()
+            }
+        }));
+        aliases.sort();
+        if json {
+            out::line(json_of(it))?
+        } else {
+            print([format!("{}: {}", it.name, aliases.join(", "))])?
+        }
+    }
+    Ok(Ended::Success)
+}
+
+/// All that an approver is shown.
+pub(super) fn describe(environment: &str, it: &v1::DeployRequest) -> Vec<String> {
+    let run = if it.run_id > 0 { format!(", run-{}", it.run_id) } else { String::new() };
+    let mut lines =
+        vec![format!("request-{} for {environment}: {}{run}, {}", it.number, it.kind, it.stage)];
+    let mut say = |name: &str, text: &str| {
+        lines.extend((!text.trim().is_empty()).then(|| format!("  {name:9} {text}")))
+    };
+    if let Some(release) = &it.release {
+        say(
+            "release",
+            &format!(
+                "{}, {}, of run-{} {}",
+                release.name, release.trust, release.run_id, release.image
+            ),
+        );
+        say("digest", release.digest.trim_start_matches("sha256:"));
+        say("commit", &format!("{:.8} {}", release.commit, release.title));
+        say("passed", &release.passed.join(", "));
+        say("not", &release.not_passed.join(", "));
+    }
+    if it.release.as_ref().is_none_or(|release| release.commit != it.commit) {
+        say(
+            if it.release.is_some() { "scripts" } else { "commit" },
+            &format!("{:.8} {}", it.commit, it.title),
+        );
+    }
+    say("live now", &format!("{:.8}", it.live_commit));
+    it.commits.iter().for_each(|commit| say("since", commit));
+    say("compare", &it.compare_url);
+    say("rules", &it.rules);
+    say("careful", if it.one_way { "it says `returns: false`: there is no way back" } else { "" });
+    say("emergency", &it.emergency);
+    say("approved", &it.approved_by.join(", "));
+    it.lacks.iter().for_each(|lack| say("waits", lack));
+    lines
+}
+
+/// False where nobody is there to be asked.
+async fn confirmed(what: &str) -> Result<bool, Failure> {
+    if !io::stdin().is_terminal() {
+        return Ok(false);
+    }
+    eprint!("{what}? [y/N] ");
+    let line = steading_base::blocking(|| io::stdin().lines().next())
+        .await
+        .map_err(anyhow::Error::from)?;
+    Ok(line.and_then(Result::ok).is_some_and(|it| ["y", "yes"].contains(&it.trim())))
+}
