@@ -12,6 +12,7 @@ tests:
       - {series: 'steading_pools_failing', values: '1x14 0x15'}
       - {series: 'steading_bridges_troubled', values: '1x14 0x15'}
       - {series: 'steading_repositories_troubled', values: '1x14 0x15'}
+      - {series: 'steading_rollouts_stuck', values: '1x14 0x15'}
     alert_rule_test:
       - eval_time: 12m
         alertname: SteadingBridgeHasAProblem
@@ -25,6 +26,12 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations: {summary: 'Pushes to a repository get no checks', runbook: ops/runbooks/checks.md}
       - {eval_time: 20m, alertname: SteadingRepositoryHasAProblem}
+      - eval_time: 1m
+        alertname: SteadingRolloutIsStuck
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations: {summary: 'A rollout could not go back, and waits for a person', runbook: ops/runbooks/rollout.md}
+      - {eval_time: 20m, alertname: SteadingRolloutIsStuck}
       - {eval_time: 9m, alertname: SteadingPodsArePending}
       - eval_time: 11m
         alertname: SteadingPodsArePending

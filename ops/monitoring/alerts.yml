@@ -114,6 +114,12 @@ groups:
         annotations:
           summary: 'Pushes to a repository get no checks'
           runbook: ops/runbooks/checks.md
+      - alert: SteadingRolloutIsStuck
+        expr: 'max(max_over_time(steading_rollouts_stuck[1m])) > 0'
+        labels: {severity: critical}
+        annotations:
+          summary: 'A rollout could not go back, and waits for a person'
+          runbook: ops/runbooks/rollout.md
       - alert: SteadingMachinesAreTakenAway
         expr: 'sum(increase(steading_preemptions_total[1h])) > 3 and sum(increase(steading_preemptions_total[1h])) > 3 * sum(increase(steading_preemptions_total[1d])) / 24'
         for: 10m

@@ -22,6 +22,7 @@ mod partitions;
 mod pools;
 mod power_cuts;
 mod projects;
+mod promotion;
 mod readers;
 mod removed;
 mod scopes;

@@ -38,7 +38,19 @@ const FAILURES_MAX: usize = 20;
 fn no_seed_breaks_a_promise() {
     let mut tally = check_seeds(SEEDS, None);
     tally.add(&check_seeds(SEEDS / 3, Some(Focus::OldDisks)));
-    tally.add(&upgrades());
+    tally.add(&focused(
+        SEEDS / 4,
+        Focus::Upgrade,
+        &[Seen::Upgraded, Seen::WentBack, Seen::ForeignOffered, Seen::SecretsGiven],
+    ));
+    let refused = [
+        Seen::Deployed,
+        Seen::OwnVotes,
+        Seen::VotesWithoutRight,
+        Seen::LoweringHeld,
+        Seen::VotesVoided,
+    ];
+    tally.add(&focused(SEEDS / 10, Focus::Promotion, &refused));
     println!("{} disks went back", tally.of(Seen::PutBack) + tally.of(Seen::PutBackWhole));
     let missing = tally.missing();
     println!("never happened: {missing:?}");
@@ -48,10 +60,10 @@ fn no_seed_breaks_a_promise() {
     assert!(!enough || missing.len() <= rare, "never happened: {missing:?}");
 }
 
-/// Worlds that begin with the version before projects.
-fn upgrades() -> Tally {
-    let tally = check_seeds(SEEDS / 4, Some(Focus::Upgrade));
-    for seen in [Seen::Upgraded, Seen::WentBack, Seen::ForeignOffered, Seen::SecretsGiven] {
+/// Worlds about one thing, in which all these happen.
+fn focused(seeds: u64, focus: Focus, all: &[Seen]) -> Tally {
+    let tally = check_seeds(seeds, Some(focus));
+    for &seen in all {
         let few = std::env::var_os("STEADING_SIM_SEEDS").is_some();
         assert!(few || tally.of(seen) > 0, "never happened: {seen:?}");
     }
@@ -146,6 +158,11 @@ fn a_level_that_is_raised_above_an_old_replica_is_found() {
     check_found(Mutation::RaiseLevelEarly, 20);
 }
 
+#[test]
+fn a_vote_that_is_not_counted_again_is_found() {
+    check_found(Mutation::VotesStay, 30);
+}
+
 /// The bug breaks a promise in several of so many seeds, and without it the same seeds
 /// keep all of them.
 fn check_found(mutation: Mutation, seeds: u64) {
@@ -185,6 +202,7 @@ fn options_for(mutation: Mutation, seed: u64) -> Options {
         }
         Mutation::SkipEpochCheck => Options { focus: Some(Focus::LateAgents), ..options },
         Mutation::RaiseLevelEarly => Options { focus: Some(Focus::Upgrade), ..options },
+        Mutation::VotesStay => Options { focus: Some(Focus::Promotion), ..options },
         _ => options,
     }
 }

@@ -22,6 +22,8 @@ pub enum Mutation {
     TrustOldDisks,
     /// A feature level is set whatever the replicas know.
     RaiseLevelEarly,
+    /// A vote that was good when it was cast stays so.
+    VotesStay,
 }
 
 thread_local! {

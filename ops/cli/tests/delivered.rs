@@ -36,8 +36,8 @@ fn a_service_is_tested_beside_its_databases_built_and_deployed() {
     let Some(docker) = engine(&["postgres:15", "redis:7-alpine", "python:3.13-slim"]) else {
         return;
     };
-    let said = run("knowledge-hub", &["--environment", "staging"]);
-    docker(&["rm", "-f", "hub-staging", "hub-staging-cache", "hub-staging-db"]);
+    let said = run("knowledge-hub", &["--environment", "dev"]);
+    docker(&["rm", "-f", "hub-dev", "hub-dev-cache", "hub-dev-db"]);
     said.ended(0).said("of the lines").said("jobs: 6 succeeded");
 }
 
@@ -63,13 +63,16 @@ fn a_service_is_tested_built_scanned_and_rolled_out_on_kubernetes() {
     let script = r#"GCP_SA_KEY=$(cat "$KUBECONFIG") exec "$0" "$@""#;
     let mut cluster = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../simulated-cluster"));
     cluster.args(["sh", "-c", script, env!("CARGO_BIN_EXE_stead"), "run", "--verbose"]);
-    cluster.args(["--secret", "GCP_SA_KEY", "--actions", &place.publish()]);
+    cluster.args(["--secret", "GCP_SA_KEY", "--environment", "dev", "--actions", &place.publish()]);
     cluster.current_dir(place.path()).env("DOCKER_HOST", format!("unix://{}", socket.display()));
     let said = Said::of(cluster.output().unwrap());
     // The copy is no repository, so it has no commit.
     let image = format!("gcr.io/ryha-ai-production/master-orchestrator:{}", "0".repeat(40));
     docker(&["rmi", &image, "gcr.io/ryha-ai-production/master-orchestrator:latest"]);
     let said = said.ended(0).said("3 passed").said("packages lack a security fix");
-    let said = said.said("successfully rolled out").said("jobs: 4 succeeded");
-    assert!(said.out.lines().any(|line| line.contains(" 3/3 ") && line.contains(&image)), "{said}");
+    let said = said.said("is live in dev").said("jobs: 4 succeeded");
+    assert!(
+        said.out.lines().any(|line| line.contains(" 3/3 ") && line.contains("@sha256:")),
+        "{said}"
+    );
 }

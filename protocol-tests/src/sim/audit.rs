@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use steading_core::{Effect, Job, JobStatus, Lease, Member, Proposal, Rejection, State};
 use steading_model::{AgentId, Conclusion, Incarnation, JobId, RunId, Timestamp, Work};
 
+use super::promotion::Notary;
 use super::tally::{Seen, Tally};
 
 /// The row of counters, which a rejection changes too.
@@ -37,6 +38,7 @@ pub(crate) struct Audit {
     retired: BTreeSet<RunId>,
     run: u64,
     job: u64,
+    notary: Notary,
     pub(crate) tally: Tally,
 }
 
@@ -59,6 +61,7 @@ impl Audit {
             retired: BTreeSet::new(),
             run: 0,
             job: 0,
+            notary: Notary::default(),
             tally: Tally::default(),
         }
     }
@@ -123,6 +126,7 @@ impl Audit {
         rejection: &Rejection,
     ) -> Result<(), String> {
         self.tally.saw(Seen::Refused);
+        Notary::refused(rejection, &mut self.tally);
         if matches!(proposal, Proposal::CompleteAttempt { .. }) {
             self.tally.saw(Seen::StaleReports);
         }
@@ -197,7 +201,7 @@ impl Audit {
                 self.run_changed(before, *run)?;
             }
         }
-        Ok(())
+        self.notary.accepted((before, &self.state), (proposal, effects), &mut self.tally)
     }
 
     fn admit(&mut self, id: &str, effects: &[Effect]) -> Result<(), String> {

@@ -73,12 +73,15 @@ impl World {
     /// A client does the next thing.
     pub(crate) fn client(&mut self, client: usize) {
         if !self.stormy {
-            return;
+            return self.give_up_requests(client);
         }
         let next = 50 * MS + self.dice.below(2 * S);
         self.queue.push(self.now + next, Event::Client { client });
         self.watch(client);
         self.upgrade();
+        if self.promote() {
+            return;
+        }
         match self.dice.below(10) {
             0 | 1 => return self.cancel_some_run(client),
             2 | 3 => return self.retry_some_run(client),

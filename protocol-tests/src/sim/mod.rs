@@ -18,6 +18,7 @@ mod members;
 mod mutation;
 mod net;
 mod plan;
+mod promotion;
 mod queue;
 mod shell;
 mod tally;

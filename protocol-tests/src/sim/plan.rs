@@ -35,6 +35,8 @@ pub enum Focus {
     OldDisks,
     /// Replicas of the version before projects and of this one, among all faults.
     Upgrade,
+    /// Votes on requests to deploy, among all faults.
+    Promotion,
 }
 
 impl Options {
@@ -300,7 +302,7 @@ impl Plan {
         };
         let disk_us = [100, 300, 2 * MS][dice.below(3) as usize];
         let job_us_max = [2 * S, 10 * S, 40 * S][dice.below(3) as usize];
-        let slow = !matches!(options.focus, None | Some(Focus::OldDisks));
+        let slow = !matches!(options.focus, None | Some(Focus::OldDisks | Focus::Promotion));
         let job_us_max = if slow { 40 * S } else { job_us_max };
         let mut plan = Self {
             replicas,
@@ -324,12 +326,16 @@ impl Plan {
             Some(Focus::PausedLeaders) => vec![STRANDED],
             Some(Focus::LateAgents) => LATE_AGENTS.to_vec(),
             Some(Focus::OldDisks) => OLD_DISKS.to_vec(),
-            None | Some(Focus::Upgrade) => (0..KINDS).filter(|_| dice.chance(1, 2)).collect(),
+            None | Some(Focus::Upgrade | Focus::Promotion) => {
+                (0..KINDS).filter(|_| dice.chance(1, 2)).collect()
+            }
         };
         let gap = match focus {
             Some(Focus::OldDisks) => 3 * S,
             Some(Focus::PausedLeaders | Focus::LateAgents) => 15 * S,
-            None | Some(Focus::Upgrade) => [2 * S, 5 * S, 15 * S][dice.below(3) as usize],
+            None | Some(Focus::Upgrade | Focus::Promotion) => {
+                [2 * S, 5 * S, 15 * S][dice.below(3) as usize]
+            }
         };
         let mut at = S + dice.below(gap);
         while at < horizon && !kinds.is_empty() {

@@ -91,6 +91,11 @@ seen! {
     WentBack = "replicas that went back to the version before",
     ForeignOffered = "jobs of foreign runs offered",
     SecretsGiven = "jobs offered with secrets of the project",
+    Deployed = "jobs that began with their approvals",
+    OwnVotes = "votes of a submitter under another name refused",
+    VotesWithoutRight = "votes refused, for the right was taken away",
+    LoweringHeld = "lower rules that had to wait for approvers",
+    VotesVoided = "requests with votes that a change of the rules ended",
     // What befell the network.
     Lost = "packets lost",
     Doubled = "packets doubled",

@@ -19,12 +19,12 @@ pub(super) static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
     tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap()
 });
 
-pub(super) trait Serves: Send + Sync + 'static {
+pub(crate) trait Serves: Send + Sync + 'static {
     fn answer(&self, call: Request<Bytes>) -> impl Future<Output = Response<Bytes>> + Send;
 }
 
 /// Serves on loopback what `make` makes of the address.
-pub(super) fn serve<T: Serves>(make: impl FnOnce(String) -> T) -> Arc<T> {
+pub(crate) fn serve<T: Serves>(make: impl FnOnce(String) -> T) -> Arc<T> {
     steading_proto::tls::install_crypto_provider();
     let listener = RUNTIME.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
     let it = Arc::new(make(format!("http://{}", listener.local_addr().unwrap())));
@@ -54,7 +54,7 @@ pub(super) fn serve<T: Serves>(make: impl FnOnce(String) -> T) -> Arc<T> {
     it
 }
 
-pub(super) fn answer(status: u16, kind: &str, body: impl Into<Bytes>) -> Response<Bytes> {
+pub(crate) fn answer(status: u16, kind: &str, body: impl Into<Bytes>) -> Response<Bytes> {
     Response::builder().status(status).header("content-type", kind).body(body.into()).unwrap()
 }
 
@@ -69,7 +69,7 @@ pub(super) async fn pass(url: &str, call: &Request<Bytes>) -> Option<Response<By
 }
 
 /// `line`: method and path.
-pub(super) fn fetch(
+pub(crate) fn fetch(
     url: &str,
     line: &str,
     headers: &[(&str, &str)],

@@ -4,7 +4,8 @@
 
 mod deaths;
 mod door;
-mod front;
+mod environments;
+pub(crate) mod front;
 mod gitea;
 mod github;
 mod hub;

@@ -15,7 +15,7 @@ const PROGRAMS: [&str; 5] =
 pub(super) const AGENTS: &str = "steading-agents";
 
 /// Its programs end with it.
-pub(super) struct ControlPlane {
+pub(crate) struct ControlPlane {
     processes: Vec<Process>,
     folder: Farm,
     programs: PathBuf,
@@ -24,7 +24,7 @@ pub(super) struct ControlPlane {
 
 impl ControlPlane {
     /// None where its programs are neither in `STEADING_KUBERNETES` nor in a folder of PATH.
-    pub(super) fn start() -> Option<Self> {
+    pub(crate) fn start() -> Option<Self> {
         let folders = std::env::var_os("STEADING_KUBERNETES").or_else(|| std::env::var_os("PATH"));
         let has_all = |folder: &PathBuf| PROGRAMS.iter().all(|name| folder.join(name).is_file());
         let Some(programs) = std::env::split_paths(&folders.unwrap_or_default()).find(has_all)
@@ -63,7 +63,7 @@ impl ControlPlane {
     }
 
     /// Runs kubectl as the admin, which must go well and warn of nothing; what it prints.
-    pub(super) fn kubectl(&self, line: &str) -> String {
+    pub(crate) fn kubectl(&self, line: &str) -> String {
         let out = self.try_kubectl(line);
         let said = String::from_utf8_lossy(&out.stderr);
         assert!(out.status.success() && said.is_empty(), "kubectl {line}: {said}");
@@ -71,7 +71,7 @@ impl ControlPlane {
     }
 
     /// The same, however it ends.
-    pub(super) fn try_kubectl(&self, line: &str) -> Output {
+    pub(crate) fn try_kubectl(&self, line: &str) -> Output {
         self.commands()(line).output().expect("kubectl runs")
     }
 
@@ -89,7 +89,7 @@ impl ControlPlane {
     }
 
     /// Makes objects, as `kubectl create` with these words more does.
-    pub(super) fn create(&self, items: &[Value], more: &str) -> Output {
+    pub(crate) fn create(&self, items: &[Value], more: &str) -> Output {
         self.write(
             "objects.json",
             &json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string(),
@@ -99,7 +99,7 @@ impl ControlPlane {
 
     /// Nodes of a pool of GKE, less what GKE's own pods ask for: 500m and 1.2 GiB on each, and 1100m and 1 GiB
     /// more where all those land that bear no taint, DNS among them.
-    pub(super) fn add_nodes(&self, pool: &str, count: usize) {
+    pub(crate) fn add_nodes(&self, pool: &str, count: usize) {
         let spot =
             json!([{"key": "cloud.google.com/gke-spot", "value": "true", "effect": "NoSchedule"}]);
         let (cpu, memory, taints) = match pool {
@@ -135,6 +135,11 @@ impl ControlPlane {
             server: Some(self.server.clone()),
             account: Some(account),
         }
+    }
+
+    /// The admin's kubeconfig with all that it names in it, and the folder that has kubectl.
+    pub(crate) fn for_jobs(&self) -> (String, String) {
+        (self.kubectl("config view --flatten"), self.programs.display().to_string())
     }
 
     /// As a kubelet replaces the token of an account.
@@ -181,7 +186,7 @@ pub(super) fn manifests() -> PathBuf {
 }
 
 /// All files below a folder.
-pub(super) fn files(folder: &Path) -> Vec<PathBuf> {
+pub(crate) fn files(folder: &Path) -> Vec<PathBuf> {
     let entries =
         std::fs::read_dir(folder).expect("a folder").map(|it| it.expect("an entry").path());
     entries.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()

@@ -18,7 +18,8 @@ use steading_protocol_tests::farm::{holds_in_time, wait_for, wait_for_lines};
 use steading_protocol_tests::jobs::{number, wait_for_success};
 
 use crate::STEAD;
-use control_plane::{AGENTS, ControlPlane, files, manifests};
+use control_plane::{AGENTS, manifests};
+pub(crate) use control_plane::{ControlPlane, files};
 use kubelet::{Agents, Kubelet};
 
 /// Runs in which the jobs come, and go. The leader is killed in every other one, both ways.

@@ -72,7 +72,10 @@ pub async fn attach(image: &str, envelope: &[u8], sboms: &[Vec<u8>]) -> anyhow::
     let key = text(&envelope["signatures"][0]["keyid"]);
     let mark = digest_of(format!("{key} {}", text(&envelope["payload"])).as_bytes());
     let hint = BASE64_STANDARD.encode(hex::decode(key).unwrap_or_default());
-    let bundle = json!({"mediaType": BUNDLE, "verificationMaterial": {"publicKey": {"hint": hint}}, "dsseEnvelope": envelope});
+    // With a `keyid` that is not its own name for the key, cosign 3 does not try the signature.
+    let mut nameless = envelope.clone();
+    nameless["signatures"] = json!([{"sig": envelope["signatures"][0]["sig"]}]);
+    let bundle = json!({"mediaType": BUNDLE, "verificationMaterial": {"publicKey": {"hint": hint}}, "dsseEnvelope": nameless});
     let annotations = json!({"dev.sigstore.bundle.content": "dsse-envelope", "dev.sigstore.bundle.predicateType": PROVENANCE, MARK: mark});
     repository.refer(&subject, (BUNDLE, bundle.to_string().as_bytes()), annotations).await?;
     for sbom in sboms {

@@ -92,7 +92,7 @@ impl State {
         ballot: &Ballot,
     ) -> Vec<String> {
         let counts = |(person, by): &(&String, &Principal)| {
-            self.voter(now, place, ballot, by) == Ok(person.as_str())
+            has_bug!(VotesStay) || self.voter(now, place, ballot, by) == Ok(person.as_str())
         };
         ballot.votes.iter().filter(counts).map(|it| it.0.clone()).collect()
     }

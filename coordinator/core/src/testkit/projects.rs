@@ -17,6 +17,7 @@ pub(super) fn proposal(
     let by = name(options.text("by", "local"));
     match verb {
         "restore" => Proposal::FoundAnew { cluster_id: String::new(), held: true },
+        "deny" => Proposal::Deny { subject: words[0].into(), reason: String::new(), by },
         "resume" => Proposal::Resume,
         "level" => Proposal::SetFeatureLevel { level: id(words[0]) },
         "project" => Proposal::OpenProject { name: name(words[0]) },

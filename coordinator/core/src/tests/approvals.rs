@@ -32,8 +32,9 @@ fn a_job_holds_nothing_until_two_persons_said_yes_and_their_votes_are_used_up() 
     guarded().tell(&format!(
         "1s {DEPLOY}
          1s show queue                ->
-         1s show wait job-1 agent-1   -> ?
-         1s assign job-1 agent-1      -> ?
+         1s show wait job-1 agent-1   -> request-1 for `production`: it has 0 of 2 approvals
+         1s assign job-1 agent-1
+         1s show job-1                -> queued
          2s approve 1 by=ada          -> nothing
          2s approve 1 by=ada          -> nothing
          2s approve 1 by=dev          -> ! `dev` is none of the approvers, who are `ada`, `bo`, `cy`
@@ -43,12 +44,12 @@ fn a_job_holds_nothing_until_two_persons_said_yes_and_their_votes_are_used_up() 
          4s withdraw 1 by=ada
          4s show queue                ->
          5s approve 1 by=cy           -> dispatch
-         6s assign job-1 agent-1      -> offer L1 agent-1 job-1#1, dispatch
+         6s assign job-1 agent-1      -> offer L1 agent-1 job-1#1
          7s withdraw 1 by=cy          -> ! request-1 has begun: `stead cancel` ends its run
          8s complete L1 failure user
          9s retry run-1 R2 job-1 by=ci
-         9s show wait job-1 agent-1   -> ?
-         9s show trail 8              -> ?"
+         9s show wait job-1 agent-1   -> request-2 for `production`: it has 0 of 2 approvals
+         9s show trail 8              -> request.asks request.approved request.approved request.withdrawn request.approved request.begun request.ended request.asks"
     ));
 }
 
@@ -75,7 +76,7 @@ fn one_person_has_one_vote_under_all_names_and_nobody_becomes_two_overnight() {
          25h approve 1 by=laptop         -> nothing
          25h person bo cert:laptop       -> ! `cert:laptop` is `ada` already: take it from that person first
          25h person bo cert:bo+cert:spare
-         25h approve 1 by=spare          -> ?
+         25h approve 1 by=spare          -> ! `spare` is new as an approver, and counts from 1970-01-03 01:16:40 UTC
          25h person bo by=boss           -> ! the right to do this was taken away meanwhile
          49h approve 1 by=spare          -> dispatch"
     ));
@@ -87,7 +88,7 @@ fn an_author_who_is_nobody_costs_one_vote_more() {
         "1s admit R1 ship(to=production,author=mail:who) trust=trusted by=ci
          2s approve 1 by=ada
          2s approve 1 by=bo          -> nothing
-         2s show wait job-1 agent-1  -> ?
+         2s show wait job-1 agent-1  -> request-1 for `production`: it has 2 of 3 approvals (one more, for `mail:who` is no person's)
          2s approve 1 by=cy          -> dispatch",
     );
 }
@@ -122,7 +123,7 @@ fn two_approvals_and_a_change_at_once_end_the_same_in_any_order() {
         }
         stage.tell(
             "2s show job-1            -> cancelled cancelled
-             2s assign job-1 agent-1  -> ?",
+             2s assign job-1 agent-1  -> not job-1: job is not waiting for an agent",
         );
     }
 }
@@ -156,7 +157,7 @@ fn waits_and_windows_go_by_the_logs_time_and_a_request_lasts_seven_days() {
          4m   review open=10m          -> nothing
          5m   review                   -> dispatch
          10m  assign job-1 agent-1
-         10m  show wait job-1 agent-1  -> ?
+         10m  show wait job-1 agent-1  -> request-1 for `production`: it is closed: `nights`
          168h review
          168h show job-1               -> failure config"
     ));
@@ -172,7 +173,7 @@ fn an_emergency_goes_at_once_and_the_next_request_waits_until_it_is_signed_off()
          4s admit R2 ship(to=production) trust=trusted by=ci
          5s approve 2 by=ada
          5s approve 2 by=bo           -> nothing
-         5s show wait job-2 agent-1   -> ?
+         5s show wait job-2 agent-1   -> request-2 for `production`: an emergency is not signed off: `stead approve request-1 --sign-off`
          6s sign-off 1 by=boss        -> ! `boss` is none of the approvers, who are `ada`, `bo`, `cy`
          6s sign-off 1 by=cy          -> dispatch"
     ));

@@ -37,11 +37,11 @@ fn live(time: &str, at: u32, flags: &str) -> String {
 
 #[test]
 fn production_takes_what_was_live_in_staging_for_long_enough_and_was_not_returned() {
-    released().tell(&format!(
+    released().tell(
         "1m  admit P1 ship(to=production,digest=a) trust=trusted by=ci
          1m  cancel run-4 C1
          1m  admit P2 ship(to=production,digest=b) trust=trusted by=ci
-         1m  show wait job-5 agent-1  -> ?
+         1m  show wait job-5 agent-1  -> request-2 for `production`: it has not been live in `staging`
          2m  admit S1 ship(to=staging,digest=b) trust=trusted by=ci
          2m  assign job-6 agent-1
          2m  complete L4 success
@@ -56,10 +56,9 @@ fn production_takes_what_was_live_in_staging_for_long_enough_and_was_not_returne
          30m assign job-8 agent-1
          30m complete L6 success
          30m show live staging        -> b c(returned) b
-         31m admit P3 ship(to=production,digest=c) trust=trusted by=ci
-         31m show wait job-9 agent-1  -> {}",
-        "?"
-    ));
+         25h admit P3 ship(to=production,digest=c) trust=trusted by=ci
+         25h show wait job-9 agent-1  -> request-6 for `production`: it was returned in `staging`",
+    );
 }
 
 #[test]
@@ -67,7 +66,7 @@ fn one_rollout_at_a_time_and_of_those_that_wait_the_newest_stays() {
     released().tell(&format!(
         "{}
          2s admit R5 ship(to=staging,rolls,digest=b) trust=trusted by=ci
-         2s show wait job-5 agent-1  -> ?
+         2s show wait job-5 agent-1  -> request-1 of run-4 deploys to `staging` first
          3s admit R6 ship(to=staging,rolls,digest=c) trust=trusted by=ci
          3s show job-5               -> cancelled cancelled
          3s show queue               ->
@@ -75,7 +74,7 @@ fn one_rollout_at_a_time_and_of_those_that_wait_the_newest_stays() {
          4s show job-4               -> L4 cancelling
          5s phase L4 2 returned
          5s complete L4 cancelled cancelled
-         5s show queue               -> job-6",
+         5s show queue               -> job-7",
         roll("1s", 4, "digest=a", "checking")
     ));
 }

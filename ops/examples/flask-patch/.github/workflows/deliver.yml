@@ -75,3 +75,31 @@ jobs:
           docker tag ${{ steps.patch.outputs.patched-image }} "$IMAGE:latest"
           for tag in "$GITHUB_SHA" "$GITHUB_SHA-patched" latest; do docker push --quiet "$IMAGE:$tag"; done
           curl --fail --silent --show-error http://localhost:5000/v2/flask-app/tags/list
+      - id: pushed
+        run: |
+          for tag in "$GITHUB_SHA:built" "$GITHUB_SHA-patched:patched"; do
+            echo "${tag#*:}=$(docker image inspect --format '{{ index .RepoDigests 0 }}' "$IMAGE:${tag%:*}")" >> "$GITHUB_OUTPUT"
+          done
+      - id: built
+        uses: steading/release
+        with: {name: flask-app-unpatched, image: '${{ steps.pushed.outputs.built }}'}
+      - uses: steading/release
+        with: {name: flask-app, image: '${{ steps.pushed.outputs.patched }}', from: '${{ steps.built.outputs.release }}'}
+
+  dev:
+    needs: image
+    uses: ./.github/workflows/deploy.yml
+    with: {release: flask-app, environment: dev}
+    secrets: inherit
+
+  staging:
+    needs: dev
+    uses: ./.github/workflows/deploy.yml
+    with: {release: flask-app, environment: staging}
+    secrets: inherit
+
+  production:
+    needs: staging
+    uses: ./.github/workflows/deploy.yml
+    with: {release: flask-app, environment: production}
+    secrets: inherit

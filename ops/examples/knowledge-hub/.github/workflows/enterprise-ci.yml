@@ -111,33 +111,13 @@ jobs:
           severity: CRITICAL,HIGH
           exit-code: 1
       - run: docker save --output image.tar "$IMAGE"
-      - uses: actions/upload-artifact@v4
-        with:
-          name: image
-          path: image.tar
-
-  deploy-staging:
-    name: Staging
-    runs-on: ubuntu-latest
-    needs: docker-build
-    if: github.ref == 'refs/heads/main'
-    environment: staging
-    timeout-minutes: 20
-    steps:
-      - uses: actions/checkout@v4
-      - uses: actions/download-artifact@v4
-        with:
-          name: image
-      - run: docker load --input image.tar
-      - name: Deploy
-        run: scripts/deploy.sh hub-staging "$IMAGE"
-      - name: Smoke test
-        run: scripts/smoke-test.sh hub-staging
+      - uses: steading/release
+        with: {name: hub, path: image.tar}
 
   quality-gates:
     name: Quality gates
     runs-on: ubuntu-latest
-    needs: deploy-staging
+    needs: testing-suite
     steps:
       - uses: actions/download-artifact@v4
         with:
@@ -150,3 +130,23 @@ jobs:
           rate = float(ElementTree.parse('coverage.xml').getroot().get('line-rate'))
           print(f'{rate:.1%} of the lines')
           sys.exit(rate < 0.8)
+
+  dev:
+    needs: docker-build
+    uses: ./.github/workflows/deploy.yml
+    with: {release: hub, environment: dev}
+    secrets: inherit
+
+  staging:
+    needs: dev
+    if: github.ref == 'refs/heads/main'
+    uses: ./.github/workflows/deploy.yml
+    with: {release: hub, environment: staging}
+    secrets: inherit
+
+  production:
+    needs: [staging, quality-gates]
+    if: github.ref == 'refs/heads/main'
+    uses: ./.github/workflows/deploy.yml
+    with: {release: hub, environment: production}
+    secrets: inherit

@@ -7,9 +7,6 @@ on:
 
 env:
   PROJECT_ID: ryha-ai-production
-  GKE_CLUSTER: ryha-ai-cluster
-  GKE_ZONE: us-central1-a
-  DEPLOYMENT_NAME: master-orchestrator
 
 jobs:
   test:
@@ -44,12 +41,20 @@ jobs:
       - name: Configure Docker for GCR
         run: gcloud auth configure-docker
       - name: Build and push container image
+        id: image
         run: |
           docker buildx build \
             --platform linux/amd64,linux/arm64 \
             --tag gcr.io/$PROJECT_ID/master-orchestrator:$GITHUB_SHA \
             --tag gcr.io/$PROJECT_ID/master-orchestrator:latest \
             --push .
+          echo "digest=$(docker image inspect --format '{{ .Id }}' gcr.io/$PROJECT_ID/master-orchestrator:$GITHUB_SHA)" >> $GITHUB_OUTPUT
+      # Where the image is really pushed: with the digest of buildx's `--metadata-file`, and without `attach`.
+      - uses: steading/release
+        with:
+          name: master-orchestrator
+          image: gcr.io/${{ env.PROJECT_ID }}/master-orchestrator@${{ steps.image.outputs.digest }}
+          attach: false
 
   security-scan:
     name: Container Security Scan
@@ -65,24 +70,20 @@ jobs:
         with:
           sarif_file: trivy-results.sarif
 
-  deploy:
-    name: Deploy to GKE
-    runs-on: ubuntu-latest
+  dev:
     needs: security-scan
-    steps:
-      - uses: actions/checkout@v3
-      - uses: google-github-actions/setup-gcloud@v1
-        with:
-          service_account_key: ${{ secrets.GCP_SA_KEY }}
-          project_id: ${{ env.PROJECT_ID }}
-      - name: Get GKE credentials
-        run: gcloud container clusters get-credentials $GKE_CLUSTER --zone $GKE_ZONE
-      - name: Deploy to Kubernetes
-        run: |
-          sed -i "s|IMAGE_TAG|$GITHUB_SHA|g" k8s/production/*.yaml
-          kubectl apply -f k8s/production/
-      - name: Verify deployment
-        run: |
-          kubectl rollout status deployment/$DEPLOYMENT_NAME -n ryha-ai --timeout 2m
-          kubectl get services -n ryha-ai
-          kubectl get deployments -n ryha-ai --output wide
+    uses: ./.github/workflows/deploy.yml
+    with: {release: master-orchestrator, environment: dev}
+    secrets: inherit
+
+  staging:
+    needs: dev
+    uses: ./.github/workflows/deploy.yml
+    with: {release: master-orchestrator, environment: staging}
+    secrets: inherit
+
+  production:
+    needs: staging
+    uses: ./.github/workflows/deploy.yml
+    with: {release: master-orchestrator, environment: production}
+    secrets: inherit

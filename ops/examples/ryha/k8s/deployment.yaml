@@ -2,7 +2,6 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: master-orchestrator
-  namespace: ryha-ai
 spec:
   replicas: 3
   strategy:
@@ -20,7 +19,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: orchestrator
-          image: gcr.io/ryha-ai-production/master-orchestrator:IMAGE_TAG
+          image: gcr.io/ryha-ai-production/master-orchestrator
           ports:
             - {name: http, containerPort: 8080}
           resources:
@@ -34,13 +33,3 @@ spec:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
----
-apiVersion: v1
-kind: Service
-metadata:
-  name: master-orchestrator-service
-  namespace: ryha-ai
-spec:
-  selector: {app: master-orchestrator}
-  ports:
-    - {name: http, port: 80, targetPort: http}

@@ -1,0 +1,3 @@
+module isectech
+
+go 1.19

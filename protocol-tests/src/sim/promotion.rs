@@ -1,0 +1,266 @@
+//! An environment with approvers, and people who try what they can: one of the approvers gets the submitter's
+//! name, a manager lowers the rules, rights go and come, and all vote on whatever is open. Their words arrive
+//! late, twice, and in any order.
+//!
+//! [`Notary`] keeps its own list of who said what and who may, and counts again whenever a job begins or rules change.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use steading_core::{
+    ANY, Effect, NewDeploy, NewRun, Policy, Project, Promotion, Proposal, Rejection, RequestStage,
+    Rights, Source, State, Tenancy, Word,
+};
+use steading_model::{Digest, Principal, Right, Trust};
+
+use super::audit::ensure;
+use super::dag;
+use super::plan::Focus;
+use super::queue::{MS, S};
+use super::tally::{Seen, Tally};
+use super::world::{Event, World};
+
+const PLACE: &str = "production";
+
+/// Each is a person with a certificate of that name. The first may become the submitter, `u`.
+const APPROVERS: [&str; 4] = ["a", "b", "c", "d"];
+
+impl World {
+    /// What people do next. Whether it was something.
+    pub(crate) fn promote(&mut self) -> bool {
+        if self.options.focus != Some(Focus::Promotion) {
+            return false;
+        }
+        let state = self.audit.state.clone();
+        for _ in 0..8_usize.saturating_sub(self.clients[0].calls.len()) {
+            let lacking = lacking(&state);
+            let next = match state.project(&dag::project()) {
+                Some(project) if lacking.is_empty() => self.mischief(&state, project),
+                _ => lacking[self.dice.below(lacking.len() as u64) as usize].clone(),
+            };
+            self.operate(next);
+        }
+        true
+    }
+
+    /// Once faults have stopped nobody votes any more, and what asks is cancelled.
+    pub(crate) fn give_up_requests(&mut self, client: usize) {
+        if self.options.focus != Some(Focus::Promotion) || client > 0 {
+            return;
+        }
+        self.queue.push(self.now + S + 500 * MS, Event::Client { client });
+        let open = self.audit.state.open_runs().next().map(|it| it.id);
+        if let Some(run) = open.filter(|_| self.clients[0].is_idle()) {
+            let request =
+                dag::request(&format!("end-{}", run.counter()), Digest { hash: [4; 32], size: 1 });
+            self.operate(Proposal::CancelRun { run, request, reason: "no more".into() });
+        }
+    }
+
+    fn mischief(&mut self, state: &State, project: &Project) -> Proposal {
+        let (who, by) = (APPROVERS[self.dice.below(4) as usize], Principal::farm());
+        let row = state.environment(project.id, PLACE);
+        let change = row.and_then(|it| it.change.as_ref()).map(|it| it.0.number);
+        let open = Vec::from_iter(state.deploy_requests(project.id).map(|it| it.0).chain(change));
+        match self.dice.below(40) {
+            0 => person("a", self.dice.chance(1, 2)),
+            1 => {
+                let (revision, policy) =
+                    (row.map_or(0, |it| it.revision), Some(policy(1 + self.dice.below(3) as u32)));
+                Promotion::SetEnvironment {
+                    project: project.key(),
+                    name: PLACE.into(),
+                    revision,
+                    policy,
+                    by,
+                }
+                .into()
+            }
+            2..6 => grant(who, self.dice.chance(2, 3).then_some(Right::Read)),
+            6..14 if open.len() < 4 => self.deploy(project),
+            pick => {
+                let request = open
+                    .get(self.dice.below(open.len().max(1) as u64) as usize)
+                    .copied()
+                    .unwrap_or_default();
+                let (word, by) = (
+                    if pick < 17 { Word::Withdraw } else { Word::Approve },
+                    who.parse().expect("a name"),
+                );
+                Promotion::Vote {
+                    project: project.key(),
+                    request,
+                    subject: String::new(),
+                    word,
+                    by,
+                }
+                .into()
+            }
+        }
+    }
+
+    fn deploy(&mut self, project: &Project) -> Proposal {
+        self.number += 1;
+        let run = dag::new_run(self.dice.below(1 << 40), &format!("d-{}", self.number), 0);
+        let source = Source { author: "mail:writer".into(), ..Source::default() };
+        let mut job = dag::first_plan(&run.submission).jobs.remove(0);
+        (job.deploy, job.needed) = (
+            Some(Arc::new(NewDeploy { environment: PLACE.into(), source, ..NewDeploy::default() })),
+            false,
+        );
+        let run =
+            NewRun { tenancy: Some(Tenancy::new(project.id, Trust::Trusted, true, "main")), ..run };
+        Proposal::AdmitRun { run, jobs: vec![job], sealed: true, complete: true }
+    }
+}
+
+/// What has to be done before there is an environment.
+fn lacking(state: &State) -> Vec<Proposal> {
+    let Some(project) = state.project(&dag::project()) else {
+        return vec![Proposal::OpenProject { name: dag::project() }];
+    };
+    if state.environment(project.id, PLACE).is_some() {
+        return Vec::new();
+    }
+    let names = APPROVERS.into_iter().chain(["writer"]);
+    let mut all = Vec::from_iter(
+        names.filter(|name| state.persons().all(|it| it.0 != *name)).map(|it| person(it, false)),
+    );
+    all.extend(
+        (!state.rights("u", "p").is_some_and(|it| it.vouch)).then(|| grant("u", Some(Right::Run))),
+    );
+    let is_open = all.is_empty() && state.rights("nobody", "p").is_some();
+    all.extend(is_open.then(|| grant(ANY, None)));
+    all.extend(
+        APPROVERS
+            .iter()
+            .filter(|it| state.rights(it, "p").is_none())
+            .map(|it| grant(it, Some(Right::Read))),
+    );
+    let (project, name, by) = (project.key(), PLACE.into(), Principal::farm());
+    all.extend(all.is_empty().then(|| {
+        Promotion::SetEnvironment { project, name, revision: 0, policy: Some(policy(2)), by }.into()
+    }));
+    all
+}
+
+fn person(name: &str, is_submitter: bool) -> Proposal {
+    let mut aliases = BTreeSet::from([format!("cert:{name}"), format!("mail:{name}")]);
+    aliases.extend(is_submitter.then(|| "cert:u".to_owned()));
+    Promotion::SetPerson { name: name.into(), aliases, by: Principal::farm() }.into()
+}
+
+fn grant(client: &str, right: Option<Right>) -> Proposal {
+    let rights = right.map(|right| Rights { right, vouch: right == Right::Run });
+    Proposal::SetGrant { client: client.into(), project: None, rights, by: Principal::farm() }
+}
+
+fn policy(approvals: u32) -> Policy {
+    Policy { approvals, approvers: APPROVERS.map(str::to_owned).into(), ..Policy::default() }
+}
+
+/// What was accepted, as far as it bears on votes.
+#[derive(Debug, Default)]
+pub(crate) struct Notary {
+    /// Request and approver.
+    votes: BTreeSet<(u64, String)>,
+    may_read: BTreeSet<String>,
+    /// `a` is the submitter, or was.
+    is_submitter: bool,
+    /// By request: the revision of the rules under which it was opened.
+    opened: BTreeMap<u64, u64>,
+}
+
+impl Notary {
+    pub(crate) fn refused(rejection: &Rejection, tally: &mut Tally) {
+        let said = rejection.to_string();
+        tally.saw_many(Seen::OwnVotes, said.contains("others have to approve it").into());
+        tally.saw_many(Seen::VotesWithoutRight, said.contains("may no longer read").into());
+    }
+
+    pub(crate) fn accepted(
+        &mut self,
+        (before, after): (&State, &State),
+        (proposal, effects): (&Proposal, &[Effect]),
+        tally: &mut Tally,
+    ) -> Result<(), String> {
+        self.note(proposal)?;
+        let Some(project) = after.project(&dag::project()).map(|it| it.id) else { return Ok(()) };
+        let Some((was, is)) =
+            before.environment(project, PLACE).zip(after.environment(project, PLACE))
+        else {
+            return Ok(());
+        };
+        let votes = |request, of_job: bool| {
+            let counts = |who: &str| {
+                self.may_read.contains(who) && !(of_job && who == "a" && self.is_submitter)
+            };
+            self.votes.iter().filter(|it| it.0 == request && counts(&it.1)).count()
+        };
+        let needed = was.policy.approvals as usize;
+        if was.policy != is.policy {
+            let has = was.change.as_ref().map_or(0, |it| votes(it.0.number, false));
+            ensure(has >= needed, || format!("rules were changed with {has} of {needed} votes"))?;
+            let voided = before
+                .deploy_requests(project)
+                .filter(|it| it.1.stage < RequestStage::Begun && votes(it.0, true) > 0);
+            tally.saw_many(Seen::VotesVoided, voided.count() as u64);
+        } else if is.change != was.change {
+            tally.saw_many(
+                Seen::LoweringHeld,
+                is.change
+                    .as_ref()
+                    .is_some_and(|it| {
+                        it.1.as_ref().is_some_and(|it| it.approvals < was.policy.approvals)
+                    })
+                    .into(),
+            );
+        }
+        for effect in effects {
+            let Effect::Offer { lease, .. } = effect else { continue };
+            let Some((_, request)) =
+                before.request_of(lease.work.job).filter(|it| it.1.stage < RequestStage::Begun)
+            else {
+                continue;
+            };
+            let (number, has) = (request.ballot.number, votes(request.ballot.number, true));
+            ensure(has >= needed, || {
+                format!("request-{number} begins with {has} of {needed} votes")
+            })?;
+            ensure(self.opened[&number] == was.revision, || {
+                format!("request-{number} begins under other rules than it asked under")
+            })?;
+            tally.saw(Seen::Deployed);
+        }
+        for (number, _) in after.deploy_requests(project) {
+            self.opened.entry(number).or_insert(is.revision);
+        }
+        Ok(())
+    }
+
+    fn note(&mut self, proposal: &Proposal) -> Result<(), String> {
+        match proposal {
+            Proposal::SetGrant { client, rights: Some(_), .. } => {
+                _ = self.may_read.insert(client.clone())
+            }
+            Proposal::SetGrant { client, rights: None, .. } => _ = self.may_read.remove(client),
+            Proposal::Promotion { change } => match &**change {
+                Promotion::SetPerson { aliases, .. } => {
+                    self.is_submitter |= aliases.contains("cert:u")
+                }
+                Promotion::Vote { request, word: Word::Approve, by, .. } => {
+                    let is_new = self.votes.insert((*request, by.to_string()));
+                    return ensure(!is_new || self.may_read.contains(by.as_str()), || {
+                        format!("`{by}` votes without a right")
+                    });
+                }
+                Promotion::Vote { request, by, .. } => {
+                    _ = self.votes.remove(&(*request, by.to_string()))
+                }
+                _ => (),
+            },
+            _ => (),
+        }
+        Ok(())
+    }
+}

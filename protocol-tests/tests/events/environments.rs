@@ -1,0 +1,61 @@
+//! From a push to production by the page.
+
+use serde_json::json;
+use steading_protocol_tests::browser::Browser;
+
+use super::Site;
+use super::hub::Hub;
+use super::page::{check, sign_in};
+
+const SHIP: &str = "
+name: Ship
+on: push
+jobs:
+  build:
+    runs-on: ubuntu-latest
+    steps:
+      - uses: actions/checkout@v4
+      - {uses: steading/release, with: {name: shop, path: version}}
+  staging:
+    needs: build
+    runs-on: ubuntu-latest
+    environment: staging
+    x-steading: {release: shop}
+    steps: [{uses: steading/rollout, with: {shift: 'true'}}]
+  production:
+    needs: staging
+    runs-on: ubuntu-latest
+    environment: production
+    x-steading: {release: shop}
+    steps: [{uses: steading/rollout, with: {shift: 'true'}}]";
+
+#[test]
+fn an_approver_sees_what_would_go_live_and_says_yes_with_a_button() {
+    let Some(mut browser) = Browser::start() else { return };
+    let site = Site::start(1);
+    let hub = Hub::start(&site, &[("ship.yml", SHIP), ("version", "0")], "");
+    let rules = "[{name: staging}, {name: production, refs: [main], after: {staging: 0s}, approvals: {of: [ada]}}]";
+    std::fs::write(site.farm.farm().dir().join("rules.yml"), rules).unwrap();
+    site.say("person add ada --cert admin:root");
+    site.say("person add dev --mail a@example.com");
+    site.say("environment apply rules.yml --project web");
+    sign_in(&site, &mut browser);
+    browser.call("Emulation.setScriptExecutionDisabled", json!({"value": true}));
+    let (page, get) = (format!("{}/projects/web/environments", site.front.url), site.json());
+    for (title, version, request) in
+        [("Show the cart's total", "1", 2), ("Round prices <b>first</b>", "2", 4)]
+    {
+        let commit = hub.push("main", title, &[("version", version)]);
+        site.until("its request", || {
+            get("/projects/web/environments")["environments"][0]["requests"][0]["number"] == request
+        });
+        browser.open(&page);
+        browser.wait_for_text(title);
+        check(&mut browser, "environments", &["web", "Environments", "production", "staging"]);
+        browser.follow(&format!("Approve request-{request}"));
+        hub.status(&site, &commit, "ship.yml", "success");
+    }
+    browser.follow("Releases");
+    browser.wait_for_text("live in production, staging");
+    check(&mut browser, "releases", &["web", "Releases"]);
+}

@@ -1,0 +1,150 @@
+//! Provenance, judged by what others wrote, with the public key alone. STEADING_INTOTO names a folder with the
+//! Python packages `securesystemslib[crypto]` and `in-toto-attestation`; STEADING_COSIGN and STEADING_COSIGN2 name
+//! cosign 3 and 2.
+
+use std::path::PathBuf;
+use std::process::Command;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use serde_json::Value;
+use steading_protocol_tests::farm::skipped;
+
+use super::cloud::Cloud;
+use super::{BUILD, DEPLOY, Shop, program, said};
+
+/// `farm.pem`, and `other.pem`, which is another farm's.
+fn keys(shop: &Shop) {
+    shop.write("farm.pem", &shop.say("ci", "keys export"));
+    shop.write("other.pem", &rcgen::KeyPair::generate().unwrap().public_key_pem());
+}
+
+/// Each with the ending of the tag that the other one reads.
+fn cosigns() -> impl Iterator<Item = (PathBuf, &'static str)> {
+    [("STEADING_COSIGN", "cosign", ".att"), ("STEADING_COSIGN2", "cosign2", "")]
+        .into_iter()
+        .filter_map(|it| Some((program(it.0, it.1)?, it.2)))
+}
+
+/// What it said, if it refuses. Its way to anything but loopback ends at a port where nobody is.
+fn refusal(shop: &Shop, program: impl Into<PathBuf>, words: &str) -> Option<String> {
+    let mut command = Command::new(program.into());
+    command
+        .args(words.split(' '))
+        .current_dir(shop.path(""))
+        .env("HOME", shop.path(""))
+        .env("HTTPS_PROXY", "http://127.0.0.1:1");
+    let out = command
+        .envs(std::env::var_os("STEADING_INTOTO").map(|it| ("PYTHONPATH", it)))
+        .output()
+        .unwrap();
+    (!out.status.success()).then(|| said(&out))
+}
+
+#[test]
+fn a_file_is_verified_by_others_and_refused_with_a_changed_byte_or_another_key() {
+    let shop = Shop::start(1, 1);
+    shop.write("source/.github/workflows/build.yml", BUILD);
+    shop.release("v1");
+    shop.say("ci", "release get shop --dir got");
+    keys(&shop);
+    let mut envelope: Value = serde_json::from_str(&shop.read("got/shop.intoto.jsonl")).unwrap();
+    let statement =
+        String::from_utf8(BASE64_STANDARD.decode(envelope["payload"].as_str().unwrap()).unwrap())
+            .unwrap();
+    envelope["payload"] =
+        BASE64_STANDARD.encode(statement.replace("heads/main", "heads/maim")).into();
+    shop.write("changed.jsonl", &envelope.to_string());
+    shop.write("changed", "v2");
+    shop.write("verify.py", include_str!("verify.py"));
+
+    let cosign = "verify-blob-attestation --key KEY --signature ENVELOPE --insecure-ignore-tlog --type slsaprovenance1 FILE";
+    let mut judges = Vec::from_iter(cosigns().map(|it| (it.0, cosign)));
+    judges.push((
+        shop.farm.farm().program().to_owned(),
+        "verify --key KEY --provenance ENVELOPE FILE",
+    ));
+    match std::env::var_os("STEADING_INTOTO") {
+        Some(_) => judges.push(("python3".into(), "verify.py KEY ENVELOPE FILE")),
+        None => skipped("in-toto", "STEADING_INTOTO is not set"),
+    }
+    let (envelope, file) = ("got/shop.intoto.jsonl", "got/shop/version");
+    for (program, words) in judges {
+        let judge = |key, envelope, file| {
+            words.replace("KEY", key).replace("ENVELOPE", envelope).replace("FILE", file)
+        };
+        assert_eq!(refusal(&shop, &program, &judge("farm.pem", envelope, file)), None);
+        let mut wrong = vec![
+            judge("other.pem", envelope, file),
+            judge("farm.pem", "changed.jsonl", file),
+            judge("farm.pem", envelope, "changed"),
+        ];
+        wrong.extend(
+            (words == cosign)
+                .then(|| judge("farm.pem", envelope, file).replace("slsaprovenance1", "spdxjson")),
+        );
+        for words in wrong {
+            let said = refusal(&shop, &program, &words)
+                .unwrap_or_else(|| panic!("{program:?} takes {words}"));
+            println!("{}: {}", program.display(), said.lines().last().unwrap());
+        }
+    }
+}
+
+#[test]
+fn old_signatures_stay_good_and_a_stolen_key_vouches_only_for_what_the_farm_knew_before() {
+    let shop = Shop::start(1, 1);
+    shop.write("source/.github/workflows/build.yml", BUILD);
+    shop.release("v1");
+    shop.say("ci", "release get shop --dir v1");
+    shop.say("root", "keys rotate --releases");
+    keys(&shop);
+    shop.say("ci", "verify v1/shop/version --key farm.pem --ref main");
+    shop.refused("ci", "verify v1/shop/version --ref release/*", "it is of refs/heads/main");
+    shop.say("root", "keys rotate --stolen-since 1h");
+    shop.refused("ci", "verify v1/shop/version", "its key was stolen");
+    keys(&shop);
+    shop.refused("ci", "verify v1/shop/version --key farm.pem", "refused");
+    shop.say("ci", "release get shop --dir anew");
+    shop.say("ci", "verify anew/shop --key farm.pem");
+
+    shop.say("root", "submit --wait source/.github/workflows/build.yml");
+    shop.say("ci", "release get release-2 --dir own");
+    shop.refused("ci", "verify own/shop", "no trusted run made it");
+    shop.write("source/version", "not committed");
+    shop.refused("ci", "submit --wait source/.github/workflows/build.yml", "commit");
+}
+
+#[test]
+fn an_image_has_its_provenance_in_both_forms_and_no_rollout_begins_that_could_not_return() {
+    let shop = Shop::start(1, 1);
+    let Some(cloud) = Cloud::start(&shop) else { return };
+    shop.write(
+        "source/.github/workflows/deploy.yml",
+        &format!("{DEPLOY}\n      - {{uses: steading/rollout, with: {{shift: 'true'}}}}"),
+    );
+    shop.environments(&["live"], "deploy.yml");
+    let (old, new) = (cloud.release(&shop, "v1"), cloud.release(&shop, "v2"));
+    keys(&shop);
+    for (cosign, other) in cosigns() {
+        let words = format!(
+            "verify-attestation --allow-http-registry --key farm.pem --insecure-ignore-tlog --type slsaprovenance1 {}/shop@{new}",
+            cloud.registry
+        );
+        assert_eq!(refusal(&shop, &cosign, &words), None);
+        for wrong in
+            [words.replace("farm.pem", "other.pem"), words.replace("slsaprovenance1", "spdxjson")]
+        {
+            assert!(refusal(&shop, &cosign, &wrong).is_some(), "{cosign:?} takes {wrong}");
+        }
+        // Each finds its own form alone.
+        let digest = cloud.release(&shop, &format!("for-one{other}"));
+        cloud.remove(&format!("{}{other}", digest.replace(':', "-")));
+        assert_eq!(refusal(&shop, &cosign, &words.replace(&new, &digest)), None);
+    }
+
+    shop.say("ci", &format!("promote {old} live --wait"));
+    cloud.remove(&old);
+    shop.refused("ci", &format!("promote {new} live --wait"), "no return could pull");
+    assert_eq!(shop.row("live"), (old, "stopped".to_owned()));
+}

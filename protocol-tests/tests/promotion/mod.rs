@@ -1,0 +1,218 @@
+//! From a commit to what serves: approvals, evidence, rollouts behind a real proxy, platforms, and the five seeds.
+//! `STEADING_TIMES=1` holds what is measured to its budget: for an idle machine.
+#![allow(clippy::unwrap_used, reason = "a test that cannot go on says where")]
+
+mod approvals;
+mod cloud;
+mod evidence;
+mod platforms;
+mod proxy;
+mod rollouts;
+mod seeds;
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output};
+
+use serde_json::Value;
+use steading_protocol_tests::cluster::Cluster;
+use steading_protocol_tests::farm::{holds_in_time, skipped};
+
+use crate::STEAD;
+
+/// Releases the file `version`.
+const BUILD: &str = "
+on: push
+jobs:
+  build:
+    runs-on: ubuntu-latest
+    steps:
+      - uses: actions/checkout@v4
+      - uses: steading/release
+        with: {name: shop, path: version}";
+
+/// What `stead promote` runs; its last step follows.
+const DEPLOY: &str = "
+on:
+  workflow_dispatch:
+    inputs: {release: {required: true}, environment: {required: true}}
+jobs:
+  deploy:
+    runs-on: ubuntu-latest
+    environment: ${{ inputs.environment }}
+    x-steading: {release: '${{ inputs.release }}'}
+    steps:
+      - uses: actions/checkout@v4";
+
+/// A farm with a repository, whose commits `dev` writes and `ci` submits, vouching for them.
+struct Shop {
+    farm: Cluster,
+}
+
+impl Shop {
+    fn start(coordinators: usize, slots: usize) -> Self {
+        let program = std::env::var("STEADING_PROGRAM").unwrap_or_else(|_| STEAD.to_owned());
+        let it =
+            Self { farm: Cluster::start(&program, coordinators, usize::from(slots > 0), slots) };
+        it.say("root", "project add default");
+        it.log_in("ci");
+        it.say("root", "grant add ci run --vouch --project *");
+        it.say("root", "person add dev --mail dev@example.org");
+        it
+    }
+
+    fn log_in(&self, name: &str) {
+        let token = self.farm.token(&["--role", "client", "--name", name]);
+        self.say(name, &format!("login --token {token} --coordinator {}", self.farm.endpoints()));
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.farm.farm().dir().join(name)
+    }
+
+    /// In the farm's folder, where `DIR` stands for that.
+    fn write(&self, name: &str, text: &str) {
+        std::fs::create_dir_all(self.path(name).parent().unwrap()).unwrap();
+        std::fs::write(
+            self.path(name),
+            text.replace("DIR", &self.farm.farm().dir().to_string_lossy()),
+        )
+        .unwrap();
+    }
+
+    fn read(&self, name: &str) -> String {
+        std::fs::read_to_string(self.path(name)).unwrap_or_default()
+    }
+
+    fn output(&self, who: &str, words: &str) -> Output {
+        let context = if who == "root" { "admin.json".to_owned() } else { format!("{who}.json") };
+        self.farm.farm().stead(&Vec::from_iter(words.split(' ').chain(["--context", &context])))
+    }
+
+    /// What it prints to stdout, if it goes well.
+    #[track_caller]
+    fn say(&self, who: &str, words: &str) -> String {
+        let out = self.output(who, words);
+        assert!(out.status.success(), "{who}: {words}: {}", said(&out));
+        String::from_utf8(out.stdout).unwrap().trim().to_owned()
+    }
+
+    /// It fails, and says so.
+    #[track_caller]
+    fn refused(&self, who: &str, words: &str, why: &str) {
+        let out = self.output(who, words);
+        assert!(
+            !out.status.success() && said(&out).contains(why),
+            "{who}: {words}: {}",
+            said(&out)
+        );
+    }
+
+    /// The first object that it prints.
+    #[track_caller]
+    fn json(&self, words: &str) -> Value {
+        serde_json::from_str(self.say("root", &format!("{words} --json")).lines().next().unwrap())
+            .unwrap()
+    }
+
+    /// Commits all that is in this folder.
+    fn commit(&self, folder: &str, title: &str) {
+        let commit = format!(
+            "-c user.name=dev -c user.email=dev@example.org commit -q --allow-empty -m{title}"
+        );
+        for words in ["init -q -b main", "add .", &commit] {
+            well(Command::new("git").args(words.split(' ')).current_dir(self.path(folder)));
+        }
+    }
+
+    /// Commits this version, and has it built; its digest.
+    fn release(&self, version: &str) -> String {
+        self.write("source/version", version);
+        self.commit("source", version);
+        self.say("ci", "submit --wait source/.github/workflows/build.yml");
+        self.json("release list")["digest"].as_str().unwrap().to_owned()
+    }
+
+    /// Makes environments without rules.
+    fn environments(&self, names: &[&str], workflow: &str) {
+        let all = names
+            .iter()
+            .map(|it| format!("- {{name: {it}, workflow: .github/workflows/{workflow}}}\n"));
+        self.write("environments.yml", &String::from_iter(all));
+        self.say("root", "environment apply environments.yml");
+    }
+
+    /// The run that `promote` or `rollback` begins.
+    #[track_caller]
+    fn order(&self, who: &str, words: &str) -> String {
+        let answer: Value =
+            serde_json::from_str(&self.say(who, &format!("{words} --json"))).unwrap();
+        answer["run"].as_str().unwrap().to_owned()
+    }
+
+    /// Waits for its end, which is good or not; its log.
+    #[track_caller]
+    fn ends(&self, run: &str, is_good: bool) -> String {
+        let out = self.output("root", &format!("watch {run} --verbose"));
+        assert_eq!(out.status.success(), is_good, "{}", said(&out));
+        said(&out)
+    }
+
+    /// Of an environment's first target: the digest that is live, and the phase of the last rollout.
+    fn row(&self, environment: &str) -> (String, String) {
+        let target = &self.json(&format!("environment show {environment}"))["targets"][0];
+        let text = |it: &Value| it.as_str().unwrap_or_default().to_owned();
+        (
+            text(&target["history"][0]["digest"]),
+            text(&target["rollout"]["phase"]).replace("PHASE_", "").to_lowercase(),
+        )
+    }
+
+    #[track_caller]
+    fn until(&self, what: &str, holds: impl FnMut() -> bool) {
+        assert!(
+            holds_in_time(holds),
+            "never {what}\n{}\n{}",
+            said(&self.output("root", "environment list")),
+            self.farm.logs()
+        );
+    }
+}
+
+/// A program that the variable names, or that is on PATH.
+fn program(variable: &str, name: &str) -> Option<PathBuf> {
+    let on_path = || {
+        std::env::split_paths(&std::env::var_os("PATH")?)
+            .map(|it| it.join(name))
+            .find(|it| it.is_file())
+    };
+    let found = std::env::var_os(variable).map(PathBuf::from).or_else(on_path);
+    found
+        .is_none()
+        .then(|| skipped(name, &format!("there is no {name}, and {variable} names none")));
+    found
+}
+
+fn example(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../ops/examples").join(name)
+}
+
+fn within_budget(what: &str, ms: u64, budget_ms: u64) {
+    println!("{what}: {ms} ms, of {budget_ms}");
+    assert!(ms <= budget_ms || std::env::var_os("STEADING_TIMES").is_none(), "{what}");
+}
+
+fn now_ms() -> u64 {
+    std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as u64
+}
+
+fn said(out: &Output) -> String {
+    String::from_utf8_lossy(&[&out.stdout[..], &out.stderr].concat()).into_owned()
+}
+
+/// What it prints to stdout.
+#[track_caller]
+fn well(command: &mut Command) -> String {
+    let out = command.output().unwrap();
+    assert!(out.status.success(), "{command:?}: {}", said(&out));
+    String::from_utf8(out.stdout).unwrap().trim().to_owned()
+}

@@ -1,0 +1,147 @@
+//! The five systems of `ops/examples`, from a commit to production on one farm. It takes a quarter of an hour, an
+//! engine at its usual socket, an index of Python's packages, and all that their READMEs name: `STEADING_SEEDS=1`.
+//! Names of examples in its place run only those.
+
+use std::process::Command;
+
+use serde_json::Value;
+use steading_protocol_tests::farm::skipped;
+
+use super::cloud::Cloud;
+use super::{Shop, example, said, well};
+
+/// Each with its workflow, and how many releases are live in production after it.
+const SEEDS: [(&str, &str, usize); 5] = [
+    ("isectech", "pipeline.yml", 21),
+    ("flask-patch", "deliver.yml", 1),
+    ("knowledge-hub", "enterprise-ci.yml", 1),
+    ("ryha", "deploy-production.yml", 1),
+    ("procureflow", "main.yml", 0),
+];
+
+#[test]
+fn all_five_go_from_a_commit_to_production_on_one_farm() {
+    let Ok(asked) = std::env::var("STEADING_SEEDS") else {
+        return skipped("seeds", "STEADING_SEEDS is not set");
+    };
+    let shop = Shop::start(3, 0);
+    let cloud = Cloud::start(&shop).unwrap();
+    let script =
+        r#"cp "$KUBECONFIG" new && mv new kubeconfig && while kill -0 $PPID; do sleep 1; done"#;
+    let cluster = shop.farm.farm().spawn_as(
+        &example("../simulated-cluster"),
+        "cluster",
+        &["sh", "-c", script],
+        false,
+    );
+    shop.until("the cluster", || shop.path("kubeconfig").exists());
+    for name in ["ada", "grace", "linus"] {
+        shop.log_in(name);
+        shop.say("root", &format!("person add {name} --cert {name}"));
+    }
+    for (name, workflow, live) in
+        SEEDS.into_iter().filter(|it| asked == "1" || asked.contains(it.0))
+    {
+        well(Command::new("cp").arg("-r").arg(example(name)).arg(shop.path(name)));
+        shop.commit(name, "first");
+        let actions = shop.path(&format!("{name}-actions"));
+        if example(name).join("actions").exists() {
+            well(
+                Command::new(example("publish.sh"))
+                    .arg(example(name).join("actions"))
+                    .arg(&actions),
+            );
+        }
+        // Each has its own stand-ins for actions, and so an agent of its own.
+        let agent = shop.farm.start_agent(
+            &format!("{name}-agent"),
+            3,
+            &[
+                "--user",
+                "self",
+                "--containers",
+                "trusted",
+                "--actions",
+                &format!("*={}", actions.display()),
+            ],
+        );
+        let mut settings = vec![
+            format!("environment apply {name}/environments.yml"),
+            format!("variable set REGISTRY {}", cloud.registry),
+        ];
+        settings.extend([
+            format!("variable set CLOUD_RUN {}", cloud.run),
+            "variable set CHECK_FOR 0s".to_owned(),
+        ]);
+        settings.extend(
+            ["KUBECONFIG", "GCP_SA_KEY", "PULUMI_ACCESS_TOKEN"]
+                .map(|it| format!("secret set {it} --from-file kubeconfig")),
+        );
+        settings.iter().for_each(|it| drop(shop.say("root", &format!("{it} --project {name}"))));
+        let home = if name == "procureflow" {
+            format!(" --env HOME={}", shop.path("").display())
+        } else {
+            String::new()
+        };
+        let began = std::time::Instant::now();
+        let run = shop.say(
+            "ci",
+            &format!("submit {name}/.github/workflows/{workflow} --project {name}{home}"),
+        );
+        let approvals = approve_until_it_ends(&shop, name, &run);
+        shop.ends(&run, true);
+        let [dev, staging, production] = ["dev", "staging", "production"].map(|environment| {
+            let targets =
+                shop.json(&format!("environment show {environment} --project {name}"))["targets"]
+                    .take();
+            Vec::from_iter(
+                targets
+                    .as_array()
+                    .unwrap()
+                    .iter()
+                    .map(|it| it["history"][0]["digest"].as_str().unwrap().to_owned()),
+            )
+        });
+        assert!(
+            production.len() == live
+                && dev == production
+                && staging == production
+                && approvals >= 2,
+            "{name}"
+        );
+        println!(
+            "{name}: {approvals} approvals, {:.0?}\n{}",
+            began.elapsed(),
+            said(&shop.output("root", &format!("environment list --project {name}")))
+        );
+        agent.terminate();
+    }
+    let hubs = ["dev", "staging", "production"]
+        .map(|it| ["", "-cache", "-db"].map(|part| format!("hub-{it}{part}")));
+    Command::new("docker").args(["rm", "--force"]).args(hubs.concat()).output().unwrap();
+    cluster.terminate();
+}
+
+/// As two persons would who look now and then; how many votes that took.
+fn approve_until_it_ends(shop: &Shop, project: &str, run: &str) -> usize {
+    let (mut watch, mut votes) = (shop.farm.watch(run), 0);
+    while watch.is_running() {
+        let all = shop.say("ada", &format!("environment list --json --project {project}"));
+        let all = Vec::from_iter(all.lines().map(|it| serde_json::from_str::<Value>(it).unwrap()));
+        for request in all.iter().flat_map(|it| it["requests"].as_array().unwrap()) {
+            let (has, needs) = (
+                request["approved_by"].as_array().unwrap().len(),
+                request["approvals_needed"].as_u64().unwrap() as usize,
+            );
+            for who in &["ada", "grace"][has.min(needs)..needs] {
+                shop.say(
+                    who,
+                    &format!("approve request-{} --yes --project {project}", request["number"]),
+                );
+                votes += 1;
+            }
+        }
+        std::thread::park_timeout(std::time::Duration::from_secs(1));
+    }
+    votes
+}
