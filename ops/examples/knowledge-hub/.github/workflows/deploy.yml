@@ -23,7 +23,8 @@ jobs:
         uses: steading/release/download
       - name: Call the image by its release's digest
         env: {DIGEST: '${{ steps.release.outputs.digest }}'}
-        run: docker tag "$(docker load --quiet --input image.tar | sed 's/.*image: //')" "knowledge-hub:${DIGEST#sha256:}"
+        run: |
+          docker tag "$(docker load --quiet --input image.tar | sed 's/.*image: //')" "knowledge-hub:${DIGEST#sha256:}"
       - uses: steading/rollout
         with:
           shift: scripts/deploy.sh "hub-$ENVIRONMENT" "$([ "$WEIGHT" = 100 ] && echo "$NEW" || echo "$OLD")"
