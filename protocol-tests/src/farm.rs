@@ -16,6 +16,10 @@ const WAIT_MAX: Duration = Duration::from_secs(90);
 /// Between two looks at a condition that has no event to wait for.
 const LOOK_PERIOD: Duration = Duration::from_millis(10);
 
+/// For how long a machine has to be idle, and how long that is waited for.
+const IDLE_FOR: Duration = Duration::from_millis(500);
+const IDLE_WAIT_MAX: Duration = Duration::from_secs(3_600);
+
 /// What processes in a network log: also who leads, and whom agents speak to.
 const LOG_IN_NETWORK: &str = "warn,steading_coordinator::effects=info,steading_agent::cluster=info,steading_agent::session=info";
 
@@ -275,6 +279,27 @@ pub fn holds_in_time(mut condition: impl FnMut() -> bool) -> bool {
         std::thread::park_timeout(LOOK_PERIOD);
     }
     true
+}
+
+/// For who measures: waits until the machine has had next to nothing to do for a moment, as it has before a
+/// person's click. A browser is busy for a while after each page.
+pub fn wait_until_idle() {
+    let ticks = || {
+        let stat = std::fs::read_to_string("/proc/stat").expect("read /proc/stat");
+        let all =
+            Vec::from_iter(stat.split_whitespace().skip(1).take(8).flat_map(str::parse::<u64>));
+        (all[3], all.iter().sum::<u64>())
+    };
+    let deadline = Instant::now() + IDLE_WAIT_MAX;
+    loop {
+        let before = ticks();
+        std::thread::park_timeout(IDLE_FOR);
+        let after = ticks();
+        if (after.0 - before.0) * 10 >= (after.1 - before.1) * 9 {
+            return;
+        }
+        assert!(Instant::now() < deadline, "the machine was never idle");
+    }
 }
 
 /// Waits until the file holds this many lines, and returns them.

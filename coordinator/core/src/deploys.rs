@@ -146,9 +146,11 @@ pub struct NewDeploy {
     /// On a person's own machine: an environment without rules is made where there is none.
     pub opens: bool,
     pub order: Option<Order>,
+    /// For approvers: its workflow, and what its submitter gave it beside the commit.
+    pub given: String,
 }
 
-record! { NewDeploy { environment, release, source, rolls_out, one_way, opens, order } }
+record! { NewDeploy { environment, release, source, rolls_out, one_way, opens, order, given } }
 
 /// A job that has an environment. It goes with the job.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -222,9 +224,11 @@ pub struct Release {
     pub passed: BTreeSet<String>,
     /// Its run made another of this name since, and the run's jobs speak of that one.
     pub replaced: bool,
+    /// Who submitted its run.
+    pub by: Principal,
 }
 
-record! { Release { definition, run, job, tenancy, submission, at, passed, replaced } }
+record! { Release { definition, run, job, tenancy, submission, at, passed, replaced, by } }
 
 /// What is live of one name in one environment, what was, and what is under way.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -252,9 +256,11 @@ pub struct Stay {
     pub one_way: bool,
     /// Somebody, or a later rollout of it, went back from it.
     pub returned: bool,
+    /// The job that deployed it was of the release's own commit.
+    pub by_its_own: bool,
 }
 
-record! { Stay { release, digest, handle, since, request, trusted, one_way, returned } }
+record! { Stay { release, digest, handle, since, request, trusted, one_way, returned, by_its_own } }
 
 /// From one release to another.
 #[derive(Clone, Debug, PartialEq, Eq)]

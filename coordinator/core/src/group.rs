@@ -73,7 +73,9 @@ impl State {
     pub(crate) fn is_waiting(&self, member: Member) -> bool {
         match member {
             Member::Run { run } => self.run(run).is_some_and(|run| {
-                run.sealed && run.waits && !run.has_ended() && run.cancel.is_none()
+                // One that was cancelled while it waited for people comes back to clean up.
+                let has_work = run.cancel.is_none() || run.counts.unfinished() > 0;
+                run.sealed && run.waits && !run.has_ended() && has_work
             }),
             Member::Job { job } => self.job(job).is_some_and(|job| {
                 let asks = self.stage_of(job.id) == Some(RequestStage::Asks);
@@ -92,14 +94,11 @@ impl State {
         range.map(|(_, job)| *job)
     }
 
-    /// A run that only waits for people gives its group back, and later returns to the head of the line, where it
-    /// cancels nobody.
+    /// A run that only waits for people gives its group back, and later returns to its place in the line, ahead of
+    /// all that are younger, where it cancels nobody.
     pub(crate) fn park_or_resume(&mut self, turn: &mut Turn, id: RunId) {
         let member = Member::Run { run: id };
-        let Some(run) = self
-            .run(id)
-            .filter(|it| it.sealed && it.cancel.is_none() && it.counts.unfinished() > 0)
-        else {
+        let Some(run) = self.run(id).filter(|it| it.sealed && it.counts.unfinished() > 0) else {
             return;
         };
         let Some((key, _)) = self.group_of(member) else { return };
@@ -113,7 +112,9 @@ impl State {
         {
             let row = group.get_or_insert_with(|| Group { holder: member, pending: Vec::new() });
             let is_free = row.holder == member;
-            row.pending.splice(..0, (!is_free).then_some(member));
+            let is_older = |it: &&Member| matches!(it, Member::Run { run } if *run < id);
+            let place = row.pending.iter().take_while(is_older).count();
+            row.pending.splice(place..place, (!is_free).then_some(member));
             self.groups.set(&key, group.map(Arc::new));
             if is_free {
                 self.go_on(turn, member);
@@ -125,8 +126,11 @@ impl State {
         if !self.is_waiting(member) {
             return;
         }
-        if let Member::Job { job } = member {
-            turn.review.extend(self.request_of(job).map(|it| it.0));
+        match member {
+            Member::Job { job } => turn.review.extend(self.request_of(job).map(|it| it.0)),
+            // What nobody has approved displaces nothing.
+            Member::Run { run } if self.begins_by_asking(turn.now, run) => return,
+            Member::Run { .. } => (),
         }
         let Some((key, wants)) = self.group_of(member) else { return };
         let (cancel, queue_all) = (wants.cancel_in_progress, wants.queue_all);
@@ -144,7 +148,8 @@ impl State {
         {
             return;
         }
-        let replaced = if queue_all { Vec::new() } else { std::mem::take(&mut row.pending) };
+        let replaced: Vec<Member> =
+            row.pending.extract_if(.., |it| !queue_all && !self.keeps_its_place(*it)).collect();
         if row.pending.len() >= GROUP_PENDING_MAX {
             let why = format!("{GROUP_PENDING_MAX} others wait for concurrency group `{}`", key.1);
             self.cancel_member(turn, member, &why);
@@ -153,13 +158,26 @@ impl State {
         row.pending.push(member);
         let holder = row.holder;
         self.groups.set(&key, Some(Arc::new(row)));
-        if cancel {
+        if cancel && !self.keeps_its_place(holder) {
             let why = format!("{member} cancels what goes on in concurrency group `{}`", key.1);
             self.cancel_member(turn, holder, &why);
         }
         let why = format!("{member} took its place in line for concurrency group `{}`", key.1);
         for other in replaced {
             self.cancel_member(turn, other, &why);
+        }
+    }
+
+    /// A rollback does, and a run that waits to clean up.
+    fn keeps_its_place(&self, member: Member) -> bool {
+        let is_return = |job| self.request_of(job).is_some_and(|it| it.1.is_return());
+        match member {
+            Member::Job { job } => is_return(job),
+            Member::Run { run } => {
+                let cleans_up =
+                    self.is_waiting(member) && self.run(run).is_some_and(|it| it.cancel.is_some());
+                cleans_up || self.job_ids(run).any(is_return)
+            }
         }
     }
 

@@ -174,7 +174,11 @@ impl State {
             }
             for (ahead, member) in group.pending.iter().zip(group.pending.iter().skip(1)) {
                 let queues = self.group_of(*member).is_some_and(|(_, wants)| wants.queue_all);
-                let came_back = matches!(ahead, Member::Run { run } if self.jobs_of(*run).any(|it| self.deploy(it.id).is_some()));
+                let deploys = |it: &Member| match *it {
+                    Member::Run { run } => self.job_ids(run).any(|job| self.deploy(job).is_some()),
+                    Member::Job { job } => self.deploy(job).is_some(),
+                };
+                let came_back = deploys(ahead) || deploys(member);
                 ensure(queues || came_back, || {
                     format!("{member} stands behind others for `{name}`")
                 })?;

@@ -73,8 +73,7 @@ impl State {
         }
         let by = &run.definition.request.principal;
         if run.definition.tenancy.as_ref().is_some_and(|tenancy| tenancy.vouched)
-            && (self.is_denied(&subject(Role::Client, by.as_str()))
-                || self.check_right(by, project.as_str(), Right::Run, true).is_err())
+            && !self.still_vouches(by, project.as_str())
         {
             return Err(Rejection::VouchLost);
         }
@@ -141,6 +140,12 @@ impl State {
         for job in jobs {
             self.forget_job(turn, *job);
         }
+    }
+
+    /// Whether the word of one who vouched for a run counts yet.
+    pub fn still_vouches(&self, by: &steading_model::Principal, project: &str) -> bool {
+        !self.is_denied(&subject(Role::Client, by.as_str()))
+            && self.check_right(by, project, Right::Run, true).is_ok()
     }
 
     fn queue_again(&mut self, turn: &Turn, id: JobId, ahead: u32) {

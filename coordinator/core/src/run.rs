@@ -163,6 +163,8 @@ impl State {
         if first {
             let principal = Some(request.principal.clone());
             self.cancel_open_run(turn, id, principal, reason);
+        } else {
+            self.end_what_asks(turn, id);
         }
         Ok(())
     }
@@ -177,7 +179,7 @@ impl State {
         reason: &str,
     ) {
         let Some(run) = self.run(id) else { return };
-        let (started, sealed) = (run.is_started(), run.sealed);
+        let (started, sealed) = (run.is_started() || self.has_paused(id), run.sealed);
         let by_farm = principal.is_none();
         let cancel = Cancel {
             principal: principal.unwrap_or_else(|| run.definition.request.principal.clone()),

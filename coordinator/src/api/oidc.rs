@@ -58,6 +58,9 @@ impl Oidc for OidcService {
             Some(_) => return Err(none("its run is a stranger's")),
             None => return Err(none("its run began before all coordinators knew projects")),
         };
+        // One that was planned before there were environments has asked nobody.
+        let is_unasked = state.feature_level() >= steading_core::LEVEL_SIXTH
+            && state.request_of(job.id).is_none();
         let project = state.project(&run.definition.request.project);
         let project = project.filter(|it| it.id == tenancy.project).cloned();
         let project = project.ok_or_else(|| none("its project was removed"))?;
@@ -69,6 +72,9 @@ impl Oidc for OidcService {
             let spec = documents.whole_spec(&spec)?;
             if !spec.has_identity() {
                 return Err(none("its `permissions` lack `id-token: write`"));
+            }
+            if is_unasked && spec.environment.is_some() {
+                return Err(none("its run began before the farm had environments: submit it anew"));
             }
             let parsed = documents.submission(&run.definition.submission)?;
             let subject = Subject {

@@ -237,7 +237,11 @@ impl v1::promotion_server::Promotion for PromotionService {
             "" => state.request_of(lease.work.job).map(|it| it.1.release).filter(|it| *it > 0).ok_or_else(|| {
                 Status::not_found("the job deploys no release: give it an `environment` and `x-steading: {release: NAME}`, or the step `release`")
             })?,
-            named => state.find_release(project, Some(run.id), named).map_err(Status::not_found)?.0,
+            named => {
+                let (number, it) = state.find_release(project, Some(run.id), named).map_err(Status::not_found)?;
+                state.check_fetch(lease.work.job, it).map_err(Status::failed_precondition)?;
+                number
+            }
         };
         self.signed((project, number)).await.map(Response::new)
     }

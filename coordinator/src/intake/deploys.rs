@@ -14,6 +14,9 @@ use super::submission::Submission;
 /// Longest title of a commit that is kept, bytes.
 const TITLE_BYTES_MAX: usize = 100;
 
+/// Of what a run was given, approvers see so many bytes.
+const GIVEN_BYTES_MAX: usize = 1_000;
+
 /// What `stead promote` or `stead rollback` asked for.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Ordered {
@@ -48,7 +51,29 @@ impl Submission {
             one_way,
             opens,
             order,
+            given: self.given(),
         })
+    }
+
+    /// Names first, which say more in less room.
+    fn given(&self) -> String {
+        let names = self
+            .env
+            .keys()
+            .map(|it| format!("; --env {it}"))
+            .chain(self.own_vars.iter().map(|it| format!("; --var {it}")));
+        let inputs = self
+            .inputs
+            .iter()
+            .filter(|_| self.order.is_none())
+            .map(|(name, it)| format!("; input {name}={it}"));
+        let all =
+            format!("{} of {}{}", self.file, self.git_ref, String::from_iter(names.chain(inputs)));
+        if all.len() > GIVEN_BYTES_MAX {
+            format!("{}…, and more", head(&all, GIVEN_BYTES_MAX))
+        } else {
+            all
+        }
     }
 
     /// Too many parties cost a vote at worst; so the actor is one as an account of a forge, and as a certificate.

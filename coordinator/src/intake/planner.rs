@@ -251,7 +251,11 @@ fn plan_run(
         documents,
         &submission,
         &results,
-        Some(&*parsed).filter(|_| state.feature_level() >= LEVEL_SIXTH),
+        if state.feature_level() >= LEVEL_SIXTH {
+            Deploying::Asks(&parsed)
+        } else {
+            Deploying::NotYet
+        },
         identity,
     )
 }
@@ -266,17 +270,26 @@ pub(crate) fn first_plan(
         documents,
         &submission(parsed, documents.all().site()),
         &Results::default(),
-        has_environments.then_some(parsed),
+        if has_environments { Deploying::Asks(parsed) } else { Deploying::NotYet },
         identity,
     )
 }
 
-/// `deploys`: none where no job may. `finish` has the last word on each spec.
+/// What becomes of jobs with an environment.
+#[derive(Clone, Copy)]
+pub(super) enum Deploying<'a> {
+    Asks(&'a Parsed),
+    /// The farm has none of the forge's secrets and rules, and gives such a job none of its own.
+    AtItsForge,
+    NotYet,
+}
+
+/// `finish` has the last word on each spec.
 pub(super) fn plan(
     documents: &ProjectDocuments,
     submission: &steading_pipeline::Submission<'_>,
     results: &Results,
-    deploys: Option<&Parsed>,
+    deploys: Deploying<'_>,
     finish: impl Fn(Bytes) -> Bytes,
 ) -> Result<Planned, DocumentError> {
     let plan = || steading_pipeline::plan(submission, &results.ended, &results.created);
@@ -286,7 +299,11 @@ pub(super) fn plan(
         // The run's number is known once it is admitted: its first plan comes then.
         return Ok(Planned { jobs: Vec::new(), complete: false });
     }
-    for job in plan.jobs.iter_mut().filter(|it| deploys.is_none() && it.deploys.is_some()) {
+    for job in plan
+        .jobs
+        .iter_mut()
+        .filter(|it| matches!(deploys, Deploying::NotYet) && it.deploys.is_some())
+    {
         let why = "the farm knows no environments yet: upgrade all coordinators, then `stead cluster commit-upgrade`";
         job.verdict = Verdict::Fail(why.to_owned());
     }
@@ -302,11 +319,10 @@ pub(super) fn plan(
         if let (Some(digest), Some(bytes)) = (digest, spec) {
             documents.know_spec(digest, bytes);
         }
-        let deploy = job
-            .deploys
-            .take()
-            .zip(deploys)
-            .map(|(it, parsed)| parsed.submission.deploy(it, is_alone));
+        let deploy = match (job.deploys.take(), deploys) {
+            (Some(it), Deploying::Asks(parsed)) => Some(parsed.submission.deploy(it, is_alone)),
+            _ => None,
+        };
         jobs.push(NewJob { deploy, ..fitting(new_job(job, digest)) });
     }
     Ok(Planned { jobs, complete: plan.complete })

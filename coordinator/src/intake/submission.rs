@@ -73,6 +73,9 @@ pub(crate) struct Submission {
     /// The variables of its project's environments.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) environment_vars: BTreeMap<String, BTreeMap<String, String>>,
+    /// Those of `vars` that the submitter gave, and not the project.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) own_vars: Vec<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) order: Option<super::deploys::Ordered>,
 }
@@ -178,6 +181,9 @@ impl Received {
             repository: bounded("repository", request.repository)?,
             actor: bounded("actor", request.actor)?,
             inputs: request.inputs.into_iter().collect(),
+            own_vars: std::collections::BTreeSet::from_iter(request.vars.keys().cloned())
+                .into_iter()
+                .collect(),
             vars: entries("vars", request.vars)?,
             env: request.env.into_iter().collect(),
             dirty: request.dirty,

@@ -7,7 +7,7 @@ use steading_pipeline::job::HiredSpec;
 use steading_pipeline::{RunName, Submission};
 
 use crate::intake::documents::{DocumentError, Parsed, ProjectDocuments};
-use crate::intake::planner::{Results, plan, submission};
+use crate::intake::planner::{Deploying, Results, plan, submission};
 
 /// Its one job, whose spec is durable. `results`: of the jobs that it needs. Blocks.
 pub(crate) fn plan_task(
@@ -25,7 +25,7 @@ pub(crate) fn plan_task(
         spec["hired"] = serde_json::json!(hired);
         Bytes::from(spec.to_string())
     };
-    let jobs = plan(documents, &submission, results, None, mark)?.jobs;
+    let jobs = plan(documents, &submission, results, Deploying::AtItsForge, mark)?.jobs;
     let count = jobs.len();
     let [job] = jobs
         .try_into()

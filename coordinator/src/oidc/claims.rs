@@ -145,7 +145,7 @@ impl Subject<'_> {
         listed.find(|listed| listed.eq_ignore_ascii_case(&self.submission.repository))
     }
 
-    /// Environments have no rules yet on who deploys to them, and any branch can name one.
+    /// One without rules takes any branch.
     fn environment(&self) -> Option<&str> {
         let environment = self.spec.environment.as_ref();
         environment.filter(|_| self.tenancy.trust == Trust::Trusted).map(|it| it.name.as_str())

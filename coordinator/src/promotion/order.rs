@@ -32,6 +32,9 @@ impl Promoter {
         by: Principal,
         wanted: v1::PromoteRequest,
     ) -> Result<(RunId, u64), Status> {
+        if matches!(self.documents.site(), steading_pipeline::Site::Alone(_)) {
+            return Err(refused("that takes a farm; here say `stead run FILE --environment NAME --input environment=NAME --input release=DIGEST`".to_owned()));
+        }
         let name = wanted.environment.to_lowercase();
         let row = state.environment(project.id, &name).ok_or_else(|| {
             refused(format!("there is no environment `{name}`: `stead environment list`"))
@@ -52,6 +55,13 @@ impl Promoter {
                     release,
                 )
                 .map_err(refused)?;
+        } else if release.tenancy.vouched
+            && !state.still_vouches(&release.by, project.name.as_str())
+        {
+            return Err(refused(format!(
+                "`{}` vouched for release-{number}, and may no longer: build it anew",
+                release.by
+            )));
         }
         let order = Ordered {
             by: by.to_string(),
@@ -124,6 +134,16 @@ fn meant<'a>(
         "" => it.way_back(),
         _ => it.history.iter().rfind(|it| it.digest.starts_with(digest) && !it.returned),
     }));
+    let mut rollouts = targets.iter().filter_map(|it| it.1.rollout.as_ref());
+    if let Some(job) = rollouts
+        .find(|it| digest.is_empty() && !it.standing.phase.is_over())
+        .and_then(|it| state.job(it.job))
+    {
+        return Err(format!(
+            "a rollout is under way in `{name}`: `stead cancel {}` takes that back, and `--to DIGEST --supersede` goes further",
+            job.run
+        ));
+    }
     match stays[..] {
         _ if digest.is_empty() && targets.len() > 1 => Err(format!(
             "say which to take back: {}",

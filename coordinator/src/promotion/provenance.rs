@@ -176,8 +176,13 @@ fn statement(state: &State, (run, job): (&Run, &Job), parsed: &Parsed, cluster: 
     let mut workflow = json!({"path": it.file, "sha256": sha256(it.pipeline.as_bytes()), "job": job.definition.key});
     let vouched = definition.tenancy.as_ref().is_some_and(|it| it.vouched);
     if vouched {
-        (workflow["repository"], workflow["ref"]) =
-            (it.repository.as_str().into(), it.git_ref.as_str().into());
+        workflow["ref"] = it.git_ref.as_str().into();
+        // Who vouches in a project without repositories may name any other project's.
+        let mut listed =
+            state.project(&definition.request.project).into_iter().flat_map(|it| &it.repositories);
+        if listed.any(|one| one.eq_ignore_ascii_case(&it.repository)) {
+            workflow["repository"] = it.repository.as_str().into();
+        }
     }
     // Not the pool that the agent names itself.
     let agent = job

@@ -253,6 +253,7 @@ impl View<'_> {
             title: deploy.source.title.clone(),
             release: own.map(|own| release(state, project, (it.release, own))),
             one_way: deploy.one_way,
+            given: deploy.given.clone(),
             lacks,
             approvals_needed: if it.is_return() { 0 } else { state.votes_needed(project, it).0 },
             emergency: it

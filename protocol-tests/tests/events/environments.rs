@@ -43,7 +43,7 @@ fn an_approver_sees_what_would_go_live_and_says_yes_with_a_button() {
     browser.call("Emulation.setScriptExecutionDisabled", json!({"value": true}));
     let (page, get) = (format!("{}/projects/web/environments", site.front.url), site.json());
     for (title, version, request) in
-        [("Show the cart's total", "1", 2), ("Round prices <b>first</b>", "2", 4)]
+        [("Show the cart's total", "1", 2), ("Round prices first", "2", 4)]
     {
         let commit = hub.push("main", title, &[("version", version)]);
         site.until("its request", || {

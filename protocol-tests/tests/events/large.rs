@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use serde_json::json;
 use steading_protocol_tests::browser::Browser;
+use steading_protocol_tests::farm::wait_until_idle;
 
 use super::page::sign_in;
 use super::{Site, size};
@@ -93,6 +94,7 @@ fn logs_are_searched_by_words_job_branch_and_time_and_a_large_run_is_quick_throu
     browser.call("Page.addScriptToEvaluateOnNewDocument", json!({"source": source}));
     let mut timed = |path: &str, most: f64| {
         let times = [(); 5].map(|()| {
+            (runs >= 10_000).then(wait_until_idle);
             browser.open(&format!("{}{path}", site.front.url));
             browser.wait_until("window.seenMs");
             browser.value("window.seenMs").as_f64().unwrap().round()
@@ -118,6 +120,7 @@ fn logs_are_searched_by_words_job_branch_and_time_and_a_large_run_is_quick_throu
             "window.tookMs = 0; addEventListener('click', (click) => (function look() {{ requestAnimationFrame(() => document.querySelector('{drawn}') ?
                setTimeout(() => tookMs = performance.now() - click.timeStamp) : look()) }})(), {{once: true}})"
         ));
+        (runs >= 10_000).then(wait_until_idle);
         browser.click(lens, 0);
         browser.wait_until("window.tookMs");
         let ms = browser.value("tookMs").as_f64().unwrap().round();

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use serde_json::json;
 use steading_protocol_tests::browser::Browser;
+use steading_protocol_tests::farm::wait_until_idle;
 
 use super::hub::Hub;
 use super::{Site, size, workflow};
@@ -127,6 +128,10 @@ fn without_scripts_all_views_have_their_headings_and_names_and_all_buttons_work(
     browser.wait_for_text("stead web");
 }
 
+/// Where the time went, milliseconds since the click.
+const PARTS: &str = "(it => ['fetchStart', 'responseStart', 'responseEnd', 'domInteractive'].map(name => name + ' ' + Math.round(it[name]))
+    .concat(performance.getEntriesByType('paint').map(it => it.name + ' ' + Math.round(it.startTime))).join(', '))(performance.getEntriesByType('navigation')[0])";
+
 /// Whether the failing line is.
 const ON_SCREEN: &str = "(it => it && it.top >= 0 && it.bottom <= innerHeight)(document.querySelector('.failing')?.getBoundingClientRect())";
 
@@ -205,8 +210,12 @@ fn one_click_on_a_failed_status_shows_the_failing_line_in_the_middle_of_a_long_l
     browser.call("Page.addScriptToEvaluateOnNewDocument", json!({"source": source}));
     let times = [(); 5].map(|()| {
         browser.open(&format!("{}/commit/{commit}", hub.url.replace("127.0.0.1", "localhost")));
-        browser.follow("Details");
+        (megabytes >= 100).then(wait_until_idle);
+        browser.click("Details", 0);
+        // To ask a hundred times a second whether it is there would keep it from coming.
+        (megabytes >= 100).then(wait_until_idle);
         browser.wait_until("window.seenMs");
+        println!("{}", browser.value(PARTS));
         browser.value("window.seenMs").as_f64().unwrap().round()
     });
     println!("{megabytes} MB, by a follower: on the screen {times:?} ms after each click");

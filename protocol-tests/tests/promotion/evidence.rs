@@ -111,6 +111,14 @@ fn old_signatures_stay_good_and_a_stolen_key_vouches_only_for_what_the_farm_knew
     shop.say("root", "submit --wait source/.github/workflows/build.yml");
     shop.say("ci", "release get release-2 --dir own");
     shop.refused("ci", "verify own/shop", "no trusted run made it");
+    shop.write("source/.github/workflows/two.yml", &BUILD.replace("path: version", "path: two"));
+    ["a", "b"].iter().for_each(|it| shop.write(&format!("source/two/{it}"), it));
+    shop.commit("source", "two");
+    shop.say("ci", "submit --wait source/.github/workflows/two.yml");
+    shop.say("ci", "release get shop --dir two");
+    shop.say("ci", "verify two/shop");
+    std::fs::remove_file(shop.path("two/shop/b")).unwrap();
+    shop.refused("ci", "verify two/shop", "not all of it");
     shop.write("source/version", "not committed");
     shop.refused("ci", "submit --wait source/.github/workflows/build.yml", "commit");
 }

@@ -56,6 +56,7 @@ fn cloud_run_gets_a_revision_for_each_release_and_traffic_by_revision() {
 }
 
 const KUBERNETES: &str = r#"
+      - run: PROGRAMS/kubectl --kubeconfig DIR/kubeconfig -n ${{ inputs.environment }} apply -f service.json
       - uses: steading/rollout
         env: {KUBECONFIG: DIR/kubeconfig, PATH: 'PROGRAMS:/usr/bin:/bin'}
         with:
@@ -89,6 +90,7 @@ fn kubernetes_follows_a_services_selector_or_a_routes_weights() {
     furnish(&plane);
     let pod = json!({"metadata": {"labels": {"app": "shop"}}, "spec": {"automountServiceAccountToken": false, "containers": [{"name": "shop", "image": "registry.example/shop"}]}});
     let deployment = json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "shop"}, "spec": {"replicas": 2, "selector": {"matchLabels": {"app": "shop"}}, "template": pod}});
+    shop.write("source/service.json", r#"{"apiVersion": "v1", "kind": "Service", "metadata": {"name": "shop"}, "spec": {"selector": {"app": "shop"}, "ports": [{"port": 80}]}}"#);
     shop.write("source/deployment.json", &deployment.to_string());
     shop.write("source/.github/workflows/build.yml", BUILD);
     shop.write(
@@ -144,7 +146,7 @@ fn kubernetes_follows_a_services_selector_or_a_routes_weights() {
     assert_eq!(left, [(name(&v2), json!(2)), (name(&bad), json!(0))].into());
 }
 
-/// Nodes, Services, and a route; its kind takes any fields here, for no gateway reads it.
+/// Nodes, namespaces, and a route; its kind takes any fields here, for no gateway reads it.
 fn furnish(plane: &ControlPlane) {
     plane.add_nodes("reports", 1);
     let schema = json!({"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}});
@@ -156,7 +158,6 @@ fn furnish(plane: &ControlPlane) {
     ];
     for namespace in ["blue", "canary"] {
         all.push(json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace}}));
-        all.push(json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "shop", "namespace": namespace}, "spec": {"selector": {"app": "shop"}, "ports": [{"port": 80}]}}));
     }
     assert!(plane.create(&all, "").status.success());
     let route = json!({"apiVersion": "gateway.networking.k8s.io/v1", "kind": "HTTPRoute", "metadata": {"name": "shop", "namespace": "canary"}, "spec": {"rules": [{"backendRefs": [{"name": "shop", "port": 80}]}]}});

@@ -143,6 +143,14 @@ fn where_it_cannot_know_or_cannot_go_back_it_stops_and_asks_for_people() {
     }
     assert_eq!((&*words(&shop, "drifted"), &*shop.row("drifted").1), ("", "stopped"));
     assert_eq!(words(&shop, "adopts"), "shifting-10 failed failed returning-0");
+    agree(&shop, &proxy, "adopts", ("v2", "returned"));
+
+    // What is live already is checked again, and has nowhere to go back to.
+    shop.write("calls", "");
+    shop.write("adopts.sh", "[ $verb != check ] || exit 1");
+    shop.ends(&promote(&shop, &proxy, "v2", "adopts"), false);
+    assert_eq!(words(&shop, "adopts"), "shifting-100");
+    agree(&shop, &proxy, "adopts", ("v2", "stopped"));
 }
 
 #[test]
@@ -152,6 +160,7 @@ fn one_goes_at_a_time_and_the_way_back_waits_for_no_build() {
     shop.write("live.sh", "[ $verb$WEIGHT != check10 ] || hold");
     let slow = promote(&shop, &proxy, "bad", "live");
     shop.is_held("live", 1);
+    shop.refused("ci", "rollback live", &format!("`stead cancel {slow}`"));
     let waits = promote(&shop, &proxy, "v1", "live");
     shop.until("it waits", || shop.say("ci", &format!("explain {waits}")).contains("request-2"));
     shop.say("ci", &format!("cancel {waits}"));

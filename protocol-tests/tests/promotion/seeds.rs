@@ -119,7 +119,8 @@ fn all_five_go_from_a_commit_to_production_on_one_farm() {
     let hubs = ["dev", "staging", "production"]
         .map(|it| ["", "-cache", "-db"].map(|part| format!("hub-{it}{part}")));
     Command::new("docker").args(["rm", "--force"]).args(hubs.concat()).output().unwrap();
-    cluster.terminate();
+    cluster.signal(nix::sys::signal::Signal::SIGTERM);
+    cluster.finish();
 }
 
 /// As two persons would who look now and then; how many votes that took.

@@ -91,12 +91,14 @@ impl Service<'_> {
         };
         for _ in 0..LOOKS_MAX {
             let service = self.get("").await?;
+            // A revision that failed stays the service's condition, and its generation is never observed.
+            let is_failed = service["terminalCondition"]["state"] == "CONDITION_FAILED";
             if service["reconciling"] != true
-                && number(&service["observedGeneration"]) >= generation
+                && (is_failed || number(&service["observedGeneration"]) >= generation)
             {
-                // A revision that failed is the service's condition also after the return from it.
-                let has_failed = !self.it.is_return
-                    && service["terminalCondition"]["state"] == "CONDITION_FAILED";
+                let is_its =
+                    last_part(&service["latestCreatedRevision"]) == self.it.name_of(&self.it.new);
+                let has_failed = is_failed && is_its && !self.it.is_return;
                 ensure!(
                     !has_failed && shares(&service, "trafficStatuses") == wanted,
                     "Cloud Run did not take it: {}",

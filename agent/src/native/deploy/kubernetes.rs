@@ -1,7 +1,7 @@
 //! `shift: steading/kubernetes`, through the job's `kubectl`, which knows every way to sign in.
 //!
 //! Each release has a Deployment and a Service of its own, `SERVICE-DIGITS`. Traffic follows the selector of the
-//! Service itself, or the weights of an HTTPRoute. That object is replaced at the version that was read, with NUMBER.
+//! Service itself, or the weights of an HTTPRoute. That object is changed at the version that was read, with NUMBER.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -11,7 +11,7 @@ use anyhow::{Context as _, bail, ensure};
 use serde_json::{Value, json};
 
 use super::super::{input, required};
-use super::{Shift, items, set_image, short, text};
+use super::{NUMBER, Shift, items, set_image, short, text};
 
 /// Labels: whose a version is, and which. `NONE` is one that no pod has.
 const OF: &str = "steading.dev/service";
@@ -253,9 +253,16 @@ fn replace(
     let mut last = Ok(());
     for _ in 0..TRIES {
         let mut object = get(&[kind, name])?;
+        let before = object["spec"].clone();
         it.fence(&mut object["metadata"]["annotations"])?;
         change(&mut object)?;
-        last = kubectl(&["replace", "--filename=-"], Some(&object)).map(drop);
+        // Not `kubectl replace`: that makes all of it the user's last `apply`, whose next one takes ours away.
+        let mut spec = object["spec"].take();
+        spec.as_object_mut().into_iter().for_each(|all| all.retain(|name, it| before[name] != *it));
+        let known = &object["metadata"];
+        let metadata = json!({"resourceVersion": known["resourceVersion"], "annotations": {NUMBER: known["annotations"][NUMBER]}});
+        let patch = json!({"metadata": metadata, "spec": spec}).to_string();
+        last = kubectl(&["patch", kind, name, "--type=merge", "--patch", &patch], None).map(drop);
         if !last.as_ref().is_err_and(|error| error.to_string().contains("(Conflict)")) {
             break;
         }

@@ -136,6 +136,11 @@ impl State {
         key: &ProjectKey,
     ) -> Result<(), Rejection> {
         let row = Project { removed: true, repositories: Vec::new(), ..self.configure(key)? };
+        if let Some((name, _)) = self.environments(key.id).find(|it| it.1.policy.approvals > 0) {
+            return Err(Rejection::Refused(format!(
+                "environment `{name}` has approvers, who have to agree first: `stead environment remove {name}`"
+            )));
+        }
         self.set_project(&key.name, Some(row));
         self.forget_grants(&key.name);
         self.forget_promotion(turn, key.id);

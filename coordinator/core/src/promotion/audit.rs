@@ -33,6 +33,7 @@ pub fn topic_of(what: &str) -> Option<&'static str> {
             Some("rollout")
         }
         "request.emergency"
+        | "request.rollback"
         | "rollout.stuck"
         | "environment.changed"
         | "environment.removed"
@@ -102,9 +103,37 @@ impl State {
                 let fields = [("client", client.as_str()), ("right", &right.unwrap_or_default())];
                 self.audit(turn, (what, by.as_str(), project.as_ref().map(|it| it.id)), &fields);
             }
-            Proposal::SetValue { project, name, value, by, .. } => {
-                let what = done(value.is_some(), ["value.set", "value.removed"]);
+            Proposal::SetValue { project, kind, name, value, by } => {
+                let what = done(
+                    value.is_some(),
+                    if *kind == crate::ValueKind::Secret {
+                        ["secret.set", "secret.removed"]
+                    } else {
+                        ["variable.set", "variable.removed"]
+                    },
+                );
                 self.audit(turn, (what, by.as_str(), Some(project.id)), &[("name", name)]);
+            }
+            Proposal::SetWebhook { project, name, webhook, by } => {
+                let (what, on) = (
+                    done(webhook.is_some(), ["webhook.set", "webhook.removed"]),
+                    webhook.as_ref().map(|it| it.on.join(",")),
+                );
+                self.audit(
+                    turn,
+                    (what, by.as_str(), Some(project.id)),
+                    &[("name", name), ("on", &on.unwrap_or_default())],
+                );
+            }
+            Proposal::CancelRun { run, request, .. }
+                if self.job_ids(*run).any(|it| self.request_of(it).is_some()) =>
+            {
+                let project = self.project(&request.project).map(|it| it.id);
+                self.audit(
+                    turn,
+                    ("run.cancelled", request.principal.as_str(), project),
+                    &[("run", &run.to_string())],
+                );
             }
             Proposal::ChangeProject { project, change, by } => {
                 let refs = change.trusted_refs.as_ref().map(|it| it.join(" ")).unwrap_or_default();

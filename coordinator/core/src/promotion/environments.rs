@@ -202,9 +202,10 @@ impl Environment {
 /// One line for people.
 impl fmt::Display for Policy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let after = Vec::from_iter(
-            self.after.iter().map(|(name, ms)| format!("{} in `{name}`", duration_text(*ms))),
-        );
+        let after = Vec::from_iter(self.after.iter().map(|(name, ms)| match ms {
+            0 => format!("`{name}`"),
+            _ => format!("{} in `{name}`", duration_text(*ms)),
+        }));
         let approvals = format!("{} of {}", self.approvals, listed(&self.approvers));
         let parts = [
             ("refs", listed(&self.refs)),

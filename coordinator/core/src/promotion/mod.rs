@@ -3,7 +3,7 @@
 //! | | |
 //! | --- | --- |
 //! | who may say yes | `persons`, `votes` |
-//! | to what | `environments`; `requests` moves a job through its rules, which `rules` reads |
+//! | to what | `environments`; `requests` moves a job through its rules, which `rules` reads; `rivals` ends what is overtaken |
 //! | what goes live | `releases`, `rollouts` |
 //! | what is told of it | `audit` |
 //!
@@ -20,6 +20,7 @@ mod environments;
 mod persons;
 mod releases;
 mod requests;
+mod rivals;
 mod rollouts;
 mod rules;
 mod votes;
@@ -32,7 +33,7 @@ pub use audit::topic_of;
 pub use persons::alias_of;
 pub use rules::{Unmet, matches};
 
-use crate::deploys::{Ledger, Numbered, ReleaseKey};
+use crate::deploys::{Environment, Ledger, Numbered, ReleaseKey};
 use crate::effect::Rejection;
 use crate::level::LEVEL_SIXTH;
 use crate::limits::{at_most, one_more};
@@ -89,12 +90,37 @@ impl State {
             }
             Promotion::AddKey { after, public, sealed, stolen_since, by } => {
                 let key = ReleaseKey { public, sealed, from: turn.now, stolen_since: None };
-                self.add_release_key(turn, (after, key), stolen_since, &by)
+                self.add_release_key(
+                    turn,
+                    (after, key),
+                    stolen_since.map(|it| it.min(turn.now)),
+                    &by,
+                )
             }
             Promotion::SealAudit { before, last, segment } => {
                 self.seal_audit(&before, last, segment)
             }
             Promotion::NoteRefusal { by, why } => self.note_refusal(turn, &by, &why),
+        }
+    }
+
+    /// The farm is restored: what asked may have been rejected since, and what was rolled out may be history. So all
+    /// ask anew, and a rollout that was under way is stuck.
+    pub(crate) fn doubt_deploys(&mut self, turn: &mut Turn) {
+        if !self.is_at(LEVEL_SIXTH) {
+            return;
+        }
+        self.audit(turn, ("farm.restored", "", None), &[]);
+        for job in Vec::from_iter(self.deploy_requests.iter().map(|it| it.1.job)) {
+            self.cancel_job(turn, job, "the farm was restored: `stead retry` asks anew");
+        }
+        for (key, row) in Vec::from_iter(
+            self.environments
+                .iter()
+                .filter(|it| it.1.change.is_some())
+                .map(|(key, it)| (key.clone(), Environment::clone(it))),
+        ) {
+            self.environments.set(&key, Some(Arc::new(Environment { change: None, ..row })));
         }
     }
 

@@ -7,7 +7,7 @@ use steading_model::limits::NAME_BYTES_MAX;
 use steading_model::{Principal, Role, Timestamp};
 
 use super::{DAY_MS, check_name, listed, refused};
-use crate::deploys::Person;
+use crate::deploys::{Ballot, DeployRequest, Environment, Person, RequestStage};
 use crate::effect::Rejection;
 use crate::limits::{at_most, one_more};
 use crate::state::{State, Turn};
@@ -118,6 +118,7 @@ impl State {
         let Some(person) = self.holder_of(&alias).map(str::to_owned) else { return };
         let Some(mut row) = self.persons.get(&person).map(|it| Person::clone(it)) else { return };
         let from = self.counts_from(turn.now);
+        self.forget_votes(&alias);
         row.aliases.insert(alias.clone(), from);
         self.persons.set(&person, Some(Arc::new(row)));
         self.audit(
@@ -125,6 +126,35 @@ impl State {
             ("person.key", "", None),
             &[("person", &person), ("alias", &alias), ("counts_from", &from.date())],
         );
+    }
+
+    /// Whoever had the old key may have cast them.
+    fn forget_votes(&mut self, alias: &str) {
+        let without = |ballot: &Ballot| {
+            let mut rest = ballot.clone();
+            rest.votes.retain(|_, by| alias_of(by) != alias);
+            (rest != *ballot).then_some(rest)
+        };
+        let open = self.deploy_requests.iter().filter(|it| it.1.stage < RequestStage::Begun);
+        let requests = open.filter_map(|(key, it)| {
+            Some((*key, DeployRequest { ballot: without(&it.ballot)?, ..DeployRequest::clone(it) }))
+        });
+        for (key, it) in Vec::from_iter(requests) {
+            self.deploy_requests.set(&key, Some(Arc::new(it)));
+        }
+        let changes = self.environments.iter().filter_map(|(key, it)| {
+            let (ballot, policy) = it.change.as_ref()?;
+            Some((
+                key.clone(),
+                Environment {
+                    change: Some((without(ballot)?, policy.clone())),
+                    ..Environment::clone(it)
+                },
+            ))
+        });
+        for (key, it) in Vec::from_iter(changes) {
+            self.environments.set(&key, Some(Arc::new(it)));
+        }
     }
 
     /// One who has had no name for long.

@@ -134,6 +134,11 @@ impl State {
         };
         let (project, name) = (tenancy.project, release.name.clone());
         check_name("a release", &name, "._-")?;
+        if name.strip_prefix("release-").is_some_and(|it| it.parse::<u64>().is_ok()) {
+            return refused(format!(
+                "`{name}` is how the farm numbers releases: choose another name"
+            ));
+        }
         at_most("size of a release", release.to_bytes().len(), RELEASE_BYTES_MAX)?;
         if let Ok((number, before)) = self.find_release(project, Some(run.id), &name) {
             if let Some(other) = self.job(before.job).filter(|it| it.id != job) {
@@ -173,6 +178,7 @@ impl State {
             at: turn.now,
             passed,
             replaced: false,
+            by: run.definition.request.principal.clone(),
         };
         let number = self.count(|it| &mut it.releases);
         self.releases.set(&(project, number), Some(Arc::new(row)));

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use steading_model::{Conclusion, FailureClass, JobId, Principal, ProjectId, Timestamp};
+use steading_model::{Conclusion, FailureClass, JobId, Principal, ProjectId, RunId, Timestamp};
 
 use super::persons::alias_of;
 use super::rules::Unmet;
@@ -130,6 +130,7 @@ impl State {
                 "environment `{name}` is not known, nor what guards it: who manages the project says `stead environment add '{name}'`"
             ));
         }
+        self.check_one_leg(job, &deploy)?;
         let room = one_more(
             "open requests of a project",
             self.deploy_requests(project).count(),
@@ -271,6 +272,36 @@ impl State {
         asking.count() == run.counts.unfinished() as usize
     }
 
+    /// Whether nothing of a run that is new can begin before people, or time, have spoken.
+    pub(crate) fn begins_by_asking(&self, now: Timestamp, id: RunId) -> bool {
+        let lacks = |job| {
+            self.request_of(job).is_some_and(|(project, it)| {
+                matches!(self.judge(now, project, it), Err(Unmet::NotYet(_)))
+            })
+        };
+        self.run(id).is_some_and(|run| {
+            run.counts.unfinished() > 0
+                && !run.is_plan_due()
+                && self.only_asks(run)
+                && self.waiting_jobs(id).all(lacks)
+        })
+    }
+
+    /// Whether it has begun, though it may wait for its group again.
+    pub(crate) fn has_paused(&self, id: RunId) -> bool {
+        self.job_ids(id).any(|job| self.deploy(job).is_some())
+            && self.jobs_of(id).any(|it| it.attempts > 0)
+    }
+
+    /// Of a run that is cancelled once more: what it would clean up with an approval.
+    pub(crate) fn end_what_asks(&mut self, turn: &mut Turn, id: RunId) {
+        for job in Vec::from_iter(
+            self.waiting_jobs(id).filter(|job| self.stage_of(*job) == Some(RequestStage::Asks)),
+        ) {
+            self.cancel_job(turn, job, "the run was cancelled");
+        }
+    }
+
     pub(super) fn put_request(&mut self, turn: &Turn, project: ProjectId, request: DeployRequest) {
         // Who watches the run hears what it waits for now.
         self.edit_job(turn, request.job, |job| job.waits = request.stage < RequestStage::Cleared);
@@ -320,6 +351,7 @@ impl State {
         match (self.judge(turn.now, project, &request), request.stage) {
             (Err(Unmet::Never(why)), _) => self.refuse_job(turn, request.job, &why),
             (Ok(()), RequestStage::Asks) => {
+                self.end_passed_in_line(turn, project, &request);
                 self.put_request(
                     turn,
                     project,
@@ -373,73 +405,6 @@ impl State {
             }
             Some(_) | None => (),
         }
-    }
-
-    /// Why a later release makes this request pointless. What somebody asked for by its digest only gives way to
-    /// what was asked for after it.
-    fn overtaken(&self, project: ProjectId, request: &DeployRequest) -> Option<String> {
-        let release = self.release(project, request.release).filter(|_| !request.is_return())?;
-        let is_own = self.job(request.job).is_some_and(|it| it.run == release.run);
-        // By their runs: a slow build of an older commit is released later.
-        let is_later = |other: u64| {
-            self.release(project, other).is_some_and(|it| {
-                (it.run, other) > (release.run, request.release)
-                    && it.definition.digest != release.definition.digest
-            })
-        };
-        let live = self
-            .target(project, &request.environment, &release.definition.name)
-            .and_then(|it| it.history.last());
-        if let Some(live) =
-            live.filter(|it| is_later(it.release) && (is_own || it.since > request.ballot.opened))
-        {
-            return Some(format!(
-                "a newer release is live there, by request-{}: `stead promote` asks for an older one",
-                live.request
-            ));
-        }
-        let mut waiting = self
-            .rivals(project, request)
-            .filter(|it| it.stage == RequestStage::Met && !it.is_return());
-        let newer = waiting.find(|it| {
-            is_later(it.release) && (is_own || it.ballot.number > request.ballot.number)
-        })?;
-        Some(format!("request-{}, of a newer release, took its place in line", newer.ballot.number))
-    }
-
-    /// What went live ends what asks for older releases.
-    pub(super) fn end_overtaken(
-        &mut self,
-        turn: &mut Turn,
-        project: ProjectId,
-        request: &DeployRequest,
-    ) {
-        let open = self
-            .rivals(project, request)
-            .filter(|it| it.stage < RequestStage::Begun && it.release != request.release);
-        for (job, why) in
-            Vec::from_iter(open.filter_map(|it| Some((it.job, self.overtaken(project, it)?))))
-        {
-            self.cancel_job(turn, job, &why);
-        }
-    }
-
-    /// The other requests for its target. A job without a release has none, as on GitHub.
-    fn rivals<'a>(
-        &'a self,
-        project: ProjectId,
-        request: &DeployRequest,
-    ) -> impl Iterator<Item = &'a DeployRequest> {
-        let name = move |it: &DeployRequest| {
-            self.release(project, it.release).map(|it| &it.definition.name)
-        };
-        let (own, others) = (
-            name(request),
-            self.deploy_requests(project).filter(|it| it.0 != request.ballot.number),
-        );
-        others.map(|it| it.1).filter(move |it| {
-            own.is_some() && it.environment == request.environment && name(it) == own
-        })
     }
 }
 

@@ -238,6 +238,10 @@ impl State {
             .is_none_or(|it| (it.standing.phase, it.standing.weight) != (phase, weight));
         if phase == Phase::Returned && stay.digest != old {
             target.mark_returned(&stay.digest);
+            if !old.is_empty() && target.history.last().is_none_or(|it| it.digest != old) {
+                // What it had adopted.
+                target.push(Stay { digest: old.clone(), since: turn.now, ..Stay::default() });
+            }
         }
         match phase {
             Phase::Live => self.go_live(turn, (key, request), target, stay),
@@ -271,12 +275,13 @@ impl State {
         mut target: Target,
         stay: Stay,
     ) {
-        let left = target
-            .history
-            .last()
-            .map(|it| it.digest.clone())
-            .filter(|it| request.is_return() && *it != stay.digest);
-        target.mark_returned(&left.unwrap_or_default());
+        if request.is_return() {
+            // All that it passes: else the next rollback would go forward.
+            let passed = target.history.iter().rev().take_while(|it| it.digest != stay.digest);
+            Vec::from_iter(passed.map(|it| it.digest.clone()))
+                .iter()
+                .for_each(|it| target.mark_returned(it));
+        }
         target.push(Stay { since: turn.now, ..stay });
         self.put_target(key, target);
         self.end_overtaken(turn, key.0, request);
@@ -311,6 +316,12 @@ impl State {
             // Going back to it changes no schema.
             one_way: !request.is_return()
                 && self.deploy(request.job).is_some_and(|it| it.definition.one_way),
+            by_its_own: self
+                .deploy(request.job)
+                .zip(self.release(project, request.release))
+                .is_some_and(|(job, it)| {
+                    job.definition.source.commit == it.definition.source.commit
+                }),
             ..Stay::default()
         }
     }
@@ -338,7 +349,17 @@ impl Target {
             .rfind(|it| !it.returned && (it.digest != live.digest || is_stuck && !goes_back))
     }
 
-    fn push(&mut self, stay: Stay) {
+    /// What is live already stays so: else to deploy it often would push the way back out.
+    fn push(&mut self, mut stay: Stay) {
+        if let Some(last) = self.history.pop_if(|it| it.digest == stay.digest && !it.returned) {
+            stay.one_way |= last.one_way;
+            if last.trusted || !stay.trusted {
+                stay.since = last.since;
+            }
+            if last.trusted && !stay.trusted {
+                stay = Stay { one_way: stay.one_way, handle: stay.handle, ..last };
+            }
+        }
         self.history.push(stay);
         self.history.drain(..self.history.len().saturating_sub(HISTORY_MAX));
     }

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use steading_model::{ProjectId, Right, Timestamp, Trust, duration_text};
+use steading_model::{JobId, ProjectId, Right, Timestamp, Trust, duration_text};
 
 use super::{DAY_MS, listed};
 use crate::deploys::{
-    DeployRequest, Environment, NewDeploy, Order, Phase, Policy, Release, Source,
+    DeployRequest, Environment, NewDeploy, Order, Phase, Policy, Release, RequestStage, Source,
 };
-use crate::rows::Run;
+use crate::rows::{Job, Run};
 use crate::state::State;
 use crate::tenancy::Tenancy;
 
@@ -69,14 +69,15 @@ impl State {
                 "request-{number} for `{name}` has waited for 7 days: `stead retry` asks anew"
             )));
         }
+        self.check_sources(&case).map_err(Unmet::Never)?;
         if let Some((order, release)) =
             request.order.as_ref().filter(|it| it.is_return).zip(case.release)
         {
             let place = (case.run.definition.request.project.as_str(), project, name.as_str());
             return self.check_return(now, place, order, release).map_err(Unmet::Never);
         }
-        self.check_sources(&case).map_err(Unmet::Never)?;
         let mut lacks = self.lacks_of_release(now, &case);
+        lacks.extend(self.lack_of_turn(&case));
         if request.emergency.is_none() {
             lacks.extend(self.lacks_of_people(now, &case));
         }
@@ -120,6 +121,13 @@ impl State {
                 "`{digest}` was not live in `{name}`, or was returned there: `stead promote` asks for it"
             ));
         };
+        let has_approvers =
+            self.environment(project, name).is_some_and(|it| it.policy.approvals > 0);
+        if has_approvers && release.tenancy.trust != Trust::Trusted && !history[at].by_its_own {
+            return Err(format!(
+                "a rollback runs the workflow of `{digest}`'s own commit, which nobody approved: `stead promote` asks for it"
+            ));
+        }
         let stuck = target
             .and_then(|it| it.rollout.as_ref())
             .filter(|it| it.standing.phase == Phase::Stuck);
@@ -132,7 +140,7 @@ impl State {
         }
     }
 
-    /// Who may do what needs no request: an approver; where there are none, who may run, or with rules manage.
+    /// Who may do what needs no request: an approver, or who manages the project; without rules, who may run.
     pub(super) fn check_steward(
         &self,
         now: Timestamp,
@@ -143,7 +151,11 @@ impl State {
             .environment(project, name)
             .ok_or_else(|| format!("there is no environment `{name}`"))?;
         if row.policy.approvals > 0 {
-            return self.approver(now, (of, row), by).map(drop);
+            let manages = self.check_right(by, of, Right::Manage, false).is_ok();
+            return self
+                .approver(now, (of, row), by)
+                .map(drop)
+                .or_else(|why| if manages { Ok(()) } else { Err(why) });
         }
         let right = if row.policy.refs.is_empty() && !row.policy.wants_a_known_commit() {
             Right::Run
@@ -152,6 +164,20 @@ impl State {
         };
         self.check_right(by, of, right, false)
             .map_err(|_| format!("in `{name}` that takes the right `{right}`"))
+    }
+
+    /// Whether a job may fetch this release: one that deploys gets none that its environment would not take.
+    ///
+    /// # Errors
+    ///
+    /// Why not.
+    pub fn check_fetch(&self, job: JobId, release: &Release) -> Result<(), String> {
+        let Some((project, DeployRequest { environment, .. })) = self.request_of(job) else {
+            return Ok(());
+        };
+        let source = ("that release's run", &release.tenancy, &release.definition.source);
+        self.environment(project, environment)
+            .map_or(Ok(()), |it| it.policy.takes(environment, source))
     }
 
     fn case<'a>(&'a self, project: ProjectId, request: &'a DeployRequest) -> Option<Case<'a>> {
@@ -183,29 +209,7 @@ impl State {
         let of_run = run.definition.tenancy.as_ref().map(|it| ("this run", it, &deploy.source));
         let of_release =
             release.map(|it| ("the release's run", &it.tenancy, &it.definition.source));
-        let check = |(whose, tenancy, Source { git_ref, .. }): (&str, &Tenancy, &Source)| {
-            match tenancy.trust {
-                Trust::Foreign => {
-                    Err(format!("a stranger's run deploys nowhere, and not to `{name}`"))
-                }
-                _ if !policy.refs.is_empty()
-                    && !policy.refs.iter().any(|it| matches(it, git_ref)) =>
-                {
-                    Err(format!(
-                        "{whose} is of `{git_ref}`, and `{name}` takes {}",
-                        listed(&policy.refs)
-                    ))
-                }
-                Trust::Own if !policy.refs.is_empty() => Err(format!(
-                    "`{name}` takes trusted runs alone, and {whose} is none: a forge, or a grant with `--vouch`, has to tell its ref"
-                )),
-                Trust::Own if policy.wants_a_known_commit() && !tenancy.vouched => Err(format!(
-                    "`{name}` has rules, and nobody vouches for the commit of {whose}: a forge does, or a grant with `--vouch`"
-                )),
-                Trust::Own | Trust::Trusted => Ok(()),
-            }
-        };
-        of_run.into_iter().chain(of_release).try_for_each(check)
+        of_run.into_iter().chain(of_release).try_for_each(|it| policy.takes(name, it))
     }
 
     fn lacks_of_release(
@@ -254,6 +258,24 @@ impl State {
         lacks
     }
 
+    /// `max-parallel` keeps its order: a leg that asks counts, though it holds nothing.
+    fn lack_of_turn(&self, Case { project, request, .. }: &Case<'_>) -> Option<String> {
+        let job = self.job(request.job).filter(|it| it.definition.max_parallel > 0)?;
+        let is_before = |it: &&Job| {
+            it.run == job.run
+                && it.definition.key == job.definition.key
+                && it.definition.leg < job.definition.leg
+        };
+        let others = self.deploy_requests(*project).filter(|it| {
+            it.1.stage == RequestStage::Asks && it.1.environment != request.environment
+        });
+        let before = others
+            .filter_map(|it| self.job(it.1.job))
+            .filter(is_before)
+            .nth(job.definition.max_parallel as usize - 1)?;
+        Some(format!("`{}` comes first, by `max-parallel`", before.definition.name))
+    }
+
     fn lacks_of_people(
         &self,
         now: Timestamp,
@@ -286,6 +308,27 @@ impl State {
 }
 
 impl Policy {
+    /// `name`: of its environment.
+    fn takes(
+        &self,
+        name: &str,
+        (whose, tenancy, Source { git_ref, .. }): (&str, &Tenancy, &Source),
+    ) -> Result<(), String> {
+        match tenancy.trust {
+            Trust::Foreign => Err(format!("a stranger's run deploys nowhere, and not to `{name}`")),
+            _ if !self.refs.is_empty() && !self.refs.iter().any(|it| matches(it, git_ref)) => {
+                Err(format!("{whose} is of `{git_ref}`, and `{name}` takes {}", listed(&self.refs)))
+            }
+            Trust::Own if !self.refs.is_empty() => Err(format!(
+                "`{name}` takes trusted runs alone, and {whose} is none: a forge, or a grant with `--vouch`, has to tell its ref"
+            )),
+            Trust::Own if self.wants_a_known_commit() && !tenancy.vouched => Err(format!(
+                "`{name}` has rules, and nobody vouches for the commit of {whose}: a forge does, or a grant with `--vouch`"
+            )),
+            Trust::Own | Trust::Trusted => Ok(()),
+        }
+    }
+
     fn wants_a_known_commit(&self) -> bool {
         self.approvals > 0 || !self.after.is_empty() || !self.jobs.is_empty()
     }

@@ -106,6 +106,7 @@ pub(super) fn deploy(options: &Options<'_>) -> Option<Arc<NewDeploy>> {
         rolls_out: options.flag("rolls"),
         one_way: options.flag("one-way"),
         opens: false,
+        given: String::new(),
         order: order("order", false).or_else(|| order("back", true)),
     }))
 }

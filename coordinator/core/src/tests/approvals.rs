@@ -234,3 +234,73 @@ fn a_deploy_is_not_tried_again_by_itself_and_never_runs_on_a_spot_machine() {
          3s show job-1          -> failure agent_lost",
     );
 }
+
+#[test]
+fn runs_that_come_back_keep_their_order_and_an_older_one_never_follows_a_newer_one() {
+    let run = |at: u32, flag: &str| {
+        format!("{at}s admit R{at} ship(to=slow) trust=trusted by=ci group=main {flag}")
+    };
+    farm().tell(&format!(
+        "0s environment slow wait=5m \n {} \n {} \n {}
+         6m review
+         6m show queue             -> job-1
+         6m assign job-1 agent-1
+         7m complete L1 success
+         7m show queue             -> job-2",
+        run(1, "queues"),
+        run(2, "queues"),
+        run(3, "queues"),
+    ));
+    farm().tell(
+        "0s environment production approvals=1 of=ada
+         1s admit R1 ship(to=production,group=g,cancels) trust=trusted by=ci
+         2s admit R2 ship(to=production,group=g,cancels) trust=trusted by=ci
+         3s approve 2 by=ada
+         3s show job-1        -> cancelled cancelled
+         3s show queue        -> job-2",
+    );
+}
+
+#[test]
+fn what_nobody_has_approved_cancels_nothing() {
+    guarded().tell(
+        "1s admit R1 build trust=trusted by=ci group=main
+         1s assign job-1 agent-1
+         2s admit R2 ship(to=production) trust=trusted by=ci group=main cancels
+         2s show job-1  -> L1",
+    );
+}
+
+#[test]
+fn a_run_that_is_cancelled_while_it_asks_cleans_up_in_its_group() {
+    guarded().tell(
+        "1s admit R1 up ship(to=production,needed) trust=trusted by=ci group=main more
+         1s assign job-1 agent-1
+         2s complete L1 success
+         3s admit R2 build trust=trusted by=ci group=main
+         3s assign job-3 agent-1
+         4s cancel run-1 C1                      -> plan run-1 r1
+         4s extend run-1 down last(to=production) r=1 seen=1
+         4s admit R3 build trust=trusted by=ci group=main
+         4s show queue                           ->
+         5s complete L2 success
+         5s show queue                           -> job-4
+         5s assign job-4 agent-1
+         6s complete L3 success
+         6s show queue                           -> job-6
+         7s cancel run-1 C2
+         7s show run-1                           -> cancelled",
+    );
+}
+
+#[test]
+fn legs_that_go_one_by_one_do_not_pass_one_that_asks() {
+    guarded().tell(
+        "0s environment dev
+         1s admit R1 ship/0(to=production,max=1) ship/1(to=dev,max=1) trust=trusted by=ci
+         1s show wait job-2 agent-1  -> request-2 for `dev`: `ship/0` comes first, by `max-parallel`
+         2s approve 1 by=ada
+         2s approve 1 by=bo
+         2s show place agent-1       -> job-1 agent-1",
+    );
+}

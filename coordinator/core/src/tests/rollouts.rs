@@ -164,3 +164,54 @@ fn a_release_outlives_its_run_and_old_ones_go_unless_they_were_live() {
     let kept = stage.state.all_releases().map(|it| &it.definition.digest[7..8]);
     assert_eq!(Vec::from_iter(kept), ["a", "c", "d"]);
 }
+
+#[test]
+fn what_is_deployed_again_and_again_keeps_its_time_and_its_way_back() {
+    let mut stage = released();
+    stage.tell(&live("1s", 4, "digest=a"));
+    (5..10).for_each(|at| stage.tell(&live(&format!("{}h", at * 24), at, "digest=b")));
+    stage.tell(
+        "216h show live staging  -> a b [b live]
+         216h admit P1 ship(to=production,digest=b) trust=trusted by=ci
+         216h show queue         -> job-10",
+    );
+}
+
+#[test]
+fn a_rollback_is_no_way_around_refs_and_no_name_stands_for_another_release() {
+    released().tell(&format!(
+        "{} \n {}
+         3s environment staging refs=stable
+         4s admit R6 ship(to=staging,rolls,digest=a,back=boss) trust=trusted by=ci
+         4s show job-6           -> failure config
+         5s admit R7 test trust=own
+         5s assign job-7 agent-1
+         5s made L6 release-1 x  -> ! `release-1` is how the farm numbers releases: choose another name",
+        live("1s", 4, "digest=a"), live("2s", 5, "digest=b"),
+    ));
+}
+
+#[test]
+fn a_rollback_leaves_all_that_it_passes_and_legs_do_not_share_an_environment() {
+    released().tell(&format!(
+        "{} \n {} \n {} \n {}
+         4s show live staging  -> a b(returned) c(returned) a [a live]
+         5s admit R8 ship/0(to=staging,rolls,digest=b) ship/1(to=staging,rolls,digest=b) trust=trusted by=ci
+         5s show job-9         -> failure config",
+        live("1s", 4, "digest=a"), live("2s", 5, "digest=b"), live("3s", 6, "digest=c"), live("4s", 7, "digest=a,back=ci"),
+    ));
+}
+
+#[test]
+fn a_restored_farm_goes_on_with_no_rollout_and_no_request() {
+    released().tell(&format!(
+        "{}
+         1s admit P1 ship(to=production,digest=a) trust=trusted by=ci
+         2s restore
+         2s show live staging  -> [a stuck]
+         2s show job-5         -> cancelled cancelled
+         3s environment staging approvals=1 of=ada
+         3s remove-project p   -> ! environment `staging` has approvers, who have to agree first: `stead environment remove staging`",
+        roll("1s", 4, "digest=a", "checking"),
+    ));
+}

@@ -42,6 +42,12 @@ impl Planner<'_> {
             }
             other => (other.to_text(), wants.url.clone()),
         };
+        if let Some(text) = job.release.as_ref().filter(|_| name.is_empty()) {
+            return Err(format!(
+                "{}: the job deploys a release, and its `environment` comes to no name",
+                place(self.file(), text)
+            ));
+        }
         let vars =
             self.submission.environment_vars.get(&name.to_lowercase()).cloned().unwrap_or_default();
         Ok((!name.is_empty()).then_some(EnvironmentSpec { name, url, vars }))

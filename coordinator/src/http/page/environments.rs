@@ -90,7 +90,7 @@ impl Visitor<'_> {
                 ul.rows { @for it in &all {
                     li id={ "release-" (it.number) } {
                         (if it.live.is_empty() { Sign::Skipped } else { Sign::Passed })
-                        div { span.name { (it.name) } " " bdi { (it.title) } (facts(it)) }
+                        div { span.name { (it.name) } " · " bdi { (it.title) } (facts(it)) }
                         div.when { (ago(it.at_ms)) }
                     }
                 } }
@@ -116,11 +116,12 @@ fn request(project: &str, it: &v1::DeployRequest) -> Markup {
         div.card id={ (it.kind) "-" (it.number) } {
             p {
                 (if it.stage == "asks" { Sign::Asks } else { Sign::Waits }) " " strong { "request-" (it.number) } ": " (it.kind) " "
-                @if let Some(release) = &it.release { strong { (release.name) } " " bdi { (release.title) } } @else { bdi { (it.title) } }
+                @if let Some(release) = &it.release { strong { (release.name) } " · " bdi { (release.title) } } @else { bdi { (it.title) } }
                 @if it.run_id > 0 { " " a href={ "/runs/" (it.run_id) } { "run-" (it.run_id) } }
             }
             @if let Some(release) = &it.release { (facts(release)) }
             @if !it.commit.is_empty() && it.release.as_ref().is_none_or(|release| release.commit != it.commit) { p.facts { span { "its job is of commit " code { (it.commit) } } } }
+            @if !it.given.is_empty() { p.facts { bdi { "runs " (it.given) } } }
             @if !it.live_commit.is_empty() {
                 p.facts { span { "since " (place("", &it.live_commit)) ", which is live:" } @if !it.compare_url.is_empty() { a href=(it.compare_url) { "all changes" } } }
                 ul { @for commit in &it.commits { li { bdi { (commit) } } } }

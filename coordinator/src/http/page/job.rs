@@ -22,6 +22,9 @@ use crate::lines::failed_step;
 const LINES: u64 = 240;
 const LINES_BEFORE: u64 = LINES / 3;
 
+/// Of the first view of a failure, which is waited for: to lay lines out is half of a browser's work on it.
+const LINES_AT_FAILURE: u64 = 120;
+
 struct Step {
     stream: u32,
     name: String,
@@ -146,7 +149,7 @@ impl Visitor<'_> {
             stream: step.stream,
             from,
             failure,
-            count: LINES as u32,
+            count: if failure && from == 0 { LINES_AT_FAILURE } else { LINES } as u32,
         };
         let log = self
             .json

@@ -63,6 +63,7 @@ pub async fn environment(Environment { verb, of }: Environment) -> Result<Ended,
                     "`{name}` is there, with rules: `stead environment apply` changes them"
                 )));
             }
+            Err(failure @ Failure::Farm(_)) => return Err(failure),
             Ok(_) | Err(_) => apply(&farm, &of, name, Some(v1::Policy::default())).await?,
         },
         EnvironmentVerb::Remove { name } => {

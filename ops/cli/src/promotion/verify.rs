@@ -24,7 +24,7 @@ const FILE_BYTES_MAX: u64 = 64 << 20;
 
 /// Exits with 1 where it is refused.
 pub async fn verify(args: Verify) -> Result<Ended, Failure> {
-    let (sum, envelopes) =
+    let ((sum, files), envelopes) =
         (sum_of(&args.subject).map_err(Failure::Usage)?, envelopes(&args).map_err(Failure::Usage)?);
     let (farm, known) = match &args.key {
         Some(file) => (
@@ -50,7 +50,7 @@ pub async fn verify(args: Verify) -> Result<Ended, Failure> {
     for envelope in envelopes.lines().filter(|it| !it.trim().is_empty()) {
         let judged = async {
             let (payload, key) = open(envelope.as_bytes(), IN_TOTO, &public)?;
-            let statement = judge(&payload, &sum, &args)?;
+            let statement = judge(&payload, (&sum, files), &args)?;
             if let Some((farm, since_ms)) = farm.as_ref().zip(known[key].1) {
                 ensure!(
                     was_made_before(farm, (&payload, &statement), since_ms, &public).await,
@@ -69,7 +69,12 @@ pub async fn verify(args: Verify) -> Result<Ended, Failure> {
     Ok(Ended::RunFailed)
 }
 
-fn judge(payload: &[u8], sum: &str, args: &Verify) -> anyhow::Result<Value> {
+/// `files`: how many a folder has, which has to be the whole release.
+fn judge(
+    payload: &[u8],
+    (sum, files): (&str, Option<usize>),
+    args: &Verify,
+) -> anyhow::Result<Value> {
     let it: Value = serde_json::from_slice(payload).context("what is signed is no JSON")?;
     ensure!(
         it["_type"] == STATEMENT && it["predicateType"] == PROVENANCE,
@@ -82,6 +87,15 @@ fn judge(payload: &[u8], sum: &str, args: &Verify) -> anyhow::Result<Value> {
         "the provenance is good, and of something else than sha256:{sum}"
     );
     let definition = &it["predicate"]["buildDefinition"];
+    let is_one = it["subject"].as_array().is_some_and(|all| {
+        all.len() == 1 && !all[0]["name"].as_str().is_some_and(|it| it.ends_with(".sha256sums"))
+    });
+    ensure!(
+        files.is_none_or(
+            |files| it["subject"][0]["digest"]["sha256"] == sum && (files == 1) == is_one
+        ),
+        "the folder has a part of the release, and not all of it"
+    );
     let said = |name: &str| {
         definition["externalParameters"]["workflow"][name]
             .as_str()
@@ -137,8 +151,16 @@ fn told(statement: &Value, sum: &str) -> Vec<String> {
     };
     let [given, own] = ["external", "internal"]
         .map(|kind| move |name: &str| text(&format!("/buildDefinition/{kind}Parameters/{name}")));
+    let mut subjects = statement["subject"].as_array().into_iter().flatten();
     vec![
         format!("good: sha256:{sum}"),
+        format!(
+            "  subject {}",
+            subjects
+                .find(|it| it["digest"]["sha256"] == sum)
+                .and_then(|it| it["name"].as_str())
+                .unwrap_or_default()
+        ),
         format!(
             "  release {} of project {}, {}",
             given("release/name"),
@@ -156,8 +178,8 @@ fn told(statement: &Value, sum: &str) -> Vec<String> {
     ]
 }
 
-/// Of a file; of a folder's one file, or of the list of its files; or what an image's name says.
-fn sum_of(subject: &str) -> anyhow::Result<String> {
+/// Of a file; of a folder's one file, or of the list of its files; or what an image's name says. With the number of a folder's files.
+fn sum_of(subject: &str) -> anyhow::Result<(String, Option<usize>)> {
     let (root, mut sums) = (Path::new(subject), Vec::new());
     let of_file = |path: &Path| {
         std::fs::File::open(path)
@@ -165,8 +187,8 @@ fn sum_of(subject: &str) -> anyhow::Result<String> {
             .with_context(|| format!("cannot read `{}`", path.display()))
     };
     match subject.rsplit_once("sha256:") {
-        Some((_, hash)) if !root.exists() => return Ok(hash.to_owned()),
-        _ if !root.is_dir() => return of_file(root),
+        Some((_, hash)) if !root.exists() => return Ok((hash.to_owned(), None)),
+        _ if !root.is_dir() => return Ok((of_file(root)?, None)),
         _ => (),
     }
     let mut folders = vec![PathBuf::new()];
@@ -184,12 +206,13 @@ fn sum_of(subject: &str) -> anyhow::Result<String> {
         }
     }
     sums.sort();
-    Ok(match &sums[..] {
+    let sum = match &sums[..] {
         [(_, sum)] => sum.clone(),
         all => sha256(
             String::from_iter(all.iter().map(|(path, sum)| format!("{sum}  {path}\n"))).as_bytes(),
         ),
-    })
+    };
+    Ok((sum, Some(sums.len())))
 }
 
 fn envelopes(args: &Verify) -> anyhow::Result<String> {

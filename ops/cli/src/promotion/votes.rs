@@ -64,6 +64,7 @@ pub async fn vote(
             })
         };
         if !fits(&digest, &it.subject)
+            || !fits(&commit, &it.commit)
             || !fits(&commit, it.release.as_ref().map_or(&it.commit, |it| &it.commit))
         {
             return Err(Failure::usage(format!(
@@ -201,6 +202,7 @@ pub(super) fn describe(environment: &str, it: &v1::DeployRequest) -> Vec<String>
             &format!("{:.8} {}", it.commit, it.title),
         );
     }
+    say("runs", &it.given);
     say("live now", &format!("{:.8}", it.live_commit));
     it.commits.iter().for_each(|commit| say("since", commit));
     say("compare", &it.compare_url);

@@ -8,6 +8,7 @@
 //! thaws has not passed them asleep. *A call that is still under way* has a lower NUMBER than the next attempt's.
 
 mod plan;
+mod told;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,10 +23,9 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::super::step::{Executed, StepEnd};
-use super::input;
 use super::process::{Place, Start, own};
 use crate::cached::SideEffects;
-use crate::native::deploy::{self, REGISTRY};
+use crate::native::deploy::REGISTRY;
 use plan::{Plan, Probes, Script, Weights};
 
 /// How long a shift may take, a probe at least, and `observe`.
@@ -33,19 +33,14 @@ const SHIFT_MAX: Duration = Duration::from_secs(900);
 const PROBE_MAX: Duration = Duration::from_secs(10);
 const OBSERVE_MAX: Duration = Duration::from_secs(30);
 
-/// A return has so many tries, each so long with its look at what serves: five minutes in all.
+/// A return has so many tries, each as long as the way there may be.
 const RETURN_TRIES: u32 = 3;
-const RETURN_MAX: Duration = Duration::from_secs(100);
 
 /// Between two of these, and between two looks at what serves at most.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// NUMBER is the lease's epoch times this, plus the count of its shifts.
-const SHIFTS_MAX: u64 = 1_000;
-
-/// Longest handle, and longest command for people, bytes.
+/// Longest handle, bytes.
 const HANDLE_BYTES_MAX: usize = 200;
-const BY_HAND_BYTES_MAX: usize = 2 << 10;
 
 struct Rollout<'p, 's, 'h> {
     place: Place<'p, 's, 'h>,
@@ -104,7 +99,7 @@ pub(super) async fn run<'p>(
 
 impl Rollout<'_, '_, '_> {
     async fn go(&mut self) -> Result<(), Halt> {
-        self.orders = self.unless_cancelled(|it| it.say(Phase::Observing)).await?;
+        self.orders = self.say(Phase::Observing).await?;
         self.at = self.orders.rollout.take().unwrap_or_default();
         let halted = match self.at.phase() {
             Phase::Live => return Ok(()),
@@ -125,13 +120,13 @@ impl Rollout<'_, '_, '_> {
     async fn forward(&mut self) -> Result<(), Halt> {
         if self.at.phase() == Phase::Observing {
             self.look_first().await?;
-            if self.at.old == self.at.new {
-                self.at.weight = 100;
-                self.line("it is live already");
-                return Ok(());
-            }
         }
-        let steps = if self.at.old.is_empty() { vec![0, 100] } else { self.plan.steps.clone() };
+        let steps = match &self.at.old {
+            old if old.is_empty() => vec![0, 100],
+            // What is live already is set, and checked, again: its settings may be new.
+            old if *old == self.at.new => vec![100],
+            _ => self.plan.steps.clone(),
+        };
         for (step, weight) in (0..).zip(&steps).skip((self.at.step as usize).min(steps.len() - 1)) {
             (self.at.step, self.at.weight) = (step, *weight);
             self.unless_cancelled(|it| it.say(Phase::Shifting)).await?;
@@ -252,7 +247,7 @@ impl Rollout<'_, '_, '_> {
     async fn go_back(&mut self, why: &str) -> Result<(), Halt> {
         self.at.why =
             head(&self.place.state.secrets.mask(why), OUTCOME_MESSAGE_BYTES_MAX).to_owned();
-        if self.at.phase() == Phase::Observing {
+        if self.at.phase() == Phase::Observing || self.at.old == self.at.new {
             return self.end(Phase::Stopped).await;
         }
         if !self.plan.returns {
@@ -268,9 +263,6 @@ impl Rollout<'_, '_, '_> {
 
     /// At once to 100, whatever serves, and whoever cancels.
     async fn roll_back(&mut self) -> Result<(), Halt> {
-        if self.at.old == self.at.new {
-            (self.at.old, self.at.old_handle) = Default::default();
-        }
         self.at.weight = 100;
         self.say(Phase::Shifting).await?;
         let is_back = Box::pin(self.insist()).await?;
@@ -281,7 +273,7 @@ impl Rollout<'_, '_, '_> {
     async fn insist(&mut self) -> Result<bool, Halt> {
         self.cancel = self.place.state.stop.child_token();
         for tries in 1..=RETURN_TRIES {
-            let Err(halt) = self.shift(RETURN_MAX).await else { return Ok(true) };
+            let Err(halt) = self.shift(SHIFT_MAX).await else { return Ok(true) };
             let Halt::Failed(why) = halt else { return Err(halt) };
             self.line(&format!("try {tries} of {RETURN_TRIES}: {why}"));
             if tries < RETURN_TRIES {
@@ -304,9 +296,9 @@ impl Rollout<'_, '_, '_> {
 
     async fn end(&mut self, phase: Phase) -> Result<(), Halt> {
         self.say(phase).await?;
-        if let Some(script) =
-            self.plan.finish.clone().filter(|_| matches!(phase, Phase::Live | Phase::Returned))
-            && let Err(Halt::Failed(why)) = self.script("finish", &script, RETURN_MAX, false).await
+        if let Some(script) = self.plan.finish.clone().filter(|_| {
+            matches!(phase, Phase::Live | Phase::Returned) && self.at.old != self.at.new
+        }) && let Err(Halt::Failed(why)) = self.script("finish", &script, SHIFT_MAX, false).await
         {
             self.place.output.warning(&why);
         }
@@ -379,8 +371,16 @@ impl Rollout<'_, '_, '_> {
     async fn observe(&mut self) -> Result<Option<Weights>, Halt> {
         let Some(script) = self.plan.observe.clone() else { return Ok(None) };
         let said = self.script("observe", &script, OBSERVE_MAX, true).await?;
-        Weights::read(&self.place.state.secrets.mask(&said))
-            .map(Some)
+        // A short secret is in many a digest.
+        let is_digest = |it: &str| {
+            it.strip_prefix("sha256:")
+                .is_some_and(|it| it.len() == 64 && it.bytes().all(|it| it.is_ascii_hexdigit()))
+        };
+        let masked = |(name, it): (String, u32)| {
+            (if is_digest(&name) { name } else { self.place.state.secrets.mask(&name) }, it)
+        };
+        Weights::read(&said)
+            .map(|it| Some(Weights(it.0.into_iter().map(masked).collect())))
             .map_err(|why| Halt::Failed(format!("`observe`: {why}")))
     }
 
@@ -420,54 +420,6 @@ impl Rollout<'_, '_, '_> {
             Err(end) if end.lost => Err(Halt::Over(Box::new(end))),
             Err(_) if cancel.is_cancelled() => Err(self.cancelled()),
             Err(end) => Err(Halt::Failed(end.message)),
-        }
-    }
-
-    fn variables(&self) -> Vec<(String, String)> {
-        let (at, orders) = (&self.at, &self.orders);
-        let image = |repository: &str, digest: &str| {
-            if repository.is_empty() || digest.is_empty() {
-                String::new()
-            } else {
-                format!("{repository}@{digest}")
-            }
-        };
-        let all = [
-            ("NEW", at.new.clone()),
-            ("OLD", at.old.clone()),
-            ("WEIGHT", at.weight.to_string()),
-            ("NUMBER", (self.place.host.lease.epoch * SHIFTS_MAX + self.shifts).to_string()),
-            ("PHASE", self.word()),
-            ("NEW_HANDLE", at.new_handle.clone()),
-            ("OLD_HANDLE", at.old_handle.clone()),
-            ("NEW_IMAGE", image(&orders.new_image, &at.new)),
-            ("OLD_IMAGE", image(&orders.old_image, &at.old)),
-            ("RELEASE", orders.name.clone()),
-            ("ENVIRONMENT", orders.environment.clone()),
-        ];
-        let inputs = deploy::INPUTS.iter().filter_map(|name| {
-            Some((format!("INPUT_{}", name.to_uppercase()), input(self.with, name)?.to_owned()))
-        });
-        all.into_iter().map(|(name, it)| (name.to_owned(), it)).chain(inputs).collect()
-    }
-
-    /// The shift that failed, for a shell in a checkout.
-    fn by_hand(&self) -> String {
-        let quoted = |text: &str| format!("'{}'", text.replace('\'', "'\\''"));
-        let command = match &self.plan.shift {
-            Script::Line(line) => format!("bash -ec {}", quoted(line)),
-            Script::Ready(program, verb) => format!("stead {program} {verb}"),
-        };
-        let words =
-            self.variables().into_iter().map(|(name, it)| format!("{name}={} ", quoted(&it)));
-        let line = self.place.state.secrets.mask(&(String::from_iter(words) + &command));
-        if line.len() <= BY_HAND_BYTES_MAX {
-            line
-        } else {
-            format!(
-                "the step's `shift`, with WEIGHT={} OLD={} NEW={}",
-                self.at.weight, self.at.old, self.at.new
-            )
         }
     }
 

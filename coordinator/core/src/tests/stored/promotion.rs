@@ -152,6 +152,7 @@ fn of_releases(corpus: &mut Corpus) {
             at: time(f),
             passed: [f.text()].into(),
             replaced: f.flags::<1>()[0],
+            by: principal(f),
         },
     );
     check_row(
@@ -186,6 +187,7 @@ pub(super) fn deploy(f: &mut Fill) -> Arc<NewDeploy> {
         one_way,
         opens,
         order: Some(order(f)),
+        given: f.text(),
     })
 }
 
@@ -245,7 +247,7 @@ fn release(f: &mut Fill) -> Arc<NewRelease> {
 }
 
 fn stay(f: &mut Fill) -> Stay {
-    let [trusted, one_way, returned] = f.flags();
+    let [trusted, one_way, returned, by_its_own] = f.flags();
     Stay {
         release: f.n(),
         digest: f.text(),
@@ -255,6 +257,7 @@ fn stay(f: &mut Fill) -> Stay {
         trusted,
         one_way,
         returned,
+        by_its_own,
     }
 }
 

@@ -1,0 +1,63 @@
+//! What a rollout's scripts are told, and people who have to run one.
+
+use super::super::input;
+use super::Rollout;
+use super::plan::Script;
+use crate::native::deploy;
+
+/// NUMBER is the lease's epoch times this, plus the count of its shifts.
+const SHIFTS_MAX: u64 = 1_000;
+
+/// Longest command for people, bytes.
+const BY_HAND_BYTES_MAX: usize = 2 << 10;
+
+impl Rollout<'_, '_, '_> {
+    pub(super) fn variables(&self) -> Vec<(String, String)> {
+        let (at, orders) = (&self.at, &self.orders);
+        let old = if at.old == at.new { "" } else { &at.old };
+        let image = |repository: &str, digest: &str| {
+            if repository.is_empty() || digest.is_empty() {
+                String::new()
+            } else {
+                format!("{repository}@{digest}")
+            }
+        };
+        let all = [
+            ("NEW", at.new.clone()),
+            ("OLD", old.to_owned()),
+            ("WEIGHT", at.weight.to_string()),
+            ("NUMBER", (self.place.host.lease.epoch * SHIFTS_MAX + self.shifts).to_string()),
+            ("PHASE", self.word()),
+            ("NEW_HANDLE", at.new_handle.clone()),
+            ("OLD_HANDLE", if old.is_empty() { String::new() } else { at.old_handle.clone() }),
+            ("NEW_IMAGE", image(&orders.new_image, &at.new)),
+            ("OLD_IMAGE", image(&orders.old_image, old)),
+            ("RELEASE", orders.name.clone()),
+            ("ENVIRONMENT", orders.environment.clone()),
+        ];
+        let inputs = deploy::INPUTS.iter().filter_map(|name| {
+            Some((format!("INPUT_{}", name.to_uppercase()), input(self.with, name)?.to_owned()))
+        });
+        all.into_iter().map(|(name, it)| (name.to_owned(), it)).chain(inputs).collect()
+    }
+
+    /// The shift that failed, for a shell in a checkout.
+    pub(super) fn by_hand(&self) -> String {
+        let quoted = |text: &str| format!("'{}'", text.replace('\'', "'\\''"));
+        let command = match &self.plan.shift {
+            Script::Line(line) => format!("bash -ec {}", quoted(line)),
+            Script::Ready(program, verb) => format!("stead {program} {verb}"),
+        };
+        let words =
+            self.variables().into_iter().map(|(name, it)| format!("{name}={} ", quoted(&it)));
+        let line = self.place.state.secrets.mask(&(String::from_iter(words) + &command));
+        if line.len() <= BY_HAND_BYTES_MAX {
+            line
+        } else {
+            format!(
+                "the step's `shift`, with WEIGHT={} OLD={} NEW={}",
+                self.at.weight, self.at.old, self.at.new
+            )
+        }
+    }
+}
