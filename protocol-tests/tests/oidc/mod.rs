@@ -130,7 +130,7 @@ fn whoever_leads_signs_with_a_published_key_also_after_a_rotation_and_a_restore(
 
 fn with_issuer(mut farm: Cluster) -> Cluster {
     farm.restart_with(&["--issuer", ISSUER]);
-    well(&farm.output(&["environment", "add", "live", "--project", "web"]));
+    well(&farm.output(&["environment", "add", "live"]));
     farm
 }
 

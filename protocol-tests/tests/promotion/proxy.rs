@@ -21,8 +21,9 @@ const ROLLOUT: &str = "
           shift: bash proxy.sh shift
           observe: bash proxy.sh observe
           check: bash proxy.sh check
-          every: 50ms
-          for: 100ms
+          # Where a probe is held, it has all the time that it needs.
+          every: ${{ contains('checking watching cancelled', inputs.environment) && '1h' || '50ms' }}
+          for: ${{ contains('checking watching cancelled', inputs.environment) && '0s' || '100ms' }}
           settle: 1s
           adopt: ${{ inputs.environment == 'adopts' }}";
 

@@ -157,7 +157,7 @@ fn where_it_cannot_know_or_cannot_go_back_it_stops_and_asks_for_people() {
 fn one_goes_at_a_time_and_the_way_back_waits_for_no_build() {
     let Some((shop, proxy)) = Proxy::start(1, 2, &["live"]) else { return };
     first(&shop, &proxy, &["live"]);
-    shop.write("live.sh", "[ $verb$WEIGHT != check10 ] || hold");
+    shop.write("live.sh", "[ $verb$WEIGHT != shift10 ] || hold");
     let slow = promote(&shop, &proxy, "bad", "live");
     shop.is_held("live", 1);
     shop.refused("ci", "rollback live", &format!("`stead cancel {slow}`"));
@@ -177,7 +177,7 @@ fn one_goes_at_a_time_and_the_way_back_waits_for_no_build() {
 
     // One build runs beside the rollout, and all others wait.
     shop.write("calls", "");
-    shop.write("live.sh", "[ $verb$WEIGHT != check10 ] || hold");
+    shop.write("live.sh", "[ $verb$WEIGHT != shift10 ] || hold");
     let run = promote(&shop, &proxy, "bad", "live");
     shop.is_held("live", 1);
     let legs = Vec::from_iter((0..250).map(|it| it.to_string())).join(", ");
@@ -225,11 +225,12 @@ fn one_goes_at_a_time_and_the_way_back_waits_for_no_build() {
 
 /// Environments, named after the phase in which each is held; what is rolled out, and what serves meanwhile.
 const PHASES: [(&str, &str, &str, &str); 5] = [
-    ("observing", "observeobserving0", "v2", "v1 100"),
     ("shifting", "shiftshifting50", "v2", "v1 90, v2 10"),
     ("checking", "checkchecking50", "v2", "v1 50, v2 50"),
     ("watching", "checkwatching100", "v2", "v2 100"),
     ("returning", "shiftreturning0", "bad", "bad 10, v1 90"),
+    // Last, for a look may take 30 s.
+    ("observing", "observeobserving0", "v2", "v1 100"),
 ];
 
 /// Holds a rollout in each phase, has something happen, and lets them go on.
@@ -241,9 +242,10 @@ fn in_each_phase(
     first(&shop, &proxy, &PHASES.map(|it| it.0));
     let runs = PHASES.map(|(name, at, version, _)| {
         shop.write(&format!("{name}.sh"), &format!("[ $verb$PHASE$WEIGHT != {at} ] || hold"));
-        promote(&shop, &proxy, version, name)
+        let run = promote(&shop, &proxy, version, name);
+        shop.is_held(name, 1);
+        run
     });
-    PHASES.iter().for_each(|it| shop.is_held(it.0, 1));
     let weights_stay =
         |_: &Shop| PHASES.iter().for_each(|it| assert_eq!(proxy.serves(it.0), it.3, "{}", it.0));
     weights_stay(&shop);
