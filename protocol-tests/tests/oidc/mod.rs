@@ -79,7 +79,10 @@ fn only_a_run_that_is_vouched_for_gets_a_token_that_a_cloud_takes_for_mains() {
     let (_, claims) = verified(&farm, &vouched(&["--ref", "topic"]));
     assert_eq!(claims["sub"], "repo:acme/web:ref:refs/heads/topic");
 
-    // A fork's run gets no identity, whoever vouches.
+    // A fork's run gets no identity, whoever vouches; with an environment its job would not begin.
+    let file = source.join(".steading/pipelines/main.yml");
+    let text = std::fs::read_to_string(&file).unwrap();
+    std::fs::write(file, text.replace("    environment: live\n", "")).unwrap();
     let event = r#"{"pull_request": {"number": 7, "head": {"repo": {"full_name": "eve/web"}}}}"#;
     std::fs::write(farm.farm().dir().join("event.json"), event).unwrap();
     let answer = vouched(&["--event", "pull_request", "--event-payload", "event.json"]);
