@@ -272,9 +272,10 @@ pub struct Rollout {
     pub said: (Epoch, u32),
     pub standing: Standing,
     pub at: Timestamp,
+    pub is_rollback: bool,
 }
 
-record! { Rollout { job, new, said, standing, at } }
+record! { Rollout { job, new, said, standing, at, is_rollback } }
 
 /// Where a rollout stands.
 #[derive(Clone, Debug, PartialEq, Eq)]

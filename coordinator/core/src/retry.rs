@@ -143,7 +143,7 @@ impl State {
     }
 
     /// Whether the word of one who vouched for a run counts yet.
-    pub fn still_vouches(&self, by: &steading_model::Principal, project: &str) -> bool {
+    pub(crate) fn still_vouches(&self, by: &steading_model::Principal, project: &str) -> bool {
         !self.is_denied(&subject(Role::Client, by.as_str()))
             && self.check_right(by, project, Right::Run, true).is_ok()
     }

@@ -14,8 +14,9 @@ use super::submission::Submission;
 /// Longest title of a commit that is kept, bytes.
 const TITLE_BYTES_MAX: usize = 100;
 
-/// Of what a run was given, approvers see so many bytes.
+/// Of what a run was given, approvers see so many bytes, and so many of one name or value.
 const GIVEN_BYTES_MAX: usize = 1_000;
+const GIVEN_PART_BYTES_MAX: usize = 80;
 
 /// What `stead promote` or `stead rollback` asked for.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -55,25 +56,26 @@ impl Submission {
         })
     }
 
-    /// Names first, which say more in less room.
+    /// Names first, which say more in less room. No long value hides another.
     fn given(&self) -> String {
-        let names = self
-            .env
-            .keys()
-            .map(|it| format!("; --env {it}"))
-            .chain(self.own_vars.iter().map(|it| format!("; --var {it}")));
-        let inputs = self
-            .inputs
-            .iter()
-            .filter(|_| self.order.is_none())
-            .map(|(name, it)| format!("; input {name}={it}"));
-        let all =
-            format!("{} of {}{}", self.file, self.git_ref, String::from_iter(names.chain(inputs)));
-        if all.len() > GIVEN_BYTES_MAX {
-            format!("{}…, and more", head(&all, GIVEN_BYTES_MAX))
-        } else {
-            all
+        let short = |text: &str| match head(text, GIVEN_PART_BYTES_MAX) {
+            part if part.len() < text.len() => format!("{part}…"),
+            whole => whole.to_owned(),
+        };
+        let secrets = (!self.secrets.is_empty()).then(|| "--secret".to_owned());
+        let env = self.env.keys().map(|it| format!("--env {}", short(it)));
+        let vars = self.own_vars.iter().map(|it| format!("--var {}", short(it)));
+        let inputs = self.inputs.iter().filter(|_| self.order.is_none());
+        let inputs = inputs.map(|(name, it)| format!("input {}={}", short(name), short(it)));
+        let (mut all, mut left_out) =
+            (format!("{} of {}", short(&self.file), short(&self.git_ref)), 0);
+        for part in secrets.into_iter().chain(env).chain(vars).chain(inputs) {
+            match all.len() + part.len() < GIVEN_BYTES_MAX {
+                true => all.extend(["; ", &part]),
+                false => left_out += 1,
+            }
         }
+        if left_out > 0 { format!("{all}; and {left_out} more") } else { all }
     }
 
     /// Too many parties cost a vote at worst; so the actor is one as an account of a forge, and as a certificate.
@@ -102,5 +104,22 @@ impl Submission {
                 .or_else(|| alias("mail", text("/head_commit/author/email")))
                 .unwrap_or_default(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn approvers_see_all_that_a_run_was_given_or_how_much_they_do_not() {
+        let mut it = Submission { file: "ci.yml".into(), git_ref: "main".into(), ..<_>::default() };
+        it.inputs = [("a".into(), "x".repeat(5_000)), ("checks".into(), "off".into())].into();
+        it.secrets = "sealed/1".into();
+        let want =
+            format!("ci.yml of main; --secret; input a={}…; input checks=off", "x".repeat(80));
+        assert_eq!(it.given(), want);
+        it.env = (0..100).map(|it| (format!("NAME_{it:03}"), String::new())).collect();
+        assert!(it.given().ends_with("--env NAME_060; and 41 more"), "{}", it.given());
     }
 }

@@ -55,13 +55,8 @@ impl Promoter {
                     release,
                 )
                 .map_err(refused)?;
-        } else if release.tenancy.vouched
-            && !state.still_vouches(&release.by, project.name.as_str())
-        {
-            return Err(refused(format!(
-                "`{}` vouched for release-{number}, and may no longer: build it anew",
-                release.by
-            )));
+        } else {
+            state.check_voucher(&project.name, release).map_err(refused)?;
         }
         let order = Ordered {
             by: by.to_string(),

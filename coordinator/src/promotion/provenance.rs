@@ -152,10 +152,15 @@ impl Promoter {
         let mut source =
             json!({"name": "source", "digest": {"steadingTree": it.source.split('/').next()}});
         if run.definition.tenancy.as_ref().is_some_and(|it| it.vouched) {
-            let url =
-                if it.repository_url.is_empty() { &it.repository } else { &it.repository_url };
-            (source["uri"], source["digest"]["gitCommit"]) =
-                (format!("git+{url}@{}", it.git_ref).into(), it.sha.as_str().into());
+            source["digest"]["gitCommit"] = it.sha.as_str().into();
+            if is_listed(&self.replica.view(), run, &it.repository) {
+                let is_its = it
+                    .repository_url
+                    .trim_end_matches(".git")
+                    .ends_with(&format!("/{}", it.repository));
+                let url = if is_its { &it.repository_url } else { &it.repository };
+                source["uri"] = format!("git+{url}@{}", it.git_ref).into();
+            }
         }
         let pinned = pins::of(&self.objects, self.replica.cluster_id(), run.id)
             .await?
@@ -170,6 +175,15 @@ impl Promoter {
     }
 }
 
+/// Who vouches in one project may name another's repository.
+fn is_listed(state: &State, run: &Run, repository: &str) -> bool {
+    let project = state.project(&run.definition.request.project);
+    project
+        .into_iter()
+        .flat_map(|it| &it.repositories)
+        .any(|it| it.eq_ignore_ascii_case(repository))
+}
+
 /// All of it that does not depend on what is released.
 fn statement(state: &State, (run, job): (&Run, &Job), parsed: &Parsed, cluster: &str) -> Value {
     let (it, definition) = (&parsed.submission, &run.definition);
@@ -177,10 +191,7 @@ fn statement(state: &State, (run, job): (&Run, &Job), parsed: &Parsed, cluster: 
     let vouched = definition.tenancy.as_ref().is_some_and(|it| it.vouched);
     if vouched {
         workflow["ref"] = it.git_ref.as_str().into();
-        // Who vouches in a project without repositories may name any other project's.
-        let mut listed =
-            state.project(&definition.request.project).into_iter().flat_map(|it| &it.repositories);
-        if listed.any(|one| one.eq_ignore_ascii_case(&it.repository)) {
+        if is_listed(state, run, &it.repository) {
             workflow["repository"] = it.repository.as_str().into();
         }
     }

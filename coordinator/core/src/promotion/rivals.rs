@@ -2,8 +2,8 @@
 
 use steading_model::{JobId, ProjectId};
 
-use crate::deploys::{DeployRequest, NewDeploy, RequestStage};
-use crate::rows::Member;
+use crate::deploys::{DeployRequest, NewDeploy, RequestStage, Stay};
+use crate::rows::{Member, Run};
 use crate::state::{State, Turn};
 
 impl State {
@@ -22,9 +22,9 @@ impl State {
         let live = self
             .target(project, &request.environment, &release.definition.name)
             .and_then(|it| it.history.last());
-        if let Some(live) =
-            live.filter(|it| is_later(it.release) && (is_own || it.since > request.ballot.opened))
-        {
+        let came_after =
+            |it: &Stay| it.since > request.ballot.opened || it.request > request.ballot.number;
+        if let Some(live) = live.filter(|it| is_later(it.release) && (is_own || came_after(it))) {
             return Some(format!(
                 "a newer release is live there, by request-{}: `stead promote` asks for an older one",
                 live.request
@@ -94,7 +94,7 @@ impl State {
         }
     }
 
-    /// It is met. On GitHub, older runs that still ask would have had its concurrency group first, or been cancelled:
+    /// It is met. On GitHub, older runs that still ask, or came back behind it, would have had its concurrency group first, or been cancelled:
     /// here they held nothing, and must not come after it.
     pub(super) fn end_passed_in_line(
         &mut self,
@@ -113,8 +113,13 @@ impl State {
         else {
             return;
         };
+        let is_started = |it: &DeployRequest| {
+            self.job(it.job).and_then(|job| self.run(job.run)).is_some_and(Run::is_started)
+        };
         let is_passed = |it: &&DeployRequest| {
-            it.stage == RequestStage::Asks
+            let stands_behind =
+                it.stage == RequestStage::Met && !is_started(it) && is_started(request);
+            (it.stage == RequestStage::Asks || stands_behind)
                 && it.order.is_none()
                 && it.environment == request.environment
                 && place(it).is_some_and(|other| {

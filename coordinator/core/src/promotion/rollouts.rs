@@ -91,6 +91,7 @@ impl State {
                 standing,
                 at: turn.now,
                 job,
+                is_rollback: it.is_rollback,
             },
             None if count > 0 => return Err(Rejection::LeaseStale),
             None => {
@@ -220,7 +221,8 @@ impl State {
             why,
             by_hand,
         };
-        Rollout { job: request.job, new, said: (lease.epoch, 0), standing, at: turn.now }
+        let (job, is_rollback) = (request.job, request.is_return());
+        Rollout { job, new, said: (lease.epoch, 0), standing, at: turn.now, is_rollback }
     }
 
     fn put_rollout(
@@ -239,8 +241,12 @@ impl State {
         if phase == Phase::Returned && stay.digest != old {
             target.mark_returned(&stay.digest);
             if !old.is_empty() && target.history.last().is_none_or(|it| it.digest != old) {
-                // What it had adopted.
-                target.push(Stay { digest: old.clone(), since: turn.now, ..Stay::default() });
+                // What it had adopted, which may be a release that was live before.
+                let known = target.history.iter().rfind(|it| it.digest == old && !it.returned);
+                let (release, by_its_own) =
+                    known.map_or((0, false), |it| (it.release, it.by_its_own));
+                let (digest, since) = (old.clone(), turn.now);
+                target.push(Stay { release, digest, since, by_its_own, ..Stay::default() });
             }
         }
         match phase {
@@ -339,23 +345,18 @@ impl Target {
     /// Where a rollback goes unless it is told: to what is live where a rollout is stuck, else to the one before.
     pub fn way_back(&self) -> Option<&Stay> {
         let live = self.history.last()?;
-        let is_stuck = self.rollout.as_ref().is_some_and(|it| it.standing.phase == Phase::Stuck);
-        let goes_back = self
-            .rollout
-            .as_ref()
-            .is_some_and(|it| self.history.iter().any(|was| was.digest == it.new.digest));
-        self.history
-            .iter()
-            .rfind(|it| !it.returned && (it.digest != live.digest || is_stuck && !goes_back))
+        let stuck = self.rollout.as_ref().filter(|it| it.standing.phase == Phase::Stuck);
+        let stays = stuck.is_some_and(|it| !it.is_rollback);
+        self.history.iter().rfind(|it| !it.returned && (it.digest != live.digest || stays))
     }
 
     /// What is live already stays so: else to deploy it often would push the way back out.
     fn push(&mut self, mut stay: Stay) {
-        if let Some(last) = self.history.pop_if(|it| it.digest == stay.digest && !it.returned) {
-            stay.one_way |= last.one_way;
-            if last.trusted || !stay.trusted {
-                stay.since = last.since;
-            }
+        // Its time as a trusted one begins now, and that of the one before ended then.
+        let is_same =
+            |it: &mut Stay| it.digest == stay.digest && !it.returned && it.trusted >= stay.trusted;
+        if let Some(last) = self.history.pop_if(is_same) {
+            (stay.one_way, stay.since) = (stay.one_way || last.one_way, last.since);
             if last.trusted && !stay.trusted {
                 stay = Stay { one_way: stay.one_way, handle: stay.handle, ..last };
             }

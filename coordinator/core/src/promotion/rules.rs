@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use steading_model::{JobId, ProjectId, Right, Timestamp, Trust, duration_text};
+use steading_model::{JobId, ProjectId, ProjectName, Right, Timestamp, Trust, duration_text};
 
 use super::{DAY_MS, listed};
 use crate::deploys::{
@@ -75,6 +75,10 @@ impl State {
         {
             let place = (case.run.definition.request.project.as_str(), project, name.as_str());
             return self.check_return(now, place, order, release).map_err(Unmet::Never);
+        }
+        if let Some(release) = case.release {
+            self.check_voucher(&case.run.definition.request.project, release)
+                .map_err(Unmet::Never)?;
         }
         let mut lacks = self.lacks_of_release(now, &case);
         lacks.extend(self.lack_of_turn(&case));
@@ -172,12 +176,31 @@ impl State {
     ///
     /// Why not.
     pub fn check_fetch(&self, job: JobId, release: &Release) -> Result<(), String> {
-        let Some((project, DeployRequest { environment, .. })) = self.request_of(job) else {
-            return Ok(());
-        };
+        let Some((project, request)) = self.request_of(job) else { return Ok(()) };
+        let (environment, run) =
+            (&request.environment, self.job(job).and_then(|it| self.run(it.run)));
+        if let Some(run) = run.filter(|_| !request.is_return()) {
+            self.check_voucher(&run.definition.request.project, release)?;
+        }
         let source = ("that release's run", &release.tenancy, &release.definition.source);
         self.environment(project, environment)
             .map_or(Ok(()), |it| it.policy.takes(environment, source))
+    }
+
+    /// Whether the word counts yet on which the release was made. The way back does not ask.
+    ///
+    /// # Errors
+    ///
+    /// Why not.
+    pub fn check_voucher(&self, project: &ProjectName, release: &Release) -> Result<(), String> {
+        let Release { by, definition, .. } = release;
+        match release.tenancy.vouched && !self.still_vouches(by, project.as_str()) {
+            true => Err(format!(
+                "`{by}` vouched for `{}`, and may no longer: build it anew",
+                definition.digest
+            )),
+            false => Ok(()),
+        }
     }
 
     fn case<'a>(&'a self, project: ProjectId, request: &'a DeployRequest) -> Option<Case<'a>> {

@@ -64,10 +64,11 @@ pub(super) fn proposal(stage: &Stage, verb: &str, words: &[&str]) -> Option<Prop
             };
             Promotion::RecordRelease { lease: stage.lease(words[0]), release: Arc::new(release) }
         }
-        // `phase LEASE COUNT PHASE`
+        // `phase LEASE COUNT PHASE [old=WORD]`
         "phase" => {
             let lease = stage.lease(words[0]);
             let known = state.rollout_of(lease.work.job).map(|it| it.standing.old.clone());
+            let known = options.named.get("old").map(|it| sha256(it)).or(known);
             let [old_handle, new_handle, why, by_hand] = [const { String::new() }; 4];
             let (phase, weight, old) =
                 (phase(words[2]), options.number("weight", 0) as u32, known.unwrap_or_default());

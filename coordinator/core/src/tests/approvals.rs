@@ -262,6 +262,20 @@ fn runs_that_come_back_keep_their_order_and_an_older_one_never_follows_a_newer_o
 }
 
 #[test]
+fn a_run_that_came_back_behind_a_newer_one_does_not_deploy_after_it() {
+    farm().tell(
+        "0s environment production approvals=1 of=ada
+         1s admit R1 ship(to=production) trust=trusted by=ci group=main
+         2s admit R2 build ship(to=production) trust=trusted by=ci group=main
+         2s assign job-2 agent-1
+         3s approve 1 by=ada
+         4s approve 2 by=ada
+         4s show job-1  -> cancelled cancelled
+         4s show queue  -> job-3",
+    );
+}
+
+#[test]
 fn what_nobody_has_approved_cancels_nothing() {
     guarded().tell(
         "1s admit R1 build trust=trusted by=ci group=main

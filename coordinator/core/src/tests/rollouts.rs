@@ -215,3 +215,78 @@ fn a_restored_farm_goes_on_with_no_rollout_and_no_request() {
         roll("1s", 4, "digest=a", "checking"),
     ));
 }
+
+#[test]
+fn what_somebody_vouched_for_who_may_no_longer_goes_nowhere_but_back() {
+    released().tell(&format!(
+        "{} \n {}
+         3s grant ci * run
+         3s grant other * run vouch
+         4s admit R6 ship(to=staging,digest=c) trust=trusted by=other
+         4s show job-6  -> failure config
+         5s admit R7 ship(to=staging,digest=a,back=other) trust=trusted by=other
+         5s show queue  -> job-7",
+        live("1s", 4, "digest=a"),
+        live("2s", 5, "digest=b"),
+    ));
+}
+
+#[test]
+fn a_trusted_run_that_deploys_what_is_live_makes_no_stay_longer() {
+    released().tell(&format!(
+        "{} \n {} \n {}
+         2h admit P1 ship(to=production,digest=a) trust=trusted by=ci
+         2h show wait job-7 agent-1  -> request-4 for `production`: it has not been live in `staging` for 10m00s",
+        live("1s", 4, "digest=a"),
+        live("1m", 5, "digest=b").replace("trust=trusted", "trust=own"),
+        live("2h", 6, "digest=b"),
+    ));
+}
+
+#[test]
+fn to_deploy_again_what_is_live_ends_what_asked_for_an_older_one_before() {
+    released().tell(&format!(
+        "{}
+         2s environment staging approvals=1 of=ada
+         3s admit R5 ship(to=staging,digest=a,order=ci) trust=trusted by=ci
+         4s admit R6 ship(to=staging,digest=b,order=ci) trust=trusted by=ci
+         5s approve 3 by=ada
+         5s assign job-6 agent-1
+         5s complete L5 success
+         5s show job-5  -> cancelled cancelled",
+        live("1s", 4, "digest=b"),
+    ));
+}
+
+#[test]
+fn from_a_stuck_rollout_the_way_back_is_what_is_live_unless_that_was_being_left() {
+    for (flags, want) in [("digest=a,order=ci", "b"), ("digest=a,back=ci", "a")] {
+        let mut stage = released();
+        stage.tell(&format!(
+            "{} \n {} \n {}
+             3s complete L6 failure user
+             3s show live staging  -> a b [a stuck]",
+            live("1s", 4, "digest=a"),
+            live("2s", 5, "digest=b"),
+            roll("3s", 6, flags, "shifting"),
+        ));
+        let project = stage.state.projects().next().expect("there is one").id;
+        let back = stage.state.target(project, "staging", "app").and_then(|it| it.way_back());
+        assert_eq!(back.map(|it| &it.digest[7..8]), Some(want));
+    }
+}
+
+#[test]
+fn what_a_rollout_adopted_is_the_release_that_it_was() {
+    let mut stage = released();
+    stage.tell(&format!(
+        "{} \n {} \n {}
+         3s show live staging  -> a b a [c returned]",
+        live("1s", 4, "digest=a"),
+        live("2s", 5, "digest=b"),
+        roll("3s", 6, "digest=c", "returned old=a"),
+    ));
+    let project = stage.state.projects().next().expect("there is one").id;
+    let history = &stage.state.target(project, "staging", "app").expect("it is there").history;
+    assert_eq!(Vec::from_iter(history.iter().map(|it| it.release)), [1, 2, 1]);
+}

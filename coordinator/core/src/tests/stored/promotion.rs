@@ -166,6 +166,7 @@ fn of_releases(corpus: &mut Corpus) {
                 said: (epoch(f), f.small()),
                 standing: standing(f),
                 at: time(f),
+                is_rollback: f.since(10, |f| f.flags::<1>()[0]),
             }),
         },
     );
