@@ -292,7 +292,9 @@ fn nor_is_one_that_an_artifact_has_a_part_of() {
 fn what_a_cancelled_job_made_is_kept_though_it_masks_something() {
     let place = Place::empty();
     let first = "- {name: first, run: echo made, x-steading: {cache: true}}";
-    write(&place, &format!("{first}\n      - run: echo ::add-mask::it; echo begun; sleep 1000"));
+    // No short one: `it` is `6974` in hex, which one result in a thousand has in its time.
+    let masks = "- run: echo ::add-mask::something; echo begun; sleep 1000";
+    write(&place, &format!("{first}\n      {masks}"));
     let child = command(&place).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let pid = Pid::from_raw(i32::try_from(child.id()).unwrap());
     let cancelled =

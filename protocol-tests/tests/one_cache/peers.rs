@@ -70,11 +70,13 @@ fn who_comes_later_has_it_from_those_who_have_it_whatever_became_of_them_and_of_
     }
     assert!(fetch(&cluster, &project, "beside-a-poor-one", &[]).1 < all / 2);
 
+    // Whoever leads next may have led before, and know of it.
+    first.kill_9();
     let leader = cluster.leader();
     cluster.kill_9(leader);
     let (holder, from_peers) = fetch(&cluster, &project, "under-a-new-leader", &[]);
-    assert_eq!(from_peers, 0, "a new leader knows of nobody");
-    assert!(is_served(&cluster, "third"), "and learns");
+    assert_eq!(from_peers, 0, "nobody has it");
+    assert!(is_served(&cluster, "third"), "a new leader learns who has");
     holder.kill_9();
     fetch(&cluster, &project, "beside-a-dead-one", &[]);
 }
