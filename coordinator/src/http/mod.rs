@@ -17,11 +17,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderValue};
 use hyper::{HeaderMap, Method, Request, StatusCode};
+use steading_cas::hash::digest_of;
+use steading_model::DigestFunction;
 use tokio::sync::Semaphore;
 use tonic::Status;
 use tonic::body::Body;
@@ -32,12 +36,11 @@ use crate::events::Events;
 pub use listen::HttpCertificate;
 pub use page::json_of;
 
-/// On every answer. Nothing runs, and nothing is loaded, but this door's own two files.
-const HEADERS: [(&str, &str); 5] = [
-    (
-        "content-security-policy",
-        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'",
-    ),
+/// Nothing runs, and nothing is loaded, but this door's own files; [`STYLE`] is named behind it by its hash.
+const POLICY: &str = "default-src 'none'; script-src 'self'; img-src 'self'; connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'";
+
+/// On every answer, beside the policy.
+const HEADERS: [(&str, &str); 4] = [
     ("x-content-type-options", "nosniff"),
     // With `no-referrer` a form's Origin would be `null`.
     ("referrer-policy", "same-origin"),
@@ -45,9 +48,11 @@ const HEADERS: [(&str, &str); 5] = [
     ("cache-control", "no-store"),
 ];
 
+/// It stands in each page: a browser shows nothing before it has it, and takes 20 ms to find it in its cache.
+const STYLE: &str = include_str!("page/page.css");
+
 /// Name, type and content.
-const FILES: [(&str, &str, &str); 3] = [
-    ("page.css", "text/css; charset=utf-8", include_str!("page/page.css")),
+const FILES: [(&str, &str, &str); 2] = [
     ("page.js", "text/javascript; charset=utf-8", include_str!("page/page.js")),
     ("icon.svg", "image/svg+xml", include_str!("page/icon.svg")),
 ];
@@ -75,6 +80,7 @@ pub(crate) struct Door {
     seats: Arc<Semaphore>,
     /// Differs where one of [`FILES`] does.
     files_mark: Arc<str>,
+    policy: HeaderValue,
 }
 
 /// The fields of a query or a form.
@@ -106,6 +112,8 @@ impl Door {
         let url = events.http_url.as_deref().context("the page wants `http_url`")?.into();
         let files_mark =
             blake3::hash(FILES.map(|it| it.2).concat().as_bytes()).to_hex()[..12].into();
+        let style =
+            BASE64_STANDARD.encode(digest_of(DigestFunction::Sha256, STYLE.as_bytes()).hash);
         Ok(Self {
             events,
             url,
@@ -113,6 +121,7 @@ impl Door {
             patient,
             seats: Arc::new(Semaphore::new(hook::LARGE_AT_ONCE)),
             files_mark,
+            policy: format!("{POLICY}; style-src 'sha256-{style}'").try_into()?,
         })
     }
 
@@ -144,6 +153,7 @@ impl Door {
             }
             _ => plain(StatusCode::METHOD_NOT_ALLOWED, "want GET or POST"),
         };
+        response.headers_mut().insert(header::CONTENT_SECURITY_POLICY, self.policy.clone());
         for (name, value) in HEADERS {
             response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
         }

@@ -48,7 +48,7 @@ impl Door {
                 return self.with_cookie("/", "", 0);
             }
             visitor
-                .insert(Visitor::new(self, &visit, wants_json))
+                .insert(Visitor::new(self, &visit, &query, wants_json))
                 .answer(path, &query, form.as_ref())
                 .await
         };

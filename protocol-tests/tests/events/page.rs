@@ -132,6 +132,9 @@ fn without_scripts_all_views_have_their_headings_and_names_and_all_buttons_work(
 const PARTS: &str = "(it => ['fetchStart', 'responseStart', 'responseEnd', 'domInteractive'].map(name => name + ' ' + Math.round(it[name]))
     .concat(performance.getEntriesByType('paint').map(it => it.name + ' ' + Math.round(it.startTime))).join(', '))(performance.getEntriesByType('navigation')[0])";
 
+/// When the first frame had been turned into pixels, here without a graphics card.
+const PAINTED_MS: &str = "performance.getEntriesByName('first-contentful-paint')[0]?.startTime";
+
 /// Whether the failing line is.
 const ON_SCREEN: &str = "(it => it && it.top >= 0 && it.bottom <= innerHeight)(document.querySelector('.failing')?.getBoundingClientRect())";
 
@@ -208,6 +211,7 @@ fn one_click_on_a_failed_status_shows_the_failing_line_in_the_middle_of_a_long_l
         "(function look() {{ requestAnimationFrame(() => {ON_SCREEN} ? setTimeout(() => window.seenMs = performance.now()) : look()) }})()"
     );
     browser.call("Page.addScriptToEvaluateOnNewDocument", json!({"source": source}));
+    let mut painted = Vec::new();
     let times = [(); 5].map(|()| {
         browser.open(&format!("{}/commit/{commit}", hub.url.replace("127.0.0.1", "localhost")));
         (megabytes >= 100).then(wait_until_idle);
@@ -215,7 +219,9 @@ fn one_click_on_a_failed_status_shows_the_failing_line_in_the_middle_of_a_long_l
         // To ask a hundred times a second whether it is there would keep it from coming.
         (megabytes >= 100).then(wait_until_idle);
         browser.wait_until("window.seenMs");
+        browser.wait_until(PAINTED_MS);
         println!("{}", browser.value(PARTS));
+        painted.extend(browser.value(PAINTED_MS).as_f64());
         browser.value("window.seenMs").as_f64().unwrap().round()
     });
     println!("{megabytes} MB, by a follower: on the screen {times:?} ms after each click");
@@ -230,7 +236,11 @@ fn one_click_on_a_failed_status_shows_the_failing_line_in_the_middle_of_a_long_l
         browser.value("performance.getEntriesByType('navigation')[0].decodedBodySize").as_u64()
             < Some(100_000)
     );
-    assert!(megabytes < 100 || times.iter().all(|ms| *ms <= 200.0));
+    painted.sort_by(f64::total_cmp);
+    assert!(megabytes < 100 || times.iter().all(|ms| *ms <= 200.0) && painted[2] <= 200.0);
+    // More lines come around it, and it stays where it is.
+    browser.wait_until("document.querySelectorAll('.log samp').length == 240");
+    assert_eq!(browser.value(ON_SCREEN), true);
 
     let line =
         browser.value("Number(document.querySelector('#failure').innerText)").as_u64().unwrap();

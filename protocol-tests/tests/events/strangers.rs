@@ -32,8 +32,8 @@ const PLACES: [(&str, &str); 5] = [
     ("<!--{}-->", "-->"),
 ];
 
-/// What of a page could run, or ask for something, besides its own three files.
-const ACTIVE: &str = "[...document.querySelectorAll('*')].filter(it => !it.matches('head > [src^=\"/files/\"], head > [href^=\"/files/\"]')
+/// What of a page could run, or ask for something, besides its own style and two files.
+const ACTIVE: &str = "[...document.querySelectorAll('*')].filter(it => !it.matches('head > [src^=\"/files/\"], head > [href^=\"/files/\"], head > style:only-of-type')
     && (it.matches('script, img, svg:not(.ours), iframe, link, style, object, [style]') || [...it.attributes].some(it => it.name.startsWith('on'))
     || it.href && !new URL(it.getAttribute('href'), location).href.startsWith('http://127.0.0.1'))).map(it => it.outerHTML)";
 
@@ -95,6 +95,7 @@ fn fifty_texts_that_would_leave_a_mark_leave_none_in_any_place_of_the_page() {
         site.front.strips_policy.store(strips, Ordering::SeqCst);
         for (path, count) in &views {
             browser.open(&format!("{}{path}", site.front.url));
+            browser.wait_until("!document.querySelector('.short')");
             let shown = browser.value("document.body.textContent");
             let shown = texts.iter().filter(|text| shown.as_str().unwrap().contains(*text)).count();
             assert!(shown >= *count, "{path} shows {shown}");

@@ -14,7 +14,7 @@ use tonic::body::Body;
 
 use super::parts::{OF_THE_JOB, Sign, address, annotations, either, origin, place, took, trail_of};
 use super::{BUSY_MS, CALM_MS, Page, Visitor};
-use crate::http::{Fields, Response, ansi, markdown, see_other, with_body};
+use crate::http::{Fields, Response, ansi, markdown, with_body};
 use crate::insights::cached_step;
 use crate::lines::failed_step;
 
@@ -22,8 +22,9 @@ use crate::lines::failed_step;
 const LINES: u64 = 240;
 const LINES_BEFORE: u64 = LINES / 3;
 
-/// Of the first view of a failure, which is waited for: to lay lines out is half of a browser's work on it.
-const LINES_AT_FAILURE: u64 = 120;
+/// Of the first view of a failure, which is waited for: a browser takes most of a millisecond to lay a line out.
+/// The script brings the others.
+const LINES_AT_FAILURE: u64 = 42;
 
 struct Step {
     stream: u32,
@@ -38,20 +39,24 @@ pub(super) fn stream_of(step: &str) -> Option<u32> {
 }
 
 impl Visitor<'_> {
-    /// Where a failed status leads: to the first failing line, or as near to one as there is.
-    pub(super) async fn failure(&self, run_id: u64) -> Result<Response, Status> {
+    /// Where a failed status leads: the first failing line, or as near to one as there is. It is shown here, for a
+    /// redirect takes a tenth of the time that there is. None: no job has failed.
+    pub(super) async fn failure(&self, run_id: u64) -> Result<Option<Page>, Status> {
         let run = self.get_run(run_id).await?;
         let failed = run
             .jobs
             .iter()
             .filter(|job| Sign::of_job(job) == Sign::Failed)
             .min_by_key(|job| job.finished_ms);
-        let Some(job) = failed else { return see_other(&format!("/runs/{run_id}")) };
+        let Some(job) = failed else { return Ok(None) };
         let of = v1::GetAttemptRequest { run_id, job_id: job.job_id, attempt: job.attempt };
-        see_other(&match failed_step(&self.attempt(of).await?.1) {
+        let attempt = self.attempt(of).await?;
+        let stream = failed_step(&attempt.1);
+        let address = Some(match stream {
             Some(stream) => format!("{}#failure", address(&of, stream)),
             None => format!("/runs/{run_id}/jobs/{}", job.job_id),
-        })
+        });
+        Ok(Some(Page { address, ..self.view(of, attempt, stream, &Fields::default()).await? }))
     }
 
     async fn attempt(&self, of: v1::GetAttemptRequest) -> Result<(v1::Attempt, JobResult), Status> {
@@ -67,7 +72,16 @@ impl Visitor<'_> {
         stream: Option<u32>,
         query: &Fields,
     ) -> Result<Page, Status> {
-        let (attempt, result) = self.attempt(of).await?;
+        self.view(of, self.attempt(of).await?, stream, query).await
+    }
+
+    async fn view(
+        &self,
+        of: v1::GetAttemptRequest,
+        (attempt, result): (v1::Attempt, JobResult),
+        stream: Option<u32>,
+        query: &Fields,
+    ) -> Result<Page, Status> {
         let (of, steps) =
             (v1::GetAttemptRequest { attempt: attempt.attempt, ..of }, steps(&attempt, &result));
         let (run, job) = (attempt.run.unwrap_or_default(), attempt.job.unwrap_or_default());
@@ -81,10 +95,13 @@ impl Visitor<'_> {
             Some(stream) => steps.iter().find(|it| it.stream == stream),
             None => failed.or_else(|| steps.iter().rfind(said)).or(steps.first()),
         };
-        let log = match step {
-            Some(step) => self.log(of, (either(&job.name, &job.key), step), query).await?,
-            None => html! { h2 { "Log" } p.quiet { "There is nothing to read." } },
+        let log = async {
+            match step {
+                Some(step) => self.log(of, (either(&job.name, &job.key), step), query).await,
+                None => Ok(html! { h2 { "Log" } p.quiet { "There is nothing to read." } }),
+            }
         };
+        let (log, buttons) = tokio::join!(log, self.buttons(&run));
         let cached = result
             .steps
             .iter()
@@ -103,7 +120,7 @@ impl Visitor<'_> {
             if is_last { Sign::of_job(&job) } else { failed.map_or(Sign::Cancelled, |it| it.sign) };
         let (name, why) = (either(&job.name, &job.key), either(&job.message, &job.waiting));
         let body = html! {
-            div.top { h1 { (sign) bdi { (name) } } (self.buttons(&run).await) }
+            div.top { h1 { (sign) bdi { (name) } } (buttons) }
             p.facts {
                 bdi { (either(&run.title, &run.name)) } (place(&run.r#ref, &run.sha))
                 @if is_last && !job.agent.is_empty() { span { "on " (job.agent) } (took(job.started_ms, job.finished_ms)) }
@@ -113,7 +130,7 @@ impl Visitor<'_> {
                 nav aria-label="Of the job" { (beside(&of, &job, (&steps, step), &result)) p { a href={ "/runs/" (of.run_id) } { "All jobs of run-" (of.run_id) } } }
                 div {
                     @if let Some(it) = &cached { p.facts { span { (origin(it)) } } }
-                    (log)
+                    (log?)
                     @if let Some(all) = &notes { (annotations(all)) }
                     @if !result.summary.is_empty() { h2 #summary { "Summary" } div.card { (markdown::render(&result.summary)) } }
                 }
@@ -144,12 +161,13 @@ impl Visitor<'_> {
             from => from,
         };
         let failure = has_failed && query.get("end").is_none();
+        let is_first = failure && from == 0 && !self.is_again && self.json.0.is_none();
         let request = v1::ReadLinesRequest {
             attempt: Some(of),
             stream: step.stream,
             from,
             failure,
-            count: if failure && from == 0 { LINES_AT_FAILURE } else { LINES } as u32,
+            count: if is_first { LINES_AT_FAILURE } else { LINES } as u32,
         };
         let log = self
             .json
@@ -163,13 +181,13 @@ impl Visitor<'_> {
                 @if log.from > 1 { a href={ (here) "&from=1" } { "Start" } }
                 @if log.total > 0 { a href={ (here) "&end#end" } { "End" } a href={ (here) "&raw" } { "Raw" } }
             }
-            div.log.follows[from == 0 && step.sign == Sign::Runs] {
+            div.log.follows[from == 0 && step.sign == Sign::Runs].short[is_first && log.total > LINES_AT_FAILURE] {
                 @if log.from > 1 { p { a href={ (here) "&from=" (log.from.saturating_sub(LINES).max(1)) "#end" } { "Earlier lines" } } }
                 @for (number, text) in (log.from..).zip(&log.lines) {
                     @let is_failing = has_failed && number == log.failing;
                     div id={ "L" (number) } .marked[marked.contains(&number)] .failing[is_failing] {
                         // Hundreds of stops for the keyboard would be none.
-                        a.number id=[is_failing.then_some("failure")] tabindex=[(!is_failing).then_some(-1)]
+                        a.number id=[is_failing.then_some("failure")] tabindex=[(!is_failing).then_some(-1)] autofocus[is_failing && is_first]
                             href={ (here) "&from=" (log.from) "&line=" (number) "#L" (number) } { (number) }
                         (shown(text))
                     }

@@ -6,7 +6,7 @@
 //! | `/projects/P/events[/N]`, `/projects/P/workflows` | events, with approval; runs by hand |
 //! | `/projects/P/environments`, `/releases` | what waits for approval, what is live; what was built |
 //! | `/projects/P/tests`, `/search`, `/cache`, `/deliveries`; `/farm` | what its runs tell together; agents and the queue |
-//! | `/runs/R?lens=waterfall&job=J&q=…`, `/runs/R/failure` | a run with its jobs; the way to its first failing line |
+//! | `/runs/R?lens=waterfall&job=J&q=…`, `/runs/R/failure` | a run with its jobs; its first failing line |
 //! | `/runs/R/artifact?name=N&path=P` | a folder of an artifact, or a file to save |
 //! | `/runs/R/jobs/J[/steps/S]?attempt=2&line=120&to=134` | steps and a log; `?raw` for all of its bytes |
 //!
@@ -24,7 +24,7 @@ mod run;
 mod runs;
 
 use hyper::StatusCode;
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Markup, PreEscaped, html};
 use steading_core::Visit;
 use steading_proto::v1;
 use steading_proto::v1::events_client::EventsClient;
@@ -34,7 +34,7 @@ use steading_proto::v1::projects_client::ProjectsClient;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::{Door, Fields, Response, call, whole};
+use super::{Door, Fields, Response, STYLE, call, see_other, whole};
 use json::Json;
 pub use json::json_of;
 
@@ -52,6 +52,8 @@ pub(super) struct Visitor<'a> {
     /// `ROLE/ID`.
     who: String,
     json: Json,
+    /// The script asks, for a view that is on the screen already.
+    is_again: bool,
 }
 
 pub(super) struct Page {
@@ -67,12 +69,15 @@ pub(super) struct Page {
     pub(super) heard: u64,
     /// The commands that make sense next.
     pub(super) next: Vec<String>,
+    /// Where it stays what it is, if not where it was asked for: the script goes on with that.
+    pub(super) address: Option<String>,
 }
 
 impl<'a> Visitor<'a> {
-    pub(super) fn new(door: &'a Door, visit: &Visit, wants_json: bool) -> Self {
+    pub(super) fn new(door: &'a Door, visit: &Visit, query: &Fields, wants_json: bool) -> Self {
         let json = Json(wants_json.then(Default::default));
-        Self { door, name: visit.name.clone(), who: format!("{}/{}", visit.role, visit.name), json }
+        let (name, who) = (visit.name.clone(), format!("{}/{}", visit.role, visit.name));
+        Self { door, name, who, json, is_again: query.get("again").is_some() }
     }
 
     pub(super) async fn answer(
@@ -127,7 +132,10 @@ impl<'a> Visitor<'a> {
                 return self.dispatch(project, form).await;
             }
             (["runs", run], None) => self.run(number(run)?, query).await?,
-            (["runs", run, "failure"], None) => return self.failure(number(run)?).await,
+            (["runs", run, "failure"], None) => match self.failure(number(run)?).await? {
+                Some(page) => page,
+                None => return see_other(&format!("/runs/{}", number(run)?)),
+            },
             (["runs", run, "cancel"], Some(_)) => return self.cancel(number(run)?).await,
             (["runs", run, "retry"], Some(form)) => return self.retry(number(run)?, form).await,
             (["runs", run, "jobs", job, step @ ..], None) => {
@@ -206,6 +214,7 @@ impl Page {
             live_ms: 0,
             heard: 0,
             next: Vec::new(),
+            address: None,
         }
     }
 
@@ -248,11 +257,11 @@ impl Page {
                     meta charset="utf-8";
                     meta name="viewport" content="width=device-width, initial-scale=1";
                     title { (self.title) " · Steading" }
-                    link rel="stylesheet" href={ "/files/page.css?v=" (mark) };
+                    @if !visitor.is_some_and(|it| it.is_again) { style { (PreEscaped(STYLE)) } }
                     link rel="icon" href={ "/files/icon.svg?v=" (mark) };
                     script defer src={ "/files/page.js?v=" (mark) } {}
                 }
-                body data-live=(self.live_ms) {
+                body data-live=(self.live_ms) data-address=[&self.address] {
                     a.skip href="#main" { "Skip to the content" }
                     header {
                         nav aria-label="Where you are" {

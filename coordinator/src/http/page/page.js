@@ -31,9 +31,10 @@ const BEHIND_MAX = 15;
 let behind = 0;
 
 async function refresh() {
-  const address = location.href;
+  const [address, again] = [location.href, new URL(location.href)];
+  again.searchParams.set("again", "");
   try {
-    const answer = await fetch(address, { signal: AbortSignal.timeout(5000) });
+    const answer = await fetch(again, { signal: AbortSignal.timeout(5000) });
     if (answer.status >= 500) throw new Error(answer.statusText);
     const page = new DOMParser().parseFromString(await answer.text(), "text/html");
     if (address !== location.href) return;
@@ -43,7 +44,11 @@ async function refresh() {
     const knowsLess = has.dataset.heard > 0 && Number(has.dataset.heard) < Number(had.dataset.heard);
     behind = knowsLess ? behind + 1 : 0;
     if (behind > 0 && behind <= BEHIND_MAX) has.replaceWith(had.cloneNode(true));
+    const failing = document.querySelector(".short .failing");
+    const top = failing?.getBoundingClientRect().top;
     morph(document.body, page.body);
+    // Lines came above it, and not every browser keeps its place then.
+    if (failing?.isConnected) scrollBy(0, failing.getBoundingClientRect().top - top);
     document.title = page.title;
     if (follows) root.scrollTop = root.scrollHeight;
     failures = 0;
@@ -51,6 +56,12 @@ async function refresh() {
     if (++failures > QUIET_FAILURES) document.getElementById("away").hidden = false;
   }
 }
+
+if (document.body.dataset.address) history.replaceState(null, "", document.body.dataset.address);
+
+// The first view of a failure has few lines, to be there soon. The others come when it has been drawn, milliseconds later.
+const DRAWN_MS = 200;
+if (document.querySelector(".log.short")) setTimeout(refresh, DRAWN_MS);
 
 (function keepUp() {
   const ms = Number(document.body.dataset.live);
