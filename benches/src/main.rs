@@ -35,7 +35,7 @@ struct Arguments {
     #[arg(long, default_value = ".")]
     dir: PathBuf,
     /// Which measures: proposals, group, placement, latency, trivial, thousand, tree,
-    /// failover, restored, artifact, scrape, turns, peers, lookups, bucket, crowd, once, containers.
+    /// failover, restored, artifact, scrape, turns, peers, lookups, steps, bucket, crowd, once, containers.
     /// All unless said, but the last four.
     measures: Vec<String>,
     /// What `containers` runs. It has `sh`, and is on the engine.
@@ -96,6 +96,7 @@ fn main() -> anyhow::Result<()> {
         "containers",
         "peers",
         "lookups",
+        "steps",
         "bucket",
         "crowd",
         "once",
@@ -148,6 +149,9 @@ fn main() -> anyhow::Result<()> {
         }
         if wants("lookups") {
             cache::lookups::measure(&stead, &scratch, &arguments.reapi).await?;
+        }
+        if wants("steps") {
+            cache::steps::measure(&stead, &scratch).await?;
         }
         if names("bucket") {
             cache::bucket::measure(&stead, &scratch, &arguments.bucket).await?;

@@ -3,6 +3,7 @@
 pub(crate) mod bucket;
 pub(crate) mod lookups;
 pub(crate) mod peers;
+pub(crate) mod steps;
 
 use std::path::Path;
 use std::process::Command;
