@@ -91,6 +91,20 @@ async fn a_farm_that_refuses_costs_hits_and_nothing_else_and_that_is_told() {
 }
 
 #[tokio::test]
+async fn a_hit_of_a_moment_ago_does_not_ask_the_farm_again_and_hides_nothing_newer() {
+    let farm = Farm::new();
+    let opened = farm.door(u64::MAX).await;
+    for body in ["old", "new"] {
+        *farm.refusal.lock() = None;
+        opened.ask("PUT", "/gradle/a", BEARER, body).await;
+        opened.door.drained().await;
+        assert_eq!(opened.ask("GET", "/gradle/a", BEARER, "").await.2, body);
+        *farm.refusal.lock() = Some(Status::permission_denied("not now"));
+        assert_eq!(opened.ask("GET", "/gradle/a", BEARER, "").await.2, body);
+    }
+}
+
+#[tokio::test]
 async fn a_copy_that_has_rotted_is_fetched_anew() {
     let farm = Farm::new();
     let opened = farm.door(u64::MAX).await;

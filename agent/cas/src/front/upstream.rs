@@ -15,6 +15,7 @@ use steading_model::{Digest, DigestFunction};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
+use super::entries::Entries;
 use crate::actions::ActionEntry;
 use crate::blobs::BlobsError;
 use crate::client::{Actions, ActionsError};
@@ -64,6 +65,8 @@ pub(crate) struct Upstream {
     store: Store,
     blobs: RemoteBlobs,
     actions: Actions,
+    /// What the farm answered a moment ago: tools ask whether there is something, and then for it.
+    hits: Entries,
     queue: Mutex<Queue>,
     /// Whether something waits, or is on its way.
     is_busy: watch::Sender<bool>,
@@ -96,7 +99,7 @@ impl Upstream {
         let (queue, resting) =
             (Mutex::new(Queue { bytes_left, ..Queue::default() }), Mutex::default());
         let (is_busy, fared) = (watch::Sender::new(false), watch::Sender::default());
-        Self { store, blobs, actions, queue, is_busy, resting, fared }
+        Self { store, blobs, actions, hits: Entries::default(), queue, is_busy, resting, fared }
     }
 
     /// Those of these that the store lacks. The others go to the farm, unless they are there.
@@ -176,15 +179,20 @@ impl Upstream {
             let Queue { waiting, sent, .. } = &*self.queue.lock();
             waiting.results.get(&key).or_else(|| sent.get(&key)).cloned()
         };
-        let found = match own {
-            Some(own) => Some(own),
-            None => self.ask(ANSWER_MAX, self.actions.get(&key.0, key.1, &key.2)).await.flatten(),
+        let key = (self.store.space(), key.0, key.1, key.2);
+        let found = match own.or_else(|| self.hits.get(&key)) {
+            Some(known) => Some(known),
+            None => {
+                let found = self.ask(ANSWER_MAX, self.actions.get(&key.1, key.2, &key.3)).await;
+                found.flatten().inspect(|entry| self.hits.insert(key, entry))
+            }
         };
         self.count(|it| if found.is_some() { &mut it.hits } else { &mut it.misses });
         found
     }
 
     pub(crate) fn put_action(&self, key: Key, entry: ActionEntry) {
+        self.hits.remove(&(self.store.space(), key.0.clone(), key.1, key.2));
         let Queue { waiting, bytes_left, .. } = &mut *self.queue.lock();
         let bytes = prost::Message::encoded_len(&entry.result).max(RESULT_BYTES_MIN);
         let Some(left) = bytes_left.checked_sub(bytes as u64) else {

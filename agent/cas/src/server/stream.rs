@@ -68,16 +68,16 @@ impl ByteStream for ByteStreamService {
         let (digest, function) = (resource.digest, resource.function);
         let front = opened.holder(function, digest).await?;
         let _pin = front.bring(function, &[digest]).await?;
-        let store = front.store().clone();
-        let at = store.clone();
         // Bazel reads each of its small blobs so.
         if digest.size <= CHUNK_BYTES as u64 && !resource.zstd {
-            let bytes = off_thread(move || at.get(function, &digest)).await?;
-            let bytes = bytes.ok_or_else(|| not_found(&digest))?;
-            let data = Vec::from(bytes.slice(span.from as usize..span.until as usize));
+            let bytes = front.store().read(function, digest).await?;
+            let mut data = Vec::from(bytes.ok_or_else(|| not_found(&digest))?);
+            data.truncate(span.until as usize);
+            data.drain(..span.from as usize);
             let message = (!data.is_empty()).then_some(Ok(ReadResponse { data }));
             return Ok(Response::new(Box::pin(tokio_stream::iter(message))));
         }
+        let (store, at) = (front.store().clone(), front.store().clone());
         let file = off_thread(move || at.open_blob(function, &digest)).await?;
         let file = file.ok_or_else(|| not_found(&digest))?;
         let whole = span.from == 0 && span.until == digest.size;

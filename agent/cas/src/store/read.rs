@@ -21,8 +21,9 @@ use crate::name::os;
 /// What is read at a time of a blob that is verified, bytes.
 const CHECK_BYTES: u64 = 256 << 10;
 
-/// So many blobs are looked for in the index without a change of the thread.
+/// So many blobs are looked for in the index without a change of the thread, and one of so many bytes is read.
 const AT_ONCE_MAX: usize = 64;
+const AT_ONCE_BYTES_MAX: u64 = 128 << 10;
 
 impl Store {
     /// The blob's bytes, verified; none where it is missing. A corrupt one is removed
@@ -50,6 +51,36 @@ impl Store {
         }
         let there = known == Known::Present || self.admit(function, digest, &file);
         Ok(there.then(|| Bytes::from(bytes)))
+    }
+
+    /// [`Store::get`] for who must not block. A small blob that the kernel has in memory costs less than a change of
+    /// the thread.
+    pub(crate) async fn read(
+        &self,
+        function: DigestFunction,
+        digest: Digest,
+    ) -> Result<Option<Bytes>, StoreError> {
+        if let Some(bytes) = self.get_at_once(function, &digest) {
+            return Ok(Some(bytes));
+        }
+        let store = self.clone();
+        off_thread(move || store.get(function, &digest)).await
+    }
+
+    /// None where anything would wait for the disk, or is wrong: the long way tells.
+    fn get_at_once(&self, function: DigestFunction, digest: &Digest) -> Option<Bytes> {
+        use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
+        use rustix::io::{ReadWriteFlags, preadv2};
+        if digest.size > AT_ONCE_BYTES_MAX || self.look(function, digest) != Known::Present {
+            return None;
+        }
+        let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW;
+        let path = self.blob_path(function, digest);
+        let file =
+            openat2(&self.0.shared.blobs, path, flags, Mode::empty(), ResolveFlags::CACHED).ok()?;
+        let mut bytes = vec![0; digest.size as usize];
+        preadv2(file, &mut [io::IoSliceMut::new(&mut bytes)], 0, ReadWriteFlags::NOWAIT).ok()?;
+        (digest_of(function, &bytes) == *digest).then(|| bytes.into())
     }
 
     /// The blob's file; none where it is missing. Its content is verified at its first use

@@ -33,6 +33,18 @@ fn a_blob_that_rotted_while_the_store_was_closed_is_missing_whoever_asks() {
     }
 }
 
+#[tokio::test]
+async fn a_blob_that_is_read_without_a_thread_is_checked_all_the_same() {
+    let (dir, store, digest) = reopened_with_rot(SIZES[0], true);
+    let rotten = fs::read(file_of(&dir, &digest)).unwrap();
+    let digest = store.put(BLAKE3, &vec![b'n'; rotten.len()]).unwrap();
+    assert_eq!(store.read(BLAKE3, digest).await.unwrap().unwrap(), vec![b'n'; rotten.len()]);
+    fs::remove_file(file_of(&dir, &digest)).unwrap();
+    fs::write(file_of(&dir, &digest), rotten).unwrap();
+    assert_eq!(store.read(BLAKE3, digest).await.unwrap(), None);
+    assert!(!file_of(&dir, &digest).exists());
+}
+
 #[test]
 fn a_put_replaces_what_rotted() {
     type Put = fn(&Store, &Path, &[u8]);
