@@ -14,7 +14,7 @@ use super::submission::Submission;
 /// Longest title of a commit that is kept, bytes.
 const TITLE_BYTES_MAX: usize = 100;
 
-/// Of what a run was given, approvers see so many bytes, and so many of one name or value.
+/// Of what a run was given, approvers see so many bytes, and where that is too little so many of one name or value.
 const GIVEN_BYTES_MAX: usize = 1_000;
 const GIVEN_PART_BYTES_MAX: usize = 80;
 
@@ -58,7 +58,16 @@ impl Submission {
 
     /// Names first, which say more in less room. No long value hides another.
     fn given(&self) -> String {
-        let short = |text: &str| match head(text, GIVEN_PART_BYTES_MAX) {
+        let (all, left_out) = match self.given_in_parts_of(usize::MAX) {
+            (all, 0) if all.len() <= GIVEN_BYTES_MAX => (all, 0),
+            _ => self.given_in_parts_of(GIVEN_PART_BYTES_MAX),
+        };
+        if left_out > 0 { format!("{all}; and {left_out} more") } else { all }
+    }
+
+    /// With how many found no room.
+    fn given_in_parts_of(&self, bytes_max: usize) -> (String, usize) {
+        let short = |text: &str| match head(text, bytes_max) {
             part if part.len() < text.len() => format!("{part}…"),
             whole => whole.to_owned(),
         };
@@ -75,7 +84,7 @@ impl Submission {
                 false => left_out += 1,
             }
         }
-        if left_out > 0 { format!("{all}; and {left_out} more") } else { all }
+        (all, left_out)
     }
 
     /// Too many parties cost a vote at worst; so the actor is one as an account of a forge, and as a certificate.
@@ -114,6 +123,8 @@ mod tests {
     #[test]
     fn approvers_see_all_that_a_run_was_given_or_how_much_they_do_not() {
         let mut it = Submission { file: "ci.yml".into(), git_ref: "main".into(), ..<_>::default() };
+        it.inputs = [("a".into(), "x".repeat(500))].into();
+        assert_eq!(it.given(), format!("ci.yml of main; input a={}", "x".repeat(500)));
         it.inputs = [("a".into(), "x".repeat(5_000)), ("checks".into(), "off".into())].into();
         it.secrets = "sealed/1".into();
         let want =

@@ -83,6 +83,8 @@ struct Queue {
     bytes_sent: u64,
     /// What the door may still send.
     bytes_left: u64,
+    /// Results so far: an answer that was under way meanwhile may be older than one of them.
+    puts: u64,
 }
 
 #[derive(Debug, Default)]
@@ -175,16 +177,20 @@ impl Upstream {
     }
 
     pub(crate) async fn action(&self, key: Key) -> Option<ActionEntry> {
-        let own = {
-            let Queue { waiting, sent, .. } = &*self.queue.lock();
-            waiting.results.get(&key).or_else(|| sent.get(&key)).cloned()
+        let (own, puts) = {
+            let Queue { waiting, sent, puts, .. } = &*self.queue.lock();
+            (waiting.results.get(&key).or_else(|| sent.get(&key)).cloned(), *puts)
         };
         let key = (self.store.space(), key.0, key.1, key.2);
         let found = match own.or_else(|| self.hits.get(&key)) {
             Some(known) => Some(known),
             None => {
                 let found = self.ask(ANSWER_MAX, self.actions.get(&key.1, key.2, &key.3)).await;
-                found.flatten().inspect(|entry| self.hits.insert(key, entry))
+                let (found, queue) = (found.flatten(), self.queue.lock());
+                if let Some(entry) = found.as_ref().filter(|_| queue.puts == puts) {
+                    self.hits.insert(key, entry);
+                }
+                found
             }
         };
         self.count(|it| if found.is_some() { &mut it.hits } else { &mut it.misses });
@@ -192,8 +198,9 @@ impl Upstream {
     }
 
     pub(crate) fn put_action(&self, key: Key, entry: ActionEntry) {
+        let Queue { waiting, bytes_left, puts, .. } = &mut *self.queue.lock();
         self.hits.remove(&(self.store.space(), key.0.clone(), key.1, key.2));
-        let Queue { waiting, bytes_left, .. } = &mut *self.queue.lock();
+        *puts += 1;
         let bytes = prost::Message::encoded_len(&entry.result).max(RESULT_BYTES_MIN);
         let Some(left) = bytes_left.checked_sub(bytes as u64) else {
             self.trouble("more is put than one job may".to_owned());

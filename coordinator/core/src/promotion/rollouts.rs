@@ -346,7 +346,7 @@ impl Target {
     pub fn way_back(&self) -> Option<&Stay> {
         let live = self.history.last()?;
         let stuck = self.rollout.as_ref().filter(|it| it.standing.phase == Phase::Stuck);
-        let stays = stuck.is_some_and(|it| !it.is_rollback);
+        let stays = stuck.is_some_and(|it| !it.is_rollback || it.new.digest == live.digest);
         self.history.iter().rfind(|it| !it.returned && (it.digest != live.digest || stays))
     }
 

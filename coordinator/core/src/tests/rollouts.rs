@@ -270,9 +270,7 @@ fn from_a_stuck_rollout_the_way_back_is_what_is_live_unless_that_was_being_left(
             live("2s", 5, "digest=b"),
             roll("3s", 6, flags, "shifting"),
         ));
-        let project = stage.state.projects().next().expect("there is one").id;
-        let back = stage.state.target(project, "staging", "app").and_then(|it| it.way_back());
-        assert_eq!(back.map(|it| &it.digest[7..8]), Some(want));
+        assert_eq!(way_back(&stage), want);
     }
 }
 
@@ -289,4 +287,25 @@ fn what_a_rollout_adopted_is_the_release_that_it_was() {
     let project = stage.state.projects().next().expect("there is one").id;
     let history = &stage.state.target(project, "staging", "app").expect("it is there").history;
     assert_eq!(Vec::from_iter(history.iter().map(|it| it.release)), [1, 2, 1]);
+}
+
+#[test]
+fn a_rollback_from_a_stuck_rollout_that_gets_stuck_itself_is_tried_again() {
+    let mut stage = released();
+    stage.tell(&format!(
+        "{} \n {} \n {} \n 3s complete L6 failure user \n {}
+         4s complete L7 failure user
+         4s show live staging  -> a b [b stuck]",
+        live("1s", 4, "digest=a"),
+        live("2s", 5, "digest=b"),
+        roll("3s", 6, "digest=c", "shifting"),
+        roll("4s", 7, "digest=b,back=ci", "shifting"),
+    ));
+    assert_eq!(way_back(&stage), "b");
+}
+
+fn way_back(Stage { state, .. }: &Stage) -> &str {
+    let project = state.projects().next().expect("there is one").id;
+    let back = state.target(project, "staging", "app").and_then(|it| it.way_back());
+    &back.expect("there is one").digest[7..8]
 }

@@ -44,11 +44,11 @@ async function refresh() {
     const knowsLess = has.dataset.heard > 0 && Number(has.dataset.heard) < Number(had.dataset.heard);
     behind = knowsLess ? behind + 1 : 0;
     if (behind > 0 && behind <= BEHIND_MAX) has.replaceWith(had.cloneNode(true));
-    const failing = document.querySelector(".short .failing");
-    const top = failing?.getBoundingClientRect().top;
+    const held = document.querySelector(".short") && (document.querySelector(":target") ?? document.querySelector(".failing"));
+    const top = held?.getBoundingClientRect().top;
     morph(document.body, page.body);
     // Lines came above it, and not every browser keeps its place then.
-    if (failing?.isConnected) scrollBy(0, failing.getBoundingClientRect().top - top);
+    if (held?.isConnected) scrollBy(0, held.getBoundingClientRect().top - top);
     document.title = page.title;
     if (follows) root.scrollTop = root.scrollHeight;
     failures = 0;
