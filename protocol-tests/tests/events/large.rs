@@ -94,8 +94,13 @@ fn logs_are_searched_by_words_job_branch_and_time_and_a_large_run_is_quick_throu
     browser.call("Page.addScriptToEvaluateOnNewDocument", json!({"source": source}));
     let mut timed = |path: &str, most: f64| {
         let times = [(); 5].map(|()| {
+            browser.call("Page.navigate", json!({"url": "about:blank"}));
             (runs >= 10_000).then(wait_until_idle);
-            browser.open(&format!("{}{path}", site.front.url));
+            browser.leave(|it| {
+                it.call("Page.navigate", json!({"url": format!("{}{path}", site.front.url)}));
+                // To ask a hundred times a second whether it is there would keep it from coming.
+                (runs >= 10_000).then(wait_until_idle);
+            });
             browser.wait_until("window.seenMs");
             browser.value("window.seenMs").as_f64().unwrap().round()
         });
