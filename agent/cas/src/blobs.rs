@@ -8,6 +8,7 @@ use bytes::Bytes;
 use steading_base::off_thread;
 use steading_model::{Digest, Space};
 use steading_proto::ConvertError;
+use tonic::Code;
 
 use crate::hash::digest_of;
 use crate::origin::OriginError;
@@ -64,16 +65,15 @@ impl BlobsError {
 
 /// Whether the same request may go well a little later.
 pub(crate) fn status_is_transient(status: &tonic::Status) -> bool {
-    use tonic::Code;
+    // The last: the server found its copy corrupt, and has dropped it.
+    let passes = [Code::Aborted, Code::DeadlineExceeded, Code::ResourceExhausted, Code::DataLoss];
+    is_away(status) || passes.contains(&status.code())
+}
+
+/// Whether nobody was there to answer.
+pub(crate) fn is_away(status: &tonic::Status) -> bool {
     match status.code() {
-        Code::Unavailable
-        | Code::Unknown
-        | Code::Aborted
-        | Code::DeadlineExceeded
-        | Code::ResourceExhausted
-        | Code::Cancelled
-        // The server found its copy corrupt, and has dropped it.
-        | Code::DataLoss => true,
+        Code::Unavailable | Code::Unknown | Code::Cancelled => true,
         // The connection's own words, where a coordinator ended in the middle of an answer.
         Code::Internal => status.message().contains("h2 protocol error"),
         _ => false,
@@ -187,7 +187,7 @@ impl Blobs {
             }
         }
         let Some(remote) = self.remote() else { return Ok(None) };
-        let bytes = remote.get(&digest).await?;
+        let bytes = remote.lasting(|| remote.get(&digest)).await?;
         if let (Some(store), Some(bytes)) = (self.local().cloned(), bytes.clone()) {
             note_lost_copy(
                 off_thread(move || store.put_hashed(FUNCTION, [(digest, &bytes[..])])).await,
@@ -236,7 +236,7 @@ impl Blobs {
         })
         .await?;
         if let Some(remote) = self.remote() {
-            remote.put(blobs).await?;
+            remote.lasting(|| remote.put(blobs.clone())).await?;
         }
         Ok(digests)
     }
@@ -253,7 +253,9 @@ impl Blobs {
                 let store = store.clone();
                 off_thread(move || Ok(store.put_file(FUNCTION, &path)?)).await
             }
-            Self::Remote(remote) | Self::Tiered { remote, .. } => remote.put_file(path).await,
+            Self::Remote(remote) | Self::Tiered { remote, .. } => {
+                remote.lasting(|| remote.put_file(path.clone())).await
+            }
         }
     }
 
@@ -264,7 +266,7 @@ impl Blobs {
     /// As [`Blobs::get`].
     pub async fn missing(&self, digests: &[Digest]) -> Result<Vec<Digest>, BlobsError> {
         if let Some(remote) = self.remote() {
-            return remote.missing(digests).await;
+            return remote.lasting(|| remote.missing(digests)).await;
         }
         let Some(store) = self.local().cloned() else { return Ok(digests.to_vec()) };
         let digests = digests.to_vec();
@@ -290,7 +292,7 @@ impl Blobs {
         root: Option<Digest>,
     ) -> Result<(), BlobsError> {
         if let Some(remote) = self.remote() {
-            return Box::pin(remote.fetch(store, digests, root)).await;
+            return remote.lasting(|| remote.fetch(store, digests, root)).await;
         }
         let missing = store.lacks(FUNCTION, digests.to_vec()).await;
         if missing.is_empty() { Ok(()) } else { Err(BlobsError::Missing(missing)) }
@@ -307,7 +309,9 @@ impl Blobs {
 
     async fn upload_as(&self, digests: &[Digest], root: Option<Digest>) -> Result<(), BlobsError> {
         match self {
-            Self::Tiered { local, remote } => Box::pin(remote.upload(local, digests, root)).await,
+            Self::Tiered { local, remote } => {
+                remote.lasting(|| remote.upload(local, digests, root)).await
+            }
             Self::Local(_) | Self::Remote(_) => {
                 let missing = self.missing(digests).await?;
                 if missing.is_empty() { Ok(()) } else { Err(BlobsError::Missing(missing)) }

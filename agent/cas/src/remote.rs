@@ -7,6 +7,7 @@ use std::collections::HashMap;
 use std::fs::File;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
@@ -24,7 +25,7 @@ use tonic::codegen::http;
 use tower::Service;
 use tower::util::BoxCloneSyncService;
 
-use crate::blobs::BlobsError;
+use crate::blobs::{BlobsError, is_away};
 use crate::hash::digest_of;
 use crate::store::{Store, hash_reader, read_at};
 pub use fetch::{Fault, Holder, Peers};
@@ -50,6 +51,10 @@ const CHUNK_BYTES: usize = 1 << 20;
 /// Requests under way at once for one caller.
 const CONCURRENT_REQUESTS: usize = 8;
 
+/// How long a patient client goes on asking a server that is away, and how often: an election takes less.
+const ELECTION_MAX: Duration = Duration::from_secs(5);
+const AGAIN_AFTER: Duration = Duration::from_millis(100);
+
 /// How a server is reached: a channel, or what chooses among several.
 pub(crate) type Way =
     BoxCloneSyncService<http::Request<Body>, http::Response<Body>, tonic::transport::Error>;
@@ -61,6 +66,7 @@ pub struct RemoteBlobs {
     instance: String,
     function: DigestFunction,
     peers: Option<Arc<dyn Peers>>,
+    patience: Duration,
 }
 
 #[derive(Debug)]
@@ -92,7 +98,32 @@ impl RemoteBlobs {
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let inner = Arc::new(Inner { cas, streams, flights: Mutex::default() });
-        Self { inner, instance, function: FUNCTION, peers: None }
+        Self { inner, instance, function: FUNCTION, peers: None, patience: Duration::ZERO }
+    }
+
+    /// The same, through which [`Blobs`](crate::Blobs) outlast the death of one coordinator.
+    pub fn patient(self) -> Self {
+        Self { patience: ELECTION_MAX, ..self }
+    }
+
+    /// Asks again while nobody answers, as long as its patience lasts.
+    pub(crate) async fn lasting<T, F: Future<Output = Result<T, BlobsError>>>(
+        &self,
+        mut ask: impl FnMut() -> F,
+    ) -> Result<T, BlobsError> {
+        let mut since = None;
+        loop {
+            match Box::pin(ask()).await {
+                Err(BlobsError::Remote(status))
+                    if is_away(&status)
+                        && since.get_or_insert_with(tokio::time::Instant::now).elapsed()
+                            < self.patience =>
+                {
+                    tokio::time::sleep(AGAIN_AFTER).await;
+                }
+                answer => return answer,
+            }
+        }
     }
 
     /// Those of a space of the same farm. One from before projects gives the same for all.

@@ -43,7 +43,6 @@ use crate::agents::{Agents, Retry};
 use crate::cached::platform::{Platform, memo_dir};
 use crate::cluster::Cluster;
 use crate::config::{BlobsSetting, Config, ContainersSetting, RunAs};
-use crate::connect::is_transient;
 use crate::containers::{Containers, Machine};
 use crate::limits::Limits;
 use crate::peers::Neighbours;
@@ -272,12 +271,9 @@ impl Agent {
             .agents
             .call(&request, async |mut client, request| client.register(request).await)
             .await
-            .map_err(|status: Status| {
-                debug_assert!(!is_transient(&status));
-                match status.code() {
-                    Code::AlreadyExists => self.displaced(),
-                    _ => self.refused(&status),
-                }
+            .map_err(|status: Status| match status.code() {
+                Code::AlreadyExists => self.displaced(),
+                _ => self.refused(&status),
             })?;
         tracing::info!(
             agent_id = response.agent_id,
@@ -426,7 +422,7 @@ async fn open_blobs(config: &Config, cluster: &Cluster) -> anyhow::Result<Blobs>
             // What the agent keeps can be had again, so nothing waits for the disk.
             let open = move || Store::open(&dir, StoreOptions { bytes_max, durable: false });
             let local = blocking(open).await?.context("cannot open the agent's store")?;
-            let remote = RemoteBlobs::new(cluster.any(number_of(config)), String::new());
+            let remote = RemoteBlobs::new(cluster.any(number_of(config)), String::new()).patient();
             Ok(Blobs::Tiered { local, remote })
         }
     }

@@ -2,6 +2,9 @@
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot set up has failed")]
 
+mod away;
+#[path = "../session/blobs.rs"]
+mod blobs;
 mod coordinator;
 mod farm;
 mod room;

@@ -12,7 +12,6 @@ use steading_model::Digest;
 use super::super::CachedError;
 use super::super::history::clock_ns;
 use super::super::order::Order;
-use super::super::result::Outcome;
 use super::Step;
 
 /// Removes what Python compiled of a module that was written: it tells new from old by the second
@@ -33,12 +32,6 @@ fn forget_compiled(workspace: &Dir, path: &str) {
 }
 
 impl Step<'_, '_> {
-    /// When the outputs were written; none where that is gone: then they are of no use.
-    pub(super) async fn order_of(&self, outcome: &Outcome) -> Option<Order> {
-        let bytes = self.context.blobs.get(&outcome.order()?).await.ok().flatten()?;
-        serde_json::from_slice(&bytes).ok()
-    }
-
     pub(super) async fn apply_own(&self, layer: &Digest, order: &Order) -> Result<(), CachedError> {
         let store = self.context.blobs.local().cloned().ok_or(BlobsError::NoStore)?;
         self.apply(&store, layer, order).await

@@ -1,5 +1,6 @@
 //! Uses a result that was made before, or elsewhere.
 
+use serde::de::DeserializeOwned;
 use steading_cas::{ActionEntry, FetchedTree};
 use steading_model::RunId;
 use steading_pipeline::job::Hit;
@@ -69,14 +70,16 @@ impl Step<'_, '_> {
         detail: &Digest,
         log: &mut dyn OutputSink,
     ) -> Result<Option<Ran>, CachedError> {
-        let bytes = match self.context.blobs.get(detail).await {
-            Ok(Some(bytes)) => bytes,
-            Ok(None) | Err(_) => return Ok(None),
-        };
-        match serde_json::from_slice::<Outcome>(&bytes) {
-            Ok(outcome) => self.replay(&outcome, log).await,
-            Err(_) => Ok(None),
-        }
+        let Some(outcome) = self.document(Some(*detail)).await else { return Ok(None) };
+        self.replay(&outcome, log).await
+    }
+
+    /// None where it is gone. A coordinator that is away has lost nothing.
+    async fn document<T: DeserializeOwned>(&self, digest: Option<Digest>) -> Option<T> {
+        let digest = digest?;
+        let got =
+            patiently(AWAY_WAIT, BlobsError::is_transient, || self.context.blobs.get(&digest));
+        serde_json::from_slice(&got.await.ok()??).ok()
     }
 
     /// Applies an outcome that was made elsewhere. None where a blob of it is gone.
@@ -85,7 +88,8 @@ impl Step<'_, '_> {
         outcome: &Outcome,
         log: &mut dyn OutputSink,
     ) -> Result<Option<Ran>, CachedError> {
-        let Some(order) = self.order_of(outcome).await else {
+        // When the outputs were written: without that they are of no use.
+        let Some(order) = self.document::<Order>(outcome.order()).await else {
             self.lost = Some(outcome.layer);
             return Ok(None);
         };

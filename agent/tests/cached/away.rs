@@ -1,0 +1,62 @@
+//! Steps whose coordinator goes away, and comes back.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+use steading_cas::{Blobs, RemoteBlobs, Store, StoreOptions};
+use tonic::Status;
+use tower::ServiceExt as _;
+
+use crate::blobs::cache_services;
+use crate::farm::{Farm, Step};
+
+/// The blobs of `origin` for a new agent, whose call of this number nobody answers. Counts all of them.
+fn failing_once(
+    farm: &Farm,
+    origin: &Store,
+    failing: usize,
+) -> (Store, RemoteBlobs, Arc<AtomicUsize>) {
+    let (cas, calls) = (cache_services(origin).cas, Arc::new(AtomicUsize::new(0)));
+    let count = Arc::clone(&calls);
+    let way = tower::service_fn(move |call| {
+        let (cas, fails) = (cas.clone(), count.fetch_add(1, Relaxed) == failing);
+        async move {
+            Ok(match fails {
+                true => Status::unknown("transport error").into_http(),
+                false => cas.oneshot(call).await.unwrap(),
+            })
+        }
+    });
+    let dir = tempfile::tempdir_in(farm.dir.path()).unwrap().keep();
+    let local = Store::open(&dir, StoreOptions { bytes_max: 1 << 30, durable: false }).unwrap();
+    (local, RemoteBlobs::new(way, "@0".to_owned()), calls)
+}
+
+#[tokio::test]
+async fn a_hit_stays_one_whichever_call_its_coordinator_dies_in() {
+    let Some(mut farm) = Farm::new().await else { return };
+    let step = Step::new("echo said; echo k=v >>$GITHUB_OUTPUT; cat a.txt >out.txt");
+    assert!(!farm.run(&step).await.ran.cached);
+    let origin = farm.blobs.local().unwrap().clone();
+    for failing in 0.. {
+        let (local, remote, calls) = failing_once(&farm, &origin, failing);
+        farm.blobs = Blobs::Tiered { local, remote };
+        assert!(farm.run(&step).await.ran.cached, "call {failing}");
+        if calls.load(Relaxed) <= failing {
+            assert!(failing > 2, "only {failing} calls");
+            break;
+        }
+    }
+}
+
+#[tokio::test]
+async fn whatever_else_a_job_fetches_outlasts_one_coordinator() {
+    let Some(farm) = Farm::new().await else { return };
+    let digest = farm.blobs.put("source".into()).await.unwrap();
+    for is_patient in [false, true] {
+        let (local, remote, _) = failing_once(&farm, farm.blobs.local().unwrap(), 0);
+        let remote = if is_patient { remote.patient() } else { remote };
+        let blobs = Blobs::Tiered { local, remote };
+        assert_eq!(blobs.ensure_local(&[digest]).await.is_ok(), is_patient);
+    }
+}
