@@ -98,7 +98,8 @@ impl Browser {
 
     pub fn wait_until(&mut self, expression: &str) {
         let holds = holds_in_time(|| self.value(&format!("!!({expression})")) == true);
-        assert!(holds, "never {expression}:\n{}", self.text());
+        let at = "location.href + ', scrolled by ' + scrollY";
+        assert!(holds, "never {expression} at {}:\n{}", self.value(at), self.text());
     }
 
     /// What a person can read of the page.

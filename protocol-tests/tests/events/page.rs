@@ -194,7 +194,7 @@ fn picture(browser: &mut Browser, name: &str) {
 #[test]
 fn one_click_on_a_failed_status_shows_the_failing_line_in_the_middle_of_a_long_log() {
     let Some(mut browser) = Browser::start() else { return };
-    let (site, megabytes) = (Site::start(3), size("STEADING_LOG_MB", 2));
+    let (mut site, megabytes) = (Site::start(3), size("STEADING_LOG_MB", 2));
     let half = format!(
         "yes 'test of one of the many things that there are ... ok' | head -c {}",
         megabytes * 500_000
@@ -205,7 +205,7 @@ fn one_click_on_a_failed_status_shows_the_failing_line_in_the_middle_of_a_long_l
     site.front.replicas.lock().retain(|number, _| *number == follower);
     sign_in(&site, &mut browser);
     let commit = hub.push("main", "A long story", &[]);
-    hub.status(&site, &commit, "ci.yml", "failure");
+    let link = hub.status(&site, &commit, "ci.yml", "failure")["target_url"].clone();
     // The frame that has it, from where the navigation began.
     let source = format!(
         "(function look() {{ requestAnimationFrame(() => {ON_SCREEN} ? setTimeout(() => window.seenMs = performance.now()) : look()) }})()"
@@ -254,6 +254,15 @@ fn one_click_on_a_failed_status_shows_the_failing_line_in_the_middle_of_a_long_l
     browser.follow("End");
     browser.wait_for_text("Process completed with exit code 1");
     browser.leave(|it| it.press("f"));
+    browser.wait_until(ON_SCREEN);
+
+    // Who clicks while nobody leads gets there as well, without another click.
+    let [one, other] = [1, 2].map(|it| (follower + it) % 3);
+    site.farm.kill_9(one);
+    site.farm.kill_9(other);
+    browser.open(link.as_str().unwrap());
+    browser.wait_for_text("The farm does not answer");
+    site.farm.start_coordinator(one);
     browser.wait_until(ON_SCREEN);
 }
 

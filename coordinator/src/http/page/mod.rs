@@ -261,7 +261,7 @@ impl Page {
                     link rel="icon" href={ "/files/icon.svg?v=" (mark) };
                     script defer src={ "/files/page.js?v=" (mark) } {}
                 }
-                body data-live=(self.live_ms) data-address=[&self.address] {
+                body.trouble[self.status.is_server_error()] data-live=(self.live_ms) data-address=[&self.address] {
                     a.skip href="#main" { "Skip to the content" }
                     header {
                         nav aria-label="Where you are" {

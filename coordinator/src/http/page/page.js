@@ -36,6 +36,8 @@ async function refresh() {
   try {
     const answer = await fetch(again, { signal: AbortSignal.timeout(5000) });
     if (answer.status >= 500) throw new Error(answer.statusText);
+    // What comes in the place of an error begins as any page does: at its failing line, say.
+    if (answer.ok && document.body.matches(".trouble")) return location.reload();
     const page = new DOMParser().parseFromString(await answer.text(), "text/html");
     if (address !== location.href) return;
     const root = document.documentElement;
@@ -57,7 +59,11 @@ async function refresh() {
   }
 }
 
-if (document.body.dataset.address) history.replaceState(null, "", document.body.dataset.address);
+if (document.body.dataset.address) {
+  history.replaceState(null, "", document.body.dataset.address);
+  // The browser goes there when it next draws, and not at all if the page has changed and scrolled before that.
+  document.querySelector("#failure")?.scrollIntoView();
+}
 
 // The first view of a failure has few lines, to be there soon. The others come when it has been drawn, milliseconds later.
 const DRAWN_MS = 200;
