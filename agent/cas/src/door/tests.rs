@@ -132,6 +132,20 @@ async fn a_door_sends_no_more_than_it_may() {
 }
 
 #[tokio::test]
+async fn a_blob_counts_once_however_often_a_tool_speaks_of_it() {
+    let farm = Farm::new();
+    let (opened, body) = (farm.door(13_000).await, "a".repeat(10_000));
+    for key in ["/gradle/a", "/gradle/b", "/gradle/c"] {
+        opened.ask("PUT", key, BEARER, &body).await;
+        opened.door.drained().await;
+    }
+    opened.ask("PUT", "/gradle/other", BEARER, &"b".repeat(500)).await;
+    opened.door.drained().await;
+    let Fared { kept, lost, .. } = opened.door.fared().unwrap().borrow().clone();
+    assert_eq!((kept, lost), (4, 0));
+}
+
+#[tokio::test]
 async fn a_blob_that_the_farm_fails_to_send_is_not_said_to_be_gone() {
     let farm = Farm::new();
     let (one, other) = (farm.door(u64::MAX).await, farm.door(0).await);

@@ -13,7 +13,7 @@ const BYTES_MAX: usize = 32 << 20;
 
 /// How long a result is believed without a look into the origin: another coordinator may
 /// have written a newer one there.
-const FRESH: Duration = Duration::from_secs(10);
+pub(super) const FRESH: Duration = Duration::from_secs(10);
 
 /// What an entry weighs besides its result, bytes.
 const ENTRY_BYTES: usize = 200;

@@ -15,7 +15,7 @@ use steading_model::{Digest, DigestFunction};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use super::entries::Entries;
+use super::entries::{Entries, FRESH};
 use crate::actions::ActionEntry;
 use crate::blobs::BlobsError;
 use crate::client::{Actions, ActionsError};
@@ -40,6 +40,9 @@ const PAUSE: Duration = Duration::from_millis(250);
 const BLOBS_MAX: usize = 500_000;
 const RESULT_BYTES_MAX: usize = 64 << 20;
 const RESULT_BYTES_MIN: usize = 512;
+
+/// Blobs of which it is remembered that they were sent, in some 8 MiB. Beyond that they count again.
+const PAID_MAX: usize = 100_000;
 
 /// Blobs above so many bytes are sent each by itself, so many at once; and results.
 const LARGE_BYTES_MIN: u64 = 16 << 20;
@@ -83,6 +86,8 @@ struct Queue {
     bytes_sent: u64,
     /// What the door may still send.
     bytes_left: u64,
+    /// Blobs that were taken off that, and when the farm last had them: tools ask about the same ones again and again.
+    paid: HashMap<(DigestFunction, Digest), Option<Instant>>,
     /// Results so far: an answer that was under way meanwhile may be older than one of them.
     puts: u64,
 }
@@ -113,21 +118,27 @@ impl Upstream {
         let _pin = self.store.pin(function, &digests);
         let lacked = self.store.lacks(function, digests.clone()).await;
         let is_lacked: BTreeSet<&Digest> = lacked.iter().collect();
-        let Queue { waiting, bytes_sent, bytes_left, .. } = &mut *self.queue.lock();
+        let Queue { waiting, bytes_sent, bytes_left, paid, .. } = &mut *self.queue.lock();
         let blobs = waiting.blobs.entry(function).or_default();
         digests.retain(|digest| {
-            if is_lacked.contains(digest) || blobs.contains(digest) {
+            let known = paid.get(&(function, *digest)).copied();
+            let is_there = known.flatten().is_some_and(|at| at.elapsed() < FRESH);
+            if is_there || is_lacked.contains(digest) || blobs.contains(digest) {
                 return false;
             }
-            let bytes = waiting.bytes + digest.size;
+            let (bytes, price) = (waiting.bytes + digest.size, known.map_or(digest.size, |_| 0));
             // The results that name it will be refused, and counted.
             if blobs.len() >= BLOBS_MAX
                 || bytes + *bytes_sent > self.store.bytes_max() / 2
-                || digest.size > *bytes_left
+                || price > *bytes_left
             {
                 return false;
             }
-            *bytes_left -= digest.size;
+            if paid.len() >= PAID_MAX {
+                paid.clear();
+            }
+            paid.insert((function, *digest), None);
+            *bytes_left -= price;
             waiting.bytes = bytes;
             blobs.insert(*digest)
         });
@@ -249,6 +260,10 @@ impl Upstream {
                     let is_sent =
                         !*is_away.lock() && self.offer(BlobsError::is_transient, upload).await;
                     *is_away.lock() |= !is_sent && self.rests();
+                    let (paid, at) = (&mut self.queue.lock().paid, is_sent.then(Instant::now));
+                    for digest in group {
+                        paid.entry((function, digest)).and_modify(|it| *it = at);
+                    }
                 };
                 stream::iter(groups).for_each_concurrent(UPLOADS_AT_ONCE, send).await;
             }
