@@ -50,7 +50,7 @@ pub struct Status {
 /// [`Failure`] where the farm does not answer.
 pub async fn run(args: Status) -> Result<Ended, Failure> {
     let reach = Reach::farm(&args.coordinated).await?;
-    let (group, agents, pools, stuck, bridges, forges) = reach
+    let (group, agents, pools, stuck, bridges, others) = reach
         .ask(async |reach| {
             let group = cluster::of(reach).await?;
             let (agents, pools) = fleet::all(&reach.coordinators).await?;
@@ -60,13 +60,19 @@ pub async fn run(args: Status) -> Result<Ended, Failure> {
                 eprintln!("warning: the runs cannot be read, so that jobs which wait are not told");
                 Vec::new()
             });
+            let mut others = crate::events::problems(reach).await;
+            match tokio::time::timeout(LOOK_MAX, crate::promotion::problems(reach)).await {
+                // An older farm has none.
+                Ok(rollouts) => others.extend(rollouts.unwrap_or_default()),
+                Err(_) => eprintln!("warning: the environments were not read in time, so that stuck rollouts are not told"),
+            }
             Ok((
                 group,
                 agents,
                 pools,
                 stuck,
                 bridge::all(&reach.coordinators).await?,
-                crate::events::problems(reach).await,
+                others,
             ))
         })
         .await?;
@@ -75,7 +81,7 @@ pub async fn run(args: Status) -> Result<Ended, Failure> {
     let pools = pools.unwrap_or_default().pools;
     problems.extend(of_stuck(&stuck, &pools));
     problems.extend(bridge::problems(&bridges));
-    problems.extend(forges);
+    problems.extend(others);
     if args.json {
         let pools: Vec<_> = pools.iter().map(pools::as_json).collect();
         out::line(json!({ "well": problems.is_empty(), "problems": problems, "pools": pools }))?;

@@ -117,6 +117,7 @@ fn where_it_cannot_know_or_cannot_go_back_it_stops_and_asks_for_people() {
     assert_eq!((&*proxy.serves("stuck"), &*shop.row("stuck").1), ("bad 10, v1 90", "stuck"));
     let next = promote(&shop, &proxy, "v2", "stuck");
     shop.until("it waits", || shop.say("ci", &format!("explain {next}")).contains("is stuck"));
+    shop.refused("root", "status", "a rollout is stuck; see `stead environment show stuck ");
     // What it prints can be run as it is.
     let rollout = shop.json("environment show stuck")["targets"][0]["rollout"].take();
     let by_hand = rollout["by_hand"].as_str().unwrap();

@@ -120,7 +120,8 @@ async fn one(farm: &Reach, name: &str) -> Result<v1::Project, Failure> {
     found.ok_or_else(|| Failure::usage(format!("there is no project `{}`", clean(name))))
 }
 
-async fn projects(
+/// One page of them.
+pub(crate) async fn projects(
     farm: &Reach,
     request: &v1::ListProjectsRequest,
 ) -> Result<v1::ListProjectsResponse, Failure> {

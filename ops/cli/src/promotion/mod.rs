@@ -147,6 +147,22 @@ async fn environments(farm: &Reach, project: &str) -> Result<Vec<v1::Environment
     .environments)
 }
 
+/// The rollouts of which nobody knows what serves, a line each: of the first page of projects that the caller may read.
+pub(crate) async fn problems(farm: &Reach) -> Result<Vec<String>, Failure> {
+    let (mut lines, all) = (Vec::new(), v1::ListProjectsRequest::default());
+    for project in crate::projects::projects(farm, &all).await?.projects {
+        // It may be gone by now.
+        for it in environments(farm, &project.name).await.unwrap_or_default() {
+            let is_stuck = |it: &v1::Rollout| it.phase() == v1::rollout::Phase::Stuck;
+            if it.targets.iter().filter_map(|it| it.rollout.as_ref()).any(is_stuck) {
+                let show = format!("stead environment show {} --project {}", it.name, project.name);
+                lines.push(clean(&format!("a rollout is stuck; see `{show}`")));
+            }
+        }
+    }
+    Ok(lines)
+}
+
 /// Whatever others wrote in them does nothing to a terminal.
 fn print(lines: impl IntoIterator<Item = String>) -> Result<(), Failure> {
     lines.into_iter().try_for_each(|line| out::line(clean(line.trim_end())))
