@@ -39,7 +39,6 @@ pub const PROBES: &str = "probes.sock";
 /// A farm of several coordinators.
 #[derive(Debug)]
 pub struct Cluster {
-    farm: Farm,
     /// Where all coordinators have their blobs.
     origin: PathBuf,
     /// Of every coordinator that was ever started.
@@ -52,6 +51,8 @@ pub struct Cluster {
     make_folder: fn(&Path),
     /// What coordinators are started with besides.
     arguments: Vec<String>,
+    /// Last, for its folder goes only when nobody writes there any more.
+    farm: Farm,
 }
 
 /// Where a coordinator is found: also after it was wiped, or killed.
