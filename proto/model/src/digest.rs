@@ -53,10 +53,11 @@ pub enum ParseDigestError {
 impl Digest {
     /// The hash in 64 lower-case hexadecimal digits.
     pub fn hash_hex(&self) -> String {
-        use fmt::Write as _;
+        let digit = |half: u8| char::from(b"0123456789abcdef"[usize::from(half)]);
         let mut text = String::with_capacity(64);
         for byte in self.hash {
-            let _ = write!(text, "{byte:02x}");
+            text.push(digit(byte >> 4));
+            text.push(digit(byte & 15));
         }
         text
     }
