@@ -215,7 +215,7 @@ impl Replica {
         let dir = self.names.snapshots.clone();
         let staged = blocking(move || stage(&incoming, &dir, at)).await;
         let staged = staged.map_err(|_| InstallError::Replica(ProposeError::Stopped))??;
-        debug_assert_eq!(message.get_msg_type(), MessageType::MsgSnapshot, "the caller checked");
+        assert_eq!(message.get_msg_type(), MessageType::MsgSnapshot, "the caller checked");
         self.order(Order::Install(Box::new(staged), message)).map_err(InstallError::Replica)
     }
 

@@ -332,7 +332,7 @@ impl Store {
     /// that pin, until it is: what was used since an eviction began stays.
     pub fn bound(&self, bytes_max: u64, named: Named) {
         let first = self.0.shared.bound.set(Bound { bytes_max, named });
-        debug_assert!(first.is_ok(), "a store is bounded once");
+        assert!(first.is_ok(), "a store is bounded once");
         self.evict();
     }
 

@@ -283,7 +283,7 @@ fn settle(
     let active = &mut files[reading.active];
     let path = path_of(&options.dir, active.number);
     let (end, size) = (reading.end, active.bytes.len());
-    debug_assert_eq!(end % ALIGN, 0, "frames are padded");
+    assert_eq!(end % ALIGN, 0, "frames are padded");
     let used = frame::used(&active.bytes);
     let file = &mut active.file;
     if reading.unproven < end {
