@@ -21,8 +21,9 @@ const AT_FIRST_MS: u64 = 10_000;
 /// side anything.
 const WAIT_MS_MAX: u64 = 1_000;
 
-/// A call that lasted longer than this had somebody at the other end, who went away then.
-pub(crate) const ANSWERING: Duration = Duration::from_secs(10);
+/// A call that lasted longer than this had somebody at the other end, who went away then. One for
+/// blobs may have tried to connect twice, five seconds each.
+pub(crate) const ANSWERING: Duration = Duration::from_secs(15);
 
 /// How often a failure that lasts is said.
 const SAID_AGAIN: Duration = Duration::from_secs(60);

@@ -113,7 +113,7 @@ async fn run_in_scratch(
         Ok::<_, CachedError>((support, key, serves))
     })
     .await?;
-    let mut step = Step { context, request, key: Arc::new(key), support, lost: None };
+    let mut step = Step { context, request, key: Arc::new(key), support, lost: None, cancel };
     if let Some(why) = step.not_to_be_kept(serves) {
         return Box::pin(step.execute_alone(why, log, cancel)).await;
     }
@@ -132,6 +132,8 @@ struct Step<'c, 'a> {
     support: Support,
     /// The layer of a result whose blobs are gone: not to be tried again.
     lost: Option<Digest>,
+    /// Ends the waiting for a coordinator that is away.
+    cancel: &'c CancellationToken,
 }
 
 impl Step<'_, '_> {

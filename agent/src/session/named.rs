@@ -119,15 +119,20 @@ impl Source<'_> {
             if digest.size > FILE_BYTES_MAX {
                 return None;
             }
-            let bytes = self.blobs.get(&digest).await.ok()??;
+            let bytes = self.get(&digest).await?;
             return String::from_utf8(bytes.to_vec()).ok();
         }
         None
     }
 
+    /// A farm that is away is not waited for with each word.
+    async fn get(&mut self, digest: &Digest) -> Option<bytes::Bytes> {
+        self.blobs.get(digest).await.inspect_err(|_| self.root = None).ok()?
+    }
+
     async fn folder(&mut self, digest: Digest) -> Option<&reapi::Directory> {
         if !self.folders.contains_key(&digest) {
-            let bytes = self.blobs.get(&digest).await.ok()??;
+            let bytes = self.get(&digest).await?;
             self.folders.insert(digest, decode_directory(&digest, &bytes).ok()?);
         }
         self.folders.get(&digest)

@@ -60,3 +60,19 @@ async fn whatever_else_a_job_fetches_outlasts_one_coordinator() {
         assert_eq!(blobs.ensure_local(&[digest]).await.is_ok(), is_patient);
     }
 }
+
+#[tokio::test]
+async fn who_waits_for_a_coordinator_can_be_cancelled() {
+    let Some(mut farm) = Farm::new().await else { return };
+    let step = Step::new(">out.txt");
+    farm.run(&step).await;
+    let (cancel, (local, ..)) =
+        (farm.cancel.clone(), failing_once(&farm, farm.blobs.local().unwrap(), 0));
+    let silent = tower::service_fn(move |_| {
+        cancel.cancel();
+        std::future::pending()
+    });
+    farm.blobs = Blobs::Tiered { local, remote: RemoteBlobs::new(silent, String::new()) };
+    let ran = tokio::time::timeout(std::time::Duration::from_secs(90), farm.run(&step)).await;
+    assert!(ran.unwrap().ran.exit.cancelled);
+}

@@ -134,7 +134,7 @@ async fn a_door_sends_no_more_than_it_may() {
 #[tokio::test]
 async fn a_blob_counts_once_however_often_a_tool_speaks_of_it() {
     let farm = Farm::new();
-    let (opened, body) = (farm.door(13_000).await, "a".repeat(10_000));
+    let (opened, body) = (farm.door(22_000).await, "a".repeat(10_000));
     for key in ["/gradle/a", "/gradle/b", "/gradle/c"] {
         opened.ask("PUT", key, BEARER, &body).await;
         opened.door.drained().await;

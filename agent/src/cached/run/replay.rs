@@ -33,7 +33,8 @@ impl Step<'_, '_> {
         let found = patiently(AWAY_WAIT, ActionsError::is_transient, || {
             self.context.actions.get_action_result(scope, &action)
         });
-        let ActionEntry { result, writer, written_ms, run, .. } = match found.await {
+        let found = self.cancel.run_until_cancelled(found).await.unwrap_or(Ok(None));
+        let ActionEntry { result, writer, written_ms, run, .. } = match found {
             Ok(Some(entry)) => entry,
             Ok(None) => return Ok(None),
             Err(error) => {
@@ -79,7 +80,7 @@ impl Step<'_, '_> {
         let digest = digest?;
         let got =
             patiently(AWAY_WAIT, BlobsError::is_transient, || self.context.blobs.get(&digest));
-        serde_json::from_slice(&got.await.ok()??).ok()
+        serde_json::from_slice(&self.cancel.run_until_cancelled(got).await?.ok()??).ok()
     }
 
     /// Applies an outcome that was made elsewhere. None where a blob of it is gone.
@@ -94,12 +95,13 @@ impl Step<'_, '_> {
             return Ok(None);
         };
         let here = self.replay_here(outcome, &order).await;
-        let fetch = || self.fetch(outcome);
+        let fetch = || patiently(AWAY_WAIT, CachedError::is_transient, || self.fetch(outcome));
         let ready = match here {
             Some(ready) => Ok(ready),
-            None => match patiently(AWAY_WAIT, CachedError::is_transient, fetch).await {
-                Ok(ready) => self.apply_own(&outcome.layer, &order).await.map(|()| ready),
-                Err(error) => Err(error),
+            None => match self.cancel.run_until_cancelled(fetch()).await {
+                Some(Ok(ready)) => self.apply_own(&outcome.layer, &order).await.map(|()| ready),
+                Some(Err(error)) => Err(error),
+                None => return Ok(None),
             },
         };
         let (effects, text, layer) = match ready {

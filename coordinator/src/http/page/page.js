@@ -37,7 +37,11 @@ async function refresh() {
     const answer = await fetch(again, { signal: AbortSignal.timeout(5000) });
     if (answer.status >= 500) throw new Error(answer.statusText);
     // What comes in the place of an error begins as any page does: at its failing line, say.
-    if (answer.ok && document.body.matches(".trouble")) return location.reload();
+    if (answer.ok && document.body.matches(".trouble")) {
+      // A file is saved, and this page stays.
+      document.body.dataset.live = 0;
+      return location.reload();
+    }
     const page = new DOMParser().parseFromString(await answer.text(), "text/html");
     if (address !== location.href) return;
     const root = document.documentElement;

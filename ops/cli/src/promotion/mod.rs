@@ -156,7 +156,7 @@ pub(crate) async fn problems(farm: &Reach) -> Result<Vec<String>, Failure> {
             let is_stuck = |it: &v1::Rollout| it.phase() == v1::rollout::Phase::Stuck;
             if it.targets.iter().filter_map(|it| it.rollout.as_ref()).any(is_stuck) {
                 let show = format!("stead environment show {} --project {}", it.name, project.name);
-                lines.push(clean(&format!("a rollout is stuck; see `{show}`")));
+                lines.push(format!("a rollout is stuck; see `{}`", clean(&show)));
             }
         }
     }
