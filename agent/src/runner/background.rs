@@ -316,6 +316,7 @@ impl JobState<'_> {
             identity: self.identity.clone(),
             path: self.path.clone(),
             history: self.history.fork(),
+            source_at: self.source_at.clone(),
             downloaded: Vec::new(),
             contexts: self.contexts.clone(),
             github: self.github.clone(),

@@ -14,9 +14,8 @@ use steading_cas::hash::digest_of;
 use steading_cas::tree::{self, Entry};
 use steading_cas::{Blobs, Dir, Kind, Store};
 use steading_model::limits::{JOB_LOG_STREAM, head};
-use steading_model::{Digest, DigestFunction};
-use steading_pipeline::expression::Status;
-use steading_pipeline::job::{TestCase, Tested};
+use steading_model::{Conclusion, Digest, DigestFunction};
+use steading_pipeline::job::{StepResult, TestCase, Tested};
 
 use super::effects::written;
 use super::state::JobState;
@@ -24,9 +23,10 @@ use crate::logs::JobLogs;
 use crate::mask::Secrets;
 
 /// Names that are looked at, those near the top first; and of one folder's files, how many may be no report before
-/// the rest is left alone.
+/// only those are opened whose names have one of these words.
 const ENTRIES_MAX: usize = 50_000;
 const OTHERS_MAX: usize = 20;
+const TELLING: [&str; 4] = ["unit", "test", "result", "report"];
 /// What tools keep of other people's code.
 const PASSED_OVER: [&str; 9] = [
     ".git",
@@ -40,7 +40,7 @@ const PASSED_OVER: [&str; 9] = [
     ".fingerprint",
 ];
 /// Within so many bytes a report says that it is one; and the bytes of all reports.
-const BEGINNING_BYTES: u64 = 2 << 10;
+const BEGINNING_BYTES: u64 = 8 << 10;
 const BYTES_MAX: u64 = 256 << 20;
 /// How far the dates of files may be behind the clock, milliseconds.
 const DATES_OFF_MS: u64 = 2_000;
@@ -57,7 +57,7 @@ const MESSAGE_BYTES_MAX: usize = 2 << 10;
 /// None where there are none, or they cannot be kept, which fails nothing.
 pub(super) async fn collect(
     state: &JobState<'_>,
-    began_ms: u64,
+    (began_ms, steps): (u64, &[StepResult]),
     blobs: &Blobs,
     logs: &JobLogs,
 ) -> Option<Tested> {
@@ -71,7 +71,8 @@ pub(super) async fn collect(
         UNIX_EPOCH + Duration::from_millis(began_ms.saturating_sub(DATES_OFF_MS)),
     );
     let root = format!("{}/", workspace.seen().workspace.display());
-    let cases = Cases { root, is_green: state.scope.status == Status::Success, ..Cases::default() };
+    let is_green = steps.iter().all(|it| it.outcome != Conclusion::Failure.as_str());
+    let cases = Cases { root, is_green, ..Cases::default() };
     let found =
         state.blocking(move || Some(find(&workspace.open().ok()?, (cases, source), &secrets)));
     let (cases, notes) = found.await.ok()??;
@@ -107,15 +108,16 @@ fn find(
         left -=
             root.file(&path).and_then(|file| file.take(left).read_to_end(&mut bytes)).unwrap_or(0)
                 as u64;
-        // What came with the source is a sample, and what was downloaded another job's.
-        if brought
+        // What came with the source is a sample, what was downloaded another job's, and a copy counts once.
+        if !brought
             .get_or_insert_with(|| files_of(store.as_ref(), &trees))
-            .contains(&digest_of(DigestFunction::Blake3, &bytes))
+            .insert(digest_of(DigestFunction::Blake3, &bytes))
         {
             continue;
         }
-        cases.failed_here.clear();
-        let read = read(&String::from_utf8_lossy(&bytes), &mut |case| cases.add(case, secrets));
+        let read = read(&String::from_utf8_lossy(&bytes), &mut |case, is_first| {
+            cases.add(case, is_first, secrets)
+        });
         notes.extend(
             read.err()
                 .filter(|_| notes.len() < 10)
@@ -159,10 +161,13 @@ fn reports(root: &Dir) -> Vec<PathBuf> {
         seen += entries.len();
         for (name, kind) in entries {
             let path = folder.join(&name);
+            let tells =
+                || TELLING.iter().any(|it| name.to_string_lossy().to_lowercase().contains(it));
             match kind {
                 Kind::Folder if PASSED_OVER.iter().all(|it| name != *it) => folders.push_back(path),
                 Kind::File
-                    if others < OTHERS_MAX && path.extension().is_some_and(|it| it == "xml") =>
+                    if path.extension().is_some_and(|it| it == "xml")
+                        && (others < OTHERS_MAX || tells()) =>
                 {
                     match is_report(root, &path) {
                         true => reports.push(path),
@@ -201,16 +206,19 @@ struct Cases {
     all: BTreeMap<[String; 3], TestCase>,
     /// Of the job's files, with `/`.
     root: String,
-    /// Nothing has failed the job.
+    /// No step has failed, not even one that may.
     is_green: bool,
-    /// Those that failed first in the report that is being read.
+    /// Those that failed first in the suite that is being read.
     failed_here: HashSet<[String; 3]>,
 }
 
 impl Cases {
     /// Tests of one name may be different ones, so one that fails is hidden by one that passes only where the runner
-    /// was content in the end, and both are in one report: then it has tried it again, as `gotestsum` does.
-    fn add(&mut self, mut case: TestCase, secrets: &Secrets) {
+    /// was content in the end, and both are in one suite: then it has tried it again, as `gotestsum` does.
+    fn add(&mut self, mut case: TestCase, is_first_of_suite: bool, secrets: &Secrets) {
+        if is_first_of_suite {
+            self.failed_here = HashSet::new();
+        }
         let TestCase { suite, name, file, message, .. } = &mut case;
         *file = file.strip_prefix(&self.root).unwrap_or(file).to_owned();
         for (text, max) in [
@@ -219,7 +227,12 @@ impl Cases {
             (file, NAME_BYTES_MAX),
             (message, MESSAGE_BYTES_MAX),
         ] {
-            *text = head(secrets.mask(text).trim(), max).to_owned();
+            let all = secrets.mask(text);
+            *text = head(all.trim(), max).to_owned();
+            if max == NAME_BYTES_MAX && all.trim().len() > max {
+                // Names with parameters differ at their ends.
+                text.extend(["…", &blake3::hash(all.as_bytes()).to_hex()[..8]]);
+            }
             text.retain(|c| max == MESSAGE_BYTES_MAX || !c.is_control());
         }
         let (key, has_room) =
@@ -243,14 +256,16 @@ impl Cases {
     }
 }
 
-/// What stands before a fault counts: a runner that was killed leaves half a file.
-fn read(text: &str, found: &mut dyn FnMut(TestCase)) -> Result<(), quick_xml::Error> {
+/// What stands before a fault counts: a runner that was killed leaves half a file. `found` hears whether a test is the
+/// first of its suite.
+fn read(text: &str, found: &mut dyn FnMut(TestCase, bool)) -> Result<(), quick_xml::Error> {
     let mut reader = Reader::from_str(text);
     reader.config_mut().expand_empty_elements = true;
     reader.config_mut().allow_dangling_amp = true;
     // Each suite that is open with its name, and the last file that one named: Cypress has it on an empty one alone.
     let (mut suites, mut file) = (Vec::<String>::new(), String::new());
     let (mut case, mut in_failure, mut is_skipped) = (None::<TestCase>, false, false);
+    let mut is_first = true;
     loop {
         let event = reader.read_event()?;
         let said = match (&event, &mut case) {
@@ -263,10 +278,12 @@ fn read(text: &str, found: &mut dyn FnMut(TestCase)) -> Result<(), quick_xml::Er
                 });
                 file = own.unwrap_or(file);
                 suites.push(name.unwrap_or_default());
+                is_first = true;
                 continue;
             }
             (Event::End(tag), None) if tag.name().as_ref() == b"testsuite" => {
                 suites.pop();
+                is_first = true;
                 continue;
             }
             (Event::Start(tag), None) if tag.name().as_ref() == b"testcase" => {
@@ -293,7 +310,8 @@ fn read(text: &str, found: &mut dyn FnMut(TestCase)) -> Result<(), quick_xml::Er
                         us,
                         ..TestCase::default()
                     }),
-                    false,
+                    // As googletest and CTest say it.
+                    matches!(attribute(tag, "status").as_str(), "notrun" | "disabled"),
                 );
                 continue;
             }
@@ -312,7 +330,8 @@ fn read(text: &str, found: &mut dyn FnMut(TestCase)) -> Result<(), quick_xml::Er
                 in_failure = false;
                 case.take_if(|_| tag.name().as_ref() == b"testcase")
                     .filter(|_| !is_skipped)
-                    .map(&mut *found);
+                    .into_iter()
+                    .for_each(|it| found(it, std::mem::take(&mut is_first)));
                 continue;
             }
             (Event::Text(text), _) if in_failure => String::from_utf8_lossy(text).into_owned(),
@@ -354,6 +373,16 @@ mod tests {
             (&*format!("{fails}{passes}"), false, "A|x||1201500000|failed|no"),
             (&format!("{fails}{passes}"), true, "A|x||1201500000|rerun|no"),
             (
+                &format!("<testsuite>{fails}</testsuite><testsuite>{passes}</testsuite>"),
+                true,
+                "A|x||1201500000|failed|no",
+            ),
+            (
+                r#"<testcase name="a" status="notrun"/><testcase name="b" status="disabled"/>"#,
+                true,
+                "",
+            ),
+            (
                 r#"<testcase name="x" time="NaN"><flakyFailure message="a"><stackTrace>b</stackTrace></flakyFailure></testcase>"#,
                 true,
                 "|x||0|rerun|a\n\nb",
@@ -387,7 +416,7 @@ mod tests {
             let secrets = Secrets::of(&[("KEY".to_owned(), "hun\"ter22".to_owned())].into());
             let mut cases = Cases { root: "/w/".to_owned(), is_green, ..Cases::default() };
             assert_eq!(
-                read(text, &mut |case| cases.add(case, &secrets)).is_err(),
+                read(text, &mut |case, is_first| cases.add(case, is_first, &secrets)).is_err(),
                 text.ends_with("cut")
             );
             let end = |it: &TestCase| {

@@ -28,6 +28,7 @@ mod step;
 mod turn;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -194,8 +195,13 @@ pub async fn run(
     Box::pin(job.run_post(&mut host)).await;
     let at_once = signals.stop.is_cancelled() || signals.cancel.is_cancelled();
     if !at_once {
-        job.end.result.tests =
-            Box::pin(junit::collect(&job.state, job.since.1, host.blobs, logs)).await;
+        job.end.result.tests = Box::pin(junit::collect(
+            &job.state,
+            (job.since.1, &job.end.result.steps),
+            host.blobs,
+            logs,
+        ))
+        .await;
     }
     job.state.history.forget_secrets(host.blobs, &job.state.secrets, at_once).await;
     job.finish().await
@@ -307,6 +313,15 @@ impl Job<'_> {
             self.logs.append(index, format!("{line}\n").as_bytes());
         }
         annotations.truncate(JOB_ANNOTATIONS_MAX.saturating_sub(known.len()));
+        // The source knows its files from its own top.
+        let workspace = &self.state.workspace.seen().workspace;
+        let tops = [&workspace.join(&self.state.source_at), workspace];
+        for file in annotations.iter_mut().filter_map(|it| it.file.as_mut()) {
+            let within = tops.iter().find_map(|top| Path::new(file).strip_prefix(top).ok());
+            if let Some(within) = within.map(|it| it.display().to_string()) {
+                *file = within;
+            }
+        }
         known.append(&mut annotations);
     }
 

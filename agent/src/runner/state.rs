@@ -87,6 +87,8 @@ pub(super) struct JobState<'a> {
     pub(super) path: Vec<String>,
     /// Which steps wrote into the workspace, and when they began.
     pub(super) history: History,
+    /// Where in the workspace the run's source was checked out last.
+    pub(super) source_at: std::path::PathBuf,
     /// The artifacts that its steps have downloaded.
     pub(super) downloaded: Vec<steading_model::Digest>,
     pub(super) contexts: Contexts,
@@ -177,6 +179,7 @@ impl<'a> JobState<'a> {
             env: BTreeMap::new(),
             path: workspace.programs(),
             history: History::default(),
+            source_at: Default::default(),
             downloaded: Vec::new(),
             contexts,
             github,

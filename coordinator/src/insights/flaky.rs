@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use steading_core::{Job, Project, Run, State};
-use steading_model::{Digest, Trust};
+use steading_model::{Conclusion, Digest, Trust};
 use steading_pipeline::job::TestCase;
 use steading_proto::v1;
 use tonic::Status;
@@ -22,6 +22,8 @@ const BYTES_MAX: u64 = 32 << 20;
 const RUNS_MAX: usize = 2_000;
 const RESULTS_MAX: usize = 20_000;
 const LISTED_MAX: usize = 50;
+/// For how long a run's report is told again, milliseconds.
+const REPORT_MS: u64 = 20_000;
 /// For `steading/split`: the runs whose times count, and the bytes of their lists.
 const RECORDED_RUNS: usize = 3;
 const RECORDED_BYTES_MAX: u64 = 32 << 20;
@@ -45,8 +47,9 @@ struct Seen<'a> {
 
 impl Insights {
     pub(crate) fn tests_of_run(&self, state: &State, run: &Run) -> Result<v1::TestReport, Status> {
-        // Its view asks every few seconds.
-        if let Some(known) = self.reports.get(&(run.id, run.version)) {
+        // Its view asks every few seconds; and runs before it may still end.
+        let key = (run.id, run.version, steading_base::now_ms() / REPORT_MS);
+        if let Some(known) = self.reports.get(&key) {
             return Ok(known);
         }
         let (it, git_ref) = (&run.definition, self.facts(run)?.git_ref.clone());
@@ -63,7 +66,7 @@ impl Insights {
             history.clear();
         }
         let report = report(&history, git_ref);
-        self.reports.insert((run.id, run.version), report.clone(), 1);
+        self.reports.insert(key, report.clone(), 1);
         Ok(report)
     }
 
@@ -225,6 +228,12 @@ fn report(history: &[Tested<'_>], git_ref: String) -> v1::TestReport {
                 },
             );
         }
+        // What failed and is gone when its job passes was no test, but a file that could not be loaded, say.
+        legs.retain(|_, it| {
+            let has_passed =
+                |job: &Job| job.outcome().is_some_and(|it| it.conclusion == Conclusion::Success);
+            !it.failed || it.failure.is_none_or(|(it, _)| it.is_last() || !has_passed(it.job))
+        });
         for ((_, job, suite, name), seen) in legs {
             let all = tests.entry((&of.run.definition.file, job, suite, name)).or_default();
             match all.last_mut().filter(|it| it.of.run.id == of.run.id) {

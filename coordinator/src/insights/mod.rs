@@ -45,8 +45,8 @@ pub(crate) struct Insights {
     dir: PathBuf,
     left: Remembered<Left>,
     cases: Remembered<[TestCase]>,
-    /// By run and its version.
-    reports: Arc<Cache<(RunId, u64), v1::TestReport>>,
+    /// By run, its version, and the time.
+    reports: Arc<Cache<(RunId, u64, u64), v1::TestReport>>,
     seats: Arc<Semaphore>,
     searches: Arc<Semaphore>,
 }

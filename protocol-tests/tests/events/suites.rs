@@ -102,3 +102,47 @@ fn a_test_that_fails_one_time_in_five_is_flaky_after_ten_runs_and_one_that_a_com
     assert!(site.say("tests run-4").contains("failed   ...F  shop mended  since run-4: no\n"));
     assert!(site.say("tests --project web --ref other").starts_with("no tests"));
 }
+
+/// Its legs' lists differ in one name, and it deals to more legs than there are. Its first attempt cannot load a file.
+const ODD: &str = r#"
+on: push
+jobs:
+  test:
+    runs-on: ubuntu-latest
+    strategy: {fail-fast: false, matrix: {leg: [1, 2]}}
+    steps:
+      - {uses: actions/checkout@v4, with: {path: in}}
+      - {uses: steading/split@v1, with: {names: "a\nb${{ matrix.leg }}", total: 3}}
+      - {uses: github/codeql-action/upload-sarif@v3, with: {sarif_file: in}}
+      - run: |
+          echo "::warning file=$PWD/in/a.c,line=1::said"
+          for it in $(seq 40); do echo '<other/>' >$it.xml; done
+          long=$(printf %0300d 0)
+          echo "<testsuite><testcase name='${long}a' time='1'/><testcase name='${long}b' time='1'/></testsuite>" | tee junit.xml >test-copy.xml
+          [ $GITHUB_RUN_ATTEMPT = 2 ] || { echo '<testsuite><testcase name="load"><error/></testcase></testsuite>' >test.xml; false; }
+"#;
+
+#[test]
+fn odd_lists_reports_and_places_come_out_as_they_are_meant() {
+    let site = Site::start(1);
+    let sarif = r#"{"runs": [{"results": [{"message": {"text": "found"}, "locations": [{"physicalLocation":
+        {"artifactLocation": {"uri": "in/a.c"}, "region": {"startLine": 1}}}]}]}]}"#;
+    let run = site.run(ODD, &[("a.c", "int a;"), ("deep/lint.sarif", sarif)], "");
+    let (log, json) = (site.say(&format!("logs {run}")), site.json());
+    assert!(
+        log.contains("has dealt other tests") && log.contains("the matrix has 2 legs"),
+        "{log}"
+    );
+    let view = json(&format!("/runs/{run}"));
+    let all = view["annotations"]["annotations"].as_array().unwrap();
+    let placed =
+        Vec::from_iter(all.iter().filter(|it| it["file"] == "a.c" && it["source"][0] == "int a;"));
+    assert_eq!(placed.len(), 2, "{all:?}");
+    let tests = || json(&format!("/projects/web/tests?run={run}"))["tests"].take();
+    let first = tests();
+    assert_eq!((&first["passed"], &first["failures"]), (&2.into(), &1.into()), "{first}");
+    assert_eq!(first["slowest"][0]["us"], 1_000_000);
+    site.say(&format!("retry {run}"));
+    site.say(&format!("watch {run}"));
+    assert_eq!(tests()["failures"].as_u64().unwrap_or(0), 0, "{}", tests());
+}

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 
 use percent_encoding::percent_decode_str;
 use serde_json::Value;
+use steading_cas::tree::Patterns;
 use steading_model::Conclusion;
 use steading_model::limits::head;
 use steading_pipeline::job::Annotation;
@@ -14,6 +15,7 @@ use super::super::output::{StepOutput, mask_annotation};
 use super::super::state::JobState;
 use super::super::step::{Executed, StepEnd};
 use super::input;
+use super::split::files;
 use crate::cached::SideEffects;
 use crate::cached::platform::normal;
 use crate::workspace::Workspace;
@@ -23,6 +25,9 @@ const BYTES_MAX: u64 = 64 << 20;
 const MESSAGE_BYTES_MAX: usize = 2 << 10;
 /// Of each text before it is masked, bytes: many results can name one.
 const TEXT_BYTES_MAX: usize = 64 << 10;
+
+/// A location, its base, and that one's.
+const BASES_MAX: usize = 8;
 
 const LEVELS: [&str; 3] = ["error", "warning", "notice"];
 /// Results of each level that are kept.
@@ -55,12 +60,13 @@ pub(super) async fn upload(
     Ok((StepEnd::new(Conclusion::Success, ""), SideEffects::default()))
 }
 
-/// A file, or the `.sarif` files of a folder: the first of each level, and how many there are. Blocks.
+/// A file, or the `.sarif` files below a folder: the first of each level, and how many there are. Blocks.
 fn read(workspace: &Workspace, path: &Path) -> io::Result<(Vec<Annotation>, usize)> {
     let (folder, names): (_, Vec<PathBuf>) = match workspace.folder(path) {
         Ok(folder) => {
-            let names = folder.entries()?.into_iter().map(|it| PathBuf::from(it.0));
-            let names = names.filter(|it| it.extension().is_some_and(|it| it == "sarif")).collect();
+            let is_wanted = Patterns::parse(&["**/*.sarif"]).map_err(io::Error::other)?;
+            let names = files(&folder, &is_wanted).map_err(io::Error::other)?;
+            let names = names.into_iter().map(PathBuf::from).collect();
             (folder, names)
         }
         Err(_) => (
@@ -134,27 +140,20 @@ fn annotation(
     let message = &result["message"];
     let said = text(&message["text"])
         .or_else(|| text(&rule["messageStrings"][message["id"].as_str()?]["text"]));
-    let arguments = list(&message["arguments"]).iter().take(10).enumerate();
-    let message = arguments.fold(said.unwrap_or_default().to_owned(), |said, (at, it)| {
-        said.replacen(&format!("{{{at}}}"), text(it).unwrap_or_default(), 1)
-    });
+    let message = filled(said.unwrap_or_default(), list(&message["arguments"]));
     let place = &result["locations"][0]["physicalLocation"];
-    let listed = || {
-        text(
-            &run["artifacts"][place["artifactLocation"]["index"].as_u64()? as usize]["location"]["uri"],
-        )
-    };
-    let file = text(&place["artifactLocation"]["uri"]).or_else(listed).map(|uri| {
-        let base = text(
-            &run["originalUriBaseIds"]
-                [text(&place["artifactLocation"]["uriBaseId"]).unwrap_or_default()]["uri"],
-        );
-        let [base, own] = [base.unwrap_or_default(), uri]
-            .map(|it| percent_decode_str(it.trim_start_matches("file:")).decode_utf8_lossy());
-        // A base that is no folder of the workspace was that of the tool's container.
-        let base = Some(normal(&root.join(&*base))).filter(|it| it.starts_with(root));
-        let path = normal(&base.as_deref().unwrap_or(root).join(&*own));
-        path.strip_prefix(root).unwrap_or(&path).to_string_lossy().into_owned()
+    let own = &place["artifactLocation"];
+    let listed = own["index"].as_u64().map(|it| &run["artifacts"][it as usize]["location"]);
+    let file = [own].into_iter().chain(listed).find(|it| it["uri"].is_string()).map(|location| {
+        let base = |it: &&Value| run["originalUriBaseIds"].get(text(&it["uriBaseId"])?);
+        let chain = Vec::from_iter(std::iter::successors(Some(location), base).take(BASES_MAX));
+        let path = chain.iter().rev().fold(root.to_owned(), |base, it| {
+            let uri = text(&it["uri"]).unwrap_or_default().trim_start_matches("file:");
+            // A base that is no folder of the workspace was that of the tool's container.
+            let base = if base.starts_with(root) { &base } else { root };
+            normal(&base.join(&*percent_decode_str(uri).decode_utf8_lossy()))
+        });
+        path.to_string_lossy().into_owned()
     });
     let number = |name: &str| place["region"][name].as_u64()?.try_into().ok();
     let title = [text(&run["tool"]["driver"]["name"]), id]
@@ -172,10 +171,59 @@ fn annotation(
     }
 }
 
+/// Section 3.11.5. Most tools double no brace where they have no arguments.
+fn filled(mut said: &str, arguments: &[Value]) -> String {
+    let mut all = String::new();
+    while let Some(at) =
+        said.find(['{', '}']).filter(|_| !arguments.is_empty() && all.len() < TEXT_BYTES_MAX)
+    {
+        let (brace, rest) = said[at..].split_at(1);
+        let (number, behind) = rest.split_at(rest.bytes().take_while(u8::is_ascii_digit).count());
+        let argument = number.parse().ok().and_then(|it: usize| text(arguments.get(it)?));
+        all.push_str(&said[..at]);
+        let next = argument.zip(behind.strip_prefix('}')).filter(|_| brace == "{");
+        let (own, rest) = next.unwrap_or((brace, rest.strip_prefix(brace).unwrap_or(rest)));
+        all.push_str(own);
+        said = rest;
+    }
+    all + said
+}
+
 fn text(value: &Value) -> Option<&str> {
     value.as_str().map(|it| head(it, TEXT_BYTES_MAX))
 }
 
 fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn places_go_through_their_bases_and_messages_get_their_arguments() {
+        let run = json!({
+            "originalUriBaseIds": {
+                "IN": {"uri": "src/", "uriBaseId": "SUB"}, "SUB": {"uri": "sub/"},
+                "OTHER": {"uri": "file:///container/"}, "RING": {"uriBaseId": "RING"},
+            },
+            "artifacts": [{"location": {"uri": "a.c", "uriBaseId": "SUB"}}],
+        });
+        for (location, want) in [
+            (json!({"uri": "a.c", "uriBaseId": "IN"}), "/w/sub/src/a.c"),
+            (json!({"index": 0}), "/w/sub/a.c"),
+            (json!({"uri": "a.c", "uriBaseId": "OTHER"}), "/w/a.c"),
+            (json!({"uri": "a.c", "uriBaseId": "RING"}), "/w/a.c"),
+        ] {
+            let result = json!({
+                "message": {"text": "{0} and {0} {{1}} {2}", "arguments": ["{1}", "b"]},
+                "locations": [{"physicalLocation": {"artifactLocation": location}}],
+            });
+            let it = annotation(&run, (&result, None, &Value::Null), Path::new("/w"));
+            assert_eq!((it.file.as_deref(), &*it.message), (Some(want), "{1} and {1} {1} {2}"));
+        }
+    }
 }

@@ -28,8 +28,6 @@ const ITEMS_MAX: usize = 100_000;
 const ENTRIES_MAX: usize = 1_000_000;
 /// Most legs, as of a matrix.
 const LEGS_MAX: usize = 256;
-/// The one file of a deal's tree.
-const FILE: &str = "deal.json";
 
 pub(super) async fn run(
     state: &mut JobState<'_>,
@@ -57,6 +55,12 @@ pub(super) async fn run(
         .ok_or_else(|| {
             wrong(&format!("want `total` up to {LEGS_MAX}, and `index` from 0 and below it"))
         })?;
+    if let Some(legs) = state.spec.contexts["strategy"]["job-total"]
+        .as_f64()
+        .filter(|it| (2.0..total as f64).contains(it))
+    {
+        output.warning(&format!("`total` is {total}, and the matrix has {legs} legs: unless other jobs take the rest, some tests never run"));
+    }
     let lines = |name| {
         input(with, name).unwrap_or_default().lines().map(str::trim).filter(|it| !it.is_empty())
     };
@@ -94,12 +98,12 @@ pub(super) async fn run(
 }
 
 /// Blocks.
-fn files(root: &Dir, patterns: &Patterns) -> anyhow::Result<Vec<String>> {
+pub(super) fn files(root: &Dir, patterns: &Patterns) -> anyhow::Result<Vec<String>> {
     let (mut folders, mut found, mut seen) = (vec![String::new()], Vec::new(), 0);
     while let Some(folder) = folders.pop() {
         let entries = root.beneath(format!("./{folder}").as_ref())?.entries()?;
         seen += entries.len();
-        anyhow::ensure!(seen <= ENTRIES_MAX, "`files` leads to more than {ENTRIES_MAX} names");
+        anyhow::ensure!(seen <= ENTRIES_MAX, "that leads to more than {ENTRIES_MAX} names");
         for (name, kind) in entries {
             let path = format!("{folder}{}", name.to_string_lossy());
             match kind {
@@ -135,9 +139,10 @@ async fn standing(
         None => {
             let (legs, timed) = deal(items, &recorded(host).await, total);
             output.line(&format!("earlier runs have times for {timed} of {}", items.len()));
-            let (file, store) =
-                (blobs.put(serde_json::to_vec(&legs)?.into()).await?, store.clone());
-            let root = state.blocking(move || one_file(&store, FILE, file)).await??.root;
+            // By its file's name a deal tells of which list it is.
+            let (store, list) = (store.clone(), list.clone());
+            let file = blobs.put(serde_json::to_vec(&legs)?.into()).await?;
+            let root = state.blocking(move || one_file(&store, &list, file)).await??.root;
             blobs.upload_tree(&root).await?;
             pins.tree(&name, Some(root))
                 .await?
@@ -152,7 +157,7 @@ async fn standing(
     let _here =
         blobs.fetch_tree(&root).await.context("the deal of this run is lost: begin a new run")?;
     let folder = state.blocking(move || tree::load(&store, &root)).await??;
-    let Some(Entry::File(file)) = folder.get(FILE) else { anyhow::bail!("that is no deal") };
+    let Some(Entry::File(file)) = folder.get(&list) else { anyhow::bail!("that is no deal") };
     let legs: Vec<usize> =
         serde_json::from_slice(&blobs.get(&file.digest).await?.unwrap_or_default())?;
     anyhow::ensure!(

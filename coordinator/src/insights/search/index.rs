@@ -23,7 +23,7 @@ use crate::insights::Insights;
 use crate::replica::Replica;
 
 /// Begins a file, before the length of its table.
-const MAGIC: &[u8; 4] = b"SIX1";
+const MAGIC: &[u8; 4] = b"SIX2";
 /// Of a log at once, bytes.
 const PIECE_BYTES: u64 = 1 << 20;
 /// Filters of one run, and all files, bytes: beyond these logs are read through.

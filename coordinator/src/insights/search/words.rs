@@ -23,7 +23,7 @@ const SALTS: [u32; 8] = [
 const FILTER_BYTES_MAX: usize = 64 << 10;
 
 /// The words of a text: runs of letters, digits, `_` and what is not ASCII. The controls that colour it are none, nor are
-/// the quotes, arrows and boxes of U+0080 to U+00BF and U+2000 to U+2BFF.
+/// the quotes, arrows and boxes of U+0080 to U+00BF and U+2000 to U+2BFF, emoji, and the punctuation of Chinese and Japanese.
 pub(super) fn words(mut text: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::from_fn(move || {
         while let len @ 1.. = between(text) {
@@ -44,7 +44,13 @@ fn between(text: &[u8]) -> usize {
         [0x1b, b'[', rest @ ..] => {
             3 + rest.iter().take_while(|byte| (0x20..0x40).contains(*byte)).count()
         }
+        // What `tput sgr0` begins with.
+        [0x1b, b'(' | b')', _, ..] => 3,
         [0xc2, 0x80..=0xbf, ..] => 2,
+        [0xe3, 0x80, 0x80..=0x84 | 0x88..=0x91, ..]
+        | [0xef, 0xb8, 0x80..=0x8f, ..]
+        | [0xef, 0xbc, 0x81..=0x8f | 0x9a..=0xa0, ..] => 3,
+        [0xf0, 0x9f, 0x80..=0xaf, 0x80..=0xbf, ..] => 4,
         [0xe2, 0x80..=0xaf, 0x80..=0xbf, ..] => 3,
         [first, ..] => usize::from(first.is_ascii()),
     }
@@ -172,6 +178,8 @@ mod tests {
         ] {
             assert_eq!(Query::read(query).unwrap().matches(line), want, "{query}");
         }
+        let line = "🎉one ❌\u{fe0f}two 错误：three。\x1b(Bfour";
+        assert!(Query::read("one two 错误 three four").unwrap().matches(line.as_bytes()));
         assert!(["", "-a", "::"].iter().all(|it| Query::read(it).is_none()));
     }
 
