@@ -128,7 +128,9 @@ impl Farm {
         std::fs::create_dir_all(&pipelines).expect("make the project");
         std::fs::write(pipelines.join("main.yml"), pipeline).expect("write the pipeline");
         for (path, text) in files {
-            std::fs::write(dir.join(path), text).expect("write a file");
+            let file = dir.join(path);
+            std::fs::create_dir_all(file.parent().unwrap_or(&dir)).expect("make its folder");
+            std::fs::write(file, text).expect("write a file");
         }
         dir
     }
