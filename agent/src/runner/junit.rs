@@ -71,7 +71,8 @@ pub(super) async fn collect(
         UNIX_EPOCH + Duration::from_millis(began_ms.saturating_sub(DATES_OFF_MS)),
     );
     let root = format!("{}/", workspace.seen().workspace.display());
-    let is_green = steps.iter().all(|it| it.outcome != Conclusion::Failure.as_str());
+    let good = [Conclusion::Success, Conclusion::Skipped].map(Conclusion::as_str);
+    let is_green = steps.iter().all(|it| good.contains(&it.outcome.as_str()));
     let cases = Cases { root, is_green, ..Cases::default() };
     let found =
         state.blocking(move || Some(find(&workspace.open().ok()?, (cases, source), &secrets)));

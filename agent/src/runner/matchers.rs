@@ -259,6 +259,8 @@ pub(super) struct Problems {
     matchers: Matchers,
     /// None: no file of the job is read.
     workspace: Option<Workspace>,
+    /// Where in it the source lies.
+    source_at: PathBuf,
     /// Where its files are until the step is over, as far as that is there.
     instead: Option<PathBuf>,
     /// Of each stream, the line that is not whole yet.
@@ -267,8 +269,8 @@ pub(super) struct Problems {
 }
 
 impl Problems {
-    pub(super) fn new(matchers: Matchers, workspace: Workspace) -> Self {
-        Self { matchers, workspace: Some(workspace), ..Self::default() }
+    pub(super) fn new(matchers: Matchers, workspace: Workspace, source_at: PathBuf) -> Self {
+        Self { matchers, workspace: Some(workspace), source_at, ..Self::default() }
     }
 
     /// For [`Self::take_back`].
@@ -361,7 +363,7 @@ impl Problems {
             }
             let inside: PathBuf = parts.into_iter().collect();
             self.file(workspace, &inside).ok()?;
-            Some(inside.to_string_lossy().into_owned())
+            Some(inside.strip_prefix(&self.source_at).unwrap_or(&inside).display().to_string())
         });
     }
 }

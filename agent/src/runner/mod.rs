@@ -28,7 +28,6 @@ mod step;
 mod turn;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -313,15 +312,7 @@ impl Job<'_> {
             self.logs.append(index, format!("{line}\n").as_bytes());
         }
         annotations.truncate(JOB_ANNOTATIONS_MAX.saturating_sub(known.len()));
-        // The source knows its files from its own top.
-        let workspace = &self.state.workspace.seen().workspace;
-        let tops = [&workspace.join(&self.state.source_at), workspace];
-        for file in annotations.iter_mut().filter_map(|it| it.file.as_mut()) {
-            let within = tops.iter().find_map(|top| Path::new(file).strip_prefix(top).ok());
-            if let Some(within) = within.map(|it| it.display().to_string()) {
-                *file = within;
-            }
-        }
+        annotations.iter_mut().for_each(|it| self.state.name_from_source(it));
         known.append(&mut annotations);
     }
 
@@ -349,7 +340,9 @@ impl Job<'_> {
     }
 
     fn output(&self, index: u32) -> StepOutput {
-        let problems = Problems::new(self.matchers.clone(), self.state.workspace.clone());
+        let JobState { workspace, source_at, .. } = &self.state;
+        let problems =
+            Problems::new(self.matchers.clone(), (*workspace).clone(), source_at.clone());
         StepOutput::new(self.logs.clone(), index, self.state.secrets.clone(), self.debug)
             .finding(problems)
     }

@@ -1,13 +1,14 @@
 //! What a job knows while its steps run: contexts, environment, how it goes.
 
 use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 use steading_base::{Panicked, blocking};
 use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::action::RemoteAction;
 use steading_pipeline::expression::{self, Contexts, Object, Status, Value, World};
-use steading_pipeline::job::{EnvLayer, JobSpec, Text};
+use steading_pipeline::job::{Annotation, EnvLayer, JobSpec, Text};
 use tokio_util::task::TaskTracker;
 
 use super::effects::{Effects, FILES};
@@ -88,7 +89,7 @@ pub(super) struct JobState<'a> {
     /// Which steps wrote into the workspace, and when they began.
     pub(super) history: History,
     /// Where in the workspace the run's source was checked out last.
-    pub(super) source_at: std::path::PathBuf,
+    pub(super) source_at: PathBuf,
     /// The artifacts that its steps have downloaded.
     pub(super) downloaded: Vec<steading_model::Digest>,
     pub(super) contexts: Contexts,
@@ -179,7 +180,7 @@ impl<'a> JobState<'a> {
             env: BTreeMap::new(),
             path: workspace.programs(),
             history: History::default(),
-            source_at: Default::default(),
+            source_at: PathBuf::new(),
             downloaded: Vec::new(),
             contexts,
             github,
@@ -408,6 +409,14 @@ impl<'a> JobState<'a> {
         path_text(&self.workspace.shared_file(&self.workspace.step_file(name)))
     }
 
+    /// A file that is named absolutely gets the name that the run's source has for it.
+    pub(super) fn name_from_source(&self, Annotation { file, .. }: &mut Annotation) {
+        let workspace = &self.workspace.seen().workspace;
+        let tops = [&workspace.join(&self.source_at), workspace];
+        let within = tops.iter().find_map(|top| Path::new(file.as_ref()?).strip_prefix(top).ok());
+        *file = within.map(|it| it.display().to_string()).or(file.take());
+    }
+
     /// A member of the `github` context that is a text, and not empty.
     pub(super) fn github_member(&self, name: &str) -> Option<String> {
         match self.github.get(name) {
@@ -472,7 +481,7 @@ pub(super) fn is_expression(text: &str) -> bool {
     text.contains("${{")
 }
 
-pub(super) fn path_text(path: &std::path::Path) -> String {
+pub(super) fn path_text(path: &Path) -> String {
     path.to_string_lossy().into_owned()
 }
 

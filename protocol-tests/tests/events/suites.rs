@@ -116,6 +116,9 @@ jobs:
       - {uses: github/codeql-action/upload-sarif@v3, with: {sarif_file: in}}
       - run: |
           echo "::warning file=$PWD/in/a.c,line=1::said"
+          echo '{"problemMatcher": [{"owner": "cc", "pattern": [{"regexp": "^cc (.+) (1) (.+)$", "file": 1, "line": 2, "message": 3}]}]}' >cc.json
+          echo "::add-matcher::cc.json"
+          echo "cc $PWD/in/a.c 1 matched"
           for it in $(seq 40); do echo '<other/>' >$it.xml; done
           long=$(printf %0300d 0)
           echo "<testsuite><testcase name='${long}a' time='1'/><testcase name='${long}b' time='1'/></testsuite>" | tee junit.xml >test-copy.xml
@@ -126,8 +129,12 @@ jobs:
 fn odd_lists_reports_and_places_come_out_as_they_are_meant() {
     let site = Site::start(1);
     let sarif = r#"{"runs": [{"results": [{"message": {"text": "found"}, "locations": [{"physicalLocation":
-        {"artifactLocation": {"uri": "in/a.c"}, "region": {"startLine": 1}}}]}]}]}"#;
-    let run = site.run(ODD, &[("a.c", "int a;"), ("deep/lint.sarif", sarif)], "");
+        {"artifactLocation": {"uri": "a.c"}, "region": {"startLine": 1}}}]}]}]}"#;
+    let run = site.run(
+        ODD,
+        &[("a.c", "int a;"), ("deep.sarif/lint.sarif", sarif), ("deep.sarif/log", "")],
+        "",
+    );
     let (log, json) = (site.say(&format!("logs {run}")), site.json());
     assert!(
         log.contains("has dealt other tests") && log.contains("the matrix has 2 legs"),
@@ -137,7 +144,7 @@ fn odd_lists_reports_and_places_come_out_as_they_are_meant() {
     let all = view["annotations"]["annotations"].as_array().unwrap();
     let placed =
         Vec::from_iter(all.iter().filter(|it| it["file"] == "a.c" && it["source"][0] == "int a;"));
-    assert_eq!(placed.len(), 2, "{all:?}");
+    assert_eq!(placed.len(), 3, "{all:?}");
     let tests = || json(&format!("/projects/web/tests?run={run}"))["tests"].take();
     let first = tests();
     assert_eq!((&first["passed"], &first["failures"]), (&2.into(), &1.into()), "{first}");

@@ -51,6 +51,7 @@ pub(super) async fn upload(
     output.line(&format!("`{name}` has {count} result(s); the first hundred are annotations"));
     all.sort_by_key(|it| LEVELS.iter().position(|level| *level == it.level));
     for mut it in all {
+        state.name_from_source(&mut it);
         mask_annotation(&mut it, &state.secrets);
         it.message = head(&it.message, MESSAGE_BYTES_MAX).to_owned();
         it.title = it.title.map(|title| head(&title, MESSAGE_BYTES_MAX).to_owned());
@@ -66,7 +67,8 @@ fn read(workspace: &Workspace, path: &Path) -> io::Result<(Vec<Annotation>, usiz
         Ok(folder) => {
             let is_wanted = Patterns::parse(&["**/*.sarif"]).map_err(io::Error::other)?;
             let names = files(&folder, &is_wanted).map_err(io::Error::other)?;
-            let names = names.into_iter().map(PathBuf::from).collect();
+            let names =
+                names.into_iter().filter(|it| it.ends_with(".sarif")).map(PathBuf::from).collect();
             (folder, names)
         }
         Err(_) => (
@@ -147,10 +149,11 @@ fn annotation(
     let file = [own].into_iter().chain(listed).find(|it| it["uri"].is_string()).map(|location| {
         let base = |it: &&Value| run["originalUriBaseIds"].get(text(&it["uriBaseId"])?);
         let chain = Vec::from_iter(std::iter::successors(Some(location), base).take(BASES_MAX));
-        let path = chain.iter().rev().fold(root.to_owned(), |base, it| {
+        let path = chain.iter().rev().fold(PathBuf::new(), |base, it| {
             let uri = text(&it["uri"]).unwrap_or_default().trim_start_matches("file:");
             // A base that is no folder of the workspace was that of the tool's container.
-            let base = if base.starts_with(root) { &base } else { root };
+            let base =
+                if base.is_relative() || base.starts_with(root) { &base } else { Path::new("") };
             normal(&base.join(&*percent_decode_str(uri).decode_utf8_lossy()))
         });
         path.to_string_lossy().into_owned()
@@ -213,10 +216,11 @@ mod tests {
             "artifacts": [{"location": {"uri": "a.c", "uriBaseId": "SUB"}}],
         });
         for (location, want) in [
-            (json!({"uri": "a.c", "uriBaseId": "IN"}), "/w/sub/src/a.c"),
-            (json!({"index": 0}), "/w/sub/a.c"),
-            (json!({"uri": "a.c", "uriBaseId": "OTHER"}), "/w/a.c"),
-            (json!({"uri": "a.c", "uriBaseId": "RING"}), "/w/a.c"),
+            (json!({"uri": "a.c", "uriBaseId": "IN"}), "sub/src/a.c"),
+            (json!({"uri": "file:///w/a.c", "uriBaseId": "IN"}), "/w/a.c"),
+            (json!({"index": 0}), "sub/a.c"),
+            (json!({"uri": "a.c", "uriBaseId": "OTHER"}), "a.c"),
+            (json!({"uri": "a.c", "uriBaseId": "RING"}), "a.c"),
         ] {
             let result = json!({
                 "message": {"text": "{0} and {0} {{1}} {2}", "arguments": ["{1}", "b"]},
