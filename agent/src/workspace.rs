@@ -322,7 +322,8 @@ impl Workspace {
     ///
     /// What the file system says.
     pub fn open(&self) -> io::Result<Dir> {
-        Dir::open(&self.root.join(ABOVE))?.make_beneath(Path::new(NAME), self.user)
+        let (above, name) = (Dir::open(&self.root.join(ABOVE))?, Path::new(NAME));
+        above.beneath(name).or_else(|_| above.make_beneath(name, self.user))
     }
 
     /// Whom steps run as; none: the agent's own user.

@@ -172,6 +172,9 @@ impl<'a> JobState<'a> {
         // Never a person's own login, which may do more.
         let token = secret_values.get("GITHUB_TOKEN").map_or("", String::as_str);
         github.insert("token", Value::string(token));
+        for of_a_step in ["action"].into_iter().chain(FILES.map(|(_, member, _)| member)) {
+            github.insert(of_a_step, Value::Null);
+        }
         Self {
             spec,
             workspace,

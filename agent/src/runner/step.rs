@@ -1,5 +1,6 @@
 //! One step: what it is given, how it is executed, what comes back.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use super::image::Image;
 use super::of_the_run::{OF_THE_RUN, names_commit, variables_of_the_run};
 use super::output::StepOutput;
 use super::shell::Shell;
-use super::state::{JobState, path_text};
+use super::state::{JobState, is_expression, path_text};
 use super::{Host, builtin, image};
 use crate::cached::SideEffects;
 use crate::cached::in_any_run;
@@ -120,7 +121,7 @@ pub(super) async fn execute(
                             None
                         }
                         Some(cache) => {
-                            state.history.begin_dated(mark).await;
+                            begin_dated(state, mark).await;
                             let run =
                                 run_cached(state, host, given, cache, &script, &mut output, cancel);
                             Box::pin(run).await
@@ -143,9 +144,7 @@ pub(super) async fn execute(
                 Ok(with) => {
                     let parts = with.iter().flat_map(|(name, value)| [name, value]);
                     let mark = mark_of(state, given, [action].into_iter().chain(parts));
-                    if has_cached_steps(state) {
-                        state.history.begin_dated(mark).await;
-                    }
+                    begin_dated(state, mark).await;
                     run_action(state, host, given, (action, &with), &mut output, cancel).await
                 }
                 Err(message) => Err(StepEnd::failure(message)),
@@ -194,24 +193,27 @@ pub(super) async fn execute(
     end
 }
 
-async fn begin_processes(state: &mut JobState<'_>, mark: [u8; 32]) {
-    if has_cached_steps(state) {
+async fn begin_processes(state: &mut JobState<'_>, mark: Option<[u8; 32]>) {
+    if let Some(mark) = mark {
         state.history.begin_processes(mark).await;
     }
 }
 
-/// Only a cached step asks who wrote what.
-fn has_cached_steps(state: &JobState<'_>) -> bool {
-    state.spec.steps.iter().any(|step| step.cache.is_some())
+async fn begin_dated(state: &mut JobState<'_>, mark: Option<[u8; 32]>) {
+    if let Some(mark) = mark {
+        state.history.begin_dated(mark).await;
+    }
 }
 
 /// Tells what a step runs from what others do: see [`crate::cached::History`]. Of values that
 /// are secret, or differ from run to run, only the names count, also where they stand in `parts`.
+/// None in a job without a cached step: nobody else asks who wrote what.
 fn mark_of<'a>(
     state: &JobState<'_>,
     given: &Given<'_>,
     parts: impl IntoIterator<Item = &'a String>,
-) -> [u8; 32] {
+) -> Option<[u8; 32]> {
+    state.spec.steps.iter().find(|step| step.cache.is_some())?;
     let mut hasher = blake3::Hasher::new();
     let mut field = |text: &str| {
         hasher.update(&(text.len() as u64).to_le_bytes()).update(text.as_bytes());
@@ -222,10 +224,11 @@ fn mark_of<'a>(
         StepKind::Uses { with, .. } => with.iter().map(|(_, text)| text).collect(),
         StepKind::Wait { .. } | StepKind::Cancel { .. } => Vec::new(),
     };
-    let in_any_run = in_any_run(&given.contexts, &OF_THE_RUN, &of_the_run);
+    let in_any_run = LazyCell::new(|| in_any_run(&given.contexts, &OF_THE_RUN, &of_the_run));
     let value = |text, contexts| Some(state.text(text, contexts).ok()?.replace("\r\n", "\n"));
     let both = |text| Some((value(text, &given.contexts)?, value(text, &in_any_run)?));
-    let told: BTreeMap<String, String> = texts.into_iter().filter_map(both).collect();
+    let texts = texts.into_iter().filter(|text| is_expression(&text.value));
+    let told: BTreeMap<String, String> = texts.filter_map(both).collect();
     for part in parts {
         field(&state.secrets.mask(told.get(part).unwrap_or(part)));
     }
@@ -236,7 +239,7 @@ fn mark_of<'a>(
             field(value);
         }
     }
-    *hasher.finalize().as_bytes()
+    Some(*hasher.finalize().as_bytes())
 }
 
 /// Applies what the step left. The one place for executed and for cached steps.

@@ -33,8 +33,8 @@ impl Array {
 #[derive(Clone, Debug, Default)]
 pub struct Object {
     entries: Vec<(Arc<str>, Value)>,
-    /// From the key as it is compared to its position.
-    index: BTreeMap<String, usize>,
+    /// From the key as it is compared to its position. Each step gets a copy of its contexts, with the same keys.
+    index: Arc<BTreeMap<String, usize>>,
     case_sensitive: bool,
 }
 
@@ -55,7 +55,7 @@ impl Object {
         match self.index.get(&folded) {
             Some(&at) => self.entries[at].1 = value,
             None => {
-                self.index.insert(folded, self.entries.len());
+                Arc::make_mut(&mut self.index).insert(folded, self.entries.len());
                 self.entries.push((key.into(), value));
             }
         }
@@ -89,7 +89,7 @@ impl Object {
 /// Upper case, character by character, as .NET's ordinal comparison without case
 /// does: characters whose upper case is longer stay as they are.
 pub(crate) fn fold_case(text: &str) -> String {
-    text.chars().map(fold_char).collect()
+    if text.is_ascii() { text.to_ascii_uppercase() } else { text.chars().map(fold_char).collect() }
 }
 
 /// The upper case of a character where that is one character, and not ASCII for
