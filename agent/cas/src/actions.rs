@@ -5,7 +5,7 @@
 //! executed again.
 
 use std::fs;
-use std::io::{self, Write as _};
+use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -30,6 +30,9 @@ const KEEP_EIGHTHS: usize = 7;
 
 /// Largest encoded result, bytes. Bulk belongs into blobs.
 pub const RESULT_BYTES_MAX: usize = 3 << 20;
+
+/// So much is read without asking how large an entry is.
+const ENTRY_BYTES_USUAL: usize = 2 << 10;
 
 /// An entry's date on disk is renewed when it is older than this: it orders evictions.
 const USE_SAVE: Duration = Duration::from_secs(24 * 3600);
@@ -145,8 +148,10 @@ impl ActionCache {
         action: &Digest,
     ) -> Result<Option<ActionEntry>, ActionCacheError> {
         let path = self.path(scope, function, action);
-        let bytes = match fs::read(&path) {
-            Ok(bytes) => bytes,
+        let mut bytes = Vec::with_capacity(ENTRY_BYTES_USUAL);
+        let read = |file: fs::File| (&file).take(u64::MAX).read_to_end(&mut bytes).map(|_| file);
+        let file = match fs::File::open(&path).and_then(read) {
+            Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(source) => return Err(io_error("read", &path, source)),
         };
@@ -166,7 +171,8 @@ impl ActionCache {
             }
             Err(error) => return Err(error),
         }
-        note_use(&path);
+        // Only orders evictions: not worth an error.
+        let _ = note_use(&file);
         Ok(Some(entry))
     }
 
@@ -316,13 +322,9 @@ fn list(folder: &Path) -> Vec<(SystemTime, PathBuf)> {
         .collect()
 }
 
-fn note_use(path: &Path) {
-    let old = |file: &fs::File| {
-        let age = file.metadata()?.modified()?.elapsed().unwrap_or_default();
-        if age > USE_SAVE { file.set_modified(SystemTime::now()) } else { Ok(()) }
-    };
-    // Only orders evictions: not worth an error.
-    let _ = fs::File::open(path).and_then(|file| old(&file));
+fn note_use(file: &fs::File) -> io::Result<()> {
+    let age = file.metadata()?.modified()?.elapsed().unwrap_or_default();
+    if age > USE_SAVE { file.set_modified(SystemTime::now()) } else { Ok(()) }
 }
 
 /// Every blob that a result names, directly or through its trees, whose messages the

@@ -180,11 +180,10 @@ impl Blobs {
     /// [`BlobsError::Store`] and [`BlobsError::Remote`].
     pub async fn get(&self, digest: &Digest) -> Result<Option<Bytes>, BlobsError> {
         let digest = *digest;
-        if let Some(store) = self.local().cloned() {
-            let held = off_thread(move || store.get(FUNCTION, &digest)).await?;
-            if held.is_some() {
-                return Ok(held);
-            }
+        if let Some(store) = self.local()
+            && let Some(held) = store.read(FUNCTION, digest).await?
+        {
+            return Ok(Some(held));
         }
         let Some(remote) = self.remote() else { return Ok(None) };
         let bytes = remote.lasting(|| remote.get(&digest)).await?;

@@ -168,8 +168,8 @@ impl RemoteBlobs {
     /// [`BlobsError::Remote`], and [`BlobsError::Corrupt`] where the bytes are others.
     pub async fn get(&self, digest: &Digest) -> Result<Option<Bytes>, BlobsError> {
         if digest.size <= BATCH_BYTES_MAX as u64 {
-            let mut got = self.read_batch(&[*digest]).await?;
-            return Ok(got.pop().and_then(|(_, bytes)| bytes));
+            let answer = self.read_batch(&[*digest]).await?;
+            return Ok(verified(self.function, &[*digest], answer)?.pop().and_then(|it| it.1));
         }
         let mut bytes = Vec::new();
         let Some(mut stream) = self.read_stream(digest).await? else { return Ok(None) };
@@ -267,43 +267,18 @@ impl RemoteBlobs {
         }
     }
 
-    /// Verified blobs; none for those that the server lacks.
+    /// See [`verified`].
     async fn read_batch(
         &self,
         digests: &[Digest],
-    ) -> Result<Vec<(Digest, Option<Bytes>)>, BlobsError> {
+    ) -> Result<reapi::BatchReadBlobsResponse, BlobsError> {
         let request = reapi::BatchReadBlobsRequest {
             instance_name: self.instance.clone(),
             digests: digests.iter().map(reapi_digest).collect(),
             acceptable_compressors: Vec::new(),
             digest_function: reapi_digest_function(self.function),
         };
-        let response = self.inner.cas.clone().batch_read_blobs(request).await?.into_inner();
-        let mut got: HashMap<Digest, Option<Bytes>> = HashMap::with_capacity(digests.len());
-        for blob in response.responses {
-            let digest = blob.digest.as_ref().ok_or(BlobsError::Answer("a blob has no digest"))?;
-            let digest = blob_digest("digest", digest)?;
-            match blob.status.map_or(0, |status| status.code) {
-                0 if digest_of(self.function, &blob.data) == digest => {
-                    got.insert(digest, Some(Bytes::from(blob.data)));
-                }
-                0 => return Err(BlobsError::Corrupt(digest)),
-                code if code == tonic::Code::NotFound as i32 => {
-                    got.insert(digest, None);
-                }
-                code => {
-                    let status = tonic::Status::new(tonic::Code::from(code), "a blob of a batch");
-                    return Err(status.into());
-                }
-            }
-        }
-        digests
-            .iter()
-            .map(|digest| match got.get(digest) {
-                Some(bytes) => Ok((*digest, bytes.clone())),
-                None => Err(BlobsError::Answer("a batch lacks a blob that was asked for")),
-            })
-            .collect()
+        Ok(self.inner.cas.clone().batch_read_blobs(request).await?.into_inner())
     }
 
     async fn write_batches(&self, blobs: Vec<(Digest, Bytes)>) -> Result<(), BlobsError> {
@@ -379,6 +354,39 @@ impl RemoteBlobs {
         let slash = if self.instance.is_empty() { "" } else { "/" };
         format!("{}{slash}{kind}/{}/{digest}", self.instance, self.function.as_str())
     }
+}
+
+/// The blobs that were asked for, out of the answer; none for those that the server lacks.
+fn verified(
+    function: DigestFunction,
+    digests: &[Digest],
+    answer: reapi::BatchReadBlobsResponse,
+) -> Result<Vec<(Digest, Option<Bytes>)>, BlobsError> {
+    let mut got: HashMap<Digest, Option<Bytes>> = HashMap::with_capacity(digests.len());
+    for blob in answer.responses {
+        let digest = blob.digest.as_ref().ok_or(BlobsError::Answer("a blob has no digest"))?;
+        let digest = blob_digest("digest", digest)?;
+        match blob.status.map_or(0, |status| status.code) {
+            0 if digest_of(function, &blob.data) == digest => {
+                got.insert(digest, Some(Bytes::from(blob.data)));
+            }
+            0 => return Err(BlobsError::Corrupt(digest)),
+            code if code == tonic::Code::NotFound as i32 => {
+                got.insert(digest, None);
+            }
+            code => {
+                let status = tonic::Status::new(tonic::Code::from(code), "a blob of a batch");
+                return Err(status.into());
+            }
+        }
+    }
+    digests
+        .iter()
+        .map(|digest| match got.get(digest) {
+            Some(bytes) => Ok((*digest, bytes.clone())),
+            None => Err(BlobsError::Answer("a batch lacks a blob that was asked for")),
+        })
+        .collect()
 }
 
 /// Where an upload's bytes come from.

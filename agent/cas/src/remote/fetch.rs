@@ -24,7 +24,7 @@ use tonic::codegen::http;
 use tonic::{Code, Status};
 use tower::{Service, ServiceExt as _};
 
-use super::{CONCURRENT_REQUESTS, Inner, RemoteBlobs, batches};
+use super::{CONCURRENT_REQUESTS, Inner, RemoteBlobs, batches, verified};
 use crate::blobs::BlobsError;
 use crate::store::{Store, StoreError};
 
@@ -269,10 +269,12 @@ impl RemoteBlobs {
             [] => return Ok(Vec::new()),
             [large] if large.size > BATCH_BYTES_MAX as u64 => large,
             _ => {
-                let got =
+                let answer =
                     timeout(patience, self.read_batch(digests)).await.map_err(|_| late())??;
-                let lacked = got.iter().filter(|(_, it)| it.is_none()).map(|it| it.0).collect();
+                let digests = digests.to_vec();
                 return off_thread(move || {
+                    let got = verified(function, &digests, answer)?;
+                    let lacked = got.iter().filter(|it| it.1.is_none()).map(|it| it.0).collect();
                     let blobs =
                         got.iter().filter_map(|(it, bytes)| Some((*it, &bytes.as_ref()?[..])));
                     Ok(store.put_hashed(function, blobs).map(|()| lacked)?)

@@ -1,7 +1,7 @@
 //! Reading blobs.
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
 
@@ -37,14 +37,17 @@ impl Store {
         function: DigestFunction,
         digest: &Digest,
     ) -> Result<Option<Bytes>, StoreError> {
+        if digest.size == 0 {
+            return Ok((*digest == digest_of(function, b"")).then(Bytes::new));
+        }
         let known = self.look(function, digest);
-        let Some(mut file) = self.open_file(function, digest, known)? else { return Ok(None) };
+        let Some(file) = self.open_file(function, digest, known)? else { return Ok(None) };
         let path = || self.0.shared.path(&self.blob_path(function, digest));
-        let mut bytes = Vec::with_capacity(digest.size as usize);
-        match file.read_to_end(&mut bytes) {
-            Ok(_) if digest_of(function, &bytes) == *digest => (),
+        let mut bytes = Vec::new();
+        match read_whole(&file, digest.size as usize, &mut bytes) {
+            Ok(()) if digest_of(function, &bytes) == *digest => (),
             Err(source) if !is_rot(&source) => return Err(io_error("read", &path(), source)),
-            Ok(_) | Err(_) => {
+            Ok(()) | Err(_) => {
                 self.discard(function, digest, &file);
                 return Ok(None);
             }
@@ -317,6 +320,19 @@ impl Store {
         crate::sys::stat_at(&self.0.shared.blobs, self.blob_path(function, digest).as_str())
             .map(|stat| stat.st_ino)
     }
+}
+
+/// Reads a file that is to have so many bytes, as a rule by one call. Of a longer one there are more.
+fn read_whole(file: &File, size: usize, bytes: &mut Vec<u8>) -> io::Result<()> {
+    bytes.reserve_exact(size + 1);
+    while bytes.len() < size {
+        match rustix::io::read(file, rustix::buffer::spare_capacity(bytes)) {
+            Ok(0) => break,
+            Ok(_) | Err(rustix::io::Errno::INTR) => (),
+            Err(errno) => return Err(errno.into()),
+        }
+    }
+    Ok(())
 }
 
 /// Whether the file holds what the digest names. Its position stays.
