@@ -5,6 +5,7 @@
 //! it: as `Authorization` there, as the instance name here, which every client can say. Where entries go is fixed when
 //! the door is made; each tool has a scope of its own below that.
 
+mod corked;
 mod keyed;
 #[cfg(test)]
 mod tests;
@@ -162,7 +163,8 @@ impl Door {
                 Box::pin(door.clone().answer(routes.clone(), request))
             });
             open.push_back(connections.spawn(async move {
-                if let Err(error) = server.serve_connection(TokioIo::new(stream), answer).await {
+                let serve = |stream| server.serve_connection(TokioIo::new(stream), answer);
+                if let Err(error) = corked::over(stream, serve).await {
                     tracing::debug!(%error, "a tool's connection broke");
                 }
             }));

@@ -37,6 +37,8 @@ pub struct Windows {
 }
 
 impl Windows {
+    /// Largest frame that is taken. With HTTP/2's own 16 KiB each is a call of the system, and two records of TLS.
+    pub const FRAME_BYTES: u32 = 256 << 10;
     /// For answers that are read at once.
     pub const FAST: Self = Self { stream: 4 << 20, connection: 16 << 20 };
     /// For thousands of answers on one connection, each of which may wait for its reader: what
@@ -171,6 +173,7 @@ fn dial(
     let endpoint = Endpoint::from_static("http://coordinator.steading.internal")
         .initial_stream_window_size(windows.stream)
         .initial_connection_window_size(windows.connection)
+        .max_frame_size(Windows::FRAME_BYTES)
         .http2_keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(KEEP_ALIVE_ANSWER_MAX)
         .keep_alive_while_idle(true);

@@ -1,0 +1,113 @@
+//! A connection whose answers go out together.
+//!
+//! HTTP/2 sends each frame by a call of its own, and tools take frames of 16 KiB: a third of what a door spent on a
+//! read went into the kernel. Here nothing is sent until the server has nothing more to do, or the buffer is full.
+
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+
+use parking_lot::Mutex;
+use tokio::io::{AsyncRead, AsyncWrite, BufWriter, ReadBuf};
+
+/// What gathers at most, for each connection.
+const GATHERED_BYTES_MAX: usize = 256 << 10;
+
+/// The stream, as the server has it.
+#[derive(Debug)]
+pub(super) struct Corked<S>(Arc<Mutex<BufWriter<S>>>);
+
+/// Serves the stream so. The server must use it from the future that it answers, and from no other task.
+pub(super) async fn over<S, E, F>(stream: S, serve: impl FnOnce(Corked<S>) -> F) -> Result<(), E>
+where
+    S: AsyncWrite + Unpin,
+    E: From<io::Error>,
+    F: Future<Output = Result<(), E>>,
+{
+    let stream = Arc::new(Mutex::new(BufWriter::with_capacity(GATHERED_BYTES_MAX, stream)));
+    let send = |context: &mut Context<'_>| Pin::new(&mut *stream.lock()).poll_flush(context);
+    let broken =
+        poll_fn(|context| ready!(send(context)).map_or_else(Poll::Ready, |()| Poll::Pending));
+    let served = tokio::select! {
+        biased;
+        served = serve(Corked(Arc::clone(&stream))) => served,
+        error = broken => return Err(error.into()),
+    };
+    // Also what a server says to a request that it cannot read.
+    let sent = poll_fn(send).await;
+    served.and(sent.map_err(E::from))
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Corked<S> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.0.lock()).poll_read(context, buffer)
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut *self.0.lock()).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut *self.0.lock()).poll_write_vectored(context, bytes)
+    }
+
+    /// Or the server would copy them first.
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut *self.0.lock()).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_slow_reader_gets_each_answer_while_the_server_waits_and_the_last_though_it_fails() {
+        let (mut tool, door) = duplex(100);
+        let answer = &Vec::from_iter((0..GATHERED_BYTES_MAX + 1_000).map(|at| (at % 251) as u8));
+        let serve = over(door, |mut door| async move {
+            for piece in answer.chunks(999) {
+                door.write_all(piece).await?;
+            }
+            door.read_u8().await?;
+            door.write_all(b"no").await?;
+            Err(io::Error::other("a bad request"))
+        });
+        let ask = async {
+            let mut heard = vec![0; answer.len()];
+            tool.read_exact(&mut heard).await.unwrap();
+            tool.write_u8(0).await.unwrap();
+            tool.read_to_end(&mut heard).await.unwrap();
+            heard
+        };
+        let (served, heard) = tokio::join!(serve, ask);
+        assert_eq!(served.unwrap_err().to_string(), "a bad request");
+        assert_eq!(heard, [answer, &b"no"[..]].concat());
+    }
+}
