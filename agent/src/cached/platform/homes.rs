@@ -104,12 +104,16 @@ pub(super) fn tool_of(programs: &Path, env: &BTreeMap<String, String>) -> Option
 }
 
 impl Home {
-    /// Whether a step that says these words may call one of its programs.
-    pub(super) fn is_named(&self, words: &BTreeSet<String>, tools: &[String]) -> bool {
+    /// Whether `cache.tools` names it.
+    pub(super) fn is_among(&self, tools: &[String]) -> bool {
         tools
             .iter()
             .any(|tool| Manager::named(tool) == Some(self.manager) || Path::new(tool) == self.dir)
-            || self.programs.iter().flat_map(|dir| names(dir)).any(|name| words.contains(&name))
+    }
+
+    /// The names of its programs.
+    pub(super) fn names(&self) -> Vec<String> {
+        self.programs.iter().flat_map(|dir| names(dir)).collect()
     }
 
     /// Whether it has a program of this name.

@@ -96,6 +96,11 @@ pub(super) fn digest(dir: &Path, root: &Path, looked: &Looked) -> Result<Hash, P
     Ok(digest)
 }
 
+/// Whether a memo of this folder is in `dir`: else all of it has to be read.
+pub fn knows(dir: &Path, root: &Path) -> bool {
+    dir.join(memo_name(root)).exists()
+}
+
 /// Removes memos that nobody made or renewed for long, and all but the latest ones.
 pub(super) fn forget_old(dir: &Path) {
     let Ok(listing) = fs::read_dir(dir) else { return };

@@ -12,6 +12,7 @@
 //! long as the kernel tells of no change ([`watch`]), and [`TRUST`] at most; where it cannot tell,
 //! [`TRUST_UNWATCHED`], and never for what has to be known after a command.
 
+mod asked;
 mod homes;
 mod links;
 mod machine;
@@ -21,7 +22,7 @@ mod walk;
 mod watch;
 mod words;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, HashMap};
 use std::ffi::OsStr;
 use std::fs;
 use std::io;
@@ -36,20 +37,21 @@ use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::unistd::geteuid;
 use parking_lot::Mutex;
 
+use asked::Asked;
+pub use asked::ToolQuery;
 use homes::{Home, Manager};
 use links::Links;
 pub(crate) use links::normal;
 use memo::Hash;
+pub use memo::knows;
 use plan::Plan;
 use walk::{Kind, Looked, Stat};
 use watch::Watch;
 pub(super) use watch::insist;
 pub(crate) use words::{asked_beside, asks_git, words};
 
-use super::path::Place;
 use super::servers::Before;
 use crate::sandbox::{Bind, Cover, Support};
-use crate::workspace::Workspace;
 
 /// Folders among the memos: of tools that jobs fetched, and of what steps depended on.
 pub(super) const OF_JOBS: &str = "job";
@@ -140,27 +142,7 @@ struct Known {
     /// Of folders of PATH.
     links: Links,
     /// What the last steps saw: most of a run's ask the same.
-    seen: Vec<(Instant, Asked, Toolset)>,
-}
-
-/// A query that is about the machine alone.
-#[derive(Debug, PartialEq, Eq)]
-struct Asked {
-    words: BTreeSet<String>,
-    path: Vec<Place>,
-    linked: Vec<PathBuf>,
-    workspace: PathBuf,
-}
-
-impl Asked {
-    fn of(query: &ToolQuery<'_>) -> Self {
-        Self {
-            words: query.words.clone(),
-            path: query.path.to_vec(),
-            linked: query.linked.to_vec(),
-            workspace: query.workspace.dir(),
-        }
-    }
+    seen: Vec<(Instant, Asked, Arc<Toolset>)>,
 }
 
 /// One thing of the list.
@@ -191,21 +173,6 @@ fn inode_of(path: &Path) -> Option<u64> {
 
 fn stat_of(path: &Path) -> Option<Stat> {
     fs::symlink_metadata(path).ok().map(|about| Stat::of(&about))
-}
-
-/// What one step asks.
-#[derive(Debug, Clone, Copy)]
-pub struct ToolQuery<'a> {
-    pub words: &'a BTreeSet<String>,
-    /// `cache.tools`.
-    pub tools: &'a [String],
-    pub(super) path: &'a [Place],
-    /// Programs of the machine that the job's own folders of PATH link to.
-    pub linked: &'a [PathBuf],
-    /// PYENV_VERSION of the step, where it sets one.
-    pub python: Option<&'a str>,
-    pub workspace: &'a Workspace,
-    pub working_directory: &'a str,
 }
 
 /// What one step sees.
@@ -297,7 +264,7 @@ impl Platform {
     /// # Errors
     ///
     /// [`PlatformError`] names the tool that cannot be read.
-    pub fn tools(&self, query: &ToolQuery<'_>) -> Result<Toolset, PlatformError> {
+    pub fn tools(&self, query: &ToolQuery<'_>) -> Result<Arc<Toolset>, PlatformError> {
         self.look(query, TRUST_UNWATCHED)
     }
 
@@ -319,23 +286,21 @@ impl Platform {
         &self,
         query: &ToolQuery<'_>,
         trust_unwatched: Duration,
-    ) -> Result<Toolset, PlatformError> {
+    ) -> Result<Arc<Toolset>, PlatformError> {
         let mut known = self.known.lock();
         let now = Instant::now();
         let trust = if self.watch.is_quiet() { TRUST } else { trust_unwatched };
         if trust != TRUST && self.watch.is_complete() {
             *known = Known::default();
         }
+        let trusted = trust_unwatched.min(TRUST_UNWATCHED);
+        known.seen.retain(|(at, ..)| now.saturating_duration_since(*at) < trusted);
+        if let Some((.., seen)) = known.seen.iter().find(|(_, asked, _)| asked.answers(query)) {
+            return Ok(Arc::clone(seen));
+        }
         let old = |at: &Instant| now.saturating_duration_since(*at) >= trust;
         known.roots.retain(|path, (at, root)| !old(at) && root.is_as_it_was(path));
         known.links.forget(old);
-        let trusted = trust_unwatched.min(TRUST_UNWATCHED);
-        known.seen.retain(|(at, ..)| now.saturating_duration_since(*at) < trusted);
-        let asked = Asked::of(query);
-        let mut seen = known.seen.iter().filter(|_| query.tools.is_empty());
-        if let Some((.., seen)) = seen.find(|(_, other, _)| *other == asked) {
-            return Ok(seen.clone());
-        }
         // What was not looked at is not watched yet.
         let watched = known.roots.contains_key(Path::new("/usr"));
         let mut plan = Plan::new(query, &self.env, &mut known.links)?;
@@ -381,11 +346,11 @@ impl Platform {
             return Err(PlatformError::TooManyCovers { path });
         }
         properties.sort();
-        let Plan { binds, links, path, unopened, opened } = plan;
-        let seen = Toolset { properties, binds, covers, links, path, unopened };
+        let Plan { binds, links, path, unopened, opened, listened_for } = plan;
+        let seen = Arc::new(Toolset { properties, binds, covers, links, path, unopened });
         // Which tools of a home a step has, its workspace may say.
         if query.tools.is_empty() && !opened && known.seen.len() < SEEN_MAX {
-            known.seen.push((now, asked, seen.clone()));
+            known.seen.push((now, Asked::of(query, listened_for), Arc::clone(&seen)));
         }
         Ok(seen)
     }

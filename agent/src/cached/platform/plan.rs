@@ -42,6 +42,8 @@ pub(super) struct Plan {
     pub unopened: Vec<Home>,
     /// Some home is in it.
     pub opened: bool,
+    /// Programs by which words decided: where no home is in it, only their beginnings count.
+    pub listened_for: BTreeSet<String>,
 }
 
 impl Plan {
@@ -173,7 +175,10 @@ impl Plan {
                             }
                             // Programs that it only links to.
                             for program in links.leading_out(dir) {
-                                let whole = may_run(&program, query.words);
+                                let name = program.file_name().unwrap_or_default();
+                                let name = name.to_string_lossy().into_owned();
+                                let whole = may_run(&name, query.words);
+                                self.listened_for.insert(name);
                                 self.show_program(&program, whole, env);
                             }
                         }
@@ -193,7 +198,9 @@ impl Plan {
         env: &BTreeMap<String, String>,
         links: &mut Links,
     ) {
-        if !home.is_named(query.words, query.tools) {
+        let names = home.names();
+        if !home.is_among(query.tools) && !names.iter().any(|name| query.words.contains(name)) {
+            self.listened_for.extend(names);
             self.unopened.push(home.clone());
             return;
         }
@@ -236,11 +243,8 @@ impl Plan {
 }
 
 /// Whether a step that says these words may run a program: `python3.11` by `python3`.
-fn may_run(program: &Path, words: &BTreeSet<String>) -> bool {
-    program.file_name().is_some_and(|name| {
-        let name = name.to_string_lossy();
-        words.iter().any(|word| word.len() > 1 && name.starts_with(word.as_str()))
-    })
+fn may_run(program: &str, words: &BTreeSet<String>) -> bool {
+    words.iter().any(|word| word.len() > 1 && program.starts_with(word.as_str()))
 }
 
 /// The path without links, if a user who owns nothing of the machine gets there.
