@@ -1,11 +1,15 @@
 //! What a job's cached steps have to tell a farm goes there beside its next steps. Its end waits for that.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 
+use futures_util::FutureExt as _;
 use steading_model::Digest;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 
+use super::Request;
+use super::key::Key;
 use super::last::Last;
 
 /// Under way at once, each with its blobs pinned; then the next step waits.
@@ -14,7 +18,7 @@ const UNDER_WAY_MAX: usize = 8;
 /// What goes on behind the steps of one job. Dropped, it ends; the claims go with the lease.
 #[derive(Debug)]
 pub struct Behind {
-    pub(super) last: Option<Last>,
+    pub(super) last: Option<Arc<Last>>,
     inner: Mutex<Inner>,
 }
 
@@ -27,9 +31,16 @@ struct Inner {
 }
 
 impl Behind {
-    /// `last`: the REAPI instance name below which the job's tools have their scopes, and its refs, its own first.
-    pub(crate) fn new(last: Option<(String, Vec<String>)>) -> Self {
-        Self { last: last.map(|(scope, refs)| Last::new(&scope, refs)), inner: Mutex::default() }
+    pub(crate) fn new(last: Option<Last>) -> Self {
+        Self { last: last.map(Arc::new), inner: Mutex::default() }
+    }
+
+    /// The branch's next run is to be compared with this key.
+    pub(super) async fn remember(&self, request: &Arc<Request>, key: Arc<Key>) {
+        let Some(last) = self.last.clone().filter(|last| !last.has(request, &key)) else { return };
+        let request = Arc::clone(request);
+        self.begin(None, async move { Box::pin(last.note(&request, key)).map(|()| None).await })
+            .await;
     }
 
     /// `work` answers what people should know. `action`: whose result it leaves.
@@ -57,6 +68,13 @@ impl Behind {
         let mut inner = self.inner.lock().await;
         inner.wait_until(0).await;
         std::mem::take(&mut inner.notes)
+    }
+
+    /// The job is over, or cancelled: as far as it came, it is its branch's last run.
+    pub(crate) async fn leave_word(&self) {
+        if let Some(last) = &self.last {
+            Box::pin(last.write()).await;
+        }
     }
 }
 

@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -71,7 +72,7 @@ pub(super) struct Key {
     pub(super) unmatched: Vec<String>,
     /// Output patterns that may match nothing, without the `?`.
     pub optional: Vec<String>,
-    pub tools: Toolset,
+    pub tools: Arc<Toolset>,
     pub(super) words: BTreeSet<String>,
     path: JobPath,
     /// What the command gets, secrets included. What is masked of it is not in the key, which is
@@ -79,7 +80,7 @@ pub(super) struct Key {
     pub env: Environment,
     /// Under which name the script lies in [`STEADING_DIR`].
     pub script_name: String,
-    pub parts: Parts,
+    properties: Vec<reapi::platform::Property>,
 }
 
 /// How scripts ask for `__pycache__`, which holds the dates of its sources.
@@ -189,8 +190,6 @@ pub(super) fn key(
         properties.push((path_node(at), tool.seen.display().to_string()));
     }
     properties.sort();
-    let parts = parts(request, &env, &properties, &tools_of_job, &all_around);
-    let asks = asks(request, &env, &words);
     let properties = properties
         .into_iter()
         .map(|(name, value)| reapi::platform::Property { name, value })
@@ -201,12 +200,11 @@ pub(super) fn key(
         platform: Some(reapi::Platform { properties }),
         ..reapi::Action::default()
     };
-    let action: Bytes = action.encode_to_vec().into();
-    let (inputs, name) = (captured.summary.root, digest(&action));
+    let message: Bytes = action.encode_to_vec().into();
     Ok(Key {
-        action: name,
-        messages: vec![script, root, command, action],
-        inputs,
+        action: digest(&message),
+        messages: vec![script, root, command, message],
+        inputs: captured.summary.root,
         input_folder: captured.folder,
         input_times: captured.times,
         job_since_ns: request.history.begun_ns(),
@@ -223,17 +221,22 @@ pub(super) fn key(
         path,
         env,
         script_name,
-        parts: Parts {
-            action: name.to_string(),
-            inputs: inputs.to_string(),
-            named: parts,
-            asks,
-            ..Parts::default()
-        },
+        properties: action.platform.unwrap_or_default().properties,
     })
 }
 
 impl Key {
+    /// What it was made of, for people.
+    pub(super) fn parts(&self, request: &Request) -> Parts {
+        Parts {
+            action: self.action.to_string(),
+            inputs: self.inputs.to_string(),
+            named: named(request, self),
+            asks: asks(request, &self.env, &self.words),
+            ..Parts::default()
+        }
+    }
+
     /// Repositories whose being asked for is noticed. cargo looks into each for a list of files and
     /// makes nothing else of it: beside it only who runs [`Self::git`] is noticed.
     pub(super) fn watched(&self) -> &[String] {
@@ -318,12 +321,14 @@ fn job_path(request: &Request, platform: &Platform) -> JobPath {
 fn said_by(request: &Request) -> String {
     let seen = request.workspace.seen();
     let told = request.env.iter().filter(|(name, value)| {
-        let is_whole = ["/tmp", "/var/tmp"].map(Path::new).contains(&Path::new(value.as_str()))
-            || seen.temp == Path::new(value.as_str());
+        let is_whole = || {
+            ["/tmp", "/var/tmp"].map(Path::new).contains(&Path::new(value.as_str()))
+                || seen.temp == Path::new(value.as_str())
+        };
         // Of the run and the machine: no step means what these say.
-        let foreign = ["GITHUB_", "RUNNER_"].iter().any(|begin| name.starts_with(begin));
-        let is_told = *name != "PATH" && !request.of_the_run.contains(*name);
-        !foreign && is_told && !(is_whole && TEMPORARY.contains(&name.as_str()))
+        let is_told =
+            !is_of_the_runner(name) && *name != "PATH" && !request.of_the_run.contains(*name);
+        is_told && !(TEMPORARY.contains(&name.as_str()) && is_whole())
     });
     let said = format!("{}\n{}", request.script, request.shell.join(" "));
     told.fold(said, |all, (_, value)| all + "\n" + value)
@@ -372,13 +377,8 @@ fn asks(request: &Request, env: &Environment, words: &BTreeSet<String>) -> Strin
 }
 
 /// What people are told of when it changed, with the digest of each.
-fn parts(
-    request: &Request,
-    env: &Environment,
-    properties: &[(String, String)],
-    tools_of_job: &[Fetched],
-    around: &[Around],
-) -> BTreeMap<String, String> {
+fn named(request: &Request, key: &Key) -> BTreeMap<String, String> {
+    let Key { env, properties, tools_of_job, around, .. } = key;
     let short = |text: &str| blake3::hash(text.as_bytes()).to_hex()[..32].to_owned();
     let mut parts = BTreeMap::from([
         ("the script".to_owned(), short(&request.script)),
@@ -399,7 +399,7 @@ fn parts(
         };
         (name, short(&it.tree.to_string()))
     }));
-    parts.extend(properties.iter().map(|(name, value)| {
+    parts.extend(properties.iter().map(|reapi::platform::Property { name, value }| {
         let name = match (name.strip_prefix("tool:"), name.as_str()) {
             (Some(tool), _) => format!("`{tool}` on this machine"),
             (None, REPOSITORIES) => "where there are repositories".to_owned(),

@@ -1,7 +1,8 @@
-//! What a step depended on in its branch's last run, whichever agent ran it: an entry of the farm's cache under the step's
-//! name and the ref, in a scope like a build tool's. Only for people, so what cannot be read or written is left.
+//! What a job's steps depended on in its branch's last run, whichever agent ran it: an entry of the farm's cache under the
+//! job's name and the ref, in a scope like a build tool's. It is read once, and written at the job's end if a step had
+//! another key. Only for people, so what cannot be read or written is left.
 //!
-//! Inputs are nobody else's, so of each it has the path and 16 bits: enough to name the one that changed.
+//! Inputs are nobody else's, so of each it has the path and 16 bits: enough to name those that changed.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -9,144 +10,134 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
 use steading_base::off_thread;
 use steading_cas::Blobs;
-use steading_cas::client::Actions;
-use steading_cas::tree::{Entry, Folder};
+use steading_cas::client::{Actions, ActionsError};
 use steading_model::Digest;
-use steading_proto::{blob_digest, reapi, reapi_digest};
+use steading_model::limits::STEPS_PER_JOB_MAX;
+use steading_proto::{reapi, reapi_digest};
+use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
+use super::Request;
 use super::action::digest;
 use super::key::Key;
-use super::why::Parts;
+use super::why::{Parts, differences, list};
 
 const TOOL: &str = "last-run";
 
 /// How long a step waits to hear of it, and a job to have it told.
 const WAIT_MAX: Duration = Duration::from_secs(3);
 
-/// Largest list of inputs, bytes before it is compressed. Of more none is named.
-const LIST_BYTES_MAX: u64 = 32 << 20;
+/// Largest document, bytes before it is compressed. Of more nothing is told.
+const DOCUMENT_BYTES_MAX: u64 = 32 << 20;
 
-/// Where the last runs of a job's steps are found.
-#[derive(Clone, Debug)]
-pub(super) struct Last {
+/// By their names, each with the digest of its list of inputs.
+type Steps = BTreeMap<String, (Parts, String)>;
+
+/// The last runs of one job.
+#[derive(Debug)]
+pub(crate) struct Last {
     scope: String,
-    /// The run's own first.
-    refs: Vec<String>,
-}
-
-/// One step, with the way to the farm.
-#[derive(Clone, Debug)]
-pub(super) struct OfStep {
-    last: Last,
-    name: String,
-    key: Arc<Key>,
+    /// The entry of each ref, the run's own first.
+    entries: Vec<(Digest, OnceCell<Steps>)>,
+    /// Those of this run that are not as the first entry has them.
+    new: Mutex<Steps>,
     blobs: Blobs,
     actions: Actions,
 }
 
 impl Last {
-    pub(super) fn new(scope: &str, refs: Vec<String>) -> Self {
-        Self { scope: format!("{scope}/{TOOL}"), refs }
+    /// `scope`: the REAPI instance name below which the job's tools have theirs. `refs`: its own first.
+    pub(crate) fn new(scope: &str, job: &str, refs: &[String], farm: (Blobs, Actions)) -> Self {
+        let entry = |git_ref| (digest(format!("{git_ref}\n{job}").as_bytes()), OnceCell::new());
+        let (entries, (blobs, actions)) = (refs.iter().map(entry).collect(), farm);
+        Self { scope: format!("{scope}/{TOOL}"), entries, new: Mutex::default(), blobs, actions }
     }
 
-    pub(super) fn of(
-        &self,
-        name: &str,
-        key: &Arc<Key>,
-        blobs: &Blobs,
-        actions: &Actions,
-    ) -> OfStep {
-        let (name, key) = (name.to_owned(), Arc::clone(key));
-        OfStep { last: self.clone(), name, key, blobs: blobs.clone(), actions: actions.clone() }
-    }
-}
-
-impl OfStep {
     /// What has changed since the last run of the first ref that had one. None: none is known; within that none: it
     /// ran the same.
-    pub(super) async fn changed(&self) -> Option<Option<String>> {
+    pub(super) async fn changed(&self, request: &Request, key: Arc<Key>) -> Option<Option<String>> {
         let compare = async {
-            let all = join_all(self.last.refs.iter().map(|git_ref| self.read(git_ref))).await;
-            let (last, list) = all.into_iter().flatten().next()?;
-            let is_the_same = last.inputs == self.key.parts.inputs;
-            let path = match list.filter(|_| !is_the_same) {
-                Some(list) => self.first_difference(&list).await,
-                None => None,
+            let all = join_all(self.entries.iter().map(|entry| self.read(entry))).await;
+            let (last, list) = all.into_iter().find_map(|steps| steps?.get(&request.name))?;
+            let parts = key.parts(request);
+            let paths = match last.inputs == parts.inputs {
+                true => None,
+                false => self.differences(list, key).await,
             };
-            Some(self.key.parts.changed_since(&last, || path))
+            Some(parts.changed_since(last, || paths))
         };
         timeout(WAIT_MAX, compare).await.ok().flatten()
     }
 
-    /// From now on this is its branch's last run.
-    pub(super) async fn remember(self) -> Option<String> {
+    /// Whether it is known by now that the branch's last run had this key, too.
+    pub(super) fn has(&self, request: &Request, key: &Key) -> bool {
+        let last = self.entries.first().and_then(|(_, steps)| steps.get()?.get(&request.name));
+        last.is_some_and(|(last, _)| last.action == key.action.to_string())
+    }
+
+    /// Makes it part of what [`Last::write`] tells.
+    pub(super) async fn note(&self, request: &Request, key: Arc<Key>) {
+        let note = async {
+            self.read(self.entries.first()?).await?;
+            let parts = (!self.has(request, &key)).then(|| key.parts(request))?;
+            let list = off_thread(move || packed(&list(&key.input_folder))).await?;
+            let list = self.blobs.put(list.into()).await.ok()?;
+            self.new.lock().insert(request.name.clone(), (parts, list.to_string()))
+        };
+        let _ = timeout(WAIT_MAX, note).await;
+    }
+
+    /// From now on this is its branch's last run. Steps that it did not get to stay as they were.
+    pub(super) async fn write(&self) {
         let write = async {
-            let own = self.last.refs.first()?;
-            if self.read(own).await.is_some_and(|(last, _)| last.action == self.key.parts.action) {
-                return None;
+            let mut steps = Some(self.new.lock().clone()).filter(|it| !it.is_empty())?;
+            let (action, before) = self.entries.first()?;
+            for (name, step) in before.get()? {
+                if steps.len() < STEPS_PER_JOB_MAX && !steps.contains_key(name) {
+                    steps.insert(name.clone(), step.clone());
+                }
             }
-            let key = Arc::clone(&self.key);
-            let list = off_thread(move || {
-                let list = serde_json::to_vec(&list(&key.input_folder)).ok()?;
-                zstd::encode_all(&list[..], 1).ok()
-            });
-            let list = self.blobs.put(list.await?.into()).await.ok()?;
-            let (path, digest) = ("inputs".to_owned(), Some(reapi_digest(&list)));
-            let result = reapi::ActionResult {
-                output_files: vec![reapi::OutputFile { path, digest, ..<_>::default() }],
-                stdout_raw: serde_json::to_vec(&self.key.parts).ok()?,
+            // So that they stay for as long as the entry does.
+            let lists = steps.values().enumerate().map(|(at, (_, list))| reapi::OutputFile {
+                path: at.to_string(),
+                digest: list.parse().ok().as_ref().map(reapi_digest),
                 ..<_>::default()
-            };
-            self.actions
-                .update_action_result(&self.last.scope, &self.action(own), result)
-                .await
-                .ok()
+            });
+            let output_files = lists.collect();
+            let stdout_raw = off_thread(move || packed(&steps)).await?;
+            let result = reapi::ActionResult { output_files, stdout_raw, ..<_>::default() };
+            self.actions.update_action_result(&self.scope, action, result).await.ok()
         };
         let _ = timeout(WAIT_MAX, write).await;
-        None
     }
 
-    /// With its list of inputs.
-    async fn read(&self, git_ref: &str) -> Option<(Parts, Option<Digest>)> {
-        let found = self.actions.get_action_result(&self.last.scope, &self.action(git_ref)).await;
-        let result = found.ok()??.result;
-        let list = result.output_files.first().and_then(|file| file.digest.as_ref());
-        let list = list.and_then(|list| blob_digest("inputs", list).ok());
-        Some((serde_json::from_slice(&result.stdout_raw).ok()?, list))
+    /// None where the farm does not answer: the next step asks again.
+    async fn read<'a>(&self, (action, steps): &'a (Digest, OnceCell<Steps>)) -> Option<&'a Steps> {
+        let read = async {
+            let entry = self.actions.get_action_result(&self.scope, action).await?;
+            let steps = off_thread(move || unpacked(&entry?.result.stdout_raw)).await;
+            Ok::<_, ActionsError>(steps.unwrap_or_default())
+        };
+        steps.get_or_try_init(|| read).await.ok()
     }
 
-    async fn first_difference(&self, before: &Digest) -> Option<String> {
-        let before = Some(before).filter(|before| before.size <= LIST_BYTES_MAX)?;
-        let (before, key) = (self.blobs.get(before).await.ok()??, Arc::clone(&self.key));
-        off_thread(move || {
-            let text = zstd::Decoder::new(&before[..]).ok()?.take(LIST_BYTES_MAX);
-            let before: BTreeMap<String, u16> =
-                serde_json::from_reader(std::io::BufReader::new(text)).ok()?;
-            let now = list(&key.input_folder);
-            let differs = |path: &&String| before.get(*path) != now.get(*path);
-            before.keys().chain(now.keys()).filter(differs).min().cloned()
-        })
-        .await
-    }
-
-    fn action(&self, git_ref: &str) -> Digest {
-        digest(format!("{git_ref}\n{}", self.name).as_bytes())
+    async fn differences(&self, before: &str, key: Arc<Key>) -> Option<Vec<String>> {
+        let before = before.parse::<Digest>().ok().filter(|it| it.size <= DOCUMENT_BYTES_MAX)?;
+        let before = self.blobs.get(&before).await.ok()??;
+        off_thread(move || Some(differences(&unpacked(&before)?, &list(&key.input_folder)))).await
     }
 }
 
-fn list(inputs: &Folder) -> BTreeMap<String, u16> {
-    let mut list = BTreeMap::new();
-    inputs.visit(&mut |path, entry| {
-        let told = match entry {
-            Entry::File(file) => format!("{} {}", file.digest, file.permissions()),
-            Entry::Symlink { target } => format!("link {target}"),
-            Entry::Folder(folder) => format!("folder {:?}", folder.mode),
-        };
-        let [one, other, ..] = *blake3::hash(told.as_bytes()).as_bytes();
-        list.insert(path.to_owned(), u16::from_le_bytes([one, other]));
-    });
-    list
+fn packed(document: &impl serde::Serialize) -> Option<Vec<u8>> {
+    zstd::bulk::compress(&serde_json::to_vec(document).ok()?, 1).ok()
+}
+
+fn unpacked<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    let mut text = Vec::new();
+    zstd::Decoder::with_buffer(bytes).ok()?.take(DOCUMENT_BYTES_MAX).read_to_end(&mut text).ok()?;
+    serde_json::from_slice(&text).ok()
 }

@@ -55,6 +55,7 @@ pub(crate) use execute::NETWORK_ENV;
 pub use history::History;
 pub(crate) use history::in_any_run;
 pub use isolation::Isolation;
+pub(crate) use last::Last;
 use platform::{Platform, PlatformError};
 pub(crate) use result::replace_path;
 pub use run::run;

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use steading_base::off_thread;
 use steading_cas::client::{Actions, ActionsError};
 use steading_cas::tree;
-use steading_cas::{Blobs, BlobsError, remove_tree};
+use steading_cas::{Blobs, BlobsError, Store, remove_tree};
 use steading_model::{Digest, DigestFunction};
 use tokio_util::sync::CancellationToken;
 
@@ -74,17 +74,17 @@ pub async fn run(
         tracing::warn!(why, "no sandbox, though there was one");
         ran = Box::pin(run_in_scratch(&mut context, &request, log, cancel)).await;
     }
-    off_thread(move || {
-        // What was condemned meanwhile goes with it.
-        drop(blobs);
-        // A hit needs none.
-        if scratch.exists()
-            && let Err(error) = remove_tree(&scratch)
-        {
-            tracing::warn!(%error, scratch = %scratch.display(), "scratch not removed");
-        }
-    })
-    .await;
+    // A hit needs none.
+    if scratch.exists() {
+        off_thread(move || {
+            // What was condemned meanwhile goes with it.
+            drop(blobs);
+            if let Err(error) = remove_tree(&scratch) {
+                tracing::warn!(%error, scratch = %scratch.display(), "scratch not removed");
+            }
+        })
+        .await;
+    }
     ran
 }
 
@@ -118,8 +118,8 @@ async fn run_in_scratch(
         return Box::pin(step.execute_alone(why, log, cancel)).await;
     }
     let ran = Box::pin(step.find_or_execute(log, cancel)).await?;
-    if let Some((behind, last)) = step.context.behind.zip(step.last()) {
-        behind.begin(None, last.remember()).await;
+    if let Some(behind) = step.context.behind {
+        behind.remember(request, step.key).await;
     }
     Ok(ran)
 }
@@ -231,8 +231,7 @@ impl Step<'_, '_> {
         let scratch = self.context.scratch;
         fs::create_dir_all(scratch).map_err(io_error("create", scratch))?;
         let changed = self.changed_since_last().await?;
-        let last = self.last();
-        let since_last = async { last.as_ref()?.changed().await };
+        let since_last = self.changed_at_farm();
         let began = Instant::now();
         let executed = execute(self.context, self.request, &self.key, &self.support, log, cancel);
         let (executed, since_last) = tokio::join!(Box::pin(executed), Box::pin(since_last));
@@ -390,16 +389,19 @@ impl Step<'_, '_> {
         })
     }
 
-    /// A later step of the job may mask something of a result that others find.
+    /// A later step of the job may mask something of a result that others find. What is answered blocks.
+    fn noting(&self) -> impl FnOnce(&Store, &Outcome, &[Digest]) + Send + 'static {
+        let (request, key) = (self.request.clone(), self.key.clone());
+        move |store, outcome, made| {
+            let Request { history, secrets, .. } = &*request;
+            history.given.note_result(store, outcome, (&key.input_folder, made), &secrets.search());
+        }
+    }
+
     async fn note(&self, outcome: &Outcome, made: Vec<Digest>) {
         let Some(store) = self.context.blobs.local().cloned() else { return };
-        let (request, key, outcome) = (self.request.clone(), self.key.clone(), outcome.clone());
-        off_thread(move || {
-            let Request { history, secrets, .. } = &*request;
-            let made = (&key.input_folder, &made[..]);
-            history.given.note_result(&store, &outcome, made, &secrets.search());
-        })
-        .await;
+        let (note, outcome) = (self.noting(), outcome.clone());
+        off_thread(move || note(&store, &outcome, &made)).await;
     }
 
     /// Why the result must not be used again.

@@ -32,7 +32,7 @@ impl Names {
         let names: Arc<[String]> = names.into_iter().filter(|name| !name.is_empty()).collect();
         let longest = names.iter().map(String::len).max().unwrap_or(0);
         // It refuses more than some gigabytes of texts.
-        let automaton = AhoCorasick::new(&*names).ok().filter(|_| !names.is_empty());
+        let automaton = (!names.is_empty()).then(|| AhoCorasick::new(&*names).ok()).flatten();
         Self { names, automaton, longest, found: Mutex::default() }
     }
 

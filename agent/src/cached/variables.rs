@@ -22,10 +22,10 @@ fn beginnings(script: &str) -> BTreeSet<&str> {
 
 /// What is known of them before the inputs were looked into.
 #[derive(Debug)]
-pub(super) struct Variables {
-    given: BTreeMap<String, String>,
+pub(super) struct Variables<'a> {
+    given: Vec<(&'a String, &'a String)>,
     /// What speaks of the run and the machine: passed only to a step that declares or says it.
-    of_the_runner: BTreeMap<String, String>,
+    of_the_runner: Vec<(&'a String, &'a String)>,
     /// Names of those that hold something masked. If the step gets one, nothing of it is kept,
     /// and its value joins no key.
     masked: BTreeSet<String>,
@@ -49,13 +49,16 @@ pub(super) struct Environment {
 /// # Errors
 ///
 /// [`CachedError::NoSuchSecret`] for a secret that the job does not have.
-pub(super) fn variables(request: &Request, search: &Search) -> Result<Variables, CachedError> {
+pub(super) fn variables<'a>(
+    request: &'a Request,
+    search: &Search,
+) -> Result<Variables<'a>, CachedError> {
     let spec = &request.spec;
     let named = spec.secrets.iter().map(|name| {
         request.secrets.named(name).ok_or_else(|| CachedError::NoSuchSecret(name.clone()))
     });
     let named: Vec<String> = named.collect::<Result<_, _>>()?;
-    let (mut given, mut of_the_runner) = (request.env.clone(), BTreeMap::new());
+    let (mut given, mut of_the_runner) = (Vec::new(), Vec::new());
     let (mut masked, mut open) = (BTreeSet::new(), BTreeSet::new());
     for (name, value) in &request.env {
         // What is too short to be looked for is known where it stands alone.
@@ -63,9 +66,10 @@ pub(super) fn variables(request: &Request, search: &Search) -> Result<Variables,
         if is_masked {
             masked.insert(name.clone());
         } else if request.of_the_runner.contains(name) && !spec.env.contains(name) {
-            of_the_runner.extend(given.remove_entry(name));
+            of_the_runner.push((name, value));
             continue;
         }
+        given.push((name, value));
         let needs = is_masked
             && (spec.network_max_age_s.is_some()
                 || named.iter().any(|it| !it.is_empty() && value.contains(it.as_str())));
@@ -77,7 +81,7 @@ pub(super) fn variables(request: &Request, search: &Search) -> Result<Variables,
     Ok(Variables { given, of_the_runner, masked, open })
 }
 
-impl Variables {
+impl Variables<'_> {
     /// Decides, once all that the step runs was looked into, and adds what every step has. `said`:
     /// the open ones that were named there.
     pub(super) fn settle(
@@ -88,18 +92,18 @@ impl Variables {
         words: &BTreeSet<String>,
     ) -> Environment {
         let left_out: BTreeSet<String> = self.open.difference(said).cloned().collect();
-        self.given.retain(|name, _| !left_out.contains(name));
+        self.given.retain(|(name, _)| !left_out.contains(*name));
         self.masked.retain(|name| !left_out.contains(name));
         let mut begun = beginnings(&request.script);
-        begun.retain(|begun| !self.of_the_runner.contains_key(*begun));
-        self.of_the_runner.retain(|name, _| {
-            words.contains(name) || begun.iter().any(|begun| name.starts_with(begun))
+        begun.retain(|begun| !self.of_the_runner.iter().any(|(name, _)| name == begun));
+        self.of_the_runner.retain(|(name, _)| {
+            words.contains(*name) || begun.iter().any(|begun| name.starts_with(begun))
         });
         self.given.append(&mut self.of_the_runner);
         let mut all = constant(request.workspace.seen());
         for (name, value) in self.given {
-            if !(is_of_the_runner(&name) && all.contains_key(&name)) {
-                all.insert(name, value);
+            if !(is_of_the_runner(name) && all.contains_key(name)) {
+                all.insert(name.clone(), value.clone());
             }
         }
         all.insert("PATH".to_owned(), tools.path.join(":"));

@@ -1,7 +1,7 @@
 //! Why a step was executed again: what differs from its last execution on this machine, or what the farm
 //! knows of it ([`super::last`]), in one sentence. Only for people, so what cannot be read or written is left.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -58,19 +58,23 @@ impl Parts {
         unfit.filter(|why| self.action == now.action || does_so_again(why))
     }
 
-    /// What has changed since then; none where the same was executed. `input`: the path of one that differs.
+    /// What has changed since then; none where the same was executed. `inputs`: the paths that differ.
     pub(super) fn changed_since(
         &self,
         last: &Self,
-        input: impl FnOnce() -> Option<String>,
+        inputs: impl FnOnce() -> Option<Vec<String>>,
     ) -> Option<String> {
         if last.action == self.action {
             return None;
         }
         if last.inputs != self.inputs {
-            return Some(match input() {
-                Some(path) => format!("the input `{path}`"),
-                None => "an input".to_owned(),
+            return Some(match &inputs().unwrap_or_default()[..] {
+                [] => "an input".to_owned(),
+                [one] => format!("the input `{one}`"),
+                [one, two] => format!("the inputs `{one}` and `{two}`"),
+                [one, two, more @ ..] => {
+                    format!("the inputs `{one}`, `{two}` and {} more", more.len())
+                }
             });
         }
         let names = self.named.keys().chain(last.named.keys());
@@ -79,9 +83,10 @@ impl Parts {
         changed.min_by_key(|name| name.as_str() == ORDER).cloned()
     }
 
-    /// The first of its inputs that is not as among these, if the store still has their folders.
-    pub(super) fn differs_from(&self, store: &Store, inputs: &Folder) -> Option<String> {
-        first_difference(&tree::load(store, &self.inputs.parse::<Digest>().ok()?).ok()?, inputs)
+    /// Those of its inputs that are not as among these, if the store still has their folders.
+    pub(super) fn differs_from(&self, store: &Store, inputs: &Folder) -> Option<Vec<String>> {
+        let before = tree::load(store, &self.inputs.parse::<Digest>().ok()?).ok()?;
+        Some(differences(&list(&before), &list(inputs)))
     }
 
     /// To be compared with by the next execution.
@@ -101,18 +106,30 @@ fn file(dir: &Path, step: &str) -> PathBuf {
     dir.join(OF_STEPS).join(&name[..32])
 }
 
-/// In the order of names, folders before what is in them.
-fn first_difference(before: &Folder, now: &Folder) -> Option<String> {
-    let names = before.entries.keys().chain(now.entries.keys());
-    let names: std::collections::BTreeSet<&String> = names.collect();
-    names.into_iter().find_map(|name| match (before.entries.get(name), now.entries.get(name)) {
-        (before, now) if before == now => None,
-        (Some(Entry::Folder(before)), Some(Entry::Folder(now))) => {
-            let below = first_difference(before, now);
-            Some(below.map_or_else(|| name.clone(), |below| format!("{name}/{below}")))
-        }
-        _ => Some(name.clone()),
-    })
+/// Each path with 16 bits of what it is.
+pub(super) fn list(inputs: &Folder) -> BTreeMap<String, u16> {
+    let mut list = BTreeMap::new();
+    inputs.visit(&mut |path, entry| {
+        let told = match entry {
+            Entry::File(file) => format!("{} {}", file.digest, file.permissions()),
+            Entry::Symlink { target } => format!("link {target}"),
+            Entry::Folder(folder) => format!("folder {:?}", folder.mode),
+        };
+        let [one, other, ..] = *blake3::hash(told.as_bytes()).as_bytes();
+        list.insert(path.to_owned(), u16::from_le_bytes([one, other]));
+    });
+    list
+}
+
+/// The paths that are not the same in both, but for folders that came or went with one of these.
+pub(super) fn differences(
+    before: &BTreeMap<String, u16>,
+    now: &BTreeMap<String, u16>,
+) -> Vec<String> {
+    let all = before.keys().chain(now.keys()).filter(|path| before.get(*path) != now.get(*path));
+    let all = BTreeSet::from_iter(all.map(String::as_str));
+    let above = BTreeSet::from_iter(all.iter().filter_map(|path| Some(path.rsplit_once('/')?.0)));
+    all.difference(&above).map(|path| (*path).to_owned()).collect()
 }
 
 #[cfg(test)]
@@ -171,5 +188,13 @@ mod tests {
         assert_eq!(told(&first), None);
         assert_eq!(told(&make("2", 2, "gcc 12")).unwrap(), "the input `src/main.c`");
         assert_eq!(told(&make("3", 1, "gcc 13")).unwrap(), "`/usr`");
+        let mut more = make("4", 2, "gcc 12");
+        for (path, want) in [
+            ("new/a.h", "the inputs `new/a.h` and `src/main.c`"),
+            ("z", "the inputs `new/a.h`, `src/main.c` and 1 more"),
+        ] {
+            more.1.insert(path, Entry::Symlink { target: "x".to_owned() }).unwrap();
+            assert_eq!(told(&more).unwrap(), want);
+        }
     }
 }

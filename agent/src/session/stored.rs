@@ -4,11 +4,12 @@ use std::sync::Arc;
 
 use steading_cas::client::Actions;
 use steading_model::limits::JOB_LOG_STREAM;
+use steading_pipeline::job::JobSpec;
 use steading_pipeline::{CacheMode, refs_of};
 
 use super::held::Held;
 use super::job::Job;
-use crate::cached::Behind;
+use crate::cached::{Behind, Last};
 use crate::logs::JobLogs;
 use crate::tools::JobDoor;
 
@@ -31,8 +32,13 @@ impl Stored {
             true => format!("{}/job-{}", job.space, held.lease.job_id),
             false => format!("{}/trusted", job.space),
         });
-        let last = || scope.clone().map(|scope| (scope, refs_of(&job.spec.contexts["github"])));
-        let behind = is_remote.then(|| Arc::new(Behind::new(last())));
+        let last = |scope: &String| {
+            let JobSpec { file, key, contexts, .. } = &job.spec;
+            let (name, refs) =
+                (format!("{file} {key} {}", contexts["matrix"]), &contexts["github"]);
+            Last::new(scope, &name, &refs_of(refs), (job.blobs.clone(), actions.clone()))
+        };
+        let behind = is_remote.then(|| Arc::new(Behind::new(scope.as_ref().map(last))));
         // What tools put holds their logs unmasked, and forks read it: that takes the workflow's word.
         let has_secrets =
             is_remote && job.secrets.keys().any(|it| !FORGE_TOKENS.contains(&it.as_str()));
@@ -56,8 +62,11 @@ impl Stored {
             biased;
             lines = async { tokio::join!(results, entries) } => lines,
             () = held.signals.stop.cancelled() => return,
-            () = held.signals.cancel.cancelled() => return,
+            () = held.signals.cancel.cancelled() => (Vec::new(), None),
         };
+        if let Some(behind) = &self.behind {
+            held.signals.stop.run_until_cancelled(behind.leave_word()).await;
+        }
         for line in results.into_iter().chain(entries) {
             logs.append(JOB_LOG_STREAM, format!("{line}\n").as_bytes());
         }

@@ -82,7 +82,7 @@ fn why_a_step_missed_is_told_by_an_agent_that_never_ran_it() {
         // Against the default branch, and from then on against itself.
         ("topic", Some(("a.c", "a2")), Some("the input `a.c`")),
         ("topic", Some(("c.c", "c")), Some("the input `c.c`")),
-        ("main", Some(("c.c", "c2")), Some("the input `a.c`")),
+        ("main", Some(("c.c", "c2")), Some("the inputs `a.c` and `c.c`")),
     ]
     .into_iter()
     .enumerate()
@@ -102,6 +102,27 @@ fn why_a_step_missed_is_told_by_an_agent_that_never_ran_it() {
                 "{words:?}: {told}"
             );
         }
+    }
+}
+
+#[test]
+fn a_step_that_a_run_left_out_is_compared_with_the_run_before() {
+    if !isolates() {
+        return;
+    }
+    let check = "      - {run: cat a.h, if: vars.QUICK != 'yes', x-steading: {cache: {inputs: [a.h], outputs: []}}}\n";
+    let files = [("a.c", "a"), ("b.c", "b"), ("a.h", "h")];
+    let cluster = Cluster::without_agents(STEAD, 1);
+    let project = cluster.farm().project("web", &[BUILD, check].concat(), &files);
+    for (run, (file, quick)) in [("a.c", "no"), ("b.c", "yes"), ("a.h", "no")].iter().enumerate() {
+        std::fs::write(project.join(file), "edited").expect("write it");
+        let agent = cluster.start_agent(&format!("new{run}"), 1, &[]);
+        submit(&cluster, &project, &["--var", &format!("QUICK={quick}")]);
+        agent.terminate();
+        let told = cluster.stead(&["explain", &(run + 1).to_string()]);
+        let why = Vec::from_iter(told.split("again, because ").skip(1));
+        assert_eq!(why.len(), run.min(1), "{told}");
+        assert!(why.iter().all(|it| it.starts_with(&format!("the input `{file}`"))), "{told}");
     }
 }
 

@@ -1,18 +1,21 @@
 //! What is remembered of a step's last execution: why it is executed again, and whether that is worth a try.
 
+use std::sync::Arc;
+
 use steading_base::{now_ms, off_thread};
 use steading_cas::Store;
 
-use super::super::last::OfStep;
+use super::super::last::Last;
 use super::super::why::Parts;
 use super::super::{CachedError, Request};
 use super::Step;
 
 impl Step<'_, '_> {
-    /// What the farm knows of it, where there is one.
-    pub(super) fn last(&self) -> Option<OfStep> {
-        let last = self.context.behind?.last.as_ref()?;
-        Some(last.of(&self.request.name, &self.key, self.context.blobs, self.context.actions))
+    /// What has changed since its branch's last run, where there is a farm that knows: see [`Last::changed`].
+    pub(super) fn changed_at_farm(&self) -> impl Future<Output = Option<Option<String>>> + use<> {
+        let last: Option<Arc<Last>> = self.context.behind.and_then(|behind| behind.last.clone());
+        let (request, key) = (self.request.clone(), self.key.clone());
+        async move { last?.changed(&request, key).await }
     }
 
     /// Why it is executed again; from now on this execution is the last one.
@@ -22,7 +25,7 @@ impl Step<'_, '_> {
         let key = self.key.clone();
         off_thread(move || {
             let name = name_of(&request, &store);
-            let (parts, dir) = (&key.parts, platform.dir());
+            let (parts, dir) = (&key.parts(&request), platform.dir());
             let Some(last) = Parts::of_last(dir, &name) else {
                 parts.remember(dir, &name);
                 return Ok(None);
@@ -43,7 +46,7 @@ impl Step<'_, '_> {
         let (platform, request) = (self.context.platform.clone(), self.request.clone());
         // What is masked in this run may not be in the next one.
         let unfit = Some(request.secrets.mask(why));
-        let parts = Parts { unfit, unfit_ms: now_ms(), ..self.key.parts.clone() };
+        let parts = Parts { unfit, unfit_ms: now_ms(), ..self.key.parts(&request) };
         let Some(store) = self.context.blobs.local().cloned() else { return };
         let name = name_of(&request, &store);
         off_thread(move || parts.remember(platform.dir(), &name)).await;

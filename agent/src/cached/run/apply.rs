@@ -44,8 +44,9 @@ impl Step<'_, '_> {
         layer: &Digest,
         order: &Order,
     ) -> Result<(), CachedError> {
-        let (store, apply) = (store.clone(), self.application(*layer, order.clone()));
-        off_thread(move || apply(&store)).await?;
+        let (store, apply) = (store.clone(), self.application(*layer));
+        let order = order.clone();
+        off_thread(move || apply(&store, &order)).await?;
         Ok(())
     }
 
@@ -53,10 +54,9 @@ impl Step<'_, '_> {
     pub(super) fn application(
         &self,
         layer: Digest,
-        order: Order,
-    ) -> impl FnOnce(&Store) -> Result<(), TreeError> + Send + 'static {
+    ) -> impl FnOnce(&Store, &Order) -> Result<(), TreeError> + Send + 'static {
         let (request, key) = (self.request.clone(), self.key.clone());
-        move |store| {
+        move |store, order| {
             let made = tree::load(store, &layer)?;
             let (from_ns, until_ns) =
                 (request.history.since_ns(), clock_ns(ClockId::CLOCK_REALTIME_COARSE));

@@ -7,8 +7,8 @@ use steading_pipeline::job::Hit;
 
 use super::*;
 
-/// What a result brings besides its layer: side effects, log, and the layer's pin.
-type Ready = (SideEffects, Bytes, FetchedTree);
+/// What a result brings besides its layer: side effects and log.
+type Ready = (SideEffects, Bytes);
 
 impl Step<'_, '_> {
     /// Applies the result that the cache has, if it has one that can be believed.
@@ -89,32 +89,14 @@ impl Step<'_, '_> {
         outcome: &Outcome,
         log: &mut dyn OutputSink,
     ) -> Result<Option<Ran>, CachedError> {
-        // When the outputs were written: without that they are of no use.
-        let Some(order) = self.document::<Order>(outcome.order()).await else {
+        let ready = match self.replay_here(outcome).await {
+            Some(ready) => Some(ready),
+            None => Box::pin(self.replay_fetched(outcome)).await,
+        };
+        let Some((effects, text)) = ready else {
             self.lost = Some(outcome.layer);
             return Ok(None);
         };
-        let here = self.replay_here(outcome, &order).await;
-        let fetch = || patiently(AWAY_WAIT, CachedError::is_transient, || self.fetch(outcome));
-        let ready = match here {
-            Some(ready) => Ok(ready),
-            None => match self.cancel.run_until_cancelled(fetch()).await {
-                Some(Ok(ready)) => self.apply_own(&outcome.layer, &order).await.map(|()| ready),
-                Some(Err(error)) => Err(error),
-                None => return Ok(None),
-            },
-        };
-        let (effects, text, layer) = match ready {
-            Ok(ready) => ready,
-            Err(error) => {
-                tracing::warn!(
-                    action = %self.key.action, %error, "a result's blob is gone, executed again"
-                );
-                self.lost = Some(outcome.layer);
-                return Ok(None);
-            }
-        };
-        self.note(outcome, layer.files.clone()).await;
         log.write(Stream::Out, &text);
         log.flush();
         let mut ran = self.ended(outcome.exit());
@@ -125,31 +107,50 @@ impl Step<'_, '_> {
         Ok(Some(ran))
     }
 
-    /// [`Step::fetch`] and [`Step::apply`] in one go, where the local store has all that
-    /// the outcome names. None: it has not, or something failed, which the long way tells.
-    async fn replay_here(&self, outcome: &Outcome, order: &Order) -> Option<Ready> {
+    /// All in one go, where the local store has what the outcome names. None: it has not, or something failed, which
+    /// the long way tells.
+    async fn replay_here(&self, outcome: &Outcome) -> Option<Ready> {
         let store = self.context.blobs.local()?.clone();
-        let (outcome, apply) = (outcome.clone(), self.application(outcome.layer, order.clone()));
+        let (apply, note) = (self.application(outcome.layer), self.noting());
+        let outcome = outcome.clone();
         off_thread(move || {
-            let mut effects = SideEffects::default();
+            let get = |digest: &Digest| store.get(DigestFunction::Blake3, digest).ok()?;
+            let (mut effects, mut order) = (SideEffects::default(), None);
             for (name, digest) in &outcome.effects {
-                let bytes = store.get(DigestFunction::Blake3, &digest.parse().ok()?).ok()??;
+                let bytes = get(&digest.parse().ok()?)?;
                 effects.set(name, &bytes);
+                order = order.or((name == ORDER).then_some(bytes));
             }
-            let text = store.get(DigestFunction::Blake3, &outcome.log).ok()??;
-            let tree = steading_cas::held_tree(&store, &outcome.layer)?;
-            apply(&store).ok()?;
-            Some((effects, text, tree))
+            let (order, text) = (serde_json::from_slice(&order?).ok()?, get(&outcome.log)?);
+            let layer = steading_cas::held_tree(&store, &outcome.layer)?;
+            apply(&store, &order).ok()?;
+            note(&store, &outcome, &layer.files);
+            Some((effects, text))
         })
         .await
     }
 
-    async fn fetch(&self, outcome: &Outcome) -> Result<Ready, CachedError> {
+    async fn replay_fetched(&self, outcome: &Outcome) -> Option<Ready> {
+        // When the outputs were written: without that they are of no use.
+        let order = self.document::<Order>(outcome.order()).await?;
+        let fetched = patiently(AWAY_WAIT, CachedError::is_transient, || self.fetch(outcome));
+        let ready = match self.cancel.run_until_cancelled(fetched).await? {
+            Ok(ready) => self.apply_own(&outcome.layer, &order).await.map(|()| ready),
+            Err(error) => Err(error),
+        };
+        let action = self.key.action;
+        let gone =
+            |error: &_| tracing::warn!(%action, %error, "a result's blob is gone, executed again");
+        let (ready, layer) = ready.inspect_err(gone).ok()?;
+        self.note(outcome, layer.files.clone()).await;
+        Some(ready)
+    }
+
+    async fn fetch(&self, outcome: &Outcome) -> Result<(Ready, FetchedTree), CachedError> {
         let blobs: &Blobs = self.context.blobs;
         let effects = result::get_effects(blobs, &outcome.effects).await?;
         let text = blobs.get(&outcome.log).await?;
         let text = text.ok_or(BlobsError::Missing(vec![outcome.log]))?;
-        let tree = blobs.fetch_tree(&outcome.layer).await?;
-        Ok((effects, text, tree))
+        Ok(((effects, text), blobs.fetch_tree(&outcome.layer).await?))
     }
 }
