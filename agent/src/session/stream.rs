@@ -24,7 +24,10 @@ use crate::supervisor::boottime_ms;
 const OUTBOX_MAX: usize = 256;
 
 /// Progress reports taken in one go.
-const PROGRESS_BATCH: usize = 64;
+const PROGRESS_BATCH: usize = OUTBOX_MAX / 4;
+
+/// After some went, how long the next ones gather: a message costs more than a step that is found in the cache.
+const PROGRESS_PAUSE: Duration = Duration::from_millis(15);
 
 /// How long a coordinator may take to open a session: one that is stopped takes the
 /// request, and says nothing.
@@ -111,7 +114,8 @@ impl Session<'_> {
         let mut ticks = tokio::time::interval(Duration::from_millis(RENEW_PERIOD_MS));
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         ticks.reset();
-        let mut reports = Vec::with_capacity(PROGRESS_BATCH);
+        let mut reports = Vec::new();
+        let mut pause = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
         loop {
             // Leases before everything else.
             tokio::select! {
@@ -134,10 +138,14 @@ impl Session<'_> {
                         tracing::error!(%error, "an attempt panicked");
                     }
                 }
-                count = progress.recv_many(&mut reports, PROGRESS_BATCH) => {
-                    if count > 0 {
-                        self.progress(&mut reports);
+                _ = async {
+                    pause.as_mut().await;
+                    progress.recv_many(&mut reports, PROGRESS_BATCH).await
+                } => {
+                    if reports.len() < PROGRESS_BATCH {
+                        pause.as_mut().reset(tokio::time::Instant::now() + PROGRESS_PAUSE);
                     }
+                    self.progress(&mut reports);
                 }
             }
         }
@@ -271,7 +279,9 @@ impl Session<'_> {
             progress.lease = Some(lease);
             progress.steps.push(step);
         }
-        for progress in by_lease.into_values() {
+        // Leases must find room.
+        let room = self.outbox.capacity().saturating_sub(OUTBOX_MAX / 2);
+        for progress in by_lease.into_values().take(room) {
             let _ = self.say(Say::Progress(progress));
         }
     }
