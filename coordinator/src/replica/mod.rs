@@ -107,7 +107,7 @@ impl Options {
     /// For one that lives in another program and starts often: small files.
     pub const fn embedded(dir: PathBuf) -> Self {
         let cadence =
-            Cadence { checkpoint_entries: 10_000, checkpoint_ms: 30_000, snapshot_bytes: 16 << 20 };
+            Cadence { checkpoint_entries: 1_000, checkpoint_ms: 30_000, snapshot_bytes: 4 << 20 };
         Self {
             dir,
             segment_bytes: 4 << 20,

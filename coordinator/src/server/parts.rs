@@ -122,13 +122,12 @@ pub(super) fn open(config: &Config, joined: Option<Joined>) -> anyhow::Result<Op
     let sealer = Sealer::open(&dir.join("seal.key")).context("open the key for secrets")?;
     let backups = Hourly::new(config, sealer.key())?;
     let logs = Arc::new(Logs::open(&dir.join("logs")).context("open the logs")?);
+    let of_its_kind = if config.alone.is_some() { Options::embedded } else { Options::server };
     let options = Options {
         segment_bytes: config.segment_bytes,
         join: joined,
         feature_level: config.feature_level,
-        // Nobody joins a person's own machine.
-        recalls: config.alone.is_none(),
-        ..Options::server(dir.join("replica"))
+        ..of_its_kind(dir.join("replica"))
     };
     let Started { replica, thread, notices, outbound } =
         Replica::start(options).context("start the replica")?;

@@ -91,6 +91,8 @@ pub struct Farm {
     stop_serving: CancellationToken,
     agent: JoinSet<anyhow::Result<()>>,
     stop_agent: CancellationToken,
+    /// Until then the agent makes itself ready, and nobody answers it.
+    agent_may_ask: CancellationToken,
     connect: mpsc::Sender<std::io::Result<DuplexStream>>,
     data_dir: PathBuf,
     /// Held until everything has stopped.
@@ -131,6 +133,7 @@ impl Farm {
             stop_serving,
             agent: JoinSet::new(),
             stop_agent: CancellationToken::new(),
+            agent_may_ask: CancellationToken::new(),
             connect,
             data_dir: data_dir.to_owned(),
             _lock: lock,
@@ -139,10 +142,17 @@ impl Farm {
 
     /// A connection over memory.
     pub fn channel(&self) -> Channel {
+        self.channel_after(None)
+    }
+
+    fn channel_after(&self, sign: Option<CancellationToken>) -> Channel {
         let connect = self.connect.clone();
         no_address().connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
-            let connect = connect.clone();
+            let (connect, sign) = (connect.clone(), sign.clone());
             async move {
+                if let Some(sign) = sign {
+                    sign.cancelled().await;
+                }
                 let (here, there) = tokio::io::duplex(DUPLEX_BYTES);
                 let gone = |_| std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
                 connect.send(Ok(there)).await.map_err(gone)?;
@@ -170,7 +180,7 @@ impl Farm {
         Blobs::Local(self.store())
     }
 
-    /// Starts the agent, which registers by itself.
+    /// Starts the agent, which registers from [`Farm::open`] on.
     ///
     /// # Errors
     ///
@@ -200,15 +210,17 @@ impl Farm {
             program: program()?,
             resources: resources(),
         };
-        let cluster = steading_agent::Cluster::single(self.channel());
+        let cluster =
+            steading_agent::Cluster::single(self.channel_after(Some(self.agent_may_ask.clone())));
         let stop = self.stop_agent.clone();
         self.agent.spawn(async move { steading_agent::run(config, cluster, stop).await });
         Ok(())
     }
 
-    /// Lets other processes of this user read logs and cancel while the run goes on.
+    /// Lets the agent take jobs, and other processes of this user read logs and cancel while the run goes on.
     /// Where that cannot be, as in a folder with a very long path, they have to wait.
-    pub fn listen(&mut self) {
+    pub fn open(&mut self) {
+        self.agent_may_ask.cancel();
         let path = socket(&self.data_dir);
         // What a killed process left; the lock says that it is nobody's.
         let _ = std::fs::remove_file(&path);
