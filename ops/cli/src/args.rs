@@ -30,9 +30,14 @@ pub enum LogFormat {
     Json,
 }
 
+const TO_BEGIN: &str = "To begin with:
+  on this machine  stead run, then logs or explain
+  on a farm        stead login, submit --wait, runs, status
+  to set one up    stead dev to try it; coordinator, token create, agent";
+
 /// Runs pipelines: here, or on a farm.
 #[derive(Debug, Parser)]
-#[command(name = "stead", version, about, max_term_width = 100)]
+#[command(name = "stead", version, about, max_term_width = 100, after_help = TO_BEGIN)]
 pub struct Cli {
     #[command(subcommand)]
     pub verb: Verb,

@@ -166,8 +166,15 @@ fn named(said: Said) -> Result<Named, Failure> {
     let is_secure = |endpoint: &Endpoint| matches!(endpoint, Endpoint::Tls(_));
     let named = said.coordinator.as_deref().map(Endpoint::read_all).transpose()?;
     // A certificate is only for those who ask for one.
-    let wants = named.is_none_or(|endpoints| endpoints.iter().any(is_secure));
+    let wants = named.as_ref().is_none_or(|endpoints| endpoints.iter().any(is_secure));
     let context = said.context.as_deref().filter(|_| wants).map(Context::load).transpose()?;
+    // Who names a coordinator of the farm that they are logged in to.
+    let context = context.or_else(|| {
+        let login =
+            Context::load(&default_path().filter(|_| std::env::var_os(PIN).is_none())?).ok()?;
+        let known = Endpoint::read_all(&login.coordinators.join(",")).ok()?;
+        named?.iter().any(|endpoint| known.contains(endpoint)).then_some(login)
+    });
     let (listed, identity) = match context {
         Some(context) => (Some(context.coordinators.join(",")), context.identity),
         None => (None, None),
@@ -188,7 +195,7 @@ fn named(said: Said) -> Result<Named, Failure> {
                 return Ok(Named { coordinators, name, arguments: said.arguments });
             }
             return Err(Failure::usage(format!(
-                "`{name}` wants to know who asks\n  hint: name a context with an `identity` by \
+                "`{name}` wants to know who asks\n  hint: `stead login` there, or name a context with an `identity` by \
                  --context or {CONTEXT}; in another CI system, set {PIN}"
             )));
         }

@@ -7,9 +7,6 @@ use steading_pipeline::{Called, Diagnostic, Parsed};
 use crate::find::Found;
 use crate::text::clean;
 
-/// What parses: whoever runs a pipeline needs all of it, whoever looks does not.
-pub type Parse = fn(&str, &[u8], Option<&[u8]>, &Called) -> Result<Parsed, Vec<Diagnostic>>;
-
 /// Longest part of a source line that is shown, characters; what does not fit a
 /// terminal's width helps nobody.
 const SHOWN_MAX: usize = 160;
@@ -41,18 +38,17 @@ pub fn render(diagnostic: &Diagnostic, text: &[u8]) -> String {
     out
 }
 
-/// Parses the pipeline, and answers what is to say of it, each with the text that it is about, and
+/// What is to say of a pipeline that was parsed so, each with the text that it is about, and
 /// whether it can run.
 pub fn of<'a>(
-    parse: Parse,
+    parsed: &Result<Parsed, Vec<Diagnostic>>,
     found: &Found,
     pipeline: &'a [u8],
     overlay: Option<&'a [u8]>,
     called: &'a Called,
 ) -> (Vec<(Diagnostic, &'a [u8])>, bool) {
-    let parsed = parse(&found.name, pipeline, overlay, called);
     let (diagnostics, good) = match parsed {
-        Ok(parsed) => (parsed.warnings, true),
+        Ok(parsed) => (&parsed.warnings, true),
         Err(diagnostics) => (diagnostics, false),
     };
     let with_text = |mut one: Diagnostic| {
@@ -64,19 +60,18 @@ pub fn of<'a>(
         let text = text.or(overlay).unwrap_or_default();
         (one, text)
     };
-    (diagnostics.into_iter().map(with_text).collect(), good)
+    (diagnostics.iter().cloned().map(with_text).collect(), good)
 }
 
-/// Parses the pipeline, and answers what is to say of it for people and whether it can run. Of the
-/// warnings at most `warnings_max` are said.
+/// The same for people. Of the warnings at most `warnings_max` are said.
 pub fn check(
-    (warnings_max, parse): (usize, Parse),
+    (warnings_max, parsed): (usize, &Result<Parsed, Vec<Diagnostic>>),
     found: &Found,
     pipeline: &[u8],
     overlay: Option<&[u8]>,
     called: &Called,
 ) -> (String, bool) {
-    let (diagnostics, good) = of(parse, found, pipeline, overlay, called);
+    let (diagnostics, good) = of(parsed, found, pipeline, overlay, called);
     let (mut out, mut warnings) = (String::new(), 0);
     for (one, text) in &diagnostics {
         warnings += usize::from(one.warning);

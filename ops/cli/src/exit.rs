@@ -4,6 +4,8 @@ use std::process::ExitCode;
 
 use steading_proto::endpoint::EndpointError;
 
+use crate::text::{columns, folded};
+
 /// How a verb ended that did what it was asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
@@ -60,13 +62,9 @@ pub fn code(outcome: Result<Ended, Failure>) -> ExitCode {
         Ok(Ended::FarmFailed) => 3,
         Ok(Ended::Interrupted) => INTERRUPTED,
         Err(Failure::Printed) => 2,
-        Err(failure @ Failure::Usage(_)) => {
-            eprintln!("error: {failure}");
-            2
-        }
-        Err(failure @ Failure::Farm(_)) => {
-            eprintln!("error: {failure}");
-            3
+        Err(failure) => {
+            eprint!("{}", folded(&format!("error: {failure}\n"), columns(std::io::stderr())));
+            if matches!(failure, Failure::Usage(_)) { 2 } else { 3 }
         }
     })
 }

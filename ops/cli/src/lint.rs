@@ -104,7 +104,8 @@ fn in_folder(folder: &Path) -> Result<Vec<PathBuf>, FindError> {
 /// What is to say of the file, and whether it can run.
 fn check(file: &Path, here: &Path) -> Result<(String, bool), FindError> {
     with(file, here, |found, pipeline, overlay, called| {
-        diagnostics::check((usize::MAX, parse_here), found, pipeline, overlay, called)
+        let parsed = parse_here(&found.name, pipeline, overlay, called);
+        diagnostics::check((usize::MAX, &parsed), found, pipeline, overlay, called)
     })
 }
 
@@ -115,7 +116,8 @@ fn diagnose(
     from_source: bool,
 ) -> Result<(Vec<Diagnostic>, bool), FindError> {
     with(file, here, |found, pipeline, overlay, called| {
-        let (all, good) = diagnostics::of(parse_here, found, pipeline, overlay, called);
+        let parsed = parse_here(&found.name, pipeline, overlay, called);
+        let (all, good) = diagnostics::of(&parsed, found, pipeline, overlay, called);
         let named = |(one, _): (Diagnostic, _)| match from_source && one.file == found.shown {
             true => Diagnostic { file: found.name.clone(), ..one },
             false => one,

@@ -1,4 +1,4 @@
-//! Answers on stdout.
+//! Answers on stdout, and what people are told beside them.
 
 use std::io::{ErrorKind, Write as _, stdout};
 use std::os::fd::AsFd as _;
@@ -9,6 +9,12 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tokio::sync::watch;
 
 use crate::exit::Failure;
+use crate::text::{columns, folded};
+
+/// Writes lines for people to stderr.
+pub fn tell(lines: impl AsRef<str>) {
+    eprint!("{}", folded(lines.as_ref(), columns(std::io::stderr())));
+}
 
 /// Writes an answer. A reader that went away, as `head` does, has read what it wanted.
 ///

@@ -64,9 +64,9 @@ impl Reach {
                 {
                     // Both count their runs from 1.
                     let dir = crate::follow::quoted(&state.to_string_lossy());
-                    eprintln!(
-                        "note: asks the farm, to which this was submitted last; for `stead run` say --data-dir {dir}"
-                    );
+                    crate::out::tell(format!(
+                        "note: asks the farm, to which this was submitted last; for `stead run` say `--data-dir {dir}`\n"
+                    ));
                     let other = state.join("coordinator").is_dir().then_some(dir);
                     return Ok(Self { other, ..Self::remote(farm.coordinators, farm.arguments) });
                 }

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use steading_agent::cached::platform::{knows, memo_dir};
 use steading_agent::{ActionSource, RunAs};
 use steading_base::blocking;
 use steading_cas::source::Source;
@@ -79,6 +80,7 @@ pub async fn again(
     let outcome = async {
         retry(&Coordinators::here(farm.channel()), id).await?;
         start_agent(&mut farm, &host, actions, false)?;
+        farm.open();
         let mut screen = Screen::new(Stream::Stdout);
         screen
             .line(format!("{id} goes on with the files that it had; `stead run` takes them anew"));
@@ -129,9 +131,7 @@ fn start_agent(
     };
     let (labels, images) = (labels(&host.labels), images(&host.labels)?);
     let (slots, keeps_failed) = (host.slots.unwrap_or_else(cores), host.keep);
-    farm.start_agent(AgentOptions { slots, labels, images, actions, user, keeps_failed })?;
-    farm.listen();
-    Ok(())
+    farm.start_agent(AgentOptions { slots, labels, images, actions, user, keeps_failed })
 }
 
 /// `outcome`: how the run ended, and whether it was abandoned.
@@ -170,18 +170,20 @@ async fn on_farm(
     signals: &mut Signals,
     started: Instant,
 ) -> Result<(Ended, bool), Failure> {
+    start_agent(farm, &args.host, &args.actions, prepared.uses_actions)?;
     let coordinators = Coordinators::here(farm.channel());
     let ((), space) = tokio::try_join!(
         end_earlier_runs(&coordinators, &args.submission.project),
         crate::projects::open(&coordinators, &args.submission.project, false),
     )?;
-    start_agent(farm, &args.host, &args.actions, prepared.uses_actions)?;
+    farm.open();
 
     let tree = tokio::select! {
         tree = snapshot(farm.store().of(space), &mut prepared, data_dir) => tree?,
         () = signals.next() => return Ok((Ended::Interrupted, false)),
     };
     let (source, triggers) = (prepared.found.source.clone(), prepared.triggers.clone());
+    let is_first = prepared.caches && !knows(&memo_dir(&farm.agent_dir()), Path::new("/usr"));
     let request = prepared.with_source(&tree);
     if (args.event.is_some() || !args.changed.is_empty())
         && let Some(why) = played::not_started(&request, &triggers, &args.changed)
@@ -204,7 +206,12 @@ async fn on_farm(
 
     let json = args.submission.json;
     let mut screen = Screen::new(if json { Stream::Stderr } else { Stream::Stdout });
-    screen.line(heading(id, &request, &source));
+    screen.prose(&heading(id, &request, &source));
+    if is_first && screen.is_live() {
+        screen.prose(
+            "the first cached step here reads this machine's tools, which may take a minute",
+        );
+    }
     let options = Options {
         verbose: args.submission.verbose,
         cancel_on_signal: true,

@@ -11,7 +11,7 @@ use steading_cas::source::{self, Depth, Files, History, Source, SourceError};
 use steading_cas::tree::TreeError;
 use steading_model::{RunId, limits};
 use steading_pipeline::job::ACTIONS_LABEL;
-use steading_pipeline::{Called, Trigger, parse_with};
+use steading_pipeline::{Trigger, parse_with};
 use steading_proto::v1;
 
 use crate::args;
@@ -20,6 +20,7 @@ use crate::coordinators::Coordinators;
 use crate::diagnostics;
 use crate::exit::Failure;
 use crate::find::{self, FindError, Found};
+use crate::out;
 use crate::pairs;
 use crate::played::{self, Known};
 
@@ -45,6 +46,8 @@ pub struct Prepared {
     history: History,
     /// Some step is an action that is not built in.
     pub uses_actions: bool,
+    /// Some step is to be cached.
+    pub caches: bool,
     /// Events that start the pipeline.
     pub triggers: Vec<Trigger>,
     request: v1::SubmitRequest,
@@ -74,14 +77,23 @@ pub fn prepare(
     let overlay = find::overlay(&found.source).map_err(usage)?;
     let commits = Commits::default();
     let fetch = |name: &str| Some(fetch(sources, name, &commits));
-    let called = find::called(&found, &pipeline, &fetch).map_err(usage)?;
-    check(&found, &pipeline, overlay.as_deref(), &called)?;
-    let parsed = parse_with(&found.name, &pipeline, overlay.as_deref(), &called);
-    let parsed = parsed.map(|parsed| parsed.pipeline).unwrap_or_default();
+    let parse = |calling: &[u8]| {
+        let called = find::called(&found, calling, &fetch).map_err(usage)?;
+        Ok::<_, Failure>((parse_with(&found.name, &pipeline, overlay.as_deref(), &called), called))
+    };
+    // Most call no other, and are read once.
+    let (parsed, called) = match parse(b"")? {
+        (Err(_), _) => parse(&pipeline)?,
+        alone => alone,
+    };
+    let said = (WARNINGS_MAX, &parsed);
+    out::tell(diagnostics::check(said, &found, &pipeline, overlay.as_deref(), &called).0);
+    let parsed = parsed.map_err(|_| Failure::Printed)?.pipeline;
     let text_of = |path: &str| find::read(&found.source.join(path)).ok();
     let depths = steading_agent::depths(&parsed, &text_of);
-    let mut steps = parsed.all_jobs().into_iter().flat_map(|job| &job.steps);
-    let uses_actions = steps.any(|step| step.label() == Some(ACTIONS_LABEL));
+    let steps = || parsed.all_jobs().into_iter().flat_map(|job| &job.steps);
+    let uses_actions = steps().any(|step| step.label() == Some(ACTIONS_LABEL));
+    let caches = steps().any(|step| step.cache.is_some());
     let remote = remote(&found.source);
     let request = v1::SubmitRequest {
         project: args.project.clone(),
@@ -106,7 +118,16 @@ pub fn prepare(
     let history = history(&depths, &request);
     let (source, wanted) = (found.source.clone(), history.clone());
     let files = Some(std::thread::spawn(move || Files::of(&source, &wanted)));
-    Ok(Prepared { found, history, uses_actions, triggers: parsed.on, request, known, files })
+    Ok(Prepared {
+        found,
+        history,
+        uses_actions,
+        caches,
+        triggers: parsed.on,
+        request,
+        known,
+        files,
+    })
 }
 
 /// On a thread of its own: this one may belong to a runtime.
@@ -225,18 +246,6 @@ fn refused(message: &str) -> Failure {
 
 fn usage(error: FindError) -> Failure {
     Failure::Usage(error.into())
-}
-
-fn check(
-    found: &Found,
-    pipeline: &[u8],
-    overlay: Option<&[u8]>,
-    called: &Called,
-) -> Result<(), Failure> {
-    let (text, good) =
-        diagnostics::check((WARNINGS_MAX, parse_with), found, pipeline, overlay, called);
-    eprint!("{text}");
-    if good { Ok(()) } else { Err(Failure::Printed) }
 }
 
 fn event_name(event: &Event, args: &args::Submission) -> Result<String, Failure> {

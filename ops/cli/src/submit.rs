@@ -52,7 +52,7 @@ pub async fn run(args: args::Submit) -> Result<Ended, Failure> {
     let note = prepared.found.source.join(STATE).join(crate::local::SUBMITTED_TO);
 
     let request = tokio::select! {
-        tree = told("take the source", upload(&mut prepared, coordinators, &args)) => {
+        tree = told(coordinators, "take the source", upload(&mut prepared, coordinators, &args)) => {
             prepared.with_source(&tree?)
         }
         () = signals.next() => return Ok(Ended::Interrupted),
@@ -63,7 +63,8 @@ pub async fn run(args: args::Submit) -> Result<Ended, Failure> {
         Some(args::Trust::Foreign) => v1::Trust::Foreign,
     };
     let request = v1::SubmitRequest { trust_max: trust_max.into(), ..request };
-    let submitted = told("take the run", submission::submit(coordinators, &request, AWAY_MAX));
+    let submitted =
+        told(coordinators, "take the run", submission::submit(coordinators, &request, AWAY_MAX));
     tokio::pin!(submitted);
     // To leave at once would leave a run that nobody knows of.
     let id = tokio::select! {
@@ -116,11 +117,12 @@ pub async fn run(args: args::Submit) -> Result<Ended, Failure> {
     Ok(over.ended())
 }
 
-/// Says after a while that a farm is silent.
-async fn told<T>(what: &str, work: impl Future<Output = T>) -> T {
+/// Says after a while that a farm is silent. Of one that cannot be reached, that has been said.
+async fn told<T>(farm: &Coordinators, what: &str, work: impl Future<Output = T>) -> T {
     tokio::pin!(work);
     match tokio::time::timeout(SILENT_MAX, &mut work).await {
         Ok(done) => done,
+        Err(_) if farm.connection() == 0 => work.await,
         Err(_) => {
             eprintln!(
                 "the farm has not answered yet, to {what}: it may have no leader, or its object \

@@ -35,6 +35,39 @@ pub fn clean_lines(text: &str) -> String {
     text.lines().map(|text| line(text) + "\n").collect()
 }
 
+/// How wide the terminal is that a stream goes to; no bound elsewhere. What a test expects does not depend on the
+/// window that it is started in.
+pub fn columns(stream: impl std::os::fd::AsFd) -> usize {
+    let terminal = terminal_size::terminal_size_of(stream).filter(|_| !cfg!(test));
+    terminal.map_or(usize::MAX, |(columns, _)| columns.0.into())
+}
+
+/// The lines, of which those that are too long go on below, set in: a terminal would break them within a word. What
+/// stands in backticks is for copying, and stays whole; so does a line of a source that is shown behind a bar.
+pub fn folded(lines: &str, columns: usize) -> String {
+    let mut text = String::new();
+    for line in lines.split_inclusive('\n') {
+        let margin = line.len() - line.trim_start_matches(' ').len() + 2;
+        let is_source =
+            line.trim_start_matches(|c: char| c == ' ' || c.is_ascii_digit()).starts_with('|');
+        let (mut used, mut is_quoted) = (0, false);
+        let words = line.split_inclusive(|c| {
+            is_quoted ^= c == '`';
+            c == ' ' && !is_quoted && !is_source
+        });
+        for word in words {
+            if used > margin && used + width(word.trim_end()) > columns {
+                text.truncate(text.trim_end_matches(' ').len());
+                text.extend(["\n", &" ".repeat(margin)]);
+                used = margin;
+            }
+            text.push_str(word);
+            used += width(word);
+        }
+    }
+    text
+}
+
 pub use steading_model::duration_text as duration;
 
 /// `1 job`, `2 jobs`.
@@ -88,9 +121,7 @@ pub fn table(rows: &[Vec<String>]) -> String {
 /// The same, but the columns with these heads are left out where they are empty, and, in this
 /// order, where cutting is not enough.
 pub fn table_sparing(rows: &[Vec<String>], spare: &[&str]) -> String {
-    // What a test expects does not depend on the window that it is started in.
-    let terminal = terminal_size::terminal_size_of(std::io::stdout()).filter(|_| !cfg!(test));
-    fitted(rows, spare, terminal.map_or(usize::MAX, |(columns, _)| columns.0.into()))
+    fitted(rows, spare, columns(std::io::stdout()))
 }
 
 fn fitted(rows: &[Vec<String>], spare: &[&str], room: usize) -> String {
@@ -142,6 +173,20 @@ mod tests {
         assert_eq!(clean("build"), "build");
         assert_eq!(clean("a\u{1b}[2Jb\nc\u{202e}d"), "a [2Jb c d");
         assert_eq!(clean("größe ✓"), "größe ✓");
+    }
+
+    #[test]
+    fn long_lines_go_on_between_words() {
+        for (lines, want) in [
+            ("fits in ten\n", "fits in ten\n"),
+            ("one two three four five", "one two\n  three\n  four five"),
+            ("  say `stead run it` now\nok\n", "  say\n    `stead run it`\n    now\nok\n"),
+            (" 3 | a line of a source\n", " 3 | a line of a source\n"),
+            ("unbreakable-and-long a", "unbreakable-and-long\n  a"),
+        ] {
+            assert_eq!(folded(lines, 11), want);
+            assert_eq!(folded(lines, usize::MAX), lines);
+        }
     }
 
     #[test]

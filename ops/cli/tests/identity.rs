@@ -33,6 +33,7 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
     place.run(&["login", "--token", &token, "--coordinator", &farm.endpoint]).ended(0);
     place.run(&["status"]).ended(3).said("1 coordinator; 0 agents").said("it has no agents");
     place.run(&["runs"]).ended(0);
+    place.run(&["runs", "--coordinator", &farm.endpoint]).ended(0);
 
     // An agent joins once, and starts again without the token.
     let token = farm.token(&["--role", "agent"]);
@@ -48,7 +49,7 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
     place.run(&[&submit[..], &["admin.json"]].concat()).ended(0).said("a | it ran");
     place.run(&["status"]).ended(0).said("all is well");
     place.write("work/gpu.yml", "on: push\njobs: {b: {runs-on: gpu, steps: [{run: 'true'}]}}");
-    place.run(&["submit", "work/gpu.yml", "--project", "other"]).ended(0);
+    place.run(&["submit", "work/gpu.yml", "--project", "other"]).ended(0).said("has no runs yet");
     place
         .run(&["status"])
         .ended(3)

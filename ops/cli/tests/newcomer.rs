@@ -92,3 +92,12 @@ fn who_misses_a_tag_is_told_how_to_get_it() {
     let said = place.run(&["run", "p.yml", "--verbose"]).ended(0).said("a | v1.0\n");
     said.said("a | checked out 1 file, with its last commit");
 }
+
+#[test]
+fn who_cannot_reach_an_action_is_told_where_else_it_may_be() {
+    let place = Place::empty();
+    place.write("p.yml", "on: push\njobs: {a: {runs-on: host, steps: [{uses: some/one@v1}]}}");
+    let nowhere = format!("*={}", place.path().join("nowhere").display());
+    let said = Said::of(place.stead(&["run", "p.yml", "--actions", &nowhere]).output().unwrap());
+    said.said("hint: `--actions PATTERN=PLACE`").said("whole log: stead logs run-1 a");
+}

@@ -21,7 +21,8 @@ use crate::exit::{Ended, Failure};
 use crate::follow::ends::Ends;
 use crate::follow::feed::{INPUTS_MAX, Input, LogOf, Place};
 use crate::screen::render::{
-    annotation_line, as_progress, executed_again, failed_step, failed_steps, job_line, step_line,
+    STEPS_NAMED_MAX, annotation_line, as_progress, cached_line, executed_again, failed_step,
+    failed_steps, job_line, step_line,
 };
 use crate::screen::{Lines, Screen, tail};
 use crate::signals::Signals;
@@ -34,9 +35,6 @@ const TICK: Duration = Duration::from_millis(100);
 
 /// Last lines of a failed step that are shown.
 const TAIL_LINES: usize = 30;
-
-/// Of so many steps of a job it is shown why they ran again; `stead explain` has all.
-const AGAIN_MAX: usize = 3;
 
 /// What is read of a log to show its last lines, bytes.
 const TAIL_BYTES: u64 = 64 << 10;
@@ -381,12 +379,23 @@ impl Follower<'_> {
             job.message.clear();
         }
         self.screen.verdicts(&(job_line(&job) + "\n"));
+        if let Some(line) = cached_line(&result).filter(|_| self.screen.is_live()) {
+            self.screen.prose(&format!("  {line}"));
+        }
         // A log that is streamed has said it.
-        for line in executed_again(&result).take(AGAIN_MAX).filter(|_| !self.options.verbose) {
-            self.screen.line(format!("  {line}"));
+        let mut again = executed_again(&result).filter(|_| !self.options.verbose);
+        again.by_ref().take(STEPS_NAMED_MAX).for_each(|it| self.screen.prose(&format!("  {it}")));
+        let named = format!("{} {}", self.options.asked, quoted(&job.name));
+        if let more @ 1.. = again.count() {
+            self.screen.line(format!("  and {more} more: stead explain{named}"));
+        }
+        let command = format!("stead logs{named}");
+        if job.message.starts_with('`') && job.message.contains("` cannot be had: ") {
+            self.screen
+                .prose("  hint: `--actions PATTERN=PLACE` names a mirror, or a folder that has it");
+            self.screen.line(format!("  whole log: {command}"));
         }
         for step in failed_steps(&result) {
-            let command = format!("stead logs{} {}", self.options.asked, quoted(&job.name));
             let (text, cut) = if self.options.verbose {
                 (String::new(), false)
             } else {

@@ -33,7 +33,13 @@ pub async fn open(
         opened => opened,
     };
     let status = match opened {
-        Ok(project) => return Ok(Space::from_number(project.number)),
+        Ok(project) => {
+            // Its name may be mistyped.
+            if name != "default" && project.runs == 0 {
+                eprintln!("note: the project `{name}` has no runs yet");
+            }
+            return Ok(Space::from_number(project.number));
+        }
         Err(status) => status,
     };
     let is_older = status.code() == Code::Unimplemented

@@ -13,6 +13,8 @@ use steading_proto::v1;
 
 pub use lines::{Lines, tail};
 
+use crate::text::{columns, folded};
+
 /// Most jobs that have a live line; a terminal has few more rows. The others are counted.
 const LIVE_LINES_MAX: usize = 16;
 
@@ -99,8 +101,21 @@ impl Screen {
         self.print(format!("{}\n", line.as_ref()));
     }
 
+    /// The same for a sentence, which goes on below where the terminal is too narrow.
+    pub fn prose(&self, line: &str) {
+        self.line(self.folded(line));
+    }
+
+    fn folded(&self, lines: &str) -> String {
+        match self.stream {
+            Stream::Stdout => folded(lines, columns(std::io::stdout())),
+            Stream::Stderr => folded(lines, columns(std::io::stderr())),
+        }
+    }
+
     /// Prints lines that begin with the mark of a conclusion.
     pub fn verdicts(&self, lines: &str) {
+        let lines = &self.folded(lines);
         match self.has_colour {
             true => self.print(render::coloured(lines)),
             false => self.print(lines),

@@ -10,6 +10,9 @@ use steading_proto::v1;
 use crate::summary::{mark, word};
 use crate::text::{clean, count, duration};
 
+/// Of so many steps of a job the cache's part is told; `stead explain` has all.
+pub const STEPS_NAMED_MAX: usize = 3;
+
 /// Most files of a hint that are named.
 const NAMED_MAX: usize = 20;
 
@@ -200,6 +203,28 @@ pub fn executed_again(result: &JobResult) -> impl Iterator<Item = String> {
     told.map(|step| format!("{}: {}", called(step.index, &step.name), clean(&step.message)))
 }
 
+/// Which steps were found in the cache, and how long it took who executed them: `cached: Build, Link; that saved 12.0s`.
+pub fn cached_line(result: &JobResult) -> Option<String> {
+    let cached = || result.steps.iter().filter(|step| step.cached);
+    let named = |step: &StepResult| {
+        let is_shared = step.hit.as_ref().is_some_and(|hit| hit.shared);
+        format!(
+            "{}{}",
+            clean(&step.name),
+            if is_shared { " (shared with another job)" } else { "" }
+        )
+    };
+    let mut names = Vec::from_iter(cached().take(STEPS_NAMED_MAX).map(named));
+    let more = cached().count() - names.len();
+    names.extend((more > 0).then(|| format!("{more} more")));
+    let spent = cached().map(|step| step.finished_ms.saturating_sub(step.started_ms));
+    let made = cached().filter_map(|step| Some(step.hit.as_ref()?.took_ms));
+    let saved =
+        made.fold(0, u64::saturating_add).saturating_sub(spent.fold(0, u64::saturating_add));
+    let saved = if saved > 0 { format!("; that saved {}", duration(saved)) } else { String::new() };
+    (!names.is_empty()).then(|| format!("cached: {}{saved}", names.join(", ")))
+}
+
 /// Steps whose failure failed the job.
 pub fn failed_steps(result: &JobResult) -> impl Iterator<Item = &StepResult> {
     result.steps.iter().filter(|step| step.conclusion == "failure")
@@ -228,6 +253,31 @@ mod tests {
                 ..Default::default()
             };
             assert_eq!(step_line("b", &step), want);
+        }
+    }
+
+    #[test]
+    fn what_was_cached_is_named_with_what_it_saved() {
+        let mut result = JobResult::default();
+        for (name, cached, shared, want) in [
+            ("a", false, false, None),
+            ("b", true, false, Some("cached: b; that saved 2.0s")),
+            ("c", true, true, Some("cached: b, c (shared with another job); that saved 4.0s")),
+            ("d", true, false, Some("cached: b, c (shared with another job), d; that saved 6.0s")),
+            (
+                "e",
+                true,
+                false,
+                Some("cached: b, c (shared with another job), d, 1 more; that saved 8.0s"),
+            ),
+        ] {
+            let step = serde_json::json!({
+                "id": "", "name": name, "outcome": "success", "conclusion": "success", "index": 0,
+                "cached": cached, "started_ms": 100, "finished_ms": 200,
+                "hit": {"writer": "local", "written_ms": 1, "took_ms": 2_100, "shared": shared},
+            });
+            result.steps.push(serde_json::from_value(step).unwrap());
+            assert_eq!(cached_line(&result).as_deref(), want);
         }
     }
 
