@@ -82,7 +82,8 @@ fn ticket() -> String {
 }
 
 /// 2 GB into a fresh store: from two peers, with two that never answer, and with none; beside `cp -a`, and the same
-/// number of bytes through one connection. A third holder stands for the coordinator.
+/// number of bytes through one connection. A third holder stands for the coordinator. Those two side by side are what
+/// holders and receiver have to do on this one machine, but for hashing: no fetch is faster.
 pub(crate) async fn fetch(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let scratch = &tempfile::tempdir_in(scratch)?;
     let (scratch, dir) = (scratch.path(), scratch.path().join("tree"));
@@ -106,12 +107,16 @@ pub(crate) async fn fetch(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let ways = [holders, vec![("a", nowhere.clone()), ("b", nowhere)], Vec::new()];
 
     let fresh = scratch.join("fresh");
-    let clear =
-        || output(Command::new("sh").args(["-c", "rm -rf fresh; sync"]).current_dir(scratch));
-    let mut times = [const { Vec::new() }; 5];
+    // What is to be read is in memory, for `cp` as for holders: a machine may have dropped it since the last round.
+    let clear = |source: &str| {
+        let script =
+            format!("rm -rf fresh; sync; find {source} -type f -exec cat {{}} + >/dev/null");
+        output(Command::new("sh").args(["-c", &script]).current_dir(scratch))
+    };
+    let mut times = [const { Vec::new() }; 6];
     for _ in 0..ROUNDS {
         for (way, times) in ways.iter().zip(&mut times) {
-            clear()?;
+            clear("full")?;
             let channel = tls::channel_to_agent(&endpoint, "server", Arc::clone(&asker))?;
             let blobs = Blobs::Tiered {
                 local: store(&fresh)?,
@@ -122,13 +127,21 @@ pub(crate) async fn fetch(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
             Box::pin(blobs.fetch_tree(&root)).await?;
             times.push(began.elapsed());
         }
-        clear()?;
+        clear("tree")?;
         let began = Instant::now();
         output(Command::new("cp").arg("-a").args([&dir, &fresh]))?;
         times[3].push(began.elapsed());
         times[4].push(Box::pin(stream(&farm, &asker)).await?);
+        clear("tree")?;
+        let began = Instant::now();
+        let mut copying =
+            tokio::process::Command::new("cp").arg("-a").args([&dir, &fresh]).spawn()?;
+        Box::pin(stream(&farm, &asker)).await?;
+        anyhow::ensure!(copying.wait().await?.success(), "`cp` failed");
+        times[5].push(began.elapsed());
     }
-    let [peers, silent, alone, copy, wire] = times.each_mut().map(|it| report::percentile(it, 0.5));
+    let [peers, silent, alone, copy, wire, both] =
+        times.each_mut().map(|it| report::percentile(it, 0.5));
     report::print(
         "tree_of_2_gb",
         &json!({
@@ -137,6 +150,8 @@ pub(crate) async fn fetch(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
             "loopback_mtls_p50_ms": report::ms(wire),
             "speed_ratio": report::rounded(copy.max(wire).div_duration_f64(peers)),
             "budget_speed_ratio": 0.7,
+            "cp_a_beside_mtls_p50_ms": report::ms(both),
+            "speed_ratio_of_those_two": report::rounded(copy.max(wire).div_duration_f64(both)),
             "no_peer_in_reach_p50_ms": report::ms(silent),
             "without_peers_p50_ms": report::ms(alone),
             "out_of_reach_ratio": report::rounded(silent.div_duration_f64(alone)),
