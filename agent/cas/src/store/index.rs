@@ -1,6 +1,7 @@
 //! What the store knows of its blobs without asking the disk.
 
 use std::collections::HashMap;
+use std::num::NonZeroU32;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use steading_base::since_epoch;
@@ -52,6 +53,8 @@ pub(super) struct Meta {
     pub(super) twin: bool,
     /// Its content was seen to be right since the store was opened.
     pub(super) checked: bool,
+    /// CRC-32C of that content, where it was read so: enough to tell rot, and cheaper than its digest.
+    pub(super) sum: Option<NonZeroU32>,
     /// Nobody wants it but who put it on trial.
     pub(super) on_trial: bool,
     /// Goes when nobody needs it any more, if it is on trial still.
@@ -132,6 +135,12 @@ impl Index {
             None => self.insert(key, Meta { size, used: now, checked: true, ..Meta::default() }),
         }
         true
+    }
+
+    pub(super) fn set_sum(&mut self, key: &Key, sum: Option<NonZeroU32>) {
+        if let Some(meta) = self.blobs.get_mut(key) {
+            meta.sum = sum;
+        }
     }
 
     pub(super) fn set_wanted(&mut self, key: &Key) {

@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::io;
+use std::num::NonZeroU32;
 use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
 
@@ -83,7 +84,13 @@ impl Store {
             openat2(&self.0.shared.blobs, path, flags, Mode::empty(), ResolveFlags::CACHED).ok()?;
         let mut bytes = vec![0; digest.size as usize];
         preadv2(file, &mut [io::IoSliceMut::new(&mut bytes)], 0, ReadWriteFlags::NOWAIT).ok()?;
-        (digest_of(function, &bytes) == *digest).then(|| bytes.into())
+        let (key, sum) = (self.key(function, digest), NonZeroU32::new(crc32c::crc32c(&bytes)));
+        let known = self.0.shared.index().get(&key)?.sum;
+        if known.is_none() || known != sum {
+            (digest_of(function, &bytes) == *digest).then_some(())?;
+            self.0.shared.index().set_sum(&key, sum);
+        }
+        Some(bytes.into())
     }
 
     /// The blob's file; none where it is missing. Its content is verified at its first use
