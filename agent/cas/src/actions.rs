@@ -149,6 +149,7 @@ impl ActionCache {
     ) -> Result<Option<ActionEntry>, ActionCacheError> {
         let path = self.path(scope, function, action);
         let mut bytes = Vec::with_capacity(ENTRY_BYTES_USUAL);
+        // A `File`'s own `read_to_end` first asks for size and position: two system calls of each hit.
         let read = |file: fs::File| (&file).take(u64::MAX).read_to_end(&mut bytes).map(|_| file);
         let file = match fs::File::open(&path).and_then(read) {
             Ok(file) => file,

@@ -172,6 +172,7 @@ impl<'a> JobState<'a> {
         // Never a person's own login, which may do more.
         let token = secret_values.get("GITHUB_TOKEN").map_or("", String::as_str);
         github.insert("token", Value::string(token));
+        // A step sets these in its copy, which shares the index of names as long as none is added.
         for of_a_step in ["action"].into_iter().chain(FILES.map(|(_, member, _)| member)) {
             github.insert(of_a_step, Value::Null);
         }

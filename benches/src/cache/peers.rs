@@ -82,8 +82,8 @@ fn ticket() -> String {
 }
 
 /// 2 GB into a fresh store: from two peers, with two that never answer, and with none; beside `cp -a`, and the same
-/// number of bytes through one connection. A third holder stands for the coordinator. Those two side by side are what
-/// holders and receiver have to do on this one machine, but for hashing.
+/// number of bytes through one connection. Those two side by side are what holders and receiver have to do on this one
+/// machine, but for hashing. A third holder stands for the coordinator.
 pub(crate) async fn fetch(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let scratch = &tempfile::tempdir_in(scratch)?;
     let (scratch, dir) = (scratch.path(), scratch.path().join("tree"));

@@ -22,7 +22,7 @@ use crate::follow::ends::Ends;
 use crate::follow::feed::{INPUTS_MAX, Input, LogOf, Place};
 use crate::screen::render::{
     STEPS_NAMED_MAX, annotation_line, as_progress, cached_line, executed_again, failed_step,
-    failed_steps, job_line, step_line,
+    failed_steps, job_hint, job_line, step_line,
 };
 use crate::screen::{Lines, Screen, tail};
 use crate::signals::Signals;
@@ -390,9 +390,8 @@ impl Follower<'_> {
             self.screen.line(format!("  and {more} more: stead explain{named}"));
         }
         let command = format!("stead logs{named}");
-        if job.message.starts_with('`') && job.message.contains("` cannot be had: ") {
-            self.screen
-                .prose("  hint: `--actions PATTERN=PLACE` names a mirror, or a folder that has it");
+        if let Some(hint) = job_hint(&job) {
+            self.screen.prose(hint);
             self.screen.line(format!("  whole log: {command}"));
         }
         for step in failed_steps(&result) {

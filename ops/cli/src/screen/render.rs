@@ -86,6 +86,13 @@ pub fn job_line(job: &v1::Job) -> String {
     line
 }
 
+/// What to do about a job that ended before any step of it could fail.
+pub fn job_hint(job: &v1::Job) -> Option<&'static str> {
+    let lacks_an_action = job.message.starts_with('`') && job.message.contains("` cannot be had: ");
+    lacks_an_action
+        .then_some("  hint: `--actions PATTERN=PLACE` names a mirror, or a folder that has it")
+}
+
 /// The same lines, of which the marks that they begin with are green, red or yellow.
 pub fn coloured(lines: &str) -> String {
     let colours =
