@@ -4,6 +4,8 @@
 //! only while every blob that it names is there: otherwise it goes, and the action is
 //! executed again.
 
+mod answers;
+
 use std::fs;
 use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -30,6 +32,9 @@ const KEEP_EIGHTHS: usize = 7;
 
 /// Largest encoded result, bytes. Bulk belongs into blobs.
 pub const RESULT_BYTES_MAX: usize = 3 << 20;
+
+/// Most results that are asked for at once.
+pub const FOUND_AT_ONCE: usize = 128;
 
 /// So much is read without asking how large an entry is.
 const ENTRY_BYTES_USUAL: usize = 2 << 10;
@@ -72,34 +77,6 @@ pub struct ActionEntry {
     pub run: Option<RunId>,
     /// The action's `isolation` property; empty where it has none, or was not at hand.
     pub isolation: String,
-}
-
-/// Metadata of a hit: who wrote it, when, and for which run.
-const WRITER: &str = "steading-writer";
-const WRITTEN_MS: &str = "steading-written-ms";
-const RUN: &str = "steading-run";
-
-impl ActionEntry {
-    /// Where it came from travels beside the result, which is as its writer likes.
-    pub(crate) fn into_answer(self) -> tonic::Response<reapi::ActionResult> {
-        let mut answer = tonic::Response::new(self.result);
-        let run = self.run.map(|run| (RUN, run.to_string()));
-        let told = [(WRITER, self.writer), (WRITTEN_MS, self.written_ms.to_string())];
-        for (name, value) in told.into_iter().chain(run) {
-            if let Ok(value) = value.parse() {
-                answer.metadata_mut().insert(name, value);
-            }
-        }
-        answer
-    }
-
-    /// An earlier version tells nothing but the result.
-    pub(crate) fn from_answer(answer: tonic::Response<reapi::ActionResult>) -> Self {
-        let (metadata, result, _) = answer.into_parts();
-        let told = |name| metadata.get(name).and_then(|it| it.to_str().ok()).unwrap_or_default();
-        let (writer, written_ms) = (told(WRITER).to_owned(), told(WRITTEN_MS).parse().unwrap_or(0));
-        Self { result, writer, written_ms, run: told(RUN).parse().ok(), ..Self::default() }
-    }
 }
 
 /// The action cache of a store. Clones share it.
@@ -175,6 +152,20 @@ impl ActionCache {
         // Only orders evictions: not worth an error.
         let _ = note_use(&file);
         Ok(Some(entry))
+    }
+
+    /// [`ActionCache::get`] of many, by BLAKE3: those that are known, and small.
+    pub(crate) fn find(
+        &self,
+        scope: &str,
+        wanted: Vec<Digest>,
+    ) -> Result<Vec<(Digest, ActionEntry)>, ActionCacheError> {
+        let mut found = Vec::new();
+        for action in wanted {
+            let entry = self.get(scope, DigestFunction::Blake3, &action)?;
+            found.extend(entry.filter(ActionEntry::is_small).map(|entry| (action, entry)));
+        }
+        Ok(found)
     }
 
     /// Remembers the result of an action.

@@ -3,13 +3,14 @@
 use steading_base::now_ms;
 use steading_base::off_thread;
 use steading_model::{Digest, DigestFunction, Space};
-use steading_proto::reapi;
 use steading_proto::reapi::action_cache_client::ActionCacheClient;
-use steading_proto::{reapi_digest, reapi_digest_function};
+use steading_proto::v1::results_client::ResultsClient;
+use steading_proto::{reapi, reapi_digest, reapi_digest_function, v1};
 use tonic::body::Body;
 use tonic::codegen::http;
 use tower::Service;
 
+pub use crate::actions::FOUND_AT_ONCE;
 use crate::actions::{ActionCache, ActionCacheError, ActionEntry};
 use crate::blobs::status_is_transient;
 use crate::remote::{FUNCTION, MESSAGE_BYTES_MAX, Way};
@@ -40,7 +41,7 @@ impl ActionsError {
 #[derive(Clone, Debug)]
 pub enum Actions {
     Local(ActionCache),
-    Remote(ActionCacheClient<Way>),
+    Remote(Way),
 }
 
 impl Actions {
@@ -57,11 +58,7 @@ impl Actions {
             + Sync
             + 'static,
     {
-        Self::Remote(
-            ActionCacheClient::new(Way::new(service))
-                .max_decoding_message_size(MESSAGE_BYTES_MAX)
-                .max_encoding_message_size(MESSAGE_BYTES_MAX),
-        )
+        Self::Remote(Way::new(service))
     }
 
     /// That of this space. A server knows the space by the scope.
@@ -86,6 +83,37 @@ impl Actions {
         self.get(scope, FUNCTION, action).await
     }
 
+    /// Results of up to [`FOUND_AT_ONCE`] actions in one call. One that is not among them may be there all the same.
+    ///
+    /// # Errors
+    ///
+    /// [`ActionsError`], also from a server of an earlier version: ask for each.
+    pub async fn find_results(
+        &self,
+        scope: &str,
+        wanted: Vec<Digest>,
+    ) -> Result<Vec<(Digest, ActionEntry)>, ActionsError> {
+        match self {
+            Self::Local(cache) => {
+                let (cache, scope) = (cache.clone(), scope.to_owned());
+                Ok(off_thread(move || cache.find(&scope, wanted)).await?)
+            }
+            Self::Remote(way) => {
+                let action_digests = wanted.iter().map(Digest::to_string).collect();
+                let request =
+                    v1::FindResultsRequest { instance_name: scope.to_owned(), action_digests };
+                let answer = ResultsClient::new(way.clone()).find_results(request).await;
+                let found = answer.map_err(|status| ActionsError::Remote(Box::new(status)))?;
+                Ok(found
+                    .into_inner()
+                    .results
+                    .into_iter()
+                    .filter_map(ActionEntry::from_found)
+                    .collect())
+            }
+        }
+    }
+
     pub(crate) async fn get(
         &self,
         scope: &str,
@@ -97,14 +125,14 @@ impl Actions {
                 let (cache, scope, action) = (cache.clone(), scope.to_owned(), *action);
                 Ok(off_thread(move || cache.get(&scope, function, &action)).await?)
             }
-            Self::Remote(client) => {
+            Self::Remote(way) => {
                 let request = reapi::GetActionResultRequest {
                     instance_name: scope.to_owned(),
                     action_digest: Some(reapi_digest(action)),
                     digest_function: reapi_digest_function(function),
                     ..<_>::default()
                 };
-                match client.clone().get_action_result(request).await {
+                match client(way).get_action_result(request).await {
                     Ok(response) => Ok(Some(ActionEntry::from_answer(response))),
                     Err(status) if status.code() == tonic::Code::NotFound => Ok(None),
                     Err(status) => Err(ActionsError::Remote(Box::new(status))),
@@ -141,7 +169,7 @@ impl Actions {
                 let entry = ActionEntry { result, writer, written_ms, ..ActionEntry::default() };
                 Ok(off_thread(move || cache.update(&scope, function, &action, &entry)).await?)
             }
-            Self::Remote(client) => {
+            Self::Remote(way) => {
                 let request = reapi::UpdateActionResultRequest {
                     instance_name: scope.to_owned(),
                     action_digest: Some(reapi_digest(action)),
@@ -149,11 +177,17 @@ impl Actions {
                     results_cache_policy: None,
                     digest_function: reapi_digest_function(function),
                 };
-                match client.clone().update_action_result(request).await {
+                match client(way).update_action_result(request).await {
                     Ok(_) => Ok(()),
                     Err(status) => Err(ActionsError::Remote(Box::new(status))),
                 }
             }
         }
     }
+}
+
+fn client(way: &Way) -> ActionCacheClient<Way> {
+    ActionCacheClient::new(way.clone())
+        .max_decoding_message_size(MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(MESSAGE_BYTES_MAX)
 }

@@ -259,8 +259,8 @@ pub(super) fn without_second(time_ns: i64, begun_ns: i64, until_ns: i64) -> i64 
 /// than all that was there at `time_ns`. None where the clock is set back.
 pub(super) async fn tick_after(time_ns: i64) -> Option<i64> {
     for _ in 0..TICK_POLLS_MAX {
-        let tick_ns = file_clock_ns();
-        if tick_ns > time_ns {
+        // From Linux 6.13 on a file that was dated and looked at within this tick is dated finely the next time.
+        if let Some(tick_ns) = (0..2).map(|_| file_clock_ns()).find(|it| *it > time_ns) {
             return Some(tick_ns);
         }
         tokio::time::sleep(TICK_POLL).await;

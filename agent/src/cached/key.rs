@@ -98,7 +98,9 @@ pub(super) fn key(
     secrets::check(request, &search)?;
     let variables = variables(request, &search)?;
     let (outputs, optional) = output_patterns(request)?;
-    check_declared(request)?;
+    let workspace = request.workspace.open();
+    let workspace = workspace.map_err(super::io_error("open", request.workspace.dir()))?;
+    check_declared(request, &workspace)?;
     let path = job_path(request, platform);
     let home = &request.workspace.seen().home;
     if let Some(folder) = path.elsewhere.iter().find(|it| *it == home || climbs(it)) {
@@ -115,8 +117,6 @@ pub(super) fn key(
     let bytes_max = request.spec.whole.then(|| large(store));
     let options =
         CaptureOptions { patterns: &patterns, modes: Modes::All, memo: None, refuse, bytes_max };
-    let workspace = request.workspace.open();
-    let workspace = workspace.map_err(super::io_error("open", request.workspace.dir()))?;
     let captured = tree::capture_in(store, &workspace, &options);
     let mut captured = captured.map_err(|error| secrets::of_inputs(error, request.spec.whole))?;
     request.history.given.note(&captured, &search);

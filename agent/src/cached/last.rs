@@ -1,6 +1,6 @@
 //! What a job's steps depended on in its branch's last run, whichever agent ran it: an entry of the farm's cache under the
 //! job's name and the ref, in a scope like a build tool's. It is read once, and written at the job's end if a step had
-//! another key. Only for people, so what cannot be read or written is left.
+//! another key. Only for people and for [guesses](super::ahead), so what cannot be read or written is left.
 //!
 //! Inputs are nobody else's, so of each it has the path and 16 bits: enough to name those that changed.
 
@@ -9,12 +9,13 @@ use std::io::Read as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use steading_base::off_thread;
-use steading_cas::Blobs;
 use steading_cas::client::{Actions, ActionsError};
+use steading_cas::{ActionEntry, Blobs};
 use steading_model::Digest;
 use steading_model::limits::STEPS_PER_JOB_MAX;
 use steading_proto::{reapi, reapi_digest};
@@ -23,6 +24,7 @@ use tokio::time::timeout;
 
 use super::Request;
 use super::action::digest;
+use super::ahead::Ahead;
 use super::key::Key;
 use super::why::{Parts, differences, list};
 
@@ -37,14 +39,37 @@ const DOCUMENT_BYTES_MAX: u64 = 32 << 20;
 /// By their names, each with the digest of its list of inputs.
 type Steps = BTreeMap<String, (Parts, String)>;
 
+/// One last run. Hits need nothing of it but the keys, which are a hundredth.
+#[derive(Debug, Default)]
+struct Run {
+    /// Of its steps, by their names.
+    keys: BTreeMap<String, Digest>,
+    packed: Bytes,
+    steps: OnceCell<Steps>,
+}
+
+impl Run {
+    fn of(result: reapi::ActionResult) -> Option<Self> {
+        let keys = unpacked::<Vec<(String, String)>>(&result.stderr_raw)?.into_iter();
+        let keys = keys.filter_map(|(name, key)| Some((name, key.parse().ok()?))).collect();
+        Some(Self { keys, packed: result.stdout_raw.into(), steps: OnceCell::new() })
+    }
+
+    async fn steps(&self) -> &Steps {
+        let packed = self.packed.clone();
+        self.steps.get_or_init(|| off_thread(move || unpacked(&packed).unwrap_or_default())).await
+    }
+}
+
 /// The last runs of one job.
 #[derive(Debug)]
 pub(crate) struct Last {
     scope: String,
     /// The entry of each ref, the run's own first.
-    entries: Vec<(Digest, OnceCell<Steps>)>,
+    entries: Vec<(Digest, OnceCell<Run>)>,
     /// Those of this run that are not as the first entry has them.
     new: Mutex<Steps>,
+    ahead: Ahead,
     blobs: Blobs,
     actions: Actions,
 }
@@ -54,7 +79,8 @@ impl Last {
     pub(crate) fn new(scope: &str, job: &str, refs: &[String], farm: (Blobs, Actions)) -> Self {
         let entry = |git_ref| (digest(format!("{git_ref}\n{job}").as_bytes()), OnceCell::new());
         let (entries, (blobs, actions)) = (refs.iter().map(entry).collect(), farm);
-        Self { scope: format!("{scope}/{TOOL}"), entries, new: Mutex::default(), blobs, actions }
+        let (new, ahead) = Default::default();
+        Self { scope: format!("{scope}/{TOOL}"), entries, new, ahead, blobs, actions }
     }
 
     /// What has changed since the last run of the first ref that had one. None: none is known; within that none: it
@@ -62,7 +88,8 @@ impl Last {
     pub(super) async fn changed(&self, request: &Request, key: Arc<Key>) -> Option<Option<String>> {
         let compare = async {
             let all = join_all(self.entries.iter().map(|entry| self.read(entry))).await;
-            let (last, list) = all.into_iter().find_map(|steps| steps?.get(&request.name))?;
+            let run = all.into_iter().flatten().find(|run| run.keys.contains_key(&request.name))?;
+            let (last, list) = run.steps().await.get(&request.name)?;
             let parts = key.parts(request);
             let paths = match last.inputs == parts.inputs {
                 true => None,
@@ -75,8 +102,20 @@ impl Last {
 
     /// Whether it is known by now that the branch's last run had this key, too.
     pub(super) fn has(&self, request: &Request, key: &Key) -> bool {
-        let last = self.entries.first().and_then(|(_, steps)| steps.get()?.get(&request.name));
-        last.is_some_and(|(last, _)| last.action == key.action.to_string())
+        let last = self.entries.first().and_then(|(_, run)| run.get()?.keys.get(&request.name));
+        last == Some(&key.action)
+    }
+
+    /// The step's result, where it has the key of a last run that is known by now: see [`Ahead`].
+    pub(super) async fn ahead(
+        &self,
+        request: &Request,
+        (scopes, action): (&[String], Digest),
+    ) -> Option<ActionEntry> {
+        let mut known = self.entries.iter().filter_map(|(_, run)| run.get());
+        let same = known.find(|run| run.keys.get(&request.name) == Some(&action));
+        let likely = same.into_iter().flat_map(|run| run.keys.values().copied());
+        self.ahead.take(&self.actions, (scopes, action), likely).await
     }
 
     /// Makes it part of what [`Last::write`] tells.
@@ -96,7 +135,7 @@ impl Last {
         let write = async {
             let mut steps = Some(self.new.lock().clone()).filter(|it| !it.is_empty())?;
             let (action, before) = self.entries.first()?;
-            for (name, step) in before.get()? {
+            for (name, step) in before.get()?.steps().await {
                 if steps.len() < STEPS_PER_JOB_MAX && !steps.contains_key(name) {
                     steps.insert(name.clone(), step.clone());
                 }
@@ -108,21 +147,26 @@ impl Last {
                 ..<_>::default()
             });
             let output_files = lists.collect();
-            let stdout_raw = off_thread(move || packed(&steps)).await?;
-            let result = reapi::ActionResult { output_files, stdout_raw, ..<_>::default() };
+            let (stdout_raw, stderr_raw) = off_thread(move || {
+                let keys = steps.iter().map(|(name, (parts, _))| (name, &parts.action));
+                packed(&steps).zip(packed(&Vec::from_iter(keys)))
+            })
+            .await?;
+            let result =
+                reapi::ActionResult { output_files, stdout_raw, stderr_raw, ..<_>::default() };
             self.actions.update_action_result(&self.scope, action, result).await.ok()
         };
         let _ = timeout(WAIT_MAX, write).await;
     }
 
     /// None where the farm does not answer: the next step asks again.
-    async fn read<'a>(&self, (action, steps): &'a (Digest, OnceCell<Steps>)) -> Option<&'a Steps> {
+    async fn read<'a>(&self, (action, run): &'a (Digest, OnceCell<Run>)) -> Option<&'a Run> {
         let read = async {
             let entry = self.actions.get_action_result(&self.scope, action).await?;
-            let steps = off_thread(move || unpacked(&entry?.result.stdout_raw)).await;
-            Ok::<_, ActionsError>(steps.unwrap_or_default())
+            let run = off_thread(move || Run::of(entry?.result)).await;
+            Ok::<_, ActionsError>(run.unwrap_or_default())
         };
-        steps.get_or_try_init(|| read).await.ok()
+        run.get_or_try_init(|| read).await.ok()
     }
 
     async fn differences(&self, before: &str, key: Arc<Key>) -> Option<Vec<String>> {

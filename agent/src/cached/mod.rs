@@ -7,6 +7,7 @@
 //! same way whether it was found or made.
 
 mod action;
+mod ahead;
 mod around;
 mod behind;
 mod beside;

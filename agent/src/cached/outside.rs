@@ -314,8 +314,7 @@ fn of_login(request: &Request) -> Option<String> {
 /// # Errors
 ///
 /// [`CachedError::Unfit`] where there is one on the way to what is declared.
-pub(super) fn check_declared(request: &Request) -> Result<(), CachedError> {
-    let Ok(workspace) = request.workspace.open() else { return Ok(()) };
+pub(super) fn check_declared(request: &Request, workspace: &Dir) -> Result<(), CachedError> {
     let (inputs, outputs) = (request.spec.inputs.iter(), request.spec.outputs.iter());
     let all = inputs.map(|it| ("inputs", it)).chain(outputs.map(|it| ("outputs", it)));
     for (what, pattern) in all.filter(|(_, pattern)| !pattern.starts_with('!')) {

@@ -149,7 +149,7 @@ impl Step<'_, '_> {
             if cancel.is_cancelled() {
                 return Ok(self.ended(Exit { cancelled: true, ..Exit::default() }));
             }
-            if let Some(mut ran) = self.look_up(log).await? {
+            if let Some(mut ran) = self.look_up(log).await {
                 ran.hit.iter_mut().for_each(|hit| hit.shared = round > 0);
                 return Ok(ran);
             }
@@ -163,7 +163,7 @@ impl Step<'_, '_> {
                 Decided::Unclaimed => break,
                 Decided::Published => (),
                 Decided::Failed(detail) => {
-                    if let Some(ran) = self.replay_failure(&detail, log).await? {
+                    if let Some(ran) = self.replay_failure(&detail, log).await {
                         return Ok(ran);
                     }
                 }

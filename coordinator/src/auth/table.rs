@@ -148,6 +148,7 @@ const TABLE: &[(&str, Who)] = &[
     ("/steading.v1.Replication/Send", REPLICAS),
     ("/steading.v1.Replication/Snapshot", REPLICAS),
     ("/steading.v1.Replication/Ping", REPLICAS),
+    ("/steading.v1.Results/FindResults", MEMBERS),
     ("/build.bazel.remote.execution.v2.Capabilities/GetCapabilities", MEMBERS),
     ("/build.bazel.remote.execution.v2.ContentAddressableStorage/FindMissingBlobs", MEMBERS),
     ("/build.bazel.remote.execution.v2.ContentAddressableStorage/BatchUpdateBlobs", MEMBERS),

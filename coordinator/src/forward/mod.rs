@@ -42,7 +42,7 @@ pub(crate) const HOP: &str = "steading-hop";
 /// Our own services.
 const OURS: &str = "/steading.v1.";
 /// Of them, those in which every replica speaks for itself.
-const ANSWERED_HERE: [&str; 3] = ["Agents", "Replication", "Join"];
+const ANSWERED_HERE: [&str; 4] = ["Agents", "Replication", "Join", "Results"];
 /// And methods that are served from what every replica has.
 const SERVED_HERE: [&str; 1] = ["/steading.v1.Pipelines/WatchRun"];
 
@@ -216,6 +216,7 @@ mod tests {
         for here in [
             "/steading.v1.Agents/Session",
             "/steading.v1.Replication/Send",
+            "/steading.v1.Results/FindResults",
             "/steading.v1.Pipelines/WatchRun",
             "/grpc.health.v1.Health/Check",
             "/build.bazel.remote.execution.v2.ContentAddressableStorage/FindMissingBlobs",

@@ -212,6 +212,7 @@ impl Coordinator {
             .add_service(cache.cas)
             .add_service(cache.streams)
             .add_service(cache.actions)
+            .add_service(cache.results)
             .add_service(cache.capabilities)
             .add_service(health)
             .add_optional_service(explored.transpose()?))

@@ -51,6 +51,7 @@ pub(crate) fn all() -> Vec<(&'static str, &'static str)> {
         ("Promotion", "agent admin", &["MakeRelease", "FindRelease", "RecordPhase"]),
         ("Costs", "client admin", &["GetCost"]),
         ("Cache", "admin", &["Survey"]),
+        ("Results", MEMBERS, &["FindResults"]),
         ("Backups", "admin", &["Backup"]),
         ("Fleet", "admin", &["Resume"]),
         ("Fleet", "client admin", &["ListAgents"]),

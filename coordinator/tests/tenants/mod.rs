@@ -79,8 +79,13 @@ impl Worker {
             .map_err(|it| it.code())
     }
 
+    /// Alone and among others, which must come to the same.
     async fn read(&self, scope: &str, action: Digest) -> Option<ActionEntry> {
-        Actions::remote(self.channel.clone()).get_action_result(scope, &action).await.unwrap()
+        let actions = Actions::remote(self.channel.clone());
+        let alone = actions.get_action_result(scope, &action).await.unwrap();
+        let found = actions.find_results(scope, vec![digest(b"nobody's"), action]).await.unwrap();
+        assert_eq!(found, Vec::from_iter(alone.clone().map(|entry| (action, entry))));
+        alone
     }
 
     async fn save(&self, key: &str, archive: Digest) -> Result<bool, Status> {

@@ -86,6 +86,7 @@ const TABLE: &str = "
     ContentAddressableStorage/BatchReadBlobs    absent  ok     ok  absent
     ContentAddressableStorage/GetTree           absent  ok     ok  absent
     ActionCache/GetActionResult      absent  ok      ok      absent
+    Results/FindResults              absent  ok      ok      absent
     ActionCache/UpdateActionResult   absent  right   right   right
     ByteStream/Read                  absent  ok      ok      absent
     ByteStream/Write                 absent  right   ok      absent
@@ -366,6 +367,7 @@ fn body(path: &str, about: About, who: usize) -> Option<Vec<u8>> {
         "BatchReadBlobs" => reapi::BatchReadBlobsRequest { instance_name, digest_function, digests: vec![blob] },
         "GetTree" => reapi::GetTreeRequest { instance_name, digest_function, root_digest },
         "GetActionResult" => reapi::GetActionResultRequest { instance_name, digest_function, action_digest: one },
+        "FindResults" => v1::FindResultsRequest { instance_name, action_digests: vec![action_digest] },
         "UpdateActionResult" => reapi::UpdateActionResultRequest { instance_name, digest_function, action_digest: one, action_result },
         "Read" => bytestream::ReadRequest { resource_name: read },
         "Write" => bytestream::WriteRequest { resource_name, data: BLOB.into(), finish_write: true },

@@ -105,11 +105,12 @@ impl FromStr for Digest {
 
     fn from_str(text: &str) -> Result<Self, ParseDigestError> {
         let (hash, size) = text.split_once('/').ok_or(ParseDigestError::NoSeparator)?;
+        let is_padded = size.len() > 1 && size.starts_with(['0', '+']);
         let size = size.parse().map_err(ParseDigestError::Size)?;
         let digest = Self::from_hex(&hash.to_ascii_lowercase(), size)?;
         // `AB…/+7` names the same blob as `ab…/7`, and two spellings of one blob
         // would be two cache entries.
-        if digest.to_string() != text {
+        if is_padded || hash.bytes().any(|byte| byte.is_ascii_uppercase()) {
             return Err(ParseDigestError::NotCanonical(digest));
         }
         Ok(digest)

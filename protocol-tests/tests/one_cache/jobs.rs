@@ -126,6 +126,31 @@ fn a_step_that_a_run_left_out_is_compared_with_the_run_before() {
     }
 }
 
+#[test]
+fn in_a_row_of_hits_a_step_that_changed_is_executed_and_so_is_what_reads_its_output() {
+    if !isolates() {
+        return;
+    }
+    let steps =
+        [("a.c", "a"), ("a", "b"), ("b.c", "c"), ("c", "d"), ("b", "e")].map(|(from, to)| {
+            format!(
+                "      - run: cp {from} {to}\n        \
+             x-steading: {{cache: {{inputs: [{from}], outputs: [{to}]}}}}\n"
+            )
+        });
+    let pipeline = format!("{BUILD}{}      - run: echo \"left $(cat d e)\"\n", steps.concat());
+    let mut cluster = Cluster::without_agents(STEAD, 1);
+    cluster.add_agents(1, 1);
+    let project = cluster.farm().project("web", &pipeline, &[("a.c", "a")]);
+    for (run, (text, executed)) in [("1", 6), ("1", 0), ("2", 3), ("1", 0)].into_iter().enumerate()
+    {
+        std::fs::write(project.join("b.c"), text).expect("write it");
+        assert_eq!(submit(&cluster, &project, &[])["cacheable"]["executed"], executed, "run {run}");
+        let log = cluster.stead(&["logs", &(run + 1).to_string()]);
+        assert!(log.contains(&format!("left {text}a")), "{log}");
+    }
+}
+
 const TOOL: &str = r#"on: push
 jobs:
   tool:

@@ -1,12 +1,17 @@
 //! Results of actions, wherever they are kept.
 
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use steading_base::off_thread;
 use steading_model::{Digest, DigestFunction};
 use steading_proto::reapi;
 
 use super::{Front, Shared};
 use crate::actions::{self, ActionCacheError, ActionEntry};
+use crate::remote::FUNCTION;
 use crate::tree;
+
+/// Entries that one call has under way from the origin.
+const READ_AT_ONCE: usize = 32;
 
 impl Front {
     /// The result of an action, if it is known. Its blobs were durable when it was written, and the collector removes
@@ -59,6 +64,24 @@ impl Front {
             }
         }
         Ok(found)
+    }
+
+    /// [`ActionCache::find`](crate::ActionCache::find), wherever results are kept.
+    pub(crate) async fn find(
+        &self,
+        scope: &str,
+        wanted: Vec<Digest>,
+    ) -> Result<Vec<(Digest, ActionEntry)>, ActionCacheError> {
+        if self.farm.is_none() && self.shared.is_none() {
+            let (actions, scope) = (self.actions.clone(), scope.to_owned());
+            return off_thread(move || actions.find(&scope, wanted)).await;
+        }
+        let one = |action| async move {
+            let entry = Box::pin(self.action(scope, FUNCTION, &action)).await;
+            entry.map(|entry| entry.filter(ActionEntry::is_small).map(|entry| (action, entry)))
+        };
+        let all = stream::iter(wanted).map(one).buffer_unordered(READ_AT_ONCE);
+        Ok(all.try_collect::<Vec<_>>().await?.into_iter().flatten().collect())
     }
 
     /// Remembers the result of an action. Durable when this returns.

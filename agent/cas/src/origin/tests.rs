@@ -100,6 +100,8 @@ async fn a_result_is_shared_and_goes_when_a_blob_of_it_is_gone() {
         one.put_action("project", Blake3, &action, entry.clone()).await.unwrap();
         let found = other.action("project", Blake3, &action).await.unwrap();
         assert_eq!(found.as_ref(), Some(&entry), "{}", places.name);
+        let found = other.find("project", vec![digest_of(Blake3, b"none"), action]).await.unwrap();
+        assert_eq!(found, [(action, entry.clone())]);
         for (scope, function) in [("other", Blake3), ("project", Sha256), ("Pro/ject", Blake3)] {
             assert_eq!(other.action(scope, function, &action).await.unwrap(), None);
         }

@@ -4,13 +4,14 @@ use steading_base::now_ms;
 use steading_base::off_thread;
 use steading_model::limits::BATCH_BYTES_MAX;
 use steading_model::{Digest, DigestFunction};
-use steading_proto::reapi;
 use steading_proto::reapi::action_cache_server::ActionCache as Service;
+use steading_proto::v1::results_server::Results;
+use steading_proto::{reapi, v1};
 use tonic::{Request, Response, Status};
 
 use super::access::{Guarded, Writing, checked};
 use super::{function_of, required};
-use crate::actions::ActionEntry;
+use crate::actions::{ActionEntry, FOUND_AT_ONCE};
 use crate::front::Front;
 use crate::store::{Store, StoreError};
 use crate::tree::wire_digest;
@@ -89,6 +90,34 @@ impl Service for ActionCacheService {
         let entry = ActionEntry { result: result.clone(), writer, written_ms, run, isolation };
         front.put_action(&scope.name, function, &action, entry).await?;
         Ok(Response::new(result))
+    }
+}
+
+#[tonic::async_trait]
+impl Results for ActionCacheService {
+    #[tracing::instrument(name = "action.find", skip_all)]
+    async fn find_results(
+        &self,
+        request: Request<v1::FindResultsRequest>,
+    ) -> Result<Response<v1::FindResultsResponse>, Status> {
+        let (_, sender, request) = request.into_parts();
+        let scopes = self.guarded.access.reads(&sender, checked(&request.instance_name)?).await?;
+        if request.action_digests.len() > FOUND_AT_ONCE {
+            let why = format!("at most {FOUND_AT_ONCE} results may be asked for at once");
+            return Err(Status::invalid_argument(why));
+        }
+        let wanted: Result<Vec<Digest>, _> =
+            request.action_digests.iter().map(|action| action.parse()).collect();
+        let mut wanted =
+            wanted.map_err(|why| Status::invalid_argument(format!("`action_digests`: {why}")))?;
+        let mut results = Vec::new();
+        for scope in scopes {
+            let mut found = self.guarded.results(&scope).find(&scope.name, wanted.clone()).await?;
+            found.retain(|(_, entry)| self.guarded.access.believes(entry));
+            wanted.retain(|action| found.iter().all(|(found, _)| found != action));
+            results.extend(found.into_iter().map(|(action, entry)| entry.into_found(&action)));
+        }
+        Ok(Response::new(v1::FindResultsResponse { results }))
     }
 }
 

@@ -27,6 +27,7 @@ use steading_proto::bytestream::byte_stream_server::ByteStreamServer;
 use steading_proto::reapi::action_cache_server::ActionCacheServer;
 use steading_proto::reapi::capabilities_server::CapabilitiesServer;
 use steading_proto::reapi::content_addressable_storage_server::ContentAddressableStorageServer;
+use steading_proto::v1::results_server::ResultsServer;
 use steading_proto::{blob_digest, digest_function, reapi};
 use tonic::Status;
 
@@ -52,6 +53,7 @@ pub struct Services {
     pub cas: ContentAddressableStorageServer<CasService>,
     pub streams: ByteStreamServer<ByteStreamService>,
     pub actions: ActionCacheServer<ActionCacheService>,
+    pub results: ResultsServer<ActionCacheService>,
     pub capabilities: CapabilitiesServer<CapabilitiesService>,
     pub fetch: FetchServer<AssetService>,
     pub push: PushServer<AssetService>,
@@ -63,8 +65,10 @@ pub fn services(front: Front, access: Arc<dyn Access>) -> Services {
     let cas = ContentAddressableStorageServer::new(CasService::new(front.clone()));
     let streams = ByteStreamServer::new(ByteStreamService::new(front.clone()));
     let assets = AssetService(front.clone());
-    let actions = ActionCacheServer::new(ActionCacheService::new(front));
+    let results = ActionCacheService::new(front);
+    let actions = ActionCacheServer::new(results.clone());
     Services {
+        results: ResultsServer::new(results),
         cas: cas
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX),

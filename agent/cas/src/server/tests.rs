@@ -251,6 +251,16 @@ async fn results_of_actions_are_kept_by_scope() {
     actions.update_action_result("a/b", &action, result.clone()).await.unwrap();
     assert_eq!(actions.get_action_result("a/b", &action).await.unwrap().unwrap().result, result);
     assert_eq!(actions.get_action_result("a", &action).await.unwrap(), None);
+
+    // Of many at once, a large one is left out.
+    let large = reapi::ActionResult { stdout_raw: vec![0; 16 << 10], ..<_>::default() };
+    actions.update_action_result("a/b", &output, large).await.unwrap();
+    let found = actions.find_results("a/b", vec![output, action]).await.unwrap();
+    assert_eq!(Vec::from_iter(found.into_iter().map(|it| (it.0, it.1.result))), [(action, result)]);
+    assert_eq!(actions.find_results("a", vec![action]).await.unwrap(), []);
+    assert_eq!(actions.find_results("a/b", vec![action; 128]).await.unwrap().len(), 128);
+    let refused = actions.find_results("a/b", vec![action; 129]).await.unwrap_err();
+    assert!(refused.to_string().contains("at most 128"), "{refused}");
 }
 
 #[tokio::test]
@@ -379,6 +389,7 @@ impl Farm {
                 .add_service(services.cas)
                 .add_service(services.streams)
                 .add_service(services.actions)
+                .add_service(services.results)
                 .add_service(services.capabilities);
             let incoming = tokio_stream::iter([Ok::<_, std::io::Error>(there)]);
             // Ends with the runtime: one connection, and then no other.

@@ -30,7 +30,7 @@ impl Step<'_, '_> {
         cancel: &CancellationToken,
     ) -> Result<Ran, CachedError> {
         // Who was granted the claim may have missed a result by a moment.
-        let (mut ran, leaving, otherwise) = match self.look_up(log).await? {
+        let (mut ran, leaving, otherwise) = match self.look_up(log).await {
             Some(ran) => (Ok(ran), None, claim::published()),
             None => match Box::pin(self.execute(None, log, cancel)).await {
                 Ok((ran, leaving)) => (Ok(ran), leaving, claim::abandoned()),

@@ -12,47 +12,43 @@ type Ready = (SideEffects, Bytes);
 
 impl Step<'_, '_> {
     /// Applies the result that the cache has, if it has one that can be believed.
-    pub(super) async fn look_up(
-        &mut self,
-        log: &mut dyn OutputSink,
-    ) -> Result<Option<Ran>, CachedError> {
-        for scope in self.request.scopes.read(self.scope()) {
-            if let Some(ran) = self.look_into(&scope, log).await? {
-                return Ok(Some(ran));
+    pub(super) async fn look_up(&mut self, log: &mut dyn OutputSink) -> Option<Ran> {
+        let scopes = self.request.scopes.read(self.scope());
+        if let Some(last) = self.context.behind.and_then(|behind| behind.last.as_ref())
+            && let ahead = Box::pin(last.ahead(self.request, (&scopes, self.key.action)))
+            && let Some(Some(entry)) = self.cancel.run_until_cancelled(ahead).await
+            && let Some(ran) = self.take(entry, log).await
+        {
+            return Some(ran);
+        }
+        for scope in &scopes {
+            if let Some(entry) = self.ask(scope).await
+                && let Some(ran) = self.take(entry, log).await
+            {
+                return Some(ran);
             }
         }
-        Ok(None)
+        None
     }
 
-    async fn look_into(
-        &mut self,
-        scope: &str,
-        log: &mut dyn OutputSink,
-    ) -> Result<Option<Ran>, CachedError> {
+    async fn ask(&self, scope: &str) -> Option<ActionEntry> {
         let action = self.key.action;
         let found = patiently(AWAY_WAIT, ActionsError::is_transient, || {
             self.context.actions.get_action_result(scope, &action)
         });
-        let found = self.cancel.run_until_cancelled(found).await.unwrap_or(Ok(None));
-        let ActionEntry { result, writer, written_ms, run, .. } = match found {
-            Ok(Some(entry)) => entry,
-            Ok(None) => return Ok(None),
-            Err(error) => {
-                tracing::warn!(%action, %error, "action cache not read, taken for a miss");
-                return Ok(None);
-            }
-        };
+        let failed =
+            |error: &_| tracing::warn!(%action, %error, "action cache not read, taken for a miss");
+        self.cancel.run_until_cancelled(found).await?.inspect_err(failed).ok()?
+    }
+
+    async fn take(&mut self, entry: ActionEntry, log: &mut dyn OutputSink) -> Option<Ran> {
+        let ActionEntry { result, writer, written_ms, run, .. } = entry;
         if let Some(seconds) = self.request.spec.network_max_age_s {
-            let age = result::executed_at(&result)
-                .and_then(|at| SystemTime::now().duration_since(at).ok());
-            if age.is_none_or(|age| age > Duration::from_secs(seconds)) {
-                return Ok(None);
-            }
+            let age = SystemTime::now().duration_since(result::executed_at(&result)?);
+            age.ok().filter(|age| *age <= Duration::from_secs(seconds))?;
         }
-        let Some(outcome) = Outcome::of_action_result(&result) else { return Ok(None) };
-        if self.lost == Some(outcome.layer) {
-            return Ok(None);
-        }
+        let outcome =
+            Outcome::of_action_result(&result).filter(|it| self.lost != Some(it.layer))?;
         self.request.history.given.note_blobs(result::trees_of(&result));
         let hit = Some(Hit {
             writer,
@@ -62,7 +58,7 @@ impl Step<'_, '_> {
             shared: false,
         });
         let hit = hit.filter(|hit| !hit.writer.is_empty());
-        Ok(self.replay(&outcome, log).await?.map(|ran| Ran { hit, ..ran }))
+        self.replay(&outcome, log).await.map(|ran| Ran { hit, ..ran })
     }
 
     /// The same failure as of the execution that this step waited for.
@@ -70,8 +66,8 @@ impl Step<'_, '_> {
         &mut self,
         detail: &Digest,
         log: &mut dyn OutputSink,
-    ) -> Result<Option<Ran>, CachedError> {
-        let Some(outcome) = self.document(Some(*detail)).await else { return Ok(None) };
+    ) -> Option<Ran> {
+        let outcome = self.document(Some(*detail)).await?;
         self.replay(&outcome, log).await
     }
 
@@ -84,18 +80,14 @@ impl Step<'_, '_> {
     }
 
     /// Applies an outcome that was made elsewhere. None where a blob of it is gone.
-    async fn replay(
-        &mut self,
-        outcome: &Outcome,
-        log: &mut dyn OutputSink,
-    ) -> Result<Option<Ran>, CachedError> {
+    async fn replay(&mut self, outcome: &Outcome, log: &mut dyn OutputSink) -> Option<Ran> {
         let ready = match self.replay_here(outcome).await {
             Some(ready) => Some(ready),
             None => Box::pin(self.replay_fetched(outcome)).await,
         };
         let Some((effects, text)) = ready else {
             self.lost = Some(outcome.layer);
-            return Ok(None);
+            return None;
         };
         log.write(Stream::Out, &text);
         log.flush();
@@ -104,7 +96,7 @@ impl Step<'_, '_> {
         ran.failure.clone_from(&outcome.failure);
         ran.undeclared.clone_from(&outcome.undeclared);
         ran.effects = self.key.told(effects);
-        Ok(Some(ran))
+        Some(ran)
     }
 
     /// All in one go, where the local store has what the outcome names. None: it has not, or something failed, which

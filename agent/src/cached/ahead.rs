@@ -1,0 +1,112 @@
+//! Results that a job's next steps are likely to want, asked for together: those of the keys that its steps had in the
+//! branch's last run. So a row of hits waits for the farm once, and not once for each.
+//!
+//! It is a guess at questions, never at answers: a step gets an entry only by the key that it has computed itself, from a
+//! scope that it reads, once, and while the answer is fresh. That there is none is never believed.
+
+use std::collections::{HashMap, HashSet};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use steading_cas::ActionEntry;
+use steading_cas::client::{Actions, FOUND_AT_ONCE};
+use steading_model::Digest;
+use tokio::time::{Instant, timeout};
+
+/// How long an answer is waited for: then the step asks for its own, with more patience.
+const WAIT_MAX: Duration = Duration::from_secs(3);
+
+/// How long an answer is believed, as at a door: its writer may have been put in quarantine since.
+const FRESH: Duration = Duration::from_secs(10);
+
+/// Of one job. Each action is asked for once at most, so it holds no more entries than a job has steps.
+#[derive(Debug, Default)]
+pub(super) struct Ahead(Mutex<Inner>);
+
+#[derive(Debug, Default)]
+struct Inner {
+    asked: HashSet<Digest>,
+    /// With when it was asked for, and in which scope it is.
+    found: HashMap<Digest, (Instant, String, ActionEntry)>,
+}
+
+impl Ahead {
+    /// The result of the action in the first of the scopes that has one. None: the step has to ask. `likely`: what other
+    /// steps will want, if this one is as it was.
+    pub(super) async fn take(
+        &self,
+        actions: &Actions,
+        (scopes, action): (&[String], Digest),
+        likely: impl Iterator<Item = Digest>,
+    ) -> Option<ActionEntry> {
+        let mut wanted = Vec::new();
+        {
+            let asked = &mut self.0.lock().asked;
+            if asked.insert(action) {
+                wanted.extend(likely.filter(|it| asked.insert(*it)).take(FOUND_AT_ONCE - 1));
+            }
+        }
+        if !wanted.is_empty() {
+            wanted.push(action);
+            let _ = timeout(WAIT_MAX, self.ask(actions, scopes, wanted)).await;
+        }
+        let (asked, scope, entry) = self.0.lock().found.remove(&action)?;
+        (asked.elapsed() < FRESH && scopes.contains(&scope)).then_some(entry)
+    }
+
+    async fn ask(&self, actions: &Actions, scopes: &[String], mut wanted: Vec<Digest>) {
+        let asked = Instant::now();
+        for scope in scopes {
+            // What is wrong a step hears when it asks.
+            let Ok(new) = actions.find_results(scope, wanted.clone()).await else { return };
+            let found = &mut self.0.lock().found;
+            found.extend(new.into_iter().map(|(it, entry)| (it, (asked, scope.clone(), entry))));
+            wanted.retain(|action| !found.contains_key(action));
+            if wanted.is_empty() {
+                return;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use steading_cas::{ActionCache, Store, StoreOptions};
+    use steading_model::DigestFunction::Blake3;
+
+    use super::super::action::digest;
+    use super::*;
+
+    /// A cache with results of so many actions in the scope `main`.
+    async fn cache(dir: &tempfile::TempDir, count: usize) -> (ActionCache, Vec<Digest>) {
+        let store =
+            Store::open(dir.path(), StoreOptions { bytes_max: 1 << 20, durable: false }).unwrap();
+        let cache = ActionCache::open(&store).unwrap();
+        let all = Vec::from_iter((0..count).map(|it| digest(&it.to_le_bytes())));
+        for action in &all {
+            cache.update("main", Blake3, action, &ActionEntry::default()).unwrap();
+        }
+        (cache, all)
+    }
+
+    #[tokio::test]
+    async fn the_next_steps_find_what_one_asked_for_once_in_their_scopes_and_while_it_is_fresh() {
+        let dir = tempfile::tempdir().unwrap();
+        let (cache, all) = cache(&dir, FOUND_AT_ONCE + 2).await;
+        let (actions, ahead) = (Actions::Local(cache.clone()), Ahead::default());
+        let finds = async |scopes: &[&str], step: usize| {
+            let scopes = Vec::from_iter(scopes.iter().map(|&it| it.to_owned()));
+            ahead.take(&actions, (&scopes, all[step]), all.iter().copied()).await.is_some()
+        };
+        assert!(finds(&["topic", "main"], 0).await);
+        all.iter().for_each(|action| cache.forget("main", Blake3, action).unwrap());
+        assert!(finds(&["main"], 1).await, "without asking again");
+        assert!(!finds(&["main"], 1).await, "a second time");
+        assert!(!finds(&["topic"], 2).await, "from a scope that it does not read");
+        assert!(finds(&["main"], FOUND_AT_ONCE - 1).await);
+        assert!(!finds(&["main"], FOUND_AT_ONCE).await, "more than are asked for at once");
+        tokio::time::pause();
+        tokio::time::advance(FRESH).await;
+        assert!(!finds(&["main"], 3).await, "too long ago");
+    }
+}
