@@ -59,6 +59,7 @@ mod unplaceable;
 mod upgrade;
 mod waited;
 mod watchdog;
+mod zone;
 
 pub use auth::methods;
 pub use config::{Config, GivenCa, ObjectStore};

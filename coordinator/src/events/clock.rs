@@ -1,10 +1,9 @@
 //! `on.schedule`. The times are worked out here, outside of `apply`; the proposal names when the schedule last
 //! fired, so that two leaders fire once.
 
-use chrono::{DateTime, TimeZone as _};
-use chrono_tz::Tz;
 use croner::Cron;
 use croner::parser::CronParser;
+use jiff::tz::TimeZone;
 use serde_json::json;
 use steading_base::now_ms;
 use steading_core::{Cause, NewEvent, Schedule};
@@ -43,15 +42,11 @@ impl Events {
 /// # Errors
 ///
 /// What is wrong with it, for people.
-pub(super) fn read(Schedule { cron, zone, .. }: &Schedule) -> Result<(Cron, Tz), String> {
+pub(super) fn read(Schedule { cron, zone, .. }: &Schedule) -> Result<(Cron, TimeZone), String> {
     // GitHub takes `5/15` for `5-59/15`.
     let parsed = CronParser::builder().sloppy_ranges(true).build().parse(cron);
     let parsed = parsed.map_err(|error| format!("the schedule `{cron}` never fires: {error}"))?;
-    let known = if zone.is_empty() { Ok(Tz::UTC) } else { zone.parse() };
-    Ok((
-        parsed,
-        known.map_err(|_| format!("`{zone}` is no time zone: want a name like Europe/Oslo"))?,
-    ))
+    Ok((parsed, crate::zone::named(zone)?))
 }
 
 /// Of times that were missed the last is made up for.
@@ -63,9 +58,10 @@ fn is_due(schedule: &Schedule, began_ms: u64, now_ms: u64) -> bool {
         (last_ms / MINUTE_MS + apart).max((now_ms / MINUTE_MS).saturating_sub(LATE_MINUTES_MAX));
     let next = || {
         let (cron, zone) = read(schedule).ok()?;
-        let from: DateTime<Tz> =
-            zone.timestamp_millis_opt((earliest * MINUTE_MS - 1_000).try_into().ok()?).single()?;
-        u64::try_from(cron.find_next_occurrence(&from, false).ok()?.timestamp_millis()).ok()
+        let from = (earliest * MINUTE_MS - 1_000).try_into().ok()?;
+        let from = jiff::Timestamp::from_millisecond(from).ok()?.to_zoned_datetime(zone);
+        u64::try_from(cron.find_next_occurrence(&from, false).ok()?.timestamp().as_millisecond())
+            .ok()
     };
     earliest * MINUTE_MS <= now_ms && next().is_some_and(|next| next <= now_ms)
 }
@@ -127,7 +123,7 @@ mod tests {
     }
 
     fn ms(time: &str) -> u64 {
-        DateTime::parse_from_rfc3339(&format!("{time}:00Z"))
+        chrono::DateTime::parse_from_rfc3339(&format!("{time}:00Z"))
             .unwrap()
             .timestamp_millis()
             .try_into()

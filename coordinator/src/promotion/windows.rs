@@ -2,8 +2,10 @@
 //! that comes twice is closed twice, and one that is left out needs no rule.
 
 use chrono::{DateTime, Datelike as _, NaiveDateTime, NaiveTime, Timelike as _, Weekday};
-use chrono_tz::Tz;
+use jiff::tz::TimeZone;
 use steading_model::Timestamp;
+
+use crate::zone;
 
 const MINUTE_MS: u64 = 60_000;
 const DAY_MINUTES: i64 = 24 * 60;
@@ -16,7 +18,7 @@ pub(crate) struct Window {
     kind: Kind,
     from: i64,
     until: i64,
-    zone: Tz,
+    zone: TimeZone,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -35,13 +37,8 @@ impl Window {
         };
         let (from, rest) = text.split_once(" - ").ok_or_else(wrong)?;
         let (until, zone) = match rest.trim().rsplit_once(' ') {
-            Some((until, zone)) if !zone.contains(':') => (
-                until,
-                zone.parse().map_err(|_| {
-                    format!("`{zone}` is no time zone: want one like `Europe/Paris`")
-                })?,
-            ),
-            _ => (rest, Tz::UTC),
+            Some((until, zone)) if !zone.contains(':') => (until, zone::named(zone)?),
+            _ => (rest, TimeZone::UTC),
         };
         match moment(from.trim()).zip(moment(until.trim())).ok_or_else(wrong)? {
             ((kind, from), (other, until))
@@ -54,11 +51,11 @@ impl Window {
     }
 
     fn holds(&self, ms: u64) -> bool {
-        let Some(local) = DateTime::from_timestamp_millis(ms as i64)
-            .map(|it| it.with_timezone(&self.zone).naive_local())
-        else {
-            return true;
-        };
+        let local = jiff::Timestamp::from_millisecond(ms as i64).ok().and_then(|now| {
+            let ahead_s = i64::from(self.zone.to_offset(now).seconds());
+            DateTime::from_timestamp_millis(ms as i64 + ahead_s * 1_000)
+        });
+        let Some(local) = local.map(|it| it.naive_utc()) else { return true };
         let minute = match self.kind {
             Kind::Daily => minute_of(local.time()),
             Kind::Weekly => {
@@ -123,6 +120,7 @@ mod tests {
             ("02:00 - 03:00 Europe/Paris", "2026-10-25 01:30", None),
             ("22:00 - 06:00", "2026-01-01 05:59", None),
             ("2026-12-23 00:00 - 2027-01-04 08:00", "2026-12-22 23:59", Some("2026-12-23 00:00")),
+            ("22:00 - 06:00 Etc/Unknown", "2026-01-01 12:00", None),
             ("22:00 - 06:00 Nowhere/Land", "2026-01-01 12:00", None),
         ] {
             let now = Timestamp::from_ms(moment(now).unwrap().1 as u64 * MINUTE_MS + 5_000);
