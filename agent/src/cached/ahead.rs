@@ -1,8 +1,8 @@
 //! Results that a job's next steps are likely to want, asked for together: those of the keys that its steps had in the
 //! branch's last run. So a row of hits waits for the farm once, and not once for each.
 //!
-//! It is a guess at questions, never at answers: a step gets an entry only by the key that it has computed itself, from a
-//! scope that it reads, once, and while the answer is fresh. That there is none is never believed.
+//! It is a guess at questions, never at answers: a step gets an entry only by the key that it has computed itself, from the
+//! first of its scopes that has one, once, and while the answer is fresh. That there is none is never believed.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -26,8 +26,8 @@ pub(super) struct Ahead(Mutex<Inner>);
 #[derive(Debug, Default)]
 struct Inner {
     asked: HashSet<Digest>,
-    /// With when it was asked for, and in which scope it is.
-    found: HashMap<Digest, (Instant, String, ActionEntry)>,
+    /// With when it was asked for, and the scopes up to the first that has it.
+    found: HashMap<Digest, (Instant, Vec<String>, ActionEntry)>,
 }
 
 impl Ahead {
@@ -50,17 +50,19 @@ impl Ahead {
             wanted.push(action);
             let _ = timeout(WAIT_MAX, self.ask(actions, scopes, wanted)).await;
         }
-        let (asked, scope, entry) = self.0.lock().found.remove(&action)?;
-        (asked.elapsed() < FRESH && scopes.contains(&scope)).then_some(entry)
+        let (asked, looked_into, entry) = self.0.lock().found.remove(&action)?;
+        (asked.elapsed() < FRESH && scopes.starts_with(&looked_into)).then_some(entry)
     }
 
     async fn ask(&self, actions: &Actions, scopes: &[String], mut wanted: Vec<Digest>) {
         let asked = Instant::now();
-        for scope in scopes {
+        for (at, scope) in scopes.iter().enumerate() {
             // What is wrong a step hears when it asks.
             let Ok(new) = actions.find_results(scope, wanted.clone()).await else { return };
             let found = &mut self.0.lock().found;
-            found.extend(new.into_iter().map(|(it, entry)| (it, (asked, scope.clone(), entry))));
+            found.extend(
+                new.into_iter().map(|(it, entry)| (it, (asked, scopes[..=at].to_vec(), entry))),
+            );
             wanted.retain(|action| !found.contains_key(action));
             if wanted.is_empty() {
                 return;
@@ -98,15 +100,17 @@ mod tests {
             let scopes = Vec::from_iter(scopes.iter().map(|&it| it.to_owned()));
             ahead.take(&actions, (&scopes, all[step]), all.iter().copied()).await.is_some()
         };
-        assert!(finds(&["topic", "main"], 0).await);
+        let both = &["topic", "main"];
+        assert!(finds(both, 0).await);
         all.iter().for_each(|action| cache.forget("main", Blake3, action).unwrap());
-        assert!(finds(&["main"], 1).await, "without asking again");
-        assert!(!finds(&["main"], 1).await, "a second time");
+        assert!(finds(both, 1).await, "without asking again");
+        assert!(!finds(both, 1).await, "a second time");
         assert!(!finds(&["topic"], 2).await, "from a scope that it does not read");
-        assert!(finds(&["main"], FOUND_AT_ONCE - 1).await);
-        assert!(!finds(&["main"], FOUND_AT_ONCE).await, "more than are asked for at once");
+        assert!(!finds(&["own", "main"], 3).await, "it reads another scope first");
+        assert!(finds(both, FOUND_AT_ONCE - 1).await);
+        assert!(!finds(both, FOUND_AT_ONCE).await, "more than are asked for at once");
         tokio::time::pause();
         tokio::time::advance(FRESH).await;
-        assert!(!finds(&["main"], 3).await, "too long ago");
+        assert!(!finds(both, 4).await, "too long ago");
     }
 }
