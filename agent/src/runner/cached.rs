@@ -11,10 +11,11 @@ use steading_pipeline::job::CacheSpec;
 use tokio_util::sync::CancellationToken;
 
 use super::Host;
+use super::door::offer_door;
 use super::of_the_run::variables_of_the_run;
 use super::output::StepOutput;
 use super::state::JobState;
-use super::step::{Executed, Given, Script, StepEnd, end_of};
+use super::step::{Executed, Given, Script, StepEnd, begin_dated, end_of};
 use crate::cached::platform::Platform;
 use crate::cached::{
     Behind, CachedError, Claims, Context, Isolation, Ran, Request, Scopes, SideEffects, run,
@@ -44,8 +45,30 @@ pub struct CacheHost<'a> {
     pub door: Option<Arc<JobDoor>>,
 }
 
-/// Runs a script through the cache. None: it has to run like one that is not cached.
-pub(super) async fn run_cached(
+/// Runs a script through the cache, if its step asks for that. None: it has to run like one that is not cached.
+pub(super) async fn through_cache(
+    state: &mut JobState<'_>,
+    host: &mut Host<'_>,
+    (given, script, mark): (&Given<'_>, &Script, Option<[u8; 32]>),
+    output: &mut StepOutput,
+    cancel: &CancellationToken,
+) -> Option<Executed> {
+    let spec = given.step.cache.as_ref()?;
+    if host.is_beside {
+        output.line("[steading] the step is not cached: another step runs at the same time");
+    } else if host.containers.steps.is_some() {
+        output.line("[steading] the step is not cached: it runs in a container");
+    } else {
+        begin_dated(state, mark).await;
+        if let Some(done) = run_cached(state, host, given, spec, script, output, cancel).await {
+            return Some(done);
+        }
+    }
+    offer_door(state, host, given, output).await;
+    None
+}
+
+async fn run_cached(
     state: &JobState<'_>,
     host: &mut Host<'_>,
     given: &Given<'_>,

@@ -4,40 +4,40 @@ use std::io;
 
 use steading_pipeline::job::StepKind;
 
+use super::Host;
+use super::output::StepOutput;
+use super::state::JobState;
 use super::step::Given;
-use super::turn::Place;
-use super::{Host, Job};
 
-impl Job<'_> {
-    /// Opens it, if the step looks as if it had use for it. Where that fails, tools do without.
-    pub(super) async fn offer_door(
-        &mut self,
-        place: &Place,
-        given: &Given<'_>,
-        host: &mut Host<'_>,
-    ) {
-        // The way out of a container would end with this step.
-        let is_passing = host.is_beside && host.containers.steps.is_some();
-        let Some(door) = host.cache.door.clone().filter(|_| !is_passing) else { return };
-        let own = match &given.step.kind {
-            StepKind::Run { script, .. } => script.value.as_str(),
-            StepKind::Uses { action, .. } => action,
-            StepKind::Wait { .. } | StepKind::Cancel { .. } => return,
-        };
-        let (said, workspace) = (given.env.values().map(String::as_str), self.state.workspace);
-        if !door.is_wanted(said.chain([own]), || workspace.open().ok()) {
-            return;
+/// Opens it, if the step looks as if it had use for it. Where that fails, tools do without. Not for a step that
+/// goes through the cache, which is told of no door.
+pub(super) async fn offer_door(
+    state: &JobState<'_>,
+    host: &mut Host<'_>,
+    given: &Given<'_>,
+    output: &mut StepOutput,
+) {
+    // The way out of a container would end with this step.
+    let is_passing = host.is_beside && host.containers.steps.is_some();
+    let Some(door) = host.cache.door.clone().filter(|_| !is_passing) else { return };
+    let own = match &given.step.kind {
+        StepKind::Run { script, .. } => script.value.as_str(),
+        StepKind::Uses { action, .. } => action,
+        StepKind::Wait { .. } | StepKind::Cancel { .. } => return,
+    };
+    let (said, workspace) = (given.env.values().map(String::as_str), state.workspace);
+    if !door.is_wanted(said.chain([own]), || workspace.open().ok()) {
+        return;
+    }
+    let (secrets, container) = (&state.secrets, &mut host.containers.steps);
+    let prepare = |address: std::net::SocketAddr, token: String| async move {
+        secrets.add_new(&token).map_err(io::Error::other)?;
+        match container {
+            Some(container) => container.open_door(address.port(), workspace).await,
+            None => Ok(()),
         }
-        let (secrets, container) = (&self.state.secrets, &mut host.containers.steps);
-        let prepare = |address: std::net::SocketAddr, token: String| async move {
-            secrets.add_new(&token).map_err(io::Error::other)?;
-            match container {
-                Some(container) => container.open_door(address.port(), workspace).await,
-                None => Ok(()),
-            }
-        };
-        if let Err(error) = Box::pin(door.open(prepare)).await {
-            self.say(place, &format!("[steading] build tools find no cache here: {error}"));
-        }
+    };
+    if let Err(error) = Box::pin(door.open(prepare)).await {
+        output.line(&format!("[steading] build tools find no cache here: {error}"));
     }
 }

@@ -10,7 +10,8 @@ use steading_pipeline::expression::Contexts;
 use steading_pipeline::job::{StepKind, StepSpec, Text};
 use tokio_util::sync::CancellationToken;
 
-use super::cached::run_cached;
+use super::cached::through_cache;
+use super::door::offer_door;
 use super::effects::{Effects, collect_files, prepare_files};
 use super::end::out_of_memory;
 pub(super) use super::end::{StepEnd, end_of};
@@ -84,12 +85,14 @@ pub(super) async fn execute(
     host: &mut Host<'_>,
     given: &Given<'_>,
     call: Option<&Call>,
-    output: StepOutput,
+    mut output: StepOutput,
     cancel: &CancellationToken,
 ) -> StepEnd {
-    let mut output = output;
     let allowed = given.env.get("ACTIONS_ALLOW_UNSECURE_COMMANDS");
     output.allow_unsecure(allowed.is_some_and(|value| value.trim().eq_ignore_ascii_case("true")));
+    if given.step.cache.is_none() {
+        offer_door(state, host, given, &mut output).await;
+    }
     let done = match (&given.step.kind, call) {
         (StepKind::Wait { .. } | StepKind::Cancel { .. }, None) => {
             Err(StepEnd::failure("it runs nothing"))
@@ -109,26 +112,8 @@ pub(super) async fn execute(
                     let parts = [&script.text, &script.working_directory];
                     let mark =
                         mark_of(state, given, parts.into_iter().chain(&script.shell.template));
-                    let cached = match &given.step.cache {
-                        Some(_) if host.is_beside => {
-                            let why = "another step runs at the same time";
-                            output.line(&format!("[steading] the step is not cached: {why}"));
-                            None
-                        }
-                        Some(_) if host.containers.steps.is_some() => {
-                            output
-                                .line("[steading] the step is not cached: it runs in a container");
-                            None
-                        }
-                        Some(cache) => {
-                            begin_dated(state, mark).await;
-                            let run =
-                                run_cached(state, host, given, cache, &script, &mut output, cancel);
-                            Box::pin(run).await
-                        }
-                        None => None,
-                    };
-                    match cached {
+                    let step = (given, &script, mark);
+                    match Box::pin(through_cache(state, host, step, &mut output, cancel)).await {
                         Some(done) => done,
                         None => {
                             begin_processes(state, mark).await;
@@ -199,7 +184,7 @@ async fn begin_processes(state: &mut JobState<'_>, mark: Option<[u8; 32]>) {
     }
 }
 
-async fn begin_dated(state: &mut JobState<'_>, mark: Option<[u8; 32]>) {
+pub(super) async fn begin_dated(state: &mut JobState<'_>, mark: Option<[u8; 32]>) {
     if let Some(mark) = mark {
         state.history.begin_dated(mark).await;
     }

@@ -138,7 +138,6 @@ impl Job<'_> {
         if self.ends.as_ref().is_some_and(CancellationToken::is_cancelled) {
             return end_of(Exit { cancelled: true, ..Exit::default() }, None);
         }
-        self.offer_door(place, given, host).await;
         let output = self.output(place.index);
         // Asked before it runs: while it does, its state is in use.
         let survives = |state: &JobState<'_>| {

@@ -183,8 +183,11 @@ pub(super) fn capture_with(
     };
     let about = nix::sys::stat::fstat(root).map_err(|source| io_error("look at", dir, source))?;
     walk.times.insert(String::new(), FileStamp::new(&about).mtime_ns);
-    let mut folder =
-        walk.folder(root, &mut String::new(), 0, options.patterns.above())?.unwrap_or_default();
+    let above = options.patterns.above();
+    let mut folder = match options.patterns.is_empty() {
+        true => Folder::default(),
+        false => walk.folder(root, &mut String::new(), 0, above)?.unwrap_or_default(),
+    };
     let Walk { wanted, used, times: mut others, .. } = walk;
 
     let bytes = wanted.iter().fold(0, |sum: u64, file| sum.saturating_add(file.stamp.size));

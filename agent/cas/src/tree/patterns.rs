@@ -250,7 +250,7 @@ impl Patterns {
 
     /// Chooses nothing.
     pub fn is_empty(&self) -> bool {
-        self.rows.is_empty()
+        self.rows.iter().all(|row| row.exclude)
     }
 
     fn whole<'a>(&self, path: &'a str) -> Cow<'a, str> {

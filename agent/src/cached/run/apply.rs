@@ -58,8 +58,9 @@ impl Step<'_, '_> {
         let (request, key) = (self.request.clone(), self.key.clone());
         move |store, order| {
             let made = tree::load(store, &layer)?;
-            let (from_ns, until_ns) =
-                (request.history.since_ns(), clock_ns(ClockId::CLOCK_REALTIME_COARSE));
+            let from_ns = request.history.since_ns();
+            // The step's beginning may have been dated more finely.
+            let until_ns = clock_ns(ClockId::CLOCK_REALTIME_COARSE).max(from_ns);
             let change = Change {
                 given: &key.input_folder,
                 chosen: &key.chosen,
@@ -67,6 +68,10 @@ impl Step<'_, '_> {
                 replaced: &key.outputs,
             };
             let times = order.times(&change, &key.input_times, from_ns, until_ns);
+            // As linters and tests do.
+            if times.is_empty() && key.outputs.is_empty() {
+                return Ok(());
+            }
             let options = Materialize {
                 modes: Modes::All,
                 mtime: Mtime::Each(&times),
