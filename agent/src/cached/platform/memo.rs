@@ -40,6 +40,9 @@ const ATTRIBUTES_BYTES_MAX: usize = 64 << 10;
 /// Files that a thread takes at a time.
 const TAKE_FILES: usize = 16;
 
+/// BLAKE3 is many times as fast where it gets many of its chunks at once.
+const HASHED_AT_ONCE_BYTES: usize = 64 << 10;
+
 pub(super) type Hash = [u8; 32];
 
 /// An entry, by its folder among the listings and its place in that.
@@ -49,7 +52,7 @@ type Spot = (usize, usize);
 pub(super) fn digest(dir: &Path, root: &Path, looked: &Looked) -> Result<Hash, PlatformError> {
     let now = now_ns();
     let listings = &looked.listings;
-    let stamp = combine(listings, |_, entry, hasher| stand_for(entry.stat, hasher));
+    let stamp = combine(listings, |_, entry, out| stand_for(entry.stat, out));
     let name = memo_name(root);
     let (sum, file) = (dir.join(format!("{name}.sum")), dir.join(name));
     if let Some(digest) = load_sum(&sum, &stamp) {
@@ -80,9 +83,12 @@ pub(super) fn digest(dir: &Path, root: &Path, looked: &Looked) -> Result<Hash, P
         }
     }
     hashes.extend(read(root, listings, &unknown)?);
-    let digest = combine(listings, |place, entry, hasher| match entry.kind {
-        Kind::File => drop(hasher.update(&hashes[&place])),
-        Kind::Sealed => stand_for(entry.stat, hasher.update(machine_id().as_bytes())),
+    let digest = combine(listings, |place, entry, out| match entry.kind {
+        Kind::File => out.extend_from_slice(&hashes[&place]),
+        Kind::Sealed => {
+            out.extend_from_slice(machine_id().as_bytes());
+            stand_for(entry.stat, out);
+        }
         _ => (),
     });
     let all = || listings.iter().flat_map(|listing| &listing.entries);
@@ -119,10 +125,10 @@ pub(super) fn forget_old(dir: &Path) {
 }
 
 /// Times and the like, in place of what they tell of.
-fn stand_for(stat: Stat, hasher: &mut blake3::Hasher) {
+fn stand_for(stat: Stat, out: &mut Vec<u8>) {
     let Stat { inode, size, mtime_ns, ctime_ns, mark } = stat;
     for field in [inode, size, mtime_ns as u64, ctime_ns as u64, mark] {
-        hasher.update(&field.to_le_bytes());
+        out.extend_from_slice(&field.to_le_bytes());
     }
 }
 
@@ -188,11 +194,12 @@ fn content(path: &Path) -> Result<Hash, PlatformError> {
         let mut hasher = blake3::Hasher::new();
         let file = File::open(path)?;
         hasher.update_reader(&file)?;
+        let mut more = Vec::new();
         for (name, value) in attributes(&file) {
-            field(&mut hasher, &name);
-            field(&mut hasher, &value);
+            field(&mut more, &name);
+            field(&mut more, &value);
         }
-        Ok(*hasher.finalize().as_bytes())
+        Ok(*hasher.update(&more).finalize().as_bytes())
     };
     match read() {
         Ok(hash) => Ok(hash),
@@ -227,13 +234,13 @@ fn attributes(file: &File) -> Vec<(Vec<u8>, Vec<u8>)> {
 }
 
 /// Names, kinds, modes and link targets, and what `more` tells of each entry; no owners.
-fn combine(listings: &[Listing], mut more: impl FnMut(Spot, &Entry, &mut blake3::Hasher)) -> Hash {
-    let mut hasher = blake3::Hasher::new();
+fn combine(listings: &[Listing], mut more: impl FnMut(Spot, &Entry, &mut Vec<u8>)) -> Hash {
+    let (mut hasher, mut out) = (blake3::Hasher::new(), Vec::new());
     for (folder, listing) in listings.iter().enumerate() {
-        field(&mut hasher, &listing.folder);
-        hasher.update(&(listing.entries.len() as u64).to_le_bytes());
+        field(&mut out, &listing.folder);
+        out.extend_from_slice(&(listing.entries.len() as u64).to_le_bytes());
         for (index, entry) in listing.entries.iter().enumerate() {
-            field(&mut hasher, &entry.name);
+            field(&mut out, &entry.name);
             let (kind, target) = match &entry.kind {
                 Kind::Folder => (b'd', None),
                 Kind::File => (b'f', None),
@@ -242,18 +249,24 @@ fn combine(listings: &[Listing], mut more: impl FnMut(Spot, &Entry, &mut blake3:
                 Kind::Closed => (b'c', None),
                 Kind::Covered { .. } => (b'e', None),
             };
-            hasher.update(&[kind]).update(&entry.mode.to_le_bytes());
+            out.push(kind);
+            out.extend_from_slice(&entry.mode.to_le_bytes());
             if let Some(target) = target {
-                field(&mut hasher, target);
+                field(&mut out, target);
             }
-            more((folder, index), entry, &mut hasher);
+            more((folder, index), entry, &mut out);
+        }
+        if out.len() >= HASHED_AT_ONCE_BYTES {
+            hasher.update(&out);
+            out.clear();
         }
     }
-    *hasher.finalize().as_bytes()
+    *hasher.update(&out).finalize().as_bytes()
 }
 
-fn field(hasher: &mut blake3::Hasher, bytes: &[u8]) {
-    hasher.update(&(bytes.len() as u64).to_le_bytes()).update(bytes);
+fn field(out: &mut Vec<u8>, bytes: &[u8]) {
+    out.extend_from_slice(&(bytes.len() as u64).to_le_bytes());
+    out.extend_from_slice(bytes);
 }
 
 fn memo_name(root: &Path) -> String {
@@ -325,10 +338,7 @@ fn save(
         let stat = if settled(entry) { entry.stat } else { unknown };
         bytes.extend_from_slice(&(path.len() as u32).to_le_bytes());
         bytes.extend_from_slice(&path);
-        let Stat { inode, size, mtime_ns, ctime_ns, mark } = stat;
-        for number in [inode, size, mtime_ns as u64, ctime_ns as u64, mark] {
-            bytes.extend_from_slice(&number.to_le_bytes());
-        }
+        stand_for(stat, &mut bytes);
         bytes.extend_from_slice(hash);
     }
     write(dir, file, bytes)

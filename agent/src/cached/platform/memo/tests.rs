@@ -94,9 +94,9 @@ fn what_was_hashed_is_not_read_again() {
     let known = files(&looked).map(|place| (place, [7; 32])).collect();
     let file = memos.path().join(memo_name(tools.path()));
     save(memos.path(), &file, &looked.listings, &known, &|_| true).unwrap();
-    let want = combine(&looked.listings, |_, entry, hasher| {
+    let want = combine(&looked.listings, |_, entry, out| {
         if entry.kind == Kind::File {
-            hasher.update(&[7; 32]);
+            out.extend([7; 32]);
         }
     });
     assert_eq!(of(&memos, &tools), want);
