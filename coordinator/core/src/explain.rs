@@ -196,7 +196,8 @@ impl State {
             let is_foreign =
                 |label: &str| self.is_at(LEVEL_THIRD) && label.starts_with(FOREIGN_PREFIX);
             let alike = known.into_iter().filter(|other| is_foreign(other) == is_foreign(label));
-            let known = alike.take(LISTED_MAX).cloned().collect();
+            // Those that no person wrote are among them, and are not told.
+            let known = alike.take(4 * LISTED_MAX).cloned().collect();
             return Some(Wait::NoLabel { label: label.clone(), known });
         }
         let labelled = || self.known_agents().filter(|agent| has_labels(agent, lane));

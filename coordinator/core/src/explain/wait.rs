@@ -6,6 +6,9 @@ use steading_model::{FOREIGN_PREFIX, JobId, Provisioning, Resources, RunId, plai
 
 use crate::rows::Member;
 
+/// Most labels that a sentence names. Rows have it.
+const LABELS_TOLD_MAX: usize = 10;
+
 /// What a job waits for. `Display` is the sentence that a person reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Wait {
@@ -106,10 +109,14 @@ impl Wait {
 
     /// What a job that is given up keeps of it. Replicas of two versions must write the same, so the
     /// sentences of what is hopeless change only with a feature level.
-    pub(super) fn in_a_row(&self) -> String {
+    pub(crate) fn in_a_row(&self) -> String {
         match self {
             Self::NoLabel { label, .. } if label.strip_prefix(ABILITY) == Some("actions") => {
                 "it uses actions, and no agent was started with `--actions`".to_owned()
+            }
+            Self::NoLabel { label, known } => {
+                let known = known.iter().take(LABELS_TOLD_MAX).cloned().collect();
+                Self::NoLabel { label: label.clone(), known }.to_string()
             }
             other => other.to_string(),
         }
@@ -183,7 +190,10 @@ impl fmt::Display for Wait {
                 None => {
                     let known =
                         known.iter().filter(|label| !plain_label(label).starts_with(ABILITY));
-                    let known: Vec<&str> = known.map(String::as_str).collect();
+                    let mut known: Vec<&str> = known.map(String::as_str).collect();
+                    if known.len() > LABELS_TOLD_MAX {
+                        known.splice(LABELS_TOLD_MAX.., ["and more"]);
+                    }
                     write!(f, "no agent has label `{label}`; known labels: {}", known.join(", "))
                 }
             },

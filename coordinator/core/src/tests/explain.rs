@@ -59,6 +59,21 @@ fn a_job_behind_a_lock_says_whose_it_is() {
 }
 
 #[test]
+fn a_list_of_labels_that_is_cut_says_so_and_spends_no_room_on_what_it_hides() {
+    check(
+        "0s  admit R1 a(on=gpu)
+         0s  agent A1 on=a+b+c+d+e+f+g+h+i+steading.parts+x
+         0s  show wait job-1      -> no agent has label `gpu`; known labels: a, b, c, d, e, f, g, h, i, x
+         0s  agent A2 on=y+z
+         0s  show wait job-1      -> no agent has label `gpu`; known labels: a, b, c, d, e, f, g, h, i, x, and more",
+    );
+    // As every version writes it.
+    let known = "a b c d e f g h i steading.parts x y".split(' ').map(str::to_owned).collect();
+    let row = crate::explain::Wait::NoLabel { label: "gpu".to_owned(), known }.in_a_row();
+    assert_eq!(row, "no agent has label `gpu`; known labels: a, b, c, d, e, f, g, h, i");
+}
+
+#[test]
 fn a_label_that_no_person_wrote_is_told_by_what_to_do() {
     for (label, want) in [
         (
