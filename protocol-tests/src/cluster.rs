@@ -357,7 +357,7 @@ impl Cluster {
         found.cloned().unwrap_or(Value::Null)
     }
 
-    /// `stead cluster status --json`; null while nobody answers.
+    /// `stead cluster status --json`; an `error` alone while nobody answers.
     pub fn status(&self) -> Value {
         let out = self.stead(&["cluster", "status", "--json"]);
         serde_json::from_str(&out).unwrap_or(Value::Null)

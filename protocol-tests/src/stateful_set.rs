@@ -198,7 +198,7 @@ impl StatefulSet {
         said
     }
 
-    /// `stead cluster status --json`; null while nobody answers.
+    /// `stead cluster status --json`; an `error` alone while nobody answers.
     pub fn status(&self) -> Value {
         serde_json::from_slice(&self.exec(&["cluster", "status", "--json"]).stdout)
             .unwrap_or_default()

@@ -279,11 +279,9 @@ fn as_text(status: &v1::ClusterStatus) -> String {
     let joint = if status.joint { ", its members are being changed" } else { "" };
     let upgrade = status.upgrade.map(|it| upgrade::describe(&it) + "\n").unwrap_or_default();
     format!(
-        "cluster {}: {}, term {}, commit {}, feature level {}{joint}\n{}{}{upgrade}",
+        "cluster {}: {}, feature level {}{joint}\n{}{}{upgrade}",
         clean(&status.cluster_id),
         count(voters as u64, "voter"),
-        status.term,
-        status.commit,
         status.feature_level,
         table_sparing(&rows, &["LEVEL", "CLOCK"]),
         twice.unwrap_or_default()
@@ -381,7 +379,7 @@ mod tests {
         let status = group();
         assert_eq!(
             as_text(&status),
-            "cluster c0ffee: 3 voters, term 4, commit 900, feature level 1\n\
+            "cluster c0ffee: 3 voters, feature level 1\n\
              ID  ROLE     ENDPOINT            BEHIND  ANSWERED  CLOCK  DISK                     LEVEL\n\
              1   voter    http://127.0.0.1:1  1       12ms ago  -3ms   nearly full, 3 MiB free  1\n\
              2   leader   http://127.0.0.1:2  -       -         -      ok                       1\n\

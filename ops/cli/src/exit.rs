@@ -1,7 +1,5 @@
 //! How the command ends, as a program that called it sees it.
 
-use std::process::ExitCode;
-
 use steading_proto::endpoint::EndpointError;
 
 use crate::text::{columns, folded};
@@ -26,7 +24,7 @@ pub enum Failure {
     #[error("{0:#}")]
     Usage(anyhow::Error),
     /// The caller's mistake, and everything about it has been printed already.
-    #[error("bad usage, as printed above")]
+    #[error("bad usage, as printed on stderr")]
     Printed,
     /// The farm's own fault, or this machine's.
     #[error("{0:#}")]
@@ -55,8 +53,8 @@ impl Failure {
 
 /// The exit code of a verb's end, its error printed: 0 success, 1 the pipeline
 /// failed, 2 bad usage or bad pipeline, 3 the farm's own fault, 130 interrupted.
-pub fn code(outcome: Result<Ended, Failure>) -> ExitCode {
-    ExitCode::from(match outcome {
+pub fn code(outcome: &Result<Ended, Failure>) -> u8 {
+    match outcome {
         Ok(Ended::Success) => 0,
         Ok(Ended::RunFailed) => 1,
         Ok(Ended::FarmFailed) => 3,
@@ -66,7 +64,7 @@ pub fn code(outcome: Result<Ended, Failure>) -> ExitCode {
             eprint!("{}", folded(&format!("error: {failure}\n"), columns(std::io::stderr())));
             if matches!(failure, Failure::Usage(_)) { 2 } else { 3 }
         }
-    })
+    }
 }
 
 /// 128 + SIGINT, as shells count.

@@ -66,7 +66,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::Parser as _;
+use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _};
 use steading_coordinator::Coordinator;
 use steading_core::FEATURE_LEVEL;
 
@@ -104,19 +104,37 @@ pub fn main_of(edition: Edition) -> ExitCode {
     }
     // clap's own errors exit with 2, which is what bad usage is here.
     steading_proto::tls::install_crypto_provider();
-    let cli = Cli::parse();
+    let mut words = Cli::command().get_matches();
+    let json = wants_json(&words);
+    let cli = Cli::from_arg_matches_mut(&mut words)
+        .unwrap_or_else(|error| error.format(&mut Cli::command()).exit());
     start_tracing(match &cli.verb {
         Verb::Coordinator(args) => args.log_format,
         Verb::Agent(AgentOf { serve: Some(args), .. }) => args.log_format,
         _ => LogFormat::Text,
     });
-    exit::code(match cli.verb {
+    let outcome = match cli.verb {
         Verb::Lint(args) => lint::run(&args),
         Verb::Expr(args) => expr::run(&args),
         Verb::Completions(args) => reference::completions(&args),
         Verb::Man(args) => reference::man(&args),
         verb => in_runtime(verb, edition),
-    })
+    };
+    let code = exit::code(&outcome);
+    if let Err(failure) = outcome
+        && json
+        && !out::has_answered()
+    {
+        // Where that fails too, stderr has it.
+        let _ = out::line(serde_json::json!({ "error": failure.to_string(), "exit_code": code }));
+    }
+    ExitCode::from(code)
+}
+
+/// Whether the verb, or one below it, was told `--json`.
+fn wants_json(words: &ArgMatches) -> bool {
+    matches!(words.try_get_one("json"), Ok(Some(true)))
+        || words.subcommand().is_some_and(|(_, words)| wants_json(words))
 }
 
 /// How long a coordinator that was told to stop may hold up the end.

@@ -3,6 +3,7 @@
 use std::io::{ErrorKind, Write as _, stdout};
 use std::os::fd::AsFd as _;
 use std::sync::LazyLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::Context as _;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -10,6 +11,13 @@ use tokio::sync::watch;
 
 use crate::exit::Failure;
 use crate::text::{columns, folded};
+
+static HAS_ANSWERED: AtomicBool = AtomicBool::new(false);
+
+/// Whether some of an answer was written.
+pub fn has_answered() -> bool {
+    HAS_ANSWERED.load(Ordering::Relaxed)
+}
 
 /// Writes lines for people to stderr.
 pub fn tell(lines: impl AsRef<str>) {
@@ -32,6 +40,7 @@ pub fn print(text: impl std::fmt::Display) -> Result<(), Failure> {
 ///
 /// As [`print`].
 pub fn bytes(bytes: &[u8]) -> Result<bool, Failure> {
+    HAS_ANSWERED.store(true, Ordering::Relaxed);
     let mut out = stdout().lock();
     match out.write_all(bytes).and_then(|()| out.flush()) {
         Ok(()) => Ok(true),

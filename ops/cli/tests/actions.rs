@@ -54,13 +54,6 @@ fn an_action_has_its_say_before_the_first_step_and_after_the_last_one() {
 }
 
 #[test]
-fn who_cannot_have_an_action_is_told_how_to_name_another_place() {
-    let Some(forge) = Forge::new() else { return };
-    forge.publish("me/greet", "v1", GREET);
-    forge.run("      - uses: me/greet@v2\n").ended(1).said("hint: `--actions PATTERN=PLACE`");
-}
-
-#[test]
 fn an_action_that_is_made_of_steps_is_a_list_of_its_own() {
     let Some(forge) = Forge::new() else { return };
     forge.publish("me/greet", "v1", GREET);

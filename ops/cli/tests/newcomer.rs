@@ -29,6 +29,23 @@ fn a_socket_that_one_may_not_use_is_not_tried_again() {
 }
 
 #[test]
+fn who_asks_for_json_gets_it_when_the_verb_fails_too() {
+    let place = Place::empty();
+    place.write("p.yml", "on: push\njobs: {a: {runs-on: host, steps: [{run: 'true'}]}}");
+    place.write("bad.yml", "on: push\njobs: {a: {steps: 7}}");
+    for (words, code, want) in [
+        (&["token", "list", "--coordinator", "nonsense://x"][..], 2, "nonsense://x"),
+        (&["run", "bad.yml"], 2, "stderr"),
+        (&["run", "p.yml", "--data-dir", "p.yml/state"], 3, "cannot make the state"),
+    ] {
+        let said = place.run(&[words, &["--json"]].concat()).ended(code).json();
+        assert!(said["error"].as_str().unwrap().contains(want), "{said}");
+        assert_eq!(said["exit_code"], code);
+    }
+    assert_eq!(place.run(&["run", "bad.yml"]).ended(2).out, "");
+}
+
+#[test]
 fn the_last_run_here_goes_on_with_the_options_that_it_had() {
     let place = Place::empty();
     place.write(

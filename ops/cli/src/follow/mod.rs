@@ -328,7 +328,7 @@ impl Follower<'_> {
             Change::Waits { job } => {
                 if let Some(job) = self.view.job(job) {
                     let (name, why) = (clean(&job.name), clean(&job.waiting));
-                    self.screen.line(format!("{name}  waits: {why}"));
+                    self.screen.prose(&format!("{name}  waits: {why}"));
                 }
             }
             Change::Done { job } => {

@@ -167,7 +167,7 @@ fn why(step: &StepResult) -> String {
     let mut reasons = Vec::new();
     if let Some(signal) = step.signal {
         reasons.push(match nix::sys::signal::Signal::try_from(signal) {
-            Ok(name) => format!("killed by signal {signal} ({name})"),
+            Ok(name) => format!("killed by {name} (signal {signal})"),
             Err(_) => format!("killed by signal {signal}"),
         });
     } else if let Some(code) = step.exit_code {
@@ -356,8 +356,10 @@ mod tests {
             StepResult { signal: Some(9), message: "out of memory".to_owned(), ..result() };
         assert!(
             failed_step(&killed, "", false, "c")
-                .starts_with("  step 1 : killed by signal 9 (SIGKILL): out of memory\n")
+                .starts_with("  step 1 : killed by SIGKILL (signal 9): out of memory\n")
         );
+        let said = StepResult { message: "killed by SIGKILL (signal 9)".to_owned(), ..killed };
+        assert_eq!(why(&said), said.message);
     }
 
     #[test]
