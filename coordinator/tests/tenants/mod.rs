@@ -83,7 +83,11 @@ impl Worker {
     async fn read(&self, scope: &str, action: Digest) -> Option<ActionEntry> {
         let actions = Actions::remote(self.channel.clone());
         let alone = actions.get_action_result(scope, &action).await.unwrap();
-        let found = actions.find_results(scope, vec![digest(b"nobody's"), action]).await.unwrap();
+        let found = match actions.find_results(scope, vec![digest(b"nobody's"), action]).await {
+            // A scope that is not this caller's.
+            Err(ActionsError::Remote(status)) if status.code() == Code::NotFound => Vec::new(),
+            found => found.unwrap(),
+        };
         assert_eq!(found, Vec::from_iter(alone.clone().map(|entry| (action, entry))));
         alone
     }
