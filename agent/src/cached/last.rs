@@ -39,7 +39,7 @@ const DOCUMENT_BYTES_MAX: u64 = 32 << 20;
 /// By their names, each with the digest of its list of inputs.
 type Steps = BTreeMap<String, (Parts, String)>;
 
-/// One last run. Hits need nothing of it but the keys, which are a hundredth.
+/// One last run. Hits need nothing of it but the keys, so the rest is unpacked when it is wanted.
 #[derive(Debug, Default)]
 struct Run {
     /// Of its steps, by their names.
