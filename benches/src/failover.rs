@@ -47,6 +47,8 @@ pub(crate) fn measure(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
         farm.coordinators[leader] = None;
         killed.push(farm.run_quickly()?);
         farm.start(leader)?;
+        // Who died less than a second ago was heard some `ms ago`, too.
+        farm.wait(|_| farm.serves(leader))?;
         farm.wait(|status| status.matches("ms ago").count() == 2)?;
     }
     report::print(
@@ -148,6 +150,12 @@ impl<'a> Farm<'a> {
         }
         self.coordinators[number] = Some(process(self.stead, &words, self.scratch, &name)?);
         Ok(())
+    }
+
+    /// Whether it has said so since its last start.
+    fn serves(&self, number: usize) -> bool {
+        let log = fs::read_to_string(self.scratch.join(format!("coordinator-{number}.log")));
+        log.is_ok_and(|log| log.contains("listening on"))
     }
 
     fn write(&self, file: &str, more: &str, script: &str) -> anyhow::Result<()> {

@@ -114,10 +114,15 @@ impl Coordinator {
         // that comes back must not hear that its lease is not known. One of several must
         // be heard for that, so it serves at once, and says that it does not lead.
         let replica = &coordinator.parts.replica;
-        let leads = coordinator.parts.leadership.clone().leads();
-        if replica.membership().is_single(replica.id())
-            && tokio::time::timeout(CURRENT_MAX, leads).await.is_err()
-        {
+        let (id, mut members) = (replica.id(), replica.membership_changes());
+        let known = async {
+            tokio::select! {
+                () = coordinator.parts.leadership.clone().leads() => (),
+                // That there are others may stand in the log that is being applied.
+                _ = members.wait_for(|members| !members.is_single(id)) => (),
+            }
+        };
+        if tokio::time::timeout(CURRENT_MAX, known).await.is_err() {
             tracing::warn!("serving before the whole log is known to be applied");
         }
         coordinator.parts.bound_store(config.store_bytes_max).await?;

@@ -125,6 +125,19 @@ fn a_coordinator_whose_disk_was_wiped_comes_back_as_another() {
     jobs.finish(&farm);
 }
 
+#[test]
+fn a_founder_that_is_killed_does_not_wait_to_lead_alone_when_its_log_tells_of_others() {
+    let mut farm = Cluster::without_agents(STEAD, COORDINATORS);
+    let before = farm.farm().log("c0").len();
+    for _ in 0..3 {
+        farm.wait_until_whole();
+        farm.kill_9(0);
+        farm.start_coordinator(0);
+    }
+    let log = farm.farm().log("c0");
+    assert!(!log[before..].contains("serving before the whole log"), "{log}");
+}
+
 /// A farm whose agents run so many jobs, and have room for one more each.
 fn begin(jobs: usize) -> (Cluster, LongJobs) {
     let jobs = running_jobs(jobs);
