@@ -307,8 +307,9 @@ impl Thread {
     /// Publishes the state first: whoever gets an answer must find it there.
     fn tell(&mut self, output: Output) {
         self.send(output.messages);
+        // The one before is freed when all have their answers.
+        let _before = output.applied.then(|| self.view.swap(Arc::new(self.node.state().clone())));
         if output.applied {
-            self.view.store(Arc::new(self.node.state().clone()));
             let version = self.node.state().version();
             self.changes.send_if_modified(|last| std::mem::replace(last, version) != version);
         }
