@@ -1,6 +1,7 @@
 //! The client's end of the cache services: blobs of a coordinator, or of anyone who
 //! speaks the Remote Execution API.
 
+mod batch;
 mod fetch;
 
 use std::collections::HashMap;
@@ -21,6 +22,7 @@ use steading_proto::reapi;
 use steading_proto::reapi::content_addressable_storage_client::ContentAddressableStorageClient;
 use steading_proto::{blob_digest, reapi_digest, reapi_digest_function};
 use tonic::body::Body;
+use tonic::client::Grpc;
 use tonic::codegen::http;
 use tower::Service;
 use tower::util::BoxCloneSyncService;
@@ -73,6 +75,7 @@ pub struct RemoteBlobs {
 struct Inner {
     cas: ContentAddressableStorageClient<Way>,
     streams: ByteStreamClient<Way>,
+    calls: Grpc<Way>,
     flights: fetch::Flights,
 }
 
@@ -94,10 +97,11 @@ impl RemoteBlobs {
         let cas = ContentAddressableStorageClient::new(way.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
+        let calls = Grpc::new(way.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let streams = ByteStreamClient::new(way)
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let inner = Arc::new(Inner { cas, streams, flights: Mutex::default() });
+        let inner = Arc::new(Inner { cas, streams, calls, flights: Mutex::default() });
         Self { inner, instance, function: FUNCTION, peers: None, patience: Duration::ZERO }
     }
 
@@ -169,7 +173,7 @@ impl RemoteBlobs {
     pub async fn get(&self, digest: &Digest) -> Result<Option<Bytes>, BlobsError> {
         if digest.size <= BATCH_BYTES_MAX as u64 {
             let answer = self.read_batch(&[*digest]).await?;
-            return Ok(verified(self.function, &[*digest], answer)?.pop().and_then(|it| it.1));
+            return Ok(answer.verified(self.function, &[*digest])?.pop().and_then(|it| it.1));
         }
         let mut bytes = Vec::new();
         let Some(mut stream) = self.read_stream(digest).await? else { return Ok(None) };
@@ -247,7 +251,7 @@ impl RemoteBlobs {
         let mut missing = self.missing(digests).await?;
         // Small ones side by side, so that they share requests.
         missing.sort_by_key(|digest| digest.size > BATCH_BYTES_MAX as u64);
-        let sent = futures_util::stream::iter(batches(missing)).map(send);
+        let sent = futures_util::stream::iter(batches(missing, BATCH_BYTES_MAX)).map(send);
         sent.buffer_unordered(CONCURRENT_REQUESTS).try_collect::<()>().await?;
         self.share(digests, root.or(fetch::alone(digests))).await;
         Ok(())
@@ -267,23 +271,10 @@ impl RemoteBlobs {
         }
     }
 
-    /// See [`verified`].
-    async fn read_batch(
-        &self,
-        digests: &[Digest],
-    ) -> Result<reapi::BatchReadBlobsResponse, BlobsError> {
-        let request = reapi::BatchReadBlobsRequest {
-            instance_name: self.instance.clone(),
-            digests: digests.iter().map(reapi_digest).collect(),
-            acceptable_compressors: Vec::new(),
-            digest_function: reapi_digest_function(self.function),
-        };
-        Ok(self.inner.cas.clone().batch_read_blobs(request).await?.into_inner())
-    }
-
     async fn write_batches(&self, blobs: Vec<(Digest, Bytes)>) -> Result<(), BlobsError> {
         let mut bytes: HashMap<Digest, Bytes> = blobs.iter().cloned().collect();
-        let batches = batches(blobs.into_iter().map(|(digest, _)| digest).collect());
+        let batches =
+            batches(blobs.into_iter().map(|(digest, _)| digest).collect(), BATCH_BYTES_MAX);
         let requests: Vec<_> = batches
             .into_iter()
             .map(|batch| {
@@ -356,39 +347,6 @@ impl RemoteBlobs {
     }
 }
 
-/// The blobs that were asked for, out of the answer; none for those that the server lacks.
-fn verified(
-    function: DigestFunction,
-    digests: &[Digest],
-    answer: reapi::BatchReadBlobsResponse,
-) -> Result<Vec<(Digest, Option<Bytes>)>, BlobsError> {
-    let mut got: HashMap<Digest, Option<Bytes>> = HashMap::with_capacity(digests.len());
-    for blob in answer.responses {
-        let digest = blob.digest.as_ref().ok_or(BlobsError::Answer("a blob has no digest"))?;
-        let digest = blob_digest("digest", digest)?;
-        match blob.status.map_or(0, |status| status.code) {
-            0 if digest_of(function, &blob.data) == digest => {
-                got.insert(digest, Some(Bytes::from(blob.data)));
-            }
-            0 => return Err(BlobsError::Corrupt(digest)),
-            code if code == tonic::Code::NotFound as i32 => {
-                got.insert(digest, None);
-            }
-            code => {
-                let status = tonic::Status::new(tonic::Code::from(code), "a blob of a batch");
-                return Err(status.into());
-            }
-        }
-    }
-    digests
-        .iter()
-        .map(|digest| match got.get(digest) {
-            Some(bytes) => Ok((*digest, bytes.clone())),
-            None => Err(BlobsError::Answer("a batch lacks a blob that was asked for")),
-        })
-        .collect()
-}
-
 /// Where an upload's bytes come from.
 #[derive(Clone)]
 enum Source {
@@ -417,8 +375,8 @@ impl Source {
     }
 }
 
-/// Cuts blobs into batches that fit one message.
-fn batches(digests: Vec<Digest>) -> Vec<Vec<Digest>> {
+/// Cuts blobs into batches whose messages have so many bytes at most, or one blob.
+fn batches(digests: Vec<Digest>, bytes_max: usize) -> Vec<Vec<Digest>> {
     let weight = |digest: &Digest| (digest.size + BLOB_OVERHEAD_BYTES).max(BLOB_BYTES_MIN);
-    crate::in_batches(digests, BATCH_BYTES_MAX as u64, weight)
+    crate::in_batches(digests, bytes_max as u64, weight)
 }

@@ -138,11 +138,15 @@ async fn shake_hands(
 ) -> io::Result<Accepted> {
     // Small answers must not wait for the peer's acknowledgement. Best effort.
     let _ = stream.set_nodelay(true);
-    let stream = tokio::time::timeout(HANDSHAKE_MAX, acceptor.accept(stream)).await??;
+    let mut stream = tokio::time::timeout(HANDSHAKE_MAX, acceptor.accept(stream)).await??;
     let certified = match stream.get_ref().1.peer_certificates() {
         None => None,
         Some(chain) => Some(first(chain)?),
     };
+    if certified.as_ref().is_some_and(|it| it.id.role() == Role::Agent) {
+        // They fetch much: a whole frame is one call of the system.
+        stream.get_mut().1.set_buffer_limit(Some(super::Windows::FRAME_BYTES as usize));
+    }
     Ok(Connection::new(stream, address, certified))
 }
 

@@ -28,7 +28,7 @@ const AT_ONCE_BYTES_MAX: u64 = 128 << 10;
 
 impl Store {
     /// The blob's bytes, verified; none where it is missing. A corrupt one is removed
-    /// and counts as missing.
+    /// and counts as missing. For other agents it is verified as by [`Store::open_blob`].
     ///
     /// # Errors
     ///
@@ -45,7 +45,10 @@ impl Store {
         let Some(file) = self.open_file(function, digest, known)? else { return Ok(None) };
         let path = || self.0.shared.path(&self.blob_path(function, digest));
         let mut bytes = Vec::new();
+        // Who asked for it hashes it.
+        let is_lent = self.2 == Use::Lent && known == Known::Present;
         match read_whole(&file, digest.size as usize, &mut bytes) {
+            Ok(()) if is_lent && bytes.len() as u64 == digest.size => (),
             Ok(()) if digest_of(function, &bytes) == *digest => (),
             Err(source) if !is_rot(&source) => return Err(io_error("read", &path(), source)),
             Ok(()) | Err(_) => {

@@ -10,11 +10,12 @@ const SIZES: [usize; 2] = [100, 3 << 20];
 #[test]
 fn a_blob_that_rotted_while_the_store_was_closed_is_missing_whoever_asks() {
     type Ask = fn(&Store, &Digest) -> bool;
-    let asks: [(&str, Ask); 5] = [
+    let asks: [(&str, Ask); 6] = [
         ("contains", |store, digest| store.contains(BLAKE3, digest)),
         ("missing", |store, digest| store.missing(BLAKE3, &[*digest]).is_empty()),
         ("open", |store, digest| store.open_blob(BLAKE3, digest).unwrap().is_some()),
         ("get", |store, digest| store.get(BLAKE3, digest).unwrap().is_some()),
+        ("lent", |store, digest| store.lent().get(BLAKE3, digest).unwrap().is_some()),
         ("link", |store, digest| {
             let dir = TempDir::new().unwrap();
             let folder = open_dir(dir.path()).unwrap();
