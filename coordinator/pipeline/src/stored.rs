@@ -1,6 +1,11 @@
 //! A job's spec as it is stored: what many specs have alike, and is large, is a blob of its own.
 //! So an event of a MiB is there once, and not in each of ten thousand legs.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use serde::Serializer as _;
+use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Map, Value};
 use steading_model::{Digest, ParseDigestError};
 
@@ -27,7 +32,7 @@ pub enum StoredSpecError {
 /// A value that many specs have.
 #[derive(Clone, Debug)]
 pub(crate) enum Shared {
-    Small(Value),
+    Small(Arc<RawValue>),
     /// A blob of its own.
     Part(Digest),
 }
@@ -43,11 +48,16 @@ impl StoredSpec {
         parts: &[(String, Shared)],
     ) -> Result<Vec<u8>, StoredSpecError> {
         let mut document = Self(serde_json::to_value(spec)?);
-        let mut elsewhere = Map::new();
+        let (mut elsewhere, mut members) = (Map::new(), BTreeMap::new());
         for (at, part) in parts {
-            match part {
-                Shared::Small(value) => document.put(at, value.clone())?,
-                Shared::Part(digest) => {
+            match (part, at.rsplit_once('/')) {
+                // The steps above all: they stay as they were written.
+                (Shared::Small(json), Some(("", name))) => {
+                    document.put(at, Value::Null)?;
+                    members.insert(name, &**json);
+                }
+                (Shared::Small(json), _) => document.fill(at, json.get().as_bytes())?,
+                (Shared::Part(digest), _) => {
                     drop(elsewhere.insert(at.clone(), digest.to_string().into()))
                 }
             }
@@ -56,7 +66,14 @@ impl StoredSpec {
         if !elsewhere.is_empty() {
             document.0[PARTS] = elsewhere.into();
         }
-        Ok(serde_json::to_vec(&document.0)?)
+        let member = |(name, value): (&'_ String, _)| match members.get(name.as_str()) {
+            Some(&json) => Ok((name.clone(), json.to_owned())),
+            None => to_raw_value(value).map(|json| (name.clone(), json)),
+        };
+        let all = document.0.as_object().into_iter().flatten().map(member);
+        let mut bytes = Vec::new();
+        serde_json::Serializer::new(&mut bytes).collect_map(all.collect::<Result<Vec<_>, _>>()?)?;
+        Ok(bytes)
     }
 
     /// Reads the document.

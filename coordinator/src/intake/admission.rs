@@ -15,7 +15,7 @@ use tonic::Status;
 
 use crate::blocking::blocking;
 use crate::cost::Prices;
-use crate::intake::documents::{Documents, Parsed, ProjectDocuments};
+use crate::intake::documents::{Documents, ProjectDocuments};
 use crate::intake::planner::{self, Planned, by_keys};
 use crate::intake::submission::{Received, Submission};
 use crate::replica::{ProposeError, Replica};
@@ -112,7 +112,7 @@ fn prepare(
         sealed = Some(bytes);
     }
     let parsed =
-        Parsed::new(submission).map_err(|error| Status::invalid_argument(error.to_string()))?;
+        documents.parse(submission).map_err(|error| Status::invalid_argument(error.to_string()))?;
     parsed.know_secrets(secrets);
     let repository = git.map(|git| sources.hold(documents.front(), &git)).transpose()?;
     let held = [sources.hold(documents.front(), &source)?, repository.flatten()];

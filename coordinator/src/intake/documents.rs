@@ -19,6 +19,8 @@ use crate::intake::submission::{OfForge, Submission, SubmissionError};
 
 /// Submissions kept in memory, bytes of their documents. A parsed one takes several times that.
 const SUBMISSION_BYTES_MAX: usize = 8 << 20;
+/// Pipelines kept in memory likewise: run after run has the same one.
+const PIPELINE_BYTES_MAX: usize = 2 << 20;
 /// Job specs kept in memory, bytes: what is planned is offered soon.
 const SPEC_BYTES_MAX: usize = 32 << 20;
 /// Job results kept in memory, bytes.
@@ -65,7 +67,7 @@ impl DocumentError {
 /// A submission, parsed: all that a plan needs besides results.
 pub(crate) struct Parsed {
     pub(crate) submission: Submission,
-    pub(crate) pipeline: Pipeline,
+    pub(crate) pipeline: Arc<Pipeline>,
     pub(crate) warnings: Vec<Diagnostic>,
     pub(crate) github: Value,
     pub(crate) inputs: Value,
@@ -103,26 +105,23 @@ impl std::fmt::Display for ParseError {
 impl Parsed {
     /// Parses and checks everything that can be known before the run.
     pub(crate) fn new(submission: Submission) -> Result<Self, ParseError> {
-        let overlay = submission.overlay.as_ref().map(String::as_bytes);
-        let parsed = steading_pipeline::parse_with(
-            &submission.file,
-            submission.pipeline.as_bytes(),
-            overlay,
-            &submission.called,
-        )
-        .map_err(ParseError::Diagnostics)?;
-        let inputs = submission.inputs_context(&parsed.pipeline).map_err(ParseError::Inputs)?;
+        let read = read_pipeline(&submission)?;
+        Self::with(submission, read)
+    }
+
+    fn with(submission: Submission, (pipeline, warnings): Read) -> Result<Self, ParseError> {
+        let inputs = submission.inputs_context(&pipeline).map_err(ParseError::Inputs)?;
         let (github, inputs) = match submission.of_forge.clone() {
             Some(OfForge { github, inputs }) => (github, inputs),
-            None => (github::context(&submission, parsed.pipeline.title(), &inputs), inputs),
+            None => (github::context(&submission, pipeline.title(), &inputs), inputs),
         };
         Ok(Self {
             github,
             inputs,
             vars: serde_json::json!(submission.vars),
             env: submission.env.clone().into_iter().collect(),
-            pipeline: parsed.pipeline,
-            warnings: parsed.warnings,
+            pipeline,
+            warnings,
             submission,
             secrets: OnceLock::new(),
         })
@@ -133,6 +132,16 @@ impl Parsed {
         // Set before: the same ones.
         let _ = self.secrets.set(Arc::new(secrets));
     }
+}
+
+/// A pipeline with its warnings.
+type Read = (Arc<Pipeline>, Vec<Diagnostic>);
+
+fn read_pipeline(submission: &Submission) -> Result<Read, ParseError> {
+    let Submission { file, pipeline, overlay, called, .. } = submission;
+    let overlay = overlay.as_ref().map(String::as_bytes);
+    let parsed = steading_pipeline::parse_with(file, pipeline.as_bytes(), overlay, called);
+    parsed.map(|it| (Arc::new(it.pipeline), it.warnings)).map_err(ParseError::Diagnostics)
 }
 
 /// What lists of runs tell of a submission.
@@ -172,6 +181,9 @@ pub(crate) struct Documents {
     /// On a person's own machine.
     alone: Option<Alone>,
     submissions: Cache<Digest, Arc<Parsed>>,
+    /// By the digest of all texts that they were read from, and by space: how soon one is answered
+    /// tells nothing of other projects.
+    pipelines: Cache<(Space, Digest), Read>,
     specs: Cache<Digest, Bytes>,
     /// By space, for it is an agent that names them. The state names all others.
     results: Cache<(Space, Digest), Arc<ResultFacts>>,
@@ -185,6 +197,7 @@ impl Documents {
             sealer,
             alone,
             submissions: Cache::new(SUBMISSION_BYTES_MAX),
+            pipelines: Cache::new(PIPELINE_BYTES_MAX),
             specs: Cache::new(SPEC_BYTES_MAX),
             results: Cache::new(RESULT_BYTES_MAX),
             facts: Cache::new(FACTS_MAX),
@@ -237,6 +250,16 @@ impl ProjectDocuments {
         self.front.put_many_blocking(FUNCTION, blobs)
     }
 
+    /// [`Parsed::new`], which reads the same pipeline once.
+    pub(crate) fn parse(&self, submission: Submission) -> Result<Parsed, ParseError> {
+        let Submission { file, pipeline, overlay, called, .. } = &submission;
+        let texts = serde_json::json!([file, pipeline, overlay, called]).to_string();
+        let key = (self.front.space(), steading_cas::hash::digest_of(FUNCTION, texts.as_bytes()));
+        let read = self.all.pipelines.get(&key).map_or_else(|| read_pipeline(&submission), Ok)?;
+        self.all.pipelines.insert(key, read.clone(), texts.len());
+        Parsed::with(submission, read)
+    }
+
     /// Remembers a submission that was just put.
     pub(crate) fn know_submission(&self, digest: Digest, parsed: Arc<Parsed>) {
         self.all.facts.insert(digest, Arc::new(facts_of(&parsed.submission)), 1);
@@ -257,7 +280,7 @@ impl ProjectDocuments {
         }
         let unreadable = |why| DocumentError::Unreadable { what: SUBMISSION, digest: *digest, why };
         let submission = self.read_submission(digest)?;
-        let parsed = Parsed::new(submission).map_err(|error| unreadable(error.to_string()))?;
+        let parsed = self.parse(submission).map_err(|error| unreadable(error.to_string()))?;
         let parsed = Arc::new(parsed);
         self.know_submission(*digest, Arc::clone(&parsed));
         Ok(parsed)
@@ -419,5 +442,39 @@ fn facts_of(submission: &Submission) -> Facts {
         git_ref: submission.git_ref.clone(),
         sha: submission.sha.clone(),
         event_name: submission.event_name.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use steading_cas::{ActionCache, Store, StoreOptions};
+
+    use super::*;
+
+    #[test]
+    fn a_pipeline_is_read_again_for_any_other_text_and_for_another_project() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = StoreOptions { bytes_max: 1 << 20, durable: false };
+        let store = Store::open(dir.path(), options).unwrap();
+        let front = Front::new(store.clone(), ActionCache::open(&store).unwrap(), None);
+        let sealer = Sealer::open(&dir.path().join("key")).unwrap();
+        let documents = Arc::new(Documents::new(front, sealer, None));
+        let text = "on: push\njobs: {a: {runs-on: x, steps: [{run: make}]}}";
+        let read = |project: u64, change: fn(&mut Submission)| {
+            let (file, pipeline) = ("ci.yml".to_owned(), text.to_owned());
+            let mut submission = Submission { file, pipeline, ..Submission::default() };
+            change(&mut submission);
+            documents.of(Space::from_number(project)).parse(submission).unwrap().pipeline
+        };
+        let first = read(1, |_| ());
+        assert!(Arc::ptr_eq(&first, &read(1, |it| it.sha = "another commit".to_owned())));
+        let others = [
+            read(2, |_| ()),
+            read(1, |it| it.file.insert(0, 'x')),
+            read(1, |it| it.pipeline.push('\n')),
+            read(1, |it| it.overlay = Some("{}".to_owned())),
+            read(1, |it| drop(it.called.insert("b.yml".to_owned(), String::new()))),
+        ];
+        assert!(others.iter().all(|other| !Arc::ptr_eq(&first, other)));
     }
 }

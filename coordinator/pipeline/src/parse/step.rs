@@ -1,6 +1,6 @@
 //! `steps:`.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use steading_model::limits::STEPS_PER_JOB_MAX;
 
@@ -294,6 +294,8 @@ pub(super) fn check_id(reader: &mut Reader<'_>, node: &Node, id: &str) -> bool {
 /// Steps without an id get `__run`, `__actions_checkout`, and on collision a count: `__run_2`.
 fn make_up_ids(steps: &mut [ParsedStep], names: &mut Names) {
     let specs = steps.iter_mut().map(|step| &mut step.spec);
+    // Up to these numbers all are taken.
+    let mut counts = BTreeMap::new();
     for step in specs.filter(|step| step.id.is_empty()) {
         let base = match &step.kind {
             StepKind::Run { .. } => "__run".to_owned(),
@@ -303,9 +305,9 @@ fn make_up_ids(steps: &mut [ParsedStep], names: &mut Names) {
             StepKind::Cancel { .. } => "__cancel".to_owned(),
         };
         let mut id = base.clone();
-        let mut count = 1;
+        let count = counts.entry(base.clone()).or_insert(1);
         while !names.insert(&id) {
-            count += 1;
+            *count += 1;
             id = format!("{base}_{count}");
         }
         step.id = id;

@@ -83,7 +83,10 @@ impl<'a> Planner<'a> {
             job.container.iter().chain(services).map(|one| &one.spec).collect();
         let texts =
             (&self.pipeline.env, &job.env, containers, &job.steps, &job.outputs, url, defaults);
-        read_texts(&serde_json::to_value(texts)?, &mut members);
+        // Most jobs do not say the word, and their texts need not be taken apart.
+        if serde_json::to_string(&texts)?.to_ascii_lowercase().contains("secrets") {
+            read_texts(&serde_json::to_value(texts)?, &mut members);
+        }
         let caches = job.steps.iter().filter_map(|step| step.cache.as_ref());
         let declared = caches.flat_map(|cache| &cache.secrets).map(|name| name.to_lowercase());
         members.named.extend(declared);

@@ -63,12 +63,15 @@ runs:
     - {run: dir, shell: cmd, continue-on-error: true}
     - {uses: ./other, with: {a: 1}, env: {A: '${{ env.B }}'}}
     - uses: docker://alpine
+    - uses: docker://run_3
+    - {run: a, shell: sh}
+    - {run: b, shell: sh}
 ",
     );
     assert_eq!(value(&Some(action.outputs[0].1.clone())), Some("${{ steps.one.outputs.key }}"));
     let Runs::Composite { steps } = &action.runs else { panic!("{action:?}") };
     let ids: Vec<&str> = steps.iter().map(|step| step.id.as_str()).collect();
-    assert_eq!(ids, ["one", "__run", "__self", "__alpine"]);
+    assert_eq!(ids, ["one", "__run", "__self", "__alpine", "__run_3", "__run_2", "__run_4"]);
     let StepKind::Uses { action, with } = &steps[2].kind else { panic!("{steps:?}") };
     assert_eq!((action.as_str(), with[0].1.value.as_str()), ("./other", "1"));
 }
