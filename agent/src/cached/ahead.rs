@@ -50,6 +50,11 @@ impl Ahead {
             wanted.push(action);
             let _ = timeout(WAIT_MAX, self.ask(actions, scopes, wanted)).await;
         }
+        self.take_known((scopes, action))
+    }
+
+    /// The same without asking.
+    pub(super) fn take_known(&self, (scopes, action): (&[String], Digest)) -> Option<ActionEntry> {
         let (asked, looked_into, entry) = self.0.lock().found.remove(&action)?;
         (asked.elapsed() < FRESH && scopes.starts_with(&looked_into)).then_some(entry)
     }

@@ -75,7 +75,7 @@ pub(crate) struct Last {
     entries: Vec<(Digest, OnceCell<Run>)>,
     /// Those of this run that are not as the first entry has them.
     new: Mutex<Steps>,
-    ahead: Ahead,
+    pub(super) ahead: Ahead,
     blobs: Blobs,
     actions: Actions,
 }

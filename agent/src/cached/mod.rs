@@ -118,9 +118,9 @@ pub struct Request {
     pub shell: Vec<String>,
     /// Of workflow, job and step, and what earlier steps put into GITHUB_ENV.
     pub env: BTreeMap<String, String>,
-    /// Those of them that speak of the run and the machine: the step gets the ones that it asks for.
-    pub of_the_runner: BTreeSet<String>,
-    /// Those of them that tell one run from another: the step gets the ones that it names.
+    /// Other ones, which speak of the run and the machine: the step gets those that it asks for.
+    pub of_the_runner: Vec<(String, String)>,
+    /// Those of `env` that tell one run from another: the step gets the ones that it names.
     pub of_the_run: BTreeSet<String>,
     /// What earlier steps put into GITHUB_PATH, last added first.
     pub path_prefix: Vec<String>,

@@ -8,6 +8,7 @@ mod replay;
 
 use leave::Leaving;
 pub(super) use lost::WANTS;
+use replay::Found;
 
 use std::fs;
 use std::path::Path;
@@ -98,7 +99,9 @@ async fn run_in_scratch(
     let (platform, program) = (context.platform.clone(), context.program.to_vec());
     let (asked, scratch) = (request.clone(), context.scratch.to_owned());
     let supervisor = context.supervisor.id();
-    let (support, key, serves) = off_thread(move || {
+    let is_local = matches!(context.actions, Actions::Local(_));
+    let (last, ended) = (context.behind.and_then(|behind| behind.last.clone()), cancel.clone());
+    let (support, key, alone, found) = off_thread(move || {
         let has_network = asked.spec.network_max_age_s.is_some();
         let support = isolation::support(&program, &platform, &scratch);
         let key = key(&asked, &platform, &store, &Isolation::of(&support))?;
@@ -110,18 +113,66 @@ async fn run_in_scratch(
         }
         let before = platform.before_job(&asked.workspace.dir());
         let serves = has_network && servers::are_there(supervisor, before.as_ref());
-        Ok::<_, CachedError>((support, key, serves))
+        let alone = not_to_be_kept((&asked, &key), &support, is_local, serves);
+        // A result that an earlier step asked for takes no other change of the thread.
+        let found = last.filter(|_| alone.is_none() && !ended.is_cancelled()).and_then(|last| {
+            let scopes =
+                asked.scopes.read(asked.scopes.written(&asked.spec, support.is_enforced()));
+            let entry = last.ahead.take_known((&scopes, key.action))?;
+            Found::of_entry((&asked, &key), &store, entry, None)
+        });
+        Ok::<_, CachedError>((support, key, alone, found))
     })
     .await?;
     let mut step = Step { context, request, key: Arc::new(key), support, lost: None, cancel };
-    if let Some(why) = step.not_to_be_kept(serves) {
+    if let Some(why) = alone {
         return Box::pin(step.execute_alone(why, log, cancel)).await;
     }
-    let ran = Box::pin(step.find_or_execute(log, cancel)).await?;
+    let ran = if let Some(found) = found
+        && let Some(ran) = step.replay(found, log).await
+    {
+        ran
+    } else {
+        Box::pin(step.find_or_execute(log, cancel)).await?
+    };
     if let Some(behind) = step.context.behind {
         behind.remember(request, step.key).await;
     }
     Ok(ran)
+}
+
+/// Why no result of this step may be used again: neither looked up nor kept. `is_local`: results stay on this machine.
+fn not_to_be_kept(
+    (request, key): (&Request, &Key),
+    support: &Support,
+    is_local: bool,
+    serves: bool,
+) -> Option<String> {
+    match support {
+        // What is asked for by name stays on this machine.
+        Support::Missing(_) if request.spec.isolation_optional && is_local => (),
+        Support::Missing(why) => {
+            return Some(format!(
+                "the step is not isolated here, so its result depends on all of this machine and \
+                 is not kept: {why}"
+            ));
+        }
+        Support::Enforced => (),
+    }
+    let why = if !key.env.masked.is_empty() {
+        "a masked value is in its variables"
+    } else if serves {
+        "it may use the network, on which something was started since this job began"
+    } else {
+        return None;
+    };
+    Some(format!("the result is not kept, because {why}"))
+}
+
+/// A later step of the job may mask something of a result that others find. Blocks.
+fn note((request, key): (&Request, &Key), store: &Store, outcome: &Outcome, made: &[Digest]) {
+    let search = request.secrets.search();
+    request.history.given.note_result(store, outcome, (&key.input_folder, made), &search);
 }
 
 /// One cached step under way.
@@ -174,31 +225,6 @@ impl Step<'_, '_> {
         }
         // Nobody decides; or others say that they publish, and nothing is to be found.
         self.execute(Some(UNCLAIMED.to_owned()), log, cancel).await.map(|(ran, _)| ran)
-    }
-
-    /// Why no result of this step may be used again: neither looked up nor kept.
-    fn not_to_be_kept(&self, serves: bool) -> Option<String> {
-        let spec = &self.request.spec;
-        let local = matches!(self.context.actions, Actions::Local(_));
-        match &self.support {
-            // What is asked for by name stays on this machine.
-            Support::Missing(_) if spec.isolation_optional && local => (),
-            Support::Missing(why) => {
-                return Some(format!(
-                    "the step is not isolated here, so its result depends on all of this machine \
-                     and is not kept: {why}"
-                ));
-            }
-            Support::Enforced => (),
-        }
-        let why = if !self.key.env.masked.is_empty() {
-            "a masked value is in its variables"
-        } else if serves {
-            "it may use the network, on which something was started since this job began"
-        } else {
-            return None;
-        };
-        Some(format!("the result is not kept, because {why}"))
     }
 
     async fn tools_are_the_same(&self) -> Result<bool, CachedError> {
@@ -389,19 +415,19 @@ impl Step<'_, '_> {
         })
     }
 
-    /// A later step of the job may mask something of a result that others find. What is answered blocks.
-    fn noting(&self) -> impl FnOnce(&Store, &Outcome, &[Digest]) + Send + 'static {
+    /// Does what blocks. None without a local store.
+    fn aside<T: Send + 'static, W>(&self, work: W) -> impl Future<Output = Option<T>> + use<T, W>
+    where
+        W: FnOnce((&Request, &Key), &Store) -> T + Send + 'static,
+    {
         let (request, key) = (self.request.clone(), self.key.clone());
-        move |store, outcome, made| {
-            let Request { history, secrets, .. } = &*request;
-            history.given.note_result(store, outcome, (&key.input_folder, made), &secrets.search());
-        }
+        let store = self.context.blobs.local().cloned();
+        off_thread(move || Some(work((&request, &key), &store?)))
     }
 
     async fn note(&self, outcome: &Outcome, made: Vec<Digest>) {
-        let Some(store) = self.context.blobs.local().cloned() else { return };
-        let (note, outcome) = (self.noting(), outcome.clone());
-        off_thread(move || note(&store, &outcome, &made)).await;
+        let outcome = outcome.clone();
+        self.aside(move |step, store| note(step, store, &outcome, &made)).await;
     }
 
     /// Why the result must not be used again.

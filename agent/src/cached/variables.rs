@@ -60,12 +60,13 @@ pub(super) fn variables<'a>(
     let named: Vec<String> = named.collect::<Result<_, _>>()?;
     let (mut given, mut of_the_runner) = (Vec::new(), Vec::new());
     let (mut masked, mut open) = (BTreeSet::new(), BTreeSet::new());
-    for (name, value) in &request.env {
+    let runners = request.of_the_runner.iter().map(|(name, value)| ((name, value), true));
+    for ((name, value), is_runners) in request.env.iter().map(|it| (it, false)).chain(runners) {
         // What is too short to be looked for is known where it stands alone.
         let is_masked = search.finds_in(value.as_bytes()) || request.secrets.cover(value);
         if is_masked {
             masked.insert(name.clone());
-        } else if request.of_the_runner.contains(name) && !spec.env.contains(name) {
+        } else if is_runners && !spec.env.contains(name) {
             of_the_runner.push((name, value));
             continue;
         }

@@ -167,7 +167,8 @@ impl Secrets {
 
     /// Whether all of this is secret, however short it is.
     pub(crate) fn cover(&self, text: &str) -> bool {
-        self.mask(text).as_bytes() == stream::MASK
+        let is_mask = |text: &str| text.as_bytes() == stream::MASK;
+        is_mask(text) || self.occur_in(text) && is_mask(&self.mask(text))
     }
 
     /// Whether nothing more of the job may be shown, because it masked too many values.

@@ -86,9 +86,8 @@ async fn run_cached(
         tools.map(|(name, value)| (name.clone(), value.clone())).collect();
     env.extend(given.env.clone());
     let own = state.github_variables(&given.step.id).into_iter().chain(host.runner_variables());
-    let own: BTreeMap<String, String> = own.collect();
-    let of_the_runner = own.keys().cloned().collect();
-    env.extend(own);
+    let of_the_runner: Vec<(String, String)> = own.collect();
+    env.retain(|name, _| of_the_runner.iter().all(|(own, _)| own != name));
     let working_directory = relative(&script.working_directory, &state.workspace.seen().workspace);
     let inputs = (!spec.whole).then(|| format!("[{}]", spec.inputs.join(", ")));
     let mut spec = spec.clone();

@@ -386,7 +386,9 @@ impl<'a> JobState<'a> {
                 Some(Value::Null) | None => continue,
                 Some(value) => value.to_text(),
             };
-            variables.push((format!("GITHUB_{}", name.to_ascii_uppercase()), value));
+            let mut variable = ["GITHUB_", name].concat();
+            variable.make_ascii_uppercase();
+            variables.push((variable, value));
         }
         for (variable, _, file) in FILES {
             variables.push((variable.to_owned(), self.step_file(file)));

@@ -215,19 +215,17 @@ impl Farm {
             agent: "test",
             behind: None,
         };
+        let is_runners = |name: &str| name.starts_with("GITHUB_") || name.starts_with("RUNNER_");
+        let (of_the_runner, env): (Vec<_>, _) =
+            step.env.clone().into_iter().partition(|(name, _)| is_runners(name));
         let request = Request {
             // Of this test alone.
             name: self.dir.path().display().to_string(),
             spec: step.spec.clone(),
             script: step.script.clone(),
             shell: step.shell.clone(),
-            env: step.env.clone(),
-            of_the_runner: step
-                .env
-                .keys()
-                .filter(|name| name.starts_with("GITHUB_") || name.starts_with("RUNNER_"))
-                .cloned()
-                .collect(),
+            env: env.into_iter().collect(),
+            of_the_runner,
             of_the_run: BTreeSet::from(["RUN".to_owned()]),
             path_prefix: Vec::new(),
             working_directory: step.working_directory.clone(),

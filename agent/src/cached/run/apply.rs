@@ -12,7 +12,7 @@ use steading_model::Digest;
 use super::super::CachedError;
 use super::super::history::clock_ns;
 use super::super::order::Order;
-use super::Step;
+use super::{Key, Request, Step};
 
 /// Removes what Python compiled of a module that was written: it tells new from old by the second
 /// and the size, and a result may come in the same second.
@@ -44,48 +44,46 @@ impl Step<'_, '_> {
         layer: &Digest,
         order: &Order,
     ) -> Result<(), CachedError> {
-        let (store, apply) = (store.clone(), self.application(*layer));
-        let order = order.clone();
-        off_thread(move || apply(&store, &order)).await?;
-        Ok(())
-    }
-
-    /// The work of [`Step::apply`], for a thread that may block.
-    pub(super) fn application(
-        &self,
-        layer: Digest,
-    ) -> impl FnOnce(&Store, &Order) -> Result<(), TreeError> + Send + 'static {
         let (request, key) = (self.request.clone(), self.key.clone());
-        move |store, order| {
-            let made = tree::load(store, &layer)?;
-            let from_ns = request.history.since_ns();
-            // The step's beginning may have been dated more finely.
-            let until_ns = clock_ns(ClockId::CLOCK_REALTIME_COARSE).max(from_ns);
-            let change = Change {
-                given: &key.input_folder,
-                chosen: &key.chosen,
-                made: &made,
-                replaced: &key.outputs,
-            };
-            let times = order.times(&change, &key.input_times, from_ns, until_ns);
-            // As linters and tests do.
-            if times.is_empty() && key.outputs.is_empty() {
-                return Ok(());
-            }
-            let options = Materialize {
-                modes: Modes::All,
-                mtime: Mtime::Each(&times),
-                owner: request.workspace.user(),
-                ..Materialize::WRITABLE
-            };
-            let workspace = request.workspace.open().map_err(|source| TreeError::Io {
-                what: "open",
-                path: request.workspace.dir(),
-                source,
-            })?;
-            tree::apply_layer(store, &layer, &workspace, &change, &options)?;
-            times.keys().for_each(|path| forget_compiled(&workspace, path));
-            Ok(())
-        }
+        let (store, layer, order) = (store.clone(), *layer, order.clone());
+        Ok(off_thread(move || apply((&request, &key), &store, &layer, &order)).await?)
     }
+}
+
+/// The work of [`Step::apply`]. Blocks.
+pub(super) fn apply(
+    (request, key): (&Request, &Key),
+    store: &Store,
+    layer: &Digest,
+    order: &Order,
+) -> Result<(), TreeError> {
+    let made = tree::load(store, layer)?;
+    let from_ns = request.history.since_ns();
+    // The step's beginning may have been dated more finely.
+    let until_ns = clock_ns(ClockId::CLOCK_REALTIME_COARSE).max(from_ns);
+    let change = Change {
+        given: &key.input_folder,
+        chosen: &key.chosen,
+        made: &made,
+        replaced: &key.outputs,
+    };
+    let times = order.times(&change, &key.input_times, from_ns, until_ns);
+    // As linters and tests do.
+    if times.is_empty() && key.outputs.is_empty() {
+        return Ok(());
+    }
+    let options = Materialize {
+        modes: Modes::All,
+        mtime: Mtime::Each(&times),
+        owner: request.workspace.user(),
+        ..Materialize::WRITABLE
+    };
+    let workspace = request.workspace.open().map_err(|source| TreeError::Io {
+        what: "open",
+        path: request.workspace.dir(),
+        source,
+    })?;
+    tree::apply_layer(store, layer, &workspace, &change, &options)?;
+    times.keys().for_each(|path| forget_compiled(&workspace, path));
+    Ok(())
 }

@@ -10,6 +10,51 @@ use super::*;
 /// What a result brings besides its layer: side effects and log.
 type Ready = (SideEffects, Bytes);
 
+/// An outcome that was made before, or elsewhere.
+pub(super) struct Found {
+    outcome: Outcome,
+    hit: Option<Hit>,
+    /// It is in the workspace. None: the local store lacks something, or something failed, which the long way tells.
+    ready: Option<Ready>,
+}
+
+impl Found {
+    /// None where the entry cannot be believed. `lost`: a layer that is not to be tried again. Blocks.
+    pub(super) fn of_entry(
+        (request, key): (&Request, &Key),
+        store: &Store,
+        entry: ActionEntry,
+        lost: Option<Digest>,
+    ) -> Option<Self> {
+        let ActionEntry { result, writer, written_ms, run, .. } = entry;
+        if let Some(seconds) = request.spec.network_max_age_s {
+            let age = SystemTime::now().duration_since(result::executed_at(&result)?);
+            age.ok().filter(|age| *age <= Duration::from_secs(seconds))?;
+        }
+        let outcome = Outcome::of_action_result(&result).filter(|it| lost != Some(it.layer))?;
+        request.history.given.note_blobs(result::trees_of(&result));
+        let (run, took_ms) = (run.map(RunId::counter), result::took_ms(&result));
+        let hit = Some(Hit { writer, written_ms, run, took_ms, shared: false });
+        let ready = replay_here((request, key), store, &outcome);
+        Some(Self { outcome, hit: hit.filter(|hit| !hit.writer.is_empty()), ready })
+    }
+}
+
+fn replay_here(step: (&Request, &Key), store: &Store, outcome: &Outcome) -> Option<Ready> {
+    let get = |digest: &Digest| store.get(DigestFunction::Blake3, digest).ok()?;
+    let (mut effects, mut order) = (SideEffects::default(), None);
+    for (name, digest) in &outcome.effects {
+        let bytes = get(&digest.parse().ok()?)?;
+        effects.set(name, &bytes);
+        order = order.or((name == ORDER).then_some(bytes));
+    }
+    let (order, text) = (serde_json::from_slice(&order?).ok()?, get(&outcome.log)?);
+    let layer = steading_cas::held_tree(store, &outcome.layer)?;
+    apply::apply(step, store, &outcome.layer, &order).ok()?;
+    note(step, store, outcome, &layer.files);
+    Some((effects, text))
+}
+
 impl Step<'_, '_> {
     /// Applies the result that the cache has, if it has one that can be believed.
     pub(super) async fn look_up(&mut self, log: &mut dyn OutputSink) -> Option<Ran> {
@@ -42,23 +87,9 @@ impl Step<'_, '_> {
     }
 
     async fn take(&mut self, entry: ActionEntry, log: &mut dyn OutputSink) -> Option<Ran> {
-        let ActionEntry { result, writer, written_ms, run, .. } = entry;
-        if let Some(seconds) = self.request.spec.network_max_age_s {
-            let age = SystemTime::now().duration_since(result::executed_at(&result)?);
-            age.ok().filter(|age| *age <= Duration::from_secs(seconds))?;
-        }
-        let outcome =
-            Outcome::of_action_result(&result).filter(|it| self.lost != Some(it.layer))?;
-        self.request.history.given.note_blobs(result::trees_of(&result));
-        let hit = Some(Hit {
-            writer,
-            written_ms,
-            run: run.map(RunId::counter),
-            took_ms: result::took_ms(&result),
-            shared: false,
-        });
-        let hit = hit.filter(|hit| !hit.writer.is_empty());
-        self.replay(&outcome, log).await.map(|ran| Ran { hit, ..ran })
+        let lost = self.lost;
+        let found = self.aside(move |step, store| Found::of_entry(step, store, entry, lost));
+        self.replay(found.await??, log).await
     }
 
     /// The same failure as of the execution that this step waited for.
@@ -68,7 +99,12 @@ impl Step<'_, '_> {
         log: &mut dyn OutputSink,
     ) -> Option<Ran> {
         let outcome = self.document(Some(*detail)).await?;
-        self.replay(&outcome, log).await
+        let found = self.aside(|step, store| Found {
+            ready: replay_here(step, store, &outcome),
+            outcome,
+            hit: None,
+        });
+        self.replay(found.await?, log).await
     }
 
     /// None where it is gone. A coordinator that is away has lost nothing.
@@ -79,12 +115,12 @@ impl Step<'_, '_> {
         serde_json::from_slice(&self.cancel.run_until_cancelled(got).await?.ok()??).ok()
     }
 
-    /// Applies an outcome that was made elsewhere. None where a blob of it is gone.
-    async fn replay(&mut self, outcome: &Outcome, log: &mut dyn OutputSink) -> Option<Ran> {
-        let ready = match self.replay_here(outcome).await {
-            Some(ready) => Some(ready),
-            None => Box::pin(self.replay_fetched(outcome)).await,
-        };
+    /// Fetches and applies what is not in the workspace yet, and tells its log. None where a blob of it is gone.
+    pub(super) async fn replay(&mut self, found: Found, log: &mut dyn OutputSink) -> Option<Ran> {
+        let Found { outcome, hit, mut ready } = found;
+        if ready.is_none() {
+            ready = Box::pin(self.replay_fetched(&outcome)).await;
+        }
         let Some((effects, text)) = ready else {
             self.lost = Some(outcome.layer);
             return None;
@@ -92,34 +128,10 @@ impl Step<'_, '_> {
         log.write(Stream::Out, &text);
         log.flush();
         let mut ran = self.ended(outcome.exit());
-        ran.cached = true;
-        ran.failure.clone_from(&outcome.failure);
-        ran.undeclared.clone_from(&outcome.undeclared);
+        (ran.cached, ran.hit) = (true, hit);
+        (ran.failure, ran.undeclared) = (outcome.failure, outcome.undeclared);
         ran.effects = self.key.told(effects);
         Some(ran)
-    }
-
-    /// All in one go, where the local store has what the outcome names. None: it has not, or something failed, which
-    /// the long way tells.
-    async fn replay_here(&self, outcome: &Outcome) -> Option<Ready> {
-        let store = self.context.blobs.local()?.clone();
-        let (apply, note) = (self.application(outcome.layer), self.noting());
-        let outcome = outcome.clone();
-        off_thread(move || {
-            let get = |digest: &Digest| store.get(DigestFunction::Blake3, digest).ok()?;
-            let (mut effects, mut order) = (SideEffects::default(), None);
-            for (name, digest) in &outcome.effects {
-                let bytes = get(&digest.parse().ok()?)?;
-                effects.set(name, &bytes);
-                order = order.or((name == ORDER).then_some(bytes));
-            }
-            let (order, text) = (serde_json::from_slice(&order?).ok()?, get(&outcome.log)?);
-            let layer = steading_cas::held_tree(&store, &outcome.layer)?;
-            apply(&store, &order).ok()?;
-            note(&store, &outcome, &layer.files);
-            Some((effects, text))
-        })
-        .await
     }
 
     async fn replay_fetched(&self, outcome: &Outcome) -> Option<Ready> {
