@@ -14,8 +14,7 @@ use crate::netns::Network;
 /// Longest wait for any condition. Far beyond what is expected, for the machine may be busy.
 const WAIT_MAX: Duration = Duration::from_secs(90);
 /// Between two looks at a condition that has no event to wait for.
-const LOOK_PERIOD_MIN: Duration = Duration::from_millis(10);
-const LOOK_PERIOD_MAX: Duration = Duration::from_millis(500);
+const LOOK_PERIOD: Duration = Duration::from_millis(10);
 
 /// For how long a machine has to be idle, and how long that is waited for.
 const IDLE_FOR: Duration = Duration::from_millis(500);
@@ -274,20 +273,14 @@ pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
 
 /// Waits until `condition` holds; whether it does, in the time that any may take.
 pub fn holds_in_time(mut condition: impl FnMut() -> bool) -> bool {
-    let began = Instant::now();
-    loop {
-        let looked = Instant::now();
-        if condition() {
-            return true;
-        }
-        if began.elapsed() >= WAIT_MAX {
+    let deadline = Instant::now() + WAIT_MAX;
+    while !condition() {
+        if Instant::now() >= deadline {
             return false;
         }
-        // A look that starts a program takes the processor from what is waited for: a quarter of the
-        // time goes to looks, unless that would make the wait much longer.
-        let pause = (looked.elapsed() * 3).min(began.elapsed() / 2);
-        std::thread::park_timeout(pause.clamp(LOOK_PERIOD_MIN, LOOK_PERIOD_MAX));
+        std::thread::park_timeout(LOOK_PERIOD);
     }
+    true
 }
 
 /// For who measures: waits until the machine has had next to nothing to do for a moment, as it has before a
