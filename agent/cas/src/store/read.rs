@@ -28,7 +28,7 @@ const AT_ONCE_BYTES_MAX: u64 = 128 << 10;
 
 impl Store {
     /// The blob's bytes, verified; none where it is missing. A corrupt one is removed
-    /// and counts as missing. For other agents it is verified as by [`Store::open_blob`].
+    /// and counts as missing.
     ///
     /// # Errors
     ///
@@ -45,10 +45,10 @@ impl Store {
         let Some(file) = self.open_file(function, digest, known)? else { return Ok(None) };
         let path = || self.0.shared.path(&self.blob_path(function, digest));
         let mut bytes = Vec::new();
-        // Who asked for it hashes it.
+        // Many agents ask for the same.
         let is_lent = self.2 == Use::Lent && known == Known::Present;
         match read_whole(&file, digest.size as usize, &mut bytes) {
-            Ok(()) if is_lent && bytes.len() as u64 == digest.size => (),
+            Ok(()) if is_lent && self.is_intact(function, digest, &bytes) => (),
             Ok(()) if digest_of(function, &bytes) == *digest => (),
             Err(source) if !is_rot(&source) => return Err(io_error("read", &path(), source)),
             Ok(()) | Err(_) => {
@@ -87,13 +87,21 @@ impl Store {
             openat2(&self.0.shared.blobs, path, flags, Mode::empty(), ResolveFlags::CACHED).ok()?;
         let mut bytes = vec![0; digest.size as usize];
         preadv2(file, &mut [io::IoSliceMut::new(&mut bytes)], 0, ReadWriteFlags::NOWAIT).ok()?;
-        let (key, sum) = (self.key(function, digest), NonZeroU32::new(crc32c::crc32c(&bytes)));
-        let known = self.0.shared.index().get(&key)?.sum;
-        if known.is_none() || known != sum {
-            (digest_of(function, &bytes) == *digest).then_some(())?;
+        self.is_intact(function, digest, &bytes).then(|| bytes.into())
+    }
+
+    /// Whether these are the bytes of a blob that is there. They are hashed once, and known by their CRC from then on.
+    fn is_intact(&self, function: DigestFunction, digest: &Digest, bytes: &[u8]) -> bool {
+        let (key, sum) = (self.key(function, digest), NonZeroU32::new(crc32c::crc32c(bytes)));
+        let known = self.0.shared.index().get(&key).and_then(|meta| meta.sum);
+        if known.is_some() && known == sum {
+            return bytes.len() as u64 == digest.size;
+        }
+        let is_right = digest_of(function, bytes) == *digest;
+        if is_right {
             self.0.shared.index().set_sum(&key, sum);
         }
-        Some(bytes.into())
+        is_right
     }
 
     /// The blob's file; none where it is missing. Its content is verified at its first use

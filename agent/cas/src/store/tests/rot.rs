@@ -47,6 +47,16 @@ async fn a_blob_that_is_read_without_a_thread_is_checked_all_the_same() {
 }
 
 #[test]
+fn a_blob_that_rots_after_it_was_lent_is_not_lent_again() {
+    let (dir, store) = store(u64::MAX);
+    let digest = store.put(BLAKE3, b"whole").unwrap();
+    assert_eq!(store.lent().get(BLAKE3, &digest).unwrap().unwrap(), &b"whole"[..]);
+    overwrite(&file_of(&dir, &digest), b"whale");
+    assert_eq!(store.lent().get(BLAKE3, &digest).unwrap(), None);
+    assert!(!file_of(&dir, &digest).exists());
+}
+
+#[test]
 fn a_put_replaces_what_rotted() {
     type Put = fn(&Store, &Path, &[u8]);
     let puts: [(&str, Put); 3] = [
