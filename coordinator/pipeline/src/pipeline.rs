@@ -30,9 +30,18 @@ pub struct Pipeline {
     pub cache_mode: Option<CacheMode>,
     /// The commits of its actions, where a lock file lists the pipeline.
     pub locked: Option<crate::Locked>,
+    /// Its own part of [`Pipeline::weight`].
+    pub unfolded_bytes: usize,
 }
 
 impl Pipeline {
+    /// About how long its files would be without aliases, with what it calls for each call, bytes. In
+    /// memory it takes several times that.
+    pub fn weight(&self) -> usize {
+        let calls = self.all_jobs().into_iter().filter_map(|job| job.call.as_ref());
+        self.unfolded_bytes + calls.map(|call| call.pipeline.unfolded_bytes).sum::<usize>()
+    }
+
     /// What to call it: its name, or the file's.
     pub fn title(&self) -> &str {
         self.name.as_deref().filter(|name| !name.is_empty()).unwrap_or(&self.file)

@@ -4,8 +4,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use serde::Serializer as _;
-use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Map, Value};
 use steading_model::{Digest, ParseDigestError};
 
@@ -32,7 +30,8 @@ pub enum StoredSpecError {
 /// A value that many specs have.
 #[derive(Clone, Debug)]
 pub(crate) enum Shared {
-    Small(Arc<RawValue>),
+    /// As JSON.
+    Small(Arc<[u8]>),
     /// A blob of its own.
     Part(Digest),
 }
@@ -56,7 +55,7 @@ impl StoredSpec {
                     document.put(at, Value::Null)?;
                     members.insert(name, &**json);
                 }
-                (Shared::Small(json), _) => document.fill(at, json.get().as_bytes())?,
+                (Shared::Small(json), _) => document.fill(at, json)?,
                 (Shared::Part(digest), _) => {
                     drop(elsewhere.insert(at.clone(), digest.to_string().into()))
                 }
@@ -66,13 +65,17 @@ impl StoredSpec {
         if !elsewhere.is_empty() {
             document.0[PARTS] = elsewhere.into();
         }
-        let member = |(name, value): (&'_ String, _)| match members.get(name.as_str()) {
-            Some(&json) => Ok((name.clone(), json.to_owned())),
-            None => to_raw_value(value).map(|json| (name.clone(), json)),
-        };
-        let all = document.0.as_object().into_iter().flatten().map(member);
         let mut bytes = Vec::new();
-        serde_json::Serializer::new(&mut bytes).collect_map(all.collect::<Result<Vec<_>, _>>()?)?;
+        for (name, value) in document.0.as_object().into_iter().flatten() {
+            bytes.push(if bytes.is_empty() { b'{' } else { b',' });
+            serde_json::to_writer(&mut bytes, name)?;
+            bytes.push(b':');
+            match members.get(name.as_str()) {
+                Some(json) => bytes.extend_from_slice(json),
+                None => serde_json::to_writer(&mut bytes, value)?,
+            }
+        }
+        bytes.push(b'}');
         Ok(bytes)
     }
 

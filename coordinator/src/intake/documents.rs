@@ -256,7 +256,8 @@ impl ProjectDocuments {
         let texts = serde_json::json!([file, pipeline, overlay, called]).to_string();
         let key = (self.front.space(), steading_cas::hash::digest_of(FUNCTION, texts.as_bytes()));
         let read = self.all.pipelines.get(&key).map_or_else(|| read_pipeline(&submission), Ok)?;
-        self.all.pipelines.insert(key, read.clone(), texts.len());
+        let warned: usize = read.1.iter().map(|warning| warning.to_string().len()).sum();
+        self.all.pipelines.insert(key, read.clone(), texts.len().max(read.0.weight()) + warned);
         Parsed::with(submission, read)
     }
 
@@ -264,6 +265,8 @@ impl ProjectDocuments {
     pub(crate) fn know_submission(&self, digest: Digest, parsed: Arc<Parsed>) {
         self.all.facts.insert(digest, Arc::new(facts_of(&parsed.submission)), 1);
         let weight = usize::try_from(digest.size).unwrap_or(usize::MAX);
+        // One always fits: each plan of its run wants it.
+        let weight = weight.max(parsed.pipeline.weight().min(SUBMISSION_BYTES_MAX));
         self.all.submissions.insert(digest, parsed, weight);
     }
 
@@ -476,5 +479,10 @@ mod tests {
             read(1, |it| drop(it.called.insert("b.yml".to_owned(), String::new()))),
         ];
         assert!(others.iter().all(|other| !Arc::ptr_eq(&first, other)));
+        let large_by_aliases = |it: &mut Submission| {
+            let steps = format!("&a {{run: {}}}{}", "x".repeat(10_000), ", *a".repeat(300));
+            it.pipeline = it.pipeline.replace("{run: make}", &steps);
+        };
+        assert!(!Arc::ptr_eq(&read(1, large_by_aliases), &read(1, large_by_aliases)), "is kept");
     }
 }

@@ -142,10 +142,11 @@ fn read_file(
     let mut reader = Reader::new(file, text);
     reader.locked = lock.of(file);
     let (mut parsed, mut jobs, secrets) = workflow(&mut reader, &root);
-    parsed.locked = reader.locked.cloned();
+    (parsed.locked, parsed.unfolded_bytes) = (reader.locked.cloned(), root.unfolded_bytes());
     if let Some(overlay) = overlay {
         let text = decode(OVERLAY_FILE, overlay)?;
         if let Some(root) = tree(OVERLAY_FILE, text)? {
+            parsed.unfolded_bytes += root.unfolded_bytes();
             let mut overlay = Reader::new(OVERLAY_FILE, text);
             extension::apply_overlay(&mut overlay, &root, file, &mut parsed, &mut jobs);
             reader.errors.append(&mut overlay.errors);

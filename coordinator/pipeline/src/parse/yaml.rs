@@ -62,6 +62,11 @@ pub(super) struct YamlError {
 }
 
 impl Node {
+    /// About how long its text would be without aliases.
+    pub(super) fn unfolded_bytes(&self) -> usize {
+        self.bytes + self.nodes * ": ".len()
+    }
+
     /// The text of a scalar, numbers and booleans as GitHub writes them.
     pub(super) fn text(&self) -> Option<String> {
         match &self.kind {

@@ -133,13 +133,12 @@ impl<'a> Ledger<'a> {
         value: &T,
         copies: usize,
     ) -> Result<Shared, String> {
-        let json = serde_json::value::to_raw_value(value).map_err(|error| error.to_string())?;
+        let json = serde_json::to_vec(value).map_err(|error| error.to_string())?;
         let bytes_max = COPIES_BYTES_MAX / copies.max(1);
-        if json.get().len() < bytes_max.clamp(PART_BYTES_MIN, PART_BYTES_MAX) {
+        if json.len() < bytes_max.clamp(PART_BYTES_MIN, PART_BYTES_MAX) {
             return Ok(Shared::Small(json.into()));
         }
-        let json = json.get().as_bytes();
-        let digest = Digest { hash: blake3::hash(json).into(), size: json.len() as u64 };
+        let digest = Digest { hash: blake3::hash(&json).into(), size: json.len() as u64 };
         if !self.parts.borrow().contains_key(&digest) {
             self.add_bytes(json.len())?;
             self.parts.borrow_mut().insert(digest, json.into());
