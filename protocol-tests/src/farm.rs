@@ -266,6 +266,13 @@ pub fn skipped(what: &str, why: &str) {
     println!("skipped: {why}");
 }
 
+/// Prints a time, and holds it to its budget where `STEADING_BUDGETS` is set. That is for a story that runs
+/// alone: beside others the time is theirs.
+pub fn within_budget(what: &str, ms: u64, budget_ms: u64) {
+    println!("{what}: {ms} ms, of {budget_ms}");
+    assert!(ms <= budget_ms || std::env::var_os("STEADING_BUDGETS").is_none(), "{what}");
+}
+
 /// Waits until `condition` holds, and fails the test where it never does.
 pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
     assert!(holds_in_time(&mut condition), "waited {WAIT_MAX:?} for {what}");

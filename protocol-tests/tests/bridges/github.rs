@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use scaleset::testing::{Endpoint, Fault};
 use steading_protocol_tests::cluster::Cluster;
-use steading_protocol_tests::farm::wait_for;
+use steading_protocol_tests::farm::{wait_for, within_budget};
 
 use super::hub::{Hub, Job};
 use super::server::Trap;
@@ -282,7 +282,6 @@ fn a_job_that_was_offered_to_a_lost_session_is_found_by_the_next() {
     assert_eq!(hub.result(job), "succeeded");
 }
 
-/// Prints a figure, and holds it to its budget where `STEADING_BUDGETS` is set: that takes an idle machine.
 #[test]
 fn on_an_idle_farm_a_runner_listens_soon_after_its_job_was_offered() {
     let (hub, farm) = (Hub::start(), Cluster::start(STEAD, 3, 1, 2));
@@ -297,9 +296,6 @@ fn on_an_idle_farm_a_runner_listens_soon_after_its_job_was_offered() {
         })
         .collect();
     times.sort();
-    println!(
-        "from the message to a runner that listens: median {:?}, at most {:?}",
-        times[5], times[10]
-    );
-    assert!(std::env::var_os("STEADING_BUDGETS").is_none() || times[10] <= Duration::from_secs(1));
+    let what = format!("from the message to a runner that listens (median {:?})", times[5]);
+    within_budget(&what, times[10].as_millis() as u64, 1_000);
 }

@@ -14,7 +14,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 use steading_model::limits::MATRIX_LEGS_MAX;
 use steading_protocol_tests::cluster::{COORDINATORS, Cluster};
-use steading_protocol_tests::farm::{holds_in_time, wait_for, wait_for_lines};
+use steading_protocol_tests::farm::{holds_in_time, wait_for, wait_for_lines, within_budget};
 use steading_protocol_tests::jobs::{number, wait_for_success};
 
 use crate::STEAD;
@@ -26,7 +26,7 @@ use kubelet::{Agents, Kubelet};
 const WAVES: usize = 10;
 
 /// From a submission until all pods for it are asked for.
-const ASKED_MAX: Duration = Duration::from_secs(5);
+const ASKED_MS_MAX: u64 = 5_000;
 
 /// Pods that one submission wants, unless `STEADING_PODS` says more: more than one plan makes.
 const BURST: usize = 260;
@@ -131,7 +131,8 @@ fn a_pool_grows_and_shrinks_while_its_leader_is_killed_ten_times() {
     assert!(story.kubelet.pods().values().all(|pod| !pod.was_busy), "a busy agent was ended");
     assert_eq!(story.started(), pods, "a job was started twice");
     story.ends_empty();
-    assert!(asked.iter().all(|took| *took <= ASKED_MAX), "{asked:?}");
+    let slowest = asked.iter().max().expect("waves");
+    within_budget("a wave's last pod", slowest.as_millis() as u64, ASKED_MS_MAX);
 }
 
 #[test]
@@ -149,7 +150,7 @@ fn a_burst_has_its_pods_asked_for_once_and_gives_them_up_when_it_is_cancelled() 
     story.farm.stead(&["cancel", &run]);
     wait_for("all pods to go", || story.there() == 0);
     assert_eq!(story.made(), pods);
-    assert!(asked[0] <= ASKED_MAX);
+    within_budget("the first pod", asked[0].as_millis() as u64, ASKED_MS_MAX);
 }
 
 #[test]

@@ -1,5 +1,4 @@
 //! From a commit to what serves: approvals, evidence, rollouts behind a real proxy, platforms, and the five seeds.
-//! `STEADING_TIMES=1` holds what is measured to its budget: for an idle machine.
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on says where")]
 
 mod approvals;
@@ -15,7 +14,7 @@ use std::process::{Command, Output};
 
 use serde_json::Value;
 use steading_protocol_tests::cluster::Cluster;
-use steading_protocol_tests::farm::{holds_in_time, skipped};
+use steading_protocol_tests::farm::{holds_in_time, skipped, within_budget};
 
 use crate::STEAD;
 
@@ -194,11 +193,6 @@ fn program(variable: &str, name: &str) -> Option<PathBuf> {
 
 fn example(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../ops/examples").join(name)
-}
-
-fn within_budget(what: &str, ms: u64, budget_ms: u64) {
-    println!("{what}: {ms} ms, of {budget_ms}");
-    assert!(ms <= budget_ms || std::env::var_os("STEADING_TIMES").is_none(), "{what}");
 }
 
 fn now_ms() -> u64 {
