@@ -132,8 +132,9 @@ async fn a_step_whose_machine_is_about_to_go_hears_term_at_once() {
 
 /// What a step hears that goes on until TERM, and then cleans up.
 async fn heard_in_the_end(hurry: bool) -> Vec<String> {
-    let script = "trap 'echo INT' INT; trap 'echo TERM; exit 3' TERM
-                  echo ready; while :; do sleep 0.02; done";
+    // It starts no program: bash 5.2 with children does not always get to its traps.
+    let script = "trap 'echo INT' INT; trap 'echo TERM; exit 3' TERM; exec 9<> <(:); wait $!
+                  echo ready; while :; do read -t 0.02 -u 9; done";
     let cancel = CancellationToken::new();
     let (sender, mut lines) = mpsc::channel(64);
     let mut sink = Lines(sender);
@@ -151,9 +152,7 @@ async fn heard_in_the_end(hurry: bool) -> Vec<String> {
         tokio::time::timeout(PATIENCE, async { tokio::join!(run, watch) }).await.unwrap();
     let exit = exit.unwrap();
     assert!(exit.cancelled && exit.code == Some(3), "{exit:?}");
-    // The shell may tell of its `sleep`, which was told to end too.
-    let heard = std::iter::from_fn(|| lines.try_recv().ok());
-    heard.filter(|line| ["INT", "TERM"].contains(&line.as_str())).collect()
+    std::iter::from_fn(|| lines.try_recv().ok()).collect()
 }
 
 #[tokio::test]

@@ -358,8 +358,10 @@ async fn cancelling_reaches_the_command_in_its_sandbox() {
     let Some(mut farm) = Farm::new().await else { return };
     farm.cancel_on = Some("up");
     let mut coordinator = farm.coordinator(vec![Decision::Build(Default::default())]);
-    let step =
-        Step::new("trap 'echo tidied; exit 0' INT; echo up; while :; do sleep 60 & wait; done");
+    let step = Step::new(
+        "trap 'echo tidied; exit 0' INT; mkfifo never
+        echo up; while :; do read -t 0.05 <> never || :; done",
+    );
     let done = farm.run(&step).await;
     assert!(done.ran.exit.cancelled, "{done:?}");
     assert_eq!(done.log, "up\ntidied\n");

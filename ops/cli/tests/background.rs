@@ -60,7 +60,7 @@ fn a_step_that_is_ended_does_not_fail_its_job() {
         background: true
         run: |
           trap 'echo it leaves; exit 1' INT
-          echo > ../up; cat ../never
+          echo > ../up; while :; do read -t 0.05 <> ../never || :; done
       - run: cat ../up
       - cancel: server
       - run: echo goes on
