@@ -31,6 +31,9 @@ use crate::store::{Store, StoreError};
 /// For less than this nobody is asked who has it, bytes.
 const SHARED_BYTES_MIN: u64 = if cfg!(test) { 0 } else { 16 << 20 };
 
+/// What is asked of a holder at once, bytes. It is near, and buffers of this size come without new pages from the kernel.
+const NEAR_BATCH_BYTES_MAX: usize = 1 << 20;
+
 /// How long a holder may take to begin its answer, and then for each message of it.
 const BEGIN_MAX: Duration = Duration::from_millis(200);
 const MESSAGE_MAX: Duration = Duration::from_secs(3);
@@ -231,7 +234,8 @@ impl RemoteBlobs {
         digests.sort_by_cached_key(|digest| order.hash_one(digest));
         let (small, large): (Vec<Digest>, Vec<Digest>) =
             digests.iter().partition(|digest| digest.size <= BATCH_BYTES_MAX as u64);
-        let mut requests = batches(small);
+        let bytes_max = if holders.is_empty() { BATCH_BYTES_MAX } else { NEAR_BATCH_BYTES_MAX };
+        let mut requests = batches(small, bytes_max);
         requests.extend(large.into_iter().map(|digest| vec![digest]));
         requests.sort_by_cached_key(|request| order.hash_one(request.first()));
         let fetch = |(number, mut wanted): (usize, Vec<Digest>)| async move {
