@@ -7,6 +7,7 @@ use std::time::Duration;
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
+use tokio::io::BufReader;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -26,6 +27,10 @@ const CONNECT_MAX: Duration = Duration::from_secs(5);
 /// without a word is noticed, and how long it may take to answer.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 const KEEP_ALIVE_ANSWER_MAX: Duration = Duration::from_secs(5);
+/// How much is taken from a socket at once, bytes. By itself rustls asks the system for 4 KiB at a time.
+const READ_BYTES: usize = 64 << 10;
+
+type Dialled = Connection<TlsStream<BufReader<TcpStream>>>;
 
 /// What the other side may send ahead, bytes.
 #[derive(Clone, Copy, Debug)]
@@ -126,7 +131,7 @@ pub fn channel_to_agent(
 pub async fn dial_stream(
     endpoint: &str,
     identity: &Identity,
-) -> io::Result<Connection<TlsStream<TcpStream>>> {
+) -> io::Result<Dialled> {
     let authority = authority(endpoint).map_err(io::Error::other)?;
     let config = Arc::clone(&identity.current().client);
     tokio::time::timeout(CONNECT_MAX, connect(&authority, config)).await?
@@ -183,7 +188,7 @@ fn dial(
 pub(super) async fn connect(
     authority: &str,
     config: Arc<ClientConfig>,
-) -> io::Result<Connection<TlsStream<TcpStream>>> {
+) -> io::Result<Dialled> {
     connect_to(authority, config, None).await
 }
 
@@ -192,13 +197,14 @@ async fn connect_to(
     authority: &str,
     config: Arc<ClientConfig>,
     agent: Option<&str>,
-) -> io::Result<Connection<TlsStream<TcpStream>>> {
+) -> io::Result<Dialled> {
     let stream = TcpStream::connect(authority).await?;
     // Small requests must not wait for the peer's acknowledgement. Best effort.
     let _ = stream.set_nodelay(true);
     let address = stream.peer_addr()?;
     let name = ServerName::try_from(agent.map_or(SERVER_NAME, |_| AGENT_NAME))
         .map_err(io::Error::other)?;
+    let stream = BufReader::with_capacity(READ_BYTES, stream);
     let stream = TlsConnector::from(config).connect(name, stream).await?;
     let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let certified = first(chain)?;
