@@ -128,10 +128,7 @@ pub fn channel_to_agent(
 /// # Errors
 ///
 /// It cannot be reached, or one side does not believe the other.
-pub async fn dial_stream(
-    endpoint: &str,
-    identity: &Identity,
-) -> io::Result<Dialled> {
+pub async fn dial_stream(endpoint: &str, identity: &Identity) -> io::Result<Dialled> {
     let authority = authority(endpoint).map_err(io::Error::other)?;
     let config = Arc::clone(&identity.current().client);
     tokio::time::timeout(CONNECT_MAX, connect(&authority, config)).await?
@@ -185,10 +182,7 @@ fn dial(
     Ok(endpoint.connect_with_connector_lazy(connector))
 }
 
-pub(super) async fn connect(
-    authority: &str,
-    config: Arc<ClientConfig>,
-) -> io::Result<Dialled> {
+pub(super) async fn connect(authority: &str, config: Arc<ClientConfig>) -> io::Result<Dialled> {
     connect_to(authority, config, None).await
 }
 
