@@ -5,6 +5,7 @@
 mod away;
 #[path = "../session/blobs.rs"]
 mod blobs;
+mod claims;
 mod coordinator;
 mod farm;
 mod room;
@@ -18,7 +19,7 @@ use std::time::Duration;
 use steading_agent::cached::platform::Platform;
 use steading_agent::cached::{CachedError, Isolation};
 use steading_pipeline::job::CacheSpec;
-use steading_proto::v1::claim_action_response::{Decision, Failed};
+use steading_proto::v1::claim_action_response::Decision;
 use tokio_util::sync::CancellationToken;
 
 use farm::{Farm, Step, open, path_env, text, tree};
@@ -428,56 +429,6 @@ async fn without_namespaces_the_step_runs_and_its_result_is_not_kept_unless_aske
         assert_eq!(tree(&done.workspace)["out.txt"].1, "a");
         assert_eq!(done.ran.dropped, if cached { vec![] } else { vec!["a.txt"] });
     }
-}
-
-#[tokio::test]
-async fn who_is_granted_the_claim_says_what_came_of_it() {
-    let Some(mut farm) = Farm::new().await else { return };
-    for (script, said) in [
-        (">out.txt", "published"),
-        ("exit 1", "failed"),
-        ("true", "failed"),
-        (">out.txt; echo a=b >>$GITHUB_STATE", "abandoned"),
-        // Others have disks of their own.
-        ("echo more >/dev/full", "abandoned"),
-    ] {
-        let mut coordinator = farm.coordinator(vec![Decision::Build(Default::default())]);
-        farm.run(&Step::new(script)).await;
-        assert_eq!(coordinator.resolved().await, said, "{script}");
-    }
-}
-
-#[tokio::test]
-async fn who_waited_gets_the_result_or_the_very_failure() {
-    let Some(mut farm) = Farm::new().await else { return };
-    let failing = Step::new("echo broken; echo k=v >>$GITHUB_OUTPUT; echo r >out.txt; exit 4");
-    let mut coordinator = farm.coordinator(vec![Decision::Build(Default::default())]);
-    let executed = farm.run(&failing).await;
-    let said = coordinator.resolved().await;
-    assert_eq!(said, "failed");
-    let failed = Failed { detail_digest: coordinator.detail.clone() };
-    farm.coordinator(vec![Decision::Failed(failed)]);
-    let waited = farm.run(&failing).await;
-    assert!(waited.ran.cached, "not executed again");
-    assert_eq!(waited.ran.exit.code, Some(4));
-    assert_eq!(waited.log, "broken\n");
-    assert_eq!(waited.ran.effects.output, executed.ran.effects.output);
-    assert_eq!(tree(&waited.workspace), tree(&executed.workspace));
-
-    // Told that it is published, and it is not: looks a few times, then executes.
-    let published = || Decision::Published(Default::default());
-    farm.coordinator(vec![published(), published(), published()]);
-    assert!(farm.run(&Step::new(">out.txt")).await.ran.succeeded());
-}
-
-#[tokio::test]
-async fn a_coordinator_that_does_not_answer_fails_no_step_and_nothing_is_kept() {
-    let Some(mut farm) = Farm::new().await else { return };
-    farm.coordinator(vec![]);
-    let done = farm.run(&Step::new(">out.txt")).await;
-    assert!(done.ran.succeeded() && !done.ran.cached);
-    assert!(done.ran.notes.iter().any(|note| note.contains("granted no claim")));
-    assert!(!farm.run(&Step::new(">out.txt")).await.ran.cached);
 }
 
 #[tokio::test]

@@ -1,0 +1,55 @@
+//! Steps that ask the coordinator who is to execute them.
+
+use steading_proto::v1::claim_action_response::{Decision, Failed};
+
+use crate::farm::{Farm, Step, tree};
+
+#[tokio::test]
+async fn who_is_granted_the_claim_says_what_came_of_it() {
+    let Some(mut farm) = Farm::new().await else { return };
+    for (script, said) in [
+        (">out.txt", "published"),
+        ("exit 1", "failed"),
+        ("true", "failed"),
+        (">out.txt; echo a=b >>$GITHUB_STATE", "abandoned"),
+        // Others have disks of their own.
+        ("echo more >/dev/full", "abandoned"),
+    ] {
+        let mut coordinator = farm.coordinator(vec![Decision::Build(Default::default())]);
+        farm.run(&Step::new(script)).await;
+        assert_eq!(coordinator.resolved().await, said, "{script}");
+    }
+}
+
+#[tokio::test]
+async fn who_waited_gets_the_result_or_the_very_failure() {
+    let Some(mut farm) = Farm::new().await else { return };
+    let failing = Step::new("echo broken; echo k=v >>$GITHUB_OUTPUT; echo r >out.txt; exit 4");
+    let mut coordinator = farm.coordinator(vec![Decision::Build(Default::default())]);
+    let executed = farm.run(&failing).await;
+    let said = coordinator.resolved().await;
+    assert_eq!(said, "failed");
+    let failed = Failed { detail_digest: coordinator.detail.clone() };
+    farm.coordinator(vec![Decision::Failed(failed)]);
+    let waited = farm.run(&failing).await;
+    assert!(waited.ran.cached, "not executed again");
+    assert_eq!(waited.ran.exit.code, Some(4));
+    assert_eq!(waited.log, "broken\n");
+    assert_eq!(waited.ran.effects.output, executed.ran.effects.output);
+    assert_eq!(tree(&waited.workspace), tree(&executed.workspace));
+
+    // Told that it is published, and it is not: looks a few times, then executes.
+    let published = || Decision::Published(Default::default());
+    farm.coordinator(vec![published(), published(), published()]);
+    assert!(farm.run(&Step::new(">out.txt")).await.ran.succeeded());
+}
+
+#[tokio::test]
+async fn a_coordinator_that_does_not_answer_fails_no_step_and_nothing_is_kept() {
+    let Some(mut farm) = Farm::new().await else { return };
+    farm.coordinator(vec![]);
+    let done = farm.run(&Step::new(">out.txt")).await;
+    assert!(done.ran.succeeded() && !done.ran.cached);
+    assert!(done.ran.notes.iter().any(|note| note.contains("granted no claim")));
+    assert!(!farm.run(&Step::new(">out.txt")).await.ran.cached);
+}
