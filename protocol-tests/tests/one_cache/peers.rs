@@ -45,11 +45,17 @@ fn who_comes_later_has_it_from_those_who_have_it_whatever_became_of_them_and_of_
     let (first, from_peers) = fetch(&cluster, &project, "first", &[]);
     assert_eq!(from_peers, 0);
     assert_eq!(fetch(&cluster, &project, "zoned", &["--zone", "b"]).1, 0, "not from another zone");
-    // Within a fifth of a second: on a busy machine some of it may be late, but not all each time.
+    // On a busy machine a holder may be late, and there may be an election, whose winner knows of nobody
+    // but those who ask it. So those who come stay until one of them is served.
     let is_served = |cluster: &Cluster, name: &str| {
-        (0..20).any(|number| fetch(cluster, &project, &format!("{name}{number}"), &[]).1 > 0)
+        let mut come = Vec::new();
+        (0..20).any(|number| {
+            let (agent, from_peers) = fetch(cluster, &project, &format!("{name}{number}"), &[]);
+            come.push(agent);
+            from_peers > 0
+        })
     };
-    assert!(is_served(&cluster, "second"));
+    assert!(is_served(&cluster, "second"), "{}", cluster.logs());
 
     first.signal(Signal::SIGSTOP);
     assert_eq!(fetch(&cluster, &project, "beside-a-hung-one", &[]).1, 0);
@@ -76,7 +82,7 @@ fn who_comes_later_has_it_from_those_who_have_it_whatever_became_of_them_and_of_
     cluster.kill_9(leader);
     let (holder, from_peers) = fetch(&cluster, &project, "under-a-new-leader", &[]);
     assert_eq!(from_peers, 0, "nobody has it");
-    assert!(is_served(&cluster, "third"), "a new leader learns who has");
+    assert!(is_served(&cluster, "third"), "a new leader learns who has\n{}", cluster.logs());
     holder.kill_9();
     fetch(&cluster, &project, "beside-a-dead-one", &[]);
 }
