@@ -1,5 +1,6 @@
 //! A pipeline as it was parsed and validated.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use steading_model::{Resources, Spot};
@@ -35,10 +36,12 @@ pub struct Pipeline {
 }
 
 impl Pipeline {
-    /// About how long its files would be without aliases, with what it calls for each call, bytes. In
-    /// memory it takes several times that.
+    /// About how long its files would be without aliases, bytes. What it calls counts once, as all
+    /// calls share it. In memory it takes several times that.
     pub fn weight(&self) -> usize {
         let calls = self.all_jobs().into_iter().filter_map(|job| job.call.as_ref());
+        let mut seen = BTreeSet::new();
+        let calls = calls.filter(|call| seen.insert(Arc::as_ptr(&call.pipeline)));
         self.unfolded_bytes + calls.map(|call| call.pipeline.unfolded_bytes).sum::<usize>()
     }
 

@@ -59,6 +59,18 @@ fn a_call_and_what_it_calls_have_to_fit() {
 }
 
 #[test]
+fn a_pipeline_weighs_what_its_aliases_stand_for_and_what_it_calls_once() {
+    let long = "x".repeat(10_000);
+    let text = format!(
+        "on: workflow_call\njobs: {{a: {{runs-on: x, steps: [{{run: &long {long}}}, {{run: *long}}]}}}}"
+    );
+    let called = Called::from(["c.yml", "d.yml"].map(|name| (name.to_owned(), text.clone())));
+    let text = "on: push\njobs: {a: {uses: ./c.yml}, b: {uses: ./c.yml}, c: {uses: ./d.yml}}";
+    let pipeline = parse_with("ci.yml", text.as_bytes(), None, &called).unwrap().pipeline;
+    assert_eq!(pipeline.weight() / long.len(), 4);
+}
+
+#[test]
 fn what_is_called_has_to_be_there_and_good() {
     let job = |uses: &str| format!("on: push\njobs:\n  a: {{uses: {uses}}}\n");
     let of = |uses: &str| format!("on: workflow_call\njobs:\n  a: {{uses: {uses}}}\n");
