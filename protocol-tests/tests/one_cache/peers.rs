@@ -42,27 +42,26 @@ fn who_comes_later_has_it_from_those_who_have_it_whatever_became_of_them_and_of_
     );
     let all = FILES * FILE_BYTES;
 
-    let (first, from_peers) = fetch(&cluster, &project, "first", &[]);
-    assert_eq!(from_peers, 0);
-    assert_eq!(fetch(&cluster, &project, "zoned", &["--zone", "b"]).1, 0, "not from another zone");
-    // On a busy machine a holder may be late, and there may be an election, whose winner knows of nobody
-    // but those who ask it. So those who come stay until one of them is served.
-    let is_served = |cluster: &Cluster, name: &str| {
-        let mut come = Vec::new();
-        (0..20).any(|number| {
-            let (agent, from_peers) = fetch(cluster, &project, &format!("{name}{number}"), &[]);
-            come.push(agent);
-            from_peers > 0
-        })
+    // The one agent that has it, once it has served another. On a busy machine a holder may be late, or there
+    // is an election, whose winner begins with no holders: but not for each of twenty.
+    let only_holder = |cluster: &Cluster, name: &str| {
+        let served = (0..20).map(|number| format!("{name}{number}")).find_map(|name| {
+            let (holder, from_peers) = fetch(cluster, &project, &name, &[]);
+            assert_eq!(from_peers, 0, "nobody has it");
+            let (_, from_peers) = fetch(cluster, &project, &format!("after-{name}"), &[]);
+            (from_peers > 0).then_some((holder, name))
+        });
+        served.unwrap_or_else(|| panic!("no `{name}` serves anybody\n{}", cluster.logs()))
     };
-    assert!(is_served(&cluster, "second"), "{}", cluster.logs());
+    let (first, name) = only_holder(&cluster, "first");
+    assert_eq!(fetch(&cluster, &project, "zoned", &["--zone", "b"]).1, 0, "not from another zone");
 
     first.signal(Signal::SIGSTOP);
     assert_eq!(fetch(&cluster, &project, "beside-a-hung-one", &[]).1, 0);
     first.signal(Signal::SIGCONT);
 
     // Somebody has removed half of its files, and spoilt one.
-    let store = cluster.farm().dir().join("first/cas/blobs/@1/blake3");
+    let store = cluster.farm().dir().join(name).join("cas/blobs/@1/blake3");
     for number in 0..=FILES / 2 {
         let digest = digest_of(
             DigestFunction::Blake3,
@@ -80,9 +79,7 @@ fn who_comes_later_has_it_from_those_who_have_it_whatever_became_of_them_and_of_
     first.kill_9();
     let leader = cluster.leader();
     cluster.kill_9(leader);
-    let (holder, from_peers) = fetch(&cluster, &project, "under-a-new-leader", &[]);
-    assert_eq!(from_peers, 0, "nobody has it");
-    assert!(is_served(&cluster, "third"), "a new leader learns who has\n{}", cluster.logs());
+    let (holder, _) = only_holder(&cluster, "under-a-new-leader");
     holder.kill_9();
     fetch(&cluster, &project, "beside-a-dead-one", &[]);
 }
