@@ -4,7 +4,7 @@
 //! 2000-01-01, so that hard links of it can stand in read-only trees; executables
 //! get a second file, `HASH-SIZE.x`, mode 0555, when such a tree first wants one.
 //! Files arrive by rename from `tmp/`, so a process that is killed leaves nothing
-//! but rubbish there, which the next start sweeps out.
+//! but rubbish there, which the next start sweeps out; but see [`direct`].
 //!
 //! A handle sees one [`Space`]; all of them share one bound and one index. The undivided one, which
 //! [`Store::open`] gives, has no `@PROJECT` in its paths.
@@ -12,6 +12,7 @@
 //! The folder belongs to one process at a time: whoever owns the data directory
 //! holds its lock.
 
+mod direct;
 mod group;
 mod index;
 mod read;
@@ -131,7 +132,7 @@ struct Shared {
     /// Bytes in `tmp/` of blobs that come in pieces.
     arriving: AtomicU64,
     /// One for each folder of blobs, by the first byte of their hashes. Shared by whoever
-    /// puts a file in place and tells the index; alone for whoever removes one from both.
+    /// puts a file in place and tells the index, or opens one; alone for whoever removes one from both, or writes one there.
     places: [RwLock<()>; 256],
     /// Who waits for the next sync.
     group: Mutex<group::Group>,

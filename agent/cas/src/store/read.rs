@@ -10,11 +10,11 @@ use bytes::Bytes;
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag};
 use nix::sys::stat::Mode;
-use nix::sys::time::TimeSpec;
 use steading_base::off_thread;
 use steading_model::{Digest, DigestFunction};
 
 use super::index::{Key, Known};
+use super::write::{BLOB_MODE, FIXED_TIME_S, finish};
 use super::{ACCESS_SAVE_S, Shared, Store, StoreError, Use, io_error, scan};
 use crate::hash::{Hasher, digest_of};
 use crate::name::os;
@@ -25,6 +25,9 @@ const CHECK_BYTES: u64 = 256 << 10;
 /// So many blobs are looked for in the index without a change of the thread, and one of so many bytes is read.
 const AT_ONCE_MAX: usize = 64;
 const AT_ONCE_BYTES_MAX: u64 = 128 << 10;
+
+/// Most that is read so for one request, bytes: less than a millisecond.
+const ALL_AT_ONCE_BYTES_MAX: u64 = 1 << 20;
 
 impl Store {
     /// The blob's bytes, verified; none where it is missing. A corrupt one is removed
@@ -72,6 +75,16 @@ impl Store {
         }
         let store = self.clone();
         off_thread(move || store.get(function, &digest)).await
+    }
+
+    /// The first of these blobs, as many as are had without a change of the thread.
+    pub(crate) fn first_at_once(&self, function: DigestFunction, digests: &[Digest]) -> Vec<Bytes> {
+        let mut left = ALL_AT_ONCE_BYTES_MAX;
+        let get = |digest: &Digest| {
+            left = left.checked_sub(digest.size)?;
+            self.get_at_once(function, digest)
+        };
+        digests.iter().take(AT_ONCE_MAX).map_while(get).collect()
     }
 
     /// None where anything would wait for the disk, or is wrong: the long way tells.
@@ -179,7 +192,7 @@ impl Store {
         index.look(&key, digest.size, if self.2 == Use::Lent { 0 } else { shared.clock.tick() })
     }
 
-    fn open_file(
+    pub(super) fn open_file(
         &self,
         function: DigestFunction,
         digest: &Digest,
@@ -191,7 +204,10 @@ impl Store {
         let shared = &self.0.shared;
         let path = self.blob_path(function, digest);
         let flags = OFlag::O_RDONLY | OFlag::O_CLOEXEC | OFlag::O_NOFOLLOW;
-        match nix::fcntl::openat(&shared.blobs, path.as_str(), flags, Mode::empty()) {
+        let place = shared.put_into(digest.hash[0]);
+        let opened = nix::fcntl::openat(&shared.blobs, path.as_str(), flags, Mode::empty());
+        drop(place);
+        match opened {
             Ok(fd) => Ok(Some(File::from(fd))),
             Err(Errno::ENOENT) => {
                 self.forget(function, digest);
@@ -254,13 +270,16 @@ impl Store {
                 return Ok(Linked::Missing);
             }
         }
-        match nix::unistd::linkat(
+        let place = shared.put_into(digest.hash[0]);
+        let linked = nix::unistd::linkat(
             &shared.blobs,
             path.as_str(),
             dir.as_fd(),
             &*os(name),
             AtFlags::empty(),
-        ) {
+        );
+        drop(place);
+        match linked {
             Ok(()) => Ok(Linked::Yes),
             Err(Errno::EMLINK) => Ok(Linked::TooMany),
             Err(Errno::ENOENT) => {
@@ -275,11 +294,12 @@ impl Store {
     fn admit(&self, function: DigestFunction, digest: &Digest, file: &File) -> bool {
         let shared = &self.0.shared;
         let used = shared.clock.tick();
-        // Only orders evictions: not worth an error.
+        // Its access time orders evictions. Who wrote it may have been killed behind the last byte.
         if let Ok(stat) = nix::sys::stat::fstat(file)
-            && (used / 1_000_000) as i64 - stat.st_atime > ACCESS_SAVE_S
+            && ((used / 1_000_000) as i64 - stat.st_atime > ACCESS_SAVE_S
+                || stat.st_mtime != FIXED_TIME_S)
         {
-            let _ = nix::sys::stat::futimens(file, &TimeSpec::UTIME_NOW, &TimeSpec::UTIME_OMIT);
+            let _ = finish(file, BLOB_MODE);
         }
         shared.index().set_checked(self.key(function, digest), digest.size, used)
     }

@@ -14,7 +14,7 @@ use nix::sys::time::TimeSpec;
 use nix::unistd::UnlinkatFlags;
 use steading_model::{Digest, DigestFunction};
 
-use super::index::Meta;
+use super::index::{Index, Meta};
 use super::{Shared, Store, StoreError, io_error, scan};
 use crate::hash::{Hasher, digest_of};
 use crate::holes::{self, Solid};
@@ -47,6 +47,8 @@ const READ_TRIES: u32 = 3;
 /// The time of every file of the store, seconds: 2000-01-01. Hard links of it stand in
 /// trees whose files must not tell when they were made.
 pub(crate) const FIXED_TIME_S: i64 = 946_684_800;
+
+pub(super) const BLOB_MODE: u32 = 0o444;
 
 impl Store {
     /// Puts these bytes. There already: only the use is noted.
@@ -82,9 +84,13 @@ impl Store {
         function: DigestFunction,
         blobs: impl IntoIterator<Item = (Digest, &'a [u8])>,
     ) -> Result<(), StoreError> {
-        let mut staged = Vec::new();
+        let (mut staged, mut has_grown) = (Vec::new(), false);
         for (digest, bytes) in blobs {
             if self.contains(function, &digest) {
+                continue;
+            }
+            if self.put_directly(function, &digest, bytes) {
+                has_grown = true;
                 continue;
             }
             let mut tmp = self.with_room(digest.size, || {
@@ -98,6 +104,9 @@ impl Store {
                 tmp.close()?;
             }
             staged.push((digest, tmp));
+        }
+        if has_grown && staged.is_empty() {
+            scan::evict_if_full(&self.0.shared);
         }
         self.place(function, staged)
     }
@@ -279,18 +288,25 @@ impl Store {
             }
             // Last, so that nobody takes a blob for durable before it is.
             let mut index = shared.index();
-            for (digest, _) in &staged {
-                let used = shared.clock.tick();
-                let (size, on_trial) = (digest.size, self.2 == super::Use::OnTrial);
-                let meta = Meta { size, used, checked: true, on_trial, ..Meta::default() };
-                let key = self.key(function, digest);
-                self.keep(key, &mut index);
-                index.insert(key, meta);
-            }
+            staged.iter().for_each(|(digest, _)| self.enter(function, digest, &mut index));
         }
         scan::evict_if_full(shared);
         Ok(())
     }
+
+    /// Tells the index of a blob whose file is in place.
+    pub(super) fn enter(&self, function: DigestFunction, digest: &Digest, index: &mut Index) {
+        let (key, used) = (self.key(function, digest), self.0.shared.clock.tick());
+        let (size, on_trial) = (digest.size, self.2 == super::Use::OnTrial);
+        self.keep(key, index);
+        index.insert(key, Meta { size, used, checked: true, on_trial, ..Meta::default() });
+    }
+}
+
+/// Gives a file this mode, whatever the umask is, and the time of the store's files.
+pub(super) fn finish(file: &File, mode: u32) -> Result<(), Errno> {
+    nix::sys::stat::fchmod(file, Mode::from_bits_truncate(mode))?;
+    nix::sys::stat::futimens(file, &TimeSpec::UTIME_NOW, &TimeSpec::new(FIXED_TIME_S, 0))
 }
 
 /// Syncs the content of staged files.
@@ -349,15 +365,11 @@ impl TmpFile {
 
     /// Completes it.
     fn close(&mut self) -> Result<(), StoreError> {
-        self.close_with_mode(0o444).map_err(|error| self.error("finish", error))
+        self.close_with_mode(BLOB_MODE).map_err(|error| self.error("finish", error))
     }
 
-    /// Gives it the mode and time of the store's files.
     fn close_with_mode(&mut self, mode: u32) -> Result<(), Errno> {
-        let Some(file) = self.file.take() else { return Ok(()) };
-        nix::sys::stat::fchmod(&file, Mode::from_bits_truncate(mode))?;
-        let fixed = TimeSpec::new(FIXED_TIME_S, 0);
-        nix::sys::stat::futimens(&file, &TimeSpec::UTIME_NOW, &fixed)
+        self.file.take().map_or(Ok(()), |file| finish(&file, mode))
     }
 
     /// Gives it its name, and says how many folders had to be made for it.
