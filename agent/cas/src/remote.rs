@@ -22,7 +22,6 @@ use steading_proto::reapi;
 use steading_proto::reapi::content_addressable_storage_client::ContentAddressableStorageClient;
 use steading_proto::{blob_digest, reapi_digest, reapi_digest_function};
 use tonic::body::Body;
-use tonic::client::Grpc;
 use tonic::codegen::http;
 use tower::Service;
 use tower::util::BoxCloneSyncService;
@@ -30,6 +29,7 @@ use tower::util::BoxCloneSyncService;
 use crate::blobs::{BlobsError, is_away};
 use crate::hash::digest_of;
 use crate::store::{Store, hash_reader, read_at};
+pub(crate) use batch::{BATCH_READ_PATH, OWN_FRAME_BYTES_MIN};
 pub use fetch::{Fault, Holder, Peers};
 
 /// What the farm's own programs name blobs by.
@@ -75,7 +75,7 @@ pub struct RemoteBlobs {
 struct Inner {
     cas: ContentAddressableStorageClient<Way>,
     streams: ByteStreamClient<Way>,
-    calls: Grpc<Way>,
+    way: Way,
     flights: fetch::Flights,
 }
 
@@ -97,11 +97,10 @@ impl RemoteBlobs {
         let cas = ContentAddressableStorageClient::new(way.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let calls = Grpc::new(way.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let streams = ByteStreamClient::new(way)
+        let streams = ByteStreamClient::new(way.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let inner = Arc::new(Inner { cas, streams, calls, flights: Mutex::default() });
+        let inner = Arc::new(Inner { cas, streams, way, flights: Mutex::default() });
         Self { inner, instance, function: FUNCTION, peers: None, patience: Duration::ZERO }
     }
 

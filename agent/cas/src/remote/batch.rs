@@ -1,19 +1,30 @@
-//! `BatchReadBlobs`, whose answer is read here: the published types would copy each blob out of it.
+//! `BatchReadBlobs`, whose answer is read here: tonic would copy it into one buffer, and the published types each blob
+//! out of that. A blob that came in one frame stays where it is.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 
-use bytes::Bytes;
+use bytes::{Buf, BufMut as _, Bytes, BytesMut};
+use http_body_util::BodyExt as _;
+use prost::Message as _;
 use steading_model::{Digest, DigestFunction};
 use steading_proto::{blob_digest, google_rpc, reapi, reapi_digest, reapi_digest_function};
-use tonic::codegen::http::uri::PathAndQuery;
-use tonic::{Code, Request, Status};
-use tonic_prost::ProstCodec;
+use tonic::body::Body;
+use tonic::codec::EncodeBody;
+use tonic::codegen::http::{Request, Response, Version, header};
+use tonic::metadata::GRPC_CONTENT_TYPE;
+use tonic::{Code, Status};
+use tonic_prost::ProstEncoder;
+use tower::{Service as _, ServiceExt as _};
 
-use super::RemoteBlobs;
+use super::{MESSAGE_BYTES_MAX, RemoteBlobs};
 use crate::blobs::BlobsError;
 use crate::hash::digest_of;
 
-const PATH: &str = "/build.bazel.remote.execution.v2.ContentAddressableStorage/BatchReadBlobs";
+pub(crate) const BATCH_READ_PATH: &str =
+    "/build.bazel.remote.execution.v2.ContentAddressableStorage/BatchReadBlobs";
+
+/// A smaller blob is copied, bytes: that costs less than a frame of its own, which is a call of the system.
+pub(crate) const OWN_FRAME_BYTES_MIN: usize = 32 << 10;
 
 /// REAPI's `BatchReadBlobsResponse`.
 #[derive(prost::Message)]
@@ -34,21 +45,65 @@ struct Blob {
 
 impl RemoteBlobs {
     pub(super) async fn read_batch(&self, digests: &[Digest]) -> Result<Batch, BlobsError> {
-        let request = Request::new(reapi::BatchReadBlobsRequest {
+        let message = reapi::BatchReadBlobsRequest {
             instance_name: self.instance.clone(),
             digests: digests.iter().map(reapi_digest).collect(),
             acceptable_compressors: Vec::new(),
             digest_function: reapi_digest_function(self.function),
-        });
-        let mut calls = self.inner.calls.clone();
+        };
+        let body = EncodeBody::new_client(
+            ProstEncoder::default(),
+            tokio_stream::once(Ok(message)),
+            None,
+            None,
+        );
+        let request = Request::post(BATCH_READ_PATH)
+            .version(Version::HTTP_2)
+            .header(header::TE, "trailers")
+            .header(header::CONTENT_TYPE, GRPC_CONTENT_TYPE)
+            .body(Body::new(body))
+            .expect("its path and headers are constants");
+        let mut way = self.inner.way.clone();
         let not_ready = |error| Status::unknown(format!("Service was not ready: {error}"));
-        calls.ready().await.map_err(not_ready)?;
-        let answer = calls.unary(request, PathAndQuery::from_static(PATH), ProstCodec::default());
-        Ok(answer.await?.into_inner())
+        let answer = way.ready().await.map_err(not_ready)?.call(request).await;
+        Ok(Batch::read(answer.map_err(|error| Status::from_error(error.into()))?).await?)
     }
 }
 
 impl Batch {
+    /// By gRPC's `PROTOCOL-HTTP2.md`. An answer without a status is one of a server that is away.
+    async fn read(answer: Response<Body>) -> Result<Self, Status> {
+        let (head, mut body) = answer.into_parts();
+        let judge = |status: Status| if status.code() == Code::Ok { Ok(()) } else { Err(status) };
+        Status::from_header_map(&head.headers).map_or(Ok(()), judge)?;
+        let (mut bytes, mut small, mut status) = (Pieces::default(), BytesMut::new(), None);
+        while let Some(frame) = body.frame().await {
+            match frame?.into_data() {
+                Ok(data) if bytes.length + small.len() + data.len() > MESSAGE_BYTES_MAX => {
+                    return Err(Status::out_of_range(format!(
+                        "a batch has more than {MESSAGE_BYTES_MAX} bytes"
+                    )));
+                }
+                Ok(data) if data.len() < OWN_FRAME_BYTES_MIN => small.extend_from_slice(&data),
+                Ok(data) => {
+                    [small.split().freeze(), data].into_iter().for_each(|it| bytes.push(it))
+                }
+                Err(end) => status = end.trailers_ref().and_then(Status::from_header_map),
+            }
+        }
+        bytes.push(small.freeze());
+        let none = || {
+            Status::unknown(format!("an answer with HTTP's {} has no status of gRPC", head.status))
+        };
+        judge(status.unwrap_or_else(none))?;
+        match (bytes.try_get_u8(), bytes.try_get_u32()) {
+            (Ok(0), Ok(length)) if length as usize == bytes.remaining() => {
+                Self::decode(bytes).map_err(|error| Status::internal(error.to_string()))
+            }
+            _ => Err(Status::internal("the answer is not one message without compression")),
+        }
+    }
+
     /// The blobs that were asked for; none for those that the server lacks.
     pub(super) fn verified(
         self,
@@ -72,5 +127,116 @@ impl Batch {
             None => Err(BlobsError::Answer("a batch lacks a blob that was asked for")),
         };
         digests.iter().map(of).collect()
+    }
+}
+
+/// Buffers that are read as one; none is empty. `http_body_util` has such a list, and adds it up for each field.
+#[derive(Default)]
+struct Pieces {
+    all: VecDeque<Bytes>,
+    length: usize,
+}
+
+impl Pieces {
+    fn push(&mut self, piece: Bytes) {
+        self.length += piece.len();
+        self.all.extend(Some(piece).filter(|it| !it.is_empty()));
+    }
+}
+
+impl Buf for Pieces {
+    fn remaining(&self) -> usize {
+        self.length
+    }
+
+    fn chunk(&self) -> &[u8] {
+        self.all.front().map_or(&[], |first| first)
+    }
+
+    fn advance(&mut self, mut count: usize) {
+        self.length -= count;
+        while let Some(first) = self.all.front_mut() {
+            if count < first.len() {
+                return first.advance(count);
+            }
+            count -= first.len();
+            self.all.pop_front();
+        }
+    }
+
+    fn copy_to_bytes(&mut self, count: usize) -> Bytes {
+        if let Some(part) =
+            self.all.front().filter(|it| count <= it.len()).map(|it| it.slice(..count))
+        {
+            self.advance(count);
+            return part;
+        }
+        let mut joined = BytesMut::with_capacity(count);
+        joined.put(self.take(count));
+        joined.freeze()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use http_body_util::StreamBody;
+    use hyper::body::Frame;
+    use proptest::prelude::*;
+    use tonic::codegen::http::HeaderMap;
+
+    use super::*;
+    use crate::blobs::is_away;
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(64))]
+        #[test]
+        fn blobs_are_the_same_however_frames_cut_them(
+            sizes in prop::collection::vec(size(), 0..5),
+            frames in prop::collection::vec(size(), 0..20),
+        ) {
+            let blobs = Vec::from_iter(sizes.iter().map(|it| Vec::from_iter((0..*it).map(|at| (at % 251) as u8))));
+            let mut whole = framed(&blobs);
+            let mut frames = Vec::from_iter(frames.iter().map(|it| whole.split_to(whole.len().min(*it))));
+            frames.push(whole);
+            let batch = read(frames, Some(Code::Ok)).unwrap();
+            prop_assert!(batch.responses.iter().map(|it| &it.data).eq(&blobs));
+        }
+    }
+
+    #[test]
+    fn an_answer_that_is_not_one_whole_message_and_a_good_end_is_refused() {
+        let whole = framed(&[vec![1; 100]]);
+        let refused = |frames, end| read(frames, end).unwrap_err();
+        for cut in 0..whole.len() {
+            assert!(is_away(&refused(vec![whole.slice(..cut)], None)));
+            assert_eq!(refused(vec![whole.slice(..cut)], Some(Code::Ok)).code(), Code::Internal);
+        }
+        assert_eq!(refused(vec![whole.clone(); 2], Some(Code::Ok)).code(), Code::Internal);
+        assert_eq!(refused(vec![whole], Some(Code::DataLoss)).code(), Code::DataLoss);
+        let endless = vec![Bytes::from(vec![0; 1 << 20]); (MESSAGE_BYTES_MAX >> 20) + 1];
+        assert_eq!(refused(endless, Some(Code::Ok)).code(), Code::OutOfRange);
+    }
+
+    fn size() -> impl Strategy<Value = usize> {
+        prop_oneof![0..9_usize, 0..3 * OWN_FRAME_BYTES_MIN]
+    }
+
+    fn framed(blobs: &[Vec<u8>]) -> Bytes {
+        let blob = |data: &Vec<u8>| reapi::batch_read_blobs_response::Response {
+            data: data.clone(),
+            ..<_>::default()
+        };
+        let message = reapi::BatchReadBlobsResponse { responses: blobs.iter().map(blob).collect() }
+            .encode_to_vec();
+        [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat().into()
+    }
+
+    fn read(frames: Vec<Bytes>, end: Option<Code>) -> Result<Batch, Status> {
+        let end =
+            end.map(|code| HeaderMap::from_iter([(Status::GRPC_STATUS, (code as i32).into())]));
+        let frames = frames.into_iter().map(Frame::data).chain(end.map(Frame::trailers));
+        let body = StreamBody::new(futures_util::stream::iter(frames.map(Ok::<_, Status>)));
+        Batch::read(Response::new(Body::new(body))).now_or_never().unwrap()
     }
 }

@@ -229,14 +229,15 @@ impl RemoteBlobs {
         mut digests: Vec<Digest>,
         holders: &[Holder],
     ) -> Result<(), BlobsError> {
-        // An order of its own: those who begin together soon have something for each other.
-        let order = RandomState::new();
-        digests.sort_by_cached_key(|digest| order.hash_one(digest));
+        // Those of a batch lie in few folders, here and there.
+        digests.sort_unstable();
         let (small, large): (Vec<Digest>, Vec<Digest>) =
             digests.iter().partition(|digest| digest.size <= BATCH_BYTES_MAX as u64);
         let bytes_max = if holders.is_empty() { BATCH_BYTES_MAX } else { NEAR_BATCH_BYTES_MAX };
         let mut requests = batches(small, bytes_max);
         requests.extend(large.into_iter().map(|digest| vec![digest]));
+        // An order of its own: those who begin together soon have something for each other.
+        let order = RandomState::new();
         requests.sort_by_cached_key(|request| order.hash_one(request.first()));
         let fetch = |(number, mut wanted): (usize, Vec<Digest>)| async move {
             for turn in 0..holders.len() {

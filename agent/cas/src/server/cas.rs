@@ -17,7 +17,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 use super::access::{Guarded, Wish};
 use super::{function_of, required};
 use crate::hash::digest_of;
-use crate::store::Store;
+use crate::store::{Store, StoreError};
 use crate::tree::{self, TreeReader};
 
 /// Folders of one page of a tree, unless the client asks for fewer.
@@ -105,7 +105,13 @@ impl ContentAddressableStorage for CasService {
             pins.push(front.bring(function, &digests).await?);
             stores.push(front.store().clone());
         }
-        let responses = off_thread(move || read(&stores, function, &digests)).await;
+        let at_once = stores.first().map(|store| store.first_at_once(function, &digests));
+        let at_once = digests.iter().zip(at_once.unwrap_or_default());
+        let mut responses = Vec::from_iter(at_once.map(|(it, bytes)| answer(it, Ok(Some(bytes)))));
+        let done = responses.len();
+        if done < digests.len() {
+            responses.extend(off_thread(move || read(&stores, function, &digests[done..])).await);
+        }
         Ok(Response::new(reapi::BatchReadBlobsResponse { responses }))
     }
 
@@ -219,22 +225,25 @@ fn read(
     function: DigestFunction,
     digests: &[Digest],
 ) -> Vec<reapi::batch_read_blobs_response::Response> {
-    let answer = |digest: &Digest| {
-        let found = stores.iter().find_map(|store| store.get(function, digest).transpose());
-        let (data, status) = match found.transpose() {
-            Ok(Some(bytes)) => (Vec::from(bytes), google_rpc::Status::default()),
-            Ok(None) => (Vec::new(), rpc_status(&super::not_found(digest))),
-            Err(error) => (Vec::new(), rpc_status(&error.into())),
-        };
-        let digest = Some(reapi_digest(digest));
-        reapi::batch_read_blobs_response::Response {
-            digest,
-            data,
-            compressor: reapi::compressor::Value::Identity as i32,
-            status: Some(status),
-        }
+    let find = |digest| stores.iter().find_map(|store| store.get(function, digest).transpose());
+    digests.iter().map(|digest| answer(digest, find(digest).transpose())).collect()
+}
+
+fn answer(
+    digest: &Digest,
+    found: Result<Option<Bytes>, StoreError>,
+) -> reapi::batch_read_blobs_response::Response {
+    let (data, status) = match found {
+        Ok(Some(bytes)) => (Vec::from(bytes), google_rpc::Status::default()),
+        Ok(None) => (Vec::new(), rpc_status(&super::not_found(digest))),
+        Err(error) => (Vec::new(), rpc_status(&error.into())),
     };
-    digests.iter().map(answer).collect()
+    reapi::batch_read_blobs_response::Response {
+        digest: Some(reapi_digest(digest)),
+        data,
+        compressor: reapi::compressor::Value::Identity as i32,
+        status: Some(status),
+    }
 }
 
 fn rpc_status(status: &Status) -> google_rpc::Status {

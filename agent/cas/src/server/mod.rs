@@ -9,6 +9,7 @@ mod actions;
 mod assets;
 mod capabilities;
 mod cas;
+mod framed;
 mod lend;
 mod name;
 mod partial;
@@ -26,7 +27,6 @@ use steading_model::{Digest, DigestFunction};
 use steading_proto::bytestream::byte_stream_server::ByteStreamServer;
 use steading_proto::reapi::action_cache_server::ActionCacheServer;
 use steading_proto::reapi::capabilities_server::CapabilitiesServer;
-use steading_proto::reapi::content_addressable_storage_server::ContentAddressableStorageServer;
 use steading_proto::v1::results_server::ResultsServer;
 use steading_proto::{blob_digest, digest_function, reapi};
 use tonic::Status;
@@ -44,13 +44,14 @@ pub use actions::ActionCacheService;
 pub use assets::AssetService;
 pub use capabilities::CapabilitiesService;
 pub use cas::CasService;
+pub use framed::CasServer;
 pub use lend::{lend, ticket};
 pub use stream::ByteStreamService;
 
 /// The services, ready to be added to a router.
 #[derive(Clone, Debug)]
 pub struct Services {
-    pub cas: ContentAddressableStorageServer<CasService>,
+    pub cas: CasServer,
     pub streams: ByteStreamServer<ByteStreamService>,
     pub actions: ActionCacheServer<ActionCacheService>,
     pub results: ResultsServer<ActionCacheService>,
@@ -62,16 +63,14 @@ pub struct Services {
 /// The cache services over this store, with the origin behind it.
 pub fn services(front: Front, access: Arc<dyn Access>) -> Services {
     let front = Guarded::new(front, access);
-    let cas = ContentAddressableStorageServer::new(CasService::new(front.clone()));
+    let cas = CasServer::new(CasService::new(front.clone()));
     let streams = ByteStreamServer::new(ByteStreamService::new(front.clone()));
     let assets = AssetService(front.clone());
     let results = ActionCacheService::new(front);
     let actions = ActionCacheServer::new(results.clone());
     Services {
         results: ResultsServer::new(results),
-        cas: cas
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX),
+        cas,
         streams: streams
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX),
