@@ -7,10 +7,10 @@ use bytes::{Buf, BufMut as _, Bytes, BytesMut};
 use http_body_util::BodyExt as _;
 use prost::Message as _;
 use steading_model::{Digest, DigestFunction};
-use steading_proto::{blob_digest, google_rpc, reapi, reapi_digest, reapi_digest_function};
+use steading_proto::{blob_digest, reapi, reapi_digest, reapi_digest_function};
 use tonic::body::Body;
 use tonic::codec::EncodeBody;
-use tonic::codegen::http::{Request, Response, Version, header};
+use tonic::codegen::http::{Request, Response, StatusCode, Version, header};
 use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::{Code, Status};
 use tonic_prost::ProstEncoder;
@@ -40,7 +40,14 @@ struct Blob {
     #[prost(bytes = "bytes", tag = "2")]
     data: Bytes,
     #[prost(message, optional, tag = "3")]
-    status: Option<google_rpc::Status>,
+    status: Option<Verdict>,
+}
+
+/// `google.rpc.Status`, without the list that nobody reads.
+#[derive(prost::Message)]
+struct Verdict {
+    #[prost(int32, tag = "1")]
+    code: i32,
 }
 
 impl RemoteBlobs {
@@ -66,13 +73,14 @@ impl RemoteBlobs {
         let mut way = self.inner.way.clone();
         let not_ready = |error| Status::unknown(format!("Service was not ready: {error}"));
         let answer = way.ready().await.map_err(not_ready)?.call(request).await;
-        Ok(Batch::read(answer.map_err(|error| Status::from_error(error.into()))?).await?)
+        Ok(Batch::read(answer.map_err(|error| Status::from_error(error.into()))?, digests.len())
+            .await?)
     }
 }
 
 impl Batch {
-    /// By gRPC's `PROTOCOL-HTTP2.md`. An answer without a status is one of a server that is away.
-    async fn read(answer: Response<Body>) -> Result<Self, Status> {
+    /// By gRPC's `PROTOCOL-HTTP2.md`. `asked`: for how many blobs.
+    async fn read(answer: Response<Body>, asked: usize) -> Result<Self, Status> {
         let (head, mut body) = answer.into_parts();
         let judge = |status: Status| if status.code() == Code::Ok { Ok(()) } else { Err(status) };
         Status::from_header_map(&head.headers).map_or(Ok(()), judge)?;
@@ -92,16 +100,23 @@ impl Batch {
             }
         }
         bytes.push(small.freeze());
-        let none = || {
-            Status::unknown(format!("an answer with HTTP's {} has no status of gRPC", head.status))
-        };
-        judge(status.unwrap_or_else(none))?;
+        judge(status.unwrap_or_else(|| of_http(head.status)))?;
         match (bytes.try_get_u8(), bytes.try_get_u32()) {
             (Ok(0), Ok(length)) if length as usize == bytes.remaining() => {
-                Self::decode(bytes).map_err(|error| Status::internal(error.to_string()))
+                Self::of_at_most(asked, bytes).map_err(|error| Status::internal(error.to_string()))
             }
             _ => Err(Status::internal("the answer is not one message without compression")),
         }
+    }
+
+    /// What comes behind so many blobs is not read: each takes more memory than it has bytes.
+    fn of_at_most(blobs: usize, mut bytes: Pieces) -> Result<Self, prost::DecodeError> {
+        let mut batch = Self::default();
+        while bytes.has_remaining() && batch.responses.len() < blobs {
+            let (field, kind) = prost::encoding::decode_key(&mut bytes)?;
+            batch.merge_field(field, kind, &mut bytes, <_>::default())?;
+        }
+        Ok(batch)
     }
 
     /// The blobs that were asked for; none for those that the server lacks.
@@ -128,6 +143,19 @@ impl Batch {
         };
         digests.iter().map(of).collect()
     }
+}
+
+/// Of an answer without gRPC's own status, by its `http-grpc-status-mapping.md`.
+fn of_http(status: StatusCode) -> Status {
+    let code = match status.as_u16() {
+        400 => Code::Internal,
+        401 => Code::Unauthenticated,
+        403 => Code::PermissionDenied,
+        404 => Code::Unimplemented,
+        429 | 502..=504 => Code::Unavailable,
+        _ => Code::Unknown,
+    };
+    Status::new(code, format!("an answer with HTTP's {status} has no status of gRPC"))
 }
 
 /// Buffers that are read as one; none is empty. `http_body_util` has such a list, and adds it up for each field.
@@ -188,11 +216,13 @@ mod tests {
     use super::*;
     use crate::blobs::is_away;
 
+    const ASKED: usize = 5;
+
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
-        fn blobs_are_the_same_however_frames_cut_them(
-            sizes in prop::collection::vec(size(), 0..5),
+        fn as_many_blobs_as_were_asked_for_are_the_same_however_frames_cut_them(
+            sizes in prop::collection::vec(size(), 0..ASKED + 3),
             frames in prop::collection::vec(size(), 0..20),
         ) {
             let blobs = Vec::from_iter(sizes.iter().map(|it| Vec::from_iter((0..*it).map(|at| (at % 251) as u8))));
@@ -200,7 +230,7 @@ mod tests {
             let mut frames = Vec::from_iter(frames.iter().map(|it| whole.split_to(whole.len().min(*it))));
             frames.push(whole);
             let batch = read(frames, Some(Code::Ok)).unwrap();
-            prop_assert!(batch.responses.iter().map(|it| &it.data).eq(&blobs));
+            prop_assert!(batch.responses.iter().map(|it| &it.data).eq(blobs.iter().take(ASKED)));
         }
     }
 
@@ -237,6 +267,6 @@ mod tests {
             end.map(|code| HeaderMap::from_iter([(Status::GRPC_STATUS, (code as i32).into())]));
         let frames = frames.into_iter().map(Frame::data).chain(end.map(Frame::trailers));
         let body = StreamBody::new(futures_util::stream::iter(frames.map(Ok::<_, Status>)));
-        Batch::read(Response::new(Body::new(body))).now_or_never().unwrap()
+        Batch::read(Response::new(Body::new(body)), ASKED).now_or_never().unwrap()
     }
 }

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
 use steading_base::off_thread;
 use steading_model::limits::BATCH_BYTES_MAX;
@@ -101,7 +102,7 @@ impl Holder {
     {
         let prompt = tower::service_fn(move |request| {
             let answer = timeout(BEGIN_MAX, service.clone().oneshot(request));
-            async { answer.await.unwrap_or_else(|_| Ok(late().into_http())) }
+            async { answer.await.unwrap_or_else(|_| Ok(late().into_http())).map(bare) }
         });
         Self { name, blobs: RemoteBlobs::new(prompt, ticket), seen: Mutex::default() }
     }
@@ -321,6 +322,24 @@ fn count(from: &'static str, wanted: &[Digest], lacked: &[Digest]) {
     let bytes = |all: &[Digest]| all.iter().fold(0, |sum: u64, it| sum.saturating_add(it.size));
     let fetched = bytes(wanted).saturating_sub(bytes(lacked));
     metrics::counter!("steading_agent_fetched_bytes_total", "from" => from).increment(fetched);
+}
+
+/// A holder's answer without what it says beside its messages and their code: that is of no use, and not to be trusted.
+fn bare(mut answer: http::Response<Body>) -> http::Response<Body> {
+    let strip = |said: &mut http::HeaderMap| {
+        *said = said
+            .remove(Status::GRPC_STATUS)
+            .map(|code| (Status::GRPC_STATUS, code))
+            .into_iter()
+            .collect();
+    };
+    strip(answer.headers_mut());
+    answer.map(|body| {
+        Body::new(body.map_frame(move |mut frame| {
+            frame.trailers_mut().into_iter().for_each(strip);
+            frame
+        }))
+    })
 }
 
 fn late() -> Status {

@@ -14,6 +14,7 @@ use std::io::Write as _;
 use nix::fcntl::{OFlag, openat};
 use nix::sys::stat::Mode;
 use nix::unistd::{UnlinkatFlags, unlinkat};
+use parking_lot::RwLockReadGuard;
 use steading_model::{Digest, DigestFunction};
 
 use super::Store;
@@ -24,6 +25,11 @@ use super::write::{BLOB_MODE, finish};
 const DIRECT_BYTES_MAX: usize = 1 << 20;
 
 impl Store {
+    /// See 3. Not in a durable store, where it would wait for others' syncs in vain.
+    pub(super) fn no_writer(&self, digest: &Digest) -> Option<RwLockReadGuard<'_, ()>> {
+        (!self.is_durable()).then(|| self.0.shared.put_into(digest.hash[0]))
+    }
+
     /// False where it is not done: the blob has to go through `tmp/`.
     pub(super) fn put_directly(
         &self,

@@ -204,7 +204,7 @@ impl Store {
         let shared = &self.0.shared;
         let path = self.blob_path(function, digest);
         let flags = OFlag::O_RDONLY | OFlag::O_CLOEXEC | OFlag::O_NOFOLLOW;
-        let place = shared.put_into(digest.hash[0]);
+        let place = self.no_writer(digest);
         let opened = nix::fcntl::openat(&shared.blobs, path.as_str(), flags, Mode::empty());
         drop(place);
         match opened {
@@ -270,7 +270,7 @@ impl Store {
                 return Ok(Linked::Missing);
             }
         }
-        let place = shared.put_into(digest.hash[0]);
+        let place = self.no_writer(digest);
         let linked = nix::unistd::linkat(
             &shared.blobs,
             path.as_str(),

@@ -84,14 +84,18 @@ impl Store {
         function: DigestFunction,
         blobs: impl IntoIterator<Item = (Digest, &'a [u8])>,
     ) -> Result<(), StoreError> {
-        let (mut staged, mut has_grown) = (Vec::new(), false);
+        let (mut staged, mut direct, mut pins) = (Vec::new(), Vec::new(), Vec::new());
         for (digest, bytes) in blobs {
             if self.contains(function, &digest) {
                 continue;
             }
             if self.put_directly(function, &digest, bytes) {
-                has_grown = true;
+                direct.push(digest);
                 continue;
+            }
+            if !direct.is_empty() {
+                // Room for this one is not made of those before it.
+                pins.push(self.pin(function, &std::mem::take(&mut direct)));
             }
             let mut tmp = self.with_room(digest.size, || {
                 let tmp = self.tmp()?;
@@ -105,7 +109,8 @@ impl Store {
             }
             staged.push((digest, tmp));
         }
-        if has_grown && staged.is_empty() {
+        drop(pins);
+        if !direct.is_empty() && staged.is_empty() {
             scan::evict_if_full(&self.0.shared);
         }
         self.place(function, staged)

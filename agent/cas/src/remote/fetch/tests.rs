@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, BodyStream, StreamBody};
+use http_body_util::{BodyStream, StreamBody};
 use hyper::body::Frame;
 use steading_model::DigestFunction::Blake3;
 use tonic::service::Routes;
@@ -79,6 +79,26 @@ async fn who_lies_and_who_is_not_there_is_left_alone() {
     }
     let (took, sent, _) = stage.fetch(9, &[Hangs], &stage.large).await;
     assert_eq!((took, sent), (BEGIN_MAX, 2));
+}
+
+#[tokio::test]
+async fn of_a_holders_refusal_only_the_code_is_heard() {
+    for is_at_end in [false, true] {
+        let refuses = tower::service_fn(move |_| async move {
+            let at_once = Status::resource_exhausted("come back later").into_http::<Body>();
+            let end = stream::iter([Ok::<_, Status>(Frame::trailers(at_once.headers().clone()))]);
+            Ok(if is_at_end {
+                http::Response::new(Body::new(StreamBody::new(end)))
+            } else {
+                at_once
+            })
+        });
+        let holder = Holder::new("a".to_owned(), refuses, String::new());
+        let Err(BlobsError::Remote(heard)) = holder.blobs.read_batch(&[]).await else {
+            panic!("it refused")
+        };
+        assert_eq!((heard.code(), heard.message()), (Code::ResourceExhausted, ""));
+    }
 }
 
 struct Stage {
