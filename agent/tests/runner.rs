@@ -1,7 +1,5 @@
 //! Stories of jobs, run without a coordinator.
 
-#![allow(clippy::unwrap_used, reason = "what fails in a helper fails its test")]
-
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -21,10 +19,7 @@ use steading_pipeline::job::{CacheSpec, DIALECT, JobSpec, StepKind, StepSpec};
 use steading_proto::v1;
 use tempfile::TempDir;
 
-#[path = "support/steps.rs"]
-mod steps;
-
-use steps::{layer, run_step, text, uses};
+use crate::steps::{layer, run_step, text, uses};
 
 #[tokio::test]
 async fn steps_share_a_workspace_and_stop_at_the_first_failure() {

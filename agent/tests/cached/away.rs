@@ -7,8 +7,8 @@ use steading_cas::{Blobs, RemoteBlobs, Store, StoreOptions};
 use tonic::Status;
 use tower::ServiceExt as _;
 
+use super::farm::{Farm, Step};
 use crate::blobs::cache_services;
-use crate::farm::{Farm, Step};
 
 /// The blobs of `origin` for a new agent, whose call of this number nobody answers. Counts all of them.
 fn failing_once(

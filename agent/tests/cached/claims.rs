@@ -2,7 +2,7 @@
 
 use steading_proto::v1::claim_action_response::{Decision, Failed};
 
-use crate::farm::{Farm, Step, tree};
+use super::farm::{Farm, Step, tree};
 
 #[tokio::test]
 async fn who_is_granted_the_claim_says_what_came_of_it() {

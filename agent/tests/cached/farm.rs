@@ -26,7 +26,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use crate::coordinator::{Coordinator, Script};
+use super::coordinator::{Coordinator, Script};
 
 #[derive(Clone)]
 pub(crate) struct Step {

@@ -1,6 +1,6 @@
 //! Steps on an agent whose disk is nearly full.
 
-use crate::farm::{Farm, Step};
+use super::farm::{Farm, Step};
 
 #[tokio::test]
 async fn a_result_is_kept_though_the_store_makes_room_while_the_step_runs() {

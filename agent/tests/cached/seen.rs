@@ -10,7 +10,7 @@ use steading_cas::name::os;
 use steading_pipeline::job::CacheSpec;
 use steading_proto::reapi;
 
-use crate::farm::{Farm, Step, open, tree};
+use super::farm::{Farm, Step, open, tree};
 
 /// Made anew for every sandbox, and equal in all of them.
 const CONSTANT: [&str; 9] = [

@@ -3,10 +3,7 @@
 use steading_pipeline::job::{DIALECT, JobSpec, StepSpec};
 use steading_proto::v1;
 
-#[path = "../support/steps.rs"]
-mod plain;
-
-pub(super) use plain::{run_step, text, uses};
+pub(super) use crate::steps::{run_step, text, uses};
 
 pub(super) fn lease(job: u64) -> v1::Lease {
     v1::Lease { job_id: job, attempt: 1, epoch: job }

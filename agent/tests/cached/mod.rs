@@ -1,10 +1,6 @@
 //! Cached steps from the key to the workspace: real store, real supervisor, real sandbox.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot set up has failed")]
-
 mod away;
-#[path = "../session/blobs.rs"]
-mod blobs;
 mod claims;
 mod coordinator;
 mod farm;

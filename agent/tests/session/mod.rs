@@ -1,7 +1,5 @@
 //! Stories of an agent and a coordinator that says what the story wants.
 
-#![allow(clippy::unwrap_used, reason = "what fails in a helper fails its test")]
-
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -29,7 +27,6 @@ use tonic::{Request, Response, Status, Streaming};
 /// Longest that a test waits for something that must happen.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-mod blobs;
 mod departures;
 mod disks;
 mod failover;
@@ -252,7 +249,7 @@ impl Farm {
         let known = Arc::new(Mutex::new(Known::default()));
         let coordinator = Coordinator { events: sender, known: known.clone() };
         let listener = UnixListener::bind(dir.path().join("socket")).unwrap();
-        let cache = blobs::cache_services(&store);
+        let cache = crate::blobs::cache_services(&store);
         let mut config = config(dir.path(), &store);
         change(&mut config);
         let mut server = JoinSet::new();
