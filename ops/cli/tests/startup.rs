@@ -18,6 +18,18 @@ fn no_start_measures_the_jitter_of_the_cpu() {
     );
 }
 
+/// `.cargo/config.toml` has the linker see to that, and not rustc.
+#[test]
+fn what_the_loader_relocates_is_bound_at_the_start_and_read_only_from_then_on() {
+    const DF_BIND_NOW: u64 = 8;
+    const PT_GNU_RELRO: u32 = 0x6474_e552;
+    let mut program = std::fs::File::open(env!("CARGO_BIN_EXE_stead")).unwrap();
+    let elf = elb::Elf::read(&mut program, 4096).unwrap();
+    let dynamic = elf.read_dynamic_table(&mut program).unwrap().unwrap();
+    assert!(dynamic.get(elb::DynamicTag::Flags).is_some_and(|flags| flags & DF_BIND_NOW != 0));
+    assert!(elf.segments.iter().any(|it| it.kind == elb::SegmentKind::from(PT_GNU_RELRO)));
+}
+
 fn memmem(bytes: &[u8], wanted: &[u8]) -> bool {
     let mut rest = bytes;
     while let Some(at) = rest.iter().position(|byte| *byte == wanted[0]) {
