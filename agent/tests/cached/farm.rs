@@ -146,9 +146,7 @@ impl Farm {
     }
 
     pub(crate) fn platform(&mut self, path: &str) {
-        // Shared, because what it remembers of the machine is the same for all tests.
-        let memos = Path::new(env!("CARGO_TARGET_TMPDIR")).join("fingerprints");
-        self.platform = Arc::new(Platform::new(memos, path_env(path)));
+        self.platform = Arc::new(Platform::new(memos(), path_env(path)));
     }
 
     /// From now on claims are decided like this, one after the other.
@@ -304,6 +302,11 @@ impl OutputSink for Log {
             happens();
         }
     }
+}
+
+/// Those that `stead` has in other tests, too: to read the machine's tools takes long.
+pub(crate) fn memos() -> PathBuf {
+    steading_agent::cached::platform::memo_dir(Path::new(env!("CARGO_TARGET_TMPDIR")))
 }
 
 pub(crate) fn path_env(path: &str) -> BTreeMap<String, String> {

@@ -414,7 +414,15 @@ async fn without_namespaces_the_step_runs_and_its_result_is_not_kept_unless_aske
     let enforced = farm.run(&step).await;
     // A program that cannot make a sandbox, whatever the kernel could.
     farm.program = vec!["/bin/false".into()];
-    farm.platform = Arc::new(Platform::new(farm.dir.path().join("fp"), path_env("/usr/bin:/bin")));
+    // It knows the machine's tools, and not what was found out about its kernel.
+    let own = farm.dir.path().join("fp");
+    fs::create_dir(&own).unwrap();
+    for memo in fs::read_dir(farm::memos()).unwrap().flatten() {
+        if memo.path().extension().is_some_and(|it| it == "sum") {
+            let _ = fs::copy(memo.path(), own.join(memo.file_name()));
+        }
+    }
+    farm.platform = Arc::new(Platform::new(own, path_env("/usr/bin:/bin")));
     let optional = step.clone().with(|step| step.spec.isolation_optional = true);
     for (step, cached) in [(&step, false), (&step, false), (&optional, false), (&optional, true)] {
         let done = farm.run(step).await;
