@@ -84,11 +84,12 @@ impl Uids {
         if let Some(base) = base {
             // Each job's sandboxes have a user of their own, too.
             let last = base.saturating_add(count.saturating_sub(1)).saturating_add(OUTER_ABOVE_JOB);
-            anyhow::ensure!(
-                !(base..=last).contains(&OUTER_ID),
-                "user ids from {base} to {last} hold {OUTER_ID}, which sandboxes have: begin at {FIRST}"
-            );
+            // An agent holds them whole, and kills at its start what runs as any of their users.
             let ranges = base / RANGE..=last / RANGE;
+            anyhow::ensure!(
+                !ranges.contains(&(OUTER_ID / RANGE)),
+                "user ids from {base} to {last} reach into the {RANGE} up to {OUTER_ID}, which sandboxes have: begin at {FIRST}"
+            );
             let locks: Option<Vec<File>> =
                 ranges.map(|range| lock(dir, range)).collect::<anyhow::Result<_>>()?;
             let locks = locks.with_context(|| {
@@ -169,8 +170,10 @@ mod tests {
         let refused = Uids::take(dir.path(), Some(69_995), 8).unwrap_err();
         assert!(refused.to_string().contains("another agent"), "{refused}");
         assert_eq!(Uids::take(dir.path(), Some(61_000), 8).unwrap().base(), 61_000);
-        let refused = Uids::take(dir.path(), Some(64_998), 2).unwrap_err();
-        assert!(refused.to_string().contains("which sandboxes have"), "{refused}");
+        for base in [64_000, 64_998] {
+            let refused = Uids::take(dir.path(), Some(base), 2).unwrap_err();
+            assert!(refused.to_string().contains("which sandboxes have"), "{refused}");
+        }
         drop(first);
         assert_eq!(Uids::take(dir.path(), None, 8).unwrap().base(), 70_000);
     }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use steading_agent::cached::platform::Platform;
+use steading_agent::cached::platform::{Platform, memo_dir};
 use steading_agent::logs::JobLogs;
 use steading_agent::runner::{Before, CacheHost, Host, JobEnd, Signals, run};
 use steading_agent::sandbox::{Support, support};
@@ -374,7 +374,7 @@ impl Job {
         let actions = Actions::Local(ActionCache::open(&store).unwrap());
         let blobs = Blobs::Local(store);
         let path = ("PATH".to_owned(), "/usr/bin:/bin".to_owned());
-        let platform = Arc::new(Platform::new(home.join("memo"), BTreeMap::from([path])));
+        let platform = Arc::new(Platform::new(memo_dir(&home), BTreeMap::from([path])));
         let library = Library::new(ActionSettings::default(), dir.path());
         let agents = Agents::new(Cluster::single(channel));
         let results = Results::new(agents.clone(), dir.path().to_owned());

@@ -192,7 +192,7 @@ async fn artifacts_are_found_where_the_job_says_that_they_are() {
     if !is_root() {
         return;
     }
-    let mut farm = Farm::start_as(RunAs::PerSlotUid { base: 64_000 }).await;
+    let mut farm = Farm::start_as(RunAs::PerSlotUid { base: 68_000 }).await;
     farm.hello(&[]).await;
     let make =
         "for at in /tmp/out ~/out $GITHUB_WORKSPACE/out; do mkdir $at; echo $at > $at/f; done";
