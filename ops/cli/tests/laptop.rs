@@ -50,7 +50,9 @@ fn a_step_changes_the_machine_only_if_it_may() {
     let place = Place::empty();
     std::fs::set_permissions(place.path(), PermissionsExt::from_mode(0o777)).unwrap();
     let program = place.path().join("stead");
-    std::fs::copy(env!("CARGO_BIN_EXE_stead"), &program).unwrap();
+    // Not by this process: what another story forks meanwhile would have it open for writing, and it could not be run.
+    let copied = Command::new("cp").arg(env!("CARGO_BIN_EXE_stead")).arg(&program).status();
+    assert!(copied.unwrap().success());
     write(&place, "sudo echo did it");
     place.write("bin/sudo", "#!/bin/sh\nexec \"$@\"\n");
     std::fs::set_permissions(place.path().join("bin/sudo"), PermissionsExt::from_mode(0o755))
