@@ -11,6 +11,7 @@ use tonic::Code;
 
 use crate::args::Coordinated;
 use crate::connect::{FIRST_ANSWER_MAX, failure, refusal};
+use crate::coordinators::Coordinators;
 use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::reach::Reach;
@@ -368,6 +369,23 @@ fn role(member: &v1::ClusterMember) -> &'static str {
         (Role::None | Role::Unspecified, _, true) => "removed",
         (Role::None | Role::Unspecified, ..) => "joining",
     }
+}
+
+/// How long the addresses of all coordinators are waited for: one can do without them.
+const ADDRESSES_MAX: Duration = Duration::from_secs(5);
+
+/// Where all coordinators listen for members. None where that is not said soon, or some do so
+/// elsewhere than on the network. Names within Kubernetes are of no use `for_people`.
+pub async fn addresses(coordinators: &Coordinators, for_people: bool) -> Vec<String> {
+    let mut cluster = ClusterClient::new(coordinators.channel());
+    let asked = cluster.get_cluster_status(v1::GetClusterStatusRequest {});
+    let Ok(Ok(group)) = tokio::time::timeout(ADDRESSES_MAX, asked).await else { return Vec::new() };
+    let members = group.into_inner().members.into_iter().filter(takes_part);
+    let all: Vec<String> = members.map(|member| member.endpoint).collect();
+    let serves = |it: &String| {
+        steading_proto::tls::authority(it).is_ok() && !(for_people && it.contains(".svc"))
+    };
+    if all.iter().all(serves) { all } else { Vec::new() }
 }
 
 #[cfg(test)]

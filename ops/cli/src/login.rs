@@ -1,23 +1,17 @@
 //! `stead login`: a certificate for a person or a program, and the context that names it.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use steading_proto::endpoint::Endpoint;
 use steading_proto::tls::{self, EnrollError, JoinToken};
-use steading_proto::v1;
-use steading_proto::v1::cluster_client::ClusterClient;
 
 use crate::args;
-use crate::cluster::takes_part;
+use crate::cluster::addresses;
 use crate::context::{self, Context};
 use crate::coordinators::Coordinators;
 use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::text::count;
-
-/// How long the addresses of all coordinators are waited for: one can do without them.
-const ADDRESSES_MAX: Duration = Duration::from_secs(5);
 
 /// Redeems the token, and writes a context file with all coordinators, those that were named first.
 ///
@@ -78,16 +72,4 @@ pub async fn run(args: args::Login) -> Result<Ended, Failure> {
 fn beside(context: &Path, identity: &Path) -> PathBuf {
     let name = identity.file_name().filter(|_| identity.parent() == context.parent());
     name.map_or_else(|| identity.to_owned(), PathBuf::from)
-}
-
-/// Where all coordinators listen for members. None where that is not said soon, or some do so
-/// elsewhere than on the network. Names within Kubernetes are of no use `for_people`.
-pub async fn addresses(coordinators: &Coordinators, for_people: bool) -> Vec<String> {
-    let mut cluster = ClusterClient::new(coordinators.channel());
-    let asked = cluster.get_cluster_status(v1::GetClusterStatusRequest {});
-    let Ok(Ok(group)) = tokio::time::timeout(ADDRESSES_MAX, asked).await else { return Vec::new() };
-    let members = group.into_inner().members.into_iter().filter(takes_part);
-    let all: Vec<String> = members.map(|member| member.endpoint).collect();
-    let serves = |it: &String| tls::authority(it).is_ok() && !(for_people && it.contains(".svc"));
-    if all.iter().all(serves) { all } else { Vec::new() }
 }

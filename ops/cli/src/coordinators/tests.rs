@@ -1,0 +1,136 @@
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::UnixListener;
+
+use super::*;
+
+#[tokio::test]
+async fn the_endpoint_behind_the_broken_one_is_tried_first() {
+    let farm = Three::listen();
+    let route = farm.route();
+    let first = route.connect().await.unwrap();
+    assert_eq!(farm.connected(&route), "0");
+    drop(first);
+    route.connect().await.unwrap();
+    assert_eq!(farm.connected(&route), "1");
+    let farm = farm.without(2).await;
+    route.connect().await.unwrap();
+    assert_eq!(farm.connected(&route), "0");
+}
+
+#[tokio::test]
+async fn an_endpoint_that_says_nothing_holds_nobody_up() {
+    let farm = Three::listen();
+    let bind = |name| UnixListener::bind(farm.dir.path().join(name)).unwrap();
+    let (silent, second) = (bind("silent"), bind("9"));
+    let mut route = farm.route();
+    route.endpoints = ["silent", "9"].map(|name| farm.named(name)).to_vec();
+    let begun = std::time::Instant::now();
+    let serve = async {
+        let (first, _) = silent.accept().await.unwrap();
+        let (mut stream, _) = second.accept().await.unwrap();
+        let mut byte = [0];
+        let waits = first.try_read(&mut byte).map_err(|error| error.kind());
+        let soon = begun.elapsed() < ATTEMPT_MAX;
+        stream.write_all(b"!").await.unwrap();
+        (waits, soon)
+    };
+    let (connected, (waits, soon)) = tokio::join!(route.connect(), serve);
+    connected.unwrap();
+    assert_eq!(farm.connected(&route), "9");
+    let kept = waits == Err(io::ErrorKind::WouldBlock);
+    assert!(kept || !soon, "the first one was given up before: {waits:?}");
+}
+
+#[tokio::test]
+async fn a_replica_of_no_use_is_left_once() {
+    let farm = Three::listen();
+    let route = farm.route();
+    let mut stream = route.connect().await.unwrap();
+    route.leave(0, None);
+    assert!(!route.state.lock().leave.is_cancelled(), "an earlier connection was meant");
+    route.leave(1, None);
+    assert!(!route.state.lock().leave.is_cancelled(), "once is not for ever");
+    route.leave(1, Some(&farm.endpoint(2).to_string()));
+    assert_eq!(stream.read_u8().await.ok(), None, "it is left, whatever was said");
+    let error = stream.read_u8().await.unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::ConnectionAborted);
+    let _stream = route.connect().await.unwrap();
+    assert_eq!(farm.connected(&route), "2", "the hint is followed");
+    route.leave(1, None);
+    assert!(!route.state.lock().leave.is_cancelled(), "somebody else left before");
+}
+
+#[tokio::test]
+async fn who_runs_for_long_goes_on_with_coordinators_that_came_later() {
+    let farm = Three::listen().without(0).await;
+    let coordinators = Coordinators::new(vec![farm.endpoint(0)], None);
+    coordinators.learn(&["http://127.0.0.1:1".to_owned(), farm.endpoint(2).to_string()]);
+    coordinators.learn(&[]);
+    assert_eq!(coordinators.route.all(), [0, 2].map(|it| farm.endpoint(it)));
+    coordinators.route.connect().await.unwrap();
+    assert_eq!(farm.connected(&coordinators.route), "2");
+}
+
+#[tokio::test]
+async fn a_hint_does_not_lead_into_the_open() {
+    let farm = Three::listen();
+    let route = farm.route();
+    let _stream = route.connect().await.unwrap();
+    route.leave(1, Some("http://127.0.0.1:1"));
+    route.leave(1, Some("http://127.0.0.1:1"));
+    assert!(route.state.lock().leave.is_cancelled());
+    assert_eq!(route.state.lock().hint, None);
+}
+
+/// Says one byte to everybody who connects.
+fn greet(listener: UnixListener) -> JoinSet<()> {
+    let mut serving = JoinSet::new();
+    serving.spawn(async move {
+        let mut open = Vec::new();
+        while let Ok((mut stream, _)) = listener.accept().await {
+            stream.write_all(b"!").await.unwrap();
+            open.push(stream);
+        }
+    });
+    serving
+}
+
+/// Three sockets whose servers say one byte.
+struct Three {
+    dir: tempfile::TempDir,
+    serving: Vec<JoinSet<()>>,
+}
+
+impl Three {
+    fn listen() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let bind = |number| UnixListener::bind(dir.path().join(format!("{number}"))).unwrap();
+        let serving = (0..3).map(|number| greet(bind(number))).collect();
+        Self { dir, serving }
+    }
+
+    async fn without(mut self, number: usize) -> Self {
+        self.serving[number].shutdown().await;
+        self
+    }
+
+    fn endpoint(&self, number: usize) -> Endpoint {
+        self.named(&number.to_string())
+    }
+
+    fn named(&self, name: &str) -> Endpoint {
+        Endpoint::Unix(self.dir.path().join(name))
+    }
+
+    fn route(&self) -> Route {
+        let endpoints = (0..3).map(|number| self.endpoint(number)).collect();
+        Route { guest: None, endpoints, identity: None, state: Mutex::default() }
+    }
+
+    fn connected(&self, route: &Route) -> String {
+        match route.state.lock().current.clone() {
+            Some(Endpoint::Unix(path)) => path.file_name().unwrap().to_str().unwrap().to_owned(),
+            other => panic!("{other:?}"),
+        }
+    }
+}
