@@ -4,6 +4,8 @@
 //! leader dies, the connection to it breaks, the others elect, and the first of them to
 //! tell moves every call and the session, without a connection to be made first. Where
 //! none tells, the agent asks one after the other, and follows what each says.
+//!
+//! Blobs and results have connections of their own: behind an upload on a slow line, heartbeats would come too late.
 
 mod book;
 mod warm;
@@ -58,6 +60,7 @@ struct Shared {
 struct Inner {
     book: Book,
     channels: BTreeMap<String, Channel>,
+    for_blobs: BTreeMap<String, Channel>,
 }
 
 /// Who is asked.
@@ -102,7 +105,7 @@ impl Cluster {
         let place = Place { endpoint: book.current().to_owned(), tries: 0 };
         let shared = Shared {
             dial,
-            inner: Mutex::new(Inner { book, channels }),
+            inner: Mutex::new(Inner { book, channels, for_blobs: BTreeMap::new() }),
             place: watch::Sender::new(place),
             endpoints: watch::Sender::new(0),
             strangers: Mutex::default(),
@@ -192,24 +195,27 @@ impl Cluster {
         });
         if changed {
             let mut inner = self.lock();
-            let Inner { book, channels } = &mut *inner;
+            let Inner { book, channels, for_blobs } = &mut *inner;
             channels.retain(|endpoint, _| book.knows(endpoint));
+            for_blobs.retain(|endpoint, _| book.knows(endpoint));
             drop(inner);
             self.shared.endpoints.send_modify(|count| *count += 1);
         }
     }
 
     /// The channel to this endpoint.
-    fn channel(&self, endpoint: &str) -> Result<Channel, EndpointError> {
+    fn channel(&self, endpoint: &str, is_for_blobs: bool) -> Result<Channel, EndpointError> {
         let mut inner = self.lock();
-        if let Some(channel) = inner.channels.get(endpoint) {
+        let is_apart = is_for_blobs && self.shared.dial.is_some();
+        let channels = if is_apart { &mut inner.for_blobs } else { &mut inner.channels };
+        if let Some(channel) = channels.get(endpoint) {
             return Ok(channel.clone());
         }
         let Some(dial) = &self.shared.dial else {
             return Err(EndpointError::Form(endpoint.to_owned()));
         };
         let channel = dial(endpoint)?;
-        inner.channels.insert(endpoint.to_owned(), channel.clone());
+        channels.insert(endpoint.to_owned(), channel.clone());
         Ok(channel)
     }
 
@@ -248,10 +254,10 @@ impl Cluster {
     async fn call_at(
         self,
         endpoint: String,
-        steady: bool,
+        is_for_blobs: bool,
         request: http::Request<Body>,
     ) -> Result<http::Response<Body>, Error> {
-        let mut channel = match self.channel(&endpoint) {
+        let mut channel = match self.channel(&endpoint, is_for_blobs) {
             Ok(channel) => channel,
             Err(error) => {
                 tracing::warn!(%error, "a coordinator cannot be spoken to");
@@ -265,7 +271,7 @@ impl Cluster {
         };
         let answer = tokio::select! {
             answer = call => answer,
-            () = self.left(&endpoint), if !steady => {
+            () = self.left(&endpoint), if !is_for_blobs => {
                 return Ok(unavailable("another coordinator leads"));
             }
         };
@@ -280,6 +286,11 @@ impl Cluster {
                     false
                 }),
             },
+            // The session has its own connection, which may be well.
+            Err(_) if is_for_blobs => self.update(|book| {
+                book.connected(&endpoint, false);
+                false
+            }),
             Err(error) => {
                 self.tell_of_stranger(&endpoint, error);
                 self.update(|book| book.failed(&endpoint));
@@ -329,5 +340,31 @@ impl Service<http::Request<Body>> for Any {
     fn call(&mut self, request: http::Request<Body>) -> Answer {
         let endpoint = self.cluster.lock().book.any(self.number).to_owned();
         Box::pin(self.cluster.clone().call_at(endpoint, true, request))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use tokio::net::UnixListener;
+    use tower::ServiceExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn no_heartbeat_waits_behind_blobs_or_is_sent_elsewhere_when_they_fail() {
+        let dir = tempfile::tempdir().unwrap();
+        let listener = UnixListener::bind(dir.path().join("a")).unwrap();
+        let endpoints = ["a", "b"].map(|it| format!("unix:{}", dir.path().join(it).display()));
+        let cluster = Cluster::new(endpoints.to_vec(), crate::connect::dial(None, false)).unwrap();
+        let next = || tokio::time::timeout(Duration::from_secs(60), listener.accept());
+        let mut calls = tokio::task::JoinSet::new();
+        calls.spawn(cluster.clone().oneshot(http::Request::default()));
+        let _of_session = next().await.unwrap().unwrap();
+        calls.spawn(cluster.any(0).oneshot(http::Request::default()));
+        drop(next().await.expect("blobs have a connection of their own"));
+        assert!(calls.join_next().await.unwrap().unwrap().is_err());
+        assert_eq!(cluster.place().endpoint, endpoints[0]);
     }
 }

@@ -47,7 +47,7 @@ impl Cluster {
     async fn listen(self, endpoint: String) -> String {
         let mut backoff = Backoff::default();
         while self.lock().book.knows(&endpoint) {
-            let Ok(channel) = self.channel(&endpoint) else {
+            let Ok(channel) = self.channel(&endpoint, false) else {
                 return endpoint;
             };
             let mut client = AgentsClient::new(channel);

@@ -179,7 +179,7 @@ impl Coordinator {
             .max_concurrent_streams(STREAMS_MAX)
             .initial_stream_window_size(Windows::FAST.stream)
             .initial_connection_window_size(Windows::FAST.connection)
-            .max_frame_size(Windows::FRAME_BYTES)
+            .max_frame_size(Windows::UPLOAD_FRAME_BYTES)
             // First, so that nothing is reached around it.
             .layer(gate)
             .layer(parts.readers.clone())

@@ -29,6 +29,9 @@ const KEEP_ALIVE: Duration = Duration::from_secs(5);
 const KEEP_ALIVE_ANSWER_MAX: Duration = Duration::from_secs(5);
 /// How much is taken from a socket at once, bytes. By itself rustls asks the system for 4 KiB at a time.
 const READ_BYTES: usize = 64 << 10;
+/// What may wait in a socket to be sent, bytes. On a slow line a ping waits behind all of it, and then the connection is
+/// given up.
+const UNSENT_BYTES_MAX: u32 = 64 << 10;
 
 type Dialled = Connection<TlsStream<BufReader<TcpStream>>>;
 
@@ -44,6 +47,8 @@ pub struct Windows {
 impl Windows {
     /// Largest frame that is taken. With HTTP/2's own 16 KiB each is a call of the system, and two records of TLS.
     pub const FRAME_BYTES: u32 = 256 << 10;
+    /// The same for what goes up to a coordinator, maybe on a slow line: no ping passes a frame that has begun.
+    pub const UPLOAD_FRAME_BYTES: u32 = 60 << 10;
     /// For answers that are read at once.
     pub const FAST: Self = Self { stream: 4 << 20, connection: 16 << 20 };
     /// For thousands of answers on one connection, each of which may wait for its reader: what
@@ -195,6 +200,7 @@ async fn connect_to(
     let stream = TcpStream::connect(authority).await?;
     // Small requests must not wait for the peer's acknowledgement. Best effort.
     let _ = stream.set_nodelay(true);
+    let _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX);
     let address = stream.peer_addr()?;
     let name = ServerName::try_from(agent.map_or(SERVER_NAME, |_| AGENT_NAME))
         .map_err(io::Error::other)?;
