@@ -147,8 +147,15 @@ impl Peers for OfJob {
 
     async fn blame(&self, holder: &str, fault: Fault) {
         let left_alone = if fault == Fault::WrongBytes { LIAR_FOR } else { UNREACHABLE_FOR };
-        tracing::warn!(holder, ?fault, ?left_alone, "another agent is not asked for blobs");
-        self.all.channels.lock().retain(|((name, _), _)| name != holder);
+        let its = self.all.channels.lock().extract_if(.., |((name, _), _)| name == holder).last();
+        let endpoint = its.map(|((_, endpoint), _)| endpoint);
+        tracing::warn!(
+            holder,
+            endpoint,
+            ?fault,
+            ?left_alone,
+            "another agent is not asked for blobs"
+        );
         {
             let (mut shunned, now) = (self.all.shunned.lock(), Instant::now());
             shunned.retain(|_, until| now < *until);

@@ -82,8 +82,13 @@ impl JobDoor {
                 TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?.local_addr()?.port();
             let (reads, writes) =
                 (self.mode.reads(), u64::from(self.mode.writes()) * SENT_BYTES_MAX);
-            let opening =
-                Opening { tokens: vec![token.clone()], scope: self.scope.clone(), reads, writes };
+            let opening = Opening {
+                tokens: vec![token.clone()],
+                tokens_in: None,
+                scope: self.scope.clone(),
+                reads,
+                writes,
+            };
             let door = Door::new(&self.blobs, &self.actions, opening).map_err(io::Error::other)?;
             prepare(address, token.clone()).await?;
             let mut serving = JoinSet::new();

@@ -12,6 +12,7 @@ use steading_cas::{Amount, Front, Origin, Purpose, Root, Tally};
 use steading_core::{LEVEL_FOURTH, State};
 use steading_model::{Digest, DigestFunction, RunId, Space};
 use steading_proto::v1;
+use steading_proto::v1::forget_request::Entries;
 use steading_proto::v1::survey_request::Purpose as Wanted;
 use tokio::sync::Mutex;
 use tonic::{Request, Response, Status};
@@ -81,6 +82,32 @@ impl v1::cache_server::Cache for Collector {
             results_kept_ms: self.results_kept.as_millis() as u64,
             has_origin: self.documents.front().origin().is_some(),
         }))
+    }
+
+    async fn forget(
+        &self,
+        request: Request<v1::ForgetRequest>,
+    ) -> Result<Response<v1::ForgetResponse>, Status> {
+        let by = crate::auth::principal(&request)?;
+        self.leadership.term()?;
+        let v1::ForgetRequest { project, entries: meant, delete } = request.into_inner();
+        let state = self.replica.view();
+        let found = project.parse().ok().and_then(|name| state.project(&name));
+        let unknown = || Status::not_found("there is no such project: see `stead project list`");
+        let space = Space::from(found.ok_or_else(unknown)?.id);
+        let entries = match meant.clone() {
+            None => return Err(Status::invalid_argument("it is not said which entries are meant")),
+            Some(Entries::KeyPrefix(prefix)) => self.caches.forget(space, &prefix, delete).await?,
+            Some(Entries::Tool(tool)) => {
+                let is_meant =
+                    move |scope: &str| scope.split('/').nth(2).unwrap_or_default() == tool;
+                self.documents.front().of(space).forget(Box::new(is_meant), delete).await?
+            }
+        };
+        if delete {
+            tracing::warn!(%by, project, ?meant, entries, "entries of the cache are removed");
+        }
+        Ok(Response::new(v1::ForgetResponse { entries }))
     }
 }
 

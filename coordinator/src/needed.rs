@@ -1,14 +1,14 @@
 //! Which blobs runs need: submissions with their secrets and sources, specs, results with their logs, and artifacts.
 //!
 //! In an origin the collector leaves those of all runs. Where the coordinator's own store is the only place that has
-//! them, an eviction leaves those of runs that go on; what ended runs left, and results of actions, goes when it was not
-//! used for long, as in any cache.
+//! them, an eviction leaves those of runs that go on, and logs and artifacts of the newest others as far as they fit into
+//! half of it: nobody can make them again. The rest goes when it was not used for long, as in any cache.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::{Arc, Weak};
 
 use steading_cas::tree::TreeError;
-use steading_cas::{Front, Root};
+use steading_cas::{Front, Root, Store};
 use steading_core::{Progress, Run, State};
 use steading_model::{Digest, DigestFunction, Space, plain_label};
 use steading_pipeline::job::PARTS_LABEL;
@@ -18,11 +18,15 @@ use crate::replica::Replica;
 
 const FUNCTION: DigestFunction = DigestFunction::Blake3;
 
+/// Ended runs that an eviction looks into: a put waits for it.
+const ENDED_RUNS_MAX: usize = 1_000;
+
 /// Lists them; none while the state may not be all there, or something cannot be read that
 /// may be read later: nobody can tell now, and nothing goes. Blocks.
-pub(crate) fn by_open_runs(
+pub(crate) fn in_own_store(
     replica: &Replica,
     documents: &Weak<Documents>,
+    bytes_max: u64,
 ) -> Option<Vec<(Space, DigestFunction, Digest)>> {
     let documents = documents.upgrade()?;
     if !replica.standing().borrow().leads {
@@ -38,7 +42,7 @@ pub(crate) fn by_open_runs(
             let space = run.definition.space();
             spaces.entry(space).or_default().extend(by_run(&documents.of(space), &state, run)?);
         }
-        let mut named = Vec::new();
+        let mut named = by_ended_runs(&documents, &state, bytes_max / 2)?;
         for (space, roots) in spaces {
             let blobs = below(&documents.front().of(space), roots)?;
             named.extend(blobs.into_iter().map(|digest| (space, FUNCTION, digest)));
@@ -52,6 +56,33 @@ pub(crate) fn by_open_runs(
         );
     };
     list().inspect_err(unknown).ok()
+}
+
+/// All but the sources of the newest ones that fit into `room`, bytes of the disk. Blocks.
+fn by_ended_runs(
+    documents: &Arc<Documents>,
+    state: &State,
+    mut room: u64,
+) -> anyhow::Result<Vec<(Space, DigestFunction, Digest)>> {
+    let (open, mut named) =
+        (BTreeSet::from_iter(state.open_runs().map(|it| it.id)), HashSet::new());
+    for run in state.runs_newest_first().filter(|it| !open.contains(&it.id)).take(ENDED_RUNS_MAX) {
+        let space = run.definition.space();
+        let mut told = by_run(&documents.of(space), state, run)?;
+        told.retain(|root| matches!(root, Root::Blob(_)));
+        let artifacts =
+            state.artifacts_of(run.id).map(|(_, it)| BTreeSet::from([Root::Tree(it.root)]));
+        for roots in [BTreeSet::from_iter(told)].into_iter().chain(artifacts) {
+            let mut blobs = below(&documents.front().of(space).lent(), roots)?;
+            blobs.retain(|it| !named.contains(&(space, FUNCTION, *it)));
+            let take = |left: u64, it: &Digest| left.checked_sub(Store::bytes_for(it.size));
+            if let Some(left) = blobs.iter().try_fold(room, take) {
+                named.extend(blobs.into_iter().map(|it| (space, FUNCTION, it)));
+                room = left;
+            }
+        }
+    }
+    Ok(named.into_iter().collect())
 }
 
 /// Their files and provenance, and the sources on which they are promoted. Blocks.

@@ -74,6 +74,10 @@ pub fn describe() {
     for (name, what) in [
         ("steading_elections_won_total", "How often this coordinator began to lead."),
         ("steading_proposals_total", "Changes of the farm's state that were asked for here."),
+        (
+            "steading_object_store_failures_total",
+            "Requests that failed because the object store did.",
+        ),
         ("steading_collected_bytes_total", "What the collector deleted from the object store."),
         ("steading_runs_total", "Runs that ended, by result."),
         ("steading_preemptions_total", "Attempts of their jobs whose machine was taken away."),

@@ -159,6 +159,16 @@ tests:
       - {eval_time: 15m, alertname: SteadingCoordinatorIsNotReady}
   - interval: 1m
     input_series:
+      - {series: 'steading_object_store_failures_total{instance="a"}', values: '0+30x10 300x10'}
+    alert_rule_test:
+      - eval_time: 8m
+        alertname: SteadingObjectStoreFails
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations: {summary: 'The object store is full or fails: jobs cannot end', runbook: ops/runbooks/not-ready.md}
+      - {eval_time: 15m, alertname: SteadingObjectStoreFails}
+  - interval: 1m
+    input_series:
       - {series: 'steading_backup_age_seconds{instance="a"}', values: '0+60x140 0+60x20'}
       - {series: 'steading_backup_age_seconds{instance="b"}', values: '0x160'}
     alert_rule_test:

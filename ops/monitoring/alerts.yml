@@ -16,6 +16,13 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} takes no requests'
           runbook: ops/runbooks/not-ready.md
+      - alert: SteadingObjectStoreFails
+        expr: 'sum(rate(steading_object_store_failures_total[2m])) > 0'
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: 'The object store is full or fails: jobs cannot end'
+          runbook: ops/runbooks/not-ready.md
       - alert: SteadingHasTwoLeaders
         expr: 'sum(steading_leader) > 1'
         for: 1m

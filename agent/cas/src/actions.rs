@@ -259,7 +259,7 @@ impl ActionCache {
         Ok(())
     }
 
-    fn remove(&self, path: &Path) -> Result<(), ActionCacheError> {
+    pub(crate) fn remove(&self, path: &Path) -> Result<(), ActionCacheError> {
         match fs::remove_file(path) {
             Ok(()) => Ok(()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

@@ -61,6 +61,22 @@ impl BlobsError {
             _ => false,
         }
     }
+
+    /// The same for who can do without: not where the server's store is full or fails.
+    pub fn passes_soon(&self) -> bool {
+        match self {
+            Self::Remote(status) => status_passes_soon(status),
+            _ => self.is_transient(),
+        }
+    }
+}
+
+/// In the metadata of a status: the server is there, and where it keeps things is full or fails.
+pub(crate) const OUT_OF_ORDER: &str = "steading-out-of-order";
+
+/// Whether it will go well without an operator.
+pub(crate) fn status_passes_soon(status: &tonic::Status) -> bool {
+    status_is_transient(status) && !status.metadata().contains_key(OUT_OF_ORDER)
 }
 
 /// Whether the same request may go well a little later.
@@ -327,23 +343,6 @@ impl Blobs {
         let (store, root) = (self.local().cloned().ok_or(BlobsError::NoStore)?, *root);
         let blobs = off_thread(move || tree::blobs_below(&store, FUNCTION, &root)).await?;
         self.upload_as(&blobs, Some(root)).await
-    }
-
-    /// [`Blobs::fetch_tree`] where files of the local store are gone that it still knows of.
-    ///
-    /// # Errors
-    ///
-    /// As [`Blobs::ensure_local`].
-    pub async fn fetch_tree_again(&self, root: &Digest) -> Result<FetchedTree, BlobsError> {
-        let (store, root) = (self.local().cloned().ok_or(BlobsError::NoStore)?, *root);
-        off_thread(move || {
-            store.look_again(FUNCTION, &[root]);
-            // As far as its folders are there.
-            let blobs = tree::blobs_below(&store, FUNCTION, &root).unwrap_or_default();
-            store.look_again(FUNCTION, &blobs);
-        })
-        .await;
-        self.fetch_tree(&root).await
     }
 
     /// Brings a tree, its messages and its files, into the local store.

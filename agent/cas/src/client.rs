@@ -12,7 +12,7 @@ use tower::Service;
 
 pub use crate::actions::FOUND_AT_ONCE;
 use crate::actions::{ActionCache, ActionCacheError, ActionEntry};
-use crate::blobs::status_is_transient;
+use crate::blobs::status_passes_soon;
 use crate::remote::{FUNCTION, MESSAGE_BYTES_MAX, Way};
 
 /// Who writes into a cache of this process, as entries have it.
@@ -32,7 +32,7 @@ impl ActionsError {
     pub fn is_transient(&self) -> bool {
         match self {
             Self::Local(_) => false,
-            Self::Remote(status) => status_is_transient(status),
+            Self::Remote(status) => status_passes_soon(status),
         }
     }
 }

@@ -13,6 +13,7 @@ mod tools;
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -56,6 +57,8 @@ const REAPI: &str = "reapi";
 pub struct Opening {
     /// Any of them opens it.
     pub tokens: Vec<String>,
+    /// So do the words of this file, whenever they are written there.
+    pub tokens_in: Option<PathBuf>,
     /// A REAPI instance name, to which `/TOOL` is added.
     pub scope: String,
     pub reads: bool,
@@ -74,6 +77,7 @@ pub struct Door {
 #[derive(Debug)]
 struct Lock {
     tokens: Vec<blake3::Hash>,
+    tokens_in: Option<PathBuf>,
     space: Space,
     scope: String,
     reads: bool,
@@ -97,13 +101,13 @@ impl Door {
             Actions::Local(own) => own.clone(),
             Actions::Remote(_) => ActionCache::open(&store)?,
         };
-        let Opening { tokens, scope, reads, writes } = opening;
+        let Opening { tokens, tokens_in, scope, reads, writes } = opening;
         let farm = blobs
             .remote()
             .map(|it| Arc::new(Upstream::new(store.clone(), it.clone(), actions.clone(), writes)));
         let writes = writes > 0;
         let tokens = tokens.iter().map(|token| blake3::hash(token.as_bytes())).collect();
-        let lock = Arc::new(Lock { tokens, space: store.space(), scope, reads, writes });
+        let lock = Arc::new(Lock { tokens, tokens_in, space: store.space(), scope, reads, writes });
         Ok(Self { front: Front::new(store, own, None).before(farm.clone()), farm, lock })
     }
 
@@ -186,7 +190,12 @@ impl Door {
 
 impl Lock {
     fn fits(&self, token: &[u8]) -> bool {
-        self.tokens.contains(&blake3::hash(token))
+        let token = blake3::hash(token);
+        let is_new = |file: &PathBuf| {
+            let all = std::fs::read_to_string(file).unwrap_or_default();
+            all.split_whitespace().any(|it| blake3::hash(it.as_bytes()) == token)
+        };
+        self.tokens.contains(&token) || self.tokens_in.as_ref().is_some_and(is_new)
     }
 
     fn scope(&self, tool: &str) -> Scope {

@@ -133,6 +133,21 @@ impl Front {
         Ok(pin)
     }
 
+    /// Reads a blob so; it is brought where the store has no copy, or that turns out to be damaged.
+    pub(crate) async fn take<T, F: Future<Output = Result<Option<T>, StoreError>>>(
+        &self,
+        function: DigestFunction,
+        digest: Digest,
+        read: impl Fn(Store) -> F,
+    ) -> Result<Option<T>, OriginError> {
+        let held = read(self.store.clone()).await?;
+        if held.is_some() || !self.goes_further() {
+            return Ok(held);
+        }
+        let _pin = self.bring(function, &[digest]).await?;
+        Ok(read(self.store.clone()).await?)
+    }
+
     /// Brings the folders of a tree likewise, without the files in them.
     ///
     /// # Errors

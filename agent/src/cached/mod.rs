@@ -23,6 +23,7 @@ mod lack;
 mod last;
 mod layer;
 mod left;
+mod names;
 mod order;
 mod outside;
 mod path;
@@ -57,6 +58,7 @@ pub use history::History;
 pub(crate) use history::in_any_run;
 pub use isolation::Isolation;
 pub(crate) use last::Last;
+pub(crate) use names::{name_of_job, name_of_step};
 use platform::{Platform, PlatformError};
 pub(crate) use result::replace_path;
 pub use run::run;
@@ -110,7 +112,7 @@ pub struct Context<'a> {
 /// What a cached step is: the job's side.
 #[derive(Debug, Clone)]
 pub struct Request {
-    /// Names the step among all of the project's, for people: `FILE JOB STEP`.
+    /// Names the step among all of the project's, from run to run: `JOB`, a line feed, and for people `STEP`.
     pub name: String,
     pub spec: CacheSpec,
     pub script: String,
@@ -238,7 +240,7 @@ impl CachedError {
     /// Whether trying again may help: the coordinator is away.
     fn is_transient(&self) -> bool {
         match self {
-            Self::Blobs(error) => error.is_transient(),
+            Self::Blobs(error) => error.passes_soon(),
             Self::Actions(error) => error.is_transient(),
             _ => false,
         }

@@ -41,6 +41,8 @@ use crate::sandbox::Support;
 const ROUNDS_MAX: u32 = 3;
 
 const UNCLAIMED: &str = "the result is not kept, because the farm granted no claim on it";
+const READS_ONLY: &str = "the result is not kept, because of the job's `cache-mode`";
+const TOO_OLD: &str = "executed again, because its result is older than `max-age`";
 
 /// What Python compiles beside its modules, and would again.
 const BYTECODE: &str = "__pycache__/";
@@ -117,14 +119,22 @@ async fn run_in_scratch(
         // A result that an earlier step asked for takes no other change of the thread.
         let found = last.filter(|_| alone.is_none() && !ended.is_cancelled()).and_then(|last| {
             let scopes =
-                asked.scopes.read(asked.scopes.written(&asked.spec, support.is_enforced()));
+                asked.scopes.read(asked.scopes.written(&asked.spec, support.is_enforced()))?;
             let entry = last.ahead.take_known((&scopes, key.action))?;
             Found::of_entry((&asked, &key), &store, entry, None)
         });
         Ok::<_, CachedError>((support, key, alone, found))
     })
     .await?;
-    let mut step = Step { context, request, key: Arc::new(key), support, lost: None, cancel };
+    let mut step = Step {
+        context,
+        request,
+        key: Arc::new(key),
+        support,
+        lost: None,
+        was_too_old: false,
+        cancel,
+    };
     if let Some(why) = alone {
         return Box::pin(step.execute_alone(why, log, cancel)).await;
     }
@@ -183,6 +193,7 @@ struct Step<'c, 'a> {
     support: Support,
     /// The layer of a result whose blobs are gone: not to be tried again.
     lost: Option<Digest>,
+    was_too_old: bool,
     /// Ends the waiting for a coordinator that is away.
     cancel: &'c CancellationToken,
 }
@@ -203,6 +214,9 @@ impl Step<'_, '_> {
             if let Some(mut ran) = self.look_up(log).await {
                 ran.hit.iter_mut().for_each(|hit| hit.shared = round > 0);
                 return Ok(ran);
+            }
+            if !self.request.scopes.writes() {
+                return Box::pin(self.execute_alone(READS_ONLY.to_owned(), log, cancel)).await;
             }
             let action = self.key.action;
             let decided = match &self.context.claims {
@@ -267,6 +281,7 @@ impl Step<'_, '_> {
         let (executed, took) = (executed?, began.elapsed());
         let mut ran = self.ended(executed.exit);
         ran.changed = since_last.unwrap_or(changed);
+        ran.notes.extend(self.was_too_old.then(|| TOO_OLD.to_owned()));
         let exit = executed.exit;
         if exit.fenced {
             return Ok((ran, None));

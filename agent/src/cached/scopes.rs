@@ -1,6 +1,7 @@
 //! Whose results a step believes, and who believes its own. The coordinators check all of it again.
 
 use steading_model::Space;
+use steading_pipeline::CacheMode;
 use steading_pipeline::job::CacheSpec;
 use steading_proto::v1;
 
@@ -13,6 +14,8 @@ pub struct Scopes {
     pub trusted: Option<String>,
     /// What depends on nothing but its key is written there.
     pub shares_hermetic: bool,
+    /// The job's `cache-mode`, if it says one.
+    pub mode: Option<CacheMode>,
 }
 
 impl Scopes {
@@ -24,7 +27,12 @@ impl Scopes {
     pub(crate) fn of(offer: &v1::Offer) -> Self {
         let space = Space::from_number(offer.project_number);
         let trusted = space.project().map(|_| space.to_string()).filter(|it| *it != offer.project);
-        Self { own: offer.project.clone(), trusted, shares_hermetic: offer.shares_hermetic }
+        Self {
+            own: offer.project.clone(),
+            trusted,
+            shares_hermetic: offer.shares_hermetic,
+            mode: None,
+        }
     }
 
     /// Where a step is claimed, and its result is written. `is_isolated`: in the enforced sandbox.
@@ -34,9 +42,14 @@ impl Scopes {
         self.trusted.as_ref().filter(|_| self.shares_hermetic && is_hermetic).unwrap_or(&self.own)
     }
 
-    /// Where a step that writes to `written` looks, in this order.
-    pub(super) fn read(&self, written: &str) -> Vec<String> {
+    /// Where a step that writes to `written` looks, in this order, if anywhere.
+    pub(super) fn read(&self, written: &str) -> Option<Vec<String>> {
         let trusted = self.trusted.clone().filter(|trusted| trusted != written);
-        [written.to_owned()].into_iter().chain(trusted).collect()
+        let all = || [written.to_owned()].into_iter().chain(trusted).collect();
+        self.mode.is_none_or(CacheMode::reads).then(all)
+    }
+
+    pub(super) fn writes(&self) -> bool {
+        self.mode.is_none_or(CacheMode::writes)
     }
 }

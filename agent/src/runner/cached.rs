@@ -18,7 +18,8 @@ use super::state::JobState;
 use super::step::{Executed, Given, Script, StepEnd, begin_dated, end_of};
 use crate::cached::platform::Platform;
 use crate::cached::{
-    Behind, CachedError, Claims, Context, Isolation, Ran, Request, Scopes, SideEffects, run,
+    Behind, CachedError, Claims, Context, Isolation, Ran, Request, Scopes, SideEffects,
+    name_of_job, name_of_step, run,
 };
 use crate::tools::JobDoor;
 
@@ -95,8 +96,9 @@ async fn run_cached(
     spec.env.extend(given.step.env.iter().map(|(name, _)| name.clone()));
     let request = Request {
         name: format!(
-            "{} {} {} {}",
-            state.spec.file, state.spec.key, given.step.id, state.spec.contexts["matrix"]
+            "{}\n{}",
+            name_of_job(state.spec),
+            name_of_step(&state.spec.steps, given.step)
         ),
         spec,
         script: script.shell.script(&script.text),
@@ -109,7 +111,7 @@ async fn run_cached(
         workspace: state.workspace.clone(),
         history: state.history.clone(),
         secrets: state.secrets.clone(),
-        scopes: host.cache.scopes.clone(),
+        scopes: Scopes { mode: state.spec.cache_mode, ..host.cache.scopes.clone() },
         timeout: given.timeout,
     };
     let context = Context {

@@ -4,12 +4,11 @@ use std::sync::Arc;
 
 use steading_cas::client::Actions;
 use steading_model::limits::JOB_LOG_STREAM;
-use steading_pipeline::job::JobSpec;
 use steading_pipeline::{CacheMode, refs_of};
 
 use super::held::Held;
 use super::job::Job;
-use crate::cached::{Behind, Last};
+use crate::cached::{Behind, Last, name_of_job};
 use crate::logs::JobLogs;
 use crate::tools::JobDoor;
 
@@ -33,9 +32,7 @@ impl Stored {
             false => format!("{}/trusted", job.space),
         });
         let last = |scope: &String| {
-            let JobSpec { file, key, contexts, .. } = &job.spec;
-            let (name, refs) =
-                (format!("{file} {key} {}", contexts["matrix"]), &contexts["github"]);
+            let (name, refs) = (name_of_job(&job.spec), &job.spec.contexts["github"]);
             Last::new(scope, &name, &refs_of(refs), (job.blobs.clone(), actions.clone()))
         };
         let behind = is_remote.then(|| Arc::new(Behind::new(scope.as_ref().map(last))));

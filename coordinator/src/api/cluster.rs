@@ -43,7 +43,7 @@ impl Cluster for ClusterService {
     ) -> Result<Response<v1::ClusterStatus>, Status> {
         auth::principal(&request)?;
         self.leadership.term()?;
-        let usable = origin::is_usable(self.documents.front(), self.replica.cluster_id()).await;
+        let usable = origin::is_writable(self.documents.front(), self.replica.cluster_id()).await;
         let status = self.replica.status().await.map_err(|error| self.refused(error))?;
         let state = self.replica.view();
         let clocks = self.peers.clocks_ahead_ms();

@@ -131,6 +131,7 @@ const TABLE: &[(&str, Who)] = &[
     ("/steading.v1.Visits/Invite", CLIENTS),
     ("/steading.v1.Visits/EndVisit", REPLICAS),
     ("/steading.v1.Cache/Survey", ADMINS),
+    ("/steading.v1.Cache/Forget", ADMINS),
     ("/steading.v1.Costs/GetCost", CLIENTS),
     ("/steading.v1.Backups/Backup", ADMINS),
     ("/steading.v1.Fleet/ListAgents", CLIENTS),

@@ -157,6 +157,30 @@ impl Caches {
         Ok(())
     }
 
+    /// Counts a project's entries whose keys begin so, and removes them if it `deletes`.
+    pub(crate) async fn forget(
+        &self,
+        space: Space,
+        prefix: &str,
+        deletes: bool,
+    ) -> Result<u64, OriginError> {
+        let (mut count, begin) = (0, super::place::of(prefix));
+        let mut projects = self.objects.folders(FOLDER).await?;
+        projects.retain(|folder| space_of(folder) == space);
+        for project in projects {
+            for Listed { name, .. } in self.objects.list_objects(&[FOLDER, &project]).await? {
+                let Some(key) = name.strip_suffix(ENTRY) else { continue };
+                if key.split_once('/').is_some_and(|(_, path)| path.starts_with(&begin)) {
+                    count += 1;
+                    if deletes {
+                        self.remove(&project, key).await?;
+                    }
+                }
+            }
+        }
+        Ok(count)
+    }
+
     /// What all entries name.
     pub(crate) async fn roots(&self) -> Result<Vec<(Space, Root)>, OriginError> {
         let read = |name: String| async move {

@@ -97,7 +97,7 @@ impl Parts {
         let store = self.documents.front().store().clone();
         // Weak: they hold the store.
         let (replica, documents) = (self.replica.clone(), Arc::downgrade(&self.documents));
-        let named = Box::new(move || needed::by_open_runs(&replica, &documents));
+        let named = Box::new(move || needed::in_own_store(&replica, &documents, bytes_max));
         let bounded = blocking(move || store.bound(bytes_max, named));
         bounded.await.context("bound the store")
     }

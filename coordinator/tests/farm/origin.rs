@@ -20,7 +20,7 @@ async fn a_run_goes_on_when_the_coordinators_own_blobs_are_lost() {
     agent.work(&farm, &[("answer", "42")]).await;
     farm.stop().await;
 
-    std::fs::remove_dir_all(dir.path().join("cas")).unwrap();
+    std::fs::rename(dir.path().join("cas"), dir.path().join("lost")).unwrap();
     let farm = Farm::start_with(at(dir.path(), Some(origin.path()))).await;
     let mut agent = Agent::join(&farm, "a").await;
     assert_eq!(agent.work(&farm, &[]).await.key, "second");
@@ -37,7 +37,7 @@ async fn a_coordinator_that_was_alone_takes_its_blobs_along_to_an_origin() {
     farm.stop().await;
 
     Farm::start_with(at(dir.path(), Some(origin.path()))).await.stop().await;
-    std::fs::remove_dir_all(dir.path().join("cas")).unwrap();
+    std::fs::rename(dir.path().join("cas"), dir.path().join("lost")).unwrap();
     let farm = Farm::start_with(at(dir.path(), Some(origin.path()))).await;
     let mut agent = Agent::join(&farm, "a").await;
     agent.work(&farm, &[("answer", "42")]).await;
@@ -61,7 +61,8 @@ async fn a_coordinator_starts_with_no_other_origin_than_its_groups() {
 }
 
 #[tokio::test]
-async fn a_store_that_is_the_origin_loses_nothing_that_an_open_run_needs() {
+async fn a_store_that_is_the_origin_loses_nothing_that_an_open_run_needs_nor_what_the_last_ones_came_to()
+ {
     let dir = tempfile::tempdir().unwrap();
     let mut config = at(dir.path(), None);
     config.store_bytes_max = 64 << 20;
@@ -108,6 +109,15 @@ async fn a_store_that_is_the_origin_loses_nothing_that_an_open_run_needs() {
     agent.work(&farm, &[]).await;
     farm.watch(run, 0).await;
     assert_eq!(ended(&farm.run(run).await).1, Success);
+
+    // Its source can be sent again; what it came to cannot be made again.
+    let results =
+        farm.run(run).await.jobs.into_iter().filter_map(|it| it.result_digest.parse().ok());
+    let (results, others) = (Vec::from_iter(results), store.clone());
+    let put = move |byte: u8| _ = others.put(DigestFunction::Blake3, &vec![byte; 4 << 20]).unwrap();
+    tokio::task::spawn_blocking(move || (25..=48).for_each(put)).await.unwrap();
+    assert_eq!(store.missing(DigestFunction::Blake3, &needed), needed);
+    assert_eq!((results.len(), store.missing(DigestFunction::Blake3, &results)), (2, vec![]));
     farm.stop().await;
 }
 

@@ -50,7 +50,7 @@ pub(crate) fn all() -> Vec<(&'static str, &'static str)> {
         ("Promotion", "admin", &["SetPerson", "RotateReleaseKey"]),
         ("Promotion", "agent admin", &["MakeRelease", "FindRelease", "RecordPhase"]),
         ("Costs", "client admin", &["GetCost"]),
-        ("Cache", "admin", &["Survey"]),
+        ("Cache", "admin", &["Survey", "Forget"]),
         ("Results", MEMBERS, &["FindResults"]),
         ("Backups", "admin", &["Backup"]),
         ("Fleet", "admin", &["Resume"]),

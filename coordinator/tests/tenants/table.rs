@@ -114,7 +114,7 @@ const OTHERS: &str = "
     Fleet/Resume Fleet/SetQuarantine Fleet/ListQuarantines Cluster/AdmitReplica Cluster/RemoveReplica
     Cluster/TransferLeadership Cluster/CommitUpgrade Replication/Send Replication/Snapshot
     Replication/Ping Oidc/GetKeys Oidc/RotateKeys Oidc/SetIssuer Oidc/SetIssuerKeys Oidc/ListIssuers
-    Bridges/SetBridge Bridges/SetRunner Bridges/RemoveBridge Cache/Survey Events/SetForge
+    Bridges/SetBridge Bridges/SetRunner Bridges/RemoveBridge Cache/Survey Cache/Forget Events/SetForge
     Events/RemoveForge Events/ListForges Events/AddRepository Events/Deliver Visits/EndVisit
     Promotion/SetPerson Promotion/RotateReleaseKey";
 

@@ -1,5 +1,6 @@
 //! `stead cache`: what a farm keeps, and whom it believes.
 
+mod forget;
 mod quarantine;
 
 use clap::{Args, Subcommand};
@@ -48,6 +49,11 @@ enum Verb {
         #[command(flatten)]
         survey: Survey,
     },
+    /// Count entries of a project that are bad; with --delete, remove them
+    ///
+    /// Those of all branches and people go, and are made anew by the next build. For twenty seconds a door or a job may
+    /// still get one. For admins.
+    Forget(forget::Forget),
     /// Believe nothing that an agent wrote since a time, and list the jobs and artifacts made from it
     ///
     /// Its results of cached steps and its entries of `actions/cache` and of build tools are no hits, in any
@@ -73,6 +79,7 @@ struct Survey {
 pub async fn run(Cache { verb }: Cache) -> Result<Ended, Failure> {
     let (args, purpose) = match &verb {
         Verb::Quarantine(args) => return Box::pin(quarantine::run(args)).await,
+        Verb::Forget(args) => return Box::pin(forget::run(args)).await,
         Verb::Stats(survey) => (survey, Purpose::Unspecified),
         Verb::Gc { delete: true, survey } => (survey, Purpose::Collect),
         Verb::Verify { content: true, survey } => (survey, Purpose::Read),
@@ -90,6 +97,9 @@ pub async fn run(Cache { verb }: Cache) -> Result<Ended, Failure> {
             Code::Unavailable if it.message().contains("origin") => {
                 anyhow::anyhow!("{}", it.message()).into()
             }
+            Code::PermissionDenied if it.message().contains("may not call") => {
+                Failure::usage("the cache as a whole is for admins to look at")
+            }
             Code::FailedPrecondition => refusal("look at the cache", it),
             _ => failure("look at the cache", it),
         })?;
@@ -97,7 +107,7 @@ pub async fn run(Cache { verb }: Cache) -> Result<Ended, Failure> {
         _ if args.json => out::line(as_json(&found, purpose))?,
         Verb::Gc { delete, .. } => out::print(collected(&found, delete))?,
         Verb::Verify { content, .. } => out::print(verified(&found, content))?,
-        Verb::Stats(_) | Verb::Quarantine(_) => out::print(stats(&found))?,
+        Verb::Stats(_) | Verb::Forget(_) | Verb::Quarantine(_) => out::print(stats(&found))?,
     }
     let is_damaged = found.projects.iter().any(|it| it.missing + it.corrupt > 0);
     if is_damaged && matches!(verb, Verb::Verify { .. }) {

@@ -1,6 +1,7 @@
 //! `stead door`: the farm's cache for the build tools of this machine.
 
 use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -45,6 +46,10 @@ const DRAIN_MAX: Duration = Duration::from_secs(300);
 /// The same trouble is told at most so often.
 const TOLD_EVERY: Duration = Duration::from_secs(30);
 
+/// How often the farm is asked for its coordinators, and how often the door looks whether its folder is there.
+const FOLLOW_EVERY: Duration = Duration::from_secs(60);
+const KEEP_EVERY: Duration = Duration::from_secs(2);
+
 #[derive(Args, Debug)]
 pub struct Door {
     /// Whose cache
@@ -86,7 +91,8 @@ pub async fn run(args: Door) -> Result<Ended, Failure> {
     let named =
         args.farm.context.clone().or_else(|| std::env::var_os(context::CONTEXT).map(PathBuf::from));
     let named = named.filter(|context| context.with_extension(TOKENS).exists());
-    let tokens = tokens(&named.or_else(context::default_path).ok_or_else(no_home)?, None)?;
+    let context = named.or_else(context::default_path).ok_or_else(no_home)?;
+    let (tokens, tokens_in) = (tokens(&context, None)?, Some(context.with_extension(TOKENS)));
     if let Some(tool) = TOOLS.iter().find(|tool| Some(tool.name) == args.lines.as_deref()) {
         eprintln!("for {}:", tool.place());
         return out::print(tool.lines(args.listen, &tokens[0])).map(|()| Ended::Success);
@@ -99,12 +105,12 @@ pub async fn run(args: Door) -> Result<Ended, Failure> {
     })?;
     let address = listener.local_addr().map_err(anyhow::Error::from)?;
     let dir = args.data_dir.map_or_else(|| folder(&farm.name, &args.project), Ok)?;
-    let (_lock, local) = store(&dir, args.store_gib.saturating_mul(1 << 30))?;
+    let (lock, local) = store(&dir, args.store_gib.saturating_mul(1 << 30))?;
     let channel = farm.coordinators.channel();
     let blobs =
         Blobs::Tiered { local, remote: RemoteBlobs::new(channel.clone(), args.project.clone()) };
     let scope = format!("{}/{}", args.project, if args.trusted { "trusted" } else { "own" });
-    let opening = Opening { tokens, scope, reads: true, writes: u64::MAX };
+    let opening = Opening { tokens, tokens_in, scope, reads: true, writes: u64::MAX };
     let door =
         Served::new(&blobs, &Actions::remote(channel), opening).map_err(anyhow::Error::from)?;
     let mut signals = Signals::catch().map_err(anyhow::Error::from)?;
@@ -127,6 +133,8 @@ pub async fn run(args: Door) -> Result<Ended, Failure> {
     let is_drained = tokio::select! {
         never = Box::pin(door.clone().serve(listener)) => match never {},
         never = tell_troubles(&door) => match never {},
+        never = follow(&farm.coordinators) => match never {},
+        failure = keep(&dir, lock) => return Err(failure),
         is_drained = end => is_drained,
     };
     let Fared { hits, misses, kept, lost, trouble } =
@@ -212,11 +220,35 @@ async fn tell_troubles(door: &Served) -> std::convert::Infallible {
     if let Some(mut fared) = door.fared() {
         while fared.changed().await.is_ok() {
             let why = fared.borrow_and_update().trouble.clone().unwrap_or_default();
-            eprintln!("warning: builds go on without the farm's cache: {}", clean(&why));
+            eprintln!(
+                "warning: the farm's cache misses something, and builds go on: {}",
+                clean(&why)
+            );
             tokio::time::sleep(TOLD_EVERY).await;
         }
     }
     std::future::pending().await
+}
+
+/// A door outlives the coordinators that its login knew.
+async fn follow(coordinators: &Coordinators) -> std::convert::Infallible {
+    loop {
+        coordinators.learn(&crate::cluster::addresses(coordinators, true).await);
+        tokio::time::sleep(FOLLOW_EVERY).await;
+    }
+}
+
+/// People clear `~/.cache`. Ends where the folder cannot be had again.
+async fn keep(dir: &Path, mut held: std::fs::File) -> Failure {
+    loop {
+        tokio::time::sleep(KEEP_EVERY).await;
+        if held.metadata().is_ok_and(|it| it.nlink() == 0) {
+            match lock(dir) {
+                Ok(new) => held = new,
+                Err(failure) => return failure,
+            }
+        }
+    }
 }
 
 fn folder(farm: &str, project: &str) -> Result<PathBuf, Failure> {
@@ -227,15 +259,18 @@ fn folder(farm: &str, project: &str) -> Result<PathBuf, Failure> {
     Ok(caches.join("steading/door").join(&short_hash(&format!("{farm}\n{project}"))[..16]))
 }
 
-fn store(dir: &Path, bytes_max: u64) -> Result<(std::fs::File, Store), Failure> {
+fn lock(dir: &Path) -> Result<std::fs::File, Failure> {
     let locked = std::fs::create_dir_all(dir).and_then(|()| try_lock(&dir.join("LOCK"), 0o600));
-    let lock =
-        locked.with_context(|| format!("cannot use `{}`", dir.display()))?.ok_or_else(|| {
-            Failure::usage(format!(
-                "another door has `{}`\n  hint: --data-dir chooses another",
-                dir.display()
-            ))
-        })?;
+    locked.with_context(|| format!("cannot use `{}`", dir.display()))?.ok_or_else(|| {
+        Failure::usage(format!(
+            "another door has `{}`\n  hint: --data-dir chooses another",
+            dir.display()
+        ))
+    })
+}
+
+fn store(dir: &Path, bytes_max: u64) -> Result<(std::fs::File, Store), Failure> {
+    let lock = lock(dir)?;
     let store = Store::open(&dir.join("cas"), StoreOptions { bytes_max, durable: false });
     Ok((lock, store.context("cannot open the door's store")?))
 }

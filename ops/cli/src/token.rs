@@ -9,12 +9,12 @@ use steading_proto::v1::identities_client::IdentitiesClient;
 use tonic::transport::Channel;
 
 use crate::args::{self, TokenRole, TokenVerb};
+use crate::cluster::addresses;
 use crate::cluster::line_of_coordinator;
 use crate::connect::failure;
 use crate::context;
 use crate::door;
 use crate::exit::{Ended, Failure};
-use crate::login::addresses;
 use crate::out;
 use crate::text::{self, count, date, row, table, table_sparing};
 

@@ -4,6 +4,7 @@ mod clients;
 mod collector;
 mod jobs;
 mod peers;
+mod troubles;
 
 use std::path::Path;
 use std::process::Command;

@@ -25,7 +25,7 @@ use super::Door;
 use crate::actions::{ActionCacheError, ActionEntry};
 use crate::hash::digest_of;
 use crate::remote::FUNCTION;
-use crate::store::{Pin, read_at};
+use crate::store::{Store, read_at};
 use crate::tree::wire_digest;
 
 /// What paths begin with, and whose they are.
@@ -106,6 +106,7 @@ impl Door {
             ("PUT", ..) if self.lock.writes && key != PROBE => {
                 if let Err(error) = self.put(&scope, &action, &head.headers, &mut body).await {
                     tracing::warn!(tool, why = in_one_line(&error), "an entry is not kept");
+                    self.farm.iter().for_each(|farm| farm.lose(in_one_line(&error)));
                 }
                 plain(StatusCode::OK)
             }
@@ -130,14 +131,16 @@ impl Door {
         let digest = result.output_files.first().and_then(|file| file.digest.as_ref());
         let Ok(digest) = wire_digest(digest) else { return Ok(None) };
         let mut answer = Response::new(Body::empty());
-        if !is_head {
-            // A copy that has rotted is gone after the first time.
-            let opened = match self.open(digest).await? {
-                None => self.open(digest).await?,
-                opened => opened,
-            };
-            let Some((file, pin)) = opened else { return Ok(None) };
-            *answer.body_mut() = content(file, digest.size, pin);
+        if is_head {
+            // It counts when it is taken.
+            self.farm.iter().for_each(|farm| farm.take_hit_back(false));
+        } else {
+            let opened = self.open(digest).await;
+            if !matches!(opened, Ok(Some(_))) {
+                self.farm.iter().for_each(|farm| farm.take_hit_back(true));
+            }
+            let Some(file) = opened? else { return Ok(None) };
+            *answer.body_mut() = content(file, digest.size);
         }
         let headers = answer.headers_mut();
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
@@ -153,14 +156,14 @@ impl Door {
     }
 
     /// Verified: these tools have no digest, and what is sent cannot be taken back.
-    async fn open(&self, digest: Digest) -> Result<Option<(File, Option<Pin>)>, ActionCacheError> {
-        let (pin, store) =
-            (self.front.bring(FUNCTION, &[digest]).await?, self.front.store().clone());
-        let open = move || match store.verify(FUNCTION, &digest)? {
-            true => store.open_blob(FUNCTION, &digest),
-            false => Ok(None),
+    async fn open(&self, digest: Digest) -> Result<Option<File>, ActionCacheError> {
+        let open = |store: Store| {
+            off_thread(move || match store.verify(FUNCTION, &digest)? {
+                true => store.open_blob(FUNCTION, &digest),
+                false => Ok(None),
+            })
         };
-        Ok(off_thread(open).await?.map(|file| (file, pin)))
+        Ok(self.front.take(FUNCTION, digest, open).await?)
     }
 
     async fn put(
@@ -227,13 +230,13 @@ fn text(status: StatusCode, kind: &'static str, text: &'static str) -> Response<
     answer
 }
 
-fn content(file: File, size: u64, pin: Option<Pin>) -> Body {
-    let held = Arc::new((file, pin));
+fn content(file: File, size: u64) -> Body {
+    let held = Arc::new(file);
     let piece = move |at: u64| {
         let held = Arc::clone(&held);
         off_thread(move || {
             let mut piece = vec![0; PIECE_BYTES.min((size - at) as usize)];
-            match read_at(&held.0, &mut piece, at)? == piece.len() {
+            match read_at(&held, &mut piece, at)? == piece.len() {
                 true => Ok(Frame::data(Bytes::from(piece))),
                 false => Err(io::Error::from(io::ErrorKind::UnexpectedEof)),
             }

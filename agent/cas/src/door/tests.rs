@@ -120,6 +120,57 @@ async fn a_copy_that_has_rotted_is_fetched_anew() {
 }
 
 #[tokio::test]
+async fn a_damaged_copy_is_fetched_anew_for_the_first_who_reads_it_by_its_digest() {
+    let farm = Farm::new();
+    let (opened, channel) = farm.door(u64::MAX).await.grpc().await;
+    let blobs = Blobs::Remote(RemoteBlobs::new(channel, TOKEN.into()));
+    // In a batch, and as a stream.
+    for size in [100, 5 << 20] {
+        let digest = blobs.put(vec![1; size].into()).await.unwrap();
+        opened.door.drained().await;
+        let hex = digest.hash_hex();
+        let file = opened
+            .door
+            .front
+            .store()
+            .dir()
+            .join(format!("blobs/blake3/{}/{hex}-{size}", &hex[..2]));
+        std::fs::remove_file(&file).unwrap();
+        std::fs::write(&file, vec![2; size]).unwrap();
+        assert!(blobs.get(&digest).await.unwrap().is_some_and(|it| it == vec![1; size]), "{size}");
+    }
+}
+
+#[tokio::test]
+async fn what_a_door_counts_is_what_the_tool_got() {
+    let farm = Farm::new();
+    let (one, other) = (farm.door(u64::MAX).await, farm.door(u64::MAX).await);
+    for key in ["/gradle/a", "/gradle/b"] {
+        one.ask("PUT", key, BEARER, key).await;
+    }
+    one.door.drained().await;
+    for (method, key) in [("HEAD", "/gradle/a"), ("GET", "/gradle/a"), ("HEAD", "/gradle/b")] {
+        assert_eq!(other.ask(method, key, BEARER, "").await.0, 200);
+    }
+    // All stores, and no place for new ones.
+    std::fs::remove_dir_all(farm.dir.path()).unwrap();
+    for (method, want) in [("GET", 404), ("HEAD", 404), ("PUT", 200)] {
+        assert_eq!(other.ask(method, "/gradle/b", BEARER, "").await.0, want, "{method}");
+    }
+    let Fared { hits, misses, kept, lost, .. } = *other.door.fared().unwrap().borrow();
+    assert_eq!((hits, misses, kept, lost), (1, 2, 0, 1));
+}
+
+#[tokio::test]
+async fn the_token_of_a_later_login_opens_a_door_that_runs() {
+    let farm = Farm::new();
+    let (opened, later) = (farm.door(u64::MAX).await, "authorization: Bearer later\r\n");
+    assert_eq!(opened.ask("GET", "/gradle/a", later, "").await.0, 401);
+    std::fs::write(farm.dir.path().join("tokens"), "later\n").unwrap();
+    assert_eq!(opened.ask("GET", "/gradle/a", later, "").await.0, 404);
+}
+
+#[tokio::test]
 async fn a_door_sends_no_more_than_it_may() {
     let farm = Farm::new();
     let opened = farm.door(2_000).await;
@@ -265,8 +316,13 @@ impl Farm {
             local: store_in(&self.dir),
             remote: RemoteBlobs::new(way.clone(), "web".into()),
         };
-        let opening =
-            Opening { tokens: vec![TOKEN.into()], scope: "web/own".into(), reads: true, writes };
+        let opening = Opening {
+            tokens: vec![TOKEN.into()],
+            tokens_in: Some(self.dir.path().join("tokens")),
+            scope: "web/own".into(),
+            reads: true,
+            writes,
+        };
         let door = Door::new(&blobs, &Actions::remote(way), opening).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, mut serving) = (listener.local_addr().unwrap(), JoinSet::new());

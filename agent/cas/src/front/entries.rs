@@ -57,6 +57,10 @@ impl Entries {
         table.rows.insert(key, (Instant::now(), entry.clone()));
     }
 
+    pub(super) fn clear(&self) {
+        *self.0.lock() = Table::default();
+    }
+
     pub(super) fn remove(&self, key: &Key) {
         let mut table = self.0.lock();
         table.remove(key);

@@ -112,6 +112,34 @@ impl Front {
         Ok(())
     }
 
+    /// Counts the results of the scopes that are meant, and removes them if it `deletes`. Others who serve the same origin
+    /// answer with one for ten more seconds.
+    ///
+    /// # Errors
+    ///
+    /// [`ActionCacheError`]; some may be gone.
+    pub async fn forget(
+        &self,
+        is_meant: Box<dyn Fn(&str) -> bool + Send + Sync>,
+        deletes: bool,
+    ) -> Result<u64, ActionCacheError> {
+        if let Some(Shared { origin, entries }) = &self.shared {
+            let count = origin.forget(&*is_meant, deletes).await;
+            entries.clear();
+            return Ok(count?);
+        }
+        let (actions, space) = (self.actions.clone(), self.space());
+        off_thread(move || {
+            let mut files = actions.files();
+            files.retain(|file| {
+                actions.read_file(file).is_some_and(|it| it.space == space && is_meant(&it.scope))
+            });
+            files.iter().filter(|_| deletes).try_for_each(|file| actions.remove(file))?;
+            Ok(files.len() as u64)
+        })
+        .await
+    }
+
     /// Whether everything that a result names is in the origin. What only this store has
     /// is sent there.
     async fn check(

@@ -179,12 +179,21 @@ impl Upstream {
         let more = Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX);
         let fetch = async {
             match self.blobs.named_by(function).fetch(&self.store, &lacked, None).await {
-                Err(BlobsError::Missing(_)) => Ok(()),
-                fetched => fetched,
+                Err(BlobsError::Missing(_)) => {
+                    // The farm knows by now which of them name it.
+                    self.hits.clear();
+                    Ok(Ok(()))
+                }
+                // No fault of the farm's.
+                Err(BlobsError::Store(error)) => {
+                    self.trouble(in_one_line(&error));
+                    Ok(Err(error.into()))
+                }
+                fetched => fetched.map(Ok),
             }
         };
         let fetched = self.insist(ANSWER_MAX.saturating_add(more), Box::pin(fetch)).await;
-        fetched.ok_or(OriginError::Busy("the farm does not answer"))
+        fetched.ok_or(OriginError::Busy("the farm does not answer"))?
     }
 
     pub(crate) async fn action(&self, key: Key) -> Option<ActionEntry> {
@@ -214,17 +223,29 @@ impl Upstream {
         *puts += 1;
         let bytes = prost::Message::encoded_len(&entry.result).max(RESULT_BYTES_MIN);
         let Some(left) = bytes_left.checked_sub(bytes as u64) else {
-            self.trouble("more is put than one job may".to_owned());
-            return self.count(|it| &mut it.lost);
+            return self.lose("more is put than one job may".to_owned());
         };
         *bytes_left = left;
         if waiting.result_bytes + bytes > RESULT_BYTES_MAX {
-            self.trouble("more is put than the farm takes in time".to_owned());
-            return self.count(|it| &mut it.lost);
+            return self.lose("more is put than the farm takes in time".to_owned());
         }
         waiting.result_bytes += bytes;
         waiting.results.insert(key, entry);
         self.is_busy.send_replace(true);
+    }
+
+    /// Something that was put does not go to the farm.
+    pub(crate) fn lose(&self, why: String) {
+        self.trouble(why);
+        self.count(|it| &mut it.lost);
+    }
+
+    /// The tool did not get what was found.
+    pub(crate) fn take_hit_back(&self, is_miss: bool) {
+        self.fared.send_if_modified(|it| {
+            (it.hits, it.misses) = (it.hits.saturating_sub(1), it.misses + u64::from(is_miss));
+            false
+        });
     }
 
     /// Until nothing waits any more.

@@ -29,7 +29,7 @@ use std::ffi::OsString;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
@@ -121,6 +121,8 @@ struct Inner {
     doubts: read::Doubts,
     packs: packs::Packs,
     collector: condemned::Heard,
+    /// When it was last tried and took something, unless a write has failed since.
+    tried: parking_lot::Mutex<Option<Instant>>,
 }
 
 impl Origin {
@@ -190,6 +192,7 @@ impl Origin {
             doubts: read::Doubts::default(),
             packs: packs::Packs::default(),
             collector: condemned::Heard::default(),
+            tried: <_>::default(),
         };
         Self(Arc::new(inner), Space::UNDIVIDED)
     }
@@ -382,6 +385,7 @@ impl Origin {
 
     async fn write(&self, path: &ObjectPath, bytes: Bytes) -> Result<(), OriginError> {
         let put = self.0.objects.put(path, PutPayload::from_bytes(bytes)).await;
+        let put = put.inspect_err(|_| *self.0.tried.lock() = None);
         put.map_err(|source| object_error("write", path, source))?;
         self.mounted().await
     }

@@ -1,13 +1,18 @@
 //! Objects that are neither blobs nor results of actions, by the names that others give them.
 
 use std::path::Path;
-use std::time::SystemTime;
+use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
-use futures_util::StreamExt as _;
+use futures_util::{StreamExt as _, TryStreamExt as _};
 use object_store::path::Path as ObjectPath;
 
-use super::{Origin, OriginError, object_error};
+use super::{Origin, OriginError, TRANSFERS_MAX, object_error};
+use crate::actions::decode_any;
+
+/// For how long an origin that took a probe is believed to take more, and the probe: more than fits into an inode.
+const TRIED_FOR: Duration = Duration::from_secs(30);
+static PROBE: [u8; 4_096] = [1; 4_096];
 
 /// An object that is there.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,6 +23,38 @@ pub struct Listed {
 }
 
 impl Origin {
+    /// Whether it takes what is written, by a probe where that is not known.
+    ///
+    /// # Errors
+    ///
+    /// [`OriginError`].
+    pub async fn takes_writes(&self) -> Result<(), OriginError> {
+        if self.0.tried.lock().is_none_or(|at| at.elapsed() > TRIED_FOR) {
+            self.write(&self.path(["known", "probe"]), Bytes::from_static(&PROBE)).await?;
+            *self.0.tried.lock() = Some(Instant::now());
+        }
+        Ok(())
+    }
+
+    /// See [`Front::forget`](crate::Front::forget).
+    pub(crate) async fn forget(
+        &self,
+        is_meant: &(dyn Fn(&str) -> bool + Sync),
+        deletes: bool,
+    ) -> Result<u64, OriginError> {
+        let one = |(path, _): (ObjectPath, SystemTime)| async move {
+            let found = self.read(&path).await?.and_then(|bytes| decode_any(&bytes).ok());
+            let is_meant = found.is_some_and(|it| it.space == self.1 && is_meant(&it.scope));
+            if is_meant && deletes {
+                self.remove(&path).await?;
+            }
+            Ok(u64::from(is_meant))
+        };
+        let all = self.dated(self.path_in_space("ac", [])).map_ok(one);
+        let add = |sum, one| std::future::ready(Ok(sum + one));
+        all.try_buffer_unordered(TRANSFERS_MAX).try_fold(0, add).await
+    }
+
     /// Puts an object of another kind than blobs and results under its name.
     ///
     /// # Errors

@@ -222,9 +222,11 @@ impl Origin {
         }
     }
 
-    async fn note_gone(&self, function: DigestFunction, digest: &Digest) {
+    pub(super) async fn note_gone(&self, function: DigestFunction, digest: &Digest) {
         self.doubt();
         if self.0.known.remove(self.key(function, digest)) {
+            // It will not have gone alone.
+            self.0.known.clear();
             self.begin_epoch().await;
         }
     }

@@ -176,7 +176,7 @@ impl RemoteBlobs {
                 // Closed, whether they got it or not: the next round tells.
                 let _ = other.changed().await;
             }
-            wanted = store.lacks(self.function, wanted).await;
+            wanted.retain(|digest| !store.is_listed(self.function, digest));
         }
         if wanted.is_empty() { Ok(()) } else { Err(BlobsError::Missing(wanted)) }
     }

@@ -13,6 +13,7 @@ use super::access::{Guarded, Writing, checked};
 use super::{function_of, required};
 use crate::actions::{ActionEntry, FOUND_AT_ONCE};
 use crate::front::Front;
+use crate::hash::digest_of;
 use crate::store::{Store, StoreError};
 use crate::tree::wire_digest;
 
@@ -71,6 +72,12 @@ impl Service for ActionCacheService {
         let result = request
             .action_result
             .ok_or_else(|| Status::invalid_argument("`action_result` is missing"))?;
+        for file in result.output_files.iter().filter(|file| !file.contents.is_empty()) {
+            if wire_digest(file.digest.as_ref()).ok() != Some(digest_of(function, &file.contents)) {
+                let why = format!("the `contents` of `{}` are not those of its digest", file.path);
+                return Err(Status::invalid_argument(why));
+            }
+        }
         let front = self.guarded.results(&scope);
         let platform = match is_of_step {
             true => platform_of(&front, function, action).await?,

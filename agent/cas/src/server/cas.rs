@@ -100,17 +100,22 @@ impl ContentAddressableStorage for CasService {
             .collect::<Result<Vec<Digest>, _>>()?;
         // A client may name a size that no blob has: the sum must not overflow.
         check_batch(digests.iter().fold(0, |sum: u64, digest| sum.saturating_add(digest.size)))?;
-        let (mut stores, mut pins) = (Vec::new(), Vec::new());
-        for front in opened.all() {
-            pins.push(front.bring(function, &digests).await?);
-            stores.push(front.store().clone());
-        }
-        let at_once = stores.first().map(|store| store.first_at_once(function, &digests));
-        let at_once = digests.iter().zip(at_once.unwrap_or_default());
+        let stores = Vec::from_iter(opened.all().map(|front| front.store().clone()));
+        let at_once = digests.iter().zip(opened.first.store().first_at_once(function, &digests));
         let mut responses = Vec::from_iter(at_once.map(|(it, bytes)| answer(it, Ok(Some(bytes)))));
-        let done = responses.len();
-        if done < digests.len() {
-            responses.extend(off_thread(move || read(&stores, function, &digests[done..])).await);
+        responses.extend(read(&stores, function, digests[responses.len()..].to_vec()).await);
+        // Only now is it known which copies were damaged.
+        let (lacked, places): (Vec<_>, Vec<_>) = (digests.into_iter().zip(&mut responses))
+            .filter(|(_, it)| it.status.as_ref().is_some_and(|it| it.code == Code::NotFound as i32))
+            .unzip();
+        if !lacked.is_empty() && opened.first.goes_further() {
+            let mut pins = Vec::new();
+            for front in opened.all() {
+                pins.push(front.bring(function, &lacked).await?);
+            }
+            for (place, brought) in places.into_iter().zip(read(&stores, function, lacked).await) {
+                *place = brought;
+            }
         }
         Ok(Response::new(reapi::BatchReadBlobsResponse { responses }))
     }
@@ -220,13 +225,20 @@ fn check_blob(
     Ok(digest)
 }
 
-fn read(
+async fn read(
     stores: &[Store],
     function: DigestFunction,
-    digests: &[Digest],
+    digests: Vec<Digest>,
 ) -> Vec<reapi::batch_read_blobs_response::Response> {
-    let find = |digest| stores.iter().find_map(|store| store.get(function, digest).transpose());
-    digests.iter().map(|digest| answer(digest, find(digest).transpose())).collect()
+    if digests.is_empty() {
+        return Vec::new();
+    }
+    let stores = stores.to_vec();
+    off_thread(move || {
+        let find = |digest| stores.iter().find_map(|store| store.get(function, digest).transpose());
+        digests.iter().map(|digest| answer(digest, find(digest).transpose())).collect()
+    })
+    .await
 }
 
 fn answer(

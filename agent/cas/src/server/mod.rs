@@ -116,13 +116,20 @@ impl From<StoreError> for Status {
                     }
                 }
                 match is_full(source) {
-                    true => Self::resource_exhausted("the server's disk is full: free some of it"),
+                    true => out_of_order(Self::resource_exhausted(
+                        "the server's disk is full: free some of it",
+                    )),
                     false => Self::internal("the server's blob store failed: see its log"),
                 }
             }
             StoreError::Changing { .. } => Self::internal(error.to_string()),
         }
     }
+}
+
+fn out_of_order(mut status: Status) -> Status {
+    status.metadata_mut().insert(crate::blobs::OUT_OF_ORDER, 1.into());
+    status
 }
 
 /// What the system said, where an error comes from there.
@@ -136,7 +143,8 @@ impl From<OriginError> for Status {
             OriginError::Store(error) => error.into(),
             OriginError::Object { ref source, .. } => {
                 tracing::error!(%error, cause = steading_base::in_one_line(source), "the origin failed");
-                match of_the_system(source) {
+                metrics::counter!("steading_object_store_failures_total").increment(1);
+                out_of_order(match of_the_system(source) {
                     _ if is_full(source) => Self::resource_exhausted(
                         "the directory where the farm keeps its blobs is full: free some of it",
                     ),
@@ -144,7 +152,7 @@ impl From<OriginError> for Status {
                     None => {
                         Self::unavailable("the origin cannot be reached: see the coordinator's log")
                     }
-                }
+                })
             }
             OriginError::Busy(_) => Self::unavailable(error.to_string()),
             OriginError::Setting { .. }

@@ -67,18 +67,18 @@ impl ByteStream for ByteStreamService {
         let span = Span::of(&request, &resource)?;
         let (digest, function) = (resource.digest, resource.function);
         let front = opened.holder(function, digest).await?;
-        let _pin = front.bring(function, &[digest]).await?;
         // Bazel reads each of its small blobs so.
         if digest.size <= CHUNK_BYTES as u64 && !resource.zstd {
-            let bytes = front.store().read(function, digest).await?;
+            let read = |store: Store| async move { store.read(function, digest).await };
+            let bytes = front.take(function, digest, read).await?;
             let mut data = Vec::from(bytes.ok_or_else(|| not_found(&digest))?);
             data.truncate(span.until as usize);
             data.drain(..span.from as usize);
             let message = (!data.is_empty()).then_some(Ok(ReadResponse { data }));
             return Ok(Response::new(Box::pin(tokio_stream::iter(message))));
         }
-        let (store, at) = (front.store().clone(), front.store().clone());
-        let file = off_thread(move || at.open_blob(function, &digest)).await?;
+        let open = |store: Store| off_thread(move || store.open_blob(function, &digest));
+        let (store, file) = (front.store().clone(), front.take(function, digest, open).await?);
         let file = file.ok_or_else(|| not_found(&digest))?;
         let whole = span.from == 0 && span.until == digest.size;
         let zstd = match resource.zstd {

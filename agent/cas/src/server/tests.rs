@@ -194,6 +194,9 @@ async fn a_corrupt_blob_is_found_out_by_a_stream() {
     let path = farm.store.dir().join(file);
     std::fs::remove_file(&path).unwrap();
     std::fs::write(&path, vec![2; 2_000_000]).unwrap();
+    // Rot leaves the date as it was.
+    let date = std::time::Duration::from_secs(crate::store::FIXED_TIME_S as u64);
+    std::fs::File::open(&path).unwrap().set_modified(std::time::UNIX_EPOCH + date).unwrap();
     let name = format!("blobs/blake3/{digest}");
     assert_eq!(farm.read(&name, 0, 0).await.unwrap_err().code(), Code::DataLoss);
     assert_eq!(farm.read(&name, 0, 0).await.unwrap_err().code(), Code::NotFound);

@@ -48,14 +48,16 @@ impl Store {
         let path = self.blob_path(function, digest);
         let flags = OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_WRONLY | OFlag::O_CLOEXEC;
         let mode = Mode::from_bits_truncate(BLOB_MODE);
-        let Ok(mut file) = openat(&shared.blobs, path.as_str(), flags, mode).map(File::from) else {
+        let Ok(mut file) =
+            openat(shared.folders.blobs(), path.as_str(), flags, mode).map(File::from)
+        else {
             return false;
         };
         let is_whole = file.write_all(bytes).is_ok() && finish(&file, BLOB_MODE).is_ok();
         if is_whole {
             self.enter(function, digest, &mut shared.index());
         } else {
-            let _ = unlinkat(&shared.blobs, path.as_str(), UnlinkatFlags::NoRemoveDir);
+            let _ = unlinkat(shared.folders.blobs(), path.as_str(), UnlinkatFlags::NoRemoveDir);
         }
         is_whole
     }

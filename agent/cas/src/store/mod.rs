@@ -13,6 +13,7 @@
 //! holds its lock.
 
 mod direct;
+mod folders;
 mod group;
 mod index;
 mod read;
@@ -122,10 +123,7 @@ struct Inner {
 #[derive(Debug)]
 struct Shared {
     root: PathBuf,
-    /// Of `blobs/`: paths of blobs are relative to it.
-    blobs: OwnedFd,
-    /// Of `tmp/`.
-    tmp: OwnedFd,
+    folders: folders::Folders,
     tmp_last: AtomicU64,
     options: StoreOptions,
     index: Mutex<Index>,
@@ -177,8 +175,7 @@ impl Store {
         sweep(&tmp)?;
         let shared = Arc::new(Shared {
             root: dir.to_owned(),
-            blobs: open_dir(&blobs)?,
-            tmp: open_dir(&tmp)?,
+            folders: folders::Folders::open(&blobs, &tmp)?,
             tmp_last: AtomicU64::new(0),
             options,
             index: Mutex::default(),
@@ -258,6 +255,11 @@ impl Store {
     /// What the blobs take of the disk, bytes, as far as listed, with those on their way.
     pub fn bytes(&self) -> u64 {
         self.0.shared.bytes()
+    }
+
+    /// What a blob of this size counts there.
+    pub fn bytes_for(size: u64) -> u64 {
+        index::Meta { size, ..<_>::default() }.bytes()
     }
 
     /// How many blobs there are, as far as listed.

@@ -9,7 +9,7 @@ use std::os::unix::fs::FileExt;
 use bytes::Bytes;
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag};
-use nix::sys::stat::Mode;
+use nix::sys::stat::{FileStat, Mode, fstat};
 use steading_base::off_thread;
 use steading_model::{Digest, DigestFunction};
 
@@ -22,7 +22,7 @@ use crate::name::os;
 /// What is read at a time of a blob that is verified, bytes.
 const CHECK_BYTES: u64 = 256 << 10;
 
-/// So many blobs are looked for in the index without a change of the thread, and one of so many bytes is read.
+/// So many blobs are read without a change of the thread, each of so many bytes at most.
 const AT_ONCE_MAX: usize = 64;
 const AT_ONCE_BYTES_MAX: u64 = 128 << 10;
 
@@ -96,8 +96,14 @@ impl Store {
         }
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NOFOLLOW;
         let path = self.blob_path(function, digest);
-        let file =
-            openat2(&self.0.shared.blobs, path, flags, Mode::empty(), ResolveFlags::CACHED).ok()?;
+        let file = openat2(
+            self.0.shared.folders.blobs(),
+            path,
+            flags,
+            Mode::empty(),
+            ResolveFlags::CACHED,
+        )
+        .ok()?;
         let mut bytes = vec![0; digest.size as usize];
         preadv2(file, &mut [io::IoSliceMut::new(&mut bytes)], 0, ReadWriteFlags::NOWAIT).ok()?;
         self.is_intact(function, digest, &bytes).then(|| bytes.into())
@@ -118,7 +124,7 @@ impl Store {
     }
 
     /// The blob's file; none where it is missing. Its content is verified at its first use
-    /// after the store was opened: a corrupt one is removed and counts as missing.
+    /// after the store was opened, and after somebody wrote to it: a corrupt one is removed and counts as missing.
     ///
     /// # Errors
     ///
@@ -129,8 +135,14 @@ impl Store {
         digest: &Digest,
     ) -> Result<Option<File>, StoreError> {
         let known = self.look(function, digest);
-        let Some(file) = self.open_file(function, digest, known)? else { return Ok(None) };
-        if known == Known::Present {
+        let mut file = self.open_file(function, digest, known)?;
+        if file.is_none() && digest.size == 0 && *digest == digest_of(function, b"") {
+            // Nobody would send it.
+            self.place(function, vec![(*digest, self.tmp()?)])?;
+            file = self.open_file(function, digest, Known::Unknown)?;
+        }
+        let Some(file) = file else { return Ok(None) };
+        if known == Known::Present && is_untouched(fstat(&file), digest) {
             return Ok(Some(file));
         }
         match is_blob(function, digest, &file) {
@@ -172,9 +184,9 @@ impl Store {
     /// it the first time.
     pub fn contains(&self, function: DigestFunction, digest: &Digest) -> bool {
         match self.look(function, digest) {
-            Known::Absent => false,
-            Known::Present => true,
-            Known::Unknown => match self.open_blob(function, digest) {
+            Known::Absent if digest.size > 0 => false,
+            Known::Present if self.is_as_put(&self.blob_path(function, digest), digest) => true,
+            _ => match self.open_blob(function, digest) {
                 Ok(file) => file.is_some(),
                 Err(error) => {
                     // Whoever asks puts it again, or gets it elsewhere.
@@ -183,6 +195,10 @@ impl Store {
                 }
             },
         }
+    }
+
+    fn is_as_put(&self, path: &str, digest: &Digest) -> bool {
+        is_untouched(crate::sys::stat_at(self.0.shared.folders.blobs(), path), digest)
     }
 
     fn look(&self, function: DigestFunction, digest: &Digest) -> Known {
@@ -205,7 +221,8 @@ impl Store {
         let path = self.blob_path(function, digest);
         let flags = OFlag::O_RDONLY | OFlag::O_CLOEXEC | OFlag::O_NOFOLLOW;
         let place = self.no_writer(digest);
-        let opened = nix::fcntl::openat(&shared.blobs, path.as_str(), flags, Mode::empty());
+        let opened =
+            nix::fcntl::openat(shared.folders.blobs(), path.as_str(), flags, Mode::empty());
         drop(place);
         match opened {
             Ok(fd) => Ok(Some(File::from(fd))),
@@ -228,16 +245,17 @@ impl Store {
             .collect()
     }
 
+    /// Whether it was there when it was last looked at.
+    pub(crate) fn is_listed(&self, function: DigestFunction, digest: &Digest) -> bool {
+        self.look(function, digest) == Known::Present
+    }
+
     /// [`Store::missing`] for who must not block.
     pub(crate) async fn lacks(
         &self,
         function: DigestFunction,
         digests: Vec<Digest>,
     ) -> Vec<Digest> {
-        let is_known = |digest: &Digest| self.look(function, digest) == Known::Present;
-        if digests.len() <= AT_ONCE_MAX && digests.iter().all(is_known) {
-            return Vec::new();
-        }
         let store = self.clone();
         off_thread(move || store.missing(function, &digests)).await
     }
@@ -266,13 +284,13 @@ impl Store {
         if executable {
             path.push_str(".x");
             let twin = shared.index().get(&self.key(function, digest)).is_some_and(|it| it.twin);
-            if !twin && !self.make_twin(digest)? {
+            if !(twin && self.is_as_put(&path, digest)) && !self.make_twin(digest)? {
                 return Ok(Linked::Missing);
             }
         }
         let place = self.no_writer(digest);
         let linked = nix::unistd::linkat(
-            &shared.blobs,
+            shared.folders.blobs(),
             path.as_str(),
             dir.as_fd(),
             &*os(name),
@@ -295,7 +313,7 @@ impl Store {
         let shared = &self.0.shared;
         let used = shared.clock.tick();
         // Its access time orders evictions. Who wrote it may have been killed behind the last byte.
-        if let Ok(stat) = nix::sys::stat::fstat(file)
+        if let Ok(stat) = fstat(file)
             && ((used / 1_000_000) as i64 - stat.st_atime > ACCESS_SAVE_S
                 || stat.st_mtime != FIXED_TIME_S)
         {
@@ -310,7 +328,7 @@ impl Store {
         let shared: &Shared = &self.0.shared;
         tracing::warn!(%digest, function = function.as_str(), "removed a corrupt blob");
         let _place = shared.remove_from(digest.hash[0]);
-        let inode = nix::sys::stat::fstat(file).map(|stat| stat.st_ino);
+        let inode = fstat(file).map(|stat| stat.st_ino);
         if self.inode(function, digest) == inode {
             shared.index().remove(&self.key(function, digest));
             scan::unlink(shared, &self.key(function, digest), digest.size);
@@ -336,11 +354,6 @@ impl Store {
         self.0.shared.remove_condemned(&keys);
     }
 
-    /// Looks on the disk whether these are still there: somebody may have removed their files.
-    pub(crate) fn look_again(&self, function: DigestFunction, digests: &[Digest]) {
-        digests.iter().for_each(|digest| self.forget(function, digest));
-    }
-
     /// Takes a blob out of the index whose file was seen to be gone.
     fn forget(&self, function: DigestFunction, digest: &Digest) {
         let (shared, key) = (&self.0.shared, self.key(function, digest));
@@ -355,9 +368,17 @@ impl Store {
     }
 
     fn inode(&self, function: DigestFunction, digest: &Digest) -> Result<u64, Errno> {
-        crate::sys::stat_at(&self.0.shared.blobs, self.blob_path(function, digest).as_str())
-            .map(|stat| stat.st_ino)
+        crate::sys::stat_at(
+            self.0.shared.folders.blobs(),
+            self.blob_path(function, digest).as_str(),
+        )
+        .map(|stat| stat.st_ino)
     }
+}
+
+/// Whether a file is as the store left it: who writes to it changes its date.
+fn is_untouched(file: Result<FileStat, Errno>, digest: &Digest) -> bool {
+    file.is_ok_and(|it| it.st_mtime == FIXED_TIME_S && it.st_size as u64 == digest.size)
 }
 
 /// Reads a file that is to have so many bytes, as a rule by one call. Of a longer one there are more.

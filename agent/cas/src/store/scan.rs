@@ -46,7 +46,7 @@ fn names_in(shared: &Shared, path: &str) -> Vec<String> {
 
 fn open(shared: &Shared, path: &str) -> Option<Dir> {
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
-    match Dir::openat(&shared.blobs, path, flags, Mode::empty()) {
+    match Dir::openat(shared.folders.blobs(), path, flags, Mode::empty()) {
         Ok(folder) => Some(folder),
         Err(Errno::ENOENT) => None,
         Err(error) => {
@@ -177,7 +177,11 @@ fn last_use(shared: &Shared, key: &Key, meta: &Meta) -> u64 {
         return meta.used;
     }
     let path = key.path(meta.size);
-    match nix::sys::stat::fstatat(&shared.blobs, path.as_str(), AtFlags::AT_SYMLINK_NOFOLLOW) {
+    match nix::sys::stat::fstatat(
+        shared.folders.blobs(),
+        path.as_str(),
+        AtFlags::AT_SYMLINK_NOFOLLOW,
+    ) {
         Ok(stat) => u64::try_from(stat.st_atime).unwrap_or(0) * 1_000_000,
         Err(_) => 0,
     }
@@ -204,7 +208,7 @@ pub(super) fn unlink(shared: &Shared, key: &Key, size: u64) {
 }
 
 fn remove_file(shared: &Shared, path: &str) {
-    match nix::unistd::unlinkat(&shared.blobs, path, UnlinkatFlags::NoRemoveDir) {
+    match nix::unistd::unlinkat(shared.folders.blobs(), path, UnlinkatFlags::NoRemoveDir) {
         Ok(()) | Err(Errno::ENOENT) => (),
         Err(error) => {
             tracing::warn!(path = %shared.path(path).display(), %error, "cannot remove a blob");

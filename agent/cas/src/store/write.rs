@@ -253,7 +253,8 @@ impl Store {
         let name = shared.tmp_last.fetch_add(1, Ordering::Relaxed).to_string();
         let flags = OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_RDWR | OFlag::O_CLOEXEC;
         let mode = Mode::from_bits_truncate(0o600);
-        let file = nix::fcntl::openat(&shared.tmp, name.as_str(), flags, mode)
+        let file = shared
+            .in_folders(|| nix::fcntl::openat(shared.folders.tmp(), name.as_str(), flags, mode))
             .map_err(|source| io_error("write into", &shared.root.join("tmp"), source))?;
         Ok(TmpFile { store: self.clone(), name, file: Some(File::from(file)), placed: false })
     }
@@ -317,7 +318,7 @@ pub(super) fn finish(file: &File, mode: u32) -> Result<(), Errno> {
 /// Syncs the content of staged files.
 fn sync_files(shared: &Shared, staged: &[(Digest, TmpFile)]) -> Result<(), StoreError> {
     if staged.len() >= SYNCFS_BLOBS_MIN {
-        return nix::unistd::syncfs(&shared.tmp)
+        return nix::unistd::syncfs(shared.folders.tmp())
             .map_err(|source| io_error("sync", &shared.root, source));
     }
     for file in staged.iter().filter_map(|(_, tmp)| tmp.file.as_ref()) {
@@ -329,12 +330,12 @@ fn sync_files(shared: &Shared, staged: &[(Digest, TmpFile)]) -> Result<(), Store
 /// Syncs the folders that have new names in them, for so many files that were placed.
 fn sync_names(shared: &Shared, placed: usize, paths: BTreeSet<String>) -> Result<(), StoreError> {
     if placed >= SYNCFS_BLOBS_MIN {
-        return nix::unistd::syncfs(&shared.tmp)
+        return nix::unistd::syncfs(shared.folders.tmp())
             .map_err(|source| io_error("sync", &shared.root, source));
     }
     for path in paths {
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
-        nix::fcntl::openat(&shared.blobs, path.as_str(), flags, Mode::empty())
+        nix::fcntl::openat(shared.folders.blobs(), path.as_str(), flags, Mode::empty())
             .and_then(nix::unistd::fsync)
             .map_err(|source| io_error("sync the folder", &shared.path(&path), source))?;
     }
@@ -380,10 +381,17 @@ impl TmpFile {
     /// Gives it its name, and says how many folders had to be made for it.
     fn rename(&mut self, path: &str) -> Result<usize, Errno> {
         let shared = &self.store.0.shared;
-        let rename = || nix::fcntl::renameat(&shared.tmp, self.name.as_str(), &shared.blobs, path);
+        let rename = || {
+            nix::fcntl::renameat(
+                shared.folders.tmp(),
+                self.name.as_str(),
+                shared.folders.blobs(),
+                path,
+            )
+        };
         let made = match rename() {
             Err(Errno::ENOENT) => {
-                let made = make_folders(shared, path)?;
+                let made = shared.make_folders(path)?;
                 rename().map(|()| made)
             }
             result => result.map(|()| 0),
@@ -401,28 +409,11 @@ impl Drop for TmpFile {
     fn drop(&mut self) {
         if !self.placed {
             let _ = nix::unistd::unlinkat(
-                &self.store.0.shared.tmp,
+                self.store.0.shared.folders.tmp(),
                 self.name.as_str(),
                 UnlinkatFlags::NoRemoveDir,
             );
         }
-    }
-}
-
-/// Makes the folder that the path lies in, and those above it that are missing: how many.
-fn make_folders(shared: &Shared, path: &str) -> Result<usize, Errno> {
-    let Some((folder, _)) = path.rsplit_once('/') else { return Ok(0) };
-    let mode = Mode::from_bits_truncate(0o700);
-    let make = || match nix::sys::stat::mkdirat(&shared.blobs, folder, mode) {
-        Err(Errno::EEXIST) => Ok(()),
-        made => made,
-    };
-    match make() {
-        Err(Errno::ENOENT) => {
-            let above = make_folders(shared, folder)?;
-            make().map(|()| above + 1)
-        }
-        made => made.map(|()| 1),
     }
 }
 

@@ -58,7 +58,7 @@ impl Step<'_, '_> {
         });
         match behind {
             Some(behind) => {
-                let name = self.request.name.clone();
+                let name = self.request.name.rsplit('\n').next().unwrap_or_default().to_owned();
                 let named = async move { tell.await.map(|note| format!("{name}: {note}")) };
                 behind.begin(Some(action), named).await;
             }

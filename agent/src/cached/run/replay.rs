@@ -27,9 +27,8 @@ impl Found {
         lost: Option<Digest>,
     ) -> Option<Self> {
         let ActionEntry { result, writer, written_ms, run, .. } = entry;
-        if let Some(seconds) = request.spec.network_max_age_s {
-            let age = SystemTime::now().duration_since(result::executed_at(&result)?);
-            age.ok().filter(|age| *age <= Duration::from_secs(seconds))?;
+        if is_too_old(request, &result) {
+            return None;
         }
         let outcome = Outcome::of_action_result(&result).filter(|it| lost != Some(it.layer))?;
         request.history.given.note_blobs(result::trees_of(&result));
@@ -38,6 +37,12 @@ impl Found {
         let ready = replay_here((request, key), store, &outcome);
         Some(Self { outcome, hit: hit.filter(|hit| !hit.writer.is_empty()), ready })
     }
+}
+
+fn is_too_old(request: &Request, result: &steading_proto::reapi::ActionResult) -> bool {
+    let age = || SystemTime::now().duration_since(result::executed_at(result)?).ok();
+    let max = request.spec.network_max_age_s.map(Duration::from_secs);
+    max.is_some_and(|max| age().is_none_or(|age| age > max))
 }
 
 fn replay_here(step: (&Request, &Key), store: &Store, outcome: &Outcome) -> Option<Ready> {
@@ -58,7 +63,7 @@ fn replay_here(step: (&Request, &Key), store: &Store, outcome: &Outcome) -> Opti
 impl Step<'_, '_> {
     /// Applies the result that the cache has, if it has one that can be believed.
     pub(super) async fn look_up(&mut self, log: &mut dyn OutputSink) -> Option<Ran> {
-        let scopes = self.request.scopes.read(self.scope());
+        let scopes = self.request.scopes.read(self.scope())?;
         if let Some(last) = self.context.behind.and_then(|behind| behind.last.as_ref())
             && let ahead = Box::pin(last.ahead(self.request, (&scopes, self.key.action)))
             && let Some(Some(entry)) = self.cancel.run_until_cancelled(ahead).await
@@ -87,6 +92,7 @@ impl Step<'_, '_> {
     }
 
     async fn take(&mut self, entry: ActionEntry, log: &mut dyn OutputSink) -> Option<Ran> {
+        self.was_too_old |= is_too_old(self.request, &entry.result);
         let lost = self.lost;
         let found = self.aside(move |step, store| Found::of_entry(step, store, entry, lost));
         self.replay(found.await??, log).await
@@ -110,8 +116,7 @@ impl Step<'_, '_> {
     /// None where it is gone. A coordinator that is away has lost nothing.
     async fn document<T: DeserializeOwned>(&self, digest: Option<Digest>) -> Option<T> {
         let digest = digest?;
-        let got =
-            patiently(AWAY_WAIT, BlobsError::is_transient, || self.context.blobs.get(&digest));
+        let got = patiently(AWAY_WAIT, BlobsError::passes_soon, || self.context.blobs.get(&digest));
         serde_json::from_slice(&self.cancel.run_until_cancelled(got).await?.ok()??).ok()
     }
 

@@ -56,7 +56,7 @@ pub(super) async fn run(
         // What somebody removed behind the store's back is brought anew.
         Err(end) if end.class == Some(FailureClass::Cache) => {
             if let Ok(source) = state.spec.source.parse::<Digest>() {
-                let _ = host.blobs.fetch_tree_again(&source).await;
+                let _ = host.blobs.fetch_tree(&source).await;
             }
             put(state, host, &checkout, output).await?;
         }

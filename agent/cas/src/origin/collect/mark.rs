@@ -150,7 +150,10 @@ impl Pass {
         origin.mounted().await?;
         let absent: HashSet<Digest> = marks.absent.drain().map(|(digest, _)| digest).collect();
         let absent = origin.not_there(function, absent.into_iter().collect(), true).await?;
-        absent.into_iter().for_each(|digest| tally.miss(digest));
+        for digest in absent {
+            origin.note_gone(function, &digest).await;
+            tally.miss(digest);
+        }
         Ok(marks)
     }
 
@@ -195,7 +198,7 @@ impl Pass {
 
 impl Origin {
     /// The objects below a folder, each with when it was written.
-    pub(super) fn dated(
+    pub(in crate::origin) fn dated(
         &self,
         folder: ObjectPath,
     ) -> BoxStream<'static, Result<(ObjectPath, SystemTime), OriginError>> {

@@ -151,3 +151,38 @@ fn what_is_put_on_trial_while_the_store_is_listed_can_be_taken_back() {
         assert_eq!(stays, None);
     });
 }
+
+#[test]
+fn what_others_do_to_the_files_of_an_open_store_is_seen_and_a_put_mends_it() {
+    type Harm = fn(&TempDir, &Digest);
+    fn remove(dir: &TempDir, below: &str) {
+        fs::remove_dir_all(dir.path().join(below)).unwrap();
+    }
+    let harms: [(&str, bool, Harm); 6] = [
+        ("written", false, |dir, it| overwrite(&file_of(dir, it), b"whale")),
+        ("program written", true, |dir, it| overwrite(&twin_of(dir, it), b"whale")),
+        ("removed", false, |dir, it| fs::remove_file(file_of(dir, it)).unwrap()),
+        ("no blobs", false, |dir, _| remove(dir, "blobs")),
+        ("no tmp", true, |dir, _| remove(dir, "tmp")),
+        ("no store", false, |dir, _| remove(dir, "")),
+    ];
+    for (name, stays, harm) in harms {
+        for is_opened in [false, true] {
+            let ((dir, store), out) = (store(u64::MAX), TempDir::new().unwrap());
+            let (digest, folder) =
+                (store.put(BLAKE3, b"whole").unwrap(), open_dir(out.path()).unwrap());
+            store.link(&digest, true, &folder, "before").unwrap();
+            harm(&dir, &digest);
+            if is_opened {
+                assert_eq!(store.open_blob(BLAKE3, &digest).unwrap().is_some(), stays, "{name}");
+            }
+            store.put(BLAKE3, b"whole").unwrap();
+            store.put(BLAKE3, &content(SIZES[1])).unwrap();
+            for (executable, file) in [(false, "file"), (true, "program")] {
+                store.link(&digest, executable, &folder, file).unwrap();
+                assert_eq!(fs::read(out.path().join(file)).unwrap(), b"whole", "{name}");
+            }
+            assert!(store.contains(BLAKE3, &crate::hash::digest_of(BLAKE3, b"")), "{name}");
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! `stead cache forget`.
+
+use clap::{ArgGroup, Args};
+use steading_proto::v1;
+use steading_proto::v1::cache_client::CacheClient;
+use steading_proto::v1::forget_request::Entries;
+
+use crate::args::Farm;
+use crate::connect::{FIRST_ANSWER_MAX, failure};
+use crate::exit::{Ended, Failure};
+use crate::{context, out};
+
+#[derive(Args, Debug)]
+#[command(group(ArgGroup::new("entries").required(true)))]
+pub struct Forget {
+    /// Whose
+    #[arg(long, value_name = "NAME", default_value = "default")]
+    project: String,
+    /// The results of cached steps
+    #[arg(long, group = "entries")]
+    steps: bool,
+    /// What this tool put at doors. Bazel, BuildStream, moon and Pants are `reapi`
+    #[arg(long, group = "entries", value_parser = ["ccache", "gradle", "nx", "reapi", "sccache", "turbo"])]
+    tool: Option<String>,
+    /// The entries of `actions/cache` whose keys begin so
+    #[arg(long, group = "entries", value_name = "PREFIX")]
+    key: Option<String>,
+    /// Do it
+    #[arg(long)]
+    delete: bool,
+    /// One JSON object
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    farm: Farm,
+}
+
+pub(super) async fn run(args: &Forget) -> Result<Ended, Failure> {
+    let of_tool = Entries::Tool(args.tool.clone().unwrap_or_default());
+    let entries = Some(args.key.clone().map_or(of_tool, Entries::KeyPrefix));
+    let request =
+        &v1::ForgetRequest { project: args.project.clone(), entries, delete: args.delete };
+    let coordinators = context::require(&args.farm)?.coordinators;
+    let ask = |channel| async move { CacheClient::new(channel).forget(request.clone()).await };
+    let found = coordinators.call_over(FIRST_ANSWER_MAX, ask).await;
+    let count = found.map_err(|it| failure("forget entries", it))?.entries;
+    let entries = if count == 1 { "entry" } else { "entries" };
+    out::line(match args.delete {
+        deleted if args.json => {
+            serde_json::json!({"entries": count, "deleted": deleted}).to_string()
+        }
+        true => format!("{count} {entries} removed"),
+        false => format!("{count} {entries} would go with --delete; nothing was changed"),
+    })?;
+    Ok(Ended::Success)
+}

@@ -1,0 +1,92 @@
+//! What goes wrong with a cache on a bad day, and what people can do about it.
+
+use std::fs;
+
+use steading_protocol_tests::cluster::Cluster;
+use steading_protocol_tests::farm::wait_for;
+
+use super::{isolates, submit};
+use crate::STEAD;
+
+const PIPELINE: &str = "on: push
+jobs:
+  build:
+    runs-on: ubuntu-latest
+    steps:
+      - uses: actions/checkout@v4
+      - {uses: actions/cache@v4, with: {path: fetched, key: npm/1}}
+      - run: test -e fetched || echo $GITHUB_RUN_ID > fetched
+      - {run: cat input empty > program, x-steading: {cache: {inputs: [input, empty], outputs: [program]}}}
+      - run: echo \"has $(cat program) and $(cat fetched).\"
+";
+
+#[test]
+fn builds_are_right_whatever_is_done_to_the_stores_and_bad_entries_can_be_removed() {
+    if !isolates() {
+        return;
+    }
+    let cluster = Cluster::without_agents(STEAD, 1);
+    let (dir, _agent) = (cluster.farm().dir(), cluster.start_agent("a", 1, &[]));
+    let project = cluster.farm().project("web", PIPELINE, &[("input", "one"), ("empty", "")]);
+    let mut run = 0;
+    let mut build = |hits: u64, want: &str| {
+        run += 1;
+        assert_eq!(submit(&cluster, &project, &[])["cacheable"]["hit"], hits, "run {run}");
+        let log = cluster.stead(&["logs", &run.to_string()]);
+        assert!(log.contains(want), "run {run}: {log}");
+    };
+    let sh = |script: &str| {
+        let done = std::process::Command::new("sh").args(["-ec", script]).current_dir(dir).status();
+        assert!(done.expect("sh").success(), "{script}");
+    };
+    build(0, "has one and 1.");
+    sh(
+        "for it in a/cas/blobs/@1/*/*/*-3 c0/cas/blobs/@1/*/*/*-3; do chmod u+w $it; printf two >$it; done",
+    );
+    build(1, "has one and 1.");
+    sh("rm -rf a/cas c0/cas");
+    build(1, "has one and 1.");
+
+    for (words, want) in [
+        ("--steps", "1 entry would go"),
+        ("--key npm/", "1 entry would go"),
+        ("--tool nx --delete", "0 entries removed"),
+        ("--key npm/2 --delete", "0 entries removed"),
+        ("--key npm/ --delete", "1 entry removed"),
+        ("--steps --delete", "1 entry removed"),
+    ] {
+        let told =
+            cluster.stead(&Vec::from_iter(["cache", "forget"].into_iter().chain(words.split(' '))));
+        assert!(told.starts_with(want), "{words}: {told}");
+    }
+    build(0, "has one and 4.");
+
+    // Nobody waits for an operator for the sake of a cache.
+    sh("rm -r origin/ac; touch origin/ac; printf new >web/input");
+    build(0, "`program`: the result is not kept: the action cache says: the origin cannot write");
+    assert!(!cluster.farm().log("a").contains("does not take this yet"));
+    sh("rm -f origin/known/probe; mkdir -p origin/known/probe/in-the-way");
+    wait_for("its word", || cluster.stead(&["status"]).contains("its object store takes nothing"));
+    fs::remove_dir_all(dir.join("origin/known/probe")).expect("the operator mends it");
+    assert!(!cluster.stead(&["status"]).contains("object store"));
+}
+
+#[test]
+fn cached_steps_heed_cache_mode_and_are_known_again_behind_a_new_step() {
+    if !isolates() {
+        return;
+    }
+    let cluster = Cluster::start(STEAD, 1, 1, 1);
+    let build = |pipeline: &str, input| {
+        let project = cluster.farm().project("web", pipeline, &[("input", input), ("empty", "")]);
+        submit(&cluster, &project, &[])["cacheable"]["hit"].clone()
+    };
+    for (mode, hits) in [("read", 0), ("read", 0), ("write-only", 0), ("none", 0), ("read", 1)] {
+        assert_eq!(build(&format!("cache-mode: {mode}\n{PIPELINE}"), "one"), hits, "{mode}");
+    }
+    let new = "{run: touch b, x-steading: {cache: {inputs: [], outputs: [b]}}}\n      - {run: cat";
+    build(&PIPELINE.replace("{run: cat", new), "two");
+    let told = cluster.stead(&["explain", "6"]);
+    let why = Vec::from_iter(told.split("again, because ").skip(1));
+    assert!(why.len() == 1 && why[0].starts_with("the input `input` changed"), "{told}");
+}
