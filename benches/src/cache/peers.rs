@@ -21,7 +21,7 @@ use crate::report;
 
 const FILES: usize = 20_000;
 const FILE_BYTES: usize = 100_000;
-const ROUNDS: usize = 3;
+const ROUNDS: usize = 6;
 const KEY: [u8; 32] = [7; 32];
 const ROOM: tls::Room = tls::Room { handshakes: 64, strangers: 64, clients: 64 };
 
@@ -114,8 +114,10 @@ pub(crate) async fn fetch(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
         output(Command::new("sh").args(["-c", &script]).current_dir(scratch))
     };
     let mut times = [const { Vec::new() }; 6];
-    for _ in 0..ROUNDS {
-        for (way, times) in ways.iter().zip(&mut times) {
+    for round in 0..ROUNDS {
+        // Each is the first as often as the others: that one follows the reading of another tree.
+        for turn in (round..).take(ways.len()).map(|turn| turn % ways.len()) {
+            let (way, times) = (&ways[turn], &mut times[turn]);
             clear("full")?;
             let channel = tls::channel_to_agent(&endpoint, "server", Arc::clone(&asker))?;
             let blobs = Blobs::Tiered {
@@ -140,6 +142,8 @@ pub(crate) async fn fetch(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
         anyhow::ensure!(copying.wait().await?.success(), "`cp` failed");
         times[5].push(began.elapsed());
     }
+    let of_round = |at: usize| times[3][at].max(times[4][at]).div_duration_f64(times[0][at]);
+    let rounds = Vec::from_iter((0..ROUNDS).map(of_round).map(report::rounded));
     let [peers, silent, alone, copy, wire, both] =
         times.each_mut().map(|it| report::percentile(it, 0.5));
     report::print(
@@ -149,6 +153,7 @@ pub(crate) async fn fetch(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
             "cp_a_p50_ms": report::ms(copy),
             "loopback_mtls_p50_ms": report::ms(wire),
             "speed_ratio": report::rounded(copy.max(wire).div_duration_f64(peers)),
+            "speed_ratio_by_round": rounds,
             "budget_speed_ratio": 0.7,
             "cp_a_beside_mtls_p50_ms": report::ms(both),
             "speed_ratio_of_those_two": report::rounded(copy.max(wire).div_duration_f64(both)),
