@@ -9,10 +9,14 @@
 //! one is asked. It answers: it is the right one. Moves between two answers are counted, so that replicas
 //! that send the agent to each other, or are all away, do not keep it spinning.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
 
 /// Endpoints that are remembered. A farm has three or five replicas.
 pub(super) const ENDPOINTS_MAX: usize = 16;
+
+/// For how long others are preferred for blobs to one whose connection for them broke.
+const SHUNNED_FOR: Duration = Duration::from_secs(10);
 
 /// What was heard so far.
 #[derive(Debug)]
@@ -32,6 +36,8 @@ pub(super) struct Book {
     /// Who said that it leads this term itself, and is connected. Others may know it by a name
     /// that does not reach it from here.
     here: Option<String>,
+    /// Until when.
+    shunned: BTreeMap<String, Instant>,
 }
 
 impl Book {
@@ -52,6 +58,7 @@ impl Book {
             moves: 0,
             alive: BTreeSet::new(),
             here: None,
+            shunned: BTreeMap::new(),
         }
     }
 
@@ -69,13 +76,23 @@ impl Book {
     }
 
     /// One that is connected, the same one for the same number; else the one that is asked.
-    pub(super) fn any(&self, number: u64) -> &str {
-        let alive: Vec<&String> =
-            self.endpoints().filter(|endpoint| self.alive.contains(*endpoint)).collect();
+    pub(super) fn any(&self, number: u64, now: Instant) -> &str {
+        let serves = |it: &&String| self.shunned.get(*it).is_none_or(|until| *until <= now);
+        let alive: Vec<&String> = self
+            .endpoints()
+            .filter(|endpoint| self.alive.contains(*endpoint))
+            .filter(serves)
+            .collect();
         match alive.len() {
             0 => &self.current,
             count => alive[(number % count as u64) as usize],
         }
+    }
+
+    /// Its connection for blobs broke. That of the session may be well.
+    pub(super) fn shun(&mut self, endpoint: &str, now: Instant) {
+        self.shunned.retain(|_, until| *until > now);
+        self.shunned.insert(endpoint.to_owned(), now + SHUNNED_FOR);
     }
 
     /// The replicas of the farm are these. Those that were learned before and are not
@@ -208,6 +225,15 @@ impl Book {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn one_that_failed_with_a_blob_is_asked_for_blobs_again_after_a_while() {
+        let (mut book, now) = (Book::new(vec!["a".into(), "b".into()]), Instant::now());
+        book.connected("a", true);
+        book.connected("b", true);
+        book.shun("b", now);
+        assert_eq!([now, now + SHUNNED_FOR].map(|at| book.any(1, at)), ["a", "b"]);
+    }
 
     #[test]
     fn a_larger_term_counts_and_a_smaller_one_does_not() {

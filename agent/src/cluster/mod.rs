@@ -15,6 +15,7 @@ use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard};
 use steading_proto::endpoint::EndpointError;
@@ -286,11 +287,7 @@ impl Cluster {
                     false
                 }),
             },
-            // The session has its own connection, which may be well.
-            Err(_) if is_for_blobs => self.update(|book| {
-                book.connected(&endpoint, false);
-                false
-            }),
+            Err(_) if is_for_blobs => self.lock().book.shun(&endpoint, Instant::now()),
             Err(error) => {
                 self.tell_of_stranger(&endpoint, error);
                 self.update(|book| book.failed(&endpoint));
@@ -338,7 +335,7 @@ impl Service<http::Request<Body>> for Any {
     }
 
     fn call(&mut self, request: http::Request<Body>) -> Answer {
-        let endpoint = self.cluster.lock().book.any(self.number).to_owned();
+        let endpoint = self.cluster.lock().book.any(self.number, Instant::now()).to_owned();
         Box::pin(self.cluster.clone().call_at(endpoint, true, request))
     }
 }
