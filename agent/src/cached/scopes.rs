@@ -46,7 +46,11 @@ impl Scopes {
     pub(super) fn read(&self, written: &str) -> Option<Vec<String>> {
         let trusted = self.trusted.clone().filter(|trusted| trusted != written);
         let all = || [written.to_owned()].into_iter().chain(trusted).collect();
-        self.mode.is_none_or(CacheMode::reads).then(all)
+        self.reads().then(all)
+    }
+
+    pub(super) fn reads(&self) -> bool {
+        self.mode.is_none_or(CacheMode::reads)
     }
 
     pub(super) fn writes(&self) -> bool {
