@@ -58,7 +58,7 @@ pub(crate) fn in_own_store(
     list().inspect_err(unknown).ok()
 }
 
-/// All but the sources of the newest ones that fit into `room`, bytes of the disk. Blocks.
+/// All but the sources of the newest ones that fit into `room`, bytes of the disk: the logs of all before any artifact. Blocks.
 fn by_ended_runs(
     documents: &Arc<Documents>,
     state: &State,
@@ -66,20 +66,29 @@ fn by_ended_runs(
 ) -> anyhow::Result<Vec<(Space, DigestFunction, Digest)>> {
     let (open, mut named) =
         (BTreeSet::from_iter(state.open_runs().map(|it| it.id)), HashSet::new());
-    for run in state.runs_newest_first().filter(|it| !open.contains(&it.id)).take(ENDED_RUNS_MAX) {
-        let space = run.definition.space();
-        let mut told = by_run(&documents.of(space), state, run)?;
-        told.retain(|root| matches!(root, Root::Blob(_)));
-        let artifacts =
-            state.artifacts_of(run.id).map(|(_, it)| BTreeSet::from([Root::Tree(it.root)]));
-        for roots in [BTreeSet::from_iter(told)].into_iter().chain(artifacts) {
-            let mut blobs = below(&documents.front().of(space).lent(), roots)?;
-            blobs.retain(|it| !named.contains(&(space, FUNCTION, *it)));
-            let take = |left: u64, it: &Digest| left.checked_sub(Store::bytes_for(it.size));
-            if let Some(left) = blobs.iter().try_fold(room, take) {
-                named.extend(blobs.into_iter().map(|it| (space, FUNCTION, it)));
-                room = left;
-            }
+    let ended =
+        || state.runs_newest_first().filter(|it| !open.contains(&it.id)).take(ENDED_RUNS_MAX);
+    let told = ended().map(|run| {
+        let mut roots = by_run(&documents.of(run.definition.space()).lent(), state, run)?;
+        roots.retain(|root| matches!(root, Root::Blob(_)));
+        anyhow::Ok((run.definition.space(), roots))
+    });
+    let artifacts = ended().flat_map(|run| {
+        state
+            .artifacts_of(run.id)
+            .map(|(_, it)| Ok((run.definition.space(), vec![Root::Tree(it.root)])))
+    });
+    for next in told.chain(artifacts) {
+        let (space, roots) = next?;
+        let front = documents.front().of(space).lent();
+        let mut blobs = below(&front, BTreeSet::from_iter(roots))?;
+        blobs.retain(|it| {
+            !named.contains(&(space, FUNCTION, *it)) && !front.store().is_absent(FUNCTION, it)
+        });
+        let take = |left: u64, it: &Digest| left.checked_sub(Store::bytes_for(it.size));
+        if let Some(left) = blobs.iter().try_fold(room, take) {
+            named.extend(blobs.into_iter().map(|it| (space, FUNCTION, it)));
+            room = left;
         }
     }
     Ok(named.into_iter().collect())

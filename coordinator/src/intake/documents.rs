@@ -237,6 +237,11 @@ impl ProjectDocuments {
         &self.front
     }
 
+    /// The same, but what is read this way does not count as used.
+    pub(crate) fn lent(self) -> Self {
+        Self { front: self.front.lent(), ..self }
+    }
+
     /// What all projects have in common.
     pub(crate) fn all(&self) -> &Documents {
         &self.all

@@ -250,12 +250,20 @@ impl Store {
         self.look(function, digest) == Known::Present
     }
 
+    /// Whether it is known not to be there, without a look at the disk.
+    pub fn is_absent(&self, function: DigestFunction, digest: &Digest) -> bool {
+        self.look(function, digest) == Known::Absent
+    }
+
     /// [`Store::missing`] for who must not block.
     pub(crate) async fn lacks(
         &self,
         function: DigestFunction,
         digests: Vec<Digest>,
     ) -> Vec<Digest> {
+        if digests.is_empty() {
+            return digests;
+        }
         let store = self.clone();
         off_thread(move || store.missing(function, &digests)).await
     }
@@ -284,7 +292,8 @@ impl Store {
         if executable {
             path.push_str(".x");
             let twin = shared.index().get(&self.key(function, digest)).is_some_and(|it| it.twin);
-            if !(twin && self.is_as_put(&path, digest)) && !self.make_twin(digest)? {
+            let has_twin = twin && self.is_as_put(&path, digest);
+            if !has_twin && !self.make_twin(digest)? {
                 return Ok(Linked::Missing);
             }
         }
