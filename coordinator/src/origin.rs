@@ -22,9 +22,6 @@ const SEEN: &str = "origin-seen";
 /// How long an origin may take to show that it is there.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
 
-/// And to refuse a write.
-const PROBE_MAX: Duration = Duration::from_millis(500);
-
 /// Checks that the origin, if there is one, is the group's, and makes it so for the first
 /// replica of a new group.
 ///
@@ -146,13 +143,10 @@ pub(crate) async fn is_usable(front: &Front, cluster: &str) -> Result<(), String
 /// As [`is_usable`].
 pub(crate) async fn is_writable(front: &Front, cluster: &str) -> Result<(), String> {
     is_usable(front, cluster).await?;
-    let Some(origin) = front.origin() else { return Ok(()) };
-    match tokio::time::timeout(PROBE_MAX, origin.takes_writes()).await {
-        Ok(Err(error)) => Err(format!(
-            "its object store takes nothing, and jobs that are done wait for it: {}",
-            steading_base::in_one_line(&error)
+    match front.origin().and_then(Origin::refusal) {
+        Some(why) => Err(format!(
+            "its object store refuses writes, and jobs that are done may wait for it: {why}"
         )),
-        // A disk that is busy is not full.
-        Ok(Ok(())) | Err(_) => Ok(()),
+        None => Ok(()),
     }
 }

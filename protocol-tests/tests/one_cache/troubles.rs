@@ -1,9 +1,6 @@
 //! What goes wrong with a cache on a bad day, and what people can do about it.
 
-use std::fs;
-
 use steading_protocol_tests::cluster::Cluster;
-use steading_protocol_tests::farm::wait_for;
 
 use super::{isolates, submit};
 use crate::STEAD;
@@ -65,9 +62,9 @@ fn builds_are_right_whatever_is_done_to_the_stores_and_bad_entries_can_be_remove
     sh("rm -r origin/ac; touch origin/ac; printf new >web/input");
     build(0, "`program`: the result is not kept: the action cache says: the origin cannot write");
     assert!(!cluster.farm().log("a").contains("does not take this yet"));
-    sh("rm -f origin/known/probe; mkdir -p origin/known/probe/in-the-way");
-    wait_for("its word", || cluster.stead(&["status"]).contains("its object store takes nothing"));
-    fs::remove_dir_all(dir.join("origin/known/probe")).expect("the operator mends it");
+    assert!(cluster.stead(&["status"]).contains("its object store refuses writes"));
+    sh("rm origin/ac");
+    build(0, "has new and 4.");
     assert!(!cluster.stead(&["status"]).contains("object store"));
 }
 
@@ -81,12 +78,13 @@ fn cached_steps_heed_cache_mode_and_are_known_again_behind_a_new_step() {
         let project = cluster.farm().project("web", pipeline, &[("input", input), ("empty", "")]);
         submit(&cluster, &project, &[])["cacheable"]["hit"].clone()
     };
-    for (mode, hits) in [("read", 0), ("read", 0), ("write-only", 0), ("none", 0), ("read", 1)] {
+    let misses = ["none", "read", "read", "write-only", "write-only", "none"].map(|it| (it, 0));
+    for (mode, hits) in misses.into_iter().chain([("read", 1)]) {
         assert_eq!(build(&format!("cache-mode: {mode}\n{PIPELINE}"), "one"), hits, "{mode}");
     }
     let new = "{run: touch b, x-steading: {cache: {inputs: [], outputs: [b]}}}\n      - {run: cat";
     build(&PIPELINE.replace("{run: cat", new), "two");
-    let told = cluster.stead(&["explain", "6"]);
+    let told = cluster.stead(&["explain", "8"]);
     let why = Vec::from_iter(told.split("again, because ").skip(1));
     assert!(why.len() == 1 && why[0].starts_with("the input `input` changed"), "{told}");
 }

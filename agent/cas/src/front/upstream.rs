@@ -279,7 +279,7 @@ impl Upstream {
                 let send = |group: Vec<Digest>| async move {
                     let upload = || Box::pin(blobs.upload(&self.store, &group, None));
                     let is_sent =
-                        !*is_away.lock() && self.offer(BlobsError::is_transient, upload).await;
+                        !*is_away.lock() && self.offer(BlobsError::passes_soon, upload).await;
                     *is_away.lock() |= !is_sent && self.rests();
                     let (paid, at) = (&mut self.queue.lock().paid, is_sent.then(Instant::now));
                     for digest in group {

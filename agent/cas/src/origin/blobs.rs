@@ -168,9 +168,9 @@ impl Origin {
                 } else {
                     let mut parts = self.parts(&path).await?;
                     for part in bytes.chunks(PART_BYTES) {
-                        push(&mut parts, bytes.slice_ref(part), &path).await?;
+                        self.push(&mut parts, bytes.slice_ref(part), &path).await?;
                     }
-                    finish(parts, &path).await?;
+                    self.finish(parts, &path).await?;
                     self.mounted().await?;
                 }
                 self.0.known.insert(self.key(function, &digest));
@@ -255,7 +255,7 @@ impl Origin {
             if part.is_empty() {
                 break;
             }
-            push(&mut parts, part.into(), &path).await?;
+            self.push(&mut parts, part.into(), &path).await?;
         }
         if hasher.finish() != *digest {
             let aborted = parts.abort().await;
@@ -263,7 +263,7 @@ impl Origin {
             store.discard(function, digest, &file);
             return Ok(false);
         }
-        finish(parts, &path).await?;
+        self.finish(parts, &path).await?;
         self.mounted().await?;
         self.0.known.insert(self.key(function, digest));
         Ok(true)
@@ -294,22 +294,27 @@ impl Origin {
 
     pub(super) async fn parts(&self, path: &ObjectPath) -> Result<WriteMultipart, OriginError> {
         let upload = self.0.objects.put_multipart(path).await;
-        let upload = upload.map_err(|source| object_error("write", path, source))?;
+        let upload = upload.map_err(|source| self.refused(path, source))?;
         Ok(WriteMultipart::new_with_chunk_size(upload, PART_BYTES))
     }
-}
 
-pub(super) async fn push(
-    parts: &mut WriteMultipart,
-    part: Bytes,
-    path: &ObjectPath,
-) -> Result<(), OriginError> {
-    let room = parts.wait_for_capacity(PARTS_MAX).await;
-    room.map_err(|source| object_error("write", path, source))?;
-    parts.put(part);
-    Ok(())
-}
+    pub(super) async fn push(
+        &self,
+        parts: &mut WriteMultipart,
+        part: Bytes,
+        path: &ObjectPath,
+    ) -> Result<(), OriginError> {
+        let room = parts.wait_for_capacity(PARTS_MAX).await;
+        room.map_err(|source| self.refused(path, source))?;
+        parts.put(part);
+        Ok(())
+    }
 
-pub(super) async fn finish(parts: WriteMultipart, path: &ObjectPath) -> Result<(), OriginError> {
-    parts.finish().await.map(drop).map_err(|source| object_error("write", path, source))
+    pub(super) async fn finish(
+        &self,
+        parts: WriteMultipart,
+        path: &ObjectPath,
+    ) -> Result<(), OriginError> {
+        parts.finish().await.map(drop).map_err(|source| self.refused(path, source))
+    }
 }

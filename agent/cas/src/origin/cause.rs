@@ -10,6 +10,27 @@ use steading_base::causes;
 #[derive(Debug)]
 pub struct Cause(pub(super) object_store::Error);
 
+impl Cause {
+    /// Whether it stays until somebody does something. A bucket that is busy or out of reach comes back by itself.
+    pub(crate) fn lasts(&self) -> bool {
+        use io::ErrorKind::{
+            NotADirectory, PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull,
+        };
+        let kind = causes(&self.0).find_map(|it| it.downcast_ref()).map(io::Error::kind);
+        matches!(self.0, object_store::Error::PermissionDenied { .. })
+            || matches!(
+                kind,
+                Some(
+                    NotADirectory
+                        | PermissionDenied
+                        | QuotaExceeded
+                        | ReadOnlyFilesystem
+                        | StorageFull
+                )
+            )
+    }
+}
+
 impl fmt::Display for Cause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut said = self.0.to_string();
@@ -38,6 +59,15 @@ mod tests {
     #[derive(Debug, thiserror::Error)]
     #[error("{0}")]
     struct Link(&'static str, #[source] Box<dyn Error + Send + Sync>);
+
+    #[test]
+    fn a_disk_that_is_full_stays_so_and_a_connection_that_broke_does_not() {
+        let lasts = |kind: io::ErrorKind| {
+            let source = Box::new(io::Error::from(kind));
+            Cause(object_store::Error::Generic { store: "any", source }).lasts()
+        };
+        assert!(lasts(io::ErrorKind::StorageFull) && !lasts(io::ErrorKind::ConnectionReset));
+    }
 
     #[test]
     fn nothing_is_said_twice_and_nothing_is_left_out() {

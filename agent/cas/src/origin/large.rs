@@ -4,7 +4,7 @@ use bytes::Bytes;
 use futures_util::{Stream, StreamExt as _, stream};
 use object_store::ObjectStoreExt as _;
 
-use super::blobs::{PART_BYTES, finish, push};
+use super::blobs::PART_BYTES;
 use super::{Origin, OriginError, object_error};
 
 impl Origin {
@@ -21,9 +21,9 @@ impl Origin {
         let path = self.path(name.iter().copied());
         let mut upload = self.parts(&path).await?;
         while let Some(part) = parts.next().await {
-            push(&mut upload, part, &path).await?;
+            self.push(&mut upload, part, &path).await?;
         }
-        finish(upload, &path).await?;
+        self.finish(upload, &path).await?;
         self.mounted().await
     }
 

@@ -121,8 +121,8 @@ struct Inner {
     doubts: read::Doubts,
     packs: packs::Packs,
     collector: condemned::Heard,
-    /// When it was last tried and took something, unless a write has failed since.
-    tried: parking_lot::Mutex<Option<Instant>>,
+    /// The last write that failed: where, when, why.
+    refused: parking_lot::Mutex<Option<(ObjectPath, Instant, String)>>,
 }
 
 impl Origin {
@@ -192,7 +192,7 @@ impl Origin {
             doubts: read::Doubts::default(),
             packs: packs::Packs::default(),
             collector: condemned::Heard::default(),
-            tried: <_>::default(),
+            refused: <_>::default(),
         };
         Self(Arc::new(inner), Space::UNDIVIDED)
     }
@@ -370,7 +370,7 @@ impl Origin {
         match self.0.objects.put_opts(path, bytes, create).await {
             Ok(_) => self.mounted().await.map(|()| true),
             Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
-            Err(source) => Err(object_error("create", path, source)),
+            Err(source) => Err(self.refused(path, source)),
         }
     }
 
@@ -385,8 +385,8 @@ impl Origin {
 
     async fn write(&self, path: &ObjectPath, bytes: Bytes) -> Result<(), OriginError> {
         let put = self.0.objects.put(path, PutPayload::from_bytes(bytes)).await;
-        let put = put.inspect_err(|_| *self.0.tried.lock() = None);
-        put.map_err(|source| object_error("write", path, source))?;
+        put.map_err(|source| self.refused(path, source))?;
+        self.0.refused.lock().take_if(|(refused, ..)| refused == path);
         self.mounted().await
     }
 

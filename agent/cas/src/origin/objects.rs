@@ -10,9 +10,8 @@ use object_store::path::Path as ObjectPath;
 use super::{Origin, OriginError, TRANSFERS_MAX, object_error};
 use crate::actions::decode_any;
 
-/// For how long an origin that took a probe is believed to take more, and the probe: more than fits into an inode.
-const TRIED_FOR: Duration = Duration::from_secs(30);
-static PROBE: [u8; 4_096] = [1; 4_096];
+/// For how long a write that failed is told of. Who waits with one tries it again sooner.
+const REFUSAL_KEPT: Duration = Duration::from_secs(60);
 
 /// An object that is there.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,17 +22,19 @@ pub struct Listed {
 }
 
 impl Origin {
-    /// Whether it takes what is written, by a probe where that is not known.
-    ///
-    /// # Errors
-    ///
-    /// [`OriginError`].
-    pub async fn takes_writes(&self) -> Result<(), OriginError> {
-        if self.0.tried.lock().is_none_or(|at| at.elapsed() > TRIED_FOR) {
-            self.write(&self.path(["known", "probe"]), Bytes::from_static(&PROBE)).await?;
-            *self.0.tried.lock() = Some(Instant::now());
-        }
-        Ok(())
+    /// Why the last write that failed did, if that was a moment ago and it has not been made since. No probe could tell:
+    /// a disk that is nearly full takes small files.
+    pub fn refusal(&self) -> Option<String> {
+        let (_, at, why) = self.0.refused.lock().clone()?;
+        (at.elapsed() < REFUSAL_KEPT).then_some(why)
+    }
+
+    /// The error of a write, remembered.
+    pub(super) fn refused(&self, path: &ObjectPath, source: object_store::Error) -> OriginError {
+        let error = object_error("write", path, source);
+        let why = steading_base::in_one_line(&error);
+        *self.0.refused.lock() = Some((path.clone(), Instant::now(), why));
+        error
     }
 
     /// See [`Front::forget`](crate::Front::forget).

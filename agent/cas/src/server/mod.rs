@@ -144,7 +144,7 @@ impl From<OriginError> for Status {
             OriginError::Object { ref source, .. } => {
                 tracing::error!(%error, cause = steading_base::in_one_line(source), "the origin failed");
                 metrics::counter!("steading_object_store_failures_total").increment(1);
-                out_of_order(match of_the_system(source) {
+                let status = match of_the_system(source) {
                     _ if is_full(source) => Self::resource_exhausted(
                         "the directory where the farm keeps its blobs is full: free some of it",
                     ),
@@ -152,7 +152,8 @@ impl From<OriginError> for Status {
                     None => {
                         Self::unavailable("the origin cannot be reached: see the coordinator's log")
                     }
-                })
+                };
+                if source.lasts() { out_of_order(status) } else { status }
             }
             OriginError::Busy(_) => Self::unavailable(error.to_string()),
             OriginError::Setting { .. }
