@@ -1,11 +1,11 @@
-//! What GitHub accepts and refuses, as we understand it: `cases/workflows.txt`.
+//! What GitHub accepts and refuses, as we understand it: `workflows.txt`.
 
 use steading_pipeline::parse;
 
 #[test]
 fn every_case_is_accepted_or_refused_as_it_says() {
     let (mut passed, mut failures) = (0, Vec::new());
-    for (number, line) in include_str!("cases/workflows.txt").lines().enumerate() {
+    for (number, line) in include_str!("workflows.txt").lines().enumerate() {
         if line.trim().is_empty() || line.starts_with('#') {
             continue;
         }
