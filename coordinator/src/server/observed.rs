@@ -51,6 +51,7 @@ impl Coordinator {
         // They are there before they are needed: from none to one is no increase.
         counter!("steading_preemptions_total").increment(0);
         counter!("steading_farm_retries_total").increment(0);
+        counter!("steading_object_store_failures_total").increment(0);
         let state = parts.replica.view();
         // One that its matrix holds back waits for no agent.
         let mut free = state.queued().into_iter().filter(|job| !state.is_at_max_parallel(job));
