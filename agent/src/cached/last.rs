@@ -128,7 +128,8 @@ impl Last {
     pub(super) async fn note(&self, request: &Request, key: Arc<Key>) {
         let note = async {
             self.read(self.entries.first()?).await?;
-            let parts = (!self.has(request, &key)).then(|| key.parts(request))?;
+            let is_new = request.scopes.writes() && !self.has(request, &key);
+            let parts = is_new.then(|| key.parts(request))?;
             let list = off_thread(move || packed(&list(&key.input_folder))).await?;
             let list = self.blobs.put(list.into()).await.ok()?;
             self.new.lock().insert(request.name.clone(), (parts, list.to_string()))

@@ -145,7 +145,7 @@ async fn run_in_scratch(
     } else {
         Box::pin(step.find_or_execute(log, cancel)).await?
     };
-    if let Some(behind) = step.context.behind.filter(|_| request.scopes.writes()) {
+    if let Some(behind) = step.context.behind {
         behind.remember(request, step.key).await;
     }
     Ok(ran)
@@ -226,7 +226,8 @@ impl Step<'_, '_> {
             match decided {
                 Decided::Build => return self.build(log, cancel).await,
                 Decided::Unclaimed => break,
-                Decided::Published | Decided::Failed(_) if !self.request.scopes.reads() => break,
+                Decided::Published if !self.request.scopes.reads() => break,
+                Decided::Failed(_) if !self.request.scopes.reads() => (),
                 Decided::Published => (),
                 Decided::Failed(detail) => {
                     if let Some(ran) = self.replay_failure(&detail, log).await {

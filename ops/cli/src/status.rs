@@ -167,7 +167,7 @@ fn problems(
     }
     if !group.object_store_error.is_empty() {
         found.push(format!(
-            "the leader takes no runs, for {}; see runbooks/not-ready.md",
+            "the leader may take no runs, for {}; see runbooks/not-ready.md",
             clean(&group.object_store_error)
         ));
     }

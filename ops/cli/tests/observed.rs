@@ -47,7 +47,7 @@ fn a_coordinator_without_its_object_store_is_not_ready_and_one_without_its_folde
     assert!(coordinator.get("/readyz").1.contains("its object store cannot be used"));
     let status = || place.run(&["status", "--coordinator", &at]).out;
     assert!(
-        status().contains("takes no runs, for its object store cannot be used"),
+        status().contains("may take no runs, for its object store cannot be used"),
         "{}",
         status()
     );

@@ -13,21 +13,16 @@ pub struct Cause(pub(super) object_store::Error);
 impl Cause {
     /// Whether it stays until somebody does something. A bucket that is busy or out of reach comes back by itself.
     pub(crate) fn lasts(&self) -> bool {
-        use io::ErrorKind::{
-            NotADirectory, PermissionDenied, QuotaExceeded, ReadOnlyFilesystem, StorageFull,
-        };
-        let kind = causes(&self.0).find_map(|it| it.downcast_ref()).map(io::Error::kind);
-        matches!(self.0, object_store::Error::PermissionDenied { .. })
-            || matches!(
-                kind,
-                Some(
-                    NotADirectory
-                        | PermissionDenied
-                        | QuotaExceeded
-                        | ReadOnlyFilesystem
-                        | StorageFull
-                )
-            )
+        match &self.0 {
+            object_store::Error::Generic { store: "LocalFileSystem", .. } => true,
+            // A status of HTTP is told in words alone.
+            object_store::Error::Generic { .. } => {
+                let said = self.to_string();
+                said.contains("507 Insufficient Storage") || said.contains("QuotaExceeded")
+            }
+            // Denied, or no such bucket.
+            _ => true,
+        }
     }
 }
 
@@ -62,11 +57,15 @@ mod tests {
 
     #[test]
     fn a_disk_that_is_full_stays_so_and_a_connection_that_broke_does_not() {
-        let lasts = |kind: io::ErrorKind| {
-            let source = Box::new(io::Error::from(kind));
-            Cause(object_store::Error::Generic { store: "any", source }).lasts()
-        };
-        assert!(lasts(io::ErrorKind::StorageFull) && !lasts(io::ErrorKind::ConnectionReset));
+        for (store, said, lasts) in [
+            ("LocalFileSystem", "No space left on device", true),
+            ("S3", "status code: 507 Insufficient Storage", true),
+            ("S3", "status code: 503 Service Unavailable", false),
+            ("S3", "connection reset", false),
+        ] {
+            let cause = Cause(object_store::Error::Generic { store, source: said.into() });
+            assert_eq!(cause.lasts(), lasts, "{said}");
+        }
     }
 
     #[test]

@@ -29,11 +29,13 @@ impl Origin {
         (at.elapsed() < REFUSAL_KEPT).then_some(why)
     }
 
-    /// The error of a write, remembered.
+    /// The error of a write, remembered if it will not pass by itself.
     pub(super) fn refused(&self, path: &ObjectPath, source: object_store::Error) -> OriginError {
         let error = object_error("write", path, source);
-        let why = steading_base::in_one_line(&error);
-        *self.0.refused.lock() = Some((path.clone(), Instant::now(), why));
+        if matches!(&error, OriginError::Object { source, .. } if source.lasts()) {
+            let why = steading_base::in_one_line(&error);
+            *self.0.refused.lock() = Some((path.clone(), Instant::now(), why));
+        }
         error
     }
 
