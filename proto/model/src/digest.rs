@@ -27,6 +27,8 @@ impl DigestFunction {
     }
 }
 
+const DIGITS: &[u8; 16] = b"0123456789abcdef";
+
 /// Names a blob: its 32-byte hash and its size. The size is part of the name,
 /// so that a reader can bound what it accepts before it reads a byte.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -53,7 +55,7 @@ pub enum ParseDigestError {
 impl Digest {
     /// The hash in 64 lower-case hexadecimal digits.
     pub fn hash_hex(&self) -> String {
-        let digit = |half: u8| char::from(b"0123456789abcdef"[usize::from(half)]);
+        let digit = |half: u8| char::from(DIGITS[usize::from(half)]);
         let mut text = String::with_capacity(64);
         for byte in self.hash {
             text.push(digit(byte >> 4));
@@ -80,12 +82,17 @@ impl Digest {
     }
 }
 
+/// By a table: no processor guesses whether a hash's next digit is a letter.
 fn nibble(digit: u8) -> Result<u8, ParseDigestError> {
-    match digit {
-        b'0'..=b'9' => Ok(digit - b'0'),
-        b'a'..=b'f' => Ok(digit - b'a' + 10),
-        _ => Err(ParseDigestError::Hash),
-    }
+    const VALUES: [Option<u8>; 256] = {
+        let (mut values, mut value) = ([None; 256], 0);
+        while value < DIGITS.len() {
+            values[DIGITS[value] as usize] = Some(value as u8);
+            value += 1;
+        }
+        values
+    };
+    VALUES[usize::from(digit)].ok_or(ParseDigestError::Hash)
 }
 
 impl fmt::Display for Digest {
