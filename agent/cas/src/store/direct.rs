@@ -11,6 +11,7 @@
 use std::fs::File;
 use std::io::Write as _;
 
+use nix::errno::Errno;
 use nix::fcntl::{OFlag, openat};
 use nix::sys::stat::Mode;
 use nix::unistd::{UnlinkatFlags, unlinkat};
@@ -48,11 +49,12 @@ impl Store {
         let path = self.blob_path(function, digest);
         let flags = OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_WRONLY | OFlag::O_CLOEXEC;
         let mode = Mode::from_bits_truncate(BLOB_MODE);
-        let Ok(mut file) =
-            openat(shared.folders.blobs(), path.as_str(), flags, mode).map(File::from)
-        else {
-            return false;
+        let create = || openat(shared.folders.blobs(), path.as_str(), flags, mode);
+        let created = match create() {
+            Err(Errno::ENOENT) => shared.make_folders(&path).and_then(|_| create()),
+            created => created,
         };
+        let Ok(mut file) = created.map(File::from) else { return false };
         let is_whole = file.write_all(bytes).is_ok() && finish(&file, BLOB_MODE).is_ok();
         if is_whole {
             self.enter(function, digest, &mut shared.index());
@@ -92,6 +94,12 @@ mod tests {
             assert_eq!(fs::read(&file).unwrap(), bytes);
             fs::remove_file(&file).unwrap();
         }
+    }
+
+    #[test]
+    fn the_first_blob_of_a_folder_takes_the_short_way_too() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(open(dir.path()).put_directly(Blake3, &digest_of(Blake3, b"one"), b"one"));
     }
 
     #[test]
