@@ -26,7 +26,7 @@ use tonic::codegen::http;
 use tower::Service;
 use tower::util::BoxCloneSyncService;
 
-use crate::blobs::{BlobsError, is_away};
+use crate::blobs::{BlobsError, is_away, status_passes_soon};
 use crate::hash::digest_of;
 use crate::store::{Store, hash_reader, read_at};
 pub(crate) use batch::{BATCH_READ_PATH, OWN_FRAME_BYTES_MIN};
@@ -119,6 +119,7 @@ impl RemoteBlobs {
             match Box::pin(ask()).await {
                 Err(BlobsError::Remote(status))
                     if is_away(&status)
+                        && status_passes_soon(&status)
                         && since.get_or_insert_with(tokio::time::Instant::now).elapsed()
                             < self.patience =>
                 {

@@ -4,7 +4,19 @@
 use std::error::Error;
 use std::{fmt, io};
 
+use nix::errno::Errno;
 use steading_base::causes;
+
+/// What a busy machine says, or a file server that is away.
+const PASSING: [Errno; 7] = [
+    Errno::EAGAIN,
+    Errno::EINTR,
+    Errno::EMFILE,
+    Errno::ENFILE,
+    Errno::ENOMEM,
+    Errno::ESTALE,
+    Errno::ETIMEDOUT,
+];
 
 /// Why a store of objects did not do it, in one line. Its source is what the system said, if anything.
 #[derive(Debug)]
@@ -14,14 +26,20 @@ impl Cause {
     /// Whether it stays until somebody does something. A bucket that is busy or out of reach comes back by itself.
     pub(crate) fn lasts(&self) -> bool {
         match &self.0 {
-            object_store::Error::Generic { store: "LocalFileSystem", .. } => true,
+            object_store::Error::Generic { store: "LocalFileSystem", .. } => {
+                let number =
+                    causes(&self.0).find_map(|it| it.downcast_ref::<io::Error>()?.raw_os_error());
+                !number.is_some_and(|it| PASSING.contains(&Errno::from_raw(it)))
+            }
             // A status of HTTP is told in words alone.
             object_store::Error::Generic { .. } => {
                 let said = self.to_string();
                 said.contains("507 Insufficient Storage") || said.contains("QuotaExceeded")
             }
-            // Denied, or no such bucket.
-            _ => true,
+            object_store::Error::NotFound { .. }
+            | object_store::Error::PermissionDenied { .. }
+            | object_store::Error::Unauthenticated { .. } => true,
+            _ => false,
         }
     }
 }
@@ -57,8 +75,12 @@ mod tests {
 
     #[test]
     fn a_disk_that_is_full_stays_so_and_a_connection_that_broke_does_not() {
+        for (said, lasts) in [(Errno::ENOSPC, true), (Errno::EROFS, true), (Errno::EMFILE, false)] {
+            let source = Link("cannot write", io::Error::from(said).into()).into();
+            let cause = Cause(object_store::Error::Generic { store: "LocalFileSystem", source });
+            assert_eq!(cause.lasts(), lasts, "{said}");
+        }
         for (store, said, lasts) in [
-            ("LocalFileSystem", "No space left on device", true),
             ("S3", "status code: 507 Insufficient Storage", true),
             ("S3", "status code: 503 Service Unavailable", false),
             ("S3", "connection reset", false),

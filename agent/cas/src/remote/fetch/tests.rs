@@ -101,6 +101,18 @@ async fn of_a_holders_refusal_only_the_code_is_heard() {
     }
 }
 
+#[tokio::test(start_paused = true)]
+async fn an_election_is_waited_for_and_an_operator_is_not() {
+    let mut read_only = Status::unavailable("the origin cannot write");
+    read_only.metadata_mut().insert(crate::blobs::OUT_OF_ORDER, 1.into());
+    for (said, waits) in [(Status::unavailable("no leader"), true), (read_only, false)] {
+        let refuses = tower::service_fn(move |_| std::future::ready(Ok(said.clone().into_http())));
+        let (remote, began) = (RemoteBlobs::new(refuses, String::new()).patient(), Instant::now());
+        crate::Blobs::Remote(remote).put("a layer".into()).await.unwrap_err();
+        assert_eq!(began.elapsed() > Duration::ZERO, waits);
+    }
+}
+
 struct Stage {
     _dir: tempfile::TempDir,
     all: Routes,
