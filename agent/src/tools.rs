@@ -103,10 +103,7 @@ impl JobDoor {
         let Some(open) = self.open.get() else { return false };
         for tool in TOOLS.iter().filter(|tool| !tool.told_by.is_empty()) {
             // A secret that is not there leaves an empty one.
-            let said = |begin: &&str| {
-                env.iter().any(|(name, it)| name.starts_with(begin) && !it.is_empty())
-            };
-            if !tool.told_by.iter().any(said) {
+            if !env.iter().any(|(name, it)| tool.is_told_by(name) && !it.is_empty()) {
                 env.extend(tool.variables(open.address, &open.token));
             }
         }

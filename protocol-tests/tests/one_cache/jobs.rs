@@ -165,6 +165,10 @@ jobs:
         env: {KEY: '${{ github.ref_name }}', DEPLOY: '${{ secrets.DEPLOY }}'}
       - run: test -z "$TURBO_API" -a -n "$NX_SELF_HOSTED_REMOTE_CACHE_SERVER"
         env: {TURBO_TOKEN: of-another-cache}
+      - run: test -n "$SCCACHE_WEBDAV_ENDPOINT" -a -n "$CCACHE_REMOTE_STORAGE"
+        env: {SCCACHE_DIRECT: 'true', SCCACHE_WEBDAV_KEY_PREFIX: a, CCACHE_REMOTE_ONLY: 'true'}
+      - run: test -z "$SCCACHE_WEBDAV_ENDPOINT$CCACHE_REMOTE_STORAGE"
+        env: {SCCACHE_REDIS_ENDPOINT: elsewhere, CCACHE_CONFIGPATH: its-own}
       - run: test "$SCCACHE_SERVER_UDS" = "$RUNNER_TEMP/sccache.sock" -a "$SCCACHE_SERVER_PORT" != 4226
 "#;
 

@@ -12,8 +12,8 @@ pub struct Tool {
     pub name: &'static str,
     /// Files at the top of a source of which one shows that it is used.
     pub signs: &'static [&'static str],
-    /// What the variables begin with by which somebody has told it of another cache. Without any, jobs do not tell it of
-    /// their door: its own files may say what does not go with that.
+    /// The variables by which somebody has told it of another cache; with `_` at the end, all that begin so. Without any,
+    /// jobs do not tell it of their door: its own files may say what does not go with that.
     pub told_by: &'static [&'static str],
     /// `{address}` and `{token}` stand for the door's, here and in `file`.
     variables: &'static [(&'static str, &'static str)],
@@ -61,7 +61,7 @@ pub const TOOLS: [Tool; 10] = [
     Tool {
         name: "ccache",
         signs: &[],
-        told_by: &["CCACHE_REMOTE_", "CCACHE_SECONDARY_", "CCACHE_CONFIGPATH"],
+        told_by: &["CCACHE_REMOTE_STORAGE", "CCACHE_SECONDARY_STORAGE", "CCACHE_CONFIGPATH"],
         variables: &[("CCACHE_REMOTE_STORAGE", "http://{address}/ccache|bearer-token={token}")],
         file: None,
     },
@@ -114,10 +114,15 @@ pub const TOOLS: [Tool; 10] = [
             "SCCACHE_GCS_",
             "SCCACHE_GHA_",
             "SCCACHE_MEMCACHED",
+            "SCCACHE_MEMCACHED_",
             "SCCACHE_MULTILEVEL_",
             "SCCACHE_OSS_",
             "SCCACHE_REDIS",
-            "SCCACHE_WEBDAV_",
+            "SCCACHE_REDIS_",
+            "SCCACHE_WEBDAV_ENDPOINT",
+            "SCCACHE_WEBDAV_PASSWORD",
+            "SCCACHE_WEBDAV_TOKEN",
+            "SCCACHE_WEBDAV_USERNAME",
         ],
         variables: &[
             ("SCCACHE_WEBDAV_ENDPOINT", "http://{address}/sccache"),
@@ -128,7 +133,7 @@ pub const TOOLS: [Tool; 10] = [
     Tool {
         name: "turbo",
         signs: &["turbo.json", "turbo.jsonc"],
-        told_by: &["TURBO_API", "TURBO_TOKEN", "TURBO_TEAM", "VERCEL_ARTIFACTS_"],
+        told_by: &["TURBO_API", "TURBO_TOKEN", "TURBO_TEAM", "TURBO_TEAMID", "VERCEL_ARTIFACTS_"],
         variables: &[
             ("TURBO_API", "http://{address}"),
             ("TURBO_TOKEN", "{token}"),
@@ -145,6 +150,11 @@ impl Tool {
         signs: &'static [&'static str],
     ) -> Self {
         Self { name, signs, told_by: &[], variables: &[], file: Some(file) }
+    }
+
+    /// Whether a variable of this name tells it of another cache.
+    pub fn is_told_by(&self, name: &str) -> bool {
+        self.told_by.iter().any(|it| name == *it || it.ends_with('_') && name.starts_with(it))
     }
 
     /// What tells it of this door; none where only a file does.
