@@ -14,9 +14,10 @@ mod tools;
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::header::CONTENT_TYPE;
 use hyper::{Request, Response};
@@ -40,8 +41,8 @@ use crate::front::{Front, Upstream};
 use crate::server::{Access, Scope, Wish, Writing, services};
 pub use tools::{TOKEN_VARIABLE, TOOLS, Tool, URL_VARIABLE};
 
-/// Connections at once; for another one the oldest goes. Bazel has up to a hundred.
-const CONNECTIONS_MAX: usize = 512;
+/// Connections at once; for another one the oldest goes that is idle, or else the oldest. Bazel has up to a hundred.
+const CONNECTIONS_MAX: usize = if cfg!(test) { 32 } else { 512 };
 
 /// How long a request's head may take.
 const HEAD_MAX: Duration = Duration::from_secs(30);
@@ -149,7 +150,8 @@ impl Door {
             .http2()
             .initial_stream_window_size(stream)
             .initial_connection_window_size(connection);
-        let (mut connections, mut open) = (JoinSet::new(), VecDeque::<AbortHandle>::new());
+        let (mut connections, mut open) =
+            (JoinSet::new(), VecDeque::<(AbortHandle, Weak<()>)>::new());
         loop {
             let Ok((stream, _)) = listener.accept().await else {
                 tokio::time::sleep(ACCEPT_REST).await;
@@ -158,20 +160,25 @@ impl Door {
             // Small answers must not wait for an acknowledgement. Best effort.
             let _ = stream.set_nodelay(true);
             while connections.try_join_next().is_some() {}
-            open.retain(|connection| !connection.is_finished());
+            open.retain(|(connection, _)| !connection.is_finished());
             if open.len() >= CONNECTIONS_MAX {
-                open.pop_front().inspect(|oldest| oldest.abort());
+                let idle = open.iter().position(|(_, uses)| uses.strong_count() <= 1);
+                open.remove(idle.unwrap_or(0)).inspect(|(connection, _)| connection.abort());
             }
             let (door, routes, server) = (self.clone(), routes.clone(), server.clone());
+            // Held by the connection, and by each request until the last byte of its answer.
+            let used = Arc::new(());
+            let uses = Arc::downgrade(&used);
             let answer = hyper::service::service_fn(move |request| {
-                Box::pin(door.clone().answer(routes.clone(), request))
+                Box::pin(door.clone().answer(routes.clone(), request, Arc::clone(&used)))
             });
-            open.push_back(connections.spawn(async move {
+            let connection = connections.spawn(async move {
                 let serve = |stream| server.serve_connection(TokioIo::new(stream), answer);
                 if let Err(error) = corked::over(stream, serve).await {
                     tracing::debug!(%error, "a tool's connection broke");
                 }
-            }));
+            });
+            open.push_back((connection, uses));
         }
     }
 
@@ -179,12 +186,20 @@ impl Door {
         self,
         routes: Routes,
         request: Request<Incoming>,
+        used: Arc<()>,
     ) -> Result<Response<Body>, Infallible> {
         let kind = request.headers().get(CONTENT_TYPE);
-        match kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
-            true => routes.oneshot(request).await,
-            false => Ok(self.answer_keyed(request).await),
-        }
+        let answer = match kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+        {
+            true => routes.oneshot(request).await?,
+            false => self.answer_keyed(request).await,
+        };
+        // Unlike `map_frame` it leaves the body its length.
+        let hold = move |error| {
+            let _used = &used;
+            error
+        };
+        Ok(answer.map(|body| Body::new(body.map_err(hold))))
     }
 }
 

@@ -276,6 +276,24 @@ async fn results_and_assets_go_from_door_to_door_by_the_token_alone() {
     }
 }
 
+#[tokio::test]
+async fn where_connections_are_too_many_an_idle_one_goes_and_no_download() {
+    let (farm, large) = (Farm::new(), "x".repeat(30 << 20));
+    let door = farm.door(u64::MAX).await;
+    door.ask("PUT", "/gradle/abc", BEARER, &large).await;
+    let mut download = TcpStream::connect(door.address).await.unwrap();
+    let request =
+        format!("GET /gradle/abc HTTP/1.1\r\nhost: a\r\nconnection: close\r\n{BEARER}\r\n");
+    download.write_all(request.as_bytes()).await.unwrap();
+    download.read_u8().await.unwrap();
+    let mut idle = Vec::new();
+    for _ in 0..=CONNECTIONS_MAX {
+        idle.push(TcpStream::connect(door.address).await.unwrap());
+    }
+    idle[0].read_u8().await.unwrap_err();
+    assert!(download.read_to_end(&mut Vec::new()).await.unwrap() > large.len());
+}
+
 struct Farm {
     dir: tempfile::TempDir,
     routes: Routes,
