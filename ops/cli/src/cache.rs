@@ -163,7 +163,8 @@ fn verified(found: &v1::SurveyResponse, has_read: bool) -> String {
         vec![it.stored.unwrap_or_default().blobs.to_string(), it.missing.to_string(), corrupt]
     });
     for it in found.projects.iter().filter(|it| it.missing > 0) {
-        text += &format!("missing in {}, among others:\n", clean(&it.project));
+        let more = if it.missing > it.missing_digests.len() as u64 { ", among others" } else { "" };
+        text += &format!("missing in {}{more}:\n", clean(&it.project));
         text.extend(it.missing_digests.iter().map(|digest| format!("  {}\n", clean(digest))));
     }
     text

@@ -1,5 +1,6 @@
 //! `stead door`: the farm's cache for the build tools of this machine.
 
+use std::io::IsTerminal as _;
 use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -53,7 +54,7 @@ const KEEP_EVERY: Duration = Duration::from_secs(2);
 #[derive(Args, Debug)]
 pub struct Door {
     /// Whose cache
-    #[arg(long, value_name = "NAME", default_value = "default")]
+    #[arg(long, value_name = "NAME", default_value = "default", env = "STEADING_PROJECT")]
     project: String,
     /// On loopback. Whoever has the token of the printed lines comes in
     #[arg(long, value_name = "ADDRESS", default_value = ADDRESS)]
@@ -94,7 +95,9 @@ pub async fn run(args: Door) -> Result<Ended, Failure> {
     let context = named.or_else(context::default_path).ok_or_else(no_home)?;
     let (tokens, tokens_in) = (tokens(&context, None)?, Some(context.with_extension(TOKENS)));
     if let Some(tool) = TOOLS.iter().find(|tool| Some(tool.name) == args.lines.as_deref()) {
-        eprintln!("for {}:", tool.place());
+        if std::io::stdout().is_terminal() {
+            eprintln!("for {}:", tool.place());
+        }
         return out::print(tool.lines(args.listen, &tokens[0])).map(|()| Ended::Success);
     }
     let farm = context::require(&args.farm)?;
@@ -125,6 +128,9 @@ pub async fn run(args: Door) -> Result<Ended, Failure> {
     );
     let end = async {
         signals.next().await;
+        if timeout(Duration::ZERO, door.drained()).await.is_err() {
+            eprintln!("sending what tools have put; a second signal ends that");
+        }
         tokio::select! {
             drained = timeout(DRAIN_MAX, door.drained()) => drained.is_ok(),
             () = signals.next() => false,
@@ -221,7 +227,7 @@ async fn tell_troubles(door: &Served) -> std::convert::Infallible {
         while fared.changed().await.is_ok() {
             let why = fared.borrow_and_update().trouble.clone().unwrap_or_default();
             eprintln!(
-                "warning: the farm's cache misses something, and builds go on: {}",
+                "warning: something was not fetched or kept, and builds go on: {}",
                 clean(&why)
             );
             tokio::time::sleep(TOLD_EVERY).await;

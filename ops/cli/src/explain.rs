@@ -9,7 +9,7 @@ use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::reach::{Reach, run_id};
 use crate::screen::render::executed_again;
-use crate::text::{clean, count, date};
+use crate::text::{clean, columns, count, date, folded};
 
 /// Prints a line a job, what became of its earlier attempts, and why cached steps ran again.
 ///
@@ -34,7 +34,7 @@ pub async fn run(args: args::Explain) -> Result<Ended, Failure> {
                 out::line(if args.json {
                     json(id, job, &again).to_string()
                 } else {
-                    lines(job, &again)
+                    folded(&lines(job, &again), columns(std::io::stdout()))
                 })?;
             }
             Ok(Ended::Success)

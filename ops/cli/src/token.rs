@@ -75,13 +75,16 @@ async fn create(mut args: args::TokenCreate) -> Result<Ended, Failure> {
         let foreign = if steading_model::is_foreign_pool(&pool) { " --foreign" } else { "" };
         line = format!("{line} --pool {pool}{foreign}");
     }
+    if args.for_cache.is_some() {
+        // First, for they fill a screen.
+        eprintln!("{}", door::lines_for(&made.token));
+    }
     eprintln!("good for {} and {}, with:\n  {line}", count(args.uses.into(), "use"), args.ttl);
     if let Some(project) = &args.for_cache {
         let name = args.name.as_deref().unwrap_or("NAME");
         eprintln!(
             "  stead door --project {project}\non a farm that is not open to all, say first\n  stead grant add \
-             {name} run --project {project}   # `read` finds, and keeps nothing\nand for as long as that door runs, tools find it by these lines:\n{}",
-            door::lines_for(&made.token)
+             {name} run --project {project}   # `read` finds, and keeps nothing\nand for as long as that door runs, tools find it by the lines above"
         );
     }
     Ok(Ended::Success)

@@ -44,6 +44,10 @@ fn builds_are_right_whatever_is_done_to_the_stores_and_bad_entries_can_be_remove
     sh("rm -rf a/cas c0/cas");
     build(1, "has one and 1.");
 
+    cluster.stead(&["project", "add", "shop"]);
+    let mut forget = cluster.command(&["cache", "forget", "--steps", "--delete"]);
+    let told = forget.env("STEADING_PROJECT", "shop").output().expect("it runs").stdout;
+    assert_eq!(String::from_utf8_lossy(&told), "0 entries removed from `shop`\n");
     for (words, want) in [
         ("--steps", "1 entry would go"),
         ("--key npm/", "1 entry would go"),
@@ -57,6 +61,7 @@ fn builds_are_right_whatever_is_done_to_the_stores_and_bad_entries_can_be_remove
         assert!(told.starts_with(want), "{words}: {told}");
     }
     build(0, "has one and 4.");
+    assert!(cluster.stead(&["explain", "4"]).contains("executed again, though nothing changed"));
 
     // Nobody waits for an operator for the sake of a cache.
     sh("rm -r origin/ac; touch origin/ac; printf new >web/input");

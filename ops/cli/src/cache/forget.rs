@@ -14,7 +14,7 @@ use crate::{context, out};
 #[command(group(ArgGroup::new("entries").required(true)))]
 pub struct Forget {
     /// Whose
-    #[arg(long, value_name = "NAME", default_value = "default")]
+    #[arg(long, value_name = "NAME", default_value = "default", env = "STEADING_PROJECT")]
     project: String,
     /// The results of cached steps
     #[arg(long, group = "entries")]
@@ -43,14 +43,19 @@ pub(super) async fn run(args: &Forget) -> Result<Ended, Failure> {
     let coordinators = context::require(&args.farm)?.coordinators;
     let ask = |channel| async move { CacheClient::new(channel).forget(request.clone()).await };
     let found = coordinators.call_over(FIRST_ANSWER_MAX, ask).await;
-    let count = found.map_err(|it| failure("forget entries", it))?.entries;
+    let count =
+        found.map_err(|it| failure(&format!("forget entries of `{}`", args.project), it))?.entries;
     let entries = if count == 1 { "entry" } else { "entries" };
+    let project = &args.project;
     out::line(match args.delete {
         deleted if args.json => {
-            serde_json::json!({"entries": count, "deleted": deleted}).to_string()
+            serde_json::json!({"project": project, "entries": count, "deleted": deleted})
+                .to_string()
         }
-        true => format!("{count} {entries} removed"),
-        false => format!("{count} {entries} would go with --delete; nothing was changed"),
+        true => format!("{count} {entries} removed from `{project}`"),
+        false => format!(
+            "{count} {entries} would go from `{project}` with --delete; nothing was changed"
+        ),
     })?;
     Ok(Ended::Success)
 }
