@@ -162,7 +162,8 @@ pub(super) fn key(
     let env = variables.settle(request, &tools, &all_said, &words);
     if request.spec.whole {
         let shown = shown(&tools, &tools_of_job);
-        if let Some(why) = leads_out(request, &env, &words, &captured.folder, (&shown, &all_around))
+        if let Some(why) =
+            leads_out(request, &env, &words, (&workspace, &captured.folder), (&shown, &all_around))
         {
             return Err(CachedError::Unfit(why));
         }

@@ -156,8 +156,8 @@ pub struct Ran {
     pub isolation: Isolation,
     /// Of the REAPI `Action`.
     pub action: Digest,
-    /// What has changed since it was executed last, where it was executed again.
-    pub changed: Option<String>,
+    /// Why it was executed again, where an earlier execution is known: `executed again, because …`.
+    pub again: Option<String>,
     /// What people should know, a line each: why the result is not kept, say.
     pub notes: Vec<String>,
 }

@@ -12,7 +12,7 @@ use steading_cas::tree::{Entry, Folder, Patterns};
 use steading_cas::{Dir, Kind};
 
 use super::around::Around;
-use super::platform::normal;
+use super::platform::{normal, shell_scripts};
 use super::variables::Environment;
 use super::{CachedError, Request};
 
@@ -112,7 +112,7 @@ pub(super) fn leads_out(
     request: &Request,
     env: &Environment,
     words: &BTreeSet<String>,
-    inputs: &Folder,
+    (workspace, inputs): (&Dir, &Folder),
     (shown, around): (&[&Path], &[Around]),
 ) -> Option<String> {
     let job = Job::new(request, shown, around);
@@ -126,8 +126,16 @@ pub(super) fn leads_out(
         let path = job.unseen_in(&script).or_else(|| job.unseen_of_machine(&script))?;
         Some(format!("it names `{path}`, which no cached step sees"))
     };
+    let of_called = || {
+        let called = shell_scripts(&request.script, workspace, &request.working_directory, inputs);
+        called.iter().find_map(|(file, text)| {
+            let path = job.unseen_of_machine(text)?;
+            Some(format!("`{file}` names `{path}`, which no cached step sees"))
+        })
+    };
     of_variable
         .or_else(of_script)
+        .or_else(of_called)
         .or_else(|| job.unseen_link(inputs))
         .or_else(|| of_login(request))
         .or_else(|| job.unseen_rust(words))

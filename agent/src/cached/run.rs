@@ -42,7 +42,6 @@ const ROUNDS_MAX: u32 = 3;
 
 const UNCLAIMED: &str = "the result is not kept, because the farm granted no claim on it";
 const READS_ONLY: &str = "the result is not kept, because of the job's `cache-mode`";
-const TOO_OLD: &str = "executed again, because its result is older than `max-age`";
 
 /// What Python compiles beside its modules, and would again.
 const BYTECODE: &str = "__pycache__/";
@@ -282,8 +281,7 @@ impl Step<'_, '_> {
         }
         let (executed, took) = (executed?, began.elapsed());
         let mut ran = self.ended(executed.exit);
-        ran.changed = since_last.unwrap_or(changed);
-        ran.notes.extend(self.was_too_old.then(|| TOO_OLD.to_owned()));
+        ran.again = self.why_again(since_last, changed, alone.is_some());
         let exit = executed.exit;
         if exit.fenced {
             return Ok((ran, None));
@@ -490,7 +488,7 @@ impl Step<'_, '_> {
             dropped: Vec::new(),
             isolation: Isolation::of(&self.support),
             action: self.key.action,
-            changed: None,
+            again: None,
             notes: self.key.env.note().into_iter().collect(),
         }
     }

@@ -80,7 +80,8 @@ impl Parts {
         let names = self.named.keys().chain(last.named.keys());
         let changed = names.filter(|name| self.named.get(*name) != last.named.get(*name));
         // Whatever an earlier step runs changes the order, too.
-        changed.min_by_key(|name| name.as_str() == ORDER).cloned()
+        let changed = changed.min_by_key(|name| name.as_str() == ORDER);
+        Some(changed.map_or("its key", String::as_str).to_owned())
     }
 
     /// Those of its inputs that are not as among these, if the store still has their folders.

@@ -46,27 +46,33 @@ pub struct CacheHost<'a> {
     pub door: Option<Arc<JobDoor>>,
 }
 
-/// Runs a script through the cache, if its step asks for that. None: it has to run like one that is not cached.
+/// Runs a script through the cache, if its step asks for that.
+///
+/// # Errors
+///
+/// It has to run like one that is not cached; why, if it asked.
 pub(super) async fn through_cache(
     state: &mut JobState<'_>,
     host: &mut Host<'_>,
     (given, script, mark): (&Given<'_>, &Script, Option<[u8; 32]>),
     output: &mut StepOutput,
     cancel: &CancellationToken,
-) -> Option<Executed> {
-    let spec = given.step.cache.as_ref()?;
-    if host.is_beside {
-        output.line("[steading] the step is not cached: another step runs at the same time");
+) -> Result<Executed, Option<String>> {
+    let spec = given.step.cache.as_ref().ok_or(None)?;
+    let why = if host.is_beside {
+        "another step runs at the same time".to_owned()
     } else if host.containers.steps.is_some() {
-        output.line("[steading] the step is not cached: it runs in a container");
+        "it runs in a container".to_owned()
     } else {
         begin_dated(state, mark).await;
-        if let Some(done) = run_cached(state, host, given, spec, script, output, cancel).await {
-            return Some(done);
+        match run_cached(state, host, given, spec, script, output, cancel).await {
+            Ok(done) => return Ok(done),
+            Err(why) => why.to_string(),
         }
-    }
+    };
+    output.line(&format!("[steading] the step is not cached: {why}"));
     offer_door(state, host, given, output).await;
-    None
+    Err(Some(format!("not cached: {why}")))
 }
 
 async fn run_cached(
@@ -77,7 +83,7 @@ async fn run_cached(
     script: &Script,
     output: &mut StepOutput,
     cancel: &CancellationToken,
-) -> Option<Executed> {
+) -> Result<Executed, CachedError> {
     // Of the machine a cached step sees these folders only.
     let tools = host.environment.iter().filter(|(name, value)| {
         let is_shown = ["/opt/", "/usr/"].iter().any(|above| value.starts_with(above));
@@ -129,11 +135,10 @@ async fn run_cached(
     output.works_in(Some(host.cache.scratch.join("workspace")));
     let ran = Box::pin(run(context, request, output, cancel)).await;
     output.works_in(None);
-    Some(match ran {
+    Ok(match ran {
         Err(error) if error.is_harmless() => {
             output.take_back(heard);
-            output.line(&format!("[steading] the step is not cached: {error}"));
-            return None;
+            return Err(error);
         }
         Ok(ran) => {
             tell(host, &ran, output);
@@ -172,7 +177,7 @@ fn tell(host: &mut Host<'_>, ran: &Ran, output: &mut StepOutput) {
             "##[warning]steps are not isolated here, so the results of cached steps are not kept: {why}"
         ));
     }
-    if let Some(why) = why_again(ran) {
+    if let Some(why) = &ran.again {
         output.line(&format!("[steading] {why}"));
     }
     for note in &ran.notes {
@@ -190,10 +195,6 @@ fn tell(host: &mut Host<'_>, ran: &Ran, output: &mut StepOutput) {
     }
 }
 
-fn why_again(ran: &Ran) -> Option<String> {
-    ran.changed.as_ref().map(|what| format!("executed again, because {what} changed"))
-}
-
 /// Whether it failed without naming a file that it lacks, as `make` does that finds no makefile.
 fn is_unexplained(ran: &Ran) -> bool {
     ran.exit.code.is_some_and(|code| code != 0) && ran.undeclared.is_empty()
@@ -202,7 +203,7 @@ fn is_unexplained(ran: &Ran) -> bool {
 fn ended(ran: Ran, given: &Given<'_>) -> (StepEnd, SideEffects) {
     let mut end = end_of(ran.exit, given.timeout);
     if ran.succeeded() {
-        end.message = why_again(&ran).unwrap_or_default();
+        end.message = ran.again.clone().unwrap_or_default();
     }
     if let Some(failure) = ran.failure {
         let exit = end.exit;

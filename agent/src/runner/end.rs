@@ -31,6 +31,14 @@ pub(super) struct StepEnd {
 }
 
 impl StepEnd {
+    /// With these words, if it went well.
+    pub(super) fn or_saying(mut self, words: Option<String>) -> Self {
+        if let Some(words) = words.filter(|_| self.outcome == Conclusion::Success) {
+            self.message = words;
+        }
+        self
+    }
+
     /// An end without a process.
     pub(super) fn new(outcome: Conclusion, message: impl Into<String>) -> Self {
         Self {

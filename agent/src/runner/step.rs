@@ -114,10 +114,11 @@ pub(super) async fn execute(
                         mark_of(state, given, parts.into_iter().chain(&script.shell.template));
                     let step = (given, &script, mark);
                     match Box::pin(through_cache(state, host, step, &mut output, cancel)).await {
-                        Some(done) => done,
-                        None => {
+                        Ok(done) => done,
+                        Err(why) => {
                             begin_processes(state, mark).await;
-                            run_script(state, host, given, &script, &mut output, cancel).await
+                            let ran = run_script(state, host, given, &script, &mut output, cancel);
+                            ran.await.map(|(end, written)| (end.or_saying(why), written))
                         }
                     }
                 }

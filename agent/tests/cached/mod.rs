@@ -327,7 +327,7 @@ async fn a_result_from_the_network_is_believed_for_a_time() {
     assert!(farm.run(&step).await.ran.cached);
     step.spec.network_max_age_s = Some(0);
     let ran = farm.run(&step).await.ran;
-    assert!(!ran.cached && ran.notes.iter().any(|it| it.contains("older than `max-age`")));
+    assert!(!ran.cached && ran.again.iter().any(|it| it.contains("older than `max-age`")));
 }
 
 #[tokio::test]

@@ -223,11 +223,17 @@ async fn a_number_of_the_run_counts_where_it_is_used() {
 async fn people_are_told_why_a_step_runs_again() {
     let Some(mut farm) = Farm::new().await else { return };
     let step = Step::new("cat a.txt >out.txt");
-    assert_eq!(farm.run(&step).await.ran.changed, None, "it was never executed");
+    assert_eq!(farm.run(&step).await.ran.again, None, "it was never executed");
     let edited = step.clone().with(|step| step.file("a.txt", "b"));
-    assert_eq!(farm.run(&edited).await.ran.changed.unwrap(), "the input `a.txt`");
+    assert_eq!(
+        farm.run(&edited).await.ran.again.unwrap(),
+        "executed again, because the input `a.txt` changed"
+    );
     let flags = edited.with(|step| step.env("FLAGS", "-g"));
-    assert_eq!(farm.run(&flags).await.ran.changed.unwrap(), "the variable `FLAGS`");
+    assert_eq!(
+        farm.run(&flags).await.ran.again.unwrap(),
+        "executed again, because the variable `FLAGS` changed"
+    );
 }
 
 impl Farm {

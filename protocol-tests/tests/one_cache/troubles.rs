@@ -93,3 +93,33 @@ fn cached_steps_heed_cache_mode_and_are_known_again_behind_a_new_step() {
     let why = Vec::from_iter(told.split("again, because ").skip(1));
     assert!(why.len() == 1 && why[0].starts_with("the input `input` changed"), "{told}");
 }
+
+#[test]
+fn people_are_told_why_a_step_is_never_a_hit() {
+    if !isolates() {
+        return;
+    }
+    let pipeline = "on: push
+jobs:
+  build:
+    runs-on: ubuntu-latest
+    steps:
+      - uses: actions/checkout@v4
+      - {name: Look, run: sh look.sh, x-steading: {cache: true}}
+      - {name: Greet, run: echo hi, x-steading: {cache: true}}
+";
+    let files =
+        [("look.sh", "test ! -d /var/log || echo it is there"), ("deploy.sh", "echo $GITHUB_SHA")];
+    let cluster = Cluster::start(STEAD, 1, 1, 1);
+    let project = cluster.farm().project("web", pipeline, &files);
+    for digit in ["1", "2"] {
+        submit(&cluster, &project, &["--sha", &digit.repeat(40)]);
+    }
+    assert!(cluster.stead(&["logs", "2"]).contains("it is there"));
+    let told = cluster.stead(&["explain", "2"]);
+    assert!(told.contains("Look: not cached: `look.sh` names `/var/log`"), "{told}");
+    assert!(
+        told.contains("`GITHUB_SHA` changed, which a step gets if any of its inputs"),
+        "{told}"
+    );
+}

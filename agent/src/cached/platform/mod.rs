@@ -48,7 +48,7 @@ use plan::Plan;
 use walk::{Kind, Looked, Stat};
 use watch::Watch;
 pub(super) use watch::insist;
-pub(crate) use words::{asked_beside, asks_git, words};
+pub(crate) use words::{asked_beside, asks_git, shell_scripts, words};
 
 use super::servers::Before;
 use crate::sandbox::{Bind, Cover, Support};

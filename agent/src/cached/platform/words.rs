@@ -156,7 +156,7 @@ pub(crate) fn words(
     while let Some(text) = open.pop() {
         words.extend(WHOLE.iter().filter(|it| says_whole(&text, it)).map(|it| whole_word(it)));
         let mut files = Vec::new();
-        for token in text.split(|c: char| c.is_whitespace() || "'\"`;|&()<>=,{}$".contains(c)) {
+        for token in tokens(&text) {
             files.push(token.trim_start_matches("./"));
             if let Some(inside) = ["~/", "HOME/"].iter().find_map(|home| token.strip_prefix(home)) {
                 words.insert(format!("~/{}", inside.trim_end_matches('/')));
@@ -196,6 +196,24 @@ pub(crate) fn words(
     let called: Vec<String> = called.map(|(_, program)| (*program).to_owned()).collect();
     words.extend(called);
     words
+}
+
+fn tokens(text: &str) -> impl Iterator<Item = &str> {
+    text.split(|c: char| c.is_whitespace() || "'\"`;|&()<>=,{}$".contains(c))
+}
+
+/// The inputs with a shell's ending that the script itself names, and their texts. What generators write, as `configure`,
+/// looks into every corner of a machine, and is not among them.
+pub(crate) fn shell_scripts(
+    script: &str,
+    workspace: &Dir,
+    working_directory: &str,
+    inputs: &Folder,
+) -> Vec<(String, String)> {
+    let named = tokens(script).filter(|it| [".sh", ".bash"].iter().any(|end| it.ends_with(end)));
+    let paths = BTreeSet::from_iter(named.filter_map(|it| path_of(inputs, working_directory, it)));
+    let read = |path: String| text_of(workspace, &path, FILE_BYTES_MAX).map(|text| (path, text));
+    paths.into_iter().take(FILES_MAX).filter_map(read).collect()
 }
 
 /// Whether one of its commands prints the whole environment.

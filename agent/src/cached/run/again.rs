@@ -10,7 +10,35 @@ use super::super::why::Parts;
 use super::super::{CachedError, Request};
 use super::Step;
 
+const TOO_OLD: &str = "because its result is older than `max-age`";
+const NO_RESULT: &str =
+    "though nothing changed: no result was kept, or it is gone or not for this run";
+
 impl Step<'_, '_> {
+    /// For people, from what has changed by the farm's word and by this machine's. `is_alone`: nothing is kept of it, and
+    /// its log says why.
+    pub(super) fn why_again(
+        &self,
+        at_farm: Option<Option<String>>,
+        here: Option<String>,
+        is_alone: bool,
+    ) -> Option<String> {
+        let is_the_same = at_farm == Some(None) && !is_alone && self.request.scopes.reads();
+        let why = match at_farm.unwrap_or(here) {
+            Some(what)
+                if what.starts_with("the variable `GITHUB_")
+                    && !self.request.script.contains("GITHUB")
+                    && self.request.spec.env.iter().all(|it| !it.starts_with("GITHUB_")) =>
+            {
+                format!("because {what} changed, which a step gets if any of its inputs names it")
+            }
+            Some(what) => format!("because {what} changed"),
+            None if self.was_too_old => TOO_OLD.to_owned(),
+            None => is_the_same.then_some(NO_RESULT)?.to_owned(),
+        };
+        Some(format!("executed again, {why}"))
+    }
+
     /// What has changed since its branch's last run, where there is a farm that knows: see [`Last::changed`].
     pub(super) fn changed_at_farm(&self) -> impl Future<Output = Option<Option<String>>> + use<> {
         let last: Option<Arc<Last>> = self.context.behind.and_then(|behind| behind.last.clone());
