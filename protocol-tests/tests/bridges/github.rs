@@ -36,6 +36,15 @@ const TAKEOVER: [Trap; 3] = [
 ];
 
 #[test]
+fn a_runner_that_no_job_has_used_yet_outlives_collections() {
+    let (hub, mut farm) = (Hub::start(), Cluster::without_agents(STEAD, 1));
+    hub.bridge(&farm, &["--labels", "org"]);
+    crate::one_cache::collector::collect(&farm);
+    farm.add_agents(1, 1);
+    assert_eq!(hub.result(hub.queue("org", Job::of_main("true"))), "succeeded");
+}
+
+#[test]
 fn five_hundred_jobs_get_a_runner_each_whatever_happens_to_leader_tokens_session_and_scale_set() {
     let (hub, mut farm) = (Hub::start(), Cluster::start(STEAD, 3, 2, 4));
     hub.bridge(&farm, &["--labels", "org", "--most", "40"]);

@@ -71,6 +71,21 @@ fn wherever_the_leader_dies_a_push_gets_one_run_for_each_workflow_and_its_end_as
     );
 }
 
+#[test]
+fn an_event_that_waits_outlives_collections() {
+    let mut site = Site::start(1);
+    let hub = Hub::start(&site, &[("one.yml", &workflow("push", "true"))], "");
+    let payload = hub.commit("main", "One", &[]);
+    let commit = payload["after"].as_str().unwrap();
+    hub.state.lock().trap = Some(("GET /api/v3/repositories/", false));
+    assert!(hub.deliver("push", &payload).starts_with("202"));
+    site.until("the forge to hold it up", || *hub.holds.borrow());
+    crate::one_cache::collector::collect(&site.farm);
+    site.restart(0);
+    hub.holds.send_replace(false);
+    hub.status(&site, commit, "one.yml", "success");
+}
+
 /// `share`: of the time in which the step may lie, in 1,024 parts.
 fn round_of(site: &mut Site, hub: &Hub, (at, share): (At, u32), payload: &Value, commit: &str) {
     // What a new leader says again of the round before must not spring this one's trap: so it names the commit.

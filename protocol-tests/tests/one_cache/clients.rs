@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use steading_protocol_tests::cluster::Cluster;
 use steading_protocol_tests::farm::{Farm, Process, skipped, wait_for};
 use tokio_stream::wrappers::UnixListenerStream;
 use tokio_util::sync::CancellationToken;
@@ -32,6 +33,42 @@ macro_rules! clients {
 
 clients!(bazel: "bazel", buildgrid: "bgd", buildstream: "bst", ccache: "ccache", gradle: "gradle", moon: "moon",
     nx: "nx", pants: "pants", sccache: "sccache", turbo: "turbo");
+
+#[test]
+fn the_lines_that_come_with_a_token_open_the_doors_of_who_logs_in_by_it() {
+    if !super::has("curl") {
+        return;
+    }
+    let cluster = Cluster::without_agents(STEAD, 1);
+    let farm = cluster.farm();
+    cluster.stead(&["project", "add", "web"]);
+    let made = cluster.output(&["token", "create", "--name", "ada", "--for-cache", "web"]);
+    let [token, lines] = [&made.stdout, &made.stderr].map(|it| String::from_utf8_lossy(it));
+    let of_turbo = Vec::from_iter(lines.lines().filter(|it| it.starts_with("export TURBO_")));
+    let login =
+        format!("login --context ada.json --token {token} --coordinator {}", cluster.endpoints());
+    assert!(farm.stead(&Vec::from_iter(login.split_whitespace())).status.success());
+    for (name, how, want) in [("one", "-X PUT -d built -o /dev/null", ""), ("other", "", "built")] {
+        let words =
+            format!("door --context ada.json --project web --listen 127.0.0.1:0 --data-dir {name}");
+        let door = farm.spawn(name, &Vec::from_iter(words.split(' ')), false);
+        let script = format!(
+            "{}; curl -fsS {how} -H \"authorization: Bearer $TURBO_TOKEN\" $TURBO_API/v8/artifacts/a",
+            of_turbo.join(";").replace("127.0.0.1:7007", &address_of(farm, name))
+        );
+        let out = Command::new("sh").args(["-c", &script]).output().expect("sh");
+        assert!(out.status.success() && out.stdout == want.as_bytes(), "{out:?}");
+        door.terminate();
+    }
+}
+
+/// Of a door, once it is open.
+fn address_of(farm: &Farm, door: &str) -> String {
+    wait_for("the door", || farm.log(door).contains("--lines"));
+    let log = farm.log(door);
+    let address = log.lines().find_map(|it| it.strip_prefix("listening on http://"));
+    address.expect("it says where").to_owned()
+}
 
 /// What is between a door and its farm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -105,12 +142,7 @@ impl Client<'_> {
         let endpoint = format!("unix:{}", dir.join("s").display());
         let door = stead(&["door", "--listen", "127.0.0.1:0", "--coordinator", &endpoint]);
         let door: Process = self.farm.start_command(&name, door, false);
-        wait_for("the door", || self.farm.log(&name).contains("--lines"));
-        let log = self.farm.log(&name);
-        let address = log
-            .lines()
-            .find_map(|it| it.strip_prefix("listening on http://"))
-            .expect("it says where");
+        let address = &address_of(&self.farm, &name);
         let lines =
             stead(&["door", "--listen", address, "--lines", self.tool]).output().expect("it runs");
         std::fs::write(dir.join("lines"), lines.stdout).expect("write them");

@@ -38,7 +38,7 @@ const LOST: &str = "on: push\njobs: {a: {runs-on: ubuntu-latest, steps: [{run: '
 const ACTION: &str = "runs: {using: composite, steps: [{run: echo greetings, shell: bash}]}";
 
 #[test]
-fn one_of_each_kind_of_root_outlives_collections_and_nothing_else_does() {
+fn what_runs_and_caches_name_outlives_collections_and_nothing_else_does() {
     if !isolates() {
         return;
     }
@@ -140,6 +140,19 @@ fn one_of_each_kind_of_root_outlives_collections_and_nothing_else_does() {
     let refused =
         String::from_utf8_lossy(&cluster.output(&["cache", "gc", "--delete"]).stderr).into_owned();
     assert!(refused.contains("also that of farm `other`"), "{refused}");
+}
+
+/// All goes that no root reaches, and the first coordinator's copies of the rest. For the stories of other roots: releases,
+/// forges' runners, events.
+pub(crate) fn collect(cluster: &Cluster) {
+    for _ in 0..2 {
+        age(&cluster.farm().dir().join("origin"), 2);
+        survey(cluster, &["gc", "--delete"]);
+    }
+    assert_eq!(survey(cluster, &["gc"])["unreached"]["blobs"], 0);
+    for copy in files(&cluster.folder(0).join("cas/blobs")) {
+        fs::remove_file(copy).expect("it is evicted");
+    }
 }
 
 /// Of the one project.

@@ -1,8 +1,10 @@
 //! Jobs on several agents: what they execute once, what their tools share, and why a step ran again.
 
 use std::collections::BTreeMap;
+use std::net::TcpListener;
 use std::process::Command;
 
+use nix::sys::signal::Signal;
 use steading_protocol_tests::cluster::Cluster;
 use steading_protocol_tests::farm::wait_for;
 
@@ -53,6 +55,29 @@ fn steps_that_all_runs_want_at_once_execute_once_though_the_leader_dies() {
     );
     assert_eq!((executed, hit), (STEPS, STEPS * (RUNS - 1)), "{}", cluster.logs());
     assert_eq!(Vec::from_iter(made.into_values()), [RUNS; STEPS], "all have the same of each");
+}
+
+#[test]
+fn the_next_step_runs_while_a_result_waits_to_be_uploaded() {
+    if !isolates() {
+        return;
+    }
+    let listener = TcpListener::bind("127.0.0.1:0").expect("listen");
+    listener.set_nonblocking(true).expect("it can");
+    let call = format!("cat </dev/tcp/127.0.0.1/{}", listener.local_addr().expect("a port").port());
+    let cache = "x-steading: {cache: {inputs: [], outputs: [out], network: true}}";
+    let steps = format!("[{{run: {call} >out, {cache}}}, {{run: {call}, if: github.run_id == 1}}]");
+    let cluster = Cluster::start(STEAD, 1, 1, 1);
+    let pipeline = format!("on: push\njobs: {{a: {{runs-on: ubuntu-latest, steps: {steps}}}}}");
+    let project = cluster.farm().project("web", &pipeline, &[]);
+    let run = cluster.submit(&project);
+    // Each step ends when its call does.
+    for (step, signal) in [("the cached step", Signal::SIGSTOP), ("the next", Signal::SIGCONT)] {
+        wait_for(step, || listener.accept().map(|_call| cluster.signal(0, signal)).is_ok());
+    }
+    drop(listener);
+    assert!(cluster.output(&["watch", &run]).status.success(), "{}", cluster.logs());
+    assert_eq!(submit(&cluster, &project, &[])["cacheable"]["hit"], 1);
 }
 
 const BUILD: &str = "on: push

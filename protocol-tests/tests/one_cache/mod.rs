@@ -1,7 +1,7 @@
 //! One cache for a farm: build tools at their doors, agents that serve each other, why a step missed, the collector.
 
 mod clients;
-mod collector;
+pub(crate) mod collector;
 mod jobs;
 mod peers;
 mod troubles;

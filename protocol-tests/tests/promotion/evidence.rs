@@ -8,7 +8,7 @@ use std::process::Command;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::Value;
-use steading_protocol_tests::farm::skipped;
+use steading_protocol_tests::farm::{skipped, wait_for};
 
 use super::cloud::Cloud;
 use super::{BUILD, DEPLOY, Shop, program, said};
@@ -39,6 +39,20 @@ fn refusal(shop: &Shop, program: impl Into<PathBuf>, words: &str) -> Option<Stri
         .output()
         .unwrap();
     (!out.status.success()).then(|| said(&out))
+}
+
+#[test]
+fn a_release_outlives_its_run_and_collections() {
+    let mut shop = Shop::start(1, 1);
+    shop.write("config.json", r#"{"data_dir": "x", "finished_runs_kept": 1}"#);
+    shop.farm.restart_with(&["--config", "config.json"]);
+    shop.write("source/.github/workflows/build.yml", BUILD);
+    let [first, _] = ["v1", "v2"].map(|it| shop.release(it));
+    wait_for("its run to be retired", || !shop.say("root", "runs").contains("run-1"));
+    crate::one_cache::collector::collect(&shop.farm);
+    shop.say("ci", &format!("release get {first} --dir got"));
+    shop.say("ci", "verify got/shop");
+    assert_eq!(shop.read("got/shop/version"), "v1");
 }
 
 #[test]

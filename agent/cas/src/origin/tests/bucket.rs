@@ -65,6 +65,8 @@ pub(crate) struct Bucket {
     dates: Arc<Mutex<HashMap<Path, Instant>>>,
     began: Instant,
     requests: Arc<AtomicU64>,
+    /// Each request under way has a clone. The most that there were.
+    at_once: Arc<Arc<AtomicU64>>,
     weather: Weather,
 }
 
@@ -72,7 +74,15 @@ impl Bucket {
     pub(crate) fn new(seed: u64) -> Self {
         let (objects, dates, requests) = (Arc::default(), Arc::default(), Arc::default());
         let (began, weather) = (Instant::now(), Weather::default());
-        Self { objects, dice: Dice::new(seed), dates, began, requests, weather }
+        Self {
+            objects,
+            dice: Dice::new(seed),
+            dates,
+            began,
+            requests,
+            at_once: Arc::default(),
+            weather,
+        }
     }
 
     /// As a coordinator has it that was just started.
@@ -87,6 +97,11 @@ impl Bucket {
         self.requests.swap(0, Ordering::Relaxed)
     }
 
+    /// The most requests that were under way together, likewise.
+    pub(crate) fn at_once(&self) -> u64 {
+        self.at_once.swap(0, Ordering::Relaxed)
+    }
+
     /// Of objects that hold blobs.
     pub(crate) async fn paths(&self) -> Vec<Path> {
         let all: Vec<Path> =
@@ -98,6 +113,8 @@ impl Bucket {
 
     async fn request<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         self.requests.fetch_add(1, Ordering::Relaxed);
+        let most = Arc::clone(&*self.at_once);
+        most.fetch_max(Arc::strong_count(&most) as u64 - 1, Ordering::Relaxed);
         self.travel().await?;
         let done = work.await;
         self.travel().await.and(done)

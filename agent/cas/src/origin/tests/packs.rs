@@ -33,6 +33,20 @@ async fn thousands_of_small_blobs_cost_a_few_requests_and_a_hit_on_them_one() {
     assert_eq!(bucket.requests(), 3, "the collector's list, which records there are, and the one");
 }
 
+#[tokio::test(start_paused = true)]
+async fn the_parts_of_a_large_blob_are_asked_for_side_by_side() {
+    let (bucket, dir) = (Bucket::new(0), tempfile::tempdir().unwrap());
+    let [one, other] = ["one", "other"].map(|name| coordinator(&bucket, &dir, name));
+    let bytes = Bytes::from(vec![7; 2 * crate::origin::blobs::PART_BYTES + 1]);
+    let digest = digest_of(Blake3, &bytes);
+    one.put_hashed(Blake3, vec![(digest, bytes)]).await.unwrap();
+    let (store, slow) = (other.store(), bucket.origin(Weather { ms: 1_000, ..Weather::default() }));
+    let far = Front::new(store.clone(), ActionCache::open(store).unwrap(), Some(slow));
+    bucket.at_once();
+    let _pin = far.bring(Blake3, &[digest]).await.unwrap();
+    assert_eq!((bucket.at_once(), store.contains(Blake3, &digest)), (3, true));
+}
+
 #[tokio::test]
 async fn a_result_is_refused_whose_folders_are_huge_or_full_of_nothing() {
     let (bucket, dir) = (Bucket::new(0), tempfile::tempdir().unwrap());

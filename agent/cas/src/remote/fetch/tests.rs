@@ -25,11 +25,13 @@ enum Manner {
     Lies,
     Hangs,
     Drips,
+    /// In the middle of its answer: the connection is reset, or nothing more comes.
     LosesPower,
+    FallsSilent,
     IsGone,
 }
 
-use Manner::{Busy, Drips, EvictedHalf, Hangs, HasAll, IsGone, Lies, LosesPower};
+use Manner::{Busy, Drips, EvictedHalf, FallsSilent, Hangs, HasAll, IsGone, Lies, LosesPower};
 
 #[tokio::test(start_paused = true)]
 async fn whatever_holders_do_all_comes_and_soon() {
@@ -37,22 +39,22 @@ async fn whatever_holders_do_all_comes_and_soon() {
     let seeds = Dice::seeds(200);
     for seed in seeds.clone() {
         let dice = Dice::new(seed);
-        let all = [HasAll, EvictedHalf, Busy, Lies, Hangs, Drips, LosesPower, IsGone];
+        let all = [HasAll, EvictedHalf, Busy, Lies, Hangs, Drips, LosesPower, FallsSilent, IsGone];
         let manners: Vec<Manner> =
-            (0..dice.below(4)).map(|_| all[dice.below(8) as usize]).collect();
+            (0..dice.below(4)).map(|_| all[dice.below(9) as usize]).collect();
         let mut wanted: Vec<Digest> =
             stage.small.iter().copied().filter(|_| dice.one_in(2)).collect();
         wanted.extend(stage.large.iter().filter(|_| dice.one_in(25)));
         let (took, sent, blamed) = stage.fetch(seed, &manners, &wanted).await;
         let story = format!("seed {seed}: {manners:?} took {took:?}, {sent} requests, {blamed:?}");
-        let stalls = manners.iter().filter(|it| **it == Drips).count() as u32;
+        let stalls = manners.iter().filter(|it| matches!(it, Drips | FallsSilent)).count() as u32;
         assert!(took <= BEGIN_MAX * 4 + MESSAGE_MAX * 2 * stalls, "{story}");
         assert!(sent == 0 || !manners.contains(&HasAll), "{story}");
         for (number, fault) in blamed {
             let is_fair = match manners[number] {
                 HasAll | EvictedHalf | Busy => false,
                 Lies => true,
-                Hangs | Drips | LosesPower | IsGone => fault == Fault::Unreachable,
+                Hangs | Drips | LosesPower | FallsSilent | IsGone => fault == Fault::Unreachable,
             };
             assert!(is_fair, "{story}");
         }
@@ -79,6 +81,8 @@ async fn who_lies_and_who_is_not_there_is_left_alone() {
     }
     let (took, sent, _) = stage.fetch(9, &[Hangs], &stage.large).await;
     assert_eq!((took, sent), (BEGIN_MAX, 2));
+    let (took, sent, _) = stage.fetch(10, &[FallsSilent], &stage.large).await;
+    assert_eq!((took, sent), (MESSAGE_MAX, 2), "both large blobs were under way at once");
 }
 
 #[tokio::test]
@@ -201,9 +205,17 @@ async fn answer(
         Busy => return Ok(Status::resource_exhausted("busy").into_http()),
         IsGone => return Ok(Status::unavailable("connection refused").into_http()),
         Hangs => return std::future::pending().await,
-        HasAll | EvictedHalf | Lies | Drips | LosesPower => (),
+        HasAll | EvictedHalf | Lies | Drips | LosesPower | FallsSilent => (),
     }
     let Ok(answer) = routes.oneshot(request).await;
+    if matches!(manner, LosesPower | FallsSilent) {
+        let (head, body) = answer.into_parts();
+        let all = body.collect().await.unwrap().to_bytes();
+        let half = stream::iter([Ok(Frame::data(all.slice(..all.len() / 2)))]);
+        let end = (manner == LosesPower).then(|| Err(Status::unavailable("connection reset")));
+        let body = StreamBody::new(half.chain(stream::iter(end)).chain(stream::pending()));
+        return Ok(http::Response::from_parts(head, Body::new(body)));
+    }
     let spoil = move |frame: Frame<Bytes>| async move {
         match manner {
             Lies => Ok(frame.map_data(|bytes| {
@@ -217,7 +229,6 @@ async fn answer(
                 tokio::time::sleep(MESSAGE_MAX * 2 / 3).await;
                 Ok(frame)
             }
-            LosesPower => Err(Status::unavailable("connection reset")),
             _ => Ok(frame),
         }
     };
