@@ -413,13 +413,15 @@ fn folders_below(store: &Store, level: &[Digest]) -> Result<Vec<Digest>, BlobsEr
 }
 
 fn files_of(folder: &Folder) -> Vec<Digest> {
-    let mut files = std::collections::BTreeSet::new();
+    let mut files = Vec::new();
     folder.visit(&mut |_, entry| {
         if let Entry::File(file) = entry {
-            files.insert(file.digest);
+            files.push(file.digest);
         }
     });
-    files.into_iter().collect()
+    files.sort_unstable();
+    files.dedup();
+    files
 }
 
 fn summary_of(root: Digest, folder: &Folder) -> TreeSummary {
