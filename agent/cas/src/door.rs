@@ -166,7 +166,7 @@ impl Door {
                 open.remove(idle.unwrap_or(0)).inspect(|(connection, _)| connection.abort());
             }
             let (door, routes, server) = (self.clone(), routes.clone(), server.clone());
-            // Held by the connection, and by each request until the last byte of its answer.
+            // Held by the connection, and by each request until the last frame of its answer is in a buffer.
             let used = Arc::new(());
             let uses = Arc::downgrade(&used);
             let answer = hyper::service::service_fn(move |request| {

@@ -1,10 +1,10 @@
 //! Jobs on several agents: what they execute once, what their tools share, and why a step ran again.
 
 use std::collections::BTreeMap;
-use std::net::TcpListener;
 use std::process::Command;
 
-use nix::sys::signal::Signal;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use steading_protocol_tests::cluster::Cluster;
 use steading_protocol_tests::farm::wait_for;
 
@@ -62,22 +62,32 @@ fn the_next_step_runs_while_a_result_waits_to_be_uploaded() {
     if !isolates() {
         return;
     }
-    let listener = TcpListener::bind("127.0.0.1:0").expect("listen");
-    listener.set_nonblocking(true).expect("it can");
-    let call = format!("cat </dev/tcp/127.0.0.1/{}", listener.local_addr().expect("a port").port());
-    let cache = "x-steading: {cache: {inputs: [], outputs: [out], network: true}}";
-    let steps = format!("[{{run: {call} >out, {cache}}}, {{run: {call}, if: github.run_id == 1}}]");
+    // Each step waits until its process is killed: nothing else reaches into a sandbox.
+    let [first, next] = [601, 602].map(|it| format!("sleep {it}.{}", std::process::id()));
+    let cache = "x-steading: {cache: {inputs: [], outputs: [out]}}";
+    let steps = format!(
+        "[{{run: {first} || date >out, {cache}}}, {{run: {next} || true, if: github.run_id == 1}}]"
+    );
     let cluster = Cluster::start(STEAD, 1, 1, 1);
     let pipeline = format!("on: push\njobs: {{a: {{runs-on: ubuntu-latest, steps: {steps}}}}}");
     let project = cluster.farm().project("web", &pipeline, &[]);
     let run = cluster.submit(&project);
-    // Each step ends when its call does.
-    for (step, signal) in [("the cached step", Signal::SIGSTOP), ("the next", Signal::SIGCONT)] {
-        wait_for(step, || listener.accept().map(|_call| cluster.signal(0, signal)).is_ok());
+    for (step, signal) in [(first, Signal::SIGSTOP), (next, Signal::SIGCONT)] {
+        wait_for(&step, || process(&step).is_some());
+        cluster.signal(0, signal);
+        kill(process(&step).expect("it waits"), Signal::SIGKILL).expect("it is this user's");
     }
-    drop(listener);
     assert!(cluster.output(&["watch", &run]).status.success(), "{}", cluster.logs());
     assert_eq!(submit(&cluster, &project, &[])["cacheable"]["hit"], 1);
+}
+
+fn process(command: &str) -> Option<Pid> {
+    let words = command.replace(' ', "\0") + "\0";
+    let mut all = std::fs::read_dir("/proc").ok()?.flatten();
+    let found = all.find(|it| {
+        std::fs::read(it.path().join("cmdline")).is_ok_and(|it| it == words.as_bytes())
+    })?;
+    found.file_name().to_str()?.parse().ok().map(Pid::from_raw)
 }
 
 const BUILD: &str = "on: push

@@ -105,8 +105,8 @@ jobs:
     runs-on: ubuntu-latest
     steps:
       - uses: actions/checkout@v4
-      - {name: Look, run: sh look.sh, x-steading: {cache: true}}
-      - {name: Greet, run: echo hi, x-steading: {cache: true}}
+      - {name: Look, run: sh $GITHUB_WORKSPACE/look.sh, x-steading: {cache: true}}
+      - {name: Copy, run: cp look.sh out, x-steading: {cache: true}}
 ";
     let files =
         [("look.sh", "test ! -d /var/log || echo it is there"), ("deploy.sh", "echo $GITHUB_SHA")];

@@ -13,6 +13,7 @@
 //! [`TRUST_UNWATCHED`], and never for what has to be known after a command.
 
 mod asked;
+mod called;
 mod homes;
 mod links;
 mod machine;
@@ -39,6 +40,7 @@ use parking_lot::Mutex;
 
 use asked::Asked;
 pub use asked::ToolQuery;
+pub(crate) use called::shell_scripts;
 use homes::{Home, Manager};
 use links::Links;
 pub(crate) use links::normal;
@@ -48,7 +50,7 @@ use plan::Plan;
 use walk::{Kind, Looked, Stat};
 use watch::Watch;
 pub(super) use watch::insist;
-pub(crate) use words::{asked_beside, asks_git, shell_scripts, words};
+pub(crate) use words::{asked_beside, asks_git, words};
 
 use super::servers::Before;
 use crate::sandbox::{Bind, Cover, Support};

@@ -14,10 +14,10 @@ use super::super::said::{Names, is_pipeline};
 use super::machine::{ASKS_FOR_FEATURES, ASKS_FOR_KERNEL};
 
 /// Files that are looked into for one step.
-const FILES_MAX: usize = 64;
+pub(super) const FILES_MAX: usize = 64;
 
 /// Bytes that are looked at of one file. Scripts and makefiles are shorter.
-const FILE_BYTES_MAX: u64 = 256 << 10;
+pub(super) const FILE_BYTES_MAX: u64 = 256 << 10;
 
 /// A file with a zero among so many of its first bytes is no text.
 const BEGIN_BYTES: u64 = 8_000;
@@ -156,7 +156,7 @@ pub(crate) fn words(
     while let Some(text) = open.pop() {
         words.extend(WHOLE.iter().filter(|it| says_whole(&text, it)).map(|it| whole_word(it)));
         let mut files = Vec::new();
-        for token in tokens(&text) {
+        for token in text.split(|c: char| c.is_whitespace() || "'\"`;|&()<>=,{}$".contains(c)) {
             files.push(token.trim_start_matches("./"));
             if let Some(inside) = ["~/", "HOME/"].iter().find_map(|home| token.strip_prefix(home)) {
                 words.insert(format!("~/{}", inside.trim_end_matches('/')));
@@ -196,24 +196,6 @@ pub(crate) fn words(
     let called: Vec<String> = called.map(|(_, program)| (*program).to_owned()).collect();
     words.extend(called);
     words
-}
-
-fn tokens(text: &str) -> impl Iterator<Item = &str> {
-    text.split(|c: char| c.is_whitespace() || "'\"`;|&()<>=,{}$".contains(c))
-}
-
-/// The inputs with a shell's ending that the script itself names, and their texts. What generators write, as `configure`,
-/// looks into every corner of a machine, and is not among them.
-pub(crate) fn shell_scripts(
-    script: &str,
-    workspace: &Dir,
-    working_directory: &str,
-    inputs: &Folder,
-) -> Vec<(String, String)> {
-    let named = tokens(script).filter(|it| [".sh", ".bash"].iter().any(|end| it.ends_with(end)));
-    let paths = BTreeSet::from_iter(named.filter_map(|it| path_of(inputs, working_directory, it)));
-    let read = |path: String| text_of(workspace, &path, FILE_BYTES_MAX).map(|text| (path, text));
-    paths.into_iter().take(FILES_MAX).filter_map(read).collect()
 }
 
 /// Whether one of its commands prints the whole environment.
@@ -342,7 +324,7 @@ fn is_for_jobs(path: &str) -> bool {
 
 /// Where among the inputs a file is that is named in this folder; none where there is no such
 /// file. Asked of every word of a source.
-fn path_of(inputs: &Folder, working_directory: &str, file: &str) -> Option<String> {
+pub(super) fn path_of(inputs: &Folder, working_directory: &str, file: &str) -> Option<String> {
     let parts = || {
         let parts = working_directory.split('/').chain(file.split('/'));
         parts.filter(|part| !matches!(*part, "" | "."))
@@ -361,7 +343,7 @@ fn path_of(inputs: &Folder, working_directory: &str, file: &str) -> Option<Strin
 }
 
 /// Through no link, and without waiting for a pipe: the workspace is the job's.
-fn text_of(workspace: &Dir, path: &str, bytes_max: u64) -> Option<String> {
+pub(super) fn text_of(workspace: &Dir, path: &str, bytes_max: u64) -> Option<String> {
     let file = workspace.file(Path::new(&os(path))).ok()?;
     let about = file.metadata().ok()?;
     if about.len() > bytes_max {

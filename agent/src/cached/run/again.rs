@@ -25,6 +25,7 @@ impl Step<'_, '_> {
     ) -> Option<String> {
         let is_the_same = at_farm == Some(None) && !is_alone && self.request.scopes.reads();
         let why = match at_farm.unwrap_or(here) {
+            _ if self.was_too_old => TOO_OLD.to_owned(),
             Some(what)
                 if what.starts_with("the variable `GITHUB_")
                     && !self.request.script.contains("GITHUB")
@@ -33,7 +34,6 @@ impl Step<'_, '_> {
                 format!("because {what} changed, which a step gets if any of its inputs names it")
             }
             Some(what) => format!("because {what} changed"),
-            None if self.was_too_old => TOO_OLD.to_owned(),
             None => is_the_same.then_some(NO_RESULT)?.to_owned(),
         };
         Some(format!("executed again, {why}"))

@@ -65,8 +65,8 @@ pub(crate) struct Bucket {
     dates: Arc<Mutex<HashMap<Path, Instant>>>,
     began: Instant,
     requests: Arc<AtomicU64>,
-    /// Each request under way has a clone. The most that there were.
-    at_once: Arc<Arc<AtomicU64>>,
+    /// Requests on their way there: now, and the most.
+    at_once: Arc<(AtomicU64, AtomicU64)>,
     weather: Weather,
 }
 
@@ -99,7 +99,7 @@ impl Bucket {
 
     /// The most requests that were under way together, likewise.
     pub(crate) fn at_once(&self) -> u64 {
-        self.at_once.swap(0, Ordering::Relaxed)
+        self.at_once.1.swap(0, Ordering::Relaxed)
     }
 
     /// Of objects that hold blobs.
@@ -113,9 +113,11 @@ impl Bucket {
 
     async fn request<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         self.requests.fetch_add(1, Ordering::Relaxed);
-        let most = Arc::clone(&*self.at_once);
-        most.fetch_max(Arc::strong_count(&most) as u64 - 1, Ordering::Relaxed);
-        self.travel().await?;
+        let (now, most) = &*self.at_once;
+        most.fetch_max(now.fetch_add(1, Ordering::Relaxed) + 1, Ordering::Relaxed);
+        let arrived = self.travel().await;
+        now.fetch_sub(1, Ordering::Relaxed);
+        arrived?;
         let done = work.await;
         self.travel().await.and(done)
     }

@@ -37,7 +37,7 @@ async fn thousands_of_small_blobs_cost_a_few_requests_and_a_hit_on_them_one() {
 async fn the_parts_of_a_large_blob_are_asked_for_side_by_side() {
     let (bucket, dir) = (Bucket::new(0), tempfile::tempdir().unwrap());
     let [one, other] = ["one", "other"].map(|name| coordinator(&bucket, &dir, name));
-    let bytes = Bytes::from(vec![7; 2 * crate::origin::blobs::PART_BYTES + 1]);
+    let bytes = Bytes::from(vec![7; 2 * blobs::PART_BYTES + 1]);
     let digest = digest_of(Blake3, &bytes);
     one.put_hashed(Blake3, vec![(digest, bytes)]).await.unwrap();
     let (store, slow) = (other.store(), bucket.origin(Weather { ms: 1_000, ..Weather::default() }));
