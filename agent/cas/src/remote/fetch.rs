@@ -9,7 +9,7 @@ mod tests;
 use std::collections::HashMap;
 use std::fmt;
 use std::hash::{BuildHasher as _, RandomState};
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use steading_base::off_thread;
 use steading_model::limits::BATCH_BYTES_MAX;
 use steading_model::{Digest, Space};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tonic::body::Body;
 use tonic::codegen::http;
@@ -34,10 +34,6 @@ const SHARED_BYTES_MIN: u64 = if cfg!(test) { 0 } else { 16 << 20 };
 
 /// What is asked of a holder at once, bytes. It is near, and buffers of this size come without new pages from the kernel.
 const NEAR_BATCH_BYTES_MAX: usize = 1 << 20;
-
-/// Batches of a fetch that are hashed and written at once: more than there are cores only push each other aside.
-static WRITERS_MAX: LazyLock<usize> =
-    LazyLock::new(|| std::thread::available_parallelism().map_or(2, |it| it.get().max(2)));
 
 /// How long a holder may take to begin its answer, and then for each message of it.
 const BEGIN_MAX: Duration = Duration::from_millis(200);
@@ -215,7 +211,6 @@ impl RemoteBlobs {
     fn take_off(&self, space: Space, wanted: &[Digest]) -> (Flight, Vec<watch::Receiver<()>>) {
         let (sender, receiver) = watch::channel(());
         let mut flights = self.inner.flights.lock();
-        flights.reserve(wanted.len());
         let (mut mine, mut others) = (Vec::new(), Vec::new());
         for digest in wanted {
             match flights.get(&(space, *digest)) {
@@ -245,7 +240,6 @@ impl RemoteBlobs {
         // An order of its own: those who begin together soon have something for each other.
         let order = RandomState::new();
         requests.sort_by_cached_key(|request| order.hash_one(request.first()));
-        let into = (store, &Semaphore::new(*WRITERS_MAX));
         let fetch = |(number, mut wanted): (usize, Vec<Digest>)| async move {
             for turn in 0..holders.len() {
                 let (holder, began) = (&holders[(number + turn) % holders.len()], Instant::now());
@@ -253,14 +247,14 @@ impl RemoteBlobs {
                     continue;
                 }
                 let theirs = holder.blobs.named_by(self.function);
-                let lacked = theirs.request(into, &wanted, MESSAGE_MAX).await;
+                let lacked = theirs.request(store, &wanted, MESSAGE_MAX).await;
                 holder.note(began, lacked.as_ref().err());
                 if let Ok(lacked) = lacked {
                     count("peer", &wanted, &lacked);
                     wanted = lacked;
                 }
             }
-            let lacked = self.request(into, &wanted, Duration::MAX).await;
+            let lacked = self.request(store, &wanted, Duration::MAX).await;
             lacked.inspect(|lacked| count("coordinator", &wanted, lacked))
         };
         let requests = stream::iter(requests.into_iter().enumerate()).map(fetch);
@@ -272,7 +266,7 @@ impl RemoteBlobs {
     /// Fetches a batch, or one large blob. Answers what the server lacks. `patience`: for each message.
     async fn request(
         &self,
-        (store, writers): (&Store, &Semaphore),
+        store: &Store,
         digests: &[Digest],
         patience: Duration,
     ) -> Result<Vec<Digest>, BlobsError> {
@@ -283,7 +277,7 @@ impl RemoteBlobs {
             _ => {
                 let answer =
                     timeout(patience, self.read_batch(digests)).await.map_err(|_| late())??;
-                let (digests, _turn) = (digests.to_vec(), writers.acquire().await);
+                let digests = digests.to_vec();
                 return off_thread(move || {
                     let got = answer.verified(function, &digests)?;
                     let lacked = got.iter().filter(|it| it.1.is_none()).map(|it| it.0).collect();
