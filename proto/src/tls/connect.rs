@@ -28,7 +28,7 @@ const CONNECT_MAX: Duration = Duration::from_secs(5);
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 const KEEP_ALIVE_ANSWER_MAX: Duration = Duration::from_secs(5);
 /// How much is taken from a socket at once, bytes. By itself rustls asks the system for 4 KiB at a time.
-const READ_BYTES: usize = Windows::FRAME_BYTES as usize;
+const READ_BYTES: usize = 64 << 10;
 /// What may wait in a socket to be sent, bytes. On a slow line a ping waits behind all of it, and then the connection is
 /// given up.
 const UNSENT_BYTES_MAX: u32 = 64 << 10;
