@@ -32,7 +32,7 @@ macro_rules! clients {
 }
 
 clients!(bazel: "bazel", buildgrid: "bgd", buildstream: "bst", ccache: "ccache", gradle: "gradle", moon: "moon",
-    nx: "nx", pants: "pants", sccache: "sccache", turbo: "turbo");
+    nx: "nx", pants: "pants", recc: "recc", sccache: "sccache", turbo: "turbo");
 
 #[test]
 fn the_lines_that_come_with_a_token_open_the_doors_of_who_logs_in_by_it() {

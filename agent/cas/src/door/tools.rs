@@ -45,7 +45,7 @@ const BUILDSTREAM: &str = "artifacts:
 ";
 
 /// All that were tried.
-pub const TOOLS: [Tool; 10] = [
+pub const TOOLS: [Tool; 11] = [
     Tool::by_file("bazel", ("~/.bazelrc", BAZEL), &["MODULE.bazel", "WORKSPACE", ".bazelrc"]),
     Tool {
         name: "buildgrid",
@@ -99,6 +99,22 @@ pub const TOOLS: [Tool; 10] = [
             ("PANTS_REMOTE_INSTANCE_NAME", "{token}"),
             ("PANTS_REMOTE_CACHE_READ", "true"),
             ("PANTS_REMOTE_CACHE_WRITE", "true"),
+        ],
+        file: None,
+    },
+    Tool {
+        name: "recc",
+        signs: &[],
+        told_by: &[],
+        variables: &[
+            ("RECC_SERVER", "http://{address}"),
+            ("RECC_INSTANCE", "{token}"),
+            ("RECC_CACHE_ONLY", "1"),
+            ("RECC_CACHE_UPLOAD_LOCAL_BUILD", "1"),
+            ("RECC_CACHE_UPLOAD_FAILED_BUILD", "false"),
+            ("RECC_FALLBACK_TO_LOCAL", "1"),
+            // Else a header outside of the project changes, and the old object is a hit.
+            ("RECC_DEPS_GLOBAL_PATHS", "1"),
         ],
         file: None,
     },

@@ -19,7 +19,7 @@ pub struct Forget {
     /// The results of cached steps
     #[arg(long, group = "entries")]
     steps: bool,
-    /// What this tool put at doors. Bazel, BuildStream, moon and Pants are `reapi`
+    /// What this tool put at doors. Bazel, BuildStream, moon, Pants and recc are `reapi`
     #[arg(long, group = "entries", value_parser = ["ccache", "gradle", "nx", "reapi", "sccache", "turbo"])]
     tool: Option<String>,
     /// The entries of `actions/cache` whose keys begin so
