@@ -413,15 +413,13 @@ fn folders_below(store: &Store, level: &[Digest]) -> Result<Vec<Digest>, BlobsEr
 }
 
 fn files_of(folder: &Folder) -> Vec<Digest> {
-    let mut files = Vec::new();
+    let mut files = std::collections::BTreeSet::new();
     folder.visit(&mut |_, entry| {
         if let Entry::File(file) = entry {
-            files.push(file.digest);
+            files.insert(file.digest);
         }
     });
-    files.sort_unstable();
-    files.dedup();
-    files
+    files.into_iter().collect()
 }
 
 fn summary_of(root: Digest, folder: &Folder) -> TreeSummary {
