@@ -402,12 +402,11 @@ pub fn held_tree(store: &Store, root: &Digest) -> Option<FetchedTree> {
 fn folders_below(store: &Store, level: &[Digest]) -> Result<Vec<Digest>, BlobsError> {
     let mut below = Vec::new();
     for digest in level {
+        let malformed = |why| TreeError::Malformed { digest: *digest, why };
+        tree::named::check_size(digest).map_err(malformed)?;
         let bytes = store.get(FUNCTION, digest)?.ok_or(BlobsError::Missing(vec![*digest]))?;
-        for node in tree::decode_directory(digest, &bytes)?.directories {
-            let inner = tree::wire_digest(node.digest.as_ref())
-                .map_err(|why| TreeError::Malformed { digest: *digest, why })?;
-            below.push(inner);
-        }
+        tree::named::in_folder(&bytes, &mut |it, is_folder| below.extend(is_folder.then_some(it)))
+            .map_err(malformed)?;
     }
     Ok(below)
 }
