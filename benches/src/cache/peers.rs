@@ -126,7 +126,9 @@ pub(crate) async fn fetch(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
             };
             let blobs = blobs.with_peers(Arc::new(Named(way.clone(), Arc::clone(&asker))));
             let began = Instant::now();
-            Box::pin(blobs.fetch_tree(&root)).await?;
+            // In a task, as a job is: this thread is none of the runtime's, and each frame would have to wake it.
+            let fetch = async move { blobs.fetch_tree(&root).await.map(|_| blobs) };
+            let _blobs = tokio::spawn(Box::pin(fetch)).await??;
             times.push(began.elapsed());
         }
         clear("tree")?;
