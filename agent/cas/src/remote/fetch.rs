@@ -9,7 +9,7 @@ mod tests;
 use std::collections::HashMap;
 use std::fmt;
 use std::hash::{BuildHasher as _, RandomState};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
@@ -18,8 +18,8 @@ use parking_lot::Mutex;
 use steading_base::off_thread;
 use steading_model::limits::BATCH_BYTES_MAX;
 use steading_model::{Digest, Space};
-use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
+use tokio::sync::{SetOnce, watch};
+use tokio::time::{Instant, timeout, timeout_at};
 use tonic::body::Body;
 use tonic::codegen::http;
 use tonic::{Code, Status};
@@ -38,6 +38,9 @@ const NEAR_BATCH_BYTES_MAX: usize = 1 << 20;
 /// How long a holder may take to begin its answer, and then for each message of it.
 const BEGIN_MAX: Duration = Duration::from_millis(200);
 const MESSAGE_MAX: Duration = Duration::from_secs(3);
+
+/// How long batches wait for a holder's first word to another one: a handshake within a zone, several times over.
+const FIRST_WORD_MAX: Duration = Duration::from_millis(20);
 
 /// For how long a holder that was late is not asked; twice as long each time in a row, and after so many not at all.
 const REST: Duration = Duration::from_millis(250);
@@ -72,6 +75,9 @@ pub struct Holder {
     name: String,
     blobs: RemoteBlobs,
     seen: Mutex<Seen>,
+    first_asked: OnceLock<Instant>,
+    /// An answer has begun, or was waited for in vain.
+    known: Arc<SetOnce<()>>,
 }
 
 /// Within one fetch.
@@ -100,11 +106,27 @@ impl Holder {
             + Sync
             + 'static,
     {
+        let known = Arc::new(SetOnce::new());
+        let tell = Arc::clone(&known);
         let prompt = tower::service_fn(move |request| {
             let answer = timeout(BEGIN_MAX, service.clone().oneshot(request));
-            async { answer.await.unwrap_or_else(|_| Ok(late().into_http())).map(bare) }
+            let tell = Arc::clone(&tell);
+            async move {
+                let answer = answer.await.unwrap_or_else(|_| Ok(late().into_http()));
+                let _ = tell.set(());
+                answer.map(bare)
+            }
         });
-        Self { name, blobs: RemoteBlobs::new(prompt, ticket), seen: Mutex::default() }
+        let blobs = RemoteBlobs::new(prompt, ticket);
+        Self { name, blobs, seen: Mutex::default(), first_asked: OnceLock::new(), known }
+    }
+
+    /// Whether another batch is still finding out if anybody is there. Else all would stand at a closed firewall.
+    async fn is_in_doubt(&self) -> bool {
+        if self.first_asked.set(Instant::now()).is_ok() {
+            return false;
+        }
+        timeout_at(*self.first_asked.wait() + FIRST_WORD_MAX, self.known.wait()).await.is_err()
     }
 
     fn may_be_asked(&self) -> bool {
@@ -232,8 +254,7 @@ impl RemoteBlobs {
     ) -> Result<(), BlobsError> {
         // Those of a batch lie in few folders, here and there.
         digests.sort_unstable();
-        let (small, large): (Vec<Digest>, Vec<Digest>) =
-            digests.iter().partition(|digest| digest.size <= BATCH_BYTES_MAX as u64);
+        let (small, large): (Vec<Digest>, Vec<Digest>) = digests.into_iter().partition(is_small);
         let bytes_max = if holders.is_empty() { BATCH_BYTES_MAX } else { NEAR_BATCH_BYTES_MAX };
         let mut requests = batches(small, bytes_max);
         requests.extend(large.into_iter().map(|digest| vec![digest]));
@@ -242,11 +263,13 @@ impl RemoteBlobs {
         requests.sort_by_cached_key(|request| order.hash_one(request.first()));
         let fetch = |(number, mut wanted): (usize, Vec<Digest>)| async move {
             for turn in 0..holders.len() {
-                let (holder, began) = (&holders[(number + turn) % holders.len()], Instant::now());
-                if wanted.is_empty() || !holder.may_be_asked() {
+                let holder = &holders[(number + turn) % holders.len()];
+                let Some(first) = wanted.first() else { break };
+                // A large blob is worth the whole wait.
+                if (is_small(first) && holder.is_in_doubt().await) || !holder.may_be_asked() {
                     continue;
                 }
-                let theirs = holder.blobs.named_by(self.function);
+                let (theirs, began) = (holder.blobs.named_by(self.function), Instant::now());
                 let lacked = theirs.request(store, &wanted, MESSAGE_MAX).await;
                 holder.note(began, lacked.as_ref().err());
                 if let Ok(lacked) = lacked {
@@ -273,7 +296,7 @@ impl RemoteBlobs {
         let (store, function) = (store.clone(), self.function);
         let expected = match *digests {
             [] => return Ok(Vec::new()),
-            [large] if large.size > BATCH_BYTES_MAX as u64 => large,
+            [large] if !is_small(&large) => large,
             _ => {
                 let answer =
                     timeout(patience, self.read_batch(digests)).await.map_err(|_| late())??;
@@ -316,6 +339,11 @@ impl RemoteBlobs {
 /// The one of a list of one.
 pub(super) fn alone(digests: &[Digest]) -> Option<Digest> {
     digests.first().copied().filter(|_| digests.len() == 1)
+}
+
+/// Whether it comes in a batch.
+fn is_small(digest: &Digest) -> bool {
+    digest.size <= BATCH_BYTES_MAX as u64
 }
 
 fn count(from: &'static str, wanted: &[Digest], lacked: &[Digest]) {

@@ -3,7 +3,6 @@
 //! `STEADING_SEEDS=2000`, or `17..18`, says which seeds.
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use http_body_util::{BodyStream, StreamBody};
@@ -46,10 +45,11 @@ async fn whatever_holders_do_all_comes_and_soon() {
             stage.small.iter().copied().filter(|_| dice.one_in(2)).collect();
         wanted.extend(stage.large.iter().filter(|_| dice.one_in(25)));
         let (took, sent, blamed) = stage.fetch(seed, &manners, &wanted).await;
-        let story = format!("seed {seed}: {manners:?} took {took:?}, {sent} requests, {blamed:?}");
+        let story =
+            format!("seed {seed}: {manners:?} took {took:?}, requests at {sent:?}, {blamed:?}");
         let stalls = manners.iter().filter(|it| matches!(it, Drips | FallsSilent)).count() as u32;
         assert!(took <= BEGIN_MAX * 4 + MESSAGE_MAX * 2 * stalls, "{story}");
-        assert!(sent == 0 || !manners.contains(&HasAll), "{story}");
+        assert!(sent.is_empty() || !manners.contains(&HasAll), "{story}");
         for (number, fault) in blamed {
             let is_fair = match manners[number] {
                 HasAll | EvictedHalf | Busy => false,
@@ -77,12 +77,23 @@ async fn who_lies_and_who_is_not_there_is_left_alone() {
     {
         let (took, sent, blamed) = stage.fetch(seed as u64, &[manner], &stage.large).await;
         assert_eq!((took, blamed.get(&0).copied()), (Duration::ZERO, fault), "{manner:?}");
-        assert_eq!(sent, if manner == EvictedHalf { 1 } else { 2 }, "{manner:?}");
+        assert_eq!(sent.len(), if manner == EvictedHalf { 1 } else { 2 }, "{manner:?}");
     }
     let (took, sent, _) = stage.fetch(9, &[Hangs], &stage.large).await;
-    assert_eq!((took, sent), (BEGIN_MAX, 2));
+    assert_eq!((took, sent.len()), (BEGIN_MAX, 2));
     let (took, sent, _) = stage.fetch(10, &[FallsSilent], &stage.large).await;
-    assert_eq!((took, sent), (MESSAGE_MAX, 2), "both large blobs were under way at once");
+    assert_eq!((took, sent.len()), (MESSAGE_MAX, 2), "both large blobs were under way at once");
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_batch_finds_out_that_a_holder_is_silent_while_the_others_go_on() {
+    let stage = Stage::new();
+    let put = |number| stage.full.put(Blake3, &vec![number; NEAR_BATCH_BYTES_MAX]).unwrap();
+    let batches = Vec::from_iter((0..12).map(put));
+    let (_, sent, _) = stage.fetch(0, &[Hangs, Hangs], &batches).await;
+    assert_eq!((sent.len(), &sent[..10]), (12, &[FIRST_WORD_MAX; 10][..]));
+    let (_, sent, _) = stage.fetch(1, &[Hangs, HasAll], &batches).await;
+    assert_eq!(sent, []);
 }
 
 #[tokio::test]
@@ -119,6 +130,7 @@ async fn an_election_is_waited_for_and_an_operator_is_not() {
 
 struct Stage {
     _dir: tempfile::TempDir,
+    full: Store,
     all: Routes,
     half: Routes,
     /// Each fetch has a space of its own there.
@@ -162,16 +174,16 @@ impl Stage {
             let served = services(front, Arc::new(Anybody));
             Routes::new(served.cas).add_service(served.streams)
         };
-        Self { all: serve(&all), half: serve(&half), _dir: dir, asker, small, large }
+        Self { all: serve(&all), half: serve(&half), full: all, _dir: dir, asker, small, large }
     }
 
-    /// How long it took, how often the coordinator was asked, and who was blamed.
+    /// How long it took, when the coordinator was asked, and who was blamed.
     async fn fetch(
         &self,
         seed: u64,
         manners: &[Manner],
         wanted: &[Digest],
-    ) -> (Duration, u64, BTreeMap<usize, Fault>) {
+    ) -> (Duration, Vec<Duration>, BTreeMap<usize, Fault>) {
         let holder = |(number, manner): (usize, &Manner)| {
             let (routes, manner) =
                 (if *manner == EvictedHalf { &self.half } else { &self.all }.clone(), *manner);
@@ -180,19 +192,19 @@ impl Stage {
         };
         let holders = Mutex::new(manners.iter().enumerate().map(holder).collect());
         let (named, sent) =
-            (Arc::new(Named { holders, ..Named::default() }), Arc::new(AtomicU64::new(0)));
-        let (routes, count) = (self.all.clone(), Arc::clone(&sent));
+            (Arc::new(Named { holders, ..Named::default() }), Arc::new(Mutex::new(Vec::new())));
+        let (routes, times, began) = (self.all.clone(), Arc::clone(&sent), Instant::now());
         let coordinator = tower::service_fn(move |request| {
-            count.fetch_add(1, Ordering::Relaxed);
+            times.lock().push(began.elapsed());
             answer(routes.clone(), HasAll, request)
         });
         let remote =
             RemoteBlobs::new(coordinator, String::new()).with_peers(Arc::clone(&named) as _);
-        let (store, began) = (self.asker.of(Space::from_number(seed + 1)), Instant::now());
+        let store = self.asker.of(Space::from_number(seed + 1));
         let _pin = store.pin(Blake3, wanted);
         Box::pin(remote.fetch(&store, wanted, Some(self.small[0]))).await.unwrap();
         assert!(wanted.iter().all(|it| store.get(Blake3, it).unwrap().is_some()), "seed {seed}");
-        (began.elapsed(), sent.load(Ordering::Relaxed), named.blamed.lock().clone())
+        (began.elapsed(), sent.lock().clone(), named.blamed.lock().clone())
     }
 }
 
