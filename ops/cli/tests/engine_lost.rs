@@ -101,6 +101,8 @@ impl Drop for Daemon {
     fn drop(&mut self) {
         let _ = kill(Pid::from_raw(i32::try_from(self.process.id()).unwrap()), Signal::SIGTERM);
         let _ = self.process.wait();
+        // One that was killed leaves its folder mounted on itself.
+        let _ = steading_cas::detach_below(self.place.path());
     }
 }
 
