@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use parking_lot::Mutex;
-use steading_cas::{ActionCache, Blobs, Fault, Holder, Peers};
+use steading_cas::peer::{Lines, lend};
+use steading_cas::{Blobs, Fault, Holder, Peers};
 use steading_model::Digest;
-use steading_proto::tls::{self, Identity, Room, Windows};
+use steading_proto::tls::Identity;
 use steading_proto::v1;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
-use tonic::transport::{Channel, Server};
 
 use crate::agents::Agents;
 
@@ -25,15 +25,8 @@ const ANSWER_MAX: Duration = Duration::from_secs(1);
 const UNREACHABLE_FOR: Duration = Duration::from_secs(600);
 const LIAR_FOR: Duration = Duration::from_secs(24 * 3_600);
 
-/// Holders that are left alone, and connections that are kept for the next fetch.
+/// Holders that are left alone.
 const SHUNNED_MAX: usize = 10_000;
-const CHANNELS_MAX: usize = 32;
-
-/// Nobody but agents gets anything here.
-const ROOM: Room = Room { handshakes: 64, strangers: 4, clients: 4 };
-
-/// How often a connection is asked for a sign of life, and for how long: who is gone must not keep a turn.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(10);
 
 /// How an agent deals with others.
 #[derive(Clone, Debug)]
@@ -54,8 +47,6 @@ pub(crate) struct Neighbours {
     endpoint: String,
     key: [u8; 32],
     shunned: Mutex<HashMap<String, Instant>>,
-    /// By name and endpoint, the last one that was used at the end.
-    channels: Mutex<Vec<((String, String), Channel)>>,
     _serving: JoinSet<()>,
 }
 
@@ -74,20 +65,10 @@ impl Neighbours {
             let listener =
                 listener.with_context(|| format!("cannot serve other agents at {address}"))?;
             told = endpoint.unwrap_or(format!("https://{}", listener.local_addr()?));
-            let service = steading_cas::server::lend(&ActionCache::open(store)?, key);
-            let incoming = Box::pin(tls::accept(listener, Arc::clone(&identity), ROOM));
-            let server = Server::builder()
-                .http2_keepalive_interval(Some(SIGN_OF_LIFE))
-                .http2_keepalive_timeout(Some(SIGN_OF_LIFE))
-                .initial_connection_window_size(Windows::FAST.connection);
-            serving.spawn(async move {
-                if let Err(error) = server.serve_with_incoming(service, incoming).await {
-                    tracing::warn!(%error, "other agents are not served any more");
-                }
-            });
+            serving.spawn(lend(listener, Arc::clone(&identity), store.clone(), key));
         }
-        let (shunned, channels) = (Mutex::default(), Mutex::default());
-        Ok(Self { agents, identity, endpoint: told, key, shunned, channels, _serving: serving })
+        let shunned = Mutex::default();
+        Ok(Self { agents, identity, endpoint: told, key, shunned, _serving: serving })
     }
 
     /// Those of the job that has this lease.
@@ -99,16 +80,8 @@ impl Neighbours {
         if self.shunned.lock().get(&name).is_some_and(|until| Instant::now() < *until) {
             return None;
         }
-        let (mut channels, key) = (self.channels.lock(), (name.clone(), endpoint));
-        let channel = match channels.iter().position(|(known, _)| *known == key) {
-            Some(at) => channels.remove(at).1,
-            None => tls::channel_to_agent(&key.1, &name, Arc::clone(&self.identity)).ok()?,
-        };
-        if channels.len() >= CHANNELS_MAX {
-            channels.remove(0);
-        }
-        channels.push((key, channel.clone()));
-        Some(Holder::new(name, channel, ticket))
+        let lines = Lines::to_agent(&endpoint, &name, Arc::clone(&self.identity), ticket);
+        Some(Holder::new(name, lines))
     }
 }
 
@@ -145,10 +118,9 @@ impl Peers for OfJob {
         self.ask(request).await.into_iter().filter_map(|it| self.all.holder(it)).collect()
     }
 
-    async fn blame(&self, holder: &str, fault: Fault) {
+    async fn blame(&self, holder: &Holder, fault: Fault) {
         let left_alone = if fault == Fault::WrongBytes { LIAR_FOR } else { UNREACHABLE_FOR };
-        let its = self.all.channels.lock().extract_if(.., |((name, _), _)| name == holder).last();
-        let endpoint = its.map(|((_, endpoint), _)| endpoint);
+        let (holder, endpoint) = (&holder.name, &holder.lines.endpoint);
         tracing::warn!(
             holder,
             endpoint,

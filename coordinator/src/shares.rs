@@ -8,7 +8,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::net::{IpAddr, SocketAddr};
 
 use parking_lot::Mutex;
-use steading_cas::server::ticket;
+use steading_cas::peer::ticket;
 use steading_core::{Agent, State};
 use steading_model::{AgentId, Digest, Incarnation, Space};
 use steading_proto::{tls, v1};

@@ -14,6 +14,7 @@ mod memo;
 mod mounts;
 pub mod name;
 mod origin;
+pub mod peer;
 mod remote;
 pub mod server;
 pub mod source;

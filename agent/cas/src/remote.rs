@@ -251,7 +251,7 @@ impl RemoteBlobs {
         let mut missing = self.missing(digests).await?;
         // Small ones side by side, so that they share requests.
         missing.sort_by_key(|digest| digest.size > BATCH_BYTES_MAX as u64);
-        let sent = futures_util::stream::iter(batches(missing, BATCH_BYTES_MAX)).map(send);
+        let sent = futures_util::stream::iter(batches(missing)).map(send);
         sent.buffer_unordered(CONCURRENT_REQUESTS).try_collect::<()>().await?;
         self.share(digests, root.or(fetch::alone(digests))).await;
         Ok(())
@@ -273,8 +273,7 @@ impl RemoteBlobs {
 
     async fn write_batches(&self, blobs: Vec<(Digest, Bytes)>) -> Result<(), BlobsError> {
         let mut bytes: HashMap<Digest, Bytes> = blobs.iter().cloned().collect();
-        let batches =
-            batches(blobs.into_iter().map(|(digest, _)| digest).collect(), BATCH_BYTES_MAX);
+        let batches = batches(blobs.into_iter().map(|(digest, _)| digest).collect());
         let requests: Vec<_> = batches
             .into_iter()
             .map(|batch| {
@@ -376,7 +375,7 @@ impl Source {
 }
 
 /// Cuts blobs into batches whose messages have so many bytes at most, or one blob.
-fn batches(digests: Vec<Digest>, bytes_max: usize) -> Vec<Vec<Digest>> {
+pub(crate) fn batches(digests: Vec<Digest>) -> Vec<Vec<Digest>> {
     let weight = |digest: &Digest| (digest.size + BLOB_OVERHEAD_BYTES).max(BLOB_BYTES_MIN);
-    crate::in_batches(digests, bytes_max as u64, weight)
+    crate::in_batches(digests, BATCH_BYTES_MAX as u64, weight)
 }

@@ -7,13 +7,16 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use serde_json::json;
-use steading_cas::{ActionCache, Blobs, Fault, Holder, Peers, RemoteBlobs, server, source};
+use steading_cas::{
+    ActionCache, ActionEntry, Blobs, Fault, Front, Holder, Peers, RemoteBlobs, peer, server, source,
+};
 use steading_model::{Digest, Space};
 use steading_proto::tls::{self, Identity};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt as _;
+use tonic::{Extensions, Status};
 
 use super::{make_tree, output, said, store};
 use crate::farm::{Process, process};
@@ -21,7 +24,7 @@ use crate::report;
 
 const FILES: usize = 20_000;
 const FILE_BYTES: usize = 100_000;
-const ROUNDS: usize = 6;
+const ROUNDS: usize = 9;
 const KEY: [u8; 32] = [7; 32];
 const ROOM: tls::Room = tls::Room { handshakes: 64, strangers: 64, clients: 64 };
 
@@ -67,23 +70,46 @@ struct Named(Vec<(&'static str, String)>, Arc<Identity>);
 impl Peers for Named {
     async fn share(&self, _: Digest) -> Vec<Holder> {
         let holder = |(name, endpoint): &(&str, String)| {
-            let channel = tls::channel_to_agent(endpoint, name, Arc::clone(&self.1)).ok()?;
-            Some(Holder::new((*name).to_owned(), channel, ticket()))
+            let lines = peer::Lines::to_agent(endpoint, name, Arc::clone(&self.1), ticket());
+            Holder::new((*name).to_owned(), lines)
         };
-        self.0.iter().filter_map(holder).collect()
+        self.0.iter().map(holder).collect()
     }
 
-    async fn blame(&self, _: &str, _: Fault) {}
+    async fn blame(&self, _: &Holder, _: Fault) {}
+}
+
+/// Who has got a connection gets blobs.
+#[derive(Debug)]
+struct Open;
+
+#[tonic::async_trait]
+impl server::Access for Open {
+    async fn spaces(&self, _: &Extensions, _: &str, _: server::Wish) -> Result<Vec<Space>, Status> {
+        Ok(vec![Space::UNDIVIDED])
+    }
+
+    async fn reads(&self, _: &Extensions, _: &str) -> Result<Vec<server::Scope>, Status> {
+        Ok(Vec::new())
+    }
+
+    async fn writes(&self, _: &Extensions, _: &str, _: &Digest) -> Result<server::Writing, Status> {
+        Err(Status::permission_denied("no results are kept here"))
+    }
+
+    fn believes(&self, _: &ActionEntry) -> bool {
+        false
+    }
 }
 
 fn ticket() -> String {
     let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
-    server::ticket(&KEY, Space::UNDIVIDED, "asker", now)
+    peer::ticket(&KEY, Space::UNDIVIDED, "asker", now)
 }
 
 /// 2 GB into a fresh store: from two peers, with two that never answer, and with none; beside `cp -a`, and the same
 /// number of bytes through one connection. Those two side by side are what holders and receiver have to do on this one
-/// machine, but for hashing. A third holder stands for the coordinator.
+/// machine, but for hashing. The coordinator's service of blobs runs here, over the same store.
 pub(crate) async fn fetch(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let scratch = &tempfile::tempdir_in(scratch)?;
     let (scratch, dir) = (scratch.path(), scratch.path().join("tree"));
@@ -93,15 +119,18 @@ pub(crate) async fn fetch(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let root = source::snapshot(&full, &dir, &scratch.join("memo"))?.root;
     let (asker, cache) = (farm.agent("asker").await?, ActionCache::open(&full)?);
     let (mut serving, mut holders) = (JoinSet::new(), Vec::new());
-    for name in ["a", "b", "server"] {
+    for name in ["a", "b"] {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         holders.push((name, format!("https://{}", listener.local_addr()?)));
-        let incoming = Box::pin(tls::accept(listener, farm.agent(name).await?, ROOM));
-        let builder = tonic::transport::Server::builder()
-            .initial_connection_window_size(tls::Windows::FAST.connection);
-        serving.spawn(builder.serve_with_incoming(server::lend(&cache, KEY), incoming));
+        serving.spawn(peer::lend(listener, farm.agent(name).await?, full.clone(), KEY));
     }
-    let (_, endpoint) = holders.pop().context("there are three")?;
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let endpoint = format!("https://{}", listener.local_addr()?);
+    let incoming = tls::accept(listener, Identity::load(&scratch.join("c/identity"))?, ROOM);
+    let served = server::services(Front::new(full, cache, None).lent(), Arc::new(Open)).cas;
+    let builder = tonic::transport::Server::builder()
+        .initial_connection_window_size(tls::Windows::FAST.connection);
+    serving.spawn(async { _ = builder.serve_with_incoming(served, Box::pin(incoming)).await });
     let silent = TcpListener::bind("127.0.0.1:0").await?;
     let nowhere = format!("https://{}", silent.local_addr()?);
     let ways = [holders, vec![("a", nowhere.clone()), ("b", nowhere)], Vec::new()];
@@ -119,16 +148,16 @@ pub(crate) async fn fetch(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
         for turn in (round..).take(ways.len()).map(|turn| turn % ways.len()) {
             let (way, times) = (&ways[turn], &mut times[turn]);
             clear("full")?;
-            let channel = tls::channel_to_agent(&endpoint, "server", Arc::clone(&asker))?;
+            let channel = tls::channel(&endpoint, Arc::clone(&asker))?;
             let blobs = Blobs::Tiered {
                 local: store(&fresh)?,
-                remote: RemoteBlobs::new(channel, ticket()),
+                remote: RemoteBlobs::new(channel, String::new()),
             };
             let blobs = blobs.with_peers(Arc::new(Named(way.clone(), Arc::clone(&asker))));
             let began = Instant::now();
             // In a task, as a job is: this thread is none of the runtime's, and each frame would have to wake it.
             let fetch = async move { blobs.fetch_tree(&root).await.map(|_| blobs) };
-            let _blobs = tokio::spawn(Box::pin(fetch)).await??;
+            let _blobs = JoinSet::from_iter([Box::pin(fetch)]).join_all().await.remove(0)?;
             times.push(began.elapsed());
         }
         clear("tree")?;

@@ -1,4 +1,4 @@
-//! Channels to coordinators, and from one agent to another.
+//! Channels to coordinators, and connections from one agent to another.
 
 use std::io;
 use std::sync::Arc;
@@ -110,21 +110,18 @@ pub fn channel_with(
     identity: Arc<Identity>,
     windows: Windows,
 ) -> Result<Channel, ChannelError> {
-    dial(endpoint, windows, None, move || Arc::clone(&identity.current().client))
+    dial(endpoint, windows, move || Arc::clone(&identity.current().client))
 }
 
-/// A channel to the agent of this name, and to no other, at `endpoint`. Otherwise as [`channel`].
+/// One connection to the agent of this name, and to no other, at `endpoint`.
 ///
 /// # Errors
 ///
-/// [`ChannelError::Spelling`].
-pub fn channel_to_agent(
-    endpoint: &str,
-    name: &str,
-    identity: Arc<Identity>,
-) -> Result<Channel, ChannelError> {
-    let config = move || Arc::clone(&identity.current().to_agents);
-    dial(endpoint, Windows::FAST, Some(name.to_owned()), config)
+/// It cannot be reached, or one side does not believe the other.
+pub async fn dial_agent(endpoint: &str, name: &str, identity: &Identity) -> io::Result<Dialled> {
+    let authority = authority(endpoint).map_err(io::Error::other)?;
+    let config = Arc::clone(&identity.current().to_agents);
+    tokio::time::timeout(CONNECT_MAX, connect_to(&authority, config, Some(name))).await?
 }
 
 /// One connection to the coordinator at `endpoint`, for those who make channels of their
@@ -147,7 +144,7 @@ pub async fn dial_stream(endpoint: &str, identity: &Identity) -> io::Result<Dial
 /// [`ChannelError`].
 pub fn pinned_channel(endpoint: &str, pin: SpkiHash) -> Result<Channel, ChannelError> {
     let config = pinned_config(pin)?;
-    dial(endpoint, Windows::FAST, None, move || Arc::clone(&config))
+    dial(endpoint, Windows::FAST, move || Arc::clone(&config))
 }
 
 pub(super) fn pinned_config(pin: SpkiHash) -> Result<Arc<ClientConfig>, rustls::Error> {
@@ -164,15 +161,13 @@ pub(super) fn pinned_config(pin: SpkiHash) -> Result<Arc<ClientConfig>, rustls::
 fn dial(
     endpoint: &str,
     windows: Windows,
-    agent: Option<String>,
     config: impl Fn() -> Arc<ClientConfig> + Send + Sync + 'static,
 ) -> Result<Channel, ChannelError> {
     let authority = authority(endpoint)?;
     let connector = service_fn(move |_: Uri| {
-        let (authority, config, agent) = (authority.clone(), config(), agent.clone());
+        let (authority, config) = (authority.clone(), config());
         async move {
-            let connect = connect_to(&authority, config, agent.as_deref());
-            let connected = tokio::time::timeout(CONNECT_MAX, connect);
+            let connected = tokio::time::timeout(CONNECT_MAX, connect(&authority, config));
             connected.await?.map(TokioIo::new)
         }
     });

@@ -14,7 +14,7 @@ use tokio::sync::Mutex;
 use super::certificate::{CertificateError, Certified, SpkiHash};
 use super::files::{FilesError, IdentityFiles};
 use super::verify::{Members, Servers, anchors};
-use super::{ALPN, provider};
+use super::{AGENT_ALPN, ALPN, provider};
 
 /// Why an identity directory gives no identity.
 #[derive(Debug, thiserror::Error)]
@@ -127,7 +127,8 @@ impl Current {
                 returning,
             )?))
             .with_single_cert(chain.clone(), key.clone_key())?;
-        server.alpn_protocols = vec![ALPN.to_vec()];
+        let served_by = |role| vec![if role == Role::Agent { AGENT_ALPN } else { ALPN }.to_vec()];
+        server.alpn_protocols = served_by(certified.id.role());
         // A resumed session would skip the check of the client's certificate.
         server.send_tls13_tickets = 0;
         server.session_storage = Arc::new(NoServerSessionStorage {});
@@ -139,7 +140,7 @@ impl Current {
                 .dangerous()
                 .with_custom_certificate_verifier(Arc::new(servers))
                 .with_client_auth_cert(chain.clone(), key.clone_key())?;
-            client.alpn_protocols = vec![ALPN.to_vec()];
+            client.alpn_protocols = served_by(role);
             client.resumption = rustls::client::Resumption::disabled();
             Ok::<_, rustls::Error>(Arc::new(client))
         };

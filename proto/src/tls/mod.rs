@@ -23,7 +23,7 @@ mod verify;
 pub use accept::{Room, accept};
 pub use certificate::{CertificateError, Certified, GUEST_UNIT, SpkiHash};
 pub use connect::{
-    ChannelError, Windows, authority, channel, channel_to_agent, channel_with, dial_stream,
+    ChannelError, Windows, authority, channel, channel_with, dial_agent, dial_stream,
     pinned_channel,
 };
 pub use connection::{Connection, Peer};
@@ -43,6 +43,9 @@ pub const AGENT_NAME: &str = "agent.steading.internal";
 
 /// HTTP/2, which is all that gRPC speaks.
 const ALPN: &[u8] = b"h2";
+
+/// What an agent serves to others: `steading_cas::peer`.
+const AGENT_ALPN: &[u8] = b"steading-blobs/1";
 
 /// Makes aws-lc-rs the process' crypto provider. First in `main`; a second call changes
 /// nothing.

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use nix::sys::signal::Signal;
 use steading_cas::hash::digest_of;
-use steading_cas::{Blobs, BlobsError, RemoteBlobs};
+use steading_cas::peer::{self, Lines, Trouble};
 use steading_model::{DigestFunction, Space};
 use steading_proto::tls;
 use steading_protocol_tests::cluster::{Cluster, own_address};
@@ -14,6 +14,7 @@ use steading_protocol_tests::farm::{Process, wait_for};
 use super::submit;
 use crate::STEAD;
 
+const PATIENCE: std::time::Duration = std::time::Duration::from_secs(60);
 const FILES: u64 = 18;
 const FILE_BYTES: u64 = 1 << 20;
 
@@ -106,19 +107,18 @@ fn a_holder_serves_its_projects_blobs_to_the_agent_of_the_ticket_and_to_nobody_e
         let digest = store.of(web).put(DigestFunction::Blake3, b"web's").expect("put");
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("listen");
         let endpoint = format!("https://{}", listener.local_addr().expect("an address"));
-        let room = tls::Room { handshakes: 8, strangers: 8, clients: 8 };
-        let incoming = Box::pin(tls::accept(listener, member("agent", "holder").await, room));
-        let service = steading_cas::server::lend(
-            &steading_cas::ActionCache::open(&store).expect("open"),
-            [7; 32],
-        );
         let mut serving = tokio::task::JoinSet::new();
-        serving.spawn(tonic::transport::Server::builder().serve_with_incoming(service, incoming));
+        serving.spawn(peer::lend(
+            listener,
+            member("agent", "holder").await,
+            store.clone(),
+            [7; 32],
+        ));
 
         let (asker, other, person) =
             (member("agent", "a").await, member("agent", "b").await, member("client", "a").await);
         let now = std::time::UNIX_EPOCH.elapsed().expect("a time").as_millis() as u64;
-        let ticket = |key, space, at| steading_cas::server::ticket(&[key; 32], space, "a", at);
+        let ticket = |key, space, at| peer::ticket(&[key; 32], space, "a", at);
         let good = ticket(7, web, now);
         for (story, who, holder, ticket, want) in [
             ("its own ticket", &asker, "holder", good.clone(), "found"),
@@ -134,20 +134,25 @@ fn a_holder_serves_its_projects_blobs_to_the_agent_of_the_ticket_and_to_nobody_e
             ("of an earlier start", &asker, "holder", ticket(8, web, now), "refused"),
             ("none", &asker, "holder", "@1".to_owned(), "refused"),
             ("another agent's", &other, "holder", good.clone(), "refused"),
-            ("a person of that name", &person, "holder", good.clone(), "refused"),
+            ("a person of that name", &person, "holder", good.clone(), "no connection"),
             ("another agent listens there", &asker, "b", good.clone(), "no connection"),
         ] {
-            let channel = tls::channel_to_agent(&endpoint, holder, who.clone()).expect("a channel");
-            let blobs = Blobs::Remote(RemoteBlobs::new(channel, ticket));
-            let got = match blobs.get(&digest).await {
-                Ok(found) => found.map_or("not there", |_| "found"),
-                Err(BlobsError::Remote(it)) if it.code() == tonic::Code::PermissionDenied => {
-                    "refused"
-                }
-                Err(_) => "no connection",
+            let lines = Lines::to_agent(&endpoint, holder, who.clone(), ticket);
+            let (own, mut wanted) = (store.of(Space::from_number(3)), vec![digest]);
+            // The clock stands still while a thread blocks: nobody is late on a busy machine.
+            tokio::time::pause();
+            let (done, waits) = std::sync::mpsc::sync_channel::<()>(0);
+            let stands = tokio::task::spawn_blocking(move || waits.recv_timeout(PATIENCE));
+            let got = match lines.fetch(&own, DigestFunction::Blake3, &mut wanted, || ()).await {
+                Ok(()) if wanted.is_empty() => "found",
+                Ok(()) => "not there",
+                Err(Trouble::Denied) => "refused",
+                Err(Trouble::Unreachable) => "no connection",
+                Err(other) => panic!("{story}: {other:?}"),
             };
+            tokio::time::resume();
+            drop((done, stands));
             assert_eq!(got, want, "{story}");
-            assert!(blobs.put("anything".into()).await.is_err(), "{story}");
         }
         let as_coordinator = tls::dial_stream(&endpoint, &asker).await;
         assert!(as_coordinator.is_err(), "an agent passes for no coordinator");

@@ -13,34 +13,24 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
 use steading_base::off_thread;
 use steading_model::limits::BATCH_BYTES_MAX;
 use steading_model::{Digest, Space};
 use tokio::sync::{SetOnce, watch};
-use tokio::time::{Instant, timeout, timeout_at};
-use tonic::body::Body;
-use tonic::codegen::http;
-use tonic::{Code, Status};
-use tower::{Service, ServiceExt as _};
+use tokio::time::{Instant, timeout_at};
 
 use super::{CONCURRENT_REQUESTS, Inner, RemoteBlobs, batches};
 use crate::blobs::BlobsError;
+use crate::peer::ask::BEGIN_MAX;
+use crate::peer::{Lines, Trouble};
 use crate::store::{Store, StoreError};
 
 /// For less than this nobody is asked who has it, bytes.
 const SHARED_BYTES_MIN: u64 = if cfg!(test) { 0 } else { 16 << 20 };
 
-/// What is asked of a holder at once, bytes. It is near, and buffers of this size come without new pages from the kernel.
-const NEAR_BATCH_BYTES_MAX: usize = 1 << 20;
-
-/// How long a holder may take to begin its answer, and then for each message of it.
-const BEGIN_MAX: Duration = Duration::from_millis(200);
-const MESSAGE_MAX: Duration = Duration::from_secs(3);
-
 /// How long batches wait for a holder's first word to another one: a handshake within a zone, several times over.
-const FIRST_WORD_MAX: Duration = Duration::from_millis(20);
+const FIRST_WORD_MAX: Duration = Duration::from_millis(50);
 
 /// For how long a holder that was late is not asked; twice as long each time in a row, and after so many not at all.
 const REST: Duration = Duration::from_millis(250);
@@ -59,7 +49,7 @@ pub trait Peers: fmt::Debug + Send + Sync {
     async fn share(&self, root: Digest) -> Vec<Holder>;
 
     /// The holder is not to be named again for a while.
-    async fn blame(&self, holder: &str, fault: Fault);
+    async fn blame(&self, holder: &Holder, fault: Fault);
 }
 
 /// What a holder did wrong.
@@ -72,12 +62,12 @@ pub enum Fault {
 /// Another agent that may have what is wanted.
 #[derive(Debug)]
 pub struct Holder {
-    name: String,
-    blobs: RemoteBlobs,
+    pub name: String,
+    pub lines: Lines,
     seen: Mutex<Seen>,
     first_asked: OnceLock<Instant>,
     /// An answer has begun, or was waited for in vain.
-    known: Arc<SetOnce<()>>,
+    known: SetOnce<()>,
 }
 
 /// Within one fetch.
@@ -93,32 +83,15 @@ struct Seen {
 }
 
 impl Holder {
-    /// `ticket`: what opens its store.
-    pub fn new<S>(name: String, service: S, ticket: String) -> Self
-    where
-        S: Service<
-                http::Request<Body>,
-                Response = http::Response<Body>,
-                Error = tonic::transport::Error,
-                Future: Send + 'static,
-            > + Clone
-            + Send
-            + Sync
-            + 'static,
-    {
-        let known = Arc::new(SetOnce::new());
-        let tell = Arc::clone(&known);
-        let prompt = tower::service_fn(move |request| {
-            let answer = timeout(BEGIN_MAX, service.clone().oneshot(request));
-            let tell = Arc::clone(&tell);
-            async move {
-                let answer = answer.await.unwrap_or_else(|_| Ok(late().into_http()));
-                let _ = tell.set(());
-                answer.map(bare)
-            }
-        });
-        let blobs = RemoteBlobs::new(prompt, ticket);
-        Self { name, blobs, seen: Mutex::default(), first_asked: OnceLock::new(), known }
+    /// One that was not asked yet.
+    pub fn new(name: String, lines: Lines) -> Self {
+        Self {
+            name,
+            lines,
+            seen: Mutex::default(),
+            first_asked: OnceLock::new(),
+            known: SetOnce::new(),
+        }
     }
 
     /// Whether another batch is still finding out if anybody is there. Else all would stand at a closed firewall.
@@ -138,27 +111,20 @@ impl Holder {
     }
 
     /// How a request ended. `began`: when.
-    fn note(&self, began: Instant, error: Option<&BlobsError>) {
+    fn note(&self, began: Instant, trouble: Option<Trouble>) {
         let mut seen = self.seen.lock();
-        match error {
+        match trouble {
             None => (seen.has_answered, seen.late) = (true, 0),
-            Some(BlobsError::Remote(status)) => match status.code() {
-                // Those that were late together count once.
-                Code::DeadlineExceeded if seen.rests_until.is_some_and(|it| began < it) => (),
-                Code::DeadlineExceeded => {
-                    seen.rests_until = Some(Instant::now() + REST * (1 << seen.late.min(LATE_MAX)));
-                    seen.late += 1;
-                }
-                Code::ResourceExhausted | Code::DataLoss => seen.has_answered = true,
-                // The ticket is over, or of an earlier start.
-                Code::PermissionDenied => (seen.has_answered, seen.late) = (true, LATE_MAX),
-                _ => seen.fault = seen.fault.or(Some(Fault::Unreachable)),
-            },
-            Some(BlobsError::Corrupt(_) | BlobsError::Answer(_) | BlobsError::Convert(_)) => {
-                seen.fault = Some(Fault::WrongBytes);
+            // Those that were late together count once.
+            Some(Trouble::Late) if seen.rests_until.is_some_and(|it| began < it) => (),
+            Some(Trouble::Late) => {
+                seen.rests_until = Some(Instant::now() + REST * (1 << seen.late.min(LATE_MAX)));
+                seen.late += 1;
             }
-            // This machine's.
-            Some(_) => (),
+            Some(Trouble::Busy | Trouble::Disk) => seen.has_answered = true,
+            Some(Trouble::Denied) => (seen.has_answered, seen.late) = (true, LATE_MAX),
+            Some(Trouble::Unreachable) => seen.fault = seen.fault.or(Some(Fault::Unreachable)),
+            Some(Trouble::WrongBytes) => seen.fault = Some(Fault::WrongBytes),
         }
     }
 }
@@ -224,7 +190,7 @@ impl RemoteBlobs {
                 fault
             };
             if let Some((peers, fault)) = self.peers.as_ref().zip(fault) {
-                peers.blame(&holder.name, fault).await;
+                peers.blame(holder, fault).await;
             }
         }
     }
@@ -255,8 +221,7 @@ impl RemoteBlobs {
         // Those of a batch lie in few folders, here and there.
         digests.sort_unstable();
         let (small, large): (Vec<Digest>, Vec<Digest>) = digests.into_iter().partition(is_small);
-        let bytes_max = if holders.is_empty() { BATCH_BYTES_MAX } else { NEAR_BATCH_BYTES_MAX };
-        let mut requests = batches(small, bytes_max);
+        let mut requests = batches(small);
         requests.extend(large.into_iter().map(|digest| vec![digest]));
         // An order of its own: those who begin together soon have something for each other.
         let order = RandomState::new();
@@ -269,15 +234,13 @@ impl RemoteBlobs {
                 if (is_small(first) && holder.is_in_doubt().await) || !holder.may_be_asked() {
                     continue;
                 }
-                let (theirs, began) = (holder.blobs.named_by(self.function), Instant::now());
-                let lacked = theirs.request(store, &wanted, MESSAGE_MAX).await;
-                holder.note(began, lacked.as_ref().err());
-                if let Ok(lacked) = lacked {
-                    count("peer", &wanted, &lacked);
-                    wanted = lacked;
-                }
+                let (asked, began) = (wanted.clone(), Instant::now());
+                let begun = || _ = holder.known.set(());
+                let ended = holder.lines.fetch(store, self.function, &mut wanted, begun).await;
+                holder.note(began, ended.err());
+                count("peer", &asked, &wanted);
             }
-            let lacked = self.request(store, &wanted, Duration::MAX).await;
+            let lacked = self.request(store, &wanted).await;
             lacked.inspect(|lacked| count("coordinator", &wanted, lacked))
         };
         let requests = stream::iter(requests.into_iter().enumerate()).map(fetch);
@@ -286,20 +249,14 @@ impl RemoteBlobs {
         if missing.is_empty() { Ok(()) } else { Err(BlobsError::Missing(missing)) }
     }
 
-    /// Fetches a batch, or one large blob. Answers what the server lacks. `patience`: for each message.
-    async fn request(
-        &self,
-        store: &Store,
-        digests: &[Digest],
-        patience: Duration,
-    ) -> Result<Vec<Digest>, BlobsError> {
+    /// Fetches a batch, or one large blob. Answers what the server lacks.
+    async fn request(&self, store: &Store, digests: &[Digest]) -> Result<Vec<Digest>, BlobsError> {
         let (store, function) = (store.clone(), self.function);
         let expected = match *digests {
             [] => return Ok(Vec::new()),
             [large] if !is_small(&large) => large,
             _ => {
-                let answer =
-                    timeout(patience, self.read_batch(digests)).await.map_err(|_| late())??;
+                let answer = self.read_batch(digests).await?;
                 let digests = digests.to_vec();
                 return off_thread(move || {
                     let got = answer.verified(function, &digests)?;
@@ -321,15 +278,9 @@ impl RemoteBlobs {
             }
             error => error.into(),
         };
-        // Who drips is late, too.
-        let (began, mut messages) = (Instant::now(), 1);
-        loop {
-            let left = patience.saturating_mul(messages).saturating_sub(began.elapsed());
-            let message = timeout(left.min(patience), stream.message()).await;
-            let Some(message) = message.map_err(|_| late())?? else { break };
+        while let Some(message) = stream.message().await? {
             let push = move || writer.push(&message.data).map(|()| writer);
             writer = off_thread(push).await.map_err(wrong)?;
-            messages = 1 + (writer.written() / BATCH_BYTES_MAX as u64) as u32;
         }
         off_thread(move || writer.commit()).await.map_err(wrong)?;
         Ok(Vec::new())
@@ -350,28 +301,6 @@ fn count(from: &'static str, wanted: &[Digest], lacked: &[Digest]) {
     let bytes = |all: &[Digest]| all.iter().fold(0, |sum: u64, it| sum.saturating_add(it.size));
     let fetched = bytes(wanted).saturating_sub(bytes(lacked));
     metrics::counter!("steading_agent_fetched_bytes_total", "from" => from).increment(fetched);
-}
-
-/// A holder's answer without what it says beside its messages and their code: that is of no use, and not to be trusted.
-fn bare(mut answer: http::Response<Body>) -> http::Response<Body> {
-    let strip = |said: &mut http::HeaderMap| {
-        *said = said
-            .remove(Status::GRPC_STATUS)
-            .map(|code| (Status::GRPC_STATUS, code))
-            .into_iter()
-            .collect();
-    };
-    strip(answer.headers_mut());
-    answer.map(|body| {
-        Body::new(body.map_frame(move |mut frame| {
-            frame.trailers_mut().into_iter().for_each(strip);
-            frame
-        }))
-    })
-}
-
-fn late() -> Status {
-    Status::deadline_exceeded("it does not answer in time")
 }
 
 /// Blobs that this caller is fetching. However it ends, those who wait for it go on.

@@ -10,7 +10,6 @@ mod assets;
 mod capabilities;
 mod cas;
 mod framed;
-mod lend;
 mod name;
 mod partial;
 mod stream;
@@ -45,7 +44,6 @@ pub use assets::AssetService;
 pub use capabilities::CapabilitiesService;
 pub use cas::CasService;
 pub use framed::CasServer;
-pub use lend::{lend, ticket};
 pub use stream::ByteStreamService;
 
 /// The services, ready to be added to a router.

@@ -4,14 +4,17 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
-use http_body_util::{BodyStream, StreamBody};
-use hyper::body::Frame;
 use steading_model::DigestFunction::Blake3;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, copy, duplex, split};
+use tonic::Status;
 use tonic::service::Routes;
+use tower::ServiceExt as _;
 
 use super::*;
 use crate::origin::tests::bucket::Dice;
+use crate::peer::ask::PIECE_MAX;
+use crate::peer::lend::Lender;
+use crate::peer::ticket;
 use crate::server::services;
 use crate::server::tests::Anybody;
 use crate::{ActionCache, Front, StoreOptions};
@@ -48,7 +51,7 @@ async fn whatever_holders_do_all_comes_and_soon() {
         let story =
             format!("seed {seed}: {manners:?} took {took:?}, requests at {sent:?}, {blamed:?}");
         let stalls = manners.iter().filter(|it| matches!(it, Drips | FallsSilent)).count() as u32;
-        assert!(took <= BEGIN_MAX * 4 + MESSAGE_MAX * 2 * stalls, "{story}");
+        assert!(took <= BEGIN_MAX * 4 + PIECE_MAX * 2 * stalls, "{story}");
         assert!(sent.is_empty() || !manners.contains(&HasAll), "{story}");
         for (number, fault) in blamed {
             let is_fair = match manners[number] {
@@ -82,38 +85,20 @@ async fn who_lies_and_who_is_not_there_is_left_alone() {
     let (took, sent, _) = stage.fetch(9, &[Hangs], &stage.large).await;
     assert_eq!((took, sent.len()), (BEGIN_MAX, 2));
     let (took, sent, _) = stage.fetch(10, &[FallsSilent], &stage.large).await;
-    assert_eq!((took, sent.len()), (MESSAGE_MAX, 2), "both large blobs were under way at once");
+    assert_eq!((took, sent.len()), (PIECE_MAX, 2), "both large blobs were under way at once");
+    let (took, sent, _) = stage.fetch(11, &[Drips], &stage.large).await;
+    assert!(sent.len() == 2 && took > PIECE_MAX, "each piece was in time, and not all of them");
 }
 
 #[tokio::test(start_paused = true)]
 async fn one_batch_finds_out_that_a_holder_is_silent_while_the_others_go_on() {
     let stage = Stage::new();
-    let put = |number| stage.full.put(Blake3, &vec![number; NEAR_BATCH_BYTES_MAX]).unwrap();
+    let put = |number| stage.full.put(Blake3, &vec![number; BATCH_BYTES_MAX / 2]).unwrap();
     let batches = Vec::from_iter((0..12).map(put));
     let (_, sent, _) = stage.fetch(0, &[Hangs, Hangs], &batches).await;
     assert_eq!((sent.len(), &sent[..10]), (12, &[FIRST_WORD_MAX; 10][..]));
     let (_, sent, _) = stage.fetch(1, &[Hangs, HasAll], &batches).await;
-    assert_eq!(sent, []);
-}
-
-#[tokio::test]
-async fn of_a_holders_refusal_only_the_code_is_heard() {
-    for is_at_end in [false, true] {
-        let refuses = tower::service_fn(move |_| async move {
-            let at_once = Status::resource_exhausted("come back later").into_http::<Body>();
-            let end = stream::iter([Ok::<_, Status>(Frame::trailers(at_once.headers().clone()))]);
-            Ok(if is_at_end {
-                http::Response::new(Body::new(StreamBody::new(end)))
-            } else {
-                at_once
-            })
-        });
-        let holder = Holder::new("a".to_owned(), refuses, String::new());
-        let Err(BlobsError::Remote(heard)) = holder.blobs.read_batch(&[]).await else {
-            panic!("it refused")
-        };
-        assert_eq!((heard.code(), heard.message()), (Code::ResourceExhausted, ""));
-    }
+    assert!(sent.is_empty());
 }
 
 #[tokio::test(start_paused = true)]
@@ -131,8 +116,8 @@ async fn an_election_is_waited_for_and_an_operator_is_not() {
 struct Stage {
     _dir: tempfile::TempDir,
     full: Store,
-    all: Routes,
-    half: Routes,
+    half: Store,
+    coordinator: Routes,
     /// Each fetch has a space of its own there.
     asker: Store,
     small: Vec<Digest>,
@@ -151,8 +136,8 @@ impl Peers for Named {
         std::mem::take(&mut self.holders.lock())
     }
 
-    async fn blame(&self, holder: &str, fault: Fault) {
-        assert!(self.blamed.lock().insert(holder.parse().unwrap(), fault).is_none(), "once");
+    async fn blame(&self, holder: &Holder, fault: Fault) {
+        assert!(self.blamed.lock().insert(holder.name.parse().unwrap(), fault).is_none(), "once");
     }
 }
 
@@ -169,12 +154,10 @@ impl Stage {
         };
         let small = (0..40).map(|number| put(number, 2_000)).collect();
         let large = (0..2).map(|number| put(number, BATCH_BYTES_MAX + 1)).collect();
-        let serve = |store: &Store| {
-            let front = Front::new(store.clone(), ActionCache::open(store).unwrap(), None);
-            let served = services(front, Arc::new(Anybody));
-            Routes::new(served.cas).add_service(served.streams)
-        };
-        Self { all: serve(&all), half: serve(&half), full: all, _dir: dir, asker, small, large }
+        let front = Front::new(all.clone(), ActionCache::open(&all).unwrap(), None);
+        let served = services(front, Arc::new(Anybody));
+        let coordinator = Routes::new(served.cas).add_service(served.streams);
+        Self { full: all, half, coordinator, _dir: dir, asker, small, large }
     }
 
     /// How long it took, when the coordinator was asked, and who was blamed.
@@ -185,18 +168,25 @@ impl Stage {
         wanted: &[Digest],
     ) -> (Duration, Vec<Duration>, BTreeMap<usize, Fault>) {
         let holder = |(number, manner): (usize, &Manner)| {
-            let (routes, manner) =
-                (if *manner == EvictedHalf { &self.half } else { &self.all }.clone(), *manner);
-            let service = tower::service_fn(move |request| answer(routes.clone(), manner, request));
-            Holder::new(number.to_string(), service, String::new())
+            let store = if *manner == EvictedHalf { &self.half } else { &self.full };
+            let (lender, manner) = (Lender::new(store, [7; 32]), *manner);
+            let tasks = Mutex::new(tokio::task::JoinSet::new());
+            let dial = move || {
+                let ((near, to_asker), (to_holder, far)) = (duplex(1 << 20), duplex(1 << 20));
+                tasks.lock().spawn(lender.clone().serve(Box::new(far), "a".to_owned()));
+                tasks.lock().spawn(relay(manner, to_asker, to_holder));
+                async { Ok(near) }
+            };
+            let ticket = ticket(&[7; 32], Space::UNDIVIDED, "a", steading_base::now_ms());
+            Holder::new(number.to_string(), Lines::new(dial, ticket))
         };
         let holders = Mutex::new(manners.iter().enumerate().map(holder).collect());
         let (named, sent) =
             (Arc::new(Named { holders, ..Named::default() }), Arc::new(Mutex::new(Vec::new())));
-        let (routes, times, began) = (self.all.clone(), Arc::clone(&sent), Instant::now());
+        let (routes, times, began) = (self.coordinator.clone(), Arc::clone(&sent), Instant::now());
         let coordinator = tower::service_fn(move |request| {
             times.lock().push(began.elapsed());
-            answer(routes.clone(), HasAll, request)
+            futures_util::TryFutureExt::map_err(routes.clone().oneshot(request), |it| match it {})
         });
         let remote =
             RemoteBlobs::new(coordinator, String::new()).with_peers(Arc::clone(&named) as _);
@@ -208,42 +198,39 @@ impl Stage {
     }
 }
 
-async fn answer(
-    routes: Routes,
-    manner: Manner,
-    request: http::Request<Body>,
-) -> Result<http::Response<Body>, tonic::transport::Error> {
-    match manner {
-        Busy => return Ok(Status::resource_exhausted("busy").into_http()),
-        IsGone => return Ok(Status::unavailable("connection refused").into_http()),
-        Hangs => return std::future::pending().await,
-        HasAll | EvictedHalf | Lies | Drips | LosesPower | FallsSilent => (),
+/// Stands between the two, and does to a holder's answers what its manner is.
+async fn relay(manner: Manner, asker: DuplexStream, holder: DuplexStream) -> std::io::Result<()> {
+    let ((mut asked, mut to_asker), (mut answer, mut to_holder)) = (split(asker), split(holder));
+    if manner == Busy {
+        loop {
+            let mut request = vec![0; asked.read_u32().await? as usize];
+            asked.read_exact(&mut request).await?;
+            to_asker.write_all(b"B").await?;
+        }
     }
-    let Ok(answer) = routes.oneshot(request).await;
-    if matches!(manner, LosesPower | FallsSilent) {
-        let (head, body) = answer.into_parts();
-        let all = body.collect().await.unwrap().to_bytes();
-        let half = stream::iter([Ok(Frame::data(all.slice(..all.len() / 2)))]);
-        let end = (manner == LosesPower).then(|| Err(Status::unavailable("connection reset")));
-        let body = StreamBody::new(half.chain(stream::iter(end)).chain(stream::pending()));
-        return Ok(http::Response::from_parts(head, Body::new(body)));
-    }
-    let spoil = move |frame: Frame<Bytes>| async move {
+    let down = async {
+        // Into the first blob.
+        let good = match manner {
+            IsGone | Hangs => 0,
+            Lies | Drips | LosesPower | FallsSilent => 1_000,
+            HasAll | EvictedHalf | Busy => u64::MAX,
+        };
+        copy(&mut (&mut answer).take(good), &mut to_asker).await?;
         match manner {
-            Lies => Ok(frame.map_data(|bytes| {
-                // The last letter but a few is a blob's own.
-                let (mut bytes, at) =
-                    (bytes.to_vec(), bytes.len().saturating_sub(10).max(bytes.len().min(8) - 1));
-                bytes[at] ^= 1;
-                bytes.into()
-            })),
-            Drips => {
-                tokio::time::sleep(MESSAGE_MAX * 2 / 3).await;
-                Ok(frame)
+            Hangs | FallsSilent => std::future::pending().await,
+            Lies => {
+                to_asker.write_u8(!answer.read_u8().await?).await?;
+                copy(&mut answer, &mut to_asker).await.map(drop)
             }
-            _ => Ok(frame),
+            Drips => loop {
+                tokio::time::sleep(Duration::from_millis(125)).await;
+                copy(&mut (&mut answer).take(64 << 10), &mut to_asker).await?;
+            },
+            _ => Ok(()),
         }
     };
-    let spoilt = |body: Body| StreamBody::new(BodyStream::new(body).and_then(spoil)).boxed_unsync();
-    Ok(answer.map(|body| Body::new(spoilt(body))))
+    tokio::select! {
+        ended = down => ended,
+        ended = copy(&mut asked, &mut to_holder) => ended.map(drop),
+    }
 }
