@@ -374,7 +374,7 @@ impl Source {
     }
 }
 
-/// Cuts blobs into batches whose messages have so many bytes at most, or one blob.
+/// Cuts blobs into batches whose messages have [`BATCH_BYTES_MAX`] at most, or one blob.
 pub(crate) fn batches(digests: Vec<Digest>) -> Vec<Vec<Digest>> {
     let weight = |digest: &Digest| (digest.size + BLOB_OVERHEAD_BYTES).max(BLOB_BYTES_MIN);
     crate::in_batches(digests, BATCH_BYTES_MAX as u64, weight)

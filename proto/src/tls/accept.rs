@@ -53,7 +53,7 @@ struct Accepting {
     clients: Crowd<String, CancellationToken>,
 }
 
-/// The connections that come to `listener` as `identity`, for tonic to serve. Never
+/// The connections that come to `listener` as `identity`. Never
 /// ends, and has no errors: who fails to shake hands is turned away.
 pub fn accept(
     listener: TcpListener,

@@ -127,8 +127,9 @@ impl Current {
                 returning,
             )?))
             .with_single_cert(chain.clone(), key.clone_key())?;
-        let served_by = |role| vec![if role == Role::Agent { AGENT_ALPN } else { ALPN }.to_vec()];
-        server.alpn_protocols = served_by(certified.id.role());
+        let served_by = |role| if role == Role::Agent { AGENT_ALPN } else { ALPN }.to_vec();
+        // Who takes an agent for a coordinator gets as far as its certificate, and is told by that.
+        server.alpn_protocols = vec![served_by(certified.id.role()), ALPN.to_vec()];
         // A resumed session would skip the check of the client's certificate.
         server.send_tls13_tickets = 0;
         server.session_storage = Arc::new(NoServerSessionStorage {});
@@ -140,7 +141,7 @@ impl Current {
                 .dangerous()
                 .with_custom_certificate_verifier(Arc::new(servers))
                 .with_client_auth_cert(chain.clone(), key.clone_key())?;
-            client.alpn_protocols = served_by(role);
+            client.alpn_protocols = vec![served_by(role)];
             client.resumption = rustls::client::Resumption::disabled();
             Ok::<_, rustls::Error>(Arc::new(client))
         };

@@ -6,6 +6,7 @@ use std::{fmt, io};
 
 use futures_util::TryFutureExt as _;
 use futures_util::future::BoxFuture;
+use nix::errno::Errno;
 use parking_lot::Mutex;
 use prost::Message as _;
 use steading_model::{Digest, DigestFunction};
@@ -13,9 +14,9 @@ use steading_proto::tls::{self, Identity};
 use steading_proto::{reapi, reapi_digest, reapi_digest_function};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::yield_now;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 
-use super::{BUSY, DENIED, HERE, IDLE_MAX, LACKED, Line, PIECE_BYTES, may_block, piece};
+use super::{BUSY, DENIED, FULL, HERE, IDLE_MAX, LACKED, Line, PIECE_BYTES, may_block, piece};
 use crate::hash::digest_of;
 use crate::store::{Store, StoreError};
 
@@ -35,20 +36,24 @@ pub enum Trouble {
     Denied,
     Unreachable,
     WrongBytes,
-    /// This machine's. It is told when the blob has come from elsewhere.
-    Disk,
+    /// This machine's disk fails, or it has no more sockets.
+    Own,
 }
 
 impl From<io::Error> for Trouble {
     fn from(error: io::Error) -> Self {
         tracing::debug!(%error, "a connection to another agent fails");
-        Self::Unreachable
+        match error.raw_os_error().map(Errno::from_raw) {
+            Some(Errno::EMFILE | Errno::ENFILE | Errno::EADDRNOTAVAIL) => Self::Own,
+            _ => Self::Unreachable,
+        }
     }
 }
 
 impl From<StoreError> for Trouble {
     fn from(error: StoreError) -> Self {
-        if matches!(error, StoreError::Mismatch { .. }) { Self::WrongBytes } else { Self::Disk }
+        tracing::debug!(%error, "a blob of another agent is not kept");
+        if matches!(error, StoreError::Mismatch { .. }) { Self::WrongBytes } else { Self::Own }
     }
 }
 
@@ -110,11 +115,12 @@ impl Lines {
                 self.idle.lock().push((asked, line));
                 return Err(Trouble::Busy);
             }
+            FULL => return Err(Trouble::Busy),
             DENIED => return Err(Trouble::Denied),
             _ => return Err(Trouble::WrongBytes),
         }
-        let (store, due) = (store.clone(), Instant::now() + PIECE_MAX);
-        let answer = Answer { line, store, function, piece: Vec::new(), due };
+        let store = store.clone();
+        let answer = Answer { line, store, function, piece: Vec::new(), patience: PIECE_MAX };
         let (left, line) = may_block(answer.all(wanted.clone())).await;
         *wanted = left;
         self.idle.lock().push((asked, line?));
@@ -153,21 +159,22 @@ struct Answer {
     store: Store,
     function: DigestFunction,
     piece: Vec<u8>,
-    due: Instant,
+    /// How long it may still be waited for. This machine's disk takes nothing of that.
+    patience: Duration,
 }
 
 impl Answer {
     /// What did not come, and the connection if it is of further use.
     async fn all(mut self, digests: Vec<Digest>) -> (Vec<Digest>, Result<Box<dyn Line>, Trouble>) {
-        let mut left = Vec::new();
-        for (at, digest) in digests.iter().enumerate() {
-            match self.blob(digest).await {
-                Ok(true) => (),
-                Ok(false) => left.push(*digest),
-                Err(trouble) => return ([&left, &digests[at..]].concat(), Err(trouble)),
+        let (mut left, mut came) = (Vec::new(), Ok(true));
+        for digest in digests {
+            if came.is_ok() {
+                came = self.blob(&digest).await;
             }
+            left.extend((came != Ok(true)).then_some(digest));
         }
-        (left, Ok(self.line))
+        self.store.evict_if_full();
+        (left, came.map(|_| self.line))
     }
 
     /// False: the holder lacks it.
@@ -179,7 +186,7 @@ impl Answer {
             if digest_of(self.function, &self.piece) != *digest {
                 return Err(Trouble::WrongBytes);
             }
-            self.store.put_hashed(self.function, [(*digest, &self.piece[..])])?;
+            self.store.put_one_of_batch(self.function, digest, &self.piece)?;
             return Ok(true);
         }
         let mut writer = self.store.writer(self.function, Some(*digest))?;
@@ -197,7 +204,7 @@ impl Answer {
 
     /// Reads a piece of so many bytes, if one comes.
     async fn next(&mut self, bytes: usize) -> Result<bool, Trouble> {
-        let due = self.due.min(Instant::now() + PIECE_MAX);
+        let (began, wait) = (Instant::now(), self.patience.min(PIECE_MAX));
         let read = async {
             match self.line.read_u8().await? {
                 HERE => self.piece.resize(bytes, 0),
@@ -205,9 +212,11 @@ impl Answer {
                 _ => return Err(Trouble::WrongBytes),
             }
             self.line.read_exact(&mut self.piece).await?;
-            self.due += BYTE_MAX * bytes as u32;
+            self.patience += BYTE_MAX * bytes as u32;
             Ok(true)
         };
-        timeout_at(due, read).await.map_err(|_| Trouble::Late)?
+        let came = timeout(wait, read).await.map_err(|_| Trouble::Late)?;
+        self.patience = self.patience.saturating_sub(began.elapsed());
+        came
     }
 }

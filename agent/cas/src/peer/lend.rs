@@ -1,14 +1,17 @@
 //! The holder's end: the blobs of its store, to be read, by ticket.
 
+use std::error::Error;
 use std::io;
 use std::os::unix::fs::FileExt as _;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Buf;
 use futures_util::StreamExt as _;
+use parking_lot::Mutex;
 use prost::Message as _;
 use steading_base::now_ms;
+use steading_model::limits::BATCH_BYTES_MAX;
 use steading_model::{Digest, DigestFunction, Role};
 use steading_proto::tls::{self, Identity, Room};
 use steading_proto::{blob_digest, digest_function, reapi};
@@ -18,16 +21,22 @@ use tokio::sync::Semaphore;
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::timeout;
 
-use super::{BUSY, DENIED, HERE, IDLE_MAX, LACKED, Line, PIECE_BYTES, may_block, piece, ticket};
+use super::{
+    BUSY, DENIED, FULL, HERE, IDLE_MAX, LACKED, Line, PIECE_BYTES, may_block, piece, ticket,
+};
 use crate::hash::Hasher;
 use crate::store::Store;
 
 /// Requests that are answered at once. Who comes then is refused, and asks somebody else.
 pub(super) const READS_MAX: usize = 8;
 
-/// Nobody but agents gets anything here, and of their connections so many.
+/// Nobody but agents gets anything here.
 const ROOM: Room = Room { handshakes: 256, strangers: 4, clients: 4 };
-const LINES_MAX: usize = 256;
+
+/// Connections that are kept, of all agents and of one. As many again are being told so, each for a moment.
+pub(super) const LINES_MAX: usize = 256;
+pub(super) const LINES_OF_ONE_MAX: usize = 32;
+const TELL_MAX: Duration = Duration::from_secs(1);
 
 /// A batch has some 4,000 digests at most, of about 80 bytes.
 pub(super) const REQUEST_BYTES_MAX: u32 = 512 << 10;
@@ -45,7 +54,7 @@ pub async fn lend(listener: TcpListener, identity: Arc<Identity>, store: Store, 
     while let Some(Ok(line)) = incoming.next().await {
         while lines.try_join_next().is_some() {}
         let agent = line.peer().certified.clone().filter(|it| it.id.role() == Role::Agent);
-        if let Some(agent) = agent.filter(|_| lines.len() < LINES_MAX) {
+        if let Some(agent) = agent.filter(|_| lines.len() < 2 * LINES_MAX) {
             lines.spawn(lender.clone().serve(Box::new(line), agent.id.id().to_owned()));
         }
     }
@@ -56,21 +65,33 @@ pub(crate) struct Lender {
     store: Store,
     key: [u8; 32],
     turns: Arc<Semaphore>,
+    /// One for each connection.
+    askers: Arc<Mutex<Vec<Weak<String>>>>,
 }
 
 impl Lender {
     pub(crate) fn new(store: &Store, key: [u8; 32]) -> Self {
-        Self { store: store.lent(), key, turns: Arc::new(Semaphore::new(READS_MAX)) }
+        Self {
+            store: store.lent(),
+            key,
+            turns: Arc::new(Semaphore::new(READS_MAX)),
+            askers: Arc::default(),
+        }
     }
 
     /// Until the connection breaks or idles. `asker`: by its certificate.
     pub(crate) async fn serve(self, line: Box<dyn Line>, asker: String) -> io::Result<()> {
         let mut line = BufWriter::with_capacity(GATHERED_BYTES, line);
+        let Some(asker) = self.admit(asker) else {
+            // Closed on a request that was not read, it would be reset.
+            timeout(TELL_MAX, request(&mut line)).await??;
+            return refuse(line, FULL).await;
+        };
         loop {
             let request = timeout(IDLE_MAX, request(&mut line)).await??;
             match self.turns.try_acquire().map(|turn| (turn, self.open(&request, &asker))) {
                 Err(_) => send(&mut line, BUSY, &[]).await?,
-                Ok((_, None)) => send(&mut line, DENIED, &[]).await?,
+                Ok((_, None)) => return refuse(line, DENIED).await,
                 Ok((_turn, Some((store, function, digests)))) => {
                     let answer = async move {
                         send(&mut line, HERE, &[]).await?;
@@ -86,12 +107,24 @@ impl Lender {
         }
     }
 
+    /// The connection counts while the answer lives.
+    fn admit(&self, asker: String) -> Option<Arc<String>> {
+        let (mut all, asker) = (self.askers.lock(), Arc::new(asker));
+        all.retain(|it| it.strong_count() > 0);
+        let own = all.iter().filter_map(Weak::upgrade).filter(|it| *it == asker).count();
+        let has_room = all.len() < LINES_MAX && own < LINES_OF_ONE_MAX;
+        has_room.then(|| all.push(Arc::downgrade(&asker))).map(|()| asker)
+    }
+
     fn open(&self, request: &[u8], asker: &str) -> Option<(Store, DigestFunction, Vec<Digest>)> {
         let request = reapi::BatchReadBlobsRequest::decode(request).ok()?;
         let space = ticket::opens(&self.key, &request.instance_name, asker, now_ms())?;
         let digests = request.digests.iter().map(|it| blob_digest("digests", it).ok());
         let function = digest_function(request.digest_function).ok()?;
-        Some((self.store.of(space), function, digests.collect::<Option<_>>()?))
+        let digests: Vec<Digest> = digests.collect::<Option<_>>()?;
+        let bytes = digests.iter().fold(0, |sum: u64, it| sum.saturating_add(it.size));
+        let is_bounded = digests.len() == 1 || bytes <= BATCH_BYTES_MAX as u64;
+        is_bounded.then(|| (self.store.of(space), function, digests))
     }
 }
 
@@ -111,16 +144,18 @@ async fn send_blob(
     function: DigestFunction,
     digest: &Digest,
 ) -> io::Result<()> {
+    let tell = |error: &dyn Error| tracing::warn!(%digest, %error, "cannot read a blob to lend");
     if digest.size <= PIECE_BYTES {
-        if let Ok(Some(bytes)) = store.get(function, digest) {
+        if let Ok(Some(bytes)) = store.get(function, digest).inspect_err(|it| tell(it)) {
             return send(line, HERE, &bytes).await;
         }
-    } else if let Ok(Some(file)) = store.open_blob(function, digest) {
+    } else if let Ok(Some(file)) = store.open_blob(function, digest).inspect_err(|it| tell(it)) {
         let (mut bytes, mut hasher) = (Vec::new(), Hasher::new(function));
         for offset in (0..digest.size).step_by(PIECE_BYTES as usize) {
             bytes.resize(piece(digest, offset), 0);
-            if file.read_exact_at(&mut bytes, offset).is_err() {
-                break;
+            if let Err(error) = file.read_exact_at(&mut bytes, offset) {
+                tell(&error);
+                return send(line, LACKED, &[]).await;
             }
             hasher.update(&bytes);
             if offset + PIECE_BYTES < digest.size {
@@ -134,6 +169,11 @@ async fn send_blob(
         store.discard(function, digest, &file);
     }
     send(line, LACKED, &[]).await
+}
+
+async fn refuse(mut line: impl Line, mark: u8) -> io::Result<()> {
+    send(&mut line, mark, &[]).await?;
+    timeout(TELL_MAX, line.shutdown()).await?
 }
 
 async fn send(line: &mut impl Line, mark: u8, bytes: &[u8]) -> io::Result<()> {

@@ -1,14 +1,14 @@
-//! What agents say to each other over mTLS, one request at a time on a connection. It is not gRPC, so that each blob goes
+//! What agents say to each other over mTLS, one request at a time on a connection. It is not gRPC, so that each piece goes
 //! from the socket through its hash into its file on one thread, while the processor's cache has it.
 //!
 //! 1. The asker sends four bytes of length, big-endian, and REAPI's `BatchReadBlobsRequest`, whose instance is a [`ticket()`].
-//! 2. The holder sends one byte: `HERE`, `BUSY` or `DENIED`. Only behind the first one more follows.
+//! 2. The holder sends one byte: `HERE`, and more follows; `BUSY`; or `FULL` or `DENIED`, which end the connection.
 //! 3. For each blob in turn, for each piece of 1 MiB: `HERE` and its bytes, or `LACKED`, which ends that blob.
 //! 4. A blob's last piece is sent only when the holder has seen that all of it is right.
 //!
 //! Attacked. *Hostile holder*: no length is its to say, and all is hashed. *Late, lost, power cut*: a connection is used
 //! again only behind a whole answer, so none is taken for another's; whole blobs stay. *Rot*: by 4 it makes nobody a liar.
-//! *Asker that stalls*: it loses its turn. *Another version*: ALPN names this one, and the handshake fails.
+//! *Asker that stalls*: it loses its turn. *Another version*: ALPN names this one, and an asker takes no other.
 
 pub(crate) mod ask;
 pub(crate) mod lend;
@@ -32,6 +32,7 @@ pub use ticket::ticket;
 const HERE: u8 = b'+';
 const LACKED: u8 = b'-';
 const BUSY: u8 = b'B';
+const FULL: u8 = b'F';
 const DENIED: u8 = b'D';
 
 /// Of each piece of a blob but the last.

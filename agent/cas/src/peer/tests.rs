@@ -6,11 +6,11 @@ use std::{fs, io};
 use parking_lot::Mutex;
 use steading_model::DigestFunction::{Blake3, Sha256};
 use steading_model::Space;
-use tokio::io::{AsyncWriteExt as _, duplex};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-use super::lend::{Lender, READS_MAX, REQUEST_BYTES_MAX, SEND_MAX};
+use super::lend::{LINES_MAX, LINES_OF_ONE_MAX, Lender, READS_MAX, REQUEST_BYTES_MAX, SEND_MAX};
 use super::*;
 use crate::hash::digest_of;
 use crate::{Store, StoreOptions};
@@ -21,13 +21,14 @@ const PIECE: usize = PIECE_BYTES as usize;
 async fn blobs_of_every_number_of_pieces_come_between_those_that_are_lacked() {
     let two = Two::new();
     for function in [Blake3, Sha256] {
-        let sizes = [0, 1, PIECE - 1, PIECE, PIECE + 1, 2 * PIECE, 2 * PIECE + 1];
-        let held = sizes.map(|it| two.holder.put(function, &vec![7; it]).unwrap());
-        let lacked = sizes.map(|it| digest_of(function, &vec![8; it + 1]));
-        let mut wanted = Vec::from_iter(held.into_iter().zip(lacked).flat_map(<[_; 2]>::from));
-        two.lines.fetch(&two.asker, function, &mut wanted, || ()).await.unwrap();
-        assert_eq!(wanted, lacked);
-        assert!(held.iter().all(|it| two.asker.get(function, it).unwrap().is_some()));
+        for size in [0, 1, PIECE - 1, PIECE, PIECE + 1, 2 * PIECE, 2 * PIECE + 1] {
+            let held = two.holder.put(function, &vec![7; size]).unwrap();
+            let lacked = [8, 9].map(|it| digest_of(function, &[it]));
+            let mut wanted = vec![lacked[0], held, lacked[1]];
+            two.lines.fetch(&two.asker, function, &mut wanted, || ()).await.unwrap();
+            assert_eq!(wanted, lacked);
+            assert!(two.asker.get(function, &held).unwrap().is_some());
+        }
     }
     assert_eq!(two.serving.lock().len(), 1, "one connection did");
 }
@@ -35,7 +36,7 @@ async fn blobs_of_every_number_of_pieces_come_between_those_that_are_lacked() {
 #[tokio::test(start_paused = true)]
 async fn what_rotted_is_lacked_and_goes_and_the_next_blob_comes() {
     let two = Two::new();
-    for size in [100, 2 * PIECE + 100] {
+    for size in [100, PIECE + 100] {
         let [rotten, next] = [1, 2].map(|it| two.holder.put(Blake3, &vec![it; size]).unwrap());
         let hex = rotten.hash_hex();
         let path = two.dir.path().join(format!("holder/blobs/blake3/{}/{hex}-{size}", &hex[..2]));
@@ -74,10 +75,48 @@ async fn the_longest_batch_is_heard_and_a_request_beyond_the_bound_is_not_waited
     let (two, began) = (Two::new(), Instant::now());
     let longest = crate::remote::batches(vec![digest_of(Blake3, &[0; 200]); 10_000]).remove(0);
     assert_eq!(two.fetch(&longest).await, Ok(longest));
+    let too_much = [Digest { hash: [1; 32], size: 2 * PIECE_BYTES }; 2];
+    assert_eq!(two.fetch(&too_much).await, Err(Trouble::Denied));
     let (mut near, far) = duplex(64);
     near.write_u32(REQUEST_BYTES_MAX + 1).await.unwrap();
     Lender::new(&two.holder, [7; 32]).serve(Box::new(far), "a".to_owned()).await.unwrap_err();
     assert_eq!(began.elapsed(), Duration::ZERO);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_holder_with_too_many_connections_is_busy_and_not_gone() {
+    let (two, mut kept) = (Two::new(), Vec::new());
+    for _ in 0..LINES_OF_ONE_MAX {
+        kept.push(two.lines.ask(Blake3, &[]).await.unwrap());
+    }
+    for _ in 0..2 {
+        assert_eq!(two.fetch(&[]).await, Err(Trouble::Busy));
+    }
+    kept.pop();
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!(two.fetch(&[]).await, Ok(Vec::new()));
+
+    let (lender, mut serving) = (Lender::new(&two.holder, [7; 32]), JoinSet::new());
+    let mut all = Vec::from_iter((0..=LINES_MAX).map(|name| {
+        let (near, far) = duplex(64);
+        serving.spawn(lender.clone().serve(Box::new(far), name.to_string()));
+        near
+    }));
+    sleep(Duration::from_millis(1)).await;
+    let mut heard = Vec::new();
+    for line in &mut all {
+        line.write_u32(0).await.unwrap();
+        line.read_to_end(&mut heard).await.unwrap();
+    }
+    heard.sort_unstable();
+    assert_eq!(heard, [&[DENIED; LINES_MAX][..], &[FULL]].concat());
+}
+
+#[tokio::test(start_paused = true)]
+async fn who_has_no_more_sockets_blames_nobody_else() {
+    let none = || async { Err::<tokio::io::DuplexStream, _>(nix::errno::Errno::EMFILE.into()) };
+    let two = Two { lines: Lines::new(none, String::new()), ..Two::new() };
+    assert_eq!(two.fetch(&[]).await, Err(Trouble::Own));
 }
 
 struct Two {

@@ -111,8 +111,9 @@ impl Holder {
     }
 
     /// How a request ended. `began`: when.
-    fn note(&self, began: Instant, trouble: Option<Trouble>) {
+    fn note(&self, began: Instant, trouble: Option<Trouble>, brought_some: bool) {
         let mut seen = self.seen.lock();
+        seen.has_answered |= brought_some;
         match trouble {
             None => (seen.has_answered, seen.late) = (true, 0),
             // Those that were late together count once.
@@ -121,7 +122,7 @@ impl Holder {
                 seen.rests_until = Some(Instant::now() + REST * (1 << seen.late.min(LATE_MAX)));
                 seen.late += 1;
             }
-            Some(Trouble::Busy | Trouble::Disk) => seen.has_answered = true,
+            Some(Trouble::Busy | Trouble::Own) => seen.has_answered = true,
             Some(Trouble::Denied) => (seen.has_answered, seen.late) = (true, LATE_MAX),
             Some(Trouble::Unreachable) => seen.fault = seen.fault.or(Some(Fault::Unreachable)),
             Some(Trouble::WrongBytes) => seen.fault = Some(Fault::WrongBytes),
@@ -237,7 +238,7 @@ impl RemoteBlobs {
                 let (asked, began) = (wanted.clone(), Instant::now());
                 let begun = || _ = holder.known.set(());
                 let ended = holder.lines.fetch(store, self.function, &mut wanted, begun).await;
-                holder.note(began, ended.err());
+                holder.note(began, ended.err(), wanted.len() < asked.len());
                 count("peer", &asked, &wanted);
             }
             let lacked = self.request(store, &wanted).await;

@@ -18,9 +18,9 @@ use nix::unistd::{UnlinkatFlags, unlinkat};
 use parking_lot::RwLockReadGuard;
 use steading_model::{Digest, DigestFunction};
 
-use super::Store;
 use super::index::Known;
 use super::write::{BLOB_MODE, finish};
+use super::{Store, StoreError, scan};
 
 /// A larger blob would keep readers of its folder waiting, and gain nothing, bytes.
 const DIRECT_BYTES_MAX: usize = 1 << 20;
@@ -29,6 +29,23 @@ impl Store {
     /// See 3. Not in a durable store, where it would wait for others' syncs in vain.
     pub(super) fn no_writer(&self, digest: &Digest) -> Option<RwLockReadGuard<'_, ()>> {
         (!self.is_durable()).then(|| self.0.shared.put_into(digest.hash[0]))
+    }
+
+    /// Puts a blob that was hashed. [`Store::evict_if_full`] follows the last of a batch: it may look at every blob.
+    pub(crate) fn put_one_of_batch(
+        &self,
+        function: DigestFunction,
+        digest: &Digest,
+        bytes: &[u8],
+    ) -> Result<(), StoreError> {
+        if self.contains(function, digest) || self.put_directly(function, digest, bytes) {
+            return Ok(());
+        }
+        self.put_hashed(function, [(*digest, bytes)])
+    }
+
+    pub(crate) fn evict_if_full(&self) {
+        scan::evict_if_full(&self.0.shared);
     }
 
     /// False where it is not done: the blob has to go through `tmp/`.
