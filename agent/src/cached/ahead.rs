@@ -19,6 +19,9 @@ const WAIT_MAX: Duration = Duration::from_secs(3);
 /// How long an answer is believed, as at a door: its writer may have been put in quarantine since.
 const FRESH: Duration = Duration::from_secs(10);
 
+/// A step that begins so soon after a hit is taken for the next of a row of them.
+const ROW_GAP_MAX: Duration = Duration::from_millis(2);
+
 /// Of one job. Each action is asked for once at most, so it holds no more entries than a job has steps.
 #[derive(Debug, Default)]
 pub(super) struct Ahead(Mutex<Inner>);
@@ -28,6 +31,7 @@ struct Inner {
     asked: HashSet<Digest>,
     /// With when it was asked for, and the scopes up to the first that has it.
     found: HashMap<Digest, (Instant, Vec<String>, ActionEntry)>,
+    served: Option<Instant>,
 }
 
 impl Ahead {
@@ -55,8 +59,15 @@ impl Ahead {
 
     /// The same without asking.
     pub(super) fn take_known(&self, (scopes, action): (&[String], Digest)) -> Option<ActionEntry> {
-        let (asked, looked_into, entry) = self.0.lock().found.remove(&action)?;
+        let mut inner = self.0.lock();
+        let (asked, looked_into, entry) = inner.found.remove(&action)?;
+        inner.served = Some(Instant::now());
         (asked.elapsed() < FRESH && scopes.starts_with(&looked_into)).then_some(entry)
+    }
+
+    /// Whether hits come so fast that a change of the thread would be much of each.
+    pub(super) fn has_just_served(&self) -> bool {
+        self.0.lock().served.is_some_and(|at| at.elapsed() < ROW_GAP_MAX)
     }
 
     async fn ask(&self, actions: &Actions, scopes: &[String], mut wanted: Vec<Digest>) {
@@ -116,6 +127,7 @@ mod tests {
         assert!(!finds(both, FOUND_AT_ONCE).await, "more than are asked for at once");
         tokio::time::pause();
         tokio::time::advance(FRESH).await;
+        assert!(!ahead.has_just_served());
         assert!(!finds(both, 4).await, "too long ago");
     }
 }

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
-use steading_base::off_thread;
+use steading_base::{in_place, off_thread};
 use steading_cas::client::{Actions, ActionsError};
 use steading_cas::tree;
 use steading_cas::{Blobs, BlobsError, Store, remove_tree};
@@ -102,7 +102,8 @@ async fn run_in_scratch(
     let supervisor = context.supervisor.id();
     let is_local = matches!(context.actions, Actions::Local(_));
     let (last, ended) = (context.behind.and_then(|behind| behind.last.clone()), cancel.clone());
-    let (support, key, alone, found) = off_thread(move || {
+    let is_in_row = last.as_ref().is_some_and(|last| last.ahead.has_just_served());
+    let begin = move || {
         let has_network = asked.spec.network_max_age_s.is_some();
         let support = isolation::support(&program, &platform, &scratch);
         let key = key(&asked, &platform, &store, &Isolation::of(&support))?;
@@ -123,8 +124,9 @@ async fn run_in_scratch(
             Found::of_entry((&asked, &key), &store, entry, None)
         });
         Ok::<_, CachedError>((support, key, alone, found))
-    })
-    .await?;
+    };
+    let (support, key, alone, found) =
+        if is_in_row { in_place(begin).await } else { off_thread(begin).await }?;
     let mut step = Step {
         context,
         request,

@@ -6,7 +6,7 @@ mod clock;
 mod files;
 mod random;
 
-pub use blocking::{Panicked, blocking, off_thread};
+pub use blocking::{Panicked, blocking, in_place, off_thread};
 pub use causes::{causes, in_one_line};
 pub use clock::{now_ms, since_epoch};
 pub use files::{replace, replace_durably, try_lock};

@@ -1,5 +1,6 @@
 //! Values of the expression language.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -52,10 +53,10 @@ impl Object {
     /// Sets a key; one that is there keeps its place and its spelling.
     pub fn insert(&mut self, key: &str, value: Value) {
         let folded = self.fold(key);
-        match self.index.get(&folded) {
+        match self.index.get(&*folded) {
             Some(&at) => self.entries[at].1 = value,
             None => {
-                Arc::make_mut(&mut self.index).insert(folded, self.entries.len());
+                Arc::make_mut(&mut self.index).insert(folded.into_owned(), self.entries.len());
                 self.entries.push((key.into(), value));
             }
         }
@@ -63,7 +64,7 @@ impl Object {
 
     /// The value of a key.
     pub fn get(&self, key: &str) -> Option<&Value> {
-        self.index.get(&self.fold(key)).map(|&at| &self.entries[at].1)
+        self.index.get(&*self.fold(key)).map(|&at| &self.entries[at].1)
     }
 
     /// Keys and values in order.
@@ -81,8 +82,11 @@ impl Object {
         self.entries.is_empty()
     }
 
-    fn fold(&self, key: &str) -> String {
-        if self.case_sensitive { key.to_owned() } else { fold_case(key) }
+    /// ASCII ends in lower case, as most keys are written: those need no copy.
+    fn fold<'k>(&self, key: &'k str) -> Cow<'k, str> {
+        let stays =
+            self.case_sensitive || key.bytes().all(|it| it.is_ascii() && !it.is_ascii_uppercase());
+        if stays { key.into() } else { fold_case(key).to_ascii_lowercase().into() }
     }
 }
 
