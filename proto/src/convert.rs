@@ -62,6 +62,20 @@ pub fn digest_function(value: i32) -> Result<DigestFunction, ConvertError> {
     }
 }
 
+/// REAPI's request for these blobs, uncompressed.
+pub fn reapi_batch_read(
+    instance: &str,
+    function: DigestFunction,
+    digests: &[Digest],
+) -> reapi::BatchReadBlobsRequest {
+    reapi::BatchReadBlobsRequest {
+        instance_name: instance.to_owned(),
+        digests: digests.iter().map(reapi_digest).collect(),
+        acceptable_compressors: Vec::new(),
+        digest_function: reapi_digest_function(function),
+    }
+}
+
 /// REAPI's number of a digest function.
 pub fn reapi_digest_function(function: DigestFunction) -> i32 {
     match function {

@@ -9,7 +9,8 @@ pub mod leader;
 pub mod tls;
 
 pub use convert::{
-    ConvertError, blob_digest, digest_function, reapi_digest, reapi_digest_function,
+    ConvertError, blob_digest, digest_function, reapi_batch_read, reapi_digest,
+    reapi_digest_function,
 };
 pub use crowd::{Crowd, block};
 

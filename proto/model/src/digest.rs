@@ -53,6 +53,11 @@ pub enum ParseDigestError {
 }
 
 impl Digest {
+    /// Bytes of all of these. Anybody may name a size that no blob has, so the sum saturates.
+    pub fn size_of_all(all: &[Self]) -> u64 {
+        all.iter().fold(0, |sum, it| sum.saturating_add(it.size))
+    }
+
     /// The hash in 64 lower-case hexadecimal digits.
     pub fn hash_hex(&self) -> String {
         let digit = |half: u8| char::from(DIGITS[usize::from(half)]);

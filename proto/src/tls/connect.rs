@@ -113,15 +113,14 @@ pub fn channel_with(
     dial(endpoint, windows, move || Arc::clone(&identity.current().client))
 }
 
-/// One connection to the agent of this name, and to no other, at `endpoint`.
+/// One connection to the agent of this name, and to no other, at `endpoint`. The caller bounds the wait.
 ///
 /// # Errors
 ///
 /// It cannot be reached, or one side does not believe the other.
 pub async fn dial_agent(endpoint: &str, name: &str, identity: &Identity) -> io::Result<Dialled> {
     let authority = authority(endpoint).map_err(io::Error::other)?;
-    let config = Arc::clone(&identity.current().to_agents);
-    tokio::time::timeout(CONNECT_MAX, connect_to(&authority, config, Some(name))).await?
+    connect_to(&authority, Arc::clone(&identity.current().to_agents), Some(name)).await
 }
 
 /// One connection to the coordinator at `endpoint`, for those who make channels of their

@@ -10,8 +10,8 @@ use nix::errno::Errno;
 use parking_lot::Mutex;
 use prost::Message as _;
 use steading_model::{Digest, DigestFunction};
+use steading_proto::reapi_batch_read;
 use steading_proto::tls::{self, Identity};
-use steading_proto::{reapi, reapi_digest, reapi_digest_function};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
@@ -139,12 +139,7 @@ impl Lines {
             Some((_, line)) => line,
             None => (self.dial)().await?,
         };
-        let request = reapi::BatchReadBlobsRequest {
-            instance_name: self.ticket.clone(),
-            digests: digests.iter().map(reapi_digest).collect(),
-            acceptable_compressors: Vec::new(),
-            digest_function: reapi_digest_function(function),
-        };
+        let request = reapi_batch_read(&self.ticket, function, digests);
         let mut bytes = Vec::from((request.encoded_len() as u32).to_be_bytes());
         request.encode_raw(&mut bytes);
         line.write_all(&bytes).await?;

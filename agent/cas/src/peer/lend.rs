@@ -122,7 +122,7 @@ impl Lender {
         let digests = request.digests.iter().map(|it| blob_digest("digests", it).ok());
         let function = digest_function(request.digest_function).ok()?;
         let digests: Vec<Digest> = digests.collect::<Option<_>>()?;
-        let bytes = digests.iter().fold(0, |sum: u64, it| sum.saturating_add(it.size));
+        let bytes = Digest::size_of_all(&digests);
         let is_bounded = digests.len() == 1 || bytes <= BATCH_BYTES_MAX as u64;
         is_bounded.then(|| (self.store.of(space), function, digests))
     }

@@ -38,8 +38,7 @@ async fn what_rotted_is_lacked_and_goes_and_the_next_blob_comes() {
     let two = Two::new();
     for size in [100, PIECE + 100] {
         let [rotten, next] = [1, 2].map(|it| two.holder.put(Blake3, &vec![it; size]).unwrap());
-        let hex = rotten.hash_hex();
-        let path = two.dir.path().join(format!("holder/blobs/blake3/{}/{hex}-{size}", &hex[..2]));
+        let path = two.held_at(&rotten);
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
         let file = fs::File::options().write(true).open(&path).unwrap();
         let date = file.metadata().unwrap().modified().unwrap();
@@ -47,6 +46,32 @@ async fn what_rotted_is_lacked_and_goes_and_the_next_blob_comes() {
         assert_eq!(two.fetch(&[rotten, next]).await, Ok(vec![rotten]));
         assert!(!path.exists());
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_the_disk_does_not_give_is_lacked_and_the_next_blob_comes() {
+    let two = Two::new();
+    for size in [100, PIECE + 100] {
+        let [closed, next] = [1, 2].map(|it| two.holder.put(Blake3, &vec![it; size]).unwrap());
+        fs::remove_file(two.held_at(&closed)).unwrap();
+        std::os::unix::fs::symlink("nowhere", two.held_at(&closed)).unwrap();
+        two.holder.open_blob(Blake3, &closed).unwrap_err();
+        assert_eq!(two.fetch(&[closed, next]).await, Ok(vec![closed]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_comes_into_a_full_store_takes_the_place_of_the_oldest() {
+    let mut two = Two::new();
+    let options = StoreOptions { bytes_max: PIECE_BYTES, durable: false };
+    two.asker = Store::open(&two.dir.path().join("small"), options).unwrap();
+    let all =
+        Vec::from_iter((0..40).map(|it| two.holder.put(Blake3, &vec![it; PIECE / 10]).unwrap()));
+    for batch in all.chunks(4) {
+        assert_eq!(two.fetch(batch).await, Ok(Vec::new()));
+    }
+    let kept = Vec::from_iter(all.iter().filter(|it| two.asker.contains(Blake3, it)));
+    assert!(kept.len() <= 10 && kept.ends_with(&[&all[39]]), "{kept:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -142,6 +167,11 @@ impl Two {
         };
         let ticket = ticket(&[7; 32], Space::UNDIVIDED, "a", steading_base::now_ms());
         Self { holder, asker, lines: Lines::new(dial, ticket), serving, dir }
+    }
+
+    fn held_at(&self, digest: &Digest) -> std::path::PathBuf {
+        let hex = digest.hash_hex();
+        self.dir.path().join(format!("holder/blobs/blake3/{}/{hex}-{}", &hex[..2], digest.size))
     }
 
     /// What is lacked.

@@ -7,7 +7,7 @@ use bytes::{Buf, BufMut as _, Bytes, BytesMut};
 use http_body_util::BodyExt as _;
 use prost::Message as _;
 use steading_model::{Digest, DigestFunction};
-use steading_proto::{blob_digest, reapi, reapi_digest, reapi_digest_function};
+use steading_proto::{blob_digest, reapi, reapi_batch_read};
 use tonic::body::Body;
 use tonic::codec::EncodeBody;
 use tonic::codegen::http::{Request, Response, StatusCode, Version, header};
@@ -52,12 +52,7 @@ struct Verdict {
 
 impl RemoteBlobs {
     pub(super) async fn read_batch(&self, digests: &[Digest]) -> Result<Batch, BlobsError> {
-        let message = reapi::BatchReadBlobsRequest {
-            instance_name: self.instance.clone(),
-            digests: digests.iter().map(reapi_digest).collect(),
-            acceptable_compressors: Vec::new(),
-            digest_function: reapi_digest_function(self.function),
-        };
+        let message = reapi_batch_read(&self.instance, self.function, digests);
         let body = EncodeBody::new_client(
             ProstEncoder::default(),
             tokio_stream::once(Ok(message)),

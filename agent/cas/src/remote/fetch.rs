@@ -172,7 +172,7 @@ impl RemoteBlobs {
 
     /// Says that this machine has these blobs, or will, if they are worth it. Answers who else does.
     pub(super) async fn share(&self, digests: &[Digest], root: Option<Digest>) -> Vec<Holder> {
-        let bytes = digests.iter().fold(0, |sum: u64, digest| sum.saturating_add(digest.size));
+        let bytes = Digest::size_of_all(digests);
         match (&self.peers, root) {
             (Some(peers), Some(root)) if bytes > SHARED_BYTES_MIN => peers.share(root).await,
             _ => Vec::new(),
@@ -299,8 +299,7 @@ fn is_small(digest: &Digest) -> bool {
 }
 
 fn count(from: &'static str, wanted: &[Digest], lacked: &[Digest]) {
-    let bytes = |all: &[Digest]| all.iter().fold(0, |sum: u64, it| sum.saturating_add(it.size));
-    let fetched = bytes(wanted).saturating_sub(bytes(lacked));
+    let fetched = Digest::size_of_all(wanted).saturating_sub(Digest::size_of_all(lacked));
     metrics::counter!("steading_agent_fetched_bytes_total", "from" => from).increment(fetched);
 }
 

@@ -98,8 +98,7 @@ impl ContentAddressableStorage for CasService {
             .iter()
             .map(|digest| blob_digest("digests", digest))
             .collect::<Result<Vec<Digest>, _>>()?;
-        // A client may name a size that no blob has: the sum must not overflow.
-        check_batch(digests.iter().fold(0, |sum: u64, digest| sum.saturating_add(digest.size)))?;
+        check_batch(Digest::size_of_all(&digests))?;
         let stores = Vec::from_iter(opened.all().map(|front| front.store().clone()));
         let at_once = digests.iter().zip(opened.first.store().first_at_once(function, &digests));
         let mut responses = Vec::from_iter(at_once.map(|(it, bytes)| answer(it, Ok(Some(bytes)))));
