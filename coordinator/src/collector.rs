@@ -3,7 +3,8 @@
 //! Roots: what the runs of the state name ([`needed`]), their kept logs and pinned actions, the runners of bridges, the payloads of events, releases, and
 //! the entries of `actions/cache`. Whoever gives blobs another kind of name adds it to [`Collector::roots`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -74,6 +75,7 @@ impl v1::cache_server::Cache for Collector {
             missing: tally.missing,
             missing_digests: tally.missing_named.iter().map(Digest::to_string).collect(),
             corrupt: tally.corrupt,
+            evicted: tally.evicted,
         };
         let tallies = tallies.into_iter().filter(|(_, tally)| *tally != Tally::default());
         Ok(Response::new(v1::SurveyResponse {
@@ -262,7 +264,9 @@ impl Collector {
         }
         let roots = if purpose == Purpose::Count { Roots::new() } else { self.roots().await? };
         let front = self.documents.front().clone();
-        blocking(move || survey_store(&front, purpose, roots)).await?
+        let (replica, documents) = (self.replica.clone(), Arc::downgrade(&self.documents));
+        let kept = move || needed::in_own_store(&replica, &documents, 0);
+        blocking(move || survey_store(&front, purpose, roots, kept)).await?
     }
 }
 
@@ -276,11 +280,12 @@ fn projects(state: &State) -> BTreeSet<Space> {
         .collect()
 }
 
-/// Blocks.
+/// `kept`: what no eviction takes; all, where that is not known. Blocks.
 fn survey_store(
     front: &Front,
     purpose: Purpose,
     roots: Roots,
+    kept: impl FnOnce() -> Option<Vec<(Space, DigestFunction, Digest)>>,
 ) -> Result<BTreeMap<Space, Tally>, Status> {
     let mut tallies: BTreeMap<Space, Tally> = BTreeMap::new();
     for (space, function, digest) in front.store().list().into_iter().filter(|it| it.2.size > 0) {
@@ -290,11 +295,17 @@ fn survey_store(
             purpose == Purpose::Read && !front.store().of(space).verify(function, &digest)?;
         tally.corrupt += u64::from(is_bad);
     }
+    let kept = LazyCell::new(|| kept().map(HashSet::<_>::from_iter));
     for (space, roots) in roots {
         let front = front.of(space).lent();
         let blobs = Vec::from_iter(needed::below(&front, roots)?);
-        let missing = front.store().missing(DigestFunction::Blake3, &blobs);
-        missing.into_iter().for_each(|digest| tallies.entry(space).or_default().miss(digest));
+        let (tally, function) = (tallies.entry(space).or_default(), DigestFunction::Blake3);
+        for digest in front.store().missing(function, &blobs) {
+            match kept.as_ref().is_none_or(|kept| kept.contains(&(space, function, digest))) {
+                true => tally.miss(digest),
+                false => tally.evicted += 1,
+            }
+        }
     }
     Ok(tallies)
 }

@@ -325,8 +325,7 @@ impl Front {
     }
 
     /// Every blob of a tree that the store holds, its messages among them; the root alone
-    /// where it names nothing more, because a folder of it is gone, or it is no tree that
-    /// anybody could lay out. Blocks.
+    /// where it is gone, or no tree that anybody could lay out; with a folder of it that is gone, those two. Blocks.
     ///
     /// # Errors
     ///
@@ -338,6 +337,8 @@ impl Front {
         root: &Digest,
     ) -> Result<Vec<Digest>, TreeError> {
         match tree::blobs_below(&self.store, function, root) {
+            // For whoever looks for what is lost.
+            Err(TreeError::Missing(folder)) if folder != *root => Ok(vec![*root, folder]),
             // These stay so whoever asks, and however often: to wait for a better answer
             // would let one broken tree stop all evictions.
             Err(

@@ -176,7 +176,9 @@ impl IdentitiesService {
         let own = format!("spiffe://{}/{text}", self.cluster().unwrap_or_default());
         let whole = if text.contains("://") { text } else { &own };
         let id: SpiffeId = whole.parse().map_err(|error| {
-            Status::invalid_argument(format!("`{text}` names no member: {error}; `ROLE/NAME` does"))
+            Status::invalid_argument(format!(
+                "`{text}` names no member: {error}; say `agent/NAME` or `client/NAME`"
+            ))
         })?;
         if self.cluster().is_some_and(|cluster| cluster != id.cluster()) {
             return Err(Status::invalid_argument(format!("`{text}` is of another cluster")));

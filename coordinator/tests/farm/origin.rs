@@ -80,9 +80,11 @@ async fn a_store_that_is_the_origin_loses_nothing_that_an_open_run_needs_nor_wha
     agent.work(&farm, &[("answer", "42")]).await;
 
     // What the sources are cannot be read for a while: the file of a blob is never a link.
-    let (hex, aside) = (source.hash_hex(), dir.path().join("aside"));
-    let root = format!("cas/blobs/@1/blake3/{}/{hex}-{}", &hex[..2], source.size);
-    let root = dir.path().join(root);
+    let file_of = |blob: &steading_model::Digest| {
+        let hex = blob.hash_hex();
+        dir.path().join(format!("cas/blobs/@1/blake3/{}/{hex}-{}", &hex[..2], blob.size))
+    };
+    let (root, aside) = (file_of(&source), dir.path().join("aside"));
     std::fs::rename(&root, &aside).unwrap();
     std::os::unix::fs::symlink(&aside, &root).unwrap();
 
@@ -118,6 +120,18 @@ async fn a_store_that_is_the_origin_loses_nothing_that_an_open_run_needs_nor_wha
     tokio::task::spawn_blocking(move || (25..=48).for_each(put)).await.unwrap();
     assert_eq!(store.missing(DigestFunction::Blake3, &needed), needed);
     assert_eq!((results.len(), store.missing(DigestFunction::Blake3, &results)), (2, vec![]));
+    assert_eq!(missing_and_evicted(&farm).await, (0, 1), "its source's root");
+
+    // What an open run needs was not evicted.
+    let run = farm.submit("r2", CHAIN).await;
+    agent.work(&farm, &[("answer", "43")]).await;
+    // The second job is planned from that result.
+    agent.offer().await;
+    let result = farm.run(run).await.jobs[0].result_digest.parse().unwrap();
+    std::fs::remove_file(file_of(&result)).unwrap();
+    for _ in 0..2 {
+        assert_eq!(missing_and_evicted(&farm).await, (1, 1));
+    }
     farm.stop().await;
 }
 
@@ -126,4 +140,10 @@ fn at(dir: &Path, origin: Option<&Path>) -> Config {
     config.object_store =
         origin.map(|dir| ObjectStore { directory: Some(dir.into()), ..<_>::default() });
     config
+}
+
+async fn missing_and_evicted(farm: &Farm) -> (u64, u64) {
+    let request = v1::SurveyRequest { purpose: v1::survey_request::Purpose::Tell.into() };
+    let found = v1::cache_client::CacheClient::new(farm.channel()).survey(request).await.unwrap();
+    found.get_ref().projects.iter().fold((0, 0), |sum, it| (sum.0 + it.missing, sum.1 + it.evicted))
 }

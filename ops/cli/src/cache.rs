@@ -42,6 +42,8 @@ enum Verb {
         survey: Survey,
     },
     /// Look whether all blobs are there that runs, results and cache entries name; exits with 3 if not. For admins
+    ///
+    /// Without an object store results are not looked into, and what may have been evicted is only counted.
     Verify {
         /// Also read every blob; those that are corrupt go
         #[arg(long)]
@@ -167,6 +169,10 @@ fn verified(found: &v1::SurveyResponse, has_read: bool) -> String {
         text += &format!("missing in {}{more}:\n", clean(&it.project));
         text.extend(it.missing_digests.iter().map(|digest| format!("  {}\n", clean(digest))));
     }
+    for it in found.projects.iter().filter(|it| it.evicted > 0) {
+        let (project, blobs) = (clean(&it.project), count(it.evicted, "blob"));
+        text += &format!("evicted or lost in {project}: {blobs} of ended runs and cache entries\n");
+    }
     text
 }
 
@@ -198,6 +204,7 @@ fn as_json(found: &v1::SurveyResponse, purpose: Purpose) -> Value {
             "unreached": amount(it.unreached.filter(|_| has_swept)),
             "due": amount(it.due.filter(|_| has_swept)),
             "missing": has_marked.then_some(it.missing),
+            "evicted": has_marked.then_some(it.evicted),
             "missing_digests": it.missing_digests,
             "corrupt": (purpose == Purpose::Read).then_some(it.corrupt),
         })

@@ -80,6 +80,8 @@ pub struct Tally {
     /// The first ten of these.
     pub missing_named: Vec<Digest>,
     pub corrupt: u64,
+    /// Reached and not there, in a store that may have evicted them. Not among the missing.
+    pub evicted: u64,
 }
 
 impl Tally {
