@@ -19,8 +19,8 @@ const WAIT_MAX: Duration = Duration::from_secs(3);
 /// How long an answer is believed, as at a door: its writer may have been put in quarantine since.
 const FRESH: Duration = Duration::from_secs(10);
 
-/// A step that begins so soon after a hit is taken for the next of a row of them.
-const ROW_GAP_MAX: Duration = Duration::from_millis(2);
+/// A step that begins so soon after two hits is taken for the next of a row of quick ones.
+const ROW_GAP_MAX: Duration = Duration::from_millis(5);
 
 /// Of one job. Each action is asked for once at most, so it holds no more entries than a job has steps.
 #[derive(Debug, Default)]
@@ -31,7 +31,8 @@ struct Inner {
     asked: HashSet<Digest>,
     /// With when it was asked for, and the scopes up to the first that has it.
     found: HashMap<Digest, (Instant, Vec<String>, ActionEntry)>,
-    served: Option<Instant>,
+    /// When the last two were taken, the earlier first.
+    served: [Option<Instant>; 2],
 }
 
 impl Ahead {
@@ -61,13 +62,13 @@ impl Ahead {
     pub(super) fn take_known(&self, (scopes, action): (&[String], Digest)) -> Option<ActionEntry> {
         let mut inner = self.0.lock();
         let (asked, looked_into, entry) = inner.found.remove(&action)?;
-        inner.served = Some(Instant::now());
+        inner.served = [inner.served[1], Some(Instant::now())];
         (asked.elapsed() < FRESH && scopes.starts_with(&looked_into)).then_some(entry)
     }
 
     /// Whether hits come so fast that a change of the thread would be much of each.
     pub(super) fn has_just_served(&self) -> bool {
-        self.0.lock().served.is_some_and(|at| at.elapsed() < ROW_GAP_MAX)
+        self.0.lock().served[0].is_some_and(|at| at.elapsed() < ROW_GAP_MAX)
     }
 
     async fn ask(&self, actions: &Actions, scopes: &[String], mut wanted: Vec<Digest>) {

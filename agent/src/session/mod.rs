@@ -68,6 +68,9 @@ const PROGRESS_MAX: usize = 1_024;
 /// grace between TERM and KILL, and time to say so.
 const LEAVE_MS_MAX: u64 = 10_000;
 
+/// And then for their tasks to be dropped.
+const ABORT_MAX: Duration = Duration::from_secs(1);
+
 /// One start of the agent, as the coordinator knows it.
 #[derive(Clone, Copy, Debug)]
 struct Identity {
@@ -345,12 +348,13 @@ impl Agent {
             for held in self.held.all() {
                 held.refuse().await;
             }
-            attempts.shutdown().await;
+            // One that blocks in place cannot be aborted. Its processes are gone with its lease.
+            let _ = tokio::time::timeout(ABORT_MAX, attempts.shutdown()).await;
         }
         self.slots.stop().await;
         self.limits.leave();
         // Otherwise the next start looks again for what could not be ended or removed.
-        if self.slots.are_as_at_first() {
+        if attempts.is_empty() && self.slots.are_as_at_first() {
             self.home.leave();
         }
     }
