@@ -351,7 +351,8 @@ async fn put(
             .map_err(|error| failed(format!("{error:#}")))?,
         false => root,
     };
-    let tree = blobs.fetch_tree(&root).await.map_err(|error| failed(error.to_string()))?;
+    let tree =
+        blobs.fetch_tree(&root).await.map_err(|it| failed(steading_base::in_one_line(&it)))?;
     let folder = state
         .workspace
         .make_folder(&target)

@@ -99,7 +99,10 @@ async fn put(
     };
     let gone = |what: &str, error: steading_cas::BlobsError| StepEnd {
         class: Some(FailureClass::Cache),
-        ..StepEnd::failure(format!("the source{what} cannot be had: {error}"))
+        ..StepEnd::failure(format!(
+            "the source{what} cannot be had: {}",
+            steading_base::in_one_line(&error)
+        ))
     };
     let tree = host.blobs.fetch_tree(&source).await.map_err(|error| gone(" tree", error))?;
     let history = match &repository {

@@ -114,7 +114,8 @@ async fn lay_out(job: &Job, workspace: &Workspace) -> Result<(), Box<JobEnd>> {
     let lacks =
         |why: String| Box::new(failed(FailureClass::Cache, format!("the runner's files: {why}")));
     let root: Digest = job.spec.source.parse().map_err(|error| lacks(format!("{error}")))?;
-    let tree = job.blobs.fetch_tree(&root).await.map_err(|error| lacks(error.to_string()))?;
+    let tree =
+        job.blobs.fetch_tree(&root).await.map_err(|it| lacks(steading_base::in_one_line(&it)))?;
     let store = job.blobs.local().cloned().ok_or_else(|| lacks("no local store".to_owned()))?;
     let workspace = workspace.clone();
     let put = blocking(move || {

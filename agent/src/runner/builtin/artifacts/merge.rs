@@ -36,7 +36,9 @@ pub(in super::super) async fn merge(
     for artifact in &found {
         let artifact = bring(state, &blobs, artifact).await?;
         let root: Digest = artifact.root_digest.parse().map_err(|error| failed(&error))?;
-        trees.push(blobs.fetch_tree(&root).await.map_err(|error| failed(&error))?);
+        trees.push(
+            blobs.fetch_tree(&root).await.map_err(|it| failed(&steading_base::in_one_line(&it)))?,
+        );
         roots.push((artifact.name.clone(), root));
     }
     let store = blobs.local().cloned().ok_or_else(|| cache_end("no local store"))?;
