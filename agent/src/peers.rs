@@ -25,6 +25,12 @@ const ANSWER_MAX: Duration = Duration::from_secs(1);
 const UNREACHABLE_FOR: Duration = Duration::from_secs(600);
 const LIAR_FOR: Duration = Duration::from_secs(24 * 3_600);
 
+/// And one that was late in two fetches, within [`UNREACHABLE_FOR`]: short, for it may have been this machine.
+const LATE_FOR: Duration = Duration::from_secs(60);
+
+/// Announcements under way. More are not made.
+const ANNOUNCING_MAX: usize = 64;
+
 /// Holders that are left alone.
 const SHUNNED_MAX: usize = 10_000;
 
@@ -46,7 +52,9 @@ pub(crate) struct Neighbours {
     /// Empty where it does not serve.
     endpoint: String,
     key: [u8; 32],
-    shunned: Mutex<HashMap<String, Instant>>,
+    shunned: Mutex<Shunned>,
+    /// Each ends within [`ANSWER_MAX`].
+    announcing: Mutex<JoinSet<()>>,
     _serving: JoinSet<()>,
 }
 
@@ -67,8 +75,8 @@ impl Neighbours {
             told = endpoint.unwrap_or(format!("https://{}", listener.local_addr()?));
             serving.spawn(lend(listener, Arc::clone(&identity), store.clone(), key));
         }
-        let shunned = Mutex::default();
-        Ok(Self { agents, identity, endpoint: told, key, shunned, _serving: serving })
+        let (shunned, announcing) = Default::default();
+        Ok(Self { agents, identity, endpoint: told, key, shunned, announcing, _serving: serving })
     }
 
     /// Those of the job that has this lease.
@@ -77,7 +85,7 @@ impl Neighbours {
     }
 
     fn holder(&self, v1::Holder { name, endpoint, ticket }: v1::Holder) -> Option<Holder> {
-        if self.shunned.lock().get(&name).is_some_and(|until| Instant::now() < *until) {
+        if self.shunned.lock().has(&name) {
             return None;
         }
         let lines = Lines::to_agent(&endpoint, &name, Arc::clone(&self.identity), ticket);
@@ -85,7 +93,7 @@ impl Neighbours {
     }
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct OfJob {
     all: Arc<Neighbours>,
     lease: v1::Lease,
@@ -118,8 +126,16 @@ impl Peers for OfJob {
         self.ask(request).await.into_iter().filter_map(|it| self.all.holder(it)).collect()
     }
 
+    fn announce(&self, root: Digest) {
+        let (job, mut announcing) = (self.clone(), self.all.announcing.lock());
+        while announcing.try_join_next().is_some() {}
+        if !self.all.endpoint.is_empty() && announcing.len() < ANNOUNCING_MAX {
+            announcing.spawn(async move { drop(job.share(root).await) });
+        }
+    }
+
     async fn blame(&self, holder: &Holder, fault: Fault) {
-        let left_alone = if fault == Fault::WrongBytes { LIAR_FOR } else { UNREACHABLE_FOR };
+        let Some(left_alone) = self.all.shunned.lock().add(&holder.name, fault) else { return };
         let (holder, endpoint) = (&holder.name, &holder.lines.endpoint);
         tracing::warn!(
             holder,
@@ -128,15 +144,60 @@ impl Peers for OfJob {
             ?left_alone,
             "another agent is not asked for blobs"
         );
-        {
-            let (mut shunned, now) = (self.all.shunned.lock(), Instant::now());
-            shunned.retain(|_, until| now < *until);
-            if shunned.len() < SHUNNED_MAX {
-                shunned.insert(holder.to_owned(), now + left_alone);
-            }
-        }
         if fault == Fault::WrongBytes {
             self.ask(v1::ShareTreeRequest { liar: holder.to_owned(), ..Default::default() }).await;
         }
+    }
+}
+
+/// Until when each is left alone. It is remembered beyond that.
+#[derive(Debug, Default)]
+struct Shunned(HashMap<String, Instant>);
+
+impl Shunned {
+    fn has(&self, name: &str) -> bool {
+        self.0.get(name).is_some_and(|until| Instant::now() < *until)
+    }
+
+    /// For how long; none where it is forgiven this once.
+    fn add(&mut self, name: &str, fault: Fault) -> Option<Duration> {
+        let now = Instant::now();
+        self.0.retain(|_, until| now < *until + UNREACHABLE_FOR);
+        let is_known = self.0.contains_key(name);
+        let left_alone = match fault {
+            Fault::Late => is_known.then_some(LATE_FOR),
+            Fault::Unreachable => Some(UNREACHABLE_FOR),
+            Fault::WrongBytes => Some(LIAR_FOR),
+        };
+        if is_known || self.0.len() < SHUNNED_MAX {
+            let until = self.0.entry(name.to_owned()).or_insert(now);
+            *until = (*until).max(now + left_alone.unwrap_or_default());
+        }
+        left_alone
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn who_is_late_again_is_left_alone_and_a_lesser_fault_pardons_no_liar() {
+        let mut shunned = Shunned::default();
+        shunned.add("liar", Fault::WrongBytes);
+        shunned.add("liar", Fault::Unreachable);
+        for _ in 0..2 {
+            assert_eq!((shunned.add("slow", Fault::Late), shunned.has("slow")), (None, false));
+            assert_eq!(
+                (shunned.add("slow", Fault::Late), shunned.has("slow")),
+                (Some(LATE_FOR), true)
+            );
+            advance(LATE_FOR).await;
+            assert!(!shunned.has("slow"));
+            advance(UNREACHABLE_FOR).await;
+        }
+        assert!(shunned.has("liar"));
     }
 }

@@ -313,6 +313,13 @@ impl Blobs {
         if missing.is_empty() { Ok(()) } else { Err(BlobsError::Missing(missing)) }
     }
 
+    /// Lets other agents know of a tree that is here, if it is worth their asking.
+    pub fn announce(&self, tree: &FetchedTree) {
+        if let Some(remote) = self.remote() {
+            remote.announce(&tree.files, Some(tree.summary.root));
+        }
+    }
+
     /// Sends blobs of the local store to where they are durable, those that are not there.
     ///
     /// # Errors

@@ -86,6 +86,38 @@ fn who_comes_later_has_it_from_those_who_have_it_whatever_became_of_them_and_of_
 }
 
 #[test]
+fn an_agent_that_had_it_all_along_is_named_once_a_job_of_its_uses_it() {
+    if !super::isolates() {
+        return;
+    }
+    let cluster = Cluster::without_agents(STEAD, 1);
+    let size = FILES * FILE_BYTES;
+    let head = PIPELINE.split("      - ").next().expect("all but the steps");
+    let cache = "x-steading: {cache: {inputs: [], outputs: [big]}}";
+    let layer = format!("{head}      - run: head -c {size} /dev/urandom > big\n        {cache}\n");
+    let source = format!("{head}      - uses: actions/checkout@v4\n");
+    let big = "x".repeat(size as usize);
+    for (name, pipeline, files) in
+        [("layer", layer, &[][..]), ("source", source, &[("big", &*big)])]
+    {
+        let project = cluster.farm().project(&format!("of-{name}"), &pipeline, files);
+        let run = || submit(&cluster, &project, &["--var", &format!("AGENT={name}")]);
+        // It does not serve yet, so the leader knows as little as a new one.
+        let quiet = cluster.start_agent(name, 1, &["--labels", name]);
+        run();
+        quiet.terminate();
+        let _warm =
+            cluster.start_agent(name, 1, &["--labels", name, "--cache-listen", "0.0.0.0:0"]);
+        // On a busy machine it may be late, but not for each of twenty. Each is gone before the next.
+        let is_served = |number| {
+            run();
+            fetch(&cluster, &project, &format!("{name}{number}"), &[]).1 >= size
+        };
+        assert!((0..20).any(is_served), "{name}\n{}", cluster.logs());
+    }
+}
+
+#[test]
 fn a_holder_serves_its_projects_blobs_to_the_agent_of_the_ticket_and_to_nobody_else() {
     let cluster = Cluster::without_agents(STEAD, 1);
     let runtime =

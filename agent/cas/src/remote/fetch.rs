@@ -48,13 +48,18 @@ pub trait Peers: fmt::Debug + Send + Sync {
     /// Says that this machine has this tree or blob, or is about to. Answers who said so before.
     async fn share(&self, root: Digest) -> Vec<Holder>;
 
-    /// The holder is not to be named again for a while.
+    /// The same without waiting. It may be lost.
+    fn announce(&self, _root: Digest) {}
+
+    /// The holder is not to be named again for a while, as the fault deserves.
     async fn blame(&self, holder: &Holder, fault: Fault);
 }
 
 /// What a holder did wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
+    /// Once, and it brought nothing: a busy moment, unless that happens again.
+    Late,
     Unreachable,
     WrongBytes,
 }
@@ -150,7 +155,12 @@ impl RemoteBlobs {
         root: Option<Digest>,
     ) -> Result<(), BlobsError> {
         let mut wanted = store.lacks(self.function, digests.to_vec()).await;
-        let holders = self.share(&wanted, root.or(alone(digests))).await;
+        let root = root.or(alone(digests));
+        if !is_shared(&wanted) {
+            // Who lacks little or nothing, as after a small commit, is the best holder.
+            self.announce(digests, root);
+        }
+        let holders = self.share(&wanted, root).await;
         for _ in 0..FETCH_ROUNDS_MAX {
             if wanted.is_empty() {
                 return Ok(());
@@ -172,10 +182,16 @@ impl RemoteBlobs {
 
     /// Says that this machine has these blobs, or will, if they are worth it. Answers who else does.
     pub(super) async fn share(&self, digests: &[Digest], root: Option<Digest>) -> Vec<Holder> {
-        let bytes = Digest::size_of_all(digests);
         match (&self.peers, root) {
-            (Some(peers), Some(root)) if bytes > SHARED_BYTES_MIN => peers.share(root).await,
+            (Some(peers), Some(root)) if is_shared(digests) => peers.share(root).await,
             _ => Vec::new(),
+        }
+    }
+
+    /// The same without an answer.
+    pub(crate) fn announce(&self, digests: &[Digest], root: Option<Digest>) {
+        if let Some((peers, root)) = self.peers.as_ref().zip(root).filter(|_| is_shared(digests)) {
+            peers.announce(root);
         }
     }
 
@@ -183,8 +199,9 @@ impl RemoteBlobs {
         for holder in holders {
             let fault = {
                 let mut seen = holder.seen.lock();
-                let is_silent = !seen.has_answered && seen.late > 1;
-                let fault = seen.fault.take().or(is_silent.then_some(Fault::Unreachable));
+                let is_silent = !seen.has_answered && seen.late > 0;
+                let silence = if seen.late > 1 { Fault::Unreachable } else { Fault::Late };
+                let fault = seen.fault.take().or(is_silent.then_some(silence));
                 if fault.is_some() {
                     (seen.has_answered, seen.late) = (true, LATE_MAX);
                 }
@@ -291,6 +308,10 @@ impl RemoteBlobs {
 /// The one of a list of one.
 pub(super) fn alone(digests: &[Digest]) -> Option<Digest> {
     digests.first().copied().filter(|_| digests.len() == 1)
+}
+
+fn is_shared(digests: &[Digest]) -> bool {
+    Digest::size_of_all(digests) > SHARED_BYTES_MIN
 }
 
 /// Whether it comes in a batch.

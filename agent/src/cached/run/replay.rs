@@ -15,7 +15,7 @@ pub(super) struct Found {
     outcome: Outcome,
     hit: Option<Hit>,
     /// It is in the workspace. None: the local store lacks something, or something failed, which the long way tells.
-    ready: Option<Ready>,
+    ready: Option<(Ready, FetchedTree)>,
 }
 
 impl Found {
@@ -45,7 +45,11 @@ fn is_too_old(request: &Request, result: &steading_proto::reapi::ActionResult) -
     max.is_some_and(|max| age().is_none_or(|age| age > max))
 }
 
-fn replay_here(step: (&Request, &Key), store: &Store, outcome: &Outcome) -> Option<Ready> {
+fn replay_here(
+    step: (&Request, &Key),
+    store: &Store,
+    outcome: &Outcome,
+) -> Option<(Ready, FetchedTree)> {
     let get = |digest: &Digest| store.get(DigestFunction::Blake3, digest).ok()?;
     let (mut effects, mut order) = (SideEffects::default(), None);
     for (name, digest) in &outcome.effects {
@@ -57,7 +61,7 @@ fn replay_here(step: (&Request, &Key), store: &Store, outcome: &Outcome) -> Opti
     let layer = steading_cas::held_tree(store, &outcome.layer)?;
     apply::apply(step, store, &outcome.layer, &order).ok()?;
     note(step, store, outcome, &layer.files);
-    Some((effects, text))
+    Some(((effects, text), layer))
 }
 
 impl Step<'_, '_> {
@@ -122,10 +126,14 @@ impl Step<'_, '_> {
 
     /// Fetches and applies what is not in the workspace yet, and tells its log. None where a blob of it is gone.
     pub(super) async fn replay(&mut self, found: Found, log: &mut dyn OutputSink) -> Option<Ran> {
-        let Found { outcome, hit, mut ready } = found;
-        if ready.is_none() {
-            ready = Box::pin(self.replay_fetched(&outcome)).await;
-        }
+        let Found { outcome, hit, ready } = found;
+        let ready = match ready {
+            Some((ready, layer)) => {
+                self.context.blobs.announce(&layer);
+                Some(ready)
+            }
+            None => Box::pin(self.replay_fetched(&outcome)).await,
+        };
         let Some((effects, text)) = ready else {
             self.lost = Some(outcome.layer);
             return None;

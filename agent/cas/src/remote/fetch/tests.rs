@@ -57,7 +57,7 @@ async fn whatever_holders_do_all_comes_and_soon() {
             let is_fair = match manners[number] {
                 HasAll | EvictedHalf | Busy => false,
                 Lies => true,
-                Hangs | Drips | LosesPower | FallsSilent | IsGone => fault == Fault::Unreachable,
+                Hangs | Drips | LosesPower | FallsSilent | IsGone => fault != Fault::WrongBytes,
             };
             assert!(is_fair, "{story}");
         }
@@ -82,9 +82,10 @@ async fn who_lies_and_who_is_not_there_is_left_alone() {
         assert_eq!((took, blamed.get(&0).copied()), (Duration::ZERO, fault), "{manner:?}");
         assert_eq!(sent.len(), if manner == EvictedHalf { 1 } else { 2 }, "{manner:?}");
     }
-    let (took, sent, _) = stage.fetch(9, &[Hangs], &stage.large).await;
-    assert_eq!((took, sent.len()), (BEGIN_MAX, 2));
-    let (took, sent, _) = stage.fetch(10, &[FallsSilent], &stage.large).await;
+    let (took, sent, blamed) = stage.fetch(9, &[Hangs], &stage.large).await;
+    assert_eq!((took, sent.len(), blamed[&0]), (BEGIN_MAX, 2, Fault::Late));
+    let (took, sent, blamed) = stage.fetch(10, &[FallsSilent], &stage.large).await;
+    assert_eq!(blamed[&0], Fault::Late);
     assert_eq!((took, sent.len()), (PIECE_MAX, 2), "both large blobs were under way at once");
     let (took, sent, _) = stage.fetch(11, &[Drips], &stage.large).await;
     assert!(sent.len() == 2 && took > PIECE_MAX, "each piece was in time, and not all of them");
