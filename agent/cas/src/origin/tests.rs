@@ -328,7 +328,9 @@ fn a_tree_that_cannot_be_read_now_is_not_taken_for_one_that_names_nothing() {
     let failed = front.tree_blobs(Blake3, &root);
     assert!(matches!(failed, Err(crate::tree::TreeError::Store(_))), "{failed:?}");
     std::fs::rename(&aside, &file).unwrap();
-    let inner = front.tree_blobs(Blake3, &root).unwrap()[1];
+    let others = [root, store.put(Blake3, b"deep").unwrap()];
+    let blobs = front.tree_blobs(Blake3, &root).unwrap();
+    let inner = blobs.into_iter().find(|it| !others.contains(it)).unwrap();
     store.discard(Blake3, &inner, &store.open_blob(Blake3, &inner).unwrap().unwrap());
     assert_eq!(front.tree_blobs(Blake3, &root).unwrap(), [root, inner], "what is lost is named");
     // Gone, and no tree at all: these name nothing more.
