@@ -62,13 +62,9 @@ pub fn matches(event: &Event<'_>, triggers: &[Trigger]) -> Result<(), NoMatch> {
 struct Filters<'a>(&'a Trigger);
 
 impl Filters<'_> {
-    fn get(&self, name: &str) -> Option<&[String]> {
-        self.0.filter(name)
-    }
-
     fn activity(&self, event: &Event<'_>) -> Result<(), NoMatch> {
         let is_pull_request = matches!(event.name, "pull_request" | "pull_request_target");
-        let good = match self.get("types") {
+        let good = match self.0.filter("types") {
             _ if event.activity.is_empty() => true,
             Some(types) => types.iter().any(|one| one == event.activity),
             None => !is_pull_request || PULL_REQUEST_DEFAULT.contains(&event.activity),
@@ -77,7 +73,7 @@ impl Filters<'_> {
     }
 
     fn workflow(&self, event: &Event<'_>) -> Result<(), NoMatch> {
-        let workflows = self.get("workflows").filter(|_| !event.workflow.is_empty());
+        let workflows = self.0.filter("workflows").filter(|_| !event.workflow.is_empty());
         match workflows {
             Some(names) if !names.iter().any(|name| name == event.workflow) => {
                 Err(NoMatch::Workflow(event.workflow.to_owned()))
@@ -116,7 +112,7 @@ struct Kind {
 impl Kind {
     fn of(filters: &Filters<'_>, name: &str) -> Self {
         let patterns = |name: &str| {
-            let patterns = filters.get(name)?;
+            let patterns = filters.0.filter(name)?;
             Some(patterns.iter().map(|pattern| Pattern::new(pattern)).collect())
         };
         Self { wanted: patterns(name), ignored: patterns(&format!("{name}-ignore")) }

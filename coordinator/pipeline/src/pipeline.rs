@@ -142,7 +142,7 @@ pub struct EventFilter {
 }
 
 /// A declared input.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Input {
     pub name: String,
     pub description: String,
@@ -154,8 +154,9 @@ pub struct Input {
 }
 
 /// Type of an input.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum InputKind {
+    #[default]
     String,
     Boolean,
     Number,

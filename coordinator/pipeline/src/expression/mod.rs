@@ -102,11 +102,6 @@ impl Contexts {
         found.map(|(_, value)| value)
     }
 
-    /// The names, as they were set.
-    pub fn names(&self) -> impl Iterator<Item = &str> {
-        self.named.iter().map(|(name, _)| name.as_str())
-    }
-
     /// One context for each member of a JSON object. `env` becomes case-sensitive.
     pub fn from_json(object: &serde_json::Value) -> Self {
         let mut contexts = Self::new();

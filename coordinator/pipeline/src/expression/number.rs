@@ -67,7 +67,7 @@ pub(super) fn from_text(text: &str) -> f64 {
     if let Some(digits) = text.strip_prefix("0o") {
         return radix(digits, 8);
     }
-    if is_decimal(text) { text.parse().unwrap_or(f64::NAN) } else { f64::NAN }
+    if may_be_decimal(text) { text.parse().unwrap_or(f64::NAN) } else { f64::NAN }
 }
 
 fn radix(digits: &str, radix: u32) -> f64 {
@@ -80,23 +80,10 @@ fn radix(digits: &str, radix: u32) -> f64 {
         .unwrap_or(f64::NAN)
 }
 
+/// Keeps `inf` and `nan` from Rust's parser, which otherwise takes just what is wanted:
 /// `[+-] digits [. digits] [e [+-] digits]`, digits on at least one side of the point.
-/// Rust's own parser also takes `inf` and `nan`.
-fn is_decimal(text: &str) -> bool {
-    let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
-    let (mantissa, exponent) = match unsigned.split_once(['e', 'E']) {
-        Some((mantissa, exponent)) => (mantissa, Some(exponent)),
-        None => (unsigned, None),
-    };
-    let all_digits = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit());
-    let (whole, fraction) = mantissa.split_once('.').unwrap_or((mantissa, ""));
-    let mantissa_good =
-        all_digits(whole) && all_digits(fraction) && whole.len() + fraction.len() > 0;
-    let exponent_good = exponent.is_none_or(|exponent| {
-        let digits = exponent.strip_prefix(['+', '-']).unwrap_or(exponent);
-        !digits.is_empty() && all_digits(digits)
-    });
-    mantissa_good && exponent_good
+fn may_be_decimal(text: &str) -> bool {
+    text.bytes().all(|byte| byte.is_ascii_digit() || b"+-.eE".contains(&byte))
 }
 
 #[cfg(test)]

@@ -88,10 +88,7 @@ type Parsed = Result<(Expr, usize), ExpressionError>;
 
 impl Parser<'_> {
     fn expression(&mut self) -> Parsed {
-        self.nested(|parser| {
-            let any = parser.chain(Symbol::Or, Self::all)?;
-            Ok(any)
-        })
+        self.nested(|parser| parser.chain(Symbol::Or, Self::all))
     }
 
     fn all(&mut self) -> Parsed {
@@ -187,8 +184,7 @@ impl Parser<'_> {
                 let index = Box::new(Expr::Literal(Value::string(text.as_str())));
                 Ok(Expr::Index { of, index })
             }
-            Some(token) => Err(error("Unexpected symbol", token)),
-            None => Err(self.unexpected_end()),
+            _ => Err(self.unexpected()),
         }
     }
 
@@ -207,7 +203,7 @@ impl Parser<'_> {
     /// The tree, its depth, and whether it can be indexed.
     fn primary(&mut self) -> Result<(Expr, usize, bool), ExpressionError> {
         let Some(token) = self.tokens.get(self.at) else {
-            return Err(self.unexpected_end());
+            return Err(self.unexpected());
         };
         self.at += 1;
         let literal = match &token.kind {
@@ -295,20 +291,17 @@ impl Parser<'_> {
     }
 
     fn expect(&mut self, symbol: Symbol) -> Result<(), ExpressionError> {
-        if self.take(symbol) {
-            return Ok(());
-        }
-        match self.tokens.get(self.at) {
-            Some(token) => Err(error("Unexpected symbol", token)),
-            None => Err(self.unexpected_end()),
-        }
+        if self.take(symbol) { Ok(()) } else { Err(self.unexpected()) }
     }
 
-    /// Names the last token, after which something is missing.
-    fn unexpected_end(&self) -> ExpressionError {
-        match self.tokens.last() {
-            Some(token) => error("Unexpected end of expression", token),
-            None => ExpressionError::new(ErrorKind::Parsing, 0, "Unexpected end of expression"),
+    /// Names the next token, or else the last one, after which something is missing.
+    fn unexpected(&self) -> ExpressionError {
+        match (self.tokens.get(self.at), self.tokens.last()) {
+            (Some(next), _) => error("Unexpected symbol", next),
+            (None, Some(last)) => error("Unexpected end of expression", last),
+            (None, None) => {
+                ExpressionError::new(ErrorKind::Parsing, 0, "Unexpected end of expression")
+            }
         }
     }
 

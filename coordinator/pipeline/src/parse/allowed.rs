@@ -40,9 +40,7 @@ pub(super) const CONTAINER_ENV: Allowed = plain(STEP_CONTEXTS);
 pub(super) const JOB_DEFAULTS: Allowed =
     plain(&["github", "inputs", "vars", "strategy", "matrix", "needs", "env"]);
 /// `url` of an environment.
-pub(super) const URL: Allowed = plain(&[
-    "github", "inputs", "vars", "needs", "strategy", "matrix", "steps", "job", "runner", "env",
-]);
+pub(super) const URL: Allowed = plain(STEP_IF.contexts);
 /// `outputs` of a job.
 pub(super) const OUTPUTS: Allowed = plain(STEP_CONTEXTS);
 /// Everything of a step but its `if`.
@@ -80,10 +78,7 @@ pub(super) const ACTION_DEFAULT: Allowed =
 /// `args` and `env` of an action that is an image.
 pub(super) const IMAGE: Allowed = plain(&["inputs"]);
 /// `pre-if` and `post-if` of an action.
-pub(super) const ACTION_IF: Allowed = Allowed {
-    contexts: COMPOSITE_CONTEXTS,
-    functions: Functions { hash_files: true, status: StatusFunctions::Step },
-};
+pub(super) const ACTION_IF: Allowed = COMPOSITE_IF;
 
 const COMPOSITE_CONTEXTS: &[&str] =
     &["github", "inputs", "strategy", "matrix", "steps", "job", "runner", "env"];

@@ -70,7 +70,7 @@ fn call(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<Call> {
         Some(node) => CallSecrets::Given(given(reader, node, allowed::JOB_ENV)),
     };
     Some(Call {
-        workflow: Text { value: workflow, line: node.place.line, column: node.place.column },
+        workflow: node.place.text(workflow),
         with: with.unwrap_or_default(),
         secrets,
         ..Call::default()

@@ -4,7 +4,7 @@
 use super::names::Names;
 use super::reader::Reader;
 use super::step::{self, Home, ParsedStep};
-use super::yaml::{Kind, Node};
+use super::yaml::Node;
 use crate::expression::fold_case;
 use crate::job::{StepKind, StepSpec, Text};
 
@@ -18,9 +18,7 @@ const CONTROLS: [(&str, &str); 4] = [
 
 /// The key by which a step is one of these.
 pub(super) fn key_of(node: &Node) -> Option<(&'static str, &'static str)> {
-    let Kind::Mapping(entries) = &node.kind else { return None };
-    let is_there = |key: &str| entries.iter().any(|(name, _)| name.text().as_deref() == Some(key));
-    CONTROLS.into_iter().find(|(key, _)| is_there(key))
+    CONTROLS.into_iter().find(|(key, _)| node.member(key).is_some())
 }
 
 /// Reads one, with those that it holds.

@@ -54,8 +54,8 @@ pub(super) struct ParsedJob {
 pub(super) fn read(reader: &mut Reader<'_>, key: &Node, node: &Node) -> Option<ParsedJob> {
     let name = reader.literal(key, "the job's key")?;
     step::check_id(reader, key, &name);
-    let entries = reader.mapping(node, &format!("the job `{name}`"))?;
-    if entries.iter().any(|(key, _)| key.text().as_deref() == Some("uses")) {
+    reader.mapping(node, &format!("the job `{name}`"))?;
+    if node.member("uses").is_some() {
         return call::read(reader, name, key, node);
     }
     let fields = reader.fields(node, "a job", KNOWN, &[])?;
@@ -284,7 +284,7 @@ fn strategy(reader: &mut Reader<'_>, node: &Node) -> Strategy {
 /// An expression for one member of what an expression gives.
 fn member_of(source: &str, name: &str, node: &Node) -> Text {
     let value = format!("${{{{ ({source})['{name}'] }}}}");
-    Text { value, line: node.place.line, column: node.place.column }
+    node.place.text(value)
 }
 
 /// `matrix:`: vectors, `include` and `exclude`, each written out or as one expression.
@@ -343,8 +343,7 @@ fn expression(
 
 /// A part of the matrix, expressions checked.
 fn tree(reader: &mut Reader<'_>, node: &Node) -> Option<pipeline::Node> {
-    let (line, column) = (node.place.line, node.place.column);
-    let at = || Text { value: String::new(), line, column };
+    let at = || node.place.text(String::new());
     match &node.kind {
         Kind::Scalar { value: Value::String(_), .. } => {
             reader.text(node, "the value", allowed::STRATEGY).map(pipeline::Node::String)
@@ -359,8 +358,7 @@ fn tree(reader: &mut Reader<'_>, node: &Node) -> Option<pipeline::Node> {
             for (key, value) in entries {
                 let name = reader.computed_name(key, "the key", allowed::STRATEGY);
                 let (Some(name), Some(value)) = (name, tree(reader, value)) else { continue };
-                let (line, column) = (key.place.line, key.place.column);
-                members.push((Text { value: name, line, column }, value));
+                members.push((key.place.text(name), value));
             }
             Some(pipeline::Node::Mapping(members, at()))
         }
@@ -388,7 +386,7 @@ pub(super) fn defaults(reader: &mut Reader<'_>, node: &Node, of_job: bool) -> De
             return reader.full_text(node, &what, allowed::JOB_DEFAULTS);
         }
         let value = reader.name(node, &what)?;
-        Some(Text { value, line: node.place.line, column: node.place.column })
+        Some(node.place.text(value))
     };
     let (shell, working_directory) = (text("shell"), text("working-directory"));
     if let (Some(shell), Some(node)) = (&shell, fields.get("shell")) {

@@ -178,11 +178,8 @@ fn decode<'a>(file: &str, bytes: &'a [u8]) -> Result<&'a str, Vec<Diagnostic>> {
     }
     let text = std::str::from_utf8(bytes).map_err(|error| {
         let before = String::from_utf8_lossy(&bytes[..error.valid_up_to()]);
-        let number = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
-        let place = Place {
-            line: number(before.matches('\n').count() + 1),
-            column: number(before.chars().rev().take_while(|&c| c != '\n').count() + 1),
-        };
+        let column = before.chars().rev().take_while(|&c| c != '\n').count() + 1;
+        let place = Place::at(before.matches('\n').count() + 1, column);
         let hint = Some("save the file as UTF-8".to_owned());
         vec![diagnostic(file, place, "this is not UTF-8".to_owned(), hint, false)]
     })?;

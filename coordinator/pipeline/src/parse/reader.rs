@@ -32,7 +32,7 @@ const PRECISE_PLACES_MAX: usize = 500;
 const MESSAGE_MAX: usize = 500;
 
 /// Collects what is wrong with a file while it is read.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Reader<'a> {
     pub(super) file: &'a str,
     lines: Vec<&'a str>,
@@ -71,10 +71,7 @@ impl<'n> Fields<'n> {
 
 impl<'a> Reader<'a> {
     pub(super) fn new(file: &'a str, text: &'a str) -> Self {
-        let (errors, warnings, references) = (Vec::new(), Vec::new(), Vec::new());
-        let lines = text.lines().collect();
-        let (locked, precise_places, more_errors) = (None, 0, 0);
-        Self { file, lines, errors, warnings, references, locked, precise_places, more_errors }
+        Self { file, lines: text.lines().collect(), ..Self::default() }
     }
 
     pub(super) fn error(&mut self, place: Place, message: impl Into<String>) {
@@ -277,8 +274,7 @@ impl<'a> Reader<'a> {
             return None;
         };
         self.check_text(node, &value, allowed);
-        let Place { line, column } = node.place;
-        Some(Text { value, line, column })
+        Some(node.place.text(value))
     }
 
     /// Like [`Self::text`], and not empty.
@@ -328,10 +324,7 @@ impl<'a> Reader<'a> {
         fits: fn(&Value) -> bool,
     ) -> Option<Text> {
         let text = self.text(node, what, allowed)?;
-        let literal = match &node.kind {
-            Kind::Scalar { value, .. } => value,
-            Kind::Sequence(_) | Kind::Mapping(_) => return None,
-        };
+        let Kind::Scalar { value: literal, .. } = &node.kind else { return None };
         let one_expression = matches!(
             template::pieces(&text.value).as_deref(),
             Ok([Piece::Expression { .. }]) | Err(_)
@@ -364,8 +357,7 @@ impl<'a> Reader<'a> {
             }
             Err(error) => self.expression_error(node, &value, &error, allowed),
         }
-        let Place { line, column } = node.place;
-        Some(Text { value, line, column })
+        Some(node.place.text(value))
     }
 
     fn check_text(&mut self, node: &Node, value: &str, allowed: Allowed) {
@@ -455,7 +447,7 @@ impl<'a> Reader<'a> {
                 if text.trim_start() == source.trim_start() && !source.trim().is_empty() {
                     let indent =
                         text.chars().count() - source.chars().count().min(text.chars().count());
-                    return at(line, indent + in_line + 1);
+                    return Place::at(line, indent + in_line + 1);
                 }
             }
             return node.place;
@@ -471,15 +463,10 @@ impl<'a> Reader<'a> {
         let written = rest.chars().skip(quote).collect::<String>();
         if written.starts_with(value.trim_end()) {
             let line = usize::try_from(node.place.line).unwrap_or(0);
-            return at(line, start + quote + offset + 1);
+            return Place::at(line, start + quote + offset + 1);
         }
         node.place
     }
-}
-
-fn at(line: usize, column: usize) -> Place {
-    let number = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
-    Place { line: number(line), column: number(column) }
 }
 
 pub(super) fn diagnostic(

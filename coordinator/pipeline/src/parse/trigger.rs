@@ -326,26 +326,13 @@ fn inputs(reader: &mut Reader<'_>, node: &Node, called: bool) -> Vec<Input> {
             reader.error(key.place, format!("input `{name}` is already defined"));
         }
         if value.is_null() && !called {
-            inputs.push(Input { name, ..plain_input() });
+            inputs.push(Input { name, ..Input::default() });
             continue;
         }
         let Some(fields) = reader.fields(value, "the input", INPUT_KEYS, &[]) else { continue };
-        if let Some(input) = input(reader, name, &fields, called) {
-            inputs.push(input);
-        }
+        inputs.extend(input(reader, name, &fields, called));
     }
     inputs
-}
-
-fn plain_input() -> Input {
-    Input {
-        name: String::new(),
-        description: String::new(),
-        kind: InputKind::String,
-        required: false,
-        default: None,
-        options: Vec::new(),
-    }
 }
 
 fn input(

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use saphyr_parser::{Event, Marker, Parser, ScalarStyle, Span, Tag};
 
 use crate::expression::{Value, fold_case};
+use crate::job::Text;
 
 /// Deepest nesting of collections. What GitHub accepts.
 const DEPTH_MAX: usize = 50;
@@ -28,6 +29,18 @@ const MOVED_BY: u32 = 100;
 pub(super) struct Place {
     pub(super) line: u32,
     pub(super) column: u32,
+}
+
+impl Place {
+    pub(super) fn at(line: usize, column: usize) -> Self {
+        let number = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
+        Self { line: number(line), column: number(column) }
+    }
+
+    /// `value`, as written here.
+    pub(super) fn text(self, value: String) -> Text {
+        Text { value, line: self.line, column: self.column }
+    }
 }
 
 /// A value and where it begins.
@@ -199,8 +212,7 @@ fn read_as_is(text: &str) -> Result<Option<Node>, YamlError> {
 }
 
 fn place(marker: &Marker) -> Place {
-    let number = |n: usize| u32::try_from(n).unwrap_or(u32::MAX);
-    Place { line: number(marker.line()), column: number(marker.col()).saturating_add(1) }
+    Place::at(marker.line(), marker.col() + 1)
 }
 
 fn fail(place: Place, message: impl Into<String>) -> YamlError {

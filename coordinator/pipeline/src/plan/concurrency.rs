@@ -29,8 +29,9 @@ impl Planner<'_> {
             Value::Object(object) => self.computed(&wants.group, object, &mut group)?,
             other => group.name = other.to_text(),
         }
-        if let Some(text) = &wants.cancel_in_progress {
-            let cancels = self.boolean("cancel-in-progress", text, contexts)?;
+        if wants.cancel_in_progress.is_some() {
+            let cancels =
+                self.boolean("cancel-in-progress", &wants.cancel_in_progress, contexts)?;
             group.cancel_in_progress = cancels.unwrap_or(false);
         }
         group.name = group.name.trim().to_lowercase();

@@ -55,13 +55,9 @@ fn collect_labels(value: &Value, labels: &mut Vec<String>) {
             if let Some(group) = object.get("group") {
                 labels.push(format!("{GROUP_PREFIX}{}", group.to_text()));
             }
-            if let Some(inner) = object.get("labels") {
-                match inner {
-                    Value::Array(items) => {
-                        items.items().iter().for_each(|item| labels.push(item.to_text()));
-                    }
-                    other => labels.push(other.to_text()),
-                }
+            match object.get("labels") {
+                Some(inner @ Value::Array(_)) => collect_labels(inner, labels),
+                other => labels.extend(other.map(Value::to_text)),
             }
         }
         Value::Null => (),

@@ -144,30 +144,19 @@ impl<'a> Planner<'a> {
     /// What the strategy of a job comes to.
     pub(super) fn spread(&self, job: &Job, contexts: &Contexts) -> Result<Spread, String> {
         let strategy = &job.strategy;
-        let matrix = match &strategy.matrix {
-            None => None,
-            Some(node) => {
-                let value = self.node(node, contexts)?;
-                let is_absent = strategy.computed && matches!(value, Value::Null);
-                (!is_absent).then_some((node, value))
-            }
-        };
-        let combinations = match &matrix {
-            None => None,
-            Some((node, value)) => {
+        let mut combinations = None;
+        if let Some(node) = &strategy.matrix {
+            let value = self.node(node, contexts)?;
+            let is_absent = strategy.computed && matches!(value, Value::Null);
+            if !is_absent {
                 let wrong = |why| format!("{}: {why}", place(self.file(), position(node)));
-                Some(matrix::combinations(value).map_err(wrong)?)
+                combinations = Some(matrix::combinations(&value).map_err(wrong)?);
             }
-        };
+        }
         let total = combinations.as_ref().map_or(1, Vec::len);
-        let fail_fast = match &strategy.fail_fast {
-            Some(text) => self.boolean("fail-fast", text, contexts)?.unwrap_or(true),
-            None => true,
-        };
-        let max_parallel = match &strategy.max_parallel {
-            Some(text) => self.number("max-parallel", text, contexts)?.map(whole),
-            None => None,
-        };
+        let fail_fast = self.boolean("fail-fast", &strategy.fail_fast, contexts)?.unwrap_or(true);
+        let max_parallel =
+            self.number("max-parallel", &strategy.max_parallel, contexts)?.map(whole);
         let has_matrix = combinations.is_some();
         let matrices: Vec<Option<Combination>> = match combinations {
             Some(combinations) => combinations.into_iter().map(Some).collect(),
@@ -200,24 +189,17 @@ impl<'a> Planner<'a> {
         let mut contexts = contexts.clone();
         contexts.set("strategy", strategy.clone());
         contexts.set("matrix", matrix_context.clone());
-        let minutes = match &job.timeout_minutes {
-            Some(text) => self.number("timeout-minutes", text, &contexts)?,
-            None => None,
-        };
+        let minutes = self.number("timeout-minutes", &job.timeout_minutes, &contexts)?;
         let minutes = minutes.unwrap_or(TIMEOUT_MINUTES).min(TIMEOUT_MINUTES_MAX);
         if minutes <= 0.0 {
             let at = job.timeout_minutes.clone().unwrap_or_default();
             let place = place(self.file(), &at);
             return Err(format!("{place}: `timeout-minutes` is {minutes}, want more than 0"));
         }
-        let continue_on_error = match &job.continue_on_error {
-            Some(text) => self.boolean("continue-on-error", text, &contexts)?.unwrap_or(false),
-            None => false,
-        };
-        let cancel_minutes = match &job.cancel_timeout_minutes {
-            Some(text) => self.number("cancel-timeout-minutes", text, &contexts)?,
-            None => None,
-        };
+        let continue_on_error =
+            self.boolean("continue-on-error", &job.continue_on_error, &contexts)?.unwrap_or(false);
+        let cancel_minutes =
+            self.number("cancel-timeout-minutes", &job.cancel_timeout_minutes, &contexts)?;
         let name = self.full_name(&self.name(job, &contexts, matrix)?);
         let mut labels = self.labels(job, &contexts)?;
         let concurrency = match &job.concurrency {
@@ -330,13 +312,14 @@ impl<'a> Planner<'a> {
             .map_err(|error| format!("{}: `{what}`: {error}", place(self.file(), text)))
     }
 
-    /// `None` where the expression comes to nothing.
+    /// `None` where there is no text, or its expression comes to nothing.
     pub(super) fn boolean(
         &self,
         what: &str,
-        text: &Text,
+        text: &Option<Text>,
         contexts: &Contexts,
     ) -> Result<Option<bool>, String> {
+        let Some(text) = text else { return Ok(None) };
         let value = self.value(what, text, contexts)?;
         match value.to_text().as_str() {
             "" => Ok(None),
@@ -349,13 +332,14 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// `None` where the expression comes to nothing.
+    /// `None` where there is no text, or its expression comes to nothing.
     pub(super) fn number(
         &self,
         what: &str,
-        text: &Text,
+        text: &Option<Text>,
         contexts: &Contexts,
     ) -> Result<Option<f64>, String> {
+        let Some(text) = text else { return Ok(None) };
         let value = self.value(what, text, contexts)?;
         if value.to_text().trim().is_empty() {
             return Ok(None);

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use steading_model::Conclusion;
 
 use super::PlannedJob;
-use crate::expression::{Object, Status, Value, World};
+use crate::expression::{Nothing, Object, Status, Value, World};
 use crate::job::EndedJob;
 use crate::pipeline::{Job, Need, Pipeline};
 
@@ -230,8 +230,8 @@ impl World for Ancestors<'_, '_> {
         }
     }
 
-    fn hash_files(&self, _: &[String]) -> Result<String, String> {
-        Err("`hashFiles` needs the files, which only a step has".to_owned())
+    fn hash_files(&self, patterns: &[String]) -> Result<String, String> {
+        Nothing.hash_files(patterns)
     }
 
     fn success(&self, jobs: &[String]) -> bool {
