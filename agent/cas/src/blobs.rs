@@ -283,9 +283,8 @@ impl Blobs {
         if let Some(remote) = self.remote() {
             return remote.lasting(|| remote.missing(digests)).await;
         }
-        let Some(store) = self.local().cloned() else { return Ok(digests.to_vec()) };
-        let digests = digests.to_vec();
-        Ok(off_thread(move || store.missing(FUNCTION, &digests)).await)
+        let Some(store) = self.local() else { return Ok(digests.to_vec()) };
+        Ok(store.lacks(FUNCTION, digests.to_vec()).await)
     }
 
     /// Brings blobs into the local store, and keeps them there while the guard lives.
@@ -430,14 +429,7 @@ fn files_of(folder: &Folder) -> Vec<Digest> {
 
 fn summary_of(root: Digest, folder: &Folder) -> TreeSummary {
     let mut summary = TreeSummary { root, files: 0, bytes: 0 };
-    folder.visit(&mut |_, entry| match entry {
-        Entry::File(file) => {
-            summary.files += 1;
-            summary.bytes += file.digest.size;
-        }
-        Entry::Symlink { .. } => summary.files += 1,
-        Entry::Folder(_) => (),
-    });
+    folder.visit(&mut |_, entry| summary.count(entry));
     summary
 }
 

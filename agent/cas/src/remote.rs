@@ -171,7 +171,7 @@ impl RemoteBlobs {
     ///
     /// [`BlobsError::Remote`], and [`BlobsError::Corrupt`] where the bytes are others.
     pub async fn get(&self, digest: &Digest) -> Result<Option<Bytes>, BlobsError> {
-        if digest.size <= BATCH_BYTES_MAX as u64 {
+        if is_small(digest) {
             let answer = self.read_batch(&[*digest]).await?;
             return Ok(answer.verified(self.function, &[*digest])?.pop().and_then(|it| it.1));
         }
@@ -196,13 +196,8 @@ impl RemoteBlobs {
         let digests: Vec<Digest> = blobs.iter().map(|(digest, _)| *digest).collect();
         let missing: std::collections::HashSet<Digest> =
             self.missing(&digests).await?.into_iter().collect();
-        let (mut small, mut large) = (Vec::new(), Vec::new());
-        for (digest, bytes) in blobs.into_iter().filter(|(digest, _)| missing.contains(digest)) {
-            match digest.size <= BATCH_BYTES_MAX as u64 {
-                true => small.push((digest, bytes)),
-                false => large.push((digest, bytes)),
-            }
-        }
+        let wanted = blobs.into_iter().filter(|(digest, _)| missing.contains(digest));
+        let (small, large): (Vec<_>, Vec<_>) = wanted.partition(|(digest, _)| is_small(digest));
         self.write_batches(small).await?;
         for (digest, bytes) in large {
             self.write_stream(&digest, Source::Memory(bytes)).await?;
@@ -237,7 +232,7 @@ impl RemoteBlobs {
             let store = store.clone();
             let lacked = |digest| BlobsError::Missing(vec![digest]);
             if let [large] = batch[..]
-                && large.size > BATCH_BYTES_MAX as u64
+                && !is_small(&large)
             {
                 let file = off_thread(move || store.open_blob(function, &large)).await?;
                 let file = Arc::new(file.ok_or_else(|| lacked(large))?);
@@ -250,7 +245,7 @@ impl RemoteBlobs {
         };
         let mut missing = self.missing(digests).await?;
         // Small ones side by side, so that they share requests.
-        missing.sort_by_key(|digest| digest.size > BATCH_BYTES_MAX as u64);
+        missing.sort_by_key(|digest| !is_small(digest));
         let sent = futures_util::stream::iter(batches(missing)).map(send);
         sent.buffer_unordered(CONCURRENT_REQUESTS).try_collect::<()>().await?;
         self.share(digests, root.or(fetch::alone(digests))).await;
@@ -378,4 +373,9 @@ impl Source {
 pub(crate) fn batches(digests: Vec<Digest>) -> Vec<Vec<Digest>> {
     let weight = |digest: &Digest| (digest.size + BLOB_OVERHEAD_BYTES).max(BLOB_BYTES_MIN);
     crate::in_batches(digests, BATCH_BYTES_MAX as u64, weight)
+}
+
+/// Whether it comes in a batch.
+fn is_small(digest: &Digest) -> bool {
+    digest.size <= BATCH_BYTES_MAX as u64
 }

@@ -141,12 +141,13 @@ pub(crate) fn open_linked(folder: impl AsFd, path: &Path, flags: OFlag) -> Resul
 /// Gives a folder that was just made its usual mode, whatever the umask, and its owner.
 pub(crate) fn own_new_folder(folder: &OwnedFd, owner: Option<(u32, u32)>) -> Result<(), Errno> {
     nix::sys::stat::fchmod(folder, Mode::from_bits_truncate(0o755))?;
-    match owner {
-        Some((uid, gid)) => {
-            nix::unistd::fchown(folder, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)))
-        }
-        None => Ok(()),
-    }
+    give(folder, owner)
+}
+
+/// Makes the file that of `owner`, a user and a group, where there is one.
+pub(crate) fn give(file: impl AsFd, owner: Option<(u32, u32)>) -> Result<(), Errno> {
+    let Some((uid, gid)) = owner else { return Ok(()) };
+    nix::unistd::fchown(file, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)))
 }
 
 /// [`remove_at`] for what nobody works with any more: what is mounted there is detached.

@@ -149,7 +149,7 @@ impl Origin {
             return self.put_loose(function, loose).await;
         }
         let packed: Vec<Digest> = small.iter().map(|(digest, _)| *digest).collect();
-        tokio::try_join!(self.pack(function, small), self.put_loose(function, loose))?;
+        tokio::try_join!(self.repack(function, small, &[]), self.put_loose(function, loose))?;
         packed.iter().for_each(|digest| self.0.known.insert(self.key(function, digest)));
         Ok(())
     }
@@ -171,7 +171,6 @@ impl Origin {
                         self.push(&mut parts, bytes.slice_ref(part), &path).await?;
                     }
                     self.finish(parts, &path).await?;
-                    self.mounted().await?;
                 }
                 self.0.known.insert(self.key(function, &digest));
                 Ok(())
@@ -264,7 +263,6 @@ impl Origin {
             return Ok(false);
         }
         self.finish(parts, &path).await?;
-        self.mounted().await?;
         self.0.known.insert(self.key(function, digest));
         Ok(true)
     }
@@ -315,6 +313,7 @@ impl Origin {
         parts: WriteMultipart,
         path: &ObjectPath,
     ) -> Result<(), OriginError> {
-        parts.finish().await.map(drop).map_err(|source| self.refused(path, source))
+        parts.finish().await.map_err(|source| self.refused(path, source))?;
+        self.mounted().await
     }
 }

@@ -19,12 +19,11 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use object_store::ObjectStoreExt as _;
 use parking_lot::Mutex;
 use steading_model::{Digest, DigestFunction, Space};
 use tokio::time::Instant;
 
-use super::{Origin, OriginError, object_error};
+use super::{Origin, OriginError};
 
 pub(super) const FOLDER: &str = "collector";
 pub(super) const LIST: &str = "condemned";
@@ -153,11 +152,9 @@ impl Origin {
     }
 
     pub(super) async fn list_version(&self) -> Result<Option<Version>, OriginError> {
-        let path = self.path([FOLDER, LIST]);
-        match self.0.objects.head(&path).await {
-            Ok(found) => Ok(Some((found.e_tag, found.last_modified.into()))),
-            Err(object_store::Error::NotFound { .. }) => self.mounted().await.map(|()| None),
-            Err(source) => Err(object_error("look for", &path, source)),
+        match self.head(&self.path([FOLDER, LIST])).await? {
+            Some(found) => Ok(Some((found.e_tag, found.last_modified.into()))),
+            None => self.mounted().await.map(|()| None),
         }
     }
 

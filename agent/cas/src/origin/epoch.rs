@@ -7,7 +7,7 @@ use object_store::{ObjectStoreExt as _, PutPayload};
 use parking_lot::Mutex;
 
 use super::known::GENERATION_AGE;
-use super::{Origin, OriginError, object_error};
+use super::{Origin, OriginError};
 
 /// The object as it was when it was last looked at.
 #[derive(Debug, Default)]
@@ -34,14 +34,13 @@ impl Origin {
             return Ok(());
         }
         let path = self.path(["known", "since"]);
-        let (tag, is_old) = match self.0.objects.head(&path).await {
-            Ok(found) => {
+        let (tag, is_old) = match self.head(&path).await? {
+            Some(found) => {
                 let written = std::time::SystemTime::from(found.last_modified);
                 let is_old = written.elapsed().is_ok_and(|age| age >= GENERATION_AGE);
                 (found.e_tag, is_old)
             }
-            Err(object_store::Error::NotFound { .. }) => (None, true),
-            Err(source) => return Err(object_error("look for", &path, source)),
+            None => (None, true),
         };
         if !self.0.epoch.see(tag) {
             self.0.known.clear();

@@ -23,8 +23,7 @@ impl Origin {
         while let Some(part) = parts.next().await {
             self.push(&mut upload, part, &path).await?;
         }
-        self.finish(upload, &path).await?;
-        self.mounted().await
+        self.finish(upload, &path).await
     }
 
     /// Reads it from end to end, 8 MiB at a time.

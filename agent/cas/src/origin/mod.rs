@@ -34,7 +34,7 @@ use std::time::{Duration, Instant, SystemTime};
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use object_store::path::Path as ObjectPath;
-use object_store::{ObjectStore, ObjectStoreExt as _, PutMode, PutPayload};
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMode, PutPayload};
 use steading_base::in_one_line;
 use steading_model::{Digest, DigestFunction, Space};
 use tokio::sync::{RwLock, Semaphore};
@@ -241,13 +241,8 @@ impl Origin {
     /// everything that is not found, so that what was answered is true of the right one.
     async fn mounted(&self) -> Result<(), OriginError> {
         let Some(mark) = self.0.mark.get() else { return Ok(()) };
-        match self.0.objects.head(mark).await {
-            Ok(_) => Ok(()),
-            Err(object_store::Error::NotFound { .. }) => {
-                Err(OriginError::NotMounted { place: self.0.place.clone() })
-            }
-            Err(source) => Err(object_error("look for", mark, source)),
-        }
+        let gone = || OriginError::NotMounted { place: self.0.place.clone() };
+        self.head(mark).await?.map(drop).ok_or_else(gone)
     }
 
     /// Leaves a sign for the others that the coordinator of this name sees the same place as
@@ -400,13 +395,16 @@ impl Origin {
     /// The object's size in bytes, and whether it is so young that it may not be on the
     /// disk yet; none where there is none.
     async fn size(&self, path: &ObjectPath) -> Result<Option<(u64, bool)>, OriginError> {
+        let Some(meta) = self.head(path).await? else { return self.mounted().await.map(|()| None) };
+        let age = SystemTime::from(meta.last_modified).elapsed().unwrap_or_default();
+        Ok(Some((meta.size, self.0.dir.is_some() && age < YOUNG)))
+    }
+
+    /// None: the object is not there, or the directory is not mounted.
+    async fn head(&self, path: &ObjectPath) -> Result<Option<ObjectMeta>, OriginError> {
         match self.0.objects.head(path).await {
-            Ok(meta) => {
-                let age = meta.last_modified;
-                let age = SystemTime::from(age).elapsed().unwrap_or_default();
-                Ok(Some((meta.size, self.0.dir.is_some() && age < YOUNG)))
-            }
-            Err(object_store::Error::NotFound { .. }) => self.mounted().await.map(|()| None),
+            Ok(meta) => Ok(Some(meta)),
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
             Err(source) => Err(object_error("look for", path, source)),
         }
     }

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, TryStreamExt as _};
+use futures_util::TryStreamExt as _;
 use object_store::path::Path as ObjectPath;
 
 use super::{Origin, OriginError, TRANSFERS_MAX, object_error};
@@ -107,15 +107,11 @@ impl Origin {
     /// [`OriginError::Object`].
     pub async fn list_objects(&self, folder: &[&str]) -> Result<Vec<Listed>, OriginError> {
         let folder = self.path(folder.iter().copied());
-        let mut found = self.0.objects.list(Some(&folder));
-        let mut listed = Vec::new();
-        while let Some(object) = found.next().await {
-            let object = object.map_err(|source| object_error("list", &folder, source))?;
-            let below = object.location.as_ref().strip_prefix(folder.as_ref());
-            let name = below.unwrap_or_default().trim_start_matches('/').to_owned();
-            listed.push(Listed { name, written: object.last_modified.into() });
-        }
-        Ok(listed)
+        let listed = self.dated(folder.clone()).map_ok(|(path, written)| {
+            let below = path.as_ref().strip_prefix(folder.as_ref()).unwrap_or_default();
+            Listed { name: below.trim_start_matches('/').to_owned(), written }
+        });
+        listed.try_collect().await
     }
 
     /// Removes one object, if it is there, and the folders that are empty then, but for the first
@@ -143,11 +139,9 @@ impl Origin {
     ///
     /// [`OriginError::Object`]; some may be gone.
     pub async fn remove_objects(&self, folder: [&str; 2]) -> Result<(), OriginError> {
-        let prefix = self.path(folder);
-        let mut found = self.0.objects.list(Some(&prefix));
-        while let Some(object) = found.next().await {
-            let object = object.map_err(|source| object_error("list", &prefix, source))?;
-            self.remove(&object.location).await?;
+        let mut found = self.dated(self.path(folder));
+        while let Some((path, _)) = found.try_next().await? {
+            self.remove(&path).await?;
         }
         if let Some(dir) = &self.0.dir {
             let _alone = self.0.folders.write().await;

@@ -116,17 +116,7 @@ impl Origin {
         self.0.packs.are_written.load(Ordering::Relaxed)
     }
 
-    /// Puts small blobs, and says so.
-    pub(super) async fn pack(
-        &self,
-        function: DigestFunction,
-        blobs: Vec<(Digest, Bytes)>,
-    ) -> Result<(), OriginError> {
-        let packs = self.write_packs(function, blobs).await?;
-        self.announce(function, &packs, &[]).await
-    }
-
-    /// Puts these blobs in the place of those packs.
+    /// Puts these small blobs, in the place of those packs if any, and says so.
     pub(super) async fn repack(
         &self,
         function: DigestFunction,

@@ -15,12 +15,11 @@ use std::time::Duration;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use steading_base::off_thread;
-use steading_model::limits::BATCH_BYTES_MAX;
 use steading_model::{Digest, Space};
 use tokio::sync::{SetOnce, watch};
 use tokio::time::{Instant, timeout_at};
 
-use super::{CONCURRENT_REQUESTS, Inner, RemoteBlobs, batches};
+use super::{CONCURRENT_REQUESTS, Inner, RemoteBlobs, batches, is_small};
 use crate::blobs::BlobsError;
 use crate::peer::ask::BEGIN_MAX;
 use crate::peer::{Lines, Trouble};
@@ -312,11 +311,6 @@ pub(super) fn alone(digests: &[Digest]) -> Option<Digest> {
 
 fn is_shared(digests: &[Digest]) -> bool {
     Digest::size_of_all(digests) > SHARED_BYTES_MIN
-}
-
-/// Whether it comes in a batch.
-fn is_small(digest: &Digest) -> bool {
-    digest.size <= BATCH_BYTES_MAX as u64
 }
 
 fn count(from: &'static str, wanted: &[Digest], lacked: &[Digest]) {

@@ -6,11 +6,11 @@ use steading_model::limits::BATCH_BYTES_MAX;
 use steading_model::{Digest, DigestFunction};
 use steading_proto::reapi::action_cache_server::ActionCache as Service;
 use steading_proto::v1::results_server::Results;
-use steading_proto::{reapi, v1};
+use steading_proto::{digest_function, reapi, v1};
 use tonic::{Request, Response, Status};
 
 use super::access::{Guarded, Writing, checked};
-use super::{function_of, required};
+use super::required;
 use crate::actions::{ActionEntry, FOUND_AT_ONCE};
 use crate::front::Front;
 use crate::hash::digest_of;
@@ -23,13 +23,7 @@ const ACTION_BYTES_MAX: u64 = 4 << 20;
 /// Results of actions, each in the scope that its instance name says.
 #[derive(Clone, Debug)]
 pub struct ActionCacheService {
-    guarded: Guarded,
-}
-
-impl ActionCacheService {
-    pub(super) fn new(guarded: Guarded) -> Self {
-        Self { guarded }
-    }
+    pub(super) guarded: Guarded,
 }
 
 #[tonic::async_trait]
@@ -40,7 +34,7 @@ impl Service for ActionCacheService {
         request: Request<reapi::GetActionResultRequest>,
     ) -> Result<Response<reapi::ActionResult>, Status> {
         let (_, sender, request) = request.into_parts();
-        let function = function_of(request.digest_function)?;
+        let function = digest_function(request.digest_function)?;
         let action = required("action_digest", request.action_digest.as_ref())?;
         let found = self.guarded.result(&sender, &request.instance_name, function, &action).await?;
         let Some((front, mut entry)) = found else {
@@ -65,7 +59,7 @@ impl Service for ActionCacheService {
     ) -> Result<Response<reapi::ActionResult>, Status> {
         let (_, sender, request) = request.into_parts();
         let instance = checked(&request.instance_name)?;
-        let function = function_of(request.digest_function)?;
+        let function = digest_function(request.digest_function)?;
         let action = required("action_digest", request.action_digest.as_ref())?;
         let Writing { scope, writer, run, hermetic_only, is_of_step } =
             self.guarded.access.writes(&sender, instance, &action).await?;

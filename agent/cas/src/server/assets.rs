@@ -7,11 +7,11 @@ use bazel_remote_apis::build::bazel::remote::asset::v1 as asset;
 use bazel_remote_apis::google::protobuf::Timestamp;
 use steading_base::now_ms;
 use steading_model::{Digest, DigestFunction};
-use steading_proto::{google_rpc, reapi};
+use steading_proto::{digest_function, google_rpc, reapi};
 use tonic::{Code, Extensions, Request, Response, Status};
 
 use super::access::{Guarded, Writing, checked};
-use super::{function_of, required};
+use super::required;
 use crate::actions::ActionEntry;
 use crate::hash::digest_of;
 
@@ -54,7 +54,7 @@ impl Named {
         if self.uris.is_empty() || self.uris.len() > URIS_MAX {
             return Err(Status::invalid_argument(format!("want 1 to {URIS_MAX} `uris`")));
         }
-        let function = function_of(self.function)?;
+        let function = digest_function(self.function)?;
         let mut qualifiers: Vec<_> =
             self.qualifiers.iter().map(|it| [&it.name, &it.value]).collect();
         qualifiers.sort();

@@ -7,15 +7,15 @@ use prost::Message as _;
 use steading_base::off_thread;
 use steading_model::limits::BATCH_BYTES_MAX;
 use steading_model::{Digest, DigestFunction};
-use steading_proto::google_rpc;
 use steading_proto::reapi;
 use steading_proto::reapi::content_addressable_storage_server::ContentAddressableStorage;
 use steading_proto::{blob_digest, reapi_digest};
+use steading_proto::{digest_function, google_rpc};
 use tokio_stream::Stream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::access::{Guarded, Wish};
-use super::{function_of, required};
+use super::required;
 use crate::hash::digest_of;
 use crate::store::{Store, StoreError};
 use crate::tree::{self, TreeReader};
@@ -34,13 +34,7 @@ type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 /// Blobs in batches.
 #[derive(Clone, Debug)]
 pub struct CasService {
-    guarded: Guarded,
-}
-
-impl CasService {
-    pub(super) fn new(guarded: Guarded) -> Self {
-        Self { guarded }
-    }
+    pub(super) guarded: Guarded,
 }
 
 #[tonic::async_trait]
@@ -52,12 +46,8 @@ impl ContentAddressableStorage for CasService {
     ) -> Result<Response<reapi::FindMissingBlobsResponse>, Status> {
         let (_, sender, request) = request.into_parts();
         let opened = self.guarded.blobs(&sender, &request.instance_name, Wish::Ask).await?;
-        let function = function_of(request.digest_function)?;
-        let digests = request
-            .blob_digests
-            .iter()
-            .map(|digest| blob_digest("blob_digests", digest))
-            .collect::<Result<Vec<Digest>, _>>()?;
+        let function = digest_function(request.digest_function)?;
+        let digests = digests_of("blob_digests", &request.blob_digests)?;
         let (mut missing, mut seen) = (Vec::new(), std::collections::HashSet::new());
         for front in opened.all() {
             let lacked = front.missing(function, digests.clone()).await?;
@@ -74,7 +64,7 @@ impl ContentAddressableStorage for CasService {
     ) -> Result<Response<reapi::BatchUpdateBlobsResponse>, Status> {
         let (_, sender, request) = request.into_parts();
         let opened = self.guarded.blobs(&sender, &request.instance_name, Wish::Write).await?;
-        let function = function_of(request.digest_function)?;
+        let function = digest_function(request.digest_function)?;
         let bytes: u64 = request.requests.iter().map(|blob| blob.data.len() as u64).sum();
         check_batch(bytes)?;
         let checked = off_thread(move || check_blobs(function, request.requests));
@@ -92,12 +82,8 @@ impl ContentAddressableStorage for CasService {
     ) -> Result<Response<reapi::BatchReadBlobsResponse>, Status> {
         let (_, sender, request) = request.into_parts();
         let opened = self.guarded.blobs(&sender, &request.instance_name, Wish::Read).await?;
-        let function = function_of(request.digest_function)?;
-        let digests = request
-            .digests
-            .iter()
-            .map(|digest| blob_digest("digests", digest))
-            .collect::<Result<Vec<Digest>, _>>()?;
+        let function = digest_function(request.digest_function)?;
+        let digests = digests_of("digests", &request.digests)?;
         check_batch(Digest::size_of_all(&digests))?;
         let stores = Vec::from_iter(opened.all().map(|front| front.store().clone()));
         let at_once = digests.iter().zip(opened.first.store().first_at_once(function, &digests));
@@ -128,7 +114,7 @@ impl ContentAddressableStorage for CasService {
     ) -> Result<Response<Self::GetTreeStream>, Status> {
         let (_, sender, request) = request.into_parts();
         let opened = self.guarded.blobs(&sender, &request.instance_name, Wish::Read).await?;
-        let function = function_of(request.digest_function)?;
+        let function = digest_function(request.digest_function)?;
         let root = required("root_digest", request.root_digest.as_ref())?;
         let skip = page_token(&request.page_token)?;
         let page = match usize::try_from(request.page_size) {
@@ -183,6 +169,10 @@ fn check_batch(bytes: u64) -> Result<(), Status> {
         )));
     }
     Ok(())
+}
+
+fn digests_of(field: &'static str, digests: &[reapi::Digest]) -> Result<Vec<Digest>, Status> {
+    digests.iter().map(|digest| Ok(blob_digest(field, digest)?)).collect()
 }
 
 /// What to answer, and the blobs that are what they say.
@@ -258,7 +248,7 @@ fn answer(
 }
 
 fn rpc_status(status: &Status) -> google_rpc::Status {
-    let code = if status.code() == Code::Ok { 0 } else { status.code() as i32 };
+    let code = status.code() as i32;
     google_rpc::Status { code, message: status.message().to_owned(), details: Vec::new() }
 }
 

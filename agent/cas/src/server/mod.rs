@@ -22,12 +22,12 @@ use bazel_remote_apis::build::bazel::remote::asset::v1::fetch_server::FetchServe
 use bazel_remote_apis::build::bazel::remote::asset::v1::push_server::PushServer;
 use steading_base::causes;
 use steading_base::since_epoch;
-use steading_model::{Digest, DigestFunction};
+use steading_model::Digest;
 use steading_proto::bytestream::byte_stream_server::ByteStreamServer;
 use steading_proto::reapi::action_cache_server::ActionCacheServer;
 use steading_proto::reapi::capabilities_server::CapabilitiesServer;
 use steading_proto::v1::results_server::ResultsServer;
-use steading_proto::{blob_digest, digest_function, reapi};
+use steading_proto::{blob_digest, reapi};
 use tonic::Status;
 
 use crate::actions::ActionCacheError;
@@ -61,10 +61,10 @@ pub struct Services {
 /// The cache services over this store, with the origin behind it.
 pub fn services(front: Front, access: Arc<dyn Access>) -> Services {
     let front = Guarded::new(front, access);
-    let cas = CasServer::new(CasService::new(front.clone()));
+    let cas = CasServer::new(CasService { guarded: front.clone() });
     let streams = ByteStreamServer::new(ByteStreamService::new(front.clone()));
     let assets = AssetService(front.clone());
-    let results = ActionCacheService::new(front);
+    let results = ActionCacheService { guarded: front };
     let actions = ActionCacheServer::new(results.clone());
     Services {
         results: ResultsServer::new(results),
@@ -79,10 +79,6 @@ pub fn services(front: Front, access: Arc<dyn Access>) -> Services {
         fetch: FetchServer::new(assets.clone()),
         push: PushServer::new(assets),
     }
-}
-
-fn function_of(value: i32) -> Result<DigestFunction, Status> {
-    Ok(digest_function(value)?)
 }
 
 fn required(field: &'static str, digest: Option<&reapi::Digest>) -> Result<Digest, Status> {

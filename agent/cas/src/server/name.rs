@@ -26,11 +26,8 @@ impl Resource {
     pub(super) fn parse_read(name: &str) -> Result<Self, Status> {
         let wrong = || bad(name, "{instance}/blobs/{function}/{hash}/{size}");
         let parts: Vec<&str> = name.split('/').collect();
-        let (instance, blob) = split(&parts, false).ok_or_else(wrong)?;
-        if !blob.rest.is_empty() {
-            return Err(wrong());
-        }
-        Ok(blob.into_resource(instance))
+        let (resource, rest) = split(&parts, false).ok_or_else(wrong)?;
+        if rest.is_empty() { Ok(resource) } else { Err(wrong()) }
     }
 
     /// Reads `{instance/}uploads/UUID/blobs/{function/}HASH/SIZE{/anything}` and its
@@ -42,8 +39,7 @@ impl Resource {
     pub(super) fn parse_write(name: &str) -> Result<Self, Status> {
         let wrong = || bad(name, "{instance}/uploads/{uuid}/blobs/{function}/{hash}/{size}");
         let parts: Vec<&str> = name.split('/').collect();
-        let (instance, blob) = split(&parts, true).ok_or_else(wrong)?;
-        Ok(blob.into_resource(instance))
+        split(&parts, true).map(|(resource, _)| resource).ok_or_else(wrong)
     }
 }
 
@@ -52,36 +48,24 @@ fn bad(name: &str, want: &str) -> Status {
     Status::invalid_argument(format!("`{name}` is not a resource name: want `{want}`"))
 }
 
-struct Blob<'a> {
-    upload: Option<&'a str>,
-    function: DigestFunction,
-    digest: Digest,
-    zstd: bool,
-    rest: &'a [&'a str],
-}
-
-impl Blob<'_> {
-    fn into_resource(self, instance: String) -> Resource {
-        let Blob { upload, function, digest, zstd, .. } = self;
-        Resource { instance, upload: upload.map(str::to_owned), function, digest, zstd }
-    }
-}
-
 /// Finds the last place where a blob's name can start: what is before it is the
 /// instance, whose parts may be called as they like as long as they are not reserved.
-fn split<'a>(parts: &'a [&'a str], upload: bool) -> Option<(String, Blob<'a>)> {
+fn split<'a>(parts: &'a [&'a str], upload: bool) -> Option<(Resource, &'a [&'a str])> {
     for at in (0..parts.len()).rev() {
-        let Some(mut blob) = blob_at(&parts[at..]) else { continue };
+        let Some((mut blob, rest)) = blob_at(&parts[at..]) else { continue };
         let instance = if upload {
             let [instance @ .., "uploads", id] = &parts[..at] else { continue };
-            blob.upload = Some(*id).filter(|id| !id.is_empty());
-            blob.upload?;
+            if id.is_empty() {
+                return None;
+            }
+            blob.upload = Some((*id).to_owned());
             instance
         } else {
             &parts[..at]
         };
         let fine = |part: &&str| !part.is_empty() && !RESERVED.contains(part);
-        return instance.iter().all(fine).then(|| (instance.join("/"), blob));
+        blob.instance = instance.join("/");
+        return instance.iter().all(fine).then_some((blob, rest));
     }
     None
 }
@@ -97,7 +81,8 @@ const RESERVED: [&str; 7] = [
     "compressed-blobs",
 ];
 
-fn blob_at<'a>(parts: &'a [&'a str]) -> Option<Blob<'a>> {
+/// The blob that `parts` begin with, without instance and upload, and the parts behind it.
+fn blob_at<'a>(parts: &'a [&'a str]) -> Option<(Resource, &'a [&'a str])> {
     let (zstd, parts) = match parts {
         ["blobs", rest @ ..] => (false, rest),
         ["compressed-blobs", "zstd", rest @ ..] => (true, rest),
@@ -112,7 +97,7 @@ fn blob_at<'a>(parts: &'a [&'a str]) -> Option<Blob<'a>> {
     let [hash, size, rest @ ..] = parts else { return None };
     // As `digest` would have it: no sign, no leading zeros.
     let digest: Digest = format!("{hash}/{size}").parse().ok()?;
-    Some(Blob { upload: None, function, digest, zstd, rest })
+    Some((Resource { instance: String::new(), upload: None, function, digest, zstd }, rest))
 }
 
 #[cfg(test)]

@@ -81,10 +81,8 @@ impl ByteStream for ByteStreamService {
         let (store, file) = (front.store().clone(), front.take(function, digest, open).await?);
         let file = file.ok_or_else(|| not_found(&digest))?;
         let whole = span.from == 0 && span.until == digest.size;
-        let zstd = match resource.zstd {
-            true => Some(encoder().map_err(broken)?),
-            false => None,
-        };
+        let encoder = || zstd::stream::write::Encoder::new(Vec::new(), ZSTD_LEVEL);
+        let zstd = resource.zstd.then(encoder).transpose().map_err(broken)?;
         let reading = Reading {
             store,
             file,
@@ -225,10 +223,6 @@ fn wrong_offset(offset: i64, received: u64) -> Status {
 fn broken(error: io::Error) -> Status {
     tracing::error!(%error, "cannot set up zstd");
     Status::internal("the server cannot set up zstd: see its log")
-}
-
-fn encoder() -> io::Result<zstd::stream::write::Encoder<'static, Vec<u8>>> {
-    zstd::stream::write::Encoder::new(Vec::new(), ZSTD_LEVEL)
 }
 
 /// Which bytes of a blob a read wants.

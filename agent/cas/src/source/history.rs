@@ -332,12 +332,9 @@ impl Taking<'_> {
             ["--quiet", "--non-empty", "--delta-base-offset", "--window=0", "--compression=3"];
         let arguments = [&fixed[..], arguments, &[&*base]].concat();
         let input = self.input(input.lines())?;
-        let name = match objects {
-            Some(objects) => {
-                self.git.with_objects(objects).run_with("pack-objects", &arguments, input)
-            }
-            None => self.git.run_with("pack-objects", &arguments, input),
-        }?;
+        let other = objects.map(|objects| self.git.with_objects(objects));
+        let name =
+            other.as_ref().unwrap_or(&self.git).run_with("pack-objects", &arguments, input)?;
         let name = String::from_utf8_lossy(&name).trim().to_owned();
         if name.is_empty() {
             return Ok(None);

@@ -23,6 +23,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use nix::errno::Errno;
 use nix::sys::stat::SFlag;
 
 use crate::memo::Memo;
@@ -239,11 +240,7 @@ fn is_below(path: &str, folder: &str) -> bool {
 
 /// Looks at what is listed: the tree without its regular files, and those.
 fn look(dir: &Path, listing: &Listing) -> Result<(Folder, Vec<Wanted>), SourceError> {
-    let io_error = |path: &str, source: nix::errno::Errno| TreeError::Io {
-        what: "look at",
-        path: dir.join(path),
-        source: source.into(),
-    };
+    let io_error = |path: &str, source: Errno| tree::io_error("look at", dir.join(path), source);
     let root = sys::open_root(dir).map_err(|source| io_error("", source))?;
     let (mut folder, mut wanted) = (Folder::default(), Vec::with_capacity(listing.len()));
     let mut parents = Parents::default();
@@ -256,7 +253,7 @@ fn look(dir: &Path, listing: &Listing) -> Result<(Folder, Vec<Wanted>), SourceEr
         let stat = match sys::stat_at(&root, &*os(path)) {
             Ok(stat) => stat,
             // Tracked, and deleted.
-            Err(nix::errno::Errno::ENOENT | nix::errno::Errno::ENOTDIR) => continue,
+            Err(Errno::ENOENT | Errno::ENOTDIR) => continue,
             Err(source) => return Err(io_error(path, source).into()),
         };
         let kind = sys::kind(&stat);
@@ -296,11 +293,7 @@ struct Parents {
 }
 
 impl Parents {
-    fn are_folders(
-        &mut self,
-        root: &std::os::fd::OwnedFd,
-        path: &str,
-    ) -> Result<bool, nix::errno::Errno> {
+    fn are_folders(&mut self, root: &std::os::fd::OwnedFd, path: &str) -> Result<bool, Errno> {
         let Some((parent, _)) = path.rsplit_once('/') else { return Ok(true) };
         if let Some(&known) = self.known.get(parent) {
             return Ok(known);
@@ -308,7 +301,7 @@ impl Parents {
         let fine = self.are_folders(root, parent)?
             && match sys::stat_at(root, &*os(parent)) {
                 Ok(stat) => sys::kind(&stat) == SFlag::S_IFDIR,
-                Err(nix::errno::Errno::ENOENT | nix::errno::Errno::ENOTDIR) => false,
+                Err(Errno::ENOENT | Errno::ENOTDIR) => false,
                 Err(error) => return Err(error),
             };
         self.known.insert(parent.to_owned(), fine);
@@ -324,19 +317,13 @@ fn take(
     mut folder: Folder,
     wanted: &[Wanted],
 ) -> Result<(Folder, u32), SourceError> {
-    let root = sys::open_root(dir).map_err(|source| TreeError::Io {
-        what: "open",
-        path: dir.to_owned(),
-        source: source.into(),
-    })?;
+    let root = sys::open_root(dir).map_err(|source| tree::io_error("open", dir, source))?;
     // Also what only points to a file, as Git LFS leaves it: jobs get that on GitHub too.
     let inspect = |_: &str, _: &[u8]| Ok(());
     let hashing = Hashing { store, root: &root, dir, wanted, inspect: &inspect, refuse: None };
     let stored = hashing.store_wanted(Some(memory))?;
     for (wanted, digest) in wanted.iter().zip(&stored.digests) {
-        let executable = wanted.mode & 0o100 != 0;
-        let file = FileEntry { digest: *digest, executable, mode: None };
-        folder.insert(&wanted.path, Entry::File(file))?;
+        folder.insert(&wanted.path, Entry::File(FileEntry::plain(*digest, wanted.mode)))?;
     }
     Ok((folder, stored.rehashed))
 }

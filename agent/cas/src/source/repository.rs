@@ -11,14 +11,15 @@ use std::path::Path;
 
 use nix::fcntl::{OFlag, openat};
 use nix::sys::stat::Mode;
-use nix::unistd::{Gid, Uid};
 use steading_model::{Digest, DigestFunction};
 
 use super::index;
 use crate::dir::Dir;
 use crate::store::Store;
 use crate::sys;
-use crate::tree::{Materialize, TreeError, decode_directory, materialize_in, wire_digest};
+use crate::tree::{
+    Materialize, TreeError, decode_directory, io_error, materialize_in, wire_digest,
+};
 
 pub(super) const OBJECTS: &str = "objects";
 pub(super) const INDEX: &str = "index";
@@ -89,9 +90,7 @@ pub fn lay_out(
     head: &Head<'_>,
     owner: Option<(u32, u32)>,
 ) -> Result<Depth, TreeError> {
-    let failed = |what| {
-        move |source: io::Error| TreeError::Io { what, path: dest.path().join(".git"), source }
-    };
+    let failed = |what| move |source: io::Error| io_error(what, dest.path().join(".git"), source);
     let malformed = |why: &str| TreeError::Malformed { digest: *repository, why: why.to_owned() };
     let function = DigestFunction::Blake3;
     let bytes = store.get(function, repository)?.ok_or(TreeError::Missing(*repository))?;
@@ -206,9 +205,7 @@ fn put(folder: &Dir, name: &str, bytes: &[u8], owner: Option<(u32, u32)>) -> Res
     let mut file = File::from(openat(folder.fd(), name, flags | OFlag::O_CLOEXEC, mode)?);
     // Whatever the umask is.
     nix::sys::stat::fchmod(&file, mode)?;
-    if let Some((uid, gid)) = owner {
-        nix::unistd::fchown(&file, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)))?;
-    }
+    sys::give(&file, owner)?;
     file.write_all(bytes)
 }
 

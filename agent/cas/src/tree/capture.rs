@@ -210,10 +210,7 @@ pub(super) fn capture_with(
     for (wanted, digest) in wanted.iter().zip(&stored.digests) {
         let file = match options.modes {
             Modes::All => FileEntry::with_mode(*digest, wanted.mode),
-            Modes::Executable => {
-                let executable = wanted.mode & 0o100 != 0;
-                FileEntry { digest: *digest, executable, mode: None }
-            }
+            Modes::Executable => FileEntry::plain(*digest, wanted.mode),
         };
         folder.insert(&wanted.path, Entry::File(file))?;
     }

@@ -91,32 +91,12 @@ fn encode(
     if depth > DEPTH_MAX {
         return Err(TreeError::TooDeep { path: String::new() });
     }
-    for entry in folder.entries.values() {
-        match entry {
-            Entry::File(file) => {
-                summary.files += 1;
-                summary.bytes += file.digest.size;
-            }
-            Entry::Symlink { .. } => summary.files += 1,
-            Entry::Folder(_) => (),
-        }
-    }
+    folder.entries.values().for_each(|entry| summary.count(entry));
     let message =
         encode_directory(folder, &mut |_, below| encode(below, messages, summary, depth + 1))?;
     let digest = digest_of(DigestFunction::Blake3, &message);
     messages.insert(digest, message);
     Ok(digest)
-}
-
-/// Puts what `layer` holds over `base`: folders join, everything else replaces.
-///
-/// # Errors
-///
-/// As [`load`] and [`save`].
-pub fn merge(store: &Store, base: &Digest, layer: &Digest) -> Result<TreeSummary, TreeError> {
-    let mut folder = load(store, base)?;
-    folder.merge(load(store, layer)?);
-    save(store, &folder)
 }
 
 /// What the patterns choose. Folders are kept where something in them is chosen, and
@@ -145,14 +125,9 @@ fn select_below(
         let deciding = patterns.deciding_in(above, path, used);
         let matched = patterns.choose(deciding);
         let kept = match entry {
-            Entry::Folder(below) => {
-                let below = select_below(below, patterns, deciding, path, used);
-                match (below, matched) {
-                    (Some(below), _) => Some(Entry::Folder(below)),
-                    (None, true) => Some(Entry::Folder(Folder::default())),
-                    (None, false) => None,
-                }
-            }
+            Entry::Folder(below) => select_below(below, patterns, deciding, path, used)
+                .or_else(|| matched.then(Folder::default))
+                .map(Entry::Folder),
             Entry::File(_) | Entry::Symlink { .. } => matched.then(|| entry.clone()),
         };
         if let Some(kept) = kept {

@@ -61,8 +61,7 @@ pub fn capture_file(store: &Store, file: OwnedFd, path: &Path) -> Result<Entry, 
     let about = nix::sys::stat::fstat(&file).map_err(|source| io_error("look at", path, source))?;
     let ask = &|_: &mut dyn io::Read| Ok::<_, TreeError>(());
     let digest = store.put_open_file(FUNCTION, &mut File::from(file), path, ask)?;
-    let executable = about.st_mode & 0o100 != 0;
-    Ok(Entry::File(FileEntry { digest, executable, mode: None }))
+    Ok(Entry::File(FileEntry::plain(digest, about.st_mode)))
 }
 
 struct Following<'a> {

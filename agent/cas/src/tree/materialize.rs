@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -231,13 +231,10 @@ impl Work<'_> {
         if depth > DEPTH_MAX {
             return Err(TreeError::TooDeep { path });
         }
-        let message = {
-            let mut reader = self.reader.lock();
-            Arc::new(reader.read(digest)?)
-        };
+        let message = Arc::new(self.reader.lock().read(digest)?);
         let malformed = |why| TreeError::Malformed { digest: *digest, why };
         let fd = self.open(&path)?;
-        let written = self.over.is_none() || self.options.lists(&path);
+        let written = self.writes(&path);
         let time = match written {
             true => self.time(&path, ""),
             // Before anything is put into it.
@@ -332,13 +329,7 @@ impl Work<'_> {
             return Ok(());
         }
         let folder = sys::open_folder(self.root, &os(path))?;
-        let finish = || {
-            if let Some(mode) = mode {
-                nix::sys::stat::fchmod(&folder, Mode::from_bits_truncate(mode))?;
-            }
-            time.map_or(Ok(()), |time| nix::sys::stat::futimens(&folder, &time, &time))
-        };
-        match finish() {
+        match stamp(&folder, mode, time) {
             // Somebody else's, into which this process may write: it stays as it is.
             Err(Errno::EPERM) => Ok(()),
             finished => finished,
@@ -373,13 +364,7 @@ impl Work<'_> {
         if !nix::sys::stat::fstat(&file).is_ok_and(is_file) {
             return false;
         }
-        let mode = Mode::from_bits_truncate(self.options.permissions(entry));
-        let time = self.time(path, name);
-        nix::sys::stat::fchmod(&file, mode)
-            .and_then(|()| {
-                time.map_or(Ok(()), |time| nix::sys::stat::futimens(&file, &time, &time))
-            })
-            .is_ok()
+        stamp(&file, Some(self.options.permissions(entry)), self.time(path, name)).is_ok()
     }
 
     /// Does it, and once more after removing what stands in the way.
@@ -472,21 +457,23 @@ impl Work<'_> {
             MaterializeMode::ReadOnlyLower if entry.executable => 0o555,
             MaterializeMode::ReadOnlyLower => 0o444,
         };
-        let finish = || {
-            if let Some((uid, gid)) = self.options.owner {
-                nix::unistd::fchown(&file, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)))?;
-            }
-            nix::sys::stat::fchmod(&file, Mode::from_bits_truncate(mode))?;
-            // Last: whatever is written or given away later would date it anew.
-            let time = self.time(path, name);
-            time.map_or(Ok(()), |time| nix::sys::stat::futimens(&file, &time, &time))
-        };
-        finish().map_err(|source: Errno| error(source.into()))
+        // The time last: whatever is written or given away later would date it anew.
+        sys::give(&file, self.options.owner)
+            .and_then(|()| stamp(&file, Some(mode), self.time(path, name)))
+            .map_err(|source| error(source.into()))
     }
 }
 
 fn time_of(time_ns: i64) -> TimeSpec {
     TimeSpec::new(time_ns.div_euclid(1_000_000_000), time_ns.rem_euclid(1_000_000_000))
+}
+
+/// Sets the permissions and then the times, as far as they are given.
+fn stamp(file: impl AsFd, mode: Option<u32>, time: Option<TimeSpec>) -> Result<(), Errno> {
+    if let Some(mode) = mode {
+        nix::sys::stat::fchmod(&file, Mode::from_bits_truncate(mode))?;
+    }
+    time.map_or(Ok(()), |time| nix::sys::stat::futimens(&file, &time, &time))
 }
 
 fn join(path: &str, name: &str) -> String {

@@ -26,7 +26,7 @@ use crate::store::StoreError;
 
 pub use capture::{Capture, CaptureOptions, Modes, Refuse, capture, capture_in, snapshot_dir};
 pub(crate) use capture::{FileStamp, Wanted, read_link, unsupported};
-pub use edit::{Selection, load, merge, save, select, walk};
+pub use edit::{Selection, load, save, select, walk};
 pub use follow::{Eyes, Stopped, capture_file, capture_followed};
 pub(crate) use hashing::Hashing;
 pub use layer::{Change, apply_layer};
@@ -79,6 +79,11 @@ impl FileEntry {
         Self { digest, executable, mode: (mode != usual).then_some(mode) }
     }
 
+    /// With nothing of `mode` but whether its owner may execute it.
+    pub(crate) fn plain(digest: Digest, mode: u32) -> Self {
+        Self { digest, executable: mode & 0o100 != 0, mode: None }
+    }
+
     /// Permission bits.
     pub fn permissions(&self) -> u32 {
         self.mode.unwrap_or(if self.executable { 0o755 } else { 0o644 })
@@ -110,6 +115,16 @@ pub struct TreeSummary {
     pub files: u32,
     /// Of the regular files.
     pub bytes: u64,
+}
+
+impl TreeSummary {
+    /// Adds a file or a link, but nothing that is in a folder.
+    pub(crate) fn count(&mut self, entry: &Entry) {
+        self.files += u32::from(!matches!(entry, Entry::Folder(_)));
+        if let Entry::File(file) = entry {
+            self.bytes += file.digest.size;
+        }
+    }
 }
 
 /// Why a tree could not be made, read or written.
@@ -154,19 +169,12 @@ pub enum TreeError {
 impl Folder {
     /// What stands at this path (`a/b/c`); none where nothing does.
     pub fn get(&self, path: &str) -> Option<&Entry> {
-        let (folder, name) = match path.rsplit_once('/') {
-            Some((parents, name)) => {
-                let mut folder = self;
-                for part in parents.split('/') {
-                    match folder.entries.get(part)? {
-                        Entry::Folder(inner) => folder = inner,
-                        Entry::File(_) | Entry::Symlink { .. } => return None,
-                    }
-                }
-                (folder, name)
-            }
-            None => (self, path),
-        };
+        let (mut folder, mut parts) = (self, path.split('/'));
+        let name = parts.next_back()?;
+        for part in parts {
+            let Entry::Folder(inner) = folder.entries.get(part)? else { return None };
+            folder = inner;
+        }
         folder.entries.get(name)
     }
 
@@ -237,7 +245,7 @@ impl Folder {
     }
 }
 
-fn io_error(
+pub(crate) fn io_error(
     what: &'static str,
     path: impl Into<PathBuf>,
     source: impl Into<io::Error>,

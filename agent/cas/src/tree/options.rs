@@ -46,9 +46,7 @@ impl Materialize<'_> {
     };
     /// Hard links, for a folder that is only read.
     pub const LOWER: Self = Self { mode: MaterializeMode::ReadOnlyLower, ..Self::WRITABLE };
-}
 
-impl Materialize<'_> {
     /// Permission bits of a file in a writable tree.
     pub(super) fn permissions(&self, file: &FileEntry) -> u32 {
         match self.modes {

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use steading_model::DigestFunction::Blake3;
+use steading_model::limits::BATCH_BYTES_MAX;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, copy, duplex, split};
 use tonic::Status;
 use tonic::service::Routes;

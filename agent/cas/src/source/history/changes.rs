@@ -12,6 +12,7 @@ use super::super::memory::Pack;
 use super::super::{SourceError, is_below};
 use super::{FUNCTION, Taking};
 use crate::name::{os, text_of};
+use crate::source::repository;
 use crate::tree::{Entry, Folder};
 
 /// In a `.gitattributes` that names filters.
@@ -156,9 +157,5 @@ impl Taking<'_> {
 
 /// A path as git reads it from a line.
 fn quoted(path: &str) -> String {
-    if !path.contains(['\n', '"', '\\']) {
-        return path.to_owned();
-    }
-    let path = path.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
-    format!("\"{path}\"")
+    if path.contains(['\n', '"', '\\']) { repository::quoted(path) } else { path.to_owned() }
 }

@@ -14,7 +14,9 @@ fn layers_replace_files_and_join_folders() {
     above.write("d/y", "y", 0o644);
     above.write("e/now/a/folder", "f", 0o644);
     let layer = above.capture(&["**"]);
-    let merged = merge(&farm.store, &base.root, &layer.root).unwrap();
+    let mut merged = load(&farm.store, &base.root).unwrap();
+    merged.merge(load(&farm.store, &layer.root).unwrap());
+    let merged = save(&farm.store, &merged).unwrap();
     assert_eq!(
         farm.paths(&merged.root),
         ["a", "d/", "d/x", "d/y", "e/", "e/now/", "e/now/a/", "e/now/a/folder"]
