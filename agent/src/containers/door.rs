@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use nix::fcntl::OFlag;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::UnixListener;
 use tokio::task::JoinSet;
 
 use super::container::Container;
@@ -91,6 +92,19 @@ pub(crate) fn short(socket: &Path) -> io::Result<(File, PathBuf)> {
     Ok((folder, inside.join(socket.file_name().unwrap_or_default())))
 }
 
+/// Listens at a socket among the job's shared files, open to its user. The path is the agent's.
+pub(crate) fn listen_in(workspace: &Workspace, name: &str) -> io::Result<(PathBuf, UnixListener)> {
+    let socket = workspace.outside(&workspace.shared_file(name));
+    let (_folder, place) = short(&socket)?;
+    let listener = UnixListener::bind(place)?;
+    if let Some((_, group)) = workspace.user() {
+        // Root there may be somebody else here.
+        chown(&socket, None, Some(group))?;
+        fs::set_permissions(&socket, Permissions::from_mode(0o660))?;
+    }
+    Ok((socket, listener))
+}
+
 /// Passes on what each says to the other, until both have ended.
 fn join(inside: &TcpStream, outside: &UnixStream) {
     thread::scope(|scope| {
@@ -105,7 +119,7 @@ fn join(inside: &TcpStream, outside: &UnixStream) {
 
 /// Passes on whoever comes, for as long as anybody may.
 pub(super) async fn serve<S, F>(
-    listener: tokio::net::UnixListener,
+    listener: UnixListener,
     connections_max: usize,
     connect: impl Fn() -> F,
 ) where
@@ -144,22 +158,11 @@ impl Container {
             return Ok(());
         }
         // One for each container and port.
-        let socket =
-            workspace.outside(&workspace.shared_file(&format!("door-{}-{port}", self.id())));
-        let (_folder, place) = short(&socket)?;
-        let listener = tokio::net::UnixListener::bind(place)?;
-        if let Some((_, group)) = workspace.user() {
-            // Root there may be somebody else here.
-            chown(&socket, None, Some(group))?;
-            fs::set_permissions(&socket, Permissions::from_mode(0o660))?;
-        }
+        let (socket, listener) = listen_in(workspace, &format!("door-{}-{port}", self.id()))?;
         let mut serving = JoinSet::new();
         let connect = move || tokio::net::TcpStream::connect((Ipv4Addr::LOCALHOST, port));
         serving.spawn(serve(listener, CONNECTIONS_MAX, connect));
-        let (socket, number) = (text(&socket), port.to_string());
-        self.run_own(&[SUB_COMMAND, &socket, &number], ANSWER_MAX)
-            .await
-            .map_err(io::Error::other)?;
+        self.pass_on(port, &text(&socket)).await.map_err(io::Error::other)?;
         self.doors.push((port, serving));
         Ok(())
     }

@@ -4,11 +4,15 @@ use std::time::Duration;
 
 use bollard::Docker;
 use bollard::auth::DockerCredentials;
+use bollard::errors::Error::{
+    self, DockerContainerWaitError, DockerResponseServerError, DockerStreamError,
+};
 use bollard::models::ImageInspect;
 use bollard::query_parameters::CreateImageOptionsBuilder;
 use futures_util::TryStreamExt as _;
 use hyper::header::HeaderValue;
 use steading_model::FailureClass;
+use steading_model::limits::head;
 
 use super::client::is_too_much;
 use super::container::About;
@@ -75,10 +79,7 @@ pub(super) fn place() -> String {
 }
 
 /// Whether it was the engine that said so: else it is away, or hangs.
-pub(super) fn answers(error: &bollard::errors::Error) -> bool {
-    use bollard::errors::Error::{
-        DockerContainerWaitError, DockerResponseServerError, DockerStreamError,
-    };
+pub(super) fn answers(error: &Error) -> bool {
     matches!(
         error,
         DockerResponseServerError { .. }
@@ -101,11 +102,8 @@ pub(super) fn with_logins(engine: Docker) -> Docker {
 }
 
 /// What an engine says, or as much of it as people read.
-pub(super) fn said(error: &bollard::errors::Error) -> String {
-    let mut said = error.to_string();
-    let end = (0..=SAID_BYTES_MAX).rev().find(|end| said.is_char_boundary(*end)).unwrap_or(0);
-    said.truncate(end);
-    said
+pub(super) fn said(error: &Error) -> String {
+    head(&error.to_string(), SAID_BYTES_MAX).to_owned()
 }
 
 /// Brings an image, unless it is here: the one that the run's first job had. `platform`: empty for
@@ -207,7 +205,7 @@ async fn create(
     image: &str,
     platform: &str,
     login: Option<&Login>,
-) -> Result<(), bollard::errors::Error> {
+) -> Result<(), Error> {
     let (name, tag) = tagged(image);
     let options = CreateImageOptionsBuilder::default().from_image(name).tag(tag);
     let login = login.map(|(name, password)| DockerCredentials {
@@ -223,7 +221,7 @@ async fn create(
             return Ok(());
         }
     }
-    Err(bollard::errors::Error::RequestTimeoutError)
+    Err(Error::RequestTimeoutError)
 }
 
 /// What the engine says of an image, which is pulled unless it is there.
@@ -261,7 +259,7 @@ async fn bring(
     unreachable!("the last try returns")
 }
 
-fn failed(image: &str, error: &bollard::errors::Error) -> NotHad {
+fn failed(image: &str, error: &Error) -> NotHad {
     let class = match error {
         error if is_final(error) => FailureClass::Config,
         error if answers(error) => FailureClass::ImagePull,
@@ -272,15 +270,13 @@ fn failed(image: &str, error: &bollard::errors::Error) -> NotHad {
 
 /// Whether it would say so again, and elsewhere, too: there is no such image, or no image of that name can
 /// be, or this is nobody who may have it.
-fn is_final(error: &bollard::errors::Error) -> bool {
-    use bollard::errors::Error::DockerResponseServerError;
+fn is_final(error: &Error) -> bool {
     matches!(error, DockerResponseServerError { status_code: 400 | 404, .. })
         || DENIED.iter().any(|why| error.to_string().contains(why))
 }
 
 /// Whether the engine says that there is no such thing.
-pub(super) fn is_missing(error: &bollard::errors::Error) -> bool {
-    use bollard::errors::Error::DockerResponseServerError;
+pub(super) fn is_missing(error: &Error) -> bool {
     matches!(error, DockerResponseServerError { status_code: 404, .. })
 }
 

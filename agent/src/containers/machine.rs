@@ -86,15 +86,13 @@ pub(super) async fn connect(alive_max: Duration) -> Result<(Docker, PathBuf), St
 
 /// Where an engine may be.
 fn known() -> Result<Vec<PathBuf>, String> {
-    let named = std::env::var("DOCKER_HOST").ok().filter(|host| !host.is_empty());
-    let named = named.map(|host| match host.strip_prefix("unix://") {
-        Some(path) => Ok(PathBuf::from(path)),
+    let Some(host) = std::env::var("DOCKER_HOST").ok().filter(|host| !host.is_empty()) else {
+        return Ok(sockets().collect());
+    };
+    match host.strip_prefix("unix://") {
+        Some(path) => Ok(vec![path.into()]),
         None => Err(format!("DOCKER_HOST is `{host}`, want `unix://PATH`")),
-    });
-    Ok(match named.transpose()? {
-        Some(socket) => vec![socket],
-        None => sockets().collect(),
-    })
+    }
 }
 
 /// Where engines listen, the system's before a person's own.

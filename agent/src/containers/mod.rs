@@ -41,7 +41,7 @@ use tokio::sync::OnceCell;
 
 use container::{About, Blueprint};
 pub(crate) use container::{Container, proxies};
-pub(crate) use door::{SUB_COMMAND as DOOR_COMMAND, main as door_main, short};
+pub(crate) use door::{SUB_COMMAND as DOOR_COMMAND, listen_in, main as door_main, short};
 use engine::{Say, Shelf};
 use images::Images;
 pub(crate) use login::known as login_for;

@@ -40,8 +40,7 @@ pub(super) async fn create(
 ) -> Result<String, NotHad> {
     let mut tried = 0;
     loop {
-        let mut number = [0; 8];
-        number.copy_from_slice(&steading_base::random().to_le_bytes());
+        let number = steading_base::random().to_le_bytes();
         // The engine has some thirty of its own; beyond them it is told where to look.
         let ipam = (tried > 0).then(|| {
             let subnet =

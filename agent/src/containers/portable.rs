@@ -102,8 +102,7 @@ fn libraries(program: &Path) -> io::Result<Vec<(String, PathBuf)>> {
     // `NAME => PATH (ADDRESS)`, or `PATH (ADDRESS)`
     let loaded = said.lines().filter_map(|line| {
         let line = line.trim().rsplit_once(" (").map_or(line.trim(), |(line, _)| line);
-        let path = line.split_once(" => ").map_or(line, |(_, path)| path);
-        let name = line.split_once(" => ").map_or(path, |(name, _)| name);
+        let (name, path) = line.split_once(" => ").unwrap_or((line, line));
         let name = name.rsplit('/').next().unwrap_or(name);
         path.starts_with('/').then(|| (name.to_owned(), path.into()))
     });

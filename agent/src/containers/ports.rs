@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bollard::models::{ContainerCreateBody, PortBinding, PortMap};
 use nix::unistd::geteuid;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// Most ports that one entry may stand for.
@@ -120,7 +120,7 @@ impl Turns {
             // Before it is looked: what is given meanwhile counts.
             given.as_mut().enable();
             let first = {
-                let mut taken = self.taken();
+                let mut taken = self.0.taken.lock();
                 let first = ports.iter().find_map(|port| taken.get_key_value(port));
                 let first = first.map(|(port, who)| (*port, who.clone()));
                 if first.is_none() {
@@ -144,16 +144,12 @@ impl Turns {
                         wait(port, &other);
                     }
                     ports = std::mem::take(&mut turn.ports);
-                    self.taken().retain(|port, _| !ports.contains(port));
+                    self.0.taken.lock().retain(|port, _| !ports.contains(port));
                     self.0.given.notify_waiters();
                     tokio::time::sleep(LOOK).await;
                 }
             }
         }
-    }
-
-    fn taken(&self) -> MutexGuard<'_, BTreeMap<u16, String>> {
-        self.0.taken.lock()
     }
 }
 
@@ -183,7 +179,7 @@ fn lock_all(ports: &[u16], who: &str) -> Result<Vec<File>, (u16, String)> {
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        self.turns.taken().retain(|port, _| !self.ports.contains(port));
+        self.turns.0.taken.lock().retain(|port, _| !self.ports.contains(port));
         self.turns.0.given.notify_waiters();
     }
 }
@@ -229,7 +225,7 @@ mod tests {
             first.take();
         });
         drop(second.await);
-        assert!(turns.taken().is_empty() && first.is_none());
+        assert!(turns.0.taken.lock().is_empty() && first.is_none());
         // Another agent of the same user.
         let mut first = Some(Turns::default().take(vec![5], "elsewhere", |_, _| ()).await);
         let second = turns.take(vec![5], "second", |port, who| {
@@ -237,6 +233,6 @@ mod tests {
             first.take();
         });
         drop(second.await);
-        assert!(turns.taken().is_empty() && first.is_none());
+        assert!(turns.0.taken.lock().is_empty() && first.is_none());
     }
 }

@@ -54,7 +54,7 @@ pub(crate) fn main(name: &OsStr) -> Option<ExitCode> {
         RESTORE_ONLY => cache::restore(false),
         SAVE => cache::save(true),
         SAVE_ONLY => cache::save(false),
-        other => return deploy::main(other),
+        other => deploy::main(other)?,
     };
     Some(match done {
         Ok(()) => ExitCode::SUCCESS,
@@ -71,9 +71,13 @@ fn input(name: &str) -> String {
     value.trim().to_owned()
 }
 
+/// The input, unless it is empty.
+fn optional(name: &str) -> Option<String> {
+    Some(input(name)).filter(|value| !value.is_empty())
+}
+
 fn required(name: &str) -> Result<String, String> {
-    let value = input(name);
-    if value.is_empty() { Err(format!("the input `{name}` is missing")) } else { Ok(value) }
+    optional(name).ok_or_else(|| format!("the input `{name}` is missing"))
 }
 
 fn is_on(name: &str) -> bool {

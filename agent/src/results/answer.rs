@@ -61,7 +61,7 @@ impl Refusal {
     }
 
     /// Worth another try.
-    pub(super) fn unavailable(why: &dyn std::fmt::Display) -> Self {
+    pub(super) fn unavailable(why: impl std::fmt::Display) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", &why.to_string())
     }
 
@@ -93,7 +93,7 @@ pub(super) async fn to(
     let path = request.uri().path().to_owned();
     let answer = match results {
         Some(results) => route(&results, caller, request).await,
-        None => Err(Refusal::unavailable(&"the agent ends")),
+        None => Err(Refusal::unavailable("the agent ends")),
     };
     answer.unwrap_or_else(|refusal| {
         tracing::debug!(path, ?refusal, "an action is refused");
@@ -158,11 +158,7 @@ async fn route(
             let size = Some(asked.size_bytes as u64);
             // Others of the job may save under the same key.
             let is_it = |upload: &Upload| upload.name == name && upload.size() == size;
-            let number = {
-                let open = job.uploads.lock();
-                open.iter().rev().find(|(_, upload)| is_it(upload)).map(|(number, _)| *number)
-            };
-            let number = match number {
+            let number = match job.last_upload(is_it) {
                 Some(number) => finish(results, &job, number).await.map(|()| number)?,
                 // It asks again, because it did not wait for the answer.
                 None => job.saved(|_, saved| *saved == name).ok_or_else(|| {
@@ -210,6 +206,13 @@ pub(super) async fn finish(results: &Results, job: &Arc<Job>, number: u64) -> Re
 fn unauthenticated() -> Refusal {
     let message = "this token is not of a job that runs here";
     Refusal::new(StatusCode::UNAUTHORIZED, "unauthenticated", message)
+}
+
+/// Does work that blocks. However it fails, the action may ask again.
+pub(super) async fn on_disk<T: Send + 'static, E: std::fmt::Display + Send + 'static>(
+    work: impl FnOnce() -> Result<T, E> + Send + 'static,
+) -> Result<T, Refusal> {
+    blocking(work).await.map_err(Refusal::unavailable)?.map_err(Refusal::unavailable)
 }
 
 pub(super) fn open_upload(job: &Job, number: u64) -> Result<Arc<Upload>, Refusal> {
@@ -300,9 +303,7 @@ fn answer(status: StatusCode, headers: &[(&str, &str)], body: Body) -> Response<
     for (name, value) in headers {
         response = response.header(*name, *value);
     }
-    response.body(body).unwrap_or_else(|_| {
-        Response::new(Full::default().map_err(|never| match never {}).boxed_unsync())
-    })
+    response.body(body).unwrap_or_else(|_| Response::new(Body::default()))
 }
 
 /// Takes a blob, or a block of one: the part of Azure's protocol that clients use.
@@ -350,21 +351,19 @@ pub(super) async fn take(
     }
     let length = request.body().size_hint().exact().or(length);
     let length = length.ok_or_else(|| Refusal::invalid("`Content-Length` is missing"))?;
-    let failed = |error: &dyn std::fmt::Display| Refusal::unavailable(error);
     let mut block = upload.begin(length).map_err(|error| Refusal::invalid(&error.to_string()))?;
     let mut body = request.into_body().into_data_stream();
     let mut piece = Vec::with_capacity(PIECE_BYTES.min(length as usize));
     loop {
         let next = tokio::time::timeout(IDLE_MAX, body.next()).await;
-        let next = next.map_err(|_| failed(&"nothing came for a minute"))?;
-        let next = next.transpose().map_err(|error| failed(&error))?;
+        let next = next.map_err(|_| Refusal::unavailable("nothing came for a minute"))?;
+        let next = next.transpose().map_err(Refusal::unavailable)?;
         let is_last = next.is_none();
         piece.extend_from_slice(&next.unwrap_or_default());
         if piece.len() >= PIECE_BYTES || is_last {
             let (to, mut at, bytes) = (Arc::clone(upload), block, std::mem::take(&mut piece));
             let write = move || to.write(&mut at, &bytes).map(|()| (at, bytes));
-            let written = blocking(write).await.map_err(|panicked| failed(&panicked))?;
-            (block, piece) = written.map_err(|error| failed(&error))?;
+            (block, piece) = on_disk(write).await?;
             piece.clear();
         }
         if is_last {
@@ -383,8 +382,7 @@ async fn get(
     let (digest, pin) = found.ok_or_else(|| Refusal::not_found("this address is too old"))?;
     let store = local(&job.blobs)?.clone();
     let open = move || store.open_blob(DigestFunction::Blake3, &digest);
-    let file = blocking(open).await.map_err(|panicked| Refusal::unavailable(&panicked))?;
-    let file = file.map_err(|error| Refusal::unavailable(&error))?;
+    let file = on_disk(open).await?;
     let file = Arc::new(file.ok_or_else(|| Refusal::not_found("the blob is gone"))?);
     let range = ["x-ms-range", RANGE.as_str()]
         .into_iter()
@@ -409,8 +407,7 @@ async fn get(
         None => StatusCode::OK,
     };
     if request.method() == Method::HEAD {
-        let empty = Full::default().map_err(|never| match never {}).boxed_unsync();
-        return Ok(answer(status, &headers, empty));
+        return Ok(answer(status, &headers, Body::default()));
     }
     let pieces = futures_util::stream::try_unfold((start, pin), move |(at, pin)| {
         let file = Arc::clone(&file);

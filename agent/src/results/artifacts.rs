@@ -13,7 +13,7 @@ use steading_model::{Digest, DigestFunction};
 use steading_proto::v1;
 use tonic::Code;
 
-use super::answer::{Body, Refusal, json as answer, open_upload, whole};
+use super::answer::{Body, Refusal, json as answer, on_disk, open_upload, whole};
 use super::caches::{AWAY_MAX, Found, local};
 use super::{Job, Results, zipped};
 
@@ -110,7 +110,7 @@ impl Results {
             client.list_run_artifacts(request).await
         });
         let listed = list.await;
-        Ok(listed.map_err(|status| Refusal::unavailable(&status.message()))?.artifacts)
+        Ok(listed.map_err(|status| Refusal::unavailable(status.message()))?.artifacts)
     }
 
     async fn artifact(&self, job: &Job, name: &str) -> Result<v1::Artifact, Refusal> {
@@ -120,14 +120,9 @@ impl Results {
 
     /// Keeps the newest whole upload of this name. Returns the artifact's id as a key.
     async fn keep(&self, job: &Arc<Job>, name: &str) -> Result<Found, Refusal> {
-        let number = {
-            let open = job.uploads.lock();
-            let mut open = open.iter().rev();
-            let found = open.find(|(_, upload)| {
-                upload.name.0 == name && upload.name.1.starts_with(KIND) && upload.size().is_some()
-            });
-            found.map(|(number, _)| *number)
-        };
+        let number = job.last_upload(|upload| {
+            upload.name.0 == name && upload.name.1.starts_with(KIND) && upload.size().is_some()
+        });
         let Some(number) = number else {
             // It asks again, because it did not wait for the answer.
             let is_it = |_, saved: &(String, String)| saved.0 == name && saved.1.starts_with(KIND);
@@ -141,8 +136,7 @@ impl Results {
         // Nothing else names it yet, so that the store would let it go.
         let blobs = job.blobs.keeping();
         let store = local(&blobs)?.clone();
-        let failed = |error: &dyn std::fmt::Display| Refusal::unavailable(error);
-        let content = upload.join(&store).await.map_err(|error| failed(&error))?;
+        let content = upload.join(&store).await.map_err(Refusal::unavailable)?;
         let (called, is_archive) = (name.to_owned(), upload.name.1 == format!("{KIND}{ARCHIVE}"));
         let take = move || match is_archive {
             true => {
@@ -151,9 +145,9 @@ impl Results {
             }
             false => zipped::one_file(&store, &called, content),
         };
-        let taken = blocking(take).await.map_err(|panicked| failed(&panicked))?;
+        let taken = blocking(take).await.map_err(Refusal::unavailable)?;
         let taken = taken.map_err(|error| Refusal::invalid(&format!("`{name}`: {error:#}")))?;
-        blobs.upload_tree(&taken.root).await.map_err(|error| failed(&error))?;
+        blobs.upload_tree(&taken.root).await.map_err(Refusal::unavailable)?;
         let kept = self.record(job, name, &taken, false).await?;
         job.note_saved(number, &upload);
         Ok(Found { key: id_of(&kept).to_string(), path: String::new() })
@@ -183,29 +177,25 @@ impl Results {
             Err(status) if status.code() == Code::InvalidArgument => {
                 Err(Refusal::invalid(status.message()))
             }
-            Err(status) => Err(Refusal::unavailable(&status.message())),
+            Err(status) => Err(Refusal::unavailable(status.message())),
         }
     }
 
     /// The tree without a file.
     async fn nothing(job: &Job) -> Result<TreeSummary, Refusal> {
         let store = local(&job.blobs)?.clone();
-        let saved = blocking(move || tree::save(&store, &Folder::default())).await;
-        let saved = saved.map_err(|panicked| Refusal::unavailable(&panicked))?;
-        let saved = saved.map_err(|error| Refusal::unavailable(&error))?;
-        let uploaded = job.blobs.upload_tree(&saved.root).await;
-        uploaded.map_err(|error| Refusal::unavailable(&error))?;
+        let saved = on_disk(move || tree::save(&store, &Folder::default())).await?;
+        job.blobs.upload_tree(&saved.root).await.map_err(Refusal::unavailable)?;
         Ok(saved)
     }
 
     /// Brings an artifact as an archive.
     async fn fetch(&self, job: &Job, name: &str) -> Result<Found, Refusal> {
-        let failed = |error: &dyn std::fmt::Display| Refusal::unavailable(error);
         let artifact = self.artifact(job, name).await?;
-        let root: Digest = artifact.root_digest.parse().map_err(|error| failed(&error))?;
+        let root: Digest = artifact.root_digest.parse().map_err(Refusal::unavailable)?;
         let blobs = job.blobs.keeping();
-        let content = self.pack(&blobs, &root).await.map_err(|error| failed(&error))?;
-        let pin = blobs.ensure_local(&[content]).await.map_err(|error| failed(&error))?;
+        let content = self.pack(&blobs, &root).await.map_err(Refusal::unavailable)?;
+        let pin = blobs.ensure_local(&[content]).await.map_err(Refusal::unavailable)?;
         // By its end a client knows an archive.
         let path = format!("blobs/{}.zip", job.note_download(content, pin));
         Ok(Found { key: artifact.name, path })

@@ -2,13 +2,12 @@
 
 use std::time::Duration;
 
-use steading_base::blocking;
 use steading_cas::{Blobs, BlobsError, Store};
 use steading_model::Digest;
 use steading_proto::v1;
 use tonic::{Code, Status};
 
-use super::answer::{Refusal, open_upload};
+use super::answer::{Refusal, on_disk, open_upload};
 use super::upload::Upload;
 use super::{Job, Results};
 
@@ -46,7 +45,7 @@ impl Results {
                 }
                 // The coordinator forgets it, so this ends.
                 Err(BlobsError::Missing(_)) => ask.gone_digest = entry.archive_digest,
-                Err(error) => return Err(Refusal::unavailable(&error)),
+                Err(error) => return Err(Refusal::unavailable(error)),
             }
         }
     }
@@ -77,12 +76,11 @@ impl Results {
     /// Begins an upload.
     pub(super) async fn open(&self, job: &Job, name: (String, String)) -> Result<u64, Refusal> {
         let (scratch, room) = (self.0.scratch.clone(), job.room.clone());
-        let upload = blocking(move || {
+        let upload = on_disk(move || {
             std::fs::create_dir_all(&scratch)?;
             Upload::new(&scratch, room, name)
         });
-        let upload = upload.await.map_err(|panicked| Refusal::unavailable(&panicked))?;
-        Ok(job.note_upload(upload.map_err(|error| Refusal::unavailable(&error))?))
+        Ok(job.note_upload(upload.await?))
     }
 
     /// Keeps what was uploaded, now that all of it is there. Somebody else may have been faster:
@@ -91,9 +89,8 @@ impl Results {
         let upload = open_upload(job, number)?;
         // Nothing else names it yet, so that the store would let it go.
         let blobs = job.blobs.keeping();
-        let digest = upload.join(local(&blobs)?).await;
-        let digest = digest.map_err(|error| Refusal::unavailable(&error))?;
-        blobs.upload(&[digest]).await.map_err(|error| Refusal::unavailable(&error))?;
+        let digest = upload.join(local(&blobs)?).await.map_err(Refusal::unavailable)?;
+        blobs.upload(&[digest]).await.map_err(Refusal::unavailable)?;
         let (key, version) = upload.name.clone();
         let entry = v1::CacheEntry {
             key,
@@ -127,7 +124,7 @@ impl Results {
 
 /// Where archives are while they are read and written.
 pub(super) fn local(blobs: &Blobs) -> Result<&Store, Refusal> {
-    blobs.local().ok_or_else(|| Refusal::unavailable(&"this agent keeps no blobs"))
+    blobs.local().ok_or_else(|| Refusal::unavailable("this agent keeps no blobs"))
 }
 
 fn refused(status: Status) -> Refusal {
@@ -135,6 +132,6 @@ fn refused(status: Status) -> Refusal {
         Code::InvalidArgument => Refusal::invalid(status.message()),
         // An older coordinator keeps none. Whoever asks again waits for nothing.
         Code::Unimplemented => Refusal::denied(status.message()),
-        _ => Refusal::unavailable(&status.message()),
+        _ => Refusal::unavailable(status.message()),
     }
 }

@@ -71,9 +71,8 @@ impl Forge {
         if !method.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
             return Err(Refusal::not_found(method));
         }
-        let away = |error| Refusal::unavailable(&error);
         let mut call = request(Method::POST, &format!("{}{}", self.server, asked.uri().path()))
-            .map_err(away)?;
+            .map_err(Refusal::unavailable)?;
         let kind = asked.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
         let kind = kind.unwrap_or("application/json").to_owned();
         if let Some(token) = asked.headers().get(AUTHORIZATION) {
@@ -81,7 +80,7 @@ impl Forge {
         }
         let answer = send(call.header(CONTENT_TYPE, &kind).body(answer::whole(asked).await?))
             .await
-            .map_err(away)?;
+            .map_err(Refusal::unavailable)?;
         if answer.body.len() > ANSWER_BYTES_MAX {
             return Err(Refusal::invalid(&format!(
                 "the answer has more than {ANSWER_BYTES_MAX} bytes"

@@ -79,7 +79,7 @@ pub(super) async fn answer(
     let token = match issued.await {
         Ok(issued) => issued.token,
         Err(status) if is_transient(&status) => {
-            return Err(Refusal::unavailable(&status.message()));
+            return Err(Refusal::unavailable(status.message()));
         }
         Err(status) => return Err(Refusal::forbidden(status.message())),
     };

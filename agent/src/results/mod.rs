@@ -311,19 +311,20 @@ impl Drop for Admission {
 }
 
 impl Job {
-    fn next(&self) -> u64 {
-        self.count.fetch_add(1, Ordering::Relaxed)
-    }
-
     /// Notes it under a new number, in the place of the oldest where there are too many.
     fn note<T>(&self, open: &Mutex<BTreeMap<u64, T>>, max: usize, what: T) -> u64 {
-        let number = self.next();
+        let number = self.count.fetch_add(1, Ordering::Relaxed);
         note(open, max, number, what);
         number
     }
 
     fn note_upload(&self, upload: Upload) -> u64 {
         self.note(&self.uploads, UPLOADS_MAX, Arc::new(upload))
+    }
+
+    /// The number of the newest open upload that fits.
+    fn last_upload(&self, is_it: impl Fn(&Upload) -> bool) -> Option<u64> {
+        self.uploads.lock().iter().rfind(|(_, upload)| is_it(upload)).map(|(number, _)| *number)
     }
 
     /// The upload is over, and its name stands for what it was.
@@ -351,7 +352,7 @@ impl Job {
             match answers.get(&what) {
                 Some(answer) => answer.clone(),
                 None if tasks.len() >= WORKS_MAX => {
-                    return Err(Refusal::unavailable(&"the job waits for too much at once"));
+                    return Err(Refusal::unavailable("the job waits for too much at once"));
                 }
                 None => {
                     let (tell, answer) = oneshot::channel();
@@ -365,7 +366,7 @@ impl Job {
                 }
             }
         };
-        answer.await.unwrap_or_else(|_| Err(Refusal::unavailable(&"the job has ended")))
+        answer.await.unwrap_or_else(|_| Err(Refusal::unavailable("the job has ended")))
     }
 
     fn note_download(&self, blob: Digest, pin: Pin) -> u64 {

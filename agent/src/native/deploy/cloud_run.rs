@@ -11,7 +11,7 @@ use anyhow::{Context as _, bail, ensure};
 use serde_json::{Value, json};
 use steading_proto::forge::{ForgeError, Method, ask, request};
 
-use super::super::{input, required};
+use super::super::{optional, required};
 use super::{Shift, items, set_image, short, text};
 
 /// On a revision: its release. The image that it shows may be one platform's of an index.
@@ -30,8 +30,7 @@ struct Service<'a> {
 
 pub(super) async fn main(words: &[&str], it: &Shift) -> anyhow::Result<String> {
     let variable = |name| env::var(name).ok().filter(|it| !it.is_empty());
-    let project = Some(input("project"))
-        .filter(|it| !it.is_empty())
+    let project = optional("project")
         .or_else(|| variable("CLOUDSDK_CORE_PROJECT"))
         .context("the input `project` is missing")?;
     let root = variable("CLOUDSDK_API_ENDPOINT_OVERRIDES_RUN")

@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context as _, bail, ensure};
 use serde_json::{Value, json};
 
-use super::super::{input, required};
+use super::super::{input, optional, required};
 use super::{NUMBER, Shift, items, set_image, short, text};
 
 /// Labels: whose a version is, and which. `NONE` is one that no pod has.
@@ -276,8 +276,7 @@ fn get(what: &[&str]) -> anyhow::Result<Value> {
 }
 
 fn kubectl(words: &[&str], given: Option<&Value>) -> anyhow::Result<String> {
-    let namespace =
-        Some(input("namespace")).filter(|it| !it.is_empty()).map(|it| format!("--namespace={it}"));
+    let namespace = optional("namespace").map(|it| format!("--namespace={it}"));
     let mut command = Command::new("kubectl");
     command
         .args(namespace)

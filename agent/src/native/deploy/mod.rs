@@ -6,7 +6,6 @@ mod kubernetes;
 pub(crate) mod registry;
 
 use std::env;
-use std::process::ExitCode;
 
 use anyhow::{Context as _, bail, ensure};
 use serde_json::Value;
@@ -36,7 +35,7 @@ struct Shift {
 }
 
 /// None where this is no name of one.
-pub(super) fn main(name: &str) -> Option<ExitCode> {
+pub(super) fn main(name: &str) -> Option<Result<(), String>> {
     let words = Vec::from_iter(env::args_os().skip(2).map(|it| it.to_string_lossy().into_owned()));
     let words = Vec::from_iter(words.iter().map(String::as_str));
     let done = match name {
@@ -45,16 +44,7 @@ pub(super) fn main(name: &str) -> Option<ExitCode> {
         CLOUD_RUN => Shift::read().and_then(|it| in_runtime(cloud_run::main(&words, &it))),
         _ => return None,
     };
-    Some(match done {
-        Ok(said) => {
-            super::line(&said);
-            ExitCode::SUCCESS
-        }
-        Err(error) => {
-            super::say("error", &format!("{error:#}"));
-            ExitCode::FAILURE
-        }
-    })
+    Some(done.map(|said| super::line(&said)).map_err(|error| format!("{error:#}")))
 }
 
 fn in_runtime(work: impl Future<Output = anyhow::Result<String>>) -> anyhow::Result<String> {
@@ -66,9 +56,7 @@ impl Shift {
     fn read() -> anyhow::Result<Self> {
         let text = |name| env::var(name).unwrap_or_default();
         let number = |name| text(name).parse().with_context(|| format!("{name} is no number"));
-        let service = Some(super::input("service"))
-            .filter(|it| !it.is_empty())
-            .unwrap_or_else(|| text("RELEASE"));
+        let service = super::optional("service").unwrap_or_else(|| text("RELEASE"));
         let is_label = |it: &str| {
             (1..=50).contains(&it.len())
                 && it.bytes().all(|it| it.is_ascii_lowercase() || it.is_ascii_digit() || it == b'-')

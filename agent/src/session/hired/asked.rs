@@ -1,23 +1,19 @@
 //! The agent's end of what [`crate::hooks`] ask. Whoever asks is a process of the job.
 
-use std::fs::{self, Permissions};
 use std::io;
-use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
-use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use crate::containers::short;
 use crate::hooks::{END, ERR, End, OUT, Question};
 use crate::process::{OutputSink, Stream};
-use crate::workspace::Workspace;
 
 pub(super) const SOCKET: &str = "hooks.sock";
 
@@ -28,17 +24,6 @@ const QUESTION_MAX: Duration = Duration::from_secs(30);
 /// Output that waits for a runner that does not read, bytes. Beyond it all the rest is dropped: the gap may
 /// have said what is to be masked.
 const BACKLOG_BYTES_MAX: usize = 32 << 20;
-
-pub(super) fn listen(workspace: &Workspace) -> io::Result<UnixListener> {
-    let socket = workspace.outside(&workspace.shared_file(SOCKET));
-    let (_folder, place) = short(&socket)?;
-    let listener = UnixListener::bind(place)?;
-    if let Some((_, group)) = workspace.user() {
-        chown(&socket, None, Some(group))?;
-        fs::set_permissions(&socket, Permissions::from_mode(0o660))?;
-    }
-    Ok(listener)
-}
 
 /// Somebody who has asked.
 pub(super) struct Asker {

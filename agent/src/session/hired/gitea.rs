@@ -9,15 +9,14 @@ use std::time::Duration;
 
 use serde_json::json;
 use steading_base::now_ms;
-use steading_model::{Conclusion, FailureClass, Forge};
+use steading_model::{Conclusion, Forge};
 use steading_proto::forge::runner_v1::{LogRow, Runner, TaskState};
 use steading_proto::v1;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use super::super::attempt::failed;
 use super::super::job::Job;
-use super::{Hired, Place, Said, ended, known, not_had, not_prepared};
+use super::{Hired, Place, Said, cancelled, ended, known, not_had, not_prepared};
 use crate::runner::JobEnd;
 
 /// The one file that `stead bridge runner` makes of a program.
@@ -57,8 +56,7 @@ pub(super) async fn run(
         }
         // Where it has ended the job itself, it is gone by then.
         tokio::time::sleep(ASK).await;
-        let message = format!("{forge} has ended the job");
-        JobEnd { conclusion: Conclusion::Cancelled, ..failed(FailureClass::Cancelled, message) }
+        cancelled(format!("{forge} has ended the job"))
     };
     let (lease, never) = (place.supervisor.lease(), CancellationToken::new());
     let (exit, why) = {

@@ -16,7 +16,7 @@ use futures_util::stream::FuturesUnordered;
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use steading_base::blocking;
-use steading_model::{Conclusion, FailureClass};
+use steading_model::FailureClass;
 use steading_pipeline::CacheMode;
 use steading_proto::v1;
 use tokio::net::UnixStream;
@@ -25,9 +25,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::super::attempt::failed;
 use super::super::job::Job;
-use super::asked::{self, Asker, SOCKET, Told};
+use super::asked::{Asker, SOCKET, Told};
 use super::contained::Contained;
-use super::{Hired, Place, Said, ended, known, not_prepared};
+use super::{Hired, Place, Said, cancelled, ended, known, not_prepared};
+use crate::containers::listen_in;
 use crate::hooks::{
     CONTAINER_COMMAND, End, NODE, Question, REAL_NODE, SOCKET_VARIABLE, STARTED_COMMAND, Started,
 };
@@ -84,11 +85,8 @@ pub(super) async fn run(
     let prepared = async {
         let (variables, beside) =
             (prepare(hired, place.workspace).await?, place.supervisor.beside().await);
-        io::Result::Ok((
-            variables,
-            asked::listen(place.workspace)?,
-            beside.map_err(io::Error::other)?,
-        ))
+        let (_, listener) = listen_in(place.workspace, SOCKET)?;
+        io::Result::Ok((variables, listener, beside.map_err(io::Error::other)?))
     };
     let (mut variables, listener, beside) = match prepared.await {
         Ok(prepared) => prepared,
@@ -177,10 +175,9 @@ pub(super) async fn run(
                 "GitHub refuses this runner as too old: give a new one by `stead bridge runner`";
             failed(FailureClass::Config, why.to_owned())
         }
-        (None, Ok(exit), Some("Canceled")) if exit.succeeded() => JobEnd {
-            conclusion: Conclusion::Cancelled,
-            ..failed(FailureClass::Cancelled, "cancelled at GitHub".into())
-        },
+        (None, Ok(exit), Some("Canceled")) if exit.succeeded() => {
+            cancelled("cancelled at GitHub".into())
+        }
         (None, Ok(exit), Some(_)) if exit.succeeded() => {
             failed(FailureClass::User, "the job failed: its log is at GitHub".to_owned())
         }
@@ -244,16 +241,13 @@ impl Hooks<'_> {
             base_ref,
             default_branch,
         };
-        let notice =
-            self.hired.begin(request).await.map_err(
-                |status| match crate::connect::is_transient(&status) {
-                    true => (
-                        FailureClass::User,
-                        format!("nobody says whose job this is: {}", status.message()),
-                    ),
-                    false => (FailureClass::User, status.message().to_owned()),
-                },
-            )?;
+        let notice = self.hired.begin(request).await.map_err(|status| {
+            let why = match crate::connect::is_transient(&status) {
+                true => format!("nobody says whose job this is: {}", status.message()),
+                false => status.message().to_owned(),
+            };
+            (FailureClass::User, why)
+        })?;
         let Hired { agent, held, .. } = self.hired;
         let admitted = agent
             .results

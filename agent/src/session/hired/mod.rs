@@ -201,8 +201,7 @@ impl Hired<'_> {
 
     /// How it ends where it was not wanted any more.
     fn stopped(self) -> JobEnd {
-        let (conclusion, lost) = (Conclusion::Cancelled, self.held.refused.is_cancelled());
-        JobEnd { conclusion, lost, ..failed(FailureClass::Cancelled, "cancelled".to_owned()) }
+        JobEnd { lost: self.held.refused.is_cancelled(), ..cancelled("cancelled".to_owned()) }
     }
 }
 
@@ -234,6 +233,10 @@ fn not_had(what: &str, status: &Status) -> JobEnd {
 
 fn not_prepared(error: &io::Error) -> JobEnd {
     failed(FailureClass::Config, format!("the runner's folder cannot be prepared: {error}"))
+}
+
+fn cancelled(message: String) -> JobEnd {
+    JobEnd { conclusion: Conclusion::Cancelled, ..failed(FailureClass::Cancelled, message) }
 }
 
 /// What a runner's own end comes to; `last`: what it said last. One that fails without a job makes its label rest.

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::super::attempt::failed;
 use super::super::job::Job;
 use super::rows::Rows;
-use super::{AWAY_MAX, Hired, not_had};
+use super::{AWAY_MAX, Hired, cancelled, not_had};
 use crate::results::FORGE_TOKEN;
 use crate::runner::JobEnd;
 
@@ -47,8 +47,7 @@ async fn take_up<'a>(hired: Hired<'a>, job: &mut Job) -> Result<Reporter<'a>, Bo
             Ok(index) => break index,
             // Also by an attempt that ended before it could tell the farm.
             Err(error) if error.is_gone() => {
-                let end = failed(FailureClass::Cancelled, "the forge has ended its job".to_owned());
-                return Err(Box::new(JobEnd { conclusion: Conclusion::Cancelled, ..end }));
+                return Err(Box::new(cancelled("the forge has ended its job".to_owned())));
             }
             Err(error) if Instant::now() >= until || !error.is_passing() => {
                 return Err(Box::new(failed(FailureClass::Cache, error.to_string())));
