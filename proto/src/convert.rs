@@ -9,8 +9,6 @@ use crate::{reapi, v1};
 /// Why a message is not what it should be. Always the sender's mistake.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConvertError {
-    #[error("`{field}` is missing")]
-    Missing { field: &'static str },
     #[error("`{field}` is not a digest")]
     Digest {
         field: &'static str,

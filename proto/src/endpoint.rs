@@ -96,13 +96,8 @@ impl Endpoint {
     }
 
     /// Whether the other is reached in the same way, and so protected as well as this.
-    pub const fn is_like(&self, other: &Self) -> bool {
-        matches!(
-            (self, other),
-            (Self::Unix(_), Self::Unix(_))
-                | (Self::Loopback(_), Self::Loopback(_))
-                | (Self::Tls(_), Self::Tls(_))
-        )
+    pub fn is_like(&self, other: &Self) -> bool {
+        std::mem::discriminant(self) == std::mem::discriminant(other)
     }
 
     /// Opens a connection, where the endpoint asks for it as `identity`. The coordinator

@@ -14,13 +14,12 @@ const NOT_LEADER: &str = "steading-not-leader";
 /// What a replica answers that does not lead. `leader`: where the one that it follows
 /// listens, if it knows one.
 pub fn not_leader(leader: Option<&str>) -> Status {
-    let mut status = match leader {
-        None => return leaderless("no replica leads at the moment; try again"),
-        Some(endpoint) => {
-            leaderless(&format!("this replica is not the leader, `{endpoint}` is; try there"))
-        }
+    let Some(endpoint) = leader else {
+        return leaderless("no replica leads at the moment; try again");
     };
-    if let Some(value) = leader.and_then(|endpoint| endpoint.parse().ok()) {
+    let mut status =
+        leaderless(&format!("this replica is not the leader, `{endpoint}` is; try there"));
+    if let Ok(value) = endpoint.parse() {
         status.metadata_mut().insert(LEADER, value);
     }
     status

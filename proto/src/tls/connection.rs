@@ -65,15 +65,15 @@ impl<S> Connection<S> {
     }
 
     /// Also makes the caller hear of the end.
-    fn end(&mut self, context: &mut Context<'_>) -> Option<io::Error> {
+    fn check_open(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         if self.closed.as_mut().poll(context).is_ready() {
-            return Some(io::Error::new(io::ErrorKind::ConnectionAborted, "the peer was cut off"));
+            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the peer was cut off"));
         }
         if self.over.as_mut().poll(context).is_ready() {
             let over = "the time of the peer's certificate is over";
-            return Some(io::Error::new(io::ErrorKind::TimedOut, over));
+            return Err(io::Error::new(io::ErrorKind::TimedOut, over));
         }
-        None
+        Ok(())
     }
 }
 
@@ -84,9 +84,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Connection<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
-        if let Some(error) = this.end(context) {
-            return Poll::Ready(Err(error));
-        }
+        this.check_open(context)?;
         Pin::new(&mut this.stream).poll_read(context, buffer)
     }
 }
@@ -98,9 +96,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Connection<S> {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        if let Some(error) = this.end(context) {
-            return Poll::Ready(Err(error));
-        }
+        this.check_open(context)?;
         Pin::new(&mut this.stream).poll_write(context, bytes)
     }
 
@@ -110,9 +106,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Connection<S> {
         bytes: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let this = self.get_mut();
-        if let Some(error) = this.end(context) {
-            return Poll::Ready(Err(error));
-        }
+        this.check_open(context)?;
         Pin::new(&mut this.stream).poll_write_vectored(context, bytes)
     }
 

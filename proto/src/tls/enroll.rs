@@ -1,6 +1,5 @@
 //! Becoming a member, and staying one.
 
-use std::future::Future;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -89,11 +88,7 @@ pub async fn join(
         name: name.to_owned(),
         authority_csr: authority_csr.into(),
     };
-    let answer = ask(endpoints, As::Joiner(token.pin), |mut client| {
-        let request = request.clone();
-        async move { client.join(request).await }
-    });
-    let answer = answer.await?;
+    let answer = ask(endpoints, As::Joiner(token.pin), request, JoinClient::join).await?;
     let authority = answer.authority.iter().map(|der| der.to_vec()).collect();
     store(dir, key, answer)?;
     let identity = Identity::load(dir).map_err(EnrollError::Answer)?;
@@ -124,11 +119,7 @@ pub async fn renew(identity: &Arc<Identity>, endpoints: &[String]) -> Result<(),
     }
     let key = IdentityFiles::read(identity.dir())?.key;
     let request = v1::RenewRequest { csr: request_for(&KeyPair::from_pem(&key)?)?.into() };
-    let answer = ask(endpoints, As::Member(Arc::clone(identity)), |mut client| {
-        let request = request.clone();
-        async move { client.renew(request).await }
-    });
-    let answer = answer.await?;
+    let answer = ask(endpoints, As::Member(identity), request, JoinClient::renew).await?;
     match store(identity.dir(), key.clone(), answer.clone()) {
         Ok(()) => identity.reload().map_err(EnrollError::Answer),
         Err(EnrollError::Files(error)) => {
@@ -180,10 +171,8 @@ pub async fn keep(identity: Arc<Identity>, endpoints: Vec<String>) {
 
 /// Asks which CAs to believe.
 async fn refresh(identity: &Arc<Identity>, endpoints: &[String]) -> Result<(), EnrollError> {
-    let bundle = ask(endpoints, As::Member(Arc::clone(identity)), |mut client| async move {
-        client.get_bundle(v1::GetBundleRequest {}).await
-    });
-    let bundle = bundle.await?;
+    let request = v1::GetBundleRequest {};
+    let bundle = ask(endpoints, As::Member(identity), request, JoinClient::get_bundle).await?;
     let files = IdentityFiles::read(identity.dir())?;
     let stored = Current::new(&files).map_err(EnrollError::Answer)?;
     if stored.certified != identity.current().certified {
@@ -218,13 +207,13 @@ pub(super) fn files_of(key: String, answer: v1::Credentials) -> IdentityFiles {
 }
 
 /// Who asks.
-pub(super) enum As {
+pub(super) enum As<'a> {
     /// Somebody with a token, who knows the farm by the hash of a key.
     Joiner(SpkiHash),
-    Member(Arc<Identity>),
+    Member(&'a Arc<Identity>),
 }
 
-impl As {
+impl As<'_> {
     fn dial(&self, endpoint: &str) -> Result<Channel, ChannelError> {
         match self {
             Self::Joiner(pin) => pinned_channel(endpoint, *pin),
@@ -234,10 +223,11 @@ impl As {
 }
 
 /// Asks one coordinator after another, and whom they say leads, until one answers.
-pub(super) async fn ask<T, F: Future<Output = Result<tonic::Response<T>, Status>>>(
+pub(super) async fn ask<R: Clone, T>(
     endpoints: &[String],
-    who: As,
-    call: impl Fn(JoinClient<Channel>) -> F,
+    who: As<'_>,
+    request: R,
+    method: impl AsyncFn(&mut JoinClient<Channel>, R) -> Result<tonic::Response<T>, Status>,
 ) -> Result<T, EnrollError> {
     let began = Instant::now();
     let (mut next, mut told) = (0, false);
@@ -251,7 +241,8 @@ pub(super) async fn ask<T, F: Future<Output = Result<tonic::Response<T>, Status>
                 endpoints[next].clone()
             }
         };
-        let status = match call(JoinClient::new(who.dial(&endpoint)?)).await {
+        let answer = method(&mut JoinClient::new(who.dial(&endpoint)?), request.clone()).await;
+        let status = match answer {
             Ok(answer) => return Ok(answer.into_inner()),
             Err(status) => status,
         };

@@ -8,6 +8,7 @@ use super::certificate::SpkiHash;
 use super::enroll::{As, EnrollError, ask, files_of, request_for};
 use super::identity::Identity;
 use crate::v1;
+use crate::v1::join_client::JoinClient;
 
 /// What a token is for unless an admin says otherwise: no other farm takes it.
 pub fn audience_of(pin: SpkiHash) -> String {
@@ -27,9 +28,6 @@ pub async fn exchange(
 ) -> Result<Arc<Identity>, EnrollError> {
     let key = KeyPair::generate()?;
     let request = v1::ExchangeRequest { token, csr: request_for(&key)?.into() };
-    let answer = ask(endpoints, As::Joiner(pin), |mut client| {
-        let request = request.clone();
-        async move { client.exchange(request).await }
-    });
-    Identity::held(&files_of(key.serialize_pem(), answer.await?)).map_err(EnrollError::Answer)
+    let answer = ask(endpoints, As::Joiner(pin), request, JoinClient::exchange).await?;
+    Identity::held(&files_of(key.serialize_pem(), answer)).map_err(EnrollError::Answer)
 }

@@ -80,12 +80,10 @@ impl Identity {
     ///
     /// [`IdentityError`], and what was in force stays so.
     pub fn reload(&self) -> Result<(), IdentityError> {
-        let current = Current::new(&IdentityFiles::read(&self.dir)?)?;
-        self.current.store(Arc::new(current));
-        Ok(())
+        self.hold(&IdentityFiles::read(&self.dir)?)
     }
 
-    /// New connections use these files, which could not be written.
+    /// New connections use these files, also where they could not be written.
     pub(super) fn hold(&self, files: &IdentityFiles) -> Result<(), IdentityError> {
         self.current.store(Arc::new(Current::new(files)?));
         Ok(())
