@@ -19,6 +19,7 @@ use crate::args::{self, Containers, Foreign, JobUser};
 use crate::coordinator::{check_token, open_files};
 use crate::doctor::own_engines;
 use crate::exit::{Ended, Failure};
+use crate::guest::variable;
 use crate::local;
 use crate::observed::{Observed, Observer};
 use crate::out;
@@ -40,7 +41,6 @@ const SHARED_DIR_BYTES_MAX: usize = 80;
 ///
 /// [`Failure`] where it cannot start, or its user may not do what `--user` asks for.
 pub async fn run(args: args::Agent) -> Result<Ended, Failure> {
-    let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     let args = args.with_environment(variable);
     let coordinator = args.coordinator.as_deref().ok_or_else(|| {
         Failure::usage(
@@ -158,7 +158,7 @@ pub async fn run(args: args::Agent) -> Result<Ended, Failure> {
         // Nobody may be listening.
         let _ = out::line(said);
     });
-    let mut signals = Signals::catch().map_err(anyhow::Error::from)?;
+    let mut signals = Signals::catch()?;
     let (leave, stop) = (CancellationToken::new(), CancellationToken::new());
     let serve = steading_agent::run_until(config, cluster, leave.clone(), stop.clone());
     tokio::pin!(serve);

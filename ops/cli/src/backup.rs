@@ -11,9 +11,10 @@ use steading_coordinator::recovery::{self, NewGroup, Restore, Standpoint};
 use steading_coordinator::{ObjectStore, backup};
 use steading_proto::v1;
 use steading_proto::v1::backups_client::BackupsClient;
+use steading_proto::v1::fleet_client::FleetClient;
 
 use crate::args;
-use crate::connect::{FIRST_ANSWER_MAX, failure};
+use crate::connect::failure;
 use crate::coordinator::make_data_dir;
 use crate::exit::{Ended, Failure};
 use crate::out;
@@ -43,7 +44,7 @@ pub async fn take(args: args::Backup) -> Result<Ended, Failure> {
     }
     let reach = Reach::farm(&args.coordinated).await?;
     let manifest =
-        reach.ask(async |reach| receive(reach, &args.file, keys.as_deref()).await).await?;
+        reach.ask_and_stop(async |reach| receive(reach, &args.file, keys.as_deref()).await).await?;
     let (cluster, file) = (&manifest.cluster_id, args.file.display());
     out::line(format_args!("backup of cluster {cluster}, as it is now, in `{file}`"))?;
     if let Some(keys) = keys {
@@ -117,7 +118,7 @@ async fn receive_into(
 pub async fn restore(args: args::Restore) -> Result<Ended, Failure> {
     let mut restore = Restore {
         file: args.backup.clone().unwrap_or_default(),
-        data_dir: std::path::absolute(&args.data_dir).map_err(anyhow::Error::from)?,
+        data_dir: std::path::absolute(&args.data_dir)?,
         object_store: args.object_store.as_deref().map(ObjectStore::from_text),
         keys: args.keys,
         take_over: args.take_over,
@@ -171,11 +172,8 @@ pub async fn restore(args: args::Restore) -> Result<Ended, Failure> {
 ///
 /// [`Failure`] where the farm does not answer.
 pub async fn resume(coordinated: &args::Coordinated) -> Result<(), Failure> {
-    let resumed = Reach::farm(coordinated).await?.ask(async |reach| {
-        let resumed = reach.coordinators.call_over(FIRST_ANSWER_MAX, |channel| async move {
-            v1::fleet_client::FleetClient::new(channel).resume(v1::ResumeRequest {}).await
-        });
-        resumed.await.map_err(|status| failure("resume the farm", status))
+    let resumed = Reach::farm(coordinated).await?.ask_and_stop(async |reach| {
+        reach.ask("resume the farm", &v1::ResumeRequest {}, FleetClient::resume).await
     });
     out::line(if resumed.await?.was_held {
         "jobs begin from now on"
@@ -190,7 +188,7 @@ pub async fn resume(coordinated: &args::Coordinated) -> Result<(), Failure> {
 ///
 /// [`Failure`] where it runs, holds nothing, or nobody accepted the loss.
 pub async fn recover(args: args::Recover) -> Result<Ended, Failure> {
-    let dir = std::path::absolute(&args.data_dir).map_err(anyhow::Error::from)?;
+    let dir = std::path::absolute(&args.data_dir)?;
     let at = dir.clone();
     let standpoint = blocking(move || recovery::standpoint(&at)).await?;
     let Standpoint { cluster_id, replica_id, term, index, open_runs } = standpoint;

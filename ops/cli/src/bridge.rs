@@ -126,15 +126,8 @@ pub async fn run(args: Bridge) -> Result<Ended, Failure> {
             let forge = known.forge.parse().map_err(anyhow::Error::from)?;
             let runner = Some(runner::upload(&farm, &known.project, forge, &file).await?);
             let request = v1::SetRunnerRequest { name: name.clone(), runner };
-            let set = farm.call_over(FIRST_ANSWER_MAX, async |it| {
-                BridgesClient::new(it).set_runner(request.clone()).await
-            });
-            let version = set
-                .await
-                .map_err(|status| failure("set the runner", status))?
-                .runner
-                .unwrap_or_default()
-                .version;
+            let set = farm.ask("set the runner", &request, BridgesClient::set_runner).await?;
+            let version = set.runner.unwrap_or_default().version;
             out::line(format_args!("bridge `{name}` starts {} from now on", clean(&version)))?;
         }
         Verb::List { json, coordinated } => {
@@ -143,10 +136,7 @@ pub async fn run(args: Bridge) -> Result<Ended, Failure> {
         Verb::Remove { name, coordinated } => {
             let (farm, request) =
                 (Reach::farm(&coordinated).await?.coordinators, v1::RemoveBridgeRequest { name });
-            let removed = farm.call_over(FIRST_ANSWER_MAX, async |it| {
-                BridgesClient::new(it).remove_bridge(request.clone()).await
-            });
-            let it = removed.await.map_err(|status| failure("remove the bridge", status))?;
+            let it = farm.ask("remove the bridge", &request, BridgesClient::remove_bridge).await?;
             let left = Some(it.queued + it.idle + it.busy).filter(|left| *left > 0);
             let left =
                 left.map(|left| format!(", and goes with its {}", count(left.into(), "runner")));
@@ -166,8 +156,8 @@ pub async fn run(args: Bridge) -> Result<Ended, Failure> {
 ///
 /// [`Failure`] where the farm does not answer.
 pub async fn all(farm: &Coordinators) -> Result<Vec<v1::BridgeInfo>, Failure> {
-    let ask = async |it| BridgesClient::new(it).list_bridges(v1::ListBridgesRequest {}).await;
-    match farm.call_over(FIRST_ANSWER_MAX, ask).await {
+    match farm.call(FIRST_ANSWER_MAX, &v1::ListBridgesRequest {}, BridgesClient::list_bridges).await
+    {
         Ok(all) => Ok(all.bridges),
         // Its gate knows no such method.
         Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
@@ -245,10 +235,7 @@ async fn set(forge: Forge, args: Set) -> Result<(), Failure> {
         idle_ms: idle.map_or(known.idle_ms, |it| it.saturating_mul(1_000)),
     };
     let request = v1::SetBridgeRequest { name: name.clone(), bridge: Some(bridge), key, runner };
-    let set = farm.call_over(FIRST_ANSWER_MAX, async |it| {
-        BridgesClient::new(it).set_bridge(request.clone()).await
-    });
-    let info = set.await.map_err(|status| failure("set the bridge", status))?;
+    let info = farm.ask("set the bridge", &request, BridgesClient::set_bridge).await?;
     let bridge = info.bridge.unwrap_or_default();
     out::line(format_args!("bridge `{name}` takes the jobs of {} that say", clean(&bridge.url)))?;
     for (label, it) in bridge.labels.iter().collect::<BTreeMap<_, _>>() {

@@ -15,7 +15,7 @@ pub async fn run(args: args::Cancel) -> Result<Ended, Failure> {
     let id = run_id(&args.run)?;
     let reach = Reach::surely(&args.coordinated).await?;
     reach
-        .ask(async |reach| {
+        .ask_and_stop(async |reach| {
             // Names the run that is not there, where it is not.
             reach.run(id).await?;
             follow::cancel(&reach.coordinators, id, &args.reason).await

@@ -10,7 +10,7 @@ use steading_proto::v1::cluster_member::Role;
 use tonic::Code;
 
 use crate::args::Coordinated;
-use crate::connect::{FIRST_ANSWER_MAX, failure, refusal};
+use crate::connect::refusal;
 use crate::coordinators::Coordinators;
 use crate::exit::{Ended, Failure};
 use crate::out;
@@ -19,7 +19,7 @@ use crate::text::{clean, count, duration, table_sparing};
 use crate::upgrade;
 
 /// How long a coordinator may say nothing, milliseconds.
-pub const SILENT_MS_MAX: i64 = 10_000;
+const SILENT_MS_MAX: i64 = 10_000;
 
 /// What is not known.
 const UNKNOWN: &str = "?";
@@ -123,7 +123,7 @@ pub async fn run(args: Cluster) -> Result<Ended, Failure> {
 }
 
 async fn ask(coordinated: &Coordinated) -> Result<v1::ClusterStatus, Failure> {
-    Reach::farm(coordinated).await?.ask(of).await
+    Reach::farm(coordinated).await?.ask_and_stop(of).await
 }
 
 /// The coordinators, as the one that leads sees them.
@@ -132,26 +132,21 @@ async fn ask(coordinated: &Coordinated) -> Result<v1::ClusterStatus, Failure> {
 ///
 /// [`Failure`] where the farm does not answer.
 pub async fn of(reach: &Reach) -> Result<v1::ClusterStatus, Failure> {
-    let status = reach.coordinators.call_over(FIRST_ANSWER_MAX, |channel| async move {
-        ClusterClient::new(channel).get_cluster_status(v1::GetClusterStatusRequest {}).await
-    });
-    status.await.map_err(|status| failure("ask for the coordinators", status))
+    let request = v1::GetClusterStatusRequest {};
+    reach.ask("ask for the coordinators", &request, ClusterClient::get_cluster_status).await
 }
 
 async fn remove(args: &ClusterRemove) -> Result<(), Failure> {
     let reach = Reach::farm(&args.coordinated).await?;
     let request = v1::RemoveReplicaRequest { replica_id: args.replica, force: args.force };
-    let removed = reach.coordinators.call_over(CHANGE_MAX, |channel| async move {
-        ClusterClient::new(channel).remove_replica(request).await
-    });
-    let removed = removed.await;
+    let removed =
+        reach.coordinators.call(CHANGE_MAX, &request, ClusterClient::remove_replica).await;
     reach.stop().await?;
     removed.map_err(|status| not_removed(status, args.force))?;
     out::line(format_args!(
         "coordinator {} is out of the group; its directory can go",
         args.replica
-    ))?;
-    Ok(())
+    ))
 }
 
 /// Why a coordinator stays, with what would help: to force it was tried where it was said.
@@ -170,8 +165,7 @@ async fn transfer(args: &ClusterTransfer) -> Result<(), Failure> {
     let moved = ask_to_transfer(&reach, args.replica).await;
     reach.stop().await?;
     let leader = moved.map_err(|status| refusal("transfer the leadership", status))?;
-    out::line(format_args!("coordinator {leader} leads"))?;
-    Ok(())
+    out::line(format_args!("coordinator {leader} leads"))
 }
 
 /// Who leads afterwards. The leader that hands over may be gone before its answer is
@@ -267,10 +261,9 @@ fn as_text(status: &v1::ClusterStatus) -> String {
     let twice = members().find_map(|one| {
         let other = members().find(|other| other.replica_id > one.replica_id && other.endpoint == one.endpoint)?;
         let (old, new) = (one.replica_id, other.replica_id);
-        let is_silent = !one.leader && !(0..=SILENT_MS_MAX).contains(&one.silent_ms);
-        Some(match is_silent {
-            true => format!("replica {new} stands where {old} was: `stead cluster remove {old}`\n"),
-            false => format!(
+        Some(match answers(one) {
+            false => format!("replica {new} stands where {old} was: `stead cluster remove {old}`\n"),
+            true => format!(
                 "replicas {old} and {new} have one endpoint: each needs a --data-dir and a --listen of \
                  its own\n"
             ),
@@ -290,32 +283,28 @@ fn as_text(status: &v1::ClusterStatus) -> String {
 }
 
 fn as_json(status: &v1::ClusterStatus) -> String {
-    let members: Vec<_> = status
-        .members
-        .iter()
-        .map(|member| {
-            json!({
-                "id": member.replica_id,
-                "storage_id": member.storage_id,
-                "endpoint": member.endpoint,
-                "role": role(member),
-                "leader": member.leader,
-                "removed": member.removed,
-                "matched": Some(member.matched).filter(|matched| *matched > 0),
-                "lag": lag(member),
-                "active": member.active,
-                "silent_ms": u64::try_from(member.silent_ms).ok(),
-                "clock_ahead_ms": member.clock_ahead_ms,
-                "feature_level": member.feature_level,
-                "admitted_ms": member.admitted_ms,
-                "stopped": member.stopped,
-                "disk": member.disk.map(|disk| json!({
-                    "room": room(disk.room()),
-                    "free_bytes": disk.free_bytes,
-                })),
-            })
+    let members = status.members.iter().map(|member| {
+        json!({
+            "id": member.replica_id,
+            "storage_id": member.storage_id,
+            "endpoint": member.endpoint,
+            "role": role(member),
+            "leader": member.leader,
+            "removed": member.removed,
+            "matched": Some(member.matched).filter(|matched| *matched > 0),
+            "lag": lag(member),
+            "active": member.active,
+            "silent_ms": u64::try_from(member.silent_ms).ok(),
+            "clock_ahead_ms": member.clock_ahead_ms,
+            "feature_level": member.feature_level,
+            "admitted_ms": member.admitted_ms,
+            "stopped": member.stopped,
+            "disk": member.disk.map(|disk| json!({
+                "room": room(disk.room()),
+                "free_bytes": disk.free_bytes,
+            })),
         })
-        .collect();
+    });
     json!({
         "cluster_id": status.cluster_id,
         "term": status.term,
@@ -326,7 +315,7 @@ fn as_json(status: &v1::ClusterStatus) -> String {
             "feature_level": upgrade.feature_level,
             "commit_ms": upgrade.commit_ms,
         })),
-        "members": members,
+        "members": Vec::from_iter(members),
     })
     .to_string()
 }
@@ -357,6 +346,11 @@ fn lag(member: &v1::ClusterMember) -> Option<u64> {
 /// Whether it belongs to the group yet, or still.
 pub fn takes_part(member: &v1::ClusterMember) -> bool {
     matches!(member.role(), Role::Voter | Role::Learner)
+}
+
+/// Whether it leads, or the leader has heard of it lately.
+pub fn answers(member: &v1::ClusterMember) -> bool {
+    member.leader || (0..=SILENT_MS_MAX).contains(&member.silent_ms)
 }
 
 fn role(member: &v1::ClusterMember) -> &'static str {

@@ -13,7 +13,7 @@ use steading_proto::tls::Identity;
 use crate::args;
 use crate::coordinators::Coordinators;
 use crate::exit::Failure;
-use crate::guest::{Guest, PIN};
+use crate::guest::{Guest, PIN, variable};
 
 /// Names the coordinators.
 const COORDINATOR: &str = "STEADING_COORDINATOR";
@@ -87,7 +87,6 @@ impl Context {
 ///
 /// [`Failure::Usage`] where what names it is wrong.
 pub fn find(farm: &args::Farm) -> Result<Option<Named>, Failure> {
-    let variable = |name: &str| std::env::var(name).ok().filter(|value| !value.is_empty());
     said(farm, variable).map(named).transpose()
 }
 

@@ -15,16 +15,18 @@ use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use steading_cas::{Blobs, BlobsError, RemoteBlobs};
 use steading_proto::endpoint::{Endpoint, Stream, no_address};
+use steading_proto::leader;
 use steading_proto::tls::{self, Identity};
-use steading_proto::{leader, v1};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Uri};
 use tonic::{Code, Response, Status};
 
 use crate::connect::{Backoff, FIRST_ANSWER_MAX, is_hopeless, is_transient};
+use crate::exit::Failure;
 use crate::guest::Guest;
 use crate::leaving::Leaving;
+use crate::services::{Pipelines, Service};
 
 /// How long one endpoint may take to answer a connection attempt: a coordinator that is
 /// stopped lets it be opened, and says nothing.
@@ -44,12 +46,6 @@ const SILENCE_MAX: Duration = Duration::from_secs(2);
 /// asked.
 const REFUSALS_MAX: u32 = 2;
 
-/// Largest message that a coordinator may send, bytes: a run with all its jobs.
-const MESSAGE_BYTES_MAX: usize = 64 << 20;
-
-/// The generated client, as everything here uses it.
-pub type Pipelines = v1::pipelines_client::PipelinesClient<Channel>;
-
 /// A farm's coordinators. Clones share the connection.
 #[derive(Clone, Debug)]
 pub struct Coordinators {
@@ -58,7 +54,7 @@ pub struct Coordinators {
 }
 
 /// Where to connect next.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Route {
     /// None: the connection is to this process, and there is no other.
     endpoints: Vec<Endpoint>,
@@ -90,13 +86,12 @@ struct State {
 impl Coordinators {
     /// Those that listen there. Nothing is connected before the first request.
     pub fn new(endpoints: Vec<Endpoint>, identity: Option<Arc<Identity>>) -> Self {
-        Self::along(Route { endpoints, identity, guest: None, state: Mutex::default() })
+        Self::along(Route { endpoints, identity, ..Route::default() })
     }
 
     /// The same for who has no certificate of their own.
     pub fn of_guest(endpoints: Vec<Endpoint>, guest: Guest) -> Self {
-        let guest = Some(guest);
-        Self::along(Route { endpoints, identity: None, guest, state: Mutex::default() })
+        Self::along(Route { endpoints, guest: Some(guest), ..Route::default() })
     }
 
     fn along(route: Route) -> Self {
@@ -114,9 +109,7 @@ impl Coordinators {
 
     /// The one at the other end of this channel.
     pub fn here(channel: Channel) -> Self {
-        let route =
-            Route { endpoints: Vec::new(), identity: None, guest: None, state: Mutex::default() };
-        Self { channel, route: Arc::new(route) }
+        Self { channel, route: Arc::default() }
     }
 
     /// The farm's coordinators are these by now.
@@ -136,7 +129,7 @@ impl Coordinators {
 
     /// The client of the `Pipelines` service.
     pub fn pipelines(&self) -> Pipelines {
-        Pipelines::new(self.channel()).max_decoding_message_size(MESSAGE_BYTES_MAX)
+        Pipelines::over(self.channel())
     }
 
     /// The blobs behind them.
@@ -157,24 +150,38 @@ impl Coordinators {
         }
     }
 
+    /// One call, made again where no coordinator answered: every change can be repeated. `what` it
+    /// is for, for messages.
+    ///
+    /// # Errors
+    ///
+    /// [`Failure`] where the farm refuses, or does not answer.
+    pub async fn ask<S: Service, R: Clone, T>(
+        &self,
+        what: &str,
+        request: &R,
+        method: impl AsyncFn(&mut S, R) -> Result<Response<T>, Status>,
+    ) -> Result<T, Failure> {
+        self.call(FIRST_ANSWER_MAX, request, method).await.map_err(|it| S::failure(what, it))
+    }
+
     /// Makes the call, again and again while no replica can answer, for at most `bound`.
     ///
     /// # Errors
     ///
     /// What another try would not change, or the last of them.
-    pub async fn call<R: Clone, T, F>(
+    pub async fn call<S: Service, R: Clone, T>(
         &self,
         bound: Duration,
         request: &R,
-        call: impl Fn(Pipelines, R) -> F,
-    ) -> Result<T, Status>
-    where
-        F: Future<Output = Result<Response<T>, Status>>,
-    {
-        self.call_over(bound, |_| call(self.pipelines(), request.clone())).await
+        method: impl AsyncFn(&mut S, R) -> Result<Response<T>, Status>,
+    ) -> Result<T, Status> {
+        let method = &method;
+        let once = |channel| async move { method(&mut S::over(channel), request.clone()).await };
+        self.call_over(bound, once).await
     }
 
-    /// The same for any service.
+    /// The same for whatever is asked over the channel.
     ///
     /// # Errors
     ///

@@ -106,7 +106,7 @@ pub async fn run(args: Door) -> Result<Ended, Failure> {
         let hint = "hint: is another door there? --listen chooses another port";
         Failure::usage(format!("cannot listen on {}: {error}\n  {hint}", args.listen))
     })?;
-    let address = listener.local_addr().map_err(anyhow::Error::from)?;
+    let address = listener.local_addr()?;
     let dir = args.data_dir.map_or_else(|| folder(&farm.name, &args.project), Ok)?;
     let (lock, local) = store(&dir, args.store_gib.saturating_mul(1 << 30))?;
     let channel = farm.coordinators.channel();
@@ -116,7 +116,7 @@ pub async fn run(args: Door) -> Result<Ended, Failure> {
     let opening = Opening { tokens, tokens_in, scope, reads: true, writes: u64::MAX };
     let door =
         Served::new(&blobs, &Actions::remote(channel), opening).map_err(anyhow::Error::from)?;
-    let mut signals = Signals::catch().map_err(anyhow::Error::from)?;
+    let mut signals = Signals::catch()?;
     out::line(format_args!("listening on http://{address}"))?;
     let listen =
         if address.to_string() == ADDRESS { String::new() } else { format!(" --listen {address}") };
@@ -171,10 +171,9 @@ pub fn tokens(context: &Path, join_token: Option<&str>) -> Result<Vec<String>, F
     let mut tokens: Vec<String> = known.split_whitespace().map(str::to_owned).collect();
     let new = match join_token {
         Some(join_token) => token_of(join_token),
-        None if tokens.is_empty() => token_of(&format!(
-            "{:?}",
-            steading_base::random_bytes::<32>().map_err(anyhow::Error::from)?
-        )),
+        None if tokens.is_empty() => {
+            token_of(&format!("{:?}", steading_base::random_bytes::<32>()?))
+        }
         None => return Ok(tokens),
     };
     tokens.retain(|token| *token != new);

@@ -2,6 +2,7 @@
 
 use steading_proto::endpoint::EndpointError;
 
+use crate::find::FindError;
 use crate::text::{columns, folded};
 
 /// How a verb ended that did what it was asked.
@@ -38,9 +39,21 @@ impl From<anyhow::Error> for Failure {
     }
 }
 
+impl From<std::io::Error> for Failure {
+    fn from(error: std::io::Error) -> Self {
+        Self::Farm(error.into())
+    }
+}
+
 impl From<EndpointError> for Failure {
     fn from(error: EndpointError) -> Self {
         Self::usage(error)
+    }
+}
+
+impl From<FindError> for Failure {
+    fn from(error: FindError) -> Self {
+        Self::Usage(error.into())
     }
 }
 

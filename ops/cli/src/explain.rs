@@ -9,6 +9,7 @@ use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::reach::{Reach, run_id};
 use crate::screen::render::executed_again;
+use crate::services::Pipelines;
 use crate::text::{clean, columns, count, date, folded};
 
 /// Prints a line a job, what became of its earlier attempts, and why cached steps ran again.
@@ -20,7 +21,7 @@ pub async fn run(args: args::Explain) -> Result<Ended, Failure> {
     let id = run_id(&args.run)?;
     let reach = Reach::new(&args.coordinated).await?;
     reach
-        .ask(async |reach| {
+        .ask_and_stop(async |reach| {
             let explained = jobs(reach, id, args.job.unwrap_or_default()).await?;
             let mut run = reach.run(id).await?;
             let mut cached = std::mem::take(&mut run.jobs);
@@ -53,10 +54,7 @@ pub async fn jobs(
     job: String,
 ) -> Result<Vec<v1::JobExplanation>, Failure> {
     let request = v1::ExplainJobRequest { run_id: id.counter(), job };
-    let explained =
-        reach.coordinators.call(FIRST_ANSWER_MAX, &request, async |mut client, request| {
-            client.explain_job(request).await
-        });
+    let explained = reach.coordinators.call(FIRST_ANSWER_MAX, &request, Pipelines::explain_job);
     explained.await.map(|answer| answer.jobs).map_err(|status| match status.code() {
         tonic::Code::NotFound => Failure::usage(format!(
             "{}\n  hint: `stead runs` lists the runs, `stead explain {id}` its jobs",

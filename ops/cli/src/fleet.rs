@@ -1,16 +1,12 @@
 //! `stead agents`, and the verbs of `stead agent` that tell a farm what to do with one.
 
-use std::future::Future;
 use std::time::Duration;
 
 use steading_proto::v1;
 use steading_proto::v1::agent_info::State;
 use steading_proto::v1::fleet_client::FleetClient;
-use tonic::transport::Channel;
-use tonic::{Response, Status};
 
 use crate::args::{self, AgentVerb};
-use crate::connect::{FIRST_ANSWER_MAX, failure};
 use crate::context::{self, Named};
 use crate::coordinators::Coordinators;
 use crate::exit::{Ended, Failure};
@@ -77,10 +73,7 @@ pub async fn all(
     loop {
         let request =
             v1::ListAgentsRequest { page_size: PAGE_SIZE, page_token, name: String::new() };
-        let page = call(coordinators, "list the agents", &request, async |mut client, request| {
-            client.list_agents(request).await
-        })
-        .await?;
+        let page = coordinators.ask("list the agents", &request, FleetClient::list_agents).await?;
         agents.extend(page.agents);
         page_token = page.next_page_token;
         if page_token.is_empty() {
@@ -93,10 +86,7 @@ async fn cordon(args: args::AgentNamed, cordoned: bool) -> Result<Ended, Failure
     let Named { coordinators, .. } = context::require(&args.farm)?;
     let request = v1::CordonAgentRequest { name: args.name.clone(), cordoned };
     let what = if cordoned { "cordon the agent" } else { "uncordon the agent" };
-    call(&coordinators, what, &request, async |mut client, request| {
-        client.cordon_agent(request).await
-    })
-    .await?;
+    coordinators.ask(what, &request, FleetClient::cordon_agent).await?;
     let now = if cordoned { "gets no more work" } else { "gets work" };
     out::line(format_args!("`{}` {now}", args.name))?;
     Ok(Ended::Success)
@@ -105,10 +95,7 @@ async fn cordon(args: args::AgentNamed, cordoned: bool) -> Result<Ended, Failure
 async fn remove(args: args::AgentNamed) -> Result<Ended, Failure> {
     let Named { coordinators, .. } = context::require(&args.farm)?;
     let request = v1::RemoveAgentRequest { name: args.name.clone() };
-    call(&coordinators, "remove the agent", &request, async |mut client, request| {
-        client.remove_agent(request).await
-    })
-    .await?;
+    coordinators.ask("remove the agent", &request, FleetClient::remove_agent).await?;
     out::line(format_args!(
         "`{}` is removed: what it runs is stopped, and runs elsewhere",
         args.name
@@ -131,10 +118,7 @@ async fn drain(args: args::Drain) -> Result<Ended, Failure> {
         request_id: steading_base::uuid(),
         deadline_ms,
     };
-    call(&coordinators, "drain the agent", &request, async |mut client, request| {
-        client.drain_agent(request).await
-    })
-    .await?;
+    coordinators.ask("drain the agent", &request, FleetClient::drain_agent).await?;
     out::line(format_args!("`{name}` is drained: it gets no more work"))?;
     if args.monitor {
         monitor(&coordinators, &name).await?;
@@ -149,10 +133,7 @@ async fn monitor(coordinators: &Coordinators, name: &str) -> Result<(), Failure>
         let request =
             v1::ListAgentsRequest { name: name.to_owned(), ..v1::ListAgentsRequest::default() };
         let page =
-            call(coordinators, "look at the agent", &request, async |mut client, request| {
-                client.list_agents(request).await
-            })
-            .await?;
+            coordinators.ask("look at the agent", &request, FleetClient::list_agents).await?;
         let Some(agent) = page.agents.first() else {
             return Ok(());
         };
@@ -174,25 +155,6 @@ async fn monitor(coordinators: &Coordinators, name: &str) -> Result<(), Failure>
         }
         tokio::time::sleep(LOOK_PERIOD).await;
     }
-}
-
-/// Makes the call, again and again while no replica can answer. `what`: what it is to do.
-/// One call of the `Fleet` service. `what` it is for, for messages.
-///
-/// # Errors
-///
-/// [`Failure`] where the farm refuses, or does not answer.
-pub async fn call<R: Clone, T, F>(
-    coordinators: &Coordinators,
-    what: &str,
-    request: &R,
-    call: impl Fn(FleetClient<Channel>, R) -> F,
-) -> Result<T, Failure>
-where
-    F: Future<Output = Result<Response<T>, Status>>,
-{
-    let once = |channel| call(FleetClient::new(channel), request.clone());
-    coordinators.call_over(FIRST_ANSWER_MAX, once).await.map_err(|status| failure(what, status))
 }
 
 /// `90s`, `30m`, `2h`.

@@ -100,6 +100,7 @@ async fn token(pin: SpkiHash) -> anyhow::Result<String> {
     Ok(answer["value"].as_str().context("the CI system's answer has none")?.to_owned())
 }
 
-fn variable(name: &str) -> Option<String> {
+/// What the environment says of it, unless that is empty.
+pub fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }

@@ -8,11 +8,11 @@ use steading_proto::v1;
 use steading_proto::v1::insights_client::InsightsClient;
 
 use crate::connect::FIRST_ANSWER_MAX;
-use crate::events::refused;
 use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::projects::Of;
 use crate::reach::{Reach, run_id};
+use crate::services::refused;
 use crate::text::{clean, duration};
 
 /// The slowest tests that are printed.
@@ -119,7 +119,7 @@ pub async fn search(
             }
         }
     };
-    Reach::new(&of.coordinated).await?.ask(search).await
+    Reach::new(&of.coordinated).await?.ask_and_stop(search).await
 }
 
 /// Prints the tests that fail, those that are flaky, and the slowest.
@@ -136,7 +136,7 @@ pub async fn tests(Tests { run, git_ref, of }: Tests) -> Result<Ended, Failure> 
         });
         found.await.map_err(|status| refused("list the tests", status))
     };
-    let it = Reach::new(&of.coordinated).await?.ask(list).await?;
+    let it = Reach::new(&of.coordinated).await?.ask_and_stop(list).await?;
     if of.json {
         let [failed, flaky, slowest] = [&it.failed, &it.flaky, &it.slowest]
             .map(|all| Value::from_iter(all.iter().map(as_json)));

@@ -51,6 +51,7 @@ mod retry;
 mod run;
 mod runs;
 mod screen;
+mod services;
 mod signals;
 mod status;
 mod submission;
@@ -144,8 +145,7 @@ fn in_runtime(verb: Verb, edition: Edition) -> Result<Ended, Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(RUNTIME_THREADS)
         .enable_all()
-        .build()
-        .map_err(anyhow::Error::from)?;
+        .build()?;
     let serves = matches!(verb, Verb::Coordinator(_));
     let ended = runtime.block_on(async {
         // The futures are large, and a stack is not the place for them.

@@ -19,8 +19,8 @@ use crate::out;
 ///
 /// [`Failure::Printed`] where one of them has an error; warnings are none.
 pub fn run(args: &args::Lint) -> Result<Ended, Failure> {
-    let here = std::env::current_dir().map_err(anyhow::Error::from)?;
-    let files = files(&args.files, &here).map_err(|error| Failure::Usage(error.into()))?;
+    let here = std::env::current_dir()?;
+    let files = files(&args.files, &here)?;
     let (mut all, mut is_good) = (Vec::new(), true);
     for file in &files {
         let told = match args.format {

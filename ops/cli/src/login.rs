@@ -31,7 +31,7 @@ pub async fn run(args: args::Login) -> Result<Ended, Failure> {
         ));
     }
     let path = match args.context {
-        Some(path) => std::path::absolute(path).map_err(anyhow::Error::from)?,
+        Some(path) => std::path::absolute(path)?,
         None => context::default_path().ok_or_else(|| {
             Failure::usage(
                 "there is no home for the context\n  hint: say where with --context FILE",

@@ -26,7 +26,7 @@ pub async fn run(args: args::Logs) -> Result<Ended, Failure> {
     let id = run_id(&args.run)?;
     let reach = Reach::new(&args.coordinated).await?;
     reach
-        .ask(async |reach| {
+        .ask_and_stop(async |reach| {
             let run = reach.run(id).await?;
             let wanted = jobs(&run, args.job.as_deref())?;
             let several = wanted.len() > 1;

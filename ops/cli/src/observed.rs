@@ -78,7 +78,7 @@ impl Observer {
             .context("cannot measure anything")?;
         steading_coordinator::describe();
         steading_agent::describe();
-        let bound = listener.local_addr().map_err(anyhow::Error::from)?;
+        let bound = listener.local_addr()?;
         eprintln!("metrics on http://{bound}/metrics");
         Ok(Self { listener, known })
     }

@@ -16,6 +16,7 @@ use crate::context;
 use crate::coordinators::Coordinators;
 use crate::exit::Failure;
 use crate::local::{self, Farm};
+use crate::services::{Pipelines, Service};
 
 /// A farm that can be asked.
 #[derive(Debug)]
@@ -47,7 +48,7 @@ impl Reach {
                 (dir.clone(), format!(" --data-dir {quoted}"))
             }
             None => {
-                let here = std::env::current_dir().map_err(anyhow::Error::from)?;
+                let here = std::env::current_dir()?;
                 let Some(state) = state_above(&here) else {
                     if let Some(farm) = context::of_login()? {
                         return Ok(Self::remote(farm.coordinators, farm.arguments));
@@ -125,6 +126,16 @@ impl Reach {
         Self { coordinators, blobs, arguments, farm: None, other: None }
     }
 
+    /// As [`Coordinators::ask`].
+    pub async fn ask<S: Service, R: Clone, T>(
+        &self,
+        what: &str,
+        request: &R,
+        method: impl AsyncFn(&mut S, R) -> Result<tonic::Response<T>, tonic::Status>,
+    ) -> Result<T, Failure> {
+        self.coordinators.ask(what, request, method).await
+    }
+
     /// The run, with all its jobs.
     ///
     /// # Errors
@@ -132,10 +143,7 @@ impl Reach {
     /// [`Failure`] where there is none, or no coordinator answers.
     pub async fn run(&self, id: RunId) -> Result<v1::Run, Failure> {
         let request = v1::GetRunRequest { run_id: id.counter() };
-        let run =
-            self.coordinators.call(FIRST_ANSWER_MAX, &request, async |mut client, request| {
-                client.get_run(request).await
-            });
+        let run = self.coordinators.call(FIRST_ANSWER_MAX, &request, Pipelines::get_run);
         run.await.map_err(|status| match status.code() {
             tonic::Code::NotFound => Failure::usage(format!(
                 "{id} is not known here\n  hint: `stead runs` lists the runs"
@@ -161,7 +169,7 @@ impl Reach {
     /// # Errors
     ///
     /// That of the question, or else [`Failure::Farm`] where it cannot stop well.
-    pub async fn ask<T>(
+    pub async fn ask_and_stop<T>(
         self,
         question: impl AsyncFnOnce(&Self) -> Result<T, Failure>,
     ) -> Result<T, Failure> {

@@ -18,7 +18,7 @@ pub async fn run(args: args::Retry) -> Result<Ended, Failure> {
     let reach = Reach::surely(&args.coordinated).await?;
     let (state, arguments) = (reach.left_in().map(ToOwned::to_owned), reach.arguments.clone());
     reach
-        .ask(async |reach| {
+        .ask_and_stop(async |reach| {
             // Names the run that is not there, where it is not.
             reach.run(id).await?;
             if state.is_some() { Ok(()) } else { retry(&reach.coordinators, id).await }

@@ -23,11 +23,12 @@ use crate::local::{self, AgentOptions, Farm};
 use crate::pairs;
 use crate::played;
 use crate::screen::{Screen, Stream};
+use crate::services::Pipelines;
 use crate::signals::Signals;
 use crate::submission::{self, Event, Prepared};
 use crate::summary::Summary;
 use crate::text::clean;
-use crate::watch::conclude;
+use crate::watch::{conclude, ms_since};
 
 /// How long the farm is given after a second signal. What it has started dies with it.
 const ABANDON_MAX: Duration = Duration::from_secs(1);
@@ -46,7 +47,7 @@ pub async fn run(args: args::Run) -> Result<Ended, Failure> {
     let mut sources = args.actions.sources.clone();
     sources.push(ActionSource::github());
     let prepared = submission::prepare(&args.submission, &event, &sources)?;
-    let mut signals = Signals::catch().map_err(anyhow::Error::from)?;
+    let mut signals = Signals::catch()?;
     let data_dir =
         args.data_dir.clone().unwrap_or_else(|| prepared.found.source.join(local::STATE));
     let mut farm = Farm::start(&data_dir, alone(&args.host)?).await?;
@@ -75,7 +76,7 @@ pub async fn again(
              hint: run the pipeline again; cached steps are not executed again"
         )));
     };
-    let mut signals = Signals::catch().map_err(anyhow::Error::from)?;
+    let mut signals = Signals::catch()?;
     let mut farm = Farm::start(data_dir, alone(&host)?).await?;
     let outcome = async {
         retry(&Coordinators::here(farm.channel()), id).await?;
@@ -100,9 +101,7 @@ pub async fn again(
 /// [`Failure`] where it goes on, nothing of it failed, or the farm does not answer.
 pub async fn retry(coordinators: &Coordinators, id: RunId) -> Result<(), Failure> {
     let request = v1::RetryRunRequest { run_id: id.counter(), request_id: steading_base::uuid() };
-    let retried = coordinators.call(FIRST_ANSWER_MAX, &request, async |mut client, request| {
-        client.retry_run(request).await
-    });
+    let retried = coordinators.call(FIRST_ANSWER_MAX, &request, Pipelines::retry_run);
     retried.await.map(drop).map_err(|status| refusal("retry the run", status))
 }
 
@@ -192,8 +191,7 @@ async fn on_farm(
         if args.submission.json {
             let conclusion = v1::Conclusion::Skipped.into();
             let none = v1::Run { conclusion, ..Default::default() };
-            let wall_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
-            crate::out::line(Summary::new(&none, std::iter::empty(), wall_ms).json())?;
+            crate::out::line(Summary::new(&none, std::iter::empty(), ms_since(started)).json())?;
         }
         return Ok((Ended::Success, false));
     }

@@ -4,11 +4,10 @@ use steading_model::{Principal, RunId};
 use steading_proto::v1;
 
 use crate::args;
-use crate::connect::{FIRST_ANSWER_MAX, failure};
 use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::reach::Reach;
-use crate::summary::word;
+use crate::services::Pipelines;
 use crate::text::{date, duration, row, table_sparing};
 
 /// Lists the runs.
@@ -19,7 +18,7 @@ use crate::text::{date, duration, row, table_sparing};
 pub async fn run(args: args::Runs) -> Result<Ended, Failure> {
     let reach = Reach::new(&args.coordinated).await?;
     let project = args.project.unwrap_or_default();
-    let runs = reach.ask(async |reach| list(reach, &project, args.limit).await).await?;
+    let runs = reach.ask_and_stop(async |reach| list(reach, &project, args.limit).await).await?;
     if args.json {
         for run in &runs {
             out::line(as_json(run))?;
@@ -44,11 +43,7 @@ pub async fn list(reach: &Reach, project: &str, page_size: u32) -> Result<Vec<v1
     let mut page_token = String::new();
     loop {
         let request = v1::ListRunsRequest { project: project.to_owned(), page_size, page_token };
-        let page =
-            reach.coordinators.call(FIRST_ANSWER_MAX, &request, async |mut client, request| {
-                client.list_runs(request).await
-            });
-        let page = page.await.map_err(|status| failure("list the runs", status))?;
+        let page = reach.ask("list the runs", &request, Pipelines::list_runs).await?;
         runs.extend(page.runs);
         if runs.len() >= limit || page.next_page_token.is_empty() {
             runs.truncate(limit);
@@ -60,20 +55,15 @@ pub async fn list(reach: &Reach, project: &str, page_size: u32) -> Result<Vec<v1
 
 fn state(run: &v1::Run) -> &'static str {
     match run.conclusion().to_model() {
-        Some(conclusion) => word(conclusion),
+        Some(conclusion) => conclusion.as_str(),
         None if run.cancelling => "cancelling",
         None => "running",
     }
 }
 
 /// None of a run from before the farm had projects.
-fn trust(run: &v1::Run) -> Option<&'static str> {
-    match run.trust() {
-        v1::Trust::Unspecified => None,
-        v1::Trust::Foreign => Some("foreign"),
-        v1::Trust::Own => Some("own"),
-        v1::Trust::Trusted => Some("trusted"),
-    }
+fn trust(run: &v1::Run) -> Option<String> {
+    run.trust().to_model().map(|trust| trust.to_string())
 }
 
 /// Where a job of a forge's CI has its page.
@@ -107,7 +97,7 @@ fn as_table(runs: &[v1::Run]) -> String {
             &run.event_name,
             run.r#ref.strip_prefix("refs/heads/").unwrap_or(&run.r#ref),
             &run.principal,
-            trust(run).filter(|_| run.trust() != v1::Trust::Own).unwrap_or_default(),
+            &trust(run).filter(|_| run.trust() != v1::Trust::Own).unwrap_or_default(),
             &date(run.created_ms),
             &took_ms.map_or("-".to_owned(), duration),
             link(run).unwrap_or_default(),

@@ -11,7 +11,7 @@ use steading_proto::v1::cluster_member::Role;
 
 use crate::args::Coordinated;
 use crate::bridge;
-use crate::cluster::{self, SILENT_MS_MAX, takes_part};
+use crate::cluster::{self, answers, takes_part};
 use crate::exit::{Ended, Failure};
 use crate::explain;
 use crate::fleet;
@@ -51,7 +51,7 @@ pub struct Status {
 pub async fn run(args: Status) -> Result<Ended, Failure> {
     let reach = Reach::farm(&args.coordinated).await?;
     let (group, agents, pools, stuck, bridges, others) = reach
-        .ask(async |reach| {
+        .ask_and_stop(async |reach| {
             let group = cluster::of(reach).await?;
             let (agents, pools) = fleet::all(&reach.coordinators).await?;
             // Runs are read from the object store. What is known of the farm is told without them, too.
@@ -172,9 +172,6 @@ fn problems(
         ));
     }
     let members = || group.members.iter().filter(|member| takes_part(member));
-    let answers = |member: &v1::ClusterMember| {
-        member.leader || (0..=SILENT_MS_MAX).contains(&member.silent_ms)
-    };
     let voters = || members().filter(|member| member.role() == Role::Voter);
     let (all, there) = (voters().count(), voters().filter(|member| answers(member)).count());
     if all > 2 && there == all / 2 + 1 {

@@ -19,10 +19,12 @@ use crate::connect::failure;
 use crate::coordinators::Coordinators;
 use crate::diagnostics;
 use crate::exit::Failure;
-use crate::find::{self, FindError, Found};
+use crate::find::{self, Found};
 use crate::out;
 use crate::pairs;
 use crate::played::{self, Known};
+use crate::services::Pipelines;
+use crate::text::full_ref;
 
 /// Warnings that are shown before a run begins: it is not what somebody asked for.
 const WARNINGS_MAX: usize = 3;
@@ -68,17 +70,16 @@ pub fn prepare(
     event: &Event,
     sources: &[ActionSource],
 ) -> Result<Prepared, Failure> {
-    let here = std::env::current_dir().map_err(anyhow::Error::from)?;
-    let found =
-        find::pipeline(args.pipeline.as_deref(), args.source.as_deref(), &here).map_err(usage)?;
+    let here = std::env::current_dir()?;
+    let found = find::pipeline(args.pipeline.as_deref(), args.source.as_deref(), &here)?;
     let (source, commit) = (found.source.clone(), args.sha.clone().unwrap_or_default());
     let known = std::thread::spawn(move || Known::of(&source, &commit));
-    let pipeline = find::read(&found.file).map_err(usage)?;
-    let overlay = find::overlay(&found.source).map_err(usage)?;
+    let pipeline = find::read(&found.file)?;
+    let overlay = find::overlay(&found.source)?;
     let commits = Commits::default();
     let fetch = |name: &str| Some(fetch(sources, name, &commits));
     let parse = |calling: &[u8]| {
-        let called = find::called(&found, calling, &fetch).map_err(usage)?;
+        let called = find::called(&found, calling, &fetch)?;
         Ok::<_, Failure>((parse_with(&found.name, &pipeline, overlay.as_deref(), &called), called))
     };
     // Most call no other, and are read once.
@@ -219,8 +220,7 @@ pub async fn submit(
     request: &v1::SubmitRequest,
     bound: Duration,
 ) -> Result<RunId, Failure> {
-    let submitted =
-        coordinators.call(bound, request, async |mut client, request| client.submit(request).await);
+    let submitted = coordinators.call(bound, request, Pipelines::submit);
     match submitted.await {
         Ok(response) => {
             if !response.notice.is_empty() {
@@ -242,10 +242,6 @@ fn refused(message: &str) -> Failure {
         eprintln!("{}{}", if indented { "" } else { "error: " }, crate::text::clean(line));
     }
     Failure::Printed
-}
-
-fn usage(error: FindError) -> Failure {
-    Failure::Usage(error.into())
 }
 
 fn event_name(event: &Event, args: &args::Submission) -> Result<String, Failure> {
@@ -280,10 +276,6 @@ fn read_payload(path: &Path) -> Result<Vec<u8>, Failure> {
         Ok(_) => Err(Failure::usage(format!("the event `{shown}` is no JSON object"))),
         Err(error) => Err(Failure::usage(format!("the event `{shown}` is no JSON: {error}"))),
     }
-}
-
-fn full_ref(text: &str) -> String {
-    if text.starts_with("refs/") { text.to_owned() } else { format!("refs/heads/{text}") }
 }
 
 fn actor() -> String {

@@ -47,7 +47,7 @@ pub async fn run(args: args::Submit) -> Result<Ended, Failure> {
     let farm = context::require(&args.farm)?;
     let event = Event { name: args.event.clone(), payload: args.event_payload.clone() };
     let mut prepared = submission::prepare(&args.submission, &event, &[ActionSource::github()])?;
-    let mut signals = Signals::catch().map_err(anyhow::Error::from)?;
+    let mut signals = Signals::catch()?;
     let coordinators = &farm.coordinators;
     let note = prepared.found.source.join(STATE).join(crate::local::SUBMITTED_TO);
 
@@ -185,7 +185,7 @@ impl Place {
             Ok(lock) => Ok(Self::Kept { path, _lock: lock }),
             Err(error) => {
                 tracing::debug!(path = %path.display(), %error, "the tree is taken afresh");
-                Ok(Self::Passing(tempfile::tempdir().map_err(anyhow::Error::from)?))
+                Ok(Self::Passing(tempfile::tempdir()?))
             }
         }
     }

@@ -16,7 +16,7 @@ pub async fn run(args: args::Summary) -> Result<Ended, Failure> {
     let id = run_id(&args.run)?;
     let reach = Reach::new(&args.coordinated).await?;
     reach
-        .ask(async |reach| {
+        .ask_and_stop(async |reach| {
             let run = reach.run(id).await?;
             let mut found = Vec::new();
             for job in jobs(&run, args.job.as_deref())? {

@@ -75,7 +75,7 @@ impl Summary {
     pub fn new<'a>(run: &v1::Run, jobs: impl Iterator<Item = &'a v1::Job>, wall_ms: u64) -> Self {
         let mut summary = Self {
             run: RunId::from_counter(run.run_id).to_string(),
-            result: run.conclusion().to_model().map_or("unknown", word),
+            result: run.conclusion().to_model().map_or("unknown", Conclusion::as_str),
             wall_ms,
             jobs: Jobs::default(),
             steps: Steps::default(),
@@ -169,16 +169,6 @@ pub fn mark(conclusion: Option<Conclusion>) -> &'static str {
         Some(Conclusion::Cancelled) => "■",
         Some(Conclusion::Skipped) => "-",
         None => "?",
-    }
-}
-
-/// The word for a conclusion, as the pipeline language spells it.
-pub fn word(conclusion: Conclusion) -> &'static str {
-    match conclusion {
-        Conclusion::Success => "success",
-        Conclusion::Failure => "failure",
-        Conclusion::Cancelled => "cancelled",
-        Conclusion::Skipped => "skipped",
     }
 }
 

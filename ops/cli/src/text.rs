@@ -164,6 +164,11 @@ fn width(cell: &str) -> usize {
     cell.chars().count()
 }
 
+/// A ref in full, where a branch may be named alone.
+pub fn full_ref(text: &str) -> String {
+    if text.starts_with("refs/") { text.to_owned() } else { format!("refs/heads/{text}") }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -17,10 +17,9 @@ use crate::text::date;
 /// [`Failure`] where the farm does not answer, or a coordinator is of the older version.
 pub async fn commit(coordinated: &Coordinated) -> Result<(), Failure> {
     let reach = Reach::farm(coordinated).await?;
-    let committed = reach.coordinators.call_over(FIRST_ANSWER_MAX, |channel| async move {
-        ClusterClient::new(channel).commit_upgrade(v1::CommitUpgradeRequest {}).await
-    });
-    let committed = committed.await;
+    let request = v1::CommitUpgradeRequest {};
+    let committed =
+        reach.coordinators.call(FIRST_ANSWER_MAX, &request, ClusterClient::commit_upgrade).await;
     reach.stop().await?;
     let committed = committed.map_err(|status| refusal("commit the upgrade", status))?;
     out::line(format_args!(

@@ -20,11 +20,11 @@ use crate::text::{clean, count};
 pub async fn run(args: args::Watch) -> Result<Ended, Failure> {
     let started = Instant::now();
     let id = run_id(&args.run)?;
-    let mut signals = Signals::catch().map_err(anyhow::Error::from)?;
+    let mut signals = Signals::catch()?;
     let reach = Reach::new(&args.coordinated).await?;
     let mut screen = Screen::new(if args.json { Stream::Stderr } else { Stream::Stdout });
     let over = reach
-        .ask(async |reach| {
+        .ask_and_stop(async |reach| {
             let run = reach.run(id).await?;
             let jobs = count(run.jobs.len() as u64, "job");
             screen.line(format!("{id}: {}, {jobs} so far", clean(&run.name)));
@@ -56,7 +56,7 @@ pub fn conclude(screen: &Screen, over: &Over, json: bool, started: Instant) -> R
     conclude_after(screen, over, json, ms_since(started))
 }
 
-fn ms_since(started: Instant) -> u64 {
+pub fn ms_since(started: Instant) -> u64 {
     u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX)
 }
 

@@ -5,13 +5,14 @@ use serde_json::json;
 use steading_model::RunId;
 use steading_pipeline::job::StepResult;
 use steading_proto::v1;
+use steading_proto::v1::fleet_client::FleetClient;
 
 use crate::args::Farm;
-use crate::connect::{FIRST_ANSWER_MAX, failure};
 use crate::context;
 use crate::exit::{Ended, Failure};
 use crate::reach::Reach;
-use crate::text::{clean, count, date, since_ms, table};
+use crate::services::Pipelines;
+use crate::text::{clean, count, date, row, since_ms, table};
 use crate::{fleet, follow, out};
 
 /// Runs asked for at once.
@@ -55,16 +56,10 @@ pub async fn run(args: &Quarantine) -> Result<Ended, Failure> {
     let coordinators = &reach.coordinators;
     if let Some(agent) = args.agent.clone().filter(|_| args.lift || args.since.is_some()) {
         let request = v1::SetQuarantineRequest { agent, since_ms: args.since };
-        fleet::call(coordinators, "set the quarantine", &request, async |mut client, request| {
-            client.set_quarantine(request).await
-        })
-        .await?;
+        coordinators.ask("set the quarantine", &request, FleetClient::set_quarantine).await?;
     }
     let request = v1::ListQuarantinesRequest {};
-    let all =
-        fleet::call(coordinators, "list quarantines", &request, async |mut client, request| {
-            client.list_quarantines(request).await
-        });
+    let all = coordinators.ask("list quarantines", &request, FleetClient::list_quarantines);
     let all = all.await?.quarantines;
     match args.agent.clone() {
         None => list(&all, args.json)?,
@@ -107,10 +102,8 @@ fn list(all: &[v1::Quarantine], json: bool) -> Result<(), Failure> {
     if all.is_empty() {
         return out::line("no agent is in quarantine");
     }
-    let mut rows = vec![["AGENT", "SINCE", "BY", "AT"].map(str::to_owned).to_vec()];
-    rows.extend(all.iter().map(|it| {
-        vec![clean(&it.agent).into(), date(it.since_ms), clean(&it.by).into(), date(it.at_ms)]
-    }));
+    let mut rows = vec![row(["AGENT", "SINCE", "BY", "AT"])];
+    rows.extend(all.iter().map(|it| row([&it.agent, &date(it.since_ms), &it.by, &date(it.at_ms)])));
     out::print(table(&rows))
 }
 
@@ -146,11 +139,7 @@ async fn affected(reach: &Reach, of: &v1::Quarantine) -> Result<Vec<Affected>, F
     loop {
         let request =
             v1::ListRunsRequest { page_size: PAGE_SIZE, page_token, ..Default::default() };
-        let page =
-            reach.coordinators.call(FIRST_ANSWER_MAX, &request, async |mut client, request| {
-                client.list_runs(request).await
-            });
-        let page = page.await.map_err(|status| failure("list the runs", status))?;
+        let page = reach.ask("list the runs", &request, Pipelines::list_runs).await?;
         for run in page.runs.iter().filter(|run| is_later(run.finished_ms)) {
             let id = RunId::from_counter(run.run_id);
             let run = match reach.run(id).await {

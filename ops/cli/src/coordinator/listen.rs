@@ -25,7 +25,7 @@ pub(super) enum Listener {
 pub(super) async fn bind(address: &Address) -> Result<(String, Listener), Failure> {
     let (listener, wanted) = match address {
         Address::Unix(path) => {
-            let path = std::path::absolute(path).map_err(anyhow::Error::from)?;
+            let path = std::path::absolute(path)?;
             let listener = bind_unix(&path).await?;
             return Ok((format!("unix:{}", path.display()), Listener::Unix(listener)));
         }
@@ -33,7 +33,7 @@ pub(super) async fn bind(address: &Address) -> Result<(String, Listener), Failur
         Address::Tls(authority) => (TcpListener::bind(authority).await, authority.to_string()),
     };
     let listener = listener.with_context(|| format!("cannot listen on {wanted}"))?;
-    let bound = listener.local_addr().map_err(anyhow::Error::from)?;
+    let bound = listener.local_addr()?;
     Ok(match address {
         Address::Tls(_) => (format!("https://{bound}"), Listener::Tls(listener)),
         Address::Unix(_) | Address::Loopback(_) => {

@@ -29,7 +29,7 @@ pub(super) async fn bind(args: &args::Coordinator) -> Result<Option<Page>, Failu
     let listener = TcpListener::bind(address)
         .await
         .with_context(|| format!("cannot serve the page on {address}"))?;
-    let bound = listener.local_addr().map_err(anyhow::Error::from)?;
+    let bound = listener.local_addr()?;
     let url = match certificate.is_some() {
         true => format!("https://{bound}").trim_end_matches(":443").to_owned(),
         false => format!("http://{bound}").trim_end_matches(":80").to_owned(),

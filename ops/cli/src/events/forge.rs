@@ -9,7 +9,7 @@ use steading_proto::v1;
 use steading_proto::v1::events_client::EventsClient;
 
 use super::args::{Connection, Forge, ForgeVerb};
-use super::{ask, events, wait};
+use super::{events, wait};
 use crate::connect::FIRST_ANSWER_MAX;
 use crate::exit::{Ended, Failure};
 use crate::out;
@@ -29,9 +29,7 @@ pub async fn forge(Forge { verb, coordinated, json }: Forge) -> Result<Ended, Fa
                 token,
                 bot,
             };
-            let it =
-                ask(&farm, "add the forge", async |mut it| it.set_forge(request.clone()).await)
-                    .await?;
+            let it = farm.ask("add the forge", &request, EventsClient::set_forge).await?;
             let user = if it.user.is_empty() {
                 String::new()
             } else {
@@ -47,18 +45,13 @@ pub async fn forge(Forge { verb, coordinated, json }: Forge) -> Result<Ended, Fa
         }
         ForgeVerb::Remove { name } => {
             let request = v1::RemoveForgeRequest { name };
-            let it = ask(&farm, "remove the forge", async |mut it| {
-                it.remove_forge(request.clone()).await
-            })
-            .await?;
+            let it = farm.ask("remove the forge", &request, EventsClient::remove_forge).await?;
             (vec![it], format!("forge `{}` is removed, with its token\n", request.name))
         }
         ForgeVerb::List => {
-            let all = ask(&farm, "list the forges", async |mut it| {
-                it.list_forges(v1::ListForgesRequest {}).await
-            })
-            .await?
-            .forges;
+            let request = v1::ListForgesRequest {};
+            let all =
+                farm.ask("list the forges", &request, EventsClient::list_forges).await?.forges;
             let mut rows = vec![row(["FORGE", "KIND", "ADDRESS", "REPOSITORIES"])];
             rows.extend(
                 all.iter().map(|it| row([&it.name, &it.kind, &it.url, &it.repositories.join(",")])),
@@ -84,9 +77,8 @@ pub async fn forge(Forge { verb, coordinated, json }: Forge) -> Result<Ended, Fa
 
 /// What keeps failing at any forge, a line each; nothing for who is no admin, and of an older farm.
 pub async fn problems(farm: &Reach) -> Vec<String> {
-    let all = farm.coordinators.call_over(FIRST_ANSWER_MAX, async |it| {
-        EventsClient::new(it).list_forges(v1::ListForgesRequest {}).await
-    });
+    let request = v1::ListForgesRequest {};
+    let all = farm.coordinators.call(FIRST_ANSWER_MAX, &request, EventsClient::list_forges);
     let problems = all.await.unwrap_or_default().forges.into_iter().flat_map(|it| it.problems);
     problems.map(|it| format!("{}; see runbooks/checks.md", clean(&it))).collect()
 }
@@ -113,9 +105,7 @@ pub async fn connect(
         poll_ms: poll_s.unwrap_or(0).saturating_mul(1_000),
         without_hook: how.no_hook,
     };
-    let added =
-        ask(farm, "add the repository", async |mut it| it.add_repository(request.clone()).await)
-            .await?;
+    let added = farm.ask("add the repository", &request, EventsClient::add_repository).await?;
     if !added.hook_problem.is_empty() {
         eprintln!(
             "warning: the hook was not made: {}\n  hint: give the token that right and say this again, or make it by hand for pushes, \
@@ -141,9 +131,7 @@ pub async fn connect(
 pub async fn check(farm: &Reach, project: &str, json: bool) -> Result<bool, Failure> {
     let request = v1::CheckProjectRequest { project: project.to_owned() };
     let findings =
-        ask(farm, "check the project", async |mut it| it.check_project(request.clone()).await)
-            .await?
-            .findings;
+        farm.ask("check the project", &request, EventsClient::check_project).await?.findings;
     let texts = |missing| {
         findings.iter().filter(move |it| it.is_missing == missing).map(|it| it.text.as_str())
     };

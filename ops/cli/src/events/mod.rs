@@ -12,16 +12,15 @@ use steading_proto::v1::event::State;
 use steading_proto::v1::events_client::EventsClient;
 use steading_proto::v1::visits_client::VisitsClient;
 use tokio::time::Instant;
-use tonic::transport::Channel;
-use tonic::{Code, Response, Status};
 
 pub use args::{Approve, Connection, Dispatch, Events, Forge, Notify, Web};
 pub use forge::{check, connect, forge, problems};
 pub use notify::notify;
 
-use crate::connect::{FIRST_ANSWER_MAX, failure};
+use crate::connect::FIRST_ANSWER_MAX;
 use crate::exit::{Ended, Failure};
 use crate::reach::{Reach, run_id};
+use crate::services::refused;
 use crate::text::{clean, date, row, table_sparing};
 use crate::{out, pairs};
 
@@ -106,9 +105,7 @@ pub async fn approve(Approve { what, commit, word, of }: Approve) -> Result<Ende
         number: event,
         commit: commit.unwrap_or_default(),
     };
-    let event =
-        ask(&farm, "approve the event", async |mut it| it.approve_event(request.clone()).await)
-            .await?;
+    let event = farm.ask("approve the event", &request, EventsClient::approve_event).await?;
     let event = follow(&farm, &of, event).await?;
     Ok(if event.state() == State::Failed { Ended::RunFailed } else { Ended::Success })
 }
@@ -127,8 +124,7 @@ pub async fn dispatch(
         inputs,
         request_id: steading_base::uuid(),
     };
-    let event =
-        ask(&farm, "start the workflow", async |mut it| it.dispatch(request.clone()).await).await?;
+    let event = farm.ask("start the workflow", &request, EventsClient::dispatch).await?;
     match follow(&farm, &of, event).await? {
         event if event.state() == State::Failed => Ok(Ended::RunFailed),
         event if event.state() == State::Done && event.run_ids.is_empty() => Err(Failure::Printed),
@@ -248,27 +244,7 @@ async fn wait(farm: &Reach, project: &str, mut event: v1::Event) -> Result<v1::E
 }
 
 async fn events(farm: &Reach, request: &v1::ListEventsRequest) -> Result<Vec<v1::Event>, Failure> {
-    Ok(ask(farm, "list events", async |mut it| it.list_events(request.clone()).await).await?.events)
-}
-
-/// One call, made again where no coordinator answered: every change can be repeated.
-async fn ask<T>(
-    farm: &Reach,
-    what: &str,
-    call: impl AsyncFn(EventsClient<Channel>) -> Result<Response<T>, Status>,
-) -> Result<T, Failure> {
-    let answer =
-        farm.coordinators.call_over(FIRST_ANSWER_MAX, |channel| call(EventsClient::new(channel)));
-    answer.await.map_err(|status| refused(what, status))
-}
-
-pub fn refused(what: &str, status: Status) -> Failure {
-    match status.code() {
-        Code::Unimplemented => {
-            Failure::Farm(anyhow::anyhow!("cannot {what}: upgrade all coordinators first"))
-        }
-        _ => failure(what, status),
-    }
+    Ok(farm.ask("list events", request, EventsClient::list_events).await?.events)
 }
 
 fn state(event: &v1::Event) -> &'static str {

@@ -2,9 +2,9 @@
 
 use serde_json::json;
 use steading_proto::v1;
+use steading_proto::v1::events_client::EventsClient;
 
 use super::args::{Notify, NotifyVerb};
-use super::ask;
 use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::reach::Reach;
@@ -19,21 +19,14 @@ pub async fn notify(Notify { verb, of }: Notify) -> Result<Ended, Failure> {
             v1::SetWebhookRequest { project, name, ..Default::default() }
         }
         NotifyVerb::Add { name, url, on, refs, body } => {
-            let url = if url == "-" {
-                std::io::read_to_string(std::io::stdin()).map_err(anyhow::Error::from)?
-            } else {
-                url
-            };
+            let url = if url == "-" { std::io::read_to_string(std::io::stdin())? } else { url };
             if url.trim().is_empty() {
                 return Err(Failure::usage("the address is empty"));
             }
             v1::SetWebhookRequest { project, name, url, on, refs, body: body.unwrap_or_default() }
         }
     };
-    let secret =
-        ask(&farm, "set the webhook", async |mut it| it.set_webhook(request.clone()).await)
-            .await?
-            .secret;
+    let secret = farm.ask("set the webhook", &request, EventsClient::set_webhook).await?.secret;
     match (of.json, secret.is_empty()) {
         (true, _) => out::line(json!({"name": request.name, "secret": secret}))?,
         (false, true) => out::line(format_args!("webhook `{}` is removed", request.name))?,
@@ -51,10 +44,7 @@ pub async fn notify(Notify { verb, of }: Notify) -> Result<Ended, Failure> {
 
 async fn list(farm: &Reach, project: String, as_json: bool) -> Result<Ended, Failure> {
     let request = v1::ListWorkflowsRequest { project };
-    let all =
-        ask(farm, "list the webhooks", async |mut it| it.list_webhooks(request.clone()).await)
-            .await?
-            .webhooks;
+    let all = farm.ask("list the webhooks", &request, EventsClient::list_webhooks).await?.webhooks;
     let mut rows = vec![row(["WEBHOOK", "HOST", "ON", "REFS", "WAITING", "LAST"])];
     for it in &all {
         let last = it

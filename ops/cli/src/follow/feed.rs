@@ -178,13 +178,9 @@ pub async fn read_log(
                             if of.stream.is_some_and(|only| only != chunk.stream) {
                                 continue;
                             }
-                            if !chunk.notice.is_empty() {
-                                if to.send(chunk).await.is_err() {
-                                    return Ok(());
-                                }
-                                continue;
-                            }
-                            let Some(chunk) = place.unseen(chunk) else { continue };
+                            let is_notice = !chunk.notice.is_empty();
+                            let new = if is_notice { Some(chunk) } else { place.unseen(chunk) };
+                            let Some(chunk) = new else { continue };
                             if to.send(chunk).await.is_err() {
                                 return Ok(());
                             }

@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
 
-use crate::connect::{AWAY_MAX, FIRST_ANSWER_MAX, failure, refusal};
+use crate::connect::{AWAY_MAX, refusal};
 use crate::coordinators::{Coordinators, with_blobs};
 use crate::exit::{Ended, Failure};
 use crate::follow::ends::Ends;
@@ -25,6 +25,7 @@ use crate::screen::render::{
     failed_steps, job_hint, job_line, step_line,
 };
 use crate::screen::{Lines, Screen, tail};
+use crate::services::Pipelines;
 use crate::signals::Signals;
 use crate::text::clean;
 
@@ -200,10 +201,7 @@ pub async fn list_artifacts(
     run: RunId,
 ) -> Result<Vec<v1::Artifact>, Failure> {
     let request = v1::ListArtifactsRequest { run_id: run.counter() };
-    let listed = coordinators.call(FIRST_ANSWER_MAX, &request, async |mut client, request| {
-        client.list_artifacts(request).await
-    });
-    Ok(listed.await.map_err(|status| failure("list the artifacts", status))?.artifacts)
+    Ok(coordinators.ask("list the artifacts", &request, Pipelines::list_artifacts).await?.artifacts)
 }
 
 /// Asks for the end of the run, until the coordinator has taken it down.
@@ -215,8 +213,7 @@ pub async fn cancel(coordinators: &Coordinators, run: RunId, reason: &str) -> Re
     let request_id = steading_base::uuid();
     let request =
         v1::CancelRunRequest { run_id: run.counter(), request_id, reason: reason.to_owned() };
-    let cancelled = coordinators
-        .call(AWAY_MAX, &request, async |mut client, request| client.cancel_run(request).await);
+    let cancelled = coordinators.call(AWAY_MAX, &request, Pipelines::cancel_run);
     cancelled.await.map_err(|status| refusal("cancel the run", status))?;
     Ok(())
 }

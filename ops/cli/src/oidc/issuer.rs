@@ -14,7 +14,7 @@ use super::client;
 use crate::args::Farm;
 use crate::connect::failure;
 use crate::exit::{Ended, Failure};
-use crate::text::{self, clean};
+use crate::text::{self, clean, row};
 use crate::{curl, out, pairs};
 
 #[derive(Args, Debug)]
@@ -142,8 +142,7 @@ async fn add(args: Add) -> Result<(), Failure> {
 }
 
 fn list(v1::Issuers { issuers, pin }: v1::Issuers, json: bool) -> Result<(), Failure> {
-    let mut rows =
-        vec![["NAME", "CLIENT", "URL", "CLAIMS", "AUDIENCE"].map(str::to_owned).to_vec()];
+    let mut rows = vec![row(["NAME", "CLIENT", "URL", "CLAIMS", "AUDIENCE"])];
     for (name, it) in issuers.into_iter().collect::<BTreeMap<_, _>>() {
         let claims: BTreeMap<_, _> = it.claims.into_iter().collect();
         if json {
@@ -153,8 +152,7 @@ fn list(v1::Issuers { issuers, pin }: v1::Issuers, json: bool) -> Result<(), Fai
             }))?;
         }
         let claims: Vec<String> = claims.iter().map(|(key, it)| format!("{key}={it}")).collect();
-        let row = [name, it.client, it.url, claims.join(" "), it.audience];
-        rows.push(row.map(|text| clean(&text).into_owned()).to_vec());
+        rows.push(row([&name, &it.client, &it.url, &claims.join(" "), &it.audience]));
     }
     match json {
         true => Ok(()),

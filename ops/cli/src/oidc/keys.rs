@@ -12,7 +12,7 @@ use crate::args::Farm;
 use crate::connect::failure;
 use crate::exit::{Ended, Failure};
 use crate::out;
-use crate::text::{self, clean};
+use crate::text::{self, clean, row};
 
 #[derive(Args, Debug)]
 pub struct Keys {
@@ -110,7 +110,7 @@ fn publish_quietly(keys: &v1::Keys, dir: &Path) -> Result<(), Failure> {
 }
 
 fn list(keys: &v1::Keys, json: bool) -> Result<(), Failure> {
-    let mut rows = vec![["KEY", "STATE", "SIGNS FROM"].map(str::to_owned).to_vec()];
+    let mut rows = vec![row(["KEY", "STATE", "SIGNS FROM"])];
     let signs = keys.keys.iter().position(|key| key.signs).unwrap_or_default();
     for (place, key) in keys.keys.iter().enumerate() {
         let state = match place.cmp(&signs) {
@@ -121,7 +121,7 @@ fn list(keys: &v1::Keys, json: bool) -> Result<(), Failure> {
         if json {
             out::line(json!({"id": key.id, "state": state, "from_ms": key.from_ms}))?;
         }
-        rows.push(vec![clean(&key.id).into_owned(), state.to_owned(), text::date(key.from_ms)]);
+        rows.push(row([&key.id, state, &text::date(key.from_ms)]));
     }
     if json { Ok(()) } else { out::print(text::table(&rows)) }
 }

@@ -3,9 +3,10 @@
 use serde_json::{Value, json};
 use steading_core::ANY;
 use steading_proto::v1;
+use steading_proto::v1::projects_client::ProjectsClient;
 
 use super::args::{Grant, GrantVerb, Grantee, Right};
-use super::{ask, print_table, right, rights, with_farm};
+use super::{print_table, right, rights, with_farm};
 use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::reach::Reach;
@@ -35,8 +36,7 @@ pub async fn grant(Grant { verb, coordinated, json }: Grant) -> Result<Ended, Fa
 
 async fn list(farm: &Reach, project: String, json: bool) -> Result<(), Failure> {
     let request = v1::ListGrantsRequest { project };
-    let listed =
-        ask(farm, "list grants", &request, async |mut it, request| it.list_grants(request).await);
+    let listed = farm.ask("list grants", &request, ProjectsClient::list_grants);
     let mut rows = vec![row(["NAME", "PROJECT", "MAY", "BY", "SINCE"])];
     for it in listed.await?.grants {
         if json {
@@ -129,6 +129,5 @@ fn request(Grantee { name, project }: Grantee) -> v1::SetGrantRequest {
 }
 
 async fn set(farm: &Reach, request: &v1::SetGrantRequest) -> Result<v1::SetGrantResponse, Failure> {
-    ask(farm, "change the grant", request, async |mut it, request| it.set_grant(request).await)
-        .await
+    farm.ask("change the grant", request, ProjectsClient::set_grant).await
 }

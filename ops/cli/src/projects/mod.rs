@@ -9,8 +9,6 @@ use serde_json::{Value, json};
 use steading_proto::v1;
 use steading_proto::v1::change_project_request::List;
 use steading_proto::v1::projects_client::ProjectsClient;
-use tonic::transport::Channel;
-use tonic::{Code, Response, Status};
 
 use args::{Forks, OwnResults, ProjectVerb, Settings};
 pub use args::{Grant, Of, Project, Secret, Variable};
@@ -19,10 +17,9 @@ pub use open::open;
 pub use values::{secret, variable};
 
 use crate::args::Coordinated;
-use crate::connect::{FIRST_ANSWER_MAX, failure};
 use crate::exit::{Ended, Failure};
 use crate::reach::Reach;
-use crate::text::{clean, count, row, table};
+use crate::text::{clean, count, full_ref, row, table};
 use crate::{events, out};
 
 /// Lists, makes, changes or removes projects.
@@ -40,10 +37,8 @@ pub async fn project(Project { verb, coordinated, json }: Project) -> Result<End
         }
         ProjectVerb::Add { name, settings } => {
             let request = v1::OpenProjectRequest { name: name.clone() };
-            let known = ask(farm, "make the project", &request, async |mut it, request| {
-                it.open_project(request).await
-            })
-            .await?;
+            let known =
+                farm.ask("make the project", &request, ProjectsClient::open_project).await?;
             set(farm, name, (known.repositories, settings), json).await
         }
         ProjectVerb::Set { name, settings } => set(farm, name, (Vec::new(), settings), json).await,
@@ -125,43 +120,25 @@ pub(crate) async fn projects(
     farm: &Reach,
     request: &v1::ListProjectsRequest,
 ) -> Result<v1::ListProjectsResponse, Failure> {
-    ask(farm, "list projects", request, async |mut it, request| it.list_projects(request).await)
-        .await
+    farm.ask("list projects", request, ProjectsClient::list_projects).await
 }
 
 async fn change(farm: &Reach, name: String, settings: Settings) -> Result<v1::Project, Failure> {
-    let Settings {
-        repositories,
-        trusted_refs,
-        forks,
-        slots,
-        queued,
-        requests,
-        kept,
-        own_results,
-        ..
-    } = settings;
+    let Settings { slots, queued, requests, kept, .. } = settings;
     // An empty word empties the list.
-    let list = |items: Vec<String>, full: fn(String) -> String| {
-        let given = !items.is_empty();
-        given.then(|| List {
-            items: items.into_iter().filter(|it| !it.is_empty()).map(full).collect(),
-        })
+    let list = |items: Vec<String>, full: fn(&str) -> String| {
+        let all = items.iter().filter(|it| !it.is_empty()).map(|it| full(it));
+        (!items.is_empty()).then(|| List { items: all.collect() })
     };
-    let full_ref =
-        |it: String| if it.starts_with("refs/") { it } else { format!("refs/heads/{it}") };
     let request = v1::ChangeProjectRequest {
         name,
-        repositories: list(repositories, std::convert::identity),
-        trusted_refs: list(trusted_refs, full_ref),
-        forks_off: forks.map(|forks| forks == Forks::Off),
-        own_apart: own_results.map(|it| it == OwnResults::Apart),
+        repositories: list(settings.repositories, str::to_owned),
+        trusted_refs: list(settings.trusted_refs, full_ref),
+        forks_off: settings.forks.map(|forks| forks == Forks::Off),
+        own_apart: settings.own_results.map(|it| it == OwnResults::Apart),
         limits: Some(v1::ProjectLimits { slots, queued, requests, kept }),
     };
-    ask(farm, "change the project", &request, async |mut it, request| {
-        it.change_project(request).await
-    })
-    .await
+    farm.ask("change the project", &request, ProjectsClient::change_project).await
 }
 
 async fn remove(farm: &Reach, name: String, yes: bool, json: bool) -> Result<(), Failure> {
@@ -175,10 +152,7 @@ async fn remove(farm: &Reach, name: String, yes: bool, json: bool) -> Result<(),
         )));
     }
     let request = v1::RemoveProjectRequest { name: name.clone() };
-    ask(farm, "remove the project", &request, async |mut it, request| {
-        it.remove_project(request).await
-    })
-    .await?;
+    farm.ask("remove the project", &request, ProjectsClient::remove_project).await?;
     match json {
         true => out::line(json!({ "name": name, "removed": true })),
         false => out::line(format_args!("project `{name}` is removed, with {runs}")),
@@ -234,24 +208,7 @@ async fn with_farm(
     coordinated: &Coordinated,
     verb: impl AsyncFnOnce(&Reach) -> Result<(), Failure>,
 ) -> Result<Ended, Failure> {
-    Reach::farm(coordinated).await?.ask(verb).await.map(|()| Ended::Success)
-}
-
-/// One call, made again where no coordinator answered: every change can be repeated.
-async fn ask<R: Clone, T>(
-    farm: &Reach,
-    what: &str,
-    request: &R,
-    call: impl AsyncFn(ProjectsClient<Channel>, R) -> Result<Response<T>, Status>,
-) -> Result<T, Failure> {
-    let call = |channel| call(ProjectsClient::new(channel), request.clone());
-    let answer = farm.coordinators.call_over(FIRST_ANSWER_MAX, call).await;
-    answer.map_err(|status| match status.code() {
-        Code::Unimplemented => Failure::Farm(anyhow::anyhow!(
-            "cannot {what}: the farm has no projects yet: upgrade all coordinators first"
-        )),
-        _ => failure(what, status),
-    })
+    Reach::farm(coordinated).await?.ask_and_stop(verb).await.map(|()| Ended::Success)
 }
 
 fn right(right: v1::Right) -> Option<String> {

@@ -21,15 +21,11 @@ pub async fn open(
     is_foreign: bool,
 ) -> Result<Space, Failure> {
     let name = if project.is_empty() { "default" } else { project };
-    let ask = |channel| async move {
-        let request = v1::OpenProjectRequest { name: name.to_owned() };
-        ProjectsClient::new(channel).open_project(request).await
-    };
-    let opened = match coordinators.call_over(FIRST_ANSWER_MAX, ask).await {
+    let request = v1::OpenProjectRequest { name: name.to_owned() };
+    let ask = |bound| coordinators.call(bound, &request, ProjectsClient::open_project);
+    let opened = match ask(FIRST_ANSWER_MAX).await {
         // The farm is there, and is waited for as a submission would.
-        Err(status) if leader::is_not_leader(&status) => {
-            coordinators.call_over(AWAY_MAX, ask).await
-        }
+        Err(status) if leader::is_not_leader(&status) => ask(AWAY_MAX).await,
         opened => opened,
     };
     let status = match opened {

@@ -10,10 +10,11 @@ use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
 use serde_json::json;
 use steading_base::{blocking, now_ms};
 use steading_model::limits::VALUE_BYTES_MAX;
+use steading_proto::v1::projects_client::ProjectsClient;
 use steading_proto::v1::{self, ValueKind};
 
 use super::args::{Of, Secret, SecretVerb, Variable, VariableVerb};
-use super::{ask, print_table, with_farm};
+use super::{print_table, with_farm};
 use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::reach::Reach;
@@ -87,8 +88,7 @@ async fn list(of: &Of, kind: ValueKind, environment: Option<String>) -> Result<E
     let is_secret = kind == ValueKind::Secret;
     with_farm(&of.coordinated, async |farm: &Reach| {
         let what = format!("list {}s", noun(kind));
-        let listed =
-            ask(farm, &what, &request, async |mut it, request| it.list_values(request).await);
+        let listed = farm.ask(&what, &request, ProjectsClient::list_values);
         let mut rows = vec![row(["NAME", if is_secret { "FOR" } else { "VALUE" }, "AGE", "BY"])];
         for it in listed.await?.values {
             let age_ms = now_ms().saturating_sub(it.at_ms);
@@ -117,7 +117,7 @@ async fn set(of: &Of, request: v1::SetValueRequest) -> Result<Ended, Failure> {
     let (noun, name) = (noun(kind), clean(&request.name).to_ascii_uppercase());
     with_farm(&of.coordinated, async |farm: &Reach| {
         let what = format!("change the {noun}");
-        let set = ask(farm, &what, &request, async |mut it, request| it.set_value(request).await);
+        let set = farm.ask(&what, &request, ProjectsClient::set_value);
         let v1::SetValueResponse { existed, open_to_all, trusted_only } = set.await?;
         let done = match (request.value.is_some(), existed) {
             (true, false) => "set",
@@ -162,7 +162,7 @@ async fn of_stdin(name: &str) -> Result<Option<String>, Failure> {
     let read = match tcgetattr(io::stdin()).ok().filter(|_| io::stdin().is_terminal()) {
         None => blocking(|| bounded(io::stdin())).await,
         Some(shown) => {
-            let mut signals = Signals::catch().map_err(anyhow::Error::from)?;
+            let mut signals = Signals::catch()?;
             let mut unseen = shown.clone();
             unseen.local_flags.remove(LocalFlags::ECHO);
             tcsetattr(io::stdin(), SetArg::TCSANOW, &unseen).map_err(anyhow::Error::from)?;

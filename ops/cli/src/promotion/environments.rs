@@ -8,12 +8,13 @@ use serde_json::Value;
 use steading_coordinator::json_of;
 use steading_model::duration_s;
 use steading_proto::v1;
+use steading_proto::v1::promotion_client::PromotionClient;
 use steading_proto::v1::rollout::Phase;
 use steading_proto::v1::vote_request::Word;
 
 use super::args::{Environment, EnvironmentVerb};
 use super::votes::describe;
-use super::{ask, environments, print, request_number};
+use super::{environments, print, request_number};
 use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::projects::Of;
@@ -87,12 +88,8 @@ pub async fn environment(Environment { verb, of }: Environment) -> Result<Ended,
                 word,
                 ..Default::default()
             };
-            list(
-                &ask(&farm, "settle the rollout", async |mut it| it.vote(request.clone()).await)
-                    .await?
-                    .environments,
-                &of,
-            )?;
+            let all = farm.ask("settle the rollout", &request, PromotionClient::vote);
+            list(&all.await?.environments, &of)?;
         }
     }
     Ok(Ended::Success)
@@ -116,11 +113,10 @@ async fn apply(
         policy,
         revision: before.as_ref().map_or(0, |it| it.revision),
     };
-    let all = ask(farm, "change the environment", async |mut it| {
-        it.apply_environment(request.clone()).await
-    })
-    .await?
-    .environments;
+    let all = farm
+        .ask("change the environment", &request, PromotionClient::apply_environment)
+        .await?
+        .environments;
     let after = all.iter().find(|it| it.name == name);
     if of.json {
         return out::line(

@@ -2,8 +2,8 @@
 
 use steading_coordinator::signing::pem;
 use steading_proto::v1;
+use steading_proto::v1::promotion_client::PromotionClient;
 
-use super::ask;
 use crate::args::{Coordinated, Farm};
 use crate::exit::{Ended, Failure};
 use crate::out;
@@ -18,11 +18,8 @@ pub async fn export_keys(farm: Farm) -> Result<Ended, Failure> {
 /// Makes a key that signs from now on, and prints the same.
 pub async fn rotate_key(farm: Farm, stolen_since_ms: Option<u64>) -> Result<Ended, Failure> {
     let farm = Reach::farm(&Coordinated { farm, data_dir: None }).await?;
-    let all = ask(&farm, "rotate the key", async |mut it| {
-        it.rotate_release_key(v1::RotateReleaseKeyRequest { stolen_since_ms }).await
-    })
-    .await?
-    .keys;
+    let request = v1::RotateReleaseKeyRequest { stolen_since_ms };
+    let all = farm.ask("rotate the key", &request, PromotionClient::rotate_release_key).await?.keys;
     eprintln!(
         "hand these out. `stead release get` signs with the new key, and `stead release attach` tells registries"
     );
@@ -30,11 +27,9 @@ pub async fn rotate_key(farm: Farm, stolen_since_ms: Option<u64>) -> Result<Ende
 }
 
 pub(super) async fn keys(farm: &Reach) -> Result<Vec<v1::release_keys::Key>, Failure> {
-    Ok(ask(farm, "read the keys", async |mut it| {
-        it.get_release_keys(v1::GetReleaseKeysRequest {}).await
-    })
-    .await?
-    .keys)
+    let request = v1::GetReleaseKeysRequest {};
+    let all = farm.ask("read the keys", &request, PromotionClient::get_release_keys);
+    Ok(all.await?.keys)
 }
 
 fn print(all: &[v1::release_keys::Key]) -> Result<Ended, Failure> {

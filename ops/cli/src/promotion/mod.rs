@@ -10,8 +10,6 @@ mod votes;
 use steading_coordinator::json_of;
 use steading_proto::v1;
 use steading_proto::v1::promotion_client::PromotionClient;
-use tonic::transport::Channel;
-use tonic::{Code, Response, Status};
 
 pub use args::{Audit, Environment, Person, Promote, Release, Rollback, Verify, Word};
 pub use environments::environment;
@@ -20,15 +18,11 @@ pub use releases::release;
 pub use verify::verify;
 pub use votes::{person, vote};
 
-use crate::connect::{FIRST_ANSWER_MAX, refusal};
 use crate::exit::{Ended, Failure};
 use crate::projects::Of;
 use crate::reach::Reach;
 use crate::text::clean;
 use crate::{out, watch};
-
-/// Largest answer, bytes.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
 
 /// Asks for a release in an environment, and says which run does that.
 ///
@@ -67,10 +61,8 @@ pub async fn audit(Audit { since, project, seal, coordinated }: Audit) -> Result
     // What can be read is printed, also where the rest cannot.
     let read = async {
         loop {
-            let page = ask(&farm, "read the audit trail", async |mut it| {
-                it.read_audit(request.clone()).await
-            })
-            .await?;
+            let page =
+                farm.ask("read the audit trail", &request, PromotionClient::read_audit).await?;
             pages.push(page.records);
             if page.next_page_token.is_empty() {
                 return Ok(Ended::Success);
@@ -91,8 +83,7 @@ async fn order(request: v1::PromoteRequest, how: args::Order, of: Of) -> Result<
         request_id: steading_base::uuid(),
         ..request
     };
-    let answer =
-        ask(&farm, "start the workflow", async |mut it| it.promote(request.clone()).await).await?;
+    let answer = farm.ask("start the workflow", &request, PromotionClient::promote).await?;
     let (run, release) = (format!("run-{}", answer.run_id), answer.release.unwrap_or_default());
     eprintln!(
         "{} {:.19} of {:.8} goes to {}",
@@ -120,31 +111,10 @@ async fn order(request: v1::PromoteRequest, how: args::Order, of: Of) -> Result<
     Ok(Ended::Success)
 }
 
-/// One call, made again where no coordinator answered: every change can be repeated.
-async fn ask<T>(
-    farm: &Reach,
-    what: &str,
-    call: impl AsyncFn(PromotionClient<Channel>) -> Result<Response<T>, Status>,
-) -> Result<T, Failure> {
-    let call =
-        |channel| call(PromotionClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX));
-    farm.coordinators.call_over(FIRST_ANSWER_MAX, call).await.map_err(|status| {
-        match status.code() {
-            Code::Unimplemented => {
-                Failure::Farm(anyhow::anyhow!("cannot {what}: upgrade all coordinators first"))
-            }
-            _ => refusal(what, status),
-        }
-    })
-}
-
 async fn environments(farm: &Reach, project: &str) -> Result<Vec<v1::Environment>, Failure> {
     let request = v1::ListEnvironmentsRequest { project: project.to_owned() };
-    Ok(ask(farm, "list the environments", async |mut it| {
-        it.list_environments(request.clone()).await
-    })
-    .await?
-    .environments)
+    let all = farm.ask("list the environments", &request, PromotionClient::list_environments);
+    Ok(all.await?.environments)
 }
 
 /// The rollouts of which nobody knows what serves, a line each: of the first page of projects that the caller may read.

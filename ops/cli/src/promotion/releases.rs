@@ -6,9 +6,10 @@ use anyhow::Context as _;
 use steading_coordinator::json_of;
 use steading_model::Space;
 use steading_proto::v1;
+use steading_proto::v1::promotion_client::PromotionClient;
 
 use super::args::{Release, ReleaseVerb};
-use super::{ask, print};
+use super::print;
 use crate::artifacts::write_out;
 use crate::exit::{Ended, Failure};
 use crate::out;
@@ -67,7 +68,7 @@ pub(super) async fn releases(
         before: 0,
         page_size,
     };
-    ask(farm, "list the releases", async |mut it| it.list_releases(request.clone()).await).await
+    farm.ask("list the releases", &request, PromotionClient::list_releases).await
 }
 
 fn list(all: &[v1::Release]) -> Vec<String> {

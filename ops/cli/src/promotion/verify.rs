@@ -15,7 +15,7 @@ use super::releases::releases;
 use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::reach::Reach;
-use crate::text::clean;
+use crate::text::{clean, full_ref};
 
 const ENDING: &str = ".intoto.jsonl";
 
@@ -27,16 +27,10 @@ pub async fn verify(args: Verify) -> Result<Ended, Failure> {
     let ((sum, files), envelopes) =
         (sum_of(&args.subject).map_err(Failure::Usage)?, envelopes(&args).map_err(Failure::Usage)?);
     let (farm, known) = match &args.key {
-        Some(file) => (
-            None,
-            Vec::from_iter(
-                read(file)
-                    .and_then(|it| read_pem(&it))
-                    .map_err(Failure::Usage)?
-                    .into_iter()
-                    .map(|it| (it, None)),
-            ),
-        ),
+        Some(file) => {
+            let keys = read(file).and_then(|it| read_pem(&it)).map_err(Failure::Usage)?;
+            (None, Vec::from_iter(keys.into_iter().map(|it| (it, None))))
+        }
         None => {
             let farm = Reach::farm(&args.coordinated).await?;
             let known = Vec::from_iter(
@@ -110,10 +104,7 @@ fn judge(
         "it is of {}",
         said("repository")
     );
-    let pattern = args
-        .git_ref
-        .as_ref()
-        .map(|it| if it.starts_with("refs/") { it.clone() } else { format!("refs/heads/{it}") });
+    let pattern = args.git_ref.as_deref().map(full_ref);
     ensure!(
         pattern.is_none_or(|it| steading_core::matches(&it, said("ref"))),
         "it is of {}",

@@ -5,10 +5,11 @@ use std::io::{self, IsTerminal as _};
 use steading_base::now_ms;
 use steading_coordinator::json_of;
 use steading_proto::v1;
+use steading_proto::v1::promotion_client::PromotionClient;
 use steading_proto::v1::vote_request::Word as Wire;
 
 use super::args::{Aliases, Person, PersonVerb, Word};
-use super::{ask, environments, print, request_number};
+use super::{environments, print, request_number};
 use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::projects::Of;
@@ -90,9 +91,8 @@ pub async fn vote(
             word: said.into(),
             reason: reason.clone(),
         };
-        let all = ask(&farm, &format!("{verb} it"), async |mut it| it.vote(request.clone()).await)
-            .await?
-            .environments;
+        let all =
+            farm.ask(&format!("{verb} it"), &request, PromotionClient::vote).await?.environments;
         let after = all
             .iter()
             .flat_map(|it| &it.requests)
@@ -123,9 +123,7 @@ pub async fn vote(
 pub async fn person(Person { verb, coordinated, json }: Person) -> Result<Ended, Failure> {
     let farm = Reach::farm(&coordinated).await?;
     let set = async |person: v1::Person| {
-        ask(&farm, "ask for persons", async |mut it| it.set_person(person.clone()).await)
-            .await
-            .map(|it| it.persons)
+        farm.ask("ask for persons", &person, PromotionClient::set_person).await.map(|it| it.persons)
     };
     let (mut all, adds) = (set(v1::Person::default()).await?, matches!(verb, PersonVerb::Add(_)));
     if let PersonVerb::Add(Aliases { name, cert, forge, mail })

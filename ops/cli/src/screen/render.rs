@@ -7,7 +7,7 @@ use steading_model::limits::STAGES_FROM;
 use steading_pipeline::job::{Annotation, JobResult, StepResult};
 use steading_proto::v1;
 
-use crate::summary::{mark, word};
+use crate::summary::mark;
 use crate::text::{clean, count, duration};
 
 /// Of so many steps of a job the cache's part is told; `stead explain` has all.
@@ -43,13 +43,7 @@ pub fn called(index: u32, name: &str) -> String {
 
 /// A step of a result as the progress of the running job would have told it.
 pub fn as_progress(step: &StepResult) -> v1::StepProgress {
-    let conclusion: Option<Conclusion> = match step.conclusion.as_str() {
-        "success" => Some(Conclusion::Success),
-        "failure" => Some(Conclusion::Failure),
-        "cancelled" => Some(Conclusion::Cancelled),
-        "skipped" => Some(Conclusion::Skipped),
-        _ => None,
-    };
+    let conclusion: Option<Conclusion> = step.conclusion.parse().ok();
     v1::StepProgress {
         index: step.index,
         name: step.name.clone(),
@@ -70,7 +64,7 @@ pub fn job_line(job: &v1::Job) -> String {
         Some(Conclusion::Success) | None => (),
         Some(Conclusion::Failure) if job.continue_on_error => line.push_str("  failure (allowed)"),
         Some(other) => {
-            let _ = write!(line, "  {}", word(other));
+            let _ = write!(line, "  {other}");
         }
     }
     if job.started_ms > 0 && job.finished_ms >= job.started_ms {
