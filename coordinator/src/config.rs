@@ -27,6 +27,7 @@ const STORE_BYTES_MIN: u64 = 64 << 20;
 #[serde(deny_unknown_fields)]
 pub struct Config {
     /// Everything that outlives the process. One coordinator at a time.
+    #[serde(default)]
     pub data_dir: PathBuf,
     /// Size of one segment of the write-ahead log, bytes. Preallocated, so that an
     /// append needs no change of the file's metadata.
@@ -280,16 +281,17 @@ impl Config {
         self.object_store.is_some()
     }
 
-    /// Reads and checks a configuration file.
+    /// Reads and checks a configuration file. `data_dir`: in place of the one that it may name.
     ///
     /// # Errors
     ///
     /// The file cannot be read, is no JSON object of this shape, or has a value
     /// outside its bounds; each says which and what is wanted.
-    pub fn load(path: &Path) -> anyhow::Result<Self> {
+    pub fn load(path: &Path, data_dir: Option<PathBuf>) -> anyhow::Result<Self> {
         let text = std::fs::read(path).with_context(|| format!("read `{}`", path.display()))?;
-        let config: Self =
+        let mut config: Self =
             serde_json::from_slice(&text).with_context(|| format!("parse `{}`", path.display()))?;
+        config.data_dir = data_dir.unwrap_or(config.data_dir);
         config.validate().with_context(|| format!("check `{}`", path.display()))?;
         Ok(config)
     }
@@ -301,7 +303,7 @@ impl Config {
     /// The first value outside its bounds.
     pub fn validate(&self) -> anyhow::Result<()> {
         if self.data_dir.as_os_str().is_empty() {
-            bail!("`data_dir` is empty, want a directory");
+            bail!("`data_dir` is missing or empty, want a directory");
         }
         within("segment_bytes", self.segment_bytes, SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX)?;
         within("store_bytes_max", self.store_bytes_max, STORE_BYTES_MIN, u64::MAX)?;
@@ -371,7 +373,7 @@ mod tests {
     #[test]
     fn a_configuration_says_what_is_wrong_with_it() {
         check(r#"{"data_dir": "/d"}"#, "ok");
-        check(r#"{"data_dir": ""}"#, "`data_dir` is empty, want a directory");
+        check(r#"{"data_dir": ""}"#, "`data_dir` is missing or empty, want a directory");
         check(
             r#"{"data_dir": "/d", "segment_bytes": 1}"#,
             "`segment_bytes` is 1, want 1048576 to 1073741824",
@@ -417,7 +419,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("coordinator.json");
         std::fs::write(&path, text).unwrap();
-        match Config::load(&path) {
+        match Config::load(&path, None) {
             Ok(_) => assert_eq!(want, "ok", "{text} was accepted"),
             Err(error) => {
                 let error = format!("{error:#}");

@@ -61,13 +61,13 @@ pub async fn run(args: args::Coordinator, edition: Edition) -> Result<Ended, Fai
     config.feature_level = edition.feature_level;
     check_others(&config, &addresses)?;
     config.validate().map_err(Failure::Usage)?;
-    let data_dir = std::path::absolute(&config.data_dir).map_err(anyhow::Error::from)?;
+    let data_dir = std::path::absolute(&config.data_dir)?;
     config.data_dir.clone_from(&data_dir);
     let (addresses, socket) = with_admin_socket(addresses, &data_dir);
     // The socket lies in it, and is bound first.
     make_data_dir(&data_dir)?;
     open_files(u64::MAX);
-    let mut signals = Signals::catch().map_err(anyhow::Error::from)?;
+    let mut signals = Signals::catch()?;
     // Bound first, so that the others can be told where this one is, whatever port it got.
     let mut listeners = Vec::new();
     for address in &addresses {
@@ -181,8 +181,8 @@ fn remove_sockets(addresses: &[Address]) {
 
 /// The settings of the file, if there is one, and over them what the command line says.
 fn config(args: args::Coordinator) -> Result<Config, Failure> {
-    let mut config = match (&args.config, &args.data_dir) {
-        (Some(file), _) => Config::load(file).map_err(Failure::Usage)?,
+    let mut config = match (&args.config, args.data_dir) {
+        (Some(file), dir) => Config::load(file, dir).map_err(Failure::Usage)?,
         (None, Some(dir)) => Config::new(dir),
         (None, None) => {
             return Err(Failure::usage(
@@ -190,9 +190,6 @@ fn config(args: args::Coordinator) -> Result<Config, Failure> {
             ));
         }
     };
-    if let Some(dir) = args.data_dir {
-        config.data_dir = dir;
-    }
     if let Some(text) = &args.object_store {
         config.object_store = Some(ObjectStore::from_text(text));
     }
@@ -356,6 +353,9 @@ mod tests {
         let words = "--data-dir d --object-store gs://b/p --advertise unix:/s --join unix:/b";
         assert_eq!(read(&format!("--config FILE --token t {words}")).unwrap(), said);
         assert_eq!(read("--data-dir d").unwrap(), Config::new("d"));
+        std::fs::write(&file, "{}").unwrap();
+        assert_eq!(read("--config FILE --data-dir d").unwrap(), Config::new("d"));
+        read("--config FILE").unwrap_err();
         std::fs::write(&file, r#"{"data_dir": "/d", "store_bytes": 1}"#).unwrap();
         let refused = read("--config FILE").unwrap_err().to_string();
         assert!(refused.contains("store_bytes"), "{refused}");
