@@ -1,7 +1,5 @@
 //! Artifacts: named outputs of runs.
 
-use std::sync::Arc;
-
 use steading_model::limits::NAME_BYTES_MAX;
 
 use crate::effect::Rejection;
@@ -41,7 +39,7 @@ impl State {
         let Tree { root, files, bytes } = tree;
         let attempt = if owned { lease.work.attempt } else { 0 };
         let row = Artifact { root, files, bytes, job, at: turn.now, attempt };
-        self.artifacts.set(&key, Some(Arc::new(row)));
+        self.artifacts.put(&key, row);
         Ok(())
     }
 }

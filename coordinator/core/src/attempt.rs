@@ -61,7 +61,7 @@ impl State {
             ended: turn.now,
             result: outcome.and_then(|outcome| outcome.result).filter(|_| self.is_at(LEVEL_SECOND)),
         };
-        self.attempts.set(&(id, number), Some(Arc::new(row)));
+        self.attempts.put(&(id, number), row);
         if let Some(oldest) = number.checked_sub(ATTEMPTS_KEPT_MAX) {
             let oldest = (id, oldest);
             if self.attempts.get(&oldest).is_some() {
@@ -91,7 +91,7 @@ impl State {
             conclusion: outcome.conclusion,
             at: turn.now,
         };
-        self.stale.set(&id, Some(Arc::new(row)));
+        self.stale.put(&id, row);
         Ok(())
     }
 

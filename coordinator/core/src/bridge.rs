@@ -70,7 +70,7 @@ impl State {
     pub(crate) fn doubt_hires(&mut self) {
         let tasks = self.hires.iter().filter(|(_, it)| !it.spot && !it.registration.is_empty());
         for (run, hire) in tasks.map(|(run, it)| (*run, Hire::clone(it))).collect::<Vec<_>>() {
-            self.hires.set(&run, Some(Arc::new(Hire { begun: true, ..hire })));
+            self.hires.put(&run, Hire { begun: true, ..hire });
         }
     }
 
@@ -177,7 +177,7 @@ impl State {
             one_more("runs that their forge has to hear of", self.hires.len(), HIRES_MAX)?;
             self.check_new_run(turn, run)?;
             let id = self.begin_run(turn, run.clone(), vec![job.clone()], (true, true))?;
-            self.hires.set(&id, Some(Arc::new(hire.clone())));
+            self.hires.put(&id, hire.clone());
         }
         self.put_bridge(&hire.bridge, row)
     }
@@ -197,7 +197,7 @@ impl State {
         }
         let row = Hire { job: row.job.or(job), begun: true, ..row };
         at_most("size of a hire", row.to_bytes().len(), HIRE_BYTES_MAX)?;
-        self.hires.set(&run, Some(Arc::new(row)));
+        self.hires.put(&run, row);
         if let Some(Title { name, link }) = title {
             let [name, file] = [name, link].map(|text| head(&text, NAME_BYTES_MAX).to_owned());
             self.edit_run(turn, run, |run| {

@@ -67,7 +67,7 @@ impl State {
     }
 
     /// Who holds the lease.
-    fn holder(&self, lease: Lease) -> Option<(AgentId, Incarnation)> {
+    pub fn holder(&self, lease: Lease) -> Option<(AgentId, Incarnation)> {
         match self.leased_job(lease)?.status {
             JobStatus::Leased { agent, incarnation, .. } => Some((agent, incarnation)),
             JobStatus::Queued | JobStatus::Done { .. } => None,

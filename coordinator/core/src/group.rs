@@ -135,7 +135,7 @@ impl State {
         let Some((key, wants)) = self.group_of(member) else { return };
         let (cancel, queue_all) = (wants.cancel_in_progress, wants.queue_all);
         let Some(group) = self.group(&key) else {
-            self.groups.set(&key, Some(Arc::new(Group { holder: member, pending: Vec::new() })));
+            self.groups.put(&key, Group { holder: member, pending: Vec::new() });
             self.go_on(turn, member);
             return;
         };
@@ -157,7 +157,7 @@ impl State {
         }
         row.pending.push(member);
         let holder = row.holder;
-        self.groups.set(&key, Some(Arc::new(row)));
+        self.groups.put(&key, row);
         if cancel && !self.keeps_its_place(holder) {
             let why = format!("{member} cancels what goes on in concurrency group `{}`", key.1);
             self.cancel_member(turn, holder, &why);
@@ -188,13 +188,13 @@ impl State {
         // Those who were cancelled meanwhile are about to leave as well.
         row.pending.retain(|other| *other != member && self.is_waiting(*other));
         if row.holder != member {
-            self.groups.set(&key, Some(Arc::new(row)));
+            self.groups.put(&key, row);
         } else if row.pending.is_empty() {
             self.groups.set(&key, None);
         } else {
             let next = row.pending.remove(0);
             row.holder = next;
-            self.groups.set(&key, Some(Arc::new(row)));
+            self.groups.put(&key, row);
             self.go_on(turn, next);
         }
     }

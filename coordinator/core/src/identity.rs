@@ -122,7 +122,7 @@ impl State {
             redeemed: BTreeMap::new(),
             definition: token,
         };
-        self.tokens.set(&row.definition.id.clone(), Some(Arc::new(row)));
+        self.tokens.put(&row.definition.id.clone(), row);
         Ok(())
     }
 
@@ -188,7 +188,7 @@ impl State {
         if !is_own {
             self.note_new_key(turn, role, &name);
         }
-        self.tokens.set(&token.definition.id.clone(), Some(Arc::new(token)));
+        self.tokens.put(&token.definition.id.clone(), token);
         turn.effects.push(Effect::Redeemed { role, name });
         Ok(())
     }
@@ -240,7 +240,7 @@ impl State {
             };
             self.members.set(&first, None);
         }
-        self.members.set(&who, Some(Arc::new(member)));
+        self.members.put(&who, member);
         Ok(())
     }
 
@@ -267,7 +267,7 @@ impl State {
             };
             self.authorities.set(&first, None);
         }
-        self.authorities.set(&row.storage_id.clone(), Some(Arc::new(row)));
+        self.authorities.put(&row.storage_id.clone(), row);
         Ok(())
     }
 
@@ -277,7 +277,7 @@ impl State {
             && known.retired == Timestamp::default()
         {
             let row = Authority { retired: turn.now, ..known.clone() };
-            self.authorities.set(&storage_id.to_owned(), Some(Arc::new(row)));
+            self.authorities.put(&storage_id.to_owned(), row);
         }
     }
 
@@ -295,7 +295,7 @@ impl State {
         one_more("denials", self.denied.len(), DENIED_MAX)?;
         let row = Denial { reason: head(reason, REASON_BYTES_MAX).to_owned(), by, at: turn.now };
         self.end_visits_of(&subject);
-        self.denied.set(&subject, Some(Arc::new(row)));
+        self.denied.put(&subject, row);
         Ok(())
     }
 

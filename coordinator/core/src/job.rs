@@ -39,7 +39,7 @@ impl State {
         self.meta.counters.job = id;
         let matrix = (run, job.key.clone());
         if (job.fail_fast || job.max_parallel > 0) && self.matrices.get(&matrix).is_none() {
-            self.matrices.set(&matrix, Some(Arc::new(Matrix::default())));
+            self.matrices.put(&matrix, Matrix::default());
         }
         let failed = job.fail_fast && self.matrices.get(&matrix).is_some_and(|row| row.failed);
         let waits = job.concurrency.is_some() || deploy.is_some();
@@ -73,7 +73,7 @@ impl State {
         if let Some(definition) = deploy.clone() {
             self.check_level(LEVEL_SIXTH)?;
             at_most("size of what a job deploys", definition.to_bytes().len(), DEPLOY_BYTES_MAX)?;
-            self.deploys.set(&id, Some(Arc::new(Deploy { definition, request: 0 })));
+            self.deploys.put(&id, Deploy { definition, request: 0 });
         }
         if let Some(outcome) = decided {
             self.finish_job(turn, id, outcome);
@@ -137,7 +137,7 @@ impl State {
     fn fail_matrix(&mut self, turn: &mut Turn, run: RunId, key: &str) {
         let matrix = (run, key.to_owned());
         let row = self.matrices.get(&matrix).map(|row| Matrix::clone(row)).unwrap_or_default();
-        self.matrices.set(&matrix, Some(Arc::new(Matrix { failed: true, ..row })));
+        self.matrices.put(&matrix, Matrix { failed: true, ..row });
         let first = (run, key.to_owned(), 0);
         let last = (run, key.to_owned(), u32::MAX);
         let legs: Vec<JobId> = self.index.legs.range(first..=last).map(|(_, job)| *job).collect();

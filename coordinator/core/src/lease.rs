@@ -1,7 +1,5 @@
 //! Leases: granted, lost, given back, reported.
 
-use std::sync::Arc;
-
 use steading_model::limits::{
     ASSIGNMENTS_PER_PROPOSAL_MAX, INFRASTRUCTURE_RETRIES_MAX, PREEMPTIONS_MAX,
 };
@@ -259,7 +257,7 @@ impl State {
         let run = job.run;
         if let Some(row) = self.matrices.get(&matrix) {
             let row = Matrix { leased: count(row.leased), ..Matrix::clone(row) };
-            self.matrices.set(&matrix, Some(Arc::new(row)));
+            self.matrices.put(&matrix, row);
         }
         self.edit_run(turn, run, |run| run.counts.leased = count(run.counts.leased));
     }

@@ -1,8 +1,6 @@
 //! OpenID Connect, both ways: the keys that sign the identity tokens of jobs, and the issuers of other
 //! systems whose tokens stand for clients. Nothing here is cryptography: the state keeps bytes.
 
-use std::sync::Arc;
-
 use steading_model::codec::Encode as _;
 use steading_model::{Role, SpiffeId, Timestamp};
 
@@ -75,7 +73,7 @@ impl State {
         for id in gone.collect::<Vec<_>>() {
             self.keys.set(&id, None);
         }
-        self.keys.set(&row.public.id.clone(), Some(Arc::new(row)));
+        self.keys.put(&row.public.id.clone(), row);
         Ok(())
     }
 
@@ -93,7 +91,7 @@ impl State {
         }
         at_most("size of an issuer with its keys", issuer.to_bytes().len(), ISSUER_BYTES_MAX)?;
         one_more("issuers", self.issuers.len(), ISSUERS_MAX)?;
-        self.issuers.set(&name, Some(Arc::new(issuer)));
+        self.issuers.put(&name, issuer);
         Ok(())
     }
 

@@ -44,7 +44,7 @@ impl State {
             Some(_) => (),
             None => one_more("quarantines", self.quarantines.len(), QUARANTINES_MAX)?,
         }
-        self.quarantines.set(agent, Some(Arc::new(Quarantine { since, by, at: turn.now })));
+        self.quarantines.put(agent, Quarantine { since, by, at: turn.now });
         Ok(())
     }
 

@@ -191,7 +191,7 @@ impl State {
     fn set_replica(&mut self, turn: &Turn, row: Replica) {
         let (was_of_one_version, knew) = (self.is_of_one_version(), self.feature_level_known());
         let id = row.id;
-        self.replicas.set(&id, Some(Arc::new(row)));
+        self.replicas.put(&id, row);
         let knows = self.feature_level_known();
         if knows != knew {
             let is_upgrade = knew.is_some() && knows > Some(self.feature_level());

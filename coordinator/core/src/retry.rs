@@ -123,7 +123,7 @@ impl State {
         let matrices = self.matrices.range(from..).map(|(key, _)| key.clone());
         let matrices: Vec<_> = matrices.take_while(|(run, _)| *run == id).collect();
         for key in matrices {
-            self.matrices.set(&key, Some(Arc::new(Matrix::default())));
+            self.matrices.put(&key, Matrix::default());
         }
     }
 

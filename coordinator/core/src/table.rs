@@ -40,7 +40,7 @@ pub(crate) fn image_key<R: Row>(key: &R::Key) -> Vec<u8> {
 }
 
 /// Rows by key, and what they were before the current proposal.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Table<R: Row> {
     rows: OrdMap<R::Key, Arc<R>>,
     journal: BTreeMap<R::Key, Option<Arc<R>>>,
@@ -49,12 +49,6 @@ pub(crate) struct Table<R: Row> {
 impl<R: Row> Default for Table<R> {
     fn default() -> Self {
         Self { rows: OrdMap::default(), journal: BTreeMap::default() }
-    }
-}
-
-impl<R: Row> Clone for Table<R> {
-    fn clone(&self) -> Self {
-        Self { rows: self.rows.clone(), journal: self.journal.clone() }
     }
 }
 
@@ -91,6 +85,11 @@ impl<R: Row> Table<R> {
             self.journal.insert(key.clone(), old.clone());
         }
         old
+    }
+
+    /// [`Table::set`] for a row that is not shared yet.
+    pub(crate) fn put(&mut self, key: &R::Key, row: R) -> Option<Arc<R>> {
+        self.set(key, Some(Arc::new(row)))
     }
 
     /// Like [`Table::set`], without joining the write-set: for undoing and loading.

@@ -2,7 +2,6 @@
 //! forgotten, and this is not. What that costs is no business of the state.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use steading_model::limits::POOL_NAME_BYTES_MAX;
 use steading_model::{JobId, Timestamp};
@@ -95,7 +94,7 @@ impl State {
             key = (key.0, project.to_owned(), OTHERS.to_owned());
         }
         let before = self.usage.get(&key).map_or(0, |row| row.slot_ms);
-        self.usage.set(&key, Some(Arc::new(Usage { slot_ms: before.saturating_add(slot_ms) })));
+        self.usage.put(&key, Usage { slot_ms: before.saturating_add(slot_ms) });
         if self.usage.len() > MONTHS_MIN * USAGE_PER_MONTH_MAX {
             let oldest = self.usage.iter().next().map_or(key, |(oldest, _)| oldest.clone());
             self.usage.set(&oldest, None);

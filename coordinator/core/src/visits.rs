@@ -1,7 +1,5 @@
 //! Who is on the page. Sessions are rows, so that every replica knows them, and a logout or a denial ends them.
 
-use std::sync::Arc;
-
 use steading_model::Timestamp;
 
 use crate::effect::Rejection;
@@ -47,10 +45,7 @@ impl State {
             self.visits.set(first, None);
         }
         one_more("sessions on the page", self.visits.len(), VISITS_MAX)?;
-        self.visits.set(
-            hash,
-            Some(Arc::new(Visit { is_link: true, until: turn.now.plus_ms(LINK_MS), ..visit })),
-        );
+        self.visits.put(hash, Visit { is_link: true, until: turn.now.plus_ms(LINK_MS), ..visit });
         Ok(())
     }
 
@@ -66,7 +61,7 @@ impl State {
             let link =
                 self.visit(hash, turn.now).filter(|it| it.is_link).ok_or(Rejection::LinkUsed)?;
             let row = Visit { is_link: false, until: turn.now.plus_ms(SESSION_MS), ..link.clone() };
-            self.visits.set(session, Some(Arc::new(row)));
+            self.visits.put(session, row);
         }
         if self.visits.get(hash).is_some() {
             self.visits.set(hash, None);

@@ -64,9 +64,7 @@ impl State {
         let key = (project.id, name);
         let last = self.webhooks.get(&key).map_or(0, |it| it.last);
         match webhook {
-            Some(webhook) => {
-                drop(self.webhooks.set(&key, Some(Arc::new(Webhook { last, ..webhook }))))
-            }
+            Some(webhook) => drop(self.webhooks.put(&key, Webhook { last, ..webhook })),
             None => self.forget_webhook(&key),
         }
         at_most(
@@ -128,7 +126,7 @@ impl State {
                 self.deliveries.set(&oldest, None);
             }
             self.deliveries.set(&(key.0, key.1.clone(), last), Some(Arc::clone(&delivery)));
-            self.webhooks.set(&key, Some(Arc::new(Webhook { last, ..webhook })));
+            self.webhooks.put(&key, Webhook { last, ..webhook });
         }
     }
 

@@ -119,7 +119,7 @@ impl State {
         let (is_known, listed) =
             self.repository(&name).map_or((false, 0), |it| (it.is_known, it.listed));
         let row = Repository { definition: Arc::new(new), is_known, listed };
-        self.repositories.set(&name, Some(Arc::new(row)));
+        self.repositories.put(&name, row);
         at_most("number of repositories with a forge", self.repositories.len(), REPOSITORIES_MAX)
     }
 
@@ -140,8 +140,7 @@ impl State {
             }
         }
         if is_all && !row.is_known {
-            self.repositories
-                .set(&name.to_owned(), Some(Arc::new(Repository { is_known: true, ..row })));
+            self.repositories.put(&name.to_owned(), Repository { is_known: true, ..row });
         }
         Ok(())
     }
@@ -199,10 +198,9 @@ impl State {
         }
         clear_below(&mut self.workflows, name);
         for workflow in workflows {
-            self.workflows.set(&(name.to_owned(), workflow.file.clone()), Some(Arc::new(workflow)));
+            self.workflows.put(&(name.to_owned(), workflow.file.clone()), workflow);
         }
-        self.repositories
-            .set(&name.to_owned(), Some(Arc::new(Repository { listed: event, ..row })));
+        self.repositories.put(&name.to_owned(), Repository { listed: event, ..row });
     }
 }
 

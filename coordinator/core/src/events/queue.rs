@@ -331,7 +331,7 @@ impl State {
             let it = row.schedules.get_mut(schedule as usize).filter(|it| it.last == last);
             let it = it.ok_or(Rejection::NoNews)?;
             (it.last, it.has_fired) = (turn.now, true);
-            self.workflows.set(&key, Some(Arc::new(row)));
+            self.workflows.put(&key, row);
         }
         let moved = &new.moved;
         if moved.head.is_empty() {

@@ -47,7 +47,7 @@ impl State {
                     continue;
                 }
                 if check.given_up {
-                    self.checks.set(&run, Some(Arc::new(check.clone())));
+                    self.checks.put(&run, check.clone());
                 }
             }
             self.reports.set(&check.key(), None);
@@ -75,10 +75,8 @@ impl State {
         let about = match about {
             About::Run { run } if self.run(run).is_some() => {
                 let (repository, commit, context) = key.clone();
-                self.checks.set(
-                    &run,
-                    Some(Arc::new(Check { repository, commit, context, event, given_up: false })),
-                );
+                self.checks
+                    .put(&run, Check { repository, commit, context, event, given_up: false });
                 about
             }
             About::Run { run } => self.of_retired(run),
@@ -91,10 +89,7 @@ impl State {
                 About::Words { conclusion, text: head(&text, OUTCOME_MESSAGE_BYTES_MAX).to_owned() }
             }
         };
-        self.reports.set(
-            &key,
-            Some(Arc::new(Report { event, about, at: turn.now, version: turn.version })),
-        );
+        self.reports.put(&key, Report { event, about, at: turn.now, version: turn.version });
     }
 
     pub(super) fn forget_reports(&mut self, repository: &str) {

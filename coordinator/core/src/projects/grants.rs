@@ -94,7 +94,7 @@ impl State {
     pub(super) fn let_everybody_run(&mut self, turn: &Turn) {
         let rights = Rights { right: Right::Run, vouch: false };
         let grant = Grant { rights, by: Principal::farm(), at: turn.now };
-        self.grants.set(&(ANY.to_owned(), ANY.to_owned()), Some(Arc::new(grant)));
+        self.grants.put(&(ANY.to_owned(), ANY.to_owned()), grant);
     }
 
     pub(super) fn forget_grants(&mut self, project: &ProjectName) {

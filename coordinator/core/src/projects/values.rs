@@ -1,7 +1,5 @@
 //! Secrets and variables of projects. The state has a secret as the coordinators sealed it.
 
-use std::sync::Arc;
-
 use steading_model::limits::{
     NAME_BYTES_MAX, SEAL_BYTES, SECRETS_BYTES_MAX, VALUE_BYTES_MAX, VARIABLES_BYTES_MAX,
 };
@@ -120,7 +118,7 @@ impl State {
             self.values_of(project.id, &environment, kind).count(),
             VALUES_PER_PROJECT_MAX,
         )?;
-        self.values.set(&key, Some(Arc::new(Value { definition, by, at: turn.now })));
+        self.values.put(&key, Value { definition, by, at: turn.now });
         let size = |name: &str, value: &Value| name.len() + value.definition.bytes.len();
         let own = self.all_values(project.id, kind).map(|(name, value)| size(name, value)).sum();
         at_most("size of all of a project's values of this kind", own, all_max)?;

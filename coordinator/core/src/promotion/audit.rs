@@ -195,7 +195,7 @@ impl State {
             self.records.set(&number, None);
         }
         ledger.segment = segment;
-        self.ledger.set(&0, Some(Arc::new(ledger)));
+        self.ledger.put(&0, ledger);
         Ok(())
     }
 
@@ -209,13 +209,8 @@ impl State {
         let who = self.person_of(by).unwrap_or(by.as_str()).to_owned();
         let key = (turn.now.as_ms() / HOUR_MS * HOUR_MS, who);
         let count = self.refusals.get(&key).map_or(0, |it| it.count) + 1;
-        self.refusals.set(
-            &key,
-            Some(Arc::new(Refusals {
-                count,
-                why: head(why, OUTCOME_MESSAGE_BYTES_MAX).to_owned(),
-            })),
-        );
+        self.refusals
+            .put(&key, Refusals { count, why: head(why, OUTCOME_MESSAGE_BYTES_MAX).to_owned() });
         at_most("number of those who were refused in an hour", self.refusals.len(), REFUSED_MAX)
     }
 

@@ -69,7 +69,7 @@ impl State {
             policy.as_ref().map_or("removed".to_owned(), Policy::to_string),
         );
         row.change = Some((ballot, policy));
-        self.environments.set(&key, Some(Arc::new(row)));
+        self.environments.put(&key, row);
         let fields = [("environment", &*name), ("request", &number), ("policy", &text)];
         self.audit(turn, ("change.asks", by.as_str(), Some(project.id)), &fields);
         Ok(())
@@ -133,7 +133,7 @@ impl State {
             emergencies,
             ..Environment::default()
         };
-        self.environments.set(key, Some(Arc::new(row)));
+        self.environments.put(key, row);
         Ok(())
     }
 
@@ -144,10 +144,7 @@ impl State {
                 .get(&key)
                 .filter(|it| it.revision == revision && it.open_until < open_until)
             {
-                self.environments.set(
-                    &key,
-                    Some(Arc::new(Environment { open_until, ..Environment::clone(row) })),
-                );
+                self.environments.put(&key, Environment { open_until, ..Environment::clone(row) });
             }
         }
     }

@@ -25,8 +25,6 @@ mod rollouts;
 mod rules;
 mod votes;
 
-use std::sync::Arc;
-
 use steading_model::{Principal, ProjectId, Timestamp};
 
 pub use audit::topic_of;
@@ -120,7 +118,7 @@ impl State {
                 .filter(|it| it.1.change.is_some())
                 .map(|(key, it)| (key.clone(), Environment::clone(it))),
         ) {
-            self.environments.set(&key, Some(Arc::new(Environment { change: None, ..row })));
+            self.environments.put(&key, Environment { change: None, ..row });
         }
     }
 
@@ -155,12 +153,9 @@ impl State {
             let stolen = stolen_since.filter(|since| number == after || *since <= until);
             until = old.from;
             let stolen_since = stolen.into_iter().chain(old.stolen_since).min();
-            self.release_keys.set(
-                &number,
-                Some(Arc::new(ReleaseKey { sealed: Vec::new(), stolen_since, ..old })),
-            );
+            self.release_keys.put(&number, ReleaseKey { sealed: Vec::new(), stolen_since, ..old });
         }
-        self.release_keys.set(&(after + 1), Some(Arc::new(key)));
+        self.release_keys.put(&(after + 1), key);
         let what = if stolen_since.is_some() { "key.stolen" } else { "key.added" };
         let (number, since) =
             ((after + 1).to_string(), stolen_since.map(Timestamp::date).unwrap_or_default());
@@ -173,7 +168,7 @@ impl State {
         let mut ledger = self.ledger();
         *counter(&mut ledger) += 1;
         let number = *counter(&mut ledger);
-        self.ledger.set(&0, Some(Arc::new(ledger)));
+        self.ledger.put(&0, ledger);
         number
     }
 }

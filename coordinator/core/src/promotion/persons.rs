@@ -1,7 +1,6 @@
 //! Persons: approvals count them, and not names.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use steading_model::limits::NAME_BYTES_MAX;
 use steading_model::{Principal, Role, Timestamp};
@@ -78,7 +77,7 @@ impl State {
         let mut ledger = self.ledger();
         if ledger.first_day == Timestamp::default() {
             ledger.first_day = turn.now.plus_ms(DAY_MS);
-            self.ledger.set(&0, Some(Arc::new(ledger)));
+            self.ledger.put(&0, ledger);
         }
         let (from, mut row) = (self.counts_from(turn.now), before.clone());
         row.former.extend(before.aliases.keys().map(|alias| (alias.clone(), turn.now)));
@@ -97,7 +96,7 @@ impl State {
             self.forget_a_person(turn.now);
             one_more("persons", self.persons.len(), PERSONS_MAX)?;
         }
-        self.persons.set(&name, Some(Arc::new(row)));
+        self.persons.put(&name, row);
         let added = listed(aliases.iter().filter(|it| !before.aliases.contains_key(*it)));
         let removed = listed(before.aliases.keys().filter(|it| !aliases.contains(*it)));
         let from = if added.is_empty() { String::new() } else { from.date() };
@@ -120,7 +119,7 @@ impl State {
         let from = self.counts_from(turn.now);
         self.forget_votes(&alias);
         row.aliases.insert(alias.clone(), from);
-        self.persons.set(&person, Some(Arc::new(row)));
+        self.persons.put(&person, row);
         self.audit(
             turn,
             ("person.key", "", None),
@@ -140,7 +139,7 @@ impl State {
             Some((*key, DeployRequest { ballot: without(&it.ballot)?, ..DeployRequest::clone(it) }))
         });
         for (key, it) in Vec::from_iter(requests) {
-            self.deploy_requests.set(&key, Some(Arc::new(it)));
+            self.deploy_requests.put(&key, it);
         }
         let changes = self.environments.iter().filter_map(|(key, it)| {
             let (ballot, policy) = it.change.as_ref()?;
@@ -153,7 +152,7 @@ impl State {
             ))
         });
         for (key, it) in Vec::from_iter(changes) {
-            self.environments.set(&key, Some(Arc::new(it)));
+            self.environments.put(&key, it);
         }
     }
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use steading_model::codec::Encode as _;
-use steading_model::{Conclusion, ProjectId, RunId, Trust};
+use steading_model::{Conclusion, ProjectId, RunId};
 
 use super::{DAY_MS, check_name, listed, numbered, refused};
 use crate::deploys::{NewRelease, Release};
@@ -123,11 +123,7 @@ impl State {
     ) -> Result<(), Rejection> {
         let job = self.leased_job(lease).ok_or(Rejection::LeaseStale)?;
         let (job, run) = (job.id, self.run(job.run).ok_or(Rejection::RunUnknown)?.clone());
-        let tenancy = run
-            .definition
-            .tenancy
-            .clone()
-            .filter(|it| it.trust != Trust::Foreign && !run.definition.is_hired());
+        let tenancy = run.definition.tenancy_for_releases().cloned();
         let Some(tenancy) = tenancy.filter(|_| !self.is_removed(&run.definition.request.project))
         else {
             return refused("the runs of strangers, and of a forge's own CI, make no releases");
@@ -151,10 +147,7 @@ impl State {
             if files(&before.definition) == files(&release) {
                 return Ok(());
             }
-            self.releases.set(
-                &(project, number),
-                Some(Arc::new(Release { replaced: true, ..before.clone() })),
-            );
+            self.releases.put(&(project, number), Release { replaced: true, ..before.clone() });
         }
         self.check_room_in_audit()?;
         self.make_room_for_a_release(turn, project)?;
@@ -181,7 +174,7 @@ impl State {
             by: run.definition.request.principal.clone(),
         };
         let number = self.count(|it| &mut it.releases);
-        self.releases.set(&(project, number), Some(Arc::new(row)));
+        self.releases.put(&(project, number), row);
         Ok(())
     }
 
@@ -215,8 +208,7 @@ impl State {
             passed.extend((asked.contains(key) || bytes <= PASSED_BYTES_MAX).then(|| key.clone()));
         }
         for (number, it) in its {
-            self.releases
-                .set(&(project, number), Some(Arc::new(Release { passed: passed.clone(), ..it })));
+            self.releases.put(&(project, number), Release { passed: passed.clone(), ..it });
         }
     }
 

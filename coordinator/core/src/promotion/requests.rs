@@ -158,8 +158,7 @@ impl State {
         let (parties, release) =
             (named.chain(asked.map(alias_of)).collect(), release.map_or(0, |it| it.0));
         let ballot = self.open_ballot(turn.now, parties);
-        self.deploys
-            .set(&job, Some(Arc::new(Deploy { definition: deploy, request: ballot.number })));
+        self.deploys.put(&job, Deploy { definition: deploy, request: ballot.number });
         let by = again
             .or(order.as_ref().map(|it| &it.by))
             .unwrap_or(&run.definition.request.principal)
@@ -306,7 +305,7 @@ impl State {
         // Who watches the run hears what it waits for now.
         self.edit_job(turn, request.job, |job| job.waits = request.stage < RequestStage::Cleared);
         self.touch_run_of(turn, request.job);
-        self.deploy_requests.set(&(project, request.ballot.number), Some(Arc::new(request)));
+        self.deploy_requests.put(&(project, request.ballot.number), request);
     }
 
     pub(super) fn refuse_job(&mut self, turn: &mut Turn, job: JobId, why: &str) {

@@ -178,7 +178,7 @@ impl State {
             target.push(Stay { since: turn.now, ..rollout.new.clone() });
         }
         target.rollout = Some(rollout);
-        self.targets.set(&key, Some(Arc::new(target)));
+        self.targets.put(&key, target);
         let fields = [
             ("environment", &*key.1),
             ("request", &number.to_string()),
@@ -294,7 +294,7 @@ impl State {
     }
 
     fn put_target(&mut self, key: &TargetKey, target: Target) {
-        if self.targets.set(key, Some(Arc::new(target))).is_none()
+        if self.targets.put(key, target).is_none()
             && self.targets(key.0, &key.1).count() > TARGETS_MAX
         {
             let is_calm = |it: &Target| {

@@ -1,7 +1,6 @@
 //! Votes: cast, withdrawn, and counted again each time that they matter.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use steading_model::limits::{OUTCOME_MESSAGE_BYTES_MAX, head};
 use steading_model::{Principal, Right, Role, Timestamp};
@@ -194,7 +193,7 @@ impl State {
                         EMERGENCIES_MAX,
                     )?;
                     row.emergencies.insert(number, emergency.clone());
-                    self.environments.set(&key, Some(Arc::new(row)));
+                    self.environments.put(&key, row);
                 }
                 request.emergency = Some(emergency);
                 Some("request.emergency")
@@ -252,7 +251,7 @@ impl State {
             return self.put_policy(turn, &key, policy, (asked, &listed(&counted)));
         }
         row.change = (!matches!(word, Word::Reject { .. })).then_some((ballot, policy));
-        self.environments.set(&key, Some(Arc::new(row)));
+        self.environments.put(&key, row);
         Ok(())
     }
 
@@ -311,7 +310,7 @@ impl State {
         .or_else(refused)?;
         let fields = [("environment", &*name), ("request", &number.to_string())];
         self.audit(turn, ("request.signed_off", by.as_str(), Some(project.id)), &fields);
-        self.environments.set(&(project.id, name), Some(Arc::new(row)));
+        self.environments.put(&(project.id, name), row);
         turn.review.insert(project.id);
         Ok(())
     }

@@ -65,6 +65,11 @@ impl NewRun {
         self.request.principal == Principal::bridge()
     }
 
+    /// Its tenancy, if it may make and get releases: strangers' runs and hired ones may not.
+    pub fn tenancy_for_releases(&self) -> Option<&Tenancy> {
+        self.tenancy.as_ref().filter(|it| it.trust != Trust::Foreign && !self.is_hired())
+    }
+
     /// Whose code it executes.
     pub fn trust(&self) -> Trust {
         self.tenancy.as_ref().map_or(Trust::Own, |tenancy| tenancy.trust)
