@@ -7,6 +7,7 @@ pub(crate) mod cache;
 mod lasting;
 mod tools;
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use steading_core::{ANY, LEVEL_THIRD, Project, Proposal, Rights, Run, State};
@@ -18,6 +19,8 @@ use crate::replica::Replica;
 
 /// How long a new farm may take to come to its feature level: it is its first proposal.
 const NEW_FARM_WAIT: Duration = Duration::from_secs(2);
+/// What a farm below [`LEVEL_THIRD`] lacks.
+const NO_PROJECTS: &str = "has no projects";
 
 /// Proof that a caller had a right in a project, on one version of the state.
 #[derive(Clone, Debug)]
@@ -141,9 +144,26 @@ pub(crate) async fn open(
     permit(&state, caller, project, Right::Run)
 }
 
+/// The state with everything that was acknowledged before, of a farm that is at `level` or beyond.
+/// `lack` ends "the farm …" for one that is not.
+pub(crate) async fn current_at(
+    replica: &Replica,
+    level: u32,
+    lack: &str,
+) -> Result<Arc<State>, Status> {
+    replica.read_barrier().await?;
+    let state = settled(replica).await;
+    if state.feature_level() >= level { Ok(state) } else { Err(not_yet(lack)) }
+}
+
+/// The same, of a farm that has projects.
+pub(crate) async fn current(replica: &Replica) -> Result<Arc<State>, Status> {
+    current_at(replica, LEVEL_THIRD, NO_PROJECTS).await
+}
+
 /// The state, once a farm that was just founded has its feature level: else its first run would be
 /// of a time before projects.
-pub(crate) async fn settled(replica: &Replica) -> std::sync::Arc<State> {
+async fn settled(replica: &Replica) -> Arc<State> {
     let is_about_to = |state: &State| {
         let known = state.feature_level_known().unwrap_or(LEVEL_THIRD);
         !has_projects(state) && known >= LEVEL_THIRD && state.pending_upgrade().is_none()
@@ -162,9 +182,13 @@ pub(crate) fn has_projects(state: &State) -> bool {
 }
 
 pub(crate) fn upgrade_first() -> Status {
-    Status::failed_precondition(
-        "the farm has no projects yet: upgrade all coordinators first, then `stead cluster commit-upgrade`",
-    )
+    not_yet(NO_PROJECTS)
+}
+
+fn not_yet(lack: &str) -> Status {
+    Status::failed_precondition(format!(
+        "the farm {lack} yet: upgrade all coordinators first, then `stead cluster commit-upgrade`"
+    ))
 }
 
 fn check(

@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Answers, append_log, convert, fleet, session};
+use super::{Answer, Answers, append_log, convert, fleet, session};
 use crate::access::cache::may_bring_along;
 use crate::auth;
 use crate::blocking::blocking;
@@ -68,7 +68,7 @@ impl Agents for AgentsService {
     async fn register(
         &self,
         request: Request<v1::RegisterRequest>,
-    ) -> Result<Response<v1::RegisterResponse>, Status> {
+    ) -> Answer<v1::RegisterResponse> {
         self.leadership.term()?;
         let caller = auth::caller(&request)?;
         let agent = new_agent(request.into_inner())?;
@@ -95,7 +95,7 @@ impl Agents for AgentsService {
     async fn session(
         &self,
         request: Request<Streaming<v1::AgentMessage>>,
-    ) -> Result<Response<Self::SessionStream>, Status> {
+    ) -> Answer<Self::SessionStream> {
         let term = self.leadership.term()?;
         let parts = session::Parts {
             replica: self.replica.clone(),
@@ -118,7 +118,7 @@ impl Agents for AgentsService {
     async fn complete_attempt(
         &self,
         request: Request<v1::CompleteAttemptRequest>,
-    ) -> Result<Response<v1::CompleteAttemptResponse>, Status> {
+    ) -> Answer<v1::CompleteAttemptResponse> {
         self.leadership.term()?;
         let caller = auth::caller(&request)?;
         let request = request.into_inner();
@@ -152,7 +152,7 @@ impl Agents for AgentsService {
     async fn release_lease(
         &self,
         request: Request<v1::ReleaseLeaseRequest>,
-    ) -> Result<Response<v1::ReleaseLeaseResponse>, Status> {
+    ) -> Answer<v1::ReleaseLeaseResponse> {
         self.leadership.term()?;
         let caller = auth::caller(&request)?;
         let request = request.into_inner();
@@ -171,7 +171,7 @@ impl Agents for AgentsService {
     async fn watch_leader(
         &self,
         _: Request<v1::WatchLeaderRequest>,
-    ) -> Result<Response<Self::WatchLeaderStream>, Status> {
+    ) -> Answer<Self::WatchLeaderStream> {
         let (replica, leadership) = (self.replica.clone(), self.leadership.clone());
         let said = fleet::watch_leader(replica, leadership, &self.tasks, self.stop.clone());
         Ok(Response::new(said))
@@ -181,7 +181,7 @@ impl Agents for AgentsService {
     async fn hand_back(
         &self,
         request: Request<v1::HandBackRequest>,
-    ) -> Result<Response<v1::HandBackResponse>, Status> {
+    ) -> Answer<v1::HandBackResponse> {
         self.leadership.term()?;
         let caller = auth::caller(&request)?;
         let request = request.into_inner();
@@ -206,35 +206,35 @@ impl Agents for AgentsService {
     async fn claim_action(
         &self,
         request: Request<v1::ClaimActionRequest>,
-    ) -> Result<Response<v1::ClaimActionResponse>, Status> {
+    ) -> Answer<v1::ClaimActionResponse> {
         self.claimed(request).await
     }
 
     async fn resolve_claim(
         &self,
         request: Request<v1::ResolveClaimRequest>,
-    ) -> Result<Response<v1::ResolveClaimResponse>, Status> {
+    ) -> Answer<v1::ResolveClaimResponse> {
         self.resolved(request).await
     }
 
     async fn record_artifact(
         &self,
         request: Request<v1::RecordArtifactRequest>,
-    ) -> Result<Response<v1::RecordArtifactResponse>, Status> {
+    ) -> Answer<v1::RecordArtifactResponse> {
         self.recorded(request).await
     }
 
     async fn list_run_artifacts(
         &self,
         request: Request<v1::ListRunArtifactsRequest>,
-    ) -> Result<Response<v1::ListArtifactsResponse>, Status> {
+    ) -> Answer<v1::ListArtifactsResponse> {
         self.listed(request).await
     }
 
     async fn find_tests(
         &self,
         request: Request<v1::ListRunArtifactsRequest>,
-    ) -> Result<Response<v1::FindTestsResponse>, Status> {
+    ) -> Answer<v1::FindTestsResponse> {
         self.leadership.term()?;
         let (lease, state) = (convert::lease(request.get_ref().lease)?, self.replica.view());
         auth::caller(&request)?.holds(&state, lease)?;
@@ -246,7 +246,7 @@ impl Agents for AgentsService {
     async fn pin_action(
         &self,
         request: Request<v1::PinActionRequest>,
-    ) -> Result<Response<v1::PinActionResponse>, Status> {
+    ) -> Answer<v1::PinActionResponse> {
         self.leadership.term()?;
         let caller = auth::caller(&request)?;
         let request = request.into_inner();
@@ -259,28 +259,28 @@ impl Agents for AgentsService {
     async fn find_cache(
         &self,
         request: Request<v1::FindCacheRequest>,
-    ) -> Result<Response<v1::FindCacheResponse>, Status> {
+    ) -> Answer<v1::FindCacheResponse> {
         self.found(request).await
     }
 
     async fn save_cache(
         &self,
         request: Request<v1::SaveCacheRequest>,
-    ) -> Result<Response<v1::SaveCacheResponse>, Status> {
+    ) -> Answer<v1::SaveCacheResponse> {
         self.saved(request).await
     }
 
     async fn share_tree(
         &self,
         request: Request<v1::ShareTreeRequest>,
-    ) -> Result<Response<v1::ShareTreeResponse>, Status> {
+    ) -> Answer<v1::ShareTreeResponse> {
         Ok(Response::new(v1::ShareTreeResponse { holders: self.shared(&request)? }))
     }
 
     async fn append_log(
         &self,
         request: Request<Streaming<v1::LogAppend>>,
-    ) -> Result<Response<Self::AppendLogStream>, Status> {
+    ) -> Answer<Self::AppendLogStream> {
         let term = self.leadership.term()?;
         let caller = auth::caller(&request)?;
         Ok(Response::new(append_log::stream(
@@ -406,7 +406,7 @@ fn outcome(request: v1::CompleteAttemptRequest) -> Result<Outcome, Status> {
     let class = request.failure_class().to_model();
     let result = match request.result_digest.as_str() {
         "" => None,
-        digest => Some(convert::digest("result_digest", digest)?),
+        digest => Some(convert::parse("result_digest", digest)?),
     };
     let counts = StepCounts {
         executed: request.steps_executed,

@@ -6,7 +6,7 @@ use steading_proto::v1;
 use tonic::{Request, Response, Status};
 
 use super::agents::{AgentsService, lease_stale};
-use super::convert;
+use super::{Answer, convert};
 use crate::access::cache::may_bring_along;
 use crate::auth;
 
@@ -14,7 +14,7 @@ impl AgentsService {
     pub(super) async fn recorded(
         &self,
         request: Request<v1::RecordArtifactRequest>,
-    ) -> Result<Response<v1::RecordArtifactResponse>, Status> {
+    ) -> Answer<v1::RecordArtifactResponse> {
         self.leadership.term()?;
         let caller = auth::caller(&request)?;
         let request = request.into_inner();
@@ -26,7 +26,7 @@ impl AgentsService {
         if matches!(&*name, "" | "." | "..") || name.contains('/') {
             return Err(Status::invalid_argument(format!("no artifact can be called `{name}`")));
         }
-        let root = convert::digest("root_digest", &root_digest)?;
+        let root = convert::parse("root_digest", &root_digest)?;
         let (documents, function) = (self.documents_of(lease)?, DigestFunction::Blake3);
         let lacked = || documents.front().publish(function, vec![root]);
         // As with results, for an agent of an earlier version on this machine.
@@ -52,7 +52,7 @@ impl AgentsService {
     pub(super) async fn listed(
         &self,
         request: Request<v1::ListRunArtifactsRequest>,
-    ) -> Result<Response<v1::ListArtifactsResponse>, Status> {
+    ) -> Answer<v1::ListArtifactsResponse> {
         self.leadership.term()?;
         let caller = auth::caller(&request)?;
         let lease = convert::lease(request.into_inner().lease)?;

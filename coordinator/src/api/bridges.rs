@@ -7,12 +7,13 @@ use steading_core::{
 };
 use steading_model::limits::{BRIDGE_RUNS_MAX, head};
 use steading_model::{FOREIGN_PREFIX, Forge, Principal, RunId, Timestamp, Trust};
-use steading_proto::forge::{ForgeError, Url};
+use steading_proto::forge::ForgeError;
 use steading_proto::v1;
 use tonic::{Request, Response, Status};
 
 use super::agents::lease_stale;
-use super::convert;
+use super::status::invalid;
+use super::{Answer, convert};
 use crate::blocking::blocking;
 use crate::bridges::{Bridges, Link, Removal, Taken, Whose, check_key};
 use crate::intake::admission::check_source;
@@ -34,17 +35,14 @@ pub(crate) struct BridgesService(pub(crate) Bridges);
 
 #[tonic::async_trait]
 impl v1::bridges_server::Bridges for BridgesService {
-    async fn set_bridge(
-        &self,
-        request: Request<v1::SetBridgeRequest>,
-    ) -> Result<Response<v1::BridgeInfo>, Status> {
+    async fn set_bridge(&self, request: Request<v1::SetBridgeRequest>) -> Answer<v1::BridgeInfo> {
         let (caller, farm) = (auth::caller(&request)?, &self.0.farm);
         let v1::SetBridgeRequest { name, bridge, key, runner } = request.into_inner();
         let wire = bridge.ok_or_else(|| invalid("`bridge` is missing"))?;
         let state = self.current().await?;
         let permit =
             access::open(&farm.replica, &caller, &wire.project.parse().map_err(invalid)?).await?;
-        let project = permit.row().ok_or_else(access::upgrade_first)?;
+        let project = permit.project()?;
         let mut bridge = bridge_of(wire, project, permit.principal()?)?;
         let key = key.trim();
         bridge.sealed = match state.bridge(&name).map(|known| &known.definition) {
@@ -66,10 +64,7 @@ impl v1::bridges_server::Bridges for BridgesService {
             .await
     }
 
-    async fn set_runner(
-        &self,
-        request: Request<v1::SetRunnerRequest>,
-    ) -> Result<Response<v1::BridgeInfo>, Status> {
+    async fn set_runner(&self, request: Request<v1::SetRunnerRequest>) -> Answer<v1::BridgeInfo> {
         let v1::SetRunnerRequest { name, runner } = request.into_inner();
         let state = self.current().await?;
         let bridge = state.bridge(&name).ok_or_else(|| no_bridge(&name))?;
@@ -80,7 +75,7 @@ impl v1::bridges_server::Bridges for BridgesService {
     async fn remove_bridge(
         &self,
         request: Request<v1::RemoveBridgeRequest>,
-    ) -> Result<Response<v1::BridgeInfo>, Status> {
+    ) -> Answer<v1::BridgeInfo> {
         let (by, name) = (auth::principal(&request)?, request.into_inner().name);
         let state = self.current().await?;
         let info = self.0.info(&name, state.bridge(&name).ok_or_else(|| no_bridge(&name))?);
@@ -92,7 +87,7 @@ impl v1::bridges_server::Bridges for BridgesService {
     async fn list_bridges(
         &self,
         request: Request<v1::ListBridgesRequest>,
-    ) -> Result<Response<v1::ListBridgesResponse>, Status> {
+    ) -> Answer<v1::ListBridgesResponse> {
         let caller = auth::caller(&request)?;
         self.0.farm.replica.read_barrier().await?;
         let state = self.0.farm.replica.view();
@@ -105,10 +100,7 @@ impl v1::bridges_server::Bridges for BridgesService {
     }
 
     #[tracing::instrument(name = "runner.enlist", skip_all)]
-    async fn enlist(
-        &self,
-        request: Request<v1::EnlistRequest>,
-    ) -> Result<Response<v1::Registration>, Status> {
+    async fn enlist(&self, request: Request<v1::EnlistRequest>) -> Answer<v1::Registration> {
         let Held { lease, run, hire, link } = self.held(&request, request.get_ref().lease).await?;
         if hire.registration.is_empty() {
             let used = || Status::permission_denied("its runner has had a job of the forge");
@@ -149,7 +141,7 @@ impl v1::bridges_server::Bridges for BridgesService {
     async fn begin_job(
         &self,
         request: Request<v1::BeginJobRequest>,
-    ) -> Result<Response<v1::BeginJobResponse>, Status> {
+    ) -> Answer<v1::BeginJobResponse> {
         let Held { lease, run, hire, link } = self.held(&request, request.get_ref().lease).await?;
         let said = request.into_inner();
         let texts =
@@ -193,10 +185,7 @@ impl v1::bridges_server::Bridges for BridgesService {
         Ok(Response::new(v1::BeginJobResponse { notice }))
     }
 
-    async fn dismiss(
-        &self,
-        request: Request<v1::DismissRequest>,
-    ) -> Result<Response<v1::DismissResponse>, Status> {
+    async fn dismiss(&self, request: Request<v1::DismissRequest>) -> Answer<v1::DismissResponse> {
         let Held { run, hire, link, .. } = self.held(&request, request.get_ref().lease).await?;
         let busy = hire.begun || link.remove(run).await.map_err(of_forge)? == Removal::Busy;
         Ok(Response::new(v1::DismissResponse { busy }))
@@ -214,14 +203,7 @@ struct Held {
 impl BridgesService {
     /// The state as the group has it, once it may have bridges.
     async fn current(&self) -> Result<Arc<State>, Status> {
-        self.0.farm.replica.read_barrier().await?;
-        let state = access::settled(&self.0.farm.replica).await;
-        if state.feature_level() < LEVEL_FOURTH {
-            return Err(Status::failed_precondition(
-                "the farm has no bridges yet: upgrade all coordinators first, then `stead cluster commit-upgrade`",
-            ));
-        }
-        Ok(state)
+        access::current_at(&self.0.farm.replica, LEVEL_FOURTH, "has no bridges").await
     }
 
     async fn held<T: Sync>(
@@ -249,18 +231,14 @@ impl BridgesService {
         wire: Option<v1::ForgeRunner>,
     ) -> Result<Option<ForgeRunner>, Status> {
         let Some(wire) = wire else { return Ok(None) };
-        let root = convert::digest("root_digest", &wire.root_digest)?;
+        let root = convert::parse("root_digest", &wire.root_digest)?;
         let documents = self.0.farm.documents.of(bridge.project.id.into());
         blocking(move || check_source(documents.front(), &root).map(drop)).await??;
         let version = head(&wire.version, WORD_BYTES_MAX).to_owned();
         Ok(Some(ForgeRunner { root, version, since: Timestamp::default() }))
     }
 
-    async fn set(
-        &self,
-        proposal: Proposal,
-        name: &str,
-    ) -> Result<Response<v1::BridgeInfo>, Status> {
+    async fn set(&self, proposal: Proposal, name: &str) -> Answer<v1::BridgeInfo> {
         self.0.farm.replica.propose(proposal).await?;
         let state = self.0.farm.replica.view();
         Ok(Response::new(self.0.info(name, state.bridge(name).ok_or_else(|| no_bridge(name))?)))
@@ -271,11 +249,7 @@ impl BridgesService {
 fn bridge_of(wire: v1::Bridge, project: &Project, by: Principal) -> Result<NewBridge, Status> {
     let v1::Bridge { forge, url, labels, most, foreign, group, app, idle_ms, .. } = wire;
     let forge: Forge = forge.parse().map_err(invalid)?;
-    let is_plain = |it: &Url| {
-        ["https", "http"].contains(&it.scheme())
-            && (it.username(), it.password(), it.query(), it.fragment()) == ("", None, None, None)
-    };
-    let url = url.parse().ok().filter(|it| is_plain(it) && url.len() <= TEXT_BYTES_MAX);
+    let url = convert::forge_url(&url).filter(|_| url.len() <= TEXT_BYTES_MAX);
     let url = url.ok_or_else(|| {
         invalid(
             "want the forge's address as a browser has it, https://HOST/OWNER, without a password",
@@ -315,7 +289,7 @@ fn bridge_of(wire: v1::Bridge, project: &Project, by: Principal) -> Result<NewBr
     let label = |(name, v1::bridge::Label { spot, needs })| (name, BridgeLabel { spot, needs });
     Ok(NewBridge {
         forge,
-        url: url.as_str().trim_end_matches('/').to_owned(),
+        url,
         project: project.key(),
         labels: labels.into_iter().map(label).collect(),
         most,
@@ -360,8 +334,4 @@ fn of_forge(error: ForgeError) -> Status {
 
 fn no_bridge(name: &str) -> Status {
     Status::not_found(format!("there is no bridge `{name}`: `stead bridge list` names them"))
-}
-
-fn invalid(why: impl std::fmt::Display) -> Status {
-    Status::invalid_argument(format!("{why:#}"))
 }

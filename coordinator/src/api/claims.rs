@@ -10,7 +10,7 @@ use steading_proto::v1::resolve_claim_request::Resolution as WireResolution;
 use tonic::{Request, Response, Status};
 
 use super::agents::{AgentsService, lease_stale};
-use super::convert;
+use super::{Answer, convert};
 use crate::access::cache::claim_scope;
 use crate::auth;
 use crate::claims::{Claims, Decision, Wait};
@@ -21,13 +21,13 @@ impl AgentsService {
     pub(super) async fn claimed(
         &self,
         request: Request<v1::ClaimActionRequest>,
-    ) -> Result<Response<v1::ClaimActionResponse>, Status> {
+    ) -> Answer<v1::ClaimActionResponse> {
         let term = self.leadership.term()?;
         let caller = auth::caller(&request)?;
         let request = request.into_inner();
         let lease = convert::lease(request.lease)?;
         caller.holds(&self.replica.view(), lease)?;
-        let action = convert::digest("action_digest", &request.action_digest)?;
+        let action = convert::parse("action_digest", &request.action_digest)?;
         let scope = self.scope(lease, &request.scope)?;
         if self.is_in_quarantine(lease) {
             // Others would wait for what is not kept.
@@ -51,17 +51,17 @@ impl AgentsService {
     pub(super) async fn resolved(
         &self,
         request: Request<v1::ResolveClaimRequest>,
-    ) -> Result<Response<v1::ResolveClaimResponse>, Status> {
+    ) -> Answer<v1::ResolveClaimResponse> {
         self.leadership.term()?;
         let caller = auth::caller(&request)?;
         let request = request.into_inner();
         let lease = convert::lease(request.lease)?;
         caller.holds(&self.replica.view(), lease)?;
-        let action = convert::digest("action_digest", &request.action_digest)?;
+        let action = convert::parse("action_digest", &request.action_digest)?;
         let resolution = match request.resolution {
             Some(WireResolution::Published(_)) => Resolution::Published,
             Some(WireResolution::Failed(failed)) => Resolution::Failed {
-                detail: convert::digest("detail_digest", &failed.detail_digest)?,
+                detail: convert::parse("detail_digest", &failed.detail_digest)?,
             },
             Some(WireResolution::Abandoned(_)) => Resolution::Abandoned,
             None => return Err(Status::invalid_argument("`resolution` is missing")),

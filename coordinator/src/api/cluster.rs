@@ -9,6 +9,7 @@ use steading_proto::v1::cluster_member::Role;
 use steading_proto::v1::cluster_server::Cluster;
 use tonic::{Request, Response, Status};
 
+use super::Answer;
 use crate::backup::Hourly;
 use crate::disk::Disk;
 use crate::group::Declined;
@@ -40,7 +41,7 @@ impl Cluster for ClusterService {
     async fn get_cluster_status(
         &self,
         request: Request<v1::GetClusterStatusRequest>,
-    ) -> Result<Response<v1::ClusterStatus>, Status> {
+    ) -> Answer<v1::ClusterStatus> {
         auth::principal(&request)?;
         self.leadership.term()?;
         let usable = origin::is_writable(self.documents.front(), self.replica.cluster_id()).await;
@@ -96,7 +97,7 @@ impl Cluster for ClusterService {
     async fn commit_upgrade(
         &self,
         request: Request<v1::CommitUpgradeRequest>,
-    ) -> Result<Response<v1::CommitUpgradeResponse>, Status> {
+    ) -> Answer<v1::CommitUpgradeResponse> {
         let principal = auth::principal(&request)?;
         self.leadership.term()?;
         // Its row may still tell of the version that it was before.
@@ -121,7 +122,7 @@ impl Cluster for ClusterService {
     async fn admit_replica(
         &self,
         request: Request<v1::AdmitReplicaRequest>,
-    ) -> Result<Response<v1::AdmitReplicaResponse>, Status> {
+    ) -> Answer<v1::AdmitReplicaResponse> {
         let caller = auth::coordinator(&request)?;
         let request = request.into_inner();
         if caller.is_some_and(|caller| caller != request.storage_id) {
@@ -176,7 +177,7 @@ impl Cluster for ClusterService {
     async fn remove_replica(
         &self,
         request: Request<v1::RemoveReplicaRequest>,
-    ) -> Result<Response<v1::RemoveReplicaResponse>, Status> {
+    ) -> Answer<v1::RemoveReplicaResponse> {
         let principal = auth::principal(&request)?;
         let v1::RemoveReplicaRequest { replica_id: id, force } = request.into_inner();
         self.leadership.term()?;
@@ -217,7 +218,7 @@ impl Cluster for ClusterService {
     async fn transfer_leadership(
         &self,
         request: Request<v1::TransferLeadershipRequest>,
-    ) -> Result<Response<v1::TransferLeadershipResponse>, Status> {
+    ) -> Answer<v1::TransferLeadershipResponse> {
         auth::principal(&request)?;
         let to = request.into_inner().replica_id;
         self.leadership.term()?;

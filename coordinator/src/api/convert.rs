@@ -1,7 +1,11 @@
 //! Between the state's rows and the wire.
 
+use std::fmt::Display;
+use std::str::FromStr;
+
 use steading_core::{Job, JobStatus, Lease, Run, State};
-use steading_model::{Digest, RunId, StepCounts};
+use steading_model::{RunId, StepCounts};
+use steading_proto::forge::Url;
 use steading_proto::v1;
 use tonic::Status;
 
@@ -23,8 +27,17 @@ pub(super) fn wire_lease(lease: Lease) -> v1::Lease {
     v1::Lease::new(lease.work, lease.epoch)
 }
 
-pub(super) fn digest(field: &'static str, text: &str) -> Result<Digest, Status> {
+/// What the text in `field` of a message stands for.
+pub(super) fn parse<T: FromStr<Err: Display>>(field: &str, text: &str) -> Result<T, Status> {
     text.parse().map_err(|error| Status::invalid_argument(format!("`{field}`: {error}")))
+}
+
+/// A forge's address, without `/` at its end. None if it has a password or the like.
+pub(super) fn forge_url(text: &str) -> Option<String> {
+    let url: Url = text.parse().ok()?;
+    let is_plain = ["https", "http"].contains(&url.scheme())
+        && (url.username(), url.password(), url.query(), url.fragment()) == ("", None, None, None);
+    is_plain.then(|| url.as_str().trim_end_matches('/').to_owned())
 }
 
 /// A run without its jobs.

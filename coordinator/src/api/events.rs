@@ -10,7 +10,8 @@ use steading_proto::forge::Url;
 use steading_proto::v1;
 use tonic::{Request, Response, Status};
 
-use super::convert;
+use super::status::invalid;
+use super::{Answer, convert};
 use crate::access::{self, Permit};
 use crate::auth::{self, secret_hash};
 use crate::events::forge::Api;
@@ -25,10 +26,7 @@ pub(crate) struct EventsService(pub(crate) Events);
 
 #[tonic::async_trait]
 impl v1::events_server::Events for EventsService {
-    async fn set_forge(
-        &self,
-        request: Request<v1::SetForgeRequest>,
-    ) -> Result<Response<v1::ForgeInfo>, Status> {
+    async fn set_forge(&self, request: Request<v1::SetForgeRequest>) -> Answer<v1::ForgeInfo> {
         let (by, state) = (auth::principal(&request)?, self.current().await?);
         let v1::SetForgeRequest { name, kind, url, token, bot } = request.into_inner();
         let known = state.account(&name);
@@ -74,7 +72,7 @@ impl v1::events_server::Events for EventsService {
     async fn remove_forge(
         &self,
         request: Request<v1::RemoveForgeRequest>,
-    ) -> Result<Response<v1::ForgeInfo>, Status> {
+    ) -> Answer<v1::ForgeInfo> {
         let (by, state, name) =
             (auth::principal(&request)?, self.current().await?, request.into_inner().name);
         let info = self.info(
@@ -90,7 +88,7 @@ impl v1::events_server::Events for EventsService {
     async fn list_forges(
         &self,
         _: Request<v1::ListForgesRequest>,
-    ) -> Result<Response<v1::ListForgesResponse>, Status> {
+    ) -> Answer<v1::ListForgesResponse> {
         self.0.replica.read_barrier().await?;
         let state = self.0.replica.view();
         let forges = state.accounts().map(|(name, it)| self.info(&state, name, it)).collect();
@@ -100,7 +98,7 @@ impl v1::events_server::Events for EventsService {
     async fn add_repository(
         &self,
         request: Request<v1::AddRepositoryRequest>,
-    ) -> Result<Response<v1::AddRepositoryResponse>, Status> {
+    ) -> Answer<v1::AddRepositoryResponse> {
         let (caller, request) = (auth::caller(&request)?, request.into_inner());
         if self.current().await?.is_held() {
             return Err(ProposeError::Rejected(Rejection::Held).into());
@@ -116,7 +114,7 @@ impl v1::events_server::Events for EventsService {
     async fn check_project(
         &self,
         request: Request<v1::CheckProjectRequest>,
-    ) -> Result<Response<v1::CheckProjectResponse>, Status> {
+    ) -> Answer<v1::CheckProjectResponse> {
         let (_, permit) = self.permit(&request, &request.get_ref().project, Right::Manage).await?;
         Ok(Response::new(v1::CheckProjectResponse {
             findings: self.0.check(permit.project()?).await,
@@ -126,7 +124,7 @@ impl v1::events_server::Events for EventsService {
     async fn list_events(
         &self,
         request: Request<v1::ListEventsRequest>,
-    ) -> Result<Response<v1::ListEventsResponse>, Status> {
+    ) -> Answer<v1::ListEventsResponse> {
         let (state, permit) =
             self.permit(&request, &request.get_ref().project, Right::Read).await?;
         let (project, v1::ListEventsRequest { number, before, page_size, .. }) =
@@ -144,10 +142,7 @@ impl v1::events_server::Events for EventsService {
         Ok(Response::new(v1::ListEventsResponse { events }))
     }
 
-    async fn approve_event(
-        &self,
-        request: Request<v1::ApproveEventRequest>,
-    ) -> Result<Response<v1::Event>, Status> {
+    async fn approve_event(&self, request: Request<v1::ApproveEventRequest>) -> Answer<v1::Event> {
         let (_, permit) = self.permit(&request, &request.get_ref().project, Right::Run).await?;
         let (event, by) = ((permit.project()?.id, request.get_ref().number), permit.principal()?);
         let commit = self.one(event)?.commit;
@@ -173,7 +168,7 @@ impl v1::events_server::Events for EventsService {
     async fn list_workflows(
         &self,
         request: Request<v1::ListWorkflowsRequest>,
-    ) -> Result<Response<v1::ListWorkflowsResponse>, Status> {
+    ) -> Answer<v1::ListWorkflowsResponse> {
         let (state, permit) =
             self.permit(&request, &request.get_ref().project, Right::Read).await?;
         let input = |Field { name, description, required, default, options }| v1::workflow::Input {
@@ -206,10 +201,7 @@ impl v1::events_server::Events for EventsService {
         Ok(Response::new(v1::ListWorkflowsResponse { workflows: workflows.collect() }))
     }
 
-    async fn dispatch(
-        &self,
-        request: Request<v1::DispatchRequest>,
-    ) -> Result<Response<v1::Event>, Status> {
+    async fn dispatch(&self, request: Request<v1::DispatchRequest>) -> Answer<v1::Event> {
         let (_, permit) = self.permit(&request, &request.get_ref().project, Right::Run).await?;
         let project = permit.project()?;
         let number = self
@@ -223,7 +215,7 @@ impl v1::events_server::Events for EventsService {
     async fn set_webhook(
         &self,
         request: Request<v1::SetWebhookRequest>,
-    ) -> Result<Response<v1::SetWebhookResponse>, Status> {
+    ) -> Answer<v1::SetWebhookResponse> {
         let (_, permit) = self.permit(&request, &request.get_ref().project, Right::Manage).await?;
         let (is_admin, wanted) =
             (auth::caller(&request)?.role == Role::Admin, request.into_inner());
@@ -257,21 +249,18 @@ impl v1::events_server::Events for EventsService {
     async fn list_webhooks(
         &self,
         request: Request<v1::ListWorkflowsRequest>,
-    ) -> Result<Response<v1::Webhooks>, Status> {
+    ) -> Answer<v1::Webhooks> {
         let (state, permit) =
             self.permit(&request, &request.get_ref().project, Right::Read).await?;
         Ok(Response::new(self.0.webhooks(&state, permit.project()?.id)))
     }
 
-    async fn deliver(
-        &self,
-        request: Request<v1::DeliverRequest>,
-    ) -> Result<Response<v1::DeliverResponse>, Status> {
+    async fn deliver(&self, request: Request<v1::DeliverRequest>) -> Answer<v1::DeliverResponse> {
         let v1::DeliverRequest { repository, repository_id, kind, payload, body_digest } =
             request.into_inner();
         let (payload, body) = (
             serde_json::from_slice(&payload).map_err(invalid)?,
-            convert::digest("body_digest", &body_digest)?,
+            convert::parse("body_digest", &body_digest)?,
         );
         let said = self
             .0
@@ -285,10 +274,7 @@ impl v1::events_server::Events for EventsService {
 
 #[tonic::async_trait]
 impl v1::visits_server::Visits for EventsService {
-    async fn invite(
-        &self,
-        request: Request<v1::InviteRequest>,
-    ) -> Result<Response<v1::InviteResponse>, Status> {
+    async fn invite(&self, request: Request<v1::InviteRequest>) -> Answer<v1::InviteResponse> {
         let (caller, state) = (auth::caller(&request)?, self.current().await?);
         let none = || {
             Status::failed_precondition(
@@ -326,7 +312,7 @@ impl v1::visits_server::Visits for EventsService {
     async fn end_visit(
         &self,
         request: Request<v1::EndVisitRequest>,
-    ) -> Result<Response<v1::EndVisitResponse>, Status> {
+    ) -> Answer<v1::EndVisitResponse> {
         let v1::EndVisitRequest { hash, session_hash: session } = request.into_inner();
         self.0.replica.propose(Proposal::EndVisit { hash, session }).await?;
         Ok(Response::new(v1::EndVisitResponse {}))
@@ -336,14 +322,7 @@ impl v1::visits_server::Visits for EventsService {
 impl EventsService {
     /// The state as the group has it, once it may have events.
     async fn current(&self) -> Result<Arc<State>, Status> {
-        self.0.replica.read_barrier().await?;
-        let state = access::settled(&self.0.replica).await;
-        match state.feature_level() >= LEVEL_FIFTH {
-            true => Ok(state),
-            false => Err(Status::failed_precondition(
-                "the farm knows no forges yet: upgrade all coordinators first, then `stead cluster commit-upgrade`",
-            )),
-        }
+        access::current_at(&self.0.replica, LEVEL_FIFTH, "knows no forges").await
     }
 
     async fn permit<T: Sync>(
@@ -441,13 +420,9 @@ impl EventsService {
 
 /// A forge's address, without `/` at its end.
 fn plain(url: &str) -> Result<String, Status> {
-    let is_plain = |it: &Url| {
-        ["https", "http"].contains(&it.scheme())
-            && (it.username(), it.password(), it.query(), it.fragment()) == ("", None, None, None)
-    };
-    let url = url.parse().ok().filter(is_plain);
-    let url = url.ok_or_else(|| invalid("want the forge's address as a browser has it, `--url https://HOST`, without a password"))?;
-    Ok(url.as_str().trim_end_matches('/').to_owned())
+    let wanted =
+        "want the forge's address as a browser has it, `--url https://HOST`, without a password";
+    convert::forge_url(url).ok_or_else(|| invalid(wanted))
 }
 
 /// What the farm could not do is worth another try; what a forge or a person said is told.
@@ -459,8 +434,4 @@ fn status(error: anyhow::Error) -> Status {
         true => Status::unavailable(format!("{error:#}")),
         false => invalid(error),
     }
-}
-
-fn invalid(why: impl std::fmt::Display) -> Status {
-    Status::invalid_argument(format!("{why:#}"))
 }

@@ -9,6 +9,7 @@ use steading_proto::v1::queue::Waiting;
 use tonic::{Request, Response, Status};
 
 use super::pipelines::PipelinesService;
+use super::{Answer, convert};
 use crate::access::{self, Permit};
 use crate::auth;
 use crate::insights::Insights;
@@ -22,14 +23,12 @@ pub(crate) struct InsightsService {
     pub(crate) insights: Insights,
 }
 
-type Answer<T> = Result<Response<T>, Status>;
-
 #[tonic::async_trait]
 impl v1::insights_server::Insights for InsightsService {
     async fn get_timeline(&self, request: Request<v1::GetRunRequest>) -> Answer<v1::Timeline> {
         let (state, run) = self.run(&request, request.get_ref().run_id).await?;
         let told = self.runs.with_jobs(&state, &run).await;
-        self.insights.work(move |it| it.timeline(&state, &run, told)).await.map(Response::new)
+        self.answer(move |it| it.timeline(&state, &run, told)).await
     }
 
     async fn list_annotations(
@@ -37,10 +36,7 @@ impl v1::insights_server::Insights for InsightsService {
         request: Request<v1::GetAttemptRequest>,
     ) -> Answer<v1::Annotations> {
         let (state, run) = self.run(&request, request.get_ref().run_id).await?;
-        self.insights
-            .work(move |it| it.annotations(&state, &run, request.into_inner()))
-            .await
-            .map(Response::new)
+        self.answer(move |it| it.annotations(&state, &run, request.into_inner())).await
     }
 
     async fn read_artifact(
@@ -48,10 +44,7 @@ impl v1::insights_server::Insights for InsightsService {
         request: Request<v1::ReadArtifactRequest>,
     ) -> Answer<v1::ArtifactPart> {
         let (state, run) = self.run(&request, request.get_ref().run_id).await?;
-        self.insights
-            .work(move |it| it.artifact(&state, &run, request.get_ref()))
-            .await
-            .map(Response::new)
+        self.answer(move |it| it.artifact(&state, &run, request.get_ref())).await
     }
 
     async fn search_logs(
@@ -70,17 +63,10 @@ impl v1::insights_server::Insights for InsightsService {
         let v1::ListTestsRequest { project, r#ref: name, run_id } = request.get_ref().clone();
         if run_id > 0 {
             let (state, run) = self.run(&request, run_id).await?;
-            return self
-                .insights
-                .work(move |it| it.tests_of_run(&state, &run))
-                .await
-                .map(Response::new);
+            return self.answer(move |it| it.tests_of_run(&state, &run)).await;
         }
         let (state, permit) = self.project(&request, &project).await?;
-        self.insights
-            .work(move |it| it.tests_of_ref(&state, permit.project()?, &name))
-            .await
-            .map(Response::new)
+        self.answer(move |it| it.tests_of_ref(&state, permit.project()?, &name)).await
     }
 
     async fn list_cached(
@@ -88,10 +74,7 @@ impl v1::insights_server::Insights for InsightsService {
         request: Request<v1::ListCachedRequest>,
     ) -> Answer<v1::CachedSteps> {
         let (state, _) = self.project(&request, &request.get_ref().project).await?;
-        self.insights
-            .work(move |it| it.cached(&state, &request.get_ref().project))
-            .await
-            .map(Response::new)
+        self.answer(move |it| it.cached(&state, &request.get_ref().project)).await
     }
 
     async fn list_queue(&self, request: Request<v1::ListQueueRequest>) -> Answer<v1::Queue> {
@@ -137,11 +120,18 @@ impl v1::insights_server::Insights for InsightsService {
             }
             Ok(queue)
         };
-        self.insights.work(list).await.map(Response::new)
+        self.answer(list).await
     }
 }
 
 impl InsightsService {
+    async fn answer<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Insights) -> Result<T, Status> + Send + 'static,
+    ) -> Answer<T> {
+        self.insights.work(work).await.map(Response::new)
+    }
+
     async fn run<T: Sync>(
         &self,
         request: &Request<T>,
@@ -158,9 +148,7 @@ impl InsightsService {
         name: &str,
     ) -> Result<(Arc<State>, Permit), Status> {
         let (caller, state) = (auth::caller(request)?, self.runs.current().await?);
-        let name = name
-            .parse()
-            .map_err(|error| Status::invalid_argument(format!("`project`: {error}")))?;
+        let name = convert::parse("project", name)?;
         let permit = access::permit(&state, &caller, &name, Right::Read)?;
         Ok((state, permit))
     }

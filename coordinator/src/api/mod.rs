@@ -26,7 +26,10 @@ mod watch;
 use std::pin::Pin;
 
 use tokio_stream::Stream;
-use tonic::Status;
+use tonic::{Response, Status};
+
+/// What a method answers with.
+type Answer<T> = Result<Response<T>, Status>;
 
 /// What a streaming method answers with.
 type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;

@@ -12,7 +12,8 @@ use steading_proto::v1::oidc_server::Oidc;
 use tonic::{Request, Response, Status};
 
 use super::agents::lease_stale;
-use super::convert;
+use super::status::invalid;
+use super::{Answer, convert};
 use crate::blocking::blocking;
 use crate::identity::{Secured, token_time};
 use crate::intake::documents::Documents;
@@ -39,7 +40,7 @@ impl Oidc for OidcService {
     async fn issue_id_token(
         &self,
         request: Request<v1::IssueIdTokenRequest>,
-    ) -> Result<Response<v1::IssueIdTokenResponse>, Status> {
+    ) -> Answer<v1::IssueIdTokenResponse> {
         let caller = auth::caller(&request)?;
         let v1::IssueIdTokenRequest { lease, audience } = request.into_inner();
         if audience.len() > AUDIENCE_BYTES_MAX {
@@ -97,30 +98,24 @@ impl Oidc for OidcService {
         Ok(Response::new(v1::IssueIdTokenResponse { token: blocking(sign).await?? }))
     }
 
-    async fn get_keys(&self, _: Request<v1::GetKeysRequest>) -> Result<Response<v1::Keys>, Status> {
-        self.current().await?;
+    async fn get_keys(&self, _: Request<v1::GetKeysRequest>) -> Answer<v1::Keys> {
+        access::current(&self.replica).await?;
         self.keys().await
     }
 
-    async fn rotate_keys(
-        &self,
-        request: Request<v1::RotateKeysRequest>,
-    ) -> Result<Response<v1::Keys>, Status> {
+    async fn rotate_keys(&self, request: Request<v1::RotateKeysRequest>) -> Answer<v1::Keys> {
         let (by, now) = (auth::principal(&request)?, request.get_ref().now);
         self.issuer()?;
-        self.current().await?;
+        access::current(&self.replica).await?;
         self.add_key(if now { Rotation::Now } else { Rotation::Planned }).await?;
         tracing::info!(%by, now, "keys rotated");
         self.keys().await
     }
 
-    async fn set_issuer(
-        &self,
-        request: Request<v1::SetIssuerRequest>,
-    ) -> Result<Response<v1::Issuers>, Status> {
+    async fn set_issuer(&self, request: Request<v1::SetIssuerRequest>) -> Answer<v1::Issuers> {
         let by = auth::principal(&request)?;
         let v1::SetIssuerRequest { name, issuer, jwks } = request.into_inner();
-        let state = self.current().await?;
+        let state = access::current(&self.replica).await?;
         let pin = self.secured.pin(&state)?;
         let issuer = issuer.map(|wire| issuer_of(wire, &jwks, pin, by.clone())).transpose()?;
         if issuer.is_none() && !state.issuers().any(|(known, _)| known == name) {
@@ -135,10 +130,10 @@ impl Oidc for OidcService {
     async fn set_issuer_keys(
         &self,
         request: Request<v1::SetIssuerKeysRequest>,
-    ) -> Result<Response<v1::Issuers>, Status> {
+    ) -> Answer<v1::Issuers> {
         let by = auth::principal(&request)?;
         let v1::SetIssuerKeysRequest { url, jwks } = request.into_inner();
-        if !self.current().await?.issuers().any(|(_, issuer)| issuer.url == url) {
+        if !access::current(&self.replica).await?.issuers().any(|(_, issuer)| issuer.url == url) {
             return Err(Status::not_found(format!("no issuer has the URL `{url}`")));
         }
         let keys = oidc::read_jwks(&jwks).map_err(invalid)?;
@@ -147,23 +142,13 @@ impl Oidc for OidcService {
         self.issuers()
     }
 
-    async fn list_issuers(
-        &self,
-        _: Request<v1::ListIssuersRequest>,
-    ) -> Result<Response<v1::Issuers>, Status> {
-        self.current().await?;
+    async fn list_issuers(&self, _: Request<v1::ListIssuersRequest>) -> Answer<v1::Issuers> {
+        access::current(&self.replica).await?;
         self.issuers()
     }
 }
 
 impl OidcService {
-    /// The state as the group has it, once it may have keys and issuers.
-    async fn current(&self) -> Result<Arc<State>, Status> {
-        self.replica.read_barrier().await?;
-        let state = access::settled(&self.replica).await;
-        if access::has_projects(&state) { Ok(state) } else { Err(access::upgrade_first()) }
-    }
-
     fn issuer(&self) -> Result<String, Status> {
         self.issuer.clone().ok_or_else(|| {
             Status::failed_precondition(
@@ -191,7 +176,7 @@ impl OidcService {
         Ok(())
     }
 
-    async fn keys(&self) -> Result<Response<v1::Keys>, Status> {
+    async fn keys(&self) -> Answer<v1::Keys> {
         let (issuer, state) = self.signer().await?;
         let now = token_time(&state);
         let (published, signs) = (state.signing_keys(now), state.signing_key(now));
@@ -206,7 +191,7 @@ impl OidcService {
         Ok(Response::new(v1::Keys { issuer, keys: keys.collect(), documents: documents.into() }))
     }
 
-    fn issuers(&self) -> Result<Response<v1::Issuers>, Status> {
+    fn issuers(&self) -> Answer<v1::Issuers> {
         let state = self.replica.view();
         let wire = |issuer: &Issuer| v1::Issuer {
             url: issuer.url.clone(),
@@ -239,10 +224,6 @@ fn issuer_of(wire: v1::Issuer, jwks: &str, pin: SpkiHash, by: Principal) -> Resu
 
 fn none(why: &str) -> Status {
     Status::permission_denied(format!("this job gets no identity token: {why}"))
-}
-
-fn invalid(why: impl std::fmt::Display) -> Status {
-    Status::invalid_argument(format!("{why:#}"))
 }
 
 fn internal(error: impl std::fmt::Display) -> Status {

@@ -3,12 +3,13 @@
 use std::sync::Arc;
 
 use steading_core::{Agent, Proposal, Rejection, State};
-use steading_model::{Provisioning, RequestId, Timestamp};
+use steading_model::{Provisioning, Timestamp};
 use steading_proto::v1;
 use steading_proto::v1::agent_info::State as Standing;
 use steading_proto::v1::fleet_server::Fleet;
 use tonic::{Request, Response, Status};
 
+use super::{Answer, convert};
 use crate::access;
 use crate::auth;
 use crate::pools::Told;
@@ -30,10 +31,7 @@ pub(crate) struct FleetService {
 
 #[tonic::async_trait]
 impl Fleet for FleetService {
-    async fn resume(
-        &self,
-        request: Request<v1::ResumeRequest>,
-    ) -> Result<Response<v1::ResumeResponse>, Status> {
+    async fn resume(&self, request: Request<v1::ResumeRequest>) -> Answer<v1::ResumeResponse> {
         let principal = auth::principal(&request)?;
         self.replica.read_barrier().await?;
         let was_held = self.replica.view().is_held();
@@ -47,7 +45,7 @@ impl Fleet for FleetService {
     async fn list_agents(
         &self,
         request: Request<v1::ListAgentsRequest>,
-    ) -> Result<Response<v1::ListAgentsResponse>, Status> {
+    ) -> Answer<v1::ListAgentsResponse> {
         auth::principal(&request)?;
         let v1::ListAgentsRequest { page_size, page_token, name } = request.into_inner();
         // What was acknowledged to an operator is seen by the next question.
@@ -88,7 +86,7 @@ impl Fleet for FleetService {
     async fn cordon_agent(
         &self,
         request: Request<v1::CordonAgentRequest>,
-    ) -> Result<Response<v1::CordonAgentResponse>, Status> {
+    ) -> Answer<v1::CordonAgentResponse> {
         auth::principal(&request)?;
         let v1::CordonAgentRequest { name, cordoned } = request.into_inner();
         let proposal = Proposal::CordonAgent { name: name.clone(), cordoned };
@@ -100,12 +98,10 @@ impl Fleet for FleetService {
     async fn drain_agent(
         &self,
         request: Request<v1::DrainAgentRequest>,
-    ) -> Result<Response<v1::DrainAgentResponse>, Status> {
+    ) -> Answer<v1::DrainAgentResponse> {
         auth::principal(&request)?;
         let v1::DrainAgentRequest { name, request_id, deadline_ms } = request.into_inner();
-        let id: RequestId = request_id
-            .parse()
-            .map_err(|error| Status::invalid_argument(format!("`request_id`: {error}")))?;
+        let id = convert::parse("request_id", &request_id)?;
         let proposal = Proposal::DrainAgent { name: name.clone(), request: id, deadline_ms };
         self.propose(&name, proposal).await?;
         Ok(Response::new(v1::DrainAgentResponse {}))
@@ -115,7 +111,7 @@ impl Fleet for FleetService {
     async fn remove_agent(
         &self,
         request: Request<v1::RemoveAgentRequest>,
-    ) -> Result<Response<v1::RemoveAgentResponse>, Status> {
+    ) -> Answer<v1::RemoveAgentResponse> {
         auth::principal(&request)?;
         let name = request.into_inner().name;
         let proposal = Proposal::RemoveAgent { name: name.clone() };
@@ -126,14 +122,10 @@ impl Fleet for FleetService {
     async fn set_quarantine(
         &self,
         request: Request<v1::SetQuarantineRequest>,
-    ) -> Result<Response<v1::SetQuarantineResponse>, Status> {
+    ) -> Answer<v1::SetQuarantineResponse> {
         let by = auth::principal(&request)?;
         let v1::SetQuarantineRequest { agent, since_ms } = request.into_inner();
-        self.replica.read_barrier().await?;
-        let state = access::settled(&self.replica).await;
-        if !access::has_projects(&state) {
-            return Err(access::upgrade_first());
-        }
+        let state = access::current(&self.replica).await?;
         tracing::info!(%by, agent, since_ms, "cache.quarantine");
         let proposal = match since_ms.map(Timestamp::from_ms) {
             Some(_) if agent.is_empty() => {
@@ -150,7 +142,7 @@ impl Fleet for FleetService {
     async fn list_quarantines(
         &self,
         _: Request<v1::ListQuarantinesRequest>,
-    ) -> Result<Response<v1::ListQuarantinesResponse>, Status> {
+    ) -> Answer<v1::ListQuarantinesResponse> {
         self.replica.read_barrier().await?;
         let state = self.replica.view();
         let quarantines = state.quarantines().map(|(agent, row)| v1::Quarantine {

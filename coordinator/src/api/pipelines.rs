@@ -13,8 +13,8 @@ use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status};
 
 use super::explain::{self, Waits};
-use super::{Answers, convert, read_log, submit, watch};
-use crate::access;
+use super::{Answer, Answers, convert, read_log, submit, watch};
+use crate::access::{self, Permit};
 use crate::auth::{self, Caller};
 use crate::blocking::blocking;
 use crate::cost::Prices;
@@ -69,10 +69,7 @@ impl Pipelines for PipelinesService {
     type ReadLogStream = Answers<v1::LogChunk>;
 
     #[tracing::instrument(name = "run.submit", skip_all, fields(run))]
-    async fn submit(
-        &self,
-        request: Request<v1::SubmitRequest>,
-    ) -> Result<Response<v1::SubmitResponse>, Status> {
+    async fn submit(&self, request: Request<v1::SubmitRequest>) -> Answer<v1::SubmitResponse> {
         let caller = auth::caller(&request)?;
         self.disk.check()?;
         let (local, request) = (self.sources_are_local, request.into_inner());
@@ -83,10 +80,7 @@ impl Pipelines for PipelinesService {
         Ok(Response::new(answer))
     }
 
-    async fn get_run(
-        &self,
-        request: Request<v1::GetRunRequest>,
-    ) -> Result<Response<v1::Run>, Status> {
+    async fn get_run(&self, request: Request<v1::GetRunRequest>) -> Answer<v1::Run> {
         let caller = auth::caller(&request)?;
         let id = RunId::from_counter(request.into_inner().run_id);
         let state = self.current().await?;
@@ -97,7 +91,7 @@ impl Pipelines for PipelinesService {
     async fn list_runs(
         &self,
         request: Request<v1::ListRunsRequest>,
-    ) -> Result<Response<v1::ListRunsResponse>, Status> {
+    ) -> Answer<v1::ListRunsResponse> {
         let caller = auth::caller(&request)?;
         let request = request.into_inner();
         let state = self.current().await?;
@@ -114,7 +108,7 @@ impl Pipelines for PipelinesService {
     async fn watch_run(
         &self,
         request: Request<v1::WatchRunRequest>,
-    ) -> Result<Response<Self::WatchRunStream>, Status> {
+    ) -> Answer<Self::WatchRunStream> {
         let caller = auth::caller(&request)?;
         // Another replica, which wants to know what the leader alone does.
         if request.metadata().contains_key(HOP) {
@@ -150,7 +144,7 @@ impl Pipelines for PipelinesService {
     async fn cancel_run(
         &self,
         request: Request<v1::CancelRunRequest>,
-    ) -> Result<Response<v1::CancelRunResponse>, Status> {
+    ) -> Answer<v1::CancelRunResponse> {
         let caller = auth::caller(&request)?;
         let v1::CancelRunRequest { run_id, request_id, reason } = request.into_inner();
         if reason.len() > REASON_BYTES_MAX {
@@ -162,18 +156,8 @@ impl Pipelines for PipelinesService {
         let run = RunId::from_counter(run_id);
         let state = self.current().await?;
         let (row, permit) = access::run(&state, &caller, run, Right::Run)?;
-        let project = row.definition.request.project.clone();
         // One that names nothing means the run as it goes on since its last retry.
-        let id = match request_id.as_str() {
-            "" => format!("cancel-{run_id}-{}", row.retries),
-            id => id.to_owned(),
-        };
-        let id = id
-            .parse()
-            .map_err(|error| Status::invalid_argument(format!("`request_id`: {error}")))?;
-        let body = format!("cancel {run}");
-        let body = steading_cas::hash::digest_of(DigestFunction::Blake3, body.as_bytes());
-        let request = Identified { project, principal: permit.principal()?, id, body };
+        let request = identified("cancel", &request_id, row, &permit)?;
         self.replica.propose(Proposal::CancelRun { run, request, reason }).await?;
         Ok(Response::new(v1::CancelRunResponse {}))
     }
@@ -181,7 +165,7 @@ impl Pipelines for PipelinesService {
     async fn explain_job(
         &self,
         request: Request<v1::ExplainJobRequest>,
-    ) -> Result<Response<v1::ExplainJobResponse>, Status> {
+    ) -> Answer<v1::ExplainJobResponse> {
         let caller = auth::caller(&request)?;
         let v1::ExplainJobRequest { run_id, job } = request.into_inner();
         let run = RunId::from_counter(run_id);
@@ -203,7 +187,7 @@ impl Pipelines for PipelinesService {
     async fn retry_run(
         &self,
         request: Request<v1::RetryRunRequest>,
-    ) -> Result<Response<v1::RetryRunResponse>, Status> {
+    ) -> Answer<v1::RetryRunResponse> {
         let caller = auth::caller(&request)?;
         let v1::RetryRunRequest { run_id, request_id } = request.into_inner();
         let run = RunId::from_counter(run_id);
@@ -217,17 +201,7 @@ impl Pipelines for PipelinesService {
             return Err(Status::failed_precondition(why));
         }
         // One that names nothing means this end of the run.
-        let id = match request_id.as_str() {
-            "" => format!("retry-{run_id}-{}", row.retries),
-            id => id.to_owned(),
-        };
-        let id = id
-            .parse()
-            .map_err(|error| Status::invalid_argument(format!("`request_id`: {error}")))?;
-        let body = format!("retry {run}");
-        let body = steading_cas::hash::digest_of(DigestFunction::Blake3, body.as_bytes());
-        let project = row.definition.request.project.clone();
-        let request = Identified { project, principal: permit.principal()?, id, body };
+        let request = identified("retry", &request_id, row, &permit)?;
         let parsed = self.parsed(submission(row)).await?;
         let is_vouched = row.definition.tenancy.as_ref().is_some_and(|it| it.vouched);
         let vouched_in = permit.row().filter(|_| is_vouched);
@@ -249,10 +223,7 @@ impl Pipelines for PipelinesService {
         Ok(Response::new(v1::RetryRunResponse {}))
     }
 
-    async fn read_log(
-        &self,
-        request: Request<v1::ReadLogRequest>,
-    ) -> Result<Response<Self::ReadLogStream>, Status> {
+    async fn read_log(&self, request: Request<v1::ReadLogRequest>) -> Answer<Self::ReadLogStream> {
         let caller = auth::caller(&request)?;
         let request = request.into_inner();
         // Where the agents send it.
@@ -271,10 +242,7 @@ impl Pipelines for PipelinesService {
         Ok(Response::new(Box::pin(permit.lasting(self.replica.clone(), chunks))))
     }
 
-    async fn get_attempt(
-        &self,
-        request: Request<v1::GetAttemptRequest>,
-    ) -> Result<Response<v1::Attempt>, Status> {
+    async fn get_attempt(&self, request: Request<v1::GetAttemptRequest>) -> Answer<v1::Attempt> {
         let (caller, state) = (auth::caller(&request)?, self.current().await?);
         let (row, job, work) = attempt(&state, &caller, request.get_ref())?;
         let mut job = [convert::job(&state, job, &self.progress)];
@@ -289,10 +257,7 @@ impl Pipelines for PipelinesService {
         }))
     }
 
-    async fn read_lines(
-        &self,
-        request: Request<v1::ReadLinesRequest>,
-    ) -> Result<Response<v1::Lines>, Status> {
+    async fn read_lines(&self, request: Request<v1::ReadLinesRequest>) -> Answer<v1::Lines> {
         let (caller, state, wanted) =
             (auth::caller(&request)?, self.current().await?, request.into_inner());
         let (row, _, work) = attempt(&state, &caller, &wanted.attempt.unwrap_or_default())?;
@@ -302,7 +267,7 @@ impl Pipelines for PipelinesService {
     async fn list_artifacts(
         &self,
         request: Request<v1::ListArtifactsRequest>,
-    ) -> Result<Response<v1::ListArtifactsResponse>, Status> {
+    ) -> Answer<v1::ListArtifactsResponse> {
         let caller = auth::caller(&request)?;
         let run = RunId::from_counter(request.into_inner().run_id);
         let state = self.current().await?;
@@ -395,6 +360,15 @@ fn attempt<'a>(
 
 fn submission(run: &Run) -> (Space, Digest) {
     (run.definition.space(), run.definition.submission)
+}
+
+/// The request to `verb` the run. Without an `id`, it is named after the run and its retries.
+fn identified(verb: &str, id: &str, run: &Run, permit: &Permit) -> Result<Identified, Status> {
+    let unnamed = format!("{verb}-{}-{}", run.id.counter(), run.retries);
+    let id = convert::parse("request_id", if id.is_empty() { &unnamed } else { id })?;
+    let body = format!("{verb} {}", run.id);
+    let body = steading_cas::hash::digest_of(DigestFunction::Blake3, body.as_bytes());
+    Ok(Identified { project: permit.name().clone(), principal: permit.principal()?, id, body })
 }
 
 /// One page of runs, newest first, and the token of the next.

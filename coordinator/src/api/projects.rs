@@ -10,6 +10,7 @@ use steading_proto::v1;
 use steading_proto::v1::projects_server::Projects;
 use tonic::{Request, Response, Status};
 
+use super::Answer;
 use crate::access::{self, Permit};
 use crate::auth::{self, Caller};
 use crate::intake::documents::Documents;
@@ -30,10 +31,7 @@ pub(crate) struct ProjectsService {
 
 #[tonic::async_trait]
 impl Projects for ProjectsService {
-    async fn open_project(
-        &self,
-        request: Request<v1::OpenProjectRequest>,
-    ) -> Result<Response<v1::Project>, Status> {
+    async fn open_project(&self, request: Request<v1::OpenProjectRequest>) -> Answer<v1::Project> {
         let (caller, _) = self.current(&request).await?;
         let permit = access::open(&self.replica, &caller, &name(&request.get_ref().name)?).await?;
         Ok(Response::new(project(&self.replica.view(), permit.project()?, permit.rights())))
@@ -42,7 +40,7 @@ impl Projects for ProjectsService {
     async fn list_projects(
         &self,
         request: Request<v1::ListProjectsRequest>,
-    ) -> Result<Response<v1::ListProjectsResponse>, Status> {
+    ) -> Answer<v1::ListProjectsResponse> {
         let (caller, state) = self.current(&request).await?;
         let v1::ListProjectsRequest { name: one, page_token } = request.into_inner();
         if !one.is_empty() {
@@ -66,7 +64,7 @@ impl Projects for ProjectsService {
     async fn change_project(
         &self,
         request: Request<v1::ChangeProjectRequest>,
-    ) -> Result<Response<v1::Project>, Status> {
+    ) -> Answer<v1::Project> {
         let (caller, state) = self.current(&request).await?;
         let request = request.into_inner();
         let permit = access::permit(&state, &caller, &name(&request.name)?, Right::Manage)?;
@@ -92,7 +90,7 @@ impl Projects for ProjectsService {
     async fn remove_project(
         &self,
         request: Request<v1::RemoveProjectRequest>,
-    ) -> Result<Response<v1::RemoveProjectResponse>, Status> {
+    ) -> Answer<v1::RemoveProjectResponse> {
         let (caller, state) = self.current(&request).await?;
         let permit =
             access::permit(&state, &caller, &name(&request.get_ref().name)?, Right::Manage)?;
@@ -104,7 +102,7 @@ impl Projects for ProjectsService {
     async fn list_grants(
         &self,
         request: Request<v1::ListGrantsRequest>,
-    ) -> Result<Response<v1::ListGrantsResponse>, Status> {
+    ) -> Answer<v1::ListGrantsResponse> {
         let (caller, state) = self.current(&request).await?;
         let one = request.into_inner().project;
         if !matches!(one.as_str(), "" | ANY) {
@@ -129,7 +127,7 @@ impl Projects for ProjectsService {
     async fn set_grant(
         &self,
         request: Request<v1::SetGrantRequest>,
-    ) -> Result<Response<v1::SetGrantResponse>, Status> {
+    ) -> Answer<v1::SetGrantResponse> {
         let (caller, state) = self.current(&request).await?;
         let request = request.into_inner();
         let rights = request.right().to_model().map(|right| Rights { right, vouch: request.vouch });
@@ -174,7 +172,7 @@ impl Projects for ProjectsService {
     async fn list_values(
         &self,
         request: Request<v1::ListValuesRequest>,
-    ) -> Result<Response<v1::ListValuesResponse>, Status> {
+    ) -> Answer<v1::ListValuesResponse> {
         let (caller, state) = self.current(&request).await?;
         let request = request.into_inner();
         let permit = access::permit(&state, &caller, &name(&request.project)?, Right::Run)?;
@@ -197,7 +195,7 @@ impl Projects for ProjectsService {
     async fn set_value(
         &self,
         request: Request<v1::SetValueRequest>,
-    ) -> Result<Response<v1::SetValueResponse>, Status> {
+    ) -> Answer<v1::SetValueResponse> {
         let (caller, state) = self.current(&request).await?;
         let request = request.into_inner();
         let (of, kind) = (name(&request.project)?, kind(request.kind())?);
@@ -240,13 +238,7 @@ impl Projects for ProjectsService {
 impl ProjectsService {
     /// Who asks, and the state with everything that was acknowledged before.
     async fn current<T>(&self, request: &Request<T>) -> Result<(Caller, Arc<State>), Status> {
-        let caller = auth::caller(request)?;
-        self.replica.read_barrier().await?;
-        let state = access::settled(&self.replica).await;
-        match access::has_projects(&state) {
-            true => Ok((caller, state)),
-            false => Err(access::upgrade_first()),
-        }
+        Ok((auth::caller(request)?, access::current(&self.replica).await?))
     }
 
     fn value(

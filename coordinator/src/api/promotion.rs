@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use steading_core::{LEVEL_SIXTH, Lease, Project, Promotion, Rejection, State, Word};
-use steading_model::{Principal, ProjectId, Right, Role, Timestamp, Trust};
+use steading_model::{Principal, ProjectId, Right, Role, Timestamp};
 use steading_proto::v1;
 use steading_proto::v1::vote_request::Word as Wire;
 use tonic::{Code, Request, Response, Status};
 
 use super::agents::lease_stale;
-use super::convert;
+use super::status::invalid;
+use super::{Answer, convert};
 use crate::promotion::signing::sha256;
 use crate::promotion::windows::Window;
 use crate::promotion::{Promoter, views};
@@ -21,8 +22,6 @@ const PAGE_SIZE_MAX: u32 = 500;
 
 #[derive(Clone, Debug)]
 pub(crate) struct PromotionService(pub(crate) Promoter);
-
-type Answer<T> = Result<Response<T>, Status>;
 
 #[tonic::async_trait]
 impl v1::promotion_server::Promotion for PromotionService {
@@ -221,11 +220,7 @@ impl v1::promotion_server::Promotion for PromotionService {
         let (state, lease) = self.lease(auth::caller(&request)?, request.get_ref().lease).await?;
         let run =
             state.leased_job(lease).and_then(|it| state.run(it.run)).ok_or_else(lease_stale)?;
-        let tenancy = run
-            .definition
-            .tenancy
-            .as_ref()
-            .filter(|it| it.trust != Trust::Foreign && !run.definition.is_hired());
+        let tenancy = run.definition.tenancy_for_releases();
         let project = tenancy
             .ok_or_else(|| {
                 Status::permission_denied(
@@ -285,14 +280,7 @@ impl v1::promotion_server::Promotion for PromotionService {
 impl PromotionService {
     /// The state as the group has it, once it may have environments.
     async fn current(&self) -> Result<Arc<State>, Status> {
-        self.0.replica.read_barrier().await?;
-        let state = access::settled(&self.0.replica).await;
-        match state.feature_level() >= LEVEL_SIXTH {
-            true => Ok(state),
-            false => Err(Status::failed_precondition(
-                "the farm knows no environments and releases yet: upgrade all coordinators first, then `stead cluster commit-upgrade`",
-            )),
-        }
+        access::current_at(&self.0.replica, LEVEL_SIXTH, "knows no environments and releases").await
     }
 
     async fn permit(
@@ -357,8 +345,4 @@ impl PromotionService {
         });
         Response::new(v1::ReleaseKeys { keys: keys.collect() })
     }
-}
-
-fn invalid(why: impl std::fmt::Display) -> Status {
-    Status::invalid_argument(why.to_string())
 }

@@ -7,7 +7,7 @@ use steading_proto::v1;
 use tonic::{Request, Response, Status};
 
 use super::agents::{AgentsService, lease_stale};
-use super::convert;
+use super::{Answer, convert};
 use crate::access::cache::check_quarantine;
 use crate::auth;
 use crate::blocking::blocking;
@@ -18,7 +18,7 @@ impl AgentsService {
     pub(super) async fn found(
         &self,
         request: Request<v1::FindCacheRequest>,
-    ) -> Result<Response<v1::FindCacheResponse>, Status> {
+    ) -> Answer<v1::FindCacheResponse> {
         let caller = auth::caller(&request)?;
         let request = request.into_inner();
         let scope = self.cache_scope(&caller, request.lease).await?;
@@ -28,7 +28,7 @@ impl AgentsService {
     pub(super) async fn saved(
         &self,
         request: Request<v1::SaveCacheRequest>,
-    ) -> Result<Response<v1::SaveCacheResponse>, Status> {
+    ) -> Answer<v1::SaveCacheResponse> {
         let caller = auth::caller(&request)?;
         let v1::SaveCacheRequest { lease, entry } = request.into_inner();
         let scope = self.cache_scope(&caller, lease).await?;

@@ -439,8 +439,7 @@ fn unknown_agent() -> Status {
 }
 
 fn is_held_by(state: &State, lease: Lease, agent: AgentId) -> bool {
-    let holder = state.leased_job(lease).map(|job| &job.status);
-    matches!(holder, Some(JobStatus::Leased { agent: holder, .. }) if *holder == agent)
+    state.holder(lease).is_some_and(|(holder, _)| holder == agent)
 }
 
 fn is_cancelling(job: &Job) -> bool {

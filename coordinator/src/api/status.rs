@@ -92,3 +92,8 @@ impl From<SubmissionError> for Status {
         Self::invalid_argument(error.to_string())
     }
 }
+
+/// The caller's mistake, with its causes.
+pub(super) fn invalid(why: impl std::fmt::Display) -> Status {
+    Status::invalid_argument(format!("{why:#}"))
+}

@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use steading_cas::Front;
 use steading_cas::tree::{self, Entry};
 use steading_core::{Job, Lease, NewRelease, Promotion, Rejection, Release, Run, State};
-use steading_model::{Digest, DigestFunction, ProjectId, Role, Trust};
+use steading_model::{Digest, DigestFunction, ProjectId, Role};
 use steading_pipeline::Site;
 use steading_proto::v1;
 use tonic::Status;
@@ -52,11 +52,7 @@ impl Promoter {
         let stale = || Status::from(ProposeError::Rejected(Rejection::LeaseStale));
         let job = state.leased_job(lease).ok_or_else(stale)?;
         let run = state.run(job.run).ok_or_else(stale)?;
-        let tenancy = run
-            .definition
-            .tenancy
-            .as_ref()
-            .filter(|it| it.trust != Trust::Foreign && !run.definition.is_hired());
+        let tenancy = run.definition.tenancy_for_releases();
         let project = tenancy
             .ok_or_else(|| {
                 refused("the runs of strangers, and of a forge's own CI, make no releases")
