@@ -8,7 +8,7 @@ use steading_proto::v1::vote_request::Word;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::parts::{Sign, ago, place, tabs, trail};
+use super::parts::{Sign, ago, place};
 use super::{ANSWER_BYTES_MAX, BUSY_MS, CALM_MS, Page, Visitor};
 use crate::http::{Fields, Response, see_other};
 
@@ -27,7 +27,6 @@ impl Visitor<'_> {
             self.promotion().list_environments(self.ask(request)).await?.into_inner().environments,
         );
         let body = html! {
-            (tabs(name, "Environments"))
             @if all.is_empty() { p.quiet { "None. Who manages the project makes one: " code { "stead environment apply FILE" } } }
             @for it in &all {
                 section id={ "environment-" (it.name) } {
@@ -42,10 +41,9 @@ impl Visitor<'_> {
         let is_busy = all.iter().flat_map(|it| &it.requests).any(|it| it.stage != "asks");
         let next = vec![format!("stead environment list --project {name}")];
         Ok(Page {
-            trail: trail(name),
             next,
             live_ms: if is_busy { BUSY_MS } else { CALM_MS },
-            ..Page::new(&format!("Environments of {name}"), body)
+            ..Page::tab(name, "Environments", body)
         })
     }
 
@@ -85,7 +83,6 @@ impl Visitor<'_> {
             self.promotion().list_releases(self.ask(request)).await?.into_inner().releases,
         );
         let body = html! {
-            (tabs(name, "Releases"))
             @if all.is_empty() { p.quiet { "None. A step with " code { "uses: steading/release" } " makes one." } } @else {
                 ul.rows { @for it in &all {
                     li id={ "release-" (it.number) } {
@@ -101,12 +98,7 @@ impl Visitor<'_> {
             all.first()
                 .map(|it| format!("stead release get release-{} --project {name}", it.number)),
         );
-        Ok(Page {
-            trail: trail(name),
-            next,
-            live_ms: CALM_MS,
-            ..Page::new(&format!("Releases of {name}"), body)
-        })
+        Ok(Page { next, live_ms: CALM_MS, ..Page::tab(name, "Releases", body) })
     }
 }
 

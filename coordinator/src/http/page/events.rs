@@ -6,7 +6,7 @@ use steading_proto::v1;
 use steading_proto::v1::event::State;
 use tonic::Status;
 
-use super::parts::{Sign, ago, either, place, tabs, trail};
+use super::parts::{Sign, ago, either, place, trail};
 use super::{BUSY_MS, CALM_MS, Page, Visitor, runs};
 use crate::http::{Fields, Response, see_other};
 
@@ -41,7 +41,6 @@ impl Visitor<'_> {
         let (name, events) =
             (&project.name, self.list_events(project, (0, query.number("before"))).await?);
         let body = html! {
-            (tabs(name, "Events"))
             @if events.is_empty() { p.quiet { "None. " code { "stead project check " (name) } " says why, where there should be some." } } @else {
                 ul.rows { @for it in &events {
                     li id={ "event-" (it.number) } {
@@ -58,11 +57,7 @@ impl Visitor<'_> {
             }
             @if let Some(last) = events.get(EVENTS_SHOWN as usize - 1) { p { a href={ "?before=" (last.number) } { "Older events" } } }
         };
-        Ok(Page {
-            trail: trail(name),
-            live_ms: CALM_MS,
-            ..Page::new(&format!("Events of {name}"), body)
-        })
+        Ok(Page { live_ms: CALM_MS, ..Page::tab(name, "Events", body) })
     }
 
     pub(super) async fn event(&self, project: &v1::Project, number: u64) -> Result<Page, Status> {
@@ -138,7 +133,6 @@ impl Visitor<'_> {
             self.happenings().list_workflows(self.ask(request)).await?.into_inner().workflows,
         );
         let body = html! {
-            (tabs(name, "Workflows"))
             @if workflows.is_empty() { p.quiet { "None is known of a default branch. " code { "stead project check " (name) } " says why." } }
             @for it in &workflows {
                 section.card {
@@ -153,7 +147,7 @@ impl Visitor<'_> {
                 }
             }
         };
-        Ok(Page { trail: trail(name), ..Page::new(&format!("Workflows of {name}"), body) })
+        Ok(Page::tab(name, "Workflows", body))
     }
 
     pub(super) async fn dispatch(&self, project: &str, form: &Fields) -> Result<Response, Status> {

@@ -5,7 +5,7 @@ use steading_proto::v1;
 use steading_proto::v1::fleet_client::FleetClient;
 use tonic::Status;
 
-use super::parts::{Sign, ago, query_of, tabs, took, trail};
+use super::parts::{Sign, ago, query_of, took};
 use super::{CALM_MS, Page, Visitor};
 use crate::http::Fields;
 
@@ -71,7 +71,6 @@ impl Visitor<'_> {
             self.happenings().list_webhooks(self.ask(request)).await?.into_inner().webhooks,
         );
         let body = html! {
-            (tabs(name, "Deliveries"))
             p.quiet { "What went out to webhooks. What came in from the forge is among the " a href={ "/projects/" (name) "/events" } { "events" } "." }
             @for hook in &all {
                 h3 { (hook.name) }
@@ -88,11 +87,6 @@ impl Visitor<'_> {
             "stead notify {} --project {name}",
             if all.is_empty() { "add NAME URL" } else { "list" }
         )];
-        Ok(Page {
-            trail: trail(name),
-            live_ms: CALM_MS,
-            next,
-            ..Page::new(&format!("Deliveries of {name}"), body)
-        })
+        Ok(Page { live_ms: CALM_MS, next, ..Page::tab(name, "Deliveries", body) })
     }
 }

@@ -6,7 +6,7 @@ use steading_model::{duration_s, duration_text};
 use steading_proto::v1;
 use tonic::Status;
 
-use super::parts::{address, ago, either, origin, place, query_of, tabs, tests, trail};
+use super::parts::{address, ago, either, origin, place, query_of, tests};
 use super::{Page, Visitor};
 use crate::http::{Fields, ansi};
 
@@ -26,7 +26,6 @@ impl Visitor<'_> {
             .json
             .note("tests", self.insights().list_tests(self.ask(request)).await?.into_inner());
         let body = html! {
-            (tabs(name, "Tests"))
             form.inline { input name="branch" value=(it.r#ref.trim_start_matches("refs/heads/")) aria-label="Branch"; button { "Show" } }
             @if it.runs == 0 { p.quiet { "None. Tests are read from the JUnit files that jobs leave in their workspace, wherever that is." } } @else {
                 p.facts {
@@ -40,9 +39,8 @@ impl Visitor<'_> {
             }
         };
         Ok(Page {
-            trail: trail(name),
             next: vec![format!("stead tests --project {name}")],
-            ..Page::new(&format!("Tests of {name}"), body)
+            ..Page::tab(name, "Tests", body)
         })
     }
 
@@ -75,7 +73,6 @@ impl Visitor<'_> {
                 )),
             };
         let body = html! {
-            (tabs(name, "Search"))
             form.inline role="search" {
                 input.wide type="search" name="q" value=(words) aria-label="Words" placeholder="words, \"in a row\", -without" autofocus[words.is_empty()];
                 input name="job" value=(job) aria-label="Part of a job's name" placeholder="job";
@@ -99,9 +96,9 @@ impl Visitor<'_> {
             }
         };
         Ok(Page {
-            trail: trail(name),
+            title: format!("Search in {name}"),
             next: vec![format!("stead search WORDS --project {name}")],
-            ..Page::new(&format!("Search in {name}"), body)
+            ..Page::tab(name, "Search", body)
         })
     }
 
@@ -112,7 +109,6 @@ impl Visitor<'_> {
             .json
             .note("cached", self.insights().list_cached(self.ask(request)).await?.into_inner());
         let body = html! {
-            (tabs(name, "Cache"))
             p.quiet { "The cached steps of the last " (all.runs) " run(s); what saved most first." }
             @if !all.steps.is_empty() { ul.rows { @for it in &all.steps { li {
                 span {}
@@ -126,10 +122,6 @@ impl Visitor<'_> {
                 div.when { (it.hits) " hit(s) " br; "saved " (duration_text(it.saved_ms)) }
             } } } }
         };
-        Ok(Page {
-            trail: trail(name),
-            next: vec!["stead cache stats".to_owned()],
-            ..Page::new(&format!("Cache of {name}"), body)
-        })
+        Ok(Page { next: vec!["stead cache stats".to_owned()], ..Page::tab(name, "Cache", body) })
     }
 }

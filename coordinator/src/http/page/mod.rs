@@ -218,6 +218,12 @@ impl Page {
         }
     }
 
+    /// One of a project's tabs, with `body` below the row of them.
+    fn tab(project: &str, tab: &str, body: Markup) -> Self {
+        let body = html! { (parts::tabs(project, tab)) (body) };
+        Self { trail: parts::trail(project), ..Self::new(&format!("{tab} of {project}"), body) }
+    }
+
     pub(super) fn trouble(status: &Status) -> Self {
         let (code, title) = match status.code() {
             Code::NotFound => (StatusCode::NOT_FOUND, "Not found"),
