@@ -17,7 +17,6 @@ use steading_core::State;
 use steading_model::Role;
 use steading_proto::tls::JoinToken;
 use tokio::time::{Instant, MissedTickBehavior, interval};
-use tokio_util::sync::CancellationToken;
 
 use crate::identity::{Secured, Wanted, token_time};
 use crate::join::storage_id;
@@ -107,36 +106,27 @@ pub(crate) async fn close(origin: &Origin) -> anyhow::Result<()> {
     Ok(origin.remove_object(&WAY_IN).await?)
 }
 
-/// As long as this replica leads, others find their way in. Until `stop`.
+/// As long as this replica leads, others find their way in. Until it is dropped.
 ///
 /// # Errors
 ///
 /// None: what fails is tried again.
-pub(crate) async fn keep(
-    origin: Origin,
-    secured: Secured,
-    replica: Replica,
-    stop: CancellationToken,
-) -> anyhow::Result<()> {
+pub(crate) async fn keep(origin: Origin, secured: Secured, replica: Replica) -> anyhow::Result<()> {
     let (mut ticks, mut made) = (interval(PERIOD), None);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let work = async {
-        loop {
-            ticks.tick().await;
-            // Until it has said where it is, it has no certificate either.
-            let is_known = replica.view().replica(replica.id()).is_some();
-            let leads = replica.standing().borrow().leads;
-            if leads
-                && is_known
-                && let Err(error) = renew(&origin, &secured, &replica, &mut made).await
-            {
-                let error = format!("{error:#}");
-                tracing::warn!(error, "others may not find their way into the farm");
-            }
+    loop {
+        ticks.tick().await;
+        // Until it has said where it is, it has no certificate either.
+        let is_known = replica.view().replica(replica.id()).is_some();
+        let leads = replica.standing().borrow().leads;
+        if leads
+            && is_known
+            && let Err(error) = renew(&origin, &secured, &replica, &mut made).await
+        {
+            let error = format!("{error:#}");
+            tracing::warn!(error, "others may not find their way into the farm");
         }
-    };
-    stop.run_until_cancelled(work).await;
-    Ok(())
+    }
 }
 
 /// Makes true what is in the object store. `made`: the last token of this coordinator, so that a store

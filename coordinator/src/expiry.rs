@@ -5,10 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use steading_core::{JobStatus, Lease, Proposal};
+use steading_core::{Lease, Proposal};
 use steading_model::AgentId;
 use steading_model::limits::ASSIGNMENTS_PER_PROPOSAL_MAX;
-use tokio_util::sync::CancellationToken;
 
 use crate::leadership::Leadership;
 use crate::leases::Leases;
@@ -18,59 +17,49 @@ use crate::sessions::Sessions;
 /// Before the fate of a proposal is asked for again.
 const RETRY: Duration = Duration::from_millis(100);
 
-/// Runs until `stop`. Leases that only a forge can end are put into `waiting`, each time that they are overdue.
+/// Runs until it is dropped. Leases that only a forge can end are put into `waiting`, each time that they are overdue.
 pub(crate) async fn run(
     replica: Replica,
     leadership: Leadership,
     leases: Arc<Leases>,
     sessions: Arc<Sessions>,
     waiting: Arc<Mutex<BTreeSet<Lease>>>,
-    stop: CancellationToken,
 ) -> anyhow::Result<()> {
-    let sweep = async {
-        loop {
-            let (term, overdue) = leases.overdue(ASSIGNMENTS_PER_PROPOSAL_MAX).await;
-            let latest = sessions.latest();
-            let standing = leadership.standing();
-            // A leader in between may have renewed them.
-            if !standing.leads || standing.term != term {
+    loop {
+        let (term, overdue) = leases.overdue(ASSIGNMENTS_PER_PROPOSAL_MAX).await;
+        let latest = sessions.latest();
+        let standing = leadership.standing();
+        // A leader in between may have renewed them.
+        if !standing.leads || standing.term != term {
+            leases.not_expired(&overdue);
+            continue;
+        }
+        let state = replica.view();
+        let (waits, overdue): (Vec<_>, Vec<_>) =
+            overdue.into_iter().partition(|lease| state.lease_waits(*lease));
+        leases.not_expired(&waits);
+        waiting.lock().extend(waits);
+        if overdue.is_empty() {
+            continue;
+        }
+        tracing::warn!(leases = overdue.len(), "leases were not renewed in time");
+        let holders = overdue.iter().filter_map(|lease| state.holder(*lease));
+        let silent: BTreeSet<AgentId> = holders.map(|(agent, _)| agent).collect();
+        match replica.propose(Proposal::ExpireLeases { leases: overdue.clone() }).await {
+            Ok(_) => {
+                overdue.iter().for_each(|lease| leases.ended(*lease));
+                // One that is frozen would be offered the same jobs again, and lose them again.
+                silent.into_iter().for_each(|agent| sessions.cut_off(agent, latest));
+            }
+            Err(error) => {
+                tracing::warn!(%error, "overdue leases were not ended");
+                if error == ProposeError::Unknown {
+                    settle(&replica).await;
+                }
                 leases.not_expired(&overdue);
-                continue;
-            }
-            let state = replica.view();
-            let (waits, overdue): (Vec<_>, Vec<_>) =
-                overdue.into_iter().partition(|lease| state.lease_waits(*lease));
-            leases.not_expired(&waits);
-            waiting.lock().extend(waits);
-            if overdue.is_empty() {
-                continue;
-            }
-            tracing::warn!(leases = overdue.len(), "leases were not renewed in time");
-            let silent =
-                overdue.iter().filter_map(|lease| match state.leased_job(*lease)?.status {
-                    JobStatus::Leased { agent, .. } => Some(agent),
-                    JobStatus::Queued | JobStatus::Done { .. } => None,
-                });
-            let silent: BTreeSet<AgentId> = silent.collect();
-            match replica.propose(Proposal::ExpireLeases { leases: overdue.clone() }).await {
-                Ok(_) => {
-                    overdue.iter().for_each(|lease| leases.ended(*lease));
-                    // One that is frozen would be offered the same jobs again, and lose them again.
-                    silent.into_iter().for_each(|agent| sessions.cut_off(agent, latest));
-                }
-                Err(error) => {
-                    tracing::warn!(%error, "overdue leases were not ended");
-                    if error == ProposeError::Unknown {
-                        settle(&replica).await;
-                    }
-                    leases.not_expired(&overdue);
-                }
             }
         }
-    };
-    // The sweep itself has no end.
-    stop.run_until_cancelled(sweep).await;
-    Ok(())
+    }
 }
 
 /// Waits until a proposal whose answer was lost has been applied or never will be: a

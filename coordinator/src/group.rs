@@ -277,8 +277,7 @@ fn places(me: &Me, replica: &Replica) -> Vec<String> {
 }
 
 async fn admit(me: &Me, endpoint: &str) -> Result<v1::AdmitReplicaResponse, Status> {
-    let channel = me.dialler.channel(endpoint);
-    let channel = channel.map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let channel = me.dialler.channel(endpoint)?;
     let request = v1::AdmitReplicaRequest {
         storage_id: me.storage_id.clone(),
         endpoint: me.endpoint.clone(),

@@ -138,8 +138,7 @@ async fn ask(
     let mut endpoint = endpoint.to_owned();
     let mut hints = 0;
     loop {
-        let channel = dialler.channel(&endpoint);
-        let channel = channel.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        let channel = dialler.channel(&endpoint)?;
         let mut client = ClusterClient::new(channel);
         let asked = timeout(ATTEMPT_MAX, client.admit_replica(request.clone()));
         let status = match asked.await {

@@ -292,31 +292,32 @@ impl Coordinator {
     fn start_tasks(&self, notices: mpsc::Receiver<Notice>, outbound: mpsc::Receiver<Vec<Message>>) {
         let parts = &self.parts;
         let stop = || self.stop.clone();
+        let (replica, leadership) = (|| parts.replica.clone(), || parts.leadership.clone());
+        let (sessions, logs) = (|| Arc::clone(&parts.sessions), || Arc::clone(&parts.logs));
         if let Some(peers) = &parts.peers {
-            let (peers, replica) = (|| Arc::clone(peers), || parts.replica.clone());
+            let peers = || Arc::clone(peers);
             self.task("peers", peers().run(outbound, stop()));
             self.task("group", group::run(peers(), replica(), stop()));
             self.task("watchdog", watchdog::run(peers(), replica(), stop()));
             if let Some(origin) = parts.documents.front().origin().filter(|_| self.config.discover)
             {
                 let (origin, secured) = (origin.clone(), parts.secured.clone());
-                self.task("discovery", discovery::keep(origin, secured, replica(), stop()));
+                self.task_cut_off("discovery", discovery::keep(origin, secured, replica()));
             }
             self.task("announcement", group::announce(peers(), replica(), stop()));
         }
         let run_finished = Arc::new(Notify::new());
-        let dispatcher =
-            Arc::new(Dispatcher::new(parts.replica.clone(), Arc::clone(&parts.sessions)));
-        let planner = Arc::new(Planner::new(parts.replica.clone(), Arc::clone(&parts.documents)));
+        let dispatcher = Arc::new(Dispatcher::new(replica(), sessions()));
+        let planner = Arc::new(Planner::new(replica(), Arc::clone(&parts.documents)));
         let effects = Effects {
-            replica: parts.replica.clone(),
-            leadership: parts.leadership.clone(),
-            sessions: Arc::clone(&parts.sessions),
+            replica: replica(),
+            leadership: leadership(),
+            sessions: sessions(),
             leases: Arc::clone(&parts.leases),
             claims: Arc::clone(&parts.claims),
             progress: Arc::clone(&parts.progress),
             watch: Arc::clone(&parts.watch),
-            logs: Arc::clone(&parts.logs),
+            logs: logs(),
             dispatcher: Arc::clone(&dispatcher),
             planner: Arc::clone(&planner),
             run_finished: Arc::clone(&run_finished),
@@ -324,39 +325,30 @@ impl Coordinator {
         self.task("effects", effects.run(notices, stop()));
         self.task("dispatcher", dispatcher.run(stop()));
         self.task("planner", planner.run(stop()));
-        self.task("disk", parts.disk.clone().run(parts.replica.clone(), stop()));
-        let leases = Arc::clone(&parts.leases);
-        let (replica, leadership) = (parts.replica.clone(), parts.leadership.clone());
-        let sessions = Arc::clone(&parts.sessions);
-        let silent = Arc::clone(&parts.bridges.farm.silent);
-        let expiry =
-            expiry::run(replica.clone(), leadership.clone(), leases, sessions, silent, stop());
-        self.task("bridges", parts.bridges.clone().run(stop()));
-        self.task("events", cut_off_by(stop(), parts.events.clone().run()));
-        self.task("expiry", expiry);
-        let (farm, leads, patience) = (replica.clone(), leadership.clone(), parts.unplaceable);
-        let (sessions, away_max) = (Arc::clone(&parts.sessions), parts.agent_away);
-        let absent = away::run(farm.clone(), leads.clone(), sessions, away_max, stop());
-        self.task("absent agents", absent);
-        self.task("unplaceable", unplaceable::run(farm, leads, patience, stop()));
-        let watch = Arc::clone(&parts.watch);
-        self.task("watches", run_watch::follow(replica, leadership, watch, stop()));
-        let logs = Arc::clone(&parts.logs);
-        let (replica, documents) = (parts.replica.clone(), Arc::clone(&parts.documents));
-        let kept = kept_logs::run(replica.clone(), documents, Arc::clone(&logs), stop());
-        self.task("kept logs", kept);
-        let sweeping = caches::sweep(replica.clone(), parts.caches.clone(), stop());
-        self.task("caches", cut_off_by(stop(), sweeping));
-        let (keep, objects) = (parts.finished_runs_kept, parts.pins.objects());
-        let retention = retention::run(replica, logs, objects, run_finished, keep, stop());
-        self.task("retention", cut_off_by(stop(), retention));
+        self.task("disk", parts.disk.clone().run(replica(), stop()));
+        self.task_cut_off("bridges", parts.bridges.clone().run());
+        self.task_cut_off("events", parts.events.clone().run());
+        let (leases, silent) = (Arc::clone(&parts.leases), Arc::clone(&parts.bridges.farm.silent));
+        let expiry = expiry::run(replica(), leadership(), leases, sessions(), silent);
+        self.task_cut_off("expiry", expiry);
+        let away = Duration::from_millis(self.config.agent_away_ms);
+        self.task("absent agents", away::run(replica(), leadership(), sessions(), away, stop()));
+        let patience = Duration::from_millis(self.config.unplaceable_ms);
+        self.task("unplaceable", unplaceable::run(replica(), leadership(), patience, stop()));
+        let (watch, documents) = (Arc::clone(&parts.watch), Arc::clone(&parts.documents));
+        self.task("watches", run_watch::follow(replica(), leadership(), watch, stop()));
+        self.task("kept logs", kept_logs::run(replica(), documents, logs(), stop()));
+        self.task_cut_off("caches", caches::sweep(replica(), parts.caches.clone()));
+        let (keep, objects) = (self.config.finished_runs_kept, parts.pins.objects());
+        let retention = retention::run(replica(), logs(), objects, run_finished, keep, stop());
+        self.task_cut_off("retention", retention);
     }
 
     fn keep_pools(&self) {
         let Some(setting) = self.config.pools.clone() else { return };
         let Parts { replica, sessions, secured, pools: told, .. } = self.parts.clone();
         let pools = Pools { setting, replica, sessions, secured, told };
-        self.task("pools", pools.run(self.stop.clone()));
+        self.task_cut_off("pools", pools.run());
     }
 
     /// What looks after a farm over days and months.
@@ -371,25 +363,22 @@ impl Coordinator {
                 parts.costs.clone().count_slots(Arc::clone(&parts.sessions), stop()),
             );
         }
-        self.task("promotion", cut_off_by(stop(), parts.promoter.clone().run()));
+        self.task_cut_off("promotion", parts.promoter.clone().run());
         let waited = parts.insights.waited.clone().run(replica(), Arc::clone(&parts.sessions));
-        self.task("waits", cut_off_by(stop(), waited));
+        self.task_cut_off("waits", waited);
         if self.config.http_url.is_some() {
-            self.task(
-                "indexes",
-                cut_off_by(stop(), parts.insights.clone().keep_indexes(replica())),
-            );
+            self.task_cut_off("indexes", parts.insights.clone().keep_indexes(replica()));
         }
         if let Some(backups) = parts.backups.clone() {
-            self.task("backups", backups.run(replica(), stop()));
+            self.task_cut_off("backups", backups.run(replica()));
         }
         if let Some(origin) = parts.documents.front().origin() {
             self.task("staged files", staged::sweep(origin.clone(), replica(), stop()));
             let collector =
                 parts.collector.clone().run(origin.clone(), !self.config.collect_by_hand);
-            self.task("collector", cut_off_by(stop(), collector));
+            self.task_cut_off("collector", collector);
             let cluster = parts.replica.cluster_id().to_owned();
-            self.task("takeover", takeover::watch(origin.clone(), cluster, stop()));
+            self.task_cut_off("takeover", takeover::watch(origin.clone(), cluster));
         }
     }
 
@@ -409,15 +398,17 @@ impl Coordinator {
             }
         });
     }
-}
 
-/// For a task that may be ended anywhere, and asks the object store: a bucket that does not answer is
-/// waited for longer than [`STOP`].
-async fn cut_off_by(
-    stop: CancellationToken,
-    task: impl Future<Output = anyhow::Result<()>>,
-) -> anyhow::Result<()> {
-    stop.run_until_cancelled(task).await.unwrap_or(Ok(()))
+    /// A task that may be ended anywhere, and is dropped at the stop. One that asks the object store
+    /// has to be: a bucket that does not answer is waited for longer than [`STOP`].
+    fn task_cut_off(
+        &self,
+        name: &'static str,
+        run: impl Future<Output = anyhow::Result<()>> + Send + 'static,
+    ) {
+        let stop = self.stop.clone();
+        self.task(name, async move { stop.run_until_cancelled(run).await.unwrap_or(Ok(())) });
+    }
 }
 
 impl Drop for Coordinator {

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use anyhow::bail;
 use steading_cas::{Origin, OriginError};
-use tokio_util::sync::CancellationToken;
 
 const FOLDER: &str = "taken-over";
 
@@ -53,23 +52,16 @@ pub(crate) async fn check(origin: &Origin, cluster: &str) -> anyhow::Result<()> 
     )
 }
 
-/// Looks until `stop`.
+/// Looks until it is dropped.
 ///
 /// # Errors
 ///
 /// As [`check`].
-pub(crate) async fn watch(
-    origin: Origin,
-    cluster: String,
-    stop: CancellationToken,
-) -> anyhow::Result<()> {
-    let work = async {
-        loop {
-            tokio::time::sleep(PERIOD).await;
-            check(&origin, &cluster).await?;
-        }
-    };
-    stop.run_until_cancelled(work).await.unwrap_or(Ok(()))
+pub(crate) async fn watch(origin: Origin, cluster: String) -> anyhow::Result<()> {
+    loop {
+        tokio::time::sleep(PERIOD).await;
+        check(&origin, &cluster).await?;
+    }
 }
 
 pub(crate) async fn successor(

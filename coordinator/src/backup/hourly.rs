@@ -13,7 +13,6 @@ use steading_proto::v1;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_stream::wrappers::ReceiverStream;
-use tokio_util::sync::CancellationToken;
 
 use super::retention::Taken;
 use super::store::{AHEAD_MAX, Store, WRITE_MAX};
@@ -98,37 +97,33 @@ impl Hourly {
         }
     }
 
-    /// Runs until `stop`.
+    /// Runs until it is dropped.
     ///
     /// # Errors
     ///
     /// None: what fails is told, and tried again.
-    pub(crate) async fn run(self, replica: Replica, stop: CancellationToken) -> anyhow::Result<()> {
+    pub(crate) async fn run(self, replica: Replica) -> anyhow::Result<()> {
         let pause = RETRY.min(Duration::from_millis(self.period_ms));
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let work = async {
-            // When the store was last asked, and whether as the leader.
-            let mut tried: Option<(Instant, bool)> = None;
-            loop {
-                ticks.tick().await;
-                let leads = replica.standing().borrow().leads;
-                let rests = tried.is_some_and(|(at, led)| led == leads && at.elapsed() < pause);
-                if rests || !self.is_due() {
-                    continue;
-                }
-                let done = timeout(WRITE_MAX, self.catch_up(&replica, leads)).await;
-                let done = done.context("the backup store takes too long").and_then(|done| done);
-                let error = done.err().map(|error| format!("{error:#}")).unwrap_or_default();
-                if !error.is_empty() {
-                    tracing::warn!(error, "backups cannot be taken");
-                }
-                self.known.lock().error = error;
-                tried = Some((Instant::now(), leads));
+        // When the store was last asked, and whether as the leader.
+        let mut tried: Option<(Instant, bool)> = None;
+        loop {
+            ticks.tick().await;
+            let leads = replica.standing().borrow().leads;
+            let rests = tried.is_some_and(|(at, led)| led == leads && at.elapsed() < pause);
+            if rests || !self.is_due() {
+                continue;
             }
-        };
-        stop.run_until_cancelled(work).await;
-        Ok(())
+            let done = timeout(WRITE_MAX, self.catch_up(&replica, leads)).await;
+            let done = done.context("the backup store takes too long").and_then(|done| done);
+            let error = done.err().map(|error| format!("{error:#}")).unwrap_or_default();
+            if !error.is_empty() {
+                tracing::warn!(error, "backups cannot be taken");
+            }
+            self.known.lock().error = error;
+            tried = Some((Instant::now(), leads));
+        }
     }
 
     /// Whether no backup of this period is known.

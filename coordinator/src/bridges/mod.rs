@@ -144,23 +144,19 @@ impl Bridges {
             .set(days.unwrap_or(0) as f64 * 86_400.0);
     }
 
-    /// Keeps them whenever this replica leads, until `stop`.
-    pub(crate) async fn run(self, stop: CancellationToken) -> anyhow::Result<()> {
+    /// Keeps them whenever this replica leads, until it is dropped.
+    pub(crate) async fn run(self) -> anyhow::Result<()> {
         let leadership = Leadership::new(self.farm.replica.clone());
-        let terms = async {
-            loop {
-                leadership.clone().leads().await;
-                match leadership.term() {
-                    Ok(term) => self.keep_all(term.over()).await,
-                    // The replica may have stopped.
-                    Err(_) => tokio::time::sleep(LOOK).await,
-                }
-                self.links.lock().clear();
-                self.farm.silent.lock().clear();
+        loop {
+            leadership.clone().leads().await;
+            match leadership.term() {
+                Ok(term) => self.keep_all(term.over()).await,
+                // The replica may have stopped.
+                Err(_) => tokio::time::sleep(LOOK).await,
             }
-        };
-        stop.run_until_cancelled(terms).await;
-        Ok(())
+            self.links.lock().clear();
+            self.farm.silent.lock().clear();
+        }
     }
 
     /// One keeper for each bridge. None is cut off: it may hold what the forge has just given away.

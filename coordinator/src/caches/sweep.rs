@@ -9,7 +9,6 @@ use parking_lot::Mutex;
 use steading_cas::{Listed, OriginError, Root};
 use steading_model::Space;
 use tokio::time::MissedTickBehavior;
-use tokio_util::sync::CancellationToken;
 
 use super::place::{ENTRY, READ};
 use super::scope::space_of;
@@ -69,20 +68,13 @@ impl Due {
     }
 }
 
-/// Runs until `stop`; works where the replica leads.
-pub(crate) async fn run(
-    replica: Replica,
-    caches: Caches,
-    stop: CancellationToken,
-) -> anyhow::Result<()> {
+/// Runs until it is dropped; works where the replica leads.
+pub(crate) async fn run(replica: Replica, caches: Caches) -> anyhow::Result<()> {
     let mut ticks = tokio::time::interval_at(tokio::time::Instant::now() + FIRST_AFTER, PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut sizes, mut all) = (HashMap::new(), None::<Instant>);
     loop {
-        tokio::select! {
-            () = stop.cancelled() => return Ok(()),
-            _ = ticks.tick() => (),
-        }
+        ticks.tick().await;
         let saved = std::mem::take(&mut caches.swept.0.lock().saved);
         if !replica.standing().borrow().leads {
             (sizes, all) = (HashMap::new(), None);

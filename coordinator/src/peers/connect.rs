@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use steading_proto::endpoint::{Endpoint, EndpointError, no_address};
 use steading_proto::tls::{self, Windows};
+use tonic::Status;
 use tonic::transport::Channel;
 
 use crate::identity::Secured;
@@ -21,9 +22,10 @@ impl Dialler {
     ///
     /// # Errors
     ///
-    /// [`EndpointError`].
-    pub(crate) fn channel(&self, endpoint: &str) -> Result<Channel, EndpointError> {
+    /// An [`EndpointError`], as `INVALID_ARGUMENT`.
+    pub(crate) fn channel(&self, endpoint: &str) -> Result<Channel, Status> {
         self.channel_with(endpoint, Windows::FAST)
+            .map_err(|error| Status::invalid_argument(error.to_string()))
     }
 
     /// The same with other windows.

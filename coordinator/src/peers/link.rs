@@ -223,8 +223,7 @@ impl Link {
 
     async fn attempt(&self, me: &Me, place: Place) -> (Result<Channel, Status>, Place) {
         let attempt = async {
-            let channel = me.dialler.channel(&place.endpoint);
-            let channel = channel.map_err(|error| Status::invalid_argument(error.to_string()))?;
+            let channel = me.dialler.channel(&place.endpoint)?;
             let mut client = ReplicationClient::new(channel.clone());
             match timeout(ATTEMPT_MAX, self.ping(me, &mut client, &place)).await {
                 Ok(answer) => answer.map(|()| channel),

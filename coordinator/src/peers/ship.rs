@@ -78,8 +78,7 @@ async fn try_send(
 ) -> Result<u64, Status> {
     let place = link.candidates().into_iter().next();
     let place = place.ok_or_else(|| Status::unavailable("nobody knows where the peer is"))?;
-    let channel = me.dialler.channel(&place.endpoint);
-    let channel = channel.map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let channel = me.dialler.channel(&place.endpoint)?;
     let metadata = message.get_snapshot().get_metadata();
     let (index, term) = (metadata.index, metadata.term);
     let encoded = message.write_to_bytes();

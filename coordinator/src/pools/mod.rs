@@ -23,7 +23,6 @@ use steading_core::pools::{self, DRAIN_REQUEST, Look, Memory, Phase, Plan, Pod, 
 use steading_model::Timestamp;
 use steading_proto::v1;
 use tokio::time::{Instant, MissedTickBehavior};
-use tokio_util::sync::CancellationToken;
 use tonic::codegen::http::StatusCode;
 
 use crate::identity::Secured;
@@ -59,31 +58,27 @@ pub(crate) struct Pools {
 }
 
 impl Pools {
-    /// Keeps them whenever this replica leads, until `stop`.
+    /// Keeps them whenever this replica leads, until it is dropped.
     ///
     /// # Errors
     ///
     /// The setting makes no sense. What fails later is told, and tried again.
-    pub(crate) async fn run(self, stop: CancellationToken) -> anyhow::Result<()> {
+    pub(crate) async fn run(self) -> anyhow::Result<()> {
         let kubernetes = Kubernetes::new(&self.setting)?;
         let leadership = Leadership::new(self.replica.clone());
-        let terms = async {
-            loop {
-                self.told.set(v1::Pools::default(), Vec::new());
-                leadership.clone().leads().await;
-                let Ok(term) = leadership.term() else {
-                    // The replica may have stopped.
-                    tokio::time::sleep(PERIOD).await;
-                    continue;
-                };
-                tokio::select! {
-                    _ = term.over() => (),
-                    () = Keeper::new(&self, &kubernetes).run() => (),
-                }
+        loop {
+            self.told.set(v1::Pools::default(), Vec::new());
+            leadership.clone().leads().await;
+            let Ok(term) = leadership.term() else {
+                // The replica may have stopped.
+                tokio::time::sleep(PERIOD).await;
+                continue;
+            };
+            tokio::select! {
+                _ = term.over() => (),
+                () = Keeper::new(&self, &kubernetes).run() => (),
             }
-        };
-        stop.run_until_cancelled(terms).await;
-        Ok(())
+        }
     }
 }
 

@@ -1,6 +1,5 @@
 //! What a coordinator is made of, and how its data directory is opened.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -70,14 +69,9 @@ pub(super) struct Parts {
     pub(super) shares_origin: bool,
     pub(super) secured: Secured,
     pub(super) connections: Arc<Connections>,
-    pub(super) sources_are_local: bool,
-    pub(super) finished_runs_kept: usize,
-    pub(super) data_dir: PathBuf,
     pub(super) disk: Disk,
     pub(super) backups: Option<Hourly>,
     pub(super) costs: CostsService,
-    pub(super) unplaceable: Duration,
-    pub(super) agent_away: Duration,
 }
 
 pub(super) struct Opened {
@@ -182,13 +176,8 @@ pub(super) fn open(config: &Config, joined: Option<Joined>) -> anyhow::Result<Op
         shares_origin: config.shares_origin(),
         secured,
         connections: Arc::default(),
-        sources_are_local: config.sources_are_local,
-        finished_runs_kept: config.finished_runs_kept,
-        data_dir: dir.clone(),
         disk,
         backups,
-        unplaceable: Duration::from_millis(config.unplaceable_ms),
-        agent_away: Duration::from_millis(config.agent_away_ms),
     };
     Ok(Opened { parts, thread, notices, outbound })
 }

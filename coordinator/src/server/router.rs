@@ -103,7 +103,7 @@ impl Coordinator {
             waits: Waits::new(&parts.sessions, &parts.leadership, &parts.pools),
             mirror,
             prices: Arc::clone(&parts.costs.prices),
-            sources_are_local: parts.sources_are_local,
+            sources_are_local: self.config.sources_are_local,
             disk: parts.disk.clone(),
             tasks: self.streams.clone(),
             stop: stop.clone(),
@@ -149,7 +149,7 @@ impl Coordinator {
         });
         let backups = BackupsServer::new(BackupsService {
             replica: parts.replica.clone(),
-            data_dir: parts.data_dir.clone(),
+            data_dir: self.config.data_dir.clone(),
             shared_origin: parts.documents.front().origin().is_some(),
             tasks: self.streams.clone(),
         });
@@ -157,7 +157,7 @@ impl Coordinator {
         let cache = steading_cas::server::services(parts.documents.front().clone(), access);
         let (_, health) = tonic_health::server::health_reporter();
         // Nobody explores a farm of one, whose user waits while this is built.
-        let explored = (!parts.sources_are_local).then(|| {
+        let explored = (!self.config.sources_are_local).then(|| {
             tonic_reflection::server::Builder::configure()
                 .register_encoded_file_descriptor_set(steading_proto::FILE_DESCRIPTOR_SET)
                 .build_v1()
