@@ -369,6 +369,19 @@ fn the_message_of_a_tree_holds_every_folder_once() {
     assert_eq!(message.root.unwrap().directories.len(), 3);
 }
 
+#[test]
+fn a_file_with_the_bytes_of_a_folder_hides_nothing_in_that_folder() {
+    let store = &Farm::new().store;
+    let file = |digest| Entry::File(FileEntry::with_mode(digest, 0o644));
+    let deep = store.put(DigestFunction::Blake3, b"deep").unwrap();
+    let (mut inner, mut outer) = (Folder::default(), Folder::default());
+    inner.insert("deep", file(deep)).unwrap();
+    outer.insert("copy", file(save(store, &inner).unwrap().root)).unwrap();
+    outer.insert("inner", Entry::Folder(inner)).unwrap();
+    let root = save(store, &outer).unwrap().root;
+    assert!(blobs_below(store, DigestFunction::Blake3, &root).unwrap().contains(&deep));
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 

@@ -210,6 +210,8 @@ pub fn blobs_below(
 ) -> Result<Vec<Digest>, TreeError> {
     let mut reader = Reader::new(store, function);
     let mut blobs = std::collections::HashSet::from([*root]);
+    // Apart from the files: one of those may have a folder's bytes, as in a build tool's own cache.
+    let mut entered = blobs.clone();
     let mut level = vec![*root];
     for _ in 0..=DEPTH_MAX {
         let mut below = Vec::new();
@@ -222,7 +224,8 @@ pub fn blobs_below(
             for node in &message.directories {
                 let digest = wire_digest(node.digest.as_ref()).map_err(malformed)?;
                 // A folder that stands in several places is read once.
-                if blobs.insert(digest) {
+                if entered.insert(digest) {
+                    blobs.insert(digest);
                     below.push(digest);
                 }
             }
