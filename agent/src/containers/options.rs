@@ -309,7 +309,8 @@ fn size(value: &str) -> Result<i64, String> {
 fn duration(value: &str) -> Result<i64, String> {
     let wrong = || format!("`{value}` is no time, as `1m30s` is");
     let (mut rest, mut whole) = (value, Duration::ZERO);
-    while !rest.is_empty() {
+    // As Go reads them: zero alone needs no unit.
+    while !rest.is_empty() && value != "0" {
         let end = rest.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(wrong)?;
         let number: f64 = rest[..end].parse().map_err(|_| wrong())?;
         let units = [
@@ -323,7 +324,8 @@ fn duration(value: &str) -> Result<i64, String> {
         ];
         let unit =
             units.iter().find(|(unit, _)| rest[end..].starts_with(unit)).ok_or_else(wrong)?;
-        whole += Duration::try_from_secs_f64(number * unit.1).map_err(|_| wrong())?;
+        let part = Duration::try_from_secs_f64(number * unit.1).map_err(|_| wrong())?;
+        whole = whole.saturating_add(part);
         rest = &rest[end + unit.0.len()..];
     }
     i64::try_from(whole.as_nanos()).map_err(|_| wrong())
@@ -394,6 +396,12 @@ fn mount(value: &str) -> Result<Mount, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_time_may_be_a_bare_zero_and_not_without_end() {
+        assert_eq!(duration("0"), Ok(0));
+        duration(&format!("{}s", u64::MAX / 2).repeat(3)).unwrap_err();
+    }
 
     #[test]
     fn lines_are_split_as_by_githubs_runner() {

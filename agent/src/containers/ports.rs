@@ -113,6 +113,9 @@ impl Turns {
         who: &str,
         mut wait: impl FnMut(u16, &str),
     ) -> Turn {
+        // For TCP and UDP, or at two addresses: the second lock would wait for the first.
+        ports.sort_unstable();
+        ports.dedup();
         let mut told = false;
         loop {
             let given = self.0.given.notified();
@@ -218,7 +221,7 @@ mod tests {
     async fn jobs_take_turns_at_a_port_and_hear_who_has_it() {
         let turns = Turns::default();
         let first = turns.take(vec![1, 2], "first", |_, _| panic!("nobody has it")).await;
-        drop(turns.take(vec![3], "other", |_, _| panic!("nobody has it")).await);
+        drop(turns.take(vec![3, 6, 3], "other", |_, _| panic!("nobody has it")).await);
         let mut first = Some(first);
         let second = turns.take(vec![2, 4], "second", |port, who| {
             assert_eq!((port, who), (2, "first"));
