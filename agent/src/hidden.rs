@@ -17,38 +17,15 @@ pub fn hidden_main(arguments: impl IntoIterator<Item = OsString>) -> Option<Exit
     if let Some(code) = hooks::main(&name, &arguments) {
         return Some(code);
     }
-    let mut arguments = arguments.into_iter();
-    let first = arguments.next()?;
-    if let Some(code) = native::main(&first) {
-        return Some(code);
-    }
-    if first == supervisor::SUB_COMMAND {
-        let rest: Vec<OsString> = arguments.collect();
-        return Some(supervisor::main(&rest));
-    }
-    if first == containers::OWNER_COMMAND {
-        let rest: Vec<OsString> = arguments.collect();
-        return Some(containers::owner_main(&rest));
-    }
-    if first == supervisor::groups::SUB_COMMAND {
-        let rest: Vec<OsString> = arguments.collect();
-        return Some(supervisor::groups::main(&rest));
-    }
-    if first == containers::USER_COMMAND {
-        let rest: Vec<OsString> = arguments.collect();
-        return Some(containers::user_main(&rest));
-    }
-    if first == containers::DOOR_COMMAND {
-        let rest: Vec<OsString> = arguments.collect();
-        return Some(containers::door_main(&rest));
-    }
-    if first == containers::ENGINE_COMMAND {
-        let rest: Vec<OsString> = arguments.collect();
-        return Some(containers::engine_main(&rest));
-    }
-    if first == sandbox::SUB_COMMAND {
-        let rest: Vec<OsString> = arguments.collect();
-        return Some(sandbox::main(&rest));
-    }
-    None
+    let (first, rest) = arguments.split_first()?;
+    Some(match first.to_str()? {
+        supervisor::SUB_COMMAND => supervisor::main(rest),
+        supervisor::groups::SUB_COMMAND => supervisor::groups::main(rest),
+        containers::OWNER_COMMAND => containers::owner_main(rest),
+        containers::USER_COMMAND => containers::user_main(rest),
+        containers::DOOR_COMMAND => containers::door_main(rest),
+        containers::ENGINE_COMMAND => containers::engine_main(rest),
+        sandbox::SUB_COMMAND => sandbox::main(rest),
+        _ => native::main(first)?,
+    })
 }
