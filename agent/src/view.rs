@@ -84,8 +84,14 @@ struct Made {
     users: (i64, i64),
 }
 
-/// A folder, and when something was last made or removed there.
-type Changed = (PathBuf, i64, i64);
+/// A folder, and its [`stamp`].
+type Changed = (PathBuf, (i64, i64, u64));
+
+/// When something was last made or removed in a folder. That clock may be coarse; the size of a folder
+/// in memory counts its names.
+fn stamp(about: &fs::Metadata) -> (i64, i64, u64) {
+    (about.ctime(), about.ctime_nsec(), about.size())
+}
 
 /// A way into namespaces.
 #[derive(Debug)]
@@ -208,7 +214,9 @@ impl Made {
     fn is_as_it_was(&self) -> bool {
         !self.mounts.were_any()
             && users_changed() == self.users
-            && self.own.as_ref().is_none_or(|own| changes().is_ok_and(|now| now == *own))
+            && self.own.iter().flatten().all(|(folder, was)| {
+                fs::symlink_metadata(folder).is_ok_and(|about| stamp(&about) == *was)
+            })
     }
 }
 
@@ -231,7 +239,7 @@ fn changes() -> io::Result<Vec<Changed>> {
         for entry in fs::read_dir(&folder)? {
             ahead.push(entry?.path());
         }
-        all.push((folder, about.ctime(), about.ctime_nsec()));
+        all.push((folder, stamp(&about)));
     }
     Ok(all)
 }

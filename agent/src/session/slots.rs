@@ -129,10 +129,9 @@ impl Slots {
 
     /// Ends all supervisors. What they run ends with them.
     pub(super) async fn stop(&self) {
-        let slots = std::mem::take(&mut self.state.lock().free);
-        for mut slot in slots.into_iter().chain(self.spoiled()) {
-            slot.discard().await;
-        }
+        let mut slots = std::mem::take(&mut self.state.lock().free);
+        slots.extend(self.spoiled());
+        futures_util::future::join_all(slots.iter_mut().map(Slot::discard)).await;
     }
 }
 

@@ -6,7 +6,9 @@
 use std::fs;
 use std::io;
 
+use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::{Id, WaitPidFlag, waitid};
 use nix::unistd::Pid;
 
 /// Most passes over the tree in which it is stopped: processes that fork while
@@ -16,6 +18,12 @@ const STOP_PASSES_MAX: usize = 100;
 /// All processes below `root`, in no order. What starts or ends meanwhile may be
 /// missing or in it: callers that must be sure repeat until nothing changes.
 pub(crate) fn descendants(root: Pid) -> Vec<Pid> {
+    // Asked before each step and after each job, when there mostly are none.
+    let any =
+        WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT | WaitPidFlag::__WALL;
+    if root == Pid::this() && waitid(Id::All, any) == Err(Errno::ECHILD) {
+        return Vec::new();
+    }
     let mut found = Vec::new();
     let mut open = vec![root];
     while let Some(parent) = open.pop() {
