@@ -4,10 +4,13 @@ use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::super::vfs::{Vfs, VfsFile, read_all};
+use super::super::vfs::{Vfs, VfsFile};
 use super::frame::{self, ALIGN, Position, Promise, Record};
 use super::segment::{Next, number_of, path_of, zero};
 use super::{SEGMENT_BYTES_MIN, Wal, WalError, WalOptions, io_error};
+
+/// How much of a segment is read at once, bytes.
+const READ_BYTES: usize = 32 << 10;
 
 /// What a log held.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -25,7 +28,29 @@ pub struct Recovered {
 struct Segment {
     number: u64,
     file: Box<dyn VfsFile>,
+    /// Most of a segment is zeros, which take no memory as long as nobody touches them.
     bytes: Vec<u8>,
+    /// Behind so many of them all are zeros.
+    used: usize,
+}
+
+impl Segment {
+    fn read(number: u64, file: Box<dyn VfsFile>) -> std::io::Result<Self> {
+        let size = usize::try_from(file.size()?).map_err(std::io::Error::other)?;
+        let (mut bytes, mut piece, mut used) = (vec![0; size], [0; READ_BYTES], 0);
+        for at in (0..size).step_by(READ_BYTES) {
+            let piece = &mut piece[..READ_BYTES.min(size - at)];
+            if file.read_at(at as u64, piece)? < piece.len() {
+                return Err(std::io::ErrorKind::UnexpectedEof.into());
+            }
+            let filled = frame::used(piece);
+            if filled > 0 {
+                used = at + filled;
+                bytes[at..used].copy_from_slice(&piece[..filled]);
+            }
+        }
+        Ok(Self { number, file, bytes, used })
+    }
 }
 
 /// How far reading came.
@@ -95,8 +120,7 @@ fn read_segments(vfs: &dyn Vfs, options: &WalOptions) -> Result<Vec<Segment>, Wa
         }
         let path = path_of(&options.dir, number);
         let file = vfs.open(&path).map_err(io_error("open", &path))?;
-        let bytes = read_all(&*file).map_err(io_error("read", &path))?;
-        files.push(Segment { number, file, bytes });
+        files.push(Segment::read(number, file).map_err(io_error("read", &path))?);
     }
     Ok(files)
 }
@@ -234,7 +258,7 @@ impl Reading {
     fn judge(&mut self, options: &WalOptions, files: &[Segment]) -> Result<(), WalError> {
         for (position, segment) in files.iter().enumerate().skip(self.active) {
             let from = if position == self.active { self.end } else { 0 };
-            let rest = &segment.bytes[from.min(segment.bytes.len())..];
+            let rest = if segment.used > from { &segment.bytes[from..] } else { &[] };
             let later = frame::highest_synced(options.id, rest).unwrap_or(0);
             if later.max(self.proven) > self.seq {
                 return Err(WalError::Damaged {
@@ -243,7 +267,7 @@ impl Reading {
                     seq: self.seq + 1,
                 });
             }
-            self.recovered.torn |= !frame::is_zero(rest);
+            self.recovered.torn |= !rest.is_empty();
         }
         Ok(())
     }
@@ -261,8 +285,7 @@ fn settle(
     let keep = reading.active + 1;
     // One segment of zeros was made ahead; anything else is made again when needed.
     let reusable = files.get(keep).is_some_and(|next| {
-        next.bytes.len() as u64 >= options.segment_bytes.max(SEGMENT_BYTES_MIN)
-            && frame::is_zero(&next.bytes)
+        next.bytes.len() as u64 >= options.segment_bytes.max(SEGMENT_BYTES_MIN) && next.used == 0
     });
     let kept = keep + usize::from(reusable);
     // The newest first, each on its own: a cut in between must not leave a gap.
@@ -282,9 +305,8 @@ fn settle(
 
     let active = &mut files[reading.active];
     let path = path_of(&options.dir, active.number);
-    let (end, size) = (reading.end, active.bytes.len());
+    let (end, used, size) = (reading.end, active.used, active.bytes.len());
     assert_eq!(end % ALIGN, 0, "frames are padded");
-    let used = frame::used(&active.bytes);
     let file = &mut active.file;
     if reading.unproven < end {
         file.write_at(reading.unproven as u64, &active.bytes[reading.unproven..end])

@@ -170,6 +170,28 @@ fn a_truncated_segment_is_refused() {
     assert!(matches!(error, WalError::Inconsistent { .. }), "{error:?}");
 }
 
+#[test]
+fn zeros_in_a_large_segment_hide_neither_entries_nor_damage() {
+    let options = || WalOptions { segment_bytes: 300_000, ..options() };
+    let fs = SimFs::new();
+    let open = || Wal::open(Arc::new(fs.clone()), options()).map(|(_, found)| found);
+    let mut wal =
+        Wal::create(Arc::new(fs.clone()), options(), <_>::default(), <_>::default()).unwrap();
+    let first = wal.at as usize;
+    let written = [entry(1, 1, &[0; 70_000]), entry(2, 1, &[0; 70_000])];
+    written.chunks(1).for_each(|one| wal.append(one, true).unwrap());
+    drop(wal);
+
+    fs.damage(&segment(1), |bytes| bytes[299_999] = 1);
+    for is_torn in [true, false] {
+        let found = open().unwrap();
+        assert_eq!((found.entries == written, found.torn), (true, is_torn));
+    }
+    // The second, far behind, says that the first was on the disk.
+    fs.damage(&segment(1), |bytes| bytes[first..first + 70_000].fill(0));
+    assert!(matches!(open(), Err(WalError::Damaged { .. })));
+}
+
 fn create(fs: &SimFs) -> Wal {
     Wal::create(Arc::new(fs.clone()), options(), Position::default(), Promise::default()).unwrap()
 }
