@@ -14,6 +14,9 @@ const KEYS: usize = 4;
 const LEGS: usize = 250;
 const SAMPLES: usize = 15;
 
+/// Runs that a state has behind it after some months of use.
+const USED_RUNS: usize = 1_000;
+
 /// `stead run` of a pipeline of one `true`: the first run, then warm, executed and cached.
 pub(crate) fn trivial(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let plain = project(scratch, "trivial", "      - run: 'true'\n", 1, 1)?;
@@ -30,13 +33,19 @@ pub(crate) fn trivial(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
         anyhow::ensure!(summary["cacheable"]["executed"] == 0, "a hit was executed: {summary}");
         hits.push(wall);
     }
+    // By now this machine has run one, whether or not it had before.
+    let (again, _) = run(stead, &project(scratch, "trivial-cached-again", CACHED_STEP, 1, 1)?)?;
+    let used = (0..USED_RUNS).map(|_| Ok(run(stead, &plain)?.0));
+    let mut used = used.collect::<anyhow::Result<Vec<_>>>()?.split_off(USED_RUNS / 2);
     report::print(
         "stead_run_trivial",
         &json!({
             "cold_ms": report::ms(cold),
             "executed_p50_ms": report::ms(report::percentile(&mut executed, 0.5)),
             "executed_p90_ms": report::ms(report::percentile(&mut executed, 0.9)),
+            "executed_in_a_used_state_p50_ms": report::ms(report::percentile(&mut used, 0.5)),
             "first_cached_ms": report::ms(fill),
+            "first_cached_in_another_state_ms": report::ms(again),
             "cached_p50_ms": report::ms(report::percentile(&mut hits, 0.5)),
             "cached_p90_ms": report::ms(report::percentile(&mut hits, 0.9)),
             "budget_executed_ms": 150,

@@ -14,7 +14,7 @@ use crate::peers::check_endpoint;
 use crate::pools::PoolsSetting;
 
 /// Smallest segment of the write-ahead log, bytes. One is made larger where a frame needs that.
-const SEGMENT_BYTES_MIN: u64 = 1 << 20;
+const SEGMENT_BYTES_MIN: u64 = 128 << 10;
 /// Largest segment, bytes: it is preallocated, and a start reads the last one whole.
 const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 /// Largest ballast, bytes.
@@ -376,7 +376,7 @@ mod tests {
         check(r#"{"data_dir": ""}"#, "`data_dir` is missing or empty, want a directory");
         check(
             r#"{"data_dir": "/d", "segment_bytes": 1}"#,
-            "`segment_bytes` is 1, want 1048576 to 1073741824",
+            "`segment_bytes` is 1, want 131072 to 1073741824",
         );
         check(
             r#"{"data_dir": "/d", "store_bytes_max": 0}"#,

@@ -44,7 +44,7 @@ const CONNECTIONS_MAX: usize = 8;
 
 /// Segments of the log of a farm of one: it is made and zeroed on a person's disk at the first run,
 /// and read at each.
-const SEGMENT_BYTES: u64 = 1 << 20;
+const SEGMENT_BYTES: u64 = 128 << 10;
 
 /// Ended runs that `stead run` still knows: every start loads them.
 const FINISHED_RUNS_KEPT: usize = 100;
@@ -354,7 +354,9 @@ pub fn lock(data_dir: &Path) -> Result<Flock<File>, Failure> {
     let file = file.with_context(|| format!("cannot open `{}`", path.display()))?;
     match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
         Ok(mut lock) => {
-            let write = lock.set_len(0).and_then(|()| write!(lock, "{}", std::process::id()));
+            // Over the one before: to cut a file to nothing waits for the disk.
+            let holder = format!("{:<1$}", std::process::id(), PID_BYTES_MAX as usize);
+            let write = lock.write_all(holder.as_bytes());
             write.with_context(|| format!("cannot write `{}`", path.display()))?;
             Ok(lock)
         }
