@@ -43,7 +43,10 @@ pub struct Cli {
     pub verb: Verb,
 }
 
+// Only the verb that is said gets its options built. A doc comment on a struct of options would then
+// replace that verb's line in its own help, so those have plain ones.
 #[derive(Debug, Subcommand)]
+#[command(defer = true)]
 pub enum Verb {
     /// Run a pipeline on this machine, with a whole farm inside this process
     Run(Run),
@@ -154,7 +157,7 @@ pub enum Verb {
     Man(crate::reference::Man),
 }
 
-/// What is submitted, and as what.
+// What is submitted, and as what.
 #[derive(Args, Clone, Debug)]
 pub struct Submission {
     /// The pipeline's file or its name alone, or a folder that holds one; by default it is looked for
@@ -253,7 +256,7 @@ pub enum Trust {
     Foreign,
 }
 
-/// Which farm is spoken to, or else the state of `stead run`.
+// Which farm is spoken to, or else the state of `stead run`.
 #[derive(Args, Clone, Debug)]
 pub struct Coordinated {
     #[command(flatten)]
@@ -264,7 +267,7 @@ pub struct Coordinated {
     pub data_dir: Option<PathBuf>,
 }
 
-/// Which farm is spoken to. What is said here is stronger than the environment.
+// Which farm is spoken to. What is said here is stronger than the environment.
 #[derive(Args, Clone, Debug, Default)]
 pub struct Farm {
     /// https://HOST:PORT, unix:/PATH or http://127.0.0.1:PORT; of several coordinators any,

@@ -145,7 +145,7 @@ pub enum Foreign {
     Also,
 }
 
-/// Where actions come from, and what runs them.
+// Where actions come from, and what runs them.
 #[derive(Args, Clone, Debug, Default)]
 pub struct Actions {
     /// Where the repositories of actions are; may be repeated, the first pattern that matches

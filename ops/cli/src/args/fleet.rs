@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 
 use super::{Agent, Farm};
 
-/// `stead agent`: serving, or one of the verbs.
+// `stead agent`: serving, or one of the verbs.
 #[derive(Args, Debug)]
 pub struct AgentOf {
     #[command(subcommand)]

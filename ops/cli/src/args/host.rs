@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-/// Kept in the state for `stead retry`, so that nothing secret belongs here.
+// Kept in the state for `stead retry`, so that nothing secret belongs here.
 #[derive(Args, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Host {
     /// Jobs that run at once [default: one per core]

@@ -8,6 +8,16 @@ fn the_command_line_is_consistent() {
 }
 
 #[test]
+fn a_verbs_own_help_begins_with_its_line_in_the_list_of_all() {
+    let (listed, mut built) = (Cli::command(), Cli::command());
+    built.build();
+    for (listed, built) in listed.get_subcommands().zip(built.get_subcommands()) {
+        assert_eq!(listed.get_about(), built.get_about(), "a doc comment on a struct of options?");
+        assert_eq!(listed.get_arguments().count(), 0, "every start builds those of {listed}");
+    }
+}
+
+#[test]
 fn what_is_valid_parses_and_what_is_not_is_bad_usage() {
     let valid = [
         "run",

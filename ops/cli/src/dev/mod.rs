@@ -57,7 +57,7 @@ const GROUP_MAX: Duration = Duration::from_secs(60);
 /// Between two looks at the group that comes about.
 const LOOK_PERIOD: Duration = Duration::from_millis(100);
 
-/// A farm of several processes.
+// A farm of several processes.
 #[derive(clap::Args, Debug)]
 pub struct Dev {
     /// Coordinators; an odd number of them decides together

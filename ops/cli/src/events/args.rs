@@ -43,7 +43,7 @@ pub enum ForgeVerb {
     Remove { name: String },
 }
 
-/// How repositories at a forge are heard.
+// How repositories at a forge are heard.
 #[derive(Args, Debug)]
 pub struct Connection {
     /// Of FORGE:OWNER/NAME: how often the forge is asked what no hook told [default: 10m; without a hook 1m]

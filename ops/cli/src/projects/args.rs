@@ -152,7 +152,7 @@ pub enum Right {
     Manage,
 }
 
-/// Whose secrets, variables or events, and how they are told.
+// Whose secrets, variables or events, and how they are told.
 #[derive(Args, Debug)]
 pub struct Of {
     /// Of which project

@@ -89,7 +89,7 @@ pub struct Aliases {
     pub mail: Vec<String>,
 }
 
-/// What is said of a request to deploy, if not yes.
+// What is said of a request to deploy, if not yes.
 #[derive(Args, Debug)]
 pub struct Word {
     /// Of a request: only if it is for this digest, or one that begins so; then nothing is asked
