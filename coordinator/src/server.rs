@@ -399,8 +399,8 @@ impl Coordinator {
         });
     }
 
-    /// A task that may be ended anywhere, and is dropped at the stop. One that asks the object store
-    /// has to be: a bucket that does not answer is waited for longer than [`STOP`].
+    /// A task that may be ended anywhere, and is dropped at the stop: a bucket that does not answer,
+    /// say, would be waited for longer than [`STOP`].
     fn task_cut_off(
         &self,
         name: &'static str,

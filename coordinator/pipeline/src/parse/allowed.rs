@@ -40,7 +40,9 @@ pub(super) const CONTAINER_ENV: Allowed = plain(STEP_CONTEXTS);
 pub(super) const JOB_DEFAULTS: Allowed =
     plain(&["github", "inputs", "vars", "strategy", "matrix", "needs", "env"]);
 /// `url` of an environment.
-pub(super) const URL: Allowed = plain(STEP_IF.contexts);
+pub(super) const URL: Allowed = plain(&[
+    "github", "inputs", "vars", "needs", "strategy", "matrix", "steps", "job", "runner", "env",
+]);
 /// `outputs` of a job.
 pub(super) const OUTPUTS: Allowed = plain(STEP_CONTEXTS);
 /// Everything of a step but its `if`.
