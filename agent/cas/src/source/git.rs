@@ -1,6 +1,7 @@
 //! A source in a git repository, as git itself tells it.
 
 use std::collections::{BTreeSet, HashMap};
+use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
@@ -14,6 +15,27 @@ const SUBMODULE_DEPTH_MAX: usize = 16;
 /// Modes in git's index.
 const MODE_EXECUTABLE: &str = "100755";
 const MODE_SUBMODULE: &str = "160000";
+
+/// Where git keeps a repository, found without starting it.
+#[derive(Debug)]
+pub struct GitDirs {
+    /// Has `HEAD`.
+    pub own: PathBuf,
+    /// Has what all worktrees share: `config`, `objects`, `shallow`.
+    pub common: PathBuf,
+}
+
+impl GitDirs {
+    /// `top` holds a `.git`, which in a linked worktree or a submodule is a file that leads on.
+    pub fn of(top: &Path) -> Self {
+        let led = |from: &Path, file: &str, prefix: &[u8]| {
+            let text = std::fs::read(from.join(file)).ok()?;
+            Some(from.join(OsStr::from_bytes(text.strip_prefix(prefix)?.trim_ascii_end())))
+        };
+        let own = led(top, ".git", b"gitdir: ").unwrap_or_else(|| top.join(".git"));
+        Self { common: led(&own, "commondir", b"").unwrap_or_else(|| own.clone()), own }
+    }
+}
 
 /// Lists the folder's part of its repository; none if it is in none. `refs` are patterns of
 /// those that the caller wants to know.

@@ -19,7 +19,7 @@ use tempfile::TempDir;
 use super::memory::{Memory, Pack};
 use super::program::Git;
 use super::repository::{Depth, INDEX, OBJECTS, is_ref};
-use super::{SourceError, State};
+use super::{GitDirs, SourceError, State};
 use crate::blobs::held_tree;
 use crate::name::os;
 use crate::store::Store;
@@ -77,6 +77,8 @@ pub(super) fn take(
 ) -> Result<Option<Digest>, SourceError> {
     let commit = wanted.commit.as_ref().or(state.head.as_ref());
     let (Some(top), Some(commit)) = (state.top.as_deref(), commit) else { return Ok(None) };
+    let common = GitDirs::of(top).common;
+    let cut = std::fs::read_to_string(common.join("shallow")).unwrap_or_default();
     let key = {
         let mut key = blake3::Hasher::new();
         let mut field = |bytes: &[u8]| {
@@ -86,6 +88,7 @@ pub(super) fn take(
         field(commit.as_bytes());
         field(format!("{:?} {:?}", wanted.depths, wanted.tag()).as_bytes());
         field(&state.refs);
+        field(cut.as_bytes());
         key.finalize().to_hex().to_string()
     };
     let mut known = Memory::load(memory);
@@ -96,7 +99,9 @@ pub(super) fn take(
     }
     let scratch = TempDir::new().map_err(|source| SourceError::Scratch { source })?;
     let git = Git::at(top, top)?;
-    let taking = Taking { store, git, scratch: scratch.path(), state, wanted, commit };
+    let (objects, cut) = (&common.join(OBJECTS), &cut);
+    let taking =
+        Taking { store, git, objects, cut, scratch: scratch.path(), state, wanted, commit };
     let repository = taking.take(files, &mut known)?;
     known.remember(key, repository);
     known.save(memory);
@@ -106,6 +111,10 @@ pub(super) fn take(
 struct Taking<'a> {
     store: &'a Store,
     git: Git<'a>,
+    /// The person's folder of objects.
+    objects: &'a Path,
+    /// Where their own history ends, if it is not all there: a commit a line.
+    cut: &'a str,
     scratch: &'a Path,
     state: &'a State,
     wanted: &'a History,
@@ -127,7 +136,7 @@ impl Taking<'_> {
                 .git
                 .failed("rev-parse", format!("there is no commit `{}`", self.commit)));
         }
-        let cut = self.cut_already()?;
+        let cut = self.cut.lines().map(str::to_owned).collect();
         let refs = self.refs()?;
         let mut folder = Folder::default();
         let (mut roots, mut shallow) = (BTreeSet::from([self.commit.to_owned()]), BTreeSet::new());
@@ -169,15 +178,6 @@ impl Taking<'_> {
     fn file(&self, bytes: &[u8]) -> Result<Entry, SourceError> {
         let digest = self.store.put(FUNCTION, bytes).map_err(tree::TreeError::Store)?;
         Ok(Entry::File(FileEntry::with_mode(digest, 0o644)))
-    }
-
-    /// Where the person's own history ends, if it is not all there.
-    fn cut_already(&self) -> Result<BTreeSet<String>, SourceError> {
-        let path =
-            self.git.run("rev-parse", &["--path-format=absolute", "--git-path", "shallow"])?;
-        let path = String::from_utf8_lossy(&path);
-        let text = std::fs::read_to_string(path.trim_end_matches('\n')).unwrap_or_default();
-        Ok(text.lines().map(str::to_owned).collect())
     }
 
     /// The refs that a clone of the person's repository would get. What the forge is known to
@@ -322,7 +322,11 @@ impl Taking<'_> {
         input: &str,
         objects: Option<&Path>,
     ) -> Result<Option<Pack>, SourceError> {
-        let place = tempfile::tempdir_in(self.scratch);
+        // Git writes a pack among the objects and renames it, which works within one file system.
+        // What a killed process leaves under such a name `git gc` removes. Where nothing may be
+        // written, git says so.
+        let place = TempDir::with_prefix_in("tmp_objdir-", objects.unwrap_or(self.objects));
+        let place = place.or_else(|_| TempDir::new_in(self.scratch));
         let place = place.map_err(|source| SourceError::Scratch { source })?;
         let base = place.path().join("pack");
         let base = base.to_string_lossy();

@@ -36,6 +36,7 @@ use crate::tree::{
 };
 use steading_model::Digest;
 
+pub use git::GitDirs;
 pub use history::History;
 pub use repository::{Depth, Head, lay_out, quoted};
 

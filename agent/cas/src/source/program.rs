@@ -126,6 +126,8 @@ impl<'a> Git<'a> {
             // Neither a program of the repository's choice nor a lock that gets in the way.
             .args(["-c", "core.fsmonitor=false", "-c", "core.quotePath=false"])
             .arg("--no-optional-locks")
+            // What is packed at once is one pack.
+            .args(["-c", "pack.packSizeLimit=0"])
             .env("GIT_NO_REPLACE_OBJECTS", "1")
             .env("LC_ALL", "C");
         if let Some(top) = self.foreign {

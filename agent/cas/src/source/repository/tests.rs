@@ -250,6 +250,11 @@ fn repositories_of_every_kind_are_sources() {
             assert_eq!(count, want, "{kind} {depth:?}");
             job.git(&["diff", "HEAD", "--exit-code"]);
         }
+        if kind == "shallow" {
+            person.checkout(Depth::ALL);
+            person.git(&["fetch", "-q", "--unshallow"]);
+            assert_eq!(person.checkout(Depth::ALL).git(&["rev-list", "--count", "HEAD"]), "4");
+        }
     }
     // A linked worktree on another branch, and nothing checked out but a commit.
     let linked = origin.dir.path().join("linked");
@@ -259,6 +264,17 @@ fn repositories_of_every_kind_are_sources() {
     assert_eq!(job.git(&["log", "-1", "--format=%s"]), "a 3");
     origin.git(&["checkout", "-q", "--detach", "HEAD~2"]);
     assert_eq!(origin.checkout(Depth::COMMIT).git(&["log", "--format=%s"]), "a 2");
+}
+
+#[test]
+fn neither_another_file_system_nor_a_limit_of_packs_is_in_the_way() {
+    let Ok(elsewhere) = TempDir::new_in("/dev/shm") else { return println!("skipped: no shm") };
+    let person = Person { source: elsewhere.path().to_owned(), ..Person::new() };
+    person.git(&["init", "-q", "-b", "main"]);
+    person.git(&["config", "pack.packSizeLimit", "1m"]);
+    let noise = (0..40_000).map(|n: u32| blake3::hash(&n.to_le_bytes()).to_string());
+    person.commit("large", &noise.collect::<String>());
+    person.checkout(Depth::COMMIT).git(&["fsck", "--strict"]);
 }
 
 #[test]
