@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
+use steading_cas::source::GitDirs;
 use steading_pipeline::Trigger;
 use steading_pipeline::event::{self, NoMatch};
 use steading_proto::v1;
@@ -13,6 +14,24 @@ use crate::find;
 
 /// How GitHub spells the commit before the first one.
 const SHA_NONE: &str = "0000000000000000000000000000000000000000";
+
+/// What tells the default branch, the surest first.
+const DEFAULTS: [&str; 5] = [
+    "refs/remotes/origin/HEAD",
+    "refs/heads/main",
+    "refs/heads/master",
+    "refs/remotes/origin/main",
+    "refs/remotes/origin/master",
+];
+
+/// A commit, as `git log` is asked for it.
+const COMMIT: &str = "--format=%H%x00%T%x00%cI%x00%an%x00%ae%x00%cn%x00%ce%x00%B";
+
+/// A ref and the one that it stands for, then the fields of [`COMMIT`].
+const REF: &str = "--format=%(refname)%00%(symref)%00%(objectname)%00%(tree)%00\
+    %(committerdate:iso-strict)%00%(authorname)%00%(authoremail:trim)%00%(committername)%00\
+    %(committeremail:trim)%00%(contents)%00";
+const REF_FIELDS: usize = 10;
 
 /// What the source's repository is asked for.
 #[derive(Debug, Default)]
@@ -32,42 +51,64 @@ impl Known {
             .to_owned()
     }
 
-    /// `commit`: empty for the one that is checked out.
+    /// `commit`: empty for the one that is checked out. On a branch that takes one process, of
+    /// which each start pays some 2 ms.
     pub fn of(source: &Path, commit: &str) -> Self {
-        let branches = ["refs/remotes/origin/HEAD", "refs/heads/main", "refs/heads/master"];
-        let ask = [&["for-each-ref", "--format=%(refname) %(symref)"], &branches[..]].concat();
+        let head = head(source).filter(|_| commit.is_empty()).unwrap_or_default();
+        let branch = head.trim_end().strip_prefix("ref: ");
+        let ask = [&["for-each-ref", REF, "--"], &DEFAULTS[..], branch.as_slice()].concat();
         let found = git(source, &ask).unwrap_or_default();
-        let of = |name: &str| {
-            let line = found.lines().find_map(|line| line.strip_prefix(name))?.trim();
-            let name = if line.is_empty() { name } else { line };
+        let fields: Vec<&str> = found.split('\0').collect();
+        let row = |name: &str| {
+            fields.as_chunks::<REF_FIELDS>().0.iter().find(|row| row[0].trim() == name)
+        };
+        let default_branch = DEFAULTS.into_iter().find_map(|name| {
+            let name = Some(row(name)?[1]).filter(|it| !it.is_empty()).unwrap_or(name);
             let name = name.strip_prefix("refs/remotes/origin/").unwrap_or(name);
             Some(name.trim_start_matches("refs/heads/").to_owned())
-        };
-        let default_branch = branches.iter().find_map(|name| of(name));
-        let format = "--format=%H%x00%T%x00%cI%x00%an%x00%ae%x00%cn%x00%ce%x00%B";
-        let commit = if commit.is_empty() { "HEAD" } else { commit };
-        let said = git(source, &["log", "-1", format, commit, "--"]).unwrap_or_default();
-        let parts: Vec<&str> = said.trim_end().splitn(8, '\0').collect();
-        let head = match parts[..] {
-            [id, tree, time, author, author_email, committer, committer_email, message] => {
-                Some(json!({
-                    "id": id,
-                    "tree_id": tree,
-                    "distinct": true,
-                    "message": message,
-                    "timestamp": time,
-                    "author": { "name": author, "email": author_email },
-                    "committer": { "name": committer, "email": committer_email },
-                }))
-            }
-            _ => None,
-        };
+        });
+        // Only `git log` converts a commit that was written in another encoding.
+        let own = branch.and_then(row).filter(|_| !found.contains(char::REPLACEMENT_CHARACTER));
+        let head = own.and_then(|row| commit_of(&row[2..])).or_else(|| {
+            let commit = if commit.is_empty() { "HEAD" } else { commit };
+            let ask =
+                ["log", "-1", "--no-show-signature", "--encoding=UTF-8", COMMIT, commit, "--"];
+            commit_of(&git(source, &ask)?.split('\0').collect::<Vec<_>>())
+        });
         Self { default_branch, head }
     }
 }
 
+fn commit_of(fields: &[&str]) -> Option<Value> {
+    let [id, tree, time, author, author_email, committer, committer_email, message] = fields else {
+        return None;
+    };
+    Some(json!({
+        "id": id,
+        "tree_id": tree,
+        "distinct": true,
+        "message": message.trim_end(),
+        "timestamp": time,
+        "author": { "name": author, "email": author_email },
+        "committer": { "name": committer, "email": committer_email },
+    }))
+}
+
+/// `refs/tags/NAME` of the commit, where no branch is checked out. `commit`: as in [`Known::of`].
+pub fn tag(source: &Path, commit: &str) -> Option<String> {
+    head(source).filter(|head| !head.starts_with("ref: "))?;
+    let commit = if commit.is_empty() { "HEAD" } else { commit };
+    let name = git(source, &["describe", "--tags", "--exact-match", commit])?;
+    Some(format!("refs/tags/{}", name.trim_end()))
+}
+
+/// The text of the file `HEAD`.
+fn head(source: &Path) -> Option<String> {
+    std::fs::read_to_string(GitDirs::of(find::repository_of(source)?).own.join("HEAD")).ok()
+}
+
 /// What git says in a folder; nothing where there is none, or no repository.
-fn git(folder: &Path, arguments: &[&str]) -> Option<String> {
+pub fn git(folder: &Path, arguments: &[&str]) -> Option<String> {
     find::repository_of(folder)?;
     let mut command = Command::new("git");
     command.arg("-C").arg(folder).args(arguments).stdin(Stdio::null()).stderr(Stdio::null());
@@ -116,6 +157,8 @@ pub fn payload(request: &v1::SubmitRequest, known: Known) -> Value {
 pub fn ref_of(event_name: &str, payload: &[u8]) -> Option<String> {
     let payload: Value = serde_json::from_slice(payload).ok()?;
     match event_name {
+        "push" => payload["ref"].as_str().filter(|it| it.starts_with("refs/")).map(str::to_owned),
+        "release" => Some(format!("refs/tags/{}", payload["release"]["tag_name"].as_str()?)),
         "pull_request" => {
             let number = payload.get("number").or_else(|| payload.pointer("/pull_request/number"));
             Some(format!("refs/pull/{}/merge", number?.as_u64()?))
@@ -149,8 +192,45 @@ pub fn not_started(
 }
 
 #[cfg(test)]
-mod tests {
+pub mod tests {
     use super::*;
+
+    #[test]
+    fn a_commit_is_told_alike_by_its_branch_and_by_its_name_whatever_the_settings() {
+        let dir = repository();
+        let dir = dir.path();
+        let signature = "\ngpgsig -----BEGIN SSH SIGNATURE-----\n -----END SSH SIGNATURE-----\n\n";
+        let signed =
+            git(dir, &["cat-file", "commit", "HEAD"]).unwrap().replacen("\n\n", signature, 1);
+        std::fs::write(dir.join("signed"), signed).unwrap();
+        let id = git(dir, &["hash-object", "-w", "-t", "commit", "signed"]).unwrap();
+        gits(dir, &format!("update-ref HEAD {}", id.trim()));
+        gits(dir, "config log.showSignature true; config i18n.logOutputEncoding latin1");
+        let head = Known::of(dir, "").head.unwrap();
+        assert_eq!([&head["id"], &head["message"]], [id.trim(), "café\n\nmore"]);
+        assert_eq!(Known::of(dir, "HEAD").head, Some(head));
+    }
+
+    #[test]
+    fn the_default_branch_and_a_tag_that_is_checked_out_are_found() {
+        let dir = repository();
+        for (commands, default, want) in [
+            ("branch main/fix; tag -am v v1", "master", None),
+            ("branch -m topic; update-ref refs/remotes/origin/main HEAD", "main", None),
+            ("checkout v1", "main", Some("refs/tags/v1")),
+            ("commit --allow-empty -m two", "main", None),
+        ] {
+            gits(dir.path(), commands);
+            assert_eq!(Known::of(dir.path(), "").default_branch.unwrap(), default, "{commands}");
+            assert_eq!(tag(dir.path(), "").as_deref(), want, "{commands}");
+        }
+    }
+
+    #[test]
+    fn a_push_and_a_release_name_their_ref() {
+        assert_eq!(ref_of("push", br#"{"ref":"refs/tags/v1"}"#).unwrap(), "refs/tags/v1");
+        assert_eq!(ref_of("release", br#"{"release":{"tag_name":"v"}}"#).unwrap(), "refs/tags/v");
+    }
 
     #[test]
     fn a_pull_request_is_built_as_it_would_be_merged() {
@@ -175,5 +255,21 @@ mod tests {
         assert_eq!(payload["ref"], "refs/heads/main");
         assert_eq!(payload["head_commit"]["id"], "abc");
         assert_eq!(payload["repository"]["owner"]["login"], "acme");
+    }
+
+    /// Runs these commands of git, which `; ` separates.
+    pub fn gits(folder: &Path, commands: &str) {
+        for command in commands.split("; ") {
+            let words = format!("-c user.name=a -c user.email=a@b {command}");
+            git(folder, &words.split(' ').collect::<Vec<_>>()).expect(command);
+        }
+    }
+
+    /// A repository with one commit on `master`.
+    pub fn repository() -> tempfile::TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join(".git")).unwrap();
+        gits(dir.path(), "init -b master; commit --allow-empty -m café -m more");
+        dir
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::Value;
 use steading_agent::{ActionSource, Commits, fetch_workflow};
 use steading_cas::Store;
-use steading_cas::source::{self, Depth, Files, History, Source, SourceError};
+use steading_cas::source::{self, Depth, Files, GitDirs, History, Source, SourceError};
 use steading_cas::tree::TreeError;
 use steading_model::{RunId, limits};
 use steading_pipeline::job::ACTIONS_LABEL;
@@ -96,7 +96,7 @@ pub fn prepare(
     let uses_actions = steps().any(|step| step.label() == Some(ACTIONS_LABEL));
     let caches = steps().any(|step| step.cache.is_some());
     let remote = remote(&found.source);
-    let request = v1::SubmitRequest {
+    let mut request = v1::SubmitRequest {
         project: args.project.clone(),
         request_id: steading_base::uuid(),
         file: found.name.clone(),
@@ -116,6 +116,7 @@ pub fn prepare(
         secrets: pairs::secrets(&args.secrets, |name| std::env::var_os(name))?,
         ..Default::default()
     };
+    name_ref(&mut request, &found.source);
     let history = history(&depths, &request);
     let (source, wanted) = (found.source.clone(), history.clone());
     let files = Some(std::thread::spawn(move || Files::of(&source, &wanted)));
@@ -140,6 +141,17 @@ fn fetch(sources: &[ActionSource], name: &str, commits: &Commits) -> Result<Stri
     };
     let fetched = std::thread::scope(|scope| scope.spawn(fetch).join());
     fetched.unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
+/// Takes the ref from the event or a tag that is checked out, where none was said. Nobody vouches
+/// for such a one, unless it is a pull request's, which is never trusted.
+fn name_ref(request: &mut v1::SubmitRequest, source: &Path) {
+    request.ref_is_known = !request.r#ref.is_empty();
+    if request.r#ref.is_empty() {
+        let of_event = played::ref_of(&request.event_name, &request.event_payload);
+        request.ref_is_known = of_event.is_some() && request.event_name.starts_with("pull_request");
+        request.r#ref = of_event.or_else(|| played::tag(source, &request.sha)).unwrap_or_default();
+    }
 }
 
 fn history(depths: &[Depth], request: &v1::SubmitRequest) -> History {
@@ -173,13 +185,14 @@ impl Prepared {
             eprintln!("warning: jobs get no `.git`: {}", crate::text::clean(why));
         }
         if request.r#ref.is_empty() {
-            let of_event = played::ref_of(&request.event_name, &request.event_payload);
-            request.r#ref = of_event.unwrap_or_default();
-        }
-        request.ref_is_known = !request.r#ref.is_empty() || source.git_ref.is_some();
-        if request.r#ref.is_empty() {
+            if source.git_ref.is_none() && source.head.is_some() {
+                out::tell(format!(
+                    "note: no branch is checked out: the run is of {REF_DEFAULT}, unless `--ref` names another\n"
+                ));
+            }
             request.r#ref = source.git_ref.clone().unwrap_or_else(|| REF_DEFAULT.to_owned());
         }
+        request.ref_is_known |= source.git_ref.as_ref() == Some(&request.r#ref);
         if request.sha.is_empty() {
             request.sha = source.head.clone().unwrap_or_default();
         }
@@ -283,7 +296,7 @@ fn actor() -> String {
     name.filter(|name| !name.is_empty()).unwrap_or_else(|| "local".to_owned())
 }
 
-/// `owner/name` of the tree: what its remote `origin` says, else `local/FOLDER`.
+/// `owner/name` of the tree: what its remote says, else `local/FOLDER`.
 fn repository(source: &Path, remote: Option<&str>) -> String {
     remote.and_then(name_of).unwrap_or_else(|| {
         let folder = source.file_name().map(|name| name.to_string_lossy().into_owned());
@@ -291,23 +304,32 @@ fn repository(source: &Path, remote: Option<&str>) -> String {
     })
 }
 
-/// `remote.origin.url` of the tree's repository.
+/// The URL of the remote `origin` of the tree's repository, or of its only one.
 fn remote(source: &Path) -> Option<String> {
-    // A linked worktree has its configuration elsewhere; it is then called by its folder.
-    let config = find::repository_of(source)?.join(".git/config");
+    let config = GitDirs::of(find::repository_of(source)?).common.join("config");
     let config = std::fs::read_to_string(config).ok()?;
-    let section = config.split_once("[remote \"origin\"]")?.1;
+    let sections = config.split("[remote \"").skip(1).filter_map(|it| it.split_once("\"]"));
+    let (name, section) = match &sections.collect::<Vec<_>>()[..] {
+        [only] => *only,
+        several => *several.iter().find(|(name, _)| *name == "origin")?,
+    };
     let url = section
         .lines()
         .take_while(|line| !line.starts_with('['))
-        .find_map(|line| line.trim().strip_prefix("url")?.trim_start().strip_prefix('='))?;
-    Some(url.trim().to_owned())
+        .find_map(|line| line.trim().strip_prefix("url")?.trim_start().strip_prefix('='))?
+        .trim();
+    if !url_of(url).is_empty() {
+        return Some(url.to_owned());
+    }
+    // It may be short for another by `url.BASE.insteadOf`, where people keep tokens, too.
+    let long = played::git(source, &["remote", "get-url", "--", name]).map(|it| url_of(it.trim()));
+    long.filter(|it| !it.is_empty() && !it.contains(['?', '@'])).or_else(|| Some(url.to_owned()))
 }
 
 /// The last two parts of a URL's path.
 fn name_of(url: &str) -> Option<String> {
     let path = url.trim_end_matches('/').trim_end_matches(".git");
-    let mut parts = path.rsplit(['/', ':']);
+    let mut parts = path.rsplit(['/', ':', '@']);
     let (name, owner) = (parts.next()?, parts.next()?);
     (!name.is_empty() && !owner.is_empty()).then(|| format!("{owner}/{name}"))
 }
@@ -343,11 +365,39 @@ mod tests {
     use super::*;
 
     #[test]
+    fn nobody_vouches_for_a_ref_that_only_a_payload_or_a_tag_names() {
+        let dir = played::tests::repository();
+        played::tests::gits(dir.path(), "tag v1; checkout v1");
+        for (payload, want) in [("", "refs/tags/v1"), (r#"{"ref":"refs/heads/a"}"#, "refs/heads/a")]
+        {
+            let (event_name, event_payload) = ("push".into(), payload.into());
+            let mut request = v1::SubmitRequest { event_name, event_payload, ..Default::default() };
+            name_ref(&mut request, dir.path());
+            assert_eq!((&*request.r#ref, request.ref_is_known), (want, false));
+        }
+    }
+
+    #[test]
+    fn a_remote_is_found_from_a_worktree_under_any_name_and_without_its_token() {
+        let dir = played::tests::repository();
+        for (commands, want) in [
+            ("worktree add linked; remote add up f:a/b", Some("f:a/b")),
+            ("config url.https://me:key@f.example/.insteadOf f:", Some("https://f.example/a/b")),
+            ("remote add other /c", None),
+            ("remote add origin /d", Some("/d")),
+        ] {
+            played::tests::gits(dir.path(), commands);
+            assert_eq!(remote(&dir.path().join("linked")).as_deref(), want, "{commands}");
+        }
+    }
+
+    #[test]
     fn a_repository_is_named_by_its_origin() {
         let table = [
             ("git@github.com:acme/anvil.git", Some("acme/anvil")),
             ("https://github.com/acme/anvil", Some("acme/anvil")),
             ("ssh://git@host:22/deep/acme/anvil.git/", Some("acme/anvil")),
+            ("https://me:key@host/anvil", Some("host/anvil")),
             ("anvil", None),
         ];
         for (url, want) in table {

@@ -78,7 +78,11 @@ fn a_farm_of_one_team_becomes_one_of_several() {
         .said("on apart npm=0 deploy=0 in eu,  None");
     // CI systems check commits out, of whatever branch.
     farm.git("web", "checkout -q --detach");
-    farm.as_("ci", submit).ended(0).said("names no ref").said("npm=8 deploy=0");
+    farm.as_("ci", submit)
+        .ended(0)
+        .said("names no ref")
+        .said("npm=8 deploy=0")
+        .said("no branch is checked out");
     let submit = &format!("{submit} --ref main");
     farm.as_("ci", submit).ended(0).said("npm=8 deploy=8");
     farm.git("web", "-c user.name=a -c user.email=a@b commit -q --allow-empty -m later");
