@@ -136,6 +136,9 @@ impl Watcher {
         let mut changed = state.jobs_of_changed_since(self.run, self.token).filter(is_new);
         let chunk: Vec<&Job> = changed.by_ref().take(JOBS_PER_EVENT_MAX).collect();
         let is_whole = changed.next().is_none();
+        // First, so that a job that was just queued is told with what it waits for.
+        let mut anew = if is_whole && !first { self.told_anew(state, row) } else { Vec::new() };
+        anew.retain(|told| chunk.iter().all(|job| job.id.counter() != told.job_id));
         let mut jobs: Vec<v1::Job> = chunk.iter().map(|job| self.wire(state, job)).collect();
         let last = chunk.last().map_or(0, |job| job.version);
         let run = convert::run(state, row, &self.facts);
@@ -148,9 +151,7 @@ impl Watcher {
             return (Some(v1::WatchRunEvent { token, run: Some(run), jobs }), false);
         }
         jobs.extend(self.progressed(state));
-        if !first {
-            jobs.extend(self.told_anew(state, row));
-        }
+        jobs.extend(anew);
         if jobs.is_empty() && row.version <= self.token && !first {
             return (None, true);
         }
@@ -172,7 +173,7 @@ impl Watcher {
         unchanged.map(|job| self.wire(state, job)).collect()
     }
 
-    /// Queued jobs whose rows did not change, but that wait for something else by now.
+    /// Queued jobs that wait for something else by now.
     fn told_anew(&mut self, state: &State, row: &Run) -> Vec<v1::Job> {
         if row.has_ended() || row.counts.queued() == 0 || self.waits_due > Instant::now() {
             return Vec::new();
@@ -183,8 +184,7 @@ impl Watcher {
         let ids: BTreeSet<&JobId> =
             before.keys().chain(self.waiting.keys()).filter(differs).collect();
         let jobs = ids.into_iter().filter_map(|job| state.job(*job));
-        let unchanged = jobs.filter(|job| job.version <= self.token && job.is_queued());
-        unchanged.map(|job| self.wire(state, job)).collect()
+        jobs.filter(|job| job.is_queued()).map(|job| self.wire(state, job)).collect()
     }
 
     fn wire(&self, state: &State, job: &Job) -> v1::Job {

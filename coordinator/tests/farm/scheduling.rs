@@ -23,17 +23,24 @@ async fn a_job_that_no_agent_can_run_is_told_to_who_watches_and_who_asks() {
     let mut agent = Agent::join(&farm, "a").await;
     let run = farm.submit("r1", IMPOSSIBLE).await;
     agent.work(&farm, &[]).await;
-    let request = v1::WatchRunRequest { run_id: run, token: 0 };
-    let mut events = farm.pipelines().watch_run(request).await.unwrap().into_inner();
-    let waiting = soon("a sentence", async {
-        loop {
-            let event = events.message().await.unwrap().expect("the run goes on");
-            if let Some(job) = event.jobs.iter().find(|job| !job.waiting.is_empty()) {
-                return job.clone();
-            }
+    // Of a second run nothing is queued while the first look at it becomes due.
+    let second = farm.submit("r2", &IMPOSSIBLE.replace("gpu],", "gpu], needs: here,")).await;
+    let offer = agent.offer().await;
+    let lease = agent.accept(&offer).await;
+    let watch = async |run_id| {
+        let request = v1::WatchRunRequest { run_id, token: 0 };
+        farm.pipelines().watch_run(request).await.unwrap().into_inner()
+    };
+    let sentence = async |mut events: tonic::Streaming<v1::WatchRunEvent>| loop {
+        let event = events.message().await.unwrap().expect("the run goes on");
+        if let Some(job) = event.jobs.into_iter().find(|job| !job.waiting.is_empty()) {
+            return job;
         }
-    });
-    let waiting = waiting.await;
+    };
+    let of_second = watch(second).await;
+    let waiting = soon("a sentence", sentence(watch(run).await)).await;
+    agent.complete(lease, farm.put_result(&[])).await.unwrap();
+    assert_eq!(soon("one of a later job", sentence(of_second)).await.waiting, waiting.waiting);
     assert_eq!(waiting.key, "nowhere");
     assert_eq!(waiting.waiting, "no agent has label `gpu`; known labels: ubuntu-latest");
     let told = explain(&farm, run, "").await;
