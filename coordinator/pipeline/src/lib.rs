@@ -34,16 +34,16 @@ pub mod action {
 pub use diagnostic::Diagnostic;
 pub use event::refs_of;
 pub use parse::{
-    Called, ForgePipeline, LOCK_FILE, Locked, Parsed, action_of_forge, calls, gather, of_forge,
-    parse, parse_here, parse_with, yaml_texts,
+    Called, ForgePipeline, LOCK_FILE, Locked, Parsed, action_of_forge, calls, did_you_mean, gather,
+    of_forge, parse, parse_here, parse_with, yaml_texts,
 };
 pub use pipeline::{
     Call, CallSecrets, Concurrency, Defaults, Environment, EventFilter, Input, InputKind, Job,
     Need, Node, Pipeline, RunsOn, Strategy, Trigger,
 };
 pub use plan::{
-    Alone, Deploys, Group, Plan, PlannedJob, RunName, Site, Submission, Verdict, dependencies,
-    plan, run_group,
+    Alone, Deploys, Group, NO_LEG, Plan, PlannedJob, RunName, Site, Submission, Verdict,
+    dependencies, plan, run_group,
 };
 pub use rights::{CacheMode, Level, Permissions};
 pub use stored::{StoredSpec, StoredSpecError};

@@ -9,8 +9,8 @@ use steading_agent::{ActionSource, RunAs};
 use steading_base::blocking;
 use steading_cas::source::Source;
 use steading_model::RunId;
-use steading_pipeline::Alone;
 use steading_pipeline::job::host_labels;
+use steading_pipeline::{Alone, NO_LEG};
 use steading_proto::v1;
 
 use crate::args;
@@ -36,6 +36,9 @@ const ABANDON_MAX: Duration = Duration::from_secs(1);
 /// The file of the state that has the number of the last run, and its [`args::Host`].
 const LAST_RUN: &str = "last-run.json";
 
+const FIRST_CACHED: &str =
+    "the first cached step here reads this machine's tools, which may take a minute";
+
 /// Runs the pipeline with a whole farm inside this process.
 ///
 /// # Errors
@@ -47,7 +50,7 @@ pub async fn run(args: args::Run) -> Result<Ended, Failure> {
     let mut sources = args.actions.sources.clone();
     sources.push(ActionSource::github());
     let prepared = submission::prepare(&args.submission, &event, &sources)?;
-    let mut signals = Signals::catch()?;
+    let mut signals = Signals::catch()?.with_hangup()?;
     let data_dir =
         args.data_dir.clone().unwrap_or_else(|| prepared.found.source.join(local::STATE));
     let mut farm = Farm::start(&data_dir, alone(&args.host)?).await?;
@@ -76,7 +79,7 @@ pub async fn again(
              hint: run the pipeline again; cached steps are not executed again"
         )));
     };
-    let mut signals = Signals::catch()?;
+    let mut signals = Signals::catch()?.with_hangup()?;
     let mut farm = Farm::start(data_dir, alone(&host)?).await?;
     let outcome = async {
         retry(&Coordinators::here(farm.channel()), id).await?;
@@ -87,7 +90,8 @@ pub async fn again(
             .line(format!("{id} goes on with the files that it had; `stead run` takes them anew"));
         let asked = format!("{arguments} {id}");
         let options = Options { verbose: false, cancel_on_signal: true, json: false, asked };
-        let over = to_its_end(&mut farm, id, options, &mut screen, &mut signals, started).await?;
+        let over =
+            to_its_end(&mut farm, id, &host, options, &mut screen, &mut signals, started).await?;
         Ok((over.ended(), over.abandoned))
     };
     let outcome = outcome.await;
@@ -205,10 +209,10 @@ async fn on_farm(
     let json = args.submission.json;
     let mut screen = Screen::new(if json { Stream::Stderr } else { Stream::Stdout });
     screen.prose(&heading(id, &request, &source));
-    if is_first && screen.is_live() {
-        screen.prose(
-            "the first cached step here reads this machine's tools, which may take a minute",
-        );
+    match (is_first, screen.is_live()) {
+        (true, true) => screen.prose(FIRST_CACHED),
+        (true, false) => eprintln!("note: {FIRST_CACHED}"),
+        (false, _) => (),
     }
     let options = Options {
         verbose: args.submission.verbose,
@@ -216,15 +220,12 @@ async fn on_farm(
         json,
         asked: asked(id, args.data_dir.as_deref(), data_dir),
     };
-    let over = to_its_end(farm, id, options, &mut screen, signals, started).await?;
+    let over = to_its_end(farm, id, &args.host, options, &mut screen, signals, started).await?;
     for job in over.view.jobs().filter(|_| args.host.keep) {
         let way_in = steading_agent::way_in(&farm.agent_dir(), job.job_id);
         if way_in.exists() {
             screen.line(format!("a shell where {} worked: {}", clean(&job.name), way_in.display()));
         }
-    }
-    if let Some(why) = over.left_out() {
-        return Err(Failure::usage(format!("no job runs here: {}", clean(why))));
     }
     if let (Some(dir), false) = (&args.artifacts, over.abandoned) {
         for line in
@@ -240,6 +241,7 @@ async fn on_farm(
 async fn to_its_end(
     farm: &mut Farm,
     id: RunId,
+    host: &args::Host,
     options: Options,
     screen: &mut Screen,
     signals: &mut Signals,
@@ -251,6 +253,16 @@ async fn to_its_end(
         over = follow::follow(coordinators, blobs, id, options, screen, signals) => over?,
         error = farm.agent_ended() => return Err(Failure::Farm(error)),
     };
+    if over.ended() == Ended::Success {
+        if let Some(why) = over.left_out() {
+            return Err(Failure::usage(format!("no job runs here: {}", clean(why))));
+        }
+        // Its matrix was not known when the run began.
+        let no_leg = over.view.jobs().find(|job| job.message.contains(NO_LEG));
+        if let Some(job) = no_leg.filter(|_| !host.jobs.is_empty()) {
+            return Err(Failure::usage(clean(&format!("`{}`: {}", job.name, job.message))));
+        }
+    }
     match over.abandoned {
         true => screen.line("left at once; the next run here ends what this one left"),
         false => conclude(screen, &over, json, started)?,

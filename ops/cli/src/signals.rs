@@ -12,6 +12,8 @@ pub const END_WITH_STDIN: &str = "STEADING_END_WITH_STDIN";
 pub struct Signals {
     interrupt: Signal,
     terminate: Signal,
+    /// Heard once: of a terminal that is closed both the shell and the kernel tell.
+    hangup: Option<Signal>,
     /// Resolves, once, with the end of the process that this one is a part of.
     parent: Option<oneshot::Receiver<()>>,
 }
@@ -30,8 +32,23 @@ impl Signals {
         Ok(Self {
             interrupt: signal(SignalKind::interrupt())?,
             terminate: signal(SignalKind::terminate())?,
+            hangup: None,
             parent,
         })
+    }
+
+    /// Catches HUP as well, unless it is ignored, as under `nohup`.
+    ///
+    /// # Errors
+    ///
+    /// As [`Signals::catch`].
+    pub fn with_hangup(self) -> std::io::Result<Self> {
+        let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+        let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
+        let ignored = ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
+        // HUP is the first of all signals.
+        let is_heeded = ignored.is_some_and(|mask| mask & 1 == 0);
+        Ok(Self { hangup: is_heeded.then(|| signal(SignalKind::hangup())).transpose()?, ..self })
     }
 
     /// Resolves with the next signal. Dropping the future loses none.
@@ -39,6 +56,7 @@ impl Signals {
         tokio::select! {
             _ = self.interrupt.recv() => (),
             _ = self.terminate.recv() => (),
+            Some(()) = async { self.hangup.as_mut()?.recv().await } => self.hangup = None,
             () = parent_ended(&mut self.parent) => (),
         }
     }

@@ -136,9 +136,11 @@ impl Summary {
             if some.is_empty() { "none".to_owned() } else { some.join(", ") }
         };
         let Jobs { total, succeeded, failed, cancelled, skipped } = self.jobs;
+        let allowed = self.failures.iter().filter(|it| it.allowed).count() as u64;
         let jobs = told(&[
             (succeeded, "succeeded"),
-            (failed, "failed"),
+            (failed - allowed, "failed"),
+            (allowed, "failed (allowed)"),
             (cancelled, "cancelled"),
             (skipped, "skipped"),
         ]);

@@ -118,3 +118,13 @@ fn who_cannot_reach_an_action_is_told_where_else_it_may_be() {
     let said = Said::of(place.stead(&["run", "p.yml", "--actions", &nowhere]).output().unwrap());
     said.said("hint: `--actions PATTERN=PLACE`").said("whole log: stead logs run-1 a");
 }
+
+#[test]
+fn who_reads_through_a_pipe_hears_why_the_first_cached_step_is_slow() {
+    let place = Place::empty();
+    let step = "{if: false, run: x, x-steading: {cache: true}}";
+    place.write("p.yml", format!("on: push\njobs: {{a: {{runs-on: host, steps: [{step}]}}}}"));
+    let mut run = place.stead(&["run", "p.yml"]);
+    let said = Said::of(run.env("XDG_CACHE_HOME", place.path().join("new")).output().unwrap());
+    assert!(said.err.contains("reads this machine's tools"), "{said}");
+}

@@ -38,12 +38,18 @@ fn one_job_runs_with_what_it_needs_and_no_other() {
     assert_eq!(run(&["--matrix", "os=b", "--matrix", "n=2"]).1, "builds b2, deploys, tests");
     let (said, did) = run(&["--job", "test", "--matrix", "os=c"]);
     assert_eq!(did, "");
-    said.said("no leg of its matrix has the values that were asked for");
+    said.ended(2).said("`build`: no leg of its matrix has the values").said("but `os=a`, `os=b`");
     run(&["--job", "tests"])
         .0
         .ended(2)
         .said("there is no job `tests`, but `build`, `test`, `deploy`");
     run(&["--matrix", "os"]).0.ended(2).said("write --matrix KEY=VALUE");
+    place.replace("ci.yml", "needs: build", "needs: build\n    strategy: {matrix: {p: [v: 1]}}");
+    let (said, did) = run(&["--matrix", "p.v=2"]);
+    assert_eq!(did, "", "{}", said.ended(2).said("but `p.v=1`"));
+    // Known only once `build` has ended.
+    place.replace("ci.yml", "[v: 1]", "[v: '${{ needs.build.result }}']");
+    run(&["--job", "test", "--matrix", "p.v=2"]).0.ended(2).said("but `p.v=success`");
 }
 
 fn did(line: &str) -> Option<String> {

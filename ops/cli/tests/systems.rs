@@ -31,7 +31,8 @@ fn a_job_for_a_label_that_this_machine_lacks_keeps_no_other_from_running() {
     let place = Place::empty();
     let gpu = "  gpu: {runs-on: [self-hosted, GPU], steps: [{run: echo on a gpu}]}\n";
     place.write("p.yml", format!("on: push\njobs:\n{gpu}"));
-    place.run(&["run", "p.yml"]).ended(2).said("no job runs here").said("--labels gpu");
+    let said = place.run(&["run", "p.yml"]).ended(2).said("no job runs here").said("--labels gpu");
+    assert!(!said.out.contains("success"), "{said}");
     place.run(&["run", "p.yml", "--labels", "gpu"]).ended(0);
     let own = "  own: {runs-on: [self-hosted, Linux], steps: [{run: echo on my own}]}\n";
     place.write("p.yml", format!("on: push\njobs:\n{gpu}{own}"));

@@ -35,6 +35,7 @@ use library::Library;
 pub use library::{Called, calls, gather};
 use lock::Lock;
 pub use lock::{LOCK_FILE, Locked};
+pub use names::did_you_mean;
 use reader::{Fields, Reader, diagnostic};
 use yaml::{Node, Place};
 

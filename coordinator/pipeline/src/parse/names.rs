@@ -23,7 +23,7 @@ pub(super) fn list<'s>(names: impl Iterator<Item = &'s str>) -> String {
 }
 
 /// The name among `known` that was probably meant.
-pub(super) fn did_you_mean<S: AsRef<str>>(name: &str, known: &[S]) -> Option<String> {
+pub fn did_you_mean<S: AsRef<str>>(name: &str, known: &[S]) -> Option<String> {
     let wanted = fold_case(name);
     let (distance, best) = known
         .iter()

@@ -6,7 +6,6 @@ use std::rc::Rc;
 use super::alike::Alike;
 use super::call::Within;
 use super::ledger::Ledger;
-use super::part::NO_LEG;
 use super::{PlannedJob, Submission, Verdict};
 use crate::expression::template::{has_expression, is_insert};
 use crate::expression::{Contexts, Nothing, Object, Value, interpolate};
@@ -123,10 +122,11 @@ impl<'a> Planner<'a> {
     ) -> Result<Vec<PlannedJob>, String> {
         let Spread { mut legs, fail_fast, max_parallel, has_matrix } =
             self.spread(job, contexts)?;
-        legs.retain(|(_, matrix)| self.submission.site.wants(matrix.as_ref()));
-        if legs.is_empty() {
-            return Ok(vec![self.decided(job, Verdict::LeaveOut(NO_LEG.to_owned()))]);
+        let site = &self.submission.site;
+        if let Some(why) = site.wants_none(legs.iter().map(|(_, matrix)| matrix.as_ref())) {
+            return Ok(vec![self.decided(job, Verdict::LeaveOut(why))]);
         }
+        legs.retain(|(_, matrix)| site.wants(matrix.as_ref()));
         self.ledger.check_room(legs.len())?;
         let alike = self.alike(job, needs, legs.len())?;
         let legs = legs.iter().zip(0_u32..);

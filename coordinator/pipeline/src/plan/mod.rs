@@ -25,7 +25,7 @@ pub use concurrency::Group;
 pub use dependencies::dependencies;
 use ledger::Ledger;
 use leg::{Planner, place};
-pub use part::Alone;
+pub use part::{Alone, NO_LEG};
 use results::{Ancestors, Results};
 
 /// What was submitted, and all that the planner may know besides results.
@@ -160,6 +160,7 @@ pub fn plan(
         let mut planner = Planner::new(submission, Rc::clone(&ledger));
         if let Site::Alone(alone) = submission.site {
             planner.chosen = alone.chosen(submission.pipeline)?;
+            alone.check_matrix(submission.pipeline, planner.chosen.as_ref())?;
         }
         plan_pipeline(&planner, so_far, &mut jobs).complete
     };

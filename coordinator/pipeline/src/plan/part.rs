@@ -2,9 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use steading_model::limits::head;
+
 use crate::expression::Value;
-use crate::matrix::Combination;
-use crate::pipeline::{Job, Node, Pipeline};
+use crate::matrix::{Combination, combinations};
+use crate::pipeline::{Job, Pipeline};
 
 use super::Site;
 
@@ -17,57 +19,106 @@ pub struct Alone {
     pub labels: Vec<String>,
     /// Only these jobs run, with those that they need. Empty: all.
     pub jobs: Vec<String>,
-    /// Only legs run whose matrix has one of these values, where it has these keys.
+    /// Only legs run whose matrix has one of these values, where it has these keys. `a.b` is
+    /// `b` of the object `a`.
     pub matrix: BTreeMap<String, Vec<String>>,
 }
 
 /// Why a job is left out of which no leg is wanted.
-pub(super) const NO_LEG: &str = "no leg of its matrix has the values that were asked for";
+pub const NO_LEG: &str = "no leg of its matrix has the values that were asked for";
+
+/// How much is told of the values that a matrix has, bytes.
+const VALUES_BYTES_MAX: usize = 400;
 
 impl Site<'_> {
     /// Whether the leg is one of those that are wanted.
     pub(super) fn wants(&self, leg: Option<&Combination>) -> bool {
         let Self::Alone(alone) = self else { return true };
-        let Some(Value::Object(values)) = leg.map(Combination::context) else { return true };
+        let Some(leg) = leg else { return true };
         let is_it = |value: &Value, wanted: &String| match value {
             // `1.10` in the file is 1.1.
             Value::Number(number) if wanted.parse() == Ok(*number) => true,
             value => value.to_text() == *wanted,
         };
         alone.matrix.iter().all(|(key, wanted)| {
-            values.get(key).is_none_or(|value| wanted.iter().any(|wanted| is_it(value, wanted)))
+            value_of(leg, key).is_none_or(|value| wanted.iter().any(|wanted| is_it(&value, wanted)))
         })
+    }
+
+    /// Where none of a job's legs is wanted: [`NO_LEG`], and what they have instead.
+    pub(super) fn wants_none<'l>(
+        &self,
+        legs: impl Iterator<Item = Option<&'l Combination>> + Clone,
+    ) -> Option<String> {
+        let Self::Alone(alone) = self else { return None };
+        if legs.clone().any(|leg| self.wants(leg)) {
+            return None;
+        }
+        let told = |leg| {
+            let pair = |key: &String| Some(format!("{key}={}", value_of(leg, key)?.to_text()));
+            format!("`{}`", Vec::from_iter(alone.matrix.keys().filter_map(pair)).join(" "))
+        };
+        let there = Vec::from_iter(BTreeSet::from_iter(legs.flatten().map(told))).join(", ");
+        Some(format!("{NO_LEG}, but {}", head(&there, VALUES_BYTES_MAX)))
     }
 }
 
-/// Whether legs may have this key.
-fn may_have(matrix: &Node, key: &str) -> bool {
-    // What an expression gives nobody knows yet.
-    let Some(Value::Object(matrix)) = matrix.literal() else { return true };
-    let in_include = || match matrix.get("include") {
-        Some(Value::Array(rows)) => {
-            rows.items.iter().any(|row| matches!(row, Value::Object(row) if row.get(key).is_some()))
-        }
-        _ => false,
+fn value_of(leg: &Combination, key: &str) -> Option<Value> {
+    let get = |value: Value, key: &str| match value {
+        Value::Object(object) => object.get(key).cloned(),
+        _ => None,
     };
-    matrix.get(key).is_some() || in_include()
+    get(leg.context(), key).or_else(|| key.split('.').try_fold(leg.context(), get))
+}
+
+/// The legs of the job's matrix. None: what an expression gives, or a called pipeline has, nobody
+/// knows yet.
+fn known_legs(job: &Job) -> Option<Vec<Combination>> {
+    match &job.strategy.matrix {
+        _ if job.call.is_some() => None,
+        Some(matrix) => combinations(&matrix.literal()?).ok(),
+        None => Some(Vec::new()),
+    }
 }
 
 impl Alone {
+    /// Refuses values that leave out a job that was chosen, or else every job that they are about.
+    pub(super) fn check_matrix(
+        &self,
+        pipeline: &Pipeline,
+        chosen: Option<&BTreeSet<&str>>,
+    ) -> Result<(), String> {
+        if self.matrix.is_empty() {
+            return Ok(());
+        }
+        let mut jobs = Vec::from_iter(pipeline.jobs.iter().map(|job| (&*job.key, known_legs(job))));
+        let may_have = |legs: &Option<Vec<Combination>>, key: &str| {
+            legs.as_ref().is_none_or(|legs| legs.iter().any(|leg| value_of(leg, key).is_some()))
+        };
+        for key in self.matrix.keys() {
+            if !jobs.iter().any(|(_, legs)| may_have(legs, key)) {
+                return Err(format!("no job has a matrix with `{key}`"));
+            }
+        }
+        jobs.retain(|(job, legs)| {
+            chosen.is_none_or(|chosen| chosen.contains(job))
+                && self.matrix.keys().any(|key| may_have(legs, key))
+        });
+        let left_out = Vec::from_iter(jobs.iter().filter_map(|(job, legs)| {
+            let why = Site::Alone(self).wants_none(legs.as_ref()?.iter().map(Some))?;
+            Some(format!("`{job}`: {why}"))
+        }));
+        match left_out.first() {
+            Some(why) if chosen.is_some() || left_out.len() == jobs.len() => Err(why.clone()),
+            _ => Ok(()),
+        }
+    }
+
     /// The keys of the jobs that are wanted, with what they need; none: all are.
     pub(super) fn chosen<'a>(
         &'a self,
         pipeline: &'a Pipeline,
     ) -> Result<Option<BTreeSet<&'a str>>, String> {
-        for key in self.matrix.keys() {
-            let has_it = |job: &Job| {
-                let matrix = job.strategy.matrix.as_ref();
-                job.call.is_some() || matrix.is_some_and(|matrix| may_have(matrix, key))
-            };
-            if !pipeline.jobs.iter().any(has_it) {
-                return Err(format!("no job has a matrix with `{key}`"));
-            }
-        }
         if self.jobs.is_empty() {
             return Ok(None);
         }
