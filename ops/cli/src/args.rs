@@ -1,7 +1,9 @@
 //! The command line. What it means is in the verbs' own files.
 
+use std::ffi::OsStr;
 use std::path::PathBuf;
 
+use clap::error::ContextKind;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
 mod agent;
@@ -41,6 +43,18 @@ const TO_BEGIN: &str = "To begin with:
 pub struct Cli {
     #[command(subcommand)]
     pub verb: Verb,
+}
+
+/// Says so where `stead submit` got an option of `stead run`: clap would suggest one that is spelt alike.
+pub fn explained(error: clap::Error, verb: &OsStr) -> clap::Error {
+    let said = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
+    let of_run = Host::augment_args(clap::Command::new("run"));
+    let is_of_run = of_run.get_arguments().any(|it| it.get_long() == said.strip_prefix("--"));
+    if verb != "submit" || !is_of_run {
+        return error;
+    }
+    let why = format!("`{said}` is for `stead run`: a farm runs whole pipelines, on its agents\n");
+    clap::Error::raw(error.kind(), why)
 }
 
 // Only the verb that is said gets its options built. A doc comment on a struct of options would then
@@ -334,8 +348,9 @@ pub struct Watch {
 
 #[derive(Args, Debug)]
 pub struct Logs {
-    /// run-7, or 7
-    pub run: String,
+    /// run-7, or 7; by default the newest
+    #[arg(required_if_eq("web", "true"))]
+    pub run: Option<String>,
     /// The job's name, its key in the pipeline, or job-9; by default all jobs
     pub job: Option<String>,
     /// Only this step, counted from 1

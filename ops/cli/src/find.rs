@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use steading_model::limits::PIPELINE_BYTES_MAX;
 use steading_pipeline::import::OVERLAY_FILE;
-use steading_pipeline::{Called, LOCK_FILE};
+use steading_pipeline::{Called, LOCK_FILE, did_you_mean};
 
 /// Where pipelines are looked for, in this order: the first folder that has any decides.
 const FOLDERS: [&str; 2] = [".steading/pipelines", ".github/workflows"];
@@ -38,6 +38,8 @@ pub enum FindError {
     Several { folder: PathBuf, names: Vec<String> },
     #[error("`{}` is not there\n  hint: without a file, .steading/pipelines/*.yml and .github/workflows/*.yml are looked for", .0.display())]
     NotThere(PathBuf),
+    #[error("there is no pipeline `{name}`\n  hint: {hint}")]
+    Misspelt { name: String, hint: String },
     #[error("cannot read `{}`", path.display())]
     Read {
         path: PathBuf,
@@ -80,7 +82,9 @@ pub fn pipeline(
                     one_of(&path)?.or_else(|| by_name(named, here)).ok_or(FindError::None(path))?
                 }
                 Ok(_) => path,
-                Err(source) => by_name(named, here).ok_or_else(|| failed(&path, source))?,
+                Err(source) => by_name(named, here).ok_or_else(|| {
+                    misspelt(named, here).unwrap_or_else(|| failed(&path, source))
+                })?,
             }
         }
     };
@@ -183,9 +187,20 @@ fn upwards(here: &Path) -> impl Iterator<Item = &Path> {
 
 /// The pipeline that is called so, with or without its ending, where pipelines are.
 fn by_name(name: &Path, here: &Path) -> Option<PathBuf> {
+    around(here).find(|file| [file.file_name(), file.file_stem()].contains(&Some(name.as_os_str())))
+}
+
+/// Where a pipeline is called nearly so.
+fn misspelt(name: &Path, here: &Path) -> Option<FindError> {
+    let stems = around(here).filter_map(|file| Some(file.file_stem()?.to_str()?.to_owned()));
+    let hint = did_you_mean(name.with_extension("").to_str()?, &stems.collect::<Vec<_>>())?;
+    Some(FindError::Misspelt { name: name.display().to_string(), hint })
+}
+
+/// The pipelines that a name may mean.
+fn around(here: &Path) -> impl Iterator<Item = PathBuf> {
     let folders = upwards(here).flat_map(|folder| FOLDERS.map(|pipelines| folder.join(pipelines)));
-    let mut files = folders.flat_map(|folder| yaml_files(&folder).unwrap_or_default());
-    files.find(|file| [file.file_name(), file.file_stem()].contains(&Some(name.as_os_str())))
+    folders.flat_map(|folder| yaml_files(&folder).unwrap_or_default())
 }
 
 fn search_upwards(here: &Path) -> Result<PathBuf, FindError> {
@@ -306,6 +321,7 @@ mod tests {
             check(&files, Some(name), here, ".github/workflows/b.yml in .");
         }
         check(&[files[0], "b/x"], Some("b"), "", ".github/workflows/b.yml in .");
+        check(&files, Some("cii"), "", "there is no pipeline `cii`\n  hint: did you mean `ci`?");
         check(&files, Some("src/b.yml"), "", "not there");
         check(&[files[0], "b.yml"], Some("b.yml"), "", "b.yml in .");
     }

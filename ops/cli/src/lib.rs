@@ -105,7 +105,9 @@ pub fn main_of(edition: Edition) -> ExitCode {
     }
     // clap's own errors exit with 2, which is what bad usage is here.
     steading_proto::tls::install_crypto_provider();
-    let mut words = Cli::command().get_matches();
+    let mut words = Cli::command().try_get_matches().unwrap_or_else(|error| {
+        args::explained(error, &std::env::args_os().nth(1).unwrap_or_default()).exit()
+    });
     let json = wants_json(&words);
     let cli = Cli::from_arg_matches_mut(&mut words)
         .unwrap_or_else(|error| error.format(&mut Cli::command()).exit());
@@ -153,7 +155,7 @@ fn in_runtime(verb: Verb, edition: Edition) -> Result<Ended, Failure> {
             Verb::Watch(args::Watch { web: true, run, coordinated, .. }) => {
                 Box::pin(events::show_run(&coordinated, &run, None)).await
             }
-            Verb::Logs(args::Logs { web: true, run, job, coordinated, .. })
+            Verb::Logs(args::Logs { web: true, run: Some(run), job, coordinated, .. })
             | Verb::Summary(args::Summary { web: true, run, job, coordinated })
             | Verb::Explain(args::Explain { web: true, run, job, coordinated, .. }) => {
                 Box::pin(events::show_run(&coordinated, &run, job)).await

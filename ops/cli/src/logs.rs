@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::collections::HashMap;
 
+use steading_model::RunId;
 use steading_model::limits::{JOB_LOG_STREAM, STAGES_FROM};
 use steading_proto::v1;
 use tokio::sync::mpsc;
@@ -23,10 +24,14 @@ use crate::text::clean;
 ///
 /// [`Failure`] where there is no such run or job, or the farm does not answer.
 pub async fn run(args: args::Logs) -> Result<Ended, Failure> {
-    let id = run_id(&args.run)?;
+    let id = args.run.as_deref().map(run_id).transpose()?;
     let reach = Reach::new(&args.coordinated).await?;
     reach
         .ask_and_stop(async |reach| {
+            let id = match id {
+                Some(id) => id,
+                None => newest(reach).await?,
+            };
             let run = reach.run(id).await?;
             let wanted = jobs(&run, args.job.as_deref())?;
             let several = wanted.len() > 1;
@@ -41,6 +46,14 @@ pub async fn run(args: args::Logs) -> Result<Ended, Failure> {
             Ok(Ended::Success)
         })
         .await
+}
+
+/// The first that `stead runs` lists.
+async fn newest(reach: &Reach) -> Result<RunId, Failure> {
+    let run = crate::runs::list(reach, "", 1).await?.pop();
+    let id = RunId::from_counter(run.ok_or_else(|| Failure::usage("there is no run yet"))?.run_id);
+    out::tell(format!("note: the newest is {id}\n"));
+    Ok(id)
 }
 
 /// Whether somebody still reads.

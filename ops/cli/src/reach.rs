@@ -71,6 +71,16 @@ impl Reach {
                     let other = state.join("coordinator").is_dir().then_some(dir);
                     return Ok(Self { other, ..Self::remote(farm.coordinators, farm.arguments) });
                 }
+                // A login that cannot be read keeps nobody from what ran here.
+                if let Ok(name) = std::fs::read_to_string(state.join(local::SUBMITTED_TO))
+                    && let Ok(Some(farm)) = context::of_login()
+                    && farm.name == name
+                {
+                    let say = farm.arguments.trim_start();
+                    crate::out::tell(format!(
+                        "note: means the runs of `stead run`, which was used last; for the farm say `{say}`\n"
+                    ));
+                }
                 (state, String::new())
             }
         };

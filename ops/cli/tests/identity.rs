@@ -62,6 +62,9 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
         .said("admin:eve")
         .said("admin:root");
     place.run(&["cancel", "run-2"]).ended(0);
+    place.run(&["run", "work/ci.yml"]).ended(0);
+    let runs = place.stead(&["runs"]).current_dir(place.path().join("work")).output().unwrap();
+    crate::support::Said::of(runs).ended(0).said("for the farm say `--context ");
     drop(first);
     let _second = Running(place.stead(&named).spawn().unwrap());
     place.run(&[&submit[..], &["admin.json"]].concat()).ended(0).said("a | it ran");

@@ -165,6 +165,7 @@ fn a_failure_shows_the_last_lines_the_exit_code_and_the_command_for_the_log() {
         .said("test: error: check.sh:9: case 4: want 4, got 5")
         .said("SIGSEGV")
         .said("failure (allowed)")
+        .said("1 failed, 1 failed (allowed)")
         .said("clean-up")
         .said("whole log: stead logs run-1 test --step 3");
     assert!(!said.out.contains("not printed"), "{said}");
@@ -234,7 +235,10 @@ fn a_change_executes_what_depends_on_it_and_nothing_else() {
 
 #[test]
 fn an_interrupt_cancels_the_run_and_leaves_no_process_and_a_clean_state() {
-    for signal in [Signal::SIGINT, Signal::SIGTERM] {
+    // Tests that run under `nohup` hand that on.
+    let hung_up = std::process::Command::new("sh").args(["-c", "kill -HUP $$"]).status().unwrap();
+    let hangup = (!hung_up.success()).then_some(Signal::SIGHUP);
+    for signal in [Signal::SIGINT, Signal::SIGTERM].into_iter().chain(hangup) {
         let place = Place::empty();
         let (child, lines, pid) = start_slow(&place);
         kill(Pid::from_raw(i32::try_from(child.id()).unwrap()), signal).unwrap();
@@ -256,6 +260,7 @@ fn two_runs_do_not_share_one_state() {
     // Asking is possible, and so is cancelling.
     place.run(&["runs"]).ended(0).said("running");
     place.run(&["logs", "run-1", "a"]).ended(0).said("pid ");
+    place.run(&["logs"]).ended(0).said("pid ").said("the newest is run-1");
     place.run(&["cancel", "run-1"]).ended(0);
     let rest: Vec<String> = lines.map_while(Result::ok).collect();
     assert_eq!(child.wait().unwrap().code(), Some(1), "{rest:?}");

@@ -96,7 +96,7 @@ pub struct Agent {
     pub store_gib: u64,
     /// Where it lets other agents read what it has of large trees, over mTLS: 0.0.0.0:7001. Without this it only
     /// reads theirs
-    #[arg(long, value_name = "ADDRESS")]
+    #[arg(long, value_name = "ADDRESS", value_parser = address)]
     pub cache_listen: Option<SocketAddr>,
     /// Where they reach that, https://HOST:PORT [default: the address that coordinators see it at]
     #[arg(long, value_name = "ENDPOINT", requires = "cache_listen", value_parser = endpoint)]
@@ -130,6 +130,10 @@ impl Agent {
         self.gce_metadata_host = or(self.gce_metadata_host, "GCE_METADATA_HOST");
         self
     }
+}
+
+fn address(text: &str) -> Result<SocketAddr, &'static str> {
+    text.parse().map_err(|_| "want an IP address and a port, as 0.0.0.0:7001")
 }
 
 fn endpoint(text: &str) -> Result<String, steading_proto::tls::ChannelError> {

@@ -19,7 +19,8 @@ pub struct Host {
     /// Run only this job, and those that it needs; may be given several times
     #[arg(long = "job", value_name = "ID")]
     pub jobs: Vec<String>,
-    /// Run only the legs whose matrix has this value, where it has this key
+    /// Run only the legs whose matrix has this value, where it has this key; `a.b` is `b` of
+    /// the object `a`
     #[arg(long, value_name = "KEY=VALUE")]
     pub matrix: Vec<String>,
     /// Give the steps your own home and environment, with all settings and keys in them, instead of

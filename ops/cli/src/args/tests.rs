@@ -102,6 +102,19 @@ fn what_is_valid_parses_and_what_is_not_is_bad_usage() {
     }
 }
 
+#[test]
+fn bad_usage_says_what_would_do() {
+    for (verb, rest, want) in [
+        ("submit", "--job a", "`--job` is for `stead run`"),
+        ("submit", "--jsno", "--json"),
+        ("logs", "--web", "<RUN>"),
+        ("agent", "--data-dir d --cache-listen 7001", "as 0.0.0.0:7001"),
+    ] {
+        let said = explained(parse(&format!("{verb} {rest}")).unwrap_err(), verb.as_ref());
+        assert!(said.to_string().contains(want), "{said}");
+    }
+}
+
 fn parse(line: &str) -> Result<Cli, clap::Error> {
     Cli::try_parse_from(std::iter::once("stead").chain(line.split_whitespace()))
 }
