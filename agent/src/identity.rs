@@ -33,12 +33,6 @@ pub async fn identity(
         let joined = tls::join(&secure, token, name, dir, Vec::new()).await;
         Ok::<_, tls::EnrollError>(joined?.identity)
     };
-    let lost = |why: String| {
-        anyhow::anyhow!(
-            "{why}: let an admin make a join token (`stead token create --role agent`), and start with \
-             --join TOKEN"
-        )
-    };
     let (known, over) = match known {
         Some(known) if tls::is_over(&known) => (None, Some(known)),
         known => (known, None),
@@ -70,10 +64,8 @@ pub async fn identity(
             }
         },
         (None, None) => match over {
-            Some(over) => come_back(over, &secure).await.map_err(|error| {
-                lost(format!("the certificate is over, and was not renewed: {error}"))
-            })?,
-            None => return Err(lost(format!("there is no certificate in `{}`", dir.display()))),
+            Some(over) => come_back(over, &secure).await.map_err(|error| not_renewed(&error))?,
+            None => return Err(lost(&format!("there is no certificate in `{}`", dir.display()))),
         },
     };
     let id = identity.current().certified.id.clone();
@@ -85,6 +77,21 @@ pub async fn identity(
         );
     }
     Ok(Some(identity))
+}
+
+fn not_renewed(error: &tls::EnrollError) -> anyhow::Error {
+    match error.to_string() {
+        // The coordinator knows better which token it takes.
+        why if why.contains("stead token create") => anyhow::anyhow!("{why}: --join TOKEN"),
+        why => lost(&format!("the certificate has expired, and was not renewed: {why}")),
+    }
+}
+
+fn lost(why: &str) -> anyhow::Error {
+    anyhow::anyhow!(
+        "{why}: let an admin make a join token (`stead token create --role agent`), and start with \
+         --join TOKEN"
+    )
 }
 
 /// Renews a certificate that is over. Where nobody answers, it is tried again later.
@@ -116,4 +123,20 @@ pub async fn keep_identity(identity: Option<Arc<Identity>>, endpoints: Vec<Strin
 
 fn is_secure(endpoint: &str) -> bool {
     endpoint.starts_with("https://")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn who_is_not_renewed_is_told_one_cure() {
+        for why in ["it is over: `stead token create --name a`", "it is over for too long"] {
+            let refused = tls::EnrollError::Refused(tonic::Status::unauthenticated(why));
+            let said = not_renewed(&refused).to_string();
+            for once in ["is over", "stead token create", "--join TOKEN"] {
+                assert_eq!(said.matches(once).count(), 1, "{said}");
+            }
+        }
+    }
 }

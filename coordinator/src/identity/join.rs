@@ -70,13 +70,14 @@ impl JoinService {
             id: request.token_id.clone(),
             secret,
             key: asked.key.0,
-            name: request.name,
+            name: request.name.clone(),
         };
         let effects = self.replica.propose(redeem).await.map_err(|error| match error {
             ProposeError::Rejected(taken @ Rejection::MemberDiffers) => {
+                let name = if request.name.is_empty() { "NAME" } else { &request.name };
                 Status::already_exists(format!(
                     "{taken}: if this is the same machine, installed anew, join with a token \
-                     that is bound to the name (`stead token create --role ROLE --name NAME`), \
+                     that is bound to the name (`stead token create --role {role} --name {name}`), \
                      else choose another name"
                 ))
             }

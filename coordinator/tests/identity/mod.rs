@@ -90,7 +90,7 @@ async fn names_in_a_request_count_for_nothing_and_nobody_takes_anothers() {
     assert_eq!((certified.id.role(), certified.id.id()), (Role::Agent, "a"));
     // The name is taken; a token that is bound to it may give it to another key.
     let token = farm.token_for(v1::Role::Agent).await;
-    refused(farm.join(&token, "a", "thief").await, "--name NAME`), else");
+    refused(farm.join(&token, "a", "thief").await, "--role agent --name a`), else");
     let first = farm.join(&token, "b", "b").await.unwrap();
     let bound = v1::CreateTokenRequest {
         role: v1::Role::Agent.into(),
