@@ -19,7 +19,7 @@ use crate::out;
 use crate::pools;
 use crate::reach::Reach;
 use crate::runs;
-use crate::text::{clean, count, duration};
+use crate::text::{clean, columns, count, duration, folded};
 use crate::upgrade;
 
 /// How far a clock may be off, milliseconds.
@@ -86,17 +86,18 @@ pub async fn run(args: Status) -> Result<Ended, Failure> {
         let pools: Vec<_> = pools.iter().map(pools::as_json).collect();
         out::line(json!({ "well": problems.is_empty(), "problems": problems, "pools": pools }))?;
     } else {
-        out::line(overview(&group, &agents))?;
+        let prose = |line: String| out::line(folded(&line, columns(std::io::stdout())));
+        prose(overview(&group, &agents))?;
         for v1::PoolInfo { name, ready, wanted, max, .. } in &pools {
             out::line(format!(
                 "pool `{}`: {ready} ready, {wanted} wanted, {max} at most",
                 clean(name)
             ))?;
         }
-        group.upgrade.iter().map(upgrade::describe).try_for_each(out::line)?;
+        group.upgrade.iter().map(upgrade::describe).try_for_each(prose)?;
         match problems.is_empty() {
             true => out::line("all is well")?,
-            false => problems.iter().try_for_each(|problem| out::line(format!("- {problem}")))?,
+            false => problems.iter().try_for_each(|problem| prose(format!("- {problem}")))?,
         }
     }
     Ok(if problems.is_empty() { Ended::Success } else { Ended::FarmFailed })
@@ -138,17 +139,28 @@ fn overview(group: &v1::ClusterStatus, agents: &[&v1::AgentInfo]) -> String {
     let leads =
         leader.filter(|_| members > 1).map(|it| format!(", led by number {}", it.replica_id));
     let connected = || agents.iter().filter(|agent| agent.connected);
-    let slots: u32 = connected().map(|agent| agent.slots).sum();
+    // One that gets no work has no free slots.
+    let slots =
+        connected().map(|it| if it.state() == State::Ready { it.slots } else { it.slots_used });
+    let slots: u32 = slots.sum();
+    let resting =
+        [(State::Cordoned, "cordoned"), (State::Draining, "draining"), (State::Drained, "drained")];
+    let resting =
+        resting.map(|(state, word)| match connected().filter(|it| it.state() == state).count() {
+            0 => String::new(),
+            number => format!(" ({number} {word})"),
+        });
     let used: u32 = connected().map(|agent| agent.slots_used).sum();
     let backup = group.backup.as_ref().map_or(String::new(), |backup| match backup.exists {
         true => format!("; last backup {} ago", duration(backup.age_ms)),
         false => "; no backup yet".to_owned(),
     });
     format!(
-        "{}{}; {}, {used} of {} in use{backup}",
+        "{}{}; {}{}, {used} of {} in use{backup}",
         count(members as u64, "coordinator"),
         leads.unwrap_or_default(),
         count(connected().count() as u64, "agent"),
+        resting.concat(),
         count(u64::from(slots), "slot"),
     )
 }
@@ -342,6 +354,8 @@ mod tests {
             overview(&group, &[&one]),
             "3 coordinators, led by number 1; 1 agent, 1 of 4 slots in use"
         );
+        let drained = v1::AgentInfo { state: State::Drained.into(), slots_used: 0, ..one.clone() };
+        assert!(overview(&group, &[&one, &drained]).contains("2 agents (1 drained), 1 of 4 slots"));
         assert_eq!(problems(&group, &[], None).len(), 1);
         let pools = v1::Pools { pools: vec![v1::PoolInfo::default()], problem: String::new() };
         assert_eq!(problems(&group, &[], Some(&pools)), [""; 0]);
