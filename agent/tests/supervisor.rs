@@ -390,7 +390,7 @@ async fn run(script: &str) -> (Exit, String) {
     run_in(&mut start(), shell(script)).await.unwrap()
 }
 
-async fn run_in(
+pub(crate) async fn run_in(
     supervisor: &mut Supervisor,
     command: Command,
 ) -> Result<(Exit, String), SupervisorError> {
@@ -401,11 +401,11 @@ async fn run_in(
     Ok((exit, String::from_utf8(output).unwrap()))
 }
 
-fn start() -> Supervisor {
+pub(crate) fn start() -> Supervisor {
     Supervisor::start(&[PROGRAM.to_owned()], &[], &Default::default()).unwrap()
 }
 
-fn shell(script: &str) -> Command {
+pub(crate) fn shell(script: &str) -> Command {
     Command {
         argv: ["bash", "-c", script].map(str::to_owned).to_vec(),
         env: vec![("PATH".into(), "/usr/local/bin:/usr/bin:/bin".into())],

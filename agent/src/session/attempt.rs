@@ -342,11 +342,16 @@ fn supervisor<'p>(
 pub(super) async fn make_ready(agent: Arc<Agent>, ready: DropGuard) {
     let Some(mut place) = agent.slots.take().await else { return };
     let (root, user) = (agent.home.slot(place.index), agent.config.user.of_slot(place.index));
+    let _ = supervisor(&agent, &mut place, user);
     if let Ok(Ok(workspace)) = blocking(move || Workspace::create(root, user)).await {
-        let _ = supervisor(&agent, &mut place, user);
         let path = agent.environment(&workspace, place.index).remove("PATH").unwrap_or_default();
         let look = async {
-            agent.sight.look(&agent, &workspace).await;
+            let view = agent.sight.usual(&agent, &workspace).await;
+            if let Ok(supervisor) = supervisor(&agent, &mut place, user)
+                && supervisor.rehearse(view).await.is_err()
+            {
+                place.discard().await;
+            }
             place.workspace = Some(workspace);
             place.give();
             drop(ready);

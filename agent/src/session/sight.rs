@@ -10,6 +10,7 @@ use super::named::words;
 use crate::allowed;
 use crate::config::{ContainersSetting, RunAs};
 use crate::supervisor::can_show;
+use crate::view::View;
 use crate::workspace::Workspace;
 
 /// Programs that do not work with paths which only the job knows, or in a user's own namespaces:
@@ -41,10 +42,10 @@ pub(super) struct Sight {
 }
 
 impl Sight {
-    /// Finds out what nearly every job wants to know, before there is one.
-    pub(super) async fn look(&self, agent: &Agent, workspace: &Workspace) {
+    /// What nearly every job will see, found out before there is one.
+    pub(super) async fn usual(&self, agent: &Agent, workspace: &Workspace) -> Option<View> {
         let placed = workspace.clone().with_home().placed(true);
-        can(&self.constant, agent, &placed, CONSTANT).await;
+        can(&self.constant, agent, &placed, CONSTANT).await.then(|| placed.view())?
     }
 
     /// Gives a job's folders places of their own in what its steps see. Before its first step.

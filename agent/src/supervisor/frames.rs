@@ -31,6 +31,8 @@ pub(crate) enum Order {
     Deadline(u64),
     /// What the job's processes shall see of the machine. Before the first of them.
     Show(View),
+    /// Make that now, and not with the first process.
+    Enter,
     /// Kill whatever is left of the job.
     EndJob,
     /// The lease is no more: kill everything at once.
@@ -70,6 +72,7 @@ impl Order {
             Self::Fence => frame(5, &[]),
             Self::Hurry => frame(6, &[]),
             Self::Show(view) => frame(7, &json(view)),
+            Self::Enter => frame(8, &[]),
         }
     }
 
@@ -87,6 +90,7 @@ impl Order {
             5 => Ok(Self::Fence),
             6 => Ok(Self::Hurry),
             7 => Ok(Self::Show(serde_json::from_slice(payload)?)),
+            8 => Ok(Self::Enter),
             _ => Err(invalid("kind of order")),
         }
     }
@@ -213,6 +217,7 @@ mod tests {
             Order::Cancel(2),
             Order::Deadline(7),
             Order::Show(View::default()),
+            Order::Enter,
             Order::EndJob,
             Order::Fence,
             Order::Hurry,

@@ -212,6 +212,7 @@ impl Host {
             }
             Order::Run(line, command) => self.start(line, &command)?,
             Order::Show(view) => self.namespaces.want(view),
+            Order::Enter => self.namespaces.enter()?,
             Order::Cancel(line) => self.cancel(|of| of == line),
             Order::Hurry => {
                 self.hurry = true;

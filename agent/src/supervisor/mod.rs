@@ -228,6 +228,19 @@ impl Supervisor {
         self.end_job().await.map(drop)
     }
 
+    /// A job without processes, whose mounts the next one gets if it is to see the same.
+    ///
+    /// # Errors
+    ///
+    /// They cannot be made: the supervisor is of no more use.
+    pub async fn rehearse(&mut self, view: Option<View>) -> Result<(), SupervisorError> {
+        self.show(view);
+        self.see();
+        let orders = [self.first_order(), Order::Enter.encode()].concat();
+        self.lease.send_encoded(&orders).await?;
+        self.answers().await
+    }
+
     /// To tell about the lease while something runs.
     pub fn lease(&self) -> LeaseHandle {
         self.lease.clone()

@@ -6,6 +6,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use steading_pipeline::job::CacheSpec;
 
 use super::*;
+use crate::supervisor::{run_in, shell};
 
 #[tokio::test]
 async fn a_job_finds_nothing_that_another_left_outside_of_its_workspace() {
@@ -339,6 +340,26 @@ struct Free(PathBuf);
 impl Drop for Free {
     fn drop(&mut self) {
         let _ = std::process::Command::new("chattr").arg("-i").arg(&self.0).status();
+    }
+}
+
+#[tokio::test]
+async fn mounts_are_made_ahead_and_shown_only_to_a_job_that_wants_them() {
+    if !has_user_namespaces() {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let job = dir.path().to_owned();
+    let folders = vec![(job.clone(), "/made-ahead".into())];
+    let view = Some(steading_agent::View { job, folders, ..Default::default() });
+    let mut supervisor = crate::supervisor::start();
+    supervisor.rehearse(view.clone()).await.unwrap();
+    assert!(dir.path().join("r").is_dir(), "where its root was put together");
+    for view in [None, view] {
+        supervisor.show(view.clone());
+        let (exit, _) = run_in(&mut supervisor, shell("test -d /made-ahead")).await.unwrap();
+        assert_eq!(exit.succeeded(), view.is_some());
+        supervisor.end_job().await.unwrap();
     }
 }
 
