@@ -322,12 +322,17 @@ impl Taking<'_> {
         input: &str,
         objects: Option<&Path>,
     ) -> Result<Option<Pack>, SourceError> {
-        // Git writes a pack among the objects and renames it, which works within one file system.
-        // What a killed process leaves under such a name `git gc` removes. Where nothing may be
-        // written, git says so.
-        let place = TempDir::with_prefix_in("tmp_objdir-", objects.unwrap_or(self.objects));
-        let place = place.or_else(|_| TempDir::new_in(self.scratch));
-        let place = place.map_err(|source| SourceError::Scratch { source })?;
+        // Git writes a pack among the objects, and then renames it. So it gets a folder of objects
+        // that borrows the person's: theirs may be read-only, or on another file system.
+        let borrowing = || {
+            let place = TempDir::new_in(self.scratch)?;
+            let lender = std::path::absolute(objects.unwrap_or(self.objects))?;
+            // By a link, for a path may hold what a line cannot.
+            std::os::unix::fs::symlink(lender, place.path().join("lender"))?;
+            std::fs::create_dir(place.path().join("info"))?;
+            std::fs::write(place.path().join("info/alternates"), "lender\n").map(|()| place)
+        };
+        let place = borrowing().map_err(|source| SourceError::Scratch { source })?;
         let base = place.path().join("pack");
         let base = base.to_string_lossy();
         // Deltas that the person's repository has are taken over. To look for more takes
@@ -336,9 +341,8 @@ impl Taking<'_> {
             ["--quiet", "--non-empty", "--delta-base-offset", "--window=0", "--compression=3"];
         let arguments = [&fixed[..], arguments, &[&*base]].concat();
         let input = self.input(input.lines())?;
-        let other = objects.map(|objects| self.git.with_objects(objects));
-        let name =
-            other.as_ref().unwrap_or(&self.git).run_with("pack-objects", &arguments, input)?;
+        let git = self.git.with_objects(place.path());
+        let name = git.run_with("pack-objects", &arguments, input)?;
         let name = String::from_utf8_lossy(&name).trim().to_owned();
         if name.is_empty() {
             return Ok(None);

@@ -274,7 +274,11 @@ fn neither_another_file_system_nor_a_limit_of_packs_is_in_the_way() {
     person.git(&["config", "pack.packSizeLimit", "1m"]);
     let noise = (0..40_000).map(|n: u32| blake3::hash(&n.to_le_bytes()).to_string());
     person.commit("large", &noise.collect::<String>());
+    let dated = |folder| person.source.join(folder).metadata().unwrap().modified().unwrap();
+    let dates = || [".git/objects", ".git/objects/pack"].map(dated);
+    let before = dates();
     person.checkout(Depth::COMMIT).git(&["fsck", "--strict"]);
+    assert_eq!(dates(), before, "nothing is written there");
 }
 
 #[test]
