@@ -9,6 +9,7 @@ use anyhow::Context as _;
 use serde_json::json;
 
 use crate::report;
+use crate::runs::bare_loop;
 
 /// Runs of each program that count, after one that does not.
 const SAMPLES: usize = 15;
@@ -32,7 +33,12 @@ impl Pair<'_> {
         let legs: Vec<usize> = (0..20).collect();
         let matrix =
             format!("    strategy: {{matrix: {{leg: {legs:?}}}}}\n    steps:\n{}", step.repeat(5));
-        self.compare("act_matrix", &matrix, None, 0.15)
+        self.compare("act_matrix", &matrix, None, 0.15)?;
+        // What no runner can spare.
+        let shells = (0..SAMPLES).map(|_| bare_loop(legs.len() * 5));
+        let shells = report::percentile(&mut shells.collect::<Result<Vec<_>, _>>()?, 0.5);
+        report::print("matrix_shells_alone", &json!({ "bare_bash_ms": report::ms(shells) }));
+        Ok(())
     }
 
     /// Two steps in a container, without a service and with one. `image`: has `sh`, `sleep` and `tail`,

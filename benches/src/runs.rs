@@ -130,7 +130,7 @@ fn run(stead: &Path, dir: &Path) -> anyhow::Result<(Duration, Value)> {
 }
 
 /// The same number of `bash -e SCRIPT`, one after the other on each core.
-fn bare_loop(count: usize) -> anyhow::Result<Duration> {
+pub(crate) fn bare_loop(count: usize) -> anyhow::Result<Duration> {
     let script = tempfile::NamedTempFile::new()?;
     std::fs::write(script.path(), "true\n")?;
     let cores = std::thread::available_parallelism()?.get();
