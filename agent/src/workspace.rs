@@ -420,6 +420,9 @@ impl Workspace {
     /// What the file system says, and a file that is too large.
     pub fn take_shared(&self, name: &str) -> io::Result<Vec<u8>> {
         let path = self.root.join(FILES).join(name);
+        if fs::symlink_metadata(&path).is_ok_and(|meta| meta.is_file() && meta.size() == 0) {
+            return Ok(Vec::new());
+        }
         let flags = O_NOFOLLOW | O_NONBLOCK;
         let file = match OpenOptions::new().read(true).custom_flags(flags).open(&path) {
             Ok(file) => file,

@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
 use raft::eraftpb::Message;
 use steading_base::blocking;
 use steading_cas::{ActionCache, Store};
@@ -387,6 +388,11 @@ impl Coordinator {
         name: &'static str,
         run: impl Future<Output = anyhow::Result<()>> + Send + 'static,
     ) {
+        self.boxed_task(name, Box::pin(run));
+    }
+
+    /// Compiled once, with all that a task is made of.
+    fn boxed_task(&self, name: &'static str, run: BoxFuture<'static, anyhow::Result<()>>) {
         let (stop, failure) = (self.stop.clone(), Arc::clone(&self.failure));
         self.tasks.spawn(async move {
             let ended = run.await;
@@ -406,7 +412,7 @@ impl Coordinator {
         name: &'static str,
         run: impl Future<Output = anyhow::Result<()>> + Send + 'static,
     ) {
-        let stop = self.stop.clone();
+        let (stop, run) = (self.stop.clone(), Box::pin(run));
         self.task(name, async move { stop.run_until_cancelled(run).await.unwrap_or(Ok(())) });
     }
 }

@@ -47,12 +47,8 @@ pub(super) fn fetched(
     for seen in &path.elsewhere {
         let outside = workspace.outside(seen);
         let is_file = outside.is_file();
-        let (folder, patterns) = match (is_file, seen.parent(), seen.file_name()) {
-            (true, Some(folder), Some(name)) => {
-                (folder, Patterns::parse(&[literal(&name.to_string_lossy())])?)
-            }
-            _ => (seen.as_path(), Patterns::parse(&["**", "!**/__pycache__"])?),
-        };
+        let file = seen.parent().zip(seen.file_name()).filter(|_| is_file);
+        let folder = file.map_or(seen.as_path(), |(folder, _)| folder);
         // Through no link that leads out of the job's folders. What is not there is not shown.
         let Ok(dir) = workspace.folder(folder) else {
             let mut above = folder.ancestors().take_while(|above| workspace.folder(above).is_err());
@@ -63,6 +59,10 @@ pub(super) fn fetched(
                 )));
             }
             continue;
+        };
+        let patterns = match file {
+            Some((_, name)) => Patterns::parse(&[literal(&name.to_string_lossy())])?,
+            None => Patterns::parse(&["**", "!**/__pycache__"])?,
         };
         let name = blake3::hash(outside.as_os_str().as_encoded_bytes()).to_hex();
         let memo = platform.dir().join(OF_JOBS).join(&name[..32]);

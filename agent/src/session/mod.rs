@@ -181,7 +181,7 @@ pub async fn run_until(
     let ready = agent.ready.clone().drop_guard();
     if matches!(agent.config.user, RunAs::SelfInNewHome { .. }) {
         // Somebody waits for the first job of this agent.
-        attempts.spawn(make_ready(Arc::clone(&agent), ready));
+        attempts.spawn(Box::pin(make_ready(Arc::clone(&agent), ready)));
     } else {
         agent.sweep_containers().await;
         drop(ready);
@@ -191,7 +191,7 @@ pub async fn run_until(
     let served = CancellationToken::new();
     let serve = async {
         let _ended = served.clone().drop_guard();
-        let ended = agent.serve(&mut reports, &mut attempts, &stop).await;
+        let ended = Box::pin(agent.serve(&mut reports, &mut attempts, &stop)).await;
         agent.leave(&mut attempts).await;
         ended
     };
@@ -203,17 +203,17 @@ pub async fn run_until(
             std::future::pending::<()>().await;
         };
         tokio::select! {
-            () = agent.depart(&leave, &stop) => (),
+            () = Box::pin(agent.depart(&leave, &stop)) => (),
             () = notice => (),
         }
     };
-    let depart = served.run_until_cancelled(depart);
+    let depart = served.run_until_cancelled(Box::pin(depart));
     let keep_room = async {
-        let gone = served.run_until_cancelled(agent.keep_room()).await;
+        let gone = served.run_until_cancelled(Box::pin(agent.keep_room())).await;
         stop.cancel();
         gone
     };
-    let watch_engine = served.run_until_cancelled(agent.watch_engine());
+    let watch_engine = served.run_until_cancelled(Box::pin(agent.watch_engine()));
     let keep_warm = cluster.keep_warm(served.clone());
     let (ended, _, _, gone, _) = tokio::join!(serve, depart, keep_warm, keep_room, watch_engine);
     ended.and(gone.map_or(Ok(()), Err))

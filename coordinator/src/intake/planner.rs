@@ -293,7 +293,9 @@ pub(super) fn plan(
     finish: impl Fn(Bytes) -> Bytes,
 ) -> Result<Planned, DocumentError> {
     let plan = || steading_pipeline::plan(submission, &results.ended, &results.created);
-    let plan = giving_way(plan);
+    // On a person's own machine the others are that person's programs, and nobody else's runs.
+    let is_alone = matches!(submission.site, Site::Alone(_));
+    let plan = if is_alone { plan() } else { giving_way(plan) };
     let mut plan = plan.map_err(DocumentError::Plan)?;
     if plan.asks_for_run {
         // The run's number is known once it is admitted: its first plan comes then.

@@ -55,11 +55,14 @@ pub(crate) enum Input {
     Propose(Vec<u8>, Waiter),
     /// A read, and whether only this replica's own leadership will do.
     Read(Reader_, bool),
-    Kept(Kept),
+    Kept(Box<Kept>),
     Group(Box<Order>),
     /// Look at the stop flag.
     Wake,
 }
+
+// Each start writes to all places of its queue.
+const _: () = assert!(size_of::<Input>() <= 48);
 
 /// What concerns the group.
 #[derive(Debug)]
@@ -188,7 +191,7 @@ impl Thread {
                 }
                 Input::Read(reader, true) => wave.reads.push(reader),
                 Input::Read(reader, false) => wave.reads_anywhere.push(reader),
-                Input::Kept(kept) => wave.kept = Some(kept),
+                Input::Kept(kept) => wave.kept = Some(*kept),
                 Input::Group(order) => wave.orders.push(*order),
                 Input::Wake => (),
             }
@@ -378,7 +381,7 @@ impl Thread {
 /// Serves the thread's slow jobs until it has no more.
 pub(crate) fn keep(mut keeper: Keeper, jobs: &Receiver<Job>, done: &SyncSender<Input>) {
     while let Ok(job) = jobs.recv() {
-        if done.send(Input::Kept(keeper.run(job))).is_err() {
+        if done.send(Input::Kept(Box::new(keeper.run(job)))).is_err() {
             return;
         }
     }

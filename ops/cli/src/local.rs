@@ -6,7 +6,7 @@ use std::fs::File;
 use std::io::{Read, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -23,6 +23,7 @@ use tokio::io::DuplexStream;
 use tokio::net::UnixListener;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Uri};
@@ -94,6 +95,7 @@ pub struct Farm {
     /// Until then the agent makes itself ready, and nobody answers it.
     agent_may_ask: CancellationToken,
     connect: mpsc::Sender<std::io::Result<DuplexStream>>,
+    channel: OnceLock<Channel>,
     data_dir: PathBuf,
     /// Held until everything has stopped.
     _lock: Flock<File>,
@@ -135,14 +137,15 @@ impl Farm {
             stop_agent: CancellationToken::new(),
             agent_may_ask: CancellationToken::new(),
             connect,
+            channel: OnceLock::new(),
             data_dir: data_dir.to_owned(),
             _lock: lock,
         })
     }
 
-    /// A connection over memory.
+    /// The command's connection, over memory.
     pub fn channel(&self) -> Channel {
-        self.channel_after(None)
+        self.channel.get_or_init(|| self.channel_after(None)).clone()
     }
 
     fn channel_after(&self, sign: Option<CancellationToken>) -> Channel {
@@ -227,9 +230,15 @@ impl Farm {
         match UnixListener::bind(&path) {
             Ok(listener) => {
                 let server = self.coordinator.clone();
-                let stop = self.stop_serving.clone().cancelled_owned();
-                let incoming = UnixListenerStream::new(listener);
-                self.serving.spawn(async move { server.serve(incoming, stop).await });
+                let stop = self.stop_serving.clone();
+                let mut incoming = UnixListenerStream::new(listener).peekable();
+                self.serving.spawn(async move {
+                    // Mostly nobody comes, and no services are made.
+                    if stop.run_until_cancelled(incoming.peek()).await.is_none() {
+                        return Ok(());
+                    }
+                    server.serve(incoming, stop.cancelled_owned()).await
+                });
             }
             Err(error) => {
                 tracing::debug!(path = %path.display(), %error, "cannot listen on a socket");
