@@ -67,10 +67,10 @@ pub(crate) struct Namespaces {
     kept: Option<(Doors, Made)>,
 }
 
-/// How long namespaces are used again: what is mounted on the machine meanwhile, jobs do not see.
+/// How long namespaces are used again, where neither they nor the machine changed.
 const KEPT_MAX: Duration = Duration::from_secs(10);
 
-/// Of namespaces that were made, what a job may change.
+/// Of namespaces that were made, what a job may change: one in them, or one that sees the machine.
 #[derive(Debug)]
 struct Made {
     at: Instant,
@@ -78,6 +78,10 @@ struct Made {
     /// The folders that are shown, by their numbers.
     shown: Vec<(u64, u64)>,
     mounts: mounts::Changes,
+    /// The machine's, from before they were copied.
+    mounts_outside: mounts::Changes,
+    /// See [`View::above`].
+    above: Vec<Changed>,
     /// Folders that are nowhere else, and when somebody last made something there.
     own: Option<Vec<Changed>>,
     /// When the list of users was last written to, which may be the job's own.
@@ -124,11 +128,13 @@ impl Namespaces {
             }
             self.machine = Some(Doors::open()?);
         }
-        let shown = view.sources()?;
+        let (shown, above) = (view.sources()?, view.above());
         if let Some((doors, made)) = self.kept.take()
             && made.at.elapsed() < KEPT_MAX
             && made.view == *view
             && made.shown == shown
+            && made.above == above
+            && !made.mounts_outside.were_any()
             // A mount goes with the folder that it is on, whoever removes that.
             && !made.mounts.were_any()
         {
@@ -136,6 +142,7 @@ impl Namespaces {
             (self.job, self.made) = (Some(doors), Some(made));
             return Ok(());
         }
+        let mounts_outside = mounts::Changes::hear()?;
         let memory = if view.memory { CloneFlags::CLONE_NEWIPC } else { CloneFlags::empty() };
         unshare(CloneFlags::CLONE_NEWNS | memory)?;
         let has_root = view.make()?;
@@ -144,7 +151,8 @@ impl Namespaces {
         if !view.memory {
             let own = has_root.then(changes).transpose()?;
             let (at, view, mounts) = (Instant::now(), view.clone(), mounts::Changes::hear()?);
-            self.made = Some(Made { at, view, shown, mounts, own, users: users_changed() });
+            let users = users_changed();
+            self.made = Some(Made { at, view, shown, mounts, mounts_outside, above, own, users });
         }
         Ok(())
     }
@@ -266,6 +274,13 @@ impl View {
     fn sources(&self) -> io::Result<Vec<(u64, u64)>> {
         let all = self.folders.iter().map(|(folder, _)| folder).chain([&self.job]);
         all.map(|folder| fs::metadata(folder).map(|it| (it.dev(), it.ino()))).collect()
+    }
+
+    /// The machine's folders above its places, of whose names the job may get a copy.
+    fn above(&self) -> Vec<Changed> {
+        let all = self.folders.iter().flat_map(|(_, at)| at.ancestors().skip(1));
+        let changed = |at: &Path| Some((at.to_owned(), stamp(&fs::metadata(at).ok()?)));
+        all.filter_map(changed).collect()
     }
 
     /// In mount and IPC namespaces that are new. Returns whether their root is new as well.

@@ -3,6 +3,7 @@
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt as _;
 
+use steading_agent::supervisor::Supervisor;
 use steading_pipeline::job::CacheSpec;
 
 use super::*;
@@ -359,6 +360,36 @@ async fn mounts_are_made_ahead_and_shown_only_to_a_job_that_wants_them() {
         supervisor.show(view.clone());
         let (exit, _) = run_in(&mut supervisor, shell("test -d /made-ahead")).await.unwrap();
         assert_eq!(exit.succeeded(), view.is_some());
+        supervisor.end_job().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn what_was_made_or_mounted_on_the_machine_the_next_job_sees() {
+    if !has_user_namespaces() {
+        return;
+    }
+    // Not below `/tmp`, where other tests make names all the time.
+    let dirs = [tempfile::tempdir(), tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR"))];
+    let dirs = dirs.map(Result::unwrap);
+    let [job, machine] = dirs.each_ref().map(|dir| dir.path().to_owned());
+    let folders = vec![(job.clone(), machine.join("missing"))];
+    let view = Some(steading_agent::View { job, folders, ..Default::default() });
+    // A machine of the test's own, as far as mounts go.
+    let program = ["unshare", "--map-root-user", "--mount", env!("CARGO_BIN_EXE_steading-agent")];
+    let mut supervisor =
+        Supervisor::start(&program.map(str::to_owned), &[], &Default::default()).unwrap();
+    for (view, script) in [
+        (&view, "true"),
+        (&None, "mkdir new"),
+        (&view, "test -d new"),
+        (&None, "mount -t tmpfs none new && touch new/file"),
+        (&view, "test -f new/file"),
+    ] {
+        supervisor.show(view.clone());
+        let command = steading_agent::process::Command { cwd: machine.clone(), ..shell(script) };
+        let (exit, said) = run_in(&mut supervisor, command).await.unwrap();
+        assert!(exit.succeeded(), "{script}: {said}");
         supervisor.end_job().await.unwrap();
     }
 }
