@@ -5,6 +5,18 @@
     reason = "nothing of a program is reached from outside; `pub` means its module's API"
 )]
 
+/// In place of the standard library's, which panic where the terminal was closed or the reader of a
+/// pipe went away: the exit code is the verb's all the same.
+macro_rules! eprint {
+    ($($words:tt)*) => {{
+        let _ = std::io::Write::write_fmt(&mut std::io::stderr(), format_args!($($words)*));
+    }};
+}
+macro_rules! eprintln {
+    () => { eprint!("\n") };
+    ($($words:tt)*) => { eprint!("{}\n", format_args!($($words)*)) };
+}
+
 mod agent;
 mod args;
 mod artifacts;
@@ -241,6 +253,8 @@ fn start_tracing(format: LogFormat) {
     let logs = tracing_subscriber::fmt()
         .with_env_filter(tracing_subscriber::EnvFilter::new(filter))
         .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
+        // It would tell stderr that stderr cannot be written to, and panic.
+        .log_internal_errors(false)
         .with_writer(std::io::stderr);
     match format {
         LogFormat::Text => logs.init(),

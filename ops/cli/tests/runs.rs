@@ -253,6 +253,31 @@ fn an_interrupt_cancels_the_run_and_leaves_no_process_and_a_clean_state() {
 }
 
 #[test]
+fn an_interrupt_cancels_the_run_while_a_pager_does_not_read() {
+    let place = Place::empty();
+    let job = "{runs-on: ubuntu-latest, steps: [{run: 'seq -f line%0100g 5000; sleep 60'}]}";
+    place.write("p.yml", format!("on: push\njobs:\n  a: {job}\n"));
+    let mut child = place.stead(&["run", "p.yml", "-v"]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(child.stdout.take().unwrap()).lines().map_while(Result::ok);
+    lines.find(|line| line.contains("line000")).unwrap();
+    place.run(&["runs"]).ended(0).said("running");
+    kill(Pid::from_raw(i32::try_from(child.id()).unwrap()), Signal::SIGINT).unwrap();
+    place.run(&["watch", "run-1"]).said("run-1: cancelled");
+    drop(lines);
+    assert_eq!(child.wait().unwrap().code(), Some(130));
+}
+
+#[test]
+fn the_exit_code_is_the_same_where_nobody_reads_what_is_told() {
+    let place = Place::example("hello");
+    for (words, want) in [(&["run"][..], 0), (&["run", "nothing"], 2)] {
+        let (_, unread) = std::io::pipe().unwrap();
+        let said = place.stead(words).env("STEADING_LOG", "info").stderr(unread).output();
+        Said::of(said.unwrap()).ended(want);
+    }
+}
+
+#[test]
 fn two_runs_do_not_share_one_state() {
     let place = Place::empty();
     let (mut child, lines, _) = start_slow(&place);

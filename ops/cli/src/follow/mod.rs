@@ -14,6 +14,7 @@ use steading_proto::v1;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
+use tokio_util::sync::CancellationToken;
 
 use crate::connect::{AWAY_MAX, refusal};
 use crate::coordinators::{Coordinators, with_blobs};
@@ -125,6 +126,17 @@ pub async fn follow(
     let (to, mut inputs) = mpsc::channel(INPUTS_MAX);
     let mut feeds = JoinSet::new();
     feeds.spawn(feed::events(coordinators.clone(), run.counter(), to.clone()));
+    let interrupt = CancellationToken::new();
+    if options.cancel_on_signal {
+        let (coordinators, interrupt) = (coordinators.clone(), interrupt.clone());
+        feeds.spawn(async move {
+            // The loop below hears nothing while it writes to a pager that does not read.
+            interrupt.run_until_cancelled(tokio::signal::ctrl_c()).await;
+            if let Err(error) = cancel(&coordinators, run, "interrupted").await {
+                tracing::warn!(%run, error = %error, "cannot cancel the run");
+            }
+        });
+    }
     let mut follower = Follower {
         coordinators,
         blobs,
@@ -139,6 +151,7 @@ pub async fn follow(
         reasons: BTreeSet::new(),
         feeds,
         to,
+        interrupt,
         cancelled_at: None,
         has_summary: false,
     };
@@ -236,6 +249,7 @@ struct Follower<'a> {
     reasons: BTreeSet<String>,
     feeds: JoinSet<()>,
     to: mpsc::Sender<Input>,
+    interrupt: CancellationToken,
     cancelled_at: Option<Instant>,
     /// Whether a job wrote one for people.
     has_summary: bool,
@@ -248,14 +262,8 @@ impl Follower<'_> {
 
     fn cancel(&mut self) {
         self.cancelled_at = Some(Instant::now());
-        let run = self.run;
-        self.screen.line(format!("cancelling {run}; once more to leave at once"));
-        let coordinators = self.coordinators.clone();
-        self.feeds.spawn(async move {
-            if let Err(error) = cancel(&coordinators, run, "interrupted").await {
-                tracing::warn!(%run, error = %error, "cannot cancel the run");
-            }
-        });
+        self.interrupt.cancel();
+        self.screen.line(format!("cancelling {}; once more to leave at once", self.run));
     }
 
     fn tick(&mut self) {
