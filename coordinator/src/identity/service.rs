@@ -132,7 +132,10 @@ impl IdentitiesService {
     /// Whether a denial does what is meant by it.
     fn check_denial(&self, text: &str) -> Result<(), Status> {
         // Which certificates there are nobody keeps.
-        let Ok(id) = text.parse::<SpiffeId>() else { return Ok(()) };
+        if text.starts_with(SERIAL) {
+            return Ok(());
+        }
+        let id = self.member(text)?;
         let state = self.replica.view();
         let credentials = self.secured.get();
         let is_me = credentials.is_some_and(|it| it.identity.current().certified.id == id);
@@ -172,7 +175,11 @@ impl IdentitiesService {
                 ))),
             };
         }
-        // `agent/NAME` is of this cluster.
+        self.member(text).map(|id| subject(id.role(), id.id()))
+    }
+
+    /// Reads a member's whole name, or `ROLE/NAME`, which is of this cluster.
+    fn member(&self, text: &str) -> Result<SpiffeId, Status> {
         let own = format!("spiffe://{}/{text}", self.cluster().unwrap_or_default());
         let whole = if text.contains("://") { text } else { &own };
         let id: SpiffeId = whole.parse().map_err(|error| {
@@ -186,7 +193,7 @@ impl IdentitiesService {
         if auth::is_reserved(id.id()) {
             return Err(Status::invalid_argument("who is on the machine cannot be denied"));
         }
-        Ok(subject(id.role(), id.id()))
+        Ok(id)
     }
 
     fn wire_denial(&self, key: &str, denial: &Denial) -> v1::Denial {
