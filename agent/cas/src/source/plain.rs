@@ -5,12 +5,14 @@ use std::path::Path;
 
 use ignore::WalkBuilder;
 
-use super::{Listed, Listing, SourceError};
+use super::{Listed, Listing, STATE_FOLDER, SourceError};
 use crate::name::text_of;
 
 /// Lists what no ignore file ignores, empty folders too.
 pub(super) fn list(dir: &Path) -> Result<Listing, SourceError> {
     let mut listing = Listing::new();
+    // Not entered: it may be another user's, and closed.
+    let state = dir.join(STATE_FOLDER);
     let walk = WalkBuilder::new(dir)
         .hidden(false)
         .parents(false)
@@ -20,7 +22,7 @@ pub(super) fn list(dir: &Path) -> Result<Listing, SourceError> {
         .git_ignore(true)
         .require_git(false)
         .follow_links(false)
-        .filter_entry(|entry| entry.file_name() != ".git")
+        .filter_entry(move |entry| entry.file_name() != ".git" && entry.path() != state)
         .build();
     for entry in walk {
         let entry = entry.map_err(SourceError::Walk)?;
@@ -34,4 +36,16 @@ pub(super) fn list(dir: &Path) -> Result<Listing, SourceError> {
         listing.insert(text.into_owned(), listed);
     }
     Ok(listing)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_state_is_not_entered() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(dir.path().join(STATE_FOLDER).join("agent")).unwrap();
+        assert_eq!(list(dir.path()).unwrap().into_keys().collect::<Vec<_>>(), [".steading"]);
+    }
 }
