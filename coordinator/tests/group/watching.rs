@@ -49,9 +49,16 @@ async fn one_watch_at_a_follower_shows_every_step_whoever_leads() {
     agent.progress(lease, 5).await;
     seen(&mut early, |job| job.steps.len() == 5).await;
 
+    // Another start of the agent ends the attempt: why is told, and what the next one waits for.
+    let mut agent = Agent::register(a.channel(), "agent").await;
+    assert_ne!(seen(&mut early, |job| job.waiting.contains("not connected")).await.requeued, "");
+    connect(&mut agent, &a, &[]).await;
+    let offer = agent.offer().await;
+    let lease = agent.accept(&offer).await;
+
     agent.complete(lease, String::new()).await.unwrap();
     let done = seen(&mut early, |job| job.status() == v1::job::Status::Done).await;
-    assert_eq!((done.conclusion(), done.attempt), (v1::Conclusion::Success, 1));
+    assert_eq!((done.conclusion(), done.attempt), (v1::Conclusion::Success, 2));
     while soon("the end of the watch", early.message()).await.unwrap().is_some() {}
     crate::group::stop([vec![a, b, c]]).await;
 }

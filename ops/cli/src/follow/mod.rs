@@ -328,7 +328,9 @@ impl Follower<'_> {
             Change::Again { job } => {
                 self.screen.job_rests(job);
                 let name = self.name(job);
-                self.screen.line(format!("{name}  another attempt is made"));
+                let why = clean(self.view.job(job).map_or("", |job| &job.requeued));
+                let colon = if why.is_empty() { "" } else { ": " };
+                self.screen.line(format!("{name}  another attempt is made{colon}{why}"));
             }
             Change::Waits { job } => {
                 if let Some(job) = self.view.job(job) {
