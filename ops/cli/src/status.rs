@@ -259,8 +259,8 @@ fn problems(
         };
         let names = away[..away.len().min(NAMES_MAX)].join(", ");
         found.push(format!(
-            "not connected: {names}{more}; `stead agent remove NAME` forgets one that is gone for good, \
-             and its name with it"
+            "not connected: {names}{more}; start `stead agent` there again. `stead agent remove NAME` \
+             forgets one that is gone for good, and its name with it"
         ));
     }
     for agent in agents.iter().filter(|agent| agent.connected && !agent.declines.is_empty()) {
@@ -335,8 +335,8 @@ mod tests {
             [
                 "if one more coordinator is lost, nothing goes on",
                 "coordinator 3 at https://c3:7 does not answer since 1m30s: is its machine on?",
-                "not connected: two; `stead agent remove NAME` forgets one that is gone for good, \
-                 and its name with it",
+                "not connected: two; start `stead agent` there again. `stead agent remove NAME` \
+                 forgets one that is gone for good, and its name with it",
             ]
         );
         let mut new = member(4, 5);
