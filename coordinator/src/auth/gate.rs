@@ -14,7 +14,7 @@ use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tower::{Layer, Service};
 
-use super::table::{is_of_the_door, who};
+use super::table::{ADMINS, is_of_the_door, who};
 use super::{Caller, ON_BEHALF_OF};
 use crate::replica::Replica;
 
@@ -54,7 +54,10 @@ impl Gate {
                 None => Status::unauthenticated("without a certificate nobody may call this"),
                 Some(caller) => {
                     tracing::info!(%caller, path, "call refused");
-                    Status::permission_denied(format!("`{caller}` may not call `{path}`"))
+                    Status::permission_denied(match who == ADMINS {
+                        true => format!("`{caller}` may not call this: it takes an admin"),
+                        false => format!("`{caller}` may not call `{path}`"),
+                    })
                 }
             });
         }

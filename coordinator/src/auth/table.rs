@@ -26,7 +26,7 @@ const CLIENTS: Who = Who::Roles(&[Role::Client, Role::Admin]);
 /// Who looks at runs; replicas, for those who do so there.
 const WATCHERS: Who = Who::Roles(&[Role::Client, Role::Admin, Role::Coordinator]);
 /// Who operates the farm.
-const ADMINS: Who = Who::Roles(&[Role::Admin]);
+pub(super) const ADMINS: Who = Who::Roles(&[Role::Admin]);
 /// Who runs jobs; an admin on this machine may do so by hand.
 const AGENTS: Who = Who::Roles(&[Role::Agent, Role::Admin]);
 /// Who runs jobs, or build tools of their own.

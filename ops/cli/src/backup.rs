@@ -14,7 +14,7 @@ use steading_proto::v1::backups_client::BackupsClient;
 use steading_proto::v1::fleet_client::FleetClient;
 
 use crate::args;
-use crate::connect::failure;
+use crate::connect::{FIRST_ANSWER_MAX, failure};
 use crate::coordinator::make_data_dir;
 use crate::exit::{Ended, Failure};
 use crate::out;
@@ -79,15 +79,20 @@ async fn receive_into(
     path: &Path,
     keys: Option<&Path>,
 ) -> Result<backup::Manifest, Failure> {
-    let mut client =
-        BackupsClient::new(reach.coordinators.channel()).max_decoding_message_size(PART_BYTES_MAX);
-    let request = v1::BackupRequest { include_keys: keys.is_some() };
-    let failed = |status| failure("take a backup", status);
-    let mut parts = client.backup(request).await.map_err(failed)?.into_inner();
     let tmp = part_of(path);
-    let mut file = create(&tmp)?;
+    let mut file = create(&tmp).map_err(Failure::of_named)?;
+    // From its beginning where the leader is lost. To check it takes more memory than to hold it.
+    let parts = reach.coordinators.call_over(FIRST_ANSWER_MAX, |channel| async move {
+        let mut client = BackupsClient::new(channel).max_decoding_message_size(PART_BYTES_MAX);
+        let request = v1::BackupRequest { include_keys: keys.is_some() };
+        let (mut stream, mut parts) = (client.backup(request).await?.into_inner(), Vec::new());
+        while let Some(part) = stream.message().await? {
+            parts.push(part);
+        }
+        Ok(tonic::Response::new(parts))
+    });
     let mut key = Vec::new();
-    while let Some(part) = parts.message().await.map_err(failed)? {
+    for part in parts.await.map_err(|status| failure("take a backup", status))? {
         file.write_all(&part.data).with_context(|| format!("write `{}`", tmp.display()))?;
         key.extend_from_slice(&part.seal_key);
     }
@@ -131,7 +136,9 @@ pub async fn restore(args: args::Restore) -> Result<Ended, Failure> {
             let dir = private_dir_in(&restore.data_dir)?;
             let private_key_file = args.private_key_file.as_deref();
             let backup::Fetched { name, file, keys, later } =
-                backup::fetch(&store, wanted.as_deref(), private_key_file, dir.path()).await?;
+                backup::fetch(&store, wanted.as_deref(), private_key_file, dir.path())
+                    .await
+                    .map_err(Failure::of_named)?;
             out::line(format_args!("fetched backup {name}"))?;
             if let Some(later) = later {
                 out::line(format_args!(
@@ -145,7 +152,7 @@ pub async fn restore(args: args::Restore) -> Result<Ended, Failure> {
         None => None,
     };
     let without_key = restore.keys.is_none();
-    let (manifest, group) = recovery::restore(restore).await?;
+    let (manifest, group) = recovery::restore(restore).await.map_err(Failure::of_named)?;
     out::line(format_args!(
         "restored cluster {} as of proposal {}",
         manifest.cluster_id, manifest.index
@@ -159,8 +166,9 @@ pub async fn restore(args: args::Restore) -> Result<Ended, Failure> {
     }
     if without_key {
         out::line(format_args!(
-            "without --keys or --private-key-file the secrets of what was submitted cannot be opened: \
-             those jobs fail"
+            "without --keys or --private-key-file no secret can be opened: jobs that were submitted with \
+             some fail, and those of projects must be set again (`stead secret set`). If there is a FILE.keys \
+             of `stead backup --include-keys`, restore again with it, into an empty directory"
         ))?;
     }
     Ok(Ended::Success)

@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use steading_base::causes;
-use steading_proto::leader;
 use steading_proto::tls;
 use tonic::{Code, Status};
 
@@ -69,7 +68,8 @@ pub fn failure(what: &str, status: Status) -> Failure {
         Code::Unauthenticated | Code::PermissionDenied => {
             Failure::usage(format!("cannot {what}: {message}"))
         }
-        Code::Unavailable if leader::is_not_leader(&status) => {
+        // An answer: only what went wrong on the way has a cause.
+        Code::Unavailable if std::error::Error::source(&status).is_none() => {
             Failure::Farm(anyhow::anyhow!("cannot {what}: {message}"))
         }
         Code::Unavailable => Failure::Farm(anyhow::anyhow!(
@@ -87,6 +87,16 @@ pub fn refusal(what: &str, status: Status) -> Failure {
         Code::FailedPrecondition => Failure::usage(status.message()),
         _ => failure(what, status),
     }
+}
+
+/// Adds to the failure of a change that is not repeated that only its answer may be lost. `look`: the
+/// command that tells.
+pub fn in_doubt(status: Status, look: &str, failure: impl FnOnce(Status) -> Failure) -> Failure {
+    let was_sent = !causes(&status).any(|cause| cause.is::<tonic::ConnectError>());
+    if !was_sent || !is_transient(&status) {
+        return failure(status);
+    }
+    anyhow::anyhow!("{}\n  hint: it may have been done: see `{look}`", failure(status)).into()
 }
 
 /// Pauses between attempts: doubled each time, with jitter, so that clients that lost
@@ -132,5 +142,24 @@ impl Backoff {
         tokio::time::sleep(self.pause / 2 + jitter).await;
         self.pause = (self.pause * 2).min(PAUSE_MAX);
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_coordinator_that_answered_is_not_said_to_be_silent() {
+        let said = failure("submit", Status::unavailable("the origin is not there"));
+        assert_eq!(said.to_string(), "cannot submit: the origin is not there");
+    }
+
+    #[test]
+    fn a_change_is_in_doubt_unless_it_was_refused() {
+        for (code, want) in [(Code::Unavailable, true), (Code::NotFound, false)] {
+            let said = in_doubt(Status::new(code, ""), "look", |it| failure("change", it));
+            assert_eq!(said.to_string().contains("may have been done"), want, "{said}");
+        }
     }
 }

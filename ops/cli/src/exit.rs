@@ -1,5 +1,8 @@
 //! How the command ends, as a program that called it sees it.
 
+use std::io::ErrorKind;
+
+use steading_cas::OriginError;
 use steading_proto::endpoint::EndpointError;
 
 use crate::find::FindError;
@@ -62,6 +65,28 @@ impl Failure {
     pub fn usage(message: impl std::fmt::Display) -> Self {
         Self::Usage(anyhow::Error::msg(message.to_string()))
     }
+
+    /// Of work on files and stores that the caller named: their mistake, unless a disk or a store failed.
+    pub fn of_named(error: anyhow::Error) -> Self {
+        if error.chain().any(is_breakdown) { Self::Farm(error) } else { Self::Usage(error) }
+    }
+}
+
+fn is_breakdown(cause: &(dyn std::error::Error + 'static)) -> bool {
+    if let Some(error) = cause.downcast_ref::<OriginError>() {
+        return !matches!(error, OriginError::Setting { .. } | OriginError::NotShared { .. });
+    }
+    cause.downcast_ref::<std::io::Error>().is_some_and(|error| {
+        !matches!(
+            error.kind(),
+            ErrorKind::NotFound
+                | ErrorKind::AlreadyExists
+                | ErrorKind::NotADirectory
+                | ErrorKind::IsADirectory
+                | ErrorKind::PermissionDenied
+                | ErrorKind::ReadOnlyFilesystem
+        )
+    })
 }
 
 /// The exit code of a verb's end, its error printed: 0 success, 1 the pipeline

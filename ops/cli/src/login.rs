@@ -48,6 +48,7 @@ pub async fn run(args: args::Login) -> Result<Ended, Failure> {
             Failure::usage("the token is for any name\n  hint: say which with --name")
         }
         EnrollError::Refused(status) => Failure::usage(status.message()),
+        EnrollError::Files(error) => Failure::of_named(error.into()),
         error => Failure::Farm(error.into()),
     })?;
     let id = joined.identity.current().certified.id.to_string();
@@ -56,7 +57,7 @@ pub async fn run(args: args::Login) -> Result<Ended, Failure> {
     endpoints.extend(others);
     let known = count(endpoints.len() as u64, "coordinator");
     let context = Context { coordinators: endpoints, identity: Some(beside(&path, &identity)) };
-    context::store(&path, &context)?;
+    context::store(&path, &context).map_err(Failure::of_named)?;
     crate::door::tokens(&path, Some(&args.token))?;
     out::line(&id)?;
     let (name, file) = (id.rsplit('/').next().unwrap_or(&id), path.display());

@@ -4,6 +4,8 @@ use steading_proto::v1::bridges_client::BridgesClient;
 use steading_proto::v1::cluster_client::ClusterClient;
 use steading_proto::v1::events_client::EventsClient;
 use steading_proto::v1::fleet_client::FleetClient;
+use steading_proto::v1::identities_client::IdentitiesClient;
+use steading_proto::v1::oidc_client::OidcClient;
 use steading_proto::v1::pipelines_client::PipelinesClient;
 use steading_proto::v1::projects_client::ProjectsClient;
 use steading_proto::v1::promotion_client::PromotionClient;
@@ -50,6 +52,22 @@ impl Service for ClusterClient<Channel> {
 impl Service for FleetClient<Channel> {
     fn over(channel: Channel) -> Self {
         Self::new(channel)
+    }
+}
+
+impl Service for IdentitiesClient<Channel> {
+    fn over(channel: Channel) -> Self {
+        Self::new(channel)
+    }
+}
+
+impl Service for OidcClient<Channel> {
+    fn over(channel: Channel) -> Self {
+        Self::new(channel)
+    }
+
+    fn failure(what: &str, status: Status) -> Failure {
+        refused(what, status)
     }
 }
 

@@ -6,13 +6,14 @@ use steading_base::now_ms;
 use steading_model::duration_s;
 use steading_proto::v1;
 use steading_proto::v1::identities_client::IdentitiesClient;
-use tonic::transport::Channel;
+use tonic::{Code, Status};
 
 use crate::args::{self, TokenRole, TokenVerb};
 use crate::cluster::addresses;
 use crate::cluster::line_of_coordinator;
-use crate::connect::failure;
+use crate::connect::{FIRST_ANSWER_MAX, failure, refusal};
 use crate::context;
+use crate::coordinators::Coordinators;
 use crate::door;
 use crate::exit::{Ended, Failure};
 use crate::out;
@@ -29,8 +30,11 @@ pub async fn run(args: args::Token) -> Result<Ended, Failure> {
         TokenVerb::List(args) => list(args).await,
         TokenVerb::Revoke(args) => {
             let request = v1::RevokeTokenRequest { id: args.id.clone() };
-            let revoked = client(&args.farm)?.revoke_token(request).await;
-            revoked.map_err(|status| failure("revoke the token", status))?;
+            let (farm, what) = (reach(&args.farm)?, "revoke the token");
+            let all =
+                farm.ask(what, &v1::ListTokensRequest {}, IdentitiesClient::list_tokens).await?;
+            let revoked = farm.call(FIRST_ANSWER_MAX, &request, IdentitiesClient::revoke_token);
+            gone(what, all.tokens.iter().any(|it| it.id == args.id), revoked.await)?;
             out::line(format_args!("token {} lets nobody in any more", args.id))?;
             Ok(Ended::Success)
         }
@@ -55,8 +59,9 @@ async fn create(mut args: args::TokenCreate) -> Result<Ended, Failure> {
         uses: args.uses,
         ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
     };
-    let made = client(&args.farm)?.create_token(request).await;
-    let made = made.map_err(|status| failure("make a token", status))?.into_inner();
+    // A token whose answer was lost lets nobody in: nobody knows its secret.
+    let farm = reach(&args.farm)?;
+    let made = farm.ask("make a token", &request, IdentitiesClient::create_token).await?;
     if args.json {
         let mut object = serde_json::json!({ "token": made.token, "expires_ms": made.expires_ms });
         if args.for_cache.is_some() {
@@ -68,7 +73,7 @@ async fn create(mut args: args::TokenCreate) -> Result<Ended, Failure> {
     out::line(&made.token)?;
     // All of them, so that whoever joins outlives the loss of one. The token is good without.
     let is_person = matches!(args.role, TokenRole::Client | TokenRole::Admin);
-    let all = addresses(&context::require(&args.farm)?.coordinators, is_person).await;
+    let all = addresses(&farm, is_person).await;
     let farm = if all.is_empty() { "https://HOST:PORT".to_owned() } else { all.join(",") };
     let mut line = line_to_join(args.role, args.name.as_deref(), &made.token, &farm);
     if let Some(pool) = args.pool.filter(|_| matches!(args.role, TokenRole::Agent)) {
@@ -105,8 +110,8 @@ fn line_to_join(role: TokenRole, name: Option<&str>, token: &str, farm: &str) ->
 }
 
 async fn list(args: args::TokenList) -> Result<Ended, Failure> {
-    let listed = client(&args.farm)?.list_tokens(v1::ListTokensRequest {}).await;
-    let listed = listed.map_err(|status| failure("list the tokens", status))?.into_inner();
+    let (farm, request) = (reach(&args.farm)?, v1::ListTokensRequest {});
+    let listed = farm.ask("list the tokens", &request, IdentitiesClient::list_tokens).await?;
     let mut rows =
         vec![row(["TOKEN", "ROLE", "USES LEFT", "EXPIRES IN", "POOL", "NAME", "JOINED"])];
     for token in listed.tokens {
@@ -143,8 +148,8 @@ pub async fn deny(args: args::Deny) -> Result<Ended, Failure> {
     };
     let request =
         v1::DenyRequest { subject: subject.clone(), reason: args.reason, force: args.force };
-    let denied = client(&args.farm)?.deny(request).await;
-    denied.map_err(|status| failure("deny the member", status))?;
+    let denied = reach(&args.farm)?.call(FIRST_ANSWER_MAX, &request, IdentitiesClient::deny).await;
+    denied.map_err(|status| refusal("deny the member", status))?;
     out::line(format_args!("{subject} is denied"))?;
     if subject.starts_with("serial:") {
         eprintln!(
@@ -156,8 +161,8 @@ pub async fn deny(args: args::Deny) -> Result<Ended, Failure> {
 }
 
 async fn list_denials(farm: &args::Farm) -> Result<Ended, Failure> {
-    let listed = client(farm)?.list_denials(v1::ListDenialsRequest {}).await;
-    let listed = listed.map_err(|status| failure("list who is denied", status))?.into_inner();
+    let (farm, request) = (reach(farm)?, v1::ListDenialsRequest {});
+    let listed = farm.ask("list who is denied", &request, IdentitiesClient::list_denials).await?;
     let mut rows = vec![row(["DENIED", "BY", "SINCE (UTC)", "REASON"])];
     let all = listed.denials.iter();
     rows.extend(all.map(|it| row([&it.subject, &it.by, &date(it.at_ms), &it.reason])));
@@ -172,14 +177,27 @@ async fn list_denials(farm: &args::Farm) -> Result<Ended, Failure> {
 /// [`Failure`].
 pub async fn allow(args: args::Allow) -> Result<Ended, Failure> {
     let request = v1::AllowRequest { subject: args.subject.clone() };
-    let allowed = client(&args.farm)?.allow(request).await;
-    allowed.map_err(|status| failure("allow the member", status))?;
+    let (farm, what) = (reach(&args.farm)?, "allow the member");
+    let all = farm.ask(what, &v1::ListDenialsRequest {}, IdentitiesClient::list_denials).await?;
+    let short = format!("/{}", args.subject);
+    let is_meant = |it: &v1::Denial| it.subject == args.subject || it.subject.ends_with(&short);
+    let allowed = farm.call(FIRST_ANSWER_MAX, &request, IdentitiesClient::allow);
+    gone(what, all.denials.iter().any(is_meant), allowed.await)?;
     out::line(format_args!("{} is allowed again", args.subject))?;
     Ok(Ended::Success)
 }
 
-fn client(farm: &args::Farm) -> Result<IdentitiesClient<Channel>, Failure> {
-    Ok(IdentitiesClient::new(context::require(farm)?.coordinators.channel()))
+fn reach(farm: &args::Farm) -> Result<Coordinators, Failure> {
+    Ok(context::require(farm)?.coordinators)
+}
+
+/// What came of a removal, which may have been repeated after it worked. Only a look beforehand tells
+/// that from a mistyped name.
+fn gone<T>(what: &str, was_there: bool, answer: Result<T, Status>) -> Result<(), Failure> {
+    match answer {
+        Err(status) if was_there && status.code() == Code::NotFound => Ok(()),
+        answer => answer.map(drop).map_err(|status| failure(what, status)),
+    }
 }
 
 /// Reads `90s`, `15m`, `12h` or `7d`.
@@ -211,6 +229,13 @@ mod tests {
         ] {
             assert_eq!(line_to_join(role, name, "T", "https://c:7"), want);
         }
+    }
+
+    #[test]
+    fn a_removal_may_find_nothing_only_of_what_was_there() {
+        let check = |was_there, code| gone::<()>("", was_there, Err(Status::new(code, ""))).is_ok();
+        assert!(check(true, Code::NotFound));
+        assert!(!check(false, Code::NotFound) && !check(true, Code::Unavailable));
     }
 
     #[test]

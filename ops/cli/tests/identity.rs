@@ -77,12 +77,29 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
     let said = place.run(&[&login[..], &["--name", "ada"]].concat()).ended(0);
     let ada = said.out.trim().to_owned();
     place.run(&[&submit[..], &["ada.json"]].concat()).ended(0);
-    place.run(&["token", "list", "--context", "ada.json"]).ended(2).said("may not call");
+    place.run(&["token", "list", "--context", "ada.json"]).ended(2).said("it takes an admin");
+
+    // Eve is an admin, and would stay one.
+    place.run(&["deny", "client/eve"]).ended(2).said("--force");
+    place.run(&["allow", "client/eve"]).ended(2);
+    place.run(&["token", "revoke", "none"]).ended(2).said("there is no token");
 
     place.run(&["deny", &ada, "--context", "admin.json"]).ended(0);
     place.run(&["runs", "--context", "ada.json"]).ended(2).said("not to believe this member");
     place.run(&["allow", &ada, "--context", "admin.json"]).ended(0);
     place.run(&["runs", "--context", "ada.json"]).ended(0).said("run-1");
+
+    // A wrong file or store is the caller's mistake.
+    place
+        .run(&[&login[..5], &["--context", "ada.json/x.json"]].concat())
+        .ended(2)
+        .said("ada.json/");
+    place.run(&["backup", "nowhere/b"]).ended(2);
+    place.run(&["backup", "b"]).ended(0);
+    let restore = ["restore", "b", "--data-dir", "restored"];
+    place.run(&[&restore[..], &["--keys", "ada.json"]].concat()).ended(2).said("is no key");
+    place.run(&[&restore[..], &["--object-store", "work"]].concat()).ended(2).said("not know");
+    place.run(&restore).ended(0).said("must be set again");
 }
 
 #[test]
@@ -115,7 +132,9 @@ fn an_expired_certificate_is_not_blamed_while_the_farm_is_down() {
     farm.place.run(&["login", "--token", &token, "--coordinator", &farm.endpoint]).ended(0);
     farm.let_end(&farm.place.path().join("config/steading/context.identity"));
     farm.coordinators.clear();
-    let said = farm.place.run(&["token", "list"]).ended(3).said("does not answer");
+    // One that is not tried again.
+    let said = farm.place.run(&["issuer", "remove", "ci"]).ended(3).said("does not answer");
+    assert!(!said.err.contains("may have been done"), "{said}");
     assert!(!said.err.contains("certificate") && !said.err.contains("stead login"), "{said}");
 }
 

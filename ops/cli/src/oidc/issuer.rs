@@ -9,10 +9,11 @@ use serde_json::{Value, json};
 use steading_model::duration_s;
 use steading_proto::tls::audience_of;
 use steading_proto::v1;
+use steading_proto::v1::oidc_client::OidcClient;
 
-use super::client;
+use super::{ask, client};
 use crate::args::Farm;
-use crate::connect::failure;
+use crate::connect::{failure, in_doubt};
 use crate::exit::{Ended, Failure};
 use crate::text::{self, clean, row};
 use crate::{curl, out, pairs};
@@ -90,21 +91,22 @@ pub async fn run(args: Issuer) -> Result<Ended, Failure> {
     match args.verb {
         Verb::Add(args) => add(args).await?,
         Verb::List { json, farm } => {
-            let all = client(&farm)?.list_issuers(v1::ListIssuersRequest {}).await;
-            list(all.map_err(|status| failure("list the issuers", status))?.into_inner(), json)?;
+            let request = v1::ListIssuersRequest {};
+            list(ask(&farm, "list the issuers", &request, OidcClient::list_issuers).await?, json)?;
         }
         Verb::Refresh { url, keys, farm } => {
             let jwks = jwks(&url, keys.as_deref()).await.map_err(Failure::Usage)?;
             let request = v1::SetIssuerKeysRequest { url: url.clone(), jwks };
-            let all = client(&farm)?.set_issuer_keys(request).await;
-            let all = all.map_err(|status| failure("set the keys", status))?.into_inner().issuers;
+            let all =
+                ask(&farm, "set the keys", &request, OidcClient::set_issuer_keys).await?.issuers;
             let keys = all.values().find(|it| it.url == url).map_or(0, |it| it.key_ids.len());
             out::line(format_args!("{url} has {}", text::count(keys as u64, "key")))?;
         }
         Verb::Remove { name, farm } => {
             let request = v1::SetIssuerRequest { name: name.clone(), ..Default::default() };
             let removed = client(&farm)?.set_issuer(request).await;
-            removed.map_err(|status| failure("remove the issuer", status))?;
+            let failed = |status| failure("remove the issuer", status);
+            removed.map_err(|status| in_doubt(status, "stead issuer list", failed))?;
             out::line(format_args!("{name} lets nobody in any more"))?;
         }
     }
@@ -131,8 +133,7 @@ async fn add(args: Add) -> Result<(), Failure> {
         ..Default::default()
     };
     let request = v1::SetIssuerRequest { name, issuer: Some(issuer), jwks };
-    let all = client(&args.farm)?.set_issuer(request).await;
-    let pin = all.map_err(|status| failure("add the issuer", status))?.into_inner().pin;
+    let pin = ask(&args.farm, "add the issuer", &request, OidcClient::set_issuer).await?.pin;
     eprintln!("such tokens stand for `{stands_for}`. Jobs say this, and STEADING_COORDINATOR:");
     out::line(format_args!("STEADING_PIN={}", clean(&pin)))?;
     if !audience.is_empty() && pin.parse().map(audience_of).as_ref() != Ok(&audience) {

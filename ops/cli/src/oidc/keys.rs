@@ -6,10 +6,11 @@ use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use serde_json::json;
 use steading_proto::v1;
+use steading_proto::v1::oidc_client::OidcClient;
 
-use super::client;
+use super::{ask, client};
 use crate::args::Farm;
-use crate::connect::failure;
+use crate::connect::{failure, in_doubt};
 use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::text::{self, clean, row};
@@ -68,10 +69,8 @@ enum Verb {
 ///
 /// [`Failure`] where the farm refuses, or nothing can be written.
 pub async fn run(args: Keys) -> Result<Ended, Failure> {
-    let get = async |farm| {
-        let keys = client(farm)?.get_keys(v1::GetKeysRequest {}).await;
-        keys.map(tonic::Response::into_inner).map_err(|status| failure("read the keys", status))
-    };
+    let get =
+        async |farm| ask(farm, "read the keys", &v1::GetKeysRequest {}, OidcClient::get_keys).await;
     match &args.verb {
         Verb::Publish { dir, farm } => publish(&get(farm).await?, dir)?,
         Verb::List { json, farm } => list(&get(farm).await?, *json)?,
@@ -83,7 +82,11 @@ pub async fn run(args: Keys) -> Result<Ended, Failure> {
             // First: no key is to sign that could not be published.
             publish_quietly(&get(farm).await?, dir)?;
             let keys = client(farm)?.rotate_keys(v1::RotateKeysRequest { now: *now }).await;
-            publish(keys.map_err(|status| failure("rotate the keys", status))?.get_ref(), dir)?;
+            let failed = |status| failure("rotate the keys", status);
+            publish(
+                keys.map_err(|status| in_doubt(status, "stead keys list", failed))?.get_ref(),
+                dir,
+            )?;
         }
     }
     Ok(Ended::Success)
