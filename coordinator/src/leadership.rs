@@ -79,11 +79,8 @@ impl Leadership {
         if standing.leader.is_some() {
             return not_leader(self.leader().as_deref());
         }
-        let (state, voters) = (self.replica.view(), &self.replica.membership().voters);
-        let others = voters.iter().filter(|id| **id != self.replica.id());
-        let others: Vec<_> =
-            others.filter_map(|id| Some(state.replica(*id)?.endpoint.as_str())).collect();
-        leaderless(&why_leaderless(&standing, voters.len(), &others, state.now()))
+        let voters = self.replica.membership().voters.len();
+        leaderless(&why_leaderless(&standing, voters, self.replica.view().now()))
     }
 
     /// Waits until this replica leads, which is `None`, or follows one that can be reached.
@@ -152,13 +149,12 @@ impl Leadership {
 }
 
 /// What a replica can say that hears of no leader: others may have one. `known`: the time of the
-/// last entry that it knows to be committed. `others`: where the other voters listen.
-fn why_leaderless(standing: &Standing, voters: usize, others: &[&str], known: Timestamp) -> String {
+/// last entry that it knows to be committed.
+fn why_leaderless(standing: &Standing, voters: usize, known: Timestamp) -> String {
     let last = match known.as_ms() {
         0 => "and knows nothing of the group yet".to_owned(),
         _ => format!("and the last that it knows of is of {} UTC", known.date()),
     };
-    let at = if others.is_empty() { String::new() } else { format!(" ({})", others.join(", ")) };
     let stopped = standing.stopped_count;
     let why = match (standing.put_back, standing.stopped) {
         _ if stopped > 0 && 2 * stopped >= voters => format!(
@@ -177,9 +173,9 @@ fn why_leaderless(standing: &Standing, voters: usize, others: &[&str], known: Ti
              busy to answer in time, see the runbook `no-leader`"
                 .to_owned()
         }
-        (None, None) => format!(
-            ". Start the others{at}; if most of them are gone for good, see the runbook `lost-quorum`"
-        ),
+        (None, None) => ". Start the others; if most of them are gone for good, see the runbook \
+                         `lost-quorum`"
+            .to_owned(),
     };
     format!("this replica hears of none that leads, {last}{why}")
 }
@@ -210,7 +206,6 @@ mod tests {
             "new",
             "hears of none that leads, and knows nothing of the group yet. Start the others",
         );
-        check("", "Start the others (https://b:7, https://c:7); if most");
         check("busy", "too busy to answer in time, see the runbook `no-leader`$");
         check(
             "stopped=1",
@@ -236,7 +231,7 @@ mod tests {
             ..Standing::default()
         };
         let known = Timestamp::from_ms(if story == "new" { 0 } else { 7_000 });
-        let said = why_leaderless(&standing, 3, &["https://b:7", "https://c:7"], known) + "$";
+        let said = why_leaderless(&standing, 3, known) + "$";
         assert!(said.contains(want), "{story}: {said}");
     }
 }
