@@ -156,7 +156,7 @@ impl IdentitiesService {
             true => Ok(()),
             false => Err(Status::failed_precondition(format!(
                 "no {} of the name `{}` has a certificate: correct it, or deny it all the same \
-                 with --force",
+                 with --force, as for the guests of an issuer that was removed",
                 id.role(),
                 id.id()
             ))),

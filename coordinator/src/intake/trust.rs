@@ -153,7 +153,9 @@ fn doubt(project: &Project, received: &Received) -> Option<String> {
     if submission.dirty {
         Some("the source is not what its commit has".to_owned())
     } else if !received.ref_is_known || submission.git_ref.is_empty() || submission.sha.is_empty() {
-        Some("it names no ref, or no commit (`--ref`, `--sha`)".to_owned())
+        Some(
+            "it names no ref by `--ref` or a checked-out branch, or no commit (`--sha`)".to_owned(),
+        )
     } else {
         of_another_repository(project, submission)
     }

@@ -79,8 +79,6 @@ async fn receive_into(
     path: &Path,
     keys: Option<&Path>,
 ) -> Result<backup::Manifest, Failure> {
-    let tmp = part_of(path);
-    let mut file = create(&tmp).map_err(Failure::of_named)?;
     // From its beginning where the leader is lost. To check it takes more memory than to hold it.
     let parts = reach.coordinators.call_over(FIRST_ANSWER_MAX, |channel| async move {
         let mut client = BackupsClient::new(channel).max_decoding_message_size(PART_BYTES_MAX);
@@ -91,8 +89,11 @@ async fn receive_into(
         }
         Ok(tonic::Response::new(parts))
     });
+    let parts = parts.await.map_err(|status| failure("take a backup", status))?;
+    let tmp = part_of(path);
+    let mut file = create(&tmp).map_err(Failure::of_named)?;
     let mut key = Vec::new();
-    for part in parts.await.map_err(|status| failure("take a backup", status))? {
+    for part in parts {
         file.write_all(&part.data).with_context(|| format!("write `{}`", tmp.display()))?;
         key.extend_from_slice(&part.seal_key);
     }

@@ -46,7 +46,7 @@ enum Verb {
         #[command(flatten)]
         farm: Farm,
     },
-    /// Let nobody in by it any more. Who is in stays for some minutes: `stead deny` ends that
+    /// Let nobody in by it any more. Who is in stays for some minutes: `stead deny --force client/NAME` ends that
     Remove {
         /// As it was added
         name: String,
