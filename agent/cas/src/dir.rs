@@ -14,6 +14,7 @@ use std::path::{Component, Path, PathBuf};
 use nix::errno::Errno;
 use nix::sys::stat::{Mode, SFlag};
 use nix::sys::time::TimeSpec;
+use rustix::fs::FileType;
 
 use crate::sys;
 use crate::tree::FileStamp;
@@ -118,12 +119,16 @@ impl Dir {
     /// What the file system says.
     pub fn entries(&self) -> io::Result<Vec<(OsString, Kind)>> {
         let mut entries = Vec::new();
-        for name in sys::names(&self.fd)? {
+        for (name, listed) in sys::listing(&self.fd)? {
             let name = OsString::from_vec(name.into_bytes());
-            // None: gone since the listing.
-            if let Some(kind) = self.kind(&name)? {
-                entries.push((name, kind));
-            }
+            let kind = match listed {
+                FileType::RegularFile => Some(Kind::File),
+                FileType::Directory => Some(Kind::Folder),
+                FileType::Symlink => Some(Kind::Symlink),
+                // None: gone since the listing.
+                _ => self.kind(&name)?,
+            };
+            entries.extend(kind.map(|kind| (name, kind)));
         }
         entries.sort();
         Ok(entries)

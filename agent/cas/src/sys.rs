@@ -2,15 +2,16 @@
 
 use std::ffi::{CStr, CString, OsStr};
 use std::io;
+use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Component, Path};
 
-use nix::dir::Dir;
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, OpenHow, ResolveFlag, openat, openat2};
 use nix::sys::stat::{FileStat, Mode, SFlag};
 use nix::unistd::{Gid, Uid, UnlinkatFlags};
+use rustix::fs::{FileType, RawDir};
 
 use crate::mounts;
 
@@ -35,6 +36,9 @@ const RENAMES_MAX: usize = 1_000_000;
 
 /// How often a path is looked up again on which something was renamed meanwhile.
 const RACES_MAX: usize = 100;
+
+/// How much of a folder's listing is asked for at once, bytes.
+const LISTING_BYTES: usize = 16 << 10;
 
 /// Opens a path below a folder; no component of it may be a symbolic link. The empty
 /// path is the folder itself.
@@ -102,17 +106,25 @@ pub(crate) fn kind(stat: &FileStat) -> SFlag {
 
 /// The names in an open folder, without `.` and `..`, in no order.
 pub(crate) fn names(folder: &OwnedFd) -> Result<Vec<CString>, Errno> {
+    Ok(listing(folder)?.into_iter().map(|(name, _)| name).collect())
+}
+
+/// The same, each with its type, which some file systems leave [`FileType::Unknown`].
+pub(crate) fn listing(folder: &OwnedFd) -> Result<Vec<(CString, FileType)>, Errno> {
     // Opened anew: reading moves the descriptor's position.
-    let mut dir = Dir::from_fd(openat(folder, ".", FOLDER, Mode::empty())?)?;
-    let mut names = Vec::new();
-    for entry in dir.iter() {
-        let entry = entry?;
-        let name = entry.file_name();
-        if name != c"." && name != c".." {
-            names.push(name.to_owned());
+    let folder = openat(folder, ".", FOLDER, Mode::empty())?;
+    let mut buffer = [MaybeUninit::uninit(); LISTING_BYTES];
+    let (mut entries, mut all) = (RawDir::new(folder, &mut buffer), Vec::new());
+    while let Some(entry) = entries.next() {
+        match entry {
+            Ok(entry) if [c".", c".."].contains(&entry.file_name()) => (),
+            Ok(entry) => all.push((entry.file_name().to_owned(), entry.file_type())),
+            // It was removed meanwhile, so it is empty.
+            Err(rustix::io::Errno::NOENT) => break,
+            Err(errno) => return Err(Errno::from_raw(errno.raw_os_error())),
         }
     }
-    Ok(names)
+    Ok(all)
 }
 
 /// Opens a folder below a folder. Symbolic links are followed as long as they stay
