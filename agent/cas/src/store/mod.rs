@@ -150,6 +150,7 @@ impl Drop for Inner {
         // The scan may be the last to let go, of what it asked for named blobs.
         let this = std::thread::current().id();
         if let Some(handle) = handle.filter(|handle| handle.thread().id() != this) {
+            handle.thread().unpark();
             let _ = handle.join();
         }
     }
@@ -242,6 +243,7 @@ impl Store {
     pub fn wait_scanned(&self) {
         let handle = self.0.scan.lock().take();
         if let Some(handle) = handle {
+            handle.thread().unpark();
             let _ = handle.join();
         }
     }

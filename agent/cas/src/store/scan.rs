@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 use std::ffi::CStr;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use nix::dir::Dir;
 use nix::errno::Errno;
@@ -15,9 +15,16 @@ use steading_model::{Digest, DigestFunction, Space};
 use super::index::{Key, Meta};
 use super::{EVICT_PAUSE, EVICT_TO_PERCENT, Shared};
 
+/// How long a store without a bound puts its listing off. It is that of `stead run`, whose start has
+/// better use for the processor, and whose shortest runs add next to nothing that would have to go.
+const PUT_OFF: Duration = Duration::from_millis(100);
+
 /// Lists the blobs, folder by folder, without a look at the files: their names say
 /// all that the index needs.
 pub(super) fn run(shared: &Shared) {
+    if shared.options.durable && shared.options.bytes_max == u64::MAX {
+        std::thread::park_timeout(PUT_OFF);
+    }
     let projects = names_in(shared, ".").into_iter();
     let projects = projects.filter_map(|name| Some((Space::parse(&name)?, format!("{name}/"))));
     for (space, above) in [(Space::UNDIVIDED, String::new())].into_iter().chain(projects) {
