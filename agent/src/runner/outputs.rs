@@ -1,5 +1,6 @@
 //! What a job gives to those that need it.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 
 use steading_model::FailureClass;
@@ -56,7 +57,7 @@ impl Job<'_> {
 }
 
 fn values(state: &JobState<'_>) -> Result<BTreeMap<String, String>, String> {
-    let contexts = state.contexts(&state.env, "");
+    let contexts = LazyCell::new(|| state.contexts(&state.env, ""));
     let value = |text| state.text(text, &contexts).map_err(|error| error.to_string());
     state.spec.outputs.iter().map(|(name, text)| Ok((name.clone(), value(text)?))).collect()
 }

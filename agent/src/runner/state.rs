@@ -160,19 +160,17 @@ impl<'a> JobState<'a> {
             all.extend(own.vars.iter().map(|(name, it)| (name.clone(), it.as_str().into())));
             contexts.set("vars", Value::from_json(&all.into()));
         }
-        let mut github = Object::new();
-        if let Some(Value::Object(given)) = contexts.get("github") {
-            for (name, value) in given.entries() {
-                github.insert(name, value.clone());
-            }
-        }
+        let mut github = match contexts.get("github") {
+            Some(Value::Object(given)) => Object::clone(given),
+            _ => Object::new(),
+        };
         github.insert("workspace", Value::string(path_text(&workspace.seen().workspace)));
         github.insert("event_path", Value::string(path_text(&workspace.shared_file("event.json"))));
         github.insert("job", Value::string(spec.key.as_str()));
         // Never a person's own login, which may do more.
         let token = secret_values.get("GITHUB_TOKEN").map_or("", String::as_str);
         github.insert("token", Value::string(token));
-        // A step sets these in its copy, which shares the index of names as long as none is added.
+        // A step sets these in its copy, which then need not grow.
         for of_a_step in ["action"].into_iter().chain(FILES.map(|(_, member, _)| member)) {
             github.insert(of_a_step, Value::Null);
         }

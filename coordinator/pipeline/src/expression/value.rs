@@ -30,12 +30,15 @@ impl Array {
     }
 }
 
+/// So many keys are looked through sooner than an index of them is made. The `github` context has fewer.
+const UNINDEXED_MAX: usize = 64;
+
 /// An object. Keeps the order of its keys; looks them up in any case unless it is case-sensitive.
 #[derive(Clone, Debug, Default)]
 pub struct Object {
     entries: Vec<(Arc<str>, Value)>,
-    /// From the key as it is compared to its position. Each step gets a copy of its contexts, with the same keys.
-    index: Arc<BTreeMap<String, usize>>,
+    /// From the key as it is compared to its position, beyond [`UNINDEXED_MAX`] keys. Copies share it.
+    index: Option<Arc<BTreeMap<String, usize>>>,
     case_sensitive: bool,
 }
 
@@ -52,19 +55,38 @@ impl Object {
 
     /// Sets a key; one that is there keeps its place and its spelling.
     pub fn insert(&mut self, key: &str, value: Value) {
-        let folded = self.fold(key);
-        match self.index.get(&*folded) {
-            Some(&at) => self.entries[at].1 = value,
-            None => {
-                Arc::make_mut(&mut self.index).insert(folded.into_owned(), self.entries.len());
-                self.entries.push((key.into(), value));
+        if let Some(at) = self.position(key) {
+            self.entries[at].1 = value;
+            return;
+        }
+        self.entries.push((key.into(), value));
+        if self.entries.len() > UNINDEXED_MAX {
+            let mut shared = self.index.take().unwrap_or_default();
+            let index = Arc::make_mut(&mut shared);
+            for at in index.len()..self.entries.len() {
+                index.insert(self.fold(&self.entries[at].0).into_owned(), at);
             }
+            self.index = Some(shared);
         }
     }
 
     /// The value of a key.
     pub fn get(&self, key: &str) -> Option<&Value> {
-        self.index.get(&*self.fold(key)).map(|&at| &self.entries[at].1)
+        self.position(key).map(|at| &self.entries[at].1)
+    }
+
+    fn position(&self, key: &str) -> Option<usize> {
+        let mut keys = self.entries.iter().map(|(known, _)| &**known);
+        match &self.index {
+            Some(index) => index.get(&*self.fold(key)).copied(),
+            None if self.case_sensitive => keys.position(|known| known == key),
+            // Nothing else folds to ASCII.
+            None if key.is_ascii() => keys.position(|known| known.eq_ignore_ascii_case(key)),
+            None => {
+                let key = self.fold(key);
+                keys.position(|known| self.fold(known) == key)
+            }
+        }
     }
 
     /// Keys and values in order.
@@ -275,4 +297,31 @@ fn number_to_json(number: f64) -> serde_json::Value {
     }
     serde_json::Number::from_f64(number)
         .map_or_else(|| Value::Number(number).to_text().into(), serde_json::Value::Number)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_found_alike_however_many_there_are() {
+        for others in [0, UNINDEXED_MAX - 2, UNINDEXED_MAX, 3 * UNINDEXED_MAX] {
+            for (empty, folds) in [(Object::new(), true), (Object::case_sensitive(), false)] {
+                let mut object = empty;
+                let keys =
+                    ["Os".to_owned()].into_iter().chain((0..others).map(|it| it.to_string()));
+                for key in keys.chain(["Größe", "ſ", "OS"].map(str::to_owned)) {
+                    object.insert(&key, Value::string(key.as_str()));
+                }
+                let got = ["Os", "os", "GRÖßE", "Größe", "ſ", "s", "x"]
+                    .map(|key| object.get(key).map(Value::to_text).unwrap_or_default());
+                let want = match folds {
+                    true => ["OS", "OS", "Größe", "Größe", "ſ", "", ""],
+                    false => ["Os", "", "", "Größe", "ſ", "", ""],
+                };
+                assert_eq!(got, want, "beside {others} others");
+                assert_eq!(object.len(), others + 4 - usize::from(folds));
+            }
+        }
+    }
 }
