@@ -106,6 +106,13 @@ impl Workspace {
     ///
     /// What the file system says.
     pub fn create(root: PathBuf, user: Option<(u32, u32)>) -> io::Result<Self> {
+        // Also over the folders themselves: what is in it is not the job's.
+        steading_cas::detach_below(&root)?;
+        Self::create_unmounted(root, user)
+    }
+
+    /// The same behind a job that had mounts of its own: what it mounted is not here.
+    pub(crate) fn create_unmounted(root: PathBuf, user: Option<(u32, u32)>) -> io::Result<Self> {
         let seen = Seen {
             workspace: root.join(DIR),
             temp: root.join(TEMP),
@@ -115,7 +122,7 @@ impl Workspace {
         };
         let (has_home, shown, steps) = (user.is_some(), Vec::new(), Arc::default());
         let workspace = Self { root, user, has_home, seen, shown, steps, mark: String::new() };
-        workspace.clear()?;
+        workspace.renew()?;
         Ok(workspace)
     }
 
@@ -125,8 +132,11 @@ impl Workspace {
     ///
     /// What the file system says.
     pub fn clear(&self) -> io::Result<()> {
-        // Also over the folders themselves: what is in it is not the job's.
         steading_cas::detach_below(&self.root)?;
+        self.renew()
+    }
+
+    fn renew(&self) -> io::Result<()> {
         // The user of the steps may pass through `root` and `c`, not change what is in
         // them. Nobody else gets in, whatever the job opens up below.
         let (mode, inner) = if self.user.is_some() { (0o710, 0o711) } else { (0o700, 0o700) };

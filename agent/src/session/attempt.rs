@@ -192,6 +192,7 @@ async fn execute_job(
     };
     let (index, user) = (place.index, workspace.user());
     let view = view_of(agent, &workspace);
+    place.apart = view.is_some() && job.spec.container.is_none();
     if view.is_none() && place.is_bound() {
         place.discard().await;
     }

@@ -26,11 +26,12 @@ pub(super) async fn vacate(agent: &Agent, place: &mut Option<Place<'_>>) {
     let Some(mut place) = place.take() else { return };
     let (slot, spoiled, unseen) = (place.index, place.is_spoiled(), place.unseen);
     let (root, user) = (agent.home.slot(slot), agent.config.user.of_slot(slot));
-    let workspace = place.workspace.take();
+    let (workspace, apart) = (place.workspace.take(), std::mem::take(&mut place.apart));
     let clear = move || match workspace {
         // As far as that can be done; nobody works there again.
         _ if spoiled => remove_tree(&root).map(|()| None),
         Some(workspace) if unseen && workspace.empty().is_ok() => Ok(Some(workspace)),
+        Some(_) if apart => Workspace::create_unmounted(root, user).map(Some),
         Some(_) => Workspace::create(root, user).map(Some),
         None => Ok(None),
     };

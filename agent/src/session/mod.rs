@@ -95,6 +95,8 @@ struct Agent {
     sight: Sight,
     progress: mpsc::Sender<(v1::Lease, v1::StepProgress)>,
     has_bash: bool,
+    /// What steps inherited when it started.
+    inherited: BTreeMap<String, String>,
     departure: Departure,
     room: Room,
     /// Cancelled as soon as jobs may take places: few jobs use few of them.
@@ -147,12 +149,14 @@ pub async fn run_until(
         None => None,
     };
     let (progress, mut reports) = mpsc::channel(PROGRESS_MAX);
+    let at_start = inherited(&config);
     let agent = Arc::new(Agent {
         slots: Slots::new(count, indices),
         sight: Sight::default(),
         refuses: refuse_sudo(&config).context("cannot refuse `sudo` to steps")?,
         has_bash: has_bash(),
-        platform: Arc::new(Platform::new(memo_dir(&config.data_dir), inherited(&config))),
+        platform: Arc::new(Platform::new(memo_dir(&config.data_dir), at_start.clone())),
+        inherited: at_start,
         actions: open_actions(&config, &cluster)?,
         results: Results::new(agents.clone(), config.data_dir.clone()),
         program: hired::Program::default(),
@@ -371,7 +375,11 @@ impl Agent {
 
     /// What the environment of every step starts from.
     fn environment(&self, workspace: &Workspace, slot: u32) -> BTreeMap<String, String> {
-        let mut environment = inherited(&self.config);
+        let mut environment = match self.config.user {
+            // Which folders of PATH are safe for them may change.
+            RunAs::PerSlotUid { .. } => inherited(&self.config),
+            RunAs::SelfUser | RunAs::SelfInNewHome { .. } => self.inherited.clone(),
+        };
         if workspace.has_home() {
             let home = workspace.seen().home.to_string_lossy().into_owned();
             environment.insert("HOME".to_owned(), home);

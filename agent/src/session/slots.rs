@@ -19,11 +19,13 @@ pub(super) struct Slot {
     pub(super) workspace: Option<Workspace>,
     /// No process of the job saw them.
     pub(super) unseen: bool,
+    /// The job's processes had mounts of their own.
+    pub(super) apart: bool,
 }
 
 impl Slot {
     fn new(index: u32) -> Self {
-        Self { index, supervisor: None, workspace: None, unseen: false }
+        Self { index, supervisor: None, workspace: None, unseen: false, apart: false }
     }
 
     /// The supervisor, started if there is none.
