@@ -16,6 +16,10 @@ use crate::sessions::Sessions;
 /// Before a batch is tried again that the replica had no room for.
 const BUSY_PAUSE: Duration = Duration::from_millis(20);
 
+/// How long free places gather behind a batch while jobs wait for an agent that holds leases ahead:
+/// it has those to go on with, and one entry of the log serves several short jobs.
+const GATHER: Duration = Duration::from_millis(8);
+
 /// How soon it is looked again at what waits: agents are kept for a job only for a while.
 const LOOKS_AGAIN: Duration = Duration::from_secs(30);
 
@@ -24,6 +28,8 @@ const LOOKS_AGAIN: Duration = Duration::from_secs(30);
 pub(crate) struct Dispatcher {
     replica: Replica,
     sessions: Arc<Sessions>,
+    /// See [`GATHER`].
+    gathers: bool,
     wake: Notify,
     /// What one pass tells the next.
     memory: Mutex<placement::Memory>,
@@ -31,10 +37,12 @@ pub(crate) struct Dispatcher {
 }
 
 impl Dispatcher {
-    pub(crate) fn new(replica: Replica, sessions: Arc<Sessions>) -> Self {
+    /// `gathers`: all agents hold leases ahead.
+    pub(crate) fn new(replica: Replica, sessions: Arc<Sessions>, gathers: bool) -> Self {
         Self {
             replica,
             sessions,
+            gathers,
             wake: Notify::new(),
             memory: Mutex::default(),
             clock: Mutex::default(),
@@ -93,6 +101,8 @@ impl Dispatcher {
                     // Chosen on a version in which it held. Nobody wakes this one for those
                     // behind it in the queue; the pause is for a policy that would insist.
                     tokio::time::sleep(BUSY_PAUSE).await;
+                } else if self.gathers && self.replica.view().queue_len() > 0 {
+                    tokio::time::sleep(GATHER).await;
                 }
                 granted || overtaken
             }

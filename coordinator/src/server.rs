@@ -17,10 +17,11 @@ use futures_util::future::BoxFuture;
 use raft::eraftpb::Message;
 use steading_base::blocking;
 use steading_cas::{ActionCache, Store};
+use steading_model::RunId;
 use steading_proto::tls;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio_stream::Stream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -83,11 +84,24 @@ impl Coordinator {
     /// The configuration is wrong, the directory is another coordinator's, or what is
     /// in it cannot be trusted.
     pub async fn start(config: Config) -> anyhow::Result<Self> {
+        Self::start_sharing(config, oneshot::channel().0).await
+    }
+
+    /// The same for an agent in this process, which gets the store before the state is read, and
+    /// can make itself ready meanwhile.
+    ///
+    /// # Errors
+    ///
+    /// As [`Coordinator::start`].
+    pub async fn start_sharing(
+        config: Config,
+        agent: oneshot::Sender<Store>,
+    ) -> anyhow::Result<Self> {
         config.validate()?;
         let lock = DirLock::take(&config.data_dir).context("lock the data directory")?;
         let joined = parts::join(&config).await?;
         let opening = config.clone();
-        let opened = blocking(move || parts::open(&opening, joined)).await;
+        let opened = blocking(move || parts::open(&opening, joined, agent)).await;
         let Opened { parts, thread, notices, outbound } =
             opened.context("open the data directory")??;
         let coordinator = Self {
@@ -133,6 +147,12 @@ impl Coordinator {
     /// The store, for an agent in the same process.
     pub fn store(&self) -> Store {
         self.parts.documents.front().store().clone()
+    }
+
+    /// The runs that go on and whose end nobody has asked for, as far as this replica knows.
+    pub fn wanted_runs(&self) -> Vec<RunId> {
+        let state = self.parts.replica.view();
+        state.open_runs().filter(|run| run.cancel.is_none()).map(|run| run.id).collect()
     }
 
     /// The action cache, for an agent in the same process.
@@ -308,7 +328,8 @@ impl Coordinator {
             self.task("announcement", group::announce(peers(), replica(), stop()));
         }
         let run_finished = Arc::new(Notify::new());
-        let dispatcher = Arc::new(Dispatcher::new(replica(), sessions()));
+        let dispatcher =
+            Arc::new(Dispatcher::new(replica(), sessions(), self.config.alone.is_some()));
         let planner = Arc::new(Planner::new(replica(), Arc::clone(&parts.documents)));
         let effects = Effects {
             replica: replica(),

@@ -7,7 +7,7 @@ use anyhow::{Context as _, bail};
 use raft::eraftpb::Message;
 use steading_base::blocking;
 use steading_cas::{ActionCache, Front, Store, StoreOptions};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 
 use crate::auth::Connections;
 use crate::backup::Hourly;
@@ -98,7 +98,11 @@ impl Parts {
 }
 
 /// Blocks.
-pub(super) fn open(config: &Config, joined: Option<Joined>) -> anyhow::Result<Opened> {
+pub(super) fn open(
+    config: &Config,
+    joined: Option<Joined>,
+    agent: oneshot::Sender<Store>,
+) -> anyhow::Result<Opened> {
     let dir = &config.data_dir;
     let disk = Disk::new(dir, config.disk_low_bytes, config.ballast_bytes);
     disk.make_room_to_start();
@@ -110,6 +114,8 @@ pub(super) fn open(config: &Config, joined: Option<Joined>) -> anyhow::Result<Op
     let options = StoreOptions { bytes_max, durable };
     let store = Store::open(&dir.join("cas"), options).context("open the store")?;
     let actions = ActionCache::open(&store).context("open the action cache")?;
+    // Mostly there is none.
+    let _ = agent.send(store.clone());
     let front = Front::new(store, actions.clone(), origin);
     let pins = Pins::open(&front, dir).context("open the pins of actions")?;
     let caches = Caches::new(pins.objects(), front.clone());

@@ -13,15 +13,15 @@ use anyhow::Context as _;
 use hyper_util::rt::TokioIo;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
-use steading_agent::{ActionSettings, RunAs};
+use steading_agent::{ActionSettings, Cluster, RunAs};
 use steading_cas::{Blobs, Store};
 use steading_coordinator::Coordinator;
-use steading_model::Resources;
+use steading_model::{Resources, RunId};
 use steading_pipeline::Alone;
 use steading_proto::endpoint::no_address;
 use tokio::io::DuplexStream;
 use tokio::net::UnixListener;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
@@ -35,6 +35,9 @@ pub const STATE: &str = ".steading/state";
 
 /// The file in that which names the farm that took the last `stead submit`.
 pub const SUBMITTED_TO: &str = "submitted-to";
+
+/// The agent's folder in that.
+const AGENT_DIR: &str = "agent";
 
 /// Bytes in flight in each direction of a connection in memory. Large enough for the
 /// biggest batch of blobs' frames to pass without a switch for each.
@@ -72,6 +75,9 @@ const STOP_MAX: Duration = Duration::from_secs(10);
 /// How long the agent may take of that: it removes what jobs left. The next one goes on with the rest.
 const AGENT_STOP_MAX: Duration = Duration::from_secs(5);
 
+/// Hands the coordinator its end of a new connection.
+type Connect = mpsc::Sender<std::io::Result<DuplexStream>>;
+
 /// The agent of a farm of one.
 #[derive(Clone, Debug)]
 pub struct AgentOptions {
@@ -84,6 +90,35 @@ pub struct AgentOptions {
     pub keeps_failed: bool,
 }
 
+impl AgentOptions {
+    fn config(self, data_dir: PathBuf, store: Store) -> anyhow::Result<steading_agent::Config> {
+        Ok(steading_agent::Config {
+            name: AGENT_NAME.to_owned(),
+            pool: AGENT_NAME.to_owned(),
+            spot: false,
+            labels: self.labels,
+            takes: steading_model::Takes::Ordinary,
+            slots: self.slots,
+            limits: None,
+            leases_ahead: self.slots.saturating_mul(LEASES_AHEAD_PER_SLOT),
+            data_dir,
+            blobs: steading_agent::BlobsSetting::Shared(store),
+            user: self.user,
+            sharing: None,
+            keeps_failed: self.keeps_failed,
+            containers: steading_agent::ContainersSetting::OfMachine,
+            images: self.images,
+            properties: Default::default(),
+            preemption: Default::default(),
+            leave_window_ms: steading_agent::LEAVE_WINDOW_MS_DEFAULT,
+            actions: self.actions,
+            health: Default::default(),
+            program: program()?,
+            resources: resources(),
+        })
+    }
+}
+
 /// A coordinator in this process, with or without an agent.
 #[derive(Debug)]
 pub struct Farm {
@@ -94,7 +129,7 @@ pub struct Farm {
     stop_agent: CancellationToken,
     /// Until then the agent makes itself ready, and nobody answers it.
     agent_may_ask: CancellationToken,
-    connect: mpsc::Sender<std::io::Result<DuplexStream>>,
+    connect: Connect,
     channel: OnceLock<Channel>,
     data_dir: PathBuf,
     /// Held until everything has stopped.
@@ -102,12 +137,17 @@ pub struct Farm {
 }
 
 impl Farm {
-    /// Starts the coordinator on the state in `data_dir`, which is made if it is not there.
+    /// Starts the coordinator on the state in `data_dir`, which is made if it is not there, and beside it
+    /// the agent, which registers from [`Farm::open`] on.
     ///
     /// # Errors
     ///
     /// What keeps it from starting: above all, that another process uses the state.
-    pub async fn start(data_dir: &Path, alone: Alone) -> Result<Self, Failure> {
+    pub async fn start(
+        data_dir: &Path,
+        alone: Alone,
+        options: Option<AgentOptions>,
+    ) -> Result<Self, Failure> {
         // Jobs are told of it, and run elsewhere.
         let data_dir = &std::path::absolute(data_dir).map_err(anyhow::Error::from)?;
         make_state(data_dir)
@@ -123,9 +163,18 @@ impl Farm {
         config.finished_runs_kept = FINISHED_RUNS_KEPT;
         // A person's own disk: its owner knows how full it may be.
         (config.disk_low_bytes, config.ballast_bytes) = (Some(0), 0);
-        let coordinator = Arc::new(Coordinator::start(config).await?);
-        let stop_serving = CancellationToken::new();
         let (connect, accept) = mpsc::channel(CONNECTIONS_MAX);
+        let [stop_serving, stop_agent, agent_may_ask] = [(); 3].map(|()| CancellationToken::new());
+        let (mut agent, (share, store)) = (JoinSet::new(), oneshot::channel());
+        if let Some(options) = options {
+            let cluster = Cluster::single(channel(&connect, Some(agent_may_ask.clone())));
+            let (dir, stop) = (data_dir.join(AGENT_DIR), stop_agent.clone());
+            agent.spawn(async move {
+                let config = options.config(dir, store.await?)?;
+                steading_agent::run(config, cluster, stop).await
+            });
+        }
+        let coordinator = Arc::new(Coordinator::start_sharing(config, share).await?);
         let mut serving = JoinSet::new();
         let (server, stop) = (coordinator.clone(), stop_serving.clone().cancelled_owned());
         serving.spawn(async move { server.serve(ReceiverStream::new(accept), stop).await });
@@ -133,9 +182,9 @@ impl Farm {
             coordinator,
             serving,
             stop_serving,
-            agent: JoinSet::new(),
-            stop_agent: CancellationToken::new(),
-            agent_may_ask: CancellationToken::new(),
+            agent,
+            stop_agent,
+            agent_may_ask,
             connect,
             channel: OnceLock::new(),
             data_dir: data_dir.to_owned(),
@@ -145,28 +194,17 @@ impl Farm {
 
     /// The command's connection, over memory.
     pub fn channel(&self) -> Channel {
-        self.channel.get_or_init(|| self.channel_after(None)).clone()
-    }
-
-    fn channel_after(&self, sign: Option<CancellationToken>) -> Channel {
-        let connect = self.connect.clone();
-        no_address().connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
-            let (connect, sign) = (connect.clone(), sign.clone());
-            async move {
-                if let Some(sign) = sign {
-                    sign.cancelled().await;
-                }
-                let (here, there) = tokio::io::duplex(DUPLEX_BYTES);
-                let gone = |_| std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
-                connect.send(Ok(there)).await.map_err(gone)?;
-                Ok::<_, std::io::Error>(TokioIo::new(here))
-            }
-        }))
+        self.channel.get_or_init(|| channel(&self.connect, None)).clone()
     }
 
     /// The coordinator's own store: nothing is copied to reach it.
     pub fn store(&self) -> Store {
         self.coordinator.store()
+    }
+
+    /// See [`Coordinator::wanted_runs`].
+    pub fn wanted_runs(&self) -> Vec<RunId> {
+        self.coordinator.wanted_runs()
     }
 
     /// Where its state is.
@@ -176,48 +214,11 @@ impl Farm {
 
     /// Where the agent keeps what it has.
     pub fn agent_dir(&self) -> PathBuf {
-        self.data_dir.join("agent")
+        self.data_dir.join(AGENT_DIR)
     }
 
     pub fn blobs(&self) -> Blobs {
         Blobs::Local(self.store())
-    }
-
-    /// Starts the agent, which registers from [`Farm::open`] on.
-    ///
-    /// # Errors
-    ///
-    /// This program's own path cannot be found out.
-    pub fn start_agent(&mut self, options: AgentOptions) -> Result<(), Failure> {
-        let config = steading_agent::Config {
-            name: AGENT_NAME.to_owned(),
-            pool: AGENT_NAME.to_owned(),
-            spot: false,
-            labels: options.labels,
-            takes: steading_model::Takes::Ordinary,
-            slots: options.slots,
-            limits: None,
-            leases_ahead: options.slots.saturating_mul(LEASES_AHEAD_PER_SLOT),
-            data_dir: self.agent_dir(),
-            blobs: steading_agent::BlobsSetting::Shared(self.store()),
-            user: options.user,
-            sharing: None,
-            keeps_failed: options.keeps_failed,
-            containers: steading_agent::ContainersSetting::OfMachine,
-            images: options.images,
-            properties: Default::default(),
-            preemption: Default::default(),
-            leave_window_ms: steading_agent::LEAVE_WINDOW_MS_DEFAULT,
-            actions: options.actions,
-            health: Default::default(),
-            program: program()?,
-            resources: resources(),
-        };
-        let cluster =
-            steading_agent::Cluster::single(self.channel_after(Some(self.agent_may_ask.clone())));
-        let stop = self.stop_agent.clone();
-        self.agent.spawn(async move { steading_agent::run(config, cluster, stop).await });
-        Ok(())
     }
 
     /// Lets the agent take jobs, and other processes of this user read logs and cancel while the run goes on.
@@ -282,6 +283,23 @@ impl Farm {
         };
         tokio::time::timeout(STOP_MAX, stop).await.context("stop within ten seconds")?
     }
+}
+
+/// A connection over memory, which is made when it is first used, and not before the `sign`.
+fn channel(connect: &Connect, sign: Option<CancellationToken>) -> Channel {
+    let connect = connect.clone();
+    no_address().connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
+        let (connect, sign) = (connect.clone(), sign.clone());
+        async move {
+            if let Some(sign) = sign {
+                sign.cancelled().await;
+            }
+            let (here, there) = tokio::io::duplex(DUPLEX_BYTES);
+            let gone = |_| std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
+            connect.send(Ok(there)).await.map_err(gone)?;
+            Ok::<_, std::io::Error>(TokioIo::new(here))
+        }
+    }))
 }
 
 /// How this program starts itself again for its hidden sub-commands.

@@ -95,7 +95,7 @@ impl Reach {
             let coordinators = Coordinators::new(vec![Endpoint::Unix(socket)], None);
             return Ok(Self::remote(coordinators, arguments));
         }
-        let farm = Farm::start(&state, Alone::default()).await?;
+        let farm = Farm::start(&state, Alone::default(), None).await?;
         let (coordinators, blobs) = (Coordinators::here(farm.channel()), farm.blobs());
         Ok(Self { coordinators, blobs, arguments, farm: Some(farm), other: None })
     }

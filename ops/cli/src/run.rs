@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use steading_agent::cached::platform::{knows, memo_dir};
@@ -15,7 +16,7 @@ use steading_proto::v1;
 
 use crate::args;
 use crate::artifacts;
-use crate::connect::{FIRST_ANSWER_MAX, failure, refusal};
+use crate::connect::{FIRST_ANSWER_MAX, refusal};
 use crate::coordinators::Coordinators;
 use crate::exit::{Ended, Failure};
 use crate::follow::{self, Options, Over, quoted};
@@ -53,7 +54,8 @@ pub async fn run(args: args::Run) -> Result<Ended, Failure> {
     let mut signals = Signals::catch()?.with_hangup()?;
     let data_dir =
         args.data_dir.clone().unwrap_or_else(|| prepared.found.source.join(local::STATE));
-    let mut farm = Farm::start(&data_dir, alone(&args.host)?).await?;
+    let agent = agent(&args.host, &args.actions, prepared.uses_actions)?;
+    let mut farm = Farm::start(&data_dir, alone(&args.host)?, Some(agent)).await?;
     let outcome = on_farm(&mut farm, &args, prepared, &data_dir, &mut signals, started).await;
     stop(farm, outcome).await
 }
@@ -80,10 +82,10 @@ pub async fn again(
         )));
     };
     let mut signals = Signals::catch()?.with_hangup()?;
-    let mut farm = Farm::start(data_dir, alone(&host)?).await?;
+    let agent = agent(&host, actions, false)?;
+    let mut farm = Farm::start(data_dir, alone(&host)?, Some(agent)).await?;
     let outcome = async {
         retry(&Coordinators::here(farm.channel()), id).await?;
-        start_agent(&mut farm, &host, actions, false)?;
         farm.open();
         let mut screen = Screen::new(Stream::Stdout);
         screen
@@ -119,12 +121,11 @@ fn alone(host: &args::Host) -> Result<Alone, Failure> {
 }
 
 /// `expected`: a job with actions is on its way.
-fn start_agent(
-    farm: &mut Farm,
+fn agent(
     host: &args::Host,
     actions: &args::Actions,
     expected: bool,
-) -> Result<(), Failure> {
+) -> Result<AgentOptions, Failure> {
     let mut actions = actions.settings();
     actions.sources.push(ActionSource::github());
     actions.expected = expected;
@@ -134,7 +135,7 @@ fn start_agent(
     };
     let (labels, images) = (labels(&host.labels), images(&host.labels)?);
     let (slots, keeps_failed) = (host.slots.unwrap_or_else(cores), host.keep);
-    farm.start_agent(AgentOptions { slots, labels, images, actions, user, keeps_failed })
+    Ok(AgentOptions { slots, labels, images, actions, user, keeps_failed })
 }
 
 /// `outcome`: how the run ended, and whether it was abandoned.
@@ -173,13 +174,13 @@ async fn on_farm(
     signals: &mut Signals,
     started: Instant,
 ) -> Result<(Ended, bool), Failure> {
-    start_agent(farm, &args.host, &args.actions, prepared.uses_actions)?;
     let coordinators = Coordinators::here(farm.channel());
-    let ((), space) = tokio::try_join!(
-        end_earlier_runs(&coordinators, &args.submission.project),
-        crate::projects::open(&coordinators, &args.submission.project, false),
-    )?;
+    // Nobody waits for them any more, and they would compete with this one.
+    for earlier in farm.wanted_runs() {
+        follow::cancel(&coordinators, earlier, "its `stead run` was killed").await?;
+    }
     farm.open();
+    let space = crate::projects::open(&coordinators, &args.submission.project, false).await?;
 
     let tree = tokio::select! {
         tree = snapshot(farm.store().of(space), &mut prepared, data_dir) => tree?,
@@ -270,29 +271,6 @@ async fn to_its_end(
     Ok(over)
 }
 
-/// Cancels what an earlier process left unfinished when it was killed: nobody waits
-/// for it any more, and it would compete with the run that somebody waits for.
-async fn end_earlier_runs(coordinators: &Coordinators, project: &str) -> Result<(), Failure> {
-    let request = v1::ListRunsRequest {
-        project: project.to_owned(),
-        page_size: EARLIER_RUNS,
-        page_token: String::new(),
-    };
-    let runs = coordinators.pipelines().list_runs(request).await;
-    let runs = runs.map_err(|status| failure("list earlier runs", status))?.into_inner().runs;
-    for run in runs {
-        if run.conclusion() == v1::Conclusion::Unspecified && !run.cancelling {
-            let id = RunId::from_counter(run.run_id);
-            follow::cancel(coordinators, id, "its `stead run` was killed").await?;
-        }
-    }
-    Ok(())
-}
-
-/// How many earlier runs are looked at. One process makes one run, so the one before
-/// is all that can be unfinished, but for those that `--project` hid.
-const EARLIER_RUNS: u32 = 10;
-
 async fn snapshot(
     store: steading_cas::Store,
     prepared: &mut Prepared,
@@ -345,8 +323,10 @@ pub fn images(labels: &[String]) -> Result<BTreeMap<String, String>, Failure> {
 
 /// Jobs that this host can run at once.
 pub fn cores() -> u32 {
-    std::thread::available_parallelism()
-        .map_or(1, |cores| u32::try_from(cores.get()).unwrap_or(u32::MAX))
+    // It reads several files.
+    static CORES: LazyLock<usize> =
+        LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
+    u32::try_from(*CORES).unwrap_or(u32::MAX)
 }
 
 #[cfg(test)]
