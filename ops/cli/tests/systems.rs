@@ -39,3 +39,12 @@ fn a_job_for_a_label_that_this_machine_lacks_keeps_no_other_from_running() {
     let said = place.run(&["run", "p.yml", "--verbose"]).ended(0).said("--labels gpu");
     said.said("| on my own");
 }
+
+#[test]
+fn a_mistyped_label_lets_no_run_succeed() {
+    let place = Place::empty();
+    place.write("p.yml", PIPELINE.replace("runs-on: ubuntu-latest", "runs-on: ubuntu-lastest"));
+    let run = ["run", "p.yml", "--labels", "macos-latest,windows-latest"];
+    place.run(&run).ended(1).said("did you mean `ubuntu-latest`?");
+    place.run(&[&run[..], &["--labels", "ubuntu-lastest"]].concat()).ended(0);
+}

@@ -34,7 +34,7 @@ pub fn did_you_mean<S: AsRef<str>>(name: &str, known: &[S]) -> Option<String> {
 }
 
 /// Letters to insert, delete, replace or swap with the next to get from one to the other.
-fn distance(from: &str, to: &str) -> usize {
+pub(crate) fn distance(from: &str, to: &str) -> usize {
     /// Longer names are not compared: the cost grows with the product.
     const LENGTH_MAX: usize = 64;
     let (from, to): (Vec<char>, Vec<char>) = (from.chars().collect(), to.chars().collect());

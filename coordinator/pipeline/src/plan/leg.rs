@@ -206,7 +206,7 @@ impl<'a> Planner<'a> {
             Some(wants) => self.group(wants, &contexts)?,
             None => self.within.group.clone(),
         };
-        if let Some(verdict) = self.foreign(&labels) {
+        if let Some(verdict) = self.foreign(&labels)? {
             return Ok(PlannedJob { name, ..self.decided(job, verdict) });
         }
         let (container, services) = self.containers(job, &contexts)?;
