@@ -1,6 +1,7 @@
 //! What a job's processes see of the machine: all of it, but for some folders of the job's own.
 //! The namespaces that this takes are made with the job's first process, and go with its last.
 
+use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, DirEntry, File, Permissions};
 use std::io;
 use std::os::fd::AsRawFd as _;
@@ -280,7 +281,7 @@ impl View {
     fn above(&self) -> Vec<Changed> {
         let all = self.folders.iter().flat_map(|(_, at)| at.ancestors().skip(1));
         let changed = |at: &Path| Some((at.to_owned(), stamp(&fs::metadata(at).ok()?)));
-        all.filter_map(changed).collect()
+        BTreeSet::from_iter(all).into_iter().filter_map(changed).collect()
     }
 
     /// In mount and IPC namespaces that are new. Returns whether their root is new as well.

@@ -404,10 +404,15 @@ impl Workspace {
         if writable {
             self.own(&path)?;
         } else {
+            let meta = file.metadata()?;
             // Not before: ext4 sends a file to the disk at once that was cut to nothing and written.
-            file.set_len(bytes.len() as u64)?;
+            if meta.len() != bytes.len() as u64 {
+                file.set_len(bytes.len() as u64)?;
+            }
             // Whatever the agent's umask is.
-            file.set_permissions(Permissions::from_mode(mode))?;
+            if meta.mode() & 0o7777 != mode {
+                file.set_permissions(Permissions::from_mode(mode))?;
+            }
         }
         Ok(self.shared_file(name))
     }

@@ -119,7 +119,9 @@ impl StoredSpec {
     /// It is none.
     pub fn spec(mut self) -> Result<JobSpec, StoredSpecError> {
         self.name_job();
-        Ok(serde_json::from_value(self.0)?)
+        // Most of the document, which stays as it is and need not be copied.
+        let contexts = self.0.get_mut("contexts").map(Value::take).unwrap_or_default();
+        Ok(JobSpec { contexts, ..serde_json::from_value(self.0)? })
     }
 
     fn put(&mut self, place: &str, value: Value) -> Result<(), StoredSpecError> {

@@ -461,6 +461,9 @@ fn open_dir(path: &Path) -> Result<OwnedFd, StoreError> {
 
 /// Removes what a killed process left.
 fn sweep(tmp: &Path) -> Result<(), StoreError> {
+    if fs::read_dir(tmp).is_ok_and(|mut left| left.next().is_none()) {
+        return Ok(());
+    }
     match fs::remove_dir_all(tmp) {
         Ok(()) => (),
         Err(error) if error.kind() == io::ErrorKind::NotFound => (),

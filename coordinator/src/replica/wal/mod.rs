@@ -191,7 +191,7 @@ impl Wal {
             return Ok(());
         }
         let begun = Instant::now();
-        self.file.sync_data().map_err(io_error("sync", &self.path()))?;
+        self.file.sync_data().map_err(|source| self.failed("sync", source))?;
         metrics::histogram!("steading_log_sync_seconds").record(begun.elapsed());
         self.synced = self.seq;
         Ok(())
@@ -272,9 +272,7 @@ impl Wal {
 
     /// Writes what the buffer holds.
     fn flush(&mut self) -> Result<(), WalError> {
-        self.file
-            .write_at(self.at, &self.buffer)
-            .map_err(io_error("write", &path_of(&self.options.dir, self.number)))?;
+        self.file.write_at(self.at, &self.buffer).map_err(|source| self.failed("write", source))?;
         self.at += self.buffer.len() as u64;
         self.buffer.clear();
         if self.at > self.size / 2 && self.next.is_none() {
@@ -309,8 +307,8 @@ impl Wal {
         }
     }
 
-    fn path(&self) -> PathBuf {
-        path_of(&self.options.dir, self.number)
+    fn failed(&self, doing: &'static str, source: io::Error) -> WalError {
+        WalError::Io { doing, path: path_of(&self.options.dir, self.number), source }
     }
 }
 
