@@ -5,6 +5,7 @@ use std::sync::Arc;
 use metrics::{Unit, counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;
 use steading_model::StepCounts;
+use tokio_util::sync::CancellationToken;
 
 /// What is shown, for whoever reads it.
 pub fn describe() {
@@ -23,7 +24,7 @@ pub fn describe() {
 
 /// Whether the agent takes jobs.
 #[derive(Clone, Debug, Default)]
-pub struct Health(Arc<Mutex<Known>>);
+pub struct Health(Arc<Mutex<Known>>, CancellationToken);
 
 #[derive(Debug, Default)]
 struct Known {
@@ -50,6 +51,16 @@ impl Health {
             Some(lack) => Err(format!("it takes no jobs: {lack}")),
             None => Ok(()),
         }
+    }
+
+    /// Resolves when an agent that ends has no more to tell its coordinator. Its supervisors may
+    /// still be ending.
+    pub async fn signed_off(&self) {
+        self.1.cancelled().await;
+    }
+
+    pub(crate) fn sign_off(&self) {
+        self.1.cancel();
     }
 
     pub(crate) fn is_connected(&self, is: bool) {

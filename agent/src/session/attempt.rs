@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use steading_base::blocking;
 use steading_cas::Blobs;
 use steading_model::limits::JOB_LOG_STREAM;
@@ -168,12 +169,13 @@ async fn execute(
         Ok(job) => job.at_home(&agent.config.images),
         Err((class, message)) => return failed(class, message),
     };
+    // Behind `dyn`: the compiler's proof that all of an attempt is `Send` would go beyond its depth.
     let Some(spec) = job.spec.hired.clone().filter(|hired| hired.idle_ms.is_none()) else {
-        return Box::pin(execute_job(agent, held, place, job, logs)).await;
+        return execute_job(agent, held, place, job, logs).boxed().await;
     };
     match Box::pin(Reporter::begin(Hired { agent, held, spec: &spec, logs }, &mut job)).await {
         Ok(reporter) => {
-            Box::pin(reporter.follow(Box::pin(execute_job(agent, held, place, job, logs)))).await
+            Box::pin(reporter.follow(execute_job(agent, held, place, job, logs).boxed())).await
         }
         Err(end) => *end,
     }

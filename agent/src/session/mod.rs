@@ -355,6 +355,7 @@ impl Agent {
             // One that blocks in place cannot be aborted. Its processes are gone with its lease.
             let _ = tokio::time::timeout(ABORT_MAX, attempts.shutdown()).await;
         }
+        self.config.health.sign_off();
         self.slots.stop().await;
         self.limits.leave();
         // Otherwise the next start looks again for what could not be ended or removed.

@@ -13,7 +13,7 @@ use anyhow::Context as _;
 use hyper_util::rt::TokioIo;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
-use steading_agent::{ActionSettings, Cluster, RunAs};
+use steading_agent::{ActionSettings, Cluster, Health, RunAs};
 use steading_cas::{Blobs, Store};
 use steading_coordinator::Coordinator;
 use steading_model::{Resources, RunId};
@@ -91,7 +91,12 @@ pub struct AgentOptions {
 }
 
 impl AgentOptions {
-    fn config(self, data_dir: PathBuf, store: Store) -> anyhow::Result<steading_agent::Config> {
+    fn config(
+        self,
+        data_dir: PathBuf,
+        store: Store,
+        health: Health,
+    ) -> anyhow::Result<steading_agent::Config> {
         Ok(steading_agent::Config {
             name: AGENT_NAME.to_owned(),
             pool: AGENT_NAME.to_owned(),
@@ -112,7 +117,7 @@ impl AgentOptions {
             preemption: Default::default(),
             leave_window_ms: steading_agent::LEAVE_WINDOW_MS_DEFAULT,
             actions: self.actions,
-            health: Default::default(),
+            health,
             program: program()?,
             resources: resources(),
         })
@@ -127,6 +132,7 @@ pub struct Farm {
     stop_serving: CancellationToken,
     agent: JoinSet<anyhow::Result<()>>,
     stop_agent: CancellationToken,
+    health: Health,
     /// Until then the agent makes itself ready, and nobody answers it.
     agent_may_ask: CancellationToken,
     connect: Connect,
@@ -166,11 +172,13 @@ impl Farm {
         let (connect, accept) = mpsc::channel(CONNECTIONS_MAX);
         let [stop_serving, stop_agent, agent_may_ask] = [(); 3].map(|()| CancellationToken::new());
         let (mut agent, (share, store)) = (JoinSet::new(), oneshot::channel());
+        let health = Health::default();
         if let Some(options) = options {
             let cluster = Cluster::single(channel(&connect, Some(agent_may_ask.clone())));
-            let (dir, stop) = (data_dir.join(AGENT_DIR), stop_agent.clone());
+            let (dir, stop, health) =
+                (data_dir.join(AGENT_DIR), stop_agent.clone(), health.clone());
             agent.spawn(async move {
-                let config = options.config(dir, store.await?)?;
+                let config = options.config(dir, store.await?, health)?;
                 steading_agent::run(config, cluster, stop).await
             });
         }
@@ -184,6 +192,7 @@ impl Farm {
             stop_serving,
             agent,
             stop_agent,
+            health,
             agent_may_ask,
             connect,
             channel: OnceLock::new(),
@@ -257,20 +266,25 @@ impl Farm {
         }
     }
 
-    /// Stops the agent, the listeners and the coordinator, in this order.
+    /// Stops the agent, and once that has signed off the listeners and the coordinator.
     ///
     /// # Errors
     ///
     /// What a part says that could not stop well, or in time.
     pub async fn stop(mut self) -> anyhow::Result<()> {
-        let stop = async {
-            self.stop_agent.cancel();
+        self.stop_agent.cancel();
+        let has_ended = CancellationToken::new();
+        let agent = async {
+            let _ended = has_ended.clone().drop_guard();
             let agent = tokio::time::timeout(AGENT_STOP_MAX, join(&mut self.agent)).await;
-            let agent = agent.unwrap_or_else(|_| {
+            agent.unwrap_or_else(|_| {
                 tracing::debug!("the files of its jobs are left to the next agent");
                 self.agent.abort_all();
                 Ok(())
-            });
+            })
+        };
+        let coordinator = async {
+            has_ended.run_until_cancelled(self.health.signed_off()).await;
             self.stop_serving.cancel();
             let serving = join(&mut self.serving).await;
             // Best effort: the next one to listen removes it, too.
@@ -279,7 +293,11 @@ impl Farm {
                 Ok(coordinator) => coordinator.stop().await,
                 Err(_) => Err(anyhow::anyhow!("a listener still holds the coordinator")),
             };
-            agent.and(serving).and(coordinator)
+            serving.and(coordinator)
+        };
+        let stop = async {
+            let (agent, coordinator) = tokio::join!(agent, coordinator);
+            agent.and(coordinator)
         };
         tokio::time::timeout(STOP_MAX, stop).await.context("stop within ten seconds")?
     }
