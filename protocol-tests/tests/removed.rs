@@ -31,8 +31,8 @@ fn a_removed_agent_gives_back_its_job_and_is_never_let_in_again() {
     // Its certificate is good for a day, and its token has uses left.
     removed.kill_9();
     let refusals = [
-        ("with its certificate", "told not to believe this member"),
-        ("with the token", "it was denied to the cluster"),
+        ("with its certificate", "access was revoked"),
+        ("with the token", "removed or denied: choose another `--name`"),
     ];
     for (data, why) in refusals {
         let before = farm.farm().log("a0").len();

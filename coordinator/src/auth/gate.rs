@@ -195,11 +195,11 @@ const TOLD_THAT_THEY_LEFT: [&str; 2] =
 fn denied(denial: &Denial) -> Status {
     let why = match denial.reason.as_str() {
         REMOVED => {
-            ": the agent was removed, and may come back under another name only, with a new token"
+            "the agent was removed, and may come back under another name only, with a new token"
         }
-        _ => "",
+        _ => "an admin can take that back with `stead allow`",
     };
-    Status::permission_denied(format!("the farm was told not to believe this member{why}"))
+    Status::permission_denied(format!("this member's access was revoked: {why}"))
 }
 
 fn gone() -> Status {

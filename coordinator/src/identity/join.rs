@@ -78,9 +78,13 @@ impl JoinService {
                 Status::already_exists(format!(
                     "{taken}: if this is the same machine, installed anew, join with a token \
                      that is bound to the name (`stead token create --role {role} --name {name}`), \
-                     else choose another name"
+                     else choose another `--name`"
                 ))
             }
+            ProposeError::Rejected(Rejection::Denied) => Status::permission_denied(
+                "this name was removed or denied: choose another `--name`, or ask an admin, who \
+                 sees why with `stead deny --list`",
+            ),
             error => error.into(),
         })?;
         let redeemed = effects.into_iter().find_map(|effect| match effect {

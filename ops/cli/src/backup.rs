@@ -46,15 +46,15 @@ pub async fn take(args: args::Backup) -> Result<Ended, Failure> {
     let manifest =
         reach.ask_and_stop(async |reach| receive(reach, &args.file, keys.as_deref()).await).await?;
     let (cluster, file) = (&manifest.cluster_id, args.file.display());
-    out::line(format_args!("backup of cluster {cluster}, as it is now, in `{file}`"))?;
+    out::prose(format!("backup of cluster {cluster}, as it is now, in `{file}`"))?;
     if let Some(keys) = keys {
-        out::line(format_args!("key for secrets in `{}`: keep it apart", keys.display()))?;
+        out::prose(format!("key for secrets in `{}`: keep it apart", keys.display()))?;
     }
     if !manifest.shared_origin {
-        out::line(format_args!(
+        out::prose(
             "blobs are in the coordinator's own store, and not in the backup: keep a copy of its \
-             folder `cas` as well"
-        ))?;
+             folder `cas` as well",
+        )?;
     }
     Ok(Ended::Success)
 }

@@ -107,7 +107,7 @@ pub async fn run(Cache { verb }: Cache) -> Result<Ended, Failure> {
         })?;
     match verb {
         _ if args.json => out::line(as_json(&found, purpose))?,
-        Verb::Gc { delete, .. } => out::print(collected(&found, delete))?,
+        Verb::Gc { delete, .. } => out::prose(collected(&found, delete).trim_end())?,
         Verb::Verify { content, .. } => out::print(verified(&found, content))?,
         Verb::Stats(_) | Verb::Forget(_) | Verb::Quarantine(_) => out::print(stats(&found))?,
     }

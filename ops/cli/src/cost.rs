@@ -43,7 +43,7 @@ pub async fn run(args: Cost) -> Result<Ended, Failure> {
     let cost = cost.map_err(|status| failure("ask what the month cost", status))?;
     match args.json {
         true => out::line(as_json(&cost))?,
-        false => out::print(as_text(&cost))?,
+        false => out::prose(as_text(&cost).trim_end())?,
     }
     Ok(Ended::Success)
 }

@@ -61,7 +61,7 @@ pub async fn run(args: args::Login) -> Result<Ended, Failure> {
     crate::door::tokens(&path, Some(&args.token))?;
     out::line(&id)?;
     let (name, file) = (id.rsplit('/').next().unwrap_or(&id), path.display());
-    eprintln!("logged in as `{name}`, to {known}; kept in `{file}`");
+    out::tell(format!("logged in as `{name}`, to {known}; kept in `{file}`\n"));
     if context::default_path().as_ref() != Some(&path) {
         eprintln!("now say\n  export STEADING_CONTEXT={file}");
     }

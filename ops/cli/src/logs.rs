@@ -35,7 +35,15 @@ pub async fn run(args: args::Logs) -> Result<Ended, Failure> {
             let run = reach.run(id).await?;
             let wanted = jobs(&run, args.job.as_deref())?;
             let several = wanted.len() > 1;
-            for job in wanted.into_iter().filter(|job| job.attempt > 0 || args.follow) {
+            let begun =
+                Vec::from_iter(wanted.into_iter().filter(|job| job.attempt > 0 || args.follow));
+            if begun.is_empty() {
+                out::tell(format!(
+                    "note: no job has begun; `stead explain{} {id}` says why\n",
+                    reach.arguments
+                ));
+            }
+            for job in begun {
                 let heading =
                     if several { format!("=== {}\n", clean(&job.name)) } else { String::new() };
                 // Who went away, as `head` does, has read enough.
@@ -79,6 +87,12 @@ async fn print_job(
         has_headings: args.step.is_none(),
         current: None,
     };
+    // An earlier attempt may have come further.
+    let is_whole = args.attempt.is_none() && !result.steps.is_empty();
+    if let Some(step) = args.step.filter(|step| is_whole && !log.names.contains_key(&(step - 1))) {
+        let steps = result.steps.iter().filter(|step| step.index < STAGES_FROM).count();
+        out::tell(format!("note: `{}` has no step {step}, it has {steps}\n", log.job));
+    }
     let mut place = Place::default();
     if args.attempt.is_none() && of.stream.is_none() {
         // What actions did before the first step is numbered after all steps.

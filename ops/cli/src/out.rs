@@ -72,6 +72,15 @@ pub async fn unread() {
     }
 }
 
+/// Writes sentences, as [`print`] does. They go on below where a terminal is too narrow.
+///
+/// # Errors
+///
+/// As [`print`].
+pub fn prose(text: impl AsRef<str>) -> Result<(), Failure> {
+    line(folded(text.as_ref(), columns(stdout())))
+}
+
 /// Writes a line, as [`print`] does.
 ///
 /// # Errors

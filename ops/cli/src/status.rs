@@ -19,7 +19,7 @@ use crate::out;
 use crate::pools;
 use crate::reach::Reach;
 use crate::runs;
-use crate::text::{clean, columns, count, duration, folded};
+use crate::text::{clean, count, duration};
 use crate::upgrade;
 
 /// How far a clock may be off, milliseconds.
@@ -76,8 +76,9 @@ pub async fn run(args: Status) -> Result<Ended, Failure> {
             ))
         })
         .await?;
-    let agents: Vec<&v1::AgentInfo> = agents.iter().filter(|agent| is_meant(agent)).collect();
+    let agents: Vec<&v1::AgentInfo> = agents.iter().collect();
     let mut problems = problems(&group, &agents, pools.as_ref());
+    let agents: Vec<_> = agents.into_iter().filter(|agent| is_meant(agent)).collect();
     let pools = pools.unwrap_or_default().pools;
     problems.extend(of_stuck(&stuck, &pools));
     problems.extend(bridge::problems(&bridges));
@@ -86,18 +87,17 @@ pub async fn run(args: Status) -> Result<Ended, Failure> {
         let pools: Vec<_> = pools.iter().map(pools::as_json).collect();
         out::line(json!({ "well": problems.is_empty(), "problems": problems, "pools": pools }))?;
     } else {
-        let prose = |line: String| out::line(folded(&line, columns(std::io::stdout())));
-        prose(overview(&group, &agents))?;
+        out::prose(overview(&group, &agents))?;
         for v1::PoolInfo { name, ready, wanted, max, .. } in &pools {
             out::line(format!(
                 "pool `{}`: {ready} ready, {wanted} wanted, {max} at most",
                 clean(name)
             ))?;
         }
-        group.upgrade.iter().map(upgrade::describe).try_for_each(prose)?;
+        group.upgrade.iter().map(upgrade::describe).try_for_each(out::prose)?;
         match problems.is_empty() {
             true => out::line("all is well")?,
-            false => problems.iter().try_for_each(|problem| prose(format!("- {problem}")))?,
+            false => problems.iter().try_for_each(|problem| out::prose(format!("- {problem}")))?,
         }
     }
     Ok(if problems.is_empty() { Ended::Success } else { Ended::FarmFailed })
@@ -171,6 +171,7 @@ fn problems(
     agents: &[&v1::AgentInfo],
     pools: Option<&v1::Pools>,
 ) -> Vec<String> {
+    let (agents, left): (Vec<&v1::AgentInfo>, _) = agents.iter().partition(|it| is_meant(it));
     let mut found = Vec::new();
     if group.held {
         found.push(
@@ -232,11 +233,15 @@ fn problems(
         pools.is_some_and(|pools| pools.pools.iter().any(|pool| pool.name == agent.pool))
     };
     if agents.is_empty() && pools.is_none() {
-        found.push(
-            "it has no agents: start one with `stead agent --coordinator ADDRESS --data-dir DIR`; where \
-             ADDRESS is https://… it needs a token of `stead token create --role agent`"
+        found.push(match left.iter().find(|agent| agent.state() != State::Removed) {
+            Some(agent) => format!(
+                "all its agents were stopped: start `stead agent` again, as where `{}` ran",
+                clean(&agent.name)
+            ),
+            None => "it has no agents: start one with `stead agent --coordinator ADDRESS --data-dir DIR`; where \
+                ADDRESS is https://… it needs a token of `stead token create --role agent`"
                 .into(),
-        );
+        });
     }
     let takes = |agent: &&&v1::AgentInfo| agent.connected && agent.state() == State::Ready;
     if agents.iter().any(|agent| agent.connected && !is_of_pool(agent))
@@ -357,6 +362,11 @@ mod tests {
         let drained = v1::AgentInfo { state: State::Drained.into(), slots_used: 0, ..one.clone() };
         assert!(overview(&group, &[&one, &drained]).contains("2 agents (1 drained), 1 of 4 slots"));
         assert_eq!(problems(&group, &[], None).len(), 1);
+        for (state, want) in [(State::Leaving, "where `two` ran"), (State::Removed, "no agents")] {
+            let left = v1::AgentInfo { state: state.into(), ..two.clone() };
+            assert!(problems(&group, &[&left], None).concat().contains(want), "{state:?}");
+            assert_eq!(problems(&group, &[&one, &left], None), [""; 0]);
+        }
         let pools = v1::Pools { pools: vec![v1::PoolInfo::default()], problem: String::new() };
         assert_eq!(problems(&group, &[], Some(&pools)), [""; 0]);
     }

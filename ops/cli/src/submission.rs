@@ -252,7 +252,11 @@ pub async fn submit(
 fn refused(message: &str) -> Failure {
     for line in message.lines() {
         let indented = line.starts_with(' ');
-        eprintln!("{}{}", if indented { "" } else { "error: " }, crate::text::clean(line));
+        out::tell(format!(
+            "{}{}\n",
+            if indented { "" } else { "error: " },
+            crate::text::clean(line)
+        ));
     }
     Failure::Printed
 }

@@ -25,6 +25,9 @@ pub async fn run(args: args::Summary) -> Result<Ended, Failure> {
                     found.push((clean(&job.name).into_owned(), summary));
                 }
             }
+            if found.is_empty() {
+                out::tell("note: no job that has ended wrote to GITHUB_STEP_SUMMARY\n");
+            }
             out::print(document(&found))
         })
         .await?;

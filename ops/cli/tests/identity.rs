@@ -85,7 +85,7 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
     place.run(&["token", "revoke", "none"]).ended(2).said("there is no token");
 
     place.run(&["deny", &ada, "--context", "admin.json"]).ended(0);
-    place.run(&["runs", "--context", "ada.json"]).ended(2).said("not to believe this member");
+    place.run(&["runs", "--context", "ada.json"]).ended(2).said("access was revoked");
     place.run(&["allow", &ada, "--context", "admin.json"]).ended(0);
     place.run(&["runs", "--context", "ada.json"]).ended(0).said("run-1");
 
@@ -117,7 +117,7 @@ fn who_was_away_for_a_weekend_is_let_in_again() {
     // Who is not wanted any more is not let in so, nor whose name another key has.
     farm.let_end(&identity);
     place.run(&["deny", &ada, "--coordinator", &farm.socket]).ended(0);
-    place.run(&["runs"]).ended(2).said("not to believe this member");
+    place.run(&["runs"]).ended(2).said("access was revoked");
     place.run(&["allow", &ada, "--coordinator", &farm.socket]).ended(0);
     let token = farm.token(&["--role", "client", "--name", "ada"]);
     let login = ["login", "--token", &token, "--coordinator", &farm.endpoint];

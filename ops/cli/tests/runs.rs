@@ -179,6 +179,8 @@ fn a_failure_shows_the_last_lines_the_exit_code_and_the_command_for_the_log() {
     place.run(&["runs"]).ended(0).said("run-1").said("failure");
     place.run(&["watch", "run-1"]).ended(1).said("run-1: failure");
     place.run(&["logs", "run-1", "deploy"]).ended(2).said("clean-up");
+    place.run(&["logs", "run-1", "test", "--step", "9"]).ended(0).said("`test` has no step 9");
+    place.run(&["summary", "run-1"]).ended(0).said("wrote to GITHUB_STEP_SUMMARY");
     place.run(&["logs", "run-9"]).ended(2).said("run-9");
 
     let summary = place.run(&["run", "--json"]).ended(1).json();
