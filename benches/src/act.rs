@@ -1,11 +1,13 @@
 //! `stead run` beside `act`, which runs the same workflow files on one machine: whole processes, warm,
 //! one of each in turn.
 
+use std::fs::File;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
+use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use serde_json::json;
 
 use crate::report;
@@ -28,6 +30,14 @@ pub(crate) struct Pair<'a> {
 impl Pair<'_> {
     /// One step of `true`, and 20 legs of five, on the machine itself.
     pub(crate) fn on_host(self) -> anyhow::Result<()> {
+        // Both are read by their first runs, as after a boot. One that was just copied may lie in
+        // larger pages than the other, and start sooner for that.
+        for program in [self.stead, self.act] {
+            let file =
+                File::open(program).with_context(|| format!("open `{}`", program.display()))?;
+            file.sync_all()?;
+            posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
+        }
         let step = "      - run: 'true'\n";
         self.compare("act_trivial", &format!("    steps:\n{step}"), None, 0.35)?;
         let legs: Vec<usize> = (0..20).collect();
