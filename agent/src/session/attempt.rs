@@ -308,16 +308,25 @@ async fn run_steps(
         before: job.before.clone(),
     };
     let progress = |step: v1::StepProgress| agent.tell_step(held, step);
-    // Found by the time that it is needed.
+    // Both are found by the time that they are needed.
     let look_for_node = async {
         if job.spec.steps.iter().any(|step| step.label() == Some(ACTIONS_LABEL)) {
             let _ = agent.library.node(&path, user.is_some()).await;
         }
+    };
+    let look_at_tools = async {
+        let first_cached = job.spec.steps.iter().position(|step| step.cache.is_some());
+        if first_cached > Some(0) && job.spec.container.is_none() {
+            Arc::clone(&agent.platform).look_ahead().await;
+        }
+    };
+    let look_ahead = async {
+        tokio::join!(look_for_node, look_at_tools);
         std::future::pending::<Infallible>().await
     };
     let mut end = tokio::select! {
         end = Box::pin(run(&job.spec, &job.secrets, workspace, host, logs, &held.signals, &progress)) => end,
-        never = look_for_node => match never {},
+        never = look_ahead => match never {},
     };
     let whole = end.is_whole(job.spec.steps.len());
     if !whole && end.conclusion == Conclusion::Success {

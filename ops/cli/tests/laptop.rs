@@ -207,3 +207,22 @@ jobs:
     let said = place.run(&["run", "ci.yml", "--verbose", "--data-dir", data]).ended(0);
     assert!(!said.out.contains("| mine"), "{said}");
 }
+
+#[test]
+fn the_tools_are_read_while_the_steps_before_a_cached_one_run() {
+    let place = Place::empty();
+    // It never comes to the cached one.
+    let pipeline = r#"on: push
+jobs:
+  a:
+    runs-on: ubuntu-latest
+    steps:
+      - run: until ls "$XDG_CACHE_HOME"/steading/fingerprints/*.lock; do sleep 0.1; done; exit 7
+        timeout-minutes: 5
+      - {run: 'true', x-steading: {cache: true}}
+"#;
+    place.write("source/p.yml", pipeline);
+    let mut run = place.stead(&["run", "source/p.yml", "--source", "source", "--host-env"]);
+    let said = Said::of(run.env("XDG_CACHE_HOME", place.path().join("cache")).output().unwrap());
+    said.ended(1).said("exit code 7");
+}

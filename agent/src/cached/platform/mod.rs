@@ -30,13 +30,14 @@ use std::io;
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::unistd::geteuid;
 use parking_lot::Mutex;
+use steading_base::blocking;
 
 use asked::Asked;
 pub use asked::ToolQuery;
@@ -58,6 +59,9 @@ use crate::sandbox::{Bind, Cover, Support};
 /// Folders among the memos: of tools that jobs fetched, and of what steps depended on.
 pub(super) const OF_JOBS: &str = "job";
 pub(super) const OF_STEPS: &str = "steps";
+
+/// Most of what every cached step sees.
+const SYSTEM: &str = "/usr";
 
 /// How long a look is believed while the kernel tells of no change: it does not hear of
 /// everything.
@@ -127,6 +131,10 @@ pub struct Platform {
     env: BTreeMap<String, String>,
     /// Held while tools are looked at: who comes second finds what the first one found.
     known: Mutex<Known>,
+    /// Something ran since that was looked into. Apart from it: a look may take a minute.
+    is_doubted: AtomicBool,
+    /// See [`Platform::look_ahead`].
+    has_looked_ahead: AtomicBool,
     watch: Watch,
     /// What the kernel offers, once that is known to be enough.
     pub(super) enforced: Mutex<Option<Support>>,
@@ -207,8 +215,9 @@ impl Platform {
     /// `dir` keeps the memos; `env` is the environment whose PATH and homes count.
     pub fn new(dir: PathBuf, env: BTreeMap<String, String>) -> Self {
         let (known, enforced, before) = (Mutex::default(), Mutex::default(), Mutex::default());
-        let jobs = AtomicU64::new(0);
-        Self { dir, env, known, watch: Watch::new(), enforced, before, jobs }
+        let (is_doubted, has_looked_ahead, jobs) = Default::default();
+        let watch = Watch::new();
+        Self { dir, env, known, is_doubted, has_looked_ahead, watch, enforced, before, jobs }
     }
 
     /// Removes the memos of folders and steps that there are no more: a job's tools have new names in
@@ -251,14 +260,18 @@ impl Platform {
         self.dir.join(format!("view-{}.json", what.replace([' ', '/'], "-")))
     }
 
-    /// Something ran that may have changed the machine: look again.
+    /// Something ran that may have changed the machine: look again. Never waits.
     pub fn distrust(&self) {
-        let mut known = self.known.lock();
-        known.seen.clear();
-        // Otherwise the kernel tells.
-        if !self.watch.is_complete() {
-            *known = Known::default();
+        self.is_doubted.store(true, Ordering::SeqCst);
+    }
+
+    /// Looks at what every cached step sees, while the steps before the agent's first one run. That
+    /// is believed as any look is; what fails here fails again, and is said, where a step needs it.
+    pub(crate) async fn look_ahead(self: Arc<Self>) {
+        if self.has_looked_ahead.swap(true, Ordering::Relaxed) {
+            return;
         }
+        let _ = blocking(move || self.root(&mut self.known.lock(), Path::new(SYSTEM))).await;
     }
 
     /// What the step sees, and its fingerprint. Reads the disk.
@@ -290,6 +303,13 @@ impl Platform {
         trust_unwatched: Duration,
     ) -> Result<Arc<Toolset>, PlatformError> {
         let mut known = self.known.lock();
+        if self.is_doubted.swap(false, Ordering::SeqCst) {
+            known.seen.clear();
+            // Otherwise the kernel tells.
+            if !self.watch.is_complete() {
+                *known = Known::default();
+            }
+        }
         let now = Instant::now();
         let trust = if self.watch.is_quiet() { TRUST } else { trust_unwatched };
         if trust != TRUST && self.watch.is_complete() {
@@ -304,7 +324,7 @@ impl Platform {
         known.roots.retain(|path, (at, root)| !old(at) && root.is_as_it_was(path));
         known.links.forget(old);
         // What was not looked at is not watched yet.
-        let watched = known.roots.contains_key(Path::new("/usr"));
+        let watched = known.roots.contains_key(Path::new(SYSTEM));
         let mut plan = Plan::new(query, &self.env, &mut known.links)?;
         if !watched {
             known.links = Links::default();
@@ -318,17 +338,7 @@ impl Platform {
             if let Ok(real) = fs::canonicalize(&bind.source) {
                 bind.source = real;
             }
-            let root = match known.roots.get(&bind.source) {
-                Some((_, root)) => root.clone(),
-                None => {
-                    let before = Instant::now();
-                    let root = self.look_at(&bind.source)?;
-                    // The kernel tells of changes since before the look.
-                    let at = if self.watch.is_complete() { Instant::now() } else { before };
-                    known.roots.insert(bind.source.clone(), (at, root.clone()));
-                    root
-                }
-            };
+            let root = self.root(&mut known, &bind.source)?;
             // By where it is seen, which does not tell whose home it is in.
             let name = format!("tool:{}", bind.target.display());
             let digest = blake3::Hash::from_bytes(root.digest).to_hex();
@@ -355,6 +365,18 @@ impl Platform {
             known.seen.push((now, Asked::of(query, listened_for), Arc::clone(&seen)));
         }
         Ok(seen)
+    }
+
+    fn root(&self, known: &mut Known, path: &Path) -> Result<Root, PlatformError> {
+        if let Some((_, root)) = known.roots.get(path) {
+            return Ok(root.clone());
+        }
+        let before = Instant::now();
+        let root = self.look_at(path)?;
+        // The kernel tells of changes since before the look.
+        let at = if self.watch.is_complete() { Instant::now() } else { before };
+        known.roots.insert(path.to_owned(), (at, root.clone()));
+        Ok(root)
     }
 
     fn look_at(&self, path: &Path) -> Result<Root, PlatformError> {
@@ -417,4 +439,24 @@ pub fn machine_id() -> String {
             .unwrap_or_else(|| "unknown".to_owned())
     };
     ID.get_or_init(read).clone()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_end_of_a_step_does_not_wait_for_the_look_of_another() {
+        let platform = Platform::new(PathBuf::new(), BTreeMap::new());
+        let (ended, heard) = std::sync::mpsc::sync_channel(1);
+        let told = std::thread::scope(|scope| {
+            let _looking = platform.known.lock();
+            scope.spawn(|| {
+                platform.distrust();
+                ended.send(())
+            });
+            heard.recv_timeout(Duration::from_secs(60))
+        });
+        assert_eq!(told, Ok(()));
+    }
 }

@@ -2,6 +2,7 @@
 //! without reading content.
 
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::fs::{self, Metadata};
 use std::io;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
@@ -179,7 +180,7 @@ pub(super) fn path_below(root: &Path, folder: &[u8], name: &[u8]) -> PathBuf {
     let mut path = root.to_owned();
     for part in [folder, name] {
         if !part.is_empty() {
-            path.push(std::ffi::OsStr::from_bytes(part));
+            path.push(OsStr::from_bytes(part));
         }
     }
     path
@@ -259,7 +260,9 @@ impl Walk<'_> {
         let Some(listing) = unless_gone(fs::read_dir(&path)).map_err(failed)? else {
             return Ok(None);
         };
-        let mut entries = Vec::new();
+        // One path for all of them: few need theirs.
+        let (mut entries, mut own) = (Vec::new(), path.join("").into_os_string().into_vec());
+        let above = own.len();
         for entry in listing {
             let entry = entry.map_err(failed)?;
             let name = entry.file_name();
@@ -271,7 +274,9 @@ impl Walk<'_> {
             if about.is_file() && about.nlink() > 1 {
                 self.queue.lock().linked.push(entry.path());
             }
-            let entry = self.step.entry(&entry.path(), name, &about).map_err(failed)?;
+            own.splice(above.., name.iter().copied());
+            let own = Path::new(OsStr::from_bytes(&own));
+            let entry = self.step.entry(own, name, &about).map_err(failed)?;
             if entry.kind == Kind::Folder {
                 let mut below = folder.clone();
                 if !below.is_empty() {
