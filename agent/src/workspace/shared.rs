@@ -1,0 +1,159 @@
+//! The files that a job's steps and the agent share: scripts, the event, GITHUB_ENV and its like.
+
+use std::fs::{self, OpenOptions, Permissions};
+use std::io::{self, Read, Write};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
+use steading_cas::{Dir, remove_tree};
+
+use super::{ACTIONS, FILES, Workspace};
+
+/// Largest file that a step may write for its job, bytes: an output may have 1 MiB,
+/// and there may be many.
+const FILE_BYTES_MAX: u64 = 16 << 20;
+
+/// Shared files whose inodes the next job uses again.
+const USED_AGAIN: [&str; 2] = ["event.json", "script.sh"];
+
+impl Workspace {
+    /// How steps call a file that the agent and they share.
+    pub fn shared_file(&self, name: &str) -> PathBuf {
+        self.seen.files.join(name)
+    }
+
+    /// The same folders for a step that runs beside others.
+    pub fn beside(&self, index: u32) -> Self {
+        Self { mark: format!("{index}-"), steps: Arc::default(), ..self.clone() }
+    }
+
+    /// Name of a shared file that belongs to the step.
+    pub fn own_file(&self, name: &str) -> String {
+        format!("{}{name}", self.mark)
+    }
+
+    /// Name of a file that the step writes for its job. Each step's has another one: what an
+    /// earlier step left running does not know it.
+    pub fn step_file(&self, name: &str) -> String {
+        self.own_file(&format!("{name}_{}", self.steps.load(Ordering::Relaxed)))
+    }
+
+    /// The step's files were read: they go, and the next step has others.
+    pub fn end_step(&self, names: impl Iterator<Item = &'static str>) {
+        for name in names {
+            // What stays goes with the job.
+            let _ = fs::remove_file(self.root.join(FILES).join(self.step_file(name)));
+        }
+        self.steps.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Makes a folder for an action, to which steps may write. Returns how they call it, too.
+    ///
+    /// # Errors
+    ///
+    /// What the file system says.
+    pub fn make_action_folder(&self, inside: &Path) -> io::Result<(Dir, PathBuf)> {
+        let folder = Dir::open(&self.root.join(FILES))?;
+        let inside = Path::new(ACTIONS).join(self.own_file("")).join(inside);
+        Ok((folder.make_beneath(&inside, self.user)?, self.seen.files.join(inside)))
+    }
+
+    /// Writes a file that the step may read, or a new one that it may write if `writable`.
+    /// Returns how the step calls it.
+    ///
+    /// # Errors
+    ///
+    /// What the file system says.
+    pub fn put_shared(&self, name: &str, bytes: &[u8], writable: bool) -> io::Result<PathBuf> {
+        let path = self.root.join(FILES).join(name);
+        let mode = if writable { 0o600 } else { 0o644 };
+        let mut open = OpenOptions::new();
+        open.create(true).create_new(writable).write(true).mode(mode).custom_flags(O_NOFOLLOW);
+        let mut file = match open.open(&path) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+                remove_tree(&path)?;
+                open.open(&path)?
+            }
+            file => file?,
+        };
+        file.write_all(bytes)?;
+        if writable {
+            self.own(&path)?;
+        } else {
+            let meta = file.metadata()?;
+            // Not before: ext4 sends a file to the disk at once that was cut to nothing and written.
+            if meta.len() != bytes.len() as u64 {
+                file.set_len(bytes.len() as u64)?;
+            }
+            // Whatever the agent's umask is.
+            if meta.mode() & 0o7777 != mode {
+                file.set_permissions(Permissions::from_mode(mode))?;
+            }
+        }
+        Ok(self.shared_file(name))
+    }
+
+    /// What the run is about, as all steps may read it.
+    pub(crate) fn event(&self) -> io::Result<Vec<u8>> {
+        match fs::read(self.root.join(FILES).join("event.json")) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(b"{}".to_vec()),
+            event => event,
+        }
+    }
+
+    /// Reads what a step left in a shared file.
+    ///
+    /// The folder is the agent's, so the file is the one that the agent put there, and
+    /// no link to something that only the agent may read.
+    ///
+    /// # Errors
+    ///
+    /// What the file system says, and a file that is too large.
+    pub fn take_shared(&self, name: &str) -> io::Result<Vec<u8>> {
+        let path = self.root.join(FILES).join(name);
+        if fs::symlink_metadata(&path).is_ok_and(|meta| meta.is_file() && meta.size() == 0) {
+            return Ok(Vec::new());
+        }
+        let flags = O_NOFOLLOW | O_NONBLOCK;
+        let file = match OpenOptions::new().read(true).custom_flags(flags).open(&path) {
+            Ok(file) => file,
+            // The step deleted it: it said nothing.
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            Err(error) => return Err(error),
+        };
+        let meta = file.metadata()?;
+        if !meta.is_file() {
+            return Err(io::Error::new(
+                io::ErrorKind::InvalidData,
+                "the step put something else than a file there",
+            ));
+        }
+        let len = meta.size();
+        if len > FILE_BYTES_MAX {
+            return Err(io::Error::new(
+                io::ErrorKind::FileTooLarge,
+                format!("{len} bytes, at most {FILE_BYTES_MAX} are allowed"),
+            ));
+        }
+        let mut bytes = Vec::with_capacity(len as usize);
+        file.take(FILE_BYTES_MAX).read_to_end(&mut bytes)?;
+        Ok(bytes)
+    }
+}
+
+/// Empties what the agent writes for every job, and removes all else: secrets may be in it.
+pub(super) fn forget(files: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(files)? {
+        let entry = entry?;
+        let (path, name) = (entry.path(), entry.file_name());
+        if entry.file_type()?.is_file() && USED_AGAIN.iter().any(|used| name == *used) {
+            OpenOptions::new().write(true).truncate(true).custom_flags(O_NOFOLLOW).open(&path)?;
+        } else {
+            remove_tree(&path)?;
+        }
+    }
+    Ok(())
+}
