@@ -32,9 +32,11 @@ impl Pair<'_> {
     pub(crate) fn on_host(self) -> anyhow::Result<()> {
         // Both are read by their first runs, as after a boot. One that was just copied may lie in
         // larger pages than the other, and start sooner for that.
+        let path = std::env::var_os("PATH").unwrap_or_default();
         for program in [self.stead, self.act] {
-            let file =
-                File::open(program).with_context(|| format!("open `{}`", program.display()))?;
+            let on_path = std::env::split_paths(&path).map(|folder| folder.join(program));
+            let file = on_path.chain([program.to_owned()]).find_map(|it| File::open(it).ok());
+            let file = file.with_context(|| format!("cannot find `{}`", program.display()))?;
             file.sync_all()?;
             posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
         }
