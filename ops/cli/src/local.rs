@@ -182,7 +182,13 @@ impl Farm {
                 steading_agent::run(config, cluster, stop).await
             });
         }
-        let coordinator = Arc::new(Coordinator::start_sharing(config, share).await?);
+        let started = Box::pin(Coordinator::start_sharing(config, share)).await;
+        if started.is_err() {
+            // Else the next one would take it for killed. What it says follows from that error.
+            stop_agent.cancel();
+            let _ = tokio::time::timeout(AGENT_STOP_MAX, join(&mut agent)).await;
+        }
+        let coordinator = Arc::new(started?);
         let mut serving = JoinSet::new();
         let (server, stop) = (coordinator.clone(), stop_serving.clone().cancelled_owned());
         serving.spawn(async move { server.serve(ReceiverStream::new(accept), stop).await });
@@ -283,7 +289,7 @@ impl Farm {
                 Ok(())
             })
         };
-        let coordinator = async {
+        let coordinator = Box::pin(async {
             has_ended.run_until_cancelled(self.health.signed_off()).await;
             self.stop_serving.cancel();
             let serving = join(&mut self.serving).await;
@@ -294,7 +300,7 @@ impl Farm {
                 Err(_) => Err(anyhow::anyhow!("a listener still holds the coordinator")),
             };
             serving.and(coordinator)
-        };
+        });
         let stop = async {
             let (agent, coordinator) = tokio::join!(agent, coordinator);
             agent.and(coordinator)

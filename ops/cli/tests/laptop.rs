@@ -226,3 +226,13 @@ jobs:
     let said = Said::of(run.env("XDG_CACHE_HOME", place.path().join("cache")).output().unwrap());
     said.ended(1).said("exit code 7");
 }
+
+#[test]
+fn a_state_that_cannot_be_opened_leaves_no_agent_behind() {
+    let place = Place::empty();
+    write(&place, "true");
+    place.write("data/coordinator/seal.key", "no key");
+    let said = place.run(&["run", "p.yml", "--data-dir", "data"]).ended(3).said("key for secrets");
+    assert!(place.path().join("data/agent/work").is_dir(), "it had begun: {said}");
+    assert!(!place.path().join("data/agent/work/RUNNING").exists(), "{said}");
+}
