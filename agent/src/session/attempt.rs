@@ -317,7 +317,7 @@ async fn run_steps(
     let look_at_tools = async {
         let first_cached = job.spec.steps.iter().position(|step| step.cache.is_some());
         if first_cached > Some(0) && job.spec.container.is_none() {
-            Arc::clone(&agent.platform).look_ahead().await;
+            agent.platform.read_ahead().await;
         }
     };
     let look_ahead = async {

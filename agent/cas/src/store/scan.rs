@@ -15,8 +15,8 @@ use steading_model::{Digest, DigestFunction, Space};
 use super::index::{Key, Meta};
 use super::{EVICT_PAUSE, EVICT_TO_PERCENT, Shared};
 
-/// How long a store without a bound puts its listing off. It is that of `stead run`, whose start has
-/// better use for the processor, and whose shortest runs add next to nothing that would have to go.
+/// How long a coordinator's own store, which is bounded later, puts its listing off. The start of `stead run`
+/// has better use for the processor, and its shortest runs add next to nothing that would have to go.
 const PUT_OFF: Duration = Duration::from_millis(100);
 
 /// Lists the blobs, folder by folder, without a look at the files: their names say

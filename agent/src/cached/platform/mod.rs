@@ -133,8 +133,8 @@ pub struct Platform {
     known: Mutex<Known>,
     /// Something ran since that was looked into. Apart from it: a look may take a minute.
     is_doubted: AtomicBool,
-    /// See [`Platform::look_ahead`].
-    has_looked_ahead: AtomicBool,
+    /// See [`Platform::read_ahead`].
+    has_read_ahead: AtomicBool,
     watch: Watch,
     /// What the kernel offers, once that is known to be enough.
     pub(super) enforced: Mutex<Option<Support>>,
@@ -215,9 +215,9 @@ impl Platform {
     /// `dir` keeps the memos; `env` is the environment whose PATH and homes count.
     pub fn new(dir: PathBuf, env: BTreeMap<String, String>) -> Self {
         let (known, enforced, before) = (Mutex::default(), Mutex::default(), Mutex::default());
-        let (is_doubted, has_looked_ahead, jobs) = Default::default();
+        let (is_doubted, has_read_ahead, jobs) = Default::default();
         let watch = Watch::new();
-        Self { dir, env, known, is_doubted, has_looked_ahead, watch, enforced, before, jobs }
+        Self { dir, env, known, is_doubted, has_read_ahead, watch, enforced, before, jobs }
     }
 
     /// Removes the memos of folders and steps that there are no more: a job's tools have new names in
@@ -265,13 +265,14 @@ impl Platform {
         self.is_doubted.store(true, Ordering::SeqCst);
     }
 
-    /// Looks at what every cached step sees, while the steps before the agent's first one run. That
-    /// is believed as any look is; what fails here fails again, and is said, where a step needs it.
-    pub(crate) async fn look_ahead(self: Arc<Self>) {
-        if self.has_looked_ahead.swap(true, Ordering::Relaxed) {
-            return;
+    /// On a machine that has no memo of its tools, reads them for one while the steps before a cached
+    /// one run. That one looks for itself: no watch hears of all that these may do meanwhile. What
+    /// fails here fails there again, and is said.
+    pub(crate) async fn read_ahead(&self) {
+        let (dir, root) = (self.dir.clone(), Path::new(SYSTEM));
+        if !self.has_read_ahead.swap(true, Ordering::Relaxed) && !knows(&dir, root) {
+            let _ = blocking(move || memo::digest(&dir, root, &walk::look(root, None)?)).await;
         }
-        let _ = blocking(move || self.root(&mut self.known.lock(), Path::new(SYSTEM))).await;
     }
 
     /// What the step sees, and its fingerprint. Reads the disk.
@@ -338,7 +339,17 @@ impl Platform {
             if let Ok(real) = fs::canonicalize(&bind.source) {
                 bind.source = real;
             }
-            let root = self.root(&mut known, &bind.source)?;
+            let root = match known.roots.get(&bind.source) {
+                Some((_, root)) => root.clone(),
+                None => {
+                    let before = Instant::now();
+                    let root = self.look_at(&bind.source)?;
+                    // The kernel tells of changes since before the look.
+                    let at = if self.watch.is_complete() { Instant::now() } else { before };
+                    known.roots.insert(bind.source.clone(), (at, root.clone()));
+                    root
+                }
+            };
             // By where it is seen, which does not tell whose home it is in.
             let name = format!("tool:{}", bind.target.display());
             let digest = blake3::Hash::from_bytes(root.digest).to_hex();
@@ -367,26 +378,11 @@ impl Platform {
         Ok(seen)
     }
 
-    fn root(&self, known: &mut Known, path: &Path) -> Result<Root, PlatformError> {
-        if let Some((_, root)) = known.roots.get(path) {
-            return Ok(root.clone());
-        }
-        let before = Instant::now();
-        let root = self.look_at(path)?;
-        // The kernel tells of changes since before the look.
-        let at = if self.watch.is_complete() { Instant::now() } else { before };
-        known.roots.insert(path.to_owned(), (at, root.clone()));
-        Ok(root)
-    }
-
     fn look_at(&self, path: &Path) -> Result<Root, PlatformError> {
         let inode = inode_of(path);
         let mut looked = walk::look(path, Some(&self.watch))?;
-        let linked = (looked.linked.len() <= LINKED_MAX).then(|| {
-            // Before their content is read.
-            let linked = std::mem::take(&mut looked.linked).into_iter();
-            linked.filter_map(|path| stat_of(&path).map(|stat| (path, stat))).collect()
-        });
+        let linked = std::mem::take(&mut looked.linked);
+        let linked = (linked.len() <= LINKED_MAX).then(|| linked.into());
         let digest = memo::digest(&self.dir, path, &looked)?;
         Ok(Root { digest, covered: covered(&looked), linked, inode })
     }

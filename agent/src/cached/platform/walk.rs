@@ -108,8 +108,8 @@ pub(super) struct Looked {
     pub listings: Vec<Listing>,
     /// Whether times tell of changes, by device.
     pub believable: BTreeMap<u64, bool>,
-    /// Files that have other names: nobody is told of what is written by those.
-    pub linked: Vec<PathBuf>,
+    /// Files that have other names, as they were found: nobody is told of what is written by those.
+    pub linked: Vec<(PathBuf, Stat)>,
 }
 
 /// Looks at a root. `watch` hears of every folder before it is read.
@@ -125,7 +125,7 @@ pub(super) fn look(root: &Path, watch: Option<&Watch>) -> Result<Looked, Platfor
             watch.folder(root);
         }
         if about.nlink() > 1 {
-            looked.linked.push(root.to_owned());
+            looked.linked.push((root.to_owned(), Stat::of(&about)));
         }
         let entry = step.entry(root, Vec::new(), &about).map_err(failed)?;
         looked.listings.push(Listing { folder: Vec::new(), entries: vec![entry] });
@@ -200,7 +200,7 @@ struct Queue {
     open: Vec<Vec<u8>>,
     running: usize,
     done: Vec<Listing>,
-    linked: Vec<PathBuf>,
+    linked: Vec<(PathBuf, Stat)>,
     files: usize,
     failed: Option<(PathBuf, io::Error)>,
 }
@@ -272,7 +272,7 @@ impl Walk<'_> {
             let Some(about) = unless_gone(entry.metadata()).map_err(failed)? else { continue };
             let name = name.into_vec();
             if about.is_file() && about.nlink() > 1 {
-                self.queue.lock().linked.push(entry.path());
+                self.queue.lock().linked.push((entry.path(), Stat::of(&about)));
             }
             own.splice(above.., name.iter().copied());
             let own = Path::new(OsStr::from_bytes(&own));
