@@ -36,7 +36,7 @@ pub use library::{Called, calls, gather};
 use lock::Lock;
 pub use lock::{LOCK_FILE, Locked};
 pub use names::did_you_mean;
-pub(crate) use names::distance;
+pub(crate) use names::meant_by;
 use reader::{Fields, Reader, diagnostic};
 use yaml::{Node, Place};
 

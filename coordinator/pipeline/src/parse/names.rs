@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use crate::expression::fold_case;
+use crate::job::USUAL_LABELS;
 
 /// Most names that a message lists.
 const LISTED_MAX: usize = 30;
@@ -33,8 +34,16 @@ pub fn did_you_mean<S: AsRef<str>>(name: &str, known: &[S]) -> Option<String> {
     (distance < length && distance <= 1 + length / 4).then(|| format!("did you mean `{best}`?"))
 }
 
+/// The label of GitHub's that this is one slip of the finger away from. Another number is another
+/// release, and a short word may be any machine's.
+pub(crate) fn meant_by(label: &str) -> Option<&'static str> {
+    let digits = |text: &str| text.replace(|c: char| !c.is_ascii_digit(), "");
+    let is_near = |it: &&str| digits(it) == digits(label) && distance(label, it) == 1;
+    USUAL_LABELS.into_iter().filter(|it| it.contains('-')).find(is_near)
+}
+
 /// Letters to insert, delete, replace or swap with the next to get from one to the other.
-pub(crate) fn distance(from: &str, to: &str) -> usize {
+fn distance(from: &str, to: &str) -> usize {
     /// Longer names are not compared: the cost grows with the product.
     const LENGTH_MAX: usize = 64;
     let (from, to): (Vec<char>, Vec<char>) = (from.chars().collect(), to.chars().collect());
@@ -68,5 +77,28 @@ impl Names {
     /// Whether the name is new.
     pub(super) fn insert(&mut self, name: &str) -> bool {
         self.seen.insert(fold_case(name))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_slip_in_a_label_is_told_from_another_machine() {
+        for (label, want) in [
+            ("ubuntu-lastest", Some("ubuntu-latest")),
+            ("ubunut-latest", Some("ubuntu-latest")),
+            ("ubuntu24.04", Some("ubuntu-24.04")),
+            ("self_hosted", Some("self-hosted")),
+            ("ubuntu-26.04", None),
+            ("ubuntu-24.04-arm", None),
+            ("ubuntu-latest-m", None),
+            ("ubuntu-latest8", None),
+            ("macos-latest", None),
+            ("hosta", None),
+        ] {
+            assert_eq!(meant_by(label), want, "{label}");
+        }
     }
 }

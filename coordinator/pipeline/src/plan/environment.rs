@@ -6,8 +6,8 @@ use steading_model::limits::head;
 use super::leg::{Planner, place, verbatim};
 use super::{Deploys, PlannedJob, Site, Verdict};
 use crate::expression::{Contexts, Value, fold_case};
-use crate::job::{EnvironmentSpec, NATIVES_LABEL, OWN_LABELS, StepKind, Text, USUAL_LABELS};
-use crate::parse::distance;
+use crate::job::{EnvironmentSpec, NATIVES_LABEL, OWN_LABELS, StepKind, Text};
+use crate::parse::meant_by;
 use crate::pipeline::Job;
 use crate::uses::{ActionReference, NativeAction};
 
@@ -123,36 +123,5 @@ impl Planner<'_> {
         Ok(Some(Verdict::LeaveOut(format!(
             "it runs on `{named}`, which this machine is not: `--labels {given}` runs it all the same"
         ))))
-    }
-}
-
-/// The label of GitHub's that this is one slip of the finger away from. Another number is another
-/// release, and a short word may be any machine's.
-fn meant_by(label: &str) -> Option<&'static str> {
-    let digits = |text: &str| text.replace(|c: char| !c.is_ascii_digit(), "");
-    let is_near = |it: &&str| digits(it) == digits(label) && distance(label, it) == 1;
-    USUAL_LABELS.into_iter().filter(|it| it.contains('-')).find(is_near)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_slip_in_a_label_is_told_from_another_machine() {
-        for (label, want) in [
-            ("ubuntu-lastest", Some("ubuntu-latest")),
-            ("ubunut-latest", Some("ubuntu-latest")),
-            ("ubuntu24.04", Some("ubuntu-24.04")),
-            ("self_hosted", Some("self-hosted")),
-            ("ubuntu-26.04", None),
-            ("ubuntu-24.04-arm", None),
-            ("ubuntu-latest-m", None),
-            ("ubuntu-latest8", None),
-            ("macos-latest", None),
-            ("hosta", None),
-        ] {
-            assert_eq!(meant_by(label), want, "{label}");
-        }
     }
 }
