@@ -254,7 +254,12 @@ fn labels(reader: &mut Reader<'_>, node: &Node, what: &str) -> Vec<Text> {
     if items.is_empty() && matches!(node.kind, Kind::Sequence(_)) {
         reader.error(node.place, format!("{what} names no label"));
     }
-    items.iter().filter_map(|item| reader.full_text(item, what, allowed::JOB)).collect()
+    let label = |item: &Node| {
+        let label = reader.full_text(item, what, allowed::JOB)?;
+        lint::mistyped(reader, item.place, &label.value);
+        Some(label)
+    };
+    items.iter().filter_map(label).collect()
 }
 
 fn strategy(reader: &mut Reader<'_>, node: &Node) -> Strategy {

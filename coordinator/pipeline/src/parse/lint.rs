@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::names::meant_by;
 use super::reader::Reader;
 use super::reference::Reference;
 use super::yaml::Place;
@@ -93,6 +94,14 @@ pub(super) fn unpinned(reader: &mut Reader<'_>, place: Place, action: &RemoteAct
             format!("`{action}` can change without this file changing"),
             "name the commit: `@` and its 40 hexadecimal digits",
         );
+    }
+}
+
+/// Warns of a label that is a slip away from one of GitHub's: on a farm its job would wait for a day.
+pub(super) fn mistyped(reader: &mut Reader<'_>, place: Place, label: &str) {
+    if let Some(meant) = meant_by(label) {
+        let message = format!("`{label}` is no label of GitHub's");
+        reader.warning(place, message, format!("did you mean `{meant}`?"));
     }
 }
 

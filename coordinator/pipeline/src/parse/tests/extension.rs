@@ -155,6 +155,10 @@ fn dubious_things_are_warned_of() {
             "    steps: [{run: x, if: steps.b.outcome}]\n",
             "ci.yml:5:26: warning: `steps.b` is always empty: no step has the id `b` (give the step that is meant an `id`)",
         ),
+        (
+            "    steps: [{run: x}]\n  b: {runs-on: [gpu, ubuntu-lastest], steps: [{run: x}]}\n",
+            "ci.yml:6:22: warning: `ubuntu-lastest` is no label of GitHub's (did you mean `ubuntu-latest`?)",
+        ),
     ] {
         let text = format!("on: push\njobs:\n  a:\n    runs-on: x\n{job}");
         let warnings = parse("ci.yml", text.as_bytes(), None).unwrap().warnings;
