@@ -386,7 +386,14 @@ async fn attempt(
     identity: Option<Arc<Identity>>,
 ) -> (Endpoint, usize, io::Result<Stream>) {
     let opened = tokio::time::timeout(ATTEMPT_MAX, endpoint.open(identity.as_deref())).await;
-    let opened = opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
+    let opened = opened.unwrap_or_else(|_| {
+        // A server of TLS waits for the client to speak.
+        let why = match endpoint {
+            Endpoint::Loopback(_) => "timed out; does it listen at https://?",
+            Endpoint::Unix(_) | Endpoint::Tls(_) => "timed out",
+        };
+        Err(io::Error::new(io::ErrorKind::TimedOut, why))
+    });
     (endpoint, next, opened)
 }
 

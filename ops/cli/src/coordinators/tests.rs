@@ -42,6 +42,15 @@ async fn an_endpoint_that_says_nothing_holds_nobody_up() {
 }
 
 #[tokio::test]
+async fn who_asks_a_silent_port_in_plain_text_hears_of_https() {
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let plain = format!("http://{}", silent.local_addr().unwrap());
+    let (.., opened) = attempt(plain.parse().unwrap(), 0, None).await;
+    let error = opened.err().unwrap().to_string();
+    assert!(error.contains("https://"), "{error}");
+}
+
+#[tokio::test]
 async fn a_replica_of_no_use_is_left_once() {
     let farm = Three::listen();
     let route = farm.route();
