@@ -83,28 +83,20 @@ async fn set(
 
 async fn list(farm: &Reach, json: bool) -> Result<(), Failure> {
     let mut rows = vec![row(["PROJECT", "YOU", "RUNNING", "QUEUED", "RUNS", "REPOSITORIES"])];
-    let mut request = v1::ListProjectsRequest::default();
-    loop {
-        let page = projects(farm, &request).await?;
-        for it in &page.projects {
-            if json {
-                out::line(as_json(it))?;
-            }
-            let slots = it.limits.and_then(|limits| limits.slots).filter(|slots| *slots > 0);
-            let of = slots.map(|slots| format!(" of {slots}")).unwrap_or_default();
-            rows.push(row([
-                &it.name,
-                &if it.removed { "(is removed)".to_owned() } else { rights(it.right(), it.vouch) },
-                &format!("{}{of}", it.jobs_running),
-                &it.jobs_queued.to_string(),
-                &it.runs.to_string(),
-                &it.repositories.join(","),
-            ]));
+    for it in all(farm).await? {
+        if json {
+            out::line(as_json(&it))?;
         }
-        if page.next_page_token.is_empty() {
-            break;
-        }
-        request.page_token = page.next_page_token;
+        let slots = it.limits.and_then(|limits| limits.slots).filter(|slots| *slots > 0);
+        let of = slots.map(|slots| format!(" of {slots}")).unwrap_or_default();
+        rows.push(row([
+            &it.name,
+            &if it.removed { "(is removed)".to_owned() } else { rights(it.right(), it.vouch) },
+            &format!("{}{of}", it.jobs_running),
+            &it.jobs_queued.to_string(),
+            &it.runs.to_string(),
+            &it.repositories.join(","),
+        ]));
     }
     print_table(&rows, json, "no project that you may read; an admin makes them and gives grants")
 }
@@ -115,8 +107,21 @@ async fn one(farm: &Reach, name: &str) -> Result<v1::Project, Failure> {
     found.ok_or_else(|| Failure::usage(format!("there is no project `{}`", clean(name))))
 }
 
+/// All that the caller may read.
+pub(crate) async fn all(farm: &Reach) -> Result<Vec<v1::Project>, Failure> {
+    let (mut all, mut request) = (Vec::new(), v1::ListProjectsRequest::default());
+    loop {
+        let page = projects(farm, &request).await?;
+        all.extend(page.projects);
+        if page.next_page_token.is_empty() {
+            return Ok(all);
+        }
+        request.page_token = page.next_page_token;
+    }
+}
+
 /// One page of them.
-pub(crate) async fn projects(
+async fn projects(
     farm: &Reach,
     request: &v1::ListProjectsRequest,
 ) -> Result<v1::ListProjectsResponse, Failure> {

@@ -119,8 +119,8 @@ async fn environments(farm: &Reach, project: &str) -> Result<Vec<v1::Environment
 
 /// The rollouts of which nobody knows what serves, a line each: of the first page of projects that the caller may read.
 pub(crate) async fn problems(farm: &Reach) -> Result<Vec<String>, Failure> {
-    let (mut lines, all) = (Vec::new(), v1::ListProjectsRequest::default());
-    for project in crate::projects::projects(farm, &all).await?.projects {
+    let mut lines = Vec::new();
+    for project in crate::projects::all(farm).await? {
         // It may be gone by now.
         for it in environments(farm, &project.name).await.unwrap_or_default() {
             let is_stuck = |it: &v1::Rollout| it.phase() == v1::rollout::Phase::Stuck;
