@@ -11,6 +11,7 @@ use crate::diagnostics;
 use crate::exit::{Ended, Failure};
 use crate::find::{self, FindError};
 use crate::out;
+use crate::text::{columns, folded};
 
 /// Checks the files named, those in the folders named, or all that are found here, and prints what
 /// is wrong.
@@ -26,7 +27,7 @@ pub fn run(args: &args::Lint) -> Result<Ended, Failure> {
         let told = match args.format {
             LintFormat::Text => check(file, &here).map(|(text, good)| {
                 is_good &= good;
-                out::print(text)
+                out::print(folded(&text, columns(std::io::stdout())))
             }),
             LintFormat::Json | LintFormat::Sarif => {
                 diagnose(file, &here, args.format == LintFormat::Sarif).map(|(found, good)| {

@@ -145,7 +145,7 @@ async fn keep(
                 say(format!("{name} ended ({how}), and starts again"));
             }
             () = certificate_over(&part.admission) => {
-                say(format!("{name}'s certificate is over, and it starts again for a new one"));
+                say(format!("{name}'s certificate has expired, and it starts again for a new one"));
                 child.stop(patience).await;
             }
         }

@@ -22,8 +22,8 @@ use crate::exit::{Ended, Failure};
 use crate::follow::ends::Ends;
 use crate::follow::feed::{INPUTS_MAX, Input, LogOf, Place};
 use crate::screen::render::{
-    STEPS_NAMED_MAX, annotation_line, as_progress, cached_line, executed_again, failed_step,
-    failed_steps, job_hint, job_line, step_line,
+    STEPS_NAMED_MAX, annotation_line, as_progress, cached_line, executed_again, failed_line,
+    failed_step, failed_steps, job_hint, job_line, step_line,
 };
 use crate::screen::{Lines, Screen, tail};
 use crate::services::Pipelines;
@@ -330,7 +330,7 @@ impl Follower<'_> {
                 let name = self.name(job);
                 let why = clean(self.view.job(job).map_or("", |job| &job.requeued));
                 let colon = if why.is_empty() { "" } else { ": " };
-                self.screen.line(format!("{name}  another attempt is made{colon}{why}"));
+                self.screen.prose(&format!("{name}  another attempt is made{colon}{why}"));
             }
             Change::Waits { job } => {
                 if let Some(job) = self.view.job(job) {
@@ -407,6 +407,7 @@ impl Follower<'_> {
             } else {
                 self.tail(&job, &result, step).await
             };
+            self.screen.prose(&failed_line(step));
             self.screen.print(failed_step(step, &text, cut, &command));
         }
     }

@@ -126,10 +126,15 @@ pub fn live_line(job: &v1::Job, elapsed_ms: u64, cancelling: bool) -> String {
     line
 }
 
-/// Why a step failed, its last lines, and where the whole log is. `tail` is what the
+/// Which step failed, and why.
+pub fn failed_line(step: &StepResult) -> String {
+    format!("  {}: {}", called(step.index, &step.name), why(step))
+}
+
+/// What follows it: its last lines, and where the whole log is. `tail` is what the
 /// job printed, passed on as it is.
 pub fn failed_step(step: &StepResult, tail: &str, cut: bool, logs_command: &str) -> String {
-    let mut text = format!("  {}: {}\n", called(step.index, &step.name), why(step));
+    let mut text = String::new();
     if cut {
         text.push_str("    …\n");
     }
@@ -340,19 +345,17 @@ mod tests {
             undeclared: vec!["src/b.h".to_owned()],
             ..result()
         };
+        assert_eq!(failed_line(&step), "  step 2 Test: exit code 2");
         assert_eq!(
             failed_step(&step, "x\ny\n", true, "stead logs run-1 b"),
-            "  step 2 Test: exit code 2\n    …\n    x\n    y\n  \
+            "    …\n    x\n    y\n  \
              its output names workspace files that it does not declare as inputs:\n    \
              src/b.h\n  hint: a cached step sees only its `cache.inputs`\n  \
              whole log: stead logs run-1 b --step 2\n"
         );
         let killed =
             StepResult { signal: Some(9), message: "out of memory".to_owned(), ..result() };
-        assert!(
-            failed_step(&killed, "", false, "c")
-                .starts_with("  step 1 : killed by SIGKILL (signal 9): out of memory\n")
-        );
+        assert_eq!(failed_line(&killed), "  step 1 : killed by SIGKILL (signal 9): out of memory");
         let said = StepResult { message: "killed by SIGKILL (signal 9)".to_owned(), ..killed };
         assert_eq!(why(&said), said.message);
     }
