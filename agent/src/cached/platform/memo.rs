@@ -1,6 +1,6 @@
 //! The digest of a root's content, computed anew only for what changed.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
@@ -50,7 +50,10 @@ type Spot = (usize, usize);
 
 /// The digest of what was found below `root`. `dir` holds the memos.
 pub(super) fn digest(dir: &Path, root: &Path, looked: &Looked) -> Result<Hash, PlatformError> {
-    let now = now_ns();
+    digest_at(dir, root, looked, now_ns())
+}
+
+fn digest_at(dir: &Path, root: &Path, looked: &Looked, now: i64) -> Result<Hash, PlatformError> {
     let listings = &looked.listings;
     let stamp = combine(listings, |_, entry, out| stand_for(entry.stat, out));
     let name = memo_name(root);
@@ -64,10 +67,6 @@ pub(super) fn digest(dir: &Path, root: &Path, looked: &Looked) -> Result<Hash, P
         return Ok(digest);
     }
     let known = load(&file).unwrap_or_default();
-    let settled = |entry: &Entry| {
-        let times = entry.stat.ctime_ns.max(entry.stat.mtime_ns);
-        times <= now - RACY_NS && looked.believable.get(&entry.device) == Some(&true)
-    };
     let mut hashes: HashMap<Spot, Hash> = HashMap::new();
     let mut unknown = Vec::new();
     for (folder, listing) in listings.iter().enumerate() {
@@ -82,7 +81,17 @@ pub(super) fn digest(dir: &Path, root: &Path, looked: &Looked) -> Result<Hash, P
             }
         }
     }
-    hashes.extend(read(root, listings, &unknown)?);
+    let mut exchanged = HashSet::new();
+    for (spot, Content { hash, is_as_found }) in read(root, listings, &unknown)? {
+        hashes.insert(spot, hash);
+        exchanged.extend((!is_as_found).then_some(spot));
+    }
+    let settled = |spot: Spot| {
+        let Entry { stat, device, .. } = &listings[spot.0].entries[spot.1];
+        stat.ctime_ns.max(stat.mtime_ns) <= now - RACY_NS
+            && looked.believable.get(device) == Some(&true)
+            && !exchanged.contains(&spot)
+    };
     let digest = combine(listings, |place, entry, out| match entry.kind {
         Kind::File => out.extend_from_slice(&hashes[&place]),
         Kind::Sealed => {
@@ -91,12 +100,11 @@ pub(super) fn digest(dir: &Path, root: &Path, looked: &Looked) -> Result<Hash, P
         }
         _ => (),
     });
-    let all = || listings.iter().flat_map(|listing| &listing.entries);
     if !unknown.is_empty() || known.len() != hashes.len() {
         let saved = save(dir, &file, listings, &hashes, &settled);
         remember(saved, &file);
     }
-    if all().filter(|entry| entry.kind == Kind::File).all(settled) {
+    if hashes.keys().copied().all(settled) {
         remember(write(dir, &sum, [&SUM_MAGIC[..], &stamp, &digest].concat()), &sum);
     }
     Ok(digest)
@@ -153,12 +161,20 @@ fn remember(saved: io::Result<()>, file: &Path) {
     }
 }
 
+/// What was read at a file's path.
+struct Content {
+    hash: Hash,
+    /// Whether it was the file that the walk found there. A folder above it may have been moved or
+    /// covered since, of which that file's times say nothing once it is back.
+    is_as_found: bool,
+}
+
 /// Content of files, by their places.
 fn read(
     root: &Path,
     listings: &[Listing],
     unknown: &[Spot],
-) -> Result<Vec<(Spot, Hash)>, PlatformError> {
+) -> Result<Vec<(Spot, Content)>, PlatformError> {
     let next = AtomicUsize::new(0);
     let work = || {
         let mut done = Vec::new();
@@ -166,8 +182,9 @@ fn read(
             let from = next.fetch_add(TAKE_FILES, Ordering::Relaxed);
             for &(folder, index) in unknown.iter().skip(from).take(TAKE_FILES) {
                 let listing = &listings[folder];
-                let path = path_below(root, &listing.folder, &listing.entries[index].name);
-                done.push(((folder, index), content(&path)?));
+                let Entry { name, stat, .. } = &listing.entries[index];
+                let path = path_below(root, &listing.folder, name);
+                done.push(((folder, index), content(&path, *stat)?));
             }
             if from >= unknown.len() {
                 return Ok(done);
@@ -189,8 +206,9 @@ fn read(
 }
 
 /// Of a file's bytes, and of its extended attributes that a program sees or has rights by.
-fn content(path: &Path) -> Result<Hash, PlatformError> {
-    let read = || -> io::Result<Hash> {
+fn content(path: &Path, found: Stat) -> Result<Content, PlatformError> {
+    let is_found = |about: fs::Metadata| Stat::of(&about) == Stat { mark: 0, ..found };
+    let read = || -> io::Result<Content> {
         let mut hasher = blake3::Hasher::new();
         let file = File::open(path)?;
         hasher.update_reader(&file)?;
@@ -199,18 +217,16 @@ fn content(path: &Path) -> Result<Hash, PlatformError> {
             field(&mut more, &name);
             field(&mut more, &value);
         }
-        Ok(*hasher.update(&more).finalize().as_bytes())
+        let hash = *hasher.update(&more).finalize().as_bytes();
+        Ok(Content { hash, is_as_found: is_found(file.metadata()?) })
     };
+    let unread = |is_as_found| Ok(Content { hash: Hash::default(), is_as_found });
     match read() {
-        Ok(hash) => Ok(hash),
-        // Gone, or forbidden in a way that its mode does not tell.
-        Err(error)
-            if matches!(
-                error.kind(),
-                io::ErrorKind::NotFound | io::ErrorKind::PermissionDenied
-            ) =>
-        {
-            Ok(Hash::default())
+        Ok(content) => Ok(content),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => unread(false),
+        // In a way that its mode does not tell.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            unread(fs::metadata(path).is_ok_and(is_found))
         }
         Err(source) => Err(PlatformError::Read { path: path.to_owned(), source }),
     }
@@ -327,7 +343,7 @@ fn save(
     file: &Path,
     listings: &[Listing],
     hashes: &HashMap<Spot, Hash>,
-    settled: &dyn Fn(&Entry) -> bool,
+    settled: &dyn Fn(Spot) -> bool,
 ) -> io::Result<()> {
     let mut bytes = MAGIC.to_vec();
     for (&(folder, index), hash) in hashes {
@@ -335,7 +351,7 @@ fn save(
         let path = relative(&listings[folder].folder, &entry.name);
         // Kept under its path, but never equal to a file again.
         let unknown = Stat { inode: u64::MAX, ..Stat::default() };
-        let stat = if settled(entry) { entry.stat } else { unknown };
+        let stat = if settled((folder, index)) { entry.stat } else { unknown };
         bytes.extend_from_slice(&(path.len() as u32).to_le_bytes());
         bytes.extend_from_slice(&path);
         stand_for(stat, &mut bytes);

@@ -105,6 +105,22 @@ fn what_was_hashed_is_not_read_again() {
 }
 
 #[test]
+fn what_stood_in_a_folders_place_while_it_was_read_is_not_remembered() {
+    for stands_there in [None, Some("another release")] {
+        let ((memos, tools), (no_memos, aside)) = (tools(), tools());
+        let (folder, aside) = (tools.path().join("lib/a/b"), aside.path().join("b"));
+        let looked = look(tools.path(), None).unwrap();
+        fs::rename(&folder, &aside).unwrap();
+        fs::create_dir(&folder).unwrap();
+        stands_there.inspect(|text| fs::write(folder.join("c"), text).unwrap());
+        digest_at(memos.path(), tools.path(), &looked, now_ns() + RACY_NS).unwrap();
+        fs::remove_dir_all(&folder).unwrap();
+        fs::rename(&aside, &folder).unwrap();
+        assert_eq!(of(&memos, &tools), of(&no_memos, &tools), "{stands_there:?}");
+    }
+}
+
+#[test]
 fn a_damaged_memo_is_as_good_as_none() {
     let (memos, tools) = tools();
     let before = of(&memos, &tools);
