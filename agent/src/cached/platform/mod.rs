@@ -135,6 +135,8 @@ pub struct Platform {
     is_doubted: AtomicBool,
     /// See [`Platform::read_ahead`].
     has_read_ahead: AtomicBool,
+    /// Held while it does: a look that read the same beside it would take twice as long.
+    reads_ahead: Arc<Mutex<()>>,
     watch: Watch,
     /// What the kernel offers, once that is known to be enough.
     pub(super) enforced: Mutex<Option<Support>>,
@@ -215,9 +217,20 @@ impl Platform {
     /// `dir` keeps the memos; `env` is the environment whose PATH and homes count.
     pub fn new(dir: PathBuf, env: BTreeMap<String, String>) -> Self {
         let (known, enforced, before) = (Mutex::default(), Mutex::default(), Mutex::default());
-        let (is_doubted, has_read_ahead, jobs) = Default::default();
+        let (is_doubted, has_read_ahead, reads_ahead, jobs) = Default::default();
         let watch = Watch::new();
-        Self { dir, env, known, is_doubted, has_read_ahead, watch, enforced, before, jobs }
+        Self {
+            dir,
+            env,
+            known,
+            is_doubted,
+            has_read_ahead,
+            reads_ahead,
+            watch,
+            enforced,
+            before,
+            jobs,
+        }
     }
 
     /// Removes the memos of folders and steps that there are no more: a job's tools have new names in
@@ -271,7 +284,12 @@ impl Platform {
     pub(crate) async fn read_ahead(&self) {
         let (dir, root) = (self.dir.clone(), Path::new(SYSTEM));
         if !self.has_read_ahead.swap(true, Ordering::Relaxed) && !knows(&dir, root) {
-            let _ = blocking(move || memo::digest(&dir, root, &walk::look(root, None)?)).await;
+            let reads = Arc::clone(&self.reads_ahead);
+            let read = move || {
+                let _reads = reads.lock();
+                memo::digest(&dir, root, &walk::look(root, None)?)
+            };
+            let _ = blocking(read).await;
         }
     }
 
@@ -379,6 +397,7 @@ impl Platform {
     }
 
     fn look_at(&self, path: &Path) -> Result<Root, PlatformError> {
+        drop(self.reads_ahead.lock());
         let inode = inode_of(path);
         let mut looked = walk::look(path, Some(&self.watch))?;
         let linked = std::mem::take(&mut looked.linked);
