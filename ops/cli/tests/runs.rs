@@ -302,11 +302,16 @@ fn what_a_killed_run_left_does_not_run_again() {
     child.wait().unwrap();
     place.write("q.yml", QUICK);
     place.run(&["run", "q.yml"]).ended(0).said("run-2: success");
+    // Nor where the next one is of another project.
+    let (mut child, _lines, _) = start_slow(&place);
+    child.kill().unwrap();
+    child.wait().unwrap();
+    place.run(&["run", "q.yml", "--project", "other"]).ended(0).said("run-4: success");
     let runs = place.run(&["runs"]).ended(0);
-    assert!(
-        runs.out.lines().any(|line| line.starts_with("run-1") && line.contains("cancelled")),
-        "{runs}"
-    );
+    for killed in ["run-1", "run-3"] {
+        let is_told = |line: &str| line.starts_with(killed) && line.contains("cancelled");
+        assert!(runs.out.lines().any(is_told), "{killed}: {runs}");
+    }
 }
 
 #[test]
