@@ -303,6 +303,9 @@ impl View {
             let root = self.job.join("r");
             DirBuilder::new().recursive(true).mode(0o755).create(&root)?;
             mounts::tmpfs(&root, "mode=0755").map_err(told)?;
+            // It lies in folders that it shows. Copied with these, the whole machine would be
+            // below the job's `/tmp` or the project, for `rm -rf` to find.
+            mount(NONE, &root, NONE, MsFlags::MS_UNBINDABLE, NONE)?;
             rebuild(Path::new("/"), &root, &missing, 0)?;
             root
         };
@@ -339,6 +342,8 @@ impl View {
         if missing.is_empty() {
             return Ok(false);
         }
+        // A sandbox shows parts of it.
+        mount(NONE, &root, NONE, MsFlags::MS_PRIVATE, NONE)?;
         mounts::pivot(&root).map_err(told).map(|()| true)
     }
 }

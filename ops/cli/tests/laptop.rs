@@ -236,3 +236,15 @@ fn a_state_that_cannot_be_opened_leaves_no_agent_behind() {
     assert!(place.path().join("data/agent/work").is_dir(), "it had begun: {said}");
     assert!(!place.path().join("data/agent/work/RUNNING").exists(), "{said}");
 }
+
+/// It only looks: where this fails, to empty such a folder would empty the machine.
+#[test]
+fn the_machine_is_not_below_a_jobs_tmp_nor_below_its_state() {
+    let place = Place::empty();
+    for above in [place.path(), env!("CARGO_TARGET_TMPDIR").as_ref()] {
+        let data = tempfile::tempdir_in(above).unwrap();
+        let data = data.path().to_str().unwrap();
+        write(&place, &format!("cd {data}/agent/work/0; echo \"[$(ls -A r 2>/dev/null)]\""));
+        place.run(&["run", "p.yml", "--verbose", "--data-dir", data]).ended(0).said("| []");
+    }
+}
