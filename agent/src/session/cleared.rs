@@ -27,11 +27,12 @@ pub(super) async fn vacate(agent: &Agent, place: &mut Option<Place<'_>>) {
     let (slot, spoiled, unseen) = (place.index, place.is_spoiled(), place.unseen);
     let (root, user) = (agent.home.slot(slot), agent.config.user.of_slot(slot));
     let (workspace, apart) = (place.workspace.take(), std::mem::take(&mut place.apart));
+    let is_bare = !place.may_be_mounted_over();
     let clear = move || match workspace {
         // As far as that can be done; nobody works there again.
         _ if spoiled => remove_tree(&root).map(|()| None),
-        Some(workspace) if unseen && workspace.empty().is_ok() => Ok(Some(workspace)),
-        Some(_) if apart => Workspace::create_unmounted(root, user).map(Some),
+        Some(workspace) if is_bare && unseen && workspace.empty().is_ok() => Ok(Some(workspace)),
+        Some(_) if is_bare && apart => Workspace::create_unmounted(root, user).map(Some),
         Some(_) => Workspace::create(root, user).map(Some),
         None => Ok(None),
     };

@@ -6,6 +6,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::process::{Leftovers, SupervisorError};
+use crate::sandbox::mounts::Changes;
 use crate::supervisor::Supervisor;
 use crate::workspace::Workspace;
 
@@ -21,11 +22,22 @@ pub(super) struct Slot {
     pub(super) unseen: bool,
     /// The job's processes had mounts of their own.
     pub(super) apart: bool,
+    /// Of this agent's mounts, since before those in its folders were last taken off.
+    mounts: Option<Changes>,
 }
 
 impl Slot {
     fn new(index: u32) -> Self {
-        Self { index, supervisor: None, workspace: None, unseen: false, apart: false }
+        Self { index, supervisor: None, workspace: None, unseen: false, apart: false, mounts: None }
+    }
+
+    /// Whether anybody may have mounted something on this machine since this was asked last.
+    pub(super) fn may_be_mounted_over(&mut self) -> bool {
+        let Some(mounts) = &self.mounts else {
+            self.mounts = Changes::hear().ok();
+            return true;
+        };
+        mounts.were_any()
     }
 
     /// The supervisor, started if there is none.

@@ -248,3 +248,27 @@ fn the_machine_is_not_below_a_jobs_tmp_nor_below_its_state() {
         place.run(&["run", "p.yml", "--verbose", "--data-dir", data]).ended(0).said("| []");
     }
 }
+
+#[test]
+fn what_somebody_mounts_over_a_workspace_is_not_emptied_with_it() {
+    let unshare = ["--user", "--map-root-user", "--mount"];
+    if !Command::new("unshare").args(unshare).arg("true").status().is_ok_and(|it| it.success()) {
+        return println!("skipped: it wants mounts of its own");
+    }
+    let (place, beside) =
+        (Place::empty(), tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap());
+    let step = format!(
+        "[ $N = 1 ] || {{ echo > {0}/runs; read < {0}/mounted; }}",
+        beside.path().display()
+    );
+    let steps = format!("steps: [{{run: '{step}', env: {{N: '${{{{ matrix.n }}}}'}}}}]");
+    let job = "runs-on: ubuntu-latest\n    strategy: {matrix: {n: [1, 2]}}";
+    let pipeline = place.write("p.yml", format!("on: push\njobs:\n  a:\n    {job}\n    {steps}\n"));
+    let story = "mkfifo runs mounted; mkdir precious; echo kept > precious/file
+        (read it < runs; mount --bind precious state/agent/work/0/w/w; echo > mounted) >&- 2>&- &
+        $0 run $1 --data-dir state --slots 1 >&2; kill $! 2>&-; cat precious/file";
+    let mut command = Command::new("unshare");
+    command.args(unshare).args(["sh", "-c", story, env!("CARGO_BIN_EXE_stead")]).arg(pipeline);
+    let said = Said::of(command.current_dir(beside.path()).output().unwrap());
+    said.said("2 succeeded").said("kept");
+}
