@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 
-use nix::unistd::geteuid;
+use nix::unistd::{getegid, geteuid};
 use steading_cas::{Dir, remove_tree};
 
 pub(crate) use folders::leaves_workspace;
@@ -202,7 +202,7 @@ impl Workspace {
     /// Makes the folder an empty one of the steps' user, but for what is `kept`.
     fn fresh(&self, path: &Path, mode: u32, kept: &str) -> io::Result<()> {
         match fs::symlink_metadata(path) {
-            Ok(meta) if self.is_ours(&meta, mode) => return Dir::open(path)?.clear_but(kept),
+            Ok(meta) if self.is_ours(path, &meta, mode) => return Dir::open(path)?.clear_but(kept),
             Ok(_) => remove_tree(path)?,
             Err(error) if error.kind() == io::ErrorKind::NotFound => (),
             Err(error) => return Err(error),
@@ -213,10 +213,12 @@ impl Workspace {
         self.own(path)
     }
 
-    fn is_ours(&self, meta: &fs::Metadata, mode: u32) -> bool {
+    /// Whether it is as it was made.
+    fn is_ours(&self, path: &Path, meta: &fs::Metadata, mode: u32) -> bool {
         // A container's user may have had it.
-        let is_own = meta.uid() == geteuid().as_raw();
-        self.user.is_none() && is_own && meta.is_dir() && meta.mode() & 0o7777 == mode
+        let is_own = (meta.uid(), meta.gid()) == (geteuid().as_raw(), getegid().as_raw());
+        let is_same = is_own && meta.is_dir() && meta.mode() & 0o7777 == mode;
+        self.user.is_none() && is_same && !has_attributes(path)
     }
 
     /// The same folders, with places of their own in what steps see: the constant ones, if
@@ -350,6 +352,18 @@ impl Workspace {
 fn has_many(tools: &Path) -> bool {
     let of = |folder: &Path| fs::read_dir(folder).into_iter().flatten().flatten();
     of(tools).flat_map(|tool| of(&tool.path())).count() > TOOLS_MAX
+}
+
+/// Whether it has other extended attributes than the system's labels: `setfacl -d` leaves one that
+/// decides on the mode of every new file.
+fn has_attributes(folder: &Path) -> bool {
+    let mut names = [0; 256];
+    match rustix::fs::llistxattr(folder, &mut names[..]) {
+        Ok(length) => names[..length]
+            .split(|byte| *byte == 0)
+            .any(|name| !name.is_empty() && !name.starts_with(b"security.")),
+        Err(errno) => errno != rustix::io::Errno::OPNOTSUPP,
+    }
 }
 
 #[cfg(test)]

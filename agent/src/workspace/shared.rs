@@ -149,7 +149,9 @@ pub(super) fn forget(files: &Path) -> io::Result<()> {
     for entry in fs::read_dir(files)? {
         let entry = entry?;
         let (path, name) = (entry.path(), entry.file_name());
-        if entry.file_type()?.is_file() && USED_AGAIN.iter().any(|used| name == *used) {
+        // One with a second name is another file as well.
+        let is_alone = || entry.metadata().is_ok_and(|it| it.is_file() && it.nlink() == 1);
+        if USED_AGAIN.iter().any(|used| name == *used) && is_alone() {
             OpenOptions::new().write(true).truncate(true).custom_flags(O_NOFOLLOW).open(&path)?;
         } else {
             remove_tree(&path)?;

@@ -98,5 +98,22 @@ fn nobody_else_gets_into_the_folders_of_a_user_of_its_own() {
 
 /// One that every user may give files to.
 fn some_user() -> Option<(u32, u32)> {
-    Some((geteuid().as_raw(), nix::unistd::getegid().as_raw()))
+    Some((geteuid().as_raw(), getegid().as_raw()))
+}
+
+#[test]
+fn what_a_job_noted_on_its_folders_or_linked_to_its_files_goes_with_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let workspace = Workspace::create(dir.path().join("job"), None).unwrap();
+    let (own, event) = (dir.path().join("own"), workspace.root().join("c/event.json"));
+    fs::write(&own, "a person's").unwrap();
+    fs::hard_link(&own, event).unwrap();
+    let flags = rustix::fs::XattrFlags::empty();
+    let noted = rustix::fs::setxattr(workspace.dir(), "user.note", b"left", flags);
+    workspace.clear().unwrap();
+    assert_eq!(fs::read_to_string(own).unwrap(), "a person's");
+    if let Err(error) = noted {
+        return println!("skipped: this file system takes no attributes: {error}");
+    }
+    assert!(rustix::fs::getxattr(workspace.dir(), "user.note", &mut [0; 8][..]).is_err());
 }
