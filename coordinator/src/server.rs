@@ -149,10 +149,9 @@ impl Coordinator {
         self.parts.documents.front().store().clone()
     }
 
-    /// The runs that go on and whose end nobody has asked for, as far as this replica knows.
-    pub fn wanted_runs(&self) -> Vec<RunId> {
-        let state = self.parts.replica.view();
-        state.open_runs().filter(|run| run.cancel.is_none()).map(|run| run.id).collect()
+    /// The runs that go on, as far as this replica knows.
+    pub fn open_runs(&self) -> Vec<RunId> {
+        self.parts.replica.view().open_runs().map(|run| run.id).collect()
     }
 
     /// The action cache, for an agent in the same process.

@@ -41,7 +41,7 @@ impl Proposal {
     pub const fn feature_level(&self) -> u32 {
         match self {
             Self::Probe { .. } => FEATURE_LEVEL + 1,
-            Self::Promotion { .. } => LEVEL_SIXTH,
+            Self::Promotion { .. } | Self::ForceCancel { .. } => LEVEL_SIXTH,
             Self::RecordSlots { .. } => LEVEL_SECOND,
             Self::SetAccount { .. }
             | Self::SetRepository { .. }

@@ -45,6 +45,9 @@ pub enum Proposal {
     /// the planner is asked again, so that what runs `always()` still does. A run that is
     /// not sealed ends with it. Another cancel of the run changes nothing.
     CancelRun { run: RunId, request: Request, reason: String },
+    /// The same, also of a run that was cancelled before, and what runs `always()` ends too or is
+    /// never planned: GitHub's `force-cancel`.
+    ForceCancel { run: RunId, request: Request, reason: String },
     /// A start of the agent of this name, made when nothing of an earlier start is left.
     /// Ends the earlier incarnation's leases as `agent_lost`.
     RegisterAgent { agent: NewAgent },
@@ -221,6 +224,7 @@ variants! { Proposal {
     2 = AppendJobs { run, offset, jobs, sealed },
     3 = ExtendRun { run, revision, seen, jobs, complete },
     4 = CancelRun { run, request, reason },
+    111 = ForceCancel { run, request, reason },
     5 = RegisterAgent { agent },
     6 = RetireAgent { agent, incarnation },
     7 = Assign { assignments },

@@ -169,6 +169,28 @@ impl State {
         Ok(())
     }
 
+    pub(crate) fn force_cancel(
+        &mut self,
+        turn: &mut Turn,
+        id: RunId,
+        request: &Request,
+        reason: &str,
+    ) -> Result<(), Rejection> {
+        // The run may have been retried since.
+        if self.repeated(turn.now, request)?.is_some() {
+            return Ok(());
+        }
+        self.cancel_run(turn, id, request, reason)?;
+        self.edit_run(turn, id, |run| {
+            run.complete = true;
+            run.revision += 1;
+        });
+        for job in Vec::from_iter(self.job_ids(id)) {
+            self.cancel_job(turn, job, "the run was cancelled");
+        }
+        Ok(())
+    }
+
     /// Cancels a run that goes on and was not cancelled. `principal` is `None` where the
     /// farm does it by itself.
     pub(crate) fn cancel_open_run(

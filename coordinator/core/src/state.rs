@@ -283,6 +283,9 @@ impl State {
             Proposal::CancelRun { run, request, reason } => {
                 self.cancel_run(turn, run, &request, &reason)
             }
+            Proposal::ForceCancel { run, request, reason } => {
+                self.force_cancel(turn, run, &request, &reason)
+            }
             Proposal::RegisterAgent { agent } => self.register_agent(turn, agent),
             Proposal::RetireAgent { agent, incarnation } => {
                 self.retire_agent(turn, agent, incarnation)

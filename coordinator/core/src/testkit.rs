@@ -189,6 +189,11 @@ impl Stage {
                 request: request(words[1], &options),
                 reason: "enough".into(),
             },
+            "force" => Proposal::ForceCancel {
+                run: id(words[0]),
+                request: request(words[1], &options),
+                reason: "enough".into(),
+            },
             "assign" => Proposal::Assign {
                 assignments: options.plain.chunks(2).map(|pair| self.assignment(pair)).collect(),
             },

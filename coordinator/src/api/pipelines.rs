@@ -146,7 +146,7 @@ impl Pipelines for PipelinesService {
         request: Request<v1::CancelRunRequest>,
     ) -> Answer<v1::CancelRunResponse> {
         let caller = auth::caller(&request)?;
-        let v1::CancelRunRequest { run_id, request_id, reason } = request.into_inner();
+        let v1::CancelRunRequest { run_id, request_id, reason, force } = request.into_inner();
         if reason.len() > REASON_BYTES_MAX {
             return Err(Status::invalid_argument(format!(
                 "`reason` has {} bytes, at most {REASON_BYTES_MAX} are allowed",
@@ -157,8 +157,13 @@ impl Pipelines for PipelinesService {
         let state = self.current().await?;
         let (row, permit) = access::run(&state, &caller, run, Right::Run)?;
         // One that names nothing means the run as it goes on since its last retry.
-        let request = identified("cancel", &request_id, row, &permit)?;
-        self.replica.propose(Proposal::CancelRun { run, request, reason }).await?;
+        let verb = if force { "force-cancel" } else { "cancel" };
+        let request = identified(verb, &request_id, row, &permit)?;
+        let proposal = match force {
+            true => Proposal::ForceCancel { run, request, reason },
+            false => Proposal::CancelRun { run, request, reason },
+        };
+        self.replica.propose(proposal).await?;
         Ok(Response::new(v1::CancelRunResponse {}))
     }
 

@@ -23,6 +23,7 @@ async fn a_job_that_was_cancelled_before_its_offer_arrived_is_cancelled_behind_i
         run_id: run,
         request_id: "c1".into(),
         reason: "no longer wanted".into(),
+        force: false,
     };
     farm.pipelines().cancel_run(request).await.unwrap();
 

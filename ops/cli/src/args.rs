@@ -408,6 +408,9 @@ pub struct Cancel {
     /// Why, for those who read it later
     #[arg(long, default_value = "")]
     pub reason: String,
+    /// End jobs with `if: always()` too, and let none begin
+    #[arg(long)]
+    pub force: bool,
     #[command(flatten)]
     pub coordinated: Coordinated,
 }

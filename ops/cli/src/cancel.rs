@@ -18,7 +18,7 @@ pub async fn run(args: args::Cancel) -> Result<Ended, Failure> {
         .ask_and_stop(async |reach| {
             // Names the run that is not there, where it is not.
             reach.run(id).await?;
-            follow::cancel(&reach.coordinators, id, &args.reason).await
+            follow::cancel(&reach.coordinators, id, &args.reason, args.force).await
         })
         .await?;
     out::line(format_args!("{id} is being cancelled"))?;

@@ -217,9 +217,9 @@ impl Farm {
         self.coordinator.store()
     }
 
-    /// See [`Coordinator::wanted_runs`].
-    pub fn wanted_runs(&self) -> Vec<RunId> {
-        self.coordinator.wanted_runs()
+    /// See [`Coordinator::open_runs`].
+    pub fn open_runs(&self) -> Vec<RunId> {
+        self.coordinator.open_runs()
     }
 
     /// Where its state is.

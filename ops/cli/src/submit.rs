@@ -78,7 +78,7 @@ pub async fn run(args: args::Submit) -> Result<Ended, Failure> {
                 }
             };
             tokio::select! {
-                id = &mut submitted => follow::cancel(coordinators, id?, "interrupted").await?,
+                id = &mut submitted => follow::cancel(coordinators, id?, "interrupted", false).await?,
                 () = left => eprintln!("left: the farm did not answer, and may have taken the run"),
             }
             return Ok(Ended::Interrupted);

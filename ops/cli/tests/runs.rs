@@ -75,7 +75,11 @@ fn a_log_that_is_followed_ends_with_its_reader_though_the_job_goes_on() {
 
 /// Starts [`SLOW`]: with the lines that follow when its step runs, and that one's process.
 fn start_slow(place: &Place) -> (Child, Lines<BufReader<ChildStdout>>, i32) {
-    place.write("p.yml", SLOW);
+    start(place, SLOW)
+}
+
+fn start(place: &Place, pipeline: &str) -> (Child, Lines<BufReader<ChildStdout>>, i32) {
+    place.write("p.yml", pipeline);
     let mut run = place.stead(&["run", "p.yml", "--verbose"]);
     let mut child = run.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
@@ -312,6 +316,20 @@ fn what_a_killed_run_left_does_not_run_again() {
         let is_told = |line: &str| line.starts_with(killed) && line.contains("cancelled");
         assert!(runs.out.lines().any(is_told), "{killed}: {runs}");
     }
+}
+
+#[test]
+fn what_a_killed_run_would_always_do_is_not_done_under_the_next() {
+    let place = Place::empty();
+    let after =
+        "  after: {runs-on: ubuntu-latest, needs: a, if: always(), steps: [{run: 'true'}]}\n";
+    let (mut child, _lines, _) = start(&place, &format!("{SLOW}{after}"));
+    child.kill().unwrap();
+    child.wait().unwrap();
+    place.write("q.yml", QUICK);
+    place.run(&["run", "q.yml"]).ended(0);
+    let told = place.run(&["explain", "1"]).ended(0).said("its `stead run` was killed");
+    assert!(!told.out.contains("after"), "{told}");
 }
 
 #[test]

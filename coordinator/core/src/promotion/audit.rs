@@ -126,6 +126,7 @@ impl State {
                 );
             }
             Proposal::CancelRun { run, request, .. }
+            | Proposal::ForceCancel { run, request, .. }
                 if self.job_ids(*run).any(|it| self.request_of(it).is_some()) =>
             {
                 let project = self.project(&request.project).map(|it| it.id);

@@ -284,6 +284,11 @@ pub(super) fn absurd(state: &State, dice: &mut Dice) -> Proposal {
             jobs: dice.new_jobs(),
             complete: dice.flag(),
         },
+        4 if dice.flag() => Proposal::ForceCancel {
+            run: dice.run(state),
+            request: dice.request(),
+            reason: dice.text(),
+        },
         4 => Proposal::CancelRun {
             run: dice.run(state),
             request: dice.request(),

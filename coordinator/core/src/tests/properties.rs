@@ -229,6 +229,9 @@ pub(super) fn proposal(state: &State, [kind, _, a, b, c, d]: Step) -> Proposal {
                 complete: d % 4 == 0,
             }
         }
+        12 if d % 3 == 0 => {
+            Proposal::ForceCancel { run, request: request(b, c % 2), reason: String::new() }
+        }
         12 => Proposal::CancelRun { run, request: request(b, c % 2), reason: "é".repeat(150) },
         13 | 14 => Proposal::CompleteAttempt { lease, outcome: an_outcome(b) },
         15 => Proposal::ReleaseLease { lease, class: class(b), started: c % 2 == 0 },

@@ -228,6 +228,30 @@ fn a_cancel_makes_a_plan_that_knew_nothing_of_it_stale() {
 }
 
 #[test]
+fn a_forced_cancel_lets_nothing_clean_up() {
+    check(
+        "0s  agent A1
+         0s  admit R1 more a(needed)
+         0s  assign job-1 agent-1
+         1s  force run-1 C1                     -> cancel L1 agent-1
+         2s  complete L1 cancelled cancelled    -> run-1 is cancelled",
+    );
+    check(
+        "0s  agent A1
+         0s  admit R1 more a(needed)
+         0s  assign job-1 agent-1
+         1s  complete L1 success
+         2s  cancel run-1 C1
+         3s  extend run-1 r=1 seen=1 more one two
+         4s  assign job-2 agent-1
+         5s  force run-1 C2                     -> cancel L2 agent-1
+         5s  force run-1 C2                     -> nothing
+         5s  show job-3                         -> cancelled cancelled
+         6s  complete L2 cancelled cancelled    -> run-1 is cancelled",
+    );
+}
+
+#[test]
 fn a_cancelled_run_that_was_never_sealed_ends_at_once() {
     check(
         "0s  admit R1 open more a b        -> run-1

@@ -132,7 +132,7 @@ pub async fn follow(
         feeds.spawn(async move {
             // The loop below hears nothing while it writes to a pager that does not read.
             interrupt.run_until_cancelled(tokio::signal::ctrl_c()).await;
-            if let Err(error) = cancel(&coordinators, run, "interrupted").await {
+            if let Err(error) = cancel(&coordinators, run, "interrupted", false).await {
                 tracing::warn!(%run, error = %error, "cannot cancel the run");
             }
         });
@@ -222,11 +222,10 @@ pub async fn list_artifacts(
 /// # Errors
 ///
 /// [`Failure`] where the coordinator refuses, or stays away for too long.
-pub async fn cancel(coordinators: &Coordinators, run: RunId, reason: &str) -> Result<(), Failure> {
-    let request_id = steading_base::uuid();
-    let request =
-        v1::CancelRunRequest { run_id: run.counter(), request_id, reason: reason.to_owned() };
-    let cancelled = coordinators.call(AWAY_MAX, &request, Pipelines::cancel_run);
+pub async fn cancel(at: &Coordinators, run: RunId, why: &str, force: bool) -> Result<(), Failure> {
+    let (run_id, request_id) = (run.counter(), steading_base::uuid());
+    let request = v1::CancelRunRequest { run_id, request_id, reason: why.to_owned(), force };
+    let cancelled = at.call(AWAY_MAX, &request, Pipelines::cancel_run);
     cancelled.await.map_err(|status| refusal("cancel the run", status))?;
     Ok(())
 }

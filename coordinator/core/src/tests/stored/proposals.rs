@@ -35,6 +35,7 @@ const RUNS: &[fn(&mut Fill) -> Proposal] = &[
         Proposal::ExtendRun { run, revision, seen, jobs: vec![new_job(f)], complete }
     },
     |f| Proposal::CancelRun { run: run(f), request: a_request(f), reason: f.text() },
+    |f| Proposal::ForceCancel { run: run(f), request: a_request(f), reason: f.text() },
     |f| Proposal::RetireRuns { runs: vec![run(f), run(f)] },
     |f| Proposal::RetryRun {
         run: run(f),
