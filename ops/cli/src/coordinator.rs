@@ -259,8 +259,13 @@ pub fn check_token(text: &str) -> Result<(), Failure> {
 }
 
 /// What lies in it are sources, logs and the state: for the group that may operate it at most.
+/// A new one is ignored by git, so that its keys are in no commit and no source that is submitted.
 pub(crate) fn make_data_dir(dir: &Path) -> Result<(), Failure> {
+    if dir.is_dir() {
+        return Ok(());
+    }
     let made = std::fs::DirBuilder::new().recursive(true).mode(DATA_DIR_MODE).create(dir);
+    let made = made.and_then(|()| std::fs::write(dir.join(".gitignore"), "*\n"));
     Ok(made.with_context(|| format!("cannot make `{}`", dir.display()))?)
 }
 
@@ -310,7 +315,10 @@ mod tests {
         make_data_dir(&data).unwrap();
         let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
         assert_eq!(mode(&data) & 0o027, 0);
+        assert_eq!(std::fs::read_to_string(data.join(".gitignore")).unwrap(), "*\n");
         // One that is there is its owner's business.
+        make_data_dir(dir.path()).unwrap();
+        assert!(!dir.path().join(".gitignore").exists());
         std::fs::set_permissions(&data, std::fs::Permissions::from_mode(0o755)).unwrap();
         make_data_dir(&data).unwrap();
         assert_eq!(mode(&data), 0o755);

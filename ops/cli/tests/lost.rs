@@ -83,6 +83,8 @@ impl<'e> Farm<'e> {
         let endpoint = format!("unix:{}/s", place.path().display());
         let coordinator = coordinator(&place, &endpoint);
         let agents = ["one", "two"].map(|name| (name, agent(engine, &place, &endpoint, name)));
+        // What changes while it is read is no source.
+        place.write(".gitignore", "/one\n/two\n");
         let wait = "echo it runs; until test -e go; do sleep 1; done; echo it ends";
         place.write(
             "p.yml",
