@@ -4,6 +4,7 @@ pub(crate) mod admission;
 pub(crate) mod deploys;
 pub(crate) mod documents;
 mod github;
+mod inputs;
 pub(crate) mod planner;
 pub(crate) mod secrets;
 pub(crate) mod submission;

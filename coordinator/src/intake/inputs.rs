@@ -1,0 +1,133 @@
+//! The inputs of a run that a person starts.
+
+use steading_pipeline::{Input, InputKind, Pipeline};
+
+use super::submission::{Submission, SubmissionError};
+
+impl Submission {
+    /// The `inputs` context: what was given or is the default, of its declared type.
+    pub(crate) fn inputs_context(
+        &self,
+        pipeline: &Pipeline,
+    ) -> Result<serde_json::Value, SubmissionError> {
+        const EVENT: &str = "workflow_dispatch";
+        let declared = if self.event_name == EVENT { pipeline.inputs(EVENT) } else { &[] };
+        for name in self.inputs.keys() {
+            if !declared.iter().any(|input| input.name.eq_ignore_ascii_case(name)) {
+                let known: Vec<&str> = declared.iter().map(|input| input.name.as_str()).collect();
+                let known = match known.as_slice() {
+                    [] if self.event_name == EVENT => "it declares none".to_owned(),
+                    [] => format!("inputs go with the event `{EVENT}`"),
+                    known => format!("it declares {}", known.join(", ")),
+                };
+                let file = &self.file;
+                return Err(SubmissionError::Input(format!(
+                    "{file}: the pipeline takes no input `{name}`: {known}"
+                )));
+            }
+        }
+        let mut context = serde_json::Map::new();
+        for input in declared {
+            let given = self.inputs.iter().find(|(name, _)| name.eq_ignore_ascii_case(&input.name));
+            let value = input_value(&self.file, input, given.map(|(_, value)| value.as_str()))?;
+            context.insert(input.name.clone(), value);
+        }
+        Ok(context.into())
+    }
+}
+
+fn input_value(
+    file: &str,
+    input: &Input,
+    given: Option<&str>,
+) -> Result<serde_json::Value, SubmissionError> {
+    let name = &input.name;
+    let wrong = |want: &str, given: &str| {
+        SubmissionError::Input(format!("{file}: input `{name}` is `{given}`, want {want}"))
+    };
+    let Some(given) = given else {
+        return match &input.default {
+            Some(default) => Ok(default.clone()),
+            None if input.required => Err(SubmissionError::Input(format!(
+                "{file}: input `{name}` is required and was not given"
+            ))),
+            None => Ok(match input.kind {
+                InputKind::Boolean => false.into(),
+                InputKind::Number => 0.into(),
+                InputKind::String | InputKind::Choice | InputKind::Environment => "".into(),
+            }),
+        };
+    };
+    match input.kind {
+        InputKind::String | InputKind::Environment => Ok(given.into()),
+        InputKind::Boolean => {
+            given.parse::<bool>().map(Into::into).map_err(|_| wrong("true or false", given))
+        }
+        InputKind::Number => match serde_json::from_str(given) {
+            Ok(value @ serde_json::Value::Number(_)) => Ok(value),
+            _ => Err(wrong("a number", given)),
+        },
+        InputKind::Choice if input.options.iter().any(|option| option == given) => Ok(given.into()),
+        InputKind::Choice => Err(wrong(&format!("one of {}", input.options.join(", ")), given)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn inputs_get_their_declared_types() {
+        let pipeline = Pipeline {
+            on: vec![steading_pipeline::Trigger {
+                event: "workflow_dispatch".into(),
+                inputs: vec![
+                    declare("fast", InputKind::Boolean, false),
+                    declare("count", InputKind::Number, false),
+                    Input {
+                        options: vec!["a".into(), "b".into()],
+                        ..declare("which", InputKind::Choice, true)
+                    },
+                ],
+                ..Default::default()
+            }],
+            ..Default::default()
+        };
+        for (given, want) in [
+            ("which=a", r#"{"fast":false,"count":0,"which":"a"}"#),
+            ("which=b fast=true count=3", r#"{"fast":true,"count":3,"which":"b"}"#),
+            ("", "ci.yml: input `which` is required and was not given"),
+            ("which=c", "ci.yml: input `which` is `c`, want one of a, b"),
+            ("which=a fast=yes", "ci.yml: input `fast` is `yes`, want true or false"),
+            ("which=a count=x", "ci.yml: input `count` is `x`, want a number"),
+            (
+                "what=a",
+                "ci.yml: the pipeline takes no input `what`: it declares fast, count, which",
+            ),
+        ] {
+            let inputs = given.split_whitespace().filter_map(|pair| pair.split_once('='));
+            let submission = Submission {
+                file: "ci.yml".into(),
+                event_name: "workflow_dispatch".into(),
+                inputs: inputs.map(|(name, value)| (name.into(), value.into())).collect(),
+                ..Default::default()
+            };
+            let got = match submission.inputs_context(&pipeline) {
+                Ok(context) => context.to_string(),
+                Err(error) => error.to_string(),
+            };
+            assert_eq!(got, want, "{given}");
+        }
+    }
+
+    fn declare(name: &str, kind: InputKind, required: bool) -> Input {
+        Input {
+            name: name.into(),
+            description: String::new(),
+            kind,
+            required,
+            default: None,
+            options: Vec::new(),
+        }
+    }
+}
