@@ -97,8 +97,12 @@ fn event(
             let mut all: Map<String, Value> =
                 inputs.map(|(name, value)| (name.clone(), text(value).into())).collect();
             if let Some(Value::Object(given)) = event.remove("inputs") {
-                all.extend(given);
+                let given = given.iter().filter(|(_, value)| !value.is_null());
+                all.extend(given.map(|(name, value)| (name.clone(), text(value).into())));
             }
+            all.extend(
+                submission.inputs.iter().map(|(name, it)| (name.clone(), it.clone().into())),
+            );
             event.insert("inputs".to_owned(), all.into());
         }
         _ => (),

@@ -10,14 +10,14 @@ impl Submission {
         &self,
         pipeline: &Pipeline,
     ) -> Result<serde_json::Value, SubmissionError> {
-        const EVENT: &str = "workflow_dispatch";
-        let declared = if self.event_name == EVENT { pipeline.inputs(EVENT) } else { &[] };
+        let has_inputs = matches!(&*self.event_name, "workflow_dispatch" | "workflow_call");
+        let declared = pipeline.inputs(&self.event_name);
         for name in self.inputs.keys() {
             if !declared.iter().any(|input| input.name.eq_ignore_ascii_case(name)) {
                 let known: Vec<&str> = declared.iter().map(|input| input.name.as_str()).collect();
                 let known = match known.as_slice() {
-                    [] if self.event_name == EVENT => "it declares none".to_owned(),
-                    [] => format!("inputs go with the event `{EVENT}`"),
+                    [] if has_inputs => "it declares none".to_owned(),
+                    [] => "inputs go with the event `workflow_dispatch`".to_owned(),
                     known => format!("it declares {}", known.join(", ")),
                 };
                 let file = &self.file;
@@ -29,10 +29,33 @@ impl Submission {
         let mut context = serde_json::Map::new();
         for input in declared {
             let given = self.inputs.iter().find(|(name, _)| name.eq_ignore_ascii_case(&input.name));
-            let value = input_value(&self.file, input, given.map(|(_, value)| value.as_str()))?;
+            let given = given.map(|(_, value)| value.clone()).or_else(|| self.of_event(input));
+            let value = input_value(&self.file, input, given.as_deref())?;
+            // Only a caller's contexts tell what it is.
+            if given.is_none()
+                && self.event_name == "workflow_call"
+                && value.as_str().is_some_and(|it| it.contains("${{"))
+            {
+                let (file, name) = (&self.file, &input.name);
+                return Err(SubmissionError::Input(format!(
+                    "{file}: the default of input `{name}` is an expression: say `--input {name}=VALUE`"
+                )));
+            }
             context.insert(input.name.clone(), value);
         }
         Ok(context.into())
+    }
+
+    /// What the event's payload says of the input. An empty field of a form is none but for a text.
+    fn of_event(&self, input: &Input) -> Option<String> {
+        let all = self.event.get("inputs")?.as_object()?;
+        match all.iter().find(|(name, _)| name.eq_ignore_ascii_case(&input.name))?.1 {
+            serde_json::Value::Null => None,
+            serde_json::Value::String(text) => {
+                (!text.is_empty() || input.kind == InputKind::String).then(|| text.clone())
+            }
+            other => Some(other.to_string()),
+        }
     }
 }
 

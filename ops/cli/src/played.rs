@@ -144,6 +144,11 @@ pub fn payload(request: &v1::SubmitRequest, known: Known) -> Value {
             "pusher": { "name": request.actor },
         }),
         "workflow_dispatch" => json!({ "ref": request.r#ref, "inputs": request.inputs }),
+        // Nothing is said of whose it is, which would decide on its trust.
+        "pull_request" => json!({ "pull_request": {
+            "head": { "ref": here(), "sha": request.sha },
+            "base": { "ref": payload["repository"]["default_branch"] },
+        } }),
         _ => json!({}),
     };
     if let (Value::Object(payload), Value::Object(more)) = (&mut payload, more) {

@@ -199,6 +199,13 @@ async fn on_farm(
     if (args.event.is_some() || !args.changed.is_empty())
         && let Some(why) = played::not_started(&request, &triggers, &args.changed)
     {
+        if !steading_pipeline::is_event(&request.event_name) {
+            let events = Vec::from_iter(triggers.iter().map(|it| &*it.event)).join("`, `");
+            let said = &request.event_name;
+            return Err(Failure::usage(format!(
+                "`{said}` is no event; the pipeline runs on `{events}`"
+            )));
+        }
         eprintln!("{} does not start: {}", clean(&request.file), clean(&why.to_string()));
         if args.submission.json {
             let conclusion = v1::Conclusion::Skipped.into();

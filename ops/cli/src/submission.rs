@@ -103,7 +103,7 @@ pub fn prepare(
         pipeline: pipeline.into(),
         overlay: overlay.unwrap_or_default().into(),
         called: called.into_iter().collect(),
-        event_name: event_name(event, args)?,
+        event_name: event_name(event, args, &parsed.on)?,
         event_payload: event_payload(event)?.into(),
         r#ref: args.git_ref.as_deref().map(full_ref).unwrap_or_default(),
         sha: args.sha.clone().unwrap_or_default(),
@@ -117,6 +117,7 @@ pub fn prepare(
         ..Default::default()
     };
     name_ref(&mut request, &found.source);
+    args.git_ref.iter().for_each(|said| tell_of_tag(said, &found.source));
     let history = history(&depths, &request);
     let (source, wanted) = (found.source.clone(), history.clone());
     let files = Some(std::thread::spawn(move || Files::of(&source, &wanted)));
@@ -151,6 +152,15 @@ fn name_ref(request: &mut v1::SubmitRequest, source: &Path) {
         let of_event = played::ref_of(&request.event_name, &request.event_payload);
         request.ref_is_known = of_event.is_some() && request.event_name.starts_with("pull_request");
         request.r#ref = of_event.or_else(|| played::tag(source, &request.sha)).unwrap_or_default();
+    }
+}
+
+/// A short name stays a branch's: whoever may name a branch must not get the trust of a tag.
+fn tell_of_tag(said: &str, source: &Path) {
+    let tag = format!("refs/tags/{said}");
+    if !said.starts_with("refs/") && played::git(source, &["show-ref", "--verify", &tag]).is_some()
+    {
+        out::tell(format!("note: `{said}` is taken for a branch; the tag is `--ref {tag}`\n"));
     }
 }
 
@@ -261,8 +271,17 @@ fn refused(message: &str) -> Failure {
     Failure::Printed
 }
 
-fn event_name(event: &Event, args: &args::Submission) -> Result<String, Failure> {
-    let default = if args.inputs.is_empty() { "push" } else { "workflow_dispatch" };
+fn event_name(event: &Event, args: &args::Submission, on: &[Trigger]) -> Result<String, Failure> {
+    const DISPATCH: &str = "workflow_dispatch";
+    const CALL: &str = "workflow_call";
+    let has = |name: &str| on.iter().any(|it| it.event == name);
+    // Such a one counts on its inputs: under a push `dry-run` would be off, whatever its default.
+    let is_by_hand = on.iter().all(|it| [DISPATCH, CALL].contains(&&*it.event));
+    let default = match is_by_hand || !args.inputs.is_empty() {
+        true if has(CALL) && !has(DISPATCH) => CALL,
+        true => DISPATCH,
+        false => "push",
+    };
     let name = event.name.as_deref().unwrap_or(default);
     if name.is_empty() || name.contains(|c: char| !(c.is_ascii_lowercase() || c == '_')) {
         return Err(Failure::usage(format!(

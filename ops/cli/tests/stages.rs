@@ -106,4 +106,32 @@ jobs:
     place.write("event.json", "{\"number\": 7, \"action\": \"opened\"}");
     let request = ["--event", "pull_request", "--event-payload", "event.json"];
     run(&request).said("on refs/pull/7/merge");
+    let mistyped = place.run(&["run", "p.yml", "--event", "pull_requst"]).ended(2);
+    mistyped.said("`pull_requst` is no event; the pipeline runs on `push`, ");
+    place.replace(
+        "p.yml",
+        "on ${{ github.ref }}",
+        "${{ github.head_ref }} to ${{ github.base_ref }}",
+    );
+    run(&["--event", "pull_request"]).said("| main to main fast=");
+}
+
+#[test]
+fn a_workflow_that_only_people_or_workflows_start_has_its_inputs() {
+    for event in ["workflow_dispatch", "workflow_call"] {
+        let place = Place::empty();
+        let inputs = "dry: {type: boolean, default: true}, dir: {type: string, required: true}";
+        let step = "echo ${{ inputs.dry }} ${{ inputs.dir }} ${{ github.event.inputs.dry }}";
+        let job = format!("runs-on: ubuntu-latest\n    steps:\n      - run: |\n          {step}");
+        place.write(
+            "p.yml",
+            format!("on: {{{event}: {{inputs: {{{inputs}}}}}}}\njobs:\n  a:\n    {job}\n"),
+        );
+        let run = |more: &[&str]| place.run(&[&["run", "p.yml", "--verbose"], more].concat());
+        run(&[]).ended(2).said("input `dir` is required");
+        run(&["--input", "dir=said"]).ended(0).said("| true said");
+        place.write("event.json", r#"{"inputs": {"dry": false, "dir": "sent"}}"#);
+        run(&["--event-payload", "event.json"]).ended(0).said("| false sent false");
+        run(&["--event-payload", "event.json", "--input", "dry=true"]).ended(0).said("| true sent");
+    }
 }

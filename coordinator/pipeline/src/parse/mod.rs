@@ -38,6 +38,7 @@ pub use lock::{LOCK_FILE, Locked};
 pub use names::did_you_mean;
 pub(crate) use names::meant_by;
 use reader::{Fields, Reader, diagnostic};
+pub use trigger::is_event;
 use yaml::{Node, Place};
 
 /// A pipeline, and what to say about it all the same.

@@ -159,6 +159,11 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node) -> Vec<Trigger> {
     }
 }
 
+/// Whether GitHub has an event of this name.
+pub fn is_event(name: &str) -> bool {
+    EVENTS.iter().any(|event| event.name == name)
+}
+
 fn trigger(reader: &mut Reader<'_>, name: &Node, config: Option<&Node>) -> Option<Trigger> {
     let text = reader.name(name, "the event")?;
     let Some(known) = EVENTS.iter().find(|event| event.name == text) else {
