@@ -252,7 +252,12 @@ impl Job<'_> {
         };
         let name = format!("./{path}");
         let read = blocking(read).await.map_err(io::Error::other).and_then(|read| read);
-        let read = read.map_err(|error| NotHad::config(format!("`{name}`: {error}")))?;
+        let read = read.map_err(|error| match error.kind() {
+            io::ErrorKind::NotADirectory => NotHad::config(format!(
+                "`{name}` is a file: a step uses the folder of an action, and a workflow is called by a job's `uses`"
+            )),
+            _ => NotHad::config(format!("`{name}`: {error}")),
+        })?;
         prepare(
             &name,
             self.in_our_words(read),

@@ -168,7 +168,9 @@ impl<'a> JobState<'a> {
         github.insert("event_path", Value::string(path_text(&workspace.shared_file("event.json"))));
         github.insert("job", Value::string(spec.key.as_str()));
         // Never a person's own login, which may do more.
-        let token = secret_values.get("GITHUB_TOKEN").map_or("", String::as_str);
+        let token =
+            secret_values.iter().find(|(name, _)| name.eq_ignore_ascii_case("GITHUB_TOKEN"));
+        let token = token.map_or("", |(_, value)| value.as_str());
         github.insert("token", Value::string(token));
         // A step sets these in its copy, which then need not grow.
         for of_a_step in ["action"].into_iter().chain(FILES.map(|(_, member, _)| member)) {

@@ -180,7 +180,7 @@ pub fn repository_of(path: &Path) -> Option<&Path> {
 }
 
 /// `here`, and the folders above it up to the repository's.
-fn upwards(here: &Path) -> impl Iterator<Item = &Path> {
+pub fn upwards(here: &Path) -> impl Iterator<Item = &Path> {
     let top = repository_of(here).unwrap_or(here);
     here.ancestors().take_while(move |folder| folder.starts_with(top))
 }

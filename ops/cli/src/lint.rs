@@ -75,7 +75,9 @@ fn files(named: &[PathBuf], here: &Path) -> Result<Vec<PathBuf>, FindError> {
         }
     }
     if named.is_empty() {
-        files = in_folder(here)?;
+        // As `stead run` does, from a folder within the project.
+        let above = || find::upwards(here).flat_map(find::all).find(|files| !files.is_empty());
+        files = in_folder(here).or_else(|error| above().ok_or(error))?;
     }
     let mut known = BTreeSet::new();
     files.retain(|file| known.insert(here.join(file).canonicalize().unwrap_or(file.clone())));
@@ -203,6 +205,17 @@ fn to_sarif(all: &[Diagnostic]) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_projects_pipelines_are_found_from_within_it() {
+        let dir = tempfile::tempdir().unwrap();
+        for folder in [".git", ".github/workflows", "src/deep"] {
+            std::fs::create_dir_all(dir.path().join(folder)).unwrap();
+        }
+        let file = dir.path().join(".github/workflows/ci.yml");
+        std::fs::write(&file, "").unwrap();
+        assert_eq!(files(&[], &dir.path().join("src/deep")).unwrap(), [file]);
+    }
 
     #[test]
     fn a_good_pipeline_is_quiet_and_a_bad_one_is_told_with_its_position() {

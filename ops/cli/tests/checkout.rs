@@ -153,6 +153,19 @@ fn other_repositories_and_refs_come_from_the_forge() {
 }
 
 #[test]
+fn a_source_without_a_remote_asks_no_forge_for_its_refs() {
+    let place = repository();
+    let steps = "- {uses: actions/checkout@v6, with: {ref: v1.0}}
+                 - {run: 'echo \"token: ${#T}\"', env: {T: '${{ github.token }}'}, if: always()}";
+    place.write("ci.yml", pipeline(steps));
+    let said = place.run(&["run", "ci.yml", "--verbose", "--secret", "github_token=abcdef"]);
+    said.ended(1).said("has no remote to fetch `v1.0` from").said("token: 6");
+    place.write("ci.yml", pipeline("- uses: actions/checkout@v6\n- uses: ./ci.yml"));
+    let said = place.run(&["run", "ci.yml", "--ref", "v1.0"]).ended(1);
+    said.said("the tag is `--ref refs/tags/v1.0`").said("a workflow is called by a job's `uses`");
+}
+
+#[test]
 fn a_token_is_where_git_finds_it_and_artifacts_do_not() {
     let place = repository();
     place.write(

@@ -50,6 +50,7 @@ fn one_job_runs_with_what_it_needs_and_no_other() {
     // Known only once `build` has ended.
     place.replace("ci.yml", "[v: 1]", "[v: '${{ needs.build.result }}']");
     run(&["--job", "test", "--matrix", "p.v=2"]).0.ended(2).said("but `p.v=success`");
+    run(&["--job", "build", "--matrix", "so=a"]).0.ended(2).said("no job has a matrix with `so`");
 }
 
 fn did(line: &str) -> Option<String> {

@@ -321,7 +321,7 @@ fn refusal(
     match expression::condition(condition, contexts, &ancestors) {
         Ok(false) => Some(match left_out(planner, results, job) {
             Some(need) => {
-                Verdict::LeaveOut(format!("it needs `{need}`, of which something was left out"))
+                Verdict::LeaveOut(format!("it needs `{need}`, which was skipped, or a part of it"))
             }
             None => Verdict::Skip,
         }),

@@ -95,6 +95,8 @@ impl Alone {
         let may_have = |legs: &Option<Vec<Combination>>, key: &str| {
             legs.as_ref().is_none_or(|legs| legs.iter().any(|leg| value_of(leg, key).is_some()))
         };
+        // What is not known of a job that does not run excuses no slip.
+        jobs.retain(|(job, legs)| legs.is_some() || chosen.is_none_or(|it| it.contains(job)));
         for key in self.matrix.keys() {
             if !jobs.iter().any(|(_, legs)| may_have(legs, key)) {
                 return Err(format!("no job has a matrix with `{key}`"));

@@ -94,6 +94,14 @@ impl Checkout {
         let known = state
             .github_member("repositoryUrl")
             .filter(|url| own && server.is_none() && !url.starts_with("git://"));
+        // That name is made up here, and may be anybody's at the forge.
+        let is_nowhere = own && repository.starts_with("local/") && known.is_none();
+        if is_nowhere && server.is_none() && !is_the_runs {
+            return Err(config(&format!(
+                "actions/checkout: the source has no remote to fetch `{git_ref}` from: add one, \
+                 or check that out and run again"
+            )));
+        }
         let server = server.or_else(|| state.github_member("server_url")).unwrap_or_default();
         let server = server.trim_end_matches('/');
         let path = input(with, "path").unwrap_or(".");

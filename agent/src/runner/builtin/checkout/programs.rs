@@ -332,8 +332,10 @@ impl Git<'_, '_> {
             Ok(exit) if exit.succeeded() => Ok(()),
             Ok(exit) => {
                 let end = end_of(exit, self.timeout);
-                let what =
-                    arguments.iter().find(|word| word.bytes().all(|b| b.is_ascii_lowercase()));
+                let what = arguments.iter().find(|word| {
+                    !word.starts_with('-')
+                        && word.bytes().all(|b| b.is_ascii_lowercase() || b == b'-')
+                });
                 let message = format!("git {}: {}", what.unwrap_or(&""), end.message);
                 Err(StepEnd { message, ..end })
             }
