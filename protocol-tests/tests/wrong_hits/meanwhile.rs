@@ -23,6 +23,28 @@ fn a_tool_that_changes_while_the_step_runs() {
     tool(&time(1), "true", &cached("sleep TIME; cat /opt/story/data > out.txt"));
 }
 
+#[test]
+fn a_tool_that_changes_and_is_put_back_while_the_step_runs() {
+    let Some(machine) = Machine::new(STEAD, &[]) else { return };
+    machine.sh("echo x > src/in.txt; mkdir /opt/story; echo one > /opt/story/data");
+    let (before, after) = (time(8), time(9));
+    let step = format!("sleep {before}; cat /opt/story/data > out.txt; sleep {after}");
+    let pipeline = pipeline(&cached(&step));
+    let write = |time: &str, text: &str| {
+        let sleeps = SLEEPS.replace("TIME", &time[1..]);
+        format!(
+            "{sleeps}; until sleeps || [ -e done ]; do sleep 0.02; done; echo {text} > /opt/story/data"
+        )
+    };
+    let (change, back) = (write(&before, "two"), write(&after, "one"));
+    machine.start(&format!("({change}; {back}; touch changed) >/dev/null 2>&1 &"));
+    machine.run("cached", &pipeline);
+    machine.sh("touch done; until [ -e changed ]; do sleep 0.01; done");
+    machine.start("true");
+    let second = machine.run("cached", &pipeline);
+    assert_eq!(second.said, "one\n", "{}", second.log);
+}
+
 /// So soon after the first that what that one found may still be believed.
 #[test]
 fn a_tool_that_changes_between_two_cached_steps() {

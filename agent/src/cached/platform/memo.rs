@@ -48,23 +48,32 @@ pub(super) type Hash = [u8; 32];
 /// An entry, by its folder among the listings and its place in that.
 type Spot = (usize, usize);
 
+/// What was found below a root.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Sums {
+    /// Of its content: the same wherever that is.
+    pub digest: Hash,
+    /// Of its times: another after each write, also where the content is as before.
+    pub stamp: Hash,
+}
+
 /// The digest of what was found below `root`. `dir` holds the memos.
-pub(super) fn digest(dir: &Path, root: &Path, looked: &Looked) -> Result<Hash, PlatformError> {
+pub(super) fn digest(dir: &Path, root: &Path, looked: &Looked) -> Result<Sums, PlatformError> {
     digest_at(dir, root, looked, now_ns())
 }
 
-fn digest_at(dir: &Path, root: &Path, looked: &Looked, now: i64) -> Result<Hash, PlatformError> {
+fn digest_at(dir: &Path, root: &Path, looked: &Looked, now: i64) -> Result<Sums, PlatformError> {
     let listings = &looked.listings;
     let stamp = combine(listings, |_, entry, out| stand_for(entry.stat, out));
     let name = memo_name(root);
     let (sum, file) = (dir.join(format!("{name}.sum")), dir.join(name));
     if let Some(digest) = load_sum(&sum, &stamp) {
-        return Ok(digest);
+        return Ok(Sums { digest, stamp });
     }
     // Whoever else reads the same leaves what it found.
     let _reading = lock(dir, &file.with_extension("lock"));
     if let Some(digest) = load_sum(&sum, &stamp) {
-        return Ok(digest);
+        return Ok(Sums { digest, stamp });
     }
     let known = load(&file).unwrap_or_default();
     let mut hashes: HashMap<Spot, Hash> = HashMap::new();
@@ -107,7 +116,7 @@ fn digest_at(dir: &Path, root: &Path, looked: &Looked, now: i64) -> Result<Hash,
     if hashes.keys().copied().all(settled) {
         remember(write(dir, &sum, [&SUM_MAGIC[..], &stamp, &digest].concat()), &sum);
     }
-    Ok(digest)
+    Ok(Sums { digest, stamp })
 }
 
 /// Whether a memo of this folder is in `dir`: else all of it has to be read.

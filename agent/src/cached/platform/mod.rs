@@ -160,7 +160,7 @@ struct Known {
 /// One thing of the list.
 #[derive(Debug, Clone)]
 struct Root {
-    digest: Hash,
+    sums: memo::Sums,
     /// What is not shown of it: from the root, and whether it is a folder.
     covered: Arc<[(PathBuf, bool)]>,
     /// What may be written by another name, as it was; none where that is too much.
@@ -200,6 +200,8 @@ pub struct Toolset {
     /// PATH inside.
     pub path: Vec<String>,
     unopened: Vec<Home>,
+    /// Of each of `binds`: see [`memo::Sums`].
+    stamps: Vec<Hash>,
 }
 
 impl Toolset {
@@ -313,7 +315,8 @@ impl Platform {
         query: &ToolQuery<'_>,
         before: &Toolset,
     ) -> Result<bool, PlatformError> {
-        Ok(self.look(query, Duration::ZERO)?.properties == before.properties)
+        let now = self.look(query, Duration::ZERO)?;
+        Ok(now.properties == before.properties && now.stamps == before.stamps)
     }
 
     fn look(
@@ -352,7 +355,7 @@ impl Platform {
         if !may_run(&query.workspace.dir()) {
             properties.push(("workspace".to_owned(), "noexec".to_owned()));
         }
-        let mut covers = Vec::new();
+        let (mut covers, mut stamps) = (Vec::new(), Vec::new());
         for bind in &mut plan.binds {
             if let Ok(real) = fs::canonicalize(&bind.source) {
                 bind.source = real;
@@ -370,7 +373,8 @@ impl Platform {
             };
             // By where it is seen, which does not tell whose home it is in.
             let name = format!("tool:{}", bind.target.display());
-            let digest = blake3::Hash::from_bytes(root.digest).to_hex();
+            let digest = blake3::Hash::from_bytes(root.sums.digest).to_hex();
+            stamps.push(root.sums.stamp);
             // Its own mode is not among what is in it.
             let mode = fs::metadata(&bind.source).map_or(0, |about| about.mode() & 0o7777);
             let noexec = if may_run(&bind.source) { "" } else { " noexec" };
@@ -388,7 +392,7 @@ impl Platform {
         }
         properties.sort();
         let Plan { binds, links, path, unopened, opened, listened_for } = plan;
-        let seen = Arc::new(Toolset { properties, binds, covers, links, path, unopened });
+        let seen = Arc::new(Toolset { properties, binds, covers, links, path, unopened, stamps });
         // Which tools of a home a step has, its workspace may say.
         if query.tools.is_empty() && !opened && known.seen.len() < SEEN_MAX {
             known.seen.push((now, Asked::of(query, listened_for), Arc::clone(&seen)));
@@ -402,8 +406,8 @@ impl Platform {
         let mut looked = walk::look(path, Some(&self.watch))?;
         let linked = std::mem::take(&mut looked.linked);
         let linked = (linked.len() <= LINKED_MAX).then(|| linked.into());
-        let digest = memo::digest(&self.dir, path, &looked)?;
-        Ok(Root { digest, covered: covered(&looked), linked, inode })
+        let sums = memo::digest(&self.dir, path, &looked)?;
+        Ok(Root { sums, covered: covered(&looked), linked, inode })
     }
 }
 

@@ -47,7 +47,7 @@ fn a_program_that_this_agent_cannot_read_counts_by_its_own_times_alone() {
         let mut looked = look(tools.path(), None).unwrap();
         let all = looked.listings.iter_mut().flat_map(|listing| &mut listing.entries);
         all.filter(|entry| entry.name == b"cc").for_each(|entry| entry.kind = Kind::Sealed);
-        digest(memos.path(), tools.path(), &looked).unwrap()
+        digest(memos.path(), tools.path(), &looked).unwrap().digest
     };
     let before = of();
     fs::write(tools.path().join("lib/libc"), "libc").unwrap();
@@ -156,7 +156,7 @@ fn what_is_not_there_has_a_digest_too() {
     let memos = tempfile::tempdir().unwrap();
     let missing = memos.path().join("none");
     let looked = look(&missing, None).unwrap();
-    assert_eq!(digest(memos.path(), &missing, &looked).unwrap(), combine(&[], |_, _, _| ()));
+    assert_eq!(digest(memos.path(), &missing, &looked).unwrap().digest, combine(&[], |_, _, _| ()));
 }
 
 fn files(looked: &Looked) -> impl Iterator<Item = Spot> {
@@ -183,7 +183,7 @@ fn tools() -> (tempfile::TempDir, tempfile::TempDir) {
 
 fn of(memos: &tempfile::TempDir, tools: &tempfile::TempDir) -> Hash {
     let looked = look(tools.path(), None).unwrap();
-    digest(memos.path(), tools.path(), &looked).unwrap()
+    digest(memos.path(), tools.path(), &looked).unwrap().digest
 }
 
 fn mode(path: &Path, mode: u32) {
