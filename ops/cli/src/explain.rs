@@ -22,8 +22,8 @@ pub async fn run(args: args::Explain) -> Result<Ended, Failure> {
     let reach = Reach::new(&args.coordinated).await?;
     reach
         .ask_and_stop(async |reach| {
-            let explained = jobs(reach, id, args.job.unwrap_or_default()).await?;
             let mut run = reach.run(id).await?;
+            let explained = jobs(reach, id, args.job.unwrap_or_default()).await?;
             let mut cached = std::mem::take(&mut run.jobs);
             cached.retain(|job| job.cacheable_executed > 0);
             for job in &explained {
@@ -33,7 +33,7 @@ pub async fn run(args: args::Explain) -> Result<Ended, Failure> {
                 };
                 let again: Vec<String> = executed_again(&result).collect();
                 out::line(if args.json {
-                    json(id, job, &again).to_string()
+                    json(&format!("{} {id}", reach.arguments), job, &again).to_string()
                 } else {
                     folded(&lines(job, &again), columns(std::io::stdout()))
                 })?;
@@ -57,7 +57,7 @@ pub async fn jobs(
     let explained = reach.coordinators.call(FIRST_ANSWER_MAX, &request, Pipelines::explain_job);
     explained.await.map(|answer| answer.jobs).map_err(|status| match status.code() {
         tonic::Code::NotFound => Failure::usage(format!(
-            "{}\n  hint: `stead runs` lists the runs, `stead explain {id}` its jobs",
+            "{}\n  hint: `stead explain {id}` lists its jobs",
             status.message()
         )),
         _ => failure("explain the run", status),
@@ -93,7 +93,8 @@ fn class(ended: &v1::EndedAttempt) -> &'static str {
     ended.failure_class().to_model().map_or("given back", |class| class.as_str())
 }
 
-fn json(run: RunId, job: &v1::JobExplanation, again: &[String]) -> serde_json::Value {
+/// `asked`: what commands about its run end with, as ` run-7`.
+fn json(asked: &str, job: &v1::JobExplanation, again: &[String]) -> serde_json::Value {
     let attempts = job.attempts.iter().map(|ended| {
         serde_json::json!({
             "attempt": ended.attempt,
@@ -116,7 +117,7 @@ fn json(run: RunId, job: &v1::JobExplanation, again: &[String]) -> serde_json::V
         "stale_attempt": job.stale_attempt,
         "stale_ms": job.stale_ms,
         "cancel_reason": job.cancel_reason,
-        "next": Vec::from_iter((job.job_id > 0).then(|| format!("stead logs {run} job-{}", job.job_id))),
+        "next": Vec::from_iter((job.job_id > 0).then(|| format!("stead logs{asked} job-{}", job.job_id))),
     })
 }
 
@@ -148,9 +149,6 @@ mod tests {
              1 result refused, of an attempt that was over: the last of attempt 1, \
              at 2000-02-29 00:00:00 (UTC)"
         );
-        assert_eq!(
-            json(RunId::from_counter(1), &job, &[])["attempts"][0]["failure_class"],
-            "preempted"
-        );
+        assert_eq!(json(" run-1", &job, &[])["attempts"][0]["failure_class"], "preempted");
     }
 }

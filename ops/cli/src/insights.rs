@@ -82,6 +82,7 @@ pub async fn search(
     };
     let search = async |reach: &Reach| {
         let (mut request, mut left) = (request.clone(), limit as usize);
+        let at = &reach.arguments;
         loop {
             let found = reach.coordinators.call_over(FIRST_ANSWER_MAX, async |it| {
                 InsightsClient::new(it).search_logs(request.clone()).await
@@ -93,7 +94,7 @@ pub async fn search(
                     .map(|step| format!(" --step {step}"))
                     .unwrap_or_default();
                 let next =
-                    [format!("stead logs run-{run_id} job-{job_id} --attempt {attempt}{step}")];
+                    [format!("stead logs{at} run-{run_id} job-{job_id} --attempt {attempt}{step}")];
                 match of.json {
                     true => out::line(
                         json!({"run": format!("run-{run_id}"), "job": it.job, "step": it.step, "ref": it.r#ref, "line": it.line, "text": it.text, "next": next}),
@@ -136,10 +137,12 @@ pub async fn tests(Tests { run, git_ref, of }: Tests) -> Result<Ended, Failure> 
         });
         found.await.map_err(|status| refused("list the tests", status))
     };
-    let it = Reach::new(&of.coordinated).await?.ask_and_stop(list).await?;
+    let reach = Reach::new(&of.coordinated).await?;
+    let at = reach.arguments.clone();
+    let it = reach.ask_and_stop(list).await?;
     if of.json {
         let [failed, flaky, slowest] = [&it.failed, &it.flaky, &it.slowest]
-            .map(|all| Value::from_iter(all.iter().map(as_json)));
+            .map(|all| Value::from_iter(all.iter().map(|it| as_json(it, &at))));
         out::line(
             json!({"ref": it.r#ref, "runs": it.runs, "passed": it.passed, "failures": it.failures, "failed": failed, "flaky": flaky, "slowest": slowest}),
         )?;
@@ -193,9 +196,10 @@ fn plain(text: &str) -> String {
     clean(&[first].into_iter().chain(rest).collect::<String>()).into_owned()
 }
 
-fn as_json(it: &v1::Test) -> Value {
+/// `at`: see [`Reach::arguments`].
+fn as_json(it: &v1::Test, at: &str) -> Value {
     let next = it.failure.map(|of| {
-        format!("stead logs run-{} job-{} --attempt {}", of.run_id, of.job_id, of.attempt)
+        format!("stead logs{at} run-{} job-{} --attempt {}", of.run_id, of.job_id, of.attempt)
     });
     json!({
         "suite": it.suite, "name": it.name, "job": it.job, "us": it.us, "history": it.history, "flaky": it.flaky, "message": it.message,

@@ -1,21 +1,27 @@
 //! `stead logs`: what the jobs of a run printed.
 
 use std::borrow::Cow;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
+use std::time::Duration;
 
 use steading_model::RunId;
 use steading_model::limits::{JOB_LOG_STREAM, STAGES_FROM};
+use steading_pipeline::job::JobResult;
 use steading_proto::v1;
 use tokio::sync::mpsc;
 
 use crate::args;
 use crate::connect::failure;
 use crate::exit::{Ended, Failure};
+use crate::explain;
 use crate::follow::feed::{INPUTS_MAX, LogOf, Place, ends, read_log};
 use crate::out;
 use crate::reach::{Reach, jobs, run_id};
 use crate::screen::render::called;
 use crate::text::clean;
+
+/// How often a run is looked at whose jobs have all ended, and that goes on.
+const PLAN_POLL: Duration = Duration::from_millis(250);
 
 /// Prints the logs as they are: one job after the other, each step under its name
 /// where more than one step is printed.
@@ -32,28 +38,48 @@ pub async fn run(args: args::Logs) -> Result<Ended, Failure> {
                 Some(id) => id,
                 None => newest(reach).await?,
             };
-            let run = reach.run(id).await?;
-            let wanted = jobs(&run, args.job.as_deref())?;
-            let several = wanted.len() > 1;
-            let begun =
-                Vec::from_iter(wanted.into_iter().filter(|job| job.attempt > 0 || args.follow));
-            if begun.is_empty() {
-                out::tell(format!(
-                    "note: no job has begun; `stead explain{} {id}` says why\n",
-                    reach.arguments
-                ));
-            }
-            for job in begun {
-                let heading =
-                    if several { format!("=== {}\n", clean(&job.name)) } else { String::new() };
-                // Who went away, as `head` does, has read enough.
-                if !out::bytes(heading.as_bytes())? || !print_job(reach, &run, job, &args).await? {
-                    break;
-                }
-            }
-            Ok(Ended::Success)
+            print_run(reach, id, &args).await.map(|()| Ended::Success)
         })
         .await
+}
+
+async fn print_run(reach: &Reach, id: RunId, args: &args::Logs) -> Result<(), Failure> {
+    let (named, mut printed) = (args.job.as_deref(), HashSet::new());
+    loop {
+        let run = reach.run(id).await?;
+        // A job that needs others is planned when these have ended.
+        let may_grow = args.follow && run.conclusion() == v1::Conclusion::Unspecified;
+        let wanted = match jobs(&run, named) {
+            Err(error) if may_grow => {
+                let to_come = explain::jobs(reach, id, named.unwrap_or_default().to_owned()).await;
+                to_come.map(|_| Vec::new()).map_err(|_| error)?
+            }
+            wanted => wanted?,
+        };
+        let several = wanted.len() > 1;
+        let begun = wanted.into_iter().filter(|job| job.attempt > 0 || args.follow);
+        let new = Vec::from_iter(begun.filter(|job| printed.insert(job.job_id)));
+        for job in &new {
+            let heading =
+                if several { format!("=== {}\n", clean(&job.name)) } else { String::new() };
+            // Who went away, as `head` does, has read enough.
+            if !out::bytes(heading.as_bytes())? || !print_job(reach, &run, job, args).await? {
+                return Ok(());
+            }
+        }
+        if !may_grow && printed.is_empty() {
+            let arguments = &reach.arguments;
+            out::tell(format!(
+                "note: no job has begun; `stead explain{arguments} {id}` says why\n"
+            ));
+        }
+        if !may_grow || (named.is_some() && !new.is_empty()) {
+            return Ok(());
+        }
+        if new.is_empty() && tokio::time::timeout(PLAN_POLL, out::unread()).await.is_ok() {
+            return Ok(());
+        }
+    }
 }
 
 /// The first that `stead runs` lists.
@@ -79,11 +105,9 @@ async fn print_job(
         follow: args.follow,
     };
     let result = reach.result(run, job).await.unwrap_or_default();
-    let steps = job.steps.iter().map(|step| (step.index, &step.name));
-    let steps = steps.chain(result.steps.iter().map(|step| (step.index, &step.name)));
     let mut log = Log {
         job: clean(&job.name),
-        names: steps.map(|(index, name)| (index, clean(name).into_owned())).collect(),
+        names: names(job, &result),
         has_headings: args.step.is_none(),
         current: None,
     };
@@ -131,6 +155,10 @@ impl Log<'_> {
         let (to, mut chunks) = mpsc::channel::<v1::LogChunk>(INPUTS_MAX);
         let print = async {
             while let Some(chunk) = chunks.recv().await {
+                if of.follow && self.has_headings && !self.names.contains_key(&chunk.stream) {
+                    self.ask_for_names(reach, of).await;
+                    self.names.entry(chunk.stream).or_default();
+                }
                 if !self.chunk(&chunk)? {
                     return Ok(false);
                 }
@@ -150,6 +178,14 @@ impl Log<'_> {
         Ok(printed)
     }
 
+    /// Of steps that have begun since. Without them a step has its number.
+    async fn ask_for_names(&mut self, reach: &Reach, of: LogOf) {
+        let Ok(run) = reach.run(RunId::from_counter(of.run)).await else { return };
+        if let Some(job) = run.jobs.iter().find(|job| job.job_id == of.job) {
+            self.names.extend(names(job, &reach.result(&run, job).await.unwrap_or_default()));
+        }
+    }
+
     fn chunk(&mut self, chunk: &v1::LogChunk) -> Result<bool, Failure> {
         if !chunk.notice.is_empty() {
             eprintln!("{}: {}", self.job, clean(&chunk.notice));
@@ -161,6 +197,12 @@ impl Log<'_> {
         }
         out::bytes(&chunk.data)
     }
+}
+
+fn names(job: &v1::Job, result: &JobResult) -> HashMap<u32, String> {
+    let steps = job.steps.iter().map(|step| (step.index, &step.name));
+    let steps = steps.chain(result.steps.iter().map(|step| (step.index, &step.name)));
+    steps.map(|(index, name)| (index, clean(name).into_owned())).collect()
 }
 
 fn heading(stream: u32, names: &HashMap<u32, String>) -> String {

@@ -18,10 +18,11 @@ use crate::text::{date, duration, row, table_sparing};
 pub async fn run(args: args::Runs) -> Result<Ended, Failure> {
     let reach = Reach::new(&args.coordinated).await?;
     let project = args.project.unwrap_or_default();
+    let arguments = reach.arguments.clone();
     let runs = reach.ask_and_stop(async |reach| list(reach, &project, args.limit).await).await?;
     if args.json {
         for run in &runs {
-            out::line(as_json(run))?;
+            out::line(as_json(run, &arguments))?;
         }
     } else if runs.is_empty() {
         let of = if project.is_empty() { "" } else { " of this project" };
@@ -109,7 +110,8 @@ fn as_table(runs: &[v1::Run]) -> String {
     )
 }
 
-fn as_json(run: &v1::Run) -> String {
+/// `arguments`: see [`Reach::arguments`].
+fn as_json(run: &v1::Run, arguments: &str) -> String {
     let verbs = match run.conclusion() {
         v1::Conclusion::Unspecified => ["watch", "cancel"],
         v1::Conclusion::Failure | v1::Conclusion::Cancelled => ["watch", "retry"],
@@ -129,7 +131,7 @@ fn as_json(run: &v1::Run) -> String {
         "sha": run.sha,
         "created_ms": run.created_ms,
         "finished_ms": run.finished_ms,
-        "next": Vec::from_iter(verbs.iter().map(|verb| format!("stead {verb} run-{}", run.run_id))),
+        "next": Vec::from_iter(verbs.iter().map(|verb| format!("stead {verb}{arguments} run-{}", run.run_id))),
     })
     .to_string()
 }
@@ -159,7 +161,7 @@ mod tests {
              run-8  running  ci        push   main  2000-02-29 00:00:00  -\n\
              run-7  failure  ci        push   main  2000-02-29 00:00:00  1.5s\n"
         );
-        let json: serde_json::Value = serde_json::from_str(&as_json(&run)).unwrap();
+        let json: serde_json::Value = serde_json::from_str(&as_json(&run, "")).unwrap();
         assert_eq!(json["run"], "run-7");
         assert_eq!((&json["state"], &json["trust"]), (&"failure".into(), &"own".into()));
         let strangers = v1::Run {

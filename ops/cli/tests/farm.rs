@@ -55,6 +55,41 @@ fn a_repository_goes_along_with_its_source() {
 }
 
 #[test]
+fn who_follows_a_runs_logs_gets_those_of_jobs_that_are_planned_later() {
+    let farm = Farm::start();
+    let (place, beside) =
+        (Place::empty(), tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap());
+    let go = beside.path().join("go");
+    let wait = format!("echo waits; until [ -e {} ]; do sleep 0.05; done", go.display());
+    place.write(
+        "p.yml",
+        format!(
+            "on: push\njobs:\n  a: {{runs-on: ubuntu-latest, steps: [{{run: '{wait}'}}]}}\n  \
+             b: {{runs-on: ubuntu-latest, needs: a, steps: [{{run: echo behind it}}]}}\n"
+        ),
+    );
+    let at = ["--coordinator", &farm.endpoint];
+    place.run(&[&["submit", "p.yml"], &at[..]].concat()).ended(0);
+    place.run(&[&["logs", "-f", "1", "c"], &at[..]].concat()).ended(2).said("has no job `c`");
+    let follow = |job: &[&str]| {
+        let mut logs = place.stead(&[&["logs", "-f", "1"], job, &at[..]].concat());
+        logs.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+    };
+    let (of_b, mut of_all) = (follow(&["b"]), follow(&[]));
+    let mut lines = BufReader::new(of_all.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert!(lines.any(|line| line == "waits"));
+    std::fs::write(go, "").unwrap();
+    assert!(Vec::from_iter(lines).contains(&"behind it".to_owned()));
+    assert!(of_all.wait().unwrap().success());
+    Said::of(of_b.wait_with_output().unwrap()).ended(0).said("\nbehind it");
+    // What is to do next means this farm, whatever else ran here.
+    for verb in [&["runs"][..], &["explain", "1"]] {
+        let said = place.run(&[verb, &["--json"], &at[..]].concat()).ended(0);
+        said.said("\"stead logs --coordinator ");
+    }
+}
+
+#[test]
 fn a_summary_of_steps_can_be_read() {
     let farm = Farm::start();
     let place = Place::empty();

@@ -252,7 +252,8 @@ fn every_address_is_json_too_and_an_artifact_is_only_ever_saved() {
     );
     assert_eq!(fetch(url, "GET /runs/3?json", &[], "").status(), 401);
 
-    assert_eq!(site.runs()[0]["next"], json!(["stead watch run-3", "stead retry run-3"]));
+    let next = ["watch", "retry"].map(|verb| format!("stead {verb} --context admin.json run-3"));
+    assert_eq!(site.runs()[0]["next"], json!(next));
     let mut web = site.farm.command(&["logs", "run-3", "it", "--web"]);
     assert!(
         String::from_utf8(web.env("BROWSER", "true").output().unwrap().stdout)
