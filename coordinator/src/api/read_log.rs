@@ -15,7 +15,7 @@ use tonic::Status;
 
 use super::Answers;
 use crate::blocking::blocking;
-use crate::intake::documents::ProjectDocuments;
+use crate::intake::documents::{DocumentError, ProjectDocuments};
 use crate::kept_logs::{self, Index};
 use crate::leadership::Term;
 use crate::logs::Logs;
@@ -50,8 +50,8 @@ pub(super) struct LogReader {
     kept: Option<Option<Index>>,
     /// It was said that nothing of the attempt is left.
     told: bool,
-    /// The attempt has a result that the store does not have any more.
-    result_lost: bool,
+    /// Why the attempt's result cannot be had.
+    no_result: Option<DocumentError>,
     follow: bool,
 }
 
@@ -96,7 +96,7 @@ impl LogReader {
             offsets: request.offsets.into_iter().collect(),
             kept: None,
             told: false,
-            result_lost: false,
+            no_result: None,
             follow: request.follow,
         })
     }
@@ -158,10 +158,17 @@ impl LogReader {
                 continue;
             }
             let is_lost = self.offsets.is_empty() && !self.told;
+            // A store that is away has lost nothing.
+            let is_away = |error: &mut DocumentError| matches!(error, DocumentError::Store(_));
+            if let Some(away) = self.no_result.take_if(is_away).filter(|_| is_lost) {
+                return Err(away.into());
+            }
             let why = match self.kept {
                 _ if had_some => "its log was removed from the store, which was full or lost it",
                 Some(None) => NOTHING_KEPT,
-                _ if self.result_lost => "its result, which names its log, was lost from the store",
+                _ if self.no_result.is_some() => {
+                    "its result, which names its log, was lost from the store"
+                }
                 _ => "",
             };
             if is_lost && !why.is_empty() && !self.tell(sender, why).await {
@@ -225,8 +232,9 @@ impl LogReader {
         let documents = self.source.documents.clone();
         // A result that is lost takes nothing from the files.
         let facts = blocking(move || documents.result(&digest)).await?;
-        self.result_lost = facts.is_err();
-        Ok(facts.map(|facts| facts.logs.clone()).unwrap_or_default())
+        let logs = facts.as_ref().map(|facts| facts.logs.clone()).unwrap_or_default();
+        self.no_result = facts.err();
+        Ok(logs)
     }
 
     /// Says once that there is nothing to read, and why. False: the client is gone.

@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use anyhow::Context as _;
 use steading_cas::Blobs;
 use steading_model::{JobId, RunId, Space};
 use steading_pipeline::Alone;
@@ -164,9 +165,23 @@ impl Reach {
 
     /// What a job left; none while it runs, and where that cannot be had any more.
     pub async fn result(&self, run: &v1::Run, job: &v1::Job) -> Option<JobResult> {
+        self.sure_result(run, job).await.ok()?
+    }
+
+    /// The same where it matters whether there is none.
+    ///
+    /// # Errors
+    ///
+    /// [`Failure::Farm`] where the store cannot tell.
+    pub async fn sure_result(
+        &self,
+        run: &v1::Run,
+        job: &v1::Job,
+    ) -> Result<Option<JobResult>, Failure> {
         let blobs = self.blobs.of(Space::from_number(run.project_number));
-        let bytes = blobs.get(&job.result_digest.parse().ok()?).await.ok()??;
-        serde_json::from_slice(&bytes).ok()
+        let Ok(digest) = job.result_digest.parse() else { return Ok(None) };
+        let bytes = blobs.get(&digest).await.context("cannot read what a job left")?;
+        Ok(bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()))
     }
 
     /// The folder, where it is the state of a `stead run` that has ended: there are no agents.

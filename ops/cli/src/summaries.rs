@@ -20,7 +20,7 @@ pub async fn run(args: args::Summary) -> Result<Ended, Failure> {
             let run = reach.run(id).await?;
             let mut found = Vec::new();
             for job in jobs(&run, args.job.as_deref())? {
-                let summary = reach.result(&run, job).await.unwrap_or_default().summary;
+                let summary = reach.sure_result(&run, job).await?.unwrap_or_default().summary;
                 if !summary.is_empty() {
                     found.push((clean(&job.name).into_owned(), summary));
                 }

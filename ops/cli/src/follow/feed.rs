@@ -8,7 +8,7 @@ use steading_pipeline::job::JobResult;
 use steading_proto::v1;
 use tokio::sync::mpsc;
 
-use crate::connect::{AWAY_MAX, Backoff, failure, is_transient};
+use crate::connect::{AWAY_MAX, Backoff, FIRST_ANSWER_MAX, failure, is_transient};
 use crate::coordinators::Coordinators;
 use crate::exit::Failure;
 
@@ -193,7 +193,12 @@ pub async fn read_log(
             Err(status) => status,
         };
         coordinators.refused(connection, &status);
-        if !is_transient(&status) || !backoff.wait(AWAY_MAX).await {
+        let goes_on = match of.follow {
+            _ if !is_transient(&status) => false,
+            true => backoff.wait(AWAY_MAX).await,
+            false => backoff.wait_after(&status, FIRST_ANSWER_MAX).await,
+        };
+        if !goes_on {
             return Err(status);
         }
     }
