@@ -17,7 +17,9 @@ use futures_util::future::BoxFuture;
 use raft::eraftpb::Message;
 use steading_base::blocking;
 use steading_cas::{ActionCache, Store};
+use steading_core::Proposal;
 use steading_model::RunId;
+use steading_model::limits::ASSIGNMENTS_PER_PROPOSAL_MAX;
 use steading_proto::tls;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
@@ -152,6 +154,20 @@ impl Coordinator {
     /// The runs that go on, as far as this replica knows.
     pub fn open_runs(&self) -> Vec<RunId> {
         self.parts.replica.view().open_runs().map(|run| run.id).collect()
+    }
+
+    /// Ends every lease now, for whoever knows that all agents are dead.
+    ///
+    /// # Errors
+    ///
+    /// The log takes no proposal.
+    pub async fn expire_leases(&self) -> anyhow::Result<()> {
+        let replica = &self.parts.replica;
+        let all = Vec::from_iter(replica.view().leased().filter_map(|job| job.lease()));
+        for leases in all.chunks(ASSIGNMENTS_PER_PROPOSAL_MAX) {
+            replica.propose(Proposal::ExpireLeases { leases: leases.to_vec() }).await?;
+        }
+        Ok(())
     }
 
     /// The action cache, for an agent in the same process.

@@ -16,7 +16,7 @@ use nix::fcntl::{Flock, FlockArg};
 use steading_agent::{ActionSettings, Cluster, Health, RunAs};
 use steading_cas::{Blobs, Store};
 use steading_coordinator::Coordinator;
-use steading_model::{Resources, RunId};
+use steading_model::Resources;
 use steading_pipeline::Alone;
 use steading_proto::endpoint::no_address;
 use tokio::io::DuplexStream;
@@ -28,7 +28,9 @@ use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Uri};
 
+use crate::coordinators::Coordinators;
 use crate::exit::Failure;
+use crate::follow;
 
 /// Where `stead run` keeps its state, in the source.
 pub const STATE: &str = ".steading/state";
@@ -188,7 +190,10 @@ impl Farm {
             stop_agent.cancel();
             let _ = tokio::time::timeout(AGENT_STOP_MAX, join(&mut agent)).await;
         }
-        let coordinator = Arc::new(started?);
+        let coordinator = Arc::new(started.map_err(|error| {
+            let dir = data_dir.display();
+            anyhow::anyhow!("{error:#}\n  hint: `{dir}` has only earlier runs and the cache: remove it to begin anew")
+        })?);
         let mut serving = JoinSet::new();
         let (server, stop) = (coordinator.clone(), stop_serving.clone().cancelled_owned());
         serving.spawn(async move { server.serve(ReceiverStream::new(accept), stop).await });
@@ -217,9 +222,22 @@ impl Farm {
         self.coordinator.store()
     }
 
-    /// See [`Coordinator::open_runs`].
-    pub fn open_runs(&self) -> Vec<RunId> {
-        self.coordinator.open_runs()
+    /// Ends what a process left that was killed. By force: what those runs do `always()` would run
+    /// unseen, and with the options of the next. Before [`Farm::open`].
+    ///
+    /// # Errors
+    ///
+    /// [`Failure::Farm`] where the state cannot be written.
+    pub async fn end_earlier_runs(&self) -> Result<(), Failure> {
+        let at = Coordinators::here(self.channel());
+        for run in self.coordinator.open_runs() {
+            let cancel = |force| follow::cancel(&at, run, "its `stead run` was killed", force);
+            // It may have ended since, and the state of an older version knows no force.
+            if cancel(true).await.is_err() && self.coordinator.open_runs().contains(&run) {
+                cancel(false).await?;
+            }
+        }
+        Ok(self.coordinator.expire_leases().await?)
     }
 
     /// Where its state is.

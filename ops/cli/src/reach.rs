@@ -97,6 +97,7 @@ impl Reach {
             return Ok(Self::remote(coordinators, arguments));
         }
         let farm = Farm::start(&state, Alone::default(), None).await?;
+        farm.end_earlier_runs().await?;
         let (coordinators, blobs) = (Coordinators::here(farm.channel()), farm.blobs());
         Ok(Self { coordinators, blobs, arguments, farm: Some(farm), other: None })
     }

@@ -37,9 +37,6 @@ const ABANDON_MAX: Duration = Duration::from_secs(1);
 /// The file of the state that has the number of the last run, and its [`args::Host`].
 const LAST_RUN: &str = "last-run.json";
 
-/// Why a run is cancelled that an earlier process left.
-const KILLED: &str = "its `stead run` was killed";
-
 const FIRST_CACHED: &str =
     "the first cached step here reads this machine's tools, which may take a minute";
 
@@ -178,14 +175,7 @@ async fn on_farm(
     started: Instant,
 ) -> Result<(Ended, bool), Failure> {
     let coordinators = Coordinators::here(farm.channel());
-    // By force: what they do `always()` would run unseen, and with this one's options.
-    for earlier in farm.open_runs() {
-        let cancel = |force| follow::cancel(&coordinators, earlier, KILLED, force);
-        // It may have ended since, and the state of an older version knows no force.
-        if cancel(true).await.is_err() && farm.open_runs().contains(&earlier) {
-            cancel(false).await?;
-        }
-    }
+    farm.end_earlier_runs().await?;
     farm.open();
     let space = crate::projects::open(&coordinators, &args.submission.project, false).await?;
 

@@ -333,6 +333,16 @@ fn what_a_killed_run_would_always_do_is_not_done_under_the_next() {
 }
 
 #[test]
+fn who_asks_for_a_killed_run_hears_of_its_end() {
+    let place = Place::empty();
+    let (mut child, _lines, _) = start_slow(&place);
+    child.kill().unwrap();
+    child.wait().unwrap();
+    place.run(&["runs"]).ended(0).said("cancelled");
+    place.run(&["watch", "1"]).ended(1).said("run-1: cancelled");
+}
+
+#[test]
 fn secrets_are_masked_and_variables_arrive() {
     let place = Place::empty();
     place.write(
