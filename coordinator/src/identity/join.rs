@@ -65,6 +65,12 @@ impl JoinService {
         self.replica.read_barrier().await?;
         let secret = hash(request.secret.as_bytes());
         let role = self.role_of(&request.token_id, &secret)?;
+        if request.is_login && matches!(role, Role::Agent | Role::Coordinator) {
+            return Err(Status::permission_denied(format!(
+                "the token is for `stead {role} --join`; to log in takes one of `stead token create \
+                 --role client`, or `--role admin`"
+            )));
+        }
         let authority = self.requested_authority(role, &request)?;
         let redeem = Proposal::RedeemToken {
             id: request.token_id.clone(),

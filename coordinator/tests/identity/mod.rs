@@ -81,7 +81,7 @@ async fn names_in_a_request_count_for_nothing_and_nobody_takes_anothers() {
         secret: token.secret.clone(),
         csr: params.serialize_request(&key).unwrap().der().to_vec().into(),
         name: "a".into(),
-        authority_csr: Default::default(),
+        ..Default::default()
     };
     let stranger = tls::pinned_channel(&farm.endpoint, token.pin).unwrap();
     let answer = JoinClient::new(stranger).join(request).await.unwrap().into_inner();

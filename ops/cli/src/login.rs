@@ -40,7 +40,7 @@ pub async fn run(args: args::Login) -> Result<Ended, Failure> {
     };
     let name = args.name.unwrap_or_default();
     let identity = path.with_extension("identity");
-    let joined = tls::join(&endpoints, &token, &name, &identity, Vec::new()).await;
+    let joined = tls::log_in(&endpoints, &token, &name, &identity).await;
     let joined = joined.map_err(|error| match error {
         EnrollError::Refused(status)
             if name.is_empty() && status.code() == tonic::Code::InvalidArgument =>

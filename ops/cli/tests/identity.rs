@@ -37,6 +37,9 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
 
     // An agent joins once, and starts again without the token.
     let token = farm.token(&["--role", "agent"]);
+    let slip = ["login", "--token", &token, "--coordinator", &farm.endpoint, "--name", "a"];
+    place.run(&slip).ended(2).said("the token is for `stead agent --join`");
+    place.run(&["runs"]).ended(0);
     let words = ["agent", "--coordinator", &farm.endpoint, "--data-dir", "agent", "--user", "self"];
     let named = [&words[..], &["--name", "a"]].concat();
     place.run(&named).ended(3).said("stead token create --role agent");

@@ -79,14 +79,39 @@ pub async fn join(
     dir: &Path,
     authority_csr: Vec<u8>,
 ) -> Result<Joined, EnrollError> {
+    let (name, authority_csr) = (name.to_owned(), authority_csr.into());
+    enroll(endpoints, token, dir, v1::JoinRequest { name, authority_csr, ..Default::default() })
+        .await
+}
+
+/// The same for a person, whose certificate no agent's must replace.
+///
+/// # Errors
+///
+/// [`EnrollError`].
+pub async fn log_in(
+    endpoints: &[String],
+    token: &JoinToken,
+    name: &str,
+    dir: &Path,
+) -> Result<Joined, EnrollError> {
+    let who = v1::JoinRequest { name: name.to_owned(), is_login: true, ..Default::default() };
+    enroll(endpoints, token, dir, who).await
+}
+
+async fn enroll(
+    endpoints: &[String],
+    token: &JoinToken,
+    dir: &Path,
+    who: v1::JoinRequest,
+) -> Result<Joined, EnrollError> {
     let made = KeyPair::generate()?;
     let key = IdentityFiles::key_or(dir, || made.serialize_pem())?;
     let request = v1::JoinRequest {
         token_id: token.id.clone(),
         secret: token.secret.clone(),
         csr: request_for(&KeyPair::from_pem(&key)?)?.into(),
-        name: name.to_owned(),
-        authority_csr: authority_csr.into(),
+        ..who
     };
     let answer = ask(endpoints, As::Joiner(token.pin), request, JoinClient::join).await?;
     let authority = answer.authority.iter().map(|der| der.to_vec()).collect();
