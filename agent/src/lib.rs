@@ -50,7 +50,7 @@ pub use observed::{Health, describe};
 pub use passable::{closed_to_others, command_to_open};
 pub use peers::Sharing;
 pub use results::Results;
-pub use session::{run, run_until, way_in};
+pub use session::{check_unused, run, run_until, way_in};
 pub use tools::JobDoor;
 pub use uses::{ActionSettings, ActionSource, Commits, Library, fetch_workflow, find_node};
 pub use view::View;

@@ -83,6 +83,18 @@ pub(crate) async fn settle(
     Ok(())
 }
 
+/// Refuses before a replica is made: with one in its directory it would join nobody afterwards.
+///
+/// # Errors
+///
+/// The origin is another farm's, or cannot be reached.
+pub(crate) async fn may_found(config: &Config) -> anyhow::Result<()> {
+    let is_new = !config.another_farm && !config.data_dir.join(SEEN).exists();
+    let Some(setting) = config.object_store.clone().filter(|_| is_new) else { return Ok(()) };
+    let origin = blocking(move || setting.open()).await.context("open the origin")??;
+    found_once(&origin, &config.data_dir).await
+}
+
 /// A coordinator that lost its directory, or whose disk is not mounted, would begin a farm of its own
 /// where agents and people look for theirs.
 async fn found_once(origin: &Origin, data_dir: &Path) -> anyhow::Result<()> {

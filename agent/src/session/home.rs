@@ -138,6 +138,16 @@ fn check_passable(work: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Whether another agent works in this folder: its certificate is not to be replaced.
+///
+/// # Errors
+///
+/// One does.
+pub fn check_unused(data_dir: &Path) -> anyhow::Result<()> {
+    let path = data_dir.join(LOCK);
+    if path.exists() { lock(&path).map(drop) } else { Ok(()) }
+}
+
 fn lock(path: &Path) -> anyhow::Result<File> {
     let taken = try_lock(path, 0o600);
     taken.with_context(|| format!("cannot lock `{}`", path.display()))?.with_context(|| {

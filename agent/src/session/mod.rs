@@ -54,6 +54,7 @@ use departure::Departure;
 use environment::{PATH_DEFAULT, inherited, refuse_sudo};
 use held::AllHeld;
 use home::Home;
+pub use home::check_unused;
 pub use kept::way_in;
 use leftovers::{Marks, TRACKING_VARIABLE};
 use room::Room;

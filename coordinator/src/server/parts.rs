@@ -207,6 +207,9 @@ fn events(config: &Config, farm: &Farm, logs: &Arc<Logs>, costs: &CostsService) 
 pub(super) async fn join(config: &Config) -> anyhow::Result<Option<Joined>> {
     let is_member = is_member(&config.data_dir);
     if !config.discover && (is_member || config.join.is_empty()) {
+        if !is_member {
+            crate::origin::may_found(config).await?;
+        }
         return Ok(None);
     }
     if let Some(ObjectStore { directory: Some(directory), .. }) = &config.object_store

@@ -119,7 +119,9 @@ async fn drain(args: args::Drain) -> Result<Ended, Failure> {
         deadline_ms,
     };
     coordinators.ask("drain the agent", &request, FleetClient::drain_agent).await?;
-    out::line(format_args!("`{name}` is drained: it gets no more work"))?;
+    out::line(format_args!(
+        "`{name}` gets no more work; once `stead agents` says `drained`, its jobs have ended"
+    ))?;
     if args.monitor {
         monitor(&coordinators, &name).await?;
     }

@@ -235,7 +235,8 @@ fn problems(
     if agents.is_empty() && pools.is_none() {
         found.push(match left.iter().find(|agent| agent.state() != State::Removed) {
             Some(agent) => format!(
-                "all its agents were stopped: start `stead agent` again, as where `{}` ran",
+                "all its agents were stopped: start `stead agent` again, as where `{}` ran; after `stead restore` or \
+                 `stead recover` with `--join` and a new token",
                 clean(&agent.name)
             ),
             None => "it has no agents: start one with `stead agent --coordinator ADDRESS --data-dir DIR`; where \
@@ -264,8 +265,8 @@ fn problems(
         };
         let names = away[..away.len().min(NAMES_MAX)].join(", ");
         found.push(format!(
-            "not connected: {names}{more}; start `stead agent` there again. `stead agent remove NAME` \
-             forgets one that is gone for good, and its name with it"
+            "not connected: {names}{more}; start `stead agent` there again, unless `stead deny --list` \
+             has it. `stead agent remove NAME` forgets one that is gone for good, and its name with it"
         ));
     }
     for agent in agents.iter().filter(|agent| agent.connected && !agent.declines.is_empty()) {
@@ -340,7 +341,8 @@ mod tests {
             [
                 "if one more coordinator is lost, nothing goes on",
                 "coordinator 3 at https://c3:7 does not answer since 1m30s: is its machine on?",
-                "not connected: two; start `stead agent` there again. `stead agent remove NAME` \
+                "not connected: two; start `stead agent` there again, unless `stead deny --list` \
+                 has it. `stead agent remove NAME` \
                  forgets one that is gone for good, and its name with it",
             ]
         );

@@ -90,6 +90,23 @@ fn who_follows_a_runs_logs_gets_those_of_jobs_that_are_planned_later() {
 }
 
 #[test]
+fn who_is_refused_at_a_start_has_changed_nothing() {
+    let farm = Farm::with(&["--object-store", "store"]);
+    let second = ["coordinator", "--data-dir", "second", "--object-store", "store"];
+    let said = farm.place.run(&[&second[..], &["--listen", "unix:other"]].concat());
+    said.ended(3).said("is the object store of another farm");
+    assert!(!farm.place.path().join("second/replica").exists(), "it would join nobody");
+    // Its agent has the folder once it has run a job.
+    let source = Place::empty();
+    source.write("p.yml", "on: push\njobs: {a: {runs-on: ubuntu-latest, steps: [{run: 'true'}]}}");
+    source.run(&["submit", "p.yml", "--wait", "--coordinator", &farm.endpoint]).ended(0);
+    let token = format!("7f3a.c0ffee.{}", "ab".repeat(32));
+    let agent = ["agent", "--data-dir", "agent", "--user", "self", "--join", &token];
+    let said = farm.place.run(&[&agent[..], &["--coordinator", "https://127.0.0.1:1"]].concat());
+    said.ended(3).said("another agent uses this data directory");
+}
+
+#[test]
 fn a_summary_of_steps_can_be_read() {
     let farm = Farm::start();
     let place = Place::empty();
@@ -247,9 +264,14 @@ struct Farm {
 
 impl Farm {
     fn start() -> Self {
+        Self::with(&[])
+    }
+
+    /// `more`: what its coordinator is told.
+    fn with(more: &[&str]) -> Self {
         let place = Place::empty();
         let endpoint = format!("unix:{}/s", place.path().display());
-        let coordinator = start_coordinator(&place, &endpoint);
+        let coordinator = start_coordinator(&place, &endpoint, more);
         let agent = place
             .stead(&["agent", "--coordinator", &endpoint, "--data-dir", "agent", "--user", "self"])
             .spawn()
@@ -263,7 +285,7 @@ impl Farm {
     }
 
     fn start_coordinator(&mut self) {
-        self.coordinator = start_coordinator(&self.place, &self.endpoint);
+        self.coordinator = start_coordinator(&self.place, &self.endpoint, &[]);
     }
 }
 
@@ -278,9 +300,10 @@ impl Drop for Farm {
     }
 }
 
-fn start_coordinator(place: &Place, endpoint: &str) -> Child {
+fn start_coordinator(place: &Place, endpoint: &str, more: &[&str]) -> Child {
     let mut child = place
         .stead(&["coordinator", "--data-dir", "coordinator", "--listen", endpoint])
+        .args(more)
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
