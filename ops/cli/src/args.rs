@@ -216,7 +216,7 @@ pub struct Submission {
 pub struct Run {
     #[command(flatten)]
     pub submission: Submission,
-    /// The event that the run plays [default: push]; with this or `--changed`, the pipeline runs
+    /// The event that the run plays [default: push, unless only people or workflows start it]; with this or `--changed`, the pipeline runs
     /// only if its `on:` says so
     #[arg(long, value_name = "NAME")]
     pub event: Option<String>,
