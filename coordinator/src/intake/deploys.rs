@@ -74,8 +74,8 @@ impl Submission {
         let secrets = (!self.secrets.is_empty()).then(|| "--secret".to_owned());
         let env = self.env.keys().map(|it| format!("--env {}", short(it)));
         let vars = self.own_vars.iter().map(|it| format!("--var {}", short(it)));
-        let inputs = self.inputs.iter().filter(|_| self.order.is_none());
-        let inputs = inputs.map(|(name, it)| format!("input {}={}", short(name), short(it)));
+        let inputs = self.given_inputs().into_iter().filter(|_| self.order.is_none());
+        let inputs = inputs.map(|(name, it)| format!("input {}={}", short(name), short(&it)));
         let (mut all, mut left_out) =
             (format!("{} of {}", short(&self.file), short(&self.git_ref)), 0);
         for part in secrets.into_iter().chain(env).chain(vars).chain(inputs) {
@@ -130,6 +130,9 @@ mod tests {
         let want =
             format!("ci.yml of main; --secret; input a={}…; input checks=off", "x".repeat(80));
         assert_eq!(it.given(), want);
+        it.event = serde_json::json!({"inputs": {"checks": "on", "dry": false}});
+        assert_eq!(it.given(), want + "; input dry=false");
+        it.event = Value::Null;
         it.env = (0..100).map(|it| (format!("NAME_{it:03}"), String::new())).collect();
         assert!(it.given().ends_with("--env NAME_060; and 41 more"), "{}", it.given());
     }

@@ -96,13 +96,9 @@ fn event(
             let inputs = inputs.as_object().into_iter().flatten();
             let mut all: Map<String, Value> =
                 inputs.map(|(name, value)| (name.clone(), text(value).into())).collect();
-            if let Some(Value::Object(given)) = event.remove("inputs") {
-                let given = given.iter().filter(|(_, value)| !value.is_null());
-                all.extend(given.map(|(name, value)| (name.clone(), text(value).into())));
-            }
-            all.extend(
-                submission.inputs.iter().map(|(name, it)| (name.clone(), it.clone().into())),
-            );
+            // As they were written: `1.10` is another text than its number's.
+            let given = submission.given_inputs().into_iter().filter(|(_, text)| !text.is_empty());
+            all.extend(given.map(|(name, text)| (name.to_owned(), text.into())));
             event.insert("inputs".to_owned(), all.into());
         }
         _ => (),

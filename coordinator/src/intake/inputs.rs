@@ -26,11 +26,13 @@ impl Submission {
                 )));
             }
         }
-        let mut context = serde_json::Map::new();
+        let (all, mut context) = (self.given_inputs(), serde_json::Map::new());
         for input in declared {
-            let given = self.inputs.iter().find(|(name, _)| name.eq_ignore_ascii_case(&input.name));
-            let given = given.map(|(_, value)| value.clone()).or_else(|| self.of_event(input));
-            let value = input_value(&self.file, input, given.as_deref())?;
+            let given = all.iter().find(|(name, _)| name.eq_ignore_ascii_case(&input.name));
+            // A form sends its empty fields, too.
+            let is_filled = |text: &&str| !text.is_empty() || input.kind == InputKind::String;
+            let given = given.map(|(_, text)| text.as_str()).filter(is_filled);
+            let value = input_value(&self.file, input, given)?;
             // Only a caller's contexts tell what it is.
             if given.is_none()
                 && self.event_name == "workflow_call"
@@ -46,16 +48,14 @@ impl Submission {
         Ok(context.into())
     }
 
-    /// What the event's payload says of the input. An empty field of a form is none but for a text.
-    fn of_event(&self, input: &Input) -> Option<String> {
-        let all = self.event.get("inputs")?.as_object()?;
-        match all.iter().find(|(name, _)| name.eq_ignore_ascii_case(&input.name))?.1 {
-            serde_json::Value::Null => None,
-            serde_json::Value::String(text) => {
-                (!text.is_empty() || input.kind == InputKind::String).then(|| text.clone())
-            }
-            other => Some(other.to_string()),
-        }
+    /// Those that were said, then those of the event's payload that were not.
+    pub(super) fn given_inputs(&self) -> Vec<(&str, String)> {
+        let is_said = |name: &str| self.inputs.keys().any(|it| it.eq_ignore_ascii_case(name));
+        let sent = self.event.get("inputs").and_then(|it| it.as_object()).into_iter().flatten();
+        let sent = sent.filter(|(name, value)| !value.is_null() && !is_said(name));
+        let sent = sent
+            .map(|(name, it)| (&**name, it.as_str().map_or_else(|| it.to_string(), Into::into)));
+        self.inputs.iter().map(|(name, it)| (&**name, it.clone())).chain(sent).collect()
     }
 }
 

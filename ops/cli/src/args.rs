@@ -244,7 +244,7 @@ pub struct Submit {
     pub submission: Submission,
     #[command(flatten)]
     pub farm: Farm,
-    /// The event that the run belongs to [default: push]
+    /// The event that the run belongs to [default: push, unless only people or workflows start it]
     #[arg(long, value_name = "NAME")]
     pub event: Option<String>,
     /// A file with the event's payload, a JSON object
