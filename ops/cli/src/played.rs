@@ -176,13 +176,16 @@ pub fn ref_of(event_name: &str, payload: &[u8]) -> Option<String> {
     }
 }
 
-/// Why the event would not start the pipeline, as the filters of its `on:` have it.
+/// Why the event would not start the pipeline, as the filters of its `on:` have it. `has_payload`:
+/// one that was given; what [`payload`] makes up keeps nothing from running.
 pub fn not_started(
     request: &v1::SubmitRequest,
+    has_payload: bool,
     triggers: &[Trigger],
     changed: &[String],
 ) -> Option<NoMatch> {
-    let payload: Value = serde_json::from_slice(&request.event_payload).unwrap_or_default();
+    let payload = serde_json::from_slice(&request.event_payload).ok().filter(|_| has_payload);
+    let payload: Value = payload.unwrap_or_default();
     let text = |pointer: &str| payload.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
     let is_pull_request = request.event_name.starts_with("pull_request");
     let base = text("/pull_request/base/ref");

@@ -187,7 +187,8 @@ async fn on_farm(
     let is_first = prepared.caches && !knows(&memo_dir(&farm.agent_dir()), Path::new("/usr"));
     let request = prepared.with_source(&tree);
     if (args.event.is_some() || !args.changed.is_empty())
-        && let Some(why) = played::not_started(&request, &triggers, &args.changed)
+        && let Some(why) =
+            played::not_started(&request, args.event_payload.is_some(), &triggers, &args.changed)
     {
         if !steading_pipeline::is_event(&request.event_name) {
             let events = Vec::from_iter(triggers.iter().map(|it| &*it.event)).join("`, `");

@@ -88,7 +88,7 @@ fn a_run_that_names_its_event_obeys_the_filters_of_on() {
         "on:
   push: {paths: ['src/**']}
   workflow_dispatch: {inputs: {fast: {type: boolean, default: true}}}
-  pull_request:
+  pull_request: {branches: [develop]}
 jobs:
   a:
     runs-on: ubuntu-latest
