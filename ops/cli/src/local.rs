@@ -41,6 +41,9 @@ pub const SUBMITTED_TO: &str = "submitted-to";
 /// The agent's folder in that.
 const AGENT_DIR: &str = "agent";
 
+/// The file in the state that whoever uses it has locked.
+pub const LOCK: &str = "LOCK";
+
 /// Bytes in flight in each direction of a connection in memory. Large enough for the
 /// biggest batch of blobs' frames to pass without a switch for each.
 const DUPLEX_BYTES: usize = 256 << 10;
@@ -192,7 +195,7 @@ impl Farm {
         }
         let coordinator = Arc::new(started.map_err(|error| {
             let dir = data_dir.display();
-            anyhow::anyhow!("{error:#}\n  hint: `{dir}` has only earlier runs and the cache: remove it to begin anew")
+            anyhow::anyhow!("{error:#}\n  hint: if the state is damaged, remove `{dir}/coordinator`: earlier runs and the cache go with it")
         })?);
         let mut serving = JoinSet::new();
         let (server, stop) = (coordinator.clone(), stop_serving.clone().cancelled_owned());
@@ -418,7 +421,7 @@ pub fn made(data_dir: &Path) -> anyhow::Result<PathBuf> {
 
 /// Takes the state for this process. The lock ends with the process, however it ends.
 pub fn lock(data_dir: &Path) -> Result<Flock<File>, Failure> {
-    let path = data_dir.join("LOCK");
+    let path = data_dir.join(LOCK);
     let file = File::options().create(true).truncate(false).read(true).write(true).open(&path);
     let file = file.with_context(|| format!("cannot open `{}`", path.display()))?;
     match Flock::lock(file, FlockArg::LockExclusiveNonblock) {

@@ -85,7 +85,8 @@ impl Reach {
                 (state, String::new())
             }
         };
-        if !state.join("coordinator").is_dir() {
+        // A farm may have a folder of that name, too, and its runs must go on.
+        if !state.join("coordinator").is_dir() || !state.join(local::LOCK).exists() {
             return Err(Failure::usage(format!(
                 "`{}` is no state of `stead run`",
                 state.display()

@@ -96,6 +96,7 @@ fn who_is_refused_at_a_start_has_changed_nothing() {
     let said = farm.place.run(&[&second[..], &["--listen", "unix:other"]].concat());
     said.ended(3).said("is the object store of another farm");
     assert!(!farm.place.path().join("second/replica").exists(), "it would join nobody");
+    farm.place.run(&["runs", "--data-dir", "."]).ended(2).said("is no state of `stead run`");
     // Its agent has the folder once it has run a job.
     let source = Place::empty();
     source.write("p.yml", "on: push\njobs: {a: {runs-on: ubuntu-latest, steps: [{run: 'true'}]}}");
