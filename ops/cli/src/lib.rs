@@ -73,6 +73,7 @@ mod summary;
 mod text;
 mod token;
 mod upgrade;
+mod visitors;
 mod watch;
 
 use std::path::Path;

@@ -31,6 +31,7 @@ use tonic::transport::{Channel, Uri};
 use crate::coordinators::Coordinators;
 use crate::exit::Failure;
 use crate::follow;
+use crate::visitors::Visitors;
 
 /// Where `stead run` keeps its state, in the source.
 pub const STATE: &str = ".steading/state";
@@ -140,6 +141,7 @@ pub struct Farm {
     health: Health,
     /// Until then the agent makes itself ready, and nobody answers it.
     agent_may_ask: CancellationToken,
+    visitors: Visitors,
     connect: Connect,
     channel: OnceLock<Channel>,
     data_dir: PathBuf,
@@ -208,6 +210,7 @@ impl Farm {
             stop_agent,
             health,
             agent_may_ask,
+            visitors: Visitors::default(),
             connect,
             channel: OnceLock::new(),
             data_dir: data_dir.to_owned(),
@@ -268,7 +271,9 @@ impl Farm {
             Ok(listener) => {
                 let server = self.coordinator.clone();
                 let stop = self.stop_serving.clone();
-                let mut incoming = UnixListenerStream::new(listener).peekable();
+                let visitors = self.visitors.clone();
+                let note = move |new: std::io::Result<_>| new.inspect(|it| visitors.note(it));
+                let mut incoming = UnixListenerStream::new(listener).map(note).peekable();
                 self.serving.spawn(async move {
                     // Mostly nobody comes, and no services are made.
                     if stop.run_until_cancelled(incoming.peek()).await.is_none() {
@@ -312,6 +317,7 @@ impl Farm {
         };
         let coordinator = Box::pin(async {
             has_ended.run_until_cancelled(self.health.signed_off()).await;
+            self.visitors.gone().await;
             self.stop_serving.cancel();
             let serving = join(&mut self.serving).await;
             // Best effort: the next one to listen removes it, too.

@@ -343,6 +343,21 @@ fn who_asks_for_a_killed_run_hears_of_its_end() {
 }
 
 #[test]
+fn who_follows_the_logs_of_a_stead_run_reads_its_last_job_too() {
+    let place = Place::empty();
+    let after =
+        "  after: {runs-on: ubuntu-latest, needs: a, if: always(), steps: [{run: echo last}]}\n";
+    let (mut child, _lines, _) = start(&place, &format!("{SLOW}{after}"));
+    let mut logs = place.stead(&["logs", "-f", "1"]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(logs.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert!(lines.any(|line| line.starts_with("pid ")));
+    place.run(&["cancel", "1"]).ended(0);
+    assert!(Vec::from_iter(lines).contains(&"last".to_owned()));
+    assert!(logs.wait().unwrap().success());
+    child.wait().unwrap();
+}
+
+#[test]
 fn secrets_are_masked_and_variables_arrive() {
     let place = Place::empty();
     place.write(
