@@ -309,12 +309,17 @@ impl View {
             rebuild(Path::new("/"), &root, &missing, 0)?;
             root
         };
-        for ((_, at), folder) in self.folders.iter().zip(&opened) {
+        // A link in the new root may lead out of it, and the job would have the machine's folder.
+        let real = |(_, at): &(PathBuf, PathBuf)| {
+            at.is_symlink().then(|| at.canonicalize().ok()).flatten().unwrap_or_else(|| at.clone())
+        };
+        let places = Vec::from_iter(self.folders.iter().map(real));
+        for (at, folder) in places.iter().zip(&opened) {
             let folder = format!("/proc/self/fd/{}", folder.as_raw_fd());
             let is_folder = Path::new(&folder).is_dir();
             bind(Path::new(&folder), &place(&root, at, is_folder)?)?;
         }
-        if self.folders.iter().any(|(_, at)| self.job.starts_with(at)) {
+        if places.iter().any(|at| self.job.starts_with(at)) {
             bind(&job_path, &place(&root, &self.job, true)?)?;
         }
         if self.memory {

@@ -272,3 +272,22 @@ fn what_somebody_mounts_over_a_workspace_is_not_emptied_with_it() {
     let said = Said::of(command.current_dir(beside.path()).output().unwrap());
     said.said("2 succeeded").said("kept");
 }
+
+#[test]
+fn a_job_has_its_own_var_tmp_where_the_machines_is_a_link() {
+    let unshare = ["--user", "--map-root-user", "--mount"];
+    if !Command::new("unshare").args(unshare).arg("true").status().is_ok_and(|it| it.success()) {
+        return println!("skipped: it wants mounts of its own");
+    }
+    let place = Place::empty();
+    if [place.path(), env!("CARGO_BIN_EXE_stead").as_ref()].iter().any(|it| it.starts_with("/var"))
+    {
+        return println!("skipped: it covers /var, where its files are");
+    }
+    write(&place, "echo \"[$(ls /var/tmp/)]\"");
+    let story = "mount -t tmpfs tmpfs /var && mkdir /var/real && touch /var/real/machines &&
+        ln -s /var/real /var/tmp && $0 run p.yml --verbose";
+    let mut command = Command::new("unshare");
+    command.args(unshare).args(["sh", "-c", story, env!("CARGO_BIN_EXE_stead")]);
+    Said::of(command.current_dir(place.path()).output().unwrap()).ended(0).said("| []");
+}
