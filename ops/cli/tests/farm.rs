@@ -108,6 +108,34 @@ fn who_is_refused_at_a_start_has_changed_nothing() {
 }
 
 #[test]
+fn what_is_in_a_store_that_is_away_is_not_called_lost() {
+    let store = ["--object-store", "store"];
+    let (mut farm, place) = (Farm::with(&store), Place::empty());
+    let step = "echo said | tee $GITHUB_STEP_SUMMARY";
+    place.write(
+        "p.yml",
+        format!("on: push\njobs: {{a: {{runs-on: ubuntu-latest, steps: [run: {step}]}}}}"),
+    );
+    let at = ["--coordinator", &farm.endpoint.clone()];
+    place.run(&[&["submit", "p.yml", "--wait"], &at[..]].concat()).ended(0);
+    // As another coordinator, which has no copies.
+    farm.kill_coordinator();
+    let dir = farm.place.path().to_owned();
+    for copies in ["coordinator/cas", "coordinator/logs"] {
+        std::fs::remove_dir_all(dir.join(copies)).unwrap();
+    }
+    farm.coordinator = start_coordinator(&farm.place, &farm.endpoint, &store);
+    std::fs::rename(dir.join("store"), dir.join("away")).unwrap();
+    place.run(&[&["summary", "1"], &at[..]].concat()).ended(3).said("is it still mounted?");
+    let mut logs = place.stead(&[&["logs", "1"], &at[..]].concat());
+    let mut logs = logs.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut told = BufReader::new(logs.stderr.take().unwrap()).lines().map(Result::unwrap);
+    assert!(told.any(|line| line.contains("is it still mounted?")));
+    std::fs::rename(dir.join("away"), dir.join("store")).unwrap();
+    Said::of(logs.wait_with_output().unwrap()).ended(0).said("\nsaid\n");
+}
+
+#[test]
 fn a_summary_of_steps_can_be_read() {
     let farm = Farm::start();
     let place = Place::empty();
