@@ -173,6 +173,8 @@ jobs:
 }
 
 fn long_project(farm: &Farm) -> std::path::PathBuf {
+    // An agent that starts again may get other users than it had, where others run beside it.
+    farm.shared_file("started");
     let pipeline = LONG_JOB.replace("$DIR", &farm.dir().display().to_string());
     farm.project("long", &pipeline, &[])
 }
