@@ -143,12 +143,14 @@ impl State {
         }
     }
 
+    /// `force`: what it would do `always()` ends too, or is never planned.
     pub(crate) fn cancel_run(
         &mut self,
         turn: &mut Turn,
         id: RunId,
         request: &Request,
         reason: &str,
+        force: bool,
     ) -> Result<(), Rejection> {
         if self.repeated(turn.now, request)?.is_some() {
             return Ok(());
@@ -166,27 +168,14 @@ impl State {
         } else {
             self.end_what_asks(turn, id);
         }
-        Ok(())
-    }
-
-    pub(crate) fn force_cancel(
-        &mut self,
-        turn: &mut Turn,
-        id: RunId,
-        request: &Request,
-        reason: &str,
-    ) -> Result<(), Rejection> {
-        // The run may have been retried since.
-        if self.repeated(turn.now, request)?.is_some() {
-            return Ok(());
-        }
-        self.cancel_run(turn, id, request, reason)?;
-        self.edit_run(turn, id, |run| {
-            run.complete = true;
-            run.revision += 1;
-        });
-        for job in Vec::from_iter(self.job_ids(id)) {
-            self.cancel_job(turn, job, "the run was cancelled");
+        if force {
+            self.edit_run(turn, id, |run| {
+                run.complete = true;
+                run.revision += 1;
+            });
+            for job in Vec::from_iter(self.job_ids(id)) {
+                self.cancel_job(turn, job, "the run was cancelled");
+            }
         }
         Ok(())
     }

@@ -281,10 +281,10 @@ impl State {
                 self.extend_run(turn, run, revision, seen, jobs, complete)
             }
             Proposal::CancelRun { run, request, reason } => {
-                self.cancel_run(turn, run, &request, &reason)
+                self.cancel_run(turn, run, &request, &reason, false)
             }
             Proposal::ForceCancel { run, request, reason } => {
-                self.force_cancel(turn, run, &request, &reason)
+                self.cancel_run(turn, run, &request, &reason, true)
             }
             Proposal::RegisterAgent { agent } => self.register_agent(turn, agent),
             Proposal::RetireAgent { agent, incarnation } => {

@@ -119,9 +119,7 @@ fn every_job_of_a_project_in_tmp_finds_its_folders_and_nothing_of_the_one_before
     let steps = format!("steps: [{{run: '{run}', env: {{N: '${{{{ matrix.n }}}}'}}}}]");
     let job = "runs-on: ubuntu-latest\n    strategy: {matrix: {n: [1, 2, 3, 4]}}";
     place.write("p.yml", format!("on: push\njobs:\n  a:\n    {job}\n    {steps}\n"));
-    let unshare = ["--user", "--map-root-user", "--mount", "true"];
-    let has_own = Command::new("unshare").args(unshare).status().is_ok_and(|it| it.success());
-    if !has_own || !own.starts_with("/tmp") {
+    if with_own_mounts().is_none() || !own.starts_with("/tmp") {
         return println!("skipped: it wants a folder in /tmp, and jobs with a /tmp of their own");
     }
     place.run(&["run", "p.yml", "--verbose", "--slots", "1"]).ended(0);
@@ -181,6 +179,16 @@ jobs:
         ),
     );
     place.run(&["run", "src/ci.yml", "--source", "src", "--slots", "2"]).ended(0);
+}
+
+/// What runs its arguments where they may mount; none where this machine does not let them.
+fn with_own_mounts() -> Option<Command> {
+    let unshare = || {
+        let mut command = Command::new("unshare");
+        command.args(["--user", "--map-root-user", "--mount"]);
+        command
+    };
+    unshare().arg("true").status().is_ok_and(|it| it.success()).then(unshare)
 }
 
 fn write(place: &Place, script: &str) {
@@ -251,10 +259,9 @@ fn the_machine_is_not_below_a_jobs_tmp_nor_below_its_state() {
 
 #[test]
 fn what_somebody_mounts_over_a_workspace_is_not_emptied_with_it() {
-    let unshare = ["--user", "--map-root-user", "--mount"];
-    if !Command::new("unshare").args(unshare).arg("true").status().is_ok_and(|it| it.success()) {
+    let Some(mut command) = with_own_mounts() else {
         return println!("skipped: it wants mounts of its own");
-    }
+    };
     let (place, beside) =
         (Place::empty(), tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap());
     let step = format!(
@@ -267,18 +274,16 @@ fn what_somebody_mounts_over_a_workspace_is_not_emptied_with_it() {
     let story = "mkfifo runs mounted; mkdir precious; echo kept > precious/file
         (read it < runs; mount --bind precious state/agent/work/0/w/w; echo > mounted) >&- 2>&- &
         $0 run $1 --data-dir state --slots 1 >&2; kill $! 2>&-; cat precious/file";
-    let mut command = Command::new("unshare");
-    command.args(unshare).args(["sh", "-c", story, env!("CARGO_BIN_EXE_stead")]).arg(pipeline);
+    command.args(["sh", "-c", story, env!("CARGO_BIN_EXE_stead")]).arg(pipeline);
     let said = Said::of(command.current_dir(beside.path()).output().unwrap());
     said.said("2 succeeded").said("kept");
 }
 
 #[test]
 fn a_job_has_its_own_var_tmp_where_the_machines_is_a_link() {
-    let unshare = ["--user", "--map-root-user", "--mount"];
-    if !Command::new("unshare").args(unshare).arg("true").status().is_ok_and(|it| it.success()) {
+    let Some(mut command) = with_own_mounts() else {
         return println!("skipped: it wants mounts of its own");
-    }
+    };
     let place = Place::empty();
     if [place.path(), env!("CARGO_BIN_EXE_stead").as_ref()].iter().any(|it| it.starts_with("/var"))
     {
@@ -287,7 +292,6 @@ fn a_job_has_its_own_var_tmp_where_the_machines_is_a_link() {
     write(&place, "echo \"[$(ls /var/tmp/)]\"");
     let story = "mount -t tmpfs tmpfs /var && mkdir /var/real && touch /var/real/machines &&
         ln -s /var/real /var/tmp && $0 run p.yml --verbose";
-    let mut command = Command::new("unshare");
-    command.args(unshare).args(["sh", "-c", story, env!("CARGO_BIN_EXE_stead")]);
+    command.args(["sh", "-c", story, env!("CARGO_BIN_EXE_stead")]);
     Said::of(command.current_dir(place.path()).output().unwrap()).ended(0).said("| []");
 }

@@ -78,6 +78,12 @@ fn start_slow(place: &Place) -> (Child, Lines<BufReader<ChildStdout>>, i32) {
     start(place, SLOW)
 }
 
+fn start_and_kill(place: &Place, pipeline: &str) {
+    let (mut child, _lines, _) = start(place, pipeline);
+    child.kill().unwrap();
+    child.wait().unwrap();
+}
+
 fn start(place: &Place, pipeline: &str) -> (Child, Lines<BufReader<ChildStdout>>, i32) {
     place.write("p.yml", pipeline);
     let mut run = place.stead(&["run", "p.yml", "--verbose"]);
@@ -301,20 +307,23 @@ fn two_runs_do_not_share_one_state() {
 #[test]
 fn what_a_killed_run_left_does_not_run_again() {
     let place = Place::empty();
-    let (mut child, _lines, _) = start_slow(&place);
-    child.kill().unwrap();
-    child.wait().unwrap();
+    start_and_kill(&place, SLOW);
     place.write("q.yml", QUICK);
     place.run(&["run", "q.yml"]).ended(0).said("run-2: success");
     // Nor where the next one is of another project.
-    let (mut child, _lines, _) = start_slow(&place);
-    child.kill().unwrap();
-    child.wait().unwrap();
+    start_and_kill(&place, SLOW);
     place.run(&["run", "q.yml", "--project", "other"]).ended(0).said("run-4: success");
     let runs = place.run(&["runs"]).ended(0);
     for killed in ["run-1", "run-3"] {
         let is_told = |line: &str| line.starts_with(killed) && line.contains("cancelled");
         assert!(runs.out.lines().any(is_told), "{killed}: {runs}");
+    }
+    // Who asks would end them too, but later.
+    let runs = place.run(&["runs", "--json"]).ended(0);
+    let all = runs.out.lines().map(|line| serde_json::from_str::<serde_json::Value>(line).unwrap());
+    for pair in Vec::from_iter(all).chunks(2) {
+        let (next, killed) = (&pair[0]["created_ms"], &pair[1]["finished_ms"]);
+        assert!(killed.as_u64().unwrap() <= next.as_u64().unwrap(), "{runs}");
     }
 }
 
@@ -323,9 +332,7 @@ fn what_a_killed_run_would_always_do_is_not_done_under_the_next() {
     let place = Place::empty();
     let after =
         "  after: {runs-on: ubuntu-latest, needs: a, if: always(), steps: [{run: 'true'}]}\n";
-    let (mut child, _lines, _) = start(&place, &format!("{SLOW}{after}"));
-    child.kill().unwrap();
-    child.wait().unwrap();
+    start_and_kill(&place, &format!("{SLOW}{after}"));
     place.write("q.yml", QUICK);
     place.run(&["run", "q.yml"]).ended(0);
     let told = place.run(&["explain", "1"]).ended(0).said("its `stead run` was killed");
@@ -335,9 +342,7 @@ fn what_a_killed_run_would_always_do_is_not_done_under_the_next() {
 #[test]
 fn who_asks_for_a_killed_run_hears_of_its_end() {
     let place = Place::empty();
-    let (mut child, _lines, _) = start_slow(&place);
-    child.kill().unwrap();
-    child.wait().unwrap();
+    start_and_kill(&place, SLOW);
     place.run(&["runs"]).ended(0).said("cancelled");
     place.run(&["watch", "1"]).ended(1).said("run-1: cancelled");
 }
