@@ -29,9 +29,14 @@ impl Submission {
         let (all, mut context) = (self.given_inputs(), serde_json::Map::new());
         for input in declared {
             let given = all.iter().find(|(name, _)| name.eq_ignore_ascii_case(&input.name));
-            // A form sends its empty fields, too.
-            let is_filled = |text: &&str| !text.is_empty() || input.kind == InputKind::String;
-            let given = given.map(|(_, text)| text.as_str()).filter(is_filled);
+            // A payload has the empty fields of a form, too. What a person says is meant.
+            let may_be_empty =
+                input.kind == InputKind::String || input.options.iter().any(String::is_empty);
+            let given = given
+                .filter(|(name, text)| {
+                    !text.is_empty() || may_be_empty || self.inputs.contains_key(*name)
+                })
+                .map(|(_, text)| text.as_str());
             let value = input_value(&self.file, input, given)?;
             // Only a caller's contexts tell what it is.
             if given.is_none()
@@ -122,6 +127,7 @@ mod tests {
             ("", "ci.yml: input `which` is required and was not given"),
             ("which=c", "ci.yml: input `which` is `c`, want one of a, b"),
             ("which=a fast=yes", "ci.yml: input `fast` is `yes`, want true or false"),
+            ("which=a fast=", "ci.yml: input `fast` is ``, want true or false"),
             ("which=a count=x", "ci.yml: input `count` is `x`, want a number"),
             (
                 "what=a",
