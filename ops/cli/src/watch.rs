@@ -62,7 +62,10 @@ pub fn ms_since(started: Instant) -> u64 {
 
 fn conclude_after(screen: &Screen, over: &Over, json: bool, wall_ms: u64) -> Result<(), Failure> {
     let summary = Summary::new(over.view.run(), over.view.jobs(), wall_ms);
-    screen.print(summary.text());
+    let text = summary.text();
+    let (first, rest) = text.split_once('\n').unwrap_or((&text, ""));
+    screen.prose(first);
+    screen.print(rest);
     if json {
         out::line(summary.with_artifacts(over.artifacts.clone(), &over.asked).json())?;
     }
