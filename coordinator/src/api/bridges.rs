@@ -12,7 +12,7 @@ use steading_proto::v1;
 use tonic::{Request, Response, Status};
 
 use super::agents::lease_stale;
-use super::status::invalid;
+use super::errors::invalid;
 use super::{Answer, convert};
 use crate::blocking::blocking;
 use crate::bridges::{Bridges, Link, Removal, Taken, Whose, check_key};

@@ -10,7 +10,7 @@ use steading_proto::forge::Url;
 use steading_proto::v1;
 use tonic::{Request, Response, Status};
 
-use super::status::invalid;
+use super::errors::invalid;
 use super::{Answer, convert};
 use crate::access::{self, Permit};
 use crate::auth::{self, secret_hash};

@@ -7,6 +7,7 @@ pub(crate) mod bridges;
 mod claims;
 pub(crate) mod cluster;
 mod convert;
+mod errors;
 pub(crate) mod events;
 pub(crate) mod explain;
 mod fleet;
@@ -19,7 +20,6 @@ pub(crate) mod promotion;
 mod read_log;
 mod saved;
 mod session;
-mod status;
 mod submit;
 mod watch;
 

@@ -9,7 +9,7 @@ use steading_proto::v1::vote_request::Word as Wire;
 use tonic::{Code, Request, Response, Status};
 
 use super::agents::lease_stale;
-use super::status::invalid;
+use super::errors::invalid;
 use super::{Answer, convert};
 use crate::promotion::signing::sha256;
 use crate::promotion::windows::Window;

@@ -4,8 +4,6 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::sync::OnceLock;
 
-use super::machine_id;
-
 /// Words of a step that asks which features the processor has.
 pub(super) const ASKS_FOR_FEATURES: [&str; 4] = ["native", "cpuinfo", "lscpu", "cpuid"];
 
@@ -62,6 +60,21 @@ fn features() -> BTreeSet<String> {
 fn level(features: &BTreeSet<String>) -> usize {
     let has = |level: &&&[&str]| level.iter().all(|feature| features.contains(*feature));
     1 + LEVELS.iter().take_while(has).count()
+}
+
+/// What tells this machine from others, for results that must not leave it.
+pub fn machine_id() -> String {
+    static ID: OnceLock<String> = OnceLock::new();
+    let read = || {
+        ["/etc/machine-id", "/var/lib/dbus/machine-id", "/proc/sys/kernel/random/boot_id"]
+            .iter()
+            .find_map(|path| {
+                let id = fs::read_to_string(path).ok()?.trim().to_owned();
+                (!id.is_empty()).then_some(id)
+            })
+            .unwrap_or_else(|| "unknown".to_owned())
+    };
+    ID.get_or_init(read).clone()
 }
 
 #[cfg(test)]

@@ -3,10 +3,12 @@
 use std::collections::{HashMap, HashSet};
 use std::fs::{self, File};
 use std::io;
-use std::path::Path;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
+use nix::unistd::geteuid;
 use steading_base::since_epoch;
 
 use super::walk::{Entry, Kind, Listing, Looked, Stat, path_below};
@@ -117,6 +119,24 @@ fn digest_at(dir: &Path, root: &Path, looked: &Looked, now: i64) -> Result<Sums,
         remember(write(dir, &sum, [&SUM_MAGIC[..], &stamp, &digest].concat()), &sum);
     }
     Ok(Sums { digest, stamp })
+}
+
+/// Where the memos of this machine's tools are: one place for all agents of a user, because
+/// gigabytes are read once for them. In the data folder where there is no such place of the
+/// user's alone.
+pub fn memo_dir(data_dir: &Path) -> PathBuf {
+    let named =
+        |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|dir| dir.is_absolute());
+    let caches = named("XDG_CACHE_HOME").or_else(|| named("HOME").map(|home| home.join(".cache")));
+    let dir = caches.map(|caches| caches.join("steading/fingerprints"));
+    let private = |dir: &PathBuf| {
+        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
+        let about = made.and_then(|()| fs::symlink_metadata(dir));
+        about.is_ok_and(|about| {
+            about.is_dir() && about.uid() == geteuid().as_raw() && about.mode() & 0o077 == 0
+        })
+    };
+    dir.filter(private).unwrap_or_else(|| data_dir.join("fingerprint"))
 }
 
 /// Whether a memo of this folder is in `dir`: else all of it has to be read.

@@ -28,14 +28,13 @@ use std::ffi::OsStr;
 use std::fs;
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
-use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use nix::sys::statvfs::{FsFlags, statvfs};
-use nix::unistd::geteuid;
 use parking_lot::Mutex;
 use steading_base::blocking;
 
@@ -45,8 +44,9 @@ pub(crate) use called::shell_scripts;
 use homes::{Home, Manager};
 use links::Links;
 pub(crate) use links::normal;
+pub use machine::machine_id;
 use memo::Hash;
-pub use memo::knows;
+pub use memo::{knows, memo_dir};
 use plan::Plan;
 use walk::{Kind, Looked, Stat};
 use watch::Watch;
@@ -425,39 +425,6 @@ fn covered(looked: &Looked) -> Arc<[(PathBuf, bool)]> {
         })
     });
     all.collect()
-}
-
-/// Where the memos of this machine's tools are: one place for all agents of a user, because
-/// gigabytes are read once for them. In the data folder where there is no such place of the
-/// user's alone.
-pub fn memo_dir(data_dir: &Path) -> PathBuf {
-    let named =
-        |name: &str| std::env::var_os(name).map(PathBuf::from).filter(|dir| dir.is_absolute());
-    let caches = named("XDG_CACHE_HOME").or_else(|| named("HOME").map(|home| home.join(".cache")));
-    let dir = caches.map(|caches| caches.join("steading/fingerprints"));
-    let private = |dir: &PathBuf| {
-        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
-        let about = made.and_then(|()| fs::symlink_metadata(dir));
-        about.is_ok_and(|about| {
-            about.is_dir() && about.uid() == geteuid().as_raw() && about.mode() & 0o077 == 0
-        })
-    };
-    dir.filter(private).unwrap_or_else(|| data_dir.join("fingerprint"))
-}
-
-/// What tells this machine from others, for results that must not leave it.
-pub fn machine_id() -> String {
-    static ID: OnceLock<String> = OnceLock::new();
-    let read = || {
-        ["/etc/machine-id", "/var/lib/dbus/machine-id", "/proc/sys/kernel/random/boot_id"]
-            .iter()
-            .find_map(|path| {
-                let id = fs::read_to_string(path).ok()?.trim().to_owned();
-                (!id.is_empty()).then_some(id)
-            })
-            .unwrap_or_else(|| "unknown".to_owned())
-    };
-    ID.get_or_init(read).clone()
 }
 
 #[cfg(test)]
