@@ -51,6 +51,10 @@ pub const FRAME_BYTES: usize = 1 << 20;
 /// Smallest segment, bytes: a first frame and some more.
 pub const SEGMENT_BYTES_MIN: u64 = 1 << 10;
 
+/// Most that a log's first segment has, bytes; each next one twice as much. A new coordinator writes it whole before
+/// it serves, and many never need more.
+const SEGMENT_BYTES_FIRST: u64 = 4 << 20;
+
 /// Why the log cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
@@ -87,13 +91,21 @@ pub enum WalError {
 pub struct WalOptions {
     pub dir: PathBuf,
     pub id: LogId,
-    /// Size of a segment file, bytes. A frame that does not fit makes a larger one.
+    /// Size that segment files grow to, bytes. A frame that does not fit makes a larger one.
     pub segment_bytes: u64,
     /// Payload of one frame before it is split, bytes.
     pub frame_bytes: usize,
     /// Whether the next segment is made ahead in a thread of its own. Not in the
     /// simulator, which has one thread.
     pub background: bool,
+}
+
+impl WalOptions {
+    /// Size of the segment with this number, from 1; bytes.
+    fn bytes_of(&self, number: u64) -> u64 {
+        let grown = SEGMENT_BYTES_FIRST << number.saturating_sub(1).min(32);
+        self.segment_bytes.min(grown).max(SEGMENT_BYTES_MIN)
+    }
 }
 
 /// The log, open for appending.
@@ -133,7 +145,7 @@ impl Wal {
         promise: Promise,
     ) -> Result<Self, WalError> {
         vfs.create_dir(&options.dir).map_err(io_error("make", &options.dir))?;
-        let size = options.segment_bytes.max(SEGMENT_BYTES_MIN);
+        let size = options.bytes_of(1);
         let file = segment::prepare(&*vfs, &options.dir, 1, size)?;
         let mut wal = Self {
             vfs,
@@ -289,7 +301,7 @@ impl Wal {
         let (file, size) = match std::mem::take(&mut self.next).finish()? {
             Some((file, size)) if size >= want => (file, size),
             _ => {
-                let size = self.options.segment_bytes.max(want);
+                let size = self.options.bytes_of(number).max(want);
                 (segment::prepare(&*self.vfs, &self.options.dir, number, size)?, size)
             }
         };

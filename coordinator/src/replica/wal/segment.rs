@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 
 use super::super::vfs::{Vfs, VfsFile};
-use super::{SEGMENT_BYTES_MIN, WalError, WalOptions, io_error};
+use super::{WalError, WalOptions, io_error};
 
 /// How much is zeroed with one write, bytes.
 const ZERO_WRITE_BYTES: usize = 1 << 20;
@@ -37,7 +37,7 @@ impl Next {
         options: &WalOptions,
         number: u64,
     ) -> Result<Self, WalError> {
-        let size = options.segment_bytes.max(SEGMENT_BYTES_MIN);
+        let size = options.bytes_of(number);
         if options.background {
             let (vfs, dir) = (Arc::clone(vfs), options.dir.clone());
             let make = move || Ok((prepare(&*vfs, &dir, number, size)?, size));

@@ -192,6 +192,19 @@ fn zeros_in_a_large_segment_hide_neither_entries_nor_damage() {
     assert!(matches!(open(), Err(WalError::Damaged { .. })));
 }
 
+#[test]
+fn a_new_log_is_small_and_its_segments_grow() {
+    let (fs, options) = (SimFs::new(), WalOptions { segment_bytes: 10 << 20, ..options() });
+    let (base, promise) = Default::default();
+    let mut wal = Wal::create(Arc::new(fs.clone()), options.clone(), base, promise).unwrap();
+    let written = Vec::from_iter((1..=26).map(|index| entry(index, 1, &vec![1; 500_000])));
+    written.chunks(1).for_each(|one| wal.append(one, true).unwrap());
+    drop(wal);
+    let sizes = [1, 2, 3].map(|number| fs.open(&segment(number)).unwrap().size().unwrap() >> 20);
+    assert_eq!(sizes, [4, 8, 10]);
+    assert!(Wal::open(Arc::new(fs), options).unwrap().1.entries == written);
+}
+
 fn create(fs: &SimFs) -> Wal {
     Wal::create(Arc::new(fs.clone()), options(), Position::default(), Promise::default()).unwrap()
 }
