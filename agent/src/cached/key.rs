@@ -15,6 +15,7 @@ use steading_cas::Store;
 use steading_cas::tree::{self, CaptureOptions, Entry, Folder, Modes, Patterns, Refuse, Times};
 use steading_model::Digest;
 use steading_proto::{reapi, reapi_digest};
+use tokio_util::sync::CancellationToken;
 
 use super::action::{command, digest, input_root, path_node, script_name};
 use super::around::{Around, TEMPORARY, around};
@@ -92,6 +93,7 @@ pub(super) fn key(
     platform: &Platform,
     store: &Store,
     isolation: &Isolation,
+    cancel: &CancellationToken,
 ) -> Result<Key, CachedError> {
     check_working_directory(request)?;
     let search = request.secrets.search();
@@ -158,7 +160,7 @@ pub(super) fn key(
         all_around = found;
     }
     words.extend(all_around.iter().flat_map(|it| it.asked.iter().cloned()));
-    let tools = platform.tools(&tool_query(request, &words, &path))?;
+    let tools = platform.tools(&tool_query(request, &words, &path, cancel))?;
     let env = variables.settle(request, &tools, &all_said, &words);
     if request.spec.whole {
         let shown = shown(&tools, &tools_of_job);
@@ -274,7 +276,9 @@ impl Key {
         request: &Request,
         platform: &Platform,
     ) -> Result<bool, CachedError> {
-        let query = tool_query(request, &self.words, &self.path);
+        // Its command has run, and must not pass for one that was cancelled before.
+        let never = CancellationToken::new();
+        let query = tool_query(request, &self.words, &self.path, &never);
         Ok(platform.is_as_before(&query, &self.tools)?)
     }
 }
@@ -283,6 +287,7 @@ fn tool_query<'a>(
     request: &'a Request,
     words: &'a BTreeSet<String>,
     path: &'a JobPath,
+    cancel: &'a CancellationToken,
 ) -> ToolQuery<'a> {
     ToolQuery {
         words,
@@ -292,6 +297,7 @@ fn tool_query<'a>(
         python: request.env.get("PYENV_VERSION").map(String::as_str),
         workspace: &request.workspace,
         working_directory: &request.working_directory,
+        cancel,
     }
 }
 

@@ -106,7 +106,7 @@ async fn run_in_scratch(
     let begin = move || {
         let has_network = asked.spec.network_max_age_s.is_some();
         let support = isolation::support(&program, &platform, &scratch);
-        let key = key(&asked, &platform, &store, &Isolation::of(&support))?;
+        let key = key(&asked, &platform, &store, &Isolation::of(&support), &ended)?;
         let served = (asked.spec.whole && !has_network)
             .then(|| servers::served(supervisor, &key.words))
             .flatten();

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 use std::ops::Bound::{Included, Unbounded};
 use std::path::PathBuf;
 
+use tokio_util::sync::CancellationToken;
+
 use super::machine::{ASKS_FOR_FEATURES, ASKS_FOR_KERNEL};
 use crate::cached::path::Place;
 use crate::workspace::Workspace;
@@ -21,6 +23,8 @@ pub struct ToolQuery<'a> {
     pub python: Option<&'a str>,
     pub workspace: &'a Workspace,
     pub working_directory: &'a str,
+    /// Ends the reading of tools, which may take minutes. What was read is remembered.
+    pub cancel: &'a CancellationToken,
 }
 
 /// A query that was about the machine alone: it named no tools, and opened no home.
@@ -92,9 +96,19 @@ mod tests {
         let workspace = &Workspace::create(dir.path().join("0"), None).unwrap();
         let said = ["echo 1", "echo 2", "gen3", "gen3 other", "fancy", "uname", "cc native"];
         let said = said.map(|it| BTreeSet::from_iter(it.split(' ').map(str::to_owned)));
+        let cancel = &CancellationToken::new();
         let queries = said.each_ref().map(|words| {
             let (tools, linked, python, working_directory) = (&[][..], &[][..], None, "");
-            ToolQuery { words, tools, path: &path, linked, python, workspace, working_directory }
+            ToolQuery {
+                words,
+                tools,
+                path: &path,
+                linked,
+                python,
+                workspace,
+                working_directory,
+                cancel,
+            }
         });
         let plan = |query| Plan::new(query, &BTreeMap::new(), &mut Links::default()).unwrap();
         let answer =

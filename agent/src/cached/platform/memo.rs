@@ -10,6 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use nix::unistd::geteuid;
 use steading_base::since_epoch;
+use tokio_util::sync::CancellationToken;
 
 use super::walk::{Entry, Kind, Listing, Looked, Stat, path_below};
 use super::{PlatformError, machine_id};
@@ -29,7 +30,7 @@ const THREADS_MAX: usize = 4;
 
 /// Longest that another reader is waited for, and how often it is looked at.
 const LOCK_WAIT: Duration = Duration::from_secs(60);
-const LOCK_POLL: Duration = Duration::from_millis(20);
+pub(super) const LOCK_POLL: Duration = Duration::from_millis(20);
 
 /// How long a memo is kept that is not written anew, and how many of a folder: a month of a
 /// machine whose tools do not change, and all that its jobs may have.
@@ -60,11 +61,22 @@ pub(super) struct Sums {
 }
 
 /// The digest of what was found below `root`. `dir` holds the memos.
-pub(super) fn digest(dir: &Path, root: &Path, looked: &Looked) -> Result<Sums, PlatformError> {
-    digest_at(dir, root, looked, now_ns())
+pub(super) fn digest(
+    dir: &Path,
+    root: &Path,
+    looked: &Looked,
+    cancel: &CancellationToken,
+) -> Result<Sums, PlatformError> {
+    digest_at(dir, root, looked, cancel, now_ns())
 }
 
-fn digest_at(dir: &Path, root: &Path, looked: &Looked, now: i64) -> Result<Sums, PlatformError> {
+fn digest_at(
+    dir: &Path,
+    root: &Path,
+    looked: &Looked,
+    cancel: &CancellationToken,
+    now: i64,
+) -> Result<Sums, PlatformError> {
     let listings = &looked.listings;
     let stamp = combine(listings, |_, entry, out| stand_for(entry.stat, out));
     let name = memo_name(root);
@@ -73,7 +85,7 @@ fn digest_at(dir: &Path, root: &Path, looked: &Looked, now: i64) -> Result<Sums,
         return Ok(Sums { digest, stamp });
     }
     // Whoever else reads the same leaves what it found.
-    let _reading = lock(dir, &file.with_extension("lock"));
+    let _reading = lock(dir, &file.with_extension("lock"), cancel);
     if let Some(digest) = load_sum(&sum, &stamp) {
         return Ok(Sums { digest, stamp });
     }
@@ -93,7 +105,9 @@ fn digest_at(dir: &Path, root: &Path, looked: &Looked, now: i64) -> Result<Sums,
         }
     }
     let mut exchanged = HashSet::new();
-    for (spot, Content { hash, is_as_found }) in read(root, listings, &unknown)? {
+    let read = read(root, listings, &unknown, cancel)?;
+    let is_whole = read.len() == unknown.len();
+    for (spot, Content { hash, is_as_found }) in read {
         hashes.insert(spot, hash);
         exchanged.extend((!is_as_found).then_some(spot));
     }
@@ -103,6 +117,13 @@ fn digest_at(dir: &Path, root: &Path, looked: &Looked, now: i64) -> Result<Sums,
             && looked.believable.get(device) == Some(&true)
             && !exchanged.contains(&spot)
     };
+    if !unknown.is_empty() || known.len() != hashes.len() {
+        let saved = save(dir, &file, listings, &hashes, &settled);
+        remember(saved, &file);
+    }
+    if !is_whole {
+        return Err(PlatformError::Cancelled);
+    }
     let digest = combine(listings, |place, entry, out| match entry.kind {
         Kind::File => out.extend_from_slice(&hashes[&place]),
         Kind::Sealed => {
@@ -111,10 +132,6 @@ fn digest_at(dir: &Path, root: &Path, looked: &Looked, now: i64) -> Result<Sums,
         }
         _ => (),
     });
-    if !unknown.is_empty() || known.len() != hashes.len() {
-        let saved = save(dir, &file, listings, &hashes, &settled);
-        remember(saved, &file);
-    }
     if hashes.keys().copied().all(settled) {
         remember(write(dir, &sum, [&SUM_MAGIC[..], &stamp, &digest].concat()), &sum);
     }
@@ -170,12 +187,12 @@ fn stand_for(stat: Stat, out: &mut Vec<u8>) {
 }
 
 /// Waits for another reader of the same, for a while: without the lock only time is lost.
-fn lock(dir: &Path, file: &Path) -> Option<File> {
+fn lock(dir: &Path, file: &Path, cancel: &CancellationToken) -> Option<File> {
     let until = Instant::now() + LOCK_WAIT;
     fs::create_dir_all(dir).ok()?;
     let file = File::options().create(true).truncate(false).write(true).open(file).ok()?;
     while let Err(fs::TryLockError::WouldBlock) = file.try_lock() {
-        if Instant::now() >= until {
+        if Instant::now() >= until || cancel.is_cancelled() {
             return None;
         }
         std::thread::park_timeout(LOCK_POLL);
@@ -198,11 +215,12 @@ struct Content {
     is_as_found: bool,
 }
 
-/// Content of files, by their places.
+/// Content of files, by their places; of some only, where it is cancelled.
 fn read(
     root: &Path,
     listings: &[Listing],
     unknown: &[Spot],
+    cancel: &CancellationToken,
 ) -> Result<Vec<(Spot, Content)>, PlatformError> {
     let next = AtomicUsize::new(0);
     let work = || {
@@ -215,7 +233,7 @@ fn read(
                 let path = path_below(root, &listing.folder, name);
                 done.push(((folder, index), content(&path, *stat)?));
             }
-            if from >= unknown.len() {
+            if from >= unknown.len() || cancel.is_cancelled() {
                 return Ok(done);
             }
         }

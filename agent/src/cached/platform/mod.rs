@@ -35,8 +35,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use nix::sys::statvfs::{FsFlags, statvfs};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, MutexGuard};
 use steading_base::blocking;
+use tokio_util::sync::CancellationToken;
 
 use asked::Asked;
 pub use asked::ToolQuery;
@@ -113,6 +114,8 @@ pub enum PlatformError {
         "`{0}` in `cache.tools` is neither an absolute path without `..` nor rustup, pyenv or nvm"
     )]
     Tool(String),
+    #[error("it was cancelled while this machine's tools were read")]
+    Cancelled,
 }
 
 impl PlatformError {
@@ -286,10 +289,11 @@ impl Platform {
     pub(crate) async fn read_ahead(&self) {
         let (dir, root) = (self.dir.clone(), Path::new(SYSTEM));
         if !self.has_read_ahead.swap(true, Ordering::Relaxed) && !knows(&dir, root) {
-            let reads = Arc::clone(&self.reads_ahead);
+            let (reads, cancel) = (Arc::clone(&self.reads_ahead), CancellationToken::new());
+            let _ends_with_the_job = cancel.clone().drop_guard();
             let read = move || {
                 let _reads = reads.lock();
-                memo::digest(&dir, root, &walk::look(root, None)?)
+                memo::digest(&dir, root, &walk::look(root, None)?, &cancel)
             };
             let _ = blocking(read).await;
         }
@@ -324,7 +328,7 @@ impl Platform {
         query: &ToolQuery<'_>,
         trust_unwatched: Duration,
     ) -> Result<Arc<Toolset>, PlatformError> {
-        let mut known = self.known.lock();
+        let mut known = unless_cancelled(&self.known, query.cancel)?;
         if self.is_doubted.swap(false, Ordering::SeqCst) {
             known.seen.clear();
             // Otherwise the kernel tells.
@@ -364,7 +368,7 @@ impl Platform {
                 Some((_, root)) => root.clone(),
                 None => {
                     let before = Instant::now();
-                    let root = self.look_at(&bind.source)?;
+                    let root = self.look_at(&bind.source, query.cancel)?;
                     // The kernel tells of changes since before the look.
                     let at = if self.watch.is_complete() { Instant::now() } else { before };
                     known.roots.insert(bind.source.clone(), (at, root.clone()));
@@ -400,14 +404,28 @@ impl Platform {
         Ok(seen)
     }
 
-    fn look_at(&self, path: &Path) -> Result<Root, PlatformError> {
-        drop(self.reads_ahead.lock());
+    fn look_at(&self, path: &Path, cancel: &CancellationToken) -> Result<Root, PlatformError> {
+        drop(unless_cancelled(&self.reads_ahead, cancel)?);
         let inode = inode_of(path);
         let mut looked = walk::look(path, Some(&self.watch))?;
         let linked = std::mem::take(&mut looked.linked);
         let linked = (linked.len() <= LINKED_MAX).then(|| linked.into());
-        let sums = memo::digest(&self.dir, path, &looked)?;
+        let sums = memo::digest(&self.dir, path, &looked, cancel)?;
         Ok(Root { sums, covered: covered(&looked), linked, inode })
+    }
+}
+
+/// Waits for whoever reads tools.
+fn unless_cancelled<'a, T>(
+    lock: &'a Mutex<T>,
+    cancel: &CancellationToken,
+) -> Result<MutexGuard<'a, T>, PlatformError> {
+    loop {
+        match lock.try_lock_for(memo::LOCK_POLL) {
+            Some(held) => return Ok(held),
+            None if cancel.is_cancelled() => return Err(PlatformError::Cancelled),
+            None => (),
+        }
     }
 }
 

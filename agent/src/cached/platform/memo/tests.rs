@@ -47,7 +47,7 @@ fn a_program_that_this_agent_cannot_read_counts_by_its_own_times_alone() {
         let mut looked = look(tools.path(), None).unwrap();
         let all = looked.listings.iter_mut().flat_map(|listing| &mut listing.entries);
         all.filter(|entry| entry.name == b"cc").for_each(|entry| entry.kind = Kind::Sealed);
-        digest(memos.path(), tools.path(), &looked).unwrap().digest
+        digest(memos.path(), tools.path(), &looked, &CancellationToken::new()).unwrap().digest
     };
     let before = of();
     fs::write(tools.path().join("lib/libc"), "libc").unwrap();
@@ -113,11 +113,32 @@ fn what_stood_in_a_folders_place_while_it_was_read_is_not_remembered() {
         fs::rename(&folder, &aside).unwrap();
         fs::create_dir(&folder).unwrap();
         stands_there.inspect(|text| fs::write(folder.join("c"), text).unwrap());
-        digest_at(memos.path(), tools.path(), &looked, now_ns() + RACY_NS).unwrap();
+        digest_at(
+            memos.path(),
+            tools.path(),
+            &looked,
+            &CancellationToken::new(),
+            now_ns() + RACY_NS,
+        )
+        .unwrap();
         fs::remove_dir_all(&folder).unwrap();
         fs::rename(&aside, &folder).unwrap();
         assert_eq!(of(&memos, &tools), of(&no_memos, &tools), "{stands_there:?}");
     }
+}
+
+#[test]
+fn a_reading_that_is_cancelled_gives_no_digest_and_is_not_lost() {
+    let ((memos, tools), (no_memos, _)) = (tools(), tools());
+    let many = 2 * THREADS_MAX * TAKE_FILES;
+    (0..many).for_each(|number| fs::write(tools.path().join(format!("lib/{number}")), "").unwrap());
+    let (looked, cancel) = (look(tools.path(), None).unwrap(), CancellationToken::new());
+    cancel.cancel();
+    let cancelled = digest_at(memos.path(), tools.path(), &looked, &cancel, now_ns() + RACY_NS);
+    assert!(matches!(cancelled, Err(PlatformError::Cancelled)), "{cancelled:?}");
+    let known = load(&memos.path().join(memo_name(tools.path()))).unwrap().len();
+    assert!((TAKE_FILES..many).contains(&known), "{known}");
+    assert_eq!(of(&memos, &tools), of(&no_memos, &tools));
 }
 
 #[test]
@@ -156,7 +177,8 @@ fn what_is_not_there_has_a_digest_too() {
     let memos = tempfile::tempdir().unwrap();
     let missing = memos.path().join("none");
     let looked = look(&missing, None).unwrap();
-    assert_eq!(digest(memos.path(), &missing, &looked).unwrap().digest, combine(&[], |_, _, _| ()));
+    let sums = digest(memos.path(), &missing, &looked, &CancellationToken::new()).unwrap();
+    assert_eq!(sums.digest, combine(&[], |_, _, _| ()));
 }
 
 fn files(looked: &Looked) -> impl Iterator<Item = Spot> {
@@ -183,7 +205,7 @@ fn tools() -> (tempfile::TempDir, tempfile::TempDir) {
 
 fn of(memos: &tempfile::TempDir, tools: &tempfile::TempDir) -> Hash {
     let looked = look(tools.path(), None).unwrap();
-    digest(memos.path(), tools.path(), &looked).unwrap().digest
+    digest(memos.path(), tools.path(), &looked, &CancellationToken::new()).unwrap().digest
 }
 
 fn mode(path: &Path, mode: u32) {
