@@ -38,6 +38,8 @@ pub struct Leftovers {
     pub named: Vec<String>,
     /// They go on: the supervisor may not kill them, or they hang in the kernel.
     pub stay: Vec<String>,
+    /// The supervisor has another priority, other limits or processors than it began with, and would pass them on.
+    pub changed: bool,
 }
 
 /// How a process ended.

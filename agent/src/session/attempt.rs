@@ -440,6 +440,8 @@ async fn end_processes(agent: &Agent, place: &mut Place<'_>, logs: &JobLogs) -> 
         );
         told.push_str(&format!("##[warning]these processes cannot be ended, and go on: {stay}\n"));
         place.spoil();
+    }
+    if left.changed || !left.stay.is_empty() {
         place.discard().await;
     }
     logs.append(JOB_LOG_STREAM, told.as_bytes());

@@ -20,7 +20,7 @@ use steading_model::limits::FROZEN_MS_MAX;
 use super::end::Reaper;
 use super::frames::{FrameBuffer, Line, NotStarted, OUTPUT_FRAME_BYTES_MAX, Order, Report};
 use super::running::Running;
-use super::start::{OOM_SCORE_FILE, Options, settle};
+use super::start::{Inherited, OOM_SCORE_FILE, Options, settle};
 use super::system::{Piece, read_some, reap_one, set_nonblocking, spawn};
 use super::tree::{descendants, signal_all, stop_all};
 use crate::clock::boottime_ms;
@@ -84,6 +84,8 @@ struct Host {
     processes: Option<u64>,
     namespaces: Namespaces,
     reaper: Reaper,
+    /// As it was at the start.
+    inherited: Inherited,
 }
 
 impl Host {
@@ -113,6 +115,7 @@ impl Host {
             processes: options.processes,
             namespaces: Namespaces::default(),
             reaper: Reaper::new(options.user),
+            inherited: Inherited::now(),
         })
     }
 
@@ -233,6 +236,7 @@ impl Host {
             }
             Order::EndJob => {
                 let left = self.end_everything();
+                let left = Leftovers { changed: Inherited::now() != self.inherited, ..left };
                 self.namespaces.leave()?;
                 self.hurry = false;
                 self.deadline_ms = None;

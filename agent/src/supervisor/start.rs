@@ -8,9 +8,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use nix::sched::{CpuSet, sched_getaffinity};
 use nix::sys::personality::{self, Persona};
 use nix::sys::prctl;
+use nix::sys::resource::{Resource, getrlimit};
 use nix::sys::stat::{Mode, umask};
+use nix::unistd::Pid;
 use signal_hook::consts::{FORBIDDEN, SIGCHLD};
 
 use super::system::limit;
@@ -24,6 +27,19 @@ const UMASK: u32 = 0o022;
 /// included, but for two that the C library keeps to itself.
 const INHERITED: [RangeInclusive<i32>; 2] = [1..=31, 34..=64];
 
+/// Those that a build may meet.
+const LIMITS: [Resource; 9] = [
+    Resource::RLIMIT_AS,
+    Resource::RLIMIT_CORE,
+    Resource::RLIMIT_CPU,
+    Resource::RLIMIT_DATA,
+    Resource::RLIMIT_FSIZE,
+    Resource::RLIMIT_MEMLOCK,
+    Resource::RLIMIT_NOFILE,
+    Resource::RLIMIT_NPROC,
+    Resource::RLIMIT_STACK,
+];
+
 /// What the agent wants of a supervisor from the beginning.
 #[derive(Debug, Default)]
 pub(super) struct Options {
@@ -35,6 +51,25 @@ pub(super) struct Options {
     pub(super) processes: Option<u64>,
     /// The user that nobody but its processes runs as.
     pub(super) user: Option<u32>,
+}
+
+/// What every process gets from its supervisor, and a job of the same user can change there, as by
+/// `prlimit --pid $PPID`, `renice` or `taskset`.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Inherited {
+    priority: Option<i32>,
+    processors: Option<CpuSet>,
+    limits: [Option<(u64, u64)>; LIMITS.len()],
+}
+
+impl Inherited {
+    pub(super) fn now() -> Self {
+        Self {
+            priority: rustix::process::getpriority_process(None).ok(),
+            processors: sched_getaffinity(Pid::this()).ok(),
+            limits: LIMITS.map(|limit| getrlimit(limit).ok()),
+        }
+    }
 }
 
 /// Makes this process a supervisor. Returns what is readable once a child has ended, and its own
