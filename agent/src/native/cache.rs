@@ -5,6 +5,7 @@ use std::env;
 use std::path::PathBuf;
 
 use sha2::{Digest as _, Sha256};
+use steading_pipeline::CacheMode;
 
 use super::places::Places;
 use super::service::{Refused, Service};
@@ -47,6 +48,7 @@ pub(super) fn restore(saves: bool) -> Result<(), String> {
             return Err(format!("no cache is found for `{key}`, and `fail-on-cache-miss` is set"));
         }
         line(&format!("Cache not found for input keys: {}", keys.join(", ")));
+        line(&format!("[steading] {}", where_it_looked(|name| env::var(name).unwrap_or_default())));
         return Ok(());
     };
     keep(MATCHED, "cache-matched-key", &found)?;
@@ -54,6 +56,20 @@ pub(super) fn restore(saves: bool) -> Result<(), String> {
     let done = if only_look { "found and can be restored" } else { "restored" };
     line(&format!("Cache {done} from key: {found}"));
     Ok(())
+}
+
+/// Why a key may be missed that somebody saved.
+fn where_it_looked(variable: impl Fn(&str) -> String) -> String {
+    let mode = variable("ACTIONS_CACHE_MODE");
+    if CacheMode::ALL.iter().any(|it| it.as_str() == mode && !it.reads()) {
+        return format!("nothing was looked for: the workflow's `cache-mode` is `{mode}`");
+    }
+    let refs = ["GITHUB_REF", "GITHUB_BASE_REF"].map(variable);
+    let refs: String =
+        refs.iter().filter(|it| !it.is_empty()).map(|it| format!("`{it}` or ")).collect();
+    format!(
+        "only that is found which runs of {refs}the default branch saved with the very same `path`"
+    )
 }
 
 /// The key of the entry, whose files are there now.
@@ -149,6 +165,26 @@ mod tests {
         let places = Places::new(WORKSPACE.into(), [None, None, None]);
         let version = version(&["d".to_owned()], &places);
         assert!(version.starts_with("27f8be18") && version.ends_with("f5ca"), "{version}");
+    }
+
+    #[test]
+    fn a_miss_says_where_it_looked() {
+        for (mode, base, want) in [
+            ("write", "", "runs of `refs/pull/7/merge` or the default branch saved"),
+            ("read", "next", "runs of `refs/pull/7/merge` or `next` or the default branch saved"),
+            (
+                "write-only",
+                "",
+                "nothing was looked for: the workflow's `cache-mode` is `write-only`",
+            ),
+        ] {
+            let said = where_it_looked(|name| match name {
+                "ACTIONS_CACHE_MODE" => mode.to_owned(),
+                "GITHUB_BASE_REF" => base.to_owned(),
+                _ => "refs/pull/7/merge".to_owned(),
+            });
+            assert!(said.contains(want), "{said}");
+        }
     }
 
     #[test]

@@ -104,7 +104,7 @@ pub enum CacheMode {
 }
 
 impl CacheMode {
-    pub(crate) const ALL: [Self; 4] = [Self::Read, Self::Write, Self::WriteOnly, Self::None];
+    pub const ALL: [Self; 4] = [Self::Read, Self::Write, Self::WriteOnly, Self::None];
 
     pub const fn as_str(self) -> &'static str {
         match self {
