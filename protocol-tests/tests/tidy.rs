@@ -93,6 +93,34 @@ fn every_dependency_has_its_line_of_reason() {
 }
 
 #[test]
+fn the_map_names_what_is_there_and_each_folder() {
+    let text = read(&root().join("ARCHITECTURE.md"));
+    let map =
+        text.split("\n## ").find(|part| part.starts_with("Code map")).expect("there is a map");
+    let mut named = 0;
+    for part in map.split("\n### `").skip(1) {
+        let (folder, part) = part.split_once('`').expect("a heading names a folder");
+        let quoted = part.split('`').skip(1).step_by(2);
+        let is_path = |it: &&str| ["/", ".rs", ".md"].iter().any(|end| it.ends_with(end));
+        let paths = Vec::from_iter(quoted.filter(is_path));
+        for path in &paths {
+            assert!(root().join(folder).join(path).exists(), "the map has `{path}` in `{folder}`");
+        }
+        named += paths.len();
+        // A folder with a file of its name beside it is a part of that.
+        let inside = std::fs::read_dir(root().join(folder)).expect("it is there").flatten();
+        for module in inside.filter(|it| it.path().join("mod.rs").exists()) {
+            let name = format!("{}/", module.file_name().display());
+            assert!(
+                name == "tests/" || paths.contains(&&*name),
+                "the map lacks `{name}` in `{folder}`"
+            );
+        }
+    }
+    assert!(named > 100, "only {named} paths were found in the map");
+}
+
+#[test]
 fn no_source_file_outgrows_its_noun() {
     let sources = sources();
     assert!(sources.len() > 100, "only {} source files were found", sources.len());
