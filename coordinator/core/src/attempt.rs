@@ -7,7 +7,7 @@ use steading_model::limits::head;
 use steading_model::{Digest, JobId, Work};
 
 use crate::effect::Rejection;
-use crate::level::LEVEL_SECOND;
+use crate::level::{LEVEL_SECOND, LEVEL_SIXTH};
 use crate::limits::ATTEMPTS_KEPT_MAX;
 use crate::proposal::{Lease, Outcome};
 use crate::rows::{EndedAttempt, Job, StaleResults};
@@ -52,13 +52,14 @@ impl State {
     pub(crate) fn remember_attempt(&mut self, turn: &Turn, id: JobId, outcome: Option<&Outcome>) {
         let Some(job) = self.job(id) else { return };
         let number = u64::from(job.attempts);
+        let is_retried = job.outcome().is_some() && self.is_at(LEVEL_SIXTH);
         let row = EndedAttempt {
             agent: job.agent,
             class: outcome.and_then(|outcome| outcome.class),
             message: outcome
                 .map_or_else(String::new, |o| head(&o.message, MESSAGE_BYTES_MAX).to_owned()),
             started: job.started,
-            ended: turn.now,
+            ended: if is_retried { job.finished } else { turn.now },
             result: outcome.and_then(|outcome| outcome.result).filter(|_| self.is_at(LEVEL_SECOND)),
         };
         self.attempts.put(&(id, number), row);

@@ -42,8 +42,8 @@ pub use pipeline::{
     Need, Node, Pipeline, RunsOn, Strategy, Trigger,
 };
 pub use plan::{
-    Alone, Deploys, Group, NO_LEG, Plan, PlannedJob, RunName, Site, Submission, Verdict,
-    dependencies, plan, run_group,
+    Alone, Deploys, Group, IF_IS_FALSE, NO_LEG, Plan, PlannedJob, RunName, Site, Submission,
+    Verdict, dependencies, plan, run_group,
 };
 pub use rights::{CacheMode, Level, Permissions};
 pub use stored::{StoredSpec, StoredSpecError};

@@ -205,7 +205,7 @@ fn play(dice: &mut Dice) -> bool {
                     stored.spec().expect("a spec is read as it was written");
                     [Conclusion::Success, Conclusion::Failure, Conclusion::Cancelled][dice.below(3)]
                 }
-                Verdict::Skip | Verdict::LeaveOut(_) => Conclusion::Skipped,
+                Verdict::Skip(_) | Verdict::LeaveOut(_) => Conclusion::Skipped,
                 Verdict::Fail(_) => Conclusion::Failure,
             };
             let output = ["", "{\"n\":[1,2]}", "{\"include\":[{\"a\":1}]}", "[]"][dice.below(4)];

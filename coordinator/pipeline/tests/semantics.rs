@@ -33,7 +33,7 @@ jobs:
     steps: []
 ",
     );
-    let jobs = plan.jobs.iter().map(|job| (&*job.name, matches!(job.verdict, Verdict::Skip)));
+    let jobs = plan.jobs.iter().map(|job| (&*job.name, matches!(job.verdict, Verdict::Skip(_))));
     assert_eq!(jobs.collect::<Vec<_>>(), [("a", true)]);
 }
 

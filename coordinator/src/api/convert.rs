@@ -80,7 +80,8 @@ pub(super) fn job(state: &State, job: &Job, progress: &Progress) -> v1::Job {
     let class = outcome.and_then(|outcome| outcome.class);
     let counts = outcome.map_or_else(StepCounts::default, |outcome| outcome.counts);
     let result = outcome.and_then(|outcome| outcome.result);
-    let last = job.is_queued().then(|| state.earlier_attempts(job.id).last()).flatten();
+    let is_again = job.is_queued() || job.attempts > 1;
+    let last = is_again.then(|| state.earlier_attempts(job.id).last()).flatten();
     v1::Job {
         job_id: job.id.counter(),
         key: job.definition.key.clone(),
@@ -102,7 +103,13 @@ pub(super) fn job(state: &State, job: &Job, progress: &Progress) -> v1::Job {
         continue_on_error: job.definition.continue_on_error,
         labels: if job.is_queued() { job.definition.labels.clone() } else { Vec::new() },
         waiting: String::new(),
-        requeued: last.map_or_else(String::new, |(_, ended)| ended.message.clone()),
+        requeued: last.map_or_else(String::new, |(_, ended)| {
+            match (&*ended.message, ended.class) {
+                ("", None) => "its agent gave it back".to_owned(),
+                ("", Some(class)) => class.to_string(),
+                (message, _) => message.to_owned(),
+            }
+        }),
         steps: job.lease().map_or_else(Vec::new, |lease| progress.of(job.run, lease)),
     }
 }

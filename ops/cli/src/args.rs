@@ -303,7 +303,7 @@ impl Farm {
 
 #[derive(Args, Debug)]
 pub struct Lint {
-    /// Pipelines, and folders that have some; by default all that are found here
+    /// Pipelines, `action.yml` files, and folders that have some; by default all that are found here
     #[arg(value_name = "FILE|DIR")]
     pub files: Vec<PathBuf>,
     /// How it is told: for people, for programs, or for what shows results of scanners

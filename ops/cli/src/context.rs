@@ -115,7 +115,7 @@ pub fn require(farm: &args::Farm) -> Result<Named, Failure> {
 pub fn of_login() -> Result<Option<Named>, Failure> {
     let context = default_path().filter(|path| path.exists());
     let said = |path: PathBuf| {
-        let arguments = format!(" --context {}", crate::follow::quoted(&path.to_string_lossy()));
+        let arguments = format!(" --context {}", crate::text::quoted(&path.to_string_lossy()));
         Said { coordinator: None, context: Some(path), arguments }
     };
     context.map(|path| named(said(path))).transpose()
@@ -143,7 +143,7 @@ pub fn load(path: &Path) -> Result<Coordinators, Failure> {
 /// those of a context, of which then only the certificate counts.
 fn said(farm: &args::Farm, variable: impl Fn(&str) -> Option<String>) -> Option<Said> {
     let environment = || variable(CONTEXT).map(PathBuf::from);
-    let quoted = |path: &Path| crate::follow::quoted(&path.to_string_lossy());
+    let quoted = |path: &Path| crate::text::quoted(&path.to_string_lossy());
     let (coordinator, context, arguments) = match (&farm.coordinator, &farm.context) {
         (Some(coordinator), Some(context)) => {
             let arguments = format!(" --coordinator {coordinator} --context {}", quoted(context));
@@ -194,7 +194,7 @@ fn named(said: Said) -> Result<Named, Failure> {
                 return Ok(Named { coordinators, name, arguments: said.arguments });
             }
             return Err(Failure::usage(format!(
-                "`{name}` wants to know who asks\n  hint: `stead login` there, or name a context with an `identity` by \
+                "you have no certificate for `{name}`\n  hint: `stead login` there, or name a context with an `identity` by \
                  --context or {CONTEXT}; in another CI system, set {PIN}"
             )));
         }

@@ -38,55 +38,57 @@ pub fn render(diagnostic: &Diagnostic, text: &[u8]) -> String {
     out
 }
 
-/// What is to say of a pipeline that was parsed so, each with the text that it is about, and
-/// whether it can run.
-pub fn of<'a>(
-    parsed: &Result<Parsed, Vec<Diagnostic>>,
-    found: &Found,
-    pipeline: &'a [u8],
-    overlay: Option<&'a [u8]>,
-    called: &'a Called,
-) -> (Vec<(Diagnostic, &'a [u8])>, bool) {
-    let (diagnostics, good) = match parsed {
-        Ok(parsed) => (&parsed.warnings, true),
-        Err(diagnostics) => (diagnostics, false),
-    };
-    let with_text = |mut one: Diagnostic| {
-        if one.file == found.name {
-            one.file.clone_from(&found.shown);
-            return (one, pipeline);
-        }
-        let text = called.get(&one.file).map(String::as_bytes);
-        let text = text.or(overlay).unwrap_or_default();
-        (one, text)
-    };
-    (diagnostics.iter().cloned().map(with_text).collect(), good)
+/// A file that was checked, with all texts that may be spoken of.
+#[derive(Clone, Copy, Debug)]
+pub struct Checked<'a> {
+    /// The warnings of one that can run, or else all that is wrong.
+    pub said: Result<&'a [Diagnostic], &'a [Diagnostic]>,
+    pub found: &'a Found,
+    pub text: &'a [u8],
+    pub overlay: Option<&'a [u8]>,
+    pub called: &'a Called,
 }
 
-/// The same for people. Of the warnings at most `warnings_max` are said.
-pub fn check(
-    (warnings_max, parsed): (usize, &Result<Parsed, Vec<Diagnostic>>),
-    found: &Found,
-    pipeline: &[u8],
-    overlay: Option<&[u8]>,
-    called: &Called,
-) -> (String, bool) {
-    let (diagnostics, good) = of(parsed, found, pipeline, overlay, called);
-    let (mut out, mut warnings) = (String::new(), 0);
-    for (one, text) in &diagnostics {
-        warnings += usize::from(one.warning);
-        if !one.warning || warnings <= warnings_max {
-            out.push_str(&render(one, text));
+/// [`Checked::said`] of a pipeline.
+pub fn said(parsed: &Result<Parsed, Vec<Diagnostic>>) -> Result<&[Diagnostic], &[Diagnostic]> {
+    parsed.as_ref().map(|parsed| &parsed.warnings[..]).map_err(Vec::as_slice)
+}
+
+impl<'a> Checked<'a> {
+    /// What is to say, each with the text that it is about, and whether it can run.
+    pub fn all(self) -> (Vec<(Diagnostic, &'a [u8])>, bool) {
+        let with_text = |mut one: Diagnostic| {
+            if one.file == self.found.name {
+                one.file.clone_from(&self.found.shown);
+                return (one, self.text);
+            }
+            let text = self.called.get(&one.file).map(String::as_bytes);
+            (one, text.or(self.overlay).unwrap_or_default())
+        };
+        let (Ok(all) | Err(all)) = self.said;
+        (all.iter().cloned().map(with_text).collect(), self.said.is_ok())
+    }
+
+    /// The same for people. Of the warnings at most `warnings_max` are said.
+    pub fn told(self, warnings_max: usize) -> (String, bool) {
+        let (diagnostics, good) = self.all();
+        let (mut out, mut warnings) = (String::new(), 0);
+        for (one, text) in &diagnostics {
+            warnings += usize::from(one.warning);
+            if !one.warning || warnings <= warnings_max {
+                out.push_str(&render(one, text));
+            }
         }
+        let errors = diagnostics.len() - warnings;
+        if errors > 1 {
+            let _ = writeln!(out, "{errors} errors");
+        }
+        if let Some(more) = warnings.checked_sub(warnings_max).filter(|more| *more > 0) {
+            let _ =
+                writeln!(out, "warning: {more} more: `stead lint {}` shows all", self.found.shown);
+        }
+        (out, good)
     }
-    let errors = diagnostics.len() - warnings;
-    if errors > 1 {
-        let _ = writeln!(out, "{errors} errors");
-    }
-    if let Some(more) = warnings.checked_sub(warnings_max).filter(|more| *more > 0) {
-        let _ = writeln!(out, "warning: {more} more: `stead lint {}` shows all", found.shown);
-    }
-    (out, good)
 }
 
 fn line_of(text: &[u8], line: u32) -> Option<String> {

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use steading_model::limits::PIPELINE_BYTES_MAX;
 use steading_pipeline::import::OVERLAY_FILE;
-use steading_pipeline::{Called, LOCK_FILE, did_you_mean};
+use steading_pipeline::{Called, LOCK_FILE, Pipeline, did_you_mean, parse_here};
 
 /// Where pipelines are looked for, in this order: the first folder that has any decides.
 const FOLDERS: [&str; 2] = [".steading/pipelines", ".github/workflows"];
@@ -174,6 +174,22 @@ pub fn called(found: &Found, pipeline: &[u8], fetch: &Fetch<'_>) -> Result<Calle
     })
 }
 
+/// Whether all files of YAML in this very folder are taken for pipelines.
+pub fn holds_pipelines(folder: &Path) -> bool {
+    FOLDERS.iter().any(|pipelines| folder.ends_with(pipelines))
+}
+
+/// The pipelines that a name may mean here, and of which this is true. Those with errors are none.
+pub fn those(here: &Path, fits: impl Fn(&Pipeline) -> bool) -> Vec<Found> {
+    let fitting = |file: PathBuf| {
+        let found = pipeline(Some(&file), None, here).ok()?;
+        let text = read(&file).ok()?;
+        let called = called(&found, &text, &|_| None).ok()?;
+        fits(&parse_here(&found.name, &text, None, &called).ok()?.pipeline).then_some(found)
+    };
+    around(here).filter_map(fitting).collect()
+}
+
 /// The folder of `git`'s repository that holds the path.
 pub fn repository_of(path: &Path) -> Option<&Path> {
     path.ancestors().find(|folder| folder.join(".git").exists())
@@ -214,7 +230,7 @@ fn search_upwards(here: &Path) -> Result<PathBuf, FindError> {
 
 fn one_of(folder: &Path) -> Result<Option<PathBuf>, FindError> {
     // It may be one of these itself.
-    let itself = FOLDERS.iter().any(|pipelines| folder.ends_with(pipelines)).then_some("");
+    let itself = holds_pipelines(folder).then_some("");
     for pipelines in itself.into_iter().chain(FOLDERS) {
         let files = yaml_files(&folder.join(pipelines))?;
         if let [file] = files.as_slice() {

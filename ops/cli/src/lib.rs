@@ -74,6 +74,7 @@ mod text;
 mod token;
 mod upgrade;
 mod visitors;
+mod warnings;
 mod watch;
 
 use std::path::Path;
@@ -84,7 +85,7 @@ use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _};
 use steading_coordinator::Coordinator;
 use steading_core::FEATURE_LEVEL;
 
-use crate::args::{AgentOf, ArtifactsVerb, Cli, LogFormat, Verb};
+use crate::args::{AgentOf, ArtifactsVerb, Cli, Verb};
 use crate::exit::{Ended, Failure};
 
 /// Threads that move bytes. What computes or waits for the disk has its own.
@@ -124,10 +125,10 @@ pub fn main_of(edition: Edition) -> ExitCode {
     let json = wants_json(&words);
     let cli = Cli::from_arg_matches_mut(&mut words)
         .unwrap_or_else(|error| error.format(&mut Cli::command()).exit());
-    start_tracing(match &cli.verb {
-        Verb::Coordinator(args) => args.log_format,
-        Verb::Agent(AgentOf { serve: Some(args), .. }) => args.log_format,
-        _ => LogFormat::Text,
+    warnings::start(match &cli.verb {
+        Verb::Coordinator(args) => Some(args.log_format),
+        Verb::Agent(AgentOf { serve: Some(args), .. }) => Some(args.log_format),
+        _ => None,
     });
     let outcome = match cli.verb {
         Verb::Lint(args) => lint::run(&args),
@@ -246,19 +247,4 @@ fn in_runtime(verb: Verb, edition: Edition) -> Result<Ended, Failure> {
     // who are connected to a coordinator hear of its end even if its last write never ends.
     runtime.shutdown_timeout(if serves { EXIT_MAX } else { Duration::ZERO });
     ended
-}
-
-/// Warnings of the farm's parts go to stderr; `STEADING_LOG` says what else does.
-fn start_tracing(format: LogFormat) {
-    let filter = std::env::var("STEADING_LOG").unwrap_or_else(|_| "warn".to_owned());
-    let logs = tracing_subscriber::fmt()
-        .with_env_filter(tracing_subscriber::EnvFilter::new(filter))
-        .with_ansi(std::io::IsTerminal::is_terminal(&std::io::stderr()))
-        // It would tell stderr that stderr cannot be written to, and panic.
-        .log_internal_errors(false)
-        .with_writer(std::io::stderr);
-    match format {
-        LogFormat::Text => logs.init(),
-        LogFormat::Json => logs.json().flatten_event(true).init(),
-    }
 }

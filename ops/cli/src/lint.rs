@@ -1,17 +1,24 @@
-//! `stead lint`: checks pipelines without running them, and without a network.
+//! `stead lint`: checks pipelines and actions without running them, and without a network.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
+use steading_pipeline::action::parse_action;
 use steading_pipeline::{Diagnostic, parse_here};
 
 use crate::args::{self, LintFormat};
-use crate::diagnostics;
+use crate::diagnostics::{Checked, said};
 use crate::exit::{Ended, Failure};
 use crate::find::{self, FindError};
 use crate::out;
 use crate::text::{columns, folded};
+
+/// What the file of an action is called.
+const ACTIONS: [&str; 2] = ["action.yml", "action.yaml"];
+
+/// Where a project keeps its own, a folder each, besides the one that it may be itself.
+const ACTIONS_FOLDER: &str = ".github/actions";
 
 /// Checks the files named, those in the folders named, or all that are found here, and prints what
 /// is wrong.
@@ -76,7 +83,7 @@ fn files(named: &[PathBuf], here: &Path) -> Result<Vec<PathBuf>, FindError> {
     }
     if named.is_empty() {
         // As `stead run` does, from a folder within the project.
-        let above = || find::upwards(here).flat_map(find::all).find(|files| !files.is_empty());
+        let above = || find::upwards(here).flat_map(of_project).find(|files| !files.is_empty());
         files = in_folder(here).or_else(|error| above().ok_or(error))?;
     }
     let mut known = BTreeSet::new();
@@ -84,10 +91,21 @@ fn files(named: &[PathBuf], here: &Path) -> Result<Vec<PathBuf>, FindError> {
     Ok(files)
 }
 
+/// The pipelines and actions at the usual places.
+fn of_project(folder: &Path) -> Result<Vec<PathBuf>, FindError> {
+    let own = std::fs::read_dir(folder.join(ACTIONS_FOLDER)).into_iter().flatten().flatten();
+    let mut folders = Vec::from_iter(own.map(|entry| entry.path()));
+    folders.sort();
+    // Beside workflows, that is the name of one more.
+    folders.extend((!find::holds_pipelines(folder)).then(|| folder.to_owned()));
+    let actions = folders.iter().flat_map(|folder| ACTIONS.map(|name| folder.join(name)));
+    Ok(find::all(folder)?.into_iter().chain(actions.filter(|file| file.is_file())).collect())
+}
+
 /// Where the folder has none at the usual places, it is one of these itself, or holds workflows
 /// beside other things.
 fn in_folder(folder: &Path) -> Result<Vec<PathBuf>, FindError> {
-    let mut files = find::all(folder)?;
+    let mut files = of_project(folder)?;
     if files.is_empty() {
         files = find::yaml_files(&folder.join("workflows"))?;
     }
@@ -106,10 +124,7 @@ fn in_folder(folder: &Path) -> Result<Vec<PathBuf>, FindError> {
 
 /// What is to say of the file, and whether it can run.
 fn check(file: &Path, here: &Path) -> Result<(String, bool), FindError> {
-    with(file, here, |found, pipeline, overlay, called| {
-        let parsed = parse_here(&found.name, pipeline, overlay, called);
-        diagnostics::check((usize::MAX, &parsed), found, pipeline, overlay, called)
-    })
+    with(file, here, |checked| checked.told(usize::MAX))
 }
 
 /// `from_source`: files are named from the top of the source, and not from here.
@@ -118,9 +133,8 @@ fn diagnose(
     here: &Path,
     from_source: bool,
 ) -> Result<(Vec<Diagnostic>, bool), FindError> {
-    with(file, here, |found, pipeline, overlay, called| {
-        let parsed = parse_here(&found.name, pipeline, overlay, called);
-        let (all, good) = diagnostics::of(&parsed, found, pipeline, overlay, called);
+    with(file, here, |checked| {
+        let (found, (all, good)) = (checked.found, checked.all());
         let named = |(one, _): (Diagnostic, _)| match from_source && one.file == found.shown {
             true => Diagnostic { file: found.name.clone(), ..one },
             false => one,
@@ -129,17 +143,27 @@ fn diagnose(
     })
 }
 
-fn with<T>(
-    file: &Path,
-    here: &Path,
-    check: impl FnOnce(&find::Found, &[u8], Option<&[u8]>, &steading_pipeline::Called) -> T,
-) -> Result<T, FindError> {
+fn with<T>(file: &Path, here: &Path, check: impl FnOnce(Checked<'_>) -> T) -> Result<T, FindError> {
     let found = find::pipeline(Some(file), None, here)?;
-    let pipeline = find::read(&found.file)?;
+    let text = &find::read(&found.file)?;
+    let is_action = ACTIONS.iter().any(|name| found.file.ends_with(name));
+    if is_action && !found.file.parent().is_some_and(find::holds_pipelines) {
+        let errors = parse_action(&found.name, text).err();
+        let said = errors.as_deref().map_or(Ok(&[][..]), Err);
+        return Ok(check(Checked {
+            said,
+            found: &found,
+            text,
+            overlay: None,
+            called: &<_>::default(),
+        }));
+    }
     // Under the name that the overlay knows it by.
     let (overlay, called) =
-        (find::overlay(&found.source)?, find::called(&found, &pipeline, &|_| None)?);
-    Ok(check(&found, &pipeline, overlay.as_deref(), &called))
+        (find::overlay(&found.source)?, &find::called(&found, text, &|_| None)?);
+    let overlay = overlay.as_deref();
+    let parsed = parse_here(&found.name, text, overlay, called);
+    Ok(check(Checked { said: said(&parsed), found: &found, text, overlay, called }))
 }
 
 fn level(one: &Diagnostic) -> &'static str {

@@ -45,7 +45,7 @@ impl Reach {
         }
         let (state, arguments) = match &coordinated.data_dir {
             Some(dir) => {
-                let quoted = crate::follow::quoted(&dir.to_string_lossy());
+                let quoted = crate::text::quoted(&dir.to_string_lossy());
                 (dir.clone(), format!(" --data-dir {quoted}"))
             }
             None => {
@@ -65,7 +65,7 @@ impl Reach {
                     && let Some(farm) = context::of_login()?.filter(|farm| farm.name == name)
                 {
                     // Both count their runs from 1.
-                    let dir = crate::follow::quoted(&state.to_string_lossy());
+                    let dir = crate::text::quoted(&state.to_string_lossy());
                     crate::out::tell(format!(
                         "note: asks the farm, to which this was submitted last; for `stead run` say `--data-dir {dir}`\n"
                     ));
@@ -115,7 +115,7 @@ impl Reach {
         Err(Failure::usage(format!(
             "this project ran here and on the farm, and both count runs from 1; nothing was changed\n  \
              hint: say --data-dir {dir}, or --context {}",
-            crate::follow::quoted(&login.to_string_lossy())
+            crate::text::quoted(&login.to_string_lossy())
         )))
     }
 

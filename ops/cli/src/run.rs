@@ -19,7 +19,8 @@ use crate::artifacts;
 use crate::connect::{FIRST_ANSWER_MAX, refusal};
 use crate::coordinators::Coordinators;
 use crate::exit::{Ended, Failure};
-use crate::follow::{self, Options, Over, quoted};
+use crate::find;
+use crate::follow::{self, Options, Over};
 use crate::local::{self, AgentOptions, Farm};
 use crate::pairs;
 use crate::played;
@@ -28,7 +29,7 @@ use crate::services::Pipelines;
 use crate::signals::Signals;
 use crate::submission::{self, Event, Prepared};
 use crate::summary::Summary;
-use crate::text::clean;
+use crate::text::{clean, quoted};
 use crate::watch::{conclude, ms_since};
 
 /// How long the farm is given after a second signal. What it has started dies with it.
@@ -45,8 +46,11 @@ const FIRST_CACHED: &str =
 /// # Errors
 ///
 /// [`Failure`] for a bad pipeline, a state that is in use, or a fault of the farm.
-pub async fn run(args: args::Run) -> Result<Ended, Failure> {
+pub async fn run(mut args: args::Run) -> Result<Ended, Failure> {
     let started = Instant::now();
+    if args.submission.pipeline.is_none() && !args.host.jobs.is_empty() {
+        args.submission.pipeline = with_jobs(&args.host.jobs)?;
+    }
     let event = Event { name: args.event.clone(), payload: args.event_payload.clone() };
     let mut sources = args.actions.sources.clone();
     sources.push(ActionSource::github());
@@ -58,6 +62,29 @@ pub async fn run(args: args::Run) -> Result<Ended, Failure> {
     let mut farm = Farm::start(&data_dir, alone(&args.host)?, Some(agent)).await?;
     let outcome = on_farm(&mut farm, &args, prepared, &data_dir, &mut signals, started).await;
     stop(farm, outcome).await
+}
+
+/// The pipeline that has these jobs, where that is not the usual one, and no other has them.
+fn with_jobs(jobs: &[String]) -> Result<Option<PathBuf>, Failure> {
+    let here = std::env::current_dir()?;
+    let have =
+        find::those(&here, |it| jobs.iter().all(|key| it.jobs.iter().any(|job| job.key == *key)));
+    // One with errors may have them, too, and they are to be told.
+    let usual = find::pipeline(None, None, &here).ok();
+    let may_have = |usual| have.contains(&usual) || !find::those(&here, |_| true).contains(&usual);
+    match &have[..] {
+        _ if usual.is_some_and(may_have) => Ok(None),
+        [] => Ok(None),
+        [one] => Ok(Some(one.file.clone())),
+        _ => Err(Failure::usage(format!(
+            "several pipelines have that job: {}\n  hint: name one of them",
+            names(&have)
+        ))),
+    }
+}
+
+fn names(pipelines: &[find::Found]) -> String {
+    clean(&Vec::from_iter(pipelines.iter().map(|it| &*it.shown)).join(", ")).into_owned()
 }
 
 /// Lets the last run of the state go on, with the files and options that it had, and follows it.
@@ -186,9 +213,10 @@ async fn on_farm(
     let (source, triggers) = (prepared.found.source.clone(), prepared.triggers.clone());
     let is_first = prepared.caches && !knows(&memo_dir(&farm.agent_dir()), Path::new("/usr"));
     let request = prepared.with_source(&tree);
+    let not_started =
+        |on: &[_]| played::not_started(&request, args.event_payload.is_some(), on, &args.changed);
     if (args.event.is_some() || !args.changed.is_empty())
-        && let Some(why) =
-            played::not_started(&request, args.event_payload.is_some(), &triggers, &args.changed)
+        && let Some(why) = not_started(&triggers)
     {
         if !steading_pipeline::is_event(&request.event_name) {
             let events = Vec::from_iter(triggers.iter().map(|it| &*it.event)).join("`, `");
@@ -198,6 +226,11 @@ async fn on_farm(
             )));
         }
         eprintln!("{} does not start: {}", clean(&request.file), clean(&why.to_string()));
+        let others = find::those(&std::env::current_dir()?, |it| not_started(&it.on).is_none());
+        let others = Vec::from_iter(others.into_iter().filter(|it| it.source == source));
+        if !others.is_empty() {
+            eprintln!("  hint: it would start {}; name one to run it", names(&others));
+        }
         if args.submission.json {
             let conclusion = v1::Conclusion::Skipped.into();
             let none = v1::Run { conclusion, ..Default::default() };

@@ -190,6 +190,13 @@ fn problems(
     if all > 2 && there == all / 2 + 1 {
         found.push("if one more coordinator is lost, nothing goes on".to_owned());
     }
+    // Who starts a second one expects it to go on without the first.
+    if members().filter(|member| !member.removed).count() == 2 {
+        found.push(
+            "two coordinators bear no loss, for one of two is no majority: `stead cluster add` says how a third one joins"
+                .to_owned(),
+        );
+    }
     for member in members() {
         let who = format!("coordinator {} at {}", member.replica_id, clean(&member.endpoint));
         if member.stopped {
@@ -360,6 +367,11 @@ mod tests {
         assert_eq!(
             overview(&group, &[&one]),
             "3 coordinators, led by number 1; 1 agent, 1 of 4 slots in use"
+        );
+        let second = v1::ClusterMember { role: Role::Learner.into(), ..member(2, 5) };
+        let pair = v1::ClusterStatus { members: vec![member(1, 0), second], ..Default::default() };
+        assert!(
+            problems(&pair, &[&one], None).concat().starts_with("two coordinators bear no loss")
         );
         let drained = v1::AgentInfo { state: State::Drained.into(), slots_used: 0, ..one.clone() };
         assert!(overview(&group, &[&one, &drained]).contains("2 agents (1 drained), 1 of 4 slots"));

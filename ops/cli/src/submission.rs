@@ -17,7 +17,7 @@ use steading_proto::v1;
 use crate::args;
 use crate::connect::failure;
 use crate::coordinators::Coordinators;
-use crate::diagnostics;
+use crate::diagnostics::{Checked, said};
 use crate::exit::Failure;
 use crate::find::{self, Found};
 use crate::out;
@@ -87,8 +87,14 @@ pub fn prepare(
         (Err(_), _) => parse(&pipeline)?,
         alone => alone,
     };
-    let said = (WARNINGS_MAX, &parsed);
-    out::tell(diagnostics::check(said, &found, &pipeline, overlay.as_deref(), &called).0);
+    let checked = Checked {
+        said: said(&parsed),
+        found: &found,
+        text: &pipeline,
+        overlay: overlay.as_deref(),
+        called: &called,
+    };
+    out::tell(checked.told(WARNINGS_MAX).0);
     let parsed = parsed.map_err(|_| Failure::Printed)?.pipeline;
     let text_of = |path: &str| find::read(&found.source.join(path)).ok();
     let depths = steading_agent::depths(&parsed, &text_of);

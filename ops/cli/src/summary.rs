@@ -15,7 +15,8 @@ const NAMES_MAX: usize = 5;
 /// The one JSON object that `--json` prints. Its shape is stable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Summary {
-    pub run: String,
+    /// None where the pipeline does not start.
+    pub run: Option<String>,
     /// success, failure or cancelled; skipped where the pipeline does not start.
     pub result: &'static str,
     /// From the command's start, milliseconds.
@@ -74,7 +75,7 @@ impl Summary {
     /// Adds up the jobs of a run that has ended.
     pub fn new<'a>(run: &v1::Run, jobs: impl Iterator<Item = &'a v1::Job>, wall_ms: u64) -> Self {
         let mut summary = Self {
-            run: RunId::from_counter(run.run_id).to_string(),
+            run: (run.run_id > 0).then(|| RunId::from_counter(run.run_id).to_string()),
             result: run.conclusion().to_model().map_or("unknown", Conclusion::as_str),
             wall_ms,
             jobs: Jobs::default(),
@@ -146,7 +147,8 @@ impl Summary {
         ]);
         let Steps { executed, cached, skipped } = self.steps;
         let steps = told(&[(executed, "executed"), (cached, "cached"), (skipped, "skipped")]);
-        let (run, result, wall) = (&self.run, self.result, duration(self.wall_ms));
+        let (run, result, wall) =
+            (self.run.as_deref().unwrap_or("no run"), self.result, duration(self.wall_ms));
         let mut text = format!("{run}: {result} in {wall}; jobs: {jobs}; steps: {steps}");
         if text.len() > LINE_CHARS_MAX {
             text = text.replace("; steps", "\n  steps");

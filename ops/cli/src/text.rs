@@ -169,9 +169,32 @@ pub fn full_ref(text: &str) -> String {
     if text.starts_with("refs/") { text.to_owned() } else { format!("refs/heads/{text}") }
 }
 
+/// The word as a shell reads it back.
+pub fn quoted(word: &str) -> String {
+    let word = clean(word);
+    let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:@%+=,".contains(c);
+    if !word.is_empty() && word.chars().all(plain) {
+        word.into_owned()
+    } else {
+        format!("'{}'", word.replace('\'', "'\\''"))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_name_is_quoted_where_a_shell_would_take_it_apart() {
+        for (word, want) in [
+            ("build", "build"),
+            ("test (linux, 8)", "'test (linux, 8)'"),
+            ("it's", "'it'\\''s'"),
+            ("", "''"),
+        ] {
+            assert_eq!(quoted(word), want);
+        }
+    }
 
     #[test]
     fn a_name_cannot_move_the_cursor() {

@@ -103,7 +103,7 @@ fn what_is_said_of_a_farm_is_looked_at_first() {
         (&["runs", "--context"][..], &["none.json"][..], "none.json"),
         (&["runs", "--context"], &["broken.json"], "broken.json"),
         (&["runs", "--context"], &["empty.json"], "no endpoint"),
-        (&["runs", "--context"], &["nobody.json"], "wants to know who asks"),
+        (&["runs", "--context"], &["nobody.json"], "you have no certificate for"),
         (&["runs", "--context"], &["lost.json"], "lost/key.pem"),
         (&["login", "--coordinator"], &["unix:/s", "--token", &token], "https://HOST:PORT"),
         (&["login", "--coordinator"], &["https://h:1", "--token", cut_off], "stead token create"),
@@ -165,6 +165,27 @@ fn a_good_pipeline_has_nothing_said_of_it() {
     for example in ["hello", "failing", "c-program", "real-project"] {
         Place::example(example).run(&["lint"]).ended(0);
     }
+}
+
+#[test]
+fn an_action_is_checked_as_one() {
+    let place = Place::empty();
+    let action = "runs:\n  using: composite\n  steps:\n    - run: make\n      shell: bash\n";
+    place.write("action.yml", action);
+    place.write(".github/actions/setup/action.yaml", action);
+    // Here it is a workflow, whatever it is called.
+    place.write(".github/workflows/action.yml", GOOD);
+    for words in
+        [&["lint"][..], &["lint", "action.yml", ".github/workflows", ".github/actions/setup"]]
+    {
+        assert_eq!(place.run(words).ended(0).out, "");
+    }
+    place.replace(".github/actions/setup/action.yaml", "      shell: bash\n", "");
+    place
+        .run(&["lint"])
+        .ended(2)
+        .said("error: .github/actions/setup/action.yaml:4:")
+        .said("`shell`");
 }
 
 #[test]

@@ -37,7 +37,7 @@ fn a_farm_for_trying_out_survives_kills_and_goes_on_in_its_folder() {
     farm.asked(&["cluster", "status"]).said("3 voters").said("https://127.0.0.1:");
     farm.has_agents(&["agent-1", "agent-4"]);
     let address = farm.address("coordinator-1");
-    place.run(&["runs", "--coordinator", &address]).ended(2).said("wants to know who asks");
+    place.run(&["runs", "--coordinator", &address]).ended(2).said("you have no certificate for");
 
     // Whoever is killed comes back, and nobody notices.
     for (run, name) in [(2, "coordinator-1"), (3, "coordinator-2"), (4, "agent-1")] {

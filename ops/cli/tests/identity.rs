@@ -15,7 +15,10 @@ use steading_proto::tls::{Identity, is_over};
 fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
     let farm = Farm::start();
     let place = &farm.place;
-    place.run(&["runs", "--coordinator", &farm.endpoint]).ended(2).said("wants to know who asks");
+    place
+        .run(&["runs", "--coordinator", &farm.endpoint])
+        .ended(2)
+        .said("you have no certificate for");
 
     // Somebody on the machine makes the first admin.
     let token = farm.token(&["--role", "admin", "--name", "root"]);

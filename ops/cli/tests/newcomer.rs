@@ -63,7 +63,10 @@ jobs:
     place.run(&["explain", "1", "flaky"]).ended(0).said("flaky  failure, attempt 1");
     place.run(&run).ended(1);
     place.run(&["retry", "1"]).ended(2).said("only the last `stead run`");
+    let before_ms = steading_base::now_ms();
     place.run(&["retry", "2"]).ended(0).said("✓ flaky").said("run-2: success");
+    let first = &place.run(&["explain", "2", "flaky", "--json"]).json()["attempts"][0];
+    assert!((1..=before_ms).contains(&first["ended_ms"].as_u64().unwrap()), "{first}");
     place.run(&["retry", "2"]).ended(2);
 }
 
@@ -127,4 +130,50 @@ fn who_reads_through_a_pipe_hears_why_the_first_cached_step_is_slow() {
     let mut run = place.stead(&["run", "p.yml"]);
     let said = Said::of(run.env("XDG_CACHE_HOME", place.path().join("new")).output().unwrap());
     assert!(said.err.contains("reads this machine's tools"), "{said}");
+}
+
+#[test]
+fn a_job_that_is_skipped_says_why() {
+    let place = Place::empty();
+    let job = |key: &str, more: &str, script: &str| {
+        format!("  {key}: {{runs-on: host, {more} steps: [{{run: '{script}'}}]}}\n")
+    };
+    let nightly = job("nightly", "if: \"github.event_name == 'schedule'\",", "true");
+    place.write("p.yml", format!("on: push\njobs:\n{nightly}"));
+    // That is the workflow's own will, and no slip of who runs it.
+    place
+        .run(&["run", "p.yml"])
+        .ended(0)
+        .said("- nightly  skipped: its `if` is false: `github.event_name` is `push`");
+    let jobs = [
+        job("build", "", "false"),
+        job("test", "needs: build,", "true"),
+        job("lint", "needs: build,", "true"),
+        job("report", "needs: build, if: always(),", "true"),
+        job("tell", "needs: report,", "true"),
+    ];
+    place.write("p.yml", format!("on: push\njobs:\n{}", jobs.concat()));
+    let said = place.run(&["run", "p.yml"]).ended(1);
+    said.said("- test  skipped: it needs `build`, which failed")
+        .said("- lint  skipped: it needs `build`, which failed")
+        .said("- tell  skipped: a job before those that it needs did not succeed");
+}
+
+#[test]
+fn what_a_job_does_to_its_parent_does_not_reach_the_next_one() {
+    let place = Place::empty();
+    let tell = "echo \"$GITHUB_JOB has $(nice) $(ulimit -n)\"";
+    for harm in ["renice -n 19 -p $PPID", "prlimit --pid $PPID --nofile=99:"] {
+        if Command::new(&harm[..harm.find(' ').unwrap()]).arg("--version").output().is_err() {
+            println!("skipped: this machine cannot `{harm}`");
+            continue;
+        }
+        let a = format!("a: {{runs-on: host, steps: [{{run: '{tell}'}}, {{run: '{harm}'}}]}}");
+        let b = format!("b: {{runs-on: host, needs: a, steps: [{{run: '{tell}'}}]}}");
+        place.write("p.yml", format!("on: push\njobs: {{{a}, {b}}}"));
+        let said = place.run(&["run", "p.yml", "--slots", "1", "--verbose"]).ended(0);
+        let had =
+            said.out.lines().find_map(|line| line.strip_prefix("a | a has ")).unwrap().to_owned();
+        said.said(&format!("b | b has {had}\n"));
+    }
 }

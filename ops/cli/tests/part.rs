@@ -53,6 +53,29 @@ fn one_job_runs_with_what_it_needs_and_no_other() {
     run(&["--job", "build", "--matrix", "so=a"]).0.ended(2).said("no job has a matrix with `so`");
 }
 
+#[test]
+fn a_job_is_found_in_whichever_workflow_has_it_and_an_event_is_told_its_own() {
+    let place = Place::empty();
+    let write = |name: &str, on: &str, key: &str| {
+        let jobs = format!("{{{key}: {{runs-on: host, steps: [{{run: 'true'}}]}}}}");
+        place.write(&format!(".github/workflows/{name}.yml"), format!("on: {on}\njobs: {jobs}"));
+    };
+    write("ci", "push", "test");
+    write("docs", "pull_request", "links");
+    write("more", "push", "test");
+    place.run(&["run", "--job", "links"]).ended(0).said("docs.yml on").said("✓ links");
+    place.run(&["run", "--job", "test"]).ended(0).said("ci.yml on");
+    place.run(&["run", "--job", "none"]).ended(2).said("there is no job `none`, but `test`");
+    let said = place.run(&["run", "--event", "pull_request", "--json"]).ended(0);
+    assert!(said.json()["run"].is_null(), "{said}");
+    said.said("ci.yml does not start").said("it would start .github/workflows/docs.yml; name one");
+    write("more", "push", "links");
+    place.run(&["run", "--job", "links"]).ended(2).said("docs.yml, .github/workflows/more.yml");
+    // It may have that job, too.
+    write("ci", "pusj", "test");
+    place.run(&["run", "--job", "links"]).ended(2).said("ci.yml:1:");
+}
+
 fn did(line: &str) -> Option<String> {
     let (_, text) = line.split_once(" | ")?;
     Some(text.to_owned())

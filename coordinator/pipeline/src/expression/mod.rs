@@ -10,6 +10,7 @@ mod number;
 pub(crate) mod parser;
 pub(crate) mod template;
 mod value;
+mod why;
 
 pub(crate) use evaluator::loosely_equal;
 use evaluator::{Evaluator, Memory};
@@ -22,6 +23,7 @@ use template::{ConditionText, Piece};
 pub use error::{ErrorKind, ExpressionError};
 pub(crate) use value::fold_case;
 pub use value::{Array, Object, Value};
+pub(crate) use why::why_false;
 
 /// How what came before went, for `success()`, `failure()` and `cancelled()`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

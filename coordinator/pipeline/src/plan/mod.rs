@@ -28,6 +28,9 @@ use leg::{Planner, place};
 pub use part::{Alone, NO_LEG};
 use results::{Ancestors, Results};
 
+/// How the reason begins of a job that its own `if` skips.
+pub const IF_IS_FALSE: &str = "its `if` is false";
+
 /// What was submitted, and all that the planner may know besides results.
 #[derive(Clone, Debug)]
 pub struct Submission<'a> {
@@ -130,8 +133,8 @@ pub struct Deploys {
 pub enum Verdict {
     /// Its spec, as [`crate::StoredSpec`] reads it.
     Run(Vec<u8>),
-    /// Its `if` said no.
-    Skip,
+    /// Its `if` said no, and why.
+    Skip(String),
     /// It counts as skipped, and why.
     LeaveOut(String),
     /// It cannot start, and why.
@@ -323,7 +326,11 @@ fn refusal(
             Some(need) => {
                 Verdict::LeaveOut(format!("it needs `{need}`, which was skipped, or a part of it"))
             }
-            None => Verdict::Skip,
+            None => Verdict::Skip(match expression::why_false(condition, contexts, &ancestors) {
+                None => ancestors.why_no_success(),
+                Some(values) if values.is_empty() => IF_IS_FALSE.to_owned(),
+                Some(values) => format!("{IF_IS_FALSE}: {}", values.join(", ")),
+            }),
         }),
         Ok(true) => None,
         Err(error) => {
@@ -347,8 +354,7 @@ impl PlannedJob {
         let group = self.concurrency.as_ref().map_or(0, |group| group.name.len());
         let verdict = match &self.verdict {
             Verdict::Run(spec) => spec.len(),
-            Verdict::Skip => 0,
-            Verdict::LeaveOut(why) | Verdict::Fail(why) => why.len(),
+            Verdict::Skip(why) | Verdict::LeaveOut(why) | Verdict::Fail(why) => why.len(),
         };
         size_of::<Self>() + self.key.len() + self.name.len() + labels + group + verdict
     }
@@ -359,7 +365,7 @@ impl Verdict {
     const fn conclusion(&self) -> Option<Conclusion> {
         match self {
             Self::Run(_) => None,
-            Self::Skip | Self::LeaveOut(_) => Some(Conclusion::Skipped),
+            Self::Skip(_) | Self::LeaveOut(_) => Some(Conclusion::Skipped),
             Self::Fail(_) => Some(Conclusion::Failure),
         }
     }

@@ -201,6 +201,24 @@ impl<'r, 'a> Ancestors<'r, 'a> {
         Self { results, job, cancelled }
     }
 
+    /// Why `success()` is false, for people.
+    pub(super) fn why_no_success(&self) -> String {
+        let ended = self.job.needs.iter().filter_map(|need| {
+            let how = match self.results.ended.get(need.key.as_str())?.conclusion {
+                Conclusion::Success => return None,
+                Conclusion::Failure => (0, "failed"),
+                Conclusion::Cancelled => (1, "was cancelled"),
+                Conclusion::Skipped => (2, "was skipped"),
+            };
+            Some((how, &need.key))
+        });
+        match ended.min() {
+            _ if self.cancelled => "the run is cancelled".to_owned(),
+            Some(((_, how), key)) => format!("it needs `{key}`, which {how}"),
+            None => "a job before those that it needs did not succeed; `if: ${{ !cancelled() }}` would run it".to_owned(),
+        }
+    }
+
     /// The results of those of these jobs that are before this one.
     fn of(&self, named: &[String]) -> Vec<Conclusion> {
         let (mut seen, mut found) = (BTreeSet::new(), Vec::new());

@@ -291,7 +291,7 @@ fn describe(plan: &Plan) -> String {
             let more = if job.continue_on_error { " continue" } else { "" };
             match &job.verdict {
                 Verdict::Run(_) => format!("run {}{more}", job.name),
-                Verdict::Skip => format!("skip {}", job.name),
+                Verdict::Skip(_) => format!("skip {}", job.name),
                 Verdict::LeaveOut(why) => format!("leave out {} ({why})", job.name),
                 Verdict::Fail(why) => format!("fail {} ({why})", job.name),
             }
@@ -376,7 +376,7 @@ impl Story {
             // As the core has it: what never runs has ended.
             let conclusion = match job.verdict {
                 Verdict::Run(_) => continue,
-                Verdict::Skip | Verdict::LeaveOut(_) => Conclusion::Skipped,
+                Verdict::Skip(_) | Verdict::LeaveOut(_) => Conclusion::Skipped,
                 Verdict::Fail(_) => Conclusion::Failure,
             };
             let ended = EndedJob {

@@ -16,7 +16,7 @@ const JOB_NAME_BYTES_MAX: usize = 100;
 pub(super) fn spec_bytes(job: &mut PlannedJob) -> Option<Bytes> {
     match &mut job.verdict {
         Verdict::Run(spec) => Some(std::mem::take(spec).into()),
-        Verdict::Skip | Verdict::LeaveOut(_) | Verdict::Fail(_) => None,
+        Verdict::Skip(_) | Verdict::LeaveOut(_) | Verdict::Fail(_) => None,
     }
 }
 
@@ -37,8 +37,9 @@ pub(super) fn fitting(mut job: NewJob) -> NewJob {
 pub(super) fn new_job(job: PlannedJob, spec: Option<Digest>) -> NewJob {
     let decided = match job.verdict {
         Verdict::Run(_) => None,
-        Verdict::Skip => Some(outcome(Conclusion::Skipped, None, String::new())),
-        Verdict::LeaveOut(why) => Some(outcome(Conclusion::Skipped, None, why)),
+        Verdict::Skip(why) | Verdict::LeaveOut(why) => {
+            Some(outcome(Conclusion::Skipped, None, why))
+        }
         Verdict::Fail(why) => Some(outcome(Conclusion::Failure, Some(FailureClass::Config), why)),
     };
     NewJob {

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use steading_cas::Blobs;
 use steading_model::{Conclusion, Digest, FailureClass, RunId, Space, limits};
+use steading_pipeline::IF_IS_FALSE;
 use steading_pipeline::job::{JobResult, StepResult};
 use steading_proto::v1;
 use tokio::sync::mpsc;
@@ -28,7 +29,7 @@ use crate::screen::render::{
 use crate::screen::{Lines, Screen, tail};
 use crate::services::Pipelines;
 use crate::signals::Signals;
-use crate::text::clean;
+use crate::text::{clean, quoted};
 
 pub use view::{Change, View};
 
@@ -81,10 +82,11 @@ pub struct Over {
 }
 
 impl Over {
-    /// Why nothing ran, where all jobs were left out. One whose own `if` says no has no reason.
+    /// Why nothing ran, where all jobs were left out. One whose own `if` says no is not.
     pub fn left_out(&self) -> Option<&str> {
-        let is_left_out =
-            |job: &v1::Job| job.conclusion() == v1::Conclusion::Skipped && !job.message.is_empty();
+        let is_left_out = |job: &v1::Job| {
+            job.conclusion() == v1::Conclusion::Skipped && !job.message.starts_with(IF_IS_FALSE)
+        };
         let all = self.view.jobs().all(is_left_out);
         self.view.jobs().next().map(|job| job.message.as_str()).filter(|_| all)
     }
@@ -245,7 +247,7 @@ struct Follower<'a> {
     /// Steps that ended before their logs were shown whole.
     ends: Ends,
     /// Why jobs were left out. Of many legs the first says it.
-    reasons: BTreeSet<String>,
+    reasons: BTreeSet<(String, String)>,
     feeds: JoinSet<()>,
     to: mpsc::Sender<Input>,
     interrupt: CancellationToken,
@@ -381,7 +383,7 @@ impl Follower<'_> {
             self.screen.line(annotation_line(&name, annotation));
         }
         let is_skipped = job.conclusion() == v1::Conclusion::Skipped;
-        if is_skipped && !self.reasons.insert(job.message.clone()) {
+        if is_skipped && !self.reasons.insert((job.key.clone(), job.message.clone())) {
             job.message.clear();
         }
         self.screen.verdicts(&(job_line(&job) + "\n"));
@@ -455,7 +457,11 @@ impl Follower<'_> {
         match tokio::time::timeout(TAIL_WAIT, both).await {
             Ok((Ok(()), ())) => (),
             Ok((Err(status), ())) => {
-                tracing::warn!(job = job.job_id, error = %status, "cannot read the step's log");
+                tracing::warn!(
+                    job = job.job_id,
+                    error = status.message(),
+                    "cannot read the step's log"
+                );
             }
             Err(_) => tracing::warn!(job = job.job_id, "the step's log takes too long"),
         }
@@ -464,33 +470,5 @@ impl Follower<'_> {
 
     fn name(&self, job: u64) -> String {
         self.view.job(job).map_or_else(|| format!("job-{job}"), |job| clean(&job.name).into_owned())
-    }
-}
-
-/// The word as a shell reads it back.
-pub fn quoted(word: &str) -> String {
-    let word = clean(word);
-    let plain = |c: char| c.is_ascii_alphanumeric() || "-_./:@%+=,".contains(c);
-    if !word.is_empty() && word.chars().all(plain) {
-        word.into_owned()
-    } else {
-        format!("'{}'", word.replace('\'', "'\\''"))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_name_is_quoted_where_a_shell_would_take_it_apart() {
-        for (word, want) in [
-            ("build", "build"),
-            ("test (linux, 8)", "'test (linux, 8)'"),
-            ("it's", "'it'\\''s'"),
-            ("", "''"),
-        ] {
-            assert_eq!(quoted(word), want);
-        }
     }
 }

@@ -16,6 +16,8 @@ struct Known {
     job: v1::Job,
     /// Attempt whose start has been told.
     started: u32,
+    /// Likewise that another one follows it.
+    over: u32,
     /// When the first step of an attempt began, milliseconds since the epoch.
     began: Option<(u32, u64)>,
     /// Steps of that attempt whose end has been told.
@@ -33,7 +35,7 @@ pub enum Change {
     Step { job: u64, step: v1::StepProgress },
     /// Something about a running job that only a live line shows.
     Moved { job: u64 },
-    /// The attempt is over and another one waits for an agent.
+    /// The attempt is over, and another one follows.
     Again { job: u64 },
     /// It waits for what may never come.
     Waits { job: u64 },
@@ -117,7 +119,10 @@ impl Known {
             self.job = job;
             return;
         }
-        if status == v1::job::Status::Queued && self.started > 0 && self.job.status() != status {
+        // With an agent at hand, nobody sees it wait.
+        let is_over = status == v1::job::Status::Queued || job.attempt > self.started;
+        if is_over && self.started > self.over {
+            self.over = self.started;
             changes.push(Change::Again { job: id });
         }
         if job.attempt > self.started && is_under_way(&job) {
@@ -188,7 +193,7 @@ mod tests {
         ]);
         check(&[
             (Status::Running, 1, &[true], "started step0 moved"),
-            (Status::Running, 2, &[true], "started step0 moved"),
+            (Status::Running, 2, &[true], "again started step0 moved"),
         ]);
     }
 
