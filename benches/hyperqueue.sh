@@ -30,7 +30,7 @@ with LocalCluster() as cluster:
     client = cluster.client()
     for _ in range(6):
         began = time.time()
-        subprocess.run([sys.argv[1], "run", "ci.yml"], cwd="project", check=True, stdout=subprocess.DEVNULL)
+        subprocess.run([sys.argv[1], "run", "ci.yml", "--source=."], cwd="project", check=True, stdout=subprocess.DEVNULL)
         ours.append(time.time() - began)
         job = Job()
         tasks = [job.program(["/bin/true"]) for _ in range(1000)]

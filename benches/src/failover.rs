@@ -39,7 +39,7 @@ pub(crate) fn measure(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let matrix = format!("strategy: {{matrix: {{leg: [{}]}}}}\n    ", legs.join(", "));
     farm.write("long.yml", &matrix, "sleep 100000")?;
     farm.write("quick.yml", "", "'true'")?;
-    farm.stead(&["submit", "long.yml"])?;
+    farm.stead(&["submit", "long.yml", "--source=."])?;
     let (mut well, mut killed) = (Vec::new(), Vec::new());
     for _ in 0..KILLS {
         well.push(farm.run_quickly()?);
@@ -80,7 +80,7 @@ pub(crate) fn once(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let pipeline =
         format!("on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    steps:\n{steps}");
     fs::write(scratch.path().join("project/ci.yml"), pipeline)?;
-    (0..RUNS).try_for_each(|_| farm.stead(&["submit", "ci.yml"]).map(drop))?;
+    (0..RUNS).try_for_each(|_| farm.stead(&["submit", "ci.yml", "--source=."]).map(drop))?;
     let (all, began) = (farm.all(), Instant::now());
     let agent = |number| {
         let name = format!("a{number}");
@@ -176,7 +176,7 @@ impl<'a> Farm<'a> {
 
     fn run_quickly(&self) -> anyhow::Result<Duration> {
         let begun = Instant::now();
-        let output = self.stead(&["submit", "quick.yml", "--wait"])?;
+        let output = self.stead(&["submit", "quick.yml", "--source=.", "--wait"])?;
         let took = begun.elapsed();
         anyhow::ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         Ok(took)

@@ -120,7 +120,7 @@ fn times(stead: &Path, dir: &Path, steps: &str) -> anyhow::Result<Vec<u64>> {
     fs::write(source.join("ci.yml"), pipeline)?;
     let _ = fs::remove_file(&said);
     let mut run = Command::new(stead);
-    run.args(["run", "ci.yml", "--data-dir", "../data"]).current_dir(&source);
+    run.args(["run", "ci.yml", "--source=.", "--data-dir", "../data"]).current_dir(&source);
     let out = run.output().context("run stead")?;
     let told = String::from_utf8_lossy(&out.stdout);
     anyhow::ensure!(out.status.success(), "{told}{}", String::from_utf8_lossy(&out.stderr));

@@ -245,7 +245,14 @@ pub(crate) async fn crowd(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     }
     let began = Instant::now();
     let mut submit = Command::new(stead);
-    submit.args(["submit", "ci.yml", "--wait", "--coordinator", "unix:../c/admin.sock"]);
+    submit.args([
+        "submit",
+        "ci.yml",
+        "--source=.",
+        "--wait",
+        "--coordinator",
+        "unix:../c/admin.sock",
+    ]);
     output(submit.current_dir(&project))?;
     let (took, mut bytes) = (began.elapsed(), [0_u64; 2]);
     for (_, address) in &agents {

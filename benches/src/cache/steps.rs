@@ -36,7 +36,7 @@ pub(crate) async fn measure(stead: &Path, scratch: &Path) -> anyhow::Result<()> 
         let all = serde_json::Map::from_iter((0..jobs).map(job));
         std::fs::write(project.join("ci.yml"), json!({"on": "push", "jobs": all}).to_string())?;
         let mut submit = Command::new(stead);
-        submit.args(["submit", "ci.yml", "--wait", "--json", "--coordinator", &farm]);
+        submit.args(["submit", "ci.yml", "--source=.", "--wait", "--json", "--coordinator", &farm]);
         output(submit.current_dir(&project))?;
         let mut times = Vec::new();
         for _ in 0..ROUNDS {
