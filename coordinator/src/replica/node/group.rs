@@ -178,6 +178,7 @@ impl Node {
             {
                 return;
             }
+            MessageType::MsgRequestPreVote if self.goes_before(&message) => return,
             MessageType::MsgHeartbeat if message.term >= raft.term => {
                 let (leader, commit) = (message.from, message.commit);
                 let last = raft.raft_log.last_index();

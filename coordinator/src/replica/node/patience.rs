@@ -10,6 +10,7 @@
 //! leases of agents are counted by the leader, each leader anew. Only an offer of the lead ends with
 //! it, and that is bounded here.
 
+use raft::eraftpb::Message;
 use raft::{INVALID_ID, StateRole};
 
 use super::bars::Stand;
@@ -46,6 +47,8 @@ pub(super) struct Patience {
     led: u64,
     /// Ticks for which the lead has been offered.
     offered: u64,
+    /// In which term and at which tick it first asked for votes since it had a leader.
+    stood: Option<(u64, u64)>,
 }
 
 impl Patience {
@@ -57,6 +60,7 @@ impl Patience {
     /// One tick, with a leader or without.
     fn pass(&mut self, led: bool) {
         self.led = if led { self.led + 1 } else { 0 };
+        self.stood = self.stood.filter(|_| !led);
         let forgotten =
             if self.stretch() == 1 { FORGOTTEN_SOON_TICKS } else { FORGOTTEN_LATE_TICKS };
         if self.led >= forgotten {
@@ -124,6 +128,10 @@ impl Node {
         if !gave_up {
             return;
         }
+        let term = self.raw.raft.term;
+        if !leads && self.patience.stood.is_none_or(|(stood, _)| stood != term) {
+            self.patience.stood = Some((term, self.ticks));
+        }
         // Who had a leader, or was one, gave up those that it had heard until then. Who has none
         // and hears too few needs no patience but the others.
         let others = self.heard.values().filter(|at| **at > self.patience.last).count();
@@ -163,6 +171,21 @@ impl Node {
         let wait = (OVER_TICKS + before * OVER_TURN_TICKS).min(ELECTION_TICKS - 1);
         raft.set_randomized_election_timeout(ELECTION_TICKS + wait);
         raft.election_elapsed = ELECTION_TICKS;
+    }
+
+    /// Whether this member asks for votes itself, and the one who does so at the same time is to give way. Where letters
+    /// take long, each would else encourage the other, vote for itself, and the election be lost.
+    ///
+    /// Attacked. To leave a request unanswered is what a network may do. *Both keep silent*: only the lesser number does.
+    /// *It cannot win*, for its log is behind: it answers. *Nor for another reason*: it answers from its second try on.
+    pub(super) fn goes_before(&self, asks: &Message) -> bool {
+        let (raft, timeout) = (&self.raw.raft, ELECTION_TICKS as u64 * self.patience.stretch());
+        let is_first_try = |(term, tick)| term == raft.term && self.ticks < tick + timeout;
+        raft.state == StateRole::PreCandidate
+            && (raft.id < asks.from && asks.term == raft.term + 1)
+            && (asks.log_term, asks.index)
+                <= (raft.raft_log.last_term(), raft.raft_log.last_index())
+            && self.patience.stood.is_some_and(is_first_try)
     }
 
     /// Whether it said something within the last election timeout. Raft forgets whom it

@@ -101,6 +101,39 @@ fn a_leader_whose_process_ends_is_replaced_at_once_and_one_that_is_only_said_to_
 }
 
 #[test]
+fn a_slow_network_has_no_election_in_vain() {
+    // One way, milliseconds: as between zones, regions and continents.
+    for late_ms in [0..=25, 25..=50, 50..=100] {
+        let (mut waits, mut terms) = (Vec::new(), Vec::new());
+        for seed in 1..=5 * SEEDS {
+            let mut group = Group::found(seed, &late_ms);
+            group.run(5 * SECOND);
+            let (leader, term) = (group.leader().expect("somebody leads"), group.term());
+            let others = Vec::from_iter(MEMBERS.into_iter().filter(|id| *id != leader));
+            // Something on the way refuses the connections of one, then of the other.
+            for wrong in others.iter().cycle().take(6) {
+                group.with(*wrong, |member| member.is_over(leader));
+                group.run(SECOND);
+            }
+            assert_eq!(group.term(), term, "seed {seed}, {late_ms:?} ms late");
+            // Now it is true, and they hear it behind its last letters, with each attempt to reach it.
+            group.members.get_mut(&leader).expect("it is there").stands = true;
+            let begun = group.now;
+            group.run(late_ms.end() / TICK_MS);
+            while group.leader().is_none() {
+                others.iter().for_each(|other| group.with(*other, |member| member.is_over(leader)));
+                group.tick();
+                assert!(group.now - begun < 60 * SECOND, "seed {seed}: nobody leads");
+            }
+            waits.push((group.now - begun) * TICK_MS);
+            terms.push(group.term() - term);
+        }
+        println!("{late_ms:?} ms late: another led after {waits:?} ms, and {terms:?} elections");
+        assert!(terms.iter().all(|terms| *terms == 1), "{late_ms:?} ms late: {terms:?}");
+    }
+}
+
+#[test]
 fn who_had_better_not_lead_does_not_begin_to_when_the_leader_s_process_ends() {
     for seed in 1..=SEEDS {
         let mut group = Group::found(seed, &(0..=0));
@@ -183,6 +216,11 @@ impl Group {
         let running = self.members.iter().filter(|(_, one)| !one.stands);
         let leaders = running.filter_map(|(id, one)| Some((one.member.leads()?, *id)));
         leaders.max().map(|(_, id)| id)
+    }
+
+    /// The latest that anybody knows of.
+    fn term(&self) -> u64 {
+        self.members.values().map(|one| one.member.standing().0).max().unwrap_or_default()
     }
 
     fn tick(&mut self) {
