@@ -11,11 +11,8 @@ pub fn depths(pipeline: &Pipeline, text_of: &dyn Fn(&str) -> Option<Vec<u8>>) ->
     let mut depths = std::collections::BTreeSet::new();
     for step in pipeline.all_jobs().into_iter().flat_map(|job| &job.steps) {
         let StepKind::Uses { action, with } = &step.kind else { continue };
-        if let Some(local) = action.strip_prefix("./") {
-            let texts = ["action.yml", "action.yaml"].map(|name| format!("./{local}/{name}"));
-            let texts = texts.into_iter().filter_map(|path| text_of(&path));
-            texts.for_each(|text| depths.extend(depths_named_in(&String::from_utf8_lossy(&text))));
-        } else if action.to_ascii_lowercase().starts_with("actions/checkout@") {
+        depths.extend(texts_of(action, text_of).flat_map(|text| depths_named_in(&text)));
+        if action.to_ascii_lowercase().starts_with("actions/checkout@") {
             let value = |name: &str| {
                 let found = with.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
                 found.map(|(_, Text { value, .. })| value.trim())
@@ -26,7 +23,27 @@ pub fn depths(pipeline: &Pipeline, text_of: &dyn Fn(&str) -> Option<Vec<u8>>) ->
     depths.into_iter().collect()
 }
 
-/// Likewise, of an action's file, of which nothing else matters here.
+/// Whether a checkout of the pipeline, or of an action in its source, may ask for submodules.
+pub fn wants_submodules(pipeline: &Pipeline, text_of: &dyn Fn(&str) -> Option<Vec<u8>>) -> bool {
+    pipeline.all_jobs().into_iter().flat_map(|job| &job.steps).any(|step| {
+        let StepKind::Uses { action, with } = &step.kind else { return false };
+        with.iter()
+            .any(|(key, text)| key.eq_ignore_ascii_case("submodules") && text.value != "false")
+            || texts_of(action, text_of).any(|text| text.contains("submodules:"))
+    })
+}
+
+/// The file of an action that lies in the source.
+fn texts_of(
+    action: &str,
+    text_of: &dyn Fn(&str) -> Option<Vec<u8>>,
+) -> impl Iterator<Item = String> {
+    let names = ["action.yml", "action.yaml"].into_iter().filter(|_| action.starts_with("./"));
+    let texts = names.filter_map(move |name| text_of(&format!("{action}/{name}")));
+    texts.map(|text| String::from_utf8_lossy(&text).into_owned())
+}
+
+/// As [`depths`], of an action's file, of which nothing else matters here.
 fn depths_named_in(text: &str) -> Vec<Depth> {
     let values = |name: &str| {
         let lines =

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde_json::Value;
 use steading_agent::{ActionSource, Commits, fetch_workflow};
 use steading_cas::Store;
-use steading_cas::source::{self, Depth, Files, GitDirs, History, Source, SourceError};
+use steading_cas::source::{self, Files, GitDirs, History, Source, SourceError};
 use steading_cas::tree::TreeError;
 use steading_model::{RunId, limits};
 use steading_pipeline::job::ACTIONS_LABEL;
@@ -97,7 +97,6 @@ pub fn prepare(
     out::tell(checked.told(WARNINGS_MAX).0);
     let parsed = parsed.map_err(|_| Failure::Printed)?.pipeline;
     let text_of = |path: &str| find::read(&found.source.join(path)).ok();
-    let depths = steading_agent::depths(&parsed, &text_of);
     let steps = || parsed.all_jobs().into_iter().flat_map(|job| &job.steps);
     let uses_actions = steps().any(|step| step.label() == Some(ACTIONS_LABEL));
     let caches = steps().any(|step| step.cache.is_some());
@@ -124,7 +123,13 @@ pub fn prepare(
     };
     name_ref(&mut request, &found.source);
     args.git_ref.iter().for_each(|said| tell_of_tag(said, &found.source));
-    let history = history(&depths, &request);
+    let given = |text: &String| (!text.is_empty()).then(|| text.clone());
+    let history = History {
+        depths: steading_agent::depths(&parsed, &text_of),
+        submodules: steading_agent::wants_submodules(&parsed, &text_of),
+        commit: given(&request.sha),
+        git_ref: given(&request.r#ref),
+    };
     let (source, wanted) = (found.source.clone(), history.clone());
     let files = Some(std::thread::spawn(move || Files::of(&source, &wanted)));
     Ok(Prepared {
@@ -170,12 +175,6 @@ fn tell_of_tag(said: &str, source: &Path) {
     }
 }
 
-fn history(depths: &[Depth], request: &v1::SubmitRequest) -> History {
-    let given = |text: &String| (!text.is_empty()).then(|| text.clone());
-    let (commit, git_ref) = (given(&request.sha), given(&request.r#ref));
-    History { depths: depths.to_owned(), commit, git_ref }
-}
-
 impl Prepared {
     /// What takes the source into a store, with a file for what it remembers. Once; it reads the
     /// disk.
@@ -199,6 +198,12 @@ impl Prepared {
             source.repository.map(|digest| digest.to_string()).unwrap_or_default();
         if let Some(why) = &source.without {
             eprintln!("warning: jobs get no `.git`: {}", crate::text::clean(why));
+        }
+        if source.left_out > 0 {
+            let files = crate::text::count(source.left_out as u64, "file");
+            out::tell(format!(
+                "warning: this checkout is sparse, so that jobs lack {files} of the commit; `git sparse-checkout disable` brings all\n"
+            ));
         }
         if request.r#ref.is_empty() {
             if source.git_ref.is_none() && source.head.is_some() {

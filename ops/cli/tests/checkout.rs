@@ -183,6 +183,69 @@ fn a_token_is_where_git_finds_it_and_artifacts_do_not() {
     crate::support::Said::of(output).ended(0);
 }
 
+#[test]
+fn submodules_are_repositories_where_they_are_asked_for_and_else_empty() {
+    let (inner, library, place) = (repository(), repository(), repository());
+    let add = |to: &Place, which: &Place, path: &str| {
+        let submodule = ["-c", "protocol.file.allow=always", "submodule", "--quiet"];
+        git(to, &[&submodule[..], &["add", &which.path().to_string_lossy(), path]].concat());
+        git(to, &[&submodule[..], &["update", "--init", "--recursive"]].concat());
+        commit(to, "with a submodule");
+    };
+    add(&library, &inner, "inner");
+    add(&place, &library, "vendor/a lib");
+    // A commit that only this machine has, and a change on top of it.
+    git(&place, &["-C", "vendor/a lib", "commit", "-q", "--allow-empty", "-m", "only here"]);
+    place.write("vendor/a lib/a", "changed\n");
+    let steps = "- {uses: actions/checkout@v6}
+         - run: test -d 'vendor/a lib' && test -z \"$(ls -A 'vendor/a lib')\"
+         - {uses: actions/checkout@v6, with: {submodules: true}}
+         - run: cd 'vendor/a lib' && echo \"one level has $(git log -1 --format=%s), $(cat a), [$(ls -A inner)]\"
+         - {uses: actions/checkout@v6, with: {submodules: recursive, fetch-depth: 0}}
+         - run: git submodule update --init --recursive && git submodule foreach --recursive git describe --tags
+         - run: echo \"inner is from $(git -C 'vendor/a lib/inner' remote get-url origin)\"";
+    place.write("ci.yml", pipeline(steps));
+    let from = format!("inner is from {}\n", inner.path().display());
+    // Nobody is asked for anything.
+    drop((inner, library));
+    let said = place.run(&["run", "ci.yml", "--verbose"]).ended(0);
+    said.said("one level has only here, changed, []")
+        .said("| v1.0-2-g")
+        .said("| v1.0\n")
+        .said(&from);
+}
+
+#[test]
+fn a_step_can_fetch_submodules_for_itself() {
+    let (library, place) = (repository(), repository());
+    let from = library.path().to_string_lossy();
+    git(&place, &["-c", "protocol.file.allow=always", "submodule", "--quiet", "add", &from, "lib"]);
+    let steps = "- {uses: actions/checkout@v6}
+         - run: git -c protocol.file.allow=always submodule update --init && test -f lib/a";
+    place.write("ci.yml", pipeline(steps));
+    commit(&place, "with a submodule");
+    // The library lies in the machine's `/tmp`.
+    place.run(&["run", "ci.yml", "--host-env"]).ended(0);
+}
+
+#[test]
+fn a_sparse_checkout_may_name_a_file_and_a_sparse_source_is_told_of() {
+    let place = repository();
+    for path in ["in/b", "in/c", "out/d"] {
+        place.write(path, "");
+    }
+    let steps = "- {uses: actions/checkout@v6, with: {sparse-checkout: \"a\\nin/b\"}}
+         - run: test -f a && test -f in/c && test ! -e out";
+    place.write("ci.yml", pipeline(steps));
+    commit(&place, "with folders");
+    assert_eq!(place.run(&["run", "ci.yml"]).ended(0).err, "");
+    git(&place, &["sparse-checkout", "set", "in"]);
+    place
+        .run(&["run", "ci.yml"])
+        .ended(0)
+        .said("this checkout is sparse, so that jobs lack 1 file");
+}
+
 fn pipeline(steps: &str) -> String {
     let steps: String = steps.lines().map(|line| format!("      {}\n", line.trim())).collect();
     format!("on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    steps:\n{steps}")

@@ -85,7 +85,7 @@ fn list_into(
         ],
     )?;
     let index = git.start("ls-files", &["--stage", "-t", "-z"])?;
-    let refs = match refs {
+    let named = match refs {
         [] => None,
         refs => {
             let mut arguments = vec!["--format=%(objectname) %(refname)"];
@@ -95,7 +95,7 @@ fn list_into(
     };
     let index = git.finish(index, "ls-files")?;
     let status = git.finish(status, "status")?;
-    let refs = refs.map(|refs| git.finish(refs, "for-each-ref")).transpose()?;
+    let named = named.map(|named| git.finish(named, "for-each-ref")).transpose()?;
     let below = dir.strip_prefix(top).unwrap_or(Path::new("")).as_os_str();
     let status = parse_status(&status, &text_of(below.as_bytes()));
 
@@ -114,6 +114,7 @@ fn list_into(
         let listed = Listed::Entry { executable: Some(executable) };
         listing.insert(format!("{prefix}{path}"), listed);
     }
+    let submodules = nested.len();
     for path in status.untracked {
         match path.strip_suffix('/') {
             // A repository within this one that it does not know as a submodule.
@@ -126,9 +127,9 @@ fn list_into(
     }
     let mut state = status.state;
     state.changed = status.changed;
-    state.refs = refs.unwrap_or_default();
+    state.refs = named.unwrap_or_default();
     state.nested.clone_from(&nested);
-    for path in nested {
+    for (number, path) in nested.into_iter().enumerate() {
         let inner = dir.join(os(&path));
         listing.insert(format!("{prefix}{path}"), Listed::Folder);
         // Not checked out: an empty folder, as a clone without submodules has it.
@@ -140,7 +141,11 @@ fn list_into(
             return Err(SourceError::Git { command: "status", dir: inner, message });
         }
         let prefix = format!("{prefix}{path}/");
-        state.dirty |= list_into(&inner, &inner, &prefix, listing, &[], depth + 1)?.dirty;
+        let own = list_into(&inner, &inner, &prefix, listing, refs, depth + 1)?;
+        state.dirty |= own.dirty;
+        if number < submodules {
+            state.submodules.insert(path, State { top: Some(inner), ..own });
+        }
     }
     state.index = index;
     Ok(state)

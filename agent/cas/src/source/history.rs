@@ -42,6 +42,8 @@ pub struct History {
     pub commit: Option<String>,
     /// The run's ref, where it is not the branch that is checked out.
     pub git_ref: Option<String>,
+    /// A checkout may ask for submodules, so that their repositories go along, too.
+    pub submodules: bool,
 }
 
 impl History {
@@ -89,6 +91,7 @@ pub(super) fn take(
         field(format!("{:?} {:?}", wanted.depths, wanted.tag()).as_bytes());
         field(&state.refs);
         field(cut.as_bytes());
+        state.submodules.values().flat_map(|it| &it.head).for_each(|head| field(head.as_bytes()));
         key.finalize().to_hex().to_string()
     };
     let mut known = Memory::load(memory);

@@ -15,6 +15,7 @@ mod memory;
 mod plain;
 mod program;
 mod repository;
+mod submodules;
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,6 +40,7 @@ use steading_model::Digest;
 pub use git::GitDirs;
 pub use history::History;
 pub use repository::{Depth, Head, lay_out, quoted};
+pub use submodules::lay_out_submodules;
 
 /// What a source tree never holds: the farm's own state.
 const STATE_FOLDER: &str = ".steading/state";
@@ -64,6 +66,8 @@ pub struct Source {
     pub repository: Option<Digest>,
     /// Why there is none although the source is a repository.
     pub without: Option<String>,
+    /// Files of the commit that it lacks, because the person's checkout is sparse.
+    pub left_out: usize,
 }
 
 /// Why no snapshot could be taken.
@@ -115,6 +119,8 @@ struct State {
     changed: BTreeSet<String>,
     /// Repositories in this one.
     nested: Vec<String>,
+    /// Those of them that are submodules and checked out, by their paths.
+    submodules: BTreeMap<String, Self>,
     /// Answer of `git for-each-ref`.
     refs: Vec<u8>,
 }
@@ -217,7 +223,10 @@ fn snapshot_at(
     memory.save(memo);
     let (mut repository, mut without) = (None, None);
     if !history.depths.is_empty() {
-        match history::take(store, (&root, &folder), &state, history, &memo_of_history(memo)) {
+        let memory = &memo_of_history(memo);
+        let add = |own| submodules::add(store, (own, &folder), &state, history, memory);
+        let taken = history::take(store, (&root, &folder), &state, history, memory);
+        match taken.and_then(|own| own.map(add).transpose()) {
             Ok(found) => repository = found,
             Err(SourceError::Git { message, .. }) => without = Some(message),
             Err(error) => return Err(error),
@@ -226,8 +235,10 @@ fn snapshot_at(
             without = Some(program::NO_GIT.to_owned());
         }
     }
+    let skipped = git::Tracked::all(&state.index).filter(|tracked| tracked.skipped);
+    let left_out = skipped.filter(|tracked| folder.get(&text_of(tracked.path)).is_none()).count();
     let State { dirty, head, git_ref, .. } = state;
-    Ok(Source { root, files, bytes, rehashed, dirty, head, git_ref, repository, without })
+    Ok(Source { root, files, bytes, rehashed, dirty, head, git_ref, repository, without, left_out })
 }
 
 fn memo_of_history(memo: &Path) -> PathBuf {

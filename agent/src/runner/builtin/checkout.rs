@@ -24,7 +24,7 @@ use super::super::state::{JobState, path_text};
 use super::super::step::{Executed, StepEnd};
 use crate::cached::SideEffects;
 use crate::workspace::leaves_workspace;
-use inputs::{Checkout, config, leaves};
+use inputs::{Checkout, Submodules, config, leaves};
 
 /// Most bytes that are read of a repository's settings.
 const CONFIG_BYTES_MAX: u64 = 1 << 20;
@@ -118,6 +118,11 @@ async fn put(
     let member = |name| state.github_member(name).unwrap_or_default();
     let (commit, git_ref, url) = (member("sha"), member("ref"), checkout.url.clone());
     let settings = if repository.is_some() { credentials(state, checkout)? } else { String::new() };
+    let levels = match checkout.submodules {
+        Submodules::No => 0,
+        Submodules::Yes => 1,
+        Submodules::Recursive => u32::MAX,
+    };
     let put = move || {
         // Opened once: what a process of the job does to its name does not move it.
         let dest = workspace.open().and_then(|root| root.make_beneath(&inside, owner))?;
@@ -128,8 +133,10 @@ async fn put(
         let summary = materialize_in(&store, &source, &dest, &options)?;
         let (commit, git_ref, url) = (&*commit, &*git_ref, &*url);
         let head = Head { commit, git_ref, depth, url, config: &settings };
-        let laid = repository.map(|root| source::lay_out(&store, &root, &dest, &head, owner));
-        anyhow::Ok((summary, laid.transpose()?))
+        let Some(root) = repository else { return anyhow::Ok((summary, None)) };
+        let laid = source::lay_out(&store, &root, &dest, &head, owner)?;
+        source::lay_out_submodules(&store, &root, &dest, (depth, levels), owner)?;
+        Ok((summary, Some(laid)))
     };
     let put = state.blocking(put).await.map_err(|error| config(&error.to_string()))?;
     let (summary, laid) =

@@ -246,6 +246,7 @@ impl Import<'_> {
         let (blobs, folder) = (self.job.blobs.keeping(), self.workspace.dir());
         let store = blobs.local().cloned().ok_or_else(|| passing("no local store"))?;
         let history = History {
+            submodules: false,
             depths,
             commit: Some(imported.commit.clone()),
             git_ref: Some(self.spec.git_ref.clone()),

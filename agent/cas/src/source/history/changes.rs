@@ -63,7 +63,9 @@ impl Taking<'_> {
             if (submodule || skipped)
                 && let Ok(mode) = u32::from_str_radix(tracked.mode, 8)
             {
-                let object = tracked.object.to_owned();
+                // The commit that its files are of, whether or not anybody has added that.
+                let own = self.state.submodules.get(&*path).and_then(|it| it.head.as_deref());
+                let object = own.unwrap_or(tracked.object).to_owned();
                 let path = path.into_owned();
                 rows.push(Row { path, mode, object, skipped, assumed: false });
             }

@@ -172,7 +172,7 @@ fn a_tag_and_a_pull_request_are_checked_out_by_their_commit() {
     let head = person.git(&["rev-parse", "HEAD"]);
     for (name, describes) in [("refs/tags/v1", true), ("refs/tags/else", false)] {
         let git_ref = Some(name.to_owned());
-        let history = History { depths: vec![Depth::COMMIT], commit: None, git_ref };
+        let history = History { depths: vec![Depth::COMMIT], git_ref, ..History::default() };
         let job = person.checkout_of(&history, Depth::COMMIT, name);
         assert_eq!(job.git(&["rev-parse", &format!("{name}^{{commit}}")]), head);
         assert_eq!(job.git(&["rev-parse", "--abbrev-ref", "HEAD"]), "HEAD");

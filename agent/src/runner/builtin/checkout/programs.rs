@@ -49,7 +49,7 @@ pub(super) async fn run(
     let mut git = Git { host, checkout, output, env, folder, user, timeout, cancel };
     let Some(wanted) = &checkout.elsewhere else {
         git.leave_out().await?;
-        git.bring_files(state, false).await?;
+        git.bring_files(false).await?;
         return Ok(Outputs::new());
     };
     let settings = credentials(state, checkout)?;
@@ -68,7 +68,7 @@ pub(super) async fn run(
         None => arguments.push(&name),
     }
     git.run(&arguments).await?;
-    git.bring_files(state, true).await?;
+    git.bring_files(true).await?;
     let commit = git.ask(&["log", "-1", "--format=%H"]).await?.trim().to_owned();
     let named = if is_commit(wanted) { "" } else { wanted.as_str() };
     let named = if wanted.is_empty() { format!("refs/heads/{name}") } else { named.to_owned() };
@@ -234,12 +234,20 @@ impl Git<'_, '_> {
         }
         let cone = if self.checkout.sparse_cone { "--cone" } else { "--no-cone" };
         let mut arguments = vec!["sparse-checkout", "set", cone];
-        arguments.extend(self.checkout.sparse.iter().map(String::as_str));
+        // The original asks before there are files, so that git takes the name of one for a folder's.
+        let end = if self.checkout.sparse_cone { "/" } else { "" };
+        let named = Vec::from_iter(
+            self.checkout
+                .sparse
+                .iter()
+                .map(|it| format!("{}{end}", it.strip_suffix(end).unwrap_or(it))),
+        );
+        arguments.extend(named.iter().map(String::as_str));
         self.run(&arguments).await
     }
 
     /// Large files and submodules, as far as they are wanted and not there.
-    async fn bring_files(&mut self, state: &JobState<'_>, fetched: bool) -> Result<(), StepEnd> {
+    async fn bring_files(&mut self, fetched: bool) -> Result<(), StepEnd> {
         if self.checkout.lfs {
             self.run(&["lfs", "install", "--local"]).await?;
             self.try_again(&["lfs", "pull", "origin"]).await?;
@@ -249,34 +257,22 @@ impl Git<'_, '_> {
             Submodules::Yes => &[],
             Submodules::Recursive => &["--recursive"],
         };
-        let missing = if fetched { Vec::new() } else { self.missing_submodules(state).await? };
-        if !fetched && missing.is_empty() {
-            self.output.line("submodules came along with the source");
-            return Ok(());
+        // Those that came along learn where they are from, each before those in it.
+        const NAME: &str = "git submodule --quiet init && git submodule --quiet sync";
+        self.run(&["submodule", "init"]).await?;
+        self.run(&["submodule", "sync"]).await?;
+        if !recursive.is_empty() {
+            self.run(&["submodule", "--quiet", "foreach", "--recursive", NAME]).await?;
         }
-        self.run(&[&["submodule", "sync"][..], recursive].concat()).await?;
         let depth = format!("--depth={}", self.checkout.depth.commits);
-        let mut update =
-            vec!["-c", "protocol.version=2", "submodule", "update", "--init", "--force"];
+        let mut update = vec!["-c", "protocol.version=2", "submodule", "update", "--init"];
+        // What a person has changed in one is to be tried.
+        update.extend(fetched.then_some("--force"));
         if self.checkout.depth.commits > 0 {
             update.push(&depth);
         }
         update.extend(recursive);
-        update.push("--");
-        update.extend(missing.iter().map(String::as_str));
         self.try_again(&update).await
-    }
-
-    /// Those of which the source has no files.
-    async fn missing_submodules(&mut self, state: &JobState<'_>) -> Result<Vec<String>, StepEnd> {
-        let tracked = self.ask(&["ls-files", "--stage", "-z"]).await?;
-        let modules = tracked.split('\0').filter(|line| line.starts_with("160000 "));
-        let paths = modules.filter_map(|line| line.split_once('\t')).map(|(_, path)| path);
-        let is_empty = |path: &&str| {
-            let folder = state.workspace.folder(&self.checkout.inside.join(path));
-            folder.and_then(|folder| folder.entries()).is_ok_and(|entries| entries.is_empty())
-        };
-        Ok(paths.filter(is_empty).map(str::to_owned).collect())
     }
 
     async fn try_again(&mut self, arguments: &[&str]) -> Result<(), StepEnd> {
