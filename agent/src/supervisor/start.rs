@@ -11,7 +11,6 @@ use std::sync::atomic::AtomicBool;
 use nix::sched::{CpuSet, sched_getaffinity};
 use nix::sys::personality::{self, Persona};
 use nix::sys::prctl;
-use nix::sys::resource::{Resource, getrlimit};
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::Pid;
 use signal_hook::consts::{FORBIDDEN, SIGCHLD};
@@ -27,19 +26,6 @@ const UMASK: u32 = 0o022;
 /// included, but for two that the C library keeps to itself.
 const INHERITED: [RangeInclusive<i32>; 2] = [1..=31, 34..=64];
 
-/// Those that a build may meet.
-const LIMITS: [Resource; 9] = [
-    Resource::RLIMIT_AS,
-    Resource::RLIMIT_CORE,
-    Resource::RLIMIT_CPU,
-    Resource::RLIMIT_DATA,
-    Resource::RLIMIT_FSIZE,
-    Resource::RLIMIT_MEMLOCK,
-    Resource::RLIMIT_NOFILE,
-    Resource::RLIMIT_NPROC,
-    Resource::RLIMIT_STACK,
-];
-
 /// What the agent wants of a supervisor from the beginning.
 #[derive(Debug, Default)]
 pub(super) struct Options {
@@ -54,20 +40,25 @@ pub(super) struct Options {
 }
 
 /// What every process gets from its supervisor, and a job of the same user can change there, as by
-/// `prlimit --pid $PPID`, `renice` or `taskset`.
+/// `prlimit --pid $PPID`, `renice`, `chrt` or `taskset`. What `ionice` does is not seen.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Inherited {
-    priority: Option<i32>,
+    /// Of `/proc/self/stat`: nice, real-time priority and policy.
+    scheduling: Vec<String>,
     processors: Option<CpuSet>,
-    limits: [Option<(u64, u64)>; LIMITS.len()],
+    limits: Option<String>,
 }
 
 impl Inherited {
     pub(super) fn now() -> Self {
+        let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
+        // Behind its name, which is the second field of proc_pid_stat(5).
+        let fields = (3..).zip(stat.rsplit(") ").next().unwrap_or_default().split(' '));
+        let scheduling = fields.filter(|(number, _)| [19, 40, 41].contains(number));
         Self {
-            priority: rustix::process::getpriority_process(None).ok(),
+            scheduling: scheduling.map(|(_, field)| field.to_owned()).collect(),
             processors: sched_getaffinity(Pid::this()).ok(),
-            limits: LIMITS.map(|limit| getrlimit(limit).ok()),
+            limits: fs::read_to_string("/proc/self/limits").ok(),
         }
     }
 }

@@ -25,7 +25,7 @@ mod uses;
 /// What steps use: references to actions, and their `action.yml`.
 pub mod action {
     pub use crate::metadata::{Action, ActionImage, ActionInput, Runs, Stages};
-    pub use crate::parse::parse_action;
+    pub use crate::parse::{check_action, parse_action};
     pub use crate::uses::{
         ActionReference, GITHUB, NativeAction, ParseActionReferenceError, RemoteAction,
     };

@@ -101,9 +101,6 @@ pub(super) fn combinations(matrix: &Value) -> Result<Vec<Combination>, String> {
         legs.retain(|leg| !matches(leg, filter));
     }
     add_included(&mut legs, &vectors, &include)?;
-    if legs.is_empty() {
-        return Err("`exclude` leaves no combination of the matrix".to_owned());
-    }
     Ok(legs)
 }
 

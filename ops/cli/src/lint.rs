@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use serde_json::{Value, json};
-use steading_pipeline::action::parse_action;
+use steading_pipeline::action::check_action;
 use steading_pipeline::{Diagnostic, parse_here};
 
 use crate::args::{self, LintFormat};
@@ -83,29 +83,38 @@ fn files(named: &[PathBuf], here: &Path) -> Result<Vec<PathBuf>, FindError> {
     }
     if named.is_empty() {
         // As `stead run` does, from a folder within the project.
-        let above = || find::upwards(here).flat_map(of_project).find(|files| !files.is_empty());
-        files = in_folder(here).or_else(|error| above().ok_or(error))?;
+        let has_some = |folder: &&Path| find::all(folder).is_ok_and(|files| !files.is_empty());
+        let own = in_folder(here);
+        let has_pipelines = own.as_ref().is_ok_and(|files| !files.iter().all(|it| is_action(it)));
+        files = match find::upwards(here).find(has_some).filter(|_| !has_pipelines) {
+            Some(top) => [in_folder(top)?, own.unwrap_or_default()].concat(),
+            None => own?,
+        };
     }
     let mut known = BTreeSet::new();
     files.retain(|file| known.insert(here.join(file).canonicalize().unwrap_or(file.clone())));
     Ok(files)
 }
 
-/// The pipelines and actions at the usual places.
-fn of_project(folder: &Path) -> Result<Vec<PathBuf>, FindError> {
-    let own = std::fs::read_dir(folder.join(ACTIONS_FOLDER)).into_iter().flatten().flatten();
-    let mut folders = Vec::from_iter(own.map(|entry| entry.path()));
-    folders.sort();
-    // Beside workflows, that is the name of one more.
-    folders.extend((!find::holds_pipelines(folder)).then(|| folder.to_owned()));
-    let actions = folders.iter().flat_map(|folder| ACTIONS.map(|name| folder.join(name)));
-    Ok(find::all(folder)?.into_iter().chain(actions.filter(|file| file.is_file())).collect())
+/// The one that the folder is, those that it holds, and those that it keeps as a project does.
+fn actions_in(folder: &Path) -> Vec<PathBuf> {
+    let holders = [folder.to_owned(), folder.join(ACTIONS_FOLDER)];
+    let inside = holders.iter().flat_map(std::fs::read_dir).flatten().flatten().map(|it| it.path());
+    let folders = BTreeSet::from_iter(inside.chain([folder.to_owned()]));
+    let files = folders.iter().flat_map(|folder| ACTIONS.map(|name| folder.join(name)));
+    files.filter(|file| is_action(file) && file.is_file()).collect()
+}
+
+/// Among workflows, that is the name of one more.
+fn is_action(file: &Path) -> bool {
+    ACTIONS.iter().any(|name| file.ends_with(name))
+        && !file.parent().is_some_and(find::holds_pipelines)
 }
 
 /// Where the folder has none at the usual places, it is one of these itself, or holds workflows
 /// beside other things.
 fn in_folder(folder: &Path) -> Result<Vec<PathBuf>, FindError> {
-    let mut files = of_project(folder)?;
+    let mut files = find::all(folder)?;
     if files.is_empty() {
         files = find::yaml_files(&folder.join("workflows"))?;
     }
@@ -119,6 +128,7 @@ fn in_folder(folder: &Path) -> Result<Vec<PathBuf>, FindError> {
             })
         });
     }
+    files.extend(actions_in(folder));
     if files.is_empty() { Err(FindError::None(folder.to_owned())) } else { Ok(files) }
 }
 
@@ -146,10 +156,9 @@ fn diagnose(
 fn with<T>(file: &Path, here: &Path, check: impl FnOnce(Checked<'_>) -> T) -> Result<T, FindError> {
     let found = find::pipeline(Some(file), None, here)?;
     let text = &find::read(&found.file)?;
-    let is_action = ACTIONS.iter().any(|name| found.file.ends_with(name));
-    if is_action && !found.file.parent().is_some_and(find::holds_pipelines) {
-        let errors = parse_action(&found.name, text).err();
-        let said = errors.as_deref().map_or(Ok(&[][..]), Err);
+    if is_action(&found.file) {
+        let said = check_action(&found.name, text);
+        let said = said.as_deref().map_err(Vec::as_slice);
         return Ok(check(Checked {
             said,
             found: &found,

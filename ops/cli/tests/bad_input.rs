@@ -180,6 +180,15 @@ fn an_action_is_checked_as_one() {
     {
         assert_eq!(place.run(words).ended(0).out, "");
     }
+    place.write(
+        "action.yml",
+        format!("inputs: {{a: {{description: 'as ${{{{ secrets.A }}}}'}}}}\n{action}"),
+    );
+    place.run(&["lint"]).ended(0).said("warning: action.yml:1:27: GitHub refuses an action");
+    place.write("loose/action.yml", action);
+    place.write("loose/bad.yml", GOOD.replace("steps", "stepz"));
+    place.run(&["lint", "loose"]).ended(2).said("stepz");
+    place.run(&["lint", ".github/actions"]).ended(0);
     place.replace(".github/actions/setup/action.yaml", "      shell: bash\n", "");
     place
         .run(&["lint"])

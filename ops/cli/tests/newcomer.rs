@@ -150,20 +150,24 @@ fn a_job_that_is_skipped_says_why() {
         job("test", "needs: build,", "true"),
         job("lint", "needs: build,", "true"),
         job("report", "needs: build, if: always(),", "true"),
+        job("mend", "needs: build, if: \"needs.build.result == 'failure'\",", "true"),
+        job("last", "needs: lint, if: \"always() && github.job == 'x'\",", "true"),
         job("tell", "needs: report,", "true"),
     ];
     place.write("p.yml", format!("on: push\njobs:\n{}", jobs.concat()));
     let said = place.run(&["run", "p.yml"]).ended(1);
     said.said("- test  skipped: it needs `build`, which failed")
         .said("- lint  skipped: it needs `build`, which failed")
-        .said("- tell  skipped: a job before those that it needs did not succeed");
+        .said("- tell  skipped: `build` failed, and that counts however far back")
+.said("- mend  skipped: it needs `build`, which failed; its `if` counts then only with `always()`").said("- last  skipped: `lint` was skipped, and its `if` is false: `github.job` is");
 }
 
 #[test]
 fn what_a_job_does_to_its_parent_does_not_reach_the_next_one() {
     let place = Place::empty();
-    let tell = "echo \"$GITHUB_JOB has $(nice) $(ulimit -n)\"";
-    for harm in ["renice -n 19 -p $PPID", "prlimit --pid $PPID --nofile=99:"] {
+    let tell = "echo \"$GITHUB_JOB has $(nice) $(ulimit -n) $(cut -d\" \" -f41 /proc/self/stat)\"";
+    for harm in ["renice -n 19 -p $PPID", "prlimit --pid $PPID --nofile=99:", "chrt -b -p 0 $PPID"]
+    {
         if Command::new(&harm[..harm.find(' ').unwrap()]).arg("--version").output().is_err() {
             println!("skipped: this machine cannot `{harm}`");
             continue;

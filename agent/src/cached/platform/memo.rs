@@ -89,7 +89,9 @@ fn digest_at(
     if let Some(digest) = load_sum(&sum, &stamp) {
         return Ok(Sums { digest, stamp });
     }
-    let known = load(&file).unwrap_or_default();
+    // What a first reading came to that was cancelled. It is no memo: most is still to be read.
+    let part = file.with_extension("part");
+    let known = load(&file).or_else(|| load(&part)).unwrap_or_default();
     let mut hashes: HashMap<Spot, Hash> = HashMap::new();
     let mut unknown = Vec::new();
     for (folder, listing) in listings.iter().enumerate() {
@@ -117,9 +119,10 @@ fn digest_at(
             && looked.believable.get(device) == Some(&true)
             && !exchanged.contains(&spot)
     };
-    if !unknown.is_empty() || known.len() != hashes.len() {
-        let saved = save(dir, &file, listings, &hashes, &settled);
-        remember(saved, &file);
+    if !unknown.is_empty() || known.len() != hashes.len() || part.exists() {
+        let _ = fs::remove_file(&part);
+        let file = if is_whole || file.exists() { &file } else { &part };
+        remember(save(dir, file, listings, &hashes, &settled), file);
     }
     if !is_whole {
         return Err(PlatformError::Cancelled);

@@ -1,5 +1,7 @@
 //! Why a condition is false, for whoever wonders that a job did not run.
 
+use std::cell::Cell;
+
 use steading_model::limits::head;
 
 use super::parser::Expr;
@@ -9,6 +11,10 @@ use super::{Contexts, TEMPLATE_BYTES_MAX, Value, World, evaluate_tree, parse};
 /// Most values that are told, and how much of each and of its name, bytes.
 const VALUES_MAX: usize = 3;
 const VALUE_BYTES_MAX: usize = 60;
+
+/// Most parts of a condition that are evaluated again for it, and how deep they may lie: each may take as long as the whole.
+const LOOKS_MAX: u32 = 24;
+const DEPTH_MAX: u32 = 4;
 
 /// Of a condition that is false: the values by which it is, each as in "`github.ref` is `refs/heads/topic`".
 /// None: it was not asked, for `success()`, which it implies, is false.
@@ -21,46 +27,66 @@ pub(crate) fn why_false(text: &str, contexts: &Contexts, world: &dyn World) -> O
     if !tree.asks_for_status() && !world.success(&[]) {
         return None;
     }
-    let value = |node: &Expr| evaluate_tree(source, node, contexts, world, TEMPLATE_BYTES_MAX).ok();
+    let looks = Cell::new(LOOKS_MAX);
+    let value = |node: &Expr| {
+        looks.set(looks.get().checked_sub(1)?);
+        evaluate_tree(source, node, contexts, world, TEMPLATE_BYTES_MAX).ok()
+    };
     let mut told = Vec::new();
-    tell(&tree, false, &value, &mut told);
+    tell((&tree, 0), Asked::WhetherEmpty, &value, &mut told);
     Some(told)
 }
 
-/// `compared`: with something that is not empty. Of all else it counts only whether it is empty, and no more is told:
-/// it may be somebody's password.
+/// What a condition wants to know of a value. No more is told of a text: it may be somebody's password.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Asked {
+    WhetherEmpty,
+    /// Whether it is a word that stands in the workflow: so it is one of a choice.
+    WhetherWord,
+    /// Anything else, which is told of the forge's own texts.
+    More,
+}
+
 fn tell(
-    node: &Expr,
-    compared: bool,
+    (node, depth): (&Expr, u32),
+    asked: Asked,
     value: &dyn Fn(&Expr) -> Option<Value>,
     told: &mut Vec<String>,
 ) {
-    let is_true = |node: &Expr| value(node).is_some_and(|it| it.is_truthy());
-    if told.len() == VALUES_MAX {
+    if told.len() == VALUES_MAX || depth > DEPTH_MAX {
         return;
     }
+    let mut below = |node: &Expr, asked| tell((node, depth + 1), asked, value, told);
     match node {
         Expr::Context { .. } | Expr::Index { .. } | Expr::Filter { .. } => {
-            let said = name(node).zip(value(node)).map(|(name, value)| {
-                format!("`{}` is {}", head(&name, VALUE_BYTES_MAX), shown(&value, compared))
-            });
+            let Some(name) = name(node) else { return };
+            let lower = name.to_lowercase();
+            let is_given = ["inputs", "client_payload"].iter().any(|it| lower.contains(it));
+            let is_open = lower.starts_with("github.") && !is_given || lower.ends_with(".result");
+            let shows = asked == Asked::WhetherWord || asked == Asked::More && is_open;
+            let said = value(node)
+                .map(|it| format!("`{}` is {}", head(&name, VALUE_BYTES_MAX), shown(&it, shows)));
             told.extend(said.filter(|it| !told.contains(it)));
         }
         Expr::Literal(_) => (),
-        Expr::Not(of) => tell(of, false, value, told),
+        Expr::Not(of) => below(of, Asked::WhetherEmpty),
         Expr::Compare { left, right, .. } => {
-            tell(left, is_true(right), value, told);
-            tell(right, is_true(left), value, told);
+            let asked = |other: &Expr| match other {
+                Expr::Literal(word) if word.is_truthy() => Asked::WhetherWord,
+                Expr::Literal(_) => Asked::WhetherEmpty,
+                _ => Asked::More,
+            };
+            below(left, asked(right));
+            below(right, asked(left));
         }
-        Expr::Call { arguments, .. } => {
-            arguments.iter().for_each(|node| tell(node, arguments.len() == 2, value, told));
-        }
+        Expr::Call { arguments, .. } => arguments.iter().for_each(|node| below(node, Asked::More)),
         // The first one that decides, or else all of them did.
         Expr::All(nodes) | Expr::Any(nodes) => {
             let decides = matches!(node, Expr::Any(_));
-            let first = nodes.iter().find(|node| is_true(node) == decides);
+            let first =
+                nodes.iter().find(|node| value(node).is_some_and(|it| it.is_truthy() == decides));
             let nodes = first.map_or(&nodes[..], std::slice::from_ref);
-            nodes.iter().for_each(|node| tell(node, compared, value, told));
+            nodes.iter().for_each(|node| below(node, Asked::WhetherEmpty));
         }
     }
 }
@@ -78,11 +104,11 @@ fn name(node: &Expr) -> Option<String> {
     }
 }
 
-fn shown(value: &Value, compared: bool) -> String {
+fn shown(value: &Value, shows: bool) -> String {
     let text = match value {
         Value::Null => return "not set".to_owned(),
         Value::Object(_) => return "an object".to_owned(),
-        Value::Array(array) if compared => {
+        Value::Array(array) if shows => {
             let items = array.items().iter().take(VALUE_BYTES_MAX).map(Value::to_text);
             format!("[{}]", Vec::from_iter(items).join(", "))
         }
@@ -92,7 +118,8 @@ fn shown(value: &Value, compared: bool) -> String {
         Value::String(text) if matches!(&**text, "true" | "false") => {
             return format!("the text `{text}`");
         }
-        Value::String(_) if !compared => return "not empty".to_owned(),
+        Value::Bool(truth) if shows => return format!("the switch `{truth}`"),
+        Value::String(_) if !shows => return "not empty".to_owned(),
         value => value.to_text(),
     };
     let line = head(text.lines().next().unwrap_or_default(), VALUE_BYTES_MAX);
@@ -103,7 +130,7 @@ fn shown(value: &Value, compared: bool) -> String {
 mod tests {
     use serde_json::json;
 
-    use super::super::{Nothing, condition};
+    use super::super::{Nothing, Status, condition};
     use super::*;
 
     #[test]
@@ -135,6 +162,13 @@ mod tests {
                 "`github.event.labels.*.name` is `[bug, docs]`",
             ),
             ("inputs.token == ''", "`inputs.token` is not empty"),
+            ("startsWith(inputs.token, 'x')", "`inputs.token` is not empty"),
+            ("format('{0}', inputs.token) == 'x'", "`inputs.token` is not empty"),
+            (
+                "inputs.token == github.ref",
+                "`inputs.token` is not empty; `github.ref` is `refs/heads/topic`",
+            ),
+            ("inputs.dry == 'true'", "`inputs.dry` is the switch `true`"),
             ("!inputs.token", "`inputs.token` is not empty"),
             ("inputs.token == inputs.none", "`inputs.token` is not empty; `inputs.none` is empty"),
             (
@@ -144,6 +178,30 @@ mod tests {
         ] {
             assert_eq!(condition(text, &contexts, &Nothing), Ok(false), "{text}");
             assert_eq!(why_false(text, &contexts, &Nothing).unwrap().join("; "), want, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_deep_or_long_condition_is_not_evaluated_again_and_again() {
+        struct Counting(Cell<u32>);
+        impl World for Counting {
+            fn status(&self) -> Status {
+                Status::Success
+            }
+
+            fn hash_files(&self, _: &[String]) -> Result<String, String> {
+                self.0.set(self.0.get() + 1);
+                Ok(String::new())
+            }
+        }
+        let deep =
+            (0..20).fold("hashFiles('a')".to_owned(), |it, _| format!("(({it}) && true) || false"));
+        for (text, most) in
+            [(deep, DEPTH_MAX + 1), (["hashFiles('a')"; 100].join(" || "), LOOKS_MAX)]
+        {
+            let world = Counting(Cell::new(0));
+            assert_eq!(why_false(&text, &Contexts::new(), &world), Some(Vec::new()));
+            assert!((1..=most).contains(&world.0.get()), "{} times: {text}", world.0.get());
         }
     }
 }

@@ -22,6 +22,19 @@ const NODES: &[&str] = &["node12", "node16", "node20", "node24"];
 ///
 /// What is wrong, in the order of the file: the action cannot run.
 pub fn parse_action(file: &str, text: &[u8]) -> Result<Action, Vec<Diagnostic>> {
+    read(file, text).map(|(action, _)| action)
+}
+
+/// The warnings of an `action.yml`, for who wrote it.
+///
+/// # Errors
+///
+/// As [`parse_action`].
+pub fn check_action(file: &str, text: &[u8]) -> Result<Vec<Diagnostic>, Vec<Diagnostic>> {
+    read(file, text).map(|(_, warnings)| warnings)
+}
+
+fn read(file: &str, text: &[u8]) -> Result<(Action, Vec<Diagnostic>), Vec<Diagnostic>> {
     let text = decode(file, text)?;
     let root = tree(file, text)?.ok_or_else(|| {
         let start = Place { line: 1, column: 1 };
@@ -30,7 +43,7 @@ pub fn parse_action(file: &str, text: &[u8]) -> Result<Action, Vec<Diagnostic>> 
     let mut reader = Reader::new(file, text);
     let action = action(&mut reader, &root);
     match action {
-        Some(action) if reader.errors.is_empty() => Ok(action),
+        Some(action) if reader.errors.is_empty() => Ok((action, reader.into_errors())),
         _ => {
             let mut errors = reader.into_errors();
             errors.retain(|error| !error.warning);
@@ -60,6 +73,16 @@ fn member(entries: &[(Node, Node)], is: impl Fn(&str) -> bool) -> Option<&Node> 
     found.map(|(_, value)| value)
 }
 
+/// GitHub's runner evaluates what it finds there, without any context.
+fn description(reader: &mut Reader<'_>, entries: &[(Node, Node)]) {
+    let said = member(entries, |key| key == "description");
+    if let Some(node) = said.filter(|node| node.text().is_some_and(|text| text.contains("${{"))) {
+        let message =
+            "GitHub refuses an action whose `description` names a context within `${{ }}`";
+        reader.warning(node.place, message, "write the example without the braces");
+    }
+}
+
 fn inputs(reader: &mut Reader<'_>, node: &Node) -> Vec<ActionInput> {
     let (mut inputs, mut names) = (Vec::new(), Names::default());
     if node.is_null() {
@@ -74,6 +97,7 @@ fn inputs(reader: &mut Reader<'_>, node: &Node) -> Vec<ActionInput> {
         if !value.is_null() {
             let what = format!("the input `{}`", input.name);
             let Some(entries) = reader.mapping(value, &what) else { continue };
+            description(reader, entries);
             // As the runner does, which looks for these in any case.
             let get = |name: &str| member(entries, |key| key.eq_ignore_ascii_case(name));
             input.default = get("default")
@@ -101,6 +125,7 @@ fn outputs(reader: &mut Reader<'_>, node: &Node) -> Vec<(String, Text)> {
             }
             continue;
         };
+        description(reader, entries);
         let Some(value) = member(entries, |key| key == "value") else { continue };
         if let Some(text) = reader.text(value, "`value`", allowed::COMPOSITE_OUTPUT) {
             outputs.push((name, text));

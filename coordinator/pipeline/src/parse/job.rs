@@ -320,10 +320,18 @@ fn matrix(reader: &mut Reader<'_>, node: &Node) -> Option<pipeline::Node> {
     }
     let tree = tree(reader, node)?;
     // What is written out can be tried out here.
-    if let Some(value) = tree.literal().filter(|_| reader.errors.len() == errors)
-        && let Err(why) = crate::matrix::combinations(&value)
+    match tree
+        .literal()
+        .filter(|_| reader.errors.len() == errors)
+        .map(|it| crate::matrix::combinations(&it))
     {
-        reader.error(node.place, why);
+        Some(Err(why)) => reader.error(node.place, why),
+        Some(Ok(all)) if all.is_empty() => reader.warning(
+            node.place,
+            "`exclude` leaves no combination of the matrix, so that the job runs once without one",
+            "`if: false` keeps it from running",
+        ),
+        Some(Ok(_)) | None => (),
     }
     Some(tree)
 }

@@ -28,7 +28,7 @@ use steading_model::limits::{JOBS_PER_RUN_MAX, PIPELINE_BYTES_MAX};
 use crate::Diagnostic;
 use crate::import::OVERLAY_FILE;
 use crate::pipeline::Pipeline;
-pub use action::parse_action;
+pub use action::{check_action, parse_action};
 pub use forge::{ForgePipeline, action_of_forge, of_forge};
 use job::ParsedJob;
 use library::Library;

@@ -150,7 +150,9 @@ impl<'a> Planner<'a> {
             let is_absent = strategy.computed && matches!(value, Value::Null);
             if !is_absent {
                 let wrong = |why| format!("{}: {why}", place(self.file(), position(node)));
-                combinations = Some(matrix::combinations(&value).map_err(wrong)?);
+                // Where `exclude` leaves none, GitHub's runner makes one job without a matrix (`WorkflowTemplateEvaluator.cs`).
+                combinations = Some(matrix::combinations(&value).map_err(wrong)?)
+                    .filter(|all| !all.is_empty());
             }
         }
         let total = combinations.as_ref().map_or(1, Vec::len);

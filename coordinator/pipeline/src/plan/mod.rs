@@ -322,21 +322,39 @@ fn refusal(
     let condition = job.condition.as_ref().map_or("", |text| text.value.as_str());
     planner.ledger.note_expression(condition, true);
     match expression::condition(condition, contexts, &ancestors) {
-        Ok(false) => Some(match left_out(planner, results, job) {
-            Some(need) => {
-                Verdict::LeaveOut(format!("it needs `{need}`, which was skipped, or a part of it"))
-            }
-            None => Verdict::Skip(match expression::why_false(condition, contexts, &ancestors) {
-                None => ancestors.why_no_success(),
-                Some(values) if values.is_empty() => IF_IS_FALSE.to_owned(),
-                Some(values) => format!("{IF_IS_FALSE}: {}", values.join(", ")),
-            }),
-        }),
+        Ok(false) => {
+            let is_false = expression::why_false(condition, contexts, &ancestors).map(|values| {
+                format!(
+                    "{IF_IS_FALSE}{}{}",
+                    if values.is_empty() { "" } else { ": " },
+                    values.join(", ")
+                )
+            });
+            Some(match (left_out(planner, results, job), is_false) {
+                (Some(need), None) => Verdict::LeaveOut(format!(
+                    "it needs `{need}`, which was skipped, or a part of it{}",
+                    remedy(condition)
+                )),
+                (Some(need), Some(why)) => {
+                    Verdict::LeaveOut(format!("`{need}` was skipped, and {why}"))
+                }
+                (None, Some(why)) => Verdict::Skip(why),
+                (None, None) => Verdict::Skip(ancestors.why_no_success() + remedy(condition)),
+            })
+        }
         Ok(true) => None,
         Err(error) => {
             let at = job.condition.clone().unwrap_or_default();
             Some(Verdict::Fail(format!("{}: `if`: {error}", place(planner.file(), &at))))
         }
+    }
+}
+
+/// For who asks how a job ended, and is not heard.
+fn remedy(condition: &str) -> &'static str {
+    match condition.contains(".result") {
+        true => "; its `if` counts then only with `always()`, `failure()` or `!cancelled()` in it",
+        false => "",
     }
 }
 

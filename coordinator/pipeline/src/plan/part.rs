@@ -129,7 +129,10 @@ impl Alone {
         while let Some(key) = open.pop() {
             let Some(job) = pipeline.jobs.iter().find(|job| job.key == key) else {
                 let known: Vec<&str> = pipeline.jobs.iter().map(|job| job.key.as_str()).collect();
-                return Err(format!("there is no job `{key}`, but `{}`", known.join("`, `")));
+                let hint = crate::did_you_mean(key, &known)
+                    .map(|it| format!(": {it}"))
+                    .unwrap_or_default();
+                return Err(format!("there is no job `{key}`, but `{}`{hint}", known.join("`, `")));
             };
             if chosen.insert(job.key.as_str()) {
                 open.extend(job.needs.iter().map(|need| need.key.as_str()));

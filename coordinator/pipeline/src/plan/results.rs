@@ -10,6 +10,9 @@ use crate::expression::{Nothing, Object, Status, Value, World};
 use crate::job::EndedJob;
 use crate::pipeline::{Job, Need, Pipeline};
 
+/// How far back, and among how many needs of each job, the one is looked for that keeps another from running.
+const LOOKED_BACK_MAX: usize = 8;
+
 /// The result of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct JobResult {
@@ -203,19 +206,32 @@ impl<'r, 'a> Ancestors<'r, 'a> {
 
     /// Why `success()` is false, for people.
     pub(super) fn why_no_success(&self) -> String {
-        let ended = self.job.needs.iter().filter_map(|need| {
-            let how = match self.results.ended.get(need.key.as_str())?.conclusion {
-                Conclusion::Success => return None,
-                Conclusion::Failure => (0, "failed"),
-                Conclusion::Cancelled => (1, "was cancelled"),
-                Conclusion::Skipped => (2, "was skipped"),
-            };
-            Some((how, &need.key))
-        });
-        match ended.min() {
+        let worst = |job: &Job| {
+            let ended = job.needs.iter().filter_map(|need| {
+                let how = match self.results.ended.get(need.key.as_str())?.conclusion {
+                    Conclusion::Success => return None,
+                    Conclusion::Failure => (0, "failed"),
+                    Conclusion::Cancelled => (1, "was cancelled"),
+                    Conclusion::Skipped => (2, "was skipped"),
+                };
+                Some((how, need.key.clone()))
+            });
+            ended.min()
+        };
+        let before = |job: &&Job| {
+            let needed =
+                job.needs.iter().filter_map(|need| self.results.jobs.get(&*need.key).copied());
+            needed.take(LOOKED_BACK_MAX).find(|job| self.results.upstream(job).imperfect)
+        };
+        let mut way =
+            std::iter::successors(Some(self.job), before).take(LOOKED_BACK_MAX).enumerate();
+        match way.find_map(|(far, job)| Some((far, worst(job)?))) {
             _ if self.cancelled => "the run is cancelled".to_owned(),
-            Some(((_, how), key)) => format!("it needs `{key}`, which {how}"),
-            None => "a job before those that it needs did not succeed; `if: ${{ !cancelled() }}` would run it".to_owned(),
+            Some((0, ((_, how), key))) => format!("it needs `{key}`, which {how}"),
+            Some((_, ((_, how), key))) => {
+                format!("`{key}` {how}, and that counts however far back it is needed")
+            }
+            None => "a job before those that it needs did not succeed".to_owned(),
         }
     }
 

@@ -136,7 +136,8 @@ fn a_reading_that_is_cancelled_gives_no_digest_and_is_not_lost() {
     cancel.cancel();
     let cancelled = digest_at(memos.path(), tools.path(), &looked, &cancel, now_ns() + RACY_NS);
     assert!(matches!(cancelled, Err(PlatformError::Cancelled)), "{cancelled:?}");
-    let known = load(&memos.path().join(memo_name(tools.path()))).unwrap().len();
+    assert!(!knows(memos.path(), tools.path()));
+    let known = load(&memos.path().join(memo_name(tools.path()) + ".part")).unwrap().len();
     assert!((TAKE_FILES..many).contains(&known), "{known}");
     assert_eq!(of(&memos, &tools), of(&no_memos, &tools));
 }

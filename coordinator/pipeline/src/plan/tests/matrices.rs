@@ -108,6 +108,15 @@ jobs:
 }
 
 #[test]
+fn a_job_of_whose_matrix_all_is_excluded_runs_once_without() {
+    let strategy = "{matrix: {os: [1], exclude: [{os: 1}]}}";
+    check(
+        &format!("on: push\njobs:\n  a: {{runs-on: x, strategy: {strategy}, steps: [{{run: a}}]}}"),
+        "-> run a; complete",
+    );
+}
+
+#[test]
 fn a_matrix_may_come_from_an_output() {
     check(
         "on: push
@@ -128,7 +137,6 @@ jobs:
         (r#"{"os":1}"#, "the matrix vector `os` is of the kind Number, want an array"),
         ("[]", "the matrix is of the kind Array, want an object"),
         ("{}", "the matrix has neither a vector nor an `include`"),
-        (r#"{"os":[1],"exclude":[{"os":1}]}"#, "`exclude` leaves no combination of the matrix"),
         (
             r#"{"os":[1],"exclude":[{"a":1}]}"#,
             "`exclude` names `a`, which is no vector of the matrix",
