@@ -97,7 +97,11 @@ pub(super) fn prepare(
 ) -> Result<Box<dyn VfsFile>, WalError> {
     let path = path_of(dir, number);
     let mut file = vfs.create(&path).map_err(io_error("make", &path))?;
-    zero(&mut *file, 0, size).map_err(io_error("write", &path))?;
+    if let Err(error) = zero(&mut *file, 0, size) {
+        // It would keep all the room that there is.
+        let _ = vfs.remove(&path);
+        return Err(io_error("write", &path)(error));
+    }
     file.sync_all().map_err(io_error("sync", &path))?;
     vfs.sync_dir(dir).map_err(io_error("sync", dir))?;
     Ok(file)

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::super::sim_fs::{Dice, SimFs};
+use super::super::sim_fs::{Dice, Faults, SimFs};
 use super::*;
 
 const SEGMENT: u64 = 4 << 10;
@@ -203,6 +203,16 @@ fn a_new_log_is_small_and_its_segments_grow() {
     let sizes = [1, 2, 3].map(|number| fs.open(&segment(number)).unwrap().size().unwrap() >> 20);
     assert_eq!(sizes, [4, 8, 10]);
     assert!(Wal::open(Arc::new(fs), options).unwrap().1.entries == written);
+}
+
+#[test]
+fn a_segment_that_does_not_fit_leaves_the_room_to_others() {
+    let fs = SimFs::new();
+    let options = WalOptions { segment_bytes: 3 << 20, ..options() };
+    fs.create_dir(&options.dir).unwrap();
+    fs.set_faults(Faults { capacity: Some(2 << 20), ..Faults::default() });
+    assert!(Next::begin(&(Arc::new(fs.clone()) as Arc<dyn Vfs>), &options, 2).is_err());
+    assert_eq!(fs.bytes(&segment(2)), None);
 }
 
 fn create(fs: &SimFs) -> Wal {
