@@ -80,8 +80,6 @@ pub(super) fn job(state: &State, job: &Job, progress: &Progress) -> v1::Job {
     let class = outcome.and_then(|outcome| outcome.class);
     let counts = outcome.map_or_else(StepCounts::default, |outcome| outcome.counts);
     let result = outcome.and_then(|outcome| outcome.result);
-    let is_again = job.is_queued() || job.attempts > 1;
-    let last = is_again.then(|| state.earlier_attempts(job.id).last()).flatten();
     v1::Job {
         job_id: job.id.counter(),
         key: job.definition.key.clone(),
@@ -103,14 +101,29 @@ pub(super) fn job(state: &State, job: &Job, progress: &Progress) -> v1::Job {
         continue_on_error: job.definition.continue_on_error,
         labels: if job.is_queued() { job.definition.labels.clone() } else { Vec::new() },
         waiting: String::new(),
-        requeued: last.map_or_else(String::new, |(_, ended)| {
-            match (&*ended.message, ended.class) {
-                ("", None) => "its agent gave it back".to_owned(),
-                ("", Some(class)) => class.to_string(),
-                (message, _) => message.to_owned(),
-            }
-        }),
+        requeued: requeued(state, job),
         steps: job.lease().map_or_else(Vec::new, |lease| progress.of(job.run, lease)),
+    }
+}
+
+/// Why attempts leave no row.
+pub(super) const UNRECORDED: &str =
+    "did not begin, as while the object store is away, or ended with a restore";
+
+/// How many of its attempts are over and followed by another, or are to be.
+pub(super) fn followed(job: &Job) -> u32 {
+    job.attempts.saturating_sub(u32::from(!job.is_queued()))
+}
+
+/// Why the last of these ended.
+fn requeued(state: &State, job: &Job) -> String {
+    let number @ 1.. = u64::from(followed(job)) else { return String::new() };
+    match state.earlier_attempts(job.id).find(|(known, _)| *known == number) {
+        None => format!("the last one {UNRECORDED}"),
+        Some((_, ended)) if !ended.message.is_empty() => ended.message.clone(),
+        Some((_, ended)) => {
+            ended.class.map_or("its agent gave it back", |it| it.as_str()).to_owned()
+        }
     }
 }
 

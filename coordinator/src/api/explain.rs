@@ -4,10 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use steading_core::{Explainer, Job, JobStatus, State, Wait};
+use steading_model::limits::ATTEMPTS_KEPT_MAX;
 use steading_model::{AgentId, Conclusion, FailureClass, Incarnation, JobId, RunId};
 use steading_pipeline::Pipeline;
 use steading_proto::v1;
 
+use super::convert::{UNRECORDED, followed};
 use crate::leadership::Leadership;
 use crate::pools::Told;
 use crate::sessions::Sessions;
@@ -185,6 +187,14 @@ fn of_job(
             format!("{}{class}{place}{message}", outcome.conclusion)
         }
     };
+    let attempts = attempts(state, job);
+    let said = match (followed(job) as usize).saturating_sub(attempts.len()) {
+        // Of more the oldest are forgotten.
+        more @ 1.. if (attempts.len() as u64) < ATTEMPTS_KEPT_MAX => {
+            format!("{said}; {more} before {UNRECORDED}")
+        }
+        _ => said,
+    };
     let cancel = state.run(job.run).and_then(|run| run.cancel.as_ref());
     let stale = state.stale_results(job.id);
     v1::JobExplanation {
@@ -193,7 +203,7 @@ fn of_job(
         name: job.definition.name.clone(),
         state: said,
         hopeless: wait.is_some_and(|wait| wait.is_hopeless()),
-        attempts: attempts(state, job),
+        attempts,
         stale_results: stale.map_or(0, |stale| stale.count),
         stale_attempt: stale.map_or(0, |stale| stale.attempt),
         stale_ms: stale.map_or(0, |stale| stale.at.as_ms()),

@@ -1,8 +1,10 @@
 //! What a coordinator's refusals mean, and how long it is asked again.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use steading_base::causes;
+use steading_proto::leader::leader_of;
 use steading_proto::tls;
 use tonic::{Code, Status};
 
@@ -20,6 +22,9 @@ pub const FIRST_ANSWER_MAX: Duration = Duration::from_secs(20);
 
 /// How long is tried again without a word.
 const SILENT_MAX: Duration = Duration::from_secs(4);
+
+/// People were told, and nothing has worked since. Of the whole process: each log that is followed tries for itself.
+static WAS_SAID: AtomicBool = AtomicBool::new(false);
 
 /// First and longest pause between attempts.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -68,13 +73,18 @@ pub fn failure(what: &str, status: Status) -> Failure {
         Code::Unauthenticated | Code::PermissionDenied => {
             Failure::usage(format!("cannot {what}: {message}"))
         }
+        // It was tried there, too.
+        Code::Unavailable if leader_of(&status).is_some() => Failure::Farm(anyhow::anyhow!(
+            "cannot {what}: the leader, `{}`, does not answer, and no other is elected\n  hint: see runbooks/no-leader.md",
+            clean(leader_of(&status).unwrap_or_default())
+        )),
         // An answer: only what went wrong on the way has a cause.
         Code::Unavailable if std::error::Error::source(&status).is_none() => {
             Failure::Farm(anyhow::anyhow!("cannot {what}: {message}"))
         }
         Code::Unavailable => Failure::Farm(anyhow::anyhow!(
             "cannot {what}: the coordinator does not answer: {message}\n  \
-             hint: is it running, and is --coordinator (or STEADING_COORDINATOR) its address?"
+             hint: is it running, and is that its address? --coordinator, STEADING_COORDINATOR or `stead login` names it"
         )),
         Code::FailedPrecondition => Failure::Farm(anyhow::anyhow!("cannot {what}: {message}")),
         code => Failure::Farm(anyhow::anyhow!("cannot {what}: {message} ({code:?})")),
@@ -105,19 +115,18 @@ pub fn in_doubt(status: Status, look: &str, failure: impl FnOnce(Status) -> Fail
 pub struct Backoff {
     pause: Duration,
     failing_since: Option<std::time::Instant>,
-    /// People were told.
-    said: bool,
 }
 
 impl Default for Backoff {
     fn default() -> Self {
-        Self { pause: PAUSE_MIN, failing_since: None, said: false }
+        Self { pause: PAUSE_MIN, failing_since: None }
     }
 }
 
 impl Backoff {
     /// Something worked: the next failure is a first one.
     pub fn reset(&mut self) {
+        WAS_SAID.store(false, Ordering::Relaxed);
         *self = Self::default();
     }
 
@@ -125,8 +134,7 @@ impl Backoff {
     pub async fn wait_after(&mut self, status: &Status, bound: Duration) -> bool {
         let goes_on = self.wait(bound).await;
         let failing = self.failing_since.map_or(Duration::ZERO, |since| since.elapsed());
-        if goes_on && !self.said && failing >= SILENT_MAX {
-            self.said = true;
+        if goes_on && failing >= SILENT_MAX && !WAS_SAID.swap(true, Ordering::Relaxed) {
             eprintln!("still trying: {}", clean(status.message()));
         }
         goes_on
@@ -153,6 +161,16 @@ mod tests {
     fn a_coordinator_that_answered_is_not_said_to_be_silent() {
         let said = failure("submit", Status::unavailable("the origin is not there"));
         assert_eq!(said.to_string(), "cannot submit: the origin is not there");
+    }
+
+    #[test]
+    fn nobody_is_sent_to_a_leader_that_was_tried() {
+        let said =
+            failure("ask", steading_proto::leader::not_leader(Some("https://a:7"))).to_string();
+        assert!(
+            said.starts_with("cannot ask: the leader, `https://a:7`, does not answer"),
+            "{said}"
+        );
     }
 
     #[test]

@@ -12,7 +12,7 @@ use steading_agent::sandbox::{self, Support};
 use crate::exit::{Ended, Failure};
 use crate::local;
 use crate::out;
-use crate::text::clean;
+use crate::text::{clean, columns, folded};
 
 /// How long a program may take to say what it is.
 const ANSWER_MAX: Duration = Duration::from_secs(10);
@@ -80,7 +80,9 @@ pub async fn run(args: Doctor) -> Result<Ended, Failure> {
         out::line(serde_json::json!({ "findings": findings }))?;
         return Ok(Ended::Success);
     }
-    findings.iter().try_for_each(|finding| out::print(finding.text()))?;
+    findings
+        .iter()
+        .try_for_each(|finding| out::print(folded(&finding.text(), columns(std::io::stdout()))))?;
     Ok(Ended::Success)
 }
 
@@ -89,12 +91,9 @@ impl Finding {
         let Self { name, gives, state } = self;
         match state {
             State::Found(which) => format!("has    {name:<15} {}\n", clean(which)),
-            State::Missing { why, remedy } => format!(
-                "lacks  {name:<15} {gives}\n{:23}{}\n{:23}to get it: {remedy}\n",
-                "",
-                clean(why),
-                "",
-            ),
+            State::Missing { why, remedy } => {
+                format!("lacks  {name:<15} {gives}\n  {}\n  to get it: {remedy}\n", clean(why),)
+            }
         }
     }
 }

@@ -49,7 +49,7 @@ const FIRST_CACHED: &str =
 pub async fn run(mut args: args::Run) -> Result<Ended, Failure> {
     let started = Instant::now();
     if args.submission.pipeline.is_none() && !args.host.jobs.is_empty() {
-        args.submission.pipeline = with_jobs(&args.host.jobs)?;
+        args.submission.pipeline = with_jobs(&args.host.jobs, args.event.as_deref())?;
     }
     let event = Event { name: args.event.clone(), payload: args.event_payload.clone() };
     let mut sources = args.actions.sources.clone();
@@ -64,11 +64,13 @@ pub async fn run(mut args: args::Run) -> Result<Ended, Failure> {
     stop(farm, outcome).await
 }
 
-/// The pipeline that has these jobs, where that is not the usual one, and no other has them.
-fn with_jobs(jobs: &[String]) -> Result<Option<PathBuf>, Failure> {
+/// The pipeline that has these jobs and runs on that event, where that is not the usual one, and no other has them.
+fn with_jobs(jobs: &[String], event: Option<&str>) -> Result<Option<PathBuf>, Failure> {
     let here = std::env::current_dir()?;
-    let have =
-        find::those(&here, |it| jobs.iter().all(|key| it.jobs.iter().any(|job| job.key == *key)));
+    let have = find::those(&here, |it| {
+        jobs.iter().all(|key| it.jobs.iter().any(|job| job.key == *key))
+            && event.is_none_or(|event| it.on.iter().any(|on| on.event == event))
+    });
     // One with errors may have them, too, and they are to be told.
     let usual = find::pipeline(None, None, &here).ok();
     let may_have = |usual| have.contains(&usual) || !find::those(&here, |_| true).contains(&usual);

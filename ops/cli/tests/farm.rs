@@ -108,6 +108,39 @@ fn who_is_refused_at_a_start_has_changed_nothing() {
 }
 
 #[test]
+fn who_follows_a_run_is_told_that_its_farm_is_away_and_then_its_store() {
+    let store = ["--object-store", "store"];
+    let (mut farm, place) = (Farm::with(&store), Place::empty());
+    place.write("p.yml", "on: push\njobs: {a: {runs-on: ubuntu-latest, steps: [run: 'true']}}");
+    let at = ["--coordinator", &farm.endpoint.clone()];
+    let run = |words: &[&str]| place.run(&[words, &at[..]].concat()).ended(0);
+    // Its agent is known once it has run a job.
+    run(&["submit", "p.yml", "--wait"]);
+    let agent = run(&["agents", "--json"]).json()["name"].as_str().unwrap().to_owned();
+    run(&["agent", "cordon", &agent]);
+    let mut submit = place.stead(&[&["submit", "p.yml", "--wait"], &at[..]].concat());
+    let (lines, both) = std::io::pipe().unwrap();
+    let mut waits = submit.stdout(both.try_clone().unwrap()).stderr(both).spawn().unwrap();
+    drop(submit);
+    let mut lines = BufReader::new(lines).lines().map(Result::unwrap);
+    let mut hear = |text: &str| assert!(lines.any(|line| line.contains(text)), "no `{text}`");
+    hear("waits:");
+    farm.kill_coordinator();
+    hear("still trying:");
+    let dir = farm.place.path().to_owned();
+    std::fs::remove_dir_all(dir.join("coordinator/cas")).unwrap();
+    farm.coordinator = start_coordinator(&farm.place, &farm.endpoint, &store);
+    run(&["runs"]);
+    std::fs::rename(dir.join("store"), dir.join("away")).unwrap();
+    run(&["agent", "uncordon", &agent]);
+    hear("did not begin, as while the object store is away");
+    std::fs::rename(dir.join("away"), dir.join("store")).unwrap();
+    hear("run-2: success");
+    assert!(waits.wait().unwrap().success());
+    run(&["explain", "2"]).said("before did not begin");
+}
+
+#[test]
 fn what_is_in_a_store_that_is_away_is_not_called_lost() {
     let store = ["--object-store", "store"];
     let (mut farm, place) = (Farm::with(&store), Place::empty());

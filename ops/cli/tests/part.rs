@@ -71,6 +71,7 @@ fn a_job_is_found_in_whichever_workflow_has_it_and_an_event_is_told_its_own() {
     said.said("ci.yml does not start").said("it would start .github/workflows/docs.yml; name one");
     write("more", "push", "links");
     place.run(&["run", "--job", "links"]).ended(2).said("docs.yml, .github/workflows/more.yml");
+    place.run(&["run", "--job", "links", "--event", "push"]).ended(0).said("more.yml on");
     // It may have that job, too.
     write("ci", "pusj", "test");
     place.run(&["run", "--job", "links"]).ended(2).said("ci.yml:1:");

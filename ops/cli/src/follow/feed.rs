@@ -51,7 +51,7 @@ pub async fn events(coordinators: Coordinators, run_id: u64, to: mpsc::Sender<In
             Err(status) => status,
         };
         coordinators.refused(connection, &status);
-        if !is_transient(&status) || !backoff.wait(AWAY_MAX).await {
+        if !is_transient(&status) || !backoff.wait_after(&status, AWAY_MAX).await {
             // Nobody listens any more: then nobody needs to know.
             let _ = to.send(Input::Broken(broken(status))).await;
             return;
@@ -193,12 +193,8 @@ pub async fn read_log(
             Err(status) => status,
         };
         coordinators.refused(connection, &status);
-        let goes_on = match of.follow {
-            _ if !is_transient(&status) => false,
-            true => backoff.wait(AWAY_MAX).await,
-            false => backoff.wait_after(&status, FIRST_ANSWER_MAX).await,
-        };
-        if !goes_on {
+        let bound = if of.follow { AWAY_MAX } else { FIRST_ANSWER_MAX };
+        if !is_transient(&status) || !backoff.wait_after(&status, bound).await {
             return Err(status);
         }
     }

@@ -36,6 +36,9 @@ pub use view::{Change, View};
 /// How often the clocks of live lines move on.
 const TICK: Duration = Duration::from_millis(100);
 
+/// Longest name by which a command names its job, bytes: with the rest it fits 80 columns.
+const NAME_BYTES_MAX: usize = 36;
+
 /// Last lines of a failed step that are shown.
 const TAIL_LINES: usize = 30;
 
@@ -185,7 +188,7 @@ pub async fn follow(
     }
     follower.screen.clear();
     if follower.has_summary {
-        let command = format!("what steps say of it: stead summary{}", follower.options.asked);
+        let command = format!("summary: stead summary{}", follower.options.asked);
         follower.screen.line(command);
     }
     let interrupted = follower.cancelled_at.is_some();
@@ -380,7 +383,7 @@ impl Follower<'_> {
         }
         self.has_summary |= !result.summary.is_empty();
         for annotation in &result.annotations {
-            self.screen.line(annotation_line(&name, annotation));
+            self.screen.prose(&annotation_line(&name, annotation));
         }
         let is_skipped = job.conclusion() == v1::Conclusion::Skipped;
         if is_skipped && !self.reasons.insert((job.key.clone(), job.message.clone())) {
@@ -393,7 +396,10 @@ impl Follower<'_> {
         // A log that is streamed has said it.
         let mut again = executed_again(&result).filter(|_| !self.options.verbose);
         again.by_ref().take(STEPS_NAMED_MAX).for_each(|it| self.screen.prose(&format!("  {it}")));
-        let named = format!("{} {}", self.options.asked, quoted(&job.name));
+        // A command that is broken cannot be copied.
+        let named = Some(quoted(&job.name)).filter(|it| it.len() <= NAME_BYTES_MAX);
+        let named =
+            format!("{} {}", self.options.asked, named.unwrap_or_else(|| format!("job-{id}")));
         if let more @ 1.. = again.count() {
             self.screen.line(format!("  and {more} more: stead explain{named}"));
         }

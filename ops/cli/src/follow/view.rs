@@ -121,7 +121,10 @@ impl Known {
         }
         // With an agent at hand, nobody sees it wait.
         let is_over = status == v1::job::Status::Queued || job.attempt > self.started;
-        if is_over && self.started > self.over {
+        // Of those that never begin, only the first is told.
+        let is_first =
+            self.started == 0 && self.job.requeued.is_empty() && !job.requeued.is_empty();
+        if is_over && self.started > self.over || is_first && status != v1::job::Status::Done {
             self.over = self.started;
             changes.push(Change::Again { job: id });
         }
@@ -195,6 +198,17 @@ mod tests {
             (Status::Running, 1, &[true], "started step0 moved"),
             (Status::Running, 2, &[true], "again started step0 moved"),
         ]);
+    }
+
+    #[test]
+    fn attempts_that_never_begin_are_told_once() {
+        let mut view = View::default();
+        for (attempt, requeued, want) in [(0, "", 0), (1, "why", 1), (2, "why", 0)] {
+            let (status, requeued) = (Status::Queued.into(), requeued.to_owned());
+            let jobs = vec![v1::Job { status, attempt, requeued, ..Default::default() }];
+            let told = view.apply(v1::WatchRunEvent { jobs, ..Default::default() });
+            assert_eq!(told, vec![Change::Again { job: 0 }; want], "attempt {attempt}");
+        }
     }
 
     fn check(events: &[(Status, u32, &[bool], &str)]) {

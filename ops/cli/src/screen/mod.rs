@@ -185,9 +185,11 @@ impl Live {
     }
 
     fn tick(&mut self, waiting: usize, running: usize, cancelling: bool) {
+        // Behind the spinner.
+        let room = columns(std::io::stdout()).min(columns(std::io::stderr())).saturating_sub(2);
         for Bar { bar, job, since } in self.jobs.values() {
             let elapsed = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
-            bar.set_message(render::live_line(job, elapsed, cancelling));
+            bar.set_message(render::live_line(job, elapsed, cancelling, room));
             bar.tick();
         }
         let unseen = running.saturating_sub(self.jobs.len());

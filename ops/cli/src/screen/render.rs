@@ -16,6 +16,9 @@ pub const STEPS_NAMED_MAX: usize = 3;
 /// Most files of a hint that are named.
 const NAMED_MAX: usize = 20;
 
+/// Of `  12m34s`.
+const CLOCK_CHARS: usize = 8;
+
 /// The end of a step: `build  step 2 Link … ok 1.2s (cached)`.
 pub fn step_line(job: &str, step: &v1::StepProgress) -> String {
     let ran = step.started_ms > 0 && step.finished_ms >= step.started_ms;
@@ -103,27 +106,38 @@ pub fn coloured(lines: &str) -> String {
         .collect()
 }
 
-/// The line of a job that runs: name, step, how long.
-pub fn live_line(job: &v1::Job, elapsed_ms: u64, cancelling: bool) -> String {
-    let running = job.steps.iter().rev().find(|step| {
-        step.status() == v1::step_progress::Status::Running
-            || step.status() == v1::step_progress::Status::Waiting
-    });
-    let mut line = clean(&job.name).into_owned();
-    if let Some(step) = running {
-        let _ = write!(line, "  {}", called(step.index, &step.name));
-        if step.status() == v1::step_progress::Status::Waiting {
-            line.push_str(" (waits for the same step elsewhere)");
-        }
+/// The line of a job that runs: name, step, how long. In at most so many `columns`, for which names give way.
+pub fn live_line(job: &v1::Job, elapsed_ms: u64, cancelling: bool, columns: usize) -> String {
+    use v1::step_progress::Status::{Running, Waiting};
+    let running = job.steps.iter().rev().find(|step| matches!(step.status(), Running | Waiting));
+    let mut end = String::new();
+    if running.is_some_and(|step| step.status() == Waiting) {
+        end.push_str(" (waits for the same step elsewhere)");
     }
     if job.attempt > 1 {
-        let _ = write!(line, "  attempt {}", job.attempt);
+        let _ = write!(end, "  attempt {}", job.attempt);
     }
     if cancelling {
-        line.push_str("  is being cancelled");
+        end.push_str("  is being cancelled");
     }
-    let _ = write!(line, "  {}", duration(elapsed_ms));
-    line
+    let _ = write!(end, "  {}", duration(elapsed_ms));
+    let step =
+        running.map_or_else(String::new, |step| format!("  {}", called(step.index, &step.name)));
+    // The clock grows, and the names are not to jump with it.
+    let room = columns.saturating_sub(end.len().max(CLOCK_CHARS));
+    let name =
+        shortened(&clean(&job.name), (room / 2).max(room.saturating_sub(step.chars().count())));
+    format!("{name}{}{end}", shortened(&step, room.saturating_sub(name.chars().count())))
+}
+
+/// Without its middle: legs of a matrix differ at their ends.
+fn shortened(text: &str, chars_max: usize) -> String {
+    let chars = Vec::from_iter(text.chars());
+    if chars.len() <= chars_max {
+        return text.to_owned();
+    }
+    let (first, last) = (chars_max / 2, chars_max.saturating_sub(1) / 2);
+    String::from_iter([&chars[..first], &['…'], &chars[chars.len() - last..]].concat())
 }
 
 /// Which step failed, and why.
@@ -330,10 +344,19 @@ mod tests {
         };
         let mut job =
             v1::Job { name: "b".to_owned(), attempt: 1, steps: vec![step], ..Default::default() };
-        assert_eq!(live_line(&job, 1_200, false), "b  step 3 Compile  1.2s");
+        assert_eq!(live_line(&job, 1_200, false, 80), "b  step 3 Compile  1.2s");
+        let long = v1::Job {
+            name: "Integration tests of payments (linux, pg-16)".to_owned(),
+            ..job.clone()
+        };
+        assert_eq!(
+            live_line(&long, 1_200, false, 50),
+            "Integration t…inux, pg-16)  step 3 Compile  1.2s"
+        );
+        assert_eq!(live_line(&long, 1_200, false, 0), "……  1.2s");
         job.attempt = 2;
         job.steps.clear();
-        assert_eq!(live_line(&job, 0, true), "b  attempt 2  is being cancelled  0ms");
+        assert_eq!(live_line(&job, 0, true, 80), "b  attempt 2  is being cancelled  0ms");
     }
 
     #[test]
