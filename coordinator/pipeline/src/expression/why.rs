@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use steading_model::limits::head;
 
-use super::parser::Expr;
+use super::parser::{Comparison, Expr};
 use super::template::{self, ConditionText};
 use super::{Contexts, TEMPLATE_BYTES_MAX, Value, World, evaluate_tree, parse};
 
@@ -62,7 +62,8 @@ fn tell(
             let Some(name) = name(node) else { return };
             let lower = name.to_lowercase();
             let is_given = ["inputs", "client_payload"].iter().any(|it| lower.contains(it));
-            let is_open = lower.starts_with("github.") && !is_given || lower.ends_with(".result");
+            let is_open = lower.starts_with("github.") && !is_given
+                || matches!(Vec::from_iter(lower.split('.'))[..], ["needs", _, "result"]);
             let shows = asked == Asked::WhetherWord || asked == Asked::More && is_open;
             let said = value(node)
                 .map(|it| format!("`{}` is {}", head(&name, VALUE_BYTES_MAX), shown(&it, shows)));
@@ -70,10 +71,11 @@ fn tell(
         }
         Expr::Literal(_) => (),
         Expr::Not(of) => below(of, Asked::WhetherEmpty),
-        Expr::Compare { left, right, .. } => {
+        Expr::Compare { comparison, left, right } => {
+            let is_choice = matches!(comparison, Comparison::Equal | Comparison::NotEqual);
             let asked = |other: &Expr| match other {
-                Expr::Literal(word) if word.is_truthy() => Asked::WhetherWord,
-                Expr::Literal(_) => Asked::WhetherEmpty,
+                Expr::Literal(word) if word.is_truthy() && is_choice => Asked::WhetherWord,
+                Expr::Literal(word) if !word.is_truthy() => Asked::WhetherEmpty,
                 _ => Asked::More,
             };
             below(left, asked(right));
@@ -139,7 +141,7 @@ mod tests {
             "github": {"ref": "refs/heads/topic", "event_name": "push", "event": {
                 "message": "wip\n\n[skip]", "labels": [{"name": "bug"}, {"name": "docs"}],
             }},
-            "inputs": {"token": "hunter2", "dry": true, "go": "true", "none": ""},
+            "inputs": {"token": "hunter2", "result": "hunter2", "dry": true, "go": "true", "none": ""},
         }));
         for (text, want) in [
             ("false", ""),
@@ -169,6 +171,8 @@ mod tests {
                 "`inputs.token` is not empty; `github.ref` is `refs/heads/topic`",
             ),
             ("inputs.dry == 'true'", "`inputs.dry` is the switch `true`"),
+            ("inputs.token > 5", "`inputs.token` is not empty"),
+            ("startsWith(inputs.result, 'x')", "`inputs.result` is not empty"),
             ("!inputs.token", "`inputs.token` is not empty"),
             ("inputs.token == inputs.none", "`inputs.token` is not empty; `inputs.none` is empty"),
             (
