@@ -84,7 +84,7 @@ pub fn failure(what: &str, status: Status) -> Failure {
         }
         Code::Unavailable => Failure::Farm(anyhow::anyhow!(
             "cannot {what}: the coordinator does not answer: {message}\n  \
-             hint: is it running, and is that its address? --coordinator, STEADING_COORDINATOR or `stead login` names it"
+             hint: is it running, and is that its address? The context says it, unless --coordinator or STEADING_COORDINATOR does"
         )),
         Code::FailedPrecondition => Failure::Farm(anyhow::anyhow!("cannot {what}: {message}")),
         code => Failure::Farm(anyhow::anyhow!("cannot {what}: {message} ({code:?})")),

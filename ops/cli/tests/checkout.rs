@@ -203,12 +203,20 @@ fn submodules_are_repositories_where_they_are_asked_for_and_else_empty() {
          - run: cd 'vendor/a lib' && echo \"one level has $(git log -1 --format=%s), $(cat a), [$(ls -A inner)]\"
          - {uses: actions/checkout@v6, with: {submodules: recursive, fetch-depth: 0}}
          - run: git submodule update --init --recursive && git submodule foreach --recursive git describe --tags
+         - run: test -f 'vendor/a lib/.git' && test -f 'vendor/a lib/inner/.git' && touch 'vendor/a lib/built'
+         - {uses: actions/checkout@v6, with: {clean: false}}
+         - run: git status && test -f 'vendor/a lib/built' && git -C 'vendor/a lib' log -1
+         - {uses: actions/checkout@v6, with: {clean: false, submodules: recursive}}
+         - run: git -C 'vendor/a lib/inner' config --get-regexp extraheader
          - run: echo \"inner is from $(git -C 'vendor/a lib/inner' remote get-url origin)\"";
     place.write("ci.yml", pipeline(steps));
     let from = format!("inner is from {}\n", inner.path().display());
     // Nobody is asked for anything.
     drop((inner, library));
-    let said = place.run(&["run", "ci.yml", "--verbose"]).ended(0);
+    let mut run = place.stead(&["run", "ci.yml", "--verbose", "--secret", "GITHUB_TOKEN"]);
+    let said =
+        crate::support::Said::of(run.env("GITHUB_TOKEN", "not-a-real-token").output().unwrap())
+            .ended(0);
     said.said("one level has only here, changed, []")
         .said("| v1.0-2-g")
         .said("| v1.0\n")
@@ -221,11 +229,27 @@ fn a_step_can_fetch_submodules_for_itself() {
     let from = library.path().to_string_lossy();
     git(&place, &["-c", "protocol.file.allow=always", "submodule", "--quiet", "add", &from, "lib"]);
     let steps = "- {uses: actions/checkout@v6}
-         - run: git -c protocol.file.allow=always submodule update --init && test -f lib/a";
+         - run: git submodule update --init && test -f lib/a
+         - {uses: actions/checkout@v6, with: {submodules: true}}
+         - run: git submodule update --remote && test -f lib/newer";
     place.write("ci.yml", pipeline(steps));
     commit(&place, "with a submodule");
     // The library lies in the machine's `/tmp`.
-    place.run(&["run", "ci.yml", "--host-env"]).ended(0);
+    library.write("newer", "");
+    commit(&library, "newer");
+    let run =
+        || place.run(&["run", "ci.yml", "--host-env", "--env", "GIT_ALLOW_PROTOCOL=file"]).ended(0);
+    assert!(!run().out.contains("warning"));
+    // Nobody looks that far for what a run has to bring along.
+    let action = |step: &str| format!("runs: {{using: composite, steps: [{step}]}}");
+    place.write("outer/action.yml", action("uses: ./inner"));
+    place
+        .write("inner/action.yml", action("{uses: actions/checkout@v6, with: {submodules: true}}"));
+    place.write(
+        "ci.yml",
+        pipeline("- uses: actions/checkout@v6\n- uses: ./outer\n- run: test -f lib/a"),
+    );
+    run().said("git fetches `lib`, without what was changed there");
 }
 
 #[test]

@@ -14,7 +14,7 @@ use nix::sys::stat::Mode;
 use steading_model::{Digest, DigestFunction};
 
 use super::index;
-use crate::dir::Dir;
+use crate::dir::{Dir, Kind};
 use crate::store::Store;
 use crate::sys;
 use crate::tree::{
@@ -68,6 +68,8 @@ pub struct Head<'a> {
     /// `github.ref`.
     pub git_ref: &'a str,
     pub depth: Depth,
+    /// How many levels of submodules are wanted.
+    pub submodules: u32,
     /// URL of `origin`.
     pub url: &'a str,
     /// More lines of the repository's configuration.
@@ -106,7 +108,13 @@ pub fn lay_out(
     let depth = depth.or_else(|| there().max_by_key(|depth| depth.rank()));
     let depth = depth.ok_or_else(|| malformed("no history is in it"))?;
 
-    sys::remove_at(dest.fd(), c".git").map_err(|error| failed("remove")(error.into()))?;
+    let is_folder = dest.kind(".git".as_ref()).map_err(failed("look at"))? == Some(Kind::Folder);
+    // Submodules that this checkout leaves alone have their repositories there.
+    match is_folder && head.submodules == 0 {
+        true => dest.beneath(Path::new(".git")).and_then(|git| git.clear_but("modules")),
+        false => sys::remove_at(dest.fd(), c".git").map_err(io::Error::from),
+    }
+    .map_err(failed("remove"))?;
     let make = |path: &str| dest.make_beneath(Path::new(path), owner).map_err(failed("make"));
     let git = make(".git")?;
     let options = Materialize { owner, ..Materialize::WRITABLE };

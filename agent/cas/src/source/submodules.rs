@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 
 use steading_model::{Digest, DigestFunction};
 
-use super::repository::{Depth, Head, lay_out};
-use super::{History, SourceError, State, history};
+use super::repository::{Head, is_ref, lay_out};
+use super::{GitDirs, History, SourceError, State, history};
 use crate::dir::Dir;
 use crate::name::os;
 use crate::store::Store;
@@ -23,6 +23,8 @@ use crate::tree::{
 const FUNCTION: DigestFunction = DigestFunction::Blake3;
 
 const LIST: &str = "submodules";
+
+const DEFAULT: &str = "refs/remotes/origin/HEAD";
 
 /// More stay mere files; and what their list may take, bytes.
 const SUBMODULES_MAX: usize = 1_000;
@@ -46,6 +48,10 @@ pub(super) fn add(
         return Ok(repository);
     }
     let (mut folder, mut list) = (tree::load(store, &repository)?, String::new());
+    let file = |text: &str| {
+        let digest = store.put(FUNCTION, text.as_bytes())?;
+        Ok::<_, TreeError>(Entry::File(FileEntry::with_mode(digest, 0o644)))
+    };
     let of_each = History { depths: wanted.depths.clone(), ..History::default() };
     for (number, (path, level, state)) in all.into_iter().take(SUBMODULES_MAX).enumerate() {
         list += &format!("{} {level} {path}\0", state.head.as_deref().unwrap_or_default());
@@ -55,12 +61,27 @@ pub(super) fn add(
         let root = tree::save(store, files)?.root;
         let name = blake3::hash(path.as_bytes()).to_hex();
         let memory = PathBuf::from(format!("{}-{name:.16}", memory.display()));
-        if let Some(own) = history::take(store, (&root, files), state, &of_each, &memory)? {
-            folder.insert(&name_of(number), Entry::Folder(tree::load(store, &own)?))?;
+        let mut own = match history::take(store, (&root, files), state, &of_each, &memory) {
+            Ok(Some(own)) => tree::load(store, &own)?,
+            // The checkout says so, and the others are not to go without theirs.
+            Ok(None) | Err(SourceError::Git { .. }) => continue,
+            Err(error) => return Err(error),
+        };
+        // `git submodule update --remote` asks which branch is the default one.
+        let default = state
+            .top
+            .as_ref()
+            .and_then(|top| std::fs::read_to_string(GitDirs::of(top).common.join(DEFAULT)).ok());
+        if let Some(text) =
+            default.filter(|text| text.trim_end().strip_prefix("ref: ").is_some_and(is_ref))
+        {
+            for depth in &wanted.depths {
+                own.insert(&format!("{}/{DEFAULT}", depth.name()), file(&text)?)?;
+            }
         }
+        folder.insert(&name_of(number), Entry::Folder(own))?;
     }
-    let list = store.put(FUNCTION, list.as_bytes()).map_err(TreeError::Store)?;
-    folder.insert(LIST, Entry::File(FileEntry::with_mode(list, 0o644)))?;
+    folder.insert(LIST, file(&list)?)?;
     Ok(tree::save(store, &folder)?.root)
 }
 
@@ -71,8 +92,9 @@ fn gather<'a>(state: &'a State, above: &str, level: u32, all: &mut Vec<(String, 
     }
 }
 
-/// Behind [`lay_out`]: makes repositories of the submodules that came along, so many `levels` down, and empties the
-/// folders of all others. `git submodule init` and `sync` tell them where they are from. Blocks.
+/// Behind [`lay_out`]: makes repositories of the submodules that came along, as far as `head` wants them, and empties the
+/// folders of all others. `git submodule init` and `sync` tell them where they are from. Blocks. Returns the paths of
+/// those that are wanted, and came without their repositories.
 ///
 /// # Errors
 ///
@@ -81,13 +103,16 @@ pub fn lay_out_submodules(
     store: &Store,
     repository: &Digest,
     dest: &Dir,
-    (depth, levels): (Depth, u32),
+    head: &Head<'_>,
     owner: Option<(u32, u32)>,
-) -> Result<(), TreeError> {
+) -> Result<Vec<String>, TreeError> {
     let malformed = |why: &str| TreeError::Malformed { digest: *repository, why: why.to_owned() };
     let get = |digest: &Digest| store.get(FUNCTION, digest)?.ok_or(TreeError::Missing(*digest));
     let parts = decode_directory(repository, &get(repository)?)?;
-    let Some(list) = parts.files.iter().find(|node| node.name == LIST) else { return Ok(()) };
+    let Some(list) = parts.files.iter().find(|node| node.name == LIST) else {
+        return Ok(Vec::new());
+    };
+    let mut lacking = Vec::new();
     let list = wire_digest(list.digest.as_ref()).ok().filter(|it| it.size <= LIST_BYTES_MAX);
     let list = get(&list.ok_or_else(|| malformed("its list of submodules is too long"))?)?;
     for (number, line) in
@@ -99,16 +124,25 @@ pub fn lay_out_submodules(
         // It lay in one that was emptied.
         let Ok(folder) = dest.beneath(Path::new(&*os(path))) else { continue };
         let own = parts.directories.iter().find(|node| node.name == name_of(number));
-        match own.filter(|_| level.parse().is_ok_and(|level: u32| level <= levels)) {
+        let is_wanted = level.parse().is_ok_and(|level: u32| level <= head.submodules);
+        let failed = |source| io_error("empty", folder.path().to_owned(), source);
+        match own.filter(|_| is_wanted) {
             Some(own) => {
                 let own = wire_digest(own.digest.as_ref()).map_err(|why| malformed(&why))?;
-                let head = Head { commit, git_ref: "", depth, url: "", config: "" };
+                let head = Head { commit, git_ref: "", url: "", config: "", ..*head };
                 lay_out(store, &own, &folder, &head, owner)?;
             }
-            None => folder
-                .clear()
-                .map_err(|source| io_error("empty", folder.path().to_owned(), source))?,
+            // An earlier checkout made it, and this one is to clean nothing.
+            None if head.submodules == 0
+                && folder.kind(".git".as_ref()).map_err(failed)?.is_some() =>
+            {
+                ()
+            }
+            None => {
+                folder.clear().map_err(failed)?;
+                lacking.extend(is_wanted.then(|| path.to_owned()));
+            }
         }
     }
-    Ok(())
+    Ok(lacking)
 }

@@ -118,7 +118,7 @@ async fn put(
     let member = |name| state.github_member(name).unwrap_or_default();
     let (commit, git_ref, url) = (member("sha"), member("ref"), checkout.url.clone());
     let settings = if repository.is_some() { credentials(state, checkout)? } else { String::new() };
-    let levels = match checkout.submodules {
+    let submodules = match checkout.submodules {
         Submodules::No => 0,
         Submodules::Yes => 1,
         Submodules::Recursive => u32::MAX,
@@ -132,14 +132,13 @@ async fn put(
         }
         let summary = materialize_in(&store, &source, &dest, &options)?;
         let (commit, git_ref, url) = (&*commit, &*git_ref, &*url);
-        let head = Head { commit, git_ref, depth, url, config: &settings };
-        let Some(root) = repository else { return anyhow::Ok((summary, None)) };
+        let head = Head { commit, git_ref, depth, submodules, url, config: &settings };
+        let Some(root) = repository else { return anyhow::Ok((summary, None, Vec::new())) };
         let laid = source::lay_out(&store, &root, &dest, &head, owner)?;
-        source::lay_out_submodules(&store, &root, &dest, (depth, levels), owner)?;
-        Ok((summary, Some(laid)))
+        Ok((summary, Some(laid), source::lay_out_submodules(&store, &root, &dest, &head, owner)?))
     };
     let put = state.blocking(put).await.map_err(|error| config(&error.to_string()))?;
-    let (summary, laid) =
+    let (summary, laid, lacking) =
         put.map_err(|error| match error.downcast_ref().is_some_and(leaves_workspace) {
             true => leaves(&checkout.inside),
             false => {
@@ -158,6 +157,13 @@ async fn put(
         None => "without a .git: the run came without a repository".to_owned(),
     };
     output.line(&format!("checked out {}, {git}", super::files(summary.files)));
+    if !lacking.is_empty() {
+        output.warning(&format!(
+            "git fetches `{}`, without what was changed there: a submodule comes along with the run only where \
+             its history can be read, and the workflow's own file says `submodules`",
+            lacking.join("`, `")
+        ));
+    }
     if let Some(laid) = laid.filter(|laid| lacks(*laid, depth)) {
         output.warning(&format!(
             "fetch-depth {} did not come along with the run, which has {}: write it as a number \
@@ -183,11 +189,17 @@ fn lacks(laid: Depth, wanted: Depth) -> bool {
     fewer || (wanted.tags && !laid.tags)
 }
 
-/// Lines of the repository's settings by which git finds the token. It is in a file beside the
-/// workspace, which an artifact of the workspace does not hold.
+/// Lines of the repository's settings by which git finds the token.
 fn credentials(state: &JobState<'_>, checkout: &Checkout) -> Result<String, StepEnd> {
+    let Some(file) = token_file(state, checkout)? else { return Ok(String::new()) };
+    let folder = path_text(&checkout.folder(state).join(".git"));
+    Ok(format!("[includeIf \"gitdir:{folder}\"]\n\tpath = {}\n", source::quoted(&file)))
+}
+
+/// Where the token is, if it is to stay: beside the workspace, so that an artifact of that does not hold it.
+fn token_file(state: &JobState<'_>, checkout: &Checkout) -> Result<Option<String>, StepEnd> {
     let Some(line) = header(state, checkout)?.filter(|_| checkout.persist_credentials) else {
-        return Ok(String::new());
+        return Ok(None);
     };
     let folder = checkout.folder(state);
     let name = blake3::hash(folder.as_os_str().as_encoded_bytes()).to_hex();
@@ -197,9 +209,7 @@ fn credentials(state: &JobState<'_>, checkout: &Checkout) -> Result<String, Step
         .workspace
         .put_shared(&format!("git-credentials-{:.16}", name), text.as_bytes(), true)
         .map_err(|error| StepEnd::failure(format!("the token cannot be kept: {error}")))?;
-    let folder = path_text(&folder.join(".git"));
-    let file = source::quoted(&path_text(&file));
-    Ok(format!("[includeIf \"gitdir:{folder}\"]\n\tpath = {file}\n"))
+    Ok(Some(path_text(&file)))
 }
 
 /// The line of a request that holds the token, if there is one and a server to take it.

@@ -396,7 +396,14 @@ struct OwnHead {
 impl OwnHead {
     fn borrowed(&self) -> Head<'_> {
         let Self { commit, git_ref, depth } = self;
-        Head { commit, git_ref, depth: *depth, url: "https://forge.example/o/r", config: "" }
+        Head {
+            commit,
+            git_ref,
+            depth: *depth,
+            url: "https://forge.example/o/r",
+            config: "",
+            submodules: 0,
+        }
     }
 }
 

@@ -11,7 +11,7 @@ use super::super::super::output::StepOutput;
 use super::super::super::state::{JobState, path_text};
 use super::super::super::step::{StepEnd, end_of};
 use super::inputs::{Checkout, Submodules, config};
-use super::{credentials, header};
+use super::{credentials, header, token_file};
 use crate::process::{Command, Exit, OutputSink, Stream, SupervisorError};
 use steading_model::FailureClass;
 
@@ -49,7 +49,7 @@ pub(super) async fn run(
     let mut git = Git { host, checkout, output, env, folder, user, timeout, cancel };
     let Some(wanted) = &checkout.elsewhere else {
         git.leave_out().await?;
-        git.bring_files(false).await?;
+        git.bring_files(state, false).await?;
         return Ok(Outputs::new());
     };
     let settings = credentials(state, checkout)?;
@@ -68,7 +68,7 @@ pub(super) async fn run(
         None => arguments.push(&name),
     }
     git.run(&arguments).await?;
-    git.bring_files(true).await?;
+    git.bring_files(state, true).await?;
     let commit = git.ask(&["log", "-1", "--format=%H"]).await?.trim().to_owned();
     let named = if is_commit(wanted) { "" } else { wanted.as_str() };
     let named = if wanted.is_empty() { format!("refs/heads/{name}") } else { named.to_owned() };
@@ -247,7 +247,7 @@ impl Git<'_, '_> {
     }
 
     /// Large files and submodules, as far as they are wanted and not there.
-    async fn bring_files(&mut self, fetched: bool) -> Result<(), StepEnd> {
+    async fn bring_files(&mut self, state: &JobState<'_>, fetched: bool) -> Result<(), StepEnd> {
         if self.checkout.lfs {
             self.run(&["lfs", "install", "--local"]).await?;
             self.try_again(&["lfs", "pull", "origin"]).await?;
@@ -264,6 +264,8 @@ impl Git<'_, '_> {
         if !recursive.is_empty() {
             self.run(&["submodule", "--quiet", "foreach", "--recursive", NAME]).await?;
         }
+        // So that each `.git` is one line, the same in every run: `hashFiles` reads it.
+        self.run(&["submodule", "--quiet", "absorbgitdirs"]).await?;
         let depth = format!("--depth={}", self.checkout.depth.commits);
         let mut update = vec!["-c", "protocol.version=2", "submodule", "update", "--init"];
         // What a person has changed in one is to be tried.
@@ -272,7 +274,10 @@ impl Git<'_, '_> {
             update.push(&depth);
         }
         update.extend(recursive);
-        self.try_again(&update).await
+        self.try_again(&update).await?;
+        let Some(file) = token_file(state, self.checkout)? else { return Ok(()) };
+        let include = ["git", "config", "--local", "include.path", &file];
+        self.run(&[&["submodule", "--quiet", "foreach"], recursive, &include].concat()).await
     }
 
     async fn try_again(&mut self, arguments: &[&str]) -> Result<(), StepEnd> {
