@@ -126,17 +126,15 @@ pub fn lay_out_submodules(
         let own = parts.directories.iter().find(|node| node.name == name_of(number));
         let is_wanted = level.parse().is_ok_and(|level: u32| level <= head.submodules);
         let failed = |source| io_error("empty", folder.path().to_owned(), source);
+        // An earlier checkout made it, and this one is to clean nothing.
+        if head.submodules == 0 && folder.kind(".git".as_ref()).map_err(failed)?.is_some() {
+            continue;
+        }
         match own.filter(|_| is_wanted) {
             Some(own) => {
                 let own = wire_digest(own.digest.as_ref()).map_err(|why| malformed(&why))?;
                 let head = Head { commit, git_ref: "", url: "", config: "", ..*head };
                 lay_out(store, &own, &folder, &head, owner)?;
-            }
-            // An earlier checkout made it, and this one is to clean nothing.
-            None if head.submodules == 0
-                && folder.kind(".git".as_ref()).map_err(failed)?.is_some() =>
-            {
-                ()
             }
             None => {
                 folder.clear().map_err(failed)?;

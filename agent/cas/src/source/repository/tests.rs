@@ -396,14 +396,8 @@ struct OwnHead {
 impl OwnHead {
     fn borrowed(&self) -> Head<'_> {
         let Self { commit, git_ref, depth } = self;
-        Head {
-            commit,
-            git_ref,
-            depth: *depth,
-            url: "https://forge.example/o/r",
-            config: "",
-            submodules: 0,
-        }
+        let (depth, url) = (*depth, "https://forge.example/o/r");
+        Head { commit, git_ref, depth, url, config: "", submodules: 0 }
     }
 }
 
