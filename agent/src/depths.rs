@@ -1,36 +1,29 @@
 //! How much of a repository has to go along with a run.
 
-use steading_cas::source::Depth;
+use steading_cas::source::{Depth, History};
 use steading_pipeline::Pipeline;
 use steading_pipeline::job::{StepKind, Text};
 
-/// How much history the pipeline's checkouts ask for, and what they call. A value that is only
-/// known later may be anything, so that all history goes along.
-/// `text_of` reads a file of the source.
-pub fn depths(pipeline: &Pipeline, text_of: &dyn Fn(&str) -> Option<Vec<u8>>) -> Vec<Depth> {
-    let mut depths = std::collections::BTreeSet::new();
+/// What the checkouts of the pipeline ask for, and those of what it calls: how much history, and whether submodules. A value
+/// that is only known later may be anything, so that all goes along. `text_of` reads a file of the source.
+pub fn asked_history(pipeline: &Pipeline, text_of: &dyn Fn(&str) -> Option<Vec<u8>>) -> History {
+    let (mut depths, mut submodules) = (std::collections::BTreeSet::new(), false);
     for step in pipeline.all_jobs().into_iter().flat_map(|job| &job.steps) {
         let StepKind::Uses { action, with } = &step.kind else { continue };
-        depths.extend(texts_of(action, text_of).flat_map(|text| depths_named_in(&text)));
+        let value = |name: &str| {
+            let found = with.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
+            found.map(|(_, Text { value, .. })| value.trim())
+        };
+        for text in texts_of(action, text_of) {
+            depths.extend(depths_named_in(&text));
+            submodules |= text.contains("submodules:");
+        }
         if action.to_ascii_lowercase().starts_with("actions/checkout@") {
-            let value = |name: &str| {
-                let found = with.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
-                found.map(|(_, Text { value, .. })| value.trim())
-            };
             depths.insert(depth(value("fetch-depth"), value("fetch-tags")));
         }
+        submodules |= value("submodules").is_some_and(|it| it != "false");
     }
-    depths.into_iter().collect()
-}
-
-/// Whether a checkout of the pipeline, or of an action in its source, may ask for submodules.
-pub fn wants_submodules(pipeline: &Pipeline, text_of: &dyn Fn(&str) -> Option<Vec<u8>>) -> bool {
-    pipeline.all_jobs().into_iter().flat_map(|job| &job.steps).any(|step| {
-        let StepKind::Uses { action, with } = &step.kind else { return false };
-        with.iter()
-            .any(|(key, text)| key.eq_ignore_ascii_case("submodules") && text.value != "false")
-            || texts_of(action, text_of).any(|text| text.contains("submodules:"))
-    })
+    History { depths: depths.into_iter().collect(), submodules, ..History::default() }
 }
 
 /// The file of an action that lies in the source.
@@ -43,7 +36,7 @@ fn texts_of(
     texts.map(|text| String::from_utf8_lossy(&text).into_owned())
 }
 
-/// As [`depths`], of an action's file, of which nothing else matters here.
+/// The depths of an action's file, of which nothing else matters here.
 fn depths_named_in(text: &str) -> Vec<Depth> {
     let values = |name: &str| {
         let lines =

@@ -42,7 +42,7 @@ pub use cluster::{Any, Cluster};
 pub use config::{BlobsSetting, Config, ContainersSetting, LEAVE_WINDOW_MS_DEFAULT, RunAs};
 pub use connect::{Dial, connect, dial};
 pub use containers::JobContainers;
-pub use depths::{depths, wants_submodules};
+pub use depths::asked_history;
 pub use hidden::hidden_main;
 pub use identity::{identity, keep_identity};
 pub use native::deploy::registry::attach;

@@ -179,15 +179,16 @@ pub fn holds_pipelines(folder: &Path) -> bool {
     FOLDERS.iter().any(|pipelines| folder.ends_with(pipelines))
 }
 
-/// The pipelines that a name may mean here, and of which this is true. Those with errors are none.
-pub fn those(here: &Path, fits: impl Fn(&Pipeline) -> bool) -> Vec<Found> {
-    let fitting = |file: PathBuf| {
+/// The pipelines that a name may mean here, but for those with errors.
+pub fn parsed(here: &Path) -> impl Iterator<Item = (Found, Pipeline)> {
+    let parsed = |file: PathBuf| {
         let found = pipeline(Some(&file), None, here).ok()?;
         let text = read(&file).ok()?;
         let called = called(&found, &text, &|_| None).ok()?;
-        fits(&parse_here(&found.name, &text, None, &called).ok()?.pipeline).then_some(found)
+        let pipeline = parse_here(&found.name, &text, None, &called).ok()?.pipeline;
+        Some((found, pipeline))
     };
-    around(here).filter_map(fitting).collect()
+    around(here).filter_map(parsed)
 }
 
 /// The folder of `git`'s repository that holds the path.
@@ -206,10 +207,13 @@ fn by_name(name: &Path, here: &Path) -> Option<PathBuf> {
     around(here).find(|file| [file.file_name(), file.file_stem()].contains(&Some(name.as_os_str())))
 }
 
-/// Where a pipeline is called nearly so.
+/// Where a pipeline is called nearly so, or a bare word names none of those that there are.
 fn misspelt(name: &Path, here: &Path) -> Option<FindError> {
     let stems = around(here).filter_map(|file| Some(file.file_stem()?.to_str()?.to_owned()));
-    let hint = did_you_mean(name.with_extension("").to_str()?, &stems.collect::<Vec<_>>())?;
+    let stems = Vec::from_iter(stems);
+    let is_word = name.file_stem() == Some(name.as_os_str()) && !stems.is_empty();
+    let all = || is_word.then(|| format!("here are: {}", stems.join(", ")));
+    let hint = did_you_mean(name.with_extension("").to_str()?, &stems).or_else(all)?;
     Some(FindError::Misspelt { name: name.display().to_string(), hint })
 }
 
@@ -337,6 +341,7 @@ mod tests {
             check(&files, Some(name), here, ".github/workflows/b.yml in .");
         }
         check(&[files[0], "b/x"], Some("b"), "", ".github/workflows/b.yml in .");
+        check(&files, Some("deploy"), "", "there is no pipeline `deploy`\n  hint: here are: b, ci");
         check(&files, Some("cii"), "", "there is no pipeline `cii`\n  hint: did you mean `ci`?");
         check(&files, Some("src/b.yml"), "", "not there");
         check(&[files[0], "b.yml"], Some("b.yml"), "", "b.yml in .");

@@ -67,15 +67,15 @@ pub async fn run(mut args: args::Run) -> Result<Ended, Failure> {
 /// The pipeline that has these jobs and runs on that event, where that is not the usual one, and no other has them.
 fn with_jobs(jobs: &[String], event: Option<&str>) -> Result<Option<PathBuf>, Failure> {
     let here = std::env::current_dir()?;
-    let have = find::those(&here, |it| {
+    let (have, lack): (Vec<_>, Vec<_>) = find::parsed(&here).partition(|(_, it)| {
         jobs.iter().all(|key| it.jobs.iter().any(|job| job.key == *key))
             && event.is_none_or(|event| it.on.iter().any(|on| on.event == event))
     });
+    let have = Vec::from_iter(have.into_iter().map(|(found, _)| found));
     // One with errors may have them, too, and they are to be told.
-    let usual = find::pipeline(None, None, &here).ok();
-    let may_have = |usual| have.contains(&usual) || !find::those(&here, |_| true).contains(&usual);
+    let may_have = |usual| lack.iter().all(|(found, _)| *found != usual);
     match &have[..] {
-        _ if usual.is_some_and(may_have) => Ok(None),
+        _ if find::pipeline(None, None, &here).is_ok_and(may_have) => Ok(None),
         [] => Ok(None),
         [one] => Ok(Some(one.file.clone())),
         _ => Err(Failure::usage(format!(
@@ -228,8 +228,10 @@ async fn on_farm(
             )));
         }
         eprintln!("{} does not start: {}", clean(&request.file), clean(&why.to_string()));
-        let others = find::those(&std::env::current_dir()?, |it| not_started(&it.on).is_none());
-        let others = Vec::from_iter(others.into_iter().filter(|it| it.source == source));
+        let here = std::env::current_dir()?;
+        let others = find::parsed(&here)
+            .filter(|(found, it)| found.source == source && not_started(&it.on).is_none());
+        let others = Vec::from_iter(others.map(|(found, _)| found));
         if !others.is_empty() {
             eprintln!("  hint: it would start {}; name one to run it", names(&others));
         }

@@ -125,10 +125,9 @@ pub fn prepare(
     args.git_ref.iter().for_each(|said| tell_of_tag(said, &found.source));
     let given = |text: &String| (!text.is_empty()).then(|| text.clone());
     let history = History {
-        depths: steading_agent::depths(&parsed, &text_of),
-        submodules: steading_agent::wants_submodules(&parsed, &text_of),
         commit: given(&request.sha),
         git_ref: given(&request.r#ref),
+        ..steading_agent::asked_history(&parsed, &text_of)
     };
     let (source, wanted) = (found.source.clone(), history.clone());
     let files = Some(std::thread::spawn(move || Files::of(&source, &wanted)));

@@ -17,9 +17,7 @@ use super::index;
 use crate::dir::{Dir, Kind};
 use crate::store::Store;
 use crate::sys;
-use crate::tree::{
-    Materialize, TreeError, decode_directory, io_error, materialize_in, wire_digest,
-};
+use crate::tree::{Materialize, TreeError, TreeReader, io_error, materialize_in, wire_digest};
 
 pub(super) const OBJECTS: &str = "objects";
 pub(super) const INDEX: &str = "index";
@@ -95,8 +93,7 @@ pub fn lay_out(
     let failed = |what| move |source: io::Error| io_error(what, dest.path().join(".git"), source);
     let malformed = |why: &str| TreeError::Malformed { digest: *repository, why: why.to_owned() };
     let function = DigestFunction::Blake3;
-    let bytes = store.get(function, repository)?.ok_or(TreeError::Missing(*repository))?;
-    let parts = decode_directory(repository, &bytes)?;
+    let parts = TreeReader::new(store, function).read(repository)?;
     let folders = parts.directories.iter().map(|node| (&node.name, node.digest.as_ref()));
     let folder = |name: &str| {
         let found = folders.clone().find(|(known, _)| *known == name);

@@ -16,9 +16,7 @@ use super::{GitDirs, History, SourceError, State, history};
 use crate::dir::Dir;
 use crate::name::os;
 use crate::store::Store;
-use crate::tree::{
-    self, Entry, FileEntry, Folder, TreeError, decode_directory, io_error, wire_digest,
-};
+use crate::tree::{self, Entry, FileEntry, Folder, TreeError, TreeReader, io_error, wire_digest};
 
 const FUNCTION: DigestFunction = DigestFunction::Blake3;
 
@@ -107,14 +105,14 @@ pub fn lay_out_submodules(
     owner: Option<(u32, u32)>,
 ) -> Result<Vec<String>, TreeError> {
     let malformed = |why: &str| TreeError::Malformed { digest: *repository, why: why.to_owned() };
-    let get = |digest: &Digest| store.get(FUNCTION, digest)?.ok_or(TreeError::Missing(*digest));
-    let parts = decode_directory(repository, &get(repository)?)?;
+    let parts = TreeReader::new(store, FUNCTION).read(repository)?;
     let Some(list) = parts.files.iter().find(|node| node.name == LIST) else {
         return Ok(Vec::new());
     };
     let mut lacking = Vec::new();
     let list = wire_digest(list.digest.as_ref()).ok().filter(|it| it.size <= LIST_BYTES_MAX);
-    let list = get(&list.ok_or_else(|| malformed("its list of submodules is too long"))?)?;
+    let list = list.ok_or_else(|| malformed("its list of submodules is too long"))?;
+    let list = store.get(FUNCTION, &list)?.ok_or(TreeError::Missing(list))?;
     for (number, line) in
         String::from_utf8_lossy(&list).split_terminator('\0').take(SUBMODULES_MAX).enumerate()
     {

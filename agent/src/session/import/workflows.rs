@@ -11,7 +11,7 @@ use steading_pipeline::import::{FOLDERS, OVERLAY_FILE};
 use steading_pipeline::{gather, parse_with};
 use tokio::runtime::Handle;
 
-use crate::depths::depths;
+use crate::depths::asked_history;
 use crate::uses::{ActionSource, Commits, fetch_workflow};
 
 /// All texts together, bytes, and how many there may be.
@@ -67,8 +67,8 @@ pub(super) fn read(root: &Dir, sources: &[ActionSource]) -> Result<Workflows, St
         let overlay = overlay.as_ref().map(String::as_bytes);
         // What is wrong with one the leader tells.
         let Ok(parsed) = parse_with(path, workflow.as_bytes(), overlay, &called) else { continue };
-        all.depths
-            .extend(depths(&parsed.pipeline, &|path| Some(text(root, path)?.ok()?.into_bytes())));
+        let bytes_of = |path: &str| Some(text(root, path)?.ok()?.into_bytes());
+        all.depths.extend(asked_history(&parsed.pipeline, &bytes_of).depths);
         let mut filters = parsed.pipeline.on.iter().flat_map(|trigger| &trigger.filters);
         all.ask_for_paths |= filters.any(|filter| filter.name.starts_with("paths"));
     }
