@@ -12,6 +12,5 @@ pub mod metadata;
 pub mod netns;
 pub mod other_version;
 pub mod replica_kit;
-pub mod sim;
 pub mod small_disk;
 pub mod stateful_set;

@@ -1,4 +1,4 @@
-//! The whole farm in virtual time, seed by seed; see `steading_protocol_tests::sim`.
+//! The whole farm in virtual time, seed by seed; see `steading_sim`.
 
 use std::collections::BTreeMap;
 use std::num::NonZero;
@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::available_parallelism;
 
-use steading_protocol_tests::sim::{
+use steading_sim::{
     Focus, Mutation, Options, Report, Seen, Tally, Violation, minimise, run, with_mutation,
 };
 

@@ -32,6 +32,7 @@ const IMPORTS: &[(&str, &[&str])] = &[
         &["steading-pipeline", "steading-cas", "steading-proto", "steading-model", "steading-base"],
     ),
     ("stead", ANY),
+    ("steading-sim", &["steading-coordinator", "steading-core", "steading-model"]),
     ("steading-protocol-tests", ANY),
     ("steading-benches", ANY),
 ];

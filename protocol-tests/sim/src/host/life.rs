@@ -3,10 +3,10 @@
 use steading_coordinator::replica::sim_member::Member;
 use steading_coordinator::replica::{ReplicaError, StartError};
 
-use crate::sim::net::Peer;
-use crate::sim::queue::{MS, S, Us};
-use crate::sim::shell::Shell;
-use crate::sim::world::{Event, World};
+use crate::net::Peer;
+use crate::queue::{MS, S, Us};
+use crate::shell::Shell;
+use crate::world::{Event, World};
 
 impl World {
     /// The replica stopped by itself, which only its disk may make it do: one that failed in

@@ -11,8 +11,8 @@ use steading_model::limits::ASSIGNMENTS_PER_PROPOSAL_MAX;
 use steading_model::{AgentId, Incarnation, RunId};
 
 use super::{FINISHED_KEPT, PLANS_MAX, Pending, Session, Shell, View};
-use crate::sim::dag;
-use crate::sim::queue::MS;
+use crate::dag;
+use crate::queue::MS;
 
 impl Shell {
     pub(crate) fn planned(&mut self, run: RunId, mut later: Vec<Proposal>, answer: Answer) {

@@ -3,12 +3,12 @@
 use steading_core::{Lease, Proposal};
 
 use super::{HAND_BACK_WAIT, Held, NOTICE, Phase, RESERVE};
-use crate::sim::calls::Purpose;
-use crate::sim::net::Peer;
-use crate::sim::queue::{MS, S, Us};
-use crate::sim::shell::Say;
-use crate::sim::tally::Seen;
-use crate::sim::world::{AgentEvent, Event, Packet, World};
+use crate::calls::Purpose;
+use crate::net::Peer;
+use crate::queue::{MS, S, Us};
+use crate::shell::Say;
+use crate::tally::Seen;
+use crate::world::{AgentEvent, Event, Packet, World};
 
 impl World {
     /// kill -9 of the agent: its supervisors notice, and kill.

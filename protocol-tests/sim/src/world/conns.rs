@@ -1,10 +1,10 @@
 //! Connections of agents: in order, or broken.
 
 use super::{Conn, Event, Flow, World};
-use crate::sim::host::Input;
-use crate::sim::net::Peer;
-use crate::sim::queue::Us;
-use crate::sim::shell::End;
+use crate::host::Input;
+use crate::net::Peer;
+use crate::queue::Us;
+use crate::shell::End;
 
 impl World {
     /// A connection of the agent to the replica; `None` where nobody answers.

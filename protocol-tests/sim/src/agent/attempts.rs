@@ -4,12 +4,12 @@ use steading_core::{Lease, Outcome, Proposal, Resolution};
 use steading_model::{Conclusion, Digest, FailureClass, StepCounts};
 
 use super::{FENCE_MAX, FROZEN_MAX, Held, Phase, RELEASE_WAIT};
-use crate::sim::calls::Purpose;
-use crate::sim::dag;
-use crate::sim::net::Peer;
-use crate::sim::queue::{MS, S, Us};
-use crate::sim::tally::Seen;
-use crate::sim::world::{AgentEvent, Event, World};
+use crate::calls::Purpose;
+use crate::dag;
+use crate::net::Peer;
+use crate::queue::{MS, S, Us};
+use crate::tally::Seen;
+use crate::world::{AgentEvent, Event, World};
 
 impl World {
     /// Starts what is acknowledged, as long as there are slots.
