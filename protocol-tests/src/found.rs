@@ -6,6 +6,7 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use aho_corasick::AhoCorasick;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
 use serde_json::Value;
@@ -25,25 +26,13 @@ const LINE_BYTES_MAX_FREE: usize = 5;
 /// must have ended.
 pub fn found(data: &Path, value: &str) -> Vec<String> {
     let spellings = spellings(value);
+    let search = AhoCorasick::new(spellings.iter().map(|(_, bytes)| bytes)).expect("they are few");
     let mut all = Vec::new();
     for (place, bytes) in everything(data) {
-        for (name, _) in spellings.iter().filter(|(_, spelling)| holds(&bytes, spelling)) {
-            all.push(format!("{name} in {place}"));
-        }
+        let met = BTreeSet::from_iter(search.find_overlapping_iter(&bytes).map(|it| it.pattern()));
+        all.extend(met.into_iter().map(|it| format!("{} in {place}", spellings[it].0)));
     }
     all
-}
-
-fn holds(bytes: &[u8], spelling: &[u8]) -> bool {
-    let (first, rest) = spelling.split_first().expect("a spelling is not empty");
-    let mut left = bytes;
-    while let Some(at) = left.iter().position(|byte| byte == first) {
-        left = &left[at + 1..];
-        if left.starts_with(rest) {
-            return true;
-        }
-    }
-    false
 }
 
 fn spellings(value: &str) -> Vec<(&'static str, Vec<u8>)> {
@@ -111,13 +100,11 @@ fn everything(data: &Path) -> Vec<(String, Vec<u8>)> {
 /// and end in the next.
 fn unpacked(bytes: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
-    for at in 0..bytes.len().saturating_sub(ZSTD.len()) {
-        if bytes[at] == ZSTD[0] && bytes[at..].starts_with(&ZSTD) {
-            let decoder = zstd::stream::read::Decoder::new(&bytes[at..]);
-            let mut decoder = decoder.expect("a decoder").single_frame();
-            // What only looks like it ends soon.
-            let _ = std::io::copy(&mut decoder, &mut out);
-        }
+    for begins in AhoCorasick::new([ZSTD]).expect("it is short").find_iter(bytes) {
+        let decoder = zstd::stream::read::Decoder::new(&bytes[begins.start()..]);
+        let mut decoder = decoder.expect("a decoder").single_frame();
+        // What only looks like it ends soon.
+        let _ = std::io::copy(&mut decoder, &mut out);
     }
     out
 }
@@ -209,6 +196,6 @@ mod tests {
             assert!(all.contains(name), "{name} is not among\n{all}");
         }
         let rows = rows(&folder.path().join("image"));
-        assert!(holds(&rows, VALUE.as_bytes()), "the image's rows");
+        assert!(String::from_utf8_lossy(&rows).contains(VALUE), "the image's rows");
     }
 }
