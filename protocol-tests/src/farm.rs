@@ -13,8 +13,9 @@ use crate::netns::Network;
 
 /// Longest wait for any condition. Far beyond what is expected, for the machine may be busy.
 const WAIT_MAX: Duration = Duration::from_secs(90);
-/// Between two looks at a condition that has no event to wait for.
+/// Between two looks at a condition that has no event to wait for: least and most.
 const LOOK_PERIOD: Duration = Duration::from_millis(10);
+const LOOK_PERIOD_MAX: Duration = Duration::from_millis(250);
 
 /// For how long a machine has to be idle, and how long that is waited for.
 const IDLE_FOR: Duration = Duration::from_millis(500);
@@ -280,14 +281,19 @@ pub fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
 
 /// Waits until `condition` holds; whether it does, in the time that any may take.
 pub fn holds_in_time(mut condition: impl FnMut() -> bool) -> bool {
-    let deadline = Instant::now() + WAIT_MAX;
-    while !condition() {
-        if Instant::now() >= deadline {
+    let begun = Instant::now();
+    loop {
+        let look = Instant::now();
+        if condition() {
+            return true;
+        }
+        if begun.elapsed() >= WAIT_MAX {
             return false;
         }
-        std::thread::park_timeout(LOOK_PERIOD);
+        // A look that starts a program takes the processor from what is waited for. No wait gets longer by more than an eighth.
+        let pause = (4 * look.elapsed()).min(begun.elapsed() / 8);
+        std::thread::park_timeout(pause.clamp(LOOK_PERIOD, LOOK_PERIOD_MAX));
     }
-    true
 }
 
 /// For who measures: waits until the machine has had next to nothing to do for a moment, as it has before a
