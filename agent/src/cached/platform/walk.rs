@@ -274,7 +274,8 @@ impl Walk<'_> {
             if about.is_file() && about.nlink() > 1 {
                 self.queue.lock().linked.push((entry.path(), Stat::of(&about)));
             }
-            own.splice(above.., name.iter().copied());
+            own.truncate(above);
+            own.extend_from_slice(&name);
             let own = Path::new(OsStr::from_bytes(&own));
             let entry = self.step.entry(own, name, &about).map_err(failed)?;
             if entry.kind == Kind::Folder {
