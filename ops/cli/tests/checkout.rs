@@ -208,7 +208,11 @@ fn submodules_are_repositories_where_they_are_asked_for_and_else_empty() {
          - run: git status && test -f 'vendor/a lib/built' && git -C 'vendor/a lib' log -1
          - {uses: actions/checkout@v6, with: {clean: false, submodules: recursive}}
          - run: git -C 'vendor/a lib/inner' config --get-regexp extraheader
-         - run: echo \"inner is from $(git -C 'vendor/a lib/inner' remote get-url origin)\"";
+         - run: echo \"inner is from $(git -C 'vendor/a lib/inner' remote get-url origin)\"
+         - {uses: actions/checkout@v6, with: {submodules: recursive}}
+         - run: cd 'vendor/a lib/inner' && git rev-parse origin/HEAD && git fsck && touch built
+         - {uses: actions/checkout@v6, with: {clean: false, submodules: true, persist-credentials: false}}
+         - run: cd 'vendor/a lib/inner' && test -f built && git log -1 && ! git config --get-regexp extraheader";
     place.write("ci.yml", pipeline(steps));
     let from = format!("inner is from {}\n", inner.path().display());
     // Nobody is asked for anything.
@@ -250,6 +254,13 @@ fn a_step_can_fetch_submodules_for_itself() {
         pipeline("- uses: actions/checkout@v6\n- uses: ./outer\n- run: test -f lib/a"),
     );
     run().said("git fetches `lib`, without what was changed there");
+    // One that git fetched outlives a checkout that cleans nothing.
+    git(&place, &["submodule", "--quiet", "deinit", "--force", "lib"]);
+    let steps = "- {uses: actions/checkout@v6, with: {submodules: true}}
+         - {uses: actions/checkout@v6, with: {submodules: true, clean: false}}
+         - run: git -C lib log -1 && test -f lib/a";
+    place.write("ci.yml", pipeline(steps));
+    run();
 }
 
 #[test]

@@ -75,7 +75,7 @@ pub struct Head<'a> {
 }
 
 /// Makes `.git` in a folder into which the source was just written. One that stood there is
-/// gone. Blocks. Returns the depth that it has: another one than was asked for where that did
+/// gone, but for its `modules`. Blocks. Returns the depth that it has: another one than was asked for where that did
 /// not come along.
 ///
 /// No program runs for it, and nothing that a job may have put there is read.
@@ -107,7 +107,7 @@ pub fn lay_out(
 
     let is_folder = dest.kind(".git".as_ref()).map_err(failed("look at"))? == Some(Kind::Folder);
     // Submodules that this checkout leaves alone have their repositories there.
-    match is_folder && head.submodules == 0 {
+    match is_folder {
         true => dest.beneath(Path::new(".git")).and_then(|git| git.clear_but("modules")),
         false => sys::remove_at(dest.fd(), c".git").map_err(io::Error::from),
     }

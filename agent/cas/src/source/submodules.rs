@@ -52,7 +52,8 @@ pub(super) fn add(
     };
     let of_each = History { depths: wanted.depths.clone(), ..History::default() };
     for (number, (path, level, state)) in all.into_iter().take(SUBMODULES_MAX).enumerate() {
-        list += &format!("{} {level} {path}\0", state.head.as_deref().unwrap_or_default());
+        let commit = state.head.as_deref().unwrap_or_default();
+        list += &format!("{commit} {level} {path}\0");
         let Some(Entry::Folder(files)) = files.get(&path).filter(|_| wanted.submodules) else {
             continue;
         };
@@ -70,11 +71,15 @@ pub(super) fn add(
             .top
             .as_ref()
             .and_then(|top| std::fs::read_to_string(GitDirs::of(top).common.join(DEFAULT)).ok());
-        if let Some(text) =
-            default.filter(|text| text.trim_end().strip_prefix("ref: ").is_some_and(is_ref))
-        {
+        let branch = default.as_deref().and_then(|text| text.trim_end().strip_prefix("ref: "));
+        if let Some(branch) = branch.filter(|it| is_ref(it) && !it.starts_with(DEFAULT)) {
             for depth in &wanted.depths {
-                own.insert(&format!("{}/{DEFAULT}", depth.name()), file(&text)?)?;
+                let name = depth.name();
+                own.insert(&format!("{name}/{DEFAULT}"), file(&format!("ref: {branch}\n"))?)?;
+                // Branches come only with all history, and a name that leads nowhere fails `git fsck`.
+                if depth.commits > 0 {
+                    own.insert(&format!("{name}/{branch}"), file(&format!("{commit}\n"))?)?;
+                }
             }
         }
         folder.insert(&name_of(number), Entry::Folder(own))?;
@@ -124,16 +129,14 @@ pub fn lay_out_submodules(
         let own = parts.directories.iter().find(|node| node.name == name_of(number));
         let is_wanted = level.parse().is_ok_and(|level: u32| level <= head.submodules);
         let failed = |source| io_error("empty", folder.path().to_owned(), source);
-        // An earlier checkout made it, and this one is to clean nothing.
-        if head.submodules == 0 && folder.kind(".git".as_ref()).map_err(failed)?.is_some() {
-            continue;
-        }
         match own.filter(|_| is_wanted) {
             Some(own) => {
                 let own = wire_digest(own.digest.as_ref()).map_err(|why| malformed(&why))?;
                 let head = Head { commit, git_ref: "", url: "", config: "", ..*head };
                 lay_out(store, &own, &folder, &head, owner)?;
             }
+            // An earlier checkout made it, and this one is to clean nothing.
+            None if folder.kind(".git".as_ref()).map_err(failed)?.is_some() => (),
             None => {
                 folder.clear().map_err(failed)?;
                 lacking.extend(is_wanted.then(|| path.to_owned()));

@@ -198,18 +198,22 @@ fn credentials(state: &JobState<'_>, checkout: &Checkout) -> Result<String, Step
 
 /// Where the token is, if it is to stay: beside the workspace, so that an artifact of that does not hold it.
 fn token_file(state: &JobState<'_>, checkout: &Checkout) -> Result<Option<String>, StepEnd> {
-    let Some(line) = header(state, checkout)?.filter(|_| checkout.persist_credentials) else {
+    let line = header(state, checkout)?.filter(|_| checkout.persist_credentials);
+    // Submodules that are left as they are still ask the file of an earlier checkout: it is emptied.
+    if line.is_none() && checkout.clean && checkout.persist_credentials {
         return Ok(None);
-    };
+    }
     let folder = checkout.folder(state);
     let name = blake3::hash(folder.as_os_str().as_encoded_bytes()).to_hex();
     let origin = checkout.origin().unwrap_or_default();
-    let text = format!("[http \"{origin}/\"]\n\textraheader = {}\n", source::quoted(&line));
+    let text = line.as_ref().map_or_else(String::new, |line| {
+        format!("[http \"{origin}/\"]\n\textraheader = {}\n", source::quoted(line))
+    });
     let file = state
         .workspace
         .put_shared(&format!("git-credentials-{:.16}", name), text.as_bytes(), true)
         .map_err(|error| StepEnd::failure(format!("the token cannot be kept: {error}")))?;
-    Ok(Some(path_text(&file)))
+    Ok(line.map(|_| path_text(&file)))
 }
 
 /// The line of a request that holds the token, if there is one and a server to take it.

@@ -265,7 +265,14 @@ impl Git<'_, '_> {
             self.run(&["submodule", "--quiet", "foreach", "--recursive", NAME]).await?;
         }
         // So that each `.git` is one line, the same in every run: `hashFiles` reads it.
-        self.run(&["submodule", "--quiet", "absorbgitdirs"]).await?;
+        let absorb = ["submodule", "--quiet", "absorbgitdirs"];
+        if self.checkout.clean {
+            self.run(&absorb).await?;
+        } else {
+            // Git refuses where that of an earlier checkout lies, and works as well without.
+            let (command, mut answer) = (self.command(&absorb), Answer::default());
+            let _ = self.host.supervisor.run(command, &mut answer, self.cancel).await;
+        }
         let depth = format!("--depth={}", self.checkout.depth.commits);
         let mut update = vec!["-c", "protocol.version=2", "submodule", "update", "--init"];
         // What a person has changed in one is to be tried.
