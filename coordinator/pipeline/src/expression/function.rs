@@ -224,7 +224,7 @@ fn join(
 }
 
 fn from_json(text: &str) -> Result<Value, ExpressionError> {
-    let parsed = serde_json::from_str(text).map_err(|error| {
+    let parsed = super::json::read(text).map_err(|error| {
         let message = if text.trim().is_empty() {
             "fromJSON: the text is empty, want JSON".to_owned()
         } else {

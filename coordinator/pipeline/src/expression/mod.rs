@@ -4,6 +4,7 @@
 mod error;
 mod evaluator;
 pub(crate) mod function;
+mod json;
 mod lexer;
 mod members;
 mod number;

@@ -1,0 +1,121 @@
+//! What `fromJSON` reads: JSON, and what GitHub's runner takes for that as well. Measured with its release 2.324.0.
+//!
+//! No reader of JSON5 does: there a text may hold the end of a line, `010` is 8, and what follows the first value is not
+//! looked at.
+
+use std::fmt::Write as _;
+
+use serde_json::Value;
+
+/// The first value of the text.
+///
+/// # Errors
+///
+/// What is wrong with it as strict JSON.
+pub(super) fn read(text: &str) -> serde_json::Result<Value> {
+    serde_json::from_str(text).or_else(|error| {
+        let strict = strict(text);
+        serde_json::Deserializer::from_str(&strict)
+            .into_iter()
+            .next()
+            .and_then(Result::ok)
+            .ok_or(error)
+    })
+}
+
+/// The same in strict JSON, as far as it means anything.
+fn strict(text: &str) -> String {
+    let is_of_word = |it: char| it.is_alphanumeric() || "_$.+-".contains(it);
+    let (mut strict, mut rest) = (String::new(), text);
+    while let Some(first) = rest.chars().next() {
+        let mut after = &rest[first.len_utf8()..];
+        match first {
+            '"' | '\'' => after = quoted(after, first, &mut strict),
+            '/' if after.starts_with('/') => after = after.trim_start_matches(|it| it != '\n'),
+            '/' if after.starts_with('*') => {
+                after = after[1..].split_once("*/").map_or("", |it| it.1)
+            }
+            ']' | '}' => {
+                let before = strict.trim_end();
+                strict.truncate(before.strip_suffix(',').unwrap_or(before).len());
+                strict.push(first);
+            }
+            _ if is_of_word(first) => {
+                after = rest.trim_start_matches(is_of_word);
+                let word = &rest[..rest.len() - after.len()];
+                let _ = match number(word) {
+                    _ if after.trim_start().starts_with(':') => write!(strict, "\"{word}\""),
+                    Some(number) => write!(strict, "{number:e}"),
+                    None => write!(strict, "{word}"),
+                };
+            }
+            _ => strict.push(first),
+        }
+        rest = after;
+    }
+    strict
+}
+
+/// Writes a text that `quote` has opened. Returns what follows it.
+fn quoted<'a>(text: &'a str, quote: char, strict: &mut String) -> &'a str {
+    let mut characters = text.chars();
+    strict.push('"');
+    while let Some(character) = characters.next() {
+        match character {
+            _ if character == quote => {
+                strict.push('"');
+                break;
+            }
+            '\\' => match characters.next() {
+                Some('\'') => strict.push('\''),
+                escaped => strict.extend(['\\'].into_iter().chain(escaped)),
+            },
+            '"' | '\0'..' ' => strict.push_str(&format!("\\u{:04x}", u32::from(character))),
+            _ => strict.push(character),
+        }
+    }
+    characters.as_str()
+}
+
+fn number(word: &str) -> Option<f64> {
+    let whole = |digits, radix| u32::from_str_radix(digits, radix).ok().map(f64::from);
+    match word.as_bytes() {
+        [b'0', b'x' | b'X', ..] => whole(&word[2..], 16),
+        [b'0', b'0'..=b'9', ..] => whole(word, 8),
+        [b'0'..=b'9' | b'.' | b'-', ..] => word.parse().ok(),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::expression::Value;
+
+    #[test]
+    fn what_githubs_runner_reads_is_read() {
+        let shown = |json| Value::from_json(&json).to_pretty_json();
+        for (text, same) in [
+            ("['a', 'b \"c\" \\' é']", r#"["a", "b \"c\" ' é"]"#),
+            ("{a: -1.5, b_c : true, 'd': null,}", r#"{"a": -1.5, "b_c": true, "d": null}"#),
+            ("[1, 2 , ]", "[1, 2]"),
+            ("[',', '//',]", r#"[",", "//"]"#),
+            ("{\"a\": 1 // one\n, /* two */ \"b\": 2}", r#"{"a": 1, "b": 2}"#),
+            ("\"a\n\tb\\n\"", r#""a\n\tb\n""#),
+            ("{\"a\": 1}\n{\"a\": 2}", r#"{"a": 1}"#),
+            ("[1] x", "[1]"),
+            ("1,2", "1"),
+            ("[010, 0x10, 1., .5]", "[8, 16, 1, 0.5]"),
+        ] {
+            assert_eq!(
+                shown(read(text).unwrap()),
+                shown(serde_json::from_str(same).unwrap()),
+                "{text}"
+            );
+        }
+        let deep = "[".repeat(100_000);
+        for text in ["", "True", "1.2.3", "08", "[1", "'a", "'a\\", "[a]", "[1 2]", "/*", &deep] {
+            assert!(read(text).is_err(), "{text:.20}");
+        }
+    }
+}
