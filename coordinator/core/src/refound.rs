@@ -7,9 +7,10 @@
 
 use std::sync::Arc;
 
-use steading_model::{AgentId, Epoch, Incarnation, JobId, RunId, Timestamp};
+use steading_model::{AgentId, Epoch, Incarnation, JobId, Role, RunId, Timestamp};
 
 use crate::effect::{Effect, Rejection};
+use crate::identity::subject;
 use crate::level::LEVEL_THIRD;
 use crate::members::Enrolled;
 use crate::proposal::Lease;
@@ -27,7 +28,7 @@ pub const EPOCHS_GAP: u64 = 10_000_000_000;
 
 impl State {
     /// Makes this the state of a new group. Who was a member of the old one, and whoever it
-    /// knew by certificate or token, is none here. Jobs that ran begin again, uncounted.
+    /// knew by certificate or token, is none here; who was denied still is. Jobs that ran begin again, uncounted.
     pub(crate) fn found_anew(
         &mut self,
         turn: &mut Turn,
@@ -67,7 +68,16 @@ impl State {
         // One may have been removed or denied since.
         clear(&mut self.issuers);
         self.forget_members();
-        clear(&mut self.denied);
+        // A name stays out, whichever CA would sign for it. No replica reads this from a log: it takes no level.
+        let is_name = |who: &str| {
+            [Role::Agent, Role::Client, Role::Admin]
+                .iter()
+                .any(|role| who.starts_with(&subject(*role, "")))
+        };
+        let denied = self.denied.iter().map(|(who, _)| who.clone());
+        for who in denied.filter(|who| !is_name(who)).collect::<Vec<_>>() {
+            self.denied.set(&who, None);
+        }
         // Whoever watched the old group may have seen them in a later state.
         let open: Vec<RunId> = self.open_runs().map(|run| run.id).collect();
         for run in open {

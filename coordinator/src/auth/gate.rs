@@ -119,9 +119,11 @@ impl Gate {
         let may_return =
             || !self.replica.standing().borrow().leads || may_return(state, shown, now);
         if shown.not_after <= now && !(path == RENEWS && may_return()) {
+            let is_person = matches!(role, Role::Client | Role::Admin);
+            let verb = if is_person { "`stead login`" } else { "join" };
             return Err(Status::unauthenticated(format!(
-                "the certificate of `{role}/{id}` is over: let an admin make a join token \
-                 (`stead token create --role {role} --name {id}`), and join with it"
+                "the certificate of `{role}/{id}` has expired: let an admin make a token \
+                 (`stead token create --role {role} --name {id}`), and {verb} with it"
             )));
         }
         // Somebody with a token that was bound to the name took it since.

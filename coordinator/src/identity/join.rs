@@ -144,7 +144,14 @@ impl JoinService {
         let token = state.token(id);
         let right = token
             .is_some_and(|token| verify_slices_are_equal(&token.definition.secret, secret).is_ok());
+        // An admin is `admin:NAME` there.
+        let is_denied = |by: &str| state.is_denied(&by.replacen(':', "/", 1));
         match token {
+            Some(token) if right && is_denied(token.definition.by.as_str()) => {
+                Err(Status::permission_denied(
+                    "the admin who made this token was denied since: ask another for a new one",
+                ))
+            }
             Some(token) if right => Ok(token.definition.role),
             Some(_) | None => Err(ProposeError::Rejected(Rejection::TokenUnknown).into()),
         }

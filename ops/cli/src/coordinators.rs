@@ -311,6 +311,8 @@ impl Route {
         let renewed = tokio::time::timeout(bound, tls::renew(identity, &endpoints)).await;
         match renewed {
             Ok(Ok(())) => (),
+            // The farm answers the call itself in the same words.
+            Ok(Err(why)) if why.to_string().contains("stead token create") => (),
             Ok(Err(why)) if tls::is_over(identity) => eprintln!(
                 "the certificate has expired, and is not renewed: {why}\n  hint: unless you were \
                  denied, ask an admin for a token, and `stead login` again"

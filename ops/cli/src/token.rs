@@ -113,7 +113,7 @@ async fn list(args: args::TokenList) -> Result<Ended, Failure> {
     let (farm, request) = (reach(&args.farm)?, v1::ListTokensRequest {});
     let listed = farm.ask("list the tokens", &request, IdentitiesClient::list_tokens).await?;
     let mut rows =
-        vec![row(["TOKEN", "ROLE", "USES LEFT", "EXPIRES IN", "POOL", "NAME", "JOINED"])];
+        vec![row(["TOKEN", "ROLE", "USES LEFT", "EXPIRES IN", "POOL", "NAME", "BY", "JOINED"])];
     for token in listed.tokens {
         let left = text::duration(token.expires_ms.saturating_sub(now_ms()));
         let role = token.role().as_str_name().trim_start_matches("ROLE_").to_lowercase();
@@ -125,11 +125,20 @@ async fn list(args: args::TokenList) -> Result<Ended, Failure> {
             }))?;
         }
         let (uses, joined) = (token.uses_left.to_string(), token.joined.join(", "));
-        rows.push(row([&token.id, &role, &uses, &left, &token.pool, &token.name, &joined]));
+        rows.push(row([
+            &token.id,
+            &role,
+            &uses,
+            &left,
+            &token.pool,
+            &token.name,
+            &token.created_by,
+            &joined,
+        ]));
     }
     if !args.json {
         out::print(if rows.len() > 1 {
-            table_sparing(&rows, &["POOL", "NAME"])
+            table_sparing(&rows, &["POOL", "NAME", "BY"])
         } else {
             "no tokens\n".to_owned()
         })?;

@@ -109,6 +109,24 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
 }
 
 #[test]
+fn a_denied_admin_does_not_come_back_by_a_token_of_her_own() {
+    let farm = Farm::start();
+    let (place, at) = (&farm.place, ["--coordinator", &farm.endpoint]);
+    let login = |token: &str, name: &str| {
+        place.run(
+            &[&["login", "--token", token, "--name", name, "--context", name][..], &at].concat(),
+        )
+    };
+    login(&farm.token(&["--role", "admin"]), "eve").ended(0);
+    let kept = place.run(&["token", "create", "--role", "admin", "--context", "eve"]).ended(0).out;
+    place.run(&["token", "list", "--context", "eve"]).ended(0).said("admin:eve");
+    place.run(&["deny", "admin/eve", "--coordinator", &farm.socket]).ended(0);
+    login(kept.trim(), "other").ended(2).said("the admin who made this token was denied");
+    place.run(&["allow", "admin/eve", "--coordinator", &farm.socket]).ended(0);
+    login(kept.trim(), "other").ended(0);
+}
+
+#[test]
 fn who_was_away_for_a_weekend_is_let_in_again() {
     let farm = Farm::start();
     let place = &farm.place;
@@ -128,7 +146,8 @@ fn who_was_away_for_a_weekend_is_let_in_again() {
     let token = farm.token(&["--role", "client", "--name", "ada"]);
     let login = ["login", "--token", &token, "--coordinator", &farm.endpoint];
     place.run(&[&login[..], &["--context", "new.json"]].concat()).ended(0);
-    place.run(&["runs"]).ended(2).said("stead token create --role client --name ada");
+    let said = place.run(&["runs"]).ended(2).said("stead token create --role client --name ada");
+    assert_eq!(said.err.matches("stead token create").count(), 1, "{said}");
 }
 
 #[test]

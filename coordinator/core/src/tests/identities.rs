@@ -63,7 +63,9 @@ fn a_name_with_a_grant_is_never_free_again() {
         (YEAR, "token v client uses=9 ttl=900000", "ok"),
         (YEAR, "redeem v s k5 ada", granted),
         (YEAR, "redeem v s k1 ada", "client/ada"),
-        // The denial is forgotten, and so is the key that it was for.
+        // The denial stays, and the key that it was for is forgotten.
+        (YEAR, "redeem v s k2 bo", "! it was denied to the cluster"),
+        (YEAR, "allow client/bo", "ok"),
         (YEAR, "redeem v s k2 bo", granted),
         (YEAR, "renew client bo k2", granted),
         (YEAR, "token b client uses=1 ttl=900000 name=bo", "ok"),
