@@ -10,6 +10,7 @@ mod workflow;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use steading_base::blocking;
 use steading_cas::tree::{Patterns, snapshot_dir};
@@ -33,6 +34,9 @@ pub use workflow::{Commits, fetch_workflow};
 /// How often a repository is asked that does not answer.
 const TRIES: usize = 3;
 
+/// What a patient agent adds to each pause between these. A job's six attempts then outlast half a minute without a forge.
+const PATIENCE: Duration = Duration::from_millis(2_500);
+
 /// Commits whose trees are remembered. Beyond, all are forgotten.
 const KNOWN_MAX: usize = 1_000;
 
@@ -48,6 +52,8 @@ pub struct ActionSettings {
     pub node: Option<PathBuf>,
     /// A job with actions is on its way: node is looked for before it comes.
     pub expected: bool,
+    /// A forge that does not answer is waited for: nobody sits before this agent who would rather hear of it.
+    pub patient: bool,
 }
 
 impl ActionSettings {
@@ -175,7 +181,10 @@ impl Library {
         let id = match pinned {
             Some(commit) => commit.id,
             None if action.is_pinned() => reference.to_lowercase(),
-            None => patiently(&name, || git::commit_of(&place, reference)).await?,
+            None => {
+                patiently(&name, self.settings.patient, || git::commit_of(&place, reference))
+                    .await?
+            }
         };
         let (found, fetched) = self.commit(&place, id, blobs).await?;
         let stands = pins.say(&name, found).await.map_err(refused)?;
@@ -206,7 +215,7 @@ impl Library {
         // What is taken stays until it is uploaded.
         let blobs = &blobs.keeping();
         let store = blobs.local().cloned().ok_or_else(|| NotHad::config("no local store"))?;
-        let tree = patiently(&place.to_string(), || async {
+        let tree = patiently(&place.to_string(), self.settings.patient, || async {
             let passing = |error: std::io::Error| GitError::Passing(error.to_string());
             // Not among the notes, which may all be forgotten meanwhile.
             let scratch = self.known.with_extension("new");
@@ -255,6 +264,7 @@ async fn known(note: &Path, blobs: &Blobs) -> Option<Digest> {
 /// Tries again what may go well then.
 async fn patiently<T, F: Future<Output = Result<T, GitError>>>(
     what: &str,
+    patient: bool,
     attempt: impl Fn() -> F,
 ) -> Result<T, NotHad> {
     let mut backoff = Backoff::default();
@@ -270,8 +280,29 @@ async fn patiently<T, F: Future<Output = Result<T, GitError>>>(
             Err(GitError::Passing(why)) => {
                 tracing::info!(what, why, "an action was not had, trying again");
                 backoff.wait().await;
+                if patient {
+                    tokio::time::sleep(PATIENCE).await;
+                }
             }
         }
     }
     unreachable!("the last try returns")
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::Instant;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_agent_of_a_farm_outlasts_a_forge_that_is_away_for_seconds() {
+        for patient in [false, true] {
+            let back = Instant::now() + Duration::from_secs(4);
+            let ask = || async {
+                (Instant::now() >= back).then_some(()).ok_or(GitError::Passing("502".to_owned()))
+            };
+            assert_eq!(patiently("it", patient, ask).await.is_ok(), patient);
+        }
+    }
 }

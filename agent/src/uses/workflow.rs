@@ -32,12 +32,12 @@ pub async fn fetch_workflow(
     let commit = match known {
         Some(commit) => commit,
         None if workflow.is_pinned() => reference.to_lowercase(),
-        None => patiently(name, || git::commit_of(&place, reference))
+        None => patiently(name, false, || git::commit_of(&place, reference))
             .await
             .map_err(|error| error.message)?,
     };
     commits.lock().insert(which, commit.clone());
-    let text = patiently(name, || async {
+    let text = patiently(name, false, || async {
         let scratch = tempfile::tempdir();
         let scratch = scratch.map_err(|error| git::GitError::Passing(error.to_string()))?;
         git::text_of(&place, &commit, scratch.path(), path).await

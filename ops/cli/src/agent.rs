@@ -137,7 +137,12 @@ pub async fn run(args: args::Agent) -> Result<Ended, Failure> {
         properties: properties.collect(),
         preemption: Preemption { file: args.preemption_file, gce },
         leave_window_ms: args.leave_window_ms,
-        actions: ActionSettings { sources: args.sources, node: args.node, expected: false },
+        actions: ActionSettings {
+            sources: args.sources,
+            node: args.node,
+            expected: false,
+            patient: true,
+        },
         health: health.clone(),
         program: local::program()?,
         resources: Resources {

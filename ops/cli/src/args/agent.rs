@@ -165,7 +165,11 @@ pub struct Actions {
 
 impl Actions {
     pub fn settings(&self) -> ActionSettings {
-        ActionSettings { sources: self.sources.clone(), node: self.node.clone(), expected: false }
+        ActionSettings {
+            sources: self.sources.clone(),
+            node: self.node.clone(),
+            ..Default::default()
+        }
     }
 }
 
