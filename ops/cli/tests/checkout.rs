@@ -24,7 +24,9 @@ fn a_job_can_ask_git_what_it_builds() {
     commit(&place, "with a pipeline");
     let said = place.run(&["run", "ci.yml", "--verbose"]).ended(1);
     let said = said.said("On branch main").said("described=v1.0-1-g").said("commits=1");
-    said.said("step `Run echo more >>a && git diff --exit-code`: exit code 1").said("+more");
+    assert_eq!(said.out.matches("git diff --exit-code: exit code 1").count(), 1, "{said}");
+    assert!(!said.out.contains("step `"), "it is told once: {said}");
+    said.said("+more");
 }
 
 #[test]
@@ -74,6 +76,14 @@ fn a_checkout_that_does_not_clean_keeps_what_its_repository_made() {
     place.write("ci.yml", pipeline(steps));
     commit(&place, "with a pipeline");
     place.run(&["run", "ci.yml", "--verbose"]).ended(0);
+}
+
+#[test]
+fn a_source_without_a_remote_is_not_fetched_from_whoever_has_its_made_up_name() {
+    let place = repository();
+    place.write("ci.yml", pipeline("- uses: actions/checkout@v6\n- run: git ls-remote --get-url"));
+    let said = place.run(&["run", "ci.yml", "--verbose"]).ended(0);
+    said.said("| https://the-source-has-no-remote.invalid/");
 }
 
 #[test]
@@ -186,14 +196,8 @@ fn a_token_is_where_git_finds_it_and_artifacts_do_not() {
 #[test]
 fn submodules_are_repositories_where_they_are_asked_for_and_else_empty() {
     let (inner, library, place) = (repository(), repository(), repository());
-    let add = |to: &Place, which: &Place, path: &str| {
-        let submodule = ["-c", "protocol.file.allow=always", "submodule", "--quiet"];
-        git(to, &[&submodule[..], &["add", &which.path().to_string_lossy(), path]].concat());
-        git(to, &[&submodule[..], &["update", "--init", "--recursive"]].concat());
-        commit(to, "with a submodule");
-    };
-    add(&library, &inner, "inner");
-    add(&place, &library, "vendor/a lib");
+    add_submodule(&library, &inner, "inner");
+    add_submodule(&place, &library, "vendor/a lib");
     // A commit that only this machine has, and a change on top of it.
     git(&place, &["-C", "vendor/a lib", "commit", "-q", "--allow-empty", "-m", "only here"]);
     place.write("vendor/a lib/a", "changed\n");
@@ -269,6 +273,22 @@ fn a_step_can_fetch_submodules_for_itself() {
 }
 
 #[test]
+fn a_checkout_that_does_not_clean_takes_over_a_submodule_that_a_step_cloned() {
+    let (inner, library, place) = (repository(), repository(), repository());
+    add_submodule(&library, &inner, "inner");
+    add_submodule(&place, &library, "lib");
+    let steps = format!(
+        "- {{uses: actions/checkout@v6}}
+         - run: git clone -q --recursive {} lib
+         - {{uses: actions/checkout@v6, with: {{submodules: recursive, clean: false}}}}
+         - run: git -C lib/inner log -1 && git submodule deinit --force --all",
+        library.path().display()
+    );
+    place.write("ci.yml", pipeline(&steps));
+    place.run(&["run", "ci.yml", "--host-env", "--env", "GIT_ALLOW_PROTOCOL=file"]).ended(0);
+}
+
+#[test]
 fn a_sparse_checkout_may_name_a_file_and_a_sparse_source_is_told_of() {
     let place = repository();
     for path in ["in/b", "in/c", "out/d"] {
@@ -284,6 +304,13 @@ fn a_sparse_checkout_may_name_a_file_and_a_sparse_source_is_told_of() {
         .run(&["run", "ci.yml"])
         .ended(0)
         .said("this checkout is sparse, so that jobs lack 1 file");
+}
+
+fn add_submodule(to: &Place, which: &Place, path: &str) {
+    let submodule = ["-c", "protocol.file.allow=always", "submodule", "--quiet"];
+    git(to, &[&submodule[..], &["add", &which.path().to_string_lossy(), path]].concat());
+    git(to, &[&submodule[..], &["update", "--init", "--recursive"]].concat());
+    commit(to, "with a submodule");
 }
 
 fn pipeline(steps: &str) -> String {

@@ -117,7 +117,15 @@ async fn put(
     let (inside, clean, depth) = (checkout.inside.clone(), checkout.clean, checkout.depth);
     let member = |name| state.github_member(name).unwrap_or_default();
     let (commit, git_ref, url) = (member("sha"), member("ref"), checkout.url.clone());
-    let settings = if repository.is_some() { credentials(state, checkout)? } else { String::new() };
+    let mut settings =
+        if repository.is_some() { credentials(state, checkout)? } else { String::new() };
+    if let Some((owner, _)) = url.rsplit_once('/').filter(|_| checkout.is_nowhere) {
+        // At the forge it may be anybody's. The name is one that nobody can have: RFC 2606.
+        let made_up = source::quoted(&format!("{owner}/"));
+        settings += &format!(
+            "[url \"https://the-source-has-no-remote.invalid/\"]\n\tinsteadOf = {made_up}\n"
+        );
+    }
     let submodules = match checkout.submodules {
         Submodules::No => 0,
         Submodules::Yes => 1,

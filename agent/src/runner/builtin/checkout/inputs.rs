@@ -26,6 +26,8 @@ pub(super) struct Checkout {
     pub(super) depth: Depth,
     /// Of `origin`.
     pub(super) url: String,
+    /// The source has no remote: that address is made up.
+    pub(super) is_nowhere: bool,
     pub(super) token: String,
     pub(super) persist_credentials: bool,
     pub(super) filter: Option<String>,
@@ -95,8 +97,9 @@ impl Checkout {
             .github_member("repositoryUrl")
             .filter(|url| own && server.is_none() && !url.starts_with("git://"));
         // That name is made up here, and may be anybody's at the forge.
-        let is_nowhere = own && repository.starts_with("local/") && known.is_none();
-        if is_nowhere && server.is_none() && !is_the_runs {
+        let is_nowhere =
+            own && repository.starts_with("local/") && known.is_none() && server.is_none();
+        if is_nowhere && !is_the_runs {
             return Err(config(&format!(
                 "actions/checkout: the source has no remote to fetch `{git_ref}` from: add one, \
                  or check that out and run again"
@@ -118,6 +121,7 @@ impl Checkout {
             clean: flag(with, "clean", true),
             depth: depth(with),
             url: known.unwrap_or_else(|| format!("{server}/{repository}")),
+            is_nowhere,
             token,
             persist_credentials: flag(with, "persist-credentials", true),
             filter: input(with, "filter").map(str::to_owned),
