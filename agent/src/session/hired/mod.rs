@@ -89,7 +89,8 @@ pub(super) async fn run_runner(hired: Hired<'_>, job: &Job, place: Place<'_>) ->
         (Ok(_), Err(error)) => failed(FailureClass::Config, error.to_string()),
     };
     // The runner may hear that it has no registration before the agent does, and ends with an error.
-    if end.class == Some(FailureClass::Config) && held.dismissed.load(Ordering::Relaxed) {
+    let is_dismissed = held.dismissed.load(Ordering::Relaxed) && !held.was_started();
+    if end.class == Some(FailureClass::Config) && is_dismissed {
         end = without_a_job();
     }
     if end.conclusion == Conclusion::Failure {
