@@ -26,7 +26,10 @@ const WAIT_MS_MAX: u64 = 1_000;
 pub(crate) const ANSWERING: Duration = Duration::from_secs(15);
 
 /// How often a failure that lasts is said.
-const SAID_AGAIN: Duration = Duration::from_secs(60);
+pub(crate) const SAID_AGAIN: Duration = Duration::from_secs(60);
+
+/// For how long an agent is without a session before it warns of that: longer than an election takes.
+pub(crate) const AWAY_UNTOLD: Duration = Duration::from_secs(10);
 
 /// Doubles from try to try, with jitter, so that a fleet does not come back as one.
 #[derive(Debug, Default)]

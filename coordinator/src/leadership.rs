@@ -174,7 +174,7 @@ fn why_leaderless(standing: &Standing, voters: usize, known: Timestamp) -> Strin
                 .to_owned()
         }
         (None, None) => ". Start the others; if most of them are gone for good, see the runbook \
-                         `lost-quorum`"
+                         `lost-quorum`; if they run, or have new addresses, `no-leader`"
             .to_owned(),
     };
     format!("this replica hears of none that leads, {last}{why}")

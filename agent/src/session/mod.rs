@@ -36,10 +36,12 @@ use steading_pipeline::job::{
 use steading_proto::v1;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use crate::agents::{Agents, Retry};
+use crate::backoff::{AWAY_UNTOLD, SAID_AGAIN};
 use crate::cached::platform::{Platform, memo_dir};
 use crate::cluster::Cluster;
 use crate::config::{BlobsSetting, Config, ContainersSetting, RunAs};
@@ -233,6 +235,7 @@ impl Agent {
     ) -> anyhow::Result<()> {
         let mut retry = Retry::new(self.agents.cluster());
         let mut identity = None;
+        let mut warn_at = Instant::now() + AWAY_UNTOLD;
         while !shutdown.is_cancelled() {
             let known = match identity {
                 Some(known) => known,
@@ -249,6 +252,7 @@ impl Agent {
             let ended = Box::pin(session(self, known, reports, attempts, shutdown)).await;
             if ended.was_welcome {
                 retry.reset();
+                warn_at = Instant::now() + AWAY_UNTOLD;
             }
             match ended.with {
                 Ok(()) => return Ok(()),
@@ -265,6 +269,13 @@ impl Agent {
                 Err(status) if status.code() == Code::PermissionDenied => {
                     self.stop_everything(attempts).await;
                     return Err(self.refused(&status));
+                }
+                Err(status) if Instant::now() >= warn_at => {
+                    warn_at = Instant::now() + SAID_AGAIN;
+                    tracing::warn!(
+                        why = status.message(),
+                        "no coordinator takes this agent: trying again"
+                    );
                 }
                 Err(status) => tracing::info!(%status, "session broke, connecting again"),
             }

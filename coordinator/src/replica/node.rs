@@ -76,7 +76,7 @@ pub enum ReplicaError {
     NobodyKeeps,
     #[error(
         "{what}: its disk lost what it had acknowledged, or cannot be told from one that did. It never goes on. While \
-         others lead, remove this replica from the group, and let it join again with an empty directory. If so many \
+         others lead, let it join again with an empty directory and a new token, then remove this replica from the group. If so many \
          have stopped that nobody leads, see the runbook `lost-quorum`"
     )]
     Forgot { what: String },

@@ -143,10 +143,7 @@ async fn remove(args: &ClusterRemove) -> Result<(), Failure> {
         reach.coordinators.call(CHANGE_MAX, &request, ClusterClient::remove_replica).await;
     reach.stop().await?;
     removed.map_err(|status| not_removed(status, args.force))?;
-    out::line(format_args!(
-        "coordinator {} is out of the group; its directory can go",
-        args.replica
-    ))
+    out::line(format_args!("coordinator {} is out of the group", args.replica))
 }
 
 /// Why a coordinator stays, with what would help: to force it was tried where it was said.
@@ -204,12 +201,15 @@ fn line_to_join(status: &v1::ClusterStatus) -> String {
     members.sort_by_key(|member| (!member.leader, member.replica_id));
     let endpoints: Vec<_> = members.iter().map(|member| clean(&member.endpoint)).collect();
     let join = endpoints.join(",");
+    // Only who leads makes backups.
+    let backups =
+        status.backup.as_ref().map_or("", |_| " --backup-store DIR|URL --recovery-key-file FILE");
     if !join.contains("https://") {
-        return line_of_coordinator(&join, None);
+        return line_of_coordinator(&join, None) + backups;
     }
     // Made apart: it is a secret, and of use once.
     let line = line_of_coordinator(&join, Some("TOKEN"));
-    format!("{line}  # of `stead token create --role coordinator`")
+    format!("{line}{backups}  # of `stead token create --role coordinator`")
 }
 
 /// What a new coordinator is started with: it joins these, with the token that they want
@@ -454,6 +454,8 @@ mod tests {
              --join https://c2:7000,https://c1:7000,https://c4:7000 --token TOKEN  \
              # of `stead token create --role coordinator`"
         );
+        group.backup = Some(Default::default());
+        assert!(line_to_join(&group).contains("TOKEN --backup-store DIR|URL --recovery-key-file"));
     }
 
     fn group() -> v1::ClusterStatus {

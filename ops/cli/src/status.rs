@@ -201,7 +201,7 @@ fn problems(
         let who = format!("coordinator {} at {}", member.replica_id, clean(&member.endpoint));
         if member.stopped {
             found.push(format!(
-                "{who} stopped for good: `stead cluster remove {}`",
+                "{who} stopped for good: let a new one join (`stead cluster add`), then `stead cluster remove {}`",
                 member.replica_id
             ));
             continue;

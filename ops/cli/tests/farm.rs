@@ -140,7 +140,7 @@ fn who_follows_a_run_is_told_that_its_farm_is_away_and_then_its_store() {
     run(&["runs"]);
     std::fs::rename(dir.join("store"), dir.join("away")).unwrap();
     run(&["agent", "uncordon", &agent]);
-    hear("did not begin, as while the object store is away");
+    hear("did not begin (an agent declined, or the object store was away)");
     std::fs::rename(dir.join("away"), dir.join("store")).unwrap();
     hear("run-2: success");
     drop(over);
@@ -309,6 +309,27 @@ fn the_coordinator_may_be_away_and_nothing_is_lost() {
     assert_eq!(rest.iter().filter(|line| *line == "a | after").count(), 1, "{rest:?}");
     assert!(!rest.iter().any(|line| line == "a | before"), "the log repeats: {rest:?}");
     assert!(!rest.iter().any(|line| line.contains("attempt 2")), "{rest:?}");
+}
+
+#[test]
+fn an_idle_agent_says_that_its_farm_stays_away() {
+    let mut farm = Farm::start();
+    let words = ["--name", "b", "--data-dir", "b", "--user", "self"];
+    let mut agent =
+        farm.place.stead(&[&["agent", "--coordinator", &farm.endpoint], &words[..]].concat());
+    let (lines, both) = std::io::pipe().unwrap();
+    let _runs = crate::identity::Running(
+        agent.stdout(both.try_clone().unwrap()).stderr(both).spawn().unwrap(),
+    );
+    drop(agent);
+    let mut lines = BufReader::new(lines).lines().map(Result::unwrap);
+    assert!(lines.any(|line| line.contains("connected as")));
+    farm.kill_coordinator();
+    let (heard, hears) = std::sync::mpsc::sync_channel(1);
+    std::thread::spawn(move || {
+        heard.send(lines.any(|it| it.contains("no coordinator takes this agent")))
+    });
+    assert_eq!(hears.recv_timeout(std::time::Duration::from_secs(120)), Ok(true));
 }
 
 #[test]
