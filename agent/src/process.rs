@@ -1,5 +1,6 @@
 //! What it takes to run one process under a supervisor, and how it ended.
 
+use std::io::{self, PipeReader};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -27,6 +28,28 @@ pub struct Command {
     /// It has what its supervisor has in its environment, but for what `env` says.
     #[serde(default)]
     pub inherits: bool,
+}
+
+/// What a step reads: an empty pipe, as under GitHub's runner. Programs tell that from `/dev/null`: `rg` then searches
+/// the pipe, and not the folder.
+pub(crate) fn no_input() -> io::Result<PipeReader> {
+    Ok(io::pipe()?.0)
+}
+
+/// A script as its file holds it. GitHub's runner leaves SIGPIPE ignored in what it starts, so that
+/// `nm FILE | grep -q NAME` succeeds there with `pipefail`. The standard library puts the signal's default action back in
+/// every child, so a shell is told itself: on the first line, for the numbers of lines to stay.
+pub(crate) fn script_file(shell: &[String], script: &str) -> String {
+    let [before @ .., file] = shell else { return script.to_owned() };
+    // After `-c`, or another file, it may be for any program.
+    let is_option = |pair: &[String]| match pair[1].strip_prefix(['-', '+']) {
+        Some(letters) => letters.starts_with('-') || !letters.contains('c'),
+        None => pair[0].ends_with(['o', 'O']),
+    };
+    let program = before.first().and_then(|program| program.rsplit('/').next());
+    let reads_it =
+        matches!(program, Some("bash" | "sh")) && file == "{0}" && before.windows(2).all(is_option);
+    format!("{}{script}", if reads_it { "trap '' PIPE; " } else { "" })
 }
 
 /// What a job left running. Processes are `pid (NUMBER) (NAME)`, as GitHub's runner tells them.
@@ -102,18 +125,18 @@ pub enum SupervisorError {
     Start {
         program: String,
         #[source]
-        source: std::io::Error,
+        source: io::Error,
     },
     #[error("`{program}` cannot be started: {reason}")]
     NotStarted { program: String, reason: String },
     #[error("the supervisor process is gone")]
-    Gone(#[source] std::io::Error),
+    Gone(#[source] io::Error),
     #[error("the supervisor process spoke out of turn: {what}")]
     Protocol { what: String },
 }
 
-impl From<std::io::Error> for SupervisorError {
-    fn from(error: std::io::Error) -> Self {
+impl From<io::Error> for SupervisorError {
+    fn from(error: io::Error) -> Self {
         Self::Gone(error)
     }
 }

@@ -246,7 +246,8 @@ impl Desk {
         let readable = fs::Permissions::from_mode(0o644);
         // Who opens it is noticed.
         let about = request.workspace.event().map_err(io_error("read", &event))?;
-        for (path, text) in [(&event, &*about), (&script, request.script.as_bytes())] {
+        let text = crate::process::script_file(&request.shell, &request.script);
+        for (path, text) in [(&event, &*about), (&script, text.as_bytes())] {
             let written = fs::write(path, text);
             let written = written.and_then(|()| fs::set_permissions(path, readable.clone()));
             written.map_err(io_error("write", path))?;

@@ -37,7 +37,7 @@ pub(super) const ASKS_GIT: &str = "it asks git, whose repository no cached step 
 
 /// Version of what a key means. Another one for another meaning: results of the
 /// earlier one are then not found.
-const KEY_VERSION: &str = "4";
+const KEY_VERSION: &str = "5";
 
 /// Names those that a step does not see, where it is cached as a whole.
 const REPOSITORIES: &str = "repositories";
@@ -172,7 +172,7 @@ pub(super) fn key(
     }
     let script_name = script_name(&request.shell);
 
-    let script = Bytes::copy_from_slice(request.script.as_bytes());
+    let script = Bytes::from(crate::process::script_file(&request.shell, &request.script));
     let root = input_root(&script, &captured.summary.root, &all_around, &tools_of_job);
     let command = command(request, &env, &script_name);
     let order = request.history.order_of(&captured.times, &captured.changed);

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use steading_model::limits::OUTPUT_BYTES_MAX;
 use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::CacheMode;
 use steading_pipeline::action::{Action, ActionImage, ActionReference, RemoteAction, Runs};
@@ -13,6 +12,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::image::{self, Image, Source};
+use super::output::OUTPUTS_BYTES_MAX;
 use super::prepared::{Prepared, Repository};
 use super::scope::{Scope, Within};
 use super::state::{Condition, JobState, TextError, path_text};
@@ -277,7 +277,7 @@ impl Job<'_> {
             (whole.outcome, whole.class) = (Conclusion::Cancelled, None);
             whole.message = "cancelled".to_owned();
         } else if over {
-            let minutes = given.timeout.map_or(0.0, |timeout| timeout.as_secs_f64() / 60.0);
+            let minutes = super::end::minutes(given.timeout);
             whole.class = Some(FailureClass::Timeout);
             whole.message = format!("timed out after {minutes} minutes");
         }
@@ -340,7 +340,18 @@ impl StepEnd {
 
 fn inputs(state: &JobState<'_>, given: &Given<'_>, action: &Prepared) -> Result<Inputs, String> {
     let StepKind::Uses { with, .. } = &given.step.kind else { return Err("no action".to_owned()) };
-    let mut values = evaluate_with(state, given, with)?;
+    // Here these two mean the action that is called, and not the one that calls it.
+    let mut contexts = given.contexts.clone();
+    if let (Some(Value::Object(known)), Some(own)) =
+        (given.contexts.get("github"), &action.repository)
+    {
+        let (mut github, RemoteAction { owner, repo, reference, .. }) =
+            (Object::clone(known), &own.action);
+        github.insert("action_repository", Value::string(format!("{owner}/{repo}")));
+        github.insert("action_ref", Value::string(reference.as_str()));
+        contexts.set("github", Value::object(github));
+    }
+    let mut values = evaluate_with(state, &contexts, with)?;
     let declared = &action.metadata.inputs;
     let mut warnings = Vec::new();
     // An image may be told these in any case.
@@ -365,9 +376,7 @@ fn inputs(state: &JobState<'_>, given: &Given<'_>, action: &Prepared) -> Result<
             continue;
         }
         let value = match &input.default {
-            Some(default) => {
-                state.text(default, &given.contexts).map_err(|error| error.to_string())?
-            }
+            Some(default) => state.text(default, &contexts).map_err(|error| error.to_string())?,
             None => String::new(),
         };
         values.insert(name, value);
@@ -377,12 +386,13 @@ fn inputs(state: &JobState<'_>, given: &Given<'_>, action: &Prepared) -> Result<
 
 fn outputs(state: &JobState<'_>, action: &Action) -> Result<BTreeMap<String, String>, String> {
     let contexts = state.contexts(&state.scope.env, "");
+    let mut bytes = 0;
     let output = |(name, text): &(String, Text)| {
         let value = state.text(text, &contexts).map_err(|error| error.to_string())?;
-        if value.len() > OUTPUT_BYTES_MAX {
+        bytes += value.len();
+        if bytes > OUTPUTS_BYTES_MAX {
             return Err(format!(
-                "output `{name}` has {} bytes, at most {OUTPUT_BYTES_MAX} are allowed",
-                value.len()
+                "with `{name}` its outputs have more than {OUTPUTS_BYTES_MAX} bytes"
             ));
         }
         Ok((name.clone(), value))

@@ -71,12 +71,17 @@ impl StepEnd {
     }
 }
 
+/// For people: a step of an action has what is left of a round number.
+pub(super) fn minutes(timeout: Option<Duration>) -> f64 {
+    timeout.map_or(0.0, |timeout| (timeout.as_secs_f64() / 0.06).round() / 1_000.0)
+}
+
 /// What the end of a step's process means.
 pub(super) fn end_of(exit: Exit, timeout: Option<Duration>) -> StepEnd {
     let mut end = if exit.succeeded() {
         StepEnd::new(Conclusion::Success, "")
     } else if exit.timed_out {
-        let minutes = timeout.map_or(0.0, |timeout| timeout.as_secs_f64() / 60.0);
+        let minutes = minutes(timeout);
         let class = Some(FailureClass::Timeout);
         StepEnd { class, ..StepEnd::failure(format!("timed out after {minutes} minutes")) }
     } else if exit.cancelled {

@@ -45,8 +45,13 @@ pub(super) fn hash_files(
     let (mut lines, mut places) = (Vec::new(), Vec::new());
     for line in patterns.iter().flat_map(|pattern| pattern.lines()).map(str::trim) {
         let (exclude, path) = line.strip_prefix('!').map_or(("", line), |path| ("!", path));
+        // As where a folder that ends with one is put before `/**`.
+        let mut path = path.to_owned();
+        while path.contains("//") {
+            path = path.replace("//", "/");
+        }
         // Absolute paths are welcome; outside of the workspace nothing is hashed.
-        let inside = match Path::new(path).strip_prefix(seen) {
+        let inside = match Path::new(&path).strip_prefix(seen) {
             Ok(relative) => relative.to_str().unwrap_or_default(),
             Err(_) if path.starts_with('/') => continue,
             Err(_) => path.trim_start_matches("./"),

@@ -20,7 +20,7 @@ const ANNOTATIONS_MAX: usize = 100;
 const ANNOTATION_BYTES_MAX: usize = 16 << 10;
 
 /// Most bytes of `::set-output` and `::save-state` of one step: as much as a file of outputs may have.
-const OUTPUTS_BYTES_MAX: usize = 16 << 20;
+pub(super) const OUTPUTS_BYTES_MAX: usize = 16 << 20;
 
 /// A stop token longer than this is masked, bytes: it must not be guessed from the log.
 const STOP_TOKEN_MASKED_ABOVE: usize = 6;

@@ -92,11 +92,15 @@ impl Shell {
     }
 }
 
-/// Splits a command line at spaces; quotes keep words together.
+/// Splits a command line at spaces; quotes keep words together, and `\"` is one that does not.
 fn words(line: &str) -> Vec<String> {
     let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
-    for character in line.chars() {
+    let mut characters = line.chars().peekable();
+    while let Some(character) = characters.next() {
         match (character, quote) {
+            ('\\', _) if characters.next_if_eq(&'"').is_some() => {
+                word.get_or_insert_default().push('"')
+            }
             (_, Some(open)) if character == open => quote = None,
             ('"' | '\'', None) => {
                 quote = Some(character);
@@ -122,12 +126,29 @@ mod tests {
             ("python", "python|F"),
             ("pwsh", "pwsh|-command|. 'F'"),
             ("perl {0}", "perl|F"),
+            (r#"bash -c "echo \"a b\"; . {0}""#, r#"bash|-c|echo "a b"; . F"#),
             ("bash -x  -c \"source {0} 'a b'\"", "bash|-x|-c|source F 'a b'"),
         ] {
             assert_eq!(Shell::named(name).unwrap().argv("F").join("|"), want);
         }
         assert_eq!(Shell::unnamed(true).argv("F").join("|"), "bash|-e|F");
         assert_eq!(Shell::unnamed(false).argv("F").join("|"), "sh|-e|F");
+    }
+
+    #[test]
+    fn only_a_shell_that_reads_the_script_is_told_to_ignore_sigpipe() {
+        for (name, is_told) in [
+            ("bash", true),
+            ("sh", true),
+            ("/bin/bash -leo pipefail +x {0}", true),
+            ("python", false),
+            ("bash wrapper {0}", false),
+            ("sh -ec {0}", false),
+            ("sh -c 'perl {0}'", false),
+        ] {
+            let file = crate::process::script_file(&Shell::named(name).unwrap().template, "x");
+            assert_eq!(file != "x", is_told, "{name}");
+        }
     }
 
     #[test]

@@ -136,7 +136,10 @@ impl Stages {
             }
         }
         let Some(last) = steps.pop() else { return Vec::new() };
-        self.posts.extract_if(.., |post| first(post) == last).collect()
+        let mut posts: Vec<Post> = self.posts.extract_if(.., |post| first(post) == last).collect();
+        // Within an action it is the order of its steps, whichever had its say before the first.
+        posts.sort_by(|one, other| one.path.cmp(&other.path));
+        posts
     }
 }
 

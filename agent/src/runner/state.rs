@@ -383,6 +383,7 @@ impl<'a> JobState<'a> {
         for name in GITHUB_VARIABLES {
             let value = match self.github.get(name) {
                 _ if name == "action" => self.step_id(id).to_owned(),
+                None if name.starts_with("action_re") => String::new(),
                 Some(Value::Null) | None => continue,
                 Some(value) => value.to_text(),
             };
@@ -450,7 +451,10 @@ impl<'a> JobState<'a> {
         step.insert("outputs", Value::strings(outputs));
         step.insert("outcome", Value::string(outcome.as_str()));
         step.insert("conclusion", Value::string(conclusion.as_str()));
-        self.scope.steps.insert(id, Value::object(step));
+        // As on GitHub, `steps.*` has only those that somebody named.
+        if !id.starts_with("__") {
+            self.scope.steps.insert(id, Value::object(step));
+        }
         self.concluded(conclusion);
     }
 

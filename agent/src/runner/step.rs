@@ -4,7 +4,6 @@ use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use steading_model::limits::OUTPUT_BYTES_MAX;
 use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::expression::Contexts;
 use steading_pipeline::job::{StepKind, StepSpec, Text};
@@ -126,7 +125,7 @@ pub(super) async fn execute(
             }
         }
         (StepKind::Uses { action, with }, None) => {
-            match state.evaluate(|state| evaluate_with(state, given, with)).await {
+            match state.evaluate(|state| evaluate_with(state, &given.contexts, with)).await {
                 Ok(with) => {
                     let parts = with.iter().flat_map(|(name, value)| [name, value]);
                     let mark = mark_of(state, given, [action].into_iter().chain(parts));
@@ -234,13 +233,6 @@ fn settle(state: &mut JobState<'_>, end: &mut StepEnd, mut effects: Effects) {
     state.apply(&effects);
     let outputs = std::mem::take(&mut end.said.outputs).into_iter().chain(effects.output);
     for (name, value) in outputs {
-        if value.len() > OUTPUT_BYTES_MAX {
-            end.fail(format!(
-                "output `{name}` has {} bytes, at most {OUTPUT_BYTES_MAX} are allowed",
-                value.len()
-            ));
-            continue;
-        }
         end.outputs.insert(name, value);
     }
     end.summary = state.secrets.mask(&effects.summary);
@@ -265,13 +257,14 @@ fn evaluate_script(
     // The job's defaults are for its own steps.
     let defaults = state.scope.within.is_none().then_some(state.spec);
     let shell_name = shell.as_ref().or(defaults.and_then(|spec| spec.default_shell.as_ref()));
-    let shell = match shell_name {
+    let named = shell_name.map(|name| text(name).map(|value| (name, value))).transpose()?;
+    let shell = match named.filter(|(_, value)| !value.trim().is_empty()) {
         // With `pipefail`, as by the runners of Forgejo and Gitea.
         None if has_bash && state.spec.hired.is_some() => {
             Shell::named("bash").map_err(|it| it.to_string())?
         }
         None => Shell::unnamed(has_bash),
-        Some(name) => Shell::named(&text(name)?)
+        Some((name, value)) => Shell::named(&value)
             .map_err(|error| state.error(name, &error.to_string()).to_string())?,
     };
     let working_directory = working_directory
@@ -283,12 +276,12 @@ fn evaluate_script(
 
 pub(super) fn evaluate_with(
     state: &JobState<'_>,
-    given: &Given<'_>,
+    contexts: &Contexts,
     with: &[(String, Text)],
 ) -> Result<BTreeMap<String, String>, String> {
     let mut values = BTreeMap::new();
     for (name, text) in with {
-        let entries = state.entries(name, text, &given.contexts);
+        let entries = state.entries(name, text, contexts);
         let entries = entries.map_err(|error| error.to_string())?.into_iter();
         values.extend(entries.map(|(name, value)| (name.to_ascii_lowercase(), value)));
     }
@@ -338,9 +331,14 @@ async fn run_script(
     cancel: &CancellationToken,
 ) -> Executed {
     let name = state.workspace.own_file(&format!("script{}", script.shell.extension));
+    let mut text = script.shell.script(&script.text);
+    // An engine starts its processes anew, and the runners of other forges ignore no signal.
+    if host.containers.steps.is_none() && state.spec.hired.is_none() {
+        text = crate::process::script_file(&script.shell.template, &text);
+    }
     let file = state
         .workspace
-        .put_shared(&name, script.shell.script(&script.text).as_bytes(), false)
+        .put_shared(&name, text.as_bytes(), false)
         .map_err(|error| not_done("the script cannot be written", error))?;
     let argv = script.shell.argv(&path_text(&file));
     let env = environment(state, host, given);

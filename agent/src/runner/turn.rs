@@ -70,7 +70,10 @@ impl Job<'_> {
             .evaluate(|state| {
                 let given = given(state, step);
                 let name = name_of(state, step, given.as_ref().ok());
-                let decided = given.map(|given| decide(state, given));
+                let decided = match given {
+                    Err(_) if is_skipped_in_any_case(state, step) => Ok(Ok(None)),
+                    given => given.map(|given| decide(state, given)),
+                };
                 let limited =
                     decided.map(|it| it.map(|given| given.map(|given| limit(state, given))));
                 (name, limited)
@@ -232,6 +235,13 @@ fn decide<'s>(state: &JobState<'_>, given: Given<'s>) -> Result<Option<Given<'s>
     let condition = Condition::Step(given.step.condition.as_ref());
     let run = state.condition(condition, state.scope.status, &given.contexts);
     Ok(run.map_err(|error| error.to_string())?.then_some(given))
+}
+
+/// Of a step whose `env` has no value. As on GitHub that fails an action only if the step is to run, and a job always.
+fn is_skipped_in_any_case(state: &JobState<'_>, step: &StepSpec) -> bool {
+    let env = state.step_env(&Vec::new(), &step.id).unwrap_or_default();
+    let given = Given { step, contexts: state.contexts(&env, &step.id), env, timeout: None };
+    state.scope.within.is_some() && matches!(decide(state, given), Ok(None))
 }
 
 /// Adds the time limit of a step that runs, and says why that has no value. As on GitHub the step runs

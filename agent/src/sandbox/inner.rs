@@ -5,7 +5,7 @@ use std::io::{self, Read as _, Write as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::fchown;
 use std::path::Path;
-use std::process::{Command, ExitCode, Stdio};
+use std::process::{Command, ExitCode};
 
 use nix::poll::{PollTimeout, poll};
 use nix::sched::{CloneFlags, unshare};
@@ -172,13 +172,15 @@ fn run_command(spec: &Spec) -> Report {
     let Some((program, arguments)) = spec.argv.split_first() else {
         return Ended::NotMade("no command".into()).into();
     };
-    let started = Command::new(program)
-        .args(arguments)
-        .env_clear()
-        .envs(spec.env.iter().map(|(key, value)| (key, value)))
-        .current_dir(&spec.cwd)
-        .stdin(Stdio::null())
-        .spawn();
+    let started = crate::process::no_input().and_then(|input| {
+        Command::new(program)
+            .args(arguments)
+            .env_clear()
+            .envs(spec.env.iter().map(|(key, value)| (key, value)))
+            .current_dir(&spec.cwd)
+            .stdin(input)
+            .spawn()
+    });
     match started {
         Ok(child) => {
             let mut report = reap_until(Pid::from_child(&child));

@@ -6,7 +6,6 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -14,7 +13,7 @@ use nix::unistd::Pid;
 use rustix::process::{WaitOptions, WaitStatus, wait};
 
 use super::groups;
-use crate::process::{Command, Stream};
+use crate::process::{Command, Stream, no_input};
 
 /// How many files a process may have open, at most: programs that close them all take
 /// time for each.
@@ -62,9 +61,10 @@ pub(super) fn spawn(
     let ((out, out_writer), (err, err_writer)) = (io::pipe()?, io::pipe()?);
     set_nonblocking(out.as_fd())?;
     set_nonblocking(err.as_fd())?;
+    let input = no_input()?;
     if let Some((uid, gid)) = command.user {
         // Or it could write there, and not open `/dev/stderr`.
-        for pipe in [&out_writer, &err_writer] {
+        for pipe in [input.as_fd(), out_writer.as_fd(), err_writer.as_fd()] {
             fchown(pipe, Some(uid), Some(gid))?;
         }
     }
@@ -88,7 +88,7 @@ pub(super) fn spawn(
         .args(arguments)
         .envs(command.env.iter().map(|(name, value)| (name, value)))
         .current_dir(&command.cwd)
-        .stdin(Stdio::null())
+        .stdin(input)
         .stdout(out_writer)
         .stderr(err_writer)
         .process_group(0);
@@ -149,6 +149,8 @@ fn look_up(program: &str, command: &Command) -> io::Result<PathBuf> {
     let path = command.env.iter().find(|(name, _)| name == "PATH").map(|(_, path)| path.as_str());
     path.unwrap_or(PATH_WHEN_UNSET)
         .split(':')
+        // GitHub's runner finds the shell also for a step that has lost its PATH, as by `PATH: $PATH:/more`.
+        .chain(PATH_WHEN_UNSET.split(':').filter(|_| ["bash", "sh"].contains(&program)))
         .map(|folder| command.cwd.join(folder).join(program))
         .find(|file| file.metadata().is_ok_and(|meta| meta.is_file() && meta.mode() & 0o111 != 0))
         .ok_or_else(|| {

@@ -2,7 +2,7 @@
 
 use std::process::Stdio;
 
-use crate::support::forge::Forge;
+use crate::support::forge::{Forge, check_order};
 use crate::support::{Place, wait_for};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -89,12 +89,12 @@ fn steps_have_names_files_and_failures_of_their_own() {
     let forge = Forge { place: Place::empty() };
     let said = forge.run_job(
         "steps:
-      - run: echo o=1 >> $GITHUB_OUTPUT
-      - run: test ! -s $GITHUB_OUTPUT && echo o=2 >> $GITHUB_OUTPUT
-      - run: echo \"found ${{ steps.__run.outputs.o }} and ${{ steps.__run_2.outputs.o }}\"
+      - run: echo o=1 >> $GITHUB_OUTPUT && test $GITHUB_ACTION = __run
+      - {id: named, run: test ! -s $GITHUB_OUTPUT && echo o=2 >> $GITHUB_OUTPUT}
+      - run: echo \"$GITHUB_ACTION found [${{ join(steps.*.outputs.o) }}]\"
       - run: printf '::stop-commands::%s\\n' abcdefgh && echo it was abcdefgh",
     );
-    said.ended(0).said("found 1 and 2").said("it was ***");
+    said.ended(0).said("__run_2 found [2]").said("it was ***");
 }
 
 #[test]
@@ -115,6 +115,48 @@ fn what_has_no_value_fails_a_job_that_forgives_what_its_steps_do() {
         let ended = forge.run_job(&job).ended(1).said(said);
         assert!(!ended.out.contains("after it"), "{ended}");
     }
+}
+
+/// Each of these was run by GitHub's runner 2.324.0 as well.
+#[test]
+fn what_githubs_runner_lets_pass_passes() {
+    let forge = Forge { place: Place::empty() };
+    let lax = r#"inputs:
+  own: {default: "${{ github.action_repository }}@${{ github.action_ref }}"}
+  shell: {}
+outputs: {large: {value: "${{ steps.large.outputs.it }}"}}
+runs:
+  using: composite
+  steps:
+    - {if: steps.no.outputs.json, env: {A: "${{ fromJSON(steps.no.outputs.json).a }}"}, run: exit 1, shell: sh}
+    - {run: "echo I am ${{ inputs.own }}", shell: "${{ inputs.shell }}"}
+    - {id: large, run: 'printf "it=%01500000d\n" 7 >> $GITHUB_OUTPUT', shell: sh}
+    - {uses: $/first}
+    - {uses: $/second}
+"#;
+    let files = [
+        ("action.yml", lax),
+        ("first/action.yml", "runs: {using: node20, main: it, post: it}"),
+        ("first/it", "echo first"),
+        ("second/action.yml", "runs: {using: node20, pre: it, main: it, post: end}"),
+        ("second/it", ""),
+        ("second/end", "echo second ends"),
+    ];
+    forge.publish("me/lax", "v1", &files);
+    let said = forge.run_job(
+        r#"steps:
+      - {id: lax, uses: me/lax@v1}
+      - run: set -u; echo "[$GITHUB_ACTION_REF] ${{ endsWith(steps.lax.outputs.large, '07') }}"
+      - run: echo "a list of ${{ join(fromJSON('[''a'', ''b'',]')) }}"
+      - {run: echo without a path, env: {PATH: "$PATH:/more"}}
+      - run: mkdir app && echo 1 > app/lock
+      - if: hashFiles('app//**/lock') == hashFiles('app/lock') && hashFiles('.//app/lock')
+        run: echo one hash"#,
+    );
+    let said = said.ended(0);
+    let lines =
+        ["| I am me/lax@v1", "| [] true", "| a list of a,b", "| without a path", "| one hash"];
+    check_order(&said, &[&lines[..], &["| second ends", "| first"]].concat());
 }
 
 #[test]
@@ -192,6 +234,19 @@ fn what_a_job_leaves_running_ends_with_it_and_the_log_says_so() {
     place.write("p.yml", format!("on: push\njobs: {{a: {job}}}\n"));
     let said = place.run(&["run", "p.yml", "--verbose"]).ended(0);
     said.said("Terminate orphan process: pid (").said("(sleep)");
+}
+
+#[test]
+fn a_script_ignores_sigpipe_and_reads_an_empty_pipe() {
+    let place = Place::empty();
+    // As `nm` does, this writer takes no notice of what it could not write.
+    let run = "{ while echo line; do :; done; } 2>&- | grep -q line\n\
+               test $LINENO = 2 -a -p /dev/stdin -a -z \"$(cat /dev/stdin)\"";
+    let steps = ["", ", x-steading: {cache: true}"]
+        .map(|more| format!("{{shell: bash, run: {run:?}{more}}}"));
+    let job = format!("{{runs-on: ubuntu-latest, steps: [{}]}}", steps.join(", "));
+    place.write("p.yml", format!("on: push\njobs: {{a: {job}}}\n"));
+    place.run(&["run", "p.yml"]).ended(0);
 }
 
 #[test]

@@ -131,7 +131,11 @@ fn the_official_runner_finds_our_cache_keeps_artifacts_at_github_and_runs_nothin
         .map(|when| json!({"run": server.script("mark fork"), "if": when}));
     let (conclusion, log) = it.run(Job::of_fork(""), json!({"steps": steps}));
     assert!(conclusion == "failed" && log.contains("this job is a fork's"), "{log}");
-    assert_eq!(it.run(Job::of_main(""), json!({"steps": [{"run": "exit 3"}]})).0, "failed");
+    // What our own steps are held to: SIGPIPE is ignored, and the input is a pipe.
+    let run = "{ while echo line; do :; done; } 2>&- | grep -q line; test -p /dev/stdin; exit 3";
+    let (conclusion, log) =
+        it.run(Job::of_main(""), json!({"steps": [{"run": run, "shell": "bash"}]}));
+    assert!(conclusion == "failed" && log.contains("with exit code 3"), "{log}");
     assert_eq!(ends(&it.farm, 4), ["success", "success", "failure", "failure"]);
     assert!(server.marks("fork").is_empty());
 }

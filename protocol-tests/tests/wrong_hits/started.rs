@@ -20,7 +20,7 @@ fn signals_variables_and_input_of_an_agent() {
     check(&[
         ("yes | head -n 1; echo ${PIPESTATUS[0]}", "trap '' PIPE"),
         ("grep SigIgn /proc/self/status", "trap '' INT HUP QUIT TERM USR1"),
-        ("cat; readlink /proc/self/fd/0", "exec < <(echo some input)"),
+        ("cat; stat -L -c %F /dev/stdin", "exec < <(echo some input)"),
         ("printf 'b\\nA\\na\\nB\\n' | sort", "export LC_ALL= LANG=en_US.UTF-8 LC_COLLATE=POSIX"),
         (
             "env | grep -e FLAGS -e PYTHON -e proxy || true",
