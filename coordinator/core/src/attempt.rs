@@ -16,6 +16,14 @@ use crate::state::{State, Turn};
 /// Longest line that says how an attempt ended, bytes; the rest is cut.
 const MESSAGE_BYTES_MAX: usize = 120;
 
+impl EndedAttempt {
+    /// Its message, with `…` behind one that is so long that it may have been cut.
+    pub fn told(&self) -> String {
+        let is_full = self.message.len() + '\u{10ffff}'.len_utf8() > MESSAGE_BYTES_MAX;
+        format!("{}{}", self.message, if is_full { "…" } else { "" })
+    }
+}
+
 impl State {
     /// The attempts of the job that were followed by another, oldest first; of many the
     /// last [`steading_model::limits::ATTEMPTS_KEPT_MAX`].

@@ -64,6 +64,9 @@ pub(super) fn run(state: &State, run: &Run, facts: &Facts) -> v1::Run {
         event: event_of(&run.definition).map_or(0, |it| it.0),
         retries: run.retries,
         status_lost: state.check_of(run.id).is_some_and(|it| it.given_up),
+        waiting: !run.has_ended()
+            && run.cancel.is_none()
+            && !state.jobs_of(run.id).any(|job| matches!(job.status, JobStatus::Leased { .. })),
     }
 }
 
@@ -108,7 +111,7 @@ pub(super) fn job(state: &State, job: &Job, progress: &Progress) -> v1::Job {
 
 /// Why attempts leave no row.
 pub(super) const UNRECORDED: &str =
-    "did not begin, as while the object store is away, or ended with a restore";
+    "did not begin (an agent declined, or the object store was away), or ended with a restore";
 
 /// How many of its attempts are over and followed by another, or are to be.
 pub(super) fn followed(job: &Job) -> u32 {
@@ -120,7 +123,7 @@ fn requeued(state: &State, job: &Job) -> String {
     let number @ 1.. = u64::from(followed(job)) else { return String::new() };
     match state.earlier_attempts(job.id).find(|(known, _)| *known == number) {
         None => format!("the last one {UNRECORDED}"),
-        Some((_, ended)) if !ended.message.is_empty() => ended.message.clone(),
+        Some((_, ended)) if !ended.message.is_empty() => ended.told(),
         Some((_, ended)) => {
             ended.class.map_or("its agent gave it back", |it| it.as_str()).to_owned()
         }

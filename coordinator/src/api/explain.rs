@@ -217,7 +217,7 @@ fn attempts(state: &State, job: &Job) -> Vec<v1::EndedAttempt> {
         attempt: u32::try_from(number).unwrap_or(u32::MAX),
         agent: row.agent.and_then(name).unwrap_or_default(),
         failure_class: row.class.map_or(v1::FailureClass::Unspecified, Into::into).into(),
-        message: row.message.clone(),
+        message: row.told(),
         started_ms: row.started.as_ms(),
         ended_ms: row.ended.as_ms(),
     });

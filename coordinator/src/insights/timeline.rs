@@ -225,7 +225,7 @@ fn spans(
         let why = if it.message.is_empty() {
             it.class.map_or("given back", |class| class.as_str())
         } else {
-            &it.message
+            &it.told()
         };
         add(Kind::Repeated, it.ended.as_ms(), &format!("attempt {number}: {why}"));
     }

@@ -417,8 +417,9 @@ pub struct Cancel {
 
 #[derive(Args, Debug)]
 pub struct Explain {
-    /// run-7, or 7
-    pub run: String,
+    /// run-7, or 7; by default the newest
+    #[arg(required_if_eq("web", "true"))]
+    pub run: Option<String>,
     /// Key, name or id of a job; all of them unless said
     pub job: Option<String>,
     /// One JSON object per line

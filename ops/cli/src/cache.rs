@@ -125,10 +125,16 @@ fn stats(found: &v1::SurveyResponse) -> String {
     let results = |it: &v1::ProjectSurvey| {
         if found.has_origin { it.results.to_string() } else { "-".to_owned() }
     };
-    of_projects(found, ["PROJECT", "BLOBS", "SIZE", "RESULTS"], |it| {
+    let table = of_projects(found, ["PROJECT", "BLOBS", "SIZE", "RESULTS"], |it| {
         let stored = it.stored.unwrap_or_default();
         vec![stored.blobs.to_string(), bytes(stored.bytes), results(it)]
-    })
+    });
+    table
+        + if found.has_origin {
+            ""
+        } else {
+            "results are kept, and counted only in an object store\n"
+        }
 }
 
 fn collected(found: &v1::SurveyResponse, deletes: bool) -> String {
@@ -145,10 +151,10 @@ fn collected(found: &v1::SurveyResponse, deletes: bool) -> String {
     let days = count(found.results_kept_ms / (24 * HOUR_MS), "day");
     let next = match found.due_in_ms.div_ceil(HOUR_MS) {
         0 if deletes => {
-            "what is unreached and a day old is condemned, and can be deleted in a day".to_owned()
+            "what nothing refers to and is a day old is marked: it is due in a day".to_owned()
         }
         0 => {
-            "--delete deletes what is due, and condemns what is unreached and a day old".to_owned()
+            "--delete deletes what was marked a day ago (DUE), and marks what nothing refers to (UNREACHED) and is a day old".to_owned()
         }
         hours => format!(
             "no blob is due for another {}: the last pass is not a day old",

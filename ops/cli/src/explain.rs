@@ -18,10 +18,11 @@ use crate::text::{clean, columns, count, date, folded};
 ///
 /// [`Failure`] where there is no such run or job, or the farm does not answer.
 pub async fn run(args: args::Explain) -> Result<Ended, Failure> {
-    let id = run_id(&args.run)?;
+    let id = args.run.as_deref().map(run_id).transpose()?;
     let reach = Reach::new(&args.coordinated).await?;
     reach
         .ask_and_stop(async |reach| {
+            let id = crate::runs::or_newest(reach, id).await?;
             let mut run = reach.run(id).await?;
             let explained = jobs(reach, id, args.job.unwrap_or_default()).await?;
             let mut cached = std::mem::take(&mut run.jobs);

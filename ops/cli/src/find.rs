@@ -53,7 +53,7 @@ pub enum FindError {
          hint: move scripts into files of the repository", path.display()
     )]
     TooLarge { path: PathBuf, bytes: u64 },
-    #[error("`{}` is no file", .0.display())]
+    #[error("`{}` is no file\n  hint: a pipeline is not read from a pipe or a device: write it to a file", .0.display())]
     NoFile(PathBuf),
     #[error("{0}")]
     Fetch(String),
@@ -81,7 +81,8 @@ pub fn pipeline(
                     // `docs` may be a folder without pipelines, and a pipeline's name.
                     one_of(&path)?.or_else(|| by_name(named, here)).ok_or(FindError::None(path))?
                 }
-                Ok(_) => path,
+                Ok(meta) if meta.is_file() => path,
+                Ok(_) => return Err(FindError::NoFile(path)),
                 Err(source) => by_name(named, here).ok_or_else(|| {
                     misspelt(named, here).unwrap_or_else(|| failed(&path, source))
                 })?,

@@ -171,9 +171,9 @@ fn in_runtime(verb: Verb, edition: Edition) -> Result<Ended, Failure> {
             }
             Verb::Logs(args::Logs { web: true, run: Some(run), job, coordinated, .. })
             | Verb::Summary(args::Summary { web: true, run, job, coordinated })
-            | Verb::Explain(args::Explain { web: true, run, job, coordinated, .. }) => {
-                Box::pin(events::show_run(&coordinated, &run, job)).await
-            }
+            | Verb::Explain(args::Explain {
+                web: true, run: Some(run), job, coordinated, ..
+            }) => Box::pin(events::show_run(&coordinated, &run, job)).await,
             Verb::Runs(args::Runs { web: true, project, coordinated, .. }) => {
                 Box::pin(events::show(
                     &coordinated,

@@ -59,7 +59,10 @@ pub async fn run(args: args::Login) -> Result<Ended, Failure> {
     let context = Context { coordinators: endpoints, identity: Some(beside(&path, &identity)) };
     context::store(&path, &context).map_err(Failure::of_named)?;
     crate::door::tokens(&path, Some(&args.token))?;
-    out::line(&id)?;
+    // For scripts: people are told below.
+    if !std::io::IsTerminal::is_terminal(&std::io::stdout()) {
+        out::line(&id)?;
+    }
     let (name, file) = (id.rsplit('/').next().unwrap_or(&id), path.display());
     out::tell(format!("logged in as `{name}`, to {known}; kept in `{file}`\n"));
     if context::default_path().as_ref() != Some(&path) {

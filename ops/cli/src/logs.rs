@@ -34,10 +34,7 @@ pub async fn run(args: args::Logs) -> Result<Ended, Failure> {
     let reach = Reach::new(&args.coordinated).await?;
     reach
         .ask_and_stop(async |reach| {
-            let id = match id {
-                Some(id) => id,
-                None => newest(reach).await?,
-            };
+            let id = crate::runs::or_newest(reach, id).await?;
             print_run(reach, id, &args).await.map(|()| Ended::Success)
         })
         .await
@@ -80,14 +77,6 @@ async fn print_run(reach: &Reach, id: RunId, args: &args::Logs) -> Result<(), Fa
             return Ok(());
         }
     }
-}
-
-/// The first that `stead runs` lists.
-async fn newest(reach: &Reach) -> Result<RunId, Failure> {
-    let run = crate::runs::list(reach, "", 1).await?.pop();
-    let id = RunId::from_counter(run.ok_or_else(|| Failure::usage("there is no run yet"))?.run_id);
-    out::tell(format!("note: the newest is {id}\n"));
-    Ok(id)
 }
 
 /// Whether somebody still reads.

@@ -54,6 +54,21 @@ pub async fn list(reach: &Reach, project: &str, page_size: u32) -> Result<Vec<v1
     }
 }
 
+/// The run that is named, or else the first that `stead runs` lists.
+///
+/// # Errors
+///
+/// [`Failure`] where there is none, or the farm does not answer.
+pub async fn or_newest(reach: &Reach, named: Option<RunId>) -> Result<RunId, Failure> {
+    if let Some(id) = named {
+        return Ok(id);
+    }
+    let run = list(reach, "", 1).await?.pop();
+    let id = RunId::from_counter(run.ok_or_else(|| Failure::usage("there is no run yet"))?.run_id);
+    out::tell(format!("note: the newest is {id}\n"));
+    Ok(id)
+}
+
 fn state(run: &v1::Run) -> &'static str {
     match run.conclusion().to_model() {
         Some(conclusion) => conclusion.as_str(),
@@ -92,7 +107,7 @@ fn as_table(runs: &[v1::Run]) -> String {
         let took_ms = run.finished_ms.checked_sub(run.created_ms).filter(|_| run.finished_ms > 0);
         rows.push(row([
             &RunId::from_counter(run.run_id).to_string(),
-            state(run),
+            if run.waiting { "waiting" } else { state(run) },
             if has_projects { &run.project } else { "" },
             if run.name == run.file { file } else { &run.name },
             &run.event_name,
@@ -120,6 +135,7 @@ fn as_json(run: &v1::Run, arguments: &str) -> String {
     serde_json::json!({
         "run": RunId::from_counter(run.run_id).to_string(),
         "state": state(run),
+        "waiting": run.waiting,
         "project": run.project,
         "submitted_by": run.principal,
         "trust": trust(run),

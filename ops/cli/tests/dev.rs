@@ -32,8 +32,11 @@ fn a_farm_for_trying_out_survives_kills_and_goes_on_in_its_folder() {
         "ci.yml",
         "on: push\njobs:\n  a:\n    runs-on: self-hosted\n    steps:\n      - run: echo it ran\n",
     );
+    place.run(&["run", "ci.yml"]).ended(0);
     let mut farm = Dev::start(&place, 4);
     farm.submit(1);
+    // Both have a run of that number.
+    place.run(&["logs", "1"]).ended(0).said("note: means the runs of `stead run`");
     farm.asked(&["cluster", "status"]).said("3 voters").said("https://127.0.0.1:");
     farm.has_agents(&["agent-1", "agent-4"]);
     let address = farm.address("coordinator-1");
@@ -54,7 +57,9 @@ fn a_farm_for_trying_out_survives_kills_and_goes_on_in_its_folder() {
     let mut farm = Dev::start(&place, 5);
     assert_eq!(farm.address("coordinator-1"), address);
     farm.submit(5);
-    farm.asked(&["runs"]).said("run-1");
+    place.write("gpu.yml", "on: push\njobs: {a: {runs-on: gpu, steps: [run: ':']}}");
+    farm.asked(&["submit", "gpu.yml"]);
+    farm.asked(&["runs"]).said("run-1  success").said("run-6  waiting");
     farm.has_agents(&["agent-5"]);
     farm.stop();
     place.run(&["dev", "--coordinators", "1"]).ended(2).said("--coordinators 3");

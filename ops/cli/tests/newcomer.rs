@@ -123,6 +123,24 @@ fn who_cannot_reach_an_action_is_told_where_else_it_may_be() {
 }
 
 #[test]
+fn a_reason_that_was_cut_shows_that_and_explain_means_the_newest_run() {
+    let place = Place::empty();
+    let step = format!("{{name: {}, run: exit 1}}", "long".repeat(40));
+    place.write("p.yml", format!("on: push\njobs: {{a: {{runs-on: host, steps: [{step}]}}}}"));
+    place.run(&["run", "p.yml"]).ended(1);
+    place.run(&["retry", "1"]).ended(1);
+    place.run(&["explain"]).ended(0).said("the newest is run-1").said("…\n");
+}
+
+#[test]
+fn a_pipeline_in_a_pipe_is_not_said_to_be_missing() {
+    let place = Place::empty();
+    let said =
+        place.stead(&["run", "/dev/stdin"]).stdin(std::process::Stdio::piped()).output().unwrap();
+    Said::of(said).ended(2).said("not read from a pipe");
+}
+
+#[test]
 fn who_reads_through_a_pipe_hears_why_the_first_cached_step_is_slow() {
     let place = Place::empty();
     let step = "{if: false, run: x, x-steading: {cache: true}}";

@@ -361,6 +361,10 @@ impl Farm {
             count(u64::from(self.agents), "agent"),
             self.dir.display()
         ))?;
+        out::line(format_args!(
+            "every verb means it after `export {}={context}`",
+            context::CONTEXT
+        ))?;
         out::line("in a folder with a pipeline, submit it with")?;
         out::line(format_args!("stead submit --wait --context {context}"))
     }

@@ -386,7 +386,10 @@ impl Follower<'_> {
             self.screen.prose(&annotation_line(&name, annotation));
         }
         let is_skipped = job.conclusion() == v1::Conclusion::Skipped;
-        if is_skipped && !self.reasons.insert((job.key.clone(), job.message.clone())) {
+        let is_known = is_skipped && !self.reasons.insert((job.key.clone(), job.message.clone()));
+        let is_told_below = failed_steps(&result)
+            .any(|step| job.message == format!("step `{}`: {}", step.name, step.message));
+        if is_known || is_told_below {
             job.message.clear();
         }
         self.screen.verdicts(&(job_line(&job) + "\n"));
