@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use steading_model::{Conclusion, FailureClass};
+use steading_pipeline::expression::Status;
 
 use super::output::Said;
 use crate::process::Exit;
@@ -68,6 +69,15 @@ impl StepEnd {
             self.class = Some(FailureClass::User);
             self.message = message;
         }
+    }
+}
+
+/// How an attempt ends whose steps ended so.
+pub(super) fn conclusion_of(status: Status) -> (Conclusion, Option<FailureClass>) {
+    match status {
+        Status::Success => (Conclusion::Success, None),
+        Status::Failure => (Conclusion::Failure, Some(FailureClass::User)),
+        Status::Cancelled => (Conclusion::Cancelled, Some(FailureClass::Cancelled)),
     }
 }
 

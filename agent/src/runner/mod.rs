@@ -45,12 +45,13 @@ pub use cached::CacheHost;
 use clock::Clock;
 pub(crate) use contained::wanted_containers;
 use effects::written;
+use end::conclusion_of;
 use matchers::{Matchers, Problems};
 use output::{StepOutput, mask_annotation};
 pub(crate) use prepared::METADATA;
 use prepared::Prepared;
 use stages::Stages;
-use state::{JobState, conclusion_of};
+use state::JobState;
 use step::StepEnd;
 use turn::{Place, Turn};
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 use steading_base::{Panicked, blocking};
-use steading_model::{Conclusion, FailureClass};
+use steading_model::Conclusion;
 use steading_pipeline::action::RemoteAction;
 use steading_pipeline::expression::{self, Contexts, Object, Status, Value, World};
 use steading_pipeline::job::{Annotation, EnvLayer, JobSpec, Text};
@@ -467,15 +467,6 @@ impl<'a> JobState<'a> {
 
     fn world(&self, status: Status) -> StepWorld<'_> {
         StepWorld { status, hashes: &self.hashes }
-    }
-}
-
-/// How an attempt ends whose steps ended so.
-pub(super) fn conclusion_of(status: Status) -> (Conclusion, Option<FailureClass>) {
-    match status {
-        Status::Success => (Conclusion::Success, None),
-        Status::Failure => (Conclusion::Failure, Some(FailureClass::User)),
-        Status::Cancelled => (Conclusion::Cancelled, Some(FailureClass::Cancelled)),
     }
 }
 
