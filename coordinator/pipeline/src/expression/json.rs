@@ -37,14 +37,21 @@ fn strict(text: &str) -> String {
             }
             ']' | '}' => {
                 let before = strict.trim_end();
-                strict.truncate(before.strip_suffix(',').unwrap_or(before).len());
+                let items =
+                    before.strip_suffix(',').filter(|it| !it.trim_end().ends_with(['[', '{']));
+                strict.truncate(items.unwrap_or(before).len());
                 strict.push(first);
             }
             _ if is_of_word(first) => {
                 after = rest.trim_start_matches(is_of_word);
                 let word = &rest[..rest.len() - after.len()];
+                let is_key = after.trim_start().starts_with(':');
                 let _ = match number(word) {
-                    _ if after.trim_start().starts_with(':') => write!(strict, "\"{word}\""),
+                    _ if is_key && strict.trim_end().ends_with(['{', ',']) => {
+                        write!(strict, "\"{word}\"")
+                    }
+                    // `fatal: …` and `12:30` begin with no value.
+                    _ if is_key => return strict,
                     Some(number) => write!(strict, "{number:e}"),
                     None => write!(strict, "{word}"),
                 };
@@ -103,7 +110,7 @@ mod tests {
             ("{\"a\": 1 // one\n, /* two */ \"b\": 2}", r#"{"a": 1, "b": 2}"#),
             ("\"a\n\tb\\n\"", r#""a\n\tb\n""#),
             ("{\"a\": 1}\n{\"a\": 2}", r#"{"a": 1}"#),
-            ("[1] x", "[1]"),
+            ("[1] note: x", "[1]"),
             ("1,2", "1"),
             ("[010, 0x10, 1., .5]", "[8, 16, 1, 0.5]"),
         ] {
@@ -114,7 +121,26 @@ mod tests {
             );
         }
         let deep = "[".repeat(100_000);
-        for text in ["", "True", "1.2.3", "08", "[1", "'a", "'a\\", "[a]", "[1 2]", "/*", &deep] {
+        for text in [
+            "fatal: no",
+            "https://a",
+            "12:30",
+            "false: x",
+            "[a: 1]",
+            "[1, a: 1]",
+            "[,]",
+            "",
+            "True",
+            "1.2.3",
+            "08",
+            "[1",
+            "'a",
+            "'a\\",
+            "[a]",
+            "[1 2]",
+            "/*",
+            &deep,
+        ] {
             assert!(read(text).is_err(), "{text:.20}");
         }
     }
