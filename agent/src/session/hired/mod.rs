@@ -89,8 +89,7 @@ pub(super) async fn run_runner(hired: Hired<'_>, job: &Job, place: Place<'_>) ->
         (Ok(_), Err(error)) => failed(FailureClass::Config, error.to_string()),
     };
     // The runner may hear that it has no registration before the agent does, and ends with an error.
-    let is_dismissed = held.dismissed.load(Ordering::Relaxed) && !held.was_started();
-    if end.class == Some(FailureClass::Config) && is_dismissed {
+    if end.class == Some(FailureClass::Config) && held.dismissed.load(Ordering::Relaxed) {
         end = without_a_job();
     }
     if end.conclusion == Conclusion::Failure {
@@ -150,6 +149,8 @@ impl Hired<'_> {
         let (agents, held) = (&self.agent.agents, self.held);
         let request = v1::BeginJobRequest { lease: Some(held.lease), ..request };
         held.mark_started();
+        // A job came after all: if it is refused, that is its end.
+        held.dismissed.store(false, Ordering::Relaxed);
         let begun = agents.call_for(AWAY_MAX, &request, async |_, request| {
             BridgesClient::new(agents.cluster().clone()).begin_job(request).await
         });
