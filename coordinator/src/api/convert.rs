@@ -64,9 +64,7 @@ pub(super) fn run(state: &State, run: &Run, facts: &Facts) -> v1::Run {
         event: event_of(&run.definition).map_or(0, |it| it.0),
         retries: run.retries,
         status_lost: state.check_of(run.id).is_some_and(|it| it.given_up),
-        waiting: !run.has_ended()
-            && run.cancel.is_none()
-            && !state.jobs_of(run.id).any(|job| matches!(job.status, JobStatus::Leased { .. })),
+        waiting: !run.has_ended() && run.cancel.is_none() && run.counts.leased == 0,
     }
 }
 
