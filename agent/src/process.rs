@@ -38,7 +38,7 @@ pub(crate) fn no_input() -> io::Result<PipeReader> {
 
 /// A script as its file holds it. GitHub's runner leaves SIGPIPE ignored in what it starts, so that
 /// `nm FILE | grep -q NAME` succeeds there with `pipefail`. The standard library puts the signal's default action back in
-/// every child, so a shell is told itself: on the first line, for the numbers of lines to stay.
+/// every child, so a shell is told itself: within a line, for the numbers of lines to stay.
 pub(crate) fn script_file(shell: &[String], script: &str) -> String {
     let [before @ .., file] = shell else { return script.to_owned() };
     // After `-c`, or another file, it may be for any program.
@@ -49,7 +49,10 @@ pub(crate) fn script_file(shell: &[String], script: &str) -> String {
     let program = before.first().and_then(|program| program.rsplit('/').next());
     let reads_it =
         matches!(program, Some("bash" | "sh")) && file == "{0}" && before.windows(2).all(is_option);
-    format!("{}{script}", if reads_it { "trap '' PIPE; " } else { "" })
+    // The file may still be executed by itself.
+    let first = if script.starts_with("#!") { script.split_inclusive('\n').next() } else { None };
+    let (first, rest) = script.split_at(first.map_or(0, str::len));
+    format!("{first}{}{rest}", if reads_it && !rest.is_empty() { "trap '' PIPE; " } else { "" })
 }
 
 /// What a job left running. Processes are `pid (NUMBER) (NAME)`, as GitHub's runner tells them.

@@ -1,6 +1,7 @@
 //! Opening what a job's steps can open, for an agent that can open more.
 
 use std::ffi::OsStr;
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::fs::MetadataExt as _;
@@ -26,6 +27,13 @@ pub(crate) fn open_for(workspace: &Workspace, path: &Path) -> io::Result<Option<
         Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP) => Ok(None),
         Err(errno) => Err(errno.into()),
     }
+}
+
+/// The same, but only within the job's own folders, to which a link may lead by the names that steps have for them.
+pub(crate) fn open_own(workspace: &Workspace, path: &Path) -> io::Result<Option<File>> {
+    let Some(opened) = open_for(workspace, path)? else { return Ok(None) };
+    let place = std::fs::read_link(format!("/proc/self/fd/{}", opened.as_raw_fd()))?;
+    Ok(place.starts_with(workspace.root().canonicalize()?).then(|| opened.into()))
 }
 
 /// As the job's steps see the machine.

@@ -263,7 +263,7 @@ impl Job<'_> {
         if self.ends.as_ref().is_some_and(CancellationToken::is_cancelled) {
             self.notice_cancel();
         }
-        let outputs = self.state.evaluate(|state| outputs(state, &action.metadata)).await;
+        let outputs = self.state.evaluate(|state| outputs(state, given, &action.metadata)).await;
         let (over, scope) =
             (self.state.scope.is_over(), std::mem::replace(&mut self.state.scope, outer));
         self.stages.settle(place, &scope.steps);
@@ -317,7 +317,7 @@ impl Job<'_> {
             inputs: Value::strings(&inputs.values),
             folder: path_text(&action.folder),
             repository: action.repository.as_ref().map(|known| known.action.clone()),
-            job: outer.within.as_ref().map_or(outer.status, |within| within.job),
+            job: outer.job(),
             ends_at: given.timeout.map(|timeout| Instant::now() + timeout),
             depth,
         };
@@ -384,8 +384,12 @@ fn inputs(state: &JobState<'_>, given: &Given<'_>, action: &Prepared) -> Result<
     Ok(Inputs { values, warnings })
 }
 
-fn outputs(state: &JobState<'_>, action: &Action) -> Result<BTreeMap<String, String>, String> {
-    let contexts = state.contexts(&state.scope.env, "");
+fn outputs(
+    state: &JobState<'_>,
+    given: &Given<'_>,
+    action: &Action,
+) -> Result<BTreeMap<String, String>, String> {
+    let contexts = state.contexts(&given.env, "");
     let mut bytes = 0;
     let output = |(name, text): &(String, Text)| {
         let value = state.text(text, &contexts).map_err(|error| error.to_string())?;

@@ -112,7 +112,7 @@ async fn run_cached(
         env,
         of_the_runner,
         of_the_run: variables_of_the_run(state, given.step),
-        path_prefix: state.path.clone(),
+        path_prefix: super::effects::path_before(&state.path, state.workspace, &given.env),
         working_directory: working_directory.to_owned(),
         workspace: state.workspace.clone(),
         history: state.history.clone(),

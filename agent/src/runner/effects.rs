@@ -1,6 +1,7 @@
 //! What a step leaves for its job through files. Executed or replayed from the
 //! cache, it is applied here and nowhere else.
 
+use std::collections::BTreeMap;
 use std::io;
 
 use steading_model::limits::SUMMARY_BYTES_MAX;
@@ -56,6 +57,20 @@ pub(super) struct Effects {
     pub(super) ignored: Vec<String>,
 }
 
+/// What comes before PATH for a step with this `env`. Where the workflow has placed the home's folders in a PATH of its
+/// own, as behind a virtual environment, they stay there.
+pub(super) fn path_before(
+    path: &[String],
+    workspace: &Workspace,
+    env: &BTreeMap<String, String>,
+) -> Vec<String> {
+    let is_placed = |folder: &&String| {
+        env.get("PATH").is_some_and(|own| own.split(':').any(|it| it == *folder))
+            && workspace.programs().contains(folder)
+    };
+    path.iter().filter(|folder| !is_placed(folder)).cloned().collect()
+}
+
 impl Effects {
     pub(super) fn read(written: &SideEffects) -> Self {
         let mut effects = Self { path: text(&written.path), ..Self::default() };
@@ -68,6 +83,8 @@ impl Effects {
                 .push("GITHUB_ENV: `NODE_OPTIONS` cannot be set, and is left out".into());
         }
         effects.env.retain(|variable| !is_barred(variable));
+        // No process can be given more of it.
+        effects.env.iter_mut().for_each(|(_, it)| it.truncate(it.find('\0').unwrap_or(it.len())));
         if written.summary.len() > SUMMARY_BYTES_MAX {
             effects.ignored.push(format!(
                 "GITHUB_STEP_SUMMARY has {} bytes, at most {SUMMARY_BYTES_MAX} are kept: it is \

@@ -368,12 +368,12 @@ impl Problems {
     }
 }
 
-/// In .NET, which GitHub's runner is written in, the hyphen of `[\\s->]` stands for itself.
+/// In .NET, which GitHub's runner is written in, the hyphen of `[\s->]` and the bracket of `[^[]` stand for themselves.
 fn plain_hyphens(pattern: &str) -> String {
     let mut plain = String::with_capacity(pattern.len());
     let (mut in_class, mut after_class, mut escaped) = (false, false, false);
     for c in pattern.chars() {
-        if c == '-' && in_class && after_class {
+        if in_class && (c == '-' && after_class || c == '[' && !escaped) {
             plain.push('\\');
         }
         after_class = escaped && "sSdDwW".contains(c);

@@ -144,7 +144,9 @@ pub async fn run(
     progress: &(dyn Fn(v1::StepProgress) + Send + Sync),
 ) -> JobEnd {
     let secrets = Secrets::of(secret_values);
-    let debug = is_on(secret_values.get("ACTIONS_STEP_DEBUG"));
+    let debug = secret_values.get(STEP_DEBUG).map(String::as_str);
+    let debug = is_on(debug.or(spec.contexts["vars"][STEP_DEBUG].as_str()));
+    host.runner.extend(debug.then(|| ("debug".to_owned(), "1".to_owned())));
     let mut state = JobState::new(spec, workspace, secrets, secret_values, &host.runner);
     (state.around, state.stop) = (host.containers.context(), signals.stop.clone());
     // What its services say is shown after its end.
@@ -454,7 +456,10 @@ impl JobEnd {
     }
 }
 
-fn is_on(value: Option<&String>) -> bool {
+/// The secret or variable that has `::debug::` shown, and `runner.debug` set.
+const STEP_DEBUG: &str = "ACTIONS_STEP_DEBUG";
+
+fn is_on(value: Option<&str>) -> bool {
     value.is_some_and(|value| value.trim().eq_ignore_ascii_case("true"))
 }
 

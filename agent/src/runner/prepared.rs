@@ -15,6 +15,7 @@ use steading_pipeline::job::{StepKind, StepSpec};
 use super::actions::DEPTH_MAX;
 use super::{Host, Job};
 use crate::native;
+use crate::reach::open_own;
 use crate::uses::{NotHad, Pins, Where};
 
 /// Most actions that one job uses, and what they use.
@@ -235,15 +236,14 @@ impl Job<'_> {
         let workspace = self.state.workspace.clone();
         let inside = PathBuf::from(path);
         let read = move || -> io::Result<Option<(String, Vec<u8>)>> {
-            let folder = match workspace.folder(&inside) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-                folder => folder?,
-            };
+            let folder = workspace.dir().join(&inside);
+            if open_own(&workspace, &folder)?
+                .is_some_and(|it| it.metadata().is_ok_and(|it| it.is_file()))
+            {
+                return Err(io::ErrorKind::NotADirectory.into());
+            }
             for name in METADATA {
-                let file = match folder.file(Path::new(name)) {
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-                    file => file?,
-                };
+                let Some(file) = open_own(&workspace, &folder.join(name))? else { continue };
                 let mut bytes = Vec::new();
                 file.take(METADATA_BYTES_MAX).read_to_end(&mut bytes)?;
                 return Ok(Some((inside.join(name).to_string_lossy().into_owned(), bytes)));

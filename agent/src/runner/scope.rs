@@ -47,6 +47,17 @@ impl Scope {
         Self { status, steps, env: BTreeMap::new(), within: None }
     }
 
+    /// Whether these are the steps of an action that began when its job was cancelled already.
+    pub(super) fn began_after_cancel(&self) -> bool {
+        self.within.as_ref().is_some_and(|within| within.job == Status::Cancelled)
+    }
+
+    /// How the job goes, as these steps know it.
+    pub(super) fn job(&self) -> Status {
+        let within = self.within.as_ref().filter(|_| self.status != Status::Cancelled);
+        within.map_or(self.status, |within| within.job)
+    }
+
     /// How long a step may take that has this limit of its own.
     pub(super) fn time_left(&self, limit: Option<Duration>) -> Option<Duration> {
         let ends_at = self.within.as_ref().and_then(|within| within.ends_at);

@@ -149,6 +149,8 @@ mod tests {
             let file = crate::process::script_file(&Shell::named(name).unwrap().template, "x");
             assert_eq!(file != "x", is_told, "{name}");
         }
+        let file = crate::process::script_file(&Shell::unnamed(true).template, "#!/bin/sh\nx");
+        assert_eq!(file, "#!/bin/sh\ntrap '' PIPE; x");
     }
 
     #[test]

@@ -273,16 +273,21 @@ impl Job<'_> {
         self.notice_cancel();
         let condition = Condition::Stage(condition);
         let decide = |state: &JobState<'_>| {
-            let given = given(state, step)?;
+            let given = match given(state, step) {
+                Err(_) if super::turn::is_skipped_in_any_case(state, step, condition) => {
+                    return Ok(None);
+                }
+                given => given?,
+            };
             let run = state.condition(condition, state.scope.status, &given.contexts);
             let run = run.map_err(|error| error.to_string())?;
             let timeout = timeout_of(state, step.timeout_minutes.as_ref(), &given.contexts)?;
             let timeout = state.scope.time_left(timeout);
-            Ok::<_, String>((Given { timeout, ..given }, run))
+            Ok::<_, String>(run.then_some(Given { timeout, ..given }))
         };
         let given = match self.state.evaluate(decide).await {
-            Ok((given, true)) => given,
-            Ok((_, false)) => return StepEnd::new(Conclusion::Skipped, ""),
+            Ok(Some(given)) => given,
+            Ok(None) => return StepEnd::new(Conclusion::Skipped, ""),
             Err(message) => return self.refused(place, FailureClass::Config, message),
         };
         let inputs = match self.inputs(&given, action).await {

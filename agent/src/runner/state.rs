@@ -116,12 +116,17 @@ pub(super) struct Hashes {
 /// How the expression functions of a step see the world.
 struct StepWorld<'a> {
     status: Status,
+    began_after_cancel: bool,
     hashes: &'a Mutex<Hashes>,
 }
 
 impl World for StepWorld<'_> {
     fn status(&self) -> Status {
         self.status
+    }
+
+    fn cancelled(&self) -> bool {
+        self.began_after_cancel || self.status == Status::Cancelled
     }
 
     fn hash_files(&self, patterns: &[String]) -> Result<String, String> {
@@ -309,12 +314,8 @@ impl<'a> JobState<'a> {
         }
         contexts.set("github", Value::object(github));
         contexts.set("steps", Value::object(self.scope.steps.clone()));
-        let job = match &self.scope.within {
-            Some(within) if self.scope.status != Status::Cancelled => within.job,
-            _ => self.scope.status,
-        };
         let mut around = self.around.clone();
-        around.insert("status", Value::string(status_word(job)));
+        around.insert("status", Value::string(status_word(self.scope.job())));
         contexts.set("job", Value::object(around));
         contexts
     }
@@ -462,11 +463,14 @@ impl<'a> JobState<'a> {
     pub(super) fn concluded(&mut self, conclusion: Conclusion) {
         if conclusion == Conclusion::Failure && self.scope.status == Status::Success {
             self.scope.status = Status::Failure;
+        } else if conclusion == Conclusion::Cancelled && self.scope.began_after_cancel() {
+            self.scope.status = Status::Cancelled;
         }
     }
 
     fn world(&self, status: Status) -> StepWorld<'_> {
-        StepWorld { status, hashes: &self.hashes }
+        let began_after_cancel = self.scope.began_after_cancel();
+        StepWorld { status, began_after_cancel, hashes: &self.hashes }
     }
 }
 

@@ -256,9 +256,13 @@ fn evaluate_script(
     let text = |text: &Text| state.text(text, &contexts).map_err(|e| e.to_string());
     // The job's defaults are for its own steps.
     let defaults = state.scope.within.is_none().then_some(state.spec);
-    let shell_name = shell.as_ref().or(defaults.and_then(|spec| spec.default_shell.as_ref()));
-    let named = shell_name.map(|name| text(name).map(|value| (name, value))).transpose()?;
-    let shell = match named.filter(|(_, value)| !value.trim().is_empty()) {
+    let mut named = None;
+    for name in shell.iter().chain(defaults.and_then(|spec| spec.default_shell.as_ref())) {
+        if named.is_none() {
+            named = Some((name, text(name)?)).filter(|(_, value)| !value.trim().is_empty());
+        }
+    }
+    let shell = match named {
         // With `pipefail`, as by the runners of Forgejo and Gitea.
         None if has_bash && state.spec.hired.is_some() => {
             Shell::named("bash").map_err(|it| it.to_string())?
@@ -448,9 +452,10 @@ pub(super) fn environment(
         None => host.environment.clone(),
     };
     let mut env = environment_over(place, state, host, given);
-    if !state.path.is_empty() {
+    let before = super::effects::path_before(&state.path, state.workspace, &given.env);
+    if !before.is_empty() {
         let path = env.remove("PATH").unwrap_or_default();
-        env.insert("PATH".to_owned(), format!("{}:{path}", state.path.join(":")));
+        env.insert("PATH".to_owned(), format!("{}:{path}", before.join(":")));
     }
     let has_door = host.cache.door.as_ref().is_some_and(|door| door.tell(&mut env));
     let mut env = env.into_iter().collect();

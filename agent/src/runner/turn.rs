@@ -71,7 +71,15 @@ impl Job<'_> {
                 let given = given(state, step);
                 let name = name_of(state, step, given.as_ref().ok());
                 let decided = match given {
-                    Err(_) if is_skipped_in_any_case(state, step) => Ok(Ok(None)),
+                    Err(_)
+                        if is_skipped_in_any_case(
+                            state,
+                            step,
+                            Condition::Step(step.condition.as_ref()),
+                        ) =>
+                    {
+                        Ok(Ok(None))
+                    }
                     given => given.map(|given| decide(state, given)),
                 };
                 let limited =
@@ -188,7 +196,8 @@ impl Job<'_> {
             self.clock.cancel(true);
         }
         let is_ended = self.ends.as_ref().is_some_and(CancellationToken::is_cancelled);
-        if self.clock.cancelled || is_ended {
+        // An action that was begun for a cancelled job, to clean up, does all its steps.
+        if is_ended || self.clock.cancelled && !self.state.scope.began_after_cancel() {
             self.state.scope.status = Status::Cancelled;
         }
     }
@@ -238,10 +247,14 @@ fn decide<'s>(state: &JobState<'_>, given: Given<'s>) -> Result<Option<Given<'s>
 }
 
 /// Of a step whose `env` has no value. As on GitHub that fails an action only if the step is to run, and a job always.
-fn is_skipped_in_any_case(state: &JobState<'_>, step: &StepSpec) -> bool {
+pub(super) fn is_skipped_in_any_case(
+    state: &JobState<'_>,
+    step: &StepSpec,
+    condition: Condition<'_>,
+) -> bool {
     let env = state.step_env(&Vec::new(), &step.id).unwrap_or_default();
-    let given = Given { step, contexts: state.contexts(&env, &step.id), env, timeout: None };
-    state.scope.within.is_some() && matches!(decide(state, given), Ok(None))
+    let runs = state.condition(condition, state.scope.status, &state.contexts(&env, &step.id));
+    state.scope.within.is_some() && matches!(runs, Ok(false))
 }
 
 /// Adds the time limit of a step that runs, and says why that has no value. As on GitHub the step runs

@@ -172,14 +172,21 @@ fn run_command(spec: &Spec) -> Report {
     let Some((program, arguments)) = spec.argv.split_first() else {
         return Ended::NotMade("no command".into()).into();
     };
-    let started = crate::process::no_input().and_then(|input| {
+    let start = |program: &str| {
         Command::new(program)
             .args(arguments)
             .env_clear()
             .envs(spec.env.iter().map(|(key, value)| (key, value)))
             .current_dir(&spec.cwd)
-            .stdin(input)
+            .stdin(crate::process::no_input()?)
             .spawn()
+    };
+    // Like a step without a cache, one that has lost its PATH has its shell.
+    let started = start(program).or_else(|error| match &**program {
+        "bash" | "sh" if error.kind() == io::ErrorKind::NotFound => {
+            start(&format!("/bin/{program}"))
+        }
+        _ => Err(error),
     });
     match started {
         Ok(child) => {

@@ -32,7 +32,7 @@ fn what_was_left_open_for_the_program_is_not_open_in_its_jobs() {
     let script = "exec \"$0\" run p.yml --verbose 7<a-lock";
     let mut shell = Command::new("sh");
     shell.args(["-c", script, env!("CARGO_BIN_EXE_stead")]).current_dir(place.path());
-    let said = Said::of(shell.output().unwrap()).ended(0).said(" 0 -> /dev/null");
+    let said = Said::of(shell.output().unwrap()).ended(0).said(" 0 -> pipe:");
     assert!(!said.out.contains("a-lock"), "{said}");
 }
 

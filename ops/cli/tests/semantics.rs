@@ -159,6 +159,88 @@ runs:
     check_order(&said, &[&lines[..], &["| second ends", "| first"]].concat());
 }
 
+/// And these.
+#[test]
+fn steps_and_actions_find_what_they_find_under_githubs_runner() {
+    let forge = Forge { place: Place::empty() };
+    let outer = r#"outputs: {job: {value: "${{ env.JOB }}"}}
+runs:
+  using: composite
+  steps:
+    - {run: 'ln -s "$GITHUB_ACTION_PATH/inner" linked; echo j=1 >> $GITHUB_OUTPUT', shell: sh, id: a}
+    - {uses: ./linked, env: {A: "${{ fromJSON(steps.a.outputs.j) }}"}}
+    - {uses: $/early, if: false, env: {A: "${{ fromJSON(steps.a.outputs.j) }}"}}
+"#;
+    let files = [
+        ("action.yml", outer),
+        (
+            "inner/action.yml",
+            "runs: {using: composite, steps: [{run: echo behind a link, shell: sh}]}",
+        ),
+        ("early/action.yml", "runs: {using: node20, pre: it, pre-if: 'false', main: it}"),
+        ("early/it", ""),
+    ];
+    forge.publish("me/outer", "v1", &files);
+    let job = r#"on: push
+jobs:
+  a:
+    runs-on: ubuntu-latest
+    env: {JOB: of the job}
+    defaults: {run: {shell: bash}}
+    steps:
+      - {id: outer, uses: me/outer@v1}
+      - {run: 'echo "${{ steps.outer.outputs.job }}"; shopt -qo pipefail', shell: "${{ env.NONE }}"}
+      - {run: echo cached, env: {PATH: /nowhere}, x-steading: {cache: true}}
+      - run: |
+          mkdir -p venv ~/.local/bin
+          for it in venv ~/.local/bin; do echo "echo tool of $it" > $it/tool; chmod +x $it/tool; done
+          printf 'PATH=%s\nCUT=a\0b\n' "$PWD/venv:$PATH" >> $GITHUB_ENV
+          echo '{"problemMatcher": [{"owner": "o", "pattern": [{"regexp": "^([^[]+) .rule.$", "message": 1}]}]}' > m.json
+          echo ::add-matcher::m.json
+      - run: tool; echo "$CUT, debug $RUNNER_DEBUG ${{ runner.debug }}"; echo 'matched [rule]'
+"#;
+    forge.place.write("src/p.yml", job);
+    let source = format!("*={}", forge.place.path().join("forge").display());
+    let node = forge.fake_node();
+    let words = ["run", "src/p.yml", "-v", "--actions", &source, "--node", &node];
+    let said =
+        forge.place.run(&[&words[..], &["--var", "ACTIONS_STEP_DEBUG=true"]].concat()).ended(0);
+    let lines = ["| behind a link", "| of the job", "| cached", "| tool of venv", "| a, debug 1 1"];
+    check_order(&said, &[&lines[..], &["error: matched"]].concat());
+}
+
+#[test]
+fn an_action_is_not_taken_from_outside_the_jobs_folders() {
+    let forge = Forge { place: Place::empty() };
+    let outside = forge.place.write("outside/action.yml", "runs: {using: composite, steps: []}");
+    let steps =
+        format!("steps: [run: ln -s {} it, uses: ./it]", outside.parent().unwrap().display());
+    forge.run_job(&steps).ended(1).said("has no `action.yml`");
+}
+
+#[test]
+fn an_action_that_cleans_up_after_a_cancel_does_all_its_steps() {
+    let place = Place::empty();
+    let action = |steps: &str| format!("runs: {{using: composite, steps: [{steps}]}}");
+    let work = "{run: echo begun && sleep 1000, shell: sh}, {run: echo went on, shell: sh}";
+    place.write("work/action.yml", action(work));
+    let clean = "{run: 'echo plain, ${{ job.status }}', shell: sh}, {if: cancelled(), run: echo knows it, shell: sh}, \
+                 {if: '!cancelled()', run: echo went on, shell: sh}";
+    place.write("clean/action.yml", action(clean));
+    let steps = "uses: actions/checkout@v6, uses: ./work, {id: c, if: always(), uses: ./clean}, \
+                 {if: always(), run: 'echo it was a ${{ steps.c.outcome }}'}";
+    place.write(
+        "p.yml",
+        format!("on: push\njobs: {{a: {{runs-on: ubuntu-latest, steps: [{steps}]}}}}"),
+    );
+    let mut command = place.stead(&["run", "p.yml", "--verbose"]);
+    let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let pid = Pid::from_raw(i32::try_from(child.id()).unwrap());
+    let said = wait_for(child, &["a | begun"], || kill(pid, Signal::SIGINT).unwrap()).ended(130);
+    check_order(&said, &["| plain, cancelled", "| knows it", "| it was a success"]);
+    assert!(!said.out.contains("| went on"), "{said}");
+}
+
 #[test]
 fn what_a_step_said_before_it_broke_its_file_counts() {
     let said = Forge { place: Place::empty() }.run_job(

@@ -204,7 +204,7 @@ fn end(nap: &str) -> bool {
 #[test]
 fn every_address_is_json_too_and_an_artifact_is_only_ever_saved() {
     let site = Site::start(1);
-    let script = "mkdir -p out/deep; yes '<p>' | head -c 2500000 >out/deep/a.html; echo '::error file=ci,line=1::wrong'; false";
+    let script = "mkdir -p out/deep; yes '<p>' 2>&- | head -c 2500000 >out/deep/a.html; echo '::error file=ci,line=1::wrong'; false";
     let upload =
         "      - {if: always(), uses: actions/upload-artifact@v4, with: {name: all, path: out}}\n";
     let hub = Hub::start(

@@ -52,13 +52,19 @@ impl Forge {
     pub fn run_job(&self, job: &str) -> Said {
         let text = format!("on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    {job}\n");
         self.place.write("src/p.yml", text);
-        let node = self.place.write("node", NODE);
-        std::fs::set_permissions(&node, Permissions::from_mode(0o755)).unwrap();
+        let node = self.fake_node();
         let source = format!("*={}", self.place.path().join("forge").display());
         let words = ["run", "src/p.yml", "--source", "src", "--data-dir", "data", "--verbose"];
         // What the actions write for the test lies in the machine's `/tmp`.
-        let actions = ["--actions", &source, "--node", node.to_str().unwrap(), "--host-env"];
+        let actions = ["--actions", &source, "--node", &node, "--host-env"];
         self.place.run(&[&words[..], &actions].concat())
+    }
+
+    /// The path of a `node` that takes actions for shell scripts.
+    pub fn fake_node(&self) -> String {
+        let node = self.place.write("node", NODE);
+        std::fs::set_permissions(&node, Permissions::from_mode(0o755)).unwrap();
+        node.display().to_string()
     }
 
     /// Runs a pipeline of these steps.
