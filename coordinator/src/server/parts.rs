@@ -7,6 +7,7 @@ use anyhow::{Context as _, bail};
 use raft::eraftpb::Message;
 use steading_base::blocking;
 use steading_cas::{ActionCache, Front, Store, StoreOptions};
+use steading_proto::tls::{IdentityFiles, JoinToken};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::auth::Connections;
@@ -20,7 +21,7 @@ use crate::cost::CostsService;
 use crate::discovery::{self, WayIn};
 use crate::disk::Disk;
 use crate::events::Events;
-use crate::identity::{Secured, join_cluster};
+use crate::identity::{IDENTITY_DIR, Secured, join_cluster};
 use crate::insights::Insights;
 use crate::intake::documents::Documents;
 use crate::intake::secrets::Sealer;
@@ -206,6 +207,16 @@ fn events(config: &Config, farm: &Farm, logs: &Arc<Logs>, costs: &CostsService) 
 /// Joins the group that an empty directory is told to join.
 pub(super) async fn join(config: &Config) -> anyhow::Result<Option<Joined>> {
     let is_member = is_member(&config.data_dir);
+    // No error: a survivor is started as before, with a token of the farm that was lost, and its maker may have left.
+    if is_member
+        && let Some(Ok(token)) = config.join_token.as_deref().map(str::parse::<JoinToken>)
+        && IdentityFiles::read(&config.data_dir.join(IDENTITY_DIR))
+            .is_ok_and(|own| !own.knows(token.pin))
+    {
+        tracing::warn!(
+            "the token is not used, and none of this directory's farm has made it: to join another farm, start on an empty directory"
+        );
+    }
     if !config.discover && (is_member || config.join.is_empty()) {
         if !is_member {
             crate::origin::may_found(config).await?;

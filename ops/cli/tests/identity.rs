@@ -127,6 +127,22 @@ fn a_denied_admin_does_not_come_back_by_a_token_of_her_own() {
 }
 
 #[test]
+fn a_coordinator_of_one_farm_says_that_it_does_not_use_the_token_of_another() {
+    let (mut old, new) = (Farm::start(), Farm::start());
+    old.coordinators.clear();
+    let token = new.token(&["--role", "coordinator"]);
+    let words = format!(
+        "coordinator --data-dir first --listen https://127.0.0.1:0 --object-store blobs --join {} --token {token}",
+        new.endpoint
+    );
+    let mut again = old.place.stead(&Vec::from_iter(words.split(' ')));
+    let child = again.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let pid = Pid::from_raw(child.id().cast_signed());
+    crate::support::wait_for(child, &["listening on"], || kill(pid, Signal::SIGKILL).unwrap())
+        .said("start on an empty directory");
+}
+
+#[test]
 fn who_was_away_for_a_weekend_is_let_in_again() {
     let farm = Farm::start();
     let place = &farm.place;
