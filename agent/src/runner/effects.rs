@@ -57,18 +57,18 @@ pub(super) struct Effects {
     pub(super) ignored: Vec<String>,
 }
 
-/// What comes before PATH for a step with this `env`. Where the workflow has placed the home's folders in a PATH of its
-/// own, as behind a virtual environment, they stay there.
+/// What comes before PATH for a step with this `env`: what GITHUB_PATH got, then the home's folders for programs. Where the
+/// workflow has placed these in a PATH of its own, as behind a virtual environment, they stay there.
 pub(super) fn path_before(
     path: &[String],
     workspace: &Workspace,
     env: &BTreeMap<String, String>,
 ) -> Vec<String> {
-    let is_placed = |folder: &&String| {
-        env.get("PATH").is_some_and(|own| own.split(':').any(|it| it == *folder))
-            && workspace.programs().contains(folder)
-    };
-    path.iter().filter(|folder| !is_placed(folder)).cloned().collect()
+    let own = env.get("PATH").map_or("", String::as_str);
+    let is_placed =
+        |folder: &String| path.contains(folder) || own.split(':').any(|it| it == folder);
+    let programs = workspace.programs().into_iter().filter(|folder| !is_placed(folder));
+    path.iter().cloned().chain(programs).collect()
 }
 
 impl Effects {

@@ -144,8 +144,7 @@ pub async fn run(
     progress: &(dyn Fn(v1::StepProgress) + Send + Sync),
 ) -> JobEnd {
     let secrets = Secrets::of(secret_values);
-    let debug = secret_values.get(STEP_DEBUG).map(String::as_str);
-    let debug = is_on(debug.or(spec.contexts["vars"][STEP_DEBUG].as_str()));
+    let debug = wants_debug(spec, secret_values);
     host.runner.extend(debug.then(|| ("debug".to_owned(), "1".to_owned())));
     let mut state = JobState::new(spec, workspace, secrets, secret_values, &host.runner);
     (state.around, state.stop) = (host.containers.context(), signals.stop.clone());
@@ -456,11 +455,13 @@ impl JobEnd {
     }
 }
 
-/// The secret or variable that has `::debug::` shown, and `runner.debug` set.
-const STEP_DEBUG: &str = "ACTIONS_STEP_DEBUG";
-
-fn is_on(value: Option<&str>) -> bool {
-    value.is_some_and(|value| value.trim().eq_ignore_ascii_case("true"))
+/// Whether a secret, or else a variable, asks for `::debug::` to be shown and `runner.debug` to be set.
+fn wants_debug(spec: &JobSpec, secrets: &BTreeMap<String, String>) -> bool {
+    let vars = spec.contexts["vars"].as_object().into_iter().flatten();
+    let vars = vars.filter_map(|(name, value)| Some((name, value.as_str()?)));
+    let mut all = secrets.iter().map(|(name, value)| (name, value.as_str())).chain(vars);
+    let found = all.find(|(name, _)| name.eq_ignore_ascii_case("ACTIONS_STEP_DEBUG"));
+    found.is_some_and(|(_, value)| value.trim().eq_ignore_ascii_case("true"))
 }
 
 #[cfg(test)]

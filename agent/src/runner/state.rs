@@ -187,7 +187,7 @@ impl<'a> JobState<'a> {
             secrets,
             scope: Scope::new(),
             env: BTreeMap::new(),
-            path: workspace.programs(),
+            path: Vec::new(),
             history: History::default(),
             source_at: PathBuf::new(),
             downloaded: Vec::new(),

@@ -198,13 +198,15 @@ jobs:
           echo '{"problemMatcher": [{"owner": "o", "pattern": [{"regexp": "^([^[]+) .rule.$", "message": 1}]}]}' > m.json
           echo ::add-matcher::m.json
       - run: tool; echo "$CUT, debug $RUNNER_DEBUG ${{ runner.debug }}"; echo 'matched [rule]'
+      - run: echo ~/.local/bin >> $GITHUB_PATH
+      - run: tool | grep -q local/bin
 "#;
     forge.place.write("src/p.yml", job);
     let source = format!("*={}", forge.place.path().join("forge").display());
     let node = forge.fake_node();
     let words = ["run", "src/p.yml", "-v", "--actions", &source, "--node", &node];
     let said =
-        forge.place.run(&[&words[..], &["--var", "ACTIONS_STEP_DEBUG=true"]].concat()).ended(0);
+        forge.place.run(&[&words[..], &["--var", "actions_step_debug=true"]].concat()).ended(0);
     let lines = ["| behind a link", "| of the job", "| cached", "| tool of venv", "| a, debug 1 1"];
     check_order(&said, &[&lines[..], &["error: matched"]].concat());
 }
@@ -216,6 +218,26 @@ fn an_action_is_not_taken_from_outside_the_jobs_folders() {
     let steps =
         format!("steps: [run: ln -s {} it, uses: ./it]", outside.parent().unwrap().display());
     forge.run_job(&steps).ended(1).said("has no `action.yml`");
+}
+
+#[test]
+fn a_step_that_was_ended_is_no_cancel_of_the_job_to_what_its_actions_do_in_the_end() {
+    let forge = Forge { place: Place::empty() };
+    let action = |steps: &str| format!("runs: {{using: composite, steps: [{steps}]}}");
+    let files = [
+        (
+            "action.yml",
+            &*action("{run: touch begun; sleep 1000, shell: sh}, {if: always(), uses: $/inner}"),
+        ),
+        ("inner/action.yml", &*action("{if: always(), uses: $/node}")),
+        ("node/action.yml", "runs: {using: node20, main: it, post: it, post-if: cancelled()}"),
+        ("node/it", "echo it ran"),
+    ];
+    forge.publish("me/ended", "v1", &files);
+    let steps = "steps: [{uses: me/ended@v1, background: true, id: w}, \
+                 run: until test -e begun; do sleep 0.1; done, cancel: w]";
+    let said = forge.run_job(steps).ended(0);
+    assert!(!said.out.contains("| it ran"), "{said}");
 }
 
 #[test]

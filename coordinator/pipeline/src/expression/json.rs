@@ -33,7 +33,8 @@ fn strict(text: &str) -> String {
             '"' | '\'' => after = quoted(after, first, &mut strict),
             '/' if after.starts_with('/') => after = after.trim_start_matches(|it| it != '\n'),
             '/' if after.starts_with('*') => {
-                after = after[1..].split_once("*/").map_or("", |it| it.1)
+                after = after[1..].split_once("*/").map_or("", |it| it.1);
+                strict.push(' ');
             }
             ']' | '}' => {
                 let before = strict.trim_end();
@@ -129,6 +130,7 @@ mod tests {
             "[a: 1]",
             "[1, a: 1]",
             "[,]",
+            "tr/**/ue",
             "",
             "True",
             "1.2.3",

@@ -7,6 +7,7 @@ use steading_cas::source::Depth;
 use tokio_util::sync::CancellationToken;
 
 use super::super::super::Host;
+use super::super::super::effects::path_before;
 use super::super::super::output::StepOutput;
 use super::super::super::state::{JobState, path_text};
 use super::super::super::step::{StepEnd, end_of};
@@ -86,9 +87,10 @@ fn environment(
 ) -> Result<Vec<(String, String)>, StepEnd> {
     let mut env = host.environment.clone();
     env.extend(state.env.clone());
-    if !state.path.is_empty() {
+    let before = path_before(&state.path, state.workspace, &state.env);
+    if !before.is_empty() {
         let path = env.remove("PATH").unwrap_or_default();
-        env.insert("PATH".to_owned(), format!("{}:{path}", state.path.join(":")));
+        env.insert("PATH".to_owned(), format!("{}:{path}", before.join(":")));
     }
     if let Some(above) = state.workspace.seen().workspace.parent() {
         env.insert("GIT_CEILING_DIRECTORIES".to_owned(), path_text(above));
