@@ -1,7 +1,7 @@
 //! What `fromJSON` reads: JSON, and what GitHub's runner takes for that as well. Measured with its release 2.324.0.
 //!
-//! No reader of JSON5 does: there a text may hold the end of a line, `010` is 8, and what follows the first value is not
-//! looked at.
+//! It is not JSON5: to that runner a text may hold the end of a line, `010` is 8, and what follows the first value
+//! does not count.
 
 use std::fmt::Write as _;
 
