@@ -3,24 +3,28 @@
 //! bounded. Who comes when it is full takes the place of the oldest one of whoever reads
 //! most, or has to wait. Who has to go is told to ask again, and goes on where it was.
 
+use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::FutureExt as _;
 use futures_util::future::{Either, Map};
+use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use http_body::{Body as HttpBody, Frame};
 use nix::sys::resource::{Resource, getrlimit};
 use parking_lot::Mutex;
 use steading_model::Role;
 use steading_proto::Crowd;
 use steading_proto::tls::Room;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
+use tonic::transport::server::Connected;
 use tower::{Layer, Service};
 
 use crate::auth::Caller;
@@ -53,6 +57,75 @@ pub(crate) fn room() -> Room {
     let strangers = (files / STRANGERS_PART).min(STRANGERS_MAX);
     let clients = (files / CLIENTS_PART).min(CLIENTS_MAX);
     Room { handshakes: strangers, strangers, clients }
+}
+
+/// Connections that show no certificate, as of a Unix socket, as far as there is room: the others wait in the kernel. Nobody
+/// knows which of them is an agent's, so none is cut off. There is room for half as many again as may read.
+pub(crate) fn in_turn<IO, E>(
+    incoming: impl Stream<Item = Result<IO, E>>,
+) -> impl Stream<Item = Result<Counted<IO>, E>> {
+    let readers = (files_max() / READERS_PART).min(Semaphore::MAX_PERMITS / 2);
+    let room = Arc::new(Semaphore::new(readers + readers / 2));
+    incoming.then(move |accepted| {
+        // It is never closed.
+        Arc::clone(&room)
+            .acquire_owned()
+            .map(|place| accepted.map(|io| Counted { io, _place: place.ok() }))
+    })
+}
+
+/// A connection that takes room.
+pub(crate) struct Counted<IO> {
+    io: IO,
+    _place: Option<OwnedSemaphorePermit>,
+}
+
+impl<IO: Connected> Connected for Counted<IO> {
+    type ConnectInfo = IO::ConnectInfo;
+
+    fn connect_info(&self) -> Self::ConnectInfo {
+        self.io.connect_info()
+    }
+}
+
+impl<IO: AsyncRead + Unpin> AsyncRead for Counted<IO> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        into: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_read(context, into)
+    }
+}
+
+impl<IO: AsyncWrite + Unpin> AsyncWrite for Counted<IO> {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.io).poll_write(context, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        parts: &[io::IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.io).poll_write_vectored(context, parts)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.io.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_flush(context)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.io).poll_shutdown(context)
+    }
 }
 
 /// Those who read along at this coordinator, by who they are.

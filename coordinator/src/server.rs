@@ -240,7 +240,7 @@ impl Coordinator {
         IO::ConnectInfo: Clone + Send + Sync + 'static,
         E: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
-        self.serve_as(Trust::Local, incoming, shutdown).await
+        self.serve_as(Trust::Local, readers::in_turn(incoming), shutdown).await
     }
 
     async fn serve_as<I, IO, E>(

@@ -1,7 +1,9 @@
 //! Stories of many who look at a farm and do not leave, on a machine that allows few files.
 
 use crate::STEAD;
+use std::io::{Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,6 +58,23 @@ fn who_reads_along_takes_nothing_from_agents_results_and_admins() {
         runtime.block_on(readers.shutdown());
     }
     jobs.finish(&farm);
+}
+
+#[test]
+fn a_crowd_at_the_socket_leaves_files_for_the_store_and_for_members() {
+    let programs = tempfile::tempdir().unwrap();
+    let farm = Cluster::start(&with_few_files(programs.path()), 1, 1, 2);
+    let socket = farm.folder(0).join("admin.sock");
+    let crowd = Vec::from_iter((0..READERS).map(|_| UnixStream::connect(&socket).unwrap()));
+    // Who is let in is greeted.
+    for mut connection in &crowd[..FILES / 4] {
+        connection.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").unwrap();
+        connection.read_exact(&mut [0]).unwrap();
+    }
+    let run = submit_short(&farm, "ubuntu-latest");
+    wait_for_success(&farm, &[run]);
+    drop(crowd);
+    farm.token(&["--role", "agent"]);
 }
 
 /// How a reader comes.
