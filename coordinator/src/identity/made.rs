@@ -1,4 +1,7 @@
-//! How join tokens are made.
+//! How join tokens are made, and when they end.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 use steading_base::now_ms;
 use steading_core::{NewToken, Proposal, State};
@@ -13,6 +16,9 @@ use crate::replica::Replica;
 /// Bytes of a token's name, and of its secret.
 const ID_BYTES: usize = 6;
 const SECRET_BYTES: usize = 24;
+
+/// Where the clock is right, the log ends a token before that: who comes late is then told so.
+const GRACE: Duration = Duration::from_secs(5);
 
 /// What a token shall be good for.
 #[derive(Debug)]
@@ -55,6 +61,65 @@ pub(crate) fn token_time(state: &State) -> Timestamp {
     state.now().max(Timestamp::from_ms(now_ms()))
 }
 
+/// When tokens end by the leader's steady clock. The log's time stands still after a clock that was ahead,
+/// and would end none; so each is given what it had left when this leader first saw it.
+#[derive(Debug, Default)]
+pub(super) struct Deadlines(BTreeMap<String, Instant>);
+
+impl Deadlines {
+    /// Revokes those whose time is over. What fails is tried again by the next call.
+    pub(super) async fn keep(&mut self, replica: &Replica) {
+        if !replica.standing().borrow().leads {
+            return self.0.clear();
+        }
+        let state = replica.view();
+        for id in self.over(&state, token_time(&state), Instant::now()) {
+            tracing::info!(token = id, "token ended by the leader's clock: the log's is ahead");
+            if replica.propose(Proposal::RevokeToken { id }).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Those whose time is over, though the log would take them at `log`.
+    fn over(&mut self, state: &State, log: Timestamp, now: Instant) -> Vec<String> {
+        let live = state.tokens().filter(|token| token.expires > log).map(|token| {
+            let left = Duration::from_millis(token.expires.since_ms(log));
+            let id = &token.definition.id;
+            (id.clone(), self.0.get(id).copied().unwrap_or(now + left + GRACE))
+        });
+        self.0 = live.collect();
+        self.0.iter().filter(|(_, ends)| **ends <= now).map(|(id, _)| id.clone()).collect()
+    }
+}
+
 fn random<const N: usize>() -> Result<String, Status> {
     steading_base::random_bytes::<N>().map(hex::encode).map_err(internal)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_ends_in_its_time_though_the_logs_stands_still() {
+        let (mut state, made, began) = (State::default(), Timestamp::from_ms(1), Instant::now());
+        let token = NewToken {
+            id: "t".to_owned(),
+            secret: [0; 32],
+            role: Role::Agent,
+            pool: String::new(),
+            name: String::new(),
+            uses: 1,
+            ttl_ms: 60_000,
+            by: Principal::farm(),
+        };
+        state.apply(made, Proposal::CreateToken { token }).unwrap();
+        let (mut still, mut going) = (Deadlines::default(), Deadlines::default());
+        for (seconds, over) in [(0, 0), (59, 0), (66, 1)] {
+            let now = began + Duration::from_secs(seconds);
+            assert_eq!(still.over(&state, made, now).len(), over, "after {seconds} s");
+            assert!(going.over(&state, made.plus_ms(seconds * 1000), now).is_empty());
+        }
+    }
 }

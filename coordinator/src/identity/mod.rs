@@ -113,8 +113,8 @@ impl Credentials {
         Ok(Self { ca: ArcSwap::from_pointee(ca), ca_dir, storage_id: node.storage_id, identity })
     }
 
-    /// Keeps the certificate fresh, the CAs those of the state, and denied members out,
-    /// until `stop`.
+    /// Keeps the certificate fresh, the CAs those of the state, denied members out and tokens
+    /// to their time, until `stop`.
     ///
     /// # Errors
     ///
@@ -128,6 +128,7 @@ impl Credentials {
         let mut ticks = tokio::time::interval(PERIOD);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let (mut told, mut changes, mut cas) = (None, replica.changes(), 0);
+        let mut deadlines = made::Deadlines::default();
         loop {
             let due = async {
                 tokio::select! {
@@ -142,6 +143,7 @@ impl Credentials {
             let state = replica.view();
             cas = state.authorities().count();
             connections.cut_off_denied(&state);
+            deadlines.keep(&replica).await;
             let Some(credentials) = secured.get() else { continue };
             let known = state.authority(&credentials.storage_id);
             if known.is_none_or(|known| known.certificate != *credentials.ca.load().chain()[0]) {

@@ -206,7 +206,7 @@ fn problems(
     }
     if group.log_ahead_ms > LOG_AHEAD_MS_MAX {
         found.push(format!(
-            "the farm's time stands still, {} ahead of the leader's clock, and no token ends meanwhile; \
+            "the farm's time stands still, {} ahead of the leader's clock, and runs seem to take none; \
              see runbooks/certificate.md",
             duration(group.log_ahead_ms)
         ));
