@@ -256,19 +256,25 @@ impl JobContainers {
             () = &mut unwanted => return Ok(false),
         };
         let all = wanted.steps.iter().chain(wanted.services.iter().map(|(_, service)| service));
-        let all: Vec<(&Wanted, Options)> = all
-            .map(|one| Ok((one, one.options(workspace, &self.socket)?)))
-            .collect::<Result<_, NotHad>>()?;
+        let all: Result<Vec<(&Wanted, Options)>, NotHad> =
+            all.map(|one| Ok((one, one.options(workspace, &self.socket)?))).collect();
         // Steps in a container find them by their names there, unless they look on the machine.
-        let publish = wanted.steps.is_none() || all[0].1.reaches_machine();
-        let published = if publish { &all[..] } else { &all[..1] };
-        let ports = published.iter().flat_map(|(_, options)| options.ports());
-        let (ports, turns) = (ports.collect(), self.containers()?.0.turns.clone());
+        let reaches_machine =
+            all.as_ref().is_ok_and(|all| all.first().is_some_and(|(_, it)| it.reaches_machine()));
+        let publish = wanted.steps.is_none() || reaches_machine;
+        let ports = match &all {
+            Ok(all) if publish => all.iter().flat_map(|(_, options)| options.ports()).collect(),
+            Ok(all) => all[0].1.ports(),
+            // Steps for failures run all the same.
+            Err(_) if publish => wanted.ports_named(),
+            Err(_) => Vec::new(),
+        };
+        let turns = self.containers()?.0.turns.clone();
         let (_, _, pins) = self.of.as_ref().expect("it was asked for the engine");
         let shelf = self.shelf(&engine, say)?;
         let mut turn = None;
         let ready = async {
-            let images = all.iter().map(|(wanted, options)| {
+            let images = all.iter().flatten().map(|(wanted, options)| {
                 let login = (wanted.credentials.as_ref(), wanted.token.as_ref());
                 engine::pull(shelf, &wanted.image, &options.platform, login, pins)
             });
@@ -289,7 +295,7 @@ impl JobContainers {
         self.turn = turn;
         // From here on it comes to its end: what was made has to go again.
         let Some(images) = images.transpose()? else { return Ok(false) };
-        let labels = self.containers()?.labels().into();
+        let (all, labels) = (all?, self.containers()?.labels().into());
         let network = network::create(&engine, labels).await?;
         self.network = Some(network);
 

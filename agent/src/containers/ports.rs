@@ -21,7 +21,7 @@ pub(super) struct Port {
     /// `5432/tcp`.
     container: String,
     /// Of the machine; none: any that is free.
-    host: Option<u16>,
+    pub(super) host: Option<u16>,
     /// The address that it listens at; empty: all.
     ip: String,
 }

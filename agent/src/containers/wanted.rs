@@ -42,6 +42,14 @@ pub(crate) struct WantedByJob {
     pub(crate) services: Vec<(String, Wanted)>,
 }
 
+impl WantedByJob {
+    /// Those of the machine that its `ports` name, as far as these can be read.
+    pub(super) fn ports_named(&self) -> Vec<u16> {
+        let all = self.services.iter().flat_map(|(_, service)| &service.ports);
+        all.flat_map(|port| ports::read(port)).flatten().filter_map(|port| port.host).collect()
+    }
+}
+
 impl Wanted {
     /// `socket`: of the engine that the job has.
     pub(super) fn options(&self, workspace: &Workspace, socket: &Path) -> Result<Options, NotHad> {

@@ -1,6 +1,8 @@
 //! What a job and its containers see of each other. The values are those of GitHub's runner 2.324.0, which was given the same jobs.
 
 use std::fs::Permissions;
+use std::io::{BufRead as _, BufReader};
+use std::net::TcpListener;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -199,7 +201,7 @@ fn no_part_of_a_secret_shows_where_a_services_log_is_cut() {
 fn a_job_that_is_cancelled_while_an_image_does_not_come_cleans_up() {
     let Some(engine) = engine() else { return };
     // It takes connections, and never answers.
-    let registry = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let registry = TcpListener::bind("127.0.0.1:0").unwrap();
     let image = format!("{}/slow", registry.local_addr().unwrap());
     let (place, with) = (Place::empty(), format!("services: {{db: {{image: '{image}'}}}}"));
     let mut run = engine.run_with(&place, &with, "- {if: always(), run: 'echo ${{ job.status }}'}");
@@ -209,4 +211,36 @@ fn a_job_that_is_cancelled_while_an_image_does_not_come_cleans_up() {
     let _asked = asked.recv_timeout(ELSEWHERE).expect("the engine asks for the image");
     kill(Pid::from_raw(child.id().try_into().unwrap()), Signal::SIGINT).unwrap();
     Said::of(child.wait_with_output().unwrap()).ended(130).said("a | cancelled");
+}
+
+#[test]
+fn steps_for_failures_find_no_other_jobs_service_where_their_own_could_not_be_read() {
+    let Some(engine) = engine() else { return };
+    let free = || TcpListener::bind("0.0.0.0:0").unwrap();
+    let (gate, port) = (free(), free().local_addr().unwrap().port());
+    let run = |place: &Place, options: &str, steps: &str| {
+        let with = format!(
+            "services:
+      db:
+        image: {IMAGE}
+        ports: ['{port}:80']
+        options: {options}
+        command: sleep 1000"
+        );
+        let mut run = engine.run_with(place, &with, steps);
+        run.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+    };
+    let (first, second) = (Place::empty(), Place::empty());
+    let waits = format!("- run: cat </dev/tcp/127.0.0.1/{}", gate.local_addr().unwrap().port());
+    let has_it = run(&first, "--health-cmd true", &waits);
+    let held = gate.accept().unwrap();
+    let mut broken = run(&second, "--no-such-option", "- {if: failure(), run: echo cleans up}");
+    let mut lines = BufReader::new(broken.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert!(lines.any(|line| line.contains(&format!("waits for port {port}"))));
+    drop(held);
+    assert!(lines.any(|line| line.ends_with("| cleans up")));
+    assert!(lines.any(|line| line.contains("no-such-option")));
+    lines.for_each(drop);
+    assert_eq!(broken.wait().unwrap().code(), Some(1));
+    Said::of(has_it.wait_with_output().unwrap()).ended(0);
 }
