@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use steading_base::blocking;
 use steading_cas::FetchedTree;
-use steading_cas::tree::{self, Entry, Materialize, materialize_in};
+use steading_cas::tree::{self, Materialize, materialize_in};
 use steading_model::DigestFunction;
 use steading_pipeline::action::{Action, ActionReference, RemoteAction, Runs, parse_action};
 use steading_pipeline::action_of_forge;
@@ -181,13 +181,12 @@ impl Job<'_> {
         let (root, path) = (repository.tree.summary.root, action.path.clone());
         let read = move || -> anyhow::Result<Option<(String, Vec<u8>)>> {
             let files = tree::load(&store, &root)?;
-            let files = tree::without_links(&files).unwrap_or(files);
             let named = |name: &str| Path::new(&path).join(name).to_string_lossy().into_owned();
             // A link that leads nowhere must not make a bare image of the action.
-            let is_bare = METADATA.iter().all(|name| files.get(&named(name)).is_none());
+            let is_bare = !METADATA.iter().any(|name| tree::is_at(&files, &named(name)));
             for name in METADATA.into_iter().chain(IMAGE_FILES.into_iter().filter(|_| is_bare)) {
                 let name = named(name);
-                if let Some(Entry::File(file)) = files.get(&name)
+                if let Some(file) = tree::file_at(&files, &name)
                     && let Some(bytes) = store.get(DigestFunction::Blake3, &file.digest)?
                 {
                     return Ok(Some((name, bytes.to_vec())));

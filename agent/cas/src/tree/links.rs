@@ -8,11 +8,29 @@ const LINKS_MAX: usize = 40;
 /// Most names that links lead past or to, in all: folders that link to one another name more than there is.
 const NAMES_MAX: usize = 200_000;
 
+/// Most bytes that the copies have together.
+const BYTES_MAX: u64 = 1 << 30;
+
 /// The tree with a copy in the place of each link that leads to something in it. None where there is no such link,
 /// and where links lead to a folder that they are in, too deep, or to too much.
 pub fn without_links(root: &Folder) -> Option<Folder> {
     let mut copying = Copying::default();
     copying.folder(&[root], false).filter(|_| copying.has_followed)
+}
+
+/// The file that a path leads to, through the tree's links.
+pub fn file_at<'a>(root: &'a Folder, path: &'a str) -> Option<&'a FileEntry> {
+    match Copying::default().find(&[root], path)? {
+        Found::File(file) => Some(file),
+        Found::Folder(_) => None,
+    }
+}
+
+/// Whether there is an entry at a path, be it a link that leads nowhere.
+pub fn is_at(root: &Folder, path: &str) -> bool {
+    let (folder, name) = path.rsplit_once('/').unwrap_or(("", path));
+    let Some(Found::Folder(way)) = Copying::default().find(&[root], folder) else { return false };
+    way.last().is_some_and(|folder| folder.entries.contains_key(name))
 }
 
 /// A folder comes with those above it, the root first.
@@ -26,6 +44,7 @@ struct Copying {
     /// Of the folder that is being made. A circle ends by that.
     depth: usize,
     names: usize,
+    bytes: u64,
     has_followed: bool,
 }
 
@@ -38,8 +57,11 @@ impl Copying {
             let (found, is_link) = (self.find(way, name), matches!(entry, Entry::Symlink { .. }));
             self.has_followed |= is_link && found.is_some();
             self.names += usize::from(is_behind_link);
+            if let Some(Found::File(file)) = found.as_ref().filter(|_| is_behind_link || is_link) {
+                self.bytes = self.bytes.saturating_add(file.digest.size);
+            }
             let entry = match found {
-                _ if self.names > NAMES_MAX => return None,
+                _ if self.names > NAMES_MAX || self.bytes > BYTES_MAX => return None,
                 Some(Found::File(file)) => Entry::File(*file),
                 Some(Found::Folder(way)) => {
                     Entry::Folder(self.folder(&way, is_behind_link || is_link)?)
@@ -52,9 +74,9 @@ impl Copying {
         Some(copy)
     }
 
-    /// What a name in the last of these folders leads to, through links as the kernel follows them.
-    fn find<'a>(&mut self, way: &[&'a Folder], name: &'a str) -> Option<Found<'a>> {
-        let (mut way, mut left, mut links) = (way.to_vec(), vec![name], 0);
+    /// What a path in the last of these folders leads to, through links as the kernel follows them.
+    fn find<'a>(&mut self, way: &[&'a Folder], path: &'a str) -> Option<Found<'a>> {
+        let (mut way, mut left, mut links) = (way.to_vec(), Vec::from_iter(path.rsplit('/')), 0);
         while let Some(name) = left.pop() {
             match name {
                 "" | "." => (),
@@ -77,7 +99,7 @@ impl Copying {
 
 #[cfg(test)]
 mod tests {
-    use steading_model::DigestFunction;
+    use steading_model::{Digest, DigestFunction};
 
     use super::*;
     use crate::hash::digest_of;
@@ -96,6 +118,24 @@ mod tests {
         for stays in ["a/f n>no", "f l>f a/up>..", "a/l>../b b/l>../a", &doubling] {
             assert_eq!(without_links(&tree(stays)), None, "{stays}");
         }
+    }
+
+    #[test]
+    fn a_large_file_is_not_copied_for_each_of_many_links() {
+        let large = FileEntry::with_mode(Digest { hash: [0; 32], size: BYTES_MAX / 2 }, 0o644);
+        for (links, is_copied) in [("a>d/f b>d", true), ("a>d/f b>d c>a", false)] {
+            let mut tree = tree(links);
+            tree.insert("d/f", Entry::File(large)).unwrap();
+            assert_eq!(without_links(&tree).is_some(), is_copied, "{links}");
+        }
+    }
+
+    #[test]
+    fn a_file_is_found_behind_links_that_stay() {
+        let circle = tree("f l>f a/up>.. o>../f");
+        assert!(file_at(&circle, "a/up/l").is_some());
+        assert_eq!(["a/up", "o", "../f"].map(|path| file_at(&circle, path)), [None; 3]);
+        assert_eq!(["o", "a/up/o", "a/o"].map(|path| is_at(&circle, path)), [true, true, false]);
     }
 
     /// `PATH`: a file; `PATH>TARGET`: a link.

@@ -31,7 +31,7 @@ pub use edit::{Selection, load, save, select, walk};
 pub use follow::{Eyes, Stopped, capture_file, capture_followed};
 pub(crate) use hashing::Hashing;
 pub use layer::{Change, apply_layer};
-pub use links::without_links;
+pub use links::{file_at, is_at, without_links};
 pub use materialize::{materialize, materialize_in};
 pub use options::{Materialize, MaterializeMode, Mtime};
 pub use patterns::{NOTES_OF_BUILDS, PatternError, Patterns};
