@@ -309,6 +309,9 @@ pub struct Lint {
     /// How it is told: for people, for programs, or for what shows results of scanners
     #[arg(long, value_enum, default_value_t)]
     pub format: LintFormat,
+    /// The same as `--format json`
+    #[arg(long, conflicts_with = "format")]
+    pub json: bool,
 }
 
 #[derive(clap::ValueEnum, Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -342,7 +345,7 @@ pub struct Watch {
     #[arg(long)]
     pub json: bool,
     /// Open it on the farm's page instead
-    #[arg(long)]
+    #[arg(long, conflicts_with = "json")]
     pub web: bool,
 }
 
@@ -397,7 +400,7 @@ pub struct Runs {
     #[arg(long)]
     pub json: bool,
     /// Open it on the farm's page instead
-    #[arg(long)]
+    #[arg(long, conflicts_with = "json")]
     pub web: bool,
 }
 
@@ -411,6 +414,9 @@ pub struct Cancel {
     /// End jobs with `if: always()` too, and let none begin
     #[arg(long)]
     pub force: bool,
+    /// One JSON object
+    #[arg(long)]
+    pub json: bool,
     #[command(flatten)]
     pub coordinated: Coordinated,
 }
@@ -428,7 +434,7 @@ pub struct Explain {
     #[command(flatten)]
     pub coordinated: Coordinated,
     /// Open it on the farm's page instead
-    #[arg(long)]
+    #[arg(long, conflicts_with = "json")]
     pub web: bool,
 }
 
@@ -437,6 +443,9 @@ pub struct Retry {
     /// run-7, or 7; of `stead run` only the last one, which goes on here with the same options, but for
     /// those of actions and `--artifacts`
     pub run: String,
+    /// One JSON object
+    #[arg(long)]
+    pub json: bool,
     #[command(flatten)]
     pub coordinated: Coordinated,
     #[command(flatten)]
@@ -464,6 +473,9 @@ pub struct ArtifactsGet {
     /// Where they are put, each in a folder of its name
     #[arg(long, value_name = "DIR")]
     pub dir: PathBuf,
+    /// One JSON object per line
+    #[arg(long)]
+    pub json: bool,
     #[command(flatten)]
     pub coordinated: Coordinated,
 }

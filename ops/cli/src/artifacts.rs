@@ -35,27 +35,51 @@ pub async fn run(args: args::ArtifactsGet) -> Result<Ended, Failure> {
     };
     let fetched = fetched.await;
     let stopped = reach.stop().await;
-    let lines = fetched?;
-    if lines.is_empty() {
+    let all = fetched?;
+    if all.is_empty() {
         out::tell(format!("note: {id} has no artifacts\n"));
     }
-    lines.into_iter().try_for_each(out::line)?;
+    for one in all {
+        if args.json { out::line(serde_json::json!(one)) } else { out::line(one) }?;
+    }
     stopped?;
     Ok(Ended::Success)
 }
 
-/// Puts the run's artifacts into `dir`, each in a folder of its name, and says so of each.
+/// An artifact that was put into a folder.
+#[derive(Debug, serde::Serialize)]
+pub struct Fetched {
+    name: String,
+    dir: String,
+    files: u32,
+    bytes: u64,
+    /// Files that were there before, and still are.
+    other_files: u64,
+}
+
+impl std::fmt::Display for Fetched {
+    fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let (files, size) = (count(u64::from(self.files), "file"), bytes(self.bytes));
+        write!(to, "artifact {}: {files}, {size} in {}", clean(&self.name), self.dir)?;
+        match self.other_files {
+            0 => Ok(()),
+            others => write!(to, ", beside {} from before", count(others, "file")),
+        }
+    }
+}
+
+/// Puts the run's artifacts into `dir`, each in a folder of its name.
 ///
 /// # Errors
 ///
-/// [`Failure::Usage`] where an artifact is named that the run does not have.
+/// [`Failure::Usage`] where an artifact is named that the run does not have, or there can be no such folder.
 pub async fn fetch(
     coordinators: &Coordinators,
     blobs: &Blobs,
     run: &v1::Run,
     name: Option<&str>,
     dir: &Path,
-) -> Result<Vec<String>, Failure> {
+) -> Result<Vec<Fetched>, Failure> {
     let blobs = &blobs.of(Space::from_number(run.project_number));
     let run = RunId::from_counter(run.run_id);
     let all = crate::follow::list_artifacts(coordinators, run).await?;
@@ -66,24 +90,19 @@ pub async fn fetch(
         let names = if names.is_empty() { "none".to_owned() } else { names.join(", ") };
         return Err(Failure::usage(format!("{run} has no artifact `{name}`; it has: {names}")));
     }
-    let mut lines = Vec::new();
+    let mut fetched = Vec::new();
     for artifact in wanted {
         let dest = dir.join(folder_of(&artifact.name)?);
-        let others = write_out(blobs, artifact, dest.clone())
+        let made = std::fs::create_dir_all(dir);
+        made.with_context(|| format!("cannot make `{}` for artifacts", dir.display()))
+            .map_err(Failure::of_named)?;
+        let other_files = write_out(blobs, artifact, dest.clone())
             .await
             .with_context(|| format!("cannot fetch the artifact `{}`", clean(&artifact.name)))?;
-        let (files, size) = (count(u64::from(artifact.files), "file"), bytes(artifact.bytes));
-        let others = match others {
-            0 => String::new(),
-            others => format!(", beside {} from before", count(others, "file")),
-        };
-        lines.push(format!(
-            "artifact {}: {files}, {size} in {}{others}",
-            clean(&artifact.name),
-            dest.display()
-        ));
+        let v1::Artifact { name, files, bytes, .. } = artifact.clone();
+        fetched.push(Fetched { name, dir: dest.display().to_string(), files, bytes, other_files });
     }
-    Ok(lines)
+    Ok(fetched)
 }
 
 /// Returns how many other files are there.

@@ -5,6 +5,7 @@ use crate::exit::{Ended, Failure};
 use crate::follow;
 use crate::out;
 use crate::reach::{Reach, run_id};
+use crate::summary::going;
 
 /// Asks for the end of the run. Does not wait until its processes are gone: `watch` does.
 ///
@@ -14,6 +15,7 @@ use crate::reach::{Reach, run_id};
 pub async fn run(args: args::Cancel) -> Result<Ended, Failure> {
     let id = run_id(&args.run)?;
     let reach = Reach::surely(&args.coordinated).await?;
+    let arguments = reach.arguments.clone();
     reach
         .ask_and_stop(async |reach| {
             // Names the run that is not there, where it is not.
@@ -21,6 +23,9 @@ pub async fn run(args: args::Cancel) -> Result<Ended, Failure> {
             follow::cancel(&reach.coordinators, id, &args.reason, args.force).await
         })
         .await?;
-    out::line(format_args!("{id} is being cancelled"))?;
+    match args.json {
+        true => out::line(going(id, &arguments, &["watch"]))?,
+        false => out::line(format_args!("{id} is being cancelled"))?,
+    }
     Ok(Ended::Success)
 }

@@ -2,6 +2,7 @@
 
 use std::fmt::Write as _;
 
+use serde_json::{Value, json};
 use steading_pipeline::{Called, Diagnostic, Parsed};
 
 use crate::find::Found;
@@ -20,7 +21,7 @@ const SHOWN_MAX: usize = 160;
 ///   hint: did you mean `steps`?
 /// ```
 pub fn render(diagnostic: &Diagnostic, text: &[u8]) -> String {
-    let level = if diagnostic.warning { "warning" } else { "error" };
+    let level = level(diagnostic);
     let Diagnostic { file, line, column, message, hint, .. } = diagnostic;
     // Where the whole file is meant, its beginning is as good a place to look at.
     let (line, column) = (&(*line).max(1), &(*column).max(1));
@@ -36,6 +37,20 @@ pub fn render(diagnostic: &Diagnostic, text: &[u8]) -> String {
         let _ = writeln!(out, "  hint: {}", clean(hint));
     }
     out
+}
+
+/// `error` or `warning`.
+pub fn level(one: &Diagnostic) -> &'static str {
+    if one.warning { "warning" } else { "error" }
+}
+
+/// As programs read it.
+pub fn as_json(one: &Diagnostic) -> Value {
+    let Diagnostic { file, line, column, message, hint, .. } = one;
+    json!({
+        "file": file, "line": line, "column": column,
+        "level": level(one), "message": message, "hint": hint,
+    })
 }
 
 /// A file that was checked, with all texts that may be spoken of.

@@ -2,11 +2,14 @@
 
 use std::io::ErrorKind;
 
+use serde_json::{Value, json};
 use steading_cas::OriginError;
+use steading_pipeline::Diagnostic;
 use steading_proto::endpoint::EndpointError;
 
 use crate::find::FindError;
 use crate::text::{columns, folded};
+use crate::{diagnostics, offered};
 
 /// How a verb ended that did what it was asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,6 +33,9 @@ pub enum Failure {
     /// The caller's mistake, and everything about it has been printed already. The gist is for `--json`.
     #[error("{0}")]
     Printed(String),
+    /// Likewise, of a pipeline.
+    #[error("{}", .0.iter().find(|it| !it.warning).map(ToString::to_string).unwrap_or_default())]
+    Pipeline(Vec<Diagnostic>),
     /// The farm's own fault, or this machine's.
     #[error("{0:#}")]
     Farm(anyhow::Error),
@@ -70,6 +76,20 @@ impl Failure {
     pub fn of_named(error: anyhow::Error) -> Self {
         if error.chain().any(is_breakdown) { Self::Farm(error) } else { Self::Usage(error) }
     }
+
+    /// What `--json` prints of it.
+    pub fn as_json(&self, code: u8) -> Value {
+        let all = if let Self::Pipeline(all) = self { &all[..] } else { &[] };
+        as_json(&self.to_string(), all, code)
+    }
+}
+
+/// What `--json` prints where there is no answer. `text`: as people read it.
+pub fn as_json(text: &str, of_pipeline: &[Diagnostic], code: u8) -> Value {
+    let text = offered::within(text);
+    let (error, hint) = text.split_once("\n  hint: ").unzip();
+    let all = Value::from_iter(of_pipeline.iter().map(diagnostics::as_json));
+    json!({ "error": error.unwrap_or(&text), "hint": hint, "diagnostics": all, "exit_code": code })
 }
 
 fn is_breakdown(cause: &(dyn std::error::Error + 'static)) -> bool {
@@ -97,9 +117,10 @@ pub fn code(outcome: &Result<Ended, Failure>) -> u8 {
         Ok(Ended::RunFailed) => 1,
         Ok(Ended::FarmFailed) => 3,
         Ok(Ended::Interrupted) => INTERRUPTED,
-        Err(Failure::Printed(_)) => 2,
+        Err(Failure::Printed(_) | Failure::Pipeline(_)) => 2,
         Err(failure) => {
-            eprint!("{}", folded(&format!("error: {failure}\n"), columns(std::io::stderr())));
+            let text = offered::within(&format!("error: {failure}\n"));
+            eprint!("{}", folded(&text, columns(std::io::stderr())));
             if matches!(failure, Failure::Usage(_)) { 2 } else { 3 }
         }
     }

@@ -1,6 +1,8 @@
 //! `stead explain`: why jobs wait, or how they got where they are.
 
-use steading_model::{FailureClass, RunId};
+use std::collections::BTreeMap;
+
+use steading_model::{Conclusion, FailureClass, JobId, RunId};
 use steading_proto::v1;
 
 use crate::args;
@@ -10,6 +12,7 @@ use crate::out;
 use crate::reach::{Reach, run_id};
 use crate::screen::render::executed_again;
 use crate::services::Pipelines;
+use crate::summary;
 use crate::text::{clean, columns, count, date, folded};
 
 /// Prints a line a job, what became of its earlier attempts, and why cached steps ran again.
@@ -23,18 +26,18 @@ pub async fn run(args: args::Explain) -> Result<Ended, Failure> {
     reach
         .ask_and_stop(async |reach| {
             let id = crate::runs::or_newest(reach, id).await?;
-            let mut run = reach.run(id).await?;
+            let run = reach.run(id).await?;
             let explained = jobs(reach, id, args.job.unwrap_or_default()).await?;
-            let mut cached = std::mem::take(&mut run.jobs);
-            cached.retain(|job| job.cacheable_executed > 0);
+            let rows = BTreeMap::from_iter(run.jobs.iter().map(|row| (row.job_id, row)));
             for job in &explained {
-                let result = match cached.iter().find(|it| it.job_id == job.job_id) {
+                let row = rows.get(&job.job_id).copied();
+                let result = match row.filter(|row| row.cacheable_executed > 0) {
                     Some(job) => reach.result(&run, job).await.unwrap_or_default(),
                     None => Default::default(),
                 };
                 let again: Vec<String> = executed_again(&result).collect();
                 out::line(if args.json {
-                    json(&format!("{} {id}", reach.arguments), job, &again).to_string()
+                    json((id, &reach.arguments), (job, row), &again).to_string()
                 } else {
                     folded(&lines(job, &again), columns(std::io::stdout()))
                 })?;
@@ -102,8 +105,17 @@ fn class(ended: &v1::EndedAttempt) -> &'static str {
     }
 }
 
-/// `asked`: what commands about its run end with, as ` run-7`.
-fn json(asked: &str, job: &v1::JobExplanation, again: &[String]) -> serde_json::Value {
+/// `at`: see [`Reach::arguments`]. `row`: none where it is not planned yet.
+fn json(
+    (run, at): (RunId, &str),
+    (job, row): (&v1::JobExplanation, Option<&v1::Job>),
+    again: &[String],
+) -> serde_json::Value {
+    let id = (job.job_id > 0).then(|| JobId::from_counter(job.job_id).to_string());
+    let result = row.and_then(|row| row.conclusion().to_model());
+    let (begun, ended) = (row.filter(|row| row.started_ms > 0), row.filter(|_| result.is_some()));
+    let has_log = begun.is_some() || !job.attempts.is_empty();
+    let logs = id.iter().filter(|_| has_log).map(|id| format!("stead logs{at} {run} {id}"));
     let attempts = job.attempts.iter().map(|ended| {
         serde_json::json!({
             "attempt": ended.attempt,
@@ -115,10 +127,18 @@ fn json(asked: &str, job: &v1::JobExplanation, again: &[String]) -> serde_json::
         })
     });
     serde_json::json!({
+        "run": run.to_string(),
+        "job": id,
         "job_id": job.job_id,
         "key": job.key,
         "name": job.name,
         "state": job.state,
+        "result": result.map(Conclusion::as_str),
+        "class": row.filter(|_| result == Some(Conclusion::Failure)).map(summary::class),
+        "message": ended.map(|row| &row.message),
+        "agent": begun.map(|row| &row.agent),
+        "started_ms": begun.map(|row| row.started_ms),
+        "finished_ms": ended.map(|row| row.finished_ms),
         "hopeless": job.hopeless,
         "attempts": attempts.collect::<Vec<_>>(),
         "executed_again": again,
@@ -126,7 +146,7 @@ fn json(asked: &str, job: &v1::JobExplanation, again: &[String]) -> serde_json::
         "stale_attempt": job.stale_attempt,
         "stale_ms": job.stale_ms,
         "cancel_reason": job.cancel_reason,
-        "next": Vec::from_iter((job.job_id > 0).then(|| format!("stead logs{asked} job-{}", job.job_id))),
+        "next": Vec::from_iter(logs),
     })
 }
 
@@ -158,6 +178,9 @@ mod tests {
              1 result refused, of an attempt that was over: the last of attempt 1, \
              at 2000-02-29 00:00:00 (UTC)"
         );
-        assert_eq!(json(" run-1", &job, &[])["attempts"][0]["failure_class"], "preempted");
+        assert_eq!(
+            json((RunId::from_counter(1), ""), (&job, None), &[])["attempts"][0]["failure_class"],
+            "preempted"
+        );
     }
 }

@@ -50,6 +50,7 @@ mod local;
 mod login;
 mod logs;
 mod observed;
+mod offered;
 mod oidc;
 mod out;
 mod pairs;
@@ -120,8 +121,16 @@ pub fn main_of(edition: Edition) -> ExitCode {
     // clap's own errors exit with 2, which is what bad usage is here.
     steading_proto::tls::install_crypto_provider();
     let mut words = Cli::command().try_get_matches().unwrap_or_else(|error| {
-        args::explained(error, &std::env::args_os().nth(1).unwrap_or_default()).exit()
+        let error = args::explained(error, &std::env::args_os().nth(1).unwrap_or_default());
+        if error.use_stderr() && std::env::args_os().any(|word| word == "--json") {
+            let text = error.to_string();
+            let first = text.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();
+            let sentence = Vec::from_iter(first.split_whitespace()).join(" ");
+            let _ = out::line(exit::as_json(&sentence, &[], 2));
+        }
+        error.exit()
     });
+    offered::note(Cli::command, &words);
     let json = wants_json(&words);
     let cli = Cli::from_arg_matches_mut(&mut words)
         .unwrap_or_else(|error| error.format(&mut Cli::command()).exit());
@@ -138,16 +147,18 @@ pub fn main_of(edition: Edition) -> ExitCode {
         verb => in_runtime(verb, edition),
     };
     let code = exit::code(&outcome);
-    let error = match outcome {
-        Ok(ended) => (ended == Ended::Interrupted).then(|| "interrupted".to_owned()),
-        Err(failure) => Some(failure.to_string()),
+    let error = match &outcome {
+        Ok(ended) => {
+            (*ended == Ended::Interrupted).then(|| exit::as_json("interrupted", &[], code))
+        }
+        Err(failure) => Some(failure.as_json(code)),
     };
     if let Some(error) = error
         && json
         && !out::has_answered()
     {
         // Where that fails too, stderr has it.
-        let _ = out::line(serde_json::json!({ "error": error, "exit_code": code }));
+        let _ = out::line(error);
     }
     ExitCode::from(code)
 }

@@ -9,7 +9,7 @@ use steading_pipeline::import::OVERLAY_FILE;
 use steading_pipeline::{Diagnostic, check_overlay, parse_here};
 
 use crate::args::{self, LintFormat};
-use crate::diagnostics::{Checked, said};
+use crate::diagnostics::{Checked, as_json, level, said};
 use crate::exit::{Ended, Failure};
 use crate::find::{self, FindError};
 use crate::out;
@@ -33,21 +33,20 @@ type Known = BTreeSet<(PathBuf, u32, u32, String)>;
 pub fn run(args: &args::Lint) -> Result<Ended, Failure> {
     let here = std::env::current_dir()?;
     let files = files(&args.files, &here)?;
+    let format = if args.json { LintFormat::Json } else { args.format };
     let (mut all, mut is_good, known) = (Vec::new(), true, &mut Known::new());
     for file in &files {
-        let told = match args.format {
+        let told = match format {
             LintFormat::Text => check(file, &here, known).map(|(text, good)| {
                 is_good &= good;
                 out::print(folded(&text, columns(std::io::stdout())))
             }),
             LintFormat::Json | LintFormat::Sarif => {
-                diagnose(file, &here, known, args.format == LintFormat::Sarif).map(
-                    |(found, good)| {
-                        is_good &= good;
-                        all.extend(found);
-                        Ok(())
-                    },
-                )
+                diagnose(file, &here, known, format == LintFormat::Sarif).map(|(found, good)| {
+                    is_good &= good;
+                    all.extend(found);
+                    Ok(())
+                })
             }
         };
         match told {
@@ -55,7 +54,7 @@ pub fn run(args: &args::Lint) -> Result<Ended, Failure> {
             Err(error) => {
                 is_good = false;
                 let message = format!("{:#}", anyhow::Error::from(error));
-                if args.format == LintFormat::Text {
+                if format == LintFormat::Text {
                     out::line(format_args!("error: {message}"))?;
                 }
                 let file = file.display().to_string();
@@ -64,7 +63,7 @@ pub fn run(args: &args::Lint) -> Result<Ended, Failure> {
             }
         }
     }
-    match args.format {
+    match format {
         // Where nobody looks, no news is good news.
         LintFormat::Text if is_good && std::io::IsTerminal::is_terminal(&std::io::stdout()) => {
             out::line(format_args!(
@@ -73,7 +72,7 @@ pub fn run(args: &args::Lint) -> Result<Ended, Failure> {
             ))?;
         }
         LintFormat::Text => (),
-        LintFormat::Json => out::line(Value::from_iter(all.iter().map(to_json)))?,
+        LintFormat::Json => out::line(Value::from_iter(all.iter().map(as_json)))?,
         LintFormat::Sarif => out::line(to_sarif(&all))?,
     }
     if is_good { Ok(Ended::Success) } else { Err(Failure::Printed("there are errors".into())) }
@@ -208,18 +207,6 @@ fn with<T>(
     let overlay = overlay.as_deref();
     let parsed = parse_here(&found.name, text, overlay, called);
     Ok(check(Checked { said: said(&parsed), found: &found, text, overlay, called }))
-}
-
-fn level(one: &Diagnostic) -> &'static str {
-    if one.warning { "warning" } else { "error" }
-}
-
-fn to_json(one: &Diagnostic) -> Value {
-    let Diagnostic { file, line, column, message, hint, .. } = one;
-    json!({
-        "file": file, "line": line, "column": column,
-        "level": level(one), "message": message, "hint": hint,
-    })
 }
 
 /// A path as part of an address: RFC 3986.

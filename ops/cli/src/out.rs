@@ -10,6 +10,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use tokio::sync::watch;
 
 use crate::exit::Failure;
+use crate::offered;
 use crate::text::{columns, folded};
 
 static HAS_ANSWERED: AtomicBool = AtomicBool::new(false);
@@ -72,13 +73,14 @@ pub async fn unread() {
     }
 }
 
-/// Writes sentences, as [`print`] does. They go on below where a terminal is too narrow.
+/// Writes sentences, as [`print`] does. They go on below where a terminal is too narrow, and their commands
+/// are [`offered`].
 ///
 /// # Errors
 ///
 /// As [`print`].
 pub fn prose(text: impl AsRef<str>) -> Result<(), Failure> {
-    line(folded(text.as_ref(), columns(stdout())))
+    line(folded(&offered::within(text.as_ref()), columns(stdout())))
 }
 
 /// Writes a line, as [`print`] does.

@@ -5,6 +5,7 @@ use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::reach::{Reach, run_id};
 use crate::run::{again, retry};
+use crate::summary::going;
 
 /// Asks a farm for it, and does not wait until the run has ended again: `watch` does. One of
 /// `stead run` has no agent left, and goes on in this process.
@@ -25,8 +26,11 @@ pub async fn run(args: args::Retry) -> Result<Ended, Failure> {
         })
         .await?;
     if let Some(state) = state {
-        return again(&state, id, &args.actions, &arguments).await;
+        return again(&state, id, (&args.actions, args.json), &arguments).await;
     }
-    out::line(format_args!("{id} goes on; `stead watch {id}{arguments}` follows it"))?;
+    match args.json {
+        true => out::line(going(id, &arguments, &["watch", "cancel"]))?,
+        false => out::line(format_args!("{id} goes on; `stead watch {id}{arguments}` follows it"))?,
+    }
     Ok(Ended::Success)
 }

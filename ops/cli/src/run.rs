@@ -15,7 +15,6 @@ use steading_pipeline::{Alone, NO_LEG};
 use steading_proto::v1;
 
 use crate::args;
-use crate::artifacts;
 use crate::connect::{FIRST_ANSWER_MAX, refusal};
 use crate::context;
 use crate::coordinators::Coordinators;
@@ -31,7 +30,7 @@ use crate::signals::Signals;
 use crate::submission::{self, Event, Prepared};
 use crate::summary::Summary;
 use crate::text::{clean, quoted};
-use crate::watch::{conclude, ms_since};
+use crate::watch::{fetch_and_conclude, ms_since};
 
 /// How long the farm is given after a second signal. What it has started dies with it.
 const ABANDON_MAX: Duration = Duration::from_secs(1);
@@ -99,7 +98,7 @@ fn names(pipelines: &[find::Found]) -> String {
 pub async fn again(
     data_dir: &Path,
     id: RunId,
-    actions: &args::Actions,
+    (actions, json): (&args::Actions, bool),
     arguments: &str,
 ) -> Result<Ended, Failure> {
     let started = Instant::now();
@@ -117,14 +116,14 @@ pub async fn again(
     let outcome = async {
         retry(&Coordinators::here(farm.channel()), id).await?;
         farm.open();
-        let mut screen = Screen::new(Stream::Stdout);
+        let mut screen = Screen::new(if json { Stream::Stderr } else { Stream::Stdout });
         screen
             .line(format!("{id} goes on with the files that it had; `stead run` takes them anew"));
         let asked = format!("{arguments} {id}");
-        let options =
-            Options { verbose: false, cancel_on_signal: true, json: false, fetches: false, asked };
+        let options = Options { verbose: false, cancel_on_signal: true, json, asked };
         let over =
-            to_its_end(&mut farm, id, &host, options, &mut screen, &mut signals, started).await?;
+            to_its_end(&mut farm, id, (&host, None), options, &mut screen, &mut signals, started)
+                .await?;
         Ok((over.ended(), over.abandoned))
     };
     let outcome = outcome.await;
@@ -263,39 +262,40 @@ async fn on_farm(
         verbose: args.submission.verbose,
         cancel_on_signal: true,
         json,
-        fetches: args.artifacts.is_some(),
         asked: asked(id, args.data_dir.as_deref(), data_dir),
     };
-    let over = to_its_end(farm, id, &args.host, options, &mut screen, signals, started).await?;
+    let over = to_its_end(
+        farm,
+        id,
+        (&args.host, args.artifacts.as_deref()),
+        options,
+        &mut screen,
+        signals,
+        started,
+    )
+    .await?;
     for job in over.view.jobs().filter(|_| args.host.keep) {
         let way_in = steading_agent::way_in(&farm.agent_dir(), job.job_id);
         if way_in.exists() {
             screen.line(format!("a shell where {} worked: {}", clean(&job.name), way_in.display()));
         }
     }
-    if let (Some(dir), false) = (&args.artifacts, over.abandoned) {
-        for line in
-            artifacts::fetch(&coordinators, &farm.blobs(), over.view.run(), None, dir).await?
-        {
-            screen.line(line);
-        }
-    }
     Ok((over.ended(), over.abandoned))
 }
 
-/// Follows the run, and says how it ended.
+/// Follows the run, puts its artifacts where they are wanted, and says how it ended.
 async fn to_its_end(
     farm: &mut Farm,
     id: RunId,
-    host: &args::Host,
+    (host, artifacts): (&args::Host, Option<&Path>),
     options: Options,
     screen: &mut Screen,
     signals: &mut Signals,
     started: Instant,
 ) -> Result<Over, Failure> {
     let (coordinators, blobs) = (Coordinators::here(farm.channel()), farm.blobs());
-    let over = tokio::select! {
-        over = follow::follow(coordinators, blobs, id, options, screen, signals) => over?,
+    let mut over = tokio::select! {
+        over = follow::follow(coordinators.clone(), blobs.clone(), id, options, screen, signals) => over?,
         error = farm.agent_ended() => return Err(Failure::Farm(error)),
     };
     if over.ended() == Ended::Success {
@@ -310,7 +310,10 @@ async fn to_its_end(
     }
     match over.abandoned {
         true => screen.line("left at once; the next run here ends what this one left"),
-        false => conclude(screen, &over, started)?,
+        false => {
+            fetch_and_conclude((&coordinators, &blobs), artifacts, (screen, &mut over), started)
+                .await?
+        }
     }
     Ok(over)
 }

@@ -19,10 +19,27 @@ pub async fn run(args: args::Runs) -> Result<Ended, Failure> {
     let reach = Reach::new(&args.coordinated).await?;
     let project = args.project.unwrap_or_default();
     let arguments = reach.arguments.clone();
-    let runs = reach.ask_and_stop(async |reach| list(reach, &project, args.limit).await).await?;
+    let is_local = reach.left_in().is_some();
+    let (runs, newest) = reach
+        .ask_and_stop(async |reach| {
+            let runs = list(reach, &project, args.limit).await?;
+            if runs.is_empty() && !["", "default"].contains(&&*project) {
+                let all = crate::projects::all(reach).await?;
+                if all.iter().all(|it| it.name != project) {
+                    return Err(Failure::usage(format!(
+                        "there is no project `{project}`\n  hint: `stead project list` shows those that there are"
+                    )));
+                }
+            }
+            let newest = if is_local { list(reach, "", 1).await?.pop() } else { None };
+            Ok((runs, newest))
+        })
+        .await?;
     if args.json {
         for run in &runs {
-            out::line(as_json(run, &arguments))?;
+            // Of `stead run` only the last one can go on.
+            let may_go_on = newest.as_ref().is_none_or(|it| it.run_id == run.run_id);
+            out::line(as_json(run, &arguments, may_go_on))?;
         }
     } else if runs.is_empty() {
         let of = if project.is_empty() { "" } else { " of this project" };
@@ -126,11 +143,11 @@ fn as_table(runs: &[v1::Run]) -> String {
 }
 
 /// `arguments`: see [`Reach::arguments`].
-fn as_json(run: &v1::Run, arguments: &str) -> String {
+fn as_json(run: &v1::Run, arguments: &str, may_go_on: bool) -> String {
     let verbs = match run.conclusion() {
         v1::Conclusion::Unspecified => ["watch", "cancel"],
-        v1::Conclusion::Failure | v1::Conclusion::Cancelled => ["watch", "retry"],
-        v1::Conclusion::Success | v1::Conclusion::Skipped => ["logs", "explain"],
+        v1::Conclusion::Failure | v1::Conclusion::Cancelled if may_go_on => ["watch", "retry"],
+        _ => ["logs", "explain"],
     };
     serde_json::json!({
         "run": RunId::from_counter(run.run_id).to_string(),
@@ -177,7 +194,7 @@ mod tests {
              run-8  running  ci        push   main  2000-02-29 00:00:00  -\n\
              run-7  failure  ci        push   main  2000-02-29 00:00:00  1.5s\n"
         );
-        let json: serde_json::Value = serde_json::from_str(&as_json(&run, "")).unwrap();
+        let json: serde_json::Value = serde_json::from_str(&as_json(&run, "", true)).unwrap();
         assert_eq!(json["run"], "run-7");
         assert_eq!((&json["state"], &json["trust"]), (&"failure".into(), &"own".into()));
         let strangers = v1::Run {

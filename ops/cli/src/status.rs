@@ -94,7 +94,16 @@ pub async fn run(args: Status) -> Result<Ended, Failure> {
     problems.extend(others);
     if args.json {
         let pools: Vec<_> = pools.iter().map(pools::as_json).collect();
-        out::line(json!({ "well": problems.is_empty(), "problems": problems, "pools": pools }))?;
+        let (coordinators, (used, slots)) = (members(&group), slots(&agents));
+        out::line(json!({
+            "well": problems.is_empty(),
+            "problems": Vec::from_iter(problems.iter().map(|it| crate::offered::within(it))),
+            "coordinators": coordinators,
+            "agents": agents.iter().filter(|it| it.connected).count(),
+            "slots": slots,
+            "slots_used": used,
+            "pools": pools,
+        }))?;
     } else {
         out::prose(overview(&group, &agents))?;
         for v1::PoolInfo { name, ready, wanted, max, .. } in &pools {
@@ -159,16 +168,25 @@ fn is_meant(agent: &v1::AgentInfo) -> bool {
     !matches!(agent.state(), State::Gone | State::Removed | State::Leaving)
 }
 
+fn members(group: &v1::ClusterStatus) -> usize {
+    group.members.iter().filter(|member| takes_part(member)).count()
+}
+
+/// Those in use, and all. An agent that gets no work has no free ones.
+fn slots(agents: &[&v1::AgentInfo]) -> (u32, u32) {
+    let connected = agents.iter().filter(|agent| agent.connected);
+    connected.fold((0, 0), |(used, all), it| {
+        let its = if it.state() == State::Ready { it.slots } else { it.slots_used };
+        (used + it.slots_used, all + its)
+    })
+}
+
 fn overview(group: &v1::ClusterStatus, agents: &[&v1::AgentInfo]) -> String {
-    let members = group.members.iter().filter(|member| takes_part(member)).count();
+    let (members, (used, slots)) = (members(group), slots(agents));
     let leader = group.members.iter().find(|member| member.leader);
     let leads =
         leader.filter(|_| members > 1).map(|it| format!(", led by number {}", it.replica_id));
     let connected = || agents.iter().filter(|agent| agent.connected);
-    // One that gets no work has no free slots.
-    let slots =
-        connected().map(|it| if it.state() == State::Ready { it.slots } else { it.slots_used });
-    let slots: u32 = slots.sum();
     let resting =
         [(State::Cordoned, "cordoned"), (State::Draining, "draining"), (State::Drained, "drained")];
     let resting =
@@ -176,7 +194,6 @@ fn overview(group: &v1::ClusterStatus, agents: &[&v1::AgentInfo]) -> String {
             0 => String::new(),
             number => format!(" ({number} {word})"),
         });
-    let used: u32 = connected().map(|agent| agent.slots_used).sum();
     let backup = group.backup.as_ref().map_or(String::new(), |backup| match backup.exists {
         true => format!("; last backup {} ago", duration(backup.age_ms)),
         false => "; no backup yet".to_owned(),

@@ -11,7 +11,7 @@ use steading_cas::source::{self, Files, GitDirs, History, Source, SourceError};
 use steading_cas::tree::TreeError;
 use steading_model::{RunId, limits};
 use steading_pipeline::job::ACTIONS_LABEL;
-use steading_pipeline::{Diagnostic, Trigger, parse_with};
+use steading_pipeline::{Trigger, parse_with};
 use steading_proto::v1;
 
 use crate::args;
@@ -64,7 +64,7 @@ pub struct Prepared {
 ///
 /// # Errors
 ///
-/// [`Failure::Printed`] for a bad pipeline, [`Failure::Usage`] for anything else.
+/// [`Failure::Pipeline`] for a bad pipeline, [`Failure::Usage`] for anything else.
 pub fn prepare(
     args: &args::Submission,
     event: &Event,
@@ -95,8 +95,8 @@ pub fn prepare(
         called: &called,
     };
     out::tell(checked.told(WARNINGS_MAX).0);
-    let gist = |all: Vec<Diagnostic>| all.iter().find(|it| !it.warning).map(ToString::to_string);
-    let parsed = parsed.map_err(|all| Failure::Printed(gist(all).unwrap_or_default()))?.pipeline;
+    let all = Vec::from_iter(checked.all().0.into_iter().map(|(one, _)| one));
+    let parsed = parsed.map_err(|_| Failure::Pipeline(all))?.pipeline;
     let text_of = |path: &str| find::read(&found.source.join(path)).ok();
     let steps = || parsed.all_jobs().into_iter().flat_map(|job| &job.steps);
     let uses_actions = steps().any(|step| step.label() == Some(ACTIONS_LABEL));

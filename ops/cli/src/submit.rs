@@ -14,7 +14,6 @@ use steading_cas::{Blobs, BlobsError, RemoteBlobs, Store, StoreError, StoreOptio
 use steading_proto::v1;
 
 use crate::args;
-use crate::artifacts;
 use crate::connect::{AWAY_MAX, FIRST_ANSWER_MAX, failure, is_hopeless};
 use crate::context;
 use crate::coordinators::{Coordinators, with_blobs};
@@ -27,7 +26,7 @@ use crate::screen::{Screen, Stream};
 use crate::signals::Signals;
 use crate::submission::{self, Event, Prepared};
 use crate::text::clean;
-use crate::watch::conclude;
+use crate::watch::fetch_and_conclude;
 
 /// How long whoever is told to end waits for an answer that may have a run in it.
 const LEAVE_MAX: Duration = Duration::from_secs(10);
@@ -98,7 +97,7 @@ pub async fn run(args: args::Submit) -> Result<Ended, Failure> {
     let json = args.submission.json;
     if !args.wait {
         if json {
-            out::line(serde_json::json!({ "run": id.to_string() }))?;
+            out::line(crate::summary::going(id, &farm.arguments, &["watch", "cancel"]))?;
         } else {
             out::line(id)?;
         }
@@ -111,19 +110,14 @@ pub async fn run(args: args::Submit) -> Result<Ended, Failure> {
         verbose: true,
         cancel_on_signal: true,
         json: args.submission.json,
-        fetches: args.artifacts.is_some(),
         asked: format!("{} {id}", farm.arguments),
     };
     let blobs = coordinators.blobs();
     let followed = coordinators.clone();
-    let over =
+    let mut over =
         follow::follow(followed, blobs.clone(), id, options, &mut screen, &mut signals).await?;
-    if let (Some(dir), false) = (&args.artifacts, over.abandoned) {
-        for line in artifacts::fetch(coordinators, &blobs, over.view.run(), None, dir).await? {
-            screen.line(line);
-        }
-    }
-    conclude(&screen, &over, started)?;
+    let dir = args.artifacts.as_deref();
+    fetch_and_conclude((coordinators, &blobs), dir, (&screen, &mut over), started).await?;
     Ok(over.ended())
 }
 

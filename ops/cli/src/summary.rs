@@ -1,7 +1,11 @@
 //! How a run ended, in one object and in a line or two.
 
+use std::collections::BTreeMap;
+
 use serde::Serialize;
+use steading_model::limits::STAGES_FROM;
 use steading_model::{Conclusion, JobId, RunId};
+use steading_pipeline::job::{Annotation, JobResult, StepResult};
 use steading_proto::v1;
 
 use crate::text::{clean, duration};
@@ -11,6 +15,9 @@ const LINE_CHARS_MAX: usize = 80;
 
 /// Most jobs that are named as failed.
 const NAMES_MAX: usize = 5;
+
+/// Most annotations of a run that a program is told; `stead logs` has all.
+const ANNOTATIONS_MAX: usize = 1_000;
 
 /// The result of a run that has not ended.
 const UNKNOWN: &str = "unknown";
@@ -29,6 +36,8 @@ pub struct Summary {
     pub cacheable: Cacheable,
     /// The jobs that failed, in the order of their ids.
     pub failures: Vec<Failed>,
+    /// What steps and the farm remarked, in the order in which jobs ended.
+    pub annotations: Vec<Remark>,
     /// Names of what the run left; none where the farm did not say.
     pub artifacts: Option<Vec<String>>,
     /// Commands that somebody may want now.
@@ -45,6 +54,61 @@ pub struct Failed {
     pub message: String,
     /// By `continue-on-error`.
     pub allowed: bool,
+    /// Those that failed, where its result could be read.
+    pub steps: Vec<FailedStep>,
+}
+
+/// A step that failed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct FailedStep {
+    /// As `stead logs --step` takes it; none for what is no step of the pipeline, as the start of containers.
+    pub step: Option<u32>,
+    pub name: String,
+    pub message: String,
+}
+
+/// An annotation of a job.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct Remark {
+    pub job: String,
+    pub level: String,
+    pub message: String,
+    pub title: Option<String>,
+    pub file: Option<String>,
+    pub line: Option<u32>,
+    pub column: Option<u32>,
+}
+
+/// What a run left beyond its rows.
+#[derive(Clone, Debug, Default)]
+pub struct Left {
+    /// Names of its artifacts, where the farm was asked, and said them.
+    pub artifacts: Option<Vec<String>>,
+    /// They are where they were wanted.
+    pub is_fetched: bool,
+    /// Whether a job wrote one for people.
+    pub has_summary: bool,
+    steps: BTreeMap<String, Vec<FailedStep>>,
+    annotations: Vec<Remark>,
+}
+
+impl Left {
+    /// Takes note of how a job ended.
+    pub fn add(&mut self, job: u64, result: &JobResult) {
+        let job = JobId::from_counter(job).to_string();
+        self.has_summary |= !result.summary.is_empty();
+        let room = ANNOTATIONS_MAX - self.annotations.len();
+        self.annotations.extend(result.annotations.iter().take(room).map(|it| {
+            let Annotation { level, message, title, file, line, column, .. } = it.clone();
+            Remark { job: job.clone(), level, message, title, file, line, column }
+        }));
+        let steps = failed_steps(result).map(|step| FailedStep {
+            step: (step.index < STAGES_FROM).then(|| step.index + 1),
+            name: step.name.clone(),
+            message: step.message.clone(),
+        });
+        self.steps.insert(job, steps.collect());
+    }
 }
 
 /// Jobs by how they ended.
@@ -87,6 +151,7 @@ impl Summary {
             steps: Steps::default(),
             cacheable: Cacheable::default(),
             failures: Vec::new(),
+            annotations: Vec::new(),
             artifacts: None,
             next: Vec::new(),
         };
@@ -96,13 +161,13 @@ impl Summary {
                 Some(Conclusion::Success) => summary.jobs.succeeded += 1,
                 Some(Conclusion::Failure) => {
                     summary.jobs.failed += 1;
-                    let class = job.failure_class().as_str_name();
                     summary.failures.push(Failed {
                         job: JobId::from_counter(job.job_id).to_string(),
                         name: job.name.clone(),
-                        class: class.trim_start_matches("FAILURE_CLASS_").to_lowercase(),
+                        class: class(job),
                         message: job.message.clone(),
                         allowed: job.continue_on_error,
+                        steps: Vec::new(),
                     });
                 }
                 Some(Conclusion::Skipped) => summary.jobs.skipped += 1,
@@ -119,17 +184,20 @@ impl Summary {
     }
 
     /// The same with what the run left. `asked`: what commands about it end with, as ` run-7`.
-    pub fn with_artifacts(
-        self,
-        artifacts: Option<Vec<String>>,
-        asked: &str,
-        fetched: bool,
-    ) -> Self {
+    pub fn with(mut self, left: Left, asked: &str) -> Self {
+        let Left { artifacts, is_fetched, has_summary, mut steps, annotations } = left;
+        for failed in &mut self.failures {
+            failed.steps = steps.remove(&failed.job).unwrap_or_default();
+        }
         let logs = self.failures.iter().map(|it| format!("stead logs{asked} {}", it.job));
-        let get = (!fetched && artifacts.as_ref().is_some_and(|all| !all.is_empty()))
-            .then(|| format!("stead artifacts get{asked} --dir artifacts"));
-        let next = logs.chain(get).chain(self.going_on(asked)).collect();
-        Self { next, artifacts, ..self }
+        let has_some = artifacts.as_ref().is_some_and(|all| !all.is_empty());
+        let others = [
+            (has_some && !is_fetched, format!("stead artifacts get{asked} --dir artifacts")),
+            (has_summary, format!("stead summary{asked}")),
+        ];
+        let others = others.into_iter().filter_map(|(fits, command)| fits.then_some(command));
+        let next = logs.chain(others).chain(self.going_on(asked)).collect();
+        Self { next, artifacts, annotations, ..self }
     }
 
     /// Where the run may go on, the commands that are left.
@@ -182,6 +250,22 @@ impl Summary {
     }
 }
 
+/// Whose fault it was that the job failed.
+pub fn class(job: &v1::Job) -> String {
+    job.failure_class().as_str_name().trim_start_matches("FAILURE_CLASS_").to_lowercase()
+}
+
+/// Steps whose failure failed the job.
+pub fn failed_steps(result: &JobResult) -> impl Iterator<Item = &StepResult> {
+    result.steps.iter().filter(|step| step.conclusion == "failure")
+}
+
+/// What `--json` prints of a run that was set going, or asked to end, and is not waited for. `asked`: where it is, as ` --data-dir state`.
+pub fn going(run: RunId, asked: &str, verbs: &[&str]) -> serde_json::Value {
+    let next = Vec::from_iter(verbs.iter().map(|verb| format!("stead {verb}{asked} {run}")));
+    serde_json::json!({ "run": run.to_string(), "next": next })
+}
+
 /// One character for a conclusion.
 pub fn mark(conclusion: Option<Conclusion>) -> &'static str {
     match conclusion {
@@ -199,8 +283,11 @@ mod tests {
 
     #[test]
     fn the_json_object_has_the_promised_shape() {
-        let want = r#"{"run":"run-3","result":"failure","wall_ms":1234,"jobs":{"total":4,"succeeded":1,"failed":1,"cancelled":1,"skipped":1,"unfinished":0},"steps":{"executed":3,"cached":2,"skipped":4},"cacheable":{"hit":2,"executed":1},"failures":[{"job":"job-2","name":"te\nst","class":"user","message":"exit code 1","allowed":false}],"artifacts":["dist"],"next":["stead logs run-3 job-2","stead artifacts get run-3 --dir artifacts"]}"#;
-        let left = |fetched| summary().with_artifacts(Some(vec!["dist".into()]), " run-3", fetched);
+        let want = r#"{"run":"run-3","result":"failure","wall_ms":1234,"jobs":{"total":4,"succeeded":1,"failed":1,"cancelled":1,"skipped":1,"unfinished":0},"steps":{"executed":3,"cached":2,"skipped":4},"cacheable":{"hit":2,"executed":1},"failures":[{"job":"job-2","name":"te\nst","class":"user","message":"exit code 1","allowed":false,"steps":[]}],"annotations":[],"artifacts":["dist"],"next":["stead logs run-3 job-2","stead artifacts get run-3 --dir artifacts"]}"#;
+        let artifacts = || Some(vec!["dist".into()]);
+        let left = |is_fetched| {
+            summary().with(Left { artifacts: artifacts(), is_fetched, ..Left::default() }, " run-3")
+        };
         assert_eq!(left(false).json(), want);
         assert_eq!(left(true).next, ["stead logs run-3 job-2"]);
     }
@@ -223,7 +310,7 @@ mod tests {
         let run = v1::Run { run_id: 1, ..Default::default() };
         let left = Summary::new(&run, [v1::Job::default()].iter(), 40);
         assert_eq!(left.text(), "run-1: not ended in 40ms; jobs: 1 unfinished; steps: none\n");
-        let next = left.with_artifacts(None, " run-1", false).next;
+        let next = left.with(Left::default(), " run-1").next;
         assert_eq!(next, ["stead watch run-1", "stead cancel run-1"]);
     }
 

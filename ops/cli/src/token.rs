@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use steading_base::now_ms;
 use steading_model::duration_s;
+use steading_proto::tls::JoinToken;
 use steading_proto::v1;
 use steading_proto::v1::identities_client::IdentitiesClient;
 use tonic::{Code, Status};
@@ -62,15 +63,9 @@ async fn create(mut args: args::TokenCreate) -> Result<Ended, Failure> {
     // A token whose answer was lost lets nobody in: nobody knows its secret.
     let farm = reach(&args.farm)?;
     let made = farm.ask("make a token", &request, IdentitiesClient::create_token).await?;
-    if args.json {
-        let mut object = serde_json::json!({ "token": made.token, "expires_ms": made.expires_ms });
-        if args.for_cache.is_some() {
-            object["lines"] = door::lines_for(&made.token).into();
-        }
-        out::line(object)?;
-        return Ok(Ended::Success);
+    if !args.json {
+        out::line(&made.token)?;
     }
-    out::line(&made.token)?;
     // All of them, so that whoever joins outlives the loss of one. The token is good without.
     let is_person = matches!(args.role, TokenRole::Client | TokenRole::Admin);
     let all = addresses(&farm, is_person).await;
@@ -79,6 +74,14 @@ async fn create(mut args: args::TokenCreate) -> Result<Ended, Failure> {
     if let Some(pool) = args.pool.filter(|_| matches!(args.role, TokenRole::Agent)) {
         let foreign = if steading_model::is_foreign_pool(&pool) { " --foreign" } else { "" };
         line = format!("{line} --pool {pool}{foreign}");
+    }
+    if args.json {
+        let id = made.token.parse().ok().map(|token: JoinToken| token.id);
+        let mut object = serde_json::json!({ "token": made.token, "id": id, "expires_ms": made.expires_ms, "next": [line] });
+        if args.for_cache.is_some() {
+            object["lines"] = door::lines_for(&made.token).into();
+        }
+        return out::line(object).map(|()| Ended::Success);
     }
     if args.for_cache.is_some() {
         // First, for they fill a screen.

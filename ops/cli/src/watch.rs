@@ -1,8 +1,13 @@
 //! `stead watch`: follows a run to its end, from whatever point it is at.
 
+use std::path::Path;
 use std::time::Instant;
 
+use steading_cas::Blobs;
+
 use crate::args;
+use crate::artifacts;
+use crate::coordinators::Coordinators;
 use crate::exit::{Ended, Failure};
 use crate::follow::{self, Options, Over};
 use crate::out;
@@ -32,7 +37,6 @@ pub async fn run(args: args::Watch) -> Result<Ended, Failure> {
                 verbose: args.verbose,
                 cancel_on_signal: false,
                 json: args.json,
-                fetches: false,
                 asked: format!("{} {id}", reach.arguments),
             };
             let (coordinators, blobs) = (reach.coordinators.clone(), reach.blobs.clone());
@@ -44,6 +48,8 @@ pub async fn run(args: args::Watch) -> Result<Ended, Failure> {
         let run = over.view.run();
         let took_ms = run.finished_ms.checked_sub(run.created_ms).filter(|_| run.created_ms > 0);
         conclude_after(&screen, &over, took_ms.unwrap_or_else(|| ms_since(started)))?;
+    } else if args.json {
+        conclude(&screen, &over, started)?;
     }
     Ok(over.ended())
 }
@@ -53,8 +59,29 @@ pub async fn run(args: args::Watch) -> Result<Ended, Failure> {
 /// # Errors
 ///
 /// [`Failure::Farm`] where the summary that a program waits for cannot be written.
-pub fn conclude(screen: &Screen, over: &Over, started: Instant) -> Result<(), Failure> {
+fn conclude(screen: &Screen, over: &Over, started: Instant) -> Result<(), Failure> {
     conclude_after(screen, over, ms_since(started))
+}
+
+/// Puts the artifacts into `dir`, where there is one, and prints how the run ended: also where they cannot be had.
+///
+/// # Errors
+///
+/// [`Failure`] for those, or as [`conclude`].
+pub async fn fetch_and_conclude(
+    (coordinators, blobs): (&Coordinators, &Blobs),
+    dir: Option<&Path>,
+    (screen, over): (&Screen, &mut Over),
+    started: Instant,
+) -> Result<(), Failure> {
+    let mut fetched = Ok(Vec::new());
+    if let Some(dir) = dir.filter(|_| !over.abandoned) {
+        fetched = artifacts::fetch(coordinators, blobs, over.view.run(), None, dir).await;
+        fetched.iter().flatten().for_each(|one| screen.line(one.to_string()));
+        over.left.is_fetched = fetched.is_ok();
+    }
+    conclude(screen, over, started)?;
+    fetched.map(drop)
 }
 
 pub fn ms_since(started: Instant) -> u64 {
@@ -67,12 +94,12 @@ fn conclude_after(screen: &Screen, over: &Over, wall_ms: u64) -> Result<(), Fail
     let (first, rest) = text.split_once('\n').unwrap_or((&text, ""));
     screen.prose(first);
     screen.print(rest);
-    let Options { json, asked, fetches, .. } = &over.options;
+    let Options { json, asked, .. } = &over.options;
     for command in summary.going_on(asked) {
         screen.line(format!("  it may go on: {command}"));
     }
     if *json {
-        out::line(summary.with_artifacts(over.artifacts.clone(), asked, *fetches).json())?;
+        out::line(summary.with(over.left.clone(), asked).json())?;
     }
     Ok(())
 }

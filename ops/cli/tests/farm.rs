@@ -364,15 +364,15 @@ fn an_agent_that_is_removed_ends_and_says_why() {
 }
 
 /// A coordinator and an agent, in a folder of their own.
-struct Farm {
+pub(crate) struct Farm {
     place: Place,
-    endpoint: String,
+    pub(crate) endpoint: String,
     coordinator: Child,
     agent: Child,
 }
 
 impl Farm {
-    fn start() -> Self {
+    pub(crate) fn start() -> Self {
         Self::with(&[])
     }
 

@@ -20,6 +20,7 @@ mod engine_lost;
 mod farm;
 mod id_token;
 mod identity;
+mod json;
 mod laptop;
 mod lost;
 mod masked;

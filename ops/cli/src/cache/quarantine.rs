@@ -63,7 +63,9 @@ pub async fn run(args: &Quarantine) -> Result<Ended, Failure> {
     let all = all.await?.quarantines;
     match args.agent.clone() {
         None => list(&all, args.json)?,
-        Some(_) if args.lift && args.json => (),
+        Some(agent) if args.lift && args.json => {
+            out::line(serde_json::json!({ "agent": agent, "lifted": true }))?
+        }
         Some(agent) if args.lift => {
             out::line(format_args!("`{}` is believed again", clean(&agent)))?
         }

@@ -79,11 +79,11 @@ pub async fn list(Events { of, limit }: Events) -> Result<Ended, Failure> {
     match (of.json, events.is_empty()) {
         (true, _) => (),
         (false, true) => {
-            out::line(format_args!("no events yet: `stead project check {}`", of.project))?
+            out::prose(format!("no events yet: `stead project check {}`", of.project))?
         }
         (false, false) => {
             out::print(table_sparing(&rows, &["AT (UTC)", "BY"]))?;
-            notes.into_iter().try_for_each(out::line)?;
+            notes.iter().map(|it| crate::offered::within(it)).try_for_each(out::line)?;
         }
     }
     Ok(Ended::Success)
@@ -264,7 +264,10 @@ fn as_json(it: &v1::Event, project: &str) -> Value {
     let approve = matches!(it.state(), State::Asks | State::Failed)
         .then(|| format!("stead approve {} --project {project}", it.number));
     let next = Vec::from_iter(
-        approve.into_iter().chain(runs.iter().map(|run| format!("stead watch {run}"))),
+        approve
+            .into_iter()
+            .chain(runs.iter().map(|run| format!("stead watch {run}")))
+            .map(|it| crate::offered::command(&it)),
     );
     json!({
         "number": it.number, "state": state(it), "repository": it.repository, "kind": it.kind, "activity": it.activity,

@@ -28,7 +28,8 @@ pub async fn notify(Notify { verb, of }: Notify) -> Result<Ended, Failure> {
     };
     let secret = farm.ask("set the webhook", &request, EventsClient::set_webhook).await?.secret;
     match (of.json, secret.is_empty()) {
-        (true, _) => out::line(json!({"name": request.name, "secret": secret}))?,
+        (true, true) => out::line(json!({"name": request.name, "secret": "", "removed": true}))?,
+        (true, false) => out::line(json!({"name": request.name, "secret": secret}))?,
         (false, true) => out::line(format_args!("webhook `{}` is removed", request.name))?,
         (false, false) => {
             eprintln!(

@@ -24,11 +24,12 @@ use crate::follow::ends::Ends;
 use crate::follow::feed::{INPUTS_MAX, Input, LogOf, Place};
 use crate::screen::render::{
     STEPS_NAMED_MAX, annotation_line, as_progress, cached_line, executed_again, failed_line,
-    failed_step, failed_steps, job_hint, job_line, step_line,
+    failed_step, job_hint, job_line, step_line,
 };
 use crate::screen::{Lines, Screen, tail};
 use crate::services::Pipelines;
 use crate::signals::Signals;
+use crate::summary::{Left, failed_steps};
 use crate::text::{clean, quoted};
 
 pub use view::{Change, View};
@@ -68,8 +69,6 @@ pub struct Options {
     pub asked: String,
     /// A program waits for the end, and is told what the run left.
     pub json: bool,
-    /// Its artifacts are fetched afterwards.
-    pub fetches: bool,
 }
 
 /// A run that has been followed as far as it goes.
@@ -81,8 +80,7 @@ pub struct Over {
     /// Asked twice, or the run did not end in time: not everything is known to be gone.
     pub abandoned: bool,
     pub options: Options,
-    /// Names of what it left, where a program is told.
-    pub artifacts: Option<Vec<String>>,
+    pub left: Left,
 }
 
 impl Over {
@@ -159,7 +157,7 @@ pub async fn follow(
         to,
         interrupt,
         cancelled_at: None,
-        has_summary: false,
+        left: Left::default(),
     };
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -190,20 +188,20 @@ pub async fn follow(
         }
     }
     follower.screen.clear();
-    if follower.has_summary {
+    if follower.left.has_summary {
         let command = format!("summary: stead summary{}", follower.options.asked);
         follower.screen.line(command);
     }
     let interrupted = follower.cancelled_at.is_some();
-    let mut artifacts = None;
+    let mut left = follower.left;
     if follower.options.json && !abandoned {
         match list_artifacts(&follower.coordinators, run).await {
-            Ok(left) => artifacts = Some(left.into_iter().map(|it| it.name).collect()),
+            Ok(all) => left.artifacts = Some(all.into_iter().map(|it| it.name).collect()),
             // How it ended is known, and counts for more.
             Err(error) => eprintln!("warning: {error}"),
         }
     }
-    Ok(Over { view: follower.view, interrupted, abandoned, options: follower.options, artifacts })
+    Ok(Over { view: follower.view, interrupted, abandoned, options: follower.options, left })
 }
 
 /// What the run's jobs left.
@@ -252,8 +250,7 @@ struct Follower<'a> {
     to: mpsc::Sender<Input>,
     interrupt: CancellationToken,
     cancelled_at: Option<Instant>,
-    /// Whether a job wrote one for people.
-    has_summary: bool,
+    left: Left,
 }
 
 impl Follower<'_> {
@@ -378,7 +375,7 @@ impl Follower<'_> {
                 self.screen.line(step_line(&name, &as_progress(step)));
             }
         }
-        self.has_summary |= !result.summary.is_empty();
+        self.left.add(id, &result);
         for annotation in &result.annotations {
             self.screen.prose(&annotation_line(&name, annotation));
         }

@@ -129,11 +129,11 @@ async fn set(of: &Of, request: v1::SetValueRequest) -> Result<Ended, Failure> {
         };
         let is_new_secret = kind == ValueKind::Secret && request.value.is_some();
         if is_new_secret && open_to_all && !trusted_only && !name.contains('/') && farm.left_in().is_none() {
-            eprintln!(
+            out::tell(crate::offered::within(&format!(
                 "warning: everybody with a certificate may run in `{project}`, and so have a job print \
                  this\n  hint: `stead grant list` shows why; `stead grant remove '*' --project '*'` \
-                 closes the farm"
-            );
+                 closes the farm\n"
+            )));
         }
         if of.json {
             return out::line(json!({ "project": project, "name": name, "done": done }));

@@ -104,7 +104,7 @@ async fn order(request: v1::PromoteRequest, how: args::Order, of: Of) -> Result<
     }
     match of.json {
         true => out::line(
-            serde_json::json!({"run": run, "release": json_of(&release), "next": [format!("stead watch {run}")]}),
+            serde_json::json!({"run": run, "release": json_of(&release), "next": [format!("stead watch{} {run}", farm.arguments)]}),
         )?,
         false => out::line(run)?,
     }
@@ -135,7 +135,9 @@ pub(crate) async fn problems(farm: &Reach) -> Result<Vec<String>, Failure> {
 
 /// Whatever others wrote in them does nothing to a terminal.
 fn print(lines: impl IntoIterator<Item = String>) -> Result<(), Failure> {
-    lines.into_iter().try_for_each(|line| out::line(clean(line.trim_end())))
+    lines
+        .into_iter()
+        .try_for_each(|line| out::line(crate::offered::within(&clean(line.trim_end()))))
 }
 
 /// `request-7`, or 7.

@@ -59,7 +59,11 @@ pub async fn verify(args: Verify) -> Result<Ended, Failure> {
             Err(why) => refused = why,
         }
     }
-    eprintln!("refused: {}", clean(&format!("{refused:#}")));
+    let why = format!("refused: {}", clean(&format!("{refused:#}")));
+    eprintln!("{why}");
+    if args.json {
+        out::line(crate::exit::as_json(&why, &[], 1))?;
+    }
     Ok(Ended::RunFailed)
 }
 

@@ -152,6 +152,9 @@ pub async fn person(Person { verb, coordinated, json }: Person) -> Result<Ended,
         }
         all = set(v1::Person { name: name.clone(), aliases }).await?;
         all.retain(|it| it.name == name);
+        if all.is_empty() && json {
+            out::line(serde_json::json!({ "name": name, "removed": true }))?;
+        }
     } else if all.is_empty() && !json {
         print(["no persons yet: `stead person add NAME --cert NAME --mail ADDRESS`".to_owned()])?;
     }

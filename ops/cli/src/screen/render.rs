@@ -246,11 +246,6 @@ pub fn cached_line(result: &JobResult) -> Option<String> {
     (!names.is_empty()).then(|| format!("cached: {}{saved}", names.join(", ")))
 }
 
-/// Steps whose failure failed the job.
-pub fn failed_steps(result: &JobResult) -> impl Iterator<Item = &StepResult> {
-    result.steps.iter().filter(|step| step.conclusion == "failure")
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,0 +1,150 @@
+//! Commands that are offered to people name the farm and the project that their own command named.
+//!
+//! Many of them are worded by a coordinator, which knows neither.
+
+use std::ffi::OsStr;
+use std::sync::OnceLock;
+
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Command};
+
+use crate::text::quoted;
+
+/// Options that say where. Of each group a command has one.
+const PLACES: [&[&str]; 2] = [&["context", "coordinator", "data-dir"], &["project"]];
+
+static GIVEN: OnceLock<Given> = OnceLock::new();
+
+struct Given {
+    /// All verbs; built where a command is offered, which is seldom.
+    verbs: fn() -> Command,
+    /// The words that name this process's own.
+    verb: String,
+    options: Vec<(&'static str, String)>,
+}
+
+/// Notes what this process was told. What the environment says, it says to the next one as well.
+pub fn note(verbs: fn() -> Command, words: &ArgMatches) {
+    let _ = GIVEN.set(Given::of(verbs, words));
+}
+
+/// The command, which begins with `stead`, as it has to be typed here.
+pub fn command(command: &str) -> String {
+    GIVEN.get().map_or_else(|| command.to_owned(), |given| given.command(command, command))
+}
+
+/// The text with [`command`] for each that it has in backticks.
+pub fn within(text: &str) -> String {
+    GIVEN.get().map_or_else(|| text.to_owned(), |given| given.within(text))
+}
+
+impl Given {
+    fn of(verbs: fn() -> Command, mut words: &ArgMatches) -> Self {
+        let mut verb = String::new();
+        while let Some((name, below)) = words.subcommand() {
+            (verb, words) = (verb + name + " ", below);
+        }
+        let said = |name: &'static str| {
+            let id = name.replace('-', "_");
+            let values = words.try_get_raw(&id).ok()??;
+            let value = Vec::from_iter(values.map(OsStr::to_string_lossy)).join(",");
+            (words.value_source(&id) == Some(ValueSource::CommandLine)).then_some((name, value))
+        };
+        Self { verbs, verb, options: PLACES.concat().into_iter().filter_map(said).collect() }
+    }
+
+    fn within(&self, text: &str) -> String {
+        let lines = text.split_inclusive('\n').map(|line| {
+            let last = line.matches('`').count();
+            let parts = line.split('`').enumerate().map(|(at, part)| match at % 2 {
+                1 if at < last => self.command(part, line),
+                _ => part.to_owned(),
+            });
+            Vec::from_iter(parts).join("`")
+        });
+        lines.collect()
+    }
+
+    /// `around`: where that speaks of such an option, it knows better.
+    fn command(&self, command: &str, around: &str) -> String {
+        let mut whole = command.to_owned();
+        let words = command.strip_prefix("stead ").filter(|it| !it.ends_with("--help"));
+        let Some(words) = words.filter(|_| !self.options.is_empty()) else { return whole };
+        let mut all = (self.verbs)();
+        all.build();
+        let takes = |name| has_option(&all, words, name);
+        // Only verbs that ask a farm have a context. Who logs in has none yet, and is told what others have to say.
+        let asks = has_option(&all, &self.verb, "context") && self.verb != "login ";
+        for group in PLACES.iter().filter(|_| asks && takes("context")) {
+            if group.iter().any(|name| around.contains(&format!("--{name}"))) {
+                continue;
+            }
+            let given = self.options.iter().filter(|(name, _)| group.contains(name) && takes(name));
+            whole.extend(given.map(|(name, value)| format!(" --{name} {}", quoted(value))));
+        }
+        whole
+    }
+}
+
+/// Whether the verb that these words begin with has it.
+fn has_option(all: &Command, words: &str, name: &str) -> bool {
+    let mut verb = all;
+    for word in words.split(' ') {
+        let Some(below) = verb.find_subcommand(word) else { break };
+        verb = below;
+    }
+    verb.get_arguments().any(|it| it.get_long() == Some(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::arg;
+
+    use super::*;
+
+    #[test]
+    fn an_offered_command_gets_what_it_takes_and_lacks_of_the_places_that_were_named() {
+        let words = verbs().get_matches_from([
+            "stead",
+            "release",
+            "--context",
+            "a b",
+            "--project",
+            "web",
+            "list",
+        ]);
+        let given = Given::of(verbs, &words);
+        for (text, want) in [
+            (
+                "see `stead release list`.",
+                "see `stead release list --context 'a b' --project web`.",
+            ),
+            ("`x`\n`stead cancel 7` ends it", "`x`\n`stead cancel 7 --context 'a b'` ends it"),
+            ("`stead release --project p`", "`stead release --project p --context 'a b'`"),
+        ] {
+            assert_eq!(given.within(text), want);
+        }
+        for stays in [
+            "the state of `stead run`",
+            "`stead release --help`",
+            "`stead cancel` there, with `--coordinator unix:DIR`",
+            "half of a `stead cancel",
+        ] {
+            assert_eq!(given.within(stays), stays);
+        }
+        let of_run =
+            Given::of(verbs, &verbs().get_matches_from(["stead", "run", "--project", "p"]));
+        assert_eq!(of_run.within("`stead release list`"), "`stead release list`");
+    }
+
+    fn verbs() -> Command {
+        let (farm, project) =
+            (arg!(--context <FILE>).global(true), arg!(--project <NAME>).global(true));
+        Command::new("stead")
+            .subcommand(Command::new("run").arg(&project))
+            .subcommand(Command::new("cancel").arg(&farm))
+            .subcommand(
+                Command::new("release").args([farm, project]).subcommand(Command::new("list")),
+            )
+    }
+}

@@ -1,0 +1,142 @@
+//! What scripts get: the fields that the page on `--json` names, and commands that can be run.
+
+use std::collections::BTreeSet;
+use std::process::{Command, Stdio};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde_json::{Value, json};
+
+use crate::farm::Farm;
+use crate::support::{Place, Said};
+
+const PAGE: &str = include_str!("../../docs/json.md");
+
+const FAILS: &str = "on: push
+jobs:
+  a:
+    runs-on: ubuntu-latest
+    steps:
+      - run: echo made | tee made >>$GITHUB_STEP_SUMMARY
+      - {uses: actions/upload-artifact@v6, with: {name: out, path: made}}
+      - name: compile
+        run: echo '::error file=x.c,line=7::boom'; exit 4
+        env: {KEY: '${{ secrets.KEY }}'}
+  b: {needs: a, runs-on: ubuntu-latest, steps: [{run: 'true'}]}";
+
+#[test]
+fn a_script_learns_where_a_run_failed_and_can_run_what_it_is_offered() {
+    let (farm, place) = (Farm::start(), Place::empty());
+    place.write("p.yml", FAILS);
+    let ask = |words: &str, code| {
+        let words = format!("{words} --json --coordinator {}", farm.endpoint);
+        lines(&place.run(&Vec::from_iter(words.split(' '))).ended(code))
+    };
+    // No folder can be there, and the run is told all the same.
+    let [run] = &ask("submit p.yml --wait --artifacts p.yml/out", 2)[..] else { panic!() };
+    is_as_told(run, "`run`, `submit --wait`, `watch`");
+    let step = json!([{"step": 3, "name": "compile", "message": "exit code 4"}]);
+    assert_eq!(run["failures"][0]["steps"], step);
+    let remarks = run["annotations"].as_array().unwrap();
+    assert!(remarks.iter().any(|it| it["file"] == "x.c" && it["line"] == 7), "{run}");
+    assert!(remarks.iter().any(|it| it["message"].to_string().contains("KEY")), "{run}");
+    let printed = run["next"].as_array().unwrap().iter().map(|it| pasted(&place, it).ended(0).out);
+    let printed = Vec::from_iter(printed);
+    for (printed, wanted) in printed.iter().zip(["boom", "artifact out", "made"]) {
+        assert!(printed.contains(wanted), "{printed}");
+    }
+    assert_eq!(printed.len(), 3, "{run}");
+
+    let [a, b] = &ask("explain", 0)[..] else { panic!() };
+    is_as_told(a, "`explain`");
+    assert_eq!([&a["job"], &a["result"], &a["class"]], ["job-1", "failure", "user"]);
+    assert!(a["finished_ms"].as_u64().unwrap() >= a["started_ms"].as_u64().unwrap());
+    assert_eq!(
+        [&b["result"], &b["agent"], &b["next"]],
+        [&"skipped".into(), &Value::Null, &json!([])]
+    );
+    is_as_told(&ask("runs", 0)[0], "`runs`");
+    is_as_told(&ask("artifacts get 1 --dir got", 0)[0], "`artifacts get`");
+    let status = &ask("status", 0)[0];
+    is_as_told(status, "`status`");
+    assert_eq!([&status["coordinators"], &status["agents"], &status["slots_used"]], [1, 1, 0]);
+    let retried = &ask("retry 1", 0)[0];
+    is_as_told(retried, "`submit`, `cancel`, `retry`");
+    pasted(&place, &retried["next"][0]).ended(1).said("run-1: failure");
+
+    place.write("p.yml", "on: push\njobs: {a: {runs-on: nowhere, steps: [{run: 'true'}]}}");
+    is_as_told(&ask("submit p.yml", 0)[0], "`submit`, `cancel`, `retry`");
+    let mut watch = place.stead(&["watch", "2", "--json", "--coordinator", &farm.endpoint]);
+    let mut watch = watch.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let mut told = std::io::BufReader::new(watch.stderr.take().unwrap());
+    std::io::BufRead::read_line(&mut told, &mut String::new()).unwrap();
+    kill(Pid::from_raw(watch.id().try_into().unwrap()), Signal::SIGINT).unwrap();
+    let left = Said::of(watch.wait_with_output().unwrap()).ended(130).json();
+    assert_eq!([&left["run"], &left["result"]], ["run-2", "unknown"]);
+    pasted(&place, &ask("cancel 2", 0)[0]["next"][0]).ended(1).said("run-2: cancelled");
+
+    let unknown = &ask("runs --project nope", 2)[0];
+    assert_eq!(unknown["error"], "there is no project `nope`");
+    let offered = unknown["hint"].as_str().unwrap().split('`').nth(1).unwrap();
+    pasted(&place, &offered.into()).ended(0).said("default");
+}
+
+#[test]
+fn a_script_is_told_all_that_is_wrong_with_its_pipeline_or_its_words() {
+    let place = Place::empty();
+    place.write("p.yml", "on: push\njobs:\n  a: {runs-on: x, step: []}\n  b: {needs: c}\n");
+    let refused = place.run(&["run", "p.yml", "--json"]).ended(2).json();
+    is_as_told(&refused, "Any verb that fails");
+    let linted = place.run(&["lint", "p.yml", "--json"]).ended(2).json();
+    is_as_told(&linted[1], "`lint`");
+    assert_eq!(refused["diagnostics"], linted);
+    for words in [&["runs", "--limit", "x"][..], &["watch"], &["runs", "--web"], &["runs", "--no"]]
+    {
+        is_as_told(
+            &place.run(&[words, &["--json"]].concat()).ended(2).json(),
+            "Any verb that fails",
+        );
+    }
+}
+
+#[test]
+fn only_the_last_run_of_this_machine_is_offered_to_be_retried() {
+    let place = Place::empty();
+    place.write("p.yml", "on: push\njobs: {a: {runs-on: host, steps: [{run: 'false'}]}}");
+    let run = |words: &[&str]| place.run(&[words, &["--json", "--data-dir", "data"]].concat());
+    for _ in 0..2 {
+        run(&["run", "p.yml"]).ended(1);
+    }
+    let offers =
+        lines(&run(&["runs"])).into_iter().map(|it| it["next"].to_string().contains("retry"));
+    assert_eq!(Vec::from_iter(offers), [true, false]);
+    assert_eq!(run(&["retry", "2"]).ended(1).json()["result"], "failure");
+}
+
+fn lines(said: &Said) -> Vec<Value> {
+    said.out.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+}
+
+/// Runs a command that was offered, as a shell would.
+fn pasted(place: &Place, command: &Value) -> Said {
+    let (stead, mut shell) = (place.stead(&[]), Command::new("sh"));
+    let script = command.as_str().unwrap().replacen("stead", "\"$0\"", 1);
+    shell.args(["-c", &script]).arg(stead.get_program()).current_dir(place.path());
+    for (name, value) in stead.get_envs() {
+        match value {
+            Some(value) => shell.env(name, value),
+            None => shell.env_remove(name),
+        };
+    }
+    Said::of(shell.output().unwrap())
+}
+
+/// The object has the fields of the table below that heading, and no others.
+#[track_caller]
+fn is_as_told(object: &Value, heading: &str) {
+    let (_, below) = PAGE.split_once(&format!("## {heading}\n")).unwrap();
+    let rows = below.split("\n## ").next().unwrap().lines().filter(|it| it.starts_with("| `"));
+    let cells = rows.map(|row| row.split('|').nth(1).unwrap());
+    let told = BTreeSet::from_iter(cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)));
+    assert_eq!(BTreeSet::from_iter(object.as_object().unwrap().keys().map(String::as_str)), told);
+}
