@@ -10,6 +10,7 @@
 //! 4. Its pod is deleted when it is drained and holds no lease, which stays true once it is: so an old
 //!    leader, or a call that comes late or twice, ends no job.
 //! 5. A pod without an agent is deleted if it has no node, or has had one for minutes in vain.
+//! 6. A new template is tried by one pod, beside the old ones where there is room: none goes for it until that works.
 
 mod demand;
 
@@ -257,6 +258,11 @@ impl<'a> Member<'a> {
         !self.goes && matches!(self.known.standing, Unscheduled | Starting | Ready | Away)
     }
 
+    /// Whether it shows that the pool's template brings agents.
+    fn is_proof(&self) -> bool {
+        !self.is_outdated && self.known.standing == Standing::Ready
+    }
+
     /// Whether it has a node, and should have had an agent by now.
     fn is_late(&self, now: Timestamp) -> bool {
         self.known.standing == Standing::Starting && self.stands_ms(now) >= AWAY_MS
@@ -318,8 +324,17 @@ fn size(pool: &Pool, wanted: Wanted, members: &[&mut Member<'_>], tally: &mut Ta
     tally.beyond_max = needed.saturating_sub(pool.max);
     // Idle ones of an older template may be of no use to the jobs that wait.
     let missing = tally.wanted.saturating_sub(serving).max(wanted.new);
+    let (outdated, current) = by_template(members);
+    let missing = missing.max(u32::from(outdated > 0 && current == 0));
     tally.create = missing.min(pool.max.saturating_sub(serving + tally.draining));
     (tally.queued, tally.falls_back) = (wanted.queued, wanted.falls_back);
+}
+
+/// Agents of older templates that serve, and pods of this one that do or are expected to.
+fn by_template(members: &[&mut Member<'_>]) -> (usize, usize) {
+    let serving = || members.iter().filter(|it| it.serves());
+    let outdated = serving().filter(|it| it.is_outdated && it.agent.is_some());
+    (outdated.count(), serving().filter(|it| !it.is_outdated).count())
 }
 
 /// Ends those that are too many, then some of an older template: the emptiest first.
@@ -334,23 +349,36 @@ fn shrink(
     let (mut serving, mut ready) = (tally.ready + tally.starting, tally.ready);
     let held = members.iter().filter(|it| it.known.standing == Standing::Held).count() as u32;
     let mut missing = tally.starting + tally.create + tally.draining - held;
-    let missing_max = ((serving + tally.draining) / REPLACED_ONE_IN).max(1);
+    let is_proven = members.iter().any(|it| it.is_proof());
+    let missing_max = if is_proven { (serving + tally.draining) / REPLACED_ONE_IN } else { 0 };
+    let (outdated, mut current) = by_template(members);
     for member in members.iter_mut().filter(|member| member.serves()) {
         // Its agent may come at this very moment.
         if member.known.standing == Standing::Starting && !member.is_late(now) {
             continue;
         }
-        let is_idle = !member.is_used && now.since_ms(member.known.needed) >= pool.idle_ms;
+        // Another one would be made in its place.
+        let is_trial = !member.is_outdated && outdated > 0 && current == 1;
+        let is_idle =
+            !member.is_used && !is_trial && now.since_ms(member.known.needed) >= pool.idle_ms;
         // No agent goes for a pod that may never have one.
         let there = if member.agent.is_some() { ready } else { serving };
         let is_surplus = there > pool.max || (there > tally.wanted && is_idle);
-        if is_surplus || (member.is_outdated && missing < missing_max) {
+        if is_surplus || (member.is_outdated && missing < missing_max.max(1)) {
             member.end(plan);
             serving -= 1;
+            current -= usize::from(!member.is_outdated);
             ready -= u32::from(member.agent.is_some());
             missing += 1;
         }
     }
+}
+
+/// The pool that would have given a pod this name.
+pub fn pool_of(name: &str) -> Option<&str> {
+    let (pool, suffix) = name.rsplit_once('-')?;
+    (suffix.len() == SUFFIX_DIGITS && suffix.bytes().all(|it| it.is_ascii_hexdigit()))
+        .then_some(pool)
 }
 
 /// Agents that had a pod. Nobody is to wait for them.
@@ -358,11 +386,8 @@ fn without_pods(look: Look<'_>) -> Vec<(AgentId, Incarnation)> {
     let pods: BTreeSet<&String> = look.pods.iter().map(|pod| &pod.name).collect();
     let is_gone = |agent: &&Agent| {
         let name = &agent.definition.name;
-        let suffix = name.strip_prefix(&agent.definition.pool).and_then(|it| it.strip_prefix('-'));
-        let is_minted =
-            |it: &str| it.len() == SUFFIX_DIGITS && it.bytes().all(|it| it.is_ascii_hexdigit());
         !agent.retired
-            && suffix.is_some_and(is_minted)
+            && pool_of(name) == Some(&agent.definition.pool)
             && !pods.contains(name)
             && !look.answering.contains(&(agent.id, agent.incarnation))
             && look.state.leases_of(agent.id).next().is_none()

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use steading_core::pools::pool_of;
 use steading_core::{Explainer, Job, JobStatus, State, Wait};
 use steading_model::limits::ATTEMPTS_KEPT_MAX;
 use steading_model::{AgentId, Conclusion, FailureClass, Incarnation, JobId, RunId};
@@ -28,10 +29,21 @@ impl Waits {
         Self { sessions: Arc::clone(sessions), leadership, pools }
     }
 
-    /// A pool that has pods on their way for jobs that wait. Only the leader knows.
+    /// What pools do for jobs that wait. Only the leader knows. What Kubernetes said is not for all who read a run.
     fn growing(&self) -> Option<String> {
-        let mut pools = self.pools.get()?.pools.into_iter();
-        pools.find(|pool| pool.starting > 0 && pool.queued > 0).map(|pool| pool.name)
+        const ASK: &str = "`stead status` tells an operator why";
+        let v1::Pools { pools, problem } = self.pools.get()?;
+        let of_pool = |pool: &v1::PoolInfo| match (pool.starting, pool.queued) {
+            _ if !pool.refusal.is_empty() || pool.overdue && pool.starting > 0 => {
+                Some((pool.queued == 0, format!("pool `{}` gets no agents, and {ASK}", pool.name)))
+            }
+            (1.., 1..) => Some((false, format!("pool `{}` is starting pods", pool.name))),
+            _ => None,
+        };
+        match problem.is_empty() {
+            true => pools.iter().filter_map(of_pool).min().map(|(_, said)| said),
+            false => Some(format!("the pools are not kept, and {ASK}")),
+        }
     }
 
     /// The connected agents. Only the leader knows them; elsewhere all who are registered
@@ -80,14 +92,17 @@ fn worth_telling(explainer: &mut Explainer<'_>, job: &Job, growing: Option<&str>
     wait.map_or_else(String::new, |wait| sentence(&wait, growing))
 }
 
-/// What is waited for. `growing`: a pool whose pods are on their way, of which the state knows nothing.
+/// What is waited for. `growing`: what pools do, of which the state knows nothing.
 fn sentence(wait: &Wait, growing: Option<&str>) -> String {
-    match (wait, growing) {
-        (Wait::NoAgent, Some(pool)) => {
-            format!("no agent is there yet: pool `{pool}` is starting pods")
+    let Some(growing) = growing else { return wait.to_string() };
+    match wait {
+        // Pods that are gone do not come back.
+        Wait::NotConnected { agents } if agents.iter().all(|it| pool_of(it).is_some()) => {
+            sentence(&Wait::NoAgent, Some(growing))
         }
-        (_, Some(pool)) if wait.is_hopeless() || matches!(wait, Wait::NotConnected { .. }) => {
-            format!("{wait}; pool `{pool}` is starting pods, perhaps for it")
+        Wait::NoAgent => format!("no agent is there yet: {growing}"),
+        _ if wait.is_hopeless() || matches!(wait, Wait::NotConnected { .. }) => {
+            format!("{wait}; meanwhile {growing}")
         }
         _ => wait.to_string(),
     }
@@ -229,14 +244,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_waits_for_an_agent_is_told_that_pods_start() {
-        let gone = Wait::NotConnected { agents: vec!["p-1".to_owned()] };
+    fn who_waits_for_an_agent_is_told_what_pools_do_and_not_of_pods_that_are_gone() {
+        let gone = |name: &str| Wait::NotConnected { agents: vec![name.to_owned()] };
         assert_eq!(sentence(&Wait::NoAgent, None), "no agent is known");
-        let want = "no agent is there yet: pool `p` is starting pods";
-        assert_eq!(sentence(&Wait::NoAgent, Some("p")), want);
-        assert!(
-            sentence(&gone, Some("p")).ends_with("p-1; pool `p` is starting pods, perhaps for it")
-        );
-        assert_eq!(sentence(&Wait::Seal, Some("p")), Wait::Seal.to_string());
+        for wait in [Wait::NoAgent, gone("p-00000000aa")] {
+            assert_eq!(sentence(&wait, Some("p grows")), "no agent is there yet: p grows");
+        }
+        assert!(sentence(&gone("vm-1"), Some("p grows")).ends_with("vm-1; meanwhile p grows"));
+        assert_eq!(sentence(&Wait::Seal, Some("p grows")), Wait::Seal.to_string());
     }
 }

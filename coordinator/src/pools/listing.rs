@@ -126,7 +126,11 @@ fn said(status: &Value) -> String {
     });
     let of_conditions = each("conditions").map(|it| &it["message"]);
     let all = [&status["message"]].into_iter().chain(of_containers).chain(of_conditions);
-    let line = all.filter_map(Value::as_str).find_map(|text| text.trim().lines().next_back());
+    // Below an error may stand its hint, or how the program is used.
+    let line = all.filter_map(Value::as_str).find_map(|text| {
+        let mut lines = text.trim().lines();
+        lines.clone().rfind(|line| line.starts_with("error")).or(lines.next_back())
+    });
     line.unwrap_or_default().chars().take(SAID_CHARS_MAX).collect()
 }
 
@@ -143,7 +147,7 @@ mod tests {
             json!({"containerStatuses": [{"state": {"waiting": {"reason": "ErrImagePull"}}}]});
         let crashed = json!({"containerStatuses": [{
             "state": {"waiting": {"message": "back-off"}},
-            "lastState": {"terminated": {"message": "starting\nerror: join the farm\n"}},
+            "lastState": {"terminated": {"message": "starting\nerror: join the farm\n\nUsage: stead\n"}},
         }]});
         for (node, deleted, status, phase, said) in [
             ("", None, full, Phase::Unscheduled, "0/3 nodes are available"),

@@ -111,6 +111,43 @@ fn the_last_agent_does_not_go_for_a_pod_that_has_none() {
 }
 
 #[test]
+fn the_only_agent_stays_until_a_new_template_has_brought_one() {
+    check(
+        "0s   pool p min=1 max=4 idle=0
+         0s   ready p-1
+         0s   admit R1 a
+         0s   assign job-1 agent-1
+         0s   pool p min=1 max=4 idle=0 revision=bad
+         0s   plan                    -> create p 1
+         0s   refused p
+         1m   plan                    -> create p 1
+         1m   pod p-2 unscheduled
+         1m   plan                    -> nothing
+         1m   pod p-2 scheduled
+         1m   plan                    -> nothing
+         9m   plan                    -> nothing
+         9m   pool p min=1 max=4 idle=0 revision=good
+         9m   plan                    -> create p 1, delete p-2
+         9m   ready p-3
+         9m   plan                    -> drain p-1",
+    );
+}
+
+#[test]
+fn a_pool_that_is_full_risks_one_agent_for_a_new_template_and_then_a_quarter() {
+    check(
+        "0s  pool p min=8 max=8
+         0s  ready p-1 p-2 p-3 p-4 p-5 p-6 p-7 p-8
+         0s  pool p min=8 max=8 revision=2
+         0s  plan                    -> drain p-1
+         0s  plan                    -> delete p-1
+         0s  plan                    -> create p 1
+         0s  ready p-9
+         0s  plan                    -> drain p-2, drain p-3",
+    );
+}
+
+#[test]
 fn of_pools_that_are_alike_the_one_without_special_labels_grows() {
     check(
         "0s  pool gpu on=gpu
