@@ -20,7 +20,7 @@ const REFERENCES_BYTES_MAX: u64 = 1 << 20;
 const ERRORS_BYTES_MAX: u64 = 64 << 10;
 
 /// What git says where another try gives the same, in its own words.
-const SETTLED: [&str; 13] = [
+const SETTLED: [&str; 7] = [
     "not our ref",
     "couldn't find remote ref",
     "dubious ownership",
@@ -28,6 +28,10 @@ const SETTLED: [&str; 13] = [
     "not found",
     "does not exist",
     "does not appear to be a git repository",
+];
+
+/// Likewise until somebody gives another token.
+const REFUSED: [&str; 6] = [
     "authentication failed",
     "could not read username",
     "could not read password",
@@ -197,16 +201,20 @@ async fn git(
     let said = errors;
     let last = said.lines().filter(|line| !line.trim().is_empty()).take(3);
     let message = format!("{}: {}", what(), last.collect::<Vec<_>>().join("; "));
-    Err(match is_settled(&message) {
+    Err(match is_settled(&message) || says(&message, &REFUSED) {
         true => GitError::Settled(message),
         false => GitError::Passing(message),
     })
 }
 
-/// Whether another try gives the same, by what git said.
+/// Whether another try gives the same, with whatever token, by what git said.
 pub(crate) fn is_settled(said: &str) -> bool {
+    says(said, &SETTLED)
+}
+
+fn says(said: &str, any: &[&str]) -> bool {
     let lower = said.to_ascii_lowercase();
-    SETTLED.iter().any(|words| lower.contains(words))
+    any.iter().any(|words| lower.contains(words))
 }
 
 /// Git and the programs that it starts, which end with this.

@@ -1,6 +1,6 @@
 //! `stead project check`: what stands between a push and its check.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -56,6 +56,10 @@ impl Events {
                 Ok(findings) => all.0.extend(findings.0),
                 Err(error) => all.missing(format!("the forge does not show {name}: {error:#}")),
             }
+            let row = state.repository(name).map(|it| &it.definition);
+            if row.and_then(|it| self.secrets(&state, it)).is_some_and(|it| !it.token.is_empty()) {
+                all.well(format!("{name} has a token of its own, in place of the forge's"));
+            }
             self.problems(name)
                 .into_iter()
                 .for_each(|problem| all.missing(format!("{name}: {problem}")));
@@ -101,15 +105,17 @@ impl Events {
             all.well(format!("forge `{}` shows {name} to the token", link.row.forge));
         }
         if !found.name.eq_ignore_ascii_case(name) {
-            all.missing(format!(
-                "{name} is called {} now: take it from the project, and add it again",
-                found.name
-            ));
+            all.well(format!("{name} is called {} now, and goes on working", found.name));
         }
         if !trusts(project, &found.default_ref) {
+            // The option replaces the list.
+            let stay = project.trusted_refs.iter().map(|it| format!(" --trusted-ref '{it}'"));
             all.missing(format!(
-                "{0} is not trusted: `stead project set {1} --trusted-ref {0}`",
-                found.default_ref, project.name
+                "{0} is not trusted, so its runs get no secrets for trusted ones: `stead project set {1} --trusted-ref '{0}'{2}`, \
+                 without those that are no more",
+                found.default_ref,
+                project.name,
+                String::from_iter(stay)
             ));
         }
         if link.api.forge != Forge::GitHub && found.shown["has_actions"] == true {
@@ -124,7 +130,15 @@ impl Events {
                 link.api.forge
             ));
         }
-        self.hook(state, project, (&link, &found), &mut all).await;
+        let (refs, pulls) = tokio::join!(link.api.refs(&found), link.api.pulls(&found));
+        for (what, error) in
+            [("branches", refs.as_ref().err()), ("pull requests", pulls.as_ref().err())]
+        {
+            if let Some(error) = error {
+                all.missing(format!("the {what} of {name} cannot be read: {error}"));
+            }
+        }
+        self.hook(state, project, (&link, &found, &refs.unwrap_or_default()), &mut all).await;
         Ok(all)
     }
 
@@ -132,7 +146,7 @@ impl Events {
         &self,
         state: &State,
         project: &Project,
-        (link, found): (&Link, &Found),
+        (link, found, refs): (&Link, &Found, &BTreeMap<String, String>),
         all: &mut Findings,
     ) {
         let (name, period) = (&link.name, duration_text(link.row.poll_ms));
@@ -146,7 +160,6 @@ impl Events {
         );
         let mut pushes = state.events_of(project.id).rev().map(|(_, it)| &it.definition);
         let last = pushes.find(|it| it.repository == *name && !it.moved.head.is_empty());
-        let refs = link.api.refs(found).await.unwrap_or_default();
         let now = self.replica.view();
         let is_behind = refs.iter().any(|(head, commit)| now.head(name, head) != commit);
         match link.api.hooks(found, &url).await {
@@ -217,7 +230,7 @@ impl Events {
 fn workflows(state: &State, project: &Project, name: &str, all: &mut Findings) {
     if state.repository(name).is_some_and(|it| it.listed == 0) {
         return all.missing(format!(
-            "the default branch of {name} was not read yet: `stead events --project {}` says why",
+            "the default branch of {name} was not read yet: `stead events --project {}` says why, or else say `project add` again",
             project.name
         ));
     }

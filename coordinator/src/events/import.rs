@@ -30,7 +30,7 @@ const PIPELINE: &str = "on: push\njobs: {import: {runs-on: self-hosted, steps: [
 
 const IMPORT_MS_MAX: u64 = 15 * 60_000;
 
-/// How often it is tried where the forge's API answers and git does not get through. The pause before each
+/// How often it is tried where the forge answers the leader, and an agent's git does not get through. The pause before each
 /// is a second times the square of its number.
 const IMPORTS_MAX: u32 = 6;
 
@@ -128,6 +128,10 @@ impl Events {
     ) -> anyhow::Result<Option<EventEnd>> {
         // Now: a name that was given up may be anybody's.
         let found = self.find(link, Duration::ZERO).await?;
+        if after.is_some() {
+            // While the forge's git is away or refuses the token, the event waits as it does for the API, and uses up no try.
+            link.api.refs(&found).await.context("its commit cannot be fetched")?;
+        }
         let mut wanted = wanted(event, payload, &found);
         if event.commit.is_empty() {
             // By its very name: asked for `refs/tags/v1`, git also takes a branch that is called so.

@@ -45,6 +45,19 @@ impl Events {
         let found = api.repository(&format!("repos/{name}")).await;
         let found = found
             .with_context(|| format!("forge `{forge}` does not show `{name}` to the token"))?;
+        let mut others = state.repositories_of(project.id).filter(|(other, _)| *other != name);
+        if let Some((other, _)) =
+            others.find(|(_, it)| (&it.definition.forge, it.definition.id) == (&forge, found.id))
+        {
+            bail!(
+                "the project has it as `{other}`, and it goes on working under that name: see runbooks/checks.md"
+            );
+        }
+        // What the first poll asks. Where that failed, the repository would be there without its hook.
+        api.refs(&found).await.context("its branches cannot be listed, and nothing was changed")?;
+        api.pulls(&found)
+            .await
+            .context("its pull requests cannot be listed, and nothing was changed")?;
         if secrets.hook.is_empty() || known.is_some_and(|it| it.id != found.id) {
             secrets.hook = hex::encode(steading_base::random_bytes::<32>()?);
         }
@@ -79,7 +92,7 @@ impl Events {
                 .await?;
         }
         if self.replica.view().repository(&name).is_some_and(|it| !it.is_known) {
-            self.poll(&name).await.context("its branches cannot be listed")?;
+            self.poll(&name).await.context("it is added in part: say this again")?;
         }
         let hook_url = self.hook_url(project).filter(|_| !without_hook).unwrap_or_default();
         let mut answer = v1::AddRepositoryResponse {
@@ -89,7 +102,9 @@ impl Events {
         if !hook_url.is_empty()
             && let Err(error) = api.set_hook(&found, &hook_url, &secrets.hook).await
         {
-            (answer.hook_problem, answer.hook_secret) = (error.to_string(), secrets.hook);
+            // Nobody is to make by hand what the next try will.
+            let secret = if error.is_passing() { String::new() } else { secrets.hook };
+            (answer.hook_problem, answer.hook_secret) = (error.to_string(), secret);
         }
         let (poll_ms, last) = set(!hook_url.is_empty() && answer.hook_problem.is_empty());
         self.replica.propose(last).await?;

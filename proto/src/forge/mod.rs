@@ -11,6 +11,10 @@ pub use reqwest::{Method, RequestBuilder, Url};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+/// How long a limit is waited out whose end is not told, seconds: the least that GitHub asks for, in "Rate limits for the
+/// REST API".
+const LIMITED_S: u64 = 60;
+
 /// Longest that a call may take unless it says otherwise, and that its connection may.
 const CALL_MAX: Duration = Duration::from_secs(20);
 const CONNECT_MAX: Duration = Duration::from_secs(10);
@@ -95,6 +99,9 @@ impl Answer {
         }
         let Self { call, status, body, rest, .. } = self;
         let said = reason(body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body));
+        // GitHub's secondary limits may have no header, and the status of a right that is lacking.
+        let is_limited = matches!(status, 403 | 429) && said.to_lowercase().contains("rate limit");
+        let rest = rest.or(is_limited.then_some(Duration::from_secs(LIMITED_S)));
         Err(ForgeError::Refused { call, status, said, rest })
     }
 }
@@ -135,7 +142,7 @@ pub async fn send(request: RequestBuilder) -> Result<Answer, ForgeError> {
     let away = |error| ForgeError::Away(format!("{origin}: {}", why(error)));
     let mut response = client.execute(request).await.map_err(away)?;
     let number = |name| response.headers().get(name)?.to_str().ok()?.parse::<u64>().ok();
-    let spent = number("x-ratelimit-remaining").filter(|left| *left == 0).map(|_| 60);
+    let spent = number("x-ratelimit-remaining").filter(|left| *left == 0).map(|_| LIMITED_S);
     let rest = number("retry-after").or(spent).map(Duration::from_secs);
     let (status, mut body) = (response.status().as_u16(), Vec::new());
     while let Some(bytes) = response.chunk().await.map_err(away)? {
@@ -177,4 +184,26 @@ fn reason(body: &[u8]) -> String {
         false => said.join(": "),
     };
     said.chars().map(|c| if c.is_control() { ' ' } else { c }).take(REASON_CHARS_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_limit_that_only_its_words_tell_is_waited_out_and_a_lacking_right_is_none() {
+        for (message, want) in
+            [("You have exceeded a secondary rate limit", true), ("Resource not accessible", false)]
+        {
+            let body = format!(r#"{{"message": "{message}"}}"#).into_bytes();
+            let answer = Answer {
+                call: String::new(),
+                status: 403,
+                body,
+                headers: <_>::default(),
+                rest: None,
+            };
+            assert_eq!(answer.good().unwrap_err().is_passing(), want, "{message}");
+        }
+    }
 }

@@ -139,7 +139,7 @@ fn a_forks_pull_request_waits_for_approval_and_merges_once_one_required_check_is
     site.until("the merge to be refused", || merge().unwrap_err().contains("status checks"));
     assert!(
         site.runs().is_empty()
-            && site.say("events --project web").contains("`stead approve 2 --project web`")
+            && site.say("events --project web").contains("`stead approve 2 --project web --co")
     );
 
     site.say("approve 2 --project web");

@@ -279,6 +279,34 @@ fn a_forge_that_falters_is_asked_again_when_it_says_and_a_retry_is_told_anew() {
 }
 
 #[test]
+fn while_git_is_away_or_refuses_the_token_a_push_waits_and_nothing_is_added_by_halves() {
+    let site = Site::start(1);
+    let hub = Hub::start(&site, &[("ci.yml", &workflow("push", "true"))], "");
+    for status in [502, 403] {
+        hub.state.lock().git_says = Some(status);
+        let (code, said) = site.attempt("project check web");
+        assert!(code == 3 && said.contains("the branches of acme/web cannot be read"), "{said}");
+        let commit = hub.push("main", "Meanwhile", &[]);
+        site.until("status to tell", || site.attempt("status").1.contains("cannot be fetched"));
+        hub.state.lock().git_says = None;
+        hub.status(&site, &commit, "ci.yml", "success");
+        assert!(hub.statuses(&commit, "").iter().all(|it| it["state"] != "failure"));
+    }
+
+    site.say(
+        "project set web --repository= --trusted-ref refs/heads/old --trusted-ref refs/tags/v*",
+    );
+    hub.state.lock().git_says = Some(502);
+    let (_, said) = site.attempt("project add web --repository hub:acme/web");
+    assert!(said.contains("nothing was changed"), "{said}");
+    assert!(!site.say("forge list").contains("acme/web"));
+    hub.state.lock().git_says = None;
+    let said = site.say("project add web --repository hub:acme/web");
+    let all = "'refs/heads/main' --trusted-ref 'refs/heads/old' --trusted-ref 'refs/tags/v*'";
+    assert!(said.contains(all), "{said}");
+}
+
+#[test]
 fn no_check_is_green_by_another_pull_request_or_an_earlier_base_and_a_project_can_begin_anew() {
     let site = Site::start(1);
     let only_a = workflow("{pull_request: {paths: ['a/**']}}", "false");

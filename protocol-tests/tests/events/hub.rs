@@ -46,6 +46,8 @@ pub(super) struct State {
     pub(super) asked: Vec<std::time::Instant>,
     /// So many fetches by git fail.
     pub(super) git_fails: u32,
+    /// All that speaks git is answered with this status.
+    pub(super) git_says: Option<u16>,
 }
 
 impl Hub {
@@ -237,6 +239,9 @@ impl Hub {
 
     /// Version 2 of git's protocol, over HTTP.
     fn upload_pack(&self, call: &Request<Bytes>) -> Response<Bytes> {
+        if let Some(status) = self.state.lock().git_says {
+            return answer(status, "text/plain", "");
+        }
         let is_first = call.method() == "GET";
         if is_first
             && let mut state = self.state.lock()

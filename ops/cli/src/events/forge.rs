@@ -106,7 +106,12 @@ pub async fn connect(
         without_hook: how.no_hook,
     };
     let added = farm.ask("add the repository", &request, EventsClient::add_repository).await?;
-    if !added.hook_problem.is_empty() {
+    if !added.hook_problem.is_empty() && added.hook_secret.is_empty() {
+        eprintln!(
+            "warning: the hook was not made: {}\n  hint: say this again later; until then the repository is polled",
+            clean(&added.hook_problem)
+        );
+    } else if !added.hook_problem.is_empty() {
         eprintln!(
             "warning: the hook was not made: {}\n  hint: give the token that right and say this again, or make it by hand for pushes, \
              pull requests and releases:\n  address {}\n  secret  {}",
