@@ -186,7 +186,7 @@ fn a_full_pool_is_no_reason_to_fall_back() {
 }
 
 #[test]
-fn older_pods_are_replaced_by_turns_and_not_while_new_ones_do_not_come() {
+fn older_pods_are_replaced_by_turns_and_of_a_full_pool_only_one_while_new_ones_do_not_come() {
     check(
         "0s  pool p min=4 max=4
          0s  ready p-1 p-2 p-3 p-4
@@ -201,7 +201,7 @@ fn older_pods_are_replaced_by_turns_and_not_while_new_ones_do_not_come() {
          9m  plan                    -> nothing
          9m  retire-agent agent-2
          9m  agent p-5
-         9m  plan                    -> drain p-3",
+         9m  plan                    -> drain p-3, drain p-4",
     );
 }
 

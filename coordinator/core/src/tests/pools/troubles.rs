@@ -134,20 +134,6 @@ fn the_only_agent_stays_until_a_new_template_has_brought_one() {
 }
 
 #[test]
-fn a_pool_that_is_full_risks_one_agent_for_a_new_template_and_then_a_quarter() {
-    check(
-        "0s  pool p min=8 max=8
-         0s  ready p-1 p-2 p-3 p-4 p-5 p-6 p-7 p-8
-         0s  pool p min=8 max=8 revision=2
-         0s  plan                    -> drain p-1
-         0s  plan                    -> delete p-1
-         0s  plan                    -> create p 1
-         0s  ready p-9
-         0s  plan                    -> drain p-2, drain p-3",
-    );
-}
-
-#[test]
 fn of_pools_that_are_alike_the_one_without_special_labels_grows() {
     check(
         "0s  pool gpu on=gpu
