@@ -10,7 +10,7 @@
 //! 4. Its pod is deleted when it is drained and holds no lease, which stays true once it is: so an old
 //!    leader, or a call that comes late or twice, ends no job.
 //! 5. A pod without an agent is deleted if it has no node, or has had one for minutes in vain.
-//! 6. A new template is tried by one pod, beside the old ones where there is room: none goes for it until that works.
+//! 6. A new template is tried by one pod, beside the old ones. Until that works one of them goes at most, for want of room.
 
 mod demand;
 
@@ -170,7 +170,7 @@ pub fn plan(look: Look<'_>, memory: &mut Memory) -> Plan {
             let none = Pool::default();
             let pool = look.pools.iter().find(|pool| pool.name == *name).unwrap_or(&none);
             size(pool, wanted.remove(name.as_str()).unwrap_or_default(), &own, &mut tally);
-            shrink(pool, &mut own, &tally, look.now, &mut plan);
+            shrink(look, pool, &mut own, &tally, &mut plan);
         }
         plan.tallies.insert(name.clone(), tally);
     }
@@ -337,21 +337,36 @@ fn by_template(members: &[&mut Member<'_>]) -> (usize, usize) {
     (outdated.count(), serving().filter(|it| !it.is_outdated).count())
 }
 
+/// Whether the pod that tries the template has had no room for long, be it for a quota or for want of nodes.
+fn is_crowded_out(look: Look<'_>, pool: &Pool, members: &[&mut Member<'_>]) -> bool {
+    let waits =
+        members.iter().filter(|it| it.known.standing == Standing::Unscheduled && it.serves());
+    let mut tried = waits.map(|it| it.known.since).chain(look.refused.get(&pool.name).copied());
+    tried.any(|since| look.now.since_ms(since) >= pool.fallback_ms)
+}
+
 /// Ends those that are too many, then some of an older template: the emptiest first.
 fn shrink(
+    look: Look<'_>,
     pool: &Pool,
     members: &mut [&mut Member<'_>],
     tally: &Tally,
-    now: Timestamp,
     plan: &mut Plan,
 ) {
     members.sort_by_key(|it| (it.leases, it.is_used, it.agent.is_some(), !it.is_outdated));
-    let (mut serving, mut ready) = (tally.ready + tally.starting, tally.ready);
+    let (now, mut serving, mut ready) = (look.now, tally.ready + tally.starting, tally.ready);
     let held = members.iter().filter(|it| it.known.standing == Standing::Held).count() as u32;
     let mut missing = tally.starting + tally.create + tally.draining - held;
-    let is_proven = members.iter().any(|it| it.is_proof());
-    let missing_max = if is_proven { (serving + tally.draining) / REPLACED_ONE_IN } else { 0 };
+    let mut missing_max = ((serving + tally.draining) / REPLACED_ONE_IN).max(1);
     let (outdated, mut current) = by_template(members);
+    if outdated > 0 && !members.iter().any(|it| it.is_proof()) {
+        // One that joined and fell silent stands for no other.
+        let is_silent = |it: &Member<'_>| it.serves() && !it.is_outdated && it.agent.is_some();
+        let silent = members.iter().filter(|it| is_silent(it)).count() as u32;
+        (ready, missing) = (ready - silent, missing + silent);
+        let has_one_to_spare = ready > 1 && ready >= tally.wanted;
+        missing_max = 1 + u32::from(has_one_to_spare && is_crowded_out(look, pool, members));
+    }
     for member in members.iter_mut().filter(|member| member.serves()) {
         // Its agent may come at this very moment.
         if member.known.standing == Standing::Starting && !member.is_late(now) {
@@ -364,11 +379,11 @@ fn shrink(
         // No agent goes for a pod that may never have one.
         let there = if member.agent.is_some() { ready } else { serving };
         let is_surplus = there > pool.max || (there > tally.wanted && is_idle);
-        if is_surplus || (member.is_outdated && missing < missing_max.max(1)) {
+        if is_surplus || (member.is_outdated && missing < missing_max) {
             member.end(plan);
             serving -= 1;
             current -= usize::from(!member.is_outdated);
-            ready -= u32::from(member.agent.is_some());
+            ready = ready.saturating_sub(u32::from(member.agent.is_some()));
             missing += 1;
         }
     }

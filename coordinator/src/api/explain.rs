@@ -33,12 +33,18 @@ impl Waits {
     fn growing(&self) -> Option<String> {
         const ASK: &str = "`stead status` tells an operator why";
         let v1::Pools { pools, problem } = self.pools.get()?;
-        let of_pool = |pool: &v1::PoolInfo| match (pool.starting, pool.queued) {
-            _ if !pool.refusal.is_empty() || pool.overdue && pool.starting > 0 => {
-                Some((pool.queued == 0, format!("pool `{}` gets no agents, and {ASK}", pool.name)))
+        let of_pool = |pool: &v1::PoolInfo| {
+            // Of a template that cannot be used nobody knows which jobs it is for.
+            let (name, is_unusable) = (&pool.name, pool.max == 0 && !pool.refusal.is_empty());
+            match (pool.queued > 0, pool.starting > 0) {
+                (true, true) if !pool.overdue => {
+                    Some((0, format!("pool `{name}` is starting pods")))
+                }
+                (true, starts) if starts || !pool.refusal.is_empty() => {
+                    Some((1, format!("pool `{name}` gets no agents, and {ASK}")))
+                }
+                _ => is_unusable.then(|| (2, format!("pool `{name}` cannot be used, and {ASK}"))),
             }
-            (1.., 1..) => Some((false, format!("pool `{}` is starting pods", pool.name))),
-            _ => None,
         };
         match problem.is_empty() {
             true => pools.iter().filter_map(of_pool).min().map(|(_, said)| said),

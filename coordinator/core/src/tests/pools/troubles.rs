@@ -134,6 +134,39 @@ fn the_only_agent_stays_until_a_new_template_has_brought_one() {
 }
 
 #[test]
+fn an_agent_of_a_new_template_that_joins_and_falls_silent_replaces_none() {
+    check(
+        "0s   pool p min=1 max=4 idle=0
+         0s   ready p-1
+         0s   pool p min=1 max=4 idle=0 revision=2
+         0s   ready p-2
+         0s   away p-2
+         0s   plan                    -> nothing
+         120s plan                    -> create p 1, drain p-2",
+    );
+}
+
+#[test]
+fn where_there_is_no_room_beside_them_one_agent_makes_way_for_a_new_template() {
+    for (trial, waits) in [("pod p-4 unscheduled", "nothing"), ("refused p", "create p 1")] {
+        let then = |done: &str| format!("{waits}, {done}").replace("nothing, ", "");
+        check(&format!(
+            "0s   pool p min=3 max=9
+             0s   ready p-1 p-2 p-3
+             0s   pool p min=3 max=9 revision=2
+             0s   {trial}
+             0s   plan                    -> {waits}
+             119s plan                    -> {waits}
+             120s plan                    -> {}
+             120s plan                    -> {}
+             9m   plan                    -> {waits}",
+            then("drain p-1"),
+            then("delete p-1"),
+        ));
+    }
+}
+
+#[test]
 fn of_pools_that_are_alike_the_one_without_special_labels_grows() {
     check(
         "0s  pool gpu on=gpu
