@@ -109,13 +109,14 @@ impl Events {
         }
         if !trusts(project, &found.default_ref) {
             // The option replaces the list.
-            let stay = project.trusted_refs.iter().map(|it| format!(" --trusted-ref '{it}'"));
+            let refs = [&found.default_ref].into_iter().chain(&project.trusted_refs);
+            let refs = refs.map(|it| format!(" --trusted-ref '{}'", it.replace('\'', r"'\''")));
             all.missing(format!(
-                "{0} is not trusted, so its runs get no secrets for trusted ones: `stead project set {1} --trusted-ref '{0}'{2}`, \
+                "{0} is not trusted, so its runs get no secrets for trusted ones: `stead project set {1}{2}`, \
                  without those that are no more",
                 found.default_ref,
                 project.name,
-                String::from_iter(stay)
+                String::from_iter(refs)
             ));
         }
         if link.api.forge != Forge::GitHub && found.shown["has_actions"] == true {

@@ -42,7 +42,15 @@ impl Events {
         let mut secrets = known.and_then(|known| self.secrets(&state, known)).unwrap_or_default();
         secrets.token = token.unwrap_or(secrets.token).trim().to_owned();
         let api = self.api(&state, &forge, secrets.token.clone())?;
-        let found = api.repository(&format!("repos/{name}")).await;
+        // By its number: it may have been renamed, and its name be anybody's.
+        let mut found = api
+            .repository(
+                &known.map_or(format!("repos/{name}"), |it| format!("repositories/{}", it.id)),
+            )
+            .await;
+        if known.is_some() && found.as_ref().is_err_and(|it| it.status() == Some(404)) {
+            found = api.repository(&format!("repos/{name}")).await;
+        }
         let found = found
             .with_context(|| format!("forge `{forge}` does not show `{name}` to the token"))?;
         let mut others = state.repositories_of(project.id).filter(|(other, _)| *other != name);
@@ -50,7 +58,7 @@ impl Events {
             others.find(|(_, it)| (&it.definition.forge, it.definition.id) == (&forge, found.id))
         {
             bail!(
-                "the project has it as `{other}`, and it goes on working under that name: see runbooks/checks.md"
+                "the project has it as `{other}`, and it goes on working: say that name, or see runbooks/checks.md"
             );
         }
         // What the first poll asks. Where that failed, the repository would be there without its hook.

@@ -205,7 +205,8 @@ fn without_hooks_polls_find_pushes_and_pull_requests_and_people_and_the_clock_st
         log.contains("Found\n") && log.contains("acme/shop") && !log.contains("token-that-clones"),
         "{log}"
     );
-    assert!(site.attempt("project check web").1.contains("acme/web is called acme/shop now"));
+    let said = site.say("project add web --repository hub:acme/web --no-hook");
+    assert!(said.contains("acme/web is called acme/shop now"), "{said}");
 
     let asks = hub.pull(1, 5, "A stranger's", &[])["pull_request"]["head"]["sha"]
         .as_str()
