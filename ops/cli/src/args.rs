@@ -374,8 +374,9 @@ pub struct Logs {
 
 #[derive(Args, Debug)]
 pub struct Summary {
-    /// run-7, or 7
-    pub run: String,
+    /// run-7, or 7; by default the newest
+    #[arg(required_if_eq("web", "true"))]
+    pub run: Option<String>,
     /// The job's name, its key in the pipeline, or job-9; by default all jobs
     pub job: Option<String>,
     #[command(flatten)]

@@ -80,16 +80,17 @@ impl Failure {
     /// What `--json` prints of it.
     pub fn as_json(&self, code: u8) -> Value {
         let all = if let Self::Pipeline(all) = self { &all[..] } else { &[] };
-        as_json(&self.to_string(), all, code)
+        let text = self.to_string();
+        // What a pipeline says is quoted, not offered.
+        as_json(&if all.is_empty() { offered::within(&text) } else { text }, all, code)
     }
 }
 
 /// What `--json` prints where there is no answer. `text`: as people read it.
 pub fn as_json(text: &str, of_pipeline: &[Diagnostic], code: u8) -> Value {
-    let text = offered::within(text);
     let (error, hint) = text.split_once("\n  hint: ").unzip();
     let all = Value::from_iter(of_pipeline.iter().map(diagnostics::as_json));
-    json!({ "error": error.unwrap_or(&text), "hint": hint, "diagnostics": all, "exit_code": code })
+    json!({ "error": error.unwrap_or(text), "hint": hint, "diagnostics": all, "exit_code": code })
 }
 
 fn is_breakdown(cause: &(dyn std::error::Error + 'static)) -> bool {

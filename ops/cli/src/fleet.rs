@@ -188,6 +188,7 @@ fn as_table(agents: &[v1::AgentInfo]) -> String {
         "LABELS",
         "REGISTERED (UTC)",
     ])];
+    let usual = steading_pipeline::job::host_labels("x64", ["arm64"]);
     for agent in agents {
         // All have the others, or have them for the farm itself.
         let labels = agent.labels.iter().map(String::as_str);
@@ -195,6 +196,9 @@ fn as_table(agents: &[v1::AgentInfo]) -> String {
             let plain = steading_model::plain_label(it);
             plain != "self-hosted" && !plain.starts_with("steading.")
         });
+        // A narrow screen cuts the end off.
+        let (usual, own): (Vec<_>, Vec<_>) =
+            labels.partition(|label| usual.iter().any(|it| it == label));
         rows.push(row([
             &agent.name,
             word(agent.state()),
@@ -202,7 +206,7 @@ fn as_table(agents: &[v1::AgentInfo]) -> String {
             &format!("{}/{}", agent.slots_used, agent.slots),
             &agent.pool,
             kind(agent),
-            &labels.collect::<Vec<_>>().join(","),
+            &[own, usual].concat().join(","),
             &date(agent.registered_ms),
         ]));
     }
@@ -247,7 +251,9 @@ mod tests {
             name: "a1".to_owned(),
             pool: "p".to_owned(),
             spot: true,
-            labels: ["self-hosted", "linux", "x64", "steading.parts"].map(str::to_owned).into(),
+            labels: ["self-hosted", "linux", "x64", "gpu", "steading.parts"]
+                .map(str::to_owned)
+                .into(),
             slots: 4,
             slots_used: 1,
             state: State::Draining.into(),
@@ -257,8 +263,8 @@ mod tests {
         };
         assert_eq!(
             as_table(std::slice::from_ref(&agent)),
-            "AGENT  STATE     CONNECTED  USED  POOL  KIND  LABELS     REGISTERED (UTC)\n\
-             a1     draining  yes        1/4   p     spot  linux,x64  2000-02-29 00:00:00\n"
+            "AGENT  STATE     CONNECTED  USED  POOL  KIND  LABELS         REGISTERED (UTC)\n\
+             a1     draining  yes        1/4   p     spot  gpu,linux,x64  2000-02-29 00:00:00\n"
         );
         let full = v1::AgentInfo { declines: "its disk is full".to_owned(), ..agent.clone() };
         let told = "`a1` takes no jobs: its disk is full\n";

@@ -185,7 +185,7 @@ fn in_runtime(verb: Verb, edition: Edition) -> Result<Ended, Failure> {
                 Box::pin(events::show_run(&coordinated, &run, None)).await
             }
             Verb::Logs(args::Logs { web: true, run: Some(run), job, coordinated, .. })
-            | Verb::Summary(args::Summary { web: true, run, job, coordinated })
+            | Verb::Summary(args::Summary { web: true, run: Some(run), job, coordinated })
             | Verb::Explain(args::Explain {
                 web: true, run: Some(run), job, coordinated, ..
             }) => Box::pin(events::show_run(&coordinated, &run, job)).await,

@@ -58,7 +58,11 @@ pub fn run(args: &args::Lint) -> Result<Ended, Failure> {
                     out::line(format_args!("error: {message}"))?;
                 }
                 let file = file.display().to_string();
-                let (line, column, hint, warning) = (0, 0, None, false);
+                let (message, hint) = match message.split_once("\n  hint: ") {
+                    Some((message, hint)) => (message.to_owned(), Some(hint.to_owned())),
+                    None => (message, None),
+                };
+                let (line, column, warning) = (0, 0, false);
                 all.push(Diagnostic { file, line, column, message, hint, warning });
             }
         }

@@ -13,6 +13,9 @@ use crate::text::quoted;
 /// Options that say where. Of each group a command has one.
 const PLACES: [&[&str]; 2] = [&["context", "coordinator", "data-dir"], &["project"]];
 
+/// What tells that a command is for somebody else to run.
+const OTHERS: [&str; 2] = ["an admin", "who manages"];
+
 static GIVEN: OnceLock<Given> = OnceLock::new();
 
 struct Given {
@@ -68,7 +71,10 @@ impl Given {
     /// `around`: where that speaks of such an option, it knows better.
     fn command(&self, command: &str, around: &str) -> String {
         let mut whole = command.to_owned();
-        let words = command.strip_prefix("stead ").filter(|it| !it.ends_with("--help"));
+        let words = command
+            .strip_prefix("stead ")
+            .filter(|it| !it.ends_with("--help") && !it.starts_with("login"));
+        let words = words.filter(|_| !OTHERS.iter().any(|who| around.contains(who)));
         let Some(words) = words.filter(|_| !self.options.is_empty()) else { return whole };
         let mut all = (self.verbs)();
         all.build();
@@ -128,6 +134,8 @@ mod tests {
             "the state of `stead run`",
             "`stead release --help`",
             "`stead cancel` there, with `--coordinator unix:DIR`",
+            "let an admin say `stead cancel`",
+            "`stead login` again",
             "half of a `stead cancel",
         ] {
             assert_eq!(given.within(stays), stays);
@@ -142,6 +150,7 @@ mod tests {
             (arg!(--context <FILE>).global(true), arg!(--project <NAME>).global(true));
         Command::new("stead")
             .subcommand(Command::new("run").arg(&project))
+            .subcommand(Command::new("login").arg(&farm))
             .subcommand(Command::new("cancel").arg(&farm))
             .subcommand(
                 Command::new("release").args([farm, project]).subcommand(Command::new("list")),

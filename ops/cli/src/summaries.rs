@@ -13,11 +13,11 @@ use crate::text::{clean, clean_lines};
 ///
 /// [`Failure`] where there is no such run or job, or the farm does not answer.
 pub async fn run(args: args::Summary) -> Result<Ended, Failure> {
-    let id = run_id(&args.run)?;
+    let id = args.run.as_deref().map(run_id).transpose()?;
     let reach = Reach::new(&args.coordinated).await?;
     reach
         .ask_and_stop(async |reach| {
-            let run = reach.run(id).await?;
+            let run = reach.run(crate::runs::or_newest(reach, id).await?).await?;
             let mut found = Vec::new();
             for job in jobs(&run, args.job.as_deref())? {
                 let summary = reach.sure_result(&run, job).await?.unwrap_or_default().summary;

@@ -77,7 +77,7 @@ async fn create(mut args: args::TokenCreate) -> Result<Ended, Failure> {
     }
     if args.json {
         let id = made.token.parse().ok().map(|token: JoinToken| token.id);
-        let mut object = serde_json::json!({ "token": made.token, "id": id, "expires_ms": made.expires_ms, "next": [line] });
+        let mut object = serde_json::json!({ "token": made.token, "id": id, "expires_ms": made.expires_ms, "join": line.replace(&made.token, "TOKEN") });
         if args.for_cache.is_some() {
             object["lines"] = door::lines_for(&made.token).into();
         }

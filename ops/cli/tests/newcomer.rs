@@ -251,3 +251,15 @@ fn commands_that_are_offered_mean_this_run_though_a_farm_is_named() {
     run(&Vec::from_iter(next.trim_matches('"').split(' ').skip(1))).ended(0).said("said-here");
     place.run(&["artifacts", "get", "1", "--dir", "out"]).ended(0).said("run-1 has no artifacts");
 }
+
+#[test]
+fn why_the_farm_could_not_run_a_step_is_said_once() {
+    let place = Place::empty();
+    for job in ["container: alpine, steps: [{run: 'true'}]", "steps: [{uses: 'docker://alpine:3'}]"]
+    {
+        place.write("p.yml", format!("on: push\njobs: {{a: {{runs-on: ubuntu-latest, {job}}}}}"));
+        let run = place.stead(&["run", "p.yml"]).env("DOCKER_HOST", "unix:///nowhere").output();
+        let said = Said::of(run.unwrap()).ended(1);
+        assert_eq!(said.out.matches("wants a container").count(), 1, "{said}");
+    }
+}

@@ -71,9 +71,15 @@ impl EnrollError {
 pub fn expired(role: Role, id: &str) -> Status {
     let is_person = matches!(role, Role::Client | Role::Admin);
     let verb = if is_person { "`stead login`" } else { "join" };
+    let alone = match role {
+        Role::Admin => {
+            "; who says `--coordinator unix:DIR/admin.sock` on a coordinator's machine is an admin"
+        }
+        Role::Client | Role::Agent | Role::Coordinator => "",
+    };
     let mut status = Status::unauthenticated(format!(
         "the certificate of `{role}/{id}` has expired: let an admin make a token \
-         (`stead token create --role {role} --name {id}`), and {verb} with it"
+         (`stead token create --role {role} --name {id}`), and {verb} with it{alone}"
     ));
     status.metadata_mut().insert(EXPIRED, MetadataValue::from_static("1"));
     status

@@ -12,9 +12,9 @@ use super::args::{Connection, Forge, ForgeVerb};
 use super::{events, wait};
 use crate::connect::FIRST_ANSWER_MAX;
 use crate::exit::{Ended, Failure};
-use crate::out;
 use crate::reach::Reach;
 use crate::text::{clean, row, table_sparing};
+use crate::{offered, out};
 
 /// Adds, lists or removes forges.
 pub async fn forge(Forge { verb, coordinated, json }: Forge) -> Result<Ended, Failure> {
@@ -138,7 +138,10 @@ pub async fn check(farm: &Reach, project: &str, json: bool) -> Result<bool, Fail
     let findings =
         farm.ask("check the project", &request, EventsClient::check_project).await?.findings;
     let texts = |missing| {
-        findings.iter().filter(move |it| it.is_missing == missing).map(|it| it.text.as_str())
+        findings
+            .iter()
+            .filter(move |it| it.is_missing == missing)
+            .map(|it| offered::within(&it.text))
     };
     let is_well = texts(true).next().is_none();
     if json {
@@ -147,8 +150,8 @@ pub async fn check(farm: &Reach, project: &str, json: bool) -> Result<bool, Fail
         )?;
         return Ok(is_well);
     }
-    texts(false).try_for_each(|text| out::line(format_args!("ok       {}", clean(text))))?;
-    texts(true).try_for_each(|text| out::line(format_args!("MISSING  {}", clean(text))))?;
+    texts(false).try_for_each(|text| out::line(format_args!("ok       {}", clean(&text))))?;
+    texts(true).try_for_each(|text| out::line(format_args!("MISSING  {}", clean(&text))))?;
     if is_well {
         out::line("nothing is missing: the next push gets its check, and `stead web` shows it")?;
     }

@@ -22,7 +22,7 @@ use crate::exit::{Ended, Failure};
 use crate::reach::{Reach, run_id};
 use crate::services::refused;
 use crate::text::{clean, date, row, table_sparing};
-use crate::{out, pairs};
+use crate::{offered, out, pairs};
 
 /// For how long an event is waited for, and between two looks at it.
 const WAIT_MAX: Duration = Duration::from_secs(60);
@@ -68,11 +68,12 @@ pub async fn list(Events { of, limit }: Events) -> Result<Ended, Failure> {
         ]));
         notes.extend(it.notes.iter().map(|note| format!("- event {}: {}", it.number, clean(note))));
         if it.state() == State::Asks {
+            let approve =
+                offered::command(&format!("stead approve {} --project {}", it.number, of.project));
             notes.push(format!(
-                "- event {0}: read {1}, then `stead approve {0} --project {2}`",
+                "- event {}: read {}, then `{approve}`",
                 it.number,
-                clean(&it.link),
-                of.project
+                clean(&it.link)
             ));
         }
     }
@@ -83,7 +84,7 @@ pub async fn list(Events { of, limit }: Events) -> Result<Ended, Failure> {
         }
         (false, false) => {
             out::print(table_sparing(&rows, &["AT (UTC)", "BY"]))?;
-            notes.iter().map(|it| crate::offered::within(it)).try_for_each(out::line)?;
+            notes.into_iter().try_for_each(out::line)?;
         }
     }
     Ok(Ended::Success)
@@ -199,12 +200,13 @@ async fn follow(
     event: v1::Event,
 ) -> Result<v1::Event, Failure> {
     let (number, mut waited) = (event.number, std::pin::pin!(wait(farm, &of.project, event)));
+    let list = || offered::command(&format!("stead events --project {}", of.project));
     let event = match tokio::time::timeout(QUIET_MAX, &mut waited).await {
         Ok(event) => event?,
         Err(_) => {
             eprintln!(
-                "event {number} waits, and goes on also if this is ended: `stead events --project {}` says why",
-                of.project
+                "event {number} waits, and goes on also if this is ended: `{}` says why",
+                list()
             );
             waited.await?
         }
@@ -226,7 +228,7 @@ async fn follow(
             event.run_ids.iter().try_for_each(|run| out::line(format_args!("run-{run}")))?
         }
         State::Failed => (),
-        _ => eprintln!("event {} goes on: `stead events --project {}`", event.number, of.project),
+        _ => eprintln!("event {} goes on: `{}`", event.number, list()),
     }
     Ok(event)
 }
@@ -267,7 +269,7 @@ fn as_json(it: &v1::Event, project: &str) -> Value {
         approve
             .into_iter()
             .chain(runs.iter().map(|run| format!("stead watch {run}")))
-            .map(|it| crate::offered::command(&it)),
+            .map(|it| offered::command(&it)),
     );
     json!({
         "number": it.number, "state": state(it), "repository": it.repository, "kind": it.kind, "activity": it.activity,

@@ -376,14 +376,17 @@ impl Follower<'_> {
             }
         }
         self.left.add(id, &result);
-        for annotation in &result.annotations {
+        let is_of_a_step = |text: &str| failed_steps(&result).any(|step| step.message == text);
+        for annotation in
+            result.annotations.iter().filter(|it| it.file.is_some() || !is_of_a_step(&it.message))
+        {
             self.screen.prose(&annotation_line(&name, annotation));
         }
         let is_skipped = job.conclusion() == v1::Conclusion::Skipped;
         let is_known = is_skipped && !self.reasons.insert((job.key.clone(), job.message.clone()));
         let is_told_below =
             failed_steps(&result).any(|step| job.message == failed_by(&step.name, &step.message));
-        if is_known || is_told_below {
+        if is_known || is_told_below || is_of_a_step(&job.message) {
             job.message.clear();
         }
         self.screen.verdicts(&(job_line(&job) + "\n"));

@@ -87,9 +87,11 @@ fn tell(
     let (name, project) = (clean(&request.client), clean(&request.project));
     let gives = request.right() != v1::Right::Unspecified;
     if gives && answer.name_is_new {
+        let create =
+            crate::offered::command(&format!("stead token create --role client --name {name}"));
         eprintln!(
             "note: nobody has joined as `{name}` yet, and from now on only a token for that name lets \
-             somebody in: `stead token create --role client --name {name}`"
+             somebody in: `{create}`"
         );
     }
     if json {

@@ -152,7 +152,8 @@ pub fn failed_step(step: &StepResult, tail: &str, cut: bool, logs_command: &str)
     if cut {
         text.push_str("    …\n");
     }
-    for line in tail.lines() {
+    // Why it failed stands above.
+    for line in tail.lines().filter(|line| line.strip_prefix("##[error]") != Some(&step.message)) {
         let _ = writeln!(text, "    {line}");
     }
     if !step.undeclared.is_empty() {
