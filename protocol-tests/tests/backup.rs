@@ -123,7 +123,7 @@ fn a_backup_under_load_becomes_a_new_farm_that_has_every_run_and_knows_nobody_of
 
     // It may be a drill.
     said(&new, &["explain", &long], "waits for `stead cluster resume`");
-    assert!(new.stead(&["status"]).contains("`stead cluster resume`"));
+    assert!(new.stead(&["status"]).contains("`stead cluster resume --co"));
     said(&new, &["cluster", "resume"], "jobs begin");
 
     // What ran when the backup was taken begins again, and everything ends well.

@@ -161,7 +161,7 @@ fn one_goes_at_a_time_and_the_way_back_waits_for_no_build() {
     shop.write("live.sh", "[ $verb$WEIGHT != shift10 ] || hold");
     let slow = promote(&shop, &proxy, "bad", "live");
     shop.is_held("live", 1);
-    shop.refused("ci", "rollback live", &format!("`stead cancel {slow}`"));
+    shop.refused("ci", "rollback live", &format!("`stead cancel {slow} --context ci.json`"));
     let waits = promote(&shop, &proxy, "v1", "live");
     shop.until("it waits", || shop.say("ci", &format!("explain {waits}")).contains("request-2"));
     shop.say("ci", &format!("cancel {waits}"));
