@@ -26,10 +26,17 @@ pub struct ImportSpec {
     pub wanted: String,
     /// What is fetched is a merge of this commit into another; empty where that does not matter.
     pub merges: String,
+    /// Where that was moved to another base just now: the commit which this had. The merge is into it, or into the
+    /// newest of the branch that `changed` names; any other is still that with the base before.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub moved_onto: String,
     /// The ref that its runs are of.
     pub git_ref: String,
     pub changed: Changed,
 }
+
+/// How the message of an import begins that did not find the merge. The leader then asks the forge why.
+pub const NO_MERGE: &str = "the forge has no merge of this commit";
 
 /// Since when paths count as changed, for the filters of `on:`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

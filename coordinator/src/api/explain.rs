@@ -100,14 +100,16 @@ fn worth_telling(explainer: &mut Explainer<'_>, job: &Job, growing: Option<&str>
 
 /// What is waited for. `growing`: what pools do, of which the state knows nothing.
 fn sentence(wait: &Wait, growing: Option<&str>) -> String {
-    let Some(growing) = growing else { return wait.to_string() };
-    match wait {
+    match (wait, growing) {
         // Pods that are gone do not come back.
-        Wait::NotConnected { agents } if agents.iter().all(|it| pool_of(it).is_some()) => {
-            sentence(&Wait::NoAgent, Some(growing))
+        (Wait::NotConnected { agents }, _) if agents.iter().all(|it| pool_of(it).is_some()) => {
+            sentence(
+                &Wait::NoAgent,
+                growing.or(Some("no pod is starting; `stead agents` shows the pools")),
+            )
         }
-        Wait::NoAgent => format!("no agent is there yet: {growing}"),
-        _ if wait.is_hopeless() || matches!(wait, Wait::NotConnected { .. }) => {
+        (Wait::NoAgent, Some(growing)) => format!("no agent is there yet: {growing}"),
+        (_, Some(growing)) if wait.is_hopeless() || matches!(wait, Wait::NotConnected { .. }) => {
             format!("{wait}; meanwhile {growing}")
         }
         _ => wait.to_string(),
@@ -256,6 +258,7 @@ mod tests {
         for wait in [Wait::NoAgent, gone("p-00000000aa")] {
             assert_eq!(sentence(&wait, Some("p grows")), "no agent is there yet: p grows");
         }
+        assert!(sentence(&gone("p-00000000aa"), None).contains("no pod is starting"));
         assert!(sentence(&gone("vm-1"), Some("p grows")).ends_with("vm-1; meanwhile p grows"));
         assert_eq!(sentence(&Wait::Seal, Some("p grows")), Wait::Seal.to_string());
     }

@@ -112,15 +112,8 @@ impl Api {
         }
     }
 
-    /// None where it is closed.
-    pub(super) async fn head_of_pull(
-        &self,
-        found: &Found,
-        number: u64,
-    ) -> Result<Option<String>, ForgeError> {
-        let it: Value =
-            ask(self.call(Method::GET, &format!("repos/{}/pulls/{number}", found.name))?).await?;
-        Ok(it["head"]["sha"].as_str().filter(|_| it["state"] == "open").map(str::to_owned))
+    pub(super) async fn pull(&self, found: &Found, number: u64) -> Result<Value, ForgeError> {
+        ask(self.call(Method::GET, &format!("repos/{}/pulls/{number}", found.name))?).await
     }
 
     /// Those that go to this address.

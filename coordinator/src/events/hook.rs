@@ -105,7 +105,10 @@ impl Events {
             let found = self.find(link, FOUND_FOR).await?;
             anyhow::Ok(match pull {
                 0 => link.api.refs(&found).await?.remove(&moved.head),
-                pull => link.api.head_of_pull(&found, *pull).await?,
+                pull => {
+                    let it = link.api.pull(&found, *pull).await?;
+                    it["head"]["sha"].as_str().filter(|_| it["state"] == "open").map(str::to_owned)
+                }
             })
         };
         tokio::time::timeout(CONFIRM_MAX, commit)

@@ -13,13 +13,13 @@ use steading_core::{
 };
 use steading_model::limits::PRIORITY_MAX;
 use steading_model::{Conclusion, DigestFunction, FailureClass, Principal, RunId, Trust};
-use steading_pipeline::import::{Changed, ImportSpec, OUTPUT, TOKEN};
+use steading_pipeline::import::{Changed, ImportSpec, NO_MERGE, OUTPUT, TOKEN};
 use steading_pipeline::job::{DIALECT, IMPORT_LABEL, JobSpec};
 use steading_proto::forge::ForgeError;
 
 use super::forge::Found;
 use super::payload::{is_commit, text};
-use super::{Events, Link};
+use super::{Events, FOUND_FOR, Link};
 use crate::intake::submission::Submission;
 
 /// Of its job, and the end of its request id.
@@ -99,7 +99,17 @@ impl Events {
         let job = after
             .filter(|run| !is_passing(state, event, *run))
             .and_then(|run| state.jobs_of(run).next());
-        let Some(outcome) = job.and_then(|job| job.outcome()) else {
+        let mut outcome = job.and_then(|job| job.outcome());
+        let has_failed = outcome.is_some_and(|it| it.message.starts_with(NO_MERGE));
+        let is_stale = outcome.is_none() && state.is_overtaken(&event.definition);
+        if is_merge(&event.definition) && (has_failed || is_stale) {
+            if let Some(end) = self.why_no_merge(&link, event).await? {
+                return Ok(Some(end));
+            }
+            // It is late.
+            outcome = outcome.filter(|_| event.imports >= IMPORTS_MAX);
+        }
+        let Some(outcome) = outcome else {
             return self.import(&link, (key, after), &event.definition, &payload).await;
         };
         let Some(result) = outcome.result.filter(|_| outcome.conclusion == Conclusion::Success)
@@ -117,6 +127,25 @@ impl Events {
             }
             None => Ok(Some(failure("what the import left is lost".to_owned()))),
         }
+    }
+
+    /// None where the forge may still make it, which this question sets going.
+    async fn why_no_merge(&self, link: &Link, row: &Event) -> anyhow::Result<Option<EventEnd>> {
+        let (found, event) = (self.find(link, FOUND_FOR).await?, &row.definition);
+        let pull = link.api.pull(&found, event.pull).await?;
+        // A status that says that it is about to start would turn green by an end that is no failure.
+        let note = |why: &str| match row.is_told {
+            true => failure(why.to_owned()),
+            false => EventEnd { notes: vec![why.to_owned()], ..EventEnd::default() },
+        };
+        Ok(if pull["state"] != "open" {
+            Some(note("it has gone, and never ran"))
+        } else if pull["head"]["sha"] != *event.commit {
+            Some(note("a newer commit took its place"))
+        } else {
+            let why = "the pull request has conflicts: push to it, or once they have gone say `stead approve` of this event";
+            (pull["mergeable"] == false).then(|| failure(why.to_owned()))
+        })
     }
 
     async fn import(
@@ -206,10 +235,15 @@ fn failure(failure: String) -> EventEnd {
     EventEnd { failure, ..EventEnd::default() }
 }
 
+/// Whether what runs is a merge that the forge has to make.
+fn is_merge(event: &NewEvent) -> bool {
+    event.git_ref.starts_with("refs/pull/") && event.git_ref.ends_with("/merge")
+}
+
 /// A pull request as its forge tests it: GitHub the merge, the others the head.
 fn wanted(event: &NewEvent, payload: &Value, found: &Found) -> ImportSpec {
     let NewEvent { git_ref, commit, .. } = event;
-    let is_merge = git_ref.starts_with("refs/pull/") && git_ref.ends_with("/merge");
+    let is_merge = is_merge(event);
     let before = Some(text(payload, "/before"))
         .filter(|it| is_commit(it) && it.bytes().any(|byte| byte != b'0'));
     let base = text(payload, "/pull_request/base/sha");
@@ -229,6 +263,7 @@ fn wanted(event: &NewEvent, payload: &Value, found: &Found) -> ImportSpec {
         url: String::new(),
         wanted: if is_merge { git_ref } else { commit }.clone(),
         merges: if is_merge { commit.clone() } else { String::new() },
+        moved_onto: if payload["changes"]["base"].is_object() { base } else { "" }.to_owned(),
         git_ref: git_ref.clone(),
         changed,
     }

@@ -62,10 +62,10 @@ impl Events {
             );
         }
         // What the first poll asks. Where that failed, the repository would be there without its hook.
-        api.refs(&found).await.context("its branches cannot be listed, and nothing was changed")?;
+        api.refs(&found).await.context("its branches cannot be listed, so it is not added")?;
         api.pulls(&found)
             .await
-            .context("its pull requests cannot be listed, and nothing was changed")?;
+            .context("its pull requests cannot be listed, so it is not added")?;
         if secrets.hook.is_empty() || known.is_some_and(|it| it.id != found.id) {
             secrets.hook = hex::encode(steading_base::random_bytes::<32>()?);
         }

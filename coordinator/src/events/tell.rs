@@ -196,10 +196,16 @@ impl Events {
             .tell(
                 &found,
                 &key.1,
-                &Status { state, context: key.2.clone(), description, target_url },
+                &Status { state, context: required_as(&key.2), description, target_url },
             )
             .await?)
     }
+}
+
+/// A merge queue waits for the very names that are required of its pull requests.
+fn required_as(context: &str) -> String {
+    let of_queue = context.strip_suffix("(merge_group)");
+    of_queue.map_or_else(|| context.to_owned(), |name| format!("{name}(pull_request)"))
 }
 
 /// Its end says how a step ended.

@@ -1,6 +1,7 @@
 //! `POST /hooks/PROJECT`. Nothing of a body is looked at before its signature is found good.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use aws_lc_rs::hmac;
 use http_body_util::BodyExt as _;
@@ -16,6 +17,12 @@ use tokio::sync::OwnedSemaphorePermit;
 use tonic::Code;
 
 use super::{BODY_MAX, Door, ITSELF, Response, call, plain};
+
+/// For how long a hook waits for a leader, and between two tries. Gitea waits five seconds for its answer, GitHub ten.
+const ELECTION_MAX: Duration = Duration::from_secs(4);
+const PAUSE: Duration = Duration::from_millis(100);
+
+const NO_LEADER: &str = "the farm has no leader just now; it polls for what it misses";
 
 /// Largest body, bytes: GitHub sends none beyond it.
 const BYTES_MAX: usize = 25 << 20;
@@ -52,13 +59,9 @@ impl Door {
         else {
             return not_found();
         };
+        let began = tokio::time::Instant::now();
         // The hook may be younger than what this replica knows.
-        if self.events.replica.read_barrier_anywhere().await.is_err() {
-            return plain(
-                StatusCode::SERVICE_UNAVAILABLE,
-                "the farm has no leader just now; it polls for what it misses",
-            );
-        }
+        let is_current = self.events.replica.read_barrier_anywhere().await.is_ok();
         let (keys, is_form) = (
             self.keys(project),
             text("content-type").starts_with("application/x-www-form-urlencoded"),
@@ -66,7 +69,10 @@ impl Door {
         let Ok(Some(((repository, repository_id), payload, digest))) =
             blocking(move || open(&keys, &signature, is_form, body)).await
         else {
-            return not_found();
+            return match is_current {
+                true => not_found(),
+                false => plain(StatusCode::SERVICE_UNAVAILABLE, NO_LEADER),
+            };
         };
         let Some(payload) = payload else {
             return plain(
@@ -82,7 +88,21 @@ impl Door {
             payload: payload.into(),
             body_digest,
         };
-        match EventsClient::new(self.channel.clone()).deliver(call(ITSELF, request)).await {
+        // No forge repeats a hook, and no poll finds a release or a merge queue. Its body makes a repetition known.
+        let delivered = loop {
+            match EventsClient::new(self.channel.clone())
+                .deliver(call(ITSELF, request.clone()))
+                .await
+            {
+                Err(status)
+                    if status.code() == Code::Unavailable && began.elapsed() < ELECTION_MAX =>
+                {
+                    tokio::time::sleep(PAUSE).await;
+                }
+                delivered => break delivered,
+            }
+        };
+        match delivered {
             Ok(answer) => plain(StatusCode::ACCEPTED, &answer.into_inner().said),
             Err(status) if matches!(status.code(), Code::InvalidArgument | Code::NotFound) => {
                 plain(StatusCode::ACCEPTED, status.message())

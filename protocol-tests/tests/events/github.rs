@@ -63,7 +63,7 @@ fn a_pull_request_is_tested_as_its_merge_and_a_strangers_only_once_that_commit_w
     hub.deliver("pull_request", &third);
     hub.pull(2, 5, "A stranger's", &[("four.txt", "")]);
     let (code, said) = site.attempt("approve 5 --project web");
-    assert!(code == 1 && said.contains("no merge of this commit"), "{said}");
+    assert!(code == 1 && said.contains("a newer commit took its place"), "{said}");
     assert!(hub.statuses(&commit_of(&third), "ci.yml").is_empty());
 }
 
@@ -299,12 +299,66 @@ fn while_git_is_away_or_refuses_the_token_a_push_waits_and_nothing_is_added_by_h
     );
     hub.state.lock().git_says = Some(502);
     let (_, said) = site.attempt("project add web --repository hub:acme/web");
-    assert!(said.contains("nothing was changed"), "{said}");
+    assert!(said.contains("so it is not added"), "{said}");
     assert!(!site.say("forge list").contains("acme/web"));
     hub.state.lock().git_says = None;
     let said = site.say("project add web --repository hub:acme/web");
     let all = "'refs/heads/main' --trusted-ref 'refs/heads/old' --trusted-ref 'refs/tags/v*'";
     assert!(said.contains(all), "{said}");
+}
+
+#[test]
+fn what_is_tested_is_the_merge_with_the_base_of_now_and_a_queue_is_told_under_the_required_name() {
+    let site = Site::start(1);
+    let ci = workflow("[pull_request, merge_group]", "test ! -e bad");
+    let hub = Hub::start(&site, &[("ci.yml", &ci)], "");
+    let base = hub.commit("release", "Breaks it", &[("bad", "")])["after"].clone();
+    let moved = |number| {
+        let mut it = hub.pull(number, ID, "Moved", &[(&format!("file-{number}"), "")]);
+        (it["action"], it["changes"]) =
+            ("edited".into(), json!({"base": {"ref": {"from": "main"}}}));
+        it["pull_request"]["base"] = json!({"ref": "release", "sha": base});
+        assert!(hub.deliver("pull_request", &it).starts_with("202 event"));
+        it["pull_request"]["head"]["sha"].as_str().unwrap().to_owned()
+    };
+    // The merges are still those with `main`. One comes after its import has given up, the other one never.
+    hub.state.lock().trap = Some(("/pulls/1 ", true));
+    let (late, never) = (moved(1), moved(2));
+    hub.state.lock().pulls[1]["mergeable"] = false.into();
+    site.until("the forge to be asked why", || *hub.holds.borrow());
+    hub.git(&["checkout", "--quiet", "--detach", "refs/heads/release"]);
+    hub.git(&["merge", "--quiet", "--no-ff", "--no-edit", &late]);
+    hub.git(&["update-ref", "refs/pull/1/merge", "HEAD"]);
+    hub.holds.send_replace(false);
+    hub.status(&site, &late, "ci.yml (pull_request)", "failure");
+    assert!(site.event_of(&never, "failed")["notes"].to_string().contains("has conflicts"));
+    assert!(
+        [&late, &never]
+            .iter()
+            .flat_map(|it| hub.statuses(it, ""))
+            .all(|it| it["state"] != "success")
+    );
+
+    let queue = "gh-readonly-queue/main/pr-3";
+    let commit = hub.commit(queue, "Queued", &[])["after"].as_str().unwrap().to_owned();
+    let group = json!({"head_ref": format!("refs/heads/{queue}"), "head_sha": commit, "base_ref": "refs/heads/main"});
+    hub.deliver("merge_group", &json!({"action": "checks_requested", "merge_group": group, "repository": hub.repository()}));
+    hub.status(&site, &commit, "steading/ci.yml (pull_request)", "success");
+}
+
+#[test]
+fn a_pull_request_that_is_closed_before_its_turn_is_not_waited_for() {
+    let site = Site::start(1);
+    let hub = Hub::start(&site, &[("ci.yml", &workflow("pull_request", "true"))], "");
+    hub.state.lock().git_says = Some(502);
+    let mut pull = hub.pull(1, ID, "Short-lived", &[("a", "")]);
+    hub.deliver("pull_request", &pull);
+    (pull["action"], pull["pull_request"]["state"]) = ("closed".into(), "closed".into());
+    hub.state.lock().pulls.clear();
+    hub.deliver("pull_request", &pull);
+    let commit = pull["pull_request"]["head"]["sha"].as_str().unwrap();
+    assert_eq!(site.event_of(commit, "done")["notes"][0], "it has gone, and never ran");
+    assert_eq!(hub.statuses(commit, ""), [""; 0]);
 }
 
 #[test]

@@ -209,6 +209,11 @@ impl Hub {
                 json!(Vec::from_iter(Some(&state.hook).filter(|it| it.is_object() && is_first)))
             }
             ("GET", ["pulls"]) => json!(if is_first { &state.pulls[..] } else { &[] }),
+            ("GET", ["pulls", number]) => {
+                let open =
+                    state.pulls.iter().find(|it| it["number"].as_u64() == number.parse().ok());
+                open.cloned().unwrap_or_else(|| json!({"state": "closed"}))
+            }
             ("POST", ["hooks"]) | ("DELETE", ["hooks", "1"]) => {
                 body.as_object_mut().map(|it| it.insert("id".to_owned(), 1.into()));
                 state.hook = body;

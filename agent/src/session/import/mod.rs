@@ -12,7 +12,7 @@ use steading_cas::source::{self, Depth, Files, History};
 use steading_cas::tree::ENTRIES_MAX;
 use steading_model::limits::head;
 use steading_model::{Conclusion, Digest, FailureClass};
-use steading_pipeline::import::{Changed, ImportSpec, Imported, OUTPUT, TOKEN};
+use steading_pipeline::import::{Changed, ImportSpec, Imported, NO_MERGE, OUTPUT, TOKEN};
 use steading_pipeline::job::StepResult;
 use steading_proto::v1;
 
@@ -165,15 +165,27 @@ impl Import<'_> {
                 Err(stopped) => return Err(stopped),
             };
             // Whatever else is there by now nobody has approved.
-            if let [merge, _, second] = parents.split(' ').collect::<Vec<_>>()[..]
+            if let [merge, first, second] = parents.split(' ').collect::<Vec<_>>()[..]
                 && second == merges
+                && self.is_base(git, first).await?
             {
                 return Ok(merge.to_owned());
             }
             git.cancel.run_until_cancelled(tokio::time::sleep(MERGE_PAUSE)).await;
         }
-        let why = "the forge has no merge of this commit: the pull request has conflicts, or a newer commit";
-        Err(Stopped(FailureClass::User, why.to_owned()))
+        Err(Stopped(FailureClass::User, format!("{NO_MERGE} with its base")))
+    }
+
+    /// Whether a merge into this commit is one with the pull request's base.
+    async fn is_base(&self, git: &mut Git<'_>, commit: &str) -> Result<bool, Stopped> {
+        let ImportSpec { moved_onto, changed, .. } = self.spec;
+        match changed {
+            Changed::Beside(base) if !moved_onto.is_empty() && moved_onto != commit => {
+                let listed = git.text(&["ls-remote", "origin", base]).await?;
+                Ok(listed.lines().any(|line| line.split_once('\t') == Some((commit, base))))
+            }
+            _ => Ok(true),
+        }
     }
 
     async fn changed(
