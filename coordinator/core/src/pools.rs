@@ -10,7 +10,7 @@
 //! 4. Its pod is deleted when it is drained and holds no lease, which stays true once it is: so an old
 //!    leader, or a call that comes late or twice, ends no job.
 //! 5. A pod without an agent is deleted if it has no node, or has had one for minutes in vain.
-//! 6. A new template is tried by one pod, beside the old ones. Until that works one of them goes at most, for want of room.
+//! 6. A new template is tried by one pod, beside the old ones. Until that works they go only to make room for it, one at a time.
 
 mod demand;
 

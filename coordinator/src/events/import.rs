@@ -8,10 +8,10 @@ use anyhow::Context as _;
 use serde_json::{Value, json};
 use steading_base::{blocking, now_ms};
 use steading_core::{
-    Event, EventEnd, EventKey, NewEvent, NewJob, NewRun, Progress, Proposal, Request, State,
+    About, Event, EventEnd, EventKey, NewEvent, NewJob, NewRun, Progress, Proposal, Request, State,
     Tenancy,
 };
-use steading_model::limits::PRIORITY_MAX;
+use steading_model::limits::{PRIORITY_MAX, WORKFLOWS_MAX};
 use steading_model::{Conclusion, DigestFunction, FailureClass, Principal, RunId, Trust};
 use steading_pipeline::import::{Changed, ImportSpec, NO_MERGE, OUTPUT, TOKEN};
 use steading_pipeline::job::{DIALECT, IMPORT_LABEL, JobSpec};
@@ -19,7 +19,7 @@ use steading_proto::forge::ForgeError;
 
 use super::forge::Found;
 use super::payload::{is_commit, text};
-use super::{Events, FOUND_FOR, Link};
+use super::{Events, FOUND_FOR, Link, event_of};
 use crate::intake::submission::Submission;
 
 /// Of its job, and the end of its request id.
@@ -99,22 +99,28 @@ impl Events {
         let job = after
             .filter(|run| !is_passing(state, event, *run))
             .and_then(|run| state.jobs_of(run).next());
+        let is_moved = is_moved(state, (key, &event.definition), &payload);
+        // What its checks said is of the base before.
+        let untested = |end: EventEnd| match is_moved && !end.failure.is_empty() {
+            true => EventEnd { checks: taken_back(state, (key, &event.definition)), ..end },
+            false => end,
+        };
         let mut outcome = job.and_then(|job| job.outcome());
         let has_failed = outcome.is_some_and(|it| it.message.starts_with(NO_MERGE));
         let is_stale = outcome.is_none() && state.is_overtaken(&event.definition);
         if is_merge(&event.definition) && (has_failed || is_stale) {
-            if let Some(end) = self.why_no_merge(&link, event).await? {
-                return Ok(Some(end));
+            if let Some(end) = self.why_no_merge(&link, event, &payload).await? {
+                return Ok(Some(untested(end)));
             }
             // It is late.
             outcome = outcome.filter(|_| event.imports >= IMPORTS_MAX);
         }
         let Some(outcome) = outcome else {
-            return self.import(&link, (key, after), &event.definition, &payload).await;
+            return self.import(&link, (key, after), &event.definition, (&payload, is_moved)).await;
         };
         let Some(result) = outcome.result.filter(|_| outcome.conclusion == Conclusion::Success)
         else {
-            return Ok(Some(failure(format!("the import failed: {}", outcome.message))));
+            return Ok(Some(untested(failure(format!("the import failed: {}", outcome.message)))));
         };
         let documents = self.documents.of(key.0.into());
         let imported = match blocking(move || documents.result(&result)).await? {
@@ -130,7 +136,12 @@ impl Events {
     }
 
     /// None where the forge may still make it, which this question sets going.
-    async fn why_no_merge(&self, link: &Link, row: &Event) -> anyhow::Result<Option<EventEnd>> {
+    async fn why_no_merge(
+        &self,
+        link: &Link,
+        row: &Event,
+        payload: &Value,
+    ) -> anyhow::Result<Option<EventEnd>> {
         let (found, event) = (self.find(link, FOUND_FOR).await?, &row.definition);
         let pull = link.api.pull(&found, event.pull).await?;
         // A status that says that it is about to start would turn green by an end that is no failure.
@@ -142,6 +153,8 @@ impl Events {
             Some(note("it has gone, and never ran"))
         } else if pull["head"]["sha"] != *event.commit {
             Some(note("a newer commit took its place"))
+        } else if pull["base"]["ref"] != payload["pull_request"]["base"]["ref"] {
+            Some(note("it was moved to another base since"))
         } else {
             let why = "the pull request has conflicts: push to it, or once they have gone say `stead approve` of this event";
             (pull["mergeable"] == false).then(|| failure(why.to_owned()))
@@ -153,7 +166,7 @@ impl Events {
         link: &Link,
         (key, after): (EventKey, Option<RunId>),
         event: &NewEvent,
-        payload: &Value,
+        (payload, is_moved): (&Value, bool),
     ) -> anyhow::Result<Option<EventEnd>> {
         // Now: a name that was given up may be anybody's.
         let found = self.find(link, Duration::ZERO).await?;
@@ -162,6 +175,9 @@ impl Events {
             link.api.refs(&found).await.context("its commit cannot be fetched")?;
         }
         let mut wanted = wanted(event, payload, &found);
+        if is_moved {
+            text(payload, "/pull_request/base/sha").clone_into(&mut wanted.moved_onto);
+        }
         if event.commit.is_empty() {
             // By its very name: asked for `refs/tags/v1`, git also takes a branch that is called so.
             let Some(commit) = link.api.refs(&found).await?.remove(&event.git_ref) else {
@@ -240,6 +256,35 @@ fn is_merge(event: &NewEvent) -> bool {
     event.git_ref.starts_with("refs/pull/") && event.git_ref.ends_with("/merge")
 }
 
+/// The events before this one of the same pull request and commit, the newest first.
+fn earlier<'a>(
+    state: &'a State,
+    (key, event): (EventKey, &'a NewEvent),
+) -> impl Iterator<Item = &'a Event> {
+    let before = state.events_of(key.0).rev().filter(move |it| it.0 < key.1).map(|it| it.1);
+    before.filter(move |Event { definition: it, .. }| {
+        (&it.repository, &it.git_ref, &it.commit)
+            == (&event.repository, &event.git_ref, &event.commit)
+    })
+}
+
+/// Whether the merge that the forge has may be one with another base: this event tells of a move, or the one before it found no merge.
+fn is_moved(state: &State, of: (EventKey, &NewEvent), payload: &Value) -> bool {
+    let has_failed = || earlier(state, of).next().is_some_and(|it| it.progress == Progress::Failed);
+    is_merge(of.1) && (payload["changes"]["base"].is_object() || has_failed())
+}
+
+/// A failure for each workflow that has run for the commit.
+fn taken_back(state: &State, of: (EventKey, &NewEvent)) -> Vec<(String, About)> {
+    let runs = earlier(state, of).flat_map(|it| &it.runs).filter_map(|run| state.run(*run));
+    let runs =
+        runs.filter(|run| event_of(&run.definition).is_some_and(|(_, is_import)| !is_import));
+    let files = BTreeSet::from_iter(runs.map(|run| run.definition.file.clone()));
+    let text = "not tested with its base".to_owned();
+    let about = About::Words { conclusion: Some(Conclusion::Failure), text };
+    files.into_iter().take(WORKFLOWS_MAX).map(|file| (file, about.clone())).collect()
+}
+
 /// A pull request as its forge tests it: GitHub the merge, the others the head.
 fn wanted(event: &NewEvent, payload: &Value, found: &Found) -> ImportSpec {
     let NewEvent { git_ref, commit, .. } = event;
@@ -263,7 +308,7 @@ fn wanted(event: &NewEvent, payload: &Value, found: &Found) -> ImportSpec {
         url: String::new(),
         wanted: if is_merge { git_ref } else { commit }.clone(),
         merges: if is_merge { commit.clone() } else { String::new() },
-        moved_onto: if payload["changes"]["base"].is_object() { base } else { "" }.to_owned(),
+        moved_onto: String::new(),
         git_ref: git_ref.clone(),
         changed,
     }

@@ -313,31 +313,40 @@ fn what_is_tested_is_the_merge_with_the_base_of_now_and_a_queue_is_told_under_th
     let ci = workflow("[pull_request, merge_group]", "test ! -e bad");
     let hub = Hub::start(&site, &[("ci.yml", &ci)], "");
     let base = hub.commit("release", "Breaks it", &[("bad", "")])["after"].clone();
-    let moved = |number| {
-        let mut it = hub.pull(number, ID, "Moved", &[(&format!("file-{number}"), "")]);
+    let tell = |payload: &serde_json::Value| {
+        assert!(hub.deliver("pull_request", payload).starts_with("202 event"))
+    };
+    let mut pulls =
+        [1, 2].map(|number| hub.pull(number, ID, "Moved", &[(&format!("file-{number}"), "")]));
+    let [late, never] =
+        [0, 1].map(|at| pulls[at]["pull_request"]["head"]["sha"].as_str().unwrap().to_owned());
+    tell(&pulls[1]);
+    hub.status(&site, &never, "ci.yml (pull_request)", "success");
+    // The merges are still those with `main`. One comes after its import has given up, the other one never.
+    hub.state.lock().trap = Some(("/pulls/1 ", true));
+    for (at, it) in pulls.iter_mut().enumerate() {
         (it["action"], it["changes"]) =
             ("edited".into(), json!({"base": {"ref": {"from": "main"}}}));
         it["pull_request"]["base"] = json!({"ref": "release", "sha": base});
-        assert!(hub.deliver("pull_request", &it).starts_with("202 event"));
-        it["pull_request"]["head"]["sha"].as_str().unwrap().to_owned()
-    };
-    // The merges are still those with `main`. One comes after its import has given up, the other one never.
-    hub.state.lock().trap = Some(("/pulls/1 ", true));
-    let (late, never) = (moved(1), moved(2));
-    hub.state.lock().pulls[1]["mergeable"] = false.into();
+        it["pull_request"]["mergeable"] = [json!(null), json!(false)][at].clone();
+        hub.state.lock().pulls[at] = it["pull_request"].clone();
+        tell(it);
+    }
+    // What is told of it next says nothing of the move.
+    (pulls[1]["action"], pulls[1]["changes"]) = ("reopened".into(), json!(null));
+    tell(&pulls[1]);
     site.until("the forge to be asked why", || *hub.holds.borrow());
     hub.git(&["checkout", "--quiet", "--detach", "refs/heads/release"]);
     hub.git(&["merge", "--quiet", "--no-ff", "--no-edit", &late]);
     hub.git(&["update-ref", "refs/pull/1/merge", "HEAD"]);
     hub.holds.send_replace(false);
     hub.status(&site, &late, "ci.yml (pull_request)", "failure");
-    assert!(site.event_of(&never, "failed")["notes"].to_string().contains("has conflicts"));
-    assert!(
-        [&late, &never]
-            .iter()
-            .flat_map(|it| hub.statuses(it, ""))
-            .all(|it| it["state"] != "success")
-    );
+    assert!(hub.statuses(&late, "").iter().all(|it| it["state"] != "success"));
+    let taken_back = hub.status(&site, &never, "ci.yml (pull_request)", "failure");
+    assert_eq!(taken_back["description"], "not tested with its base");
+    let last =
+        site.event(|it| it["number"] == 5 && (it["state"] == "failed" || it["state"] == "done"));
+    assert!(last["notes"].to_string().contains("has conflicts"), "{last}");
 
     let queue = "gh-readonly-queue/main/pr-3";
     let commit = hub.commit(queue, "Queued", &[])["after"].as_str().unwrap().to_owned();
