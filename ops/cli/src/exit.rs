@@ -86,11 +86,16 @@ impl Failure {
     }
 }
 
+/// What an error says, and apart from that its hint.
+pub fn without_hint(text: &str) -> (&str, Option<&str>) {
+    text.split_once("\n  hint: ").map_or((text, None), |(said, hint)| (said, Some(hint)))
+}
+
 /// What `--json` prints where there is no answer. `text`: as people read it.
 pub fn as_json(text: &str, of_pipeline: &[Diagnostic], code: u8) -> Value {
-    let (error, hint) = text.split_once("\n  hint: ").unzip();
+    let (error, hint) = without_hint(text);
     let all = Value::from_iter(of_pipeline.iter().map(diagnostics::as_json));
-    json!({ "error": error.unwrap_or(text), "hint": hint, "diagnostics": all, "exit_code": code })
+    json!({ "error": error, "hint": hint, "diagnostics": all, "exit_code": code })
 }
 
 fn is_breakdown(cause: &(dyn std::error::Error + 'static)) -> bool {

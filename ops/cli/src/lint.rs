@@ -10,7 +10,7 @@ use steading_pipeline::{Diagnostic, check_overlay, parse_here};
 
 use crate::args::{self, LintFormat};
 use crate::diagnostics::{Checked, as_json, level, said};
-use crate::exit::{Ended, Failure};
+use crate::exit::{Ended, Failure, without_hint};
 use crate::find::{self, FindError};
 use crate::out;
 use crate::text::{columns, folded};
@@ -58,10 +58,8 @@ pub fn run(args: &args::Lint) -> Result<Ended, Failure> {
                     out::line(format_args!("error: {message}"))?;
                 }
                 let file = file.display().to_string();
-                let (message, hint) = match message.split_once("\n  hint: ") {
-                    Some((message, hint)) => (message.to_owned(), Some(hint.to_owned())),
-                    None => (message, None),
-                };
+                let (message, hint) = without_hint(&message);
+                let (message, hint) = (message.to_owned(), hint.map(str::to_owned));
                 let (line, column, warning) = (0, 0, false);
                 all.push(Diagnostic { file, line, column, message, hint, warning });
             }

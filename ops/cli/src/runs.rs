@@ -24,12 +24,8 @@ pub async fn run(args: args::Runs) -> Result<Ended, Failure> {
         .ask_and_stop(async |reach| {
             let runs = list(reach, &project, args.limit).await?;
             if runs.is_empty() && !["", "default"].contains(&&*project) {
-                let all = crate::projects::all(reach).await?;
-                if all.iter().all(|it| it.name != project) {
-                    return Err(Failure::usage(format!(
-                        "there is no project `{project}`\n  hint: `stead project list` shows those that there are"
-                    )));
-                }
+                // A name that is none is refused as by all other verbs.
+                crate::projects::one(reach, &project).await?;
             }
             let newest = if is_local { list(reach, "", 1).await?.pop() } else { None };
             Ok((runs, newest))

@@ -75,10 +75,13 @@ fn a_script_learns_where_a_run_failed_and_can_run_what_it_is_offered() {
     assert_eq!([&left["run"], &left["result"]], ["run-2", "unknown"]);
     pasted(&place, &ask("cancel 2", 0)[0]["next"][0]).ended(1).said("run-2: cancelled");
 
-    let unknown = &ask("runs --project nope", 2)[0];
-    assert_eq!(unknown["error"], "there is no project `nope`");
-    let offered = unknown["hint"].as_str().unwrap().split('`').nth(1).unwrap();
-    pasted(&place, &offered.into()).ended(0).said("default");
+    let unknown = ask("runs --project nope", 2)[0]["error"].to_string();
+    assert!(unknown.starts_with("\"there is no project `nope` that you may read: "), "{unknown}");
+    let unknown = &ask("watch 9", 2)[0];
+    assert_eq!(unknown["error"], "run-9 is not known here");
+    let unknown = &ask("release show x", 2)[0];
+    let offered = unknown["error"].as_str().unwrap().split('`').nth(3).unwrap();
+    pasted(&place, &offered.into()).ended(0).said("no releases");
 }
 
 #[test]

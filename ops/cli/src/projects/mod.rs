@@ -101,7 +101,7 @@ async fn list(farm: &Reach, json: bool) -> Result<(), Failure> {
     print_table(&rows, json, "no project that you may read; an admin makes them and gives grants")
 }
 
-async fn one(farm: &Reach, name: &str) -> Result<v1::Project, Failure> {
+pub(crate) async fn one(farm: &Reach, name: &str) -> Result<v1::Project, Failure> {
     let request = v1::ListProjectsRequest { name: name.to_owned(), ..Default::default() };
     let found = projects(farm, &request).await?.projects.into_iter().find(|it| it.name == name);
     found.ok_or_else(|| Failure::usage(format!("there is no project `{}`", clean(name))))
