@@ -101,10 +101,11 @@ impl Events {
             .and_then(|run| state.jobs_of(run).next());
         let is_moved = is_moved(state, (key, &event.definition), &payload);
         // What its checks said is of the base before.
-        let untested = |end: EventEnd| match is_moved && !end.failure.is_empty() {
-            true => EventEnd { checks: taken_back(state, (key, &event.definition)), ..end },
-            false => end,
-        };
+        let untested =
+            |end: EventEnd| match tells_of_move(&payload) && is_moved && !end.failure.is_empty() {
+                true => EventEnd { checks: taken_back(state, (key, &event.definition)), ..end },
+                false => end,
+            };
         let mut outcome = job.and_then(|job| job.outcome());
         let has_failed = outcome.is_some_and(|it| it.message.starts_with(NO_MERGE));
         let is_stale = outcome.is_none() && state.is_overtaken(&event.definition);
@@ -262,20 +263,33 @@ fn earlier<'a>(
     (key, event): (EventKey, &'a NewEvent),
 ) -> impl Iterator<Item = &'a Event> {
     let before = state.events_of(key.0).rev().filter(move |it| it.0 < key.1).map(|it| it.1);
-    before.filter(move |Event { definition: it, .. }| {
-        (&it.repository, &it.git_ref, &it.commit)
-            == (&event.repository, &event.git_ref, &event.commit)
-    })
+    before.filter(move |it| is_same(&it.definition, event))
+}
+
+fn is_same(one: &NewEvent, other: &NewEvent) -> bool {
+    (&one.repository, &one.git_ref, &one.commit)
+        == (&other.repository, &other.git_ref, &other.commit)
 }
 
 /// Whether the merge that the forge has may be one with another base: this event tells of a move, or the one before it found no merge.
 fn is_moved(state: &State, of: (EventKey, &NewEvent), payload: &Value) -> bool {
     let has_failed = || earlier(state, of).next().is_some_and(|it| it.progress == Progress::Failed);
-    is_merge(of.1) && (payload["changes"]["base"].is_object() || has_failed())
+    is_merge(of.1) && (tells_of_move(payload) || has_failed())
 }
 
-/// A failure for each workflow that has run for the commit.
+fn tells_of_move(payload: &Value) -> bool {
+    payload["changes"]["base"].is_object()
+}
+
+/// A failure for each workflow that has run for the commit; none where a later event has had it tested.
 fn taken_back(state: &State, of: (EventKey, &NewEvent)) -> Vec<(String, About)> {
+    let ((project, number), event) = of;
+    let has_tested = |it: &Event| {
+        it.progress == Progress::Done && !it.runs.is_empty() && is_same(&it.definition, event)
+    };
+    if state.events_of(project).any(|it| it.0 > number && has_tested(it.1)) {
+        return Vec::new();
+    }
     let runs = earlier(state, of).flat_map(|it| &it.runs).filter_map(|run| state.run(*run));
     let runs =
         runs.filter(|run| event_of(&run.definition).is_some_and(|(_, is_import)| !is_import));

@@ -348,6 +348,21 @@ fn what_is_tested_is_the_merge_with_the_base_of_now_and_a_queue_is_told_under_th
         site.event(|it| it["number"] == 5 && (it["state"] == "failed" || it["state"] == "done"));
     assert!(last["notes"].to_string().contains("has conflicts"), "{last}");
 
+    // It goes back, and somebody has the first move tried again.
+    (pulls[1]["action"], pulls[1]["changes"]) =
+        ("edited".into(), json!({"base": {"ref": {"from": "release"}}}));
+    pulls[1]["pull_request"]["base"] =
+        json!({"ref": "main", "sha": hub.git(&["rev-parse", "refs/heads/main"])});
+    hub.state.lock().pulls[1] = pulls[1]["pull_request"].clone();
+    tell(&pulls[1]);
+    hub.status(&site, &never, "ci.yml (pull_request)", "success");
+    site.attempt("approve 4 --project web");
+    site.until("the move to be given up", || {
+        hub.statuses(&never, "steading (").last().unwrap()["description"]
+            == "it was moved to another base since"
+    });
+    assert_eq!(hub.statuses(&never, "ci.yml").last().unwrap()["state"], "success");
+
     let queue = "gh-readonly-queue/main/pr-3";
     let commit = hub.commit(queue, "Queued", &[])["after"].as_str().unwrap().to_owned();
     let group = json!({"head_ref": format!("refs/heads/{queue}"), "head_sha": commit, "base_ref": "refs/heads/main"});
