@@ -146,6 +146,7 @@ pub(crate) fn by_run(
         trees.extend([named.source].into_iter().chain(named.git));
         blobs.extend(named.secrets);
     }
+    let mut results = Vec::from_iter(state.attempts_set_aside(run.id).filter_map(|it| it.result));
     for job in state.jobs_of(run.id) {
         blobs.push(job.definition.spec);
         if job.definition.labels.iter().any(|label| plain_label(label) == PARTS_LABEL) {
@@ -154,11 +155,12 @@ pub(crate) fn by_run(
         }
         let last = job.outcome().and_then(|outcome| outcome.result);
         let earlier = state.earlier_attempts(job.id).filter_map(|(_, row)| row.result);
-        for result in earlier.chain(last) {
-            blobs.push(result);
-            if let Some(facts) = unless_gone(documents.result(&result))? {
-                blobs.extend(facts.logs.values().chain(&facts.tests));
-            }
+        results.extend(earlier.chain(last));
+    }
+    for result in results {
+        blobs.push(result);
+        if let Some(facts) = unless_gone(documents.result(&result))? {
+            blobs.extend(facts.logs.values().chain(&facts.tests));
         }
     }
     Ok(blobs.into_iter().map(Root::Blob).chain(trees.into_iter().map(Root::Tree)).collect())

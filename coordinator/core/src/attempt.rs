@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use steading_model::limits::head;
-use steading_model::{Digest, JobId, Work};
+use steading_model::{Conclusion, Digest, JobId, Work};
 
 use crate::effect::Rejection;
 use crate::level::{LEVEL_SECOND, LEVEL_SIXTH};
@@ -60,11 +60,14 @@ impl State {
         let Some(job) = self.job(id) else { return };
         let number = u64::from(job.attempts);
         let is_retried = job.outcome().is_some() && self.is_at(LEVEL_SIXTH);
+        let message = outcome.map_or("", |it| match it.conclusion {
+            Conclusion::Success => "succeeded",
+            _ => head(&it.message, MESSAGE_BYTES_MAX),
+        });
         let row = EndedAttempt {
             agent: job.agent,
             class: outcome.and_then(|outcome| outcome.class),
-            message: outcome
-                .map_or_else(String::new, |o| head(&o.message, MESSAGE_BYTES_MAX).to_owned()),
+            message: message.to_owned(),
             started: job.started,
             ended: if is_retried { job.finished } else { turn.now },
             result: outcome.and_then(|outcome| outcome.result).filter(|_| self.is_at(LEVEL_SECOND)),
@@ -75,6 +78,15 @@ impl State {
             if self.attempts.get(&oldest).is_some() {
                 self.attempts.set(&oldest, None);
             }
+        }
+    }
+
+    /// The same, of a job that has ended and is retried. One that ended in the queue made no attempt.
+    pub(crate) fn remember_last_attempt(&mut self, turn: &Turn, id: JobId) {
+        let Some(job) = self.job(id).filter(|job| job.attempts > 0) else { return };
+        if !self.is_at(LEVEL_SIXTH) || self.attempts.get(&(id, job.attempts.into())).is_none() {
+            let outcome = job.outcome().cloned();
+            self.remember_attempt(turn, id, outcome.as_ref());
         }
     }
 

@@ -45,6 +45,12 @@ impl State {
             let job = self.job(artifact.job).is_none_or(|job| job.run == *run);
             ensure(job, || format!("artifact `{name}` of {run} is another run's job's"))?;
         }
+        for ((run, key, job), _) in self.aside.iter() {
+            let is_aside = self.run(*run).is_some() && self.job(*job).is_none();
+            ensure(is_aside, || {
+                format!("`{key}` of {run} is set aside, and is there or has no run")
+            })?;
+        }
         for ((run, key), _) in self.matrices.iter() {
             ensure(self.run(*run).is_some(), || format!("matrix `{key}` of {run} has no run"))?;
         }

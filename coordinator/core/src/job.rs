@@ -54,13 +54,14 @@ impl State {
         let priority = job.priority.unwrap_or(run_priority);
         let bounded = self.is_at(LEVEL_SECOND);
         let ahead = self.run(run).map_or(0, |run| run.counts.unfinished());
+        let attempts = self.take_attempts_over(id, run, &job.key, &job.name);
         let row = Job {
             id,
             run,
             priority: if bounded { priority.clamp(-PRIORITY_MAX, PRIORITY_MAX) } else { priority },
             definition: Arc::new(job),
             status: JobStatus::Queued,
-            attempts: 0,
+            attempts,
             infrastructure_retries: 0,
             agent: None,
             queued: turn.now,

@@ -20,6 +20,7 @@ macro_rules! has_bug {
 
 mod agent;
 mod artifact;
+mod aside;
 mod attempt;
 mod bridge;
 mod claim;

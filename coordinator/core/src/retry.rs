@@ -139,6 +139,9 @@ impl State {
                 self.artifacts.set(&(id, name), None);
             }
         }
+        if self.is_at(LEVEL_SIXTH) {
+            self.set_aside(turn, id, jobs);
+        }
         for job in jobs {
             self.forget_job(turn, *job);
         }
@@ -151,14 +154,7 @@ impl State {
     }
 
     fn queue_again(&mut self, turn: &Turn, id: JobId, ahead: u32) {
-        let outcome = self.job(id).and_then(Job::outcome).cloned();
-        // One that ended in the queue made no attempt.
-        let is_kept = |job: &Job| {
-            self.is_at(LEVEL_SIXTH) && self.attempts.get(&(id, job.attempts.into())).is_some()
-        };
-        if self.job(id).is_some_and(|job| job.attempts > 0 && !is_kept(job)) {
-            self.remember_attempt(turn, id, outcome.as_ref());
-        }
+        self.remember_last_attempt(turn, id);
         let deploys = self.deploy(id).is_some();
         self.edit_job(turn, id, |job| {
             job.status = JobStatus::Queued;

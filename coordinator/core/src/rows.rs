@@ -1,6 +1,7 @@
 //! The rows of the state: what is remembered of runs, jobs, agents, claims,
 //! requests and artifacts. Additive, like everything that is encoded.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -390,7 +391,7 @@ record! { Group { holder, pending } }
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EndedAttempt {
     pub agent: Option<AgentId>,
-    /// `None` where nothing was tried: the lease came back before it was started.
+    /// `None` where it succeeded, which the message says; or where nothing was tried: the lease came back before it was started.
     pub class: Option<FailureClass>,
     pub message: String,
     pub started: Timestamp,
@@ -400,6 +401,16 @@ pub struct EndedAttempt {
 }
 
 record! { EndedAttempt { agent, class, message, started, ended, result } }
+
+/// What is kept of a job that a retry plans anew.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct SetAside {
+    pub(crate) name: String,
+    /// By their numbers; the last one is always among them.
+    pub(crate) attempts: BTreeMap<u64, EndedAttempt>,
+}
+
+record! { SetAside { name, attempts } }
 
 /// Results of a job that were refused, because the lease was no longer the reporter's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -258,6 +258,7 @@ impl State {
         for job in jobs {
             self.forget_job(turn, job);
         }
+        self.forget_aside(id, None);
         let of_run = |key: &(RunId, String)| (key.0 == id).then(|| key.clone());
         let from = (id, String::new());
         let matrices = self.matrices.range(from.clone()..);

@@ -17,7 +17,7 @@ const IDS_EXPIRE: &str = "each is remembered for a day, try again later";
 impl State {
     /// Jobs, and what is remembered of them: what fills the memory.
     pub(crate) fn rows_len(&self) -> usize {
-        self.jobs.len() + self.attempts.len() + self.artifacts.len()
+        self.jobs.len() + self.attempts.len() + self.aside.len() + self.artifacts.len()
     }
 
     /// Whether the client may begin another run. Runs that go on are not asked again: they

@@ -9,6 +9,7 @@ use steading_model::{
     AgentId, Digest, Epoch, Incarnation, JobId, ProjectId, ProjectName, RunId, Timestamp,
 };
 
+use crate::aside::AsideKey;
 use crate::deploys::{
     Deploy, DeployRequest, Environment, EnvironmentKey, Ledger, Numbered, Person, Record, Refusals,
     Release, ReleaseKey, Target, TargetKey,
@@ -25,7 +26,7 @@ use crate::members::{Authority, Denial, Enrolled, Replica, Token};
 use crate::proposal::Proposal;
 use crate::rows::{
     Agent, Answered, Artifact, Claim, ClaimKey, EndedAttempt, Group, GroupKey, Job, Matrix, Member,
-    RequestKey, Run, StaleResults, Usage, Waiter,
+    RequestKey, Run, SetAside, StaleResults, Usage, Waiter,
 };
 use crate::signers::{Issuer, SigningKey};
 use crate::table::{Row, Table, Write};
@@ -136,6 +137,7 @@ tables! {
     48 records: u64 => Record,
     // By hour and person.
     49 refusals: (u64, String) => Refusals,
+    50 aside: AsideKey => SetAside,
 }
 
 /// Encoded writes by proposal, oldest first. No part of what the state *is*.

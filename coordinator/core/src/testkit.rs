@@ -261,7 +261,7 @@ impl Stage {
                     self.state.queued().iter().map(|job| job.id.to_string()).collect();
                 jobs.join(" ")
             }
-            "group" | "why" | "wait" | "denied" | "attempts" | "stale" => {
+            "group" | "why" | "wait" | "denied" | "attempts" | "aside" | "stale" => {
                 scheduling::show(self, words)
             }
             "rights" | "secrets" | "projects" | "not-kept" => projects::show(self, words),

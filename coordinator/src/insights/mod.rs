@@ -68,8 +68,13 @@ struct Ended<'a> {
 }
 
 impl Ended<'_> {
+    /// None is, of a job that a retry has skipped.
     fn is_last(&self) -> bool {
         self.attempt == self.job.attempts
+            && self
+                .job
+                .outcome()
+                .is_none_or(|it| it.conclusion != steading_model::Conclusion::Skipped)
     }
 
     fn name(&self) -> v1::GetAttemptRequest {

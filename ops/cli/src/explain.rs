@@ -78,12 +78,8 @@ pub async fn jobs(
 fn lines(job: &v1::JobExplanation, again: &[String]) -> String {
     let mut text = format!("{}  {}", clean(&job.name), clean(&job.state));
     for ended in &job.attempts {
-        let class = class(ended);
         let agent = if ended.agent.is_empty() { "an agent that is gone" } else { &ended.agent };
-        text += &format!("\n  attempt {} at {}: {class}", ended.attempt, clean(agent));
-        if !ended.message.is_empty() {
-            text += &format!(", {}", clean(&ended.message));
-        }
+        text += &format!("\n  attempt {} at {}: {}", ended.attempt, clean(agent), how(ended));
     }
     text.extend(again.iter().map(|line| format!("\n  {line}")));
     if job.stale_results > 0 {
@@ -97,11 +93,15 @@ fn lines(job: &v1::JobExplanation, again: &[String]) -> String {
     text
 }
 
-fn class(ended: &v1::EndedAttempt) -> &'static str {
-    match ended.failure_class().to_model() {
-        None => "given back",
-        Some(FailureClass::User) => "failed",
-        Some(class) => class.as_str(),
+fn how(ended: &v1::EndedAttempt) -> String {
+    let class = ended.failure_class().to_model().map(|class| match class {
+        FailureClass::User => "failed",
+        class => class.as_str(),
+    });
+    match (class, &*clean(&ended.message)) {
+        (None, "") => "given back".to_owned(),
+        (None, said) | (Some(said), "") => said.to_owned(),
+        (Some(class), message) => format!("{class}, {message}"),
     }
 }
 

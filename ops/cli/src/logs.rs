@@ -18,6 +18,7 @@ use crate::follow::feed::{INPUTS_MAX, LogOf, Place, ends, read_log};
 use crate::out;
 use crate::reach::{Reach, jobs, run_id};
 use crate::screen::render::called;
+use crate::services::Pipelines;
 use crate::text::clean;
 
 /// How often a run is looked at whose jobs have all ended, and that goes on.
@@ -60,9 +61,23 @@ async fn print_run(reach: &Reach, id: RunId, args: &args::Logs) -> Result<(), Fa
                 || args.follow && job.status() != v1::job::Status::Done
         };
         let has_none = !wanted.iter().any(has_it);
-        let begun = wanted
-            .into_iter()
-            .filter(|job| (job.attempt > 0 || args.follow) && (has_none || has_it(job)));
+        // A retry may have skipped one that ran before.
+        let has_run = |job: &&v1::Job| {
+            job.attempt > 0
+                && (args.attempt.is_some() || job.conclusion() != v1::Conclusion::Skipped)
+                || job.attempt == 0 && args.follow
+        };
+        if let [job] = wanted[..]
+            && job.attempt > 0
+            && !has_run(&job)
+        {
+            let (name, attempt) = (clean(&job.name), job.attempt);
+            out::tell(format!(
+                "note: `{name}` was skipped in the retry; `--attempt {attempt}` has its log from before\n"
+            ));
+            return Ok(());
+        }
+        let begun = wanted.into_iter().filter(|job| has_run(job) && (has_none || has_it(job)));
         let new = Vec::from_iter(begun.filter(|job| printed.insert(job.job_id)));
         for job in &new {
             let heading =
@@ -100,26 +115,29 @@ async fn print_job(
         stream: args.step.map(|step| step - 1),
         follow: args.follow,
     };
-    let result = reach.result(run, job).await.unwrap_or_default();
+    let result = match args.attempt.is_none() && !job.result_digest.is_empty() {
+        true => reach.result(run, job).await,
+        false => result_of(reach, of).await,
+    };
+    let result = result.unwrap_or_default();
     let mut log = Log {
         job: clean(&job.name),
         names: names(job, &result),
         has_headings: args.step.is_none(),
         current: None,
     };
-    // An earlier attempt may have come further.
-    let is_whole = args.attempt.is_none() && !result.steps.is_empty();
+    let is_whole = !result.steps.is_empty();
     if let Some(step) = args.step.filter(|step| is_whole && !log.names.contains_key(&(step - 1))) {
         let steps = result.steps.iter().filter(|step| step.index < STAGES_FROM).count();
         out::tell(format!("note: `{}` has no step {step}, it has {steps}\n", log.job));
     }
     let mut place = Place::default();
-    if args.attempt.is_none() && of.stream.is_none() {
+    if of.stream.is_none() {
         // What actions did before the first step is numbered after all steps.
         let first = result.steps.iter().map(|step| step.index);
         let first: Vec<u32> = first.take_while(|index| *index >= STAGES_FROM).collect();
         if !first.is_empty() {
-            place = Place { attempt: job.attempt, offsets: ends(&result) };
+            place = Place { attempt: args.attempt.unwrap_or(job.attempt), offsets: ends(&result) };
             place.offsets.retain(|stream, _| !first.contains(stream));
             if !log.print(reach, LogOf { follow: false, ..of }, &mut place).await? {
                 return Ok(false);
@@ -128,6 +146,13 @@ async fn print_job(
         }
     }
     log.print(reach, of, &mut place).await
+}
+
+/// Of an attempt that the job's row does not speak of. Without it steps have their numbers.
+async fn result_of(reach: &Reach, of: LogOf) -> Option<JobResult> {
+    let request = v1::GetAttemptRequest { run_id: of.run, job_id: of.job, attempt: of.attempt };
+    let attempt = reach.ask("read the attempt", &request, Pipelines::get_attempt).await.ok()?;
+    serde_json::from_slice(&attempt.result).ok()
 }
 
 /// The log of a job, as far as it is printed.

@@ -121,6 +121,28 @@ fn a_retry_decides_anew_what_asks_for_the_attempt() {
 }
 
 #[test]
+fn a_retry_keeps_what_jobs_said_that_it_plans_anew() {
+    let place = Place::empty();
+    let job = |more: &str, script: &str| {
+        format!("{{runs-on: ubuntu-latest, {more} steps: [{{name: Its step, run: '{script}'}}]}}")
+    };
+    let build = job("", "test $GITHUB_RUN_ATTEMPT = 2");
+    let report = job("needs: build, if: always(),", "echo report-$GITHUB_RUN_ATTEMPT");
+    let alarm = job("needs: build, if: failure(),", "echo ::warning::alarm-$GITHUB_RUN_ATTEMPT");
+    let jobs = format!("{{build: {build}, report: {report}, alarm: {alarm}}}");
+    place.write("src/ci.yml", format!("on: push\njobs: {jobs}"));
+    place.run(&["run", "src/ci.yml", "--data-dir", "data"]).ended(1);
+    assert_eq!(did(&retry(&place).ended(0)), ["build", "report"]);
+    let ask = |words: &[&str]| place.run(&[words, &["--data-dir", "data"]].concat()).ended(0);
+    let now = ask(&["logs", "1"]).said("report-2").out;
+    assert!(!now.contains("report-1") && !now.contains("alarm"), "{now}");
+    ask(&["logs", "1", "--attempt", "1"]).said("report-1").said("alarm-1");
+    ask(&["logs", "1", "alarm", "--attempt", "1"]).said("step 1 Its step");
+    ask(&["logs", "1", "alarm"]).said("was skipped").said("--attempt 1");
+    assert!(ask(&["explain", "1", "report"]).out.trim_end().ends_with(": succeeded"));
+}
+
+#[test]
 fn a_retry_takes_the_group_of_a_call_again_but_only_of_one_that_has_work_left() {
     let place = Place::empty();
     let jobs = called(&["first: {name: first", "build: {needs: first"]);

@@ -78,6 +78,7 @@ pub(super) fn show(stage: &Stage, words: &[&str]) -> String {
             });
             attempts.collect::<Vec<_>>().join(", ")
         }
+        "aside" => state.attempts_set_aside(id(words[1])).count().to_string(),
         "stale" => match state.stale_results(id(words[1])) {
             Some(stale) => format!("{} #{} {}", stale.count, stale.attempt, stale.conclusion),
             None => "none".into(),

@@ -33,6 +33,56 @@ fn a_run_goes_on_from_what_failed() {
 }
 
 #[test]
+fn a_job_that_is_planned_anew_counts_on_from_the_one_whose_place_it_takes() {
+    check(
+        "0s  agent A1 slots=9
+         0s  admit R1 a b c
+         0s  assign job-1 agent-1 job-2 agent-1 job-3 agent-1
+         1s  complete L1 failure user
+         1s  complete L2 success
+         1s  complete L3 failure oom
+         2s  retry run-1 Q1 b c
+         2s  show aside run-1              -> 2
+         3s  cancel run-1 C1
+         3s  extend run-1 r=2              -> run-1 is cancelled
+         4s  retry run-1 Q2
+         4s  extend run-1 r=4 b(skipped)
+         4s  show attempts job-4           -> #1 none
+         4s  show aside run-1              -> 1
+         5s  cancel run-1 C2
+         6s  retry run-1 Q3 b
+         6s  extend run-1 r=7 b
+         6s  assign job-5 agent-1          -> offer L4 agent-1 job-5#2
+         6s  show attempts job-5           -> #1 none
+         7s  late L2 failure user          -> ! job is not known
+         8s  complete L4 success
+         8s  cancel run-1 C3
+         9s  retire run-1
+         9s  show aside run-1              -> 0",
+    );
+}
+
+#[test]
+fn what_nobody_took_over_does_not_pile_up() {
+    check(
+        "0s  agent A1 slots=9
+         0s  admit R1 a/0 a/1
+         0s  assign job-1 agent-1 job-2 agent-1
+         1s  complete L1 failure user
+         1s  complete L2 failure user
+         2s  retry run-1 Q1 a
+         2s  extend run-1 r=1 a/0
+         2s  assign job-3 agent-1          -> offer L3 agent-1 job-3#2
+         2s  show aside run-1              -> 1
+         3s  complete L3 failure user
+         4s  retry run-1 Q2 a
+         4s  extend run-1 r=3 a/0
+         4s  show attempts job-4           -> #1 user, #2 user
+         4s  show aside run-1              -> 0",
+    );
+}
+
+#[test]
 fn a_cancelled_run_goes_on_as_if_nothing_had_been_said() {
     check(
         "0s  agent A1 slots=9

@@ -9,7 +9,7 @@ use super::{
     agent, check_row, digest, epoch, incarnation, job, lease, principal, project, request, run,
     time,
 };
-use crate::rows::{Answered, Usage};
+use crate::rows::{Answered, SetAside, Usage};
 use crate::state::{Counters, Meta};
 use crate::{
     Agent, Artifact, Authority, Cancel, Claim, Denial, Drain, EndedAttempt, Enrolled, Grant, Group,
@@ -73,20 +73,11 @@ pub(super) fn check(corpus: &mut Corpus) {
             pending: vec![Member::Job { job: job(f) }, Member::Run { run: run(f) }],
         },
     );
+    check_row(corpus, |f| (job(f), f.n()), ended_attempt);
     check_row(
         corpus,
-        |f| (job(f), f.n()),
-        |f| {
-            let [held, tried] = f.flags();
-            EndedAttempt {
-                agent: held.then(|| agent(f)),
-                class: tried.then_some(FailureClass::Oom),
-                message: f.text(),
-                started: time(f),
-                ended: time(f),
-                result: f.since(3, |f| held.then(|| digest(f))),
-            }
-        },
+        |f| (run(f), f.text(), job(f)),
+        |f| SetAside { name: f.text(), attempts: [(f.n(), ended_attempt(f))].into() },
     );
     check_row(corpus, job, |f| StaleResults {
         count: f.small(),
@@ -272,5 +263,17 @@ fn an_agent(f: &mut Fill) -> Agent {
         leaves: time(f),
         removed,
         earlier_starts: vec![f.n(), f.n()],
+    }
+}
+
+fn ended_attempt(f: &mut Fill) -> EndedAttempt {
+    let [held, tried] = f.flags();
+    EndedAttempt {
+        agent: held.then(|| agent(f)),
+        class: tried.then_some(FailureClass::Oom),
+        message: f.text(),
+        started: time(f),
+        ended: time(f),
+        result: f.since(3, |f| held.then(|| digest(f))),
     }
 }
