@@ -10,6 +10,7 @@ use std::sync::{Arc, LazyLock};
 use aho_corasick::AhoCorasick;
 use memchr::{memchr_iter, memmem};
 use steading_core::{Job, State};
+use steading_model::limits::head;
 use steading_model::{Conclusion, Digest, DigestFunction, RunId, Work};
 use steading_pipeline::job::JobResult;
 use steading_proto::v1;
@@ -28,6 +29,9 @@ const BLOCK: u64 = 64 << 10;
 /// Longer than any of the texts that are looked for, bytes.
 const OVERLAP: u64 = 64;
 
+/// How much of an annotation's message is looked for, bytes: with its mark no more than [`OVERLAP`].
+const FIND_BYTES_MAX: usize = 48;
+
 /// Blocks of all logs that are remembered: 64 GiB of logs, in 8 MiB.
 const BLOCKS_MAX: usize = 1 << 20;
 
@@ -41,6 +45,10 @@ const LINE_BYTES_MAX: usize = 4 << 10;
 /// Begins an error's annotation, and the one that only says that the step is over.
 const ERROR: &[u8] = b"##[error]";
 const LAST_ERROR: &[u8] = b"##[error]Process completed with";
+
+/// What stands before the message of an annotation.
+const MARKS: [&[u8]; 3] = [ERROR, b"##[warning]", b"##[notice]"];
+const MARK_BYTES_MAX: usize = 11;
 
 /// How compilers and test runners begin to say what is wrong; some with a colour in between.
 static COMPLAINTS: LazyLock<AhoCorasick> = LazyLock::new(|| {
@@ -102,6 +110,11 @@ pub(crate) fn failed_step(result: &JobResult) -> Option<u32> {
         .iter()
         .find(|step| step.conclusion == Conclusion::Failure.as_str())
         .map(|step| step.index)
+}
+
+/// What is looked for of an annotation's message.
+pub(crate) fn sought(message: &str) -> &str {
+    head(message.lines().next().unwrap_or_default(), FIND_BYTES_MAX)
 }
 
 impl Lines {
@@ -244,7 +257,29 @@ impl Index {
             let whole = memchr::memrchr(b'\n', &bytes).map_or(&bytes[..], |end| &bytes[..end]);
             lines.extend(whole.split(|byte| *byte == b'\n').take(count - lines.len()).map(shown));
         }
-        Ok(v1::Lines { from, lines, total, failing })
+        let found = all.find(file, sought(&wanted.find), len)?;
+        Ok(v1::Lines { from, lines, total, failing, found })
+    }
+
+    /// As [`v1::Lines::found`].
+    fn find(&self, file: &File, message: &str, len: u64) -> io::Result<u64> {
+        let mut plain = 0;
+        for block in (0..self.ends.len()).take_while(|_| !message.is_empty()) {
+            // With the mark of one that begins where the block does.
+            let before = if block == 0 { 0 } else { MARK_BYTES_MAX };
+            let bytes = piece(file, block as u64 * BLOCK - before as u64, BLOCK + OVERLAP, len)?;
+            let ends = block.checked_sub(1).map_or(0, |it| self.ends[it]);
+            let line = |at: usize| ends + 1 + memchr_iter(b'\n', &bytes[before..at]).count() as u64;
+            for at in memmem::find_iter(&bytes, message).filter(|at| *at >= before) {
+                if MARKS.iter().any(|mark| bytes[..at].ends_with(mark)) {
+                    return Ok(line(at));
+                }
+                if plain == 0 {
+                    plain = line(at);
+                }
+            }
+        }
+        Ok(plain)
     }
 
     fn learn(&mut self, file: &File, len: u64) -> io::Result<()> {
@@ -363,6 +398,36 @@ mod tests {
                 want,
                 "{log:.80}"
             );
+        }
+    }
+
+    #[test]
+    fn an_annotation_is_found_by_its_mark_else_by_its_message_wherever_blocks_end() {
+        let long = "is not used ".repeat(9);
+        for before in (BLOCK - 90..BLOCK + 4).chain([0]) {
+            let log = format!(
+                "{}\na.c:1: odd, {long}\n##[warning]{long}\nand more\n",
+                "x".repeat(before as usize)
+            );
+            let file = tempfile::tempfile().unwrap();
+            let two = format!("{long}\nand more");
+            for (log, finds) in [
+                (
+                    log.replace(&format!("odd, {long}"), "odd"),
+                    [(&*two, 3), ("odd", 2), ("even", 0)],
+                ),
+                (log, [(&*two, 3), ("a.c", 2), ("", 0)]),
+            ] {
+                file.write_all_at(log.as_bytes(), 0).unwrap();
+                for (find, want) in finds {
+                    let wanted = v1::ReadLinesRequest { find: find.into(), ..Default::default() };
+                    assert_eq!(
+                        Index::default().read(&file, &wanted).unwrap().found,
+                        want,
+                        "{before} {find}"
+                    );
+                }
+            }
         }
     }
 

@@ -316,3 +316,28 @@ fn the_leader_dies_with_the_page_open_and_only_its_name_changes() {
     site.open("two");
     browser.wait_until("document.querySelector('h1 [aria-label=passed]') && window.shown");
 }
+
+#[test]
+fn a_log_that_is_followed_goes_to_its_failure_and_an_annotation_leads_to_its_line() {
+    let Some(mut browser) = Browser::start() else { return };
+    let site = Site::start(1);
+    let script = format!(
+        "seq 500\necho '::warning title=Odd::a & b'; seq 500; echo '::error::why'; seq 900; {}; false",
+        site.gate("one")
+    );
+    let hub = Hub::start(&site, &[("ci.yml", &workflow("push", &script))], "");
+    sign_in(&site, &mut browser);
+    hub.push("main", "Fails late", &[]);
+    browser.follow("Fails late");
+    browser.wait_until("document.querySelector('.to-log')");
+    let job = browser.value("document.querySelector('.to-log').href");
+    browser.open(job.as_str().unwrap());
+    browser.wait_until("document.querySelector('.follows #L1902')");
+    browser.value("document.documentElement.scrollTop = 1e6");
+    site.open("one");
+    browser.wait_until(ON_SCREEN);
+    browser.wait_for_text("Odd");
+    browser.follow("Odd");
+    browser
+        .wait_until("document.querySelector('.marked:target samp').innerText == 'Warning: a & b'");
+}

@@ -14,7 +14,7 @@ use tonic::body::Body;
 
 use super::parts::{OF_THE_JOB, Sign, address, annotations, either, origin, place, took, trail_of};
 use super::{BUSY_MS, CALM_MS, Page, Visitor};
-use crate::http::{Fields, Response, ansi, markdown, with_body};
+use crate::http::{Fields, Response, ansi, markdown, see_other, with_body};
 use crate::insights::cached_step;
 use crate::lines::failed_step;
 
@@ -120,8 +120,7 @@ impl Visitor<'_> {
         };
         self.json.put("result", || serde_json::json!(result));
         let (run, job) = (self.json.note("run", run), self.json.note("job", job));
-        let sign =
-            if is_last { Sign::of_job(&job) } else { failed.map_or(Sign::Cancelled, |it| it.sign) };
+        let sign = if is_last { Sign::of_job(&job) } else { sign_by_steps(&steps, &result) };
         let (name, why) = (either(&job.name, &job.key), either(&job.message, &job.waiting));
         let body = html! {
             div.top { h1 { (sign) bdi { (name) } } (buttons) }
@@ -173,6 +172,7 @@ impl Visitor<'_> {
             from,
             failure,
             count: if is_first { LINES_AT_FAILURE } else { LINES } as u32,
+            find: String::new(),
         };
         let log = self
             .json
@@ -201,6 +201,26 @@ impl Visitor<'_> {
                 @if (1..=log.total).contains(&next) { p { a href={ (here) "&from=" (next) } { "Later lines" } } }
             }
             span #end {}
+        })
+    }
+
+    /// Leads to the line of an annotation; to its step where it has none. The log is searched once, not with each refresh.
+    pub(super) async fn find(
+        &self,
+        of: v1::GetAttemptRequest,
+        stream: u32,
+        message: &str,
+    ) -> Result<Response, Status> {
+        let request = v1::ReadLinesRequest {
+            attempt: Some(of),
+            stream,
+            find: message.to_owned(),
+            ..Default::default()
+        };
+        let step = address(&of, stream);
+        see_other(&match self.pipelines().read_lines(self.ask(request)).await?.into_inner().found {
+            0 => step,
+            line => format!("{step}&line={line}#L{line}"),
         })
     }
 
@@ -283,6 +303,14 @@ fn steps(attempt: &v1::Attempt, result: &JobResult) -> Vec<Step> {
         Step { stream, name, sign: Sign::Logged, cached: false, times_ms: (0, 0) }
     }));
     steps
+}
+
+/// Of an earlier attempt. One without a result was broken off.
+fn sign_by_steps(steps: &[Step], result: &JobResult) -> Sign {
+    let worst = [Sign::Failed, Sign::Cancelled]
+        .into_iter()
+        .find(|sign| steps.iter().any(|it| it.sign == *sign));
+    worst.unwrap_or(if result.steps.is_empty() { Sign::Cancelled } else { Sign::Passed })
 }
 
 /// Steps, attempts, and the way to what stands below the log.

@@ -8,7 +8,7 @@
 //! | `/projects/P/tests`, `/search`, `/cache`, `/deliveries`; `/farm` | what its runs tell together; agents and the queue |
 //! | `/runs/R?lens=waterfall&job=J&q=…`, `/runs/R/failure` | a run with its jobs; its first failing line |
 //! | `/runs/R/artifact?name=N&path=P` | a folder of an artifact, or a file to save |
-//! | `/runs/R/jobs/J[/steps/S]?attempt=2&line=120&to=134` | steps and a log; `?raw` for all of its bytes |
+//! | `/runs/R/jobs/J[/steps/S]?attempt=2&line=120&to=134` | steps and a log; `?raw` for all of its bytes; `?find=` leads to the line of an annotation |
 //!
 //! With `?json`, or for who accepts nothing before `application/json`, each is JSON.
 
@@ -151,9 +151,14 @@ impl<'a> Visitor<'a> {
                     ["steps", step] => Some(job::stream_of(step).ok_or_else(nowhere)?),
                     _ => return Err(nowhere()),
                 };
-                match stream.filter(|_| query.get("raw").is_some()) {
-                    Some(stream) => return self.raw(attempt, stream).await,
-                    None => self.job(attempt, stream, query).await?,
+                match (stream, query.get("find")) {
+                    (Some(stream), _) if query.get("raw").is_some() => {
+                        return self.raw(attempt, stream).await;
+                    }
+                    (Some(stream), Some(message)) => {
+                        return self.find(attempt, stream, message).await;
+                    }
+                    _ => self.job(attempt, stream, query).await?,
                 }
             }
             _ => return Err(nowhere()),

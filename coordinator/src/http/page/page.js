@@ -56,7 +56,10 @@ async function refresh() {
     // Lines came above it, and not every browser keeps its place then.
     if (held?.isConnected) scrollBy(0, held.getBoundingClientRect().top - top);
     document.title = page.title;
-    if (follows) root.scrollTop = root.scrollHeight;
+    // Who follows a step that fails wants to see why.
+    const failure = follows && document.querySelector("#failure");
+    if (failure) failure.scrollIntoView();
+    else if (follows) root.scrollTop = root.scrollHeight;
     failures = 0;
   } catch {
     if (++failures > QUIET_FAILURES) document.getElementById("away").hidden = false;

@@ -1,5 +1,6 @@
 //! What several views show alike.
 
+use form_urlencoded::Serializer;
 use maud::{Markup, html};
 use steading_base::now_ms;
 use steading_model::limits::JOB_LOG_STREAM;
@@ -8,6 +9,7 @@ use steading_proto::v1::{self, Conclusion};
 
 use crate::http::ansi;
 use crate::insights::kind_word;
+use crate::lines::sought;
 
 /// How something stands. Each has a shape of its own: colour alone tells nobody who cannot see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -146,7 +148,7 @@ pub(super) fn address(of: &v1::GetAttemptRequest, stream: u32) -> String {
 
 /// `?…` of those that are not empty.
 pub(super) fn query_of(pairs: &[(&str, &str)]) -> String {
-    form_urlencoded::Serializer::for_suffix("?".to_owned(), 1)
+    Serializer::for_suffix("?".to_owned(), 1)
         .extend_pairs(pairs.iter().filter(|it| !it.1.is_empty()))
         .finish()
 }
@@ -173,7 +175,7 @@ pub(super) fn annotations(all: &v1::Annotations) -> Markup {
         h2 #annotations { "Annotations" }
         @for it in &all.annotations {
             div.note.error[it.level == "error"] {
-                a href=(address(&it.of.unwrap_or_default(), it.stream)) { (either(&it.title, either(&it.level, "annotation"))) }
+                a href={ (address(&it.of.unwrap_or_default(), it.stream)) "&" (Serializer::new(String::new()).append_pair("find", sought(&it.message)).finish()) } { (either(&it.title, either(&it.level, "annotation"))) }
                 @if !it.file.is_empty() { " " code { (it.file) @if it.line > 0 { ":" (it.line) } } }
                 br; (it.message)
                 @if !it.source.is_empty() {
