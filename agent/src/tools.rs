@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::path::Path;
 use std::time::Duration;
 
 use steading_base::random_bytes;
@@ -17,10 +18,14 @@ use tokio::sync::OnceCell;
 use tokio::task::JoinSet;
 
 /// A step that says one of these has use for a door.
-const WORDS: [&str; 2] = ["ccache", "STEADING_CACHE_"];
+const WORDS: [&str; 3] = ["ccache", "STEADING_CACHE_", "stead door"];
 
 /// What the tools of one job may put, bytes: as much as `actions/cache` keeps.
 const SENT_BYTES_MAX: u64 = 10 << 30;
+
+/// Where sccache finds its server. The socket counts before the port.
+const SERVER_SOCKET: &str = "SCCACHE_SERVER_UDS";
+const SERVER_PORT: &str = "SCCACHE_SERVER_PORT";
 
 /// Longest path of a Unix socket.
 const SOCKET_BYTES_MAX: usize = 107;
@@ -42,8 +47,6 @@ pub struct JobDoor {
 pub(crate) struct Open {
     pub(crate) address: SocketAddr,
     pub(crate) token: String,
-    /// One that was free, for the job's own server of sccache.
-    spare_port: u16,
     door: Door,
     _serving: JoinSet<std::convert::Infallible>,
 }
@@ -78,8 +81,6 @@ impl JobDoor {
         let open = async {
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
             let (address, token) = (listener.local_addr()?, hex::encode(random_bytes::<20>()?));
-            let spare_port =
-                TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?.local_addr()?.port();
             let (reads, writes) =
                 (self.mode.reads(), u64::from(self.mode.writes()) * SENT_BYTES_MAX);
             let opening = Opening {
@@ -93,7 +94,7 @@ impl JobDoor {
             prepare(address, token.clone()).await?;
             let mut serving = JoinSet::new();
             serving.spawn(door.clone().serve(listener));
-            Ok(Open { address, token, spare_port, door, _serving: serving })
+            Ok(Open { address, token, door, _serving: serving })
         };
         self.open.get_or_try_init(|| open).await
     }
@@ -106,14 +107,6 @@ impl JobDoor {
             if !env.iter().any(|(name, it)| tool.is_told_by(name) && !it.is_empty()) {
                 env.extend(tool.variables(open.address, &open.token));
             }
-        }
-        // Else all jobs of a machine find the server of the first: it compiles that one's files, and keeps them in its name.
-        if !env.keys().any(|name| name.starts_with("SCCACHE_SERVER_")) {
-            let socket = env.get("RUNNER_TEMP").map(|temp| format!("{temp}/sccache.sock"));
-            let socket = socket.filter(|path| path.len() <= SOCKET_BYTES_MAX);
-            env.extend(socket.map(|path| ("SCCACHE_SERVER_UDS".to_owned(), path)));
-            // Where that is too long, and for releases that do not know it.
-            env.insert("SCCACHE_SERVER_PORT".to_owned(), open.spare_port.to_string());
         }
         env.extend(open.variables());
         true
@@ -141,5 +134,29 @@ impl Open {
     pub(crate) fn variables(&self) -> [(String, String); 2] {
         let url = format!("http://{}", self.address);
         [(URL_VARIABLE.to_owned(), url), (TOKEN_VARIABLE.to_owned(), self.token.clone())]
+    }
+}
+
+/// Gives a job a server of sccache of its own, with a door or without: a Makefile may be all that names it. Else all jobs of a
+/// machine find the server of the first, which compiles that one's files in the place of theirs.
+pub(crate) fn own_server(environment: &mut BTreeMap<String, String>, temp: &Path) {
+    environment.remove(SERVER_SOCKET);
+    let socket = temp.join("sccache.sock").to_string_lossy().into_owned();
+    environment
+        .extend((socket.len() <= SOCKET_BYTES_MAX).then(|| (SERVER_SOCKET.to_owned(), socket)));
+    // Where that is too long, and for releases that do not know it.
+    let free = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|it| it.local_addr());
+    environment.extend(free.map(|it| (SERVER_PORT.to_owned(), it.port().to_string())));
+}
+
+/// The same for a step. One in a container may have the machine's network; one that names a port means it.
+pub(crate) fn own_server_of_step(
+    env: &mut BTreeMap<String, String>,
+    of_job: &BTreeMap<String, String>,
+) {
+    let Some(own) = of_job.get(SERVER_PORT) else { return };
+    let is_named = env.entry(SERVER_PORT.to_owned()).or_insert_with(|| own.clone()) != own;
+    if is_named && env.get(SERVER_SOCKET) == of_job.get(SERVER_SOCKET) {
+        env.remove(SERVER_SOCKET);
     }
 }

@@ -457,6 +457,7 @@ pub(super) fn environment(
         let path = env.remove("PATH").unwrap_or_default();
         env.insert("PATH".to_owned(), format!("{}:{path}", before.join(":")));
     }
+    crate::tools::own_server_of_step(&mut env, &host.environment);
     let has_door = host.cache.door.as_ref().is_some_and(|door| door.tell(&mut env));
     let mut env = env.into_iter().collect();
     if has_door || !state.identity.is_empty() {

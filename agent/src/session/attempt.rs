@@ -37,6 +37,7 @@ use crate::observed::{Running, steps_ended};
 use crate::process::SupervisorError;
 use crate::runner::{CacheHost, Host, JobEnd, run};
 use crate::supervisor::Supervisor;
+use crate::tools::own_server;
 use crate::workspace::Workspace;
 
 /// How long a report waits for the last log bytes, milliseconds. They are in the
@@ -272,6 +273,7 @@ async fn run_steps(
         environment.entry(COMPOSE.to_owned()).or_insert_with(|| containers.project.clone());
     }
     environment.extend(own_engine(containers, workspace));
+    own_server(&mut environment, &workspace.seen().temp);
     if let Some(spec) = &job.spec.import {
         let import = Import { agent, held, job, spec, workspace, logs };
         return Box::pin(import.run(supervisor, environment)).await;

@@ -204,8 +204,25 @@ jobs:
         env: {SCCACHE_DIRECT: 'true', SCCACHE_WEBDAV_KEY_PREFIX: a, CCACHE_REMOTE_ONLY: 'true'}
       - run: test -z "$SCCACHE_WEBDAV_ENDPOINT$CCACHE_REMOTE_STORAGE"
         env: {SCCACHE_REDIS_ENDPOINT: elsewhere, CCACHE_CONFIGPATH: its-own}
-      - run: test "$SCCACHE_SERVER_UDS" = "$RUNNER_TEMP/sccache.sock" -a "$SCCACHE_SERVER_PORT" != 4226
 "#;
+
+#[test]
+fn a_job_without_a_door_has_a_server_of_sccache_of_its_own_too() {
+    let workflow = r#"on: push
+jobs:
+  tool:
+    runs-on: ubuntu-latest
+    cache-mode: none
+    steps:
+      - run: test "$SCCACHE_SERVER_UDS" = "$RUNNER_TEMP/sccache.sock" -a "${SCCACHE_SERVER_PORT:-4226}" != 4226
+      - run: test -z "$SCCACHE_SERVER_UDS$SCCACHE_WEBDAV_ENDPOINT" -a "$SCCACHE_SERVER_PORT" = 1
+        env: {SCCACHE_SERVER_PORT: 1}
+"#;
+    let cluster = Cluster::without_agents(STEAD, 1);
+    let _agent = cluster.start_agent("a", 1, &[]);
+    let project = cluster.farm().project("web", workflow, &[]);
+    assert_eq!(submit(&cluster, &project, &[])["result"], "success");
+}
 
 #[test]
 fn a_tool_in_a_job_finds_what_it_may_believe_without_being_told() {
