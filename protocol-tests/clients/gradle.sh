@@ -5,6 +5,7 @@ set -euo pipefail
 export GRADLE_USER_HOME="$HOME/.gradle"
 mkdir -p "$GRADLE_USER_HOME/init.d"
 cp "$LINES" "$GRADLE_USER_HOME/init.d/steading.gradle"
+echo org.gradle.caching=true >"$GRADLE_USER_HOME/gradle.properties"
 
 echo "rootProject.name = 'tiny'" >settings.gradle
 cat >build.gradle <<'EOF'

@@ -269,7 +269,7 @@ fn writes_for_tool(state: &State, caller: &Caller, instance: &str) -> Result<Wri
         Some((TRUSTED, _)) => {
             return Err(Status::permission_denied(format!(
                 "what trusted runs believe is written by those whose word on a ref counts: who manages the \
-                 project says `stead grant add {} run --vouch`",
+                 project says `stead grant add {} run --vouch --project NAME`",
                 caller.id
             )));
         }

@@ -11,7 +11,7 @@ use clap::Args;
 use clap::builder::PossibleValuesParser;
 use steading_base::{replace, try_lock};
 use steading_cas::client::Actions;
-use steading_cas::door::{Door as Served, Fared, Opening, TOOLS};
+use steading_cas::door::{Door as Served, Fared, Opening, TOKEN_VARIABLE, TOOLS, URL_VARIABLE};
 use steading_cas::hash::digest_of;
 use steading_cas::{Blobs, RemoteBlobs, Store, StoreOptions};
 use steading_model::DigestFunction;
@@ -60,10 +60,10 @@ pub struct Door {
     #[arg(long, value_name = "ADDRESS", default_value = ADDRESS)]
     listen: SocketAddr,
     /// Write what trusted runs and everybody else read: for a CI server, when it builds a trusted ref. Wants a
-    /// grant with --vouch [default: write for yourself alone]
+    /// grant with --vouch, and only lines that were printed with it open it [default: write for yourself alone]
     #[arg(long)]
     trusted: bool,
-    /// Print the lines that tell this tool of the door, and end
+    /// Print the lines that tell this tool of the door, and end. In a job: of the job's door
     #[arg(long, value_name = "TOOL", value_parser = PossibleValuesParser::new(TOOLS.iter().map(|it| it.name)))]
     lines: Option<String>,
     /// Where it keeps what it fetched [default: below ~/.cache/steading/door]
@@ -88,13 +88,24 @@ pub async fn run(args: Door) -> Result<Ended, Failure> {
             args.listen
         )));
     }
+    let tool = TOOLS.iter().find(|tool| Some(tool.name) == args.lines.as_deref());
+    if let Some((tool, (address, token))) = tool.zip(of_job(&args)) {
+        return out::print(tool.lines(address, &token)).map(|()| Ended::Success);
+    }
     // Beside the context, if a login has left them there: it may lie where nobody can write.
     let named =
         args.farm.context.clone().or_else(|| std::env::var_os(context::CONTEXT).map(PathBuf::from));
     let named = named.filter(|context| context.with_extension(TOKENS).exists());
     let context = named.or_else(context::default_path).ok_or_else(no_home)?;
-    let (tokens, tokens_in) = (tokens(&context, None)?, Some(context.with_extension(TOKENS)));
-    if let Some(tool) = TOOLS.iter().find(|tool| Some(tool.name) == args.lines.as_deref()) {
+    let mut tokens = tokens(&context, None)?;
+    let tokens_in = (!args.trusted).then(|| context.with_extension(TOKENS));
+    if args.trusted {
+        // The build of a pull request may find this door at the port of its own.
+        tokens
+            .iter_mut()
+            .for_each(|it| *it = token_of(&format!("trusted\n{}\n{it}", args.project)));
+    }
+    if let Some(tool) = tool {
         if std::io::stdout().is_terminal() {
             eprintln!("for {}:", tool.place());
         }
@@ -116,14 +127,19 @@ pub async fn run(args: Door) -> Result<Ended, Failure> {
     let opening = Opening { tokens, tokens_in, scope, reads: true, writes: u64::MAX };
     let door =
         Served::new(&blobs, &Actions::remote(channel), opening).map_err(anyhow::Error::from)?;
-    let mut signals = Signals::catch()?;
+    let mut signals = Signals::catch()?.with_hangup()?;
     out::line(format_args!("listening on http://{address}"))?;
     let listen =
         if address.to_string() == ADDRESS { String::new() } else { format!(" --listen {address}") };
+    let trusted = if args.trusted {
+        format!(" --trusted --project {}", clean(&args.project))
+    } else {
+        String::new()
+    };
     let names: Vec<&str> = TOOLS.iter().map(|tool| tool.name).collect();
     eprintln!("the cache of `{}`: {may}", clean(&args.project));
     eprintln!(
-        "`stead door{listen} --lines TOOL` prints what tells a tool of it:\n  {}",
+        "`stead door{listen}{trusted} --lines TOOL` prints what tells a tool of it:\n  {}",
         names.join(" ")
     );
     let end = async {
@@ -149,6 +165,13 @@ pub async fn run(args: Door) -> Result<Ended, Failure> {
         trouble.filter(|_| lost > 0).map(|why| format!(": {}", clean(&why))).unwrap_or_default();
     eprintln!("{hits} found, {misses} not found, {kept} kept, {lost} not kept{why}");
     Ok(if is_drained { Ended::Success } else { Ended::Interrupted })
+}
+
+/// The door of the job that asks, unless it names another.
+fn of_job(args: &Door) -> Option<(SocketAddr, String)> {
+    let address = std::env::var(URL_VARIABLE).ok()?.strip_prefix("http://")?.parse().ok()?;
+    let token = std::env::var(TOKEN_VARIABLE).ok()?;
+    (!args.trusted && args.listen.to_string() == ADDRESS).then_some((address, token))
 }
 
 /// The configuration of all tools, for who joins with this token.

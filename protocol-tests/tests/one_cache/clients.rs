@@ -62,6 +62,52 @@ fn the_lines_that_come_with_a_token_open_the_doors_of_who_logs_in_by_it() {
     }
 }
 
+#[test]
+fn a_trusted_door_opens_to_its_own_lines_alone_and_a_job_gets_those_of_its_door() {
+    if !super::has("curl") {
+        return;
+    }
+    let cluster = Cluster::without_agents(STEAD, 1);
+    let farm = cluster.farm();
+    cluster.stead(&["project", "add", "web"]);
+    cluster.stead(&["grant", "add", "local", "run", "--vouch", "--project", "web"]);
+    let socket = format!("unix:{}", cluster.folder(0).join("admin.sock").display());
+    let stead = |name: &str, words: &str| {
+        let mut command = farm.command(name, farm.program(), &Vec::from_iter(words.split(' ')));
+        command
+            .env("HOME", cluster.folder(0).with_file_name("home"))
+            .env_remove("XDG_CONFIG_HOME")
+            .env_remove("XDG_CACHE_HOME");
+        command
+    };
+    let words = format!("door --trusted --project web --listen 127.0.0.1:0 --coordinator {socket}");
+    let _door = farm.start_command("door", stead("door", &words), false);
+    let address = address_of(farm, "door");
+    let answer = |mut lines: Command| {
+        let lines = String::from_utf8(lines.output().expect("it runs").stdout).expect("text");
+        let script = format!(
+            "{lines}curl -so /dev/null -w '%{{http_code}}' -H \"authorization: Bearer $TURBO_TOKEN\" $TURBO_API/v8/artifacts/a"
+        );
+        String::from_utf8(Command::new("sh").args(["-c", &script]).output().expect("sh").stdout)
+            .expect("text")
+    };
+    for (more, want) in [
+        ("--trusted --project web", "404"),
+        ("--project web", "401"),
+        ("--trusted --project api", "401"),
+    ] {
+        assert_eq!(
+            answer(stead("lines", &format!("door --listen {address} {more} --lines turbo"))),
+            want,
+            "{more}"
+        );
+    }
+    let mut of_job = stead("lines", "door --lines turbo");
+    of_job.env("STEADING_CACHE_URL", "http://127.0.0.1:1").env("STEADING_CACHE_TOKEN", "its-own");
+    let lines = String::from_utf8(of_job.output().expect("it runs").stdout).expect("text");
+    assert!(lines.contains("127.0.0.1:1'") && lines.contains("'its-own'"), "{lines}");
+}
+
 /// Of a door, once it is open.
 fn address_of(farm: &Farm, door: &str) -> String {
     wait_for("the door", || farm.log(door).contains("--lines"));

@@ -21,7 +21,8 @@ pub struct Tool {
     file: Option<(&'static str, &'static str)>,
 }
 
-const GRADLE: &str = "gradle.startParameter.buildCacheEnabled = true
+const GRADLE: &str =
+    "// Takes org.gradle.caching=true in ~/.gradle/gradle.properties, or --build-cache.
 gradle.settingsEvaluated { settings ->
     settings.buildCache.remote(HttpBuildCache) {
         url = 'http://{address}/gradle/'
