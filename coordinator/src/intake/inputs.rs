@@ -5,7 +5,8 @@ use steading_pipeline::{Input, InputKind, Pipeline};
 use super::submission::{Submission, SubmissionError};
 
 impl Submission {
-    /// The `inputs` context: what was given or is the default, of its declared type.
+    /// The `inputs` context: what was given or is the default, of its declared type. A number that a form asked for stays
+    /// the text that it was, as on GitHub.
     pub(crate) fn inputs_context(
         &self,
         pipeline: &Pipeline,
@@ -37,7 +38,7 @@ impl Submission {
                     !text.is_empty() || may_be_empty || self.inputs.contains_key(*name)
                 })
                 .map(|(_, text)| text.as_str());
-            let value = input_value(&self.file, input, given)?;
+            let value = input_value(&self.file, input, given, self.event_name == "workflow_call")?;
             // Only a caller's contexts tell what it is.
             if given.is_none()
                 && self.event_name == "workflow_call"
@@ -68,6 +69,7 @@ fn input_value(
     file: &str,
     input: &Input,
     given: Option<&str>,
+    called: bool,
 ) -> Result<serde_json::Value, SubmissionError> {
     let name = &input.name;
     let wrong = |want: &str, given: &str| {
@@ -81,8 +83,11 @@ fn input_value(
             ))),
             None => Ok(match input.kind {
                 InputKind::Boolean => false.into(),
-                InputKind::Number => 0.into(),
-                InputKind::String | InputKind::Choice | InputKind::Environment => "".into(),
+                InputKind::Number if called => 0.into(),
+                InputKind::Number
+                | InputKind::String
+                | InputKind::Choice
+                | InputKind::Environment => "".into(),
             }),
         };
     };
@@ -90,6 +95,13 @@ fn input_value(
         InputKind::String | InputKind::Environment => Ok(given.into()),
         InputKind::Boolean => {
             given.parse::<bool>().map(Into::into).map_err(|_| wrong("true or false", given))
+        }
+        InputKind::Number
+            if !called
+                && (given.is_empty() && !input.required
+                    || given.parse().is_ok_and(f64::is_finite)) =>
+        {
+            Ok(given.into())
         }
         InputKind::Number => match serde_json::from_str(given) {
             Ok(value @ serde_json::Value::Number(_)) => Ok(value),
@@ -122,8 +134,9 @@ mod tests {
             ..Default::default()
         };
         for (given, want) in [
-            ("which=a", r#"{"fast":false,"count":0,"which":"a"}"#),
-            ("which=b fast=true count=3", r#"{"fast":true,"count":3,"which":"b"}"#),
+            ("which=a", r#"{"fast":false,"count":"","which":"a"}"#),
+            ("which=b fast=true count=3.10", r#"{"fast":true,"count":"3.10","which":"b"}"#),
+            ("which=a count=", r#"{"fast":false,"count":"","which":"a"}"#),
             ("", "ci.yml: input `which` is required and was not given"),
             ("which=c", "ci.yml: input `which` is `c`, want one of a, b"),
             ("which=a fast=yes", "ci.yml: input `fast` is `yes`, want true or false"),

@@ -416,7 +416,7 @@ jobs: {a: {runs-on: x, steps: []}}
     assert_eq!(inputs[0].kind, InputKind::Choice);
     assert!(inputs[0].required);
     let defaults: Vec<_> = inputs.iter().map(|input| input.default.clone()).collect();
-    assert_eq!(defaults, [Some("a".into()), Some(true.into()), Some(3.into()), None]);
+    assert_eq!(defaults, [Some("a".into()), Some(true.into()), Some("3".into()), None]);
 }
 
 /// A bit of everything. ASCII, so that it can be cut anywhere.

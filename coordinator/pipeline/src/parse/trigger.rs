@@ -471,7 +471,9 @@ fn default_value(
     }
     Some(match kind {
         InputKind::Boolean => (text == "true").into(),
-        InputKind::Number => Value::Number(value.to_number()).to_json(),
-        InputKind::String | InputKind::Choice | InputKind::Environment => text.into(),
+        InputKind::Number if called => Value::Number(value.to_number()).to_json(),
+        InputKind::Number | InputKind::String | InputKind::Choice | InputKind::Environment => {
+            text.into()
+        }
     })
 }
