@@ -14,7 +14,23 @@ pub fn read(flag: &str, texts: &[String]) -> Result<HashMap<String, String>, Fai
     texts.iter().map(|text| pair(flag, text)).collect()
 }
 
-/// Likewise, with all values of a key.
+/// Likewise, for names whose case does not count.
+///
+/// # Errors
+///
+/// As [`read`].
+pub fn names(flag: &str, texts: &[String]) -> Result<HashMap<String, String>, Failure> {
+    last_of_each(texts.iter().map(|text| pair(flag, text)))
+}
+
+fn last_of_each(
+    pairs: impl Iterator<Item = Result<(String, String), Failure>>,
+) -> Result<HashMap<String, String>, Failure> {
+    let by_name = pairs.map(|pair| pair.map(|pair| (pair.0.to_ascii_uppercase(), pair)));
+    Ok(by_name.collect::<Result<HashMap<_, _>, _>>()?.into_values().collect())
+}
+
+/// Like [`read`], with all values of a key.
 ///
 /// # Errors
 ///
@@ -37,7 +53,7 @@ fn pair(flag: &str, text: &str) -> Result<(String, String), Failure> {
     }
 }
 
-/// Like [`read`]; a key alone takes its value from the environment, so that it shows
+/// Like [`names`]; a key alone takes its value from the environment, so that it shows
 /// neither in the shell's history nor in the list of processes. No value is ever
 /// part of an error.
 ///
@@ -48,25 +64,22 @@ pub fn secrets(
     texts: &[String],
     variable: impl Fn(&str) -> Option<OsString>,
 ) -> Result<HashMap<String, String>, Failure> {
-    texts
-        .iter()
-        .map(|text| match text.split_once('=') {
-            Some(("", _)) => {
-                Err(Failure::usage("`--secret` has no name\n  hint: write --secret KEY=VALUE"))
-            }
-            Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
-            None => {
-                let value = variable(text).and_then(|value| value.into_string().ok());
-                let value = value.ok_or_else(|| {
-                    Failure::usage(format!(
-                        "`--secret {text}` has no value, and no variable of that name has one\n  \
+    last_of_each(texts.iter().map(|text| match text.split_once('=') {
+        Some(("", _)) => {
+            Err(Failure::usage("`--secret` has no name\n  hint: write --secret KEY=VALUE"))
+        }
+        Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
+        None => {
+            let value = variable(text).and_then(|value| value.into_string().ok());
+            let value = value.ok_or_else(|| {
+                Failure::usage(format!(
+                    "`--secret {text}` has no value, and no variable of that name has one\n  \
                          hint: write --secret {text}=VALUE, or set {text}"
-                    ))
-                })?;
-                Ok((text.clone(), value))
-            }
-        })
-        .collect()
+                ))
+            })?;
+            Ok((text.clone(), value))
+        }
+    }))
 }
 
 #[cfg(test)]
@@ -80,6 +93,8 @@ mod tests {
         assert_eq!(pairs["A"], "2");
         assert_eq!(pairs["B"], "x=y");
         assert_eq!(pairs["C"], "");
+        let pairs = names("var", &["a=1", "A=2", "B=3", "b=4"].map(str::to_owned)).unwrap();
+        assert_eq!(pairs, [("A".into(), "2".into()), ("b".into(), "4".into())].into());
         for bad in ["A", "=1", ""] {
             assert!(read("env", &[bad.to_owned()]).is_err(), "{bad}");
         }

@@ -10,6 +10,7 @@ use steading_agent::{ActionSource, RunAs};
 use steading_base::blocking;
 use steading_cas::source::Source;
 use steading_model::RunId;
+use steading_pipeline::Pipeline;
 use steading_pipeline::job::host_labels;
 use steading_pipeline::{Alone, NO_LEG};
 use steading_proto::v1;
@@ -67,15 +68,21 @@ pub async fn run(mut args: args::Run) -> Result<Ended, Failure> {
 /// The pipeline that has these jobs and runs on that event, where that is not the usual one, and no other has them.
 fn with_jobs(jobs: &[String], event: Option<&str>) -> Result<Option<PathBuf>, Failure> {
     let here = std::env::current_dir()?;
+    let has = |it: &Pipeline, key: &String| it.jobs.iter().any(|job| job.key == *key);
     let (have, lack): (Vec<_>, Vec<_>) = find::parsed(&here).partition(|(_, it)| {
-        jobs.iter().all(|key| it.jobs.iter().any(|job| job.key == *key))
+        jobs.iter().all(|key| has(it, key))
             && event.is_none_or(|event| it.on.iter().any(|on| on.event == event))
     });
     let have = Vec::from_iter(have.into_iter().map(|(found, _)| found));
     // One with errors may have them, too, and they are to be told.
     let may_have = |usual| lack.iter().all(|(found, _)| *found != usual);
+    let are_apart = jobs.iter().all(|key| lack.iter().any(|(_, it)| has(it, key)))
+        && !lack.iter().any(|(_, it)| jobs.iter().all(|key| has(it, key)));
     match &have[..] {
         _ if find::pipeline(None, None, &here).is_ok_and(may_have) => Ok(None),
+        [] if are_apart => Err(Failure::usage(
+            "these jobs are of different pipelines\n  hint: a run is of one pipeline, so make one for each",
+        )),
         [] => Ok(None),
         [one] => Ok(Some(one.file.clone())),
         _ => Err(Failure::usage(format!(

@@ -116,8 +116,8 @@ pub fn prepare(
         repository: repository(&found.source, remote.as_deref()),
         repository_url: remote.as_deref().map(url_of).unwrap_or_default(),
         actor: actor(),
-        inputs: pairs::read("input", &args.inputs)?,
-        vars: pairs::read("var", &args.vars)?,
+        inputs: pairs::names("input", &args.inputs)?,
+        vars: pairs::names("var", &args.vars)?,
         env: pairs::read("env", &args.env)?,
         secrets: pairs::secrets(&args.secrets, |name| std::env::var_os(name))?,
         ..Default::default()

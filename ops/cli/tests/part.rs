@@ -68,6 +68,7 @@ fn a_job_is_found_in_whichever_workflow_has_it_and_an_event_is_told_its_own() {
     place.run(&["run", "--job", "links"]).ended(0).said("docs.yml on").said("✓ links");
     place.run(&["run", "--job", "test"]).ended(0).said("ci.yml on");
     place.run(&["run", "--job", "none"]).ended(2).said("there is no job `none`; it has `test`");
+    place.run(&["run", "--job", "links", "--job", "test"]).ended(2).said("of different pipelines");
     let said = place.run(&["run", "--event", "pull_request", "--json"]).ended(0);
     assert!(said.json()["run"].is_null(), "{said}");
     said.said("ci.yml does not start").said("it would start .github/workflows/docs.yml; name one");

@@ -115,7 +115,7 @@ pub async fn approve(Approve { what, commit, word, of }: Approve) -> Result<Ende
 pub async fn dispatch(
     Dispatch { file, git_ref, repository, inputs, of }: Dispatch,
 ) -> Result<Ended, Failure> {
-    let (inputs, farm) = (pairs::read("input", &inputs)?, Reach::farm(&of.coordinated).await?);
+    let (inputs, farm) = (pairs::names("input", &inputs)?, Reach::farm(&of.coordinated).await?);
     let (r#ref, repository) = (git_ref.unwrap_or_default(), repository.unwrap_or_default());
     let request = v1::DispatchRequest {
         project: of.project.clone(),
