@@ -184,6 +184,13 @@ impl v1::Trust {
     }
 }
 
+impl v1::Run {
+    /// From when its time counts: what lay between its end and a retry is none of it.
+    pub fn began_ms(&self) -> u64 {
+        self.created_ms.max(self.retried_ms)
+    }
+}
+
 impl v1::Lease {
     /// The wire's lease of this work and epoch.
     pub fn new(work: Work, epoch: Epoch) -> Self {

@@ -63,6 +63,7 @@ pub(super) fn run(state: &State, run: &Run, facts: &Facts) -> v1::Run {
         actor: facts.actor.clone(),
         event: event_of(&run.definition).map_or(0, |it| it.0),
         retries: run.retries,
+        retried_ms: run.retried.unwrap_or_default().as_ms(),
         status_lost: state.check_of(run.id).is_some_and(|it| it.given_up),
         waiting: !run.has_ended() && run.cancel.is_none() && run.counts.leased == 0,
     }

@@ -46,7 +46,7 @@ pub(super) fn render(text: &str) -> Markup {
     let (mut open, is_cut, text) = (Vec::new(), text.len() > BYTES_MAX, head(text, BYTES_MAX));
     // Short rows are filled up: a few bytes can stand for many cells.
     let columns = text.split(['\n', '\r']).map(|line| line.matches('|').count()).max().unwrap_or(0);
-    let mut options = Options::ENABLE_STRIKETHROUGH;
+    let mut options = Options::ENABLE_STRIKETHROUGH | Options::ENABLE_TASKLISTS;
     options.set(Options::ENABLE_TABLES, columns * text.split(['\n', '\r']).count() <= CELLS_MAX);
     let events = Parser::new_ext(text, options).map(|event| match event {
         Event::Html(html) | Event::InlineHtml(html) => Event::Html(tags(&html, &mut open).into()),
@@ -70,6 +70,8 @@ pub(super) fn render(text: &str) -> Markup {
         Event::End(TagEnd::Heading(level)) => Event::End(TagEnd::Heading(below(level))),
         // Its columns would be aligned by styles, which the page's policy refuses.
         Event::Start(Tag::Table(_)) => Event::Start(Tag::Table(Vec::new())),
+        // As a field it would have no name for who cannot see it.
+        Event::TaskListMarker(done) => Event::Text(if done { "☑ " } else { "☐ " }.into()),
         other => other,
     });
     let mut html = String::new();
@@ -126,6 +128,7 @@ mod tests {
                 "<table><tr><td class=x>1 &amp; 2</td></tr>",
                 "<table><tr><td>1 &amp; 2</td></tr></table>",
             ),
+            ("- [x] a\n- [ ] b", "<ul>\n<li>☑ a</li>\n<li>☐ b</li>\n</ul>"),
             ("</div></table><marquee>a", "a"),
             (
                 "![b](https://example.com/a.png) [c](file:a)",

@@ -117,7 +117,7 @@ fn as_table(runs: &[v1::Run]) -> String {
     let has_projects = runs.iter().any(|run| run.project != "default");
     for run in runs {
         let file = run.file.rsplit('/').next().unwrap_or_default();
-        let took_ms = run.finished_ms.checked_sub(run.created_ms).filter(|_| run.finished_ms > 0);
+        let took_ms = run.finished_ms.checked_sub(run.began_ms()).filter(|_| run.finished_ms > 0);
         rows.push(row([
             &RunId::from_counter(run.run_id).to_string(),
             if run.waiting { "waiting" } else { state(run) },
@@ -159,6 +159,7 @@ fn as_json(run: &v1::Run, arguments: &str, may_go_on: bool) -> String {
         "ref": run.r#ref,
         "sha": run.sha,
         "created_ms": run.created_ms,
+        "began_ms": run.began_ms(),
         "finished_ms": run.finished_ms,
         "next": Vec::from_iter(verbs.iter().map(|verb| format!("stead {verb}{arguments} run-{}", run.run_id))),
     })

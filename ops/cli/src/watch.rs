@@ -46,7 +46,7 @@ pub async fn run(args: args::Watch) -> Result<Ended, Failure> {
     if !over.interrupted {
         // It may have ended long ago.
         let run = over.view.run();
-        let took_ms = run.finished_ms.checked_sub(run.created_ms).filter(|_| run.created_ms > 0);
+        let took_ms = run.finished_ms.checked_sub(run.began_ms()).filter(|_| run.created_ms > 0);
         conclude_after(&screen, &over, took_ms.unwrap_or_else(|| ms_since(started)))?;
     } else if args.json {
         conclude(&screen, &over, started)?;

@@ -114,6 +114,9 @@ fn only_the_last_run_of_this_machine_is_offered_to_be_retried() {
         lines(&run(&["runs"])).into_iter().map(|it| it["next"].to_string().contains("retry"));
     assert_eq!(Vec::from_iter(offers), [true, false]);
     assert_eq!(run(&["retry", "2"]).ended(1).json()["result"], "failure");
+    let all = lines(&run(&["runs"]));
+    let began_later = all.iter().map(|it| it["began_ms"].as_u64() > it["created_ms"].as_u64());
+    assert_eq!(Vec::from_iter(began_later), [true, false]);
 }
 
 fn lines(said: &Said) -> Vec<Value> {

@@ -49,7 +49,7 @@ impl Visitor<'_> {
                 (buttons)
             }
             p.facts {
-                bdi { (run.name) } (facts(&run)) (ago(run.created_ms)) (took(run.created_ms, run.finished_ms))
+                bdi { (run.name) } (facts(&run)) (ago(run.created_ms)) (took(run.began_ms(), run.finished_ms))
                 @if run.event > 0 { a href={ "/projects/" (run.project) "/events/" (run.event) } { "event " (run.event) } }
                 @if run.trust() == v1::Trust::Foreign { span { "a stranger's: no secrets" } }
             }

@@ -119,7 +119,7 @@ pub(super) fn row(run: &v1::Run, with_project: bool) -> Markup {
                     (facts(run))
                 }
             }
-            div.when { (ago(run.created_ms)) " " br; (took(run.created_ms, run.finished_ms)) }
+            div.when { (ago(run.created_ms)) " " br; (took(run.began_ms(), run.finished_ms)) }
         }
     }
 }
