@@ -140,13 +140,15 @@ impl Open {
 /// Gives a job a server of sccache of its own, with a door or without: a Makefile may be all that names it. Else all jobs of a
 /// machine find the server of the first, which compiles that one's files in the place of theirs.
 pub(crate) fn own_server(environment: &mut BTreeMap<String, String>, temp: &Path) {
+    // The port is for where the socket's path is too long, and for releases that know none.
+    let free = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|it| it.local_addr());
+    let port = free.ok().map(|it| it.port());
+    let socket =
+        temp.join(format!("sccache-{}.sock", port.unwrap_or(0))).to_string_lossy().into_owned();
     environment.remove(SERVER_SOCKET);
-    let socket = temp.join("sccache.sock").to_string_lossy().into_owned();
     environment
         .extend((socket.len() <= SOCKET_BYTES_MAX).then(|| (SERVER_SOCKET.to_owned(), socket)));
-    // Where that is too long, and for releases that do not know it.
-    let free = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|it| it.local_addr());
-    environment.extend(free.map(|it| (SERVER_PORT.to_owned(), it.port().to_string())));
+    environment.extend(port.map(|it| (SERVER_PORT.to_owned(), it.to_string())));
 }
 
 /// The same for a step. One in a container may have the machine's network; one that names a port means it.

@@ -29,8 +29,8 @@ const BLOCK: u64 = 64 << 10;
 /// Longer than any of the texts that are looked for, bytes.
 const OVERLAP: u64 = 64;
 
-/// How much of an annotation's message is looked for, bytes: with its mark no more than [`OVERLAP`].
-const FIND_BYTES_MAX: usize = 48;
+/// How much of an annotation's message is looked for, bytes.
+const FIND_BYTES_MAX: usize = 400;
 
 /// Blocks of all logs that are remembered: 64 GiB of logs, in 8 MiB.
 const BLOCKS_MAX: usize = 1 << 20;
@@ -263,15 +263,24 @@ impl Index {
 
     /// As [`v1::Lines::found`].
     fn find(&self, file: &File, message: &str, len: u64) -> io::Result<u64> {
-        let mut plain = 0;
+        let (mut plain, is_cut) = (0, message.len() + char::MAX.len_utf8() > FIND_BYTES_MAX);
         for block in (0..self.ends.len()).take_while(|_| !message.is_empty()) {
             // With the mark of one that begins where the block does.
             let before = if block == 0 { 0 } else { MARK_BYTES_MAX };
-            let bytes = piece(file, block as u64 * BLOCK - before as u64, BLOCK + OVERLAP, len)?;
+            let bytes = piece(
+                file,
+                block as u64 * BLOCK - before as u64,
+                BLOCK + OVERLAP + FIND_BYTES_MAX as u64,
+                len,
+            )?;
             let ends = block.checked_sub(1).map_or(0, |it| self.ends[it]);
             let line = |at: usize| ends + 1 + memchr_iter(b'\n', &bytes[before..at]).count() as u64;
-            for at in memmem::find_iter(&bytes, message).filter(|at| *at >= before) {
-                if MARKS.iter().any(|mark| bytes[..at].ends_with(mark)) {
+            for at in memmem::find_iter(&bytes, message)
+                .filter(|at| (before..before + BLOCK as usize).contains(at))
+            {
+                let is_whole =
+                    is_cut || bytes.get(at + message.len()).is_none_or(|it| b"\r\n".contains(it));
+                if is_whole && MARKS.iter().any(|mark| bytes[..at].ends_with(mark)) {
                     return Ok(line(at));
                 }
                 if plain == 0 {
@@ -403,8 +412,8 @@ mod tests {
 
     #[test]
     fn an_annotation_is_found_by_its_mark_else_by_its_message_wherever_blocks_end() {
-        let long = "is not used ".repeat(9);
-        for before in (BLOCK - 90..BLOCK + 4).chain([0]) {
+        let long = "is not used ".repeat(40);
+        for before in (BLOCK - 530..BLOCK + 4).chain([0]) {
             let log = format!(
                 "{}\na.c:1: odd, {long}\n##[warning]{long}\nand more\n",
                 "x".repeat(before as usize)
@@ -429,6 +438,14 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn an_annotation_is_not_taken_for_one_that_begins_as_it_does() {
+        let file = tempfile::tempfile().unwrap();
+        file.write_all_at(b"##[warning]failed: a_b\n##[error]failed: a\n", 0).unwrap();
+        let wanted = v1::ReadLinesRequest { find: "failed: a".into(), ..Default::default() };
+        assert_eq!(Index::default().read(&file, &wanted).unwrap().found, 2);
     }
 
     #[test]

@@ -8,6 +8,7 @@ use super::Host;
 use super::output::StepOutput;
 use super::state::JobState;
 use super::step::Given;
+use crate::tools::own_server;
 
 /// Opens it, if the step looks as if it had use for it. Where that fails, tools do without. Not for a step that
 /// goes through the cache, which is told of no door.
@@ -37,7 +38,9 @@ pub(super) async fn offer_door(
             None => Ok(()),
         }
     };
-    if let Err(error) = Box::pin(door.open(prepare)).await {
-        output.line(&format!("[steading] build tools find no cache here: {error}"));
+    match Box::pin(door.open(prepare)).await {
+        // One that an earlier step has started knows of no door.
+        Ok(_) => own_server(&mut host.environment, &workspace.seen().temp),
+        Err(error) => output.line(&format!("[steading] build tools find no cache here: {error}")),
     }
 }

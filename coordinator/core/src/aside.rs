@@ -1,7 +1,8 @@
 //! The attempts of jobs that a retry plans anew, until their successors have them.
 //!
 //! 1. A retry forgets such a job. If an agent ever had it, its attempts are set aside, under its run, key and name.
-//! 2. The next job of that run, key and name goes on counting from there. It has an id of its own: to artifacts,
+//! 2. The next job of that run, key and name goes on counting from there; one that is skipped has any name, if there is
+//!    but one. It has an id of its own: to artifacts,
 //!    releases and rollouts it is another job, and no late word of the old one reaches it.
 //! 3. What nobody takes goes with the run, or when a later retry sets jobs of that key aside: a leg that its matrix has no
 //!    more, or a job of another name.
@@ -12,6 +13,7 @@ use std::sync::Arc;
 
 use steading_model::{JobId, RunId};
 
+use crate::proposal::NewJob;
 use crate::rows::{EndedAttempt, SetAside};
 use crate::state::{State, Turn};
 
@@ -34,21 +36,25 @@ impl State {
         for (id, definition) in tried {
             self.remember_last_attempt(turn, id);
             let attempts = self.earlier_attempts(id).map(|(number, row)| (number, row.clone()));
-            let row = SetAside { name: definition.name.clone(), attempts: attempts.collect() };
+            let row = SetAside {
+                name: name_of(&definition).map(str::to_owned),
+                attempts: attempts.collect(),
+            };
             self.aside.put(&(run, definition.key.clone(), id), row);
         }
     }
 
     /// Gives a new job the attempts of the one whose place it takes. The number of the last; 0 for none.
-    pub(crate) fn take_attempts_over(
-        &mut self,
-        id: JobId,
-        run: RunId,
-        key: &str,
-        name: &str,
-    ) -> u32 {
+    pub(crate) fn take_attempts_over(&mut self, id: JobId, run: RunId, job: &NewJob) -> u32 {
+        let (all, name) = (|| self.aside_of(run, Some(&job.key)), name_of(job));
         // Legs of one name come in the order in which they came before.
-        let found = self.aside_of(run, Some(key)).find(|(_, row)| row.name == name);
+        let named = all().find(|(_, row)| row.name.as_deref() == name);
+        let only = || {
+            all().next().filter(|(_, row)| {
+                all().nth(1).is_none() && job.leg == 0 && (name.is_none() || row.name.is_none())
+            })
+        };
+        let found = named.or_else(only);
         let Some((key, row)) = found.map(|(key, row)| (key.clone(), Arc::clone(row))) else {
             return 0;
         };
@@ -75,4 +81,9 @@ impl State {
         let is_of = move |it: &AsideKey| it.0 == run && key.is_none_or(|key| it.1 == key);
         self.aside.range(first..).take_while(move |(it, _)| is_of(it))
     }
+}
+
+/// None of one that was not to run: its name may have expressions that nobody has worked out.
+fn name_of(job: &NewJob) -> Option<&str> {
+    (job.spec.size > 0).then_some(&job.name)
 }

@@ -16,7 +16,14 @@ use crate::state::{State, Turn};
 /// Longest line that says how an attempt ended, bytes; the rest is cut.
 const MESSAGE_BYTES_MAX: usize = 120;
 
+/// The message of one that is followed by another only because a retry has planned its job anew.
+const SUCCEEDED: &str = "succeeded";
+
 impl EndedAttempt {
+    pub fn has_succeeded(&self) -> bool {
+        self.class.is_none() && self.message == SUCCEEDED
+    }
+
     /// Its message, with `…` behind one that is so long that it may have been cut.
     pub fn told(&self) -> String {
         let is_full = self.message.len() + '\u{10ffff}'.len_utf8() > MESSAGE_BYTES_MAX;
@@ -61,7 +68,7 @@ impl State {
         let number = u64::from(job.attempts);
         let is_retried = job.outcome().is_some() && self.is_at(LEVEL_SIXTH);
         let message = outcome.map_or("", |it| match it.conclusion {
-            Conclusion::Success => "succeeded",
+            Conclusion::Success => SUCCEEDED,
             _ => head(&it.message, MESSAGE_BYTES_MAX),
         });
         let row = EndedAttempt {

@@ -54,7 +54,7 @@ impl State {
         let priority = job.priority.unwrap_or(run_priority);
         let bounded = self.is_at(LEVEL_SECOND);
         let ahead = self.run(run).map_or(0, |run| run.counts.unfinished());
-        let attempts = self.take_attempts_over(id, run, &job.key, &job.name);
+        let attempts = self.take_attempts_over(id, run, &job);
         let row = Job {
             id,
             run,

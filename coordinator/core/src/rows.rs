@@ -405,7 +405,8 @@ record! { EndedAttempt { agent, class, message, started, ended, result } }
 /// What is kept of a job that a retry plans anew.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SetAside {
-    pub(crate) name: String,
+    /// None where it has no spec.
+    pub(crate) name: Option<String>,
     /// By their numbers; the last one is always among them.
     pub(crate) attempts: BTreeMap<u64, EndedAttempt>,
 }

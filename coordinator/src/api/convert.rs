@@ -122,6 +122,7 @@ fn requeued(state: &State, job: &Job) -> String {
     let number @ 1.. = u64::from(followed(job)) else { return String::new() };
     match state.earlier_attempts(job.id).find(|(known, _)| *known == number) {
         None => format!("the last one {UNRECORDED}"),
+        Some((_, ended)) if ended.has_succeeded() => String::new(),
         Some((_, ended)) if !ended.message.is_empty() => ended.told(),
         Some((_, ended)) => {
             ended.class.map_or("its agent gave it back", |it| it.as_str()).to_owned()

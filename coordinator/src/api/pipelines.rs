@@ -262,6 +262,9 @@ impl Pipelines for PipelinesService {
             run: Some(convert::run(&state, row, &*self.facts(row.id, submission(row)).await)),
             job: job.into_iter().next(),
             attempt: work.attempt,
+            succeeded: state
+                .earlier_attempts(work.job)
+                .any(|(number, it)| number == u64::from(work.attempt) && it.has_succeeded()),
             result: self.lines.result(&state, row.id, work).await?,
             streams: streams.into_iter().map(|(stream, (len, _))| (stream, len)).collect(),
         }))

@@ -133,7 +133,9 @@ impl LogReader {
             let Some(job) = state.job(self.job) else {
                 return Ok(());
             };
-            let Some(attempt) = self.attempt.or((job.attempts > 0).then_some(job.attempts)) else {
+            // Who follows a job that was retried waits for what it says this time.
+            let has_one = if self.follow { job.has_begun() } else { job.attempts > 0 };
+            let Some(attempt) = self.attempt.or(has_one.then_some(job.attempts)) else {
                 if !self.follow || job.outcome().is_some() || !self.changed(None).await {
                     return Ok(());
                 }

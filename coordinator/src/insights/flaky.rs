@@ -228,10 +228,13 @@ fn report(history: &[Tested<'_>], git_ref: String) -> v1::TestReport {
                 },
             );
         }
-        // What failed and is gone when its job passes was no test, but a file that could not be loaded, say.
+        // What failed and is gone when its job passes, or is skipped, was no test, but a file that could not be loaded, say.
         legs.retain(|_, it| {
-            let has_passed =
-                |job: &Job| job.outcome().is_some_and(|it| it.conclusion == Conclusion::Success);
+            let has_passed = |job: &Job| {
+                job.outcome().is_some_and(|it| {
+                    matches!(it.conclusion, Conclusion::Success | Conclusion::Skipped)
+                })
+            };
             !it.failed || it.failure.is_none_or(|(it, _)| it.is_last() || !has_passed(it.job))
         });
         for ((_, job, suite, name), seen) in legs {

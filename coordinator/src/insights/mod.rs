@@ -68,13 +68,9 @@ struct Ended<'a> {
 }
 
 impl Ended<'_> {
-    /// None is, of a job that a retry has skipped.
+    /// None is, of a job that has not begun since a retry.
     fn is_last(&self) -> bool {
-        self.attempt == self.job.attempts
-            && self
-                .job
-                .outcome()
-                .is_none_or(|it| it.conclusion != steading_model::Conclusion::Skipped)
+        self.attempt == self.job.attempts && self.job.has_begun()
     }
 
     fn name(&self) -> v1::GetAttemptRequest {

@@ -38,6 +38,9 @@ const TOKENS_MAX: usize = 16;
 /// Their file has this ending in place of the context's.
 const TOKENS: &str = "door";
 
+/// And this one that of the secret of trusted doors.
+const TRUSTED: &str = "trusted-door";
+
 /// How long the farm may take to say what the caller may do. A door opens without it, too.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
 
@@ -97,14 +100,10 @@ pub async fn run(args: Door) -> Result<Ended, Failure> {
         args.farm.context.clone().or_else(|| std::env::var_os(context::CONTEXT).map(PathBuf::from));
     let named = named.filter(|context| context.with_extension(TOKENS).exists());
     let context = named.or_else(context::default_path).ok_or_else(no_home)?;
-    let mut tokens = tokens(&context, None)?;
-    let tokens_in = (!args.trusted).then(|| context.with_extension(TOKENS));
-    if args.trusted {
-        // The build of a pull request may find this door at the port of its own.
-        tokens
-            .iter_mut()
-            .for_each(|it| *it = token_of(&format!("trusted\n{}\n{it}", args.project)));
-    }
+    let (tokens, tokens_in) = match args.trusted {
+        true => (vec![trusted_token(&args.project)?], None),
+        false => (tokens(&context, None)?, Some(context.with_extension(TOKENS))),
+    };
     if let Some(tool) = tool {
         if std::io::stdout().is_terminal() {
             eprintln!("for {}:", tool.place());
@@ -206,6 +205,29 @@ pub fn tokens(context: &Path, join_token: Option<&str>) -> Result<Vec<String>, F
     let written = folder.and_then(|()| replace(&path, (tokens.join("\n") + "\n").as_bytes()));
     written.with_context(|| format!("cannot write `{}`", path.display()))?;
     Ok(tokens)
+}
+
+/// The build of a pull request may find a trusted door at the port of its own: its lines must not open that, nor tell
+/// what does. So this is made of a secret that is never printed. A door and its `--lines` may begin at once.
+fn trusted_token(project: &str) -> Result<String, Failure> {
+    let path = context::default_path().ok_or_else(no_home)?.with_extension(TRUSTED);
+    let make = |folder: &Path| {
+        std::fs::create_dir_all(folder)?;
+        let file = tempfile::NamedTempFile::new_in(folder)?;
+        std::fs::write(&file, steading_base::random_bytes::<32>()?)?;
+        match file.persist_noclobber(&path) {
+            Err(refused) if !path.exists() => Err(refused.error),
+            _ => Ok(()),
+        }
+    };
+    let made = path.parent().filter(|_| !path.exists()).map_or(Ok(()), make);
+    let secret = made.and_then(|()| std::fs::read(&path));
+    let secret =
+        secret.with_context(|| format!("cannot keep the door's secret in `{}`", path.display()))?;
+    if secret.is_empty() {
+        return Err(Failure::usage(format!("`{}` is empty\n  hint: remove it", path.display())));
+    }
+    Ok(token_of(&format!("{project}\n{secret:?}")))
 }
 
 /// Tells nothing of what it is made of.

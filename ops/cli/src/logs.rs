@@ -115,11 +115,19 @@ async fn print_job(
         stream: args.step.map(|step| step - 1),
         follow: args.follow,
     };
+    if job.started_ms == 0 && job.attempt > 0 && args.attempt.is_none() && !args.follow {
+        let (name, attempt) = (clean(&job.name), job.attempt);
+        out::tell(format!(
+            "note: `{name}` has not begun since the retry; this is attempt {attempt}\n"
+        ));
+    }
     let result = match args.attempt.is_none() && !job.result_digest.is_empty() {
         true => reach.result(run, job).await,
         false => result_of(reach, of).await,
     };
-    let result = result.unwrap_or_default();
+    // Who follows one that waits gets its next attempt.
+    let is_of_it = job.started_ms > 0 || args.attempt.is_some() || !args.follow;
+    let result = result.filter(|_| is_of_it).unwrap_or_default();
     let mut log = Log {
         job: clean(&job.name),
         names: names(job, &result),

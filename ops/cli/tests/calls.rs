@@ -128,12 +128,21 @@ fn a_retry_keeps_what_jobs_said_that_it_plans_anew() {
     };
     let build = job("", "test $GITHUB_RUN_ATTEMPT = 2");
     let report = job("needs: build, if: always(),", "echo report-$GITHUB_RUN_ATTEMPT");
-    let alarm = job("needs: build, if: failure(),", "echo ::warning::alarm-$GITHUB_RUN_ATTEMPT");
+    let junit =
+        r#"echo "<testsuite><testcase name=\"a\"><failure/></testcase></testsuite>" >junit.xml"#;
+    let named = "name: 'alarm on ${{ github.event_name }}', needs: build, if: failure(),";
+    let alarm = job(named, &format!("echo ::warning::alarm-$GITHUB_RUN_ATTEMPT; {junit}"));
     let jobs = format!("{{build: {build}, report: {report}, alarm: {alarm}}}");
     place.write("src/ci.yml", format!("on: push\njobs: {jobs}"));
     place.run(&["run", "src/ci.yml", "--data-dir", "data"]).ended(1);
-    assert_eq!(did(&retry(&place).ended(0)), ["build", "report"]);
     let ask = |words: &[&str]| place.run(&[words, &["--data-dir", "data"]].concat()).ended(0);
+    ask(&["tests", "1"]).said("1 failed");
+    let said = retry(&place).ended(0);
+    assert!(
+        did(&said) == ["build", "report"] && !said.to_string().contains(": succeeded"),
+        "{said}"
+    );
+    assert!(!ask(&["tests", "1"]).out.contains("1 failed"));
     let now = ask(&["logs", "1"]).said("report-2").out;
     assert!(!now.contains("report-1") && !now.contains("alarm"), "{now}");
     ask(&["logs", "1", "--attempt", "1"]).said("report-1").said("alarm-1");

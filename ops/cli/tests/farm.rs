@@ -447,6 +447,7 @@ fn a_retry_that_is_cancelled_in_the_queue_takes_nothing_from_the_attempt_before(
         assert!(told["started_ms"].is_null(), "{told}");
         assert!(told["attempts"].to_string().contains("Its step"), "{told}");
         run(&["explain", "1"]).said("a  cancelled: ");
-        run(&["logs", "1"]).ended(0).said("said");
+        run(&["logs", "1"]).ended(0).said("step 1 Its step\nsaid").said("this is attempt 1");
+        assert_eq!(run(&["logs", "1", "--follow"]).ended(0).out, "");
     }
 }

@@ -102,6 +102,16 @@ fn a_trusted_door_opens_to_its_own_lines_alone_and_a_job_gets_those_of_its_door(
             "{more}"
         );
     }
+    // Who has the ordinary lines has no more than that.
+    let (home, other) =
+        (cluster.folder(0).with_file_name("home"), tempfile::tempdir().expect("a home"));
+    let tokens = ".config/steading/context.door";
+    std::fs::create_dir_all(other.path().join(".config/steading")).expect("its folder");
+    std::fs::copy(home.join(tokens), other.path().join(tokens)).expect("the ordinary tokens");
+    let mut lines =
+        stead("lines", &format!("door --listen {address} --trusted --project web --lines turbo"));
+    lines.env("HOME", other.path());
+    assert_eq!(answer(lines), "401");
     let mut of_job = stead("lines", "door --lines turbo");
     of_job.env("STEADING_CACHE_URL", "http://127.0.0.1:1").env("STEADING_CACHE_TOKEN", "its-own");
     let lines = String::from_utf8(of_job.output().expect("it runs").stdout).expect("text");

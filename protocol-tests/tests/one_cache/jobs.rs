@@ -191,7 +191,7 @@ jobs:
   tool:
     runs-on: ubuntu-latest
     steps:
-      - run: test -z "$TURBO_API"
+      - run: test -z "$TURBO_API" && echo "BEFORE=$SCCACHE_SERVER_UDS" >>"$GITHUB_ENV"
       - uses: actions/checkout@v4
       - run: |
           ask() { curl -s -H "authorization: Bearer $TURBO_TOKEN" "$@"; }
@@ -204,6 +204,7 @@ jobs:
         env: {SCCACHE_DIRECT: 'true', SCCACHE_WEBDAV_KEY_PREFIX: a, CCACHE_REMOTE_ONLY: 'true'}
       - run: test -z "$SCCACHE_WEBDAV_ENDPOINT$CCACHE_REMOTE_STORAGE"
         env: {SCCACHE_REDIS_ENDPOINT: elsewhere, CCACHE_CONFIGPATH: its-own}
+      - run: test -n "$SCCACHE_SERVER_UDS" -a "$SCCACHE_SERVER_UDS" != "$BEFORE"
 "#;
 
 #[test]
@@ -214,7 +215,7 @@ jobs:
     runs-on: ubuntu-latest
     cache-mode: none
     steps:
-      - run: test "$SCCACHE_SERVER_UDS" = "$RUNNER_TEMP/sccache.sock" -a "${SCCACHE_SERVER_PORT:-4226}" != 4226
+      - run: test "$SCCACHE_SERVER_UDS" = "$RUNNER_TEMP/sccache-$SCCACHE_SERVER_PORT.sock" -a "${SCCACHE_SERVER_PORT:-4226}" != 4226
       - run: test -z "$SCCACHE_SERVER_UDS$SCCACHE_WEBDAV_ENDPOINT" -a "$SCCACHE_SERVER_PORT" = 1
         env: {SCCACHE_SERVER_PORT: 1}
 "#;

@@ -48,7 +48,10 @@ impl Visitor<'_> {
             .iter()
             .filter(|job| Sign::of_job(job) == Sign::Failed)
             .min_by_key(|job| job.finished_ms);
-        let Some(job) = failed else { return Ok(None) };
+        // The log of one that a retry found impossible is of the attempt before.
+        let Some(job) = failed.filter(|it| it.started_ms > 0 || it.attempt == 0) else {
+            return Ok(None);
+        };
         let of = v1::GetAttemptRequest { run_id, job_id: job.job_id, attempt: job.attempt };
         let attempt = self.attempt(of).await?;
         let stream = failed_step(&attempt.1);
@@ -120,7 +123,12 @@ impl Visitor<'_> {
         };
         self.json.put("result", || serde_json::json!(result));
         let (run, job) = (self.json.note("run", run), self.json.note("job", job));
-        let sign = if is_last { Sign::of_job(&job) } else { sign_by_steps(&steps, &result) };
+        let earlier = if attempt.succeeded {
+            Sign::Passed
+        } else {
+            failed.map_or(Sign::Cancelled, |it| it.sign)
+        };
+        let sign = if is_last { Sign::of_job(&job) } else { earlier };
         let (name, why) = (either(&job.name, &job.key), either(&job.message, &job.waiting));
         let body = html! {
             div.top { h1 { (sign) bdi { (name) } } (buttons) }
@@ -303,14 +311,6 @@ fn steps(attempt: &v1::Attempt, result: &JobResult) -> Vec<Step> {
         Step { stream, name, sign: Sign::Logged, cached: false, times_ms: (0, 0) }
     }));
     steps
-}
-
-/// Of an earlier attempt. One without a result was broken off.
-fn sign_by_steps(steps: &[Step], result: &JobResult) -> Sign {
-    let worst = [Sign::Failed, Sign::Cancelled]
-        .into_iter()
-        .find(|sign| steps.iter().any(|it| it.sign == *sign));
-    worst.unwrap_or(if result.steps.is_empty() { Sign::Cancelled } else { Sign::Passed })
 }
 
 /// Steps, attempts, and the way to what stands below the log.

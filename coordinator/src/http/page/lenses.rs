@@ -168,7 +168,7 @@ impl<'a> Lens<'a> {
                     (self.select(it))
                     p.facts {
                         @if !said.is_empty() { bdi { (said) } }
-                        @if job.attempt > 1 { span { "attempt " (job.attempt) } }
+                        @if job.attempt > 1 && job.conclusion() != v1::Conclusion::Skipped { span { "attempt " (job.attempt) } }
                         @if job.steps_cached > 0 { span { (job.steps_cached) " from the cache" } }
                     }
                 }

@@ -107,7 +107,8 @@ impl View {
 fn is_under_way(job: &v1::Job) -> bool {
     match job.status() {
         v1::job::Status::Running => !job.steps.is_empty(),
-        v1::job::Status::Done => true,
+        // A retry may have ended it before it began.
+        v1::job::Status::Done => job.started_ms > 0,
         v1::job::Status::Queued | v1::job::Status::Unspecified => false,
     }
 }

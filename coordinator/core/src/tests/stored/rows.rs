@@ -77,7 +77,7 @@ pub(super) fn check(corpus: &mut Corpus) {
     check_row(
         corpus,
         |f| (run(f), f.text(), job(f)),
-        |f| SetAside { name: f.text(), attempts: [(f.n(), ended_attempt(f))].into() },
+        |f| SetAside { name: Some(f.text()), attempts: [(f.n(), ended_attempt(f))].into() },
     );
     check_row(corpus, job, |f| StaleResults {
         count: f.small(),
