@@ -2,6 +2,7 @@
 
 mod contained;
 mod folders;
+mod person;
 mod shared;
 
 use std::env;
@@ -16,6 +17,7 @@ use nix::unistd::{getegid, geteuid};
 use steading_cas::{Dir, remove_tree};
 
 pub(crate) use folders::leaves_workspace;
+pub(crate) use person::RUSTUP_SETTINGS;
 use shared::forget;
 
 pub(crate) use contained::HOME_OF_IMAGES;
@@ -238,9 +240,19 @@ impl Workspace {
             // A person's own tools may be there.
             let path =
                 self.user.is_none().then(|| env::var_os("PATH")).flatten().unwrap_or_default();
-            let is_free = |at: &str| !env::split_paths(&path).any(|entry| entry.starts_with(at));
+            let is_free = |at: &str| {
+                !env::split_paths(&path).any(|entry| entry.starts_with(at) && entry.exists())
+            };
             let free = PRIVATE.iter().filter(|(_, at)| is_free(at));
             shown.extend(free.map(|(folder, at)| (self.root.join(folder), PathBuf::from(at))));
+            if self.user.is_none() {
+                let is_hidden = |at: &Path, by: &[(PathBuf, PathBuf)]| {
+                    by.iter().any(|it| at.starts_with(&it.1))
+                };
+                let own = self.instead_of_the_persons().into_iter();
+                let own = Vec::from_iter(own.filter(|(_, at)| !is_hidden(at, &shown)));
+                shown.extend(own);
+            }
         }
         if constant {
             let seen = &mut self.seen;

@@ -55,7 +55,7 @@ pub(crate) use own::{ENGINE_PLACE, OwnSpec, try_own};
 pub(crate) use owner::{SUB_COMMAND as OWNER_COMMAND, USER_COMMAND, main as owner_main, user_main};
 pub(crate) use places::{ActionPlace, as_steps_call};
 use places::{mount, mounts};
-use ports::{Turn, Turns};
+pub(crate) use ports::{Turn, Turns};
 use project::{Project, Projects};
 pub(crate) use rootless::{SUB_COMMAND as ENGINE_COMMAND, main as engine_main};
 use services::Service;
@@ -148,6 +148,10 @@ impl Containers {
             carrying: Arc::default(),
         });
         Self(shared, None)
+    }
+
+    pub(crate) fn turns(&self) -> &Turns {
+        &self.0.turns
     }
 
     /// Removes what jobs left in the engine whose agent was killed, if there is one.

@@ -83,7 +83,7 @@ pub(super) fn of_machine(bindings: Option<&PortMap>) -> Vec<u16> {
 
 /// Who has which port of the machine: jobs take turns. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Turns(Arc<Shared>);
+pub(crate) struct Turns(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
@@ -94,7 +94,7 @@ struct Shared {
 
 /// Ports that a job has.
 #[derive(Debug)]
-pub(super) struct Turn {
+pub(crate) struct Turn {
     turns: Turns,
     ports: Vec<u16>,
     /// What tells other agents of the same user.
@@ -107,7 +107,7 @@ const LOOK: Duration = Duration::from_millis(250);
 impl Turns {
     /// Waits until all of them are free, and takes them at once: who has some waits for no others.
     /// `wait` hears whom it waits for.
-    pub(super) async fn take(
+    pub(crate) async fn take(
         &self,
         mut ports: Vec<u16>,
         who: &str,

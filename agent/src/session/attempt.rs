@@ -27,6 +27,7 @@ use super::import::Import;
 use super::job::{Job, load};
 use super::kept::keep;
 use super::leftovers::TRACKING_VARIABLE;
+use super::ports::take_turn;
 use super::report::{give_back, report};
 use super::slots::Place;
 use super::stored::Stored;
@@ -189,6 +190,11 @@ async fn execute_job(
     mut job: Job,
     logs: &JobLogs,
 ) -> JobEnd {
+    // Until its processes are gone.
+    let _turn = match take_turn((agent, held), &mut job, logs).await {
+        Ok(turn) => turn,
+        Err(end) => return *end,
+    };
     let workspace = match workspace(agent, place, &job).await {
         Ok(workspace) => workspace,
         Err(end) => return end,

@@ -241,7 +241,7 @@ pub(super) async fn begin(
             JobEnd { lost, ..failed(class, secrets.mask(&message)) }
         }
     };
-    let stage = stage_of(&end, running.started_ms);
+    let stage = stage_of(STAGE, &end, running.started_ms);
     let conclusion = v1::Conclusion::from(end.conclusion).into();
     let (status, finished_ms) = (v1::step_progress::Status::Done.into(), stage.finished_ms);
     agent.tell_step(held, v1::StepProgress { status, conclusion, finished_ms, ..running });
@@ -283,11 +283,11 @@ fn minds_status(step: &StepSpec) -> bool {
     ["always", "cancelled", "failure", "success"].iter().any(|function| text.contains(function))
 }
 
-/// How the job's containers began, as a step.
-fn stage_of(end: &JobEnd, started_ms: u64) -> StepResult {
+/// What came before the job's first step, as a step.
+pub(super) fn stage_of(name: &str, end: &JobEnd, started_ms: u64) -> StepResult {
     let conclusion = end.conclusion.as_str().to_owned();
     StepResult {
-        name: STAGE.to_owned(),
+        name: name.to_owned(),
         outcome: conclusion.clone(),
         conclusion,
         index: STAGES_FROM,

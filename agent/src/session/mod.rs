@@ -13,6 +13,7 @@ mod job;
 mod kept;
 mod leftovers;
 mod named;
+mod ports;
 mod report;
 mod room;
 mod sight;

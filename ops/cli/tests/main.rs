@@ -25,6 +25,7 @@ mod json;
 mod laptop;
 mod lost;
 mod masked;
+mod neighbours;
 mod newcomer;
 mod observed;
 mod own_engine;

@@ -16,6 +16,7 @@ use super::words::{OF_OTHERS, UP};
 use super::{PlatformError, ToolQuery};
 use crate::cached::path::{HOLD_MORE, PROGRAMS, Place};
 use crate::sandbox::{Bind, HOME};
+use crate::workspace::RUSTUP_SETTINGS;
 
 /// Says which Python pyenv takes in its folder, and below.
 const VERSION_FILE: &str = ".python-version";
@@ -140,7 +141,7 @@ impl Home {
         env: &BTreeMap<String, String>,
     ) -> Result<Opened, PlatformError> {
         Ok(match self.manager {
-            Manager::Rustup => self.open_rustup(query.words, env, query.workspace.has_home()),
+            Manager::Rustup => self.open_rustup(query, env),
             Manager::Pyenv => match self.open_pyenv(query, env) {
                 Err(_) if self.is_behind_jobs_python(query) => Opened::default(),
                 opened => opened.map_err(PlatformError::Python)?,
@@ -152,12 +153,7 @@ impl Home {
 
     /// Toolchains do not care where they stand, so they stand in the private home,
     /// the same for every user.
-    fn open_rustup(
-        &self,
-        words: &BTreeSet<String>,
-        env: &BTreeMap<String, String>,
-        has_home: bool,
-    ) -> Opened {
+    fn open_rustup(&self, query: &ToolQuery<'_>, env: &BTreeMap<String, String>) -> Opened {
         let inside = Path::new(HOME).join(".rustup");
         let mut opened = Opened::default();
         for programs in &self.programs {
@@ -166,17 +162,17 @@ impl Home {
             // Registries and mirrors; whoever fetched through one builds with it too. The job's other
             // steps see it only if they have that home.
             let config = programs.with_file_name("config.toml");
-            if config.is_file() && !has_home {
+            if config.is_file() && !query.workspace.has_home() {
                 opened
                     .binds
                     .push(Bind::read_only(config, Path::new(HOME).join(".cargo/config.toml")));
             }
         }
-        let settings = self.dir.join("settings.toml");
+        let settings = query.workspace.outside(&self.dir.join(RUSTUP_SETTINGS));
         if settings.is_file() {
-            opened.binds.push(Bind::read_only(&settings, inside.join("settings.toml")));
+            opened.binds.push(Bind::read_only(&settings, inside.join(RUSTUP_SETTINGS)));
         }
-        for name in self.toolchains(words, env) {
+        for name in self.toolchains(&settings, query.words, env) {
             let toolchain = self.dir.join("toolchains").join(&name);
             let at = inside.join("toolchains").join(&name);
             let real = fs::canonicalize(&toolchain).unwrap_or(toolchain);
@@ -192,8 +188,13 @@ impl Home {
     }
 
     /// The default toolchain, and those that the step, its files or its environment name.
-    fn toolchains(&self, words: &BTreeSet<String>, env: &BTreeMap<String, String>) -> Vec<String> {
-        let settings = fs::read_to_string(self.dir.join("settings.toml")).unwrap_or_default();
+    fn toolchains(
+        &self,
+        settings: &Path,
+        words: &BTreeSet<String>,
+        env: &BTreeMap<String, String>,
+    ) -> Vec<String> {
+        let settings = fs::read_to_string(settings).unwrap_or_default();
         let default = settings.lines().find_map(|line| {
             let (key, value) = line.split_once('=')?;
             (key.trim() == "default_toolchain").then(|| value.trim().trim_matches('"').to_owned())

@@ -1,0 +1,84 @@
+//! Jobs that run side by side on one machine, where on GitHub each has its own.
+
+use std::net::TcpListener;
+use std::process::{Command, Stdio};
+
+use crate::support::{Place, Said, kept_port, wait_for};
+
+/// Two legs of these steps, with a slot for each.
+fn legs(place: &Place, steps: &str) -> Command {
+    let job = format!(
+        "    runs-on: host\n    strategy: {{matrix: {{leg: [a, b]}}}}\n    env: {{LEG: '${{{{ matrix.leg }}}}'}}\n    steps:\n{steps}"
+    );
+    place.write("src/p.yml", format!("on: push\njobs:\n  it:\n{job}"));
+    place.stead(&["run", "src/p.yml", "--data-dir", "data", "--slots", "2", "--verbose"])
+}
+
+/// A folder that all jobs see, and a line by which each leg waits there for the other.
+fn meeting() -> (tempfile::TempDir, String) {
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let at = dir.path().display();
+    let meet = format!("touch {at}/$LEG; until [ -e {at}/a -a -e {at}/b ]; do sleep 0.02; done");
+    (dir, meet)
+}
+
+#[test]
+fn jobs_that_name_one_port_take_turns_at_it() {
+    let (place, port, (dir, _)) = (Place::empty(), kept_port(), meeting());
+    let gate = dir.path().join("open");
+    let steps = format!(
+        "      - run: echo \"$LEG has localhost:{port}\"; until [ -e {} ]; do sleep 0.02; done; echo \"$LEG is done\"",
+        gate.display()
+    );
+    let mut run = legs(&place, &steps);
+    let child = run.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let said =
+        wait_for(child, &[&format!("uses port {port}")], || std::fs::write(&gate, "").unwrap());
+    let said = said.ended(0).said(&format!("Wait for port {port}"));
+    let kept = place.run(&["logs", "--data-dir", "data"]).ended(0).out;
+    assert_eq!(kept.matches("is done\n").count(), 2, "{said}");
+    assert_eq!(kept.matches("another job on this machine").count(), 1, "{kept}");
+}
+
+#[test]
+fn a_server_of_the_machine_is_asked_by_all_at_once() {
+    let (place, (_dir, meet)) = (Place::empty(), meeting());
+    let server = TcpListener::bind("127.0.0.1:0").unwrap();
+    let steps = format!(
+        "      - run: echo {}; {meet}\n        timeout-minutes: 1",
+        server.local_addr().unwrap()
+    );
+    Said::of(legs(&place, &steps).output().unwrap()).ended(0);
+}
+
+#[test]
+fn the_toolchain_that_a_job_tells_rustup_of_is_its_own_also_in_cached_steps() {
+    let (place, (dir, meet)) = (Place::empty(), meeting());
+    let (rustup, programs) = (dir.path().join("home/.rustup"), dir.path().join("home/.cargo/bin"));
+    for folder in [rustup.join("toolchains"), programs.clone()] {
+        std::fs::create_dir_all(folder).unwrap();
+    }
+    let settings = "default_toolchain = \"own\"\n";
+    std::fs::write(rustup.join("settings.toml"), settings).unwrap();
+    std::fs::copy("/bin/cat", programs.join("rustup")).unwrap();
+    let steps = format!(
+        "      - run: test \"$GITHUB_WORKSPACE\" = /runner/work/w || {{ echo 'no namespaces'; exit 1; }}
+      - run: grep own $RUSTUP_HOME/settings.toml; echo \"default_toolchain = '$LEG'\" >$RUSTUP_HOME/settings.toml; {meet}
+      - run: grep \"'$LEG'\" $RUSTUP_HOME/settings.toml
+      - run: rustup ~/.rustup/settings.toml | grep \"'$LEG'\"
+        x-steading: {{cache: true}}"
+    );
+    let path = format!("{}:/usr/bin:/bin", programs.display());
+    let run = || {
+        Said::of(
+            legs(&place, &steps).env("RUSTUP_HOME", &rustup).env("PATH", &path).output().unwrap(),
+        )
+    };
+    let said = run();
+    if said.to_string().contains("| no namespaces") {
+        return println!("skipped: jobs get no mounts of their own here");
+    }
+    said.ended(0);
+    run().ended(0).said("2 cached");
+    assert_eq!(std::fs::read_to_string(rustup.join("settings.toml")).unwrap(), settings);
+}
