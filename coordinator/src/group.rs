@@ -113,6 +113,7 @@ async fn keep_up(
         }
         Some(Change::Transfer(to)) => {
             tracing::info!(to, "leadership.transfer");
+            let _nobody_begins = replica.until_not_needed().await;
             let moved = replica.transfer(Some(to)).await;
             if moved == Err(ProposeError::Busy) {
                 *offers.declined.entry(to).or_insert(0) += 1;
@@ -144,6 +145,7 @@ pub(crate) async fn hand_over(peers: &Peers, replica: &Replica) {
     if !replica.standing().borrow().leads {
         return;
     }
+    let _nobody_begins = replica.until_not_needed().await;
     let hand_over = async {
         let mut declined = Declined::new();
         loop {

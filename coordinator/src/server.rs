@@ -305,6 +305,7 @@ impl Coordinator {
         // Where the disk hangs, what waits for the replica never ends; its process can.
         let hangs = self.failure.hangs.load(Ordering::Relaxed);
         let bound = |patience| if hangs { Duration::ZERO } else { patience };
+        let _nobody_begins = self.parts.replica.until_not_needed().await;
         self.stop_serving.cancel();
         self.streams.close();
         let streams = tokio::time::timeout(bound(STOP), self.streams.wait()).await;

@@ -253,6 +253,7 @@ impl Cluster for ClusterService {
             }
             to => to,
         };
+        let _nobody_begins = self.replica.until_not_needed().await;
         self.replica.transfer(Some(to)).await.map_err(|error| match error {
             ProposeError::Busy => {
                 Status::aborted(format!("replica {to} did not take over in time"))

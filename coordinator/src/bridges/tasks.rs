@@ -88,6 +88,8 @@ impl Taker<'_> {
         if !self.is_unsure && !self.is_wanted().await? {
             return Ok(false);
         }
+        // Gitea gives a job away once: from there to the log the lead must not change.
+        let Some(_leads) = link.farm.replica.keep_leading().await else { return Ok(false) };
         self.is_unsure = true;
         let runner = match self.runner.take() {
             Some(runner) => runner,

@@ -22,6 +22,9 @@ use super::{ProposeError, Replica};
 /// How long a transfer of leadership may take. Raft gives up after an election timeout.
 const TRANSFER_MAX: Duration = Duration::from_secs(1);
 
+/// How long a planned end of its lead waits for those who need it.
+const NEEDED_MAX: Duration = Duration::from_secs(3);
+
 /// A snapshot that is coming in. Removed again unless it is installed.
 #[derive(Debug)]
 pub struct Incoming {
@@ -140,6 +143,17 @@ impl Replica {
     pub fn bar(&self, why: Bar, barred: bool) {
         // Said again by whoever looks after it.
         let _ = self.order(Order::Bar(why, barred));
+    }
+
+    /// Puts off a transfer and a stop while it is held, for a few seconds. None where this replica does not lead.
+    pub(crate) async fn keep_leading(&self) -> Option<impl Send> {
+        let held = Arc::clone(&self.needed).read_owned().await;
+        self.standing.borrow().leads.then_some(held)
+    }
+
+    /// Before a transfer or a stop: waits for those who hold that, and keeps others from it while this is held.
+    pub(crate) async fn until_not_needed(&self) -> impl Send + use<> {
+        tokio::time::timeout(NEEDED_MAX, Arc::clone(&self.needed).write_owned()).await
     }
 
     /// Hands leadership to `to`, or to the member that is furthest, and returns once this

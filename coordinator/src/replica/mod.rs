@@ -46,7 +46,7 @@ use arc_swap::ArcSwap;
 use steading_core::{Effect, FEATURE_LEVEL, Proposal, Rejection, State};
 use steading_model::codec::Encode;
 use steading_model::limits::PROPOSAL_BYTES_MAX;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{RwLock, mpsc, oneshot, watch};
 
 pub(crate) use clock::Clock;
 pub(crate) use found::found;
@@ -170,6 +170,8 @@ pub struct Replica {
     standing: watch::Receiver<Standing>,
     membership: watch::Receiver<Arc<Membership>>,
     names: Arc<Names>,
+    /// Read by those whose work is lost if another one leads before they have proposed it.
+    needed: Arc<RwLock<()>>,
 }
 
 /// Who the replica is, and where its snapshots are.
@@ -268,8 +270,17 @@ impl Replica {
         };
         let thread = spawn("replica", move || thread.run())?;
         let names = Arc::new(names);
-        let replica =
-            Self { input, stop, rounds, view, changes: watching, standing, membership, names };
+        let replica = Self {
+            input,
+            stop,
+            rounds,
+            view,
+            changes: watching,
+            standing,
+            membership,
+            names,
+            needed: Arc::default(),
+        };
         let thread = ReplicaThread(thread);
         Ok(Started { replica, thread, notices: consumer, outbound: outbox })
     }

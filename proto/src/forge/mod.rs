@@ -104,6 +104,17 @@ impl Answer {
         let rest = rest.or(is_limited.then_some(Duration::from_secs(LIMITED_S)));
         Err(ForgeError::Refused { call, status, said, rest })
     }
+
+    fn read<T: DeserializeOwned>(self) -> Result<T, ForgeError> {
+        let Answer { call, body, .. } = self.good()?;
+        // GitHub's service for runners may begin with a byte order mark.
+        let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body);
+
+        let body = if body.trim_ascii().is_empty() { b"null" } else { body };
+        // What the parser says may quote a secret.
+        serde_json::from_slice(body)
+            .map_err(|_| ForgeError::Unreadable(format!("the answer to {call}")))
+    }
 }
 
 /// Begins a request. Certificates are those of the machine (`SSL_CERT_FILE`, `SSL_CERT_DIR`), proxies those of
@@ -160,14 +171,7 @@ pub async fn send(request: RequestBuilder) -> Result<Answer, ForgeError> {
 ///
 /// As [`send`], and what the server refuses.
 pub async fn ask<T: DeserializeOwned>(request: RequestBuilder) -> Result<T, ForgeError> {
-    let Answer { call, body, .. } = send(request).await?.good()?;
-    // GitHub's service for runners may begin with a byte order mark.
-    let body = body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body);
-
-    let body = if body.trim_ascii().is_empty() { b"null" } else { body };
-    // What the parser says may quote a secret.
-    serde_json::from_slice(body)
-        .map_err(|_| ForgeError::Unreadable(format!("the answer to {call}")))
+    send(request).await?.read()
 }
 
 fn reason(body: &[u8]) -> String {

@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Value, json};
 use steading_model::Conclusion;
 
-use super::{ForgeError, Method, ask, request};
+use super::{ForgeError, Method, request, send};
 
 /// A runner that is registered for one task.
 #[derive(Clone, Default, Deserialize, Serialize)]
@@ -188,7 +188,17 @@ impl Runner {
                 // It asks for one task in its life, so its id will do.
                 .header("x-runner-request-key", &self.uuid);
         }
-        ask(request).await
+        let answer = send(request).await?;
+        // A proxy whose forge is away may say 404 or 401, or show a page. What it has against the call itself counts.
+        let code = serde_json::from_slice::<Value>(&answer.body).map(|it| it["code"].is_string());
+        let is_its_own = code.is_ok_and(|has| has || answer.status == 200);
+        if !self.uuid.is_empty() && !is_its_own && !matches!(answer.status, 400 | 403 | 413 | 429) {
+            let (server, status) = (&self.server, answer.status);
+            return Err(ForgeError::Away(format!(
+                "{server}: something else answers in its place, with {status}"
+            )));
+        }
+        answer.read()
     }
 }
 

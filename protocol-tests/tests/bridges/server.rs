@@ -130,7 +130,7 @@ impl Server {
         wait_for(&format!("{trap:?}"), || self.stage.lock().trap.is_none());
     }
 
-    /// Answers nothing but 503 to the farm while this is done, and until it has refused so many calls.
+    /// Answers as a proxy without its forge to the farm while this is done, and until it has refused so many calls.
     pub(super) fn away(&self, calls: usize, meanwhile: impl FnOnce()) {
         self.stage.lock().is_away = true;
         meanwhile();
@@ -162,7 +162,10 @@ async fn answer(
         (200, String::new())
     } else if stage.lock().is_away {
         stage.lock().refused += 1;
-        (503, "away".to_owned())
+        let turn = stage.lock().refused;
+        // As proxies say it.
+        let status = if path.contains("runner.v1") { [503, 404, 401, 200][turn % 4] } else { 503 };
+        (status, "away".to_owned())
     } else if springs(When::Before) {
         std::future::pending().await
     } else {

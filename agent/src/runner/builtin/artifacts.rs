@@ -154,12 +154,16 @@ async fn keep(
     let id = number(&artifact);
     let github = state.github_variables("").into_iter().collect::<BTreeMap<_, _>>();
     let of = |name: &str| github.get(name).map_or("", String::as_str);
-    let url = format!(
-        "{}/{}/actions/runs/{}/artifacts/{id}",
-        of("GITHUB_SERVER_URL"),
-        of("GITHUB_REPOSITORY"),
-        of("GITHUB_RUN_ID")
-    );
+    let (run, artifact_in_url) = match AtForge::of(state) {
+        Some(_) => (
+            of("GITHUB_RUN_NUMBER"),
+            percent_encoding::utf8_percent_encode(name, percent_encoding::NON_ALPHANUMERIC)
+                .to_string(),
+        ),
+        None => (of("GITHUB_RUN_ID"), id.clone()),
+    };
+    let (server, repository) = (of("GITHUB_SERVER_URL"), of("GITHUB_REPOSITORY"));
+    let url = format!("{server}/{repository}/actions/runs/{run}/artifacts/{artifact_in_url}");
     end.outputs.extend([
         ("artifact-id".to_owned(), id),
         ("artifact-url".to_owned(), url),

@@ -26,6 +26,8 @@ const PERIOD: Duration = Duration::from_secs(1);
 const KEPT_MAX: Duration = Duration::from_secs(3 * 3_600);
 const LEAVING_MAX: Duration = Duration::from_secs(1);
 
+const GONE: &str = "the forge has ended its job";
+
 /// Tells a forge of one attempt.
 pub(in crate::session) struct Reporter<'a> {
     hired: Hired<'a>,
@@ -47,7 +49,7 @@ async fn take_up<'a>(hired: Hired<'a>, job: &mut Job) -> Result<Reporter<'a>, Bo
             Ok(index) => break index,
             // Also by an attempt that ended before it could tell the farm.
             Err(error) if error.is_gone() => {
-                return Err(Box::new(cancelled("the forge has ended its job".to_owned())));
+                return Err(Box::new(cancelled(GONE.to_owned())));
             }
             Err(error) if Instant::now() >= until || !error.is_passing() => {
                 return Err(Box::new(failed(FailureClass::Cache, error.to_string())));
@@ -97,10 +99,13 @@ impl<'a> Reporter<'a> {
             held.signals.cancel.cancel();
             std::future::pending().await
         };
-        let end = tokio::select! {
+        let mut end = tokio::select! {
             end = job => end,
             never = report => never,
         };
+        if is_gone && end.conclusion == Conclusion::Cancelled {
+            GONE.clone_into(&mut end.message);
+        }
         if is_gone || held.refused.is_cancelled() {
             return end;
         }
@@ -188,7 +193,7 @@ impl<'a> Reporter<'a> {
                 // An attempt has closed it, and ended before its result was told: this one's counts all the same.
                 Err(error) if error.says("archived") => all,
                 // It would refuse them again.
-                Err(error) if matches!(error.status(), Some(400 | 413)) => {
+                Err(error) if matches!(error.status(), Some(400 | 403 | 413)) => {
                     let note = format!("[steading] {} lines are lost: {error}", waiting.len());
                     let row = LogRow { time: Some(now_ms()), content: note };
                     let noted = self.runner.update_log((self.task, *index), &[row], no_more).await;
