@@ -39,6 +39,8 @@ pub struct Known {
     default_branch: Option<String>,
     /// The commit that is built.
     head: Option<Value>,
+    /// The default branch, if that is at this commit.
+    at_default: Option<String>,
 }
 
 impl Known {
@@ -75,7 +77,18 @@ impl Known {
                 ["log", "-1", "--no-show-signature", "--encoding=UTF-8", COMMIT, commit, "--"];
             commit_of(&git(source, &ask)?.split('\0').collect::<Vec<_>>())
         });
-        Self { default_branch, head }
+        let is_at =
+            |name: &str| row(name).zip(head.as_ref()).is_some_and(|(row, it)| it["id"] == row[2]);
+        let at_default = default_branch.clone().filter(|name| {
+            is_at(&format!("refs/heads/{name}")) || is_at(&format!("refs/remotes/origin/{name}"))
+        });
+        Self { default_branch, head, at_default }
+    }
+
+    /// The ref of a commit that is checked out without a branch, as CI systems do. Not the default branch's unless it is: jobs
+    /// deploy by that.
+    pub fn detached_ref(&self) -> String {
+        format!("refs/heads/{}", self.at_default.as_deref().unwrap_or("detached"))
     }
 }
 

@@ -111,7 +111,12 @@ pub fn prepare(
         called: called.into_iter().collect(),
         event_name: event_name(event, args, &parsed.on)?,
         event_payload: event_payload(event)?.into(),
-        r#ref: args.git_ref.as_deref().map(full_ref).unwrap_or_default(),
+        r#ref: args
+            .git_ref
+            .as_deref()
+            .filter(|it| !it.is_empty())
+            .map(full_ref)
+            .unwrap_or_default(),
         sha: args.sha.clone().unwrap_or_default(),
         repository: repository(&found.source, remote.as_deref()),
         repository_url: remote.as_deref().map(url_of).unwrap_or_default(),
@@ -205,13 +210,16 @@ impl Prepared {
                 "warning: this checkout is sparse, so that jobs lack {files} of the commit; `git sparse-checkout disable` brings all\n"
             ));
         }
+        let known = self.known.join().unwrap_or_default();
         if request.r#ref.is_empty() {
+            request.r#ref = source.git_ref.clone().unwrap_or_else(|| REF_DEFAULT.to_owned());
             if source.git_ref.is_none() && source.head.is_some() {
+                request.r#ref = known.detached_ref();
+                let git_ref = crate::text::clean(&request.r#ref);
                 out::tell(format!(
-                    "note: no branch is checked out: the run is of {REF_DEFAULT}, unless `--ref` names another\n"
+                    "note: no branch is checked out: the run is of {git_ref}, unless `--ref` names another\n"
                 ));
             }
-            request.r#ref = source.git_ref.clone().unwrap_or_else(|| REF_DEFAULT.to_owned());
         }
         request.ref_is_known |= source.git_ref.as_ref() == Some(&request.r#ref);
         if request.sha.is_empty() {
@@ -219,7 +227,6 @@ impl Prepared {
         }
         request.dirty |=
             !source.head.as_ref().is_some_and(|it| it.eq_ignore_ascii_case(&request.sha));
-        let known = self.known.join().unwrap_or_default();
         request.author = known.author();
         if request.event_payload.is_empty() {
             request.event_payload = played::payload(&request, known).to_string().into();

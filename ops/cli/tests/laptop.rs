@@ -335,3 +335,21 @@ fn a_job_has_its_own_var_tmp_where_the_machines_is_a_link() {
     command.args(["sh", "-c", story, env!("CARGO_BIN_EXE_stead")]);
     Said::of(command.current_dir(place.path()).output().unwrap()).ended(0).said("| []");
 }
+
+#[test]
+fn a_commit_without_a_branch_is_not_taken_for_the_default_branch_unless_that_is_there() {
+    let place = Place::empty();
+    write(&place, "echo of $GITHUB_REF.");
+    let git = |words: &str| {
+        let mut git = Command::new("git");
+        git.args(["-c", "user.name=a", "-c", "user.email=a@b"]).args(words.split(' '));
+        assert!(git.current_dir(place.path()).status().unwrap().success());
+    };
+    ["init -q -b master", "add p.yml", "commit -qm one", "checkout -q --detach"]
+        .into_iter()
+        .for_each(git);
+    let run = || place.run(&["run", "p.yml", "--verbose", "--ref", ""]).ended(0);
+    run().said("of refs/heads/master.");
+    git("commit -q --allow-empty -m of-a-topic");
+    run().said("of refs/heads/detached.");
+}

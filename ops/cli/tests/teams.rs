@@ -83,7 +83,7 @@ fn a_farm_of_one_team_becomes_one_of_several() {
         .ended(0)
         .said("names no ref")
         .said("npm=8 deploy=0")
-        .said("no branch is checked out");
+        .said("no branch is checked out: the run is of refs/heads/main");
     let submit = &format!("{submit} --ref main");
     farm.as_("ci", submit).ended(0).said("npm=8 deploy=8");
     farm.git("web", "-c user.name=a -c user.email=a@b commit -q --allow-empty -m later");
