@@ -411,7 +411,11 @@ fn page<'a>(
         project == one || (one.is_empty() && *readable.entry(project).or_insert_with(may_read))
     };
     let older = state.runs_older_than(RunId::from_counter(before));
-    let mut rows: Vec<&Run> = older.filter(wanted).take(size + 1).collect();
+    let mut rows: Vec<&Run> = older
+        .filter(|run| !(request.open && run.has_ended()))
+        .filter(wanted)
+        .take(size + 1)
+        .collect();
     let more = rows.len() > size;
     rows.truncate(size);
     let next = rows.last().filter(|_| more).map(|last| last.id.counter().to_string());

@@ -148,6 +148,11 @@ async fn runs_are_listed_newest_first_in_pages() {
         request.page_token = page.next_page_token;
     }
     assert_eq!(pages, [vec![3, 2], vec![1]]);
+    let cancel = v1::CancelRunRequest { run_id: 3, ..Default::default() };
+    farm.pipelines().cancel_run(cancel).await.unwrap();
+    farm.watch(3, 0).await;
+    let open = v1::ListRunsRequest { page_size: 1, open: true, ..Default::default() };
+    assert_eq!(farm.pipelines().list_runs(open).await.unwrap().into_inner().runs[0].run_id, 2);
     farm.stop().await;
 }
 

@@ -52,18 +52,28 @@ pub async fn run(args: args::Runs) -> Result<Ended, Failure> {
 ///
 /// [`Failure`] where the farm does not answer.
 pub async fn list(reach: &Reach, project: &str, page_size: u32) -> Result<Vec<v1::Run>, Failure> {
-    let limit = usize::try_from(page_size).unwrap_or(usize::MAX);
+    listed(
+        reach,
+        v1::ListRunsRequest { project: project.to_owned(), page_size, ..Default::default() },
+    )
+    .await
+}
+
+/// The same, as it is asked for: so many as one page has.
+pub async fn listed(
+    reach: &Reach,
+    mut request: v1::ListRunsRequest,
+) -> Result<Vec<v1::Run>, Failure> {
+    let limit = usize::try_from(request.page_size).unwrap_or(usize::MAX);
     let mut runs = Vec::new();
-    let mut page_token = String::new();
     loop {
-        let request = v1::ListRunsRequest { project: project.to_owned(), page_size, page_token };
         let page = reach.ask("list the runs", &request, Pipelines::list_runs).await?;
         runs.extend(page.runs);
         if runs.len() >= limit || page.next_page_token.is_empty() {
             runs.truncate(limit);
             return Ok(runs);
         }
-        page_token = page.next_page_token;
+        request.page_token = page.next_page_token;
     }
 }
 

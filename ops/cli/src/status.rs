@@ -132,9 +132,13 @@ async fn group(reach: &Reach) -> Result<v1::ClusterStatus, Failure> {
     }
 }
 
-/// The jobs of the newest runs that no agent that is known could take.
+/// The jobs of the newest open runs that no agent that is known could take.
 async fn stuck(reach: &Reach) -> Result<Vec<(RunId, v1::JobExplanation)>, Failure> {
-    let runs = runs::list(reach, "", RUNS_MAX).await?;
+    let runs = runs::listed(
+        reach,
+        v1::ListRunsRequest { page_size: RUNS_MAX, open: true, ..Default::default() },
+    )
+    .await?;
     let open = runs.iter().filter(|run| run.conclusion() == v1::Conclusion::Unspecified);
     // A stranger must not be able to ring the operator's bell.
     let open = open.filter(|run| run.trust() != v1::Trust::Foreign);

@@ -36,6 +36,7 @@ impl Visitor<'_> {
             project: project.to_owned(),
             page_size: RUNS_SHOWN,
             page_token: query.text("before"),
+            open: false,
         };
         let list = self
             .json
