@@ -311,7 +311,10 @@ impl View {
         };
         // A link in the new root may lead out of it, and the job would have the machine's folder.
         let real = |(_, at): &(PathBuf, PathBuf)| {
-            at.is_symlink().then(|| at.canonicalize().ok()).flatten().unwrap_or_else(|| at.clone())
+            (at.is_symlink() || at.is_file())
+                .then(|| at.canonicalize().ok())
+                .flatten()
+                .unwrap_or_else(|| at.clone())
         };
         let places = Vec::from_iter(self.folders.iter().map(real));
         for (at, folder) in places.iter().zip(&opened) {

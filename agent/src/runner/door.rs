@@ -39,7 +39,8 @@ pub(super) async fn offer_door(
         }
     };
     match Box::pin(door.open(prepare)).await {
-        // One that an earlier step has started knows of no door.
+        // One that an earlier step has started knows of no door; but it is the one that has the figures.
+        Ok(_) if own.contains("--show-stats") => (),
         Ok(_) => own_server(&mut host.environment, &workspace.seen().temp),
         Err(error) => output.line(&format!("[steading] build tools find no cache here: {error}")),
     }

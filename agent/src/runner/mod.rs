@@ -182,6 +182,7 @@ pub async fn run(
         () = signals.stop.cancelled() => None,
         () = signals.cancel.cancelled(), if !clock.cancelled => None,
     };
+    job.end.result.steps.extend(host.before.stage.take());
     // Nothing has begun that would have to be ended.
     let Some(begun) = begun else { return job.finish().await };
     if let Err(NotHad { message, class }) = begun {
@@ -191,7 +192,6 @@ pub async fn run(
         job.state.scope.status = Status::Failure;
         return job.finish().await;
     }
-    job.end.result.steps.extend(host.before.stage.take());
     if let Some(NotHad { message, class }) = host.before.failed.take() {
         job.end.message = message;
         job.failed_class = Some(class);

@@ -4,21 +4,25 @@
 //! that nobody sees, and the job passes against the server of the first.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
+use nix::unistd::Pid;
 use steading_base::{blocking, now_ms};
-use steading_model::Conclusion;
 use steading_model::limits::STAGES_FROM;
+use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::job::{JobSpec, StepKind};
 use steading_proto::v1;
 
 use super::Agent;
+use super::attempt::failed;
 use super::contained::stage_of;
 use super::held::Held;
 use super::job::Job;
 use crate::containers::Turn;
 use crate::logs::JobLogs;
 use crate::runner::JobEnd;
-use crate::sandbox::listening::listening_of;
+use crate::sandbox::listening::{listeners, listening_of, sockets_of};
+use crate::supervisor::descendants;
 
 /// What stands before a port.
 const HOSTS: [&str; 4] = ["localhost:", "127.0.0.1:", "0.0.0.0:", "[::1]:"];
@@ -30,7 +34,10 @@ const SERVERS: [(&str, u16); 5] =
 /// Most ports that a job takes its turn at.
 const PORTS_MAX: usize = 16;
 
-/// Waits until the job has them, which takes nothing of its time: each job before it has a limit of its own. A job
+/// As long as a job waits for a machine.
+const WAIT_MAX: Duration = Duration::from_secs(24 * 3_600);
+
+/// Waits until the job has them, which takes nothing of its time. A job
 /// with containers takes its turn with these, for who has some ports must wait for no others.
 pub(super) async fn take_turn(
     (agent, held): (&Agent, &Held),
@@ -42,7 +49,7 @@ pub(super) async fn take_turn(
         return Ok(None);
     }
     let mut waiting = None;
-    let mut wait = |port: u16, _: &str| {
+    let mut wait = |port: u16| {
         waiting.get_or_insert_with(|| {
             // Its name may be of another project.
             logs.append(
@@ -62,47 +69,75 @@ pub(super) async fn take_turn(
     };
     let take = async {
         loop {
-            let turn =
-                agent.containers.turns().take(ports.clone(), &job.spec.name, &mut wait).await;
-            // Who listens there now is none of those jobs: the machine's own server, which all may ask at once.
-            let served = blocking(|| listening_of(std::process::id().into())).await;
-            let (served, named) = (served.ok().flatten().unwrap_or_default(), ports.len());
+            // Before the turn is taken, so that nobody waits for one who only looks.
+            let mut served = served_by_machine().await;
+            let mut has_waited = false;
+            let turn = agent.containers.turns().take(ports.clone(), &job.spec.name, |port, _| {
+                has_waited = true;
+                wait(port);
+            });
+            let (turn, named) = (turn.await, ports.len());
+            if has_waited {
+                // It may have been the server of another agent's job.
+                served = served_by_machine().await;
+            }
             ports.retain(|port| !served.contains(port));
             if ports.len() == named || ports.is_empty() {
                 return Some(turn).filter(|_| !ports.is_empty());
             }
         }
     };
-    let (turn, conclusion) = tokio::select! {
-        biased;
-        turn = take => (turn, Conclusion::Success),
-        () = held.signals.stop.cancelled() => (None, Conclusion::Cancelled),
-        () = held.signals.cancel.cancelled() => (None, Conclusion::Cancelled),
+    let cancelled = || JobEnd {
+        conclusion: Conclusion::Cancelled,
+        lost: held.refused.is_cancelled(),
+        ..JobEnd::empty()
     };
-    let mut end = JobEnd { conclusion, lost: held.refused.is_cancelled(), ..JobEnd::empty() };
+    let (turn, mut end) = tokio::select! {
+        biased;
+        turn = take => (turn, JobEnd::empty()),
+        () = held.signals.stop.cancelled() => (None, cancelled()),
+        () = held.signals.cancel.cancelled() => (None, cancelled()),
+        () = tokio::time::sleep(WAIT_MAX) => {
+            let message = "other jobs of this machine have had its ports for a day: give each its own, or more machines";
+            (None, failed(FailureClass::Timeout, message.to_owned()))
+        }
+    };
     if let Some(step) = waiting {
         let stage = stage_of(&step.name, &end, step.started_ms);
         let (status, finished_ms) = (v1::step_progress::Status::Done.into(), stage.finished_ms);
-        let conclusion = v1::Conclusion::from(conclusion).into();
+        let conclusion = v1::Conclusion::from(end.conclusion).into();
         agent.tell_step(held, v1::StepProgress { status, conclusion, finished_ms, ..step });
         job.before.stage = Some(stage);
     }
-    if conclusion == Conclusion::Success {
+    if end.conclusion == Conclusion::Success {
         return Ok(turn);
     }
     end.result.steps.extend(job.before.stage.take());
     Err(Box::new(end))
 }
 
+/// The ports at which somebody listens who is no job of this agent: all may ask such a one at once.
+async fn served_by_machine() -> BTreeSet<u16> {
+    let look = || {
+        let mut ports = listening_of(std::process::id().into()).unwrap_or_default();
+        let of_jobs =
+            BTreeSet::from_iter(descendants(Pid::this()).into_iter().flat_map(sockets_of));
+        for own in listeners().iter().filter(|it| of_jobs.contains(&it.inode)) {
+            ports.retain(|port| port.to_string() != own.name);
+        }
+        ports
+    };
+    blocking(look).await.unwrap_or_default()
+}
+
 /// In scripts, and in what actions are given. Not in variables: a workflow gives its own to jobs that have no use for them.
-/// A cached step has a loopback of its own.
+/// Cached steps count, too: they may have the network, or run without the cache.
 fn named(spec: &JobSpec) -> Vec<u16> {
-    let texts =
-        spec.steps.iter().filter(|step| step.cache.is_none()).flat_map(|step| match &step.kind {
-            StepKind::Run { script, .. } => vec![&script.value],
-            StepKind::Uses { with, .. } => with.iter().map(|(_, text)| &text.value).collect(),
-            StepKind::Wait { .. } | StepKind::Cancel { .. } => Vec::new(),
-        });
+    let texts = spec.steps.iter().flat_map(|step| match &step.kind {
+        StepKind::Run { script, .. } => vec![&script.value],
+        StepKind::Uses { with, .. } => with.iter().map(|(_, text)| &text.value).collect(),
+        StepKind::Wait { .. } | StepKind::Cancel { .. } => Vec::new(),
+    });
     BTreeSet::from_iter(texts.flat_map(|text| ports_in(text))).into_iter().take(PORTS_MAX).collect()
 }
 

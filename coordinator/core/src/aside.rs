@@ -14,11 +14,8 @@ use std::sync::Arc;
 use steading_model::{JobId, RunId};
 
 use crate::proposal::NewJob;
-use crate::rows::{EndedAttempt, SetAside};
+use crate::rows::{AsideKey, EndedAttempt, SetAside};
 use crate::state::{State, Turn};
-
-/// Run, key and the id that the job had.
-pub(crate) type AsideKey = (RunId, String, JobId);
 
 impl State {
     /// The attempts of the run that no job has just now.

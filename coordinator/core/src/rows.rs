@@ -402,6 +402,9 @@ pub struct EndedAttempt {
 
 record! { EndedAttempt { agent, class, message, started, ended, result } }
 
+/// Run, key and the id that the job had.
+pub(crate) type AsideKey = (RunId, String, JobId);
+
 /// What is kept of a job that a retry plans anew.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SetAside {

@@ -9,7 +9,6 @@ use steading_model::{
     AgentId, Digest, Epoch, Incarnation, JobId, ProjectId, ProjectName, RunId, Timestamp,
 };
 
-use crate::aside::AsideKey;
 use crate::deploys::{
     Deploy, DeployRequest, Environment, EnvironmentKey, Ledger, Numbered, Person, Record, Refusals,
     Release, ReleaseKey, Target, TargetKey,
@@ -25,8 +24,8 @@ use crate::level::FEATURE_LEVEL;
 use crate::members::{Authority, Denial, Enrolled, Replica, Token};
 use crate::proposal::Proposal;
 use crate::rows::{
-    Agent, Answered, Artifact, Claim, ClaimKey, EndedAttempt, Group, GroupKey, Job, Matrix, Member,
-    RequestKey, Run, SetAside, StaleResults, Usage, Waiter,
+    Agent, Answered, Artifact, AsideKey, Claim, ClaimKey, EndedAttempt, Group, GroupKey, Job,
+    Matrix, Member, RequestKey, Run, SetAside, StaleResults, Usage, Waiter,
 };
 use crate::signers::{Issuer, SigningKey};
 use crate::table::{Row, Table, Write};

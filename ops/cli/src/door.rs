@@ -101,7 +101,11 @@ pub async fn run(args: Door) -> Result<Ended, Failure> {
     let named = named.filter(|context| context.with_extension(TOKENS).exists());
     let context = named.or_else(context::default_path).ok_or_else(no_home)?;
     let (tokens, tokens_in) = match args.trusted {
-        true => (vec![trusted_token(&args.project)?], None),
+        true => {
+            let at_home =
+                |failure| trusted_token(&context::default_path().ok_or(failure)?, &args.project);
+            (vec![trusted_token(&context, &args.project).or_else(at_home)?], None)
+        }
         false => (tokens(&context, None)?, Some(context.with_extension(TOKENS))),
     };
     if let Some(tool) = tool {
@@ -209,8 +213,8 @@ pub fn tokens(context: &Path, join_token: Option<&str>) -> Result<Vec<String>, F
 
 /// The build of a pull request may find a trusted door at the port of its own: its lines must not open that, nor tell
 /// what does. So this is made of a secret that is never printed. A door and its `--lines` may begin at once.
-fn trusted_token(project: &str) -> Result<String, Failure> {
-    let path = context::default_path().ok_or_else(no_home)?.with_extension(TRUSTED);
+fn trusted_token(context: &Path, project: &str) -> Result<String, Failure> {
+    let path = context.with_extension(TRUSTED);
     let make = |folder: &Path| {
         std::fs::create_dir_all(folder)?;
         let file = tempfile::NamedTempFile::new_in(folder)?;

@@ -58,6 +58,9 @@ fn the_toolchain_that_a_job_tells_rustup_of_is_its_own_also_in_cached_steps() {
     for folder in [rustup.join("toolchains"), programs.clone()] {
         std::fs::create_dir_all(folder).unwrap();
     }
+    // As where homes are small.
+    std::fs::rename(&rustup, dir.path().join("large")).unwrap();
+    std::os::unix::fs::symlink(dir.path().join("large"), &rustup).unwrap();
     let settings = "default_toolchain = \"own\"\n";
     std::fs::write(rustup.join("settings.toml"), settings).unwrap();
     std::fs::copy("/bin/cat", programs.join("rustup")).unwrap();

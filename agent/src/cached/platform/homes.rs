@@ -16,7 +16,7 @@ use super::words::{OF_OTHERS, UP};
 use super::{PlatformError, ToolQuery};
 use crate::cached::path::{HOLD_MORE, PROGRAMS, Place};
 use crate::sandbox::{Bind, HOME};
-use crate::workspace::RUSTUP_SETTINGS;
+use crate::workspace::{RUSTUP_SETTINGS, SEEN_ABOVE};
 
 /// Says which Python pyenv takes in its folder, and below.
 const VERSION_FILE: &str = ".python-version";
@@ -187,7 +187,7 @@ impl Home {
         opened
     }
 
-    /// The default toolchain, and those that the step, its files or its environment name.
+    /// The default toolchain, those of the job's folders, and those that the step, its files or its environment name.
     fn toolchains(
         &self,
         settings: &Path,
@@ -195,10 +195,13 @@ impl Home {
         env: &BTreeMap<String, String>,
     ) -> Vec<String> {
         let settings = fs::read_to_string(settings).unwrap_or_default();
-        let default = settings.lines().find_map(|line| {
+        let chosen = Vec::from_iter(settings.lines().filter_map(|line| {
             let (key, value) = line.split_once('=')?;
-            (key.trim() == "default_toolchain").then(|| value.trim().trim_matches('"').to_owned())
-        });
+            // `rustup override set` names the folder.
+            let key = key.trim().trim_matches('"');
+            (key == "default_toolchain" || key.starts_with(SEEN_ABOVE))
+                .then(|| value.trim().trim_matches('"'))
+        }));
         let wanted = env.get("RUSTUP_TOOLCHAIN").cloned();
         let named = |name: &str| {
             words.iter().chain(&wanted).any(|word| {
@@ -207,7 +210,7 @@ impl Home {
             })
         };
         let mut all = names(&self.dir.join("toolchains"));
-        all.retain(|name| default.as_deref() == Some(name) || named(name));
+        all.retain(|name| chosen.contains(&name.as_str()) || named(name));
         all
     }
 

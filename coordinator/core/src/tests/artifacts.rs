@@ -38,7 +38,7 @@ fn what_is_planned_anew_records_its_artifacts_anew() {
          2s  artifact L3 first root=two              -> nothing
          2s  complete L3 success                     -> nothing
          2s  extend run-1 r=2 seen=1 b               -> dispatch
-         2s  assign job-3 agent-1                    -> offer L4 agent-1 job-3#1
+         2s  assign job-3 agent-1                    -> offer L4 agent-1 job-3#2
          2s  artifact L4 second root=two             -> nothing",
     );
 }

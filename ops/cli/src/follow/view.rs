@@ -239,6 +239,7 @@ mod tests {
                 job_id: 7,
                 status: (*status).into(),
                 attempt: *attempt,
+                started_ms: (*attempt).into(),
                 steps: steps.collect(),
                 ..Default::default()
             };
