@@ -178,25 +178,6 @@ fn a_real_gitea_shows_one_job_that_lost_its_agent_and_its_cancel_ends_a_run() {
 }
 
 #[test]
-fn a_real_gitea_loses_no_job_while_the_lead_is_handed_round() {
-    let Some(program) = tool("STEADING_GITEA", "gitea") else { return };
-    let farm = Cluster::start(STEAD, 3, 1, 2);
-    let gitea = Gitea::start(&program, &farm);
-    ok(&farm, &["bridge", "gitea", &gitea.url, "--key", "token", "--name", "web"]);
-    let legs = Vec::from_iter(0..12);
-    let job =
-        format!("{{runs-on: web, strategy: {{matrix: {{leg: {legs:?}}}}}, steps: [run: echo]}}");
-    gitea.push(".gitea/workflows/ci.yml", &format!("on: push\njobs:\n  it: {job}\n"));
-    // Each time while there are more to take.
-    for taken in 1..legs.len() {
-        wait_for("another run", || objects(&farm, &["runs", "--json"]).len() >= taken);
-        farm.output(&["cluster", "transfer"]);
-    }
-    let jobs = gitea.jobs(legs.len(), &farm);
-    assert!(jobs.iter().all(|job| job.0.ends_with("success")), "{jobs:#?}");
-}
-
-#[test]
 fn giteas_own_runner_is_hired_and_a_job_that_it_loses_is_red() {
     let Some((program, runner)) =
         tool("STEADING_GITEA", "gitea").zip(tool("STEADING_GITEA_RUNNER", "gitea-runner"))

@@ -1,6 +1,7 @@
 //! Jobs of Forgejo that the farm executes itself, and what happens to them when something dies.
 
 use std::os::unix::fs::PermissionsExt as _;
+use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use serde_json::json;
@@ -135,6 +136,20 @@ fn no_job_is_lost_or_doubled_where_the_leader_dies_while_it_takes_one() {
         ("success".into(), vec!["success".into(); 7])
     );
     assert_eq!((forge.server.marks("ran").len(), forge.server.marks("running").len()), (6, 1));
+}
+
+#[test]
+fn the_lead_is_not_handed_on_while_a_job_is_being_taken_unless_the_forge_hangs() {
+    let (forge, farm) = (Forgejo::start(), Cluster::start(STEAD, 3, 1, 2));
+    forge.bridge(&farm, &["--labels", "org"]);
+    forge.server.set(Trap("POST", "/FetchTask", After));
+    let task = forge.queue("org", &[":"]);
+    forge.server.wait_until_sprung();
+    let asked = Instant::now();
+    // Whether the other one takes over in time is not the question.
+    farm.output(&["cluster", "transfer"]);
+    assert!(asked.elapsed() >= Duration::from_secs(3), "{}", farm.logs());
+    assert_eq!(forge.ended(task).0, "success");
 }
 
 #[test]
