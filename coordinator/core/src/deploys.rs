@@ -222,7 +222,7 @@ pub struct Release {
     pub at: Timestamp,
     /// Keys of the jobs that had succeeded when its run ended last.
     pub passed: BTreeSet<String>,
-    /// Its run made another of this name since, and the run's jobs speak of that one.
+    /// Its run made another of this name since, or planned its job anew: the run's jobs do not speak of this one.
     pub replaced: bool,
     /// Who submitted its run.
     pub by: Principal,

@@ -141,6 +141,7 @@ impl State {
         }
         if self.is_at(LEVEL_SIXTH) {
             self.set_aside(turn, id, jobs);
+            self.replace_releases_of(id, jobs);
         }
         for job in jobs {
             self.forget_job(turn, *job);

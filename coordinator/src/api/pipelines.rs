@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures_util::{StreamExt as _, stream};
-use steading_core::{Job, Proposal, Request as Identified, Run, State};
+use steading_core::{Job, Proposal, Rejection, Request as Identified, Run, State};
 use steading_model::{Digest, DigestFunction, JobId, Right, RunId, Space, Work};
 use steading_proto::v1;
 use steading_proto::v1::pipelines_server::Pipelines;
@@ -229,7 +229,13 @@ impl Pipelines for PipelinesService {
         let revision = row.revision;
         let cluster = self.replica.cluster_id();
         kept_logs::keep_results(&self.documents, cluster, &state, run).await?;
-        self.replica.propose(Proposal::RetryRun { run, request, revision, again }).await?;
+        match self.replica.propose(Proposal::RetryRun { run, request, revision, again }).await {
+            Err(ProposeError::Rejected(Rejection::RunGoesOn)) => {
+                let why = "the run still goes on: wait for its end, or cancel it first; `stead explain` says what it waits for";
+                return Err(Status::failed_precondition(why));
+            }
+            retried => retried?,
+        };
         Ok(Response::new(v1::RetryRunResponse {}))
     }
 

@@ -113,7 +113,11 @@ impl State {
         self.ledger.put(&0, Ledger { requests, releases, ..ledger });
         self.audit(turn, ("farm.restored", "", None), &[]);
         for job in Vec::from_iter(self.deploy_requests.iter().map(|it| it.1.job)) {
-            self.cancel_job(turn, job, "the farm was restored: `stead retry` asks anew");
+            self.cancel_job(
+                turn,
+                job,
+                "the farm was restored: settle what is stuck, then `stead retry` asks anew",
+            );
         }
         for (key, row) in Vec::from_iter(
             self.environments

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use steading_model::codec::Encode as _;
-use steading_model::{Conclusion, ProjectId, RunId};
+use steading_model::{Conclusion, JobId, ProjectId, RunId};
 
 use super::{DAY_MS, check_name, listed, numbered, refused};
 use crate::deploys::{NewRelease, Release};
@@ -46,7 +46,7 @@ impl State {
         self.releases.get(&(project, number)).map(Arc::as_ref)
     }
 
-    /// By `NAME`, which is one of `run`, or without a run the newest; by `sha256:…` or its beginning; by both with
+    /// By `NAME`, which is one of `run`, or without a run that of the newest one; by `sha256:…` or its beginning; by both with
     /// `@` between, where the name may be the image's; or by `release-N`. Of those with one digest: the run's own,
     /// else the most trusted, else the newest.
     ///
@@ -92,7 +92,14 @@ impl State {
             ));
         }
         let best = found.into_iter().max_by_key(|(number, it)| {
-            (Some(it.run) == run, it.tenancy.trust, it.tenancy.vouched, !it.replaced, *number)
+            (
+                Some(it.run) == run,
+                it.tenancy.trust,
+                it.tenancy.vouched,
+                !it.replaced,
+                it.run,
+                *number,
+            )
         });
         best.ok_or_else(|| match run.filter(|_| digest.is_empty()) {
             Some(run) => format!(
@@ -180,21 +187,9 @@ impl State {
 
     /// The run has ended: its releases remember how, first what environments ask about.
     pub(crate) fn note_passed(&mut self, run: RunId) {
-        let Some((project, created)) = self
-            .run(run)
-            .and_then(|it| Some((it.definition.tenancy.as_ref()?.project, it.created)))
-        else {
+        let Some((project, its)) = self.releases_of(run).filter(|it| !it.1.is_empty()) else {
             return;
         };
-        let its = self
-            .releases(project)
-            .rev()
-            .take_while(|it| it.1.at >= created)
-            .filter(|it| it.1.run == run);
-        let its = Vec::from_iter(its.map(|(number, it)| (number, it.clone())));
-        if its.is_empty() {
-            return;
-        }
         let mut keys: BTreeMap<&String, bool> = BTreeMap::new();
         for job in self.jobs_of(run) {
             *keys.entry(&job.definition.key).or_insert(true) &=
@@ -210,6 +205,22 @@ impl State {
         for (number, it) in its {
             self.releases.put(&(project, number), Release { passed: passed.clone(), ..it });
         }
+    }
+
+    /// A retry plans these jobs anew. What they released was made of what has failed, and what passes now says nothing of it.
+    pub(crate) fn replace_releases_of(&mut self, run: RunId, jobs: &[JobId]) {
+        let Some((project, its)) = self.releases_of(run) else { return };
+        for (number, it) in its.into_iter().filter(|it| jobs.contains(&it.1.job)) {
+            self.releases.put(&(project, number), Release { replaced: true, ..it });
+        }
+    }
+
+    fn releases_of(&self, run: RunId) -> Option<(ProjectId, Vec<(u64, Release)>)> {
+        let run = self.run(run)?;
+        let project = run.definition.tenancy.as_ref()?.project;
+        let since = self.releases(project).rev().take_while(|it| it.1.at >= run.created);
+        let its = since.filter(|it| it.1.run == run.id).map(|(number, it)| (number, it.clone()));
+        Some((project, its.collect()))
     }
 
     /// What is or was live stays, and what is asked for. Where young ones have to go, branches' go first.

@@ -11,7 +11,7 @@ use super::persons::alias_of;
 use super::rules::Unmet;
 use super::{listed, numbered};
 use crate::deploys::{
-    Deploy, DeployRequest, Environment, EnvironmentKey, NewDeploy, Policy, RequestStage,
+    Deploy, DeployRequest, Environment, EnvironmentKey, NewDeploy, NewRelease, Policy, RequestStage,
 };
 use crate::job::cancelled;
 use crate::limits::one_more;
@@ -114,7 +114,7 @@ impl State {
         deploy: Arc<NewDeploy>,
         again: Option<&Principal>,
     ) -> Result<(), String> {
-        let name = deploy.environment.clone();
+        let (name, rolls_out) = (deploy.environment.clone(), deploy.rolls_out);
         let run = self.job(job).and_then(|it| self.run(it.run)).cloned();
         let Some((project, run)) =
             run.and_then(|it| Some((it.definition.tenancy.as_ref()?.project, it)))
@@ -146,6 +146,21 @@ impl State {
             "" => None,
             named => Some(self.find_release(project, Some(run.id), named)?),
         };
+        if let Some((_, it)) =
+            release.filter(|_| !is_return && deploy.order.as_ref().is_some_and(|it| it.is_return))
+        {
+            let NewRelease { name: of, digest, .. } = &*it.definition;
+            // As a promotion it would leave what it takes back as a way back.
+            if self
+                .target(project, &name, of)
+                .and_then(|it| it.history.last())
+                .is_none_or(|it| it.digest != *digest)
+            {
+                return Err(format!(
+                    "a retry is no rollback: say `stead rollback {name} --to {of}@{digest}`"
+                ));
+            }
+        }
         let sources = release.iter().map(|it| &it.1.definition.source).chain([&deploy.source]);
         let named = sources
             .flat_map(|it| it.parties.iter().chain([&it.author]))
@@ -172,6 +187,9 @@ impl State {
             order,
             stage: RequestStage::Asks,
         };
+        if rolls_out {
+            self.take_live_back(project, &request);
+        }
         let asks = matches!(self.judge(turn.now, project, &request), Err(Unmet::NotYet(_)))
             && self.votes_needed(project, &request).0 > 0;
         let what = if asks {

@@ -25,13 +25,15 @@ impl State {
         let begun = self.job(request.job).and_then(|it| self.run(it.run));
         let was = history.iter().rposition(|it| it.digest == release.definition.digest);
         let after = was.filter(|at| history[*at].returned).map_or(&[][..], |at| &history[at..]);
+        // A job that had deployed it is repeated only for what it needs, and asks for nothing anew.
+        let had_deployed = self.earlier_attempts(request.job).any(|it| it.1.has_succeeded());
         if let Some((back, run)) = after.iter().find(|it| !it.returned).zip(begun)
-            && run.retried.unwrap_or(run.created) < back.since
+            && run.retried.filter(|_| !had_deployed).unwrap_or(run.created) < back.since
         {
-            return Some(
-                "its release was rolled back there since its run began: `stead retry` asks anew"
-                    .to_owned(),
-            );
+            let verb = if had_deployed { "promote" } else { "retry" };
+            return Some(format!(
+                "its release was rolled back there since its run began: `stead {verb}` asks anew"
+            ));
         }
         let live = history.last();
         let came_after =

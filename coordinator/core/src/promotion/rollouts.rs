@@ -3,14 +3,15 @@
 use std::sync::Arc;
 
 use steading_model::codec::Encode as _;
-use steading_model::{Conclusion, JobId, Principal, ProjectId, Trust};
+use steading_model::{Conclusion, Epoch, JobId, Principal, ProjectId, Trust, Work};
 
 use super::refused;
 use super::requests::URGENT;
-use crate::deploys::{DeployRequest, Phase, Rollout, Standing, Stay, Target, TargetKey};
+use crate::deploys::{Deploy, DeployRequest, Phase, Rollout, Standing, Stay, Target, TargetKey};
 use crate::effect::Rejection;
 use crate::limits::at_most;
 use crate::proposal::Lease;
+use crate::rows::Job;
 use crate::state::{State, Turn};
 use crate::tenancy::ProjectKey;
 
@@ -110,7 +111,7 @@ impl State {
         Ok(())
     }
 
-    /// The job has ended. Without a rollout its success is believed.
+    /// The job has ended. Without a rollout its success is believed, unless another job of its run rolls the release out.
     pub(super) fn end_rollout(
         &mut self,
         turn: &mut Turn,
@@ -123,9 +124,10 @@ impl State {
         else {
             return;
         };
-        let rolls_out = self.deploy(request.job).is_some_and(|it| it.definition.rolls_out);
+        let rolls_out = self.deploys_alike(project, request).any(|it| it.1.definition.rolls_out);
         match self.rollout_of(request.job).cloned() {
-            None if conclusion == Conclusion::Success && !rolls_out => {
+            None if rolls_out => (),
+            None if conclusion == Conclusion::Success => {
                 let mut target =
                     self.targets.get(&key).map(|it| Target::clone(it)).unwrap_or_default();
                 let stuck = target.rollout.take().filter(|it| it.standing.phase == Phase::Stuck);
@@ -133,6 +135,7 @@ impl State {
                 self.go_live(turn, (&key, request), target, (stuck.map(|it| it.new.digest), stay));
                 self.audit_request(turn, ("rollout.live", "", project), request, &[]);
             }
+            None => self.note_half_done(turn, (&key, request), why),
             Some(mut it) if !it.standing.phase.is_over() => {
                 let is_untouched = it.standing.phase == Phase::Observing && !request.is_return();
                 it.standing.phase = if is_untouched { Phase::Stopped } else { Phase::Stuck };
@@ -140,7 +143,67 @@ impl State {
                     (format!("its job ended in the middle: {why}"), turn.now);
                 self.put_rollout(turn, (&key, request), it);
             }
-            Some(_) | None => (),
+            Some(_) => (),
+        }
+    }
+
+    /// The jobs of the request's run that take its release to its environment, with its own.
+    fn deploys_alike(
+        &self,
+        project: ProjectId,
+        request: &DeployRequest,
+    ) -> impl Iterator<Item = (&Job, &Deploy)> {
+        let jobs = self.job(request.job).into_iter().flat_map(|it| self.jobs_of(it.run));
+        let name = self.release(project, request.release).map(|it| &it.definition.name);
+        let is_its = move |run, named: &String| match named.contains("sha256:")
+            || named.starts_with("release-")
+        {
+            true => {
+                self.find_release(project, Some(run), named).is_ok_and(|it| it.0 == request.release)
+            }
+            false => Some(named) == name,
+        };
+        let jobs =
+            jobs.filter(|job| job.outcome().is_none_or(|it| it.conclusion != Conclusion::Skipped));
+        jobs.filter_map(|job| Some((job, self.deploy(job.id)?))).filter(move |(job, it)| {
+            job.id == request.job
+                || it.definition.environment == request.environment
+                    && is_its(job.run, &it.definition.release)
+        })
+    }
+
+    /// A rollout is asked for. A job of its run that came before it, a migration say, has not made the release live after
+    /// all: the rollout would take no steps, and have no way back.
+    pub(super) fn take_live_back(&mut self, project: ProjectId, request: &DeployRequest) {
+        let Some(key) = self.target_key(project, request) else { return };
+        let mut target = self.targets.get(&key).map(|it| Target::clone(it)).unwrap_or_default();
+        let is_early = |stay: &mut Stay| {
+            // What was live before that job has been so for longer.
+            self.deploys_alike(project, request).any(|(job, it)| {
+                !it.definition.rolls_out && (it.request, job.finished) == (stay.request, stay.since)
+            })
+        };
+        if target.history.pop_if(is_early).is_some() {
+            self.put_target(&key, target);
+        }
+    }
+
+    /// A job without a rollout has failed. It holds nobody up, but the way back is to what is live, not past that.
+    fn note_half_done(
+        &mut self,
+        turn: &Turn,
+        (key, request): (&TargetKey, &DeployRequest),
+        why: &str,
+    ) {
+        let Some(mut target) = self.targets.get(key).map(|it| Target::clone(it)) else { return };
+        let lease = Lease { work: Work { job: request.job, attempt: 0 }, epoch: Epoch::default() };
+        let mut it = self.first_of_rollout(turn, key, request, lease);
+        let is_stuck = target.rollout.as_ref().is_some_and(|it| it.standing.phase == Phase::Stuck);
+        if !is_stuck && !it.is_rollback && it.new.digest != it.standing.old {
+            it.standing.phase = Phase::Stopped;
+            it.standing.why = format!("its job may have deployed a part of it: {why}");
+            target.rollout = Some(it);
+            self.put_target(key, target);
         }
     }
 
@@ -178,6 +241,9 @@ impl State {
             (if serves_new { Phase::Live } else { Phase::Returned }, turn.now);
         let (digest, serves) = (rollout.new.digest.clone(), if serves_new { "new" } else { "old" });
         if serves_new {
+            if rollout.is_rollback {
+                target.leave_for(&digest);
+            }
             target.push(Stay { since: turn.now, ..rollout.new.clone() });
         }
         target.rollout = Some(rollout);
@@ -242,7 +308,11 @@ impl State {
             .replace(rollout)
             .is_none_or(|it| (it.standing.phase, it.standing.weight) != (phase, weight));
         if phase == Phase::Returned && stay.digest != old {
-            target.mark_returned(&stay.digest);
+            // Who cancels a promotion says nothing against the times when that release was live.
+            if !self.job(request.job).and_then(Job::lease).is_some_and(|it| self.is_cancelling(it))
+            {
+                target.mark_returned(&stay.digest);
+            }
             if !old.is_empty() && target.history.last().is_none_or(|it| it.digest != old) {
                 // What it had adopted, which may be a release that was live before.
                 let known = target.history.iter().rfind(|it| it.digest == old && !it.returned);
@@ -287,10 +357,7 @@ impl State {
     ) {
         let mut left = Vec::new();
         if request.is_return() {
-            // All that it passes: else the next rollback would go forward.
-            let passed = target.history.iter().rev().take_while(|it| it.digest != stay.digest);
-            left.extend(passed.map(|it| it.digest.clone()));
-            left.iter().for_each(|it| target.mark_returned(it));
+            left = target.leave_for(&stay.digest);
             left.extend(from.filter(|it| *it != stay.digest));
         }
         target.push(Stay { since: turn.now, ..stay });
@@ -348,10 +415,13 @@ impl State {
 }
 
 impl Target {
-    /// Where a rollback goes unless it is told: to what is live where a rollout is stuck, else to the one before.
+    /// Where a rollback goes unless it is told: to what is live where a rollout is stuck or a job without one has failed, else to the one before.
     pub fn way_back(&self) -> Option<&Stay> {
         let live = self.history.last()?;
-        let stuck = self.rollout.as_ref().filter(|it| it.standing.phase == Phase::Stuck);
+        // Of such a job no agent has said anything.
+        let is_unsure =
+            |it: &&Rollout| it.standing.phase == Phase::Stuck || it.said.0 == Epoch::default();
+        let stuck = self.rollout.as_ref().filter(is_unsure);
         let stays = stuck.is_some_and(|it| !it.is_rollback || it.new.digest == live.digest);
         self.history.iter().rfind(|it| !it.returned && (it.digest != live.digest || stays))
     }
@@ -369,6 +439,14 @@ impl Target {
         }
         self.history.push(stay);
         self.history.drain(..self.history.len().saturating_sub(HISTORY_MAX));
+    }
+
+    /// A rollback leaves all that it passes: else the next one would go forward. Their digests.
+    fn leave_for(&mut self, digest: &str) -> Vec<String> {
+        let passed = self.history.iter().rev().take_while(|it| it.digest != digest);
+        let left = Vec::from_iter(passed.map(|it| it.digest.clone()));
+        left.iter().for_each(|it| self.mark_returned(it));
+        left
     }
 
     fn mark_returned(&mut self, digest: &str) {

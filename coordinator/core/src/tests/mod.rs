@@ -32,3 +32,4 @@ mod runs;
 mod shares;
 mod stored;
 mod usage;
+mod ways_back;

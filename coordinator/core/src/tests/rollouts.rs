@@ -4,7 +4,7 @@ use super::approvals::farm;
 use crate::testkit::Stage;
 
 /// Runs 1 to 3 (jobs 1 to 3, leases 1 to 3) have released `a`, `b` and `c` as `app`.
-fn released() -> Stage {
+pub(super) fn released() -> Stage {
     let mut stage = farm();
     stage.tell(
         "0s environment staging \n 0s environment production after=staging:10m jobs=test refs=main",
@@ -22,7 +22,7 @@ fn released() -> Stage {
 }
 
 /// Job and lease `at` take a release to staging, as far as `phase`.
-fn roll(time: &str, at: u32, flags: &str, phase: &str) -> String {
+pub(super) fn roll(time: &str, at: u32, flags: &str, phase: &str) -> String {
     format!(
         "{time} admit R{at} ship(to=staging,rolls,{flags}) trust=trusted by=ci
          {time} assign job-{at} agent-1
@@ -31,7 +31,7 @@ fn roll(time: &str, at: u32, flags: &str, phase: &str) -> String {
     )
 }
 
-fn live(time: &str, at: u32, flags: &str) -> String {
+pub(super) fn live(time: &str, at: u32, flags: &str) -> String {
     format!("{} \n {time} complete L{at} success", roll(time, at, flags, "live"))
 }
 
@@ -358,7 +358,7 @@ fn a_rollback_from_a_stuck_rollout_that_gets_stuck_itself_is_tried_again() {
     assert_eq!(way_back(&stage), "b");
 }
 
-fn way_back(Stage { state, .. }: &Stage) -> &str {
+pub(super) fn way_back(Stage { state, .. }: &Stage) -> &str {
     let project = state.projects().next().expect("there is one").id;
     let back = state.target(project, "staging", "app").and_then(|it| it.way_back());
     &back.expect("there is one").digest[7..8]

@@ -226,7 +226,7 @@ fn envelopes(args: &Verify) -> anyhow::Result<String> {
         }
     }
     bail!(
-        "there is no *{ENDING} beside it: say --provenance FILE, which `stead release get` writes"
+        "there is no *{ENDING} beside it on this disk, and no registry is asked: say --provenance FILE, which `stead release get` writes"
     )
 }
 

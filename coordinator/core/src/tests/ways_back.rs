@@ -1,0 +1,132 @@
+//! What is live, and where a rollback goes, after jobs without a rollout, retries, cancels and work by hand.
+
+use super::rollouts::{live, released, roll, way_back};
+use crate::testkit::Stage;
+
+/// Jobs 4 and 5 have made `a` and then `b` live in staging.
+fn two_live() -> Stage {
+    let mut stage = released();
+    stage.tell(&format!("{} \n {}", live("1s", 4, "digest=a"), live("2s", 5, "digest=b")));
+    stage
+}
+
+#[test]
+fn a_rollback_that_is_finished_by_hand_is_one_and_a_retry_is_none() {
+    let stuck = roll("3s", 6, "digest=a,back=ci", "shifting") + "\n 3s complete L6 failure user";
+    two_live().tell(&format!(
+        "{stuck}
+         4s settle 3 new by=ci
+         4s show live staging  -> a b(returned) a [a live]"
+    ));
+    two_live().tell(&format!(
+        "{stuck}
+         4s retry run-6 T1
+         4s show why job-6  -> a retry is no rollback: say `stead rollback staging --to app@sha256:aaaaaaaa`"
+    ));
+}
+
+#[test]
+fn jobs_before_and_behind_a_rollout_do_not_make_its_release_live() {
+    two_live().tell(
+        "3s admit R6 more migrate(needed,to=staging,digest=c) trust=trusted by=ci
+         3s assign job-6 agent-1
+         4s complete L6 success
+         4s extend run-6 seen=1 ship(to=staging,rolls,digest=c) tidy(to=staging,digest=c)
+         4s show live staging  -> a b
+         5s assign job-7 agent-1
+         5s phase L7 0 observing
+         5s phase L7 1 returned
+         5s complete L7 failure user
+         6s assign job-8 agent-1
+         6s complete L8 success
+         6s show live staging  -> a b [c returned]",
+    );
+}
+
+#[test]
+fn what_was_live_before_such_a_job_stays_so() {
+    two_live().tell(
+        "3s admit R6 more migrate(needed,to=staging,digest=b) trust=trusted by=ci
+         3s assign job-6 agent-1
+         4s complete L6 success
+         4s extend run-6 seen=1 ship(to=staging,rolls,digest=b)
+         4s show live staging  -> a b",
+    );
+}
+
+#[test]
+fn from_a_job_that_failed_without_a_rollout_the_way_back_is_what_is_live() {
+    // The second one only tested what is live.
+    for (digest, want) in [("c", "b"), ("b", "a")] {
+        let mut stage = two_live();
+        stage.tell(&format!(
+            "3s admit R6 ship(to=staging,digest={digest}) trust=trusted by=ci
+             3s assign job-6 agent-1
+             4s complete L6 failure user"
+        ));
+        assert_eq!(way_back(&stage), want);
+        stage.tell(
+            "5s admit R7 ship(to=staging,digest=b,order=ci) trust=trusted by=ci
+             5s assign job-7 agent-1
+             5s complete L7 success",
+        );
+        assert_eq!(way_back(&stage), "a");
+    }
+}
+
+#[test]
+fn a_promotion_that_is_cancelled_bars_nothing_that_was_good() {
+    two_live().tell(&format!(
+        "{}
+         3s cancel run-6 C1
+         3s phase L6 2 returned
+         3s show live staging  -> a b [a returned]",
+        roll("3s", 6, "digest=a,order=ci", "checking"),
+    ));
+}
+
+#[test]
+fn a_retry_for_another_job_undoes_no_rollback() {
+    let mut stage = released();
+    stage.tell(&format!(
+        "{}
+         2s admit R5 ship(to=staging,digest=b) other trust=trusted by=ci
+         2s assign job-5 agent-1 job-6 agent-1
+         2s complete L5 success
+         2s complete L6 failure user
+         3s admit R6 ship(to=staging,digest=a,back=ci) trust=trusted by=ci
+         3s assign job-7 agent-1
+         3s complete L7 success
+         4s retry run-5 T1 ship
+         4s extend run-5 r=1 ship(to=staging,digest=b)
+         4s show why job-8  -> its release was rolled back there since its run began: `stead promote` asks anew",
+        live("1s", 4, "digest=a"),
+    ));
+}
+
+#[test]
+fn what_passes_in_a_retry_does_not_speak_for_a_release_of_before_and_the_newest_run_counts() {
+    let mut stage = released();
+    stage.tell(
+        "1s admit R4 test pack trust=trusted by=ci
+         1s assign job-4 agent-1 job-5 agent-1
+         1s complete L4 failure user
+         1s made L5 app d
+         1s complete L5 success
+         2s admit R5 test trust=trusted by=ci
+         2s assign job-6 agent-1
+         2s made L6 app e
+         2s complete L6 success
+         3s retry run-4 T1 pack
+         3s assign job-4 agent-1
+         3s complete L7 success",
+    );
+    let project = stage.state.projects().next().expect("there is one").id;
+    let find = |stage: &Stage, named: &str| {
+        stage.state.find_release(project, None, named).expect(named).1.clone()
+    };
+    assert!(!stage.state.has_passed(&find(&stage, "sha256:dddddddd"), "test"));
+    stage.tell("4s extend run-4 r=1 pack \n 4s assign job-7 agent-1 \n 4s made L8 app d");
+    assert!(stage.state.has_passed(&find(&stage, "sha256:dddddddd"), "test"));
+    assert_eq!(find(&stage, "app").definition.digest, "sha256:eeeeeeee");
+}
