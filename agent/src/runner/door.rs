@@ -27,7 +27,11 @@ pub(super) async fn offer_door(
         StepKind::Wait { .. } | StepKind::Cancel { .. } => return,
     };
     let (said, workspace) = (given.env.values().map(String::as_str), state.workspace);
-    if !door.is_wanted(said.chain([own]), || workspace.open().ok()) {
+    // These ask the server that is there.
+    let own = ["--show-", "-s", "--stop-"]
+        .iter()
+        .fold(own.to_owned(), |own, it| own.replace(&format!("sccache {it}"), ""));
+    if !door.is_wanted(said.chain([&*own]), || workspace.open().ok()) {
         return;
     }
     let (secrets, container) = (&state.secrets, &mut host.containers.steps);
@@ -39,8 +43,7 @@ pub(super) async fn offer_door(
         }
     };
     match Box::pin(door.open(prepare)).await {
-        // One that an earlier step has started knows of no door; but it is the one that has the figures.
-        Ok(_) if own.contains("--show-stats") => (),
+        // One that an earlier step has started knows of no door.
         Ok(_) => own_server(&mut host.environment, &workspace.seen().temp),
         Err(error) => output.line(&format!("[steading] build tools find no cache here: {error}")),
     }

@@ -330,7 +330,7 @@ impl Taken {
         let index = self.runner.update_log((self.task, 0), &[], false).await?;
         match self.runner.update_log((self.task, index), &rows, is_last).await {
             // An attempt has closed it.
-            Err(error) if error.says("archived") => Ok(()),
+            Err(error) if error.takes_no_rows() => Ok(()),
             said => said.map(drop),
         }
     }

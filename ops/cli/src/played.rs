@@ -82,7 +82,9 @@ impl Known {
         let at_default = default_branch.clone().filter(|name| {
             is_at(&format!("refs/heads/{name}")) || is_at(&format!("refs/remotes/origin/{name}"))
         });
-        Self { default_branch, head, at_default }
+        // In a repository of one's own it may have any name. What a CI system has fetched says nothing.
+        let own = || branch.map(|it| it.trim_start_matches("refs/heads/").to_owned());
+        Self { default_branch: default_branch.or_else(own), head, at_default }
     }
 
     /// The ref of a commit that is checked out without a branch, as CI systems do. Not the default branch's unless it is: jobs
@@ -131,8 +133,7 @@ pub fn git(folder: &Path, arguments: &[&str]) -> Option<String> {
 
 /// The payload of an event that only the command line tells of.
 pub fn payload(request: &v1::SubmitRequest, known: Known) -> Value {
-    let here = || request.r#ref.strip_prefix("refs/heads/").unwrap_or("main").to_owned();
-    let default_branch = known.default_branch.unwrap_or_else(here);
+    let default_branch = known.default_branch.unwrap_or_else(|| "main".to_owned());
     let head = known.head.unwrap_or_else(|| json!({ "id": request.sha, "message": "" }));
     let (owner, name) = request.repository.split_once('/').unwrap_or(("", &request.repository));
     let mut payload = json!({
@@ -159,7 +160,7 @@ pub fn payload(request: &v1::SubmitRequest, known: Known) -> Value {
         "workflow_dispatch" => json!({ "ref": request.r#ref, "inputs": request.inputs }),
         // Nothing is said of whose it is, which would decide on its trust.
         "pull_request" | "pull_request_target" => json!({ "pull_request": {
-            "head": { "ref": here(), "sha": request.sha },
+            "head": { "ref": request.r#ref.strip_prefix("refs/heads/").unwrap_or("main"), "sha": request.sha },
             "base": { "ref": payload["repository"]["default_branch"] },
         } }),
         _ => json!({}),

@@ -339,7 +339,7 @@ fn a_job_has_its_own_var_tmp_where_the_machines_is_a_link() {
 #[test]
 fn a_commit_without_a_branch_is_not_taken_for_the_default_branch_unless_that_is_there() {
     let place = Place::empty();
-    write(&place, "echo of $GITHUB_REF.");
+    write(&place, "echo of $GITHUB_REF. ${{ github.event.repository.default_branch }}");
     let git = |words: &str| {
         let mut git = Command::new("git");
         git.args(["-c", "user.name=a", "-c", "user.email=a@b"]).args(words.split(' '));
@@ -351,5 +351,7 @@ fn a_commit_without_a_branch_is_not_taken_for_the_default_branch_unless_that_is_
     let run = || place.run(&["run", "p.yml", "--verbose", "--ref", ""]).ended(0);
     run().said("of refs/heads/master.");
     git("commit -q --allow-empty -m of-a-topic");
-    run().said("of refs/heads/detached.");
+    run().said("of refs/heads/detached. master");
+    git("branch -q -D master");
+    run().said("of refs/heads/detached. main");
 }

@@ -65,6 +65,11 @@ impl ForgeError {
         self.status() == Some(401) || self.says("unregistered runner")
     }
 
+    /// Whether a task's log is closed, or broken for good.
+    pub fn takes_no_rows(&self) -> bool {
+        self.says("archived") || self.says("is less than offset")
+    }
+
     /// Whether the refusal has these words.
     pub fn says(&self, words: &str) -> bool {
         matches!(self, Self::Refused { said, .. } if said.contains(words))

@@ -189,16 +189,33 @@ impl Runner {
                 .header("x-runner-request-key", &self.uuid);
         }
         let answer = send(request).await?;
-        // A proxy whose forge is away may say 404 or 401, or show a page. What it has against the call itself counts.
-        let code = serde_json::from_slice::<Value>(&answer.body).map(|it| it["code"].is_string());
-        let is_its_own = code.is_ok_and(|has| has || answer.status == 200);
-        if !self.uuid.is_empty() && !is_its_own && !matches!(answer.status, 400 | 403 | 413 | 429) {
+        // A proxy whose forge is away may say anything. What it has against rows of a log counts.
+        let has_rows = body["rows"].as_array().is_some_and(|it| !it.is_empty());
+        let is_about_it =
+            matches!(answer.status, 400 | 413 | 429) || answer.status == 403 && has_rows;
+        if !self.uuid.is_empty() && !is_about_it && !is_of_the_protocol(answer.status, &answer.body)
+        {
             let (server, status) = (&self.server, answer.status);
             return Err(ForgeError::Away(format!(
                 "{server}: something else answers in its place, with {status}"
             )));
         }
         answer.read()
+    }
+}
+
+fn is_of_the_protocol(status: u16, body: &[u8]) -> bool {
+    let Ok(Value::Object(said)) = serde_json::from_slice(body) else { return false };
+    let code = said.get("code").and_then(Value::as_str);
+    match status {
+        200 => {
+            said.is_empty()
+                || ["task", "tasksVersion", "state", "ackIndex"]
+                    .iter()
+                    .any(|it| said.contains_key(*it))
+        }
+        401 => code == Some("unauthenticated"),
+        _ => code.is_some(),
     }
 }
 

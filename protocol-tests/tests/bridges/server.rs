@@ -164,8 +164,11 @@ async fn answer(
         stage.lock().refused += 1;
         let turn = stage.lock().refused;
         // As proxies say it.
-        let status = if path.contains("runner.v1") { [503, 404, 401, 200][turn % 4] } else { 503 };
-        (status, "away".to_owned())
+        let all =
+            [(404, "away"), (401, r#"{"code": "who"}"#), (403, "no"), (200, r#"{"is": "away"}"#)];
+        let (status, said) =
+            if path.contains("runner.v1") { all[turn % all.len()] } else { (503, "away") };
+        (status, said.to_owned())
     } else if springs(When::Before) {
         std::future::pending().await
     } else {

@@ -4,12 +4,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use steading_base::now_ms;
 use steading_model::{Conclusion, FailureClass};
 use steading_proto::forge::ForgeError;
 use steading_proto::forge::runner_v1::{LogRow, Runner, TaskState};
 use steading_proto::v1;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use super::super::attempt::failed;
 use super::super::job::Job;
@@ -80,29 +82,39 @@ impl<'a> Reporter<'a> {
 
     /// Reports beside the job, and then its end.
     pub(in crate::session) async fn follow(mut self, job: impl Future<Output = JobEnd>) -> JobEnd {
-        let (hired, held, mut is_gone) = (self.hired, self.hired.held, false);
+        let (hired, held, over) = (self.hired, self.hired.held, CancellationToken::new());
         held.note_steps();
         let report = async {
-            loop {
+            while !over.is_cancelled() {
                 let began = Instant::now();
                 match self.tell(false).await {
                     Ok(false) => continue,
-                    Err(error) if error.is_gone() => break,
+                    Err(error) if error.is_gone() => {
+                        held.signals.cancel.cancel();
+                        return true;
+                    }
                     Err(error) => {
                         tracing::debug!(%error, "the forge does not hear of a job for now")
                     }
                     Ok(true) => (),
                 }
-                tokio::time::sleep_until(began + PERIOD).await;
+                over.run_until_cancelled(tokio::time::sleep_until(began + PERIOD)).await;
             }
-            is_gone = true;
-            held.signals.cancel.cancel();
-            std::future::pending().await
+            false
         };
-        let mut end = tokio::select! {
-            end = job => end,
-            never = report => never,
+        // A call that is under way is heard out: Gitea breaks a log for good that gets the same rows twice at once.
+        let late = async {
+            over.cancelled().await;
+            let is_pressed = held.is_leaving() || held.refused.is_cancelled();
+            tokio::time::sleep(if is_pressed { LEAVING_MAX / 4 } else { 5 * PERIOD }).await;
         };
+        let reported = async {
+            tokio::select! {
+                is_gone = report => is_gone,
+                () = late => false,
+            }
+        };
+        let (mut end, is_gone) = tokio::join!(job.inspect(|_| over.cancel()), reported);
         if is_gone && end.conclusion == Conclusion::Cancelled {
             GONE.clone_into(&mut end.message);
         }
@@ -191,12 +203,16 @@ impl<'a> Reporter<'a> {
             let all = index + waiting.len() as u64;
             let count = match self.runner.update_log((self.task, *index), waiting, no_more).await {
                 // An attempt has closed it, and ended before its result was told: this one's counts all the same.
-                Err(error) if error.says("archived") => all,
+                Err(error) if error.takes_no_rows() => all,
                 // It would refuse them again.
                 Err(error) if matches!(error.status(), Some(400 | 403 | 413)) => {
                     let note = format!("[steading] {} lines are lost: {error}", waiting.len());
                     let row = LogRow { time: Some(now_ms()), content: note };
                     let noted = self.runner.update_log((self.task, *index), &[row], no_more).await;
+                    if noted.as_ref().is_err_and(|it| it.status() == Some(403)) {
+                        // Then it is not for what the rows say.
+                        return Err(ForgeError::Away(error.to_string()));
+                    }
                     self.rows.lose(noted.unwrap_or(*index));
                     return Ok(());
                 }
