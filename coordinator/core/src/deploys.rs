@@ -148,9 +148,11 @@ pub struct NewDeploy {
     pub order: Option<Order>,
     /// For approvers: its workflow, and what its submitter gave it beside the commit.
     pub given: String,
+    /// `deployment: false`: the rules hold for it, but it makes nothing live.
+    pub is_beside: bool,
 }
 
-record! { NewDeploy { environment, release, source, rolls_out, one_way, opens, order, given } }
+record! { NewDeploy { environment, release, source, rolls_out, one_way, opens, order, given, is_beside } }
 
 /// A job that has an environment. It goes with the job.
 #[derive(Clone, Debug, PartialEq, Eq)]

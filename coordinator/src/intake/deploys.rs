@@ -33,7 +33,7 @@ impl Submission {
     /// `opens`: on a person's own machine.
     pub(super) fn deploy(
         &self,
-        Deploys { environment, release, rolls_out, one_way }: Deploys,
+        Deploys { environment, release, rolls_out, one_way, is_beside }: Deploys,
         opens: bool,
     ) -> Arc<NewDeploy> {
         // The workflow's other jobs ask as any do.
@@ -53,6 +53,7 @@ impl Submission {
             opens,
             order,
             given: self.given(),
+            is_beside,
         })
     }
 

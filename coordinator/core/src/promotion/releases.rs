@@ -143,6 +143,9 @@ impl State {
             ));
         }
         at_most("size of a release", release.to_bytes().len(), RELEASE_BYTES_MAX)?;
+        let files = |it: &NewRelease| {
+            (it.name.clone(), it.digest.clone(), it.image.clone(), it.files, it.sboms)
+        };
         if let Ok((number, before)) = self.find_release(project, Some(run.id), &name) {
             if let Some(other) = self.job(before.job).filter(|it| it.id != job) {
                 return refused(format!(
@@ -150,11 +153,17 @@ impl State {
                     other.definition.name
                 ));
             }
-            let files = |it: &NewRelease| (it.digest.clone(), it.image.clone(), it.files, it.sboms);
             if files(&before.definition) == files(&release) {
                 return Ok(());
             }
             self.releases.put(&(project, number), Release { replaced: true, ..before.clone() });
+        } else if let Some((_, its)) = self.releases_of(run.id).filter(|_| run.retries > 0)
+            && let Some((number, same)) =
+                its.into_iter().find(|it| files(&it.1.definition) == files(&release))
+        {
+            // A retry has made the same again, and somebody may wait for it by its number.
+            self.releases.put(&(project, number), Release { replaced: false, job, ..same });
+            return Ok(());
         }
         self.check_room_in_audit()?;
         self.make_room_for_a_release(turn, project)?;
@@ -210,6 +219,7 @@ impl State {
     /// A retry plans these jobs anew. What they released was made of what has failed, and what passes now says nothing of it.
     pub(crate) fn replace_releases_of(&mut self, run: RunId, jobs: &[JobId]) {
         let Some((project, its)) = self.releases_of(run) else { return };
+        let jobs = BTreeSet::from_iter(jobs);
         for (number, it) in its.into_iter().filter(|it| jobs.contains(&it.1.job)) {
             self.releases.put(&(project, number), Release { replaced: true, ..it });
         }

@@ -11,7 +11,8 @@ use super::persons::alias_of;
 use super::rules::Unmet;
 use super::{listed, numbered};
 use crate::deploys::{
-    Deploy, DeployRequest, Environment, EnvironmentKey, NewDeploy, NewRelease, Policy, RequestStage,
+    Deploy, DeployRequest, Environment, EnvironmentKey, NewDeploy, NewRelease, Phase, Policy,
+    RequestStage, Target,
 };
 use crate::job::cancelled;
 use crate::limits::one_more;
@@ -151,11 +152,11 @@ impl State {
         {
             let NewRelease { name: of, digest, .. } = &*it.definition;
             // As a promotion it would leave what it takes back as a way back.
-            if self
-                .target(project, &name, of)
-                .and_then(|it| it.history.last())
-                .is_none_or(|it| it.digest != *digest)
-            {
+            let is_done = |it: &Target| {
+                it.history.last().is_some_and(|it| it.digest == *digest)
+                    && it.rollout.as_ref().is_none_or(|it| it.standing.phase != Phase::Stuck)
+            };
+            if !self.target(project, &name, of).is_some_and(is_done) {
                 return Err(format!(
                     "a retry is no rollback: say `stead rollback {name} --to {of}@{digest}`"
                 ));

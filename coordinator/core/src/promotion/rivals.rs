@@ -23,10 +23,15 @@ impl State {
         let history = target.map_or(&[][..], |it| &it.history);
         // Its run may have been on its way here while that was rolled back.
         let begun = self.job(request.job).and_then(|it| self.run(it.run));
-        let was = history.iter().rposition(|it| it.digest == release.definition.digest);
-        let after = was.filter(|at| history[*at].returned).map_or(&[][..], |at| &history[at..]);
         // A job that had deployed it is repeated only for what it needs, and asks for nothing anew.
         let had_deployed = self.earlier_attempts(request.job).any(|it| it.1.has_succeeded());
+        // Built again, it may have another digest.
+        let is_of_run =
+            |it: &Stay| self.release(project, it.release).is_some_and(|it| it.run == release.run);
+        let was = history.iter().rposition(|it| {
+            it.digest == release.definition.digest || had_deployed && is_of_run(it)
+        });
+        let after = was.filter(|at| history[*at].returned).map_or(&[][..], |at| &history[at..]);
         if let Some((back, run)) = after.iter().find(|it| !it.returned).zip(begun)
             && run.retried.filter(|_| !had_deployed).unwrap_or(run.created) < back.since
         {

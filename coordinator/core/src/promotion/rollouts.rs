@@ -111,7 +111,7 @@ impl State {
         Ok(())
     }
 
-    /// The job has ended. Without a rollout its success is believed, unless another job of its run rolls the release out.
+    /// The job has ended. Without a rollout its success is believed, unless it says otherwise, or another job of its run rolls the release out.
     pub(super) fn end_rollout(
         &mut self,
         turn: &mut Turn,
@@ -125,8 +125,9 @@ impl State {
             return;
         };
         let rolls_out = self.deploys_alike(project, request).any(|it| it.1.definition.rolls_out);
+        let is_beside = self.deploy(request.job).is_some_and(|it| it.definition.is_beside);
         match self.rollout_of(request.job).cloned() {
-            None if rolls_out => (),
+            None if rolls_out || is_beside => (),
             None if conclusion == Conclusion::Success => {
                 let mut target =
                     self.targets.get(&key).map(|it| Target::clone(it)).unwrap_or_default();
@@ -154,21 +155,21 @@ impl State {
         request: &DeployRequest,
     ) -> impl Iterator<Item = (&Job, &Deploy)> {
         let jobs = self.job(request.job).into_iter().flat_map(|it| self.jobs_of(it.run));
-        let name = self.release(project, request.release).map(|it| &it.definition.name);
-        let is_its = move |run, named: &String| match named.contains("sha256:")
-            || named.starts_with("release-")
-        {
-            true => {
-                self.find_release(project, Some(run), named).is_ok_and(|it| it.0 == request.release)
-            }
-            false => Some(named) == name,
+        let (release, numbered) =
+            (self.release(project, request.release), format!("release-{}", request.release));
+        // No release is looked up: each leg of a matrix asks this of all.
+        let is_its = move |named: &str| {
+            release.is_some_and(|it| match named.find("sha256:") {
+                Some(at) => it.definition.digest.starts_with(&named[at..]),
+                None => named == it.definition.name || named == numbered,
+            })
         };
         let jobs =
             jobs.filter(|job| job.outcome().is_none_or(|it| it.conclusion != Conclusion::Skipped));
         jobs.filter_map(|job| Some((job, self.deploy(job.id)?))).filter(move |(job, it)| {
             job.id == request.job
                 || it.definition.environment == request.environment
-                    && is_its(job.run, &it.definition.release)
+                    && is_its(&it.definition.release)
         })
     }
 
@@ -177,14 +178,14 @@ impl State {
     pub(super) fn take_live_back(&mut self, project: ProjectId, request: &DeployRequest) {
         let Some(key) = self.target_key(project, request) else { return };
         let mut target = self.targets.get(&key).map(|it| Target::clone(it)).unwrap_or_default();
+        let plain = || self.deploys_alike(project, request).filter(|it| !it.1.definition.rolls_out);
+        // What was live before those jobs has been so for longer.
         let is_early = |stay: &mut Stay| {
-            // What was live before that job has been so for longer.
-            self.deploys_alike(project, request).any(|(job, it)| {
-                !it.definition.rolls_out && (it.request, job.finished) == (stay.request, stay.since)
-            })
+            plain().any(|it| it.1.request == stay.request)
+                && plain().any(|it| it.0.finished == stay.since)
         };
         if target.history.pop_if(is_early).is_some() {
-            self.put_target(&key, target);
+            self.targets.set(&key, (target != Target::default()).then(|| Arc::new(target)));
         }
     }
 

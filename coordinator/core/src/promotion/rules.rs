@@ -276,7 +276,13 @@ impl State {
         }
         let missing = listed(row.policy.jobs.iter().filter(|key| !self.has_passed(release, key)));
         if request.emergency.is_none() && !missing.is_empty() {
-            lacks.push(format!("{missing} has not succeeded in {}", release.run));
+            lacks.push(match release.replaced {
+                true => format!(
+                    "{} was retried, and has not made it again: its jobs do not speak for it",
+                    release.run
+                ),
+                false => format!("{missing} has not succeeded in {}", release.run),
+            });
         }
         lacks
     }

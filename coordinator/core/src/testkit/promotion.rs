@@ -92,7 +92,7 @@ pub(super) fn proposal(stage: &Stage, verb: &str, words: &[&str]) -> Option<Prop
     Some(change.into())
 }
 
-/// Of a job's flags `to=ENVIRONMENT`, `release=NAME` or `digest=WORD`, `rolls`, `one-way`, `order=WHO` or `back=WHO`,
+/// Of a job's flags `to=ENVIRONMENT`, `release=NAME` or `digest=WORD`, `rolls`, `one-way`, `beside`, `order=WHO` or `back=WHO`,
 /// `supersede`, `author=ALIAS`, `ref=BRANCH`.
 pub(super) fn deploy(options: &Options<'_>) -> Option<Arc<NewDeploy>> {
     let order = |key, is_return| {
@@ -107,6 +107,7 @@ pub(super) fn deploy(options: &Options<'_>) -> Option<Arc<NewDeploy>> {
         rolls_out: options.flag("rolls"),
         one_way: options.flag("one-way"),
         opens: false,
+        is_beside: options.flag("beside"),
         given: String::new(),
         order: order("order", false).or_else(|| order("back", true)),
     }))

@@ -28,19 +28,34 @@ fn a_rollback_that_is_finished_by_hand_is_one_and_a_retry_is_none() {
 #[test]
 fn jobs_before_and_behind_a_rollout_do_not_make_its_release_live() {
     two_live().tell(
-        "3s admit R6 more migrate(needed,to=staging,digest=c) trust=trusted by=ci
+        "3s admit R6 more migrate(needed,to=staging,digest=c) seed(needed,to=staging,digest=c) trust=trusted by=ci
          3s assign job-6 agent-1
-         4s complete L6 success
-         4s extend run-6 seen=1 ship(to=staging,rolls,digest=c) tidy(to=staging,digest=c)
+         3s complete L6 success
+         3s assign job-7 agent-1
+         4s complete L7 success
+         4s extend run-6 seen=2 ship(to=staging,rolls,digest=c) tidy(to=staging,digest=c)
          4s show live staging  -> a b
-         5s assign job-7 agent-1
-         5s phase L7 0 observing
-         5s phase L7 1 returned
-         5s complete L7 failure user
-         6s assign job-8 agent-1
-         6s complete L8 success
+         5s assign job-8 agent-1
+         5s phase L8 0 observing
+         5s phase L8 1 returned
+         5s complete L8 failure user
+         6s assign job-9 agent-1
+         6s complete L9 success
          6s show live staging  -> a b [c returned]",
     );
+}
+
+#[test]
+fn a_job_that_is_no_deployment_changes_nothing_also_in_a_rollback() {
+    two_live().tell(&format!(
+        "{}
+         3s complete L6 failure user
+         4s admit R7 migrate(to=staging,digest=b,beside,back=ci) trust=trusted by=ci
+         4s assign job-7 agent-1
+         4s complete L7 success
+         4s show live staging  -> a b [c stuck]",
+        roll("3s", 6, "digest=c", "shifting"),
+    ));
 }
 
 #[test]
@@ -128,5 +143,6 @@ fn what_passes_in_a_retry_does_not_speak_for_a_release_of_before_and_the_newest_
     assert!(!stage.state.has_passed(&find(&stage, "sha256:dddddddd"), "test"));
     stage.tell("4s extend run-4 r=1 pack \n 4s assign job-7 agent-1 \n 4s made L8 app d");
     assert!(stage.state.has_passed(&find(&stage, "sha256:dddddddd"), "test"));
+    assert_eq!(stage.state.releases(project).count(), 5, "it is the same one");
     assert_eq!(find(&stage, "app").definition.digest, "sha256:eeeeeeee");
 }

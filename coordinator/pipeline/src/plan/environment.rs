@@ -96,7 +96,11 @@ impl Planner<'_> {
             name.eq_ignore_ascii_case("returns") && it.value.trim().eq_ignore_ascii_case("false")
         });
         let environment = head(&environment.name, NAMED_BYTES_MAX).to_lowercase();
-        Ok(Deploys { environment, release, rolls_out: !rollouts.is_empty(), one_way })
+        let deployment = job.environment.as_ref().and_then(|it| it.deployment.as_ref());
+        let deployment =
+            deployment.map(|text| self.value("deployment", text, contexts)).transpose()?;
+        let is_beside = deployment.is_some_and(|it| it.to_text().eq_ignore_ascii_case("false"));
+        Ok(Deploys { environment, release, rolls_out: !rollouts.is_empty(), one_way, is_beside })
     }
 
     /// What to do on a person's machine with a job whose environment they have not named.

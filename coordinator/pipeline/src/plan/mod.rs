@@ -130,6 +130,8 @@ pub struct Deploys {
     /// One of its own steps is a rollout; and that says `returns: false`.
     pub rolls_out: bool,
     pub one_way: bool,
+    /// `deployment: false`.
+    pub is_beside: bool,
 }
 
 /// What to do with a planned job.

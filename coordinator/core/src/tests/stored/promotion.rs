@@ -189,6 +189,7 @@ pub(super) fn deploy(f: &mut Fill) -> Arc<NewDeploy> {
         opens,
         order: Some(order(f)),
         given: f.text(),
+        is_beside: f.since(12, |_| rolls_out != opens),
     })
 }
 

@@ -168,3 +168,17 @@ fn a_matrix_of_too_many_legs_fails_before_it_is_built() {
     assert!(matches!(&plan.jobs[..], [PlannedJob { verdict: Verdict::Fail(why), .. }]
         if why.ends_with("the matrix has more than 256 combinations")));
 }
+
+#[test]
+fn each_leg_says_whether_it_is_a_deployment() {
+    let text = "on: push
+jobs:
+  it:
+    strategy: {matrix: {is: [true, false]}}
+    environment: {name: test, deployment: '${{ matrix.is }}'}
+    runs-on: x
+    steps: []
+";
+    let legs = super::Story::new(text).plan().jobs.into_iter();
+    assert_eq!(Vec::from_iter(legs.map(|it| it.deploys.unwrap().is_beside)), [false, true]);
+}
