@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::Write as _;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -105,6 +106,13 @@ pub(crate) struct Turn {
 const LOOK: Duration = Duration::from_millis(250);
 
 impl Turns {
+    /// Whether a job has it, of this agent or another.
+    pub(crate) fn is_taken(&self, port: u16) -> bool {
+        let lock = folder_of_locks().and_then(|it| File::open(it.join(port.to_string())).ok());
+        self.0.taken.lock().contains_key(&port)
+            || lock.is_some_and(|it| matches!(it.try_lock_shared(), Err(TryLockError::WouldBlock)))
+    }
+
     /// Waits until all of them are free, and takes them at once: who has some waits for no others.
     /// `wait` hears whom it waits for.
     pub(crate) async fn take(
@@ -159,13 +167,7 @@ impl Turns {
 /// Takes the ports among all agents of this user, or says who has one. Where there can be no locks,
 /// an engine says that a port is taken.
 fn lock_all(ports: &[u16], who: &str) -> Result<Vec<File>, (u16, String)> {
-    let user = geteuid().as_raw();
-    let folder = std::env::temp_dir().join(format!("steading-ports-{user}"));
-    let _ = DirBuilder::new().mode(0o700).create(&folder);
-    let is_own = |about: fs::Metadata| about.is_dir() && about.uid() == user;
-    if ports.is_empty() || !fs::symlink_metadata(&folder).is_ok_and(is_own) {
-        return Ok(Vec::new());
-    }
+    let Some(folder) = ports.first().and_then(|_| folder_of_locks()) else { return Ok(Vec::new()) };
     let mut locks = Vec::new();
     for port in ports {
         let path = folder.join(port.to_string());
@@ -178,6 +180,14 @@ fn lock_all(ports: &[u16], who: &str) -> Result<Vec<File>, (u16, String)> {
         locks.push(file);
     }
     Ok(locks)
+}
+
+fn folder_of_locks() -> Option<PathBuf> {
+    let user = geteuid().as_raw();
+    let folder = std::env::temp_dir().join(format!("steading-ports-{user}"));
+    let _ = DirBuilder::new().mode(0o700).create(&folder);
+    let is_own = |about: fs::Metadata| about.is_dir() && about.uid() == user;
+    fs::symlink_metadata(&folder).is_ok_and(is_own).then_some(folder)
 }
 
 impl Drop for Turn {

@@ -67,26 +67,12 @@ pub(super) async fn take_turn(
             step
         });
     };
-    let take = async {
-        loop {
-            // Before the turn is taken, so that nobody waits for one who only looks.
-            let mut served = served_by_machine().await;
-            let mut has_waited = false;
-            let turn = agent.containers.turns().take(ports.clone(), &job.spec.name, |port, _| {
-                has_waited = true;
-                wait(port);
-            });
-            let (turn, named) = (turn.await, ports.len());
-            if has_waited {
-                // It may have been the server of another agent's job.
-                served = served_by_machine().await;
-            }
-            ports.retain(|port| !served.contains(port));
-            if ports.len() == named || ports.is_empty() {
-                return Some(turn).filter(|_| !ports.is_empty());
-            }
-        }
-    };
+    let turns = agent.containers.turns();
+    // In this order: the server of another agent's job is gone before its turn is.
+    let free = Vec::from_iter(ports.iter().copied().filter(|port| !turns.is_taken(*port)));
+    let served = served_by_machine().await;
+    ports.retain(|port| !(free.contains(port) && served.contains(port)));
+    let take = turns.take(ports, &job.spec.name, |port, _| wait(port));
     let cancelled = || JobEnd {
         conclusion: Conclusion::Cancelled,
         lost: held.refused.is_cancelled(),
@@ -94,7 +80,7 @@ pub(super) async fn take_turn(
     };
     let (turn, mut end) = tokio::select! {
         biased;
-        turn = take => (turn, JobEnd::empty()),
+        turn = take => (Some(turn), JobEnd::empty()),
         () = held.signals.stop.cancelled() => (None, cancelled()),
         () = held.signals.cancel.cancelled() => (None, cancelled()),
         () = tokio::time::sleep(WAIT_MAX) => {

@@ -148,7 +148,7 @@ pub struct NewDeploy {
     pub order: Option<Order>,
     /// For approvers: its workflow, and what its submitter gave it beside the commit.
     pub given: String,
-    /// `deployment: false`: the rules hold for it, but it makes nothing live.
+    /// `deployment: false`: the rules hold for it, but its success makes nothing live.
     pub is_beside: bool,
 }
 

@@ -37,6 +37,8 @@ const REF_FIELDS: usize = 10;
 #[derive(Debug, Default)]
 pub struct Known {
     default_branch: Option<String>,
+    /// The one that is checked out.
+    branch: Option<String>,
     /// The commit that is built.
     head: Option<Value>,
     /// The default branch, if that is at this commit.
@@ -82,9 +84,8 @@ impl Known {
         let at_default = default_branch.clone().filter(|name| {
             is_at(&format!("refs/heads/{name}")) || is_at(&format!("refs/remotes/origin/{name}"))
         });
-        // In a repository of one's own it may have any name. What a CI system has fetched says nothing.
-        let own = || branch.map(|it| it.trim_start_matches("refs/heads/").to_owned());
-        Self { default_branch: default_branch.or_else(own), head, at_default }
+        let branch = branch.map(|it| it.trim_start_matches("refs/heads/").to_owned());
+        Self { default_branch, branch, head, at_default }
     }
 
     /// The ref of a commit that is checked out without a branch, as CI systems do. Not the default branch's unless it is: jobs
@@ -133,7 +134,9 @@ pub fn git(folder: &Path, arguments: &[&str]) -> Option<String> {
 
 /// The payload of an event that only the command line tells of.
 pub fn payload(request: &v1::SubmitRequest, known: Known) -> Value {
-    let default_branch = known.default_branch.unwrap_or_else(|| "main".to_owned());
+    // In a repository of one's own it may have any name. What was fetched of another says nothing.
+    let own = known.branch.filter(|_| request.repository.starts_with("local/"));
+    let default_branch = known.default_branch.or(own).unwrap_or_else(|| "main".to_owned());
     let head = known.head.unwrap_or_else(|| json!({ "id": request.sha, "message": "" }));
     let (owner, name) = request.repository.split_once('/').unwrap_or(("", &request.repository));
     let mut payload = json!({

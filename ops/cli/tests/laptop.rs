@@ -354,4 +354,8 @@ fn a_commit_without_a_branch_is_not_taken_for_the_default_branch_unless_that_is_
     run().said("of refs/heads/detached. master");
     git("branch -q -D master");
     run().said("of refs/heads/detached. main");
+    git("checkout -q -b topic");
+    run().said("of refs/heads/topic. topic");
+    git("remote add origin https://example.org/ada/web");
+    run().said("of refs/heads/topic. main");
 }

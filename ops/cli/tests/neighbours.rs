@@ -8,7 +8,7 @@ use crate::support::{Place, Said, kept_port, wait_for};
 /// Two legs of these steps, with a slot for each.
 fn legs(place: &Place, steps: &str) -> Command {
     let job = format!(
-        "    runs-on: host\n    strategy: {{matrix: {{leg: [a, b]}}}}\n    env: {{LEG: '${{{{ matrix.leg }}}}'}}\n    steps:\n{steps}"
+        "    runs-on: host\n    timeout-minutes: 5\n    strategy: {{matrix: {{leg: [a, b]}}}}\n    env: {{LEG: '${{{{ matrix.leg }}}}'}}\n    steps:\n{steps}"
     );
     place.write("src/p.yml", format!("on: push\njobs:\n  it:\n{job}"));
     place.stead(&["run", "src/p.yml", "--data-dir", "data", "--slots", "2", "--verbose"])
@@ -44,11 +44,9 @@ fn jobs_that_name_one_port_take_turns_at_it() {
 fn a_server_of_the_machine_is_asked_by_all_at_once() {
     let (place, (_dir, meet)) = (Place::empty(), meeting());
     let server = TcpListener::bind("127.0.0.1:0").unwrap();
-    let steps = format!(
-        "      - run: echo {}; {meet}\n        timeout-minutes: 1",
-        server.local_addr().unwrap()
-    );
-    Said::of(legs(&place, &steps).output().unwrap()).ended(0);
+    let steps = format!("      - run: echo {}; {meet}", server.local_addr().unwrap());
+    let said = Said::of(legs(&place, &steps).output().unwrap()).ended(0);
+    assert!(!said.out.contains("Wait for port"), "{said}");
 }
 
 #[test]

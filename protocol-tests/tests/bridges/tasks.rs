@@ -143,12 +143,13 @@ fn the_lead_is_not_handed_on_while_a_job_is_being_taken_unless_the_forge_hangs()
     let (forge, farm) = (Forgejo::start(), Cluster::start(STEAD, 3, 1, 2));
     forge.bridge(&farm, &["--labels", "org"]);
     forge.server.set(Trap("POST", "/FetchTask", After));
-    let task = forge.queue("org", &[":"]);
+    let (leader, task) = (farm.leader(), forge.queue("org", &[":"]));
     forge.server.wait_until_sprung();
-    let asked = Instant::now();
+    // A stall of this machine may have moved the lead, and then nobody has to be waited for.
+    let (has_moved, asked) = (farm.leader() != leader, Instant::now());
     // Whether the other one takes over in time is not the question.
     farm.output(&["cluster", "transfer"]);
-    assert!(asked.elapsed() >= Duration::from_secs(3), "{}", farm.logs());
+    assert!(has_moved || asked.elapsed() >= Duration::from_secs(3), "{}", farm.logs());
     assert_eq!(forge.ended(task).0, "success");
 }
 

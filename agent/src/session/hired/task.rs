@@ -102,7 +102,7 @@ impl<'a> Reporter<'a> {
             }
             false
         };
-        // A call that is under way is heard out: Gitea breaks a log for good that gets the same rows twice at once.
+        // A call that is under way is heard out, for some seconds: Gitea breaks a log for good that gets the same rows twice at once.
         let late = async {
             over.cancelled().await;
             let is_pressed = held.is_leaving() || held.refused.is_cancelled();
@@ -209,7 +209,7 @@ impl<'a> Reporter<'a> {
                     let note = format!("[steading] {} lines are lost: {error}", waiting.len());
                     let row = LogRow { time: Some(now_ms()), content: note };
                     let noted = self.runner.update_log((self.task, *index), &[row], no_more).await;
-                    if noted.as_ref().is_err_and(|it| it.status() == Some(403)) {
+                    if noted.as_ref().is_err_and(|it| it.is_passing() || it.status() == Some(403)) {
                         // Then it is not for what the rows say.
                         return Err(ForgeError::Away(error.to_string()));
                     }

@@ -7,7 +7,9 @@ use steading_model::{Conclusion, Epoch, JobId, Principal, ProjectId, Trust, Work
 
 use super::refused;
 use super::requests::URGENT;
-use crate::deploys::{Deploy, DeployRequest, Phase, Rollout, Standing, Stay, Target, TargetKey};
+use crate::deploys::{
+    Deploy, DeployRequest, NewRelease, Phase, Rollout, Standing, Stay, Target, TargetKey,
+};
 use crate::effect::Rejection;
 use crate::limits::at_most;
 use crate::proposal::Lease;
@@ -160,7 +162,11 @@ impl State {
         // No release is looked up: each leg of a matrix asks this of all.
         let is_its = move |named: &str| {
             release.is_some_and(|it| match named.find("sha256:") {
-                Some(at) => it.definition.digest.starts_with(&named[at..]),
+                Some(at) => {
+                    let NewRelease { name, image, digest, .. } = &*it.definition;
+                    ["", name, image].contains(&named[..at].trim_end_matches('@'))
+                        && digest.starts_with(&named[at..])
+                }
                 None => named == it.definition.name || named == numbered,
             })
         };

@@ -278,7 +278,7 @@ impl State {
         if request.emergency.is_none() && !missing.is_empty() {
             lacks.push(match release.replaced {
                 true => format!(
-                    "{} was retried, and has not made it again: its jobs do not speak for it",
+                    "{} has made another since, or planned its job anew: its jobs do not speak for it",
                     release.run
                 ),
                 false => format!("{missing} has not succeeded in {}", release.run),
