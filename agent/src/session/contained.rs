@@ -181,15 +181,8 @@ pub(super) async fn begin(
     if job.spec.container.is_none() && job.spec.services.is_empty() {
         return (workspace, Ok(()));
     }
-    let running = v1::StepProgress {
-        index: STAGES_FROM,
-        name: STAGE.to_owned(),
-        status: v1::step_progress::Status::Running.into(),
-        started_ms: now_ms(),
-        ..v1::StepProgress::default()
-    };
     // From here on it counts, or a job could be tried without end that takes its engine along.
-    agent.tell_step(held, running.clone());
+    let running = begin_stage((agent, held), STAGE.to_owned());
     let (began, limit) = (Instant::now(), Duration::from_millis(job.spec.timeout_ms));
     let unwanted = async || {
         tokio::select! {
@@ -241,10 +234,7 @@ pub(super) async fn begin(
             JobEnd { lost, ..failed(class, secrets.mask(&message)) }
         }
     };
-    let stage = stage_of(STAGE, &end, running.started_ms);
-    let conclusion = v1::Conclusion::from(end.conclusion).into();
-    let (status, finished_ms) = (v1::step_progress::Status::Done.into(), stage.finished_ms);
-    agent.tell_step(held, v1::StepProgress { status, conclusion, finished_ms, ..running });
+    let stage = end_stage((agent, held), running, &end);
     let has_place = job.spec.container.is_none() || containers.steps.is_some();
     // Else a cancel would wait for actions that nobody runs.
     let may_clean_up = job.spec.steps.iter().any(minds_status)
@@ -283,19 +273,40 @@ fn minds_status(step: &StepSpec) -> bool {
     ["always", "cancelled", "failure", "success"].iter().any(|function| text.contains(function))
 }
 
-/// What came before the job's first step, as a step.
-pub(super) fn stage_of(name: &str, end: &JobEnd, started_ms: u64) -> StepResult {
-    let conclusion = end.conclusion.as_str().to_owned();
-    StepResult {
-        name: name.to_owned(),
-        outcome: conclusion.clone(),
-        conclusion,
+/// Tells of what comes before the job's first step, as of a step.
+pub(super) fn begin_stage((agent, held): (&Agent, &Held), name: String) -> v1::StepProgress {
+    let status = v1::step_progress::Status::Running.into();
+    let running = v1::StepProgress {
+        index: STAGES_FROM,
+        name,
+        status,
+        started_ms: now_ms(),
+        ..<_>::default()
+    };
+    agent.tell_step(held, running.clone());
+    running
+}
+
+/// Tells of its end. What the job's result has of it.
+pub(super) fn end_stage(
+    (agent, held): (&Agent, &Held),
+    running: v1::StepProgress,
+    end: &JobEnd,
+) -> StepResult {
+    let stage = StepResult {
+        name: running.name.clone(),
+        outcome: end.conclusion.as_str().to_owned(),
+        conclusion: end.conclusion.as_str().to_owned(),
         index: STAGES_FROM,
         message: end.message.clone(),
-        started_ms,
+        started_ms: running.started_ms,
         finished_ms: now_ms(),
         ..StepResult::default()
-    }
+    };
+    let conclusion = v1::Conclusion::from(end.conclusion).into();
+    let (status, finished_ms) = (v1::step_progress::Status::Done.into(), stage.finished_ms);
+    agent.tell_step(held, v1::StepProgress { status, conclusion, finished_ms, ..running });
+    stage
 }
 
 /// Shows the end of what the services said, as GitHub does after every job.

@@ -7,15 +7,14 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use nix::unistd::Pid;
-use steading_base::{blocking, now_ms};
+use steading_base::blocking;
 use steading_model::limits::STAGES_FROM;
 use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::job::{JobSpec, StepKind};
-use steading_proto::v1;
 
 use super::Agent;
 use super::attempt::failed;
-use super::contained::stage_of;
+use super::contained::{begin_stage, end_stage};
 use super::held::Held;
 use super::job::Job;
 use crate::containers::Turn;
@@ -56,15 +55,7 @@ pub(super) async fn take_turn(
                 STAGES_FROM,
                 format!("another job on this machine uses port {port}\n").as_bytes(),
             );
-            let step = v1::StepProgress {
-                index: STAGES_FROM,
-                name: format!("Wait for port {port}"),
-                status: v1::step_progress::Status::Running.into(),
-                started_ms: now_ms(),
-                ..v1::StepProgress::default()
-            };
-            agent.tell_step(held, step.clone());
-            step
+            begin_stage((agent, held), format!("Wait for port {port}"))
         });
     };
     let turns = agent.containers.turns();
@@ -88,13 +79,7 @@ pub(super) async fn take_turn(
             (None, failed(FailureClass::Timeout, message.to_owned()))
         }
     };
-    if let Some(step) = waiting {
-        let stage = stage_of(&step.name, &end, step.started_ms);
-        let (status, finished_ms) = (v1::step_progress::Status::Done.into(), stage.finished_ms);
-        let conclusion = v1::Conclusion::from(end.conclusion).into();
-        agent.tell_step(held, v1::StepProgress { status, conclusion, finished_ms, ..step });
-        job.before.stage = Some(stage);
-    }
+    job.before.stage = waiting.map(|running| end_stage((agent, held), running, &end));
     if end.conclusion == Conclusion::Success {
         return Ok(turn);
     }

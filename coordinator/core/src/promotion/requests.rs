@@ -11,7 +11,7 @@ use super::persons::alias_of;
 use super::rules::Unmet;
 use super::{listed, numbered};
 use crate::deploys::{
-    Deploy, DeployRequest, Environment, EnvironmentKey, NewDeploy, NewRelease, Phase, Policy,
+    Deploy, DeployRequest, Environment, EnvironmentKey, NewDeploy, NewRelease, Policy,
     RequestStage, Target,
 };
 use crate::job::cancelled;
@@ -153,8 +153,7 @@ impl State {
             let NewRelease { name: of, digest, .. } = &*it.definition;
             // As a promotion it would leave what it takes back as a way back.
             let is_done = |it: &Target| {
-                it.history.last().is_some_and(|it| it.digest == *digest)
-                    && it.rollout.as_ref().is_none_or(|it| it.standing.phase != Phase::Stuck)
+                it.history.last().is_some_and(|it| it.digest == *digest) && it.stuck().is_none()
             };
             if !self.target(project, &name, of).is_some_and(is_done) {
                 return Err(format!(

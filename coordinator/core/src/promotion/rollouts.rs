@@ -44,10 +44,7 @@ impl State {
 
     /// How many rollouts of all projects wait for a person.
     pub fn rollouts_stuck(&self) -> usize {
-        self.targets
-            .iter()
-            .filter(|it| it.1.rollout.as_ref().is_some_and(|it| it.standing.phase == Phase::Stuck))
-            .count()
+        self.targets.iter().filter(|it| it.1.stuck().is_some()).count()
     }
 
     /// The one that the job's open request has begun.
@@ -205,8 +202,7 @@ impl State {
         let Some(mut target) = self.targets.get(key).map(|it| Target::clone(it)) else { return };
         let lease = Lease { work: Work { job: request.job, attempt: 0 }, epoch: Epoch::default() };
         let mut it = self.first_of_rollout(turn, key, request, lease);
-        let is_stuck = target.rollout.as_ref().is_some_and(|it| it.standing.phase == Phase::Stuck);
-        if !is_stuck && !it.is_rollback && it.new.digest != it.standing.old {
+        if target.stuck().is_none() && !it.is_rollback && it.new.digest != it.standing.old {
             it.standing.phase = Phase::Stopped;
             it.standing.why = format!("its job may have deployed a part of it: {why}");
             target.rollout = Some(it);
@@ -422,6 +418,11 @@ impl State {
 }
 
 impl Target {
+    /// Its rollout, if that waits for a person.
+    pub(super) fn stuck(&self) -> Option<&Rollout> {
+        self.rollout.as_ref().filter(|it| it.standing.phase == Phase::Stuck)
+    }
+
     /// Where a rollback goes unless it is told: to what is live where a rollout is stuck or a job without one has failed, else to the one before.
     pub fn way_back(&self) -> Option<&Stay> {
         let live = self.history.last()?;
