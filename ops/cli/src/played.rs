@@ -37,7 +37,7 @@ const REF_FIELDS: usize = 10;
 #[derive(Debug, Default)]
 pub struct Known {
     default_branch: Option<String>,
-    /// The one that is checked out.
+    /// The one that is checked out, in a repository without remotes: what was fetched of another says nothing.
     branch: Option<String>,
     /// The commit that is built.
     head: Option<Value>,
@@ -84,6 +84,7 @@ impl Known {
         let at_default = default_branch.clone().filter(|name| {
             is_at(&format!("refs/heads/{name}")) || is_at(&format!("refs/remotes/origin/{name}"))
         });
+        let branch = branch.filter(|_| default_branch.is_none() && !has_remotes(source));
         let branch = branch.map(|it| it.trim_start_matches("refs/heads/").to_owned());
         Self { default_branch, branch, head, at_default }
     }
@@ -118,6 +119,10 @@ pub fn tag(source: &Path, commit: &str) -> Option<String> {
     Some(format!("refs/tags/{}", name.trim_end()))
 }
 
+fn has_remotes(source: &Path) -> bool {
+    git(source, &["remote"]).is_some_and(|names| !names.is_empty())
+}
+
 /// The text of the file `HEAD`.
 fn head(source: &Path) -> Option<String> {
     std::fs::read_to_string(GitDirs::of(find::repository_of(source)?).own.join("HEAD")).ok()
@@ -134,9 +139,7 @@ pub fn git(folder: &Path, arguments: &[&str]) -> Option<String> {
 
 /// The payload of an event that only the command line tells of.
 pub fn payload(request: &v1::SubmitRequest, known: Known) -> Value {
-    // In a repository of one's own it may have any name. What was fetched of another says nothing.
-    let own = known.branch.filter(|_| request.repository.starts_with("local/"));
-    let default_branch = known.default_branch.or(own).unwrap_or_else(|| "main".to_owned());
+    let default_branch = known.default_branch.or(known.branch).unwrap_or_else(|| "main".to_owned());
     let head = known.head.unwrap_or_else(|| json!({ "id": request.sha, "message": "" }));
     let (owner, name) = request.repository.split_once('/').unwrap_or(("", &request.repository));
     let mut payload = json!({

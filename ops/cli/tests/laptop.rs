@@ -358,4 +358,8 @@ fn a_commit_without_a_branch_is_not_taken_for_the_default_branch_unless_that_is_
     run().said("of refs/heads/topic. topic");
     git("remote add origin https://example.org/ada/web");
     run().said("of refs/heads/topic. main");
+    ["remote rename origin one", "remote add other https://example.org/bob/web"]
+        .into_iter()
+        .for_each(git);
+    run().said("of refs/heads/topic. main");
 }

@@ -164,7 +164,12 @@ impl State {
                     ["", name, image].contains(&named[..at].trim_end_matches('@'))
                         && digest.starts_with(&named[at..])
                 }
-                None => named == it.definition.name || named == numbered,
+                None => {
+                    !named.is_empty()
+                        && [&it.definition.name, &it.definition.image, &numbered]
+                            .iter()
+                            .any(|it| *it == named)
+                }
             })
         };
         let jobs =
