@@ -2,6 +2,7 @@
 
 mod ends;
 pub mod feed;
+mod last;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,12 +22,13 @@ use crate::connect::{AWAY_MAX, FIRST_ANSWER_MAX, refusal};
 use crate::coordinators::{Coordinators, with_blobs};
 use crate::exit::{Ended, Failure};
 use crate::follow::ends::{Due, Ends};
-use crate::follow::feed::{INPUTS_MAX, Input, LogOf, Place};
+use crate::follow::feed::{INPUTS_MAX, Input, LogOf};
+use crate::follow::last::last_lines;
 use crate::screen::render::{
     STEPS_NAMED_MAX, annotation_line, as_progress, cached_line, executed_again, failed_line,
     failed_step, job_hint, job_line, step_line,
 };
-use crate::screen::{Lines, Screen, tail};
+use crate::screen::{Lines, Screen};
 use crate::services::Pipelines;
 use crate::signals::Signals;
 use crate::summary::{Left, failed_steps};
@@ -39,15 +41,6 @@ const TICK: Duration = Duration::from_millis(100);
 
 /// Longest name by which a command names its job, bytes: with the rest it fits 80 columns.
 const NAME_BYTES_MAX: usize = 36;
-
-/// Last lines of a failed step that are shown.
-const TAIL_LINES: usize = 30;
-
-/// What is read of a log to show its last lines, bytes.
-const TAIL_BYTES: u64 = 64 << 10;
-
-/// How long the last lines of a log are waited for. The run is over without them, too.
-const TAIL_WAIT: Duration = Duration::from_secs(10);
 
 /// How long a job's result is asked for while no coordinator answers.
 const RESULT_WAIT: Duration = Duration::from_secs(20);
@@ -428,7 +421,7 @@ impl Follower<'_> {
             let (text, cut) = if self.options.verbose {
                 (String::new(), false)
             } else {
-                self.tail(&job, &result, step).await
+                last_lines((&self.coordinators, self.run), &job, &result, step).await
             };
             self.screen.prose(&failed_line(step));
             self.screen.print(failed_step(step, &text, cut, &command));
@@ -447,47 +440,6 @@ impl Follower<'_> {
                 None
             }
         }
-    }
-
-    /// The last lines of the step's log, and whether lines before them are left out.
-    async fn tail(&self, job: &v1::Job, result: &JobResult, step: &StepResult) -> (String, bool) {
-        let mut offsets = feed::ends(result);
-        let from = offsets.get(&step.index).map_or(0, |size| size.saturating_sub(TAIL_BYTES));
-        offsets.insert(step.index, from);
-        let of = LogOf {
-            run: self.run.counter(),
-            job: job.job_id,
-            attempt: job.attempt,
-            stream: Some(step.index),
-            follow: false,
-        };
-        let (chunks, mut received) = mpsc::channel::<v1::LogChunk>(INPUTS_MAX);
-        let mut bytes = Vec::new();
-        let mut whole = from == 0;
-        let collect = async {
-            while let Some(chunk) = received.recv().await {
-                bytes.extend_from_slice(&chunk.data);
-                if bytes.len() as u64 > 2 * TAIL_BYTES {
-                    bytes.drain(..bytes.len() - TAIL_BYTES as usize);
-                    whole = false;
-                }
-            }
-        };
-        let mut place = Place { attempt: job.attempt, offsets };
-        let read = feed::read_log(self.coordinators.clone(), of, &mut place, chunks);
-        let both = async { tokio::join!(read, collect) };
-        match tokio::time::timeout(TAIL_WAIT, both).await {
-            Ok((Ok(()), ())) => (),
-            Ok((Err(status), ())) => {
-                tracing::warn!(
-                    job = job.job_id,
-                    error = status.message(),
-                    "cannot read the step's log"
-                );
-            }
-            Err(_) => tracing::warn!(job = job.job_id, "the step's log takes too long"),
-        }
-        tail(&bytes, TAIL_LINES, whole)
     }
 
     fn name(&self, job: u64) -> String {

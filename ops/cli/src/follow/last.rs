@@ -1,0 +1,67 @@
+//! The last lines of a step that failed.
+
+use std::time::Duration;
+
+use steading_model::RunId;
+use steading_pipeline::job::{JobResult, StepResult};
+use steading_proto::v1;
+use tokio::sync::mpsc;
+
+use super::feed::{self, INPUTS_MAX, LogOf, Place};
+use crate::coordinators::Coordinators;
+use crate::screen::tail;
+
+/// Last lines of a failed step that are shown.
+const TAIL_LINES: usize = 30;
+
+/// What is read of a log to show its last lines, bytes.
+const TAIL_BYTES: u64 = 64 << 10;
+
+/// How long the last lines of a log are waited for. The run is over without them, too.
+const TAIL_WAIT: Duration = Duration::from_secs(10);
+
+/// The last lines of the step's log, and whether lines before them are left out.
+pub(super) async fn last_lines(
+    (at, run): (&Coordinators, RunId),
+    job: &v1::Job,
+    result: &JobResult,
+    step: &StepResult,
+) -> (String, bool) {
+    let mut offsets = feed::ends(result);
+    let from = offsets.get(&step.index).map_or(0, |size| size.saturating_sub(TAIL_BYTES));
+    offsets.insert(step.index, from);
+    let of = LogOf {
+        run: run.counter(),
+        job: job.job_id,
+        attempt: job.attempt,
+        stream: Some(step.index),
+        follow: false,
+    };
+    let (chunks, mut received) = mpsc::channel::<v1::LogChunk>(INPUTS_MAX);
+    let mut bytes = Vec::new();
+    let mut whole = from == 0;
+    let collect = async {
+        while let Some(chunk) = received.recv().await {
+            bytes.extend_from_slice(&chunk.data);
+            if bytes.len() as u64 > 2 * TAIL_BYTES {
+                bytes.drain(..bytes.len() - TAIL_BYTES as usize);
+                whole = false;
+            }
+        }
+    };
+    let mut place = Place { attempt: job.attempt, offsets };
+    let read = feed::read_log(at.clone(), of, &mut place, chunks);
+    let both = async { tokio::join!(read, collect) };
+    match tokio::time::timeout(TAIL_WAIT, both).await {
+        Ok((Ok(()), ())) => (),
+        Ok((Err(status), ())) => {
+            tracing::warn!(
+                job = job.job_id,
+                error = status.message(),
+                "cannot read the step's log"
+            );
+        }
+        Err(_) => tracing::warn!(job = job.job_id, "the step's log takes too long"),
+    }
+    tail(&bytes, TAIL_LINES, whole)
+}
