@@ -7,6 +7,7 @@ use steading_model::limits::FROZEN_MS_MAX;
 use steading_proto::v1::claim_action_response::{Build, Decision, Failed, Published};
 use steading_proto::v1::resolve_claim_request::{Abandoned, Resolution};
 use steading_proto::v1::{ClaimActionRequest, Lease, ResolveClaimRequest};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::AWAY_WAIT;
@@ -15,11 +16,16 @@ use crate::agents::Agents;
 /// How long a step asks for a claim of a coordinator that is away. Its lease ends before.
 const CLAIM_WAIT: Duration = Duration::from_millis(FROZEN_MS_MAX);
 
+/// A decision that takes longer is waited for because another job executes the step.
+const DECIDED_WITHIN: Duration = Duration::from_millis(500);
+
 /// How claims are made: on whose behalf, and with whom.
 #[derive(Debug, Clone)]
 pub struct Claims {
     pub agents: Agents,
     pub lease: Lease,
+    /// Whether a step waits for another job now.
+    pub waits: watch::Sender<bool>,
 }
 
 /// What was decided.
@@ -55,10 +61,18 @@ impl Claims {
         let ask = self.agents.call_for(CLAIM_WAIT, &request, async |mut client, request| {
             client.claim_action(request).await
         });
-        let answer = tokio::select! {
-            () = cancel.cancelled() => return Decided::Cancelled,
-            answer = ask => answer,
+        let tell = async {
+            tokio::time::sleep(DECIDED_WITHIN).await;
+            self.waits.send_replace(true);
+            std::future::pending().await
         };
+        let answer = tokio::select! {
+            () = cancel.cancelled() => None,
+            answer = ask => Some(answer),
+            never = tell => never,
+        };
+        self.waits.send_if_modified(std::mem::take);
+        let Some(answer) = answer else { return Decided::Cancelled };
         let decision = match answer {
             Ok(answer) => answer.decision,
             Err(status) => {

@@ -27,7 +27,7 @@ use super::import::Import;
 use super::job::{Job, load};
 use super::kept::keep;
 use super::leftovers::TRACKING_VARIABLE;
-use super::ports::take_turn;
+use super::ports::{take_turn, warn_of_servers};
 use super::report::{give_back, report};
 use super::slots::Place;
 use super::stored::Stored;
@@ -195,6 +195,7 @@ async fn execute_job(
         Ok(turn) => turn,
         Err(end) => return *end,
     };
+    let company = agent.company.join();
     let workspace = match workspace(agent, place, &job).await {
         Ok(workspace) => workspace,
         Err(end) => return end,
@@ -213,7 +214,7 @@ async fn execute_job(
         Err(error) => return failed(FailureClass::Config, error.to_string()),
     };
     supervisor.show(view);
-    let lease = supervisor.lease();
+    let (lease, pid) = (supervisor.lease(), supervisor.id());
     held.supervised_by(Some(lease.clone())).await;
     let containers = containers(agent, (held.lease, index, share), &workspace, lease).await;
     let mut containers = match containers {
@@ -242,6 +243,9 @@ async fn execute_job(
     if end.conclusion == Conclusion::Failure && !end.lost {
         let notice = job.notice_of_secrets(&end.result);
         end.result.annotations.extend(notice);
+    }
+    if company.was_any() {
+        end.result.annotations.extend(warn_of_servers(&job.spec, pid).await);
     }
     let contained = containers.steps.is_some();
     // Else these make more of what goes then.
@@ -294,6 +298,7 @@ async fn run_steps(
         return end;
     }
     let path = environment.get("PATH").cloned().unwrap_or_default();
+    let (waits, has_waited) = tokio::sync::watch::channel(false);
     let host = Host {
         supervisor,
         containers,
@@ -307,7 +312,7 @@ async fn run_steps(
         results: &agent.results,
         cache: CacheHost {
             actions: &actions,
-            claims: Some(Claims { agents: agent.agents.clone(), lease: held.lease }),
+            claims: Some(Claims { agents: agent.agents.clone(), lease: held.lease, waits }),
             platform: &agent.platform,
             program: &agent.config.program,
             scratch: agent.home.slot(index).join("x"),
@@ -334,7 +339,7 @@ async fn run_steps(
         }
     };
     let look_ahead = async {
-        tokio::join!(look_for_node, look_at_tools);
+        tokio::join!(look_for_node, look_at_tools, agent.tell_waits(held, has_waited));
         std::future::pending::<Infallible>().await
     };
     let mut end = tokio::select! {
@@ -393,14 +398,6 @@ pub(super) async fn make_ready(agent: Arc<Agent>, ready: DropGuard) {
 }
 
 impl Agent {
-    /// Tells how a step does, from the first of which on the attempt counts.
-    pub(super) fn tell_step(&self, held: &Held, step: v1::StepProgress) {
-        held.mark_started();
-        held.note_step(&step);
-        // From memory to memory: a full queue loses it.
-        let _ = self.progress.try_send((held.lease, step));
-    }
-
     /// Nothing of earlier jobs has a port or a name that the next one wants.
     pub(super) async fn sweep_containers(&self) {
         self.containers.begin().await;

@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use steading_base::blocking;
-use steading_base::now_ms;
 use steading_model::limits::{JOB_LOG_STREAM, STAGES_FROM};
 use steading_model::{Conclusion, FailureClass};
-use steading_pipeline::job::{StepResult, StepSpec};
+use steading_pipeline::job::StepSpec;
 use steading_proto::v1;
+use steading_proto::v1::step_progress::Status;
 
 use super::Agent;
 use super::attempt::failed;
@@ -182,7 +182,7 @@ pub(super) async fn begin(
         return (workspace, Ok(()));
     }
     // From here on it counts, or a job could be tried without end that takes its engine along.
-    let running = begin_stage((agent, held), STAGE.to_owned());
+    let running = agent.begin_stage(held, STAGE.to_owned(), Status::Running);
     let (began, limit) = (Instant::now(), Duration::from_millis(job.spec.timeout_ms));
     let unwanted = async || {
         tokio::select! {
@@ -234,7 +234,7 @@ pub(super) async fn begin(
             JobEnd { lost, ..failed(class, secrets.mask(&message)) }
         }
     };
-    let stage = end_stage((agent, held), running, &end);
+    let stage = agent.end_stage(held, running, &end);
     let has_place = job.spec.container.is_none() || containers.steps.is_some();
     // Else a cancel would wait for actions that nobody runs.
     let may_clean_up = job.spec.steps.iter().any(minds_status)
@@ -271,42 +271,6 @@ pub(super) async fn begin(
 fn minds_status(step: &StepSpec) -> bool {
     let text = step.condition.as_ref().map(|it| it.value.to_lowercase()).unwrap_or_default();
     ["always", "cancelled", "failure", "success"].iter().any(|function| text.contains(function))
-}
-
-/// Tells of what comes before the job's first step, as of a step.
-pub(super) fn begin_stage((agent, held): (&Agent, &Held), name: String) -> v1::StepProgress {
-    let status = v1::step_progress::Status::Running.into();
-    let running = v1::StepProgress {
-        index: STAGES_FROM,
-        name,
-        status,
-        started_ms: now_ms(),
-        ..<_>::default()
-    };
-    agent.tell_step(held, running.clone());
-    running
-}
-
-/// Tells of its end. What the job's result has of it.
-pub(super) fn end_stage(
-    (agent, held): (&Agent, &Held),
-    running: v1::StepProgress,
-    end: &JobEnd,
-) -> StepResult {
-    let stage = StepResult {
-        name: running.name.clone(),
-        outcome: end.conclusion.as_str().to_owned(),
-        conclusion: end.conclusion.as_str().to_owned(),
-        index: STAGES_FROM,
-        message: end.message.clone(),
-        started_ms: running.started_ms,
-        finished_ms: now_ms(),
-        ..StepResult::default()
-    };
-    let conclusion = v1::Conclusion::from(end.conclusion).into();
-    let (status, finished_ms) = (v1::step_progress::Status::Done.into(), stage.finished_ms);
-    agent.tell_step(held, v1::StepProgress { status, conclusion, finished_ms, ..running });
-    stage
 }
 
 /// Shows the end of what the services said, as GitHub does after every job.

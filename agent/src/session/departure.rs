@@ -51,6 +51,12 @@ impl Agent {
         self.departure.leaving.is_cancelled() || self.departure.order.borrow().is_some()
     }
 
+    /// Waits until that is so.
+    pub(super) async fn until_leaving(&self) {
+        let mut orders = self.departure.order.subscribe();
+        self.departure.leaving.run_until_cancelled(orders.wait_for(Option::is_some)).await;
+    }
+
     /// The coordinator wants the agent empty, or no longer does.
     pub(super) fn ordered(&self, empty: Option<v1::Empty>) {
         let wanted = empty.filter(|empty| empty.wanted);

@@ -14,6 +14,7 @@ mod kept;
 mod leftovers;
 mod named;
 mod ports;
+mod progress;
 mod report;
 mod room;
 mod sight;
@@ -102,6 +103,7 @@ struct Agent {
     /// What steps inherited when it started.
     inherited: BTreeMap<String, String>,
     departure: Departure,
+    company: ports::Company,
     room: Room,
     /// Cancelled as soon as jobs may take places: few jobs use few of them.
     ready: CancellationToken,
@@ -180,6 +182,7 @@ pub async fn run_until(
         blobs,
         progress,
         departure: Departure::default(),
+        company: ports::Company::default(),
         ready: CancellationToken::new(),
     });
     metrics::gauge!("steading_agent_slots").set(count);

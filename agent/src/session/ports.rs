@@ -4,17 +4,18 @@
 //! that nobody sees, and the job passes against the server of the first.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
 use nix::unistd::Pid;
 use steading_base::blocking;
 use steading_model::limits::STAGES_FROM;
 use steading_model::{Conclusion, FailureClass};
-use steading_pipeline::job::{JobSpec, StepKind};
+use steading_pipeline::job::{Annotation, JobSpec, StepKind};
+use steading_proto::v1::step_progress::Status;
 
 use super::Agent;
 use super::attempt::failed;
-use super::contained::{begin_stage, end_stage};
 use super::held::Held;
 use super::job::Job;
 use crate::containers::Turn;
@@ -33,6 +34,9 @@ const SERVERS: [(&str, u16); 5] =
 /// Most ports that a job takes its turn at.
 const PORTS_MAX: usize = 16;
 
+/// People choose ports below this. Above it daemons of compilers take any that is free.
+const CHOSEN_BELOW: u16 = 10_000;
+
 /// As long as a job waits for a machine.
 const WAIT_MAX: Duration = Duration::from_secs(24 * 3_600);
 
@@ -44,7 +48,7 @@ pub(super) async fn take_turn(
     logs: &JobLogs,
 ) -> Result<Option<Turn>, Box<JobEnd>> {
     let mut ports = named(&job.spec);
-    if ports.is_empty() || job.spec.container.is_some() || !job.spec.services.is_empty() {
+    if ports.is_empty() || has_containers(&job.spec) {
         return Ok(None);
     }
     let mut waiting = None;
@@ -55,7 +59,7 @@ pub(super) async fn take_turn(
                 STAGES_FROM,
                 format!("another job on this machine uses port {port}\n").as_bytes(),
             );
-            begin_stage((agent, held), format!("Wait for port {port}"))
+            agent.begin_stage(held, format!("Wait for port {port}"), Status::Waiting)
         });
     };
     let turns = agent.containers.turns();
@@ -74,17 +78,83 @@ pub(super) async fn take_turn(
         turn = take => (Some(turn), JobEnd::empty()),
         () = held.signals.stop.cancelled() => (None, cancelled()),
         () = held.signals.cancel.cancelled() => (None, cancelled()),
+        // Another machine may have the port at once. A forge's job cannot be given back.
+        () = agent.until_leaving(), if job.spec.hired.is_none() => {
+            held.leave();
+            (None, cancelled())
+        }
         () = tokio::time::sleep(WAIT_MAX) => {
             let message = "other jobs of this machine have had its ports for a day: give each its own, or more machines";
             (None, failed(FailureClass::Timeout, message.to_owned()))
         }
     };
-    job.before.stage = waiting.map(|running| end_stage((agent, held), running, &end));
+    job.before.stage = waiting.map(|running| agent.end_stage(held, running, &end));
     if end.conclusion == Conclusion::Success {
         return Ok(turn);
     }
     end.result.steps.extend(job.before.stage.take());
     Err(Box::new(end))
+}
+
+fn has_containers(spec: &JobSpec) -> bool {
+    spec.container.is_some() || !spec.services.is_empty()
+}
+
+/// How many jobs of this agent have begun their steps, and how many have ended.
+#[derive(Debug, Default)]
+pub(super) struct Company {
+    begun: AtomicU64,
+    ended: AtomicU64,
+}
+
+/// One of them, until its processes are gone.
+#[derive(Debug)]
+pub(super) struct Member<'a> {
+    company: &'a Company,
+    ended_before: u64,
+}
+
+impl Company {
+    pub(super) fn join(&self) -> Member<'_> {
+        let ended_before = self.ended.load(SeqCst);
+        self.begun.fetch_add(1, SeqCst);
+        Member { company: self, ended_before }
+    }
+}
+
+impl Member<'_> {
+    /// Whether another job has run at the same time.
+    pub(super) fn was_any(&self) -> bool {
+        self.company.begun.load(SeqCst) > self.ended_before + 1
+    }
+}
+
+impl Drop for Member<'_> {
+    fn drop(&mut self) {
+        self.company.ended.fetch_add(1, SeqCst);
+    }
+}
+
+/// Of a server that the job leaves below its `supervisor`, at a port for which nobody took a turn.
+pub(super) async fn warn_of_servers(spec: &JobSpec, supervisor: Option<u32>) -> Option<Annotation> {
+    let left = descendants(Pid::from_raw(supervisor?.try_into().ok()?));
+    if left.is_empty() || has_containers(spec) || spec.hired.is_some() {
+        return None;
+    }
+    let named = named(spec);
+    let look = move || {
+        let own = BTreeSet::from_iter(left.into_iter().flat_map(sockets_of));
+        let of_tcp = listening_of(std::process::id().into())?;
+        let ports = listeners().into_iter().filter(|it| own.contains(&it.inode));
+        let ports = ports.filter_map(|it| it.port).filter(|port| of_tcp.contains(port));
+        ports.filter(|port| *port < CHOSEN_BELOW && !named.contains(port)).min()
+    };
+    let port = blocking(look).await.ok()??;
+    let message = format!(
+        "its server had port {port} while other jobs ran on this machine: one that wanted that port may have passed against it. \
+         Jobs take turns that name it in a step, as by `run: echo localhost:{port}`"
+    );
+    Some(Annotation { level: "warning".to_owned(), message, ..Annotation::default() })
 }
 
 /// The ports at which somebody listens who is no job of this agent: all may ask such a one at once.

@@ -164,7 +164,11 @@ impl Farm {
                 async move { near.ok_or(std::io::Error::from(std::io::ErrorKind::NotConnected)) }
             }));
         let lease = v1::Lease { job_id: 1, attempt: 1, epoch: 1 };
-        self.claims = Some(Claims { agents: Agents::new(Cluster::single(channel)), lease });
+        self.claims = Some(Claims {
+            agents: Agents::new(Cluster::single(channel)),
+            lease,
+            waits: <_>::default(),
+        });
         Coordinator { said, detail: String::new() }
     }
 

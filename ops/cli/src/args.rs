@@ -441,9 +441,9 @@ pub struct Explain {
 
 #[derive(Args, Debug)]
 pub struct Retry {
-    /// run-7, or 7; of `stead run` only the last one, which goes on here with the same options, but for
+    /// run-7, or 7. Of `stead run` only the last one, which need not be named: it goes on here with the same options, but for
     /// those of actions and `--artifacts`
-    pub run: String,
+    pub run: Option<String>,
     /// One JSON object
     #[arg(long)]
     pub json: bool,

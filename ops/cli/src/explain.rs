@@ -10,7 +10,7 @@ use crate::connect::{FIRST_ANSWER_MAX, failure};
 use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::reach::{Reach, run_id};
-use crate::screen::render::executed_again;
+use crate::screen::render::{called, executed_again, under_way, waits};
 use crate::services::Pipelines;
 use crate::summary;
 use crate::text::{clean, columns, count, date, folded};
@@ -27,10 +27,14 @@ pub async fn run(args: args::Explain) -> Result<Ended, Failure> {
         .ask_and_stop(async |reach| {
             let id = crate::runs::or_newest(reach, id).await?;
             let run = reach.run(id).await?;
-            let explained = jobs(reach, id, args.job.unwrap_or_default()).await?;
+            let mut explained = jobs(reach, id, args.job.unwrap_or_default()).await?;
             let rows = BTreeMap::from_iter(run.jobs.iter().map(|row| (row.job_id, row)));
-            for job in &explained {
+            for job in &mut explained {
                 let row = rows.get(&job.job_id).copied();
+                if let Some(step) = row.and_then(under_way) {
+                    let why = waits(step).map_or_else(String::new, |why| format!(" ({why})"));
+                    job.state += &format!(": {}{why}", called(step.index, &step.name));
+                }
                 let result = match row.filter(|row| row.cacheable_executed > 0) {
                     Some(job) => reach.result(&run, job).await.unwrap_or_default(),
                     None => Default::default(),

@@ -15,14 +15,23 @@ use crate::summary::going;
 /// [`Failure`] where there is no such run, it goes on, nothing of it failed, or the farm
 /// does not answer.
 pub async fn run(args: args::Retry) -> Result<Ended, Failure> {
-    let id = run_id(&args.run)?;
+    let id = args.run.as_deref().map(run_id).transpose()?;
     let reach = Reach::surely(&args.coordinated).await?;
     let (state, arguments) = (reach.left_in().map(ToOwned::to_owned), reach.arguments.clone());
-    reach
+    if id.is_none() && state.is_none() {
+        return Err(Failure::usage(format!(
+            "say which run: on a farm the newest may be somebody else's\n  hint: `stead runs{arguments}` lists them"
+        )));
+    }
+    let id = reach
         .ask_and_stop(async |reach| {
+            let id = crate::runs::or_newest(reach, id).await?;
             // Names the run that is not there, where it is not.
             reach.run(id).await?;
-            if state.is_some() { Ok(()) } else { retry(&reach.coordinators, id).await }
+            if state.is_none() {
+                retry(&reach.coordinators, id).await?;
+            }
+            Ok(id)
         })
         .await?;
     if let Some(state) = state {

@@ -235,8 +235,11 @@ impl Summary {
             (self.run.as_deref().unwrap_or("no run"), self.result, duration(self.wall_ms));
         let result = if result == UNKNOWN { "not ended" } else { result };
         let mut text = format!("{run}: {result} in {wall}; jobs: {jobs}; steps: {steps}");
-        if text.len() > LINE_CHARS_MAX {
-            text = text.replace("; steps", "\n  steps");
+        // Not within a count.
+        for part in ["steps", "jobs"] {
+            if text.lines().next().is_some_and(|line| line.len() > LINE_CHARS_MAX) {
+                text = text.replace(&format!("; {part}"), &format!("\n  {part}"));
+            }
         }
         let failed = self.failures.iter().filter(|it| !it.allowed && total > 1);
         let mut names: Vec<_> = failed.take(NAMES_MAX + 1).map(|it| clean(&it.name)).collect();
@@ -299,6 +302,8 @@ mod tests {
             "run-3: failure in 1.2s; jobs: 1 succeeded, 1 failed, 1 cancelled, 1 skipped\n  \
              steps: 3 executed, 2 cached, 4 skipped\n  failed: te st\n"
         );
+        let long = Summary { run: Some("run-1000000".to_owned()), ..summary() }.text();
+        assert!(long.starts_with("run-1000000: failure in 1.2s\n  jobs: 1 succ"), "{long}");
         let run = v1::Run { run_id: 1, conclusion: 1, ..Default::default() };
         let one = job("a", v1::Conclusion::Success, (1, 0, 0, 0));
         let text = Summary::new(&run, std::iter::once(&one), 40).text();

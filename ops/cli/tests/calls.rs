@@ -23,7 +23,7 @@ fn run(place: &Place, strategy: &str) -> Said {
 }
 
 fn retry(place: &Place) -> Said {
-    place.run(&["retry", "1", "--data-dir", "data"])
+    place.run(&["retry", "--data-dir", "data"])
 }
 
 /// The names of the jobs that ran, in the order of their ends.

@@ -388,6 +388,7 @@ impl Farm {
         let coordinator = start_coordinator(&place, &endpoint, more);
         let agent = place
             .stead(&["agent", "--coordinator", &endpoint, "--data-dir", "agent", "--user", "self"])
+            .args(["--slots", "2"])
             .spawn()
             .unwrap();
         Self { place, endpoint, coordinator, agent }
@@ -440,6 +441,7 @@ fn a_retry_that_is_cancelled_in_the_queue_takes_nothing_from_the_attempt_before(
     let agent = run(&["agents", "--json"]).ended(0).json()["name"].clone();
     run(&["agent", "cordon", agent.as_str().unwrap()]).ended(0);
     for _ in 0..2 {
+        run(&["retry"]).ended(2).said("say which run");
         run(&["retry", "1"]).ended(0);
         run(&["cancel", "1"]).ended(0);
         run(&["watch", "1"]).said("run-1: cancelled");

@@ -3,6 +3,7 @@
 use std::net::TcpListener;
 use std::process::{Command, Stdio};
 
+use crate::farm::Farm;
 use crate::support::{Place, Said, kept_port, wait_for};
 
 /// Two legs of these steps, with a slot for each.
@@ -32,12 +33,49 @@ fn jobs_that_name_one_port_take_turns_at_it() {
     );
     let mut run = legs(&place, &steps);
     let child = run.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    let said =
-        wait_for(child, &[&format!("uses port {port}")], || std::fs::write(&gate, "").unwrap());
-    let said = said.ended(0).said(&format!("Wait for port {port}"));
+    let said = wait_for(child, &[&format!("Wait for port {port} … another job has it")], || {
+        let why = format!(": Wait for port {port} (another job has it)");
+        place.run(&["explain", "--data-dir", "data"]).ended(0).said(&why);
+        std::fs::write(&gate, "").unwrap();
+    });
+    let said = said.ended(0).said(&format!("uses port {port}"));
     let kept = place.run(&["logs", "--data-dir", "data"]).ended(0).out;
     assert_eq!(kept.matches("is done\n").count(), 2, "{said}");
     assert_eq!(kept.matches("another job on this machine").count(), 1, "{kept}");
+}
+
+#[test]
+fn a_job_that_waits_for_the_same_step_of_another_says_so() {
+    let (place, server) = (Place::empty(), TcpListener::bind("127.0.0.1:0").unwrap());
+    // It ends when its server hangs up. No script names the port, or they would take turns at it.
+    let script = format!("cat </dev/tcp/127.0.0.1/{} || true", server.local_addr().unwrap().port());
+    let step = format!(
+        "{{run: '{script}', x-steading: {{cache: {{inputs: [p.yml], outputs: [], network: true}}}}}}"
+    );
+    let job = format!("{{runs-on: host, strategy: {{matrix: {{leg: [a, b]}}}}, steps: [{step}]}}");
+    place.write("src/p.yml", format!("on: push\njobs:\n  it: {job}"));
+    let mut run = place.stead(&["run", "src/p.yml", "--data-dir", "data", "--slots", "2"]);
+    let child = run.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let said = wait_for(child, &["… waits for the same step of another job"], || drop(server));
+    said.ended(0).said("steps: 1 executed");
+}
+
+#[test]
+fn a_server_at_a_port_that_no_step_names_is_warned_of_where_another_job_ran() {
+    let (place, (_dir, meet)) = (Place::empty(), meeting());
+    // It takes the first port that is free, and goes on behind its step.
+    let server = "#include <netinet/in.h>\n#include <unistd.h>\nint main() { int s = socket(AF_INET, SOCK_STREAM, 0);
+        struct sockaddr_in at = {AF_INET, 0, {htonl(INADDR_LOOPBACK)}};
+        for (int port = 9100; at.sin_port = htons(port), bind(s, (void *)&at, sizeof at); port++);
+        listen(s, 1); if (!fork()) close(1), close(2), pause(); }";
+    place.write("src/server.c", server);
+    let steps = |then: &str| {
+        format!("      - uses: actions/checkout@v4\n      - run: cc server.c; ./a.out; {then}")
+    };
+    let said = Said::of(legs(&place, &steps(&meet)).output().unwrap()).ended(0);
+    assert_eq!(said.out.matches("its server had port 9").count(), 2, "{said}");
+    let alone = Said::of(legs(&place, &steps("")).args(["--matrix", "leg=a"]).output().unwrap());
+    assert!(!alone.ended(0).out.contains("its server had port"));
 }
 
 #[test]
@@ -82,4 +120,28 @@ fn the_toolchain_that_a_job_tells_rustup_of_is_its_own_also_in_cached_steps() {
     said.ended(0);
     run().ended(0).said("2 cached");
     assert_eq!(std::fs::read_to_string(rustup.join("settings.toml")).unwrap(), settings);
+}
+
+#[test]
+fn an_agent_that_is_drained_gives_back_the_job_that_waits_for_a_port() {
+    let (farm, place, port, (dir, _)) = (Farm::start(), Place::empty(), kept_port(), meeting());
+    let run = |words: &[&str]| place.run(&[words, &["--coordinator", &farm.endpoint]].concat());
+    let gate = dir.path().join("open");
+    let step = format!("echo localhost:{port}; until [ -e {} ]; do sleep 0.02; done", gate.display());
+    let job = format!("{{runs-on: host, strategy: {{matrix: {{leg: [a, b]}}}}, steps: [{{run: '{step}'}}]}}");
+    place.write("p.yml", format!("on: push\njobs:\n  it: {job}"));
+    let mut submit = place.stead(&["submit", "p.yml", "--wait", "--coordinator", &farm.endpoint]);
+    let child = submit.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let said = wait_for(child, &["another job has it"], || {
+        let agent = run(&["agents", "--json"]).ended(0).json()["name"].clone();
+        let agent = agent.as_str().unwrap();
+        run(&["agent", "drain", agent]).ended(0);
+        let mut watch = place.stead(&["watch", "1", "--coordinator", &farm.endpoint]);
+        let watch = watch.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        wait_for(watch, &["another attempt is made"], || {
+            run(&["agent", "uncordon", agent]).ended(0);
+            std::fs::write(&gate, "").unwrap();
+        });
+    });
+    said.ended(0).said("attempt 2");
 }

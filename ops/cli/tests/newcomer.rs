@@ -171,13 +171,18 @@ fn a_job_that_is_skipped_says_why() {
         job("mend", "needs: build, if: \"needs.build.result == 'failure'\",", "true"),
         job("last", "needs: lint, if: \"always() && github.job == 'x'\",", "true"),
         job("tell", "needs: report,", "true"),
+        job("both", "needs: [lint, build],", "true"),
+        job("asks", "needs: [lint, test], if: \"always() && needs.test.outputs.x\",", "true"),
     ];
     place.write("p.yml", format!("on: push\njobs:\n{}", jobs.concat()));
     let said = place.run(&["run", "p.yml"]).ended(1);
     said.said("- test  skipped: it needs `build`, which failed")
         .said("- lint  skipped: it needs `build`, which failed")
         .said("- tell  skipped: `build` failed, and that counts however far back")
-.said("- mend  skipped: it needs `build`, which failed; its `if` counts then only with `always()`").said("- last  skipped: `lint` was skipped, and its `if` is false: `github.job` is");
+        .said("- both  skipped: it needs `build`, which failed")
+        .said("- asks  skipped: `test` was skipped, and its `if` is false")
+        .said("- mend  skipped: it needs `build`, which failed; its `if` counts then only with")
+        .said("- last  skipped: `lint` was skipped, and its `if` is false: `github.job` is");
 }
 
 #[test]

@@ -122,6 +122,13 @@ impl State {
         !release.replaced && ends.peek().is_some() && ends.all(|it| it == Some(Conclusion::Success))
     }
 
+    /// Whether one of them failed there, or was cancelled.
+    pub(super) fn has_failed(&self, release: &Release, key: &str) -> bool {
+        let legs = (release.run, key.to_owned(), 0)..=(release.run, key.to_owned(), u32::MAX);
+        let mut ends = self.index.legs.range(legs).filter_map(|it| self.job(*it.1)?.outcome());
+        ends.any(|it| matches!(it.conclusion, Conclusion::Failure | Conclusion::Cancelled))
+    }
+
     pub(super) fn record_release(
         &mut self,
         turn: &mut Turn,

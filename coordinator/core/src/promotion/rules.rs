@@ -281,6 +281,10 @@ impl State {
                     "{} has made another since, or planned its job anew: its jobs do not speak for it",
                     release.run
                 ),
+                false if row.policy.jobs.iter().any(|key| self.has_failed(release, key)) => format!(
+                    "{missing} has not succeeded in {0}, and will not unless that is retried: `stead retry {0}`, after `stead cancel {0}` if it goes on",
+                    release.run
+                ),
                 false => format!("{missing} has not succeeded in {}", release.run),
             });
         }

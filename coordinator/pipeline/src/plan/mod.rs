@@ -359,6 +359,9 @@ fn refusal(
                 )
             });
             Some(match (left_out(planner, results, job), is_false) {
+                (Some(_), None) if ancestors.failure(&[]) => {
+                    Verdict::LeaveOut(ancestors.why_no_success() + remedy(condition))
+                }
                 (Some(need), None) => Verdict::LeaveOut(format!(
                     "it needs `{need}`, which was skipped, or a part of it{}",
                     remedy(condition)
@@ -391,11 +394,14 @@ fn remedy(condition: &str) -> &'static str {
     }
 }
 
-/// What the job needs and a person's machine left out, at least in part.
+/// What the job needs and a person's machine left out, at least in part: first what its `if` asks about.
 fn left_out<'j>(planner: &Planner<'_>, results: &Results<'_>, job: &'j Job) -> Option<&'j str> {
     let is_alone = matches!(planner.submission.site, Site::Alone(_));
-    let mut needs = job.needs.iter().map(|need| need.key.as_str());
-    needs.find(|need| is_alone && results.is_skipped(need))
+    let is_asked = |need: &str| {
+        job.condition.as_ref().is_some_and(|it| it.value.contains(&format!("needs.{need}.")))
+    };
+    let needs = job.needs.iter().map(|need| need.key.as_str());
+    needs.filter(|need| is_alone && results.is_skipped(need)).min_by_key(|need| !is_asked(need))
 }
 
 impl PlannedJob {

@@ -159,7 +159,7 @@ impl<'a> Lens<'a> {
 
     fn leaf(&self, it: &Row<'_>) -> Markup {
         let job = it.job;
-        let step = job.steps.iter().rfind(|it| it.status() == v1::step_progress::Status::Running);
+        let step = job.steps.iter().rfind(|it| it.status() != v1::step_progress::Status::Done);
         let said = either(either(&job.message, &job.waiting), step.map_or("", |it| &it.name));
         html! {
             li id={ "job-" (job.job_id) } .selected[job.job_id == self.selected] {

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use steading_cas::Blobs;
+use steading_model::limits::STAGES_FROM;
 use steading_model::{Conclusion, Digest, FailureClass, RunId, Space, limits};
 use steading_pipeline::IF_IS_FALSE;
 use steading_pipeline::job::{JobResult, StepResult, failed_by};
@@ -324,6 +325,8 @@ impl Follower<'_> {
                     false => self.screen.line(line),
                 }
             }
+            Change::StepWaits { .. } if self.screen.is_live() => (),
+            Change::StepWaits { job, step } => self.screen.line(step_line(&self.name(job), &step)),
             Change::Moved { job } => {
                 if let Some(job) = self.view.job(job) {
                     self.screen.job_runs(job);
@@ -401,6 +404,12 @@ impl Follower<'_> {
         self.screen.verdicts(&(job_line(&job) + "\n"));
         if let Some(line) = cached_line(&result).filter(|_| self.screen.is_live()) {
             self.screen.prose(&format!("  {line}"));
+        }
+        // It is part of the job's time.
+        let is_wait =
+            |it: &&StepResult| it.index == STAGES_FROM && self.view.has_waited(id, it.index);
+        if let Some(step) = result.steps.iter().find(is_wait).filter(|_| self.screen.is_live()) {
+            self.screen.line(step_line("", &as_progress(step)));
         }
         // A log that is streamed has said it.
         let mut again = executed_again(&result).filter(|_| !self.options.verbose);

@@ -22,6 +22,8 @@ struct Known {
     began: Option<(u32, u64)>,
     /// Steps of that attempt whose end has been told.
     told: BTreeSet<u32>,
+    /// Those of which it was told that they wait for another job.
+    waited: BTreeSet<u32>,
     /// The job's end has been told.
     done: bool,
 }
@@ -33,6 +35,8 @@ pub enum Change {
     Started { job: u64 },
     /// A step ended.
     Step { job: u64, step: v1::StepProgress },
+    /// A step waits for another job.
+    StepWaits { job: u64, step: v1::StepProgress },
     /// Something about a running job that only a live line shows.
     Moved { job: u64 },
     /// The attempt is over, and another one follows.
@@ -91,6 +95,11 @@ impl View {
         self.jobs.get(&id).is_some_and(|known| known.told.contains(&step))
     }
 
+    /// Whether the step was seen to wait for another job.
+    pub fn has_waited(&self, id: u64, step: u32) -> bool {
+        self.jobs.get(&id).is_some_and(|known| known.waited.contains(&step))
+    }
+
     /// Whether it is known that the step began.
     pub fn has_begun(&self, id: u64, step: u32) -> bool {
         let has = |job: &v1::Job| job.steps.iter().any(|it| it.index == step);
@@ -143,12 +152,17 @@ impl Known {
         if job.attempt > self.started && is_under_way(&job) {
             self.started = job.attempt;
             self.told.clear();
+            self.waited.clear();
             changes.push(Change::Started { job: id });
         }
         for step in &job.steps {
             let ended = step.status() == v1::step_progress::Status::Done;
             if ended && job.attempt == self.started && self.told.insert(step.index) {
                 changes.push(Change::Step { job: id, step: step.clone() });
+            }
+            if step.status() == v1::step_progress::Status::Waiting && self.waited.insert(step.index)
+            {
+                changes.push(Change::StepWaits { job: id, step: step.clone() });
             }
         }
         if !job.waiting.is_empty() && job.waiting != self.job.waiting {
@@ -253,6 +267,7 @@ mod tests {
         match change {
             Change::Started { .. } => "started".to_owned(),
             Change::Step { step, .. } => format!("step{}", step.index),
+            Change::StepWaits { step, .. } => format!("waits{}", step.index),
             Change::Moved { .. } => "moved".to_owned(),
             Change::Again { .. } => "again".to_owned(),
             Change::Waits { .. } => "waits".to_owned(),

@@ -29,13 +29,28 @@ pub fn step_line(job: &str, step: &v1::StepProgress) -> String {
         Some(Conclusion::Failure) => "failed",
         Some(Conclusion::Cancelled) => "cancelled",
         Some(Conclusion::Skipped) => "skipped",
-        None => "ended",
+        None => waits(step).unwrap_or("ended"),
     };
     let took = if end == "skipped" { "" } else { took.as_str() };
     let cached = if step.cached { "(cached)" } else { "" };
     let words = [end, took, cached].into_iter().filter(|word| !word.is_empty());
     let words: Vec<&str> = words.collect();
     format!("{}  {} … {}", clean(job), called(step.index, &step.name), words.join(" "))
+}
+
+/// Where it waits for another job, that in words.
+pub fn waits(step: &v1::StepProgress) -> Option<&'static str> {
+    let what = match step.index {
+        ..STAGES_FROM => "waits for the same step of another job",
+        _ => "another job has it",
+    };
+    (step.status() == v1::step_progress::Status::Waiting).then_some(what)
+}
+
+/// The last step of a running job that has not ended.
+pub fn under_way(job: &v1::Job) -> Option<&v1::StepProgress> {
+    let open = job.steps.iter().rfind(|step| step.status() != v1::step_progress::Status::Done);
+    open.filter(|_| job.status() != v1::job::Status::Done)
 }
 
 /// How a step is called: by its number and name, a stage of its action by its name alone.
@@ -108,12 +123,8 @@ pub fn coloured(lines: &str) -> String {
 
 /// The line of a job that runs: name, step, how long. In at most so many `columns`, for which names give way.
 pub fn live_line(job: &v1::Job, elapsed_ms: u64, cancelling: bool, columns: usize) -> String {
-    use v1::step_progress::Status::{Running, Waiting};
-    let running = job.steps.iter().rev().find(|step| matches!(step.status(), Running | Waiting));
-    let mut end = String::new();
-    if running.is_some_and(|step| step.status() == Waiting) {
-        end.push_str(" (waits for the same step elsewhere)");
-    }
+    let running = under_way(job);
+    let mut end = running.and_then(waits).map_or_else(String::new, |why| format!(" ({why})"));
     if job.attempt > 1 {
         let _ = write!(end, "  attempt {}", job.attempt);
     }
