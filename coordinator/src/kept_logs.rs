@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use serde::{Deserialize, Serialize};
-use steading_cas::{Front, Origin, OriginError, Root};
+use steading_cas::{Front, OriginError, Root};
 use steading_core::{LEVEL_SECOND, State};
 use steading_model::{Conclusion, Digest, DigestFunction, RunId, Space, Work};
 use tokio::time::MissedTickBehavior;
@@ -36,7 +36,7 @@ use crate::blocking::blocking;
 use crate::intake::documents::Documents;
 use crate::logs::Logs;
 use crate::replica::Replica;
-use crate::run_objects::{LOGS, of_run};
+use crate::run_objects::{LOGS, lineage, of_run};
 
 /// How often it looks for attempts that are over.
 const PERIOD: Duration = Duration::from_secs(2);
@@ -49,9 +49,6 @@ const FAILURES_MAX: usize = 8;
 
 /// Results that are looked at, and named, at a time.
 const RESULTS_AT_ONCE: usize = 32;
-
-/// Clusters that went on from one another, and are asked for a log.
-const EARLIER_MAX: usize = 16;
 
 /// Attempts that are remembered; those beyond are found on the disk by the next start.
 const PENDING_MAX: usize = 1 << 20;
@@ -317,19 +314,6 @@ pub(crate) async fn keep_results(
     stream::iter(failed).map(name).buffer_unordered(RESULTS_AT_ONCE).try_collect().await
 }
 
-/// Notes, in the origin that both have, that this cluster goes on from an earlier one.
-///
-/// # Errors
-///
-/// [`OriginError`].
-pub(crate) async fn go_on_from(
-    origin: &Origin,
-    cluster: &str,
-    earlier: &str,
-) -> Result<(), OriginError> {
-    origin.put_object(&[LOGS, cluster, EARLIER], earlier.to_owned().into()).await
-}
-
 /// What is left of the log of an attempt; none where nobody kept it.
 ///
 /// # Errors
@@ -342,19 +326,13 @@ pub(crate) async fn index(
     work: Work,
 ) -> Result<Option<Index>, OriginError> {
     let Some(origin) = front.origin() else { return Ok(None) };
-    let mut cluster = cluster.to_owned();
-    for _ in 0..EARLIER_MAX {
+    for cluster in lineage(origin, cluster).await? {
         if let Some(found) = origin.object(&[LOGS, &of_run(&cluster, run), &of(work)]).await? {
             return Ok(serde_json::from_slice(&found).ok());
         }
-        let Some(earlier) = origin.object(&[LOGS, &cluster, EARLIER]).await? else { break };
-        cluster = String::from_utf8_lossy(&earlier).into_owned();
     }
     Ok(None)
 }
-
-/// Names the cluster that this one goes on from.
-const EARLIER: &str = "earlier";
 
 async fn put_index(
     front: &Front,

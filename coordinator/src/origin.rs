@@ -13,8 +13,9 @@ use steading_cas::{Front, Origin, OriginError};
 
 use crate::blocking::blocking;
 use crate::config::Config;
+use crate::pins::OWN_OBJECTS;
 use crate::replica::{FIRST_REPLICA, Membership, Replica};
-use crate::{kept_logs, takeover};
+use crate::{run_objects, takeover};
 
 /// In the data directory: this group's origin was seen.
 const SEEN: &str = "origin-seen";
@@ -70,17 +71,36 @@ pub(crate) async fn settle(
             // This coordinator may have been alone so far, and its store the origin.
             let (blobs, results) =
                 front.publish_all().await.context("send the store's blobs to the origin")?;
+            publish_objects(origin, data_dir)
+                .await
+                .context("send its own objects to the origin")?;
             origin.adopt(&cluster).await?;
             tracing::info!(origin = origin.place(), blobs, results, "the group has its origin");
         }
         let earlier = Some(seen.trim()).filter(|earlier| !earlier.is_empty());
         if let Some(earlier) = earlier.filter(|_| replica == FIRST_REPLICA) {
-            kept_logs::go_on_from(origin, &cluster, earlier).await?;
+            run_objects::go_on_from(origin, &cluster, earlier).await?;
         }
         let dir = data_dir.to_owned();
         blocking(move || expect(&dir, &cluster)).await.map_err(anyhow::Error::from)??;
     }
     Ok(())
+}
+
+/// The audit trail, pins and entries of caches, which it has kept itself so far.
+async fn publish_objects(origin: &Origin, data_dir: &Path) -> anyhow::Result<()> {
+    let Some(own) = own_objects(data_dir)? else { return Ok(()) };
+    for it in own.list_objects(&[]).await? {
+        let bytes = tokio::fs::read(data_dir.join(OWN_OBJECTS).join(&it.name)).await?;
+        origin.create_object(&Vec::from_iter(it.name.split('/')), bytes.into()).await?;
+    }
+    Ok(())
+}
+
+/// Of a coordinator that has had no origin so far.
+pub(crate) fn own_objects(data_dir: &Path) -> Result<Option<Origin>, OriginError> {
+    let own = data_dir.join(OWN_OBJECTS);
+    (own.is_dir() && !data_dir.join(SEEN).exists()).then(|| Origin::directory(&own)).transpose()
 }
 
 /// Refuses before a replica is made: with one in its directory it would join nobody afterwards.

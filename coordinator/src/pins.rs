@@ -1,15 +1,21 @@
 //! Which commit an action is in a run. The first answer stands: it is an object that is created
-//! only if absent, so all jobs and attempts get the same one, whoever leads.
+//! only if absent, so all jobs and attempts get the same one, whoever leads; also in a farm that was restored.
 
+use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use steading_cas::{Front, Origin, OriginError, Root};
 use steading_model::RunId;
 use steading_proto::v1;
+use tokio::sync::OnceCell;
 use tonic::Status;
 
-use crate::run_objects::{PINS, of_run};
+use crate::run_objects::{PINS, lineage, of_run};
+
+/// Where a coordinator without an origin keeps what is no blob, in its data directory.
+pub(crate) const OWN_OBJECTS: &str = "objects";
 
 /// Longest name of an action, bytes.
 const ACTION_BYTES_MAX: usize = 1_000;
@@ -21,6 +27,7 @@ const COMMIT_DIGITS: [usize; 2] = [40, 64];
 #[derive(Clone, Debug)]
 pub(crate) struct Pins {
     objects: Origin,
+    lineage: Arc<OnceCell<Vec<String>>>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -42,16 +49,18 @@ pub(crate) async fn of(
     cluster: &str,
     run: RunId,
 ) -> Result<Vec<(String, String)>, OriginError> {
-    let (folder, mut all) = (of_run(cluster, run), Vec::new());
-    for it in objects.list_objects(&[PINS, &folder]).await? {
-        let pin = objects
-            .object(&[PINS, &folder, &it.name])
-            .await?
-            .and_then(|it| serde_json::from_slice::<Pin>(&it).ok());
-        all.extend(pin.map(|it| (it.action, it.commit)));
+    let mut all = BTreeMap::new();
+    // That of the earliest cluster stands.
+    for folder in lineage(objects, cluster).await?.iter().map(|it| of_run(it, run)) {
+        for it in objects.list_objects(&[PINS, &folder]).await? {
+            let pin = objects
+                .object(&[PINS, &folder, &it.name])
+                .await?
+                .and_then(|it| serde_json::from_slice::<Pin>(&it).ok());
+            all.extend(pin.map(|it| (it.action, it.commit)));
+        }
     }
-    all.sort();
-    Ok(all)
+    Ok(Vec::from_iter(all))
 }
 
 impl Pins {
@@ -63,9 +72,9 @@ impl Pins {
     pub(crate) fn open(front: &Front, data_dir: &Path) -> Result<Self, OriginError> {
         let objects = match front.origin() {
             Some(origin) => origin.clone(),
-            None => Origin::directory(&data_dir.join("objects"))?,
+            None => Origin::directory(&data_dir.join(OWN_OBJECTS))?,
         };
-        Ok(Self { objects })
+        Ok(Self { objects, lineage: Arc::default() })
     }
 
     /// Where the group keeps what is no blob.
@@ -86,7 +95,14 @@ impl Pins {
                 format!("`action` has {} bytes, want 1 to {ACTION_BYTES_MAX}", action.len());
             return Err(Status::invalid_argument(message));
         }
-        let (run, hash) = (of_run(cluster, run), blake3::hash(action.as_bytes()).to_hex());
+        let hash = blake3::hash(action.as_bytes()).to_hex();
+        let all = self.lineage.get_or_try_init(|| lineage(&self.objects, cluster)).await?;
+        for earlier in all[1..].iter().rev() {
+            if let Some(found) = self.objects.object(&[PINS, &of_run(earlier, run), &hash]).await? {
+                return answer(&found);
+            }
+        }
+        let run = of_run(cluster, run);
         let name: &[&str] = &[PINS, &run, &hash];
         if !commit.is_empty() {
             let is_commit = COMMIT_DIGITS.contains(&commit.len())
@@ -101,13 +117,14 @@ impl Pins {
                 return Ok(v1::PinActionResponse { commit, tree });
             }
         }
-        let Some(found) = self.objects.object(name).await? else {
-            return Ok(v1::PinActionResponse::default());
-        };
-        let pin: Pin = serde_json::from_slice(&found)
-            .map_err(|error| Status::data_loss(format!("the pin of an action: {error}")))?;
-        Ok(v1::PinActionResponse { commit: pin.commit, tree: pin.tree })
+        self.objects.object(name).await?.map_or_else(|| Ok(<_>::default()), |found| answer(&found))
     }
+}
+
+fn answer(found: &[u8]) -> Result<v1::PinActionResponse, Status> {
+    let pin: Pin = serde_json::from_slice(found)
+        .map_err(|error| Status::data_loss(format!("the pin of an action: {error}")))?;
+    Ok(v1::PinActionResponse { commit: pin.commit, tree: pin.tree })
 }
 
 #[cfg(test)]
@@ -139,6 +156,13 @@ mod tests {
         assert_eq!(stands(run, &moved).await, first, "the tag moved meanwhile");
         assert_eq!(stands(run, "").await, first);
         assert_eq!(stands(RunId::from_counter(8), &moved).await, moved, "another run");
+        let restored = Pins { lineage: Arc::default(), ..pins.clone() };
+        run_objects::go_on_from(&pins.objects(), "d", "c").await.unwrap();
+        assert_eq!(restored.pin("d", run, say(&moved)).await.unwrap().commit, first);
+        assert_eq!(
+            of(&pins.objects(), "d", run).await.unwrap(),
+            [("a/b@v1".into(), first.clone())]
+        );
         run_objects::remove(&pins.objects(), "c", run).await.unwrap();
         assert_eq!(stands(run, &moved).await, moved);
         pins.pin("c", run, say("../../x")).await.unwrap_err();

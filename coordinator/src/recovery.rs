@@ -5,14 +5,15 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use steading_base::blocking;
-use steading_core::FEATURE_LEVEL;
+use steading_core::{FEATURE_LEVEL, State, Value, ValueKind};
 
 use crate::backup::{self, Manifest};
 use crate::config::ObjectStore;
 use crate::identity::{CA_DIR, IDENTITY_DIR};
-use crate::intake::secrets::{self, SecretsError};
+use crate::intake::secrets::{self, Sealer, SecretsError};
+use crate::promotion::signing::sha256;
 use crate::replica::{DirLock, Position, found, free_name, salvage};
-use crate::{discovery, origin, takeover};
+use crate::{discovery, origin, run_objects, takeover};
 
 /// Of the new group's log, bytes. The configuration decides once it is started.
 const SEGMENT_BYTES: u64 = 64 << 20;
@@ -77,16 +78,24 @@ pub async fn restore(restore: Restore) -> anyhow::Result<(Manifest, NewGroup)> {
         Ok((lock, manifest, state))
     })
     .await??;
-    if let (Some(origin), true) = (&origin, manifest.shared_origin) {
+    if let Some(origin) = &origin {
+        // The old farm may have got it after the backup.
+        if !manifest.shared_origin && !origin.is_adopted(&manifest.cluster_id).await? {
+            bail!(
+                "this backup's farm had no object store: put its folders `cas` and `objects` into --data-dir, and restore \
+                 without one. A coordinator that is then started with --object-store sends them there"
+            );
+        }
         origin::check(origin, &manifest.cluster_id).await?;
     }
     let at = Position { index: manifest.index.max(1), term: manifest.term.max(1) };
     let takes_over = restore.take_over;
-    let shared = manifest.shared_origin.then(|| manifest.cluster_id.clone());
+    let shared = (manifest.shared_origin || origin.is_some()).then(|| manifest.cluster_id.clone());
+    let dir = restore.data_dir.clone();
     let founded = blocking(move || {
         let data_dir = &restore.data_dir;
         if let Some(keys) = &restore.keys {
-            store_key(keys, data_dir)?;
+            store_key(keys, data_dir, &state)?;
         }
         // Of a coordinator that began to join the old group here.
         set_identity_aside(data_dir)?;
@@ -109,9 +118,22 @@ pub async fn restore(restore: Restore) -> anyhow::Result<(Manifest, NewGroup)> {
             "the object store does not know the new farm: restore again, into an empty directory",
         )?;
     }
+    go_on_alone(&dir, &founded.cluster_id, &manifest.cluster_id).await?;
     let group =
         NewGroup { cluster_id: founded.cluster_id, open_runs: founded.open_runs, set_aside: None };
     Ok((manifest, group))
+}
+
+/// Lets a new group without an origin find what the runs of the earlier one have in its directory.
+///
+/// # Errors
+///
+/// That cannot be written.
+pub async fn go_on_alone(data_dir: &Path, cluster: &str, earlier: &str) -> anyhow::Result<()> {
+    if let Some(objects) = origin::own_objects(data_dir)? {
+        run_objects::go_on_from(&objects, cluster, earlier).await?;
+    }
+    Ok(())
 }
 
 /// What a stopped coordinator holds. Changes nothing. Blocks.
@@ -173,8 +195,16 @@ fn set_identity_aside(data_dir: &Path) -> anyhow::Result<()> {
 }
 
 /// Makes what is in the file `keys` the directory's key for secrets.
-fn store_key(keys: &Path, data_dir: &Path) -> anyhow::Result<()> {
+fn store_key(keys: &Path, data_dir: &Path, state: &State) -> anyhow::Result<()> {
     let key = std::fs::read(keys).with_context(|| format!("read `{}`", keys.display()))?;
+    if let Ok(key) = key[..].try_into()
+        && !opens_any(&Sealer::of(key)?, state)
+    {
+        bail!(
+            "`{}` opens none of the secrets in this backup: is it another farm's? Name the right one, or none",
+            keys.display()
+        );
+    }
     match secrets::store_key(&data_dir.join("seal.key"), &key) {
         Err(SecretsError::KeyLength { .. }) => bail!(
             "`{}` is no key for secrets. That of a backup store is sealed: say --backup-store and \
@@ -183,4 +213,19 @@ fn store_key(keys: &Path, data_dir: &Path) -> anyhow::Result<()> {
         ),
         stored => Ok(stored?),
     }
+}
+
+/// True where there is nothing to try it on. Some may be of a key that was lost before.
+fn opens_any(sealer: &Sealer, state: &State) -> bool {
+    let secrets = state.projects().flat_map(|project| {
+        let opens =
+            |(name, it): (&str, &Value)| sealer.open_value(project.id, name, &it.definition.bytes);
+        state.values(project.id, ValueKind::Secret).map(move |it| opens(it).is_ok())
+    });
+    let signer = state
+        .release_keys()
+        .next_back()
+        .map(|(_, key)| sealer.open_signing_key(&sha256(&key.public), &key.sealed).is_ok());
+    let mut opened = secrets.chain(signer).peekable();
+    opened.peek().is_none() || opened.any(|it| it)
 }

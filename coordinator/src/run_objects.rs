@@ -9,6 +9,40 @@ pub(crate) const LOGS: &str = "logs";
 /// Of actions, see [`crate::pins`].
 pub(crate) const PINS: &str = "pins";
 
+/// Names the cluster that one goes on from.
+const EARLIER: &str = "earlier";
+
+/// Clusters that went on from one another, and are followed.
+const LINEAGE_MAX: usize = 16;
+
+/// Notes, in the origin that both have, that this cluster goes on from an earlier one.
+///
+/// # Errors
+///
+/// [`OriginError`].
+pub(crate) async fn go_on_from(
+    objects: &Origin,
+    cluster: &str,
+    earlier: &str,
+) -> Result<(), OriginError> {
+    objects.put_object(&[LOGS, cluster, EARLIER], earlier.to_owned().into()).await
+}
+
+/// The cluster, and then those that it goes on from: its runs may have folders under any of them.
+///
+/// # Errors
+///
+/// [`OriginError`].
+pub(crate) async fn lineage(objects: &Origin, cluster: &str) -> Result<Vec<String>, OriginError> {
+    let mut all = vec![cluster.to_owned()];
+    while let Some(last) = all.last().filter(|_| all.len() < LINEAGE_MAX)
+        && let Some(earlier) = objects.object(&[LOGS, last, EARLIER]).await?
+    {
+        all.push(String::from_utf8_lossy(&earlier).into_owned());
+    }
+    Ok(all)
+}
+
 /// The name of the run's folders.
 pub(crate) fn of_run(cluster: &str, run: RunId) -> String {
     format!("{cluster}.{}", run.counter())

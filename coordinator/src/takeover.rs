@@ -1,7 +1,8 @@
 //! A restored farm takes over from the one that it goes on from, whose coordinators may come back.
 //!
 //! 1. `stead restore --take-over` writes the object `taken-over/OLD`, which names the new cluster.
-//! 2. Where that named another one before, as when one backup is restored twice, that is taken over, too.
+//! 2. Where that named another one before, as when one backup is restored twice, that is taken over, too;
+//!    and so is each that has gone on from it without a word, as by `stead recover`.
 //! 3. A coordinator of a cluster that was taken over does not start, and one that runs ends.
 //! 4. One that cannot read the object store goes on, but accepts no run. This is no lock.
 //! 5. Nothing else changes: who removes the object has the old farm back.
@@ -10,6 +11,8 @@ use std::time::Duration;
 
 use anyhow::bail;
 use steading_cas::{Origin, OriginError};
+
+use crate::run_objects::lineage;
 
 const FOLDER: &str = "taken-over";
 
@@ -30,6 +33,13 @@ pub(crate) async fn take_over(origin: &Origin, old: &str, new: &str) -> Result<(
         && let Some(next) = successor(origin, last).await?
     {
         chain.push(next);
+    }
+    for it in origin.list_objects(&["clusters"]).await? {
+        let goes_on =
+            lineage(origin, &it.name).await?.iter().any(|earlier| chain.contains(earlier));
+        if goes_on && it.name != new && !chain.contains(&it.name) {
+            chain.push(it.name);
+        }
     }
     // The last one first: who is cut off halfway has lost the way to none.
     for cluster in chain.iter().rev() {
@@ -80,9 +90,13 @@ mod tests {
     async fn of_all_farms_that_go_on_from_one_only_the_last_is_left() {
         let dir = tempfile::tempdir().unwrap();
         let origin = Origin::directory(dir.path()).unwrap();
+        for cluster in ["a-recovered", "stranger"] {
+            origin.adopt(cluster).await.unwrap();
+        }
+        crate::run_objects::go_on_from(&origin, "a-recovered", "a").await.unwrap();
         for (old, new) in [("a", "b"), ("b", "c"), ("a", "d"), ("b", "e")] {
             take_over(&origin, old, new).await.unwrap();
-            for cluster in ["a", "b", "c", "d", "e", "stranger"] {
+            for cluster in ["a", "a-recovered", "b", "c", "d", "e", "stranger"] {
                 assert_eq!(
                     check(&origin, cluster).await.is_ok(),
                     cluster >= new,

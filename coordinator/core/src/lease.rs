@@ -157,10 +157,11 @@ impl State {
         match cancelling {
             true => self.finish_job(turn, lease.work.job, cancelled(WAS_CANCELLED)),
             false if self.may_deploy_again(lease.work.job) => self.requeue(turn, lease.work.job),
+            // It may have gone well: as a failure it would set off the jobs that take it back.
             false => self.finish_job(
                 turn,
                 lease.work.job,
-                failure(FailureClass::AgentLost, &format!("the farm was restored{NOT_REPEATED}")),
+                cancelled(&format!("the farm was restored{NOT_REPEATED}")),
             ),
         }
     }

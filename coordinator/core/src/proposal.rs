@@ -145,7 +145,8 @@ pub enum Proposal {
     Allow { subject: String },
     /// A new group goes on from the state of another one: see `refound`. Applied once,
     /// before the group has a log; never proposed. `held`: no job begins before [`Proposal::Resume`].
-    FoundAnew { cluster_id: String, held: bool },
+    /// `age_ms`: of the state.
+    FoundAnew { cluster_id: String, held: bool, age_ms: u64 },
     /// Jobs may begin in a farm that was restored.
     Resume,
     /// For so many milliseconds more, summed over slots, were agents of these pools connected. Counted
@@ -255,7 +256,7 @@ variants! { Proposal {
     51 = CordonAgent { name, cordoned },
     52 = DrainAgent { name, request, deadline_ms },
     53 = RemoveAgent { name },
-    60 = FoundAnew { cluster_id, held },
+    60 = FoundAnew { cluster_id, held, age_ms },
     62 = Resume,
     61 = RecordSlots { slot_ms_by_pool },
     77 = AddSigningKey { public, sealed, rotation },

@@ -4,6 +4,7 @@
 //! The other group may have gone on after that state, or still do. So nothing that it can
 //! have given out since is given out again, and nothing that it said is believed here:
 //! ids, epochs and versions jump, leases end, agents are strangers until they register.
+//! They jump further the older the state is, so that a second group from one backup is ahead of the first.
 
 use std::sync::Arc;
 
@@ -26,6 +27,12 @@ pub const RUNS_GAP: u64 = 10_000_000;
 /// assignments a second.
 pub const EPOCHS_GAP: u64 = 10_000_000_000;
 
+/// By how much more for each millisecond of the state's age: ten thousand a second; and [`RUNS_GAP`] by a thousandth of it.
+const EPOCHS_PER_MS: u64 = 10;
+
+/// Ten years. With a clock that is far off, numbers stay within what JSON and shells count exactly.
+const AGE_MS_MAX: u64 = 3_650 * 86_400_000;
+
 impl State {
     /// Makes this the state of a new group. Who was a member of the old one, and whoever it
     /// knew by certificate or token, is none here; who was denied still is. Jobs that ran begin again, uncounted.
@@ -34,30 +41,33 @@ impl State {
         turn: &mut Turn,
         cluster: &str,
         held: bool,
+        age_ms: u64,
     ) -> Result<(), Rejection> {
         // An earlier version would not know of it, and there are no secrets but a run's own.
         self.meta.held |= held && self.is_at(LEVEL_THIRD);
-        turn.version += EPOCHS_GAP;
+        let more = age_ms.min(AGE_MS_MAX) * EPOCHS_PER_MS;
+        let (epochs, runs) = (EPOCHS_GAP + more, RUNS_GAP + more / (EPOCHS_GAP / RUNS_GAP));
+        turn.version += epochs;
         let counters = &mut self.meta.counters;
-        counters.run = RunId::from_counter(counters.run.counter() + RUNS_GAP);
-        counters.agent = AgentId::from_counter(counters.agent.counter() + RUNS_GAP);
+        counters.run = RunId::from_counter(counters.run.counter() + runs);
+        counters.agent = AgentId::from_counter(counters.agent.counter() + runs);
         // The other group's later projects have blobs under their numbers, and so have those of a
         // drill with the same backup.
         let [a, b, c, ..] = *blake3::hash(cluster.as_bytes()).as_bytes();
         counters.project += RUNS_GAP * (1 + u64::from_be_bytes([0, 0, 0, 0, 0, a, b, c]));
-        counters.job = JobId::from_counter(counters.job.counter() + EPOCHS_GAP);
-        counters.epoch = Epoch::from_counter(counters.epoch.counter() + EPOCHS_GAP);
+        counters.job = JobId::from_counter(counters.job.counter() + epochs);
+        counters.epoch = Epoch::from_counter(counters.epoch.counter() + epochs);
 
         self.doubt_hires();
-        self.skip_event_numbers(turn, RUNS_GAP);
+        self.skip_event_numbers(turn, runs);
         let leases: Vec<Lease> = self.leased().filter_map(Job::lease).collect();
         for lease in leases {
             self.end_with_its_group(turn, lease);
         }
-        self.doubt_deploys(turn, RUNS_GAP);
+        self.doubt_deploys(turn, runs);
         let agents: Vec<Agent> = self.agents().cloned().collect();
         for agent in agents {
-            let incarnation = Incarnation::from_counter(agent.incarnation.counter() + RUNS_GAP);
+            let incarnation = Incarnation::from_counter(agent.incarnation.counter() + runs);
             let (id, version) = (agent.id, turn.version);
             self.set_agent(id, Some(Agent { retired: true, incarnation, version, ..agent }));
         }

@@ -109,7 +109,7 @@ impl State {
     fn reopen(&mut self, turn: &Turn, id: RunId) {
         let retried = self.is_at(LEVEL_SIXTH).then_some(turn.now);
         self.edit_run(turn, id, |run| {
-            run.retried = retried;
+            (run.retried, run.doubted) = (retried, false);
             run.conclusion = None;
             run.finished = Timestamp::default();
             run.cancel = None;

@@ -53,12 +53,14 @@ pub struct Run {
     pub retries: u32,
     /// When that was last; not noted before the sixth feature level.
     pub retried: Option<Timestamp>,
+    /// It was open when the farm was restored, and was not retried since: the old farm may have done all of it, and more.
+    pub doubted: bool,
 }
 
 record! { Run {
     id, definition, sealed, complete, revision, needed_planned, needed_ended, cancel, counts,
     steps, artifacts, conclusion, created, finished, version, stalled, waits, replan,
-    retries, retried,
+    retries, retried, doubted,
 } }
 
 impl Run {

@@ -75,6 +75,7 @@ impl State {
             replan: false,
             retries: 0,
             retried: None,
+            doubted: false,
         };
         self.set_run(turn, id, Some(row));
         self.add_jobs(turn, id, jobs)?;

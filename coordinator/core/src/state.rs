@@ -346,7 +346,9 @@ impl State {
             Proposal::RecordSlots { slot_ms_by_pool } => self.record_slots(turn, slot_ms_by_pool),
             Proposal::CompareChain { .. } => Ok(()),
             Proposal::Probe { .. } => self.check_level(FEATURE_LEVEL + 1),
-            Proposal::FoundAnew { cluster_id, held } => self.found_anew(turn, &cluster_id, held),
+            Proposal::FoundAnew { cluster_id, held, age_ms } => {
+                self.found_anew(turn, &cluster_id, held, age_ms)
+            }
             Proposal::Resume => self.resume(turn),
             Proposal::Quarantine { agent, since, by } => {
                 self.quarantine_agent(turn, &agent, since, by)

@@ -67,6 +67,10 @@ impl Sealer {
             }
             other => other?,
         };
+        Self::of(key)
+    }
+
+    pub(crate) fn of(key: [u8; KEY_LEN]) -> Result<Self, SecretsError> {
         // One key, one use: what authenticates request bodies is derived.
         let derive = hmac::Key::new(hmac::HMAC_SHA256, &key);
         let mac = hmac::sign(&derive, b"steading request body 1");

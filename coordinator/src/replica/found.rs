@@ -46,7 +46,8 @@ pub(crate) fn found(
 ) -> Result<Founded, StartError> {
     let vfs: Arc<dyn Vfs> = Arc::new(RealFs);
     let identity = Identity::first(super::random()?);
-    let proposal = Proposal::FoundAnew { cluster_id: identity.cluster_id.clone(), held };
+    let age_ms = steading_base::now_ms().saturating_sub(state.now().as_ms());
+    let proposal = Proposal::FoundAnew { cluster_id: identity.cluster_id.clone(), held, age_ms };
     state.apply(state.now(), proposal).map_err(|why| StartError::Unfit { why })?;
     drop(state.take_writes());
 

@@ -52,8 +52,8 @@ pub async fn take(args: args::Backup) -> Result<Ended, Failure> {
     }
     if !manifest.shared_origin {
         out::prose(
-            "blobs are in the coordinator's own store, and not in the backup: keep a copy of its \
-             folder `cas` as well",
+            "blobs and the audit trail are in the coordinator's own store, and not in the backup: keep a copy of its \
+             folders `cas` and `objects` as well",
         )?;
     }
     Ok(Ended::Success)
@@ -226,7 +226,9 @@ pub async fn recover(args: args::Recover) -> Result<Ended, Failure> {
              --i-accept-data-loss",
         ));
     }
-    let group = blocking(move || recovery::recover(&dir)).await?;
+    let at = dir.clone();
+    let group = blocking(move || recovery::recover(&at)).await?;
+    recovery::go_on_alone(&dir, &group.cluster_id, &cluster_id).await?;
     tell_of(&group)?;
     Ok(Ended::Success)
 }

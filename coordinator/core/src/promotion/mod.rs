@@ -41,6 +41,9 @@ use crate::table::{Row, Table};
 
 const DAY_MS: u64 = 86_400_000;
 
+/// Why a run that was open then deploys nothing.
+const RESTORED: &str = "the farm was restored: settle what is stuck, then `stead retry` asks anew";
+
 /// Longest name of a person, an environment or a release, bytes.
 const NAME_BYTES_MAX: usize = 64;
 
@@ -103,7 +106,7 @@ impl State {
     }
 
     /// The farm is restored: what asked may have been rejected since, and what was rolled out may be history. So all
-    /// ask anew, and a rollout that was under way is stuck. Numbers jump by `gap`: people have written down those that are lost.
+    /// ask anew, also those that are yet to be planned, and a rollout that was under way is stuck. Numbers jump by `gap`: people have written down those that are lost.
     pub(crate) fn doubt_deploys(&mut self, turn: &mut Turn, gap: u64) {
         if !self.is_at(LEVEL_SIXTH) {
             return;
@@ -113,11 +116,10 @@ impl State {
         self.ledger.put(&0, Ledger { requests, releases, ..ledger });
         self.audit(turn, ("farm.restored", "", None), &[]);
         for job in Vec::from_iter(self.deploy_requests.iter().map(|it| it.1.job)) {
-            self.cancel_job(
-                turn,
-                job,
-                "the farm was restored: settle what is stuck, then `stead retry` asks anew",
-            );
+            self.cancel_job(turn, job, RESTORED);
+        }
+        for run in Vec::from_iter(self.open_runs().map(|run| run.id)) {
+            self.edit_run(turn, run, |run| run.doubted = true);
         }
         for (key, row) in Vec::from_iter(
             self.environments

@@ -103,7 +103,9 @@ impl State {
         deploy: Arc<NewDeploy>,
         again: Option<&Principal>,
     ) {
-        if let Err(why) = self.try_to_open(turn, job, deploy, again) {
+        if self.job(job).and_then(|it| self.run(it.run)).is_some_and(|run| run.doubted) {
+            self.cancel_job(turn, job, super::RESTORED);
+        } else if let Err(why) = self.try_to_open(turn, job, deploy, again) {
             self.refuse_job(turn, job, &why);
         }
     }

@@ -16,7 +16,7 @@ pub(super) fn proposal(
     let limit = |name| options.named.contains_key(name).then(|| options.number(name, 0) as u32);
     let by = name(options.text("by", "local"));
     match verb {
-        "restore" => Proposal::FoundAnew { cluster_id: String::new(), held: true },
+        "restore" => Proposal::FoundAnew { cluster_id: String::new(), held: true, age_ms: 0 },
         "deny" => Proposal::Deny { subject: words[0].into(), reason: String::new(), by },
         "resume" => Proposal::Resume,
         "level" => Proposal::SetFeatureLevel { level: id(words[0]) },

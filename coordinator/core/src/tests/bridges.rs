@@ -43,7 +43,10 @@ fn only_a_spot_job_that_the_farm_executes_itself_begins_again_and_only_the_lease
             match end {
                 "restore" => drop(
                     stage
-                        .apply(NOW, Proposal::FoundAnew { cluster_id: "c".into(), held: true })
+                        .apply(
+                            NOW,
+                            Proposal::FoundAnew { cluster_id: "c".into(), held: true, age_ms: 0 },
+                        )
                         .unwrap(),
                 ),
                 end => stage.tell(&format!("1s {end}")),
@@ -63,7 +66,9 @@ fn a_task_that_waited_in_a_backup_counts_as_begun_unless_it_may_run_twice() {
     for spot in [false, true] {
         let mut stage = stage();
         hire(&mut stage, (0, 1), spot, b"r").unwrap();
-        stage.apply(NOW, Proposal::FoundAnew { cluster_id: "c".into(), held: true }).unwrap();
+        stage
+            .apply(NOW, Proposal::FoundAnew { cluster_id: "c".into(), held: true, age_ms: 0 })
+            .unwrap();
         assert_eq!(stage.state.hires_of("b").next().unwrap().1.begun, !spot);
     }
 }

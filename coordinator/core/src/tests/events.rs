@@ -102,7 +102,9 @@ fn a_stranger_marks_no_commit_of_the_project_and_what_failed_is_put_right_by_the
         [About::Words { conclusion: Some(Conclusion::Success), .. }]
     ));
 
-    stage.apply(NOW, Proposal::FoundAnew { cluster_id: "next".into(), held: true }).unwrap();
+    stage
+        .apply(NOW, Proposal::FoundAnew { cluster_id: "next".into(), held: true, age_ms: 0 })
+        .unwrap();
     add(&mut stage, again()).unwrap();
     assert!(
         stage.state.events_of(WEB).next_back().unwrap().0 > crate::RUNS_GAP,
@@ -264,7 +266,9 @@ fn a_link_begins_one_session_within_five_minutes_and_a_restored_farm_knows_none(
         [43_199_999, 43_200_000].map(|ms| stage.state.visit("s", NOW.plus_ms(ms)).is_some()),
         [true, false]
     );
-    stage.apply(NOW, Proposal::FoundAnew { cluster_id: "c".into(), held: true }).unwrap();
+    stage
+        .apply(NOW, Proposal::FoundAnew { cluster_id: "c".into(), held: true, age_ms: 0 })
+        .unwrap();
     assert!(stage.state.visit("s", NOW).is_none());
 }
 

@@ -241,7 +241,7 @@ fn proposal(line: &str) -> Proposal {
             rights: (right == "run").then_some(Rights { right: Right::Run, vouch: false }),
             by: "local".parse().unwrap(),
         },
-        ["restore"] => Proposal::FoundAnew { cluster_id: String::new(), held: false },
+        ["restore"] => Proposal::FoundAnew { cluster_id: String::new(), held: false, age_ms: 0 },
         ["allow", subject] => Proposal::Allow { subject: subject.into() },
         _ => panic!("no proposal `{line}`"),
     }

@@ -61,7 +61,10 @@ fn nobody_chooses_a_name_that_tokens_stand_for_and_a_restored_farm_knows_no_issu
         Proposal::RedeemToken { id: "t".into(), secret: [1; 32], key: [2; 32], name: "ci".into() };
     assert_eq!(stage.apply(now, join), Err(Rejection::NameGranted));
 
-    stage.state.apply(now, Proposal::FoundAnew { cluster_id: "new".into(), held: false }).unwrap();
+    stage
+        .state
+        .apply(now, Proposal::FoundAnew { cluster_id: "new".into(), held: false, age_ms: 0 })
+        .unwrap();
     assert_eq!(stage.state.issuers().count(), 0);
 }
 

@@ -297,7 +297,7 @@ fn projects_that_nobody_uses_give_way_and_numbers_are_never_used_again() {
     assert_eq!(["a", "b", "p3", "p4"].map(|name| has(&stage, name)), [true, true, false, true]);
     let after = ["a drill", "in earnest"].map(|cluster| {
         let (mut state, name) = (stage.state.clone(), "after".parse().unwrap());
-        let found = Proposal::FoundAnew { cluster_id: cluster.into(), held: true };
+        let found = Proposal::FoundAnew { cluster_id: cluster.into(), held: true, age_ms: 0 };
         state.apply(state.now(), found).unwrap();
         state.apply(state.now(), Proposal::OpenProject { name: Clone::clone(&name) }).unwrap();
         state.project(&name).unwrap().id.counter()

@@ -28,7 +28,9 @@ fn a_new_group_goes_on_with_the_runs_and_believes_nobody_of_the_old_one() {
     let lease = before.leased().find_map(Job::lease).unwrap();
     let agent = before.agent_by_name("A1").unwrap();
 
-    stage.apply(NOW, Proposal::FoundAnew { cluster_id: "b".repeat(32), held: false }).unwrap();
+    stage
+        .apply(NOW, Proposal::FoundAnew { cluster_id: "b".repeat(32), held: false, age_ms: 0 })
+        .unwrap();
     let state = &stage.state;
     assert_eq!((state.leased().count(), state.queue_len(), state.replicas().count()), (0, 2, 0));
     assert!(state.version() > before.version() + EPOCHS_GAP);
@@ -55,4 +57,20 @@ fn a_new_group_goes_on_with_the_runs_and_believes_nobody_of_the_old_one() {
     let newest = stage.state.runs_newest_first().next().unwrap();
     assert!(newest.id.counter() > RUNS_GAP);
     assert!(stage.state.jobs_of(newest.id).all(|job| job.id.counter() > EPOCHS_GAP));
+}
+
+#[test]
+fn a_second_group_from_one_state_is_ahead_of_what_the_first_has_given_out() {
+    let found = |age_ms, runs| {
+        let mut stage = Stage::default();
+        stage
+            .apply(NOW, Proposal::FoundAnew { cluster_id: "b".into(), held: false, age_ms })
+            .unwrap();
+        (1..=runs).for_each(|run| stage.tell(&format!("2000s  admit R{run} a")));
+        let newest = stage.state.runs_newest_first().next().unwrap().id;
+        (newest, stage.state.jobs_of(newest).next().unwrap().id)
+    };
+    let (first, second) = (found(60_000, 8), found(61_000, 1));
+    assert!(first.0 < second.0 && first.1 < second.1, "{first:?} {second:?}");
+    assert!(found(u64::MAX, 1).1.counter() < (1 << 53) / 1_000);
 }

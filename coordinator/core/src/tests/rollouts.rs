@@ -271,6 +271,22 @@ fn a_restored_farm_goes_on_with_no_rollout_and_no_request() {
 }
 
 #[test]
+fn nor_does_a_run_that_was_open_then_deploy_later_unless_it_is_retried() {
+    released().tell(
+        "1s admit R4 test(needed) more trust=trusted by=ci
+         1s admit R5 ship(to=staging,digest=a) trust=trusted by=ci
+         1s assign job-5 agent-1
+         2s restore
+         2s show job-5         -> cancelled cancelled
+         3s extend run-4 ship(to=staging,digest=b)
+         3s show why job-10000000006 -> the farm was restored: settle what is stuck, then `stead retry` asks anew
+         4s force run-4 C1
+         5s retry run-4 T1
+         5s show queue         -> job-4 job-10000000006",
+    );
+}
+
+#[test]
 fn what_somebody_vouched_for_who_may_no_longer_goes_nowhere_but_back() {
     released().tell(&format!(
         "{} \n {}

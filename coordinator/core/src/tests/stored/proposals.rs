@@ -116,7 +116,11 @@ const GROUP: &[fn(&mut Fill) -> Proposal] = &[
     |f| Proposal::CompareChain { index: f.n(), chain: f.hash() },
     |f| Proposal::Probe { note: f.text() },
     |f| Proposal::RecordSlots { slot_ms_by_pool: BTreeMap::from([(f.text(), f.n())]) },
-    |f| Proposal::FoundAnew { cluster_id: f.text(), held: f.since(6, |f| f.flags::<1>()[0]) },
+    |f| Proposal::FoundAnew {
+        cluster_id: f.text(),
+        held: f.since(6, |f| f.flags::<1>()[0]),
+        age_ms: f.since(13, |f| f.n()),
+    },
     |_| Proposal::Resume,
 ];
 

@@ -218,6 +218,7 @@ fn a_run(f: &mut Fill) -> Run {
         replan,
         retries: f.small(),
         retried: f.since(11, |f| replan.then(|| time(f))),
+        doubted: f.since(13, |_| stalled),
     }
 }
 
