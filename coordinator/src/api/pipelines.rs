@@ -210,7 +210,9 @@ impl Pipelines for PipelinesService {
         let parsed = self.parsed(submission(row)).await?;
         let is_vouched = row.definition.tenancy.as_ref().is_some_and(|it| it.vouched);
         let vouched_in = permit.row().filter(|_| is_vouched);
-        if let Some(why) = vouched_in.and_then(|it| trust::withdrawn(it, &parsed.submission)) {
+        if let Some(why) =
+            vouched_in.and_then(|it| trust::withdrawn(&state, it, &parsed.submission))
+        {
             let why = format!("the run was vouched for, but {why}: submit it anew");
             return Err(Status::failed_precondition(why));
         }

@@ -9,6 +9,7 @@ use steading_model::{Digest, Forge, Principal};
 use tokio::time::Instant;
 
 use super::payload::{News, Of};
+use super::poll::NO_COMMIT;
 use super::{Events, FOUND_FOR, Link};
 use crate::replica::ProposeError;
 
@@ -52,6 +53,10 @@ impl Events {
                     is_all: false,
                 };
                 self.replica.propose(gone).await?;
+                if kind == "delete" {
+                    // Gitea gives the pull requests that were for this branch another base, and says nothing.
+                    self.leave_to_poll(name, "");
+                }
                 return Ok("noted: nothing runs for what has gone".to_owned());
             }
             Ok(News::Event(event)) => *event,
@@ -78,6 +83,11 @@ impl Events {
                 // A hook in between was lost: what that one changed is this one's.
                 payload["before"] = known.into();
             }
+        }
+        let is_noted = state.repository(name).is_some_and(|it| it.is_known);
+        if kind == "push" && is_noted && known.is_empty() && !before.is_empty() {
+            // So was the one that made the branch.
+            payload["before"] = NO_COMMIT.into();
         }
         let id =
             format!("hook-{}-{:.32}", link.row.project.id.counter(), body.hash_hex()).parse()?;

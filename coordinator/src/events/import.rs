@@ -31,7 +31,7 @@ pub(super) const KEY: &str = "import";
 const PIPELINE: &str = "on: push\njobs: {import: {runs-on: self-hosted, steps: [run: ':']}}\n";
 
 /// Where a payload has the branch that its pull request is for.
-const BASE: &str = "/pull_request/base/ref";
+pub(super) const BASE: &str = "/pull_request/base/ref";
 
 const IMPORT_MS_MAX: u64 = 15 * 60_000;
 
@@ -103,7 +103,7 @@ impl Events {
     }
 
     /// Or why it is not to be had again.
-    async fn payload_of(
+    pub(super) async fn payload_of(
         &self,
         project: ProjectId,
         event: &Event,
@@ -363,10 +363,10 @@ fn wanted(event: &NewEvent, payload: &Value, found: &Found) -> ImportSpec {
         ("pull_request", _) if git_ref.starts_with("refs/pull/") => {
             Changed::Beside(format!("refs/heads/{}", text(payload, BASE)))
         }
-        ("pull_request", _) if let Some(base) = base => {
+        ("pull_request", _) => base.map_or(Changed::Unknown, |base| {
             merged = if is_commit(head) { head } else { "" };
             Changed::Since(base.to_owned())
-        }
+        }),
         ("push", _) if git_ref.starts_with("refs/tags/") => Changed::Unknown,
         ("push", Some(before)) => Changed::Since(before.to_owned()),
         ("push", None) if *git_ref != found.default_ref => {

@@ -292,17 +292,24 @@ fn message(
         Err(error) if error.is_transient() => Err(error),
         other => Ok(other.unwrap_or_default()),
     };
-    let (own, Facts { git_ref, sha, title, actor, .. }) = (&run.definition, &*facts(run)?);
+    let (own, Facts { git_ref, sha, title, actor, schedule, .. }) =
+        (&run.definition, &*facts(run)?);
+    let is_idle = |run: &steading_core::Run| run.counts.skipped == run.counts.total;
     let alike = state.runs_newest_first().filter(|other| {
         (&other.definition.request.project, &other.definition.file)
             == (&own.request.project, &own.file)
             && matches!(other.conclusion, Some(Conclusion::Success | Conclusion::Failure))
+            && !is_idle(other)
             && other.id != run.id
             && other.finished <= it.at
     });
     let mut before = Vec::new();
     for other in alike.take(BEFORE_MAX).filter(|it| speaks_for_its_ref(state, it)) {
-        before.extend((facts(other)?.git_ref == *git_ref).then_some(other));
+        let its = facts(other)?;
+        // Of a workflow with several schedules each has its own jobs, as a rule.
+        let is_alike =
+            [schedule.as_str(), ""].contains(&its.schedule.as_str()) || schedule.is_empty();
+        before.extend((its.git_ref == *git_ref && is_alike).then_some(other));
     }
     // Something had failed, as the last that was told or this run before its retry; and nothing newer fails still.
     let has_failed = |it: &&steading_core::Run| it.conclusion == Some(Conclusion::Failure);
@@ -317,7 +324,9 @@ fn message(
     let (end, words) = match it.conclusion {
         Conclusion::Failure => ("failure", "failed"),
         Conclusion::Cancelled => ("cancelled", "was cancelled"),
-        Conclusion::Success | Conclusion::Skipped if was_failing && wants("recovery") => {
+        Conclusion::Success | Conclusion::Skipped
+            if was_failing && !is_idle(run) && wants("recovery") =>
+        {
             ("recovery", "passes again")
         }
         Conclusion::Success | Conclusion::Skipped => ("success", "passed"),

@@ -132,7 +132,7 @@ impl Of<'_> {
         if !event.activity.is_empty() {
             payload["action"] = event.activity.clone().into();
         }
-        match self.is_wanted(&event) {
+        match self.is_wanted(&event, payload) {
             true => Ok(News::Event(event)),
             false if event.activity == "closed" => Ok(News::Gone(event.moved)),
             false => Err(format!(
@@ -143,12 +143,14 @@ impl Of<'_> {
     }
 
     /// What brings a commit is always looked at; all else only where the default branch says so.
-    fn is_wanted(&self, NewEvent { kind, activity, .. }: &NewEvent) -> bool {
+    fn is_wanted(&self, NewEvent { kind, activity, .. }: &NewEvent, payload: &Value) -> bool {
         let named = format!("{kind}:{activity}");
         let mut listens = self.state.workflows(self.repository).flat_map(|it| &it.listens);
         match kind.as_str() {
             "pull_request" => {
-                PULL_REQUEST_DEFAULT.contains(&activity.as_str()) || listens.any(|it| *it == named)
+                let edited = is_edit(payload).then_some("pull_request:edited");
+                PULL_REQUEST_DEFAULT.contains(&activity.as_str())
+                    || listens.any(|it| *it == named || Some(it.as_str()) == edited)
             }
             "release" => listens.any(|it| *it == named || it == kind),
             _ => true,
@@ -193,7 +195,7 @@ impl Of<'_> {
         let pull = payload["number"].as_u64().filter(|number| *number > 0 && !is_other)?;
         let it = &payload["pull_request"];
         let base = format!("refs/heads/{}", text(it, "/base/ref"));
-        let commit = Some(text(it, "/head/sha")).filter(|it| is_commit(it) && is_ref(&base))?;
+        let commit = head_of(it).filter(|_| is_ref(&base))?;
         let name = format!("refs/pull/{pull}/head");
         let known = self.state.head(self.repository, &name).to_owned();
         let moved = match event.activity.as_str() {
@@ -256,6 +258,16 @@ fn merge_group(event: NewEvent, payload: &Value) -> Option<News> {
 pub(super) fn tells_of_move(payload: &Value) -> bool {
     ["base", "ref"].iter().any(|it| payload["changes"][it].is_object())
         && payload["pull_request"]["state"] == "open"
+}
+
+/// The commit of a pull request. Gitea says zeros while it cannot read that.
+pub(super) fn head_of(pull: &Value) -> Option<&str> {
+    Some(text(pull, "/head/sha")).filter(|it| is_commit(it) && it.bytes().any(|it| it != b'0'))
+}
+
+/// Whether the forge has called it `edited`, whatever it is called here.
+pub(super) fn is_edit(payload: &Value) -> bool {
+    payload["changes"].is_object()
 }
 
 /// One that says nothing else.

@@ -117,14 +117,8 @@ impl Events {
         let (poll_ms, last) = set(!hook_url.is_empty() && answer.hook_problem.is_empty());
         self.replica.propose(last).await?;
         if !self.replica.view().head(&name, &found.default_ref).is_empty() {
-            let (git_ref, actor) = (found.default_ref, by.to_string());
-            let look = NewEvent {
-                git_ref,
-                actor,
-                title: "the default branch is read".to_owned(),
-                ..new_event(&name, Cause::Person, "")
-            };
-            self.add(&self.link(&name)?, look, &json!({}), None).await?;
+            self.read_default_branch(&self.link(&name)?, &found, (Cause::Person, by.to_string()))
+                .await?;
         }
         Ok(v1::AddRepositoryResponse { poll_ms, hook_url, ..answer })
     }

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 use steading_base::now_ms;
-use steading_core::{Cause, Move, Proposal};
+use steading_core::{Cause, Move, NewEvent, Proposal, State};
 use steading_model::limits::HEADS_PER_PROPOSAL_MAX;
 
 use super::forge::Found;
-use super::payload::{News, Of, is_commit, text};
+use super::import::BASE;
+use super::payload::{News, Of, head_of, new_event, text};
 use super::{Events, Link};
 
 /// How long a hook may be under way, which says more than a poll can.
@@ -42,7 +43,7 @@ impl Events {
         let found = self.find(link, Duration::ZERO).await?;
         let mut heads = link.api.refs(&found).await?;
         let (pulls, are_all) = link.api.pulls(&found).await?;
-        let pulls = pulls.into_iter().filter(|it| is_commit(text(it, "/head/sha")));
+        let pulls = pulls.into_iter().filter(|it| head_of(it).is_some());
         let pulls =
             pulls.filter_map(|it| Some((format!("refs/pull/{}/head", it["number"].as_u64()?), it)));
         let pulls: BTreeMap<String, Value> = pulls.collect();
@@ -64,11 +65,15 @@ impl Events {
         let mut silent: Vec<Move> = gone.filter_map(|(head, _)| moved(head, "")).collect();
         let mut news: Vec<Move> =
             heads.iter().filter_map(|(head, commit)| moved(head, commit)).collect();
+        news.extend(self.retargeted(link, &state, &pulls).await?);
         let is_tag = |it: &Move| it.head.starts_with("refs/tags/");
         let is_due =
             |it: &Move| seen.as_ref().is_none_or(|seen| seen.binary_search(&it.head).is_ok());
         let too_many = news.iter().filter(|it| is_tag(it) && is_due(it)).count() > TAGS_AT_ONCE_MAX;
         silent.extend(news.extract_if(.., |it| !is_known || too_many && is_tag(it)));
+        if seen.is_none() && has_other_default(&state, link, &found) {
+            self.read_default_branch(link, &found, (Cause::Poll, String::new())).await?;
+        }
         drop(state);
 
         match &seen {
@@ -101,6 +106,42 @@ impl Events {
         Ok(Vec::new())
     }
 
+    /// The pull requests whose commit was last heard of with another base. These heads stay where they are.
+    async fn retargeted(
+        &self,
+        link: &Link,
+        state: &State,
+        pulls: &BTreeMap<String, Value>,
+    ) -> anyhow::Result<Vec<Move>> {
+        let (project, mut moves) = (link.row.project.id, Vec::new());
+        for (head, pull) in pulls {
+            let commit = text(pull, "/head/sha");
+            let last = state.events_of(project).map(|it| it.1).rfind(|it| {
+                it.definition.repository == link.name && pull["number"] == it.definition.pull
+            });
+            if let Some(last) = last.filter(|_| state.head(&link.name, head) == commit)
+                && let Ok(payload) = self.payload_of(project, last).await?
+                && text(&payload, BASE) != text(pull, "/base/ref")
+            {
+                let [before, after] = [commit; 2].map(str::to_owned);
+                moves.push(Move { head: head.clone(), before, after });
+            }
+        }
+        Ok(moves)
+    }
+
+    /// Has its workflows listed, and runs none.
+    pub(super) async fn read_default_branch(
+        &self,
+        link: &Link,
+        found: &Found,
+        (cause, actor): (Cause, String),
+    ) -> anyhow::Result<()> {
+        let (git_ref, title) = (found.default_ref.clone(), "the default branch is read".to_owned());
+        let look = NewEvent { git_ref, actor, title, ..new_event(&link.name, cause, "") };
+        self.add(link, look, &json!({}), None).await.map(drop)
+    }
+
     /// As its hook would have, as far as that is known.
     async fn tell_of(
         &self,
@@ -115,6 +156,10 @@ impl Events {
         }
         let is_new = moved.before.is_empty();
         let (kind, mut payload) = match pull {
+            Some(pull) if moved.before == moved.after => (
+                "pull_request",
+                json!({"action": "edited", "changes": {"base": {}}, "number": pull["number"], "pull_request": pull, "sender": pull["user"]}),
+            ),
             Some(pull) => {
                 let action = if is_new { "opened" } else { "synchronize" };
                 (
@@ -144,4 +189,15 @@ impl Events {
         }
         Ok(())
     }
+}
+
+/// Whether the workflows that are listed may be of a branch that is no longer the default, and nothing of the new one has come since.
+fn has_other_default(state: &State, link: &Link, found: &Found) -> bool {
+    let listed = state.repository(&link.name).map_or(0, |it| it.listed);
+    let mut since = state.events_of(link.row.project.id).filter(|it| it.0 >= listed);
+    listed > 0
+        && !since.any(|(_, it)| {
+            let NewEvent { repository, git_ref, pull, .. } = &*it.definition;
+            (repository, git_ref, *pull) == (&link.name, &found.default_ref, 0)
+        })
 }

@@ -19,7 +19,7 @@ use steading_pipeline::{Called, InputKind, Pipeline, gather, parse_with};
 use tonic::{Code, Status};
 
 use super::forge::Found;
-use super::payload::{is_commit, text};
+use super::payload::{is_commit, is_edit, text};
 use super::{Events, Link, clock};
 use crate::blocking::giving_way;
 use crate::intake::admission::{Sources, admit, answered};
@@ -139,7 +139,7 @@ impl Events {
         let was_there = |it: &steading_core::Event| {
             (&it.definition.repository, &it.definition.git_ref, &it.definition.kind, &it.commit)
                 == (&link.name, &found.default_ref, &event.kind, &event.commit)
-                && !it.runs.is_empty()
+                && (it.is_open() || !it.runs.is_empty())
         };
         end.is_silent = event.kind == "push"
             && !is_default
@@ -317,10 +317,19 @@ impl Start<'_> {
             let event = event::Event { name: kind, activity, git_ref, changed, workflow: "" };
             event::matches(&event, &pipeline.on).map(|()| activity)
         };
-        match matches(activity.as_str()) {
+        let is_first = activity == "synchronize" && self.event.moved.before.is_empty();
+        let also = [
             // Who tests each commit has to test it with its new base.
-            Err(NoMatch::Activity(_)) if self.is_moved => matches("synchronize"),
-            other => other,
+            (self.is_moved, "synchronize"),
+            (is_edit(&self.payload), "edited"),
+            // Its hook was lost, or overtaken.
+            (is_first, "opened"),
+        ];
+        let also = also.into_iter().filter_map(|(is, activity)| is.then_some(activity));
+        let is_other = |it: &Result<&str, NoMatch>| matches!(it, Err(NoMatch::Activity(_)));
+        match matches(activity.as_str()) {
+            own if is_other(&own) => also.map(matches).find(|it| !is_other(it)).unwrap_or(own),
+            own => own,
         }
     }
 }

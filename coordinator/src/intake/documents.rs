@@ -150,6 +150,8 @@ pub(crate) struct Facts {
     pub(crate) git_ref: String,
     pub(crate) sha: String,
     pub(crate) event_name: String,
+    /// The one that started it, if any did.
+    pub(crate) schedule: String,
     /// Of its pull request, or the first line of its commit's message.
     pub(crate) title: String,
     pub(crate) actor: String,
@@ -447,6 +449,8 @@ fn facts_of(submission: &Submission) -> Facts {
     Facts {
         title: head(title.unwrap_or_default(), NAME_BYTES_MAX).to_owned(),
         actor: head(&submission.actor, NAME_BYTES_MAX).to_owned(),
+        schedule: head(submission.event["schedule"].as_str().unwrap_or_default(), NAME_BYTES_MAX)
+            .to_owned(),
         git_ref: submission.git_ref.clone(),
         sha: submission.sha.clone(),
         event_name: submission.event_name.clone(),

@@ -2,7 +2,7 @@
 //! `vouch` makes them count.
 
 use serde_json::Value;
-use steading_core::{Project, Tenancy, matches};
+use steading_core::{Project, Repository, State, Tenancy, matches};
 use steading_model::Trust;
 use tonic::Status;
 
@@ -136,11 +136,19 @@ pub(crate) fn of_forge(
 }
 
 /// Why a word that was given on this submission would get it less today.
-pub(crate) fn withdrawn(project: &Project, submission: &Submission) -> Option<String> {
+pub(crate) fn withdrawn(
+    state: &State,
+    project: &Project,
+    submission: &Submission,
+) -> Option<String> {
+    // Only the farm itself names a server. It knows a repository there by its number, whatever that is called by now.
+    let is_its =
+        |it: (&str, &Repository)| submission.event["repository"]["id"] == it.1.definition.id;
+    let is_linked = submission.server.is_some() && state.repositories_of(project.id).any(is_its);
     let git_ref = &submission.git_ref;
     let is_untrusted = submission.is_protected && !trusts(project, git_ref);
     let untrusted = is_untrusted.then(|| format!("`{git_ref}` is no longer trusted"));
-    untrusted.or_else(|| of_another_repository(project, submission))
+    untrusted.or_else(|| of_another_repository(project, submission).filter(|_| !is_linked))
 }
 
 pub(crate) fn trusts(project: &Project, git_ref: &str) -> bool {

@@ -68,7 +68,9 @@ impl Promoter {
         let (documents, own, file) =
             (self.documents.of(project.id.into()), release.clone(), row.policy.workflow.clone());
         let submission = blocking(move || submission(&documents, &own, file, order)).await??;
-        if let Some(why) = trust::withdrawn(project, &submission).filter(|_| !wanted.rollback) {
+        if let Some(why) =
+            trust::withdrawn(state, project, &submission).filter(|_| !wanted.rollback)
+        {
             return Err(refused(why));
         }
         let said = json!([

@@ -213,6 +213,64 @@ fn a_draft_that_is_ready_a_deleted_branch_and_a_checkout_of_the_head_are_as_on_g
     });
 }
 
+#[test]
+fn what_gitea_changes_without_a_hook_is_found_and_a_merge_in_haste_is_tested_all_the_same() {
+    let Some((site, gitea)) = start() else { return };
+    let ask = |method, path: &str, body| {
+        gitea.ask_as(&gitea.token, method, &format!("repos/boss/web{path}"), Some(body))
+    };
+    let put = |branch, file, text: &str| put(&gitea, &gitea.token, "boss", branch, (file, text));
+    put(
+        "main",
+        ".gitea/workflows/ci.yml",
+        &workflow("{pull_request: {paths: ['src/**']}}", "false"),
+    );
+    put("main", ".gitea/workflows/title.yml", &workflow("{pull_request: {types: [edited]}}", ":"));
+    site.say(&format!("forge add home --kind gitea --url {} --token-file token", gitea.url));
+    site.say("project add web --repository home:boss/web --poll 10s");
+    site.event(|it| it["state"] == "done");
+    let open = |head, base, file| {
+        ask(Method::POST, "/branches", json!({"new_branch_name": head, "old_ref_name": base}))
+            .unwrap();
+        let commit = put(head, file, "");
+        let title = if base == "main" { "Code" } else { "WIP: words" };
+        ask(Method::POST, "/pulls", json!({"head": head, "base": base, "title": title})).unwrap();
+        commit
+    };
+    let merge = |number: u32, how: &str| {
+        let body = json!({"Do": how, "delete_branch_after_merge": true});
+        site.until("the merge", || {
+            ask(Method::POST, &format!("/pulls/{number}/merge"), body.clone()).is_ok()
+        });
+    };
+    open("a", "main", "src/a");
+    let above = open("b", "a", "docs/b");
+    status(&site, &gitea, &above, CI, "success");
+    ask(Method::PATCH, "/pulls/2", json!({"title": "Words"})).unwrap();
+    status(&site, &gitea, &above, "title.yml", "success");
+    // The one above is for `main` now, and brings all that was squashed.
+    merge(1, "squash");
+    status(&site, &gitea, &above, CI, "failure");
+
+    site.say("agent cordon a0");
+    let hasty = open("c", "main", "src/c");
+    site.event(|it| it["pull"] == 3);
+    merge(3, "merge");
+    site.say("agent uncordon a0");
+    status(&site, &gitea, &hasty, CI, "failure");
+
+    let last = put("b", ".gitea/workflows/nightly.yml", &workflow("workflow_dispatch", "false"));
+    site.event(|it| it["commit"] == last && it["kind"] == "push");
+    status(&site, &gitea, &last, CI, "failure");
+    site.until("all to be done", || site.events().iter().all(|it| it["state"] == "done"));
+    ask(Method::PATCH, "", json!({"default_branch": "b", "name": "shop"})).unwrap();
+    site.until("the new default", || site.attempt("project check web").1.contains("nightly.yml"));
+    site.say("dispatch nightly --project web");
+    let run = site.event(|it| it["kind"] == "workflow_dispatch" && it["state"] == "done");
+    site.log_of(&run);
+    site.say(&format!("retry {}", run["runs"][0].as_str().unwrap()));
+}
+
 fn start() -> Option<(Site, Gitea)> {
     let (program, site) = tool("STEADING_GITEA", "gitea").map(|it| (it, Site::start(1)))?;
     let gitea = Gitea::start(&program, site.farm.farm().dir());

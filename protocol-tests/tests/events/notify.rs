@@ -35,9 +35,11 @@ fn a_failure_and_its_recovery_are_told_in_order_and_signed_though_receiver_and_l
     site.say("project add web");
     let secret = site.say(&format!("notify add chat {}/hush --project web --ref ma*", it.url));
     site.say(&format!(r#"notify add pager {}/gone --project web --on failure --body {{"summary":["{{{{end}}}}:{{{{job}}}}{{{{no}}}}"]}}"#, it.url));
-    let runs = ["true", "false", "true", "true"]
-        .map(|script| site.run(&workflow("push", script), &[], ""));
-    // An older run that passes at last puts nothing right.
+    // A run in which no job ran puts nothing right.
+    let idle = |it: String| if it.contains("idle") { it + "    if: false\n" } else { it };
+    let runs = ["true", "false", "idle", "true", "true"]
+        .map(|script| site.run(&idle(workflow("push", script)), &[], ""));
+    // Nor does an older one that passes at last.
     let old = site.run(&workflow("push", "test $GITHUB_RUN_ATTEMPT = 2"), &[], "");
     let last = site.run(&workflow("push", "false"), &[], "");
     site.say(&format!("retry {old}"));
@@ -81,7 +83,7 @@ fn a_failure_and_its_recovery_are_told_in_order_and_signed_though_receiver_and_l
         Vec::from_iter(told.iter().map(|it| it.1.clone())),
         [
             format!("run.failure /runs/{}/failure", runs[1]),
-            format!("run.recovery /runs/{}", runs[2]),
+            format!("run.recovery /runs/{}", runs[3]),
             format!("run.failure /runs/{old}/failure"),
             format!("run.failure /runs/{last}/failure")
         ]

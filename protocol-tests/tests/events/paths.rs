@@ -50,3 +50,11 @@ fn a_merged_pull_request_has_not_changed_what_others_put_into_its_base() {
     hub.deliver("pull_request", &closed);
     only_a_ran(&site, &squashed);
 }
+
+#[test]
+fn a_branch_whose_first_hook_is_lost_has_changed_what_that_would_have_told() {
+    let site = Site::start(1);
+    let hub = start(&site);
+    hub.commit("topic", "First", &[("a/new", "")]);
+    only_a_ran(&site, &hub.push("topic", "Second", &[("other", "")]).into());
+}

@@ -209,7 +209,10 @@ impl Import<'_> {
             Changed::Since(before) => {
                 unless_gone(git.fetch(&["--depth=1"], &[before]).await)?.map(|()| before.clone())
             }
-            Changed::Beside(branch) => parting(git, branch, commit).await?,
+            // A pull request that was merged meanwhile has changed something all the same.
+            Changed::Beside(branch) => parting(git, branch, commit)
+                .await?
+                .filter(|it| it != commit || !self.spec.git_ref.starts_with("refs/pull/")),
         };
         let Some(since) = since else { return Ok(None) };
         let names = git
