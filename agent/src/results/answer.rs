@@ -125,7 +125,8 @@ async fn route(
     if path == id_token::PATH {
         let job = results.job(|job| job.asks_with(token)).ok_or_else(unauthenticated)?;
         let _ = caller.set(job.token);
-        return id_token::answer(results, &job, parameter(request.uri(), "audience")).await;
+        let query = request.uri().query().unwrap_or_default().replace('+', "%20");
+        return id_token::answer(results, &job, within(&query, "audience")).await;
     }
     let job = results.by_token(token).ok_or_else(unauthenticated)?;
     let _ = caller.set(job.token);
@@ -168,7 +169,8 @@ async fn route(
             };
             Ok(kind.write(&FinishResponse { ok: true, entry_id: number as i64 }))
         }
-        Some(method) if let Some(method) = method.strip_prefix("ArtifactService/") => {
+        Some(method) if method.starts_with("ArtifactService/") => {
+            let method = &method["ArtifactService/".len()..];
             let forge = job.forge.lock().clone();
             match forge {
                 Some(forge) => {
@@ -228,7 +230,12 @@ pub(super) fn origin(request: &Request<Incoming>) -> String {
 
 /// A part of the query.
 pub(super) fn parameter(uri: &Uri, name: &str) -> Option<String> {
-    let parts = uri.query().unwrap_or_default().split('&');
+    within(uri.query().unwrap_or_default(), name)
+}
+
+/// A `+` stays: ids of blocks are base64.
+fn within(query: &str, name: &str) -> Option<String> {
+    let parts = query.split('&');
     let value = parts.filter_map(|part| part.split_once('=')).find(|(key, _)| *key == name)?.1;
     Some(percent_decode_str(value).decode_utf8_lossy().into_owned())
 }

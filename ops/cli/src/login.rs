@@ -10,8 +10,9 @@ use crate::cluster::addresses;
 use crate::context::{self, Context};
 use crate::coordinators::Coordinators;
 use crate::exit::{Ended, Failure};
+use crate::guest::variable;
 use crate::out;
-use crate::text::count;
+use crate::text::{count, quoted};
 
 /// Redeems the token, and writes a context file with all coordinators, those that were named first.
 ///
@@ -39,7 +40,19 @@ pub async fn run(args: args::Login) -> Result<Ended, Failure> {
         })?,
     };
     let name = args.name.unwrap_or_default();
-    let identity = path.with_extension("identity");
+    if path.is_dir() {
+        let file = path.display();
+        return Err(Failure::usage(format!(
+            "`{file}` is a folder\n  hint: say --context {file}/context.json"
+        )));
+    }
+    // `farm.admin` and `farm.ci` are two.
+    let identity = match path.extension().is_some_and(|it| it == "json") {
+        true => path.with_extension("identity"),
+        false => [path.as_os_str(), ".identity".as_ref()].join(std::ffi::OsStr::new("")).into(),
+    };
+    let before =
+        tls::Identity::load(&identity).ok().map(|it| it.current().certified.id.to_string());
     let joined = tls::log_in(&endpoints, &token, &name, &identity).await;
     let joined = joined.map_err(|error| match error {
         EnrollError::Refused(status)
@@ -65,8 +78,16 @@ pub async fn run(args: args::Login) -> Result<Ended, Failure> {
     }
     let (name, file) = (id.rsplit('/').next().unwrap_or(&id), path.display());
     out::tell(format!("logged in as `{name}`, to {known}; kept in `{file}`\n"));
-    if context::default_path().as_ref() != Some(&path) {
-        eprintln!("now say\n  export STEADING_CONTEXT={file}");
+    if let Some(before) = before {
+        let before = before.rsplit('/').next().unwrap_or_default();
+        out::tell(format!(
+            "note: this replaces the login of `{before}`, and keeps its key. If that has leaked, remove `{}` and log in once more\n",
+            identity.display()
+        ));
+    }
+    let in_force = variable("STEADING_CONTEXT").and_then(|it| std::path::absolute(it).ok());
+    if in_force.or_else(context::default_path).as_ref() != Some(&path) {
+        eprintln!("now say\n  export STEADING_CONTEXT={}", quoted(&file.to_string()));
     }
     eprintln!("`stead status` says how the farm is, `stead submit --wait` runs a pipeline there");
     Ok(Ended::Success)

@@ -214,7 +214,7 @@ async fn on_farm(
     let coordinators = Coordinators::here(farm.channel());
     farm.end_earlier_runs().await?;
     farm.open();
-    let space = crate::projects::open(&coordinators, &args.submission.project, false).await?;
+    let space = crate::projects::open(&coordinators, &args.submission.project, None).await?;
 
     let tree = tokio::select! {
         tree = snapshot(farm.store().of(space), &mut prepared, data_dir) => tree?,

@@ -70,7 +70,10 @@ pub async fn run(args: args::Submit) -> Result<Ended, Failure> {
         Some(args::Trust::Own) => v1::Trust::Own,
         Some(args::Trust::Foreign) => v1::Trust::Foreign,
     };
-    let request = v1::SubmitRequest { trust_max: trust_max.into(), ..request };
+    // On a CI system's machine the user is nobody.
+    let actor = ["GITHUB_ACTOR", "GITLAB_USER_LOGIN"].into_iter().find_map(crate::guest::variable);
+    let actor = actor.unwrap_or_else(|| request.actor.clone());
+    let request = v1::SubmitRequest { trust_max: trust_max.into(), actor, ..request };
     let submitted =
         told(coordinators, "take the run", submission::submit(coordinators, &request, AWAY_MAX));
     tokio::pin!(submitted);
@@ -146,7 +149,7 @@ async fn upload(
     let space = crate::projects::open(
         coordinators,
         &args.submission.project,
-        matches!(args.trust, Some(args::Trust::Foreign)),
+        Some(matches!(args.trust, Some(args::Trust::Foreign))),
     )
     .await?;
     let take = prepared.taking();

@@ -111,6 +111,7 @@ fn line_to_join(role: TokenRole, name: Option<&str>, token: &str, farm: &str) ->
             format!("stead agent --join {token}{name} --coordinator {farm} --data-dir DIR")
         }
         TokenRole::Client | TokenRole::Admin => {
+            let name = if name.is_empty() { " --name NAME" } else { &name };
             format!("stead login --token {token}{name} --coordinator {farm}")
         }
         TokenRole::Coordinator => line_of_coordinator(farm, Some(token)),
@@ -236,7 +237,11 @@ mod tests {
                 Some("a"),
                 "stead agent --join T --name a --coordinator https://c:7 --data-dir DIR",
             ),
-            (TokenRole::Client, None, "stead login --token T --coordinator https://c:7"),
+            (
+                TokenRole::Client,
+                None,
+                "stead login --token T --name NAME --coordinator https://c:7",
+            ),
             (
                 TokenRole::Coordinator,
                 None,

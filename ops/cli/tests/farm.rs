@@ -429,6 +429,23 @@ fn start_coordinator(place: &Place, endpoint: &str, more: &[&str]) -> Child {
 }
 
 #[test]
+fn a_coordinator_that_gets_an_object_store_sends_there_what_it_has_kept_itself() {
+    let (mut farm, place) = (Farm::start(), Place::empty());
+    let step = "run: test $GITHUB_ACTOR = octocat";
+    place.write("p.yml", format!("on: push\njobs: {{a: {{runs-on: host, steps: [{step}]}}}}"));
+    let mut submit = place.stead(&["submit", "p.yml", "--wait", "--coordinator", &farm.endpoint]);
+    Said::of(submit.env("GITHUB_ACTOR", "octocat").output().unwrap()).ended(0);
+    farm.place.run(&["backup", "b", "--coordinator", &farm.endpoint]).ended(0).said("`objects`");
+    let restore = ["restore", "b", "--data-dir", "new", "--object-store", "origin"];
+    farm.place.write("origin/.keep", "");
+    farm.place.run(&restore).ended(2).said("had no object store");
+    farm.kill_coordinator();
+    farm.place.write("coordinator/objects/audit/segment", "records");
+    farm.coordinator = start_coordinator(&farm.place, &farm.endpoint, &restore[4..]);
+    assert_eq!(std::fs::read(farm.place.path().join("origin/audit/segment")).unwrap(), b"records");
+}
+
+#[test]
 fn a_retry_that_is_cancelled_in_the_queue_takes_nothing_from_the_attempt_before() {
     let (farm, place) = (Farm::start(), Place::empty());
     let steps = "[{name: Its step, run: 'echo said; false'}]";

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant, SystemTime};
 
-use crate::support::Place;
+use crate::support::{Place, Said};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair, SanType};
@@ -70,7 +70,7 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
     place.run(&["cancel", "run-2"]).ended(0);
     place.run(&["run", "work/ci.yml"]).ended(0);
     let runs = place.stead(&["runs"]).current_dir(place.path().join("work")).output().unwrap();
-    crate::support::Said::of(runs).ended(0).said("for the farm say `--context ");
+    Said::of(runs).ended(0).said("for the farm say `--context ");
     drop(first);
     let _second = Running(place.stead(&named).spawn().unwrap());
     place.run(&[&submit[..], &["admin.json"]].concat()).ended(0).said("a | it ran");
@@ -106,11 +106,30 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
         .ended(2)
         .said("ada.json/");
     place.run(&["backup", "nowhere/b"]).ended(2);
+    place.write("value", "hush");
+    place.run(&["secret", "set", "KEY", "--project", "other", "--from-file", "value"]).ended(0);
     place.run(&["backup", "b"]).ended(0);
     let restore = ["restore", "b", "--data-dir", "restored"];
     place.run(&[&restore[..], &["--keys", "ada.json"]].concat()).ended(2).said("is no key");
+    place.write("of-another", [7; 32]);
+    place.run(&[&restore[..], &["--keys", "of-another"]].concat()).ended(2).said("opens none");
     place.run(&[&restore[..], &["--object-store", "work"]].concat()).ended(2).said("not know");
     place.run(&restore).ended(0).said("must be set again");
+}
+
+#[test]
+fn a_login_goes_where_the_environment_says_and_leaves_the_one_beside_it_alone() {
+    let farm = Farm::start();
+    let (place, token) = (&farm.place, farm.token(&["--role", "admin", "--uses", "3"]));
+    let login = |name: &str, context: &str| {
+        let words = ["login", "--token", &token, "--name", name, "--coordinator", &farm.endpoint];
+        Said::of(place.stead(&words).env("STEADING_CONTEXT", context).output().unwrap())
+    };
+    // That uses the token up no more than it writes anything.
+    login("ada", "first").ended(2).said("is a folder");
+    login("ada", "farm.ada").ended(0);
+    assert!(!login("eve", "farm.eve").ended(0).to_string().contains("replaces"));
+    login("ada", "farm.ada").ended(0).said("replaces the login of `ada`, and keeps its key");
 }
 
 #[test]

@@ -127,8 +127,11 @@ fn an_agent_that_is_drained_gives_back_the_job_that_waits_for_a_port() {
     let (farm, place, port, (dir, _)) = (Farm::start(), Place::empty(), kept_port(), meeting());
     let run = |words: &[&str]| place.run(&[words, &["--coordinator", &farm.endpoint]].concat());
     let gate = dir.path().join("open");
-    let step = format!("echo localhost:{port}; until [ -e {} ]; do sleep 0.02; done", gate.display());
-    let job = format!("{{runs-on: host, strategy: {{matrix: {{leg: [a, b]}}}}, steps: [{{run: '{step}'}}]}}");
+    let step =
+        format!("echo localhost:{port}; until [ -e {} ]; do sleep 0.02; done", gate.display());
+    let job = format!(
+        "{{runs-on: host, strategy: {{matrix: {{leg: [a, b]}}}}, steps: [{{run: '{step}'}}]}}"
+    );
     place.write("p.yml", format!("on: push\njobs:\n  it: {job}"));
     let mut submit = place.stead(&["submit", "p.yml", "--wait", "--coordinator", &farm.endpoint]);
     let child = submit.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();

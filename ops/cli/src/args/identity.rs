@@ -19,7 +19,7 @@ pub struct Login {
     pub name: Option<String>,
     /// The file that is written, with the certificate in a folder beside it
     /// [default: ~/.config/steading/context.json]
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", env = "STEADING_CONTEXT")]
     pub context: Option<PathBuf>,
 }
 

@@ -31,7 +31,7 @@ pub(super) async fn upload(
     let (local, root) = taken
         .with_context(|| format!("cannot take `{}`", file.display()))
         .map_err(Failure::Usage)?;
-    let space = crate::projects::open(farm, project, false).await?;
+    let space = crate::projects::open(farm, project, None).await?;
     let blobs =
         Blobs::Tiered { local, remote: RemoteBlobs::new(farm.channel(), space.to_string()) };
     blobs.upload_tree(&root).await.context("cannot bring the runner to the farm")?;

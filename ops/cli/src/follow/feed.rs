@@ -68,7 +68,7 @@ fn broken(status: tonic::Status) -> Failure {
             status.message()
         ));
     }
-    failure("follow the run", status)
+    failure("follow the run, which may go on (see `stead watch`)", status)
 }
 
 /// Passes events on; `None` when the run is over or nobody listens.
@@ -139,7 +139,7 @@ pub async fn log(coordinators: Coordinators, of: LogOf, to: mpsc::Sender<Input>)
     };
     let (read, to) = tokio::join!(read, pass);
     if let Err(status) = read {
-        tracing::warn!(job, attempt, error = %status, "cannot read the log");
+        tracing::warn!(job, attempt, error = status.message(), "cannot read the log");
     }
     // Nobody listens any more: then nobody needs to know.
     let _ = to.send(Input::LogEnd { job, attempt }).await;

@@ -10,7 +10,7 @@ use crate::coordinators::Coordinators;
 use crate::exit::Failure;
 
 /// Where the blobs of this project are, which is made by this if there is none. A farm from before
-/// projects has one place for all. `is_foreign`: the run is to be a stranger's.
+/// projects has one place for all. `is_foreign`: the run is to be a stranger's; none in `stead run`.
 ///
 /// # Errors
 ///
@@ -18,7 +18,7 @@ use crate::exit::Failure;
 pub async fn open(
     coordinators: &Coordinators,
     project: &str,
-    is_foreign: bool,
+    is_foreign: Option<bool>,
 ) -> Result<Space, Failure> {
     let name = if project.is_empty() { "default" } else { project };
     let request = v1::OpenProjectRequest { name: name.to_owned() };
@@ -30,8 +30,8 @@ pub async fn open(
     };
     let status = match opened {
         Ok(project) => {
-            // Its name may be mistyped.
-            if name != "default" && project.runs == 0 {
+            // Its name may be mistyped. After `stead run` that command would go to another farm.
+            if name != "default" && project.runs == 0 && is_foreign.is_some() {
                 eprintln!(
                     "note: the project `{name}` has no runs yet; if it is mistyped: `stead project remove {name}`"
                 );
@@ -43,7 +43,7 @@ pub async fn open(
     let is_older = status.code() == Code::Unimplemented
         || status.code() == Code::FailedPrecondition
             && status.message().contains("no projects yet");
-    match (is_older, is_foreign) {
+    match (is_older, is_foreign == Some(true)) {
         (true, false) => Ok(Space::UNDIVIDED),
         (true, true) => Err(Failure::usage(
             "the farm has no projects yet, and would take a stranger's run for anybody's: upgrade all \
