@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail};
 use steading_base::blocking;
-use steading_core::{FEATURE_LEVEL, State, Value, ValueKind};
+use steading_core::{FEATURE_LEVEL, State, ValueKind};
 
 use crate::backup::{self, Manifest};
 use crate::config::ObjectStore;
@@ -218,14 +218,16 @@ fn store_key(keys: &Path, data_dir: &Path, state: &State) -> anyhow::Result<()> 
 /// True where there is nothing to try it on. Some may be of a key that was lost before.
 fn opens_any(sealer: &Sealer, state: &State) -> bool {
     let secrets = state.projects().flat_map(|project| {
-        let opens =
-            |(name, it): (&str, &Value)| sealer.open_value(project.id, name, &it.definition.bytes);
-        state.values(project.id, ValueKind::Secret).map(move |it| opens(it).is_ok())
+        let all = state.all_values(project.id, ValueKind::Secret);
+        all.map(|(name, it)| sealer.open_value(project.id, name, &it.definition.bytes).is_ok())
     });
+    let tokens = state
+        .accounts()
+        .map(|(_, it)| sealer.open_for_forge::<String>(&it.url, &it.sealed).is_ok());
     let signer = state
         .release_keys()
         .next_back()
         .map(|(_, key)| sealer.open_signing_key(&sha256(&key.public), &key.sealed).is_ok());
-    let mut opened = secrets.chain(signer).peekable();
+    let mut opened = secrets.chain(tokens).chain(signer).peekable();
     opened.peek().is_none() || opened.any(|it| it)
 }

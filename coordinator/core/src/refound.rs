@@ -59,6 +59,9 @@ impl State {
         counters.epoch = Epoch::from_counter(counters.epoch.counter() + epochs);
 
         self.doubt_hires();
+        if held {
+            self.doubt_events(turn);
+        }
         self.skip_event_numbers(turn, runs);
         let leases: Vec<Lease> = self.leased().filter_map(Job::lease).collect();
         for lease in leases {

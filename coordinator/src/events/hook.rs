@@ -138,12 +138,14 @@ impl Events {
     }
 
     fn leave_to_poll(&self, repository: &str, why: &str) -> String {
-        let soon = Instant::now() + FOUND_FOR;
+        let now = Instant::now();
+        let soon = now + FOUND_FOR;
+        // One that is under way may have looked already.
         self.memory
             .polls
             .lock()
             .entry(repository.to_owned())
-            .and_modify(|next| *next = soon.min(*next));
+            .and_modify(|next| *next = if *next <= now { soon } else { soon.min(*next) });
         format!("left to the next poll: {why}")
     }
 }

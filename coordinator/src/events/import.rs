@@ -369,6 +369,8 @@ fn wanted(event: &NewEvent, payload: &Value, found: &Found) -> ImportSpec {
         }),
         ("push", _) if git_ref.starts_with("refs/tags/") => Changed::Unknown,
         ("push", Some(before)) => Changed::Since(before.to_owned()),
+        // It has come from where nobody had heard of it.
+        ("push", None) if !event.moved.before.is_empty() => Changed::Unknown,
         ("push", None) if *git_ref != found.default_ref => {
             first = first_pushed(payload);
             Changed::Beside(found.default_ref.clone())

@@ -207,8 +207,11 @@ impl Keeper<'_> {
             }
             (Ok(()), Chore::Tell(name)) => memory.told.lock().refusal(name),
             (Ok(()), Chore::Poll(name)) => {
-                // It is brought forward to its period.
-                memory.polls.lock().insert(name.clone(), Instant::now() + 24 * REST_MAX);
+                // It is brought forward to its period, unless a hook has asked for another meanwhile.
+                let now = Instant::now();
+                if let Some(next) = memory.polls.lock().get_mut(name).filter(|next| **next <= now) {
+                    *next = now + 24 * REST_MAX;
+                }
                 None
             }
             (Ok(()), Chore::Fire(_)) => {

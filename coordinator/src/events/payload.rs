@@ -201,7 +201,8 @@ impl Of<'_> {
         let moved = match event.activity.as_str() {
             "closed" => Move { head: name.clone(), before: known, after: String::new() },
             activity if PULL_REQUEST_DEFAULT.contains(&activity) => {
-                let before = Some(text(payload, "/before")).filter(|it| is_commit(it));
+                let before =
+                    Some(text(payload, "/before")).filter(|it| is_commit(it) && !known.is_empty());
                 Move {
                     head: name.clone(),
                     before: before.map_or(known, str::to_owned),

@@ -191,13 +191,14 @@ impl Events {
     }
 }
 
-/// Whether the workflows that are listed may be of a branch that is no longer the default, and nothing of the new one has come since.
+/// Whether the workflows that are listed may be of a branch that is no longer the default, and nothing has been done about it.
 fn has_other_default(state: &State, link: &Link, found: &Found) -> bool {
     let listed = state.repository(&link.name).map_or(0, |it| it.listed);
     let mut since = state.events_of(link.row.project.id).filter(|it| it.0 >= listed);
     listed > 0
-        && !since.any(|(_, it)| {
-            let NewEvent { repository, git_ref, pull, .. } = &*it.definition;
+        && !since.any(|(number, it)| {
+            let NewEvent { repository, git_ref, pull, kind, .. } = &*it.definition;
             (repository, git_ref, *pull) == (&link.name, &found.default_ref, 0)
+                && (number == listed || it.is_open() || kind.is_empty())
         })
 }

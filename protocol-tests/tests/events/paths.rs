@@ -52,9 +52,10 @@ fn a_merged_pull_request_has_not_changed_what_others_put_into_its_base() {
 }
 
 #[test]
-fn a_branch_whose_first_hook_is_lost_has_changed_what_that_would_have_told() {
+fn a_branch_whose_first_hook_is_lost_may_have_changed_anything() {
     let site = Site::start(1);
     let hub = start(&site);
     hub.commit("topic", "First", &[("a/new", "")]);
-    only_a_ran(&site, &hub.push("topic", "Second", &[("other", "")]).into());
+    let event = site.event_of(&hub.push("topic", "Second", &[("other", "")]), "done");
+    assert_eq!(event["runs"].as_array().unwrap().len(), 2, "{event}");
 }

@@ -277,6 +277,15 @@ impl State {
         }
     }
 
+    /// The farm is restored from a backup: their runs may have deployed long since, and newer ones after them.
+    pub(crate) fn doubt_events(&mut self, turn: &Turn) {
+        let open = self.open_events().filter(|(_, it)| it.progress != Progress::Asks);
+        for key in Vec::from_iter(open.map(|it| it.0)) {
+            let why = "the farm was restored: `stead approve` of this event starts it";
+            self.turn_away(turn, key, Progress::Failed, why);
+        }
+    }
+
     /// The group that this one goes on from has given out later numbers, which links and people still have.
     pub(crate) fn skip_event_numbers(&mut self, turn: &Turn, gap: u64) {
         for project in self.projects().map(|it| it.id).collect::<Vec<_>>() {

@@ -36,7 +36,8 @@ impl State {
         })
     }
 
-    fn all_values(
+    /// Those of its environments too, under their names in the table.
+    pub fn all_values(
         &self,
         project: ProjectId,
         kind: ValueKind,

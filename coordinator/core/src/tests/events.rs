@@ -102,9 +102,14 @@ fn a_stranger_marks_no_commit_of_the_project_and_what_failed_is_put_right_by_the
         [About::Words { conclusion: Some(Conclusion::Success), .. }]
     ));
 
+    add(&mut stage, again()).unwrap();
+    let waits =
+        |stage: &Stage| stage.state.open_events().any(|it| it.1.progress == Progress::Waits);
+    assert!(waits(&stage));
     stage
         .apply(NOW, Proposal::FoundAnew { cluster_id: "next".into(), held: true, age_ms: 0 })
         .unwrap();
+    assert!(!waits(&stage), "what waited may have run since");
     add(&mut stage, again()).unwrap();
     assert!(
         stage.state.events_of(WEB).next_back().unwrap().0 > crate::RUNS_GAP,
