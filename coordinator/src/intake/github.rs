@@ -19,7 +19,8 @@ pub(crate) fn context(submission: &Submission, title: &str, inputs: &Value) -> V
     let actor = or(&submission.actor, "local");
     let git_ref = or(&submission.git_ref, "refs/heads/main");
     let sha = or(&submission.sha, "0000000000000000000000000000000000000000");
-    let pull_request = submission.event.get("pull_request");
+    let has_branches = ["pull_request", "pull_request_target"].contains(&&*submission.event_name);
+    let pull_request = submission.event.get("pull_request").filter(|_| has_branches);
     let branch_of = |side: &str| {
         let branch = pull_request.and_then(|request| request.get(side)?.get("ref")?.as_str());
         branch.unwrap_or_default().to_owned()

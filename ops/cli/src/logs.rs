@@ -133,6 +133,7 @@ async fn print_job(
         names: names(job, &result),
         has_headings: args.step.is_none(),
         current: None,
+        is_in_line: false,
     };
     let is_whole = !result.steps.is_empty();
     if let Some(step) = args.step.filter(|step| is_whole && !log.names.contains_key(&(step - 1))) {
@@ -153,7 +154,7 @@ async fn print_job(
             place.offsets.retain(|stream, _| first.contains(stream));
         }
     }
-    log.print(reach, of, &mut place).await
+    Ok(log.print(reach, of, &mut place).await? && log.end_line()?)
 }
 
 /// Of an attempt that the job's row does not speak of. Without it steps have their numbers.
@@ -171,6 +172,8 @@ struct Log<'a> {
     has_headings: bool,
     /// The stream that stands last.
     current: Option<u32>,
+    /// What stands last has no end of line.
+    is_in_line: bool,
 }
 
 impl Log<'_> {
@@ -222,9 +225,17 @@ impl Log<'_> {
         }
         if self.has_headings && self.current != Some(chunk.stream) {
             self.current = Some(chunk.stream);
+            self.end_line()?;
             out::bytes(heading(chunk.stream, &self.names).as_bytes())?;
         }
+        self.is_in_line = chunk.data.last().map_or(self.is_in_line, |it| *it != b'\n');
         out::bytes(&chunk.data)
+    }
+
+    /// The log of one step alone is printed as it is.
+    fn end_line(&mut self) -> Result<bool, Failure> {
+        let lacks = std::mem::take(&mut self.is_in_line) && self.has_headings;
+        if lacks { out::bytes(b"\n") } else { Ok(true) }
     }
 }
 

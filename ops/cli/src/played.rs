@@ -43,6 +43,10 @@ pub struct Known {
     head: Option<Value>,
     /// The default branch, if that is at this commit.
     at_default: Option<String>,
+    /// The commit of the default branch.
+    base: Option<String>,
+    /// Where `origin` has the branch that is checked out, if elsewhere.
+    pushed: Option<String>,
 }
 
 impl Known {
@@ -60,7 +64,9 @@ impl Known {
     pub fn of(source: &Path, commit: &str) -> Self {
         let head = head(source).filter(|_| commit.is_empty()).unwrap_or_default();
         let branch = head.trim_end().strip_prefix("ref: ");
-        let ask = [&["for-each-ref", REF, "--"], &DEFAULTS[..], branch.as_slice()].concat();
+        let remote = branch.map(|it| it.replacen("refs/heads/", "refs/remotes/origin/", 1));
+        let own = Vec::from_iter(branch.into_iter().chain(remote.as_deref()));
+        let ask = [&["for-each-ref", REF, "--"], &DEFAULTS[..], &own].concat();
         let found = git(source, &ask).unwrap_or_default();
         let fields: Vec<&str> = found.split('\0').collect();
         let row = |name: &str| {
@@ -84,9 +90,12 @@ impl Known {
         let at_default = default_branch.clone().filter(|name| {
             is_at(&format!("refs/heads/{name}")) || is_at(&format!("refs/remotes/origin/{name}"))
         });
+        let commit_at = |name: &str| Some(row(name)?[2].to_owned());
+        let base = DEFAULTS.into_iter().find_map(commit_at);
+        let pushed = remote.filter(|it| !is_at(it)).and_then(|it| commit_at(&it));
         let branch = branch.filter(|_| default_branch.is_none() && !has_remotes(source));
         let branch = branch.map(|it| it.trim_start_matches("refs/heads/").to_owned());
-        Self { default_branch, branch, head, at_default }
+        Self { default_branch, branch, head, at_default, base, pushed }
     }
 
     /// The ref of a commit that is checked out without a branch, as CI systems do. Not the default branch's unless it is: jobs
@@ -154,7 +163,7 @@ pub fn payload(request: &v1::SubmitRequest, known: Known) -> Value {
     let more = match request.event_name.as_str() {
         "push" => json!({
             "ref": request.r#ref,
-            "before": SHA_NONE,
+            "before": known.pushed.as_deref().unwrap_or(SHA_NONE),
             "after": request.sha,
             "created": false,
             "deleted": false,
@@ -167,7 +176,8 @@ pub fn payload(request: &v1::SubmitRequest, known: Known) -> Value {
         // Nothing is said of whose it is, which would decide on its trust.
         "pull_request" | "pull_request_target" => json!({ "pull_request": {
             "head": { "ref": request.r#ref.strip_prefix("refs/heads/").unwrap_or("main"), "sha": request.sha },
-            "base": { "ref": payload["repository"]["default_branch"] },
+            // Without one `git diff BASE...HEAD` would find no change, and checks of these would pass.
+            "base": { "ref": payload["repository"]["default_branch"], "sha": known.base.as_deref().unwrap_or(SHA_NONE) },
         } }),
         _ => json!({}),
     };
@@ -261,6 +271,26 @@ pub mod tests {
             assert_eq!(Known::of(dir.path(), "").default_branch.unwrap(), default, "{commands}");
             assert_eq!(tag(dir.path(), "").as_deref(), want, "{commands}");
         }
+    }
+
+    #[test]
+    fn a_push_begins_where_origin_is_and_a_pull_request_at_the_default_branch() {
+        let dir = repository();
+        let id = || git(dir.path(), &["rev-parse", "HEAD"]).unwrap().trim().to_owned();
+        let played = |name: &str| {
+            let request = v1::SubmitRequest { event_name: name.to_owned(), ..Default::default() };
+            payload(&request, Known::of(dir.path(), ""))
+        };
+        let base = id();
+        gits(
+            dir.path(),
+            "checkout -b a; commit --allow-empty -m two; update-ref refs/remotes/origin/a HEAD",
+        );
+        assert_eq!(played("push")["before"], SHA_NONE, "nobody knows where it was before");
+        let pushed = id();
+        gits(dir.path(), "commit --allow-empty -m three");
+        assert_eq!(played("push")["before"], pushed);
+        assert_eq!(played("pull_request")["pull_request"]["base"]["sha"], base);
     }
 
     #[test]

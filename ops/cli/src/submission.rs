@@ -102,6 +102,7 @@ pub fn prepare(
     let uses_actions = steps().any(|step| step.label() == Some(ACTIONS_LABEL));
     let caches = steps().any(|step| step.cache.is_some());
     let remote = remote(&found.source);
+    let payload = event.payload.as_deref().map_or_else(|| Ok(Vec::new()), read_payload)?;
     let mut request = v1::SubmitRequest {
         project: args.project.clone(),
         request_id: steading_base::uuid(),
@@ -109,8 +110,8 @@ pub fn prepare(
         pipeline: pipeline.into(),
         overlay: overlay.unwrap_or_default().into(),
         called: called.into_iter().collect(),
-        event_name: event_name(event, args, &parsed.on)?,
-        event_payload: event_payload(event)?.into(),
+        event_name: event_name((event, &payload), args, &parsed.on)?,
+        event_payload: payload.into(),
         r#ref: args
             .git_ref
             .as_deref()
@@ -181,6 +182,15 @@ fn tell_of_tag(said: &str, source: &Path) {
 }
 
 impl Prepared {
+    /// On a CI system's machine the user is nobody.
+    pub fn take_actor_of_ci(&mut self) {
+        if let Some(actor) =
+            ["GITHUB_ACTOR", "GITLAB_USER_LOGIN"].into_iter().find_map(crate::guest::variable)
+        {
+            self.request.actor = actor;
+        }
+    }
+
     /// What takes the source into a store, with a file for what it remembers. Once; it reads the
     /// disk.
     pub fn taking(
@@ -289,7 +299,11 @@ fn refused(message: &str) -> Failure {
     Failure::Printed(message.lines().next().unwrap_or_default().to_owned())
 }
 
-fn event_name(event: &Event, args: &args::Submission, on: &[Trigger]) -> Result<String, Failure> {
+fn event_name(
+    (event, payload): (&Event, &[u8]),
+    args: &args::Submission,
+    on: &[Trigger],
+) -> Result<String, Failure> {
     const DISPATCH: &str = "workflow_dispatch";
     const CALL: &str = "workflow_call";
     let has = |name: &str| on.iter().any(|it| it.event == name);
@@ -301,6 +315,17 @@ fn event_name(event: &Event, args: &args::Submission, on: &[Trigger]) -> Result<
         false => "push",
     };
     let name = event.name.as_deref().unwrap_or(default);
+    if event.name.is_none() && name == "push" {
+        // As a push it would pass over the checks of a pull request, and run what deploys.
+        let payload: Value = serde_json::from_slice(payload).unwrap_or_default();
+        let kinds = ["pull_request", "release", "merge_group", "workflow_run"].map(|it| (it, it));
+        let mut kinds = kinds.into_iter().chain([("inputs", DISPATCH)]);
+        if let Some((key, kind)) = kinds.find(|(key, _)| payload[key].is_object()) {
+            return Err(Failure::usage(format!(
+                "the payload has `{key}`, which that of a push has not\n  hint: say its event, as by --event {kind}"
+            )));
+        }
+    }
     if name.is_empty() || name.contains(|c: char| !(c.is_ascii_lowercase() || c == '_')) {
         return Err(Failure::usage(format!(
             "`{name}` is no event: write its name, as `push`, and its payload's file after \
@@ -308,10 +333,6 @@ fn event_name(event: &Event, args: &args::Submission, on: &[Trigger]) -> Result<
         )));
     }
     Ok(name.to_owned())
-}
-
-fn event_payload(event: &Event) -> Result<Vec<u8>, Failure> {
-    event.payload.as_deref().map_or_else(|| Ok(Vec::new()), read_payload)
 }
 
 fn read_payload(path: &Path) -> Result<Vec<u8>, Failure> {

@@ -48,6 +48,7 @@ pub async fn run(args: args::Submit) -> Result<Ended, Failure> {
     let farm = context::require(&args.farm)?;
     let event = Event { name: args.event.clone(), payload: args.event_payload.clone() };
     let mut prepared = submission::prepare(&args.submission, &event, &[ActionSource::github()])?;
+    prepared.take_actor_of_ci();
     let mut signals = Signals::catch()?;
     let coordinators = &farm.coordinators;
     let note = prepared.found.source.join(STATE).join(crate::local::SUBMITTED_TO);
@@ -70,10 +71,7 @@ pub async fn run(args: args::Submit) -> Result<Ended, Failure> {
         Some(args::Trust::Own) => v1::Trust::Own,
         Some(args::Trust::Foreign) => v1::Trust::Foreign,
     };
-    // On a CI system's machine the user is nobody.
-    let actor = ["GITHUB_ACTOR", "GITLAB_USER_LOGIN"].into_iter().find_map(crate::guest::variable);
-    let actor = actor.unwrap_or_else(|| request.actor.clone());
-    let request = v1::SubmitRequest { trust_max: trust_max.into(), actor, ..request };
+    let request = v1::SubmitRequest { trust_max: trust_max.into(), ..request };
     let submitted =
         told(coordinators, "take the run", submission::submit(coordinators, &request, AWAY_MAX));
     tokio::pin!(submitted);

@@ -181,6 +181,24 @@ fn a_source_without_a_remote_asks_no_forge_for_its_refs() {
 }
 
 #[test]
+fn the_runs_source_is_on_the_branch_that_was_asked_for_and_without_worktrees_of_others() {
+    let place = repository();
+    git(&place, &["worktree", "add", "-q", ".trees/old"]);
+    place.write("pr.json", r#"{"number": 7, "pull_request": {"head": {"ref": "topic"}}}"#);
+    let text = |of: &str| {
+        pipeline(&format!(
+            "- {{uses: actions/checkout@v6, with: {{ref: '${{{{ github.{of} }}}}'}}}}
+             - run: test ! -e .trees && echo \"on [$(git branch --show-current)]\""
+        ))
+    };
+    place.write("ci.yml", text("sha"));
+    place.run(&["run", "ci.yml", "-v"]).ended(0).said("on []");
+    place.write("ci.yml", text("head_ref").replace("on: push", "on: pull_request"));
+    let run = ["run", "ci.yml", "-v", "--event", "pull_request", "--event-payload", "pr.json"];
+    place.run(&run).ended(0).said("on [topic]");
+}
+
+#[test]
 fn a_branch_is_the_runs_source_only_where_it_cannot_be_anything_else() {
     let place = repository();
     let pull = |from: u32| {

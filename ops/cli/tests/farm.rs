@@ -431,7 +431,7 @@ fn start_coordinator(place: &Place, endpoint: &str, more: &[&str]) -> Child {
 #[test]
 fn a_coordinator_that_gets_an_object_store_sends_there_what_it_has_kept_itself() {
     let (mut farm, place) = (Farm::start(), Place::empty());
-    let step = "run: test $GITHUB_ACTOR = octocat";
+    let step = "run: grep -q octocat $GITHUB_EVENT_PATH && test $GITHUB_ACTOR = octocat";
     place.write("p.yml", format!("on: push\njobs: {{a: {{runs-on: host, steps: [{step}]}}}}"));
     let mut submit = place.stead(&["submit", "p.yml", "--wait", "--coordinator", &farm.endpoint]);
     Said::of(submit.env("GITHUB_ACTOR", "octocat").output().unwrap()).ended(0);

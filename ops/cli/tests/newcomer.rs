@@ -271,3 +271,34 @@ fn why_the_farm_could_not_run_a_step_is_said_once() {
         assert_eq!(said.out.matches("wants a container").count(), 1, "{said}");
     }
 }
+
+#[test]
+fn a_job_whose_time_is_over_shows_what_it_said_last_and_a_retry_what_it_keeps() {
+    let place = Place::empty();
+    let hangs = "printf 'waits for db'; test $GITHUB_RUN_ATTEMPT = 2 || sleep 600";
+    let text = format!(
+        "on: push
+jobs:
+  first: {{runs-on: host, steps: [run: printf one, run: printf two]}}
+  hangs: {{runs-on: host, needs: first, timeout-minutes: 0.05, steps: [{{name: Ask, run: \"{hangs}\"}}]}}"
+    );
+    place.write("p.yml", text);
+    place
+        .run(&["run", "p.yml"])
+        .ended(1)
+        .said("\n    waits for db\n")
+        .said("whole log: stead logs");
+    place.run(&["logs", "1", "first"]).ended(0).said("\none\n--- step 2 ").said("\ntwo\n");
+    let again = place.run(&["retry"]).said("2 steps (before the retry)\n");
+    assert!(!again.out.contains("first  step") && again.out.contains("hangs  step"), "{again}");
+}
+
+#[test]
+fn the_payload_of_a_pull_request_is_not_played_as_a_push() {
+    let place = Place::empty();
+    place.write("p.yml", "on: [push, pull_request]\njobs: {a: {runs-on: host, steps: [run: ':']}}");
+    place.write("pr.json", r#"{"number": 1, "pull_request": {}}"#);
+    let run = ["run", "p.yml", "--event-payload", "pr.json", "--event", "pull_request"];
+    place.run(&run[..4]).ended(2).said("as by --event pull_request");
+    place.run(&run).ended(0);
+}

@@ -117,6 +117,8 @@ fn list_into(
     let submodules = nested.len();
     for path in status.untracked {
         match path.strip_suffix('/') {
+            // Another branch of this very repository.
+            Some(path) if is_worktree_of(&dir.join(os(path)), top) => (),
             // A repository within this one that it does not know as a submodule.
             Some(path) => nested.push(path.to_owned()),
             None => {
@@ -149,6 +151,11 @@ fn list_into(
     }
     state.index = index;
     Ok(state)
+}
+
+fn is_worktree_of(folder: &Path, top: &Path) -> bool {
+    let common = |top| GitDirs::of(top).common.canonicalize().ok();
+    common(folder).is_some_and(|it| Some(it) == common(top))
 }
 
 /// An entry of git's index, as `git ls-files --stage -t -z` tells it.

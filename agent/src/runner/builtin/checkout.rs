@@ -115,8 +115,8 @@ async fn put(
     let options = Materialize { owner: state.workspace.user(), ..Materialize::WRITABLE };
     let (workspace, owner) = (state.workspace.clone(), state.workspace.user());
     let (inside, clean, depth) = (checkout.inside.clone(), checkout.clean, checkout.depth);
-    let member = |name| state.github_member(name).unwrap_or_default();
-    let (commit, git_ref, url) = (member("sha"), member("ref"), checkout.url.clone());
+    let commit = state.github_member("sha").unwrap_or_default();
+    let (git_ref, url) = (checkout.named.clone(), checkout.url.clone());
     let mut settings =
         if repository.is_some() { credentials(state, checkout)? } else { String::new() };
     if let Some((owner, _)) = url.rsplit_once('/').filter(|_| checkout.is_nowhere) {

@@ -55,7 +55,12 @@ impl Site<'_> {
             return None;
         }
         let told = |leg| {
-            let pair = |key: &String| Some(format!("{key}={}", value_of(leg, key)?.to_text()));
+            let pair = |key: &String| match value_of(leg, key)? {
+                object @ Value::Object(_) => {
+                    Some(format!("{key}.NAME=VALUE` of `{}", object.to_json()))
+                }
+                value => Some(format!("{key}={}", value.to_text())),
+            };
             format!("`{}`", Vec::from_iter(alone.matrix.keys().filter_map(pair)).join(" "))
         };
         let there = Vec::from_iter(BTreeSet::from_iter(legs.flatten().map(told))).join(", ");

@@ -320,13 +320,16 @@ impl Follower<'_> {
             Change::Step { job, step } => {
                 let line = step_line(&self.name(job), &step);
                 match self.readers.contains_key(&job) {
-                    _ if self.screen.is_live() => (),
+                    _ if self.screen.is_live() || self.view.is_kept(job) => (),
                     true => self.ends.hold(job, step.index, line),
                     false => self.screen.line(line),
                 }
             }
             Change::StepWaits { .. } if self.screen.is_live() => (),
-            Change::StepWaits { job, step } => self.screen.line(step_line(&self.name(job), &step)),
+            Change::StepWaits { job, step } => {
+                self.tell_due();
+                self.screen.line(step_line(&self.name(job), &step));
+            }
             Change::Moved { job } => {
                 if let Some(job) = self.view.job(job) {
                     self.screen.job_runs(job);
@@ -381,7 +384,7 @@ impl Follower<'_> {
         let ends = self.ends.of(id);
         self.tell(ends);
         let result = self.result(&job).await.unwrap_or_default();
-        if !self.screen.is_live() {
+        if !self.screen.is_live() && !self.view.is_kept(id) {
             let told = |step: &&StepResult| self.view.is_told(id, step.index);
             for step in result.steps.iter().filter(|step| !told(step)) {
                 self.screen.line(step_line(&name, &as_progress(step)));
@@ -401,7 +404,8 @@ impl Follower<'_> {
         if is_known || is_told_below || is_of_a_step(&job.message) {
             job.message.clear();
         }
-        self.screen.verdicts(&(job_line(&job) + "\n"));
+        let kept = if self.view.is_kept(id) { " (before the retry)" } else { "" };
+        self.screen.verdicts(&format!("{}{kept}\n", job_line(&job)));
         if let Some(line) = cached_line(&result).filter(|_| self.screen.is_live()) {
             self.screen.prose(&format!("  {line}"));
         }
@@ -426,7 +430,10 @@ impl Follower<'_> {
             self.screen.prose(hint);
             self.screen.line(format!("  whole log: {command}"));
         }
-        for step in failed_steps(&result) {
+        // What it said last tells why it hung.
+        let hung = result.steps.iter().find(|step| step.conclusion == "cancelled");
+        let hung = hung.filter(|_| job.failure_class() == v1::FailureClass::Timeout);
+        for step in failed_steps(&result).chain(hung) {
             let (text, cut) = if self.options.verbose {
                 (String::new(), false)
             } else {

@@ -95,6 +95,12 @@ impl View {
         self.jobs.get(&id).is_some_and(|known| known.told.contains(&step))
     }
 
+    /// Whether the job had ended before the run was retried, and is not repeated.
+    pub fn is_kept(&self, id: u64) -> bool {
+        let is_done = |job: &&v1::Job| job.status() == v1::job::Status::Done;
+        self.job(id).filter(is_done).is_some_and(|job| job.finished_ms < self.run.retried_ms)
+    }
+
     /// Whether the step was seen to wait for another job.
     pub fn has_waited(&self, id: u64, step: u32) -> bool {
         self.jobs.get(&id).is_some_and(|known| known.waited.contains(&step))

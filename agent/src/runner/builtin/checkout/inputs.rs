@@ -20,6 +20,8 @@ pub(super) struct Checkout {
     pub(super) elsewhere: Option<String>,
     /// The commit that this ref had when the run began.
     pub(super) at: Option<String>,
+    /// The ref under which the run's source is checked out; empty for none.
+    pub(super) named: String,
     /// Relative to the workspace.
     pub(super) inside: PathBuf,
     pub(super) clean: bool,
@@ -83,6 +85,13 @@ impl Checkout {
             Some(_) => state.github_member("ref"),
             None => (at_forge || !is_the_runs).then(|| git_ref.to_owned()),
         };
+        let is =
+            |name| !git_ref.is_empty() && state.github_member(name).is_some_and(|it| it == git_ref);
+        let named = match (is("sha"), is("head_ref")) {
+            (true, _) => String::new(),
+            (false, true) => format!("refs/heads/{git_ref}"),
+            (false, false) => state.github_member("ref").unwrap_or_default(),
+        };
         let server = input(with, "github-server-url").map(str::to_owned);
         // The run's own repository is where its source came from.
         let known = state
@@ -109,6 +118,7 @@ impl Checkout {
         Ok(Self {
             elsewhere,
             at,
+            named,
             inside: destination(&state.workspace.seen().workspace, path)?,
             clean: flag(with, "clean", true),
             depth: depth(with),
