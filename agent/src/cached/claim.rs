@@ -16,7 +16,7 @@ use crate::agents::Agents;
 /// How long a step asks for a claim of a coordinator that is away. Its lease ends before.
 const CLAIM_WAIT: Duration = Duration::from_millis(FROZEN_MS_MAX);
 
-/// A decision that takes longer is waited for because another job executes the step.
+/// A decision that takes longer is told of: as a rule another job executes the step.
 const DECIDED_WITHIN: Duration = Duration::from_millis(500);
 
 /// How claims are made: on whose behalf, and with whom.

@@ -142,17 +142,20 @@ pub(super) async fn warn_of_servers(spec: &JobSpec, supervisor: Option<u32>) -> 
         return None;
     }
     let named = named(spec);
+    // Then each leg has its own.
+    let matrix = spec.contexts["matrix"].to_string();
     let look = move || {
         let own = BTreeSet::from_iter(left.into_iter().flat_map(sockets_of));
         let of_tcp = listening_of(std::process::id().into())?;
         let ports = listeners().into_iter().filter(|it| own.contains(&it.inode));
         let ports = ports.filter_map(|it| it.port).filter(|port| of_tcp.contains(port));
-        ports.filter(|port| *port < CHOSEN_BELOW && !named.contains(port)).min()
+        let is_seen = |port: &u16| named.contains(port) || matrix.contains(&port.to_string());
+        ports.filter(|port| *port < CHOSEN_BELOW && !is_seen(port)).min()
     };
     let port = blocking(look).await.ok()??;
     let message = format!(
-        "its server had port {port} while other jobs ran on this machine: one that wanted that port may have passed against it. \
-         Jobs take turns that name it in a step, as by `run: echo localhost:{port}`"
+        "its server had port {port} while other jobs ran on this machine. If one of them wants that port too, it may pass against \
+         this server: jobs take turns that name it in a step, as by `run: echo localhost:{port}`"
     );
     Some(Annotation { level: "warning".to_owned(), message, ..Annotation::default() })
 }

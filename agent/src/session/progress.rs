@@ -15,6 +15,10 @@ impl Agent {
     /// Tells how a step does, from the first of which on the attempt counts.
     pub(super) fn tell_step(&self, held: &Held, step: v1::StepProgress) {
         held.mark_started();
+        self.tell(held, step);
+    }
+
+    fn tell(&self, held: &Held, step: v1::StepProgress) {
         held.note_step(&step);
         // From memory to memory: a full queue loses it.
         let _ = self.progress.try_send((held.lease, step));
@@ -31,16 +35,19 @@ impl Agent {
         }
     }
 
-    /// Tells of a stage before the job's first step.
+    /// Tells of a stage before the job's first step. One that only waits has begun nothing.
     pub(super) fn begin_stage(
         &self,
         held: &Held,
         name: String,
         status: Status,
     ) -> v1::StepProgress {
+        if status != Status::Waiting {
+            held.mark_started();
+        }
         let (index, status, started_ms) = (STAGES_FROM, status.into(), now_ms());
         let running = v1::StepProgress { index, name, status, started_ms, ..<_>::default() };
-        self.tell_step(held, running.clone());
+        self.tell(held, running.clone());
         running
     }
 
@@ -63,7 +70,7 @@ impl Agent {
         };
         let conclusion = v1::Conclusion::from(end.conclusion).into();
         let (status, finished_ms) = (Status::Done.into(), stage.finished_ms);
-        self.tell_step(held, v1::StepProgress { status, conclusion, finished_ms, ..running });
+        self.tell(held, v1::StepProgress { status, conclusion, finished_ms, ..running });
         stage
     }
 }

@@ -52,6 +52,12 @@ impl State {
         Ok(())
     }
 
+    /// Whether it is in line for a claim that another one holds.
+    pub fn waits_for_claim(&self, lease: Lease) -> bool {
+        let mut parts = self.index.claims_by_lease.get(&lease).into_iter().flatten();
+        parts.any(|(_, part)| matches!(part, Part::Waits(_)))
+    }
+
     pub(crate) fn resolve_claim(
         &mut self,
         turn: &mut Turn,

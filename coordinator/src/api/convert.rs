@@ -4,6 +4,7 @@ use std::fmt::Display;
 use std::str::FromStr;
 
 use steading_core::{Job, JobStatus, Lease, Run, State};
+use steading_model::limits::STAGES_FROM;
 use steading_model::{RunId, StepCounts};
 use steading_proto::forge::Url;
 use steading_proto::v1;
@@ -104,8 +105,18 @@ pub(super) fn job(state: &State, job: &Job, progress: &Progress) -> v1::Job {
         labels: if job.is_queued() { job.definition.labels.clone() } else { Vec::new() },
         waiting: String::new(),
         requeued: requeued(state, job),
-        steps: job.lease().map_or_else(Vec::new, |lease| progress.of(job.run, lease)),
+        steps: job
+            .lease()
+            .map_or_else(Vec::new, |lease| steps(state, lease, progress.of(job.run, lease))),
     }
+}
+
+/// An agent cannot tell a claim that another job holds from a farm that is slow.
+fn steps(state: &State, lease: Lease, mut all: Vec<v1::StepProgress>) -> Vec<v1::StepProgress> {
+    use v1::step_progress::Status::{Running, Waiting};
+    let waiting = all.iter_mut().filter(|it| it.status() == Waiting && it.index < STAGES_FROM);
+    waiting.filter(|_| !state.waits_for_claim(lease)).for_each(|it| it.set_status(Running));
+    all
 }
 
 /// Why attempts leave no row.

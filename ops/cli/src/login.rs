@@ -7,7 +7,7 @@ use steading_proto::tls::{self, EnrollError, JoinToken};
 
 use crate::args;
 use crate::cluster::addresses;
-use crate::context::{self, Context};
+use crate::context::{self, CONTEXT, Context};
 use crate::coordinators::Coordinators;
 use crate::exit::{Ended, Failure};
 use crate::guest::variable;
@@ -31,7 +31,14 @@ pub async fn run(args: args::Login) -> Result<Ended, Failure> {
             "a certificate is for https://HOST:PORT\n  hint: on this machine none is needed",
         ));
     }
-    let path = match args.context {
+    let in_force = variable(CONTEXT).map(std::path::absolute).transpose()?;
+    if let Some(there) = in_force.as_ref().filter(|it| args.context.is_none() && it.is_file()) {
+        return Err(Failure::usage(format!(
+            "{CONTEXT} names a login that is there\n  hint: say --context {} to replace it, or name another file",
+            quoted(&there.to_string_lossy())
+        )));
+    }
+    let path = match args.context.or_else(|| in_force.clone()) {
         Some(path) => std::path::absolute(path)?,
         None => context::default_path().ok_or_else(|| {
             Failure::usage(
@@ -46,11 +53,7 @@ pub async fn run(args: args::Login) -> Result<Ended, Failure> {
             "`{file}` is a folder\n  hint: say --context {file}/context.json"
         )));
     }
-    // `farm.admin` and `farm.ci` are two.
-    let identity = match path.extension().is_some_and(|it| it == "json") {
-        true => path.with_extension("identity"),
-        false => [path.as_os_str(), ".identity".as_ref()].join(std::ffi::OsStr::new("")).into(),
-    };
+    let identity = identity_of(&path);
     let before =
         tls::Identity::load(&identity).ok().map(|it| it.current().certified.id.to_string());
     let joined = tls::log_in(&endpoints, &token, &name, &identity).await;
@@ -81,16 +84,29 @@ pub async fn run(args: args::Login) -> Result<Ended, Failure> {
     if let Some(before) = before {
         let before = before.rsplit('/').next().unwrap_or_default();
         out::tell(format!(
-            "note: this replaces the login of `{before}`, and keeps its key. If that has leaked, remove `{}` and log in once more\n",
+            "note: this replaces the login of `{before}`, and keeps its key. If that has leaked, make another token for the name, and log in with it after removing `{}`\n",
             identity.display()
         ));
     }
-    let in_force = variable("STEADING_CONTEXT").and_then(|it| std::path::absolute(it).ok());
     if in_force.or_else(context::default_path).as_ref() != Some(&path) {
         eprintln!("now say\n  export STEADING_CONTEXT={}", quoted(&file.to_string()));
     }
     eprintln!("`stead status` says how the farm is, `stead submit --wait` runs a pipeline there");
     Ok(Ended::Success)
+}
+
+/// The folder that the context has, or is to have. Those of `farm.admin` and `farm.ci` are two.
+fn identity_of(context: &Path) -> PathBuf {
+    let known = Context::load(context).ok().and_then(|it| it.identity);
+    let mut new = context.as_os_str().to_owned();
+    new.push(".identity");
+    match known.filter(|it| it.parent() == context.parent()) {
+        Some(known) => known,
+        None if context.extension().is_some_and(|it| it == "json") => {
+            context.with_extension("identity")
+        }
+        None => new.into(),
+    }
 }
 
 /// A context names its folder beside itself, so that both can be moved.

@@ -129,8 +129,11 @@ fn an_agent_that_is_drained_gives_back_the_job_that_waits_for_a_port() {
     let gate = dir.path().join("open");
     let step =
         format!("echo localhost:{port}; until [ -e {} ]; do sleep 0.02; done", gate.display());
+    // A deploy that has begun would not be repeated.
+    run(&["project", "add", "default"]).ended(0);
+    ["a", "b"].iter().for_each(|it| drop(run(&["environment", "add", it]).ended(0)));
     let job = format!(
-        "{{runs-on: host, strategy: {{matrix: {{leg: [a, b]}}}}, steps: [{{run: '{step}'}}]}}"
+        "{{runs-on: host, environment: '${{{{ matrix.leg }}}}', strategy: {{matrix: {{leg: [a, b]}}}}, steps: [{{run: '{step}'}}]}}"
     );
     place.write("p.yml", format!("on: push\njobs:\n  it: {job}"));
     let mut submit = place.stead(&["submit", "p.yml", "--wait", "--coordinator", &farm.endpoint]);

@@ -18,8 +18,8 @@ pub struct Login {
     #[arg(long, value_name = "NAME")]
     pub name: Option<String>,
     /// The file that is written, with the certificate in a folder beside it
-    /// [default: ~/.config/steading/context.json]
-    #[arg(long, value_name = "FILE", env = "STEADING_CONTEXT")]
+    /// [default: what STEADING_CONTEXT names, if that is not there yet; without it ~/.config/steading/context.json]
+    #[arg(long, value_name = "FILE")]
     pub context: Option<PathBuf>,
 }
 

@@ -16,6 +16,9 @@ pub const STEPS_NAMED_MAX: usize = 3;
 /// Most files of a hint that are named.
 const NAMED_MAX: usize = 20;
 
+/// Columns from which on a live line has room for why it waits.
+const WIDE: usize = 110;
+
 /// Of `  12m34s`.
 const CLOCK_CHARS: usize = 8;
 
@@ -124,7 +127,8 @@ pub fn coloured(lines: &str) -> String {
 /// The line of a job that runs: name, step, how long. In at most so many `columns`, for which names give way.
 pub fn live_line(job: &v1::Job, elapsed_ms: u64, cancelling: bool, columns: usize) -> String {
     let running = under_way(job);
-    let mut end = running.and_then(waits).map_or_else(String::new, |why| format!(" ({why})"));
+    let why = running.and_then(waits).map(|why| if columns < WIDE { "waits" } else { why });
+    let mut end = why.map_or_else(String::new, |why| format!(" ({why})"));
     if job.attempt > 1 {
         let _ = write!(end, "  attempt {}", job.attempt);
     }
