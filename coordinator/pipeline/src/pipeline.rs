@@ -74,11 +74,6 @@ impl Pipeline {
         all
     }
 
-    /// Whether the pipeline says `on: EVENT`.
-    pub fn listens_to(&self, event: &str) -> bool {
-        self.on.iter().any(|trigger| trigger.event == event)
-    }
-
     /// The inputs that `event` takes, `workflow_dispatch` or `workflow_call`.
     pub fn inputs(&self, event: &str) -> &[Input] {
         self.on.iter().find(|trigger| trigger.event == event).map_or(&[], |t| &t.inputs)

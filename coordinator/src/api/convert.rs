@@ -12,6 +12,7 @@ use tonic::Status;
 
 use crate::events::event_of;
 use crate::intake::documents::Facts;
+use crate::intake::submission::RUN_STAND_IN;
 use crate::progress::Progress;
 
 /// The lease of a message.
@@ -60,7 +61,10 @@ pub(super) fn run(state: &State, run: &Run, facts: &Facts) -> v1::Run {
         principal: request.principal.to_string(),
         trust: run.definition.tenancy.as_ref().map_or(0, |it| v1::Trust::from(it.trust).into()),
         project_number: run.definition.space().number(),
-        title: facts.title.clone(),
+        title: match facts.run_name.as_str() {
+            "" => facts.title.clone(),
+            name => name.replace(RUN_STAND_IN, &run.id.counter().to_string()),
+        },
         actor: facts.actor.clone(),
         event: event_of(&run.definition).map_or(0, |it| it.0),
         retries: run.retries,

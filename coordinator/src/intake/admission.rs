@@ -111,8 +111,9 @@ fn prepare(
         submission.secrets = digest.to_string();
         sealed = Some(bytes);
     }
-    let parsed =
+    let mut parsed =
         documents.parse(submission).map_err(|error| Status::invalid_argument(error.to_string()))?;
+    parsed.submission.run_name = planner::run_name(&parsed);
     parsed.know_secrets(secrets);
     let repository = git.map(|git| sources.hold(documents.front(), &git)).transpose()?;
     let held = [sources.hold(documents.front(), &source)?, repository.flatten()];

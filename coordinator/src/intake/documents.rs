@@ -150,8 +150,8 @@ pub(crate) struct Facts {
     pub(crate) git_ref: String,
     pub(crate) sha: String,
     pub(crate) event_name: String,
-    /// The one that started it, if any did.
     pub(crate) schedule: String,
+    pub(crate) run_name: String,
     /// Of its pull request, or the first line of its commit's message.
     pub(crate) title: String,
     pub(crate) actor: String,
@@ -451,6 +451,7 @@ fn facts_of(submission: &Submission) -> Facts {
         actor: head(&submission.actor, NAME_BYTES_MAX).to_owned(),
         schedule: head(submission.event["schedule"].as_str().unwrap_or_default(), NAME_BYTES_MAX)
             .to_owned(),
+        run_name: submission.run_name.clone(),
         git_ref: submission.git_ref.clone(),
         sha: submission.sha.clone(),
         event_name: submission.event_name.clone(),

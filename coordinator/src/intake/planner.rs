@@ -16,7 +16,7 @@ use steading_base::blocking;
 use steading_core::{
     Concurrency, Job, LEVEL_SIXTH, NewJob, Outcome, Proposal, Rejection, Run, State,
 };
-use steading_model::limits::JOBS_PER_PROPOSAL_MAX;
+use steading_model::limits::{JOBS_PER_PROPOSAL_MAX, NAME_BYTES_MAX, head};
 use steading_model::{Conclusion, FailureClass, JobId, RunId};
 use steading_pipeline::job::EndedJob;
 use steading_pipeline::{RunName, Site, Verdict};
@@ -27,6 +27,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::blocking::giving_way;
 use crate::intake::documents::{DocumentError, Documents, Parsed, ProjectDocuments};
+use crate::intake::submission::RUN_STAND_IN;
 use crate::replica::{ProposeError, Replica};
 use rows::{concurrency, fitting, new_job, no_spec, outcome, spec_bytes};
 
@@ -347,6 +348,14 @@ pub(crate) fn run_concurrency(
         ..submission(parsed, Site::Nowhere)
     };
     Ok(steading_pipeline::run_group(&submission)?.map(concurrency))
+}
+
+/// What `run-name` comes to, in one line, with [`RUN_STAND_IN`]; empty where there is none.
+pub(crate) fn run_name(parsed: &Parsed) -> String {
+    let run = Some(RunName { id: RUN_STAND_IN, attempt: 1 });
+    let submission = steading_pipeline::Submission { run, ..submission(parsed, Site::Nowhere) };
+    let name = steading_pipeline::run_name(&submission).unwrap_or_default();
+    head(&Vec::from_iter(name.split_whitespace()).join(" "), NAME_BYTES_MAX).to_owned()
 }
 
 /// The submission before it is a run.

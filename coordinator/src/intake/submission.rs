@@ -70,6 +70,9 @@ pub(crate) struct Submission {
     /// The mail address of who wrote its commit.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(crate) author: String,
+    /// What the pipeline's `run-name` came to.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub(crate) run_name: String,
     /// The variables of its project's environments.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) environment_vars: BTreeMap<String, BTreeMap<String, String>>,
@@ -79,6 +82,9 @@ pub(crate) struct Submission {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) order: Option<super::deploys::Ordered>,
 }
+
+/// Stands for the run's number in its name, which is made before there is one.
+pub(crate) const RUN_STAND_IN: &str = "\u{fffc}";
 
 /// `github.server_url` and `github.api_url`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]

@@ -123,6 +123,7 @@ fn as_table(runs: &[v1::Run]) -> String {
         "CREATED (UTC)",
         "TOOK",
         "LINK",
+        "TITLE",
     ])];
     let has_projects = runs.iter().any(|run| run.project != "default");
     for run in runs {
@@ -140,11 +141,12 @@ fn as_table(runs: &[v1::Run]) -> String {
             &date(run.created_ms),
             &took_ms.map_or("-".to_owned(), duration),
             link(run).unwrap_or_default(),
+            &run.title,
         ]));
     }
     table_sparing(
         &rows,
-        &["EVENT", "CREATED (UTC)", "TOOK", "REF", "BY", "PROJECT", "TRUST", "LINK"],
+        &["TITLE", "EVENT", "CREATED (UTC)", "TOOK", "REF", "BY", "PROJECT", "TRUST", "LINK"],
     )
 }
 
@@ -163,6 +165,7 @@ fn as_json(run: &v1::Run, arguments: &str, may_go_on: bool) -> String {
         "submitted_by": run.principal,
         "trust": trust(run),
         "name": run.name,
+        "title": run.title,
         "file": run.file,
         "link": link(run),
         "event": run.event_name,

@@ -302,3 +302,14 @@ fn the_payload_of_a_pull_request_is_not_played_as_a_push() {
     place.run(&run[..4]).ended(2).said("as by --event pull_request");
     place.run(&run).ended(0);
 }
+
+#[test]
+fn a_run_is_listed_by_its_run_name() {
+    let place = Place::empty();
+    let on = "on: {workflow_dispatch: {inputs: {to: {default: here}}}}";
+    let name = "run-name: |\n  Ship ${{ github.run_number }}\n  to ${{ inputs.to }}";
+    place
+        .write("p.yml", format!("{on}\n{name}\njobs: {{a: {{runs-on: host, steps: [run: ':']}}}}"));
+    place.run(&["run", "p.yml", "--input", "to=north"]).ended(0);
+    place.run(&["runs"]).ended(0).said("  Ship 1 to north\n");
+}

@@ -410,7 +410,7 @@ fn triggers_and_inputs_are_kept() {
 jobs: {a: {runs-on: x, steps: []}}
 ";
     let pipeline = good(text);
-    assert!(pipeline.listens_to("push") && !pipeline.listens_to("pull_request"));
+    assert_eq!(Vec::from_iter(pipeline.on.iter().map(|it| &it.event))[0], "push");
     assert_eq!(pipeline.on[0].filters[1].patterns, ["src/**"]);
     let inputs = pipeline.inputs("workflow_dispatch");
     assert_eq!(inputs[0].kind, InputKind::Choice);

@@ -313,6 +313,13 @@ pub fn run_group(submission: &Submission<'_>) -> Result<Option<Group>, String> {
     planner.group(wants, &planner.contexts(&Value::Null))
 }
 
+/// What `run-name` comes to. A run is not refused for that.
+pub fn run_name(submission: &Submission<'_>) -> Option<String> {
+    let text = submission.pipeline.run_name.as_ref()?;
+    let planner = Planner::new(submission, Rc::new(Ledger::new(submission)));
+    Some(planner.value("run-name", text, &planner.contexts(&Value::Null)).ok()?.to_text())
+}
+
 /// The legs of a job whose needs have ended; at least one.
 fn plan_job<'a>(planner: &Planner<'a>, results: &Results<'_>, job: &'a Job) -> Vec<PlannedJob> {
     let needs = results.needs_context(&job.needs);
