@@ -45,6 +45,14 @@ impl v1::bridges_server::Bridges for BridgesService {
         let project = permit.project()?;
         let mut bridge = bridge_of(wire, project, permit.principal()?)?;
         let key = key.trim();
+        if state
+            .bridge(&name)
+            .is_some_and(|it| it.definition.group != bridge.group && !it.sessions.is_empty())
+        {
+            return Err(invalid(
+                "its scale sets are in another group, and their jobs would stay there: remove it first",
+            ));
+        }
         bridge.sealed = match state.bridge(&name).map(|known| &known.definition) {
             Some(known) if key.is_empty() && known.url == bridge.url => known.sealed.clone(),
             _ if key.is_empty() => return Err(invalid("a new bridge needs a key: `--key FILE`")),
@@ -107,7 +115,9 @@ impl v1::bridges_server::Bridges for BridgesService {
             let made = if hire.begun {
                 None
             } else {
-                link.register(run, &hire.label).await.map_err(of_forge)?
+                link.for_agent("register", link.register(run, &hire.label))
+                    .await
+                    .map_err(of_forge)?
             };
             return made.map(Response::new).ok_or_else(used);
         }
@@ -158,15 +168,16 @@ impl v1::bridges_server::Bridges for BridgesService {
                     status.message()
                 )),
             };
-            let (job, title) = match link.whose(&said).await.map_err(unknown)? {
-                Whose::Unknown => (None, None),
-                Whose::Known(job, title) => (Some(job), Some(title)),
-                Whose::Elsewhere => {
-                    return Err(Status::permission_denied(
-                        "this job is of no repository of its bridge",
-                    ));
-                }
-            };
+            let (job, title) =
+                match link.for_agent("whose", link.whose(&said)).await.map_err(unknown)? {
+                    Whose::Unknown => (None, None),
+                    Whose::Known(job, title) => (Some(job), Some(title)),
+                    Whose::Elsewhere => {
+                        return Err(Status::permission_denied(
+                            "this job is of no repository of its bridge",
+                        ));
+                    }
+                };
             if let Some(why) = job.as_ref().and_then(|job| link.refusal(job.trust)) {
                 return Err(Status::permission_denied(why));
             }
@@ -187,7 +198,9 @@ impl v1::bridges_server::Bridges for BridgesService {
 
     async fn dismiss(&self, request: Request<v1::DismissRequest>) -> Answer<v1::DismissResponse> {
         let Held { run, hire, link, .. } = self.held(&request, request.get_ref().lease).await?;
-        let busy = hire.begun || link.remove(run).await.map_err(of_forge)? == Removal::Busy;
+        let busy = hire.begun
+            || link.for_agent("dismiss", link.remove(run)).await.map_err(of_forge)?
+                == Removal::Busy;
         Ok(Response::new(v1::DismissResponse { busy }))
     }
 }

@@ -87,7 +87,10 @@ fn wanted(link: &Link, label: &str, waiting: u32, spare: Counts) -> u32 {
     if rests_until.is_some_and(|until| Instant::now() < until) {
         return 0;
     }
+    let has_listened = state.bridge(&link.name).is_some_and(|it| it.sessions.contains_key(label));
     let may = match link.api {
+        // The scale set may be another controller's, and so its jobs.
+        Api::GitHub(_) if !has_listened => 0,
         // It has given them to us, by the capacity that it was told.
         Api::GitHub(_) => link.left(&state, 0),
         Api::Gitea(_) => link.room(&state, label),
@@ -210,9 +213,12 @@ impl Link {
             if failure.is_none() {
                 it.pause = Pause::default();
             }
+            let agent = job.and_then(|it| state.agent(it.agent?));
+            let at =
+                agent.map(|it| format!(", last at `{}`", it.definition.name)).unwrap_or_default();
             let problem = failure.map(|it| {
                 format!(
-                    "runners for `{label}` do not come up: {} (`stead logs {}`)",
+                    "runners for `{label}` do not come up{at}: {} (`stead logs {}`)",
                     it.message,
                     run.counter()
                 )

@@ -25,6 +25,9 @@ const PAUSE_FIRST: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 const REST_MAX: Duration = Duration::from_secs(600);
 
+/// The same for calls that agents cause, where it does not say.
+const PAUSE_FOR_AGENTS: Duration = Duration::from_secs(1);
+
 /// Of the farm's id, so many characters are in the names of runners: farms may share an organisation.
 const FARM_CHARS: usize = 6;
 
@@ -39,6 +42,8 @@ pub(crate) struct Link {
     /// Runs of which GitHub said that they have a job, which their agents may not know yet.
     pub(super) started: Mutex<BTreeSet<RunId>>,
     pub(super) labels: Mutex<BTreeMap<String, OfLabel>>,
+    /// Of calls that agents cause: until when the last answer stands.
+    rests: Mutex<BTreeMap<&'static str, (Instant, ForgeError)>>,
 }
 
 #[derive(Debug)]
@@ -90,8 +95,8 @@ impl Link {
             Forge::GitHub => Api::GitHub(Box::new(GitHub::new(&definition, key)?)),
             Forge::Forgejo | Forge::Gitea => Api::Gitea(Box::new(Gitea::new(&definition, key))),
         };
-        let (problems, started, labels) = Default::default();
-        Ok(Self { farm, name: name.to_owned(), definition, api, problems, started, labels })
+        let (problems, started, labels, rests) = Default::default();
+        Ok(Self { farm, name: name.to_owned(), definition, api, problems, started, labels, rests })
     }
 
     /// Whether the forge takes the key for what a bridge does.
@@ -199,6 +204,24 @@ impl Link {
         }
     }
 
+    /// Makes a call for an agent, which would ask again at once: not while the forge is to be left alone.
+    pub(crate) async fn for_agent<T>(
+        &self,
+        about: &'static str,
+        call: impl Future<Output = Result<T, ForgeError>>,
+    ) -> Result<T, ForgeError> {
+        if let Some((_, error)) = self.rests.lock().get(about).filter(|it| Instant::now() < it.0) {
+            return Err(error.clone());
+        }
+        let answer = call.await;
+        self.tell(about, answer.as_ref().err().map(ToString::to_string));
+        if let Some(error) = answer.as_ref().err().filter(|it| it.is_passing()) {
+            let until = Instant::now() + asked_rest(error).max(PAUSE_FOR_AGENTS);
+            self.rests.lock().insert(about, (until, error.clone()));
+        }
+        answer
+    }
+
     /// Tells how something went, and after a failure waits until the forge may be asked again.
     pub(super) async fn went(
         &self,
@@ -209,11 +232,15 @@ impl Link {
     ) {
         self.tell(about, result.as_ref().err().map(|error| format!("{error:#}")));
         let Err(error) = result else { return *pause = Pause::default() };
-        let asked = match error.downcast_ref() {
-            Some(ForgeError::Refused { rest: Some(rest), .. }) => REST_MAX.min(*rest),
-            Some(_) | None => Duration::ZERO,
-        };
+        let asked = error.downcast_ref().map_or(Duration::ZERO, asked_rest);
         let pause = pause.next(PAUSE_FIRST, PAUSE_MAX).max(asked);
         stop.run_until_cancelled(tokio::time::sleep(pause)).await;
+    }
+}
+
+fn asked_rest(error: &ForgeError) -> Duration {
+    match error {
+        ForgeError::Refused { rest: Some(rest), .. } => REST_MAX.min(*rest),
+        _ => Duration::ZERO,
     }
 }

@@ -63,7 +63,7 @@ pub(crate) struct Bridges {
 }
 
 /// What a keeper was started for: it is another one's turn when any of it changes.
-type Shape = (Arc<NewBridge>, bool, bool);
+type Shape = (Arc<NewBridge>, bool, Option<steading_model::Digest>);
 
 impl Bridges {
     pub(crate) fn new(farm: Farm) -> Self {
@@ -202,7 +202,7 @@ impl Bridges {
 }
 
 fn shape(bridge: &Bridge) -> Shape {
-    (Arc::clone(&bridge.definition), bridge.removed, bridge.runner.is_some())
+    (Arc::clone(&bridge.definition), bridge.removed, bridge.runner.as_ref().map(|it| it.root))
 }
 
 /// Of GitHub's alone: others take old ones.

@@ -32,6 +32,9 @@ const AGAIN_MAX: Duration = Duration::from_secs(120);
 const PATIENCE: Duration = Duration::from_secs(24 * 3_600);
 const PATIENCE_REMOVED: Duration = Duration::from_secs(10);
 
+/// How long a label is tried to be given up at a forge that is away. One that stays shuts out the next bridge.
+const PATIENCE_AWAY: Duration = Duration::from_secs(600);
+
 /// Never ends.
 pub(super) async fn keep(link: &Link) {
     let mut settler = Settler { link, tries: BTreeMap::new(), refused: BTreeMap::new() };
@@ -251,13 +254,19 @@ impl Settler<'_> {
             },
         };
         let since = *self.refused.entry(label.to_owned()).or_insert_with(Instant::now);
+        let is_away = closed.as_ref().is_err_and(ForgeError::is_passing);
         match closed {
-            Err(error) if since.elapsed() < PATIENCE_REMOVED => return Err(error.into()),
+            Err(error)
+                if since.elapsed() < if is_away { PATIENCE_AWAY } else { PATIENCE_REMOVED } =>
+            {
+                return Err(error.into());
+            }
             Err(error) => {
                 tracing::warn!(label, %error, "a label stays at the forge: remove it there")
             }
             Ok(()) => (),
         }
+        self.refused.remove(label);
         link.note_session(label, None::<&Runner>).await
     }
 }

@@ -284,6 +284,46 @@ fn a_session_that_no_leader_noted_is_waited_out() {
 }
 
 #[test]
+fn an_agent_on_which_runners_do_not_come_up_stops_no_other_and_none_outstays_its_job() {
+    let (hub, farm) = (Hub::start(), Cluster::start(STEAD, 1, 1, 1));
+    let _larger = farm.start_agent("broken", 3, &[]);
+    wait_for("both agents", || {
+        objects(&farm, &["agents", "--json"]).iter().filter(|it| it["connected"] == true).count()
+            == 2
+    });
+    let listener = Hub::runner(&farm).join("bin/Runner.Listener");
+    let text = std::fs::read_to_string(&listener).unwrap();
+    // It fails wherever it is started first, which is where most is free.
+    farm.farm().shared_file("first");
+    let (first, agent) = (farm.farm().dir().join("first"), "${RUNNER_TRACKING_ID%_*}");
+    let fails = format!(
+        "[ -s {0} ] || echo {agent} >{0}; ! grep -q {agent} {0} || exit 1",
+        first.display()
+    );
+    let text = text.replace("\nroot=", &format!("\n{fails}\nroot="));
+    let own = farm.farm().dir().join("own/bin");
+    std::fs::create_dir_all(&own).unwrap();
+    std::fs::write(&listener, text.replace("  exit 0\n", "  exec sleep 600\n")).unwrap();
+    std::fs::copy(listener, own.join("Runner.Listener")).unwrap();
+    hub.bridge(&farm, &["--labels", "org", "--idle", "1s", "--runner", "own"]);
+    assert_eq!(hub.result(hub.queue("org", Job::of_main(":"))), "succeeded");
+    assert_eq!(ends(&farm, 1), ["success"]);
+    assert!(farm.stead(&["explain", "1"]).contains("attempt 1 at broken"));
+}
+
+#[test]
+fn a_limit_of_calls_is_kept_and_told_of_where_agents_meet_it() {
+    let (hub, farm) = (Hub::start(), Cluster::start(STEAD, 1, 1, 1));
+    hub.bridge(&farm, &["--labels", "org"]);
+    let (emulator, rest) = (&hub.front.emulator, Duration::from_secs(2));
+    emulator.inject(Fault::too_many_requests(Endpoint::GenerateJitConfig, None).times(1));
+    let (began, job) = (Instant::now(), hub.queue("org", Job::of_main(":")));
+    assert_eq!(hub.result(job), "succeeded");
+    assert!(began.elapsed() >= rest);
+    assert!(farm.logs().contains("a bridge has a problem"));
+}
+
+#[test]
 fn a_job_that_was_offered_to_a_lost_session_is_found_by_the_next() {
     let (hub, farm) = (Hub::start(), Cluster::start(STEAD, 1, 1, 1));
     hub.bridge(&farm, &["--labels", "org"]);

@@ -180,5 +180,6 @@ async fn answer(
         answer
     };
     let response = Response::builder().status(status).header("content-type", "application/json");
+    let response = if status == 429 { response.header("retry-after", 2) } else { response };
     Ok(response.body(body.into()).unwrap())
 }

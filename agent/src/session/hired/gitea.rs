@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::super::job::Job;
-use super::{Hired, Place, Said, cancelled, ended, known, not_had, not_prepared};
+use super::{Hired, Place, Said, cancelled, known, not_had, not_prepared};
 use crate::runner::JobEnd;
 
 /// The one file that `stead bridge runner` makes of a program.
@@ -77,7 +77,7 @@ pub(super) async fn run(
         }
     };
     let task = *task.borrow();
-    let end = why.unwrap_or_else(|| ended(exit, task.is_some(), &said.last));
+    let end = why.unwrap_or_else(|| hired.ended(exit, task.is_some(), &said.last));
     if let Some(task) = task.filter(|_| end.conclusion != Conclusion::Success) {
         let why = if hired.held.is_leaving() { "its machine is taken away" } else { &end.message };
         let told = async {

@@ -27,7 +27,7 @@ use super::super::attempt::failed;
 use super::super::job::Job;
 use super::asked::{Asker, SOCKET, Told};
 use super::contained::Contained;
-use super::{Hired, Place, Said, cancelled, ended, known, not_prepared};
+use super::{Hired, Place, Said, cancelled, known, not_prepared};
 use crate::containers::listen_in;
 use crate::hooks::{
     CONTAINER_COMMAND, End, NODE, Question, REAL_NODE, SOCKET_VARIABLE, STARTED_COMMAND, Started,
@@ -109,21 +109,34 @@ pub(super) async fn run(
         contained: Mutex::new(Contained::new(containers, workspace, beside, environment)),
     };
     let (lease, tree) = (supervisor.lease(), supervisor.id().map(|id| Pid::from_raw(id as i32)));
-    let (has_job, mut result) = (AtomicBool::new(false), None);
+    let (has_job, result) = (AtomicBool::new(false), watch::Sender::new(None));
     let mut said = Said::new(hired.logs, &registration.config, |line: &str| {
         // The job's name is in both lines, and may look like the other one.
         if line.contains("Z: Running job: ") && !has_job.swap(true, Ordering::Relaxed) {
             return;
         }
         if let Some((_, it)) = line.rsplit_once(" completed with result: ") {
-            result = Some(it.to_owned());
+            result.send_replace(Some(it.to_owned()));
         }
     });
     let (interrupt, why) = (CancellationToken::new(), OnceLock::new());
     let ending = async {
         let is_at_work =
             || hooks.is_asked.load(Ordering::Relaxed) || !find(tree, WORKER).is_empty();
+        // It would keep its slot for days.
+        let lingers = async {
+            let result = known(&result).await;
+            tokio::time::sleep(Duration::from_millis(hired.spec.idle_ms.unwrap_or_default())).await;
+            match result.starts_with("Succeeded") {
+                true => JobEnd::empty(),
+                false => failed(
+                    FailureClass::User,
+                    format!("the runner did not end after its job: {result}"),
+                ),
+            }
+        };
         let _ = why.set(tokio::select! {
+            end = lingers => end,
             () = hired.unwanted() => hired.stopped(),
             (class, message) = known(&hooks.refusal) => JobEnd { lost: class.is_infrastructure(), ..failed(class, message) },
             end = hired.dismissed(job, is_at_work) => end,
@@ -166,6 +179,7 @@ pub(super) async fn run(
     let (exit, ()) = tokio::join!(runner, serve);
     let last = std::mem::take(&mut said.last);
     drop(said);
+    let result = result.send_replace(None);
     match (why.into_inner(), exit, result.as_deref()) {
         // It came too late to change anything.
         (_, Ok(exit), Some("Succeeded" | "SucceededWithIssues")) if !exit.fenced => JobEnd::empty(),
@@ -181,7 +195,7 @@ pub(super) async fn run(
         (None, Ok(exit), Some(_)) if exit.succeeded() => {
             failed(FailureClass::User, "the job failed: its log is at GitHub".to_owned())
         }
-        (None, exit, _) => ended(exit, has_job.into_inner(), &last),
+        (None, exit, _) => hired.ended(exit, has_job.into_inner(), &last),
     }
 }
 

@@ -92,7 +92,7 @@ pub(super) async fn run_runner(hired: Hired<'_>, job: &Job, place: Place<'_>) ->
     if end.class == Some(FailureClass::Config) && held.dismissed.load(Ordering::Relaxed) {
         end = without_a_job();
     }
-    if end.conclusion == Conclusion::Failure {
+    if end.conclusion == Conclusion::Failure && !end.lost {
         hired.logs.append(0, format!("##[error]{}\n", end.message).as_bytes());
     }
     let (conclusion, finished_ms) = (end.conclusion.as_str().to_owned(), now_ms());
@@ -205,6 +205,14 @@ impl Hired<'_> {
             done = work => done,
             () = self.unwanted() => Err(Box::new(self.stopped())),
         }
+    }
+
+    /// As [`ended`]. It may be this machine that lacks something: the first time another one is to try.
+    fn ended(self, exit: Result<Exit, SupervisorError>, has_job: bool, last: &str) -> JobEnd {
+        let end = ended(exit, has_job, last);
+        let lost =
+            end.lost || end.class == Some(FailureClass::Config) && self.held.lease.attempt == 1;
+        JobEnd { lost, ..end }
     }
 
     /// How it ends where it was not wanted any more.
