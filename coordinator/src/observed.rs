@@ -108,7 +108,9 @@ pub(crate) fn run_ended(state: &State, run: RunId) {
     let Some(result) = state.run(run).and_then(|run| run.conclusion) else { return };
     counter!("steading_runs_total", "result" => result.as_str()).increment(1);
     let (mut preemptions, mut retries) = (0, 0);
-    for job in state.jobs_of(run) {
+    // What a retry kept was counted before.
+    let retried = state.run(run).and_then(|run| run.retried);
+    for job in state.jobs_of(run).filter(|job| Some(job.finished) >= retried) {
         preemptions += u64::from(job.preemptions);
         retries += u64::from(job.infrastructure_retries);
         let JobStatus::Done { outcome } = &job.status else { continue };

@@ -89,7 +89,7 @@ impl Book {
         }
     }
 
-    /// Its connection for blobs broke. That of the session may be well.
+    /// Its connection for blobs broke, or it cannot serve them. That of the session may be well.
     pub(super) fn shun(&mut self, endpoint: &str, now: Instant) {
         self.shunned.retain(|_, until| *until > now);
         self.shunned.insert(endpoint.to_owned(), now + SHUNNED_FOR);

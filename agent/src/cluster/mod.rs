@@ -281,6 +281,10 @@ impl Cluster {
                 Some(status) if is_not_leader(&status) => {
                     self.update(|book| book.sent_on(&endpoint, leader_of(&status)));
                 }
+                // One that was removed, or is cut off from the others, answers so for as long as it runs.
+                Some(status) if is_for_blobs && status.code() == Code::Unavailable => {
+                    self.lock().book.shun(&endpoint, Instant::now());
+                }
                 Some(status) if status.code() != Code::Ok => (),
                 _ => self.update(|book| {
                     book.answered(&endpoint);
@@ -363,5 +367,22 @@ mod tests {
         drop(next().await.expect("blobs have a connection of their own"));
         assert!(calls.join_next().await.unwrap().unwrap().is_err());
         assert_eq!(cluster.place().endpoint, endpoints[0]);
+    }
+
+    #[tokio::test]
+    async fn blobs_are_asked_for_elsewhere_where_a_coordinator_is_there_and_cannot_serve() {
+        let dir = tempfile::tempdir().unwrap();
+        let listener = UnixListener::bind(dir.path().join("a")).unwrap();
+        let refuses = tower::service_fn(async |_| {
+            Ok::<_, std::convert::Infallible>(unavailable("no leader"))
+        });
+        let incoming = tokio_stream::wrappers::UnixListenerStream::new(listener);
+        let mut server = tokio::task::JoinSet::new();
+        server.spawn(tonic::transport::Server::builder().serve_with_incoming(refuses, incoming));
+        let endpoints = ["a", "b"].map(|it| format!("unix:{}", dir.path().join(it).display()));
+        let cluster = Cluster::new(endpoints.to_vec(), crate::connect::dial(None, false)).unwrap();
+        endpoints.iter().for_each(|it| cluster.lock().book.connected(it, true));
+        cluster.any(0).oneshot(http::Request::default()).await.expect("`a` answers");
+        assert_eq!(cluster.lock().book.any(0, Instant::now()), endpoints[1]);
     }
 }

@@ -53,8 +53,11 @@ impl Coordinator {
         counter!("steading_farm_retries_total").increment(0);
         counter!("steading_object_store_failures_total").increment(0);
         let state = parts.replica.view();
-        // One that its matrix holds back waits for no agent.
-        let mut free = state.queued().into_iter().filter(|job| !state.is_at_max_parallel(job));
+        // One that its matrix or its project's limit holds back waits for no agent.
+        let mut free = state.queued().into_iter().filter(|job| {
+            !state.is_at_max_parallel(job)
+                && !state.run(job.run).is_some_and(|run| state.is_at_slots(run))
+        });
         let oldest = if leads { free.next().map(|job| job.queued) } else { None };
         let waited_ms = oldest.map_or(0, |since| now.since_ms(since));
         let count = |number: usize| if leads { number as f64 } else { 0.0 };

@@ -345,7 +345,7 @@ pub struct Watch {
     #[arg(long)]
     pub json: bool,
     /// Open it on the farm's page instead
-    #[arg(long, conflicts_with = "json")]
+    #[arg(long, conflicts_with_all = ["json", "data_dir"])]
     pub web: bool,
 }
 
@@ -368,7 +368,7 @@ pub struct Logs {
     #[command(flatten)]
     pub coordinated: Coordinated,
     /// Open it on the farm's page instead
-    #[arg(long)]
+    #[arg(long, conflicts_with_all = ["data_dir", "step", "attempt"])]
     pub web: bool,
 }
 
@@ -382,7 +382,7 @@ pub struct Summary {
     #[command(flatten)]
     pub coordinated: Coordinated,
     /// Open it on the farm's page instead
-    #[arg(long)]
+    #[arg(long, conflicts_with = "data_dir")]
     pub web: bool,
 }
 
@@ -401,7 +401,7 @@ pub struct Runs {
     #[arg(long)]
     pub json: bool,
     /// Open it on the farm's page instead
-    #[arg(long, conflicts_with = "json")]
+    #[arg(long, conflicts_with_all = ["json", "data_dir"])]
     pub web: bool,
 }
 
@@ -435,7 +435,7 @@ pub struct Explain {
     #[command(flatten)]
     pub coordinated: Coordinated,
     /// Open it on the farm's page instead
-    #[arg(long, conflicts_with = "json")]
+    #[arg(long, conflicts_with_all = ["json", "data_dir"])]
     pub web: bool,
 }
 

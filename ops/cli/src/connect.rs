@@ -85,6 +85,9 @@ pub fn failure(what: &str, status: Status) -> Failure {
         Code::Unauthenticated | Code::PermissionDenied => {
             Failure::usage(format!("cannot {what}: {message}"))
         }
+        Code::Unimplemented if message.is_empty() => Failure::Farm(anyhow::anyhow!(
+            "cannot {what}: the coordinator is of an earlier version, or that of `stead run`, which is no farm"
+        )),
         // It was tried there, too.
         Code::Unavailable if leader_of(&status).is_some() => Failure::Farm(anyhow::anyhow!(
             "cannot {what}: the leader, `{}`, does not answer, and no other is elected\n  hint: see runbooks/no-leader.md",

@@ -138,7 +138,7 @@ fn json(
         "name": job.name,
         "state": job.state,
         "result": result.map(Conclusion::as_str),
-        "class": row.filter(|_| result == Some(Conclusion::Failure)).map(summary::class),
+        "class": row.filter(|row| summary::has_failed(row)).map(summary::class),
         "message": ended.map(|row| &row.message),
         "agent": begun.map(|row| &row.agent),
         "started_ms": begun.map(|row| row.started_ms),

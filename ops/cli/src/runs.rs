@@ -153,6 +153,7 @@ fn as_table(runs: &[v1::Run]) -> String {
 /// `arguments`: see [`Reach::arguments`].
 fn as_json(run: &v1::Run, arguments: &str, may_go_on: bool) -> String {
     let verbs = match run.conclusion() {
+        v1::Conclusion::Unspecified if run.cancelling => ["watch", "cancel --force"],
         v1::Conclusion::Unspecified => ["watch", "cancel"],
         v1::Conclusion::Failure | v1::Conclusion::Cancelled if may_go_on => ["watch", "retry"],
         _ => ["logs", "explain"],

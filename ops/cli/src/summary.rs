@@ -159,20 +159,20 @@ impl Summary {
             summary.jobs.total += 1;
             match job.conclusion().to_model() {
                 Some(Conclusion::Success) => summary.jobs.succeeded += 1,
-                Some(Conclusion::Failure) => {
-                    summary.jobs.failed += 1;
-                    summary.failures.push(Failed {
-                        job: JobId::from_counter(job.job_id).to_string(),
-                        name: job.name.clone(),
-                        class: class(job),
-                        message: job.message.clone(),
-                        allowed: job.continue_on_error,
-                        steps: Vec::new(),
-                    });
-                }
+                Some(Conclusion::Failure) => summary.jobs.failed += 1,
                 Some(Conclusion::Skipped) => summary.jobs.skipped += 1,
                 Some(Conclusion::Cancelled) => summary.jobs.cancelled += 1,
                 None => summary.jobs.unfinished += 1,
+            }
+            if has_failed(job) {
+                summary.failures.push(Failed {
+                    job: JobId::from_counter(job.job_id).to_string(),
+                    name: job.name.clone(),
+                    class: class(job),
+                    message: job.message.clone(),
+                    allowed: job.continue_on_error,
+                    steps: Vec::new(),
+                });
             }
             summary.steps.executed += u64::from(job.steps_executed);
             summary.steps.cached += u64::from(job.steps_cached);
@@ -251,6 +251,13 @@ impl Summary {
         }
         text + "\n"
     }
+}
+
+/// Also where its time is over, which GitHub calls cancelled.
+pub fn has_failed(job: &v1::Job) -> bool {
+    let is_over = job.failure_class() == v1::FailureClass::Timeout && !job.continue_on_error;
+    job.conclusion() == v1::Conclusion::Failure
+        || job.conclusion() == v1::Conclusion::Cancelled && is_over
 }
 
 /// Whose fault it was that the job failed.

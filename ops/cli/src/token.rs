@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 
 use crate::args::{self, TokenRole, TokenVerb};
 use crate::cluster::addresses;
-use crate::cluster::line_of_coordinator;
+use crate::cluster::{ALIKE, line_of_coordinator};
 use crate::connect::{FIRST_ANSWER_MAX, failure, refusal};
 use crate::context;
 use crate::coordinators::Coordinators;
@@ -54,6 +54,11 @@ async fn create(mut args: args::TokenCreate) -> Result<Ended, Failure> {
         TokenRole::Admin => v1::Role::Admin,
         TokenRole::Coordinator => v1::Role::Coordinator,
     };
+    if args.pool.is_some() && role != v1::Role::Agent {
+        return Err(Failure::usage(
+            "only agents are of a pool\n  hint: leave --pool out, or say --role agent",
+        ));
+    }
     let ttl = duration(&args.ttl)?;
     let request = v1::CreateTokenRequest {
         role: role.into(),
@@ -73,7 +78,7 @@ async fn create(mut args: args::TokenCreate) -> Result<Ended, Failure> {
     let all = addresses(&farm, is_person).await;
     let farm = if all.is_empty() { "https://HOST:PORT".to_owned() } else { all.join(",") };
     let mut line = line_to_join(args.role, args.name.as_deref(), &made.token, &farm);
-    if let Some(pool) = args.pool.filter(|_| matches!(args.role, TokenRole::Agent)) {
+    if let Some(pool) = args.pool {
         let foreign = if steading_model::is_foreign_pool(&pool) { " --foreign" } else { "" };
         line = format!("{line} --pool {pool}{foreign}");
     }
@@ -90,8 +95,12 @@ async fn create(mut args: args::TokenCreate) -> Result<Ended, Failure> {
         eprintln!("{}", door::lines_for(&made.token));
     }
     eprintln!("good for {} and {}, with:\n  {line}", count(args.uses.into(), "use"), args.ttl);
-    if matches!(args.role, TokenRole::Agent) {
-        eprintln!("for jobs that use actions, add: --actions '*=https://github.com'");
+    match args.role {
+        TokenRole::Agent => {
+            eprintln!("for jobs that use actions, add: --actions '*=https://github.com'")
+        }
+        TokenRole::Coordinator => eprintln!("{ALIKE}"),
+        TokenRole::Client | TokenRole::Admin => (),
     }
     if let Some(project) = &args.for_cache {
         let name = args.name.as_deref().unwrap_or("NAME");

@@ -288,6 +288,7 @@ jobs:
         .ended(1)
         .said("\n    waits for db\n")
         .said("whole log: stead logs");
+    assert_eq!(place.run(&["watch", "1", "--json"]).json()["failures"][0]["class"], "timeout");
     place.run(&["logs", "1", "first"]).ended(0).said("\none\n--- step 2 ").said("\ntwo\n");
     let again = place.run(&["retry"]).said("2 steps (before the retry)\n");
     assert!(!again.out.contains("first  step") && again.out.contains("hangs  step"), "{again}");

@@ -27,7 +27,7 @@ impl State {
     }
 
     /// Whether the run's project may hold no more leases for it.
-    pub(crate) fn is_at_slots(&self, run: &Run) -> bool {
+    pub fn is_at_slots(&self, run: &Run) -> bool {
         self.slots_left(&run.definition.request.project, run.definition.trust()) == Some(0)
     }
 

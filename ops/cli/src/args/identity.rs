@@ -33,7 +33,7 @@ pub struct Token {
 pub enum TokenVerb {
     /// Make one, and print it
     Create(TokenCreate),
-    /// List those that are good, without their secrets
+    /// List those whose time is not over, without their secrets
     List(TokenList),
     /// Let nobody in with it any more
     Revoke(TokenRevoke),

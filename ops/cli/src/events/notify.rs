@@ -47,12 +47,17 @@ async fn list(farm: &Reach, project: String, as_json: bool) -> Result<Ended, Fai
     let request = v1::ListWorkflowsRequest { project };
     let all = farm.ask("list the webhooks", &request, EventsClient::list_webhooks).await?.webhooks;
     let mut rows = vec![row(["WEBHOOK", "HOST", "ON", "REFS", "WAITING", "LAST"])];
+    // What is of the audit trail has none.
+    let run = |id: u64| (id > 0).then(|| format!("run-{id}"));
     for it in &all {
-        let last = it
-            .deliveries
-            .iter()
-            .find(|it| it.state != "waits")
-            .map(|it| format!("run-{} {} ({})", it.run_id, it.state, it.answer));
+        let last = it.deliveries.iter().find(|it| it.state != "waits").map(|it| {
+            format!(
+                "{} {} ({})",
+                run(it.run_id).as_deref().unwrap_or("record"),
+                it.state,
+                it.answer
+            )
+        });
         let waiting = it.deliveries.iter().filter(|it| it.state == "waits").count();
         rows.push(row([
             &it.name,
@@ -62,7 +67,7 @@ async fn list(farm: &Reach, project: String, as_json: bool) -> Result<Ended, Fai
             &waiting.to_string(),
             &last.unwrap_or_default(),
         ]));
-        let deliveries = it.deliveries.iter().map(|it| json!({"run": format!("run-{}", it.run_id), "at_ms": it.at_ms, "state": it.state, "answer": it.answer}));
+        let deliveries = it.deliveries.iter().map(|it| json!({"run": run(it.run_id), "at_ms": it.at_ms, "state": it.state, "answer": it.answer}));
         if as_json {
             out::line(
                 json!({"name": it.name, "host": it.host, "on": it.on, "refs": it.refs, "problem": it.problem, "deliveries": Vec::from_iter(deliveries)}),
