@@ -168,16 +168,15 @@ impl v1::bridges_server::Bridges for BridgesService {
                     status.message()
                 )),
             };
-            let (job, title) =
-                match link.for_agent("whose", link.whose(&said)).await.map_err(unknown)? {
-                    Whose::Unknown => (None, None),
-                    Whose::Known(job, title) => (Some(job), Some(title)),
-                    Whose::Elsewhere => {
-                        return Err(Status::permission_denied(
-                            "this job is of no repository of its bridge",
-                        ));
-                    }
-                };
+            let (job, title) = match link.whose(&said).await.map_err(unknown)? {
+                Whose::Unknown => (None, None),
+                Whose::Known(job, title) => (Some(job), Some(title)),
+                Whose::Elsewhere => {
+                    return Err(Status::permission_denied(
+                        "this job is of no repository of its bridge",
+                    ));
+                }
+            };
             if let Some(why) = job.as_ref().and_then(|job| link.refusal(job.trust)) {
                 return Err(Status::permission_denied(why));
             }

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::LOOK;
-use super::link::{Api, Link, Pause};
+use super::link::{Api, Link, OfLabel, Pause};
 use super::room::{Counts, wishes};
 use crate::intake::submission::Submission;
 use crate::replica::ProposeError;
@@ -83,14 +83,15 @@ fn wanted(link: &Link, label: &str, waiting: u32, spare: Counts) -> u32 {
     }
     let state = link.farm.replica.view();
     link.note_health(&state);
-    let rests_until = link.labels.lock().get(label).and_then(|it| it.rests_until);
+    let OfLabel { rests_until, is_shut_out, .. } =
+        link.labels.lock().get(label).copied().unwrap_or_default();
     if rests_until.is_some_and(|until| Instant::now() < until) {
         return 0;
     }
     let has_listened = state.bridge(&link.name).is_some_and(|it| it.sessions.contains_key(label));
     let may = match link.api {
         // The scale set may be another controller's, and so its jobs.
-        Api::GitHub(_) if !has_listened => 0,
+        Api::GitHub(_) if is_shut_out || !has_listened => 0,
         // It has given them to us, by the capacity that it was told.
         Api::GitHub(_) => link.left(&state, 0),
         Api::Gitea(_) => link.room(&state, label),

@@ -28,6 +28,9 @@ const REST_MAX: Duration = Duration::from_secs(600);
 /// The same for calls that agents cause, where it does not say.
 const PAUSE_FOR_AGENTS: Duration = Duration::from_secs(1);
 
+/// For how long the failure of one is a problem of the bridge.
+const TOLD_FOR: Duration = Duration::from_secs(120);
+
 /// Of the farm's id, so many characters are in the names of runners: farms may share an organisation.
 const FARM_CHARS: usize = 6;
 
@@ -42,7 +45,7 @@ pub(crate) struct Link {
     /// Runs of which GitHub said that they have a job, which their agents may not know yet.
     pub(super) started: Mutex<BTreeSet<RunId>>,
     pub(super) labels: Mutex<BTreeMap<String, OfLabel>>,
-    /// Of calls that agents cause: until when the last answer stands.
+    /// Of each kind of call that agents cause, if the last one failed: until when that answer stands.
     rests: Mutex<BTreeMap<&'static str, (Instant, ForgeError)>>,
 }
 
@@ -61,6 +64,8 @@ pub(super) struct OfLabel {
     pub(super) rests_until: Option<Instant>,
     /// The newest run that these go by.
     pub(super) judged: Option<RunId>,
+    /// Somebody else had its scale set's session when that was last asked for.
+    pub(super) is_shut_out: bool,
     /// So many stand in for jobs that lost a spot machine.
     pub(super) on_demand: u32,
 }
@@ -183,7 +188,12 @@ impl Link {
     }
 
     pub(super) fn problems(&self) -> Vec<String> {
-        let all: BTreeSet<String> = self.problems.lock().values().cloned().collect();
+        let mut all: BTreeSet<String> = self.problems.lock().values().cloned().collect();
+        // No such call may come for days that would clear it.
+        let rests = self.rests.lock();
+        all.extend(
+            rests.values().filter(|it| it.0.elapsed() < TOLD_FOR).map(|it| it.1.to_string()),
+        );
         all.into_iter().collect()
     }
 
@@ -214,10 +224,15 @@ impl Link {
             return Err(error.clone());
         }
         let answer = call.await;
-        self.tell(about, answer.as_ref().err().map(ToString::to_string));
-        if let Some(error) = answer.as_ref().err().filter(|it| it.is_passing()) {
-            let until = Instant::now() + asked_rest(error).max(PAUSE_FOR_AGENTS);
-            self.rests.lock().insert(about, (until, error.clone()));
+        match &answer {
+            Ok(_) => drop(self.rests.lock().remove(about)),
+            Err(error) => {
+                tracing::warn!(bridge = self.name, %error, "a bridge has a problem");
+                let rest = error.is_passing().then(|| asked_rest(error).max(PAUSE_FOR_AGENTS));
+                self.rests
+                    .lock()
+                    .insert(about, (Instant::now() + rest.unwrap_or_default(), error.clone()));
+            }
         }
         answer
     }
@@ -238,7 +253,8 @@ impl Link {
     }
 }
 
-fn asked_rest(error: &ForgeError) -> Duration {
+/// For how long the forge wants to be left alone.
+pub(super) fn asked_rest(error: &ForgeError) -> Duration {
     match error {
         ForgeError::Refused { rest: Some(rest), .. } => REST_MAX.min(*rest),
         _ => Duration::ZERO,

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::LOOK;
 use super::github::{Rerun, SessionName};
 use super::hire::LIFE_MS_MAX;
-use super::link::{Api, Link, Pause, Removal};
+use super::link::{Api, Link, Pause, Removal, asked_rest};
 use super::tasks::Taken;
 
 /// Longest time between two looks.
@@ -53,8 +53,8 @@ struct Settler<'a> {
     link: &'a Link,
     /// By run, and whether that has ended.
     tries: BTreeMap<(RunId, bool), Tries>,
-    /// Since when labels cannot be given up.
-    refused: BTreeMap<String, Instant>,
+    /// Since when labels cannot be given up, and when that is tried again.
+    refused: BTreeMap<String, (Instant, Instant)>,
 }
 
 struct Tries {
@@ -242,7 +242,11 @@ impl Settler<'_> {
 
     /// A label that the bridge has no more, and no runs of: its scale set goes, or its spare runner.
     async fn give_up(&mut self, label: &str) -> anyhow::Result<()> {
-        let link = self.link;
+        let (link, now) = (self.link, Instant::now());
+        let (since, next) = self.refused.get(label).copied().unwrap_or((now, now));
+        if now < next {
+            return Ok(());
+        }
         let closed = match &link.api {
             Api::GitHub(github) => match link.session::<SessionName>(label).await? {
                 Some(session) => github.close(&session, true).await,
@@ -253,13 +257,16 @@ impl Settler<'_> {
                 None => Ok(()),
             },
         };
-        let since = *self.refused.entry(label.to_owned()).or_insert_with(Instant::now);
         let is_away = closed.as_ref().is_err_and(ForgeError::is_passing);
+        let about = format!("give up {label}");
         match closed {
             Err(error)
                 if since.elapsed() < if is_away { PATIENCE_AWAY } else { PATIENCE_REMOVED } =>
             {
-                return Err(error.into());
+                self.refused
+                    .insert(label.to_owned(), (since, now + asked_rest(&error).max(PERIOD)));
+                link.tell(&about, Some(error.to_string()));
+                return Ok(());
             }
             Err(error) => {
                 tracing::warn!(label, %error, "a label stays at the forge: remove it there")
@@ -267,6 +274,7 @@ impl Settler<'_> {
             Ok(()) => (),
         }
         self.refused.remove(label);
+        link.tell(&about, None);
         link.note_session(label, None::<&Runner>).await
     }
 }

@@ -218,6 +218,16 @@ impl Events {
             link.api.refs(&found).await.context("its commit cannot be fetched")?;
         }
         let mut wanted = wanted(event, payload, &found);
+        let has_failed_before = |(_, it): (u64, &Event)| {
+            let NewEvent { repository, moved, .. } = &*it.definition;
+            (repository, &moved.head, &moved.after)
+                == (&event.repository, &event.moved.head, &event.moved.before)
+                && it.progress == Progress::Failed
+        };
+        if event.kind == "push" && self.replica.view().events_of(key.0).any(has_failed_before) {
+            // What that push changed was never tested.
+            wanted.changed = Changed::Unknown;
+        }
         if is_moved && is_merge(event) {
             text(payload, "/pull_request/base/sha").clone_into(&mut wanted.moved_onto);
         }

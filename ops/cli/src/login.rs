@@ -95,17 +95,13 @@ pub async fn run(args: args::Login) -> Result<Ended, Failure> {
     Ok(Ended::Success)
 }
 
-/// The folder that the context has, or is to have. Those of `farm.admin` and `farm.ci` are two.
+/// By its name alone: a copy of a context names the folder of the original. Those of `farm.admin` and `farm.ci` are two.
 fn identity_of(context: &Path) -> PathBuf {
-    let known = Context::load(context).ok().and_then(|it| it.identity);
-    let mut new = context.as_os_str().to_owned();
-    new.push(".identity");
-    match known.filter(|it| it.parent() == context.parent()) {
-        Some(known) => known,
-        None if context.extension().is_some_and(|it| it == "json") => {
-            context.with_extension("identity")
-        }
-        None => new.into(),
+    let mut longer = context.as_os_str().to_owned();
+    longer.push(".identity");
+    match context.extension().is_some_and(|it| it == "json") {
+        true => context.with_extension("identity"),
+        false => longer.into(),
     }
 }
 

@@ -43,10 +43,10 @@ pub struct Known {
     head: Option<Value>,
     /// The default branch, if that is at this commit.
     at_default: Option<String>,
-    /// The commit of the default branch.
+    /// The commit of the default branch, at `origin` if that is known.
     base: Option<String>,
-    /// Where `origin` has the branch that is checked out, if elsewhere.
-    pushed: Option<String>,
+    /// The branch that is checked out, and the earlier commit of it that `origin` has.
+    pushed: Option<(String, String)>,
 }
 
 impl Known {
@@ -91,11 +91,21 @@ impl Known {
             is_at(&format!("refs/heads/{name}")) || is_at(&format!("refs/remotes/origin/{name}"))
         });
         let commit_at = |name: &str| Some(row(name)?[2].to_owned());
-        let base = DEFAULTS.into_iter().find_map(commit_at);
-        let pushed = remote.filter(|it| !is_at(it)).and_then(|it| commit_at(&it));
+        let of_origin = DEFAULTS.into_iter().filter(|it| it.starts_with("refs/remotes/"));
+        let base = of_origin.chain(DEFAULTS).find_map(commit_at);
+        let is_earlier =
+            |it: &String| git(source, &["merge-base", "--is-ancestor", it, "HEAD"]).is_some();
+        let pushed =
+            remote.filter(|it| !is_at(it)).and_then(|it| commit_at(&it)).filter(is_earlier);
+        let pushed = branch.map(str::to_owned).zip(pushed);
         let branch = branch.filter(|_| default_branch.is_none() && !has_remotes(source));
         let branch = branch.map(|it| it.trim_start_matches("refs/heads/").to_owned());
         Self { default_branch, branch, head, at_default, base, pushed }
+    }
+
+    /// Whether a pull request of this commit would change nothing.
+    pub fn is_base(&self, commit: &str) -> bool {
+        self.base.as_deref() == Some(commit)
     }
 
     /// The ref of a commit that is checked out without a branch, as CI systems do. Not the default branch's unless it is: jobs
@@ -163,7 +173,7 @@ pub fn payload(request: &v1::SubmitRequest, known: Known) -> Value {
     let more = match request.event_name.as_str() {
         "push" => json!({
             "ref": request.r#ref,
-            "before": known.pushed.as_deref().unwrap_or(SHA_NONE),
+            "before": known.pushed.as_ref().filter(|it| it.0 == request.r#ref).map_or(SHA_NONE, |it| &it.1),
             "after": request.sha,
             "created": false,
             "deleted": false,
@@ -277,20 +287,30 @@ pub mod tests {
     fn a_push_begins_where_origin_is_and_a_pull_request_at_the_default_branch() {
         let dir = repository();
         let id = || git(dir.path(), &["rev-parse", "HEAD"]).unwrap().trim().to_owned();
-        let played = |name: &str| {
-            let request = v1::SubmitRequest { event_name: name.to_owned(), ..Default::default() };
-            payload(&request, Known::of(dir.path(), ""))
+        let played = |name: &str, r#ref: &str| {
+            let (event_name, r#ref) = (name.to_owned(), r#ref.to_owned());
+            payload(
+                &v1::SubmitRequest { event_name, r#ref, ..Default::default() },
+                Known::of(dir.path(), ""),
+            )
         };
+        let before = |r#ref| played("push", r#ref)["before"].clone();
         let base = id();
+        gits(
+            dir.path(),
+            "update-ref refs/remotes/origin/master HEAD; commit --allow-empty -m unpushed",
+        );
         gits(
             dir.path(),
             "checkout -b a; commit --allow-empty -m two; update-ref refs/remotes/origin/a HEAD",
         );
-        assert_eq!(played("push")["before"], SHA_NONE, "nobody knows where it was before");
+        assert_eq!(before("refs/heads/a"), SHA_NONE, "nobody knows where it was before");
         let pushed = id();
         gits(dir.path(), "commit --allow-empty -m three");
-        assert_eq!(played("push")["before"], pushed);
-        assert_eq!(played("pull_request")["pull_request"]["base"]["sha"], base);
+        assert_eq!([before("refs/heads/a"), before("refs/tags/v1")], [&pushed, SHA_NONE]);
+        assert_eq!(played("pull_request", "")["pull_request"]["base"]["sha"], base);
+        gits(dir.path(), "reset --hard HEAD~2");
+        assert_eq!(before("refs/heads/a"), SHA_NONE, "origin is ahead");
     }
 
     #[test]

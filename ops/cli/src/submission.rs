@@ -239,6 +239,11 @@ impl Prepared {
             !source.head.as_ref().is_some_and(|it| it.eq_ignore_ascii_case(&request.sha));
         request.author = known.author();
         if request.event_payload.is_empty() {
+            if request.event_name.starts_with("pull_request") && known.is_base(&request.sha) {
+                out::tell(
+                    "note: this is the default branch's commit: checks of what a pull request has committed find nothing\n",
+                );
+            }
             request.event_payload = played::payload(&request, known).to_string().into();
         }
         request
@@ -318,9 +323,10 @@ fn event_name(
     if event.name.is_none() && name == "push" {
         // As a push it would pass over the checks of a pull request, and run what deploys.
         let payload: Value = serde_json::from_slice(payload).unwrap_or_default();
-        let kinds = ["pull_request", "release", "merge_group", "workflow_run"].map(|it| (it, it));
-        let mut kinds = kinds.into_iter().chain([("inputs", DISPATCH)]);
-        if let Some((key, kind)) = kinds.find(|(key, _)| payload[key].is_object()) {
+        let kinds = ["pull_request", "release", "merge_group", "workflow_run", "schedule"]
+            .map(|it| (it, it));
+        let mut kinds = kinds.into_iter().chain([("inputs", DISPATCH), ("action", "NAME")]);
+        if let Some((key, kind)) = kinds.find(|(key, _)| payload.get(key).is_some()) {
             return Err(Failure::usage(format!(
                 "the payload has `{key}`, which that of a push has not\n  hint: say its event, as by --event {kind}"
             )));

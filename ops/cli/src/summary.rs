@@ -170,7 +170,7 @@ impl Summary {
                     name: job.name.clone(),
                     class: class(job),
                     message: job.message.clone(),
-                    allowed: job.continue_on_error,
+                    allowed: job.continue_on_error && job.conclusion() == v1::Conclusion::Failure,
                     steps: Vec::new(),
                 });
             }
@@ -255,7 +255,7 @@ impl Summary {
 
 /// Also where its time is over, which GitHub calls cancelled.
 pub fn has_failed(job: &v1::Job) -> bool {
-    let is_over = job.failure_class() == v1::FailureClass::Timeout && !job.continue_on_error;
+    let is_over = job.failure_class() == v1::FailureClass::Timeout;
     job.conclusion() == v1::Conclusion::Failure
         || job.conclusion() == v1::Conclusion::Cancelled && is_over
 }

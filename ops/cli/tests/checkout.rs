@@ -185,17 +185,14 @@ fn the_runs_source_is_on_the_branch_that_was_asked_for_and_without_worktrees_of_
     let place = repository();
     git(&place, &["worktree", "add", "-q", ".trees/old"]);
     place.write("pr.json", r#"{"number": 7, "pull_request": {"head": {"ref": "topic"}}}"#);
-    let text = |of: &str| {
-        pipeline(&format!(
-            "- {{uses: actions/checkout@v6, with: {{ref: '${{{{ github.{of} }}}}'}}}}
-             - run: test ! -e .trees && echo \"on [$(git branch --show-current)]\""
-        ))
-    };
-    place.write("ci.yml", text("sha"));
-    place.run(&["run", "ci.yml", "-v"]).ended(0).said("on []");
-    place.write("ci.yml", text("head_ref").replace("on: push", "on: pull_request"));
+    let steps = "- {uses: actions/checkout@v6, with: {ref: '${{ github.head_ref }}'}}
+                 - run: test ! -e .trees && echo \"on [$(git branch --show-current)]\"";
+    place.write("ci.yml", pipeline(steps).replace("on: push", "on: pull_request"));
     let run = ["run", "ci.yml", "-v", "--event", "pull_request", "--event-payload", "pr.json"];
     place.run(&run).ended(0).said("on [topic]");
+    // What is checked out is its merge.
+    place.replace("pr.json", r#""topic""#, &format!(r#""topic", "sha": "{}""#, "1".repeat(40)));
+    place.run(&run).ended(0).said("on []");
 }
 
 #[test]

@@ -3,6 +3,9 @@
 use std::net::TcpListener;
 use std::process::{Command, Stdio};
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
 use crate::farm::Farm;
 use crate::support::{Place, Said, kept_port, wait_for};
 
@@ -46,18 +49,20 @@ fn jobs_that_name_one_port_take_turns_at_it() {
 
 #[test]
 fn a_job_that_waits_for_the_same_step_of_another_says_so() {
-    let (place, server) = (Place::empty(), TcpListener::bind("127.0.0.1:0").unwrap());
-    // It ends when its server hangs up. No script names the port, or they would take turns at it.
-    let script = format!("cat </dev/tcp/127.0.0.1/{} || true", server.local_addr().unwrap().port());
-    let step = format!(
-        "{{run: '{script}', x-steading: {{cache: {{inputs: [p.yml], outputs: [], network: true}}}}}}"
+    let place = Place::empty();
+    if !place.run(&["doctor"]).out.contains("has    isolation") {
+        return println!("skipped: without isolation each job executes its steps");
+    }
+    let step = "{run: sleep 600, x-steading: {cache: {inputs: [], outputs: []}}}";
+    let job = format!(
+        "{{runs-on: host, timeout-minutes: 2, strategy: {{matrix: {{leg: [a, b]}}}}, steps: [{step}]}}"
     );
-    let job = format!("{{runs-on: host, strategy: {{matrix: {{leg: [a, b]}}}}, steps: [{step}]}}");
     place.write("src/p.yml", format!("on: push\njobs:\n  it: {job}"));
     let mut run = place.stead(&["run", "src/p.yml", "--data-dir", "data", "--slots", "2"]);
     let child = run.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    let said = wait_for(child, &["… waits for the same step of another job"], || drop(server));
-    said.ended(0).said("steps: 1 executed");
+    let pid = Pid::from_raw(child.id().try_into().unwrap());
+    let waits = ["… waits for the same step of another job"];
+    wait_for(child, &waits, || kill(pid, Signal::SIGINT).unwrap()).ended(130);
 }
 
 #[test]

@@ -59,3 +59,17 @@ fn a_branch_whose_first_hook_is_lost_may_have_changed_anything() {
     let event = site.event_of(&hub.push("topic", "Second", &[("other", "")]), "done");
     assert_eq!(event["runs"].as_array().unwrap().len(), 2, "{event}");
 }
+
+#[test]
+fn so_may_a_push_behind_one_that_was_not_started() {
+    let site = Site::start(1);
+    let hub = start(&site);
+    site.say("agent cordon a0");
+    let first = hub.push("topic", "First", &[("a/new", "")]);
+    let import = site.event_of(&first, "imports")["runs"][0].clone();
+    site.say(&format!("cancel {}", import.as_str().unwrap()));
+    site.event_of(&first, "failed");
+    site.say("agent uncordon a0");
+    let event = site.event_of(&hub.push("topic", "Second", &[("other", "")]), "done");
+    assert_eq!(event["runs"].as_array().unwrap().len(), 2, "{event}");
+}

@@ -279,9 +279,10 @@ impl State {
 
     /// The farm is restored from a backup: their runs may have deployed long since, and newer ones after them.
     pub(crate) fn doubt_events(&mut self, turn: &Turn) {
-        let open = self.open_events().filter(|(_, it)| it.progress != Progress::Asks);
+        let may_run = |it: &Event| it.progress != Progress::Asks && !it.definition.kind.is_empty();
+        let open = self.open_events().filter(|(_, it)| may_run(it));
         for key in Vec::from_iter(open.map(|it| it.0)) {
-            let why = "the farm was restored: `stead approve` of this event starts it";
+            let why = "the farm was restored: `stead approve` of this event starts it, unless a newer one has come";
             self.turn_away(turn, key, Progress::Failed, why);
         }
     }

@@ -124,8 +124,10 @@ async fn open(
     if opened.as_ref().is_err_and(|error| error.status() == Some(404)) {
         github.forget_set(set).await;
     }
+    let is_shut_out = opened.as_ref().is_err_and(|error| error.status() == Some(409));
+    link.labels.lock().entry(label.to_owned()).or_default().is_shut_out = is_shut_out;
     let opened: Opened = match opened {
-        Err(error) if error.status() == Some(409) => anyhow::bail!(
+        Err(_) if is_shut_out => anyhow::bail!(
             "somebody else listens for `{label}`: another farm or controller, or a leader that ended before \
              it could say so, whose session GitHub ends by itself"
         ),

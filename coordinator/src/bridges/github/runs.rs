@@ -95,7 +95,7 @@ impl Link {
         let key = (said.repository.to_ascii_lowercase(), said.run_id);
         let run = match github.runs.get(&key) {
             Some(run) => run,
-            None => github.run(&key.0, key.1).await?,
+            None => self.for_agent("whose", github.run(&key.0, key.1)).await?,
         };
         github.runs.insert(key, run.clone(), 1);
         let short = ["refs/heads/", "refs/tags/"].iter().find_map(|it| said.r#ref.strip_prefix(it));

@@ -20,7 +20,7 @@ pub(super) struct Checkout {
     pub(super) elsewhere: Option<String>,
     /// The commit that this ref had when the run began.
     pub(super) at: Option<String>,
-    /// The ref under which the run's source is checked out; empty for none.
+    /// The ref under which the run's source is checked out.
     pub(super) named: String,
     /// Relative to the workspace.
     pub(super) inside: PathBuf,
@@ -85,12 +85,13 @@ impl Checkout {
             Some(_) => state.github_member("ref"),
             None => (at_forge || !is_the_runs).then(|| git_ref.to_owned()),
         };
-        let is =
-            |name| !git_ref.is_empty() && state.github_member(name).is_some_and(|it| it == git_ref);
-        let named = match (is("sha"), is("head_ref")) {
-            (true, _) => String::new(),
-            (false, true) => format!("refs/heads/{git_ref}"),
-            (false, false) => state.github_member("ref").unwrap_or_default(),
+        // A merge is not the branch's commit: a push would publish it there.
+        let github = &state.spec.contexts["github"];
+        let head = &github["event"]["pull_request"]["head"]["sha"];
+        let is_head = !git_ref.is_empty() && github["head_ref"] == git_ref;
+        let named = match is_head && (head.is_null() || *head == github["sha"]) {
+            true => format!("refs/heads/{git_ref}"),
+            false => state.github_member("ref").unwrap_or_default(),
         };
         let server = input(with, "github-server-url").map(str::to_owned);
         // The run's own repository is where its source came from.
