@@ -16,7 +16,7 @@ mod starts;
 mod storage;
 
 pub use agent::{Actions, Agent, Containers, Foreign, JobUser};
-pub use coordinator::Coordinator;
+pub use coordinator::{ALIKE, Coordinator};
 pub use fleet::{AgentNamed, AgentOf, AgentVerb, Agents, Drain};
 pub use host::Host;
 pub use identity::{Allow, Deny, Login, Token, TokenCreate, TokenList, TokenRole, TokenVerb};

@@ -105,7 +105,7 @@ pub async fn run(args: Cluster) -> Result<Ended, Failure> {
         }
         ClusterVerb::Add(args) => {
             let line = line_to_join(&ask(&args.coordinated).await?);
-            eprintln!("{ALIKE}");
+            eprintln!("{}", crate::args::ALIKE);
             if args.json {
                 out::line(json!({ "run": line }))?;
             } else {
@@ -193,9 +193,6 @@ async fn ask_to_transfer(reach: &Reach, to: Option<u64>) -> Result<u64, tonic::S
     });
     moved.await
 }
-
-/// Said beside a line for a new coordinator.
-pub const ALIKE: &str = "add the others' --config, --issuer, --http…, --pools and --backup-store: those of the leader count";
 
 /// What another coordinator of this group is started with.
 fn line_to_join(status: &v1::ClusterStatus) -> String {

@@ -1,7 +1,7 @@
 //! The event that a run plays: its payload in GitHub's shape, and whether it would start the
 //! pipeline there.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
@@ -10,7 +10,8 @@ use steading_pipeline::Trigger;
 use steading_pipeline::event::{self, NoMatch};
 use steading_proto::v1;
 
-use crate::find;
+use crate::exit::Failure;
+use crate::{args, find};
 
 /// How GitHub spells the commit before the first one.
 const SHA_NONE: &str = "0000000000000000000000000000000000000000";
@@ -32,6 +33,51 @@ const REF: &str = "--format=%(refname)%00%(symref)%00%(objectname)%00%(tree)%00\
     %(committerdate:iso-strict)%00%(authorname)%00%(authoremail:trim)%00%(committername)%00\
     %(committeremail:trim)%00%(contents)%00";
 const REF_FIELDS: usize = 10;
+
+/// Which event a run is told that it comes from.
+#[derive(Clone, Debug, Default)]
+pub struct Event {
+    pub name: Option<String>,
+    /// A file with a JSON object.
+    pub payload: Option<PathBuf>,
+}
+
+pub fn event_name(
+    (event, payload): (&Event, &[u8]),
+    args: &args::Submission,
+    on: &[Trigger],
+) -> Result<String, Failure> {
+    const DISPATCH: &str = "workflow_dispatch";
+    const CALL: &str = "workflow_call";
+    let has = |name: &str| on.iter().any(|it| it.event == name);
+    // Such a one counts on its inputs: under a push `dry-run` would be off, whatever its default.
+    let is_by_hand = on.iter().all(|it| [DISPATCH, CALL].contains(&&*it.event));
+    let default = match is_by_hand || !args.inputs.is_empty() {
+        true if has(CALL) && !has(DISPATCH) => CALL,
+        true => DISPATCH,
+        false => "push",
+    };
+    let name = event.name.as_deref().unwrap_or(default);
+    if event.name.is_none() && name == "push" {
+        // As a push it would pass over the checks of a pull request, and run what deploys.
+        let payload: Value = serde_json::from_slice(payload).unwrap_or_default();
+        let kinds = ["pull_request", "release", "merge_group", "workflow_run", "schedule"]
+            .map(|it| (it, it));
+        let mut kinds = kinds.into_iter().chain([("inputs", DISPATCH), ("action", "NAME")]);
+        if let Some((key, kind)) = kinds.find(|(key, _)| payload.get(key).is_some()) {
+            return Err(Failure::usage(format!(
+                "the payload has `{key}`, which that of a push has not\n  hint: say its event, as by --event {kind}"
+            )));
+        }
+    }
+    if name.is_empty() || name.contains(|c: char| !(c.is_ascii_lowercase() || c == '_')) {
+        return Err(Failure::usage(format!(
+            "`{name}` is no event: write its name, as `push`, and its payload's file after \
+             --event-payload"
+        )));
+    }
+    Ok(name.to_owned())
+}
 
 /// What the source's repository is asked for.
 #[derive(Debug, Default)]

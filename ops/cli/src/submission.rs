@@ -1,6 +1,6 @@
 //! From the command line to a submission: the pipeline, the event, the tree.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ use crate::exit::Failure;
 use crate::find::{self, Found};
 use crate::out;
 use crate::pairs;
-use crate::played::{self, Known};
+use crate::played::{self, Event, Known};
 use crate::services::Pipelines;
 use crate::text::full_ref;
 
@@ -31,14 +31,6 @@ const WARNINGS_MAX: usize = 3;
 
 /// The ref of a tree that has none.
 const REF_DEFAULT: &str = "refs/heads/main";
-
-/// Which event a run is told that it comes from.
-#[derive(Clone, Debug, Default)]
-pub struct Event {
-    pub name: Option<String>,
-    /// A file with a JSON object.
-    pub payload: Option<PathBuf>,
-}
 
 /// A submission that lacks only its source tree.
 #[derive(Debug)]
@@ -110,7 +102,7 @@ pub fn prepare(
         pipeline: pipeline.into(),
         overlay: overlay.unwrap_or_default().into(),
         called: called.into_iter().collect(),
-        event_name: event_name((event, &payload), args, &parsed.on)?,
+        event_name: played::event_name((event, &payload), args, &parsed.on)?,
         event_payload: payload.into(),
         r#ref: args
             .git_ref
@@ -302,43 +294,6 @@ fn refused(message: &str) -> Failure {
         ));
     }
     Failure::Printed(message.lines().next().unwrap_or_default().to_owned())
-}
-
-fn event_name(
-    (event, payload): (&Event, &[u8]),
-    args: &args::Submission,
-    on: &[Trigger],
-) -> Result<String, Failure> {
-    const DISPATCH: &str = "workflow_dispatch";
-    const CALL: &str = "workflow_call";
-    let has = |name: &str| on.iter().any(|it| it.event == name);
-    // Such a one counts on its inputs: under a push `dry-run` would be off, whatever its default.
-    let is_by_hand = on.iter().all(|it| [DISPATCH, CALL].contains(&&*it.event));
-    let default = match is_by_hand || !args.inputs.is_empty() {
-        true if has(CALL) && !has(DISPATCH) => CALL,
-        true => DISPATCH,
-        false => "push",
-    };
-    let name = event.name.as_deref().unwrap_or(default);
-    if event.name.is_none() && name == "push" {
-        // As a push it would pass over the checks of a pull request, and run what deploys.
-        let payload: Value = serde_json::from_slice(payload).unwrap_or_default();
-        let kinds = ["pull_request", "release", "merge_group", "workflow_run", "schedule"]
-            .map(|it| (it, it));
-        let mut kinds = kinds.into_iter().chain([("inputs", DISPATCH), ("action", "NAME")]);
-        if let Some((key, kind)) = kinds.find(|(key, _)| payload.get(key).is_some()) {
-            return Err(Failure::usage(format!(
-                "the payload has `{key}`, which that of a push has not\n  hint: say its event, as by --event {kind}"
-            )));
-        }
-    }
-    if name.is_empty() || name.contains(|c: char| !(c.is_ascii_lowercase() || c == '_')) {
-        return Err(Failure::usage(format!(
-            "`{name}` is no event: write its name, as `push`, and its payload's file after \
-             --event-payload"
-        )));
-    }
-    Ok(name.to_owned())
 }
 
 fn read_payload(path: &Path) -> Result<Vec<u8>, Failure> {

@@ -22,9 +22,10 @@ use crate::follow::{self, Options};
 use crate::local::STATE;
 use crate::out;
 use crate::played;
+use crate::played::Event;
 use crate::screen::{Screen, Stream};
 use crate::signals::Signals;
-use crate::submission::{self, Event, Prepared};
+use crate::submission::{self, Prepared};
 use crate::text::clean;
 use crate::watch::fetch_and_conclude;
 

@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 
 use crate::args::{self, TokenRole, TokenVerb};
 use crate::cluster::addresses;
-use crate::cluster::{ALIKE, line_of_coordinator};
+use crate::cluster::line_of_coordinator;
 use crate::connect::{FIRST_ANSWER_MAX, failure, refusal};
 use crate::context;
 use crate::coordinators::Coordinators;
@@ -99,7 +99,7 @@ async fn create(mut args: args::TokenCreate) -> Result<Ended, Failure> {
         TokenRole::Agent => {
             eprintln!("for jobs that use actions, add: --actions '*=https://github.com'")
         }
-        TokenRole::Coordinator => eprintln!("{ALIKE}"),
+        TokenRole::Coordinator => eprintln!("{}", args::ALIKE),
         TokenRole::Client | TokenRole::Admin => (),
     }
     if let Some(project) = &args.for_cache {

@@ -7,6 +7,9 @@ use clap::Args;
 
 use super::LogFormat;
 
+/// Said beside a line for a new coordinator.
+pub const ALIKE: &str = "add the others' --config, --issuer, --http…, --pools and --backup-store: those of the leader count";
+
 #[derive(Args, Debug)]
 pub struct Coordinator {
     /// Where the log, the store and the logs of jobs are kept
