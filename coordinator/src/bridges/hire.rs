@@ -83,15 +83,14 @@ fn wanted(link: &Link, label: &str, waiting: u32, spare: Counts) -> u32 {
     }
     let state = link.farm.replica.view();
     link.note_health(&state);
-    let OfLabel { rests_until, is_shut_out, .. } =
+    let OfLabel { rests_until, listens, .. } =
         link.labels.lock().get(label).copied().unwrap_or_default();
     if rests_until.is_some_and(|until| Instant::now() < until) {
         return 0;
     }
-    let has_listened = state.bridge(&link.name).is_some_and(|it| it.sessions.contains_key(label));
     let may = match link.api {
         // The scale set may be another controller's, and so its jobs.
-        Api::GitHub(_) if is_shut_out || !has_listened => 0,
+        Api::GitHub(_) if !listens => 0,
         // It has given them to us, by the capacity that it was told.
         Api::GitHub(_) => link.left(&state, 0),
         Api::Gitea(_) => link.room(&state, label),

@@ -64,8 +64,8 @@ pub(super) struct OfLabel {
     pub(super) rests_until: Option<Instant>,
     /// The newest run that these go by.
     pub(super) judged: Option<RunId>,
-    /// Somebody else had its scale set's session when that was last asked for.
-    pub(super) is_shut_out: bool,
+    /// This leader has its scale set's session.
+    pub(super) listens: bool,
     /// So many stand in for jobs that lost a spot machine.
     pub(super) on_demand: u32,
 }

@@ -54,6 +54,12 @@ pub async fn run(args: args::Login) -> Result<Ended, Failure> {
         )));
     }
     let identity = identity_of(&path);
+    if tls::IdentityFiles::exist(&identity) && !path.exists() {
+        return Err(Failure::usage(format!(
+            "`{}` has a login, perhaps of another context\n  hint: name another file with --context, or remove that folder",
+            identity.display()
+        )));
+    }
     let before =
         tls::Identity::load(&identity).ok().map(|it| it.current().certified.id.to_string());
     let joined = tls::log_in(&endpoints, &token, &name, &identity).await;

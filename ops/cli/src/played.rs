@@ -137,8 +137,14 @@ impl Known {
             is_at(&format!("refs/heads/{name}")) || is_at(&format!("refs/remotes/origin/{name}"))
         });
         let commit_at = |name: &str| Some(row(name)?[2].to_owned());
-        let of_origin = DEFAULTS.into_iter().filter(|it| it.starts_with("refs/remotes/"));
-        let base = of_origin.chain(DEFAULTS).find_map(commit_at);
+        let base = default_branch.as_ref().and_then(|name| {
+            let names = [
+                format!("refs/remotes/origin/{name}"),
+                DEFAULTS[0].to_owned(),
+                format!("refs/heads/{name}"),
+            ];
+            names.iter().find_map(|it| commit_at(it))
+        });
         let is_earlier =
             |it: &String| git(source, &["merge-base", "--is-ancestor", it, "HEAD"]).is_some();
         let pushed =
@@ -150,8 +156,9 @@ impl Known {
     }
 
     /// Whether a pull request of this commit would change nothing.
-    pub fn is_base(&self, commit: &str) -> bool {
-        self.base.as_deref() == Some(commit)
+    pub fn is_in_base(&self, source: &Path, commit: &str) -> bool {
+        let has = |base: &String| git(source, &["merge-base", "--is-ancestor", "--", commit, base]);
+        self.base.as_ref().and_then(has).is_some()
     }
 
     /// The ref of a commit that is checked out without a branch, as CI systems do. Not the default branch's unless it is: jobs
@@ -355,6 +362,8 @@ pub mod tests {
         gits(dir.path(), "commit --allow-empty -m three");
         assert_eq!([before("refs/heads/a"), before("refs/tags/v1")], [&pushed, SHA_NONE]);
         assert_eq!(played("pull_request", "")["pull_request"]["base"]["sha"], base);
+        let is_in_base = |commit: &str| Known::of(dir.path(), "").is_in_base(dir.path(), commit);
+        assert!(is_in_base(&base) && !is_in_base(&pushed));
         gits(dir.path(), "reset --hard HEAD~2");
         assert_eq!(before("refs/heads/a"), SHA_NONE, "origin is ahead");
     }

@@ -231,9 +231,11 @@ impl Prepared {
             !source.head.as_ref().is_some_and(|it| it.eq_ignore_ascii_case(&request.sha));
         request.author = known.author();
         if request.event_payload.is_empty() {
-            if request.event_name.starts_with("pull_request") && known.is_base(&request.sha) {
+            if request.event_name.starts_with("pull_request")
+                && known.is_in_base(&self.found.source, &request.sha)
+            {
                 out::tell(
-                    "note: this is the default branch's commit: checks of what a pull request has committed find nothing\n",
+                    "note: the default branch has this commit: checks of what a pull request has committed find nothing\n",
                 );
             }
             request.event_payload = played::payload(&request, known).to_string().into();

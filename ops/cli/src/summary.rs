@@ -102,11 +102,15 @@ impl Left {
             let Annotation { level, message, title, file, line, column, .. } = it.clone();
             Remark { job: job.clone(), level, message, title, file, line, column }
         }));
-        let steps = failed_steps(result).map(|step| FailedStep {
-            step: (step.index < STAGES_FROM).then(|| step.index + 1),
-            name: step.name.clone(),
-            message: step.message.clone(),
-        });
+        // Of a job whose time is over.
+        let hung = result.steps.iter().find(|step| step.conclusion == "cancelled");
+        let steps = failed_steps(result)
+            .chain(hung.filter(|_| failed_steps(result).count() == 0))
+            .map(|step| FailedStep {
+                step: (step.index < STAGES_FROM).then(|| step.index + 1),
+                name: step.name.clone(),
+                message: step.message.clone(),
+            });
         self.steps.insert(job, steps.collect());
     }
 }

@@ -129,6 +129,7 @@ fn a_login_goes_where_the_environment_says_and_leaves_the_one_beside_it_alone() 
     login("ada", "first").ended(2).said("is a folder");
     login("ada", "farm.ada").ended(0);
     assert!(!login("eve", "farm.eve").ended(0).to_string().contains("replaces"));
+    login("eve", "farm.ada.json").ended(2).said("perhaps of another context");
     login("ada", "farm.ada").ended(2).said("names a login that is there");
     let again = ["login", "--token", &token, "--name", "ada", "--coordinator", &farm.endpoint];
     let said = place.run(&[&again[..], &["--context", "farm.ada"]].concat()).ended(0);

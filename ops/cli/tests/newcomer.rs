@@ -288,7 +288,8 @@ jobs:
         .ended(1)
         .said("\n    waits for db\n")
         .said("whole log: stead logs");
-    assert_eq!(place.run(&["watch", "1", "--json"]).json()["failures"][0]["class"], "timeout");
+    let failed = &place.run(&["watch", "1", "--json"]).json()["failures"][0];
+    assert_eq!([&failed["class"], &failed["steps"][0]["name"]], ["timeout", "Ask"]);
     place.run(&["logs", "1", "first"]).ended(0).said("\none\n--- step 2 ").said("\ntwo\n");
     let again = place.run(&["retry"]).said("2 steps (before the retry)\n");
     assert!(!again.out.contains("first  step") && again.out.contains("hangs  step"), "{again}");

@@ -69,12 +69,15 @@ pub(in crate::bridges) async fn listen(
     let (about, mut pause, mut session) = (format!("listen {label}"), Pause::default(), None);
     // Until a session has failed: that one is not taken up again.
     let mut takes_over = true;
+    let note = |listens| link.labels.lock().entry(label.to_owned()).or_default().listens = listens;
+    note(false);
     while !stop.is_cancelled() {
         let result = match &mut session {
             // Not given up halfway: nobody could end a session that nobody knows.
             None => match open(link, github, label, takes_over).await {
                 Ok(opened) => {
                     (session, takes_over) = (Some(opened), false);
+                    note(true);
                     link.tell(&about, None);
                     wake.notify_one();
                     continue;
@@ -97,6 +100,7 @@ pub(in crate::bridges) async fn listen(
                 }
             }
         };
+        note(session.is_some());
         link.went(&about, result, &mut pause, stop).await;
     }
 }
@@ -124,10 +128,8 @@ async fn open(
     if opened.as_ref().is_err_and(|error| error.status() == Some(404)) {
         github.forget_set(set).await;
     }
-    let is_shut_out = opened.as_ref().is_err_and(|error| error.status() == Some(409));
-    link.labels.lock().entry(label.to_owned()).or_default().is_shut_out = is_shut_out;
     let opened: Opened = match opened {
-        Err(_) if is_shut_out => anyhow::bail!(
+        Err(error) if error.status() == Some(409) => anyhow::bail!(
             "somebody else listens for `{label}`: another farm or controller, or a leader that ended before \
              it could say so, whose session GitHub ends by itself"
         ),
