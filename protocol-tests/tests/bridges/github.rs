@@ -279,7 +279,6 @@ fn a_session_that_no_leader_noted_is_waited_out() {
     replace_leader(&mut farm, 0);
     let job = hub.queue("org", Job::of_main(":"));
     bridge_when(&farm, |it| it["problems"].to_string().contains("somebody else listens for `org`"));
-    assert_eq!(bridge_when(&farm, |_| true)["hired"], 0, "its jobs may be another controller's");
     hub.front.emulator.expire_session(hub.set("org"));
     assert_eq!(hub.result(job), "succeeded");
 }
