@@ -20,7 +20,7 @@ use steading_pipeline::job::{DIALECT, IMPORT_LABEL, JobSpec};
 use steading_proto::forge::ForgeError;
 
 use super::forge::Found;
-use super::payload::{is_commit, tells_of_move, text};
+use super::payload::{is_commit, is_none, tells_of_move, text};
 use super::{Events, FOUND_FOR, Link, event_of};
 use crate::intake::submission::Submission;
 
@@ -362,8 +362,7 @@ fn first_pushed(payload: &Value) -> Option<String> {
 fn wanted(event: &NewEvent, payload: &Value, found: &Found) -> ImportSpec {
     let NewEvent { git_ref, commit, .. } = event;
     let is_merge = is_merge(event);
-    let before = Some(text(payload, "/before"))
-        .filter(|it| is_commit(it) && it.bytes().any(|byte| byte != b'0'));
+    let before = Some(text(payload, "/before")).filter(|it| is_commit(it) && !is_none(it));
     // Gitea's `base` has the merge by now.
     let bases = ["/pull_request/merge_base", "/pull_request/base/sha"].map(|it| text(payload, it));
     let base = bases.into_iter().find(|it| is_commit(it) && it != commit);

@@ -126,7 +126,7 @@ impl Of<'_> {
         }
         let News::Event(event) = news else { return Ok(news) };
         if kind == "push" && payload["created"].is_null() {
-            let is_new = text(payload, "/before").bytes().all(|it| it == b'0');
+            let is_new = is_none(text(payload, "/before"));
             (payload["created"], payload["deleted"]) = (is_new.into(), false.into());
         }
         if !event.activity.is_empty() {
@@ -162,8 +162,7 @@ impl Of<'_> {
             Some(text(payload, "/ref")).filter(|it| is_ref(it) && payload["pusher"].is_object())?;
         let [before, after] =
             ["/before", "/after"].map(|at| Some(text(payload, at)).filter(|it| is_commit(it)));
-        let [before, after] =
-            [before?, after?].map(|it| if it.bytes().all(|byte| byte == b'0') { "" } else { it });
+        let [before, after] = [before?, after?].map(|it| if is_none(it) { "" } else { it });
         // Of an annotated tag these are the tag's own objects.
         let (before, after) = match git_ref.starts_with("refs/tags/") {
             true => {
@@ -263,7 +262,7 @@ pub(super) fn tells_of_move(payload: &Value) -> bool {
 
 /// The commit of a pull request. Gitea says zeros while it cannot read that.
 pub(super) fn head_of(pull: &Value) -> Option<&str> {
-    Some(text(pull, "/head/sha")).filter(|it| is_commit(it) && it.bytes().any(|it| it != b'0'))
+    Some(text(pull, "/head/sha")).filter(|it| is_commit(it) && !is_none(it))
 }
 
 /// Whether the forge has called it `edited`, whatever it is called here.
@@ -309,6 +308,11 @@ pub(super) fn is_ref(name: &str) -> bool {
 pub(super) fn is_commit(text: &str) -> bool {
     [40, 64].contains(&text.len())
         && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+}
+
+/// Forges spell a commit that is none by zeros.
+pub(super) fn is_none(commit: &str) -> bool {
+    commit.bytes().all(|byte| byte == b'0')
 }
 
 pub(super) fn title(text: &str) -> String {

@@ -102,15 +102,12 @@ impl Left {
             let Annotation { level, message, title, file, line, column, .. } = it.clone();
             Remark { job: job.clone(), level, message, title, file, line, column }
         }));
-        // Of a job whose time is over.
-        let hung = result.steps.iter().find(|step| step.conclusion == "cancelled");
-        let steps = failed_steps(result)
-            .chain(hung.filter(|_| failed_steps(result).count() == 0))
-            .map(|step| FailedStep {
-                step: (step.index < STAGES_FROM).then(|| step.index + 1),
-                name: step.name.clone(),
-                message: step.message.clone(),
-            });
+        let hung = cancelled_step(result).filter(|_| failed_steps(result).count() == 0);
+        let steps = failed_steps(result).chain(hung).map(|step| FailedStep {
+            step: (step.index < STAGES_FROM).then(|| step.index + 1),
+            name: step.name.clone(),
+            message: step.message.clone(),
+        });
         self.steps.insert(job, steps.collect());
     }
 }
@@ -267,6 +264,11 @@ pub fn has_failed(job: &v1::Job) -> bool {
 /// Whose fault it was that the job failed.
 pub fn class(job: &v1::Job) -> String {
     job.failure_class().as_str_name().trim_start_matches("FAILURE_CLASS_").to_lowercase()
+}
+
+/// That in which a job was when its time was over, or it was cancelled.
+pub fn cancelled_step(result: &JobResult) -> Option<&StepResult> {
+    result.steps.iter().find(|step| step.conclusion == "cancelled")
 }
 
 /// Steps whose failure failed the job.
