@@ -66,7 +66,7 @@ pub(super) async fn take_turn(
     // In this order: the server of another agent's job is gone before its turn is.
     let free = Vec::from_iter(ports.iter().copied().filter(|port| !turns.is_taken(*port)));
     let served = served_by_machine().await;
-    ports.retain(|port| !(free.contains(port) && served.contains(port)));
+    ports.retain(|port| !(free.contains(port) && served.contains(port)) || turns.is_taken(*port));
     let take = turns.take(ports, &job.spec.name, |port, _| wait(port));
     let cancelled = || JobEnd {
         conclusion: Conclusion::Cancelled,

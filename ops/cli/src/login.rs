@@ -54,9 +54,12 @@ pub async fn run(args: args::Login) -> Result<Ended, Failure> {
         )));
     }
     let identity = identity_of(&path);
-    if tls::IdentityFiles::exist(&identity) && !path.exists() {
+    // `farm` and `farm.json` would share it.
+    let twins = ["", "json"].map(|ending| identity.with_extension(ending));
+    if !path.exists() && twins.iter().any(|it| it.is_file()) && tls::IdentityFiles::exist(&identity)
+    {
         return Err(Failure::usage(format!(
-            "`{}` has a login, perhaps of another context\n  hint: name another file with --context, or remove that folder",
+            "`{}` has a login, perhaps of another context\n  hint: name another file with --context",
             identity.display()
         )));
     }

@@ -102,7 +102,7 @@ impl Left {
             let Annotation { level, message, title, file, line, column, .. } = it.clone();
             Remark { job: job.clone(), level, message, title, file, line, column }
         }));
-        let hung = cancelled_step(result).filter(|_| failed_steps(result).count() == 0);
+        let hung = cancelled_steps(result).filter(|_| failed_steps(result).count() == 0);
         let steps = failed_steps(result).chain(hung).map(|step| FailedStep {
             step: (step.index < STAGES_FROM).then(|| step.index + 1),
             name: step.name.clone(),
@@ -266,9 +266,9 @@ pub fn class(job: &v1::Job) -> String {
     job.failure_class().as_str_name().trim_start_matches("FAILURE_CLASS_").to_lowercase()
 }
 
-/// That in which a job was when its time was over, or it was cancelled.
-pub fn cancelled_step(result: &JobResult) -> Option<&StepResult> {
-    result.steps.iter().find(|step| step.conclusion == "cancelled")
+/// Those in which a job was when its time was over, or it was cancelled: several, where some ran in the background.
+pub fn cancelled_steps(result: &JobResult) -> impl Iterator<Item = &StepResult> {
+    result.steps.iter().filter(|step| step.conclusion == "cancelled")
 }
 
 /// Steps whose failure failed the job.

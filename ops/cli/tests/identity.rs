@@ -132,6 +132,8 @@ fn a_login_goes_where_the_environment_says_and_leaves_the_one_beside_it_alone() 
     login("eve", "farm.ada.json").ended(2).said("perhaps of another context");
     login("ada", "farm.ada").ended(2).said("names a login that is there");
     let again = ["login", "--token", &token, "--name", "ada", "--coordinator", &farm.endpoint];
+    // As after a login that was cut off.
+    std::fs::remove_file(place.path().join("farm.ada")).unwrap();
     let said = place.run(&[&again[..], &["--context", "farm.ada"]].concat()).ended(0);
     said.said("replaces the login of `ada`, and keeps its key");
 }

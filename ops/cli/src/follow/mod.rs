@@ -32,7 +32,7 @@ use crate::screen::render::{
 use crate::screen::{Lines, Screen};
 use crate::services::Pipelines;
 use crate::signals::Signals;
-use crate::summary::{Left, cancelled_step, failed_steps};
+use crate::summary::{Left, cancelled_steps, failed_steps};
 use crate::text::{clean, quoted};
 
 pub use view::{Change, View};
@@ -432,7 +432,7 @@ impl Follower<'_> {
         }
         // What it said last tells why it hung.
         let hung =
-            cancelled_step(&result).filter(|_| job.failure_class() == v1::FailureClass::Timeout);
+            cancelled_steps(&result).filter(|_| job.failure_class() == v1::FailureClass::Timeout);
         for step in failed_steps(&result).chain(hung) {
             let (text, cut) = if self.options.verbose {
                 (String::new(), false)
