@@ -57,6 +57,7 @@ impl Dispatcher {
     /// Another leader places from now on, and does not know what this one had in mind.
     pub(crate) fn forget(&self) {
         *self.memory.lock() = placement::Memory::default();
+        self.sessions.losses.forget_all();
     }
 
     /// Places until `stop`.
@@ -85,6 +86,7 @@ impl Dispatcher {
         }
         let assignments = {
             let mut memory = self.memory.lock();
+            memory.avoided = self.sessions.losses.avoided();
             let now = self.clock.lock().now();
             placement::place(&state, now, &agents, ASSIGNMENTS_PER_PROPOSAL_MAX, &mut memory)
         };

@@ -32,6 +32,7 @@ mod leadership;
 mod leases;
 mod lines;
 mod logs;
+mod losses;
 mod mirror;
 mod needed;
 mod observed;

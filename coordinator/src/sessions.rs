@@ -12,6 +12,8 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::losses::Losses;
+
 /// Most notices that wait for one session. An agent that takes none of so many is
 /// cut off: at its next connection it is told everything at once.
 const OUTBOX_MAX: usize = 4_096;
@@ -40,6 +42,8 @@ pub(crate) struct Sessions {
     inner: Mutex<Inner>,
     /// The set of agents that take work changed, or should be looked at again.
     changed: Notify,
+    /// These outlast a session.
+    pub(crate) losses: Losses,
 }
 
 #[derive(Debug, Default)]
@@ -118,6 +122,7 @@ impl Sessions {
 
     /// The agent registered anew: sessions of its earlier incarnations end.
     pub(crate) fn registered(&self, agent: AgentId, incarnation: Incarnation) {
+        self.losses.forget(agent);
         let inner = self.inner.lock();
         if let Some(entry) = inner.sessions.get(&agent)
             && entry.incarnation < incarnation

@@ -1,9 +1,9 @@
-//! An agent dies between an action's main and its post. The job begins again elsewhere, with the
-//! same commit, though its tag has moved and its repository is gone.
+//! Agents that die or are broken: their jobs begin again elsewhere.
 
 use crate::STEAD;
 use std::process::Command;
 
+use steading_protocol_tests::cluster::Cluster;
 use steading_protocol_tests::farm::{Farm, skipped, wait_for};
 
 const PIPELINE: &str = r#"on: push
@@ -17,6 +17,7 @@ jobs:
           until [ -e "$GO" ]; do sleep 0.05; done
 "#;
 
+/// The agent dies between an action's main and its post; the tag has moved, and the repository is gone.
 #[test]
 fn a_job_with_actions_begins_again_elsewhere_with_the_same_commits() {
     if !Command::new("node").arg("--version").output().is_ok_and(|said| said.status.success()) {
@@ -67,4 +68,37 @@ fn a_job_with_actions_begins_again_elsewhere_with_the_same_commits() {
     for (text, times) in [("main of old", 1), ("post of old", 1), ("of new", 0)] {
         assert_eq!(logs.matches(text).count(), times, "`{text}` in {logs}");
     }
+}
+
+/// It fails at once, and so is the only one with room.
+#[test]
+fn a_broken_agent_of_a_full_farm_fails_no_job_and_is_named() {
+    let farm = Cluster::start(STEAD, 1, 1, 1);
+    let dir = farm.farm().dir();
+    let of = |job: &str| format!("on: push\njobs: {{a: {{runs-on: ubuntu-latest, {job}}}}}\n");
+    let waits = format!("steps: [run: 'until [ -e {}/go ]; do sleep 0.05; done']", dir.display());
+    farm.submit(&farm.farm().project("long", &of(&waits), &[]));
+    wait_for("the farm to be full", || farm.stead(&["agents"]).contains("1/1"));
+    let _broken = farm.start_agent("broken", 1, &[]);
+    wait_for("the broken agent", || farm.stead(&["agents"]).contains("0/1"));
+    std::fs::remove_dir_all(dir.join("broken/cas")).unwrap();
+    std::fs::write(dir.join("broken/cas"), "no folder").unwrap();
+
+    let legs = "strategy: {matrix: {n: [1, 2, 3, 4]}}, steps: [uses: actions/checkout@v4]";
+    let run = farm.submit(&farm.farm().project("short", &of(legs), &[]));
+    wait_for("all legs to wait for the other agent", || {
+        farm.stead(&["explain", &run]).matches("has lost attempts at broken").count() == 4
+    });
+    let status = farm.output(&["status"]);
+    let said =
+        String::from_utf8_lossy(&status.stdout).split_whitespace().collect::<Vec<_>>().join(" ");
+    assert!(status.status.code() == Some(3) && said.contains("`broken` loses its jobs"), "{said}");
+    let offered = said.split('`').find_map(|it| it.strip_prefix("stead logs")).unwrap();
+    let words: Vec<&str> = ["logs"].into_iter().chain(offered.split_whitespace().take(4)).collect();
+    assert!(farm.stead(&words).contains("broken/cas"), "{words:?}");
+
+    farm.farm().shared_file("go");
+    assert_eq!(farm.watch(&run).finish().0, Some(0));
+    farm.stead(&["agent", "cordon", "broken"]);
+    assert!(farm.stead(&["status"]).contains("all is well"));
 }

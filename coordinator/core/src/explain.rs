@@ -16,6 +16,7 @@ use crate::effect::Rejection;
 use crate::index::{Lane, Place};
 use crate::level::LEVEL_THIRD;
 use crate::limits::at_most;
+use crate::placement::Lost;
 use crate::promotion::Unmet;
 use crate::proposal::Outcome;
 use crate::rows::{Agent, Job, Member, Run};
@@ -71,6 +72,12 @@ impl<'a> Explainer<'a> {
             return Some(Wait::Slots {
                 max: state.project(project).map_or(0, |it| it.limits.slots),
             });
+        }
+        if let Wait::Turn { .. } | Wait::Declined { .. } = wait
+            && let Lost { at, waits: true } = Lost::of(state, job, state.now(), connected)
+        {
+            let names = at.iter().filter_map(|id| Some(state.agent(*id)?.definition.name.clone()));
+            return Some(Wait::Elsewhere { agents: names.collect() });
         }
         Some(wait.clone())
     }

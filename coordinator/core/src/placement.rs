@@ -8,15 +8,16 @@
 //! runs take turns, too.
 //!
 //! Of the agents that have a job's labels and room and that its spot policy admits, it goes to one
-//! of the kind that it is better off with: where its deadline is near, or a machine was taken away
-//! from it, one that stays; else the kind that it prefers. Then: not in the pool that it lost a
-//! machine of, not the agent that had its last attempt, and the most free slots (then CPU, then
-//! memory).
+//! that has lost no attempt of it (`lost`), nor lately of others. Then to one of the kind that it is better
+//! off with: where its deadline is near, or a machine was taken away from it, one that stays; else
+//! the kind that it prefers. Then: not in the pool that it lost a machine of, not the agent that had
+//! its last attempt, and the most free slots (then CPU, then memory).
 //!
 //! A job that fits nowhere is passed by, but not for ever: once it has waited [`PASSED_BY_MS`] and
 //! its turn comes, room is kept for it on one agent (`room`).
 
 mod agents;
+mod lost;
 mod memory;
 mod room;
 
@@ -30,6 +31,7 @@ use steading_model::{
 };
 
 use agents::{Class, Free};
+pub(crate) use lost::Lost;
 pub use memory::Memory;
 use room::Rooms;
 
@@ -43,6 +45,10 @@ pub(crate) const PASSED_BY_MS: u64 = 120_000;
 
 /// Lanes of a project that are looked at for one that is more urgent.
 const LANES_MAX: usize = 16;
+
+/// Jobs of a line that are passed by because they wait for other agents than have room. Those behind
+/// them wait, too: so many have lost attempts there that they would as well.
+const SHUNNING_MAX: u32 = 16;
 
 /// Chooses agents for queued jobs, `max` at most, among the `connected` ones.
 ///
@@ -124,6 +130,8 @@ struct Line<'a> {
     served: (u32, u64),
     /// For how many of its jobs room is kept there.
     kept: u32,
+    /// See [`SHUNNING_MAX`].
+    shunning: u32,
     /// The next job of each lane.
     next: BTreeSet<Next<'a>>,
     /// Those that turned out to fit nowhere, and want room kept. What is behind them in their lane
@@ -140,6 +148,8 @@ impl Line<'_> {
 struct Pass<'a> {
     state: &'a State,
     now: Timestamp,
+    connected: &'a BTreeSet<(AgentId, Incarnation)>,
+    avoided: BTreeSet<AgentId>,
     classes: Vec<Class<'a>>,
     /// Agents with a free slot.
     free: usize,
@@ -175,13 +185,15 @@ struct Pass<'a> {
 impl<'a> Pass<'a> {
     fn new(
         (state, now): (&'a State, Timestamp),
-        connected: &BTreeSet<(AgentId, Incarnation)>,
+        connected: &'a BTreeSet<(AgentId, Incarnation)>,
         max: usize,
         memory: &Memory,
     ) -> Self {
         let mut pass = Self {
             state,
             now: now.max(state.now()),
+            connected,
+            avoided: memory.avoided.clone(),
             classes: Vec::new(),
             free: 0,
             lines: Vec::new(),
@@ -262,6 +274,7 @@ impl<'a> Pass<'a> {
                         admitted,
                         served: (0, 0),
                         kept: 0,
+                        shunning: 0,
                         next: BTreeSet::new(),
                         wanting: BTreeSet::new(),
                     };
@@ -334,6 +347,11 @@ impl<'a> Pass<'a> {
                 return;
             }
             self.assign(job, best, lane, project);
+        } else if self.lost(job).waits {
+            self.lines[at].shunning += 1;
+            if self.lines[at].shunning >= SHUNNING_MAX {
+                return;
+            }
         } else if !self.has_room.contains(&job.id) {
             self.lines[at].wanting.insert((place, lane));
             return;
@@ -403,36 +421,6 @@ impl<'a> Pass<'a> {
         let leased = self.state.matrices.get(bounded).map_or(0, |matrix| matrix.leased);
         let started = self.started.get(bounded).copied().unwrap_or(0);
         leased + started < job.definition.max_parallel
-    }
-
-    /// The best agent for the job of those with room, and its class.
-    fn best(&mut self, job: &Job, lane: &'a Lane) -> Option<(usize, Free)> {
-        let needs = lane.resources;
-        if self.full.contains(&(kind(lane), needs)) {
-            return None;
-        }
-        let wish = wish(job, self.now);
-        let may = |free: &&Free| needs.fits(free.room);
-        let mut best = None;
-        for &at in self.admitted(lane).iter() {
-            let class = &self.classes[at];
-            let kind = wish.is_none_or(|wanted| wanted == class.provisioning);
-            let pool = job.avoid_pool.as_deref() != Some(class.pool);
-            if !needs.fits(class.most) {
-                continue;
-            }
-            // The last attempt's agent is one, so that the best of two is another one.
-            for free in class.free.iter().rev().filter(may).take(2) {
-                let rank = (kind, pool, job.agent != Some(free.agent.0), *free);
-                if best.is_none_or(|(other, _)| other < rank) {
-                    best = Some((rank, at));
-                }
-            }
-        }
-        if best.is_none() {
-            self.full.insert((kind(lane), needs));
-        }
-        best.map(|((.., free), at)| (at, free))
     }
 
     fn assign(

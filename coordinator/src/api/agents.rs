@@ -128,6 +128,7 @@ impl Agents for AgentsService {
         let outcome = outcome(request)?;
         let covered = self.durable_logs(&caller, lease, &outcome).await?;
         let run = self.replica.view().leased_job(lease).map(|job| job.run);
+        self.sessions.losses.note(&self.replica.view(), lease, outcome.class);
         let synced = self.finish_logs(lease, covered);
         let proposal = Proposal::CompleteAttempt { lease, outcome: outcome.clone() };
         let (synced, proposed) = tokio::join!(synced, self.replica.propose(proposal));
@@ -162,6 +163,7 @@ impl Agents for AgentsService {
         let class = request.failure_class().to_model().unwrap_or(FailureClass::Preempted);
         let started = request.started;
         let run = self.replica.view().leased_job(lease).map(|job| job.run);
+        self.sessions.losses.note(&self.replica.view(), lease, Some(class));
         self.replica.propose(Proposal::ReleaseLease { lease, class, started }).await?;
         self.lease_ended(run, lease);
         self.finish_logs(lease, BTreeMap::new()).await?;

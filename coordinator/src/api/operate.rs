@@ -55,7 +55,8 @@ impl Fleet for FleetService {
         let mut info = |agent: &Agent| {
             let here = connected.contains(&(agent.id, agent.incarnation));
             let declines = declined.remove(&agent.id).unwrap_or_default();
-            v1::AgentInfo { declines, ..info(&state, agent, here) }
+            let loses = self.sessions.losses.told(agent.id).unwrap_or_default();
+            v1::AgentInfo { declines, loses, ..info(&state, agent, here) }
         };
         if !name.is_empty() {
             let agent = state.agent_by_name(&name).ok_or_else(|| unknown(&name))?;
@@ -188,6 +189,7 @@ fn info(state: &State, agent: &Agent, connected: bool) -> v1::AgentInfo {
         drain_deadline_ms: deadline.map_or(0, Timestamp::as_ms),
         properties: definition.properties.clone().into_iter().collect(),
         declines: String::new(),
+        loses: String::new(),
     }
 }
 

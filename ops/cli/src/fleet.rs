@@ -211,11 +211,15 @@ fn as_table(agents: &[v1::AgentInfo]) -> String {
         ]));
     }
     let mut text = table_sparing(&rows, &["REGISTERED (UTC)", "KIND"]);
-    for agent in agents.iter().filter(|agent| !agent.declines.is_empty()) {
-        let (name, why) = (clean(&agent.name), clean(&agent.declines));
-        text.push_str(&format!("`{name}` takes no jobs: {why}\n"));
-    }
+    text.extend(agents.iter().filter_map(trouble).map(|line| line + "\n"));
     text
+}
+
+/// What is wrong with an agent, if anything.
+pub(crate) fn trouble(agent: &v1::AgentInfo) -> Option<String> {
+    let all = [("takes no jobs", &agent.declines), ("loses its jobs", &agent.loses)];
+    let (what, why) = all.into_iter().find(|(_, why)| !why.is_empty())?;
+    Some(format!("`{}` {what}: {}", clean(&agent.name), clean(why)))
 }
 
 fn kind(agent: &v1::AgentInfo) -> &'static str {
@@ -237,6 +241,7 @@ fn as_json(agent: &v1::AgentInfo) -> String {
         "drain_deadline_ms": agent.drain_deadline_ms,
         "properties": agent.properties,
         "declines": agent.declines,
+        "loses": agent.loses,
     })
     .to_string()
 }

@@ -332,10 +332,12 @@ fn problems(
              has it. `stead agent remove NAME` forgets one that is gone for good, and its name with it"
         ));
     }
-    for agent in agents.iter().filter(|agent| agent.connected && !agent.declines.is_empty()) {
-        let (name, why) = (clean(&agent.name), clean(&agent.declines));
-        found.push(format!("agent `{name}` takes no jobs: {why}; see runbooks/agent.md"));
-    }
+    // One that is cordoned for it is seen to.
+    let working = agents
+        .iter()
+        .filter(|it| it.connected && (it.state() == State::Ready || !it.declines.is_empty()));
+    let troubles = working.filter_map(|it| fleet::trouble(it));
+    found.extend(troubles.map(|it| format!("agent {it}; see runbooks/agent.md")));
     found
 }
 

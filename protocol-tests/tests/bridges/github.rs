@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use scaleset::JobRequestId;
 use scaleset::testing::{Endpoint, Fault};
 use steading_protocol_tests::cluster::Cluster;
 use steading_protocol_tests::farm::{wait_for, within_budget};
@@ -284,20 +285,20 @@ fn a_session_that_no_leader_noted_is_waited_out() {
 }
 
 #[test]
-fn an_agent_on_which_runners_do_not_come_up_stops_no_other_and_none_outstays_its_job() {
+fn agents_on_which_runners_do_not_come_up_stop_no_other_and_none_outstays_its_job() {
     let (hub, farm) = (Hub::start(), Cluster::start(STEAD, 1, 1, 1));
-    let _larger = farm.start_agent("broken", 3, &[]);
-    wait_for("both agents", || {
+    let _larger = ["broken", "broken-too"].map(|name| farm.start_agent(name, 3, &[]));
+    wait_for("all agents", || {
         objects(&farm, &["agents", "--json"]).iter().filter(|it| it["connected"] == true).count()
-            == 2
+            == 3
     });
     let listener = Hub::runner(&farm).join("bin/Runner.Listener");
     let text = std::fs::read_to_string(&listener).unwrap();
-    // It fails wherever it is started first, which is where most is free.
+    // It fails at the first two agents where it is started, which is where most is free.
     farm.farm().shared_file("first");
     let (first, agent) = (farm.farm().dir().join("first"), "${RUNNER_TRACKING_ID%_*}");
     let fails = format!(
-        "[ -s {0} ] || echo {agent} >{0}; ! grep -q {agent} {0} || exit 1",
+        "[ $(sort -u {0} | wc -l) = 2 ] || echo {agent} >>{0}; ! grep -q {agent} {0} || exit 1",
         first.display()
     );
     let text = text.replace("\nroot=", &format!("\n{fails}\nroot="));
@@ -307,8 +308,32 @@ fn an_agent_on_which_runners_do_not_come_up_stops_no_other_and_none_outstays_its
     std::fs::copy(listener, own.join("Runner.Listener")).unwrap();
     hub.bridge(&farm, &["--labels", "org", "--idle", "1s", "--runner", "own"]);
     assert_eq!(hub.result(hub.queue("org", Job::of_main(":"))), "succeeded");
-    assert_eq!(ends(&farm, 1), ["success"]);
-    assert!(farm.stead(&["explain", "1"]).contains("attempt 1 at broken"));
+    assert_eq!(ends(&farm, 2), ["failure", "success"]);
+    assert!(farm.stead(&["explain", "2"]).contains("attempt 1 at broken"));
+}
+
+#[test]
+fn the_jobs_of_another_controller_are_left_to_it_and_a_bridge_stays_in_its_group() {
+    let (hub, mut farm) = (Hub::start(), Cluster::start(STEAD, 1, 1, 1));
+    hub.bridge(&farm, &["--labels", "org"]);
+    let (set, emulator) = (hub.set("org"), &hub.front.emulator);
+    let url = format!("{}/org", hub.server.url);
+    let moved = refused(&farm, &["bridge", "github", &url, "--labels", "org", "--group", "other"]);
+    assert!(moved.contains("its scale sets are in another group"), "{moved}");
+
+    farm.kill_9(0);
+    emulator.expire_session(set);
+    let other = hub.server.runtime.block_on(emulator.client().create_message_session(set, "other"));
+    let job = hub.queue("org", Job::of_main(":"));
+    hub.server.runtime.block_on(other.unwrap().acquire_jobs(&[JobRequestId(job)])).unwrap();
+    farm.start_coordinator(0);
+    let asked =
+        || emulator.requests().iter().filter(|it| it.endpoint == Endpoint::Sessions).count();
+    let before = asked();
+    // Long after its first look at what waits.
+    wait_for("it to ask again and again", || asked() >= before + 5);
+    let bridge = bridge_when(&farm, |it| it["problems"].to_string().contains("somebody else"));
+    assert_eq!((&bridge["hired"], hub.runners()), (&0.into(), 0));
 }
 
 #[test]

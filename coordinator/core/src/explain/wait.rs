@@ -71,6 +71,10 @@ pub enum Wait {
         /// With what each said.
         agents: Vec<(String, String)>,
     },
+    /// They have lost attempts of it, and another one would do.
+    Elsewhere {
+        agents: Vec<String>,
+    },
     /// All agents that would do are full.
     Full {
         agents: usize,
@@ -102,6 +106,7 @@ impl Wait {
             | Self::NotConnected { .. }
             | Self::NotTaking { .. }
             | Self::Declined { .. }
+            | Self::Elsewhere { .. }
             | Self::Full { .. }
             | Self::Turn { .. } => false,
         }
@@ -117,6 +122,9 @@ impl Wait {
             Self::NoLabel { label, known } => {
                 let known = known.iter().take(LABELS_TOLD_MAX).cloned().collect();
                 Self::NoLabel { label: label.clone(), known }.to_string()
+            }
+            Self::NoKind { kind: Provisioning::OnDemand } => {
+                format!("`spot: never`, {ALL_ARE_SPOT}")
             }
             other => other.to_string(),
         }
@@ -134,6 +142,7 @@ impl Wait {
                 | Self::NotConnected { .. }
                 | Self::NotTaking { .. }
                 | Self::Declined { .. }
+                | Self::Elsewhere { .. }
         );
         out_of_reach || self.is_hopeless()
     }
@@ -141,6 +150,8 @@ impl Wait {
 
 /// How the labels begin that tell what an agent can do. No person writes them.
 const ABILITY: &str = "steading.";
+
+const ALL_ARE_SPOT: &str = "and every agent with its labels is a spot machine";
 
 impl fmt::Display for Wait {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -204,7 +215,7 @@ impl fmt::Display for Wait {
                 f.write_str("`spot: only`, and no agent with its labels is a spot machine")
             }
             Self::NoKind { kind: Provisioning::OnDemand } => {
-                f.write_str("`spot: never`, and every agent with its labels is a spot machine")
+                write!(f, "`spot: never`, as for all that deploy, {ALL_ARE_SPOT}")
             }
             Self::NoResources { wanted, largest } => write!(
                 f,
@@ -224,6 +235,13 @@ impl fmt::Display for Wait {
                 let said = agents.iter().map(|(agent, why)| format!("{agent} ({why})"));
                 let said = said.collect::<Vec<_>>().join(", ");
                 write!(f, "the agents that have room declined what they were offered: {said}")
+            }
+            Self::Elsewhere { agents } => {
+                write!(
+                    f,
+                    "it has lost attempts at {}: another agent is to have the next",
+                    agents.join(", ")
+                )
             }
             Self::Full { agents, ahead, next } => {
                 match agents {

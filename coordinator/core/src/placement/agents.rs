@@ -1,11 +1,13 @@
-//! Agents as a pass sees them.
+//! Agents as a pass sees them, and which is best for a job.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 use steading_model::{AgentId, Incarnation, Provisioning, Resources};
 
-use crate::rows::Agent;
+use super::{Lost, Pass, kind, wish};
+use crate::index::Lane;
+use crate::rows::{Agent, Job};
 use crate::state::State;
 
 /// Agents that are alike but for their room.
@@ -44,5 +46,43 @@ impl Free {
     /// What is left of it beside a job with such needs.
     pub(super) fn beside(self, needs: Resources) -> Self {
         Self { slots: self.slots.saturating_sub(1), room: self.room.minus(needs), ..self }
+    }
+}
+
+impl<'a> Pass<'a> {
+    pub(super) fn lost(&self, job: &Job) -> Lost {
+        Lost::of(self.state, job, self.now, self.connected)
+    }
+
+    /// The best agent for the job of those with room, and its class.
+    pub(super) fn best(&mut self, job: &Job, lane: &'a Lane) -> Option<(usize, Free)> {
+        let needs = lane.resources;
+        if self.full.contains(&(kind(lane), needs)) {
+            return None;
+        }
+        let (wish, lost) = (wish(job, self.now), self.lost(job));
+        let mut best = None;
+        for &at in self.admitted(lane).iter() {
+            let class = &self.classes[at];
+            let kind = wish.is_none_or(|wanted| wanted == class.provisioning);
+            let pool = job.avoid_pool.as_deref() != Some(class.pool);
+            if !needs.fits(class.most) {
+                continue;
+            }
+            for free in class.free.iter().rev().filter(|free| needs.fits(free.room)) {
+                let Reverse(agent) = free.agent;
+                let well = (!lost.at.contains(&agent), !self.avoided.contains(&agent));
+                let is_other = job.agent != Some(agent);
+                best = best.max(Some((well, kind, pool, is_other, *free, at)));
+                if well == (true, true) && is_other {
+                    // Those behind it have less free.
+                    break;
+                }
+            }
+        }
+        if best.is_none() {
+            self.full.insert((kind(lane), needs));
+        }
+        best.filter(|((is_new, _), ..)| *is_new || !lost.waits).map(|(.., free, at)| (at, free))
     }
 }

@@ -1,8 +1,8 @@
 //! What a leader remembers from pass to pass: whose turn it was, and which agents are kept.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use steading_model::{ProjectName, Provisioning};
+use steading_model::{AgentId, ProjectName, Provisioning};
 
 use super::room::Rooms;
 use crate::proposal::NewAgent;
@@ -14,6 +14,8 @@ const TURNS_MAX: u64 = 4_096;
 /// What one pass tells the next.
 #[derive(Clone, Debug, Default)]
 pub struct Memory {
+    /// Agents that have lately lost a job, as the leader says before a pass.
+    pub avoided: BTreeSet<AgentId>,
     pub(super) rooms: Rooms,
     /// How many there were.
     pub(super) turns: u64,

@@ -234,6 +234,44 @@ fn a_preempted_job_avoids_its_pool_and_prefers_machines_that_stay() {
 }
 
 #[test]
+fn a_job_that_was_lost_twice_waits_a_while_for_another_agent_and_lets_others_go_by() {
+    check(
+        "0s  agent A1 slots=1
+         0s  agent A2 slots=1
+         0s  admit R1 long j k
+         0s  assign job-1 agent-1 job-2 agent-2
+         1s  release L2 cache started
+         1s  show place agent-1 agent-2 -> job-2 agent-2
+         1s  assign job-2 agent-2
+         2s  release L3 agent_lost started
+         2s  show place agent-1 agent-2 -> job-3 agent-2
+         2s  show wait job-2 agent-1 agent-2 -> it has lost attempts at A2: another agent is to have the next
+         2s  show place agent-2         -> job-2 agent-2
+         31s show place agent-1 agent-2 -> job-3 agent-2
+         32s show place agent-1 agent-2 -> job-2 agent-2
+         32s assign job-2 agent-2
+         33s release L4 cache started
+         152s show place agent-1 agent-2 -> job-3 agent-2
+         153s show place agent-1 agent-2 -> job-2 agent-2",
+    );
+}
+
+#[test]
+fn a_job_goes_to_none_of_the_agents_that_have_lost_it_though_they_are_the_freest() {
+    check(
+        "0s  agent A1 slots=9
+         0s  agent A2 slots=9
+         0s  agent A3 slots=1
+         0s  admit R1 j
+         0s  assign job-1 agent-1
+         1s  release L1 cache started
+         1s  assign job-1 agent-2
+         2s  release L2 cache started
+         99s show place agent-1 agent-2 agent-3 -> job-1 agent-3",
+    );
+}
+
+#[test]
 fn what_is_handed_back_unstarted_does_so_as_well() {
     check(
         "0s  agent A1 slots=9 pool=a spot

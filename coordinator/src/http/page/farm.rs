@@ -42,6 +42,7 @@ impl Visitor<'_> {
                         span { "pool " (it.pool) @if it.spot { ", spot" } }
                         bdi { (it.labels.iter().filter(|it| !it.contains("steading.")).map(String::as_str).collect::<Vec<_>>().join(" ")) }
                         @if !it.declines.is_empty() { span.yellow { "declines jobs: " (it.declines) } }
+                        @if !it.loses.is_empty() { span.yellow { "loses jobs: " (it.loses) } }
                     }
                 }
                 div.when { (it.slots_used) " of " (it.slots) " slots" }

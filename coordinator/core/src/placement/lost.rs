@@ -1,0 +1,61 @@
+//! Keeps a job away from agents that have lost its attempts. A broken agent fails at once, and so is
+//! the only free one of a full farm: it would use up the attempts of the whole queue within seconds.
+
+use std::collections::BTreeSet;
+
+use steading_model::{AgentId, FailureClass, Incarnation, Timestamp};
+
+use super::admits;
+use crate::index::Lane;
+use crate::rows::{Agent, Job};
+use crate::state::State;
+
+/// How long a job waits for another agent after its second loss, milliseconds; four times as long after
+/// each further one. Not after the first, and not for ever: its agent may be well, and the others busy.
+const WAITS_MS: u64 = 30_000;
+
+/// Where a job has lost attempts by the farm's fault, but for preemptions.
+#[derive(Debug, Default)]
+pub(crate) struct Lost {
+    /// Those that were not started anew since.
+    pub(crate) at: BTreeSet<AgentId>,
+    /// It goes to none of them, though it has to wait for another one.
+    pub(crate) waits: bool,
+}
+
+impl Lost {
+    pub(crate) fn of(
+        state: &State,
+        job: &Job,
+        now: Timestamp,
+        connected: &BTreeSet<(AgentId, Incarnation)>,
+    ) -> Self {
+        if job.infrastructure_retries == 0 {
+            return Self::default();
+        }
+        let (mut at, mut wait_ms, mut last) = (BTreeSet::new(), 0, Timestamp::default());
+        for (_, attempt) in state.earlier_attempts(job.id) {
+            let is_lost =
+                |it: FailureClass| it.is_infrastructure() && it != FailureClass::Preempted;
+            let Some(agent) = attempt.agent.and_then(|id| state.agent(id)) else { continue };
+            if attempt.class.is_some_and(is_lost)
+                && attempt.started >= job.queued.max(agent.registered)
+            {
+                wait_ms = if at.is_empty() { 0 } else { WAITS_MS.max(wait_ms * 4) };
+                at.insert(agent.id);
+                last = attempt.ended;
+            }
+        }
+        let lane = Lane::of(job);
+        let would_do = |agent: &Agent| {
+            let it = &agent.definition;
+            agent.takes_work()
+                && admits(&lane, &it.labels, it.provisioning)
+                && lane.resources.fits(it.resources)
+        };
+        let others = connected.iter().filter(|(id, _)| !at.contains(id));
+        let waits = now.since_ms(last) < wait_ms
+            && others.filter_map(|(id, _)| state.agent(*id)).any(would_do);
+        Self { at, waits }
+    }
+}
