@@ -1,9 +1,10 @@
 //! Artifacts: named outputs of runs.
 
 use steading_model::limits::NAME_BYTES_MAX;
+use steading_model::{FailureClass, JobId};
 
 use crate::effect::Rejection;
-use crate::level::LEVEL_SECOND;
+use crate::level::{LEVEL_SECOND, LEVEL_SEVENTH};
 use crate::limits::{ARTIFACTS_PER_RUN_MAX, at_most};
 use crate::proposal::Lease;
 use crate::rows::Artifact;
@@ -41,6 +42,22 @@ impl State {
         let row = Artifact { root, files, bytes, job, at: turn.now, attempt };
         self.artifacts.put(&key, row);
         Ok(())
+    }
+
+    /// An attempt of the job has come to its own end. What only those recorded that the farm has lost
+    /// goes: nobody knows of them, and whoever merges all artifacts would count the job twice.
+    pub(crate) fn drop_lost_artifacts(&mut self, turn: &Turn, job: JobId) {
+        let was_repeated = self.job(job).filter(|it| it.attempts > 1 && self.is_at(LEVEL_SEVENTH));
+        let Some(run) = was_repeated.map(|it| it.run) else { return };
+        let is_lost = |row: &Artifact| {
+            let attempt = self.attempts.get(&(job, row.attempt.into()));
+            attempt.and_then(|it| it.class).is_some_and(FailureClass::is_infrastructure)
+        };
+        let lost = self.artifacts_of(run).filter(|(_, row)| row.job == job && is_lost(row));
+        for name in lost.map(|(name, _)| name.to_owned()).collect::<Vec<_>>() {
+            self.artifacts.set(&(run, name), None);
+            self.edit_run(turn, run, |run| run.artifacts = run.artifacts.saturating_sub(1));
+        }
     }
 }
 

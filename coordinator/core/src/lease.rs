@@ -7,7 +7,7 @@ use steading_model::{AgentId, Conclusion, FailureClass, Incarnation, JobId, Step
 
 use crate::effect::{Effect, Rejection};
 use crate::job::cancelled;
-use crate::level::LEVEL_SECOND;
+use crate::level::{LEVEL_SECOND, LEVEL_SEVENTH};
 use crate::limits::at_most;
 use crate::proposal::{Assignment, Lease, Outcome};
 use crate::rows::{Job, JobStatus, Matrix};
@@ -144,7 +144,13 @@ impl State {
         if cancelling {
             self.finish_job(turn, lease.work.job, cancelled(WAS_CANCELLED));
         } else {
-            self.retry_or_finish(turn, lease.work, failure(FailureClass::AgentLost, why));
+            // Its machine went before it could give the job back.
+            let had_notice = self.agent(agent).is_some_and(|it| it.leaves != Default::default());
+            let class = match had_notice && self.is_at(LEVEL_SEVENTH) {
+                true => FailureClass::Preempted,
+                false => FailureClass::AgentLost,
+            };
+            self.retry_or_finish(turn, lease.work, failure(class, why));
         }
     }
 
@@ -213,6 +219,7 @@ impl State {
         // A job whose own time was over counts as cancelled, but nobody else's doing.
         let timed_out = outcome.class == Some(FailureClass::Timeout) && self.is_at(LEVEL_SECOND);
         if !farms_fault {
+            self.drop_lost_artifacts(turn, lease.work.job);
             let own = (failed || timed_out) && !cancelling;
             self.user_retry_or_finish(turn, lease.work, outcome, own);
         } else if cancelling {

@@ -89,7 +89,7 @@ pub enum ReplicaError {
     #[error(
         "this replica's state and the leader's differ at entry {index}. It stops, and leaves its directory as it is. \
          Keep a copy of that for a report. Where the other replicas go on, remove this one from the group and let it \
-         join again with an empty directory; where all have stopped, only the leader differs: do the same with that one"
+         join again with an empty directory; where most have stopped, see the runbook `lost-quorum`"
     )]
     Diverged { index: u64 },
     #[error(

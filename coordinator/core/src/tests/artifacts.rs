@@ -73,3 +73,23 @@ fn in_a_group_with_older_replicas_the_last_upload_of_a_name_wins() {
          1s  artifact L2 results root=two            -> nothing",
     );
 }
+
+#[test]
+fn what_only_a_lost_attempt_recorded_goes_and_what_a_failed_one_did_stays() {
+    let mut stage = Stage::default();
+    stage.tell(
+        "0s  agent A1 slots=9
+         0s  admit R1 a(retry=1) other
+         0s  assign job-1 agent-1 job-2 agent-1
+         1s  artifact L1 part-of-first
+         1s  artifact L2 others
+         2s  release L1 preempted started
+         2s  assign job-1 agent-1
+         3s  artifact L3 screenshot
+         3s  complete L3 failure user
+         4s  assign job-1 agent-1
+         5s  complete L4 success",
+    );
+    let names = stage.state.artifacts_of(RunId::from_counter(1)).map(|(name, _)| name);
+    assert_eq!(names.collect::<Vec<_>>(), ["others", "screenshot"]);
+}

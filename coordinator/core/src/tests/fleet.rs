@@ -91,3 +91,18 @@ fn a_removed_agent_never_comes_back() {
          4s  show denied agent/A2        -> yes",
     );
 }
+
+#[test]
+fn who_falls_silent_after_a_notice_was_preempted() {
+    check(
+        "0s  agent A1 slots=9 pool=a spot
+         0s  admit R1 j(spot=prefer)
+         0s  assign job-1 agent-1
+         1s  hand-back agent-1 window=15s
+         2s  agent A2 slots=5 pool=a spot
+         2s  agent A3 slots=1 pool=steady
+         20s expire L1
+         20s show attempts job-1        -> #1 preempted
+         20s show place agent-2 agent-3 -> job-1 agent-3",
+    );
+}

@@ -39,6 +39,39 @@ fn no_story_breaks_the_state() {
     assert!(all.iter().all(|what| seen.contains_key(what)), "{seen:?}");
 }
 
+/// Replicas of one level compare their chains, and a log is applied anew by the next version: a change that
+/// no level marks stops the former, and has jobs of the latter run twice.
+#[test]
+fn what_proposals_do_changes_only_with_a_feature_level() {
+    let played = |level| {
+        let (mut answers, mut chains) = (blake3::Hasher::new(), blake3::Hasher::new());
+        for seed in 1..=STORIES {
+            let (mut random, mut state) = (Random(seed), Stage::at_level(level).state);
+            for _ in 0..10 * TURNS {
+                let mut step: Step = random.bytes(6).try_into().expect("six bytes");
+                step[0] %= KINDS;
+                let (now, proposal) =
+                    (state.now().plus_ms(elapsed_ms(step[1])), proposal(&state, step));
+                let answer = state.apply(now, proposal).ok();
+                answers.update(format!("{answer:?}").as_bytes());
+            }
+            chains.update(format!("{:?}", state.chain()).as_bytes());
+        }
+        [answers, chains].map(|it| it.finalize().to_hex()[..8].to_owned())
+    };
+    let (answers, chains): (Vec<_>, Vec<_>) =
+        (1..=FEATURE_LEVEL).map(|it| played(it).into()).unzip();
+    let unless = "unless only these stories have changed, or how an effect is printed";
+    let before =
+        ["92711b2b", "7e66e59d", "7e66e59d", "7e66e59d", "7e66e59d", "58ef229a", "9a1f02ff"];
+    assert_eq!(answers, before, "let that count from a new level on, and append its own; {unless}");
+    assert_eq!(
+        (FEATURE_LEVEL, &*chains[chains.len() - 1]),
+        (7, "939a978c"),
+        "rows are others: that takes a new level; {unless}"
+    );
+}
+
 fn story(seed: u64) -> BTreeMap<&'static str, u64> {
     let mut random = Random(seed);
     let mut seen = BTreeMap::new();
