@@ -51,6 +51,19 @@ fn a_notice_hands_back_what_was_not_started_at_once_and_the_rest_in_time() {
 }
 
 #[test]
+fn an_agent_that_starts_while_a_notice_stands_takes_nothing_until_that_is_gone() {
+    let farm = Cluster::without_agents(STEAD, 1);
+    let pipeline = "on: push\njobs: {a: {runs-on: ubuntu-latest, steps: [run: ':']}}\n";
+    let run = farm.submit(&farm.farm().project("one", pipeline, &[]));
+    farm.farm().shared_file("notice");
+    let _agent = farm.start_agent("s0", 1, &["--preemption-file", "notice"]);
+    wait_for("it to say so", || farm.farm().log("s0").contains("while the notice stands"));
+    assert_eq!(farm.stead(&["agents"]).trim(), "no agents yet");
+    std::fs::remove_file(farm.farm().dir().join("notice")).expect("remove the notice");
+    assert_eq!(farm.watch(&run).finish().0, Some(0));
+}
+
+#[test]
 fn a_hand_back_survives_the_leader_that_took_it() {
     let mut farm = Cluster::without_agents(STEAD, 3);
     let metadata = Metadata::start();

@@ -34,14 +34,35 @@ const ANSWER_BYTES_MAX: u64 = 64 << 10;
 /// Of the server's answers, and of what is asked.
 const FLAVOR: &str = "Metadata-Flavor";
 
+/// For how long it is asked at the start whether the machine may be taken away.
+const KIND_MAX: Duration = Duration::from_secs(30);
+
+/// The entry, the value that is a notice, and what that is called.
+const NOTICES: [(&str, &str, &str); 2] = [
+    ("instance/preempted", "TRUE", "GCE: preempted"),
+    ("instance/maintenance-event", "TERMINATE_ON_HOST_MAINTENANCE", "GCE: maintenance"),
+];
+
 /// Waits for a notice. Returns which.
 pub async fn noticed(host: &str) -> &'static str {
+    let [one, other] = NOTICES.map(|(entry, value, notice)| async move {
+        becomes(host, entry, value).await;
+        notice
+    });
     tokio::select! {
-        () = becomes(host, "instance/preempted", "TRUE") => "GCE: preempted",
-        () = becomes(host, "instance/maintenance-event", "TERMINATE_ON_HOST_MAINTENANCE") => {
-            "GCE: maintenance"
+        notice = one => notice,
+        notice = other => notice,
+    }
+}
+
+/// The notice that stands now, if the server says of one.
+pub async fn standing(host: &str) -> Option<&'static str> {
+    for (entry, value, notice) in NOTICES {
+        if ask(host, entry, None).await.ok().flatten().is_some_and(|it| it.value == value) {
+            return Some(notice);
         }
     }
+    None
 }
 
 /// What a machine is: pool-independent facts for the agent's properties, and whether it
@@ -53,8 +74,23 @@ pub struct Machine {
     pub spot: bool,
 }
 
-/// Asks what this machine is. What the server does not say is left out.
-pub async fn machine(host: &str) -> Machine {
+/// Asks what this machine is. Zone and type are left out where the server does not say them.
+///
+/// # Errors
+///
+/// It does not say whether this is a spot machine: taken for one that stays, that would get deploys.
+pub async fn machine(host: &str) -> anyhow::Result<Machine> {
+    let until = tokio::time::Instant::now() + KIND_MAX;
+    let kind = loop {
+        match ask(host, "instance/scheduling/preemptible", None).await {
+            Ok(answer) => break answer,
+            Err(_) if tokio::time::Instant::now() < until => tokio::time::sleep(PAUSE).await,
+            Err(error) => anyhow::bail!(
+                "the metadata server at `{host}` does not say whether this is a spot machine: \
+                 {error}\n  hint: `--gce` is for Google's machines; elsewhere say `--spot` where it is one"
+            ),
+        }
+    };
     let last = |answer: Option<Answer>| {
         let value = answer?.value;
         Some(value.rsplit('/').next().unwrap_or_default().to_owned())
@@ -68,11 +104,11 @@ pub async fn machine(host: &str) -> Machine {
             }
         }
     };
-    Machine {
+    Ok(Machine {
         zone: last(ask("instance/zone").await),
         machine_type: last(ask("instance/machine-type").await),
-        spot: last(ask("instance/scheduling/preemptible").await).as_deref() == Some("TRUE"),
-    }
+        spot: last(kind).as_deref() == Some("TRUE"),
+    })
 }
 
 /// Waits until the entry has this value.
@@ -217,7 +253,7 @@ mod tests {
             assert!(request.contains("\r\nMetadata-Flavor: Google\r\n"), "{request}");
             let path = request.split(' ').nth(1).unwrap();
             let entry = path.strip_prefix("/computeMetadata/v1/instance/").unwrap();
-            let fault = match entry.starts_with("preempted") {
+            let fault = match entry.contains("preempt") {
                 true => self.faults.lock().unwrap().pop(),
                 false => None,
             };
@@ -286,16 +322,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_machine_is_what_its_server_says() {
+    async fn a_machine_is_what_its_server_says_though_that_stumbles() {
         let mut tasks = JoinSet::new();
-        let server = Server::start(&mut tasks, &[]).await;
+        let fault = "HTTP/1.1 503 Unavailable\r\nMetadata-Flavor: Google\r\n\r\n";
+        let server = Server::start(&mut tasks, &[fault]).await;
         let want = Machine {
             zone: Some("us-central1-a".to_owned()),
             machine_type: Some("e2-medium".to_owned()),
             spot: true,
         };
-        assert_eq!(machine(&server.host).await, want);
-        assert_eq!(machine("127.0.0.1:1").await, Machine::default());
+        assert_eq!(machine(&server.host).await.unwrap(), want);
+        tokio::time::pause();
+        let error = machine("127.0.0.1:1").await.unwrap_err().to_string();
+        assert!(error.contains("does not say whether this is a spot machine"), "{error}");
     }
 
     #[test]

@@ -13,6 +13,9 @@ use std::time::Duration;
 /// How often the file is looked for: a small part of the shortest window there is.
 const FILE_POLL: Duration = Duration::from_millis(100);
 
+/// How often a notice that stood at the start is looked at again.
+const STANDING_POLL: Duration = Duration::from_secs(1);
+
 /// Where notices come from.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Preemption {
@@ -23,6 +26,27 @@ pub struct Preemption {
 }
 
 impl Preemption {
+    /// Waits while a notice stands. An agent that has left for one is started again at once by what
+    /// keeps it running, and must not take jobs then.
+    pub async fn none_stands(&self) {
+        let mut is_told = false;
+        while let Some(notice) = self.standing().await {
+            if !std::mem::replace(&mut is_told, true) {
+                tracing::warn!(notice, "this agent takes no jobs while the notice stands");
+            }
+            tokio::time::sleep(STANDING_POLL).await;
+        }
+    }
+
+    async fn standing(&self) -> Option<String> {
+        if let Some(path) = &self.file
+            && tokio::fs::try_exists(path).await.unwrap_or(false)
+        {
+            return Some(format!("the file `{}`", path.display()));
+        }
+        gce::standing(self.gce.as_ref()?).await.map(str::to_owned)
+    }
+
     /// Waits for the first notice, for ever where none can come. Returns who gave it.
     pub async fn noticed(&self) -> &'static str {
         let file = async {

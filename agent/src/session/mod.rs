@@ -148,6 +148,12 @@ pub async fn run_until(
     let limits = take_limits(&config).await?;
     let (count, indices) = (config.slots.max(1), config.user.indices(config.slots.max(1)));
     home.clean(config.user.users(indices)).await?;
+    tokio::select! {
+        biased;
+        () = config.preemption.none_stands() => (),
+        () = leave.cancelled() => return Ok(()),
+        () = shutdown.cancelled() => return Ok(()),
+    }
     let blobs = open_blobs(&config, &cluster).await?;
     let agents = Agents::new(cluster.clone());
     let neighbours = match config.sharing.clone() {

@@ -42,7 +42,7 @@ pub struct AgentNamed {
 pub struct Drain {
     #[command(flatten)]
     pub agent: AgentNamed,
-    /// When what still runs is stopped, and runs elsewhere: 90s, 30m, 2h; or `none`
+    /// When what still runs is stopped, and runs elsewhere, but for deploys, which fail: 90s, 30m, 2h; or `none`
     #[arg(long, value_name = "TIME", default_value = "1h")]
     pub deadline: String,
     /// Stop what runs now

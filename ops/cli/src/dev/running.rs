@@ -142,7 +142,7 @@ async fn keep(
             }
             ended = child.ended() => {
                 let how = ended.map_or_else(|error| error.to_string(), |status| status.to_string());
-                say(format!("{name} ended ({how}), and starts again"));
+                say(format!("{name} ended ({how}), and starts again; see `{}`", part.start.log.display()));
             }
             () = certificate_over(&part.admission) => {
                 say(format!("{name}'s certificate has expired, and it starts again for a new one"));
