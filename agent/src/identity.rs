@@ -112,10 +112,13 @@ async fn come_back(
 }
 
 /// Renews the certificate whenever it is due, until it is dropped.
-pub async fn keep_identity(identity: Option<Arc<Identity>>, endpoints: Vec<String>) {
+pub async fn keep_identity(identity: Option<Arc<Identity>>, cluster: crate::cluster::Cluster) {
     match identity {
         Some(identity) => {
-            tls::keep(identity, endpoints.into_iter().filter(|one| is_secure(one)).collect()).await;
+            tls::keep(identity, || {
+                cluster.known().into_iter().filter(|one| is_secure(one)).collect()
+            })
+            .await;
         }
         None => std::future::pending().await,
     }

@@ -1,4 +1,4 @@
-//! The story of an agent that somebody removes while it works.
+//! Stories of an agent that somebody removes while it works, and of one whose coordinator is.
 
 use crate::STEAD;
 use std::time::Instant;
@@ -45,4 +45,22 @@ fn a_removed_agent_gives_back_its_job_and_is_never_let_in_again() {
         let _ = std::fs::remove_dir_all(farm.farm().dir().join("a0/identity"));
     }
     jobs.finish_after(&farm, agents.len());
+}
+
+#[test]
+fn an_agent_finds_its_farm_after_a_restart_though_the_coordinator_that_it_is_told_was_replaced() {
+    let mut farm = Cluster::without_agents(STEAD, 3);
+    let (told, token) = (farm.endpoint(2), farm.token(&["--role", "agent"]));
+    let words =
+        ["agent", "--coordinator", &told, "--data-dir", "a", "--name", "a", "--join", &token];
+    let agent = farm.farm().spawn("a", &words, false);
+    wait_for("it to have noted the others", || {
+        let noted = std::fs::read_to_string(farm.farm().dir().join("a/coordinators"));
+        noted.is_ok_and(|it| it.contains(&farm.endpoint(0)))
+    });
+    wait_for("it to connect", || farm.farm().log("a").contains("connected as"));
+    agent.kill_9();
+    farm.terminate(2);
+    let _again = farm.farm().spawn("again", &words, false);
+    wait_for("it to connect again", || farm.farm().log("again").contains("connected as"));
 }

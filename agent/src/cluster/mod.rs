@@ -8,6 +8,7 @@
 //! Blobs and results have connections of their own: behind an upload on a slow line, heartbeats would come too late.
 
 mod book;
+mod remembered;
 mod warm;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,6 +32,7 @@ use tower::Service;
 
 use crate::connect::{Dial, is_transient};
 use book::Book;
+pub use remembered::Remembered;
 
 /// Name of the only endpoint of a coordinator that is reached by one channel alone.
 const ONLY: &str = "the coordinator";
@@ -113,6 +115,11 @@ impl Cluster {
             welcome: CancellationToken::new(),
         };
         Self { shared: Arc::new(shared) }
+    }
+
+    /// Those that it was told, and those that it has learned of.
+    pub(crate) fn known(&self) -> Vec<String> {
+        self.lock().book.endpoints().cloned().collect()
     }
 
     /// Who is asked now.

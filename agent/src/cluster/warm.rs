@@ -23,8 +23,7 @@ impl Cluster {
         let mut listeners: JoinSet<String> = JoinSet::new();
         let mut heard: BTreeSet<String> = BTreeSet::new();
         loop {
-            let known: Vec<String> = self.lock().book.endpoints().cloned().collect();
-            for endpoint in known {
+            for endpoint in self.known() {
                 if heard.insert(endpoint.clone()) {
                     listeners.spawn(self.clone().listen(endpoint));
                 }

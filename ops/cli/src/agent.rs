@@ -56,7 +56,7 @@ pub async fn run(args: args::Agent) -> Result<Ended, Failure> {
     let host = args.gce_metadata_host.unwrap_or_else(|| gce::HOST_DEFAULT.to_owned());
     let gce = args.gce.then_some(host);
     let machine = match &gce {
-        Some(host) => gce::machine(host).await,
+        Some(host) => gce::machine(host).await?,
         None => gce::Machine::default(),
     };
     let properties = [
@@ -98,7 +98,9 @@ pub async fn run(args: args::Agent) -> Result<Ended, Failure> {
     steading_agent::check_unused(&data_dir)?;
     let containers = containers(args.containers, uids.is_some(), &data_dir).await?;
     let dir = args.identity.unwrap_or_else(|| data_dir.join("identity"));
-    let identity = steading_agent::identity(&dir, &name, &endpoints, args.join.as_deref()).await?;
+    let known = steading_agent::Remembered::read(&data_dir, &endpoints);
+    let identity =
+        steading_agent::identity(&dir, &name, &known.endpoints, args.join.as_deref()).await?;
     let (listen, endpoint) = (args.cache_listen, args.cache_endpoint);
     let sharing = identity.clone().map(|identity| Sharing { identity, listen, endpoint });
     if listen.is_some() && sharing.is_none() {
@@ -107,10 +109,13 @@ pub async fn run(args: args::Agent) -> Result<Ended, Failure> {
         ));
     }
     let dial = dial(identity.clone(), true);
-    let cluster = Cluster::new(endpoints.clone(), dial).map_err(Failure::usage)?;
+    let cluster = Cluster::new(endpoints, dial).map_err(Failure::usage)?;
     // Ends with this function.
     let mut keeping = JoinSet::new();
-    keeping.spawn(steading_agent::keep_identity(identity.clone(), endpoints));
+    if identity.is_some() {
+        keeping.spawn(known.keep(cluster.clone()));
+    }
+    keeping.spawn(steading_agent::keep_identity(identity.clone(), cluster.clone()));
     let user = match &uids {
         Some(uids) => steading_agent::RunAs::PerSlotUid { base: uids.base() },
         None => steading_agent::RunAs::SelfUser,
@@ -164,7 +169,7 @@ pub async fn run(args: args::Agent) -> Result<Ended, Failure> {
         // Nobody may be listening.
         let _ = out::line(said);
     });
-    let mut signals = Signals::catch()?;
+    let mut signals = Signals::catch()?.with_hangup()?;
     let (leave, stop) = (CancellationToken::new(), CancellationToken::new());
     let serve = steading_agent::run_until(config, cluster, leave.clone(), stop.clone());
     tokio::pin!(serve);

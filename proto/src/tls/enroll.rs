@@ -198,9 +198,9 @@ pub fn is_over(identity: &Identity) -> bool {
 
 /// Keeps the identity: renews it when it is due, and asks for the CAs in between. Runs
 /// until it is dropped.
-pub async fn keep(identity: Arc<Identity>, endpoints: Vec<String>) {
+pub async fn keep(identity: Arc<Identity>, endpoints: impl Fn() -> Vec<String>) {
     loop {
-        let was_due = is_due(&identity);
+        let (was_due, endpoints) = (is_due(&identity), endpoints());
         let kept = match was_due {
             true => renew(&identity, &endpoints).await,
             false => refresh(&identity, &endpoints).await,
