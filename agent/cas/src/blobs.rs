@@ -27,8 +27,8 @@ pub enum BlobsError {
     Tree(#[from] TreeError),
     /// Gone everywhere: whatever made them has to make them again.
     #[error(
-        "the farm lacks {} of the blobs, the first is `{}`: lost, or corrupt and removed; \
-         submit again", .0.len(), .0[0]
+        "the farm lacks {} of the blobs, the first is `{}`: evicted for room, lost, or \
+         corrupt and removed; submit again", .0.len(), .0[0]
     )]
     Missing(Vec<Digest>),
     #[error("the bytes that came are not those of `{0}`")]

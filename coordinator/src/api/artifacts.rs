@@ -1,5 +1,6 @@
 //! What agents say and ask of artifacts.
 
+use steading_base::blocking;
 use steading_core::Proposal;
 use steading_model::{DigestFunction, Space};
 use steading_proto::v1;
@@ -38,6 +39,19 @@ impl AgentsService {
             return Err(Status::not_found(format!(
                 "`root_digest` names `{root}`, which is not in the store: put it and ask again"
             )));
+        }
+        if documents.front().origin().is_none() {
+            // Until it is recorded nothing keeps its files from an eviction.
+            let front = documents.front().clone();
+            let all =
+                async { anyhow::Ok(blocking(move || front.tree_blobs(function, &root)).await??) };
+            let all = all.await.map_err(|error| Status::internal(format!("{error:#}")))?;
+            if let lacked @ 1.. = documents.front().publish(function, all).await?.len() {
+                return Err(Status::failed_precondition(format!(
+                    "the coordinator has evicted {lacked} of its blobs while it was uploaded: its \
+                     `store_bytes_max` is too small for it"
+                )));
+            }
         }
         let state = self.replica.view();
         let run = state.leased_job(lease).map(|job| job.run);

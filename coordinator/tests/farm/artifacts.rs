@@ -1,5 +1,7 @@
 //! Named outputs of runs, as agents record them and clients list them.
 
+use steading_proto::reapi;
+
 use super::*;
 use crate::farm::support::TWO;
 
@@ -22,6 +24,26 @@ async fn artifacts_are_listed_for_clients_and_for_the_runs_jobs() {
     let listed = v1::ListArtifactsRequest { run_id: run };
     let listed = farm.pipelines().list_artifacts(listed).await.unwrap().into_inner();
     assert_eq!((&of_run.artifacts, &listed.artifacts), (&vec![artifact.clone()], &vec![artifact]));
+    farm.stop().await;
+}
+
+#[tokio::test]
+async fn an_artifact_is_not_taken_of_which_a_file_is_gone() {
+    let dir = tempfile::tempdir().unwrap();
+    let farm = Farm::start(dir.path()).await;
+    let mut agent = Agent::join(&farm, "a").await;
+    farm.submit("r1", ONE).await;
+    let offer = agent.offer().await;
+    let lease = Some(agent.accept(&offer).await);
+    let digest = Some(reapi::Digest { hash: "ab".repeat(32), size_bytes: 7 });
+    let files = vec![reapi::FileNode { name: "gone".into(), digest, ..Default::default() }];
+    let folder = prost::Message::encode_to_vec(&reapi::Directory { files, ..Default::default() });
+    let root = farm.coordinator.store().put(DigestFunction::Blake3, &folder).unwrap();
+    let artifact =
+        v1::Artifact { name: "binary".into(), root_digest: root.to_string(), files: 1, bytes: 7 };
+    let record = v1::RecordArtifactRequest { lease, artifact: Some(artifact), overwrite: None };
+    let refused = agent.client.record_artifact(record).await.unwrap_err();
+    assert!(refused.message().contains("has evicted 1 of its blobs"), "{refused}");
     farm.stop().await;
 }
 

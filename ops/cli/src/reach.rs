@@ -164,7 +164,7 @@ impl Reach {
         let run = self.coordinators.call(FIRST_ANSWER_MAX, &request, Pipelines::get_run);
         run.await.map_err(|status| match status.code() {
             tonic::Code::NotFound => Failure::usage(format!(
-                "{id} is not known here\n  hint: `stead runs{}` lists the runs{}",
+                "{id} is not known here\n  hint: `stead runs{}` lists the runs that are kept{}",
                 self.arguments,
                 self.elsewhere().unwrap_or_default()
             )),

@@ -13,7 +13,11 @@ use nix::unistd::UnlinkatFlags;
 use steading_model::{Digest, DigestFunction, Space};
 
 use super::index::{Key, Meta};
-use super::{EVICT_PAUSE, EVICT_TO_PERCENT, Shared};
+use super::{EVICT_PAUSE, EVICT_TO_PERCENT, Shared, Store};
+
+/// So much of its bound such a store leaves to the newest blobs that nobody names, however much is named:
+/// what is being uploaded is among them, and is nowhere else.
+const UNNAMED_PERCENT: u64 = 25;
 
 /// How long a coordinator's own store, which is bounded later, puts its listing off. The start of `stead run`
 /// has better use for the processor, and its shortest runs add next to nothing that would have to go.
@@ -135,6 +139,7 @@ pub(super) fn evict(shared: &Shared) {
         }
         index.unpinned()
     };
+    let mut keep = bytes_max / 100 * EVICT_TO_PERCENT;
     // After the candidates: what is named later was pinned or used since, and stays so.
     if let Some(bound) = shared.bound.get() {
         let Some(named) = (bound.named)() else {
@@ -147,8 +152,10 @@ pub(super) fn evict(shared: &Shared) {
             .map(|(space, function, digest)| Key::new(*space, *function, digest))
             .collect();
         candidates.retain(|(key, _)| !named.contains(key));
+        let unnamed: u64 = candidates.iter().map(|(_, meta)| Store::bytes_for(meta.size)).sum();
+        keep = keep.max(shared.bytes().saturating_sub(unnamed) + bytes_max / 100 * UNNAMED_PERCENT);
     }
-    remove_to(shared, bytes_max / 100 * EVICT_TO_PERCENT, candidates);
+    remove_to(shared, keep, candidates);
     let bytes = shared.bytes();
     if bytes > bytes_max && !paused {
         *futile_until = Some(Instant::now() + EVICT_PAUSE);

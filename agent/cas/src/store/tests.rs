@@ -201,6 +201,18 @@ fn a_store_that_is_larger_than_it_may_be_says_so_once_a_pause() {
 }
 
 #[test]
+fn where_what_is_named_fills_the_store_the_newest_of_the_rest_stays_too() {
+    let (_dir, store) = store(u64::MAX);
+    let digests: Vec<Digest> =
+        (1..=12_u8).map(|byte| store.put(BLAKE3, &[byte; 200]).unwrap()).collect();
+    store.wait_scanned();
+    let named: Vec<_> = digests[..8].iter().map(|it| (Space::UNDIVIDED, BLAKE3, *it)).collect();
+    store.bound(FILE * 9, Box::new(move || Some(named.clone())));
+    store.evict();
+    assert_eq!(store.missing(BLAKE3, &digests), digests[8..10]);
+}
+
+#[test]
 fn what_is_named_stays_and_nothing_goes_while_nobody_can_tell() {
     let (_dir, store) = store(u64::MAX);
     let digests: Vec<Digest> =
