@@ -125,8 +125,7 @@ async fn route(
     if path == id_token::PATH {
         let job = results.job(|job| job.asks_with(token)).ok_or_else(unauthenticated)?;
         let _ = caller.set(job.token);
-        let query = request.uri().query().unwrap_or_default().replace('+', "%20");
-        return id_token::answer(results, &job, within(&query, "audience")).await;
+        return id_token::answer(results, &job, audience(request.uri())).await;
     }
     let job = results.by_token(token).ok_or_else(unauthenticated)?;
     let _ = caller.set(job.token);
@@ -231,6 +230,11 @@ pub(super) fn origin(request: &Request<Incoming>) -> String {
 /// A part of the query.
 pub(super) fn parameter(uri: &Uri, name: &str) -> Option<String> {
     within(uri.query().unwrap_or_default(), name)
+}
+
+/// Some clients write a space as `+`.
+fn audience(uri: &Uri) -> Option<String> {
+    within(&uri.query().unwrap_or_default().replace('+', "%20"), "audience")
 }
 
 /// A `+` stays: ids of blocks are base64.
@@ -443,4 +447,16 @@ pub(super) fn range_of(text: &str, size: u64) -> Option<(u64, u64)> {
     let end = end.parse().map_or(u64::MAX, |last: u64| last.saturating_add(1));
     // Of nothing everything is asked for.
     (start < end && (start, size) != (0, 0)).then_some((start, end.min(size)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_plus_is_a_space_in_an_audience_and_itself_in_the_id_of_a_block() {
+        let uri = Uri::from_static("/token?audience=a+b%2Bc&blockid=a+b");
+        assert_eq!(audience(&uri).as_deref(), Some("a b+c"));
+        assert_eq!(parameter(&uri, "blockid").as_deref(), Some("a+b"));
+    }
 }

@@ -280,16 +280,17 @@ fn a_job_whose_time_is_over_shows_what_it_said_last_and_a_retry_what_it_keeps() 
         "on: push
 jobs:
   first: {{runs-on: host, steps: [run: printf one, run: printf two]}}
-  hangs: {{runs-on: host, needs: first, timeout-minutes: 0.05, steps: [{{name: Ask, run: \"{hangs}\"}}]}}"
+  hangs: {{runs-on: host, needs: first, timeout-minutes: 0.05, steps: [{{background: true, run: \"echo beside; {hangs}\"}}, {{name: Ask, run: \"echo own; {hangs}\"}}]}}"
     );
     place.write("p.yml", text);
     place
         .run(&["run", "p.yml"])
         .ended(1)
-        .said("\n    waits for db\n")
+        .said("\n    beside\n    waits for db\n")
+        .said("\n    own\n    waits for db\n")
         .said("whole log: stead logs");
     let failed = &place.run(&["watch", "1", "--json"]).json()["failures"][0];
-    assert_eq!([&failed["class"], &failed["steps"][0]["name"]], ["timeout", "Ask"]);
+    assert_eq!([&failed["class"], &failed["steps"][1]["name"]], ["timeout", "Ask"]);
     place.run(&["logs", "1", "first"]).ended(0).said("\none\n--- step 2 ").said("\ntwo\n");
     let again = place.run(&["retry"]).said("2 steps (before the retry)\n");
     assert!(!again.out.contains("first  step") && again.out.contains("hangs  step"), "{again}");

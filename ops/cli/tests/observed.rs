@@ -100,6 +100,27 @@ fn what_alerts_and_the_dashboard_ask_for_is_shown_and_names_no_job() {
 }
 
 #[test]
+fn a_job_that_a_retry_keeps_is_counted_once() {
+    let place = Place::empty();
+    let (coordinator, _agent) = (Served::coordinator(&place), Served::agent(&place));
+    let job = |script| format!("{{runs-on: ubuntu-latest, steps: [run: {script}]}}");
+    let (kept, again) = (job("pwd"), job("test $GITHUB_RUN_ATTEMPT = 2"));
+    place.write("p/p.yml", format!("on: push\njobs: {{kept: {kept}, again: {again}}}"));
+    let at = format!("unix:{}/s", place.path().display());
+    place.run(&["submit", "p/p.yml", "--source", "p", "--wait", "--coordinator", &at]).ended(1);
+    place.run(&["retry", "1", "--coordinator", &at]).ended(0);
+    let (until, all) = (Instant::now() + PATIENCE, || coordinator.get("/metrics").1);
+    let passed = "steading_job_seconds_count{result=\"success\"} ";
+    // The second one ends its run.
+    while !all().contains("steading_runs_total{result=\"success\"} 1")
+        || all().contains(&format!("{passed}1"))
+    {
+        assert!(Instant::now() < until);
+    }
+    assert!(all().contains(&format!("{passed}2\n")), "{}", all());
+}
+
+#[test]
 fn a_coordinator_sweeps_what_one_that_was_killed_left_in_their_directory() {
     let place = Place::empty();
     let left = ["store/cas/blake3/ab/ab12-3#1", "store/logs/c.1/job-1#2"];

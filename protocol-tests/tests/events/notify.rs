@@ -125,3 +125,21 @@ fn a_failure_and_its_recovery_are_told_in_order_and_signed_though_receiver_and_l
     site.say("notify remove chat --project web");
     assert!(!site.say("notify list --project web").contains("hush"));
 }
+
+#[test]
+fn one_schedule_does_not_put_right_what_another_of_its_workflow_broke() {
+    let site = Site::start(1);
+    let it = serve(|url| Receiver { url, status: Mutex::new(200), got: Mutex::default() });
+    site.say("project add web");
+    site.say(&format!("notify add chat {} --project web", it.url));
+    let (daily, weekly) = ("0 3 * * *", "0 4 * * 0");
+    let on = format!("{{schedule: [cron: '{daily}', cron: '{weekly}']}}");
+    let runs = [(weekly, "false"), (daily, "true"), (weekly, "true")].map(|(cron, script)| {
+        let payload = json!({"schedule": cron}).to_string();
+        std::fs::write(site.farm.farm().dir().join("event.json"), payload).unwrap();
+        site.run(&workflow(&on, script), &[], "--event schedule --event-payload event.json")
+    });
+    site.until("two messages", || it.got.lock().len() == 2);
+    let last: Value = serde_json::from_slice(it.got.lock()[1].0.body()).unwrap();
+    assert_eq!(last["data"]["url"], format!("{}/runs/{}", site.front.url, runs[2]), "{last}");
+}

@@ -73,3 +73,39 @@ fn so_may_a_push_behind_one_that_was_not_started() {
     let event = site.event_of(&hub.push("topic", "Second", &[("other", "")]), "done");
     assert_eq!(event["runs"].as_array().unwrap().len(), 2, "{event}");
 }
+
+#[test]
+fn a_pull_request_whose_first_hook_is_lost_is_opened_by_its_next() {
+    let site = Site::start(1);
+    let hub =
+        Hub::start(&site, &[("a.yml", &workflow("{pull_request: {types: [opened]}}", ":"))], "");
+    hub.pull(1, ID, "First", &[("a", "")]);
+    let runs = ["Second", "Third"].map(|title| {
+        let pushed = hub.pull(1, ID, title, &[("a", title)]);
+        hub.deliver("pull_request", &pushed);
+        let event = site.event_of(pushed["pull_request"]["head"]["sha"].as_str().unwrap(), "done");
+        event["runs"].as_array().unwrap().len()
+    });
+    assert_eq!(runs, [1, 0]);
+}
+
+#[test]
+fn a_branch_that_is_pushed_with_main_does_not_put_right_what_fails_there() {
+    let site = Site::start(1);
+    let script = format!("test $GITHUB_REF = refs/heads/topic && {}", site.gate("topic"));
+    let hub = Hub::start(&site, &[("a.yml", &workflow("push", &script))], "");
+    site.say("agent cordon a0");
+    let main = hub.commit("main", "Both", &[("a", "")]);
+    let (mut topic, commit) = (main.clone(), main["after"].as_str().unwrap());
+    hub.git(&["update-ref", "refs/heads/topic", commit]);
+    (topic["ref"], topic["before"]) = ("refs/heads/topic".into(), "0".repeat(40).into());
+    hub.deliver("push", &topic);
+    hub.deliver("push", &main);
+    site.say("agent uncordon a0");
+    hub.status(&site, commit, "a.yml", "failure");
+    site.open("topic");
+    site.log_of(&site.event(|it| it["ref"] == "refs/heads/topic" && it["state"] == "done"));
+    // Statuses are told in order.
+    hub.status(&site, &hub.push("main", "Later", &[]), "a.yml", "failure");
+    hub.status(&site, commit, "a.yml", "failure");
+}
