@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-use nix::sys::statvfs::{FsFlags, statvfs};
+use nix::sys::statvfs::statvfs;
 use steading_cas::Usage;
 
 /// Nearly full: less than this part of its bytes, or of its files, is free, in hundredths.
@@ -26,7 +26,6 @@ pub(crate) struct Look {
     free: Usage,
     /// Below this it is nearly full.
     pub(crate) low: Usage,
-    read_only: bool,
 }
 
 impl Look {
@@ -42,7 +41,6 @@ impl Look {
                 bytes: part(stat.blocks() * unit, LOW_MAX.bytes),
                 files: part(stat.files(), LOW_MAX.files),
             },
-            read_only: stat.flags().contains(FsFlags::ST_RDONLY),
         })
     }
 
@@ -73,9 +71,7 @@ impl Look {
 
     pub(crate) fn lack(&self, dir: &Path) -> Option<String> {
         let dir = dir.display();
-        if self.read_only {
-            Some(format!("its disk is read-only: `{dir}`"))
-        } else if self.free.bytes < self.low.bytes {
+        if self.free.bytes < self.low.bytes {
             let (free, low) = (self.free.bytes / MIB, self.low.bytes.div_ceil(MIB));
             Some(format!("its disk is nearly full: {free} MiB are free, want {low}: `{dir}`"))
         } else if self.free.files < self.low.files {
@@ -93,19 +89,17 @@ mod tests {
 
     #[test]
     fn room_is_of_bytes_and_of_files() {
-        // (free bytes, free files, read-only) -> (nearly full, full, what is said)
-        for (bytes, files, read_only, low, full, said) in [
-            (100, 100, false, false, false, ""),
-            (79, 100, false, true, false, "nearly full: 79 MiB are free, want 80"),
-            (9, 100, false, true, true, "nearly full"),
-            (100, 15, false, true, false, "15 more fit, want 16"),
-            (100, 1, false, true, true, "too many files"),
-            (100, 100, true, false, false, "read-only"),
+        // (free bytes, free files) -> (nearly full, full, what is said)
+        for (bytes, files, low, full, said) in [
+            (100, 100, false, false, ""),
+            (79, 100, true, false, "nearly full: 79 MiB are free, want 80"),
+            (9, 100, true, true, "nearly full"),
+            (100, 15, true, false, "15 more fit, want 16"),
+            (100, 1, true, true, "too many files"),
         ] {
             let look = Look {
                 free: Usage { bytes: bytes * MIB, files },
                 low: Usage { bytes: 80 * MIB, files: 16 },
-                read_only,
             };
             assert_eq!((look.is_low(), look.is_full()), (low, full), "{look:?}");
             let lack = look.lack(Path::new("/data")).unwrap_or_default();
@@ -117,7 +111,7 @@ mod tests {
     fn a_full_disk_is_full_also_when_what_was_kept_for_logs_is_given_back() {
         for disk_mib in [64, 256, 2_000, 10_000, 1_000_000] {
             let low = Usage { bytes: disk_mib * MIB / 100 * LOW_PERCENT, files: 0 };
-            let look = Look { free: Usage::default(), low, read_only: false };
+            let look = Look { free: Usage::default(), low };
             let free = Usage { bytes: look.reserve(), files: 0 };
             assert!(Look { free, ..look }.is_full(), "a disk of {disk_mib} MiB");
         }
@@ -134,7 +128,7 @@ mod tests {
             (of(0, 0), [of(9_000, 5), of(0, 10_000)], Some(0)),
             (of(0, 500), [of(70, 5), of(60, 10_000)], None),
         ] {
-            let look = Look { free, low, read_only: false };
+            let look = Look { free, low };
             assert!(look.is_full());
             let found = look.full_by(jobs.into_iter().enumerate().collect());
             assert_eq!(found.map(|(job, _)| job), by, "{free:?} {jobs:?}");

@@ -7,11 +7,13 @@
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use nix::fcntl::posix_fallocate;
 use nix::sys::statvfs::statvfs;
+use parking_lot::Mutex;
 use steading_proto::v1;
 use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
@@ -45,6 +47,8 @@ const BALLAST: &str = "ballast";
 pub(crate) enum Room {
     /// Every write may be the one that fails.
     Critical,
+    /// There may be room, but no file can be made.
+    Unwritable,
     Low,
     Enough,
 }
@@ -89,17 +93,33 @@ pub(crate) struct Disk {
     /// Bytes; zero: nobody looks.
     low: Option<u64>,
     ballast_bytes: u64,
+    /// Why no file could be made when that was last tried.
+    fault: Arc<Mutex<Option<String>>>,
 }
 
 impl Disk {
     /// `low` in bytes: zero is never low, none is a part of the disk.
     pub(crate) fn new(dir: &Path, low: Option<u64>, ballast_bytes: u64) -> Self {
-        Self { dir: dir.to_owned(), low, ballast_bytes }
+        Self { dir: dir.to_owned(), low, ballast_bytes, fault: Arc::default() }
     }
 
     /// How much room there is, and the free bytes. A disk that cannot be asked has enough.
     fn look(&self, before: Room) -> (Room, u64) {
-        self.look_without(0, before)
+        match self.look_without(0, before) {
+            (Room::Enough | Room::Low, free) if self.fault.lock().is_some() => {
+                (Room::Unwritable, free)
+            }
+            looked => looked,
+        }
+    }
+
+    /// Tries to make files where all but the log lies: a write to that which fails ends the coordinator. Blocks.
+    fn try_writing(&self) {
+        let fault = ["cas/tmp", "logs"].map(|it| self.dir.join(it)).iter().find_map(|dir| {
+            let error = steading_base::check_writable(dir).err()?;
+            Some(format!("the coordinator cannot write into `{}`: {error}", dir.display()))
+        });
+        *self.fault.lock() = fault;
     }
 
     /// The same as if so many bytes more were taken.
@@ -127,6 +147,7 @@ impl Disk {
         let room = match room {
             Room::Enough => v1::disk::Room::Enough,
             Room::Low => v1::disk::Room::Low,
+            Room::Unwritable => v1::disk::Room::Unwritable,
             Room::Critical => v1::disk::Room::Critical,
         };
         (self.low != Some(0)).then(|| v1::Disk { free_bytes, room: room.into() })
@@ -140,6 +161,9 @@ impl Disk {
     pub(crate) fn check(&self) -> Result<(), Status> {
         match self.look(Room::Enough) {
             (Room::Enough, _) => Ok(()),
+            (Room::Unwritable, _) => {
+                Err(Status::resource_exhausted(self.fault.lock().clone().unwrap_or_default()))
+            }
             (Room::Low | Room::Critical, free) => Err(Status::resource_exhausted(format!(
                 "the coordinator's disk is nearly full: {free} bytes are free; make room in `{}`, \
                  or lower `store_bytes_max` and `finished_runs_kept` in the file that --config \
@@ -196,6 +220,9 @@ impl Disk {
         while stop.run_until_cancelled(ticks.tick()).await.is_some() {
             let disk = self.clone();
             let looked = blocking(move || {
+                if disk.low != Some(0) {
+                    disk.try_writing();
+                }
                 let (now, free) = disk.look(room);
                 if now == Room::Enough {
                     disk.keep_ballast();
@@ -214,6 +241,7 @@ impl Disk {
                 let dir = self.dir.display();
                 match now {
                     Room::Enough => tracing::info!(free, "there is room on the disk again"),
+                    Room::Unwritable => tracing::error!(why = *self.fault.lock(), "the disk fails"),
                     Room::Low => tracing::error!(free, %dir, "the disk is nearly full: make room"),
                     Room::Critical => tracing::error!(free, %dir, "the disk is full: make room"),
                 }

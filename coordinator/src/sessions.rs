@@ -122,13 +122,23 @@ impl Sessions {
 
     /// The agent registered anew: sessions of its earlier incarnations end.
     pub(crate) fn registered(&self, agent: AgentId, incarnation: Incarnation) {
-        self.losses.forget(agent);
         let inner = self.inner.lock();
         if let Some(entry) = inner.sessions.get(&agent)
             && entry.incarnation < incarnation
         {
             entry.close.cancel();
         }
+    }
+
+    /// The agent could not begin a job, or not be offered it. That uses up no attempt, so that only this bounds how often it is tried.
+    pub(crate) fn rest(&self, agent: AgentId) {
+        let mut inner = self.inner.lock();
+        if let Some(entry) = inner.sessions.get_mut(&agent) {
+            entry.rests_until = entry.rests_until.max(Some(Instant::now() + REST));
+            inner.takes_work = None;
+        }
+        drop(inner);
+        self.changed.notify_one();
     }
 
     /// The number of the latest session.
@@ -248,7 +258,7 @@ impl Session {
 
     /// What the agent was to be offered cannot be had for now, which is not its fault.
     pub(crate) fn rest(&self) {
-        self.edit(|entry| entry.rests_until = entry.rests_until.max(Some(Instant::now() + REST)));
+        self.sessions.rest(self.agent);
     }
 
     /// The agent accepted an offer: whatever it lacked has come back.

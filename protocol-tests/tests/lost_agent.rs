@@ -79,26 +79,57 @@ fn a_broken_agent_of_a_full_farm_fails_no_job_and_is_named() {
     let waits = format!("steps: [run: 'until [ -e {}/go ]; do sleep 0.05; done']", dir.display());
     farm.submit(&farm.farm().project("long", &of(&waits), &[]));
     wait_for("the farm to be full", || farm.stead(&["agents"]).contains("1/1"));
-    let _broken = farm.start_agent("broken", 1, &[]);
+    let _broken = farm.start_agent("broken", 1, &["--user", "self"]);
     wait_for("the broken agent", || farm.stead(&["agents"]).contains("0/1"));
-    std::fs::remove_dir_all(dir.join("broken/cas")).unwrap();
-    std::fs::write(dir.join("broken/cas"), "no folder").unwrap();
 
-    let legs = "strategy: {matrix: {n: [1, 2, 3, 4]}}, steps: [uses: actions/checkout@v4]";
+    let loses = "run: 'test $RUNNER_NAME != broken || { echo it is here; kill -9 $PPID; }'";
+    let legs = &format!("strategy: {{matrix: {{n: [1, 2, 3, 4]}}}}, steps: [{loses}]");
     let run = farm.submit(&farm.farm().project("short", &of(legs), &[]));
     wait_for("all legs to wait for the other agent", || {
         farm.stead(&["explain", &run]).matches("has lost attempts at broken").count() == 4
     });
+    assert!(farm.stead(&["status"]).contains("all is well"), "the jobs may be to blame");
+    farm.farm().shared_file("go");
+    assert_eq!(farm.watch(&run).finish().0, Some(0));
+
     let status = farm.output(&["status"]);
     let said =
         String::from_utf8_lossy(&status.stdout).split_whitespace().collect::<Vec<_>>().join(" ");
     assert!(status.status.code() == Some(3) && said.contains("`broken` loses its jobs"), "{said}");
     let offered = said.split('`').find_map(|it| it.strip_prefix("stead logs")).unwrap();
     let words: Vec<&str> = ["logs"].into_iter().chain(offered.split_whitespace().take(4)).collect();
-    assert!(farm.stead(&words).contains("broken/cas"), "{words:?}");
-
-    farm.farm().shared_file("go");
-    assert_eq!(farm.watch(&run).finish().0, Some(0));
+    assert!(farm.stead(&words).contains("##[error]"), "{words:?}");
     farm.stead(&["agent", "cordon", "broken"]);
     assert!(farm.stead(&["status"]).contains("all is well"));
+}
+
+#[test]
+fn an_agent_that_cannot_write_takes_no_jobs_until_it_can() {
+    let farm = Cluster::start(STEAD, 1, 1, 1);
+    wait_for("the agent", || farm.stead(&["status"]).contains("1 agent"));
+    let (tmp, away) = (farm.farm().dir().join("a0/cas/tmp"), farm.farm().dir().join("a0/cas/away"));
+    std::fs::rename(&tmp, &away).unwrap();
+    std::fs::write(&tmp, "no folder").unwrap();
+    wait_for("it to say so", || farm.stead(&["agents"]).contains("takes no jobs: it cannot write"));
+    let pipeline =
+        "on: push\njobs: {a: {runs-on: ubuntu-latest, steps: [uses: actions/checkout@v4]}}\n";
+    let run = farm.submit(&farm.farm().project("one", pipeline, &[]));
+    wait_for("the job to wait", || farm.stead(&["explain", &run]).contains("declined"));
+    std::fs::remove_file(&tmp).unwrap();
+    // It may have been made anew.
+    let _ = std::fs::rename(&away, &tmp);
+    assert_eq!(farm.watch(&run).finish().0, Some(0));
+}
+
+#[test]
+fn a_leader_that_cannot_write_blobs_hands_over_and_is_named() {
+    let farm = Cluster::start(STEAD, 3, 1, 1);
+    let first = farm.leader();
+    let tmp = farm.folder(first).join("cas/tmp");
+    std::fs::rename(&tmp, tmp.with_file_name("away")).unwrap();
+    std::fs::write(&tmp, "no folder").unwrap();
+    wait_for("another to lead", || farm.leader() != first);
+    wait_for("status to say so", || {
+        String::from_utf8_lossy(&farm.output(&["status"]).stdout).contains("cannot write")
+    });
 }

@@ -247,7 +247,7 @@ impl Job<'_> {
         self.state
             .workspace
             .put_shared(EVENT_FILE, event.as_bytes(), false)
-            .map_err(|error| NotHad::config(format!("the event cannot be written: {error}")))?;
+            .map_err(|error| NotHad::passing(format!("the event cannot be written: {error}")))?;
         self.state.begin().await.map_err(|error| NotHad::config(error.to_string()))?;
         Box::pin(self.offer_identity(host)).await.map_err(NotHad::config)?;
         Box::pin(self.fetch_actions(host)).await

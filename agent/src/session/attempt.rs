@@ -211,7 +211,7 @@ async fn execute_job(
     let share = agent.limits.set(index, asked, agent.config.resources, slots);
     let supervisor = match supervisor(agent, place, user) {
         Ok(supervisor) => supervisor,
-        Err(error) => return failed(FailureClass::Config, error.to_string()),
+        Err(error) => return failed(FailureClass::AgentLost, steading_base::in_one_line(&error)),
     };
     supervisor.show(view);
     let (lease, pid) = (supervisor.lease(), supervisor.id());

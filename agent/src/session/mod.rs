@@ -5,6 +5,7 @@ mod cleared;
 mod contained;
 mod departure;
 mod environment;
+mod fitness;
 mod held;
 mod hired;
 mod home;
@@ -150,7 +151,7 @@ pub async fn run_until(
     home.clean(config.user.users(indices)).await?;
     tokio::select! {
         biased;
-        () = config.preemption.none_stands() => (),
+        () = config.preemption.none_stands(&config.health) => (),
         () = leave.cancelled() => return Ok(()),
         () = shutdown.cancelled() => return Ok(()),
     }

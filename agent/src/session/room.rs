@@ -60,6 +60,8 @@ struct Seen {
     lack: Option<String>,
     /// What else keeps jobs from running here.
     other: Option<String>,
+    /// What the agent found when it examined itself.
+    fault: Option<String>,
     /// When a job was last declined for that.
     declined_at: Option<Instant>,
     /// When it was last looked at.
@@ -85,6 +87,16 @@ impl Room {
             tell(why.as_ref());
         }
         seen.other = why;
+        self.health.lacks(seen.lack());
+    }
+
+    /// See [`Agent::examine`].
+    pub(super) fn has_fault(&self, fault: Option<String>) {
+        let mut seen = self.seen.lock();
+        if fault.is_some() != seen.fault.is_some() {
+            tell(fault.as_ref());
+        }
+        seen.fault = fault;
         self.health.lacks(seen.lack());
     }
 
@@ -127,7 +139,7 @@ impl Room {
 impl Seen {
     /// Why jobs are not taken.
     fn lack(&self) -> Option<String> {
-        self.lack.clone().or_else(|| self.other.clone())
+        self.lack.as_ref().or(self.fault.as_ref()).or(self.other.as_ref()).cloned()
     }
 
     fn date(&mut self, is_full: bool, now_ms: u64) {
@@ -166,7 +178,7 @@ struct Full {
 }
 
 impl Agent {
-    /// Looks after the disk until the data folder is gone; returns what to say of that. On a
+    /// Looks after the disk until the agent cannot go on; returns what to say of that. On a
     /// person's own machine, where jobs are held to nothing, it does not look.
     pub(super) async fn keep_room(&self) -> anyhow::Error {
         if !self.keeps_room() {
@@ -184,6 +196,14 @@ impl Agent {
                      agent again",
                     dir.display()
                 );
+            }
+            if self.slots.are_all_lost() {
+                return anyhow::anyhow!(
+                    "none of its slots could be cleaned: start the agent again"
+                );
+            }
+            if let Err(hangs) = self.examine().await {
+                return hangs;
             }
             let Some(look) = self.look(true).await else { continue };
             full = if look.is_full() { full + 1 } else { 0 };
@@ -293,7 +313,7 @@ impl Agent {
     }
 
     /// Judges a job that failed in a step while the disk was full: by its own files, or by those of
-    /// others, and then it is worth another try.
+    /// others, and then it is worth another try. So is one that failed on a machine which fails.
     pub(super) async fn blame_disk(&self, held: &Held, end: JobEnd) -> JobEnd {
         if end.conclusion != Conclusion::Failure || end.lost {
             return end;
@@ -303,6 +323,12 @@ impl Agent {
                 Some(why) => JobEnd { message: format!("{}; {why}", end.message), ..end },
                 None => end,
             };
+        }
+        if let Ok(Some(fault)) = self.examine().await
+            && end.class != Some(FailureClass::Timeout)
+        {
+            let message = format!("{}; the agent is to blame: {fault}", end.message);
+            return JobEnd { class: Some(FailureClass::AgentLost), lost: true, message, ..end };
         }
         if let Some(look) = self.look(false).await.filter(Look::is_full) {
             // Also of others, who may end when this job's files are gone.

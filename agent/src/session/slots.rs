@@ -141,6 +141,10 @@ impl Slots {
         state.next == state.open
     }
 
+    pub(super) fn are_all_lost(&self) -> bool {
+        self.permits.is_closed()
+    }
+
     /// Ends all supervisors. What they run ends with them.
     pub(super) async fn stop(&self) {
         let mut slots = std::mem::take(&mut self.state.lock().free);

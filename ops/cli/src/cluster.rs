@@ -336,6 +336,7 @@ fn room(room: v1::disk::Room) -> &'static str {
         v1::disk::Room::Enough => "ok",
         v1::disk::Room::Low => "nearly full",
         v1::disk::Room::Critical => "full",
+        v1::disk::Room::Unwritable => "unwritable",
     }
 }
 

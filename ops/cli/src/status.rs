@@ -279,10 +279,17 @@ fn problems(
             continue;
         }
         if let Some(disk) = member.disk.filter(|disk| disk.room() != v1::disk::Room::Enough) {
-            found.push(format!(
-                "{who} has {} MiB left on its disk, and takes no runs while it leads: make room; see runbooks/full-disk.md",
-                disk.free_bytes >> 20
-            ));
+            let what = match disk.room() {
+                v1::disk::Room::Unwritable => {
+                    "cannot write to its disk, and takes no runs while it leads: see its log, and"
+                        .to_owned()
+                }
+                _ => format!(
+                    "has {} MiB left on its disk, and takes no runs while it leads: make room; see",
+                    disk.free_bytes >> 20
+                ),
+            };
+            found.push(format!("{who} {what} runbooks/full-disk.md"));
         }
         let ahead_ms = member.clock_ahead_ms.unwrap_or_default().unsigned_abs();
         if ahead_ms > CLOCK_MS_MAX {

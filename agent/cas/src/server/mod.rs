@@ -113,7 +113,10 @@ impl From<StoreError> for Status {
                     true => out_of_order(Self::resource_exhausted(
                         "the server's disk is full: free some of it",
                     )),
-                    false => Self::internal("the server's blob store failed: see its log"),
+                    // So that who knows other servers asks those.
+                    false => out_of_order(Self::unavailable(
+                        "the server's blob store failed: see its log",
+                    )),
                 }
             }
             StoreError::Changing { .. } => Self::internal(error.to_string()),

@@ -1,0 +1,54 @@
+//! Whether this machine can run a job at all. One that cannot fails each at once, and would be given the whole queue.
+
+use std::fs::File;
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use steading_base::{blocking, check_writable};
+
+use super::Agent;
+
+/// So many more files must be open at once for a job to begin, about.
+const FILES_WANTED: usize = 24;
+
+/// For how long the disk may give no answer before no jobs are taken, and before the agent ends: it
+/// would hold its jobs for ever, and enforce no time limit.
+const SLOW: Duration = Duration::from_secs(30);
+const HUNG: Duration = Duration::from_secs(300);
+
+impl Agent {
+    /// Tries what every job needs; no jobs are taken while that fails. Answers why it does.
+    ///
+    /// # Errors
+    ///
+    /// The disk hangs.
+    pub(super) async fn examine(&self) -> anyhow::Result<Option<String>> {
+        let (dir, own) = (self.config.data_dir.display(), self.config.data_dir.clone());
+        let mut tried = Box::pin(blocking(move || try_all(&own)));
+        let tried = match tokio::time::timeout(SLOW, &mut tried).await {
+            Ok(tried) => tried,
+            Err(_) => {
+                self.room.has_fault(Some(format!("its disk does not answer: `{dir}`")));
+                let late = tokio::time::timeout(HUNG, tried).await;
+                late.map_err(|_| {
+                    anyhow::anyhow!("the disk of `{dir}` hangs: mend it, and start the agent again")
+                })?
+            }
+        };
+        let fault = tried.unwrap_or_else(|_| Err("it can start no more threads".to_owned())).err();
+        self.room.has_fault(fault.clone());
+        Ok(fault)
+    }
+}
+
+fn try_all(data_dir: &Path) -> Result<(), String> {
+    let files: io::Result<Vec<File>> = (0..FILES_WANTED).map(|_| File::open("/")).collect();
+    files.map_err(|error| format!("it can open no more files: {error}"))?;
+    let thread = std::thread::Builder::new().spawn(|| ());
+    let _ = thread.map_err(|error| format!("it can start no more processes: {error}"))?.join();
+    ["work", "cas/tmp"].map(|it| data_dir.join(it)).iter().try_for_each(|dir| {
+        check_writable(dir)
+            .map_err(|error| format!("it cannot write into `{}`: {error}", dir.display()))
+    })
+}
