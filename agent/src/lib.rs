@@ -38,7 +38,7 @@ mod view;
 mod workspace;
 
 pub use agents::Agents;
-pub use cluster::{Any, Cluster, Remembered};
+pub use cluster::{Any, Cluster};
 pub use config::{BlobsSetting, Config, ContainersSetting, LEAVE_WINDOW_MS_DEFAULT, RunAs};
 pub use connect::{Dial, connect, dial};
 pub use containers::JobContainers;

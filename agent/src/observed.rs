@@ -47,8 +47,8 @@ impl Health {
     pub fn is_ready(&self) -> Result<(), String> {
         let known = self.0.lock();
         match &known.lack {
-            _ if !known.is_connected => Err("no coordinator has a session with it".to_owned()),
             Some(lack) => Err(format!("it takes no jobs: {lack}")),
+            None if !known.is_connected => Err("no coordinator has a session with it".to_owned()),
             None => Ok(()),
         }
     }

@@ -5,14 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use steading_core::{Lease, State};
-use steading_model::{AgentId, FailureClass, JobId};
+use steading_core::{Job, Lease, State};
+use steading_model::{AgentId, FailureClass};
 use tokio::time::Instant;
 
 /// For so long after a loss other agents are preferred.
 const AVOIDED_FOR: Duration = Duration::from_secs(600);
-/// So many jobs in a row are told of, for so long after the last one.
-const TOLD_FROM: usize = 3;
+/// So many losses, one after the other, are told of, for so long after the last one.
+const TOLD_FROM: u32 = 3;
 const TOLD_FOR: Duration = Duration::from_secs(3_600);
 
 /// What this leader has heard of them.
@@ -21,35 +21,49 @@ pub(crate) struct Losses(Mutex<BTreeMap<AgentId, InARow>>);
 
 #[derive(Debug)]
 struct InARow {
-    /// [`TOLD_FROM`] at most.
-    jobs: BTreeSet<JobId>,
-    /// When the last one was lost, and the command that shows its log.
-    last: (Instant, String),
+    /// Those of jobs that it held at once count as one.
+    count: u32,
+    /// A job that it lost has come to its own end elsewhere: the cause is not in that.
+    is_to_blame: bool,
+    /// Of the last one: when, the version of the state then, and the command that shows its log.
+    at: Instant,
+    version: u64,
+    log: String,
 }
 
 impl Losses {
-    /// The holder of the lease says how its attempt has ended; without a class it has succeeded.
+    /// The attempt has ended so; without a class it has succeeded.
     pub(crate) fn note(&self, state: &State, lease: Lease, class: Option<FailureClass>) {
         let Some((job, agent)) = state.leased_job(lease).and_then(|it| Some((it, it.agent?)))
         else {
             return;
         };
-        match class {
-            None | Some(FailureClass::User) => self.forget(agent),
-            Some(class) if class.is_infrastructure() && class != FailureClass::Preempted => {
-                let log = format!("stead logs {} {} --attempt {}", job.run, job.id, job.attempts);
-                let mut all = self.0.lock();
-                let mut jobs = all.remove(&agent).map(|it| it.jobs).unwrap_or_default();
-                jobs.extend((jobs.len() < TOLD_FROM).then_some(job.id));
-                all.insert(agent, InARow { jobs, last: (Instant::now(), log) });
+        let mut all = self.0.lock();
+        if class.is_some_and(FailureClass::is_loss) {
+            let (count, is_to_blame) = all.get(&agent).map_or((1, false), |it| {
+                (it.count.saturating_add((job.version > it.version).into()), it.is_to_blame)
+            });
+            let log = format!("stead logs {} {} --attempt {}", job.run, job.id, job.attempts);
+            all.insert(
+                agent,
+                InARow { count, is_to_blame, at: Instant::now(), version: state.version(), log },
+            );
+        } else if matches!(class, None | Some(FailureClass::User)) {
+            all.remove(&agent);
+            for (_, earlier) in state.earlier_attempts(job.id) {
+                if let Some(it) = earlier.agent.and_then(|agent| all.get_mut(&agent)) {
+                    it.is_to_blame |= earlier.class.is_some_and(FailureClass::is_loss);
+                }
             }
-            Some(_) => (),
         }
     }
 
-    /// It works, or was started anew.
-    pub(crate) fn forget(&self, agent: AgentId) {
-        self.0.lock().remove(&agent);
+    /// It is starting anew: with that it loses what it holds, and else it may be mended.
+    pub(crate) fn note_start(&self, state: &State, agent: AgentId) {
+        match state.leases_of(agent).find_map(Job::lease) {
+            Some(lease) => self.note(state, lease, Some(FailureClass::AgentLost)),
+            None => drop(self.0.lock().remove(&agent)),
+        }
     }
 
     /// Another leader hears of them from now on.
@@ -60,15 +74,15 @@ impl Losses {
     /// Those that get a job only where no other has room for it.
     pub(crate) fn avoided(&self) -> BTreeSet<AgentId> {
         let mut all = self.0.lock();
-        all.retain(|_, it| it.last.0.elapsed() < TOLD_FOR);
-        all.iter().filter(|(_, it)| it.last.0.elapsed() < AVOIDED_FOR).map(|(id, _)| *id).collect()
+        all.retain(|_, it| it.at.elapsed() < TOLD_FOR);
+        all.iter().filter(|(_, it)| it.at.elapsed() < AVOIDED_FOR).map(|(id, _)| *id).collect()
     }
 
     /// What operators are told of the agent, if anything.
     pub(crate) fn told(&self, agent: AgentId) -> Option<String> {
         let all = self.0.lock();
-        let InARow { jobs, last: (at, log) } = all.get(&agent)?;
-        (jobs.len() == TOLD_FROM && at.elapsed() < TOLD_FOR)
-            .then(|| format!("the last {TOLD_FROM} or more; `{log}` says why"))
+        let InARow { count, is_to_blame, at, log, .. } = all.get(&agent)?;
+        (*is_to_blame && *count >= TOLD_FROM && at.elapsed() < TOLD_FOR)
+            .then(|| format!("{count} in a row, and others can run them; see `{log}`"))
     }
 }

@@ -32,7 +32,6 @@ use tower::Service;
 
 use crate::connect::{Dial, is_transient};
 use book::Book;
-pub use remembered::Remembered;
 
 /// Name of the only endpoint of a coordinator that is reached by one channel alone.
 const ONLY: &str = "the coordinator";

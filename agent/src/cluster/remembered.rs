@@ -1,46 +1,30 @@
 //! Keeps the coordinators that an agent has learned of over its restarts: those that it was told may all
 //! have been replaced meanwhile, and nothing shows that while it runs.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use steading_base::{blocking, replace};
 
 use super::Cluster;
 
-/// In the agent's data folder: a line with those that it was told, then a line for each that it knew.
+/// In the agent's data folder: a line with its farm and those that it was told, then one for each that it knew.
 const FILE: &str = "coordinators";
 
-/// What an agent knew when it last ran.
-#[derive(Debug)]
-pub struct Remembered {
-    path: PathBuf,
-    told: String,
-    /// Those that it is told, and the others. None of these where it was told others then: whoever
-    /// says so may mean another farm.
-    pub endpoints: Vec<String>,
-}
-
-impl Remembered {
-    /// What cannot be read was not remembered.
-    pub fn read(data_dir: &Path, told: &[String]) -> Self {
-        let (path, mut endpoints, told) = (data_dir.join(FILE), told.to_vec(), told.join(","));
+impl Cluster {
+    /// Learns at once of those that it knew when it last ran, unless that was in another farm or it was told
+    /// others then. What is answered notes what it learns from now on, and never ends.
+    pub fn remember(&self, data_dir: &Path, farm: &str) -> impl Future<Output = ()> + use<> {
+        let (path, head) = (data_dir.join(FILE), format!("{farm} {}\n", self.known().join(",")));
+        // What cannot be read was not remembered.
         let text = std::fs::read_to_string(&path).unwrap_or_default();
-        let mut lines = text.lines();
-        if lines.next() == Some(&told) {
-            let others = lines.map(str::to_owned).filter(|it| !endpoints.contains(it));
-            endpoints.extend(Vec::from_iter(others));
-        }
-        Self { path, told, endpoints }
-    }
-
-    /// Tells them to the cluster at once. What is answered notes what that learns from then on, and never ends.
-    pub fn keep(self, cluster: Cluster) -> impl Future<Output = ()> {
-        cluster.learn(&self.endpoints);
-        let mut changes = cluster.shared.endpoints.subscribe();
+        self.learn(&Vec::from_iter(
+            text.strip_prefix(&head).unwrap_or_default().lines().map(str::to_owned),
+        ));
+        let (cluster, mut changes) = (self.clone(), self.shared.endpoints.subscribe());
         async move {
             while changes.changed().await.is_ok() {
                 let (path, text) =
-                    (self.path.clone(), format!("{}\n{}\n", self.told, cluster.known().join("\n")));
+                    (path.clone(), format!("{head}{}\n", cluster.known().join("\n")));
                 if let Ok(Err(error)) = blocking(move || replace(&path, text.as_bytes())).await {
                     tracing::warn!(%error, "the coordinators are not noted for the next start");
                 }
@@ -53,12 +37,18 @@ impl Remembered {
 mod tests {
     use super::*;
 
-    #[test]
-    fn who_is_told_other_coordinators_forgets_those_of_before() {
+    #[tokio::test]
+    async fn who_is_of_another_farm_or_is_told_others_forgets_those_of_before() {
         let dir = tempfile::tempdir().unwrap();
-        std::fs::write(dir.path().join(FILE), "a\na\nb\n").unwrap();
-        let read = |told: &str| Remembered::read(dir.path(), &[told.to_owned()]).endpoints;
-        assert_eq!(read("a"), ["a", "b"]);
-        assert_eq!(read("c"), ["c"]);
+        std::fs::write(dir.path().join(FILE), "old unix:/a\nunix:/a\nunix:/b\n").unwrap();
+        let known = |farm, told: &str| {
+            let cluster =
+                Cluster::new(vec![told.to_owned()], crate::connect::dial(None, false)).unwrap();
+            drop(cluster.remember(dir.path(), farm));
+            cluster.known().join(" ")
+        };
+        assert_eq!(known("old", "unix:/a"), "unix:/a unix:/b");
+        assert_eq!(known("new", "unix:/a"), "unix:/a");
+        assert_eq!(known("old", "unix:/c"), "unix:/c");
     }
 }

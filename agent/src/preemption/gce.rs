@@ -74,16 +74,17 @@ pub struct Machine {
     pub spot: bool,
 }
 
-/// Asks what this machine is. Zone and type are left out where the server does not say them.
+/// Asks what this machine is. Zone and type are left out where the server does not say them. `is_spot`: that is known.
 ///
 /// # Errors
 ///
 /// It does not say whether this is a spot machine: taken for one that stays, that would get deploys.
-pub async fn machine(host: &str) -> anyhow::Result<Machine> {
+pub async fn machine(host: &str, is_spot: bool) -> anyhow::Result<Machine> {
     let until = tokio::time::Instant::now() + KIND_MAX;
     let kind = loop {
         match ask(host, "instance/scheduling/preemptible", None).await {
             Ok(answer) => break answer,
+            Err(_) if is_spot => break None,
             Err(_) if tokio::time::Instant::now() < until => tokio::time::sleep(PAUSE).await,
             Err(error) => anyhow::bail!(
                 "the metadata server at `{host}` does not say whether this is a spot machine: \
@@ -107,7 +108,7 @@ pub async fn machine(host: &str) -> anyhow::Result<Machine> {
     Ok(Machine {
         zone: last(ask("instance/zone").await),
         machine_type: last(ask("instance/machine-type").await),
-        spot: last(kind).as_deref() == Some("TRUE"),
+        spot: is_spot || last(kind).as_deref() == Some("TRUE"),
     })
 }
 
@@ -331,9 +332,10 @@ mod tests {
             machine_type: Some("e2-medium".to_owned()),
             spot: true,
         };
-        assert_eq!(machine(&server.host).await.unwrap(), want);
+        assert_eq!(machine(&server.host, false).await.unwrap(), want);
         tokio::time::pause();
-        let error = machine("127.0.0.1:1").await.unwrap_err().to_string();
+        assert!(machine("127.0.0.1:1", true).await.unwrap().spot);
+        let error = machine("127.0.0.1:1", false).await.unwrap_err().to_string();
         assert!(error.contains("does not say whether this is a spot machine"), "{error}");
     }
 

@@ -28,14 +28,16 @@ pub struct Preemption {
 impl Preemption {
     /// Waits while a notice stands. An agent that has left for one is started again at once by what
     /// keeps it running, and must not take jobs then.
-    pub async fn none_stands(&self) {
+    pub(crate) async fn none_stands(&self, health: &crate::observed::Health) {
         let mut is_told = false;
         while let Some(notice) = self.standing().await {
+            health.lacks(Some(format!("a notice of its machine's end stands: {notice}")));
             if !std::mem::replace(&mut is_told, true) {
                 tracing::warn!(notice, "this agent takes no jobs while the notice stands");
             }
             tokio::time::sleep(STANDING_POLL).await;
         }
+        health.lacks(None);
     }
 
     async fn standing(&self) -> Option<String> {

@@ -39,16 +39,22 @@ impl State {
         }
         let Tree { root, files, bytes } = tree;
         let attempt = if owned { lease.work.attempt } else { 0 };
-        let row = Artifact { root, files, bytes, job, at: turn.now, attempt };
+        let replaces = self.is_at(LEVEL_SEVENTH)
+            && self.artifacts.get(&key).is_some_and(|it| it.job != job || it.replaces);
+        let row = Artifact { root, files, bytes, job, at: turn.now, attempt, replaces };
         self.artifacts.put(&key, row);
         Ok(())
     }
 
-    /// An attempt of the job has come to its own end. What only those recorded that the farm has lost
-    /// goes: nobody knows of them, and whoever merges all artifacts would count the job twice.
+    /// The job has succeeded. What only those of its attempts recorded that the farm has lost goes: nobody
+    /// knows of them, and whoever merges all artifacts would count the job twice. Not where it has replaced or
+    /// removed those of other jobs: its own may be all that is left of these.
     pub(crate) fn drop_lost_artifacts(&mut self, turn: &Turn, job: JobId) {
         let was_repeated = self.job(job).filter(|it| it.attempts > 1 && self.is_at(LEVEL_SEVENTH));
         let Some(run) = was_repeated.map(|it| it.run) else { return };
+        if self.artifacts_of(run).any(|(_, row)| row.job == job && row.replaces) {
+            return;
+        }
         let is_lost = |row: &Artifact| {
             let attempt = self.attempts.get(&(job, row.attempt.into()));
             attempt.and_then(|it| it.class).is_some_and(FailureClass::is_infrastructure)

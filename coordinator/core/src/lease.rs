@@ -218,8 +218,10 @@ impl State {
         let farms_fault = failed && outcome.class.is_some_and(FailureClass::is_infrastructure);
         // A job whose own time was over counts as cancelled, but nobody else's doing.
         let timed_out = outcome.class == Some(FailureClass::Timeout) && self.is_at(LEVEL_SECOND);
-        if !farms_fault {
+        if outcome.conclusion == Conclusion::Success {
             self.drop_lost_artifacts(turn, lease.work.job);
+        }
+        if !farms_fault {
             let own = (failed || timed_out) && !cancelling;
             self.user_retry_or_finish(turn, lease.work, outcome, own);
         } else if cancelling {

@@ -8,10 +8,10 @@
 //! runs take turns, too.
 //!
 //! Of the agents that have a job's labels and room and that its spot policy admits, it goes to one
-//! that has lost no attempt of it (`lost`), nor lately of others. Then to one of the kind that it is better
-//! off with: where its deadline is near, or a machine was taken away from it, one that stays; else
-//! the kind that it prefers. Then: not in the pool that it lost a machine of, not the agent that had
-//! its last attempt, and the most free slots (then CPU, then memory).
+//! that has lost no attempt of it (`lost`). Then: where its deadline is near, or a machine was taken away
+//! from it, one that stays; not in the pool that it lost a machine of; one that has not lately lost
+//! other jobs; of the kind that it prefers; not the agent that had its last attempt; and the most
+//! free slots (then CPU, then memory).
 //!
 //! A job that fits nowhere is passed by, but not for ever: once it has waited [`PASSED_BY_MS`] and
 //! its turn comes, room is kept for it on one agent (`room`).
@@ -46,9 +46,12 @@ pub(crate) const PASSED_BY_MS: u64 = 120_000;
 /// Lanes of a project that are looked at for one that is more urgent.
 const LANES_MAX: usize = 16;
 
-/// Jobs of a line that are passed by because they wait for other agents than have room. Those behind
-/// them wait, too: so many have lost attempts there that they would as well.
-const SHUNNING_MAX: u32 = 16;
+/// Where so many jobs of a run wait for other agents than have room, its further ones are passed by, too:
+/// they would be lost there as well. The cause may be that run, so other runs try, but no more than so many.
+const SHUNNING_MAX: usize = 16;
+
+/// Most jobs of a line that a pass goes by for that.
+const PASSED_MAX: usize = 1_024;
 
 /// Chooses agents for queued jobs, `max` at most, among the `connected` ones.
 ///
@@ -130,8 +133,8 @@ struct Line<'a> {
     served: (u32, u64),
     /// For how many of its jobs room is kept there.
     kept: u32,
-    /// See [`SHUNNING_MAX`].
-    shunning: u32,
+    /// By run and size, how many were passed by: see [`SHUNNING_MAX`].
+    shunning: BTreeMap<(RunId, Resources), usize>,
     /// The next job of each lane.
     next: BTreeSet<Next<'a>>,
     /// Those that turned out to fit nowhere, and want room kept. What is behind them in their lane
@@ -274,7 +277,7 @@ impl<'a> Pass<'a> {
                         admitted,
                         served: (0, 0),
                         kept: 0,
-                        shunning: 0,
+                        shunning: BTreeMap::new(),
                         next: BTreeSet::new(),
                         wanting: BTreeSet::new(),
                     };
@@ -329,6 +332,8 @@ impl<'a> Pass<'a> {
             // Nor may those behind it.
             return;
         };
+        let alike = (job.run, lane.resources);
+        let is_passed = self.lines[at].shunning.get(&alike) >= Some(&SHUNNING_MAX);
         if self.has_started(job.id) {
             // It had room kept.
         } else if turn.wants_room {
@@ -336,7 +341,7 @@ impl<'a> Pass<'a> {
                 // Nothing behind it fits either.
                 return;
             }
-        } else if let Some(best) = self.best(job, lane) {
+        } else if !is_passed && let Some(best) = self.best(job, lane) {
             if let Some((other, (earlier, of), best)) = self.more_urgent(at, place, best)
                 && let Some(job) = self.state.job(earlier.job)
             {
@@ -347,9 +352,10 @@ impl<'a> Pass<'a> {
                 return;
             }
             self.assign(job, best, lane, project);
-        } else if self.lost(job).waits {
-            self.lines[at].shunning += 1;
-            if self.lines[at].shunning >= SHUNNING_MAX {
+        } else if is_passed || self.lost(job).waits {
+            let all = &mut self.lines[at].shunning;
+            *all.entry(alike).or_default() += 1;
+            if all.len() >= SHUNNING_MAX || all.values().sum::<usize>() >= PASSED_MAX {
                 return;
             }
         } else if !self.has_room.contains(&job.id) {

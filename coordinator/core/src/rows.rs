@@ -353,9 +353,11 @@ pub struct Artifact {
     pub at: Timestamp,
     /// Which attempt of the job; 0 where it was recorded before the second feature level.
     pub attempt: u32,
+    /// It stands where another job's did. Not noted before the seventh feature level.
+    pub replaces: bool,
 }
 
-record! { Artifact { root, files, bytes, job, at, attempt } }
+record! { Artifact { root, files, bytes, job, at, attempt, replaces } }
 
 /// Who is in a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -73,7 +73,11 @@ impl Agents for AgentsService {
         let caller = auth::caller(&request)?;
         let agent = new_agent(request.into_inner())?;
         self.may_register(&caller, &agent)?;
-        let name = agent.name.clone();
+        let (name, state) = (agent.name.clone(), self.replica.view());
+        if let Some(known) = state.agent_by_name(&name) {
+            self.sessions.losses.note_start(&state, known.id);
+        }
+        drop(state);
         let effects = match self.replica.propose(Proposal::RegisterAgent { agent }).await {
             Err(ProposeError::Rejected(Rejection::IncarnationStale)) => {
                 return Err(session::displaced(&name));
@@ -164,6 +168,11 @@ impl Agents for AgentsService {
         let started = request.started;
         let run = self.replica.view().leased_job(lease).map(|job| job.run);
         self.sessions.losses.note(&self.replica.view(), lease, Some(class));
+        if let Some((agent, _)) =
+            self.replica.view().holder(lease).filter(|_| class.is_loss() && !started)
+        {
+            self.sessions.rest(agent);
+        }
         self.replica.propose(Proposal::ReleaseLease { lease, class, started }).await?;
         self.lease_ended(run, lease);
         self.finish_logs(lease, BTreeMap::new()).await?;

@@ -37,7 +37,8 @@ impl AgentsService {
         }
         if !lacked().await?.is_empty() {
             return Err(Status::not_found(format!(
-                "`root_digest` names `{root}`, which is not in the store: put it and ask again"
+                "`root_digest` names `{root}`, which is not in the store: it was not put, or evicted from \
+                 one whose `store_bytes_max` is too small for it"
             )));
         }
         if documents.front().origin().is_none() {

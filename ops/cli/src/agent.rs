@@ -56,7 +56,7 @@ pub async fn run(args: args::Agent) -> Result<Ended, Failure> {
     let host = args.gce_metadata_host.unwrap_or_else(|| gce::HOST_DEFAULT.to_owned());
     let gce = args.gce.then_some(host);
     let machine = match &gce {
-        Some(host) => gce::machine(host).await?,
+        Some(host) => gce::machine(host, args.spot).await?,
         None => gce::Machine::default(),
     };
     let properties = [
@@ -98,9 +98,7 @@ pub async fn run(args: args::Agent) -> Result<Ended, Failure> {
     steading_agent::check_unused(&data_dir)?;
     let containers = containers(args.containers, uids.is_some(), &data_dir).await?;
     let dir = args.identity.unwrap_or_else(|| data_dir.join("identity"));
-    let known = steading_agent::Remembered::read(&data_dir, &endpoints);
-    let identity =
-        steading_agent::identity(&dir, &name, &known.endpoints, args.join.as_deref()).await?;
+    let identity = steading_agent::identity(&dir, &name, &endpoints, args.join.as_deref()).await?;
     let (listen, endpoint) = (args.cache_listen, args.cache_endpoint);
     let sharing = identity.clone().map(|identity| Sharing { identity, listen, endpoint });
     if listen.is_some() && sharing.is_none() {
@@ -112,8 +110,8 @@ pub async fn run(args: args::Agent) -> Result<Ended, Failure> {
     let cluster = Cluster::new(endpoints, dial).map_err(Failure::usage)?;
     // Ends with this function.
     let mut keeping = JoinSet::new();
-    if identity.is_some() {
-        keeping.spawn(known.keep(cluster.clone()));
+    if let Some(identity) = &identity {
+        keeping.spawn(cluster.remember(&data_dir, identity.current().certified.id.cluster()));
     }
     keeping.spawn(steading_agent::keep_identity(identity.clone(), cluster.clone()));
     let user = match &uids {

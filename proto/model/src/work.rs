@@ -109,6 +109,11 @@ impl FailureClass {
         }
     }
 
+    /// Whether its agent may be to blame.
+    pub fn is_loss(self) -> bool {
+        self.is_infrastructure() && self != Self::Preempted
+    }
+
     /// The name in messages and JSON.
     pub const fn as_str(self) -> &'static str {
         match self {

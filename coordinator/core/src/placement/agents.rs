@@ -65,16 +65,17 @@ impl<'a> Pass<'a> {
         for &at in self.admitted(lane).iter() {
             let class = &self.classes[at];
             let kind = wish.is_none_or(|wanted| wanted == class.provisioning);
+            let stays = kind && wish == Some(Provisioning::OnDemand);
             let pool = job.avoid_pool.as_deref() != Some(class.pool);
             if !needs.fits(class.most) {
                 continue;
             }
             for free in class.free.iter().rev().filter(|free| needs.fits(free.room)) {
                 let Reverse(agent) = free.agent;
-                let well = (!lost.at.contains(&agent), !self.avoided.contains(&agent));
+                let (is_new, is_well) = (!lost.at.contains(&agent), !self.avoided.contains(&agent));
                 let is_other = job.agent != Some(agent);
-                best = best.max(Some((well, kind, pool, is_other, *free, at)));
-                if well == (true, true) && is_other {
+                best = best.max(Some((is_new, stays, pool, is_well, kind, is_other, *free, at)));
+                if is_new && is_well && is_other {
                     // Those behind it have less free.
                     break;
                 }
@@ -83,6 +84,6 @@ impl<'a> Pass<'a> {
         if best.is_none() {
             self.full.insert((kind(lane), needs));
         }
-        best.filter(|((is_new, _), ..)| *is_new || !lost.waits).map(|(.., free, at)| (at, free))
+        best.filter(|(is_new, ..)| *is_new || !lost.waits).map(|(.., free, at)| (at, free))
     }
 }

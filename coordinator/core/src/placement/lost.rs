@@ -17,7 +17,7 @@ const WAITS_MS: u64 = 30_000;
 /// Where a job has lost attempts by the farm's fault, but for preemptions.
 #[derive(Debug, Default)]
 pub(crate) struct Lost {
-    /// Those that were not started anew since.
+    /// Those that were not started anew since, unless that was what lost it.
     pub(crate) at: BTreeSet<AgentId>,
     /// It goes to none of them, though it has to wait for another one.
     pub(crate) waits: bool,
@@ -33,16 +33,12 @@ impl Lost {
         if job.infrastructure_retries == 0 {
             return Self::default();
         }
-        let (mut at, mut wait_ms, mut last) = (BTreeSet::new(), 0, Timestamp::default());
+        let (mut at, mut wait_ms, mut last) = (BTreeSet::new(), None, Timestamp::default());
         for (_, attempt) in state.earlier_attempts(job.id) {
-            let is_lost =
-                |it: FailureClass| it.is_infrastructure() && it != FailureClass::Preempted;
             let Some(agent) = attempt.agent.and_then(|id| state.agent(id)) else { continue };
-            if attempt.class.is_some_and(is_lost)
-                && attempt.started >= job.queued.max(agent.registered)
-            {
-                wait_ms = if at.is_empty() { 0 } else { WAITS_MS.max(wait_ms * 4) };
-                at.insert(agent.id);
+            if attempt.class.is_some_and(FailureClass::is_loss) && attempt.started >= job.queued {
+                wait_ms = Some(wait_ms.map_or(0, |ms: u64| WAITS_MS.max(ms.saturating_mul(4))));
+                at.extend((attempt.ended >= agent.registered).then_some(agent.id));
                 last = attempt.ended;
             }
         }
@@ -54,7 +50,8 @@ impl Lost {
                 && lane.resources.fits(it.resources)
         };
         let others = connected.iter().filter(|(id, _)| !at.contains(id));
-        let waits = now.since_ms(last) < wait_ms
+        let waits = !at.is_empty()
+            && Some(now.since_ms(last)) < wait_ms
             && others.filter_map(|(id, _)| state.agent(*id)).any(would_do);
         Self { at, waits }
     }

@@ -93,3 +93,20 @@ fn what_only_a_lost_attempt_recorded_goes_and_what_a_failed_one_did_stays() {
     let names = stage.state.artifacts_of(RunId::from_counter(1)).map(|(name, _)| name);
     assert_eq!(names.collect::<Vec<_>>(), ["others", "screenshot"]);
 }
+
+#[test]
+fn what_a_lost_attempt_made_of_another_jobs_artifact_stays() {
+    let mut stage = Stage::default();
+    stage.tell(
+        "0s  agent A1 slots=9
+         0s  admit R1 build sign
+         0s  assign job-1 agent-1 job-2 agent-1
+         1s  artifact L1 app
+         1s  artifact L2 app root=two overwrite
+         1s  artifact L2 signature
+         2s  release L2 preempted started
+         2s  assign job-2 agent-1
+         3s  complete L3 success",
+    );
+    assert_eq!(stage.state.artifacts_of(RunId::from_counter(1)).count(), 2);
+}

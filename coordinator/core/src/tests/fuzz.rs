@@ -10,7 +10,7 @@ use crate::placement::{Memory, place};
 use crate::testkit::Stage;
 use crate::tests::absurd::{Dice, absurd, check_bounds};
 use crate::tests::properties::{KINDS, Step, elapsed_ms, everyone, proposal};
-use crate::{FEATURE_LEVEL, ImageError, Proposal, State};
+use crate::{Assignment, FEATURE_LEVEL, ImageError, Proposal, State};
 
 /// Few enough for every build.
 const STORIES: u64 = 40;
@@ -50,8 +50,20 @@ fn what_proposals_do_changes_only_with_a_feature_level() {
             for _ in 0..10 * TURNS {
                 let mut step: Step = random.bytes(6).try_into().expect("six bytes");
                 step[0] %= KINDS;
-                let (now, proposal) =
+                let (now, mut proposal) =
                     (state.now().plus_ms(elapsed_ms(step[1])), proposal(&state, step));
+                if let Proposal::Assign { assignments } = &mut proposal {
+                    // Not by placement, which may change.
+                    let (jobs, agents) =
+                        (state.jobs.iter().filter(|it| it.1.is_queued()), everyone(&state));
+                    let pairs = jobs
+                        .skip(usize::from(step[2] % 2))
+                        .zip(agents.iter().cycle().skip(step[3].into()));
+                    *assignments =
+                        Vec::from_iter(pairs.take(3).map(|((job, _), &(agent, incarnation))| {
+                            Assignment { job: *job, agent, incarnation }
+                        }));
+                }
                 let answer = state.apply(now, proposal).ok();
                 answers.update(format!("{answer:?}").as_bytes());
             }
@@ -63,11 +75,11 @@ fn what_proposals_do_changes_only_with_a_feature_level() {
         (1..=FEATURE_LEVEL).map(|it| played(it).into()).unzip();
     let unless = "unless only these stories have changed, or how an effect is printed";
     let before =
-        ["92711b2b", "7e66e59d", "7e66e59d", "7e66e59d", "7e66e59d", "58ef229a", "9a1f02ff"];
+        ["050481e4", "a63dfb3a", "a63dfb3a", "a63dfb3a", "a63dfb3a", "f9478474", "95cb7480"];
     assert_eq!(answers, before, "let that count from a new level on, and append its own; {unless}");
     assert_eq!(
         (FEATURE_LEVEL, &*chains[chains.len() - 1]),
-        (7, "939a978c"),
+        (7, "2bd239e7"),
         "rows are others: that takes a new level; {unless}"
     );
 }

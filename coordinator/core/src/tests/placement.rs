@@ -1,4 +1,4 @@
-use crate::testkit::check;
+use crate::testkit::{Stage, check};
 
 #[test]
 fn jobs_spread_over_the_agents_with_most_room() {
@@ -254,6 +254,37 @@ fn a_job_that_was_lost_twice_waits_a_while_for_another_agent_and_lets_others_go_
          152s show place agent-1 agent-2 -> job-3 agent-2
          153s show place agent-1 agent-2 -> job-2 agent-2",
     );
+}
+
+#[test]
+fn an_agent_that_dies_of_each_job_gets_that_no_third_time_and_one_that_is_mended_does() {
+    check(
+        "0s  agent A1 slots=1
+         0s  agent A2 slots=1
+         0s  admit R1 long j
+         0s  assign job-1 agent-1 job-2 agent-2
+         1s  agent A2 slots=1
+         1s  assign job-2 agent-2
+         2s  agent A2 slots=1
+         2s  show place agent-1 agent-2 ->
+         3s  agent A2 slots=1
+         3s  show place agent-1 agent-2 -> job-2 agent-2",
+    );
+}
+
+#[test]
+fn a_run_whose_jobs_are_all_lost_tries_no_more_of_them_there_and_is_in_no_other_runs_way() {
+    let mut stage = Stage::default();
+    stage.tell(
+        "0s agent A1 slots=1\n0s agent A2 slots=1\n0s admit R1 long\n0s assign job-1 agent-1",
+    );
+    let legs = Vec::from_iter((0..20).map(|leg| format!("l{leg}")));
+    stage.tell(&format!("0s admit R2 {}\n0s admit R3 other priority=-99", legs.join(" ")));
+    for lease in 2..34 {
+        let job = 1 + lease / 2;
+        stage.tell(&format!("1s assign job-{job} agent-2\n1s release L{lease} cache started"));
+    }
+    stage.tell("2s show place agent-1 agent-2 -> job-22 agent-2");
 }
 
 #[test]

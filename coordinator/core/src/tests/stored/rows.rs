@@ -63,6 +63,7 @@ pub(super) fn check(corpus: &mut Corpus) {
             job: job(f),
             at: time(f),
             attempt: f.since(2, Fill::small),
+            replaces: f.since(14, |_| true),
         },
     );
     check_row(
