@@ -109,7 +109,8 @@ tests:
   - interval: 1m
     input_series:
       - {series: 'steading_jobs_queued{instance="a"}', values: '2x30'}
-      - {series: 'steading_agents{instance="a", state="connected"}', values: '0x9 1x20'}
+      - {series: 'steading_queue_age_seconds{instance="a"}', values: '9x20 0x9'}
+      - {series: 'steading_agents{instance="a", state="connected"}', values: '0x9 1x10 0x9'}
     alert_rule_test:
       - eval_time: 8m
         alertname: SteadingHasNoAgents
@@ -117,6 +118,8 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations: {summary: '2 jobs wait, and no agent is connected', runbook: ops/runbooks/queue.md}
       - {eval_time: 15m, alertname: SteadingHasNoAgents}
+      # Only strangers' jobs wait then.
+      - {eval_time: 29m, alertname: SteadingHasNoAgents}
   - interval: 1m
     input_series:
       - {series: 'steading_agent_ready{instance="a"}', values: '0x15 1x20'}

@@ -73,7 +73,7 @@ groups:
           summary: 'A job waits for {{ $value | humanizeDuration }}, though agents are idle'
           runbook: ops/runbooks/queue.md
       - alert: SteadingHasNoAgents
-        expr: 'max(steading_jobs_queued) > 0 and sum(steading_agents{state="connected"}) == 0'
+        expr: 'max(steading_jobs_queued) > 0 and max(steading_queue_age_seconds) > 0 and sum(steading_agents{state="connected"}) == 0'
         for: 5m
         labels: {severity: critical}
         annotations:

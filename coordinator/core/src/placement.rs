@@ -107,7 +107,7 @@ fn kind(lane: &Lane) -> Kind<'_> {
     (&lane.labels, lane.provisioning)
 }
 
-fn admits(lane: &Lane, labels: &[String], provisioning: Provisioning) -> bool {
+pub(crate) fn admits(lane: &Lane, labels: &[String], provisioning: Provisioning) -> bool {
     lane.provisioning.is_none_or(|wanted| wanted == provisioning)
         && lane.labels.iter().all(|label| labels.contains(label))
 }

@@ -16,9 +16,11 @@ mod demand;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use steading_model::limits::LEASE_MS;
 use steading_model::{AgentId, Incarnation, Provisioning, Resources, Timestamp};
 
-use crate::rows::Agent;
+use crate::index::Lane;
+use crate::rows::{Agent, Job};
 use crate::state::State;
 use demand::{Demand, Wanted};
 
@@ -87,7 +89,7 @@ pub struct Look<'a> {
     pub state: &'a State,
     /// By a clock that never jumps. Only the time between plans counts.
     pub now: Timestamp,
-    /// Agents that are connected, and do not decline what they are offered.
+    /// Agents that are connected, and would not decline what they are offered.
     pub answering: &'a BTreeSet<(AgentId, Incarnation)>,
     pub pools: &'a [Pool],
     /// Pools whose template makes no sense: a slip of the pen must not empty them.
@@ -119,6 +121,10 @@ pub struct Tally {
     /// So many more would be wanted, but for `max`.
     pub beyond_max: u32,
     pub ready: u32,
+    /// Of those, how many are silent, or take no jobs.
+    pub away: u32,
+    /// It has lost agents, and none has worked for a while since.
+    pub is_unwell: bool,
     /// Without an agent yet.
     pub starting: u32,
     /// Their agents get no more work: drained or cordoned, by whomever.
@@ -137,6 +143,8 @@ pub struct Memory {
     pods: BTreeMap<String, Known>,
     /// By pool: for which revision a pod was last chosen to make way, and which. Plans are made that nobody carries out.
     makes_way: BTreeMap<String, (String, String)>,
+    /// By pool, since when: see [`Tally::is_unwell`].
+    unwell: BTreeMap<String, Timestamp>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -157,7 +165,13 @@ pub fn plan(look: Look<'_>, memory: &mut Memory) -> Plan {
     for member in members.iter_mut().filter(|member| member.is_done(look.now)) {
         member.end(&mut plan);
     }
-    let Demand { used, mut wanted } = demand::of(look, &members);
+    for member in members.iter().filter(|it| it.is_lost(look.now)) {
+        memory.unwell.entry(member.pod.pool.clone()).or_insert(look.now);
+    }
+    for member in members.iter().filter(|it| it.has_been(Standing::Ready, look.now)) {
+        memory.unwell.remove(&member.pod.pool);
+    }
+    let Demand { used, mut wanted } = demand::of(look, &members, &memory.unwell);
     for (at, member) in members.iter_mut().enumerate() {
         if member.leases > 0 || used.contains(&at) {
             member.is_used = true;
@@ -183,8 +197,10 @@ pub fn plan(look: Look<'_>, memory: &mut Memory) -> Plan {
                 memory.makes_way.insert(name.clone(), (pool.revision.clone(), pod));
             }
         }
+        tally.is_unwell = tally.wanted > 0 && memory.unwell.contains_key(name);
         plan.tallies.insert(name.clone(), tally);
     }
+    memory.unwell.retain(|pool, _| plan.tallies.get(pool).is_some_and(|it| it.is_unwell));
     plan
 }
 
@@ -263,6 +279,17 @@ impl<'a> Member<'a> {
         now.since_ms(self.known.since)
     }
 
+    /// For as long as a lease lasts.
+    fn has_been(&self, standing: Standing, now: Timestamp) -> bool {
+        self.known.standing == standing && self.stands_ms(now) >= LEASE_MS
+    }
+
+    /// Whether its agent is silent, takes no jobs, or has ended without a word.
+    fn is_lost(&self, now: Timestamp) -> bool {
+        self.has_been(Standing::Away, now)
+            || self.known.standing == Standing::Ended && self.agent.is_some_and(Agent::takes_work)
+    }
+
     /// Whether it takes jobs, or is expected to.
     const fn serves(&self) -> bool {
         use Standing::{Away, Ready, Starting, Unscheduled};
@@ -313,7 +340,8 @@ fn count(members: &[&mut Member<'_>], now: Timestamp) -> Tally {
             Standing::Leaving | Standing::Terminating | Standing::Ended => (),
             Standing::Held | Standing::Draining => tally.draining += 1,
             _ if member.goes => tally.draining += 1,
-            Standing::Ready | Standing::Away => tally.ready += 1,
+            Standing::Ready => tally.ready += 1,
+            Standing::Away => (tally.ready, tally.away) = (tally.ready + 1, tally.away + 1),
             Standing::Unscheduled | Standing::Starting => {
                 tally.starting += 1;
                 let waits_ms = member.stands_ms(now);
@@ -433,6 +461,13 @@ fn without_pods(look: Look<'_>) -> Vec<(AgentId, Incarnation)> {
 }
 
 impl Pool {
+    /// Whether the job could run in one of its pods.
+    pub fn would_hold(&self, job: &Job) -> bool {
+        let lane = Lane::of(job);
+        crate::placement::admits(&lane, &self.labels, self.provisioning())
+            && lane.resources.fits(self.resources)
+    }
+
     const fn provisioning(&self) -> Provisioning {
         if self.spot { Provisioning::Spot } else { Provisioning::OnDemand }
     }

@@ -134,8 +134,10 @@ pub(super) fn explain(
     let jobs = state
         .jobs_of(run)
         .filter(|job| wants(&job.definition.key, &job.definition.name, Some(job.id)));
-    let mut explained: Vec<_> =
-        jobs.map(|job| of_job(state, &mut explainer, job, growing.as_deref())).collect();
+    let mut explained = Vec::from_iter(jobs.map(|job| {
+        let it = of_job(state, &mut explainer, job, growing.as_deref());
+        v1::JobExplanation { hopeless: it.hopeless && !waits.pools.grow_for(job), ..it }
+    }));
     let goes_on = state.run(run).is_some_and(|run| !run.complete);
     let unplanned = pipeline.into_iter().flat_map(|pipeline| &pipeline.jobs).filter(|job| {
         goes_on && wants(&job.key, &job.key, None) && key_of(state, run, &job.key).is_none()

@@ -176,7 +176,7 @@ impl<'a> Keeper<'a> {
 
     fn plan(&mut self) -> Plan {
         let Pools { replica, sessions, .. } = self.pools;
-        let (mut answering, declined) = (sessions.connected(), sessions.declined());
+        let (mut answering, declined) = (sessions.connected(), sessions.unfit());
         answering.retain(|(agent, _)| !declined.contains_key(agent));
         let refused = self.refused.iter().map(|(pool, it)| (pool.clone(), it.first));
         let look = Look {

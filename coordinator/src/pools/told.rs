@@ -44,6 +44,13 @@ impl Told {
         pools.iter().flat_map(|it| &it.pools).filter_map(more).fold(0, u32::saturating_add)
     }
 
+    /// Whether a pool that jobs wait for would do for this one.
+    pub(crate) fn grow_for(&self, job: &steading_core::Job) -> bool {
+        let Inner { pools, usable, .. } = &*self.0.lock();
+        let mut awaited = pools.iter().flat_map(|it| &it.pools).filter(|it| it.queued > 0);
+        awaited.any(|it| usable.iter().any(|pool| pool.name == it.name && pool.would_hold(job)))
+    }
+
     pub(crate) fn observe(&self) {
         let Inner { pools, observed, .. } = &mut *self.0.lock();
         let v1::Pools { pools, problem } = pools.clone().unwrap_or_default();
@@ -80,6 +87,7 @@ pub(super) fn of_pool(
     let refusal = match (listing.templates.get(name), refusal, fallback) {
         (Some(Err(wrong)), ..) => format!("its template cannot be used: {wrong}"),
         (_, Some(refusal), _) => refusal.to_owned(),
+        _ if tally.is_unwell => "its agents fall silent, end or take no jobs".to_owned(),
         (_, _, Some(other)) if !listing.templates.contains_key(other) => {
             format!("its fallback `{other}` is no pool")
         }
@@ -94,7 +102,7 @@ pub(super) fn of_pool(
         max: pool.map_or(0, |pool| pool.max),
         wanted: tally.wanted,
         beyond_max: tally.beyond_max,
-        ready: tally.ready,
+        ready: tally.ready - tally.away,
         starting: tally.starting,
         draining: tally.draining,
         queued: tally.queued,

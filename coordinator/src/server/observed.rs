@@ -52,11 +52,17 @@ impl Coordinator {
         counter!("steading_preemptions_total").increment(0);
         counter!("steading_farm_retries_total").increment(0);
         counter!("steading_object_store_failures_total").increment(0);
+        for result in ["success", "failure", "cancelled"] {
+            counter!("steading_runs_total", "result" => result).increment(0);
+        }
         let state = parts.replica.view();
-        // One that its matrix or its project's limit holds back waits for no agent.
+        // One that its matrix or its project's limit holds back waits for no agent, and strangers ring no bell.
         let mut free = state.queued().into_iter().filter(|job| {
             !state.is_at_max_parallel(job)
-                && !state.run(job.run).is_some_and(|run| state.is_at_slots(run))
+                && !state.run(job.run).is_some_and(|run| {
+                    state.is_at_slots(run)
+                        || run.definition.trust() == steading_model::Trust::Foreign
+                })
         });
         let oldest = if leads { free.next().map(|job| job.queued) } else { None };
         let waited_ms = oldest.map_or(0, |since| now.since_ms(since));

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::Args;
 use serde_json::json;
-use steading_model::{RunId, is_foreign_pool};
+use steading_model::RunId;
 use steading_proto::v1;
 use steading_proto::v1::agent_info::State;
 use steading_proto::v1::cluster_client::ClusterClient;
@@ -89,7 +89,7 @@ pub async fn run(args: Status) -> Result<Ended, Failure> {
     let mut problems = problems(&group, &agents, pools.as_ref());
     let agents: Vec<_> = agents.into_iter().filter(|agent| is_meant(agent)).collect();
     let pools = pools.unwrap_or_default().pools;
-    problems.extend(of_stuck(&stuck, &pools, &arguments));
+    problems.extend(of_stuck(&stuck, &arguments));
     problems.extend(bridge::problems(&bridges).map(|it| format!("{it}; see runbooks/bridge.md")));
     problems.extend(others);
     if args.json {
@@ -151,16 +151,9 @@ async fn stuck(reach: &Reach) -> Result<Vec<(RunId, v1::JobExplanation)>, Failur
     Ok(found)
 }
 
-/// Tells of them, unless pools grow for as many: what holds these up is told of the pools.
-fn of_stuck(
-    stuck: &[(RunId, v1::JobExplanation)],
-    pools: &[v1::PoolInfo],
-    arguments: &str,
-) -> Option<String> {
-    let ordinary = pools.iter().filter(|pool| !is_foreign_pool(&pool.name));
-    let awaited: u64 = ordinary.map(|pool| u64::from(pool.queued)).sum();
-    let (run, job) = stuck.first().filter(|_| stuck.len() as u64 > awaited)?;
-    let jobs = count(stuck.len() as u64 - awaited, "job");
+/// Tells of them. What holds up those that pools grow for is told of the pools.
+fn of_stuck(stuck: &[(RunId, v1::JobExplanation)], arguments: &str) -> Option<String> {
+    let ((run, job), jobs) = (stuck.first()?, count(stuck.len() as u64, "job"));
     let (name, why) = (clean(&job.name), clean(job.state.trim_start_matches("it waits: ")));
     Some(format!(
         "no agent can take {jobs}; `{name}` of {run}: {why}; see `stead explain{arguments} {run}`"
@@ -298,6 +291,15 @@ fn problems(
     }
     found.extend(group.backup.as_ref().and_then(of_backups));
     found.extend(pools.into_iter().flat_map(pools::problems));
+    for pool in pools.iter().flat_map(|it| &it.pools).filter(|it| it.queued > 0) {
+        let is_held = |it: &v1::AgentInfo| {
+            it.pool == pool.name && matches!(it.state(), State::Cordoned | State::Drained)
+        };
+        if agents.iter().filter(|it| is_held(it)).count() >= pool.max as usize {
+            let name = clean(&pool.name);
+            found.push(format!("pool `{name}` is full of cordoned agents, and jobs wait: `stead agent uncordon NAME`"));
+        }
+    }
     // Pools may well be empty, and their agents come and go by themselves.
     let is_of_pool = |agent: &v1::AgentInfo| {
         pools.is_some_and(|pools| pools.pools.iter().any(|pool| pool.name == agent.pool))
@@ -378,14 +380,15 @@ mod tests {
     }
 
     #[test]
-    fn jobs_that_a_pool_grows_for_are_no_problem() {
-        let stuck = [(RunId::from_counter(7), v1::JobExplanation::default())];
-        assert!(
-            of_stuck(&stuck, &[], "").is_some_and(|it| it.starts_with("no agent can take 1 job;"))
-        );
-        assert_eq!(of_stuck(&stuck, &[v1::PoolInfo { queued: 1, ..Default::default() }], ""), None);
-        let foreign = v1::PoolInfo { name: "foreign".into(), queued: 1, ..Default::default() };
-        assert!(of_stuck(&stuck, &[foreign], "").is_some());
+    fn a_pool_that_is_full_of_cordoned_agents_is_a_problem_once_jobs_wait() {
+        let (state, pool) = (State::Cordoned.into(), "p".to_owned());
+        let held = v1::AgentInfo { state, pool, connected: true, ..Default::default() };
+        let told = |queued| {
+            let pool = v1::PoolInfo { name: "p".into(), max: 1, queued, ..Default::default() };
+            let pools = v1::Pools { pools: vec![pool], problem: String::new() };
+            problems(&v1::ClusterStatus::default(), &[&held], Some(&pools)).concat()
+        };
+        assert!(told(1).contains("full of cordoned") && !told(0).contains("cordoned"));
     }
 
     #[test]

@@ -5,8 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use steading_model::limits::LEASE_MS;
-use steading_model::{Provisioning, Resources};
+use steading_model::{Provisioning, Resources, Timestamp};
 
 use super::{Look, Member, Pool, Standing, is_in_vain};
 use crate::index::Lane;
@@ -32,10 +31,19 @@ pub(super) struct Wanted {
     pub(super) falls_back: bool,
 }
 
-pub(super) fn of<'a>(look: Look<'a>, members: &[Member<'a>]) -> Demand<'a> {
+pub(super) fn of<'a>(
+    look: Look<'a>,
+    members: &[Member<'a>],
+    unwell: &BTreeMap<String, Timestamp>,
+) -> Demand<'a> {
     let mut demand = Demand::default();
     let pools = look.pools.iter().filter(|pool| pool.max > 0);
     let mut pools: Vec<Growing<'_>> = pools.map(|pool| Growing::of(look, pool, members)).collect();
+    for it in &mut pools {
+        it.is_stalled |= unwell
+            .get(&it.pool.name)
+            .is_some_and(|since| look.now.since_ms(*since) >= it.pool.fallback_ms);
+    }
     pools.sort_by_key(|it| (!it.pool.spot, it.new.free, it.new.labels.len(), &it.pool.name));
     let mut at_hand = at_hand(look, members, &pools);
     let serves = |needs: &Needs<'_>| pools.iter().any(|it| it.new.holds(needs) > 0);
@@ -47,13 +55,19 @@ pub(super) fn of<'a>(look: Look<'a>, members: &[Member<'a>]) -> Demand<'a> {
         pools[home].wanted.queued += jobs;
         // It goes on asking for machines while its fallback grows.
         pools[home].grow(&needs, left, &mut demand.used);
-        let Growing { pool, is_stalled, .. } = pools[home];
-        let takes_over = |other: &Growing<'_>| {
-            pool.fallback.as_ref() == Some(&other.pool.name) && other.new.holds(&needs) > 0
-        };
-        if let Some(other) = pools.iter().position(takes_over).filter(|_| is_stalled && left > 0) {
+        let mut grown = vec![home];
+        while let Some(&last) = grown.last().filter(|last| pools[**last].is_stalled && left > 0) {
+            let takes_over = |other: &Growing<'_>| {
+                pools[last].pool.fallback.as_ref() == Some(&other.pool.name)
+                    && other.new.holds(&needs) > 0
+            };
+            let Some(other) = pools.iter().position(takes_over).filter(|it| !grown.contains(it))
+            else {
+                break;
+            };
             pools[other].grow(&needs, left, &mut demand.used);
-            pools[home].wanted.falls_back = true;
+            pools[last].wanted.falls_back = true;
+            grown.push(other);
         }
     }
     demand.wanted = pools.iter().map(|it| (it.pool.name.as_str(), it.wanted)).collect();
@@ -169,8 +183,7 @@ fn at_hand<'a>(look: Look<'a>, members: &[Member<'a>], pools: &[Growing<'a>]) ->
     for (at, member) in serving {
         let pool = pools.iter().find(|it| it.pool.name == member.pod.pool);
         // Its jobs are back in the queue, and must not wait for it.
-        let is_lost =
-            member.known.standing == Standing::Away && member.stands_ms(look.now) >= LEASE_MS;
+        let is_lost = member.has_been(Standing::Away, look.now);
         let is_due = member.known.standing == Standing::Starting
             && !member.is_late(look.now)
             && !member.is_outdated;

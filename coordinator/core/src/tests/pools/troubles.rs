@@ -273,3 +273,47 @@ fn a_matrix_larger_than_the_pool_keeps_it_full() {
          1s  plan                     -> create p 2, delete p-1, delete p-2",
     );
 }
+
+#[test]
+fn a_pool_whose_agents_come_and_die_falls_back_until_one_has_worked_for_a_while() {
+    check(
+        "0s   pool a spot max=1 fallback=b
+         0s   pool b
+         0s   admit R1 j
+         0s   ready a-1
+         0s   away a-1
+         0s   plan -> nothing
+         15s  plan -> nothing
+         120s plan -> drain a-1
+         121s plan -> delete a-1
+         122s ready a-2
+         122s plan -> nothing
+         123s pod a-2 ended
+         123s away a-2
+         134s plan -> create a 1, delete a-2
+         135s plan -> create a 1, create b 1
+         136s ready a-3
+         136s plan -> nothing
+         151s admit R2 k
+         151s plan -> nothing",
+    );
+}
+
+#[test]
+fn a_fallback_may_have_its_own_and_a_circle_of_them_ends() {
+    check(
+        "0s   pool a spot fallback=b
+         0s   pool b fallback=c
+         0s   pool c fallback=a
+         0s   admit R1 j
+         0s   pod a-1 unscheduled
+         0s   plan -> nothing
+         120s plan -> create b 1
+         120s pod b-1 unscheduled
+         120s plan -> nothing
+         240s plan -> create c 1
+         240s pod c-1 unscheduled
+         240s plan -> nothing
+         360s plan -> nothing",
+    );
+}
