@@ -160,8 +160,15 @@ impl Workspace {
         self.of_steps().try_for_each(|(folder, mode, kept)| self.fresh(&folder, mode, kept))?;
         if self.user.is_none() {
             let tools = &self.root.join(TOOLS);
-            DirBuilder::new().recursive(true).create(tools)?;
-            return if has_many(tools) { Dir::open(tools)?.clear() } else { Ok(()) };
+            match fs::symlink_metadata(tools) {
+                // Somebody's own tools are not the agent's to remove.
+                Ok(meta) if meta.is_symlink() => return Ok(()),
+                Ok(meta) if meta.mode() & 0o700 != 0o700 => {
+                    fs::set_permissions(tools, Permissions::from_mode(meta.mode() | 0o700))?;
+                }
+                _ => DirBuilder::new().recursive(true).create(tools)?,
+            }
+            return if has_many(tools) { Dir::open_itself(tools)?.clear() } else { Ok(()) };
         }
         Ok(())
     }

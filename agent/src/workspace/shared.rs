@@ -71,9 +71,14 @@ impl Workspace {
         let path = self.root.join(FILES).join(name);
         let mode = if writable { 0o600 } else { 0o644 };
         let mut open = OpenOptions::new();
-        open.create(true).create_new(writable).write(true).mode(mode).custom_flags(O_NOFOLLOW);
+        open.create(true)
+            .create_new(writable)
+            .write(true)
+            .mode(mode)
+            .custom_flags(O_NOFOLLOW | O_NONBLOCK);
         let mut file = match open.open(&path) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+            // A step may have put anything there.
+            Err(_) if fs::symlink_metadata(&path).is_ok() => {
                 remove_tree(&path)?;
                 open.open(&path)?
             }
@@ -150,7 +155,11 @@ pub(super) fn forget(files: &Path) -> io::Result<()> {
         let entry = entry?;
         let (path, name) = (entry.path(), entry.file_name());
         // One with a second name is another file as well.
-        let is_alone = || entry.metadata().is_ok_and(|it| it.is_file() && it.nlink() == 1);
+        let is_alone = || {
+            entry
+                .metadata()
+                .is_ok_and(|it| it.is_file() && it.nlink() == 1 && it.mode() & 0o200 != 0)
+        };
         if USED_AGAIN.iter().any(|used| name == *used) && is_alone() {
             OpenOptions::new().write(true).truncate(true).custom_flags(O_NOFOLLOW).open(&path)?;
         } else {

@@ -5,6 +5,31 @@ use std::fs::File;
 use super::*;
 
 #[test]
+fn tools_that_a_link_leads_to_are_never_removed_and_a_closed_folder_of_them_is_opened() {
+    let dir = tempfile::tempdir().unwrap();
+    let (root, own) = (dir.path().join("0"), dir.path().join("own/node"));
+    (0..=TOOLS_MAX).for_each(|it| fs::create_dir_all(own.join(it.to_string())).unwrap());
+    let (job, tools) = (Workspace::create(root.clone(), None).unwrap(), root.join(TOOLS));
+    fs::set_permissions(&tools, Permissions::from_mode(0o555)).unwrap();
+    job.clear().unwrap();
+    assert_eq!(fs::metadata(&tools).unwrap().mode() & 0o777, 0o755);
+    fs::remove_dir(&tools).unwrap();
+    std::os::unix::fs::symlink(dir.path().join("own"), &tools).unwrap();
+    job.clear().unwrap();
+    assert_eq!(fs::read_dir(own).unwrap().count(), TOOLS_MAX + 1);
+}
+
+#[test]
+fn a_script_is_written_whatever_the_step_before_has_put_in_its_place() {
+    let dir = tempfile::tempdir().unwrap();
+    let job = Workspace::create(dir.path().join("0"), None).unwrap();
+    let script = dir.path().join("0").join(FILES).join("script.sh");
+    nix::unistd::mkfifo(&script, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    job.put_shared("script.sh", b"true", false).unwrap();
+    assert_eq!(fs::read(script).unwrap(), b"true");
+}
+
+#[test]
 fn a_new_job_finds_nothing_of_the_one_before() {
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path().join("0");
