@@ -198,3 +198,19 @@ fn assert_log_has_no_gap(farm: &Farm) {
     assert_eq!(lines, (1..=last).collect::<Vec<_>>(), "{text}");
     assert!(Path::new(farm.dir()).exists());
 }
+
+#[test]
+fn force_ends_a_step_with_always_that_a_cancel_has_let_begin() {
+    let farm = steading_protocol_tests::cluster::Cluster::start(STEAD, 1, 1, 1);
+    let step = |word| format!("{{if: always(), run: 'echo {word}ed; sleep 600'}}");
+    let steps = format!("[run: 'echo started; sleep 600', {}, {}]", step("clean"), step("follow"));
+    let pipeline = format!("on: push\njobs: {{a: {{runs-on: ubuntu-latest, steps: {steps}}}}}\n");
+    let run = farm.submit(&farm.farm().project("hangs", &pipeline, &[]));
+    let says = |word: &str| farm.stead(&["logs", &run]).lines().any(|line| line == word);
+    wait_for("its first step", || says("started"));
+    farm.stead(&["cancel", &run]);
+    wait_for("its second step", || says("cleaned"));
+    farm.stead(&["cancel", "--force", &run]);
+    wait_for("its end", || farm.stead(&["explain", &run]).contains("cancelled, attempt 1"));
+    assert!(!says("followed"));
+}

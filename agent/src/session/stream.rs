@@ -204,6 +204,11 @@ impl Session<'_> {
             }
             Hear::Cancel(cancel) => {
                 self.cancel(cancel.lease.iter());
+                if let Some(held) =
+                    cancel.lease.filter(|_| cancel.force).and_then(|it| self.agent.held.get(&it))
+                {
+                    held.signals.stop.cancel();
+                }
                 Ok(())
             }
             Hear::Empty(empty) => {
@@ -227,6 +232,8 @@ impl Session<'_> {
         }
         self.cancel(welcome.cancelling.iter());
         self.agent.ordered(welcome.empty);
+        // At once: a pool takes an agent that is there for proof of its template.
+        self.tell_if_unfit()?;
         self.renew()?;
         let all = self.agent.held.all().into_iter().map(|held| held.progress());
         // Leases must find room.

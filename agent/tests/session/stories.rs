@@ -26,7 +26,7 @@ async fn a_cancelled_job_is_reported_as_cancelled() {
     farm.hello(&[]).await;
     farm.run(1, &["echo on >> MARK; sleep 1000"]).await;
     farm.until_marked().await;
-    farm.say(Say::Cancel(v1::Cancel { lease: Some(lease(1)) })).await;
+    farm.say(Say::Cancel(v1::Cancel { lease: Some(lease(1)), force: false })).await;
     let report = farm.completed().await;
     assert_eq!(report.conclusion(), v1::Conclusion::Cancelled);
     assert_eq!(report.failure_class(), v1::FailureClass::Cancelled);

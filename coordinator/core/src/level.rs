@@ -30,8 +30,8 @@ pub const LEVEL_FIFTH: u32 = 5;
 /// From here on jobs deploy to environments that are rows, and there are releases and an audit trail.
 pub const LEVEL_SIXTH: u32 = 6;
 
-/// From here on who falls silent after a notice was preempted, and artifacts of lost attempts go. It also
-/// sets this version apart from the builds of the sixth level, which hashed their rows each in its way.
+/// From here on who falls silent after a notice was preempted, artifacts of lost attempts go, and force ends steps.
+/// It also sets this version apart from the builds of the sixth level, which hashed their rows each in its way.
 pub(crate) const LEVEL_SEVENTH: u32 = 7;
 
 /// The newest level that this version knows. Replicas and coordinators are told it when they

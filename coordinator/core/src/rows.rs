@@ -102,9 +102,11 @@ pub struct Cancel {
     /// Nobody asked for it: a newer run made this one superfluous, or it closed a cycle
     /// of waits.
     pub by_farm: bool,
+    /// Steps with `always()` end, too. Not noted before the seventh feature level.
+    pub forced: bool,
 }
 
-record! { Cancel { principal, reason, at, by_farm } }
+record! { Cancel { principal, reason, at, by_farm, forced } }
 
 /// Jobs of a run by what became of them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -10,10 +10,10 @@ use steading_model::limits::{
 use steading_model::{Conclusion, JobId, Principal, RunId, StepCounts, Timestamp};
 
 use crate::effect::{Effect, Rejection};
-use crate::level::LEVEL_SECOND;
+use crate::level::{LEVEL_SECOND, LEVEL_SEVENTH};
 use crate::limits::{JOBS_PER_RUN_MAX, REQUESTS_FORGOTTEN_MAX, ROWS_PER_RETIREMENT_MAX, at_most};
 use crate::proposal::{NewJob, NewRun, Request};
-use crate::rows::{Answered, Cancel, JobCounts, Member, Run};
+use crate::rows::{Answered, Cancel, Job, JobCounts, Member, Run};
 use crate::state::{State, Step, Turn};
 
 impl State {
@@ -173,15 +173,32 @@ impl State {
             self.end_what_asks(turn, id);
         }
         if force {
+            let forced = self.is_at(LEVEL_SEVENTH);
             self.edit_run(turn, id, |run| {
                 run.complete = true;
                 run.revision += 1;
+                run.cancel.iter_mut().for_each(|cancel| cancel.forced = forced);
             });
             for job in Vec::from_iter(self.job_ids(id)) {
+                // Who has heard of the cancel is to hear of the force.
+                if let Some(lease) = self
+                    .job(job)
+                    .and_then(Job::lease)
+                    .filter(|it| forced && !first && self.is_cancelling(*it))
+                    && let Some((agent, incarnation)) = self.holder(lease)
+                {
+                    turn.effects.push(Effect::Cancel { agent, incarnation, lease });
+                }
                 self.cancel_job(turn, job, "the run was cancelled");
             }
         }
         Ok(())
+    }
+
+    /// Whether the job's steps are to end at once. Never those of a deploy, which may be on its way back.
+    pub fn is_forced(&self, job: &Job) -> bool {
+        let cancel = self.run(job.run).and_then(|run| run.cancel.as_ref());
+        cancel.is_some_and(|it| it.forced) && self.request_of(job.id).is_none()
     }
 
     /// Cancels a run that goes on and was not cancelled. `principal` is `None` where the
@@ -201,6 +218,7 @@ impl State {
             reason: head(reason, CANCEL_REASON_BYTES_MAX).to_owned(),
             at: turn.now,
             by_farm,
+            forced: false,
         };
         self.edit_run(turn, id, |run| {
             run.cancel = Some(cancel);

@@ -388,8 +388,10 @@ impl Connected<'_> {
     }
 
     async fn pass_on_cancel(&mut self, lease: Lease) -> Result<(), End> {
+        let state = self.parts.replica.view();
+        let force = state.leased_job(lease).is_some_and(|job| state.is_forced(job));
         let lease = Some(convert::wire_lease(lease));
-        self.tell(ToAgent::Cancel(v1::Cancel { lease })).await
+        self.tell(ToAgent::Cancel(v1::Cancel { lease, force })).await
     }
 
     async fn tell(&mut self, message: ToAgent) -> Result<(), End> {

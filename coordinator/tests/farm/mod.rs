@@ -371,7 +371,7 @@ async fn a_cancelled_run_tells_its_agent_and_ends_with_the_report() {
     farm.pipelines().cancel_run(cancel.clone()).await.unwrap();
     farm.pipelines().cancel_run(cancel).await.unwrap();
     let told = agent.next().await.unwrap();
-    assert_eq!(told, ToAgent::Cancel(v1::Cancel { lease: Some(lease) }));
+    assert_eq!(told, ToAgent::Cancel(v1::Cancel { lease: Some(lease), force: false }));
     assert!(farm.run(run).await.cancelling);
 
     let report = v1::CompleteAttemptRequest {

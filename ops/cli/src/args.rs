@@ -412,7 +412,7 @@ pub struct Cancel {
     /// Why, for those who read it later
     #[arg(long, default_value = "")]
     pub reason: String,
-    /// End jobs with `if: always()` too, and let none begin
+    /// End jobs and steps with `if: always()` too, and let none begin; a deploy keeps its five minutes
     #[arg(long)]
     pub force: bool,
     /// One JSON object

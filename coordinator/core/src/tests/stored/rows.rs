@@ -198,6 +198,7 @@ fn a_run(f: &mut Fill) -> Run {
             reason: f.text(),
             at: time(f),
             by_farm,
+            forced: f.since(15, |_| true),
         }),
         counts: JobCounts {
             total: f.small(),
