@@ -116,7 +116,9 @@ impl Disk {
     /// Tries to make files where all but the log lies: a write to that which fails ends the coordinator. Blocks.
     fn try_writing(&self) {
         let fault = ["cas/tmp", "logs"].map(|it| self.dir.join(it)).iter().find_map(|dir| {
-            let error = steading_base::check_writable(dir).err()?;
+            let error = steading_base::check_writable(dir).err();
+            // Whoever can connect could bring that about.
+            let error = error.filter(|it| it.raw_os_error() != Some(nix::libc::EMFILE))?;
             Some(format!("the coordinator cannot write into `{}`: {error}", dir.display()))
         });
         *self.fault.lock() = fault;

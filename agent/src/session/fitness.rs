@@ -1,7 +1,7 @@
 //! Whether this machine can run a job at all. One that cannot fails each at once, and would be given the whole queue.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use steading_base::{blocking, check_writable};
 use super::Agent;
 
 /// So many more files must be open at once for a job to begin, about.
-const FILES_WANTED: usize = 24;
+const FILES_WANTED: usize = 8;
 
 /// For how long the disk may give no answer before no jobs are taken, and before the agent ends: it
 /// would hold its jobs for ever, and enforce no time limit.
@@ -47,8 +47,13 @@ fn try_all(data_dir: &Path) -> Result<(), String> {
     files.map_err(|error| format!("it can open no more files: {error}"))?;
     let thread = std::thread::Builder::new().spawn(|| ());
     let _ = thread.map_err(|error| format!("it can start no more processes: {error}"))?.join();
-    ["work", "cas/tmp"].map(|it| data_dir.join(it)).iter().try_for_each(|dir| {
-        check_writable(dir)
-            .map_err(|error| format!("it cannot write into `{}`: {error}", dir.display()))
-    })
+    for dir in ["work", "cas/tmp"].map(|it| data_dir.join(it)) {
+        // Who has filled a disk is found out otherwise.
+        let is_full =
+            |it: &io::Error| matches!(it.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
+        if let Some(error) = check_writable(&dir).err().filter(|it| !is_full(it)) {
+            return Err(format!("it cannot write into `{}`: {error}", dir.display()));
+        }
+    }
+    Ok(())
 }

@@ -195,6 +195,9 @@ pub async fn run_until(
     metrics::gauge!("steading_agent_slots").set(count);
     // Before the first offer comes.
     agent.look_for_room().await;
+    if agent.keeps_room() {
+        agent.examine().await?;
+    }
     let mut attempts = JoinSet::new();
     let ready = agent.ready.clone().drop_guard();
     if matches!(agent.config.user, RunAs::SelfInNewHome { .. }) {

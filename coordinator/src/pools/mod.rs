@@ -176,11 +176,15 @@ impl<'a> Keeper<'a> {
 
     fn plan(&mut self) -> Plan {
         let Pools { replica, sessions, .. } = self.pools;
-        let (mut answering, declined) = (sessions.connected(), sessions.unfit());
-        answering.retain(|(agent, _)| !declined.contains_key(agent));
+        let (mut answering, state) = (sessions.connected(), replica.view());
+        let (declined, unfit) = (sessions.declined(), sessions.unfit());
+        // What it lacks may be taken by the job that it runs.
+        let is_useless =
+            |agent| unfit.contains_key(&agent) && state.leases_of(agent).next().is_none();
+        answering.retain(|(agent, _)| !declined.contains_key(agent) && !is_useless(*agent));
         let refused = self.refused.iter().map(|(pool, it)| (pool.clone(), it.first));
         let look = Look {
-            state: &replica.view(),
+            state: &state,
             now: self.led(),
             answering: &answering,
             pools: &self.listing.pools(),

@@ -18,19 +18,14 @@ pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether a file can be made in the folder. A disk that gave up may still be mounted as writable. One that is full
-/// passes, and so does a folder that is not there: others see to these.
+/// Whether a file can be made in the folder, if that is there. A disk that gave up may still be mounted as writable.
 ///
 /// # Errors
 ///
 /// What the file system says.
 pub fn check_writable(dir: &Path) -> io::Result<()> {
     match tempfile::tempfile_in(dir) {
-        Err(error)
-            if [io::ErrorKind::NotFound, io::ErrorKind::StorageFull].contains(&error.kind()) =>
-        {
-            Ok(())
-        }
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         made => made.map(drop),
     }
 }

@@ -13,11 +13,11 @@ use crate::state::State;
 /// How long a job waits for another agent after its second loss, milliseconds; four times as long after
 /// each further one. Not after the first, and not for ever: its agent may be well, and the others busy.
 const WAITS_MS: u64 = 30_000;
+const WAITS_MS_MAX: u64 = 480_000;
 
 /// Where a job has lost attempts by the farm's fault, but for preemptions.
 #[derive(Debug, Default)]
 pub(crate) struct Lost {
-    /// Those that were not started anew since, unless that was what lost it.
     pub(crate) at: BTreeSet<AgentId>,
     /// It goes to none of them, though it has to wait for another one.
     pub(crate) waits: bool,
@@ -35,10 +35,9 @@ impl Lost {
         }
         let (mut at, mut wait_ms, mut last) = (BTreeSet::new(), None, Timestamp::default());
         for (_, attempt) in state.earlier_attempts(job.id) {
-            let Some(agent) = attempt.agent.and_then(|id| state.agent(id)) else { continue };
             if attempt.class.is_some_and(FailureClass::is_loss) && attempt.started >= job.queued {
-                wait_ms = Some(wait_ms.map_or(0, |ms: u64| WAITS_MS.max(ms.saturating_mul(4))));
-                at.extend((attempt.ended >= agent.registered).then_some(agent.id));
+                wait_ms = Some(wait_ms.map_or(0, |ms: u64| (ms * 4).clamp(WAITS_MS, WAITS_MS_MAX)));
+                at.extend(attempt.agent);
                 last = attempt.ended;
             }
         }
@@ -50,8 +49,7 @@ impl Lost {
                 && lane.resources.fits(it.resources)
         };
         let others = connected.iter().filter(|(id, _)| !at.contains(id));
-        let waits = !at.is_empty()
-            && Some(now.since_ms(last)) < wait_ms
+        let waits = Some(now.since_ms(last)) < wait_ms
             && others.filter_map(|(id, _)| state.agent(*id)).any(would_do);
         Self { at, waits }
     }

@@ -257,18 +257,21 @@ fn a_job_that_was_lost_twice_waits_a_while_for_another_agent_and_lets_others_go_
 }
 
 #[test]
-fn an_agent_that_dies_of_each_job_gets_that_no_third_time_and_one_that_is_mended_does() {
+fn an_agent_that_dies_of_each_job_gets_none_of_them_a_third_time() {
     check(
         "0s  agent A1 slots=1
          0s  agent A2 slots=1
-         0s  admit R1 long j
+         0s  admit R1 long j k
          0s  assign job-1 agent-1 job-2 agent-2
          1s  agent A2 slots=1
          1s  assign job-2 agent-2
          2s  agent A2 slots=1
-         2s  show place agent-1 agent-2 ->
+         2s  assign job-3 agent-2
          3s  agent A2 slots=1
-         3s  show place agent-1 agent-2 -> job-2 agent-2",
+         3s  show place agent-1 agent-2 -> job-3 agent-2
+         3s  assign job-3 agent-2
+         4s  agent A2 slots=1
+         4s  show place agent-1 agent-2 ->",
     );
 }
 

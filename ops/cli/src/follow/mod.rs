@@ -336,6 +336,9 @@ impl Follower<'_> {
                 }
             }
             Change::Again { job } => {
+                // Later they would be taken for those of the next attempt.
+                let due = self.ends.logs_of(job).into_iter().chain(self.ends.of(job)).collect();
+                self.tell(due);
                 self.screen.job_rests(job);
                 let name = self.name(job);
                 let why = clean(self.view.job(job).map_or("", |job| &job.requeued));

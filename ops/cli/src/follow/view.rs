@@ -139,7 +139,8 @@ impl Known {
         if let Some((attempt, began_ms)) = self.began
             && attempt == job.attempt
         {
-            job.started_ms = began_ms;
+            // The agent's clock may be behind.
+            job.started_ms = job.started_ms.max(began_ms);
         }
         let status = job.status();
         if self.done {
