@@ -162,7 +162,10 @@ impl Workspace {
             let tools = &self.root.join(TOOLS);
             match fs::symlink_metadata(tools) {
                 // Somebody's own tools are not the agent's to remove.
-                Ok(meta) if meta.is_symlink() => return Ok(()),
+                Ok(meta) if meta.is_symlink() && tools.is_dir() => return Ok(()),
+                Ok(meta) if !meta.is_dir() => {
+                    fs::remove_file(tools).and_then(|()| fs::create_dir(tools))?
+                }
                 Ok(meta) if meta.mode() & 0o700 != 0o700 => {
                     fs::set_permissions(tools, Permissions::from_mode(meta.mode() | 0o700))?;
                 }

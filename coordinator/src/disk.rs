@@ -35,6 +35,8 @@ const CRITICAL_OF_LOW: u64 = 8;
 /// What has to be free besides, before a disk that was low is so no more: a part of low.
 /// Else leadership would come and go with every blob.
 const RECOVERED_OF_LOW: u64 = 4;
+/// So many more files must fit.
+const FILES_MIN: u64 = 100;
 /// How often the task looks.
 const PERIOD: Duration = Duration::from_secs(1);
 /// How long a coordinator that starts on a critical disk may try to compact.
@@ -121,7 +123,12 @@ impl Disk {
             let error = error.filter(|it| it.raw_os_error() != Some(nix::libc::EMFILE))?;
             Some(format!("the coordinator cannot write into `{}`: {error}", dir.display()))
         });
-        *self.fault.lock() = fault;
+        // Some file systems count none.
+        let is_short =
+            statvfs(&self.dir).is_ok_and(|it| it.files() > 0 && it.files_available() < FILES_MIN);
+        let short =
+            || is_short.then(|| format!("the disk of `{}` has too many files", self.dir.display()));
+        *self.fault.lock() = fault.or_else(short);
     }
 
     /// The same as if so many bytes more were taken.

@@ -87,6 +87,7 @@ impl Dispatcher {
         let assignments = {
             let mut memory = self.memory.lock();
             memory.avoided = self.sessions.losses.avoided();
+            memory.avoided.extend(self.sessions.unfit().into_keys());
             let now = self.clock.lock().now();
             placement::place(&state, now, &agents, ASSIGNMENTS_PER_PROPOSAL_MAX, &mut memory)
         };

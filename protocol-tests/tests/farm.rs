@@ -3,6 +3,8 @@
 use crate::STEAD;
 use std::path::Path;
 
+use nix::sys::signal::Signal;
+use steading_protocol_tests::cluster::Cluster;
 use steading_protocol_tests::farm::{Farm, Process, process_state, wait_for, wait_for_lines};
 
 /// Says that it started, then prints numbers until the file `go` is there.
@@ -200,17 +202,22 @@ fn assert_log_has_no_gap(farm: &Farm) {
 }
 
 #[test]
-fn force_ends_a_step_with_always_that_a_cancel_has_let_begin() {
-    let farm = steading_protocol_tests::cluster::Cluster::start(STEAD, 1, 1, 1);
+fn force_ends_a_step_with_always_though_its_agent_is_away_just_then() {
+    let mut farm = Cluster::start(STEAD, 1, 1, 1);
     let step = |word| format!("{{if: always(), run: 'echo {word}ed; sleep 600'}}");
     let steps = format!("[run: 'echo started; sleep 600', {}, {}]", step("clean"), step("follow"));
     let pipeline = format!("on: push\njobs: {{a: {{runs-on: ubuntu-latest, steps: {steps}}}}}\n");
     let run = farm.submit(&farm.farm().project("hangs", &pipeline, &[]));
-    let says = |word: &str| farm.stead(&["logs", &run]).lines().any(|line| line == word);
-    wait_for("its first step", || says("started"));
+    let says =
+        |farm: &Cluster, word: &str| farm.stead(&["logs", &run]).lines().any(|line| line == word);
+    wait_for("its first step", || says(&farm, "started"));
     farm.stead(&["cancel", &run]);
-    wait_for("its second step", || says("cleaned"));
+    wait_for("its second step", || says(&farm, "cleaned"));
+    farm.agents()[0].signal(Signal::SIGSTOP);
+    farm.kill_9(0);
+    farm.start_coordinator(0);
     farm.stead(&["cancel", "--force", &run]);
+    farm.agents()[0].signal(Signal::SIGCONT);
     wait_for("its end", || farm.stead(&["explain", &run]).contains("cancelled, attempt 1"));
-    assert!(!says("followed"));
+    assert!(!says(&farm, "followed"));
 }

@@ -190,6 +190,10 @@ impl Agent {
         let mut full = 0_u32;
         loop {
             ticks.tick().await;
+            // First, for it alone has a time limit.
+            if let Err(hangs) = self.examine().await {
+                return hangs;
+            }
             if !self.home.is_there() {
                 return anyhow::anyhow!(
                     "the data folder `{}` was removed or replaced while the agent ran: start the \
@@ -201,9 +205,6 @@ impl Agent {
                 return anyhow::anyhow!(
                     "none of its slots could be cleaned: start the agent again"
                 );
-            }
-            if let Err(hangs) = self.examine().await {
-                return hangs;
             }
             let Some(look) = self.look(true).await else { continue };
             full = if look.is_full() { full + 1 } else { 0 };

@@ -17,6 +17,9 @@ fn tools_that_a_link_leads_to_are_never_removed_and_a_closed_folder_of_them_is_o
     std::os::unix::fs::symlink(dir.path().join("own"), &tools).unwrap();
     job.clear().unwrap();
     assert_eq!(fs::read_dir(own).unwrap().count(), TOOLS_MAX + 1);
+    fs::remove_dir_all(dir.path().join("own")).unwrap();
+    job.clear().unwrap();
+    assert!(tools.is_dir(), "a link that leads nowhere goes");
 }
 
 #[test]

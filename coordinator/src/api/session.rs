@@ -193,7 +193,12 @@ impl Connected<'_> {
             }),
         };
         let leases: Vec<Lease> = leases().collect();
+        let forced = held.iter().filter(|job| state.is_forced(job)).filter_map(|job| job.lease());
+        let forced: Vec<Lease> = forced.collect();
         self.tell(ToAgent::Welcome(welcome)).await?;
+        for lease in forced {
+            self.pass_on_cancel(lease).await?;
+        }
         for lease in leases {
             self.offer(lease).await?;
         }

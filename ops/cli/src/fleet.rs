@@ -57,6 +57,7 @@ pub async fn list(args: args::Agents) -> Result<Ended, Failure> {
     } else {
         out::print(as_table(&agents))?;
     }
+    agents.iter().filter(|_| !args.json).filter_map(trouble).try_for_each(out::prose)?;
     Ok(Ended::Success)
 }
 
@@ -201,7 +202,11 @@ fn as_table(agents: &[v1::AgentInfo]) -> String {
             labels.partition(|label| usual.iter().any(|it| it == label));
         rows.push(row([
             &agent.name,
-            word(agent.state()),
+            if agent.state() == State::Ready && !agent.declines.is_empty() {
+                "unfit"
+            } else {
+                word(agent.state())
+            },
             if agent.connected { "yes" } else { "no" },
             &format!("{}/{}", agent.slots_used, agent.slots),
             &agent.pool,
@@ -210,9 +215,7 @@ fn as_table(agents: &[v1::AgentInfo]) -> String {
             &date(agent.registered_ms),
         ]));
     }
-    let mut text = table_sparing(&rows, &["REGISTERED (UTC)", "KIND"]);
-    text.extend(agents.iter().filter_map(trouble).map(|line| line + "\n"));
-    text
+    table_sparing(&rows, &["REGISTERED (UTC)", "KIND"])
 }
 
 /// What is wrong with an agent, if anything.
@@ -272,8 +275,10 @@ mod tests {
              a1     draining  yes        1/4   p     spot  gpu,linux,x64  2000-02-29 00:00:00\n"
         );
         let full = v1::AgentInfo { declines: "its disk is full".to_owned(), ..agent.clone() };
-        let told = "`a1` takes no jobs: its disk is full\n";
-        assert!(as_table(&[full]).ends_with(told));
+        assert_eq!(trouble(&full).unwrap(), "`a1` takes no jobs: its disk is full");
+        assert!(
+            as_table(&[v1::AgentInfo { state: State::Ready.into(), ..full }]).contains("unfit")
+        );
         let json: serde_json::Value = serde_json::from_str(&as_json(&agent)).unwrap();
         assert_eq!((&json["state"], &json["slots_used"]), (&"draining".into(), &1.into()));
     }

@@ -173,7 +173,11 @@ fn members(group: &v1::ClusterStatus) -> usize {
 fn slots(agents: &[&v1::AgentInfo]) -> (u32, u32) {
     let connected = agents.iter().filter(|agent| agent.connected);
     connected.fold((0, 0), |(used, all), it| {
-        let its = if it.state() == State::Ready { it.slots } else { it.slots_used };
+        let its = if it.state() == State::Ready && it.declines.is_empty() {
+            it.slots
+        } else {
+            it.slots_used
+        };
         (used + it.slots_used, all + its)
     })
 }

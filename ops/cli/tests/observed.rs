@@ -115,7 +115,7 @@ fn a_job_that_a_retry_keeps_is_counted_once() {
     while !all().contains("steading_runs_total{result=\"success\"} 1")
         || all().contains(&format!("{passed}1"))
     {
-        assert!(Instant::now() < until);
+        assert!(Instant::now() < until, "{}", all());
     }
     assert!(all().contains(&format!("{passed}2\n")), "{}", all());
 }

@@ -14,7 +14,7 @@ const TURNS_MAX: u64 = 4_096;
 /// What one pass tells the next.
 #[derive(Clone, Debug, Default)]
 pub struct Memory {
-    /// Agents that have lately lost a job, as the leader says before a pass.
+    /// Agents that have lately lost a job or would decline one, as the leader says before a pass.
     pub avoided: BTreeSet<AgentId>,
     pub(super) rooms: Rooms,
     /// How many there were.
