@@ -32,13 +32,13 @@ impl Gitea {
         let port = kept_port(address).port();
         let url = format!("http://{address}:{port}");
         std::fs::create_dir_all(own.join("custom/conf")).expect("make its folder");
-        // Queues in memory are quick, but on a busy machine they can take a run for queued that is not: its
-        // further jobs would stay blocked. So that one is on the disk, as by default.
+        // Queues in memory are quick, but on a busy machine one can take an item for queued that is not, and refuse it from then on.
+        // So those are others in which runs, pull requests and repositories would stick.
         let settings = format!(
             "I_AM_BEING_UNSAFE_RUNNING_AS_ROOT = true\n[server]\nHTTP_ADDR = {address}\nHTTP_PORT = {port}\nROOT_URL = {url}/\n\
              DISABLE_SSH = true\n[database]\nDB_TYPE = sqlite3\nSQLITE_TIMEOUT = 20000\n[security]\nINSTALL_LOCK = true\n\
              [log]\nLEVEL = error\n[webhook]\nALLOWED_HOST_LIST = loopback\nDELIVER_TIMEOUT = 60\n[queue]\nTYPE = channel\n\
-             [queue.actions_ready_job]\nTYPE = level\n"
+             [queue.actions_ready_job]\nTYPE = level\n[queue.pr_patch_checker]\nTYPE = level\n[queue.repo_license_updater]\nTYPE = immediate\n"
         );
         std::fs::write(own.join("custom/conf/app.ini"), settings).expect("write its settings");
         let runtime = tokio::runtime::Builder::new_multi_thread()
