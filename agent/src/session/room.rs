@@ -82,21 +82,21 @@ impl Room {
 
     /// Something else keeps jobs from running here, or does no more.
     pub(super) fn keeps_out(&self, why: Option<String>) {
-        let mut seen = self.seen.lock();
-        if why.is_some() != seen.other.is_some() {
-            tell(why.as_ref());
-        }
-        seen.other = why;
-        self.health.lacks(seen.lack());
+        self.note(|seen| &mut seen.other, why);
     }
 
     /// See [`Agent::examine`].
     pub(super) fn has_fault(&self, fault: Option<String>) {
+        self.note(|seen| &mut seen.fault, fault);
+    }
+
+    /// One of the reasons not to take jobs holds, or does no more.
+    fn note(&self, which: fn(&mut Seen) -> &mut Option<String>, why: Option<String>) {
         let mut seen = self.seen.lock();
-        if fault.is_some() != seen.fault.is_some() {
-            tell(fault.as_ref());
+        if why.is_some() != which(&mut seen).is_some() {
+            tell(why.as_ref());
         }
-        seen.fault = fault;
+        *which(&mut seen) = why;
         self.health.lacks(seen.lack());
     }
 
@@ -117,14 +117,8 @@ impl Room {
     }
 
     fn see(&self, look: &Look, dir: &Path) {
-        let mut seen = self.seen.lock();
-        let lack = look.lack(dir);
-        if lack.is_some() != seen.lack.is_some() {
-            tell(lack.as_ref());
-        }
-        seen.lack = lack;
-        self.health.lacks(seen.lack());
-        seen.date(look.is_full(), now_ms());
+        self.note(|seen| &mut seen.lack, look.lack(dir));
+        self.seen.lock().date(look.is_full(), now_ms());
     }
 
     /// Notes whose files the disk is full of. Who was found first stays it: what others have is
