@@ -29,6 +29,9 @@ const SAMPLE_PERIOD: Duration = Duration::from_secs(2);
 /// How often the sums are proposed, and so how much idle time a leader takes along when it ends.
 const RECORD_PERIOD: Duration = Duration::from_secs(300);
 
+/// From this part of its cap on a project is warned.
+const WARNED_FROM: f64 = 0.8;
+
 const HOUR_MS: f64 = 3_600_000.0;
 
 /// What slots cost, and what projects may.
@@ -58,17 +61,39 @@ impl Prices {
         project: &ProjectName,
         now: Timestamp,
     ) -> Result<(), Status> {
-        let Some(cap) = self.monthly_caps.get(project.as_str()) else { return Ok(()) };
         let month = month_of(now);
-        let own = state.usage(&month).filter(|row| row.project == Some(project.as_str()));
-        let spent = own.filter_map(|row| self.row(row).cost).fold(0.0, |sum, cost| sum + cost);
-        if cap.as_f64().is_some_and(|cap| spent < cap) {
-            return Ok(());
-        }
+        let reached = self.cap(state, project.as_str(), &month).filter(|it| it.spent >= it.cap);
+        let Some(v1::Cap { spent, cap, .. }) = reached else { return Ok(()) };
         Err(Status::out_of_range(format!(
             "the jobs of project `{project}` have cost {spent:.2} in {month}, and its cap is {cap} \
              (`stead cost`): wait for the next month, or have `monthly_caps` of the coordinators raised"
         )))
+    }
+
+    /// What is said to whoever submits before the cap refuses them, or where it never would.
+    pub(crate) fn warning(&self, state: &State, project: &ProjectName) -> Option<String> {
+        let month = month_of(Timestamp::from_ms(now_ms()));
+        let v1::Cap { spent, cap, unpriced_pools, .. } =
+            self.cap(state, project.as_str(), &month)?;
+        let unpriced = unpriced_pools.first().map(|pool| {
+            format!("the cap of project `{project}` does not count its jobs in pool `{pool}`, which has no price (`stead cost`)")
+        });
+        let near = (spent >= cap * WARNED_FROM).then(|| {
+            format!("the jobs of project `{project}` have cost {spent:.2} in {month}: at {cap} its runs are refused (`stead cost`)")
+        });
+        near.or(unpriced)
+    }
+
+    fn cap(&self, state: &State, project: &str, month: &str) -> Option<v1::Cap> {
+        let cap = self.monthly_caps.get(project)?.as_f64()?;
+        let mut it = v1::Cap { project: project.to_owned(), cap, ..Default::default() };
+        for row in state.usage(month).filter(|row| row.project == Some(project)) {
+            match self.row(row) {
+                v1::CostRow { cost: Some(cost), .. } => it.spent += cost,
+                v1::CostRow { pool, .. } => it.unpriced_pools.push(pool),
+            }
+        }
+        Some(it)
     }
 
     fn cost<'a>(&self, month: &str, usage: impl Iterator<Item = SlotTime<'a>>) -> v1::Cost {
@@ -86,6 +111,7 @@ impl Prices {
             month: month.to_owned(),
             idle: idle.collect(),
             jobs: jobs.into_iter().map(|row| self.row(row)).collect(),
+            caps: Vec::new(),
         }
     }
 
@@ -127,6 +153,9 @@ impl Costs for CostsService {
         let state = self.replica.view();
         let mut cost = self.prices.cost(&month, state.usage(&month));
         cost.jobs.retain(|row| access::may_read(&state, &caller, &row.project));
+        let capped = self.prices.monthly_caps.keys();
+        let capped = capped.filter(|project| access::may_read(&state, &caller, project));
+        cost.caps = capped.filter_map(|project| self.prices.cap(&state, project, &month)).collect();
         // What is idle tells what all others took.
         cost.idle.retain(|_| access::may_read(&state, &caller, steading_core::ANY));
         Ok(Response::new(cost))

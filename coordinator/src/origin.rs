@@ -6,6 +6,8 @@
 //! healthy. A replica that has seen its group's origin once expects it for ever after.
 
 use std::path::Path;
+use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
@@ -13,8 +15,9 @@ use steading_cas::{Front, Origin, OriginError};
 
 use crate::blocking::blocking;
 use crate::config::Config;
+use crate::peers::Peers;
 use crate::pins::OWN_OBJECTS;
-use crate::replica::{FIRST_REPLICA, Membership, Replica};
+use crate::replica::{Bar, FIRST_REPLICA, Membership, Replica};
 use crate::{run_objects, takeover};
 
 /// In the data directory: this group's origin was seen.
@@ -22,6 +25,14 @@ const SEEN: &str = "origin-seen";
 
 /// How long an origin may take to show that it is there.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
+
+/// Pause between two looks of a coordinator that is one of several.
+const PERIOD: Duration = Duration::from_secs(3);
+
+/// After so many looks in vain it hands over: by then the others have tried as well.
+const FAILED_LOOKS_MAX: u32 = 3;
+
+const NO_ANSWER: &str = "its object store does not answer";
 
 /// Checks that the origin, if there is one, is the group's, and makes it so for the first
 /// replica of a new group.
@@ -159,13 +170,12 @@ pub(crate) async fn check(origin: &Origin, cluster: &str) -> Result<(), OriginEr
 /// Why not, as it is said of a coordinator.
 pub(crate) async fn is_usable(front: &Front, cluster: &str) -> Result<(), String> {
     let Some(origin) = front.origin() else { return Ok(()) };
-    match tokio::time::timeout(ANSWER_MAX, check(origin, cluster)).await {
-        Ok(Ok(())) => Ok(()),
-        Ok(Err(error)) => {
-            Err(format!("its object store cannot be used: {:#}", anyhow::Error::from(error)))
-        }
-        Err(_) => Err("its object store does not answer".to_owned()),
-    }
+    let answer = tokio::time::timeout(ANSWER_MAX, check(origin, cluster)).await;
+    answer.map_err(|_| NO_ANSWER)?.map_err(unusable)
+}
+
+fn unusable(error: OriginError) -> String {
+    format!("its object store cannot be used: {:#}", anyhow::Error::from(error))
 }
 
 /// The same, and whether it takes what is written. A coordinator is ready without that: runs can be read and cancelled.
@@ -175,10 +185,65 @@ pub(crate) async fn is_usable(front: &Front, cluster: &str) -> Result<(), String
 /// As [`is_usable`].
 pub(crate) async fn is_writable(front: &Front, cluster: &str) -> Result<(), String> {
     is_usable(front, cluster).await?;
-    match front.origin().and_then(Origin::refusal) {
-        Some(why) => Err(format!(
+    front.origin().map_or(Ok(()), took_writes)
+}
+
+fn took_writes(origin: &Origin) -> Result<(), String> {
+    origin.refusal().map_or(Ok(()), |why| {
+        Err(format!(
             "its object store refuses writes, and jobs that are done may wait for it: {why}"
-        )),
-        None => Ok(()),
+        ))
+    })
+}
+
+/// Tells the others whether this coordinator can use the origin, and leaves the lead to one that can.
+/// Where none can, the lead stays. Writes cost money: they are tried only while somebody has trouble.
+///
+/// # Errors
+///
+/// None: it never ends.
+pub(crate) async fn watch(
+    origin: Origin,
+    peers: Arc<Peers>,
+    replica: Replica,
+) -> anyhow::Result<()> {
+    let (sign, mut failed) = (&peers.me().storage_id, 0u32);
+    let mut note = |seen: Result<(), String>| {
+        failed = if seen.is_err() { failed.saturating_add(1) } else { 0 };
+        let why = seen.err().unwrap_or_default();
+        if failed == FAILED_LOOKS_MAX {
+            tracing::error!(why, "the object store fails");
+        }
+        *peers.own_origin_error.lock() = why;
+        let others = peers.origin_errors();
+        let can_lead =
+            |(id, why): (&u64, &String)| why.is_empty() && replica.membership().votes(*id);
+        replica.bar(Bar::Origin, failed >= FAILED_LOOKS_MAX && others.iter().any(can_lead));
+    };
+    loop {
+        tokio::time::sleep(PERIOD).await;
+        if replica.membership().is_single(replica.id()) {
+            note(Ok(()));
+            continue;
+        }
+        let mut said = peers.origin_errors().into_values().collect::<String>();
+        said.push_str(&peers.own_origin_error.lock());
+        let mut look = pin!(async {
+            check(&origin, replica.cluster_id()).await.map_err(unusable)?;
+            if !said.is_empty() {
+                origin.leave_sign(sign).await.map_err(unusable)?;
+                // Rights to delete are not needed for runs.
+                let _ = origin.remove_sign(sign).await;
+            }
+            took_writes(&origin)
+        });
+        // No other look begins meanwhile: at a directory that hangs each would keep a thread.
+        let seen = loop {
+            match tokio::time::timeout(2 * ANSWER_MAX, &mut look).await {
+                Ok(seen) => break seen,
+                Err(_) => note(Err(NO_ANSWER.to_owned())),
+            }
+        };
+        note(seen);
     }
 }

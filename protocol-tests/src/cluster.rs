@@ -40,7 +40,8 @@ pub const PROBES: &str = "probes.sock";
 #[derive(Debug)]
 pub struct Cluster {
     /// Where all coordinators have their blobs.
-    origin: PathBuf,
+    /// Of the coordinators that are started from now on.
+    pub origin: PathBuf,
     /// Of every coordinator that was ever started.
     places: Vec<Place>,
     coordinators: Vec<Option<Process>>,

@@ -9,7 +9,7 @@ const ONE_JOB: &str = "on: push\njobs: {a: {runs-on: ubuntu-latest, steps: [{run
 
 /// A millisecond of a slot costs 1, and `capped` may spend less than its job.
 const SETTINGS: &str = r#"{"data_dir": "coordinator", "slot_hour_prices": {"default": 3600000},
-    "monthly_caps": {"capped": 199.5}}"#;
+    "monthly_caps": {"capped": 199.5, "free": 1e12}}"#;
 
 #[test]
 fn a_project_that_has_spent_its_cap_is_refused_with_the_reason_and_others_are_not() {
@@ -37,12 +37,27 @@ fn a_project_that_has_spent_its_cap_is_refused_with_the_reason_and_others_are_no
     assert_eq!(jobs[0]["cost"].as_f64(), jobs[0]["slot_ms"].as_f64());
 
     coordinator.kill_9();
-    let _coordinator = start();
+    let mut coordinator = start();
     wait_for("the same rows", || cost(&[])["jobs"] == jobs);
     let (code, said) = submit("capped");
     assert!(code == Some(2) && said.contains("its cap is 199.5"), "{said}");
     assert_eq!(submit("free").0, Some(0));
 
-    assert_eq!(cost(&["2001-2"]), serde_json::json!({"month": "2001-02", "jobs": [], "idle": []}));
+    assert_eq!(cost(&[])["caps"][0]["spent"], jobs[0]["cost"]);
+    let then = cost(&["2001-2"]);
+    assert!(then["month"] == "2001-02" && then["jobs"] == serde_json::json!([]), "{then}");
+    assert_eq!((&then["idle"], &then["caps"][0]["spent"]), (&then["jobs"], &0.0.into()));
     assert_eq!(farm.stead(&["cost", "May", "--coordinator", &at]).status.code(), Some(2));
+
+    let spent = jobs[0]["cost"].as_f64().unwrap();
+    let near = SETTINGS.replace("199.5", &(spent + 1.0).to_string());
+    let unpriced = SETTINGS.replace("default", "other");
+    for (settings, want) in [(near, "its runs are refused"), (unpriced, "which has no price")] {
+        coordinator.kill_9();
+        std::fs::write(farm.dir().join("farm.json"), settings).unwrap();
+        coordinator = start();
+        wait_for("the coordinator", || !cost(&[]).is_null());
+        let (code, said) = submit("capped");
+        assert!(code == Some(0) && said.contains(want), "{said}");
+    }
 }

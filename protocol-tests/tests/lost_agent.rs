@@ -133,3 +133,35 @@ fn a_leader_that_cannot_write_blobs_hands_over_and_is_named() {
         String::from_utf8_lossy(&farm.output(&["status"]).stdout).contains("cannot write")
     });
 }
+
+/// Its mount goes; the others have theirs.
+#[test]
+fn a_leader_without_its_object_store_hands_over_and_is_named() {
+    let mut farm = Cluster::start(STEAD, 3, 1, 1);
+    let dir = farm.farm().dir().to_owned();
+    let (origin, own) = (dir.join("origin"), dir.join("own"));
+    assert!(Command::new("cp").arg("-a").args([&origin, &own]).status().unwrap().success());
+    farm.terminate(0);
+    farm.origin = own.clone();
+    farm.start_coordinator(0);
+    farm.wait_until_whole();
+    farm.stead(&["cluster", "transfer", "1"]);
+    assert_eq!(farm.leader(), 0);
+    std::fs::rename(own.join("clusters"), dir.join("away")).unwrap();
+
+    wait_for("another to lead", || farm.leader() != 0);
+    let status = || String::from_utf8_lossy(&farm.output(&["status"]).stdout).into_owned();
+    wait_for("status to say so", || status().contains("should not lead"));
+    assert!(!farm.output(&["cluster", "transfer", "1"]).status.success());
+    std::fs::rename(dir.join("away"), own.join("clusters")).unwrap();
+    wait_for("all to be well", || status().contains("all is well"));
+}
+
+#[test]
+fn an_agent_says_that_it_has_no_node() {
+    let farm = Cluster::start(STEAD, 1, 1, 1);
+    let _bare = farm.start_agent("bare", 1, &["--actions", "*=/forge", "--node", "/bin/false"]);
+    wait_for("the agent", || farm.stead(&["agents"]).contains("bare"));
+    // The other one runs no actions at all.
+    assert_eq!(farm.stead(&["agents"]).matches("(no node)").count(), 1);
+}

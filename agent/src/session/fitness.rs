@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use steading_base::{blocking, check_writable};
+use steading_model::labels::{NO_BASH_LABEL, NO_NODE_LABEL};
 
 use super::Agent;
 
@@ -39,6 +40,24 @@ impl Agent {
         let fault = tried.unwrap_or_else(|_| Err("it can start no more threads".to_owned())).err();
         self.room.has_fault(fault.clone());
         Ok(fault)
+    }
+
+    /// Before it says what it [lacks](Self::lacks).
+    pub(super) async fn look_for_node(&self) {
+        let path = self.inherited.get("PATH").map_or("", String::as_str);
+        if self.config.actions.can_fetch()
+            && let Err(why) = self.library.node(path, self.config.user.of_slot(0).is_some()).await
+        {
+            tracing::warn!(why, "jobs with actions go to other agents where they can");
+        }
+    }
+
+    /// The labels that keep jobs away for which the farm has better agents.
+    pub(super) fn lacks<'a>(&self) -> impl Iterator<Item = &'a str> {
+        let node = self.config.actions.can_fetch() && !self.library.has_node();
+        let all = [(NO_NODE_LABEL, node), (NO_BASH_LABEL, !self.has_bash)];
+        let is_of_farm = self.keeps_room();
+        all.into_iter().filter_map(move |(label, lacks)| (lacks && is_of_farm).then_some(label))
     }
 }
 

@@ -197,6 +197,7 @@ pub async fn run_until(
     agent.look_for_room().await;
     if agent.keeps_room() {
         agent.examine().await?;
+        agent.look_for_node().await;
     }
     let mut attempts = JoinSet::new();
     let ready = agent.ready.clone().drop_guard();
@@ -339,9 +340,8 @@ impl Agent {
             ["self-hosted", "linux", &architecture, BACKGROUND_LABEL, NATIVES_LABEL, PARTS_LABEL];
         let containers = config.containers != ContainersSetting::None;
         let containers = containers.then_some(CONTAINERS_LABEL);
-        for own in
-            always.into_iter().chain([HIRED_LABEL, IMPORT_LABEL]).chain(actions).chain(containers)
-        {
+        let some = actions.into_iter().chain(containers).chain(self.lacks());
+        for own in always.into_iter().chain([HIRED_LABEL, IMPORT_LABEL]).chain(some) {
             if !labels.iter().any(|label| label.eq_ignore_ascii_case(own)) {
                 labels.push(own.to_owned());
             }

@@ -122,6 +122,11 @@ impl Library {
         self.node.get_or_try_init(find).await.map(PathBuf::as_path)
     }
 
+    /// Whether that one was found.
+    pub(crate) fn has_node(&self) -> bool {
+        self.node.initialized()
+    }
+
     /// The release of that one, once it is found.
     pub(crate) async fn node_release(&self) -> Option<u32> {
         node::release(self.node.get()?, &self.known.join("node")).await

@@ -13,7 +13,7 @@ use steading_model::{JobId, ProjectName, Role, RunId, SpiffeId};
 use crate::effect::Rejection;
 use crate::hiring::{Bridge, ForgeJob, ForgeRunner, Hire, NewBridge, Title};
 use crate::level::LEVEL_FOURTH;
-use crate::limits::{at_most, one_more};
+use crate::limits::{at_most, one_more, one_more_kept};
 use crate::proposal::{Lease, NewJob, NewRun};
 use crate::rows::Job;
 use crate::state::{State, Turn};
@@ -98,7 +98,7 @@ impl State {
                 Bridge { definition: Arc::new(new), removed: false, ..row }
             }
             (None, Some(new)) => {
-                one_more("bridges", self.bridges.len(), BRIDGES_MAX)?;
+                one_more_kept("bridges", self.bridges.len(), BRIDGES_MAX)?;
                 let (definition, sessions) = (Arc::new(new), Default::default());
                 Bridge { definition, runner: None, hired: 0, sessions, removed: false }
             }

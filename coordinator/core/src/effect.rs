@@ -76,6 +76,8 @@ pub enum Rejection {
         "no room for more {what}, of which there are {max}: remove some, or wait until some are over"
     )]
     Full { what: &'static str, max: u64 },
+    #[error("no room for more {what}, of which there are {max}: remove some")]
+    Crowded { what: &'static str, max: u64 },
     #[error("job key `{0}` is in the run already")]
     JobKeyRepeated(String),
     #[error("a limit is exceeded: {what} is {given}, at most {max}")]

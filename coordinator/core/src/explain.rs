@@ -16,7 +16,7 @@ use crate::effect::Rejection;
 use crate::index::{Lane, Place};
 use crate::level::LEVEL_THIRD;
 use crate::limits::at_most;
-use crate::placement::Lost;
+use crate::placement::{Lost, lacks};
 use crate::promotion::Unmet;
 use crate::proposal::Outcome;
 use crate::rows::{Agent, Job, Member, Run};
@@ -229,8 +229,10 @@ impl State {
         connected: &BTreeSet<(AgentId, Incarnation)>,
         declined: Option<&BTreeMap<AgentId, String>>,
     ) -> Wait {
+        let least = lacks::least(self, lane);
         let able: Vec<&Agent> = self
             .known_agents()
+            .filter(|agent| lacks::lacks(lane, &agent.definition.labels) <= least)
             .filter(|agent| has_labels(agent, lane) && has_kind(agent, lane))
             .filter(|agent| lane.resources.fits(agent.definition.resources))
             .collect();

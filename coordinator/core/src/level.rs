@@ -34,10 +34,13 @@ pub const LEVEL_SIXTH: u32 = 6;
 /// It also sets this version apart from the builds of the sixth level, which hashed their rows each in its way.
 pub(crate) const LEVEL_SEVENTH: u32 = 7;
 
+/// From here on no limit of its project refuses a rollback.
+pub(crate) const LEVEL_EIGHTH: u32 = 8;
+
 /// The newest level that this version knows. Replicas and coordinators are told it when they
 /// are made, so that the tests of upgrades can make some of the next version: what this
 /// one is to that, its predecessor was to this.
-pub const FEATURE_LEVEL: u32 = LEVEL_SEVENTH;
+pub const FEATURE_LEVEL: u32 = LEVEL_EIGHTH;
 
 impl Proposal {
     /// The level from which on it may be proposed. Every kind is named: one that is forgotten

@@ -81,5 +81,10 @@ pub(crate) fn one_more(what: &'static str, there: usize, max: usize) -> Result<(
     if there < max { Ok(()) } else { Err(Rejection::Full { what, max: max as u64 }) }
 }
 
+/// The same of what stays until somebody removes it: to ask again is of no use.
+pub(crate) fn one_more_kept(what: &'static str, there: usize, max: usize) -> Result<(), Rejection> {
+    one_more(what, there, max).map_err(|_| Rejection::Crowded { what, max: max as u64 })
+}
+
 /// Agents whose results are not believed.
 pub(crate) const QUARANTINES_MAX: usize = 1_000;

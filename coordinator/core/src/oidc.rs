@@ -6,7 +6,7 @@ use steading_model::{Role, SpiffeId, Timestamp};
 
 use crate::effect::Rejection;
 use crate::level::LEVEL_THIRD;
-use crate::limits::{at_most, one_more};
+use crate::limits::{at_most, one_more_kept};
 use crate::signers::{Issuer, PublicKey, Rotation, SigningKey};
 use crate::state::{State, Turn};
 
@@ -90,7 +90,7 @@ impl State {
             SpiffeId::new("cluster", Role::Client, name).map_err(|_| Rejection::MemberName)?;
         }
         at_most("size of an issuer with its keys", issuer.to_bytes().len(), ISSUER_BYTES_MAX)?;
-        one_more("issuers", self.issuers.len(), ISSUERS_MAX)?;
+        one_more_kept("issuers", self.issuers.len(), ISSUERS_MAX)?;
         self.issuers.put(&name, issuer);
         Ok(())
     }

@@ -8,7 +8,7 @@
 //! runs take turns, too.
 //!
 //! Of the agents that have a job's labels and room and that its spot policy admits, it goes to one
-//! that has lost no attempt of it (`lost`). Then: where its deadline is near, or a machine was taken away
+//! with bash and node (`lacks`) that has lost no attempt of it (`lost`). Then: where its deadline is near, or a machine was taken away
 //! from it, one that stays; not in the pool that it lost a machine of; one that has not lately lost
 //! other jobs; of the kind that it prefers; not the agent that had its last attempt; and the most
 //! free slots (then CPU, then memory).
@@ -17,6 +17,7 @@
 //! its turn comes, room is kept for it on one agent (`room`).
 
 mod agents;
+pub(crate) mod lacks;
 mod lost;
 mod memory;
 mod room;
@@ -163,6 +164,8 @@ struct Pass<'a> {
     turns: u64,
     /// The classes that will do for a kind of job, in order.
     admitted: BTreeMap<Kind<'a>, Rc<[usize]>>,
+    /// See [`lacks::least`]; empty where no agent lacks anything.
+    least_lacked: BTreeMap<&'a Lane, u8>,
     /// What fits nowhere.
     full: BTreeSet<(Kind<'a>, Resources)>,
     /// What no agent can be kept for, but another job that it may follow.
@@ -203,6 +206,7 @@ impl<'a> Pass<'a> {
             lines_of: BTreeMap::new(),
             turns: memory.turns,
             admitted: BTreeMap::new(),
+            least_lacked: BTreeMap::new(),
             full: BTreeSet::new(),
             follow: BTreeSet::new(),
             hopeless: BTreeSet::new(),
@@ -241,6 +245,10 @@ impl<'a> Pass<'a> {
                 class.free.insert(free);
                 pass.free += 1;
             }
+        }
+        if pass.classes.iter().any(|class| lacks::lacks_any(class.labels)) {
+            let lanes = state.index.queue.keys();
+            pass.least_lacked = lanes.map(|lane| (lane, lacks::least(state, lane))).collect();
         }
         if pass.free == 0 {
             return pass;

@@ -10,7 +10,7 @@ use steading_model::limits::{
 use steading_model::{Conclusion, JobId, Principal, RunId, StepCounts, Timestamp};
 
 use crate::effect::{Effect, Rejection};
-use crate::level::{LEVEL_SECOND, LEVEL_SEVENTH};
+use crate::level::{LEVEL_EIGHTH, LEVEL_SECOND, LEVEL_SEVENTH};
 use crate::limits::{JOBS_PER_RUN_MAX, REQUESTS_FORGOTTEN_MAX, ROWS_PER_RETIREMENT_MAX, at_most};
 use crate::proposal::{NewJob, NewRun, Request};
 use crate::rows::{Answered, Cancel, Job, JobCounts, Member, Run};
@@ -29,18 +29,29 @@ impl State {
             turn.effects.push(Effect::Admitted { run, repeated: true });
             return Ok(());
         }
-        self.check_new_run(turn, &run)?;
-        self.remember(turn.now, &run.request, self.meta.counters.run.next())?;
+        let id = self.meta.counters.run.next();
+        if self.is_at(LEVEL_EIGHTH) && jobs.iter().any(|job| job.goes_back) {
+            // Whoever may submit can use up the limits of a project, and only an admin can raise them.
+            self.check_run_of_any_project(turn, &run)?;
+            self.remember_within(turn.now, &run.request, id, false)?;
+        } else {
+            self.check_new_run(turn, &run)?;
+            self.remember(turn.now, &run.request, id)?;
+        }
         self.begin_run(turn, run, jobs, (sealed, complete)).map(drop)
     }
 
     pub(crate) fn check_new_run(&mut self, turn: &Turn, run: &NewRun) -> Result<(), Rejection> {
+        self.check_run_of_any_project(turn, run)?;
+        self.check_room_in_queue(&run.request.project, run.trust())
+    }
+
+    fn check_run_of_any_project(&mut self, turn: &Turn, run: &NewRun) -> Result<(), Rejection> {
         // As the version before counts it, which has no byte for the lack of a tenancy.
         let size = run.to_bytes().len() - usize::from(run.tenancy.is_none());
         at_most("size of the run's definition", size, RUN_DEFINITION_BYTES_MAX)?;
         self.check_room_for_run(&run.request.principal)?;
-        self.check_tenancy(turn, run)?;
-        self.check_room_in_queue(&run.request.project, run.trust())
+        self.check_tenancy(turn, run)
     }
 
     pub(crate) fn begin_run(
@@ -382,6 +393,16 @@ impl State {
         request: &Request,
         run: RunId,
     ) -> Result<(), Rejection> {
+        self.remember_within(now, request, run, true)
+    }
+
+    fn remember_within(
+        &mut self,
+        now: Timestamp,
+        request: &Request,
+        run: RunId,
+        projects_limit: bool,
+    ) -> Result<(), Rejection> {
         // A few each time, so that no proposal pays for all that ended in a quiet night.
         let oldest = self.index.requests_by_age.iter().take(REQUESTS_FORGOTTEN_MAX);
         let expired = oldest.take_while(|(at, _)| now.since_ms(*at) >= REQUEST_ID_TTL_MS);
@@ -395,7 +416,9 @@ impl State {
         if self.requests.get(&key).is_none() && !shrinks {
             self.check_room_for_request(&request.principal)?;
         }
-        self.check_requests_of(now, &request.project, shrinks)?;
+        if projects_limit {
+            self.check_requests_of(now, &request.project, shrinks)?;
+        }
         self.set_request(&key, Some(Answered { body: request.body, run, at: now }));
         Ok(())
     }

@@ -46,9 +46,7 @@ pub const USUAL_LABELS: [&str; 8] = [
     std::env::consts::OS,
 ];
 
-/// A label of agents that run actions of others. Jobs with such actions ask for it: an older
-/// agent would refuse their steps.
-pub const ACTIONS_LABEL: &str = "steading.actions";
+pub use steading_model::labels::{ACTIONS_LABEL, CONTAINERS_LABEL};
 
 /// A label of agents that are all of [`NativeAction`] themselves, and not only what release 0.1 was.
 pub const NATIVES_LABEL: &str = "steading.natives";
@@ -56,9 +54,6 @@ pub const NATIVES_LABEL: &str = "steading.natives";
 /// A label of agents that read specs of several parts, see [`crate::StoredSpec`]. Jobs that have
 /// one ask for it: an older agent would miss a part without noticing.
 pub const PARTS_LABEL: &str = "steading.parts";
-
-/// A label of agents that run containers, for whom such jobs may.
-pub const CONTAINERS_LABEL: &str = "steading.containers";
 
 /// A label of agents that run steps in the background.
 pub const BACKGROUND_LABEL: &str = "steading.background";

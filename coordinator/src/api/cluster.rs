@@ -48,7 +48,7 @@ impl Cluster for ClusterService {
         let status = self.replica.status().await.map_err(|error| self.refused(error))?;
         let state = self.replica.view();
         let clocks = self.peers.clocks_ahead_ms();
-        let me = self.peers.me().id;
+        let (me, origin_errors) = (self.peers.me().id, self.peers.origin_errors());
         let members = state.replicas().map(|row| {
             let progress = status.progress.get(&row.id);
             let matched = progress.map_or(0, |progress| progress.matched);
@@ -78,6 +78,11 @@ impl Cluster for ClusterService {
                 admitted_ms: row.admitted.as_ms(),
                 stopped: progress.is_some_and(|progress| progress.condemned),
                 disk: if row.id == me { self.disk.told() } else { self.peers.disk(row.id) },
+                object_store_error: match row.id == me {
+                    true => usable.clone().err(),
+                    false => origin_errors.get(&row.id).cloned(),
+                }
+                .unwrap_or_default(),
             }
         });
         Ok(Response::new(v1::ClusterStatus {
@@ -249,6 +254,11 @@ impl Cluster for ClusterService {
             to if self.peers.disk(to).is_some_and(|disk| disk.room() != v1::disk::Room::Enough) => {
                 return Err(Status::failed_precondition(format!(
                     "the disk of replica {to} is nearly full: make room there, and ask again"
+                )));
+            }
+            to if self.peers.origin_errors().get(&to).is_some_and(|it| !it.is_empty()) => {
+                return Err(Status::failed_precondition(format!(
+                    "replica {to} cannot use the object store: `stead status` says why"
                 )));
             }
             to => to,

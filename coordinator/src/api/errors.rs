@@ -39,7 +39,7 @@ fn rejected(rejection: &Rejection) -> Status {
             Code::PermissionDenied
         }
         // As a cap of costs: no fault of the farm's, and not over in a moment.
-        Rejection::ProjectFull { .. } => Code::OutOfRange,
+        Rejection::ProjectFull { .. } | Rejection::Crowded { .. } => Code::OutOfRange,
         Rejection::NotDenied
         | Rejection::BridgeUnknown
         | Rejection::ForgeUnknown

@@ -353,6 +353,7 @@ fn project(state: &State, row: &Project, rights: Rights) -> v1::Project {
         created_ms: row.created.as_ms(),
         removed: row.removed,
         own_apart: row.own_apart,
+        configured: row.configured,
         right: v1::Right::from(rights.right).into(),
         vouch: rights.vouch,
         jobs_queued: load.queued.iter().sum(),

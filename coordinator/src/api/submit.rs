@@ -40,9 +40,11 @@ pub(super) async fn submit(
         are_local: sources_are_local,
         may_be_undivided: tenancy.is_some() && may_bring_along(&replica.view(), caller),
     };
+    let of_cap = prices.warning(&replica.view(), &received.project);
     let (run, warnings) =
         admit(replica, documents, sources, (principal, body, tenancy), received).await?;
-    Ok(v1::SubmitResponse { run_id: run.counter(), warnings, notice: told.unwrap_or_default() })
+    let notice = Vec::from_iter(told.into_iter().chain(of_cap)).join("; ");
+    Ok(v1::SubmitResponse { run_id: run.counter(), warnings, notice })
 }
 
 /// None where the farm has no projects yet.

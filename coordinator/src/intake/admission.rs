@@ -38,7 +38,10 @@ pub(crate) async fn admit(
     mut received: Received,
 ) -> Result<(RunId, Vec<String>), Status> {
     let trust = tenancy.as_ref().map_or(Trust::Own, |it| it.trust);
-    replica.view().check_room_in_queue(&received.project, trust).map_err(ProposeError::Rejected)?;
+    if !received.submission.order.as_ref().is_some_and(|it| it.rollback) {
+        let room = replica.view().check_room_in_queue(&received.project, trust);
+        room.map_err(ProposeError::Rejected)?;
+    }
     add_the_projects(&replica.view(), tenancy.as_ref(), &mut received.submission);
     let has_environments = replica.view().feature_level() >= LEVEL_SIXTH;
     let documents = documents.of(tenancy.as_ref().map_or(Space::UNDIVIDED, |it| it.project.into()));

@@ -72,6 +72,7 @@ pub(crate) struct Link {
     ahead_ms: AtomicI64,
     /// As the last ping said.
     disk: Mutex<Option<v1::Disk>>,
+    pub(super) origin_error: Mutex<String>,
     /// The incarnation that answers, and where, while the connection stands.
     reached: Mutex<Option<(u64, String)>>,
     /// When it last said that another process is this replica.
@@ -106,6 +107,7 @@ impl Link {
             answered_ms: AtomicU64::new(0),
             ahead_ms: AtomicI64::new(CLOCK_UNKNOWN),
             disk: Mutex::default(),
+            origin_error: Mutex::default(),
             reached: Mutex::default(),
             doubled: Mutex::default(),
             stop,
@@ -335,6 +337,7 @@ impl Link {
             self.ahead_ms.store(ahead, Ordering::Relaxed);
         }
         *self.disk.lock() = answer.disk;
+        *self.origin_error.lock() = answer.object_store_error;
         *self.reached.lock() = Some((answer.incarnation, place.endpoint.clone()));
         let at = self.started.elapsed().as_millis() as u64;
         self.answered_ms.store(at.max(1), Ordering::Relaxed);

@@ -55,6 +55,9 @@ const LAST_WORDS_MAX: Duration = Duration::from_secs(8);
 /// How long another member leads since it said so. It says so several times a second.
 const LED_MAX: Duration = Duration::from_secs(2);
 
+/// For how long it counts what a peer said of itself.
+const HEARD_MAX: Duration = Duration::from_secs(5);
+
 /// Who this replica is.
 #[derive(Clone, Debug)]
 pub(crate) struct Me {
@@ -102,6 +105,8 @@ pub(crate) struct Peers {
     condemned: AtomicBool,
     /// What a peer says of another process that is this replica.
     double: watch::Sender<Option<String>>,
+    /// What the others are told of this one's origin; empty where it can be used.
+    pub(crate) own_origin_error: Mutex<String>,
 }
 
 impl Peers {
@@ -116,6 +121,7 @@ impl Peers {
             stop: CancellationToken::new(),
             condemned: AtomicBool::new(false),
             double: watch::Sender::default(),
+            own_origin_error: Mutex::default(),
         }
     }
 
@@ -202,6 +208,13 @@ impl Peers {
     /// What the peer last said of its disk.
     pub(crate) fn disk(&self, peer: u64) -> Option<v1::Disk> {
         self.links.lock().get(&peer)?.disk()
+    }
+
+    /// What each peer that answers says of its origin; empty where that can be used.
+    pub(crate) fn origin_errors(&self) -> BTreeMap<u64, String> {
+        let links = self.links.lock();
+        let heard = links.iter().filter(|(_, it)| it.silent().is_some_and(|it| it <= HEARD_MAX));
+        heard.map(|(id, link)| (*id, link.origin_error.lock().clone())).collect()
     }
 
     /// How long ago the peer answered.

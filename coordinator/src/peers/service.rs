@@ -69,7 +69,13 @@ impl Replication for ReplicationService {
         let caller = auth::coordinator(&request)?;
         self.peers.check(caller.as_deref(), request.get_ref().sender.as_ref())?;
         let (disk, incarnation) = (self.disk.told(), self.peers.me().incarnation);
-        Ok(Response::new(v1::PingResponse { now_ms: now_ms(), disk, incarnation }))
+        let object_store_error = self.peers.own_origin_error.lock().clone();
+        Ok(Response::new(v1::PingResponse {
+            now_ms: now_ms(),
+            disk,
+            incarnation,
+            object_store_error,
+        }))
     }
 }
 

@@ -300,6 +300,7 @@ fn as_json(status: &v1::ClusterStatus) -> String {
             "feature_level": member.feature_level,
             "admitted_ms": member.admitted_ms,
             "stopped": member.stopped,
+            "object_store_error": Some(&member.object_store_error).filter(|it| !it.is_empty()),
             "disk": member.disk.map(|disk| json!({
                 "room": room(disk.room()),
                 "free_bytes": disk.free_bytes,

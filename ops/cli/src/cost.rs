@@ -65,7 +65,18 @@ fn as_text(cost: &v1::Cost) -> String {
         false => "",
     };
     let (month, jobs, idle) = (clean(&cost.month), sum(&cost.jobs), sum(&cost.idle));
-    format!("{}{month}: jobs {jobs:.2}, idle {idle:.2}{unpriced}\n", table(&rows))
+    // Not everybody is told of it.
+    let idle = if cost.idle.is_empty() { String::new() } else { format!(", idle {idle:.2}") };
+    let mut text = format!("{}{month}: jobs {jobs:.2}{idle}{unpriced}\n", table(&rows));
+    for v1::Cap { project, cap, spent, unpriced_pools } in &cost.caps {
+        let more = match (spent >= cap, unpriced_pools.is_empty()) {
+            (true, _) => ", which is reached",
+            (false, false) => ", which does not count the rows with `?`",
+            (false, true) => "",
+        };
+        text.push_str(&format!("{}: {spent:.2} of its cap of {cap}{more}\n", clean(project)));
+    }
+    text
 }
 
 fn as_json(cost: &v1::Cost) -> Value {
@@ -75,7 +86,10 @@ fn as_json(cost: &v1::Cost) -> Value {
     };
     let [jobs, idle] =
         [&cost.jobs, &cost.idle].map(|rows| rows.iter().map(row).collect::<Vec<_>>());
-    json!({ "month": cost.month, "jobs": jobs, "idle": idle })
+    let caps = Vec::from_iter(cost.caps.iter().map(|it| {
+        json!({ "project": it.project, "cap": it.cap, "spent": it.spent, "unpriced_pools": it.unpriced_pools })
+    }));
+    json!({ "month": cost.month, "jobs": jobs, "idle": idle, "caps": caps })
 }
 
 #[cfg(test)]
@@ -92,8 +106,14 @@ mod tests {
         };
         let jobs =
             vec![row("a", "spot", Some(0.25)), row("b", "own", None), row("b", "spot", Some(1.0))];
-        let cost =
-            v1::Cost { month: "2026-11".to_owned(), jobs, idle: vec![row("", "spot", Some(3.0))] };
+        let cap = v1::Cap {
+            project: "b".into(),
+            cap: 5.0,
+            spent: 1.0,
+            unpriced_pools: vec!["own".into()],
+        };
+        let idle = vec![row("", "spot", Some(3.0))];
+        let cost = v1::Cost { month: "2026-11".to_owned(), jobs, idle, caps: vec![cap] };
         assert_eq!(
             as_text(&cost),
             "PROJECT  POOL  SLOT-HOURS  COST\n\
@@ -101,7 +121,8 @@ mod tests {
              b        own   1.50        ?\n\
              b        spot  1.50        1.00\n\
              (idle)   spot  1.50        3.00\n\
-             2026-11: jobs 1.25, idle 3.00; ?: `slot_hour_prices` of the coordinators lacks the pool\n"
+             2026-11: jobs 1.25, idle 3.00; ?: `slot_hour_prices` of the coordinators lacks the pool\n\
+             b: 1.00 of its cap of 5, which does not count the rows with `?`\n"
         );
     }
 }

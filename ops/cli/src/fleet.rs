@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use steading_model::labels::{NO_BASH_LABEL, NO_NODE_LABEL};
 use steading_proto::v1;
 use steading_proto::v1::agent_info::State;
 use steading_proto::v1::fleet_client::FleetClient;
@@ -200,6 +201,9 @@ fn as_table(agents: &[v1::AgentInfo]) -> String {
         // A narrow screen cuts the end off.
         let (usual, own): (Vec<_>, Vec<_>) =
             labels.partition(|label| usual.iter().any(|it| it == label));
+        let lacks = [(NO_NODE_LABEL, "(no node)"), (NO_BASH_LABEL, "(no bash)")].into_iter();
+        let has = |label| agent.labels.iter().any(|it| steading_model::plain_label(it) == label);
+        let lacks = lacks.filter_map(|(label, words)| has(label).then_some(words)).collect();
         rows.push(row([
             &agent.name,
             if agent.state() == State::Ready && !agent.declines.is_empty() {
@@ -211,7 +215,7 @@ fn as_table(agents: &[v1::AgentInfo]) -> String {
             &format!("{}/{}", agent.slots_used, agent.slots),
             &agent.pool,
             kind(agent),
-            &[own, usual].concat().join(","),
+            &[lacks, own, usual].concat().join(","),
             &date(agent.registered_ms),
         ]));
     }

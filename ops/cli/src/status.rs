@@ -288,6 +288,11 @@ fn problems(
             };
             found.push(format!("{who} {what} runbooks/full-disk.md"));
         }
+        // Where the leader cannot use it either, that is said above.
+        if !member.object_store_error.is_empty() && group.object_store_error.is_empty() {
+            let why = clean(&member.object_store_error);
+            found.push(format!("{who} should not lead, for {why}; see runbooks/not-ready.md"));
+        }
         let ahead_ms = member.clock_ahead_ms.unwrap_or_default().unsigned_abs();
         if ahead_ms > CLOCK_MS_MAX {
             found.push(format!("{who}: its clock is off by {}: set it", duration(ahead_ms)));

@@ -9,6 +9,7 @@ pub mod codec;
 mod digest;
 mod forge;
 mod ids;
+pub mod labels;
 pub mod limits;
 mod name;
 mod spiffe;

@@ -13,7 +13,7 @@ use steading_model::{ProjectId, Role, SpiffeId};
 use crate::effect::Rejection;
 use crate::forges::{Account, Head, Move, NewRepository, Repository, Workflow};
 use crate::level::LEVEL_FIFTH;
-use crate::limits::{at_most, one_more};
+use crate::limits::{at_most, one_more_kept};
 use crate::state::{State, Turn};
 use crate::table::{Row, Table};
 
@@ -108,7 +108,7 @@ impl State {
         let mut project = self.configure(&new.project)?;
         if !project.repositories.contains(&name) {
             self.check_repository_is_free(project.id, &name)?;
-            one_more(
+            one_more_kept(
                 "repositories of a project",
                 project.repositories.len(),
                 PROJECT_PATTERNS_MAX,

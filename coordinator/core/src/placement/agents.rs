@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use steading_model::{AgentId, Incarnation, Provisioning, Resources};
 
+use super::lacks::lacks;
 use super::{Lost, Pass, kind, wish};
 use crate::index::Lane;
 use crate::rows::{Agent, Job};
@@ -54,6 +55,11 @@ impl<'a> Pass<'a> {
         Lost::of(self.state, job, self.now, self.connected)
     }
 
+    /// Whether an agent with these labels lacks no more for the lane's jobs than any other.
+    pub(super) fn is_equipped(&self, lane: &Lane, labels: &[String]) -> bool {
+        self.least_lacked.get(lane).is_none_or(|least| lacks(lane, labels) <= *least)
+    }
+
     /// The best agent for the job of those with room, and its class.
     pub(super) fn best(&mut self, job: &Job, lane: &'a Lane) -> Option<(usize, Free)> {
         let needs = lane.resources;
@@ -67,7 +73,7 @@ impl<'a> Pass<'a> {
             let kind = wish.is_none_or(|wanted| wanted == class.provisioning);
             let stays = kind && wish == Some(Provisioning::OnDemand);
             let pool = job.avoid_pool.as_deref() != Some(class.pool);
-            if !needs.fits(class.most) {
+            if !needs.fits(class.most) || !self.is_equipped(lane, class.labels) {
                 continue;
             }
             for free in class.free.iter().rev().filter(|free| needs.fits(free.room)) {

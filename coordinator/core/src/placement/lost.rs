@@ -1,11 +1,12 @@
 //! Keeps a job away from agents that have lost its attempts. A broken agent fails at once, and so is
 //! the only free one of a full farm: it would use up the attempts of the whole queue within seconds.
 
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 
 use steading_model::{AgentId, FailureClass, Incarnation, Timestamp};
 
-use super::admits;
+use super::{admits, lacks};
 use crate::index::Lane;
 use crate::rows::{Agent, Job};
 use crate::state::State;
@@ -42,11 +43,13 @@ impl Lost {
             }
         }
         let lane = Lane::of(job);
+        let least = LazyCell::new(|| lacks::least(state, &lane));
         let would_do = |agent: &Agent| {
             let it = &agent.definition;
             agent.takes_work()
                 && admits(&lane, &it.labels, it.provisioning)
                 && lane.resources.fits(it.resources)
+                && (!lacks::lacks_any(&it.labels) || lacks::lacks(&lane, &it.labels) <= *least)
         };
         let others = connected.iter().filter(|(id, _)| !at.contains(id));
         let waits = Some(now.since_ms(last)) < wait_ms

@@ -225,6 +225,7 @@ impl<'a> Pass<'a> {
             agent.takes_work()
                 && lane.resources.fits(definition.resources)
                 && admits(lane, &definition.labels, definition.provisioning)
+                && self.is_equipped(lane, &definition.labels)
         })
     }
 

@@ -6,7 +6,7 @@ use steading_model::{Principal, ProjectName, Right, Role, SpiffeId};
 
 use crate::effect::Rejection;
 use crate::level::LEVEL_THIRD;
-use crate::limits::{GRANTS_MAX, GRANTS_PER_PROJECT_MAX, one_more};
+use crate::limits::{GRANTS_MAX, GRANTS_PER_PROJECT_MAX, one_more_kept};
 use crate::state::{State, Turn};
 use crate::tenancy::{ANY, Grant, GrantKey, ProjectKey, Rights};
 
@@ -60,9 +60,9 @@ impl State {
         let key = (client, project.map_or(ANY, |key| key.name.as_str()).to_owned());
         self.check_right(&by, &key.1, Right::Manage, false)?;
         if rights.is_some() && self.grants.get(&key).is_none() {
-            one_more("grants", self.grants.len(), GRANTS_MAX)?;
+            one_more_kept("grants", self.grants.len(), GRANTS_MAX)?;
             let there = self.grants().filter(|((_, of), _)| *of == key.1).count();
-            one_more("grants of a project", there, GRANTS_PER_PROJECT_MAX)?;
+            one_more_kept("grants of a project", there, GRANTS_PER_PROJECT_MAX)?;
         }
         self.grants.set(&key, rights.map(|rights| Arc::new(Grant { rights, by, at: turn.now })));
         Ok(())

@@ -16,7 +16,7 @@ use steading_model::{Principal, ProjectId, ProjectName, Right, RunId, Timestamp,
 
 use crate::effect::Rejection;
 use crate::level::{LEVEL_SIXTH, LEVEL_THIRD};
-use crate::limits::{PROJECTS_MAX, at_most, one_more};
+use crate::limits::{PROJECTS_MAX, at_most, one_more_kept};
 use crate::proposal::NewRun;
 use crate::state::{State, Turn};
 use crate::tenancy::{Limits, Project, ProjectChange, ProjectKey};
@@ -75,7 +75,7 @@ impl State {
             let unused = |it: &&Project| !it.configured && self.load(&it.name).runs == 0;
             match self.projects().filter(unused).min_by_key(|it| it.id).map(|it| it.name.clone()) {
                 Some(oldest) => self.forget_project(&oldest),
-                None => one_more("projects", self.projects.len(), PROJECTS_MAX)?,
+                None => one_more_kept("projects", self.projects.len(), PROJECTS_MAX)?,
             }
         }
         self.make_project(turn, name);

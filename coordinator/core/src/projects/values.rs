@@ -7,7 +7,7 @@ use steading_model::{JobId, Principal, ProjectId, Right, Trust};
 
 use crate::deploys::RequestStage;
 use crate::effect::Rejection;
-use crate::limits::{VALUES_BYTES_MAX, VALUES_PER_PROJECT_MAX, at_most, one_more};
+use crate::limits::{VALUES_BYTES_MAX, VALUES_PER_PROJECT_MAX, at_most, one_more_kept};
 use crate::rows::Run;
 use crate::state::{State, Turn};
 use crate::tenancy::{NewValue, ProjectKey, Tenancy, Value, ValueKind};
@@ -114,7 +114,7 @@ impl State {
             ValueKind::Variable => (VALUE_BYTES_MAX, VARIABLES_BYTES_MAX, "variables"),
         };
         at_most("size of a value", definition.bytes.len(), one_max)?;
-        one_more(
+        one_more_kept(
             what,
             self.values_of(project.id, &environment, kind).count(),
             VALUES_PER_PROJECT_MAX,

@@ -12,7 +12,7 @@ use super::rules::REQUEST_MS;
 use super::{check_name, listed, refused};
 use crate::deploys::{Environment, EnvironmentKey, Policy, RequestStage};
 use crate::effect::Rejection;
-use crate::limits::{at_most, one_more};
+use crate::limits::{at_most, one_more_kept};
 use crate::state::{State, Turn};
 use crate::tenancy::ProjectKey;
 
@@ -102,12 +102,12 @@ impl State {
         };
         if before.is_none() {
             check_name("an environment", name, "._- /")?;
-            one_more(
+            one_more_kept(
                 "environments of a project",
                 self.environments(project).count(),
                 ENVIRONMENTS_OF_ONE_MAX,
             )?;
-            one_more("environments", self.environments.len(), ENVIRONMENTS_MAX)?;
+            one_more_kept("environments", self.environments.len(), ENVIRONMENTS_MAX)?;
         }
         self.void_requests(turn, key, "was changed: `stead retry` asks anew");
         let what = if before.is_some() { "environment.changed" } else { "environment.made" };

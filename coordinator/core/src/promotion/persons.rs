@@ -8,7 +8,7 @@ use steading_model::{Principal, Role, Timestamp};
 use super::{DAY_MS, check_name, listed, refused};
 use crate::deploys::{Ballot, DeployRequest, Environment, Person, RequestStage};
 use crate::effect::Rejection;
-use crate::limits::{at_most, one_more};
+use crate::limits::{at_most, one_more_kept};
 use crate::state::{State, Turn};
 
 /// Persons, and the aliases of one, the former ones with them.
@@ -94,7 +94,7 @@ impl State {
         )?;
         if self.persons.get(&name).is_none() {
             self.forget_a_person(turn.now);
-            one_more("persons", self.persons.len(), PERSONS_MAX)?;
+            one_more_kept("persons", self.persons.len(), PERSONS_MAX)?;
         }
         self.persons.put(&name, row);
         let added = listed(aliases.iter().filter(|it| !before.aliases.contains_key(*it)));

@@ -363,3 +363,28 @@ fn turns_are_taken_on_agents_that_would_do() {
          300s show place agent-1 agent-2   -> job-4 agent-1",
     );
 }
+
+#[test]
+fn an_agent_without_node_gets_jobs_with_actions_only_where_no_other_could_run_them() {
+    check(
+        "0s  agent A1 slots=1 cpu=1000 on=steading.actions
+         0s  agent A2 slots=9 cpu=4000 on=steading.actions+steading.no-node
+         0s  admit R1 a(on=steading.actions) b(on=steading.actions) plain large(on=steading.actions,cpu=2000)
+         0s  show place agent-1 agent-2 -> job-1 agent-1, job-3 agent-2, job-4 agent-2
+         0s  show place agent-2         -> job-3 agent-2, job-4 agent-2
+         0s  assign job-1 agent-1 job-3 agent-2 job-4 agent-2
+         900s show place agent-1 agent-2 ->
+         900s show wait job-2 agent-1 agent-2 -> the one agent that could run it is full; it is the next in line",
+    );
+}
+
+#[test]
+fn an_agent_without_bash_gets_jobs_in_containers_and_all_where_it_is_alone() {
+    check(
+        "0s  agent A1 slots=9 on=steading.containers+steading.no-bash
+         0s  admit R1 a b(on=steading.containers)
+         0s  show place agent-1 -> job-1 agent-1, job-2 agent-1
+         0s  agent A2 slots=1
+         0s  show place agent-1 -> job-2 agent-1",
+    );
+}

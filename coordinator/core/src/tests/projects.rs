@@ -59,7 +59,7 @@ fn grants_add_up_and_nobody_vouches_for_all() {
          0s grant admin:x web read    -> ! name has other characters than letters, digits, `-`, `_` and `.`
          0s grant ada wiki read       -> ! project is not known
          0s grant bo web read
-         0s grant cy web read         -> ! no room for more grants of a project, of which there are 3: remove some, or wait until some are over
+         0s grant cy web read         -> ! no room for more grants of a project, of which there are 3: remove some
          0s grant bo web run",
     );
 }
@@ -94,6 +94,19 @@ fn forks_shut_out_nobody_but_forks() {
          1s admit R2 a trust=foreign  -> ! no room for more queued jobs of foreign runs of the project, which has 1 of at most 1: try again when some have begun, cancel runs, or let an admin raise `stead project set --queued`
          1s admit R3 a b trust=trusted
          1s show place agent-1        -> job-3 agent-1",
+    );
+}
+
+#[test]
+fn no_limit_of_its_project_refuses_a_rollback() {
+    check(
+        "0s project p
+         0s set p queued=1 requests=1
+         0s admit R1 a
+         1s admit R2 a            -> ! no room for more queued jobs of the project, which has 1 of at most 1: try again when some have begun, cancel runs, or let an admin raise `stead project set --queued`
+         1s admit R3 a(returning)
+         1s show job-2            -> queued
+         2s admit R3 a(returning) -> run-2 again",
     );
 }
 

@@ -23,6 +23,8 @@ pub enum Bar {
     Clock,
     /// The disk is nearly full.
     Disk,
+    /// It cannot use the origin, and another one can.
+    Origin,
 }
 
 /// What to do about an election.
@@ -41,6 +43,7 @@ pub(super) enum Stand {
 pub(super) struct Bars {
     clock: bool,
     disk: bool,
+    origin: bool,
     /// Ticks without a leader.
     leaderless: u64,
     /// To whom leadership was offered last.
@@ -54,11 +57,12 @@ impl Bars {
         match why {
             Bar::Clock => self.clock = barred,
             Bar::Disk => self.disk = barred,
+            Bar::Origin => self.origin = barred,
         }
     }
 
     pub(super) const fn any(&self) -> bool {
-        self.clock || self.disk
+        self.clock || self.disk || self.origin
     }
 
     /// Whether it must not say what time it is.
@@ -69,7 +73,7 @@ impl Bars {
     /// Whether it may stand for election. Asked once a tick.
     pub(super) fn stand(&mut self, leaderless: bool) -> Stand {
         self.leaderless = if leaderless { self.leaderless + 1 } else { 0 };
-        let patience = match (self.clock, self.disk) {
+        let patience = match (self.clock, self.disk || self.origin) {
             (true, _) => CLOCKLESS_TICKS_MAX,
             (false, true) => LEADERLESS_TICKS_MAX,
             (false, false) => return Stand::Freely,

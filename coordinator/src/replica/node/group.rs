@@ -300,7 +300,7 @@ impl Node {
         others.into_iter().map(|(_, id)| id).collect()
     }
 
-    /// Whether it had better not lead, for this reason. One whose disk is full hands over if
+    /// Whether it had better not lead, for this reason. One whose disk or origin fails hands over if
     /// it leads: each time that it is said to another, for who is to take over may be barred
     /// itself. One whose clock is wrong does so by `peers::policy`, which knows whose is right.
     pub(crate) fn bar(&mut self, why: Bar, barred: bool) {

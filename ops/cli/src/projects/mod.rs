@@ -39,7 +39,11 @@ pub async fn project(Project { verb, coordinated, json }: Project) -> Result<End
             let request = v1::OpenProjectRequest { name: name.clone() };
             let known =
                 farm.ask("make the project", &request, ProjectsClient::open_project).await?;
-            set(farm, name, (known.repositories, settings), json).await
+            let done = set(farm, name.clone(), (known.repositories, settings), json).await;
+            if done.is_err() && !known.configured {
+                eprintln!("note: the project `{name}` was made, and lacks these settings: say it again, or `stead project remove {name}`");
+            }
+            done
         }
         ProjectVerb::Set { name, settings } => set(farm, name, (Vec::new(), settings), json).await,
         ProjectVerb::Remove { name, yes } => remove(farm, name, yes, json).await,

@@ -31,7 +31,8 @@ pub async fn open(
     let status = match opened {
         Ok(project) => {
             // Its name may be mistyped. After `stead run` that command would go to another farm.
-            if name != "default" && project.runs == 0 && is_foreign.is_some() {
+            if name != "default" && project.runs == 0 && !project.configured && is_foreign.is_some()
+            {
                 eprintln!(
                     "note: the project `{name}` has no runs yet; if it is mistyped: `stead project remove {name}`"
                 );

@@ -1,0 +1,35 @@
+//! Keeps jobs away from agents without bash or node, where the farm has others for them. No workflow
+//! names these two, for GitHub's machines all have them; a job may do without, so nobody is shut out.
+
+use steading_model::labels::{ACTIONS_LABEL, CONTAINERS_LABEL, NO_BASH_LABEL, NO_NODE_LABEL};
+use steading_model::plain_label;
+
+use super::admits;
+use crate::index::Lane;
+use crate::state::State;
+
+fn has(labels: &[String], label: &str) -> bool {
+    labels.iter().any(|it| plain_label(it) == label)
+}
+
+/// How many programs an agent with these labels lacks that jobs of the lane are likely to need.
+pub(crate) fn lacks(lane: &Lane, labels: &[String]) -> u8 {
+    let node = has(labels, NO_NODE_LABEL) && has(&lane.labels, ACTIONS_LABEL);
+    let bash = has(labels, NO_BASH_LABEL) && !has(&lane.labels, CONTAINERS_LABEL);
+    u8::from(node) + u8::from(bash)
+}
+
+/// Whether an agent with these labels lacks any.
+pub(super) fn lacks_any(labels: &[String]) -> bool {
+    has(labels, NO_NODE_LABEL) || has(labels, NO_BASH_LABEL)
+}
+
+/// The fewest that an agent lacks which could run them: they go to none that lacks more. One that is
+/// busy, cordoned or not connected counts, or a change of leader would fail jobs; one that has left does not.
+pub(crate) fn least(state: &State, lane: &Lane) -> u8 {
+    let there = state.agents().filter(|it| !it.removed && !it.retired).map(|it| &it.definition);
+    let able = there.filter(|it| {
+        admits(lane, &it.labels, it.provisioning) && lane.resources.fits(it.resources)
+    });
+    able.map(|it| lacks(lane, &it.labels)).min().unwrap_or(u8::MAX)
+}
