@@ -6,6 +6,8 @@ use std::sync::Arc;
 use anyhow::{Context as _, bail};
 use steading_proto::tls::{self, Identity, IdentityFiles, JoinToken};
 
+use crate::cluster::Cluster;
+
 /// The agent's certificate in `dir`, where one of the coordinators asks for one. `token` is needed
 /// once: who has joined, and was not away for a month, has no use for it, unless it is of another farm
 /// than the certificate: one that was restored from a backup, for example.
@@ -15,12 +17,12 @@ use steading_proto::tls::{self, Identity, IdentityFiles, JoinToken};
 /// There is neither a certificate nor a token, the token is refused, or the certificate
 /// is another agent's.
 pub async fn identity(
-    dir: &Path,
+    (dir, data_dir): (&Path, &Path),
     name: &str,
     endpoints: &[String],
     token: Option<&str>,
 ) -> anyhow::Result<Option<Arc<Identity>>> {
-    let secure: Vec<String> = endpoints.iter().filter(|one| is_secure(one)).cloned().collect();
+    let mut secure: Vec<String> = endpoints.iter().filter(|one| is_secure(one)).cloned().collect();
     if secure.is_empty() {
         return Ok(None);
     }
@@ -28,6 +30,12 @@ pub async fn identity(
         true => Some(Identity::load(dir).context("read the agent's certificate")?),
         false => None,
     };
+    if let Some(over) = known.as_ref().filter(|it| tls::is_over(it)) {
+        // Those that it is told may have been replaced while it was away.
+        let all = Cluster::new(endpoints.to_vec(), crate::connect::dial(None, false))?;
+        drop(all.remember(data_dir, over.current().certified.id.cluster()));
+        secure = all.known().into_iter().filter(|one| is_secure(one)).collect();
+    }
     let token = token.map(str::parse::<JoinToken>).transpose().context("read the join token")?;
     let join = async |token: &JoinToken| {
         let joined = tls::join(&secure, token, name, dir, Vec::new()).await;
@@ -112,7 +120,7 @@ async fn come_back(
 }
 
 /// Renews the certificate whenever it is due, until it is dropped.
-pub async fn keep_identity(identity: Option<Arc<Identity>>, cluster: crate::cluster::Cluster) {
+pub async fn keep_identity(identity: Option<Arc<Identity>>, cluster: Cluster) {
     match identity {
         Some(identity) => {
             tls::keep(identity, || {

@@ -185,7 +185,12 @@ fn unusable(error: OriginError) -> String {
 /// As [`is_usable`].
 pub(crate) async fn is_writable(front: &Front, cluster: &str) -> Result<(), String> {
     is_usable(front, cluster).await?;
-    front.origin().map_or(Ok(()), took_writes)
+    front.origin().map_or(Ok(()), |it| took_writes(it).and(gave_reads(it)))
+}
+
+fn gave_reads(origin: &Origin) -> Result<(), String> {
+    let told = |why| format!("its object store fails reads, and jobs may wait or fail: {why}");
+    origin.read_failure().map(told).map_or(Ok(()), Err)
 }
 
 fn took_writes(origin: &Origin) -> Result<(), String> {
@@ -210,7 +215,8 @@ pub(crate) async fn watch(
     let (sign, mut failed) = (&peers.me().storage_id, 0u32);
     let mut note = |seen: Result<(), String>| {
         failed = if seen.is_err() { failed.saturating_add(1) } else { 0 };
-        let why = seen.err().unwrap_or_default();
+        // An object that cannot be read is told of, and would be no better for the next leader.
+        let why = seen.and(gave_reads(&origin)).err().unwrap_or_default();
         if failed == FAILED_LOOKS_MAX {
             tracing::error!(why, "the object store fails");
         }

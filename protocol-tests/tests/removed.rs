@@ -47,6 +47,21 @@ fn a_removed_agent_gives_back_its_job_and_is_never_let_in_again() {
     jobs.finish_after(&farm, agents.len());
 }
 
+/// It knows the CA of neither who leads nor who else is left.
+#[test]
+fn a_coordinator_that_was_off_while_another_joined_makes_a_majority_with_it() {
+    let mut farm = Cluster::without_agents(STEAD, 3);
+    farm.terminate(2);
+    let new = farm.add_coordinator();
+    farm.log_in();
+    wait_for("the first to leave", || farm.output(&["cluster", "remove", "1"]).status.success());
+    farm.stead(&["cluster", "transfer", "4"]);
+    assert_eq!(farm.leader(), new);
+    farm.kill_9(1);
+    farm.start_coordinator(2);
+    wait_for("the two to agree", || farm.member(2)["lag"] == 0);
+}
+
 #[test]
 fn an_agent_finds_its_farm_after_a_restart_though_the_coordinator_that_it_is_told_was_replaced() {
     let mut farm = Cluster::without_agents(STEAD, 3);

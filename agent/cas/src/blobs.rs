@@ -33,7 +33,7 @@ pub enum BlobsError {
     Missing(Vec<Digest>),
     #[error("the bytes that came are not those of `{0}`")]
     Corrupt(Digest),
-    #[error("the cache server says: {} ({})", .0.message(), .0.code())]
+    #[error("{}: {} ({})", who_says(.0), .0.message(), .0.code())]
     Remote(Box<tonic::Status>),
     #[error("the cache server's answer makes no sense: {0}")]
     Answer(&'static str),
@@ -44,6 +44,14 @@ pub enum BlobsError {
     /// The caller's mistake.
     #[error("there is no local store to bring blobs into")]
     NoStore,
+}
+
+/// What came over the wire has no cause.
+fn who_says(status: &tonic::Status) -> &'static str {
+    match std::error::Error::source(status) {
+        Some(_) => "the connection to the coordinator failed",
+        None => "the cache server says",
+    }
 }
 
 impl From<tonic::Status> for BlobsError {
@@ -146,6 +154,16 @@ impl Blobs {
         match self {
             Self::Tiered { local, remote } => {
                 Self::Tiered { local: local.clone(), remote: remote.with_peers(peers) }
+            }
+            Self::Local(_) | Self::Remote(_) => self.clone(),
+        }
+    }
+
+    /// The same for who cannot do without, and would have a whole job run again: it outlasts a short outage.
+    pub fn insisting(&self) -> Self {
+        match self {
+            Self::Tiered { local, remote } => {
+                Self::Tiered { local: local.clone(), remote: remote.insisting() }
             }
             Self::Local(_) | Self::Remote(_) => self.clone(),
         }

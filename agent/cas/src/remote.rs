@@ -57,6 +57,9 @@ const CONCURRENT_REQUESTS: usize = 8;
 const ELECTION_MAX: Duration = Duration::from_secs(5);
 const AGAIN_AFTER: Duration = Duration::from_millis(100);
 
+/// How long one that insists does.
+const OUTAGE_MAX: Duration = Duration::from_secs(60);
+
 /// How a server is reached: a channel, or what chooses among several.
 pub(crate) type Way =
     BoxCloneSyncService<http::Request<Body>, http::Response<Body>, tonic::transport::Error>;
@@ -109,6 +112,12 @@ impl RemoteBlobs {
         Self { patience: ELECTION_MAX, ..self }
     }
 
+    /// A patient one then waits longer, and also for a server whose store fails.
+    pub(crate) fn insisting(&self) -> Self {
+        let patience = if self.patience.is_zero() { Duration::ZERO } else { OUTAGE_MAX };
+        Self { patience, ..self.clone() }
+    }
+
     /// Asks again while nobody answers, as long as its patience lasts.
     pub(crate) async fn lasting<T, F: Future<Output = Result<T, BlobsError>>>(
         &self,
@@ -116,17 +125,14 @@ impl RemoteBlobs {
     ) -> Result<T, BlobsError> {
         let mut since = None;
         loop {
-            match Box::pin(ask()).await {
-                Err(BlobsError::Remote(status))
-                    if is_away(&status)
-                        && status_passes_soon(&status)
-                        && since.get_or_insert_with(tokio::time::Instant::now).elapsed()
-                            < self.patience =>
-                {
-                    tokio::time::sleep(AGAIN_AFTER).await;
-                }
-                answer => return answer,
+            let answer = Box::pin(ask()).await;
+            let Err(BlobsError::Remote(status)) = &answer else { return answer };
+            let waited = since.get_or_insert_with(tokio::time::Instant::now).elapsed();
+            let may_pass = self.patience == OUTAGE_MAX || status_passes_soon(status);
+            if !is_away(status) || !may_pass || waited >= self.patience {
+                return answer;
             }
+            tokio::time::sleep(AGAIN_AFTER.max(waited / 16)).await;
         }
     }
 

@@ -103,7 +103,7 @@ impl Results {
         let save = self.0.agents.call_for(AWAY_MAX, &request, async |mut client, request| {
             client.save_cache(request).await
         });
-        save.await.map_err(refused)?;
+        in_time(save).await.map_err(refused)?;
         job.note_saved(number, &upload);
         Ok(())
     }
@@ -113,13 +113,19 @@ impl Results {
             .0
             .agents
             .call_for(AWAY_MAX, ask, async |mut client, ask| client.find_cache(ask).await);
-        match find.await {
+        match in_time(find).await {
             Ok(found) => Ok(found.entry),
             // An older coordinator: nothing is found.
             Err(status) if status.code() == Code::Unimplemented => Ok(None),
             Err(status) => Err(refused(status)),
         }
     }
+}
+
+/// A job does without a cache sooner than it waits for an object store that hangs.
+async fn in_time<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    let late = |_| Err(Status::deadline_exceeded("the farm gives no answer about its caches"));
+    tokio::time::timeout(3 * AWAY_MAX, call).await.unwrap_or_else(late)
 }
 
 /// Where archives are while they are read and written.

@@ -5,7 +5,7 @@ use std::task::{Context, Poll};
 
 use futures_util::future::{Either, Ready, ready};
 use steading_base::now_ms;
-use steading_core::{Denial, REMOVED, State, serial_subject, subject};
+use steading_core::{Authority, Denial, REMOVED, State, serial_subject, subject};
 use steading_model::limits::RETURN_MS;
 use steading_model::{Role, Timestamp};
 use steading_proto::tls::{Certified, Peer, expired};
@@ -178,10 +178,12 @@ fn check_guest(shown: &Certified, path: &str, now: Timestamp) -> Result<(), Stat
 }
 
 /// Whether a key was used lately enough to get another certificate: people are away for a weekend, and
-/// some keep the first one for ever, where nobody can write.
+/// some keep the first one for ever, where nobody can write. Its coordinator may have left, but not have been denied.
 pub(crate) fn may_return(state: &State, shown: &Certified, now: Timestamp) -> bool {
     let member = state.member(shown.id.role(), shown.id.id());
+    let is_denied = |it: &Authority| state.is_denied(&subject(Role::Coordinator, &it.storage_id));
     !state.is_denied(&serial_subject(&shown.serial))
+        && state.authorities().any(|it| !is_denied(it) && shown.is_by(&it.certificate))
         && member.is_some_and(|it| it.key == shown.key.0 && now < it.until.plus_ms(RETURN_MS))
 }
 

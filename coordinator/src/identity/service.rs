@@ -173,12 +173,11 @@ impl IdentitiesService {
     /// How the state names a subject.
     fn key(&self, text: &str) -> Result<String, Status> {
         if let Some(serial) = text.strip_prefix(SERIAL) {
-            let digits = !serial.is_empty()
-                && serial.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
+            let digits = !serial.is_empty() && serial.bytes().all(|byte| byte.is_ascii_hexdigit());
             return match digits {
-                true => Ok(serial_subject(serial)),
+                true => Ok(serial_subject(&serial.to_ascii_lowercase())),
                 false => Err(Status::invalid_argument(format!(
-                    "`{text}` is no serial number: want serial:HEX in lower case"
+                    "`{text}` is no serial number: want serial:HEX"
                 ))),
             };
         }

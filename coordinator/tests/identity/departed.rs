@@ -69,6 +69,22 @@ async fn a_coordinator_speaks_for_others_while_it_is_a_member_and_is_not_renewed
     farm.stop().await;
 }
 
+#[tokio::test]
+async fn who_was_away_comes_back_with_the_certificate_of_any_coordinator_but_a_denied_one() {
+    let farm = Farm::start_group().await;
+    let token = farm.token_for(v1::Role::Coordinator).await;
+    let (dir, storage_id) = (farm.member_dir("second"), "2".repeat(32));
+    let endpoints = [farm.endpoint.clone()];
+    steading_coordinator::join_cluster(&dir, &storage_id, &endpoints, &token).await.unwrap();
+    let ada = farm.expired_by(&dir, &*farm.member(v1::Role::Client, "ada").await);
+    // Its CA is taken over in a moment.
+    let comes_back = async { while renew(&farm, &ada).await.is_err() {} };
+    tokio::time::timeout(std::time::Duration::from_secs(60), comes_back).await.unwrap();
+    super::deny(&farm, &format!("coordinator/{storage_id}")).await;
+    assert_eq!(renew(&farm, &ada).await.unwrap_err().code(), Code::Unauthenticated);
+    farm.stop().await;
+}
+
 /// What only an admin may ask, as `name`.
 async fn tokens_on_behalf(farm: &Farm, who: &Arc<Identity>, name: &str) -> Result<(), Status> {
     let mut request = Request::new(v1::ListTokensRequest {});

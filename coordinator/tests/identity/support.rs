@@ -138,7 +138,17 @@ impl Farm {
         let certificate = std::fs::read_to_string(ca.join("cert.pem")).unwrap();
         let issuer =
             Issuer::from_ca_cert_pem(&certificate, KeyPair::from_pem(&key).unwrap()).unwrap();
-        forged(self.dir.path(), &issuer, &certificate, id, hours)
+        forged(self.dir.path(), (&issuer, &KeyPair::generate().unwrap()), &certificate, id, hours)
+    }
+
+    /// What the member would have if the coordinator with this folder had signed for it two days ago.
+    pub(crate) fn expired_by(&self, coordinator: &Path, member: &Identity) -> Arc<Identity> {
+        let [ca, own] =
+            [&coordinator.join("ca"), member.dir()].map(|it| IdentityFiles::read(it).unwrap());
+        let [ca_key, key] = [&ca, &own].map(|it| KeyPair::from_pem(&it.key).unwrap());
+        let issuer = Issuer::from_ca_cert_pem(&ca.certificates, ca_key).unwrap();
+        let id = member.current().certified.id.to_string();
+        forged(self.dir.path(), (&issuer, &key), &own.bundle, &id, (-48, -24))
     }
 
     /// Of another CA, that says the same of its owner. It believes this farm.
@@ -149,18 +159,17 @@ impl Farm {
         let issuer = rcgen::CertifiedIssuer::self_signed(params, key).unwrap();
         let ca = self.dir.path().join("coordinator").join("ca");
         let bundle = std::fs::read_to_string(ca.join("cert.pem")).unwrap();
-        forged(self.dir.path(), &issuer, &bundle, id, (-1, 24))
+        forged(self.dir.path(), (&issuer, &KeyPair::generate().unwrap()), &bundle, id, (-1, 24))
     }
 }
 
 fn forged(
     dir: &Path,
-    issuer: &Issuer<'_, KeyPair>,
+    (issuer, key): (&Issuer<'_, KeyPair>, &KeyPair),
     bundle: &str,
     id: &str,
     (from, to): (i64, i64),
 ) -> Arc<Identity> {
-    let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::default();
     params.subject_alt_names = vec![SanType::URI(id.try_into().unwrap())];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -173,7 +182,7 @@ fn forged(
     (params.not_before, params.not_after) = (at(from).into(), at(to).into());
     let files = IdentityFiles {
         key: key.serialize_pem(),
-        certificates: params.signed_by(&key, issuer).unwrap().pem(),
+        certificates: params.signed_by(key, issuer).unwrap().pem(),
         bundle: bundle.to_owned(),
         retired: String::new(),
     };

@@ -98,7 +98,9 @@ pub async fn run(args: args::Agent) -> Result<Ended, Failure> {
     steading_agent::check_unused(&data_dir)?;
     let containers = containers(args.containers, uids.is_some(), &data_dir).await?;
     let dir = args.identity.unwrap_or_else(|| data_dir.join("identity"));
-    let identity = steading_agent::identity(&dir, &name, &endpoints, args.join.as_deref()).await?;
+    let identity =
+        steading_agent::identity((&dir, &data_dir), &name, &endpoints, args.join.as_deref())
+            .await?;
     let (listen, endpoint) = (args.cache_listen, args.cache_endpoint);
     let sharing = identity.clone().map(|identity| Sharing { identity, listen, endpoint });
     if listen.is_some() && sharing.is_none() {

@@ -144,7 +144,11 @@ async fn remove(args: &ClusterRemove) -> Result<(), Failure> {
         reach.coordinators.call(CHANGE_MAX, &request, ClusterClient::remove_replica).await;
     reach.stop().await?;
     removed.map_err(|status| not_removed(status, args.force))?;
-    out::line(format_args!("coordinator {} is out of the group", args.replica))
+    out::line(format_args!("coordinator {} is out of the group", args.replica))?;
+    eprintln!(
+        "note: agents learn of the others; contexts of people and CI do not: see runbooks/voter-missing.md"
+    );
+    Ok(())
 }
 
 /// Why a coordinator stays, with what would help: to force it was tried where it was said.

@@ -318,6 +318,10 @@ impl Route {
                  denied, ask an admin for a token, and `stead login` again"
             ),
             Ok(Err(why)) => tracing::warn!(%why, "the certificate was not renewed"),
+            Err(_) if tls::is_over(identity) => eprintln!(
+                "the certificate has expired, and no coordinator renews it\n  hint: if the farm has a \
+                 leader, it knows who signed this one no more: ask an admin for a token, and `stead login` again"
+            ),
             Err(_) => tracing::warn!("the certificate is renewed once the farm has a leader"),
         }
     }

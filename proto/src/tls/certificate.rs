@@ -43,6 +43,8 @@ pub struct Certified {
     pub not_after: Timestamp,
     /// It was given for a token of another system: its key does not own the name.
     pub guest: bool,
+    /// The name of who signed it, DER.
+    issuer: Vec<u8>,
 }
 
 impl Certified {
@@ -82,7 +84,13 @@ impl Certified {
             not_before: time(validity.not_before.timestamp()),
             not_after: time(validity.not_after.timestamp()),
             guest,
+            issuer: parsed.issuer().as_raw().to_vec(),
         })
+    }
+
+    /// Whether it names the CA of this certificate (DER) as its issuer.
+    pub fn is_by(&self, authority: &[u8]) -> bool {
+        parse(&authority.into()).is_ok_and(|it| it.subject().as_raw() == self.issuer)
     }
 
     /// Which part of its life is left: 0 once it is over.
@@ -135,6 +143,11 @@ impl FromStr for SpkiHash {
 /// When a CA's certificate ends.
 pub(super) fn not_after(certificate: &CertificateDer<'_>) -> Result<Timestamp, CertificateError> {
     Ok(time(parse(certificate)?.validity().not_after.timestamp()))
+}
+
+/// When it begins.
+pub(super) fn not_before(certificate: &CertificateDer<'_>) -> Result<Timestamp, CertificateError> {
+    Ok(time(parse(certificate)?.validity().not_before.timestamp()))
 }
 
 fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, CertificateError> {

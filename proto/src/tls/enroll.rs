@@ -285,13 +285,13 @@ pub(super) async fn ask<R: Clone, T>(
 ) -> Result<T, EnrollError> {
     let began = Instant::now();
     let (mut next, mut told) = (0, false);
-    let mut hint: Option<String> = None;
+    let (mut hint, mut stranger, mut asked) = (None, None, 0);
     loop {
         let endpoint = match hint.take() {
             Some(endpoint) => endpoint,
             None if endpoints.is_empty() => return Err(EnrollError::NoEndpoint),
             None => {
-                next = (next + 1) % endpoints.len();
+                (next, asked) = ((next + 1) % endpoints.len(), asked + 1);
                 endpoints[next].clone()
             }
         };
@@ -310,10 +310,16 @@ pub(super) async fn ask<R: Clone, T>(
             }
             _ => false,
         };
-        if !transient || is_stranger(&status) || began.elapsed() > PATIENCE {
+        if is_stranger(&status) {
+            stranger = Some(explain(status.clone()));
+        } else if !transient || began.elapsed() > PATIENCE {
             return Err(EnrollError::Refused(explain(status)));
         }
         hint = secure_leader(&status);
+        // Another farm may have taken over one address: each of the others is asked once.
+        if let Some(why) = stranger.take_if(|_| hint.is_none() && asked >= endpoints.len()) {
+            return Err(EnrollError::Refused(why));
+        }
         if began.elapsed() > SILENT_MAX && !std::mem::replace(&mut told, true) {
             let why = explain(status);
             let why = why.message();

@@ -109,21 +109,20 @@ impl Current {
         };
         let certified = Certified::read(leaf)?;
         let retired = certificates("retired CA certificates", &files.retired)?;
-        let retired = retired.iter().map(SpkiHash::of).collect::<Result<Vec<_>, _>>()?;
         let roots = anchors(&bundle, UnixTime::now())?;
         let key = PrivateKeyDer::from_pem_slice(files.key.as_bytes())
             .map_err(|source| IdentityError::Pem { what: "key", source })?;
         let cluster = certified.id.cluster();
+        let mut members = Members::new(Arc::clone(&roots), cluster)?;
         // Agents serve each other, and give nobody a certificate.
-        let returning = certified.id.role() == Role::Coordinator;
+        if certified.id.role() == Role::Coordinator {
+            members = members.of_coordinator(&bundle, &retired)?;
+        }
+        let retired = retired.iter().map(SpkiHash::of).collect::<Result<Vec<_>, _>>()?;
 
         let mut server = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])?
-            .with_client_cert_verifier(Arc::new(Members::new(
-                Arc::clone(&roots),
-                cluster,
-                returning,
-            )?))
+            .with_client_cert_verifier(Arc::new(members))
             .with_single_cert(chain.clone(), key.clone_key())?;
         let served_by = |role| if role == Role::Agent { AGENT_ALPN } else { ALPN }.to_vec();
         // Who takes an agent for a coordinator gets as far as its certificate, and is told by that.

@@ -17,6 +17,8 @@ use tokio::net::TcpListener;
 use super::connect::connect;
 use super::*;
 
+mod away;
+
 const CLUSTER: &str = "c0ffee";
 
 const ROOM: Room = Room { handshakes: 8, strangers: 3, clients: 3 };
@@ -89,7 +91,7 @@ async fn a_clock_that_is_wrong_is_told_from_another_farm() {
 }
 
 #[tokio::test]
-async fn a_client_follows_a_chain_that_a_server_does_not() {
+async fn a_client_follows_a_chain_and_a_server_none_for_an_agent() {
     let farm = Farm::new();
     let second = farm.second_ca();
     let coordinator = "spiffe://c0ffee/coordinator/2";
@@ -121,6 +123,12 @@ async fn coordinators_are_believed_when_the_founder_that_signed_their_ca_is_gone
     let mut agent = second.files(second.leaf("spiffe://c0ffee/agent/a", DAY));
     agent.retired = farm.ca.pem();
     meet(&stored(&server), &stored(&agent)).await.unwrap();
+    // Nor does it keep out who came later than all that the agent knows.
+    let later = second.second_ca();
+    let mut new = later.files(later.leaf("spiffe://c0ffee/coordinator/4", DAY));
+    new.certificates += &[&later, &second, &farm].map(|it| it.ca.pem()).concat();
+    new.bundle = second.ca.pem();
+    meet(&stored(&new), &stored(&agent)).await.unwrap();
     // What the founder's key signs now is not.
     let third = farm.second_ca();
     let mut stranger = third.files(third.leaf("spiffe://c0ffee/coordinator/3", DAY));

@@ -1,9 +1,14 @@
 //! Whose certificates are believed.
 //!
-//! Every CA of the bundle is an anchor. A server believes only what one of them signed
-//! itself: a CA that left the bundle is out at once, though another signed it long ago.
+//! Every CA of the bundle is an anchor. A server believes what one of them signed itself: a CA
+//! that left the bundle is out at once, though another signed it long ago.
 //! A client also follows a chain, so that it still finds the farm when all the replicas
 //! that it knew were replaced; what it must not follow is told by `retired.pem`.
+//!
+//! A coordinator believes two things more. A coordinator below CAs that were made after all that it
+//! knows: it was away, and could hear of them only from one of these. Not below an older CA, which
+//! was retired and forgotten. And a retired CA's certificate whose time is over, which is good for
+//! nothing but to ask for a new one, by a key that the farm knows.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,9 +22,9 @@ use rustls::{
     CertificateError, DigitallySignedStruct, DistinguishedName, Error, RootCertStore,
     SignatureScheme,
 };
-use steading_model::Role;
+use steading_model::{Role, Timestamp};
 
-use super::certificate::{Certified, SpkiHash, not_after};
+use super::certificate::{Certified, SpkiHash, not_after, not_before};
 use super::provider;
 
 /// The anchors among these certificates: those that are not over yet, for the library
@@ -70,25 +75,59 @@ pub(super) struct Pinned {
 pub(super) struct Members {
     inner: Arc<dyn ClientCertVerifier>,
     cluster: String,
-    /// Also those whose time is over: whoever serves lets them ask for a new certificate, and
-    /// nothing else.
-    returning: bool,
+    /// Of a coordinator.
+    more: Option<More>,
 }
 
+/// What a coordinator knows besides the anchors: see the module.
+#[derive(Debug)]
+struct More {
+    /// None where no CA is retired.
+    by_retired: Option<Arc<dyn ClientCertVerifier>>,
+    retired: Vec<SpkiHash>,
+    /// When the newest CA that is known begins.
+    newest: Timestamp,
+}
+
+/// By how much the clocks of two coordinators that made CAs may have differed, milliseconds.
+const CLOCKS_APART_MS: u64 = 3_600_000;
+
 impl Members {
-    pub(super) fn new(
-        roots: Arc<RootCertStore>,
-        cluster: &str,
-        returning: bool,
-    ) -> Result<Self, Error> {
-        let inner = WebPkiClientVerifier::builder_with_provider(roots, provider())
-            .allow_unauthenticated()
-            // Names of CAs are for choosing among several certificates; a member has one.
-            .clear_root_hint_subjects()
-            .build()
-            .map_err(|error| Error::General(error.to_string()))?;
-        Ok(Self { inner, cluster: cluster.to_owned(), returning })
+    pub(super) fn new(roots: Arc<RootCertStore>, cluster: &str) -> Result<Self, Error> {
+        Ok(Self { inner: client_verifier(roots)?, cluster: cluster.to_owned(), more: None })
     }
+
+    /// The same for a coordinator with these CAs.
+    pub(super) fn of_coordinator(
+        self,
+        bundle: &[CertificateDer<'static>],
+        retired: &[CertificateDer<'static>],
+    ) -> Result<Self, Error> {
+        let roots = anchors(retired, UnixTime::now())?;
+        let begins = bundle.iter().chain(retired).filter_map(|it| not_before(it).ok());
+        let more = More {
+            by_retired: (!roots.is_empty()).then(|| client_verifier(roots)).transpose()?,
+            retired: retired.iter().filter_map(|it| SpkiHash::of(it).ok()).collect(),
+            newest: begins.max().unwrap_or_default(),
+        };
+        Ok(Self { more: Some(more), ..self })
+    }
+}
+
+/// Those of the CAs that are not retired: no chain leads through another.
+fn not_retired<'a>(chain: &[CertificateDer<'a>], retired: &[SpkiHash]) -> Vec<CertificateDer<'a>> {
+    let stays =
+        |it: &&CertificateDer<'_>| SpkiHash::of(it).is_ok_and(|key| !retired.contains(&key));
+    chain.iter().filter(stays).cloned().collect()
+}
+
+fn client_verifier(roots: Arc<RootCertStore>) -> Result<Arc<dyn ClientCertVerifier>, Error> {
+    WebPkiClientVerifier::builder_with_provider(roots, provider())
+        .allow_unauthenticated()
+        // Names of CAs are for choosing among several certificates; a member has one.
+        .clear_root_hint_subjects()
+        .build()
+        .map_err(|error| Error::General(error.to_string()))
 }
 
 fn server_verifier(roots: Arc<RootCertStore>) -> Result<Arc<WebPkiServerVerifier>, Error> {
@@ -118,23 +157,10 @@ impl ServerCertVerifier for Servers {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        let verify = |chain| {
-            self.inner.verify_server_cert(end_entity, chain, server_name, ocsp_response, now)
-        };
-        // Whom a CA signed that is believed itself is believed, whoever signed that CA long ago: the farm's
-        // founder may be gone.
-        let verified = match verify(&[]) {
-            Ok(verified) => verified,
-            Err(_) => {
-                for certificate in intermediates {
-                    let key = SpkiHash::of(certificate).map_err(|_| bad_encoding())?;
-                    if self.retired.contains(&key) {
-                        return Err(Error::InvalidCertificate(CertificateError::Revoked));
-                    }
-                }
-                verify(intermediates)?
-            }
-        };
+        // It ends at the first CA that is believed, whoever signed that long ago: the founder may be gone.
+        let chain = not_retired(intermediates, &self.retired);
+        let verified =
+            self.inner.verify_server_cert(end_entity, &chain, server_name, ocsp_response, now)?;
         let id = certified(end_entity)?.id;
         match id.role() == self.role && id.cluster() == self.cluster {
             true => Ok(verified),
@@ -230,13 +256,28 @@ impl ClientCertVerifier for Members {
     fn verify_client_cert(
         &self,
         end_entity: &CertificateDer<'_>,
-        _: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let shown = certified(end_entity)?;
         let last = UnixTime::since_unix_epoch(Duration::from_millis(shown.not_after.as_ms()));
-        let at = if self.returning && last < now { last } else { now };
-        let verified = self.inner.verify_client_cert(end_entity, &[], at)?;
+        let verify = |chain, at| self.inner.verify_client_cert(end_entity, chain, at);
+        let verified = match &self.more {
+            Some(More { by_retired, .. }) if last < now => {
+                verify(&[], last).or_else(|error| match by_retired {
+                    Some(retired) => retired.verify_client_cert(end_entity, &[], last),
+                    None => Err(error),
+                })?
+            }
+            Some(More { retired, newest, .. }) if shown.id.role() == Role::Coordinator => {
+                let mut chain = not_retired(intermediates, retired);
+                chain.retain(|it| {
+                    not_before(it).is_ok_and(|it| it.plus_ms(CLOCKS_APART_MS) >= *newest)
+                });
+                self.inner.verify_client_cert(end_entity, &chain, now)?
+            }
+            Some(_) | None => verify(&[], now)?,
+        };
         match shown.id.cluster() == self.cluster {
             true => Ok(verified),
             false => Err(refused()),

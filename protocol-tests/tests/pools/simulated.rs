@@ -50,8 +50,12 @@ pub(super) async fn run(start: Start<'_>, work: &Work, jobs: &AtomicUsize) -> an
         ..Default::default()
     };
     let endpoints: Vec<String> = start.endpoints.split(',').map(str::to_owned).collect();
-    let identity =
-        steading_agent::identity(start.dir, &request.name, &endpoints, Some(start.token));
+    let identity = steading_agent::identity(
+        (start.dir, start.dir),
+        &request.name,
+        &endpoints,
+        Some(start.token),
+    );
     let dial = steading_agent::dial(identity.await?, false);
     let agents = Agents::new(Cluster::new(endpoints, dial)?);
     let registered =

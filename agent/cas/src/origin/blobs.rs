@@ -161,7 +161,7 @@ impl Origin {
     ) -> Result<(), OriginError> {
         futures_util::stream::iter(blobs)
             .map(|(digest, bytes)| async move {
-                let _turn = self.0.transfers.acquire().await;
+                let _turn = self.0.sends.acquire().await;
                 let path = self.blob_path(function, &digest);
                 if bytes.len() <= PART_BYTES {
                     self.write(&path, bytes).await?;
@@ -230,7 +230,7 @@ impl Origin {
         function: DigestFunction,
         digest: &Digest,
     ) -> Result<bool, OriginError> {
-        let _turn = self.0.transfers.acquire().await;
+        let _turn = self.0.sends.acquire().await;
         let (at, wanted) = (store.clone(), *digest);
         let Some(mut file) = off_thread(move || at.open_blob(function, &wanted)).await? else {
             return Ok(false);
@@ -272,16 +272,24 @@ impl Origin {
         path: &ObjectPath,
         range: Range<u64>,
     ) -> Result<Bytes, OriginError> {
-        let read = self.0.objects.get_range(path, range).await;
+        let read = self.watched(path, self.0.objects.get_range(path, range)).await;
         read.map_err(|source| object_error("read", path, source))
     }
 
-    /// Removes an object that is not what its name says.
+    /// Removes an object that is not what its name says, by a second read as well: it may be the only copy.
+    ///
+    /// # Errors
+    ///
+    /// [`OriginError::Busy`] where that finds it sound.
     pub(super) async fn discard(
         &self,
         function: DigestFunction,
         digest: &Digest,
     ) -> Result<(), OriginError> {
+        if self.reads_right(function, digest).await? {
+            tracing::error!(%digest, origin = self.place(), "a sound blob was read wrong once");
+            return Err(OriginError::Busy("a read gave other bytes than the next"));
+        }
         tracing::error!(%digest, origin = self.place(), "removed a corrupt blob of the origin");
         self.0.known.remove(self.key(function, digest));
         self.doubt();

@@ -117,7 +117,9 @@ struct Inner {
     mark: OnceLock<ObjectPath>,
     known: Known,
     epoch: epoch::Epoch,
-    transfers: Semaphore,
+    /// Apart, so that reads that hang keep nothing from being written.
+    fetches: Semaphore,
+    sends: Semaphore,
     fetching: read::Fetching,
     doubts: read::Doubts,
     packs: packs::Packs,
@@ -126,6 +128,8 @@ struct Inner {
     refused: parking_lot::Mutex<Option<(ObjectPath, Instant, String)>>,
     /// The last one that was seen to hang: where, when.
     hangs: parking_lot::Mutex<Option<(ObjectPath, Instant)>>,
+    /// The last read that failed or hung, as `refused`.
+    unread: parking_lot::Mutex<Option<(ObjectPath, Instant, String)>>,
 }
 
 impl Origin {
@@ -190,13 +194,15 @@ impl Origin {
             mark: OnceLock::new(),
             known: Known::default(),
             epoch: epoch::Epoch::default(),
-            transfers: Semaphore::new(TRANSFERS_MAX),
+            fetches: Semaphore::new(TRANSFERS_MAX),
+            sends: Semaphore::new(TRANSFERS_MAX),
             fetching: read::Fetching::default(),
             doubts: read::Doubts::default(),
             packs: packs::Packs::default(),
             collector: condemned::Heard::default(),
             refused: <_>::default(),
             hangs: <_>::default(),
+            unread: <_>::default(),
         };
         Self(Arc::new(inner), Space::UNDIVIDED)
     }
@@ -350,17 +356,19 @@ impl Origin {
         path: &ObjectPath,
         bytes_max: u64,
     ) -> Result<Option<(Bytes, SystemTime)>, OriginError> {
-        let found = match self.0.objects.get(path).await {
-            Ok(found) if found.meta.size <= bytes_max => found,
-            Ok(_) => return Ok(None),
-            Err(object_store::Error::NotFound { .. }) => {
-                return self.mounted().await.map(|()| None);
+        let read = async {
+            let found = self.0.objects.get(path).await?;
+            let written = found.meta.last_modified.into();
+            match found.meta.size <= bytes_max {
+                true => Ok(Some((found.bytes().await?, written))),
+                false => Ok(None),
             }
-            Err(source) => return Err(object_error("read", path, source)),
         };
-        let written = found.meta.last_modified.into();
-        let bytes = found.bytes().await.map_err(|source| object_error("read", path, source))?;
-        Ok(Some((bytes, written)))
+        match self.watched(path, read).await {
+            Ok(read) => Ok(read),
+            Err(object_store::Error::NotFound { .. }) => self.mounted().await.map(|()| None),
+            Err(source) => Err(object_error("read", path, source)),
+        }
     }
 
     /// Whether there was none.

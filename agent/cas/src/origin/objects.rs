@@ -35,6 +35,35 @@ impl Origin {
         both.find(|(at, _)| at.elapsed() < REFUSAL_KEPT).map(|(_, why)| why)
     }
 
+    /// The same of reads.
+    pub fn read_failure(&self) -> Option<String> {
+        let last = self.0.unread.lock().clone();
+        last.filter(|(_, at, _)| at.elapsed() < REFUSAL_KEPT).map(|(.., why)| why)
+    }
+
+    /// Waits for a read, and remembers one that fails or hangs. It is not given up: at a directory its thread would stay.
+    pub(super) async fn watched<T>(
+        &self,
+        path: &ObjectPath,
+        read: impl Future<Output = object_store::Result<T>>,
+    ) -> object_store::Result<T> {
+        let note = |why| *self.0.unread.lock() = Some((path.clone(), Instant::now(), why));
+        let mut read = std::pin::pin!(read);
+        loop {
+            let Ok(done) = tokio::time::timeout(HANGS_AFTER, &mut read).await else {
+                note(format!("the read of `{path}` hangs"));
+                continue;
+            };
+            match &done {
+                Ok(_) | Err(object_store::Error::NotFound { .. }) => {
+                    self.0.unread.lock().take_if(|(unread, ..)| unread == path);
+                }
+                Err(_) => note(format!("the read of `{path}` failed: see the coordinator's log")),
+            }
+            return done;
+        }
+    }
+
     /// Waits for a write. One that hangs counts as refused until it ends, or for a while after who wanted it has given up.
     pub(super) async fn written<T>(
         &self,

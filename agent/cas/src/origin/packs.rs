@@ -226,7 +226,8 @@ impl Origin {
     ) -> Result<Option<Bytes>, OriginError> {
         let path = self.pack_path(function, pack);
         let options = GetOptions::new().with_range(Some(range));
-        match async { self.0.objects.get_opts(&path, options).await?.bytes().await }.await {
+        let read = async { self.0.objects.get_opts(&path, options).await?.bytes().await };
+        match self.watched(&path, read).await {
             Ok(bytes) => Ok(Some(bytes)),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
             Err(source) => Err(object_error("read", &path, source)),

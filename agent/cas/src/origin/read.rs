@@ -72,7 +72,7 @@ impl Origin {
                 let alone = self.0.fetching.enter(Wanted::Blob(self.key(function, &digest)));
                 let _alone = alone.lock.lock().await;
                 if !store.has(function, digest).await {
-                    let _turn = self.0.transfers.acquire().await;
+                    let _turn = self.0.fetches.acquire().await;
                     self.fetch_one(store, function, digest).await?;
                 }
                 Ok(())
@@ -191,11 +191,20 @@ impl Origin {
                 return Ok(None);
             }
         }
+        Ok(Some(self.parts_of(function, digest)))
+    }
+
+    fn parts_of(
+        &self,
+        function: DigestFunction,
+        digest: Digest,
+    ) -> impl Stream<Item = Result<Bytes, OriginError>> + Unpin {
+        let path = self.blob_path(function, &digest);
         let part = move |from: u64| {
             let path = path.clone();
             async move { self.range(&path, from..digest.size.min(from + PART_BYTES as u64)).await }
         };
-        Ok(Some(stream::iter((0..digest.size).step_by(PART_BYTES)).map(part).buffered(PARTS_MAX)))
+        stream::iter((0..digest.size).step_by(PART_BYTES)).map(part).buffered(PARTS_MAX)
     }
 
     /// Whether the blob's own object is what its name says. It goes if not.
@@ -207,7 +216,27 @@ impl Origin {
         if digest.size <= PART_BYTES as u64 {
             return Ok(self.read_loose(function, digest).await?.is_some());
         }
-        let Some(mut parts) = self.read_parts(function, *digest).await? else { return Ok(false) };
+        if self.reads_right(function, digest).await? {
+            return Ok(true);
+        }
+        // It says so where the object is gone, and removes one of another size.
+        if self.read_parts(function, *digest).await?.is_some() {
+            self.discard(function, digest).await?;
+        }
+        Ok(false)
+    }
+
+    /// Whether it is there, and what its name says.
+    pub(super) async fn reads_right(
+        &self,
+        function: DigestFunction,
+        digest: &Digest,
+    ) -> Result<bool, OriginError> {
+        let size = self.size(&self.blob_path(function, digest)).await?;
+        if size.is_none_or(|(size, _)| size != digest.size) {
+            return Ok(false);
+        }
+        let mut parts = self.parts_of(function, *digest);
         let mut hasher = Hasher::new(function);
         while let Some(part) = parts.try_next().await? {
             hasher = off_thread(move || {
@@ -216,10 +245,7 @@ impl Origin {
             })
             .await;
         }
-        match hasher.finish() == *digest {
-            true => Ok(true),
-            false => self.discard(function, digest).await.map(|()| false),
-        }
+        Ok(hasher.finish() == *digest)
     }
 
     pub(super) async fn note_gone(&self, function: DigestFunction, digest: &Digest) {

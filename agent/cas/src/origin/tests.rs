@@ -66,6 +66,27 @@ async fn a_write_that_hangs_is_told_until_it_ends() {
     assert_eq!(origin.refusal(), None);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_read_that_hangs_is_told_until_it_ends() {
+    use object_store::throttle::{ThrottleConfig, ThrottledStore};
+    let minute = Duration::from_secs(60);
+    let slow = ThrottleConfig { wait_get_per_call: minute, ..ThrottleConfig::default() };
+    let origin = Origin::over(Arc::new(ThrottledStore::new(InMemory::new(), slow)), "");
+    assert!(tokio::time::timeout(minute / 2, origin.object(&["a"])).await.is_err());
+    assert_eq!(origin.read_failure().as_deref(), Some("the read of `a` hangs"));
+    origin.object(&["a"]).await.unwrap();
+    assert_eq!(origin.read_failure(), None);
+}
+
+#[tokio::test]
+async fn a_sound_object_stays_though_one_read_of_it_went_wrong() {
+    let places = Places::directory();
+    let one = places.coordinator();
+    let digest = put(&one, &[b"right"]).await[0];
+    let doubted = one.origin().unwrap().discard(Blake3, &digest).await;
+    assert!(matches!(doubted, Err(OriginError::Busy(_))) && places.file(&digest).exists());
+}
+
 #[tokio::test]
 async fn many_who_want_one_blob_at_once_all_get_it() {
     let places = Places::directory();

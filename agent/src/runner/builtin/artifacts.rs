@@ -207,6 +207,7 @@ async fn record(
         });
     }
     host.blobs
+        .insisting()
         .upload_tree(&taken.root)
         .await
         .map_err(|error| cache_end(&format!("artifact `{name}` cannot be stored: {error}")))?;
@@ -299,7 +300,7 @@ pub(super) async fn download(
     });
     let flat = merges || wanted.is_some() || found.len() == 1 && !is_old;
     for artifact in &found {
-        let blobs = host.blobs.keeping();
+        let blobs = host.blobs.keeping().insisting();
         let artifact = &bring(state, &blobs, artifact).await?;
         let target = if flat { dest.clone() } else { dest.join(&artifact.name) };
         put(state, host, artifact, (target, as_archives)).await?;
@@ -348,7 +349,7 @@ async fn put(
 ) -> Result<(), StepEnd> {
     let failed = |why: String| cache_end(&format!("artifact `{}`: {why}", artifact.name));
     let root: Digest = artifact.root_digest.parse().map_err(|error| failed(format!("{error}")))?;
-    let blobs = host.blobs.keeping();
+    let blobs = host.blobs.keeping().insisting();
     let root = match as_archive {
         true => packed(host, &blobs, artifact, &root)
             .await

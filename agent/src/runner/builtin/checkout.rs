@@ -104,9 +104,10 @@ async fn put(
             steading_base::in_one_line(&error)
         ))
     };
-    let tree = host.blobs.fetch_tree(&source).await.map_err(|error| gone(" tree", error))?;
+    let blobs = host.blobs.insisting();
+    let tree = blobs.fetch_tree(&source).await.map_err(|error| gone(" tree", error))?;
     let history = match &repository {
-        Some(root) => Some(host.blobs.fetch_tree(root).await),
+        Some(root) => Some(blobs.fetch_tree(root).await),
         None => None,
     };
     let history = history.transpose().map_err(|error| gone("'s repository", error))?;

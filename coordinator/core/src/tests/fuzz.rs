@@ -74,12 +74,14 @@ fn what_proposals_do_changes_only_with_a_feature_level() {
     let (answers, chains): (Vec<_>, Vec<_>) =
         (1..=FEATURE_LEVEL).map(|it| played(it).into()).unzip();
     let unless = "unless only these stories have changed, or how an effect is printed";
-    let before =
-        ["050481e4", "a63dfb3a", "a63dfb3a", "a63dfb3a", "a63dfb3a", "f9478474", "7cc82486", "7cc82486"];
+    let before = [
+        "050481e4", "a63dfb3a", "a63dfb3a", "a63dfb3a", "a63dfb3a", "f9478474", "7cc82486",
+        "7cc82486",
+    ];
     assert_eq!(answers, before, "let that count from a new level on, and append its own; {unless}");
     assert_eq!(
         (FEATURE_LEVEL, &*chains[chains.len() - 1]),
-        (7, "ca5e1c5b"),
+        (8, "46968ed8"),
         "rows are others: that takes a new level; {unless}"
     );
 }

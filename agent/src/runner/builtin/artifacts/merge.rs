@@ -30,7 +30,7 @@ pub(in super::super) async fn merge(
         return Err(StepEnd::failure(format!("this run has no artifact that matches `{text}`")));
     }
     // Until it is uploaded, whatever else needs room.
-    let blobs = host.blobs.keeping();
+    let blobs = host.blobs.keeping().insisting();
     let failed = |error: &dyn std::fmt::Display| cache_end(&format!("merge: {error}"));
     let (mut trees, mut roots) = (Vec::new(), Vec::new());
     for artifact in &found {

@@ -120,7 +120,7 @@ async fn upload(
     let (home, workspace) = (home_of(place.state, place.host), place.state.workspace.clone());
     let chosen = Chosen::parse(paths, hidden, &workspace.seen().workspace, home.as_deref())
         .map_err(|error| failed(&error.to_string()))?;
-    let (blobs, stop) = (place.host.blobs.keeping(), CancellationToken::new());
+    let (blobs, stop) = (place.host.blobs.keeping().insisting(), CancellationToken::new());
     let (store, _stopped) = (
         blobs.local().cloned().ok_or_else(|| cache_end("no local store"))?,
         stop.clone().drop_guard(),

@@ -1,0 +1,45 @@
+//! Who was away while coordinators came and went.
+
+use std::time::{Duration, SystemTime};
+
+use super::*;
+
+/// A CA below the farm's that was made so many days ago.
+fn made_ago(farm: &Farm, days: u32) -> Farm {
+    let mut params = ca_params();
+    params.not_before = (SystemTime::now() - Duration::from_secs(86_400) * days).into();
+    Farm { ca: CertifiedIssuer::signed_by(params, KeyPair::generate().unwrap(), &farm.ca).unwrap() }
+}
+
+#[tokio::test]
+async fn a_coordinator_believes_one_that_joined_later_and_none_that_was_retired_or_is_forgotten() {
+    let farm = Farm::new();
+    let [forgotten, known, later, retired] = [9, 5, 1, 1].map(|days| made_ago(&farm, days));
+    let mut server = farm.files(farm.leaf("spiffe://c0ffee/coordinator/1", DAY));
+    server.bundle += &known.ca.pem();
+    server.retired = retired.ca.pem();
+    let server = stored(&server);
+    let below = |by: &Farm, above: &[&Farm], id: &str| {
+        let mut files = farm.files(by.leaf(&format!("spiffe://c0ffee/{id}"), DAY));
+        files.certificates.extend([by].iter().chain(above).map(|it| it.ca.pem()));
+        stored(&files)
+    };
+    meet(&server, &below(&later, &[], "coordinator/4")).await.unwrap();
+    refused(&server, &below(&later, &[], "admin/a")).await;
+    for gone in [&forgotten, &retired] {
+        refused(&server, &below(gone, &[], "coordinator/2")).await;
+        refused(&server, &below(&made_ago(gone, 0), &[gone], "coordinator/2")).await;
+    }
+}
+
+#[tokio::test]
+async fn what_a_retired_ca_signed_is_known_to_coordinators_only_once_its_time_is_over() {
+    let (farm, retired) = (Farm::new(), Farm::new());
+    let mut server = farm.files(farm.leaf("spiffe://c0ffee/coordinator/1", DAY));
+    server.retired = retired.ca.pem();
+    let (server, ada) = (stored(&server), "spiffe://c0ffee/client/ada");
+    let peer = meet(&server, &farm.identity(retired.leaf(ada, (-48, -24)))).await.unwrap();
+    let shown = peer.certified.unwrap();
+    assert!(shown.is_by(retired.ca.der()) && !shown.is_by(farm.ca.der()));
+    refused(&server, &farm.identity(retired.leaf(ada, DAY))).await;
+}
