@@ -182,7 +182,7 @@ fn info(state: &State, agent: &Agent, connected: bool) -> v1::AgentInfo {
         labels: definition.labels.clone(),
         slots: definition.slots,
         slots_used: leases,
-        state: standing(agent, leases).into(),
+        state: standing(agent, leases, connected).into(),
         incarnation: agent.incarnation.counter(),
         connected,
         registered_ms: agent.registered.as_ms(),
@@ -193,13 +193,14 @@ fn info(state: &State, agent: &Agent, connected: bool) -> v1::AgentInfo {
     }
 }
 
-fn standing(agent: &Agent, leases: u32) -> Standing {
+fn standing(agent: &Agent, leases: u32, connected: bool) -> Standing {
     let leaving = agent.leaves > Timestamp::default();
     match () {
         () if agent.removed => Standing::Removed,
         () if agent.retired => Standing::Gone,
         () if agent.drain.is_some() && leases > 0 => Standing::Draining,
         () if agent.drain.is_some() => Standing::Drained,
+        () if leaving && leases == 0 && !connected => Standing::Gone,
         () if leaving => Standing::Leaving,
         () if agent.cordoned => Standing::Cordoned,
         () => Standing::Ready,

@@ -11,7 +11,7 @@ use tonic::Code;
 
 use crate::args::Coordinated;
 use crate::connect::refusal;
-use crate::coordinators::Coordinators;
+pub use crate::coordinators::takes_part;
 use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::reach::Reach;
@@ -146,7 +146,7 @@ async fn remove(args: &ClusterRemove) -> Result<(), Failure> {
     removed.map_err(|status| not_removed(status, args.force))?;
     out::line(format_args!("coordinator {} is out of the group", args.replica))?;
     eprintln!(
-        "note: agents learn of the others; contexts of people and CI do not: see runbooks/voter-missing.md"
+        "note: contexts that are not used, or cannot be written, learn of no other coordinators: see runbooks/voter-missing.md"
     );
     Ok(())
 }
@@ -350,11 +350,6 @@ fn lag(member: &v1::ClusterMember) -> Option<u64> {
     (member.leader || member.matched > 0).then_some(member.lag)
 }
 
-/// Whether it belongs to the group yet, or still.
-pub fn takes_part(member: &v1::ClusterMember) -> bool {
-    matches!(member.role(), Role::Voter | Role::Learner)
-}
-
 /// Whether it leads, or the leader has heard of it lately.
 pub fn answers(member: &v1::ClusterMember) -> bool {
     member.leader || (0..=SILENT_MS_MAX).contains(&member.silent_ms)
@@ -370,23 +365,6 @@ fn role(member: &v1::ClusterMember) -> &'static str {
         (Role::None | Role::Unspecified, _, true) => "removed",
         (Role::None | Role::Unspecified, ..) => "joining",
     }
-}
-
-/// How long the addresses of all coordinators are waited for: one can do without them.
-const ADDRESSES_MAX: Duration = Duration::from_secs(5);
-
-/// Where all coordinators listen for members. None where that is not said soon, or some do so
-/// elsewhere than on the network. Names within Kubernetes are of no use `for_people`.
-pub async fn addresses(coordinators: &Coordinators, for_people: bool) -> Vec<String> {
-    let mut cluster = ClusterClient::new(coordinators.channel());
-    let asked = cluster.get_cluster_status(v1::GetClusterStatusRequest {});
-    let Ok(Ok(group)) = tokio::time::timeout(ADDRESSES_MAX, asked).await else { return Vec::new() };
-    let members = group.into_inner().members.into_iter().filter(takes_part);
-    let all: Vec<String> = members.map(|member| member.endpoint).collect();
-    let serves = |it: &String| {
-        steading_proto::tls::authority(it).is_ok() && !(for_people && it.contains(".svc"))
-    };
-    if all.iter().all(serves) { all } else { Vec::new() }
 }
 
 #[cfg(test)]

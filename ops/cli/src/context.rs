@@ -183,6 +183,7 @@ fn named(said: Said) -> Result<Named, Failure> {
         Some(context) => (Some(context.coordinators.join(",")), context.identity),
         None => (None, None),
     };
+    let file = said.context.filter(|_| said.coordinator.is_none());
     let name = said.coordinator.or(listed).unwrap_or_default();
     let endpoints = Endpoint::read_all(&name)?;
     let secure = endpoints.iter().any(is_secure);
@@ -206,7 +207,7 @@ fn named(said: Said) -> Result<Named, Failure> {
         }
         _ => None,
     };
-    let coordinators = Coordinators::new(endpoints, identity);
+    let coordinators = Coordinators::of_context(endpoints, identity, file);
     Ok(Named { coordinators, name, arguments: said.arguments })
 }
 

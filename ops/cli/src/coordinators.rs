@@ -6,8 +6,11 @@
 //! no use (cut off from the others, or itself looking for the leader), the connection
 //! is given up, which breaks whatever else goes over it: all of that resumes.
 
+mod addresses;
+
 use std::future::Future;
 use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,6 +24,8 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Uri};
 use tonic::{Code, Response, Status};
+
+pub use addresses::{addresses, takes_part};
 
 use crate::connect::{Backoff, FIRST_ANSWER_MAX, is_hopeless, is_transient};
 use crate::exit::Failure;
@@ -62,6 +67,8 @@ struct Route {
     identity: Option<Arc<Identity>>,
     /// Or who gets one for a while, again and again.
     guest: Option<Guest>,
+    /// The file that names the endpoints: it is brought up to date with each renewal.
+    context: Option<PathBuf>,
     state: Mutex<State>,
 }
 
@@ -87,6 +94,15 @@ impl Coordinators {
     /// Those that listen there. Nothing is connected before the first request.
     pub fn new(endpoints: Vec<Endpoint>, identity: Option<Arc<Identity>>) -> Self {
         Self::along(Route { endpoints, identity, ..Route::default() })
+    }
+
+    /// The same for those that a context file names.
+    pub fn of_context(
+        endpoints: Vec<Endpoint>,
+        identity: Option<Arc<Identity>>,
+        context: Option<PathBuf>,
+    ) -> Self {
+        Self::along(Route { endpoints, identity, context, ..Route::default() })
     }
 
     /// The same for who has no certificate of their own.
@@ -310,7 +326,14 @@ impl Route {
         let bound = if tls::is_over(identity) { FIRST_ANSWER_MAX } else { RENEWAL_MAX };
         let renewed = tokio::time::timeout(bound, tls::renew(identity, &endpoints)).await;
         match renewed {
-            Ok(Ok(())) => (),
+            Ok(Ok(())) => {
+                let farm = || Coordinators::new(self.all(), Some(Arc::clone(identity)));
+                if let Some(path) = &self.context
+                    && let Err(error) = addresses::update(path, &farm()).await
+                {
+                    tracing::debug!(%error, "the context stays as it is");
+                }
+            }
             // The farm answers the call itself in the same words.
             Ok(Err(why)) if why.is_expired() => (),
             Ok(Err(why)) if tls::is_over(identity) => eprintln!(

@@ -287,7 +287,7 @@ async fn tell_troubles(door: &Served) -> std::convert::Infallible {
 /// A door outlives the coordinators that its login knew.
 async fn follow(coordinators: &Coordinators) -> std::convert::Infallible {
     loop {
-        coordinators.learn(&crate::cluster::addresses(coordinators, true).await);
+        coordinators.learn(&crate::coordinators::addresses(coordinators, true).await);
         tokio::time::sleep(FOLLOW_EVERY).await;
     }
 }

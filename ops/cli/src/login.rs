@@ -6,9 +6,9 @@ use steading_proto::endpoint::Endpoint;
 use steading_proto::tls::{self, EnrollError, JoinToken};
 
 use crate::args;
-use crate::cluster::addresses;
 use crate::context::{self, CONTEXT, Context};
 use crate::coordinators::Coordinators;
+use crate::coordinators::addresses;
 use crate::exit::{Ended, Failure};
 use crate::guest::variable;
 use crate::out;

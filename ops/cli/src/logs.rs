@@ -118,7 +118,7 @@ async fn print_job(
     if job.started_ms == 0 && job.attempt > 0 && args.attempt.is_none() && !args.follow {
         let (name, attempt) = (clean(&job.name), job.attempt);
         out::tell(format!(
-            "note: `{name}` has not begun since the retry; this is attempt {attempt}\n"
+            "note: `{name}` has not run since the retry; this is attempt {attempt}\n"
         ));
     }
     let result = match args.attempt.is_none() && !job.result_digest.is_empty() {
@@ -250,7 +250,7 @@ fn heading(stream: u32, names: &HashMap<u32, String>) -> String {
         return "--- job\n".to_owned();
     }
     let name = names.get(&stream).map_or("", String::as_str);
-    format!("--- {}\n", called(stream, name))
+    format!("--- {}\n", called(stream, name).trim_end())
 }
 
 #[cfg(test)]
@@ -261,7 +261,7 @@ mod tests {
     fn each_stream_has_a_heading() {
         let names = HashMap::from([(0, "Compile".to_owned()), (1_000, "Post Compile".to_owned())]);
         assert_eq!(heading(0, &names), "--- step 1 Compile\n");
-        assert_eq!(heading(1, &names), "--- step 2 \n");
+        assert_eq!(heading(1, &names), "--- step 2\n");
         assert_eq!(heading(1_000, &names), "--- Post Compile\n");
         assert_eq!(heading(JOB_LOG_STREAM, &names), "--- job\n");
     }

@@ -10,11 +10,11 @@ use steading_proto::v1::identities_client::IdentitiesClient;
 use tonic::{Code, Status};
 
 use crate::args::{self, TokenRole, TokenVerb};
-use crate::cluster::addresses;
 use crate::cluster::line_of_coordinator;
 use crate::connect::{FIRST_ANSWER_MAX, failure, refusal};
 use crate::context;
 use crate::coordinators::Coordinators;
+use crate::coordinators::addresses;
 use crate::door;
 use crate::exit::{Ended, Failure};
 use crate::out;

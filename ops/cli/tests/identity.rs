@@ -233,6 +233,17 @@ fn coordinators_join_by_token_and_any_of_them_lets_others_in() {
     assert!(context.contains(&format!("{first:?}")), "it learns of the third: {context}");
     farm.place.run(&["token", "list", "--context", "c.json"]).ended(0).said("root");
     farm.place.run(&["cluster", "status", "--context", "c.json"]).ended(0).said("3 voters");
+
+    // With a new certificate a context learns who has come and gone, and keeps other names.
+    let (path, balancer) = (farm.place.path().join("c.json"), "https://127.0.0.1:1");
+    let old =
+        serde_json::json!({"coordinators": [joined[1], first, balancer], "identity": "c.identity"});
+    std::fs::write(&path, old.to_string()).unwrap();
+    farm.place.run(&["cluster", "remove", "3", "--force", "--coordinator", &farm.socket]).ended(0);
+    farm.let_end(&farm.place.path().join("c.identity"));
+    farm.place.run(&["runs", "--context", "c.json"]).ended(0);
+    let new: serde_json::Value = serde_json::from_slice(&std::fs::read(&path).unwrap()).unwrap();
+    assert_eq!(new["coordinators"], serde_json::json!([first, balancer, joined[0]]));
 }
 
 #[test]

@@ -133,7 +133,7 @@ impl Three {
 
     fn route(&self) -> Route {
         let endpoints = (0..3).map(|number| self.endpoint(number)).collect();
-        Route { guest: None, endpoints, identity: None, state: Mutex::default() }
+        Route { endpoints, ..Route::default() }
     }
 
     fn connected(&self, route: &Route) -> String {

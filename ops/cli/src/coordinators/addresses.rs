@@ -1,0 +1,64 @@
+//! Where a farm's coordinators are by now.
+
+use std::path::Path;
+use std::time::Duration;
+
+use serde_json::Value;
+use steading_proto::v1;
+use steading_proto::v1::cluster_client::ClusterClient;
+use steading_proto::v1::cluster_member::Role;
+
+use super::Coordinators;
+
+/// How long the addresses of all coordinators are waited for: one can do without them.
+const ADDRESSES_MAX: Duration = Duration::from_secs(5);
+
+/// Whether it belongs to the group yet, or still.
+pub fn takes_part(member: &v1::ClusterMember) -> bool {
+    matches!(member.role(), Role::Voter | Role::Learner)
+}
+
+/// Where all coordinators listen for members. None where that is not said soon, or some do so
+/// elsewhere than on the network. Names within Kubernetes are of no use `for_people`.
+pub async fn addresses(coordinators: &Coordinators, for_people: bool) -> Vec<String> {
+    present(&members(coordinators).await, for_people)
+}
+
+async fn members(coordinators: &Coordinators) -> Vec<v1::ClusterMember> {
+    let request = v1::GetClusterStatusRequest {};
+    let asked = coordinators.call(ADDRESSES_MAX, &request, ClusterClient::get_cluster_status);
+    let group = tokio::time::timeout(ADDRESSES_MAX, asked).await;
+    group.ok().and_then(Result::ok).unwrap_or_default().members
+}
+
+fn present(members: &[v1::ClusterMember], for_people: bool) -> Vec<String> {
+    let all =
+        Vec::from_iter(members.iter().filter(|it| takes_part(it)).map(|it| it.endpoint.clone()));
+    let serves = |it: &String| {
+        steading_proto::tls::authority(it).is_ok() && !(for_people && it.contains(".svc"))
+    };
+    if all.iter().all(serves) { all } else { Vec::new() }
+}
+
+/// Writes into a context file who has joined, and takes out who has left. Names that the farm does not
+/// know stay: one may lead to a load balancer.
+pub(super) async fn update(context: &Path, coordinators: &Coordinators) -> anyhow::Result<()> {
+    let members = members(coordinators).await;
+    let (present, path) = (present(&members, true), context.canonicalize()?);
+    let mut file: Value = serde_json::from_slice(&std::fs::read(&path)?)?;
+    let Some(Value::Array(listed)) = file.get_mut("coordinators") else { return Ok(()) };
+    let has_left = |it: &Value| members.iter().any(|member| *it == *member.endpoint);
+    let is_present = |it: &Value| present.iter().any(|endpoint| it == endpoint);
+    let before = listed.clone();
+    listed.retain(|it| is_present(it) || !has_left(it));
+    listed.extend(
+        present.iter().map(|it| Value::from(it.as_str())).filter(|it| !before.contains(it)),
+    );
+    if !present.is_empty() && *listed != before {
+        let mode = std::fs::metadata(&path)?.permissions();
+        anyhow::ensure!(!mode.readonly(), "it is read-only");
+        steading_base::replace(&path, &serde_json::to_vec_pretty(&file)?)?;
+        std::fs::set_permissions(&path, mode)?;
+    }
+    Ok(())
+}
