@@ -32,7 +32,8 @@ pub async fn identity(
     };
     if let Some(over) = known.as_ref().filter(|it| tls::is_over(it)) {
         // Those that it is told may have been replaced while it was away.
-        let all = Cluster::new(endpoints.to_vec(), crate::connect::dial(None, false))?;
+        let all =
+            Cluster::new(endpoints.to_vec(), crate::connect::dial(Some(Arc::clone(over)), true))?;
         drop(all.remember(data_dir, over.current().certified.id.cluster()));
         secure = all.known().into_iter().filter(|one| is_secure(one)).collect();
     }

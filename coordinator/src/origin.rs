@@ -13,6 +13,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use steading_cas::{Front, Origin, OriginError};
 
+use crate::auth::Connections;
 use crate::blocking::blocking;
 use crate::config::Config;
 use crate::peers::Peers;
@@ -201,7 +202,7 @@ fn took_writes(origin: &Origin) -> Result<(), String> {
     })
 }
 
-/// Tells the others whether this coordinator can use the origin, and leaves the lead to one that can.
+/// Tells the others whether this coordinator can use the origin, and leaves the lead and the serving of blobs to one that can.
 /// Where none can, the lead stays. Writes cost money: they are tried only while somebody has trouble.
 ///
 /// # Errors
@@ -211,12 +212,13 @@ pub(crate) async fn watch(
     origin: Origin,
     peers: Arc<Peers>,
     replica: Replica,
+    connections: Arc<Connections>,
 ) -> anyhow::Result<()> {
     let (sign, mut failed) = (&peers.me().storage_id, 0u32);
     let mut note = |seen: Result<(), String>| {
         failed = if seen.is_err() { failed.saturating_add(1) } else { 0 };
-        // An object that cannot be read is told of, and would be no better for the next leader.
-        let why = seen.and(gave_reads(&origin)).err().unwrap_or_default();
+        // What fails though the look goes well is told of, and would be no better for the next leader.
+        let why = seen.and(took_writes(&origin)).and(gave_reads(&origin)).err().unwrap_or_default();
         if failed == FAILED_LOOKS_MAX {
             tracing::error!(why, "the object store fails");
         }
@@ -224,7 +226,9 @@ pub(crate) async fn watch(
         let others = peers.origin_errors();
         let can_lead =
             |(id, why): (&u64, &String)| why.is_empty() && replica.membership().votes(*id);
-        replica.bar(Bar::Origin, failed >= FAILED_LOOKS_MAX && others.iter().any(can_lead));
+        let gives_way = failed >= FAILED_LOOKS_MAX && others.iter().any(can_lead);
+        replica.bar(Bar::Origin, gives_way);
+        connections.turn_away(gives_way);
     };
     loop {
         tokio::time::sleep(PERIOD).await;
@@ -241,7 +245,7 @@ pub(crate) async fn watch(
                 // Rights to delete are not needed for runs.
                 let _ = origin.remove_sign(sign).await;
             }
-            took_writes(&origin)
+            Ok(())
         });
         // No other look begins meanwhile: at a directory that hangs each would keep a thread.
         let seen = loop {

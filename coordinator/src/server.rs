@@ -342,7 +342,11 @@ impl Coordinator {
             self.task("watchdog", watchdog::run(peers(), replica(), stop()));
             if let Some(origin) = parts.documents.front().origin() {
                 self.task_cut_off("addresses", addresses::keep(peers(), origin.clone()));
-                self.task_cut_off("origin", origin::watch(origin.clone(), peers(), replica()));
+                let connections = Arc::clone(&parts.connections);
+                self.task_cut_off(
+                    "origin",
+                    origin::watch(origin.clone(), peers(), replica(), connections),
+                );
                 if self.config.discover {
                     let (origin, secured) = (origin.clone(), parts.secured.clone());
                     self.task_cut_off("discovery", discovery::keep(origin, secured, replica()));

@@ -153,6 +153,11 @@ fn a_leader_without_its_object_store_hands_over_and_is_named() {
     let status = || String::from_utf8_lossy(&farm.output(&["status"]).stdout).into_owned();
     wait_for("status to say so", || status().contains("should not lead"));
     assert!(!farm.output(&["cluster", "transfer", "1"]).status.success());
+    // The context names it first.
+    let pipeline =
+        "on: push\njobs: {a: {runs-on: ubuntu-latest, steps: [uses: actions/checkout@v4]}}\n";
+    let run = farm.submit(&farm.farm().project("one", pipeline, &[]));
+    assert_eq!(farm.watch(&run).finish().0, Some(0));
     std::fs::rename(dir.join("away"), own.join("clusters")).unwrap();
     wait_for("all to be well", || status().contains("all is well"));
 }

@@ -232,7 +232,7 @@ impl State {
         let least = lacks::least(self, lane);
         let able: Vec<&Agent> = self
             .known_agents()
-            .filter(|agent| lacks::lacks(lane, &agent.definition.labels) <= least)
+            .filter(|agent| lacks::lacks(&lane.labels, &agent.definition.labels) <= least)
             .filter(|agent| has_labels(agent, lane) && has_kind(agent, lane))
             .filter(|agent| lane.resources.fits(agent.definition.resources))
             .collect();

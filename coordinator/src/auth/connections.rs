@@ -3,6 +3,7 @@
 use parking_lot::Mutex;
 use steading_base::now_ms;
 use steading_core::{State, serial_subject, subject};
+use steading_model::Role;
 use steading_proto::tls::Peer;
 
 /// Connections after which those that have ended are forgotten.
@@ -10,7 +11,11 @@ const SWEEP_EVERY: usize = 256;
 
 /// Open connections, by who is at the other end, and whether their certificate was good when they began.
 #[derive(Debug, Default)]
-pub(crate) struct Connections(Mutex<Vec<(Peer, bool)>>);
+pub(crate) struct Connections {
+    open: Mutex<Vec<(Peer, bool)>>,
+    /// While blobs are to be had from other coordinators only: the connections that have asked here.
+    turned_away: Mutex<Option<Vec<Peer>>>,
+}
 
 /// By the clock, which may leap: a connection's own timer stands still while its machine sleeps.
 fn is_good(peer: &Peer) -> bool {
@@ -20,7 +25,7 @@ fn is_good(peer: &Peer) -> bool {
 impl Connections {
     /// Notes a connection. Bounded by the connections that are open.
     pub(crate) fn add(&self, peer: Peer) {
-        let mut peers = self.0.lock();
+        let mut peers = self.open.lock();
         if peers.len() % SWEEP_EVERY == SWEEP_EVERY - 1 {
             peers.retain(|(peer, _)| !peer.close.is_cancelled());
         }
@@ -28,9 +33,33 @@ impl Connections {
         peers.push((peer, was_good));
     }
 
+    /// Whether those who ask for blobs are to go to another coordinator from now on. What they have asked
+    /// before may hang: their connections end, and the next ones are made to others first.
+    pub(crate) fn turn_away(&self, does: bool) {
+        let mut turned = self.turned_away.lock();
+        let ended = match turned.take() {
+            None if does => Vec::from_iter(self.open.lock().iter().map(|(peer, _)| peer.clone())),
+            asked => asked.unwrap_or_default(),
+        };
+        *turned = does.then(Vec::new);
+        let is_ours =
+            |it: &Peer| it.certified.as_ref().is_some_and(|it| it.id.role() == Role::Coordinator);
+        ended.iter().filter(|it| !is_ours(it)).for_each(|it| it.close.cancel());
+    }
+
+    /// Whether the peer, who asks for blobs, is turned away. It has a moment to hear that.
+    pub(crate) fn turns_away(&self, peer: &Peer) -> bool {
+        let mut turned = self.turned_away.lock();
+        let Some(asked) = turned.as_mut() else { return false };
+        if !asked.iter().any(|it| it.address == peer.address) {
+            asked.push(peer.clone());
+        }
+        true
+    }
+
     /// Ends the connections of those whom nobody is to believe.
     pub(crate) fn cut_off_denied(&self, state: &State) {
-        let mut peers = self.0.lock();
+        let mut peers = self.open.lock();
         peers.retain(|(peer, was_good)| {
             let denied = peer.certified.as_ref().is_some_and(|certified| {
                 state.is_denied(&subject(certified.id.role(), certified.id.id()))

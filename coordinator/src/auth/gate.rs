@@ -1,6 +1,7 @@
 //! In front of every service: who calls, and whether they may.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use futures_util::future::{Either, Ready, ready};
@@ -15,7 +16,7 @@ use tonic::codegen::http::{Request, Response};
 use tower::{Layer, Service};
 
 use super::table::{ADMINS, is_of_the_door, who};
-use super::{Caller, ON_BEHALF_OF};
+use super::{Caller, Connections, ON_BEHALF_OF};
 use crate::replica::Replica;
 
 /// How a listener knows who calls.
@@ -36,6 +37,7 @@ pub(crate) struct Gate {
     pub(crate) trust: Trust,
     /// Knows who is denied.
     pub(crate) replica: Replica,
+    pub(crate) connections: Arc<Connections>,
 }
 
 impl Gate {
@@ -60,6 +62,14 @@ impl Gate {
                     })
                 }
             });
+        }
+        let peer = request.extensions().get::<Peer>();
+        if OF_BLOBS.iter().any(|it| path.starts_with(it))
+            && peer.is_some_and(|it| self.connections.turns_away(it))
+        {
+            return Err(Status::unavailable(
+                "this coordinator cannot use the object store: ask another one",
+            ));
         }
         if let Some(caller) = caller {
             request.extensions_mut().insert(caller);
@@ -152,6 +162,9 @@ impl Gate {
         state.replica_by_storage(storage_id).is_some() && !self.has_left(state, storage_id)
     }
 }
+
+/// The services that need the object store.
+const OF_BLOBS: [&str; 2] = ["/build.bazel.remote.", "/google.bytestream."];
 
 /// What a member may still call whose certificate is over.
 const RENEWS: &str = "/steading.v1.Join/Renew";

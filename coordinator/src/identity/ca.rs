@@ -13,7 +13,9 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, CertificateSigningRequestDer};
 use steading_model::limits::CERTIFICATE_MS;
 use steading_model::{Role, SpiffeId};
-use steading_proto::tls::{AGENT_NAME, GUEST_UNIT, IdentityFiles, SERVER_NAME, SpkiHash, to_pem};
+use steading_proto::tls::{
+    AGENT_NAME, GUEST_UNIT, IdentityFiles, SERVER_NAME, SpkiHash, organisation_of, to_pem,
+};
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer as _;
 
@@ -241,7 +243,7 @@ fn authority_params(
 ) -> anyhow::Result<CertificateParams> {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
-    params.distinguished_name.push(DnType::OrganizationName, format!("steading {cluster}"));
+    params.distinguished_name.push(DnType::OrganizationName, organisation_of(cluster));
     // Tells one CA from the other: two of one name would be tried for each other's.
     params.distinguished_name.push(DnType::CommonName, format!("CA {storage_id}"));
     let path = ANCESTORS_MAX as u8;

@@ -72,7 +72,11 @@ impl Coordinator {
         stop: &CancellationToken,
     ) -> anyhow::Result<Router<Layers>> {
         let parts = &self.parts;
-        let gate = Gate { trust, replica: parts.replica.clone() };
+        let gate = Gate {
+            trust,
+            replica: parts.replica.clone(),
+            connections: Arc::clone(&parts.connections),
+        };
         let join = JoinService::new(
             parts.replica.clone(),
             parts.leadership.clone(),

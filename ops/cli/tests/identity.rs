@@ -197,6 +197,25 @@ fn who_was_away_for_a_weekend_is_let_in_again() {
 }
 
 #[test]
+fn an_agent_that_was_off_for_days_comes_back_by_a_coordinator_that_it_remembers() {
+    let farm = Farm::start();
+    let (place, token) = (&farm.place, farm.token(&["--role", "agent"]));
+    let connect = |told: &str| {
+        let words =
+            ["agent", "--coordinator", told, "--data-dir", "a", "--user", "self", "--join", &token];
+        let mut agent = Running(place.stead(&words).stdout(Stdio::piped()).spawn().unwrap());
+        let said = BufReader::new(agent.0.stdout.take().unwrap()).lines().next();
+        assert!(said.expect("it connects").unwrap().starts_with("connected as"));
+    };
+    connect(&farm.endpoint);
+    let (identity, gone) = (place.path().join("a/identity"), "https://127.0.0.1:1");
+    let cluster = Identity::load(&identity).unwrap().current().certified.id.cluster().to_owned();
+    place.write("a/coordinators", format!("{cluster} {gone}\n{}\n", farm.endpoint));
+    farm.let_end(&identity);
+    connect(gone);
+}
+
+#[test]
 fn an_expired_certificate_is_not_blamed_while_the_farm_is_down() {
     let mut farm = Farm::start();
     let token = farm.token(&["--role", "admin", "--name", "ada"]);

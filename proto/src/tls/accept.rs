@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures_util::stream::{self, Stream};
 use rustls::pki_types::CertificateDer;
-use steading_model::Role;
+use steading_model::{Role, Timestamp};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio_rustls::TlsAcceptor;
@@ -138,11 +138,16 @@ async fn shake_hands(
 ) -> io::Result<Accepted> {
     // Small answers must not wait for the peer's acknowledgement. Best effort.
     let _ = stream.set_nodelay(true);
+    let began = now();
     let mut stream = tokio::time::timeout(HANDSHAKE_MAX, acceptor.accept(stream)).await??;
-    let certified = match stream.get_ref().1.peer_certificates() {
+    let mut certified = match stream.get_ref().1.peer_certificates() {
         None => None,
         Some(chain) => Some(first(chain)?),
     };
+    if let Some(over) = certified.as_mut().filter(|it| it.not_after <= began) {
+        // Also where the clock is put back: its CA may be believed for a renewal alone.
+        over.not_after = Timestamp::default();
+    }
     if certified.as_ref().is_some_and(|it| it.id.role() == Role::Agent) {
         // They fetch much: a whole frame is one call of the system.
         stream.get_mut().1.set_buffer_limit(Some(super::Windows::FRAME_BYTES as usize));

@@ -150,6 +150,18 @@ pub(super) fn not_before(certificate: &CertificateDer<'_>) -> Result<Timestamp, 
     Ok(time(parse(certificate)?.validity().not_before.timestamp()))
 }
 
+/// What the CAs that coordinators make have as their organisation.
+pub fn organisation_of(cluster: &str) -> String {
+    format!("steading {cluster}")
+}
+
+/// Whether it says that it is such a CA of this cluster.
+pub(super) fn is_made_in(certificate: &CertificateDer<'_>, cluster: &str) -> bool {
+    let own = organisation_of(cluster);
+    parse(certificate)
+        .is_ok_and(|it| it.subject().iter_organization().any(|it| it.as_str() == Ok(&own)))
+}
+
 fn parse<'a>(certificate: &'a CertificateDer<'_>) -> Result<X509Certificate<'a>, CertificateError> {
     match X509Certificate::from_der(certificate.as_ref()) {
         Ok(([], parsed)) => Ok(parsed),

@@ -21,7 +21,7 @@ mod token;
 mod verify;
 
 pub use accept::{Room, accept};
-pub use certificate::{CertificateError, Certified, GUEST_UNIT, SpkiHash};
+pub use certificate::{CertificateError, Certified, GUEST_UNIT, SpkiHash, organisation_of};
 pub use connect::{
     ChannelError, Windows, authority, channel, channel_with, dial_agent, dial_stream,
     pinned_channel,

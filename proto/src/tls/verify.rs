@@ -5,9 +5,10 @@
 //! A client also follows a chain, so that it still finds the farm when all the replicas
 //! that it knew were replaced; what it must not follow is told by `retired.pem`.
 //!
-//! A coordinator believes two things more. A coordinator below CAs that were made after all that it
-//! knows: it was away, and could hear of them only from one of these. Not below an older CA, which
-//! was retired and forgotten. And a retired CA's certificate whose time is over, which is good for
+//! A coordinator believes two things more. A coordinator below CAs that this cluster made after all that
+//! it knows: it was away, and could hear of them only from one of these. Not below an older CA, which was
+//! retired and forgotten, nor below whatever else an operator's CA has signed.
+//! And a retired CA's certificate whose time is over, which is good for
 //! nothing but to ask for a new one, by a key that the farm knows.
 
 use std::sync::Arc;
@@ -24,7 +25,8 @@ use rustls::{
 };
 use steading_model::{Role, Timestamp};
 
-use super::certificate::{Certified, SpkiHash, not_after, not_before};
+use super::certificate::{Certified, SpkiHash, is_made_in, not_after, not_before};
+use super::identity::now;
 use super::provider;
 
 /// The anchors among these certificates: those that are not over yet, for the library
@@ -92,6 +94,10 @@ struct More {
 /// By how much the clocks of two coordinators that made CAs may have differed, milliseconds.
 const CLOCKS_APART_MS: u64 = 3_600_000;
 
+/// For how long a retired CA's certificate has to be over, milliseconds: it was so when its handshake began,
+/// which is what counts for its connection.
+const OVER_FOR_MS: u64 = 60_000;
+
 impl Members {
     pub(super) fn new(roots: Arc<RootCertStore>, cluster: &str) -> Result<Self, Error> {
         Ok(Self { inner: client_verifier(roots)?, cluster: cluster.to_owned(), more: None })
@@ -108,7 +114,8 @@ impl Members {
         let more = More {
             by_retired: (!roots.is_empty()).then(|| client_verifier(roots)).transpose()?,
             retired: retired.iter().filter_map(|it| SpkiHash::of(it).ok()).collect(),
-            newest: begins.max().unwrap_or_default(),
+            // One may be of a clock that was ahead.
+            newest: begins.filter(|it| *it <= now()).max().unwrap_or_default(),
         };
         Ok(Self { more: Some(more), ..self })
     }
@@ -265,12 +272,17 @@ impl ClientCertVerifier for Members {
         let verified = match &self.more {
             Some(More { by_retired, .. }) if last < now => {
                 verify(&[], last).or_else(|error| match by_retired {
-                    Some(retired) => retired.verify_client_cert(end_entity, &[], last),
-                    None => Err(error),
+                    Some(retired)
+                        if shown.not_after.plus_ms(OVER_FOR_MS).as_ms() / 1_000 < now.as_secs() =>
+                    {
+                        retired.verify_client_cert(end_entity, &[], last)
+                    }
+                    Some(_) | None => Err(error),
                 })?
             }
             Some(More { retired, newest, .. }) if shown.id.role() == Role::Coordinator => {
                 let mut chain = not_retired(intermediates, retired);
+                chain.retain(|it| is_made_in(it, &self.cluster));
                 chain.retain(|it| {
                     not_before(it).is_ok_and(|it| it.plus_ms(CLOCKS_APART_MS) >= *newest)
                 });

@@ -12,7 +12,7 @@
 
 mod news;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::hash::{BuildHasher as _, RandomState};
 use std::path::{Path, PathBuf};
@@ -161,6 +161,27 @@ impl Origin {
         function: DigestFunction,
         pack: Pack,
     ) -> Result<Vec<(Digest, Bytes)>, OriginError> {
+        let mut good = self.sound_of(function, pack).await?;
+        if good.len() < pack.blobs as usize {
+            // One read may go wrong, and there is no other copy.
+            let first: HashSet<Digest> = good.iter().map(|it| it.0).collect();
+            let again = self.sound_of(function, pack).await?;
+            good.extend(again.into_iter().filter(|it| !first.contains(&it.0)));
+        }
+        if good.len() < pack.blobs as usize && self.packs_now(function).await?.contains(&pack) {
+            let lost = pack.blobs as usize - good.len();
+            tracing::error!(%pack, lost, origin = self.place(), "a pack is corrupt or gone");
+            self.repack(function, good.clone(), &[pack]).await?;
+        }
+        Ok(good)
+    }
+
+    /// Those that one read of it gives as they should be.
+    async fn sound_of(
+        &self,
+        function: DigestFunction,
+        pack: Pack,
+    ) -> Result<Vec<(Digest, Bytes)>, OriginError> {
         let bytes = self.read_any(&self.pack_path(function, pack)).await?.unwrap_or_default();
         let index = bytes.len().checked_sub(pack.index_bytes());
         let index = index.and_then(|at| read_index(&bytes[at..])).unwrap_or_default();
@@ -171,11 +192,6 @@ impl Origin {
             if bytes.get(range.clone()).is_some_and(|it| digest_of(function, it) == digest) {
                 good.push((digest, bytes.slice(range)));
             }
-        }
-        if good.len() < pack.blobs as usize && self.packs_now(function).await?.contains(&pack) {
-            let lost = pack.blobs as usize - good.len();
-            tracing::error!(%pack, lost, origin = self.place(), "a pack is corrupt or gone");
-            self.repack(function, good.clone(), &[pack]).await?;
         }
         Ok(good)
     }

@@ -55,8 +55,11 @@ pub(super) async fn run(
     match put(state, host, &checkout, output).await {
         // What somebody removed behind the store's back is brought anew.
         Err(end) if end.class == Some(FailureClass::Cache) => {
-            if let Ok(source) = state.spec.source.parse::<Digest>() {
-                let _ = host.blobs.fetch_tree(&source).await;
+            if let Ok(source) = state.spec.source.parse::<Digest>()
+                && host.blobs.fetch_tree(&source).await.is_err_and(|it| it.is_transient())
+            {
+                // The farm was waited for already.
+                return Err(end);
             }
             put(state, host, &checkout, output).await?;
         }

@@ -57,7 +57,7 @@ impl<'a> Pass<'a> {
 
     /// Whether an agent with these labels lacks no more for the lane's jobs than any other.
     pub(super) fn is_equipped(&self, lane: &Lane, labels: &[String]) -> bool {
-        self.least_lacked.get(lane).is_none_or(|least| lacks(lane, labels) <= *least)
+        self.least_lacked.get(lane).is_none_or(|least| lacks(&lane.labels, labels) <= *least)
     }
 
     /// The best agent for the job of those with room, and its class.

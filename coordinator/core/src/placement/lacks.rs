@@ -12,10 +12,10 @@ fn has(labels: &[String], label: &str) -> bool {
     labels.iter().any(|it| plain_label(it) == label)
 }
 
-/// How many programs an agent with these labels lacks that jobs of the lane are likely to need.
-pub(crate) fn lacks(lane: &Lane, labels: &[String]) -> u8 {
-    let node = has(labels, NO_NODE_LABEL) && has(&lane.labels, ACTIONS_LABEL);
-    let bash = has(labels, NO_BASH_LABEL) && !has(&lane.labels, CONTAINERS_LABEL);
+/// How many programs an agent with these labels lacks that jobs which ask for `wanted` are likely to need.
+pub(crate) fn lacks(wanted: &[String], labels: &[String]) -> u8 {
+    let node = has(labels, NO_NODE_LABEL) && has(wanted, ACTIONS_LABEL);
+    let bash = has(labels, NO_BASH_LABEL) && !has(wanted, CONTAINERS_LABEL);
     u8::from(node) + u8::from(bash)
 }
 
@@ -31,5 +31,7 @@ pub(crate) fn least(state: &State, lane: &Lane) -> u8 {
     let able = there.filter(|it| {
         admits(lane, &it.labels, it.provisioning) && lane.resources.fits(it.resources)
     });
-    able.map(|it| lacks(lane, &it.labels)).min().unwrap_or(u8::MAX)
+    let mut lacked = able.map(|it| lacks(&lane.labels, &it.labels));
+    // The usual farm is done with its first agent.
+    lacked.try_fold(u8::MAX, |least, it| (it > 0).then(|| least.min(it))).unwrap_or(0)
 }

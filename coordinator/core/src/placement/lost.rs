@@ -49,7 +49,8 @@ impl Lost {
             agent.takes_work()
                 && admits(&lane, &it.labels, it.provisioning)
                 && lane.resources.fits(it.resources)
-                && (!lacks::lacks_any(&it.labels) || lacks::lacks(&lane, &it.labels) <= *least)
+                && (!lacks::lacks_any(&it.labels)
+                    || lacks::lacks(&lane.labels, &it.labels) <= *least)
         };
         let others = connected.iter().filter(|(id, _)| !at.contains(id));
         let waits = Some(now.since_ms(last)) < wait_ms

@@ -9,6 +9,7 @@ use steading_model::{Provisioning, Resources, Timestamp};
 
 use super::{Look, Member, Pool, Standing, is_in_vain};
 use crate::index::Lane;
+use crate::placement::lacks;
 use crate::rows::Agent;
 use crate::state::State;
 
@@ -80,6 +81,8 @@ struct Needs<'a> {
     resources: Resources,
     provisioning: Option<Provisioning>,
     labels: (usize, &'a [String]),
+    /// See [`lacks::least`].
+    least_lacked: u8,
 }
 
 /// How many jobs could start if there were room, of those that some pool `serves`.
@@ -87,9 +90,10 @@ fn waiting(state: &State, serves: impl Fn(&Needs<'_>) -> bool) -> BTreeMap<Needs
     let mut waiting = BTreeMap::new();
     let mut slots_left: BTreeMap<_, _> = state.limited_slots().collect();
     let lanes = state.index.queue.iter().filter(|_| !state.is_held());
-    for (Lane { labels, resources, provisioning, bounded }, projects) in lanes {
-        let labels = (labels.len(), &labels[..]);
-        let needs = Needs { resources: *resources, provisioning: *provisioning, labels };
+    for (lane @ Lane { labels, resources, provisioning, bounded }, projects) in lanes {
+        let (labels, least_lacked) = ((labels.len(), &labels[..]), lacks::least(state, lane));
+        let needs =
+            Needs { resources: *resources, provisioning: *provisioning, labels, least_lacked };
         for (project, places) in projects.iter().filter(|_| serves(&needs)) {
             let Some(job) = places.get_min().and_then(|place| state.job(place.job)) else {
                 continue;
@@ -143,7 +147,8 @@ impl<'a> Room<'a> {
         let jobs = self.slots.min(by_cpu).min(by_memory);
         let will_do = jobs > 0
             && needs.provisioning.is_none_or(|kind| kind == self.provisioning)
-            && needs.labels.1.iter().all(|label| self.labels.contains(label));
+            && needs.labels.1.iter().all(|label| self.labels.contains(label))
+            && lacks::lacks(needs.labels.1, self.labels) <= needs.least_lacked;
         if will_do { jobs } else { 0 }
     }
 

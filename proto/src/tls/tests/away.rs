@@ -6,7 +6,12 @@ use super::*;
 
 /// A CA below the farm's that was made so many days ago.
 fn made_ago(farm: &Farm, days: u32) -> Farm {
+    made_in(CLUSTER, farm, days)
+}
+
+fn made_in(cluster: &str, farm: &Farm, days: u32) -> Farm {
     let mut params = ca_params();
+    params.distinguished_name.push(rcgen::DnType::OrganizationName, organisation_of(cluster));
     params.not_before = (SystemTime::now() - Duration::from_secs(86_400) * days).into();
     Farm { ca: CertifiedIssuer::signed_by(params, KeyPair::generate().unwrap(), &farm.ca).unwrap() }
 }
@@ -26,7 +31,7 @@ async fn a_coordinator_believes_one_that_joined_later_and_none_that_was_retired_
     };
     meet(&server, &below(&later, &[], "coordinator/4")).await.unwrap();
     refused(&server, &below(&later, &[], "admin/a")).await;
-    for gone in [&forgotten, &retired] {
+    for gone in [&forgotten, &retired, &made_in("beef", &farm, 1)] {
         refused(&server, &below(gone, &[], "coordinator/2")).await;
         refused(&server, &below(&made_ago(gone, 0), &[gone], "coordinator/2")).await;
     }
@@ -41,5 +46,6 @@ async fn what_a_retired_ca_signed_is_known_to_coordinators_only_once_its_time_is
     let peer = meet(&server, &farm.identity(retired.leaf(ada, (-48, -24)))).await.unwrap();
     let shown = peer.certified.unwrap();
     assert!(shown.is_by(retired.ca.der()) && !shown.is_by(farm.ca.der()));
+    assert_eq!(shown.not_after.as_ms(), 0, "no clock that is put back makes it good");
     refused(&server, &farm.identity(retired.leaf(ada, DAY))).await;
 }

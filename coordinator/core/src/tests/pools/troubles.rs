@@ -317,3 +317,15 @@ fn a_fallback_may_have_its_own_and_a_circle_of_them_ends() {
          360s plan -> nothing",
     );
 }
+
+#[test]
+fn the_slots_of_an_agent_that_jobs_keep_away_from_keep_no_pool_from_growing() {
+    check(
+        "0s   pool p
+         0s   agent A1 slots=9 on=steading.no-bash
+         0s   admit R1 a b c
+         0s   plan                    -> nothing
+         0s   agent A2 slots=1
+         0s   plan                    -> create p 2",
+    );
+}
