@@ -37,6 +37,9 @@ pub(super) const JOB: &str = "steading.job";
 /// How long an engine may tell nothing new of an image that it fetches.
 const STALLS_MAX: Duration = Duration::from_secs(120);
 
+/// The same before its first word, where an image of that name is here.
+const REFRESH_MAX: Duration = Duration::from_secs(20);
+
 /// How often an image is asked for.
 const PULLS_MAX: u32 = 3;
 
@@ -44,7 +47,7 @@ const PULLS_MAX: u32 = 3;
 const DENIED: [&str; 3] = ["denied", "no basic auth", "unauthorized"];
 
 /// What an engine says whose disk is full.
-const FULL: &str = "no space left on device";
+pub(super) const FULL: &str = "no space left on device";
 
 /// How long is waited before it is asked for again.
 const PULL_REST: Duration = Duration::from_secs(2);
@@ -177,10 +180,10 @@ fn digest_of(about: &ImageInspect, name: &str) -> Option<String> {
     is_one.then(|| digest.to_owned())
 }
 
-/// Asks the registry what a tag is now, for an image that came from one. What is here does where nobody
-/// answers.
+/// Asks the registry what a tag is now, for an image that came from one. What is here does where it
+/// gives none.
 async fn refresh(
-    Shelf { engine, images, .. }: Shelf<'_>,
+    Shelf { engine, images, say, .. }: Shelf<'_>,
     image: &str,
     platform: &str,
     login: Option<&Login>,
@@ -190,8 +193,13 @@ async fn refresh(
     if digest_of(&known, name).is_none() {
         return;
     }
-    if let Err(error) = create(engine, image, platform, login).await {
-        return tracing::warn!(%error, image, "is used as it is here, for its registry has no other");
+    if let Err(error) = create(engine, image, platform, login, REFRESH_MAX).await {
+        // Some engines ask a registry for what was made here, too; nobody logs in for that.
+        let kind = if login.is_some() { "##[warning]" } else { "" };
+        return say(&format!(
+            "{kind}{image} is used as it is here, for its registry gives none: {}",
+            said(&error)
+        ));
     }
     let new = engine.inspect_image(image).await.ok().and_then(|new| new.id);
     if let Some(old) = known.id.filter(|old| new.as_ref() != Some(old)) {
@@ -205,6 +213,7 @@ async fn create(
     image: &str,
     platform: &str,
     login: Option<&Login>,
+    mut silence_max: Duration,
 ) -> Result<(), Error> {
     let (name, tag) = tagged(image);
     let options = CreateImageOptionsBuilder::default().from_image(name).tag(tag);
@@ -216,7 +225,8 @@ async fn create(
     let options = options.platform(platform).build();
     let mut pulled = engine.create_image(Some(options), None, login);
     // An image may be large, but something has to come of it.
-    while let Ok(news) = tokio::time::timeout(STALLS_MAX, pulled.try_next()).await {
+    while let Ok(news) = tokio::time::timeout(silence_max, pulled.try_next()).await {
+        silence_max = STALLS_MAX;
         if news?.is_none() {
             return Ok(());
         }
@@ -240,7 +250,7 @@ async fn bring(
             Err(error) if !is_missing(&error) => return Err(failed(image, &error)),
             Err(_) => say(&format!("Pulls {image}")),
         }
-        match create(engine, image, platform, login).await {
+        match create(engine, image, platform, login, STALLS_MAX).await {
             // It is asked for once more.
             Ok(()) if tried < PULLS_MAX => (),
             Ok(()) => {

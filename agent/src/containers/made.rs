@@ -108,9 +108,10 @@ impl Made {
     }
 }
 
-/// What an engine says, and whose fault it is: the job's, where it answers at all.
+/// What an engine says, and whose fault it is: the job's, where it answers at all and has room.
 pub(super) fn why(error: &bollard::errors::Error) -> (FailureClass, String) {
     let class = match engine::answers(error) {
+        true if error.to_string().contains(engine::FULL) => FailureClass::ImagePull,
         true => FailureClass::Config,
         false => FailureClass::AgentLost,
     };

@@ -17,6 +17,7 @@ mod machine;
 mod made;
 mod network;
 mod options;
+mod outage;
 mod own;
 mod owner;
 mod places;
@@ -118,6 +119,8 @@ pub struct JobContainers {
     /// Where its steps run, if not on the machine.
     pub(crate) steps: Option<Container>,
     services: Vec<Service>,
+    /// Where these are in the machine's engine.
+    lifeline: Option<outage::Lifeline>,
     /// The image of one that writes into the job's folders as somebody whom the agent cannot follow.
     writer: Option<About>,
     network: Option<String>,
@@ -173,14 +176,6 @@ impl Containers {
             .ok_or_else(|| NotHad::config("the machine's engine is not for jobs"))?
             .connect()
             .await
-    }
-
-    /// Waits until a job has missed the machine's engine, and says why it did.
-    pub(crate) async fn missed(&self) -> String {
-        match &self.0.machine {
-            Some(machine) => machine.missed().await,
-            None => std::future::pending().await,
-        }
     }
 
     /// Whether that engine answers now.
@@ -302,6 +297,9 @@ impl JobContainers {
         let (all, labels) = (all?, self.containers()?.labels().into());
         let network = network::create(&engine, labels).await?;
         self.network = Some(network);
+        if self.own.is_none() && !wanted.services.is_empty() {
+            self.lifeline = outage::Lifeline::to(&self.socket).await;
+        }
 
         let (containers, ..) = self.of.as_ref().expect("it was asked above");
         let mut plans = Vec::new();

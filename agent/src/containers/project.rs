@@ -1,6 +1,6 @@
 //! All that a job has in the engine goes by one name, which is its project's for `docker compose`,
-//! too. Nothing of a job that lives is left over; what is left of one that does not, the next job
-//! that wants a container has swept up.
+//! too. Nothing of a job that lives is left over; what is left of one that does not, an agent of a farm
+//! sweeps up at once, and else the next job that wants a container.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -28,6 +28,7 @@ pub(super) struct Projects {
     live: Mutex<BTreeSet<String>>,
     /// How many have left something.
     left: AtomicU64,
+    more_left: tokio::sync::Notify,
     /// One more than there were of them at the last look.
     swept: tokio::sync::Mutex<u64>,
     /// When to look again, if something stayed.
@@ -74,6 +75,7 @@ impl Drop for Project {
         self.all.live.lock().remove(&self.name);
         if !self.is_gone.load(Ordering::Relaxed) {
             self.all.left.fetch_add(1, Ordering::Relaxed);
+            self.all.more_left.notify_one();
         }
     }
 }
@@ -84,6 +86,18 @@ pub(super) fn beginning(folder: &str) -> String {
 }
 
 impl Containers {
+    /// Waits until a job has missed the machine's engine, and says why it did. Sweeps meanwhile: a service
+    /// that was left holds its port against jobs that want no container.
+    pub(crate) async fn missed(&self) -> String {
+        let Some(machine) = &self.0.machine else { return std::future::pending().await };
+        loop {
+            tokio::select! {
+                why = machine.missed() => return why,
+                () = self.0.projects.more_left.notified() => self.begin().await,
+            }
+        }
+    }
+
     /// Removes what is left of jobs, unless nothing is.
     pub(super) async fn sweep(&self, engine: &Docker, socket: &Path) {
         let projects = &self.0.projects;
@@ -95,10 +109,11 @@ impl Containers {
                 tokio::time::timeout(SWEEP_MAX, sweep::sweep(engine, socket, self)).await;
             let is_gone = swept_up.unwrap_or_else(|_| {
                 tracing::warn!("the engine does not say what earlier jobs left there");
-                false
+                Some(false)
             });
-            *swept = wanted;
-            projects.swept(is_gone);
+            // Else it was not even tried, and the next job does.
+            *swept = if is_gone.is_some() { wanted } else { 0 };
+            projects.swept(is_gone != Some(false));
         }
     }
 }

@@ -239,7 +239,7 @@ impl Service {
     }
 
     /// How it ended, if it did.
-    async fn end(&self) -> Option<String> {
+    pub(super) async fn end(&self) -> Option<String> {
         let Made { engine, id } = &self.made;
         let state = engine.inspect_container(id, None).await.ok()?.state?;
         let is_over = !state.running.unwrap_or(true) && !state.restarting.unwrap_or(false);

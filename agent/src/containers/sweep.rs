@@ -35,8 +35,8 @@ pub(super) fn number_of(data_dir: &Path) -> io::Result<String> {
 }
 
 /// Removes what is left of jobs that had this agent's folder, and all of agents whose folder nobody
-/// holds. False: something may be left still.
-pub(super) async fn sweep(engine: &Docker, socket: &Path, containers: &Containers) -> bool {
+/// holds. False: something may be left still. None: the engine lists nothing.
+pub(super) async fn sweep(engine: &Docker, socket: &Path, containers: &Containers) -> Option<bool> {
     let filters = HashMap::from([("label", vec![LABEL])]);
     let (own, Shared { folder, projects, images, removals, .. }) = (place(), &*containers.0);
     let is_left = |labels: &Option<HashMap<String, String>>| {
@@ -56,7 +56,7 @@ pub(super) async fn sweep(engine: &Docker, socket: &Path, containers: &Container
         Ok(listed) => listed,
         Err(error) => {
             tracing::warn!(%error, "the engine does not say what earlier jobs left there");
-            return false;
+            return None;
         }
     };
     let mut is_gone = true;
@@ -74,7 +74,7 @@ pub(super) async fn sweep(engine: &Docker, socket: &Path, containers: &Container
             removals.begin(engine, socket, id, move |is_gone| projects.swept(is_gone)).await;
         }
     }
-    is_gone
+    Some(is_gone)
 }
 
 /// Whether an agent runs in the folder.

@@ -20,7 +20,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::Agent;
 use super::cleared::{clean, vacate};
-use super::contained::{begin, containers, own_engine, tell_services, view_of};
+use super::contained::{begin, blame_engine, containers, own_engine, tell_services, view_of};
 use super::held::Held;
 use super::hired::{self, Hired, Reporter};
 use super::import::Import;
@@ -237,6 +237,7 @@ async fn execute_job(
         }
         Err(end) => end,
     };
+    blame_engine(&mut containers, &mut end).await;
     if !is_told {
         tell_services(held, &containers, &end, logs).await;
     }

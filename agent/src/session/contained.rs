@@ -273,6 +273,19 @@ fn minds_status(step: &StepSpec) -> bool {
     ["always", "cancelled", "failure", "success"].iter().any(|function| text.contains(function))
 }
 
+/// A job that failed while its engine was away is not to blame.
+pub(super) async fn blame_engine(containers: &mut JobContainers, end: &mut JobEnd) {
+    let outage = containers.outage().await;
+    let is_own = matches!(end.class, Some(FailureClass::User | FailureClass::Config));
+    if let Some((what, may_do_better)) = outage
+        && end.conclusion == Conclusion::Failure
+        && (is_own || end.lost)
+    {
+        end.message = format!("{}; {what}", end.message);
+        end.lost |= may_do_better;
+    }
+}
+
 /// Shows the end of what the services said, as GitHub does after every job.
 /// A job that has passed is not held up for that: until it is reported, it may have to run again.
 pub(super) async fn tell_services(

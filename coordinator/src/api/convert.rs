@@ -135,7 +135,9 @@ pub(super) fn followed(job: &Job) -> u32 {
 /// Why the last of these ended.
 fn requeued(state: &State, job: &Job) -> String {
     let number @ 1.. = u64::from(followed(job)) else { return String::new() };
-    match state.earlier_attempts(job.id).find(|(known, _)| *known == number) {
+    // Offers that were declined since are not why.
+    let all = state.earlier_attempts(job.id);
+    match all.filter(|(known, it)| *known == number || it.started >= job.queued).last() {
         None => format!("the last one {UNRECORDED}"),
         Some((_, ended)) if ended.has_succeeded() => String::new(),
         Some((_, ended)) if !ended.message.is_empty() => ended.told(),

@@ -4,15 +4,15 @@ use std::fs;
 use std::fs::File;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::{Child, Command, Stdio};
 use std::time::Instant;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
-use crate::containers::{Engine, WAIT};
+use crate::containers::{Engine, IMAGE, WAIT};
 use crate::lost::{ELSEWHERE, Farm, Others};
-use crate::support::{Place, tool};
+use crate::support::{Place, tool, wait_for};
 
 #[test]
 fn the_engine_is_killed() {
@@ -52,6 +52,28 @@ fn the_machine_is_rebooted() {
     farm.ends(2);
     farm.is_swept();
     others.are_kept();
+}
+
+#[test]
+fn a_job_on_the_machine_that_fails_is_told_that_its_services_went_with_their_engine() {
+    let Some(mut daemon) = Daemon::start() else { return };
+    let (engine, place) = (Engine::with_image(&daemon.socket()), Place::empty());
+    let services = format!(
+        "services: {{db: {{image: '{IMAGE}', command: sleep 1000}}}}\n    timeout-minutes: 1.5"
+    );
+    // Jobs have temporary folders of their own, and who starts an engine is root.
+    let shared = tempfile::tempdir_in("/var/lib").unwrap();
+    let go = shared.path().join("go");
+    let step =
+        format!("- run: echo begun; until [ -e {} ]; do sleep 0.05; done; false", go.display());
+    let mut stead = engine.run_with(&place, &services, &step);
+    let child = stead.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let said = wait_for(child, &["a | begun"], || {
+        daemon.die();
+        daemon.come_back();
+        fs::write(&go, "").unwrap();
+    });
+    said.ended(1).said("the engine of its services was restarted");
 }
 
 /// An engine in a network of its own, for two in one disturb each other.
