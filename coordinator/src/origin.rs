@@ -13,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use steading_cas::{Front, Origin, OriginError};
 
-use crate::auth::Connections;
+use crate::auth::{Connections, Turned};
 use crate::blocking::blocking;
 use crate::config::Config;
 use crate::peers::Peers;
@@ -215,7 +215,9 @@ pub(crate) async fn watch(
     connections: Arc<Connections>,
 ) -> anyhow::Result<()> {
     let (sign, mut failed) = (&peers.me().storage_id, 0u32);
-    let mut note = |seen: Result<(), String>| {
+    let mut note = |seen: Result<(), (Turned, String)>| {
+        let who = seen.as_ref().err().map(|(who, _)| *who);
+        let seen = seen.map_err(|(_, why)| why);
         failed = if seen.is_err() { failed.saturating_add(1) } else { 0 };
         // What fails though the look goes well is told of, and would be no better for the next leader.
         let why = seen.and(took_writes(&origin)).and(gave_reads(&origin)).err().unwrap_or_default();
@@ -228,7 +230,7 @@ pub(crate) async fn watch(
             |(id, why): (&u64, &String)| why.is_empty() && replica.membership().votes(*id);
         let gives_way = failed >= FAILED_LOOKS_MAX && others.iter().any(can_lead);
         replica.bar(Bar::Origin, gives_way);
-        connections.turn_away(gives_way);
+        connections.turn_away(who.filter(|_| gives_way));
     };
     loop {
         tokio::time::sleep(PERIOD).await;
@@ -239,9 +241,9 @@ pub(crate) async fn watch(
         let mut said = peers.origin_errors().into_values().collect::<String>();
         said.push_str(&peers.own_origin_error.lock());
         let mut look = pin!(async {
-            check(&origin, replica.cluster_id()).await.map_err(unusable)?;
+            check(&origin, replica.cluster_id()).await.map_err(|it| (Turned::All, unusable(it)))?;
             if !said.is_empty() {
-                origin.leave_sign(sign).await.map_err(unusable)?;
+                origin.leave_sign(sign).await.map_err(|it| (Turned::Writers, unusable(it)))?;
                 // Rights to delete are not needed for runs.
                 let _ = origin.remove_sign(sign).await;
             }
@@ -251,7 +253,7 @@ pub(crate) async fn watch(
         let seen = loop {
             match tokio::time::timeout(2 * ANSWER_MAX, &mut look).await {
                 Ok(seen) => break seen,
-                Err(_) => note(Err(NO_ANSWER.to_owned())),
+                Err(_) => note(Err((Turned::All, NO_ANSWER.to_owned()))),
             }
         };
         note(seen);

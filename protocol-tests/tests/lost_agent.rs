@@ -158,6 +158,7 @@ fn a_leader_without_its_object_store_hands_over_and_is_named() {
         "on: push\njobs: {a: {runs-on: ubuntu-latest, steps: [uses: actions/checkout@v4]}}\n";
     let run = farm.submit(&farm.farm().project("one", pipeline, &[]));
     assert_eq!(farm.watch(&run).finish().0, Some(0));
+    assert!(farm.output(&["summary", &run]).status.success());
     std::fs::rename(dir.join("away"), own.join("clusters")).unwrap();
     wait_for("all to be well", || status().contains("all is well"));
 }

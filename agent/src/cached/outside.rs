@@ -145,7 +145,7 @@ pub(super) fn leads_out(
             let fetch = fetches(&request.script)?;
             request.spec.network_max_age_s.is_none().then(|| {
                 format!(
-                    "`{fetch}` wants packages, and has neither a network nor those of the home: with \
+                    "`{fetch}` needs the network, which a cached step has not unless it says so: with \
                      `cache: {{inputs: […], outputs: […], network: true}}` its result is kept"
                 )
             })

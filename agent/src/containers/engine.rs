@@ -252,7 +252,7 @@ async fn bring(
         }
         match create(engine, image, platform, login, STALLS_MAX).await {
             // It is asked for once more.
-            Ok(()) if tried < PULLS_MAX => (),
+            Ok(()) if tried <= PULLS_MAX => (),
             Ok(()) => {
                 return Err(NotHad::config(format!("the image `{image}` does not stay here")));
             }
@@ -260,7 +260,7 @@ async fn bring(
                 if tried < PULLS_MAX
                     && error.to_string().contains(FULL)
                     && images.remove_oldest(engine).await => {}
-            Err(error) if is_final(&error) || tried == PULLS_MAX => {
+            Err(error) if is_final(&error) || tried >= PULLS_MAX => {
                 return Err(failed(image, &error));
             }
             Err(_) => tokio::time::sleep(PULL_REST).await,

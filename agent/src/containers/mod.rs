@@ -226,7 +226,8 @@ impl JobContainers {
                 Some(own) => (own.client().await?, own.socket()),
                 None => containers.connect().await?,
             };
-            if self.own.is_none() {
+            if let (None, Some(project)) = (&self.own, &containers.1) {
+                project.has_asked.store(true, Ordering::Relaxed);
                 containers.sweep(&engine, &socket).await;
             }
             (self.engine, self.socket) = (Some(engine), socket);

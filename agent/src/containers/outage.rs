@@ -46,9 +46,9 @@ impl JobContainers {
             self.is_stuck |= self.steps.is_none();
             return Some(("the engine of its services does not answer", is_watched));
         }
-        // They may have outlived it, and a proxy may end what is idle.
+        // They may have outlived it, one may end by itself, and a proxy may end what is idle.
         let has_ended = async || join_all(self.services.iter().map(Service::end)).await;
-        (lifeline.is_cut() && has_ended().await.iter().any(Option::is_some))
+        (lifeline.is_cut() && has_ended().await.iter().all(Option::is_some))
             .then_some(("the engine of its services was restarted", is_watched))
     }
 }

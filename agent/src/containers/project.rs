@@ -44,6 +44,8 @@ pub(super) struct Project {
     all: Arc<Projects>,
     /// The engine has nothing of it any more.
     pub(super) is_gone: AtomicBool,
+    /// The job has asked for a container.
+    pub(super) has_asked: AtomicBool,
 }
 
 impl Projects {
@@ -55,6 +57,7 @@ impl Projects {
             heard: Heard::default(),
             all: Arc::clone(self),
             is_gone: AtomicBool::new(false),
+            has_asked: AtomicBool::new(false),
         }
     }
 
@@ -75,7 +78,9 @@ impl Drop for Project {
         self.all.live.lock().remove(&self.name);
         if !self.is_gone.load(Ordering::Relaxed) {
             self.all.left.fetch_add(1, Ordering::Relaxed);
-            self.all.more_left.notify_one();
+            if self.has_asked.load(Ordering::Relaxed) {
+                self.all.more_left.notify_one();
+            }
         }
     }
 }

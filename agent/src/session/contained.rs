@@ -7,7 +7,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use steading_base::blocking;
+use steading_base::{blocking, now_ms};
 use steading_model::limits::{JOB_LOG_STREAM, STAGES_FROM};
 use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::job::StepSpec;
@@ -49,6 +49,9 @@ const LATE_MAX: Duration = Duration::from_secs(10);
 
 /// How long the engine may take to tell what the services of a job said that did not fail.
 const TOLD_MAX: Duration = Duration::from_secs(10);
+
+/// So long after a step has failed its engine is blamed at most, milliseconds: it may have gone later.
+const BLAMED_MS: u64 = 15_000;
 
 /// How often it is seen whether the machine's engine is back, and tried again whether jobs can have
 /// some of their own.
@@ -275,14 +278,18 @@ fn minds_status(step: &StepSpec) -> bool {
 
 /// A job that failed while its engine was away is not to blame.
 pub(super) async fn blame_engine(containers: &mut JobContainers, end: &mut JobEnd) {
-    let outage = containers.outage().await;
+    let failed = end.result.steps.iter().find(|it| it.conclusion == Conclusion::Failure.as_str());
+    let is_recent = failed.is_none_or(|it| now_ms().saturating_sub(it.finished_ms) <= BLAMED_MS);
+    let outage = containers.outage().await.filter(|_| is_recent);
     let is_own = matches!(end.class, Some(FailureClass::User | FailureClass::Config));
     if let Some((what, may_do_better)) = outage
         && end.conclusion == Conclusion::Failure
         && (is_own || end.lost)
     {
         end.message = format!("{}; {what}", end.message);
-        end.lost |= may_do_better;
+        if may_do_better {
+            end.class = Some(FailureClass::AgentLost);
+        }
     }
 }
 

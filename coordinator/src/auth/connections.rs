@@ -14,7 +14,14 @@ const SWEEP_EVERY: usize = 256;
 pub(crate) struct Connections {
     open: Mutex<Vec<(Peer, bool)>>,
     /// While blobs are to be had from other coordinators only: the connections that have asked here.
-    turned_away: Mutex<Option<Vec<Peer>>>,
+    turned_away: Mutex<Option<(Turned, Vec<Peer>)>>,
+}
+
+/// Who is sent to another coordinator.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Turned {
+    Writers,
+    All,
 }
 
 /// By the clock, which may leap: a connection's own timer stands still while its machine sleeps.
@@ -33,24 +40,29 @@ impl Connections {
         peers.push((peer, was_good));
     }
 
-    /// Whether those who ask for blobs are to go to another coordinator from now on. What they have asked
+    /// Which of those who ask for blobs are to go to another coordinator from now on. What they have asked
     /// before may hang: their connections end, and the next ones are made to others first.
-    pub(crate) fn turn_away(&self, does: bool) {
+    pub(crate) fn turn_away(&self, who: Option<Turned>) {
         let mut turned = self.turned_away.lock();
         let ended = match turned.take() {
-            None if does => Vec::from_iter(self.open.lock().iter().map(|(peer, _)| peer.clone())),
-            asked => asked.unwrap_or_default(),
+            None if who.is_some() => {
+                Vec::from_iter(self.open.lock().iter().map(|(peer, _)| peer.clone()))
+            }
+            asked => asked.map(|(_, asked)| asked).unwrap_or_default(),
         };
-        *turned = does.then(Vec::new);
+        *turned = who.map(|who| (who, Vec::new()));
         let is_ours =
             |it: &Peer| it.certified.as_ref().is_some_and(|it| it.id.role() == Role::Coordinator);
         ended.iter().filter(|it| !is_ours(it)).for_each(|it| it.close.cancel());
     }
 
     /// Whether the peer, who asks for blobs, is turned away. It has a moment to hear that.
-    pub(crate) fn turns_away(&self, peer: &Peer) -> bool {
+    pub(crate) fn turns_away(&self, peer: &Peer, writes: bool) -> bool {
         let mut turned = self.turned_away.lock();
-        let Some(asked) = turned.as_mut() else { return false };
+        let Some((_, asked)) = turned.as_mut().filter(|(who, _)| writes || *who == Turned::All)
+        else {
+            return false;
+        };
         if !asked.iter().any(|it| it.address == peer.address) {
             asked.push(peer.clone());
         }

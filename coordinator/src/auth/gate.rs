@@ -65,7 +65,9 @@ impl Gate {
         }
         let peer = request.extensions().get::<Peer>();
         if OF_BLOBS.iter().any(|it| path.starts_with(it))
-            && peer.is_some_and(|it| self.connections.turns_away(it))
+            && peer.is_some_and(|it| {
+                self.connections.turns_away(it, WRITING.iter().any(|it| path.ends_with(it)))
+            })
         {
             return Err(Status::unavailable(
                 "this coordinator cannot use the object store: ask another one",
@@ -165,6 +167,10 @@ impl Gate {
 
 /// The services that need the object store.
 const OF_BLOBS: [&str; 2] = ["/build.bazel.remote.", "/google.bytestream."];
+
+/// Their methods that write to it, or come before one that does.
+const WRITING: [&str; 4] =
+    ["/FindMissingBlobs", "/BatchUpdateBlobs", "/Write", "/UpdateActionResult"];
 
 /// What a member may still call whose certificate is over.
 const RENEWS: &str = "/steading.v1.Join/Renew";

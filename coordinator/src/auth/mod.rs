@@ -18,7 +18,7 @@ use tonic::{Request, Status};
 
 use crate::replica::ProposeError;
 
-pub(crate) use connections::Connections;
+pub(crate) use connections::{Connections, Turned};
 pub(crate) use gate::{Gate, Trust, may_return};
 pub use table::methods;
 

@@ -102,7 +102,7 @@ pub fn require(farm: &args::Farm) -> Result<Named, Failure> {
     of_login()?.ok_or_else(|| {
         Failure::usage(format!(
             "no farm is named\n  hint: `stead login`, say --coordinator or --context, or set \
-             {COORDINATOR} or {CONTEXT}"
+             {COORDINATOR} or {CONTEXT}, as `stead dev` prints it"
         ))
     })
 }
@@ -183,7 +183,7 @@ fn named(said: Said) -> Result<Named, Failure> {
         Some(context) => (Some(context.coordinators.join(",")), context.identity),
         None => (None, None),
     };
-    let file = said.context.filter(|_| said.coordinator.is_none());
+    let file = said.context.or_else(default_path);
     let name = said.coordinator.or(listed).unwrap_or_default();
     let endpoints = Endpoint::read_all(&name)?;
     let secure = endpoints.iter().any(is_secure);

@@ -61,7 +61,9 @@ fn as_text(cost: &v1::Cost) -> String {
     }
     let sum = |rows: &[v1::CostRow]| rows.iter().filter_map(|row| row.cost).fold(0.0, |a, b| a + b);
     let unpriced = match cost.jobs.iter().chain(&cost.idle).any(|row| row.cost.is_none()) {
-        true => "; ?: `slot_hour_prices` of the coordinators lacks the pool",
+        true => {
+            "; without the rows with `?`\nhint: give their pools `slot_hour_prices` in the file of `stead coordinator --config`"
+        }
         false => "",
     };
     let (month, jobs, idle) = (clean(&cost.month), sum(&cost.jobs), sum(&cost.idle));
@@ -121,7 +123,8 @@ mod tests {
              b        own   1.50        ?\n\
              b        spot  1.50        1.00\n\
              (idle)   spot  1.50        3.00\n\
-             2026-11: jobs 1.25, idle 3.00; ?: `slot_hour_prices` of the coordinators lacks the pool\n\
+             2026-11: jobs 1.25, idle 3.00; without the rows with `?`\n\
+             hint: give their pools `slot_hour_prices` in the file of `stead coordinator --config`\n\
              b: 1.00 of its cap of 5, which does not count the rows with `?`\n"
         );
     }

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use steading_cas::Blobs;
+use steading_cas::{Blobs, BlobsError};
 use steading_model::{JobId, RunId, Space};
 use steading_pipeline::Alone;
 use steading_pipeline::job::JobResult;
@@ -14,7 +14,7 @@ use steading_proto::v1;
 use crate::args::Coordinated;
 use crate::connect::{FIRST_ANSWER_MAX, failure};
 use crate::context;
-use crate::coordinators::Coordinators;
+use crate::coordinators::{Coordinators, with_blobs};
 use crate::exit::Failure;
 use crate::local::{self, Farm};
 use crate::services::{Pipelines, Service};
@@ -197,7 +197,14 @@ impl Reach {
     ) -> Result<Option<JobResult>, Failure> {
         let blobs = self.blobs.of(Space::from_number(run.project_number));
         let Ok(digest) = job.result_digest.parse() else { return Ok(None) };
-        let bytes = blobs.get(&digest).await.context("cannot read what a job left")?;
+        let got = match blobs.get(&digest).await {
+            // That coordinator ends the connection in a moment. Nothing else is waited for: there may be many jobs.
+            Err(BlobsError::Remote(said)) if said.message().ends_with("ask another one") => {
+                with_blobs(FIRST_ANSWER_MAX, || blobs.get(&digest)).await
+            }
+            got => got,
+        };
+        let bytes = got.context("cannot read what a job left")?;
         Ok(bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok()))
     }
 

@@ -144,10 +144,24 @@ fn as_table(runs: &[v1::Run]) -> String {
             &run.title,
         ]));
     }
-    table_sparing(
-        &rows,
-        &["TITLE", "EVENT", "CREATED (UTC)", "TOOK", "REF", "BY", "PROJECT", "TRUST", "LINK"],
-    )
+    // What says the same of all runs goes first, unless that is a warning.
+    let is_dull = |head: &&str| {
+        let at = rows[0].iter().position(|it| it == head).unwrap_or_default();
+        rows[1..].iter().all(|row| row[at] == rows[1][at] && !row[at].starts_with("foreign"))
+    };
+    let mut spare = Vec::from_iter(["BY", "TRUST", "EVENT"].into_iter().filter(is_dull));
+    spare.extend([
+        "TITLE",
+        "EVENT",
+        "CREATED (UTC)",
+        "TOOK",
+        "REF",
+        "BY",
+        "PROJECT",
+        "TRUST",
+        "LINK",
+    ]);
+    table_sparing(&rows, &spare)
 }
 
 /// `arguments`: see [`Reach::arguments`].

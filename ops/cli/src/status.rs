@@ -57,6 +57,10 @@ pub struct Status {
 ///
 /// [`Failure`] where the farm does not answer.
 pub async fn run(args: Status) -> Result<Ended, Failure> {
+    if args.coordinated.data_dir.is_some() && !args.coordinated.farm.is_named() {
+        let hint = "for this machine there are `stead runs` and `stead doctor`";
+        return Err(Failure::usage(format!("the state of `stead run` is no farm\n  hint: {hint}")));
+    }
     let reach = Reach::farm(&args.coordinated).await?;
     let arguments = reach.arguments.clone();
     let (group, agents, pools, stuck, bridges, others) = reach

@@ -1,5 +1,6 @@
 //! Where a farm's coordinators are by now.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Duration;
 
@@ -55,10 +56,11 @@ pub(super) async fn update(context: &Path, coordinators: &Coordinators) -> anyho
         present.iter().map(|it| Value::from(it.as_str())).filter(|it| !before.contains(it)),
     );
     if !present.is_empty() && *listed != before {
-        let mode = std::fs::metadata(&path)?.permissions();
-        anyhow::ensure!(!mode.readonly(), "it is read-only");
+        let was = std::fs::metadata(&path)?;
+        let is_own = was.uid() == nix::unistd::geteuid().as_raw() && !was.permissions().readonly();
+        anyhow::ensure!(is_own, "it is read-only, or somebody else's");
         steading_base::replace(&path, &serde_json::to_vec_pretty(&file)?)?;
-        std::fs::set_permissions(&path, mode)?;
+        std::fs::set_permissions(&path, was.permissions())?;
     }
     Ok(())
 }

@@ -151,6 +151,7 @@ pub async fn follow(
         to,
         interrupt,
         cancelled_at: None,
+        lacks_agents: false,
         left: Left::default(),
     };
     let mut ticks = tokio::time::interval(TICK);
@@ -226,6 +227,9 @@ pub async fn cancel(at: &Coordinators, run: RunId, why: &str, force: bool) -> Re
     Ok(())
 }
 
+const LACKS_AGENTS: &str = "  hint: it waits for such an agent, and fails after a day unless the farm says \
+                            otherwise (`unplaceable_ms`); `stead cancel` ends the run now";
+
 struct Follower<'a> {
     coordinators: Coordinators,
     blobs: Blobs,
@@ -245,6 +249,8 @@ struct Follower<'a> {
     to: mpsc::Sender<Input>,
     interrupt: CancellationToken,
     cancelled_at: Option<Instant>,
+    /// It was said how long a job waits that no agent can take.
+    lacks_agents: bool,
     left: Left,
 }
 
@@ -257,7 +263,7 @@ impl Follower<'_> {
         self.cancelled_at = Some(Instant::now());
         self.interrupt.cancel();
         self.screen.line(format!(
-            "cancelling {}, but for what says `always()`; once more to leave at once",
+            "cancelling {} (steps with `if: always()` still run); once more to leave at once",
             self.run
         ));
     }
@@ -349,6 +355,11 @@ impl Follower<'_> {
                 if let Some(job) = self.view.job(job) {
                     let (name, why) = (clean(&job.name), clean(&job.waiting));
                     self.screen.prose(&format!("{name}  waits: {why}"));
+                    if why.starts_with("no agent has")
+                        && !std::mem::replace(&mut self.lacks_agents, true)
+                    {
+                        self.screen.prose(LACKS_AGENTS);
+                    }
                 }
             }
             Change::Done { job } => {
