@@ -248,19 +248,19 @@ async fn bring(
                 return Ok(about);
             }
             Err(error) if !is_missing(&error) => return Err(failed(image, &error)),
+            Err(_) if tried > PULLS_MAX => {
+                return Err(NotHad::config(format!("the image `{image}` does not stay here")));
+            }
             Err(_) => say(&format!("Pulls {image}")),
         }
         match create(engine, image, platform, login, STALLS_MAX).await {
             // It is asked for once more.
-            Ok(()) if tried <= PULLS_MAX => (),
-            Ok(()) => {
-                return Err(NotHad::config(format!("the image `{image}` does not stay here")));
-            }
+            Ok(()) => (),
             Err(error)
                 if tried < PULLS_MAX
                     && error.to_string().contains(FULL)
                     && images.remove_oldest(engine).await => {}
-            Err(error) if is_final(&error) || tried >= PULLS_MAX => {
+            Err(error) if is_final(&error) || tried == PULLS_MAX => {
                 return Err(failed(image, &error));
             }
             Err(_) => tokio::time::sleep(PULL_REST).await,

@@ -48,7 +48,9 @@ impl JobContainers {
         }
         // They may have outlived it, one may end by itself, and a proxy may end what is idle.
         let has_ended = async || join_all(self.services.iter().map(Service::end)).await;
-        (lifeline.is_cut() && has_ended().await.iter().all(Option::is_some))
-            .then_some(("the engine of its services was restarted", is_watched))
+        (lifeline.is_cut()
+            && !self.services.is_empty()
+            && has_ended().await.iter().all(Option::is_some))
+        .then_some(("the engine of its services was restarted", is_watched))
     }
 }

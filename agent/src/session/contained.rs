@@ -280,14 +280,14 @@ fn minds_status(step: &StepSpec) -> bool {
 pub(super) async fn blame_engine(containers: &mut JobContainers, end: &mut JobEnd) {
     let failed = end.result.steps.iter().find(|it| it.conclusion == Conclusion::Failure.as_str());
     let is_recent = failed.is_none_or(|it| now_ms().saturating_sub(it.finished_ms) <= BLAMED_MS);
-    let outage = containers.outage().await.filter(|_| is_recent);
+    let outage = containers.outage().await;
     let is_own = matches!(end.class, Some(FailureClass::User | FailureClass::Config));
     if let Some((what, may_do_better)) = outage
         && end.conclusion == Conclusion::Failure
         && (is_own || end.lost)
     {
         end.message = format!("{}; {what}", end.message);
-        if may_do_better {
+        if may_do_better && is_recent {
             end.class = Some(FailureClass::AgentLost);
         }
     }

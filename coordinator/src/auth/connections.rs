@@ -18,7 +18,7 @@ pub(crate) struct Connections {
 }
 
 /// Who is sent to another coordinator.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Turned {
     Writers,
     All,
@@ -44,11 +44,10 @@ impl Connections {
     /// before may hang: their connections end, and the next ones are made to others first.
     pub(crate) fn turn_away(&self, who: Option<Turned>) {
         let mut turned = self.turned_away.lock();
-        let ended = match turned.take() {
-            None if who.is_some() => {
-                Vec::from_iter(self.open.lock().iter().map(|(peer, _)| peer.clone()))
-            }
-            asked => asked.map(|(_, asked)| asked).unwrap_or_default(),
+        let (before, asked) = turned.take().unzip();
+        let ended = match who > before {
+            true => Vec::from_iter(self.open.lock().iter().map(|(peer, _)| peer.clone())),
+            false => asked.unwrap_or_default(),
         };
         *turned = who.map(|who| (who, Vec::new()));
         let is_ours =

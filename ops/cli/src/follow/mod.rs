@@ -228,7 +228,7 @@ pub async fn cancel(at: &Coordinators, run: RunId, why: &str, force: bool) -> Re
 }
 
 const LACKS_AGENTS: &str = "  hint: it waits for such an agent, and fails after a day unless the farm says \
-                            otherwise (`unplaceable_ms`); `stead cancel` ends the run now";
+                            otherwise (`unplaceable_ms`)";
 
 struct Follower<'a> {
     coordinators: Coordinators,
@@ -355,10 +355,11 @@ impl Follower<'_> {
                 if let Some(job) = self.view.job(job) {
                     let (name, why) = (clean(&job.name), clean(&job.waiting));
                     self.screen.prose(&format!("{name}  waits: {why}"));
-                    if why.starts_with("no agent has")
+                    if ["no agent", "every agent"].iter().any(|it| why.contains(it))
                         && !std::mem::replace(&mut self.lacks_agents, true)
                     {
-                        self.screen.prose(LACKS_AGENTS);
+                        self.screen
+                            .prose(&format!("{LACKS_AGENTS}; to end it now, cancel {}", self.run));
                     }
                 }
             }
