@@ -49,7 +49,8 @@ impl Connections {
             true => Vec::from_iter(self.open.lock().iter().map(|(peer, _)| peer.clone())),
             false => asked.unwrap_or_default(),
         };
-        *turned = who.map(|who| (who, Vec::new()));
+        // Until all may come back: a store that hangs and refuses in turns would end connections each time.
+        *turned = who.and(who.max(before)).map(|who| (who, Vec::new()));
         let is_ours =
             |it: &Peer| it.certified.as_ref().is_some_and(|it| it.id.role() == Role::Coordinator);
         ended.iter().filter(|it| !is_ours(it)).for_each(|it| it.close.cancel());

@@ -356,10 +356,13 @@ impl Follower<'_> {
                     let (name, why) = (clean(&job.name), clean(&job.waiting));
                     self.screen.prose(&format!("{name}  waits: {why}"));
                     if ["no agent", "every agent"].iter().any(|it| why.contains(it))
+                        // A pool grows.
+                        && !why.contains("is there yet")
                         && !std::mem::replace(&mut self.lacks_agents, true)
                     {
+                        self.screen.prose(LACKS_AGENTS);
                         self.screen
-                            .prose(&format!("{LACKS_AGENTS}; to end it now, cancel {}", self.run));
+                            .line(format!("  to end it now: stead cancel{}", self.options.asked));
                     }
                 }
             }
