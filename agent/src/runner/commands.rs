@@ -125,6 +125,12 @@ impl Lines {
             }
             let (part, after) = rest.split_at(line_end(rest));
             rest = after;
+            // Nearly all lines: these need no copy.
+            if self.line.is_empty() && !part.contains('#') && !may_be_command(part) {
+                is_command(Piece::Text(part));
+                self.in_text = !part.ends_with(LINE_ENDS);
+                continue;
+            }
             self.line.push_str(part);
             let whole = self.line.ends_with(LINE_ENDS);
             if let Some(at) = old_command(&self.line, self.in_text) {
@@ -195,7 +201,7 @@ pub(super) fn is_command_name(name: &str) -> bool {
 /// Where the first line ends, after what ends it. A carriage return does, too: whoever
 /// redraws a line writes a command after it.
 fn line_end(text: &str) -> usize {
-    match text.find(LINE_ENDS) {
+    match text.bytes().position(|byte| matches!(byte, b'\r' | b'\n')) {
         Some(at) if text[at..].starts_with("\r\n") => at + 2,
         Some(at) => at + 1,
         None => text.len(),
@@ -204,7 +210,7 @@ fn line_end(text: &str) -> usize {
 
 fn may_be_command(line: &str) -> bool {
     let text = line.trim_start();
-    ["::", "##["].iter().any(|prefix| text.starts_with(prefix) || prefix.starts_with(text))
+    matches!(text.as_bytes(), b"" | b":" | b"#" | b"##" | [b':', b':', ..] | [b'#', b'#', b'[', ..])
 }
 
 /// Where a command of the old form stands behind text: GitHub's runner finds it anywhere.
