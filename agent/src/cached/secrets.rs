@@ -269,16 +269,19 @@ fn holds(
         let inner = if path.is_empty() { text.into_owned() } else { format!("{path}/{text}") };
         let deciding = patterns.deciding_below(above, &inner);
         let is_chosen = patterns.choose(deciding);
+        let named = |error: io::Error| io::Error::new(error.kind(), format!("`{inner}`: {error}"));
         let found = match kind {
             _ if is_chosen && search.finds_in(os(&inner).as_bytes()) => true,
             // What is deeper goes into no tree, and that is told there.
             Kind::Folder if depth < DEPTH_MAX && patterns.lead_below(&inner, deciding) => {
-                let folder = dir.beneath(Path::new(&name))?;
+                let folder = dir.beneath(Path::new(&name)).map_err(named)?;
                 holds(search, (&folder, depth + 1), &inner, (patterns, deciding))?
             }
             Kind::Folder => false,
             _ if !is_chosen => false,
-            Kind::File => search.finds_in_file(Solid::new(dir.file(Path::new(&name))?))?,
+            Kind::File => {
+                search.finds_in_file(Solid::new(dir.file(Path::new(&name)).map_err(named)?))?
+            }
             Kind::Symlink => {
                 let target = std::fs::read_link(dir.path().join(&name))?;
                 search.finds_in(target.as_os_str().as_bytes())

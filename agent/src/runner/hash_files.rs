@@ -146,9 +146,14 @@ impl Search<'_> {
         path: &str,
         depth: usize,
     ) -> io::Result<()> {
+        let named = |error: io::Error| io::Error::new(error.kind(), format!("`{path}`: {error}"));
         match kind {
-            Kind::Folder => self.folder(&folder.beneath(Path::new(name))?, path, depth),
-            Kind::File if self.patterns.matches(path) => self.file(folder.file(Path::new(name))?),
+            Kind::Folder => {
+                self.folder(&folder.beneath(Path::new(name)).map_err(named)?, path, depth)
+            }
+            Kind::File if self.patterns.matches(path) => {
+                self.file(folder.file(Path::new(name)).map_err(named)?)
+            }
             Kind::Symlink => {
                 let inside = os(path);
                 let behind = self.top.beneath(Path::new(&inside)).ok().filter(|_| self.follows);

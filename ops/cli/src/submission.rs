@@ -247,6 +247,12 @@ impl Prepared {
 /// Why a source could not be taken. What is in it is its owner's to change, the disk's failure is
 /// not.
 pub fn not_taken(dir: &Path, error: SourceError) -> Failure {
+    let cause = match &error {
+        SourceError::Tree(TreeError::Io { source, .. }) => Some(source),
+        SourceError::Walk(error) => error.io_error(),
+        _ => None,
+    };
+    let is_closed = cause.is_some_and(|it| it.kind() == std::io::ErrorKind::PermissionDenied);
     let theirs = match &error {
         SourceError::Git { .. } => true,
         SourceError::Tree(error) => matches!(
@@ -257,6 +263,10 @@ pub fn not_taken(dir: &Path, error: SourceError) -> Failure {
     };
     let error =
         anyhow::Error::from(error).context(format!("cannot take the source `{}`", dir.display()));
+    if is_closed {
+        let hint = "make it readable, or name it in `.gitignore` if git does not track it";
+        return Failure::usage(format!("{error:#}\n  hint: {hint}"));
+    }
     if theirs { Failure::Usage(error) } else { Failure::Farm(error) }
 }
 
@@ -388,6 +398,17 @@ fn url_of(remote: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_file_that_is_closed_to_its_submitter_is_no_fault_of_the_farm() {
+        let told = |errno: nix::errno::Errno| {
+            let error = TreeError::Io { what: "open", path: "db".into(), source: errno.into() };
+            not_taken(Path::new("."), error.into())
+        };
+        let closed = told(nix::errno::Errno::EACCES);
+        assert!(matches!(closed, Failure::Usage(_)) && closed.to_string().contains(".gitignore"));
+        assert!(matches!(told(nix::errno::Errno::EIO), Failure::Farm(_)));
+    }
 
     #[test]
     fn nobody_vouches_for_a_ref_that_only_a_payload_or_a_tag_names() {

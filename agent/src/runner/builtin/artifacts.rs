@@ -9,7 +9,7 @@ pub(super) mod release;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use steading_base::blocking;
+use steading_base::{blocking, in_one_line};
 use steading_cas::Blobs;
 use steading_cas::tree::{Entry, Folder, Materialize, TreeSummary, load, materialize_in, save};
 use steading_model::{Conclusion, Digest, FailureClass};
@@ -73,7 +73,7 @@ pub(super) async fn upload(
         .blocking(take)
         .await
         .map_err(|error| cache_end(&error.to_string()))?
-        .map_err(|error| failed(&error))?;
+        .map_err(|error| failed(&in_one_line(&error)))?;
     // A file that is uploaded as it is gives the artifact its name.
     let name = alone.flatten().unwrap_or(name);
     if taken.files == 0 {
@@ -356,8 +356,7 @@ async fn put(
             .map_err(|error| failed(format!("{error:#}")))?,
         false => root,
     };
-    let tree =
-        blobs.fetch_tree(&root).await.map_err(|it| failed(steading_base::in_one_line(&it)))?;
+    let tree = blobs.fetch_tree(&root).await.map_err(|it| failed(in_one_line(&it)))?;
     let folder = state
         .workspace
         .make_folder(&target)
@@ -365,11 +364,9 @@ async fn put(
     let store = host.blobs.local().cloned().ok_or_else(|| failed("no local store".to_owned()))?;
     let options = Materialize { owner: state.workspace.user(), ..Materialize::WRITABLE };
     let write = move || materialize_in(&store, &root, &folder, &options);
-    state
-        .blocking(write)
-        .await
-        .map_err(|error| failed(error.to_string()))?
-        .map_err(|error| StepEnd::failure(format!("artifact `{}`: {error}", artifact.name)))?;
+    state.blocking(write).await.map_err(|error| failed(error.to_string()))?.map_err(|error| {
+        StepEnd::failure(format!("artifact `{}`: {}", artifact.name, in_one_line(&error)))
+    })?;
     drop(tree);
     Ok(())
 }

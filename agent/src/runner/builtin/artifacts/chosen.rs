@@ -28,7 +28,7 @@ pub(super) enum ChosenError {
     Tree(#[from] TreeError),
     #[error("`archive: false` is for one file, and {0} were found")]
     Several(usize),
-    #[error("`{}` cannot be opened: {source}", .path.display())]
+    #[error("`{}` cannot be opened", .path.display())]
     Open { path: PathBuf, source: std::io::Error },
     #[error(
         "the name of `{}` has a {character:?}, which not every file system allows: rename it, or \

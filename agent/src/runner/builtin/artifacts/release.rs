@@ -133,7 +133,7 @@ async fn upload(
         .await;
     let taken = taken
         .map_err(|error| cache_end(&error.to_string()))?
-        .map_err(|error| failed(&error.to_string()))?;
+        .map_err(|error| failed(&steading_base::in_one_line(&error)))?;
     if taken.files == 0 {
         return Err(failed(&format!("no files match `{paths}`")));
     }
