@@ -34,7 +34,7 @@ struct Arguments {
     /// Where the data goes; its disk is what is measured.
     #[arg(long, default_value = ".")]
     dir: PathBuf,
-    /// Which measures: proposals, group, placement, latency, trivial, thousand, tree,
+    /// Which measures: proposals, group, placement, latency, trivial, thousand, busy, tree,
     /// failover, restored, artifact, scrape, turns, peers, lookups, steps, bucket, crowd, once, containers.
     /// All unless said, but the last four.
     measures: Vec<String>,
@@ -88,6 +88,7 @@ fn main() -> anyhow::Result<()> {
         "latency",
         "trivial",
         "thousand",
+        "busy",
         "failover",
         "restored",
         "artifact",
@@ -142,6 +143,9 @@ fn main() -> anyhow::Result<()> {
     }
     if wants("thousand") {
         runs::thousand(&stead, &scratch)?;
+    }
+    if wants("busy") {
+        runs::beside_a_build(&stead, &scratch)?;
     }
     tokio::runtime::Runtime::new()?.block_on(Box::pin(async {
         if wants("peers") {

@@ -1,5 +1,6 @@
 //! Whole processes: what a person waits for.
 
+use std::io::Write as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -16,6 +17,9 @@ const SAMPLES: usize = 15;
 
 /// Runs that a state has behind it after some months of use.
 const USED_RUNS: usize = 1_000;
+
+/// What a build has left for the kernel to write, MiB.
+const BUILT_MIB: usize = 512;
 
 /// `stead run` of a pipeline of one `true`: the first run, then warm, executed and cached.
 pub(crate) fn trivial(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
@@ -80,6 +84,30 @@ pub(crate) fn thousand(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
             "budget_cached_ms": 500,
         }),
     );
+    Ok(())
+}
+
+/// A run of 20 jobs that nobody has run yet, while a build's files are on their way to the same disk, over one
+/// with the disk to itself.
+pub(crate) fn beside_a_build(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
+    let mut times = [Vec::new(), Vec::new()];
+    for sample in 0..2 * SAMPLES {
+        let dir =
+            project(scratch, "beside-a-build", &format!("      - run: echo {sample}\n"), 1, 20)?;
+        let mut built = tempfile::tempfile_in(scratch)?;
+        nix::unistd::syncfs(&built)?;
+        let mib = vec![0x5a; 1 << 20];
+        (0..sample % 2 * BUILT_MIB).try_for_each(|_| built.write_all(&mib))?;
+        times[sample % 2].push(run(stead, &dir)?.0);
+    }
+    let [alone, beside] = times.map(|mut all| report::percentile(&mut all, 0.5));
+    let figures = json!({
+        "unwritten_mib": BUILT_MIB,
+        "alone_ms": report::ms(alone),
+        "beside_ms": report::ms(beside),
+        "ratio_to_alone": report::rounded(beside.as_secs_f64() / alone.as_secs_f64()),
+    });
+    report::print("run_beside_a_build", &figures);
     Ok(())
 }
 

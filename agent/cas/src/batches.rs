@@ -1,5 +1,8 @@
 //! Things in batches of a bounded weight.
 
+/// Fewer blobs of one request are an object each in a bucket: a pack takes two requests, one after the other.
+pub(crate) const PACKED_BLOBS_MIN: usize = 8;
+
 /// Cuts `all` into batches that weigh `weight_max` at most, in their order. What weighs more is a batch alone.
 pub(crate) fn in_batches<T>(
     all: impl IntoIterator<Item = T>,

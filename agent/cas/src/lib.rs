@@ -7,6 +7,7 @@ mod blobs;
 pub mod client;
 mod dir;
 pub mod door;
+mod durable;
 mod front;
 pub mod hash;
 mod holes;
@@ -20,6 +21,7 @@ pub mod server;
 pub mod source;
 mod store;
 mod sys;
+pub mod threads;
 pub mod tree;
 mod witness;
 

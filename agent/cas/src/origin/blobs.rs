@@ -14,7 +14,9 @@ use steading_base::off_thread;
 use steading_model::{Digest, DigestFunction, Space};
 
 use super::known::Key;
-use super::{Origin, OriginError, TRANSFERS_MAX, object_error, packs};
+use super::{Origin, OriginError, TRANSFERS_MAX, object_error};
+use crate::batches::PACKED_BLOBS_MIN;
+use crate::durable::{self, folders_above};
 use crate::hash::Hasher;
 use crate::store::{Store, StoreError};
 
@@ -98,9 +100,8 @@ impl Origin {
         packed.retain(|digest| !is_packed(digest));
         found.extend(looks(packed).await?);
         let found: HashMap<Digest, bool> = found.into_iter().flatten().collect();
-        if found.values().any(|young| *young) {
-            self.settle().await?;
-        }
+        let young = found.iter().filter(|(_, young)| **young);
+        self.settle(young.map(|(digest, _)| self.blob_path(function, digest)).collect()).await?;
         digests.retain(|digest| !found.contains_key(digest) && !is_packed(digest));
         Ok(digests)
     }
@@ -114,13 +115,15 @@ impl Origin {
         (self.1, function, *digest)
     }
 
-    /// What others have just put is on the disk when this returns.
-    async fn settle(&self) -> Result<(), OriginError> {
-        let Some(dir) = self.0.dir.clone() else { return Ok(()) };
+    /// These objects, which others have just put, are on the disk with their names when this returns.
+    async fn settle(&self, young: Vec<ObjectPath>) -> Result<(), OriginError> {
+        let Some(dir) = self.0.dir.clone().filter(|_| !young.is_empty()) else { return Ok(()) };
         let at = dir.clone();
         let synced = off_thread(move || {
-            let dir = File::open(dir)?;
-            nix::unistd::syncfs(&dir).map_err(std::io::Error::from)
+            let files = young.iter().map(ObjectPath::as_ref);
+            let all: HashSet<&str> = files.clone().flat_map(folders_above).chain(files).collect();
+            durable::sync(&File::open(dir)?.into(), &Vec::from_iter(all), 0)
+                .map_err(std::io::Error::from)
         });
         synced.await.map_err(|error| OriginError::Setting {
             place: at.display().to_string(),
@@ -144,7 +147,7 @@ impl Origin {
             blobs.into_iter().filter(|(digest, _)| !self.0.known.holds(self.key(function, digest)));
         let (small, mut loose): (Vec<_>, Vec<_>) =
             unknown.partition(|(digest, _)| self.is_packing() && self.may_be_packed(digest));
-        if small.len() < packs::BLOBS_MIN {
+        if small.len() < PACKED_BLOBS_MIN {
             loose.extend(small);
             return self.put_loose(function, loose).await;
         }

@@ -39,9 +39,6 @@ const BLOB_BYTES_MAX: u64 = 64 << 10;
 /// Most that the blobs of a pack have together, with their lines of its index, bytes.
 const PACK_BYTES_MAX: u64 = 4 << 20;
 
-/// Fewer blobs are an object each: a pack takes two requests, one after the other.
-pub(super) const BLOBS_MIN: usize = 8;
-
 /// A line of an index, and the sum at its end, bytes.
 const LINE_BYTES: usize = 36;
 const SUM_BYTES: usize = 32;

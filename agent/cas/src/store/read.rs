@@ -18,6 +18,10 @@ use super::write::{BLOB_MODE, FIXED_TIME_S, finish};
 use super::{ACCESS_SAVE_S, Shared, Store, StoreError, Use, io_error, scan};
 use crate::hash::{Hasher, digest_of};
 use crate::name::os;
+use crate::threads;
+
+/// Blobs that one thread looks for at a time: fewer are not worth another one.
+const LOOKS_AT_ONCE: usize = 512;
 
 /// What is read at a time of a blob that is verified, bytes.
 const CHECK_BYTES: u64 = 256 << 10;
@@ -237,12 +241,10 @@ impl Store {
     /// Those of the digests that the store lacks, each once, in the order given.
     pub fn missing(&self, function: DigestFunction, digests: &[Digest]) -> Vec<Digest> {
         let mut seen = std::collections::HashSet::with_capacity(digests.len());
-        digests
-            .iter()
-            .filter(|digest| seen.insert(**digest))
-            .filter(|digest| !self.contains(function, digest))
-            .copied()
-            .collect()
+        let each = Vec::from_iter(digests.iter().filter(|digest| seen.insert(**digest)));
+        let lacked = |it: &&Digest| (!self.contains(function, it)).then_some(**it);
+        let lacked = threads::map(&each, (threads::for_files(), LOOKS_AT_ONCE), lacked);
+        lacked.into_iter().flatten().collect()
     }
 
     /// Whether it was there when it was last looked at.

@@ -16,16 +16,13 @@ use steading_model::{Digest, DigestFunction};
 
 use super::index::{Index, Meta};
 use super::{Shared, Store, StoreError, io_error, scan};
+use crate::durable::{self, MANY, folders_above};
 use crate::hash::{Hasher, digest_of};
 use crate::holes::{self, Solid};
 
 /// Files up to this many bytes are read whole before they are put: nothing is written
 /// for those that are there already.
 const SMALL_FILE_BYTES: u64 = 1 << 20;
-
-/// From this many new blobs a batch is made durable by one sync of the file system,
-/// below it by one sync per file.
-const SYNCFS_BLOBS_MIN: usize = 8;
 
 /// What a file's read is cut into, bytes.
 const CHUNK_BYTES: usize = 256 << 10;
@@ -103,8 +100,8 @@ impl Store {
                 Ok::<_, StoreError>(tmp)
             })?;
             // A batch may be larger than the number of files that may be open, so only
-            // those stay open that are synced one by one.
-            if !self.is_durable() || staged.len() >= SYNCFS_BLOBS_MIN {
+            // those of a small one stay open for their syncs.
+            if !self.is_durable() || staged.len() >= MANY {
                 tmp.close()?;
             }
             staged.push((digest, tmp));
@@ -278,7 +275,7 @@ impl Store {
         {
             let folders: BTreeSet<u8> = staged.iter().map(|(digest, _)| digest.hash[0]).collect();
             let _places: Vec<_> = folders.iter().map(|folder| shared.put_into(*folder)).collect();
-            let mut changed = BTreeSet::new();
+            let (mut changed, are_many) = (BTreeSet::new(), staged.len() >= MANY);
             for (digest, tmp) in &mut staged {
                 tmp.close()?;
                 let path = self.blob_path(function, digest);
@@ -286,11 +283,15 @@ impl Store {
                     .rename(&path)
                     .map_err(|source| io_error("put in place", &shared.path(&path), source))?;
                 if durable {
-                    changed.extend(folders_above(&path).take(1 + made).map(str::to_owned));
+                    // Batches are put side by side, and another one may just have made the folder.
+                    let above = if are_many { usize::MAX } else { 1 + made };
+                    changed.extend(folders_above(&path).take(above).map(str::to_owned));
                 }
             }
             if durable {
-                sync_names(shared, staged.len(), changed)?;
+                let changed = Vec::from_iter(changed.iter().map(String::as_str));
+                durable::sync(&shared.folders.blobs(), &changed, 0)
+                    .map_err(|source| io_error("sync the folders of", &shared.root, source))?;
             }
             // Last, so that nobody takes a blob for durable before it is.
             let mut index = shared.index();
@@ -317,27 +318,14 @@ pub(super) fn finish(file: &File, mode: u32) -> Result<(), Errno> {
 
 /// Syncs the content of staged files.
 fn sync_files(shared: &Shared, staged: &[(Digest, TmpFile)]) -> Result<(), StoreError> {
-    if staged.len() >= SYNCFS_BLOBS_MIN {
-        return nix::unistd::syncfs(shared.folders.tmp())
+    if staged.len() >= MANY {
+        let names = Vec::from_iter(staged.iter().map(|(_, tmp)| tmp.name.as_str()));
+        let bytes = staged.iter().map(|(digest, _)| digest.size).sum();
+        return durable::sync(&shared.folders.tmp(), &names, bytes)
             .map_err(|source| io_error("sync", &shared.root, source));
     }
     for file in staged.iter().filter_map(|(_, tmp)| tmp.file.as_ref()) {
         nix::unistd::fdatasync(file).map_err(|source| io_error("sync", &shared.root, source))?;
-    }
-    Ok(())
-}
-
-/// Syncs the folders that have new names in them, for so many files that were placed.
-fn sync_names(shared: &Shared, placed: usize, paths: BTreeSet<String>) -> Result<(), StoreError> {
-    if placed >= SYNCFS_BLOBS_MIN {
-        return nix::unistd::syncfs(shared.folders.tmp())
-            .map_err(|source| io_error("sync", &shared.root, source));
-    }
-    for path in paths {
-        let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
-        nix::fcntl::openat(shared.folders.blobs(), path.as_str(), flags, Mode::empty())
-            .and_then(nix::unistd::fsync)
-            .map_err(|source| io_error("sync the folder", &shared.path(&path), source))?;
     }
     Ok(())
 }
@@ -415,11 +403,6 @@ impl Drop for TmpFile {
             );
         }
     }
-}
-
-/// From the nearest up to `blobs/` itself.
-fn folders_above(path: &str) -> impl Iterator<Item = &str> {
-    path.rmatch_indices('/').map(|(at, _)| &path[..at]).chain(["."])
 }
 
 /// Whether the reason is a disk without room.

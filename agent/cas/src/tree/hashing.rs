@@ -18,13 +18,7 @@ use crate::holes::Solid;
 use crate::memo::Memo;
 use crate::name::os;
 use crate::store::{Store, StoreError};
-use crate::sys;
-
-/// Threads that read and hash. Two keep a small machine's disk and CPU busy at once.
-const THREADS_MAX: usize = 4;
-
-/// Files below this many are hashed by one thread: starting others costs more.
-const PARALLEL_FILES_MIN: usize = 16;
+use crate::{sys, threads};
 
 /// Files that a thread takes at a time.
 const TAKE_FILES: usize = 32;
@@ -92,31 +86,9 @@ impl Hashing<'_> {
 
     /// Positions and digests, in no order.
     fn run(&self, round: &Round) -> Result<Vec<(usize, Digest)>, TreeError> {
-        let threads = if self.wanted.len() < PARALLEL_FILES_MIN {
-            1
-        } else {
-            std::thread::available_parallelism().map_or(1, |count| count.get().min(THREADS_MAX))
-        };
-        if threads == 1 {
-            return self.work(round);
-        }
-        let results = Mutex::new(Vec::with_capacity(threads));
-        std::thread::scope(|scope| {
-            for _ in 0..threads {
-                scope.spawn(|| {
-                    let result = self.work(round);
-                    if result.is_err() {
-                        round.failed.store(true, Ordering::Relaxed);
-                    }
-                    results.lock().push(result);
-                });
-            }
-        });
-        let mut all = Vec::with_capacity(self.wanted.len());
-        for result in results.into_inner() {
-            all.extend(result?);
-        }
-        Ok(all)
+        let count = threads::for_files().min(self.wanted.len().div_ceil(TAKE_FILES));
+        let work = || self.work(round).inspect_err(|_| round.failed.store(true, Ordering::Relaxed));
+        Ok(threads::together(count, work).into_iter().collect::<Result<Vec<_>, _>>()?.concat())
     }
 
     fn work(&self, round: &Round) -> Result<Vec<(usize, Digest)>, TreeError> {

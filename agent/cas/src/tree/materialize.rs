@@ -98,13 +98,8 @@ pub(super) fn write(
         changed: Condvar::new(),
     };
     work.push(vec![Job::Folder { path: String::new(), digest: *root, depth: 0, mode: None }]);
-    std::thread::scope(|scope| {
-        // An empty tree is nothing to share.
-        for _ in 1..if root.size == 0 { 1 } else { THREADS } {
-            scope.spawn(|| work.run());
-        }
-        work.run();
-    });
+    // An empty tree is nothing to share.
+    crate::threads::together(if root.size == 0 { 1 } else { THREADS }, || work.run());
     let mut queue = std::mem::take(&mut *work.queue.lock());
     if let Some(error) = queue.failed {
         return Err(error);
@@ -446,8 +441,8 @@ impl Work<'_> {
             .map(File::from)
             .map_err(|source| error(source.into()))?;
         if entry.digest.size <= COPY_BUFFER_BYTES {
-            hand.buffer.clear();
-            blob.read_to_end(&mut hand.buffer).map_err(error)?;
+            hand.buffer.resize(entry.digest.size as usize, 0);
+            blob.read_exact(&mut hand.buffer).map_err(error)?;
             file.write_all(&hand.buffer).map_err(error)?;
         } else {
             holes::copy(&mut blob, &mut file).map_err(error)?;

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use nix::unistd::geteuid;
 use steading_base::since_epoch;
+use steading_cas::threads;
 use tokio_util::sync::CancellationToken;
 
 use super::walk::{Entry, Kind, Listing, Looked, Stat, path_below};
@@ -24,9 +25,6 @@ const SUM_MAGIC: &[u8; 8] = b"stdfp\0\0\x06";
 /// A file that changed this short a time before it was looked at may change again
 /// without a new time. Nanoseconds.
 const RACY_NS: i64 = 2_000_000_000;
-
-/// Threads that read. More than a small machine has wait for its disk.
-const THREADS_MAX: usize = 4;
 
 /// Longest that another reader is waited for, and how often it is looked at.
 const LOCK_WAIT: Duration = Duration::from_secs(60);
@@ -241,18 +239,9 @@ fn read(
             }
         }
     };
-    let threads = match unknown.len() {
-        0..=TAKE_FILES => 1,
-        _ => std::thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX),
-    };
-    std::thread::scope(|scope| {
-        let others: Vec<_> = (1..threads).map(|_| scope.spawn(work)).collect();
-        let mut done = work()?;
-        for other in others {
-            done.extend(other.join().expect("a panic is a bug, and goes on here")?);
-        }
-        Ok(done)
-    })
+    let count = threads::for_files().min(unknown.len().div_ceil(TAKE_FILES));
+    let done: Result<Vec<_>, PlatformError> = threads::together(count, work).into_iter().collect();
+    Ok(done?.into_iter().flatten().collect())
 }
 
 /// Of a file's bytes, and of its extended attributes that a program sees or has rights by.

@@ -14,6 +14,7 @@ use nix::sys::stat::Mode;
 use nix::unistd::geteuid;
 use nix::unistd::{AccessFlags, faccessat};
 use parking_lot::{Condvar, Mutex};
+use steading_cas::threads;
 
 use super::PlatformError;
 use super::watch::Watch;
@@ -23,9 +24,6 @@ pub(super) const FILES_MAX: usize = 1_000_000;
 
 /// Most bytes of them: what is read within minutes.
 pub(super) const BYTES_MAX: u64 = 256 << 30;
-
-/// Threads that look. More than a small machine has wait for each other.
-const THREADS_MAX: usize = 4;
 
 /// Bytecode that Python keeps beside a module, by whose time and size it is chosen. It
 /// is written at the first import, and then changes no tool.
@@ -132,13 +130,7 @@ pub(super) fn look(root: &Path, watch: Option<&Watch>) -> Result<Looked, Platfor
     } else if step.folder_kind(root, &about) == Kind::Folder {
         let walk = Walk { root, watch, step, queue: Mutex::default(), changed: Condvar::new() };
         walk.queue.lock().open.push(Vec::new());
-        let threads = std::thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
-        std::thread::scope(|scope| {
-            for _ in 1..threads {
-                scope.spawn(|| walk.run());
-            }
-            walk.run();
-        });
+        threads::together(threads::for_files(), || walk.run());
         let queue = walk.queue.into_inner();
         if let Some((path, source)) = queue.failed {
             return Err(PlatformError::Read { path, source });

@@ -1,0 +1,73 @@
+//! Work on many files, shared out among a few threads.
+
+use std::panic::resume_unwind;
+use std::sync::LazyLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
+
+/// More than these wait for each other in the file system.
+const THREADS_MAX: usize = 4;
+
+/// How many threads are worth having for files that the kernel has in memory.
+pub fn for_files() -> usize {
+    // To ask reads several files.
+    static CORES: LazyLock<usize> =
+        LazyLock::new(|| thread::available_parallelism().map_or(1, usize::from));
+    THREADS_MAX.min(*CORES)
+}
+
+/// Does `work` on this thread and on others, `count` in all, and returns what each came to. It has to
+/// take what is left to do: there are fewer where the machine gives no more.
+pub fn together<T: Send>(count: usize, work: impl Fn() -> T + Sync) -> Vec<T> {
+    thread::scope(|scope| {
+        let start = |_| thread::Builder::new().spawn_scoped(scope, &work).ok();
+        let others = Vec::from_iter((1..count).map_while(start));
+        let ends = others.into_iter().map(|it| it.join().unwrap_or_else(|it| resume_unwind(it)));
+        [work()].into_iter().chain(ends).collect()
+    })
+}
+
+/// What `work` makes of each item, in their order. Up to `count` threads take `at_once` of them at a time.
+pub(crate) fn map<I: Sync, T: Send>(
+    items: &[I],
+    (count, at_once): (usize, usize),
+    work: impl Fn(&I) -> T + Sync,
+) -> Vec<T> {
+    if items.len() <= at_once {
+        return items.iter().map(work).collect();
+    }
+    let next = AtomicUsize::new(0);
+    let take = || {
+        let number = next.fetch_add(1, Ordering::Relaxed);
+        Some((number, Vec::from_iter(items.chunks(at_once).nth(number)?.iter().map(&work))))
+    };
+    let count = count.min(items.len().div_ceil(at_once));
+    let parts = together(count, || Vec::from_iter(std::iter::from_fn(take)));
+    let mut parts = Vec::from_iter(parts.into_iter().flatten());
+    parts.sort_unstable_by_key(|(number, _)| *number);
+    parts.into_iter().flat_map(|(_, part)| part).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Barrier;
+
+    use super::*;
+
+    #[test]
+    fn items_keep_their_order_though_threads_take_turns() {
+        let (items, both) = (Vec::from_iter(0..40), Barrier::new(2));
+        // Neither gets ahead of the other.
+        assert_eq!(map(&items, (2, 5), |item| (both.wait(), *item).1), items);
+        for count in [0, 1, 3, 4, 39] {
+            assert_eq!(map(&items[..count], (4, 3), |item| *item), items[..count]);
+        }
+    }
+
+    #[test]
+    #[should_panic(expected = "on purpose")]
+    fn a_panic_of_another_thread_is_the_callers() {
+        let caller = thread::current().id();
+        together(2, || assert!(thread::current().id() == caller, "on purpose"));
+    }
+}
