@@ -200,27 +200,30 @@ impl Dir {
         sys::clear_away(&self.fd, &name)
     }
 
-    /// Removes all that is in it, as [`Self::remove`] does.
+    /// Removes all that is in it, as [`Self::remove`] does, and lets its owner write to it.
     ///
     /// # Errors
     ///
     /// The first thing that could not be removed.
     pub fn clear(&self) -> io::Result<()> {
+        let mode = Mode::from_bits_truncate(nix::sys::stat::fstat(&self.fd)?.st_mode);
+        if !mode.contains(Mode::S_IRWXU) {
+            // Somebody else's may be open to this process all the same.
+            let _ = nix::sys::stat::fchmod(&self.fd, mode | Mode::S_IRWXU);
+        }
         self.clear_but("")
     }
 
-    /// The same, but for what has this name.
+    /// Removes all but what has this name. Its own mode stays.
     ///
     /// # Errors
     ///
     /// As [`Self::clear`].
     pub fn clear_but(&self, kept: &str) -> io::Result<()> {
-        for name in sys::names(&self.fd)? {
-            if name.as_bytes() != kept.as_bytes() {
-                sys::clear_away(&self.fd, &name)?;
-            }
-        }
-        Ok(())
+        let mut entries = sys::listing(&self.fd)?;
+        entries.retain(|(name, _)| name.as_bytes() != kept.as_bytes());
+        sys::thin_out(&self.fd, entries.clone());
+        entries.iter().try_for_each(|(name, _)| sys::clear_away(&self.fd, name))
     }
 
     pub(crate) fn fd(&self) -> &OwnedFd {
@@ -297,7 +300,9 @@ pub fn remove_tree(path: &Path) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use std::fs;
-    use std::os::unix::fs::symlink;
+    use std::os::unix::fs::{PermissionsExt as _, symlink};
+
+    use nix::unistd::{Uid, setfsuid};
 
     use super::*;
 
@@ -358,6 +363,45 @@ mod tests {
     }
 
     #[test]
+    fn folders_that_their_owner_has_closed_go_on_every_level() {
+        let dir = without_roots_rights();
+        for (mode, depth) in [(0o644, 1), (0o644, 40), (0o555, 70), (0o555, 250), (0o400, 250)] {
+            let deepest = dir.path().join("d/".repeat(depth));
+            fs::create_dir_all(&deepest).unwrap();
+            fs::write(deepest.join("file"), "").unwrap();
+            for folder in deepest.ancestors().take(depth) {
+                fs::set_permissions(folder, fs::Permissions::from_mode(mode)).unwrap();
+            }
+            remove_tree(&dir.path().join("d")).unwrap();
+            assert!(!dir.path().join("d").exists(), "{depth} of mode {mode:o}");
+        }
+    }
+
+    #[test]
+    fn a_large_tree_goes_but_not_what_is_kept_or_what_its_links_lead_to() {
+        let dir = without_roots_rights();
+        let kept = dir.path().join("kept");
+        fs::create_dir(&kept).unwrap();
+        fs::write(kept.join("file"), "").unwrap();
+        for number in 0..300 {
+            let package = dir.path().join(format!("{}/{number}", number % 3));
+            fs::create_dir_all(package.join("d/".repeat(if number % 50 == 0 { 130 } else { 1 })))
+                .unwrap();
+            symlink(&kept, package.join("link")).unwrap();
+            let mode = [0o700, 0o500, 0o300, 0][number % 4];
+            fs::set_permissions(package, fs::Permissions::from_mode(mode)).unwrap();
+        }
+        Dir::open(dir.path()).unwrap().clear_but("kept").unwrap();
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+        assert!(kept.join("file").exists());
+
+        // As a second checkout finds it behind `chmod -R a-w .`.
+        fs::set_permissions(&kept, fs::Permissions::from_mode(0o555)).unwrap();
+        Dir::open(&kept).unwrap().clear().unwrap();
+        File::create_new(kept.join("file")).unwrap();
+    }
+
+    #[test]
     fn a_file_that_nobody_may_remove_is_named_as_such() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("tree/file");
@@ -371,5 +415,25 @@ mod tests {
         let removed = remove_tree(&dir.path().join("tree"));
         change("-i").unwrap();
         assert_eq!(removed.unwrap_err().raw_os_error(), Some(Errno::EPERM as i32));
+    }
+
+    /// A folder of this thread's, which modes bind from now on until that is dropped.
+    fn without_roots_rights() -> Unprivileged {
+        let before = setfsuid(Uid::from_raw(65_534));
+        Unprivileged(tempfile::tempdir_in("/tmp").unwrap(), before)
+    }
+
+    struct Unprivileged(tempfile::TempDir, Uid);
+
+    impl Unprivileged {
+        fn path(&self) -> &Path {
+            self.0.path()
+        }
+    }
+
+    impl Drop for Unprivileged {
+        fn drop(&mut self) {
+            setfsuid(self.1);
+        }
     }
 }

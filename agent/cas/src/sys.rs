@@ -1,5 +1,6 @@
 //! File-system calls relative to an open folder, none of which follows a symbolic link.
 
+use std::collections::VecDeque;
 use std::ffi::{CStr, CString, OsStr};
 use std::io;
 use std::mem::MaybeUninit;
@@ -13,7 +14,7 @@ use nix::sys::stat::{FileStat, Mode, SFlag};
 use nix::unistd::{Gid, Uid, UnlinkatFlags};
 use rustix::fs::{FileType, RawDir};
 
-use crate::mounts;
+use crate::{mounts, threads};
 
 /// How a folder is opened.
 const FOLDER: OFlag =
@@ -29,6 +30,17 @@ pub(crate) const READ: OFlag = OFlag::O_RDONLY
 /// Deepest folder that is removed where it stands; what is deeper is brought up first.
 /// Each level takes an open file, of which a process may have 1024.
 const REMOVE_DEPTH_MAX: usize = 100;
+
+/// Threads that remove a large tree, which wait for the disk as much as they work, and how many names
+/// each takes at a time.
+const REMOVERS: (usize, usize) = (4, 8);
+
+/// Most folders that are listed, and stay open, to find work for them; none once so many names are known.
+const SHARED_FOLDERS_MAX: usize = 32;
+const SHARED_NAMES_MAX: usize = 10_000;
+
+/// A tree with fewer folders than that, and fewer names than these, is not worth a thread.
+const SHARED_NAMES_MIN: usize = 256;
 
 /// Most folders that one removal brings up. Only somebody who makes new ones all the
 /// while gets there.
@@ -176,12 +188,55 @@ pub(crate) fn clear_away(folder: impl AsFd, name: &CStr) -> io::Result<()> {
 /// Removes what stands under a name, with all below it, however deep; nothing there is
 /// fine. `EBUSY` where something is mounted, of which nothing is removed.
 pub(crate) fn remove_at(folder: impl AsFd, name: &CStr) -> Result<(), Errno> {
-    let folder = folder.as_fd();
-    let Some(top) = open_unless_removed(folder, name)? else { return Ok(()) };
-    let mut removal = Removal { top: &top, moved: 0 };
+    let Some(top) = open_unless_removed(folder.as_fd(), name)? else { return Ok(()) };
+    thin_out(&top, opened_up(&top, || listing(&top))?);
+    remove_open(folder.as_fd(), name, &top, REMOVE_DEPTH_MAX)
+}
+
+/// Removes most of what is below these entries of a folder, where that is much, by several threads. What they
+/// leave, or cannot remove, is for the caller to find.
+pub(crate) fn thin_out(top: &OwnedFd, entries: Vec<(CString, FileType)>) {
+    let mut ahead = VecDeque::from_iter(entries.into_iter().map(|entry| (None, entry)));
+    // Each share lies in one of these, or in `top`, and none in another.
+    let (mut opened, mut shares) = (Vec::<OwnedFd>::new(), Vec::new());
+    while let Some((above, (name, kind))) = ahead.pop_front() {
+        if kind == FileType::Directory
+            && opened.len() < SHARED_FOLDERS_MAX
+            && ahead.len() + shares.len() < SHARED_NAMES_MAX
+            && let Ok(inner) =
+                open_unmounted(above.map_or(top, |at: usize| &opened[at]).as_fd(), &name)
+            && let Ok(entries) = listing(&inner)
+        {
+            ahead.extend(entries.into_iter().map(|entry| (Some(opened.len()), entry)));
+            opened.push(inner);
+        } else {
+            shares.push((above, name));
+        }
+    }
+    if opened.len() == SHARED_FOLDERS_MAX || shares.len() >= SHARED_NAMES_MIN {
+        threads::map(&shares, REMOVERS, |(above, name)| {
+            let folder = above.map_or(top, |at| &opened[at]);
+            let open = || open_unless_removed(folder.as_fd(), name);
+            // `top` may stay, with its mode.
+            if let Ok(Some(inner)) = if above.is_some() { opened_up(folder, open) } else { open() }
+            {
+                let _ = remove_open(folder.as_fd(), name, &inner, REMOVE_DEPTH_MAX / REMOVERS.0);
+            }
+        });
+    }
+}
+
+/// Removes `top`, which has this name in the folder.
+fn remove_open(
+    folder: BorrowedFd<'_>,
+    name: &CStr,
+    top: &OwnedFd,
+    depth_max: usize,
+) -> Result<(), Errno> {
+    let mut removal = Removal { top, depth_max, moved: 0 };
     loop {
         let moved = removal.moved;
-        removal.empty(&top, 1)?;
+        removal.empty(top, 1)?;
         // What was brought up is looked at again.
         if removal.moved == moved {
             break;
@@ -229,31 +284,26 @@ fn open_compared(folder: BorrowedFd<'_>, name: &CStr) -> Result<OwnedFd, Errno> 
 struct Removal<'a> {
     /// Of what is removed. Folders from deep down are moved here, to be removed from here.
     top: &'a OwnedFd,
+    /// See [`REMOVE_DEPTH_MAX`].
+    depth_max: usize,
     moved: usize,
 }
 
 impl Removal<'_> {
     fn empty(&mut self, folder: &OwnedFd, depth: usize) -> Result<(), Errno> {
-        for name in names(folder)? {
-            match self.remove(folder, &name, depth) {
-                Err(Errno::EACCES) => {
-                    nix::sys::stat::fchmod(folder, Mode::S_IRWXU)?;
-                    self.remove(folder, &name, depth)?;
-                }
-                result => result?,
-            }
-        }
-        Ok(())
+        let names = opened_up(folder, || names(folder))?;
+        names.iter().try_for_each(|name| self.remove(folder, name, depth))
     }
 
     fn remove(&mut self, folder: &OwnedFd, name: &CStr, depth: usize) -> Result<(), Errno> {
-        let Some(inner) = open_unless_removed(folder.as_fd(), name)? else { return Ok(()) };
-        if depth < REMOVE_DEPTH_MAX {
+        let opened = opened_up(folder, || open_unless_removed(folder.as_fd(), name))?;
+        let Some(inner) = opened else { return Ok(()) };
+        if depth < self.depth_max {
             self.empty(&inner, depth + 1)?;
             return nix::unistd::unlinkat(folder, name, UnlinkatFlags::RemoveDir);
         }
-        for below in names(&inner)? {
-            if open_unless_removed(inner.as_fd(), &below)?.is_some() {
+        for below in opened_up(&inner, || names(&inner))? {
+            if opened_up(&inner, || open_unless_removed(inner.as_fd(), &below))?.is_some() {
                 self.bring_up(&inner, &below)?;
             }
         }
@@ -285,6 +335,15 @@ impl Removal<'_> {
                 moved => return moved,
             }
         }
+    }
+}
+
+/// Does something right in a folder that is to go, and again where its mode was in the way. Nothing that
+/// goes further down: tried twice on each level, that would not end.
+fn opened_up<T>(folder: &OwnedFd, act: impl Fn() -> Result<T, Errno>) -> Result<T, Errno> {
+    match act() {
+        Err(Errno::EACCES) => nix::sys::stat::fchmod(folder, Mode::S_IRWXU).and_then(|()| act()),
+        done => done,
     }
 }
 
