@@ -274,6 +274,18 @@ impl Blobs {
         Ok(digests)
     }
 
+    /// Puts a few small blobs where they are durable, at once, and nowhere else. The digests come in order.
+    ///
+    /// # Errors
+    ///
+    /// As [`Blobs::get`].
+    pub async fn put_loose(&self, blobs: Vec<Bytes>) -> Result<Vec<Digest>, BlobsError> {
+        match self.remote() {
+            Some(remote) => remote.put_loose(blobs).await,
+            None => self.put_many(blobs).await,
+        }
+    }
+
     /// Puts a file where it is durable, and nowhere else.
     ///
     /// # Errors

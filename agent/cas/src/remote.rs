@@ -26,6 +26,7 @@ use tonic::codegen::http;
 use tower::Service;
 use tower::util::BoxCloneSyncService;
 
+use crate::batches::PACKED_BLOBS_MIN;
 use crate::blobs::{BlobsError, is_away, status_passes_soon};
 use crate::hash::digest_of;
 use crate::store::{Store, hash_reader, read_at};
@@ -209,6 +210,19 @@ impl RemoteBlobs {
             self.write_stream(&digest, Source::Memory(bytes)).await?;
         }
         Ok(())
+    }
+
+    /// Sends blobs side by side, in requests too small for a pack: every coordinator keeps the index of each
+    /// pack, and there would be one for each job.
+    pub(crate) async fn put_loose(&self, blobs: Vec<Bytes>) -> Result<Vec<Digest>, BlobsError> {
+        let hashed =
+            Vec::from_iter(blobs.into_iter().map(|it| (digest_of(self.function, &it), it)));
+        let requests = Vec::from_iter(hashed.chunks(PACKED_BLOBS_MIN - 1).map(<[_]>::to_vec));
+        let send =
+            |few: Vec<(Digest, Bytes)>| async move { self.lasting(|| self.put(few.clone())).await };
+        let sent = futures_util::stream::iter(requests).map(send);
+        sent.buffer_unordered(CONCURRENT_REQUESTS).try_collect::<()>().await?;
+        Ok(hashed.into_iter().map(|(digest, _)| digest).collect())
     }
 
     /// Sends what a file holds, if the server lacks it.

@@ -1,10 +1,15 @@
 //! How an attempt's end is told: its result stored, its lease given back or ended.
 
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Read as _;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use steading_base::off_thread;
+use steading_cas::hash::digest_of;
 use steading_cas::{Blobs, BlobsError};
-use steading_model::{Conclusion, Digest, FailureClass};
+use steading_model::{Conclusion, Digest, DigestFunction, FailureClass};
 use steading_pipeline::job::JobResult;
 use steading_proto::v1;
 use tonic::{Code, Status};
@@ -25,6 +30,9 @@ const STORE_S_MAX: u64 = 30;
 /// How long a store may be too full for a job's log, seconds: what the coordinator has of it by then
 /// is what is known. One that is away is waited for.
 const LOG_S_MAX: u64 = 60;
+
+/// So much of a job's logs travels with its result, bytes: each put waits for the origin.
+const SHORT_LOGS_BYTES_MAX: u64 = 1 << 20;
 
 /// How long the result of a job that somebody cancelled is tried to be stored, milliseconds: who
 /// cancels wants the end more than what is known of it.
@@ -138,22 +146,16 @@ async fn store_result(blobs: &Blobs, mut result: JobResult, logs: &JobLogs) -> S
     let mut backoff = Backoff::default();
     let until = Instant::now() + Duration::from_secs(STORE_S_MAX);
     let full_until = Instant::now() + Duration::from_secs(LOG_S_MAX);
-    let is_full = |error: &BlobsError| matches!(error, BlobsError::Remote(status) if status.code() == Code::ResourceExhausted);
-    let may_pass = |error: &BlobsError| {
-        error.is_transient() && !(is_full(error) && Instant::now() >= full_until)
-    };
-    for stream in logs.lengths().into_keys() {
-        let path = logs.path(stream);
-        let put = patiently(Duration::MAX, may_pass, || blobs.put_file(&path));
-        match put.await {
-            Ok(digest) => {
-                result.logs.insert(stream, digest.to_string());
-            }
-            Err(error) => tracing::warn!(%error, stream, "log is not kept in the CAS"),
+    let (short, long) = by_length(logs.lengths());
+    result.logs = put_logs(blobs, logs, &long, full_until).await;
+    if !short.is_empty() {
+        if let Some(digest) = put_at_once(blobs, result.clone(), logs, &short).await {
+            return Stored::As(digest);
         }
+        // One by one, to see what has to be left out.
+        result.logs.extend(put_logs(blobs, logs, &short, full_until).await);
     }
-    let json = serde_json::to_vec(&result).expect("texts and numbers always have a JSON form");
-    let json = Bytes::from(json);
+    let json = document(&result);
     loop {
         match blobs.put(json.clone()).await {
             Ok(digest) => return Stored::As(digest),
@@ -167,6 +169,110 @@ async fn store_result(blobs: &Blobs, mut result: JobResult, logs: &JobLogs) -> S
             Err(error) => {
                 tracing::warn!(%error, "result cannot be stored, trying again");
                 backoff.wait().await;
+            }
+        }
+    }
+}
+
+/// The shortest streams, as many as travel with the result, and the others.
+fn by_length(lengths: BTreeMap<u32, u64>) -> (Vec<u32>, Vec<u32>) {
+    let mut streams = Vec::from_iter(lengths.keys().copied());
+    streams.sort_by_key(|stream| lengths[stream]);
+    let mut bytes = 0;
+    streams.into_iter().partition(|stream| {
+        bytes += lengths[stream];
+        bytes <= SHORT_LOGS_BYTES_MAX
+    })
+}
+
+/// Puts these streams and the result that names them. None where anything fails.
+async fn put_at_once(
+    blobs: &Blobs,
+    mut result: JobResult,
+    logs: &JobLogs,
+    streams: &[u32],
+) -> Option<Digest> {
+    let (logs, streams) = (logs.clone(), streams.to_vec());
+    let gather = move || {
+        let (lengths, mut all) = (logs.lengths(), BTreeMap::new());
+        for stream in streams {
+            let mut file = File::open(logs.path(stream)).ok()?;
+            let mut log = vec![0; lengths[&stream] as usize];
+            file.read_exact(&mut log).ok()?;
+            let digest = digest_of(DigestFunction::Blake3, &log);
+            result.logs.insert(stream, digest.to_string());
+            all.insert(digest, Bytes::from(log));
+        }
+        Some(Vec::from_iter(all.into_values().chain([document(&result)])))
+    };
+    blobs.put_loose(off_thread(gather).await?).await.ok()?.pop()
+}
+
+/// The digests of these streams, by their numbers.
+async fn put_logs(
+    blobs: &Blobs,
+    logs: &JobLogs,
+    streams: &[u32],
+    full_until: Instant,
+) -> BTreeMap<u32, String> {
+    let mut digests = BTreeMap::new();
+    let is_full = |error: &BlobsError| matches!(error, BlobsError::Remote(status) if status.code() == Code::ResourceExhausted);
+    let may_pass = |error: &BlobsError| {
+        error.is_transient() && !(is_full(error) && Instant::now() >= full_until)
+    };
+    for &stream in streams {
+        let path = logs.path(stream);
+        let put = patiently(Duration::MAX, may_pass, || blobs.put_file(&path));
+        match put.await {
+            Ok(digest) => {
+                digests.insert(stream, digest.to_string());
+            }
+            Err(error) => tracing::warn!(%error, stream, "log is not kept in the CAS"),
+        }
+    }
+    digests
+}
+
+fn document(result: &JobResult) -> Bytes {
+    serde_json::to_vec(result).expect("texts and numbers always have a JSON form").into()
+}
+
+#[cfg(test)]
+mod tests {
+    use steading_cas::{Store, StoreOptions};
+
+    use super::*;
+
+    #[test]
+    fn the_shortest_logs_travel_with_the_result_as_far_as_there_is_room() {
+        let half = SHORT_LOGS_BYTES_MAX / 2;
+        let lengths = BTreeMap::from([(0, half * 3), (1, half), (2, 7), (3, half)]);
+        assert_eq!(by_length(lengths), (vec![2, 1], vec![3, 0]));
+    }
+
+    #[tokio::test]
+    async fn a_result_names_every_log_that_can_be_read_however_long_it_is() {
+        let long = "x".repeat(SHORT_LOGS_BYTES_MAX as usize + 1);
+        for gone in [None, Some(1), Some(3)] {
+            let dir = tempfile::tempdir().unwrap();
+            let options = StoreOptions { bytes_max: 1 << 30, durable: true };
+            let blobs = Blobs::Local(Store::open(&dir.path().join("cas"), options).unwrap());
+            let logs = JobLogs::new(dir.path().join("logs"));
+            let mut said = BTreeMap::from([(0, "same"), (1, &*long), (2, "same"), (3, "other")]);
+            said.iter().for_each(|(stream, text)| logs.append(*stream, text.as_bytes()));
+            logs.close();
+            if let Some(gone) = gone {
+                std::fs::remove_file(logs.path(gone)).unwrap();
+                said.remove(&gone);
+            }
+            let Stored::As(digest) = store_result(&blobs, JobResult::default(), &logs).await else {
+                panic!("the result is not stored");
+            };
+            let get = async |digest: Digest| blobs.get(&digest).await.unwrap().unwrap();
+            let result: JobResult = serde_json::from_slice(&get(digest).await).unwrap();
+            assert!(result.logs.keys().eq(said.keys()), "{gone:?}: {:?}", result.logs);
+            for (stream, digest) in result.logs {
+                assert!(get(digest.parse().unwrap()).await == said[&stream], "{stream}");
             }
         }
     }

@@ -1,3 +1,5 @@
+mod bucket;
+
 use bytes::Bytes;
 use prost::Message as _;
 use steading_model::DigestFunction::{Blake3, Sha256};
@@ -378,13 +380,17 @@ struct Agent {
 
 impl Farm {
     async fn start() -> Self {
+        Self::before(None).await
+    }
+
+    async fn before(origin: Option<crate::Origin>) -> Self {
         let dir = TempDir::new().unwrap();
         // Bounded later, as a coordinator's own store is where it is the origin.
         let options = StoreOptions { bytes_max: u64::MAX, durable: false };
         let store = Store::open(dir.path(), options).unwrap();
         store.bound(STORE_BYTES, Box::new(|| Some(Vec::new())));
         let actions = ActionCache::open(&store).unwrap();
-        let services = services(Front::new(store.clone(), actions, None), Arc::new(Anybody));
+        let services = services(Front::new(store.clone(), actions, origin), Arc::new(Anybody));
         let (here, there) = tokio::io::duplex(1 << 20);
         let mut server = JoinSet::new();
         server.spawn(async move {
