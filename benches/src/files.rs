@@ -53,6 +53,40 @@ pub(crate) fn restored(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// What `cache: true` costs in a workspace of 30,000 files, as a miss and as a hit, beside `cp -a` of them.
+pub(crate) fn whole(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
+    let dir = scratch.join("whole");
+    make_modules(&dir.join("source/packages"))?;
+    let round = |number: usize| {
+        let [miss, hit] = ["miss", "hit"].map(|id| {
+            format!(
+                "      - id: {id}{number}
+        run: echo at={number}$(date +%s%N) >> $GITHUB_OUTPUT
+        env: {{SAID: ''}}
+        x-steading: {{cache: true}}\n"
+            )
+        });
+        let [made, found] =
+            ["miss", "hit"].map(|id| format!("${{{{ steps.{id}{number}.outputs.at }}}}"));
+        let check = format!("      - run: test {made} = {found} && rm -r copy\n");
+        [NOW, &miss, NOW, &hit, NOW, "      - run: cp -a packages copy\n", NOW, &check].concat()
+    };
+    let rounds = String::from_iter((0..ROUNDS).map(round));
+    let times = times(stead, &dir, &format!("      - uses: actions/checkout@v5\n{rounds}"))?;
+    let [miss, hit, copy] = [0, 1, 2].map(|at| report::percentile(&mut spans(&times, 4, at), 0.5));
+    report::print(
+        "cached_step_in_30000_files",
+        &json!({
+            "miss_p50_ms": report::ms(miss),
+            "hit_p50_ms": report::ms(hit),
+            "cp_a_p50_ms": report::ms(copy),
+            "miss_ratio": report::rounded(miss.div_duration_f64(copy)),
+            "hit_ratio": report::rounded(hit.div_duration_f64(copy)),
+        }),
+    );
+    Ok(())
+}
+
 /// An artifact of 2 GB up and down, beside `cp` of the file and its digest.
 pub(crate) fn artifact(stead: &Path, scratch: &Path) -> anyhow::Result<()> {
     let dir = scratch.join("artifact");

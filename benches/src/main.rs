@@ -35,7 +35,7 @@ struct Arguments {
     #[arg(long, default_value = ".")]
     dir: PathBuf,
     /// Which measures: proposals, group, placement, latency, trivial, thousand, busy, tree,
-    /// failover, restored, artifact, scrape, turns, peers, lookups, steps, bucket, crowd, once, containers.
+    /// failover, restored, whole, artifact, scrape, turns, peers, lookups, steps, bucket, crowd, once, containers.
     /// All unless said, but the last four.
     measures: Vec<String>,
     /// What `containers` runs. It has `sh`, and is on the engine.
@@ -91,6 +91,7 @@ fn main() -> anyhow::Result<()> {
         "busy",
         "failover",
         "restored",
+        "whole",
         "artifact",
         "scrape",
         "turns",
@@ -133,6 +134,9 @@ fn main() -> anyhow::Result<()> {
     }
     if wants("restored") {
         files::restored(&stead, &scratch)?;
+    }
+    if wants("whole") {
+        files::whole(&stead, &scratch)?;
     }
     if wants("artifact") {
         files::artifact(&stead, &scratch)?;

@@ -421,17 +421,16 @@ impl Blobs {
 
 /// A tree whose blobs are all in this store already, kept there; none where one is not,
 /// or where the tree is none. Blocks.
-pub fn held_tree(store: &Store, root: &Digest) -> Option<FetchedTree> {
+pub fn held_tree(store: &Store, root: &Digest) -> Option<(FetchedTree, Folder)> {
     let first = store.pin(FUNCTION, &[*root]);
-    let folder = tree::load(store, root).ok()?;
+    let (folder, mut all) = tree::load_with_messages(store, root).ok()?;
     let files = files_of(&folder);
-    let mut all = tree::blobs_below(store, FUNCTION, root).ok()?;
     all.extend(&files);
     let pin = store.pin(FUNCTION, &all);
     drop(first);
     // Looked at once they are pinned.
     let held = store.missing(FUNCTION, &all).is_empty();
-    held.then(|| FetchedTree { summary: summary_of(*root, &folder), files, pin })
+    held.then(|| (FetchedTree { summary: summary_of(*root, &folder), files, pin }, folder))
 }
 
 /// Names the folders right below these.

@@ -28,7 +28,7 @@ pub fn together<T: Send>(count: usize, work: impl Fn() -> T + Sync) -> Vec<T> {
 }
 
 /// What `work` makes of each item, in their order. Up to `count` threads take `at_once` of them at a time.
-pub(crate) fn map<I: Sync, T: Send>(
+pub fn map<I: Sync, T: Send>(
     items: &[I],
     (count, at_once): (usize, usize),
     work: impl Fn(&I) -> T + Sync,

@@ -265,7 +265,7 @@ fn take_in(
         let hidden = hidden.into_iter().map(str::to_owned).collect::<Vec<_>>();
         rows.extend(left.chain(&look.odd).map(|path| format!("!{}", literal(path))));
         let patterns = Patterns::parse(&rows).map_err(unfit)?;
-        let listen = said::listen(search, open_names);
+        let listen = said::listen(search, open_names, &request.history.heard);
         let refuse = listen.as_ref().map(|listen| listen as tree::Refuse<'_>);
         let memo = blake3::hash(dir.path().as_os_str().as_encoded_bytes()).to_hex();
         let memo = platform.dir().join(OF_JOBS).join(&memo[..32]);
@@ -280,7 +280,7 @@ fn take_in(
             .map_err(|error| secrets::of_inputs(error, true))?;
         request.history.given.note(&captured, search);
         let repositories = repositories(dir.path(), &captured.folder);
-        let asked = asked_beside(&dir, &captured.folder, words);
+        let asked = asked_beside(&captured.folder, words, (store, &request.history.heard));
         let (tree, folder, times) = (captured.summary.root, captured.folder, captured.times);
         if !folder.entries.is_empty() || !hidden.is_empty() {
             all.push(Around { seen, place, tree, folder, times, asked, repositories, hidden });

@@ -21,6 +21,7 @@ use steading_cas::tree::Times;
 use steading_cas::{Blobs, Store};
 use steading_pipeline::expression::{Contexts, Object, Value};
 
+use super::said::Heard;
 use super::secrets::Given;
 use crate::mask::Secrets;
 
@@ -43,6 +44,7 @@ pub struct History {
     /// The clock was set back, so that times do not tell who wrote a file.
     confused: bool,
     pub(super) given: Given,
+    pub(super) heard: Heard,
     /// How many of these there were before the only one that this is about.
     forked_at: usize,
 }

@@ -113,7 +113,8 @@ pub(super) fn key(
     }
     let names = Names::new(variables.open.iter().cloned());
     names.look_in(&request.script);
-    let listen = said::listen(&search, &names);
+    let heard = &request.history.heard;
+    let listen = said::listen(&search, &names, heard);
     let refuse = listen.as_ref().map(|listen| listen as Refuse<'_>);
     let patterns = input_patterns(request, &path.in_workspace)?;
     let bytes_max = request.spec.whole.then(|| large(store));
@@ -137,7 +138,8 @@ pub(super) fn key(
         date_folders(&captured.folder, &patterns, &mut captured.times);
     }
     let said = said_by(request);
-    let mut words = words(&said, &workspace, &request.working_directory, &captured.folder);
+    let mut words =
+        words(&said, &workspace, &request.working_directory, &captured.folder, (store, heard));
     let repositories = match request.spec.whole {
         true => repositories(&request.workspace.dir(), &captured.folder),
         false => Vec::new(),
@@ -154,8 +156,8 @@ pub(super) fn key(
         let left = Left::new(&request.workspace);
         let words = &words | &left.wrapped(&request.workspace, &path);
         let (said, places) = ((said.as_str(), &words), (store, platform));
-        let heard = (&search, &names, &left);
-        let (found, said_around) = around(request, said, &path.elsewhere, places, heard)?;
+        let sought = (&search, &names, &left);
+        let (found, said_around) = around(request, said, &path.elsewhere, places, sought)?;
         all_said.extend(said_around);
         all_around = found;
     }

@@ -11,9 +11,9 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use nix::time::ClockId;
-use steading_cas::Store;
 use steading_cas::name::{os, text_of};
 use steading_cas::tree::{self, CaptureOptions, DEPTH_MAX, Entry, Folder, Modes, TreeError};
+use steading_cas::{Store, threads};
 use steading_model::Digest;
 
 use super::decoys::Asked;
@@ -24,6 +24,9 @@ use super::{CachedError, io_error};
 
 /// Begins why a step is not cached whose result would empty the store of all else.
 pub(super) const MAKES_MUCH: &str = "it makes more than a cache is for";
+
+/// Files that a thread takes out at a time. Threads in one folder wait for each other.
+const REMOVED_AT_ONCE: usize = 512;
 
 /// The outputs, and what else changed.
 #[derive(Debug, Default)]
@@ -107,11 +110,16 @@ impl<'a> Rest<'a> {
             changed: BTreeSet::new(),
             times: BTreeMap::new(),
             in_place: BTreeSet::new(),
+            spent: Vec::new(),
         };
         let mut untouched =
             walk.folder(dir, &mut String::new(), 0, true).map_err(io_error("read", dir))?;
         untouched.mode = None;
-        let Walk { found, mut changed, times, in_place, .. } = walk;
+        let Walk { found, mut changed, times, in_place, spent, .. } = walk;
+        // Where the command forbade to remove one, it is read like the rest.
+        threads::map(&spent, (threads::for_files(), REMOVED_AT_ONCE), |it| {
+            fs::remove_file(it).ok()
+        });
         let moved = key.repositories.iter().filter(|path| !in_place.contains(*path));
         let moved = moved.cloned().collect();
         key.input_folder.visit(&mut |path, entry| {
@@ -170,10 +178,12 @@ struct Walk<'a> {
     times: BTreeMap<String, i64>,
     /// Folders that are the same ones as before.
     in_place: BTreeSet<String>,
+    /// What is untouched, and is to be taken out.
+    spent: Vec<PathBuf>,
 }
 
 impl Walk<'_> {
-    /// Returns what of a folder is untouched, and is not in it any more. `in_place`: so are the
+    /// Returns what of a folder is untouched, and need not be read. `in_place`: so are the
     /// folders above it.
     fn folder(
         &mut self,
@@ -218,7 +228,7 @@ impl Walk<'_> {
         Ok(untouched)
     }
 
-    /// The input at this path, if it is untouched and could be taken out.
+    /// The input at this path, if it is untouched and may be taken out.
     fn file(
         &mut self,
         file: &Path,
@@ -246,8 +256,8 @@ impl Walk<'_> {
             }
             return Ok(None);
         }
-        // Where the command forbade to remove it, it is read like the rest.
-        let is_out = self.copied.may_part && is_dated_so && fs::remove_file(file).is_ok();
+        let is_out = self.copied.may_part && is_dated_so;
+        self.spent.extend(is_out.then(|| file.to_owned()));
         Ok(given.filter(|_| is_out).cloned())
     }
 }

@@ -1,11 +1,13 @@
 //! When a cached step wrote its outputs: kept with them, because the next step's tools compare
 //! times. They are kept by what they mean, for the next run is another time.
 
-use std::collections::BTreeMap;
+use std::cell::LazyCell;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound::{Excluded, Unbounded};
 
 use serde::{Deserialize, Serialize};
 use steading_cas::tree::{Change, Entry, Folder, Times};
+use steading_model::Digest;
 
 use super::history::{SECOND_NS, without_second};
 
@@ -49,7 +51,7 @@ impl Order {
         let mut by_time: BTreeMap<i64, Vec<String>> = BTreeMap::new();
         let mut order = Self { ended_ns: given.ended_ns, ..Self::default() };
         // Built for the first one that needs it: mostly there is none.
-        let mut inputs: Option<BTreeMap<i64, Vec<&String>>> = None;
+        let inputs = LazyCell::new(|| Inputs::of(given));
         for (path, &time_ns) in times {
             // The workspace itself was made before, and is no output.
             let is_workspace = path.is_empty() && time_ns < given.began_ns;
@@ -61,18 +63,17 @@ impl Order {
                 by_time.entry(time_ns).or_default().push(path.clone());
                 continue;
             }
-            let inputs = inputs.get_or_insert_with(|| by_time_of(given.times));
-            let older = inputs.range(..=time_ns).next_back();
+            let older = inputs.by_time.range(..=time_ns).next_back();
             // What is older than the job has the date that somebody gave it.
             let of_the_job = (given.job_ns..given.since_ns).contains(&time_ns);
             let of_the_job = of_the_job && time_ns % SECOND_NS != 0;
             let like = older.filter(|(older_ns, _)| {
                 **older_ns == time_ns || (of_the_job && **older_ns >= given.job_ns)
             });
-            if let Some((older_ns, paths)) = like {
-                let source = same_content(paths, made.get(path), given.folder);
-                order.like.insert(path.clone(), (source, time_ns - older_ns));
-            } else if is_cut_to_seconds(time_ns, made.get(path), inputs, given) {
+            if let Some((older_ns, first)) = like {
+                let source = inputs.with_content(*older_ns, made.get(path)).unwrap_or(first);
+                order.like.insert(path.clone(), (source.to_owned(), time_ns - older_ns));
+            } else if inputs.is_cut_to_seconds(time_ns, made.get(path), given.since_ns) {
                 by_time.entry(time_ns).or_default().push(path.clone());
             } else if time_ns > given.ended_ns && time_ns % SECOND_NS != 0 {
                 order.ahead.insert(path.clone(), time_ns - given.ended_ns);
@@ -122,12 +123,12 @@ impl Order {
         }
         self.dated.iter().for_each(|(path, time_ns)| set(path, *time_ns));
         self.ahead.iter().for_each(|(path, more_ns)| set(path, until_ns.saturating_add(*more_ns)));
-        let known = if self.like.is_empty() { BTreeMap::new() } else { by_time_of(inputs) };
+        let known = LazyCell::new(|| BTreeSet::from_iter(inputs.values().copied()));
         for (path, (source, more_ns)) in &self.like {
             let source_ns = inputs.get(source).copied().unwrap_or(from_ns);
             // Younger than one input and older than the next, as it was.
             let next = known.range((Excluded(source_ns), Unbounded)).next();
-            let next_ns = next.map_or(from_ns, |(next_ns, _)| *next_ns);
+            let next_ns = next.copied().unwrap_or(from_ns);
             let most_ns = if *more_ns == 0 { 0 } else { (next_ns - source_ns) / 2 };
             set(path, source_ns.saturating_add((*more_ns).min(most_ns.max(0))));
         }
@@ -141,42 +142,51 @@ impl Order {
     }
 }
 
-fn by_time_of(times: &Times) -> BTreeMap<i64, Vec<&String>> {
-    let mut by_time: BTreeMap<i64, Vec<&String>> = BTreeMap::new();
-    times.iter().for_each(|(path, time_ns)| by_time.entry(*time_ns).or_default().push(path));
-    by_time
+/// Finds the input that an output is a copy of, the first by name where several would do. After a checkout all
+/// have one date, so none is looked for by that alone.
+#[derive(Default)]
+struct Inputs<'a> {
+    by_time: BTreeMap<i64, &'a str>,
+    /// Whatever their modes are.
+    files: HashMap<(i64, Digest), &'a str>,
+    equal: HashMap<Option<&'a Entry>, BTreeMap<i64, &'a str>>,
 }
 
-/// Whether the step wrote this, and `tar`, `zip` or `touch` cut its date down to a time that was over
-/// when the step began: a second, of `zip` an even one. What has the content of an input of that time is
-/// a copy of it.
-fn is_cut_to_seconds(
-    time_ns: i64,
-    made: Option<&Entry>,
-    inputs: &BTreeMap<i64, Vec<&String>>,
-    given: &Given<'_>,
-) -> bool {
-    let length_ns = if time_ns % (2 * SECOND_NS) == 0 { 2 * SECOND_NS } else { SECOND_NS };
-    let began = (given.since_ns - length_ns + 1..given.since_ns).contains(&time_ns);
-    let of_that_second = || inputs.range(time_ns..time_ns + length_ns).flat_map(|(_, paths)| paths);
-    let is_copy = |path: &&String| given.folder.get(path) == made;
-    time_ns % SECOND_NS == 0 && began && !of_that_second().any(is_copy)
-}
+impl<'a> Inputs<'a> {
+    fn of(given: &Given<'a>) -> Self {
+        let mut inputs = Self::default();
+        for (path, &time_ns) in given.times {
+            let entry = given.folder.get(path);
+            inputs.by_time.entry(time_ns).or_insert(path);
+            inputs.equal.entry(entry).or_default().entry(time_ns).or_insert(path);
+            if let Some(Entry::File(file)) = entry {
+                inputs.files.entry((time_ns, file.digest)).or_insert(path);
+            }
+        }
+        inputs
+    }
 
-/// Of inputs of one date the one that this is most likely a copy of.
-fn same_content(inputs: &[&String], made: Option<&Entry>, given: &Folder) -> String {
-    let is_copy = |path: &&&String| match (given.get(path), made) {
-        (Some(Entry::File(given)), Some(Entry::File(made))) => given.digest == made.digest,
-        (given, made) => given == made,
-    };
-    let found = inputs.iter().find(is_copy).or(inputs.first());
-    found.map_or_else(String::new, |path| (**path).clone())
+    fn with_content(&self, time_ns: i64, made: Option<&'a Entry>) -> Option<&'a str> {
+        match made {
+            Some(Entry::File(file)) => self.files.get(&(time_ns, file.digest)).copied(),
+            _ => self.equal.get(&made)?.get(&time_ns).copied(),
+        }
+    }
+
+    /// Whether the step wrote this, and `tar`, `zip` or `touch` cut its date down to a time that was over
+    /// when the step began, at `since_ns`: a second, of `zip` an even one. What has the content of an input
+    /// of that time is a copy of it.
+    fn is_cut_to_seconds(&self, time_ns: i64, made: Option<&'a Entry>, since_ns: i64) -> bool {
+        let length_ns = if time_ns % (2 * SECOND_NS) == 0 { 2 * SECOND_NS } else { SECOND_NS };
+        let began = (since_ns - length_ns + 1..since_ns).contains(&time_ns);
+        let original = || self.equal.get(&made)?.range(time_ns..time_ns + length_ns).next();
+        time_ns % SECOND_NS == 0 && began && original().is_none()
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use steading_cas::tree::{FileEntry, Patterns};
-    use steading_model::Digest;
 
     use super::*;
 
@@ -267,6 +277,34 @@ mod tests {
         let long_ago = Order::new(&zipped, &made, &later);
         assert_eq!(long_ago.written.len(), 0, "two seconds and more before the step");
         assert!(order.dated.contains_key("copy.h"), "{order:?}");
+    }
+
+    /// `cp -a src dist`. To compare each copy with each input would take very long.
+    #[test]
+    fn each_copy_of_a_large_checkout_finds_its_original() {
+        let below = |top: &str| {
+            let (mut folder, mut times) = (Folder::default(), Times::new());
+            for size in 0..50_000 {
+                let file = FileEntry::with_mode(Digest { hash: [0; 32], size }, 0o644);
+                folder.insert(&format!("{top}/{size}"), Entry::File(file)).unwrap();
+                times.insert(format!("{top}/{size}"), 1_100);
+            }
+            (folder, times)
+        };
+        let ((folder, times), (made, written)) = (&below("src"), below("dist"));
+        let at_work = Given {
+            folder,
+            times,
+            job_ns: 1_000,
+            since_ns: 1_200,
+            began_ns: 1_200,
+            ended_ns: 1_300,
+        };
+        let began = std::time::Instant::now();
+        let like = Order::new(&written, &made, &at_work).like;
+        assert!(began.elapsed().as_secs() < 60, "{:?}", began.elapsed());
+        assert_eq!(like.len(), times.len());
+        assert!(like.iter().all(|(copy, (source, _))| copy.replace("dist", "src") == *source));
     }
 
     #[test]

@@ -2,12 +2,12 @@
 //! runs may read a variable, so all that it runs is looked into: the script, the inputs, and the
 //! tools that its job fetched.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::io::{self, Read};
 use std::path::Path;
 use std::sync::Arc;
 
-use aho_corasick::AhoCorasick;
+use aho_corasick::{AhoCorasick, Input, MatchKind};
 use parking_lot::Mutex;
 use steading_model::Digest;
 
@@ -17,63 +17,126 @@ use crate::mask::{SEARCHED_BYTES_MAX, Search, Window, in_windows};
 /// Where pipelines are.
 const PIPELINES: [&str; 2] = [".github/workflows/", ".steading/"];
 
-/// Looks for names of variables as whole words, and forgets those that it found.
+/// Most answers that a job remembers, of some 100 bytes each. Further files are read by each step.
+const HEARD_MAX: usize = 400_000;
+
+/// Which names of a list a content has, as far as a job has looked: its steps have much the same inputs.
+/// Clones share it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Heard(Arc<Mutex<HashMap<(blake3::Hash, Digest), Found>>>);
+
+/// Positions in a list of names.
+type Found = BTreeSet<usize>;
+
+/// Looks for names of variables as whole words, and keeps those that it found.
 #[derive(Debug)]
 pub(super) struct Names {
-    names: Arc<[String]>,
+    list: Arc<List>,
+    found: Mutex<Found>,
+}
+
+#[derive(Debug)]
+struct List {
+    /// Sorted, each once.
+    names: Vec<String>,
+    hash: blake3::Hash,
     /// None: there are none.
     automaton: Option<AhoCorasick>,
-    longest: usize,
-    found: Mutex<BTreeSet<usize>>,
 }
 
 impl Names {
     pub(super) fn new(names: impl IntoIterator<Item = String>) -> Self {
-        let names: Arc<[String]> = names.into_iter().filter(|name| !name.is_empty()).collect();
-        let longest = names.iter().map(String::len).max().unwrap_or(0);
-        // It refuses more than some gigabytes of texts.
-        let automaton = (!names.is_empty()).then(|| AhoCorasick::new(&*names).ok()).flatten();
-        Self { names, automaton, longest, found: Mutex::default() }
+        let names = BTreeSet::from_iter(names.into_iter().filter(|name| !name.is_empty()));
+        let names = Vec::from_iter(names);
+        // Only a search for leftmost matches uses vector instructions for several texts. It refuses
+        // more than some gigabytes of them.
+        let build = || AhoCorasick::builder().match_kind(MatchKind::LeftmostLongest).build(&names);
+        let automaton = (!names.is_empty()).then(|| build().ok()).flatten();
+        let hash = blake3::hash(format!("{names:?}").as_bytes());
+        Self { list: Arc::new(List { names, hash, automaton }), found: Mutex::default() }
     }
 
     /// The same names, none of which was said yet.
     pub(super) fn afresh(&self) -> Self {
-        let (names, automaton) = (self.names.clone(), self.automaton.clone());
-        Self { names, automaton, longest: self.longest, found: Mutex::default() }
+        Self { list: self.list.clone(), found: Mutex::default() }
     }
 
     /// Likewise, and others.
     pub(super) fn and(&self, others: impl IntoIterator<Item = String>) -> Self {
-        Self::new(self.names.iter().cloned().chain(others))
+        Self::new(self.list.names.iter().cloned().chain(others))
     }
 
     /// Those that were said so far.
     pub(super) fn said(&self) -> BTreeSet<String> {
-        self.found.lock().iter().map(|index| self.names[*index].clone()).collect()
+        self.found.lock().iter().map(|index| self.list.names[*index].clone()).collect()
     }
 
     /// Whether nothing is left to look for.
     fn is_idle(&self) -> bool {
-        self.automaton.is_none() || self.found.lock().len() == self.names.len()
+        self.list.automaton.is_none() || self.found.lock().len() == self.list.names.len()
     }
 
     pub(super) fn look_in(&self, text: &str) {
-        self.look(Window { bytes: text.as_bytes(), first: true, last: true });
+        let all = Window { bytes: text.as_bytes(), first: true, last: true };
+        self.list.look(all, &mut self.found.lock());
     }
+}
 
-    fn look(&self, window: Window<'_>) {
+impl List {
+    fn look(&self, window: Window<'_>, found: &mut Found) {
         let Some(automaton) = &self.automaton else { return };
-        let bytes = window.bytes;
+        let (bytes, mut from) = (window.bytes, 0);
         let is_word = |byte: &u8| byte.is_ascii_alphanumeric() || *byte == b'_';
-        for found in automaton.find_overlapping_iter(bytes) {
-            let (start, end) = (found.start(), found.end());
+        while let Some(longest) = automaton.find(Input::new(bytes).range(from..)) {
+            let start = longest.start();
             // At the edges the windows before and after it tell.
             let begins = if start == 0 { window.first } else { !is_word(&bytes[start - 1]) };
-            let ends = bytes.get(end).map_or(window.last, |byte| !is_word(byte));
-            if begins && ends {
-                self.found.lock().insert(found.pattern().as_usize());
+            let ends = |end: &usize| bytes.get(*end).map_or(window.last, |byte| !is_word(byte));
+            // A name may be the beginning of another one, or begin within it.
+            for end in (start + 1..=longest.end()).filter(|end| begins && ends(end)) {
+                found.extend(
+                    self.names.binary_search_by(|it| it.as_bytes().cmp(&bytes[start..end])),
+                );
+            }
+            // None begins within a word.
+            from = bytes[start..]
+                .iter()
+                .position(|it| !is_word(it))
+                .map_or(bytes.len(), |at| start + at + 1);
+        }
+    }
+}
+
+impl Heard {
+    /// Whether it is known which of the names this content says. If so, they count as said.
+    pub(super) fn recalls(&self, names: &Names, digest: &Digest) -> bool {
+        let found = self.0.lock().get(&(names.list.hash, *digest)).cloned();
+        found.map(|found| names.found.lock().extend(found)).is_some()
+    }
+
+    /// Looks for all these names in a content, unless `refuses` says yes to a part of it: then true.
+    pub(super) fn read(
+        &self,
+        all: &[&Names],
+        (digest, content): (Option<&Digest>, &mut dyn Read),
+        refuses: &dyn Fn(&[u8]) -> bool,
+    ) -> io::Result<bool> {
+        let automata = all.iter().flat_map(|names| &names.list.automaton);
+        let overlap =
+            automata.map(|it| it.max_pattern_len() + 2).fold(SEARCHED_BYTES_MAX, usize::max);
+        let mut found = vec![Found::new(); all.len()];
+        let is_refused = in_windows(content, overlap, |window| {
+            all.iter().zip(&mut found).for_each(|(names, found)| names.list.look(window, found));
+            refuses(window.bytes)
+        })?;
+        for (names, found) in all.iter().zip(found) {
+            names.found.lock().extend(&found);
+            let mut heard = self.0.lock();
+            if let Some(digest) = digest.filter(|_| !is_refused && heard.len() < HEARD_MAX) {
+                heard.insert((names.list.hash, *digest), found);
             }
         }
+        Ok(is_refused)
     }
 }
 
@@ -82,13 +145,15 @@ pub(super) fn is_pipeline(path: &str) -> bool {
     let is_in = |folder: &&str| {
         path.match_indices(*folder).any(|(at, _)| at == 0 || path[..at].ends_with('/'))
     };
-    PIPELINES.iter().any(is_in) && steading_pipeline::is_yaml(path)
+    steading_pipeline::is_yaml(path) && PIPELINES.iter().any(is_in)
 }
 
 /// Whether this is a package of a home, for whoever builds with it: many of them name variables that
 /// they never read there.
 fn is_package(path: &str) -> bool {
-    PACKAGES.iter().any(|(_, folder)| Path::new(path).starts_with(folder))
+    PACKAGES
+        .iter()
+        .any(|(_, folder)| path.starts_with(folder) && Path::new(path).starts_with(folder))
 }
 
 /// For [`steading_cas::tree::CaptureOptions::refuse`]: refuses what is masked, and hears which
@@ -96,25 +161,22 @@ fn is_package(path: &str) -> bool {
 pub(super) fn listen(
     search: &Search,
     names: &Names,
+    heard: &Heard,
 ) -> Option<impl Fn(&str, Option<&Digest>, &mut dyn Read) -> io::Result<bool> + Sync> {
     let is_idle = search.is_idle() && names.is_idle();
     (!is_idle).then_some(move |path: &str, digest: Option<&Digest>, content: &mut dyn Read| {
         if search.finds_in(path.as_bytes()) {
             return Ok(true);
         }
-        let says_nothing = is_pipeline(path) || is_package(path);
-        let is_idle = names.is_idle() || says_nothing;
+        let says_nothing = names.is_idle() || is_pipeline(path) || is_package(path);
+        let is_idle = says_nothing || digest.is_some_and(|digest| heard.recalls(names, digest));
         let is_clean = search.is_idle() || digest.is_some_and(|digest| search.knows_clean(digest));
         if is_clean && is_idle {
             return Ok(false);
         }
-        let overlap = SEARCHED_BYTES_MAX.max(names.longest + 2);
-        let found = in_windows(content, overlap, |window| {
-            if !says_nothing {
-                names.look(window);
-            }
-            !is_clean && search.finds_in(window.bytes)
-        })?;
+        let names = (!is_idle).then_some(names);
+        let refuses = |bytes: &[u8]| !is_clean && search.finds_in(bytes);
+        let found = heard.read(names.as_slice(), (digest, content), &refuses)?;
         if let Some(digest) = digest.filter(|_| !found && !is_clean) {
             search.remember_clean(digest);
         }
@@ -139,7 +201,8 @@ mod tests {
         ] {
             let names = Names::new(["RUN", "RUN_ID", "NUMBER"].map(str::to_owned));
             let search = crate::mask::Secrets::default().search();
-            let listen = listen(&search, &names).unwrap();
+            let heard = Heard::default();
+            let listen = listen(&search, &names, &heard).unwrap();
             assert!(!listen("file", None, &mut text.as_bytes()).unwrap());
             let said: Vec<String> = names.said().into_iter().collect();
             assert_eq!(said.join(" "), want, "{}", &text[text.len().saturating_sub(50)..]);
@@ -147,8 +210,39 @@ mod tests {
     }
 
     #[test]
+    fn names_are_found_within_each_other_in_all_short_texts() {
+        let list = ["a", "a-a", "a-b", "ab", "-b", "b-", "bab"];
+        let all = Names::new(list.map(str::to_owned));
+        for number in 0..3_usize.pow(7) {
+            let text =
+                String::from_iter((0..7).map(|at| ['a', 'b', '-'][number / 3_usize.pow(at) % 3]));
+            let stands_alone = |name: &&str| format!("-{text}-").contains(&format!("-{name}-"));
+            let want =
+                BTreeSet::from_iter(list.into_iter().filter(stands_alone).map(str::to_owned));
+            let names = all.afresh();
+            names.look_in(&text);
+            assert_eq!(names.said(), want, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_job_reads_a_content_once_for_the_same_names() {
+        let (search, heard) = (crate::mask::Secrets::default().search(), Heard::default());
+        let step = |list: [&str; 2], script: &str| {
+            let (names, mut content) = (Names::new(list.map(str::to_owned)), &b"$B $C"[..]);
+            names.look_in(script);
+            let digest = Digest { hash: [1; 32], size: 5 };
+            listen(&search, &names, &heard).unwrap()("file", Some(&digest), &mut content).unwrap();
+            (String::from_iter(names.said()), if content.is_empty() { "read" } else { "known" })
+        };
+        assert_eq!(step(["A", "B"], "$A"), ("AB".to_owned(), "read"));
+        assert_eq!(step(["A", "B"], ""), ("B".to_owned(), "known"));
+        assert_eq!(step(["C", "D"], ""), ("C".to_owned(), "read"));
+    }
+
+    #[test]
     fn nothing_is_read_where_nothing_is_looked_for() {
         let search = crate::mask::Secrets::default().search();
-        assert!(listen(&search, &Names::new([])).is_none());
+        assert!(listen(&search, &Names::new([]), &Heard::default()).is_none());
     }
 }

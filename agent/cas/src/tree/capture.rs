@@ -10,7 +10,7 @@ use nix::errno::Errno;
 use nix::sys::stat::{FileStat, SFlag};
 use steading_model::Digest;
 
-use super::edit::save_new;
+use super::edit::{encoded, save_new};
 use super::hashing::Hashing;
 use super::{DEPTH_MAX, ENTRIES_MAX, Entry, FileEntry, Folder, MODE_BITS, Patterns, Times};
 use super::{TreeError, TreeSummary, io_error};
@@ -163,7 +163,8 @@ pub fn capture_in(
     capture_with(store, dir, options, None)
 }
 
-/// The same. `following`: also links below which something may be chosen, and no special files.
+/// The same. `following`: also links below which something may be chosen, and no special files; the
+/// folders are not saved then, for they become others.
 pub(super) fn capture_with(
     store: &Store,
     dir: &Dir,
@@ -215,7 +216,10 @@ pub(super) fn capture_with(
         folder.insert(&wanted.path, Entry::File(file))?;
     }
     let mut added = stored.added;
-    let summary = save_new(store, &folder, &mut added)?;
+    let summary = match following {
+        Some(_) => encoded(&folder)?.0,
+        None => save_new(store, &folder, &mut added)?,
+    };
     let unmatched = options.patterns.unmarked(&used);
     let changed = wanted.iter().map(|file| (file.path.clone(), file.stamp.ctime_ns)).collect();
     let mut times: Times =

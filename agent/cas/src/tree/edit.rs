@@ -26,8 +26,16 @@ pub struct Selection {
 /// [`TreeError::Malformed`], [`TreeError::TooDeep`] or [`TreeError::TooLarge`] for what
 /// nobody honest made.
 pub fn load(store: &Store, root: &Digest) -> Result<Folder, TreeError> {
+    load_with_messages(store, root).map(|(folder, _)| folder)
+}
+
+/// [`load`], with the digests of its folders' messages.
+pub(crate) fn load_with_messages(
+    store: &Store,
+    root: &Digest,
+) -> Result<(Folder, Vec<Digest>), TreeError> {
     let mut reader = Reader::new(store, DigestFunction::Blake3);
-    load_folder(&mut reader, root, 0)
+    Ok((load_folder(&mut reader, root, 0)?, reader.into_digests()))
 }
 
 fn load_folder(
@@ -72,14 +80,22 @@ pub(super) fn save_new(
     folder: &Folder,
     added: &mut Vec<Digest>,
 ) -> Result<TreeSummary, TreeError> {
-    let mut messages = HashMap::new();
-    let mut summary = TreeSummary { root: Digest { hash: [0; 32], size: 0 }, files: 0, bytes: 0 };
-    summary.root = encode(folder, &mut messages, &mut summary, 0)?;
+    let (summary, messages) = encoded(folder)?;
     let is_new = |digest: &&Digest| !store.contains(DigestFunction::Blake3, digest);
     added.extend(messages.keys().filter(is_new));
     let blobs = messages.iter().map(|(digest, bytes): (&Digest, &Vec<u8>)| (*digest, &bytes[..]));
     store.put_hashed(DigestFunction::Blake3, blobs)?;
     Ok(summary)
+}
+
+/// A tree's messages, which no store has by that.
+pub(super) fn encoded(
+    folder: &Folder,
+) -> Result<(TreeSummary, HashMap<Digest, Vec<u8>>), TreeError> {
+    let mut messages = HashMap::new();
+    let mut summary = TreeSummary { root: Digest { hash: [0; 32], size: 0 }, files: 0, bytes: 0 };
+    summary.root = encode(folder, &mut messages, &mut summary, 0)?;
+    Ok((summary, messages))
 }
 
 fn encode(

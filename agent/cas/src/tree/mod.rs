@@ -27,6 +27,7 @@ use crate::store::StoreError;
 
 pub use capture::{Capture, CaptureOptions, Modes, Refuse, capture, capture_in, snapshot_dir};
 pub(crate) use capture::{FileStamp, Wanted, read_link, unsupported};
+pub(crate) use edit::load_with_messages;
 pub use edit::{Selection, load, save, select, walk};
 pub use follow::{Eyes, Stopped, capture_file, capture_followed};
 pub(crate) use hashing::Hashing;
@@ -64,7 +65,7 @@ const MODE_BITS: u32 = 0o7777;
 pub type Times = BTreeMap<String, i64>;
 
 /// A regular file of a tree.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct FileEntry {
     pub digest: Digest,
     pub executable: bool,
@@ -93,7 +94,7 @@ impl FileEntry {
 }
 
 /// What stands under a name.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Entry {
     File(FileEntry),
     Symlink { target: String },
@@ -101,7 +102,7 @@ pub enum Entry {
 }
 
 /// A folder with all that is below it, in memory.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Folder {
     pub entries: BTreeMap<String, Entry>,
     /// Permission bits, where they are not 0755.

@@ -166,12 +166,13 @@ pub fn tree_message(store: &Store, root: &Digest) -> Result<reapi::Tree, TreeErr
     Err(TreeError::TooDeep { path: root.to_string() })
 }
 
-/// Reads folders of one tree, each once, within the bounds on a tree's size.
+/// Reads folders of one tree, each twice at most, within the bounds on a tree's size.
 #[derive(Debug)]
 pub(crate) struct Reader<'a> {
     store: &'a Store,
     function: DigestFunction,
-    known: HashMap<Digest, reapi::Directory>,
+    /// None: it was read once, as most are, and no copy is kept.
+    known: HashMap<Digest, Option<reapi::Directory>>,
     entries: usize,
 }
 
@@ -180,17 +181,23 @@ impl<'a> Reader<'a> {
         Self { store, function, known: HashMap::new(), entries: 0 }
     }
 
+    /// Of all folders that were read.
+    pub(super) fn into_digests(self) -> Vec<Digest> {
+        self.known.into_keys().collect()
+    }
+
     /// One folder, counted against the tree's bound each time it is named.
     pub(crate) fn read(&mut self, digest: &Digest) -> Result<reapi::Directory, TreeError> {
         let message = match self.known.get(digest) {
-            Some(message) => message.clone(),
-            None => {
+            Some(Some(message)) => message.clone(),
+            once => {
                 let malformed = |why| TreeError::Malformed { digest: *digest, why };
                 super::named::check_size(digest).map_err(malformed)?;
                 let bytes =
                     self.store.get(self.function, digest)?.ok_or(TreeError::Missing(*digest))?;
                 let message = decode_directory(digest, &bytes)?;
-                self.known.insert(*digest, message.clone());
+                let copy = once.map(|_| message.clone());
+                self.known.insert(*digest, copy);
                 message
             }
         };

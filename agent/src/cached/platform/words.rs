@@ -1,16 +1,18 @@
 //! The words of a step: of its script, and of the files of the workspace that it names.
 
 use std::collections::BTreeSet;
-use std::io::Read as _;
+use std::fs::File;
+use std::io::{self, Read};
 use std::path::Path;
 use std::sync::LazyLock;
 
-use steading_cas::Dir;
 use steading_cas::name::os;
 use steading_cas::tree::{Entry, Folder};
+use steading_cas::{Dir, Store, threads};
+use steading_model::DigestFunction;
 
 use super::super::around::{PACKAGES, WHOLE, says_whole, whole_word};
-use super::super::said::{Names, is_pipeline};
+use super::super::said::{Heard, Names, is_pipeline};
 use super::machine::{ASKS_FOR_FEATURES, ASKS_FOR_KERNEL};
 
 /// Files that are looked into for one step.
@@ -146,11 +148,11 @@ pub(super) const OF_OTHERS: [&str; 5] = ["node_modules", "site-packages", ".venv
 /// Says that a script leaves out what it names.
 const LEAVES_OUT: [&str; 4] = ["--exclude", "--ignore", "-path", "-prune"];
 
-/// Most files that build of one step's inputs, and bytes of one. Where there is more, it may ask
-/// for everything.
-const BUILD_FILES_MAX: usize = 10_000;
-const BUILD_BYTES_MAX: u64 = 8 << 20;
+/// A file of the source with more bytes is data, or written by a program, unless programs build by it.
 const SOURCE_BYTES_MAX: u64 = 1 << 20;
+
+/// Files that a thread looks into at a time.
+const FILES_AT_ONCE: usize = 128;
 
 /// All words that the script says, and that the declared inputs say that it names, and
 /// those that they name. Only decides which of the machine's tools a step gets to see, so being
@@ -160,6 +162,7 @@ pub(crate) fn words(
     workspace: &Dir,
     working_directory: &str,
     inputs: &Folder,
+    contents: (&Store, &Heard),
 ) -> BTreeSet<String> {
     let mut words = BTreeSet::new();
     let mut read = BTreeSet::new();
@@ -204,7 +207,7 @@ pub(crate) fn words(
             }
         }
     }
-    words.extend(asked(script, workspace, inputs, &|_| true, &|path| read.contains(path)));
+    words.extend(asked(script, inputs, contents, &|_| true, &|path| read.contains(path)));
     if lists_variables(script) {
         words.extend(OF_THE_RUN.map(str::to_owned));
     }
@@ -261,7 +264,7 @@ fn questions() -> impl Iterator<Item = String> {
     all.copied().chain(BY_CMAKE.map(|(name, _)| name)).map(str::to_owned)
 }
 
-/// What a step may ask for that has too much to be looked through.
+/// What a step may ask for that builds by a file that cannot be read.
 fn everything() -> BTreeSet<String> {
     let all = ASKS_GIT.iter().chain(&OF_THE_RUN).chain(&OF_THE_AGENT);
     questions().chain(all.map(|name| (*name).to_owned())).collect()
@@ -270,9 +273,9 @@ fn everything() -> BTreeSet<String> {
 /// The same of what earlier steps left around the workspace, but for what programs keep there for
 /// themselves, unless one of these words names it.
 pub(crate) fn asked_beside(
-    dir: &Dir,
     folder: &Folder,
     words: &BTreeSet<String>,
+    contents: (&Store, &Heard),
 ) -> BTreeSet<String> {
     let counts = |path: &str| {
         let is_own = !path.starts_with('.')
@@ -280,7 +283,7 @@ pub(crate) fn asked_beside(
             && !path.split('/').any(|part| OF_OTHERS.contains(&part));
         is_own || path.rsplit('/').next().is_some_and(|name| words.contains(name.trim_matches('.')))
     };
-    asked("", dir, folder, &counts, &counts)
+    asked("", folder, contents, &counts, &counts)
 }
 
 /// What the script, and the files by which programs build, ask the machine, its homes and git for;
@@ -288,52 +291,45 @@ pub(crate) fn asked_beside(
 /// who asks it all the same is noticed.
 fn asked(
     script: &str,
-    workspace: &Dir,
     inputs: &Folder,
+    (store, heard): (&Store, &Heard),
     counts: &dyn Fn(&str) -> bool,
     runs: &dyn Fn(&str) -> bool,
 ) -> BTreeSet<String> {
+    let (asked, git, run) = (QUESTIONS.afresh(), GIT.afresh(), RUN.afresh());
+    asked.look_in(script);
+    git.look_in(script);
     let mut files = Vec::new();
     inputs.visit(&mut |path, entry| {
+        let Entry::File(file) = entry else { return };
         let name = path.rsplit('/').next().unwrap_or(path);
         let builds = BUILD_FILES.contains(&name)
             || BUILD_ENDINGS.iter().any(|ending| name.ends_with(ending));
         // Some programs put variables into files, as `envsubst` does.
-        let is_read = !OF_PEOPLE.iter().any(|ending| name.ends_with(ending)) && !is_for_jobs(path);
-        let is_own = (builds || is_read) && !path.split('/').any(|part| OF_OTHERS.contains(&part));
-        if (builds || is_own) && matches!(entry, Entry::File(_)) && counts(path) {
-            files.push((path.to_owned(), builds, is_own));
+        let is_read = || {
+            file.digest.size <= SOURCE_BYTES_MAX
+                && !OF_PEOPLE.iter().any(|ending| name.ends_with(ending))
+                && !is_for_jobs(path)
+        };
+        let is_own =
+            !path.split('/').any(|part| OF_OTHERS.contains(&part)) && (builds || is_read());
+        // numpy brings the script along that told its version when it was built.
+        let sought = [(&asked, builds), (&git, builds && is_own && runs(path)), (&run, is_own)];
+        let sought = sought.into_iter().filter(|(_, is)| *is && counts(path)).map(|(it, _)| it);
+        let sought = Vec::from_iter(sought.filter(|names| !heard.recalls(names, &file.digest)));
+        if !sought.is_empty() {
+            files.push((file.digest, builds, sought));
         }
     });
-    if files.iter().filter(|(_, builds, _)| *builds).count() > BUILD_FILES_MAX {
+    let shares = (threads::for_files(), FILES_AT_ONCE);
+    let missed = threads::map(&files, shares, |(digest, builds, sought)| {
+        let read = |mut text| heard.read(sought, (Some(digest), &mut text), &|_| false);
+        // Not in the workspace, where it may be another one by now.
+        let blob = store.open_blob(DigestFunction::Blake3, digest).ok().flatten();
+        blob.is_none_or(|it| as_text(it, digest.size).and_then(read).is_err()) && *builds
+    });
+    if missed.contains(&true) {
         return everything();
-    }
-    let (asked, git, run) = (QUESTIONS.afresh(), GIT.afresh(), RUN.afresh());
-    asked.look_in(script);
-    git.look_in(script);
-    if files.len() > 2 * BUILD_FILES_MAX {
-        OF_THE_RUN.iter().chain(&OF_THE_AGENT).for_each(|name| run.look_in(name));
-        files.retain(|(_, builds, _)| *builds);
-    }
-    for (file, builds, is_own) in files {
-        // What is larger is data, or written by a program.
-        let bytes_max = if builds { BUILD_BYTES_MAX } else { SOURCE_BYTES_MAX };
-        match text_of(workspace, &file, bytes_max) {
-            Some(text) => {
-                if builds {
-                    asked.look_in(&text);
-                }
-                if builds && is_own && runs(&file) {
-                    // numpy brings the script along that told its version when it was built.
-                    git.look_in(&text);
-                }
-                if is_own {
-                    run.look_in(&text);
-                }
-            }
-            None if builds => return everything(),
-            None => (),
-        }
     }
     let mut said = asked.said();
     let run = run.said();
@@ -372,20 +368,22 @@ pub(super) fn path_of(inputs: &Folder, working_directory: &str, file: &str) -> O
 
 /// Through no link, and without waiting for a pipe: the workspace is the job's.
 pub(super) fn text_of(workspace: &Dir, path: &str, bytes_max: u64) -> Option<String> {
-    let file = workspace.file(Path::new(&os(path))).ok()?;
-    let about = file.metadata().ok()?;
-    if about.len() > bytes_max {
-        return None;
-    }
-    let mut bytes = Vec::new();
-    let mut file = file.take(bytes_max);
-    file.by_ref().take(BEGIN_BYTES).read_to_end(&mut bytes).ok()?;
-    // As git tells texts from others.
-    if bytes.contains(&0) {
-        return Some(String::new());
-    }
-    file.read_to_end(&mut bytes).ok()?;
+    let (file, mut bytes) = (workspace.file(Path::new(&os(path))).ok()?, Vec::new());
+    let length = Some(file.metadata().ok()?.len()).filter(|length| *length <= bytes_max)?;
+    as_text(file, length).ok()?.read_to_end(&mut bytes).ok()?;
     Some(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// What is no text is empty.
+fn as_text(file: File, length: u64) -> io::Result<impl Read> {
+    let (mut rest, mut begin) = (file.take(length), vec![0; length.min(BEGIN_BYTES) as usize]);
+    rest.read_exact(&mut begin)?;
+    // As git tells texts from others.
+    if begin.contains(&0) {
+        begin.clear();
+        rest.set_limit(0);
+    }
+    Ok(io::Cursor::new(begin).chain(rest))
 }
 
 #[cfg(test)]
@@ -393,8 +391,7 @@ mod tests {
     use std::fs;
 
     use super::*;
-    use steading_cas::tree::FileEntry;
-    use steading_model::Digest;
+    use steading_cas::tree::{FileEntry, Patterns, snapshot_dir};
 
     #[test]
     fn a_step_says_what_its_inputs_say() {
@@ -404,12 +401,7 @@ mod tests {
             &[("Makefile", "all:\n\t./tools/gen.sh > x\n"), ("tools/gen.sh", "env python3\n")],
         );
         fs::write(dir.path().join("notes"), "pip").unwrap();
-        let found = words(
-            "make -j2 && cargo +nightly build notes",
-            &Dir::open(dir.path()).unwrap(),
-            "",
-            &inputs,
-        );
+        let found = words_in("make -j2 && cargo +nightly build notes", dir.path(), "", &inputs);
         for word in ["make", "cargo", "nightly", "build", "python3", "gen.sh"] {
             assert!(found.contains(word), "{word} of {found:?}");
         }
@@ -425,7 +417,7 @@ mod tests {
             ("notes", "lscpu"),
         ];
         let inputs = inputs(dir.path(), &files);
-        let found = words("make -C lib", &Dir::open(dir.path()).unwrap(), "", &inputs);
+        let found = words_in("make -C lib", dir.path(), "", &inputs);
         assert!(found.contains("uname") && found.contains("native"), "{found:?}");
         assert!(!found.contains("lscpu") && !found.contains("cpuid"), "{found:?}");
     }
@@ -440,7 +432,7 @@ mod tests {
         ];
         let inputs = inputs(dir.path(), &files);
         let script = "cat k8s/*.yaml | envsubst";
-        let found = words(script, &Dir::open(dir.path()).unwrap(), "", &inputs);
+        let found = words_in(script, dir.path(), "", &inputs);
         assert!(!asks_git(script, &found), "{found:?}");
         assert!(found.contains("GITHUB_SHA") && !found.contains("GITHUB_REF"), "{found:?}");
     }
@@ -449,7 +441,7 @@ mod tests {
     fn files_are_found_from_the_working_directory() {
         let dir = tempfile::tempdir().unwrap();
         let inputs = inputs(dir.path(), &[("sub/run", "cargo"), ("run", "npm")]);
-        let found = words("./run", &Dir::open(dir.path()).unwrap(), "sub", &inputs);
+        let found = words_in("./run", dir.path(), "sub", &inputs);
         assert!(found.contains("cargo") && !found.contains("npm"), "{found:?}");
     }
 
@@ -457,7 +449,32 @@ mod tests {
     fn files_outside_and_loops_are_no_trouble() {
         let dir = tempfile::tempdir().unwrap();
         let inputs = inputs(dir.path(), &[("a", "./a /etc/passwd ../x")]);
-        assert!(words("./a", &Dir::open(dir.path()).unwrap(), "", &inputs).contains("passwd"));
+        assert!(words_in("./a", dir.path(), "", &inputs).contains("passwd"));
+    }
+
+    /// A virtual environment, or a monorepo. These once were taken to ask for git and for each commit.
+    #[test]
+    fn many_files_and_large_ones_ask_for_what_they_say_and_no_more() {
+        let dir = tempfile::tempdir().unwrap();
+        let large = format!("{}GITHUB_REF", "x\n".repeat(5 << 20));
+        let mut inputs = inputs(dir.path(), &[("a.py", ""), ("b.py", &large), ("z.py", "uname")]);
+        for name in (0..20_001).map(|number| format!("{number}.py")) {
+            inputs.insert(&name, inputs.entries["a.py"].clone()).unwrap();
+        }
+        let found = Vec::from_iter(words_in("pytest", dir.path(), "", &inputs));
+        assert_eq!(found, ["GITHUB_REF", "pytest", "uname"]);
+    }
+
+    /// The job's next step has to find the same.
+    fn words_in(script: &str, dir: &Path, inside: &str, inputs: &Folder) -> BTreeSet<String> {
+        let (place, all) = (tempfile::tempdir().unwrap(), Patterns::all());
+        let options = steading_cas::StoreOptions { bytes_max: 1 << 30, durable: false };
+        let (store, heard) = (Store::open(place.path(), options).unwrap(), Heard::default());
+        snapshot_dir(&store, dir, &all, None).unwrap();
+        let step = || words(script, &Dir::open(dir).unwrap(), inside, inputs, (&store, &heard));
+        let found = step();
+        assert_eq!(step(), found);
+        found
     }
 
     fn inputs(dir: &Path, files: &[(&str, &str)]) -> Folder {
@@ -465,7 +482,7 @@ mod tests {
         for (path, text) in files {
             fs::create_dir_all(dir.join(path).parent().unwrap()).unwrap();
             fs::write(dir.join(path), text).unwrap();
-            let digest = Digest { hash: [0; 32], size: 0 };
+            let digest = crate::cached::action::digest(text.as_bytes());
             let entry = Entry::File(FileEntry::with_mode(digest, 0o644));
             inputs.insert(path, entry).unwrap();
         }

@@ -5,7 +5,7 @@ use std::path::Path;
 use nix::time::ClockId;
 use steading_base::off_thread;
 use steading_cas::name::os;
-use steading_cas::tree::{self, Change, Materialize, Modes, Mtime, TreeError};
+use steading_cas::tree::{self, Change, Folder, Materialize, Modes, Mtime, TreeError};
 use steading_cas::{BlobsError, Dir, Store};
 use steading_model::Digest;
 
@@ -46,7 +46,10 @@ impl Step<'_, '_> {
     ) -> Result<(), CachedError> {
         let (request, key) = (self.request.clone(), self.key.clone());
         let (store, layer, order) = (store.clone(), *layer, order.clone());
-        Ok(off_thread(move || apply((&request, &key), &store, &layer, &order)).await?)
+        let applied = off_thread(move || {
+            apply((&request, &key), &store, (&layer, &tree::load(&store, &layer)?), &order)
+        });
+        Ok(applied.await?)
     }
 }
 
@@ -54,19 +57,14 @@ impl Step<'_, '_> {
 pub(super) fn apply(
     (request, key): (&Request, &Key),
     store: &Store,
-    layer: &Digest,
+    (layer, made): (&Digest, &Folder),
     order: &Order,
 ) -> Result<(), TreeError> {
-    let made = tree::load(store, layer)?;
     let from_ns = request.history.since_ns();
     // The step's beginning may have been dated more finely.
     let until_ns = clock_ns(ClockId::CLOCK_REALTIME_COARSE).max(from_ns);
-    let change = Change {
-        given: &key.input_folder,
-        chosen: &key.chosen,
-        made: &made,
-        replaced: &key.outputs,
-    };
+    let change =
+        Change { given: &key.input_folder, chosen: &key.chosen, made, replaced: &key.outputs };
     let mut times = order.times(&change, &key.input_times, from_ns, until_ns);
     // As linters and tests do.
     if times.is_empty() && key.outputs.is_empty() {

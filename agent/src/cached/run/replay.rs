@@ -58,8 +58,8 @@ fn replay_here(
         order = order.or((name == ORDER).then_some(bytes));
     }
     let (order, text) = (serde_json::from_slice(&order?).ok()?, get(&outcome.log)?);
-    let layer = steading_cas::held_tree(store, &outcome.layer)?;
-    apply::apply(step, store, &outcome.layer, &order).ok()?;
+    let (layer, made) = steading_cas::held_tree(store, &outcome.layer)?;
+    apply::apply(step, store, (&outcome.layer, &made), &order).ok()?;
     note(step, store, outcome, &layer.files);
     Some(((effects, text), layer))
 }
