@@ -1,7 +1,7 @@
 //! Finds many texts at once, as Aho and Corasick do, and says of every place how much may
 //! still become one of them: that is what a stream has to hold back.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
 pub(super) const ROOT: u32 = 0;
 
@@ -28,7 +28,7 @@ struct Node {
 
 impl Automaton {
     /// Of texts that are not empty.
-    pub(super) fn new(texts: &BTreeSet<Vec<u8>>) -> Self {
+    pub(super) fn new(texts: &[Vec<u8>]) -> Self {
         let mut automaton = Self { nodes: vec![Node::default()], first: [ROOT; 256] };
         texts.iter().for_each(|text| automaton.insert(text));
         automaton.link();

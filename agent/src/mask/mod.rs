@@ -1,9 +1,10 @@
 //! Masking: no secret leaves the agent, however it is cut or spelled.
 //!
-//! All places where any spelling of a secret occurs are found with one automaton,
+//! All places where any spelling of a secret occurs are found in one pass,
 //! overlapping ones too; each stretch that they cover becomes `***`. What could still
 //! become a secret is held back, so the result does not depend on how the bytes arrive.
 
+mod automata;
 mod automaton;
 mod search;
 mod spellings;
@@ -15,7 +16,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use automaton::{Automaton, ROOT};
+use automata::{Automata, Growing};
 pub(crate) use search::{SEARCHED_BYTES_MAX, Search, Window, in_windows};
 use spellings::{public_spellings, spellings};
 pub(crate) use stream::MaskStream;
@@ -23,14 +24,14 @@ pub(crate) use stream::MaskStream;
 /// Most values that a job may mask besides its secrets.
 const ADDED_MAX: usize = 1_000;
 
-/// Above this, bytes in all spellings, a job may mask no more values. The automaton is
-/// made again for every value between two texts, and takes some thirty times as much.
-const ADDED_TO_BYTES_MAX: usize = 512 << 10;
+/// Above this, bytes in all spellings, a job may mask no more values. A key's spellings have some fifty
+/// times its bytes, and the automata thirty times theirs.
+const ADDED_TO_BYTES_MAX: usize = 2 << 20;
 
 /// A job masks more than it may.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "a job may mask {ADDED_MAX} values and {} KiB in all, so the rest of its log is withheld",
+    "a job may mask {ADDED_MAX} values, with {} KiB in all their encodings (some 35 KiB of keys), so the rest of its log is withheld",
     ADDED_TO_BYTES_MAX >> 10
 )]
 pub(crate) struct TooManyMasks;
@@ -48,8 +49,8 @@ struct Shared {
     spellings: BTreeSet<Vec<u8>>,
     /// Those of lines that every key has: masked, but no sign of a secret where they are found.
     public: BTreeSet<Vec<u8>>,
-    /// Of `spellings`; none: they changed.
-    automaton: Option<Arc<Automaton>>,
+    /// Finds the `spellings`.
+    automata: Growing,
     search: Option<Search>,
     /// By the job itself: values, and bytes of their spellings.
     added: (usize, usize),
@@ -84,9 +85,17 @@ impl Shared {
             return Err(TooManyMasks);
         }
         self.added = (self.added.0 + 1, bytes);
-        self.spellings.append(&mut new);
-        (self.automaton, self.search) = (None, None);
+        self.extend(new);
         Ok(())
+    }
+
+    fn extend(&mut self, spellings: BTreeSet<Vec<u8>>) {
+        for spelling in spellings {
+            if self.spellings.insert(spelling.clone()) {
+                self.automata.add(spelling);
+            }
+        }
+        self.search = None;
     }
 }
 
@@ -160,9 +169,8 @@ impl Secrets {
             let mut all = BTreeSet::new();
             spellings(value, &mut all);
             shared.keep_secret(value, &all);
-            shared.spellings.append(&mut all);
+            shared.extend(all);
         }
-        (shared.automaton, shared.search) = (None, None);
     }
 
     /// Whether all of this is secret, however short it is.
@@ -191,13 +199,9 @@ impl Secrets {
 
     /// Whether the text may hold a secret.
     pub fn occur_in(&self, text: &str) -> bool {
-        let automaton = self.automaton();
-        let mut state = ROOT;
-        self.withhold()
-            || text.bytes().any(|byte| {
-                state = automaton.step(state, byte);
-                automaton.longest(state) > 0
-            })
+        let automata = self.automata(text.len());
+        let mut states = automata.start();
+        self.withhold() || text.bytes().any(|byte| automata.step(&mut states, byte) > 0)
     }
 
     /// To look for what is secret by now, in large files too.
@@ -207,11 +211,9 @@ impl Secrets {
         search.get_or_insert_with(|| Search::new(spellings.difference(public), *withheld)).clone()
     }
 
-    fn automaton(&self) -> Arc<Automaton> {
-        let mut shared = self.shared.lock();
-        let Shared { spellings, automaton, .. } = &mut *shared;
-        // Not before it is asked for: a step may mask many values in a row.
-        Arc::clone(automaton.get_or_insert_with(|| Arc::new(Automaton::new(spellings))))
+    /// For a search of so many bytes.
+    fn automata(&self, length: usize) -> Arc<Automata> {
+        self.shared.lock().automata.for_search_of(length)
     }
 }
 
@@ -336,6 +338,17 @@ mod tests {
         secrets.add(&key("MIIE+a/b==")).unwrap();
         assert!(secrets.search().finds_in(key("MIIE+a/b==").as_bytes()));
         assert!(!secrets.search().finds_in(key("of somebody else").as_bytes()));
+    }
+
+    /// As an action does that fetches them from a vault.
+    #[test]
+    fn a_job_may_mask_ten_private_keys() {
+        let secrets = Secrets::default();
+        let line = |key: u8, line: u8| blake3::hash(&[key, line]).to_hex().to_string();
+        for key in 0..10 {
+            secrets.add(&String::from_iter((0..50).map(|at| line(key, at) + "\n"))).unwrap();
+        }
+        assert_eq!(secrets.mask(&format!("{} {}", line(0, 0), line(9, 49))), "*** ***");
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use super::Secrets;
-use super::automaton::{Automaton, ROOT};
+use super::automata::Automata;
 
 pub(super) const MASK: &[u8] = b"***";
 
@@ -12,8 +12,8 @@ pub(super) const MASK: &[u8] = b"***";
 #[derive(Debug)]
 pub(crate) struct MaskStream {
     secrets: Secrets,
-    automaton: Arc<Automaton>,
-    state: u32,
+    automata: Arc<Automata>,
+    states: Vec<u32>,
     /// The last bytes, which may be the beginning of a secret.
     held: Vec<u8>,
     /// Where secrets are in `held`, in order and apart.
@@ -24,17 +24,17 @@ pub(crate) struct MaskStream {
 
 impl MaskStream {
     pub(crate) fn new(secrets: Secrets) -> Self {
-        let automaton = secrets.automaton();
-        let (held, covered) = (Vec::new(), Vec::new());
-        Self { secrets, automaton, state: ROOT, held, covered, masking: false }
+        let automata = secrets.automata(0);
+        let (states, held, covered) = (automata.start(), Vec::new(), Vec::new());
+        Self { secrets, automata, states, held, covered, masking: false }
     }
 
     /// Takes `bytes` and appends to `out` what is certain.
     pub(crate) fn push(&mut self, bytes: &[u8], out: &mut Vec<u8>) {
-        let automaton = self.secrets.automaton();
+        let automata = self.secrets.automata(bytes.len());
         // Secrets may have been added: what is held back is looked at again.
-        if !Arc::ptr_eq(&automaton, &self.automaton) {
-            (self.automaton, self.state) = (automaton, ROOT);
+        if !Arc::ptr_eq(&automata, &self.automata) {
+            (self.states, self.automata) = (automata.start(), automata);
             self.search(0);
         }
         let from = self.held.len();
@@ -45,7 +45,7 @@ impl MaskStream {
 
     /// Lets go what was held back: nothing follows.
     pub(crate) fn finish(&mut self, out: &mut Vec<u8>) {
-        self.state = ROOT;
+        self.states = self.automata.start();
         self.let_go(out);
         self.masking = false;
     }
@@ -53,16 +53,12 @@ impl MaskStream {
     fn search(&mut self, from: usize) {
         let mut at = from;
         while at < self.held.len() {
-            if self.state == ROOT {
-                let rest = &self.held[at..];
-                at += rest.iter().take_while(|byte| !self.automaton.begins(**byte)).count();
-            }
+            at += self.automata.idle(&self.states, &self.held[at..]);
             let Some(&byte) = self.held.get(at) else {
                 return;
             };
             at += 1;
-            self.state = self.automaton.step(self.state, byte);
-            let longest = self.automaton.longest(self.state);
+            let longest = self.automata.step(&mut self.states, byte);
             if longest > 0 {
                 self.cover(at.saturating_sub(longest)..at);
             }
@@ -77,7 +73,7 @@ impl MaskStream {
     }
 
     fn let_go(&mut self, out: &mut Vec<u8>) {
-        let end = self.held.len().saturating_sub(self.automaton.depth(self.state));
+        let end = self.held.len().saturating_sub(self.automata.depth(&self.states));
         let mut at = 0;
         for covered in &self.covered {
             let (start, stop) = (covered.start.min(end), covered.end.min(end));
