@@ -15,7 +15,7 @@ pub(super) fn chosen(
     workspace: &Path,
     home: Option<&Path>,
 ) -> Result<Vec<PathBuf>, String> {
-    let (mut rows, mut begins) = (Vec::new(), Vec::new());
+    let (mut rows, mut begins, mut deep) = (Vec::new(), Vec::new(), Vec::new());
     for line in lines.iter().filter(|line| !line.starts_with('#')) {
         let path = line.trim_start_matches('!');
         check(path)?;
@@ -25,17 +25,24 @@ pub(super) fn chosen(
             begins.push(parts.iter().map_while(|part| literal(part)).collect::<PathBuf>());
         }
         rows.push(format!("{}{}", if excludes { "!" } else { "" }, parts.join("/")));
+        if excludes && parts.last().is_some_and(|part| part == "**") {
+            // That row stands for the folder alone.
+            rows.push(format!("!{}/*", parts.join("/")));
+            deep.extend([rows.len() - 2, rows.len() - 1]);
+        }
     }
     let patterns = Patterns::parse(&rows).map_err(|error| error.to_string())?;
     begins.sort();
     begins.dedup_by(|later, earlier| later.starts_with(earlier));
-    let mut search = Search { patterns, above: Vec::new(), found: Vec::new() };
+    let mut search = Search { patterns, deep, above: Vec::new(), found: Vec::new() };
     begins.iter().for_each(|begin| search.look_at(begin));
     Ok(search.found)
 }
 
 struct Search {
     patterns: Patterns,
+    /// Those that also exclude all below what they match.
+    deep: Vec<usize>,
     /// Folders on the way, by device and inode: a link may lead back.
     above: Vec<(u64, u64)>,
     found: Vec<PathBuf>,
@@ -47,12 +54,17 @@ impl Search {
         let (name, place) = (path.to_string_lossy(), Path::new("/").join(path));
         // Where it leads: a link to nothing is nothing.
         let Ok(about) = fs::metadata(&place) else { return };
-        if self.patterns.name(&name) {
+        let row = self.patterns.deciding_below(None, &name);
+        if self.patterns.choose(row) {
             self.found.push(place);
             return;
         }
         let itself = (about.dev(), about.ino());
-        if !about.is_dir() || self.above.contains(&itself) || !self.patterns.lead_into(&name) {
+        let closed_by = row.filter(|row| self.deep.contains(row));
+        if !about.is_dir()
+            || self.above.contains(&itself)
+            || !self.patterns.lead_below(&name, closed_by)
+        {
             return;
         }
         self.above.push(itself);
@@ -99,6 +111,10 @@ mod tests {
             ("p/*/m/1", "w/p/one/m/1"),
             ("a/**/*.o", "w/a/b/c.o"),
             ("a/**/*.o\n!a/b", "w/a/b/c.o"),
+            ("a/**/*.o\n!a/b/**", ""),
+            ("**/m\n!**/one/**", "w/p/two/m"),
+            ("p/one/m\n!p/**", ""),
+            ("**/m\n!p/**\np/two/*", "w/p/two/m"),
             (".", "w"),
         ] {
             let lines: Vec<String> = lines.lines().map(str::to_owned).collect();

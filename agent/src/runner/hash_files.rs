@@ -148,7 +148,7 @@ impl Search<'_> {
     ) -> io::Result<()> {
         let named = |error: io::Error| io::Error::new(error.kind(), format!("`{path}`: {error}"));
         match kind {
-            Kind::Folder => {
+            Kind::Folder if self.patterns.may_descend(path) => {
                 self.folder(&folder.beneath(Path::new(name)).map_err(named)?, path, depth)
             }
             Kind::File if self.patterns.matches(path) => {
@@ -166,7 +166,7 @@ impl Search<'_> {
                     None => Ok(()),
                 }
             }
-            Kind::File | Kind::Other => Ok(()),
+            Kind::Folder | Kind::File | Kind::Other => Ok(()),
         }
     }
 

@@ -82,7 +82,8 @@ impl Ways {
                 // Cut within braces it is none, and may lead anywhere.
                 let way = if glob_of(begin).is_ok() { begin } else { "**" };
                 ways.insert(way.to_owned(), at);
-                if way.ends_with("**") {
+                // Within a name it is a `*`.
+                if way == "**" || way.ends_with("/**") {
                     break;
                 }
             }
@@ -179,18 +180,13 @@ impl Patterns {
         self.choose(self.deciding(path))
     }
 
-    /// Whether the patterns choose this very path, and not a folder above it.
-    pub fn name(&self, path: &str) -> bool {
-        self.choose(self.deciding_below(None, path))
-    }
-
     /// Whether one of them may choose something in this folder, whatever is excluded.
     pub fn lead_into(&self, folder: &str) -> bool {
         self.lead_below(folder, None)
     }
 
     /// Whether anything below this folder can be chosen.
-    pub(crate) fn may_descend(&self, folder: &str) -> bool {
+    pub fn may_descend(&self, folder: &str) -> bool {
         self.lead_below(folder, self.deciding(folder))
     }
 

@@ -5,6 +5,7 @@
 //! path begin below what is written of it before the first wildcard, those of several below what
 //! these beginnings share.
 
+use std::collections::BTreeSet;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 
@@ -73,13 +74,24 @@ impl Chosen {
         }
         begins.sort();
         begins.dedup_by(|later, earlier| later.starts_with(earlier));
-        for begin in begins.iter().filter(|_| !hidden) {
-            let at = begin.iter().map(|name| escaped(name)).collect::<Vec<_>>().join("/");
+        let glob = |names: &[String]| Vec::from_iter(names.iter().map(|it| escaped(it))).join("/");
+        let in_hidden = |begin: &Vec<String>| {
+            glob(&begin[..begin.iter().rposition(|it| it.starts_with('.')).map_or(0, |at| at + 1)])
+        };
+        // Where all lie in the same hidden folders, or in none, one row does for a list of any length.
+        let mut tops = BTreeSet::from_iter(begins.iter().map(in_hidden));
+        if tops.len() > 1 {
+            tops = begins.iter().map(|begin| glob(begin)).collect();
+        }
+        if !hidden {
             // A file in a hidden folder may be named, the folder may not.
-            if begin.last().is_some_and(|name| name.starts_with('.')) {
-                rows.push(format!("!{at}"));
-            }
-            rows.push(if at.is_empty() { "!**/.*".to_owned() } else { format!("!{at}/**/.*") });
+            let named =
+                begins.iter().filter(|it| it.last().is_some_and(|name| name.starts_with('.')));
+            rows.extend(named.map(|begin| format!("!{}", glob(begin))));
+            let below = |at: &String| {
+                if at.is_empty() { "!**/.*".to_owned() } else { format!("!{at}/**/.*") }
+            };
+            rows.extend(tops.iter().map(below));
         }
         let searched = begins.iter().map(|names| Path::new("/").join(names.join("/"))).collect();
         Ok(Self { patterns: Patterns::parse(&rows)?, searched })
@@ -171,6 +183,7 @@ mod tests {
             // Below the first wildcard names stay.
             ("dist/*.txt", "a.txt"),
             ("dist/**/*.txt", "a.txt lib/c.txt"),
+            ("d**/lib/c.txt", "dist/lib/c.txt"),
             ("dist/*/c.txt", "lib/c.txt"),
             ("dist/*/", "lib/c.txt lib/d.tmp"),
             ("d?st/l[ij]b", "dist/lib/c.txt dist/lib/d.tmp"),
@@ -203,6 +216,7 @@ mod tests {
             (".hidden", ""),
             (".hidden/f", "f"),
             (".hidden/*", ""),
+            (".hidden/f\nshown", ".hidden/f shown/f"),
             // Links are what they lead to; those that lead nowhere, or back, are nothing.
             ("links", "dir/c.txt dir/d.tmp file"),
             ("links/dir", "c.txt d.tmp"),
@@ -213,6 +227,8 @@ mod tests {
         ] {
             assert_eq!(made.taken(paths, false), files, "{paths:?}");
         }
+        let many = String::from_iter((0..990).map(|number| format!("none{number}\n")));
+        assert_eq!(made.taken(&(many + "shown"), false), "shown/f");
         assert_eq!(made.taken("shown", true), ".env f sub/.x/y");
         assert_eq!(made.taken(".hidden", true), "f");
     }

@@ -281,7 +281,7 @@ impl Git<'_, '_> {
             Submodules::Recursive => &["--recursive"],
         };
         // Those that came along learn where they are from, each before those in it.
-        const NAME: &str = "git submodule --quiet init && git submodule --quiet sync";
+        const NAME: &str = "test ! -e .gitmodules || { git submodule --quiet init && git submodule --quiet sync; }";
         self.run(&["submodule", "init"]).await?;
         self.run(&["submodule", "sync"]).await?;
         if !recursive.is_empty() {
