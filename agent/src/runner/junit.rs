@@ -47,6 +47,8 @@ const DATES_OFF_MS: u64 = 2_000;
 /// Tests of a job, and those of them that keep a message.
 const CASES_MAX: usize = 100_000;
 const MESSAGES_MAX: usize = 200;
+/// So many that fail behind those take the room of ones that passed.
+const LATE_FAILURES_MAX: usize = 1_000;
 /// About what their list takes, bytes.
 const LIST_BYTES_MAX: usize = 12 << 20;
 const NAME_BYTES_MAX: usize = 250;
@@ -126,7 +128,7 @@ fn find(
         );
     }
     notes.extend(
-        (cases.all.len() == CASES_MAX).then(|| format!("only {CASES_MAX} tests of a job are kept")),
+        (cases.all.len() >= CASES_MAX).then(|| format!("only {CASES_MAX} tests of a job are kept")),
     );
     let mut cases: Vec<TestCase> = cases.all.into_values().collect();
     cases
@@ -135,8 +137,9 @@ fn find(
         .skip(MESSAGES_MAX)
         .for_each(|it| it.message.clear());
     // Those that failed come first.
-    let (count, mut bytes) = (cases.len(), 0);
     cases.sort_by_key(|it| !it.failed);
+    cases.truncate(CASES_MAX);
+    let (count, mut bytes) = (cases.len(), 0);
     cases.retain(|it| {
         bytes += 40
             + [&it.suite, &it.name, &it.file, &it.message]
@@ -236,8 +239,8 @@ impl Cases {
             }
             text.retain(|c| max == MESSAGE_BYTES_MAX || !c.is_control());
         }
-        let (key, has_room) =
-            ([&case.suite, &case.name, &case.file].map(String::clone), self.all.len() < CASES_MAX);
+        let key = [&case.suite, &case.name, &case.file].map(String::clone);
+        let has_room = self.all.len() < CASES_MAX + if case.failed { LATE_FAILURES_MAX } else { 0 };
         if case.failed && self.all.get(&key).map_or(has_room, |it| !it.failed) {
             self.failed_here.insert(key.clone());
         }
@@ -434,5 +437,18 @@ mod tests {
             });
             assert_eq!(Vec::from_iter(said).join("; "), want, "{text}");
         }
+    }
+
+    #[test]
+    fn a_failure_counts_behind_more_tests_than_are_kept() {
+        let dir = tempfile::tempdir().unwrap();
+        let report = r#"<testsuite><testcase name="z"><failure/></testcase></testsuite>"#;
+        std::fs::write(dir.path().join("junit.xml"), report).unwrap();
+        let passed = |it| ([format!("{it:06}"), String::new(), String::new()], TestCase::default());
+        let before = Cases { all: (0..CASES_MAX).map(passed).collect(), ..Cases::default() };
+        let (root, source) = (Dir::open(dir.path()).unwrap(), (None, Vec::new(), UNIX_EPOCH));
+        let (cases, notes) = find(&root, (before, source), &Secrets::default());
+        assert_eq!((cases.len(), cases.iter().filter(|it| it.failed).count()), (CASES_MAX, 1));
+        assert_eq!(notes, ["only 100000 tests of a job are kept"]);
     }
 }

@@ -37,7 +37,9 @@ use steading_cas::Blobs;
 use steading_model::limits::{JOB_LOG_STREAM, STAGES_FROM};
 use steading_model::{Conclusion, FailureClass, StepCounts};
 use steading_pipeline::expression::Status;
-use steading_pipeline::job::{Annotation, JobResult, JobSpec, StepResult, StepSpec, failed_by};
+use steading_pipeline::job::{
+    Annotation, JobResult, JobSpec, StepResult, StepSpec, add_annotation, failed_by,
+};
 use steading_proto::v1;
 use tokio_util::sync::CancellationToken;
 
@@ -307,7 +309,7 @@ impl Job<'_> {
     }
 
     /// Adds what a step told of itself to what the job tells.
-    fn tell_job(&mut self, index: u32, summary: &str, mut annotations: Vec<Annotation>) {
+    fn tell_job(&mut self, index: u32, summary: &str, annotations: Vec<Annotation>) {
         let JobResult { summary: all, annotations: known, .. } = &mut self.end.result;
         if summary.is_empty() || written(all) + written(summary) <= JOB_SUMMARY_BYTES_MAX {
             all.push_str(summary);
@@ -318,9 +320,10 @@ impl Job<'_> {
             );
             self.logs.append(index, format!("{line}\n").as_bytes());
         }
-        annotations.truncate(JOB_ANNOTATIONS_MAX.saturating_sub(known.len()));
-        annotations.iter_mut().for_each(|it| self.state.name_from_source(it));
-        known.append(&mut annotations);
+        for mut it in annotations {
+            self.state.name_from_source(&mut it);
+            add_annotation(known, it, JOB_ANNOTATIONS_MAX, |it| &it.level);
+        }
     }
 
     fn count(&mut self, step: &StepSpec, end: &StepEnd) {

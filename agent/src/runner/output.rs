@@ -4,7 +4,7 @@
 use std::path::PathBuf;
 
 use steading_model::limits::head;
-use steading_pipeline::job::Annotation;
+use steading_pipeline::job::{Annotation, add_annotation};
 
 use super::commands::{Command, Commands, Lines, Piece, is_command_name};
 use super::matchers::{Matcher, Problems};
@@ -327,9 +327,7 @@ impl StepOutput {
     }
 
     fn annotate(&mut self, annotation: Annotation) {
-        if self.said.annotations.len() < ANNOTATIONS_MAX {
-            self.said.annotations.push(annotation);
-        }
+        add_annotation(&mut self.said.annotations, annotation, ANNOTATIONS_MAX, |it| &it.level);
     }
 
     fn annotation(&self, command: &Command) -> Annotation {

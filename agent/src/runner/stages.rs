@@ -7,7 +7,7 @@ use steading_model::limits::STAGES_FROM;
 use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::action::Runs;
 use steading_pipeline::expression::{Object, Status};
-use steading_pipeline::job::{Annotation, StepSpec, Text};
+use steading_pipeline::job::{Annotation, StepSpec, Text, add_annotation};
 use steading_proto::v1;
 
 use super::prepared::Prepared;
@@ -343,12 +343,12 @@ impl StepEnd {
     }
 
     /// Adds what another part of the step tells, as far as the job could tell it.
-    pub(super) fn tell(&mut self, summary: &str, mut annotations: Vec<Annotation>) {
+    pub(super) fn tell(&mut self, summary: &str, annotations: Vec<Annotation>) {
         if self.summary.len() + summary.len() <= JOB_SUMMARY_BYTES_MAX {
             self.summary.push_str(summary);
         }
-        let known = &mut self.said.annotations;
-        annotations.truncate(JOB_ANNOTATIONS_MAX.saturating_sub(known.len()));
-        known.append(&mut annotations);
+        for it in annotations {
+            add_annotation(&mut self.said.annotations, it, JOB_ANNOTATIONS_MAX, |it| &it.level);
+        }
     }
 }

@@ -156,3 +156,17 @@ pub struct Annotation {
     #[serde(default)]
     pub step: u32,
 }
+
+/// Adds an annotation to at most `max` others. Where there is no room, an error takes that of the last
+/// warning or notice: a build warns for long before it fails. `level`: [`Annotation::level`].
+pub fn add_annotation<T>(all: &mut Vec<T>, new: T, max: usize, level: fn(&T) -> &str) {
+    if all.len() >= max
+        && level(&new) == "error"
+        && let Some(at) = all.iter().rposition(|it| level(it) != "error")
+    {
+        all.remove(at);
+        all.push(new);
+    } else if all.len() < max {
+        all.push(new);
+    }
+}

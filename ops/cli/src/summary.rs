@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use steading_model::limits::STAGES_FROM;
 use steading_model::{Conclusion, JobId, RunId};
-use steading_pipeline::job::{Annotation, JobResult, StepResult};
+use steading_pipeline::job::{Annotation, JobResult, StepResult, add_annotation};
 use steading_proto::v1;
 
 use crate::text::{clean, duration};
@@ -97,11 +97,11 @@ impl Left {
     pub fn add(&mut self, job: u64, result: &JobResult) {
         let job = JobId::from_counter(job).to_string();
         self.has_summary |= !result.summary.is_empty();
-        let room = ANNOTATIONS_MAX - self.annotations.len();
-        self.annotations.extend(result.annotations.iter().take(room).map(|it| {
+        for it in &result.annotations {
             let Annotation { level, message, title, file, line, column, .. } = it.clone();
-            Remark { job: job.clone(), level, message, title, file, line, column }
-        }));
+            let remark = Remark { job: job.clone(), level, message, title, file, line, column };
+            add_annotation(&mut self.annotations, remark, ANNOTATIONS_MAX, |it| &it.level);
+        }
         let hung = cancelled_steps(result).filter(|_| failed_steps(result).count() == 0);
         let steps = failed_steps(result).chain(hung).map(|step| FailedStep {
             step: (step.index < STAGES_FROM).then(|| step.index + 1),

@@ -146,3 +146,19 @@ fn is_as_told(object: &Value, heading: &str) {
     let told = BTreeSet::from_iter(cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)));
     assert_eq!(BTreeSet::from_iter(object.as_object().unwrap().keys().map(String::as_str)), told);
 }
+
+#[test]
+fn no_number_of_warnings_hides_an_error() {
+    let place = Place::empty();
+    // More than a step, a job and a run keep.
+    let warns = "{run: 'seq -f ::warning::%g 101'},".repeat(11);
+    let fails = "{run: 'seq -f ::warning::%g 101; echo ::error::the cause'}";
+    let (a, b) = (format!("steps: [{warns}]"), format!("needs: a, steps: [{warns} {fails}]"));
+    place.write(
+        "p.yml",
+        format!("on: push\njobs: {{a: {{runs-on: host, {a}}}, b: {{runs-on: host, {b}}}}}"),
+    );
+    let said = place.run(&["run", "p.yml", "--json"]).ended(0).json();
+    let all = said["annotations"].as_array().unwrap();
+    assert_eq!((all.len(), all[999]["message"].as_str()), (1_000, Some("the cause")));
+}
