@@ -11,6 +11,8 @@ pub(crate) struct Pattern {
     /// `!` before it: what it matches is taken out again.
     pub(crate) excludes: bool,
     parts: Vec<Part>,
+    /// The longest text that every name has which fits. Most paths of a push lack it.
+    sure: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,23 +92,35 @@ impl Pattern {
             };
             parts.push(part);
         }
-        Self { excludes, parts }
+        let texts = parts.split(|part| part.plain().is_none());
+        let longest = texts.max_by_key(|text| text.len()).unwrap_or_default();
+        Self { excludes, sure: longest.iter().filter_map(Part::plain).collect(), parts }
     }
 
     /// Whether the whole name fits. Takes as long as name and pattern are long, multiplied.
     pub(crate) fn fits(&self, name: &str) -> bool {
+        if !name.contains(&self.sure) {
+            return false;
+        }
         let name: Vec<char> = name.chars().collect();
         // Up to which characters of the name the parts so far may reach.
         let mut reached = vec![false; name.len() + 1];
         reached[0] = true;
         for part in &self.parts {
             reached = part.advance(&reached, &name);
+            if !reached.contains(&true) {
+                return false;
+            }
         }
         reached[name.len()]
     }
 }
 
 impl Part {
+    fn plain(&self) -> Option<char> {
+        if let Self::One(One::Char(char), Times::Once) = self { Some(*char) } else { None }
+    }
+
     fn advance(&self, from: &[bool], name: &[char]) -> Vec<bool> {
         let mut to = vec![false; from.len()];
         let mut before = false;
@@ -206,6 +220,12 @@ mod tests {
         fn what_is_written_out_fits_itself(name in "[a-z/._-]{0,20}") {
             prop_assert!(Pattern::new(&name).fits(&name));
             prop_assert!(Pattern::new("**").fits(&name));
+        }
+
+        #[test]
+        fn no_name_that_fits_is_turned_away_early(pattern in "[ab/*?+]{0,5}", name in "[ab/]{0,3}") {
+            let pattern = Pattern::new(&pattern);
+            prop_assert_eq!(pattern.fits(&name), Pattern { sure: String::new(), ..pattern.clone() }.fits(&name));
         }
 
         #[test]

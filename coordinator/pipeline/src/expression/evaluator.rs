@@ -48,6 +48,16 @@ pub(super) struct Evaluator<'a> {
 
 impl Evaluator<'_> {
     pub(super) fn evaluate(&self, tree: &Expr) -> Result<Value, ExpressionError> {
+        let value = self.shared(tree)?;
+        Ok(if self.contexts.documents.is_some() && is_of_json(tree) {
+            value.apart()
+        } else {
+            value
+        })
+    }
+
+    /// For who only selects in it: other evaluations may have the same arrays and objects.
+    fn shared(&self, tree: &Expr) -> Result<Value, ExpressionError> {
         let before = self.memory.live.get();
         let value = self.node(tree)?;
         // What the operands took is free again; the result is not.
@@ -69,9 +79,9 @@ impl Evaluator<'_> {
             }
             Expr::Index { of, index } => {
                 let index = self.evaluate(index)?;
-                Ok(select(&self.evaluate(of)?, &index))
+                Ok(select(&self.shared(of)?, &index))
             }
-            Expr::Filter { of } => Ok(filter(&self.evaluate(of)?)),
+            Expr::Filter { of } => Ok(filter(&self.shared(of)?)),
             Expr::Not(operand) => Ok(Value::Bool(!self.evaluate(operand)?.is_truthy())),
             Expr::Compare { comparison, left, right } => {
                 let (left, right) = (self.evaluate(left)?, self.evaluate(right)?);
@@ -83,7 +93,10 @@ impl Evaluator<'_> {
             Expr::Call { function, arguments, .. } => {
                 let arguments: Result<Vec<_>, _> =
                     arguments.iter().map(|argument| self.evaluate(argument)).collect();
-                function::call(*function, &arguments?, self.world, &self.memory)
+                match (function, &arguments?[..], &self.contexts.documents) {
+                    (Function::FromJson, [Value::String(text)], Some(known)) => known.read(text),
+                    (_, all, _) => function::call(*function, all, self.world, &self.memory),
+                }
             }
         }
     }
@@ -114,6 +127,14 @@ impl Evaluator<'_> {
             }
         }
         rest.first().map_or(Ok(Value::Null), |default| self.evaluate(default))
+    }
+}
+
+/// Whether it is what `fromJSON` gives, or a part of that.
+fn is_of_json(tree: &Expr) -> bool {
+    match tree {
+        Expr::Index { of, .. } | Expr::Filter { of } => is_of_json(of),
+        _ => matches!(tree, Expr::Call { function: Function::FromJson, .. }),
     }
 }
 

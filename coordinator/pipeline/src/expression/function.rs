@@ -223,7 +223,7 @@ fn join(
     Ok(text)
 }
 
-fn from_json(text: &str) -> Result<Value, ExpressionError> {
+pub(super) fn from_json(text: &str) -> Result<Value, ExpressionError> {
     let parsed = super::json::read(text).map_err(|error| {
         let message = if text.trim().is_empty() {
             "fromJSON: the text is empty, want JSON".to_owned()

@@ -1,6 +1,7 @@
 //! The `${{ }}` language: values, contexts, evaluation. Used by the planner, by
 //! the agent and by `stead expr`.
 
+mod documents;
 mod error;
 mod evaluator;
 pub(crate) mod function;
@@ -13,6 +14,7 @@ pub(crate) mod template;
 mod value;
 mod why;
 
+pub(crate) use documents::Documents;
 pub(crate) use evaluator::loosely_equal;
 use evaluator::{Evaluator, Memory};
 use function::Functions;
@@ -83,12 +85,18 @@ impl World for Nothing {
 #[derive(Clone, Debug, Default)]
 pub struct Contexts {
     named: Vec<(String, Value)>,
+    documents: Option<Documents>,
 }
 
 impl Contexts {
     /// No contexts.
     pub fn new() -> Self {
         Self::default()
+    }
+
+    /// No contexts; `fromJSON` does not read again what these have.
+    pub(crate) const fn with(documents: Documents) -> Self {
+        Self { named: Vec::new(), documents: Some(documents) }
     }
 
     /// Sets a context, replacing one of the same name (in any case).

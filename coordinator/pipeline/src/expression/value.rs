@@ -136,6 +136,22 @@ fn fold_char(c: char) -> char {
 }
 
 impl Value {
+    /// A copy whose arrays and objects are equal to no others.
+    pub(super) fn apart(&self) -> Self {
+        match self {
+            Self::Array(array) => {
+                let items = array.items.iter().map(Self::apart).collect();
+                Self::Array(Arc::new(Array { items, filtered: array.filtered }))
+            }
+            Self::Object(object) => {
+                let mut object = Object::clone(object);
+                object.entries.iter_mut().for_each(|(_, value)| *value = value.apart());
+                Self::object(object)
+            }
+            Self::Null | Self::Bool(_) | Self::Number(_) | Self::String(_) => self.clone(),
+        }
+    }
+
     /// The value of this text.
     pub fn string(text: impl Into<Arc<str>>) -> Self {
         Self::String(text.into())

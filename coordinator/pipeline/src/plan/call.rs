@@ -364,7 +364,7 @@ impl<'a> Planner<'a> {
 
     /// The `inputs` context of a called pipeline: what is given or the default, of its type.
     fn inputs_of(&self, call: &Call, contexts: &Contexts) -> Result<Value, String> {
-        let mut inputs = Object::new();
+        let (mut inputs, mut bytes) = (Object::new(), 0);
         for input in call.pipeline.inputs(CALL) {
             let given =
                 call.with.iter().find(|(name, _)| fold_case(name) == fold_case(&input.name));
@@ -397,7 +397,8 @@ impl<'a> Planner<'a> {
                 },
             };
             if let Value::String(text) = &value {
-                self.ledger.add_bytes(text.len())?;
+                bytes += text.len();
+                self.ledger.add_input(text, bytes)?;
             }
             inputs.insert(&input.name, value);
         }
@@ -490,7 +491,7 @@ fn typed(input: &Input, value: Value) -> Result<Value, &'static str> {
             Err("a text: `toJSON(…)` makes one of a mapping or a list")
         }
         InputKind::String | InputKind::Choice | InputKind::Environment => {
-            Ok(Value::string(value.to_text()))
+            Ok(if let Value::String(_) = value { value } else { Value::string(value.to_text()) })
         }
     }
 }

@@ -9,7 +9,7 @@ use steading_model::Digest;
 use steading_model::limits::JOBS_PER_RUN_MAX;
 
 use super::Submission;
-use crate::expression::Members;
+use crate::expression::{Documents, Members};
 use crate::stored::Shared;
 
 /// Most bytes of one plan: of its specs, of what they share, and of names and labels.
@@ -23,6 +23,11 @@ const COPIES_BYTES_MAX: usize = 1 << 20;
 /// its own: a run may have thousands of jobs of one leg. Bytes.
 const PART_BYTES_MIN: usize = 4 << 10;
 const PART_BYTES_MAX: usize = 64 << 10;
+
+/// So many bytes of a leg's inputs count less where they are shared, and so many times less. A spec copies them
+/// all before it is counted.
+const SHARED_INPUTS_BYTES_MAX: usize = 1 << 20;
+const SHARED_INPUTS_DIVISOR: usize = 4;
 
 /// Members of `github` that differ from run to run.
 const OF_THE_RUN: [&str; 3] = ["run_id", "run_number", "run_attempt"];
@@ -39,6 +44,9 @@ pub(super) struct Ledger<'a> {
     parts: RefCell<BTreeMap<Digest, Arc<[u8]>>>,
     /// By the addresses of what is borrowed from the submission, and how many specs have it.
     shared: RefCell<BTreeMap<(usize, usize), Shared>>,
+    /// Large texts that were counted, by their addresses, which no other one gets meanwhile.
+    texts: RefCell<BTreeMap<usize, Arc<str>>>,
+    pub(super) documents: Documents,
     is_run_known: bool,
     asks_for_run: Cell<bool>,
 }
@@ -52,6 +60,8 @@ impl<'a> Ledger<'a> {
             refusal: OnceCell::new(),
             parts: RefCell::default(),
             shared: RefCell::default(),
+            texts: RefCell::default(),
+            documents: Documents::default(),
             is_run_known: submission.run.is_some(),
             asks_for_run: Cell::new(false),
         }
@@ -84,6 +94,14 @@ impl<'a> Ledger<'a> {
         if self.check_room(jobs).is_ok() {
             self.room.set(self.room.get() - jobs);
         }
+    }
+
+    /// An input of a call, whose leg has `all` bytes with it. What another leg has, too, takes time and no room.
+    pub(super) fn add_input(&self, text: &Arc<str>, all: usize) -> Result<(), String> {
+        let is_known = text.len() >= PART_BYTES_MIN
+            && all <= SHARED_INPUTS_BYTES_MAX
+            && self.texts.borrow_mut().insert(text.as_ptr().addr(), text.clone()).is_some();
+        self.add_bytes(text.len() / if is_known { SHARED_INPUTS_DIVISOR } else { 1 })
     }
 
     pub(super) fn add_bytes(&self, bytes: usize) -> Result<(), String> {

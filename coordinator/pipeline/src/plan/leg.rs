@@ -79,7 +79,7 @@ impl<'a> Planner<'a> {
 
     /// The contexts of a job before its matrix.
     pub(super) fn contexts(&self, needs: &Value) -> Contexts {
-        let mut contexts = Contexts::new();
+        let mut contexts = Contexts::with(self.ledger.documents.clone());
         contexts.set("github", self.github.clone());
         contexts.set("inputs", self.inputs.clone());
         contexts.set("vars", self.vars.clone());

@@ -114,6 +114,25 @@ jobs: {one: {runs-on: x, steps: []}}";
 }
 
 #[test]
+fn an_input_that_all_legs_of_a_call_share_counts_less() {
+    let given = Given { vars: Some(json!({"BIG": "x".repeat(800 << 10)})), ..Given::default() };
+    let called = "on: {workflow_call: {inputs: {a: {type: string}, b: {type: string}}}}
+jobs: {one: {if: false, runs-on: x, steps: []}}";
+    for (legs, inputs, fits) in [
+        (30, "a: '${{ vars.BIG }}'", true),
+        (90, "a: '${{ vars.BIG }}'", false),
+        (30, "a: '${{ vars.BIG }}${{ matrix.n }}'", false),
+        (30, "a: '${{ vars.BIG }}', b: '${{ vars.BIG }}'", false),
+    ] {
+        let all = Vec::from_iter(0..legs);
+        let rest = format!("strategy: {{matrix: {{n: {all:?}}}}}, with: {{{inputs}}}");
+        let text = format!("on: push\njobs:\n  a: {{uses: ./c.yml, {rest}}}\n");
+        let mut story = Story::calling(&text, &[("c.yml", called)]);
+        assert_eq!(planned_of(&mut story, &given).is_ok(), fits, "{legs} with {inputs}");
+    }
+}
+
+#[test]
 fn a_plan_that_asks_which_run_it_is_waits_for_the_answer() {
     let run = RunName { id: "7", attempt: 2 };
     for (name, asks, told) in [
