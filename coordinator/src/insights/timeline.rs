@@ -19,6 +19,9 @@ const TEXT_BYTES_MAX: usize = 200;
 const RUNS_MAX: usize = 100;
 const JOBS_MAX: usize = 5_000;
 const STEPS_MAX: usize = 100;
+/// Needs for the jobs of calls, in all; but so many of each call are named however many need it.
+const CALLED_NEEDS_MAX: usize = 20_000;
+const CALLED_NEEDS_MIN: usize = 10;
 
 /// The same on the page and in a terminal.
 pub(crate) const fn kind_word(kind: Kind) -> &'static str {
@@ -88,9 +91,9 @@ impl Insights {
         let needs = parsed.map(|it| {
             steading_pipeline::dependencies(&it.pipeline, BTreeSet::from_iter(keys()).into_iter())
         });
-        let needs =
-            without_callers(needs.unwrap_or_default().into_iter().collect(), &keys().collect());
-        let critical = critical(&told.jobs, &needs, until_ms);
+        let last = last_legs(&told.jobs, until_ms);
+        let needs = without_callers(needs.unwrap_or_default().into_iter().collect(), &last);
+        let critical = critical(&last, &needs);
         let (mut all, nothing) = (v1::Timeline { until_ms, ..Default::default() }, Left::default());
         for (row, job) in state.jobs_of(run.id).zip(&told.jobs) {
             let left = left.get(&row.id).copied().unwrap_or(&nothing);
@@ -264,51 +267,59 @@ fn spans(
     spans
 }
 
-/// A key that only calls a pipeline has no job: who needs it needs what it does.
+/// For each key that has jobs: when the last one ended, milliseconds since the epoch, and its id.
+type LastLegs<'a> = BTreeMap<&'a str, (u64, u64)>;
+
+fn last_legs(jobs: &[v1::Job], now_ms: u64) -> LastLegs<'_> {
+    let mut last = LastLegs::new();
+    for job in jobs {
+        let end = (if job.finished_ms > 0 { job.finished_ms } else { now_ms }, job.job_id);
+        last.entry(&job.key).and_modify(|it| *it = end.max(*it)).or_insert(end);
+    }
+    last
+}
+
+/// A key that only calls a pipeline has no job: who needs it needs what it does. Where a matrix of calls needs
+/// another one, those would be millions: then the ones stand for it that ended last.
 fn without_callers(
     needs: BTreeMap<String, Vec<String>>,
-    planned: &BTreeSet<&str>,
+    last: &LastLegs<'_>,
 ) -> BTreeMap<String, Vec<String>> {
     let is_caller = |key: &String| {
-        !planned.contains(key.as_str())
+        !last.contains_key(key.as_str())
             && needs.get(key).into_iter().flatten().any(|it| {
                 it.strip_prefix(key.as_str()).is_some_and(|rest| rest.starts_with(['/', ':']))
             })
     };
     let callers: BTreeSet<&String> = needs.keys().filter(|key| is_caller(key)).collect();
-    let of = |direct: &Vec<String>| {
-        let (mut open, mut seen) = (Vec::from_iter(direct), BTreeSet::new());
+    let others = || needs.iter().filter(|it| !callers.contains(it.0));
+    let needed = Vec::from_iter(others().flat_map(|it| it.1).filter(|it| callers.contains(it)));
+    let most = CALLED_NEEDS_MIN.max(CALLED_NEEDS_MAX / needed.len().max(1));
+    let called = BTreeMap::from_iter(BTreeSet::from_iter(needed).into_iter().map(|caller| {
+        let (mut open, mut seen) = (vec![caller], BTreeSet::new());
         while let Some(key) = open.pop() {
             if seen.insert(key) && callers.contains(key) {
                 open.extend(needs[key].iter().filter(|it| it.starts_with(key.as_str())));
             }
         }
-        seen.into_iter().filter(|it| !callers.contains(it)).cloned().collect()
+        let mut keys = Vec::from_iter(seen.difference(&callers).copied());
+        keys.sort_by_cached_key(|key| Reverse(last.get(key.as_str())));
+        keys.truncate(most);
+        (caller, keys)
+    }));
+    let of = |direct: &[String]| {
+        let all =
+            direct.iter().flat_map(|key| called.get(key).cloned().unwrap_or_else(|| vec![key]));
+        BTreeSet::from_iter(all).into_iter().cloned().collect()
     };
-    needs
-        .iter()
-        .filter(|it| !callers.contains(it.0))
-        .map(|(key, direct)| (key.clone(), of(direct)))
-        .collect()
+    others().map(|(key, direct)| (key.clone(), of(direct))).collect()
 }
 
-fn critical(jobs: &[v1::Job], needs: &BTreeMap<String, Vec<String>>, now_ms: u64) -> BTreeSet<u64> {
-    let end =
-        |job: &&v1::Job| (if job.finished_ms > 0 { job.finished_ms } else { now_ms }, job.job_id);
-    let mut last: BTreeMap<&str, &v1::Job> = BTreeMap::new();
-    for job in jobs {
-        last.entry(&job.key)
-            .and_modify(|it| *it = std::cmp::max_by_key(*it, job, end))
-            .or_insert(job);
-    }
-    let (mut path, mut next) = (BTreeSet::new(), last.values().copied().max_by_key(end));
-    while let Some(job) = next.filter(|job| path.insert(job.job_id)) {
-        next = needs
-            .get(&job.key)
-            .into_iter()
-            .flatten()
-            .filter_map(|key| last.get(key.as_str()).copied())
-            .max_by_key(end);
+fn critical(last: &LastLegs<'_>, needs: &BTreeMap<String, Vec<String>>) -> BTreeSet<u64> {
+    let (mut path, mut next) = (BTreeSet::new(), last.iter().max_by_key(|it| it.1));
+    while let Some((key, _)) = next.filter(|(_, (_, job))| path.insert(*job)) {
+        let needed = needs.get(*key).into_iter().flatten();
+        next = needed.filter_map(|key| last.get_key_value(key.as_str())).max_by_key(|it| it.1);
     }
     path
 }
@@ -336,6 +347,19 @@ mod tests {
     }
 
     #[test]
+    fn a_matrix_of_calls_behind_another_has_few_needs_and_its_critical_path() {
+        let [a, b] =
+            ["a", "b"].map(|it| Vec::from_iter((0..1_000).map(|leg| format!("{it}:{leg}/x"))));
+        let mut needs = BTreeMap::from([("a".to_owned(), a.clone())]);
+        needs.extend(b.iter().map(|key| (key.clone(), vec!["a".to_owned()])));
+        let ends = (0..).map(|job| (if job == 555 { 1_000 } else { job }, job));
+        let last = LastLegs::from_iter(a.iter().chain(&b).map(String::as_str).zip(ends));
+        let needs = without_callers(needs, &last);
+        assert_eq!(needs.values().flatten().count(), CALLED_NEEDS_MAX);
+        assert_eq!(critical(&last, &needs), [555, 1_999].into());
+    }
+
+    #[test]
     fn who_needs_a_called_pipeline_needs_its_jobs() {
         let needs = [
             ("a", vec![]),
@@ -345,7 +369,7 @@ mod tests {
         ];
         let needs = needs
             .map(|(key, needs)| (key.to_owned(), needs.into_iter().map(str::to_owned).collect()));
-        let got = without_callers(needs.into(), &["a", "call/x"].into());
+        let got = without_callers(needs.into(), &[("a", (1, 1)), ("call/x", (2, 2))].into());
         assert_eq!(format!("{got:?}"), r#"{"a": [], "call/x": ["a"], "z": ["call/x"]}"#);
     }
 }

@@ -12,6 +12,8 @@ use steading_pipeline::{Group, PlannedJob, Verdict};
 
 /// Longest name of a job, bytes; the rest is cut. It is part of a bounded row.
 const JOB_NAME_BYTES_MAX: usize = 100;
+/// Of a name that is cut, callers with no more bytes stay whole.
+const CALLERS_BYTES_MAX: usize = 85;
 
 pub(super) fn spec_bytes(job: &mut PlannedJob) -> Option<Bytes> {
     match &mut job.verdict {
@@ -52,7 +54,7 @@ pub(super) fn new_job(job: PlannedJob, spec: Option<Digest>) -> NewJob {
     NewJob {
         key: job.key,
         leg: job.leg,
-        name: head(&job.name, JOB_NAME_BYTES_MAX).to_owned(),
+        name: name(&job.name),
         spec: spec.unwrap_or_else(no_spec),
         labels: job.labels,
         resources: job.resources,
@@ -70,6 +72,18 @@ pub(super) fn new_job(job: PlannedJob, spec: Option<Digest>) -> NewJob {
         outlives_cancel: job.outlives_cancel,
         goes_back: false,
     }
+}
+
+/// Where callers leave a job too little of its own name, they lose their middle: legs differ at both ends.
+fn name(whole: &str) -> String {
+    let (callers, own) = whole.rsplit_once(" / ").unwrap_or_default();
+    if whole.len() <= JOB_NAME_BYTES_MAX || callers.len() <= CALLERS_BYTES_MAX {
+        return head(whole, JOB_NAME_BYTES_MAX).to_owned();
+    }
+    let own = head(own, JOB_NAME_BYTES_MAX / 3);
+    let end = &callers[head(callers, callers.len() - JOB_NAME_BYTES_MAX / 5).len()..];
+    let rest = format!("...{end} / {own}");
+    format!("{}{rest}", head(callers, JOB_NAME_BYTES_MAX - rest.len()))
 }
 
 /// A long name is told apart by its digest: names are kept in bounded rows.
@@ -95,4 +109,23 @@ pub(super) fn outcome(
 /// The digest of nothing: a job that never runs has no spec.
 pub(super) fn no_spec() -> Digest {
     steading_cas::hash::digest_of(DigestFunction::Blake3, b"")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn jobs_of_a_caller_with_a_long_name_keep_their_own() {
+        let long = "x".repeat(100);
+        assert_eq!(
+            name(&format!("{long}y / test (1)")),
+            format!("{long:.66}...{long:.19}y / test (1)")
+        );
+        assert_eq!(name(&format!("{long:.85} / {long}")), format!("{long:.85} / {long:.12}"));
+        assert_eq!(
+            name(&format!("{long} / {long}")),
+            format!("{long:.41}...{long:.20} / {long:.33}")
+        );
+    }
 }

@@ -9,6 +9,8 @@ use steading_proto::v1;
 pub struct View {
     run: v1::Run,
     jobs: BTreeMap<u64, Known>,
+    /// What the last job was told to wait for.
+    waiting: String,
 }
 
 #[derive(Debug, Default)]
@@ -61,7 +63,7 @@ impl View {
         let mut changes = Vec::new();
         for job in event.jobs {
             let id = job.job_id;
-            self.jobs.entry(id).or_default().apply(id, job, &mut changes);
+            self.jobs.entry(id).or_default().apply(id, job, &mut self.waiting, &mut changes);
         }
         changes
     }
@@ -129,7 +131,13 @@ fn is_under_way(job: &v1::Job) -> bool {
 }
 
 impl Known {
-    fn apply(&mut self, id: u64, mut job: v1::Job, changes: &mut Vec<Change>) {
+    fn apply(
+        &mut self,
+        id: u64,
+        mut job: v1::Job,
+        waiting: &mut String,
+        changes: &mut Vec<Change>,
+    ) {
         // The first one is not always that of the pipeline.
         let began = job.steps.iter().map(|step| step.started_ms).filter(|at| *at > 0).min();
         if let Some(began_ms) = began {
@@ -172,7 +180,12 @@ impl Known {
                 changes.push(Change::StepWaits { job: id, step: step.clone() });
             }
         }
-        if !job.waiting.is_empty() && job.waiting != self.job.waiting {
+        // Of all that wait in one line, the first says that it moves.
+        let place = job.waiting.rsplit_once("; ").filter(|it| it.1.ends_with(" more before it"));
+        let line = place.map_or(&*job.waiting, |(line, _)| line);
+        let is_news = self.job.waiting.is_empty() || line != waiting;
+        if !job.waiting.is_empty() && job.waiting != self.job.waiting && is_news {
+            line.clone_into(waiting);
             changes.push(Change::Waits { job: id });
         }
         match status {
@@ -241,6 +254,22 @@ mod tests {
             let jobs = vec![v1::Job { status, attempt, requeued, ..Default::default() }];
             let told = view.apply(v1::WatchRunEvent { jobs, ..Default::default() });
             assert_eq!(told, vec![Change::Again { job: 0 }; want], "attempt {attempt}");
+        }
+    }
+
+    #[test]
+    fn each_job_says_that_it_waits_and_one_that_their_line_moves() {
+        let mut view = View::default();
+        for (waiting, want) in
+            [("held by a", 3), ("held by b", 1), ("held by b", 0), ("held by a", 1)]
+        {
+            let job = |job_id| v1::Job {
+                job_id,
+                waiting: format!("{waiting}; {job_id} more before it"),
+                ..Default::default()
+            };
+            let event = v1::WatchRunEvent { jobs: (0..3).map(job).collect(), ..Default::default() };
+            assert_eq!(view.apply(event).len(), want, "{waiting}");
         }
     }
 

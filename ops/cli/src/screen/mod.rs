@@ -45,7 +45,8 @@ struct Live {
 
 #[derive(Debug)]
 struct Bar {
-    bar: ProgressBar,
+    /// None while all lines are taken.
+    bar: Option<ProgressBar>,
     job: v1::Job,
     since: Instant,
 }
@@ -132,10 +133,10 @@ impl Screen {
     /// A job runs no more.
     pub fn job_rests(&mut self, job: u64) {
         if let Some(live) = &mut self.live
-            && let Some(bar) = live.jobs.remove(&job)
+            && let Some(bar) = live.jobs.remove(&job).and_then(|it| it.bar)
         {
-            bar.bar.finish_and_clear();
-            live.bars.remove(&bar.bar);
+            bar.finish_and_clear();
+            live.bars.remove(&bar);
         }
     }
 
@@ -176,10 +177,8 @@ impl Live {
                 known.since = Instant::now();
             }
             known.job = job.clone();
-        } else if self.jobs.len() < LIVE_LINES_MAX {
-            let bar = ProgressBar::new_spinner().with_style(spinner_style());
-            let bar = self.bars.insert_before(&self.rest, bar);
-            let bar = Bar { bar, job: job.clone(), since: Instant::now() };
+        } else {
+            let bar = Bar { bar: None, job: job.clone(), since: Instant::now() };
             self.jobs.insert(job.job_id, bar);
         }
     }
@@ -187,12 +186,19 @@ impl Live {
     fn tick(&mut self, waiting: usize, running: usize, cancelling: bool) {
         // Behind the spinner.
         let room = columns(std::io::stdout()).min(columns(std::io::stderr())).saturating_sub(2);
-        for Bar { bar, job, since } in self.jobs.values() {
+        let mut lines = self.jobs.values().filter(|it| it.bar.is_some()).count();
+        for Bar { bar, job, since } in self.jobs.values_mut() {
+            if bar.is_none() && lines < LIVE_LINES_MAX {
+                let new = ProgressBar::new_spinner().with_style(spinner_style());
+                *bar = Some(self.bars.insert_before(&self.rest, new));
+                lines += 1;
+            }
+            let Some(bar) = bar else { continue };
             let elapsed = u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX);
             bar.set_message(render::live_line(job, elapsed, cancelling, room));
             bar.tick();
         }
-        let unseen = running.saturating_sub(self.jobs.len());
+        let unseen = running.saturating_sub(lines);
         self.rest.set_message(rest_line(unseen, waiting));
         self.rest.tick();
     }
@@ -251,6 +257,9 @@ mod tests {
         let lines = contents(&term);
         assert_eq!(lines.len(), LIVE_LINES_MAX + 1);
         assert_eq!(lines[LIVE_LINES_MAX], "  4 more running, 5 waiting");
+        screen.job_rests(1);
+        screen.tick(5, 19, false);
+        assert!(contents(&term)[LIVE_LINES_MAX - 1].contains("job 17"), "it gets the free line");
     }
 
     fn in_memory() -> (Screen, InMemoryTerm) {
