@@ -33,6 +33,24 @@ pub struct Command {
     pub reads_null: bool,
 }
 
+/// `MAX_ARG_STRLEN` of execve(2) with pages of 4 KiB, bytes: of `NAME=VALUE` and a NUL.
+const VARIABLE_BYTES_MAX: usize = 128 << 10;
+
+impl Command {
+    /// For people. Linux speaks of arguments where a variable is too long.
+    pub(crate) fn why_not_started(&self, error: &io::Error) -> String {
+        let long =
+            self.env.iter().find(|(name, it)| name.len() + it.len() + 2 > VARIABLE_BYTES_MAX);
+        match long.filter(|_| error.kind() == io::ErrorKind::ArgumentListTooLong) {
+            Some((name, _)) => format!(
+                "the variable `{name}` has more than the {} KiB that Linux passes on: use a file",
+                VARIABLE_BYTES_MAX >> 10
+            ),
+            None => error.to_string(),
+        }
+    }
+}
+
 /// What a step reads: an empty pipe, as under GitHub's runner. Programs tell that from `/dev/null`: `rg` then searches
 /// the pipe, and not the folder.
 pub(crate) fn no_input() -> io::Result<PipeReader> {

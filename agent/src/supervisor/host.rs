@@ -273,7 +273,7 @@ impl Host {
             }
             Err(error) => {
                 let program = command.argv.first().cloned().unwrap_or_default();
-                let reason = error.to_string();
+                let reason = command.why_not_started(&error);
                 self.report(&Report::NotStarted(line, NotStarted { program, reason }));
             }
         }

@@ -29,6 +29,40 @@ fn a_socket_that_one_may_not_use_is_not_tried_again() {
 }
 
 #[test]
+fn what_one_may_not_read_of_a_source_is_named() {
+    let place = Place::empty();
+    place.write("p.yml", "on: push\njobs: {a: {runs-on: host, steps: [{run: 'true'}]}}");
+    place.write("volume/rows", "");
+    assert!(Command::new("git").args(["init", "-q"]).arg(place.path()).status().unwrap().success());
+    let set = |path: &str, mode| {
+        std::fs::set_permissions(place.path().join(path), std::fs::Permissions::from_mode(mode))
+            .unwrap();
+    };
+    let mut command = place.stead(&["run", "p.yml", "--source", "."]);
+    if nix::unistd::geteuid().is_root() {
+        set("", 0o777);
+        command.uid(65_534).gid(65_534).env("HOME", place.path());
+    }
+    set("volume/rows", 0);
+    let Ok(file) = command.output() else {
+        return println!("skipped: root may read all, and nobody else may run the program");
+    };
+    set("volume", 0);
+    let folder = command.output().unwrap();
+    set("volume", 0o755);
+    Said::of(file).ended(2).said("volume/rows").said(".gitignore");
+    Said::of(folder).ended(0).said("left out of the source: 'volume/'");
+}
+
+#[test]
+fn a_variable_that_is_too_long_for_linux_is_named() {
+    let place = Place::empty();
+    let steps = "{run: 'printf CHANGED=%0200000d 0 >> $GITHUB_ENV'}, {run: 'true'}";
+    place.write("p.yml", format!("on: push\njobs: {{a: {{runs-on: host, steps: [{steps}]}}}}"));
+    place.run(&["run", "p.yml"]).ended(1).said("the variable `CHANGED` has more");
+}
+
+#[test]
 fn who_asks_for_json_gets_it_when_the_verb_fails_too() {
     let place = Place::empty();
     place.write("p.yml", "on: push\njobs: {a: {runs-on: host, steps: [{run: 'true'}]}}");

@@ -10,6 +10,9 @@ use super::SourceError;
 /// What is said when there is no git. Compared with, so it stands once.
 pub(super) const NO_GIT: &str = "git is not installed";
 
+/// How git tells of a folder whose untracked files it cannot list. It goes on without them.
+const CLOSED: &str = "warning: could not open directory ";
+
 /// Set in hooks and by people, where they name another repository than the folder's, or show
 /// it otherwise than it is.
 const MISLEADING: [&str; 17] = [
@@ -153,9 +156,12 @@ impl<'a> Git<'a> {
     ) -> Result<Vec<u8>, SourceError> {
         let output = child.wait_with_output();
         let output = output.map_err(|error| self.failed(command, error.to_string()))?;
+        let said = String::from_utf8_lossy(&output.stderr);
         if !output.status.success() {
-            let said = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-            return Err(self.failed(command, said));
+            return Err(self.failed(command, said.trim().to_owned()));
+        }
+        if let Some(folder) = said.lines().find_map(|line| line.strip_prefix(CLOSED)) {
+            tracing::warn!("left out of the source: {folder}; open it, or name it in `.gitignore`");
         }
         Ok(output.stdout)
     }
