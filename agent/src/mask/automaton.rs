@@ -5,11 +5,16 @@ use std::collections::VecDeque;
 
 pub(super) const ROOT: u32 = 0;
 
+/// From so many texts on a table of their first two bytes is worth its 256 KiB.
+const MANY: usize = if cfg!(test) { 20 } else { 500 };
+
 #[derive(Debug)]
 pub(super) struct Automaton {
     nodes: Vec<Node>,
     /// Children of the root by their byte, [`ROOT`] where there is none.
     first: [u32; 256],
+    /// Their children likewise, by both bytes; empty unless there are [`MANY`] texts.
+    second: Vec<[u32; 256]>,
 }
 
 /// The beginning of a text. Most have one child, so children are a list.
@@ -29,7 +34,8 @@ struct Node {
 impl Automaton {
     /// Of texts that are not empty.
     pub(super) fn new(texts: &[Vec<u8>]) -> Self {
-        let mut automaton = Self { nodes: vec![Node::default()], first: [ROOT; 256] };
+        let second = vec![[ROOT; 256]; if texts.len() < MANY { 0 } else { 256 }];
+        let mut automaton = Self { nodes: vec![Node::default()], first: [ROOT; 256], second };
         texts.iter().for_each(|text| automaton.insert(text));
         automaton.link();
         automaton
@@ -73,6 +79,11 @@ impl Automaton {
         let new = self.nodes.len() as u32;
         let parent = &mut self.nodes[at as usize];
         let (depth, sibling) = (parent.depth + 1, std::mem::replace(&mut parent.child, new));
+        if let Some(children) =
+            self.second.get_mut(parent.byte as usize).filter(|_| parent.depth == 1)
+        {
+            children[byte as usize] = new;
+        }
         self.nodes.push(Node { byte, sibling, depth, ..Node::default() });
         if at == ROOT {
             self.first[byte as usize] = new;
@@ -106,7 +117,12 @@ impl Automaton {
         if at == ROOT {
             return self.first[byte as usize];
         }
-        let mut child = self.nodes[at as usize].child;
+        let parent = &self.nodes[at as usize];
+        if let Some(children) = self.second.get(parent.byte as usize).filter(|_| parent.depth == 1)
+        {
+            return children[byte as usize];
+        }
+        let mut child = parent.child;
         while child != ROOT && self.nodes[child as usize].byte != byte {
             child = self.nodes[child as usize].sibling;
         }
