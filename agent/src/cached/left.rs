@@ -14,7 +14,7 @@ use super::said::Names;
 use crate::workspace::Workspace;
 
 /// Files of a folder on PATH that are looked into, and bytes of one.
-const WRAPPERS_MAX: usize = 200;
+const WRAPPERS_MAX: usize = 10_000;
 const WRAPPER_MAX: u64 = 64 << 10;
 
 /// How long the name of something there is that is no word of everybody's, bytes.
@@ -82,7 +82,7 @@ impl Left {
     /// want beside them.
     pub(super) fn wrapped(&self, workspace: &Workspace, path: &JobPath) -> BTreeSet<String> {
         let names = Names::new(self.placed.keys().cloned());
-        for folder in &path.folders {
+        for folder in path.folders.iter().filter(|_| !self.placed.is_empty()) {
             let Ok(dir) = workspace.folder(folder) else { continue };
             for (name, kind) in dir.entries().into_iter().flatten().take(WRAPPERS_MAX) {
                 // As `npm` puts them there.

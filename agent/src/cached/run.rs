@@ -42,6 +42,9 @@ const ROUNDS_MAX: u32 = 3;
 
 const UNCLAIMED: &str = "the result is not kept, because the farm granted no claim on it";
 const READS_ONLY: &str = "the result is not kept, because of the job's `cache-mode`";
+/// Nobody would guess it: `findings/pnpm-reads-the-event-at-each-start.sh`.
+const MANAGER_READS_EVENT: &str = "the step reads the run's event, as pnpm 9 and Yarn 4 do at each \
+                                   start: if it needs none, begin with `unset GITHUB_EVENT_PATH`";
 
 /// Runs a cached step: a result that is known is applied, one that is missing is made.
 /// The log goes to `log` as it comes, or all at once from the cache.
@@ -322,7 +325,9 @@ impl Step<'_, '_> {
         };
         let left = match refused {
             Some(why) => {
-                ran.notes.push(why);
+                let is_unexpected = why.ends_with(MANAGER_READS_EVENT);
+                let told = if is_unexpected { &mut ran.warnings } else { &mut ran.notes };
+                told.push(why);
                 None
             }
             None => {
@@ -388,6 +393,11 @@ impl Step<'_, '_> {
             "its log is longer than what is kept of one"
         } else if executed.place.masked {
             "a masked value is in its log or outputs"
+        } else if executed.made.asked.event
+            && ["pnpm", "yarn"].iter().any(|it| self.key.words.contains(*it))
+            && !self.key.words.contains("GITHUB_EVENT_PATH")
+        {
+            MANAGER_READS_EVENT
         } else if executed.made.asked.event {
             "the step reads the run's event, or nobody can tell, and that is another one each time"
         } else if !executed.effects.state.is_empty() {

@@ -3,7 +3,7 @@
 use crate::support::{Place, Said};
 
 /// What a step finds prepared, what it runs, and what the next one says.
-const STORIES: [(&str, [&str; 3]); 56] = [
+const STORIES: [(&str, [&str; 3]); 57] = [
     ("closed", ["mkdir d; echo a > d/a; chmod 555 d", "chmod 755 d; rm d/a", "ls d; echo end"]),
     (
         "path",
@@ -265,6 +265,14 @@ const STORIES: [(&str, [&str; 3]); 56] = [
             "cat ~/.cache/deps/x",
         ],
     ),
+    (
+        "called",
+        [
+            "echo 1.2 > /tmp/version; mkdir ci; echo 'cat /tmp/version || true' > ci/v.sh",
+            "cd ci && sh v.sh > out",
+            "cat ci/out",
+        ],
+    ),
     ("empty", ["echo", "mkdir -p ~/.tool/bin", "ls ~/.tool"]),
     (
         "template",
@@ -339,4 +347,20 @@ fn a_cached_step_finds_and_leaves_what_it_would_without_a_cache() {
         let different: Vec<_> = wanted.iter().zip(&found).filter(|(a, b)| a != b).collect();
         assert!(different.is_empty(), "run {at}: {different:#?}");
     }
+}
+
+#[test]
+fn who_is_never_cached_because_pnpm_reads_the_event_is_told_the_way_out() {
+    let place = Place::empty();
+    place.write("src/node_modules/pnpm", "cat ${GITHUB_EVENT_PATH-/dev/null}");
+    let run = |first: &str| {
+        let cache = "x-steading: {cache: {inputs: ['**'], outputs: ['?out'], isolation: optional}}";
+        let steps = format!("{{uses: actions/checkout@v6}}, {{run: '{first}sh */pnpm', {cache}}}");
+        place
+            .write("ci.yml", format!("on: push\njobs: {{a: {{runs-on: host, steps: [{steps}]}}}}"));
+        place.run(&["run", "ci.yml", "--source", "src", "--data-dir", "data"]).ended(0)
+    };
+    run("").said("as pnpm 9 and Yarn 4 do");
+    run("unset GITHUB_EVENT_PATH; ");
+    run("unset GITHUB_EVENT_PATH; ").said("1 cached");
 }

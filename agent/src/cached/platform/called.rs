@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use steading_cas::Dir;
 use steading_cas::tree::Folder;
 
-use super::words::{FILE_BYTES_MAX, FILES_MAX, path_of, text_of};
+use super::words::{SCRIPTS_BYTES_MAX, path_of, text_within};
 
 /// What may stand before a file that is run, besides options and variables.
 const BEFORE: [&str; 14] = [
@@ -33,8 +33,9 @@ pub(crate) fn shell_scripts(
             paths.extend(names.contains(name_of(path)).then(|| path.to_owned()))
         });
     }
-    let read = |path: String| text_of(workspace, &path, FILE_BYTES_MAX).map(|text| (path, text));
-    paths.into_iter().take(FILES_MAX).filter_map(read).collect()
+    let mut room = SCRIPTS_BYTES_MAX;
+    let read = |path: String| text_within(workspace, &path, &mut room).map(|text| (path, text));
+    paths.into_iter().filter_map(read).collect()
 }
 
 fn called(script: &str) -> impl Iterator<Item = &str> {

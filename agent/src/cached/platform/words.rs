@@ -15,11 +15,13 @@ use super::super::around::{PACKAGES, WHOLE, says_whole, whole_word};
 use super::super::said::{Heard, Names, is_pipeline};
 use super::machine::{ASKS_FOR_FEATURES, ASKS_FOR_KERNEL};
 
-/// Files that are looked into for one step.
-pub(super) const FILES_MAX: usize = 64;
+/// Files of any kind that are looked into for one step, and the bytes of one.
+const FILES_MAX: usize = 64;
+const FILE_BYTES_MAX: u64 = 256 << 10;
 
-/// Bytes that are looked at of one file. Scripts and makefiles are shorter.
-pub(super) const FILE_BYTES_MAX: u64 = 256 << 10;
+/// Besides these, bytes of all its scripts, and how many of them may lead to the next one.
+pub(super) const SCRIPTS_BYTES_MAX: u64 = 16 << 20;
+const SCRIPTS_DEPTH_MAX: usize = 16;
 
 /// A file with a zero among so many of its first bytes is no text.
 const BEGIN_BYTES: u64 = 8_000;
@@ -155,8 +157,8 @@ const SOURCE_BYTES_MAX: u64 = 1 << 20;
 const FILES_AT_ONCE: usize = 128;
 
 /// All words that the script says, and that the declared inputs say that it names, and
-/// those that they name. Only decides which of the machine's tools a step gets to see, so being
-/// wrong costs a clear "not found". Which variables it gets is decided by all that its inputs say.
+/// those that they name. Decides which of the machine's tools a step gets to see, and what of the
+/// job's temporary files. Most of its variables are decided by all that its inputs say.
 pub(crate) fn words(
     script: &str,
     workspace: &Dir,
@@ -164,9 +166,38 @@ pub(crate) fn words(
     inputs: &Folder,
     contents: (&Store, &Heard),
 ) -> BTreeSet<String> {
-    let mut words = BTreeSet::new();
-    let mut read = BTreeSet::new();
-    let mut open = vec![script.to_owned()];
+    let (mut words, mut read) = (BTreeSet::new(), BTreeSet::new());
+    let place = (workspace, working_directory, inputs);
+    follow(vec![script.to_owned()], place, &mut words, &mut read);
+    let runs = read.clone();
+    let (mut scripts, mut room) = (scripts(inputs), SCRIPTS_BYTES_MAX);
+    for _ in 0..SCRIPTS_DEPTH_MAX {
+        let meant = scripts.extract_if(.., |(path, _)| is_meant(path, working_directory, &words));
+        let new = meant.filter(|(path, size)| *size > FILE_BYTES_MAX || !read.contains(path));
+        let texts =
+            Vec::from_iter(new.filter_map(|(path, _)| text_within(workspace, &path, &mut room)));
+        if texts.is_empty() {
+            break;
+        }
+        follow(texts, place, &mut words, &mut read);
+    }
+    words.extend(asked(script, inputs, contents, &|_| true, &|path| runs.contains(path)));
+    if lists_variables(script) {
+        words.extend(OF_THE_RUN.map(str::to_owned));
+    }
+    let called = BY_CMAKE.iter().filter(|(name, _)| words.contains(*name));
+    let called: Vec<String> = called.map(|(_, program)| (*program).to_owned()).collect();
+    words.extend(called);
+    words
+}
+
+/// Adds the words of these texts, and of the inputs whose paths they have, which join `read`.
+fn follow(
+    mut open: Vec<String>,
+    (workspace, working_directory, inputs): (&Dir, &str, &Folder),
+    words: &mut BTreeSet<String>,
+    read: &mut BTreeSet<String>,
+) {
     while let Some(text) = open.pop() {
         words.extend(WHOLE.iter().filter(|it| says_whole(&text, it)).map(|it| whole_word(it)));
         let text = HOMES.iter().fold(text, |text, home| text.replace(home, " ~/"));
@@ -207,14 +238,39 @@ pub(crate) fn words(
             }
         }
     }
-    words.extend(asked(script, inputs, contents, &|_| true, &|path| read.contains(path)));
-    if lists_variables(script) {
-        words.extend(OF_THE_RUN.map(str::to_owned));
+}
+
+/// Paths and sizes of the source's own files that are run, or that programs build by.
+fn scripts(inputs: &Folder) -> Vec<(String, u64)> {
+    let mut all = Vec::new();
+    inputs.visit(&mut |path, entry| {
+        let name = path.rsplit('/').next().unwrap_or(path);
+        if let Entry::File(file) = entry
+            && !path.split('/').any(|part| OF_OTHERS.contains(&part))
+            && (file.executable && !name.contains('.')
+                || BUILD_ENDINGS.iter().any(|ending| name.ends_with(ending))
+                || IMPLIED.iter().any(|(_, files)| files.contains(&name)))
+        {
+            all.push((path.to_owned(), file.digest.size));
+        }
+    });
+    all
+}
+
+/// Whether a step says the name of a script and that of its folder, wherever: `cd ci && ./x.sh`, `make -C lib`,
+/// `$(dirname $0)/x.sh`.
+fn is_meant(path: &str, working_directory: &str, words: &BTreeSet<String>) -> bool {
+    let (folder, name) = path.rsplit_once('/').unwrap_or(("", path));
+    let says = |name: &str| words.contains(name.trim_matches('.'));
+    if !says(name) && !IMPLIED.iter().any(|(it, files)| files.contains(&name) && says(it)) {
+        return false;
     }
-    let called = BY_CMAKE.iter().filter(|(name, _)| words.contains(*name));
-    let called: Vec<String> = called.map(|(_, program)| (*program).to_owned()).collect();
-    words.extend(called);
-    words
+    let [here, at] = [working_directory, folder].map(|it| Path::new("/").join(it));
+    // Packages of a workspace go by other names, or all at once.
+    at == here
+        || name == "package.json" && at.starts_with(&here)
+        || folder.rsplit('/').next().is_some_and(says)
+        || here.starts_with(&at) && (words.contains(UP) || says("GITHUB_WORKSPACE"))
 }
 
 /// How names in `/tmp` begin that go on with a variable or a wildcard: `/tmp/app-$VERSION.tgz`.
@@ -367,11 +423,16 @@ pub(super) fn path_of(inputs: &Folder, working_directory: &str, file: &str) -> O
 }
 
 /// Through no link, and without waiting for a pipe: the workspace is the job's.
-pub(super) fn text_of(workspace: &Dir, path: &str, bytes_max: u64) -> Option<String> {
+fn text_of(workspace: &Dir, path: &str, bytes_max: u64) -> Option<String> {
     let (file, mut bytes) = (workspace.file(Path::new(&os(path))).ok()?, Vec::new());
     let length = Some(file.metadata().ok()?.len()).filter(|length| *length <= bytes_max)?;
     as_text(file, length).ok()?.read_to_end(&mut bytes).ok()?;
     Some(String::from_utf8_lossy(&bytes).into_owned())
+}
+
+/// [`text_of`] one of many, which have so many bytes left.
+pub(super) fn text_within(workspace: &Dir, path: &str, room: &mut u64) -> Option<String> {
+    text_of(workspace, path, *room).inspect(|text| *room = room.saturating_sub(text.len() as u64))
 }
 
 /// What is no text is empty.

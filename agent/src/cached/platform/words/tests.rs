@@ -58,6 +58,40 @@ fn files_are_found_from_the_working_directory() {
 }
 
 #[test]
+fn a_script_is_followed_however_it_is_called() {
+    let dir = tempfile::tempdir().unwrap();
+    let sources = Vec::from_iter((0..=FILES_MAX).map(|number| format!("{number}.c")));
+    let many = format!("cc {}; ci/v.sh", sources.join(" "));
+    let large = format!("{}ci/v.sh", "\n".repeat(FILE_BYTES_MAX as usize));
+    let mut files = vec![
+        ("ci/v.sh", "git describe; echo $GITHUB_RUN_ID"),
+        ("ci/beside.sh", "\"$(dirname \"$0\")/v.sh\""),
+        ("lib/Makefile", "all:\n\t@../ci/v.sh"),
+        ("apps/web/package.json", "$GITHUB_RUN_ID"),
+        ("other/v.sh", ""),
+        ("other/node_modules/a/package.json", "$GITHUB_RUN_ID"),
+        ("large.sh", &large),
+    ];
+    files.extend(sources.iter().map(|name| (name.as_str(), "")));
+    let inputs = inputs(dir.path(), &files);
+    for (inside, script, is_followed) in [
+        ("", "cd ci && ./v.sh", true),
+        ("", "$GITHUB_WORKSPACE/ci/v.sh", true),
+        ("", "ci/beside.sh", true),
+        ("", "make -C lib", true),
+        ("", "pnpm -r build", true),
+        ("", &many, true),
+        ("./lib/", "../large.sh", true),
+        ("", "make; other/v.sh", false),
+        ("other", "npm test; ./large.sh", false),
+    ] {
+        let found = words_in(script, dir.path(), inside, &inputs);
+        assert_eq!(found.contains("GITHUB_RUN_ID"), is_followed, "{script}");
+        assert!(!asks_git(script, &found), "who does is noticed: {script}");
+    }
+}
+
+#[test]
 fn files_outside_and_loops_are_no_trouble() {
     let dir = tempfile::tempdir().unwrap();
     let inputs = inputs(dir.path(), &[("a", "./a /etc/passwd ../x")]);
