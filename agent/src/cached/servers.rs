@@ -30,7 +30,7 @@ impl Before {
 const SERVED: &str = "this job has a server running, which a cached step cannot ask";
 
 /// Programs that see or end other processes.
-const ASKS_FOR_PROCESSES: [&str; 8] =
+pub(super) const ASKS_FOR_PROCESSES: [&str; 8] =
     ["fuser", "kill", "killall", "lsof", "pgrep", "pidof", "pkill", "ps"];
 
 /// Why a step that has no network is to run without a cache: below the supervisor somebody listens

@@ -13,6 +13,7 @@ use steading_model::DigestFunction;
 
 use super::super::around::{PACKAGES, WHOLE, says_whole, whole_word};
 use super::super::said::{Heard, Names, is_pipeline};
+use super::super::servers::ASKS_FOR_PROCESSES;
 use super::machine::{ASKS_FOR_FEATURES, ASKS_FOR_KERNEL};
 
 /// Files of any kind that are looked into for one step, and the bytes of one.
@@ -51,6 +52,11 @@ const IMPLIED: [(&str, &[&str]); 10] = [
     ("rustc", &["rust-toolchain.toml", "rust-toolchain"]),
     ("cmake", &["CMakeLists.txt"]),
 ];
+
+/// Words by which these read the file of another folder, and by which they run scripts of a workspace's packages.
+const ELSEWHERE: &str = "--cwd --dir --directory --prefix -C -S add_subdirectory cd pushd";
+const OF_PACKAGES: &str =
+    "--filter --recursive --workspace --workspaces -F -r -w -ws foreach lerna nx turbo workspace";
 
 /// Files by which programs build, in whichever folder: what these ask the machine, the step asks,
 /// though nobody names them.
@@ -169,7 +175,7 @@ pub(crate) fn words(
     let (mut words, mut read) = (BTreeSet::new(), BTreeSet::new());
     let place = (workspace, working_directory, inputs);
     follow(vec![script.to_owned()], place, &mut words, &mut read);
-    let runs = read.clone();
+    let (runs, sure) = (read.clone(), words.clone());
     let (mut scripts, mut room) = (scripts(inputs), SCRIPTS_BYTES_MAX);
     for _ in 0..SCRIPTS_DEPTH_MAX {
         let meant = scripts.extract_if(.., |(path, _)| is_meant(path, working_directory, &words));
@@ -180,6 +186,12 @@ pub(crate) fn words(
             break;
         }
         follow(texts, place, &mut words, &mut read);
+    }
+    // Each `configure` says some of these, and would never be a hit.
+    let temporary = WHOLE.into_iter().filter(|it| *it != "RUNNER_TEMP").map(whole_word);
+    let costly = ASKS_GIT.into_iter().chain(ASKS_FOR_PROCESSES).map(str::to_owned);
+    for word in costly.chain(temporary).filter(|word| !sure.contains(word)) {
+        words.remove(&word);
     }
     words.extend(asked(script, inputs, contents, &|_| true, &|path| runs.contains(path)));
     if lists_variables(script) {
@@ -266,10 +278,10 @@ fn is_meant(path: &str, working_directory: &str, words: &BTreeSet<String>) -> bo
         return false;
     }
     let [here, at] = [working_directory, folder].map(|it| Path::new("/").join(it));
-    // Packages of a workspace go by other names, or all at once.
+    let says_any = |list: &str| list.split(' ').any(says);
     at == here
-        || name == "package.json" && at.starts_with(&here)
-        || folder.rsplit('/').next().is_some_and(says)
+        || name == "package.json" && at.starts_with(&here) && says_any(OF_PACKAGES)
+        || folder.rsplit('/').next().is_some_and(says) && (says(name) || says_any(ELSEWHERE))
         || here.starts_with(&at) && (words.contains(UP) || says("GITHUB_WORKSPACE"))
 }
 

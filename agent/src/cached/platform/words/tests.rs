@@ -64,7 +64,7 @@ fn a_script_is_followed_however_it_is_called() {
     let many = format!("cc {}; ci/v.sh", sources.join(" "));
     let large = format!("{}ci/v.sh", "\n".repeat(FILE_BYTES_MAX as usize));
     let mut files = vec![
-        ("ci/v.sh", "git describe; echo $GITHUB_RUN_ID"),
+        ("ci/v.sh", "git describe; git-version; kill 1; ls /tmp; echo $GITHUB_RUN_ID"),
         ("ci/beside.sh", "\"$(dirname \"$0\")/v.sh\""),
         ("lib/Makefile", "all:\n\t@../ci/v.sh"),
         ("apps/web/package.json", "$GITHUB_RUN_ID"),
@@ -82,12 +82,14 @@ fn a_script_is_followed_however_it_is_called() {
         ("", "pnpm -r build", true),
         ("", &many, true),
         ("./lib/", "../large.sh", true),
+        ("", "npm test # make sure of lib", false),
         ("", "make; other/v.sh", false),
         ("other", "npm test; ./large.sh", false),
     ] {
         let found = words_in(script, dir.path(), inside, &inputs);
         assert_eq!(found.contains("GITHUB_RUN_ID"), is_followed, "{script}");
         assert!(!asks_git(script, &found), "who does is noticed: {script}");
+        assert!(!found.contains("kill") && !found.contains(&whole_word("/tmp")), "{script}");
     }
 }
 
