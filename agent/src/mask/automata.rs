@@ -27,11 +27,9 @@ pub(super) struct Growing {
 }
 
 /// Finds the texts of one moment.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Automata {
     parts: Vec<Part>,
-    /// Whether a text begins with this byte.
-    first: [bool; 256],
 }
 
 #[derive(Clone, Debug)]
@@ -63,17 +61,9 @@ impl Growing {
             }
             let automaton = Arc::new(Automaton::new(&self.texts[texts.clone()]));
             parts.push(Part { texts, bytes, automaton });
-            let first =
-                std::array::from_fn(|byte| parts.iter().any(|it| it.automaton.begins(byte as u8)));
-            self.built = Arc::new(Automata { parts, first });
+            self.built = Arc::new(Automata { parts });
         }
         Arc::clone(&self.built)
-    }
-}
-
-impl Default for Automata {
-    fn default() -> Self {
-        Self { parts: Vec::new(), first: [false; 256] }
     }
 }
 
@@ -83,22 +73,17 @@ impl Automata {
         vec![ROOT; self.parts.len()]
     }
 
-    /// How many of these bytes can be passed over, because nothing has begun and they begin nothing.
-    pub(super) fn idle(&self, states: &[u32], bytes: &[u8]) -> usize {
-        if states.iter().any(|state| *state != ROOT) {
-            return 0;
+    /// As [`Automaton::find`].
+    pub(super) fn find(&self, states: &mut [u32], bytes: &[u8]) -> Option<(usize, usize)> {
+        match (&self.parts[..], states) {
+            ([], _) => None,
+            ([one], [state]) => one.automaton.find(state, bytes),
+            (parts, states) => bytes.iter().zip(1..).find_map(|(byte, taken)| {
+                let each = parts.iter().zip(&mut *states);
+                let found = each.filter_map(|(it, state)| it.automaton.find(state, &[*byte]));
+                found.map(|(_, longest)| (taken, longest)).max()
+            }),
         }
-        bytes.iter().take_while(|byte| !self.first[usize::from(**byte)]).count()
-    }
-
-    /// Takes a byte. The length of the longest text that ends with it, 0 where none does.
-    pub(super) fn step(&self, states: &mut [u32], byte: u8) -> usize {
-        let mut longest = 0;
-        for (Part { automaton, .. }, state) in self.parts.iter().zip(states) {
-            *state = automaton.step(*state, byte);
-            longest = longest.max(automaton.longest(*state));
-        }
-        longest
     }
 
     /// How many of the last bytes may be the beginning of a text.
@@ -150,7 +135,7 @@ mod tests {
                     let mut ends = (0..=at).map(|from| &text[from..=at]);
                     ends.find(|end| values.iter().any(|it| is(it, end))).map_or(0, str::len)
                 };
-                let found = if all.idle(&states, &[byte]) == 1 { 0 } else { all.step(&mut states, byte) };
+                let found = all.find(&mut states, &[byte]).map_or(0, |(_, longest)| longest);
                 prop_assert_eq!(found, longest(|value, end| value == end));
                 prop_assert_eq!(all.depth(&states), longest(|value, end| value.starts_with(end)));
             }

@@ -41,7 +41,23 @@ impl Automaton {
         automaton
     }
 
-    pub(super) fn step(&self, mut state: u32, byte: u8) -> u32 {
+    /// Takes bytes until a text ends: how many it took, and the length of the longest text that ends there.
+    /// None where it took all, and none did.
+    pub(super) fn find(&self, state: &mut u32, bytes: &[u8]) -> Option<(usize, usize)> {
+        let mut at = 0;
+        loop {
+            if *state == ROOT {
+                at += bytes[at..].iter().position(|byte| self.first[*byte as usize] != ROOT)?;
+            }
+            *state = self.step(*state, *bytes.get(at)?);
+            at += 1;
+            if let longest @ 1.. = self.nodes[*state as usize].longest {
+                return Some((at, longest as usize));
+            }
+        }
+    }
+
+    fn step(&self, mut state: u32, byte: u8) -> u32 {
         loop {
             match self.child(state, byte) {
                 ROOT if state == ROOT => return ROOT,
@@ -51,16 +67,8 @@ impl Automaton {
         }
     }
 
-    pub(super) fn begins(&self, byte: u8) -> bool {
-        self.first[byte as usize] != ROOT
-    }
-
     pub(super) fn depth(&self, state: u32) -> usize {
         self.nodes[state as usize].depth as usize
-    }
-
-    pub(super) fn longest(&self, state: u32) -> usize {
-        self.nodes[state as usize].longest as usize
     }
 
     fn insert(&mut self, text: &[u8]) {

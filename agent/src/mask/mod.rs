@@ -200,8 +200,7 @@ impl Secrets {
     /// Whether the text may hold a secret.
     pub fn occur_in(&self, text: &str) -> bool {
         let automata = self.automata(text.len());
-        let mut states = automata.start();
-        self.withhold() || text.bytes().any(|byte| automata.step(&mut states, byte) > 0)
+        self.withhold() || automata.find(&mut automata.start(), text.as_bytes()).is_some()
     }
 
     /// To look for what is secret by now, in large files too.
@@ -393,6 +392,12 @@ mod tests {
         ) {
             let secrets = secrets(&values.iter().map(String::as_str).collect::<Vec<_>>());
             let whole = secrets.mask(&text);
+            // Nor on when the values came: these are in several automata.
+            let secrets = Secrets::of(&[(String::new(), "z".repeat(40))].into());
+            for value in &values {
+                prop_assert!(!secrets.occur_in(""));
+                secrets.add(value).unwrap();
+            }
             let (mut out, mut stream) = (Vec::new(), MaskStream::new(secrets));
             let (mut rest, mut cuts) = (text.as_bytes(), cuts.iter().cycle());
             while !rest.is_empty() {

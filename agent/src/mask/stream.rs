@@ -52,16 +52,9 @@ impl MaskStream {
 
     fn search(&mut self, from: usize) {
         let mut at = from;
-        while at < self.held.len() {
-            at += self.automata.idle(&self.states, &self.held[at..]);
-            let Some(&byte) = self.held.get(at) else {
-                return;
-            };
-            at += 1;
-            let longest = self.automata.step(&mut self.states, byte);
-            if longest > 0 {
-                self.cover(at.saturating_sub(longest)..at);
-            }
+        while let Some((taken, longest)) = self.automata.find(&mut self.states, &self.held[at..]) {
+            at += taken;
+            self.cover(at.saturating_sub(longest)..at);
         }
     }
 
