@@ -278,7 +278,13 @@ fn is_meant(path: &str, working_directory: &str, words: &BTreeSet<String>) -> bo
         return false;
     }
     let [here, at] = [working_directory, folder].map(|it| Path::new("/").join(it));
-    let says_any = |list: &str| list.split(' ').any(says);
+    // `make -sC lib`
+    let is_joined = |option: &str| {
+        let mut short =
+            words.iter().take_while(|it| it.starts_with('-')).filter(|it| it.len() <= 4);
+        option == "-C" && short.any(|it| it.ends_with('C'))
+    };
+    let says_any = |list: &str| list.split(' ').any(|it| says(it) || is_joined(it));
     at == here
         || name == "package.json" && at.starts_with(&here) && says_any(OF_PACKAGES)
         || folder.rsplit('/').next().is_some_and(says) && (says(name) || says_any(ELSEWHERE))

@@ -79,6 +79,7 @@ fn a_script_is_followed_however_it_is_called() {
         ("", "$GITHUB_WORKSPACE/ci/v.sh", true),
         ("", "ci/beside.sh", true),
         ("", "make -C lib", true),
+        ("", "make -sC lib", true),
         ("", "pnpm -r build", true),
         ("", &many, true),
         ("./lib/", "../large.sh", true),
