@@ -258,7 +258,7 @@ fn scripts(inputs: &Folder) -> Vec<(String, u64)> {
     inputs.visit(&mut |path, entry| {
         let name = path.rsplit('/').next().unwrap_or(path);
         if let Entry::File(file) = entry
-            && !path.split('/').any(|part| OF_OTHERS.contains(&part))
+            && !is_of_others(path)
             && (file.executable && !name.contains('.')
                 || BUILD_ENDINGS.iter().any(|ending| name.ends_with(ending))
                 || IMPLIED.iter().any(|(_, files)| files.contains(&name)))
@@ -278,16 +278,13 @@ fn is_meant(path: &str, working_directory: &str, words: &BTreeSet<String>) -> bo
         return false;
     }
     let [here, at] = [working_directory, folder].map(|it| Path::new("/").join(it));
-    // `make -sC lib`
-    let is_joined = |option: &str| {
-        let mut short =
-            words.iter().take_while(|it| it.starts_with('-')).filter(|it| it.len() <= 4);
-        option == "-C" && short.any(|it| it.ends_with('C'))
-    };
-    let says_any = |list: &str| list.split(' ').any(|it| says(it) || is_joined(it));
+    let says_any = |list: &str| list.split(' ').any(says);
+    let options = || words.iter().take_while(|it| it.starts_with('-'));
+    // Also as in `make -sC lib`.
+    let moves = || says_any(ELSEWHERE) || options().any(|it| it.len() <= 4 && it.ends_with('C'));
     at == here
         || name == "package.json" && at.starts_with(&here) && says_any(OF_PACKAGES)
-        || folder.rsplit('/').next().is_some_and(says) && (says(name) || says_any(ELSEWHERE))
+        || folder.rsplit('/').next().is_some_and(says) && (says(name) || moves())
         || here.starts_with(&at) && (words.contains(UP) || says("GITHUB_WORKSPACE"))
 }
 
@@ -354,7 +351,7 @@ pub(crate) fn asked_beside(
     let counts = |path: &str| {
         let is_own = !path.starts_with('.')
             && !PACKAGES.iter().any(|(_, packages)| path.starts_with(packages))
-            && !path.split('/').any(|part| OF_OTHERS.contains(&part));
+            && !is_of_others(path);
         is_own || path.rsplit('/').next().is_some_and(|name| words.contains(name.trim_matches('.')))
     };
     asked("", folder, contents, &counts, &counts)
@@ -385,8 +382,7 @@ fn asked(
                 && !OF_PEOPLE.iter().any(|ending| name.ends_with(ending))
                 && !is_for_jobs(path)
         };
-        let is_own =
-            !path.split('/').any(|part| OF_OTHERS.contains(&part)) && (builds || is_read());
+        let is_own = !is_of_others(path) && (builds || is_read());
         // numpy brings the script along that told its version when it was built.
         let sought = [(&asked, builds), (&git, builds && is_own && runs(path)), (&run, is_own)];
         let sought = sought.into_iter().filter(|(_, is)| *is && counts(path)).map(|(it, _)| it);
@@ -413,6 +409,10 @@ fn asked(
     }
     said.extend(git.said().into_iter().chain(run));
     said
+}
+
+fn is_of_others(path: &str) -> bool {
+    path.split('/').any(|part| OF_OTHERS.contains(&part))
 }
 
 /// What it says of variables is for the job, and not for a step.
