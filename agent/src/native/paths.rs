@@ -1,13 +1,18 @@
 //! Which files and folders a list of paths chooses, as `@actions/glob` finds them for caches: what a
 //! pattern names is chosen with all that is in it, whatever another pattern excludes there.
 
+use std::collections::HashSet;
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-use steading_cas::tree::Patterns;
+use steading_cas::tree::{ENTRIES_MAX, Patterns, Progress};
 
 use crate::globs::{check, literal, parts_of};
+
+/// Most names that are looked at behind links: through folders that link to one another there are
+/// many more ways than files.
+const LINKED_MAX: usize = if cfg!(test) { 5_000 } else { ENTRIES_MAX };
 
 /// Those that exist, none within another.
 pub(super) fn chosen(
@@ -34,8 +39,9 @@ pub(super) fn chosen(
     let patterns = Patterns::parse(&rows).map_err(|error| error.to_string())?;
     begins.sort();
     begins.dedup_by(|later, earlier| later.starts_with(earlier));
-    let mut search = Search { patterns, deep, above: Vec::new(), found: Vec::new() };
-    begins.iter().for_each(|begin| search.look_at(begin));
+    let (above, barren, found) = Default::default();
+    let mut search = Search { patterns, deep, above, barren, circles: 0, linked: 0, found };
+    begins.iter().try_for_each(|begin| search.look_at(begin, Reached::Directly))?;
     Ok(search.found)
 }
 
@@ -45,34 +51,69 @@ struct Search {
     deep: Vec<usize>,
     /// Folders on the way, by device and inode: a link may lead back.
     above: Vec<(u64, u64)>,
+    /// Where links led to nothing that is chosen: all packages of a workspace link to the same few.
+    barren: HashSet<((u64, u64), Progress)>,
+    /// How often a way led back. What is left out for that may be found from elsewhere.
+    circles: usize,
+    /// Names that were looked at behind links, each as often as it was reached.
+    linked: usize,
     found: Vec<PathBuf>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Reached {
+    Directly,
+    BehindLink,
+    AsLink,
 }
 
 impl Search {
     /// `path`: without the first `/`.
-    fn look_at(&mut self, path: &Path) {
+    fn look_at(&mut self, path: &Path, reached: Reached) -> Result<(), String> {
         let (name, place) = (path.to_string_lossy(), Path::new("/").join(path));
+        self.linked += usize::from(reached != Reached::Directly);
+        if self.linked > LINKED_MAX {
+            return Err(format!(
+                "links lead to more than {LINKED_MAX} names, the last one `/{name}`: exclude folders \
+                 that link to one another, as by `!**/node_modules/**`"
+            ));
+        }
         // Where it leads: a link to nothing is nothing.
-        let Ok(about) = fs::metadata(&place) else { return };
+        let Ok(about) = fs::metadata(&place) else { return Ok(()) };
         let row = self.patterns.deciding_below(None, &name);
         if self.patterns.choose(row) {
             self.found.push(place);
-            return;
+            return Ok(());
+        }
+        let closed_by = row.filter(|row| self.deep.contains(row));
+        if !about.is_dir() || !self.patterns.lead_below(&name, closed_by) {
+            return Ok(());
         }
         let itself = (about.dev(), about.ino());
-        let closed_by = row.filter(|row| self.deep.contains(row));
-        if !about.is_dir()
-            || self.above.contains(&itself)
-            || !self.patterns.lead_below(&name, closed_by)
-        {
-            return;
+        if self.above.contains(&itself) {
+            self.circles += 1;
+            return Ok(());
         }
-        self.above.push(itself);
-        let mut names: Vec<_> =
-            fs::read_dir(&place).into_iter().flatten().flatten().map(|e| e.file_name()).collect();
+        let progress = (reached == Reached::AsLink).then(|| self.patterns.progress(&name));
+        let search = progress.flatten().map(|progress| (itself, progress));
+        if search.as_ref().is_some_and(|search| self.barren.contains(search)) {
+            return Ok(());
+        }
+        let named = |entry: fs::DirEntry| match entry.file_type() {
+            Ok(kind) if kind.is_symlink() => (entry.file_name(), Reached::AsLink),
+            _ => (entry.file_name(), reached.min(Reached::BehindLink)),
+        };
+        let mut names =
+            Vec::from_iter(fs::read_dir(&place).into_iter().flatten().flatten().map(named));
         names.sort();
-        names.iter().for_each(|name| self.look_at(&path.join(name)));
+        let before = (self.found.len(), self.circles);
+        self.above.push(itself);
+        names.iter().try_for_each(|(name, reached)| self.look_at(&path.join(name), *reached))?;
         self.above.pop();
+        if before == (self.found.len(), self.circles) {
+            self.barren.extend(search);
+        }
+        Ok(())
     }
 }
 
@@ -81,6 +122,30 @@ mod tests {
     use std::os::unix::fs::symlink;
 
     use super::*;
+
+    /// As pnpm lays it out: from the last package there are millions of ways to the first.
+    #[test]
+    fn the_search_of_a_workspace_whose_packages_link_to_one_another_has_an_end() {
+        let dir = tempfile::tempdir().unwrap();
+        let at = |path: &str| dir.path().join(path);
+        for package in 0..30_usize {
+            fs::create_dir_all(at(&format!("{package}/node_modules"))).unwrap();
+            for other in package.saturating_sub(4)..package {
+                let link = at(&format!("{package}/node_modules/{other}"));
+                symlink(format!("../../{other}"), link).unwrap();
+            }
+        }
+        let found = |lines: &str| {
+            chosen(&Vec::from_iter(lines.lines().map(str::to_owned)), dir.path(), None)
+        };
+        fs::create_dir(at("28/dist")).unwrap();
+        assert_eq!(found("**/dist").unwrap(), ["28/dist", "29/node_modules/28/dist"].map(at));
+
+        fs::create_dir(at("0/dist")).unwrap();
+        let hint = "!**/node_modules/**";
+        assert!(found("**/dist").unwrap_err().contains(hint));
+        assert_eq!(found(&format!("**/dist\n{hint}")).unwrap(), ["0/dist", "28/dist"].map(at));
+    }
 
     /// What `@actions/cache` 6.3.0 puts into an archive.
     #[test]

@@ -1,5 +1,7 @@
 //! Trees without links: each is what it leads to, as files are handed to others.
 
+use std::cell::Cell;
+use std::collections::HashSet;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
@@ -10,7 +12,9 @@ use nix::sys::stat::{FileStat, SFlag};
 use steading_model::Digest;
 
 use super::capture::{CaptureOptions, Modes, Refuse, Way, capture_with};
-use super::{ENTRIES_MAX, Entry, FOLLOWED_MAX, FileEntry, Folder, Patterns, TreeError, io_error};
+use super::{
+    ENTRIES_MAX, Entry, FOLLOWED_MAX, FileEntry, Folder, Patterns, Progress, TreeError, io_error,
+};
 use crate::dir::Dir;
 use crate::name::{os, text_of};
 use crate::remote::FUNCTION;
@@ -47,9 +51,9 @@ pub fn capture_followed(
     eyes: &dyn Eyes,
     stopped: Stopped<'_>,
 ) -> Result<Folder, TreeError> {
-    let mut following =
-        Following { store, eyes, stopped, above: Vec::new(), entries: 0, followed: 0 };
-    following.folder(dir, patterns)
+    let (above, barren, circles) = Default::default();
+    Following { store, eyes, stopped, above, barren, circles, entries: 0, followed: 0 }
+        .folder(dir, patterns)
 }
 
 /// Puts one file into the store.
@@ -70,6 +74,10 @@ struct Following<'a> {
     stopped: Stopped<'a>,
     /// The links that led here: below which folder that was searched, and in which one.
     above: Vec<(PathBuf, PathBuf)>,
+    /// Where links led to nothing that is chosen: all packages of a workspace link to the same few.
+    barren: HashSet<(PathBuf, Progress)>,
+    /// How often a way led back. What is left out for that may be found from elsewhere.
+    circles: Cell<usize>,
     entries: usize,
     followed: usize,
 }
@@ -125,7 +133,10 @@ impl Following<'_> {
     }
 
     fn was_passed(&self, place: &Path) -> bool {
-        self.above.iter().any(|(top, at)| at.starts_with(place) && place.starts_with(top))
+        let was =
+            self.above.iter().any(|(top, at)| at.starts_with(place) && place.starts_with(top));
+        self.circles.update(|count| count + usize::from(was));
+        was
     }
 
     fn link(
@@ -157,11 +168,15 @@ impl Following<'_> {
                 capture_file(self.store, found, &dir.path().join(path)).map(Some)
             }
             SFlag::S_IFDIR if patterns.may_descend(path) => {
+                let (place, circles) = (place_of(&found).map_err(failed)?, self.circles.get());
+                let search = patterns.progress(path).map(|progress| (place.clone(), progress));
+                if search.as_ref().is_some_and(|search| self.barren.contains(search)) {
+                    return Ok(None);
+                }
                 self.followed += 1;
                 if self.followed > FOLLOWED_MAX {
                     return Err(TreeError::Followed { path: dir.path().join(path) });
                 }
-                let place = place_of(&found).map_err(failed)?;
                 self.above.push((top.clone(), here.to_owned()));
                 if self.was_passed(&place) {
                     self.above.pop();
@@ -169,6 +184,9 @@ impl Following<'_> {
                 }
                 let folder = self.folder(&Dir::of(found, place), &patterns.below(path))?;
                 self.above.pop();
+                if folder.entries.is_empty() && self.circles.get() == circles {
+                    self.barren.extend(search);
+                }
                 Ok(Some(Entry::Folder(folder)))
             }
             _ => Ok(None),

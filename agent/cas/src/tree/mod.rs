@@ -35,7 +35,7 @@ pub use layer::{Change, apply_layer};
 pub use links::{file_at, is_at, without_links};
 pub use materialize::{materialize, materialize_in};
 pub use options::{Materialize, MaterializeMode, Mtime};
-pub use patterns::{NOTES_OF_BUILDS, PatternError, Patterns};
+pub use patterns::{NOTES_OF_BUILDS, PatternError, Patterns, Progress};
 pub use wire::blobs_below;
 pub(crate) use wire::{Reader as TreeReader, wire_digest};
 pub use wire::{decode_directory, encode_directory, tree_message};
@@ -47,7 +47,7 @@ pub const DEPTH_MAX: usize = 256;
 /// folder many times.
 pub const ENTRIES_MAX: usize = 2_000_000;
 
-/// Most folders that links lead to, where these are followed, each as often as it is reached:
+/// Most folders that links lead to, where these are followed, each as often as it is searched:
 /// through folders that link to one another there are many more ways than files.
 pub const FOLLOWED_MAX: usize = 10_000;
 
@@ -155,7 +155,8 @@ pub enum TreeError {
     Heavy { mib: u64, mib_max: u64 },
     #[error(
         "links lead to more than {FOLLOWED_MAX} folders, for these lead to one another, the last \
-         one at `{path}`: exclude such folders, or pack them into one file, which keeps the links"
+         one at `{path}`: exclude such folders, as by `!**/node_modules/**`, or pack them into one \
+         file, which keeps the links"
     )]
     Followed { path: PathBuf },
     #[error("`{0}` is not a path within a tree")]

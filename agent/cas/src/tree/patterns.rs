@@ -1,7 +1,7 @@
 //! Glob patterns that choose parts of a tree.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock, OnceLock};
 
 use globset::{Glob, GlobBuilder, GlobSet, GlobSetBuilder};
@@ -54,6 +54,8 @@ pub struct Patterns {
     /// say "all below" would need a regular expression each.
     globs: Arc<GlobSet>,
     ways: Arc<OnceLock<Ways>>,
+    /// For [`Patterns::progress`].
+    begins: Arc<OnceLock<Option<GlobSet>>>,
     /// The folder that paths are below, empty or ending in `/`, and what decides there.
     base: String,
     above: Option<usize>,
@@ -63,6 +65,13 @@ pub struct Patterns {
 struct Row {
     text: String,
     exclude: bool,
+}
+
+/// How far each pattern has come at a folder. Below two paths with the same, the same is chosen.
+#[derive(Debug, PartialEq, Eq, Hash)]
+pub struct Progress {
+    deciding: Option<usize>,
+    begins: Vec<usize>,
 }
 
 /// The folders on the way to what can be chosen, each with the last pattern that it leads to.
@@ -124,8 +133,8 @@ impl Patterns {
             pattern: error.glob().unwrap_or_default().to_owned(),
             why: error.kind().to_string(),
         })?;
-        let (globs, ways) = (Arc::new(globs), Arc::default());
-        Ok(Self { rows, globs, ways, base: String::new(), above: None })
+        let (globs, ways, begins) = (Arc::new(globs), Arc::default(), Arc::default());
+        Ok(Self { rows, globs, ways, begins, base: String::new(), above: None })
     }
 
     /// Everything but what git keeps, and what Python compiled: that holds the date of its source,
@@ -239,6 +248,13 @@ impl Patterns {
         found.into_iter().any(|way| Some(ways.rows[way]) > deciding)
     }
 
+    /// For those who come to one folder by many links. None where braces have folders in them.
+    pub fn progress(&self, folder: &str) -> Option<Progress> {
+        let begins = self.begins.get_or_init(|| begins_of(&self.rows)).as_ref()?;
+        let begins = begins.matches(&*self.whole(folder));
+        Some(Progress { deciding: self.deciding(folder), begins })
+    }
+
     /// How many patterns there are.
     pub fn len(&self) -> usize {
         self.rows.len()
@@ -263,6 +279,20 @@ impl Patterns {
             .map(|row| self.rows[row].text.clone())
             .collect()
     }
+}
+
+/// Each pattern up to each of its names.
+fn begins_of(rows: &[Row]) -> Option<GlobSet> {
+    let (mut begins, mut globs) = (BTreeSet::new(), GlobSetBuilder::new());
+    for row in rows {
+        let glob = normal(&row.text, &row.text[usize::from(row.exclude)..]).ok()?;
+        begins.extend(glob.match_indices('/').map(|(end, _)| glob[..end].to_owned()));
+        begins.insert(glob);
+    }
+    for begin in begins {
+        globs.add(glob_of(&begin).ok()?);
+    }
+    globs.build().ok()
 }
 
 fn glob_of(text: &str) -> Result<Glob, globset::Error> {

@@ -73,6 +73,36 @@ fn only_links_are_followed_that_may_lead_to_something_chosen() {
     }
 }
 
+/// As pnpm lays out a workspace: from the last package there are billions of ways to the first.
+#[test]
+fn a_folder_that_has_nothing_is_not_searched_again_for_each_way_to_it() {
+    let farm = Farm::new();
+    for package in 0..40_usize {
+        farm.write(&format!("{package}/node_modules/index.js"), "", 0o644);
+        for other in package.saturating_sub(4)..package {
+            let link = farm.dir.path().join(format!("{package}/node_modules/{other}"));
+            symlink(format!("../../{other}"), link).unwrap();
+        }
+    }
+    farm.write("38/junit.xml", "", 0o644);
+    let taken = Everybody::default().taken(&farm, "**/junit.xml").unwrap();
+    assert_eq!(taken, ["38/junit.xml", "39/node_modules/38/junit.xml"]);
+}
+
+#[test]
+fn a_folder_that_had_nothing_by_one_way_may_have_something_by_another() {
+    let farm = Farm::new();
+    farm.write("a/x", "", 0o644);
+    farm.write("b/y", "", 0o644);
+    farm.write("c/z", "", 0o644);
+    for (link, to) in [("a/b", "b"), ("b/a", "a"), ("d", "b"), ("e", "c"), ("f", "c")] {
+        symlink(farm.dir.path().join(to), farm.dir.path().join(link)).unwrap();
+    }
+    let taken = |pattern| Everybody::default().taken(&farm, pattern).unwrap();
+    assert_eq!(taken("**/x"), ["a/x", "b/a/x", "d/a/x"], "the first way led back");
+    assert_eq!(taken("**/f/z"), ["f/z"], "the first way had another name");
+}
+
 /// A user of no group.
 #[derive(Default)]
 struct Everybody {
