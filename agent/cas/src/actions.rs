@@ -81,7 +81,12 @@ pub struct ActionEntry {
 
 /// The action cache of a store. Clones share it.
 #[derive(Clone, Debug)]
-pub struct ActionCache(Arc<Inner>, Store);
+pub struct ActionCache {
+    shared: Arc<Inner>,
+    store: Store,
+    /// Whether an entry is on the disk when it is acknowledged.
+    syncs: bool,
+}
 
 #[derive(Debug)]
 struct Inner {
@@ -100,17 +105,24 @@ impl ActionCache {
         let dir = store.dir().join("actions");
         fs::create_dir_all(&dir).map_err(|source| io_error("make", &dir, source))?;
         let counts = Mutex::new(vec![None; 256]);
-        Ok(Self(Arc::new(Inner { dir, counts }), store.clone()))
+        let shared = Arc::new(Inner { dir, counts });
+        Ok(Self { shared, store: store.clone(), syncs: store.is_durable() })
     }
 
     /// The same cache, with the results and blobs of this space.
     pub fn of(&self, space: Space) -> Self {
-        Self(Arc::clone(&self.0), self.1.of(space))
+        Self { shared: Arc::clone(&self.shared), store: self.store.of(space), syncs: self.syncs }
+    }
+
+    /// The same cache, but a power cut may take the entries that were lately written this way, or tear them,
+    /// which their checksums tell. For those whose loss costs only time.
+    pub(crate) fn unsynced(self) -> Self {
+        Self { syncs: false, ..self }
     }
 
     /// The store that holds what the results name.
     pub fn store(&self) -> &Store {
-        &self.1
+        &self.store
     }
 
     /// The result of an action, if it is known and every blob that it names is there.
@@ -133,7 +145,7 @@ impl ActionCache {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(source) => return Err(io_error("read", &path, source)),
         };
-        let entry = match decode(&bytes, (self.1.space(), scope), function, action) {
+        let entry = match decode(&bytes, (self.store.space(), scope), function, action) {
             Ok(entry) => entry,
             Err(error) => {
                 tracing::warn!(path = %path.display(), %error, "removed a corrupt action cache entry");
@@ -183,7 +195,7 @@ impl ActionCache {
         check_size(&entry.result)?;
         self.check(function, &entry.result)?;
         let path = self.path(scope, function, action);
-        self.write(&path, &encode(entry, (self.1.space(), scope), function, action))
+        self.write(&path, &encode(entry, (self.store.space(), scope), function, action))
             .map_err(|source| io_error("write", &path, source))?;
         self.bound(&path);
         Ok(())
@@ -205,7 +217,7 @@ impl ActionCache {
 
     /// The files of all entries, in no order.
     pub(crate) fn files(&self) -> Vec<PathBuf> {
-        let folders = list(&self.0.dir).into_iter();
+        let folders = list(&self.shared.dir).into_iter();
         let files = folders.flat_map(|(_, folder)| list(&folder));
         files.map(|(_, path)| path).collect()
     }
@@ -220,11 +232,11 @@ impl ActionCache {
         scope.to_owned().encode(&mut key);
         function.as_str().to_owned().encode(&mut key);
         action.encode(&mut key);
-        if let Some(project) = self.1.space().project() {
+        if let Some(project) = self.store.space().project() {
             project.encode(&mut key);
         }
         let hex = blake3::hash(&key).to_hex();
-        self.0.dir.join(&hex[..2]).join(&hex[2..])
+        self.shared.dir.join(&hex[..2]).join(&hex[2..])
     }
 
     fn check(
@@ -233,27 +245,26 @@ impl ActionCache {
         result: &reapi::ActionResult,
     ) -> Result<(), ActionCacheError> {
         // To look is not to want.
-        let store = self.1.on_trial();
+        let store = self.store.on_trial();
         let named = named_blobs(&store, function, result)?;
         let missing = store.missing(function, &named);
         if missing.is_empty() { Ok(()) } else { Err(ActionCacheError::Incomplete(missing)) }
     }
 
     fn write(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
-        let folder = path.parent().unwrap_or(&self.0.dir);
+        let folder = path.parent().unwrap_or(&self.shared.dir);
         let made = !folder.exists();
         fs::create_dir_all(folder)?;
         let mut file = tempfile::Builder::new().prefix(".tmp").tempfile_in(folder)?;
         file.write_all(bytes)?;
-        let durable = self.1.is_durable();
-        if durable {
+        if self.syncs {
             file.as_file().sync_data()?;
         }
         file.persist(path).map_err(|error| error.error)?;
-        if durable {
+        if self.syncs {
             fs::File::open(folder)?.sync_all()?;
             if made {
-                fs::File::open(&self.0.dir)?.sync_all()?;
+                fs::File::open(&self.shared.dir)?.sync_all()?;
             }
         }
         Ok(())
@@ -272,7 +283,7 @@ impl ActionCache {
         let Some(folder) = path.parent() else { return };
         let name = folder.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let Ok(slot) = usize::from_str_radix(name, 16) else { return };
-        let mut counts = self.0.counts.lock();
+        let mut counts = self.shared.counts.lock();
         // Counting an entry that replaced one only makes the next count come sooner.
         let count = match counts[slot] {
             Some(count) => count + 1,

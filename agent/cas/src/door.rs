@@ -99,7 +99,8 @@ impl Door {
         let no_store = || ActionCacheError::Malformed("a door wants a store".to_owned());
         let store = blobs.local().ok_or_else(no_store)?.clone();
         let own = match actions {
-            Actions::Local(own) => own.clone(),
+            // A tool waits for each of thousands.
+            Actions::Local(own) => own.clone().unsynced(),
             Actions::Remote(_) => ActionCache::open(&store)?,
         };
         let Opening { tokens, tokens_in, scope, reads, writes } = opening;

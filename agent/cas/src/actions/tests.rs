@@ -124,7 +124,7 @@ fn a_malformed_result_is_refused() {
 #[test]
 fn a_full_folder_loses_its_oldest_entries() {
     let (_dir, actions) = actions();
-    let folder = actions.0.dir.join("00");
+    let folder = actions.shared.dir.join("00");
     fs::create_dir_all(&folder).unwrap();
     for n in 0..=FOLDER_ENTRIES_MAX {
         let file = fs::File::create(folder.join(n.to_string())).unwrap();

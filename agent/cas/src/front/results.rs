@@ -84,7 +84,7 @@ impl Front {
         Ok(all.try_collect::<Vec<_>>().await?.into_iter().flatten().collect())
     }
 
-    /// Remembers the result of an action. Durable when this returns.
+    /// Remembers the result of an action. Durable when this returns, but for a door.
     ///
     /// # Errors
     ///
