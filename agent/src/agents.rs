@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::time::Duration;
 
-use steading_base::in_one_line;
+use steading_base::causes;
 use steading_proto::v1::agents_client::AgentsClient;
 use tokio::time::Instant;
 use tonic::{Response, Status};
@@ -107,8 +107,13 @@ impl Tries<'_> {
             return Err(status);
         }
         if failing > UNTOLD_MAX && !std::mem::replace(&mut self.told, true) {
-            let why = in_one_line(&status);
-            tracing::warn!(why, "no coordinator takes a call, which is repeated");
+            // A status as a whole shows its causes as they are written in Rust.
+            let cause = causes(&status).skip(1).last().map(ToString::to_string);
+            tracing::warn!(
+                why = status.message(),
+                cause,
+                "no coordinator takes a call, which is repeated"
+            );
         }
         tracing::debug!(%status, "call will be repeated");
         self.retry.wait().await;

@@ -80,8 +80,8 @@ pub async fn identity(
     let id = identity.current().certified.id.clone();
     if id.role() != steading_model::Role::Agent || id.id() != name {
         bail!(
-            "the certificate in `{}` is that of `{id}`, not of agent `{name}`: start it as that one, or \
-             remove this folder, and join with a new token",
+            "the certificate in `{}` is that of `{id}`, not of agent `{name}`: start it as that one \
+             (--name), or remove this folder, and join with a new token",
             dir.display()
         );
     }

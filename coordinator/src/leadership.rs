@@ -79,8 +79,17 @@ impl Leadership {
         if standing.leader.is_some() {
             return not_leader(self.leader().as_deref());
         }
-        let voters = self.replica.membership().voters.len();
-        leaderless(&why_leaderless(&standing, voters, self.replica.view().now()))
+        let (voters, state) = (&self.replica.membership().voters, self.replica.view());
+        let mut why = why_leaderless(&standing, voters.len(), state.now());
+        // Without a leader `stead cluster status` cannot tell.
+        let others = voters.iter().filter(|id| **id != self.replica.id());
+        let others =
+            others.filter_map(|id| Some(format!("{id} at {}", state.replica(*id)?.endpoint)));
+        let others = Vec::from_iter(others).join(", ");
+        if !others.is_empty() {
+            why = format!("{why}. The other voters: {others}");
+        }
+        leaderless(&why)
     }
 
     /// Waits until this replica leads, which is `None`, or follows one that can be reached.

@@ -56,6 +56,10 @@ fn a_job_with_actions_begins_again_elsewhere_with_the_same_commits() {
     let submitted = farm.spawn("submit", &[&words[..], &place].concat(), true);
     wait_for("the action's main to end", || starts.exists());
     first.kill_9();
+    wait_for("the job's agent to be missed", || {
+        let told = farm.stead(&["explain", "1", "--coordinator", &endpoint]);
+        String::from_utf8_lossy(&told.stdout).contains("is at first, which is not connected")
+    });
     publish("new");
     std::fs::remove_dir_all(&repository).unwrap();
     std::fs::write(&go, "").unwrap();

@@ -64,6 +64,8 @@ fn two_disks_that_are_put_back_are_a_lost_majority_and_the_third_has_every_run()
         said.contains("2 of 3 replicas have stopped for good")
     });
     assert!(said.contains("`lost-quorum`"), "{said}");
+    let (_, others) = said.rsplit_once("The other voters: ").expect(&said);
+    assert_eq!(others.matches(" at https://").count(), 2, "{said}");
 
     farm.terminate(0);
     let recovered = farm.farm().stead(&["recover", "--data-dir", "c0", "--i-accept-data-loss"]);

@@ -43,6 +43,12 @@ impl<'a> Explainer<'a> {
         Self { state, connected, declined: None, lanes: BTreeMap::new() }
     }
 
+    /// Whether the agent that has the job is not connected.
+    pub fn is_cut_off(&self, job: &Job) -> bool {
+        let agent = job.agent.and_then(|agent| self.state.agent(agent));
+        agent.is_some_and(|agent| !self.connected.contains(&(agent.id, agent.incarnation)))
+    }
+
     /// These connected agents declined what they were offered, and have accepted nothing since.
     #[must_use]
     pub fn declined(self, declined: &'a BTreeMap<AgentId, String>) -> Self {

@@ -192,6 +192,10 @@ fn of_job(
         (JobStatus::Leased { cancelling: true, .. }, _) => {
             format!("attempt {} is being cancelled at {agent}", job.attempts)
         }
+        (JobStatus::Leased { .. }, _) if explainer.is_cut_off(job) => format!(
+            "attempt {} is at {agent}, which is not connected, and is lost if its lease runs out",
+            job.attempts
+        ),
         (JobStatus::Leased { .. }, _) => format!("attempt {} runs at {agent}", job.attempts),
         (JobStatus::Done { outcome }, _) => {
             // That a job fails by its own fault, or is cancelled by a cancellation, goes without saying.

@@ -190,7 +190,7 @@ impl IdentitiesService {
         let whole = if text.contains("://") { text } else { &own };
         let id: SpiffeId = whole.parse().map_err(|error| {
             Status::invalid_argument(format!(
-                "`{text}` names no member: {error}; say `agent/NAME` or `client/NAME`"
+                "`{text}` names no member: {error}; say `agent/NAME`, `client/NAME` or `admin/NAME`"
             ))
         })?;
         if self.cluster().is_some_and(|cluster| cluster != id.cluster()) {

@@ -49,8 +49,12 @@ pub async fn run(args: args::Agent) -> Result<Ended, Failure> {
     })?;
     let endpoints = Endpoint::read_all(coordinator)?;
     let is_secure = endpoints.iter().any(|one| matches!(one, Endpoint::Tls(_)));
-    if let Some(token) = args.join.as_deref().filter(|_| is_secure) {
-        check_token(token)?;
+    match &args.join {
+        Some(token) if is_secure => check_token(token)?,
+        Some(_) => {
+            eprintln!("warning: the token is not used: a farm is joined at https://HOST:PORT")
+        }
+        None => (),
     }
     let endpoints: Vec<String> = endpoints.iter().map(ToString::to_string).collect();
     let host = args.gce_metadata_host.unwrap_or_else(|| gce::HOST_DEFAULT.to_owned());

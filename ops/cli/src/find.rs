@@ -150,6 +150,12 @@ pub fn read(path: &Path) -> Result<Vec<u8>, FindError> {
 /// As [`read`].
 pub fn overlay(source: &Path) -> Result<Option<Vec<u8>>, FindError> {
     let path = source.join(OVERLAY_FILE);
+    if path.with_extension("yaml").exists() {
+        static TOLD: std::sync::Once = std::sync::Once::new();
+        TOLD.call_once(|| {
+            eprintln!("warning: `overlay.yaml` is not read: name it `{OVERLAY_FILE}`")
+        });
+    }
     if path.exists() { read(&path).map(Some) } else { Ok(None) }
 }
 

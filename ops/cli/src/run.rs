@@ -315,6 +315,11 @@ async fn to_its_end(
         if let Some(job) = no_leg.filter(|_| !host.jobs.is_empty()) {
             return Err(Failure::usage(clean(&format!("`{}`: {}", job.name, job.message))));
         }
+        for key in &host.jobs {
+            if let Some(why) = over.left_out_of(key) {
+                return Err(Failure::usage(clean(&format!("`{key}` does not run here: {why}"))));
+            }
+        }
     }
     match over.abandoned {
         true => screen.line("left at once; the next run here ends what this one left"),

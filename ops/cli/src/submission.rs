@@ -121,7 +121,7 @@ pub fn prepare(
         ..Default::default()
     };
     name_ref(&mut request, &found.source);
-    args.git_ref.iter().for_each(|said| tell_of_tag(said, &found.source));
+    args.git_ref.iter().for_each(|said| tell_of_doubts(said, &found.source));
     let given = |text: &String| (!text.is_empty()).then(|| text.clone());
     let history = History {
         commit: given(&request.sha),
@@ -165,7 +165,13 @@ fn name_ref(request: &mut v1::SubmitRequest, source: &Path) {
 }
 
 /// A short name stays a branch's: whoever may name a branch must not get the trust of a tag.
-fn tell_of_tag(said: &str, source: &Path) {
+fn tell_of_doubts(said: &str, source: &Path) {
+    // As Jenkins has it in GIT_BRANCH.
+    if let Some(branch) = said.strip_prefix("origin/") {
+        out::tell(format!(
+            "note: `{said}` is taken for a branch's whole name; that of the remote is `--ref {branch}`\n"
+        ));
+    }
     let tag = format!("refs/tags/{said}");
     if !said.starts_with("refs/") && played::git(source, &["show-ref", "--verify", &tag]).is_some()
     {

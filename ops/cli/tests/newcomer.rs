@@ -131,6 +131,16 @@ jobs:
 }
 
 #[test]
+fn an_overlay_that_is_not_read_and_a_branch_as_jenkins_names_it_are_told_of() {
+    let place = Place::empty();
+    place.write("p.yml", "on: push\njobs: {a: {runs-on: host, steps: [{run: 'true'}]}}");
+    place.write(".steading/overlay.yaml", "");
+    place.run(&["lint", "p.yml"]).ended(0).said("name it `.steading/overlay.yml`");
+    let said = place.run(&["run", "p.yml", "--ref", "origin/main"]).ended(0);
+    said.said("name it `.steading/overlay.yml`").said("`--ref main`");
+}
+
+#[test]
 fn who_misses_a_tag_is_told_how_to_get_it() {
     let place = Place::empty();
     let steps =

@@ -41,6 +41,16 @@ fn a_job_for_a_label_that_this_machine_lacks_keeps_no_other_from_running() {
 }
 
 #[test]
+fn a_run_is_not_green_for_what_the_job_needs_that_was_asked_for() {
+    let place = Place::empty();
+    place.write("p.yml", PIPELINE);
+    place.run(&["run", "p.yml", "--job", "test"]).ended(0);
+    place.run(&["run", "p.yml", "--job", "release"]).ended(2).said("`release` does not run here");
+    place.replace("p.yml", "  test:\n", "  test:\n    if: false\n");
+    place.run(&["run", "p.yml", "--job", "release"]).ended(0);
+}
+
+#[test]
 fn a_mistyped_label_lets_no_run_succeed() {
     let place = Place::empty();
     place.write("p.yml", PIPELINE.replace("runs-on: ubuntu-latest", "runs-on: ubuntu-lastest"));

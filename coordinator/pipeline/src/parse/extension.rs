@@ -8,7 +8,7 @@ use steading_model::{Resources, Spot};
 
 use super::job::ParsedJob;
 use super::names::list;
-use super::reader::{Fields, Reader};
+use super::reader::{CACHE_KEYS, Fields, Reader};
 use super::yaml::{Kind, Node};
 use super::{allowed, step};
 use crate::expression::{Value, fold_case};
@@ -220,9 +220,6 @@ fn memory_mib(text: &str) -> Option<u32> {
 /// Tools in people's homes that `cache.tools` calls by their names.
 const TOOL_MANAGERS: [&str; 3] = ["nvm", "pyenv", "rustup"];
 
-const CACHE_KEYS: &[&str] =
-    &["inputs", "outputs", "env", "tools", "secrets", "network", "strict", "isolation"];
-
 /// `cache:` of a step; `None` for `false` and for what is wrong.
 fn cache(reader: &mut Reader<'_>, node: &Node) -> Option<CacheSpec> {
     if let Kind::Scalar { value: Value::Bool(cached), .. } = node.kind {
@@ -428,7 +425,11 @@ fn overlay_job(reader: &mut Reader<'_>, key: &Node, section: &Node, jobs: &mut [
             [at] => apply_to_step(reader, section, &mut job.steps[*at].spec),
             [] => {
                 let message = format!("no step of job `{name}` has the id or name `{selector}`");
-                reader.error(key.place, message);
+                let names =
+                    job.steps.iter().filter_map(|step| Some(&step.spec.name.as_ref()?.value));
+                let hint = reader.did_you_mean(&selector, &Vec::from_iter(names));
+                let hint = hint.as_deref().unwrap_or("give the step an `id` or a `name`");
+                reader.error_with(key.place, message, hint);
             }
             several => {
                 let lines: Vec<String> =

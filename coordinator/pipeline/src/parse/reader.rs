@@ -50,6 +50,8 @@ pub(super) struct Reader<'a> {
 /// Where keys stand that GitHub does not know, and those of steps.
 const OWN: &str = "x-steading";
 const OWN_KEYS: [&str; 1] = ["cache"];
+pub(super) const CACHE_KEYS: &[&str] =
+    &["inputs", "outputs", "env", "tools", "secrets", "network", "strict", "isolation"];
 
 /// The known keys of a mapping.
 #[derive(Debug)]
@@ -154,9 +156,13 @@ impl<'a> Reader<'a> {
             } else if template::has_expression(&name) {
                 self.expression_not_allowed(key.place);
             } else {
-                let hint = match OWN_KEYS.contains(&name.as_str()) && known.contains(&OWN) {
-                    true => format!("it stands below `{OWN}`, as in `{OWN}: {{{name}: …}}`"),
-                    false => self
+                let below = [(OWN, &OWN_KEYS[..]), ("cache", CACHE_KEYS)];
+                let above = below
+                    .iter()
+                    .find(|(above, keys)| known.contains(above) && keys.contains(&name.as_str()));
+                let hint = match above {
+                    Some((it, _)) => format!("it stands below `{it}`, as in `{it}: {{{name}: …}}`"),
+                    None => self
                         .did_you_mean(&name, known)
                         .unwrap_or_else(|| format!("{what} knows {}", list(known.iter().copied()))),
                 };

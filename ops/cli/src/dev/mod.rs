@@ -355,7 +355,7 @@ impl Farm {
     /// What to do with the farm.
     fn tell(&self) -> Result<(), Failure> {
         let context = quoted(&self.context().to_string_lossy());
-        out::line(format_args!(
+        out::prose(format!(
             "{} and {} run in {}; ctrl-c stops them, and who is killed starts again",
             count(u64::from(self.coordinators), "coordinator"),
             count(u64::from(self.agents), "agent"),

@@ -87,6 +87,14 @@ impl Over {
         self.view.jobs().next().map(|job| job.message.as_str()).filter(|_| all)
     }
 
+    /// Why nothing ran of the pipeline's job with this key, where no `if` may be the reason.
+    pub fn left_out_of(&self, key: &str) -> Option<&str> {
+        let own = || self.view.jobs().filter(|job| job.key.split(['/', ':']).next() == Some(key));
+        let all = own().all(|job| job.conclusion() == v1::Conclusion::Skipped)
+            && !self.view.jobs().any(|job| job.message.starts_with(IF_IS_FALSE));
+        own().next().map(|job| job.message.as_str()).filter(|_| all)
+    }
+
     /// What the exit code says.
     pub fn ended(&self) -> Ended {
         if self.interrupted {
@@ -262,7 +270,7 @@ impl Follower<'_> {
     fn cancel(&mut self) {
         self.cancelled_at = Some(Instant::now());
         self.interrupt.cancel();
-        self.screen.line(format!(
+        self.screen.prose(&format!(
             "cancelling {} (steps with `if: always()` still run); once more to leave at once",
             self.run
         ));

@@ -105,7 +105,7 @@ pub fn job_line(job: &v1::Job) -> String {
 pub fn job_hint(job: &v1::Job) -> Option<&'static str> {
     let lacks_an_action = job.message.starts_with('`') && job.message.contains("` cannot be had: ");
     lacks_an_action
-        .then_some("  hint: `--actions PATTERN=PLACE` names a mirror, or a folder that has it")
+        .then_some("  hint: `--actions PATTERN=PLACE` names a mirror: a URL, or an absolute folder with git repositories at OWNER/REPO")
 }
 
 /// The same lines, of which the marks that they begin with are green, red or yellow.

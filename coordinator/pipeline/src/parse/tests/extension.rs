@@ -110,7 +110,15 @@ other.yml: {jobs: {zzz: {}}}
         ("jobs: {b: {}}", "2:16: the overlay's job `b` is not in the pipeline"),
         (
             "jobs: {a: {steps: {x: {cache: true}}}}",
-            "2:28: no step of job `a` has the id or name `x`",
+            "2:28: no step of job `a` has the id or name `x` (give the step an `id` or a `name`)",
+        ),
+        (
+            "jobs: {a: {steps: {Two words: {cache: true}}}}",
+            "2:28: no step of job `a` has the id or name `Two words` (did you mean `two words`?)",
+        ),
+        (
+            "jobs: {a: {steps: {one: {network: true}}}}",
+            "2:34: unknown key `network` in `x-steading` (it stands below `cache`, as in `cache: {network: …}`)",
         ),
         (
             "jobs: {a: {steps: {same: {cache: true}}}}",
