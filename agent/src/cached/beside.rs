@@ -22,7 +22,7 @@ pub(super) const WRITES_BESIDE: &str = "it writes outside of the workspace, whic
 /// What programs write into a home for themselves, and write again where it is missing. All else
 /// is meant: what was installed or set there. A cached step has no network, so what Maven puts
 /// into `.m2` is installed, too.
-pub(super) const OWN: [&str; 44] = [
+pub(super) const OWN: [&str; 45] = [
     // By the rules of desktops: pip, Go, ccache, Bazel and many more.
     ".cache",
     // But for browsers, which their installers put there for later steps.
@@ -56,6 +56,7 @@ pub(super) const OWN: [&str; 44] = [
     "!.pub-cache/global_packages",
     ".rustup",
     "!.rustup/toolchains",
+    ".tox/distshare",
     ".yarn/berry",
     "go/pkg",
     // That they ran before, when they look for a newer version, and what they count.

@@ -1,5 +1,7 @@
 //! The words of a step: of its script, and of the files of the workspace that it names.
 
+mod unsaid;
+
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, Read};
@@ -40,7 +42,7 @@ pub(super) const UP: &str = "..";
 pub(crate) const IN_TMP: &str = "/tmp/^";
 
 /// What some programs read without being told.
-const IMPLIED: [(&str, &[&str]); 10] = [
+const IMPLIED: [(&str, &[&str]); 13] = [
     ("make", &["Makefile", "makefile", "GNUmakefile"]),
     ("gmake", &["Makefile", "makefile", "GNUmakefile"]),
     ("just", &["justfile", "Justfile"]),
@@ -51,6 +53,9 @@ const IMPLIED: [(&str, &[&str]); 10] = [
     ("cargo", &["rust-toolchain.toml", "rust-toolchain"]),
     ("rustc", &["rust-toolchain.toml", "rust-toolchain"]),
     ("cmake", &["CMakeLists.txt"]),
+    ("meson", &["meson.build"]),
+    ("nox", &["noxfile.py"]),
+    ("tox", &["tox.ini"]),
 ];
 
 /// Words by which these read the file of another folder, and by which they run scripts of a workspace's packages.
@@ -200,6 +205,7 @@ pub(crate) fn words(
     let called = BY_CMAKE.iter().filter(|(name, _)| words.contains(*name));
     let called: Vec<String> = called.map(|(_, program)| (*program).to_owned()).collect();
     words.extend(called);
+    words.extend(unsaid::unsaid(&words, inputs, |path| text_within(workspace, path, &mut room)));
     words
 }
 

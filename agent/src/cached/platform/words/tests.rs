@@ -95,6 +95,32 @@ fn a_script_is_followed_however_it_is_called() {
 }
 
 #[test]
+fn a_step_says_where_its_programs_go_unasked() {
+    let dir = tempfile::tempdir().unwrap();
+    let files = [
+        ("a/CMakeCache.txt", "CMAKE_INSTALL_PREFIX:PATH=/tmp/inst\nGIT:FILEPATH=/usr/bin/git\n"),
+        ("b/config.status", "S[\"prefix\"]=\"/tmp/root-1.0/usr\"\n"),
+        ("c/meson-private/cmd_line.txt", "[options]\nprefix = /tmp/stage\n"),
+        ("meson.build", "find_program('cargo', required: false)"),
+    ];
+    let inputs = inputs(dir.path(), &files);
+    for (script, word, is_said) in [
+        ("cmake --install a", "inst", true),
+        ("cmake --install a", "git", false),
+        ("make -C b install", "root-1.0", true),
+        ("meson install -C c", "stage", true),
+        ("wc -l *.c", "inst", false),
+        ("meson setup c", "cargo", true),
+        ("tox", "python3", true),
+        ("uv sync", "python3", true),
+        ("make", "python3", false),
+    ] {
+        let found = words_in(script, dir.path(), "", &inputs);
+        assert_eq!(found.contains(word), is_said, "`{word}` of `{script}`");
+    }
+}
+
+#[test]
 fn files_outside_and_loops_are_no_trouble() {
     let dir = tempfile::tempdir().unwrap();
     let inputs = inputs(dir.path(), &[("a", "./a /etc/passwd ../x")]);

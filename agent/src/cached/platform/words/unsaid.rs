@@ -1,0 +1,39 @@
+//! What a step's programs go to though it does not say so.
+
+use std::collections::BTreeSet;
+
+use steading_cas::tree::Folder;
+
+/// Programs that look for a Python on PATH, wherever they are installed themselves.
+const FIND_PYTHON: &str = "hatch meson nox pdm pipenv pipx poetry pre-commit tox uv uvx virtualenv";
+
+/// Where CMake, Autoconf and Meson note what they were told, and the programs that go by that.
+const CONFIGURED: [&str; 3] = ["CMakeCache.txt", "config.status", "meson-private/cmd_line.txt"];
+const BUILDERS: &str = "cmake cpack ctest gmake make meson ninja";
+
+/// More words of a step that says these. `text_of` reads an input.
+pub(super) fn unsaid(
+    words: &BTreeSet<String>,
+    inputs: &Folder,
+    mut text_of: impl FnMut(&str) -> Option<String>,
+) -> Vec<String> {
+    let says_any = |list: &str| list.split(' ').any(|word| words.contains(word));
+    let mut more = Vec::from_iter(says_any(FIND_PYTHON).then(|| "python3".to_owned()));
+    if says_any(BUILDERS) {
+        inputs.visit(&mut |path, _| {
+            if CONFIGURED.iter().any(|name| path.ends_with(name))
+                && let Some(text) = text_of(path)
+            {
+                more.extend(names_in_tmp(&text).map(str::to_owned));
+            }
+        });
+    }
+    more
+}
+
+/// As in `--prefix=/tmp/stage`.
+fn names_in_tmp(text: &str) -> impl Iterator<Item = &str> {
+    let ends = |c: char| !c.is_alphanumeric() && !"._-".contains(c);
+    let names = text.split("/tmp/").skip(1).filter_map(move |rest| rest.split(ends).next());
+    names.map(|name| name.trim_matches('.')).filter(|name| !name.is_empty())
+}
