@@ -33,6 +33,7 @@ pub use front::Front;
 pub use holes::Solid;
 pub use mounts::{detach_below, mounts_below};
 pub use origin::{Amount, Listed, Origin, OriginError, Pass, Purpose, Root, Tally};
+pub use remote::outage::Outages;
 pub use remote::{Fault, Holder, MESSAGE_BYTES_MAX, Peers, RemoteBlobs};
 pub use store::{BlobWriter, Named, Pin, Store, StoreError, StoreOptions};
 pub use witness::change_mark;

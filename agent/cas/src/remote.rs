@@ -3,6 +3,7 @@
 
 mod batch;
 mod fetch;
+pub(crate) mod outage;
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -124,10 +125,14 @@ impl RemoteBlobs {
         &self,
         mut ask: impl FnMut() -> F,
     ) -> Result<T, BlobsError> {
-        let mut since = None;
+        let (mut since, mut outages) = (None, outage::Outages::default());
         loop {
+            let began = tokio::time::Instant::now();
             let answer = Box::pin(ask()).await;
             let Err(BlobsError::Remote(status)) = &answer else { return answer };
+            if outages.is_new(began, status) {
+                since = None;
+            }
             let waited = since.get_or_insert_with(tokio::time::Instant::now).elapsed();
             let may_pass = self.patience == OUTAGE_MAX || status_passes_soon(status);
             if !is_away(status) || !may_pass || waited >= self.patience {

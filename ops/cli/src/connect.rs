@@ -129,7 +129,7 @@ pub fn in_doubt(status: Status, look: &str, failure: impl FnOnce(Status) -> Fail
 #[derive(Debug)]
 pub struct Backoff {
     pause: Duration,
-    failing_since: Option<std::time::Instant>,
+    failing_since: Option<tokio::time::Instant>,
 }
 
 impl Default for Backoff {
@@ -157,7 +157,7 @@ impl Backoff {
 
     /// Waits before the next attempt; `false` once failures have gone on for `bound`.
     pub async fn wait(&mut self, bound: Duration) -> bool {
-        let since = *self.failing_since.get_or_insert_with(std::time::Instant::now);
+        let since = *self.failing_since.get_or_insert_with(tokio::time::Instant::now);
         if since.elapsed() >= bound {
             return false;
         }

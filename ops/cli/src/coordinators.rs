@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use steading_cas::{Blobs, BlobsError, RemoteBlobs};
+use steading_cas::{Blobs, BlobsError, Outages, RemoteBlobs};
 use steading_proto::endpoint::{Endpoint, Stream, no_address};
 use steading_proto::leader;
 use steading_proto::tls::{self, Identity};
@@ -231,7 +231,7 @@ impl Coordinators {
     }
 }
 
-/// Does something with blobs, again and again while it may yet go well, for at most `bound`.
+/// Does something with blobs, again and again while it may yet go well, for at most `bound` in each outage.
 ///
 /// # Errors
 ///
@@ -243,12 +243,16 @@ pub async fn with_blobs<T, F>(
 where
     F: Future<Output = Result<T, BlobsError>>,
 {
-    let mut backoff = Backoff::default();
+    let (mut backoff, mut outages) = (Backoff::default(), Outages::default());
     loop {
+        let began = tokio::time::Instant::now();
         let done = attempt().await;
         let goes_on = match &done {
             _ if done.as_ref().err().is_none_or(|error| !error.is_transient()) => false,
             Err(BlobsError::Remote(status)) => {
+                if outages.is_new(began, status) {
+                    backoff.reset();
+                }
                 !is_hopeless(status) && backoff.wait_after(status, bound).await
             }
             _ => backoff.wait(bound).await,

@@ -17,6 +17,21 @@ async fn the_endpoint_behind_the_broken_one_is_tried_first() {
     assert_eq!(farm.connected(&route), "0");
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_long_upload_outlasts_a_second_break_and_a_farm_that_is_away_is_given_up() {
+    for (each, breaks, ends_well) in [(30, 3, true), (1, 30, false)] {
+        let tries = &std::cell::Cell::new(0);
+        let upload = || async move {
+            tokio::time::sleep(Duration::from_secs(each)).await;
+            match tries.replace(tries.get() + 1) < breaks {
+                true => Err(BlobsError::Remote(Box::new(Status::unavailable("it broke")))),
+                false => Ok(()),
+            }
+        };
+        assert_eq!(with_blobs(FIRST_ANSWER_MAX, upload).await.is_ok(), ends_well);
+    }
+}
+
 #[tokio::test]
 async fn an_endpoint_that_says_nothing_holds_nobody_up() {
     let farm = Three::listen();

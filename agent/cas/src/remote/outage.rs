@@ -1,0 +1,56 @@
+//! For how long a farm has been away, as a transfer sees it that is tried again.
+
+use std::time::Duration;
+
+use steading_base::causes;
+use tokio::time::Instant;
+use tonic::Status;
+
+use super::status_passes_soon;
+
+/// A transfer that went on for so long before its connection broke was being served.
+const SERVED_MIN: Duration = Duration::from_secs(5);
+
+/// Outages that one transfer outlasts: enough for all coordinators to restart one after the other.
+const OUTAGES_MAX: u32 = 8;
+
+/// Counts the outages of one transfer, each of which has all the patience that there is.
+#[derive(Debug, Default)]
+pub struct Outages(u32);
+
+impl Outages {
+    /// Whether the try that began then, and has just ended so, is the beginning of a new one.
+    pub fn is_new(&mut self, began: Instant, status: &Status) -> bool {
+        let is_new = self.0 < OUTAGES_MAX
+            && began.elapsed() >= SERVED_MIN
+            && status_passes_soon(status)
+            && !causes(status).any(|cause| cause.is::<tonic::ConnectError>());
+        self.0 += u32::from(is_new);
+        is_new
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+    use crate::{BlobsError, RemoteBlobs};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_long_transfer_outlasts_a_rolling_restart_but_not_every_number_of_them() {
+        let channel = tonic::transport::Endpoint::from_static("http://unused").connect_lazy();
+        let blobs = RemoteBlobs::new(channel, String::new()).patient();
+        for (breaks, ends_well) in [(3, true), (OUTAGES_MAX + 1, false)] {
+            let tries = &Cell::new(0);
+            let transfer = || async move {
+                tokio::time::sleep(Duration::from_secs(100)).await;
+                match tries.replace(tries.get() + 1) < breaks {
+                    true => Err(BlobsError::Remote(Box::new(Status::unavailable("it broke")))),
+                    false => Ok(()),
+                }
+            };
+            assert_eq!(blobs.lasting(transfer).await.is_ok(), ends_well, "{breaks}");
+        }
+    }
+}
