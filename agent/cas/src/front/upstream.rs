@@ -49,6 +49,10 @@ const LARGE_BYTES_MIN: u64 = 16 << 20;
 const UPLOADS_AT_ONCE: usize = 4;
 const RESULTS_AT_ONCE: usize = 32;
 
+const TOO_MUCH: &str = "more is put than one job may";
+const TOO_FAST: &str =
+    "more is put than the farm takes in time, or than half of this machine's store holds";
+
 /// How a door fared with its farm.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fared {
@@ -99,6 +103,8 @@ struct Round {
     results: HashMap<Key, ActionEntry>,
     bytes: u64,
     result_bytes: usize,
+    /// Why a blob is not among them.
+    dropped: Option<&'static str>,
 }
 
 impl Upstream {
@@ -132,6 +138,7 @@ impl Upstream {
                 || bytes + *bytes_sent > self.store.bytes_max() / 2
                 || price > *bytes_left
             {
+                waiting.dropped = Some(if price > *bytes_left { TOO_MUCH } else { TOO_FAST });
                 return false;
             }
             if paid.len() >= PAID_MAX {
@@ -223,11 +230,11 @@ impl Upstream {
         *puts += 1;
         let bytes = prost::Message::encoded_len(&entry.result).max(RESULT_BYTES_MIN);
         let Some(left) = bytes_left.checked_sub(bytes as u64) else {
-            return self.lose("more is put than one job may".to_owned());
+            return self.lose(TOO_MUCH.to_owned());
         };
         *bytes_left = left;
         if waiting.result_bytes + bytes > RESULT_BYTES_MAX {
-            return self.lose("more is put than the farm takes in time".to_owned());
+            return self.lose(TOO_FAST.to_owned());
         }
         waiting.result_bytes += bytes;
         waiting.results.insert(key, entry);
@@ -288,7 +295,7 @@ impl Upstream {
                 };
                 stream::iter(groups).for_each_concurrent(UPLOADS_AT_ONCE, send).await;
             }
-            let results = &*results;
+            let (results, lost) = (&*results, self.fared.borrow().lost);
             let keys: Vec<Key> = results.keys().cloned().collect();
             let send = |key: Key| async move {
                 let put = || self.actions.put(&key.0, key.1, &key.2, results[&key].result.clone());
@@ -297,6 +304,12 @@ impl Upstream {
                 self.count(|it| if is_kept { &mut it.kept } else { &mut it.lost });
             };
             stream::iter(keys).for_each_concurrent(RESULTS_AT_ONCE, send).await;
+            // The farm could only say that something is missing.
+            if let Some(why) =
+                round.dropped.filter(|_| self.fared.borrow().lost > lost && !self.rests())
+            {
+                self.trouble(why.to_owned());
+            }
         }
     }
 
