@@ -15,6 +15,7 @@ use crate::coordinators::{Coordinators, with_blobs};
 use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::reach::{Reach, run_id};
+use crate::signals::Signals;
 use crate::text::{bytes, clean, count};
 
 /// Bound of the store that holds a fetched artifact while it is written out. It is
@@ -33,9 +34,14 @@ pub async fn run(args: args::ArtifactsGet) -> Result<Ended, Failure> {
         let run = reach.run(id).await?;
         fetch(&reach.coordinators, &reach.blobs, &run, args.name.as_deref(), &args.dir).await
     };
-    let fetched = fetched.await;
+    // So that what has come is removed.
+    let mut signals = Signals::catch()?;
+    let fetched = tokio::select! {
+        fetched = fetched => Some(fetched),
+        () = signals.next() => None,
+    };
     let stopped = reach.stop().await;
-    let all = fetched?;
+    let Some(all) = fetched.transpose()? else { return Ok(Ended::Interrupted) };
     if all.is_empty() {
         out::tell(format!("note: {id} has no artifacts\n"));
     }
@@ -119,7 +125,7 @@ pub async fn write_out(
             (local.clone(), None)
         }
         Blobs::Remote(remote) => {
-            let folder = tempfile::tempdir()?;
+            let folder = tempfile::tempdir_in(room_for(artifact.bytes, &dest))?;
             let options = StoreOptions { bytes_max: PASSING_BYTES_MAX, durable: false };
             let local = Store::open(folder.path(), options)?;
             let tiered = Blobs::Tiered { local: local.clone(), remote: remote.clone() };
@@ -136,6 +142,17 @@ pub async fn write_out(
         Ok(files_in(&dest)?.saturating_sub(own))
     };
     blocking(write).await?
+}
+
+/// Where so many bytes wait on their way to `dest`: the temporary folder is often small.
+fn room_for(bytes: u64, dest: &Path) -> PathBuf {
+    let free = |dir: &Path| {
+        let disk = nix::sys::statvfs::statvfs(dir);
+        disk.map_or(0, |disk| disk.blocks_available().saturating_mul(disk.fragment_size()))
+    };
+    let usual = std::env::temp_dir();
+    let beside = dest.parent().filter(|it| free(&usual) / 2 <= bytes && free(it) > free(&usual));
+    beside.map_or(usual, Path::to_owned)
 }
 
 fn files_in(dir: &Path) -> std::io::Result<u64> {

@@ -35,6 +35,12 @@ const LEAVE_MAX: Duration = Duration::from_secs(10);
 /// How long a farm may take without a word about it.
 const SILENT_MAX: Duration = Duration::from_secs(10);
 
+const UNANSWERED: &str = "the farm has not answered yet: it may have no leader, or its object store may \
+    be away (`stead cluster status`, and the coordinators' logs)";
+const UNREAD: &str = "still reading the source";
+const UNSENT: &str =
+    "still sending the source; if it is small, see `stead status`: the object store may be away";
+
 /// What the client keeps of trees that it has taken, bytes: so that the next submission
 /// of the same tree reads only what changed.
 const STORE_BYTES_MAX: u64 = 10 << 30;
@@ -56,9 +62,7 @@ pub async fn run(args: args::Submit) -> Result<Ended, Failure> {
 
     let triggers = prepared.triggers.clone();
     let request = tokio::select! {
-        tree = told(coordinators, "take the source", upload(&mut prepared, coordinators, &args)) => {
-            prepared.with_source(&tree?)
-        }
+        tree = upload(&mut prepared, coordinators, &args) => prepared.with_source(&tree?),
         () = signals.next() => return Ok(Ended::Interrupted),
     };
     if args.event.is_some()
@@ -74,7 +78,7 @@ pub async fn run(args: args::Submit) -> Result<Ended, Failure> {
     };
     let request = v1::SubmitRequest { trust_max: trust_max.into(), ..request };
     let submitted =
-        told(coordinators, "take the run", submission::submit(coordinators, &request, AWAY_MAX));
+        told(coordinators, UNANSWERED, submission::submit(coordinators, &request, AWAY_MAX));
     tokio::pin!(submitted);
     // To leave at once would leave a run that nobody knows of.
     let id = tokio::select! {
@@ -123,17 +127,14 @@ pub async fn run(args: args::Submit) -> Result<Ended, Failure> {
     Ok(over.ended())
 }
 
-/// Says after a while that a farm is silent. Of one that cannot be reached, that has been said.
+/// Says after a while what takes so long. Of a farm that cannot be reached, that has been said.
 async fn told<T>(farm: &Coordinators, what: &str, work: impl Future<Output = T>) -> T {
     tokio::pin!(work);
     match tokio::time::timeout(SILENT_MAX, &mut work).await {
         Ok(done) => done,
         Err(_) if farm.connection() == 0 => work.await,
         Err(_) => {
-            eprintln!(
-                "the farm has not answered yet, to {what}: it may have no leader, or its object \
-                 store may be away (`stead cluster status`, and the coordinators' logs)"
-            );
+            eprintln!("{what}");
             work.await
         }
     }
@@ -145,26 +146,28 @@ async fn upload(
     coordinators: &Coordinators,
     args: &args::Submit,
 ) -> Result<Source, Failure> {
-    let space = crate::projects::open(
-        coordinators,
-        &args.submission.project,
-        Some(matches!(args.trust, Some(args::Trust::Foreign))),
-    )
-    .await?;
+    let is_foreign = Some(matches!(args.trust, Some(args::Trust::Foreign)));
+    let opened = crate::projects::open(coordinators, &args.submission.project, is_foreign);
+    let space = told(coordinators, UNANSWERED, opened).await?;
     let take = prepared.taking();
     let dir = &prepared.found.source;
-    let place = Place::new(dir)?;
+    if let Some(named) = &args.data_dir {
+        let made = crate::local::make_state(named);
+        made.with_context(|| format!("cannot use `{}`", named.display()))
+            .map_err(Failure::of_named)?;
+    }
+    let place = Place::new(&args.data_dir.clone().unwrap_or_else(|| dir.join(STATE)))?;
     let store = place.store().map_err(anyhow::Error::from)?;
     let (local, memo) = (store.clone(), place.path().join("source-memo"));
-    let taken = blocking(move || take(&local, &memo)).await;
+    let taken = told(coordinators, UNREAD, blocking(move || take(&local, &memo))).await;
     let taken = taken.map_err(anyhow::Error::from)?;
     let taken = taken.map_err(|error| submission::not_taken(dir, error))?;
     // What is kept here is this person's, whichever farm or project it goes to.
     let remote = RemoteBlobs::new(coordinators.channel(), space.to_string());
     let blobs = Blobs::Tiered { local: store, remote };
     for root in [Some(taken.root), taken.repository].into_iter().flatten() {
-        let uploaded = with_blobs(FIRST_ANSWER_MAX, || blobs.upload_tree(&root)).await;
-        match uploaded {
+        let uploaded = with_blobs(FIRST_ANSWER_MAX, || blobs.upload_tree(&root));
+        match told(coordinators, UNSENT, uploaded).await {
             Err(BlobsError::Remote(status))
                 if status.code() == tonic::Code::Unavailable || is_hopeless(&status) =>
             {
@@ -176,7 +179,7 @@ async fn upload(
     Ok(taken)
 }
 
-/// Where the client keeps what it took: beside the tree for the first process, and in
+/// Where the client keeps what it took: in the state for the first process, and in
 /// a folder of its own for one that comes while that is busy, or may not write there.
 #[derive(Debug)]
 enum Place {
@@ -185,8 +188,8 @@ enum Place {
 }
 
 impl Place {
-    fn new(source: &Path) -> Result<Self, Failure> {
-        let path = source.join(STATE).join("submit");
+    fn new(state: &Path) -> Result<Self, Failure> {
+        let path = state.join("submit");
         match Self::kept(&path) {
             Ok(lock) => Ok(Self::Kept { path, _lock: lock }),
             Err(error) => {

@@ -24,6 +24,8 @@ fn a_submitted_run_streams_its_logs_and_hands_its_artifacts_over() {
     place.run(&[&["runs"], &at[..]].concat()).ended(0).said("run-2");
     place.run(&[&["logs", "run-1", "program"], &at[..]].concat()).ended(0).said("list: ok");
     place.run(&[&["watch", "1"], &at[..]].concat()).ended(0).said("run-1: success");
+    let mut get = place.stead(&[&["artifacts", "get", "1", "--dir", "got"], &at[..]].concat());
+    Said::of(get.env("TMPDIR", "/proc").output().unwrap()).ended(0).said("artifact dist");
 }
 
 #[test]
@@ -51,6 +53,18 @@ fn a_repository_goes_along_with_its_source() {
         let said = place.run(&["submit", "p.yml", "--wait", "--coordinator", &farm.endpoint]);
         said.ended(0).said("a | v1-1-g").said("a | 2");
         git("add new");
+    }
+    // As a CI server cleans its checkout: the second commit is a pack beside that of the first.
+    let kept = Place::empty();
+    place.replace(
+        "p.yml",
+        "git diff --exit-code",
+        "echo packs $(ls .git/objects/pack/*.pack | wc -l)",
+    );
+    for packs in ["a | packs 1", "a | packs 2"] {
+        ["commit -qa --allow-empty -m more", "clean -qffdx"].into_iter().for_each(git);
+        let at = ["--coordinator", &farm.endpoint, "--data-dir", kept.path().to_str().unwrap()];
+        place.run(&[&["submit", "p.yml", "--wait"], &at[..]].concat()).ended(0).said(packs);
     }
 }
 
