@@ -259,10 +259,10 @@ pub struct Submit {
     /// Where the run's artifacts are put, each in a folder of its name, also after a failure
     #[arg(long, value_name = "DIR", requires = "wait")]
     pub artifacts: Option<PathBuf>,
-    /// Where what was sent of this source is remembered, so that the next commit sends only what is new
-    /// [default: .steading/state in the source]
+    /// Where what was sent of this source is remembered, so that the next commit sends only what is new:
+    /// in .steading/state of this folder [default: the source]
     #[arg(long, value_name = "DIR")]
-    pub data_dir: Option<PathBuf>,
+    pub cache_dir: Option<PathBuf>,
 }
 
 /// How far a run is believed at most.

@@ -22,6 +22,9 @@ use crate::text::{bytes, clean, count};
 /// thrown away afterwards, so only the disk bounds it.
 const PASSING_BYTES_MAX: u64 = u64::MAX;
 
+/// How often it is tried to remove that store.
+const REMOVALS_MAX: usize = 1_000;
+
 /// Fetches one artifact, or all of them.
 ///
 /// # Errors
@@ -34,7 +37,7 @@ pub async fn run(args: args::ArtifactsGet) -> Result<Ended, Failure> {
         let run = reach.run(id).await?;
         fetch(&reach.coordinators, &reach.blobs, &run, args.name.as_deref(), &args.dir).await
     };
-    // So that what has come is removed.
+    // So that the store on the way is removed.
     let mut signals = Signals::catch()?;
     let fetched = tokio::select! {
         fetched = fetched => Some(fetched),
@@ -125,9 +128,10 @@ pub async fn write_out(
             (local.clone(), None)
         }
         Blobs::Remote(remote) => {
-            let folder = tempfile::tempdir_in(room_for(artifact.bytes, &dest))?;
+            let folder = Passing(tempfile::tempdir_in(room_for(artifact.bytes, &dest))?);
             let options = StoreOptions { bytes_max: PASSING_BYTES_MAX, durable: false };
-            let local = Store::open(folder.path(), options)?;
+            // Below it: a store makes its own folder again.
+            let local = Store::open(&folder.0.path().join("cas"), options)?;
             let tiered = Blobs::Tiered { local: local.clone(), remote: remote.clone() };
             with_blobs(FIRST_ANSWER_MAX, || tiered.fetch_tree(&root)).await?;
             (local, Some(folder))
@@ -142,6 +146,15 @@ pub async fn write_out(
         Ok(files_in(&dest)?.saturating_sub(own))
     };
     blocking(write).await?
+}
+
+/// A temporary folder that threads may still write into when a transfer is given up.
+struct Passing(tempfile::TempDir);
+
+impl Drop for Passing {
+    fn drop(&mut self) {
+        let _ = (0..REMOVALS_MAX).any(|_| std::fs::remove_dir_all(self.0.path()).is_ok());
+    }
 }
 
 /// Where so many bytes wait on their way to `dest`: the temporary folder is often small.

@@ -404,6 +404,10 @@ async fn join(set: &mut JoinSet<anyhow::Result<()>>) -> anyhow::Result<()> {
 /// The folder, for this user only, and ignored by git whatever the project's own
 /// `.gitignore` says. Those above it are as open as any: others may have something there.
 pub fn make_state(data_dir: &Path) -> std::io::Result<()> {
+    if data_dir.join(".git").exists() {
+        let why = "git would ignore all of that checkout: name a folder that is for nothing else";
+        return Err(std::io::Error::other(why));
+    }
     if let Some(above) = data_dir.parent() {
         std::fs::create_dir_all(above)?;
     }
@@ -475,6 +479,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let state = dir.path().join("a/b");
         make_state(&state).unwrap();
+        std::fs::create_dir(dir.path().join(".git")).unwrap();
+        assert!(make_state(dir.path()).is_err() && !dir.path().join(".gitignore").exists());
         let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
         std::fs::create_dir(dir.path().join("other")).unwrap();
         assert_eq!(mode(&state), 0o700, "of this user alone");

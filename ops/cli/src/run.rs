@@ -315,10 +315,8 @@ async fn to_its_end(
         if let Some(job) = no_leg.filter(|_| !host.jobs.is_empty()) {
             return Err(Failure::usage(clean(&format!("`{}`: {}", job.name, job.message))));
         }
-        for key in &host.jobs {
-            if let Some(why) = over.left_out_of(key) {
-                return Err(Failure::usage(clean(&format!("`{key}` does not run here: {why}"))));
-            }
+        if let Some(v1::Job { name, message, .. }) = over.left_out_of(&host.jobs) {
+            return Err(Failure::usage(clean(&format!("`{name}` does not run here: {message}"))));
         }
     }
     match over.abandoned {

@@ -151,12 +151,14 @@ async fn upload(
     let space = told(coordinators, UNANSWERED, opened).await?;
     let take = prepared.taking();
     let dir = &prepared.found.source;
-    if let Some(named) = &args.data_dir {
+    // Below it, for git is told to ignore the state, and the folder may hold other things.
+    let named = args.cache_dir.as_ref().map(|dir| dir.join(STATE));
+    if let Some(named) = &named {
         let made = crate::local::make_state(named);
         made.with_context(|| format!("cannot use `{}`", named.display()))
             .map_err(Failure::of_named)?;
     }
-    let place = Place::new(&args.data_dir.clone().unwrap_or_else(|| dir.join(STATE)))?;
+    let place = Place::new(&named.unwrap_or_else(|| dir.join(STATE)))?;
     let store = place.store().map_err(anyhow::Error::from)?;
     let (local, memo) = (store.clone(), place.path().join("source-memo"));
     let taken = told(coordinators, UNREAD, blocking(move || take(&local, &memo))).await;

@@ -63,7 +63,7 @@ fn a_repository_goes_along_with_its_source() {
     );
     for packs in ["a | packs 1", "a | packs 2"] {
         ["commit -qa --allow-empty -m more", "clean -qffdx"].into_iter().for_each(git);
-        let at = ["--coordinator", &farm.endpoint, "--data-dir", kept.path().to_str().unwrap()];
+        let at = ["--coordinator", &farm.endpoint, "--cache-dir", kept.path().to_str().unwrap()];
         place.run(&[&["submit", "p.yml", "--wait"], &at[..]].concat()).ended(0).said(packs);
     }
 }

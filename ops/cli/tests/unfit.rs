@@ -123,6 +123,10 @@ fn a_step_runs_the_python_that_pyenv_would_choose_or_is_not_cached() {
         ("working-directory: old, run: python3", "is 3.9.2"),
         ("env: {PYENV_VERSION: '3'}, run: python3", "is 3.9.10"),
         ("env: {PYENV_VERSION: '3.8'}, run: python3", "asks pyenv"),
+        (
+            "env: {PYENV_VERSION: '3.8'}, run: 'echo $PATH | grep shims || echo is left to uv'",
+            "is left to uv",
+        ),
         ("working-directory: new, run: PYENV_VERSION=3.9.2 python3", "asks pyenv"),
         ("working-directory: new, run: cd ../old; python3", "asks pyenv"),
         ("run: cd o*; python3", "asks pyenv"),

@@ -94,6 +94,8 @@ struct Queue {
     paid: HashMap<(DigestFunction, Digest), Option<Instant>>,
     /// Results so far: an answer that was under way meanwhile may be older than one of them.
     puts: u64,
+    /// Why a blob was not taken, until that is told.
+    dropped: Option<&'static str>,
 }
 
 #[derive(Debug, Default)]
@@ -103,8 +105,6 @@ struct Round {
     results: HashMap<Key, ActionEntry>,
     bytes: u64,
     result_bytes: usize,
-    /// Why a blob is not among them.
-    dropped: Option<&'static str>,
 }
 
 impl Upstream {
@@ -124,7 +124,7 @@ impl Upstream {
         let _pin = self.store.pin(function, &digests);
         let lacked = self.store.lacks(function, digests.clone()).await;
         let is_lacked: BTreeSet<&Digest> = lacked.iter().collect();
-        let Queue { waiting, bytes_sent, bytes_left, paid, .. } = &mut *self.queue.lock();
+        let Queue { waiting, bytes_sent, bytes_left, paid, dropped, .. } = &mut *self.queue.lock();
         let blobs = waiting.blobs.entry(function).or_default();
         digests.retain(|digest| {
             let known = paid.get(&(function, *digest)).copied();
@@ -138,7 +138,7 @@ impl Upstream {
                 || bytes + *bytes_sent > self.store.bytes_max() / 2
                 || price > *bytes_left
             {
-                waiting.dropped = Some(if price > *bytes_left { TOO_MUCH } else { TOO_FAST });
+                *dropped = Some(if price > *bytes_left { TOO_MUCH } else { TOO_FAST });
                 return false;
             }
             if paid.len() >= PAID_MAX {
@@ -305,9 +305,9 @@ impl Upstream {
             };
             stream::iter(keys).for_each_concurrent(RESULTS_AT_ONCE, send).await;
             // The farm could only say that something is missing.
-            if let Some(why) =
-                round.dropped.filter(|_| self.fared.borrow().lost > lost && !self.rests())
-            {
+            let is_refused = self.fared.borrow().lost > lost && !self.rests();
+            let dropped = self.queue.lock().dropped.take_if(|_| is_refused);
+            if let Some(why) = dropped {
                 self.trouble(why.to_owned());
             }
         }

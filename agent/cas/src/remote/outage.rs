@@ -6,8 +6,6 @@ use steading_base::causes;
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::status_passes_soon;
-
 /// A transfer that went on for so long before its connection broke was being served.
 const SERVED_MIN: Duration = Duration::from_secs(5);
 
@@ -23,7 +21,8 @@ impl Outages {
     pub fn is_new(&mut self, began: Instant, status: &Status) -> bool {
         let is_new = self.0 < OUTAGES_MAX
             && began.elapsed() >= SERVED_MIN
-            && status_passes_soon(status)
+            // An answer, as of a server whose bucket hangs, has no cause.
+            && (causes(status).count() > 1 || status.message().contains("h2 protocol"))
             && !causes(status).any(|cause| cause.is::<tonic::ConnectError>());
         self.0 += u32::from(is_new);
         is_new
@@ -46,11 +45,15 @@ mod tests {
             let transfer = || async move {
                 tokio::time::sleep(Duration::from_secs(100)).await;
                 match tries.replace(tries.get() + 1) < breaks {
-                    true => Err(BlobsError::Remote(Box::new(Status::unavailable("it broke")))),
+                    true => {
+                        Err(BlobsError::Remote(Box::new(Status::from_error("it broke".into()))))
+                    }
                     false => Ok(()),
                 }
             };
             assert_eq!(blobs.lasting(transfer).await.is_ok(), ends_well, "{breaks}");
         }
+        let long_ago = Instant::now() - SERVED_MIN;
+        assert!(!Outages::default().is_new(long_ago, &Status::unavailable("the bucket hangs")));
     }
 }

@@ -24,6 +24,10 @@ const VERSION_FILE: &str = ".python-version";
 /// By which a step may choose another one while it runs.
 const CHOOSES: [&str; 3] = ["PYENV_VERSION", "pyenv ", VERSION_FILE];
 
+/// Begins why there is no Python, and the programs that do not mind.
+const LACKS: &str = "pyenv has no";
+const BRING_PYTHON: [&str; 2] = ["uv", "uvx"];
+
 /// Of such a file that is read.
 const VERSION_FILE_BYTES_MAX: u64 = 4 << 10;
 
@@ -144,6 +148,13 @@ impl Home {
             Manager::Rustup => self.open_rustup(query, env),
             Manager::Pyenv => match self.open_pyenv(query, env) {
                 Err(_) if self.is_behind_jobs_python(query) => Opened::default(),
+                // It goes by the same file, and brings a Python of its own.
+                Err(why)
+                    if why.starts_with(LACKS)
+                        && BRING_PYTHON.iter().any(|it| query.words.contains(*it)) =>
+                {
+                    Opened::default()
+                }
                 opened => opened.map_err(PlatformError::Python)?,
             },
             Manager::Nvm => self.open_nvm(),
@@ -319,7 +330,7 @@ fn versions<'a>(said: &str, installed: &'a [String]) -> Result<Vec<&'a String>, 
     if behind.split(':').any(|it| latest(it, installed).is_some()) {
         Err("the system's comes before one of its own".to_owned())
     } else if found.is_empty() && !said.is_empty() && before == said {
-        Err(format!("pyenv has no `{said}`"))
+        Err(format!("{LACKS} `{said}`"))
     } else {
         Ok(found)
     }

@@ -91,7 +91,7 @@ pub struct Agent {
     /// `foreign` or `NAME-foreign`: then its key is good for nothing else
     #[arg(long, value_name = "WHICH", num_args = 0..=1, default_missing_value = "only")]
     pub foreign: Option<Foreign>,
-    /// What it may keep on its disk of files that jobs need again, GiB
+    /// What it may keep on its disk of files that jobs need again, GiB; each counts as 16 KiB or more
     #[arg(long, value_name = "N", default_value_t = 50)]
     pub store_gib: u64,
     /// Where it lets other agents read what it has of large trees, over mTLS: 0.0.0.0:7001. Without this it only

@@ -24,7 +24,7 @@ async fn a_long_upload_outlasts_a_second_break_and_a_farm_that_is_away_is_given_
         let upload = || async move {
             tokio::time::sleep(Duration::from_secs(each)).await;
             match tries.replace(tries.get() + 1) < breaks {
-                true => Err(BlobsError::Remote(Box::new(Status::unavailable("it broke")))),
+                true => Err(BlobsError::Remote(Box::new(Status::from_error("it broke".into())))),
                 false => Ok(()),
             }
         };

@@ -87,12 +87,13 @@ impl Over {
         self.view.jobs().next().map(|job| job.message.as_str()).filter(|_| all)
     }
 
-    /// Why nothing ran of the pipeline's job with this key, where no `if` may be the reason.
-    pub fn left_out_of(&self, key: &str) -> Option<&str> {
-        let own = || self.view.jobs().filter(|job| job.key.split(['/', ':']).next() == Some(key));
+    /// The same of the pipeline's jobs with these keys, though what they need may have run.
+    pub fn left_out_of(&self, keys: &[String]) -> Option<&v1::Job> {
+        let is_of = |job: &v1::Job, key: &str| job.key.split(['/', ':']).next() == Some(key);
+        let own = || self.view.jobs().filter(|job| keys.iter().any(|key| is_of(job, key)));
         let all = own().all(|job| job.conclusion() == v1::Conclusion::Skipped)
             && !self.view.jobs().any(|job| job.message.starts_with(IF_IS_FALSE));
-        own().next().map(|job| job.message.as_str()).filter(|_| all)
+        own().next().filter(|_| all)
     }
 
     /// What the exit code says.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use steading_cas::tree::Folder;
 
 /// Programs that look for a Python on PATH, wherever they are installed themselves.
-const FIND_PYTHON: &str = "hatch meson nox pdm pipenv pipx poetry pre-commit tox uv uvx virtualenv";
+const FIND_PYTHON: &str = "hatch meson nox pdm pipenv pipx poetry tox uv uvx virtualenv";
 
 /// Where CMake, Autoconf and Meson note what they were told, and the programs that go by that.
 const CONFIGURED: [&str; 3] = ["CMakeCache.txt", "config.status", "meson-private/cmd_line.txt"];
