@@ -4,8 +4,6 @@
 //! leader dies, the connection to it breaks, the others elect, and the first of them to
 //! tell moves every call and the session, without a connection to be made first. Where
 //! none tells, the agent asks one after the other, and follows what each says.
-//!
-//! Blobs and results have connections of their own: behind an upload on a slow line, heartbeats would come too late.
 
 mod book;
 mod remembered;
@@ -61,8 +59,16 @@ struct Shared {
 
 struct Inner {
     book: Book,
-    channels: BTreeMap<String, Channel>,
-    for_blobs: BTreeMap<String, Channel>,
+    channels: BTreeMap<(Lane, String), Channel>,
+}
+
+/// Each has a connection of its own: on a slow line, heartbeats that wait behind bulk cost all leases.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Lane {
+    Session,
+    Logs,
+    /// And results.
+    Blobs,
 }
 
 /// Who is asked.
@@ -89,7 +95,7 @@ impl Cluster {
         let book = Book::new(endpoints);
         let mut channels = BTreeMap::new();
         for endpoint in book.endpoints() {
-            channels.insert(endpoint.clone(), dial(endpoint)?);
+            channels.insert((Lane::Session, endpoint.clone()), dial(endpoint)?);
         }
         if channels.is_empty() {
             return Err(EndpointError::Form(String::new()));
@@ -100,14 +106,14 @@ impl Cluster {
     /// One coordinator, which leads, and is reached so only.
     pub fn single(channel: Channel) -> Self {
         let book = Book::new(vec![ONLY.to_owned()]);
-        Self::of(book, BTreeMap::from([(ONLY.to_owned(), channel)]), None)
+        Self::of(book, BTreeMap::from([((Lane::Session, ONLY.to_owned()), channel)]), None)
     }
 
-    fn of(book: Book, channels: BTreeMap<String, Channel>, dial: Option<Dial>) -> Self {
+    fn of(book: Book, channels: BTreeMap<(Lane, String), Channel>, dial: Option<Dial>) -> Self {
         let place = Place { endpoint: book.current().to_owned(), tries: 0 };
         let shared = Shared {
             dial,
-            inner: Mutex::new(Inner { book, channels, for_blobs: BTreeMap::new() }),
+            inner: Mutex::new(Inner { book, channels }),
             place: watch::Sender::new(place),
             endpoints: watch::Sender::new(0),
             strangers: Mutex::default(),
@@ -202,27 +208,26 @@ impl Cluster {
         });
         if changed {
             let mut inner = self.lock();
-            let Inner { book, channels, for_blobs } = &mut *inner;
-            channels.retain(|endpoint, _| book.knows(endpoint));
-            for_blobs.retain(|endpoint, _| book.knows(endpoint));
+            let Inner { book, channels } = &mut *inner;
+            channels.retain(|(_, endpoint), _| book.knows(endpoint));
             drop(inner);
             self.shared.endpoints.send_modify(|count| *count += 1);
         }
     }
 
     /// The channel to this endpoint.
-    fn channel(&self, endpoint: &str, is_for_blobs: bool) -> Result<Channel, EndpointError> {
+    fn channel(&self, endpoint: &str, lane: Lane) -> Result<Channel, EndpointError> {
         let mut inner = self.lock();
-        let is_apart = is_for_blobs && self.shared.dial.is_some();
-        let channels = if is_apart { &mut inner.for_blobs } else { &mut inner.channels };
-        if let Some(channel) = channels.get(endpoint) {
+        let key =
+            (if self.shared.dial.is_some() { lane } else { Lane::Session }, endpoint.to_owned());
+        if let Some(channel) = inner.channels.get(&key) {
             return Ok(channel.clone());
         }
         let Some(dial) = &self.shared.dial else {
             return Err(EndpointError::Form(endpoint.to_owned()));
         };
         let channel = dial(endpoint)?;
-        channels.insert(endpoint.to_owned(), channel.clone());
+        inner.channels.insert(key, channel.clone());
         Ok(channel)
     }
 
@@ -261,10 +266,10 @@ impl Cluster {
     async fn call_at(
         self,
         endpoint: String,
-        is_for_blobs: bool,
+        lane: Lane,
         request: http::Request<Body>,
     ) -> Result<http::Response<Body>, Error> {
-        let mut channel = match self.channel(&endpoint, is_for_blobs) {
+        let mut channel = match self.channel(&endpoint, lane) {
             Ok(channel) => channel,
             Err(error) => {
                 tracing::warn!(%error, "a coordinator cannot be spoken to");
@@ -278,7 +283,7 @@ impl Cluster {
         };
         let answer = tokio::select! {
             answer = call => answer,
-            () = self.left(&endpoint), if !is_for_blobs => {
+            () = self.left(&endpoint), if lane != Lane::Blobs => {
                 return Ok(unavailable("another coordinator leads"));
             }
         };
@@ -288,7 +293,7 @@ impl Cluster {
                     self.update(|book| book.sent_on(&endpoint, leader_of(&status)));
                 }
                 // One that was removed, or is cut off from the others, answers so for as long as it runs.
-                Some(status) if is_for_blobs && status.code() == Code::Unavailable => {
+                Some(status) if lane == Lane::Blobs && status.code() == Code::Unavailable => {
                     self.lock().book.shun(&endpoint, Instant::now());
                 }
                 Some(status) if status.code() != Code::Ok => (),
@@ -297,7 +302,9 @@ impl Cluster {
                     false
                 }),
             },
-            Err(_) if is_for_blobs => self.lock().book.shun(&endpoint, Instant::now()),
+            Err(_) if lane == Lane::Blobs => self.lock().book.shun(&endpoint, Instant::now()),
+            // The session finds out for itself.
+            Err(_) if lane == Lane::Logs => (),
             Err(error) => {
                 self.tell_of_stranger(&endpoint, error);
                 self.update(|book| book.failed(&endpoint));
@@ -324,7 +331,9 @@ impl Service<http::Request<Body>> for Cluster {
 
     fn call(&mut self, request: http::Request<Body>) -> Answer {
         let endpoint = self.place().endpoint;
-        Box::pin(self.clone().call_at(endpoint, false, request))
+        let is_log = request.uri().path().ends_with("/AppendLog");
+        let lane = if is_log { Lane::Logs } else { Lane::Session };
+        Box::pin(self.clone().call_at(endpoint, lane, request))
     }
 }
 
@@ -346,7 +355,7 @@ impl Service<http::Request<Body>> for Any {
 
     fn call(&mut self, request: http::Request<Body>) -> Answer {
         let endpoint = self.cluster.lock().book.any(self.number, Instant::now()).to_owned();
-        Box::pin(self.cluster.clone().call_at(endpoint, true, request))
+        Box::pin(self.cluster.clone().call_at(endpoint, Lane::Blobs, request))
     }
 }
 
@@ -360,7 +369,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn no_heartbeat_waits_behind_blobs_or_is_sent_elsewhere_when_they_fail() {
+    async fn no_heartbeat_waits_behind_blobs_or_logs_or_is_sent_elsewhere_when_they_fail() {
         let dir = tempfile::tempdir().unwrap();
         let listener = UnixListener::bind(dir.path().join("a")).unwrap();
         let endpoints = ["a", "b"].map(|it| format!("unix:{}", dir.path().join(it).display()));
@@ -372,6 +381,9 @@ mod tests {
         calls.spawn(cluster.any(0).oneshot(http::Request::default()));
         drop(next().await.expect("blobs have a connection of their own"));
         assert!(calls.join_next().await.unwrap().unwrap().is_err());
+        let mut client = v1::agents_client::AgentsClient::new(cluster.clone());
+        let breaks = async { drop(next().await.expect("so have logs")) };
+        assert!(tokio::join!(client.append_log(tokio_stream::empty()), breaks).0.is_err());
         assert_eq!(cluster.place().endpoint, endpoints[0]);
     }
 

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
-use super::Cluster;
+use super::{Cluster, Lane};
 use crate::backoff::Backoff;
 
 /// Before a coordinator is asked again that does not know the question: it is of an
@@ -46,7 +46,7 @@ impl Cluster {
     async fn listen(self, endpoint: String) -> String {
         let mut backoff = Backoff::default();
         while self.lock().book.knows(&endpoint) {
-            let Ok(channel) = self.channel(&endpoint, false) else {
+            let Ok(channel) = self.channel(&endpoint, Lane::Session) else {
                 return endpoint;
             };
             let mut client = AgentsClient::new(channel);

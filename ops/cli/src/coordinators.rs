@@ -1,12 +1,13 @@
 //! The coordinators of a farm, and the one connection that is kept to one of them.
 //!
-//! Any replica answers any request, so that one connection is enough. When it breaks,
+//! Any replica answers any request, so that one connection is enough, but for [`uploads`]. When it breaks,
 //! the next endpoint is tried first, and while it does not answer, the one behind it as
 //! well; when the replica at its other end is alive but of
 //! no use (cut off from the others, or itself looking for the leader), the connection
 //! is given up, which breaks whatever else goes over it: all of that resumes.
 
 mod addresses;
+mod uploads;
 
 use std::future::Future;
 use std::io;
@@ -267,25 +268,28 @@ impl Route {
     /// A connection to the first endpoint that answers, with a certificate that is not due.
     async fn connect(&self) -> io::Result<Leaving> {
         // While nobody answers, that is the trouble, and not the certificate.
-        let mut opened = self.open().await?;
+        let mut opened = self.open(self.candidates()).await?;
         if let Some(identity) = self.identity.as_ref().filter(|identity| tls::is_due(identity)) {
             drop(opened);
             self.renew(identity).await;
-            opened = self.open().await?;
+            opened = self.open(self.candidates()).await?;
         }
         let (endpoint, next, stream) = opened;
         Ok(self.connected(endpoint, next, stream))
     }
 
     /// Fails with `PermissionDenied` only where all are sockets that this user may not use.
-    async fn open(&self) -> io::Result<(Endpoint, usize, Stream)> {
+    async fn open(
+        &self,
+        candidates: Vec<(Endpoint, usize)>,
+    ) -> io::Result<(Endpoint, usize, Stream)> {
         let identity = match &self.guest {
             Some(guest) => Some(guest.identity().await),
             None => self.identity.clone(),
         };
         let mut failed = io::Error::from(io::ErrorKind::AddrNotAvailable);
         let mut are_forbidden = true;
-        let mut candidates = self.candidates().into_iter();
+        let mut candidates = candidates.into_iter();
         let mut attempts = JoinSet::new();
         loop {
             match candidates.next() {

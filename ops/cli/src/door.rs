@@ -13,7 +13,7 @@ use steading_base::{replace, try_lock};
 use steading_cas::client::Actions;
 use steading_cas::door::{Door as Served, Fared, Opening, TOKEN_VARIABLE, TOOLS, URL_VARIABLE};
 use steading_cas::hash::digest_of;
-use steading_cas::{Blobs, RemoteBlobs, Store, StoreOptions};
+use steading_cas::{Blobs, Store, StoreOptions};
 use steading_model::DigestFunction;
 use steading_proto::v1;
 use steading_proto::v1::projects_client::ProjectsClient;
@@ -124,8 +124,7 @@ pub async fn run(args: Door) -> Result<Ended, Failure> {
     let dir = args.data_dir.map_or_else(|| folder(&farm.name, &args.project), Ok)?;
     let (lock, local) = store(&dir, args.store_gib.saturating_mul(1 << 30))?;
     let channel = farm.coordinators.channel();
-    let blobs =
-        Blobs::Tiered { local, remote: RemoteBlobs::new(channel.clone(), args.project.clone()) };
+    let blobs = Blobs::Tiered { local, remote: farm.coordinators.uploads(args.project.clone()) };
     let scope = format!("{}/{}", args.project, if args.trusted { "trusted" } else { "own" });
     let opening = Opening { tokens, tokens_in, scope, reads: true, writes: u64::MAX };
     let door =
