@@ -377,7 +377,8 @@ impl Route {
         state.current = Some(endpoint);
         state.connection += 1;
         state.refusals = 0;
-        state.leave = CancellationToken::new();
+        // Uploads do not stay behind.
+        std::mem::take(&mut state.leave).cancel();
         let left = Box::pin(state.leave.clone().cancelled_owned());
         Leaving { stream, left }
     }

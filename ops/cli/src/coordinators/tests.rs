@@ -10,8 +10,10 @@ async fn the_endpoint_behind_the_broken_one_is_tried_first() {
     let first = route.connect().await.unwrap();
     assert_eq!(farm.connected(&route), "0");
     drop(first);
+    let of_uploads = route.state.lock().leave.clone();
     route.connect().await.unwrap();
     assert_eq!(farm.connected(&route), "1");
+    assert!(of_uploads.is_cancelled());
     let farm = farm.without(2).await;
     route.connect().await.unwrap();
     assert_eq!(farm.connected(&route), "0");

@@ -51,14 +51,13 @@ impl Coordinators {
 
 impl Route {
     /// One more, which is given up with the usual one. That has just said what is missing, so the
-    /// certificate is good, and its coordinator is tried first.
+    /// certificate is good, and its coordinator is the one to ask.
     async fn connect_beside(&self) -> io::Result<Leaving> {
         let (current, leave) = {
             let state = self.state.lock();
             (state.current.clone(), state.leave.clone())
         };
-        let others = self.all().into_iter().filter(|it| Some(it) != current.as_ref());
-        let candidates = current.iter().cloned().chain(others).map(|it| (it, 0)).collect();
+        let candidates = Vec::from_iter(current.map(|it| (it, 0)));
         let (.., stream) = self.open(candidates).await?;
         Ok(Leaving { stream, left: Box::pin(leave.cancelled_owned()) })
     }
