@@ -288,8 +288,11 @@ mod tests {
             }
         }
         let chosen = Chosen::parse("all", false, &made.workspace.dir(), None).unwrap();
-        let taken = chosen.take(&made.store, &made.workspace, &CancellationToken::new());
-        let error = taken.expect_err("there is no end of ways").to_string();
+        let take = || chosen.take(&made.store, &made.workspace, &CancellationToken::new());
+        assert!(take().unwrap().entries.is_empty(), "each is searched once where none has a file");
+
+        std::fs::write(all.join("14/index.js"), "").unwrap();
+        let error = take().expect_err("there is no end of ways").to_string();
         assert!(error.starts_with("links lead to more than 10000 folders"), "{error}");
     }
 
