@@ -4,6 +4,7 @@
 mod batch;
 mod fetch;
 pub(crate) mod outage;
+mod stream;
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -18,7 +19,6 @@ use steading_base::off_thread;
 use steading_model::limits::BATCH_BYTES_MAX;
 use steading_model::{Digest, DigestFunction, Space};
 use steading_proto::bytestream::byte_stream_client::ByteStreamClient;
-use steading_proto::bytestream::{ReadRequest, WriteRequest};
 use steading_proto::reapi;
 use steading_proto::reapi::content_addressable_storage_client::ContentAddressableStorageClient;
 use steading_proto::{blob_digest, reapi_digest, reapi_digest_function};
@@ -30,9 +30,10 @@ use tower::util::BoxCloneSyncService;
 use crate::batches::PACKED_BLOBS_MIN;
 use crate::blobs::{BlobsError, is_away, status_passes_soon};
 use crate::hash::digest_of;
-use crate::store::{Store, hash_reader, read_at};
+use crate::store::{Store, hash_reader};
 pub(crate) use batch::{BATCH_READ_PATH, OWN_FRAME_BYTES_MIN};
 pub use fetch::{Fault, Holder, Peers};
+use stream::Source;
 
 /// What the farm's own programs name blobs by.
 pub(crate) const FUNCTION: DigestFunction = DigestFunction::Blake3;
@@ -48,9 +49,6 @@ const BLOB_BYTES_MIN: u64 = 768;
 
 /// Bytes that a blob adds to a batch besides its own.
 const BLOB_OVERHEAD_BYTES: u64 = 128;
-
-/// Bytes of one message of a stream.
-const CHUNK_BYTES: usize = 1 << 20;
 
 /// Requests under way at once for one caller.
 const CONCURRENT_REQUESTS: usize = 8;
@@ -277,20 +275,6 @@ impl RemoteBlobs {
         Ok(())
     }
 
-    async fn read_stream(
-        &self,
-        digest: &Digest,
-    ) -> Result<Option<tonic::Streaming<steading_proto::bytestream::ReadResponse>>, BlobsError>
-    {
-        let resource_name = self.resource("blobs", digest);
-        let request = ReadRequest { resource_name, read_offset: 0, read_limit: 0 };
-        match self.inner.streams.clone().read(request).await {
-            Ok(response) => Ok(Some(response.into_inner())),
-            Err(status) if status.code() == tonic::Code::NotFound => Ok(None),
-            Err(status) => Err(status.into()),
-        }
-    }
-
     async fn write_batches(&self, blobs: Vec<(Digest, Bytes)>) -> Result<(), BlobsError> {
         let mut bytes: HashMap<Digest, Bytes> = blobs.iter().cloned().collect();
         let batches = batches(blobs.into_iter().map(|(digest, _)| digest).collect());
@@ -321,76 +305,6 @@ impl RemoteBlobs {
             }
         }
         Ok(())
-    }
-
-    async fn write_stream(&self, digest: &Digest, source: Source) -> Result<(), BlobsError> {
-        let upload = format!("uploads/{}/blobs", steading_base::uuid());
-        let resource_name = self.resource(&upload, digest);
-        let (size, digest) = (digest.size, *digest);
-        let failure = Arc::new(Mutex::new(None));
-        let seen = Arc::clone(&failure);
-        let chunks = futures_util::stream::unfold(Some(0_u64), move |offset| {
-            let (source, seen, name) = (source.clone(), Arc::clone(&seen), resource_name.clone());
-            async move {
-                let offset = offset?;
-                let data = match source.chunk(offset).await {
-                    Ok(data) => data,
-                    Err(error) => {
-                        // The stream ends early; the server will not take the blob for whole.
-                        *seen.lock() = Some(error);
-                        return None;
-                    }
-                };
-                let end = offset + data.len() as u64;
-                let finish_write = end >= size || data.is_empty();
-                let write_offset = offset as i64;
-                let resource_name = if offset == 0 { name } else { String::new() };
-                let request = WriteRequest { resource_name, write_offset, finish_write, data };
-                Some((request, (!finish_write).then_some(end)))
-            }
-        });
-        let answer = self.inner.streams.clone().write(chunks).await;
-        if let Some(error) = failure.lock().take() {
-            return Err(error);
-        }
-        let committed = answer?.into_inner().committed_size;
-        if u64::try_from(committed) != Ok(digest.size) {
-            return Err(BlobsError::Answer("the server took fewer bytes than the blob has"));
-        }
-        Ok(())
-    }
-
-    fn resource(&self, kind: &str, digest: &Digest) -> String {
-        let slash = if self.instance.is_empty() { "" } else { "/" };
-        format!("{}{slash}{kind}/{}/{digest}", self.instance, self.function.as_str())
-    }
-}
-
-/// Where an upload's bytes come from.
-#[derive(Clone)]
-enum Source {
-    Memory(Bytes),
-    File(Arc<File>),
-}
-
-impl Source {
-    async fn chunk(&self, offset: u64) -> Result<Vec<u8>, BlobsError> {
-        match self {
-            Self::Memory(bytes) => {
-                let from = bytes.len().min(offset as usize);
-                Ok(bytes[from..bytes.len().min(from + CHUNK_BYTES)].to_vec())
-            }
-            Self::File(file) => {
-                let file = Arc::clone(file);
-                off_thread(move || {
-                    let mut data = vec![0; CHUNK_BYTES];
-                    let count = read_at(&file, &mut data, offset).map_err(BlobsError::Read)?;
-                    data.truncate(count);
-                    Ok(data)
-                })
-                .await
-            }
-        }
     }
 }
 
