@@ -299,6 +299,7 @@ impl Blobs {
                 off_thread(move || Ok(store.put_file(FUNCTION, &path)?)).await
             }
             Self::Remote(remote) | Self::Tiered { remote, .. } => {
+                let remote = remote.resuming();
                 remote.lasting(|| remote.put_file(path.clone())).await
             }
         }
@@ -335,7 +336,7 @@ impl Blobs {
         digests: &[Digest],
         root: Option<Digest>,
     ) -> Result<(), BlobsError> {
-        if let Some(remote) = self.remote() {
+        if let Some(remote) = self.remote().map(RemoteBlobs::resuming) {
             return remote.lasting(|| remote.fetch(store, digests, root)).await;
         }
         let missing = store.lacks(FUNCTION, digests.to_vec()).await;
@@ -361,6 +362,7 @@ impl Blobs {
     async fn upload_as(&self, digests: &[Digest], root: Option<Digest>) -> Result<(), BlobsError> {
         match self {
             Self::Tiered { local, remote } => {
+                let remote = remote.resuming();
                 remote.lasting(|| remote.upload(local, digests, root)).await
             }
             Self::Local(_) | Self::Remote(_) => {

@@ -72,6 +72,7 @@ pub struct RemoteBlobs {
     function: DigestFunction,
     peers: Option<Arc<dyn Peers>>,
     patience: Duration,
+    unfinished: Option<Arc<Mutex<stream::Unfinished>>>,
 }
 
 #[derive(Debug)]
@@ -104,7 +105,8 @@ impl RemoteBlobs {
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
         let inner = Arc::new(Inner { cas, streams, way, flights: Mutex::default() });
-        Self { inner, instance, function: FUNCTION, peers: None, patience: Duration::ZERO }
+        let patience = Duration::ZERO;
+        Self { inner, instance, function: FUNCTION, peers: None, patience, unfinished: None }
     }
 
     /// The same, through which [`Blobs`](crate::Blobs) outlast the death of one coordinator.
@@ -186,7 +188,7 @@ impl RemoteBlobs {
             return Ok(answer.verified(self.function, &[*digest])?.pop().and_then(|it| it.1));
         }
         let mut bytes = Vec::new();
-        let Some(mut stream) = self.read_stream(digest).await? else { return Ok(None) };
+        let Some(mut stream) = self.read_stream(digest, 0).await? else { return Ok(None) };
         while let Some(message) = stream.message().await? {
             if bytes.len() as u64 + message.data.len() as u64 > digest.size {
                 return Err(BlobsError::Corrupt(*digest));

@@ -132,7 +132,7 @@ pub async fn write_out(
             let options = StoreOptions { bytes_max: PASSING_BYTES_MAX, durable: false };
             // Below it: a store makes its own folder again.
             let local = Store::open(&folder.0.path().join("cas"), options)?;
-            let tiered = Blobs::Tiered { local: local.clone(), remote: remote.clone() };
+            let tiered = Blobs::Tiered { local: local.clone(), remote: remote.resuming() };
             with_blobs(FIRST_ANSWER_MAX, || tiered.fetch_tree(&root)).await?;
             (local, Some(folder))
         }

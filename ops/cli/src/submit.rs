@@ -165,7 +165,7 @@ async fn upload(
     let taken = taken.map_err(anyhow::Error::from)?;
     let taken = taken.map_err(|error| submission::not_taken(dir, error))?;
     // What is kept here is this person's, whichever farm or project it goes to.
-    let remote = coordinators.uploads(space.to_string());
+    let remote = coordinators.uploads(space.to_string()).resuming();
     let blobs = Blobs::Tiered { local: store, remote };
     for root in [Some(taken.root), taken.repository].into_iter().flatten() {
         let uploaded = with_blobs(FIRST_ANSWER_MAX, || blobs.upload_tree(&root));

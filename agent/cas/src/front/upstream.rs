@@ -282,7 +282,7 @@ impl Upstream {
                     digests.into_iter().partition(|it| it.size > LARGE_BYTES_MIN);
                 let groups: Vec<Vec<Digest>> =
                     large.into_iter().map(|it| vec![it]).chain([small]).collect();
-                let blobs = &self.blobs.named_by(function);
+                let blobs = &self.blobs.named_by(function).resuming();
                 let send = |group: Vec<Digest>| async move {
                     let upload = || Box::pin(blobs.upload(&self.store, &group, None));
                     let is_sent =

@@ -23,7 +23,7 @@ use super::{CONCURRENT_REQUESTS, Inner, RemoteBlobs, batches, is_small};
 use crate::blobs::BlobsError;
 use crate::peer::ask::BEGIN_MAX;
 use crate::peer::{Lines, Trouble};
-use crate::store::{Store, StoreError};
+use crate::store::Store;
 
 /// For less than this nobody is asked who has it, bytes.
 const SHARED_BYTES_MIN: u64 = if cfg!(test) { 0 } else { 16 << 20 };
@@ -242,7 +242,9 @@ impl RemoteBlobs {
         requests.extend(large.into_iter().map(|digest| vec![digest]));
         // An order of its own: those who begin together soon have something for each other.
         let order = RandomState::new();
-        requests.sort_by_cached_key(|request| order.hash_one(request.first()));
+        requests.sort_by_cached_key(|request| {
+            request.first().map(|it| (!self.has_begun(it), order.hash_one(it)))
+        });
         let fetch = |(number, mut wanted): (usize, Vec<Digest>)| async move {
             for turn in 0..holders.len() {
                 let holder = &holders[(number + turn) % holders.len()];
@@ -269,38 +271,24 @@ impl RemoteBlobs {
     /// Fetches a batch, or one large blob. Answers what the server lacks.
     async fn request(&self, store: &Store, digests: &[Digest]) -> Result<Vec<Digest>, BlobsError> {
         let (store, function) = (store.clone(), self.function);
-        let expected = match *digests {
-            [] => return Ok(Vec::new()),
-            [large] if !is_small(&large) => large,
+        match *digests {
+            [] => Ok(Vec::new()),
+            [large] if !is_small(&large) => {
+                Ok(if self.download(store, large).await? { Vec::new() } else { vec![large] })
+            }
             _ => {
                 let answer = self.read_batch(digests).await?;
                 let digests = digests.to_vec();
-                return off_thread(move || {
+                off_thread(move || {
                     let got = answer.verified(function, &digests)?;
                     let lacked = got.iter().filter(|it| it.1.is_none()).map(|it| it.0).collect();
                     let blobs =
                         got.iter().filter_map(|(it, bytes)| Some((*it, &bytes.as_ref()?[..])));
                     Ok(store.put_hashed(function, blobs).map(|()| lacked)?)
                 })
-                .await;
+                .await
             }
-        };
-        let Some(mut stream) = self.read_stream(&expected).await? else {
-            return Ok(vec![expected]);
-        };
-        let mut writer = off_thread(move || store.writer(function, Some(expected))).await?;
-        let wrong = |error| match error {
-            StoreError::Mismatch { .. } | StoreError::TooLong { .. } => {
-                BlobsError::Corrupt(expected)
-            }
-            error => error.into(),
-        };
-        while let Some(message) = stream.message().await? {
-            let push = move || writer.push(&message.data).map(|()| writer);
-            writer = off_thread(push).await.map_err(wrong)?;
         }
-        off_thread(move || writer.commit()).await.map_err(wrong)?;
-        Ok(Vec::new())
     }
 }
 

@@ -1,0 +1,129 @@
+//! Real stores and services, over a line that breaks.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use futures_util::{StreamExt as _, stream};
+use http_body_util::{BodyStream, StreamBody};
+use steading_model::DigestFunction::Blake3;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::http::Request;
+use tonic::service::Routes;
+use tower::ServiceExt as _;
+
+use super::*;
+use crate::server::services;
+use crate::server::tests::Anybody;
+use crate::{ActionCache, Blobs, Front, StoreOptions};
+
+const CHUNKS: usize = 5;
+
+#[derive(Clone, Copy, PartialEq)]
+enum Line {
+    Carries,
+    /// After two chunks.
+    Breaks,
+    /// The same, and they are others than were sent.
+    Garbles,
+    /// To a process that has not seen the streams before.
+    LeadsElsewhere,
+}
+
+use Line::{Breaks, Carries, Garbles, LeadsElsewhere};
+
+#[tokio::test(start_paused = true)]
+async fn a_download_goes_on_where_it_broke_off_with_any_coordinator() {
+    for (lines, chunks) in
+        [(&[Breaks, Breaks, LeadsElsewhere], CHUNKS), (&[Garbles, Carries, Carries], 2 * CHUNKS)]
+    {
+        let stage = Stage::new(lines);
+        let digest = stage.far.put(Blake3, &blob()).unwrap();
+        stage.blobs.ensure_local(&[digest]).await.unwrap();
+        assert!(stage.near.get(Blake3, &digest).unwrap().unwrap() == blob());
+        assert_eq!(stage.chunks.load(Ordering::SeqCst), chunks);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_upload_goes_on_with_the_coordinator_that_has_its_beginning() {
+    for (lines, chunks) in [
+        (&[Breaks, Breaks, Carries], CHUNKS),
+        (&[Breaks, LeadsElsewhere, LeadsElsewhere], 2 + 1 + CHUNKS),
+        (&[Garbles, Carries, Carries], 2 * CHUNKS),
+    ] {
+        let stage = Stage::new(lines);
+        let digest = stage.near.put(Blake3, &blob()).unwrap();
+        stage.blobs.upload(&[digest]).await.unwrap();
+        assert!(stage.far.get(Blake3, &digest).unwrap().unwrap() == blob());
+        assert_eq!(stage.chunks.load(Ordering::SeqCst), chunks);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_download_that_is_given_up_leaves_nothing() {
+    let stage = Stage::new(&[Breaks]);
+    let digest = stage.far.put(Blake3, &blob()).unwrap();
+    stage.blobs.ensure_local(&[digest]).await.unwrap_err();
+    assert_eq!((stage.chunks.load(Ordering::SeqCst), stage.near.bytes()), (2, 0));
+}
+
+fn blob() -> Vec<u8> {
+    Vec::from_iter((1..=CHUNKS).map(|number| vec![number as u8; CHUNK_BYTES])).concat()
+}
+
+struct Stage {
+    _dir: tempfile::TempDir,
+    near: Store,
+    far: Store,
+    blobs: Blobs,
+    /// How many the line has carried.
+    chunks: Arc<AtomicUsize>,
+}
+
+impl Stage {
+    /// `lines`: for one stream after the other. Then nobody is there.
+    fn new(lines: &'static [Line]) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let options = StoreOptions { bytes_max: 64 << 20, durable: false };
+        let [near, far] =
+            ["near", "far"].map(|it| Store::open(&dir.path().join(it), options).unwrap());
+        let front = Front::new(far.clone(), ActionCache::open(&far).unwrap(), None);
+        let coordinators = [front.clone(), front].map(|front| {
+            let served = services(front, Arc::new(Anybody));
+            Routes::new(served.cas).add_service(served.streams)
+        });
+        let (lines, chunks) = (Arc::new(Mutex::new(lines.iter())), Arc::default());
+        let counted = Arc::clone(&chunks);
+        let way = tower::service_fn(move |request: Request<Body>| {
+            let is_stream = ["/Read", "/Write"].iter().any(|it| request.uri().path().ends_with(it));
+            let line = if is_stream { lines.lock().next().copied() } else { Some(Carries) };
+            let coordinator = coordinators[usize::from(line == Some(LeadsElsewhere))].clone();
+            let counted = Arc::clone(&counted);
+            async move {
+                let Some(line) = line else { return Ok(Status::unavailable("gone").into_http()) };
+                let request = request.map(|body| carried(body, line, Arc::clone(&counted)));
+                let Ok(answer) = coordinator.oneshot(request).await;
+                Ok(answer.map(|body| carried(body, line, counted)))
+            }
+        });
+        let remote = RemoteBlobs::new(way, String::new()).patient();
+        Self { blobs: Blobs::Tiered { local: near.clone(), remote }, _dir: dir, near, far, chunks }
+    }
+}
+
+fn carried(body: Body, line: Line, chunks: Arc<AtomicUsize>) -> Body {
+    let frames = BodyStream::new(body).zip(stream::iter(0..)).map(move |(frame, number)| {
+        if number >= 2 && matches!(line, Breaks | Garbles) {
+            return Err(Status::unavailable("the line broke"));
+        }
+        Ok(frame?.map_data(|data| {
+            let mut data = Vec::from(data);
+            if data.len() >= CHUNK_BYTES {
+                chunks.fetch_add(1, Ordering::SeqCst);
+                data[CHUNK_BYTES / 2] ^= u8::from(line == Garbles);
+            }
+            Bytes::from(data)
+        }))
+    });
+    Body::new(StreamBody::new(frames))
+}
