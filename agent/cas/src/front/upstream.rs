@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use steading_base::in_one_line;
 use steading_model::{Digest, DigestFunction};
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::entries::{Entries, FRESH};
 use crate::actions::ActionEntry;
@@ -27,6 +27,9 @@ use crate::store::{Pin, Store};
 /// so many bytes.
 const ANSWER_MAX: Duration = Duration::from_millis(4_500);
 const SLOWEST_BYTES_A_SECOND: u64 = 256 << 10;
+
+/// Fetches at the same time share the line: each has those seconds as many times as they are, up to this.
+const SHARERS_MAX: usize = 16;
 
 /// For how long a farm that failed is not asked: twice as long each time in a row.
 const REST: Duration = Duration::from_secs(1);
@@ -79,6 +82,8 @@ pub(crate) struct Upstream {
     is_busy: watch::Sender<bool>,
     /// Failures in a row, and until when nothing is asked.
     resting: Mutex<(u32, Option<Instant>)>,
+    /// Each fetch under way holds one.
+    line: Arc<()>,
     pub(crate) fared: watch::Sender<Fared>,
 }
 
@@ -112,7 +117,8 @@ impl Upstream {
         let (queue, resting) =
             (Mutex::new(Queue { bytes_left, ..Queue::default() }), Mutex::default());
         let (is_busy, fared) = (watch::Sender::new(false), watch::Sender::default());
-        Self { store, blobs, actions, hits: Entries::default(), queue, is_busy, resting, fared }
+        let (hits, line) = Default::default();
+        Self { store, blobs, actions, hits, queue, is_busy, resting, line, fared }
     }
 
     /// Those of these that the store lacks. The others go to the farm, unless they are there.
@@ -167,7 +173,7 @@ impl Upstream {
             return lacked;
         }
         let blobs = self.blobs.named_by(function);
-        let missing = self.ask(ANSWER_MAX, blobs.missing(&lacked)).await;
+        let missing = self.ask(blobs.missing(&lacked)).await;
         missing.unwrap_or(lacked)
     }
 
@@ -199,7 +205,13 @@ impl Upstream {
                 fetched => fetched.map(Ok),
             }
         };
-        let fetched = self.insist(ANSWER_MAX.saturating_add(more), Box::pin(fetch)).await;
+        let late = async {
+            let line = Arc::clone(&self.line);
+            sleep(ANSWER_MAX.saturating_add(more)).await;
+            let sharers = (Arc::strong_count(&line) - 1).min(SHARERS_MAX);
+            sleep(more.saturating_mul(sharers as u32 - 1)).await;
+        };
+        let fetched = self.insist(late, Box::pin(fetch)).await;
         fetched.ok_or(OriginError::Busy("the farm does not answer"))?
     }
 
@@ -212,7 +224,7 @@ impl Upstream {
         let found = match own.or_else(|| self.hits.get(&key)) {
             Some(known) => Some(known),
             None => {
-                let found = self.ask(ANSWER_MAX, self.actions.get(&key.1, key.2, &key.3)).await;
+                let found = self.ask(self.actions.get(&key.1, key.2, &key.3)).await;
                 let (found, queue) = (found.flatten(), self.queue.lock());
                 if let Some(entry) = found.as_ref().filter(|_| queue.puts == puts) {
                     self.hits.insert(key, entry);
@@ -328,7 +340,7 @@ impl Upstream {
                 self.trouble(in_one_line(&error));
                 break;
             }
-            tokio::time::sleep(PAUSE * (1 << (tries - 1))).await;
+            sleep(PAUSE * (1 << (tries - 1))).await;
         }
         false
     }
@@ -336,24 +348,26 @@ impl Upstream {
     /// None: the farm rests, fails, or takes too long.
     async fn ask<T, E: std::error::Error + 'static>(
         &self,
-        patience: Duration,
         question: impl Future<Output = Result<T, E>>,
     ) -> Option<T> {
-        if self.rests() { None } else { self.insist(patience, question).await }
+        if self.rests() { None } else { self.insist(sleep(ANSWER_MAX), question).await }
     }
 
     async fn insist<T, E: std::error::Error + 'static>(
         &self,
-        patience: Duration,
+        late: impl Future<Output = ()>,
         question: impl Future<Output = Result<T, E>>,
     ) -> Option<T> {
-        let why = match timeout(patience, question).await {
-            Ok(Ok(answer)) => {
-                *self.resting.lock() = (0, None);
-                return Some(answer);
-            }
-            Ok(Err(error)) => in_one_line(&error),
-            Err(_) => "the farm does not answer in time".to_owned(),
+        let why = tokio::select! {
+            biased;
+            answer = question => match answer {
+                Ok(answer) => {
+                    *self.resting.lock() = (0, None);
+                    return Some(answer);
+                }
+                Err(error) => in_one_line(&error),
+            },
+            () = late => "the farm does not answer in time".to_owned(),
         };
         self.rest();
         self.trouble(why);
@@ -384,5 +398,34 @@ impl Upstream {
             *which(fared) += 1;
             false
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::StoreOptions;
+
+    #[tokio::test(start_paused = true)]
+    async fn fetches_that_share_the_line_are_waited_for_longer_but_not_for_ever() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = StoreOptions { bytes_max: 1 << 30, durable: false };
+        let store = Store::open(dir.path(), options).unwrap();
+        let silent = tower::service_fn(|_| std::future::pending());
+        let farm = &Upstream::new(
+            store,
+            RemoteBlobs::new(silent, String::new()),
+            Actions::remote(silent),
+            0,
+        );
+        for (fetches, seconds) in [(1, 10), (4, 40), (100, 160)] {
+            let began = Instant::now();
+            let fetch = |number| async move {
+                let digest = Digest { hash: [number; 32], size: 10 * SLOWEST_BYTES_A_SECOND };
+                farm.bring(DigestFunction::Blake3, &[digest]).await.unwrap_err();
+                assert_eq!(began.elapsed().saturating_sub(ANSWER_MAX).as_secs(), seconds);
+            };
+            stream::iter(0..fetches).for_each_concurrent(None, fetch).await;
+        }
     }
 }
