@@ -218,8 +218,10 @@ impl Cluster {
     /// The channel to this endpoint.
     fn channel(&self, endpoint: &str, lane: Lane) -> Result<Channel, EndpointError> {
         let mut inner = self.lock();
-        let key =
-            (if self.shared.dial.is_some() { lane } else { Lane::Session }, endpoint.to_owned());
+        // A socket is no slow line, and has room for so many connections only.
+        let is_near = lane == Lane::Logs && endpoint.starts_with("unix:");
+        let is_apart = self.shared.dial.is_some() && !is_near;
+        let key = (if is_apart { lane } else { Lane::Session }, endpoint.to_owned());
         if let Some(channel) = inner.channels.get(&key) {
             return Ok(channel.clone());
         }
@@ -370,10 +372,11 @@ mod tests {
 
     #[tokio::test]
     async fn no_heartbeat_waits_behind_blobs_or_logs_or_is_sent_elsewhere_when_they_fail() {
-        let dir = tempfile::tempdir().unwrap();
-        let listener = UnixListener::bind(dir.path().join("a")).unwrap();
-        let endpoints = ["a", "b"].map(|it| format!("unix:{}", dir.path().join(it).display()));
-        let cluster = Cluster::new(endpoints.to_vec(), crate::connect::dial(None, false)).unwrap();
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoints = [format!("http://{}", listener.local_addr().unwrap()), "unix:/b".into()];
+        let cluster = Cluster::new(endpoints.to_vec(), crate::connect::dial(None, true)).unwrap();
+        cluster.channel("unix:/b", Lane::Logs).unwrap();
+        assert_eq!(cluster.lock().channels.len(), 2, "over a socket logs go with the session");
         let next = || tokio::time::timeout(Duration::from_secs(60), listener.accept());
         let mut calls = tokio::task::JoinSet::new();
         calls.spawn(cluster.clone().oneshot(http::Request::default()));
