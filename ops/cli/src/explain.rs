@@ -9,7 +9,7 @@ use crate::args;
 use crate::connect::{FIRST_ANSWER_MAX, failure};
 use crate::exit::{Ended, Failure};
 use crate::out;
-use crate::reach::{Reach, run_id};
+use crate::reach::{Reach, run_before};
 use crate::screen::render::{called, executed_again, under_way, waits};
 use crate::services::Pipelines;
 use crate::summary;
@@ -20,8 +20,8 @@ use crate::text::{clean, columns, count, date, folded};
 /// # Errors
 ///
 /// [`Failure`] where there is no such run or job, or the farm does not answer.
-pub async fn run(args: args::Explain) -> Result<Ended, Failure> {
-    let id = args.run.as_deref().map(run_id).transpose()?;
+pub async fn run(mut args: args::Explain) -> Result<Ended, Failure> {
+    let id = run_before(args.run.as_deref(), &mut args.job)?;
     let reach = Reach::new(&args.coordinated).await?;
     reach
         .ask_and_stop(async |reach| {

@@ -16,7 +16,7 @@ use crate::exit::{Ended, Failure};
 use crate::explain;
 use crate::follow::feed::{INPUTS_MAX, LogOf, Place, ends, read_log};
 use crate::out;
-use crate::reach::{Reach, jobs, run_id};
+use crate::reach::{Reach, jobs, run_before};
 use crate::screen::render::called;
 use crate::services::Pipelines;
 use crate::text::clean;
@@ -30,8 +30,8 @@ const PLAN_POLL: Duration = Duration::from_millis(250);
 /// # Errors
 ///
 /// [`Failure`] where there is no such run or job, or the farm does not answer.
-pub async fn run(args: args::Logs) -> Result<Ended, Failure> {
-    let id = args.run.as_deref().map(run_id).transpose()?;
+pub async fn run(mut args: args::Logs) -> Result<Ended, Failure> {
+    let id = run_before(args.run.as_deref(), &mut args.job)?;
     let reach = Reach::new(&args.coordinated).await?;
     reach
         .ask_and_stop(async |reach| {

@@ -55,7 +55,7 @@ impl Reach {
                         return Ok(Self::remote(farm.coordinators, farm.arguments));
                     }
                     return Err(Failure::usage(format!(
-                        "no {0} in `{1}` or above it\n  hint: name the farm with --coordinator \
+                        "no {0} in `{1}` or above it\n  hint: `stead run` makes it; or name the farm with --coordinator \
                          or STEADING_COORDINATOR, or the state of `stead run DIR` with --data-dir DIR/{0}",
                         local::STATE,
                         here.display()
@@ -251,6 +251,20 @@ pub fn run_id(text: &str) -> Result<RunId, Failure> {
             "`{text}` is no run\n  hint: write run-7, or 7; `stead runs` lists them"
         ))
     })
+}
+
+/// Reads `[RUN] [JOB]`. A single word that does not begin as a run does is the job.
+///
+/// # Errors
+///
+/// As [`run_id`].
+pub fn run_before(run: Option<&str>, job: &mut Option<String>) -> Result<Option<RunId>, Failure> {
+    let Some(word) = run else { return Ok(None) };
+    if job.is_none() && word.trim_start_matches("run-").starts_with(char::is_alphabetic) {
+        *job = Some(word.to_owned());
+        return Ok(None);
+    }
+    run_id(word).map(Some)
 }
 
 /// The jobs that `named` means: one by its id, all of a key, or all of a name.

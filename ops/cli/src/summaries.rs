@@ -3,7 +3,7 @@
 use crate::args;
 use crate::exit::{Ended, Failure};
 use crate::out;
-use crate::reach::{Reach, jobs, run_id};
+use crate::reach::{Reach, jobs, run_before};
 use crate::text::{clean, clean_lines};
 
 /// Prints the summaries of the jobs that have ended, in the run's order, each under its job's name
@@ -12,8 +12,8 @@ use crate::text::{clean, clean_lines};
 /// # Errors
 ///
 /// [`Failure`] where there is no such run or job, or the farm does not answer.
-pub async fn run(args: args::Summary) -> Result<Ended, Failure> {
-    let id = args.run.as_deref().map(run_id).transpose()?;
+pub async fn run(mut args: args::Summary) -> Result<Ended, Failure> {
+    let id = run_before(args.run.as_deref(), &mut args.job)?;
     let reach = Reach::new(&args.coordinated).await?;
     reach
         .ask_and_stop(async |reach| {

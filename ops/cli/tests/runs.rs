@@ -185,6 +185,9 @@ fn a_failure_shows_the_last_lines_the_exit_code_and_the_command_for_the_log() {
     assert!(log.out.starts_with("case 1: ok\n"), "{log}");
     let end = "case 4: want 4, got 5\n##[error]Process completed with exit code 7.\n";
     assert!(log.out.ends_with(end), "{log}");
+    assert_eq!(place.run(&["logs", "test", "--step", "3"]).ended(0).out, log.out);
+    place.run(&["explain", "test"]).ended(0).said("test  failure");
+    place.run(&["logs", "seven"]).ended(2).said("no job `seven`");
     place.run(&["logs", "run-1"]).ended(0).said("=== test").said("--- step 3 Fails");
     place.run(&["runs"]).ended(0).said("run-1").said("failure");
     place.run(&["watch", "run-1"]).ended(1).said("run-1: failure");
