@@ -162,11 +162,19 @@ impl Collector {
             }
             let roots = if purpose == Purpose::Count { Roots::new() } else { self.roots().await? };
             pass.keep_only(projects(&self.replica.view()));
+            pass.mend_from(self.documents.front().store());
             let tallies = Box::pin(pass.run(&roots)).await?;
             if purpose == Purpose::Collect {
                 let bytes = tallies.values().map(|tally| tally.due.bytes).sum();
                 metrics::counter!("steading_collected_bytes_total").increment(bytes);
                 tracing::info!(bytes, "origin.collected");
+                let missing: u64 = tallies.values().map(|tally| tally.missing).sum();
+                if missing > 0 {
+                    tracing::error!(
+                        missing,
+                        "the object store has lost blobs: see `stead cache verify`"
+                    );
+                }
             }
             Ok((tallies, due_in))
         };

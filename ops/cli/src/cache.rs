@@ -162,7 +162,13 @@ fn collected(found: &v1::SurveyResponse, deletes: bool) -> String {
         ),
     };
     let done = if deletes { "are removed" } else { "go with --delete; nothing was changed" };
-    format!("{table}results unused for {days} {done}\n{next}\n")
+    let lost = match found.projects.iter().map(|it| it.missing).sum() {
+        0 => String::new(),
+        blobs => {
+            format!("warning: the store lacks {}: see `stead cache verify`\n", count(blobs, "blob"))
+        }
+    };
+    format!("{table}results unused for {days} {done}\n{next}\n{lost}")
 }
 
 fn verified(found: &v1::SurveyResponse, has_read: bool) -> String {

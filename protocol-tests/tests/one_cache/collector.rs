@@ -105,6 +105,7 @@ fn what_runs_and_caches_name_outlives_collections_and_nothing_else_does() {
     assert_eq!((out.status.code(), program.exists()), (Some(3), false));
     let told = cluster.stead(&["cache", "verify"]);
     assert!(told.contains(&digest_of(DigestFunction::Blake3, b"ecruos eht").to_string()), "{told}");
+    assert!(cluster.stead(&["cache", "gc"]).contains("the store lacks 1 blob"));
     for number in 0..3 {
         let copies = files(&cluster.folder(number).join("cas"));
         for copy in copies.iter().filter(|it| it.file_name() == program.file_name()) {

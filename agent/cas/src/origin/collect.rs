@@ -18,6 +18,7 @@ use steading_model::{Digest, DigestFunction, Space};
 
 use super::condemned::{CLOSINGS, FOLDER, LIST, List, PARDONS, Version};
 use super::{Origin, OriginError, object_error, packs};
+use crate::store::Store;
 
 /// How old a blob is before it is condemned, and a list before its blobs are deleted.
 const GRACE: Duration = Duration::from_secs(24 * 3_600);
@@ -99,6 +100,7 @@ pub struct Pass {
     purpose: Purpose,
     results_for: Duration,
     projects: Option<BTreeSet<Space>>,
+    copies: Option<Store>,
     /// By the origin's own clock.
     now: SystemTime,
     version: Option<Version>,
@@ -140,7 +142,18 @@ impl Origin {
             next = Some(List { key, marks: Vec::new() }).filter(|_| purpose == Purpose::Collect);
         }
         let (origin, pardons) = (self.clone(), sweep::Pardons::default());
-        Ok(Pass { origin, purpose, results_for, projects: None, now, version, due, next, pardons })
+        Ok(Pass {
+            origin,
+            purpose,
+            results_for,
+            projects: None,
+            copies: None,
+            now,
+            version,
+            due,
+            next,
+            pardons,
+        })
     }
 
     async fn now(&self) -> Result<SystemTime, OriginError> {
@@ -161,6 +174,11 @@ impl Pass {
     /// Results of other projects than these are old, unless they were written since the pass began.
     pub fn keep_only(&mut self, projects: BTreeSet<Space>) {
         self.projects = Some(projects);
+    }
+
+    /// What the origin has lost is looked for here: a folder still keeps its files then, and who collects puts it back.
+    pub fn mend_from(&mut self, copies: &Store) {
+        self.copies = Some(copies.clone());
     }
 
     /// Does it. `roots`: BLAKE3 digests; results of actions need not be among them. May be dropped at any time.

@@ -1,4 +1,5 @@
 pub(crate) mod bucket;
+mod damage;
 mod packs;
 
 use std::fs::File;

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use object_store::ObjectMeta;
 use object_store::path::Path as ObjectPath;
 use steading_model::{Digest, DigestFunction};
 use steading_proto::reapi;
@@ -13,6 +14,7 @@ use steading_proto::reapi;
 use super::super::{Origin, OriginError, TRANSFERS_MAX, object_error};
 use super::{Pass, Purpose, Root, Tally, is_older};
 use crate::actions::decode_any;
+use crate::store::Store;
 use crate::tree::{named, wire_digest};
 
 /// Results, or folders, that are read in one go.
@@ -36,6 +38,8 @@ pub(super) struct Marks {
     known: Vec<u8>,
     /// What was reached and is not among them, with as what.
     absent: HashSet<(Digest, u8)>,
+    /// See [`Pass::mend_from`].
+    copies: Option<Store>,
 }
 
 /// A blob that names others, and how it is read.
@@ -102,10 +106,17 @@ impl Marks {
         while !to_read.is_empty() {
             let batch = to_read.split_off(to_read.len().saturating_sub(BATCH_MAX));
             let read = |(digest, how): Naming| async move {
-                origin.read_blob(function, &digest).await.map(|bytes| (bytes, how))
+                origin.read_blob(function, &digest).await.map(|bytes| (digest, bytes, how))
             };
             let mut batch = stream::iter(batch).map(read).buffer_unordered(TRANSFERS_MAX);
-            while let Some((bytes, how)) = batch.try_next().await? {
+            while let Some((digest, mut bytes, how)) = batch.try_next().await? {
+                if bytes.is_none() {
+                    // If it was listed, this very read has found it corrupt.
+                    self.absent.insert((digest, how));
+                    if let Some(copies) = &self.copies {
+                        bytes = copies.read(function, digest).await?;
+                    }
+                }
                 self.reach_below(&bytes.unwrap_or_default(), how, &mut to_read);
             }
         }
@@ -122,14 +133,16 @@ impl Pass {
         roots: Vec<Root>,
         tally: &mut Tally,
     ) -> Result<Marks, OriginError> {
-        let mut marks = Marks::default();
+        let copies = self.copies.as_ref().map(|it| it.of(origin.1));
+        let mut marks = Marks { copies, ..Marks::default() };
         let mut note = |digest: &Digest| {
             tally.stored.add(digest);
             marks.blobs.push(marks.short.hash_one(digest));
         };
-        let mut loose = origin.loose_blobs(function);
-        while let Some((digest, _)) = loose.try_next().await? {
+        let (mut loose, mut cut) = (origin.loose_blobs(function), Vec::new());
+        while let Some((digest, object)) = loose.try_next().await? {
             note(&digest);
+            cut.extend((object.size != digest.size && cut.len() < ABSENT_MAX).then_some(digest));
         }
         for pack in origin.packs_now(function).await? {
             origin.index_of(function, pack).await?.iter().flatten().for_each(&mut note);
@@ -148,12 +161,16 @@ impl Pass {
         marks.walk(origin, function, to_read).await?;
         // What was not found was looked for in the right place.
         origin.mounted().await?;
-        let absent: HashSet<Digest> = marks.absent.drain().map(|(digest, _)| digest).collect();
-        let absent = origin.not_there(function, absent.into_iter().collect(), true).await?;
-        for digest in absent {
-            origin.note_gone(function, &digest).await;
-            tally.miss(digest);
+        cut.retain(|digest| marks.is_reached(digest));
+        let absent: HashSet<Digest> = marks.absent.drain().map(|it| it.0).chain(cut).collect();
+        let mut absent = origin.not_there(function, absent.into_iter().collect(), true).await?;
+        for digest in &absent {
+            origin.note_gone(function, digest).await;
         }
+        if let Some(copies) = marks.copies.as_ref().filter(|_| self.purpose == Purpose::Collect) {
+            absent = origin.put_back(copies, function, absent).await;
+        }
+        absent.into_iter().for_each(|digest| tally.miss(digest));
         Ok(marks)
     }
 
@@ -202,24 +219,45 @@ impl Origin {
         &self,
         folder: ObjectPath,
     ) -> BoxStream<'static, Result<(ObjectPath, SystemTime), OriginError>> {
+        self.below(folder).map_ok(|object| (object.location, object.last_modified.into())).boxed()
+    }
+
+    fn below(&self, folder: ObjectPath) -> BoxStream<'static, Result<ObjectMeta, OriginError>> {
         let listed = self.0.objects.list(Some(&folder));
-        let listed = listed.map_ok(|object| (object.location, object.last_modified.into()));
         listed.map_err(move |source| object_error("list", &folder, source)).boxed()
     }
 
-    /// The blobs that are objects of their own, likewise.
+    /// The blobs that are objects of their own.
     pub(super) fn loose_blobs(
         &self,
         function: DigestFunction,
-    ) -> BoxStream<'static, Result<(Digest, SystemTime), OriginError>> {
+    ) -> BoxStream<'static, Result<(Digest, ObjectMeta), OriginError>> {
         let origin = self.clone();
-        let digest = move |path: &ObjectPath| {
-            let (hash, size) = path.filename()?.split_once('-')?;
+        let blob = move |object: ObjectMeta| {
+            let (hash, size) = object.location.filename()?.split_once('-')?;
             let digest = Digest::from_hex(hash, size.parse().ok()?).ok()?;
-            (origin.blob_path(function, &digest) == *path).then_some(digest)
+            (origin.blob_path(function, &digest) == object.location).then_some((digest, object))
         };
-        let all = self.dated(self.path_in_space("cas", [function.as_str()]));
-        all.try_filter_map(move |(path, at)| std::future::ready(Ok(digest(&path).zip(Some(at)))))
-            .boxed()
+        let all = self.below(self.path_in_space("cas", [function.as_str()]));
+        all.try_filter_map(move |object| std::future::ready(Ok(blob(object)))).boxed()
+    }
+
+    /// Returns those that stay lost. It does not fail: an origin that is full has to be collected all the more.
+    async fn put_back(
+        &self,
+        copies: &Store,
+        function: DigestFunction,
+        lost: Vec<Digest>,
+    ) -> Vec<Digest> {
+        let (held, mut lost): (Vec<_>, Vec<_>) =
+            lost.into_iter().partition(|it| copies.is_listed(function, it));
+        if !held.is_empty() {
+            let left = Box::pin(self.upload(copies, function, &held)).await;
+            let (space, blobs, error) =
+                (self.1, held.len(), left.as_ref().err().map(ToString::to_string));
+            tracing::warn!(%space, blobs, error, "blobs that the origin has lost are sent again");
+            lost.extend(left.unwrap_or(held));
+        }
+        lost
     }
 }

@@ -46,7 +46,9 @@ impl Pass {
         marks: &Marks,
         tally: &mut Tally,
     ) -> Result<(), OriginError> {
-        let mut batches = origin.loose_blobs(function).chunks(BLOBS_AT_ONCE);
+        let loose = origin.loose_blobs(function);
+        let mut batches =
+            loose.map_ok(|(it, object)| (it, object.last_modified.into())).chunks(BLOBS_AT_ONCE);
         let mut due = Vec::new();
         while let Some(batch) = batches.next().await {
             let batch: Vec<(Digest, SystemTime)> = batch.into_iter().collect::<Result<_, _>>()?;

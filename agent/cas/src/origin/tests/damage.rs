@@ -1,0 +1,52 @@
+//! What a pass makes of objects that are not what they were.
+
+use std::collections::BTreeMap;
+
+use super::*;
+
+#[tokio::test]
+async fn a_folder_with_a_bad_byte_takes_no_file_with_it_and_is_put_back() {
+    let (places, front, root) = with_a_tree();
+    front.publish_tree(Blake3, &root).await.unwrap();
+    let sound = std::fs::read(places.file(&root)).unwrap();
+    std::fs::write(places.file(&root), [b"?", &sound[1..]].concat()).unwrap();
+
+    assert_eq!(pass(&front, Purpose::Tell, root).await, (vec![root], 0));
+    assert_eq!(
+        pass(&places.coordinator(), Purpose::Collect, root).await,
+        (vec![root], 2),
+        "it has no copy"
+    );
+    assert_eq!(pass(&front, Purpose::Collect, root).await, (vec![], 0));
+    assert_eq!(std::fs::read(places.file(&root)).unwrap(), sound);
+}
+
+#[tokio::test]
+async fn a_blob_that_was_cut_short_is_missed_without_being_read() {
+    let (places, front, root) = with_a_tree();
+    front.publish_tree(Blake3, &root).await.unwrap();
+    let [file, garbage] = put(&front, &[b"deep", b"deer"]).await[..] else { panic!() };
+    for digest in [file, garbage] {
+        std::fs::write(places.file(&digest), "de").unwrap();
+    }
+
+    assert_eq!(pass(&front, Purpose::Tell, root).await, (vec![file], 1));
+    assert_eq!(pass(&front, Purpose::Collect, root).await, (vec![], 1));
+    assert_eq!(std::fs::read(places.file(&file)).unwrap(), b"deep");
+}
+
+fn with_a_tree() -> (Places, Front, Digest) {
+    let places = Places::directory();
+    let front = places.coordinator();
+    let root = tree_result(&front).result.output_directories.remove(0).root_directory_digest;
+    (places, front, crate::tree::wire_digest(root.as_ref()).unwrap())
+}
+
+/// What is missing, and how many blobs nothing reaches.
+async fn pass(front: &Front, purpose: Purpose, root: Digest) -> (Vec<Digest>, u64) {
+    let mut pass = front.origin().unwrap().begin_pass(purpose, Duration::MAX).await.unwrap();
+    pass.mend_from(front.store());
+    let roots = BTreeMap::from([(Space::UNDIVIDED, [Root::Tree(root)].into())]);
+    let tally = Box::pin(pass.run(&roots)).await.unwrap().remove(&Space::UNDIVIDED).unwrap();
+    (tally.missing_named, tally.unreached.blobs)
+}
