@@ -191,6 +191,11 @@ impl Collector {
                 "not all coordinators know the collector: upgrade them, then `stead cluster commit-upgrade`",
             ));
         }
+        if self.replica.view().is_held() {
+            return Err(Status::failed_precondition(
+                "this farm was restored, and deletes nothing that a later backup may name until `stead cluster resume`",
+            ));
+        }
         let own = self.replica.cluster_id();
         for name in origin.list_objects(&["clusters"]).await?.into_iter().map(|it| it.name) {
             if (name == own) == takeover::successor(origin, &name).await?.is_some() {

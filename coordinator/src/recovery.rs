@@ -107,6 +107,8 @@ pub async fn restore(restore: Restore) -> anyhow::Result<(Manifest, NewGroup)> {
     .await??;
     if let Some(origin) = &origin {
         let told = async {
+            // Not only at its first start: a later restoration takes over from this one, too.
+            run_objects::go_on_from(origin, &founded.cluster_id, &manifest.cluster_id).await?;
             origin.adopt(&founded.cluster_id).await?;
             if takes_over {
                 takeover::take_over(origin, &manifest.cluster_id, &founded.cluster_id).await?;

@@ -69,12 +69,18 @@ async fn a_backup_under_load_comes_back_with_every_run_and_no_agent_of_the_old_g
     // Somebody began to join the old group there.
     std::fs::create_dir(restore.data_dir.join("identity")).unwrap();
 
+    let never_started = new.path().join("first");
+    let first = Restore { data_dir: never_started.clone(), take_over: false, ..restore.clone() };
+    recovery::restore(first).await.unwrap();
+
     let (of, group) = recovery::restore(restore.clone()).await.unwrap();
     assert_eq!((&of, group.open_runs), (&manifest, state.open_runs().count()));
     assert_ne!(group.cluster_id, manifest.cluster_id);
     assert!(!restore.data_dir.join("identity").exists());
-    let refused = format!("{:#}", Coordinator::start(config(old.path())).await.unwrap_err());
-    assert!(refused.contains("has taken over from this one"), "{refused}");
+    for dir in [old.path(), &never_started] {
+        let refused = format!("{:#}", Coordinator::start(config(dir)).await.unwrap_err());
+        assert!(refused.contains("has taken over from this one"), "{refused}");
+    }
     let farm = Farm::start_with(config(&restore.data_dir)).await;
     // What the old group's agent holds, and who it is there, is nothing here.
     agent.client = AgentsClient::new(farm.channel());
@@ -83,7 +89,12 @@ async fn a_backup_under_load_comes_back_with_every_run_and_no_agent_of_the_old_g
     assert_eq!(agent.try_connect(&farm, &[]).await.unwrap_err().code(), Code::AlreadyExists);
     let mut agent = Agent::join(&farm, "a").await;
     let mut fleet = v1::fleet_client::FleetClient::new(farm.channel());
+    let mut cache = v1::cache_client::CacheClient::new(farm.channel());
+    let collect = v1::SurveyRequest { purpose: v1::survey_request::Purpose::Collect.into() };
+    let refused = cache.survey(collect).await.unwrap_err();
+    assert!(refused.message().contains("until `stead cluster resume`"), "{refused}");
     assert!(fleet.resume(v1::ResumeRequest {}).await.unwrap().get_ref().was_held);
+    cache.survey(collect).await.unwrap();
     let mut done = 0;
     while !matches!(farm.run(run).await.conclusion(), Success) {
         agent.work(&farm, &[("answer", "42")]).await;
