@@ -13,6 +13,8 @@ use object_store::{ObjectStoreExt as _, WriteMultipart};
 use steading_base::off_thread;
 use steading_model::{Digest, DigestFunction, Space};
 
+use super::alone::Wanted;
+use super::cause::again;
 use super::known::Key;
 use super::{Origin, OriginError, TRANSFERS_MAX, object_error};
 use crate::batches::PACKED_BLOBS_MIN;
@@ -233,6 +235,11 @@ impl Origin {
         function: DigestFunction,
         digest: &Digest,
     ) -> Result<bool, OriginError> {
+        let alone = self.0.moving.enter(Wanted::Sent(self.key(function, digest)));
+        let _alone = alone.lock.lock().await;
+        if self.0.known.holds(self.key(function, digest)) {
+            return Ok(true);
+        }
         let _turn = self.0.sends.acquire().await;
         let (at, wanted) = (store.clone(), *digest);
         let Some(mut file) = off_thread(move || at.open_blob(function, &wanted)).await? else {
@@ -275,8 +282,8 @@ impl Origin {
         path: &ObjectPath,
         range: Range<u64>,
     ) -> Result<Bytes, OriginError> {
-        let read = self.watched(path, self.0.objects.get_range(path, range)).await;
-        read.map_err(|source| object_error("read", path, source))
+        let read = again(|| self.0.objects.get_range(path, range.clone()));
+        self.watched(path, read).await.map_err(|source| object_error("read", path, source))
     }
 
     /// Removes an object that is not what its name says, by a second read as well: it may be the only copy.

@@ -2,6 +2,7 @@
 //! chain of them has a server's answer five times; some hide it, and say `builder error`.
 
 use std::error::Error;
+use std::time::Duration;
 use std::{fmt, io};
 
 use nix::errno::Errno;
@@ -18,6 +19,32 @@ const PASSING: [Errno; 7] = [
     Errno::ETIMEDOUT,
 ];
 
+/// Before each further try of a request to a directory.
+const PAUSES: [Duration; 3] =
+    [Duration::from_millis(10), Duration::from_millis(100), Duration::from_millis(500)];
+
+/// Asks a directory again whose trouble passes, as a bucket's client does by itself: one failure in a hundred
+/// would fail every transfer of a thousand files.
+pub(super) async fn again<T, F: Future<Output = object_store::Result<T>>>(
+    ask: impl Fn() -> F,
+) -> object_store::Result<T> {
+    let mut pauses = PAUSES.into_iter();
+    loop {
+        match (ask().await, pauses.next()) {
+            (Err(error), Some(pause)) if passes_at_a_directory(&error) => {
+                tokio::time::sleep(pause).await
+            }
+            (answer, _) => return answer,
+        }
+    }
+}
+
+fn passes_at_a_directory(error: &object_store::Error) -> bool {
+    let number = causes(error).find_map(|it| it.downcast_ref::<io::Error>()?.raw_os_error());
+    matches!(error, object_store::Error::Generic { store: "LocalFileSystem", .. })
+        && number.is_some_and(|it| PASSING.contains(&Errno::from_raw(it)))
+}
+
 /// Why a store of objects did not do it, in one line. Its source is what the system said, if anything.
 #[derive(Debug)]
 pub struct Cause(pub(super) object_store::Error);
@@ -27,9 +54,7 @@ impl Cause {
     pub(crate) fn lasts(&self) -> bool {
         match &self.0 {
             object_store::Error::Generic { store: "LocalFileSystem", .. } => {
-                let number =
-                    causes(&self.0).find_map(|it| it.downcast_ref::<io::Error>()?.raw_os_error());
-                !number.is_some_and(|it| PASSING.contains(&Errno::from_raw(it)))
+                !passes_at_a_directory(&self.0)
             }
             // A status of HTTP is told in words alone.
             object_store::Error::Generic { .. } => {
@@ -87,6 +112,24 @@ mod tests {
         ] {
             let cause = Cause(object_store::Error::Generic { store, source: said.into() });
             assert_eq!(cause.lasts(), lasts, "{said}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_directory_is_asked_again_a_few_times_where_that_may_help() {
+        for (store, said, failures, wanted) in [
+            ("LocalFileSystem", Errno::ETIMEDOUT, 2, (true, 3)),
+            ("LocalFileSystem", Errno::ESTALE, 9, (false, 4)),
+            ("LocalFileSystem", Errno::ENOSPC, 1, (false, 1)),
+            ("S3", Errno::ETIMEDOUT, 1, (false, 1)),
+        ] {
+            let tries = &std::cell::Cell::new(0);
+            let ask = || async move {
+                let error =
+                    object_store::Error::Generic { store, source: io::Error::from(said).into() };
+                if tries.replace(tries.get() + 1) < failures { Err(error) } else { Ok(()) }
+            };
+            assert_eq!((again(ask).await.is_ok(), tries.get()), wanted, "{store}: {said}");
         }
     }
 

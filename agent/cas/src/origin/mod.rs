@@ -13,6 +13,7 @@
 //! matter who puts one, how often or at the same time. Nobody is believed: what is read
 //! is hashed, and an object that is not what its name says goes away.
 
+mod alone;
 mod blobs;
 mod cause;
 mod collect;
@@ -40,7 +41,7 @@ use steading_model::{Digest, DigestFunction, Space};
 use tokio::sync::{RwLock, Semaphore};
 
 use crate::store::StoreError;
-use cause::Cause;
+use cause::{Cause, again};
 pub use collect::{Amount, Pass, Purpose, Root, Tally};
 use known::Known;
 pub use objects::Listed;
@@ -120,7 +121,7 @@ struct Inner {
     /// Apart, so that reads that hang keep nothing from being written.
     fetches: Semaphore,
     sends: Semaphore,
-    fetching: read::Fetching,
+    moving: alone::Moving,
     doubts: read::Doubts,
     packs: packs::Packs,
     collector: condemned::Heard,
@@ -196,7 +197,7 @@ impl Origin {
             epoch: epoch::Epoch::default(),
             fetches: Semaphore::new(TRANSFERS_MAX),
             sends: Semaphore::new(TRANSFERS_MAX),
-            fetching: read::Fetching::default(),
+            moving: alone::Moving::default(),
             doubts: read::Doubts::default(),
             packs: packs::Packs::default(),
             collector: condemned::Heard::default(),
@@ -356,7 +357,7 @@ impl Origin {
         path: &ObjectPath,
         bytes_max: u64,
     ) -> Result<Option<(Bytes, SystemTime)>, OriginError> {
-        let read = async {
+        let read = || async {
             let found = self.0.objects.get(path).await?;
             let written = found.meta.last_modified.into();
             match found.meta.size <= bytes_max {
@@ -364,7 +365,7 @@ impl Origin {
                 false => Ok(None),
             }
         };
-        match self.watched(path, read).await {
+        match self.watched(path, again(read)).await {
             Ok(read) => Ok(read),
             Err(object_store::Error::NotFound { .. }) => self.mounted().await.map(|()| None),
             Err(source) => Err(object_error("read", path, source)),
@@ -391,14 +392,14 @@ impl Origin {
     }
 
     async fn write(&self, path: &ObjectPath, bytes: Bytes) -> Result<(), OriginError> {
-        let put = self.written(path, self.0.objects.put(path, PutPayload::from_bytes(bytes))).await;
-        put.map_err(|source| self.refused(path, source))?;
+        let put = again(|| self.0.objects.put(path, PutPayload::from_bytes(bytes.clone())));
+        self.written(path, put).await.map_err(|source| self.refused(path, source))?;
         self.0.refused.lock().take_if(|(refused, ..)| refused == path);
         self.mounted().await
     }
 
     async fn remove(&self, path: &ObjectPath) -> Result<(), OriginError> {
-        match self.0.objects.delete(path).await {
+        match again(|| self.0.objects.delete(path)).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
             Err(source) => Err(object_error("remove", path, source)),
         }
@@ -414,7 +415,7 @@ impl Origin {
 
     /// None: the object is not there, or the directory is not mounted.
     async fn head(&self, path: &ObjectPath) -> Result<Option<ObjectMeta>, OriginError> {
-        match self.0.objects.head(path).await {
+        match again(|| self.0.objects.head(path)).await {
             Ok(meta) => Ok(Some(meta)),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
             Err(source) => Err(object_error("look for", path, source)),

@@ -1,7 +1,6 @@
 //! Blobs on their way out of the origin.
 
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,8 +10,8 @@ use steading_base::off_thread;
 use steading_model::{Digest, DigestFunction, Space};
 use tokio::time::Instant;
 
+use super::alone::Wanted;
 use super::blobs::{PART_BYTES, PARTS_MAX};
-use super::known::Key;
 use super::packs::Pack;
 use super::{Origin, OriginError, TRANSFERS_MAX};
 use crate::hash::{Hasher, digest_of};
@@ -26,16 +25,6 @@ const MOVES_MAX: usize = 4;
 
 /// For how long the results of a space are checked after one of its blobs was not found.
 const DOUBT_FOR: Duration = Duration::from_secs(600);
-
-/// What is being fetched; who wants one of them as well waits.
-#[derive(Debug, Default)]
-pub(super) struct Fetching(Mutex<HashMap<Wanted, Arc<tokio::sync::Mutex<()>>>>);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-enum Wanted {
-    Blob(Key),
-    Pack(Pack),
-}
 
 /// When a blob of a space was not found last.
 #[derive(Debug, Default)]
@@ -69,7 +58,7 @@ impl Origin {
         }
         stream::iter(digests)
             .map(|digest| async move {
-                let alone = self.0.fetching.enter(Wanted::Blob(self.key(function, &digest)));
+                let alone = self.0.moving.enter(Wanted::Blob(self.key(function, &digest)));
                 let _alone = alone.lock.lock().await;
                 if !store.has(function, digest).await {
                     let _turn = self.0.fetches.acquire().await;
@@ -96,7 +85,7 @@ impl Origin {
         }
         packs.retain(|_, wanted| wanted.len() >= WHOLE_PACK_FROM);
         let fetch = |(pack, wanted): (Pack, Vec<Digest>)| async move {
-            let alone = self.0.fetching.enter(Wanted::Pack(pack));
+            let alone = self.0.moving.enter(Wanted::Pack(pack));
             let _alone = alone.lock.lock().await;
             if store.has(function, wanted[0]).await {
                 return Ok(());
@@ -254,35 +243,6 @@ impl Origin {
             // It will not have gone alone.
             self.0.known.clear();
             self.begin_epoch().await;
-        }
-    }
-}
-
-impl Fetching {
-    fn enter(&self, key: Wanted) -> Alone<'_> {
-        let lock = Arc::clone(self.0.lock().entry(key).or_default());
-        Alone { fetching: self, key, lock }
-    }
-
-    #[cfg(test)]
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.lock().is_empty()
-    }
-}
-
-/// Wants one thing. The last to go forgets it.
-struct Alone<'a> {
-    fetching: &'a Fetching,
-    key: Wanted,
-    lock: Arc<tokio::sync::Mutex<()>>,
-}
-
-impl Drop for Alone<'_> {
-    fn drop(&mut self) {
-        let mut table = self.fetching.0.lock();
-        // The table's own, and this one.
-        if Arc::strong_count(&self.lock) <= 2 {
-            table.remove(&self.key);
         }
     }
 }

@@ -105,7 +105,7 @@ async fn many_who_want_one_blob_at_once_all_get_it() {
         ended.unwrap();
     }
     // Nobody is remembered.
-    assert!(other.origin().unwrap().0.fetching.is_empty());
+    assert!(other.origin().unwrap().0.moving.is_empty());
 }
 
 #[tokio::test]

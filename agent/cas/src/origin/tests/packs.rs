@@ -34,6 +34,19 @@ async fn thousands_of_small_blobs_cost_a_few_requests_and_a_hit_on_them_one() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_large_blob_that_many_send_at_once_is_written_once() {
+    let (bucket, dir) = (Bucket::new(0), tempfile::tempdir().unwrap());
+    let one = coordinator(&bucket, &dir, "one");
+    let digest = one.store().put(Blake3, &vec![7; blobs::PART_BYTES + 1]).unwrap();
+    assert_eq!(one.origin().unwrap().missing(Blake3, &[digest]).await.unwrap(), [digest]);
+    bucket.requests();
+    let all = (0..6).map(|_| one.publish(Blake3, vec![digest]));
+    assert_eq!(futures_util::future::try_join_all(all).await.unwrap().concat(), []);
+    assert!(bucket.requests() <= 6 + 1, "each looks for it, and one sends it");
+    assert_eq!(bucket.paths().await.len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_parts_of_a_large_blob_are_asked_for_side_by_side() {
     let (bucket, dir) = (Bucket::new(0), tempfile::tempdir().unwrap());
     let [one, other] = ["one", "other"].map(|name| coordinator(&bucket, &dir, name));
