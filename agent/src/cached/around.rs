@@ -69,7 +69,7 @@ const OF_FETCHES: [&str; 5] =
     [".config/git/credentials", ".curlrc", ".git-credentials", ".netrc", ".wgetrc"];
 
 /// What programs fetched into a home, and cannot fetch again in a sandbox.
-pub(super) const PACKAGES: [(&str, &str); 7] = [
+pub(super) const PACKAGES: [(&str, &str); 10] = [
     ("cargo", ".cargo/git"),
     ("cargo", ".cargo/registry"),
     ("dart", ".pub-cache/hosted"),
@@ -77,6 +77,10 @@ pub(super) const PACKAGES: [(&str, &str); 7] = [
     ("flutter", ".pub-cache/hosted"),
     ("go", "go/pkg/mod"),
     ("sbt", ".ivy2/cache"),
+    // With which version of them was chosen.
+    ("corepack", ".cache/node/corepack"),
+    ("pnpm", ".cache/node/corepack"),
+    ("yarn", ".cache/node/corepack"),
 ];
 
 /// What the servers of packages said of themselves on a day.

@@ -82,7 +82,9 @@ const SPARE: [&str; 5] =
     [".cache/ccache", ".cache/go-build", ".cache/golangci-lint", ".cache/pip", ".cache/sccache"];
 
 /// What a program also writes by itself, unless the step says this word.
-const UNLESS_SAID: [(&str, &str); 4] = [
+const UNLESS_SAID: [(&str, &str); 6] = [
+    ("corepack", "!.cache/node/corepack/lastKnownGood.json"),
+    ("dotnet", "!.nuget/packages"),
     ("nuget", "!.nuget/NuGet"),
     ("certutil", "!.pki"),
     // `cargo fetch`, `go mod download`: for later steps.
@@ -261,11 +263,19 @@ mod tests {
             files: "/runner/files".into(),
             tools: "/runner/tools".into(),
         };
-        let words: BTreeSet<String> =
-            ["tmp", "state", "certutil", "~/.cache/deps", "~/.cache", "~/.cache/pip"]
-                .into_iter()
-                .map(str::to_owned)
-                .collect();
+        let words: BTreeSet<String> = [
+            "tmp",
+            "state",
+            "certutil",
+            "corepack",
+            "dotnet",
+            "~/.cache/deps",
+            "~/.cache",
+            "~/.cache/pip",
+        ]
+        .into_iter()
+        .map(str::to_owned)
+        .collect();
         for (files, wanted) in [
             ("", ""),
             ("tmp/cc4711.o tmp/hsperfdata_me/1", ""),
@@ -274,6 +284,12 @@ mod tests {
             ("home/.nuget/NuGet/NuGet.Config home/.cmake/packages/x", ""),
             ("home/.pki/nssdb/cert9.db", "~/.pki/nssdb/cert9.db"),
             ("home/.cache/deps/x", "~/.cache/deps/x"),
+            ("home/.nuget/packages/x", "~/.nuget/packages/x"),
+            ("home/.cache/node/corepack/v1/x", ""),
+            (
+                "home/.cache/node/corepack/lastKnownGood.json",
+                "~/.cache/node/corepack/lastKnownGood.json",
+            ),
             ("above/data", "../data"),
             ("home/.cache/pip/x home/.npm/_logs/x home/go/pkg/mod/x home/.wget-hsts", ""),
             ("home/.cargo/registry/x home/.cargo/.package-cache-mutate home/.rustup/tmp/x", ""),

@@ -42,7 +42,7 @@ pub(super) const UP: &str = "..";
 pub(crate) const IN_TMP: &str = "/tmp/^";
 
 /// What some programs read without being told.
-const IMPLIED: [(&str, &[&str]); 13] = [
+const IMPLIED: [(&str, &[&str]); 15] = [
     ("make", &["Makefile", "makefile", "GNUmakefile"]),
     ("gmake", &["Makefile", "makefile", "GNUmakefile"]),
     ("just", &["justfile", "Justfile"]),
@@ -50,6 +50,8 @@ const IMPLIED: [(&str, &[&str]); 13] = [
     ("yarn", &["package.json"]),
     ("pnpm", &["package.json"]),
     ("bun", &["package.json"]),
+    ("deno", &["deno.json", "deno.jsonc", "package.json"]),
+    ("pdm", &["pyproject.toml"]),
     ("cargo", &["rust-toolchain.toml", "rust-toolchain"]),
     ("rustc", &["rust-toolchain.toml", "rust-toolchain"]),
     ("cmake", &["CMakeLists.txt"]),
