@@ -174,6 +174,11 @@ pub async fn restore(args: args::Restore) -> Result<Ended, Failure> {
     } else {
         out::line("its jobs begin as soon as an agent joins, in a drill too: they may deploy")?;
     }
+    if args.object_store.is_some() && !args.take_over {
+        out::line(
+            "without --take-over the object store may be two farms', and is not collected then",
+        )?;
+    }
     if without_key {
         out::line(format_args!(
             "without --keys or --private-key-file no secret can be opened: jobs that were submitted with \

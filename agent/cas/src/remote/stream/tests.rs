@@ -38,7 +38,7 @@ async fn a_download_goes_on_where_it_broke_off_with_any_coordinator() {
     {
         let stage = Stage::new(lines);
         let digest = stage.far.put(Blake3, &blob()).unwrap();
-        stage.blobs.ensure_local(&[digest]).await.unwrap();
+        let _pin = stage.blobs.ensure_local(&[digest]).await.unwrap();
         assert!(stage.near.get(Blake3, &digest).unwrap().unwrap() == blob());
         assert_eq!(stage.chunks.load(Ordering::SeqCst), chunks);
     }
