@@ -69,7 +69,7 @@ const OF_FETCHES: [&str; 5] =
     [".config/git/credentials", ".curlrc", ".git-credentials", ".netrc", ".wgetrc"];
 
 /// What programs fetched into a home, and cannot fetch again in a sandbox.
-pub(super) const PACKAGES: [(&str, &str); 10] = [
+pub(super) const PACKAGES: [(&str, &str); 7] = [
     ("cargo", ".cargo/git"),
     ("cargo", ".cargo/registry"),
     ("dart", ".pub-cache/hosted"),
@@ -77,11 +77,11 @@ pub(super) const PACKAGES: [(&str, &str); 10] = [
     ("flutter", ".pub-cache/hosted"),
     ("go", "go/pkg/mod"),
     ("sbt", ".ivy2/cache"),
-    // With which version of them was chosen.
-    ("corepack", ".cache/node/corepack"),
-    ("pnpm", ".cache/node/corepack"),
-    ("yarn", ".cache/node/corepack"),
 ];
+
+/// Where corepack notes which versions of these programs were chosen. The programs themselves it fetches again.
+const OF_COREPACK: (&str, [&str; 3]) =
+    (".cache/node/corepack/lastKnownGood.json", ["corepack", "pnpm", "yarn"]);
 
 /// What the servers of packages said of themselves on a day.
 const OF_A_DAY: [&str; 2] = ["!go/pkg/mod/cache/download/sumdb", "!go/pkg/mod/cache/lock"];
@@ -211,6 +211,9 @@ fn take_in(
         };
         if !packages.is_empty() {
             rows.extend(packages.iter().copied().chain(OF_A_DAY).map(str::to_owned));
+        }
+        if place == "home" && OF_COREPACK.1.iter().any(|program| words.contains(*program)) {
+            rows.push(OF_COREPACK.0.to_owned());
         }
         if place == "above" {
             rows.push(format!("!{}", literal(&own_name(request))));

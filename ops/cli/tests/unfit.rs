@@ -295,6 +295,20 @@ fn a_full_home_costs_no_hits() {
     run_where_nothing_else_serves(&place).unwrap().ended(0).said("2 cached");
 }
 
+#[test]
+fn a_step_finds_which_yarn_was_chosen() {
+    let place = Place::empty();
+    write(
+        &place,
+        "- run: mkdir -p ~/.cache/node/corepack; echo 4.5.0 > ~/.cache/node/corepack/lastKnownGood.json
+      - run: echo yarn $(cd; cat .cache/*/*/*.json)
+        x-steading: {cache: {network: true}}",
+    );
+    let Some(first) = run_where_nothing_else_serves(&place) else { return };
+    first.ended(0).said("yarn 4.5.0");
+    run_where_nothing_else_serves(&place).unwrap().ended(0).said("1 cached");
+}
+
 /// What it did there is done: it gets all that it names at once, and no second try.
 #[test]
 fn a_step_with_the_network_runs_once() {

@@ -28,7 +28,7 @@ use crate::store::{Pin, Store};
 const ANSWER_MAX: Duration = Duration::from_millis(4_500);
 const SLOWEST_BYTES_A_SECOND: u64 = 256 << 10;
 
-/// Fetches at the same time share the line: each has those seconds as many times as they are, up to this.
+/// Fetches at the same time share the line: each of those seconds lasts as many times as long as they are, up to this.
 const SHARERS_MAX: usize = 16;
 
 /// For how long a farm that failed is not asked: twice as long each time in a row.
@@ -189,7 +189,7 @@ impl Upstream {
             return Ok(());
         }
         let seconds = lacked.iter().map(|it| it.size as f64 / SLOWEST_BYTES_A_SECOND as f64).sum();
-        let more = Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX);
+        let mut more = Duration::try_from_secs_f64(seconds).unwrap_or(Duration::MAX);
         let fetch = async {
             match self.blobs.named_by(function).fetch(&self.store, &lacked, None).await {
                 Err(BlobsError::Missing(_)) => {
@@ -207,9 +207,13 @@ impl Upstream {
         };
         let late = async {
             let line = Arc::clone(&self.line);
-            sleep(ANSWER_MAX.saturating_add(more)).await;
-            let sharers = (Arc::strong_count(&line) - 1).min(SHARERS_MAX);
-            sleep(more.saturating_mul(sharers as u32 - 1)).await;
+            sleep(ANSWER_MAX).await;
+            while !more.is_zero() {
+                let sharers = (Arc::strong_count(&line) - 1).min(SHARERS_MAX);
+                let second = more.min(Duration::from_secs(1));
+                sleep(second * sharers as u32).await;
+                more -= second;
+            }
         };
         let fetched = self.insist(late, Box::pin(fetch)).await;
         fetched.ok_or(OriginError::Busy("the farm does not answer"))?

@@ -398,8 +398,9 @@ impl Origin {
         self.mounted().await
     }
 
+    /// Not [`again`]: the collector has to hear of a deletion that may still be under way.
     async fn remove(&self, path: &ObjectPath) -> Result<(), OriginError> {
-        match again(|| self.0.objects.delete(path)).await {
+        match self.0.objects.delete(path).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
             Err(source) => Err(object_error("remove", path, source)),
         }

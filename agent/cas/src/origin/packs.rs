@@ -27,6 +27,7 @@ use parking_lot::Mutex;
 use steading_base::off_thread;
 use steading_model::{Digest, DigestFunction, Space};
 
+use super::cause::again;
 use super::{Origin, OriginError, TRANSFERS_MAX, object_error};
 use crate::hash::digest_of;
 use news::Shelf;
@@ -239,8 +240,9 @@ impl Origin {
     ) -> Result<Option<Bytes>, OriginError> {
         let path = self.pack_path(function, pack);
         let options = GetOptions::new().with_range(Some(range));
-        let read = async { self.0.objects.get_opts(&path, options).await?.bytes().await };
-        match self.watched(&path, read).await {
+        let read =
+            || async { self.0.objects.get_opts(&path, options.clone()).await?.bytes().await };
+        match self.watched(&path, again(read)).await {
             Ok(bytes) => Ok(Some(bytes)),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
             Err(source) => Err(object_error("read", &path, source)),

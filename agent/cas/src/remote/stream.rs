@@ -1,8 +1,8 @@
 //! Blobs that are too large for a batch, by `ByteStream`.
 //!
 //! A transfer that is tried again goes on where it broke off. A download does so with any coordinator. An upload does
-//! with the process that has its beginning, which says how much that is (`QueryWriteStatus`). Who receives hashes the
-//! whole; where the pieces do not fit, the blob is sent once more from its first byte.
+//! with the process that has its beginning, if that has seen the break, too: it says how much has come (`QueryWriteStatus`).
+//! Who receives hashes the whole; where the pieces do not fit, the blob is sent once more from its first byte.
 
 #[cfg(test)]
 mod tests;

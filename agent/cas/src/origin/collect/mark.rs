@@ -114,7 +114,7 @@ impl Marks {
                     // If it was listed, this very read has found it corrupt.
                     self.absent.insert((digest, how));
                     if let Some(copies) = &self.copies {
-                        bytes = copies.read(function, digest).await?;
+                        bytes = copies.read(function, digest).await.unwrap_or_default();
                     }
                 }
                 self.reach_below(&bytes.unwrap_or_default(), how, &mut to_read);
@@ -250,7 +250,7 @@ impl Origin {
         lost: Vec<Digest>,
     ) -> Vec<Digest> {
         let (held, mut lost): (Vec<_>, Vec<_>) =
-            lost.into_iter().partition(|it| copies.is_listed(function, it));
+            lost.into_iter().partition(|it| !copies.is_absent(function, it));
         if !held.is_empty() {
             let left = Box::pin(self.upload(copies, function, &held)).await;
             let (space, blobs, error) =

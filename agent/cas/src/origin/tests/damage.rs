@@ -29,6 +29,11 @@ async fn a_blob_that_was_cut_short_is_missed_without_being_read() {
     for digest in [file, garbage] {
         std::fs::write(places.file(&digest), "de").unwrap();
     }
+    // Started again, it has read none of its copies.
+    let (dir, origin) = (front.store().dir().to_owned(), Origin::directory(places.dir.path()).ok());
+    drop(front);
+    let store = Store::open(&dir, StoreOptions { bytes_max: 1 << 30, durable: false }).unwrap();
+    let front = Front::new(store.clone(), ActionCache::open(&store).unwrap(), origin);
 
     assert_eq!(pass(&front, Purpose::Tell, root).await, (vec![file], 1));
     assert_eq!(pass(&front, Purpose::Collect, root).await, (vec![], 1));
