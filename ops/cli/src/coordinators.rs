@@ -38,6 +38,9 @@ use crate::services::{Pipelines, Service};
 /// stopped lets it be opened, and says nothing.
 const ATTEMPT_MAX: Duration = Duration::from_secs(2);
 
+/// Or twice as long as the last one took, up to this: a handshake goes three times through a full line's queue.
+const SLOW_ATTEMPT_MAX: Duration = Duration::from_secs(8);
+
 /// How long an endpoint is waited for alone, before the next one is tried beside it.
 const ALONE_MAX: Duration = Duration::from_millis(300);
 
@@ -83,6 +86,8 @@ struct State {
     learned: Vec<Endpoint>,
     /// The one behind the connection.
     current: Option<Endpoint>,
+    /// How long it took the last time to open one, or to fail at that.
+    opened_in: Duration,
     /// Counts connections.
     connection: u64,
     /// Requests over this one that were refused for want of a leader.
@@ -288,13 +293,15 @@ impl Route {
             None => self.identity.clone(),
         };
         let mut failed = io::Error::from(io::ErrorKind::AddrNotAvailable);
+        let bound = (2 * self.state.lock().opened_in).clamp(ATTEMPT_MAX, SLOW_ATTEMPT_MAX);
+        let (began, mut first_ended) = (tokio::time::Instant::now(), None);
         let mut are_forbidden = true;
         let mut candidates = candidates.into_iter();
         let mut attempts = JoinSet::new();
         loop {
             match candidates.next() {
                 Some((endpoint, next)) => {
-                    attempts.spawn(attempt(endpoint, next, identity.clone()));
+                    attempts.spawn(attempt(endpoint, next, identity.clone(), bound));
                 }
                 None if attempts.is_empty() => return Err(failed),
                 None => (),
@@ -305,6 +312,8 @@ impl Route {
                 Some(ended) = attempts.join_next() => ended.map_err(io::Error::other)?,
                 () = alone, if candidates.len() > 0 => continue,
             };
+            // The first to end tells of the line: one that has refused may be back in a moment.
+            self.state.lock().opened_in = *first_ended.get_or_insert_with(|| began.elapsed());
             match ended {
                 (endpoint, next, Ok(stream)) => return Ok((endpoint, next, stream)),
                 (endpoint, _, Err(error)) => {
@@ -422,8 +431,9 @@ async fn attempt(
     endpoint: Endpoint,
     next: usize,
     identity: Option<Arc<Identity>>,
+    bound: Duration,
 ) -> (Endpoint, usize, io::Result<Stream>) {
-    let opened = tokio::time::timeout(ATTEMPT_MAX, endpoint.open(identity.as_deref())).await;
+    let opened = tokio::time::timeout(bound, endpoint.open(identity.as_deref())).await;
     let opened = opened.unwrap_or_else(|_| {
         // A server of TLS waits for the client to speak.
         let why = match endpoint {

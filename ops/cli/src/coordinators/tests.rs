@@ -20,6 +20,21 @@ async fn the_endpoint_behind_the_broken_one_is_tried_first() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn where_none_answers_in_time_the_next_try_has_longer() {
+    let dir = tempfile::tempdir().unwrap();
+    let _silent = tokio::net::UnixListener::bind(dir.path().join("silent")).unwrap();
+    for (names, wanted) in [(&["silent"][..], [2, 4, 8, 8]), (&["gone", "silent"], [2; 4])] {
+        let endpoints = names.iter().map(|it| Endpoint::Unix(dir.path().join(it))).collect();
+        let route = Route { endpoints, ..Route::default() };
+        for seconds in wanted {
+            let began = tokio::time::Instant::now();
+            assert!(route.connect().await.is_err());
+            assert_eq!(began.elapsed().as_secs(), seconds, "{names:?}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_long_upload_outlasts_a_second_break_and_a_farm_that_is_away_is_given_up() {
     for (each, breaks, ends_well) in [(30, 3, true), (1, 30, false)] {
         let tries = &std::cell::Cell::new(0);
