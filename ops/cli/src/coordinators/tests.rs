@@ -22,7 +22,7 @@ async fn the_endpoint_behind_the_broken_one_is_tried_first() {
 #[tokio::test(start_paused = true)]
 async fn where_none_answers_in_time_the_next_try_has_longer() {
     let dir = tempfile::tempdir().unwrap();
-    let _silent = tokio::net::UnixListener::bind(dir.path().join("silent")).unwrap();
+    let _silent = UnixListener::bind(dir.path().join("silent")).unwrap();
     for (names, wanted) in [(&["silent"][..], [2, 4, 8, 8]), (&["gone", "silent"], [2; 4])] {
         let endpoints = names.iter().map(|it| Endpoint::Unix(dir.path().join(it))).collect();
         let route = Route { endpoints, ..Route::default() };
@@ -77,7 +77,7 @@ async fn an_endpoint_that_says_nothing_holds_nobody_up() {
 async fn who_asks_a_silent_port_in_plain_text_hears_of_https() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let plain = format!("http://{}", silent.local_addr().unwrap());
-    let (.., opened) = attempt(plain.parse().unwrap(), 0, None).await;
+    let (.., opened) = attempt(plain.parse().unwrap(), 0, None, ATTEMPT_MAX).await;
     let error = opened.err().unwrap().to_string();
     assert!(error.contains("https://"), "{error}");
 }
