@@ -129,7 +129,9 @@ impl<'a> Farm<'a> {
             farm.start(number)?;
             farm.wait(|status| status.matches("unix:").count() == number + 1)?;
         }
-        farm.wait(|status| status.matches(" voter ").count() == 2)?;
+        farm.wait(|status| {
+            status.matches(" voter ").count() == 2 && !status.contains("being changed")
+        })?;
         Ok(farm)
     }
 

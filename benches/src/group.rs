@@ -263,8 +263,7 @@ impl Group {
         loop {
             let status = self.leader().await?.status().await?;
             let level = status.progress.values().all(|member| member.matched == status.commit);
-            if level && status.membership.voters.len() == REPLICAS && !status.membership.is_joint()
-            {
+            if level && status.membership.voters.len() == REPLICAS && !status.is_changing {
                 return Ok(());
             }
             tokio::time::sleep(Duration::from_millis(1)).await;

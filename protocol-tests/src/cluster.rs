@@ -350,7 +350,7 @@ impl Cluster {
                 let known = member["leader"] == true || member["active"] == true;
                 votes && known && member["lag"].as_u64().is_some_and(|lag| lag < 100)
             });
-            voters.count() == count
+            voters.count() == count && last["joint"] == false
         });
     }
 

@@ -89,7 +89,7 @@ impl Cluster for ClusterService {
             cluster_id: self.peers.me().cluster_id.clone(),
             term: status.term,
             commit: status.commit,
-            joint: status.membership.is_joint(),
+            joint: status.is_changing,
             members: members.collect(),
             feature_level: state.feature_level(),
             upgrade: upgrade::pending(&state, self.upgrade_grace_ms),

@@ -159,6 +159,8 @@ pub(crate) struct Node {
     leads: u64,
     /// Who waits for a change of the members, by index and term.
     changes: BTreeMap<u64, (u64, Ended)>,
+    /// Index of the last such change that this process has applied.
+    changed_at: u64,
     /// A snapshot that was received, for the message that comes with it.
     staged: Option<Staged>,
     bars: Bars,
@@ -213,6 +215,7 @@ impl Node {
             heard: BTreeMap::new(),
             leads: 0,
             changes: BTreeMap::new(),
+            changed_at: 0,
             staged: None,
             bars: Bars::default(),
             patience: Patience::default(),

@@ -395,8 +395,9 @@ fn coordinators_that_all_start_alike_become_one_farm_and_one_that_lost_its_data_
         let at = format!("unix:{}/{number}/admin.sock", place.path().display());
         let until = Instant::now() + Duration::from_secs(120);
         loop {
-            let status = place.run(&["cluster", "status", "--coordinator", &at]).out;
-            if is_whole(&status) {
+            let status = place.run(&["cluster", "status", "--coordinator", &at]);
+            // Meanwhile two majorities are wanted, and the founder is all of the first.
+            if is_whole(&status.out) && !status.out.contains("being changed") {
                 return;
             }
             assert!(Instant::now() < until, "{status}");
@@ -409,7 +410,6 @@ fn coordinators_that_all_start_alike_become_one_farm_and_one_that_lost_its_data_
     std::fs::remove_dir_all(place.path().join("1")).unwrap();
     all[1] = listen("1", &addresses[1]);
     let votes = |line: &str| line.starts_with("4 ") && line.contains(" voter ");
-    // Until the old one is out of the group, two majorities are wanted.
     ask(0, &|status| !status.contains(" leaving ") && status.lines().any(votes));
     // Another one may be lost now.
     all[2].0.kill().unwrap();

@@ -63,6 +63,9 @@ pub struct GroupStatus {
     pub commit: u64,
     pub applied: u64,
     pub membership: Membership,
+    /// Of a leader: the voters of before may still be needed. A member goes by a change only when it has heard
+    /// that this is committed, so it holds when a majority has.
+    pub is_changing: bool,
     /// Of every member, itself included. Empty unless it leads.
     pub progress: BTreeMap<u64, Progress>,
 }
@@ -151,12 +154,16 @@ impl Node {
                 },
             )
         });
+        let membership = self.membership();
+        let have_heard = raft.prs().iter().filter(|(_, it)| it.committed_index >= self.changed_at);
+        let holds = raft.prs().has_quorum(&have_heard.map(|(id, _)| *id).collect());
         GroupStatus {
             standing: self.standing(),
             term: raft.term,
             commit: raft.raft_log.committed,
             applied: self.applied.index,
-            membership: self.membership(),
+            is_changing: membership.is_joint() || leads && !holds,
+            membership,
             progress: progress.collect(),
         }
     }
@@ -375,7 +382,7 @@ impl Node {
         let changed = match self.raw.apply_conf_change(&change) {
             Ok(state) => {
                 self.raw.mut_store().set_conf_state(state);
-                output.members = true;
+                (self.changed_at, output.members) = (entry.index, true);
                 self.step_down_if_out(output);
                 true
             }

@@ -335,10 +335,10 @@ impl Farm {
             let status = cluster.get_cluster_status(v1::GetClusterStatusRequest {}).await;
             let status = match status {
                 Ok(status) => {
-                    let members = status.into_inner().members;
+                    let v1::ClusterStatus { members, joint, .. } = status.into_inner();
                     let voters =
                         members.iter().filter(|member| member.role() == Role::Voter).count();
-                    if voters >= wanted as usize {
+                    if voters >= wanted as usize && !joint {
                         return Ok(());
                     }
                     tonic::Status::unavailable(format!("{voters} of {wanted} coordinators vote"))

@@ -28,6 +28,29 @@ fn a_leader_that_is_out_of_the_group_steps_down() {
     assert!(story.all_have(&[1, 3], |group| group.voters.len() == 2 && !group.is_joint()));
 }
 
+#[test]
+fn the_founder_may_be_lost_in_the_moment_when_it_tells_that_the_change_is_over() {
+    for seed in 1..=20 {
+        let mut story = Story::begin(seed);
+        story.calm = true;
+        story.until("the founder to lead", |story| story.leads(1));
+        story.propose_change(1, changes(&[2, 3].map(|id| (id, ConfChangeType::AddNode))));
+        story.until("the middle of it", |story| story.all_have(&[1, 2, 3], Membership::is_joint));
+        story.end_change(1);
+        let is_over = (0..3000).any(|_| {
+            if story.network.is_empty() {
+                story.tick();
+            }
+            story.deliver();
+            story.with(1, |node, _| node.status().is_changing) == Some(false)
+        });
+        assert!(is_over, "seed {seed}");
+        story.network.clear();
+        story.members.remove(&1);
+        story.until(&format!("a leader, seed {seed}"), |story| story.leads(2) || story.leads(3));
+    }
+}
+
 impl Story {
     /// Lets time pass, and everything arrive, until this holds.
     pub(super) fn until(&mut self, what: &str, mut holds: impl FnMut(&mut Self) -> bool) {
