@@ -375,6 +375,7 @@ impl Desk {
             workspace: Bind::writable(self.path("workspace"), &seen.workspace),
             binds,
             covers: key.tools.covers.clone(),
+            unseen: key.tools.unseen.clone(),
             links: key.tools.links.clone(),
             files: Vec::new(),
             argv: arguments(&request.shell, &format!("{STEADING_DIR}/{}", key.script_name)),

@@ -37,7 +37,7 @@ pub(super) const ASKS_GIT: &str = "it asks git, whose repository no cached step 
 
 /// Version of what a key means. Another one for another meaning: results of the
 /// earlier one are then not found.
-const KEY_VERSION: &str = "7";
+const KEY_VERSION: &str = "8";
 
 /// Names those that a step does not see, where it is cached as a whole.
 const REPOSITORIES: &str = "repositories";
@@ -381,7 +381,7 @@ fn asks(request: &Request, env: &Environment, words: &BTreeSet<String>) -> Strin
     let is_set = |name: &String| !is_of_the_runner(name) && !request.of_the_run.contains(name);
     let set = env.told().filter(|(name, _)| is_set(name));
     let set = set.flat_map(|(name, value)| [name, value]);
-    for text in [&request.script].into_iter().chain(set).chain(words) {
+    for text in [&request.script].into_iter().chain(set).chain(words).chain(&request.spec.tools) {
         hasher.update(&(text.len() as u64).to_le_bytes()).update(text.as_bytes());
     }
     hasher.finalize().to_hex().to_string()

@@ -8,7 +8,7 @@ mod lost;
 mod replay;
 
 use leave::Leaving;
-pub(super) use lost::WANTS;
+pub(super) use lost::{MISSES, WANTS};
 use replay::Found;
 
 use std::fs;
@@ -302,8 +302,10 @@ impl Step<'_, '_> {
             self.remember_unfit(why).await;
             // What it did to the network cannot be done as if it had not happened, unless it failed for
             // want of something.
-            let lacks =
-                !exit.succeeded() && (executed.made.wanted.is_some() || executed.made.asked.git);
+            let lacks = !exit.succeeded()
+                && (executed.made.wanted.is_some()
+                    || executed.made.asked.git
+                    || why.starts_with(MISSES));
             if self.request.spec.network_max_age_s.is_none() || lacks {
                 return Err(CachedError::Unfit(why.clone()));
             }

@@ -14,11 +14,11 @@ use super::beside::WRITES_BESIDE;
 use super::key::{ASKS_GIT, LIST_OF_INPUTS, ORDER, SCRIPT};
 use super::layer::MAKES_MUCH;
 use super::platform::OF_STEPS;
-use super::run::WANTS;
+use super::run::{MISSES, WANTS};
 use super::servers::SERVES;
 
 /// How reasons begin that lie in what a script does, whatever its inputs are.
-const OF_THE_SCRIPT: [&str; 5] = [ASKS_GIT, MAKES_MUCH, WANTS, WRITES_BESIDE, SERVES];
+const OF_THE_SCRIPT: [&str; 6] = [ASKS_GIT, MAKES_MUCH, MISSES, WANTS, WRITES_BESIDE, SERVES];
 
 /// How long a reason is believed: what the machine lacked it may have by then. Milliseconds.
 const BELIEVED_FOR_MS: u64 = 24 * 3_600_000;

@@ -22,6 +22,7 @@ use super::knocks::Knocks;
 use super::left::{Left, Running, sought};
 use super::outer::{Ended, Order, Report, map_user};
 use super::spec::HOST_NAME;
+use super::unseen::Links;
 use super::{OUTER_ID, SPEC_BYTES_MAX, SandboxError, Spec, USER_ID};
 use super::{failed, mounts};
 
@@ -70,12 +71,18 @@ fn run(stream: &mut impl io::Read) -> Result<Report, SandboxError> {
     // Constant, too, where this process may say it: only programs of the last century ask.
     let _ = std::fs::write("/proc/sys/kernel/domainname", "(none)");
     build_root(&spec)?;
+    let unseen = Links::place(&spec.unseen, &spec.cwd).map_err(|source| SandboxError::System {
+        what: "cannot mark what is not shown of PATH",
+        source,
+    })?;
     sethostname(HOST_NAME).map_err(failed("cannot set the host's name"))?;
     umask(Mode::from_bits_truncate(0o022));
     clamp_limits();
     let knocks = (!spec.network).then(Knocks::listen);
     give_up_rights(privileged.then(|| spec.outer_id.unwrap_or(OUTER_ID)))?;
-    Ok(run_command(&spec, knocks.as_ref()))
+    let mut report = run_command(&spec, knocks.as_ref());
+    report.running.missed = unseen.missed();
+    Ok(report)
 }
 
 fn read_order(stream: &mut impl io::Read) -> Result<Order, SandboxError> {

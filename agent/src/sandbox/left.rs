@@ -39,6 +39,9 @@ pub struct Running {
     /// Ports at which it asked in vain, and had no server of its own at another time.
     #[serde(default)]
     pub refused: BTreeSet<u16>,
+    /// A program that it looked for and would have found outside, and the tool that has it.
+    #[serde(default)]
+    pub missed: Option<(String, String)>,
 }
 
 impl Running {

@@ -19,6 +19,7 @@ pub(crate) mod mounts;
 mod outer;
 mod probe;
 mod spec;
+mod unseen;
 
 use std::ffi::OsString;
 use std::io;
@@ -31,6 +32,7 @@ pub(crate) use outer::map_user;
 pub use probe::{Support, support};
 pub use spec::system;
 pub use spec::{Bind, Cover, HOME, OUTER_ABOVE_JOB, OUTER_ID, Spec, USER, USER_ID, WORKSPACE};
+pub use unseen::{UNSEEN, Unseen};
 
 /// Name of the hidden sub-command.
 pub const SUB_COMMAND: &str = "__sandbox";

@@ -4,6 +4,8 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
+use super::unseen::Unseen;
+
 /// The user inside, and its group.
 pub const USER: &str = "runner";
 /// Number of [`USER`] and of its group, inside.
@@ -35,6 +37,9 @@ pub struct Spec {
     /// What of that is not.
     #[serde(default)]
     pub covers: Vec<Cover>,
+    /// What is on PATH outside, and not here: it is told who looks for that.
+    #[serde(default)]
+    pub unseen: Vec<Unseen>,
     /// Symbolic links: (path inside, target).
     pub links: Vec<(PathBuf, PathBuf)>,
     /// Small files: (path inside, content).

@@ -390,7 +390,7 @@ async fn a_tool_that_a_step_does_not_see_is_named() {
     let mut step = Step::new(">out.txt; t=to; ${t}ol");
     let done = farm.run(&step).await;
     assert_eq!(done.ran.exit.code, Some(127));
-    assert!(done.ran.notes[0].contains("`tool` belongs to rustup"), "{done:?}");
+    assert!(done.ran.warnings[0].contains("`tool` of rustup"), "{done:?}");
     step.spec.tools = vec!["rustup".into()];
     let done = farm.run(&step).await;
     assert_eq!(done.log, "tool ran\n");

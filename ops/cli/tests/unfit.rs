@@ -273,6 +273,34 @@ fn a_step_finds_what_it_would_without_a_cache() {
     }
 }
 
+#[test]
+fn a_test_that_would_skip_itself_for_want_of_a_program_finds_it() {
+    let place = Place::empty();
+    place.write("env/lib/a", "");
+    for path in ["env/bin/linter", "env/bin/uniq", "env/bin/both", "first/both"] {
+        let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
+        std::fs::set_permissions(place.write(path, "#!/bin/sh\nexit 3\n"), mode).unwrap();
+    }
+    let root = place.path().display();
+    let tools = format!("{{tools: [{root}/env]}}");
+    for (name, cache, code, is_missed) in [
+        ("lin''ter", "true", 3, true),
+        // The advice helps at once.
+        ("lin''ter", &tools, 3, false),
+        // The system has another one.
+        ("un''iq", "true", 3, true),
+        ("bo''th", "true", 3, false),
+        ("nobodys", "true", 0, false),
+    ] {
+        let test = format!("! command -v {name} || {name} || c=$?; echo ends ${{c-0}}");
+        write(&place, &format!("- run: \"{test}\"\n        x-steading: {{cache: {cache}}}"));
+        let path = format!("{root}/first:{root}/env/bin:/usr/bin:/bin");
+        let said = Said::of(command(&place).env("PATH", path).output().unwrap());
+        let said = said.ended(0).said(&format!("a | ends {code}")).to_string();
+        assert_eq!(said.contains("looks for the program"), is_missed, "{said}");
+    }
+}
+
 /// Browsers, toolchains and keys of earlier steps, which no step gets and these do not ask for.
 #[test]
 fn a_full_home_costs_no_hits() {

@@ -132,11 +132,12 @@ impl Home {
         self.programs.iter().flat_map(|dir| names(dir)).collect()
     }
 
-    /// Whether it has a program of this name.
-    pub(super) fn has(&self, program: &str) -> bool {
-        !matches!(program, "" | "." | "..")
-            && !program.contains('/')
-            && self.programs.iter().any(|dir| dir.join(program).is_file())
+    /// What `cache.tools` calls it.
+    pub(super) fn name(&self) -> String {
+        match self.manager {
+            Manager::Folder => self.dir.display().to_string(),
+            manager => manager.as_str().to_owned(),
+        }
     }
 
     pub(super) fn open(

@@ -42,7 +42,6 @@ use tokio_util::sync::CancellationToken;
 use asked::Asked;
 pub use asked::ToolQuery;
 pub(crate) use called::shell_scripts;
-use homes::{Home, Manager};
 use links::Links;
 pub(crate) use links::normal;
 pub use machine::machine_id;
@@ -55,7 +54,7 @@ pub(super) use watch::insist;
 pub(crate) use words::{IN_TMP, asked_beside, asks_git, words};
 
 use super::servers::Before;
-use crate::sandbox::{Bind, Cover, Support};
+use crate::sandbox::{Bind, Cover, Support, Unseen};
 
 /// Folders among the memos: of tools that jobs fetched, and of what steps depended on.
 pub(super) const OF_JOBS: &str = "job";
@@ -204,20 +203,10 @@ pub struct Toolset {
     pub links: Vec<(PathBuf, PathBuf)>,
     /// PATH inside.
     pub path: Vec<String>,
-    unopened: Vec<Home>,
+    /// What else is on PATH outside. In no key: it is different for everybody.
+    pub unseen: Vec<Unseen>,
     /// Of each of `binds`: see [`memo::Sums`].
     stamps: Vec<Hash>,
-}
-
-impl Toolset {
-    /// Which tool manager, that the step does not see, has this program.
-    pub fn would_have(&self, program: &str) -> Option<String> {
-        let home = self.unopened.iter().find(|home| home.has(program))?;
-        Some(match home.manager {
-            Manager::Folder => home.dir.display().to_string(),
-            manager => manager.as_str().to_owned(),
-        })
-    }
 }
 
 impl Platform {
@@ -401,8 +390,8 @@ impl Platform {
             return Err(PlatformError::TooManyCovers { path });
         }
         properties.sort();
-        let Plan { binds, links, path, unopened, opened, listened_for } = plan;
-        let seen = Arc::new(Toolset { properties, binds, covers, links, path, unopened, stamps });
+        let Plan { binds, links, path, unseen, opened, listened_for } = plan;
+        let seen = Arc::new(Toolset { properties, binds, covers, links, path, unseen, stamps });
         // Which tools of a home a step has, its workspace may say.
         if query.tools.is_empty() && !opened && known.seen.len() < SEEN_MAX {
             known.seen.push((now, Asked::of(query, listened_for), Arc::clone(&seen)));

@@ -9,7 +9,7 @@ use super::homes::{Home, Manager, home_of, tool_of};
 use super::links::Links;
 use super::{PlatformError, ToolQuery};
 use crate::cached::path::Place;
-use crate::sandbox::{self, Bind};
+use crate::sandbox::{self, Bind, UNSEEN, Unseen};
 
 /// What programs read in `/etc`: names, and beginnings of names. All else there tells
 /// one machine from another.
@@ -34,12 +34,15 @@ const ETC: [&str; 17] = [
 ];
 const ETC_PREFIXES: [&str; 4] = ["java-", "python", "ImageMagick", "php"];
 
+/// Most programs of one home of which it is noticed that a step misses them.
+const UNSEEN_MAX: usize = 10_000;
+
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     pub binds: Vec<Bind>,
     pub links: Vec<(PathBuf, PathBuf)>,
     pub path: Vec<String>,
-    pub unopened: Vec<Home>,
+    pub unseen: Vec<Unseen>,
     /// Some home is in it.
     pub opened: bool,
     /// Programs by which words decided: where no home is in it, only their beginnings count.
@@ -161,6 +164,8 @@ impl Plan {
             match place {
                 Place::Job(entry) => self.path.push(entry.clone()),
                 Place::Machine(dir) => {
+                    // The first of these stays. Also without a home: the key has PATH.
+                    self.path.push(UNSEEN.to_owned());
                     match homes.iter().find(|home| home.programs.contains(dir)) {
                         Some(home) if home.programs[0] == *dir => {
                             self.home(home, query, env, links)?
@@ -201,8 +206,12 @@ impl Plan {
     ) -> Result<(), PlatformError> {
         let names = home.names();
         if !home.is_among(query.tools) && !names.iter().any(|name| query.words.contains(name)) {
+            if query.workspace.user().is_none() || reachable(&home.programs[0]).is_some() {
+                let programs = names.iter().take(UNSEEN_MAX).cloned().collect();
+                let before = self.path.iter().filter(|it| *it != UNSEEN).cloned().collect();
+                self.unseen.push(Unseen { tool: home.name(), programs, before });
+            }
             self.listened_for.extend(names);
-            self.unopened.push(home.clone());
             return Ok(());
         }
         self.opened = true;

@@ -1,11 +1,9 @@
 //! Whether a step kept to what it declared, and what it lacked where it failed.
 
-use std::fs;
-use std::path::Path;
-
 use super::super::execute::Executed;
 use super::super::{CachedError, Ran, io_error, scan};
 use super::Step;
+use super::lost::missed;
 
 /// What Python compiles beside its modules, and would again.
 const BYTECODE: &str = "__pycache__/";
@@ -25,6 +23,7 @@ impl Step<'_, '_> {
             .take(DROPPED_MAX)
             .cloned()
             .collect();
+        ran.warnings.extend(missed(executed).filter(|_| !spec.whole));
         if !ran.exit.succeeded() {
             ran.undeclared = scan::undeclared(
                 &executed.log,
@@ -33,9 +32,6 @@ impl Step<'_, '_> {
                 &self.key.input_folder,
             )
             .map_err(io_error("read", &executed.log))?;
-            if ran.exit.code == Some(127) {
-                ran.notes.extend(self.missing_tool(&executed.log));
-            }
             if !spec.whole && !self.key.unmatched.is_empty() {
                 let patterns = self.key.unmatched.join("`, `");
                 ran.notes.push(format!("no file is among its inputs for `{patterns}`"));
@@ -68,19 +64,5 @@ impl Step<'_, '_> {
             ));
         }
         Ok(())
-    }
-
-    /// A hint where the command called what it does not see.
-    fn missing_tool(&self, log: &Path) -> Option<String> {
-        let text = fs::read(log).ok()?;
-        let text = String::from_utf8_lossy(&text);
-        let line = text.lines().rev().find(|line| line.contains("not found"))?;
-        line.split([':', ' ', '\'', '`', '"']).find_map(|word| {
-            let home = self.key.tools.would_have(word)?;
-            Some(format!(
-                "`{word}` belongs to {home}, which a cached step sees only if its script or a file \
-                 named there says so: add `tools: [{home}]` to its `cache`"
-            ))
-        })
     }
 }

@@ -28,6 +28,18 @@ const ASKS_NETWORK: &str = "it asks for the network, which no step with `cache: 
 /// Begins why a step is not cached that asked for what it does not get.
 pub(in super::super) const WANTS: &str = "it wants what is too large or holds a secret";
 
+/// Likewise for a program.
+pub(in super::super) const MISSES: &str = "it looks for the program";
+
+/// What to do for a step that looked for a program which it does not see.
+pub(super) fn missed(executed: &Executed) -> Option<String> {
+    let (program, tool) = executed.running.missed.as_ref()?;
+    Some(format!(
+        "{MISSES} `{program}` of {tool}, which a cached step sees only if it names it: say \
+         `tools: [{tool}]` in its `cache`"
+    ))
+}
+
 impl Step<'_, '_> {
     /// What the step left and no result holds: it is better run outside of a sandbox, where it can
     /// leave what it likes.
@@ -39,6 +51,9 @@ impl Step<'_, '_> {
         if let Some(path) = &executed.made.wanted {
             let path = path.display();
             return Some(format!("{WANTS}: `{path}`"));
+        }
+        if let Some(why) = missed(executed).filter(|_| whole) {
+            return Some(why);
         }
         if let Some(path) = &executed.made.beside {
             return Some(format!("{WRITES_BESIDE}: `{path}`"));

@@ -1,0 +1,70 @@
+//! Which programs a command looked for that it would have found without a sandbox: a test may skip
+//! itself for want of one, and succeed.
+//!
+//! In a folder of PATH stands a link for each that leads nowhere. Who searches follows it and goes on,
+//! and the link's last use tells of that. They are in memory, so it does not matter what the disk notes.
+
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
+use std::path::Path;
+
+use nix::fcntl::AT_FDCWD;
+use nix::sys::stat::{UtimensatFlags, utimensat};
+use nix::sys::time::TimeSpec;
+use serde::{Deserialize, Serialize};
+
+/// The folder of the links, inside.
+pub const UNSEEN: &str = "/run/unseen";
+
+/// The programs of one tool that is on PATH outside, and not shown.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Unseen {
+    /// What `cache.tools` calls it.
+    pub tool: String,
+    pub programs: Vec<String>,
+    /// Entries of PATH inside that are searched before it would be.
+    pub before: Vec<String>,
+}
+
+/// The links: program and tool of each.
+#[derive(Debug)]
+pub(super) struct Links<'a>(Vec<(&'a str, &'a str)>);
+
+impl<'a> Links<'a> {
+    /// Inside. `cwd`: what entries of PATH may be relative to.
+    pub(super) fn place(all: &'a [Unseen], cwd: &Path) -> io::Result<Self> {
+        let mut links = Vec::new();
+        if all.is_empty() {
+            return Ok(Self(links));
+        }
+        fs::create_dir(UNSEEN)?;
+        for Unseen { tool, programs, before } in all {
+            for program in programs {
+                if before.iter().any(|dir| cwd.join(dir).join(program).is_file()) {
+                    continue;
+                }
+                let link = Path::new(UNSEEN).join(program);
+                match symlink("/steading/hidden", &link) {
+                    Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
+                    made => made?,
+                }
+                let never = TimeSpec::new(0, 0);
+                utimensat(AT_FDCWD, &link, &never, &never, UtimensatFlags::NoFollowSymlink)?;
+                links.push((program.as_str(), tool.as_str()));
+            }
+        }
+        // Installers look for a folder of PATH that they may write to.
+        fs::set_permissions(UNSEEN, Permissions::from_mode(0o555))?;
+        Ok(Self(links))
+    }
+
+    /// The first program that was looked for, and its tool.
+    pub(super) fn missed(&self) -> Option<(String, String)> {
+        let used = self.0.iter().filter_map(|link| {
+            let about = Path::new(UNSEEN).join(link.0).symlink_metadata().ok()?;
+            (about.atime() != 0).then_some((about.atime(), about.atime_nsec(), link))
+        });
+        used.min().map(|(.., &(program, tool))| (program.to_owned(), tool.to_owned()))
+    }
+}
