@@ -2,7 +2,8 @@
 //!
 //! 1. A directory gets its name first, which it keeps.
 //! 2. Where no farm is, whoever creates the object `founder` with that name founds it; if it crashes, it goes on.
-//! 3. All others wait for the object `way-in`, and join by that: where the coordinators are, and a token.
+//! 3. All others wait for the object `way-in`, and join by that: where the coordinators are, and a token. While
+//!    they are not in they read it again: all that it named may be gone.
 //! 4. The leader writes it again when it is not there or not true, or half of the token's time or uses are gone.
 //! 5. An old leader's is still good: tokens are the farm's, and who is gone is passed over.
 //! 6. So whoever may read the object store can become a coordinator, as who joins by a sign there can.
@@ -32,6 +33,10 @@ const LOOK: Duration = Duration::from_millis(200);
 
 /// How often the leader looks whether others still get in.
 const PERIOD: Duration = Duration::from_secs(2);
+
+/// How long a way in is tried before it is read again, and how many are tried.
+const TRIED: Duration = Duration::from_secs(5);
+pub(crate) const WAYS_MAX: usize = 16;
 
 /// How long a token is good, and for how many coordinators.
 const TOKEN_MS: u64 = 24 * 3_600_000;
@@ -80,6 +85,19 @@ pub(crate) async fn look(origin: &Origin, data_dir: &Path) -> anyhow::Result<Opt
          if that farm is gone for good, name another object store, or another prefix in this one",
         origin.place(),
     )
+}
+
+/// The way in, once it names others than these. The caller bounds the wait.
+pub(crate) async fn beyond(origin: &Origin, tried: &[String]) -> WayIn {
+    loop {
+        tokio::time::sleep(TRIED).await;
+        if let Ok(Some(there)) = origin.object(&WAY_IN).await
+            && let Ok(there) = serde_json::from_slice::<WayIn>(&there)
+            && there.endpoints.iter().any(|it| !tried.contains(it))
+        {
+            return there;
+        }
+    }
 }
 
 /// A coordinator that has a farm already founds none, and no other one does where its blobs will be.

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use raft::eraftpb::Message;
 use steading_base::blocking;
-use steading_cas::{ActionCache, Front, Store, StoreOptions};
+use steading_cas::{ActionCache, Front, Origin, Store, StoreOptions};
 use steading_proto::tls::{IdentityFiles, JoinToken};
 use tokio::sync::{mpsc, oneshot};
 
@@ -245,18 +245,27 @@ pub(super) async fn join(config: &Config) -> anyhow::Result<Option<Joined>> {
         }
         return Ok(None);
     }
-    let found;
-    let config = match &origin {
-        Some(origin) if config.discover => {
-            let Some(way_in) = discovery::look(origin, &config.data_dir).await? else {
-                return Ok(None);
-            };
-            let WayIn { endpoints: join, token: join_token } = way_in;
-            found = Config { join, join_token, ..config.clone() };
-            &found
-        }
-        _ => config,
+    let Some(store) = origin.as_ref().filter(|_| config.discover) else {
+        return enter(config, origin.as_ref()).await.map(Some);
     };
+    let Some(mut way_in) = discovery::look(store, &config.data_dir).await? else { return Ok(None) };
+    for _ in 0..discovery::WAYS_MAX {
+        let WayIn { endpoints: join, token: join_token } = way_in;
+        let config = Config { join, join_token, ..config.clone() };
+        // What is half made the next try goes on with, as behind a kill.
+        way_in = tokio::select! {
+            joined = Box::pin(enter(&config, Some(store))) => return joined.map(Some),
+            other = discovery::beyond(store, &config.join) => other,
+        };
+    }
+    bail!(
+        "`{}` names ever new coordinators, and none answers: can they be reached from here?",
+        store.place()
+    )
+}
+
+/// Asks those of `config.join` for a certificate, and for a place among them.
+async fn enter(config: &Config, origin: Option<&Origin>) -> anyhow::Result<Joined> {
     let Some(advertise) = &config.advertise else {
         bail!("`join` wants `advertise`: the others have to reach this coordinator");
     };
@@ -270,7 +279,7 @@ pub(super) async fn join(config: &Config) -> anyhow::Result<Option<Joined>> {
         None => None,
     };
     let dialler = Dialler { secured: Secured::default(), identity };
-    join::join(config, advertise, &dialler, origin.as_ref()).await.context("join").map(Some)
+    join::join(config, advertise, &dialler, origin).await.context("join")
 }
 
 /// Who this coordinator is to others, if they can reach it: where it is told that they

@@ -385,7 +385,8 @@ fn coordinators_that_all_start_alike_become_one_farm_and_one_that_lost_its_data_
         Running(command.stdout(Stdio::piped()).spawn().unwrap())
     };
     let names = ["0", "1", "2"];
-    let mut all = names.map(|name| listen(name, "https://127.0.0.1:0"));
+    let mut all = names
+        .map(|name| listen(name, &format!("https://127.0.0.1:{}", crate::support::kept_port())));
     let addresses = all.each_mut().map(|running| {
         let mut lines = BufReader::new(running.0.stdout.take().unwrap()).lines();
         let line = lines.next().unwrap().unwrap();
@@ -408,6 +409,12 @@ fn coordinators_that_all_start_alike_become_one_farm_and_one_that_lost_its_data_
     all[1].0.kill().unwrap();
     all[1].0.wait().unwrap();
     std::fs::remove_dir_all(place.path().join("1")).unwrap();
+    // As where it was the founder, and had not told of the others yet.
+    let way_in = std::fs::read(place.path().join("store/discovery/way-in")).unwrap();
+    let mut way_in: serde_json::Value = serde_json::from_slice(&way_in).unwrap();
+    way_in["endpoints"] = serde_json::json!([addresses[1]]);
+    let stale = place.write("stale", way_in.to_string());
+    std::fs::rename(stale, place.path().join("store/discovery/way-in")).unwrap();
     all[1] = listen("1", &addresses[1]);
     let votes = |line: &str| line.starts_with("4 ") && line.contains(" voter ");
     ask(0, &|status| !status.contains(" leaving ") && status.lines().any(votes));
