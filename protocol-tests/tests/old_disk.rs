@@ -43,10 +43,7 @@ fn two_disks_that_are_put_back_are_a_lost_majority_and_the_third_has_every_run()
         copy(number)
     });
     acknowledged.push(farm.submit(&project));
-    wait_for("the third to have it all", || {
-        let third = farm.member(0);
-        third["leader"] == true || third["lag"] == 0
-    });
+    wait_for("all to have it all", || (0..3).all(|number| farm.member(number)["lag"] == 0));
     for (number, copy) in [1, 2].into_iter().zip(&copies) {
         farm.kill_9(number);
         farm.wipe(number);

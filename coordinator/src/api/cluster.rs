@@ -23,6 +23,10 @@ use crate::{auth, group, origin, upgrade};
 /// How long a removal or transfer is waited for.
 const CHANGE_MAX: Duration = Duration::from_secs(30);
 
+/// How often, and how many times, it is looked whether who shall lead answers: one slow write silences it.
+const HEARD_PAUSE: Duration = Duration::from_millis(100);
+const HEARD_LOOKS_MAX: u32 = 30;
+
 #[derive(Clone, Debug)]
 pub(crate) struct ClusterService {
     pub(crate) replica: Replica,
@@ -230,9 +234,20 @@ impl Cluster for ClusterService {
     ) -> Answer<v1::TransferLeadershipResponse> {
         auth::principal(&request)?;
         let to = request.into_inner().replica_id;
-        self.leadership.term()?;
-        let group = group::seen(&self.peers, &self.replica, &Declined::new()).await;
-        let group = group.map_err(|error| self.refused(error))?;
+        let mut looks = 1..HEARD_LOOKS_MAX;
+        let group = loop {
+            self.leadership.term()?;
+            let group = group::seen(&self.peers, &self.replica, &Declined::new()).await;
+            let group = group.map_err(|error| self.refused(error))?;
+            let is_silent = match to {
+                0 => group.successor().is_none() && group.membership.voters.len() > 1,
+                to => group.members.get(&to).is_some_and(|it| !it.active && !it.removed),
+            };
+            if !is_silent || looks.next().is_none() {
+                break group;
+            }
+            tokio::time::sleep(HEARD_PAUSE).await;
+        };
         let to = match to {
             0 => group.successor().ok_or_else(|| {
                 Status::failed_precondition("no other voter answers, so nobody else can lead")
