@@ -41,8 +41,8 @@ pub(super) struct Alone<'a> {
 impl Drop for Alone<'_> {
     fn drop(&mut self) {
         let mut table = self.moving.0.lock();
-        // The table's own, and this one.
-        if Arc::strong_count(&self.lock) <= 2 {
+        // The table's own, and this one, which goes before the next one counts.
+        if Arc::strong_count(&std::mem::take(&mut self.lock)) <= 2 {
             table.remove(&self.key);
         }
     }
