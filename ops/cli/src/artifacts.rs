@@ -89,7 +89,8 @@ pub async fn fetch(
     name: Option<&str>,
     dir: &Path,
 ) -> Result<Vec<Fetched>, Failure> {
-    let blobs = &blobs.of(Space::from_number(run.project_number));
+    let apart = coordinators.downloads();
+    let blobs = &apart.as_ref().unwrap_or(blobs).of(Space::from_number(run.project_number));
     let run = RunId::from_counter(run.run_id);
     let all = crate::follow::list_artifacts(coordinators, run).await?;
     let wanted: Vec<&v1::Artifact> =

@@ -151,6 +151,9 @@ async fn shake_hands(
     if certified.as_ref().is_some_and(|it| it.id.role() == Role::Agent) {
         // They fetch much: a whole frame is one call of the system.
         stream.get_mut().1.set_buffer_limit(Some(super::Windows::FRAME_BYTES as usize));
+    } else {
+        let socket = socket2::SockRef::from(stream.get_ref().0);
+        let _ = socket.set_tcp_notsent_lowat(super::UNSENT_BYTES_MAX);
     }
     Ok(Connection::new(stream, address, certified))
 }

@@ -19,7 +19,7 @@ use super::certificate::SpkiHash;
 use super::connection::Connection;
 use super::identity::Identity;
 use super::verify::Pinned;
-use super::{AGENT_NAME, ALPN, SERVER_NAME, provider};
+use super::{AGENT_NAME, ALPN, SERVER_NAME, UNSENT_BYTES_MAX, provider};
 
 /// How long a connection may take to come about, its handshake included.
 const CONNECT_MAX: Duration = Duration::from_secs(5);
@@ -29,9 +29,6 @@ const KEEP_ALIVE: Duration = Duration::from_secs(5);
 const KEEP_ALIVE_ANSWER_MAX: Duration = Duration::from_secs(5);
 /// How much is taken from a socket at once, bytes. By itself rustls asks the system for 4 KiB at a time.
 const READ_BYTES: usize = 64 << 10;
-/// What may wait in a socket to be sent, bytes. On a slow line a ping waits behind all of it, and then the connection is
-/// given up.
-const UNSENT_BYTES_MAX: u32 = 64 << 10;
 
 type Dialled = Connection<TlsStream<BufReader<TcpStream>>>;
 
@@ -124,7 +121,7 @@ pub async fn dial_agent(endpoint: &str, name: &str, identity: &Identity) -> io::
 }
 
 /// One connection to the coordinator at `endpoint`, for those who make channels of their
-/// own.
+/// own. The caller bounds the wait.
 ///
 /// # Errors
 ///
@@ -132,7 +129,7 @@ pub async fn dial_agent(endpoint: &str, name: &str, identity: &Identity) -> io::
 pub async fn dial_stream(endpoint: &str, identity: &Identity) -> io::Result<Dialled> {
     let authority = authority(endpoint).map_err(io::Error::other)?;
     let config = Arc::clone(&identity.current().client);
-    tokio::time::timeout(CONNECT_MAX, connect(&authority, config)).await?
+    connect(&authority, config).await
 }
 
 /// A channel of somebody who has no certificate yet: the coordinator is believed if its

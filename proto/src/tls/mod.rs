@@ -45,6 +45,10 @@ pub const AGENT_NAME: &str = "agent.steading.internal";
 /// HTTP/2, which is all that gRPC speaks.
 const ALPN: &[u8] = b"h2";
 
+/// What may wait in a socket to be sent, bytes. On a slow line a ping waits behind all of it, and then the connection is
+/// given up.
+const UNSENT_BYTES_MAX: u32 = 64 << 10;
+
 /// What an agent serves to others: `steading_cas::peer`.
 const AGENT_ALPN: &[u8] = b"steading-blobs/1";
 

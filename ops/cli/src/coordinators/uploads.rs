@@ -1,4 +1,4 @@
-//! Blobs go up over a connection of their own. On a slow line all waits behind them for seconds: a door's
+//! Blobs go up, and artifacts down, over a connection of their own. On a slow line all waits behind them for seconds: a door's
 //! questions, and the pings without which a connection is given up.
 
 use std::io;
@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
-use steading_cas::RemoteBlobs;
+use steading_cas::{Blobs, RemoteBlobs};
 use steading_proto::endpoint::{Endpoint, no_address};
+use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::codegen::http::Request;
-use tonic::transport::Uri;
+use tonic::transport::{Channel, Uri};
 use tower::ServiceExt as _;
 
 use super::{Coordinators, Leaving, Route, SILENCE_MAX};
@@ -24,22 +25,32 @@ const UPLOADS: [&str; 2] = ["/BatchUpdateBlobs", ".ByteStream/Write"];
 impl Coordinators {
     /// The blobs of this REAPI instance of a farm, for who may send many.
     pub fn uploads(&self, instance: String) -> RemoteBlobs {
-        // On one machine connections wait for their turn: all might have their first, and none get its second.
-        match self.route.endpoints.iter().any(|it| matches!(it, Endpoint::Tls(_))) {
+        match self.route.is_far() {
             true => self.apart(instance),
             false => RemoteBlobs::new(self.channel(), instance),
         }
     }
 
-    fn apart(&self, instance: String) -> RemoteBlobs {
-        let (route, usual) = (Arc::clone(&self.route), self.channel());
-        let own = no_address()
+    /// The blobs of a farm, for who fetches many; none where the usual connection is as good.
+    pub fn downloads(&self) -> Option<Blobs> {
+        self.route
+            .is_far()
+            .then(|| Blobs::Remote(RemoteBlobs::new(self.beside(true), String::new())))
+    }
+
+    fn beside(&self, is_alone: bool) -> Channel {
+        let route = Arc::clone(&self.route);
+        no_address()
             .http2_keep_alive_interval(SILENCE_MAX)
             .keep_alive_timeout(ANSWER_MAX)
             .connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
                 let route = Arc::clone(&route);
-                async move { route.connect_beside().await.map(TokioIo::new) }
-            }));
+                async move { route.connect_beside(is_alone).await.map(TokioIo::new) }
+            }))
+    }
+
+    fn apart(&self, instance: String) -> RemoteBlobs {
+        let (own, usual) = (self.beside(false), self.channel());
         let way = tower::service_fn(move |request: Request<Body>| {
             let is_upload = UPLOADS.iter().any(|method| request.uri().path().ends_with(method));
             let channel = if is_upload { &own } else { &usual };
@@ -50,14 +61,25 @@ impl Coordinators {
 }
 
 impl Route {
+    /// On one machine connections wait for their turn: all might have their first, and none get its second.
+    fn is_far(&self) -> bool {
+        self.endpoints.iter().any(|it| matches!(it, Endpoint::Tls(_)))
+    }
+
     /// One more, which is given up with the usual one. That has just said what is missing, so the
-    /// certificate is good, and its coordinator is the one to ask.
-    async fn connect_beside(&self) -> io::Result<Leaving> {
-        let (current, leave) = {
+    /// certificate is good, and its coordinator is the one to ask. `is_alone`: nothing goes over the usual one
+    /// meanwhile, so this one finds another coordinator itself.
+    async fn connect_beside(&self, is_alone: bool) -> io::Result<Leaving> {
+        let (current, mut leave) = {
             let state = self.state.lock();
             (state.current.clone(), state.leave.clone())
         };
-        let candidates = Vec::from_iter(current.map(|it| (it, 0)));
+        let mut candidates = Vec::from_iter(current.clone().map(|it| (it, 0)));
+        if is_alone {
+            candidates
+                .extend(self.candidates().into_iter().filter(|it| Some(&it.0) != current.as_ref()));
+            leave = CancellationToken::new();
+        }
         let (.., stream) = self.open(candidates).await?;
         Ok(Leaving { stream, left: Box::pin(leave.cancelled_owned()) })
     }
@@ -68,7 +90,6 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use futures_util::StreamExt as _;
-    use steading_cas::Blobs;
     use steading_model::limits::BATCH_BYTES_MAX;
     use tokio_stream::wrappers::UnixListenerStream;
     use tonic::codegen::http::Response;
