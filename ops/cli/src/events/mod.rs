@@ -178,9 +178,11 @@ pub async fn show(coordinated: &crate::args::Coordinated, path: &str) -> Result<
 pub async fn show_run(
     coordinated: &crate::args::Coordinated,
     run: &str,
-    job: Option<String>,
+    mut job: Option<String>,
 ) -> Result<Ended, Failure> {
-    let run = Reach::farm(coordinated).await?.run(run_id(run)?).await?;
+    let id = crate::reach::run_before(Some(run), &mut job)?;
+    let reach = Reach::farm(coordinated).await?;
+    let run = reach.run(crate::runs::or_newest(&reach, id).await?).await?;
     let job = job.map(|named| crate::reach::jobs(&run, Some(&named))).transpose()?;
     let job = job.iter().flatten().next().map(|it| format!("/jobs/{}", it.job_id));
     show(coordinated, &format!("/runs/{}{}", run.run_id, job.unwrap_or_default())).await
