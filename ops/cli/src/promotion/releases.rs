@@ -124,9 +124,8 @@ async fn get(
             )));
         }
         let tree = v1::Artifact { root_digest: root.clone(), ..Default::default() };
-        write_out(&farm.blobs.of(space), &tree, to.clone())
-            .await
-            .context("cannot fetch the release")?;
+        let blobs = farm.coordinators.downloads().unwrap_or_else(|| farm.blobs.clone());
+        write_out(&blobs.of(space), &tree, to.clone()).await.context("cannot fetch the release")?;
         written.push(to.display().to_string());
     }
     let file = dir.join(format!("{name}.intoto.jsonl"));
