@@ -122,6 +122,18 @@ async fn receive_into(
 ///
 /// [`Failure`] where the backup is none or the directory is somebody's.
 pub async fn restore(args: args::Restore) -> Result<Ended, Failure> {
+    // So that the opened key is removed.
+    let mut signals = crate::signals::Signals::catch()?;
+    tokio::select! {
+        ended = Box::pin(fetch_and_restore(args)) => ended,
+        () = signals.next() => {
+            out::tell("the restoration was cut short: restore again, into an empty directory\n");
+            Ok(Ended::Interrupted)
+        }
+    }
+}
+
+async fn fetch_and_restore(args: args::Restore) -> Result<Ended, Failure> {
     let mut restore = Restore {
         file: args.backup.clone().unwrap_or_default(),
         data_dir: std::path::absolute(&args.data_dir)?,
