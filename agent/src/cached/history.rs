@@ -134,6 +134,11 @@ impl History {
         self.steps.push(Begun { since_ns, mark, by_processes });
     }
 
+    /// When the last step began that ran without a cache: its tools may have noted the times of older files.
+    pub(super) fn processes_since_ns(&self) -> Option<i64> {
+        self.steps.iter().rfind(|step| step.by_processes).map(|step| step.since_ns)
+    }
+
     /// Since when the step that runs may have written something.
     pub(super) fn since_ns(&self) -> i64 {
         self.steps.last().map_or(0, |step| step.since_ns)

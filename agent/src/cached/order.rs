@@ -27,6 +27,9 @@ pub(super) struct Order {
     /// When the command ended, nanoseconds since the epoch: no two results have one order.
     #[serde(default)]
     ended_ns: i64,
+    /// How long it ran.
+    #[serde(default)]
+    took_ns: i64,
     /// The very times, where the step was executed in this job: its tools may have noted them.
     #[serde(skip)]
     exact: Times,
@@ -49,7 +52,8 @@ impl Order {
     /// Of all that has other times than the inputs. `made`: what has these times.
     pub(super) fn new(times: &Times, made: &Folder, given: &Given<'_>) -> Self {
         let mut by_time: BTreeMap<i64, Vec<String>> = BTreeMap::new();
-        let mut order = Self { ended_ns: given.ended_ns, ..Self::default() };
+        let took_ns = given.ended_ns - given.began_ns;
+        let mut order = Self { ended_ns: given.ended_ns, took_ns, ..Self::default() };
         // Built for the first one that needs it: mostly there is none.
         let inputs = LazyCell::new(|| Inputs::of(given));
         for (path, &time_ns) in times {
@@ -133,6 +137,12 @@ impl Order {
             set(path, source_ns.saturating_add((*more_ns).min(most_ns.max(0))));
         }
         times
+    }
+
+    /// What the command wrote, if it took so long and was not executed in this job.
+    pub(super) fn written_after(&self, time_ns: i64) -> impl Iterator<Item = &String> {
+        let is_spared = self.exact.is_empty() && self.took_ns >= time_ns;
+        self.written.iter().take_while(move |_| is_spared).flatten()
     }
 
     fn is_dated(&self, path: &str) -> bool {

@@ -364,3 +364,24 @@ fn who_is_never_cached_because_pnpm_reads_the_event_is_told_the_way_out() {
     run("unset GITHUB_EVENT_PATH; ");
     run("unset GITHUB_EVENT_PATH; ").said("1 cached");
 }
+
+/// mypy and `cmake --install` would take the second for the first.
+#[test]
+fn a_hit_writes_a_file_again_no_sooner_than_a_second_later_if_its_command_could_not() {
+    let place = Place::empty();
+    place.write("src/a", "");
+    let cache = "x-steading: {cache: {inputs: [a], outputs: [out], isolation: optional}}";
+    let steps = [
+        "{uses: actions/checkout@v6}",
+        &format!("{{run: echo 1 > out, {cache}}}"),
+        "{run: date -r out +%s%N > noted}",
+        // Its work.
+        &format!("{{run: sleep 1.1; echo 2 > out, {cache}}}"),
+        "{run: test $(($(date -r out +%s%N) - $(cat noted))) -ge 1000000000}",
+    ]
+    .join(", ");
+    place.write("ci.yml", format!("on: push\njobs: {{a: {{runs-on: host, steps: [{steps}]}}}}"));
+    let run = || place.run(&["run", "ci.yml", "--source", "src", "--data-dir", "data"]).ended(0);
+    run();
+    run().said("2 cached");
+}

@@ -1,6 +1,8 @@
 //! Puts what a step made into its job's workspace.
 
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
+use std::time::Duration;
 
 use nix::time::ClockId;
 use steading_base::off_thread;
@@ -10,7 +12,7 @@ use steading_cas::{BlobsError, Dir, Store};
 use steading_model::Digest;
 
 use super::super::CachedError;
-use super::super::history::clock_ns;
+use super::super::history::{SECOND_NS, clock_ns};
 use super::super::order::Order;
 use super::{Key, Request, Step};
 
@@ -29,6 +31,23 @@ fn forget_compiled(workspace: &Dir, path: &str) {
             let _ = compiled.remove(&file);
         }
     }
+}
+
+/// Since when a hit may date its files; waits for that, a second at most. mypy and `cmake --install` take a file for
+/// unchanged that is written twice within a second, as the command itself was too slow to do.
+fn a_second_apart(request: &Request, order: &Order) -> Option<i64> {
+    let young_ns = request.history.since_ns() - SECOND_NS;
+    let noted = young_ns..request.history.processes_since_ns().filter(|it| *it > young_ns)?;
+    let workspace = request.workspace.open().ok()?;
+    let times = order.written_after(SECOND_NS).filter_map(|path| {
+        let about = workspace.file(Path::new(&*os(path))).ok()?.metadata().ok()?;
+        about.mtime().checked_mul(SECOND_NS)?.checked_add(about.mtime_nsec())
+    });
+    let from_ns = times.filter(|it| noted.contains(it)).max()? + SECOND_NS;
+    let wait_ns = (from_ns - clock_ns(ClockId::CLOCK_REALTIME_COARSE)).clamp(0, SECOND_NS);
+    #[expect(clippy::disallowed_methods, reason = "it is the clock that is waited for")]
+    std::thread::sleep(Duration::from_nanos(wait_ns.unsigned_abs()));
+    Some(from_ns)
 }
 
 impl Step<'_, '_> {
@@ -60,7 +79,7 @@ pub(super) fn apply(
     (layer, made): (&Digest, &Folder),
     order: &Order,
 ) -> Result<(), TreeError> {
-    let from_ns = request.history.since_ns();
+    let from_ns = a_second_apart(request, order).unwrap_or_else(|| request.history.since_ns());
     // The step's beginning may have been dated more finely.
     let until_ns = clock_ns(ClockId::CLOCK_REALTIME_COARSE).max(from_ns);
     let change =
