@@ -359,7 +359,7 @@ async fn what_cannot_be_started_for_want_of_processes_is_told() {
     group.as_ref().unwrap().set(share).unwrap();
     let confinement = Confinement { group, ..Confinement::default() };
     let mut supervisor = Supervisor::start(&program, &[], &confinement).unwrap();
-    let script = |many: u32| shell(&format!("for i in $(seq {many}); do sleep 0.1 & done; wait"));
+    let script = |many: u32| shell(&format!("for i in $(seq {many}); do sleep 0.9 & done; wait"));
     for (many, told) in [(2, None), (20, Some(10)), (2, None)] {
         let (exit, output) = run_in(&mut supervisor, script(many)).await.unwrap();
         assert_eq!(exit.out_of_processes, told, "{many}: {output}");

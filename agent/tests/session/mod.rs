@@ -85,10 +85,17 @@ impl Agents for Coordinator {
         if let Some(refusal) = &known.refusal {
             return Err(refusal.clone());
         }
+        let back = sender.downgrade();
         known.session = Some(sender);
         let (events, mut said) = (self.events.clone(), request.into_inner());
         known.tasks.spawn(async move {
             while let Some(Ok(message)) = said.next().await {
+                // Or the agent would give the session up, in a story that takes its time.
+                if let (Some(Said::Renew(it)), Some(back)) = (&message.message, back.upgrade()) {
+                    let (sequence, leases, refused) = (it.sequence, it.leases.clone(), vec![]);
+                    let message = Some(Say::Renewed(v1::Renewed { sequence, leases, refused }));
+                    back.send(Ok(v1::CoordinatorMessage { message })).await.unwrap_or_default();
+                }
                 if let Some(message) = message.message {
                     events.send(Event::Said(message)).await.unwrap_or_default();
                 }

@@ -306,7 +306,7 @@ fn agents_on_which_runners_do_not_come_up_stop_no_other_and_none_outstays_its_jo
     std::fs::create_dir_all(&own).unwrap();
     std::fs::write(&listener, text.replace("  exit 0\n", "  exec sleep 600\n")).unwrap();
     std::fs::copy(listener, own.join("Runner.Listener")).unwrap();
-    hub.bridge(&farm, &["--labels", "org", "--idle", "1s", "--runner", "own"]);
+    hub.bridge(&farm, &["--labels", "org", "--idle", "8s", "--runner", "own"]);
     assert_eq!(hub.result(hub.queue("org", Job::of_main(":"))), "succeeded");
     assert_eq!(ends(&farm, 2), ["failure", "success"]);
     assert!(farm.stead(&["explain", "2"]).contains("attempt 1 at broken"));

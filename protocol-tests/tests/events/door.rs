@@ -112,7 +112,8 @@ fn a_hook_is_taken_at_any_replica_without_its_commits_if_it_is_large_and_not_wit
         &[("ci.yml", &workflow("push", "echo commits: ${{ toJSON(github.event.commits) }}"))],
         "",
     );
-    let (leader, follower) = (site.farm.leader(), (site.farm.leader() + 1) % 3);
+    let leader = site.farm.leader();
+    let follower = (leader + 1) % 3;
     site.front.replicas.lock().retain(|number, _| *number == follower);
     let mut payload = hub.commit("main", "Many commits", &[]);
     payload["commits"] = vec!["x".repeat(1 << 10); 3 << 10].into();

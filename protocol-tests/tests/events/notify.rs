@@ -51,7 +51,8 @@ fn a_failure_and_its_recovery_are_told_in_order_and_signed_though_receiver_and_l
     *it.status.lock() = 200;
     let json = site.json();
     site.until("all to be told", || {
-        !json("/projects/web/deliveries").to_string().contains("waits")
+        let all = json("/projects/web/deliveries");
+        all["webhooks"].is_array() && !all.to_string().contains("waits")
     });
 
     let (got, key) = (

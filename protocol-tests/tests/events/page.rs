@@ -301,7 +301,7 @@ fn the_leader_dies_with_the_page_open_and_only_its_name_changes() {
          note(); new MutationObserver(note).observe(document.body, {subtree: true, childList: true, attributes: true})",
     );
     let name = browser.value("leader.innerText");
-    site.farm.kill_9(leader);
+    site.farm.kill_9(site.farm.leader());
     browser
         .wait_until(&format!("leader.innerText.endsWith('leads') && leader.innerText != {name}"));
     let took = browser.value("document.querySelector('.took').innerText");
