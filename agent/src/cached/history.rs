@@ -134,9 +134,9 @@ impl History {
         self.steps.push(Begun { since_ns, mark, by_processes });
     }
 
-    /// When the last step began that ran without a cache: its tools may have noted the times of older files.
-    pub(super) fn processes_since_ns(&self) -> Option<i64> {
-        self.steps.iter().rfind(|step| step.by_processes).map(|step| step.since_ns)
+    /// When the last step was over that ran without a cache: its tools may have noted the times of older files.
+    pub(super) fn processes_until_ns(&self) -> Option<i64> {
+        self.steps.windows(2).rfind(|two| two[0].by_processes).map(|two| two[1].since_ns)
     }
 
     /// Since when the step that runs may have written something.

@@ -123,7 +123,7 @@ async fn receive_into(
 /// [`Failure`] where the backup is none or the directory is somebody's.
 pub async fn restore(args: args::Restore) -> Result<Ended, Failure> {
     // So that the opened key is removed.
-    let mut signals = crate::signals::Signals::catch()?;
+    let mut signals = crate::signals::Signals::catch()?.with_hangup()?;
     tokio::select! {
         ended = Box::pin(fetch_and_restore(args)) => ended,
         () = signals.next() => {

@@ -37,7 +37,7 @@ fn forget_compiled(workspace: &Dir, path: &str) {
 /// unchanged that is written twice within a second, as the command itself was too slow to do.
 fn a_second_apart(request: &Request, order: &Order) -> Option<i64> {
     let young_ns = request.history.since_ns() - SECOND_NS;
-    let noted = young_ns..request.history.processes_since_ns().filter(|it| *it > young_ns)?;
+    let noted = young_ns..request.history.processes_until_ns().filter(|it| *it > young_ns)?;
     let workspace = request.workspace.open().ok()?;
     let times = order.written_after(SECOND_NS).filter_map(|path| {
         let about = workspace.file(Path::new(&*os(path))).ok()?.metadata().ok()?;
