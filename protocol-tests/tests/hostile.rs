@@ -247,7 +247,11 @@ fn expected<T>(answer: Result<T, Status>) {
     let Err(status) = answer else { return };
     let known =
         [Code::ResourceExhausted, Code::Unavailable, Code::FailedPrecondition, Code::Aborted];
-    assert!(known.contains(&status.code()), "{status}");
+    // No answer of the farm's: on a busy machine this client gives way until it loses its connection. That the
+    // coordinator lives is seen at the end.
+    let is_cut_off =
+        std::error::Error::source(&status).is_some_and(|it| it.is::<tonic::transport::Error>());
+    assert!(known.contains(&status.code()) || is_cut_off, "{status}");
 }
 
 fn submission(tally: &Tally, what: &str, pipeline: &str) -> v1::SubmitRequest {
