@@ -46,6 +46,9 @@ const ATTEMPTS_MAX: usize = 8;
 /// How long one attempt may take, its first ping included.
 const ATTEMPT_MAX: Duration = Duration::from_secs(1);
 
+/// One at a time may take this long: the peer may be far away, or busy.
+const PATIENT_ATTEMPT_MAX: Duration = Duration::from_secs(5);
+
 /// So many attempts are told that another process is this replica before it is believed: more than fit
 /// into the time in which a peer misses the one before. They are counted, for that peer's clock may have stood still.
 const DOUBLED_AFTER: u128 =
@@ -221,6 +224,7 @@ impl Link {
     async fn connect(&self, me: &Me, is_over: impl Fn(&Place)) -> Result<(Channel, Place), Status> {
         let mut attempts = FuturesUnordered::new();
         let mut next = 0;
+        let mut patient_at = Instant::now();
         let mut due = interval(ATTEMPT_PERIOD);
         due.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut refused, mut told, mut doubled) = (false, false, 0);
@@ -257,7 +261,12 @@ impl Link {
                     } else if attempts.len() < ATTEMPTS_MAX {
                         let place = candidates[next % candidates.len()].clone();
                         next += 1;
-                        attempts.push(self.attempt(me, place));
+                        let mut bound = ATTEMPT_MAX;
+                        if patient_at <= Instant::now() {
+                            bound = PATIENT_ATTEMPT_MAX;
+                            patient_at = Instant::now() + bound;
+                        }
+                        attempts.push(self.attempt(me, place, bound));
                     }
                     let pause = if refused { REFUSED_PERIOD } else { ATTEMPT_PERIOD };
                     due.reset_after(pause + jitter());
@@ -266,11 +275,16 @@ impl Link {
         }
     }
 
-    async fn attempt(&self, me: &Me, place: Place) -> (Result<Channel, Status>, Place) {
+    async fn attempt(
+        &self,
+        me: &Me,
+        place: Place,
+        bound: Duration,
+    ) -> (Result<Channel, Status>, Place) {
         let attempt = async {
             let channel = me.dialler.channel(&place.endpoint)?;
             let mut client = ReplicationClient::new(channel.clone());
-            match timeout(ATTEMPT_MAX, self.ping(me, &mut client, &place)).await {
+            match timeout(bound, self.ping(me, &mut client, &place)).await {
                 Ok(answer) => answer.map(|()| channel),
                 Err(_) => Err(Status::deadline_exceeded("the attempt took too long")),
             }
