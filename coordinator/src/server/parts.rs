@@ -274,7 +274,8 @@ async fn enter(config: &Config, origin: Option<&Origin>) -> anyhow::Result<Joine
             let token = token.parse().context("read the join token")?;
             let dir = &config.data_dir;
             let storage_id = join::storage_id(dir).context("name the data directory")?;
-            Some(join_cluster(dir, &storage_id, &config.join, &token).await?)
+            let joined = join_cluster(dir, &storage_id, &config.join, &token).await;
+            Some(joined.with_context(|| format!("join the farm at {}", config.join.join(", ")))?)
         }
         None => None,
     };

@@ -356,7 +356,6 @@ pub struct Watch {
 #[derive(Args, Debug)]
 pub struct Logs {
     /// run-7, or 7; by default the newest
-    #[arg(required_if_eq("web", "true"))]
     pub run: Option<String>,
     /// The job's name, its key in the pipeline, or job-9; by default all jobs
     pub job: Option<String>,
@@ -379,7 +378,6 @@ pub struct Logs {
 #[derive(Args, Debug)]
 pub struct Summary {
     /// run-7, or 7; by default the newest
-    #[arg(required_if_eq("web", "true"))]
     pub run: Option<String>,
     /// The job's name, its key in the pipeline, or job-9; by default all jobs
     pub job: Option<String>,
@@ -429,7 +427,6 @@ pub struct Cancel {
 #[derive(Args, Debug)]
 pub struct Explain {
     /// run-7, or 7; by default the newest
-    #[arg(required_if_eq("web", "true"))]
     pub run: Option<String>,
     /// Key, name or id of a job; all of them unless said
     pub job: Option<String>,

@@ -182,13 +182,13 @@ fn in_runtime(verb: Verb, edition: Edition) -> Result<Ended, Failure> {
         // The futures are large, and a stack is not the place for them.
         match verb {
             Verb::Watch(args::Watch { web: true, run, coordinated, .. }) => {
-                Box::pin(events::show_run(&coordinated, &run, None)).await
+                Box::pin(events::show_run(&coordinated, Some(&run), None)).await
             }
-            Verb::Logs(args::Logs { web: true, run: Some(run), job, coordinated, .. })
-            | Verb::Summary(args::Summary { web: true, run: Some(run), job, coordinated })
-            | Verb::Explain(args::Explain {
-                web: true, run: Some(run), job, coordinated, ..
-            }) => Box::pin(events::show_run(&coordinated, &run, job)).await,
+            Verb::Logs(args::Logs { web: true, run, job, coordinated, .. })
+            | Verb::Summary(args::Summary { web: true, run, job, coordinated })
+            | Verb::Explain(args::Explain { web: true, run, job, coordinated, .. }) => {
+                Box::pin(events::show_run(&coordinated, run.as_deref(), job)).await
+            }
             Verb::Runs(args::Runs { web: true, project, coordinated, .. }) => {
                 Box::pin(events::show(
                     &coordinated,

@@ -177,10 +177,10 @@ pub async fn show(coordinated: &crate::args::Coordinated, path: &str) -> Result<
 /// The same for a run, or the first of its jobs that is called so.
 pub async fn show_run(
     coordinated: &crate::args::Coordinated,
-    run: &str,
+    run: Option<&str>,
     mut job: Option<String>,
 ) -> Result<Ended, Failure> {
-    let id = crate::reach::run_before(Some(run), &mut job)?;
+    let id = crate::reach::run_before(run, &mut job)?;
     let reach = Reach::farm(coordinated).await?;
     let run = reach.run(crate::runs::or_newest(&reach, id).await?).await?;
     let job = job.map(|named| crate::reach::jobs(&run, Some(&named))).transpose()?;
