@@ -241,7 +241,7 @@ impl Key {
             action: self.action.to_string(),
             inputs: self.inputs.to_string(),
             named: named(request, self),
-            asks: asks(request, &self.env, &self.words),
+            asks: asks(request, self),
             ..Parts::default()
         }
     }
@@ -376,12 +376,13 @@ fn date_folders(folder: &Folder, declared: &Patterns, times: &mut Times) {
 }
 
 /// A digest of what makes a step ask for something, see [`Parts::asks`].
-fn asks(request: &Request, env: &Environment, words: &BTreeSet<String>) -> String {
+fn asks(request: &Request, Key { env, words, tools, .. }: &Key) -> String {
     let mut hasher = blake3::Hasher::new();
     let is_set = |name: &String| !is_of_the_runner(name) && !request.of_the_run.contains(name);
     let set = env.told().filter(|(name, _)| is_set(name));
     let set = set.flat_map(|(name, value)| [name, value]);
-    for text in [&request.script].into_iter().chain(set).chain(words).chain(&request.spec.tools) {
+    let tools = tools.unseen.iter().map(|it| &it.tool);
+    for text in [&request.script].into_iter().chain(set).chain(words).chain(tools) {
         hasher.update(&(text.len() as u64).to_le_bytes()).update(text.as_bytes());
     }
     hasher.finalize().to_hex().to_string()

@@ -305,7 +305,7 @@ impl Step<'_, '_> {
             let lacks = !exit.succeeded()
                 && (executed.made.wanted.is_some()
                     || executed.made.asked.git
-                    || why.starts_with(MISSES));
+                    || why.starts_with(MISSES) && lost::lacks_program(&executed));
             if self.request.spec.network_max_age_s.is_none() || lacks {
                 return Err(CachedError::Unfit(why.clone()));
             }
@@ -314,9 +314,10 @@ impl Step<'_, '_> {
         let outcome = self.keep_here(&executed, &ran).await?;
         self.apply(&executed.place.store, &outcome.layer, &executed.made.order).await?;
         if let Some(why) = lost {
+            let more =
+                if why.starts_with(MISSES) { "" } else { ", and later steps miss something" };
             ran.warnings.push(format!(
-                "the result is not kept, and later steps miss something: {why}. For the next day the \
-                 step runs without a cache"
+                "the result is not kept{more}: {why}. For the next day the step runs without a cache"
             ));
             ran.effects = self.key.told(executed.effects);
             return Ok((ran, None));
@@ -391,6 +392,8 @@ impl Step<'_, '_> {
             lack
         } else if executed.exit.out_of_memory_mib.is_some() {
             "one of its processes was killed for want of memory"
+        } else if lost::lacks_program(executed) {
+            "the step did without a program that others find"
         } else if executed.is_cut {
             "its log is longer than what is kept of one"
         } else if executed.place.masked {

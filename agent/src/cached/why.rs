@@ -55,7 +55,10 @@ impl Parts {
         };
         let is_old = now_ms.saturating_sub(self.unfit_ms) >= BELIEVED_FOR_MS;
         let unfit = self.unfit.as_ref().filter(|_| !is_old);
-        unfit.filter(|why| self.action == now.action || does_so_again(why))
+        // What it does not see is not in its action.
+        unfit.filter(|why| {
+            self.action == now.action && !why.starts_with(MISSES) || does_so_again(why)
+        })
     }
 
     /// What has changed since then; none where the same was executed. `inputs`: the paths that differ.

@@ -71,9 +71,9 @@ fn run(stream: &mut impl io::Read) -> Result<Report, SandboxError> {
     // Constant, too, where this process may say it: only programs of the last century ask.
     let _ = std::fs::write("/proc/sys/kernel/domainname", "(none)");
     build_root(&spec)?;
-    let unseen = Links::place(&spec.unseen, &spec.cwd).map_err(|source| SandboxError::System {
-        what: "cannot mark what is not shown of PATH",
-        source,
+    let path = spec.env.iter().find(|it| it.0 == "PATH").map_or("", |it| &it.1);
+    let unseen = Links::place(&spec.unseen, path, &spec.cwd).map_err(|source| {
+        SandboxError::System { what: "cannot mark what is not shown of PATH", source }
     })?;
     sethostname(HOST_NAME).map_err(failed("cannot set the host's name"))?;
     umask(Mode::from_bits_truncate(0o022));
@@ -81,7 +81,7 @@ fn run(stream: &mut impl io::Read) -> Result<Report, SandboxError> {
     let knocks = (!spec.network).then(Knocks::listen);
     give_up_rights(privileged.then(|| spec.outer_id.unwrap_or(OUTER_ID)))?;
     let mut report = run_command(&spec, knocks.as_ref());
-    report.running.missed = unseen.missed();
+    report.running.missed = unseen.missed(path, &spec.cwd);
     Ok(report)
 }
 

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use super::knocks::Knocks;
 use super::listening::{listeners, listening_of, sockets_of};
+use super::unseen::Missed;
 
 /// Most names of processes that are told.
 const NAMES_MAX: usize = 5;
@@ -39,9 +40,9 @@ pub struct Running {
     /// Ports at which it asked in vain, and had no server of its own at another time.
     #[serde(default)]
     pub refused: BTreeSet<u16>,
-    /// A program that it looked for and would have found outside, and the tool that has it.
+    /// A program that it looked for and would have found outside.
     #[serde(default)]
-    pub missed: Option<(String, String)>,
+    pub missed: Option<Missed>,
 }
 
 impl Running {

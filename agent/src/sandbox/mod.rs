@@ -32,7 +32,7 @@ pub(crate) use outer::map_user;
 pub use probe::{Support, support};
 pub use spec::system;
 pub use spec::{Bind, Cover, HOME, OUTER_ABOVE_JOB, OUTER_ID, Spec, USER, USER_ID, WORKSPACE};
-pub use unseen::{UNSEEN, Unseen};
+pub use unseen::{Missed, UNSEEN, Unseen};
 
 /// Name of the hidden sub-command.
 pub const SUB_COMMAND: &str = "__sandbox";

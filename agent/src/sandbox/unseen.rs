@@ -27,15 +27,24 @@ pub struct Unseen {
     pub before: Vec<String>,
 }
 
+/// One of them that was looked for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Missed {
+    pub program: String,
+    pub tool: String,
+    /// The search went on to another one of that name.
+    pub has_other: bool,
+}
+
 /// The links: program and tool of each.
 #[derive(Debug)]
 pub(super) struct Links<'a>(Vec<(&'a str, &'a str)>);
 
 impl<'a> Links<'a> {
     /// Inside. `cwd`: what entries of PATH may be relative to.
-    pub(super) fn place(all: &'a [Unseen], cwd: &Path) -> io::Result<Self> {
+    pub(super) fn place(all: &'a [Unseen], path: &str, cwd: &Path) -> io::Result<Self> {
         let mut links = Vec::new();
-        if all.is_empty() {
+        if !path.contains(UNSEEN) {
             return Ok(Self(links));
         }
         fs::create_dir(UNSEEN)?;
@@ -59,12 +68,15 @@ impl<'a> Links<'a> {
         Ok(Self(links))
     }
 
-    /// The first program that was looked for, and its tool.
-    pub(super) fn missed(&self) -> Option<(String, String)> {
-        let used = self.0.iter().filter_map(|link| {
-            let about = Path::new(UNSEEN).join(link.0).symlink_metadata().ok()?;
-            (about.atime() != 0).then_some((about.atime(), about.atime_nsec(), link))
+    /// The first one that was looked for; of those that were not found at all, if there are any.
+    pub(super) fn missed(&self, path: &str, cwd: &Path) -> Option<Missed> {
+        let used = self.0.iter().filter_map(|&(program, tool)| {
+            let about = Path::new(UNSEEN).join(program).symlink_metadata().ok();
+            let about = about.filter(|it| it.atime() != 0)?;
+            let has_other = path.split(':').any(|dir| cwd.join(dir).join(program).is_file());
+            Some((has_other, about.atime(), about.atime_nsec(), program, tool))
         });
-        used.min().map(|(.., &(program, tool))| (program.to_owned(), tool.to_owned()))
+        let (has_other, .., program, tool) = used.min()?;
+        Some(Missed { program: program.to_owned(), tool: tool.to_owned(), has_other })
     }
 }

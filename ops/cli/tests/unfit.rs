@@ -277,9 +277,14 @@ fn a_step_finds_what_it_would_without_a_cache() {
 fn a_test_that_would_skip_itself_for_want_of_a_program_finds_it() {
     let place = Place::empty();
     place.write("env/lib/a", "");
-    for path in ["env/bin/linter", "env/bin/uniq", "env/bin/both", "first/both"] {
+    for path in ["env/bin/linter", "env/bin/uniq", "env/bin/both", "first/both", "npm/lib/x.js"] {
         let mode = std::os::unix::fs::PermissionsExt::from_mode(0o755);
         std::fs::set_permissions(place.write(path, "#!/bin/sh\nexit 3\n"), mode).unwrap();
+    }
+    place.write("npm/bin/a", "");
+    place.write("env/lib/cmake/a", "");
+    for (link, to) in [("first/tsc", "../npm/bin/tsc"), ("npm/bin/tsc", "../lib/x.js")] {
+        std::os::unix::fs::symlink(to, place.path().join(link)).unwrap();
     }
     let root = place.path().display();
     let tools = format!("{{tools: [{root}/env]}}");
@@ -290,6 +295,12 @@ fn a_test_that_would_skip_itself_for_want_of_a_program_finds_it() {
         // The system has another one.
         ("un''iq", "true", 3, true),
         ("bo''th", "true", 3, false),
+        ("t''s''c", "true", 3, true),
+        ("tsc", "true", 3, false),
+        ("lin''ter${cmake}", "true", 3, false),
+        // Each time: it is not kept.
+        ("lin''ter", "{inputs: ['*'], outputs: ['?a']}", 0, true),
+        ("lin''ter", "{inputs: ['*'], outputs: ['?a']}", 0, true),
         ("nobodys", "true", 0, false),
     ] {
         let test = format!("! command -v {name} || {name} || c=$?; echo ends ${{c-0}}");

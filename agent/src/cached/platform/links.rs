@@ -24,8 +24,8 @@ impl Links {
         self.loose.retain(|_, (at, _)| !old(at));
     }
 
-    /// Files that the links in a folder lead to now, but for those that every step sees.
-    pub(super) fn leading_out(&mut self, dir: &Path) -> Vec<PathBuf> {
+    /// The links in a folder and the files that they lead to now, but for those that every step sees.
+    pub(super) fn leading_out(&mut self, dir: &Path) -> Vec<(PathBuf, PathBuf)> {
         let Ok(dir) = fs::canonicalize(dir) else { return Vec::new() };
         let is_watched = WATCHED.iter().any(|watched| dir.starts_with(watched));
         let now = Instant::now();
@@ -33,8 +33,9 @@ impl Links {
             true => self.loose.entry(dir).or_insert_with_key(|dir| (now, loose(dir, true))),
             false => &mut (now, loose(&dir, false)),
         };
-        let targets = loose.iter().filter_map(|link| fs::canonicalize(link).ok());
-        targets.filter(|target| target.is_file()).collect()
+        let targets =
+            loose.iter().filter_map(|link| Some((link.clone(), fs::canonicalize(link).ok()?)));
+        targets.filter(|(_, target)| target.is_file()).collect()
     }
 }
 
@@ -95,9 +96,9 @@ mod tests {
         symlink("../now/tool", at("bin/link")).unwrap();
         symlink("nothing", at("bin/dangling")).unwrap();
         let mut links = Links::default();
-        assert_eq!(links.leading_out(&at("bin")), [at("v1/tool")]);
+        assert_eq!(links.leading_out(&at("bin")), [(at("bin/link"), at("v1/tool"))]);
         fs::remove_file(at("now")).unwrap();
         symlink("v2", at("now")).unwrap();
-        assert_eq!(links.leading_out(&at("bin")), [at("v2/tool")]);
+        assert_eq!(links.leading_out(&at("bin")), [(at("bin/link"), at("v2/tool"))]);
     }
 }

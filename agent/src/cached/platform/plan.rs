@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component, Path, PathBuf};
 
 use super::homes::{Home, Manager, home_of, tool_of};
-use super::links::Links;
+use super::links::{Links, normal};
 use super::{PlatformError, ToolQuery};
 use crate::cached::path::Place;
 use crate::sandbox::{self, Bind, UNSEEN, Unseen};
@@ -172,20 +172,21 @@ impl Plan {
                         }
                         Some(_) => (),
                         None if dir.is_dir() => {
-                            self.path.extend(dir.to_str().map(str::to_owned));
                             self.show(dir);
                             // A JDK of somebody's own.
                             if dir.with_file_name("release").is_file() {
                                 dir.parent().into_iter().for_each(|jdk| self.show(jdk));
                             }
                             // Programs that it only links to.
-                            for program in links.leading_out(dir) {
-                                let name = program.file_name().unwrap_or_default();
-                                let name = name.to_string_lossy().into_owned();
-                                let whole = may_run(&name, query.words);
-                                self.listened_for.insert(name);
-                                self.show_program(&program, whole, env);
+                            let mut linked = links.leading_out(dir);
+                            // The named ones first: others may be of the same tool.
+                            linked.sort_by_cached_key(|it| {
+                                (!is_named(it, query.words), it.0.clone())
+                            });
+                            for it in &linked {
+                                self.linked(it, query, env);
                             }
+                            self.path.extend(dir.to_str().map(str::to_owned));
                         }
                         None => (),
                     }
@@ -205,12 +206,14 @@ impl Plan {
         links: &mut Links,
     ) -> Result<(), PlatformError> {
         let names = home.names();
-        if !home.is_among(query.tools) && !names.iter().any(|name| query.words.contains(name)) {
-            if query.workspace.user().is_none() || reachable(&home.programs[0]).is_some() {
-                let programs = names.iter().take(UNSEEN_MAX).cloned().collect();
-                let before = self.path.iter().filter(|it| *it != UNSEEN).cloned().collect();
-                self.unseen.push(Unseen { tool: home.name(), programs, before });
-            }
+        // It looks for packages beside each folder of PATH.
+        self.listened_for.insert("cmake".to_owned());
+        let is_for_cmake = query.words.contains("cmake")
+            && ["lib", "lib64", "share"].iter().any(|it| home.dir.join(it).join("cmake").is_dir());
+        let is_named = names.iter().any(|name| query.words.contains(name));
+        if !home.is_among(query.tools) && !is_named && !is_for_cmake {
+            let programs = names.iter().take(UNSEEN_MAX).cloned().collect();
+            self.leave_out(query, &home.programs[0], home.name(), programs);
             self.listened_for.extend(names);
             return Ok(());
         }
@@ -220,17 +223,41 @@ impl Plan {
         self.path.extend(opened.path);
         if home.manager == Manager::Folder {
             // The interpreter of a virtual environment.
-            for program in home.programs.iter().flat_map(|dir| links.leading_out(dir)) {
-                self.show_program(&program, true, env);
+            for (_, program) in home.programs.iter().flat_map(|dir| links.leading_out(dir)) {
+                let tool = program.parent().and_then(|folder| tool_of(folder, env));
+                self.show(&tool.unwrap_or(program));
             }
         }
         Ok(())
     }
 
-    /// A program that is linked to; `whole`: with what it needs.
-    fn show_program(&mut self, program: &Path, whole: bool, env: &BTreeMap<String, String>) {
-        let tool = program.parent().and_then(|folder| tool_of(folder, env));
-        self.show(tool.as_deref().filter(|_| whole).unwrap_or(program));
+    /// A program that a plain folder links to, as pipx has it: with what it needs only where the step names it.
+    fn linked(
+        &mut self,
+        both @ (link, program): &(PathBuf, PathBuf),
+        query: &ToolQuery<'_>,
+        env: &BTreeMap<String, String>,
+    ) {
+        // In a prefix of npm that is a link again.
+        let next = fs::read_link(link).ok().map(|to| normal(&link.with_file_name(to)));
+        let stops = next.iter().chain([program]);
+        let tools = Vec::from_iter(stops.filter_map(|it| tool_of(it.parent()?, env)));
+        match tools.first() {
+            Some(tool) if !is_named(both, query.words) && !self.shows(tool) => {
+                self.leave_out(query, program, tool.display().to_string(), vec![name_of(link)]);
+            }
+            _ => tools.iter().for_each(|tool| self.show(tool)),
+        }
+        self.show(program);
+        self.listened_for.extend([name_of(link), name_of(program)]);
+    }
+
+    /// These programs would be next on PATH, if the job's user gets to `at`.
+    fn leave_out(&mut self, query: &ToolQuery<'_>, at: &Path, tool: String, programs: Vec<String>) {
+        if query.workspace.user().is_none() || reachable(at).is_some() {
+            let before = self.path.iter().filter(|it| *it != UNSEEN).cloned().collect();
+            self.unseen.push(Unseen { tool, programs, before });
+        }
     }
 
     /// Takes out what a pipeline named and its job's user could not reach. Shown in a
@@ -253,9 +280,15 @@ impl Plan {
     }
 }
 
-/// Whether a step that says these words may run a program: `python3.11` by `python3`.
-fn may_run(program: &str, words: &BTreeSet<String>) -> bool {
-    words.iter().any(|word| word.len() > 1 && program.starts_with(word.as_str()))
+/// Whether a step that says these words may run a link, or the program behind it: `python3.11` by `python3`.
+fn is_named((link, program): &(PathBuf, PathBuf), words: &BTreeSet<String>) -> bool {
+    let program = name_of(program);
+    words.contains(&name_of(link))
+        || words.iter().any(|word| word.len() > 1 && program.starts_with(word.as_str()))
+}
+
+fn name_of(path: &Path) -> String {
+    path.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
 /// The path without links, if a user who owns nothing of the machine gets there.

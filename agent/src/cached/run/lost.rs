@@ -9,7 +9,7 @@ use super::super::key::ASKS_GIT;
 use super::super::servers::{SERVES, is_said};
 use super::super::{SideEffects, scan};
 use super::Step;
-use crate::sandbox::{Bind, HOME};
+use crate::sandbox::{Bind, HOME, Missed};
 
 /// What the kernel says to who writes where a sandbox shows the machine.
 const READ_ONLY: &str = "read-only file system";
@@ -33,11 +33,16 @@ pub(in super::super) const MISSES: &str = "it looks for the program";
 
 /// What to do for a step that looked for a program which it does not see.
 pub(super) fn missed(executed: &Executed) -> Option<String> {
-    let (program, tool) = executed.running.missed.as_ref()?;
+    let Missed { program, tool, .. } = executed.running.missed.as_ref()?;
     Some(format!(
         "{MISSES} `{program}` of {tool}, which a cached step sees only if it names it: say \
          `tools: [{tool}]` in its `cache`"
     ))
+}
+
+/// Whether it found no other one of that name either.
+pub(super) fn lacks_program(executed: &Executed) -> bool {
+    executed.running.missed.as_ref().is_some_and(|it| !it.has_other)
 }
 
 impl Step<'_, '_> {

@@ -7,6 +7,9 @@ use steading_cas::tree::Folder;
 /// Programs that look for a Python on PATH, wherever they are installed themselves.
 const FIND_PYTHON: &str = "hatch meson nox pdm pipenv pipx poetry tox uv uvx virtualenv";
 
+/// Where node's packages are listed. If node-gyp builds one of them, it looks for a Python, too.
+const LOCKS: [&str; 3] = ["package-lock.json", "pnpm-lock.yaml", "yarn.lock"];
+
 /// Where CMake, Autoconf and Meson note what they were told, and the programs that go by that.
 const CONFIGURED: [&str; 3] = ["CMakeCache.txt", "config.status", "meson-private/cmd_line.txt"];
 const BUILDERS: &str = "cmake cpack ctest gmake make meson ninja";
@@ -19,6 +22,16 @@ pub(super) fn unsaid(
 ) -> Vec<String> {
     let says_any = |list: &str| list.split(' ').any(|word| words.contains(word));
     let mut more = Vec::from_iter(says_any(FIND_PYTHON).then(|| "python3".to_owned()));
+    if says_any("npm pnpm yarn")
+        && says_any("ci install rebuild")
+        && (inputs.get("binding.gyp").is_some()
+            || LOCKS.iter().any(|lock| {
+                inputs.get(lock).is_some()
+                    && text_of(lock).is_some_and(|it| it.contains("node-gyp"))
+            }))
+    {
+        more.push("python3".to_owned());
+    }
     if says_any(BUILDERS) {
         inputs.visit(&mut |path, _| {
             if CONFIGURED.iter().any(|name| path.ends_with(name))
