@@ -25,6 +25,8 @@ pub struct Unseen {
     pub programs: Vec<String>,
     /// Entries of PATH inside that are searched before it would be.
     pub before: Vec<String>,
+    /// A folder of PATH links to it: it may be found inside, but without what it needs.
+    pub is_linked: bool,
 }
 
 /// One of them that was looked for.
@@ -38,7 +40,7 @@ pub struct Missed {
 
 /// The links: program and tool of each.
 #[derive(Debug)]
-pub(super) struct Links<'a>(Vec<(&'a str, &'a str)>);
+pub(super) struct Links<'a>(Vec<(&'a str, &'a Unseen)>);
 
 impl<'a> Links<'a> {
     /// Inside. `cwd`: what entries of PATH may be relative to.
@@ -48,7 +50,7 @@ impl<'a> Links<'a> {
             return Ok(Self(links));
         }
         fs::create_dir(UNSEEN)?;
-        for Unseen { tool, programs, before } in all {
+        for tool @ Unseen { programs, before, .. } in all {
             for program in programs {
                 if before.iter().any(|dir| cwd.join(dir).join(program).is_file()) {
                     continue;
@@ -60,7 +62,7 @@ impl<'a> Links<'a> {
                 }
                 let never = TimeSpec::new(0, 0);
                 utimensat(AT_FDCWD, &link, &never, &never, UtimensatFlags::NoFollowSymlink)?;
-                links.push((program.as_str(), tool.as_str()));
+                links.push((program.as_str(), tool));
             }
         }
         // Installers look for a folder of PATH that they may write to.
@@ -70,10 +72,11 @@ impl<'a> Links<'a> {
 
     /// The first one that was looked for; of those that were not found at all, if there are any.
     pub(super) fn missed(&self, path: &str, cwd: &Path) -> Option<Missed> {
-        let used = self.0.iter().filter_map(|&(program, tool)| {
+        let used = self.0.iter().filter_map(|&(program, Unseen { tool, is_linked, .. })| {
             let about = Path::new(UNSEEN).join(program).symlink_metadata().ok();
             let about = about.filter(|it| it.atime() != 0)?;
-            let has_other = path.split(':').any(|dir| cwd.join(dir).join(program).is_file());
+            let has_other =
+                !is_linked && path.split(':').any(|dir| cwd.join(dir).join(program).is_file());
             Some((has_other, about.atime(), about.atime_nsec(), program, tool))
         });
         let (has_other, .., program, tool) = used.min()?;

@@ -64,6 +64,9 @@ impl Plan {
         plan.search_path(query, env, known)?;
         query.linked.iter().for_each(|program| plan.show(program));
         plan.untangle();
+        // What came later on PATH may have brought it.
+        let unseen = std::mem::take(&mut plan.unseen).into_iter();
+        plan.unseen = unseen.filter(|it| !it.is_linked || !plan.shows(it.tool.as_ref())).collect();
         // A job with a user of its own must not see through a tool what that user may not reach.
         if query.workspace.user().is_some() {
             plan.hide(&of_the_system, query.tools)?;
@@ -179,10 +182,7 @@ impl Plan {
                             }
                             // Programs that it only links to.
                             let mut linked = links.leading_out(dir);
-                            // The named ones first: others may be of the same tool.
-                            linked.sort_by_cached_key(|it| {
-                                (!is_named(it, query.words), it.0.clone())
-                            });
+                            linked.sort();
                             for it in &linked {
                                 self.linked(it, query, env);
                             }
@@ -213,7 +213,9 @@ impl Plan {
         let is_named = names.iter().any(|name| query.words.contains(name));
         if !home.is_among(query.tools) && !is_named && !is_for_cmake {
             let programs = names.iter().take(UNSEEN_MAX).cloned().collect();
-            self.leave_out(query, &home.programs[0], home.name(), programs);
+            if home.programs.iter().all(|dir| may_list(query, dir)) {
+                self.leave_out(home.name(), programs, false);
+            }
             self.listened_for.extend(names);
             return Ok(());
         }
@@ -244,7 +246,9 @@ impl Plan {
         let tools = Vec::from_iter(stops.filter_map(|it| tool_of(it.parent()?, env)));
         match tools.first() {
             Some(tool) if !is_named(both, query.words) && !self.shows(tool) => {
-                self.leave_out(query, program, tool.display().to_string(), vec![name_of(link)]);
+                if may_list(query, tool) && link.parent().is_some_and(|dir| may_list(query, dir)) {
+                    self.leave_out(tool.display().to_string(), vec![name_of(link)], true);
+                }
             }
             _ => tools.iter().for_each(|tool| self.show(tool)),
         }
@@ -252,12 +256,10 @@ impl Plan {
         self.listened_for.extend([name_of(link), name_of(program)]);
     }
 
-    /// These programs would be next on PATH, if the job's user gets to `at`.
-    fn leave_out(&mut self, query: &ToolQuery<'_>, at: &Path, tool: String, programs: Vec<String>) {
-        if query.workspace.user().is_none() || reachable(at).is_some() {
-            let before = self.path.iter().filter(|it| *it != UNSEEN).cloned().collect();
-            self.unseen.push(Unseen { tool, programs, before });
-        }
+    /// These programs would be next on PATH.
+    fn leave_out(&mut self, tool: String, programs: Vec<String>, is_linked: bool) {
+        let before = self.path.iter().filter(|it| *it != UNSEEN).cloned().collect();
+        self.unseen.push(Unseen { tool, programs, before, is_linked });
     }
 
     /// Takes out what a pipeline named and its job's user could not reach. Shown in a
@@ -283,8 +285,15 @@ impl Plan {
 /// Whether a step that says these words may run a link, or the program behind it: `python3.11` by `python3`.
 fn is_named((link, program): &(PathBuf, PathBuf), words: &BTreeSet<String>) -> bool {
     let program = name_of(program);
+    let plain = program.trim_end_matches(|c: char| c.is_ascii_digit() || ".-".contains(c));
     words.contains(&name_of(link))
-        || words.iter().any(|word| word.len() > 1 && program.starts_with(word.as_str()))
+        || (plain.len()..=program.len()).any(|end| words.contains(&program[..end]))
+}
+
+/// Whether the job's user may know what is in a folder.
+fn may_list(query: &ToolQuery<'_>, dir: &Path) -> bool {
+    let is_open = |dir| fs::metadata(dir).is_ok_and(|about| about.mode() & 0o5 == 0o5);
+    query.workspace.user().is_none() || reachable(dir).is_some_and(is_open)
 }
 
 fn name_of(path: &Path) -> String {

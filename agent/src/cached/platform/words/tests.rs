@@ -163,3 +163,21 @@ fn inputs(dir: &Path, files: &[(&str, &str)]) -> Folder {
     }
     inputs
 }
+
+#[test]
+fn an_installation_wants_python_where_node_gyp_builds_something() {
+    for (script, file, text, wants) in [
+        ("npm ci", "binding.gyp", "{}", true),
+        ("npm ci", "web/package-lock.json", r#""node-gyp": "10""#, true),
+        ("npm ci", "package-lock.json", r#""node-gyp-build": "4""#, false),
+        ("npm test", "binding.gyp", "{}", false),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let inputs = inputs(dir.path(), &[(file, text)]);
+        assert_eq!(
+            words_in(script, dir.path(), "", &inputs).contains("python3"),
+            wants,
+            "{script} {file}"
+        );
+    }
+}

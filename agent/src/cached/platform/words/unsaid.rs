@@ -22,16 +22,6 @@ pub(super) fn unsaid(
 ) -> Vec<String> {
     let says_any = |list: &str| list.split(' ').any(|word| words.contains(word));
     let mut more = Vec::from_iter(says_any(FIND_PYTHON).then(|| "python3".to_owned()));
-    if says_any("npm pnpm yarn")
-        && says_any("ci install rebuild")
-        && (inputs.get("binding.gyp").is_some()
-            || LOCKS.iter().any(|lock| {
-                inputs.get(lock).is_some()
-                    && text_of(lock).is_some_and(|it| it.contains("node-gyp"))
-            }))
-    {
-        more.push("python3".to_owned());
-    }
     if says_any(BUILDERS) {
         inputs.visit(&mut |path, _| {
             if CONFIGURED.iter().any(|name| path.ends_with(name))
@@ -40,6 +30,19 @@ pub(super) fn unsaid(
                 more.extend(names_in_tmp(&text).map(str::to_owned));
             }
         });
+    }
+    if says_any("npm pnpm yarn") && says_any("ci install rebuild") {
+        // `node-gyp-build` loads what is built already.
+        let builds = |lock: String| lock.split("node-gyp").skip(1).any(|it| !it.starts_with('-'));
+        let mut wants = false;
+        inputs.visit(&mut |path, _| {
+            wants = wants
+                || !path.contains("node_modules/")
+                    && (path.ends_with("binding.gyp")
+                        || LOCKS.iter().any(|it| path.ends_with(it))
+                            && text_of(path).is_some_and(builds));
+        });
+        more.extend(wants.then(|| "python3".to_owned()));
     }
     more
 }
