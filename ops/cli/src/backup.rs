@@ -127,7 +127,7 @@ pub async fn restore(args: args::Restore) -> Result<Ended, Failure> {
     tokio::select! {
         ended = Box::pin(fetch_and_restore(args)) => ended,
         () = signals.next() => {
-            out::tell("the restoration was cut short: empty its --data-dir, which may hold the key, and restore again\n");
+            out::tell("the restoration was cut short, and --data-dir may hold the key: restore again, into an empty directory\n");
             Ok(Ended::Interrupted)
         }
     }

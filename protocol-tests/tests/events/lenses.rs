@@ -254,10 +254,9 @@ fn every_address_is_json_too_and_an_artifact_is_only_ever_saved() {
 
     let next = ["watch", "retry"].map(|verb| format!("stead {verb} --context admin.json run-3"));
     assert_eq!(site.runs()[0]["next"], json!(next));
-    let mut web = site.farm.command(&["logs", "run-3", "it", "--web"]);
-    assert!(
-        String::from_utf8(web.env("BROWSER", "true").output().unwrap().stdout)
-            .unwrap()
-            .ends_with("?to=/runs/3/jobs/3\n")
-    );
+    for (words, job) in [(&["run-3", "it"][..], "/jobs/3"), (&["it"], "/jobs/3"), (&[], "")] {
+        let mut web = site.farm.command(&[&["logs", "--web"], words].concat());
+        let link = String::from_utf8(web.env("BROWSER", "true").output().unwrap().stdout).unwrap();
+        assert!(link.ends_with(&format!("?to=/runs/3{job}\n")), "{words:?}: {link}");
+    }
 }
