@@ -3,12 +3,14 @@
 
 use crate::STEAD;
 use std::fs;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
+use nix::sys::signal::Signal;
 use steading_core::FEATURE_LEVEL;
-use steading_protocol_tests::farm::wait_for_lines;
+use steading_protocol_tests::farm::{Farm, wait_for, wait_for_lines};
 use steading_protocol_tests::stateful_set::{StatefulSet, volume};
 
 /// The next version, which knows one more feature level.
@@ -185,6 +187,7 @@ fn a_farm_that_lost_its_volumes_comes_back_from_the_backup_store_with_its_secret
         let (is_restored, said) = restore(key);
         assert!(!is_restored && said.contains(why), "{said}");
     }
+    a_signal_ends_a_restoration_and_nothing_is_left(set.farm());
     assert_eq!(restore("recovery.key"), (true, String::new()));
     // For a private key that never leaves the service that keeps it.
     let opened = Command::new("openssl")
@@ -250,4 +253,24 @@ fn wait_for_success(set: &mut StatefulSet, run: &str) {
 fn figure(metrics: &str, name: &str) -> f64 {
     let found = metrics.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok());
     found.unwrap_or_else(|| panic!("no {name} in\n{metrics}"))
+}
+
+/// It waits for its key, with the folder made in which that would be opened.
+fn a_signal_ends_a_restoration_and_nothing_is_left(farm: &Farm) {
+    fs::create_dir(farm.dir().join("cut")).unwrap();
+    let pipe = farm.dir().join("key.pipe");
+    nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    let words = "restore --backup-store backups --private-key-file key.pipe --data-dir cut";
+    let restore = farm.spawn("cut", &words.split(' ').collect::<Vec<_>>(), false);
+    let mut key = None;
+    wait_for("it to ask for its key", || {
+        key = fs::File::options().write(true).custom_flags(nix::libc::O_NONBLOCK).open(&pipe).ok();
+        key.is_some()
+    });
+    let folders = || fs::read_dir(farm.dir().join("cut")).unwrap().count();
+    assert_eq!(folders(), 1);
+    restore.signal(Signal::SIGTERM);
+    wait_for("its folder to go", || folders() == 0);
+    drop(key);
+    assert_eq!(restore.finish().0, Some(130), "{}", farm.log("cut"));
 }

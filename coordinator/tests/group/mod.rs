@@ -6,7 +6,7 @@ mod watching;
 use steading_proto::v1;
 use steading_proto::v1::cluster_member::Role;
 use steading_proto::v1::replication_client::ReplicationClient;
-use support::{Member, Place, leader, soon, until};
+use support::{FAR, Member, Place, leader, soon, until};
 use tonic::Code;
 
 /// Elections that one leader's end may cause where nobody stands still.
@@ -41,6 +41,15 @@ async fn a_group_of_one_becomes_three_and_outlives_its_leader() {
     let a = place.restart("a").await;
     rest[leads].voters("the one that was away", &[1, 2, 3]).await;
     stop([vec![a], rest.into()]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_peer_whose_handshake_takes_over_a_second_becomes_a_voter() {
+    let place = Place::new();
+    let a = place.found("a").await;
+    let (b, far) = (place.join("b", &a).await, place.join(FAR, &a).await);
+    a.voters("three voters", &[1, 2, 3]).await;
+    stop([vec![far, b, a]]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::StreamExt as _;
 use hyper_util::rt::TokioIo;
 use steading_coordinator::{Config, Coordinator, ObjectStore};
 use steading_proto::v1;
@@ -24,6 +25,10 @@ const PATIENCE: Duration = Duration::from_secs(60);
 
 /// How often something is asked again that comes by itself.
 const POLL: Duration = Duration::from_millis(10);
+
+/// The member of this name is so far away that a connection to it takes this long to come about.
+pub(crate) const FAR: &str = "far";
+const FAR_HANDSHAKE: Duration = Duration::from_millis(1500);
 
 /// Waits, but not for ever.
 pub(crate) async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
@@ -144,7 +149,14 @@ impl Member {
                 }
             };
             let _ = started.send(Ok(Arc::clone(&coordinator)));
-            coordinator.serve(UnixListenerStream::new(listener), shutdown).await
+            let is_far = config.data_dir.ends_with(FAR);
+            let incoming = UnixListenerStream::new(listener).map(move |connection| async move {
+                if is_far {
+                    tokio::time::sleep(FAR_HANDSHAKE).await;
+                }
+                connection
+            });
+            coordinator.serve(incoming.buffer_unordered(usize::MAX), shutdown).await
         });
         match soon("the start", start).await.unwrap() {
             Ok(coordinator) => Ok(Self { endpoint, coordinator, runtime, serving, stop }),
