@@ -133,6 +133,14 @@ pub(super) struct Around {
 }
 
 impl Around {
+    /// For people.
+    pub(super) fn name(&self) -> String {
+        match self.place {
+            "above" => "what stands beside the workspace".to_owned(),
+            _ => format!("what the step sees in `{}`", self.seen.display()),
+        }
+    }
+
     /// Whether the step gets what stands at this path.
     pub(super) fn has(&self, path: &Path) -> bool {
         // Where a job sees the machine's own paths, its cached steps have their home elsewhere.

@@ -28,7 +28,7 @@ use super::path::JobPath;
 use super::platform::{Platform, ToolQuery, Toolset, asks_git, words};
 use super::said::{self, Names};
 use super::variables::{Environment, is_of_the_runner, variables};
-use super::why::Parts;
+use super::why::{Parts, short_list};
 use super::{CachedError, Isolation, Request, SideEffects, secrets};
 
 /// Why a step is not cached that asks for a version, or for the files of the repository.
@@ -241,6 +241,9 @@ impl Key {
             action: self.action.to_string(),
             inputs: self.inputs.to_string(),
             named: named(request, self),
+            within: (self.around.iter())
+                .filter_map(|it| Some((it.name(), short_list(&it.folder)?)))
+                .collect(),
             asks: asks(request, self),
             ..Parts::default()
         }
@@ -408,13 +411,7 @@ fn named(request: &Request, key: &Key) -> BTreeMap<String, String> {
             (format!("`{}` on PATH", tool.seen.display()), short(&tool.tree.to_string()))
         }),
     );
-    parts.extend(around.iter().map(|it| {
-        let name = match it.place {
-            "above" => "what stands beside the workspace".to_owned(),
-            _ => format!("what the step sees in `{}`", it.seen.display()),
-        };
-        (name, short(&it.tree.to_string()))
-    }));
+    parts.extend(around.iter().map(|it| (it.name(), short(&it.tree.to_string()))));
     parts.extend(properties.iter().map(|reapi::platform::Property { name, value }| {
         let name = match (name.strip_prefix("tool:"), name.as_str()) {
             (Some(tool), _) => format!("`{tool}` on this machine"),

@@ -23,6 +23,9 @@ const OF_THE_SCRIPT: [&str; 6] = [ASKS_GIT, MAKES_MUCH, MISSES, WANTS, WRITES_BE
 /// How long a reason is believed: what the machine lacked it may have by then. Milliseconds.
 const BELIEVED_FOR_MS: u64 = 24 * 3_600_000;
 
+/// Of a folder around the workspace with more entries, only that it changed is told.
+const LISTED_MAX: usize = 64;
+
 /// What a key was made of, by names that people know. Values are digests.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Parts {
@@ -30,6 +33,9 @@ pub(super) struct Parts {
     /// Of the inputs' tree.
     pub inputs: String,
     pub named: BTreeMap<String, String>,
+    /// The [`list`] of those of `named` that are small folders.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub within: BTreeMap<String, BTreeMap<String, u16>>,
     /// Of what its script and the files that this names say, and of the variables that people set.
     #[serde(default)]
     pub asks: String,
@@ -80,10 +86,7 @@ impl Parts {
             return Some(match &inputs().unwrap_or_default()[..] {
                 [] => "an input".to_owned(),
                 [one] => format!("the input `{one}`"),
-                [one, two] => format!("the inputs `{one}` and `{two}`"),
-                [one, two, more @ ..] => {
-                    format!("the inputs `{one}`, `{two}` and {} more", more.len())
-                }
+                all => format!("the inputs {}", some_of(all)),
             });
         }
         let names =
@@ -91,7 +94,12 @@ impl Parts {
         let changed = names.filter(|name| self.named.get(*name) != last.named.get(*name));
         // Whatever an earlier step runs changes the order, too; and the script decides which tools count.
         let changed = changed.min_by_key(|name| (*name == ORDER, *name != SCRIPT));
-        Some(changed.map_or("its key", String::as_str).to_owned())
+        let name = changed.map_or("its key", String::as_str);
+        let lists = last.within.get(name).zip(self.within.get(name));
+        Some(match &lists.map(|(last, now)| differences(last, now)).unwrap_or_default()[..] {
+            [] => name.to_owned(),
+            paths => format!("{name} ({})", some_of(paths)),
+        })
     }
 
     /// Those of its inputs that are not as among these, if the store still has their folders.
@@ -115,6 +123,20 @@ impl Parts {
 fn file(dir: &Path, step: &str) -> PathBuf {
     let name = blake3::hash(step.as_bytes()).to_hex();
     dir.join(OF_STEPS).join(&name[..32])
+}
+
+fn some_of(paths: &[String]) -> String {
+    match paths {
+        [one, two, _, ..] => format!("`{one}`, `{two}` and {} more", paths.len() - 2),
+        few => format!("`{}`", few.join("` and `")),
+    }
+}
+
+/// None where that would be long.
+pub(super) fn short_list(folder: &Folder) -> Option<BTreeMap<String, u16>> {
+    let mut count = 0;
+    folder.visit(&mut |_, _| count += 1);
+    (count <= LISTED_MAX).then(|| list(folder))
 }
 
 /// Each path with 16 bits of what it is.

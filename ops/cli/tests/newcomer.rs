@@ -131,6 +131,21 @@ jobs:
 }
 
 #[test]
+fn a_cached_step_names_the_file_of_its_home_that_made_it_run_again() {
+    let place = Place::empty();
+    let run = |setting: u8| {
+        let steps = format!(
+            "[{{run: 'echo {setting} > ~/.toolrc; touch ~/.same'}}, \
+              {{run: 'cat ~/.toolrc ~/.same', x-steading: {{cache: true}}}}]"
+        );
+        place.write("p.yml", &format!("on: push\njobs: {{a: {{runs-on: host, steps: {steps}}}}}"));
+        place.run(&["run", "p.yml"]).ended(0)
+    };
+    run(1);
+    run(2).said("(`.toolrc`) changed");
+}
+
+#[test]
 fn an_overlay_that_is_not_read_and_a_branch_as_jenkins_names_it_are_told_of() {
     let place = Place::empty();
     place.write("p.yml", "on: push\njobs: {a: {runs-on: host, steps: [{run: 'true'}]}}");
