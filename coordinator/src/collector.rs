@@ -46,6 +46,8 @@ pub(crate) struct Collector {
     pub(crate) results_kept: Duration,
     /// Held during a pass that marks.
     pub(crate) busy: Arc<Mutex<()>>,
+    /// Why the last pass that was to delete failed; empty where it did not.
+    pub(crate) error: Arc<parking_lot::Mutex<String>>,
 }
 
 #[tonic::async_trait]
@@ -151,6 +153,9 @@ impl Collector {
         let Some(origin) = self.documents.front().origin() else {
             return Ok((self.pass_over_own_store(purpose).await?, Duration::ZERO));
         };
+        if purpose == Purpose::Collect {
+            self.check_ready()?;
+        }
         let work = async {
             if purpose == Purpose::Collect {
                 self.check_alone(origin).await?;
@@ -178,14 +183,18 @@ impl Collector {
             }
             Ok((tallies, due_in))
         };
-        tokio::select! {
+        let done = tokio::select! {
             done = work => done,
-            refusal = term.over() => Err(refusal),
+            refusal = term.over() => return Err(refusal),
+        };
+        if purpose == Purpose::Collect {
+            *self.error.lock() = done.as_ref().err().map_or("", Status::message).to_owned();
         }
+        done
     }
 
-    /// Whoever else puts blobs there has roots that are not known here, or does not heed the collector.
-    async fn check_alone(&self, origin: &Origin) -> Result<(), Status> {
+    /// No faults: both pass, and `stead status` tells of them anyway.
+    fn check_ready(&self) -> Result<(), Status> {
         if self.replica.view().feature_level() < LEVEL_FOURTH {
             return Err(Status::failed_precondition(
                 "not all coordinators know the collector: upgrade them, then `stead cluster commit-upgrade`",
@@ -196,6 +205,11 @@ impl Collector {
                 "this farm was restored, and deletes nothing that a later backup may name until `stead cluster resume`",
             ));
         }
+        Ok(())
+    }
+
+    /// Whoever else puts blobs there has roots that are not known here.
+    async fn check_alone(&self, origin: &Origin) -> Result<(), Status> {
         let own = self.replica.cluster_id();
         for name in origin.list_objects(&["clusters"]).await?.into_iter().map(|it| it.name) {
             if (name == own) == takeover::successor(origin, &name).await?.is_some() {

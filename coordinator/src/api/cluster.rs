@@ -11,6 +11,7 @@ use tonic::{Request, Response, Status};
 
 use super::Answer;
 use crate::backup::Hourly;
+use crate::collector::Collector;
 use crate::disk::Disk;
 use crate::group::Declined;
 use crate::intake::documents::Documents;
@@ -38,6 +39,7 @@ pub(crate) struct ClusterService {
     pub(crate) disk: Disk,
     pub(crate) upgrade_grace_ms: u64,
     pub(crate) backups: Option<Hourly>,
+    pub(crate) collector: Collector,
 }
 
 #[tonic::async_trait]
@@ -98,6 +100,7 @@ impl Cluster for ClusterService {
             feature_level: state.feature_level(),
             upgrade: upgrade::pending(&state, self.upgrade_grace_ms),
             backup: self.backups.as_ref().map(Hourly::status),
+            collector_error: self.collector.error.lock().clone(),
             held: state.is_held(),
             log_ahead_ms: state.now().as_ms().saturating_sub(steading_base::now_ms()),
             object_store_error: usable.err().unwrap_or_default(),

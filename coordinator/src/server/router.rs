@@ -139,6 +139,7 @@ impl Coordinator {
                 disk: parts.disk.clone(),
                 upgrade_grace_ms: self.config.upgrade_grace_ms,
                 backups: parts.backups.clone(),
+                collector: parts.collector.clone(),
             })
         });
         let replication = parts.peers.as_ref().map(|peers| {

@@ -303,6 +303,12 @@ fn problems(
         }
     }
     found.extend(group.backup.as_ref().and_then(of_backups));
+    if !group.collector_error.is_empty() && group.object_store_error.is_empty() {
+        let why = clean(&group.collector_error);
+        found.push(format!(
+            "the object store was not collected, and grows: {why}; `stead cache gc --delete` tries again"
+        ));
+    }
     found.extend(pools.into_iter().flat_map(pools::problems));
     for pool in pools.iter().flat_map(|it| &it.pools).filter(|it| it.queued > 0) {
         let is_held = |it: &v1::AgentInfo| {

@@ -141,6 +141,15 @@ fn what_runs_and_caches_name_outlives_collections_and_nothing_else_does() {
     let refused =
         String::from_utf8_lossy(&cluster.output(&["cache", "gc", "--delete"]).stderr).into_owned();
     assert!(refused.contains("also that of farm `other`"), "{refused}");
+    let is_told = || {
+        let status = cluster.output(&["status", "--json"]).stdout;
+        String::from_utf8_lossy(&status)
+            .contains("not collected, and grows: the object store is also")
+    };
+    wait_for("`status` to tell of it", is_told);
+    fs::remove_file(origin.join("clusters/other")).expect("and goes");
+    cluster.stead(&["cache", "gc", "--delete"]);
+    assert!(!is_told());
 }
 
 /// All goes that no root reaches, and the first coordinator's copies of the rest. For the stories of other roots: releases,
