@@ -381,7 +381,7 @@ async fn a_tool_that_a_step_does_not_see_is_named() {
     let home = farm.dir.path().join("home/.cargo/bin");
     fs::create_dir_all(&home).unwrap();
     open(farm.dir.path());
-    for program in ["cargo", "tool"] {
+    for program in ["cargo", "rustc", "tool"] {
         fs::write(home.join(program), format!("#!/bin/sh\necho {program} ran\n")).unwrap();
         fs::set_permissions(home.join(program), fs::Permissions::from_mode(0o755)).unwrap();
     }
@@ -394,6 +394,10 @@ async fn a_tool_that_a_step_does_not_see_is_named() {
     step.spec.tools = vec!["rustup".into()];
     let done = farm.run(&step).await;
     assert_eq!(done.log, "tool ran\n");
+
+    let pip = Step::new(">out.txt; pip() { r=rus; ${r}tc || true; }; pip list");
+    assert_eq!(farm.run(&pip).await.log, "rustc ran\n");
+    assert!(farm.run(&pip).await.ran.cached);
 
     let plain = Step::new("cc --version >out.txt || true");
     let before = farm.run(&plain).await.ran.action;

@@ -37,6 +37,9 @@ const ETC_PREFIXES: [&str; 4] = ["java-", "python", "ImageMagick", "php"];
 /// Most programs of one home of which it is noticed that a step misses them.
 const UNSEEN_MAX: usize = 10_000;
 
+/// These run pip, which looks for `rustc` at each install, to tell the index its version.
+const RUN_PIP: [&str; 5] = ["nox", "pip", "pip3", "tox", "venv"];
+
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     pub binds: Vec<Bind>,
@@ -211,7 +214,10 @@ impl Plan {
         let is_for_cmake = query.words.contains("cmake")
             && ["lib", "lib64", "share"].iter().any(|it| home.dir.join(it).join("cmake").is_dir());
         let is_named = names.iter().any(|name| query.words.contains(name));
-        if !home.is_among(query.tools) && !is_named && !is_for_cmake {
+        self.listened_for.extend(RUN_PIP.map(str::to_owned));
+        let is_for_pip = names.iter().any(|it| it == "rustc")
+            && RUN_PIP.iter().any(|it| query.words.contains(*it));
+        if !home.is_among(query.tools) && !is_named && !is_for_cmake && !is_for_pip {
             let programs = names.iter().take(UNSEEN_MAX).cloned().collect();
             if home.programs.iter().all(|dir| may_list(query, dir)) {
                 self.leave_out(home.name(), programs, false);
