@@ -95,6 +95,13 @@ pub(crate) fn permit(
     right: Right,
 ) -> Result<Permit, Status> {
     let is_there = state.project(project).is_some() || !has_projects(state);
+    // They see all projects, so this gives nothing away.
+    if !is_there && caller.role == Role::Admin {
+        return Err(Status::not_found(format!(
+            "there is no project `{project}`: `stead project add {project}` makes it, `stead project list` \
+             shows the others"
+        )));
+    }
     let rights = rights(state, caller, project.as_str()).filter(|_| is_there);
     check(state, caller, project, rights.ok_or_else(|| no_project(project))?, right)
 }

@@ -42,6 +42,10 @@ pub(crate) struct ClusterService {
     pub(crate) collector: Collector,
 }
 
+fn unknown(id: u64) -> Status {
+    Status::not_found(format!("there is no coordinator {id}: see `stead cluster status`"))
+}
+
 #[tonic::async_trait]
 impl Cluster for ClusterService {
     async fn get_cluster_status(
@@ -199,8 +203,14 @@ impl Cluster for ClusterService {
         self.leadership.term()?;
         let seen = group::seen(&self.peers, &self.replica, &Declined::new()).await;
         let seen = seen.map_err(|error| self.refused(error))?;
-        let known = self.replica.view().replica(id).map(|row| row.removed);
-        if known == Some(false) && !force && !may_leave(&seen, id) {
+        let state = self.replica.view();
+        let is_removed = state.replica(id).ok_or_else(|| unknown(id))?.removed;
+        if state.replicas().all(|it| it.removed || it.id == id) {
+            return Err(Status::invalid_argument(format!(
+                "coordinator {id} is the farm's last one, and cannot be removed"
+            )));
+        }
+        if !is_removed && !force && !may_leave(&seen, id) {
             return Err(Status::failed_precondition(format!(
                 "without replica {id} the number of voters would be even, or no majority would \
                  answer, and no learner is up to date that could take its place"
@@ -258,6 +268,7 @@ impl Cluster for ClusterService {
             to if to == group.leader => {
                 return Ok(Response::new(v1::TransferLeadershipResponse { replica_id: to }));
             }
+            to if self.replica.view().replica(to).is_none() => return Err(unknown(to)),
             to if !group.membership.votes(to) => {
                 return Err(Status::failed_precondition(format!("replica {to} is no voter")));
             }

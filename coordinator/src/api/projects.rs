@@ -192,7 +192,12 @@ impl Projects for ProjectsService {
                 at_ms: value.at.as_ms(),
             },
         );
-        Ok(Response::new(v1::ListValuesResponse { values: values.collect() }))
+        let environments = state
+            .all_values(permit.project()?.id, kind)
+            .filter_map(|(name, _)| Some(name.rsplit_once('/')?.0.to_ascii_lowercase()))
+            .filter(|it| !it.eq_ignore_ascii_case(&request.environment));
+        let environments = Vec::from_iter(BTreeSet::from_iter(environments));
+        Ok(Response::new(v1::ListValuesResponse { values: values.collect(), environments }))
     }
 
     async fn set_value(
@@ -203,7 +208,10 @@ impl Projects for ProjectsService {
         let request = request.into_inner();
         let (of, kind) = (name(&request.project)?, kind(request.kind())?);
         let is_open = state.rights(ANY, ANY).is_some_and(|it| it.right >= Right::Run);
-        if request.value.is_some() && is_open && manages(&state, &caller, ANY) {
+        let project_is_new = state.project(&of).is_none();
+        // A new project has no environment.
+        let may_be_first = request.value.is_some() && !request.name.contains('/');
+        if may_be_first && is_open && manages(&state, &caller, ANY) {
             // The first secret may come before the first run. Where projects are made on purpose, a
             // mistyped name would leave a leaked value in use.
             access::open(&self.replica, &caller, &of).await?;
@@ -215,6 +223,9 @@ impl Projects for ProjectsService {
         if name != own {
             check_environment(&state, project.id, environment)?;
         }
+        let rules = state.environment(project.id, &environment.to_ascii_lowercase());
+        let open_to_all = state.rights(ANY, of.as_str()).is_some_and(|it| it.right >= Right::Run)
+            && rules.is_none_or(|it| it.policy.takes_anybody());
         let before =
             state.values_of(project.id, environment, kind).find(|(known, _)| *known == own);
         // Who replaces a value does not open it to more runs by forgetting an option.
@@ -226,9 +237,13 @@ impl Projects for ProjectsService {
         self.replica
             .propose(Proposal::SetValue { project, kind, name, value, by: permit.principal()? })
             .await?;
-        let open_to_all = state.rights(ANY, of.as_str()).is_some_and(|it| it.right >= Right::Run);
         let existed = before.is_some();
-        Ok(Response::new(v1::SetValueResponse { existed, open_to_all, trusted_only }))
+        Ok(Response::new(v1::SetValueResponse {
+            existed,
+            open_to_all,
+            trusted_only,
+            project_is_new,
+        }))
     }
 }
 

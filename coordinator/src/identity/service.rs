@@ -159,9 +159,15 @@ impl IdentitiesService {
         let is_known = state.member(id.role(), id.id()).is_some()
             || state.replica_by_storage(id.id()).is_some()
             || id.role() == Role::Client && state.has_issuer(id.id());
-        match is_known {
-            true => Ok(()),
-            false => Err(Status::failed_precondition(format!(
+        let roles = [Role::Admin, Role::Client, Role::Agent];
+        match roles.into_iter().find(|role| state.member(*role, id.id()).is_some()) {
+            _ if is_known => Ok(()),
+            Some(role) => Err(Status::failed_precondition(format!(
+                "`{name}` is no {}, and would stay in: say `{role}/{name}`",
+                id.role(),
+                name = id.id()
+            ))),
+            None => Err(Status::failed_precondition(format!(
                 "no {} of the name `{}` has a certificate: correct it, or deny it all the same \
                  with --force, as for the guests of an issuer that was removed",
                 id.role(),

@@ -246,8 +246,18 @@ fn short_hash(text: &str) -> String {
 async fn may(coordinators: &Coordinators, args: &Door) -> Result<&'static str, Failure> {
     let request = v1::ListProjectsRequest { name: args.project.clone(), ..Default::default() };
     let mut client = ProjectsClient::new(coordinators.channel());
-    let project = match timeout(ANSWER_MAX, client.list_projects(request)).await {
-        Ok(Ok(listed)) => listed.into_inner().projects.pop().unwrap_or_default(),
+    let ask = async {
+        match client.list_projects(request).await {
+            // A farm that serves as a cache alone has no run that would make it.
+            Err(status) if status.code() == tonic::Code::NotFound && args.project == "default" => {
+                let request = v1::OpenProjectRequest { name: args.project.clone() };
+                client.open_project(request).await.map(tonic::Response::into_inner)
+            }
+            listed => listed.map(|it| it.into_inner().projects.pop().unwrap_or_default()),
+        }
+    };
+    let project = match timeout(ANSWER_MAX, ask).await {
+        Ok(Ok(project)) => project,
         Ok(Err(status)) if !is_transient(&status) => return Err(failure("open the door", status)),
         Ok(Err(_)) | Err(_) => {
             return Ok("the farm does not answer; tools find nothing until it does");

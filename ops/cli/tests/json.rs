@@ -76,7 +76,10 @@ fn a_script_learns_where_a_run_failed_and_can_run_what_it_is_offered() {
     pasted(&place, &ask("cancel 2", 0)[0]["next"][0]).ended(1).said("run-2: cancelled");
 
     let unknown = ask("runs --project nope", 2)[0]["error"].to_string();
-    assert!(unknown.starts_with("\"there is no project `nope` that you may read: "), "{unknown}");
+    assert!(
+        unknown.starts_with("\"there is no project `nope`: `stead project add nope"),
+        "{unknown}"
+    );
     let unknown = &ask("watch 9", 2)[0];
     assert_eq!(unknown["error"], "run-9 is not known here");
     let unknown = &ask("release show x", 2)[0];

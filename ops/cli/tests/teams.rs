@@ -168,6 +168,32 @@ fn a_grant_that_is_taken_away_ends_a_followed_log() {
     farm.admin("cancel run-1").ended(0);
 }
 
+#[test]
+fn slips_on_a_new_farm_are_told_for_what_they_are() {
+    let farm = Teams::start(&["ada"]);
+    farm.admin("secret list").ended(2).said("`stead project add default");
+    let door = ["door", "--listen", "127.0.0.1:0", "--data-dir", "door", "--context", "ada.json"];
+    let _door = Running(farm.0.place.stead(&door).stdout(Stdio::null()).spawn().unwrap());
+    wait_for("the door to make the project", || farm.admin("project list").out.contains("default"));
+
+    farm.0.place.write("f", "hunter22");
+    let set = |more: &str| farm.admin(&format!("secret set key --from-file f {more}"));
+    set("--project wbe --environment test").ended(2);
+    set("--project wbe").ended(0).said("if it is mistyped");
+    farm.admin("environment add test").ended(0);
+    set("--environment test").ended(0).said("is set in `test`").said("everybody with");
+    farm.0.place.write("e.yml", "{name: live, refs: [main]}");
+    farm.admin("environment apply e.yml").ended(0);
+    assert!(!set("--environment live").ended(0).to_string().contains("everybody with"));
+    farm.admin("secret list").ended(0).said("those of `live`, `test`");
+
+    farm.admin("deny admin/ada").ended(2).said("say `client/ada`");
+    farm.admin("cluster remove 1").ended(2).said("last one");
+    for verb in ["remove", "transfer"] {
+        farm.admin(&format!("cluster {verb} 9")).ended(2).said("no coordinator 9");
+    }
+}
+
 /// A farm over mTLS, with clients whose contexts are `NAME.json`.
 struct Teams(Farm);
 

@@ -362,6 +362,11 @@ impl Policy {
         }
     }
 
+    /// Whether all who may run in the project get in, with a workflow of their own.
+    pub fn takes_anybody(&self) -> bool {
+        self.refs.is_empty() && !self.wants_a_known_commit()
+    }
+
     fn wants_a_known_commit(&self) -> bool {
         self.approvals > 0 || !self.after.is_empty() || !self.jobs.is_empty()
     }

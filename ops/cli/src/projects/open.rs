@@ -31,11 +31,8 @@ pub async fn open(
     let status = match opened {
         Ok(project) => {
             // Its name may be mistyped. After `stead run` that command would go to another farm.
-            if name != "default" && project.runs == 0 && !project.configured && is_foreign.is_some()
-            {
-                eprintln!(
-                    "note: the project `{name}` has no runs yet; if it is mistyped: `stead project remove {name}`"
-                );
+            if project.runs == 0 && !project.configured && is_foreign.is_some() {
+                may_be_mistyped(name);
             }
             return Ok(Space::from_number(project.number));
         }
@@ -51,5 +48,14 @@ pub async fn open(
              coordinators first",
         )),
         (false, _) => Err(failure("submit the pipeline", status)),
+    }
+}
+
+/// Of a project that was made by being named.
+pub(super) fn may_be_mistyped(name: &str) {
+    if name != "default" {
+        crate::out::tell(crate::offered::within(&format!(
+            "note: the project `{name}` has no runs yet; if it is mistyped: `stead project remove {name}`\n"
+        )));
     }
 }

@@ -88,9 +88,9 @@ async fn list(of: &Of, kind: ValueKind, environment: Option<String>) -> Result<E
     let is_secret = kind == ValueKind::Secret;
     with_farm(&of.coordinated, async |farm: &Reach| {
         let what = format!("list {}s", noun(kind));
-        let listed = farm.ask(&what, &request, ProjectsClient::list_values);
+        let listed = farm.ask(&what, &request, ProjectsClient::list_values).await?;
         let mut rows = vec![row(["NAME", if is_secret { "FOR" } else { "VALUE" }, "AGE", "BY"])];
-        for it in listed.await?.values {
+        for it in listed.values {
             let age_ms = now_ms().saturating_sub(it.at_ms);
             let mut object =
                 json!({ "name": it.name, "by": it.by, "at_ms": it.at_ms, "age_ms": age_ms });
@@ -107,7 +107,13 @@ async fn list(of: &Of, kind: ValueKind, environment: Option<String>) -> Result<E
             }
             rows.push(row([&it.name, &second, &age(age_ms), &it.by]));
         }
-        print_table(&rows, of.json, &format!("project `{}` has no {}", of.project, noun(kind)))
+        let (noun, place) = (noun(kind), place(&request.environment));
+        print_table(&rows, of.json, &format!("project `{}` has no {noun}{place}", of.project))?;
+        if !listed.environments.is_empty() && !of.json {
+            let names = clean(&listed.environments.join("`, `")).to_string();
+            out::tell(format!("note: `--environment` shows those of `{names}`\n"));
+        }
+        Ok(())
     })
     .await
 }
@@ -115,20 +121,25 @@ async fn list(of: &Of, kind: ValueKind, environment: Option<String>) -> Result<E
 async fn set(of: &Of, request: v1::SetValueRequest) -> Result<Ended, Failure> {
     let (kind, project) = (request.kind(), &of.project);
     let (noun, name) = (noun(kind), clean(&request.name).to_ascii_uppercase());
+    let (environment, own) = name.rsplit_once('/').unwrap_or(("", &name));
+    let place = place(environment);
     with_farm(&of.coordinated, async |farm: &Reach| {
         let what = format!("change the {noun}");
         let set = farm.ask(&what, &request, ProjectsClient::set_value);
-        let v1::SetValueResponse { existed, open_to_all, trusted_only } = set.await?;
+        let v1::SetValueResponse { existed, open_to_all, trusted_only, project_is_new } = set.await?;
+        if project_is_new {
+            super::open::may_be_mistyped(project);
+        }
         let done = match (request.value.is_some(), existed) {
             (true, false) => "set",
             (true, true) => "replaced",
             (false, true) => "removed",
             (false, false) => {
-                return Err(Failure::usage(format!("project `{project}` has no {noun} `{name}`")));
+                return Err(Failure::usage(format!("project `{project}` has no {noun} `{own}`{place}: see `stead {noun} list`")));
             }
         };
         let is_new_secret = kind == ValueKind::Secret && request.value.is_some();
-        if is_new_secret && open_to_all && !trusted_only && !name.contains('/') && farm.left_in().is_none() {
+        if is_new_secret && open_to_all && !trusted_only && farm.left_in().is_none() {
             out::tell(crate::offered::within(&format!(
                 "warning: everybody with a certificate may run in `{project}`, and so have a job print \
                  this\n  hint: `stead grant list` shows why; `stead grant remove '*' --project '*'` \
@@ -139,9 +150,16 @@ async fn set(of: &Of, request: v1::SetValueRequest) -> Result<Ended, Failure> {
             return out::line(json!({ "project": project, "name": name, "done": done }));
         }
         let whose = if is_new_secret { format!(", for {}", runs(trusted_only)) } else { String::new() };
-        out::line(format_args!("{noun} `{name}` of `{project}` is {done}{whose}"))
+        out::line(format_args!("{noun} `{own}` of `{project}` is {done}{place}{whose}"))
     })
     .await
+}
+
+fn place(environment: &str) -> String {
+    match environment {
+        "" => String::new(),
+        name => format!(" in `{}`", clean(name).to_ascii_lowercase()),
+    }
 }
 
 fn within(environment: Option<String>, name: String) -> String {
