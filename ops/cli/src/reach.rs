@@ -27,8 +27,6 @@ pub struct Reach {
     /// What a command for people has to say to reach it again: ` --coordinator E`.
     pub arguments: String,
     farm: Option<Farm>,
-    /// The state of `stead run` that could have been meant as well.
-    other: Option<String>,
 }
 
 impl Reach {
@@ -38,6 +36,11 @@ impl Reach {
     ///
     /// [`Failure`] where nothing is named and there is no state, or it cannot be used.
     pub async fn new(coordinated: &Coordinated) -> Result<Self, Failure> {
+        Self::find(coordinated, true).await
+    }
+
+    /// `guesses`: where both could be meant.
+    async fn find(coordinated: &Coordinated, guesses: bool) -> Result<Self, Failure> {
         // A state that is named is meant, whatever farm the environment names.
         let named = coordinated.data_dir.is_none() || coordinated.farm.is_named();
         if let Some(farm) = named.then(|| context::find(&coordinated.farm)).transpose()?.flatten() {
@@ -66,11 +69,18 @@ impl Reach {
                 {
                     // Both count their runs from 1.
                     let dir = crate::text::quoted(&state.to_string_lossy());
+                    if !guesses && state.join("coordinator").is_dir() {
+                        let login = context::default_path().unwrap_or_default();
+                        return Err(Failure::usage(format!(
+                            "this project ran here and on the farm, and both count runs from 1; nothing was changed\n  \
+                             hint: say --data-dir {dir}, or --context {}",
+                            crate::text::quoted(&login.to_string_lossy())
+                        )));
+                    }
                     crate::out::tell(format!(
                         "note: asks the farm, to which this was submitted last; for `stead run` say `--data-dir {dir}`\n"
                     ));
-                    let other = state.join("coordinator").is_dir().then_some(dir);
-                    return Ok(Self { other, ..Self::remote(farm.coordinators, farm.arguments) });
+                    return Ok(Self::remote(farm.coordinators, farm.arguments));
                 }
                 // A login that cannot be read keeps nobody from what ran here.
                 if let Ok(name) = std::fs::read_to_string(state.join(local::SUBMITTED_TO))
@@ -105,7 +115,7 @@ impl Reach {
         let farm = Farm::start(&state, Alone::default(), None).await?;
         farm.end_earlier_runs().await?;
         let (coordinators, blobs) = (Coordinators::here(farm.channel()), farm.blobs());
-        Ok(Self { coordinators, blobs, arguments, farm: Some(farm), other: None })
+        Ok(Self { coordinators, blobs, arguments, farm: Some(farm) })
     }
 
     /// The same for verbs that change a run: its number may be somebody else's on the farm.
@@ -114,14 +124,7 @@ impl Reach {
     ///
     /// [`Failure`] also where both a farm and the state of `stead run` could be meant.
     pub async fn surely(coordinated: &Coordinated) -> Result<Self, Failure> {
-        let reach = Self::new(coordinated).await?;
-        let Some(dir) = &reach.other else { return Ok(reach) };
-        let login = context::default_path().unwrap_or_default();
-        Err(Failure::usage(format!(
-            "this project ran here and on the farm, and both count runs from 1; nothing was changed\n  \
-             hint: say --data-dir {dir}, or --context {}",
-            crate::text::quoted(&login.to_string_lossy())
-        )))
+        Self::find(coordinated, false).await
     }
 
     /// Reaches the farm that is named, for what makes no sense on a state that just happens to be
@@ -141,7 +144,7 @@ impl Reach {
     /// Reaches these coordinators.
     pub fn remote(coordinators: Coordinators, arguments: String) -> Self {
         let blobs = coordinators.blobs();
-        Self { coordinators, blobs, arguments, farm: None, other: None }
+        Self { coordinators, blobs, arguments, farm: None }
     }
 
     /// As [`Coordinators::ask`].
