@@ -4,7 +4,9 @@ use std::path::{Path, PathBuf};
 
 use steading_model::limits::PIPELINE_BYTES_MAX;
 use steading_pipeline::import::OVERLAY_FILE;
-use steading_pipeline::{Called, LOCK_FILE, Pipeline, did_you_mean, parse_here};
+use steading_pipeline::{
+    Called, Diagnostic, LOCK_FILE, Pipeline, check_overlay, did_you_mean, parse_here,
+};
 
 /// Where pipelines are looked for, in this order: the first folder that has any decides.
 const FOLDERS: [&str; 2] = [".steading/pipelines", ".github/workflows"];
@@ -141,6 +143,17 @@ pub fn read(path: &Path) -> Result<Vec<u8>, FindError> {
         return Err(FindError::TooLarge { path: path.to_owned(), bytes });
     }
     Ok(bytes)
+}
+
+/// Warnings of the overlay's sections for workflows that the source has not.
+///
+/// # Errors
+///
+/// It is no mapping in YAML.
+pub fn check_sections(source: &Path, overlay: &[u8]) -> Result<Vec<Diagnostic>, Vec<Diagnostic>> {
+    let name = |file: &PathBuf| file.strip_prefix(source).unwrap_or(file).display().to_string();
+    let all = Vec::from_iter(all(source).iter().flatten().map(name));
+    check_overlay(overlay, &all, &|name| source.join(name).is_file())
 }
 
 /// `.steading/overlay.yml` of the source, if it has one.

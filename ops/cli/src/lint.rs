@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 use steading_pipeline::action::check_action;
 use steading_pipeline::import::OVERLAY_FILE;
-use steading_pipeline::{Diagnostic, check_overlay, parse_here};
+use steading_pipeline::{Diagnostic, parse_here};
 
 use crate::args::{self, LintFormat};
 use crate::diagnostics::{Checked, as_json, level, said};
@@ -191,12 +191,7 @@ fn with<T>(
     };
     let text = &find::read(&found.file)?;
     let alone = match source_of_overlay(&found.file) {
-        Some(source) => {
-            let (all, exists) = (find::all(source)?, |name: &str| source.join(name).is_file());
-            let name =
-                |file: &PathBuf| file.strip_prefix(source).unwrap_or(file).display().to_string();
-            Some(check_overlay(text, &Vec::from_iter(all.iter().map(name)), &exists))
-        }
+        Some(source) => Some(find::check_sections(source, text)),
         None => is_action(&found.file).then(|| check_action(&found.name, text)),
     };
     if let Some(said) = alone {

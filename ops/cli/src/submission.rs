@@ -75,10 +75,13 @@ pub fn prepare(
         Ok::<_, Failure>((parse_with(&found.name, &pipeline, overlay.as_deref(), &called), called))
     };
     // Most call no other, and are read once.
-    let (parsed, called) = match parse(b"")? {
+    let (mut parsed, called) = match parse(b"")? {
         (Err(_), _) => parse(&pipeline)?,
         alone => alone,
     };
+    if let (Ok(parsed), Some(overlay)) = (&mut parsed, &overlay) {
+        parsed.warnings.extend(find::check_sections(&found.source, overlay).unwrap_or_default());
+    }
     let checked = Checked {
         said: said(&parsed),
         found: &found,

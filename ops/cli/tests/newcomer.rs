@@ -138,7 +138,7 @@ fn a_cached_step_names_the_file_of_its_home_that_made_it_run_again() {
             "[{{run: 'echo {setting} > ~/.toolrc; touch ~/.same'}}, \
               {{run: 'cat ~/.toolrc ~/.same', x-steading: {{cache: true}}}}]"
         );
-        place.write("p.yml", &format!("on: push\njobs: {{a: {{runs-on: host, steps: {steps}}}}}"));
+        place.write("p.yml", format!("on: push\njobs: {{a: {{runs-on: host, steps: {steps}}}}}"));
         place.run(&["run", "p.yml"]).ended(0)
     };
     run(1);
@@ -153,6 +153,8 @@ fn an_overlay_that_is_not_read_and_a_branch_as_jenkins_names_it_are_told_of() {
     place.run(&["lint", "p.yml"]).ended(0).said("name it `.steading/overlay.yml`");
     let said = place.run(&["run", "p.yml", "--ref", "origin/main"]).ended(0);
     said.said("name it `.steading/overlay.yml`").said("`--ref main`");
+    place.write(".steading/overlay.yml", "p.yaml: {retry: 1}");
+    place.run(&["run", "p.yml"]).ended(0).said("there is no workflow `p.yaml`");
 }
 
 #[test]

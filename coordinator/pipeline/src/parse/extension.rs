@@ -411,7 +411,11 @@ fn is_same_file(name: &str, file: &str) -> bool {
 fn overlay_job(reader: &mut Reader<'_>, key: &Node, section: &Node, jobs: &mut [ParsedJob]) {
     let Some(name) = reader.name(key, "the job's key") else { return };
     let Some(job) = jobs.iter_mut().find(|job| fold_case(&job.job.key) == fold_case(&name)) else {
-        reader.error(key.place, format!("the overlay's job `{name}` is not in the pipeline"));
+        let message = format!("the overlay's job `{name}` is not in the pipeline");
+        match reader.did_you_mean(&name, &Vec::from_iter(jobs.iter().map(|it| &it.job.key))) {
+            Some(hint) => reader.error_with(key.place, message, hint),
+            None => reader.error(key.place, message),
+        }
         return;
     };
     let known = [JOB_KEYS, &["release", "steps"]].concat();

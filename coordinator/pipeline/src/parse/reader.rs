@@ -151,6 +151,8 @@ impl<'a> Reader<'a> {
             let name = key.text().unwrap_or_default();
             if known.contains(&name.as_str()) {
                 entries.push((name, key, value));
+            } else if name == "cache" && later.contains(&"cache") {
+                self.error(key.place, "`cache` belongs to a step");
             } else if later.contains(&name.as_str()) {
                 self.unsupported(key.place, &format!("`{name}`"));
             } else if template::has_expression(&name) {

@@ -108,6 +108,7 @@ other.yml: {jobs: {zzz: {}}}
     assert_eq!(job.priority, Some(3));
     for (section, wanted) in [
         ("jobs: {b: {}}", "2:16: the overlay's job `b` is not in the pipeline"),
+        ("jobs: {a: {cache: true}}", "2:20: `cache` belongs to a step"),
         (
             "jobs: {a: {steps: {x: {cache: true}}}}",
             "2:28: no step of job `a` has the id or name `x` (give the step an `id` or a `name`)",
