@@ -37,7 +37,7 @@ pub(super) const ASKS_GIT: &str = "it asks git, whose repository no cached step 
 
 /// Version of what a key means. Another one for another meaning: results of the
 /// earlier one are then not found.
-const KEY_VERSION: &str = "8";
+const KEY_VERSION: &str = "9";
 
 /// Names those that a step does not see, where it is cached as a whole.
 const REPOSITORIES: &str = "repositories";

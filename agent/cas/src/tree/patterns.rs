@@ -296,7 +296,7 @@ fn begins_of(rows: &[Row]) -> Option<GlobSet> {
 }
 
 fn glob_of(text: &str) -> Result<Glob, globset::Error> {
-    GlobBuilder::new(text).literal_separator(true).build()
+    GlobBuilder::new(text).literal_separator(true).empty_alternates(true).build()
 }
 
 /// `./src/`, `src/**` and `src` say the same.

@@ -95,6 +95,7 @@ fn patterns_start_at_the_root_and_the_last_one_decides() {
     check(&["**", "!.git"], &["a", "a/b/c", ".gitignore", "a/.git"], &[".git", ".git/HEAD"]);
     check(&["."], &["a", "a/b"], &[]);
     check(&["a?c", "[xy]z", "{p,q}/r"], &["abc", "xz", "q/r"], &["a/c", "zz", "pq/r"]);
+    check(&["*.c{,pp}", "{,d/}e"], &["a.c", "a.cpp", "e", "d/e"], &["a.cp", "d"]);
     check(&["out/*.o"], &["out/a.o"], &["out/a/b.o", "out"]);
     check(&[], &[], &["a"]);
     let check = |patterns: &[&str], chosen: &[&str], left: &[&str]| {
