@@ -29,7 +29,6 @@ use crate::workspace::leaves_workspace;
 use at_forge::{AtForge, NUMBERED};
 use chosen::{Chosen, ChosenError};
 pub(super) use merge::merge;
-use pattern::pattern_of;
 
 /// Characters that no artifact's name may have, because no file's name may.
 const NAME_FORBIDDEN: &str = "\":<>|*?\r\n\\/";
@@ -273,18 +272,17 @@ pub(super) async fn download(
         return Err(StepEnd::failure(why));
     }
     let as_archives = flag(with, "skip-decompress", false)?;
-    let pattern = input(with, "pattern").map(pattern_of).transpose().map_err(StepEnd::failure)?;
     let merges = switch(with, "merge-multiple", false)?;
     let path = input(with, "path").unwrap_or(".");
     let home = home_of(state, host);
     let dest = absolute(path, &state.workspace.seen().workspace, home.as_deref());
     let mut found = list(state, host).await?;
-    found.retain(|artifact| match (wanted, &ids, &pattern) {
-        (Some(name), ..) => artifact.name == name,
-        (None, Some(ids), _) => ids.contains(&number(artifact).as_str()),
-        (None, None, Some(pattern)) => pattern.matches(&artifact.name),
-        (None, None, None) => true,
-    });
+    match (wanted, &ids, input(with, "pattern")) {
+        (Some(name), ..) => found.retain(|it| it.name == name),
+        (None, Some(ids), _) => found.retain(|it| ids.contains(&number(it).as_str())),
+        (None, None, Some(pattern)) => found = matching(state, pattern, found).await?,
+        (None, None, None) => (),
+    }
     if let (Some(name), true) = (wanted.or(input(with, "artifact-ids")), found.is_empty()) {
         return Err(StepEnd::failure(format!("this run has no artifact `{name}`")));
     }
@@ -310,6 +308,16 @@ pub(super) async fn download(
     let mut end = StepEnd::new(Conclusion::Success, "");
     end.outputs.push(("download-path".to_owned(), dest.to_string_lossy().into_owned()));
     Ok((end, SideEffects::default()))
+}
+
+async fn matching(
+    state: &JobState<'_>,
+    pattern: &str,
+    all: Vec<v1::Artifact>,
+) -> Result<Vec<v1::Artifact>, StepEnd> {
+    let pattern = pattern.to_owned();
+    let found = state.blocking(move || pattern::matching(&pattern, all)).await;
+    found.map_err(|error| cache_end(&error.to_string()))?.map_err(StepEnd::failure)
 }
 
 /// The artifacts of this run.

@@ -10,7 +10,7 @@ use super::super::super::output::StepOutput;
 use super::super::super::state::JobState;
 use super::super::super::step::{Executed, StepEnd};
 use super::super::input;
-use super::{bring, cache_end, keep, list, name_of, pattern_of, record, switch};
+use super::{bring, cache_end, keep, list, matching, name_of, record, switch};
 
 pub(in super::super) async fn merge(
     state: &mut JobState<'_>,
@@ -20,12 +20,10 @@ pub(in super::super) async fn merge(
 ) -> Executed {
     let name = name_of(with, "merged-artifacts")?;
     let text = input(with, "pattern").unwrap_or("*");
-    let pattern = pattern_of(text).map_err(StepEnd::failure)?;
     let apart = switch(with, "separate-directories", false)?;
     let hidden = switch(with, "include-hidden-files", false)?;
     let removes = switch(with, "delete-merged", false)?;
-    let mut found = list(state, host).await?;
-    found.retain(|artifact| pattern.matches(&artifact.name));
+    let found = matching(state, text, list(state, host).await?).await?;
     if found.is_empty() {
         return Err(StepEnd::failure(format!("this run has no artifact that matches `{text}`")));
     }

@@ -1,59 +1,153 @@
-//! The `pattern` of artifacts' names.
+//! The `pattern` of artifacts' names, as minimatch reads it: braces are spelled out, and each text that
+//! comes of it is a glob with bash's `extglob`.
 
-use steading_cas::tree::Patterns;
+use fancy_regex::{RegexBuilder, escape};
+use steading_proto::v1::Artifact;
 
-/// Which artifacts are meant, by name.
-#[derive(Debug)]
-pub(super) struct Pattern {
-    patterns: Patterns,
-    /// All but those.
-    all_but: bool,
-    /// Those that begin with a dot, too.
-    dots: bool,
-}
+/// Longest pattern, bytes.
+const BYTES_MAX: usize = 4 << 10;
+/// Most `(` and `{` of one: each may be a call deeper.
+const BRACKETS_MAX: usize = 32;
+/// Most texts that its braces stand for.
+const SPELLED_MAX: usize = 1_024;
+/// Longest regular expression that comes of it, bytes: each `!(…)` doubles what follows.
+const REGEX_BYTES_MAX: usize = 128 << 10;
+/// Steps that it may go back on one name.
+const BACKTRACKS_MAX: usize = 20_000;
 
-impl Pattern {
-    pub(super) fn matches(&self, name: &str) -> bool {
-        let is_seen = self.dots || !name.starts_with('.');
-        (is_seen && self.patterns.matches(name)) != self.all_but
-    }
-}
+const TOO_MUCH: &str = "it stands for too much";
 
-/// Reads a pattern as minimatch has them, with `@(a|b)` for one of these. There, `!` at the
-/// beginning is always that of `all but`, also before a bracket, which then is one.
-pub(super) fn pattern_of(text: &str) -> Result<Pattern, String> {
+/// Those that the pattern means. `!` at its beginning is always that of `all but`, also before a bracket, which
+/// then is one.
+pub(super) fn matching(text: &str, all: Vec<Artifact>) -> Result<Vec<Artifact>, String> {
+    let unusable =
+        |why: &dyn std::fmt::Display| format!("the pattern `{text}` cannot be used: {why}");
     let rest = text.trim_start_matches('!');
     let all_but = (text.len() - rest.len()) % 2 == 1;
-    let (mut glob, mut open) = (String::with_capacity(rest.len()), 0);
-    let mut chars = rest.chars().peekable();
-    while let Some(c) = chars.next() {
-        match (c, chars.peek().copied()) {
-            ('\\', Some(_)) => glob.extend([c].into_iter().chain(chars.next())),
-            ('@', Some('(')) => {
-                chars.next();
-                open += 1;
-                glob.push('{');
-            }
-            ('!' | '?' | '*' | '+', Some('(')) => {
-                return Err(format!(
-                    "the pattern `{text}` has `{c}(…)`, which is not supported: `@(a|b)`, `*`, `?`, \
-                     `[ab]` and `{{a,b}}` are"
-                ));
-            }
-            ('|', _) if open > 0 => glob.push(','),
-            (')', _) if open > 0 => {
-                open -= 1;
-                glob.push('}');
-            }
-            _ => glob.push(c),
+    let regex = whole_regex(rest).map_err(|why| unusable(&why))?;
+    let regex = RegexBuilder::new(&regex).backtrack_limit(BACKTRACKS_MAX).build();
+    let regex = regex.map_err(|error| unusable(&error))?;
+    let mut meant = Vec::new();
+    for artifact in all {
+        if regex.is_match(&artifact.name).map_err(|error| unusable(&error))? != all_but {
+            meant.push(artifact);
         }
     }
-    if open > 0 {
-        return Err(format!("the pattern `{text}` has an `@(` that nothing closes"));
+    Ok(meant)
+}
+
+fn whole_regex(text: &str) -> Result<String, &'static str> {
+    if text.len() > BYTES_MAX || text.matches(['(', '{']).count() > BRACKETS_MAX {
+        return Err(TOO_MUCH);
     }
-    let patterns = Patterns::parse(&[&*glob]).map_err(|error| error.to_string())?;
-    let dots = rest.starts_with('.') || ["{.", ",.", "(.", "|."].iter().any(|it| rest.contains(it));
-    Ok(Pattern { patterns, all_but, dots })
+    let (mut open, mut done, mut bytes) = (vec![text.to_owned()], Vec::new(), 0);
+    while let Some(text) = open.pop() {
+        if let Some(spelled) = spell_out(&text) {
+            open.extend(spelled);
+        } else {
+            // A name has no folders.
+            let glob = text.trim_start_matches("**/");
+            let sees_dots = glob.starts_with('.') || glob.contains("(.") || glob.contains("|.");
+            let regex = format!("{}{}", if sees_dots { "" } else { r"(?!\.)" }, regex_of(glob)?);
+            bytes += regex.len();
+            done.push(regex);
+        }
+        if open.len() + done.len() > SPELLED_MAX || bytes > REGEX_BYTES_MAX {
+            return Err(TOO_MUCH);
+        }
+    }
+    Ok(format!("^(?:{})$", done.join("|")))
+}
+
+/// What the first `{a,b}` or `{1..3}` stands for; none where there is none.
+fn spell_out(text: &str) -> Option<Vec<String>> {
+    text.match_indices('{').filter(|(at, _)| !text[..*at].ends_with('\\')).find_map(|(at, _)| {
+        let (parts, after) = bracketed(&text[at..], ['{', ',', '}'])?;
+        let parts = match parts[..] {
+            [one] => range(one)?,
+            _ => parts.into_iter().map(str::to_owned).collect(),
+        };
+        Some(parts.iter().map(|part| [&text[..at], part, after].concat()).collect())
+    })
+}
+
+/// `1..3`, `01..10`, `a..c`; of too many, one too many.
+fn range(text: &str) -> Option<Vec<String>> {
+    let (from, to) = text.split_once("..")?;
+    if let (Ok(one), Ok(other)) = (from.parse::<u64>(), to.parse::<u64>()) {
+        let is_padded = [from, to].iter().any(|it| it.len() > 1 && it.starts_with('0'));
+        let width = if is_padded { from.len().max(to.len()) } else { 0 };
+        let all = (one.min(other)..=one.max(other)).take(SPELLED_MAX + 1);
+        return Some(all.map(|it| format!("{it:0width$}")).collect());
+    }
+    let letter = |text: &str| text.parse().ok().filter(char::is_ascii_alphabetic);
+    let (one, other) = (letter(from)?, letter(to)?);
+    Some((one.min(other)..=one.max(other)).map(String::from).collect())
+}
+
+/// The parts within the bracket that the text begins with, and what follows; none where it is not closed.
+fn bracketed(text: &str, [open, between, close]: [char; 3]) -> Option<(Vec<&str>, &str)> {
+    let text = text.strip_prefix(open)?;
+    let (mut parts, mut begin, mut depth) = (Vec::new(), 0, 0);
+    let mut chars = text.char_indices();
+    while let Some((at, c)) = chars.next() {
+        if c == '\\' {
+            chars.next();
+        } else if depth == 0 && (c == between || c == close) {
+            parts.push(&text[begin..at]);
+            begin = at + 1;
+            if c == close {
+                return Some((parts, &text[begin..]));
+            }
+        } else {
+            depth += i32::from(c == open) - i32::from(c == close);
+        }
+    }
+    None
+}
+
+fn regex_of(glob: &str) -> Result<String, &'static str> {
+    let (mut regex, mut chars) = (String::new(), glob.chars());
+    while let Some(c) = chars.next() {
+        let rest = chars.as_str();
+        if "@?*+!".contains(c)
+            && let Some((parts, after)) = bracketed(rest, ['(', '|', ')'])
+        {
+            if parts.iter().any(|part| part.contains("!(")) {
+                return Err("`!(…)` within another bracket is not supported");
+            }
+            let any = parts.into_iter().map(regex_of).collect::<Result<Vec<_>, _>>()?.join("|");
+            let after = regex_of(after)?;
+            regex += &match c {
+                '@' => format!("(?:{any}){after}"),
+                '!' => format!("(?!(?:{any}){after}$).*{after}"),
+                times => format!("(?:{any}){times}{after}"),
+            };
+            break;
+        }
+        match c {
+            '*' => regex += ".*",
+            '?' => regex += ".",
+            '[' => {
+                let (set, after) = set_of(rest).unwrap_or((r"\[".to_owned(), rest));
+                regex += &set;
+                chars = after.chars();
+            }
+            '\\' => regex += &escape(&chars.next().unwrap_or(c).to_string()),
+            c => regex += &escape(&c.to_string()),
+        }
+    }
+    if regex.len() > REGEX_BYTES_MAX { Err(TOO_MUCH) } else { Ok(regex) }
+}
+
+/// Of what follows a `[`: the set, and what follows that. None where it is not closed.
+fn set_of(text: &str) -> Option<(String, &str)> {
+    let (not, text) = text.strip_prefix(['!', '^']).map_or(("", text), |text| ("^", text));
+    // `[:digit:]` is written the same in both.
+    let ends = |(at, _): &(usize, _)| *at > 0 && !text[..*at].ends_with([':', '\\']);
+    let (end, _) = text.match_indices(']').find(ends)?;
+    let set = text[..end].replace('[', r"\[").replace(r"\[:", "[:");
+    Some((format!("[{not}{set}]"), &text[end + 1..]))
 }
 
 #[cfg(test)]
@@ -63,6 +157,7 @@ mod tests {
     #[test]
     fn artifacts_are_chosen_as_minimatch_does() {
         let names = ["wheel-linux", "sdist-1", "docs", "a,b", ".log"];
+        let all = Vec::from(names.map(|it| Artifact { name: it.to_owned(), ..<_>::default() }));
         for (pattern, chosen) in [
             ("@(wheel|sdist)-*", "wheel-linux sdist-1"),
             ("{wheel,sdist}-*", "wheel-linux sdist-1"),
@@ -75,13 +170,21 @@ mod tests {
             // Seen with minimatch 10.1.1: a trap for who means all others.
             ("!(docs|wheel-*)", "wheel-linux sdist-1 docs a,b .log"),
             ("wheel|sdist", ""),
+            ("docs{,-old}", "docs"),
+            ("{docs}", ""),
+            ("{x,{r..t}dist-{1..12}}", "sdist-1"),
+            ("sdist-{01..12}", ""),
+            ("*-!(linux)", "sdist-1"),
+            ("*-+([[:digit:]])", "sdist-1"),
+            ("[!a-r]*?(x)", "wheel-linux sdist-1"),
+            ("**/@(a,b|docs)", "docs a,b"),
+            ("@(docs|[", ""),
         ] {
-            let pattern = pattern_of(pattern).unwrap();
-            let found: Vec<_> = names.into_iter().filter(|name| pattern.matches(name)).collect();
-            assert_eq!(found.join(" "), chosen);
+            let found = matching(pattern, all.clone()).unwrap().into_iter().map(|it| it.name);
+            assert_eq!(Vec::from_iter(found).join(" "), chosen, "{pattern}");
         }
-        for refused in ["x!(docs)", "+(a|b)", "wheel-?(x)", "@(a|b"] {
-            assert!(pattern_of(refused).unwrap_err().contains(refused), "{refused}");
+        for refused in ["@(x!(docs))", "{1..2000}", &"{a,b}".repeat(11), &"x!(a)".repeat(15)] {
+            assert!(matching(refused, Vec::new()).unwrap_err().contains(refused), "{refused}");
         }
     }
 }
