@@ -38,6 +38,16 @@ fn an_artifact_alone_has_no_folder_of_its_own_since_release_5() {
 }
 
 #[test]
+fn old_releases_take_hidden_files_and_a_file_as_it_is_has_its_sha256() {
+    let steps = "- run: echo 1 | tee f .coverage
+      - {uses: actions/upload-artifact@v4.3.6, with: {name: old, path: .coverage}}
+      - {uses: actions/upload-artifact@v4, with: {name: new, path: .coverage}}
+      - {uses: actions/upload-artifact@v7, id: f, with: {path: f, archive: false}}
+      - run: echo '${{ steps.f.outputs.artifact-digest }}  f' | sha256sum -c";
+    run(steps).ended(0).said("artifact `old`: 1 file").said("artifact `new` is not made");
+}
+
+#[test]
 fn inputs_are_refused_that_github_refuses() {
     let upload = "actions/upload-artifact@v7";
     for (action, with, told) in [

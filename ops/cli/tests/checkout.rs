@@ -136,12 +136,12 @@ fn other_repositories_and_refs_come_from_the_forge() {
     library.write("index.html", "pages\n");
     commit(&library, "pages");
     git(&library, &["checkout", "-q", "main"]);
-    let at = forge.path().join("farm/library");
+    let at = forge.path().join("farm/.library");
     git(&library, &["clone", "-q", "--bare", ".", at.to_str().unwrap()]);
 
     let place = repository();
     let server = format!("file://{}", forge.path().display());
-    let lib = format!("repository: farm/library, github-server-url: '{server}'");
+    let lib = format!("repository: farm/.library, github-server-url: '{server}'");
     let steps = format!(
         "- uses: actions/checkout@v6
          - {{uses: actions/checkout@v6, id: lib, with: {{{lib}, path: lib}}}}

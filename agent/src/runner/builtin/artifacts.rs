@@ -9,10 +9,11 @@ pub(super) mod release;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use sha2::{Digest as _, Sha256};
 use steading_base::{blocking, in_one_line};
-use steading_cas::Blobs;
 use steading_cas::tree::{Entry, Folder, Materialize, TreeSummary, load, materialize_in, save};
-use steading_model::{Conclusion, Digest, FailureClass};
+use steading_cas::{Blobs, Store};
+use steading_model::{Conclusion, Digest, DigestFunction, FailureClass};
 use steading_proto::v1;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
@@ -36,17 +37,20 @@ const NAME_FORBIDDEN: &str = "\":<>|*?\r\n\\/";
 /// Characters that no file in one may have: some file systems refuse them.
 const FILE_FORBIDDEN: &str = "\":<>|*?\r\n";
 
+/// Releases of `upload-artifact` from before hidden files were left out.
+const TAKE_HIDDEN: [&str; 8] = ["v1", "v2", "v3.0", "v3.1", "v4.0", "v4.1", "v4.2", "v4.3"];
+
 pub(super) async fn upload(
     state: &mut JobState<'_>,
     host: &mut Host<'_>,
-    with: &BTreeMap<String, String>,
+    (uses, with): (&str, &BTreeMap<String, String>),
     output: &mut StepOutput,
 ) -> Executed {
     let name = name_of(with, "artifact")?;
     let is_archive = switch(with, "archive", true)?;
     let paths = input(with, "path")
         .ok_or_else(|| StepEnd::failure("upload-artifact: input `path` is missing"))?;
-    let hidden = switch(with, "include-hidden-files", false)?;
+    let hidden = switch(with, "include-hidden-files", is_release(uses, &TAKE_HIDDEN))?;
     let overwrite = switch(with, "overwrite", false)?;
     check(with)?;
     let home = home_of(state, host);
@@ -66,9 +70,11 @@ pub(super) async fn upload(
         let mut folder = chosen.take(&store, &workspace, &stop)?;
         check_names(&folder)?;
         let alone = if is_archive { None } else { Some(alone(&mut folder)?) };
-        Ok::<_, ChosenError>((save(&store, &folder)?, alone))
+        let sum =
+            folder.entries.values().next().filter(|_| !is_archive).map(|it| sha256(&store, it));
+        Ok::<_, ChosenError>((save(&store, &folder)?, alone, sum))
     };
-    let (taken, alone) = state
+    let (taken, alone, sum) = state
         .blocking(take)
         .await
         .map_err(|error| cache_end(&error.to_string()))?
@@ -78,7 +84,27 @@ pub(super) async fn upload(
     if taken.files == 0 {
         return no_files(with, &name, paths, output);
     }
-    keep(state, host, (&name, &taken, overwrite), output).await
+    let sum =
+        sum.transpose().map_err(|error| cache_end(&format!("artifact `{name}`: {error:#}")))?;
+    keep(state, host, (&name, &taken, overwrite), sum, output).await
+}
+
+/// Of a file that is uploaded as it is: attestations name it so.
+fn sha256(store: &Store, entry: &Entry) -> anyhow::Result<String> {
+    let Entry::File(file) = entry else { anyhow::bail!("it is no file") };
+    let mut hash = Sha256::new();
+    if file.digest.size > 0 {
+        let blob = store.open_blob(DigestFunction::Blake3, &file.digest)?;
+        std::io::copy(&mut blob.ok_or_else(|| anyhow::anyhow!("its file is gone"))?, &mut hash)?;
+    }
+    Ok(hex::encode(hash.finalize()))
+}
+
+/// Whether `uses` names one of these tags, or one that goes on from it: `v4.1` for `v4`.
+fn is_release(uses: &str, tags: &[&str]) -> bool {
+    let tag = uses.split_once('@').map_or("", |(_, tag)| tag);
+    let mut rests = tags.iter().filter_map(|it| tag.strip_prefix(it));
+    rests.any(|rest| !rest.starts_with(|c: char| c.is_ascii_digit()))
 }
 
 /// An input that is true or false. As for the original, one that is given is not empty.
@@ -141,6 +167,7 @@ async fn keep(
     state: &JobState<'_>,
     host: &mut Host<'_>,
     (name, taken, overwrite): (&str, &TreeSummary, bool),
+    sha256: Option<String>,
     output: &mut StepOutput,
 ) -> Executed {
     let artifact = record(state, host, (name, taken, overwrite)).await?;
@@ -166,7 +193,7 @@ async fn keep(
     end.outputs.extend([
         ("artifact-id".to_owned(), id),
         ("artifact-url".to_owned(), url),
-        ("artifact-digest".to_owned(), taken.root.hash_hex()),
+        ("artifact-digest".to_owned(), sha256.unwrap_or_else(|| taken.root.hash_hex())),
     ]);
     Ok((end, SideEffects::default()))
 }
@@ -292,10 +319,7 @@ pub(super) async fn download(
         output.warning(&format!("this run has no artifact{which}: nothing is downloaded"));
     }
     // Releases before 5 put only what was asked for by name into the folder itself.
-    let is_old = ["@v1", "@v2", "@v3", "@v4"].iter().any(|old| match uses.split_once(old) {
-        Some((_, rest)) => !rest.starts_with(|c: char| c.is_ascii_digit()),
-        None => false,
-    });
+    let is_old = is_release(uses, &["v1", "v2", "v3", "v4"]);
     let flat = merges || wanted.is_some() || found.len() == 1 && !is_old;
     for artifact in &found {
         let blobs = host.blobs.keeping().insisting();

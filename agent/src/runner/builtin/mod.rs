@@ -150,7 +150,7 @@ pub(super) async fn run(
     let with = &with;
     match name.as_str() {
         "actions/checkout" => checkout::run(state, host, with, output).await,
-        "actions/upload-artifact" => artifacts::upload(state, host, with, output).await,
+        "actions/upload-artifact" => artifacts::upload(state, host, (uses, with), output).await,
         "actions/upload-artifact/merge" => artifacts::merge(state, host, with, output).await,
         "actions/download-artifact" => artifacts::download(state, host, (uses, with), output).await,
         "github/codeql-action/upload-sarif" => sarif::upload(state, with, output).await,

@@ -63,7 +63,7 @@ pub(in super::super) async fn merge(
         );
         return Err(StepEnd::failure(why));
     }
-    let done = keep(state, host, (&name, &joined, false), output).await?;
+    let done = keep(state, host, (&name, &joined, false), None, output).await?;
     if removes {
         let store = blobs.local().cloned().ok_or_else(|| cache_end("no local store"))?;
         let nothing = move || save(&store, &Folder::default());

@@ -62,7 +62,7 @@ impl Checkout {
         let given = input(with, "repository");
         let repository = given.unwrap_or(&own).to_owned();
         let parts: Vec<&str> = repository.split('/').collect();
-        let plain = |part: &&str| !part.is_empty() && !part.starts_with(['-', '.']);
+        let plain = |part: &&str| !["", ".", "..", ".git"].contains(part) && !part.starts_with('-');
         if given.is_some() && (parts.len() != 2 || !parts.iter().all(plain)) {
             return Err(config(&format!(
                 "actions/checkout: `repository` is `{repository}`, want owner/name"
