@@ -43,7 +43,7 @@ pub(crate) fn parts_of(path: &str, workspace: &Path, home: Option<&Path>) -> Vec
 }
 
 /// Braces and what is not closed stand for themselves.
-fn pattern_of(name: &str) -> String {
+pub(crate) fn pattern_of(name: &str) -> String {
     let mut out = String::with_capacity(name.len());
     for (at, c) in name.char_indices() {
         if matches!(c, '{' | '}') || c == '[' && !name[at..].contains(']') {

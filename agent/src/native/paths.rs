@@ -21,32 +21,54 @@ pub(super) fn chosen(
     home: Option<&Path>,
 ) -> Result<Vec<PathBuf>, String> {
     let (mut rows, mut begins, mut deep) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut for_files, mut entered) = (Vec::new(), Vec::new());
     for line in lines.iter().filter(|line| !line.starts_with('#')) {
         let path = line.trim_start_matches('!');
         check(path)?;
         let excludes = (line.len() - path.len()) % 2 == 1;
         let parts = parts_of(path, workspace, home);
-        if !excludes {
-            begins.push(parts.iter().map_while(|part| literal(part)).collect::<PathBuf>());
-        }
-        rows.push(format!("{}{}", if excludes { "!" } else { "" }, parts.join("/")));
-        if excludes && parts.last().is_some_and(|part| part == "**") {
+        let (not, first) = (if excludes { "!" } else { "" }, rows.len());
+        // With a slash at its end it means folders alone.
+        let (is_deep, means_files) =
+            (parts.last().is_some_and(|it| it == "**"), !path.ends_with('/'));
+        rows.push(format!("{not}{}", parts.join("/")));
+        if is_deep {
             // That row stands for the folder alone.
-            rows.push(format!("!{}/*", parts.join("/")));
-            deep.extend([rows.len() - 2, rows.len() - 1]);
+            rows.push(format!("{not}{}/*", parts.join("/")));
+        }
+        if means_files {
+            for_files.extend_from_slice(&rows[first..]);
+            deep.extend((first..rows.len()).filter(|_| is_deep && excludes));
+        }
+        if !excludes {
+            let begin: PathBuf = parts.iter().map_while(|part| literal(part)).collect();
+            if is_deep && begin.iter().count() + 1 == parts.len() {
+                entered.push(Path::new("/").join(&begin));
+            }
+            begins.push(begin);
         }
     }
-    let patterns = Patterns::parse(&rows).map_err(|error| error.to_string())?;
+    let parse = |rows: &[String]| Patterns::parse(rows).map_err(|error| error.to_string());
+    let (patterns, for_files) = (parse(&rows)?, parse(&for_files)?);
     begins.sort();
     begins.dedup_by(|later, earlier| later.starts_with(earlier));
     let (above, barren, found) = Default::default();
-    let mut search = Search { patterns, deep, above, barren, circles: 0, linked: 0, found };
+    let mut search =
+        Search { patterns, for_files, deep, above, barren, circles: 0, linked: 0, found };
     begins.iter().try_for_each(|begin| search.look_at(begin, Reached::Directly))?;
-    Ok(search.found)
+    let mut found = search.found;
+    // `link/**` means what is behind it, too.
+    entered.retain(|it| it.is_symlink() && found.contains(it));
+    found.extend(entered.iter().flat_map(fs::canonicalize));
+    found.sort();
+    found.dedup_by(|later, earlier| later.starts_with(earlier));
+    Ok(found)
 }
 
 struct Search {
     patterns: Patterns,
+    /// Those of them that also mean what is no folder.
+    for_files: Patterns,
     /// Those that also exclude all below what they match.
     deep: Vec<usize>,
     /// Folders on the way, by device and inode: a link may lead back.
@@ -80,8 +102,9 @@ impl Search {
         }
         // Where it leads: a link to nothing is nothing.
         let Ok(about) = fs::metadata(&place) else { return Ok(()) };
-        let row = self.patterns.deciding_below(None, &name);
-        if self.patterns.choose(row) {
+        let patterns = if about.is_dir() { &self.patterns } else { &self.for_files };
+        let row = patterns.deciding_below(None, &name);
+        if patterns.choose(row) {
             self.found.push(place);
             return Ok(());
         }
@@ -159,6 +182,7 @@ mod tests {
             fs::write(path, "").unwrap();
         }
         symlink("..", workspace.join("a/b/up")).unwrap();
+        symlink(".npm", home.join("out")).unwrap();
         symlink("nowhere", workspace.join("broken")).unwrap();
         for (lines, wanted) in [
             ("a", "w/a"),
@@ -181,6 +205,11 @@ mod tests {
             ("p/one/m\n!p/**", ""),
             ("**/m\n!p/**\np/two/*", "w/p/two/m"),
             (".", "w"),
+            ("a/b/*/", "w/a/b/up"),
+            ("a/b/*\n!a/b/*/", "w/a/b/c.c w/a/b/c.o"),
+            ("p/**\n!p", "w/p/one w/p/two"),
+            // It names these files by the link.
+            ("~/out/**", "h/.npm h/out"),
         ] {
             let lines: Vec<String> = lines.lines().map(str::to_owned).collect();
             let chosen = chosen(&lines, &workspace, Some(&home)).unwrap();

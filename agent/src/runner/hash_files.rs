@@ -12,6 +12,8 @@ use steading_cas::name::{os, text_of};
 use steading_cas::tree::Patterns;
 use steading_cas::{Dir, Kind};
 
+use crate::globs::{literal, pattern_of};
+
 /// Most files that one call hashes.
 const FILES_MAX: usize = 100_000;
 
@@ -44,9 +46,10 @@ pub(super) fn hash_files(
     };
     let (mut lines, mut places) = (Vec::new(), Vec::new());
     for line in patterns.iter().flat_map(|pattern| pattern.lines()).map(str::trim) {
-        let (exclude, path) = line.strip_prefix('!').map_or(("", line), |path| ("!", path));
+        let path = line.trim_start_matches('!');
+        let exclude = if (line.len() - path.len()) % 2 == 1 { "!" } else { "" };
         // As where a folder that ends with one is put before `/**`.
-        let mut path = path.to_owned();
+        let mut path = path.trim().to_owned();
         while path.contains("//") {
             path = path.replace("//", "/");
         }
@@ -59,13 +62,16 @@ pub(super) fn hash_files(
         if path.is_empty() || line.starts_with('#') {
             continue;
         }
+        let parts = inside.split('/').filter(|part| !part.is_empty() && *part != ".");
+        let mut parts = Vec::from_iter(parts.map(pattern_of));
         if exclude.is_empty() {
-            let named = inside.split('/').take_while(|part| !part.contains(['*', '?', '[']));
-            places.push(named.filter(|part| !part.is_empty()).collect::<PathBuf>());
+            places.push(parts.iter().map_while(|part| literal(part)).collect::<PathBuf>());
         }
-        // There, braces are characters like others.
-        let inside = if inside.is_empty() { "**" } else { inside };
-        lines.push(format!("{exclude}{}", inside.replace('{', "[{]").replace('}', "[}]")));
+        // Folders alone, and so what is in them.
+        if parts.is_empty() || path.ends_with('/') {
+            parts.push("*".to_owned());
+        }
+        lines.push(format!("{exclude}{}", parts.join("/")));
     }
     let patterns = Patterns::parse(&lines).map_err(|error| format!("hashFiles: {error}"))?;
     let mut search = Search {
@@ -210,6 +216,8 @@ mod tests {
         assert_eq!(hash(&["/seen/**/*.txt"]), want);
         assert_eq!(hash(&["a\nb.txt\n!**/*.lock"]), want);
         assert_ne!(hash(&["*.txt"]), want);
+        assert_eq!(hash(&["*/"]), hash(&["!!a"]));
+        assert_eq!(hash(&[".", "!*/", "a["]), hash(&["b.txt"]));
         let link = |to: &str, name: &str| {
             std::os::unix::fs::symlink(to, dir.path().join("a").join(name)).unwrap();
         };
