@@ -10,6 +10,7 @@ use std::sync::Arc;
 use fancy_regex::{Captures, Regex, RegexBuilder};
 use parking_lot::Mutex;
 use serde::Deserialize;
+use steading_pipeline::expression::read_json;
 use steading_pipeline::job::Annotation;
 
 pub(super) use problems::Problems;
@@ -107,15 +108,15 @@ impl Matchers {
     /// What is wrong with the file.
     pub(super) fn add(&self, text: &str) -> Result<(), String> {
         let text = text.strip_prefix('\u{feff}').unwrap_or(text);
-        let file: Document = serde_json::from_str(text).map_err(|error| error.to_string())?;
-        for written in file.matchers {
+        let file = read_json(text).and_then(Document::deserialize).map_err(|it| it.to_string())?;
+        for written in file.matchers.into_iter().rev() {
             let matcher = Matcher::new(written)?;
             let mut all = self.0.lock();
             all.retain(|known| !known.owner.eq_ignore_ascii_case(&matcher.owner));
             if all.len() >= MATCHERS_MAX {
                 return Err(format!("more than {MATCHERS_MAX} matchers"));
             }
-            // The latest is asked first.
+            // Those of the latest file are asked first, in its order.
             all.insert(0, matcher);
         }
         Ok(())
@@ -160,12 +161,13 @@ impl Matcher {
             ));
         }
         let compile = |written: WrittenPattern| {
-            let mut builder = RegexBuilder::new(&plain_hyphens(&written.regexp));
+            let mut builder = RegexBuilder::new(&from_dotnet(&written.regexp));
             let regex = builder.backtrack_limit(BACKTRACKS_MAX).build();
             let regex = regex.map_err(|error| format!("`{}`: {error}", written.regexp))?;
             Ok::<_, String>(Pattern { regex, groups: written.groups })
         };
         let patterns = pattern.into_iter().map(compile).collect::<Result<Vec<_>, _>>()?;
+        let severity = severity.filter(|it| !it.is_empty());
         Ok(Self { owner, severity, patterns, strikes: 0 })
     }
 
@@ -181,7 +183,7 @@ impl Matcher {
             };
             let Pattern { regex, groups } = &self.patterns[at];
             let captures = regex.captures(line).map_err(|_| ())?;
-            let found = captures.map(|captures| before.clone().with(&captures, *groups));
+            let found = captures.map(|captures| before.clone().with(regex, &captures, *groups));
             match found {
                 Some(found) if at == last => {
                     let again = groups.again;
@@ -204,7 +206,10 @@ impl Matcher {
 }
 
 impl Found {
-    fn with(mut self, captures: &Captures<'_, str>, groups: Groups) -> Self {
+    fn with(mut self, regex: &Regex, captures: &Captures<'_, str>, groups: Groups) -> Self {
+        // .NET counts groups with names behind all others.
+        let mut order = Vec::from_iter(regex.capture_names().enumerate());
+        order.sort_by_key(|(_, name)| name.is_some());
         let Groups { file, line, column, severity, code, message, from_path, .. } = groups;
         for (field, group) in [
             (&mut self.file, file),
@@ -215,7 +220,9 @@ impl Found {
             (&mut self.message, message),
             (&mut self.from_path, from_path),
         ] {
-            let text = group.and_then(|group| captures.get(group)).map(|text| text.as_str().trim());
+            let text = group
+                .and_then(|group| captures.get(order.get(group)?.0))
+                .map(|text| text.as_str().trim());
             if let Some(text) = text.filter(|text| !text.is_empty()) {
                 *field = Some(text.to_owned());
             }
@@ -244,11 +251,20 @@ impl Found {
     }
 }
 
-/// In .NET, which GitHub's runner is written in, the hyphen of `[\s->]` and the bracket of `[^[]` stand for themselves.
-fn plain_hyphens(pattern: &str) -> String {
+/// In .NET, which GitHub's runner is written in, the hyphen of `[\s->]`, the bracket of `[^[]`, `\<` and `\>` stand for
+/// themselves, and `\033` for ESC.
+fn from_dotnet(pattern: &str) -> String {
     let mut plain = String::with_capacity(pattern.len());
     let (mut in_class, mut after_class, mut escaped) = (false, false, false);
-    for c in pattern.chars() {
+    let mut chars = pattern.chars();
+    while let Some(mut c) = chars.next() {
+        if escaped && c == '0' && chars.as_str().starts_with("33") {
+            chars.nth(1);
+            c = '\u{1b}';
+        }
+        if escaped && "<>\u{1b}".contains(c) {
+            plain.pop();
+        }
         if in_class && (c == '-' && after_class || c == '[' && !escaped) {
             plain.push('\\');
         }
@@ -326,6 +342,16 @@ mod tests {
             &["error[E0425]: no `x`", " --> src/a.rs:3:5"],
             &["error src/a.rs:3:5 E0425: no `x`"],
         );
+    }
+
+    /// As with GitHub's runner 2.324.0.
+    #[test]
+    fn a_file_is_read_leniently_in_its_order_and_with_the_regular_expressions_of_dotnet() {
+        let file = r#"{"problemMatcher": [ // two
+            {"owner": "a", "severity": "warning", "pattern": [{"regexp": "^\\033?\\<W\\> (.*)", "message": 1}]},
+            {"owner": "b", "severity": "", "pattern": [{"regexp": "^(?<kind>...) (.*)", "message": 1}]},
+        ]}"#;
+        check(file, &["<W> odd", "<E> bad"], &["warning :0:0 odd", "error :0:0 bad"]);
     }
 
     #[test]

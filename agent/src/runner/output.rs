@@ -157,6 +157,9 @@ impl StepOutput {
         for stream in [Stream::Out, Stream::Err] {
             let mut lines = std::mem::take(&mut self.lines[stream as usize]);
             lines.finish(|piece| self.take(stream, piece));
+            for problem in self.problems.end(stream, &self.secrets) {
+                self.annotate(Annotation { step: self.step, ..problem });
+            }
         }
     }
 

@@ -216,10 +216,11 @@ fn what_an_action_knows_of_errors_holds_for_the_steps_after_it() {
                   - {shell: sh, run: 'echo \"##[add-matcher]$GITHUB_ACTION_PATH/cc.json\"'}\n";
     forge.publish("me/cc", "v1", &[("action.yml", action), ("cc.json", matcher)]);
     // Of files that are not there nothing is shown.
-    let print = "mkdir src && touch src/a.c b.c; printf '%s\\n' \"$PWD/src/a.c:7: no such thing\" 'b.c:8: note'";
+    let print = "mkdir src && touch src/a.c b.c; printf '%s\\n' \"$PWD/src/a.c:7: no such thing\" 'b.c:8: note'; \
+                 printf '50%%\\rsrc/a.c:9: long, and last %03000d' 0";
     let said = forge.run(&format!("      - uses: me/cc@v1\n      - run: |\n          {print}\n"));
     let said = said.ended(0);
-    let said = said.said("a: error: src/a.c:7: no such thing");
+    let said = said.said("a: error: src/a.c:7: no such thing").said("error: src/a.c:9: long");
     assert!(!said.out.contains("error: b.c"), "{said}");
 }
 

@@ -16,8 +16,9 @@ use crate::workspace::Workspace;
 /// Largest file of matchers, bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Longest line that is looked at, bytes.
-const LINE_BYTES_MAX: usize = 2 << 10;
+/// Longest line that is looked at, bytes, and how many of its first characters.
+const LINE_BYTES_MAX: usize = 64 << 10;
+const LOOKED_AT_MAX: usize = 2 << 10;
 
 /// Looks at what a step prints.
 #[derive(Debug, Default)]
@@ -67,18 +68,31 @@ impl Problems {
         let open = &mut self.open[stream as usize];
         let mut problems = Vec::new();
         for part in text.split_inclusive('\n') {
-            if open.len() + part.len() <= LINE_BYTES_MAX {
+            if open.len() <= LINE_BYTES_MAX {
                 open.push_str(part);
             }
-            if part.ends_with('\n') {
-                let line = std::mem::take(open);
-                problems.extend(self.matchers.read(&secrets.mask(&line), &mut self.found));
+            if !part.ends_with('\n') {
+                continue;
+            }
+            let line = std::mem::take(open);
+            // One that is cut before it is masked may end in half a secret.
+            if line.len() <= LINE_BYTES_MAX {
+                for line in secrets.mask(&line).trim_end_matches(['\r', '\n']).split('\r') {
+                    let end = line.char_indices().nth(LOOKED_AT_MAX).map_or(line.len(), |it| it.0);
+                    problems.extend(self.matchers.read(&line[..end], &mut self.found));
+                }
             }
         }
         if let Some(workspace) = &self.workspace {
             problems.iter_mut().for_each(|problem| self.in_workspace(workspace, problem));
         }
         problems
+    }
+
+    /// Those of a last line without an end.
+    pub(in crate::runner) fn end(&mut self, stream: Stream, secrets: &Secrets) -> Vec<Annotation> {
+        let end = if self.open[stream as usize].is_empty() { "" } else { "\n" };
+        self.text(stream, end, secrets)
     }
 
     /// Adds the matchers of a file, as the step calls it.

@@ -12,7 +12,7 @@ use serde_json::Value;
 /// # Errors
 ///
 /// What is wrong with it as strict JSON.
-pub(super) fn read(text: &str) -> serde_json::Result<Value> {
+pub fn read(text: &str) -> serde_json::Result<Value> {
     serde_json::from_str(text).or_else(|error| {
         let strict = strict(text);
         serde_json::Deserializer::from_str(&strict)

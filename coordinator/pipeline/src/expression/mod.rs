@@ -24,6 +24,7 @@ use parser::Scope;
 use template::{ConditionText, Piece};
 
 pub use error::{ErrorKind, ExpressionError};
+pub use json::read as read_json;
 pub(crate) use value::fold_case;
 pub use value::{Array, Object, Value};
 pub(crate) use why::why_false;
