@@ -1,5 +1,6 @@
 //! Several teams on one farm, with processes of their own.
 
+use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
@@ -173,8 +174,9 @@ fn slips_on_a_new_farm_are_told_for_what_they_are() {
     let farm = Teams::start(&["ada"]);
     farm.admin("secret list").ended(2).said("`stead project add default");
     let door = ["door", "--listen", "127.0.0.1:0", "--data-dir", "door", "--context", "ada.json"];
-    let _door = Running(farm.0.place.stead(&door).stdout(Stdio::null()).spawn().unwrap());
-    wait_for("the door to make the project", || farm.admin("project list").out.contains("default"));
+    let mut door = Running(farm.0.place.stead(&door).stdout(Stdio::piped()).spawn().unwrap());
+    let said = BufReader::new(door.0.stdout.take().unwrap()).lines().next();
+    assert!(said.expect("the door opens").unwrap().starts_with("listening on"));
 
     farm.0.place.write("f", "hunter22");
     let set = |more: &str| farm.admin(&format!("secret set key --from-file f {more}"));
