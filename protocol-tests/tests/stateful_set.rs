@@ -257,9 +257,9 @@ fn figure(metrics: &str, name: &str) -> f64 {
 
 /// It waits for its key, with the folder made in which that would be opened.
 fn a_signal_ends_a_restoration_and_nothing_is_left(farm: &Farm) {
-    fs::create_dir(farm.dir().join("cut")).unwrap();
+    fs::create_dir(farm.dir().join("cut")).expect("a folder");
     let pipe = farm.dir().join("key.pipe");
-    nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    nix::unistd::mkfifo(&pipe, nix::sys::stat::Mode::S_IRWXU).expect("a pipe");
     let words = "restore --backup-store backups --private-key-file key.pipe --data-dir cut";
     let restore = farm.spawn("cut", &words.split(' ').collect::<Vec<_>>(), false);
     let mut key = None;
@@ -267,7 +267,7 @@ fn a_signal_ends_a_restoration_and_nothing_is_left(farm: &Farm) {
         key = fs::File::options().write(true).custom_flags(nix::libc::O_NONBLOCK).open(&pipe).ok();
         key.is_some()
     });
-    let folders = || fs::read_dir(farm.dir().join("cut")).unwrap().count();
+    let folders = || fs::read_dir(farm.dir().join("cut")).expect("it stays").count();
     assert_eq!(folders(), 1);
     restore.signal(Signal::SIGTERM);
     wait_for("its folder to go", || folders() == 0);
