@@ -53,6 +53,9 @@ fn strict(text: &str) -> String {
                     }
                     // `fatal: …` and `12:30` begin with no value.
                     _ if is_key => return strict,
+                    Some(number) if number.abs() < 1e15 && number.fract() == 0.0 => {
+                        write!(strict, "{number}")
+                    }
                     Some(number) => write!(strict, "{number:e}"),
                     None => write!(strict, "{word}"),
                 };
