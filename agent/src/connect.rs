@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use steading_proto::endpoint::{Endpoint, EndpointError, no_address};
 use steading_proto::tls::{self, Identity};
+use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -16,8 +17,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Makes a channel that connects when it is first used.
-pub type Dial = Arc<dyn Fn(&str) -> Result<Channel, EndpointError> + Send + Sync>;
+/// Makes a channel that connects when it is first used; with a token, a [`tls::bulk_channel`].
+pub type Dial =
+    Arc<dyn Fn(&str, Option<CancellationToken>) -> Result<Channel, EndpointError> + Send + Sync>;
 
 /// Whether the same call may go well a little later.
 pub(crate) fn is_transient(status: &Status) -> bool {
@@ -42,7 +44,7 @@ pub(crate) fn is_transient(status: &Status) -> bool {
 ///
 /// [`EndpointError`] where the text names no place that may be spoken to.
 pub fn connect(endpoint: &str, insecure_loopback: bool) -> Result<Channel, EndpointError> {
-    dial(None, insecure_loopback)(endpoint)
+    dial(None, insecure_loopback)(endpoint, None)
 }
 
 /// [`connect`], for a [`crate::Cluster`]; over mTLS to `https://HOST:PORT`, where there is
@@ -54,9 +56,12 @@ pub fn dial(identity: Option<Arc<Identity>>, insecure_loopback: bool) -> Dial {
         .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .keep_alive_while_idle(true);
-    Arc::new(move |text| match (text.parse()?, &identity) {
-        (Endpoint::Tls(_), Some(identity)) => tls::channel(text, Arc::clone(identity))
-            .map_err(|_| EndpointError::Form(text.to_owned())),
+    Arc::new(move |text, bulk| match (text.parse()?, &identity) {
+        (Endpoint::Tls(_), Some(identity)) => match bulk {
+            Some(cut) => tls::bulk_channel(text, Arc::clone(identity), cut),
+            None => tls::channel(text, Arc::clone(identity)),
+        }
+        .map_err(|_| EndpointError::Form(text.to_owned())),
         (Endpoint::Tls(_), None) => Err(EndpointError::NoCertificate(text.to_owned())),
         (Endpoint::Loopback(_), _) if !insecure_loopback => {
             Err(EndpointError::NotAllowed(text.to_owned()))

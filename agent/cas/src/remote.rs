@@ -130,7 +130,13 @@ impl RemoteBlobs {
             let began = tokio::time::Instant::now();
             let answer = Box::pin(ask()).await;
             let Err(BlobsError::Remote(status)) = &answer else { return answer };
-            if outages.is_new(began, status) {
+            if !self.patience.is_zero() && outages.is_new(began, status) {
+                let (after_s, why) = (began.elapsed().as_secs(), status.message());
+                tracing::warn!(
+                    after_s,
+                    why,
+                    "a transfer broke off: the line is bad, or the coordinator has gone"
+                );
                 since = None;
             }
             let waited = since.get_or_insert_with(tokio::time::Instant::now).elapsed();

@@ -75,6 +75,10 @@ impl Book {
         self.endpoints().any(|known| known == endpoint)
     }
 
+    pub(super) fn hears_any(&self) -> bool {
+        self.endpoints().any(|it| self.alive.contains(it))
+    }
+
     /// One that is connected, the same one for the same number; else the one that is asked.
     pub(super) fn any(&self, number: u64, now: Instant) -> &str {
         let serves = |it: &&String| self.shunned.get(*it).is_none_or(|until| *until <= now);

@@ -60,6 +60,8 @@ struct Shared {
 struct Inner {
     book: Book,
     channels: BTreeMap<(Lane, String), Channel>,
+    /// By endpoint, what ends those for logs and blobs.
+    bulk: BTreeMap<String, CancellationToken>,
 }
 
 /// Each has a connection of its own: on a slow line, heartbeats that wait behind bulk cost all leases.
@@ -95,7 +97,7 @@ impl Cluster {
         let book = Book::new(endpoints);
         let mut channels = BTreeMap::new();
         for endpoint in book.endpoints() {
-            channels.insert((Lane::Session, endpoint.clone()), dial(endpoint)?);
+            channels.insert((Lane::Session, endpoint.clone()), dial(endpoint, None)?);
         }
         if channels.is_empty() {
             return Err(EndpointError::Form(String::new()));
@@ -113,7 +115,7 @@ impl Cluster {
         let place = Place { endpoint: book.current().to_owned(), tries: 0 };
         let shared = Shared {
             dial,
-            inner: Mutex::new(Inner { book, channels }),
+            inner: Mutex::new(Inner { book, channels, bulk: BTreeMap::new() }),
             place: watch::Sender::new(place),
             endpoints: watch::Sender::new(0),
             strangers: Mutex::default(),
@@ -208,7 +210,8 @@ impl Cluster {
         });
         if changed {
             let mut inner = self.lock();
-            let Inner { book, channels } = &mut *inner;
+            let Inner { book, channels, bulk } = &mut *inner;
+            bulk.retain(|endpoint, _| book.knows(endpoint));
             channels.retain(|(_, endpoint), _| book.knows(endpoint));
             drop(inner);
             self.shared.endpoints.send_modify(|count| *count += 1);
@@ -228,9 +231,23 @@ impl Cluster {
         let Some(dial) = &self.shared.dial else {
             return Err(EndpointError::Form(endpoint.to_owned()));
         };
-        let channel = dial(endpoint)?;
+        let is_bulk = key.0 != Lane::Session;
+        let cut = is_bulk.then(|| inner.bulk.entry(endpoint.to_owned()).or_default().clone());
+        let channel = dial(endpoint, cut)?;
         inner.channels.insert(key, channel.clone());
         Ok(channel)
+    }
+
+    /// The session's connection there broke. Where others are heard it is not the agent's own line, and logs and blobs
+    /// need not wait to find that out.
+    fn cut_bulk(&self, endpoint: &str) {
+        let mut inner = self.lock();
+        if inner.book.hears_any()
+            && let Some(cut) = inner.bulk.remove(endpoint)
+        {
+            inner.channels.retain(|(lane, to), _| *lane == Lane::Session || to != endpoint);
+            cut.cancel();
+        }
     }
 
     /// `endpoint` says who leads.
@@ -388,6 +405,23 @@ mod tests {
         let breaks = async { drop(next().await.expect("so have logs")) };
         assert!(tokio::join!(client.append_log(tokio_stream::empty()), breaks).0.is_err());
         assert_eq!(cluster.place().endpoint, endpoints[0]);
+    }
+
+    #[tokio::test]
+    async fn blobs_do_not_wait_for_a_coordinator_that_is_gone_while_another_is_heard() {
+        let endpoints = vec!["unix:/none/a".to_owned(), "unix:/none/b".to_owned()];
+        let cluster = Cluster::new(endpoints.clone(), crate::connect::dial(None, false)).unwrap();
+        let cut = || {
+            cluster.channel(&endpoints[0], Lane::Blobs).unwrap();
+            cluster.lock().bulk[&endpoints[0]].clone()
+        };
+        let first = cut();
+        cluster.cut_bulk(&endpoints[0]);
+        assert!(!first.is_cancelled(), "it may be the agent's own line");
+        cluster.lock().book.connected(&endpoints[1], true);
+        let listens = first.run_until_cancelled(cluster.clone().listen(endpoints[0].clone()));
+        assert_eq!(tokio::time::timeout(Duration::from_secs(60), listens).await, Ok(None));
+        assert!(!cut().is_cancelled(), "it may come back");
     }
 
     #[tokio::test]

@@ -3,11 +3,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use steading_base::causes;
 use steading_proto::v1;
 use steading_proto::v1::agents_client::AgentsClient;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use tonic::Code;
+use tonic::{Code, Status};
 
 use super::{Cluster, Lane};
 use crate::backoff::Backoff;
@@ -43,33 +44,44 @@ impl Cluster {
     }
 
     /// Listens to one coordinator as long as it is known.
-    async fn listen(self, endpoint: String) -> String {
+    pub(super) async fn listen(self, endpoint: String) -> String {
         let mut backoff = Backoff::default();
         while self.lock().book.knows(&endpoint) {
             let Ok(channel) = self.channel(&endpoint, Lane::Session) else {
                 return endpoint;
             };
             let mut client = AgentsClient::new(channel);
-            match client.watch_leader(v1::WatchLeaderRequest {}).await {
-                Ok(response) => {
-                    let mut said = response.into_inner();
-                    while let Ok(Some(leadership)) = said.message().await {
-                        backoff.reset();
-                        self.told(&endpoint, &leadership);
-                        if !self.lock().book.knows(&endpoint) {
-                            return endpoint;
-                        }
+            let hear = async {
+                let mut said = client.watch_leader(v1::WatchLeaderRequest {}).await?.into_inner();
+                while let Some(leadership) = said.message().await? {
+                    backoff.reset();
+                    self.told(&endpoint, &leadership);
+                    if !self.lock().book.knows(&endpoint) {
+                        return Ok(false);
                     }
                 }
+                Ok::<_, Status>(true)
+            };
+            let has_broken = match hear.await {
+                Ok(is_known) if !is_known => return endpoint,
+                Ok(_) => false,
                 Err(status) if status.code() == Code::Unimplemented => {
                     tokio::time::sleep(OLD_VERSION_PAUSE).await;
+                    false
                 }
-                Err(status) => tracing::debug!(endpoint, %status, "a coordinator is not heard"),
-            }
+                Err(status) => {
+                    tracing::debug!(endpoint, %status, "a coordinator is not heard");
+                    // An answer has no cause.
+                    causes(&status).count() > 1 || status.message().contains("h2 protocol")
+                }
+            };
             self.update(|book| {
                 book.connected(&endpoint, false);
                 false
             });
+            if has_broken {
+                self.cut_bulk(&endpoint);
+            }
             backoff.wait().await;
         }
         endpoint

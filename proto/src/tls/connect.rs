@@ -11,6 +11,7 @@ use tokio::io::BufReader;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
+use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint, Uri};
 use tower::service_fn;
 
@@ -27,6 +28,8 @@ const CONNECT_MAX: Duration = Duration::from_secs(5);
 /// without a word is noticed, and how long it may take to answer.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 const KEEP_ALIVE_ANSWER_MAX: Duration = Duration::from_secs(5);
+/// The same where ping and answer wait behind much else: what arrives meanwhile is no answer to hyper.
+const BULK_ANSWER_MAX: Duration = Duration::from_secs(30);
 /// How much is taken from a socket at once, bytes. By itself rustls asks the system for 4 KiB at a time.
 const READ_BYTES: usize = 64 << 10;
 
@@ -107,7 +110,21 @@ pub fn channel_with(
     identity: Arc<Identity>,
     windows: Windows,
 ) -> Result<Channel, ChannelError> {
-    dial(endpoint, windows, move || Arc::clone(&identity.current().client))
+    dial(endpoint, windows, None, move || Arc::clone(&identity.current().client))
+}
+
+/// A [`channel`] for what may fill a slow line. It is late to notice a machine that has gone: who knows that sooner
+/// cancels `cut`, which ends it for good.
+///
+/// # Errors
+///
+/// [`ChannelError::Spelling`].
+pub fn bulk_channel(
+    endpoint: &str,
+    identity: Arc<Identity>,
+    cut: CancellationToken,
+) -> Result<Channel, ChannelError> {
+    dial(endpoint, Windows::FAST, Some(cut), move || Arc::clone(&identity.current().client))
 }
 
 /// One connection to the agent of this name, and to no other, at `endpoint`. The caller bounds the wait.
@@ -140,7 +157,7 @@ pub async fn dial_stream(endpoint: &str, identity: &Identity) -> io::Result<Dial
 /// [`ChannelError`].
 pub fn pinned_channel(endpoint: &str, pin: SpkiHash) -> Result<Channel, ChannelError> {
     let config = pinned_config(pin)?;
-    dial(endpoint, Windows::FAST, move || Arc::clone(&config))
+    dial(endpoint, Windows::FAST, None, move || Arc::clone(&config))
 }
 
 pub(super) fn pinned_config(pin: SpkiHash) -> Result<Arc<ClientConfig>, rustls::Error> {
@@ -157,14 +174,17 @@ pub(super) fn pinned_config(pin: SpkiHash) -> Result<Arc<ClientConfig>, rustls::
 fn dial(
     endpoint: &str,
     windows: Windows,
+    bulk: Option<CancellationToken>,
     config: impl Fn() -> Arc<ClientConfig> + Send + Sync + 'static,
 ) -> Result<Channel, ChannelError> {
     let authority = authority(endpoint)?;
+    let answer_max = if bulk.is_some() { BULK_ANSWER_MAX } else { KEEP_ALIVE_ANSWER_MAX };
     let connector = service_fn(move |_: Uri| {
-        let (authority, config) = (authority.clone(), config());
+        let (authority, config, cut) =
+            (authority.clone(), config(), bulk.clone().unwrap_or_default());
         async move {
             let connected = tokio::time::timeout(CONNECT_MAX, connect(&authority, config));
-            connected.await?.map(TokioIo::new)
+            connected.await?.map(|it| TokioIo::new(it.until(&cut)))
         }
     });
     // The connector knows where to go; this is what stands in the requests.
@@ -173,7 +193,7 @@ fn dial(
         .initial_connection_window_size(windows.connection)
         .max_frame_size(Windows::FRAME_BYTES)
         .http2_keep_alive_interval(KEEP_ALIVE)
-        .keep_alive_timeout(KEEP_ALIVE_ANSWER_MAX)
+        .keep_alive_timeout(answer_max)
         .keep_alive_while_idle(true);
     Ok(endpoint.connect_with_connector_lazy(connector))
 }

@@ -59,6 +59,13 @@ impl<S> Connection<S> {
         Self { stream, peer, closed, over }
     }
 
+    /// The same, which also ends when that is cancelled.
+    pub(super) fn until(mut self, cut: &CancellationToken) -> Self {
+        self.peer.close = cut.child_token();
+        self.closed = Box::pin(self.peer.close.clone().cancelled_owned());
+        self
+    }
+
     /// Who is at the other end.
     pub fn peer(&self) -> &Peer {
         &self.peer

@@ -23,7 +23,7 @@ mod verify;
 pub use accept::{Room, accept};
 pub use certificate::{CertificateError, Certified, GUEST_UNIT, SpkiHash, organisation_of};
 pub use connect::{
-    ChannelError, Windows, authority, channel, channel_with, dial_agent, dial_stream,
+    ChannelError, Windows, authority, bulk_channel, channel, channel_with, dial_agent, dial_stream,
     pinned_channel,
 };
 pub use connection::{Connection, Peer};

@@ -91,6 +91,27 @@ async fn a_clock_that_is_wrong_is_told_from_another_farm() {
 }
 
 #[tokio::test]
+async fn bulk_outlasts_a_late_answer_to_a_ping_until_it_is_cut() {
+    let farm = Farm::new();
+    let (listener, endpoint) = listen().await;
+    let mut accepted = pin!(accept(listener, farm.member("spiffe://c0ffee/coordinator/1"), ROOM));
+    let (agent, cut) =
+        (farm.member("spiffe://c0ffee/agent/a"), tokio_util::sync::CancellationToken::new());
+    let channel = bulk_channel(&format!("https://{endpoint}"), agent, cut.clone()).unwrap();
+    let mut asked = crate::v1::join_client::JoinClient::new(channel);
+    let mut call = pin!(asked.get_bundle(crate::v1::GetBundleRequest {}));
+    let _silent = tokio::select! {
+        answer = &mut call => panic!("{answer:?}"),
+        connection = accepted.next() => connection,
+    };
+    tokio::time::pause();
+    let seconds = std::time::Duration::from_secs;
+    tokio::time::timeout(seconds(20), &mut call).await.expect_err("it still waits");
+    cut.cancel();
+    tokio::time::timeout(seconds(1), call).await.expect("it ends").unwrap_err();
+}
+
+#[tokio::test]
 async fn a_client_follows_a_chain_and_a_server_none_for_an_agent() {
     let farm = Farm::new();
     let second = farm.second_ca();
