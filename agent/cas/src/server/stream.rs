@@ -3,7 +3,9 @@
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::pin::Pin;
+use std::sync::{Arc, Weak};
 
+use parking_lot::Mutex;
 use steading_base::off_thread;
 use steading_model::{Digest, DigestFunction};
 use steading_proto::bytestream::byte_stream_server::ByteStream;
@@ -29,16 +31,37 @@ const ZSTD_LEVEL: i32 = 1;
 
 type Answers = Pin<Box<dyn Stream<Item = Result<ReadResponse, Status>> + Send>>;
 
+/// Where an upload lies while its call waits for the next message.
+type Shelf = Mutex<Option<Upload>>;
+
+/// By [`upload_key`]; one for each call at most.
+type Shelves = Vec<(String, Weak<Shelf>)>;
+
 /// Blobs in streams.
 #[derive(Clone, Debug)]
 pub struct ByteStreamService {
     guarded: Guarded,
     partial: PartialUploads,
+    /// A client may know that its connection broke, and be back, long before that is seen here.
+    shelves: Arc<Mutex<Shelves>>,
 }
 
 impl ByteStreamService {
     pub(super) fn new(guarded: Guarded) -> Self {
-        Self { guarded, partial: PartialUploads::new(PARTIAL_UPLOAD_TIME) }
+        Self { guarded, partial: PartialUploads::new(PARTIAL_UPLOAD_TIME), shelves: Arc::default() }
+    }
+
+    fn new_shelf(&self, key: &str) -> Arc<Shelf> {
+        let (shelf, mut all) = (Arc::default(), self.shelves.lock());
+        all.retain(|(_, it)| it.strong_count() > 0);
+        all.push((key.to_owned(), Arc::downgrade(&shelf)));
+        shelf
+    }
+
+    /// That of the latest call for this upload, if another one could go on from it.
+    fn shelf(&self, key: &str, resource: &Resource) -> Option<Arc<Shelf>> {
+        let all = self.shelves.lock();
+        all.iter().rfind(|(known, _)| known == key && !resource.zstd)?.1.upgrade()
     }
 
     fn keep(&self, name: String, writer: BlobWriter) {
@@ -129,7 +152,7 @@ impl ByteStream for ByteStreamService {
             )));
         }
         let mut upload = self.start(store, &key, &resource, first.write_offset).await?;
-        let mut message = first;
+        let (mut message, mut shelf) = (first, None);
         loop {
             if !message.resource_name.is_empty() && message.resource_name != name {
                 return Err(Status::invalid_argument("the resource name changes in mid-stream"));
@@ -142,7 +165,12 @@ impl ByteStream for ByteStreamService {
             if finish {
                 break;
             }
-            message = match messages.message().await {
+            let shelf = shelf.get_or_insert_with(|| self.new_shelf(&key));
+            *shelf.lock() = Some(upload);
+            let next = messages.message().await;
+            let taken = || Status::aborted("another call goes on with this upload");
+            upload = shelf.lock().take().ok_or_else(taken)?;
+            message = match next {
                 Ok(Some(message)) => message,
                 Ok(None) => {
                     let committed_size = upload.received as i64;
@@ -179,7 +207,9 @@ impl ByteStream for ByteStreamService {
         }
         // Nothing is known of an upload that never started, or whose rest was dropped:
         // it starts at the beginning.
-        let committed_size = self.partial.written(&upload_key(&opened, &name)).unwrap_or(0) as i64;
+        let key = upload_key(&opened, &name);
+        let waiting = self.shelf(&key, &resource).and_then(|it| Some(it.lock().as_ref()?.received));
+        let committed_size = waiting.or_else(|| self.partial.written(&key)).unwrap_or(0) as i64;
         Ok(Response::new(QueryWriteStatusResponse { committed_size, complete: false }))
     }
 }
@@ -193,6 +223,13 @@ impl ByteStreamService {
         offset: i64,
     ) -> Result<Upload, Status> {
         let (function, digest) = (resource.function, resource.digest);
+        // Who begins anew takes nothing from another one: some clients have one name for all of theirs.
+        if offset > 0
+            && let Some(shelf) = self.shelf(name, resource)
+            && let Some(upload) = shelf.lock().take_if(|it| it.received == offset as u64)
+        {
+            return Ok(upload);
+        }
         if !resource.zstd
             && let Some(writer) = self.partial.take(name)
         {

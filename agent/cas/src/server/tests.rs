@@ -1,4 +1,5 @@
 mod bucket;
+mod resumed;
 
 use bytes::Bytes;
 use prost::Message as _;
