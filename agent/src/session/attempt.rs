@@ -216,7 +216,8 @@ async fn execute_job(
     supervisor.show(view);
     let (lease, pid) = (supervisor.lease(), supervisor.id());
     held.supervised_by(Some(lease.clone())).await;
-    let containers = containers(agent, (held.lease, index, share), &workspace, lease).await;
+    let frozen = lease.frozen();
+    let containers = containers(agent, (held.lease, index, share), &workspace, lease.clone()).await;
     let mut containers = match containers {
         Ok(containers) => containers,
         Err(error) => {
@@ -237,6 +238,12 @@ async fn execute_job(
         }
         Err(end) => end,
     };
+    if let seconds @ 1.. = lease.frozen().saturating_sub(frozen).as_secs() {
+        let why = format!(
+            "##[warning]the job stood still for {seconds} s: its agent heard no coordinator\n"
+        );
+        logs.append(JOB_LOG_STREAM, why.as_bytes());
+    }
     blame_engine(&mut containers, &mut end).await;
     if !is_told {
         tell_services(held, &containers, &end, logs).await;

@@ -49,6 +49,22 @@ async fn where_one_cannot_be_reached_the_next_one_is_asked() {
     stop(&mut agent).await;
 }
 
+#[tokio::test]
+async fn the_only_coordinator_may_answer_late_and_is_asked_anew_in_the_end() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut only = Peer::start(&dir, "only");
+    let mut agent = start_agent(&dir, &[&only]);
+    only.hello().await;
+    only.say(Say::Welcome(v1::Welcome::default())).await;
+    let began = std::time::Instant::now();
+    only.offer("true").await;
+    only.accepted().await;
+    assert_eq!(only.hello().await, [lease(1)]);
+    assert!(began.elapsed().as_secs() >= 8, "{:?}", began.elapsed());
+    only.say(Say::Welcome(v1::Welcome::default())).await;
+    stop(&mut agent).await;
+}
+
 /// One of several coordinators.
 struct Peer {
     endpoint: String,
