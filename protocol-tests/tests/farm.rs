@@ -58,6 +58,8 @@ fn a_job_without_a_coordinator_freezes_and_thaws() {
     check_ends_well(&farm, submit);
     assert_eq!(wait_for_lines(&farm.dir().join("started"), 1).len(), 1, "it started once");
     assert_log_has_no_gap(&farm);
+    let log = farm.stead(&["logs", "run-1", "--coordinator", &farm.endpoint()]).stdout;
+    assert!(String::from_utf8_lossy(&log).contains("the job stood still for"));
 }
 
 #[test]

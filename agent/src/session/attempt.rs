@@ -238,7 +238,7 @@ async fn execute_job(
         }
         Err(end) => end,
     };
-    if let seconds @ 1.. = lease.frozen().saturating_sub(frozen).as_secs() {
+    if let seconds @ 1.. = lease.frozen().saturating_sub(frozen).as_millis().div_ceil(1_000) {
         let why = format!(
             "##[warning]the job stood still for {seconds} s: its agent heard no coordinator\n"
         );
