@@ -57,7 +57,7 @@ async fn the_only_coordinator_may_answer_late_and_is_asked_anew_in_the_end() {
     only.hello().await;
     only.say(Say::Welcome(v1::Welcome::default())).await;
     let began = std::time::Instant::now();
-    only.offer("true").await;
+    only.offer("sleep 600").await;
     only.accepted().await;
     assert_eq!(only.hello().await, [lease(1)]);
     assert!(began.elapsed().as_secs() >= 8, "{:?}", began.elapsed());
