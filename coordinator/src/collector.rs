@@ -46,8 +46,8 @@ pub(crate) struct Collector {
     pub(crate) results_kept: Duration,
     /// Held during a pass that marks.
     pub(crate) busy: Arc<Mutex<()>>,
-    /// Why the last pass that was to delete failed; empty where it did not.
-    pub(crate) error: Arc<parking_lot::Mutex<String>>,
+    /// In which term the last pass that was to delete failed, and why.
+    pub(crate) failed: Arc<parking_lot::Mutex<Option<(u64, String)>>>,
 }
 
 #[tonic::async_trait]
@@ -188,9 +188,20 @@ impl Collector {
             refusal = term.over() => return Err(refusal),
         };
         if purpose == Purpose::Collect {
-            *self.error.lock() = done.as_ref().err().map_or("", Status::message).to_owned();
+            *self.failed.lock() =
+                done.as_ref().err().map(|it| (self.term(), it.message().to_owned()));
         }
         done
+    }
+
+    /// Of this term alone: since an earlier one, another leader may have collected.
+    pub(crate) fn error(&self) -> Option<String> {
+        let (term, why) = self.failed.lock().clone()?;
+        (term == self.term()).then_some(why)
+    }
+
+    fn term(&self) -> u64 {
+        self.replica.standing().borrow().term
     }
 
     /// No faults: both pass, and `stead status` tells of them anyway.

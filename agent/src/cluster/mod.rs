@@ -238,8 +238,8 @@ impl Cluster {
         Ok(channel)
     }
 
-    /// The session's connection there broke. Where others are heard it is not the agent's own line, and logs and blobs
-    /// need not wait to find that out.
+    /// The session's connection there broke. Where another one's still stands, logs and blobs are better
+    /// off there than waiting; if it was the agent's own line, that costs them a new connection.
     fn cut_bulk(&self, endpoint: &str) {
         let mut inner = self.lock();
         if inner.book.hears_any()

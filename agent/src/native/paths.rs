@@ -56,10 +56,17 @@ pub(super) fn chosen(
     let mut search =
         Search { patterns, for_files, deep, above, barren, circles: 0, linked: 0, found };
     begins.iter().try_for_each(|begin| search.look_at(begin, Reached::Directly))?;
-    let mut found = search.found;
-    // `link/**` means what is behind it, too.
+    let mut found = std::mem::take(&mut search.found);
+    // `link/**` means what is behind it, too; and there, other than in a folder, an exclusion counts.
     entered.retain(|it| it.is_symlink() && found.contains(it));
-    found.extend(entered.iter().flat_map(fs::canonicalize));
+    for link in entered {
+        let Ok(target) = fs::canonicalize(&link) else { continue };
+        for path in fs::read_dir(&link).into_iter().flatten().flatten().map(|it| it.path()) {
+            search.look_at(path.strip_prefix("/").unwrap_or(&path), Reached::BehindLink)?;
+        }
+        let behind = search.found.drain(..);
+        found.extend(behind.flat_map(|it| it.strip_prefix(&link).map(|it| target.join(it))));
+    }
     found.sort();
     found.dedup_by(|later, earlier| later.starts_with(earlier));
     Ok(found)
@@ -209,7 +216,8 @@ mod tests {
             ("a/b/*\n!a/b/*/", "w/a/b/c.c w/a/b/c.o"),
             ("p/**\n!p", "w/p/one w/p/two"),
             // It names these files by the link.
-            ("~/out/**", "h/.npm h/out"),
+            ("~/out/**", "h/.npm/1 h/out"),
+            ("~/out/**\n!~/out/1", "h/out"),
         ] {
             let lines: Vec<String> = lines.lines().map(str::to_owned).collect();
             let chosen = chosen(&lines, &workspace, Some(&home)).unwrap();

@@ -26,6 +26,9 @@ const PATTERNS_MAX: usize = 20;
 const BACKTRACKS_MAX: usize = 100_000;
 const STRIKES_MAX: u32 = 3;
 
+/// Characters of a line that are looked at. One that is cut to them is no strike: compilers' commands are so long.
+const LOOKED_AT_MAX: usize = 2 << 10;
+
 /// Those of a job: an action adds one, and the steps after it are looked at as well.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Matchers(Arc<Mutex<Vec<Matcher>>>);
@@ -128,7 +131,8 @@ impl Matchers {
 
     /// The problem that the line completes, by the first matcher that finds one.
     fn read(&self, line: &str, found: &mut Halves) -> Option<Annotation> {
-        let line = plain(line);
+        let cut = line.char_indices().nth(LOOKED_AT_MAX).map(|(at, _)| &line[..at]);
+        let line = plain(cut.unwrap_or(line));
         let mut all = self.0.lock();
         let mut problem = None;
         all.retain_mut(|matcher| {
@@ -142,7 +146,7 @@ impl Matchers {
                 Ok(completed) => (problem = completed, true).1,
                 Err(()) => {
                     found.fill(None);
-                    matcher.strikes += 1;
+                    matcher.strikes += u32::from(cut.is_none());
                     matcher.strikes < STRIKES_MAX
                 }
             }
@@ -359,6 +363,7 @@ mod tests {
         let matchers = Matchers::default();
         let slow = r#"{"problemMatcher": [{"owner": "slow", "pattern": [{"regexp": "^(a|b|ab)*(?=c)$", "message": 1}]}]}"#;
         matchers.add(slow).unwrap();
+        assert!(matchers.read(&"ab".repeat(LOOKED_AT_MAX), &mut BTreeMap::new()).is_none());
         for _ in 0..STRIKES_MAX {
             assert!(!matchers.is_empty());
             assert!(matchers.read(&"ab".repeat(200), &mut BTreeMap::new()).is_none());

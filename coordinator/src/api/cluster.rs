@@ -104,7 +104,7 @@ impl Cluster for ClusterService {
             feature_level: state.feature_level(),
             upgrade: upgrade::pending(&state, self.upgrade_grace_ms),
             backup: self.backups.as_ref().map(Hourly::status),
-            collector_error: self.collector.error.lock().clone(),
+            collector_error: self.collector.error().unwrap_or_default(),
             held: state.is_held(),
             log_ahead_ms: state.now().as_ms().saturating_sub(steading_base::now_ms()),
             object_store_error: usable.err().unwrap_or_default(),

@@ -146,7 +146,9 @@ fn what_runs_and_caches_name_outlives_collections_and_nothing_else_does() {
         String::from_utf8_lossy(&status)
             .contains("not collected, and grows: the object store is also")
     };
-    wait_for("`status` to tell of it", is_told);
+    // Only the leader that has tried knows.
+    let fails = || !cluster.output(&["cache", "gc", "--delete"]).status.success();
+    wait_for("`status` to tell of it", || fails() && is_told());
     fs::remove_file(origin.join("clusters/other")).expect("and goes");
     cluster.stead(&["cache", "gc", "--delete"]);
     assert!(!is_told());

@@ -16,9 +16,8 @@ use crate::workspace::Workspace;
 /// Largest file of matchers, bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// Longest line that is looked at, bytes, and how many of its first characters.
+/// Longest line that is looked at, bytes.
 const LINE_BYTES_MAX: usize = 64 << 10;
-const LOOKED_AT_MAX: usize = 2 << 10;
 
 /// Looks at what a step prints.
 #[derive(Debug, Default)]
@@ -78,8 +77,7 @@ impl Problems {
             // One that is cut before it is masked may end in half a secret.
             if line.len() <= LINE_BYTES_MAX {
                 for line in secrets.mask(&line).trim_end_matches(['\r', '\n']).split('\r') {
-                    let end = line.char_indices().nth(LOOKED_AT_MAX).map_or(line.len(), |it| it.0);
-                    problems.extend(self.matchers.read(&line[..end], &mut self.found));
+                    problems.extend(self.matchers.read(line, &mut self.found));
                 }
             }
         }

@@ -24,11 +24,14 @@ pub(super) fn matching(text: &str, all: Vec<Artifact>) -> Result<Vec<Artifact>, 
         |why: &dyn std::fmt::Display| format!("the pattern `{text}` cannot be used: {why}");
     let rest = text.trim_start_matches('!');
     let all_but = (text.len() - rest.len()) % 2 == 1;
-    let regex = whole_regex(rest).map_err(|why| unusable(&why))?;
-    let regex = RegexBuilder::new(&regex).backtrack_limit(BACKTRACKS_MAX).build();
-    let regex = regex.map_err(|error| unusable(&error))?;
+    let [plain, hidden] = regexes(rest).map_err(|why| unusable(&why))?.map(|any| {
+        let mut builder = RegexBuilder::new(&format!("^(?:{})$", any.join("|")));
+        builder.backtrack_limit(BACKTRACKS_MAX).build().map_err(|error| unusable(&error))
+    });
+    let (plain, hidden) = (plain?, hidden?);
     let mut meant = Vec::new();
     for artifact in all {
+        let regex = if artifact.name.starts_with('.') { &hidden } else { &plain };
         if regex.is_match(&artifact.name).map_err(|error| unusable(&error))? != all_but {
             meant.push(artifact);
         }
@@ -36,11 +39,13 @@ pub(super) fn matching(text: &str, all: Vec<Artifact>) -> Result<Vec<Artifact>, 
     Ok(meant)
 }
 
-fn whole_regex(text: &str) -> Result<String, &'static str> {
+/// All, and those that also mean names with a dot first.
+fn regexes(text: &str) -> Result<[Vec<String>; 2], &'static str> {
     if text.len() > BYTES_MAX || text.matches(['(', '{']).count() > BRACKETS_MAX {
         return Err(TOO_MUCH);
     }
     let (mut open, mut done, mut bytes) = (vec![text.to_owned()], Vec::new(), 0);
+    let mut hidden = Vec::new();
     while let Some(text) = open.pop() {
         if let Some(spelled) = spell_out(&text) {
             open.extend(spelled);
@@ -48,7 +53,8 @@ fn whole_regex(text: &str) -> Result<String, &'static str> {
             // A name has no folders.
             let glob = text.trim_start_matches("**/");
             let sees_dots = glob.starts_with('.') || glob.contains("(.") || glob.contains("|.");
-            let regex = format!("{}{}", if sees_dots { "" } else { r"(?!\.)" }, regex_of(glob)?);
+            let regex = regex_of(glob)?;
+            hidden.extend(sees_dots.then(|| regex.clone()));
             bytes += regex.len();
             done.push(regex);
         }
@@ -56,7 +62,7 @@ fn whole_regex(text: &str) -> Result<String, &'static str> {
             return Err(TOO_MUCH);
         }
     }
-    Ok(format!("^(?:{})$", done.join("|")))
+    Ok([done, hidden])
 }
 
 /// What the first `{a,b}` or `{1..3}` stands for; none where there is none.
