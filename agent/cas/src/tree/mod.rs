@@ -5,6 +5,7 @@
 //! whoever made them. Trees come from hostile places: every message is checked when it
 //! is read, and nothing here follows a symbolic link.
 
+pub mod braces;
 mod capture;
 mod edit;
 mod follow;

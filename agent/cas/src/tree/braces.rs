@@ -1,0 +1,51 @@
+//! Brace expansion, as bash does it before it looks at a pattern.
+
+/// Most texts that the braces of one stand for.
+pub const SPELLED_MAX: usize = 1_024;
+
+/// What the first `{a,b}` or `{1..3}` stands for; none where there is none.
+pub fn spell_out(text: &str) -> Option<Vec<String>> {
+    text.match_indices('{').filter(|(at, _)| !text[..*at].ends_with('\\')).find_map(|(at, _)| {
+        let (parts, after) = bracketed(&text[at..], ['{', ',', '}'])?;
+        let parts = match parts[..] {
+            [one] => range(one)?,
+            _ => parts.into_iter().map(str::to_owned).collect(),
+        };
+        Some(parts.iter().map(|part| [&text[..at], part, after].concat()).collect())
+    })
+}
+
+/// `1..3`, `01..10`, `a..c`; of too many, one too many.
+fn range(text: &str) -> Option<Vec<String>> {
+    let (from, to) = text.split_once("..")?;
+    if let (Ok(one), Ok(other)) = (from.parse::<u64>(), to.parse::<u64>()) {
+        let is_padded = [from, to].iter().any(|it| it.len() > 1 && it.starts_with('0'));
+        let width = if is_padded { from.len().max(to.len()) } else { 0 };
+        let all = (one.min(other)..=one.max(other)).take(SPELLED_MAX + 1);
+        return Some(all.map(|it| format!("{it:0width$}")).collect());
+    }
+    let letter = |text: &str| text.parse().ok().filter(char::is_ascii_alphabetic);
+    let (one, other) = (letter(from)?, letter(to)?);
+    Some((one.min(other)..=one.max(other)).map(String::from).collect())
+}
+
+/// The parts within the bracket that the text begins with, and what follows; none where it is not closed.
+pub fn bracketed(text: &str, [open, between, close]: [char; 3]) -> Option<(Vec<&str>, &str)> {
+    let text = text.strip_prefix(open)?;
+    let (mut parts, mut begin, mut depth) = (Vec::new(), 0, 0);
+    let mut chars = text.char_indices();
+    while let Some((at, c)) = chars.next() {
+        if c == '\\' {
+            chars.next();
+        } else if depth == 0 && (c == between || c == close) {
+            parts.push(&text[begin..at]);
+            begin = at + 1;
+            if c == close {
+                return Some((parts, &text[begin..]));
+            }
+        } else {
+            depth += i32::from(c == open) - i32::from(c == close);
+        }
+    }
+    None
+}
