@@ -1,18 +1,42 @@
 //! Brace expansion, as bash does it before it looks at a pattern.
 
 /// Most texts that the braces of one stand for.
-pub const SPELLED_MAX: usize = 1_024;
+const SPELLED_MAX: usize = 1_024;
+/// Longest text with braces, bytes, and most of them in it.
+const BYTES_MAX: usize = 4 << 10;
+const BRACES_MAX: usize = 32;
+
+/// All that the text stands for, in no order; none where that is too much.
+pub fn expand(text: &str) -> Option<Vec<String>> {
+    let braces = text.matches('{').count();
+    if braces > BRACES_MAX || braces > 0 && text.len() > BYTES_MAX {
+        return None;
+    }
+    let (mut open, mut done) = (vec![text.to_owned()], Vec::new());
+    while let Some(text) = open.pop() {
+        match spell_out(&text) {
+            Some(spelled) => open.extend(spelled),
+            None => done.push(text),
+        }
+        if open.len() + done.len() > SPELLED_MAX {
+            return None;
+        }
+    }
+    Some(done)
+}
 
 /// What the first `{a,b}` or `{1..3}` stands for; none where there is none.
-pub fn spell_out(text: &str) -> Option<Vec<String>> {
-    text.match_indices('{').filter(|(at, _)| !text[..*at].ends_with('\\')).find_map(|(at, _)| {
-        let (parts, after) = bracketed(&text[at..], ['{', ',', '}'])?;
-        let parts = match parts[..] {
-            [one] => range(one)?,
-            _ => parts.into_iter().map(str::to_owned).collect(),
-        };
-        Some(parts.iter().map(|part| [&text[..at], part, after].concat()).collect())
-    })
+fn spell_out(text: &str) -> Option<Vec<String>> {
+    text.match_indices('{').filter(|(at, _)| !text[..*at].ends_with(['\\', '['])).find_map(
+        |(at, _)| {
+            let (parts, after) = bracketed(&text[at..], ['{', ',', '}'])?;
+            let parts = match parts[..] {
+                [one] => range(one)?,
+                _ => parts.into_iter().map(str::to_owned).collect(),
+            };
+            Some(parts.iter().map(|part| [&text[..at], part, after].concat()).collect())
+        },
+    )
 }
 
 /// `1..3`, `01..10`, `a..c`; of too many, one too many.

@@ -6,8 +6,11 @@ use std::sync::{Arc, LazyLock, OnceLock};
 
 use globset::{Glob, GlobBuilder, GlobSet, GlobSetBuilder};
 
-/// Most patterns of one list.
+use super::braces;
+
+/// Most patterns of one list, and most globs that they stand for.
 const PATTERNS_MAX: usize = 1_000;
+const GLOBS_MAX: usize = 4 * PATTERNS_MAX;
 
 /// Excludes what git keeps, of checkouts below the root too.
 const NO_GIT: &str = "!**/.git";
@@ -39,6 +42,8 @@ pub enum PatternError {
     Glob { pattern: String, why: String },
     #[error("{0} patterns, at most {PATTERNS_MAX} are allowed")]
     TooMany(usize),
+    #[error("with the braces of `{0}` the patterns stand for too many: say `*`, or a folder")]
+    Braces(String),
 }
 
 /// An ordered list of globs over the paths of a tree.
@@ -63,7 +68,9 @@ pub struct Patterns {
 
 #[derive(Clone, Debug)]
 struct Row {
+    /// As it was written. Rows that follow one another may have the same.
     text: String,
+    glob: String,
     exclude: bool,
 }
 
@@ -85,7 +92,7 @@ impl Ways {
     fn of(rows: &[Row]) -> Self {
         let mut ways = BTreeMap::new();
         for (at, row) in rows.iter().enumerate().filter(|(_, row)| !row.exclude) {
-            let glob = normal(&row.text, &row.text).unwrap_or_default();
+            let glob = &row.glob;
             for (end, _) in glob.match_indices('/') {
                 let begin = &glob[..end];
                 // Cut within braces it is none, and may lead anywhere.
@@ -112,6 +119,14 @@ impl Patterns {
     ///
     /// [`PatternError`] says which pattern is wrong, and how.
     pub fn parse<S: AsRef<str>>(patterns: &[S]) -> Result<Self, PatternError> {
+        Self::read(patterns, |text, glob| Ok(vec![normal(text, glob)?]))
+    }
+
+    /// `globs_of` gets each as it is written, and without its `!`.
+    fn read<S: AsRef<str>>(
+        patterns: &[S],
+        globs_of: fn(&str, &str) -> Result<Vec<String>, PatternError>,
+    ) -> Result<Self, PatternError> {
         if patterns.len() > PATTERNS_MAX {
             return Err(PatternError::TooMany(patterns.len()));
         }
@@ -122,12 +137,16 @@ impl Patterns {
                 Some(glob) => (true, glob),
                 None => (false, text),
             };
-            let glob = normal(text, glob)?;
-            globs.add(glob_of(&glob).map_err(|error| PatternError::Glob {
-                pattern: text.to_owned(),
-                why: error.kind().to_string(),
-            })?);
-            rows.push(Row { text: text.to_owned(), exclude });
+            for glob in globs_of(text, glob)? {
+                globs.add(glob_of(&glob).map_err(|error| PatternError::Glob {
+                    pattern: text.to_owned(),
+                    why: error.kind().to_string(),
+                })?);
+                rows.push(Row { text: text.to_owned(), glob, exclude });
+            }
+            if rows.len() > GLOBS_MAX {
+                return Err(PatternError::Braces(text.to_owned()));
+            }
         }
         let globs = globs.build().map_err(|error| PatternError::Glob {
             pattern: error.glob().unwrap_or_default().to_owned(),
@@ -161,7 +180,8 @@ impl Patterns {
         ALL.clone()
     }
 
-    /// [`Patterns::parse`], where `.git` is chosen only by patterns that name it: `**` means the
+    /// [`Patterns::parse`] of a step's `inputs` or `outputs`, which leave out nothing that their writer may have meant.
+    /// But `.git` is chosen only by patterns that name it: `**` means the
     /// files of a repository, and what git notes of them differs each time.
     ///
     /// # Errors
@@ -171,7 +191,7 @@ impl Patterns {
         let names_git = |pattern: &&str| pattern.split('/').any(|name| name.ends_with(".git"));
         let (named, others): (Vec<&str>, Vec<&str>) =
             patterns.iter().map(AsRef::as_ref).partition(names_git);
-        Self::parse(&[&others[..], &[NO_GIT], &named[..]].concat())
+        Self::read(&[&others[..], &[NO_GIT], &named[..]].concat(), as_declared)
     }
 
     /// The same list for paths below this folder: the patterns start where they did.
@@ -274,9 +294,10 @@ impl Patterns {
 
     /// The choosing patterns that are not marked, as written.
     pub(crate) fn unmarked(&self, used: &[bool]) -> Vec<String> {
-        (0..self.rows.len())
-            .filter(|&row| !used[row] && !self.rows[row].exclude)
-            .map(|row| self.rows[row].text.clone())
+        let rows = Vec::from_iter(self.rows.iter().zip(used));
+        rows.chunk_by(|one, next| one.0.text == next.0.text)
+            .filter(|same| same.iter().all(|(row, used)| !**used && !row.exclude))
+            .map(|same| same[0].0.text.clone())
             .collect()
     }
 }
@@ -284,10 +305,9 @@ impl Patterns {
 /// Each pattern up to each of its names.
 fn begins_of(rows: &[Row]) -> Option<GlobSet> {
     let (mut begins, mut globs) = (BTreeSet::new(), GlobSetBuilder::new());
-    for row in rows {
-        let glob = normal(&row.text, &row.text[usize::from(row.exclude)..]).ok()?;
+    for Row { glob, .. } in rows {
         begins.extend(glob.match_indices('/').map(|(end, _)| glob[..end].to_owned()));
-        begins.insert(glob);
+        begins.insert(glob.clone());
     }
     for begin in begins {
         globs.add(glob_of(&begin).ok()?);
@@ -296,26 +316,75 @@ fn begins_of(rows: &[Row]) -> Option<GlobSet> {
 }
 
 fn glob_of(text: &str) -> Result<Glob, globset::Error> {
-    GlobBuilder::new(text).literal_separator(true).empty_alternates(true).build()
+    // To globset, `[!a]` is a `/` too.
+    let mut glob = text.to_owned();
+    for (at, _) in text.rmatch_indices('[').filter(|(at, _)| !text[..*at].ends_with(['\\', '['])) {
+        if text[at + 1..].strip_prefix(['!', '^']).is_some_and(|it| !it.starts_with([']', '-'])) {
+            glob.insert(at + 2, '/');
+        }
+    }
+    GlobBuilder::new(&glob).literal_separator(true).empty_alternates(true).build()
+}
+
+/// A file that a step does not see is a test that does not fail.
+fn as_declared(text: &str, glob: &str) -> Result<Vec<String>, PatternError> {
+    let mut all = Vec::new();
+    for one in braces::expand(glob.trim()).ok_or_else(|| PatternError::Braces(text.to_owned()))? {
+        let mut glob = normal(text, &one)?;
+        if !text.starts_with('!') {
+            // Folders are called `[id]`.
+            all.extend(glob.contains('[').then(|| glob.replace(r"\[", "[").replace('[', r"\[")));
+        } else if (one.ends_with('/') || one.ends_with("/**")) && glob.contains(['*', '?', '[']) {
+            // Folders are meant, and files may be called alike.
+            glob += "/*";
+        }
+        all.push(glob);
+    }
+    Ok(all)
 }
 
 /// `./src/`, `src/**` and `src` say the same.
 fn normal(text: &str, glob: &str) -> Result<String, PatternError> {
-    let mut glob = glob.trim();
-    while let Some(rest) = glob.strip_prefix("./") {
-        glob = rest;
-    }
+    let glob = glob.trim();
     if glob.starts_with('/') || glob.split('/').any(|part| part == "..") {
         return Err(PatternError::Outside(text.to_owned()));
     }
-    let glob = glob.trim_end_matches('/');
-    let glob = match glob.strip_suffix("/**") {
-        Some(folder) if !folder.is_empty() => folder,
-        _ => glob,
-    };
-    match glob {
-        "" => Err(PatternError::Empty(text.to_owned())),
-        "." => Ok("**".to_owned()),
-        _ => Ok(glob.to_owned()),
+    if glob.is_empty() {
+        return Err(PatternError::Empty(text.to_owned()));
+    }
+    let mut parts = Vec::from_iter(glob.split('/').filter(|part| !part.is_empty() && *part != "."));
+    while parts.pop_if(|last| *last == "**").is_some() {}
+    Ok(if parts.is_empty() { "**".to_owned() } else { parts.join("/") })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_a_step_declares_leaves_out_nothing_that_was_meant() {
+        for (patterns, chosen, others) in [
+            ("t !t/data*/**", "t/data.py", "t/data/a t/data2/b/c"),
+            ("d !d/*/", "d/f", "d/s/f"),
+            (". !out/", "a", "out out/a"),
+            ("app/[id]/*.ts", "app/[id]/a.ts app/i/a.ts", "app/x/a.ts"),
+            ("{a/,./b} d//s/. e/{.,s}/*.c", "a/f b/f d/s/f e/f.c e/s/f.c", "d/f"),
+            ("d/{**,x}/{1..3}", "d/2 d/a/b/3", "d/4"),
+            ("d !d/*[!a]*.js", "d/s/b.js d/a.js", "d/b.js"),
+        ] {
+            let parsed = Patterns::without_git(&Vec::from_iter(patterns.split(' '))).unwrap();
+            chosen.split(' ').for_each(|path| assert!(parsed.matches(path), "{patterns}: {path}"));
+            others.split(' ').for_each(|path| assert!(!parsed.matches(path), "{patterns}: {path}"));
+        }
+        assert!(matches!(Patterns::without_git(&["{a,..}/b"]), Err(PatternError::Outside(_))));
+        assert!(matches!(Patterns::without_git(&["{1..999}"; 5]), Err(PatternError::Braces(_))));
+    }
+
+    #[test]
+    fn a_pattern_has_chosen_something_where_one_of_its_alternatives_has() {
+        let patterns = Patterns::without_git(&["{a,b}", "{c,d}"]).unwrap();
+        let mut used = vec![false; patterns.len()];
+        patterns.deciding_in(None, "b", &mut used);
+        assert_eq!(patterns.unmarked(&used), ["{c,d}"]);
     }
 }

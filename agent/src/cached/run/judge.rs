@@ -24,6 +24,11 @@ impl Step<'_, '_> {
             .cloned()
             .collect();
         ran.warnings.extend(missed(executed).filter(|_| !spec.whole));
+        let unmatched = spec.inputs.iter().filter(|it| self.key.unmatched.contains(it));
+        let patterns = Vec::from_iter(unmatched.map(String::as_str)).join("`, `");
+        if !patterns.is_empty() {
+            ran.notes.push(format!("no file is among its inputs for `{patterns}`"));
+        }
         if !ran.exit.succeeded() {
             ran.undeclared = scan::undeclared(
                 &executed.log,
@@ -32,10 +37,6 @@ impl Step<'_, '_> {
                 &self.key.input_folder,
             )
             .map_err(io_error("read", &executed.log))?;
-            if !spec.whole && !self.key.unmatched.is_empty() {
-                let patterns = self.key.unmatched.join("`, `");
-                ran.notes.push(format!("no file is among its inputs for `{patterns}`"));
-            }
             if !spec.whole && executed.running.sought {
                 ran.notes.push(
                     "it asked for the network, which a cached step has not unless it says `network: true`"

@@ -2,12 +2,12 @@
 //! comes of it is a glob with bash's `extglob`.
 
 use fancy_regex::{RegexBuilder, escape};
-use steading_cas::tree::braces::{SPELLED_MAX, bracketed, spell_out};
+use steading_cas::tree::braces::{bracketed, expand};
 use steading_proto::v1::Artifact;
 
 /// Longest pattern, bytes.
 const BYTES_MAX: usize = 4 << 10;
-/// Most `(` and `{` of one: each may be a call deeper.
+/// Most `(` of one: each may be a call deeper.
 const BRACKETS_MAX: usize = 32;
 /// Longest regular expression that comes of it, bytes: each `!(…)` doubles what follows.
 const REGEX_BYTES_MAX: usize = 128 << 10;
@@ -40,26 +40,22 @@ pub(super) fn matching(text: &str, all: Vec<Artifact>) -> Result<Vec<Artifact>, 
 
 /// All, and those that also mean names with a dot first.
 fn regexes(text: &str) -> Result<[Vec<String>; 2], &'static str> {
-    if text.len() > BYTES_MAX || text.matches(['(', '{']).count() > BRACKETS_MAX {
+    if text.len() > BYTES_MAX || text.matches('(').count() > BRACKETS_MAX {
         return Err(TOO_MUCH);
     }
-    let (mut open, mut done, mut bytes) = (vec![text.to_owned()], Vec::new(), 0);
-    let mut hidden = Vec::new();
-    while let Some(text) = open.pop() {
-        if let Some(spelled) = spell_out(&text) {
-            open.extend(spelled);
-        } else {
-            // A name has no folders.
-            let glob = text.trim_start_matches("**/");
-            let sees_dots = glob.starts_with('.') || glob.contains("(.") || glob.contains("|.");
-            let regex = regex_of(glob)?;
-            hidden.extend(sees_dots.then(|| regex.clone()));
-            bytes += regex.len();
-            done.push(regex);
-        }
-        if open.len() + done.len() > SPELLED_MAX || bytes > REGEX_BYTES_MAX {
+    let (mut done, mut hidden, mut bytes) = (Vec::new(), Vec::new(), 0);
+    for text in expand(text).ok_or(TOO_MUCH)? {
+        // A name has no folders.
+        let glob = text.trim_start_matches("**/");
+        let regex = regex_of(glob)?;
+        bytes += regex.len();
+        if bytes > REGEX_BYTES_MAX {
             return Err(TOO_MUCH);
         }
+        if glob.starts_with('.') || glob.contains("(.") || glob.contains("|.") {
+            hidden.push(regex.clone());
+        }
+        done.push(regex);
     }
     Ok([done, hidden])
 }
