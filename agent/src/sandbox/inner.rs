@@ -70,7 +70,8 @@ fn run(stream: &mut impl io::Read) -> Result<Report, SandboxError> {
     let Order { spec, privileged } = read_order(stream)?;
     // Constant, too, where this process may say it: only programs of the last century ask.
     let _ = std::fs::write("/proc/sys/kernel/domainname", "(none)");
-    build_root(&spec)?;
+    let outer_id = privileged.then(|| spec.outer_id.unwrap_or(OUTER_ID));
+    build_root(&spec, outer_id)?;
     let path = spec.env.iter().find(|it| it.0 == "PATH").map_or("", |it| &it.1);
     let unseen = Links::place(&spec.unseen, path, &spec.cwd).map_err(|source| {
         SandboxError::System { what: "cannot mark what is not shown of PATH", source }
@@ -79,7 +80,7 @@ fn run(stream: &mut impl io::Read) -> Result<Report, SandboxError> {
     umask(Mode::from_bits_truncate(0o022));
     clamp_limits();
     let knocks = (!spec.network).then(Knocks::listen);
-    give_up_rights(privileged.then(|| spec.outer_id.unwrap_or(OUTER_ID)))?;
+    give_up_rights(outer_id)?;
     let mut report = run_command(&spec, knocks.as_ref());
     report.running.missed = unseen.missed(path, &spec.cwd);
     Ok(report)
@@ -98,12 +99,17 @@ fn read_order(stream: &mut impl io::Read) -> Result<Order, SandboxError> {
     serde_json::from_slice(&bytes).map_err(SandboxError::Spec)
 }
 
-fn build_root(spec: &Spec) -> Result<(), SandboxError> {
+fn build_root(spec: &Spec, outer_id: Option<u32>) -> Result<(), SandboxError> {
     // What is made here must be passable for the command, whatever the agent's umask.
     umask(Mode::from_bits_truncate(0o022));
     let root = &spec.root;
     mounts::private()?;
     mounts::root(root)?;
+    // As where nobody is root: pipx trusts no home below a stranger's folder. Nothing of the machine is there yet, and
+    // they are read-only in the end.
+    for folder in [root.clone(), mounts::folder(root, Path::new("/home"))?] {
+        let _ = std::os::unix::fs::lchown(folder, outer_id, outer_id);
+    }
     for (inside, content) in &spec.files {
         mounts::file(root, inside, content)?;
     }

@@ -38,7 +38,8 @@ const ETC_PREFIXES: [&str; 4] = ["java-", "python", "ImageMagick", "php"];
 const UNSEEN_MAX: usize = 10_000;
 
 /// These run pip, which looks for `rustc` at each install, to tell the index its version.
-const RUN_PIP: [&str; 5] = ["nox", "pip", "pip3", "tox", "venv"];
+const RUN_PIP: [&str; 9] =
+    ["-mpip", "ensurepip", "nox", "pip", "pip3", "pipx", "tox", "venv", "virtualenv"];
 
 #[derive(Debug, Default)]
 pub(super) struct Plan {

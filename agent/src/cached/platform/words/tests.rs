@@ -112,6 +112,7 @@ fn a_step_says_where_its_programs_go_unasked() {
         ("wc -l *.c", "inst", false),
         ("meson setup c", "cargo", true),
         ("tox", "python3", true),
+        ("python3 -m build", "pip", true),
         ("uv sync", "python3", true),
         ("make", "python3", false),
     ] {

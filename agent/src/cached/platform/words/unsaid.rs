@@ -22,6 +22,9 @@ pub(super) fn unsaid(
 ) -> Vec<String> {
     let says_any = |list: &str| list.split(' ').any(|word| words.contains(word));
     let mut more = Vec::from_iter(says_any(FIND_PYTHON).then(|| "python3".to_owned()));
+    if ["python python3", "-m", "build"].into_iter().all(says_any) {
+        more.push("pip".to_owned());
+    }
     if says_any(BUILDERS) {
         inputs.visit(&mut |path, _| {
             if CONFIGURED.iter().any(|name| path.ends_with(name))
