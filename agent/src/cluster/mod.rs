@@ -240,9 +240,10 @@ impl Cluster {
 
     /// The session's connection there broke. Where another one's still stands, logs and blobs are better
     /// off there than waiting; if it was the agent's own line, that costs them a new connection.
-    fn cut_bulk(&self, endpoint: &str) {
+    /// `is_gone`: no new one came about either, and TCP may be long in trying theirs again.
+    fn cut_bulk(&self, endpoint: &str, is_gone: bool) {
         let mut inner = self.lock();
-        if inner.book.hears_any()
+        if (is_gone || inner.book.hears_any())
             && let Some(cut) = inner.bulk.remove(endpoint)
         {
             inner.channels.retain(|(lane, to), _| *lane == Lane::Session || to != endpoint);
@@ -408,7 +409,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn blobs_do_not_wait_for_a_coordinator_that_is_gone_while_another_is_heard() {
+    async fn blobs_do_not_wait_for_a_coordinator_that_is_gone() {
         let endpoints = vec!["unix:/none/a".to_owned(), "unix:/none/b".to_owned()];
         let cluster = Cluster::new(endpoints.clone(), crate::connect::dial(None, false)).unwrap();
         let cut = || {
@@ -416,12 +417,15 @@ mod tests {
             cluster.lock().bulk[&endpoints[0]].clone()
         };
         let first = cut();
-        cluster.cut_bulk(&endpoints[0]);
+        cluster.cut_bulk(&endpoints[0], false);
         assert!(!first.is_cancelled(), "it may be the agent's own line");
-        cluster.lock().book.connected(&endpoints[1], true);
         let listens = first.run_until_cancelled(cluster.clone().listen(endpoints[0].clone()));
         assert_eq!(tokio::time::timeout(Duration::from_secs(60), listens).await, Ok(None));
-        assert!(!cut().is_cancelled(), "it may come back");
+        let second = cut();
+        assert!(!second.is_cancelled(), "it may come back");
+        cluster.lock().book.connected(&endpoints[1], true);
+        cluster.cut_bulk(&endpoints[0], false);
+        assert!(second.is_cancelled());
     }
 
     #[tokio::test]

@@ -62,25 +62,25 @@ impl Cluster {
                 }
                 Ok::<_, Status>(true)
             };
-            let has_broken = match hear.await {
+            let failed = match hear.await {
                 Ok(is_known) if !is_known => return endpoint,
-                Ok(_) => false,
-                Err(status) if status.code() == Code::Unimplemented => {
-                    tokio::time::sleep(OLD_VERSION_PAUSE).await;
-                    false
-                }
-                Err(status) => {
-                    tracing::debug!(endpoint, %status, "a coordinator is not heard");
-                    // An answer has no cause.
-                    causes(&status).count() > 1 || status.message().contains("h2 protocol")
-                }
+                heard => heard.err(),
             };
             self.update(|book| {
                 book.connected(&endpoint, false);
                 false
             });
-            if has_broken {
-                self.cut_bulk(&endpoint);
+            if let Some(status) = failed {
+                tracing::debug!(endpoint, %status, "a coordinator is not heard");
+                if status.code() == Code::Unimplemented {
+                    tokio::time::sleep(OLD_VERSION_PAUSE).await;
+                } else if causes(&status).count() > 1 || status.message().contains("h2 protocol") {
+                    // Else it is an answer.
+                    self.cut_bulk(
+                        &endpoint,
+                        causes(&status).any(|it| it.is::<tonic::ConnectError>()),
+                    );
+                }
             }
             backoff.wait().await;
         }
