@@ -183,7 +183,7 @@ impl Collector {
             }
             Ok((tallies, due_in))
         };
-        let done = tokio::select! {
+        let done: Result<_, Status> = tokio::select! {
             done = work => done,
             refusal = term.over() => return Err(refusal),
         };

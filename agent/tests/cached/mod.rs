@@ -377,7 +377,7 @@ async fn a_step_whose_time_is_over_ends_with_all_that_it_started() {
 
 #[tokio::test]
 async fn no_folder_above_the_home_is_a_strangers_and_none_can_be_changed() {
-    let Some(farm) = Farm::new().await else { return };
+    let Some(mut farm) = Farm::new().await else { return };
     let script = ">out.txt; for it in ~/.. ~/../..; do test -O $it; test ! -w $it; done";
     let done = farm.run(&Step::new(&format!("set -e; {script}"))).await;
     assert!(done.ran.succeeded(), "{done:?}");
