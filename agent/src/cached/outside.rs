@@ -8,6 +8,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use steading_cas::name::os;
+use steading_cas::tree::braces::expand;
 use steading_cas::tree::{Entry, Folder, Patterns};
 use steading_cas::{Dir, Kind};
 
@@ -327,6 +328,7 @@ fn of_login(request: &Request) -> Option<String> {
 pub(super) fn check_declared(request: &Request, workspace: &Dir) -> Result<(), CachedError> {
     let (inputs, outputs) = (request.spec.inputs.iter(), request.spec.outputs.iter());
     let all = inputs.map(|it| ("inputs", it)).chain(outputs.map(|it| ("outputs", it)));
+    let all = all.flat_map(|(what, it)| expand(it).into_iter().flatten().map(move |it| (what, it)));
     for (what, pattern) in all.filter(|(_, pattern)| !pattern.starts_with('!')) {
         let path = pattern.trim_start_matches('?').trim_start_matches("./");
         let named = path.split('/').take_while(|part| !part.contains(['*', '?', '[', '{']));

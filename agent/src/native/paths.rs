@@ -57,10 +57,13 @@ pub(super) fn chosen(
         Search { patterns, for_files, deep, above, barren, circles: 0, linked: 0, found };
     begins.iter().try_for_each(|begin| search.look_at(begin, Reached::Directly))?;
     let mut found = std::mem::take(&mut search.found);
-    // `link/**` means what is behind it, too; and there, other than in a folder, an exclusion counts.
+    // `link/**` means what is behind it, too; each of the names there is chosen, or excluded, by itself.
     entered.retain(|it| it.is_symlink() && found.contains(it));
     for link in entered {
         let Ok(target) = fs::canonicalize(&link) else { continue };
+        if fs::read_dir(&link).is_ok_and(|mut names| names.next().is_none()) {
+            found.push(target.clone());
+        }
         for path in fs::read_dir(&link).into_iter().flatten().flatten().map(|it| it.path()) {
             search.look_at(path.strip_prefix("/").unwrap_or(&path), Reached::BehindLink)?;
         }

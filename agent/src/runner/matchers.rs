@@ -26,8 +26,9 @@ const PATTERNS_MAX: usize = 20;
 const BACKTRACKS_MAX: usize = 100_000;
 const STRIKES_MAX: u32 = 3;
 
-/// Characters of a line that are looked at. One that is cut to them is no strike: compilers' commands are so long.
+/// Characters of a line that are looked at. So many that are cut to them make one strike: compilers' commands are long.
 const LOOKED_AT_MAX: usize = 2 << 10;
+const CUT_PER_STRIKE: u32 = 1_000;
 
 /// Those of a job: an action adds one, and the steps after it are looked at as well.
 #[derive(Clone, Debug, Default)]
@@ -38,7 +39,7 @@ pub(super) struct Matcher {
     owner: String,
     severity: Option<String>,
     patterns: Vec<Pattern>,
-    /// Lines that took too long.
+    /// Lines that took too long, counted as if they were cut ones.
     strikes: u32,
 }
 
@@ -146,8 +147,8 @@ impl Matchers {
                 Ok(completed) => (problem = completed, true).1,
                 Err(()) => {
                     found.fill(None);
-                    matcher.strikes += u32::from(cut.is_none());
-                    matcher.strikes < STRIKES_MAX
+                    matcher.strikes += if cut.is_some() { 1 } else { CUT_PER_STRIKE };
+                    matcher.strikes < STRIKES_MAX * CUT_PER_STRIKE
                 }
             }
         });

@@ -146,6 +146,28 @@ fn a_cached_step_names_the_file_of_its_home_that_made_it_run_again() {
 }
 
 #[test]
+fn who_excludes_folders_from_a_cached_step_keeps_the_files_that_are_called_alike() {
+    let place = Place::empty();
+    place.write(
+        "p.yml",
+        "on: push
+jobs:
+  a:
+    runs-on: host
+    steps:
+      - run: mkdir -p t/data; touch t/data/x t/data.in t/data.same
+      - run: test ! -e t/data; mv t/data.in t/data.out
+        x-steading: {cache: {inputs: [t, none, '!t/data*/**'], outputs: [t, '!t/data*/'], strict: true}}
+      - run: echo left $(find t -type f | LC_ALL=C sort)
+",
+    );
+    for told in ["no file is among its inputs for `none`", "1 cached"] {
+        let said = place.run(&["run", "p.yml", "-v"]).ended(0);
+        said.said(told).said("| left t/data.out t/data.same t/data/x\n");
+    }
+}
+
+#[test]
 fn an_overlay_that_is_not_read_and_a_branch_as_jenkins_names_it_are_told_of() {
     let place = Place::empty();
     place.write("p.yml", "on: push\njobs: {a: {runs-on: host, steps: [{run: 'true'}]}}");

@@ -265,8 +265,7 @@ impl Walk<'_> {
             }
             let text = text_of(name.to_bytes());
             path.push_str(&text);
-            let deciding = self.options.patterns.deciding_in(above, path, &mut self.used);
-            chosen |= self.entry((fd, &text), path, depth, deciding, &mut folder)?;
+            chosen |= self.entry((fd, &text), path, depth, above, &mut folder)?;
             path.truncate(len);
         }
         Ok(chosen.then_some(folder))
@@ -278,11 +277,10 @@ impl Walk<'_> {
         (fd, name): (&OwnedFd, &str),
         path: &mut String,
         depth: usize,
-        deciding: Option<usize>,
+        above: Option<usize>,
         folder: &mut Folder,
     ) -> Result<bool, TreeError> {
         let patterns = self.options.patterns;
-        let matched = patterns.choose(deciding);
         let stat = match sys::stat_at(fd, &*os(name)) {
             Ok(stat) => stat,
             // Gone since the listing.
@@ -290,6 +288,8 @@ impl Walk<'_> {
             Err(source) => return Err(self.error("look at", path, source)),
         };
         let kind = sys::kind(&stat);
+        let deciding = patterns.deciding_in(above, (path, kind == SFlag::S_IFREG), &mut self.used);
+        let matched = patterns.choose(deciding);
         if kind == SFlag::S_IFDIR {
             if !patterns.lead_below(path, deciding) {
                 return Ok(false);

@@ -62,7 +62,7 @@ impl Change<'_> {
                 });
                 self.gone(below, left, path, gone);
             }
-            if left.is_none() && self.replaced.matches(path) {
+            if left.is_none() && self.replaced.matches_as(path, matches!(entry, Entry::File(_))) {
                 gone.push(path.clone());
             }
             path.truncate(length);

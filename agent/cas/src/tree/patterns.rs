@@ -12,6 +12,9 @@ use super::braces;
 const PATTERNS_MAX: usize = 1_000;
 const GLOBS_MAX: usize = 4 * PATTERNS_MAX;
 
+/// Most bytes of those that choose, each counted once for each of its names: so many [`Ways`] it has.
+const WAYS_BYTES_MAX: usize = 4 << 20;
+
 /// Excludes what git keeps, of checkouts below the root too.
 const NO_GIT: &str = "!**/.git";
 
@@ -42,8 +45,8 @@ pub enum PatternError {
     Glob { pattern: String, why: String },
     #[error("{0} patterns, at most {PATTERNS_MAX} are allowed")]
     TooMany(usize),
-    #[error("with the braces of `{0}` the patterns stand for too many: say `*`, or a folder")]
-    Braces(String),
+    #[error("with `{0}` the patterns stand for too much: say `*`, or a folder")]
+    TooMuch(String),
 }
 
 /// An ordered list of globs over the paths of a tree.
@@ -72,6 +75,16 @@ struct Row {
     text: String,
     glob: String,
     exclude: bool,
+    /// It means no regular file of that name.
+    spares_files: bool,
+}
+
+impl Row {
+    /// `glob`: without a `!`.
+    fn of(text: &str, glob: &str) -> Result<Self, PatternError> {
+        let (glob, exclude) = (normal(text, glob)?, text.starts_with('!'));
+        Ok(Self { text: text.to_owned(), glob, exclude, spares_files: false })
+    }
 }
 
 /// How far each pattern has come at a folder. Below two paths with the same, the same is chosen.
@@ -84,7 +97,8 @@ pub struct Progress {
 /// The folders on the way to what can be chosen, each with the last pattern that it leads to.
 #[derive(Clone, Debug, Default)]
 struct Ways {
-    globs: GlobSet,
+    /// None where they are too many: then each folder may be one.
+    globs: Option<GlobSet>,
     rows: Vec<usize>,
 }
 
@@ -108,7 +122,7 @@ impl Ways {
         for glob in ways.keys().filter_map(|way| glob_of(way).ok()) {
             globs.add(glob);
         }
-        Self { globs: globs.build().unwrap_or_default(), rows: ways.into_values().collect() }
+        Self { globs: globs.build().ok(), rows: ways.into_values().collect() }
     }
 }
 
@@ -119,33 +133,29 @@ impl Patterns {
     ///
     /// [`PatternError`] says which pattern is wrong, and how.
     pub fn parse<S: AsRef<str>>(patterns: &[S]) -> Result<Self, PatternError> {
-        Self::read(patterns, |text, glob| Ok(vec![normal(text, glob)?]))
+        Self::read(patterns, |text, glob| Ok(vec![Row::of(text, glob)?]))
     }
 
-    /// `globs_of` gets each as it is written, and without its `!`.
+    /// `rows_of` gets each as it is written, and without its `!`.
     fn read<S: AsRef<str>>(
         patterns: &[S],
-        globs_of: fn(&str, &str) -> Result<Vec<String>, PatternError>,
+        rows_of: fn(&str, &str) -> Result<Vec<Row>, PatternError>,
     ) -> Result<Self, PatternError> {
         if patterns.len() > PATTERNS_MAX {
             return Err(PatternError::TooMany(patterns.len()));
         }
-        let (mut rows, mut globs) = (Vec::new(), GlobSetBuilder::new());
-        for pattern in patterns {
-            let text = pattern.as_ref();
-            let (exclude, glob) = match text.strip_prefix('!') {
-                Some(glob) => (true, glob),
-                None => (false, text),
-            };
-            for glob in globs_of(text, glob)? {
-                globs.add(glob_of(&glob).map_err(|error| PatternError::Glob {
+        let (mut rows, mut globs, mut bytes) = (Vec::new(), GlobSetBuilder::new(), 0);
+        for text in patterns.iter().map(AsRef::as_ref) {
+            for row in rows_of(text, text.strip_prefix('!').unwrap_or(text))? {
+                bytes += row.glob.len() * if row.exclude { 1 } else { row.glob.split('/').count() };
+                if rows.len() >= GLOBS_MAX || bytes > WAYS_BYTES_MAX {
+                    return Err(PatternError::TooMuch(text.to_owned()));
+                }
+                globs.add(glob_of(&row.glob).map_err(|error| PatternError::Glob {
                     pattern: text.to_owned(),
                     why: error.kind().to_string(),
                 })?);
-                rows.push(Row { text: text.to_owned(), glob, exclude });
-            }
-            if rows.len() > GLOBS_MAX {
-                return Err(PatternError::Braces(text.to_owned()));
+                rows.push(row);
             }
         }
         let globs = globs.build().map_err(|error| PatternError::Glob {
@@ -209,6 +219,12 @@ impl Patterns {
         self.choose(self.deciding(path))
     }
 
+    /// The same for [`Patterns::without_git`], where it matters whether this is a regular file.
+    pub fn matches_as(&self, path: &str, is_file: bool) -> bool {
+        let above = path.rsplit_once('/').map_or(self.above, |(folder, _)| self.deciding(folder));
+        self.choose(self.deciding_in(above, (path, is_file), &mut []))
+    }
+
     /// Whether one of them may choose something in this folder, whatever is excluded.
     pub fn lead_into(&self, folder: &str) -> bool {
         self.lead_below(folder, None)
@@ -233,14 +249,14 @@ impl Patterns {
     /// Which pattern decides about the path, where the one that decides `above` it is known: for those
     /// who go down a tree, which may be deep.
     pub fn deciding_below(&self, above: Option<usize>, path: &str) -> Option<usize> {
-        self.deciding_in(above, path, &mut [])
+        self.deciding_in(above, (path, false), &mut [])
     }
 
-    /// Likewise. Marks the patterns that match, for the list of those that never did.
-    pub(crate) fn deciding_in(
+    /// Likewise, see [`Patterns::matches_as`]. Marks the patterns that match, for the list of those that never did.
+    pub fn deciding_in(
         &self,
         above: Option<usize>,
-        path: &str,
+        (path, is_file): (&str, bool),
         used: &mut [bool],
     ) -> Option<usize> {
         let rows = self.globs.matches(&*self.whole(path));
@@ -249,7 +265,7 @@ impl Patterns {
                 *used = true;
             }
         }
-        rows.last().copied().max(above)
+        rows.into_iter().rfind(|row| !(is_file && self.rows[*row].spares_files)).max(above)
     }
 
     /// Whether what is decided by this one is chosen.
@@ -264,7 +280,8 @@ impl Patterns {
         }
         // Only what comes after an exclusion can take it back.
         let ways = self.ways.get_or_init(|| Ways::of(&self.rows));
-        let found = ways.globs.matches(&*self.whole(folder));
+        let Some(globs) = &ways.globs else { return true };
+        let found = globs.matches(&*self.whole(folder));
         found.into_iter().any(|way| Some(ways.rows[way]) > deciding)
     }
 
@@ -327,18 +344,17 @@ fn glob_of(text: &str) -> Result<Glob, globset::Error> {
 }
 
 /// A file that a step does not see is a test that does not fail.
-fn as_declared(text: &str, glob: &str) -> Result<Vec<String>, PatternError> {
+fn as_declared(text: &str, glob: &str) -> Result<Vec<Row>, PatternError> {
     let mut all = Vec::new();
-    for one in braces::expand(glob.trim()).ok_or_else(|| PatternError::Braces(text.to_owned()))? {
-        let mut glob = normal(text, &one)?;
-        if !text.starts_with('!') {
-            // Folders are called `[id]`.
-            all.extend(glob.contains('[').then(|| glob.replace(r"\[", "[").replace('[', r"\[")));
-        } else if (one.ends_with('/') || one.ends_with("/**")) && glob.contains(['*', '?', '[']) {
-            // Folders are meant, and files may be called alike.
-            glob += "/*";
+    for one in braces::expand(glob.trim()).ok_or_else(|| PatternError::TooMuch(text.to_owned()))? {
+        let mut row = Row::of(text, &one)?;
+        row.spares_files = row.exclude && (one.ends_with('/') || one.ends_with("/**"));
+        // Folders are called `[id]`.
+        let glob = row.glob.replace(r"\[", "[").replace('[', r"\[");
+        if glob != row.glob && glob_of(&glob).is_ok() {
+            all.push(Row { glob, ..row.clone() });
         }
-        all.push(glob);
+        all.push(row);
     }
     Ok(all)
 }
@@ -366,25 +382,30 @@ mod tests {
         for (patterns, chosen, others) in [
             ("t !t/data*/**", "t/data.py", "t/data/a t/data2/b/c"),
             ("d !d/*/", "d/f", "d/s/f"),
-            (". !out/", "a", "out out/a"),
+            (". !**/out/** !app/[id]", "a/out", "out/a app/[id]/a"),
             ("app/[id]/*.ts", "app/[id]/a.ts app/i/a.ts", "app/x/a.ts"),
             ("{a/,./b} d//s/. e/{.,s}/*.c", "a/f b/f d/s/f e/f.c e/s/f.c", "d/f"),
             ("d/{**,x}/{1..3}", "d/2 d/a/b/3", "d/4"),
             ("d !d/*[!a]*.js", "d/s/b.js d/a.js", "d/b.js"),
         ] {
             let parsed = Patterns::without_git(&Vec::from_iter(patterns.split(' '))).unwrap();
-            chosen.split(' ').for_each(|path| assert!(parsed.matches(path), "{patterns}: {path}"));
-            others.split(' ').for_each(|path| assert!(!parsed.matches(path), "{patterns}: {path}"));
+            chosen
+                .split(' ')
+                .for_each(|path| assert!(parsed.matches_as(path, true), "{patterns}: {path}"));
+            others
+                .split(' ')
+                .for_each(|path| assert!(!parsed.matches_as(path, true), "{patterns}: {path}"));
         }
+        assert!(matches!(Patterns::parse(&["a/".repeat(2_000)]), Err(PatternError::TooMuch(_))));
         assert!(matches!(Patterns::without_git(&["{a,..}/b"]), Err(PatternError::Outside(_))));
-        assert!(matches!(Patterns::without_git(&["{1..999}"; 5]), Err(PatternError::Braces(_))));
+        assert!(matches!(Patterns::without_git(&["{1..999}"; 5]), Err(PatternError::TooMuch(_))));
     }
 
     #[test]
     fn a_pattern_has_chosen_something_where_one_of_its_alternatives_has() {
         let patterns = Patterns::without_git(&["{a,b}", "{c,d}"]).unwrap();
         let mut used = vec![false; patterns.len()];
-        patterns.deciding_in(None, "b", &mut used);
+        patterns.deciding_in(None, ("b", true), &mut used);
         assert_eq!(patterns.unmarked(&used), ["{c,d}"]);
     }
 }

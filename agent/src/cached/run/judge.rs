@@ -1,5 +1,7 @@
 //! Whether a step kept to what it declared, and what it lacked where it failed.
 
+use steading_cas::tree::Entry;
+
 use super::super::execute::Executed;
 use super::super::{CachedError, Ran, io_error, scan};
 use super::Step;
@@ -15,11 +17,16 @@ impl Step<'_, '_> {
     /// Missing outputs, writes outside of them, and files that were not declared.
     pub(super) fn judge(&self, executed: &Executed, ran: &mut Ran) -> Result<(), CachedError> {
         let spec = &self.request.spec;
+        let trees = [&executed.made.outputs, &self.key.input_folder];
+        let is_file =
+            |path: &str| matches!(trees.iter().find_map(|it| it.get(path)), Some(Entry::File(_)));
         ran.dropped = executed
             .made
             .changed
             .iter()
-            .filter(|path| !self.key.outputs.matches(path) && !path.contains(BYTECODE))
+            .filter(|path| {
+                !self.key.outputs.matches_as(path, is_file(path)) && !path.contains(BYTECODE)
+            })
             .take(DROPPED_MAX)
             .cloned()
             .collect();
