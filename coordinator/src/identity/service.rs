@@ -163,7 +163,7 @@ impl IdentitiesService {
         match roles.into_iter().find(|role| state.member(*role, id.id()).is_some()) {
             _ if is_known => Ok(()),
             Some(role) => Err(Status::failed_precondition(format!(
-                "`{name}` is no {}, and would stay in: say `{role}/{name}`",
+                "`{name}` is no {}, and would stay in: say `{role}/{name}`, or --force if another one is meant",
                 id.role(),
                 name = id.id()
             ))),
