@@ -56,8 +56,8 @@ jobs:
 #[test]
 fn a_backup_under_load_becomes_a_new_farm_that_has_every_run_and_knows_nobody_of_the_old_one() {
     // What is installed on this one meanwhile would be another key of the cached steps.
-    let Some(_machine) = Machine::new(STEAD, &[]) else { return };
-    let mut old = Cluster::start(STEAD, COORDINATORS, AGENTS, 3);
+    let Some(machine) = Machine::new(STEAD, &[]) else { return };
+    let mut old = Cluster::start(machine.stead(), COORDINATORS, AGENTS, 3);
     let earlier = old.status()["cluster_id"].as_str().expect("a name").to_owned();
     let long = submit_long(&old);
     let load = Load::default();
@@ -83,7 +83,7 @@ fn a_backup_under_load_becomes_a_new_farm_that_has_every_run_and_knows_nobody_of
     // All of it is lost but the origin, one agent's machine, and the backup.
     (0..COORDINATORS).for_each(|coordinator| old.kill_9(coordinator));
     old.agents().drain(..).for_each(Process::kill_9);
-    let farm = Farm::new(STEAD);
+    let farm = Farm::new(machine.stead());
     let origin = old.farm().dir().join("origin");
     let keys = format!("{}.keys", file.display());
     let restored = farm.stead(&[
@@ -148,8 +148,8 @@ fn a_backup_under_load_becomes_a_new_farm_that_has_every_run_and_knows_nobody_of
 
 #[test]
 fn a_survivor_of_a_lost_majority_goes_on_as_the_runbook_says() {
-    let Some(_machine) = Machine::new(STEAD, &[]) else { return };
-    let mut farm = Cluster::start(STEAD, COORDINATORS, 1, 3);
+    let Some(machine) = Machine::new(STEAD, &[]) else { return };
+    let mut farm = Cluster::start(machine.stead(), COORDINATORS, 1, 3);
     let long = submit_long(&farm);
     let done = project(&farm, "done", "once\n");
     assert_eq!(submit_and_wait(&farm, &done), (CACHED, 0));

@@ -94,15 +94,20 @@ impl Machine {
             println!("skipped: this machine has not all of {parts:?} where it is looked for");
             return None;
         }
-        for (name, at) in OWN.iter().filter(|(_, at)| Path::new(at).is_dir()) {
-            show(&machine.dir().join(name), Path::new(at));
-        }
         // Where every user gets to it.
         let program = machine.dir().join("stead");
         std::fs::write(&program, "").expect("make a file");
         show(&machine.stead, &program);
         machine.stead = program;
+        for (name, at) in OWN.iter().filter(|(_, at)| Path::new(at).is_dir()) {
+            show(&machine.dir().join(name), Path::new(at));
+        }
         Some(machine)
+    }
+
+    /// The program under test. Where it was built may be covered, as `/usr/src` is.
+    pub fn stead(&self) -> &str {
+        self.stead.to_str().expect("a text")
     }
 
     /// Where scripts begin; `src` in it is the project's source.
