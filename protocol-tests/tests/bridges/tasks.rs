@@ -241,7 +241,9 @@ fn without_coordinators_a_job_goes_on_or_freezes_by_its_label_and_without_its_fo
         forge.server.open("spot");
         forge.server.marked("done", 1);
     });
-    assert!(forge.ended(spot).1.ends_with("while away\nJob succeeded"));
+    let log = forge.ended(spot).1;
+    assert!(log.contains("while away\n##[warning]the job stood still for "), "{log}");
+    assert!(log.ends_with(" s: its agent heard no coordinator\nJob succeeded"), "{log}");
     assert_eq!(ends(&farm, 3), ["success"; 3]);
 }
 
