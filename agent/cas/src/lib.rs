@@ -16,6 +16,7 @@ mod mounts;
 pub mod name;
 mod origin;
 pub mod peer;
+mod pieces;
 mod remote;
 pub mod server;
 pub mod source;

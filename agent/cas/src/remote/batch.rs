@@ -1,9 +1,9 @@
 //! `BatchReadBlobs`, whose answer is read here: tonic would copy it into one buffer, and the published types each blob
 //! out of that. A blob that came in one frame stays where it is.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 
-use bytes::{Buf, BufMut as _, Bytes, BytesMut};
+use bytes::{Buf as _, Bytes, BytesMut};
 use http_body_util::BodyExt as _;
 use prost::Message as _;
 use steading_model::{Digest, DigestFunction};
@@ -16,15 +16,13 @@ use tonic::{Code, Status};
 use tonic_prost::ProstEncoder;
 use tower::{Service as _, ServiceExt as _};
 
-use super::{MESSAGE_BYTES_MAX, RemoteBlobs};
+use super::RemoteBlobs;
 use crate::blobs::BlobsError;
 use crate::hash::digest_of;
+use crate::pieces::{MESSAGE_BYTES_MAX, OWN_FRAME_BYTES_MIN, Pieces};
 
 pub(crate) const BATCH_READ_PATH: &str =
     "/build.bazel.remote.execution.v2.ContentAddressableStorage/BatchReadBlobs";
-
-/// A smaller blob is copied, bytes: that costs less than a frame of its own, which is a call of the system.
-pub(crate) const OWN_FRAME_BYTES_MIN: usize = 32 << 10;
 
 /// REAPI's `BatchReadBlobsResponse`.
 #[derive(prost::Message)]
@@ -82,7 +80,7 @@ impl Batch {
         let (mut bytes, mut small, mut status) = (Pieces::default(), BytesMut::new(), None);
         while let Some(frame) = body.frame().await {
             match frame?.into_data() {
-                Ok(data) if bytes.length + small.len() + data.len() > MESSAGE_BYTES_MAX => {
+                Ok(data) if bytes.remaining() + small.len() + data.len() > MESSAGE_BYTES_MAX => {
                     return Err(Status::out_of_range(format!(
                         "a batch has more than {MESSAGE_BYTES_MAX} bytes"
                     )));
@@ -151,53 +149,6 @@ fn of_http(status: StatusCode) -> Status {
         _ => Code::Unknown,
     };
     Status::new(code, format!("an answer with HTTP's {status} has no status of gRPC"))
-}
-
-/// Buffers that are read as one; none is empty. `http_body_util` has such a list, and adds it up for each field.
-#[derive(Default)]
-struct Pieces {
-    all: VecDeque<Bytes>,
-    length: usize,
-}
-
-impl Pieces {
-    fn push(&mut self, piece: Bytes) {
-        self.length += piece.len();
-        self.all.extend(Some(piece).filter(|it| !it.is_empty()));
-    }
-}
-
-impl Buf for Pieces {
-    fn remaining(&self) -> usize {
-        self.length
-    }
-
-    fn chunk(&self) -> &[u8] {
-        self.all.front().map_or(&[], |first| first)
-    }
-
-    fn advance(&mut self, mut count: usize) {
-        self.length -= count;
-        while let Some(first) = self.all.front_mut() {
-            if count < first.len() {
-                return first.advance(count);
-            }
-            count -= first.len();
-            self.all.pop_front();
-        }
-    }
-
-    fn copy_to_bytes(&mut self, count: usize) -> Bytes {
-        if let Some(part) =
-            self.all.front().filter(|it| count <= it.len()).map(|it| it.slice(..count))
-        {
-            self.advance(count);
-            return part;
-        }
-        let mut joined = BytesMut::with_capacity(count);
-        joined.put(self.take(count));
-        joined.freeze()
-    }
 }
 
 #[cfg(test)]

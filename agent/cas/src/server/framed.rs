@@ -25,7 +25,8 @@ use tonic_prost::ProstDecoder;
 use tower::Service;
 
 use super::cas::CasService;
-use crate::remote::{BATCH_READ_PATH, MESSAGE_BYTES_MAX, OWN_FRAME_BYTES_MIN};
+use crate::pieces::{MESSAGE_BYTES_MAX, OWN_FRAME_BYTES_MIN};
+use crate::remote::BATCH_READ_PATH;
 
 /// Numbers of fields: `BatchReadBlobsResponse.responses`, and `data` of one of these.
 const RESPONSES: u32 = 1;
