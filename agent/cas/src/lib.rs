@@ -5,6 +5,7 @@ mod actions;
 mod batches;
 mod blobs;
 pub mod client;
+pub mod compression;
 mod dir;
 pub mod door;
 mod durable;

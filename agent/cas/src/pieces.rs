@@ -11,16 +11,47 @@ pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
 pub(crate) const OWN_FRAME_BYTES_MIN: usize = 32 << 10;
 
 /// Buffers that are read as one; none is empty. `http_body_util` has such a list, and adds it up for each field.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Pieces {
     all: VecDeque<Bytes>,
     length: usize,
 }
 
 impl Pieces {
+    /// Small ones are joined: each would hold on to the buffer that it was read into.
     pub(crate) fn push(&mut self, piece: Bytes) {
         self.length += piece.len();
-        self.all.extend(Some(piece).filter(|it| !it.is_empty()));
+        match self.all.back_mut() {
+            _ if piece.is_empty() => (),
+            Some(last) if last.len().max(piece.len()) < OWN_FRAME_BYTES_MIN => {
+                let mut joined = BytesMut::from(std::mem::take(last));
+                joined.extend_from_slice(&piece);
+                *last = joined.freeze();
+            }
+            _ => self.all.push_back(piece),
+        }
+    }
+
+    /// How they begin, if there are so many bytes.
+    pub(crate) fn first<const N: usize>(&self) -> Option<[u8; N]> {
+        Vec::from_iter(self.all.iter().flatten().copied().take(N)).try_into().ok()
+    }
+
+    /// Takes the first so many bytes, of which there are enough.
+    pub(crate) fn split_to(&mut self, length: usize) -> Self {
+        let (mut all, rest) = (VecDeque::new(), self.length - length);
+        while self.length > rest {
+            all.push_back(self.copy_to_bytes(self.chunk().len().min(self.length - rest)));
+        }
+        Self { all, length }
+    }
+}
+
+impl<const N: usize> From<[Bytes; N]> for Pieces {
+    fn from(all: [Bytes; N]) -> Self {
+        let mut pieces = Self::default();
+        all.into_iter().for_each(|it| pieces.push(it));
+        pieces
     }
 }
 

@@ -24,11 +24,12 @@ use steading_proto::reapi::content_addressable_storage_client::ContentAddressabl
 use steading_proto::{blob_digest, reapi_digest, reapi_digest_function};
 use tonic::body::Body;
 use tonic::codegen::http;
-use tower::Service;
 use tower::util::BoxCloneSyncService;
+use tower::{Service, ServiceExt as _};
 
 use crate::batches::PACKED_BLOBS_MIN;
 use crate::blobs::{BlobsError, is_away, status_passes_soon};
+use crate::compression;
 use crate::hash::digest_of;
 pub use crate::pieces::MESSAGE_BYTES_MAX;
 use crate::store::{Store, hash_reader};
@@ -95,7 +96,9 @@ impl RemoteBlobs {
             + Sync
             + 'static,
     {
-        let way = Way::new(service);
+        let (plain, compression) = (Way::new(service), compression::Client::default());
+        let call = move |request| compression.call(request, |it| plain.clone().oneshot(it));
+        let way = Way::new(tower::service_fn(call));
         let cas = ContentAddressableStorageClient::new(way.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);

@@ -17,6 +17,7 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard};
+use steading_cas::compression;
 use steading_proto::endpoint::EndpointError;
 use steading_proto::leader::{is_not_leader, leader_of};
 use steading_proto::{tls, v1};
@@ -55,6 +56,8 @@ struct Shared {
     strangers: Mutex<BTreeSet<String>>,
     /// One of them took the agent in.
     welcome: CancellationToken,
+    /// Of logs.
+    compression: compression::Client,
 }
 
 struct Inner {
@@ -120,6 +123,7 @@ impl Cluster {
             endpoints: watch::Sender::new(0),
             strangers: Mutex::default(),
             welcome: CancellationToken::new(),
+            compression: compression::Client::default(),
         };
         Self { shared: Arc::new(shared) }
     }
@@ -353,7 +357,7 @@ impl Service<http::Request<Body>> for Cluster {
         let endpoint = self.place().endpoint;
         let is_log = request.uri().path().ends_with("/AppendLog");
         let lane = if is_log { Lane::Logs } else { Lane::Session };
-        Box::pin(self.clone().call_at(endpoint, lane, request))
+        self.shared.compression.call(request, |it| self.clone().call_at(endpoint, lane, it))
     }
 }
 

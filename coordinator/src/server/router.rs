@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use steading_cas::compression::Offer;
 use steading_proto::tls::Windows;
 use steading_proto::v1::agents_server::AgentsServer;
 use steading_proto::v1::backups_server::BackupsServer;
@@ -62,7 +63,8 @@ const SIGN_OF_LIFE: Duration = Duration::from_secs(20);
 const JOIN_BYTES_MAX: usize = 64 << 10;
 
 /// What stands in front of the services.
-type Layers = Stack<ForwardLayer, Stack<Readers, Stack<Gate, tower::layer::util::Identity>>>;
+type Layers =
+    Stack<ForwardLayer, Stack<Offer, Stack<Readers, Stack<Gate, tower::layer::util::Identity>>>>;
 
 impl Coordinator {
     /// Everything that a coordinator serves.
@@ -188,6 +190,7 @@ impl Coordinator {
             // First, so that nothing is reached around it.
             .layer(gate)
             .layer(parts.readers.clone())
+            .layer(Offer { is_made: trust == Trust::Certificates })
             .layer(ForwardLayer(forward))
             .add_service(JoinServer::new(join).max_decoding_message_size(JOIN_BYTES_MAX))
             .add_service(IdentitiesServer::new(identities))

@@ -9,6 +9,7 @@ use steading_proto::v1::oidc_client::OidcClient;
 use steading_proto::v1::pipelines_client::PipelinesClient;
 use steading_proto::v1::projects_client::ProjectsClient;
 use steading_proto::v1::promotion_client::PromotionClient;
+use tonic::codec::CompressionEncoding;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -33,7 +34,8 @@ pub trait Service {
 
 impl Service for Pipelines {
     fn over(channel: Channel) -> Self {
-        Self::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX)
+        let client = Self::new(channel).accept_compressed(CompressionEncoding::Zstd);
+        client.max_decoding_message_size(MESSAGE_BYTES_MAX)
     }
 }
 

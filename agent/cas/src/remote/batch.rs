@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 
-use bytes::{Buf as _, Bytes, BytesMut};
+use bytes::{Buf as _, Bytes};
 use http_body_util::BodyExt as _;
 use prost::Message as _;
 use steading_model::{Digest, DigestFunction};
@@ -19,7 +19,7 @@ use tower::{Service as _, ServiceExt as _};
 use super::RemoteBlobs;
 use crate::blobs::BlobsError;
 use crate::hash::digest_of;
-use crate::pieces::{MESSAGE_BYTES_MAX, OWN_FRAME_BYTES_MIN, Pieces};
+use crate::pieces::{MESSAGE_BYTES_MAX, Pieces};
 
 pub(crate) const BATCH_READ_PATH: &str =
     "/build.bazel.remote.execution.v2.ContentAddressableStorage/BatchReadBlobs";
@@ -77,22 +77,18 @@ impl Batch {
         let (head, mut body) = answer.into_parts();
         let judge = |status: Status| if status.code() == Code::Ok { Ok(()) } else { Err(status) };
         Status::from_header_map(&head.headers).map_or(Ok(()), judge)?;
-        let (mut bytes, mut small, mut status) = (Pieces::default(), BytesMut::new(), None);
+        let (mut bytes, mut status) = (Pieces::default(), None);
         while let Some(frame) = body.frame().await {
             match frame?.into_data() {
-                Ok(data) if bytes.remaining() + small.len() + data.len() > MESSAGE_BYTES_MAX => {
+                Ok(data) if bytes.remaining() + data.len() > MESSAGE_BYTES_MAX => {
                     return Err(Status::out_of_range(format!(
                         "a batch has more than {MESSAGE_BYTES_MAX} bytes"
                     )));
                 }
-                Ok(data) if data.len() < OWN_FRAME_BYTES_MIN => small.extend_from_slice(&data),
-                Ok(data) => {
-                    [small.split().freeze(), data].into_iter().for_each(|it| bytes.push(it))
-                }
+                Ok(data) => bytes.push(data),
                 Err(end) => status = end.trailers_ref().and_then(Status::from_header_map),
             }
         }
-        bytes.push(small.freeze());
         judge(status.unwrap_or_else(|| of_http(head.status)))?;
         match (bytes.try_get_u8(), bytes.try_get_u32()) {
             (Ok(0), Ok(length)) if length as usize == bytes.remaining() => {
@@ -161,6 +157,7 @@ mod tests {
 
     use super::*;
     use crate::blobs::is_away;
+    use crate::pieces::OWN_FRAME_BYTES_MIN;
 
     const ASKED: usize = 5;
 

@@ -1,0 +1,158 @@
+//! The messages of a call, compressed or expanded one by one. One that stays as it is, is not copied.
+
+use bytes::{Buf as _, BufMut as _, Bytes};
+use http_body_util::{BodyExt as _, StreamBody};
+use hyper::body::{Body as _, Frame};
+use steading_base::off_thread;
+use tokio::sync::Semaphore;
+use tonic::body::Body;
+use tonic::{Code, Status};
+
+use crate::pieces::{MESSAGE_BYTES_MAX, Pieces};
+
+/// Before each message: whether it is compressed, and its length.
+const PREFIX_BYTES: usize = 5;
+
+/// Messages of so many bytes are compressed, and none is expanded to more. A batch of blobs fits.
+const PLAIN_BYTES_MIN: usize = 4 << 10;
+pub(super) const PLAIN_BYTES_MAX: usize = 4 << 20;
+
+const LEVEL: i32 = 1;
+
+/// Of a long message so many samples of so many bytes are tried first: archives and layers do not shrink.
+const SAMPLES: usize = 16;
+const SAMPLE_BYTES: usize = 2 << 10;
+
+/// What a compressed message is filled up to, bytes. h2 ends a connection on which thousands of smaller frames
+/// wait to be read, as those of an empty disk image would.
+pub(super) const COMPRESSED_BYTES_MIN: usize = 256;
+
+/// Begins a frame of zstd that is passed over: RFC 8878, 3.1.2.
+const SKIPPABLE: u32 = 0x184D_2A50;
+
+/// Messages that a process compresses at once. Others go as they are: it is not the line that they would wait for.
+static TURNS: Semaphore = Semaphore::const_new(16);
+
+#[derive(Clone, Copy)]
+pub(super) enum Change {
+    Compress,
+    Expand,
+}
+
+pub(super) fn changed(body: Body, change: Change) -> Body {
+    // An error's headers have to end its stream.
+    if body.is_end_stream() {
+        return body;
+    }
+    let messages = Messages { body, change, come: Pieces::default(), ready: Pieces::default() };
+    let next = |mut it: Messages| async move { it.frame().await.map(|frame| frame.zip(Some(it))) };
+    Body::new(StreamBody::new(futures_util::stream::try_unfold(messages, next)))
+}
+
+struct Messages {
+    body: Body,
+    change: Change,
+    /// Read and not yet changed.
+    come: Pieces,
+    /// What is left of the message that is being passed on.
+    ready: Pieces,
+}
+
+impl Messages {
+    async fn frame(&mut self) -> Result<Option<Frame<Bytes>>, Status> {
+        while !self.ready.has_remaining() {
+            if let Some(message) = self.whole()? {
+                self.ready = match (self.change, message.chunk()[0]) {
+                    (Change::Compress, 0) => compress(message.clone()).await.unwrap_or(message),
+                    (Change::Expand, 1) => off_thread(|| expand(message)).await?,
+                    _ => message,
+                };
+                break;
+            }
+            match self.body.frame().await.transpose()?.map(Frame::into_data).transpose() {
+                Ok(Some(data)) => self.come.push(data),
+                end => return self.end(end.err()),
+            }
+        }
+        Ok(Some(Frame::data(self.ready.copy_to_bytes(self.ready.chunk().len()))))
+    }
+
+    /// The next message with its prefix, once all of it has come.
+    fn whole(&mut self) -> Result<Option<Pieces>, Status> {
+        let Some([_, length @ ..]) = self.come.first::<PREFIX_BYTES>() else { return Ok(None) };
+        let length = u32::from_be_bytes(length) as usize;
+        if length > MESSAGE_BYTES_MAX {
+            let why =
+                format!("a message has {length} bytes, at most {MESSAGE_BYTES_MAX} are taken");
+            return Err(Status::out_of_range(why));
+        }
+        let length = PREFIX_BYTES + length;
+        Ok((self.come.remaining() >= length).then(|| self.come.split_to(length)))
+    }
+
+    /// Within a message, only trailers that tell of an error are passed on.
+    fn end(&mut self, trailers: Option<Frame<Bytes>>) -> Result<Option<Frame<Bytes>>, Status> {
+        let status =
+            trailers.as_ref().and_then(Frame::trailers_ref).and_then(Status::from_header_map);
+        let is_cut = std::mem::take(&mut self.come).has_remaining();
+        match is_cut && status.is_none_or(|it| it.code() == Code::Ok) {
+            true => Err(Status::unavailable("the call ended within a message: try again")),
+            false => Ok(trailers),
+        }
+    }
+}
+
+/// None where it is not worth it.
+async fn compress(mut message: Pieces) -> Option<Pieces> {
+    message.advance(PREFIX_BYTES);
+    let length = message.remaining();
+    if !(PLAIN_BYTES_MIN..=PLAIN_BYTES_MAX).contains(&length) {
+        return None;
+    }
+    if length > 2 * SAMPLES * SAMPLE_BYTES {
+        shrunk(&samples(message.clone()))?;
+    }
+    let _turn = TURNS.try_acquire().ok()?;
+    off_thread(move || {
+        let mut bytes = shrunk(&message.copy_to_bytes(length))?;
+        if let Some(lacked) = COMPRESSED_BYTES_MIN.checked_sub(bytes.len()) {
+            bytes.put_u32_le(SKIPPABLE);
+            bytes.put_u32_le(lacked as u32);
+            bytes.put_bytes(0, lacked);
+        }
+        Some(framed(true, bytes))
+    })
+    .await
+}
+
+fn samples(mut message: Pieces) -> Vec<u8> {
+    let between = message.remaining() / SAMPLES - SAMPLE_BYTES;
+    let mut samples = vec![0; SAMPLES * SAMPLE_BYTES];
+    for sample in samples.chunks_mut(SAMPLE_BYTES) {
+        message.advance(between);
+        message.copy_to_slice(sample);
+    }
+    samples
+}
+
+/// By a tenth at least.
+fn shrunk(plain: &[u8]) -> Option<Vec<u8>> {
+    zstd::bulk::compress(plain, LEVEL).ok().filter(|it| it.len() <= plain.len() / 10 * 9)
+}
+
+fn expand(mut message: Pieces) -> Result<Pieces, Status> {
+    message.advance(PREFIX_BYTES);
+    match zstd::bulk::decompress(&message.copy_to_bytes(message.remaining()), PLAIN_BYTES_MAX) {
+        Ok(plain) => Ok(framed(false, plain)),
+        Err(error) => Err(Status::invalid_argument(format!(
+            "a message is not zstd of at most {PLAIN_BYTES_MAX} bytes ({error}): send it as it is"
+        ))),
+    }
+}
+
+fn framed(is_compressed: bool, mut bytes: Vec<u8>) -> Pieces {
+    // It may wait for a slow line.
+    bytes.shrink_to_fit();
+    let prefix = [&[u8::from(is_compressed)][..], &(bytes.len() as u32).to_be_bytes()].concat();
+    Pieces::from([prefix.into(), bytes.into()])
+}

@@ -1,0 +1,172 @@
+//! Blobs and logs cross a network compressed, message by message, as gRPC's `doc/compression.md` has it.
+//!
+//! Each end says `grpc-accept-encoding: zstd`. A server then compresses its answer; a client its next requests.
+//! Services and their callers see plain messages, so offsets, bounds and digests are those of the plain bytes.
+//!
+//! *An older client* asks for nothing. *An older server* offers nothing; where it has just taken a newer one's place it
+//! refuses before it reads, and the caller is told to try again. *Cut*: half a message is not passed on. *Hostile*: what
+//! a message may grow to is bounded, and the next one is not expanded before it is asked for. *Secrets*, which sizes
+//! could betray, travel in none of the calls that are compressed.
+
+mod body;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use tonic::body::Body;
+use tonic::codegen::BoxFuture;
+use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
+use tonic::{Code, Status};
+use tower::{Layer, Service};
+
+use body::{Change, changed};
+
+const ENCODING: &str = "grpc-encoding";
+const ACCEPTED: &str = "grpc-accept-encoding";
+const ZSTD: HeaderValue = HeaderValue::from_static("zstd");
+
+/// How the paths begin that know of it. None is open to strangers.
+const KNOWN: [&str; 4] = [
+    "/build.bazel.remote.execution.v2.ContentAddressableStorage/",
+    "/google.bytestream.ByteStream/",
+    "/steading.v1.Agents/",
+    "/steading.v1.Pipelines/ReadLog",
+];
+
+/// Of these, the methods whose requests are compressed, and those whose answers are.
+const UP: [&str; 3] = ["BatchUpdateBlobs", "Write", "AppendLog"];
+const DOWN: [&str; 3] = ["BatchReadBlobs", "Read", "ReadLog"];
+
+/// How long offers are not believed after a refusal: a balancer may have servers of two versions behind it.
+const REFUSED_PAUSE: Duration = Duration::from_secs(600);
+
+/// A client's end: what it knows of its server. Clones share that.
+#[derive(Clone, Debug, Default)]
+pub struct Client(Arc<Mutex<Heard>>);
+
+#[derive(Debug, Default)]
+struct Heard {
+    /// By the last answer that was no error.
+    is_offered: bool,
+    refused_at: Option<Instant>,
+}
+
+impl Client {
+    /// Has `send` make the call.
+    pub fn call<E, F>(
+        &self,
+        request: Request<Body>,
+        send: impl FnOnce(Request<Body>) -> F,
+    ) -> BoxFuture<Response<Body>, E>
+    where
+        F: Future<Output = Result<Response<Body>, E>> + Send + 'static,
+    {
+        let Some(method) = known_method(&request) else { return Box::pin(send(request)) };
+        let is_compressed = UP.contains(&method) && self.may_compress();
+        let (mut head, mut body) = request.into_parts();
+        head.headers.insert(ACCEPTED, ZSTD);
+        if is_compressed {
+            body = compressed(&mut head.headers, body);
+        }
+        let (answer, this) = (send(Request::from_parts(head, body)), self.clone());
+        Box::pin(async move { Ok(this.hear(answer.await?, is_compressed)) })
+    }
+
+    fn may_compress(&self) -> bool {
+        let heard = self.0.lock();
+        heard.is_offered && heard.refused_at.is_none_or(|at| at.elapsed() >= REFUSED_PAUSE)
+    }
+
+    fn hear(&self, answer: Response<Body>, was_compressed: bool) -> Response<Body> {
+        let (mut head, body) = answer.into_parts();
+        match Status::from_header_map(&head.headers).map(|it| it.code()) {
+            None => self.0.lock().is_offered = accepts(&head.headers),
+            Some(Code::Unimplemented) if was_compressed => {
+                self.0.lock().refused_at = Some(Instant::now());
+                return Status::unavailable("an older coordinator answers now: try again")
+                    .into_http();
+            }
+            Some(_) => (),
+        }
+        let body = expanded(&mut head.headers, body);
+        Response::from_parts(head, body)
+    }
+}
+
+/// A server's end, as a layer.
+#[derive(Clone, Copy, Debug)]
+pub struct Offer {
+    /// Not within a machine: there it would only cost.
+    pub is_made: bool,
+}
+
+/// The services behind an [`Offer`].
+#[derive(Clone, Debug)]
+pub struct Offering<S>(Offer, S);
+
+impl<S> Layer<S> for Offer {
+    type Service = Offering<S>;
+
+    fn layer(&self, services: S) -> Offering<S> {
+        Offering(*self, services)
+    }
+}
+
+impl<S> Service<Request<Body>> for Offering<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>, Future: Send + 'static>,
+{
+    type Response = Response<Body>;
+    type Error = S::Error;
+    type Future = BoxFuture<Response<Body>, S::Error>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.1.poll_ready(context)
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let Some(method) = known_method(&request).filter(|_| self.0.is_made) else {
+            return Box::pin(self.1.call(request));
+        };
+        let is_wanted = DOWN.contains(&method) && accepts(request.headers());
+        let (mut head, body) = request.into_parts();
+        // Or a leader, to whom the call is passed on, would compress it, too.
+        head.headers.remove(ACCEPTED);
+        let body = expanded(&mut head.headers, body);
+        let answer = self.1.call(Request::from_parts(head, body));
+        Box::pin(async move {
+            let (mut head, body) = answer.await?.into_parts();
+            head.headers.insert(ACCEPTED, ZSTD);
+            let body = if is_wanted { compressed(&mut head.headers, body) } else { body };
+            Ok(Response::from_parts(head, body))
+        })
+    }
+}
+
+fn known_method(request: &Request<Body>) -> Option<&str> {
+    let path = request.uri().path();
+    path.rsplit('/').next().filter(|_| KNOWN.iter().any(|it| path.starts_with(it)))
+}
+
+fn accepts(headers: &HeaderMap) -> bool {
+    let list = headers.get(ACCEPTED).and_then(|it| it.to_str().ok()).unwrap_or_default();
+    list.split(',').any(|it| it.trim() == ZSTD)
+}
+
+fn compressed(headers: &mut HeaderMap, body: Body) -> Body {
+    headers.insert(ENCODING, ZSTD);
+    changed(body, Change::Compress)
+}
+
+fn expanded(headers: &mut HeaderMap, body: Body) -> Body {
+    if headers.get(ENCODING) != Some(&ZSTD) {
+        return body;
+    }
+    headers.remove(ENCODING);
+    changed(body, Change::Expand)
+}
