@@ -31,6 +31,7 @@ mod slots;
 mod spot;
 mod stateful_set;
 mod tidy;
+mod traffic;
 mod upkeep;
 mod versions;
 mod wrong_hits;
