@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use steading_base::causes;
+use steading_proto::endpoint::is_broken;
 use steading_proto::v1;
 use steading_proto::v1::agents_client::AgentsClient;
 use tokio::task::JoinSet;
@@ -74,8 +75,7 @@ impl Cluster {
                 tracing::debug!(endpoint, %status, "a coordinator is not heard");
                 if status.code() == Code::Unimplemented {
                     tokio::time::sleep(OLD_VERSION_PAUSE).await;
-                } else if causes(&status).count() > 1 || status.message().contains("h2 protocol") {
-                    // Else it is an answer.
+                } else if is_broken(&status) {
                     self.cut_bulk(
                         &endpoint,
                         causes(&status).any(|it| it.is::<tonic::ConnectError>()),

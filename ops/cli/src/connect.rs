@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use steading_base::causes;
+use steading_proto::endpoint::is_broken;
 use steading_proto::leader::leader_of;
 use steading_proto::tls;
 use tonic::{Code, Status};
@@ -37,10 +38,7 @@ pub fn is_transient(status: &Status) -> bool {
     match status.code() {
         _ if is_hopeless(status) => false,
         Code::Unavailable | Code::ResourceExhausted | Code::Aborted => true,
-        // How tonic tells of a connection that broke in the middle of an answer.
-        Code::Unknown | Code::Cancelled | Code::Internal => {
-            std::error::Error::source(status).is_some() || status.message().contains("h2 protocol")
-        }
+        Code::Unknown | Code::Cancelled | Code::Internal => is_broken(status),
         _ => false,
     }
 }

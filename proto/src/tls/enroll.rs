@@ -303,11 +303,7 @@ pub(super) async fn ask<R: Clone, T>(
         // A failed handshake is no answer either, but trying again changes nothing.
         let transient = match status.code() {
             Code::Unavailable | Code::DeadlineExceeded => true,
-            // How tonic tells of a server that died in a call.
-            Code::Unknown | Code::Cancelled | Code::Internal => {
-                std::error::Error::source(&status).is_some()
-                    || status.message().contains("h2 protocol")
-            }
+            Code::Unknown | Code::Cancelled | Code::Internal => crate::endpoint::is_broken(&status),
             _ => false,
         };
         if is_stranger(&status) {

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use steading_base::causes;
+use steading_proto::endpoint::is_broken;
 use tokio::time::Instant;
 use tonic::Status;
 
@@ -21,8 +22,7 @@ impl Outages {
     pub fn is_new(&mut self, began: Instant, status: &Status) -> bool {
         let is_new = self.0 < OUTAGES_MAX
             && began.elapsed() >= SERVED_MIN
-            // An answer, as of a server whose bucket hangs, has no cause.
-            && (causes(status).count() > 1 || status.message().contains("h2 protocol"))
+            && is_broken(status)
             && !causes(status).any(|cause| cause.is::<tonic::ConnectError>());
         self.0 += u32::from(is_new);
         is_new
