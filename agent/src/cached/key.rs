@@ -450,7 +450,7 @@ fn input_patterns(request: &Request, on_path: &[String]) -> Result<Patterns, Cac
             false => Patterns::whole_input(),
         });
     }
-    Ok(Patterns::without_git(&[&request.spec.inputs, on_path].concat())?)
+    Ok(Patterns::declared(&[&request.spec.inputs, on_path].concat())?)
 }
 
 fn output_patterns(request: &Request) -> Result<(Patterns, Vec<String>), CachedError> {
@@ -467,7 +467,7 @@ fn output_patterns(request: &Request) -> Result<(Patterns, Vec<String>), CachedE
             patterns.push(pattern);
         }
     }
-    Ok((Patterns::without_git(&patterns)?, optional))
+    Ok((Patterns::declared(&patterns)?, optional))
 }
 
 fn properties(request: &Request, tools: &Toolset, isolation: &Isolation) -> Vec<(String, String)> {

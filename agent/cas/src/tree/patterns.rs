@@ -197,7 +197,7 @@ impl Patterns {
     /// # Errors
     ///
     /// As [`Patterns::parse`].
-    pub fn without_git<S: AsRef<str>>(patterns: &[S]) -> Result<Self, PatternError> {
+    pub fn declared<S: AsRef<str>>(patterns: &[S]) -> Result<Self, PatternError> {
         let names_git = |pattern: &&str| pattern.split('/').any(|name| name.ends_with(".git"));
         let (named, others): (Vec<&str>, Vec<&str>) =
             patterns.iter().map(AsRef::as_ref).partition(names_git);
@@ -219,7 +219,7 @@ impl Patterns {
         self.choose(self.deciding(path))
     }
 
-    /// The same for [`Patterns::without_git`], where it matters whether this is a regular file.
+    /// The same for [`Patterns::declared`], where it matters whether this is a regular file.
     pub fn matches_as(&self, path: &str, is_file: bool) -> bool {
         let above = path.rsplit_once('/').map_or(self.above, |(folder, _)| self.deciding(folder));
         self.choose(self.deciding_in(above, (path, is_file), &mut []))
@@ -388,7 +388,7 @@ mod tests {
             ("d/{**,x}/{1..3}", "d/2 d/a/b/3", "d/4"),
             ("d !d/*[!a]*.js", "d/s/b.js d/a.js", "d/b.js"),
         ] {
-            let parsed = Patterns::without_git(&Vec::from_iter(patterns.split(' '))).unwrap();
+            let parsed = Patterns::declared(&Vec::from_iter(patterns.split(' '))).unwrap();
             chosen
                 .split(' ')
                 .for_each(|path| assert!(parsed.matches_as(path, true), "{patterns}: {path}"));
@@ -397,13 +397,13 @@ mod tests {
                 .for_each(|path| assert!(!parsed.matches_as(path, true), "{patterns}: {path}"));
         }
         assert!(matches!(Patterns::parse(&["a/".repeat(2_000)]), Err(PatternError::TooMuch(_))));
-        assert!(matches!(Patterns::without_git(&["{a,..}/b"]), Err(PatternError::Outside(_))));
-        assert!(matches!(Patterns::without_git(&["{1..999}"; 5]), Err(PatternError::TooMuch(_))));
+        assert!(matches!(Patterns::declared(&["{a,..}/b"]), Err(PatternError::Outside(_))));
+        assert!(matches!(Patterns::declared(&["{1..999}"; 5]), Err(PatternError::TooMuch(_))));
     }
 
     #[test]
     fn a_pattern_has_chosen_something_where_one_of_its_alternatives_has() {
-        let patterns = Patterns::without_git(&["{a,b}", "{c,d}"]).unwrap();
+        let patterns = Patterns::declared(&["{a,b}", "{c,d}"]).unwrap();
         let mut used = vec![false; patterns.len()];
         patterns.deciding_in(None, ("b", true), &mut used);
         assert_eq!(patterns.unmarked(&used), ["{c,d}"]);

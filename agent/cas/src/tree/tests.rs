@@ -99,7 +99,7 @@ fn patterns_start_at_the_root_and_the_last_one_decides() {
     check(&["out/*.o"], &["out/a.o"], &["out/a/b.o", "out"]);
     check(&[], &[], &["a"]);
     let check = |patterns: &[&str], chosen: &[&str], left: &[&str]| {
-        let parsed = Patterns::without_git(patterns).unwrap();
+        let parsed = Patterns::declared(patterns).unwrap();
         chosen.iter().for_each(|path| assert!(parsed.matches(path), "{patterns:?} {path}"));
         left.iter().for_each(|path| assert!(!parsed.matches(path), "{patterns:?} {path}"));
     };
