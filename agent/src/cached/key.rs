@@ -37,7 +37,7 @@ pub(super) const ASKS_GIT: &str = "it asks git, whose repository no cached step 
 
 /// Version of what a key means. Another one for another meaning: results of the
 /// earlier one are then not found.
-const KEY_VERSION: &str = "9";
+const KEY_VERSION: &str = "10";
 
 /// Names those that a step does not see, where it is cached as a whole.
 const REPOSITORIES: &str = "repositories";
@@ -102,7 +102,6 @@ pub(super) fn key(
     let (outputs, optional) = output_patterns(request)?;
     let workspace = request.workspace.open();
     let workspace = workspace.map_err(super::io_error("open", request.workspace.dir()))?;
-    check_declared(request, &workspace)?;
     let path = job_path(request, platform);
     let home = &request.workspace.seen().home;
     if let Some(folder) = path.elsewhere.iter().find(|it| *it == home || climbs(it)) {
@@ -117,6 +116,7 @@ pub(super) fn key(
     let listen = said::listen(&search, &names, heard);
     let refuse = listen.as_ref().map(|listen| listen as Refuse<'_>);
     let patterns = input_patterns(request, &path.in_workspace)?;
+    check_declared(request, &workspace)?;
     let bytes_max = request.spec.whole.then(|| large(store));
     let options =
         CaptureOptions { patterns: &patterns, modes: Modes::All, memo: None, refuse, bytes_max };

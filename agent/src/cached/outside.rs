@@ -362,15 +362,16 @@ pub(super) fn check_links(
     inputs: &Folder,
 ) -> Result<(), CachedError> {
     let root = &request.workspace.seen().workspace;
-    let left_out = request.spec.inputs.iter().filter_map(|pattern| pattern.strip_prefix('!'));
-    let left_out = Patterns::parse(&left_out.collect::<Vec<_>>())?;
+    let left_out = request.spec.inputs.iter().map(String::as_str).filter(|it| it.starts_with('!'));
+    let others =
+        Patterns::declared(&Vec::from_iter(["**", "**/.git"].into_iter().chain(left_out)))?;
     let mut lost = None;
     inputs.visit(&mut |path, entry| {
         let Entry::Symlink { target } = entry else { return };
         let Some(to) = target_of(path, target, root).filter(|_| lost.is_none()) else { return };
         let is_link = |to: &Path| matches!(inputs.get(&to.to_string_lossy()), Some(Entry::Symlink { .. }));
         // What lies behind another link is that one's affair.
-        if !to.ancestors().any(is_link) && is_unseen(workspace, &to, inputs, &left_out) {
+        if !to.ancestors().any(is_link) && is_unseen(workspace, &to, inputs, &others) {
             let to = to.display();
             lost = Some(format!(
                 "its input `{path}` is a link to `{to}`, which is not among the inputs: name it, too"
@@ -381,13 +382,13 @@ pub(super) fn check_links(
 }
 
 /// Whether something stands at a path of the workspace of which nothing is an input, though no pattern
-/// leaves it out.
-fn is_unseen(workspace: &Dir, at: &Path, inputs: &Folder, left_out: &Patterns) -> bool {
+/// leaves it out: `others` choose it.
+fn is_unseen(workspace: &Dir, at: &Path, inputs: &Folder, others: &Patterns) -> bool {
     let (path, name) = (at.to_string_lossy(), at.file_name().unwrap_or_default());
     let above = at.parent().filter(|above| *above != Path::new("")).unwrap_or(Path::new("."));
     let above = workspace.beneath(above).ok();
-    let is_there = above.is_some_and(|above| matches!(above.kind(name), Ok(Some(_))));
-    is_there && inputs.get(&path).is_none() && !left_out.matches(&path)
+    let Some(kind) = above.and_then(|above| above.kind(name).ok()?) else { return false };
+    inputs.get(&path).is_none() && others.matches_as(&path, kind != Kind::Folder)
 }
 
 /// Where in the workspace a link leads; none where that is outside, or the workspace itself.

@@ -168,6 +168,30 @@ jobs:
 }
 
 #[test]
+fn who_excludes_folders_from_a_cached_step_loses_neither_these_nor_links() {
+    let place = Place::empty();
+    place.write(
+        "p.yml",
+        "on: push
+jobs:
+  a:
+    runs-on: host
+    steps:
+      - run: mkdir -p t/p/data u; touch t/a t/p/data/x t/data.so real; ln -s a t/data.py; ln -s p t/data.o; ln -s ../real u/l
+      - run: test -f t/data.py; find t -type d -empty -delete; ln -sf a t/data.so; rm -f t/data.o; touch t/data.o
+        x-steading: {cache: {inputs: [t, '!**/data*/**', '!t/*.o'], outputs: [t, '!**/data*/**'], strict: true}}
+      - run: test -f u/l
+        x-steading: {cache: {inputs: [u, '!r*/**'], outputs: []}}
+      - run: echo left $(find t ! -type d -printf '%P:%y\\n' | LC_ALL=C sort)
+",
+    );
+    for told in ["is a link to `real`", "1 cached"] {
+        let said = place.run(&["run", "p.yml", "-v"]).ended(0);
+        said.said(told).said("| left a:f data.o:f data.py:l data.so:l p/data/x:f\n");
+    }
+}
+
+#[test]
 fn an_overlay_that_is_not_read_and_a_branch_as_jenkins_names_it_are_told_of() {
     let place = Place::empty();
     place.write("p.yml", "on: push\njobs: {a: {runs-on: host, steps: [{run: 'true'}]}}");

@@ -288,7 +288,8 @@ impl Walk<'_> {
             Err(source) => return Err(self.error("look at", path, source)),
         };
         let kind = sys::kind(&stat);
-        let deciding = patterns.deciding_in(above, (path, kind == SFlag::S_IFREG), &mut self.used);
+        let is_file = kind == SFlag::S_IFREG || kind == SFlag::S_IFLNK;
+        let deciding = patterns.deciding_in(above, (path, is_file), &mut self.used);
         let matched = patterns.choose(deciding);
         if kind == SFlag::S_IFDIR {
             if !patterns.lead_below(path, deciding) {

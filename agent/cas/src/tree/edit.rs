@@ -138,7 +138,7 @@ fn select_below(
             path.push('/');
         }
         path.push_str(name);
-        let deciding = patterns.deciding_in(above, (path, matches!(entry, Entry::File(_))), used);
+        let deciding = patterns.deciding_in(above, (path, !entry.is_folder()), used);
         let matched = patterns.choose(deciding);
         let kept = match entry {
             Entry::Folder(below) => select_below(below, patterns, deciding, path, used)

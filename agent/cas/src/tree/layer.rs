@@ -1,6 +1,6 @@
 //! Putting what a step made over what is there.
 
-use std::ffi::{CStr, CString};
+use std::ffi::CStr;
 use std::os::fd::OwnedFd;
 
 use nix::errno::Errno;
@@ -11,7 +11,7 @@ use steading_model::Digest;
 use super::materialize::write;
 use super::{DEPTH_MAX, Entry, Folder, Materialize, Patterns, TreeError, io_error};
 use crate::dir::Dir;
-use crate::name::{c_name, os};
+use crate::name::{c_name, os, text_of};
 use crate::store::Store;
 use crate::sys;
 
@@ -62,7 +62,7 @@ impl Change<'_> {
                 });
                 self.gone(below, left, path, gone);
             }
-            if left.is_none() && self.replaced.matches_as(path, matches!(entry, Entry::File(_))) {
+            if left.is_none() && self.replaced.matches_as(path, !entry.is_folder()) {
                 gone.push(path.clone());
             }
             path.truncate(length);
@@ -99,10 +99,10 @@ fn remove(dest: &Dir, path: &str, change: &Change<'_>) -> Result<(), Errno> {
     let name = c_name(name);
     let removed = |parent: &OwnedFd| {
         let is_folder = sys::kind(&sys::stat_at(parent, name.as_c_str())?) == SFlag::S_IFDIR;
-        // With what no tree holds, but never a repository.
-        let whole = matches!(change.given.get(path), Some(Entry::Folder(_)))
+        // With what no tree holds.
+        let whole = change.given.get(path).is_some_and(Entry::is_folder)
             && change.chosen.matches(path)
-            && !holds_repository(parent, &name, 0);
+            && !holds_others(parent, &name, path, change.replaced);
         if !is_folder || whole {
             return sys::remove_at(parent, &name);
         }
@@ -126,17 +126,21 @@ fn remove(dest: &Dir, path: &str, change: &Change<'_>) -> Result<(), Errno> {
     }
 }
 
-/// Whether a folder is one, or has one below it. In doubt it has.
-fn holds_repository(fd: &OwnedFd, name: &CStr, depth: usize) -> bool {
-    let below = |inner: &OwnedFd| -> Result<bool, Errno> {
-        let names = sys::names(inner)?;
-        let is_folder = |name: &&CString| {
-            sys::stat_at(inner, name.as_c_str())
-                .is_ok_and(|stat| sys::kind(&stat) == SFlag::S_IFDIR)
-        };
-        let mut folders = names.iter().filter(is_folder);
-        Ok(names.iter().any(|name| name.as_c_str() == c".git")
-            || folders.any(|name| holds_repository(inner, name, depth + 1)))
+/// Whether something below a folder is not the step's to remove: a repository, or what its outputs exclude,
+/// but for what Python compiled. In doubt there is.
+fn holds_others(fd: &OwnedFd, name: &CStr, path: &str, outputs: &Patterns) -> bool {
+    let is_other = |inner: &OwnedFd, name: &CStr| {
+        let path = format!("{path}/{}", text_of(name.to_bytes()));
+        let is_folder = sys::stat_at(inner, name).is_ok_and(|it| sys::kind(&it) == SFlag::S_IFDIR);
+        name == c".git"
+            || !outputs.matches_as(&path, !is_folder)
+            || is_folder && holds_others(inner, name, &path, outputs)
     };
-    depth > DEPTH_MAX || sys::open_named(fd, name).and_then(|inner| below(&inner)).unwrap_or(true)
+    let below = |inner: OwnedFd| {
+        Ok(sys::names(&inner)?
+            .iter()
+            .any(|it| it.as_c_str() != c"__pycache__" && is_other(&inner, it)))
+    };
+    path.matches('/').count() > DEPTH_MAX
+        || sys::open_named(fd, name).and_then(below).unwrap_or(true)
 }

@@ -102,6 +102,13 @@ pub enum Entry {
     Folder(Folder),
 }
 
+impl Entry {
+    /// A link to one is none.
+    pub fn is_folder(&self) -> bool {
+        matches!(self, Self::Folder(_))
+    }
+}
+
 /// A folder with all that is below it, in memory.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Folder {

@@ -75,7 +75,7 @@ struct Row {
     text: String,
     glob: String,
     exclude: bool,
-    /// It means no regular file of that name.
+    /// It means folders alone: no file or link of that name, as in `.gitignore`.
     spares_files: bool,
 }
 
@@ -219,7 +219,7 @@ impl Patterns {
         self.choose(self.deciding(path))
     }
 
-    /// The same for [`Patterns::declared`], where it matters whether this is a regular file.
+    /// The same for [`Patterns::declared`], where it matters whether this is a file (or link) and no folder.
     pub fn matches_as(&self, path: &str, is_file: bool) -> bool {
         let above = path.rsplit_once('/').map_or(self.above, |(folder, _)| self.deciding(folder));
         self.choose(self.deciding_in(above, (path, is_file), &mut []))

@@ -96,7 +96,7 @@ pub(super) fn apply(
     })?;
     // A folder on the way to its outputs, which the step found missing and others have made, stays as it is.
     times.retain(|path, _| {
-        key.outputs.matches(path)
+        key.outputs.matches_as(path, made.get(path).is_some_and(|it| !it.is_folder()))
             || key.input_folder.get(path).is_some()
             || workspace.beneath(Path::new(&*os(path))).is_err()
     });

@@ -1,7 +1,5 @@
 //! Whether a step kept to what it declared, and what it lacked where it failed.
 
-use steading_cas::tree::Entry;
-
 use super::super::execute::Executed;
 use super::super::{CachedError, Ran, io_error, scan};
 use super::Step;
@@ -19,7 +17,7 @@ impl Step<'_, '_> {
         let spec = &self.request.spec;
         let trees = [&executed.made.outputs, &self.key.input_folder];
         let is_file =
-            |path: &str| matches!(trees.iter().find_map(|it| it.get(path)), Some(Entry::File(_)));
+            |path: &str| trees.iter().find_map(|it| it.get(path)).is_some_and(|it| !it.is_folder());
         ran.dropped = executed
             .made
             .changed
