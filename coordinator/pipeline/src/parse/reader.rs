@@ -314,11 +314,11 @@ impl<'a> Reader<'a> {
         })?;
         if matches!(&node.kind, Kind::Scalar { value: Value::Number(n), .. } if *n <= 0.0) {
             let message = format!("{what} is {}", text.value);
-            self.warning(
-                node.place,
-                message,
-                "a job with it cannot start; for a step, 0 means no limit",
-            );
+            let hint = match what.contains("timeout") {
+                true => "a job with it cannot start; for a step, 0 means no limit",
+                false => "0 means no limit",
+            };
+            self.warning(node.place, message, hint);
         }
         Some(text)
     }

@@ -27,6 +27,14 @@ fn every_mistake_has_a_position_and_a_hint() {
             "on: push\njobs: {}\n",
             "ci.yml:2:7: `jobs` has no job (a pipeline has at least `on: push` and `jobs: {NAME: {runs-on: …, steps: […]}}`)",
         ),
+        (
+            "on: push\nname: ! grep a",
+            "ci.yml:2:9: the tag `!` is not supported (to YAML a value that begins with `!` has a tag: put the value in quotes)",
+        ),
+        (
+            "on:\n  push: {\n  tags: a\n  }\nname: a: b",
+            "ci.yml:5:8: this is not YAML: mapping values are not allowed in this context (a text with `: ` in it wants quotes, or its own line below `|`)",
+        ),
         ("[]", "ci.yml:1:1: a pipeline is a sequence, want a mapping"),
         (
             "on: {push: [}",

@@ -181,6 +181,10 @@ pub(super) fn read(text: &str) -> Result<Option<Node>, YamlError> {
                     return Err(first.unwrap_or(error));
                 }
             }
+            // All brackets and quotes before it were closed.
+            Err(error) if is_its_own(&error) && moved.last() < Some(&error.place.line) => {
+                return Err(error);
+            }
             // Lines that were moved for nothing may have made another one.
             Err(error) => return Err(first.unwrap_or(error)),
             Ok(mut root) => {
@@ -191,6 +195,10 @@ pub(super) fn read(text: &str) -> Result<Option<Node>, YamlError> {
             }
         }
     }
+}
+
+fn is_its_own(error: &YamlError) -> bool {
+    !error.message.starts_with(NOT_YAML) || error.message.contains(IN_TEXT)
 }
 
 fn in_lines(text: &str) -> Vec<String> {
@@ -211,6 +219,8 @@ fn put_back(place: Place, moved: &BTreeSet<u32>) -> Place {
     Place { column: place.column.saturating_sub(by).max(1), ..place }
 }
 
+const NOT_YAML: &str = "this is not YAML";
+
 /// What the parser says of a `: ` within a text.
 const IN_TEXT: &str = "mapping values are not allowed";
 
@@ -221,7 +231,7 @@ fn read_as_is(text: &str) -> Result<Option<Node>, YamlError> {
     for event in Parser::new_from_str(text) {
         let (mut event, span) = event.map_err(|error| YamlError {
             place: place(error.marker()),
-            message: format!("this is not YAML: {}", error.info()),
+            message: format!("{NOT_YAML}: {}", error.info()),
             hint: Some(match error.info().contains(IN_TEXT) {
                 true => "a text with `: ` in it wants quotes, or its own line below `|`",
                 false => {
@@ -416,7 +426,9 @@ fn check_tag(tag: Option<&Tag>, wanted: &str, place: Place) -> Result<(), YamlEr
 
 fn unknown_tag(tag: &Tag, place: Place) -> YamlError {
     let message = format!("the tag `{}{}` is not supported", tag.handle, tag.suffix);
-    YamlError { place, message, hint: Some("leave it away, or quote the value") }
+    // Also `!` alone, which YAML would drop: `run: ! grep` would mean the opposite.
+    let hint = "to YAML a value that begins with `!` has a tag: put the value in quotes";
+    YamlError { place, message, hint: Some(hint) }
 }
 
 /// The value of a scalar by the core schema of YAML 1.2, or by its tag.
@@ -437,8 +449,6 @@ fn resolve(
     let name = core_tag(tag);
     let fits = match (name, &value) {
         (Some("str"), _) => return Ok(Value::string(text)),
-        // `!` alone: a string.
-        (None, _) if tag.handle.is_empty() && tag.suffix == "!" => return Ok(Value::string(text)),
         (Some("null"), Value::Null) | (Some("bool"), Value::Bool(_)) => true,
         (Some("float"), Value::Number(_)) => true,
         (Some("int"), Value::Number(number)) => number.fract() == 0.0,
