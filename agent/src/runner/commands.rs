@@ -184,9 +184,9 @@ impl Commands {
         let Some(token) = &self.stop_token else {
             return parse(line);
         };
-        if line.trim_start().strip_prefix("::").and_then(|rest| rest.strip_suffix("::"))
-            == Some(token)
-        {
+        let behind =
+            line.trim_start().strip_prefix("::").and_then(|it| it.strip_prefix(token.as_str()));
+        if behind.is_some_and(|it| it.starts_with("::")) {
             self.stop_token = None;
         }
         None

@@ -27,8 +27,12 @@ pub(super) fn prepare_files(workspace: &Workspace) -> io::Result<()> {
     Ok(())
 }
 
-/// Takes what the step left in them.
-pub(super) fn collect_files(workspace: &Workspace) -> io::Result<SideEffects> {
+/// Takes what the step left in them. A summary stays, beside a copy without secrets, as under GitHub's runner:
+/// actions gather those of their job so.
+pub(super) fn collect_files(
+    workspace: &Workspace,
+    mask: impl Fn(&str) -> String,
+) -> io::Result<SideEffects> {
     let take = |name: &str| workspace.take_shared(&workspace.step_file(name));
     let written = SideEffects {
         env: take("set_env")?,
@@ -37,7 +41,14 @@ pub(super) fn collect_files(workspace: &Workspace) -> io::Result<SideEffects> {
         state: take("save_state")?,
         summary: take("step_summary")?,
     };
-    workspace.end_step(FILES.iter().map(|(_, _, file)| *file));
+    let stays = (1..=SUMMARY_BYTES_MAX).contains(&written.summary.len());
+    if stays {
+        let copy = format!("{}-scrubbed", workspace.step_file("step_summary"));
+        // On a full disk the summary itself counts all the same.
+        let _ = workspace.put_shared(&copy, mask(&text(&written.summary)).as_bytes(), true);
+    }
+    let files = FILES.iter().map(|(_, _, file)| *file);
+    workspace.end_step(files.filter(|file| !(stays && *file == "step_summary")));
     Ok(written)
 }
 
@@ -57,17 +68,15 @@ pub(super) struct Effects {
     pub(super) ignored: Vec<String>,
 }
 
-/// What comes before PATH for a step with this `env`: what GITHUB_PATH got, then the home's folders for programs. Where the
-/// workflow has placed these in a PATH of its own, as behind a virtual environment, they stay there.
+/// What comes before PATH for a step with this `env`: what GITHUB_PATH got, then the home's folders for programs, unless
+/// the workflow has a PATH of its own.
 pub(super) fn path_before(
     path: &[String],
     workspace: &Workspace,
     env: &BTreeMap<String, String>,
 ) -> Vec<String> {
-    let own = env.get("PATH").map_or("", String::as_str);
-    let is_placed =
-        |folder: &String| path.contains(folder) || own.split(':').any(|it| it == folder);
-    let programs = workspace.programs().into_iter().filter(|folder| !is_placed(folder));
+    let is_wanted = |folder: &String| !path.contains(folder) && !env.contains_key("PATH");
+    let programs = workspace.programs().into_iter().filter(is_wanted);
     path.iter().cloned().chain(programs).collect()
 }
 

@@ -58,7 +58,8 @@ impl Shell {
         if !line.contains(SCRIPT) {
             return Err(ShellError::NoScript(line.to_owned()));
         }
-        let template = words(line);
+        // To GitHub's runner it is a format of .NET.
+        let template = words(&line.replace("{{", "{").replace("}}", "}"));
         let extension = match template.first().map(String::as_str) {
             Some("bash" | "sh") => ".sh",
             Some("python") => ".py",

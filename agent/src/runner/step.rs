@@ -436,7 +436,7 @@ pub(super) async fn run_under(
             });
         }
     };
-    let written = collect_files(state.workspace)
+    let written = collect_files(state.workspace, |text| state.secrets.mask(text))
         .map_err(|error| not_done("the step's files cannot be read", error))?;
     Ok((end, written))
 }

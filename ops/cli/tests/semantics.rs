@@ -409,3 +409,26 @@ fn a_cancelled_job_has_the_time_that_it_asks_for() {
     // Without a word of its own it would have five minutes.
     assert!(cancelled.elapsed().as_secs() < 120, "{:?}", cancelled.elapsed());
 }
+
+/// Each as GitHub's runner 2.324.0 did it.
+#[test]
+fn a_path_a_quoted_condition_a_shell_with_braces_and_earlier_summaries_are_as_on_github() {
+    let place = Place::empty();
+    let job = r#"on: push
+jobs:
+  a:
+    runs-on: ubuntu-latest
+    steps:
+      - {run: 'test $PATH = /usr/bin:/bin', env: {PATH: '/usr/bin:/bin'}}
+      - {run: exit 1, if: "${{ 'false' }}"}
+      - {run: exit 1, if: "${{ '1 == 2' }}"}
+      - if: ${{ '' }}
+        shell: bash -c "f() {{ . {0}; }}; f"
+        run: |
+          echo ::stop-commands::token; echo '::token:: on'; echo ::add-mask::hunter22
+          echo hi hunter22 >>$GITHUB_STEP_SUMMARY; echo F=$GITHUB_STEP_SUMMARY >>$GITHUB_ENV
+      - run: grep -q hunter "$F"; grep -qxF 'hi ***' "$F-scrubbed"
+"#;
+    place.write("p.yml", job);
+    place.run(&["run", "p.yml", "-v"]).ended(0);
+}

@@ -99,9 +99,17 @@ pub(crate) fn condition_text(text: &str) -> Result<ConditionText<'_>, Expression
     }
     // Not trimmed: a line's end after `}}`, as behind `if: |`, is text as well.
     match pieces(text)?.as_slice() {
-        [Piece::Expression { source, start }] => {
-            Ok(ConditionText::Expression { source, start: *start })
-        }
+        // GitHub takes a lone string for the text itself, before it reads that as a condition.
+        [Piece::Expression { source, start }] => Ok(match Vec::from_iter(source.split('\''))[..] {
+            [before, source, behind] if before.trim().is_empty() && behind.trim().is_empty() => {
+                let start = start + before.chars().count() + 1;
+                match source.trim() {
+                    "" => ConditionText::Empty,
+                    _ => ConditionText::Expression { source, start },
+                }
+            }
+            _ => ConditionText::Expression { source, start: *start },
+        }),
         _ => Ok(ConditionText::Mixed),
     }
 }

@@ -81,7 +81,10 @@ pub(super) const ACTION_DEFAULT: Allowed =
 /// `args` and `env` of an action that is an image.
 pub(super) const IMAGE: Allowed = plain(&["inputs"]);
 /// `pre-if` and `post-if` of an action.
-pub(super) const ACTION_IF: Allowed = COMPOSITE_IF;
+pub(super) const ACTION_IF: Allowed = Allowed {
+    contexts: &["github", "inputs", "strategy", "matrix", "steps", "job", "runner", "env", "vars"],
+    ..COMPOSITE_IF
+};
 
 const COMPOSITE_CONTEXTS: &[&str] =
     &["github", "inputs", "strategy", "matrix", "steps", "job", "runner", "env"];
