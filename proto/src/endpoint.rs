@@ -28,11 +28,6 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Bytes for T {}
 /// An open connection.
 pub type Stream = Box<dyn Bytes>;
 
-/// Whether tonic tells so of a connection that broke or never came about, and of no answer.
-pub fn is_broken(status: &tonic::Status) -> bool {
-    std::error::Error::source(status).is_some() || status.message().contains("h2 protocol")
-}
-
 /// Why an endpoint cannot be used. Always the caller's mistake.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EndpointError {

@@ -1,4 +1,4 @@
-//! How a replica that does not lead says who does.
+//! How a replica that does not lead says who does, and how one is known that says nothing.
 //!
 //! The hint is one piece of metadata on an UNAVAILABLE status. It is a hint: whoever
 //! follows it may be sent on, and who has none tries the other endpoints that it knows.
@@ -35,6 +35,11 @@ pub fn leaderless(why: &str) -> Status {
 /// Whether a replica answered that does not lead.
 pub fn is_not_leader(status: &Status) -> bool {
     status.code() == Code::Unavailable && status.metadata().contains_key(NOT_LEADER)
+}
+
+/// Whether tonic tells so of a connection that broke or never came about, and of no answer.
+pub fn is_broken(status: &Status) -> bool {
+    std::error::Error::source(status).is_some() || status.message().contains("h2 protocol")
 }
 
 /// The endpoint that a [`not_leader`] answer names.

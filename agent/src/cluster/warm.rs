@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use steading_base::causes;
-use steading_proto::endpoint::is_broken;
+use steading_proto::leader::is_broken;
 use steading_proto::v1;
 use steading_proto::v1::agents_client::AgentsClient;
 use tokio::task::JoinSet;

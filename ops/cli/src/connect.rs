@@ -5,8 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use steading_base::causes;
-use steading_proto::endpoint::is_broken;
-use steading_proto::leader::leader_of;
+use steading_proto::leader::{is_broken, leader_of};
 use steading_proto::tls;
 use tonic::{Code, Status};
 

@@ -303,7 +303,7 @@ pub(super) async fn ask<R: Clone, T>(
         // A failed handshake is no answer either, but trying again changes nothing.
         let transient = match status.code() {
             Code::Unavailable | Code::DeadlineExceeded => true,
-            Code::Unknown | Code::Cancelled | Code::Internal => crate::endpoint::is_broken(&status),
+            Code::Unknown | Code::Cancelled | Code::Internal => crate::leader::is_broken(&status),
             _ => false,
         };
         if is_stranger(&status) {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use steading_base::causes;
-use steading_proto::endpoint::is_broken;
+use steading_proto::leader::is_broken;
 use tokio::time::Instant;
 use tonic::Status;
 
