@@ -14,7 +14,7 @@ fn a_step_decides_on_its_action_and_not_on_what_comes_before_and_after() {
     let action = |pre: &str| {
         format!(
             "name: x\ninputs: {{who: {{}}, with-hyphen.dot: {{default: here}}}}\nruns: \
-             {{using: node20, {pre}main: main, post: post, post-if: github.ref != ''}}\n"
+             {{using: node20, {pre}main: main, post: post, post-if: github.ref != vars.NONE}}\n"
         )
     };
     let main = "echo \"main of $INPUT_WHO\" >>\"$SAID\"\ntr '\\0' '\\n' </proc/$$/environ | grep ^INPUT_WITH\n\

@@ -29,7 +29,7 @@ fn every_mistake_has_a_position_and_a_hint() {
         ),
         (
             "on: push\nname: ! grep a",
-            "ci.yml:2:9: the tag `!` is not supported (to YAML a value that begins with `!` has a tag: put the value in quotes)",
+            "ci.yml:2:7: the tag `!` is not supported (to YAML a value that begins with `!` has a tag: put the value in quotes)",
         ),
         (
             "on:\n  push: {\n  tags: a\n  }\nname: a: b",
@@ -74,7 +74,7 @@ fn every_mistake_has_a_position_and_a_hint() {
         ),
         (
             "on: !!set push\njobs: {}",
-            "ci.yml:1:5: the tag `tag:yaml.org,2002:set` is not supported (leave it away, or quote the value)",
+            "ci.yml:1:5: the tag `tag:yaml.org,2002:set` is not supported (to YAML a value that begins with `!` has a tag: put the value in quotes)",
         ),
     ] {
         check(text, wanted);
