@@ -23,9 +23,12 @@ const LEVEL: i32 = 1;
 const SAMPLES: usize = 16;
 const SAMPLE_BYTES: usize = 2 << 10;
 
-/// What a compressed message is filled up to, bytes. h2 ends a connection on which thousands of smaller frames
-/// wait to be read, as those of an empty disk image would.
-pub(super) const COMPRESSED_BYTES_MIN: usize = 256;
+/// No message is expanded to more than so many times its length, or a few kilobytes in many calls would take all memory.
+/// What shrinks further is filled up.
+pub(super) const RATIO_MAX: usize = 16;
+
+// h2 ends a connection on which thousands of smaller frames wait to be read, as those of an empty disk image would.
+const _: () = assert!(PLAIN_BYTES_MIN / RATIO_MAX >= 256);
 
 /// Begins a frame of zstd that is passed over: RFC 8878, 3.1.2.
 const SKIPPABLE: u32 = 0x184D_2A50;
@@ -115,7 +118,7 @@ async fn compress(mut message: Pieces) -> Option<Pieces> {
     let _turn = TURNS.try_acquire().ok()?;
     off_thread(move || {
         let mut bytes = shrunk(&message.copy_to_bytes(length))?;
-        if let Some(lacked) = COMPRESSED_BYTES_MIN.checked_sub(bytes.len()) {
+        if let Some(lacked) = (length / RATIO_MAX).checked_sub(bytes.len()) {
             bytes.put_u32_le(SKIPPABLE);
             bytes.put_u32_le(lacked as u32);
             bytes.put_bytes(0, lacked);
@@ -142,10 +145,11 @@ fn shrunk(plain: &[u8]) -> Option<Vec<u8>> {
 
 fn expand(mut message: Pieces) -> Result<Pieces, Status> {
     message.advance(PREFIX_BYTES);
-    match zstd::bulk::decompress(&message.copy_to_bytes(message.remaining()), PLAIN_BYTES_MAX) {
+    let bytes_max = PLAIN_BYTES_MAX.min(RATIO_MAX * message.remaining());
+    match zstd::bulk::decompress(&message.copy_to_bytes(message.remaining()), bytes_max) {
         Ok(plain) => Ok(framed(false, plain)),
         Err(error) => Err(Status::invalid_argument(format!(
-            "a message is not zstd of at most {PLAIN_BYTES_MAX} bytes ({error}): send it as it is"
+            "a message is not zstd of at most {bytes_max} bytes ({error}): send it as it is"
         ))),
     }
 }

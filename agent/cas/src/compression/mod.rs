@@ -4,8 +4,8 @@
 //! Services and their callers see plain messages, so offsets, bounds and digests are those of the plain bytes.
 //!
 //! *An older client* asks for nothing. *An older server* offers nothing; where it has just taken a newer one's place it
-//! refuses before it reads, and the caller is told to try again. *Cut*: half a message is not passed on. *Hostile*: what
-//! a message may grow to is bounded, and the next one is not expanded before it is asked for. *Secrets*, which sizes
+//! refuses before it reads, and the caller is told to try again. *Cut*: half a message is not passed on. *Hostile*: a
+//! message grows by a bounded factor, and the next one not before it is asked for. *The farm's secrets*, which sizes
 //! could betray, travel in none of the calls that are compressed.
 
 mod body;
@@ -87,6 +87,7 @@ impl Client {
         match Status::from_header_map(&head.headers).map(|it| it.code()) {
             None => self.0.lock().is_offered = accepts(&head.headers),
             Some(Code::Unimplemented) if was_compressed => {
+                tracing::info!("a coordinator takes no zstd: uploads go as they are for a while");
                 self.0.lock().refused_at = Some(Instant::now());
                 return Status::unavailable("an older coordinator answers now: try again")
                     .into_http();

@@ -12,7 +12,7 @@ use tonic::codec::{CompressionEncoding, EncodeBody};
 use tonic_prost::{ProstDecoder, ProstEncoder};
 use tower::{ServiceExt as _, service_fn};
 
-use super::body::{COMPRESSED_BYTES_MIN, PLAIN_BYTES_MAX};
+use super::body::{PLAIN_BYTES_MAX, RATIO_MAX};
 use super::*;
 
 const WRITE: &str = "/google.bytestream.ByteStream/Write";
@@ -41,7 +41,7 @@ async fn what_shrinks_is_compressed_and_the_rest_goes_as_it_is() {
         async |it: &[u8]| all(changed(cut(framed(0, it), &[]), Change::Compress)).await.unwrap();
     assert!(sent(&text(1 << 20)).await.len() < 1 << 17);
     assert!(sent(&[noise(1 << 19), text(1 << 19)].concat()).await.len() < 5 << 17);
-    assert!(sent(&vec![0; 1 << 20]).await.len() >= COMPRESSED_BYTES_MIN);
+    assert!(sent(&vec![0; 1 << 20]).await.len() >= (1 << 20) / RATIO_MAX);
     for plain in [noise(1 << 20), noise(9_000), text(900), text(PLAIN_BYTES_MAX + 1)] {
         assert!(sent(&plain).await == framed(0, &plain), "{}", plain.len());
     }
@@ -51,10 +51,12 @@ async fn what_shrinks_is_compressed_and_the_rest_goes_as_it_is() {
 #[tokio::test]
 async fn tonic_reads_ours_and_we_read_tonics() {
     let zstd = Some(CompressionEncoding::Zstd);
-    let said = [text(99_000), noise(99_000), vec![0; 1 << 20], text(9)]
+    let said = [[text(99_000), noise(9_000)].concat(), noise(99_000), text(9), vec![0; 1 << 20]]
         .map(|data| WriteRequest { data, ..<_>::default() });
     for (writes, change, reads) in [(None, Change::Compress, zstd), (zstd, Change::Expand, None)] {
-        let messages = tokio_stream::iter(said.clone().map(Ok));
+        // Tonic does not fill the last one up.
+        let said = said[..said.len() - usize::from(writes.is_some())].to_vec();
+        let messages = tokio_stream::iter(said.clone().into_iter().map(Ok));
         let body = EncodeBody::new_client(ProstEncoder::default(), messages, writes, None);
         let body = changed(Body::new(body), change);
         let mut heard = Streaming::new_request(ProstDecoder::default(), body, reads, None);
@@ -67,7 +69,9 @@ async fn tonic_reads_ours_and_we_read_tonics() {
 #[tokio::test]
 async fn a_message_that_is_cut_too_long_or_no_zstd_is_not_passed_on() {
     let refused = async |it| all(changed(cut(it, &[]), Change::Expand)).await.unwrap_err().code();
-    let long = framed(1, &zstd::bulk::compress(&vec![0; PLAIN_BYTES_MAX + 1], 1).unwrap());
+    let [long, dense] = [noise(PLAIN_BYTES_MAX + 1), text(9_000)]
+        .map(|it| framed(1, &zstd::bulk::compress(&it, 1).unwrap()));
+    assert_eq!(refused(dense).await, Code::InvalidArgument);
     assert_eq!(refused(long.clone()).await, Code::InvalidArgument);
     assert_eq!(refused(framed(1, b"plain")).await, Code::InvalidArgument);
     assert_eq!(refused(Bytes::from_static(&[0, 9, 0, 0, 0])).await, Code::OutOfRange);
