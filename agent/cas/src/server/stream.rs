@@ -32,7 +32,24 @@ const ZSTD_LEVEL: i32 = 1;
 type Answers = Pin<Box<dyn Stream<Item = Result<ReadResponse, Status>> + Send>>;
 
 /// Where an upload lies while its call waits for the next message.
-type Shelf = Mutex<Option<Upload>>;
+struct Shelf {
+    upload: Mutex<Option<Upload>>,
+    key: String,
+    service: ByteStreamService,
+}
+
+/// Keeps what came for a client that comes back: a call whose connection is reset is dropped wherever it waits.
+/// A compressed stream starts again: its offsets count other bytes than the blob's.
+impl Drop for Shelf {
+    fn drop(&mut self) {
+        if let Some(Upload { sink: Sink::Plain(writer), .. }) = self.upload.get_mut().take()
+            && writer.written() > 0
+            && tokio::runtime::Handle::try_current().is_ok()
+        {
+            self.service.keep(std::mem::take(&mut self.key), writer);
+        }
+    }
+}
 
 /// By [`upload_key`]; one for each call at most.
 type Shelves = Vec<(String, Weak<Shelf>)>;
@@ -52,7 +69,8 @@ impl ByteStreamService {
     }
 
     fn new_shelf(&self, key: &str) -> Arc<Shelf> {
-        let (shelf, mut all) = (Arc::default(), self.shelves.lock());
+        let shelf = Shelf { upload: Mutex::default(), key: key.to_owned(), service: self.clone() };
+        let (shelf, mut all) = (Arc::new(shelf), self.shelves.lock());
         all.retain(|(_, it)| it.strong_count() > 0);
         all.push((key.to_owned(), Arc::downgrade(&shelf)));
         shelf
@@ -160,31 +178,26 @@ impl ByteStream for ByteStreamService {
             if u64::try_from(message.write_offset) != Ok(upload.received) {
                 return Err(wrong_offset(message.write_offset, upload.received));
             }
-            let finish = message.finish_write;
-            upload = off_thread(move || upload.push(&message.data)).await?;
-            if finish {
+            if message.finish_write {
                 break;
             }
+            let committed_size = message.write_offset + message.data.len() as i64;
             let shelf = shelf.get_or_insert_with(|| self.new_shelf(&key));
-            *shelf.lock() = Some(upload);
-            let next = messages.message().await;
-            let taken = || Status::aborted("another call goes on with this upload");
-            upload = shelf.lock().take().ok_or_else(taken)?;
-            message = match next {
-                Ok(Some(message)) => message,
-                Ok(None) => {
-                    let committed_size = upload.received as i64;
-                    upload.suspend(self, key);
+            let same = Arc::clone(shelf);
+            off_thread(move || upload.push(&message.data).map(|it| *same.upload.lock() = Some(it)))
+                .await?;
+            let next = messages.message().await?;
+            let mut waiting = shelf.upload.lock();
+            (upload, message) = match (waiting.take_if(|_| next.is_some()), next) {
+                (Some(upload), Some(next)) => (upload, next),
+                _ if waiting.is_some() => {
                     return Ok(Response::new(WriteResponse { committed_size }));
                 }
-                Err(status) => {
-                    upload.suspend(self, key);
-                    return Err(status);
-                }
+                _ => return Err(Status::aborted("another call goes on with this upload")),
             };
         }
-        let committed_size = upload.received as i64;
-        off_thread(move || upload.commit()).await?;
+        let committed_size = message.write_offset + message.data.len() as i64;
+        off_thread(move || upload.push(&message.data)?.commit()).await?;
         let goes_further = opened.first.goes_further() || !opened.others.is_empty();
         if goes_further && !opened.hold(resource.function, resource.digest).await? {
             return Err(Status::unavailable(
@@ -208,7 +221,8 @@ impl ByteStream for ByteStreamService {
         // Nothing is known of an upload that never started, or whose rest was dropped:
         // it starts at the beginning.
         let key = upload_key(&opened, &name);
-        let waiting = self.shelf(&key, &resource).and_then(|it| Some(it.lock().as_ref()?.received));
+        let waiting =
+            self.shelf(&key, &resource).and_then(|it| Some(it.upload.lock().as_ref()?.received));
         let committed_size = waiting.or_else(|| self.partial.written(&key)).unwrap_or(0) as i64;
         Ok(Response::new(QueryWriteStatusResponse { committed_size, complete: false }))
     }
@@ -226,7 +240,7 @@ impl ByteStreamService {
         // Who begins anew takes nothing from another one: some clients have one name for all of theirs.
         if offset > 0
             && let Some(shelf) = self.shelf(name, resource)
-            && let Some(upload) = shelf.lock().take_if(|it| it.received == offset as u64)
+            && let Some(upload) = shelf.upload.lock().take_if(|it| it.received == offset as u64)
         {
             return Ok(upload);
         }
@@ -368,16 +382,6 @@ impl Upload {
         };
         writer.commit()?;
         Ok(())
-    }
-
-    /// Keeps what came for a client that comes back. A compressed stream starts again:
-    /// its offsets count other bytes than the blob's.
-    fn suspend(self, service: &ByteStreamService, name: String) {
-        if let Sink::Plain(writer) = self.sink
-            && writer.written() > 0
-        {
-            service.keep(name, writer);
-        }
     }
 }
 

@@ -1,10 +1,12 @@
 //! Real stores and services, over a line that breaks.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
 use http_body_util::{BodyStream, StreamBody};
 use steading_model::DigestFunction::Blake3;
+use tokio::time::timeout;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::Request;
@@ -25,11 +27,13 @@ enum Line {
     Breaks,
     /// The same, and they are others than were sent.
     Garbles,
+    /// After two chunks the call is dropped, and never hears of it.
+    Resets,
     /// To a process that has not seen the streams before.
     LeadsElsewhere,
 }
 
-use Line::{Breaks, Carries, Garbles, LeadsElsewhere};
+use Line::{Breaks, Carries, Garbles, LeadsElsewhere, Resets};
 
 #[tokio::test(start_paused = true)]
 async fn a_download_goes_on_where_it_broke_off_with_any_coordinator() {
@@ -48,6 +52,7 @@ async fn a_download_goes_on_where_it_broke_off_with_any_coordinator() {
 async fn an_upload_goes_on_with_the_coordinator_that_has_its_beginning() {
     for (lines, chunks) in [
         (&[Breaks, Breaks, Carries], CHUNKS),
+        (&[Resets, Resets, Carries], CHUNKS),
         (&[Breaks, LeadsElsewhere, LeadsElsewhere], 2 + 1 + CHUNKS),
         (&[Garbles, Carries, Carries], 2 * CHUNKS),
     ] {
@@ -102,7 +107,11 @@ impl Stage {
             async move {
                 let Some(line) = line else { return Ok(Status::unavailable("gone").into_http()) };
                 let request = request.map(|body| carried(body, line, Arc::clone(&counted)));
-                let Ok(answer) = coordinator.oneshot(request).await;
+                // The clock is paused: this is over as soon as nothing else is to be done.
+                let answer = timeout(Duration::from_secs(1), coordinator.oneshot(request)).await;
+                let Ok(Ok(answer)) = answer else {
+                    return Ok(Status::unavailable("reset").into_http());
+                };
                 Ok(answer.map(|body| carried(body, line, counted)))
             }
         });
@@ -125,5 +134,8 @@ fn carried(body: Body, line: Line, chunks: Arc<AtomicUsize>) -> Body {
             Bytes::from(data)
         }))
     });
-    Body::new(StreamBody::new(frames))
+    match line {
+        Resets => Body::new(StreamBody::new(frames.take(2).chain(stream::pending()))),
+        _ => Body::new(StreamBody::new(frames)),
+    }
 }
