@@ -1,9 +1,7 @@
 //! The command line. What it means is in the verbs' own files.
 
-use std::ffi::OsStr;
 use std::path::PathBuf;
 
-use clap::error::ContextKind;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 
 mod agent;
@@ -11,6 +9,7 @@ mod coordinator;
 mod fleet;
 mod host;
 mod identity;
+mod slips;
 #[cfg(test)]
 mod starts;
 mod storage;
@@ -20,6 +19,7 @@ pub use coordinator::{ALIKE, Coordinator};
 pub use fleet::{AgentNamed, AgentOf, AgentVerb, Agents, Drain};
 pub use host::Host;
 pub use identity::{Allow, Deny, Login, Token, TokenCreate, TokenList, TokenRole, TokenVerb};
+pub use slips::explained;
 pub use storage::{Backup, Recover, Restore};
 
 /// How logs are written.
@@ -43,18 +43,6 @@ const TO_BEGIN: &str = "To begin with:
 pub struct Cli {
     #[command(subcommand)]
     pub verb: Verb,
-}
-
-/// Says so where `stead submit` got an option of `stead run`: clap would suggest one that is spelt alike.
-pub fn explained(error: clap::Error, verb: &OsStr) -> clap::Error {
-    let said = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
-    let of_run = Host::augment_args(clap::Command::new("run"));
-    let is_of_run = of_run.get_arguments().any(|it| it.get_long() == said.strip_prefix("--"));
-    if verb != "submit" || !is_of_run {
-        return error;
-    }
-    let why = format!("`{said}` is for `stead run`: a farm runs whole pipelines, on its agents\n");
-    clap::Error::raw(error.kind(), why)
 }
 
 // Only the verb that is said gets its options built. A doc comment on a struct of options would then
