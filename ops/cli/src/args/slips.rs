@@ -2,13 +2,17 @@
 
 use std::ffi::OsStr;
 
-use clap::Args as _;
-use clap::error::ContextKind;
+use clap::error::{ContextKind, ContextValue};
+use clap::{Args as _, CommandFactory as _};
 
-use super::Host;
+use super::{Cli, Host};
 
 /// Says so where `stead submit` got an option of `stead run`: clap would suggest one that is spelt alike.
-pub fn explained(error: clap::Error, verb: &OsStr) -> clap::Error {
+/// And which words there are, to who guessed one.
+pub fn explained(mut error: clap::Error, verb: &OsStr) -> clap::Error {
+    if let Some(tip) = tip(&error, &verb.to_string_lossy()) {
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    }
     let said = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
     let of_run = Host::augment_args(clap::Command::new("run"));
     let is_of_run = of_run.get_arguments().any(|it| it.get_long() == said.strip_prefix("--"));
@@ -17,4 +21,19 @@ pub fn explained(error: clap::Error, verb: &OsStr) -> clap::Error {
     }
     let why = format!("`{said}` is for `stead run`: a farm runs whole pipelines, on its agents\n");
     clap::Error::raw(error.kind(), why)
+}
+
+fn tip(error: &clap::Error, verb: &str) -> Option<String> {
+    let word = error.get(ContextKind::InvalidSubcommand);
+    let said = word.or(error.get(ContextKind::InvalidArg))?.to_string();
+    let mut all = Cli::command();
+    all.build();
+    let (known, plural) = (all.find_subcommand(verb)?, format!("{}s", verb.trim_end_matches('s')));
+    let lists = all.find_subcommand(&plural).is_some_and(|it| !it.has_subcommands());
+    if lists && ["list", "ls"].contains(&&*said) {
+        return Some(format!("`stead {plural}` lists them"));
+    }
+    let shown = known.get_subcommands().filter(|it| !it.is_hide_set() && it.get_name() != "help");
+    let words = Vec::from_iter(shown.map(clap::Command::get_name)).join(", ");
+    word.map(|_| format!("`stead {verb}` knows {words}"))
 }

@@ -107,6 +107,9 @@ fn bad_usage_says_what_would_do() {
     for (verb, rest, want) in [
         ("submit", "--job a", "`--job` is for `stead run`"),
         ("submit", "--jsno", "--json"),
+        ("agent", "list", "`stead agents` lists them"),
+        ("runs", "ls", "`stead runs` lists them"),
+        ("token", "add", "`stead token` knows create, list"),
         ("agent", "--data-dir d --cache-listen 7001", "as 0.0.0.0:7001"),
     ] {
         let said = explained(parse(&format!("{verb} {rest}")).unwrap_err(), verb.as_ref());
