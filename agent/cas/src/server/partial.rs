@@ -48,6 +48,7 @@ impl PartialUploads {
             off_thread(move || drop(over)).await;
         });
         let mut kept = self.kept.lock();
+        kept.retain(|earlier| earlier.name != name);
         kept.push_back(Partial { name, writer, _timer: timer });
         let mut bytes: u64 = kept.iter().map(|partial| partial.writer.written()).sum();
         while kept.len() > UPLOADS_MAX || bytes > bytes_max {
@@ -99,7 +100,7 @@ mod tests {
     async fn the_oldest_go_where_all_are_too_large_together() {
         let (_dir, store) = store();
         let uploads = PartialUploads::new(PARTIAL_UPLOAD_TIME);
-        for name in ["a", "b", "c"] {
+        for name in ["a", "b", "c", "c"] {
             uploads.keep(name.to_owned(), half(&store, 100), 250);
         }
         assert_eq!(["a", "b", "c"].map(|name| uploads.written(name)), [None, Some(100), Some(100)]);
