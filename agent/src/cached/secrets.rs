@@ -267,7 +267,7 @@ fn holds(
     for (name, kind) in dir.entries()? {
         let text = text_of(name.as_bytes());
         let inner = if path.is_empty() { text.into_owned() } else { format!("{path}/{text}") };
-        let deciding = patterns.deciding_in(above, (&inner, matches!(kind, Kind::File)), &mut []);
+        let deciding = patterns.deciding_in(above, (&inner, kind != Kind::Folder), &mut []);
         let is_chosen = patterns.choose(deciding);
         let named = |error: io::Error| io::Error::new(error.kind(), format!("`{inner}`: {error}"));
         let found = match kind {

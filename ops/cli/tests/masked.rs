@@ -135,3 +135,22 @@ jobs:
     );
     run(&place).ended(1).said("42949672960 bytes, at most");
 }
+
+#[test]
+fn a_link_that_is_called_like_an_excluded_folder_is_searched_too() {
+    let job = "on: push
+jobs:
+  a:
+    runs-on: host
+    steps:
+      - run: echo ::add-mask::hunter22
+      - run: mkdir t; ln -s hunter$((20 + MORE)) t/data.l
+        x-steading: {cache: {inputs: [], outputs: [t, '!**/data*/**']}}
+";
+    for (more, again) in [("1", "1 cached"), ("2", "steps: 2 executed")] {
+        let place = Place::empty();
+        place.write("p.yml", &job.replace("MORE", more));
+        place.run(&["run", "p.yml"]).ended(0);
+        place.run(&["run", "p.yml"]).ended(0).said(again);
+    }
+}
