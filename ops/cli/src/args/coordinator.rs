@@ -37,7 +37,7 @@ pub struct Coordinator {
     #[arg(long, conflicts_with_all = ["join", "another_farm"])]
     pub discover: bool,
     /// https://HOST:PORT, unix:PATH or 127.0.0.1:PORT; may be given several times. With
-    /// https an admin of this machine is served on DIR/admin.sock, too
+    /// https an admin of this machine is served on DIR/admin.sock, unless a unix:PATH is given
     #[arg(long = "listen", value_name = "ADDRESS", required = true)]
     pub listen: Vec<String>,
     /// Allow plain text on loopback, where every user of this machine can connect
