@@ -1,6 +1,7 @@
 //! What leads out of a cached step's workspace, to where earlier steps prepared something: no
 //! sandbox shows it, and a step that looks for it would quietly do without.
 
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::fs;
@@ -363,8 +364,9 @@ pub(super) fn check_links(
 ) -> Result<(), CachedError> {
     let root = &request.workspace.seen().workspace;
     let left_out = request.spec.inputs.iter().map(String::as_str).filter(|it| it.starts_with('!'));
-    let others =
-        Patterns::declared(&Vec::from_iter(["**", "**/.git"].into_iter().chain(left_out)))?;
+    let others = Vec::from_iter(["**", "**/.git"].into_iter().chain(left_out));
+    // Most steps have no links.
+    let others = LazyCell::new(|| Patterns::declared(&others).unwrap_or_else(|_| Patterns::all()));
     let mut lost = None;
     inputs.visit(&mut |path, entry| {
         let Entry::Symlink { target } = entry else { return };
