@@ -15,6 +15,7 @@ use tonic::transport::server::Connected;
 
 use super::certificate::Certified;
 use super::identity::now;
+use super::pace::Pace;
 
 /// Who is at the other end of a connection. In the extensions of every request that
 /// came over it.
@@ -25,6 +26,8 @@ pub struct Peer {
     pub certified: Option<Arc<Certified>>,
     /// Ends the connection, and every stream on it. Cancelled when it has ended.
     pub close: CancellationToken,
+    /// Of the line towards it.
+    pub pace: Pace,
 }
 
 /// One connection. Reads and writes fail once the peer's certificate is over, or
@@ -55,7 +58,8 @@ impl<S> Connection<S> {
         let close = CancellationToken::new();
         let closed = Box::pin(close.clone().cancelled_owned());
         let over = Box::pin(tokio::time::sleep_until(Instant::now() + left));
-        let peer = Peer { address, certified: certified.map(Arc::new), close };
+        let peer =
+            Peer { address, certified: certified.map(Arc::new), close, pace: Pace::default() };
         Self { stream, peer, closed, over }
     }
 

@@ -17,6 +17,7 @@ mod enroll;
 mod files;
 mod guest;
 mod identity;
+mod pace;
 mod token;
 mod verify;
 
@@ -34,6 +35,7 @@ pub use enroll::{
 pub use files::{FilesError, IdentityFiles};
 pub use guest::{audience_of, exchange};
 pub use identity::{Current, Identity, IdentityError};
+pub use pace::{Pace, Unsent};
 pub use token::{JoinToken, ParseTokenError};
 
 /// The name in every coordinator's certificate. Constant, so that addresses can change.

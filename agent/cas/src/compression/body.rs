@@ -4,6 +4,7 @@ use bytes::{Buf as _, BufMut as _, Bytes};
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Body as _, Frame};
 use steading_base::off_thread;
+use steading_proto::tls::{Pace, Unsent};
 use tokio::sync::Semaphore;
 use tonic::body::Body;
 use tonic::{Code, Status};
@@ -18,6 +19,9 @@ const PLAIN_BYTES_MIN: usize = 4 << 10;
 pub(super) const PLAIN_BYTES_MAX: usize = 4 << 20;
 
 const LEVEL: i32 = 1;
+
+/// On a faster line nothing is compressed. At 1 Gbit/s a program took longer so, at 100 Mbit/s less than half the time.
+const FAST_BYTES_PER_S: f64 = 50e6;
 
 /// Of a long message so many samples of so many bytes are tried first: archives and layers do not shrink.
 const SAMPLES: usize = 16;
@@ -36,9 +40,8 @@ const SKIPPABLE: u32 = 0x184D_2A50;
 /// Messages that a process compresses at once. Others go as they are: it is not the line that they would wait for.
 static TURNS: Semaphore = Semaphore::const_new(16);
 
-#[derive(Clone, Copy)]
 pub(super) enum Change {
-    Compress,
+    Compress(Pace),
     Expand,
 }
 
@@ -47,7 +50,8 @@ pub(super) fn changed(body: Body, change: Change) -> Body {
     if body.is_end_stream() {
         return body;
     }
-    let messages = Messages { body, change, come: Pieces::default(), ready: Pieces::default() };
+    let messages =
+        Messages { body, change, come: Pieces::default(), ready: Pieces::default(), unsent: None };
     let next = |mut it: Messages| async move { it.frame().await.map(|frame| frame.zip(Some(it))) };
     Body::new(StreamBody::new(futures_util::stream::try_unfold(messages, next)))
 }
@@ -59,17 +63,35 @@ struct Messages {
     come: Pieces,
     /// What is left of the message that is being passed on.
     ready: Pieces,
+    unsent: Option<Unsent>,
+}
+
+/// The last piece of a message: h2 drops it when the kernel has it.
+struct Last {
+    piece: Bytes,
+    _unsent: Unsent,
+}
+
+impl AsRef<[u8]> for Last {
+    fn as_ref(&self) -> &[u8] {
+        &self.piece
+    }
 }
 
 impl Messages {
     async fn frame(&mut self) -> Result<Option<Frame<Bytes>>, Status> {
         while !self.ready.has_remaining() {
             if let Some(message) = self.whole()? {
-                self.ready = match (self.change, message.chunk()[0]) {
-                    (Change::Compress, 0) => compress(message.clone()).await.unwrap_or(message),
+                self.ready = match (&self.change, message.chunk()[0]) {
+                    (Change::Compress(pace), 0) if !pace.is_above(FAST_BYTES_PER_S) => {
+                        compress(message.clone()).await.unwrap_or(message)
+                    }
                     (Change::Expand, 1) => off_thread(|| expand(message)).await?,
                     _ => message,
                 };
+                if let Change::Compress(pace) = &self.change {
+                    self.unsent = pace.begin(self.ready.remaining() as u64);
+                }
                 break;
             }
             match self.body.frame().await.transpose()?.map(Frame::into_data).transpose() {
@@ -77,7 +99,11 @@ impl Messages {
                 end => return self.end(end.err()),
             }
         }
-        Ok(Some(Frame::data(self.ready.copy_to_bytes(self.ready.chunk().len()))))
+        let piece = self.ready.copy_to_bytes(self.ready.chunk().len());
+        Ok(Some(Frame::data(match self.unsent.take_if(|_| !self.ready.has_remaining()) {
+            Some(_unsent) => Bytes::from_owner(Last { piece, _unsent }),
+            None => piece,
+        })))
     }
 
     /// The next message with its prefix, once all of it has come.

@@ -1,6 +1,7 @@
 //! Blobs and logs cross a network compressed, message by message, as gRPC's `doc/compression.md` has it.
 //!
 //! Each end says `grpc-accept-encoding: zstd`. A server then compresses its answer; a client its next requests.
+//! Who sends leaves that for as long as its line is seen to be fast.
 //! Services and their callers see plain messages, so offsets, bounds and digests are those of the plain bytes.
 //!
 //! *An older client* asks for nothing. *An older server* offers nothing; where it has just taken a newer one's place it
@@ -17,6 +18,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use steading_proto::tls::{Pace, Peer};
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::BoxFuture;
@@ -47,7 +49,7 @@ const REFUSED_PAUSE: Duration = Duration::from_secs(600);
 
 /// A client's end: what it knows of its server. Clones share that.
 #[derive(Clone, Debug, Default)]
-pub struct Client(Arc<Mutex<Heard>>);
+pub struct Client(Arc<Mutex<Heard>>, Pace);
 
 #[derive(Debug, Default)]
 struct Heard {
@@ -71,7 +73,7 @@ impl Client {
         let (mut head, mut body) = request.into_parts();
         head.headers.insert(ACCEPTED, ZSTD);
         if is_compressed {
-            body = compressed(&mut head.headers, body);
+            body = compressed(&mut head.headers, body, self.1.clone());
         }
         let (answer, this) = (send(Request::from_parts(head, body)), self.clone());
         Box::pin(async move { Ok(this.hear(answer.await?, is_compressed)) })
@@ -136,6 +138,7 @@ where
         };
         let is_wanted = DOWN.contains(&method) && accepts(request.headers());
         let (mut head, body) = request.into_parts();
+        let pace = head.extensions.get::<Peer>().map(|it| it.pace.clone()).unwrap_or_default();
         // Or a leader, to whom the call is passed on, would compress it, too.
         head.headers.remove(ACCEPTED);
         let body = expanded(&mut head.headers, body);
@@ -143,7 +146,7 @@ where
         Box::pin(async move {
             let (mut head, body) = answer.await?.into_parts();
             head.headers.insert(ACCEPTED, ZSTD);
-            let body = if is_wanted { compressed(&mut head.headers, body) } else { body };
+            let body = if is_wanted { compressed(&mut head.headers, body, pace) } else { body };
             Ok(Response::from_parts(head, body))
         })
     }
@@ -159,9 +162,9 @@ fn accepts(headers: &HeaderMap) -> bool {
     list.split(',').any(|it| it.trim() == ZSTD)
 }
 
-fn compressed(headers: &mut HeaderMap, body: Body) -> Body {
+fn compressed(headers: &mut HeaderMap, body: Body, pace: Pace) -> Body {
     headers.insert(ENCODING, ZSTD);
-    changed(body, Change::Compress)
+    changed(body, Change::Compress(pace))
 }
 
 fn expanded(headers: &mut HeaderMap, body: Body) -> Body {

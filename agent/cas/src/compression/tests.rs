@@ -28,7 +28,7 @@ proptest! {
         let messages = sizes.iter().map(|(a, b)| framed(0, &[text(*a), noise(*b)].concat()));
         let plain = Bytes::from(Vec::from_iter(messages).concat());
         let back = tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
-            let sent = all(changed(cut(plain.clone(), &cuts), Change::Compress)).await?;
+            let sent = all(changed(cut(plain.clone(), &cuts), Change::Compress(Pace::default()))).await?;
             all(changed(cut(sent, &cuts), Change::Expand)).await
         });
         prop_assert!(back.unwrap() == plain);
@@ -37,15 +37,33 @@ proptest! {
 
 #[tokio::test]
 async fn what_shrinks_is_compressed_and_the_rest_goes_as_it_is() {
-    let sent =
-        async |it: &[u8]| all(changed(cut(framed(0, it), &[]), Change::Compress)).await.unwrap();
+    let sent = async |it: &[u8]| {
+        all(changed(cut(framed(0, it), &[]), Change::Compress(Pace::default()))).await.unwrap()
+    };
     assert!(sent(&text(1 << 20)).await.len() < 1 << 17);
     assert!(sent(&[noise(1 << 19), text(1 << 19)].concat()).await.len() < 5 << 17);
     assert!(sent(&vec![0; 1 << 20]).await.len() >= (1 << 20) / RATIO_MAX);
     for plain in [noise(1 << 20), noise(9_000), text(900), text(PLAIN_BYTES_MAX + 1)] {
         assert!(sent(&plain).await == framed(0, &plain), "{}", plain.len());
     }
-    assert!(changed(Body::empty(), Change::Compress).is_end_stream());
+    assert!(changed(Body::empty(), Change::Compress(Pace::default())).is_end_stream());
+}
+
+#[tokio::test(start_paused = true)]
+async fn nothing_is_compressed_for_as_long_as_the_line_is_fast() {
+    let (pace, plain) = (Pace::default(), framed(0, &[noise(1 << 20), text(1 << 20)].concat()));
+    let shrinks = async |leaves_in_ms| {
+        let sent = changed(cut(plain.clone(), &[]), Change::Compress(pace.clone())).collect().await;
+        tokio::time::advance(Duration::from_millis(leaves_in_ms)).await;
+        sent.unwrap().to_bytes() != plain
+    };
+    for (ms, want) in [(1, true), (1, true), (1, false), (500, false), (1, true)] {
+        assert_eq!(shrinks(ms).await, want);
+    }
+    for _ in 0..20 {
+        shrinks(1).await;
+    }
+    assert!(!shrinks(1).await);
 }
 
 #[tokio::test]
@@ -53,7 +71,9 @@ async fn tonic_reads_ours_and_we_read_tonics() {
     let zstd = Some(CompressionEncoding::Zstd);
     let said = [[text(99_000), noise(9_000)].concat(), noise(99_000), text(9), vec![0; 1 << 20]]
         .map(|data| WriteRequest { data, ..<_>::default() });
-    for (writes, change, reads) in [(None, Change::Compress, zstd), (zstd, Change::Expand, None)] {
+    for (writes, change, reads) in
+        [(None, Change::Compress(Pace::default()), zstd), (zstd, Change::Expand, None)]
+    {
         // Tonic does not fill the last one up.
         let said = said[..said.len() - usize::from(writes.is_some())].to_vec();
         let messages = tokio_stream::iter(said.clone().into_iter().map(Ok));

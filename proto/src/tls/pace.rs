@@ -1,0 +1,90 @@
+//! How fast a line takes what is sent on it: bytes over the time in which any of them waited to leave.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::UNSENT_BYTES_MAX;
+
+/// A shorter message says nothing of the line: the kernel takes most of it at once.
+const MESSAGE_BYTES_MIN: u64 = 2 * UNSENT_BYTES_MAX as u64;
+
+/// So many bytes have left before anything is said; beyond so many, all before counts half.
+const KNOWN_BYTES_MIN: u64 = 2 << 20;
+const KNOWN_BYTES_MAX: u64 = 16 << 20;
+
+/// Of one line, one way. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub struct Pace(Arc<Mutex<Sent>>);
+
+#[derive(Debug, Default)]
+struct Sent {
+    bytes: u64,
+    took: Duration,
+    /// Messages that have not left, and up to when their wait is in `took`.
+    waiting: usize,
+    until: Option<Instant>,
+}
+
+/// A message, which has left when this is dropped.
+#[derive(Debug)]
+pub struct Unsent(Pace, u64);
+
+impl Pace {
+    /// A message of so many bytes begins to wait. None where it does not count.
+    pub fn begin(&self, bytes: u64) -> Option<Unsent> {
+        (bytes >= MESSAGE_BYTES_MIN).then(|| {
+            self.now().waiting += 1;
+            Unsent(self.clone(), bytes)
+        })
+    }
+
+    /// Whether it was seen to take more than so many bytes a second of late.
+    pub fn is_above(&self, bytes_per_s: f64) -> bool {
+        let sent = self.now();
+        sent.bytes >= KNOWN_BYTES_MIN && sent.bytes as f64 > bytes_per_s * sent.took.as_secs_f64()
+    }
+
+    fn now(&self) -> MutexGuard<'_, Sent> {
+        let mut sent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let now = Instant::now();
+        if let Some(before) = sent.until.replace(now).filter(|_| sent.waiting > 0) {
+            sent.took += now - before;
+        }
+        sent
+    }
+}
+
+impl Drop for Unsent {
+    fn drop(&mut self) {
+        let mut sent = self.0.now();
+        sent.waiting -= 1;
+        sent.bytes += self.1;
+        if sent.bytes > KNOWN_BYTES_MAX {
+            (sent.bytes, sent.took) = (sent.bytes / 2, sent.took / 2);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::time::advance;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn messages_share_their_wait_and_neither_short_ones_nor_pauses_count() {
+        let pace = Pace::default();
+        (0..100).for_each(|_| drop(pace.begin(MESSAGE_BYTES_MIN - 1)));
+        assert!(!pace.is_above(1.0));
+        let four = [1_000_000; 4].map(|bytes| pace.begin(bytes));
+        advance(Duration::from_secs(1)).await;
+        drop(four);
+        advance(Duration::from_secs(99)).await;
+        assert!(pace.is_above(3.9e6) && !pace.is_above(4.1e6));
+        let _stuck = pace.begin(1_000_000);
+        advance(Duration::from_secs(1)).await;
+        assert!(!pace.is_above(2.1e6));
+    }
+}
