@@ -149,7 +149,7 @@ jobs:
 ";
     for (more, again) in [("1", "1 cached"), ("2", "steps: 2 executed")] {
         let place = Place::empty();
-        place.write("p.yml", &job.replace("MORE", more));
+        place.write("p.yml", job.replace("MORE", more));
         place.run(&["run", "p.yml"]).ended(0);
         place.run(&["run", "p.yml"]).ended(0).said(again);
     }
