@@ -36,6 +36,9 @@ pub struct Config {
     /// The blobs' bound, bytes. Least recently used go first.
     #[serde(default = "store_bytes_max_default")]
     pub store_bytes_max: u64,
+    /// Memory for blobs on their way in or out over TLS, bytes. What does not fit waits for its turn.
+    #[serde(default = "transfer_bytes_max_default")]
+    pub transfer_bytes_max: u64,
     /// Clients put source trees straight into this process' store, so that a
     /// submission's tree need not be walked to know that it is complete.
     #[serde(default)]
@@ -204,6 +207,10 @@ const fn finished_runs_kept_default() -> usize {
     FINISHED_RUNS_MAX
 }
 
+const fn transfer_bytes_max_default() -> u64 {
+    1 << 30
+}
+
 const fn ballast_bytes_default() -> u64 {
     64 << 20
 }
@@ -244,6 +251,7 @@ impl Config {
             data_dir: data_dir.into(),
             segment_bytes: segment_bytes_default(),
             store_bytes_max: store_bytes_max_default(),
+            transfer_bytes_max: transfer_bytes_max_default(),
             sources_are_local: false,
             finished_runs_kept: finished_runs_kept_default(),
             ca: None,
@@ -307,6 +315,12 @@ impl Config {
         }
         within("segment_bytes", self.segment_bytes, SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX)?;
         within("store_bytes_max", self.store_bytes_max, STORE_BYTES_MIN, u64::MAX)?;
+        within(
+            "transfer_bytes_max",
+            self.transfer_bytes_max,
+            steading_cas::budget::BYTES_MIN,
+            u64::MAX,
+        )?;
         if let Some(object_store) = &self.object_store {
             object_store.validate("object_store")?;
         } else if self.discover {

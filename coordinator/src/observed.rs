@@ -61,6 +61,11 @@ pub fn describe() {
             "Since GitHub's runner was given, by whole days.",
         ),
         ("steading_disk_free_bytes", Unit::Bytes, "Room on the coordinator's disk."),
+        (
+            "steading_transfer_free_bytes",
+            Unit::Bytes,
+            "What blobs on their way leave of `transfer_bytes_max`.",
+        ),
         ("steading_disk_low", Unit::Count, "Whether it takes no runs for want of room."),
         (
             "steading_backup_age_seconds",

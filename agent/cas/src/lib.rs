@@ -4,6 +4,7 @@
 mod actions;
 mod batches;
 mod blobs;
+pub mod budget;
 pub mod client;
 pub mod compression;
 mod dir;

@@ -10,6 +10,21 @@ pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// A smaller blob is copied, bytes: that costs less than a frame of its own, which is a call of the system.
 pub(crate) const OWN_FRAME_BYTES_MIN: usize = 32 << 10;
 
+/// Before each message: whether it is compressed, and its length.
+pub(crate) const PREFIX_BYTES: usize = 5;
+
+/// A piece with something that goes when it does: h2 drops it once the kernel has it.
+pub(crate) struct Holding<T> {
+    pub(crate) piece: Bytes,
+    pub(crate) _held: T,
+}
+
+impl<T> AsRef<[u8]> for Holding<T> {
+    fn as_ref(&self) -> &[u8] {
+        &self.piece
+    }
+}
+
 /// Buffers that are read as one; none is empty. `http_body_util` has such a list, and adds it up for each field.
 #[derive(Clone, Default)]
 pub(crate) struct Pieces {

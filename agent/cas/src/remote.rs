@@ -29,6 +29,7 @@ use tower::{Service, ServiceExt as _};
 
 use crate::batches::PACKED_BLOBS_MIN;
 use crate::blobs::{BlobsError, is_away, status_passes_soon};
+use crate::budget::in_turn;
 use crate::compression;
 use crate::hash::digest_of;
 pub use crate::pieces::MESSAGE_BYTES_MAX;
@@ -285,25 +286,26 @@ impl RemoteBlobs {
     }
 
     async fn write_batches(&self, blobs: Vec<(Digest, Bytes)>) -> Result<(), BlobsError> {
-        let mut bytes: HashMap<Digest, Bytes> = blobs.iter().cloned().collect();
-        let batches = batches(blobs.into_iter().map(|(digest, _)| digest).collect());
-        let requests: Vec<_> = batches
+        let mut bytes = HashMap::new();
+        let once = blobs
             .into_iter()
-            .map(|batch| {
-                let requests = batch.iter().filter_map(|digest| {
-                    let data = bytes.remove(digest)?.into();
-                    let digest = Some(reapi_digest(digest));
-                    Some(reapi::batch_update_blobs_request::Request { digest, data, compressor: 0 })
-                });
-                reapi::BatchUpdateBlobsRequest {
-                    instance_name: self.instance.clone(),
-                    requests: requests.collect(),
-                    digest_function: reapi_digest_function(self.function),
-                }
-            })
-            .collect();
-        let mut answers = futures_util::stream::iter(requests)
-            .map(|request| async move { self.inner.cas.clone().batch_update_blobs(request).await })
+            .filter_map(|(it, data)| bytes.insert(it, data).is_none().then_some(it));
+        let batches = batches(once.collect());
+        let send = |batch: &[Digest]| {
+            let blob = |digest| reapi::batch_update_blobs_request::Request {
+                digest: Some(reapi_digest(digest)),
+                data: bytes[digest].to_vec(),
+                compressor: 0,
+            };
+            let request = reapi::BatchUpdateBlobsRequest {
+                instance_name: self.instance.clone(),
+                requests: batch.iter().map(blob).collect(),
+                digest_function: reapi_digest_function(self.function),
+            };
+            async move { self.inner.cas.clone().batch_update_blobs(request).await }
+        };
+        let mut answers = futures_util::stream::iter(batches)
+            .map(|batch| in_turn(move || send(&batch)))
             .buffer_unordered(CONCURRENT_REQUESTS);
         while let Some(answer) = answers.next().await {
             for blob in answer?.into_inner().responses {

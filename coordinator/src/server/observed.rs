@@ -25,6 +25,7 @@ impl Coordinator {
         let (parts, now) = (&self.parts, Timestamp::from_ms(now_ms()));
         let leads = parts.replica.standing().borrow().leads;
         gauge!("steading_leader").set(f64::from(u8::from(leads)));
+        gauge!("steading_transfer_free_bytes").set(parts.budget.free() as f64);
         if let Some(disk) = parts.disk.told() {
             gauge!("steading_disk_free_bytes").set(disk.free_bytes as f64);
             gauge!("steading_disk_low").set(f64::from(u8::from(disk.room() != Room::Enough)));

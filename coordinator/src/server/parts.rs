@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail};
 use raft::eraftpb::Message;
 use steading_base::blocking;
+use steading_cas::budget::Budget;
 use steading_cas::{ActionCache, Front, Origin, Store, StoreOptions};
 use steading_proto::tls::{IdentityFiles, JoinToken};
 use tokio::sync::{mpsc, oneshot};
@@ -65,6 +66,7 @@ pub(super) struct Parts {
     pub(super) collector: Collector,
     pub(super) shares: Arc<Shares>,
     pub(super) readers: Readers,
+    pub(super) budget: Budget,
     /// The other coordinators; none where nobody could reach this one.
     pub(super) peers: Option<Arc<Peers>>,
     pub(super) shares_origin: bool,
@@ -173,6 +175,7 @@ pub(super) fn open(
         pools: farm.pools.clone(),
         caches,
         readers: Readers::new(),
+        budget: Budget::new(config.transfer_bytes_max),
         logs,
         sessions: Arc::clone(&farm.sessions),
         bridges: Bridges::new(farm),

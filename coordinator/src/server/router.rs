@@ -4,8 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use steading_cas::budget::{Payer, Weigh};
 use steading_cas::compression::Offer;
-use steading_proto::tls::Windows;
+use steading_model::Role;
+use steading_proto::tls::{Peer, Windows};
 use steading_proto::v1::agents_server::AgentsServer;
 use steading_proto::v1::backups_server::BackupsServer;
 use steading_proto::v1::bridges_server::BridgesServer;
@@ -24,9 +26,11 @@ use steading_proto::v1::promotion_server::PromotionServer;
 use steading_proto::v1::replication_server::ReplicationServer;
 use steading_proto::v1::visits_server::VisitsServer;
 use tokio_util::sync::CancellationToken;
+use tonic::body::Body;
+use tonic::codegen::http::Request;
 use tonic::transport::Server;
 use tonic::transport::server::Router;
-use tower::layer::util::Stack;
+use tower::layer::util::{Identity, Stack};
 
 use crate::access::cache::CacheAccess;
 use crate::api::agents::AgentsService;
@@ -40,7 +44,7 @@ use crate::api::operate::FleetService;
 use crate::api::pipelines::PipelinesService;
 use crate::api::projects::ProjectsService;
 use crate::api::promotion::PromotionService;
-use crate::auth::{Gate, Trust};
+use crate::auth::{Caller, Gate, Trust};
 use crate::backup::BackupsService;
 use crate::forward::{Forward, ForwardLayer};
 use crate::identity::{IdentitiesService, JoinService};
@@ -64,7 +68,18 @@ const JOIN_BYTES_MAX: usize = 64 << 10;
 
 /// What stands in front of the services.
 type Layers =
-    Stack<ForwardLayer, Stack<Offer, Stack<Readers, Stack<Gate, tower::layer::util::Identity>>>>;
+    Stack<ForwardLayer, Stack<Offer, Stack<Weigh, Stack<Readers, Stack<Gate, Identity>>>>>;
+
+/// Whose memory a call takes. Not weighed: what comes from within the machine, and what elections and leases hang on.
+fn payer(request: &Request<Body>) -> Option<Payer> {
+    let peer = request.extensions().get::<Peer>()?;
+    let Some(caller) = request.extensions().get::<Caller>() else {
+        return Some(Payer::Stranger(peer.address));
+    };
+    let is_vital = caller.role == Role::Coordinator
+        || request.uri().path().starts_with("/steading.v1.Agents/");
+    (!is_vital).then(|| Payer::Member(caller.to_string()))
+}
 
 impl Coordinator {
     /// Everything that a coordinator serves.
@@ -190,6 +205,7 @@ impl Coordinator {
             // First, so that nothing is reached around it.
             .layer(gate)
             .layer(parts.readers.clone())
+            .layer(Weigh { budget: parts.budget.clone(), payer })
             .layer(Offer { is_made: trust == Trust::Certificates })
             .layer(ForwardLayer(forward))
             .add_service(JoinServer::new(join).max_decoding_message_size(JOIN_BYTES_MAX))

@@ -9,10 +9,7 @@ use tokio::sync::Semaphore;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use crate::pieces::{MESSAGE_BYTES_MAX, Pieces};
-
-/// Before each message: whether it is compressed, and its length.
-const PREFIX_BYTES: usize = 5;
+use crate::pieces::{Holding, MESSAGE_BYTES_MAX, PREFIX_BYTES, Pieces};
 
 /// Messages of so many bytes are compressed, and none is expanded to more. A batch of blobs fits.
 const PLAIN_BYTES_MIN: usize = 4 << 10;
@@ -66,18 +63,6 @@ struct Messages {
     unsent: Option<Unsent>,
 }
 
-/// The last piece of a message: h2 drops it when the kernel has it.
-struct Last {
-    piece: Bytes,
-    _unsent: Unsent,
-}
-
-impl AsRef<[u8]> for Last {
-    fn as_ref(&self) -> &[u8] {
-        &self.piece
-    }
-}
-
 impl Messages {
     async fn frame(&mut self) -> Result<Option<Frame<Bytes>>, Status> {
         while !self.ready.has_remaining() {
@@ -101,7 +86,7 @@ impl Messages {
         }
         let piece = self.ready.copy_to_bytes(self.ready.chunk().len());
         Ok(Some(Frame::data(match self.unsent.take_if(|_| !self.ready.has_remaining()) {
-            Some(_unsent) => Bytes::from_owner(Last { piece, _unsent }),
+            Some(_held) => Bytes::from_owner(Holding { piece, _held }),
             None => piece,
         })))
     }
@@ -169,9 +154,14 @@ fn shrunk(plain: &[u8]) -> Option<Vec<u8>> {
     zstd::bulk::compress(plain, LEVEL).ok().filter(|it| it.len() <= plain.len() / 10 * 9)
 }
 
+/// What a compressed message of so many bytes may come to.
+pub(crate) fn expanded_bytes_max(length: usize) -> usize {
+    PLAIN_BYTES_MAX.min(length.saturating_mul(RATIO_MAX))
+}
+
 fn expand(mut message: Pieces) -> Result<Pieces, Status> {
     message.advance(PREFIX_BYTES);
-    let bytes_max = PLAIN_BYTES_MAX.min(RATIO_MAX * message.remaining());
+    let bytes_max = expanded_bytes_max(message.remaining());
     match zstd::bulk::decompress(&message.copy_to_bytes(message.remaining()), bytes_max) {
         Ok(plain) => Ok(framed(false, plain)),
         Err(error) => Err(Status::invalid_argument(format!(

@@ -26,9 +26,10 @@ use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
 use tonic::{Code, Status};
 use tower::{Layer, Service};
 
+pub(crate) use body::expanded_bytes_max;
 use body::{Change, changed};
 
-const ENCODING: &str = "grpc-encoding";
+pub(crate) const ENCODING: &str = "grpc-encoding";
 const ACCEPTED: &str = "grpc-accept-encoding";
 const ZSTD: HeaderValue = HeaderValue::from_static("zstd");
 

@@ -18,6 +18,7 @@ use tower::{Service as _, ServiceExt as _};
 
 use super::RemoteBlobs;
 use crate::blobs::BlobsError;
+use crate::budget::in_turn;
 use crate::hash::digest_of;
 use crate::pieces::{MESSAGE_BYTES_MAX, Pieces};
 
@@ -50,6 +51,10 @@ struct Verdict {
 
 impl RemoteBlobs {
     pub(super) async fn read_batch(&self, digests: &[Digest]) -> Result<Batch, BlobsError> {
+        Ok(in_turn(|| self.ask_for_batch(digests)).await?)
+    }
+
+    async fn ask_for_batch(&self, digests: &[Digest]) -> Result<Batch, Status> {
         let message = reapi_batch_read(&self.instance, self.function, digests);
         let body = EncodeBody::new_client(
             ProstEncoder::default(),
@@ -66,8 +71,7 @@ impl RemoteBlobs {
         let mut way = self.inner.way.clone();
         let not_ready = |error| Status::unknown(format!("Service was not ready: {error}"));
         let answer = way.ready().await.map_err(not_ready)?.call(request).await;
-        Ok(Batch::read(answer.map_err(|error| Status::from_error(error.into()))?, digests.len())
-            .await?)
+        Batch::read(answer.map_err(|error| Status::from_error(error.into()))?, digests.len()).await
     }
 }
 

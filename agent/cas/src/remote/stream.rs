@@ -22,6 +22,7 @@ use tonic::{Code, Streaming};
 
 use super::{CONCURRENT_REQUESTS, RemoteBlobs};
 use crate::blobs::BlobsError;
+use crate::budget::in_turn;
 use crate::store::{BlobWriter, Store, StoreError, read_at};
 
 /// Bytes of one message of a stream.
@@ -89,7 +90,7 @@ impl RemoteBlobs {
     ) -> Result<Option<Streaming<ReadResponse>>, BlobsError> {
         let resource_name = self.resource("blobs", digest);
         let request = ReadRequest { resource_name, read_offset: from as i64, read_limit: 0 };
-        match self.inner.streams.clone().read(request).await {
+        match in_turn(|| async { self.inner.streams.clone().read(request.clone()).await }).await {
             Ok(response) => Ok(Some(response.into_inner())),
             Err(status) if status.code() == Code::NotFound => Ok(None),
             Err(status) => Err(status.into()),
@@ -136,7 +137,7 @@ impl RemoteBlobs {
         let size = digest.size;
         let failure = Arc::new(Mutex::new(None));
         let seen = Arc::clone(&failure);
-        let chunks = futures_util::stream::unfold(Some(from), move |offset| {
+        let chunk = move |offset: Option<u64>| {
             let (source, seen, name) = (source.clone(), Arc::clone(&seen), resource_name.clone());
             async move {
                 let offset = offset?;
@@ -155,8 +156,9 @@ impl RemoteBlobs {
                 let request = WriteRequest { resource_name, write_offset, finish_write, data };
                 Some((request, (!finish_write).then_some(end)))
             }
-        });
-        let answer = self.inner.streams.clone().write(chunks).await;
+        };
+        let chunks = || futures_util::stream::unfold(Some(from), chunk.clone());
+        let answer = in_turn(|| async { self.inner.streams.clone().write(chunks()).await }).await;
         if let Some(error) = failure.lock().take() {
             return Err(error);
         }

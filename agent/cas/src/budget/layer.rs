@@ -1,0 +1,115 @@
+//! Weighs calls as they come. It stands in front of whatever collects a message.
+
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use futures_util::StreamExt as _;
+use http_body_util::{BodyExt as _, BodyStream, StreamBody};
+use steading_proto::tls::Windows;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::BoxFuture;
+use tonic::codegen::http::{Request, Response};
+use tower::{Layer, Service};
+
+use super::{Account, Budget, Payer};
+use crate::compression::{ENCODING, expanded_bytes_max};
+use crate::pieces::{Holding, MESSAGE_BYTES_MAX, PREFIX_BYTES};
+
+/// How the paths of the methods end that carry blobs.
+const WRITE: &str = ".ByteStream/Write";
+const OF_BLOBS: [&str; 4] = [WRITE, ".ByteStream/Read", "/BatchUpdateBlobs", "/BatchReadBlobs"];
+
+/// A server's end, as a layer.
+#[derive(Clone, Debug)]
+pub struct Weigh {
+    pub budget: Budget,
+    /// None: this call is not weighed.
+    pub payer: fn(&Request<Body>) -> Option<Payer>,
+}
+
+/// The services behind a [`Weigh`].
+#[derive(Clone, Debug)]
+pub struct Weighing<S>(Weigh, S);
+
+impl<S> Layer<S> for Weigh {
+    type Service = Weighing<S>;
+
+    fn layer(&self, services: S) -> Weighing<S> {
+        Weighing(self.clone(), services)
+    }
+}
+
+impl<S> Service<Request<Body>> for Weighing<S>
+where
+    S: Service<Request<Body>, Response = Response<Body>, Future: Send + 'static>,
+{
+    type Response = Response<Body>;
+    type Error = S::Error;
+    type Future = BoxFuture<Response<Body>, S::Error>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
+        self.1.poll_ready(context)
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        let Some(payer) = (self.0.payer)(&request) else { return Box::pin(self.1.call(request)) };
+        let (budget, path) = (self.0.budget.clone(), request.uri().path());
+        let is_of_blobs = OF_BLOBS.iter().any(|it| path.ends_with(it));
+        let account = Arc::new(Account { budget, payer, is_of_blobs, held: <_>::default() });
+        // Its chunks shrink each in their own way, and it is not to be turned away halfway.
+        let is_uneven = path.ends_with(WRITE) && request.headers().contains_key(ENCODING);
+        let at_once = if is_uneven { Windows::FAST.stream.into() } else { 0 };
+        if let Err(busy) = account.fit(0).and_then(|()| account.fit(at_once)) {
+            return Box::pin(async { Ok(busy.into_http()) });
+        }
+        request.extensions_mut().insert(Arc::clone(&account));
+        let answer = self.1.call(request.map(|body| weighed(body, Arc::clone(&account))));
+        Box::pin(async move { Ok(answer.await?.map(|body| holding(body, account))) })
+    }
+}
+
+fn weighed(body: Body, account: Arc<Account>) -> Body {
+    let mut lengths = Lengths::default();
+    Body::new(StreamBody::new(BodyStream::new(body).map(move |frame| {
+        let frame = frame?;
+        account.fit(frame.data_ref().map_or(0, |data| lengths.greatest_in(data)) as u64)?;
+        Ok::<_, Status>(frame)
+    })))
+}
+
+/// Finds the prefixes of messages, however frames cut them.
+#[derive(Default)]
+pub(super) struct Lengths {
+    prefix: Vec<u8>,
+    /// Bytes until the next one begins.
+    rest: usize,
+}
+
+impl Lengths {
+    /// The most that a message may come to whose prefix ends in these next bytes.
+    pub(super) fn greatest_in(&mut self, mut data: &[u8]) -> usize {
+        let mut greatest = 0;
+        while let Some([next, behind @ ..]) = data.get(self.rest..) {
+            (self.rest, data) = (0, behind);
+            self.prefix.push(*next);
+            if let Ok([is_compressed, length @ ..]) = <[u8; PREFIX_BYTES]>::try_from(&*self.prefix)
+            {
+                self.prefix.clear();
+                self.rest = u32::from_be_bytes(length) as usize;
+                let expanded = if is_compressed == 0 { 0 } else { expanded_bytes_max(self.rest) };
+                greatest = greatest.max(self.rest).max(expanded);
+            }
+        }
+        self.rest -= data.len();
+        greatest.min(MESSAGE_BYTES_MAX)
+    }
+}
+
+/// h2 takes a frame of any size, and has it long after the body has ended.
+fn holding(body: Body, account: Arc<Account>) -> Body {
+    Body::new(body.map_frame(move |frame| {
+        frame.map_data(|piece| Bytes::from_owner(Holding { piece, _held: Arc::clone(&account) }))
+    }))
+}

@@ -1,0 +1,213 @@
+//! The memory that calls may take of a server, so that a fleet which sends or fetches at once does not end it.
+//!
+//! A call is weighed before its bytes are there: a request by the length in front of each message, an answer by the
+//! sizes of the blobs that it will have. It keeps its greatest weight, as buffers do, until its last byte is sent.
+//! Blobs share one budget, of which nobody holds more than is left free: one alone gets half, and a newcomer finds room
+//! (dynamic thresholds: Choudhury and Hahne, IEEE/ACM ToN 6(2), 1998). All else has a bound for each caller.
+//!
+//! *No room*: UNAVAILABLE with [`BUSY`], and our clients ask again. A request does not wait here, for it would fill its
+//! connection's window, which those need that were let in. *Older and other clients* try again as after any UNAVAILABLE.
+//! *Cut*: the weight goes with the call. *Who does not read* keeps its part, and no more.
+
+mod layer;
+#[cfg(test)]
+mod tests;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+use tonic::{Extensions, Status};
+
+pub use layer::Weigh;
+
+/// The least that a budget has, bytes: the largest message fits.
+pub const BYTES_MIN: u64 = 64 << 20;
+
+/// In the metadata of a status: nothing is wrong, and there will be room.
+const BUSY: &str = "steading-busy";
+
+/// What a call weighs without a message: its task, headers and first buffers.
+const CALL_BYTES: u64 = 32 << 10;
+
+/// Blobs that weigh no more count as any other call: a job's result does not wait for others' layers.
+const LIGHT_BYTES_MAX: u64 = 256 << 10;
+
+/// For all else of one member, and for all of a connection without a certificate.
+const MEMBER_BYTES_MAX: u64 = 256 << 20;
+const STRANGER_BYTES_MAX: u64 = 512 << 10;
+
+/// A message is there as it travels, and as it is worked on.
+const COPIES: u64 = 2;
+
+/// How long an answer waits for room at the server, and how long our clients ask again.
+const ANSWER_WAIT_MAX: Duration = Duration::from_secs(10);
+const CLIENT_WAIT_MAX: Duration = Duration::from_secs(3_600);
+
+/// Between two tries: the first, which doubles, and the longest.
+const PAUSE_MIN: Duration = Duration::from_millis(40);
+const PAUSE_MAX: Duration = Duration::from_secs(2);
+
+/// How long it does that the log has told of a want of room.
+const TOLD_FOR: Duration = Duration::from_secs(60);
+
+/// Whose a call is.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Payer {
+    /// By name, over however many connections.
+    Member(String),
+    /// One connection.
+    Stranger(std::net::SocketAddr),
+}
+
+impl Payer {
+    const fn bytes_max(&self) -> u64 {
+        match self {
+            Self::Member(_) => MEMBER_BYTES_MAX,
+            Self::Stranger(_) => STRANGER_BYTES_MAX,
+        }
+    }
+}
+
+/// Of one server. Clones share it.
+#[derive(Clone, Debug)]
+pub struct Budget(Arc<Mutex<Books>>);
+
+#[derive(Debug)]
+struct Books {
+    /// For blobs, bytes.
+    free: u64,
+    /// Of those who have a call open.
+    held: HashMap<Payer, Weight>,
+    told: Option<Instant>,
+}
+
+/// Bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+struct Weight {
+    blobs: u64,
+    other: u64,
+}
+
+impl Budget {
+    /// With so many bytes for blobs on their way, at least [`BYTES_MIN`].
+    pub fn new(bytes: u64) -> Self {
+        Self(Arc::new(Mutex::new(Books { free: bytes, held: HashMap::new(), told: None })))
+    }
+
+    /// What blobs leave of it now, bytes.
+    pub fn free(&self) -> u64 {
+        self.0.lock().free
+    }
+}
+
+impl Books {
+    fn take(&mut self, payer: &Payer, more: Weight) -> Result<(), Status> {
+        let held = self.held.get(payer).copied().unwrap_or_default();
+        let then = Weight { blobs: held.blobs + more.blobs, other: held.other + more.other };
+        if then.other > payer.bytes_max() {
+            return Err(busy("too many calls of yours are under way here: try again"));
+        }
+        if more.blobs > 0 && then.blobs > self.free {
+            self.tell();
+            return Err(busy("too many blobs are on their way here: try again"));
+        }
+        self.free -= more.blobs;
+        self.held.insert(payer.clone(), then);
+        Ok(())
+    }
+
+    fn give_back(&mut self, payer: &Payer, less: Weight) {
+        let Some(held) = self.held.get_mut(payer) else { return };
+        *held = Weight { blobs: held.blobs - less.blobs, other: held.other - less.other };
+        self.free += less.blobs;
+        if *held == Weight::default() {
+            self.held.remove(payer);
+        }
+    }
+
+    fn tell(&mut self) {
+        if self.told.is_none_or(|at| at.elapsed() >= TOLD_FOR)
+            && let Some((Payer::Member(has_most), held)) =
+                self.held.iter().max_by_key(|it| it.1.blobs)
+        {
+            tracing::warn!(
+                has_most,
+                mib = held.blobs >> 20,
+                "transfers wait for memory: if the line and the object store could do more, raise `transfer_bytes_max`"
+            );
+            self.told = Some(Instant::now());
+        }
+    }
+}
+
+/// What one call holds.
+#[derive(Debug)]
+struct Account {
+    budget: Budget,
+    payer: Payer,
+    is_of_blobs: bool,
+    held: Mutex<Weight>,
+}
+
+impl Account {
+    /// Makes room for a message of so many bytes, unless there has been a larger one.
+    fn fit(&self, message: u64) -> Result<(), Status> {
+        // What could never fit is too large for its method, which says so.
+        let bytes = (COPIES * message).min(self.payer.bytes_max() / 2);
+        let mut held = self.held.lock();
+        let then = match self.is_of_blobs && bytes > LIGHT_BYTES_MAX {
+            true => Weight { blobs: held.blobs.max(bytes), ..*held },
+            false => Weight { other: held.other.max(CALL_BYTES + bytes), ..*held },
+        };
+        if then != *held {
+            let more = Weight { blobs: then.blobs - held.blobs, other: then.other - held.other };
+            self.budget.0.lock().take(&self.payer, more)?;
+            *held = then;
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Account {
+    fn drop(&mut self) {
+        self.budget.0.lock().give_back(&self.payer, *self.held.get_mut());
+    }
+}
+
+fn busy(why: &str) -> Status {
+    let mut status = Status::unavailable(why);
+    status.metadata_mut().insert(BUSY, 1.into());
+    status
+}
+
+/// Waits for room for so many bytes of this call's answer, if it is weighed.
+pub(crate) async fn room_for_answer(call: &Extensions, bytes: u64) -> Result<(), Status> {
+    let Some(account) = call.get::<Arc<Account>>() else { return Ok(()) };
+    while_busy(ANSWER_WAIT_MAX, || std::future::ready(account.fit(bytes))).await
+}
+
+/// Makes a call until the server has room for it. Only this one: those beside it are being served.
+pub(crate) async fn in_turn<T, F: Future<Output = Result<T, Status>>>(
+    ask: impl FnMut() -> F,
+) -> Result<T, Status> {
+    while_busy(CLIENT_WAIT_MAX, ask).await
+}
+
+async fn while_busy<T, F: Future<Output = Result<T, Status>>>(
+    patience: Duration,
+    mut ask: impl FnMut() -> F,
+) -> Result<T, Status> {
+    let (until, mut pause) = (Instant::now() + patience, PAUSE_MIN);
+    loop {
+        match ask().await {
+            Err(status) if status.metadata().contains_key(BUSY) && Instant::now() < until => (),
+            answer => return answer,
+        }
+        let [chance] = steading_base::random_bytes();
+        tokio::time::sleep(pause * (256 + u32::from(chance)) / 512).await;
+        pause = PAUSE_MAX.min(2 * pause);
+    }
+}

@@ -1,0 +1,152 @@
+//! Real stores and services, behind a budget that is soon spent.
+
+use bytes::Bytes;
+use futures_util::{FutureExt as _, StreamExt as _, stream};
+use http_body_util::{BodyExt as _, Full, StreamBody};
+use hyper::body::Frame;
+use proptest::prelude::*;
+use prost::Message as _;
+use steading_model::DigestFunction::Blake3;
+use tokio::time::timeout;
+use tonic::Code;
+use tonic::body::Body;
+use tonic::codegen::http::{Request, Response};
+use tonic::service::Routes;
+use tower::util::BoxCloneSyncService;
+use tower::{Layer as _, ServiceExt as _};
+
+use super::*;
+use crate::compression::Offer;
+use crate::remote::BATCH_READ_PATH;
+use crate::server::services;
+use crate::server::tests::Anybody;
+use crate::{ActionCache, Blobs, Front, RemoteBlobs, Store, StoreOptions};
+
+const MIB: usize = 1 << 20;
+const WRITE: &str = "/google.bytestream.ByteStream/Write";
+const FIND: &str = "/build.bazel.remote.execution.v2.ContentAddressableStorage/FindMissingBlobs";
+
+#[tokio::test]
+async fn nobody_holds_more_than_is_left_for_others_and_all_comes_back() {
+    let stage = Stage::new();
+    let open = ["a", "b", "c"].map(|who| stage.stall(who, WRITE, MIB));
+    assert_eq!(open.each_ref().map(Vec::len), [16, 8, 4]);
+    assert_eq!(stage.budget.free(), 8 << 20);
+    // Other calls have a bound of their own.
+    assert_eq!(stage.stall("a", FIND, 16 * MIB).len(), 7);
+    drop(open);
+    assert_eq!((stage.budget.free(), stage.budget.0.lock().held.len()), (BYTES_MIN, 0));
+}
+
+#[tokio::test(start_paused = true)]
+async fn transfers_wait_for_their_turn_for_longer_than_for_an_outage_and_small_ones_pass() {
+    let stage = Stage::new();
+    // In a batch, and in a stream.
+    for (size, waits) in [(100, false), (MIB, true), (4 * MIB, true)] {
+        let (up, down) = (vec![1; size], vec![2; size]);
+        let sent = [stage.near.put(Blake3, &up).unwrap()];
+        let fetched = [stage.far.put(Blake3, &down).unwrap()];
+        let (blobs, others) = (stage.blobs(), stage.stall("a", WRITE, MIB));
+        let mut both =
+            Box::pin(async { tokio::join!(blobs.upload(&sent), blobs.ensure_local(&fetched)) });
+        let early = timeout(Duration::from_secs(90), &mut both).await;
+        assert_eq!(stage.far.get(Blake3, &sent[0]).unwrap().is_none(), waits, "{size}");
+        assert_eq!(stage.near.get(Blake3, &fetched[0]).unwrap().is_none(), waits, "{size}");
+        drop(others);
+        let (uploaded, _pin) = match early {
+            Ok(ended) => ended,
+            Err(_) => both.await,
+        };
+        uploaded.unwrap();
+        assert!(stage.far.get(Blake3, &sent[0]).unwrap().unwrap() == up);
+        assert!(stage.near.get(Blake3, &fetched[0]).unwrap().unwrap() == down);
+    }
+    assert_eq!(stage.budget.free(), BYTES_MIN);
+}
+
+#[tokio::test]
+async fn an_answer_weighs_until_its_last_frame_is_sent() {
+    let stage = Stage::new();
+    let digest = stage.far.put(Blake3, &vec![1; MIB]).unwrap();
+    let asked = steading_proto::reapi_batch_read("", Blake3, &[digest]).encode_to_vec();
+    let asked = Full::new(Bytes::from([prefix(0, asked.len()), asked].concat()));
+    let answer = stage.call("a", BATCH_READ_PATH, Body::new(asked)).await;
+    let frames = answer.into_body().collect().await.unwrap();
+    assert_eq!(stage.budget.free(), BYTES_MIN - (2 << 20));
+    drop(frames);
+    assert_eq!(stage.budget.free(), BYTES_MIN);
+}
+
+#[tokio::test]
+async fn a_message_that_could_never_fit_is_not_told_to_wait() {
+    let body = Body::new(Full::new(Bytes::from(prefix(0, 1_000 * MIB))));
+    let answer = Stage::new().call("a", WRITE, body).await;
+    assert_eq!(Status::from_header_map(answer.headers()).unwrap().code(), Code::OutOfRange);
+}
+
+proptest! {
+    #[test]
+    fn messages_are_weighed_however_frames_cut_them(
+        messages in prop::collection::vec((0..2_u8, 0..40_usize), 1..9),
+        frame in 1..60_usize,
+    ) {
+        let bytes = Vec::from_iter(messages.iter().flat_map(|&(flag, length)| [prefix(flag, length), vec![9; length]]));
+        let mut lengths = layer::Lengths::default();
+        let greatest = bytes.concat().chunks(frame).map(|it| lengths.greatest_in(it)).max();
+        let want = messages.iter().map(|&(flag, length)| if flag == 0 { length } else { 16 * length }).max();
+        prop_assert_eq!(greatest, want);
+    }
+}
+
+fn prefix(flag: u8, length: usize) -> Vec<u8> {
+    [&[flag][..], &(length as u32).to_be_bytes()].concat()
+}
+
+type Call = futures_util::future::BoxFuture<'static, Response<Body>>;
+
+struct Stage {
+    _dir: tempfile::TempDir,
+    near: Store,
+    far: Store,
+    budget: Budget,
+    server: BoxCloneSyncService<Request<Body>, Response<Body>, std::convert::Infallible>,
+}
+
+impl Stage {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let options = StoreOptions { bytes_max: 64 << 20, durable: false };
+        let [near, far] =
+            ["near", "far"].map(|it| Store::open(&dir.path().join(it), options).unwrap());
+        let front = Front::new(far.clone(), ActionCache::open(&far).unwrap(), None);
+        let (served, budget) = (services(front, Arc::new(Anybody)), Budget::new(BYTES_MIN));
+        let routes = Routes::new(served.cas).add_service(served.streams);
+        let payer = |request: &Request<Body>| {
+            Some(Payer::Member(request.extensions().get().copied().unwrap_or("a").to_owned()))
+        };
+        let server =
+            Weigh { budget: budget.clone(), payer }.layer(Offer { is_made: true }.layer(routes));
+        Self { _dir: dir, near, far, budget, server: BoxCloneSyncService::new(server) }
+    }
+
+    /// Of `a`.
+    fn blobs(&self) -> Blobs {
+        let way = self.server.clone().map_err(|never| match never {});
+        Blobs::Tiered { local: self.near.clone(), remote: RemoteBlobs::new(way, String::new()) }
+    }
+
+    fn call(&self, who: &'static str, path: &str, body: Body) -> Call {
+        let request = Request::post(path).extension(who).body(body).unwrap();
+        self.server.clone().oneshot(request).map(Result::unwrap).boxed()
+    }
+
+    /// As many calls as are let in, each with a message of this length that never comes.
+    fn stall(&self, who: &'static str, path: &str, length: usize) -> Vec<Call> {
+        Vec::from_iter((0..100).map_while(|_| {
+            let first = Ok::<_, Status>(Frame::data(Bytes::from(prefix(0, length))));
+            let body = StreamBody::new(stream::iter([first]).chain(stream::pending()));
+            let mut call = self.call(who, path, Body::new(body));
+            (&mut call).now_or_never().is_none().then_some(call)
+        }))
+    }
+}
