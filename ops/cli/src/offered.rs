@@ -77,7 +77,10 @@ impl Given {
         let words = words.filter(|_| !OTHERS.iter().any(|who| around.contains(who)));
         let Some(words) = words.filter(|_| !self.options.is_empty()) else { return whole };
         let mut all = (self.verbs)();
-        all.build();
+        // To build them all takes as long as a whole verb.
+        for first in [words, &self.verb].iter().filter_map(|it| it.split(' ').next()) {
+            all.find_subcommand_mut(first).into_iter().for_each(Command::build);
+        }
         let takes = |name| has_option(&all, words, name);
         // Only verbs that ask a farm have a context. Who logs in has none yet, and is told what others have to say.
         let asks = has_option(&all, &self.verb, "context") && self.verb != "login ";
