@@ -15,6 +15,7 @@ mod kill9_replica;
 mod limits;
 mod log_reader;
 mod lost_agent;
+mod memory;
 mod oidc;
 mod old_disk;
 mod one_cache;

@@ -206,8 +206,7 @@ async fn while_busy<T, F: Future<Output = Result<T, Status>>>(
             Err(status) if status.metadata().contains_key(BUSY) && Instant::now() < until => (),
             answer => return answer,
         }
-        let [chance] = steading_base::random_bytes();
-        tokio::time::sleep(pause * (256 + u32::from(chance)) / 512).await;
+        tokio::time::sleep(pause * (256 + u32::from(steading_base::random() as u8)) / 512).await;
         pause = PAUSE_MAX.min(2 * pause);
     }
 }
