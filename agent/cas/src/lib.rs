@@ -36,6 +36,7 @@ pub use front::Front;
 pub use holes::Solid;
 pub use mounts::{detach_below, mounts_below};
 pub use origin::{Amount, Listed, Origin, OriginError, Pass, Purpose, Root, Tally};
+pub use pieces::read_whole;
 pub use remote::outage::Outages;
 pub use remote::{Fault, Holder, MESSAGE_BYTES_MAX, Peers, RemoteBlobs};
 pub use store::{BlobWriter, Named, Pin, Store, StoreError, StoreOptions};

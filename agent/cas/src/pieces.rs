@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use bytes::{Buf, BufMut as _, Bytes, BytesMut};
+use http_body_util::BodyExt as _;
 
 /// Largest message either way, bytes. Batches stay well below it.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
@@ -23,6 +24,19 @@ impl<T> AsRef<[u8]> for Holding<T> {
     fn as_ref(&self) -> &[u8] {
         &self.piece
     }
+}
+
+/// A small body of HTTP; none where it breaks off or has more bytes. It is copied as it comes: `collect` keeps each
+/// piece, and with it the whole buffer that it was read into.
+pub async fn read_whole(mut body: hyper::body::Incoming, bytes_max: usize) -> Option<Vec<u8>> {
+    let mut whole = Vec::new();
+    while let Some(frame) = body.frame().await {
+        whole.extend_from_slice(&frame.ok()?.into_data().unwrap_or_default());
+        if whole.len() > bytes_max {
+            return None;
+        }
+    }
+    Some(whole)
 }
 
 /// Buffers that are read as one; none is empty. `http_body_util` has such a list, and adds it up for each field.

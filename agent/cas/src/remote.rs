@@ -172,12 +172,13 @@ impl RemoteBlobs {
     pub async fn missing(&self, digests: &[Digest]) -> Result<Vec<Digest>, BlobsError> {
         let mut missing = Vec::new();
         for part in digests.chunks(FIND_DIGESTS_MAX) {
-            let request = reapi::FindMissingBlobsRequest {
+            let request = || reapi::FindMissingBlobsRequest {
                 instance_name: self.instance.clone(),
                 blob_digests: part.iter().map(reapi_digest).collect(),
                 digest_function: reapi_digest_function(self.function),
             };
-            let response = self.inner.cas.clone().find_missing_blobs(request).await?.into_inner();
+            let ask = || async { self.inner.cas.clone().find_missing_blobs(request()).await };
+            let response = in_turn(ask).await?.into_inner();
             for digest in &response.missing_blob_digests {
                 missing.push(blob_digest("missing_blob_digests", digest)?);
             }

@@ -17,7 +17,7 @@ use std::task::{Context, Poll};
 use std::time::Instant;
 
 use parking_lot::{Mutex, MutexGuard};
-use steading_cas::compression;
+use steading_cas::{budget, compression};
 use steading_proto::endpoint::EndpointError;
 use steading_proto::leader::{is_not_leader, leader_of};
 use steading_proto::{tls, v1};
@@ -316,6 +316,8 @@ impl Cluster {
                 Some(status) if is_not_leader(&status) => {
                     self.update(|book| book.sent_on(&endpoint, leader_of(&status)));
                 }
+                // Or a whole fleet would end up at the leader.
+                Some(status) if budget::is_busy(&status) => (),
                 // One that was removed, or is cut off from the others, answers so for as long as it runs.
                 Some(status) if lane == Lane::Blobs && status.code() == Code::Unavailable => {
                     self.lock().book.shun(&endpoint, Instant::now());
@@ -436,8 +438,11 @@ mod tests {
     async fn blobs_are_asked_for_elsewhere_where_a_coordinator_is_there_and_cannot_serve() {
         let dir = tempfile::tempdir().unwrap();
         let listener = UnixListener::bind(dir.path().join("a")).unwrap();
-        let refuses = tower::service_fn(async |_| {
-            Ok::<_, std::convert::Infallible>(unavailable("no leader"))
+        let refuses = tower::service_fn(async |request: http::Request<Body>| {
+            Ok::<_, std::convert::Infallible>(match request.uri().path() {
+                "/much" => budget::busy("no room").into_http(),
+                _ => unavailable("no leader"),
+            })
         });
         let incoming = tokio_stream::wrappers::UnixListenerStream::new(listener);
         let mut server = tokio::task::JoinSet::new();
@@ -445,7 +450,10 @@ mod tests {
         let endpoints = ["a", "b"].map(|it| format!("unix:{}", dir.path().join(it).display()));
         let cluster = Cluster::new(endpoints.to_vec(), crate::connect::dial(None, false)).unwrap();
         endpoints.iter().for_each(|it| cluster.lock().book.connected(it, true));
-        cluster.any(0).oneshot(http::Request::default()).await.expect("`a` answers");
-        assert_eq!(cluster.lock().book.any(0, Instant::now()), endpoints[1]);
+        for (path, then) in [("/much", 0), ("/", 1)] {
+            let request = http::Request::post(path).body(Body::empty()).unwrap();
+            cluster.any(0).oneshot(request).await.expect("`a` answers");
+            assert_eq!(cluster.lock().book.any(0, Instant::now()), endpoints[then]);
+        }
     }
 }

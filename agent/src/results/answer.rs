@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use http_body_util::combinators::UnsyncBoxBody;
-use http_body_util::{BodyExt, Full, Limited, StreamBody};
+use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::{Body as _, Frame, Incoming};
 use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, HeaderMap, RANGE};
 use hyper::{Method, Request, Response, StatusCode, Uri};
@@ -285,10 +285,12 @@ fn is_json(headers: &HeaderMap) -> bool {
 
 /// The body of a request that is no upload.
 pub(super) async fn whole(request: Request<Incoming>) -> Result<Bytes, Refusal> {
-    let body = Limited::new(request.into_body(), REQUEST_BYTES_MAX).collect();
+    let body = steading_cas::read_whole(request.into_body(), REQUEST_BYTES_MAX);
     let body = tokio::time::timeout(IDLE_MAX, body).await;
     let body = body.map_err(|_| Refusal::invalid("it did not end within a minute"))?;
-    Ok(body.map_err(|error| Refusal::invalid(&error.to_string()))?.to_bytes())
+    body.map(Bytes::from).ok_or_else(|| {
+        Refusal::invalid(&format!("it broke off, or has more than {REQUEST_BYTES_MAX} bytes"))
+    })
 }
 
 pub(super) fn json(status: StatusCode, message: &impl Serialize) -> Response<Body> {

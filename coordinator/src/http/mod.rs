@@ -20,11 +20,12 @@ use anyhow::Context as _;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Full, Limited};
+use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderValue};
 use hyper::{HeaderMap, Method, Request, StatusCode};
 use steading_cas::hash::digest_of;
+use steading_cas::read_whole;
 use steading_model::DigestFunction;
 use tokio::sync::Semaphore;
 use tonic::Status;
@@ -139,14 +140,11 @@ impl Door {
                 plain(StatusCode::FORBIDDEN, "a change comes from this page alone")
             }
             (&Method::POST, _) => {
-                match tokio::time::timeout(BODY_MAX, Limited::new(body, FORM_BYTES_MAX).collect())
-                    .await
-                {
-                    Ok(Ok(form)) => {
-                        self.visit(&head, &path, (query, Some(Fields::read(&form.to_bytes()))))
-                            .await
+                match tokio::time::timeout(BODY_MAX, read_whole(body, FORM_BYTES_MAX)).await {
+                    Ok(Some(form)) => {
+                        self.visit(&head, &path, (query, Some(Fields::read(&form)))).await
                     }
-                    Ok(Err(_)) | Err(_) => {
+                    Ok(None) | Err(_) => {
                         plain(StatusCode::BAD_REQUEST, "the form is too large, or too slow")
                     }
                 }

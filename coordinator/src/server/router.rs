@@ -70,7 +70,8 @@ const JOIN_BYTES_MAX: usize = 64 << 10;
 type Layers =
     Stack<ForwardLayer, Stack<Offer, Stack<Weigh, Stack<Readers, Stack<Gate, Identity>>>>>;
 
-/// Whose memory a call takes. Not weighed: what comes from within the machine, and what elections and leases hang on.
+/// Whose memory a call takes. Not weighed: what comes from within the machine or from a coordinator, and the
+/// agents' own service with their logs: no election and no lease may hang on it.
 fn payer(request: &Request<Body>) -> Option<Payer> {
     let peer = request.extensions().get::<Peer>()?;
     let Some(caller) = request.extensions().get::<Caller>() else {

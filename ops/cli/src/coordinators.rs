@@ -167,7 +167,7 @@ impl Coordinators {
     /// The request that was made over this connection was answered so: whether another
     /// replica is to be tried is decided here. Whoever comes second changes nothing.
     pub fn refused(&self, connection: u64, status: &Status) {
-        if status.code() == Code::Unavailable {
+        if status.code() == Code::Unavailable && !steading_cas::budget::is_busy(status) {
             self.route.leave(connection, leader::leader_of(status));
         }
     }

@@ -38,6 +38,8 @@ pub struct Connection<S> {
     peer: Peer,
     closed: Pin<Box<WaitForCancellationFutureOwned>>,
     over: Pin<Box<Sleep>>,
+    /// What may still be read.
+    bytes_left: u64,
 }
 
 /// How long a connection without a certificate may stay: one join takes no longer.
@@ -46,21 +48,24 @@ const STRANGER: Duration = Duration::from_secs(60);
 /// The same with one that is over: it is renewed, and of use in a new connection only.
 const RETURNING: Duration = Duration::from_secs(10);
 
+/// What either may send in all: whatever is read may take memory, also before it is a call.
+const STRANGER_BYTES_MAX: u64 = 256 << 10;
+
 impl<S> Connection<S> {
     pub(super) fn new(stream: S, address: SocketAddr, certified: Option<Certified>) -> Self {
-        let left = match &certified {
+        let (left, bytes_left) = match &certified {
             Some(certified) if certified.not_after > now() => {
-                Duration::from_millis(certified.not_after.since_ms(now()))
+                (Duration::from_millis(certified.not_after.since_ms(now())), u64::MAX)
             }
-            Some(_) => RETURNING,
-            None => STRANGER,
+            Some(_) => (RETURNING, STRANGER_BYTES_MAX),
+            None => (STRANGER, STRANGER_BYTES_MAX),
         };
         let close = CancellationToken::new();
         let closed = Box::pin(close.clone().cancelled_owned());
         let over = Box::pin(tokio::time::sleep_until(Instant::now() + left));
         let peer =
             Peer { address, certified: certified.map(Arc::new), close, pace: Pace::default() };
-        Self { stream, peer, closed, over }
+        Self { stream, peer, closed, over, bytes_left }
     }
 
     /// The same, which also ends when that is cancelled.
@@ -80,6 +85,10 @@ impl<S> Connection<S> {
         if self.closed.as_mut().poll(context).is_ready() {
             return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the peer was cut off"));
         }
+        if self.bytes_left == 0 {
+            let why = "the peer has no good certificate, and sends more than it takes to get one";
+            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, why));
+        }
         if self.over.as_mut().poll(context).is_ready() {
             let over = "the time of the peer's certificate is over";
             return Err(io::Error::new(io::ErrorKind::TimedOut, over));
@@ -96,7 +105,10 @@ impl<S: AsyncRead + Unpin> AsyncRead for Connection<S> {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         this.check_open(context)?;
-        Pin::new(&mut this.stream).poll_read(context, buffer)
+        let room = buffer.remaining();
+        let read = Pin::new(&mut this.stream).poll_read(context, buffer);
+        this.bytes_left = this.bytes_left.saturating_sub((room - buffer.remaining()) as u64);
+        read
     }
 }
 
@@ -146,5 +158,19 @@ impl<S> Connected for Connection<S> {
 
     fn connect_info(&self) -> Peer {
         self.peer.clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncReadExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn who_has_no_certificate_is_heard_for_so_many_bytes() {
+        let mut stranger = Connection::new(tokio::io::repeat(0), ([127, 0, 0, 1], 0).into(), None);
+        stranger.read_exact(&mut vec![0; STRANGER_BYTES_MAX as usize]).await.unwrap();
+        assert_eq!(stranger.read_u8().await.unwrap_err().kind(), io::ErrorKind::ConnectionAborted);
     }
 }

@@ -17,9 +17,10 @@ use super::{Account, Budget, Payer};
 use crate::compression::{ENCODING, expanded_bytes_max};
 use crate::pieces::{Holding, MESSAGE_BYTES_MAX, PREFIX_BYTES};
 
-/// How the paths of the methods end that carry blobs.
+/// How the paths of the methods end that carry blobs, or long lists of them.
 const WRITE: &str = ".ByteStream/Write";
-const OF_BLOBS: [&str; 4] = [WRITE, ".ByteStream/Read", "/BatchUpdateBlobs", "/BatchReadBlobs"];
+const OF_BLOBS: [&str; 5] =
+    [WRITE, "/FindMissingBlobs", ".ByteStream/Read", "/BatchUpdateBlobs", "/BatchReadBlobs"];
 
 /// A server's end, as a layer.
 #[derive(Clone, Debug)]

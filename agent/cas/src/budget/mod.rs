@@ -2,10 +2,10 @@
 //!
 //! A call is weighed before its bytes are there: a request by the length in front of each message, an answer by the
 //! sizes of the blobs that it will have. It keeps its greatest weight, as buffers do, until its last byte is sent.
-//! Blobs share one budget, of which nobody holds more than is left free: one alone gets half, and a newcomer finds room
+//! Blobs share one budget, of which nobody holds more than is left free: one alone gets half, two a third each
 //! (dynamic thresholds: Choudhury and Hahne, IEEE/ACM ToN 6(2), 1998). All else has a bound for each caller.
 //!
-//! *No room*: UNAVAILABLE with [`BUSY`], and our clients ask again. A request does not wait here, for it would fill its
+//! *No room*: UNAVAILABLE that [`is_busy`], and our clients ask again. A request does not wait here, for it would fill its
 //! connection's window, which those need that were let in. *Older and other clients* try again as after any UNAVAILABLE.
 //! *Cut*: the weight goes with the call. *Who does not read* keeps its part, and no more.
 
@@ -32,8 +32,11 @@ const BUSY: &str = "steading-busy";
 /// What a call weighs without a message: its task, headers and first buffers.
 const CALL_BYTES: u64 = 32 << 10;
 
-/// Blobs that weigh no more count as any other call: a job's result does not wait for others' layers.
+/// Blobs that weigh no more count as any other call: documents and short logs do not wait for layers.
 const LIGHT_BYTES_MAX: u64 = 256 << 10;
+
+/// Heavier ones are let in only where so much would be, or the lesser ones would take every gap.
+const GAP_BYTES_MIN: u64 = 8 << 20;
 
 /// For all else of one member, and for all of a connection without a certificate.
 const MEMBER_BYTES_MAX: u64 = 256 << 20;
@@ -110,7 +113,7 @@ impl Books {
         if then.other > payer.bytes_max() {
             return Err(busy("too many calls of yours are under way here: try again"));
         }
-        if more.blobs > 0 && then.blobs > self.free {
+        if more.blobs > 0 && held.blobs + more.blobs.max(GAP_BYTES_MIN) > self.free {
             self.tell();
             return Err(busy("too many blobs are on their way here: try again"));
         }
@@ -177,10 +180,16 @@ impl Drop for Account {
     }
 }
 
-fn busy(why: &str) -> Status {
+/// What a call is told for which there is no room.
+pub fn busy(why: &str) -> Status {
     let mut status = Status::unavailable(why);
     status.metadata_mut().insert(BUSY, 1.into());
     status
+}
+
+/// Whether the server is well, and has no room for this call just now: no reason to leave it.
+pub fn is_busy(status: &Status) -> bool {
+    status.metadata().contains_key(BUSY)
 }
 
 /// Waits for room for so many bytes of this call's answer, if it is weighed.
@@ -203,7 +212,7 @@ async fn while_busy<T, F: Future<Output = Result<T, Status>>>(
     let (until, mut pause) = (Instant::now() + patience, PAUSE_MIN);
     loop {
         match ask().await {
-            Err(status) if status.metadata().contains_key(BUSY) && Instant::now() < until => (),
+            Err(status) if is_busy(&status) && Instant::now() < until => (),
             answer => return answer,
         }
         tokio::time::sleep(pause * (256 + u32::from(steading_base::random() as u8)) / 512).await;

@@ -24,16 +24,16 @@ use crate::{ActionCache, Blobs, Front, RemoteBlobs, Store, StoreOptions};
 
 const MIB: usize = 1 << 20;
 const WRITE: &str = "/google.bytestream.ByteStream/Write";
-const FIND: &str = "/build.bazel.remote.execution.v2.ContentAddressableStorage/FindMissingBlobs";
+const TREE: &str = "/build.bazel.remote.execution.v2.ContentAddressableStorage/GetTree";
 
 #[tokio::test]
 async fn nobody_holds_more_than_is_left_for_others_and_all_comes_back() {
     let stage = Stage::new();
     let open = ["a", "b", "c"].map(|who| stage.stall(who, WRITE, MIB));
-    assert_eq!(open.each_ref().map(Vec::len), [16, 8, 4]);
-    assert_eq!(stage.budget.free(), 8 << 20);
+    assert_eq!(open.each_ref().map(Vec::len), [15, 7, 4]);
+    assert_eq!(stage.budget.free(), 12 << 20);
     // Other calls have a bound of their own.
-    assert_eq!(stage.stall("a", FIND, 16 * MIB).len(), 7);
+    assert_eq!(stage.stall("a", TREE, 16 * MIB).len(), 7);
     drop(open);
     assert_eq!((stage.budget.free(), stage.budget.0.lock().held.len()), (BYTES_MIN, 0));
 }
