@@ -250,6 +250,11 @@ impl Library {
         Ok((Commit { id, tree }, true))
     }
 
+    /// See [`ActionSettings::patient`].
+    pub(crate) const fn is_patient(&self) -> bool {
+        self.settings.patient
+    }
+
     /// Lost, it costs another fetch.
     fn remember(&self, note: &Path, tree: &Digest) {
         let full = fs::read_dir(&self.known).is_ok_and(|known| known.count() > KNOWN_MAX);

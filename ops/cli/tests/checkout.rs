@@ -1,6 +1,7 @@
 //! `actions/checkout` as jobs meet it: real repositories, the real git.
 
-use std::path::Path;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::support::Place;
@@ -132,6 +133,7 @@ fn other_repositories_and_refs_come_from_the_forge() {
     library.write("in/lib.c", "int lib;\n");
     commit(&library, "with a library");
     git(&library, &["tag", "v2"]);
+    git(&library, &["tag", "v2.0", "HEAD~"]);
     git(&library, &["checkout", "-q", "-b", "pages"]);
     library.write("index.html", "pages\n");
     commit(&library, "pages");
@@ -149,7 +151,7 @@ fn other_repositories_and_refs_come_from_the_forge() {
          - {{uses: actions/checkout@v6, with: {{{lib}, path: pages, ref: pages, fetch-depth: 0}}}}
          - run: cat pages/index.html && git -C pages status && git -C pages describe --tags
          - {{uses: actions/checkout@v6, with: {{{lib}, path: tag, ref: v2, sparse-checkout: in}}}}
-         - run: test -f tag/in/lib.c && test ! -e tag/in/a && git -C tag status --porcelain
+         - run: test -f tag/in/lib.c && test ! -e tag/in/a && git -C tag rev-parse v2.0 && git -C tag status --porcelain
          - {{uses: actions/checkout@v6, with: {{{lib}, path: few, sparse-checkout: none}}}}
          - run: test ! -e few/in && touch few/kept && mkdir stray && touch stray/gone
          - {{uses: actions/checkout@v6, with: {{{lib}, path: few, clean: false, fetch-depth: 0}}}}
@@ -237,10 +239,11 @@ fn a_token_is_where_git_finds_it_and_artifacts_do_not() {
         "ci.yml",
         pipeline(
             "- uses: actions/checkout@v6
-             - run: test $(git config --get-regexp extraheader | wc -c) = 103
-             - run: '! grep -ri authorization .git'
+             - run: echo url=https://github.com | git credential fill | grep -x password=not-a-real-token
+             - run: '! echo url=https://example.org | GIT_TERMINAL_PROMPT=0 git credential fill'
+             - run: '! grep -ri -e authorization -e \"not-a-rea[l]\" --exclude-dir=objects .git'
              - {uses: actions/checkout@v6, with: {persist-credentials: false}}
-             - run: '! git config --get-regexp extraheader'",
+             - run: '! git config --get-regexp ^credential.http'",
         ),
     );
     let mut run = place.stead(&["run", "ci.yml", "--verbose", "--secret", "GITHUB_TOKEN"]);
@@ -266,14 +269,14 @@ fn submodules_are_repositories_where_they_are_asked_for_and_else_empty() {
          - {uses: actions/checkout@v6, with: {clean: false}}
          - run: git status && test -f 'vendor/a lib/built' && git -C 'vendor/a lib' log -1
          - {uses: actions/checkout@v6, with: {clean: false, submodules: recursive}}
-         - run: git -C 'vendor/a lib/inner' config --get-regexp extraheader
+         - run: git -C 'vendor/a lib/inner' config --get-regexp ^credential.http
          - run: test -f 'vendor/a lib/.git' && test -f 'vendor/a lib/inner/.git'
          - run: cd 'vendor/a lib' && ! git rev-parse --verify -q origin/main
          - run: echo \"inner is from $(git -C 'vendor/a lib/inner' remote get-url origin)\"
          - {uses: actions/checkout@v6, with: {submodules: recursive}}
          - run: cd 'vendor/a lib/inner' && git rev-parse origin/HEAD && git fsck && touch built
          - {uses: actions/checkout@v6, with: {clean: false, submodules: true, persist-credentials: false}}
-         - run: cd 'vendor/a lib/inner' && test -f built && git log -1 && ! git config --get-regexp extraheader
+         - run: cd 'vendor/a lib/inner' && test -f built && git log -1 && ! git config --get-regexp ^credential.http
          - run: git submodule deinit --force --all
          - {uses: actions/checkout@v6, with: {clean: false, submodules: recursive}}
          - run: git -C 'vendor/a lib/inner' fsck && git rm -qf 'vendor/a lib'";
@@ -359,6 +362,61 @@ fn a_sparse_checkout_may_name_a_file_and_a_sparse_source_is_told_of() {
         .run(&["run", "ci.yml"])
         .ended(0)
         .said("this checkout is sparse, so that jobs lack 1 file");
+}
+
+#[test]
+fn a_private_repository_gets_one_token_from_the_checkout_from_steps_and_from_who_has_its_own() {
+    let (mirror, place) = (repository(), repository());
+    mirror.write("a", "mirror\n");
+    commit(&mirror, "ahead");
+    git(&mirror, &["update-server-info"]);
+    git(&place, &["remote", "add", "origin", "https://forge.invalid/o/r"]);
+    let server = serve_privately(mirror.path().join(".git"));
+    let with = format!(
+        "github-server-url: '{server}', ref: main, fetch-depth: 0, token: one-token, path: 'r[1]'"
+    );
+    let env = "GIT_CONFIG_COUNT: 1, GIT_CONFIG_KEY_0: core.autocrlf, GIT_CONFIG_VALUE_0: true";
+    let header = format!("cd r* && git config http.{server}/.extraheader");
+    let steps = format!(
+        "- {{uses: actions/checkout@v4, with: {{{with}}}, env: {{{env}}}}}
+         - run: printf 'mirror\\r\\n' | cmp - r*/a
+         - run: cd r* && git fetch && git worktree add ../pages && git -C ../pages fetch
+         - run: {header} Authorization:own && git fetch
+         - run: {header} Authorization:bad && ! git fetch"
+    );
+    place.write("ci.yml", pipeline(&steps));
+    place.run(&["run", "ci.yml", "--verbose"]).ended(0).said("again in 3 seconds").said("403");
+}
+
+/// As `o/r`, by git's dumb protocol. It is away at first, and like GitHub takes no two tokens. Returns its address.
+fn serve_privately(git_dir: PathBuf) -> String {
+    /// `x-access-token:one-token`
+    const BASIC: &str = "eC1hY2Nlc3MtdG9rZW46b25lLXRva2Vu";
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = format!("http://{}", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        for (number, mut client) in listener.incoming().flatten().enumerate() {
+            let lines = BufReader::new(&client).lines().map_while(Result::ok);
+            let head = Vec::from_iter(lines.take_while(|it| !it.is_empty()));
+            let Some(path) = head.first().and_then(|it| it.split([' ', '?']).nth(1)) else {
+                continue;
+            };
+            let file = std::fs::read(git_dir.join(path.trim_start_matches("/o/r/")));
+            let tokens = head.iter().filter(|it| it.to_lowercase().starts_with("authorization:"));
+            let status = match Vec::from_iter(tokens)[..] {
+                _ if number == 0 => 503,
+                [] => 401,
+                [_, _, ..] => 400,
+                [one] if !one.ends_with(BASIC) && !one.ends_with("own") => 403,
+                _ if file.is_err() => 404,
+                _ => 200,
+            };
+            let head = format!("HTTP/1.0 {status} So\r\nWWW-Authenticate: Basic realm=r\r\n\r\n");
+            let body = file.ok().filter(|_| status == 200).unwrap_or_default();
+            let _ = client.write_all(&[head.into_bytes(), body].concat());
+        }
+    });
+    address
 }
 
 fn add_submodule(to: &Place, which: &Place, path: &str) {

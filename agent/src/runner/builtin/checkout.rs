@@ -9,7 +9,6 @@ mod programs;
 use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::Path;
-use std::time::Duration;
 
 use base64::Engine as _;
 use steading_cas::Dir;
@@ -21,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use super::super::Host;
 use super::super::output::StepOutput;
 use super::super::state::{JobState, path_text};
-use super::super::step::{Executed, StepEnd};
+use super::super::step::{Executed, Given, StepEnd};
 use crate::cached::SideEffects;
 use crate::workspace::leaves_workspace;
 use inputs::{Checkout, Submodules, config, leaves};
@@ -79,11 +78,11 @@ pub(super) async fn run_programs(
     host: &mut Host<'_>,
     with: &BTreeMap<String, String>,
     output: &mut StepOutput,
-    limits: (Option<Duration>, &CancellationToken),
+    step: (&Given<'_>, &CancellationToken),
     mut end: StepEnd,
 ) -> Executed {
     let checkout = Checkout::read(state, with)?;
-    let outputs = programs::run(state, host, &checkout, output, limits).await?;
+    let outputs = programs::run(state, host, &checkout, output, step).await?;
     end.outputs.extend(outputs);
     Ok((end, SideEffects::default()))
 }
@@ -204,28 +203,41 @@ fn lacks(laid: Depth, wanted: Depth) -> bool {
 /// Lines of the repository's settings by which git finds the token.
 fn credentials(state: &JobState<'_>, checkout: &Checkout) -> Result<String, StepEnd> {
     let Some(file) = write_token(state, checkout)? else { return Ok(String::new()) };
-    let folder = path_text(&checkout.folder(state).join(".git"));
-    Ok(format!("[includeIf \"gitdir:{folder}\"]\n\tpath = {}\n", source::quoted(&file)))
+    let lines =
+        |it| format!("[includeIf {}]\n\tpath = {}\n", source::quoted(it), source::quoted(&file));
+    Ok(git_dirs(&checkout.folder(state)).iter().map(String::as_str).map(lines).collect())
 }
 
-/// Writes the token's file, beside the workspace, so that an artifact of that does not hold it. Returns where it is, if a
-/// token is to stay. If none is, the file is emptied: submodules that are left as they are still ask that of an earlier checkout.
+/// The conditions of `includeIf` for a checkout and for its worktrees.
+fn git_dirs(folder: &Path) -> [String; 2] {
+    let folder = path_text(folder).replace('\\', "\\\\").replace('[', "\\[");
+    [".git", ".git/worktrees/*"].map(|it| format!("gitdir:{folder}/{it}"))
+}
+
+/// Writes the token, and settings that name it, beside the workspace, so that an artifact of that does not hold it. Returns where
+/// those are, if a token is to stay. If none is, both are emptied: submodules that are left as they are still ask those of an earlier checkout.
+///
+/// Git has it from a credential helper (`gitcredentials(7)`), not as a header: an action that sets its own would not find
+/// ours to take it away, and GitHub refuses a request with two.
 fn write_token(state: &JobState<'_>, checkout: &Checkout) -> Result<Option<String>, StepEnd> {
-    let line = header(state, checkout)?.filter(|_| checkout.persist_credentials);
-    if line.is_none() && checkout.clean && checkout.persist_credentials {
+    let stays = header(state, checkout)?.is_some() && checkout.persist_credentials;
+    if !stays && checkout.clean && checkout.persist_credentials {
         return Ok(None);
     }
-    let folder = checkout.folder(state);
-    let name = blake3::hash(folder.as_os_str().as_encoded_bytes()).to_hex();
-    let origin = checkout.origin().unwrap_or_default();
-    let text = line.as_ref().map_or_else(String::new, |line| {
-        format!("[http \"{origin}/\"]\n\textraheader = {}\n", source::quoted(line))
-    });
-    let file = state
-        .workspace
-        .put_shared(&format!("git-credentials-{:.16}", name), text.as_bytes(), true)
-        .map_err(|error| StepEnd::failure(format!("the token cannot be kept: {error}")))?;
-    Ok(line.map(|_| path_text(&file)))
+    let name = blake3::hash(checkout.folder(state).as_os_str().as_encoded_bytes()).to_hex();
+    let put = |kind: &str, text: String| {
+        let text = if stays { text.as_bytes() } else { &[] };
+        let file = state.workspace.put_shared(&format!("git-{kind}-{name:.16}"), text, true);
+        file.map(|it| path_text(&it))
+            .map_err(|error| StepEnd::failure(format!("the token cannot be kept: {error}")))
+    };
+    let answer = put("token", format!("username=x-access-token\npassword={}\n", checkout.token))?;
+    let helper = source::quoted(&format!("!cat '{}'; :", answer.replace('\'', r"'\''")));
+    let origin = source::quoted(checkout.origin().unwrap_or_default());
+    // The empty one puts the others out of use: git would give them the token to keep.
+    let file =
+        put("credentials", format!("[credential {origin}]\n\thelper =\n\thelper = {helper}\n"))?;
+    Ok(stays.then_some(file))
 }
 
 /// The line of a request that holds the token, if there is one and a server to take it.

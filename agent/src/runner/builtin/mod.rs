@@ -227,8 +227,7 @@ pub(super) async fn run_programs(
 ) -> Executed {
     let name = name_of(uses);
     if name == "actions/checkout" {
-        return checkout::run_programs(state, host, with, output, (given.timeout, cancel), end)
-            .await;
+        return checkout::run_programs(state, host, with, output, (given, cancel), end).await;
     }
     let (place, own) = (process::Place { state, host, given, output }, cancel.child_token());
     let work = async {

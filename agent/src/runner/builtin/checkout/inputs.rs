@@ -75,7 +75,12 @@ impl Checkout {
         let token =
             input(with, "token").map(str::to_owned).or_else(|| state.secrets.named("GITHUB_TOKEN"));
         let token = token.unwrap_or_default().trim().to_owned();
-        let ours = names_of_source(state, !token.is_empty()).any(|known| known == git_ref);
+        let server = input(with, "github-server-url").map(|it| it.trim_end_matches('/').to_owned());
+        let ours = match server.is_none() || server == state.github_member("server_url") {
+            true => names_of_source(state, !token.is_empty()).any(|known| known == git_ref),
+            // At another server a branch of that name may be anywhere.
+            false => state.github_member("sha").is_some_and(|it| it == git_ref),
+        };
         let own = repository.eq_ignore_ascii_case(&own);
         let is_the_runs = own && (ours || git_ref.is_empty());
         // A forge's job has brought nothing along.
@@ -93,7 +98,6 @@ impl Checkout {
             true => format!("refs/heads/{git_ref}"),
             false => state.github_member("ref").unwrap_or_default(),
         };
-        let server = input(with, "github-server-url").map(str::to_owned);
         // The run's own repository is where its source came from.
         let known = state
             .github_member("repositoryUrl")

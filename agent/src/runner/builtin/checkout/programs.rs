@@ -10,15 +10,16 @@ use super::super::super::Host;
 use super::super::super::effects::path_before;
 use super::super::super::output::StepOutput;
 use super::super::super::state::{JobState, path_text};
-use super::super::super::step::{StepEnd, end_of};
+use super::super::super::step::{Given, StepEnd, end_of};
 use super::inputs::{Checkout, Submodules, config};
-use super::{credentials, header, write_token};
+use super::{git_dirs, header, write_token};
 use crate::process::{Command, Exit, OutputSink, Stream, SupervisorError};
 use steading_model::FailureClass;
 
-/// How often a server is asked, and how long it is left alone in between.
+/// How often a server is asked, and how long it is left alone in between: where a person waits, and on a farm.
 const FETCH_TRIES: u32 = 3;
 const FETCH_PAUSE: Duration = Duration::from_secs(3);
+const PATIENT_PAUSE: Duration = Duration::from_secs(15);
 
 const RENEW: &str = include_str!("renew.sh");
 
@@ -30,7 +31,7 @@ pub(super) async fn run(
     host: &mut Host<'_>,
     checkout: &Checkout,
     output: &mut StepOutput,
-    (timeout, cancel): (Option<Duration>, &CancellationToken),
+    (given, cancel): (&Given<'_>, &CancellationToken),
 ) -> Result<Outputs, StepEnd> {
     let more = !checkout.sparse.is_empty() || checkout.lfs || checkout.submodules != Submodules::No;
     if checkout.elsewhere.is_none() && (!more || state.spec.git.is_empty()) {
@@ -46,17 +47,16 @@ pub(super) async fn run(
             format!("{} {:?} {:?}", checkout.url.clone(), checkout.elsewhere, checkout.sparse);
         state.history.begin_processes(*blake3::hash(mark.as_bytes()).as_bytes()).await;
     }
-    let env = environment(state, host, checkout)?;
+    let env = environment(state, host, given, checkout)?;
     let folder = checkout.folder(state);
-    let user = state.workspace.user();
+    let (user, timeout) = (state.workspace.user(), given.timeout);
     let mut git = Git { host, checkout, output, env, folder, user, timeout, cancel };
     let Some(wanted) = &checkout.elsewhere else {
         git.leave_out().await?;
         git.bring_files(state, false).await?;
         return Ok(Outputs::new());
     };
-    let settings = credentials(state, checkout)?;
-    git.begin(&settings).await?;
+    git.begin(write_token(state, checkout)?).await?;
     let (name, start) = git.fetch(wanted).await?;
     if !checkout.clean && git.is_sparse().await {
         git.run(&["sparse-checkout", "disable"]).await?;
@@ -86,11 +86,12 @@ pub(super) async fn run(
 fn environment(
     state: &JobState<'_>,
     host: &Host<'_>,
+    given: &Given<'_>,
     checkout: &Checkout,
 ) -> Result<Vec<(String, String)>, StepEnd> {
     let mut env = host.environment.clone();
-    env.extend(state.env.clone());
-    let before = path_before(&state.path, state.workspace, &state.env);
+    env.extend(given.env.clone());
+    let before = path_before(&state.path, state.workspace, &given.env);
     if !before.is_empty() {
         let path = env.remove("PATH").unwrap_or_default();
         env.insert("PATH".to_owned(), format!("{}:{path}", before.join(":")));
@@ -138,18 +139,16 @@ struct Git<'g, 'h> {
 
 impl Git<'_, '_> {
     /// An empty repository that knows where the other one is.
-    async fn begin(&mut self, settings: &str) -> Result<(), StepEnd> {
+    async fn begin(&mut self, token_file: Option<String>) -> Result<(), StepEnd> {
         let url = self.checkout.url.clone();
         self.run(&["init", "--quiet", "."]).await?;
         // One of an earlier checkout may be there, where nothing was to be cleaned.
         self.run(&["config", "remote.origin.url", &url]).await?;
         self.run(&["config", "remote.origin.fetch", "+refs/heads/*:refs/remotes/origin/*"]).await?;
         self.run(&["config", "--local", "gc.auto", "0"]).await?;
-        for line in settings.lines().collect::<Vec<_>>().chunks_exact(2) {
-            // `[includeIf "gitdir:FOLDER"]` and its path.
-            let key = line[0].trim_start_matches("[includeIf \"").trim_end_matches("\"]");
-            let file = line[1].trim_start_matches("\tpath = ").trim_matches('"');
-            self.run(&["config", "--local", &format!("includeIf.{key}.path"), file]).await?;
+        let Some(file) = token_file else { return Ok(()) };
+        for folder in git_dirs(&self.folder) {
+            self.run(&["config", "--local", &format!("includeIf.{folder}.path"), &file]).await?;
         }
         Ok(())
     }
@@ -157,6 +156,7 @@ impl Git<'_, '_> {
     /// Brings the ref or the commit. Returns what to check out, and for a branch where it is.
     async fn fetch(&mut self, wanted: &str) -> Result<(String, Option<String>), StepEnd> {
         const TAGS: &str = "+refs/tags/*:refs/tags/*";
+        let is_short = !wanted.starts_with("refs/");
         let wanted = match wanted {
             "" => self.default_branch().await?,
             wanted if is_commit(wanted) || wanted.starts_with("refs/") => wanted.to_owned(),
@@ -191,7 +191,9 @@ impl Git<'_, '_> {
         } else if let Some(pull) = named("refs/pull/") {
             specs.push(format!("+{from}:refs/remotes/pull/{pull}"));
         } else if specs.is_empty() || !(tags && wanted.starts_with("refs/tags/")) {
-            specs.push(format!("+{wanted}:{wanted}"));
+            // With `v1` comes `v1.2.3`, which `git describe` wants.
+            let more = if is_short { "*" } else { "" };
+            specs.push(format!("+{wanted}{more}:{wanted}{more}"));
         }
         let mut arguments = vec!["-c", "protocol.version=2", "fetch", "--no-tags"];
         arguments.extend(self.checkout.at.is_none().then_some("--prune"));
@@ -227,7 +229,8 @@ impl Git<'_, '_> {
     /// Of a branch, or else a tag.
     async fn full_name(&mut self, name: &str) -> Result<String, StepEnd> {
         let names = ["refs/heads/", "refs/tags/"].map(|kind| format!("{kind}{name}"));
-        let told = self.ask(&["ls-remote", "--quiet", "origin", &names[0], &names[1]]).await?;
+        let told =
+            self.ask_again(&["ls-remote", "--quiet", "origin", &names[0], &names[1]]).await?;
         let there = |full: &String| told.lines().any(|line| line.split('\t').nth(1) == Some(full));
         let repository = &self.checkout.repository;
         names.into_iter().find(there).ok_or_else(|| {
@@ -236,7 +239,7 @@ impl Git<'_, '_> {
     }
 
     async fn default_branch(&mut self) -> Result<String, StepEnd> {
-        let told = self.ask(&["ls-remote", "--quiet", "--symref", "origin", "HEAD"]).await?;
+        let told = self.ask_again(&["ls-remote", "--quiet", "--symref", "origin", "HEAD"]).await?;
         let branch = told.lines().find_map(|line| line.strip_prefix("ref: ")?.split('\t').next());
         branch.map(str::to_owned).ok_or_else(|| {
             let repository = &self.checkout.repository;
@@ -312,14 +315,27 @@ impl Git<'_, '_> {
     async fn try_again(&mut self, arguments: &[&str]) -> Result<(), StepEnd> {
         for _ in 1..FETCH_TRIES {
             match self.run(arguments).await {
-                Err(end) if refused(&end) => {
-                    self.output.line(&format!("again in {} seconds", FETCH_PAUSE.as_secs()));
-                    let _ = self.cancel.run_until_cancelled(tokio::time::sleep(FETCH_PAUSE)).await;
-                }
+                Err(end) if refused(&end) => self.pause().await,
                 ended => return ended,
             }
         }
         self.run(arguments).await
+    }
+
+    async fn ask_again(&mut self, arguments: &[&str]) -> Result<String, StepEnd> {
+        for _ in 1..FETCH_TRIES {
+            match self.ask(arguments).await {
+                Err(end) if refused(&end) => self.pause().await,
+                ended => return ended,
+            }
+        }
+        self.ask(arguments).await
+    }
+
+    async fn pause(&mut self) {
+        let pause = if self.host.library.is_patient() { PATIENT_PAUSE } else { FETCH_PAUSE };
+        self.output.line(&format!("again in {} seconds", pause.as_secs()));
+        let _ = self.cancel.run_until_cancelled(tokio::time::sleep(pause)).await;
     }
 
     async fn run(&mut self, arguments: &[&str]) -> Result<(), StepEnd> {
