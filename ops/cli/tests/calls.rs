@@ -121,6 +121,17 @@ fn a_retry_decides_anew_what_asks_for_the_attempt() {
 }
 
 #[test]
+fn all_jobs_of_a_call_that_run_again_are_given_the_same_attempt() {
+    let place = Place::empty();
+    let jobs = called(&["build: {name: build", "test: {needs: build, name: test"]);
+    place.write("src/.github/workflows/p.yml", jobs.replace("!= build-a-1", "= $GITHUB_JOB-2-2"));
+    let call = "{uses: ./.github/workflows/p.yml, with: {n: '${{ github.run_attempt }}'}}";
+    place.write("src/ci.yml", format!("on: push\njobs: {{d: {call}}}"));
+    place.run(&["run", "src/ci.yml", "--data-dir", "data"]).ended(1);
+    assert_eq!(did(&retry(&place).ended(0)).len(), 2);
+}
+
+#[test]
 fn a_retry_keeps_what_jobs_said_that_it_plans_anew() {
     let place = Place::empty();
     let job = |more: &str, script: &str| {

@@ -58,8 +58,9 @@ pub fn needs_new_plan(pipeline: &Pipeline, key: &str) -> bool {
         let Job { condition, runs_on, timeout_minutes, continue_on_error, call, .. } = job;
         let own =
             [condition, &runs_on.group, timeout_minutes, continue_on_error].into_iter().flatten();
+        let with = call.iter().flat_map(|it| &it.with).map(|(_, value)| value);
         call.is_some() && job.strategy.max_parallel.is_some()
-            || own.chain(&runs_on.labels).any(|it| it.value.contains("run_attempt"))
+            || own.chain(&runs_on.labels).chain(with).any(|it| it.value.contains("run_attempt"))
     })
 }
 
