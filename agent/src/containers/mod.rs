@@ -54,7 +54,7 @@ pub(crate) use options::split;
 use own::Own;
 pub(crate) use own::{ENGINE_PLACE, OwnSpec, try_own};
 pub(crate) use owner::{SUB_COMMAND as OWNER_COMMAND, USER_COMMAND, main as owner_main, user_main};
-pub(crate) use places::{ActionPlace, as_steps_call};
+pub(crate) use places::{ActionPlace, FILES_OF_IMAGES, WORKSPACE_OF_IMAGES, as_steps_call};
 use places::{mount, mounts};
 pub(crate) use ports::{Turn, Turns};
 use project::{Project, Projects};

@@ -12,6 +12,9 @@ const ENGINES: [&str; 2] = [SOCKET, "/run/docker.sock"];
 
 /// RUNNER_TEMP of an action that is an image.
 const TEMP: &str = "/github/runner_temp";
+/// Its workspace, and the files that the agent writes for steps.
+pub(crate) const WORKSPACE_OF_IMAGES: &str = "/github/workspace";
+pub(crate) const FILES_OF_IMAGES: &str = "/github/file_commands";
 
 /// Where an action that is an image finds one of the job's folders.
 #[derive(Clone, Debug)]
@@ -33,11 +36,11 @@ impl ActionPlace {
         let seen = workspace.seen();
         // Those that lie in another one come before it.
         let places = [
-            (&seen.workspace, "/github/workspace"),
+            (&seen.workspace, WORKSPACE_OF_IMAGES),
             (&workspace.home_of_images(), "/github/home"),
             (&workspace.workflow_of_images(), "/github/workflow"),
             (&seen.temp, TEMP),
-            (&seen.files, "/github/file_commands"),
+            (&seen.files, FILES_OF_IMAGES),
         ];
         let place = |(seen, inside): (&PathBuf, &str)| {
             let outside = workspace.outside(seen);

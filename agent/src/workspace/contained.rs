@@ -70,14 +70,23 @@ impl Workspace {
             })
         };
         let (home, folder) = (open(&self.home_of_images()), open(&self.workflow_of_images())?);
-        // One in the background may be reading it.
-        let new = self.own_file("event.new");
-        folder.remove(&new)?;
-        let mut event = File::create_new(folder.place().join(&new))?;
-        event.set_permissions(Permissions::from_mode(0o644))?;
-        event.write_all(&self.event()?)?;
-        fs::rename(folder.place().join(new), folder.place().join(EVENT_FILE))?;
+        self.replace_in(&folder, EVENT_FILE, &self.event()?)?;
         home.map(drop)
+    }
+
+    /// Writes a file that all may read into a folder of the job's, at once: a step in the background may be reading it.
+    pub(crate) fn replace_in(
+        &self,
+        folder: &steading_cas::Dir,
+        name: &str,
+        bytes: &[u8],
+    ) -> io::Result<()> {
+        let new = self.own_file(&format!("{name}.new"));
+        folder.remove(&new)?;
+        let mut file = File::create_new(folder.place().join(&new))?;
+        file.set_permissions(Permissions::from_mode(0o644))?;
+        file.write_all(bytes)?;
+        fs::rename(folder.place().join(new), folder.place().join(name))
     }
 
     /// The folders that containers see: first the one that is the agent's own.

@@ -239,11 +239,10 @@ fn a_token_is_where_git_finds_it_and_artifacts_do_not() {
         "ci.yml",
         pipeline(
             "- uses: actions/checkout@v6
-             - run: echo url=https://github.com | git credential fill | grep -x password=not-a-real-token
-             - run: '! echo url=https://example.org | GIT_TERMINAL_PROMPT=0 git credential fill'
-             - run: '! grep -ri -e authorization -e \"not-a-rea[l]\" --exclude-dir=objects .git'
+             - run: test $(git config --get-regexp extraheader | wc -c) = 103
+             - run: '! grep -Ri authorization .git $RUNNER_TEMP'
              - {uses: actions/checkout@v6, with: {persist-credentials: false}}
-             - run: '! git config --get-regexp ^credential.http'",
+             - run: '! git config --get-regexp extraheader'",
         ),
     );
     let mut run = place.stead(&["run", "ci.yml", "--verbose", "--secret", "GITHUB_TOKEN"]);
@@ -269,14 +268,14 @@ fn submodules_are_repositories_where_they_are_asked_for_and_else_empty() {
          - {uses: actions/checkout@v6, with: {clean: false}}
          - run: git status && test -f 'vendor/a lib/built' && git -C 'vendor/a lib' log -1
          - {uses: actions/checkout@v6, with: {clean: false, submodules: recursive}}
-         - run: git -C 'vendor/a lib/inner' config --get-regexp ^credential.http
+         - run: git -C 'vendor/a lib/inner' config --get-regexp extraheader
          - run: test -f 'vendor/a lib/.git' && test -f 'vendor/a lib/inner/.git'
          - run: cd 'vendor/a lib' && ! git rev-parse --verify -q origin/main
          - run: echo \"inner is from $(git -C 'vendor/a lib/inner' remote get-url origin)\"
          - {uses: actions/checkout@v6, with: {submodules: recursive}}
          - run: cd 'vendor/a lib/inner' && git rev-parse origin/HEAD && git fsck && touch built
          - {uses: actions/checkout@v6, with: {clean: false, submodules: true, persist-credentials: false}}
-         - run: cd 'vendor/a lib/inner' && test -f built && git log -1 && ! git config --get-regexp ^credential.http
+         - run: cd 'vendor/a lib/inner' && test -f built && git log -1 && ! git config --get-regexp extraheader
          - run: git submodule deinit --force --all
          - {uses: actions/checkout@v6, with: {clean: false, submodules: recursive}}
          - run: git -C 'vendor/a lib/inner' fsck && git rm -qf 'vendor/a lib'";
@@ -381,6 +380,7 @@ fn a_private_repository_gets_one_token_from_the_checkout_from_steps_and_from_who
         "- {{uses: actions/checkout@v4, with: {{{with}}}, env: {{{env}}}}}
          - run: printf 'mirror\\r\\n' | cmp - r*/a
          - run: cd r* && git fetch && git worktree add ../pages && git -C ../pages fetch
+         - run: mv $RUNNER_TEMP/git-credentials-*.config $RUNNER_TEMP/hidden
          - run: {header} Authorization:own && git fetch
          - run: {header} Authorization:bad && ! git fetch"
     );
@@ -411,7 +411,7 @@ fn serve_privately(git_dir: PathBuf) -> String {
                 _ if file.is_err() => 404,
                 _ => 200,
             };
-            let head = format!("HTTP/1.0 {status} So\r\nWWW-Authenticate: Basic realm=r\r\n\r\n");
+            let head = format!("HTTP/1.0 {status} So\r\n\r\n");
             let body = file.ok().filter(|_| status == 200).unwrap_or_default();
             let _ = client.write_all(&[head.into_bytes(), body].concat());
         }

@@ -5,12 +5,12 @@
 
 mod inputs;
 mod programs;
+mod token;
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::Path;
 
-use base64::Engine as _;
 use steading_cas::Dir;
 use steading_cas::source::{self, Depth, Head};
 use steading_cas::tree::{Materialize, TreeError, materialize_in};
@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::super::Host;
 use super::super::output::StepOutput;
-use super::super::state::{JobState, path_text};
+use super::super::state::JobState;
 use super::super::step::{Executed, Given, StepEnd};
 use crate::cached::SideEffects;
 use crate::workspace::leaves_workspace;
@@ -120,8 +120,8 @@ async fn put(
     let (inside, clean, depth) = (checkout.inside.clone(), checkout.clean, checkout.depth);
     let commit = state.github_member("sha").unwrap_or_default();
     let (git_ref, url) = (checkout.named.clone(), checkout.url.clone());
-    let mut settings =
-        if repository.is_some() { credentials(state, checkout)? } else { String::new() };
+    let includes = if repository.is_some() { token::keep(state, checkout)? } else { Vec::new() };
+    let mut settings = String::from_iter(includes.iter().map(token::Include::lines));
     if let Some((owner, _)) = url.rsplit_once('/').filter(|_| checkout.is_nowhere) {
         // At the forge it may be anybody's. The name is one that nobody can have: RFC 2606.
         let made_up = source::quoted(&format!("{owner}/"));
@@ -198,55 +198,4 @@ fn is_of(folder: &Dir, url: &str) -> bool {
 fn lacks(laid: Depth, wanted: Depth) -> bool {
     let fewer = laid.commits > 0 && (wanted.commits == 0 || wanted.commits > laid.commits);
     fewer || (wanted.tags && !laid.tags)
-}
-
-/// Lines of the repository's settings by which git finds the token.
-fn credentials(state: &JobState<'_>, checkout: &Checkout) -> Result<String, StepEnd> {
-    let Some(file) = write_token(state, checkout)? else { return Ok(String::new()) };
-    let lines =
-        |it| format!("[includeIf {}]\n\tpath = {}\n", source::quoted(it), source::quoted(&file));
-    Ok(git_dirs(&checkout.folder(state)).iter().map(String::as_str).map(lines).collect())
-}
-
-/// The conditions of `includeIf` for a checkout and for its worktrees.
-fn git_dirs(folder: &Path) -> [String; 2] {
-    let folder = path_text(folder).replace('\\', "\\\\").replace('[', "\\[");
-    [".git", ".git/worktrees/*"].map(|it| format!("gitdir:{folder}/{it}"))
-}
-
-/// Writes the token, and settings that name it, beside the workspace, so that an artifact of that does not hold it. Returns where
-/// those are, if a token is to stay. If none is, both are emptied: submodules that are left as they are still ask those of an earlier checkout.
-///
-/// Git has it from a credential helper (`gitcredentials(7)`), not as a header: an action that sets its own would not find
-/// ours to take it away, and GitHub refuses a request with two.
-fn write_token(state: &JobState<'_>, checkout: &Checkout) -> Result<Option<String>, StepEnd> {
-    let stays = header(state, checkout)?.is_some() && checkout.persist_credentials;
-    if !stays && checkout.clean && checkout.persist_credentials {
-        return Ok(None);
-    }
-    let name = blake3::hash(checkout.folder(state).as_os_str().as_encoded_bytes()).to_hex();
-    let put = |kind: &str, text: String| {
-        let text = if stays { text.as_bytes() } else { &[] };
-        let file = state.workspace.put_shared(&format!("git-{kind}-{name:.16}"), text, true);
-        file.map(|it| path_text(&it))
-            .map_err(|error| StepEnd::failure(format!("the token cannot be kept: {error}")))
-    };
-    let answer = put("token", format!("username=x-access-token\npassword={}\n", checkout.token))?;
-    let helper = source::quoted(&format!("!cat '{}'; :", answer.replace('\'', r"'\''")));
-    let origin = source::quoted(checkout.origin().unwrap_or_default());
-    // The empty one puts the others out of use: git would give them the token to keep.
-    let file =
-        put("credentials", format!("[credential {origin}]\n\thelper =\n\thelper = {helper}\n"))?;
-    Ok(stays.then_some(file))
-}
-
-/// The line of a request that holds the token, if there is one and a server to take it.
-fn header(state: &JobState<'_>, checkout: &Checkout) -> Result<Option<String>, StepEnd> {
-    if checkout.token.is_empty() || checkout.origin().is_none() {
-        return Ok(None);
-    }
-    let pair = format!("x-access-token:{}", checkout.token);
-    let basic = base64::engine::general_purpose::STANDARD.encode(pair);
-    state.secrets.add(&basic).map_err(|error| StepEnd::failure(error.to_string()))?;
-    Ok(Some(format!("AUTHORIZATION: basic {basic}")))
 }

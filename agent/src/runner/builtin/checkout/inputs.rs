@@ -76,7 +76,8 @@ impl Checkout {
             input(with, "token").map(str::to_owned).or_else(|| state.secrets.named("GITHUB_TOKEN"));
         let token = token.unwrap_or_default().trim().to_owned();
         let server = input(with, "github-server-url").map(|it| it.trim_end_matches('/').to_owned());
-        let ours = match server.is_none() || server == state.github_member("server_url") {
+        let forge = state.github_member("server_url").unwrap_or_default();
+        let ours = match server.as_ref().is_none_or(|it| it.eq_ignore_ascii_case(&forge)) {
             true => names_of_source(state, !token.is_empty()).any(|known| known == git_ref),
             // At another server a branch of that name may be anywhere.
             false => state.github_member("sha").is_some_and(|it| it == git_ref),
@@ -111,7 +112,7 @@ impl Checkout {
                  or check that out and run again"
             )));
         }
-        let server = server.or_else(|| state.github_member("server_url")).unwrap_or_default();
+        let server = server.unwrap_or(forge);
         let server = server.trim_end_matches('/');
         let path = input(with, "path").unwrap_or(".");
         let sparse = input(with, "sparse-checkout").unwrap_or_default();

@@ -12,7 +12,7 @@ use super::super::super::output::StepOutput;
 use super::super::super::state::{JobState, path_text};
 use super::super::super::step::{Given, StepEnd, end_of};
 use super::inputs::{Checkout, Submodules, config};
-use super::{git_dirs, header, write_token};
+use super::token::{self, Include, header};
 use crate::process::{Command, Exit, OutputSink, Stream, SupervisorError};
 use steading_model::FailureClass;
 
@@ -56,7 +56,7 @@ pub(super) async fn run(
         git.bring_files(state, false).await?;
         return Ok(Outputs::new());
     };
-    git.begin(write_token(state, checkout)?).await?;
+    git.begin(&token::keep(state, checkout)?).await?;
     let (name, start) = git.fetch(wanted).await?;
     if !checkout.clean && git.is_sparse().await {
         git.run(&["sparse-checkout", "disable"]).await?;
@@ -102,7 +102,9 @@ fn environment(
     env.insert("GIT_TERMINAL_PROMPT".to_owned(), "0".to_owned());
     let mut settings = Vec::new();
     if let (Some(origin), Some(header)) = (checkout.origin(), header(state, checkout)?) {
-        settings.push((format!("http.{origin}/.extraheader"), header));
+        // The empty one takes back what git has from files: it would send both.
+        settings
+            .extend([String::new(), header].map(|it| (format!("http.{origin}/.extraheader"), it)));
         let host = origin.split_once("://").map_or("", |(_, host)| host);
         let host = host.split_once(':').map_or(host, |(host, _)| host);
         settings.push((format!("url.{origin}/.insteadOf"), format!("git@{host}:")));
@@ -139,16 +141,15 @@ struct Git<'g, 'h> {
 
 impl Git<'_, '_> {
     /// An empty repository that knows where the other one is.
-    async fn begin(&mut self, token_file: Option<String>) -> Result<(), StepEnd> {
+    async fn begin(&mut self, includes: &[Include]) -> Result<(), StepEnd> {
         let url = self.checkout.url.clone();
         self.run(&["init", "--quiet", "."]).await?;
         // One of an earlier checkout may be there, where nothing was to be cleaned.
         self.run(&["config", "remote.origin.url", &url]).await?;
         self.run(&["config", "remote.origin.fetch", "+refs/heads/*:refs/remotes/origin/*"]).await?;
         self.run(&["config", "--local", "gc.auto", "0"]).await?;
-        let Some(file) = token_file else { return Ok(()) };
-        for folder in git_dirs(&self.folder) {
-            self.run(&["config", "--local", &format!("includeIf.{folder}.path"), &file]).await?;
+        for Include { condition, path } in includes {
+            self.run(&["config", "--local", &format!("includeIf.{condition}.path"), path]).await?;
         }
         Ok(())
     }
@@ -307,8 +308,10 @@ impl Git<'_, '_> {
         }
         update.extend(recursive);
         self.try_again(&update).await?;
-        let Some(file) = write_token(state, self.checkout)? else { return Ok(()) };
-        let include = ["git", "config", "--local", "include.path", &file];
+        let Some(first) = token::keep(state, self.checkout)?.into_iter().next() else {
+            return Ok(());
+        };
+        let include = ["git", "config", "--local", "include.path", &first.path];
         self.run(&[&["submodule", "--quiet", "foreach"], recursive, &include].concat()).await
     }
 
