@@ -446,7 +446,7 @@ fn commit(place: &Place, subject: &str) {
     git(place, &["commit", "-q", "-m", subject]);
 }
 
-fn git(place: &Place, words: &[&str]) -> String {
+pub(crate) fn git(place: &Place, words: &[&str]) -> String {
     let path: &Path = place.path();
     let output = Command::new("git")
         .current_dir(path)

@@ -56,6 +56,24 @@ fn a_service_whose_check_passes_before_it_has_its_port_is_not_ready() {
 }
 
 #[test]
+fn a_checkouts_settings_lead_an_image_to_the_token() {
+    let Some(engine) = engine() else { return };
+    let place = Place::empty();
+    // The image has no git to follow them.
+    let follow = r#"named=$(busybox grep -A1 "gitdir:$PWD/.git" .git/config | busybox grep -o '/github/file[^"]*')"#;
+    place.write("src/follow", format!("{follow}; busybox grep extraheader $named"));
+    let steps = format!(
+        "- {{uses: actions/checkout@v4, with: {{token: one-token}}}}
+      - {{uses: 'docker://{IMAGE}', with: {{args: sh -e follow}}}}"
+    );
+    let mut run = engine.run_with(&place, "", &steps);
+    for words in [&["init"][..], &["add", "."], &["commit", "-m", "one"]] {
+        crate::checkout::git(&place, &[&["-C", "src"], words].concat());
+    }
+    Said::of(run.output().unwrap()).ended(0).said("AUTHORIZATION: basic ***");
+}
+
+#[test]
 fn an_action_may_name_an_image_that_is_here_and_gets_the_lines_of_its_arguments() {
     let Some(engine) = engine() else { return };
     let place = Place::empty();
