@@ -24,12 +24,12 @@ use steading_proto::reapi::content_addressable_storage_client::ContentAddressabl
 use steading_proto::{blob_digest, reapi_digest, reapi_digest_function};
 use tonic::body::Body;
 use tonic::codegen::http;
+use tower::Service;
 use tower::util::BoxCloneSyncService;
-use tower::{Service, ServiceExt as _};
 
 use crate::batches::PACKED_BLOBS_MIN;
 use crate::blobs::{BlobsError, is_away, status_passes_soon};
-use crate::budget::in_turn;
+use crate::budget::{Refused, in_turn};
 use crate::compression;
 use crate::hash::digest_of;
 pub use crate::pieces::MESSAGE_BYTES_MAX;
@@ -81,6 +81,7 @@ struct Inner {
     streams: ByteStreamClient<Way>,
     way: Way,
     flights: fetch::Flights,
+    refused: Refused,
 }
 
 impl RemoteBlobs {
@@ -98,7 +99,10 @@ impl RemoteBlobs {
             + 'static,
     {
         let (plain, compression) = (Way::new(service), compression::Client::default());
-        let call = move |request| compression.call(request, |it| plain.clone().oneshot(it));
+        let refused = Refused::default();
+        let same = refused.clone();
+        let call =
+            move |request| compression.call(request, |it| same.clone().call(plain.clone(), it));
         let way = Way::new(tower::service_fn(call));
         let cas = ContentAddressableStorageClient::new(way.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
@@ -106,7 +110,7 @@ impl RemoteBlobs {
         let streams = ByteStreamClient::new(way.clone())
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX);
-        let inner = Arc::new(Inner { cas, streams, way, flights: Mutex::default() });
+        let inner = Arc::new(Inner { cas, streams, way, flights: Mutex::default(), refused });
         let patience = Duration::ZERO;
         Self { inner, instance, function: FUNCTION, peers: None, patience, unfinished: None }
     }
@@ -148,6 +152,11 @@ impl RemoteBlobs {
             }
             tokio::time::sleep(AGAIN_AFTER.max(waited / 16)).await;
         }
+    }
+
+    /// Whether the server has just said that it has no room.
+    pub(crate) fn is_busy(&self) -> bool {
+        self.inner.refused.of_late()
     }
 
     /// Those of a space of the same farm. One from before projects gives the same for all.

@@ -38,8 +38,7 @@ const SILENT_MAX: Duration = Duration::from_secs(10);
 const UNANSWERED: &str = "the farm has not answered yet: it may have no leader, or its object store may \
     be away (`stead cluster status`, and the coordinators' logs)";
 const UNREAD: &str = "still reading the source";
-const UNSENT: &str =
-    "still sending the source; if it is small, see `stead status`: the object store may be away";
+const UNSENT: &str = "still sending the source; if it is small, the farm is busy with other transfers, or its object store is away (`stead status`)";
 
 /// What the client keeps of trees that it has taken, bytes: so that the next submission
 /// of the same tree reads only what changed.

@@ -6,7 +6,6 @@ use std::task::{Context, Poll};
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
-use steading_proto::tls::Windows;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::BoxFuture;
@@ -61,7 +60,7 @@ where
         let account = Arc::new(Account { budget, payer, is_of_blobs, held: <_>::default() });
         // Its chunks shrink each in their own way, and it is not to be turned away halfway.
         let is_uneven = path.ends_with(WRITE) && request.headers().contains_key(ENCODING);
-        let at_once = if is_uneven { Windows::FAST.stream.into() } else { 0 };
+        let at_once = if is_uneven { compressed_as(MESSAGE_BYTES_MAX) as u64 } else { 0 };
         if let Err(busy) = account.fit(0).and_then(|()| account.fit(at_once)) {
             return Box::pin(async { Ok(busy.into_http()) });
         }
@@ -69,6 +68,11 @@ where
         let answer = self.1.call(request.map(|body| weighed(body, Arc::clone(&account))));
         Box::pin(async move { Ok(answer.await?.map(|body| holding(body, account))) })
     }
+}
+
+/// The length that a compressed message counts as: half of what it may come to.
+fn compressed_as(length: usize) -> usize {
+    expanded_bytes_max(length) / 2
 }
 
 fn weighed(body: Body, account: Arc<Account>) -> Body {
@@ -89,7 +93,7 @@ pub(super) struct Lengths {
 }
 
 impl Lengths {
-    /// The most that a message may come to whose prefix ends in these next bytes.
+    /// Of the messages whose prefixes end in these next bytes, the greatest length that one counts as.
     pub(super) fn greatest_in(&mut self, mut data: &[u8]) -> usize {
         let mut greatest = 0;
         while let Some([next, behind @ ..]) = data.get(self.rest..) {
@@ -99,7 +103,7 @@ impl Lengths {
             {
                 self.prefix.clear();
                 self.rest = u32::from_be_bytes(length) as usize;
-                let expanded = if is_compressed == 0 { 0 } else { expanded_bytes_max(self.rest) };
+                let expanded = if is_compressed == 0 { 0 } else { compressed_as(self.rest) };
                 greatest = greatest.max(self.rest).max(expanded);
             }
         }

@@ -2,13 +2,14 @@
 //!
 //! A call is weighed before its bytes are there: a request by the length in front of each message, an answer by the
 //! sizes of the blobs that it will have. It keeps its greatest weight, as buffers do, until its last byte is sent.
-//! Blobs share one budget, of which nobody holds more than is left free: one alone gets half, two a third each
+//! Blobs share one budget. A quarter is kept for those who hold nothing; of the rest nobody takes more than stays free
 //! (dynamic thresholds: Choudhury and Hahne, IEEE/ACM ToN 6(2), 1998). All else has a bound for each caller.
 //!
 //! *No room*: UNAVAILABLE that [`is_busy`], and our clients ask again. A request does not wait here, for it would fill its
 //! connection's window, which those need that were let in. *Older and other clients* try again as after any UNAVAILABLE.
 //! *Cut*: the weight goes with the call. *Who does not read* keeps its part, and no more.
 
+mod client;
 mod layer;
 #[cfg(test)]
 mod tests;
@@ -21,6 +22,7 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::{Extensions, Status};
 
+pub(crate) use client::Refused;
 pub use layer::Weigh;
 
 /// The least that a budget has, bytes: the largest message fits.
@@ -46,7 +48,7 @@ const STRANGER_BYTES_MAX: u64 = 512 << 10;
 const COPIES: u64 = 2;
 
 /// How long an answer waits for room at the server, and how long our clients ask again.
-const ANSWER_WAIT_MAX: Duration = Duration::from_secs(10);
+const ANSWER_WAIT_MAX: Duration = Duration::from_secs(3);
 const CLIENT_WAIT_MAX: Duration = Duration::from_secs(3_600);
 
 /// Between two tries: the first, which doubles, and the longest.
@@ -82,6 +84,8 @@ pub struct Budget(Arc<Mutex<Books>>);
 struct Books {
     /// For blobs, bytes.
     free: u64,
+    /// Of these, for the first call of each.
+    kept: u64,
     /// Of those who have a call open.
     held: HashMap<Payer, Weight>,
     told: Option<Instant>,
@@ -97,7 +101,12 @@ struct Weight {
 impl Budget {
     /// With so many bytes for blobs on their way, at least [`BYTES_MIN`].
     pub fn new(bytes: u64) -> Self {
-        Self(Arc::new(Mutex::new(Books { free: bytes, held: HashMap::new(), told: None })))
+        Self(Arc::new(Mutex::new(Books {
+            free: bytes,
+            kept: bytes / 4,
+            held: HashMap::new(),
+            told: None,
+        })))
     }
 
     /// What blobs leave of it now, bytes.
@@ -113,7 +122,8 @@ impl Books {
         if then.other > payer.bytes_max() {
             return Err(busy("too many calls of yours are under way here: try again"));
         }
-        if more.blobs > 0 && held.blobs + more.blobs.max(GAP_BYTES_MIN) > self.free {
+        let kept = if held.blobs == 0 { 0 } else { self.kept };
+        if more.blobs > 0 && kept + held.blobs + more.blobs.max(GAP_BYTES_MIN) > self.free {
             self.tell();
             return Err(busy("too many blobs are on their way here: try again"));
         }

@@ -29,9 +29,9 @@ const TREE: &str = "/build.bazel.remote.execution.v2.ContentAddressableStorage/G
 #[tokio::test]
 async fn nobody_holds_more_than_is_left_for_others_and_all_comes_back() {
     let stage = Stage::new();
-    let open = ["a", "b", "c"].map(|who| stage.stall(who, WRITE, MIB));
-    assert_eq!(open.each_ref().map(Vec::len), [15, 7, 4]);
-    assert_eq!(stage.budget.free(), 12 << 20);
+    let open = ["a", "b", "c", "d", "e"].map(|who| stage.stall(who, WRITE, MIB));
+    assert_eq!(open.each_ref().map(Vec::len), [11, 5, 3, 1, 1]);
+    assert_eq!(stage.budget.free(), 22 << 20);
     // Other calls have a bound of their own.
     assert_eq!(stage.stall("a", TREE, 16 * MIB).len(), 7);
     drop(open);
@@ -84,6 +84,30 @@ async fn a_message_that_could_never_fit_is_not_told_to_wait() {
     assert_eq!(Status::from_header_map(answer.headers()).unwrap().code(), Code::OutOfRange);
 }
 
+#[tokio::test(start_paused = true)]
+async fn who_was_refused_of_late_sends_the_length_of_a_large_message_ahead() {
+    let refused = Refused::default();
+    for (after_s, length, is_held_back) in
+        [(0, MIB, false), (0, MIB, true), (0, 100, false), (60, MIB, false)]
+    {
+        tokio::time::advance(Duration::from_secs(after_s)).await;
+        let message = &Bytes::from([prefix(0, length), vec![1; length]].concat());
+        let server = tower::service_fn(|request: Request<Body>| async move {
+            let (mut body, began) = (request.into_body(), Instant::now());
+            let first = body.frame().now_or_never().unwrap().unwrap()?.into_data().unwrap();
+            let rest = body.collect().await?.to_bytes();
+            assert_eq!([first.len() == 5, !began.elapsed().is_zero()], [is_held_back; 2]);
+            assert!([first, rest].concat() == *message);
+            Ok::<_, Status>(busy("no room").into_http())
+        });
+        refused
+            .clone()
+            .call(server, Request::new(Body::new(Full::new(message.clone()))))
+            .await
+            .unwrap();
+    }
+}
+
 proptest! {
     #[test]
     fn messages_are_weighed_however_frames_cut_them(
@@ -93,7 +117,7 @@ proptest! {
         let bytes = Vec::from_iter(messages.iter().flat_map(|&(flag, length)| [prefix(flag, length), vec![9; length]]));
         let mut lengths = layer::Lengths::default();
         let greatest = bytes.concat().chunks(frame).map(|it| lengths.greatest_in(it)).max();
-        let want = messages.iter().map(|&(flag, length)| if flag == 0 { length } else { 16 * length }).max();
+        let want = messages.iter().map(|&(flag, length)| if flag == 0 { length } else { 8 * length }).max();
         prop_assert_eq!(greatest, want);
     }
 }

@@ -371,7 +371,14 @@ impl Upstream {
                 }
                 Err(error) => in_one_line(&error),
             },
-            () = late => "the farm does not answer in time".to_owned(),
+            () = late => {
+                // It is there, and serves what is small.
+                if self.blobs.is_busy() {
+                    self.trouble("the farm has too many transfers under way".to_owned());
+                    return None;
+                }
+                "the farm does not answer in time".to_owned()
+            }
         };
         self.rest();
         self.trouble(why);
@@ -409,6 +416,22 @@ impl Upstream {
 mod tests {
     use super::*;
     use crate::StoreOptions;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_farm_that_is_busy_is_not_left_to_rest() {
+        let dir = tempfile::tempdir().unwrap();
+        let options = StoreOptions { bytes_max: 1 << 30, durable: false };
+        let store = Store::open(dir.path(), options).unwrap();
+        let busy = tower::service_fn(|_| {
+            std::future::ready(Ok(crate::budget::busy("no room").into_http()))
+        });
+        let farm =
+            Upstream::new(store, RemoteBlobs::new(busy, String::new()), Actions::remote(busy), 0);
+        farm.bring(DigestFunction::Blake3, &[Digest { hash: [1; 32], size: 1 << 20 }])
+            .await
+            .unwrap_err();
+        assert!(!farm.rests());
+    }
 
     #[tokio::test(start_paused = true)]
     async fn fetches_that_share_the_line_are_waited_for_longer_but_not_for_ever() {

@@ -1,0 +1,63 @@
+//! A client that was turned away of late sends a large message's length, and waits a moment for a refusal before it
+//! sends the rest, as with HTTP's `Expect: 100-continue`. Else tries in vain take the line from those that are served.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::{StreamExt as _, stream};
+use http_body_util::{BodyExt as _, BodyStream, StreamBody};
+use hyper::body::Frame;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep};
+use tonic::body::Body;
+use tonic::codegen::http::{Request, Response};
+use tower::{Service, ServiceExt as _};
+
+use super::layer::Lengths;
+use super::{BUSY, COPIES, LIGHT_BYTES_MAX};
+use crate::pieces::PREFIX_BYTES;
+
+/// For how long a refusal is remembered: longer than from one to the next.
+const BUSY_FOR: Duration = Duration::from_secs(6);
+
+/// A refusal that takes longer costs what is sent meanwhile.
+const REFUSAL_WAIT: Duration = Duration::from_millis(300);
+
+/// When a client's server last had no room. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Refused(Arc<Mutex<Option<Instant>>>);
+
+impl Refused {
+    pub(crate) fn of_late(&self) -> bool {
+        self.0.lock().is_some_and(|at| at.elapsed() < BUSY_FOR)
+    }
+
+    pub(crate) async fn call<S: Service<Request<Body>, Response = Response<Body>>>(
+        self,
+        server: S,
+        request: Request<Body>,
+    ) -> Result<Response<Body>, S::Error> {
+        let request = if self.of_late() { request.map(hesitant) } else { request };
+        let answer = server.oneshot(request).await?;
+        if answer.headers().contains_key(BUSY) {
+            *self.0.lock() = Some(Instant::now());
+        }
+        Ok(answer)
+    }
+}
+
+fn hesitant(mut body: Body) -> Body {
+    let frames = async move {
+        let mut first = body.frame().await;
+        let data = first.as_mut().and_then(|it| it.as_mut().ok()?.data_mut());
+        let heavy =
+            data.filter(|it| COPIES * Lengths::default().greatest_in(it) as u64 > LIGHT_BYTES_MAX);
+        let behind =
+            stream::iter(heavy.map(|it| it.split_off(PREFIX_BYTES))).filter_map(|rest| async {
+                sleep(REFUSAL_WAIT).await;
+                (!rest.is_empty()).then(|| Ok(Frame::data(rest)))
+            });
+        stream::iter(first).chain(behind).chain(BodyStream::new(body))
+    };
+    Body::new(StreamBody::new(stream::once(frames).flatten()))
+}
