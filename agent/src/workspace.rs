@@ -94,6 +94,9 @@ const SEEN_HOME: &str = sandbox::HOME;
 const SEEN_FILES: &str = "/runner/files";
 pub(crate) const SEEN_TOOLS: &str = "/runner/tools";
 
+/// How the names of those shared files begin that hold a checkout's token.
+pub(crate) const TOKEN_FILES: &str = "git-credentials-";
+
 impl Workspace {
     /// Makes the folders under `root`, and removes what an earlier job left in them.
     ///

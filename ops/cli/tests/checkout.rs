@@ -364,6 +364,23 @@ fn a_sparse_checkout_may_name_a_file_and_a_sparse_source_is_told_of() {
 }
 
 #[test]
+fn what_a_checkouts_git_starts_finds_the_token_once_and_a_job_that_is_kept_has_none() {
+    let place = repository();
+    // In the place of git-lfs, which sends each that it finds.
+    place.write("git-lfs", "#!/bin/sh\necho $1 finds $(git config -l | grep -c AUTHORIZATION)\n");
+    let steps = "- uses: actions/checkout@v6
+                 - run: install git-lfs $RUNNER_TEMP && echo $RUNNER_TEMP >>$GITHUB_PATH
+                 - {uses: actions/checkout@v6, with: {lfs: true, token: one-token}}
+                 - run: git lfs push && false";
+    place.write("ci.yml", pipeline(steps));
+    let said = place.run(&["run", "ci.yml", "--verbose", "--keep"]).ended(1);
+    said.said("pull finds 1").said("push finds 1");
+    let kept = place.path().join(".steading/state/agent/kept/job-1");
+    let found = Command::new("grep").args(["-r", "AUTHORIZATION: basic"]).arg(kept).status();
+    assert_eq!(found.unwrap().code(), Some(1));
+}
+
+#[test]
 fn a_private_repository_gets_one_token_from_the_checkout_from_steps_and_from_who_has_its_own() {
     let (mirror, place) = (repository(), repository());
     mirror.write("a", "mirror\n");

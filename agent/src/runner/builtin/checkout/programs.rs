@@ -50,13 +50,23 @@ pub(super) async fn run(
     let env = environment(state, host, given, checkout)?;
     let folder = checkout.folder(state);
     let (user, timeout) = (state.workspace.user(), given.timeout);
-    let mut git = Git { host, checkout, output, env, folder, user, timeout, cancel };
+    let git = Git { host, checkout, output, env, folder, user, timeout, cancel };
+    let includes = token::keep(state, checkout)?;
+    // Meanwhile it is in the environment alone: git-lfs would send both.
+    token::write(state, checkout, "")?;
+    let done = check_out(git, &includes).await;
+    let kept = token::keep(state, checkout);
+    done.and_then(|outputs| kept.map(|_| outputs))
+}
+
+async fn check_out(mut git: Git<'_, '_>, includes: &[Include]) -> Result<Outputs, StepEnd> {
+    let checkout = git.checkout;
     let Some(wanted) = &checkout.elsewhere else {
         git.leave_out().await?;
-        git.bring_files(state, false).await?;
+        git.bring_files(includes, false).await?;
         return Ok(Outputs::new());
     };
-    git.begin(&token::keep(state, checkout)?).await?;
+    git.begin(includes).await?;
     let (name, start) = git.fetch(wanted).await?;
     if !checkout.clean && git.is_sparse().await {
         git.run(&["sparse-checkout", "disable"]).await?;
@@ -74,7 +84,7 @@ pub(super) async fn run(
         None => arguments.push(&name),
     }
     git.run(&arguments).await?;
-    git.bring_files(state, true).await?;
+    git.bring_files(includes, true).await?;
     let commit = git.ask(&["log", "-1", "--format=%H"]).await?.trim().to_owned();
     let named = if is_commit(wanted) { "" } else { wanted.as_str() };
     let named = if wanted.is_empty() { format!("refs/heads/{name}") } else { named.to_owned() };
@@ -102,7 +112,7 @@ fn environment(
     env.insert("GIT_TERMINAL_PROMPT".to_owned(), "0".to_owned());
     let mut settings = Vec::new();
     if let (Some(origin), Some(header)) = (checkout.origin(), header(state, checkout)?) {
-        // The empty one takes back what git has from files: it would send both.
+        // The empty one takes back what a step has set: git would send both.
         settings
             .extend([String::new(), header].map(|it| (format!("http.{origin}/.extraheader"), it)));
         let host = origin.split_once("://").map_or("", |(_, host)| host);
@@ -274,7 +284,7 @@ impl Git<'_, '_> {
     }
 
     /// Large files and submodules, as far as they are wanted and not there.
-    async fn bring_files(&mut self, state: &JobState<'_>, fetched: bool) -> Result<(), StepEnd> {
+    async fn bring_files(&mut self, includes: &[Include], fetched: bool) -> Result<(), StepEnd> {
         if self.checkout.lfs {
             self.run(&["lfs", "install", "--local"]).await?;
             self.try_again(&["lfs", "pull", "origin"]).await?;
@@ -308,7 +318,7 @@ impl Git<'_, '_> {
         }
         update.extend(recursive);
         self.try_again(&update).await?;
-        let Some(first) = token::keep(state, self.checkout)?.into_iter().next() else {
+        let Some(first) = includes.first() else {
             return Ok(());
         };
         let include = ["git", "config", "--local", "include.path", &first.path];

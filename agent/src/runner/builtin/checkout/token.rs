@@ -2,7 +2,7 @@
 //! `git-credentials-*.config` in RUNNER_TEMP. Actions that have a token of their own take one of these away, for GitHub
 //! refuses a request with two. Here that file only names another one, which no artifact and no cached step gets.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use steading_cas::source::quoted;
@@ -11,6 +11,7 @@ use super::super::super::state::{JobState, path_text};
 use super::super::super::step::StepEnd;
 use super::inputs::Checkout;
 use crate::containers::{FILES_OF_IMAGES, WORKSPACE_OF_IMAGES};
+use crate::workspace::TOKEN_FILES;
 
 /// An `includeIf` of the repository's settings.
 pub(super) struct Include {
@@ -37,12 +38,9 @@ pub(super) fn keep(state: &JobState<'_>, checkout: &Checkout) -> Result<Vec<Incl
         return Ok(Vec::new());
     }
     let (folder, origin) = (checkout.folder(state), checkout.origin().unwrap_or_default());
-    let name = blake3::hash(checkout.inside.as_os_str().as_encoded_bytes()).to_hex();
-    let name = format!("git-credentials-{name:.16}.config");
     let text = line.map(|it| format!("[http \"{origin}/\"]\n\textraheader = {}\n", quoted(&it)));
     let text = text.unwrap_or_default();
-    let failed = |error| StepEnd::failure(format!("the token cannot be kept: {error}"));
-    let file = state.workspace.put_shared(&name, text.as_bytes(), false).map_err(failed)?;
+    let (name, file) = write(state, checkout, &text)?;
     if text.is_empty() {
         return Ok(Vec::new());
     }
@@ -56,6 +54,22 @@ pub(super) fn keep(state: &JobState<'_>, checkout: &Checkout) -> Result<Vec<Incl
         Include::new(&folder, ".git/worktrees/*", &temp.join(&name)),
         Include::new(&in_images, ".git", &Path::new(FILES_OF_IMAGES).join(&name)),
     ])
+}
+
+/// Fills the token's file. Returns its name, and its path for steps.
+pub(super) fn write(
+    state: &JobState<'_>,
+    checkout: &Checkout,
+    text: &str,
+) -> Result<(String, PathBuf), StepEnd> {
+    let name = blake3::hash(checkout.inside.as_os_str().as_encoded_bytes()).to_hex();
+    let name = format!("{TOKEN_FILES}{name:.16}.config");
+    let file = state.workspace.put_shared(&name, text.as_bytes(), false).map_err(failed)?;
+    Ok((name, file))
+}
+
+fn failed(error: impl std::fmt::Display) -> StepEnd {
+    StepEnd::failure(format!("the token cannot be kept: {error}"))
 }
 
 /// The line of a request that holds the token, if there is one and a server to take it.
