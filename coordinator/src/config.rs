@@ -375,7 +375,8 @@ impl Config {
 
 fn within(name: &str, value: u64, min: u64, max: u64) -> anyhow::Result<()> {
     if value < min || value > max {
-        bail!("`{name}` is {value}, want {min} to {max}");
+        let up = if max == u64::MAX { "or more".to_owned() } else { format!("to {max}") };
+        bail!("`{name}` is {value}, want {min} {up}");
     }
     Ok(())
 }
@@ -394,7 +395,7 @@ mod tests {
         );
         check(
             r#"{"data_dir": "/d", "store_bytes_max": 0}"#,
-            "`store_bytes_max` is 0, want 67108864 to",
+            "`store_bytes_max` is 0, want 67108864 or more",
         );
         let object_store =
             |value: &str| format!(r#"{{"data_dir": "/d", "object_store": {value}}}"#);
@@ -410,6 +411,7 @@ mod tests {
         check(&object_store(twice), "`backup_store` is `object_store`");
         check(r#"{"data_dir": "/d", "backup_store": {}}"#, "`backup_store` wants either");
         check(r#"{"data_dir": "/d", "recovery_key_file": "k"}"#, "wants `backup_store`");
+        check(r#"{"data_dir": "/d", "transfer_bytes_max": 9}"#, "is 9, want 67108864 or more");
         check(r#"{"data_dir": "/d", "backup_period_ms": 0}"#, "is 0, want 1000 to");
         check(r#"{"data_dir": "/d", "advertise": "b"}"#, "`b` is no endpoint");
         check(r#"{"data_dir": "/d", "segments": 1}"#, "unknown field `segments`");

@@ -233,7 +233,9 @@ impl Pipelines for PipelinesService {
         kept_logs::keep_results(&self.documents, cluster, &state, run).await?;
         match self.replica.propose(Proposal::RetryRun { run, request, revision, again }).await {
             Err(ProposeError::Rejected(Rejection::RunGoesOn)) => {
-                let why = "the run still goes on: wait for its end, or cancel it first; `stead explain` says what it waits for";
+                let why = format!(
+                    "the run still goes on: wait for its end, or cancel it first; `stead explain {run}` says what it waits for"
+                );
                 return Err(Status::failed_precondition(why));
             }
             retried => retried?,

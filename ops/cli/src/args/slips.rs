@@ -33,6 +33,9 @@ fn tip(error: &clap::Error, verb: &str) -> Option<String> {
     if lists && ["list", "ls"].contains(&&*said) {
         return Some(format!("`stead {plural}` lists them"));
     }
+    if said == "--project" && known.get_positionals().any(|it| it.get_id() == "run") {
+        return Some("leave it out: no two runs of a farm have the same number".to_owned());
+    }
     let shown = known.get_subcommands().filter(|it| !it.is_hide_set() && it.get_name() != "help");
     let words = Vec::from_iter(shown.map(clap::Command::get_name)).join(", ");
     word.map(|_| format!("`stead {verb}` knows {words}"))

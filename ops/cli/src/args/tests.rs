@@ -108,6 +108,7 @@ fn bad_usage_says_what_would_do() {
         ("submit", "--job a", "`--job` is for `stead run`"),
         ("submit", "--jsno", "--json"),
         ("agent", "list", "`stead agents` lists them"),
+        ("explain", "2 --project web", "leave it out"),
         ("runs", "ls", "`stead runs` lists them"),
         ("token", "add", "`stead token` knows create, list"),
         ("agent", "--data-dir d --cache-listen 7001", "as 0.0.0.0:7001"),
