@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# An empty value of `http.extraHeader` takes back the ones before it (git-config(1)): that is how a checkout replaces a
+# An empty value of `http.extraHeader` takes back the ones before it (git-config(1)): that is how a CI job replaces a
 # header of a repository's settings. git-lfs reads the same setting, so one would expect it to send what git sends. It
 # sends the old one too.
 set -euo pipefail

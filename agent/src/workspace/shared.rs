@@ -63,7 +63,7 @@ impl Workspace {
 
     /// Takes checkouts' tokens out of a job's folders that are to outlast it.
     pub(crate) fn remove_tokens(root: &Path) -> io::Result<()> {
-        let files = steading_cas::Dir::open_itself(&root.join(FILES))?;
+        let files = Dir::open_itself(&root.join(FILES))?;
         let entries = files.entries()?;
         let names = entries.iter().filter_map(|(name, _)| name.to_str());
         names.filter(|it| it.starts_with(super::TOKEN_FILES)).try_for_each(|it| files.remove(it))

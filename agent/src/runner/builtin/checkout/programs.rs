@@ -112,9 +112,7 @@ fn environment(
     env.insert("GIT_TERMINAL_PROMPT".to_owned(), "0".to_owned());
     let mut settings = Vec::new();
     if let (Some(origin), Some(header)) = (checkout.origin(), header(state, checkout)?) {
-        // The empty one takes back what a step has set: git would send both.
-        settings
-            .extend([String::new(), header].map(|it| (format!("http.{origin}/.extraheader"), it)));
+        settings.push((format!("http.{origin}/.extraheader"), header));
         let host = origin.split_once("://").map_or("", |(_, host)| host);
         let host = host.split_once(':').map_or(host, |(host, _)| host);
         settings.push((format!("url.{origin}/.insteadOf"), format!("git@{host}:")));
