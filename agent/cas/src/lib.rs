@@ -13,6 +13,7 @@ mod durable;
 mod front;
 pub mod hash;
 mod holes;
+mod lists;
 mod memo;
 mod mounts;
 pub mod name;

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 
 use bytes::{Buf, BufMut as _, Bytes, BytesMut};
 use http_body_util::BodyExt as _;
+use tonic::Status;
 
 /// Largest message either way, bytes. Batches stay well below it.
 pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
@@ -64,6 +65,23 @@ impl Pieces {
     /// How they begin, if there are so many bytes.
     pub(crate) fn first<const N: usize>(&self) -> Option<[u8; N]> {
         Vec::from_iter(self.all.iter().flatten().copied().take(N)).try_into().ok()
+    }
+
+    /// Takes the next message with its prefix, once all of it has come.
+    pub(crate) fn next_message(&mut self) -> Result<Option<Self>, Status> {
+        let Some([_, length @ ..]) = self.first::<PREFIX_BYTES>() else { return Ok(None) };
+        let length = u32::from_be_bytes(length) as usize;
+        if length > MESSAGE_BYTES_MAX {
+            let why =
+                format!("a message has {length} bytes, at most {MESSAGE_BYTES_MAX} are taken");
+            return Err(Status::out_of_range(why));
+        }
+        let length = PREFIX_BYTES + length;
+        Ok((self.remaining() >= length).then(|| self.split_to(length)))
+    }
+
+    pub(crate) fn into_each(self) -> impl Iterator<Item = Bytes> {
+        self.all.into_iter()
     }
 
     /// Takes the first so many bytes, of which there are enough.

@@ -202,8 +202,8 @@ pub fn is_busy(status: &Status) -> bool {
     status.metadata().contains_key(BUSY)
 }
 
-/// Waits for room for so many bytes of this call's answer, if it is weighed.
-pub(crate) async fn room_for_answer(call: &Extensions, bytes: u64) -> Result<(), Status> {
+/// Waits for room for so many bytes, if this call is weighed. Its request has been read.
+pub(crate) async fn room_for(call: &Extensions, bytes: u64) -> Result<(), Status> {
     let Some(account) = call.get::<Arc<Account>>() else { return Ok(()) };
     while_busy(ANSWER_WAIT_MAX, || std::future::ready(account.fit(bytes))).await
 }

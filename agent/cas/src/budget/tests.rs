@@ -78,6 +78,22 @@ async fn an_answer_weighs_until_its_last_frame_is_sent() {
 }
 
 #[tokio::test]
+async fn empty_entries_weigh_as_those_with_a_digest_and_no_second_message_slips_by() {
+    let stage = Stage::new();
+    let digests = vec![<_>::default(); MIB / 64];
+    let asked = steading_proto::reapi::BatchReadBlobsRequest { digests, ..<_>::default() };
+    let asked = [prefix(0, asked.encoded_len()), asked.encode_to_vec()].concat();
+    let call = |times| {
+        stage.call("a", BATCH_READ_PATH, Body::new(Full::new(Bytes::from(asked.repeat(times)))))
+    };
+    let refused = Status::from_header_map(call(2).await.headers()).unwrap();
+    assert_eq!(refused.message(), "the request has more than one message");
+    tokio::time::pause();
+    let _others = stage.stall("a", WRITE, MIB);
+    assert!(is_busy(&Status::from_header_map(call(1).await.headers()).unwrap()));
+}
+
+#[tokio::test]
 async fn a_message_that_could_never_fit_is_not_told_to_wait() {
     let body = Body::new(Full::new(Bytes::from(prefix(0, 1_000 * MIB))));
     let answer = Stage::new().call("a", WRITE, body).await;

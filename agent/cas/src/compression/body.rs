@@ -9,7 +9,7 @@ use tokio::sync::Semaphore;
 use tonic::body::Body;
 use tonic::{Code, Status};
 
-use crate::pieces::{Holding, MESSAGE_BYTES_MAX, PREFIX_BYTES, Pieces};
+use crate::pieces::{Holding, PREFIX_BYTES, Pieces};
 
 /// Messages of so many bytes are compressed, and none is expanded to more. A batch of blobs fits.
 const PLAIN_BYTES_MIN: usize = 4 << 10;
@@ -66,7 +66,7 @@ struct Messages {
 impl Messages {
     async fn frame(&mut self) -> Result<Option<Frame<Bytes>>, Status> {
         while !self.ready.has_remaining() {
-            if let Some(message) = self.whole()? {
+            if let Some(message) = self.come.next_message()? {
                 self.ready = match (&self.change, message.chunk()[0]) {
                     (Change::Compress(pace), 0) if !pace.is_above(FAST_BYTES_PER_S) => {
                         compress(message.clone()).await.unwrap_or(message)
@@ -89,19 +89,6 @@ impl Messages {
             Some(_held) => Bytes::from_owner(Holding { piece, _held }),
             None => piece,
         })))
-    }
-
-    /// The next message with its prefix, once all of it has come.
-    fn whole(&mut self) -> Result<Option<Pieces>, Status> {
-        let Some([_, length @ ..]) = self.come.first::<PREFIX_BYTES>() else { return Ok(None) };
-        let length = u32::from_be_bytes(length) as usize;
-        if length > MESSAGE_BYTES_MAX {
-            let why =
-                format!("a message has {length} bytes, at most {MESSAGE_BYTES_MAX} are taken");
-            return Err(Status::out_of_range(why));
-        }
-        let length = PREFIX_BYTES + length;
-        Ok((self.come.remaining() >= length).then(|| self.come.split_to(length)))
     }
 
     /// Within a message, only trailers that tell of an error are passed on.

@@ -14,6 +14,7 @@ use super::required;
 use crate::actions::{ActionEntry, FOUND_AT_ONCE};
 use crate::front::Front;
 use crate::hash::digest_of;
+use crate::lists;
 use crate::store::{Store, StoreError};
 use crate::tree::wire_digest;
 
@@ -33,13 +34,14 @@ impl Service for ActionCacheService {
         &self,
         request: Request<reapi::GetActionResultRequest>,
     ) -> Result<Response<reapi::ActionResult>, Status> {
-        let (_, sender, request) = request.into_parts();
+        let (_, sender, mut request) = request.into_parts();
         let function = digest_function(request.digest_function)?;
         let action = required("action_digest", request.action_digest.as_ref())?;
         let found = self.guarded.result(&sender, &request.instance_name, function, &action).await?;
         let Some((front, mut entry)) = found else {
             return Err(Status::not_found(format!("no result of action `{action}` is known")));
         };
+        request.inline_output_files.sort_unstable();
         let inlined = inlined(&request, &entry.result);
         if inlined.is_empty() {
             return Ok(entry.into_answer());
@@ -133,16 +135,18 @@ async fn platform_of(
     }
     let (_pin, store) = (front.bring(function, &[action]).await?, front.store().clone());
     let bytes = off_thread(move || store.get(function, &action)).await?;
+    let bytes =
+        bytes.filter(|it| lists::weigh(&it[..], lists::ACTION, ACTION_BYTES_MAX as usize).is_ok());
     let action = bytes.and_then(|bytes| <reapi::Action as prost::Message>::decode(bytes).ok());
     Ok(action.and_then(|action| action.platform).unwrap_or_default())
 }
 
-/// What the client wants in the answer itself.
+/// What the client wants in the answer itself. Its paths are sorted, here and below.
 fn inlined(request: &reapi::GetActionResultRequest, result: &reapi::ActionResult) -> Vec<Digest> {
     let stdout = result.stdout_digest.as_ref().filter(|_| request.inline_stdout);
     let stderr = result.stderr_digest.as_ref().filter(|_| request.inline_stderr);
     let files = result.output_files.iter();
-    let files = files.filter(|file| request.inline_output_files.contains(&file.path));
+    let files = files.filter(|file| request.inline_output_files.binary_search(&file.path).is_ok());
     let wanted = stdout.into_iter().chain(stderr).chain(files.flat_map(|file| &file.digest));
     let digests = wanted.filter_map(|digest| wire_digest(Some(digest)).ok());
     digests.filter(|digest| digest.size <= BATCH_BYTES_MAX as u64).collect()
@@ -172,7 +176,8 @@ fn inline(
         result.stderr_raw = read(result.stderr_digest.as_ref())?;
     }
     for file in &mut result.output_files {
-        if file.contents.is_empty() && request.inline_output_files.contains(&file.path) {
+        if file.contents.is_empty() && request.inline_output_files.binary_search(&file.path).is_ok()
+        {
             file.contents = read(file.digest.as_ref())?;
         }
     }

@@ -16,7 +16,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::access::{Guarded, Wish};
 use super::required;
-use crate::budget::room_for_answer;
+use crate::budget::room_for;
 use crate::hash::digest_of;
 use crate::store::{Store, StoreError};
 use crate::tree::{self, TreeReader};
@@ -87,7 +87,7 @@ impl ContentAddressableStorage for CasService {
         let digests = digests_of("digests", &request.digests)?;
         let bytes = Digest::size_of_all(&digests);
         check_batch(bytes)?;
-        room_for_answer(&sender, bytes).await?;
+        room_for(&sender, bytes).await?;
         let stores = Vec::from_iter(opened.all().map(|front| front.store().clone()));
         let at_once = digests.iter().zip(opened.first.store().first_at_once(function, &digests));
         let mut responses = Vec::from_iter(at_once.map(|(it, bytes)| answer(it, Ok(Some(bytes)))));

@@ -9,6 +9,7 @@ mod actions;
 mod assets;
 mod capabilities;
 mod cas;
+mod counted;
 mod framed;
 mod name;
 mod partial;
@@ -43,19 +44,20 @@ pub use actions::ActionCacheService;
 pub use assets::AssetService;
 pub use capabilities::CapabilitiesService;
 pub use cas::CasService;
+pub use counted::Counted;
 pub use framed::CasServer;
 pub use stream::ByteStreamService;
 
 /// The services, ready to be added to a router.
 #[derive(Clone, Debug)]
 pub struct Services {
-    pub cas: CasServer,
+    pub cas: Counted<CasServer>,
     pub streams: ByteStreamServer<ByteStreamService>,
-    pub actions: ActionCacheServer<ActionCacheService>,
-    pub results: ResultsServer<ActionCacheService>,
+    pub actions: Counted<ActionCacheServer<ActionCacheService>>,
+    pub results: Counted<ResultsServer<ActionCacheService>>,
     pub capabilities: CapabilitiesServer<CapabilitiesService>,
-    pub fetch: FetchServer<AssetService>,
-    pub push: PushServer<AssetService>,
+    pub fetch: Counted<FetchServer<AssetService>>,
+    pub push: Counted<PushServer<AssetService>>,
 }
 
 /// The cache services over this store, with the origin behind it.
@@ -67,17 +69,19 @@ pub fn services(front: Front, access: Arc<dyn Access>) -> Services {
     let results = ActionCacheService { guarded: front };
     let actions = ActionCacheServer::new(results.clone());
     Services {
-        results: ResultsServer::new(results),
-        cas,
+        results: Counted(ResultsServer::new(results)),
+        cas: Counted(cas),
         streams: streams
             .max_decoding_message_size(MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX),
-        actions: actions
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX),
+        actions: Counted(
+            actions
+                .max_decoding_message_size(MESSAGE_BYTES_MAX)
+                .max_encoding_message_size(MESSAGE_BYTES_MAX),
+        ),
         capabilities: CapabilitiesServer::new(CapabilitiesService),
-        fetch: FetchServer::new(assets.clone()),
-        push: PushServer::new(assets),
+        fetch: Counted(FetchServer::new(assets.clone())),
+        push: Counted(PushServer::new(assets)),
     }
 }
 

@@ -20,7 +20,7 @@ use super::access::{Guarded, Opened, Wish};
 use super::name::Resource;
 use super::not_found;
 use super::partial::{PARTIAL_UPLOAD_TIME, PartialUploads};
-use crate::budget::room_for_answer;
+use crate::budget::room_for;
 use crate::hash::Hasher;
 use crate::store::{BlobWriter, Store, StoreError, read_at};
 
@@ -110,7 +110,7 @@ impl ByteStream for ByteStreamService {
         let (digest, function) = (resource.digest, resource.function);
         let front = opened.holder(function, digest).await?;
         // One chunk is read while another is sent.
-        room_for_answer(&sender, digest.size.min(2 * CHUNK_BYTES as u64)).await?;
+        room_for(&sender, digest.size.min(2 * CHUNK_BYTES as u64)).await?;
         // Bazel reads each of its small blobs so.
         if digest.size <= CHUNK_BYTES as u64 && !resource.zstd {
             let read = |store: Store| async move { store.read(function, digest).await };

@@ -1,4 +1,5 @@
 mod bucket;
+mod counted;
 mod resumed;
 
 use bytes::Bytes;

@@ -9,7 +9,7 @@ use steading_proto::reapi;
 use super::wire_digest;
 
 /// Largest such message that is read, bytes: some 300,000 files.
-const MESSAGE_BYTES_MAX: u64 = 32 << 20;
+pub(super) const MESSAGE_BYTES_MAX: u64 = 32 << 20;
 
 /// Fields of a `Directory`, of both of its kinds of nodes, and of a `Tree`.
 const FILES: u32 = 1;

@@ -12,6 +12,7 @@ use super::{
     DEPTH_MAX, ENTRIES_MAX, Entry, FileEntry, Folder, MODE_BITS, NAME_BYTES_MAX, TARGET_BYTES_MAX,
     TreeError,
 };
+use crate::lists;
 use crate::name::os;
 use crate::store::Store;
 
@@ -63,6 +64,8 @@ pub fn decode_directory(digest: &Digest, bytes: &[u8]) -> Result<reapi::Director
     let malformed = |why: String| TreeError::Malformed { digest: *digest, why };
     if bytes.len() > SMALL_BYTES_MAX {
         super::named::in_folder(bytes, &mut |_, _| ()).map_err(malformed)?;
+        let bytes_max = bytes.len().max(super::named::MESSAGE_BYTES_MAX as usize);
+        lists::weigh(bytes, lists::DIRECTORY, bytes_max).map_err(malformed)?;
     }
     let message = reapi::Directory::decode(bytes).map_err(|error| malformed(error.to_string()))?;
     check_directory(&message).map_err(malformed)?;

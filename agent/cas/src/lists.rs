@@ -1,0 +1,170 @@
+//! Counts the entries of a message's lists before it is decoded: an empty one has two bytes, and takes up to two hundred
+//! of memory. The numbers are those of the fields in REAPI's `remote_execution.proto` and `remote_asset.proto`.
+
+use bytes::Buf;
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
+
+use Field::{List, One};
+
+/// What an entry counts as, bytes: one with a digest has more.
+const ENTRY_BYTES: usize = 64;
+
+/// The fields of a message that are lists or have some.
+pub(crate) type Shape = &'static [Field];
+
+#[derive(Clone, Copy)]
+pub(crate) enum Field {
+    List(u32, Shape),
+    One(u32, Shape),
+}
+
+/// `NodeProperties` and `Platform`; `SymlinkNode` and `OutputSymlink`.
+const PROPERTIES: Shape = &[List(1, &[])];
+const LINK: Shape = &[One(4, PROPERTIES)];
+
+pub(crate) const ACTION: Shape = &[One(10, PROPERTIES)];
+pub(crate) const DIRECTORY: Shape =
+    &[List(1, &[One(6, PROPERTIES)]), List(2, &[]), List(3, LINK), One(5, PROPERTIES)];
+const ACTION_RESULT: Shape = &[
+    List(2, &[One(7, PROPERTIES)]),
+    List(3, &[]),
+    One(9, &[List(11, &[])]),
+    List(10, LINK),
+    List(11, LINK),
+    List(12, LINK),
+];
+
+/// None where a request of this method of the cache has no list.
+pub(crate) fn of_request(method: &str) -> Option<Shape> {
+    Some(match method {
+        "BatchReadBlobs" | "BatchUpdateBlobs" | "FindMissingBlobs" | "FindResults" => {
+            &[List(2, &[])]
+        }
+        "SpliceBlob" => &[List(3, &[])],
+        "GetActionResult" => &[List(5, &[])],
+        "UpdateActionResult" => &[One(3, ACTION_RESULT)],
+        "FetchBlob" | "FetchDirectory" => &[List(4, &[]), List(5, &[])],
+        "PushBlob" | "PushDirectory" => &[List(2, &[]), List(3, &[]), List(6, &[]), List(7, &[])],
+        _ => return None,
+    })
+}
+
+/// What the entries count as, bytes.
+///
+/// # Errors
+///
+/// Where that is more than `bytes_max`, or the message is none.
+pub(crate) fn weigh(
+    mut message: impl Buf,
+    shape: Shape,
+    bytes_max: usize,
+) -> Result<usize, String> {
+    let mut count = Count { seen: 0, max: bytes_max / ENTRY_BYTES };
+    count.until(&mut message, 0, shape)?;
+    Ok(count.seen * ENTRY_BYTES)
+}
+
+struct Count {
+    seen: usize,
+    max: usize,
+}
+
+impl Count {
+    /// Reads a message behind which there are `rest` bytes.
+    fn until(&mut self, bytes: &mut impl Buf, rest: usize, shape: Shape) -> Result<(), String> {
+        const CUT: &str = "it breaks off";
+        let bad = |error: prost::DecodeError| error.to_string();
+        if shape.is_empty() {
+            bytes.advance(bytes.remaining() - rest);
+        }
+        while bytes.remaining() > rest {
+            let (number, kind) = decode_key(bytes).map_err(bad)?;
+            match shape.iter().find(|(List(it, _) | One(it, _))| *it == number) {
+                Some(field @ (List(_, within) | One(_, within)))
+                    if kind == WireType::LengthDelimited =>
+                {
+                    self.seen += usize::from(matches!(field, List(..)));
+                    if self.seen > self.max {
+                        return Err(format!(
+                            "its lists have more than {} entries: divide it",
+                            self.max
+                        ));
+                    }
+                    let length = decode_varint(bytes).map_err(bad)? as usize;
+                    self.until(bytes, bytes.remaining().checked_sub(length).ok_or(CUT)?, within)?;
+                }
+                _ => skip_field(kind, number, bytes, DecodeContext::default()).map_err(bad)?,
+            }
+        }
+        if bytes.remaining() == rest { Ok(()) } else { Err(CUT.to_owned()) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bazel_remote_apis::build::bazel::remote::asset::v1 as asset;
+    use proptest::prelude::*;
+    use prost::Message;
+    use steading_proto::{reapi, v1};
+
+    use super::*;
+
+    #[test]
+    fn the_shapes_have_every_list_of_the_published_types_and_nothing_else() {
+        let of = |method| of_request(method).unwrap_or_default();
+        agrees::<reapi::Action>(ACTION);
+        agrees::<reapi::Directory>(DIRECTORY);
+        agrees::<reapi::BatchReadBlobsRequest>(of("BatchReadBlobs"));
+        agrees::<reapi::BatchUpdateBlobsRequest>(of("BatchUpdateBlobs"));
+        agrees::<reapi::FindMissingBlobsRequest>(of("FindMissingBlobs"));
+        agrees::<reapi::GetActionResultRequest>(of("GetActionResult"));
+        agrees::<reapi::GetChunkMappingRequest>(of("GetChunkMapping"));
+        agrees::<reapi::GetTreeRequest>(of("GetTree"));
+        agrees::<reapi::SpliceBlobRequest>(of("SpliceBlob"));
+        agrees::<reapi::SplitBlobRequest>(of("SplitBlob"));
+        agrees::<reapi::UpdateActionResultRequest>(of("UpdateActionResult"));
+        agrees::<asset::FetchBlobRequest>(of("FetchBlob"));
+        agrees::<asset::FetchDirectoryRequest>(of("FetchDirectory"));
+        agrees::<asset::PushBlobRequest>(of("PushBlob"));
+        agrees::<asset::PushDirectoryRequest>(of("PushDirectory"));
+        agrees::<v1::FindResultsRequest>(of("FindResults"));
+    }
+
+    proptest! {
+        #[test]
+        fn what_can_be_decoded_can_be_counted(bytes in prop::collection::vec(prop::sample::select(&[0_u8, 1, 2, 4, 10, 26, 34, 42, 255][..]), 0..12)) {
+            let is_counted = weigh(&bytes[..], DIRECTORY, usize::MAX).is_ok();
+            prop_assert!(is_counted || reapi::Directory::decode(&bytes[..]).is_err());
+        }
+    }
+
+    /// Tries each field of each depth: it is a list where saying it twice makes a difference.
+    fn agrees<M: Message + Default + PartialEq>(shape: Shape) {
+        let mut ways = vec![Vec::new()];
+        while let Some(way) = ways.pop() {
+            let around = |inner: &[u8]| {
+                way.iter().rfold(inner.to_vec(), |inner, number| {
+                    let mut outer = Vec::new();
+                    prost::encoding::bytes::encode(*number, &inner, &mut outer);
+                    outer
+                })
+            };
+            let decoded = |inner: &[u8]| M::decode(&around(inner)[..]).ok();
+            // Only a message passes over a field that it does not know.
+            if decoded(&[]).is_none() || decoded(&[0xf8, 0x7f, 0]) != decoded(&[]) {
+                continue;
+            }
+            for number in 1..32 {
+                let mut once = Vec::new();
+                prost::encoding::bytes::encode(number, &Vec::new(), &mut once);
+                let weight = |inner: &[u8]| weigh(&around(inner)[..], shape, usize::MAX).unwrap();
+                let is_list = decoded(&once) != decoded(&once.repeat(2));
+                let name = std::any::type_name::<M>();
+                assert_eq!(weight(&once) > weight(&[]), is_list, "{name} {way:?} {number}");
+                if decoded(&once) != decoded(&[]) {
+                    ways.push([&way[..], &[number]].concat());
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! Has the lists of a request counted before a service decodes it.
+
+use std::convert::Infallible;
+use std::task::{Context, Poll};
+
+use bytes::Buf as _;
+use http_body_util::{BodyExt as _, StreamBody};
+use hyper::body::Frame;
+use tonic::Status;
+use tonic::body::Body;
+use tonic::codegen::BoxFuture;
+use tonic::codegen::http::{Request, Response};
+use tonic::server::NamedService;
+use tower::Service;
+
+use crate::budget::room_for;
+use crate::lists::{self, Shape};
+use crate::pieces::{MESSAGE_BYTES_MAX, PREFIX_BYTES, Pieces};
+
+/// A service that is always ready and takes no compressed messages itself.
+#[derive(Clone, Debug)]
+pub struct Counted<S>(pub(super) S);
+
+impl<S: NamedService> NamedService for Counted<S> {
+    const NAME: &'static str = S::NAME;
+}
+
+impl<S> Service<Request<Body>> for Counted<S>
+where
+    S: Service<Request<Body>, Future = BoxFuture<Response<Body>, Infallible>>
+        + Clone
+        + Send
+        + 'static,
+{
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = S::Future;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: Request<Body>) -> Self::Future {
+        let method = request.uri().path().rsplit('/').next();
+        let Some(shape) = method.and_then(lists::of_request) else { return self.0.call(request) };
+        let mut service = self.0.clone();
+        Box::pin(async move {
+            match counted(request, shape).await {
+                Ok(request) => service.call(request).await,
+                Err(status) => Ok(status.into_http()),
+            }
+        })
+    }
+}
+
+async fn counted(request: Request<Body>, shape: Shape) -> Result<Request<Body>, Status> {
+    let (head, mut body) = request.into_parts();
+    let (mut come, mut whole) = (Pieces::default(), None);
+    while let Some(frame) = body.frame().await {
+        come.push(frame?.into_data().unwrap_or_default());
+        if whole.is_none() {
+            whole = come.next_message()?;
+        }
+        if whole.is_some() && come.has_remaining() {
+            return Err(Status::invalid_argument("the request has more than one message"));
+        }
+    }
+    // The service says what is wrong with half a message, or a compressed one.
+    if let Some(mut message) = whole.clone().filter(|it| it.first() == Some([0])) {
+        message.advance(PREFIX_BYTES);
+        let bytes = lists::weigh(message, shape, MESSAGE_BYTES_MAX)
+            .map_err(|why| Status::invalid_argument(format!("the request is not taken: {why}")))?;
+        room_for(&head.extensions, bytes as u64).await?;
+    }
+    let frames = whole.unwrap_or(come).into_each().map(|it| Ok::<_, Infallible>(Frame::data(it)));
+    Ok(Request::from_parts(head, Body::new(StreamBody::new(futures_util::stream::iter(frames)))))
+}

@@ -1,0 +1,33 @@
+//! Lists that would take far more memory than they have bytes.
+
+use steading_proto::reapi::action_cache_client::ActionCacheClient;
+
+use super::*;
+
+#[tokio::test]
+async fn no_request_has_more_entries_than_the_largest_has_digests() {
+    let farm = Farm::start().await;
+    let requests = vec![<_>::default(); 262_145];
+    let batch = reapi::BatchUpdateBlobsRequest { requests, ..<_>::default() };
+    let output_symlinks = vec![<_>::default(); 262_145];
+    let action_result = Some(reapi::ActionResult { output_symlinks, ..<_>::default() });
+    let result = reapi::UpdateActionResultRequest { action_result, ..<_>::default() };
+    for refused in [
+        farm.cas().batch_update_blobs(batch).await.map(drop).unwrap_err(),
+        ActionCacheClient::new(farm.channel.clone())
+            .update_action_result(result)
+            .await
+            .unwrap_err(),
+    ] {
+        assert_eq!(refused.code(), Code::InvalidArgument);
+        assert!(refused.message().contains("more than 262144 entries"), "{refused}");
+    }
+}
+
+#[test]
+fn the_links_of_a_folder_are_counted_too() {
+    let one = reapi::Directory { symlinks: vec![<_>::default()], ..<_>::default() };
+    let bytes = one.encode_to_vec().repeat(524_289);
+    let refused = tree::decode_directory(&digest_of(Blake3, &bytes), &bytes).unwrap_err();
+    assert!(refused.to_string().contains("more than 524288 entries"), "{refused}");
+}
