@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::time::Duration;
 
-use steading_base::random;
+use steading_base::jittered;
 use tokio::time::Instant;
 
 /// First wait, milliseconds.
@@ -71,7 +71,7 @@ impl Backoff {
             self.tries = (self.tries + 1).min(8);
             ms.min(WAIT_MS_MAX)
         };
-        Duration::from_millis(ms / 2 + random() % (ms / 2 + 1))
+        jittered(Duration::from_millis(ms))
     }
 }
 

@@ -158,8 +158,7 @@ impl Backoff {
         if since.elapsed() >= bound {
             return false;
         }
-        let jitter = self.pause.mul_f64(f64::from(steading_base::random() as u8) / 512.0);
-        tokio::time::sleep(self.pause / 2 + jitter).await;
+        tokio::time::sleep(steading_base::jittered(self.pause)).await;
         self.pause = (self.pause * 2).min(PAUSE_MAX);
         true
     }

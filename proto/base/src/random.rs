@@ -2,6 +2,7 @@
 
 use std::hash::{BuildHasher as _, Hasher as _, RandomState};
 use std::io;
+use std::time::Duration;
 
 /// Bytes from the kernel: for keys and secrets.
 ///
@@ -17,6 +18,11 @@ pub fn random_bytes<const N: usize>() -> io::Result<[u8; N]> {
 /// Any number, for names and jitter: every `RandomState` has its own keys. Not for secrets.
 pub fn random() -> u64 {
     RandomState::new().build_hasher().finish()
+}
+
+/// Between half of it and all, so that those who failed together do not come back as one.
+pub fn jittered(pause: Duration) -> Duration {
+    pause * (256 + u32::from(random() as u8)) / 512
 }
 
 /// A random (version 4) UUID. Not for secrets.

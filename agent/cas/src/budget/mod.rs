@@ -225,7 +225,7 @@ async fn while_busy<T, F: Future<Output = Result<T, Status>>>(
             Err(status) if is_busy(&status) && Instant::now() < until => (),
             answer => return answer,
         }
-        tokio::time::sleep(pause * (256 + u32::from(steading_base::random() as u8)) / 512).await;
+        tokio::time::sleep(steading_base::jittered(pause)).await;
         pause = PAUSE_MAX.min(2 * pause);
     }
 }
