@@ -12,7 +12,7 @@ use bollard::query_parameters::CreateImageOptionsBuilder;
 use futures_util::TryStreamExt as _;
 use hyper::header::HeaderValue;
 use steading_model::FailureClass;
-use steading_model::limits::head;
+use steading_model::limits::shortened;
 
 use super::client::is_too_much;
 use super::container::About;
@@ -106,7 +106,7 @@ pub(super) fn with_logins(engine: Docker) -> Docker {
 
 /// What an engine says, or as much of it as people read.
 pub(super) fn said(error: &Error) -> String {
-    head(&error.to_string(), SAID_BYTES_MAX).to_owned()
+    shortened(&error.to_string(), SAID_BYTES_MAX)
 }
 
 /// Brings an image, unless it is here: the one that the run's first job had. `platform`: empty for

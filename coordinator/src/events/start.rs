@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use steading_base::{blocking, now_ms};
 use steading_core::{About, Cause, EventEnd, EventKey, NewEvent, Rejection, Schedule, Workflow};
 use steading_model::codec::Encode as _;
-use steading_model::limits::{REF_BYTES_MAX, WORKFLOWS_MAX, head};
+use steading_model::limits::{REF_BYTES_MAX, WORKFLOWS_MAX, head, shortened};
 use steading_model::{Conclusion, DigestFunction, Forge, Principal, RunId, Trust};
 use steading_pipeline::event::{self, NoMatch};
 use steading_pipeline::import::{Imported, OVERLAY_FILE};
@@ -185,7 +185,7 @@ impl Events {
                     Err(why) => (None, why.to_string()),
                 },
             };
-            let why = head(&why, NOTE_BYTES_MAX).to_owned();
+            let why = shortened(&why, NOTE_BYTES_MAX);
             end.notes.push(if why.starts_with(&path) {
                 why.clone()
             } else {
@@ -383,7 +383,7 @@ fn listed(files: &[File]) -> Vec<Workflow> {
     let list = |File { path, read }: &File| {
         let bare = |why: &str| Workflow {
             file: path.clone(),
-            problem: head(why, NOTE_BYTES_MAX).to_owned(),
+            problem: shortened(why, NOTE_BYTES_MAX),
             ..Workflow::default()
         };
         let it = read.as_ref().map_or_else(|why| bare(why), |(pipeline, _)| describe(pipeline));
@@ -435,7 +435,7 @@ fn describe(pipeline: &Pipeline) -> Workflow {
     );
     let field = |it: &steading_pipeline::Input| Field {
         name: it.name.clone(),
-        description: head(&it.description, NOTE_BYTES_MAX).to_owned(),
+        description: shortened(&it.description, NOTE_BYTES_MAX),
         required: it.required,
         default: it
             .default
@@ -457,6 +457,6 @@ fn describe(pipeline: &Pipeline) -> Workflow {
         inputs: json!(pipeline.inputs("workflow_dispatch").iter().map(field).collect::<Vec<_>>())
             .to_string(),
         schedules,
-        problem: head(&problems.join("; "), NOTE_BYTES_MAX).to_owned(),
+        problem: shortened(&problems.join("; "), NOTE_BYTES_MAX),
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use steading_base::now_ms;
 use steading_core::{About, Check, CheckKey, Proposal, Report, Run, State};
-use steading_model::limits::{REPORTS_PER_PROPOSAL_MAX, head};
+use steading_model::limits::{REPORTS_PER_PROPOSAL_MAX, shortened};
 use steading_model::{Conclusion, duration_text};
 use steading_proto::forge::ForgeError;
 use tokio::time::Instant;
@@ -189,7 +189,7 @@ impl Events {
             .chars()
             .map(|c| if c.is_control() || c.len_utf8() > 3 { ' ' } else { c })
             .collect();
-        let description = shortened(&text);
+        let description = shortened(&text, DESCRIPTION_BYTES_MAX);
         let target_url = self.http_url.as_ref().map(|url| format!("{url}{path}"));
         Ok(link
             .api
@@ -206,16 +206,6 @@ impl Events {
 fn required_as(context: &str) -> String {
     let of_queue = context.strip_suffix("(merge_group)");
     of_queue.map_or_else(|| context.to_owned(), |name| format!("{name}(pull_request)"))
-}
-
-/// Its end says how a step ended.
-fn shortened(text: &str) -> String {
-    const END_BYTES: usize = 40;
-    if text.len() <= DESCRIPTION_BYTES_MAX {
-        return text.to_owned();
-    }
-    let end = (text.len() - END_BYTES..).find_map(|at| text.get(at..)).unwrap_or_default();
-    format!("{}…{end}", head(text, DESCRIPTION_BYTES_MAX - END_BYTES - '…'.len_utf8()))
 }
 
 /// Since when nothing more is to be said, milliseconds since the Unix epoch.

@@ -242,3 +242,24 @@ pub fn head(text: &str, bytes_max: usize) -> &str {
     let end = (0..=bytes_max.min(text.len())).rfind(|&end| text.is_char_boundary(end));
     &text[..end.unwrap_or(0)]
 }
+
+/// A message in at most so many bytes, of which there are six or more. Its middle goes: its end has the cause, or what to do.
+pub fn shortened(text: &str, bytes_max: usize) -> String {
+    if text.len() <= bytes_max {
+        return text.to_owned();
+    }
+    let end = (text.len() - bytes_max / 3..).find_map(|at| text.get(at..)).unwrap_or_default();
+    format!("{}…{end}", head(text, bytes_max - end.len() - '…'.len_utf8()))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_long_message_keeps_both_ends_and_shows_the_cut() {
+        for (text, want) in
+            [("123456789", "123456789"), ("1234567890", "123…890"), ("äöüäöü", "äö…ü")]
+        {
+            assert_eq!(super::shortened(text, 9), want);
+        }
+    }
+}
