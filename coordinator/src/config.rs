@@ -297,8 +297,10 @@ impl Config {
     /// outside its bounds; each says which and what is wanted.
     pub fn load(path: &Path, data_dir: Option<PathBuf>) -> anyhow::Result<Self> {
         let text = std::fs::read(path).with_context(|| format!("read `{}`", path.display()))?;
-        let mut config: Self =
-            serde_json::from_slice(&text).with_context(|| format!("parse `{}`", path.display()))?;
+        let mut json = serde_json::Deserializer::from_slice(&text);
+        let parse = || format!("parse `{}`", path.display());
+        let mut config: Self = serde_path_to_error::deserialize(&mut json).with_context(parse)?;
+        json.end().with_context(parse)?;
         config.data_dir = data_dir.unwrap_or(config.data_dir);
         config.validate().with_context(|| format!("check `{}`", path.display()))?;
         Ok(config)
@@ -414,6 +416,8 @@ mod tests {
         check(r#"{"data_dir": "/d", "transfer_bytes_max": 9}"#, "is 9, want 67108864 or more");
         check(r#"{"data_dir": "/d", "backup_period_ms": 0}"#, "is 0, want 1000 to");
         check(r#"{"data_dir": "/d", "advertise": "b"}"#, "`b` is no endpoint");
+        check(&object_store(r#"{"bucket": 1}"#), "object_store.bucket: invalid type: integer `1`");
+        check(r#"{"data_dir": "/d"} {}"#, "trailing characters");
         check(r#"{"data_dir": "/d", "segments": 1}"#, "unknown field `segments`");
     }
 

@@ -59,8 +59,9 @@ impl Given {
     fn within(&self, text: &str) -> String {
         let lines = text.split_inclusive('\n').map(|line| {
             let last = line.matches('`').count();
+            let prose = String::from_iter(line.split('`').filter(|it| !it.starts_with("stead ")));
             let parts = line.split('`').enumerate().map(|(at, part)| match at % 2 {
-                1 if at < last => self.command(part, line),
+                1 if at < last => self.command(part, &format!("{part} {prose}")),
                 _ => part.to_owned(),
             });
             Vec::from_iter(parts).join("`")
@@ -129,6 +130,10 @@ mod tests {
                 "see `stead release list --context 'a b' --project web`.",
             ),
             ("`x`\n`stead cancel 7` ends it", "`x`\n`stead cancel 7 --context 'a b'` ends it"),
+            (
+                "`stead agent --coordinator A`, `stead cancel`",
+                "`stead agent --coordinator A`, `stead cancel --context 'a b'`",
+            ),
             ("`stead release --project p`", "`stead release --project p --context 'a b'`"),
         ] {
             assert_eq!(given.within(text), want);

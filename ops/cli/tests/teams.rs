@@ -182,6 +182,9 @@ fn slips_on_a_new_farm_are_told_for_what_they_are() {
     let set = |more: &str| farm.admin(&format!("secret set key --from-file f {more}"));
     set("--project wbe --environment test").ended(2);
     set("--project wbe").ended(0).said("if it is mistyped");
+    farm.admin("environment add test --project ewb").ended(0).said("if it is mistyped");
+    farm.admin("project remove ewb --yes").ended(0);
+    farm.admin("issuer list").ended(0).said("no issuers yet");
     farm.admin("environment add test").ended(0);
     set("--environment test").ended(0).said("is set in `test`").said("everybody with");
     farm.0.place.write("e.yml", "{name: live, refs: [main]}");

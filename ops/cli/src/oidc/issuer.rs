@@ -155,10 +155,12 @@ fn list(v1::Issuers { issuers, pin }: v1::Issuers, json: bool) -> Result<(), Fai
         let claims: Vec<String> = claims.iter().map(|(key, it)| format!("{key}={it}")).collect();
         rows.push(row([&name, &it.client, &it.url, &claims.join(" "), &it.audience]));
     }
-    match json {
-        true => Ok(()),
-        false => out::line(format_args!("{}STEADING_PIN={}", text::table(&rows), clean(&pin))),
-    }
+    let all = match rows.len() {
+        _ if json => return Ok(()),
+        1 => "no issuers yet: see `stead issuer add --help`\n".to_owned(),
+        _ => text::table(&rows),
+    };
+    out::line(format_args!("{all}STEADING_PIN={}", clean(&pin)))
 }
 
 /// The issuer's keys: from the file, or as OpenID Connect Discovery finds them.

@@ -13,7 +13,7 @@ use steading_proto::v1::projects_client::ProjectsClient;
 use args::{Forks, OwnResults, ProjectVerb, Settings};
 pub use args::{Grant, Of, Project, Secret, Variable};
 pub use grants::grant;
-pub use open::open;
+pub use open::{may_be_mistyped, open};
 pub use values::{secret, variable};
 
 use crate::args::Coordinated;

@@ -52,7 +52,7 @@ pub async fn open(
 }
 
 /// Of a project that was made by being named.
-pub(super) fn may_be_mistyped(name: &str) {
+pub fn may_be_mistyped(name: &str) {
     if name != "default" {
         crate::out::tell(crate::offered::within(&format!(
             "note: the project `{name}` has no runs yet; if it is mistyped: `stead project remove {name}`\n"

@@ -103,20 +103,24 @@ async fn apply(
 ) -> Result<(), Failure> {
     let name = name.to_lowercase();
     // A project that is not there yet has none; whether it may be made, the next call says.
-    let before = match environments(farm, &of.project).await {
+    let known = match environments(farm, &of.project).await {
         Err(Failure::Usage(_)) => None,
-        all => all?.into_iter().find(|it| it.name == name),
+        all => Some(all?),
     };
+    let before = known.iter().flatten().find(|it| it.name == name);
     let request = v1::ApplyEnvironmentRequest {
         project: of.project.clone(),
         name: name.clone(),
         policy,
-        revision: before.as_ref().map_or(0, |it| it.revision),
+        revision: before.map_or(0, |it| it.revision),
     };
     let all = farm
         .ask("change the environment", &request, PromotionClient::apply_environment)
         .await?
         .environments;
+    if known.is_none() {
+        crate::projects::may_be_mistyped(&of.project);
+    }
     let after = all.iter().find(|it| it.name == name);
     if of.json {
         return out::line(
