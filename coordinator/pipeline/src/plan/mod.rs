@@ -6,6 +6,7 @@ mod concurrency;
 mod containers;
 mod dependencies;
 mod environment;
+mod inputs;
 mod labels;
 mod ledger;
 mod leg;

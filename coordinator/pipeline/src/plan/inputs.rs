@@ -1,0 +1,76 @@
+//! The inputs of a called pipeline.
+
+use super::leg::{Planner, place};
+use crate::expression::template::has_expression;
+use crate::expression::{Contexts, Object, Value, fold_case};
+use crate::job::Text;
+use crate::pipeline::{Call, Input, InputKind};
+
+pub(super) const CALL: &str = "workflow_call";
+
+impl Planner<'_> {
+    /// The `inputs` context of a called pipeline: what is given or the default, of its type.
+    pub(super) fn inputs_of(&self, call: &Call, contexts: &Contexts) -> Result<Value, String> {
+        let (mut inputs, mut bytes) = (Object::new(), 0);
+        for input in call.pipeline.inputs(CALL) {
+            let given =
+                call.with.iter().find(|(name, _)| fold_case(name) == fold_case(&input.name));
+            let value = match (given, &input.default) {
+                (Some((_, text)), _) => {
+                    let value = self.value("with", text, contexts)?;
+                    let is_text = has_expression(&text.value) && matches!(value, Value::String(_));
+                    let typed = match input.kind {
+                        InputKind::Boolean if is_text => Err("a boolean, as `fromJSON` gives"),
+                        InputKind::Number if is_text => Err("a number, as `fromJSON` gives"),
+                        _ => typed(input, value),
+                    };
+                    typed.map_err(|want| {
+                        let place = place(self.file(), text);
+                        format!("{place}: the input `{}` wants {want}", input.name)
+                    })?
+                }
+                (None, Some(serde_json::Value::String(text))) if has_expression(text) => {
+                    let text = Text { value: text.clone(), ..call.workflow.clone() };
+                    let value = self.value("default", &text, &self.contexts(&Value::Null))?;
+                    typed(input, value).unwrap_or(Value::Null)
+                }
+                (None, Some(default)) => Value::from_json(default),
+                (None, None) => match input.kind {
+                    InputKind::Boolean => Value::Bool(false),
+                    InputKind::Number => Value::Number(0.0),
+                    InputKind::String | InputKind::Choice | InputKind::Environment => {
+                        Value::string("")
+                    }
+                },
+            };
+            if let Value::String(text) = &value {
+                bytes += text.len();
+                self.ledger.add_input(text, bytes)?;
+            }
+            inputs.insert(&input.name, value);
+        }
+        Ok(Value::object(inputs))
+    }
+}
+
+/// The value as the input's type, or what it wants.
+fn typed(input: &Input, value: Value) -> Result<Value, &'static str> {
+    match input.kind {
+        InputKind::Boolean => match (value.to_text().as_str(), &value) {
+            (_, Value::Bool(_)) => Ok(value),
+            ("true", _) => Ok(Value::Bool(true)),
+            ("false", _) => Ok(Value::Bool(false)),
+            _ => Err("`true` or `false`"),
+        },
+        InputKind::Number => {
+            let number = value.to_number();
+            if number.is_nan() { Err("a number") } else { Ok(Value::Number(number)) }
+        }
+        InputKind::String if matches!(value, Value::Object(_) | Value::Array(_)) => {
+            Err("a text: `toJSON(…)` makes one of a mapping or a list")
+        }
+        InputKind::String | InputKind::Choice | InputKind::Environment => {
+            Ok(if let Value::String(_) = value { value } else { Value::string(value.to_text()) })
+        }
+    }
+}
