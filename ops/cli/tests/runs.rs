@@ -387,3 +387,28 @@ const QUICK: &str =
 /// A step that takes longer than any test waits, with a process below it.
 const SLOW: &str = "on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    steps:\n      \
     - run: |\n          echo \"pid $$\"\n          sleep 1000 &\n          wait\n";
+
+#[test]
+fn a_dry_run_by_hand_is_one_in_called_workflows_too_and_no_input_gets_a_value_by_mistake() {
+    let place = Place::empty();
+    let write =
+        |name: &str, text: &str| place.write(&format!(".github/workflows/{name}.yml"), text);
+    write("ci", "on: {push: , workflow_dispatch: {inputs: {dry: {type: boolean, default: true}, to: {default: all}}}}
+jobs: {a: {uses: ./.github/workflows/middle.yml, with: {dry: false}}}");
+    write(
+        "middle",
+        "on: {workflow_call: {inputs: {dry: {type: boolean}}}}
+jobs: {b: {uses: ./.github/workflows/last.yml, with: {days: '${{ fromJSON(vars.DAYS) }}'}}}",
+    );
+    write("last", "on:
+  workflow_call:
+    inputs: {TO: {type: string, default: few}, days: {type: number}, loud: {type: boolean, default: '${{ vars.LOUD }}'}}
+jobs: {c: {runs-on: ubuntu-latest, steps: [{run: 'echo dry=${{ inputs.dry }} to=${{ inputs.to }}'}]}}");
+    let run = |event, days, loud| {
+        place.run(&["run", "ci.yml", "--verbose", "--event", event, "--var", days, "--var", loud])
+    };
+    run("workflow_dispatch", "DAYS=3", "LOUD=true").ended(0).said("dry=true to=few");
+    run("push", "DAYS=3", "LOUD=true").ended(0).said("dry= to=few");
+    run("push", "DAYS=null", "LOUD=true").ended(1).said("`days` wants a number");
+    run("push", "DAYS=3", "LOUD=1").ended(1).said("the default of the input `loud`");
+}

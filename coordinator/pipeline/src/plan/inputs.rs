@@ -11,7 +11,7 @@ pub(super) const CALL: &str = "workflow_call";
 impl Planner<'_> {
     /// The `inputs` context of a called pipeline: what is given or the default, of its type.
     pub(super) fn inputs_of(&self, call: &Call, contexts: &Contexts) -> Result<Value, String> {
-        let (mut inputs, mut bytes) = (Object::new(), 0);
+        let mut inputs = Object::new();
         for input in call.pipeline.inputs(CALL) {
             let given =
                 call.with.iter().find(|(name, _)| fold_case(name) == fold_case(&input.name));
@@ -32,7 +32,10 @@ impl Planner<'_> {
                 (None, Some(serde_json::Value::String(text))) if has_expression(text) => {
                     let text = Text { value: text.clone(), ..call.workflow.clone() };
                     let value = self.value("default", &text, &self.contexts(&Value::Null))?;
-                    typed(input, value).unwrap_or(Value::Null)
+                    typed(input, value).map_err(|want| {
+                        let place = place(self.file(), &text);
+                        format!("{place}: the default of the input `{}` is not {want}", input.name)
+                    })?
                 }
                 (None, Some(default)) => Value::from_json(default),
                 (None, None) => match input.kind {
@@ -43,11 +46,24 @@ impl Planner<'_> {
                     }
                 },
             };
-            if let Value::String(text) = &value {
+            inputs.insert(&input.name, value);
+        }
+        // At any depth GitHub shows those of a manual run, too: actions/runner, issues 1976 and 2274.
+        if let Value::Object(of_run) = &self.inputs_of_run
+            && self.submission.github["event_name"] == "workflow_dispatch"
+        {
+            for (name, value) in of_run.entries() {
+                if inputs.get(name).is_none() {
+                    inputs.insert(name, value.clone());
+                }
+            }
+        }
+        let mut bytes = 0;
+        for (_, value) in inputs.entries() {
+            if let Value::String(text) = value {
                 bytes += text.len();
                 self.ledger.add_input(text, bytes)?;
             }
-            inputs.insert(&input.name, value);
         }
         Ok(Value::object(inputs))
     }
@@ -62,6 +78,7 @@ fn typed(input: &Input, value: Value) -> Result<Value, &'static str> {
             ("false", _) => Ok(Value::Bool(false)),
             _ => Err("`true` or `false`"),
         },
+        InputKind::Number if matches!(value, Value::Null | Value::Bool(_)) => Err("a number"),
         InputKind::Number => {
             let number = value.to_number();
             if number.is_nan() { Err("a number") } else { Ok(Value::Number(number)) }

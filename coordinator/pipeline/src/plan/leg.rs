@@ -27,6 +27,7 @@ pub(super) struct Planner<'a> {
     pub(super) within: Within,
     github: Value,
     pub(super) inputs: Value,
+    pub(super) inputs_of_run: Value,
     vars: Value,
     pub(super) ledger: Rc<Ledger<'a>>,
     /// Keys of the only jobs that are wanted of this pipeline; none: all are.
@@ -63,6 +64,7 @@ impl<'a> Planner<'a> {
             within: Within::default(),
             github,
             inputs: Value::from_json(submission.inputs),
+            inputs_of_run: Value::from_json(submission.inputs),
             vars: Value::from_json(submission.vars),
             ledger,
             chosen: None,
@@ -74,7 +76,17 @@ impl<'a> Planner<'a> {
         let (github, vars) = (self.github.clone(), self.vars.clone());
         let ledger = Rc::clone(&self.ledger);
         let submission = self.submission;
-        Self { submission, pipeline, within, github, inputs, vars, ledger, chosen: None }
+        Self {
+            submission,
+            pipeline,
+            within,
+            github,
+            inputs,
+            inputs_of_run: self.inputs_of_run.clone(),
+            vars,
+            ledger,
+            chosen: None,
+        }
     }
 
     /// The contexts of a job before its matrix.
