@@ -82,3 +82,16 @@ jobs: {a: {runs-on: ubuntu-latest, steps: []}}";
     assert_eq!(filters, ["types"]);
     assert_eq!(parsed.pipeline.inputs("workflow_dispatch")[0].default, None);
 }
+
+#[test]
+fn versions_below_an_event_stay_as_they_are_written_and_two_empty_filters_are_none() {
+    let text = "on:
+  pull_request: {branches: [2.0, 3.10]}
+  push: {branches: , tags: }
+  workflow_dispatch: {inputs: {a: {type: choice, options: [3.9, 3.10], default: 3.10}}}
+jobs: {a: {runs-on: ubuntu-latest, steps: []}}";
+    let pipeline = parse("ci.yml", text.as_bytes(), None).unwrap().pipeline;
+    assert_eq!(pipeline.on[0].filters[0].patterns, ["2.0", "3.10"]);
+    assert!(pipeline.on[1].filters.is_empty());
+    assert_eq!(pipeline.inputs("workflow_dispatch")[0].default, Some("3.10".into()));
+}

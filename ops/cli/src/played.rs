@@ -291,11 +291,12 @@ pub fn not_started(
         name if name.starts_with("pull_request") => text("/pull_request/base/ref"),
         _ => &request.r#ref,
     };
+    let changed = Vec::from_iter(changed.iter().map(|it| it.trim_start_matches("./").to_owned()));
     let event = event::Event {
         name: &request.event_name,
         activity: text("/action"),
         git_ref,
-        changed: (!changed.is_empty()).then_some(changed),
+        changed: (!changed.is_empty()).then_some(&changed[..]),
         workflow: text("/workflow_run/name"),
     };
     event::matches(&event, triggers).err()

@@ -100,6 +100,7 @@ jobs:
     let run = |more: &[&str]| place.run(&[&["run", "p.yml", "--verbose"], more].concat()).ended(0);
     run(&[]).said("on refs/heads/main").said("a | the main branch");
     run(&["--changed", "src/deep/a.c"]).said("on refs/heads/main");
+    run(&["--changed", "./src/a.c"]).said("on refs/heads/main");
     run(&["--changed", "README.md"]).said("p.yml does not start: its filter of paths");
     run(&["--event", "release"]).said("p.yml does not start: it does not run on `release`");
     run(&["--event", "workflow_dispatch"]).said("fast=true");

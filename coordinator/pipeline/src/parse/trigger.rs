@@ -175,8 +175,9 @@ fn trigger(reader: &mut Reader<'_>, name: &Node, config: Option<&Node>) -> Optio
     let (line, column) = (name.place.line, name.place.column);
     let mut trigger = Trigger { event: text, line, column, ..Trigger::default() };
     // `push:` without anything after it is the bare event.
-    let config = config.filter(|config| !config.is_null());
-    match (known.name, config) {
+    let mut config = config.filter(|config| !config.is_null()).cloned();
+    config.iter_mut().filter(|_| known.name != "workflow_call").for_each(spell);
+    match (known.name, &config) {
         ("schedule", Some(config)) => schedule(reader, config, &mut trigger),
         ("schedule", None) => {
             reader.error(name.place, "`schedule` has no `cron`");
@@ -187,6 +188,16 @@ fn trigger(reader: &mut Reader<'_>, name: &Node, config: Option<&Node>) -> Optio
         (_, Some(config)) => filters(reader, known, config, &mut trigger),
     }
     Some(trigger)
+}
+
+/// Makes texts of numbers: the branch `3.10` is not `3.1`. GitHub's schema has `coerce-raw` for `on`.
+fn spell(node: &mut Node) {
+    match &mut node.kind {
+        Kind::Scalar { value, digits: Some(digits), .. } => *value = Value::string(&**digits),
+        Kind::Scalar { .. } => (),
+        Kind::Sequence(items) => items.iter_mut().for_each(spell),
+        Kind::Mapping(entries) => entries.iter_mut().for_each(|(_, value)| spell(value)),
+    }
 }
 
 /// Most keys of one mapping that are passed over.
@@ -225,9 +236,7 @@ fn filters(reader: &mut Reader<'_>, event: &Event, config: &Node, trigger: &mut 
     for name in known {
         let Some(node) = fields.get(name) else { continue };
         // Nothing is no filter; but a workflow that means tags alone must not start on branches.
-        if node.is_null()
-            && (name != "tags" || fields.get("branches").is_some_and(|it| !it.is_null()))
-        {
+        if node.is_null() && (name != "tags" || fields.get("branches").is_some()) {
             let place = fields.key_place(name).unwrap_or(node.place);
             reader.warning(place, format!("`{name}` is empty, and has no effect"), "take it out");
             continue;

@@ -65,6 +65,8 @@ pub(super) enum Kind {
         value: Value,
         /// Written as a literal block (`|`): its lines are lines of the file.
         block: bool,
+        /// Of a number, how it is written: `3.10`.
+        digits: Option<Box<str>>,
     },
     Sequence(Vec<Node>),
     Mapping(Vec<(Node, Node)>),
@@ -296,10 +298,9 @@ impl Builder {
                 let value = resolve(&text, style, tag.as_deref(), place)?;
                 let block = style == ScalarStyle::Literal;
                 let bytes = text.len();
-                self.put(
-                    Node { kind: Kind::Scalar { value, block }, place, nodes: 1, bytes },
-                    anchor,
-                )
+                let digits = matches!(value, Value::Number(_)).then(|| (*text).into());
+                let kind = Kind::Scalar { value, block, digits };
+                self.put(Node { kind, place, nodes: 1, bytes }, anchor)
             }
             Event::SequenceStart(anchor, tag) => {
                 check_tag(tag.as_deref(), "seq", place)?;
