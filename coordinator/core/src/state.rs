@@ -64,7 +64,7 @@ macro_rules! tables {
 
             /// Every row of every table, encoded.
             pub(crate) fn encoded(&self) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
-                std::iter::empty()$(.chain(self.$name.encoded()))*
+                [$(Box::new(self.$name.encoded()) as Box<dyn Iterator<Item = _> + Send>),*].into_iter().flatten()
             }
 
             /// Takes a row from the image; none where no table has this number.

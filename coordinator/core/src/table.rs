@@ -5,7 +5,6 @@
 //! the proposal. That journal is the proposal's write-set: it is undone on a
 //! rejection, and encoded for the hash chain and the image on success.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use imbl::OrdMap;
@@ -43,12 +42,13 @@ pub(crate) fn image_key<R: Row>(key: &R::Key) -> Vec<u8> {
 #[derive(Clone, Debug)]
 pub(crate) struct Table<R: Row> {
     rows: OrdMap<R::Key, Arc<R>>,
-    journal: BTreeMap<R::Key, Option<Arc<R>>>,
+    /// In the order of keys. A proposal writes a bounded few, and a tree for each table is a tenth of this crate's code.
+    journal: Vec<(R::Key, Option<Arc<R>>)>,
 }
 
 impl<R: Row> Default for Table<R> {
     fn default() -> Self {
-        Self { rows: OrdMap::default(), journal: BTreeMap::default() }
+        Self { rows: OrdMap::default(), journal: Vec::new() }
     }
 }
 
@@ -81,8 +81,8 @@ impl<R: Row> Table<R> {
     /// Writes a row (or none), and returns what stood there.
     pub(crate) fn set(&mut self, key: &R::Key, row: Option<Arc<R>>) -> Option<Arc<R>> {
         let old = self.restore(key, row);
-        if !self.journal.contains_key(key) {
-            self.journal.insert(key.clone(), old.clone());
+        if let Err(at) = self.in_journal(key) {
+            self.journal.insert(at, (key.clone(), old.clone()));
         }
         old
     }
@@ -102,19 +102,23 @@ impl<R: Row> Table<R> {
 
     /// The row as it was before the current proposal.
     pub(crate) fn before(&self, key: &R::Key) -> Option<&Arc<R>> {
-        match self.journal.get(key) {
-            Some(before) => before.as_ref(),
-            None => self.rows.get(key),
+        match self.in_journal(key) {
+            Ok(at) => self.journal[at].1.as_ref(),
+            Err(_) => self.rows.get(key),
         }
+    }
+
+    fn in_journal(&self, key: &R::Key) -> Result<usize, usize> {
+        self.journal.binary_search_by(|(written, _)| written.cmp(key))
     }
 
     /// Keys that the current proposal wrote, in order.
     pub(crate) fn written(&self) -> impl Iterator<Item = &R::Key> {
-        self.journal.keys()
+        self.journal.iter().map(|(key, _)| key)
     }
 
     /// Ends the write-set: what each written key was before.
-    pub(crate) fn take_journal(&mut self) -> BTreeMap<R::Key, Option<Arc<R>>> {
+    pub(crate) fn take_journal(&mut self) -> Vec<(R::Key, Option<Arc<R>>)> {
         std::mem::take(&mut self.journal)
     }
 
@@ -127,7 +131,7 @@ impl<R: Row> Table<R> {
 
     /// Ends the write-set and appends it, encoded.
     pub(crate) fn commit(&mut self, writes: &mut Vec<Write>) {
-        for key in std::mem::take(&mut self.journal).into_keys() {
+        for (key, _) in self.take_journal() {
             writes.push((image_key::<R>(&key), self.rows.get(&key).map(|row| row.to_bytes())));
         }
     }
