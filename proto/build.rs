@@ -25,5 +25,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = std::path::PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(out.join("steading.bin"), prost::Message::encode_to_vec(&descriptors))?;
     tonic_prost_build::configure().bytes(".").compile_fds(descriptors)?;
-    Ok(())
+    // The services' traits get the language's own `async fn`. `async_trait` puts bounds of lifetimes on each method, under
+    // which rustc remembers no proof of `Send` (rust-lang/rust, issue 87012): a third of the coordinator's compile time.
+    let code = out.join("steading.v1.rs");
+    let plain =
+        std::fs::read_to_string(&code)?.replace("#[async_trait]", "#[trait_variant::make(Send)]");
+    Ok(std::fs::write(code, plain)?)
 }

@@ -50,7 +50,6 @@ pub(crate) struct Collector {
     pub(crate) failed: Arc<parking_lot::Mutex<Option<(u64, String)>>>,
 }
 
-#[tonic::async_trait]
 impl v1::cache_server::Cache for Collector {
     async fn survey(
         &self,

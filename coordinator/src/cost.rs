@@ -135,7 +135,6 @@ pub(crate) struct CostsService {
     unrecorded: Arc<Mutex<BTreeMap<String, u64>>>,
 }
 
-#[tonic::async_trait]
 impl Costs for CostsService {
     async fn get_cost(
         &self,

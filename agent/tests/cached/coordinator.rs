@@ -38,7 +38,6 @@ fn unscripted<T>() -> Result<tonic::Response<T>, tonic::Status> {
     Err(tonic::Status::unimplemented("not in the script"))
 }
 
-#[tonic::async_trait]
 impl Agents for Script {
     type SessionStream = tokio_stream::Empty<Result<v1::CoordinatorMessage, tonic::Status>>;
     type AppendLogStream = tokio_stream::Empty<Result<v1::LogAck, tonic::Status>>;

@@ -68,7 +68,6 @@ struct Coordinator {
 
 type Reply<T> = Result<Response<T>, Status>;
 
-#[tonic::async_trait]
 impl Agents for Coordinator {
     async fn register(&self, _: Request<v1::RegisterRequest>) -> Reply<v1::RegisterResponse> {
         Ok(Response::new(v1::RegisterResponse { agent_id: 1, incarnation: 1 }))

@@ -58,7 +58,6 @@ pub(crate) struct AgentsService {
     pub(crate) stop: CancellationToken,
 }
 
-#[tonic::async_trait]
 impl Agents for AgentsService {
     type SessionStream = Answers<v1::CoordinatorMessage>;
     type WatchLeaderStream = Answers<v1::Leadership>;

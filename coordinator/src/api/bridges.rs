@@ -33,7 +33,6 @@ const IDLE_MS: std::ops::RangeInclusive<u64> = 1_000..=3_600_000;
 #[derive(Debug)]
 pub(crate) struct BridgesService(pub(crate) Bridges);
 
-#[tonic::async_trait]
 impl v1::bridges_server::Bridges for BridgesService {
     async fn set_bridge(&self, request: Request<v1::SetBridgeRequest>) -> Answer<v1::BridgeInfo> {
         let (caller, farm) = (auth::caller(&request)?, &self.0.farm);

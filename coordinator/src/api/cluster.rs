@@ -46,7 +46,6 @@ fn unknown(id: u64) -> Status {
     Status::not_found(format!("there is no coordinator {id}: see `stead cluster status`"))
 }
 
-#[tonic::async_trait]
 impl Cluster for ClusterService {
     async fn get_cluster_status(
         &self,

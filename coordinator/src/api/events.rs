@@ -24,7 +24,6 @@ const PAGE_SIZE_DEFAULT: u32 = 50;
 #[derive(Clone, Debug)]
 pub(crate) struct EventsService(pub(crate) Events);
 
-#[tonic::async_trait]
 impl v1::events_server::Events for EventsService {
     async fn set_forge(&self, request: Request<v1::SetForgeRequest>) -> Answer<v1::ForgeInfo> {
         let (by, state) = (auth::principal(&request)?, self.current().await?);
@@ -272,7 +271,6 @@ impl v1::events_server::Events for EventsService {
     }
 }
 
-#[tonic::async_trait]
 impl v1::visits_server::Visits for EventsService {
     async fn invite(&self, request: Request<v1::InviteRequest>) -> Answer<v1::InviteResponse> {
         let (caller, state) = (auth::caller(&request)?, self.current().await?);

@@ -23,7 +23,6 @@ pub(crate) struct InsightsService {
     pub(crate) insights: Insights,
 }
 
-#[tonic::async_trait]
 impl v1::insights_server::Insights for InsightsService {
     async fn get_timeline(&self, request: Request<v1::GetRunRequest>) -> Answer<v1::Timeline> {
         let (state, run) = self.run(&request, request.get_ref().run_id).await?;

@@ -34,7 +34,6 @@ pub(crate) struct OidcService {
     pub(crate) issuer: Option<String>,
 }
 
-#[tonic::async_trait]
 impl Oidc for OidcService {
     #[tracing::instrument(name = "id_token.issue", skip_all)]
     async fn issue_id_token(

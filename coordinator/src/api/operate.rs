@@ -29,7 +29,6 @@ pub(crate) struct FleetService {
     pub(crate) sessions: Arc<Sessions>,
 }
 
-#[tonic::async_trait]
 impl Fleet for FleetService {
     async fn resume(&self, request: Request<v1::ResumeRequest>) -> Answer<v1::ResumeResponse> {
         let principal = auth::principal(&request)?;

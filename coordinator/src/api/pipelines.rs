@@ -63,7 +63,6 @@ pub(crate) struct PipelinesService {
     pub(crate) stop: CancellationToken,
 }
 
-#[tonic::async_trait]
 impl Pipelines for PipelinesService {
     type WatchRunStream = Answers<v1::WatchRunEvent>;
     type ReadLogStream = Answers<v1::LogChunk>;

@@ -29,7 +29,6 @@ pub(crate) struct ProjectsService {
     pub(crate) documents: Arc<Documents>,
 }
 
-#[tonic::async_trait]
 impl Projects for ProjectsService {
     async fn open_project(&self, request: Request<v1::OpenProjectRequest>) -> Answer<v1::Project> {
         let (caller, _) = self.current(&request).await?;

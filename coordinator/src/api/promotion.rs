@@ -23,7 +23,6 @@ const PAGE_SIZE_MAX: u32 = 500;
 #[derive(Clone, Debug)]
 pub(crate) struct PromotionService(pub(crate) Promoter);
 
-#[tonic::async_trait]
 impl v1::promotion_server::Promotion for PromotionService {
     async fn apply_environment(
         &self,

@@ -30,7 +30,6 @@ pub(crate) struct BackupsService {
 
 type Parts = mpsc::Sender<Result<v1::BackupPart, Status>>;
 
-#[tonic::async_trait]
 impl Backups for BackupsService {
     type BackupStream = ReceiverStream<Result<v1::BackupPart, Status>>;
 

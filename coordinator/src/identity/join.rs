@@ -233,7 +233,6 @@ impl JoinService {
     }
 }
 
-#[tonic::async_trait]
 impl Join for JoinService {
     #[tracing::instrument(name = "member.join", skip_all)]
     async fn join(

@@ -22,7 +22,6 @@ pub(crate) struct IdentitiesService {
     pub(crate) secured: Secured,
 }
 
-#[tonic::async_trait]
 impl Identities for IdentitiesService {
     #[tracing::instrument(name = "token.create", skip_all)]
     async fn create_token(

@@ -24,7 +24,6 @@ pub(crate) struct ReplicationService {
     pub(crate) disk: Disk,
 }
 
-#[tonic::async_trait]
 impl Replication for ReplicationService {
     async fn send(
         &self,

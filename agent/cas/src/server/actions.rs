@@ -96,7 +96,6 @@ impl Service for ActionCacheService {
     }
 }
 
-#[tonic::async_trait]
 impl Results for ActionCacheService {
     #[tracing::instrument(name = "action.find", skip_all)]
     async fn find_results(
