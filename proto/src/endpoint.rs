@@ -2,11 +2,10 @@
 
 use std::path::PathBuf;
 
-use hyper_util::rt::TokioIo;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 use tonic::transport::{Channel, Endpoint as TonicEndpoint, Uri};
 
+use crate::channel::{self, Stream};
 use crate::tls::{self, Identity};
 
 /// Where a coordinator listens.
@@ -19,14 +18,6 @@ pub enum Endpoint {
     /// `https://HOST:PORT`, mTLS.
     Tls(String),
 }
-
-/// Bytes both ways, over whatever it is.
-pub trait Bytes: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Bytes for T {}
-
-/// An open connection.
-pub type Stream = Box<dyn Bytes>;
 
 /// Why an endpoint cannot be used. Always the caller's mistake.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -113,10 +104,10 @@ impl Endpoint {
     /// A channel in plain text, with these settings of [`no_address`]; those over mTLS are made by
     /// [`tls::channel`]. It connects when it is first used, and again whenever it broke.
     pub fn plain_channel(self, settings: &TonicEndpoint) -> Channel {
-        settings.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
+        channel::lazy(settings, move || {
             let endpoint = self.clone();
-            async move { endpoint.connect(None, false).await.map(TokioIo::new) }
-        }))
+            async move { endpoint.connect(None, false).await }
+        })
     }
 
     async fn connect(

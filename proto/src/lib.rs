@@ -1,6 +1,7 @@
 //! What is said on the wire: generated types of our protos, and the only
 //! conversions between them, REAPI's types and the model's.
 
+pub mod channel;
 mod convert;
 mod crowd;
 pub mod endpoint;

@@ -7,7 +7,6 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, ensure};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
-use hyper_util::rt::TokioIo;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
@@ -21,8 +20,8 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, StatusCode};
-use tonic::transport::{Channel, Endpoint, Uri};
-use tower::{ServiceExt as _, service_fn};
+use tonic::transport::{Channel, Endpoint};
+use tower::ServiceExt as _;
 
 /// Where a pod finds `token` and `ca.crt` of its service account.
 const ACCOUNT_DEFAULT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -110,11 +109,11 @@ impl Kubernetes {
             .http2_keep_alive_interval(SILENT_MAX)
             .keep_alive_timeout(SILENT_MAX);
         let ca = account.join("ca.crt");
-        let connector = service_fn(move |_: Uri| {
+        let connector = move || {
             let (authority, ca) = (authority.clone(), ca.clone());
-            async move { connect(&authority, &ca).await.map(TokioIo::new) }
-        });
-        Ok(Self { channel: endpoint.connect_with_connector_lazy(connector), account })
+            async move { connect(&authority, &ca).await }
+        };
+        Ok(Self { channel: steading_proto::channel::lazy(&endpoint, connector), account })
     }
 
     /// Makes a call; the answer's JSON. `PATCH` merges the body into the object.

@@ -15,15 +15,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use steading_cas::{Blobs, BlobsError, Outages, RemoteBlobs};
-use steading_proto::endpoint::{Endpoint, Stream, no_address};
+use steading_proto::channel::{self, Stream};
+use steading_proto::endpoint::{Endpoint, no_address};
 use steading_proto::leader;
 use steading_proto::tls::{self, Identity};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
-use tonic::transport::{Channel, Uri};
+use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
 pub use addresses::{addresses, takes_part};
@@ -119,13 +119,12 @@ impl Coordinators {
     fn along(route: Route) -> Self {
         let route = Arc::new(route);
         let connector = Arc::clone(&route);
-        let channel = no_address()
-            .http2_keep_alive_interval(SILENCE_MAX)
-            .keep_alive_timeout(SILENCE_MAX)
-            .connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
-                let route = Arc::clone(&connector);
-                async move { route.connect().await.map(TokioIo::new) }
-            }));
+        let settings =
+            no_address().http2_keep_alive_interval(SILENCE_MAX).keep_alive_timeout(SILENCE_MAX);
+        let channel = channel::lazy(&settings, move || {
+            let route = Arc::clone(&connector);
+            async move { route.connect().await }
+        });
         Self { channel, route }
     }
 

@@ -10,7 +10,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use hyper_util::rt::TokioIo;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use steading_agent::{ActionSettings, Cluster, Health, RunAs};
@@ -18,15 +17,15 @@ use steading_cas::{Blobs, Store};
 use steading_coordinator::Coordinator;
 use steading_model::Resources;
 use steading_pipeline::Alone;
+use steading_proto::channel::{self, Port};
 use steading_proto::endpoint::no_address;
-use tokio::io::DuplexStream;
 use tokio::net::UnixListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
 use tokio_util::sync::CancellationToken;
-use tonic::transport::{Channel, Uri};
+use tonic::transport::Channel;
 
 use crate::coordinators::Coordinators;
 use crate::exit::Failure;
@@ -44,10 +43,6 @@ const AGENT_DIR: &str = "agent";
 
 /// The file in the state that whoever uses it has locked.
 pub const LOCK: &str = "LOCK";
-
-/// Bytes in flight in each direction of a connection in memory. Large enough for the
-/// biggest batch of blobs' frames to pass without a switch for each.
-const DUPLEX_BYTES: usize = 256 << 10;
 
 /// Connections in memory that wait to be accepted.
 const CONNECTIONS_MAX: usize = 8;
@@ -80,9 +75,6 @@ const STOP_MAX: Duration = Duration::from_secs(10);
 
 /// How long the agent may take of that: it removes what jobs left. The next one goes on with the rest.
 const AGENT_STOP_MAX: Duration = Duration::from_secs(5);
-
-/// Hands the coordinator its end of a new connection.
-type Connect = mpsc::Sender<std::io::Result<DuplexStream>>;
 
 /// The agent of a farm of one.
 #[derive(Clone, Debug)]
@@ -142,7 +134,7 @@ pub struct Farm {
     /// Until then the agent makes itself ready, and nobody answers it.
     agent_may_ask: CancellationToken,
     visitors: Visitors,
-    connect: Connect,
+    connect: Port,
     channel: OnceLock<Channel>,
     data_dir: PathBuf,
     /// Held until everything has stopped.
@@ -337,20 +329,17 @@ impl Farm {
 }
 
 /// A connection over memory, which is made when it is first used, and not before the `sign`.
-fn channel(connect: &Connect, sign: Option<CancellationToken>) -> Channel {
+fn channel(connect: &Port, sign: Option<CancellationToken>) -> Channel {
     let connect = connect.clone();
-    no_address().connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
+    channel::lazy(&no_address(), move || {
         let (connect, sign) = (connect.clone(), sign.clone());
         async move {
             if let Some(sign) = sign {
                 sign.cancelled().await;
             }
-            let (here, there) = tokio::io::duplex(DUPLEX_BYTES);
-            let gone = |_| std::io::Error::from(std::io::ErrorKind::ConnectionRefused);
-            connect.send(Ok(there)).await.map_err(gone)?;
-            Ok::<_, std::io::Error>(TokioIo::new(here))
+            channel::in_memory(connect).await
         }
-    }))
+    })
 }
 
 /// How this program starts itself again for its hidden sub-commands.

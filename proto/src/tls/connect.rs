@@ -4,7 +4,6 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::io::BufReader;
@@ -12,8 +11,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::sync::CancellationToken;
-use tonic::transport::{Channel, Endpoint, Uri};
-use tower::service_fn;
+use tonic::transport::{Channel, Endpoint};
 
 use super::accept::first;
 use super::certificate::SpkiHash;
@@ -179,14 +177,14 @@ fn dial(
 ) -> Result<Channel, ChannelError> {
     let authority = authority(endpoint)?;
     let answer_max = if bulk.is_some() { BULK_ANSWER_MAX } else { KEEP_ALIVE_ANSWER_MAX };
-    let connector = service_fn(move |_: Uri| {
+    let connector = move || {
         let (authority, config, cut) =
             (authority.clone(), config(), bulk.clone().unwrap_or_default());
         async move {
             let connected = tokio::time::timeout(CONNECT_MAX, connect(&authority, config));
-            connected.await?.map(|it| TokioIo::new(it.until(&cut)))
+            connected.await?.map(|it| it.until(&cut))
         }
-    });
+    };
     // The connector knows where to go; this is what stands in the requests.
     let endpoint = Endpoint::from_static("http://coordinator.steading.internal")
         .initial_stream_window_size(windows.stream)
@@ -195,7 +193,7 @@ fn dial(
         .http2_keep_alive_interval(KEEP_ALIVE)
         .keep_alive_timeout(answer_max)
         .keep_alive_while_idle(true);
-    Ok(endpoint.connect_with_connector_lazy(connector))
+    Ok(crate::channel::lazy(&endpoint, connector))
 }
 
 pub(super) async fn connect(authority: &str, config: Arc<ClientConfig>) -> io::Result<Dialled> {

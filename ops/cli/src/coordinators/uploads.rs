@@ -5,13 +5,12 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper_util::rt::TokioIo;
 use steading_cas::{Blobs, RemoteBlobs};
 use steading_proto::endpoint::{Endpoint, no_address};
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::codegen::http::Request;
-use tonic::transport::{Channel, Uri};
+use tonic::transport::Channel;
 use tower::ServiceExt as _;
 
 use super::{Coordinators, Leaving, Route, SILENCE_MAX};
@@ -40,13 +39,12 @@ impl Coordinators {
 
     fn beside(&self, is_alone: bool) -> Channel {
         let route = Arc::clone(&self.route);
-        no_address()
-            .http2_keep_alive_interval(SILENCE_MAX)
-            .keep_alive_timeout(ANSWER_MAX)
-            .connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
-                let route = Arc::clone(&route);
-                async move { route.connect_beside(is_alone).await.map(TokioIo::new) }
-            }))
+        let settings =
+            no_address().http2_keep_alive_interval(SILENCE_MAX).keep_alive_timeout(ANSWER_MAX);
+        steading_proto::channel::lazy(&settings, move || {
+            let route = Arc::clone(&route);
+            async move { route.connect_beside(is_alone).await }
+        })
     }
 
     fn apart(&self, instance: String) -> RemoteBlobs {
