@@ -11,13 +11,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::{Either, Map};
+use futures_util::stream::BoxStream;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use http_body::{Body as HttpBody, Frame};
 use nix::sys::resource::{Resource, getrlimit};
 use parking_lot::Mutex;
 use steading_model::Role;
-use steading_proto::Crowd;
 use steading_proto::tls::Room;
+use steading_proto::{Crowd, channel};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
@@ -63,34 +64,34 @@ pub(crate) fn room() -> Room {
 
 /// Connections that show no certificate, as of a Unix socket, as far as there is room: the others wait in the kernel. Nobody
 /// knows which of them is an agent's, so none is cut off.
-pub(crate) fn in_turn<IO, E>(
-    incoming: impl Stream<Item = Result<IO, E>>,
-) -> impl Stream<Item = Result<Counted<IO>, E>> {
+pub(crate) fn in_turn<'a>(
+    incoming: impl Stream<Item = io::Result<impl channel::Bytes + 'static>> + Send + 'a,
+) -> BoxStream<'a, io::Result<Counted>> {
     let room = (files_max() / 8 * LOCAL_EIGHTHS).min(Semaphore::MAX_PERMITS);
     let room = Arc::new(Semaphore::new(room));
-    incoming.then(move |accepted| {
-        // It is never closed.
-        Arc::clone(&room)
-            .acquire_owned()
-            .map(|place| accepted.map(|io| Counted { io, _place: place.ok() }))
-    })
+    incoming
+        .then(move |accepted| {
+            // It is never closed.
+            Arc::clone(&room)
+                .acquire_owned()
+                .map(|place| accepted.map(|io| Counted { io: Box::new(io), _place: place.ok() }))
+        })
+        .boxed()
 }
 
 /// A connection that takes room.
-pub(crate) struct Counted<IO> {
-    io: IO,
+pub(crate) struct Counted {
+    io: channel::Stream,
     _place: Option<OwnedSemaphorePermit>,
 }
 
-impl<IO: Connected> Connected for Counted<IO> {
-    type ConnectInfo = IO::ConnectInfo;
+impl Connected for Counted {
+    type ConnectInfo = ();
 
-    fn connect_info(&self) -> Self::ConnectInfo {
-        self.io.connect_info()
-    }
+    fn connect_info(&self) {}
 }
 
-impl<IO: AsyncRead + Unpin> AsyncRead for Counted<IO> {
+impl AsyncRead for Counted {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -100,7 +101,7 @@ impl<IO: AsyncRead + Unpin> AsyncRead for Counted<IO> {
     }
 }
 
-impl<IO: AsyncWrite + Unpin> AsyncWrite for Counted<IO> {
+impl AsyncWrite for Counted {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,

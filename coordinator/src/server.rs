@@ -7,12 +7,14 @@ mod parts;
 mod router;
 
 use std::future::Future;
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use futures_util::future::BoxFuture;
+use futures_util::stream::BoxStream;
 use futures_util::{StreamExt as _, TryFutureExt as _};
 use raft::eraftpb::Message;
 use steading_base::blocking;
@@ -20,8 +22,8 @@ use steading_cas::{ActionCache, Store};
 use steading_core::Proposal;
 use steading_model::RunId;
 use steading_model::limits::ASSIGNMENTS_PER_PROPOSAL_MAX;
+use steading_proto::channel::Bytes;
 use steading_proto::tls;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio_stream::Stream;
@@ -211,7 +213,7 @@ impl Coordinator {
     pub async fn serve_tls(
         &self,
         listener: TcpListener,
-        shutdown: impl Future<Output = ()>,
+        shutdown: impl Future<Output = ()> + Send,
     ) -> anyhow::Result<()> {
         let identity = self.secure().await?;
         let connections = Arc::clone(&self.parts.connections);
@@ -220,7 +222,7 @@ impl Coordinator {
                 connections.add(connection.peer().clone());
             }
         });
-        self.serve_as(Trust::Certificates, Box::pin(incoming), shutdown).await
+        self.serve_as(Trust::Certificates, incoming.boxed(), Box::pin(shutdown)).await
     }
 
     /// Serves everything on these connections until `shutdown` resolves or the
@@ -231,32 +233,21 @@ impl Coordinator {
     /// # Errors
     ///
     /// The listener failed, or a part of the coordinator did.
-    pub async fn serve<I, IO, E>(
-        &self,
-        incoming: I,
-        shutdown: impl Future<Output = ()>,
-    ) -> anyhow::Result<()>
-    where
-        I: Stream<Item = Result<IO, E>>,
-        IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
-        IO::ConnectInfo: Clone + Send + Sync + 'static,
-        E: Into<Box<dyn std::error::Error + Send + Sync>>,
-    {
-        self.serve_as(Trust::Local, readers::in_turn(incoming), shutdown).await
+    pub fn serve<'a>(
+        &'a self,
+        incoming: impl Stream<Item = io::Result<impl Bytes + 'static>> + Send + 'a,
+        shutdown: impl Future<Output = ()> + Send + 'a,
+    ) -> BoxFuture<'a, anyhow::Result<()>> {
+        Box::pin(self.serve_as(Trust::Local, readers::in_turn(incoming), Box::pin(shutdown)))
     }
 
-    async fn serve_as<I, IO, E>(
+    /// For each type of its arguments a whole server is compiled: there are two, with TLS and without.
+    async fn serve_as<'a>(
         &self,
         trust: Trust,
-        incoming: I,
-        shutdown: impl Future<Output = ()>,
-    ) -> anyhow::Result<()>
-    where
-        I: Stream<Item = Result<IO, E>>,
-        IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
-        IO::ConnectInfo: Clone + Send + Sync + 'static,
-        E: Into<Box<dyn std::error::Error + Send + Sync>>,
-    {
+        incoming: BoxStream<'a, io::Result<impl Bytes + Connected + 'static>>,
+        shutdown: BoxFuture<'a, ()>,
+    ) -> anyhow::Result<()> {
         // A connection ends when its streams do, so that they hear of the end first.
         let stop = self.stop_serving.child_token();
         let router = self.router(trust, &stop)?;

@@ -28,14 +28,15 @@ impl Coordinator {
         &self,
         listener: TcpListener,
         certificate: Option<HttpCertificate>,
-        shutdown: impl Future<Output = ()>,
+        shutdown: impl Future<Output = ()> + Send,
     ) -> anyhow::Result<()> {
         let (connect, accept) = mpsc::channel(CONNECTIONS_MAX);
         let channels =
             [Windows::FAST, Windows::PATIENT].map(|windows| channel(connect.clone(), windows));
         let door = Door::new(self.parts.events.clone(), channels)?;
+        let incoming = crate::readers::in_turn(ReceiverStream::new(accept));
         tokio::select! {
-            served = self.serve_as(Trust::Door, ReceiverStream::new(accept), shutdown) => served,
+            served = self.serve_as(Trust::Door, incoming, Box::pin(shutdown)) => served,
             never = door.serve(listener, certificate) => match never {},
         }
     }
