@@ -203,6 +203,14 @@ fn unsafe_code_stays_in_its_one_module() {
     assert!(allowed.len() <= 1, "unsafe code in more than one module: {allowed:?}");
 }
 
+/// rustc 1.95 compiles a free `pub async fn`, and all that it calls, into a program that never uses it.
+#[test]
+fn the_unit_tests_of_the_command_line_do_not_compile_every_verb() {
+    for path in sources().into_iter().filter(|it| it.starts_with(root().join("ops/cli/src"))) {
+        assert!(!read(&path).contains("\npub async fn"), "{}: say `pub(crate)`", path.display());
+    }
+}
+
 #[derive(Debug)]
 struct Package {
     dependencies: BTreeSet<String>,

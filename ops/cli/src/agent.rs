@@ -40,7 +40,7 @@ const SHARED_DIR_BYTES_MAX: usize = 80;
 /// # Errors
 ///
 /// [`Failure`] where it cannot start, or its user may not do what `--user` asks for.
-pub async fn run(args: args::Agent) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: args::Agent) -> Result<Ended, Failure> {
     let args = args.with_environment(variable);
     let coordinator = args.coordinator.as_deref().ok_or_else(|| {
         Failure::usage(

@@ -30,7 +30,7 @@ const REMOVALS_MAX: usize = 1_000;
 /// # Errors
 ///
 /// [`Failure`] where there is no such run or artifact, or it cannot be written.
-pub async fn run(args: args::ArtifactsGet) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: args::ArtifactsGet) -> Result<Ended, Failure> {
     let id = run_id(&args.run)?;
     let reach = Reach::new(&args.coordinated).await?;
     let fetched = async {
@@ -82,7 +82,7 @@ impl std::fmt::Display for Fetched {
 /// # Errors
 ///
 /// [`Failure::Usage`] where an artifact is named that the run does not have, or there can be no such folder.
-pub async fn fetch(
+pub(crate) async fn fetch(
     coordinators: &Coordinators,
     blobs: &Blobs,
     run: &v1::Run,
@@ -116,7 +116,7 @@ pub async fn fetch(
 }
 
 /// Returns how many other files are there.
-pub async fn write_out(
+pub(crate) async fn write_out(
     blobs: &Blobs,
     artifact: &v1::Artifact,
     dest: PathBuf,

@@ -32,7 +32,7 @@ const FILE_MODE: u32 = 0o600;
 /// # Errors
 ///
 /// [`Failure`] where the farm does not answer, or the file cannot be written.
-pub async fn take(args: args::Backup) -> Result<Ended, Failure> {
+pub(crate) async fn take(args: args::Backup) -> Result<Ended, Failure> {
     let keys = args.include_keys.then(|| beside(&args.file, "keys"));
     for path in [Some(&args.file), keys.as_ref()].into_iter().flatten() {
         if path.exists() {
@@ -121,7 +121,7 @@ async fn receive_into(
 /// # Errors
 ///
 /// [`Failure`] where the backup is none or the directory is somebody's.
-pub async fn restore(args: args::Restore) -> Result<Ended, Failure> {
+pub(crate) async fn restore(args: args::Restore) -> Result<Ended, Failure> {
     // So that the opened key is removed.
     let mut signals = crate::signals::Signals::catch()?.with_hangup()?;
     tokio::select! {
@@ -208,7 +208,7 @@ async fn fetch_and_restore(args: args::Restore) -> Result<Ended, Failure> {
 /// # Errors
 ///
 /// [`Failure`] where the farm does not answer.
-pub async fn resume(coordinated: &args::Coordinated) -> Result<(), Failure> {
+pub(crate) async fn resume(coordinated: &args::Coordinated) -> Result<(), Failure> {
     let resumed = Reach::farm(coordinated).await?.ask_and_stop(async |reach| {
         reach.ask("resume the farm", &v1::ResumeRequest {}, FleetClient::resume).await
     });
@@ -224,7 +224,7 @@ pub async fn resume(coordinated: &args::Coordinated) -> Result<(), Failure> {
 /// # Errors
 ///
 /// [`Failure`] where it runs, holds nothing, or nobody accepted the loss.
-pub async fn recover(args: args::Recover) -> Result<Ended, Failure> {
+pub(crate) async fn recover(args: args::Recover) -> Result<Ended, Failure> {
     let dir = std::path::absolute(&args.data_dir)?;
     let at = dir.clone();
     let standpoint = blocking(move || recovery::standpoint(&at)).await?;

@@ -109,7 +109,7 @@ struct Set {
 /// # Errors
 ///
 /// [`Failure`] where a file cannot be read, or the farm or the forge refuses.
-pub async fn run(args: Bridge) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: Bridge) -> Result<Ended, Failure> {
     match args.verb {
         Verb::Github(args) => set(Forge::GitHub, args).await?,
         Verb::Forgejo(args) => set(Forge::Forgejo, args).await?,
@@ -155,7 +155,7 @@ pub async fn run(args: Bridge) -> Result<Ended, Failure> {
 /// # Errors
 ///
 /// [`Failure`] where the farm does not answer.
-pub async fn all(farm: &Coordinators) -> Result<Vec<v1::BridgeInfo>, Failure> {
+pub(crate) async fn all(farm: &Coordinators) -> Result<Vec<v1::BridgeInfo>, Failure> {
     match farm.call(FIRST_ANSWER_MAX, &v1::ListBridgesRequest {}, BridgesClient::list_bridges).await
     {
         Ok(all) => Ok(all.bridges),

@@ -78,7 +78,7 @@ struct Survey {
 /// # Errors
 ///
 /// [`Failure`] where the farm refuses or does not answer, and where `verify` finds something.
-pub async fn run(Cache { verb }: Cache) -> Result<Ended, Failure> {
+pub(crate) async fn run(Cache { verb }: Cache) -> Result<Ended, Failure> {
     let (args, purpose) = match &verb {
         Verb::Quarantine(args) => return Box::pin(quarantine::run(args)).await,
         Verb::Forget(args) => return Box::pin(forget::run(args)).await,

@@ -12,7 +12,7 @@ use crate::summary::going;
 /// # Errors
 ///
 /// [`Failure`] where there is no such run, or the farm does not answer.
-pub async fn run(args: args::Cancel) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: args::Cancel) -> Result<Ended, Failure> {
     let id = run_id(&args.run)?;
     let reach = Reach::surely(&args.coordinated).await?;
     let arguments = reach.arguments.clone();

@@ -11,7 +11,7 @@ use tonic::Code;
 
 use crate::args::Coordinated;
 use crate::connect::refusal;
-pub use crate::coordinators::takes_part;
+pub(crate) use crate::coordinators::takes_part;
 use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::reach::Reach;
@@ -93,7 +93,7 @@ pub struct ClusterTransfer {
 /// # Errors
 ///
 /// [`Failure`] where the farm does not answer, or refuses.
-pub async fn run(args: Cluster) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: Cluster) -> Result<Ended, Failure> {
     match args.verb {
         ClusterVerb::Status(args) => {
             let status = ask(&args.coordinated).await?;
@@ -132,7 +132,7 @@ async fn ask(coordinated: &Coordinated) -> Result<v1::ClusterStatus, Failure> {
 /// # Errors
 ///
 /// [`Failure`] where the farm does not answer.
-pub async fn of(reach: &Reach) -> Result<v1::ClusterStatus, Failure> {
+pub(crate) async fn of(reach: &Reach) -> Result<v1::ClusterStatus, Failure> {
     let request = v1::GetClusterStatusRequest {};
     reach.ask("ask for the coordinators", &request, ClusterClient::get_cluster_status).await
 }

@@ -41,7 +41,7 @@ const DATA_DIR_MODE: u32 = 0o750;
 /// # Errors
 ///
 /// [`Failure`] for an address that may not be listened on, and where it cannot start.
-pub async fn run(args: args::Coordinator, edition: Edition) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: args::Coordinator, edition: Edition) -> Result<Ended, Failure> {
     let addresses: Vec<Address> = args
         .listen
         .iter()

@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
 
-pub use addresses::{addresses, takes_part};
+pub(crate) use addresses::{addresses, takes_part};
 
 use crate::connect::{Backoff, FIRST_ANSWER_MAX, is_hopeless, is_transient};
 use crate::exit::Failure;
@@ -241,7 +241,7 @@ impl Coordinators {
 /// # Errors
 ///
 /// What another try would not change, or the last of them.
-pub async fn with_blobs<T, F>(
+pub(crate) async fn with_blobs<T, F>(
     bound: Duration,
     mut attempt: impl FnMut() -> F,
 ) -> Result<T, BlobsError>

@@ -31,7 +31,7 @@ pub struct Cost {
 /// # Errors
 ///
 /// [`Failure`] where the farm does not answer, or the month is none.
-pub async fn run(args: Cost) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: Cost) -> Result<Ended, Failure> {
     let reach = Reach::farm(&args.coordinated).await?;
     let request = v1::GetCostRequest { month: args.month.unwrap_or_default() };
     let cost = reach.coordinators.call_over(FIRST_ANSWER_MAX, |channel| {

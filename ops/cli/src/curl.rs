@@ -18,7 +18,7 @@ const ANSWER_BYTES_MAX: &str = "262144";
 /// # Errors
 ///
 /// There is no `curl`, or no answer that says success.
-pub async fn get(url: &str, bearer: Option<&str>) -> anyhow::Result<String> {
+pub(crate) async fn get(url: &str, bearer: Option<&str>) -> anyhow::Result<String> {
     let uri: Uri = url.parse().unwrap_or_default();
     let is_here = matches!(uri.host(), Some("127.0.0.1" | "localhost" | "[::1]"));
     let mut curl = tokio::process::Command::new("curl");

@@ -66,7 +66,7 @@ enum State {
 /// # Errors
 ///
 /// [`Failure::Farm`] where nothing can be tried here: there is no room for a temporary file.
-pub async fn run(args: Doctor) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: Doctor) -> Result<Ended, Failure> {
     let scratch = tempfile::tempdir().context("make a folder to try things in")?;
     let findings = [
         git().await,

@@ -84,7 +84,7 @@ pub struct Door {
 /// # Errors
 ///
 /// [`Failure`] where it cannot listen, or the farm says that there is no such project.
-pub async fn run(args: Door) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: Door) -> Result<Ended, Failure> {
     if !args.listen.ip().is_loopback() {
         return Err(Failure::usage(format!(
             "{} is not on loopback, and tools speak plain text\n  hint: start a door on each machine",

@@ -20,7 +20,7 @@ use crate::text::{clean, columns, count, date, folded};
 /// # Errors
 ///
 /// [`Failure`] where there is no such run or job, or the farm does not answer.
-pub async fn run(mut args: args::Explain) -> Result<Ended, Failure> {
+pub(crate) async fn run(mut args: args::Explain) -> Result<Ended, Failure> {
     let id = run_before(args.run.as_deref(), &mut args.job)?;
     let reach = Reach::new(&args.coordinated).await?;
     reach
@@ -62,7 +62,7 @@ pub async fn run(mut args: args::Explain) -> Result<Ended, Failure> {
 /// # Errors
 ///
 /// As [`run`].
-pub async fn jobs(
+pub(crate) async fn jobs(
     reach: &Reach,
     id: RunId,
     job: String,

@@ -25,7 +25,7 @@ const PAGE_SIZE: u32 = 1_000;
 /// # Errors
 ///
 /// [`Failure`] where there is no such agent, or the farm does not answer.
-pub async fn run(verb: AgentVerb) -> Result<Ended, Failure> {
+pub(crate) async fn run(verb: AgentVerb) -> Result<Ended, Failure> {
     match verb {
         AgentVerb::Drain(args) => drain(args).await,
         AgentVerb::Cordon(args) => cordon(args, true).await,
@@ -39,7 +39,7 @@ pub async fn run(verb: AgentVerb) -> Result<Ended, Failure> {
 /// # Errors
 ///
 /// [`Failure`] where the farm does not answer.
-pub async fn list(args: args::Agents) -> Result<Ended, Failure> {
+pub(crate) async fn list(args: args::Agents) -> Result<Ended, Failure> {
     let Named { coordinators, .. } = context::require(&args.farm)?;
     let (mut agents, pools) = all(&coordinators).await?;
     if args.json {
@@ -67,7 +67,7 @@ pub async fn list(args: args::Agents) -> Result<Ended, Failure> {
 /// # Errors
 ///
 /// [`Failure`] where it does not answer.
-pub async fn all(
+pub(crate) async fn all(
     coordinators: &Coordinators,
 ) -> Result<(Vec<v1::AgentInfo>, Option<v1::Pools>), Failure> {
     let mut agents = Vec::new();

@@ -58,7 +58,7 @@ pub struct Tests {
 /// # Errors
 ///
 /// [`Failure`] where the farm does not answer, or refuses; so for both.
-pub async fn search(
+pub(crate) async fn search(
     Search { words, job, git_ref, since, until, limit, of }: Search,
 ) -> Result<Ended, Failure> {
     let ago = |text: Option<String>| match text.as_deref().map(|it| (it, duration_s(it))) {
@@ -124,7 +124,7 @@ pub async fn search(
 }
 
 /// Prints the tests that fail, those that are flaky, and the slowest.
-pub async fn tests(Tests { run, git_ref, of }: Tests) -> Result<Ended, Failure> {
+pub(crate) async fn tests(Tests { run, git_ref, of }: Tests) -> Result<Ended, Failure> {
     let run_id = run.as_deref().map(run_id).transpose()?.map_or(0, |it| it.counter());
     let request = v1::ListTestsRequest {
         project: of.project.clone(),

@@ -19,7 +19,7 @@ use crate::text::{count, quoted};
 /// # Errors
 ///
 /// [`Failure`] where the token is refused, or nothing can be written.
-pub async fn run(args: args::Login) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: args::Login) -> Result<Ended, Failure> {
     let token: JoinToken = args
         .token
         .parse()

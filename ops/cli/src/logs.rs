@@ -30,7 +30,7 @@ const PLAN_POLL: Duration = Duration::from_millis(250);
 /// # Errors
 ///
 /// [`Failure`] where there is no such run or job, or the farm does not answer.
-pub async fn run(mut args: args::Logs) -> Result<Ended, Failure> {
+pub(crate) async fn run(mut args: args::Logs) -> Result<Ended, Failure> {
     let id = run_before(args.run.as_deref(), &mut args.job)?;
     let reach = Reach::new(&args.coordinated).await?;
     reach

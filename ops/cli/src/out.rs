@@ -54,7 +54,7 @@ pub fn bytes(bytes: &[u8]) -> Result<bool, Failure> {
 
 /// Resolves when the reader of a pipe went away, so that nobody waits for what would be
 /// written next; of a file or a terminal never.
-pub async fn unread() {
+pub(crate) async fn unread() {
     static GONE: LazyLock<watch::Receiver<bool>> = LazyLock::new(|| {
         let (gone, heard) = watch::channel(false);
         // A thread of its own: it waits as long as the process lives. Without one nobody hears.

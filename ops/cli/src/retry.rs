@@ -14,7 +14,7 @@ use crate::summary::going;
 ///
 /// [`Failure`] where there is no such run, it goes on, nothing of it failed, or the farm
 /// does not answer.
-pub async fn run(args: args::Retry) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: args::Retry) -> Result<Ended, Failure> {
     let id = args.run.as_deref().map(run_id).transpose()?;
     let reach = Reach::surely(&args.coordinated).await?;
     let (state, arguments) = (reach.left_in().map(ToOwned::to_owned), reach.arguments.clone());

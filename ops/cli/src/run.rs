@@ -48,7 +48,7 @@ const FIRST_CACHED: &str =
 /// # Errors
 ///
 /// [`Failure`] for a bad pipeline, a state that is in use, or a fault of the farm.
-pub async fn run(mut args: args::Run) -> Result<Ended, Failure> {
+pub(crate) async fn run(mut args: args::Run) -> Result<Ended, Failure> {
     let started = Instant::now();
     if args.submission.pipeline.is_none() && !args.host.jobs.is_empty() {
         args.submission.pipeline = with_jobs(&args.host.jobs, args.event.as_deref())?;
@@ -103,7 +103,7 @@ fn names(pipelines: &[find::Found]) -> String {
 /// # Errors
 ///
 /// [`Failure`] for another run, one of which nothing failed, or a fault of the farm.
-pub async fn again(
+pub(crate) async fn again(
     data_dir: &Path,
     id: RunId,
     (actions, json): (&args::Actions, bool),
@@ -143,7 +143,7 @@ pub async fn again(
 /// # Errors
 ///
 /// [`Failure`] where it goes on, nothing of it failed, or the farm does not answer.
-pub async fn retry(coordinators: &Coordinators, id: RunId) -> Result<(), Failure> {
+pub(crate) async fn retry(coordinators: &Coordinators, id: RunId) -> Result<(), Failure> {
     let request = v1::RetryRunRequest { run_id: id.counter(), request_id: steading_base::uuid() };
     let retried = coordinators.call(FIRST_ANSWER_MAX, &request, Pipelines::retry_run);
     retried.await.map(drop).map_err(|status| refusal("retry the run", status))

@@ -15,7 +15,7 @@ use crate::text::{date, duration, row, table_sparing};
 /// # Errors
 ///
 /// [`Failure`] where the farm cannot be reached, or does not answer.
-pub async fn run(args: args::Runs) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: args::Runs) -> Result<Ended, Failure> {
     let reach = Reach::new(&args.coordinated).await?;
     let project = args.project.unwrap_or_default();
     let arguments = reach.arguments.clone();
@@ -51,7 +51,11 @@ pub async fn run(args: args::Runs) -> Result<Ended, Failure> {
 /// # Errors
 ///
 /// [`Failure`] where the farm does not answer.
-pub async fn list(reach: &Reach, project: &str, page_size: u32) -> Result<Vec<v1::Run>, Failure> {
+pub(crate) async fn list(
+    reach: &Reach,
+    project: &str,
+    page_size: u32,
+) -> Result<Vec<v1::Run>, Failure> {
     listed(
         reach,
         v1::ListRunsRequest { project: project.to_owned(), page_size, ..Default::default() },
@@ -60,7 +64,7 @@ pub async fn list(reach: &Reach, project: &str, page_size: u32) -> Result<Vec<v1
 }
 
 /// The same, as it is asked for: so many as one page has.
-pub async fn listed(
+pub(crate) async fn listed(
     reach: &Reach,
     mut request: v1::ListRunsRequest,
 ) -> Result<Vec<v1::Run>, Failure> {
@@ -82,7 +86,7 @@ pub async fn listed(
 /// # Errors
 ///
 /// [`Failure`] where there is none, or the farm does not answer.
-pub async fn or_newest(reach: &Reach, named: Option<RunId>) -> Result<RunId, Failure> {
+pub(crate) async fn or_newest(reach: &Reach, named: Option<RunId>) -> Result<RunId, Failure> {
     if let Some(id) = named {
         return Ok(id);
     }

@@ -56,7 +56,7 @@ pub struct Status {
 /// # Errors
 ///
 /// [`Failure`] where the farm does not answer.
-pub async fn run(args: Status) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: Status) -> Result<Ended, Failure> {
     if args.coordinated.data_dir.is_some() && !args.coordinated.farm.is_named() {
         let hint = "for this machine there are `stead runs` and `stead doctor`";
         return Err(Failure::usage(format!("the state of `stead run` is no farm\n  hint: {hint}")));

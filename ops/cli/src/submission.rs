@@ -284,7 +284,7 @@ pub fn not_taken(dir: &Path, error: SourceError) -> Failure {
 /// # Errors
 ///
 /// [`Failure`] where the coordinator refuses, or stays away for longer than `bound`.
-pub async fn submit(
+pub(crate) async fn submit(
     coordinators: &Coordinators,
     request: &v1::SubmitRequest,
     bound: Duration,

@@ -49,7 +49,7 @@ const STORE_BYTES_MAX: u64 = 10 << 30;
 /// # Errors
 ///
 /// [`Failure`] for a bad pipeline, or a farm that refuses or stays away.
-pub async fn run(args: args::Submit) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: args::Submit) -> Result<Ended, Failure> {
     let started = Instant::now();
     let farm = context::require(&args.farm)?;
     let event = Event { name: args.event.clone(), payload: args.event_payload.clone() };

@@ -12,7 +12,7 @@ use crate::text::{clean, clean_lines};
 /// # Errors
 ///
 /// [`Failure`] where there is no such run or job, or the farm does not answer.
-pub async fn run(mut args: args::Summary) -> Result<Ended, Failure> {
+pub(crate) async fn run(mut args: args::Summary) -> Result<Ended, Failure> {
     let id = run_before(args.run.as_deref(), &mut args.job)?;
     let reach = Reach::new(&args.coordinated).await?;
     reach

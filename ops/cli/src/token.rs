@@ -25,7 +25,7 @@ use crate::text::{self, count, date, row, table, table_sparing};
 /// # Errors
 ///
 /// [`Failure`] where no farm is named, or it refuses.
-pub async fn run(args: args::Token) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: args::Token) -> Result<Ended, Failure> {
     match args.verb {
         TokenVerb::Create(args) => create(args).await,
         TokenVerb::List(args) => list(args).await,
@@ -169,7 +169,7 @@ async fn list(args: args::TokenList) -> Result<Ended, Failure> {
 /// # Errors
 ///
 /// [`Failure`].
-pub async fn deny(args: args::Deny) -> Result<Ended, Failure> {
+pub(crate) async fn deny(args: args::Deny) -> Result<Ended, Failure> {
     let Some(subject) = args.subject.filter(|_| !args.list) else {
         return list_denials(&args.farm).await;
     };
@@ -202,7 +202,7 @@ async fn list_denials(farm: &args::Farm) -> Result<Ended, Failure> {
 /// # Errors
 ///
 /// [`Failure`].
-pub async fn allow(args: args::Allow) -> Result<Ended, Failure> {
+pub(crate) async fn allow(args: args::Allow) -> Result<Ended, Failure> {
     let request = v1::AllowRequest { subject: args.subject.clone() };
     let (farm, what) = (reach(&args.farm)?, "allow the member");
     let all = farm.ask(what, &v1::ListDenialsRequest {}, IdentitiesClient::list_denials).await?;

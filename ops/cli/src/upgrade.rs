@@ -15,7 +15,7 @@ use crate::text::date;
 /// # Errors
 ///
 /// [`Failure`] where the farm does not answer, or a coordinator is of the older version.
-pub async fn commit(coordinated: &Coordinated) -> Result<(), Failure> {
+pub(crate) async fn commit(coordinated: &Coordinated) -> Result<(), Failure> {
     let reach = Reach::farm(coordinated).await?;
     let request = v1::CommitUpgradeRequest {};
     let committed =

@@ -22,7 +22,7 @@ use crate::text::{clean, count};
 /// # Errors
 ///
 /// [`Failure`] where there is no such run, or the farm stays away.
-pub async fn run(args: args::Watch) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: args::Watch) -> Result<Ended, Failure> {
     let started = Instant::now();
     let id = run_id(&args.run)?;
     let mut signals = Signals::catch()?;
@@ -68,7 +68,7 @@ fn conclude(screen: &Screen, over: &Over, started: Instant) -> Result<(), Failur
 /// # Errors
 ///
 /// [`Failure`] for those, or as [`conclude`].
-pub async fn fetch_and_conclude(
+pub(crate) async fn fetch_and_conclude(
     (coordinators, blobs): (&Coordinators, &Blobs),
     dir: Option<&Path>,
     (screen, over): (&Screen, &mut Over),

@@ -50,7 +50,7 @@ struct Affected {
 /// # Errors
 ///
 /// [`Failure`] where the farm refuses, or does not answer.
-pub async fn run(args: &Quarantine) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: &Quarantine) -> Result<Ended, Failure> {
     let farm = context::require(&args.farm)?;
     let reach = Reach::remote(farm.coordinators, farm.arguments);
     let coordinators = &reach.coordinators;

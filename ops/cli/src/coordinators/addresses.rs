@@ -21,7 +21,7 @@ pub fn takes_part(member: &v1::ClusterMember) -> bool {
 
 /// Where all coordinators listen for members. None where that is not said soon, or some do so
 /// elsewhere than on the network. Names within Kubernetes are of no use `for_people`.
-pub async fn addresses(coordinators: &Coordinators, for_people: bool) -> Vec<String> {
+pub(crate) async fn addresses(coordinators: &Coordinators, for_people: bool) -> Vec<String> {
     present(&members(coordinators).await, for_people)
 }
 

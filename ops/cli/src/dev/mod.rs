@@ -103,7 +103,7 @@ struct Farm {
 /// # Errors
 ///
 /// [`Failure`] where it does not come about, or its folder cannot be used.
-pub async fn run(args: Dev) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: Dev) -> Result<Ended, Failure> {
     let mut signals = Signals::catch().map_err(anyhow::Error::from)?;
     let mut farm = Farm::new(&args)?;
     let (say, mut said) = mpsc::channel(SAID_MAX);

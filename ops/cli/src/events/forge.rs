@@ -17,7 +17,7 @@ use crate::text::{clean, row, table_sparing};
 use crate::{offered, out};
 
 /// Adds, lists or removes forges.
-pub async fn forge(Forge { verb, coordinated, json }: Forge) -> Result<Ended, Failure> {
+pub(crate) async fn forge(Forge { verb, coordinated, json }: Forge) -> Result<Ended, Failure> {
     let farm = Reach::farm(&coordinated).await?;
     let (forges, said) = match verb {
         ForgeVerb::Add { name, kind, url, token_file, bot } => {
@@ -76,7 +76,7 @@ pub async fn forge(Forge { verb, coordinated, json }: Forge) -> Result<Ended, Fa
 }
 
 /// What keeps failing at any forge, a line each; nothing for who is no admin, and of an older farm.
-pub async fn problems(farm: &Reach) -> Vec<String> {
+pub(crate) async fn problems(farm: &Reach) -> Vec<String> {
     let request = v1::ListForgesRequest {};
     let all = farm.coordinators.call(FIRST_ANSWER_MAX, &request, EventsClient::list_forges);
     let problems = all.await.unwrap_or_default().forges.into_iter().flat_map(|it| it.problems);
@@ -84,7 +84,7 @@ pub async fn problems(farm: &Reach) -> Vec<String> {
 }
 
 /// Has the events of `FORGE:OWNER/NAME` start the project's runs, and waits until its default branch was read.
-pub async fn connect(
+pub(crate) async fn connect(
     farm: &Reach,
     project: &str,
     (forge, name): (&str, &str),
@@ -133,7 +133,7 @@ pub async fn connect(
 }
 
 /// Says what stands between a push and its check; whether nothing does.
-pub async fn check(farm: &Reach, project: &str, json: bool) -> Result<bool, Failure> {
+pub(crate) async fn check(farm: &Reach, project: &str, json: bool) -> Result<bool, Failure> {
     let request = v1::CheckProjectRequest { project: project.to_owned() };
     let findings =
         farm.ask("check the project", &request, EventsClient::check_project).await?.findings;

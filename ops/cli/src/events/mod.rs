@@ -14,8 +14,8 @@ use steading_proto::v1::visits_client::VisitsClient;
 use tokio::time::Instant;
 
 pub use args::{Approve, Connection, Dispatch, Events, Forge, Notify, Web};
-pub use forge::{check, connect, forge, problems};
-pub use notify::notify;
+pub(crate) use forge::{check, connect, forge, problems};
+pub(crate) use notify::notify;
 
 use crate::connect::FIRST_ANSWER_MAX;
 use crate::exit::{Ended, Failure};
@@ -35,7 +35,7 @@ const QUIET_MAX: Duration = Duration::from_secs(5);
 /// # Errors
 ///
 /// [`Failure`] where the farm does not answer, or refuses; so for all of these.
-pub async fn list(Events { of, limit }: Events) -> Result<Ended, Failure> {
+pub(crate) async fn list(Events { of, limit }: Events) -> Result<Ended, Failure> {
     let farm = Reach::farm(&of.coordinated).await?;
     let request = v1::ListEventsRequest {
         project: of.project.clone(),
@@ -91,7 +91,7 @@ pub async fn list(Events { of, limit }: Events) -> Result<Ended, Failure> {
 }
 
 /// Lets a stranger's commit run, and says which runs came of it.
-pub async fn approve(Approve { what, commit, word, of }: Approve) -> Result<Ended, Failure> {
+pub(crate) async fn approve(Approve { what, commit, word, of }: Approve) -> Result<Ended, Failure> {
     let Ok(event) = what.parse() else {
         return crate::promotion::vote(&what, commit, word, of).await;
     };
@@ -112,7 +112,7 @@ pub async fn approve(Approve { what, commit, word, of }: Approve) -> Result<Ende
 }
 
 /// Starts a workflow by hand, and says which run it is.
-pub async fn dispatch(
+pub(crate) async fn dispatch(
     Dispatch { file, git_ref, repository, inputs, of }: Dispatch,
 ) -> Result<Ended, Failure> {
     let (inputs, farm) = (pairs::names("input", &inputs)?, Reach::farm(&of.coordinated).await?);
@@ -136,7 +136,7 @@ pub async fn dispatch(
 }
 
 /// Prints a link that signs the caller in on the page.
-pub async fn web(Web { to, token, coordinated }: Web) -> Result<Ended, Failure> {
+pub(crate) async fn web(Web { to, token, coordinated }: Web) -> Result<Ended, Failure> {
     let to = match to {
         Some(path) if path.starts_with('/') => format!("?to={path}"),
         Some(run) => format!("?to=/runs/{}", run_id(&run)?.counter()),
@@ -152,7 +152,10 @@ pub async fn web(Web { to, token, coordinated }: Web) -> Result<Ended, Failure> 
 }
 
 /// `--web`: has a browser show this path of the page, where there is one, and prints the link.
-pub async fn show(coordinated: &crate::args::Coordinated, path: &str) -> Result<Ended, Failure> {
+pub(crate) async fn show(
+    coordinated: &crate::args::Coordinated,
+    path: &str,
+) -> Result<Ended, Failure> {
     let link = format!(
         "{}?to={path}",
         clean(&invite(&Reach::farm(coordinated).await?, false).await?.link)
@@ -175,7 +178,7 @@ pub async fn show(coordinated: &crate::args::Coordinated, path: &str) -> Result<
 }
 
 /// The same for a run, or the first of its jobs that is called so.
-pub async fn show_run(
+pub(crate) async fn show_run(
     coordinated: &crate::args::Coordinated,
     run: Option<&str>,
     mut job: Option<String>,

@@ -11,7 +11,7 @@ use crate::reach::Reach;
 use crate::text::{clean, row, table_sparing};
 
 /// Adds, lists or removes webhooks.
-pub async fn notify(Notify { verb, of }: Notify) -> Result<Ended, Failure> {
+pub(crate) async fn notify(Notify { verb, of }: Notify) -> Result<Ended, Failure> {
     let (farm, project) = (Reach::farm(&of.coordinated).await?, of.project.clone());
     let request = match verb {
         NotifyVerb::List => return list(&farm, project, of.json).await,

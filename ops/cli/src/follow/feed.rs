@@ -35,7 +35,7 @@ pub enum Input {
 }
 
 /// Follows the run's events until it has a conclusion.
-pub async fn events(coordinators: Coordinators, run_id: u64, to: mpsc::Sender<Input>) {
+pub(crate) async fn events(coordinators: Coordinators, run_id: u64, to: mpsc::Sender<Input>) {
     let mut token = 0;
     let mut backoff = Backoff::default();
     loop {
@@ -119,7 +119,7 @@ pub fn ends(result: &JobResult) -> HashMap<u32, u64> {
 }
 
 /// Reads the log of an attempt to its end. A log that cannot be read fails nothing.
-pub async fn log(coordinators: Coordinators, of: LogOf, to: mpsc::Sender<Input>) {
+pub(crate) async fn log(coordinators: Coordinators, of: LogOf, to: mpsc::Sender<Input>) {
     let LogOf { job, attempt, .. } = of;
     let (chunks, mut received) = mpsc::channel(INPUTS_MAX);
     let mut place = Place::default();
@@ -151,7 +151,7 @@ pub async fn log(coordinators: Coordinators, of: LogOf, to: mpsc::Sender<Input>)
 /// # Errors
 ///
 /// The status of a read that would fail again, or has failed for [`AWAY_MAX`].
-pub async fn read_log(
+pub(crate) async fn read_log(
     coordinators: Coordinators,
     of: LogOf,
     place: &mut Place,

@@ -122,7 +122,7 @@ impl Over {
 /// # Errors
 ///
 /// [`Failure`] where the coordinator refuses, or stays away for too long.
-pub async fn follow(
+pub(crate) async fn follow(
     coordinators: Coordinators,
     blobs: Blobs,
     run: RunId,
@@ -215,7 +215,7 @@ pub async fn follow(
 /// # Errors
 ///
 /// [`Failure`] where the coordinator refuses, or stays away.
-pub async fn list_artifacts(
+pub(crate) async fn list_artifacts(
     coordinators: &Coordinators,
     run: RunId,
 ) -> Result<Vec<v1::Artifact>, Failure> {
@@ -228,7 +228,12 @@ pub async fn list_artifacts(
 /// # Errors
 ///
 /// [`Failure`] where the coordinator refuses, or stays away for too long.
-pub async fn cancel(at: &Coordinators, run: RunId, why: &str, force: bool) -> Result<(), Failure> {
+pub(crate) async fn cancel(
+    at: &Coordinators,
+    run: RunId,
+    why: &str,
+    force: bool,
+) -> Result<(), Failure> {
     let (run_id, request_id) = (run.counter(), steading_base::uuid());
     let request = v1::CancelRunRequest { run_id, request_id, reason: why.to_owned(), force };
     let cancelled = at.call(AWAY_MAX, &request, Pipelines::cancel_run);

@@ -87,7 +87,7 @@ struct Add {
 /// # Errors
 ///
 /// [`Failure`] where the keys cannot be had, or the farm refuses.
-pub async fn run(args: Issuer) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: Issuer) -> Result<Ended, Failure> {
     match args.verb {
         Verb::Add(args) => add(args).await?,
         Verb::List { json, farm } => {

@@ -68,7 +68,7 @@ enum Verb {
 /// # Errors
 ///
 /// [`Failure`] where the farm refuses, or nothing can be written.
-pub async fn run(args: Keys) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: Keys) -> Result<Ended, Failure> {
     let get =
         async |farm| ask(farm, "read the keys", &v1::GetKeysRequest {}, OidcClient::get_keys).await;
     match &args.verb {

@@ -17,7 +17,7 @@ use crate::text::{clean, date, row, table};
 /// # Errors
 ///
 /// [`Failure`] where no farm is named, or it refuses.
-pub async fn grant(Grant { verb, coordinated, json }: Grant) -> Result<Ended, Failure> {
+pub(crate) async fn grant(Grant { verb, coordinated, json }: Grant) -> Result<Ended, Failure> {
     with_farm(&coordinated, async |farm| match verb {
         GrantVerb::List { project } => list(farm, project.unwrap_or_default(), json).await,
         GrantVerb::Add { of, right, vouch } => {

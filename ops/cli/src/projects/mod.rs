@@ -12,9 +12,9 @@ use steading_proto::v1::projects_client::ProjectsClient;
 
 use args::{Forks, OwnResults, ProjectVerb, Settings};
 pub use args::{Grant, Of, Project, Secret, Variable};
-pub use grants::grant;
-pub use open::{may_be_mistyped, open};
-pub use values::{secret, variable};
+pub(crate) use grants::grant;
+pub(crate) use open::{may_be_mistyped, open};
+pub(crate) use values::{secret, variable};
 
 use crate::args::Coordinated;
 use crate::exit::{Ended, Failure};
@@ -27,7 +27,9 @@ use crate::{events, out};
 /// # Errors
 ///
 /// [`Failure`] where no farm is named, or it refuses.
-pub async fn project(Project { verb, coordinated, json }: Project) -> Result<Ended, Failure> {
+pub(crate) async fn project(
+    Project { verb, coordinated, json }: Project,
+) -> Result<Ended, Failure> {
     let mut is_well = true;
     with_farm(&coordinated, async |farm| match verb {
         ProjectVerb::List => list(farm, json).await,

@@ -15,7 +15,7 @@ use crate::exit::Failure;
 /// # Errors
 ///
 /// [`Failure`] where the farm refuses or stays away, or could not keep a stranger's run apart.
-pub async fn open(
+pub(crate) async fn open(
     coordinators: &Coordinators,
     project: &str,
     is_foreign: Option<bool>,

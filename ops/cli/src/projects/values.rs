@@ -32,7 +32,7 @@ const SHOWN_MAX: usize = 30;
 /// # Errors
 ///
 /// [`Failure`] where no farm is named, it refuses, or the value cannot be read.
-pub async fn secret(Secret { verb, environment, of }: Secret) -> Result<Ended, Failure> {
+pub(crate) async fn secret(Secret { verb, environment, of }: Secret) -> Result<Ended, Failure> {
     let kind = ValueKind::Secret;
     let (name, value, trusted_only) = match verb {
         SecretVerb::List => return list(&of, kind, environment).await,
@@ -68,7 +68,9 @@ pub async fn secret(Secret { verb, environment, of }: Secret) -> Result<Ended, F
 /// # Errors
 ///
 /// [`Failure`] where no farm is named, or it refuses.
-pub async fn variable(Variable { verb, environment, of }: Variable) -> Result<Ended, Failure> {
+pub(crate) async fn variable(
+    Variable { verb, environment, of }: Variable,
+) -> Result<Ended, Failure> {
     let kind = ValueKind::Variable;
     let (name, value) = match verb {
         VariableVerb::List => return list(&of, kind, environment).await,

@@ -43,7 +43,7 @@ struct Approvals {
 }
 
 /// Lists, shows, changes or removes environments.
-pub async fn environment(Environment { verb, of }: Environment) -> Result<Ended, Failure> {
+pub(crate) async fn environment(Environment { verb, of }: Environment) -> Result<Ended, Failure> {
     let farm = Reach::farm(&of.coordinated).await?;
     let unknown = |name: &str| {
         Failure::usage(format!("project `{}` has no environment `{name}`", of.project))

@@ -11,12 +11,12 @@ use crate::reach::Reach;
 use crate::text::date;
 
 /// Prints those that were not stolen, the newest first: some verifiers read only one.
-pub async fn export_keys(farm: Farm) -> Result<Ended, Failure> {
+pub(crate) async fn export_keys(farm: Farm) -> Result<Ended, Failure> {
     print(&keys(&Reach::farm(&Coordinated { farm, data_dir: None }).await?).await?)
 }
 
 /// Makes a key that signs from now on, and prints the same.
-pub async fn rotate_key(farm: Farm, stolen_since_ms: Option<u64>) -> Result<Ended, Failure> {
+pub(crate) async fn rotate_key(farm: Farm, stolen_since_ms: Option<u64>) -> Result<Ended, Failure> {
     let farm = Reach::farm(&Coordinated { farm, data_dir: None }).await?;
     let request = v1::RotateReleaseKeyRequest { stolen_since_ms };
     let all = farm.ask("rotate the key", &request, PromotionClient::rotate_release_key).await?.keys;

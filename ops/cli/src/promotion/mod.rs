@@ -12,11 +12,11 @@ use steading_proto::v1;
 use steading_proto::v1::promotion_client::PromotionClient;
 
 pub use args::{Audit, Environment, Person, Promote, Release, Rollback, Verify, Word};
-pub use environments::environment;
-pub use keys::{export_keys, rotate_key};
-pub use releases::release;
-pub use verify::verify;
-pub use votes::{person, vote};
+pub(crate) use environments::environment;
+pub(crate) use keys::{export_keys, rotate_key};
+pub(crate) use releases::release;
+pub(crate) use verify::verify;
+pub(crate) use votes::{person, vote};
 
 use crate::exit::{Ended, Failure};
 use crate::projects::Of;
@@ -29,12 +29,14 @@ use crate::{out, watch};
 /// # Errors
 ///
 /// [`Failure`] where the farm does not answer, or refuses; so for all of these.
-pub async fn promote(Promote { release, environment, how, of }: Promote) -> Result<Ended, Failure> {
+pub(crate) async fn promote(
+    Promote { release, environment, how, of }: Promote,
+) -> Result<Ended, Failure> {
     order(v1::PromoteRequest { environment, release, ..Default::default() }, how, of).await
 }
 
 /// Has an environment go back.
-pub async fn rollback(
+pub(crate) async fn rollback(
     Rollback { environment, name, to, how, of }: Rollback,
 ) -> Result<Ended, Failure> {
     let release = Vec::from_iter(name.into_iter().chain(to)).join("@");
@@ -47,7 +49,9 @@ pub async fn rollback(
 }
 
 /// Prints the audit trail, oldest first.
-pub async fn audit(Audit { since, project, seal, coordinated }: Audit) -> Result<Ended, Failure> {
+pub(crate) async fn audit(
+    Audit { since, project, seal, coordinated }: Audit,
+) -> Result<Ended, Failure> {
     let farm = Reach::farm(&coordinated).await?;
     let (mut request, mut pages) = (
         v1::ReadAuditRequest {

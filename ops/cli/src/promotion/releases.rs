@@ -17,7 +17,7 @@ use crate::reach::Reach;
 use crate::text::{date, row, table_sparing};
 
 /// Lists, shows or fetches releases.
-pub async fn release(Release { verb, of }: Release) -> Result<Ended, Failure> {
+pub(crate) async fn release(Release { verb, of }: Release) -> Result<Ended, Failure> {
     let farm = Reach::farm(&of.coordinated).await?;
     let (named, page_size) = match &verb {
         ReleaseVerb::List { limit } => ("", *limit),

@@ -23,7 +23,7 @@ const ENDING: &str = ".intoto.jsonl";
 const FILE_BYTES_MAX: u64 = 64 << 20;
 
 /// Exits with 1 where it is refused.
-pub async fn verify(args: Verify) -> Result<Ended, Failure> {
+pub(crate) async fn verify(args: Verify) -> Result<Ended, Failure> {
     let ((sum, files), envelopes) =
         (sum_of(&args.subject).map_err(Failure::Usage)?, envelopes(&args).map_err(Failure::Usage)?);
     let (farm, known) = match &args.key {

@@ -17,7 +17,7 @@ use crate::reach::{Reach, run_id};
 use crate::text::{count, date};
 
 /// Shows a request, or those of a run, and says the word on what was shown.
-pub async fn vote(
+pub(crate) async fn vote(
     what: &str,
     commit: Option<String>,
     word: Word,
@@ -120,7 +120,7 @@ pub async fn vote(
 }
 
 /// Lists or changes persons.
-pub async fn person(Person { verb, coordinated, json }: Person) -> Result<Ended, Failure> {
+pub(crate) async fn person(Person { verb, coordinated, json }: Person) -> Result<Ended, Failure> {
     let farm = Reach::farm(&coordinated).await?;
     let set = async |person: v1::Person| {
         farm.ask("ask for persons", &person, PromotionClient::set_person).await.map(|it| it.persons)
