@@ -1,5 +1,6 @@
 //! Counts the entries of a message's lists before it is decoded: an empty one has two bytes, and takes up to two hundred
 //! of memory. The numbers are those of the fields in REAPI's `remote_execution.proto` and `remote_asset.proto`.
+//! A list of numbers grows fourfold at most, and is not counted.
 
 use bytes::Buf;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
@@ -110,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_shapes_have_every_list_of_the_published_types_and_nothing_else() {
+    fn the_shapes_have_every_published_list_of_messages_or_texts_and_nothing_else() {
         let of = |method| of_request(method).unwrap_or_default();
         agrees::<reapi::Action>(ACTION);
         agrees::<reapi::Directory>(DIRECTORY);

@@ -19,6 +19,9 @@ use crate::store::Store;
 /// A larger message is looked through for empty nodes before it is decoded, bytes.
 const SMALL_BYTES_MAX: usize = 64 << 10;
 
+/// So many bytes of a folder count as an entry of its tree, whatever they are: a file with the longest name has fewer.
+const ENTRY_BYTES_MAX: usize = 512;
+
 /// One folder as a canonical message: names in byte order, the messages below by digest.
 pub fn encode_directory(
     folder: &Folder,
@@ -64,7 +67,7 @@ pub fn decode_directory(digest: &Digest, bytes: &[u8]) -> Result<reapi::Director
     let malformed = |why: String| TreeError::Malformed { digest: *digest, why };
     if bytes.len() > SMALL_BYTES_MAX {
         super::named::in_folder(bytes, &mut |_, _| ()).map_err(malformed)?;
-        let bytes_max = bytes.len().max(super::named::MESSAGE_BYTES_MAX as usize);
+        let bytes_max = super::named::MESSAGE_BYTES_MAX as usize;
         lists::weigh(bytes, lists::DIRECTORY, bytes_max).map_err(malformed)?;
     }
     let message = reapi::Directory::decode(bytes).map_err(|error| malformed(error.to_string()))?;
@@ -204,12 +207,21 @@ impl<'a> Reader<'a> {
                 message
             }
         };
-        self.entries += message.files.len() + message.directories.len() + message.symlinks.len();
+        self.entries += entries(&message).max(digest.size as usize / ENTRY_BYTES_MAX);
         if self.entries > ENTRIES_MAX {
             return Err(TreeError::TooLarge);
         }
         Ok(message)
     }
+}
+
+/// Its nodes, and the named properties that other tools may give them.
+fn entries(folder: &reapi::Directory) -> usize {
+    let named =
+        |it: &Option<reapi::NodeProperties>| it.as_ref().map_or(0, |it| it.properties.len());
+    let files: usize = folder.files.iter().map(|it| 1 + named(&it.node_properties)).sum();
+    let links: usize = folder.symlinks.iter().map(|it| 1 + named(&it.node_properties)).sum();
+    files + links + folder.directories.len() + named(&folder.node_properties)
 }
 
 /// Every blob of a tree: its messages, the root's among them, and its files.

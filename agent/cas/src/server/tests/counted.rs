@@ -31,3 +31,14 @@ fn the_links_of_a_folder_are_counted_too() {
     let refused = tree::decode_directory(&digest_of(Blake3, &bytes), &bytes).unwrap_err();
     assert!(refused.to_string().contains("more than 524288 entries"), "{refused}");
 }
+
+#[tokio::test]
+async fn properties_count_towards_the_size_of_a_tree() {
+    let farm = Farm::start().await;
+    let properties = vec![<_>::default(); tree::ENTRIES_MAX / 100];
+    let node_properties = Some(reapi::NodeProperties { properties, ..<_>::default() });
+    let folder = reapi::Directory { node_properties, ..<_>::default() };
+    let digest = farm.store.put(Blake3, &folder.encode_to_vec()).unwrap();
+    let mut reader = tree::TreeReader::new(&farm.store, Blake3);
+    assert_eq!((0..200).take_while(|_| reader.read(&digest).is_ok()).count(), 100);
+}
