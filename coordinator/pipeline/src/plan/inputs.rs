@@ -8,6 +8,9 @@ use crate::pipeline::{Call, Input, InputKind};
 
 pub(super) const CALL: &str = "workflow_call";
 
+/// What an input takes of memory in each leg, besides its name and its text.
+const INPUT_BYTES: usize = 128;
+
 impl Planner<'_> {
     /// The `inputs` context of a called pipeline: what is given or the default, of its type.
     pub(super) fn inputs_of(&self, call: &Call, contexts: &Contexts) -> Result<Value, String> {
@@ -59,7 +62,8 @@ impl Planner<'_> {
             }
         }
         let mut bytes = 0;
-        for (_, value) in inputs.entries() {
+        for (name, value) in inputs.entries() {
+            self.ledger.add_bytes(name.len() + INPUT_BYTES)?;
             if let Value::String(text) = value {
                 bytes += text.len();
                 self.ledger.add_input(text, bytes)?;
@@ -78,7 +82,9 @@ fn typed(input: &Input, value: Value) -> Result<Value, &'static str> {
             ("false", _) => Ok(Value::Bool(false)),
             _ => Err("`true` or `false`"),
         },
-        InputKind::Number if matches!(value, Value::Null | Value::Bool(_)) => Err("a number"),
+        InputKind::Number if matches!(value, Value::Bool(_)) || value.to_text().is_empty() => {
+            Err("a number")
+        }
         InputKind::Number => {
             let number = value.to_number();
             if number.is_nan() { Err("a number") } else { Ok(Value::Number(number)) }
