@@ -76,7 +76,7 @@ pub(super) fn combinations(matrix: &Value) -> Result<Vec<Combination>, String> {
     let mut vectors: Vec<(&str, &[Value])> = Vec::new();
     let (mut include, mut exclude) = (Vec::new(), Vec::new());
     for (key, value) in matrix.entries() {
-        match key.to_ascii_lowercase().as_str() {
+        match key {
             "include" => include = filters("include", value)?,
             "exclude" => exclude = filters("exclude", value)?,
             _ => {

@@ -251,8 +251,12 @@ pub struct Strategy {
     pub matrix: Option<Node>,
     pub fail_fast: Option<Text>,
     pub max_parallel: Option<Text>,
-    /// All of it comes from one expression, which need not give a matrix.
-    pub computed: bool,
+    /// All of it comes from this one expression, which need not give a matrix.
+    pub computed: Option<Text>,
+}
+
+impl Strategy {
+    pub(crate) const KEYS: [&str; 3] = ["matrix", "fail-fast", "max-parallel"];
 }
 
 impl Node {

@@ -412,3 +412,16 @@ jobs: {c: {runs-on: ubuntu-latest, steps: [{run: 'echo dry=${{ inputs.dry }} to=
     run("push", "DAYS=null", "LOUD=true").ended(1).said("`days` wants a number");
     run("push", "DAYS=3", "LOUD=1").ended(1).said("the default of the input `loud`");
 }
+
+#[test]
+fn a_mapping_is_no_output_of_a_call() {
+    let place = Place::empty();
+    place.write(".github/workflows/ci.yml", "on: push
+jobs: {a: {uses: ./.github/workflows/c.yml}, b: {needs: a, runs-on: ubuntu-latest, steps: [{run: 'true'}]}}");
+    place.write(
+        ".github/workflows/c.yml",
+        "on: {workflow_call: {outputs: {all: {value: '${{ jobs.c.outputs }}'}}}}
+jobs: {c: {runs-on: ubuntu-latest, steps: [{run: 'true'}]}}",
+    );
+    place.run(&["run"]).ended(1).said("`all` wants a text");
+}

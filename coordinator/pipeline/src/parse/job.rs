@@ -254,14 +254,13 @@ fn labels(reader: &mut Reader<'_>, node: &Node, what: &str) -> Vec<Text> {
 
 fn strategy(reader: &mut Reader<'_>, node: &Node) -> Strategy {
     if let Some(source) = Reader::lone_expression(node) {
-        reader.text(node, "`strategy`", allowed::STRATEGY);
+        let computed = reader.text(node, "`strategy`", allowed::STRATEGY);
         let member = |name: &str| Some(member_of(&source, name, node));
         let matrix = member("matrix").map(pipeline::Node::String);
         let (fail_fast, max_parallel) = (member("fail-fast"), member("max-parallel"));
-        return Strategy { matrix, fail_fast, max_parallel, computed: true };
+        return Strategy { matrix, fail_fast, max_parallel, computed };
     }
-    let known = ["matrix", "fail-fast", "max-parallel"];
-    let Some(fields) = reader.fields(node, "`strategy`", &known, &[]) else {
+    let Some(fields) = reader.fields(node, "`strategy`", &Strategy::KEYS, &[]) else {
         return Strategy::default();
     };
     Strategy {
@@ -272,7 +271,7 @@ fn strategy(reader: &mut Reader<'_>, node: &Node) -> Strategy {
         max_parallel: fields
             .get("max-parallel")
             .and_then(|node| reader.number_text(node, "`max-parallel`", allowed::STRATEGY)),
-        computed: false,
+        computed: None,
     }
 }
 

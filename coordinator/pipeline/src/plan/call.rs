@@ -422,9 +422,14 @@ impl<'a> Planner<'a> {
         let outputs = trigger.map_or(&[][..], |Trigger { outputs, .. }| outputs);
         let mut contexts = self.contexts(&Value::Null);
         contexts.set("jobs", results.jobs_context());
-        let outputs = outputs.iter().map(|(name, text)| {
-            Ok((name.clone(), self.value("value", text, &contexts)?.to_text()))
-        });
+        let outputs =
+            outputs.iter().map(|(name, text)| match self.value("value", text, &contexts)? {
+                Value::Object(_) | Value::Array(_) => Err(format!(
+                    "{}: the output `{name}` wants a text, as `toJSON` gives",
+                    place(self.file(), text)
+                )),
+                value => Ok((name.clone(), value.to_text())),
+            });
         outputs.collect()
     }
 }

@@ -12,7 +12,7 @@ use crate::expression::{Contexts, Nothing, Object, Value, interpolate};
 use crate::job::OWN_LABELS;
 use crate::job::{CONTAINERS_LABEL, DIALECT, JobSpec, PARTS_LABEL, Text};
 use crate::matrix::{self, Combination};
-use crate::pipeline::{Defaults, Job, Node, Pipeline};
+use crate::pipeline::{Defaults, Job, Node, Pipeline, Strategy};
 
 /// How long a job may take, unless said, minutes. What GitHub gives.
 const TIMEOUT_MINUTES: f64 = 360.0;
@@ -157,10 +157,19 @@ impl<'a> Planner<'a> {
     /// What the strategy of a job comes to.
     pub(super) fn spread(&self, job: &Job, contexts: &Contexts) -> Result<Spread, String> {
         let strategy = &job.strategy;
+        if let Some(text) = &strategy.computed {
+            let wrong = |why: &str| Err(format!("{}: `strategy` {why}", place(self.file(), text)));
+            let Value::Object(given) = self.value("strategy", text, contexts)? else {
+                return wrong("wants a mapping, as `fromJSON` gives");
+            };
+            if given.entries().any(|(key, _)| !Strategy::KEYS.contains(&key)) {
+                return wrong(&format!("takes no keys but `{}`", Strategy::KEYS.join("`, `")));
+            }
+        }
         let mut combinations = None;
         if let Some(node) = &strategy.matrix {
             let value = self.node(node, contexts)?;
-            let is_absent = strategy.computed && matches!(value, Value::Null);
+            let is_absent = strategy.computed.is_some() && matches!(value, Value::Null);
             if !is_absent {
                 let wrong = |why| format!("{}: {why}", place(self.file(), position(node)));
                 // Where `exclude` leaves none, GitHub's runner makes one job without a matrix (`WorkflowTemplateEvaluator.cs`).

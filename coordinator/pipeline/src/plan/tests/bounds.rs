@@ -133,6 +133,22 @@ jobs: {one: {if: false, runs-on: x, steps: []}}";
 }
 
 #[test]
+fn inputs_without_a_value_count_in_each_leg_too() {
+    let inputs = String::from_iter((0..1_000).map(|n| format!("a{n}: {{type: string}},")));
+    let called = format!(
+        "on: {{workflow_call: {{inputs: {{{inputs}}}}}}}\njobs: {{one: {{runs-on: x, steps: []}}}}"
+    );
+    for (legs, fits) in [(20, true), (200, false)] {
+        let all = Vec::from_iter(0..legs);
+        let text = format!(
+            "on: push\njobs:\n  a: {{uses: ./c.yml, strategy: {{matrix: {{n: {all:?}}}}}}}"
+        );
+        let mut story = Story::calling(&text, &[("c.yml", &called)]);
+        assert_eq!(planned_of(&mut story, &Given::default()).is_ok(), fits, "{legs}");
+    }
+}
+
+#[test]
 fn a_plan_that_asks_which_run_it_is_waits_for_the_answer() {
     let run = RunName { id: "7", attempt: 2 };
     for (name, asks, told) in [

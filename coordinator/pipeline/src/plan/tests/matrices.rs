@@ -14,6 +14,7 @@ fn filters_of_a_matrix_compare_as_the_expression_does() {
             &["14, Ubuntu", "16, Ubuntu", "16, Alpine"][..],
         ),
         ("{python: ['3.9', '3.11'], include: [{python: 3.11, coverage: true}]}", &["3.9", "3.11"]),
+        ("{EXCLUDE: [a, b]}", &["a", "b"]),
         ("{a: [true, false], exclude: [{a: 1}]}", &["false"]),
         ("{a: [true, false], exclude: [{a: 'true'}]}", &["true", "false"]),
         ("{a: [{b: x, c: 1}, {b: y, c: 2}], exclude: [{a: {B: Y}}]}", &["x, 1"]),
@@ -181,4 +182,20 @@ jobs:
 ";
     let legs = super::Story::new(text).plan().jobs.into_iter();
     assert_eq!(Vec::from_iter(legs.map(|it| it.deploys.unwrap().is_beside)), [false, true]);
+}
+
+#[test]
+fn a_computed_strategy_that_is_none_does_not_run_as_one_job() {
+    for (strategy, want) in [
+        (r#"'{"matrix":{"n":[1,2]}}'"#, "wants a mapping"),
+        (r#"fromJSON('{"include":[{"n":1}]}')"#, "takes no keys but `matrix`"),
+    ] {
+        let plan = first_plan(&format!(
+            "on: push\njobs:\n  t:\n    runs-on: x\n    strategy: ${{{{ vars.A || {strategy} }}}}\n    steps: []"
+        ));
+        assert!(
+            matches!(&plan.jobs[0].verdict, Verdict::Fail(why) if why.contains(want)),
+            "{plan:?}"
+        );
+    }
 }
