@@ -74,7 +74,7 @@ pub fn failure(what: &str, status: Status) -> Failure {
         )),
         _ if is_forbidden(&status) => Failure::usage(format!(
             "cannot {what}: {message}\n  hint: the socket is for the coordinator's user and group: be one \
-             of these, or `stead login` with a token"
+             of these, or `stead login` with a token, where it listens at https:// too"
         )),
         Code::InvalidArgument | Code::NotFound | Code::AlreadyExists | Code::OutOfRange => {
             Failure::usage(message)
@@ -91,10 +91,10 @@ pub fn failure(what: &str, status: Status) -> Failure {
             clean(leader_of(&status).unwrap_or_default())
         )),
         // An answer: only what went wrong on the way has a cause.
-        Code::Unavailable if std::error::Error::source(&status).is_none() => {
+        Code::Unavailable | Code::Cancelled if std::error::Error::source(&status).is_none() => {
             Failure::Farm(anyhow::anyhow!("cannot {what}: {message}"))
         }
-        Code::Unavailable => Failure::Farm(anyhow::anyhow!(
+        Code::Unavailable | Code::Cancelled => Failure::Farm(anyhow::anyhow!(
             "cannot {what}: the coordinator does not answer: {message}\n  \
              hint: is it running, and is that its address? The context says it, unless --coordinator or STEADING_COORDINATOR does"
         )),

@@ -58,7 +58,7 @@ impl Visitor<'_> {
             (chooser(&lens, query))
             div.lens { div { (lens.render()) } @if let Some(it) = lens.selected() { (panel(run_id, it)) } }
             p #sums .facts.took {
-                span { (run.jobs.len()) " jobs" } span { (duration_text(all.slot_ms)) " on agents" } span { (duration_text(all.queued_ms)) " in the queue" }
+                span { (run.jobs.len()) " job" @if run.jobs.len() != 1 { "s" } } span { (duration_text(all.slot_ms)) " on agents" } span { (duration_text(all.queued_ms)) " in the queue" }
                 span { (duration_text(all.saved_ms)) " saved by the cache" }
             }
             (left?)
