@@ -49,6 +49,7 @@ pub(super) struct Spread {
 
 impl<'a> Planner<'a> {
     pub(super) fn new(submission: &'a Submission<'a>, ledger: Rc<Ledger<'a>>) -> Self {
+        let inputs = Value::from_json(submission.inputs);
         let mut github = Value::from_json(submission.github);
         if let (Value::Object(known), Some(run)) = (&github, submission.run) {
             let mut named = Object::clone(known);
@@ -63,8 +64,8 @@ impl<'a> Planner<'a> {
             pipeline: submission.pipeline,
             within: Within::default(),
             github,
-            inputs: Value::from_json(submission.inputs),
-            inputs_of_run: Value::from_json(submission.inputs),
+            inputs: inputs.clone(),
+            inputs_of_run: inputs,
             vars: Value::from_json(submission.vars),
             ledger,
             chosen: None,
