@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use steading_core::{Job, Run, State};
 use steading_model::Conclusion;
 use steading_model::limits::NAME_BYTES_MAX;
+use steading_pipeline::Queued;
 
 /// Which keys a retry of the run plans again: those that depend, directly or not, on one
 /// that is tried again, and what was skipped because the run was cancelled. `pipeline`: every
@@ -51,6 +52,21 @@ pub(crate) fn keys_that_failed<'a>(state: &'a State, run: &Run) -> impl Iterator
         *keys.entry(job.definition.key.as_str()).or_insert(true) &= has_failed(&job);
     }
     keys.into_iter().filter_map(|(key, failed)| failed.then_some(key))
+}
+
+/// What the planner has to know of the attempts of a run.
+pub(crate) fn queued<'a>(state: &'a State, run: &Run) -> Vec<Queued<'a>> {
+    let mut keys = BTreeMap::new();
+    for job in state.jobs_of(run.id).take_while(|_| run.retries > 0) {
+        let is_new = run.retried.is_none_or(|retried| job.queued >= retried);
+        // Where it was not noted, that is right up to the second attempt.
+        let attempt = job.run_attempt.unwrap_or(if is_new { run.retries + 1 } else { 1 });
+        let key = job.definition.key.as_str();
+        let all = keys.entry(key).or_insert(Queued { key, attempt, runs: false });
+        all.attempt = all.attempt.min(attempt);
+        all.runs |= job.definition.spec.size > 0;
+    }
+    keys.into_values().collect()
 }
 
 /// Locks are taken anew, and what failed behind one is planned after that, with all of its legs. None where nothing is to be retried.

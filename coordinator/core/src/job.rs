@@ -73,6 +73,7 @@ impl State {
             avoid_pool: None,
             waits,
             ahead: if bounded { ahead } else { 0 },
+            run_attempt: self.run_attempt(run),
         };
         self.set_job(turn, id, Some(row));
         self.edit_run(turn, run, |run| run.counts.total += 1);

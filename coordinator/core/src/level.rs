@@ -37,10 +37,13 @@ pub(crate) const LEVEL_SEVENTH: u32 = 7;
 /// From here on no limit of its project refuses a rollback.
 pub(crate) const LEVEL_EIGHTH: u32 = 8;
 
+/// From here on a job knows in which attempt of its run it was queued.
+pub(crate) const LEVEL_NINTH: u32 = 9;
+
 /// The newest level that this version knows. Replicas and coordinators are told it when they
 /// are made, so that the tests of upgrades can make some of the next version: what this
 /// one is to that, its predecessor was to this.
-pub const FEATURE_LEVEL: u32 = LEVEL_EIGHTH;
+pub const FEATURE_LEVEL: u32 = LEVEL_NINTH;
 
 impl Proposal {
     /// The level from which on it may be proposed. Every kind is named: one that is forgotten

@@ -14,7 +14,7 @@ use steading_model::{Conclusion, JobId, Right, Role, RunId, StepCounts, Timestam
 
 use crate::effect::Rejection;
 use crate::identity::subject;
-use crate::level::{LEVEL_SECOND, LEVEL_SIXTH};
+use crate::level::{LEVEL_NINTH, LEVEL_SECOND, LEVEL_SIXTH};
 use crate::limits::at_most;
 use crate::proposal::Request;
 use crate::rows::{Job, JobCounts, JobStatus, Matrix};
@@ -154,9 +154,15 @@ impl State {
             && self.check_right(by, project, Right::Run, true).is_ok()
     }
 
+    /// For [`Job::run_attempt`].
+    pub(crate) fn run_attempt(&self, id: RunId) -> Option<u32> {
+        self.run(id).filter(|_| self.is_at(LEVEL_NINTH)).map(|run| run.retries + 1)
+    }
+
     fn queue_again(&mut self, turn: &Turn, id: JobId, ahead: u32) {
         self.remember_last_attempt(turn, id);
         let deploys = self.deploy(id).is_some();
+        let run_attempt = self.job(id).and_then(|job| self.run_attempt(job.run));
         self.edit_job(turn, id, |job| {
             job.status = JobStatus::Queued;
             job.waits = job.definition.concurrency.is_some() || deploys;
@@ -168,6 +174,7 @@ impl State {
             job.preemptions = 0;
             job.avoid_pool = None;
             job.ahead = ahead;
+            job.run_attempt = run_attempt;
             job.queued = turn.now;
             job.finished = Timestamp::default();
         });

@@ -190,11 +190,13 @@ pub struct Job {
     /// Jobs of its run that had not ended when it came, or came back with a retry: runs take
     /// turns. None once it was leased.
     pub ahead: u32,
+    /// The attempt of its run, from 1, in which it came or last came back; not noted before the ninth feature level.
+    pub run_attempt: Option<u32>,
 }
 
 record! { Job {
     id, run, definition, priority, status, attempts, infrastructure_retries, agent, queued,
-    started, finished, version, user_retries, preemptions, avoid_pool, waits, ahead,
+    started, finished, version, user_retries, preemptions, avoid_pool, waits, ahead, run_attempt,
 } }
 
 impl Job {

@@ -183,7 +183,7 @@ fn play(dice: &mut Dice) -> bool {
             vars: &json!({"V": "v"}),
             environment_vars: &Default::default(),
             env: &[],
-            run: (round > 0).then_some(RunName { id: "7", attempt: 1 }),
+            run: (round > 0).then_some(RunName::new("7", 1)),
             jobs: created.len(),
             cancelled: dice.below(9) == 0,
             site: match dice.below(3) {

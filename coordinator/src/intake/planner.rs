@@ -241,9 +241,9 @@ fn plan_run(
 ) -> Result<Planned, DocumentError> {
     let parsed = documents.submission(&run.definition.submission)?;
     let results = results_of(documents, state, run.id)?;
-    let id = run.id.counter().to_string();
+    let (id, queued) = (run.id.counter().to_string(), crate::retry::queued(state, run));
     let submission = steading_pipeline::Submission {
-        run: Some(RunName { id: &id, attempt: run.retries + 1 }),
+        run: Some(RunName { id: &id, attempt: run.retries + 1, queued: &queued }),
         jobs: run.counts.total as usize,
         cancelled: run.cancel.is_some(),
         ..submission(&parsed, documents.all().site())
@@ -344,7 +344,7 @@ pub(crate) fn run_concurrency(
     stand_in: &str,
 ) -> Result<Option<Concurrency>, String> {
     let submission = steading_pipeline::Submission {
-        run: Some(RunName { id: stand_in, attempt: 1 }),
+        run: Some(RunName::new(stand_in, 1)),
         ..submission(parsed, Site::Nowhere)
     };
     Ok(steading_pipeline::run_group(&submission)?.map(concurrency))
@@ -352,7 +352,7 @@ pub(crate) fn run_concurrency(
 
 /// What `run-name` comes to, in one line, with [`RUN_STAND_IN`]; empty where there is none.
 pub(crate) fn run_name(parsed: &Parsed) -> String {
-    let run = Some(RunName { id: RUN_STAND_IN, attempt: 1 });
+    let run = Some(RunName::new(RUN_STAND_IN, 1));
     let submission = steading_pipeline::Submission { run, ..submission(parsed, Site::Nowhere) };
     let name = steading_pipeline::run_name(&submission).unwrap_or_default();
     head(&Vec::from_iter(name.split_whitespace()).join(" "), NAME_BYTES_MAX).to_owned()

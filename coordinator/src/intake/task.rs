@@ -17,8 +17,7 @@ pub(crate) fn plan_task(
     hired: &HiredSpec,
 ) -> Result<NewJob, DocumentError> {
     let text = |name: &str| parsed.github[name].as_str().unwrap_or_default();
-    let run =
-        Some(RunName { id: text("run_id"), attempt: text("run_attempt").parse().unwrap_or(1) });
+    let run = Some(RunName::new(text("run_id"), text("run_attempt").parse().unwrap_or(1)));
     let submission = Submission { run, ..submission(parsed, documents.all().site()) };
     let mark = |spec: Bytes| {
         let mut spec: Value = serde_json::from_slice(&spec).unwrap_or_default();

@@ -132,6 +132,57 @@ fn all_jobs_of_a_call_that_run_again_are_given_the_same_attempt() {
 }
 
 #[test]
+fn a_call_that_has_ended_names_what_it_built_however_often_its_run_is_retried() {
+    let place = Place::empty();
+    let on = "on:
+  workflow_call:
+    inputs: {tag: {type: string, default: 'own-${{ github.run_attempt }}'}, works: {type: number}}
+    outputs: {tag: {value: '${{ inputs.tag }}/${{ github.run_attempt }}'}}
+jobs:
+";
+    let build = "  build:
+    runs-on: ubuntu-latest
+    steps: [run: 'test $GITHUB_RUN_ATTEMPT = ${{ inputs.works }} && echo built ${{ inputs.tag }}']
+";
+    let ship = "  first: {uses: ./.github/workflows/build.yml, with: {tag: '${{ inputs.tag }}', works: 1}}
+  second: {uses: ./.github/workflows/build.yml, with: {works: 2}}
+  test: {runs-on: ubuntu-latest, steps: [run: test $GITHUB_RUN_ATTEMPT = 3]}
+  ship:
+    needs: [first, second, test]
+    runs-on: ubuntu-latest
+    steps: [run: 'echo ships ${{ needs.first.outputs.tag }} ${{ needs.second.outputs.tag }} as ${{ inputs.tag }}']
+";
+    place.write("src/.github/workflows/build.yml", format!("{on}{build}"));
+    place.write("src/.github/workflows/ship.yml", format!("{on}{ship}"));
+    let call = "{uses: ./.github/workflows/ship.yml, with: {tag: 'v-${{ github.run_attempt }}'}}";
+    place.write("src/ci.yml", format!("on: push\njobs: {{d: {call}}}"));
+    place.run(&["run", "src/ci.yml", "--data-dir", "data"]).ended(1);
+    retry(&place).ended(1);
+    retry(&place).ended(0);
+    let logs = place.run(&["logs", "1", "--data-dir", "data"]).ended(0);
+    logs.said("built v-1").said("built own-2").said("ships v-1/1 own-2/2 as v-3");
+}
+
+#[test]
+fn a_matrix_of_calls_keeps_its_legs_as_long_as_a_job_of_it_stays() {
+    let retried = |first: &str| {
+        let place = Place::empty();
+        place.write(
+            "src/.github/workflows/p.yml",
+            called(&["build: {name: build", "test: {needs: build"]),
+        );
+        let legs = format!(r#"fromJSON(github.run_attempt == 1 && ''{first}'' || ''["c"]'')"#);
+        run(&place, &format!("fail-fast: false, matrix: {{n: '${{{{ {legs} }}}}'}}")).ended(1);
+        did(&retry(&place).ended(0)).join(", ")
+    };
+    assert_eq!(
+        retried(r#"["b", "a"]"#),
+        "d (b) / build, d (b) / test, d (a) / build, d (a) / test, last"
+    );
+    assert_eq!(retried(r#"["a"]"#), "d (c) / build, d (c) / test, last");
+}
+
+#[test]
 fn a_retry_keeps_what_jobs_said_that_it_plans_anew() {
     let place = Place::empty();
     let job = |more: &str, script: &str| {

@@ -26,13 +26,15 @@ const KEY_DIGEST_DIGITS: usize = 32;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Within {
     /// Stands before the keys of its jobs: `deploy/`, or `deploy:2/` for the third leg of a matrix.
-    keys: String,
+    pub(super) keys: String,
     /// Stands before their names: `Deploy / `.
     names: String,
     /// Somebody waits for its result.
     needed: bool,
     /// None: as the run.
     halt: Option<Halt>,
+    /// By attempts of the run.
+    pub(super) earlier_inputs: BTreeMap<u32, Value>,
     pub(super) secrets: Vec<Rc<SecretScope>>,
     permissions: Option<Permissions>,
     /// A caller lacks `id-token: write`, if only by saying nothing.
@@ -277,7 +279,7 @@ impl<'a> Planner<'a> {
         needs: &Value,
         needed: bool,
     ) -> Result<Callees<'a>, String> {
-        let spread = self.spread(job, contexts)?;
+        let spread = self.spread(job, &self.contexts_in(self.attempt_of_matrix(job), contexts))?;
         // Where legs wait for one another, or may stop one another's later jobs, their results count.
         let has_later =
             call.pipeline.jobs.iter().any(|it| !it.needs.is_empty() || it.call.is_some());
@@ -292,11 +294,13 @@ impl<'a> Planner<'a> {
             contexts.set("strategy", strategy.clone());
             contexts.set("matrix", matrix_context.clone());
             let of_caller = [("needs", needs), ("strategy", strategy), ("matrix", &matrix_context)];
+            let keys = match spread.has_matrix {
+                true => format!("{}{}:{leg}/", self.within.keys, job.key),
+                false => format!("{}{}/", self.within.keys, job.key),
+            };
             let mut within = Within {
-                keys: match spread.has_matrix {
-                    true => format!("{}{}:{leg}/", self.within.keys, job.key),
-                    false => format!("{}{}/", self.within.keys, job.key),
-                },
+                earlier_inputs: self.earlier_inputs(call, &keys, &contexts)?,
+                keys,
                 names: self.full_name(&self.name(job, &contexts, matrix.as_ref())?) + " / ",
                 needed,
                 halt: None,
@@ -420,7 +424,8 @@ impl<'a> Planner<'a> {
     fn outputs(&self, results: &Results<'_>) -> Result<BTreeMap<String, String>, String> {
         let trigger = self.pipeline.on.iter().find(|trigger| trigger.event == CALL);
         let outputs = trigger.map_or(&[][..], |Trigger { outputs, .. }| outputs);
-        let mut contexts = self.contexts(&Value::Null);
+        let mut contexts =
+            self.contexts_in(self.attempt_of_outputs(), &self.contexts(&Value::Null));
         contexts.set("jobs", results.jobs_context());
         let outputs =
             outputs.iter().map(|(name, text)| match self.value("value", text, &contexts)? {

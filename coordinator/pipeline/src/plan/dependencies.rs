@@ -45,25 +45,6 @@ pub fn dependencies<'k>(
     nodes.into_iter().map(|(key, needs)| (key, needs.into_iter().collect())).collect()
 }
 
-/// Whether a retry has to plan the job of this key anew, and not just queue it: it is called by a matrix with
-/// `max-parallel`, to which only a plan keeps, or what is decided for it asks which attempt this is.
-pub fn needs_new_plan(pipeline: &Pipeline, key: &str) -> bool {
-    let mut within = Some(pipeline);
-    let mut jobs = key.split('/').map_while(|part| {
-        let job = within?.job(part.split(':').next()?)?;
-        within = job.call.as_ref().map(|call| &*call.pipeline);
-        Some(job)
-    });
-    jobs.any(|job| {
-        let Job { condition, runs_on, timeout_minutes, continue_on_error, call, .. } = job;
-        let own =
-            [condition, &runs_on.group, timeout_minutes, continue_on_error].into_iter().flatten();
-        let with = call.iter().flat_map(|it| &it.with).map(|(_, value)| value);
-        call.is_some() && job.strategy.max_parallel.is_some()
-            || own.chain(&runs_on.labels).chain(with).any(|it| it.value.contains("run_attempt"))
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

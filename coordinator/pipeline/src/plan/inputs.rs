@@ -34,7 +34,7 @@ impl Planner<'_> {
                 }
                 (None, Some(serde_json::Value::String(text))) if has_expression(text) => {
                     let text = Text { value: text.clone(), ..call.workflow.clone() };
-                    let value = self.value("default", &text, &self.contexts(&Value::Null))?;
+                    let value = self.value("default", &text, contexts)?;
                     typed(input, value).map_err(|want| {
                         let place = place(self.file(), &text);
                         format!("{place}: the default of the input `{}` is not {want}", input.name)

@@ -25,7 +25,7 @@ pub(super) struct Planner<'a> {
     pub(super) submission: &'a Submission<'a>,
     pub(super) pipeline: &'a Pipeline,
     pub(super) within: Within,
-    github: Value,
+    pub(super) github: Value,
     pub(super) inputs: Value,
     pub(super) inputs_of_run: Value,
     vars: Value,

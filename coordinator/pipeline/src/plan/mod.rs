@@ -1,6 +1,7 @@
 //! From a pipeline and the results so far to the jobs to create next.
 
 mod alike;
+mod attempt;
 mod call;
 mod concurrency;
 mod containers;
@@ -23,9 +24,10 @@ use steading_model::{Conclusion, Digest, Resources, Spot};
 use crate::expression::{self, Contexts, Value, World as _};
 use crate::job::{EndedJob, Text};
 use crate::pipeline::{Job, Pipeline};
+pub use attempt::{Queued, needs_new_plan};
 use call::Halt;
 pub use concurrency::Group;
-pub use dependencies::{dependencies, needs_new_plan};
+pub use dependencies::dependencies;
 use ledger::Ledger;
 use leg::{Planner, place};
 pub use part::{Alone, NO_LEG};
@@ -68,6 +70,15 @@ pub struct RunName<'a> {
     pub id: &'a str,
     /// From 1, one more each time that the run is retried.
     pub attempt: u32,
+    /// Of a run that was retried, in the order of the keys.
+    pub queued: &'a [Queued<'a>],
+}
+
+impl<'a> RunName<'a> {
+    /// Of a run that has no job of an earlier attempt.
+    pub const fn new(id: &'a str, attempt: u32) -> Self {
+        Self { id, attempt, queued: &[] }
+    }
 }
 
 /// Where the jobs run.

@@ -244,6 +244,7 @@ fn a_job(f: &mut Fill) -> Job {
         avoid_pool: avoids.then(|| f.text()),
         waits,
         ahead: f.since(4, Fill::small),
+        run_attempt: f.since(16, |f| Some(f.small())),
     }
 }
 

@@ -150,7 +150,7 @@ fn inputs_without_a_value_count_in_each_leg_too() {
 
 #[test]
 fn a_plan_that_asks_which_run_it_is_waits_for_the_answer() {
-    let run = RunName { id: "7", attempt: 2 };
+    let run = RunName::new("7", 2);
     for (name, asks, told) in [
         ("${{ github . run_id }}", true, "7"),
         ("${{ github['run_number'] }}", true, "7"),

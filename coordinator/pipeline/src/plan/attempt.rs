@@ -1,0 +1,116 @@
+//! `github.run_attempt` in a run that is retried.
+//!
+//! A call has no row: each plan evaluates it again, and must come to what its jobs were made with. So its matrix is that of
+//! the attempt of its oldest job, and a leg's outputs are those of the attempt of its newest job that ran. What is planned
+//! now gets the inputs of now.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::inputs::CALL;
+use super::leg::Planner;
+use crate::expression::{Contexts, Members, Object, Value};
+use crate::pipeline::{Call, Job, Node, Pipeline};
+
+/// Since when a key has its jobs.
+#[derive(Clone, Copy, Debug)]
+pub struct Queued<'a> {
+    pub key: &'a str,
+    /// Of the run: the earliest in which one of its legs was last queued.
+    pub attempt: u32,
+    /// It is not decided without an agent.
+    pub runs: bool,
+}
+
+/// Whether a retry has to plan the job of this key anew, and not just queue it: it is called by a matrix with
+/// `max-parallel`, to which only a plan keeps, or what is decided for it asks which attempt this is.
+pub fn needs_new_plan(pipeline: &Pipeline, key: &str) -> bool {
+    let mut within = Some(pipeline);
+    let mut jobs = key.split('/').map_while(|part| {
+        let job = within?.job(part.split(':').next()?)?;
+        within = job.call.as_ref().map(|call| &*call.pipeline);
+        Some(job)
+    });
+    jobs.any(|job| {
+        let Job { condition, runs_on, timeout_minutes, continue_on_error, strategy, .. } = job;
+        let own = [&runs_on.group, timeout_minutes, continue_on_error].into_iter().flatten();
+        own.chain(&runs_on.labels).any(|it| asks(&it.value, false))
+            || condition.as_ref().is_some_and(|it| asks(&it.value, true))
+            || strategy.matrix.as_ref().is_some_and(node_asks)
+            || job.call.as_ref().is_some_and(|it| strategy.max_parallel.is_some() || inputs_ask(it))
+    })
+}
+
+fn asks(text: &str, is_condition: bool) -> bool {
+    let mut members = Members::default();
+    members.read(text, is_condition, "github");
+    members.has("run_attempt")
+}
+
+fn node_asks(node: &Node) -> bool {
+    match node {
+        Node::Literal(..) => false,
+        Node::String(text) => asks(&text.value, false),
+        Node::Sequence(items, _) => items.iter().any(node_asks),
+        Node::Mapping(members, _) => {
+            members.iter().any(|(key, value)| asks(&key.value, false) || node_asks(value))
+        }
+    }
+}
+
+fn inputs_ask(call: &Call) -> bool {
+    let defaults = call.pipeline.inputs(CALL).iter().filter_map(|it| it.default.as_ref()?.as_str());
+    call.with.iter().map(|(_, text)| &*text.value).chain(defaults).any(|it| asks(it, false))
+}
+
+impl<'a> Planner<'a> {
+    /// These contexts as they were in an attempt. None: in this one.
+    pub(super) fn contexts_in(&self, attempt: Option<u32>, contexts: &Contexts) -> Contexts {
+        let mut contexts = contexts.clone();
+        if let (Some(attempt), Value::Object(github)) = (attempt, &self.github) {
+            let mut github = Object::clone(github);
+            github.insert("run_attempt", Value::string(attempt.to_string()));
+            contexts.set("github", Value::object(github));
+            if let Some(inputs) = self.within.earlier_inputs.get(&attempt) {
+                contexts.set("inputs", inputs.clone());
+            }
+        }
+        contexts
+    }
+
+    /// The inputs that the leg of these keys had in the earlier attempts of which it has jobs, where they may have been others.
+    pub(super) fn earlier_inputs(
+        &self,
+        call: &Call,
+        keys: &str,
+        contexts: &Contexts,
+    ) -> Result<BTreeMap<u32, Value>, String> {
+        let now = self.submission.run.map(|run| run.attempt);
+        let attempts = self.queued(keys).map(|it| it.attempt).filter(|it| Some(*it) != now);
+        let attempts = BTreeSet::from_iter(attempts);
+        if attempts.is_empty() || self.within.earlier_inputs.is_empty() && !inputs_ask(call) {
+            return Ok(BTreeMap::new());
+        }
+        let inputs = |it| Ok((it, self.inputs_of(call, &self.contexts_in(Some(it), contexts))?));
+        attempts.into_iter().map(inputs).collect()
+    }
+
+    /// In which attempt the matrix of this calling job was evaluated.
+    pub(super) fn attempt_of_matrix(&self, job: &Job) -> Option<u32> {
+        let first = |end| {
+            let keys = format!("{}{}{end}", self.within.keys, job.key);
+            self.queued(&keys).map(|it| it.attempt).min()
+        };
+        first(':').or_else(|| first('/'))
+    }
+
+    /// In which attempt this called pipeline did the last of its work.
+    pub(super) fn attempt_of_outputs(&self) -> Option<u32> {
+        self.queued(&self.within.keys).map(|it| (it.runs, it.attempt)).max().map(|it| it.1)
+    }
+
+    fn queued(&self, keys: &str) -> impl Iterator<Item = &'a Queued<'a>> {
+        let all = self.submission.run.map_or(&[][..], |run| run.queued);
+        let from = all.partition_point(|it| it.key < keys);
+        all[from..].iter().take_while(move |it| it.key.starts_with(keys))
+    }
+}
