@@ -63,10 +63,8 @@ pub fn of_forge(
     (labels, github): (&[String], &Value),
 ) -> Result<ForgePipeline, String> {
     let root = decode(file, payload).and_then(|text| Ok((tree(file, text)?, text)));
-    let (root, text) =
-        root.map_err(|all| all.iter().map(ToString::to_string).collect::<String>())?;
-    let lines: Vec<&str> = text.lines().collect();
-    let root = root.map(|root| to_json(&root, &lines, false)).unwrap_or_default();
+    let (root, _) = root.map_err(|all| all.iter().map(ToString::to_string).collect::<String>())?;
+    let root = root.map(|root| to_json(&root, false)).unwrap_or_default();
     let jobs = root["jobs"].as_object().filter(|jobs| jobs.len() == 1);
     let (key, job) =
         jobs.and_then(|jobs| jobs.iter().next()).ok_or("the forge sent no single job")?;
@@ -128,28 +126,17 @@ pub fn of_forge(
 }
 
 /// `is_text`: there the forges take a number as it is written, `3.10` or `007`.
-fn to_json(node: &Node, lines: &[&str], is_text: bool) -> Value {
+fn to_json(node: &Node, is_text: bool) -> Value {
     match &node.kind {
-        Kind::Scalar { value, .. } => {
-            let value = value.to_json();
-            let line = lines
-                .get((node.place.line as usize).wrapping_sub(1))
-                .filter(|_| is_text && value.is_number());
-            let from = line
-                .into_iter()
-                .flat_map(|it| it.chars())
-                .skip((node.place.column as usize).saturating_sub(1));
-            let written: String =
-                from.take_while(|c| c.is_ascii_alphanumeric() || "+-.".contains(*c)).collect();
-            if written.is_empty() { value } else { written.into() }
-        }
-        Kind::Sequence(items) => items.iter().map(|it| to_json(it, lines, false)).collect(),
+        Kind::Scalar { digits: Some(digits), .. } if is_text => Value::from(&**digits),
+        Kind::Scalar { value, .. } => value.to_json(),
+        Kind::Sequence(items) => items.iter().map(|it| to_json(it, false)).collect(),
         Kind::Mapping(entries) => {
             let entry = |(key, value): &(Node, Node)| {
                 let key = key.text()?;
                 let is_text =
                     is_text || (matches!(&*key, "env" | "with") && !value.members().is_empty());
-                Some((key, to_json(value, lines, is_text)))
+                Some((key, to_json(value, is_text)))
             };
             Value::Object(entries.iter().filter_map(entry).collect())
         }
