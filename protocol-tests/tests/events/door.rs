@@ -79,6 +79,7 @@ fn a_session_shows_what_its_visitor_may_read_changes_only_from_the_page_and_ends
     views.iter().for_each(|path| assert_eq!(get(path).status(), 200, "{path}"));
     assert!(
         get("/runs/3/jobs/3/steps/2?raw").body().starts_with("its own words\n")
+            && get("/runs/run-3").status() == 200
             && !get("/runs/3").body().contains("Retry")
     );
     let retry =

@@ -88,6 +88,8 @@ impl<'a> Visitor<'a> {
     ) -> Result<Response, Status> {
         let nowhere = || Status::not_found("there is nothing at this address");
         let number = |text: &str| text.parse::<u64>().ok().filter(|it| *it > 0).ok_or_else(nowhere);
+        // As the command line prints it, too.
+        let run_id = |text: &str| number(text.strip_prefix("run-").unwrap_or(text));
         let page = match (path, form) {
             ([""], None) => self.all_runs(query).await?,
             (["projects", project], None) => {
@@ -127,22 +129,22 @@ impl<'a> Visitor<'a> {
                 return self.vote(project, number(request)?, form).await;
             }
             (["farm"], None) => self.farm(query).await?,
-            (["runs", run, "artifact"], None) => return self.artifact(number(run)?, query).await,
+            (["runs", run, "artifact"], None) => return self.artifact(run_id(run)?, query).await,
             (["projects", project, "dispatch"], Some(form)) => {
                 return self.dispatch(project, form).await;
             }
-            (["runs", run], None) => self.run(number(run)?, query).await?,
-            (["runs", run, "failure"], None) => match self.failure(number(run)?).await? {
+            (["runs", run], None) => self.run(run_id(run)?, query).await?,
+            (["runs", run, "failure"], None) => match self.failure(run_id(run)?).await? {
                 Some(page) => page,
-                None => return see_other(&format!("/runs/{}", number(run)?)),
+                None => return see_other(&format!("/runs/{}", run_id(run)?)),
             },
             (["runs", run, verb @ ("cancel" | "force")], Some(_)) => {
-                return self.cancel(number(run)?, *verb == "force").await;
+                return self.cancel(run_id(run)?, *verb == "force").await;
             }
-            (["runs", run, "retry"], Some(form)) => return self.retry(number(run)?, form).await,
+            (["runs", run, "retry"], Some(form)) => return self.retry(run_id(run)?, form).await,
             (["runs", run, "jobs", job, step @ ..], None) => {
                 let attempt = v1::GetAttemptRequest {
-                    run_id: number(run)?,
+                    run_id: run_id(run)?,
                     job_id: number(job)?,
                     attempt: query.number("attempt"),
                 };
