@@ -17,6 +17,9 @@ use crate::text::clean;
 /// that the farm does not.
 pub const AWAY_MAX: Duration = Duration::from_secs(600);
 
+/// The same of a `stead run`, which does not come back.
+pub const LOCAL_AWAY_MAX: Duration = Duration::from_secs(2);
+
 /// How long a coordinator is waited for that has not answered yet: long enough for
 /// its restart, short enough for a mistyped address.
 pub const FIRST_ANSWER_MAX: Duration = Duration::from_secs(20);

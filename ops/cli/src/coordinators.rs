@@ -28,7 +28,9 @@ use tonic::{Code, Response, Status};
 
 pub(crate) use addresses::{addresses, takes_part};
 
-use crate::connect::{Backoff, FIRST_ANSWER_MAX, is_hopeless, is_transient};
+use crate::connect::{
+    AWAY_MAX, Backoff, FIRST_ANSWER_MAX, LOCAL_AWAY_MAX, is_hopeless, is_transient,
+};
 use crate::exit::Failure;
 use crate::guest::Guest;
 use crate::leaving::Leaving;
@@ -73,6 +75,8 @@ struct Route {
     guest: Option<Guest>,
     /// The file that names the endpoints: it is brought up to date with each renewal.
     context: Option<PathBuf>,
+    /// It is that of a `stead run`, and no farm's.
+    is_local: bool,
     state: Mutex<State>,
 }
 
@@ -114,6 +118,25 @@ impl Coordinators {
     /// The same for who has no certificate of their own.
     pub fn of_guest(endpoints: Vec<Endpoint>, guest: Guest) -> Self {
         Self::along(Route { endpoints, guest: Some(guest), ..Route::default() })
+    }
+
+    /// That of a `stead run` in another process.
+    pub fn of_local_run(socket: PathBuf) -> Self {
+        Self::along(Route {
+            endpoints: vec![Endpoint::Unix(socket)],
+            is_local: true,
+            ..Route::default()
+        })
+    }
+
+    /// Whether it is that.
+    pub fn is_of_local_run(&self) -> bool {
+        self.route.is_local
+    }
+
+    /// How long they may be away while a run is followed.
+    pub fn away_max(&self) -> Duration {
+        if self.route.is_local { LOCAL_AWAY_MAX } else { AWAY_MAX }
     }
 
     fn along(route: Route) -> Self {

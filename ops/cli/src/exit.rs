@@ -115,6 +115,12 @@ fn is_breakdown(cause: &(dyn std::error::Error + 'static)) -> bool {
     })
 }
 
+/// Prints it for people.
+pub fn tell(failure: &Failure) {
+    let text = offered::within(&format!("error: {failure}\n"));
+    eprint!("{}", folded(&text, columns(std::io::stderr())));
+}
+
 /// The exit code of a verb's end, its error printed: 0 success, 1 the pipeline
 /// failed, 2 bad usage or bad pipeline, 3 the farm's own fault, 130 interrupted.
 pub fn code(outcome: &Result<Ended, Failure>) -> u8 {
@@ -125,8 +131,7 @@ pub fn code(outcome: &Result<Ended, Failure>) -> u8 {
         Ok(Ended::Interrupted) => INTERRUPTED,
         Err(Failure::Printed(_) | Failure::Pipeline(_)) => 2,
         Err(failure) => {
-            let text = offered::within(&format!("error: {failure}\n"));
-            eprint!("{}", folded(&text, columns(std::io::stderr())));
+            tell(failure);
             if matches!(failure, Failure::Usage(_)) { 2 } else { 3 }
         }
     }

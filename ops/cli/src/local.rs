@@ -27,6 +27,7 @@ use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
+use crate::connect::Backoff;
 use crate::coordinators::Coordinators;
 use crate::exit::Failure;
 use crate::follow;
@@ -69,6 +70,9 @@ const MEMORY_MIB_UNKNOWN: u32 = 1024;
 
 /// Longest process id in a lock file, bytes.
 const PID_BYTES_MAX: u64 = 20;
+
+/// How long verbs are waited for that have the state only to read it.
+const LOCK_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// How long the parts may take to stop.
 const STOP_MAX: Duration = Duration::from_secs(10);
@@ -159,7 +163,14 @@ impl Farm {
             .with_context(|| format!("cannot make the state in `{}`", data_dir.display()))?;
         // Without `..`, which patterns of paths know nothing of.
         let data_dir = &data_dir.canonicalize().map_err(anyhow::Error::from)?;
-        let lock = lock(data_dir)?;
+        let is_running = || std::os::unix::net::UnixStream::connect(socket(data_dir)).is_ok();
+        let mut pause = Backoff::default();
+        let lock = loop {
+            match lock(data_dir) {
+                Err(_) if !is_running() && pause.wait(LOCK_WAIT_MAX).await => (),
+                locked => break locked?,
+            }
+        };
         let mut config = steading_coordinator::Config::new(data_dir.join("coordinator"));
         config.segment_bytes = SEGMENT_BYTES;
         config.store_bytes_max = STORE_BYTES_MAX;

@@ -8,7 +8,6 @@ use steading_cas::{Blobs, BlobsError};
 use steading_model::{JobId, RunId, Space};
 use steading_pipeline::Alone;
 use steading_pipeline::job::JobResult;
-use steading_proto::endpoint::Endpoint;
 use steading_proto::v1;
 
 use crate::args::Coordinated;
@@ -46,11 +45,10 @@ impl Reach {
         if let Some(farm) = named.then(|| context::find(&coordinated.farm)).transpose()?.flatten() {
             return Ok(Self::remote(farm.coordinators, farm.arguments));
         }
+        let naming =
+            |dir: &Path| format!(" --data-dir {}", crate::text::quoted(&dir.to_string_lossy()));
         let (state, arguments) = match &coordinated.data_dir {
-            Some(dir) => {
-                let quoted = crate::text::quoted(&dir.to_string_lossy());
-                (dir.clone(), format!(" --data-dir {quoted}"))
-            }
+            Some(dir) => (dir.clone(), naming(dir)),
             None => {
                 let here = std::env::current_dir()?;
                 let Some(state) = state_above(&here) else {
@@ -97,7 +95,10 @@ impl Reach {
                         crate::text::clean(&name)
                     ));
                 }
-                (state, String::new())
+                // A farm has runs of the same numbers, and may be meant after the next submission.
+                let arguments =
+                    if context::knows_a_farm() { naming(&state) } else { String::new() };
+                (state, arguments)
             }
         };
         // A farm may have a folder of that name, too, and its runs must go on.
@@ -109,8 +110,7 @@ impl Reach {
         }
         let socket = local::socket(&state);
         if tokio::net::UnixStream::connect(&socket).await.is_ok() {
-            let coordinators = Coordinators::new(vec![Endpoint::Unix(socket)], None);
-            return Ok(Self::remote(coordinators, arguments));
+            return Ok(Self::remote(Coordinators::of_local_run(socket), arguments));
         }
         let farm = Farm::start(&state, Alone::default(), None).await?;
         farm.end_earlier_runs().await?;

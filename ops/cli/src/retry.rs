@@ -17,6 +17,12 @@ use crate::summary::going;
 pub(crate) async fn run(args: args::Retry) -> Result<Ended, Failure> {
     let id = args.run.as_deref().map(run_id).transpose()?;
     let reach = Reach::surely(&args.coordinated).await?;
+    if reach.coordinators.is_of_local_run() {
+        // Its agent would give the jobs what that run was allowed: environments, `sudo`, the person's home.
+        return Err(Failure::usage(
+            "a `stead run` goes on here, and only the last one can be retried\n  hint: wait for its end; make an earlier one anew by `stead run`",
+        ));
+    }
     let (state, arguments) = (reach.left_in().map(ToOwned::to_owned), reach.arguments.clone());
     if id.is_none() && state.is_none() {
         return Err(Failure::usage(format!(

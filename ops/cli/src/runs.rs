@@ -19,7 +19,7 @@ pub(crate) async fn run(args: args::Runs) -> Result<Ended, Failure> {
     let reach = Reach::new(&args.coordinated).await?;
     let project = args.project.unwrap_or_default();
     let arguments = reach.arguments.clone();
-    let is_local = reach.left_in().is_some();
+    let is_local = reach.left_in().is_some() || reach.coordinators.is_of_local_run();
     let (runs, newest) = reach
         .ask_and_stop(async |reach| {
             let runs = list(reach, &project, args.limit).await?;

@@ -30,7 +30,10 @@ pub(crate) async fn run(args: args::Watch) -> Result<Ended, Failure> {
     let mut screen = Screen::new(if args.json { Stream::Stderr } else { Stream::Stdout });
     let over = reach
         .ask_and_stop(async |reach| {
-            let run = reach.run(id).await?;
+            let run = tokio::select! {
+                run = reach.run(id) => run?,
+                () = signals.next() => return Ok(None),
+            };
             let jobs = count(run.jobs.len() as u64, "job");
             screen.line(format!("{id}: {}, {jobs} so far", clean(&run.name)));
             let options = Options {
@@ -40,9 +43,12 @@ pub(crate) async fn run(args: args::Watch) -> Result<Ended, Failure> {
                 asked: format!("{} {id}", reach.arguments),
             };
             let (coordinators, blobs) = (reach.coordinators.clone(), reach.blobs.clone());
-            follow::follow(coordinators, blobs, id, options, &mut screen, &mut signals).await
+            follow::follow(coordinators, blobs, id, options, &mut screen, &mut signals)
+                .await
+                .map(Some)
         })
         .await?;
+    let Some(over) = over else { return Ok(Ended::Interrupted) };
     if !over.interrupted {
         // It may have ended long ago.
         let run = over.view.run();

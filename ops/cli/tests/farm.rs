@@ -251,9 +251,10 @@ fn a_source_that_rotted_is_the_farms_fault_and_another_submission_mends_it() {
     let text = "what nobody else has";
     place.write("data", text);
     let steps = "[{uses: actions/checkout@v6}, {run: cat data; exit 1}]";
+    let soft = "{runs-on: ubuntu-latest, continue-on-error: true, steps: [run: exit 1]}";
     place.write(
         "p.yml",
-        format!("on: push\njobs: {{a: {{runs-on: ubuntu-latest, steps: {steps}}}}}"),
+        format!("on: push\njobs: {{a: {{runs-on: ubuntu-latest, steps: {steps}}}, b: {soft}}}"),
     );
     let at = ["--coordinator", &farm.endpoint];
     let run = |words: &[&str]| place.run(&[words, &at[..]].concat());

@@ -8,7 +8,7 @@ use nix::unistd::Pid;
 use serde_json::{Value, json};
 
 use crate::farm::Farm;
-use crate::support::{Place, Said};
+use crate::support::{Place, Said, wait_for};
 
 const PAGE: &str = include_str!("../../docs/json.md");
 
@@ -120,6 +120,46 @@ fn only_the_last_run_of_this_machine_is_offered_to_be_retried() {
     let all = lines(&run(&["runs"]));
     let began_later = all.iter().map(|it| it["began_ms"].as_u64() > it["created_ms"].as_u64());
     assert_eq!(Vec::from_iter(began_later), [true, false]);
+}
+
+#[test]
+fn no_run_is_retried_within_another_and_who_watches_one_that_is_killed_keeps_its_name() {
+    let place = Place::empty();
+    place.write("p.yml", "on: push\njobs: {a: {runs-on: host, steps: [{run: 'false'}]}}");
+    let start = |words: &[&str]| {
+        let mut stead = place.stead(&[words, &["--data-dir", "data"]].concat());
+        stead.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+    };
+    let end = |child: std::process::Child| Said::of(child.wait_with_output().unwrap());
+    end(start(&["run", "p.yml"])).ended(1);
+    for at_once in [(); 3].map(|()| start(&["runs"])) {
+        end(at_once).ended(0).said("run-1");
+    }
+    place.replace("p.yml", "false", "echo begun; exec tail -f /dev/null");
+    let second = start(&["run", "p.yml", "--verbose", "--host-env"]);
+    let process = Pid::from_raw(second.id().try_into().unwrap());
+    wait_for(second, &["| begun"], || {
+        let [listed, retried] = [["runs", "--json"], ["retry", "1"]].map(|it| end(start(&it)));
+        let mut watch = start(&["watch", "2", "--json"]);
+        let mut told = std::io::BufReader::new(watch.stderr.take().unwrap());
+        std::io::BufRead::read_line(&mut told, &mut String::new()).unwrap();
+        kill(process, Signal::SIGKILL).unwrap();
+        assert!(!listed.ended(0).out.contains("retry"));
+        retried.ended(2).said("a `stead run` goes on here");
+        let left = end(watch).ended(3).json();
+        assert_eq!([&left["run"], &left["result"]], ["run-2", "unknown"]);
+        pasted(&place, &left["next"][0]).ended(1).said("run-2: cancelled");
+    });
+}
+
+#[test]
+fn who_is_logged_in_is_offered_commands_that_stay_with_the_runs_of_this_machine() {
+    let place = Place::empty();
+    place.write("p.yml", "on: push\njobs: {a: {runs-on: host, steps: [{run: 'false'}]}}");
+    place.run(&["run", "p.yml"]).ended(1);
+    place.write("steading/context.json", "{}");
+    let runs = place.stead(&["runs", "--json"]).env("XDG_CONFIG_HOME", place.path()).output();
+    Said::of(runs.unwrap()).ended(0).said("--data-dir");
 }
 
 fn lines(said: &Said) -> Vec<Value> {

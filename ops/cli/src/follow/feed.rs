@@ -8,7 +8,7 @@ use steading_pipeline::job::JobResult;
 use steading_proto::v1;
 use tokio::sync::mpsc;
 
-use crate::connect::{AWAY_MAX, Backoff, FIRST_ANSWER_MAX, failure, is_transient};
+use crate::connect::{Backoff, FIRST_ANSWER_MAX, failure, is_transient};
 use crate::coordinators::Coordinators;
 use crate::exit::Failure;
 
@@ -32,6 +32,8 @@ pub enum Input {
     },
     /// The run cannot be followed any further.
     Broken(Failure),
+    /// Likewise, but it may go on.
+    Away(Failure),
 }
 
 /// Follows the run's events until it has a conclusion.
@@ -51,24 +53,25 @@ pub(crate) async fn events(coordinators: Coordinators, run_id: u64, to: mpsc::Se
             Err(status) => status,
         };
         coordinators.refused(connection, &status);
-        if !is_transient(&status) || !backoff.wait_after(&status, AWAY_MAX).await {
+        if !is_transient(&status) || !backoff.wait_after(&status, coordinators.away_max()).await {
             // Nobody listens any more: then nobody needs to know.
-            let _ = to.send(Input::Broken(broken(status))).await;
+            let _ = to.send(broken(status)).await;
             return;
         }
     }
 }
 
 /// Why a run that the farm had accepted can no longer be followed.
-fn broken(status: tonic::Status) -> Failure {
+fn broken(status: tonic::Status) -> Input {
     if status.code() == tonic::Code::NotFound {
-        return Failure::Farm(anyhow::anyhow!(
+        return Input::Broken(Failure::Farm(anyhow::anyhow!(
             "the farm has lost the run, or retired it long ago: {}\n  \
              hint: is it the coordinator that the run was submitted to, on the same data?",
             status.message()
-        ));
+        )));
     }
-    failure("follow the run, which may go on (see `stead watch`)", status)
+    let input = if is_transient(&status) { Input::Away } else { Input::Broken };
+    input(failure("follow the run, which may go on", status))
 }
 
 /// Passes events on; `None` when the run is over or nobody listens.
@@ -150,7 +153,7 @@ pub(crate) async fn log(coordinators: Coordinators, of: LogOf, to: mpsc::Sender<
 ///
 /// # Errors
 ///
-/// The status of a read that would fail again, or has failed for [`AWAY_MAX`].
+/// The status of a read that would fail again, or has failed for [`Coordinators::away_max`].
 pub(crate) async fn read_log(
     coordinators: Coordinators,
     of: LogOf,
@@ -193,7 +196,7 @@ pub(crate) async fn read_log(
             Err(status) => status,
         };
         coordinators.refused(connection, &status);
-        let bound = if of.follow { AWAY_MAX } else { FIRST_ANSWER_MAX };
+        let bound = if of.follow { coordinators.away_max() } else { FIRST_ANSWER_MAX };
         if !is_transient(&status) || !backoff.wait_after(&status, bound).await {
             return Err(status);
         }

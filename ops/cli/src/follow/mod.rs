@@ -97,6 +97,7 @@ pub(crate) async fn follow(
         interrupt,
         cancelled_at: None,
         lacks_agents: false,
+        is_away: false,
         left: Left::default(),
     };
     let mut ticks = tokio::time::interval(TICK);
@@ -127,6 +128,7 @@ pub(crate) async fn follow(
             }
         }
     }
+    abandoned |= follower.is_away;
     follower.screen.clear();
     let rest = follower.ends.due(|_, _| true);
     follower.tell(rest);
@@ -201,12 +203,14 @@ struct Follower<'a> {
     cancelled_at: Option<Instant>,
     /// It was said how long a job waits that no agent can take.
     lacks_agents: bool,
+    /// The farm is given up on.
+    is_away: bool,
     left: Left,
 }
 
 impl Follower<'_> {
     fn is_over(&self) -> bool {
-        self.view.is_over() && self.ending.is_empty()
+        self.is_away || self.view.is_over() && self.ending.is_empty()
     }
 
     fn cancel(&mut self) {
@@ -265,6 +269,11 @@ impl Follower<'_> {
                 }
             }
             Input::Broken(failure) => return Err(failure),
+            Input::Away(failure) => {
+                self.screen.clear();
+                crate::exit::tell(&failure);
+                self.is_away = true;
+            }
         }
         self.tell_due();
         Ok(())

@@ -27,7 +27,7 @@ pub struct Over {
     pub view: View,
     /// This process was asked to stop.
     pub interrupted: bool,
-    /// Asked twice, or the run did not end in time: not everything is known to be gone.
+    /// Asked twice, or the run did not end in time, or the farm stayed away: not everything is known to be gone.
     pub abandoned: bool,
     pub options: Options,
     pub left: Left,
@@ -59,14 +59,18 @@ impl Over {
         }
         match self.view.run().conclusion().to_model() {
             Some(Conclusion::Success) => Ended::Success,
+            None => Ended::FarmFailed,
             _ if self.is_the_farms_fault() => Ended::FarmFailed,
             _ => Ended::RunFailed,
         }
     }
 
-    /// Whether each job that failed was lost, or lacked what the farm should have had.
+    /// Whether each job that failed the run was lost, or lacked what the farm should have had.
     fn is_the_farms_fault(&self) -> bool {
-        let failed = self.view.jobs().filter(|job| job.conclusion() == v1::Conclusion::Failure);
+        let failed = self
+            .view
+            .jobs()
+            .filter(|job| job.conclusion() == v1::Conclusion::Failure && !job.continue_on_error);
         let mut classes = failed.map(|job| job.failure_class().to_model()).peekable();
         classes.peek().is_some()
             && classes.all(|class| class.is_some_and(FailureClass::is_infrastructure))
