@@ -195,6 +195,7 @@ impl Summary {
         let others = [
             (has_some && !is_fetched, format!("stead artifacts get{asked} --dir artifacts")),
             (has_summary, format!("stead summary{asked}")),
+            (matches!(self.result, "failure" | "cancelled"), format!("stead explain{asked}")),
         ];
         let others = others.into_iter().filter_map(|(fits, command)| fits.then_some(command));
         let next = logs.chain(others).chain(self.going_on(asked)).collect();
@@ -299,13 +300,13 @@ mod tests {
 
     #[test]
     fn the_json_object_has_the_promised_shape() {
-        let want = r#"{"run":"run-3","result":"failure","wall_ms":1234,"jobs":{"total":4,"succeeded":1,"failed":1,"cancelled":1,"skipped":1,"unfinished":0},"steps":{"executed":3,"cached":2,"skipped":4},"cacheable":{"hit":2,"executed":1},"failures":[{"job":"job-2","name":"te\nst","class":"user","message":"exit code 1","allowed":false,"steps":[]}],"annotations":[],"artifacts":["dist"],"next":["stead logs run-3 job-2","stead artifacts get run-3 --dir artifacts"]}"#;
+        let want = r#"{"run":"run-3","result":"failure","wall_ms":1234,"jobs":{"total":4,"succeeded":1,"failed":1,"cancelled":1,"skipped":1,"unfinished":0},"steps":{"executed":3,"cached":2,"skipped":4},"cacheable":{"hit":2,"executed":1},"failures":[{"job":"job-2","name":"te\nst","class":"user","message":"exit code 1","allowed":false,"steps":[]}],"annotations":[],"artifacts":["dist"],"next":["stead logs run-3 job-2","stead artifacts get run-3 --dir artifacts","stead explain run-3"]}"#;
         let artifacts = || Some(vec!["dist".into()]);
         let left = |is_fetched| {
             summary().with(Left { artifacts: artifacts(), is_fetched, ..Left::default() }, " run-3")
         };
         assert_eq!(left(false).json(), want);
-        assert_eq!(left(true).next, ["stead logs run-3 job-2"]);
+        assert_eq!(left(true).next, ["stead logs run-3 job-2", "stead explain run-3"]);
     }
 
     #[test]

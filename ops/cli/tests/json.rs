@@ -42,10 +42,10 @@ fn a_script_learns_where_a_run_failed_and_can_run_what_it_is_offered() {
     assert!(remarks.iter().any(|it| it["message"].to_string().contains("KEY")), "{run}");
     let printed = run["next"].as_array().unwrap().iter().map(|it| pasted(&place, it).ended(0).out);
     let printed = Vec::from_iter(printed);
-    for (printed, wanted) in printed.iter().zip(["boom", "artifact out", "made"]) {
+    for (printed, wanted) in printed.iter().zip(["boom", "artifact out", "made", "skipped"]) {
         assert!(printed.contains(wanted), "{printed}");
     }
-    assert_eq!(printed.len(), 3, "{run}");
+    assert_eq!(printed.len(), 4, "{run}");
 
     let [a, b] = &ask("explain", 0)[..] else { panic!() };
     is_as_told(a, "`explain`");

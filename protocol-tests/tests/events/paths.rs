@@ -66,7 +66,9 @@ fn so_may_a_push_behind_one_that_was_not_started() {
     let hub = start(&site);
     site.say("agent cordon a0");
     let first = hub.push("topic", "First", &[("a/new", "")]);
-    let import = site.event_of(&first, "imports")["runs"][0].clone();
+    let event = site.event_of(&first, "imports");
+    assert!(event["runs"][0].is_null() && !event["next"].to_string().contains("watch"), "{event}");
+    let import = &event["import"];
     site.say(&format!("cancel {}", import.as_str().unwrap()));
     site.event_of(&first, "failed");
     site.say("agent uncordon a0");

@@ -267,18 +267,23 @@ fn state(event: &v1::Event) -> &'static str {
 }
 
 fn as_json(it: &v1::Event, project: &str) -> Value {
-    let runs: Vec<String> = it.run_ids.iter().map(|run| format!("run-{run}")).collect();
+    let mut runs: Vec<String> = it.run_ids.iter().map(|run| format!("run-{run}")).collect();
+    // Its success is no workflow's.
+    let import = runs.pop_if(|_| it.state() == State::Imports);
+    let look = matches!(it.state(), State::Waits | State::Imports)
+        .then(|| format!("stead events --project {project}"));
     let approve = matches!(it.state(), State::Asks | State::Failed)
         .then(|| format!("stead approve {} --project {project}", it.number));
     let next = Vec::from_iter(
         approve
             .into_iter()
+            .chain(look)
             .chain(runs.iter().map(|run| format!("stead watch {run}")))
             .map(|it| offered::command(&it)),
     );
     json!({
         "number": it.number, "state": state(it), "repository": it.repository, "kind": it.kind, "activity": it.activity,
         "cause": it.cause, "ref": it.r#ref, "commit": it.commit, "pull": it.pull, "actor": it.actor, "title": it.title,
-        "foreign": it.foreign, "approved_by": it.approved_by, "at_ms": it.at_ms, "runs": runs, "notes": it.notes, "link": it.link, "next": next,
+        "foreign": it.foreign, "approved_by": it.approved_by, "at_ms": it.at_ms, "runs": runs, "import": import, "notes": it.notes, "link": it.link, "next": next,
     })
 }
