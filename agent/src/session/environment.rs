@@ -36,15 +36,14 @@ const NOT_INHERITED: [&str; 14] = [
 ];
 
 /// Variables by which a person's tools are found, with the place in the person's home that is
-/// meant where they are not set.
-const TOOLS: [(&str, &str); 16] = [
+/// meant where they are not set. Not GOROOT: each `go` knows its own, and fails with that of another.
+const TOOLS: [(&str, &str); 15] = [
     ("ANDROID_HOME", ""),
     ("ANDROID_NDK_HOME", ""),
     ("ANDROID_SDK_ROOT", ""),
     ("ASDF_DATA_DIR", ".asdf"),
     ("DOCKER_HOST", ""),
     ("DOTNET_ROOT", ""),
-    ("GOROOT", ""),
     ("JAVA_HOME", ""),
     ("MISE_DATA_DIR", ".local/share/mise"),
     ("NVM_DIR", ".nvm"),
@@ -174,6 +173,7 @@ mod tests {
                 ("JAVA_HOME", "/opt/jdk"),
                 ("AWS_SECRET_ACCESS_KEY", "x"),
                 ("CFLAGS", "-O3"),
+                ("GOROOT", "/opt/go"),
                 ("LANG", "de_DE.UTF-8"),
                 ("TZ", "Asia/Tokyo"),
             ]

@@ -29,12 +29,11 @@ const VERSION_BYTES_MAX: usize = 4 << 10;
 /// Programs that come with node.
 const BESIDE_NODE: [&str; 3] = ["npm", "npx", "corepack"];
 
-/// Runs when an offered Python starts: packages that come with every Python are found where the
-/// machine has them, unless the job has installed its own.
+/// Runs when an offered Python starts: pip is found where the machine has it, unless the job has installed its own.
 const BESIDE_PYTHON: &str = "import sys, importlib.machinery as m; \
     sys.meta_path.append(type('Given', (), {'find_spec': staticmethod(\
     lambda name, path=None, target=None, m=m: m.PathFinder.find_spec(name, [PACKAGES], target) \
-    if name in ('pip', 'setuptools', 'pkg_resources', '_distutils_hack') else None)}))\n";
+    if name == 'pip' else None)}))\n";
 
 /// Likewise: to uv, when that asks what it is, it is an installation. uv passes over a virtual environment on PATH, for
 /// `--system` and for its own ones, and takes the machine's next Python without a word. To be one for all would take a
@@ -45,6 +44,17 @@ const FOR_UV: &str = "import os, sys; sys.flags.isolated and os.path.exists('/pr
     and b'get_interpreter_info' in open('/proc/self/cmdline', 'rb').read() and (\
     vars(sys).update(base_prefix=sys.prefix, base_exec_prefix=sys.prefix, _base_executable=os.path.realpath(sys.executable)), \
     setattr(__import__('sysconfig'), 'get_preferred_scheme', lambda key: 'posix_' + key))\n";
+
+/// Likewise to Poetry and its probes: without an environment of its own it installs into the base, and removes from it.
+const FOR_POETRY: &str = "import os, sys; words = getattr(sys, 'orig_argv', []); \
+    os.path.exists(sys.prefix + '/lib/python3.%d/site-packages/steading-poetry.pth' % sys.version_info[1]) \
+    and (words[1:3] == ['-m', 'poetry'] or ''.join(words[1:2]).endswith('/poetry') \
+    or sys.flags.isolated and 'real_prefix' in ''.join(words)) \
+    and (__import__('sysconfig').get_paths(), vars(sys).update(base_prefix=sys.prefix), \
+    setattr(__import__('sysconfig'), 'get_preferred_scheme', lambda key: 'posix_' + key))\n";
+
+/// What an offered Python gets a copy of, by its name up to the version: without its own metadata setuptools knows none of its commands.
+const SETUPTOOLS: [&str; 4] = ["setuptools", "pkg_resources", "_distutils_hack", "distutils"];
 
 /// Ends the name of a file beside what an agent offered, and will offer anew.
 const OFFERED: &str = "steading";
@@ -157,22 +167,36 @@ fn put(
 
 /// By links to each program, so that a cached step sees the machine's and needs no copy.
 fn put_folder(place: &Path, at: &Path) -> io::Result<()> {
-    let bin = at.join("bin");
-    fs::create_dir_all(&bin)?;
-    for (from, to) in [(place.join("bin"), &*bin), (place.to_owned(), at)] {
-        for entry in fs::read_dir(from)? {
-            let entry = entry?;
-            if to != at || entry.file_name() != "bin" {
-                symlink(entry.path(), to.join(entry.file_name()))?;
-            }
-        }
-    }
-    Ok(())
+    link_each(&place.join("bin"), &at.join("bin"), |_| true)?;
+    link_each(place, at, |name| name != "bin")
+}
+
+/// Links to these entries of a folder, if there is one: what a job puts beside them is its own.
+fn link_each(from: &Path, to: &Path, wants: impl Fn(&str) -> bool) -> io::Result<()> {
+    named(from, wants).try_for_each(|name| {
+        fs::create_dir_all(to)?;
+        symlink(from.join(&name), to.join(&name))
+    })
+}
+
+fn named(folder: &Path, wants: impl Fn(&str) -> bool) -> impl Iterator<Item = String> {
+    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+    entries.filter_map(|it| it.file_name().into_string().ok()).filter(move |name| wants(name))
+}
+
+/// The folder above the `bin` in which a program really is.
+fn prefix(program: &Path) -> io::Result<PathBuf> {
+    Ok(program.canonicalize()?.ancestors().nth(2).unwrap_or(Path::new("/")).to_owned())
 }
 
 fn put_node(place: &Path, at: &Path) -> io::Result<()> {
     fs::create_dir_all(at.join("bin"))?;
     fs::copy(place.join("node"), at.join("bin/node"))?;
+    // That of conda looks for its libraries from where it is.
+    let libraries = prefix(&place.join("node"))?.join("lib");
+    if named(&libraries, |name| name.starts_with("libnode.so")).next().is_some() {
+        link_each(&libraries, &at.join("lib"), |name| name.contains(".so"))?;
+    }
     for name in BESIDE_NODE {
         let Ok(mut to) = place.join(name).canonicalize() else { continue };
         // npm replaces only those links that lead into its own packages, and changes these.
@@ -208,6 +232,7 @@ fn copy_all(from: &Path, to: &Path) -> io::Result<()> {
         let entry = entry?;
         let (kind, from, to) = (entry.file_type()?, entry.path(), to.join(entry.file_name()));
         match kind {
+            _ if from.ends_with("__pycache__") => (),
             _ if kind.is_dir() => copy_all(&from, &to)?,
             _ if kind.is_symlink() => symlink(fs::read_link(from)?, to)?,
             _ => drop(fs::copy(from, to)?),
@@ -235,15 +260,40 @@ fn put_python(
         symlink(program, bin.join(name))?;
     }
     fs::write(own.join("steading-uv.pth"), FOR_UV)?;
+    fs::write(own.join("steading-poetry.pth"), FOR_POETRY)?;
+    // Without these CMake and pkg-config take another Python of the machine, and say nothing.
+    let (base, python) = (prefix(program)?, format!("python3.{minor}"));
+    let link = |folder: &str, begin: &str| {
+        link_each(&base.join(folder), &at.join(folder), |name| name.starts_with(begin))
+    };
+    link(&format!("include/{python}"), "")?;
+    link("lib", &format!("lib{python}."))?;
+    link("lib/pkgconfig", "python")?;
+    let config = base.join(format!("bin/{python}-config"));
+    for name in ["python3", &python].iter().filter(|_| config.exists()) {
+        // It looks for the rest from where it is called.
+        let quoted = config.to_string_lossy().replace('\'', r"'\''");
+        put_script(&bin.join(format!("{name}-config")), &format!("'{quoted}'"))?;
+    }
     let Some(packages) = packages else { return Ok(()) };
+    for name in named(packages, |name| SETUPTOOLS.contains(&name.split('-').next().unwrap_or(name)))
+    {
+        match packages.join(&name) {
+            from if from.is_dir() => copy_all(&from, &own.join(name))?,
+            from => drop(fs::copy(from, own.join(name))?),
+        }
+    }
     let packages = serde_json::Value::from(packages.to_string_lossy()).to_string();
     fs::write(own.join("steading.pth"), BESIDE_PYTHON.replace("PACKAGES", &packages))?;
     for name in ["pip".to_owned(), "pip3".to_owned(), format!("pip3.{minor}")] {
-        let script = "#!/bin/sh\nexec \"$(dirname \"$0\")/python\" -m pip \"$@\"\n";
-        fs::write(bin.join(&name), script)?;
-        fs::set_permissions(bin.join(&name), fs::Permissions::from_mode(0o755))?;
+        put_script(&bin.join(name), "\"$(dirname \"$0\")/python\" -m pip")?;
     }
     Ok(())
+}
+
+fn put_script(at: &Path, command: &str) -> io::Result<()> {
+    fs::write(at, format!("#!/bin/sh\nexec {command} \"$@\"\n"))?;
+    fs::set_permissions(at, fs::Permissions::from_mode(0o755))
 }
 
 /// To the user of the job's steps, with all that is in it.

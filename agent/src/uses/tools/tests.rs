@@ -26,6 +26,15 @@ fn tools_of_the_machine_lie_where_actions_look() {
     program("pyenv/versions/3.11.7/bin/python", "x");
     program("pyenv/versions/mine/bin/python", "x");
     program("pyenv/versions/3.11.7/lib/python3.11/site-packages/pip/main", "x");
+    program("lib/libnode.so.137", "x");
+    let for_builds = [
+        "bin/python3.11-config",
+        "include/python3.11/Python.h",
+        "lib/libpython3.11.so",
+        "lib/pkgconfig/python3.pc",
+        "lib/python3.11/site-packages/setuptools-65.5.0.dist-info/entry_points.txt",
+    ];
+    for_builds.iter().for_each(|it| program(&format!("pyenv/versions/3.11.7/{it}"), "x"));
     fs::write(dir.path().join("sdk/VERSION"), "go1.27.3\ntime x\n").unwrap();
     let at = Where {
         path: std::env::join_paths(["bin", "sdk/bin", "none"].map(|name| dir.path().join(name)))
@@ -50,9 +59,13 @@ fn tools_of_the_machine_lie_where_actions_look() {
         ("Python/3.11.7", "lib/python3.11/site-packages/steading.pth"),
         ("go/1.27.3", "VERSION"),
         ("node/24.1.0", "bin/corepack"),
+        ("node/24.1.0", "lib/libnode.so.137"),
     ] {
         assert!(tools.join(tool).join(arch).join(inside).is_file(), "{tool}");
         assert!(tools.join(tool).join(format!("{arch}.complete")).is_file(), "{tool}");
+    }
+    for file in for_builds.map(|it| tools.join("Python/3.11.7").join(arch).join(it)) {
+        assert!(file.is_file() && !file.parent().unwrap().is_symlink(), "{file:?}");
     }
     assert!(!tools.join("Python/mine").exists());
     assert_eq!(find("setup-python", &["Python-Lint".to_owned()], &at), []);
@@ -121,6 +134,13 @@ fn what_is_installed_for_an_offered_python_is_the_jobs() {
         assert!(said.starts_with(&format!("{is_installed} {}/lib/", own.display())), "{said}");
         assert!(said.trim().ends_with("/site-packages"), "{said}");
     }
+    let poetry = dir.path().join("poetry");
+    fs::write(
+        &poetry,
+        "import sys; print(sys.prefix == sys.base_prefix or sys.version_info < (3, 10))",
+    )
+    .unwrap();
+    assert_eq!(said(&root.join("bin/python3"), &[poetry.to_str().unwrap()]).unwrap(), "True\n");
     // Where the machine's has its mark `EXTERNALLY-MANAGED`, uv must not look.
     let ask = "import sysconfig; print(sysconfig.get_path('stdlib')) # get_interpreter_info";
     assert!(
