@@ -1,15 +1,17 @@
 //! `actions/cache`, with `/restore` and `/save`. Keys, versions and archives are those of the
 //! originals, so that each finds what the others saved.
 
-use std::env;
-use std::path::PathBuf;
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+use std::{env, io};
 
 use sha2::{Digest as _, Sha256};
 use steading_pipeline::CacheMode;
 
 use super::places::Places;
 use super::service::{Refused, Service};
-use super::{input, is_on, line, lines, pack, paths, required, say, tell, unpack};
+use super::{input, is_on, line, lines, pack, paths, required, say, tell, unpack, venv};
 
 /// How many keys may be asked for, and how long one may be, characters.
 const KEYS_MAX: usize = 10;
@@ -82,11 +84,27 @@ fn find(
     let service = Service::new()?;
     let Some((key, url)) = service.find(keys, &version(paths, places))? else { return Ok(None) };
     if !only_look {
-        let unpacked = unpack::unpack(service.read(&url)?, &|path| places.own(path));
+        let unpacked = put(service.read(&url)?, places);
         let files = unpacked.map_err(|error| format!("the archive of `{key}`: {error}"))?;
         line(&format!("files and folders: {files}"));
     }
     Ok(Some(key))
+}
+
+/// Returns how many entries the archive has.
+fn put(archive: impl io::Read, places: &Places) -> io::Result<u64> {
+    let ((saver, archive), venvs) = (venv::saver(archive)?, RefCell::new(BTreeSet::new()));
+    let entries = unpack::unpack(archive, &|path| {
+        let path = places.own(path);
+        if path.ends_with(venv::MARK) {
+            venvs.borrow_mut().extend(path.parent().map(Path::to_owned));
+        }
+        path
+    });
+    // Also of half an archive: steps go on with what is there.
+    let moved =
+        venvs.take().iter().try_for_each(|it| venv::relocate(it, &places.moved(&saver, it)));
+    entries.and_then(|entries| moved.map(|()| entries))
 }
 
 /// A cache that cannot be saved fails nothing. `restored`: an earlier script of the same step has

@@ -8,6 +8,7 @@ mod paths;
 mod places;
 mod service;
 mod unpack;
+mod venv;
 
 use std::env;
 use std::ffi::OsStr;

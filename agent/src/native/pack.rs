@@ -6,8 +6,8 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Component, Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use super::TAR;
 use super::places::Places;
+use super::{TAR, venv};
 
 /// As fast as a disk, and what `zstd` does unless told.
 const LEVEL: i32 = 3;
@@ -34,7 +34,9 @@ pub(super) fn pack(chosen: &[PathBuf], places: &Places, to: &mut dyn Write) -> R
     let written = std::thread::scope(|scope| {
         // It reads on while it writes.
         scope.spawn(move || list.map(|mut list| list.write_all(&names)));
-        let mut encoder = zstd::Encoder::new(Counted { to, bytes: 0 }, LEVEL)?;
+        let mut counted = Counted { to, bytes: 0 };
+        counted.write_all(&venv::frame(places)?)?;
+        let mut encoder = zstd::Encoder::new(counted, LEVEL)?;
         if let Some(mut archive) = archive {
             io::copy(&mut archive, &mut encoder)?;
         }

@@ -3,17 +3,20 @@
 //! they did, too, so that each finds at home what another one had there.
 
 use std::env;
-use std::path::{Component, Path, PathBuf};
+use std::path::{Path, PathBuf};
 
 use super::pack::relative;
+use crate::cached::platform::normal;
 use crate::sandbox::{HOME, WORKSPACE};
 use crate::workspace::{SEEN_ABOVE, SEEN_TEMP, SEEN_TOOLS};
+
+const CONSTANT: [&str; 5] = [WORKSPACE, SEEN_ABOVE, SEEN_TEMP, HOME, SEEN_TOOLS];
 
 #[derive(Debug)]
 pub(super) struct Places {
     pub workspace: PathBuf,
     /// The job's own folders, and how other jobs call theirs; none where it calls them so, too.
-    others: Vec<(PathBuf, PathBuf)>,
+    pub others: Vec<(PathBuf, PathBuf)>,
 }
 
 impl Places {
@@ -27,8 +30,7 @@ impl Places {
     pub(super) fn new(workspace: PathBuf, others: [Option<PathBuf>; 3]) -> Self {
         let above = workspace.parent().map(Path::to_owned);
         let folders = [Some(workspace.clone()), above].into_iter().chain(others);
-        let known = [WORKSPACE, SEEN_ABOVE, SEEN_TEMP, HOME, SEEN_TOOLS].map(PathBuf::from);
-        let pairs = folders.zip(known);
+        let pairs = folders.zip(CONSTANT.map(PathBuf::from));
         let mut others: Vec<_> = pairs.filter_map(|(own, known)| Some((own?, known))).collect();
         if others.iter().all(|(own, known)| own == known) {
             others.clear();
@@ -83,6 +85,28 @@ impl Places {
         found.unwrap_or_else(|| format!("{not}{path}"))
     }
 
+    /// How a job with these `others` called its folders, and how this one does. Of the home only `folder` counts: it may
+    /// have been a person's, whose tools stay where they are.
+    pub(super) fn moved(
+        &self,
+        others: &[(PathBuf, PathBuf)],
+        folder: &Path,
+    ) -> Vec<(String, String)> {
+        let folder = normal(folder);
+        let pairs = CONSTANT.into_iter().filter_map(|known| {
+            let [mut from, mut to] = [others, &self.others].map(|all| {
+                let found = all.iter().find(|it| it.1 == Path::new(known));
+                found.map_or(known.into(), |it| it.0.clone())
+            });
+            if known == HOME {
+                (from, to) = (from.join(folder.strip_prefix(to).ok()?), folder.clone());
+            }
+            from.parent()?;
+            Some((from.to_str()?.to_owned(), to.to_str()?.to_owned()))
+        });
+        pairs.collect()
+    }
+
     /// Where the job has what an archive names so.
     pub(super) fn own(&self, inside: &Path) -> PathBuf {
         // Without a slash at its end, which would lead through a link.
@@ -90,13 +114,7 @@ impl Places {
         if self.others.is_empty() {
             return here;
         }
-        let mut there = PathBuf::new();
-        for part in Path::new(WORKSPACE).join(inside).components() {
-            match part {
-                Component::ParentDir => drop(there.pop()),
-                part => there.push(part),
-            }
-        }
+        let there = normal(&Path::new(WORKSPACE).join(inside));
         // Those that hold others come after them.
         let found = self.others.iter().find_map(|(own, known)| {
             let rest = there.strip_prefix(known).ok()?;

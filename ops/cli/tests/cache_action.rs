@@ -134,3 +134,32 @@ fn who_may_only_read_caches_saves_none() {
     said.said("cache write denied: the workflow's `cache-mode` is `read`");
     run("none", "deps-1").ended(0).said("Cache not found for input keys: deps-1, deps-");
 }
+
+#[test]
+fn a_virtual_environment_names_the_folders_of_the_job_that_restores_it() {
+    let Some(forge) = Forge::new() else { return };
+    // Who says `sudo` sees the machine's own paths.
+    let run = |key: &str, word: &str| {
+        forge.run(&format!(
+            r#"      - {{uses: actions/cache@v5, with: {{path: ".venv\n~/venv", key: {key}}}}}
+      - run: |
+          : {word}
+          for venv in $PWD/.venv ~/venv; do
+            editable=$venv/lib/python3/site-packages/it.pth
+            if [ ! -d $venv ]; then
+              mkdir -p $venv/bin ${{editable%/*}} && touch $venv/pyvenv.cfg
+              ln -s $RUNNER_TOOL_CACHE/python $venv/bin/python
+              echo "echo $venv /srv/runner/work /runner/workers" >$venv/bin/it && chmod +x $venv/bin/it
+              echo $PWD/src >$editable
+            fi
+            test "$($venv/bin/it) $(cat $editable)" = "$venv /srv/runner/work /runner/workers $PWD/src"
+            test $(readlink $venv/bin/python) = $RUNNER_TOOL_CACHE/python
+          done
+"#
+        ))
+    };
+    for (key, saves, restores) in [("a", "sudo", ""), ("b", "", "sudo")] {
+        run(key, saves).ended(0).said("Cache saved");
+        run(key, restores).ended(0).said("Cache restored");
+    }
+}

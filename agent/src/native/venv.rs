@@ -1,0 +1,90 @@
+//! A virtual environment of Python names the folders of the job that made it. Restored by a job that has others, it would not
+//! start, or import what lies in another job's workspace.
+//!
+//! So an archive begins with its job's folders, unless they are the constant ones: in a frame that other readers skip
+//! (RFC 8878, 3.1.2), as a JSON list of pairs, the job's own path and the constant one.
+
+use std::fs;
+use std::io::{self, Cursor, Read};
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+
+use aho_corasick::{AhoCorasick, MatchKind};
+
+use super::places::Places;
+
+/// Each one has this at its top.
+pub(super) const MARK: &str = "pyvenv.cfg";
+
+const MAGIC: [u8; 4] = 0x184D_2A57_u32.to_le_bytes();
+
+/// Of the frame, and of a file that is changed.
+const BYTES_MAX: u64 = 256 << 10;
+
+/// What the archive of a job begins with.
+pub(super) fn frame(places: &Places) -> io::Result<Vec<u8>> {
+    if places.others.is_empty() {
+        return Ok(Vec::new());
+    }
+    let json = serde_json::to_vec(&places.others)?;
+    Ok([&MAGIC[..], &(json.len() as u32).to_le_bytes(), &json].concat())
+}
+
+/// The folders of the job that saved it, and all of the archive.
+pub(super) fn saver(mut archive: impl Read) -> io::Result<(Vec<(PathBuf, PathBuf)>, impl Read)> {
+    let mut head = vec![0; 8];
+    archive.read_exact(&mut head)?;
+    if head.starts_with(&MAGIC) {
+        let length = u32::from_le_bytes([head[4], head[5], head[6], head[7]]);
+        archive.by_ref().take(BYTES_MAX.min(length.into())).read_to_end(&mut head)?;
+    }
+    Ok((serde_json::from_slice(&head[8..]).unwrap_or_default(), Cursor::new(head).chain(archive)))
+}
+
+/// Puts the second path of each pair for the first: in scripts, links, and what leads to editable installs.
+pub(super) fn relocate(venv: &Path, moved: &[(String, String)]) -> io::Result<()> {
+    if moved.iter().all(|(from, to)| from == to) {
+        return Ok(());
+    }
+    let venv = venv.canonicalize()?;
+    let old = AhoCorasick::builder()
+        .match_kind(MatchKind::LeftmostLongest)
+        .build(moved.iter().map(|it| &it.0))
+        .map_err(io::Error::other)?;
+    let changed = |text: &str| {
+        let (mut new, is_of_name) =
+            (String::new(), |c: char| c.is_alphanumeric() || "-_.".contains(c));
+        old.replace_all_with(text, &mut new, |at, found, new| {
+            let is_part = text[..at.start()].ends_with(is_of_name)
+                || text[at.end()..].starts_with(is_of_name);
+            new.push_str(if is_part { found } else { &moved[at.pattern()].1 });
+            true
+        });
+        Some(new).filter(|new| new != text)
+    };
+    // What a link leads to is not the environment's.
+    let is_own = |folder: &Path| folder.canonicalize().is_ok_and(|it| it.starts_with(&venv));
+    let within = |folder: PathBuf| {
+        let entries = is_own(&folder).then(|| fs::read_dir(folder).ok()).flatten();
+        entries.into_iter().flatten().flatten().map(|it| it.path())
+    };
+    let packages = within(venv.join("lib")).flat_map(|it| within(it.join("site-packages")));
+    let packages =
+        packages.map(|it| if it.is_dir() && is_own(&it) { it.join("direct_url.json") } else { it });
+    for path in Vec::from_iter(within(venv.join("bin")).chain(packages).chain([venv.join(MARK)])) {
+        let Ok(about) = path.symlink_metadata() else { continue };
+        if about.is_symlink() {
+            if let Some(new) = fs::read_link(&path)?.to_str().and_then(changed) {
+                fs::remove_file(&path).and_then(|()| symlink(new, &path))?;
+            }
+        } else if about.is_file()
+            && about.len() <= BYTES_MAX
+            && let Some(new) = fs::read_to_string(&path).ok().as_deref().and_then(changed)
+        {
+            // It may be a hard link to uv's cache. Its new date lets Python compile it anew.
+            fs::remove_file(&path).and_then(|()| fs::write(&path, new))?;
+            fs::set_permissions(&path, about.permissions())?;
+        }
+    }
+    Ok(())
+}
