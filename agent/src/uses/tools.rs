@@ -45,15 +45,13 @@ const FOR_UV: &str = "import os, sys; sys.flags.isolated and os.path.exists('/pr
     vars(sys).update(base_prefix=sys.prefix, base_exec_prefix=sys.prefix, _base_executable=os.path.realpath(sys.executable)), \
     setattr(__import__('sysconfig'), 'get_preferred_scheme', lambda key: 'posix_' + key))\n";
 
-/// Likewise to Poetry and its probes: without an environment of its own it installs into the base, and removes from it.
-const FOR_POETRY: &str = "import os, sys; words = getattr(sys, 'orig_argv', []); \
-    os.path.exists(sys.prefix + '/lib/python3.%d/site-packages/steading-poetry.pth' % sys.version_info[1]) \
-    and (words[1:3] == ['-m', 'poetry'] or ''.join(words[1:2]).endswith('/poetry') \
-    or sys.flags.isolated and 'real_prefix' in ''.join(words)) \
-    and (__import__('sysconfig').get_paths(), vars(sys).update(base_prefix=sys.prefix), \
-    setattr(__import__('sysconfig'), 'get_preferred_scheme', lambda key: 'posix_' + key))\n";
+/// Likewise it is its own base to Poetry and its probes: without an environment of its own, Poetry installs into the base, and
+/// removes from it. Not to the virtualenv in the same process, which has to find the standard library.
+const FOR_POETRY: &str = "import sys; sys.__getattr__ = lambda name, sys=sys: sys.prefix if name == 'real_prefix' \
+    and (sys._getframe(1).f_globals.get('__name__', '').startswith('poetry.') \
+    or sys.flags.isolated and '__file__' not in sys._getframe(1).f_globals) else object.__getattribute__(sys, name)\n";
 
-/// What an offered Python gets a copy of, by its name up to the version: without its own metadata setuptools knows none of its commands.
+/// What an offered Python before 3.12 gets a copy of, by its name up to the version: without its own metadata setuptools knows none of its commands.
 const SETUPTOOLS: [&str; 4] = ["setuptools", "pkg_resources", "_distutils_hack", "distutils"];
 
 /// Ends the name of a file beside what an agent offered, and will offer anew.
@@ -123,6 +121,19 @@ pub(super) fn offer(tools: &[Tool], workspace: &Workspace) -> io::Result<()> {
         other => other,
     };
     let mut failed = Ok(());
+    // What the machine has no more would be taken for the best version. Users of their own begin with nothing.
+    for name in
+        BTreeSet::from_iter(tools.iter().map(|it| it.name).filter(|_| workspace.user().is_none()))
+    {
+        let folder = workspace.outside(&workspace.seen().tools.join(name));
+        let is_gone =
+            |version: &str| !tools.iter().any(|it| it.name == name && it.version == version);
+        for gone in named(&folder, is_gone).map(|version| folder.join(version)) {
+            if gone.join(format!("{arch}.{OFFERED}")).exists() {
+                failed = failed.and(remove_tree(&gone));
+            }
+        }
+    }
     for tool in tools {
         // One that cannot be offered is no reason to lack the others.
         if let Err(error) = put(tool, arch, workspace) {
@@ -261,14 +272,12 @@ fn put_python(
     }
     fs::write(own.join("steading-uv.pth"), FOR_UV)?;
     fs::write(own.join("steading-poetry.pth"), FOR_POETRY)?;
-    // Without these CMake and pkg-config take another Python of the machine, and say nothing.
+    // Without these CMake and pkg-config take another Python of the machine, and say nothing. Through links to headers
+    // uv would write.
     let (base, python) = (prefix(program)?, format!("python3.{minor}"));
-    let link = |folder: &str, begin: &str| {
-        link_each(&base.join(folder), &at.join(folder), |name| name.starts_with(begin))
-    };
-    link(&format!("include/{python}"), "")?;
-    link("lib", &format!("lib{python}."))?;
-    link("lib/pkgconfig", "python")?;
+    link_each(&base.join("lib/pkgconfig"), &at.join("lib/pkgconfig"), |name| {
+        name.starts_with("python")
+    })?;
     let config = base.join(format!("bin/{python}-config"));
     for name in ["python3", &python].iter().filter(|_| config.exists()) {
         // It looks for the rest from where it is called.
@@ -276,17 +285,31 @@ fn put_python(
         put_script(&bin.join(format!("{name}-config")), &format!("'{quoted}'"))?;
     }
     let Some(packages) = packages else { return Ok(()) };
-    for name in named(packages, |name| SETUPTOOLS.contains(&name.split('-').next().unwrap_or(name)))
-    {
-        match packages.join(&name) {
-            from if from.is_dir() => copy_all(&from, &own.join(name))?,
-            from => drop(fs::copy(from, own.join(name))?),
-        }
+    if minor.parse().is_ok_and(|minor: u32| minor < 12) {
+        put_setuptools(packages, &own)?;
     }
     let packages = serde_json::Value::from(packages.to_string_lossy()).to_string();
     fs::write(own.join("steading.pth"), BESIDE_PYTHON.replace("PACKAGES", &packages))?;
     for name in ["pip".to_owned(), "pip3".to_owned(), format!("pip3.{minor}")] {
         put_script(&bin.join(name), "\"$(dirname \"$0\")/python\" -m pip")?;
+    }
+    Ok(())
+}
+
+fn put_setuptools(packages: &Path, own: &Path) -> io::Result<()> {
+    for name in named(packages, |name| SETUPTOOLS.contains(&name.split('-').next().unwrap_or(name)))
+    {
+        let (from, to) = (packages.join(&name), own.join(&name));
+        if from.is_dir() {
+            copy_all(&from, &to)?
+        } else {
+            fs::copy(from, &to).map(drop)?
+        }
+        // Without a list of its files, as a distribution may have it, pip replaces only what has the older form.
+        if to.join("METADATA").exists() && !to.join("RECORD").exists() {
+            fs::rename(to.join("METADATA"), to.join("PKG-INFO"))?;
+            fs::rename(&to, to.with_extension("egg-info"))?;
+        }
     }
     Ok(())
 }

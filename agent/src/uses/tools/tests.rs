@@ -26,13 +26,16 @@ fn tools_of_the_machine_lie_where_actions_look() {
     program("pyenv/versions/3.11.7/bin/python", "x");
     program("pyenv/versions/mine/bin/python", "x");
     program("pyenv/versions/3.11.7/lib/python3.11/site-packages/pip/main", "x");
+    program("pyenv/versions/3.9.1/bin/python", "x");
+    program(
+        "pyenv/versions/3.9.1/lib/python3.9/site-packages/setuptools-58.1.dist-info/METADATA",
+        "x",
+    );
     program("lib/libnode.so.137", "x");
     let for_builds = [
         "bin/python3.11-config",
-        "include/python3.11/Python.h",
-        "lib/libpython3.11.so",
         "lib/pkgconfig/python3.pc",
-        "lib/python3.11/site-packages/setuptools-65.5.0.dist-info/entry_points.txt",
+        "lib/python3.11/site-packages/setuptools-65.5.0.dist-info/RECORD",
     ];
     for_builds.iter().for_each(|it| program(&format!("pyenv/versions/3.11.7/{it}"), "x"));
     fs::write(dir.path().join("sdk/VERSION"), "go1.27.3\ntime x\n").unwrap();
@@ -57,6 +60,7 @@ fn tools_of_the_machine_lie_where_actions_look() {
         ("Python/3.12.4", "bin/python3"),
         ("Python/3.11.7", "bin/python"),
         ("Python/3.11.7", "lib/python3.11/site-packages/steading.pth"),
+        ("Python/3.9.1", "lib/python3.9/site-packages/setuptools-58.1.egg-info/PKG-INFO"),
         ("go/1.27.3", "VERSION"),
         ("node/24.1.0", "bin/corepack"),
         ("node/24.1.0", "lib/libnode.so.137"),
@@ -82,10 +86,13 @@ fn tools_of_the_machine_lie_where_actions_look() {
     program("bin/node", "v24.1.0 # another one");
     fs::remove_file(tools.join(format!("go/1.27.3/{arch}.{OFFERED}"))).unwrap();
     fs::remove_dir_all(tools.join("go/1.27.3").join(arch)).unwrap();
-    for action in ["setup-node", "setup-go"] {
+    fs::remove_dir_all(dir.path().join("pyenv/versions/3.9.1")).unwrap();
+    fs::create_dir(tools.join("Python/3.14.0")).unwrap();
+    for action in ["setup-node", "setup-go", "setup-python"] {
         offer(&find(action, &[], &at), &workspace).unwrap();
     }
     assert!(fs::read_to_string(own.join("bin/node")).unwrap().contains("another"));
+    assert!(!tools.join("Python/3.9.1").exists() && tools.join("Python/3.14.0").exists());
     assert!(!tools.join("go/1.27.3").join(arch).exists());
 }
 
@@ -134,13 +141,12 @@ fn what_is_installed_for_an_offered_python_is_the_jobs() {
         assert!(said.starts_with(&format!("{is_installed} {}/lib/", own.display())), "{said}");
         assert!(said.trim().ends_with("/site-packages"), "{said}");
     }
-    let poetry = dir.path().join("poetry");
-    fs::write(
-        &poetry,
-        "import sys; print(sys.prefix == sys.base_prefix or sys.version_info < (3, 10))",
-    )
-    .unwrap();
-    assert_eq!(said(&root.join("bin/python3"), &[poetry.to_str().unwrap()]).unwrap(), "True\n");
+    for (module, is_base) in [("poetry.utils.env", "True\n"), ("virtualenv", "False\n")] {
+        let ask = format!(
+            "import sys; __name__ = '{module}'; print(getattr(sys, 'real_prefix', 0) == sys.prefix)"
+        );
+        assert_eq!(said(&root.join("bin/python3"), &["-c", &ask]).unwrap(), is_base);
+    }
     // Where the machine's has its mark `EXTERNALLY-MANAGED`, uv must not look.
     let ask = "import sysconfig; print(sysconfig.get_path('stdlib')) # get_interpreter_info";
     assert!(
