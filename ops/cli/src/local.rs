@@ -27,7 +27,6 @@ use tokio_stream::wrappers::{ReceiverStream, UnixListenerStream};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-use crate::connect::Backoff;
 use crate::coordinators::Coordinators;
 use crate::exit::Failure;
 use crate::follow;
@@ -70,9 +69,6 @@ const MEMORY_MIB_UNKNOWN: u32 = 1024;
 
 /// Longest process id in a lock file, bytes.
 const PID_BYTES_MAX: u64 = 20;
-
-/// How long verbs are waited for that have the state only to read it.
-const LOCK_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// How long the parts may take to stop.
 const STOP_MAX: Duration = Duration::from_secs(10);
@@ -163,14 +159,7 @@ impl Farm {
             .with_context(|| format!("cannot make the state in `{}`", data_dir.display()))?;
         // Without `..`, which patterns of paths know nothing of.
         let data_dir = &data_dir.canonicalize().map_err(anyhow::Error::from)?;
-        let is_running = || std::os::unix::net::UnixStream::connect(socket(data_dir)).is_ok();
-        let mut pause = Backoff::default();
-        let lock = loop {
-            match lock(data_dir) {
-                Err(_) if !is_running() && pause.wait(LOCK_WAIT_MAX).await => (),
-                locked => break locked?,
-            }
-        };
+        let lock = lock(data_dir)?;
         let mut config = steading_coordinator::Config::new(data_dir.join("coordinator"));
         config.segment_bytes = SEGMENT_BYTES;
         config.store_bytes_max = STORE_BYTES_MAX;
@@ -429,6 +418,12 @@ pub fn made(data_dir: &Path) -> anyhow::Result<PathBuf> {
     make().with_context(|| format!("cannot make `{}`", data_dir.display()))
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the state in `{0}` is in use by process {1}\n  hint: wait until it ends, or give another --data-dir"
+)]
+pub struct InUse(PathBuf, String);
+
 /// Takes the state for this process. The lock ends with the process, however it ends.
 pub fn lock(data_dir: &Path) -> Result<Flock<File>, Failure> {
     let path = data_dir.join(LOCK);
@@ -446,12 +441,8 @@ pub fn lock(data_dir: &Path) -> Result<Flock<File>, Failure> {
             let mut holder = String::new();
             // Who it is helps; that it is someone is known without.
             let _ = Read::by_ref(&mut file).take(PID_BYTES_MAX).read_to_string(&mut holder);
-            Err(Failure::Farm(anyhow::anyhow!(
-                "the state in `{}` is in use by process {}\n  \
-                 hint: wait until it ends, or give another --data-dir",
-                data_dir.display(),
-                if holder.is_empty() { "?" } else { holder.trim() },
-            )))
+            let holder = if holder.is_empty() { "?" } else { holder.trim() };
+            Err(Failure::Farm(InUse(data_dir.to_owned(), holder.to_owned()).into()))
         }
         Err((_, errno)) => Err(Failure::Farm(
             anyhow::Error::from(errno).context(format!("lock `{}`", path.display())),

@@ -2,6 +2,7 @@
 //! that goes on here, or the state that one left.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use steading_cas::{Blobs, BlobsError};
@@ -11,12 +12,15 @@ use steading_pipeline::job::JobResult;
 use steading_proto::v1;
 
 use crate::args::Coordinated;
-use crate::connect::{FIRST_ANSWER_MAX, failure};
+use crate::connect::{Backoff, FIRST_ANSWER_MAX, failure};
 use crate::context;
 use crate::coordinators::{Coordinators, with_blobs};
 use crate::exit::Failure;
 use crate::local::{self, Farm};
 use crate::services::{Pipelines, Service};
+
+/// How long a state is waited for whose process does not answer for it.
+const LOCK_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// A farm that can be asked.
 #[derive(Debug)]
@@ -108,11 +112,18 @@ impl Reach {
                 state.display()
             )));
         }
-        let socket = local::socket(&state);
-        if tokio::net::UnixStream::connect(&socket).await.is_ok() {
-            return Ok(Self::remote(Coordinators::of_local_run(socket), arguments));
-        }
-        let farm = Farm::start(&state, Alone::default(), None).await?;
+        let (socket, mut pause) = (local::socket(&state), Backoff::default());
+        let farm = loop {
+            if tokio::net::UnixStream::connect(&socket).await.is_ok() {
+                return Ok(Self::remote(Coordinators::of_local_run(socket), arguments));
+            }
+            match Farm::start(&state, Alone::default(), None).await {
+                // Another verb reads it, or a run begins or ends.
+                Err(Failure::Farm(why))
+                    if why.is::<local::InUse>() && pause.wait(LOCK_WAIT_MAX).await => {}
+                started => break started?,
+            }
+        };
         farm.end_earlier_runs().await?;
         let (coordinators, blobs) = (Coordinators::here(farm.channel()), farm.blobs());
         Ok(Self { coordinators, blobs, arguments, farm: Some(farm) })
@@ -332,7 +343,7 @@ mod tests {
             (local::SUBMITTED_TO, 2, Some("a farm")),
         ] {
             let path = state.path().join(path);
-            let at = std::time::UNIX_EPOCH + std::time::Duration::from_secs(at_s);
+            let at = std::time::UNIX_EPOCH + Duration::from_secs(at_s);
             std::fs::File::open(path).unwrap().set_modified(at).unwrap();
             assert_eq!(last_submitted_to(state.path()).as_deref(), want, "at {at_s} s");
         }

@@ -25,8 +25,8 @@ use crate::text::{clean, count};
 pub(crate) async fn run(args: args::Watch) -> Result<Ended, Failure> {
     let started = Instant::now();
     let id = run_id(&args.run)?;
-    let mut signals = Signals::catch()?;
     let reach = Reach::new(&args.coordinated).await?;
+    let mut signals = Signals::catch()?;
     let mut screen = Screen::new(if args.json { Stream::Stderr } else { Stream::Stdout });
     let over = reach
         .ask_and_stop(async |reach| {

@@ -55,14 +55,14 @@ pub(crate) async fn events(coordinators: Coordinators, run_id: u64, to: mpsc::Se
         coordinators.refused(connection, &status);
         if !is_transient(&status) || !backoff.wait_after(&status, coordinators.away_max()).await {
             // Nobody listens any more: then nobody needs to know.
-            let _ = to.send(broken(status)).await;
+            let _ = to.send(broken(&coordinators, status)).await;
             return;
         }
     }
 }
 
 /// Why a run that the farm had accepted can no longer be followed.
-fn broken(status: tonic::Status) -> Input {
+fn broken(at: &Coordinators, status: tonic::Status) -> Input {
     if status.code() == tonic::Code::NotFound {
         return Input::Broken(Failure::Farm(anyhow::anyhow!(
             "the farm has lost the run, or retired it long ago: {}\n  \
@@ -70,8 +70,14 @@ fn broken(status: tonic::Status) -> Input {
             status.message()
         )));
     }
-    let input = if is_transient(&status) { Input::Away } else { Input::Broken };
-    input(failure("follow the run, which may go on", status))
+    let what = "follow the run, which may go on";
+    match is_transient(&status) {
+        true if at.is_of_local_run() => {
+            Input::Away(anyhow::anyhow!("its `stead run` is gone").into())
+        }
+        true => Input::Away(failure(what, status)),
+        false => Input::Broken(failure(what, status)),
+    }
 }
 
 /// Passes events on; `None` when the run is over or nobody listens.
