@@ -22,7 +22,8 @@ pub fn keys_to_plan_again<'a>(
             Some(Conclusion::Failure | Conclusion::Cancelled) => {
                 tried_again.insert(key);
             }
-            Some(Conclusion::Skipped) if run.cancel.is_some() => {
+            // What an earlier attempt skipped was not for this cancel, and tells a call which matrix it has.
+            Some(Conclusion::Skipped) if run.cancel.is_some() && is_of_last_attempt(job, run) => {
                 again.insert(key);
             }
             Some(Conclusion::Skipped) if key.len() >= NAME_BYTES_MAX => long.push(key),
@@ -58,15 +59,37 @@ pub(crate) fn keys_that_failed<'a>(state: &'a State, run: &Run) -> impl Iterator
 pub(crate) fn queued<'a>(state: &'a State, run: &Run) -> Vec<Queued<'a>> {
     let mut keys = BTreeMap::new();
     for job in state.jobs_of(run.id).take_while(|_| run.retries > 0) {
-        let is_new = run.retried.is_none_or(|retried| job.queued >= retried);
-        // Where it was not noted, that is right up to the second attempt.
-        let attempt = job.run_attempt.unwrap_or(if is_new { run.retries + 1 } else { 1 });
+        // Where it was not noted, that is right up to the second attempt: see [`of_unknown_attempt`].
+        let attempt = job.run_attempt.unwrap_or(if is_of_last_attempt(job, run) {
+            run.retries + 1
+        } else {
+            1
+        });
         let key = job.definition.key.as_str();
         let all = keys.entry(key).or_insert(Queued { key, attempt, runs: false });
         all.attempt = all.attempt.min(attempt);
         all.runs |= job.definition.spec.size > 0;
     }
     keys.into_values().collect()
+}
+
+/// The keys of jobs that may stay, and of which the next plan could not tell their calls in which attempt they were made.
+pub(crate) fn of_unknown_attempt<'a>(
+    state: &'a State,
+    run: &'a Run,
+) -> impl Iterator<Item = &'a str> {
+    let is_unknown = |job: &&Job| {
+        job.run_attempt.is_none() && run.retries > 0 || job.definition.key.len() >= NAME_BYTES_MAX
+    };
+    state
+        .jobs_of(run.id)
+        .filter(|job| !has_failed(job))
+        .filter(is_unknown)
+        .map(|it| &*it.definition.key)
+}
+
+fn is_of_last_attempt(job: &Job, run: &Run) -> bool {
+    run.retried.is_none_or(|retried| job.queued >= retried)
 }
 
 /// Locks are taken anew, and what failed behind one is planned after that, with all of its legs. None where nothing is to be retried.
@@ -85,4 +108,32 @@ fn keys_of_locks<'a>(state: &'a State, run: &Run) -> Vec<&'a str> {
 fn has_failed(job: &&Job) -> bool {
     job.outcome()
         .is_some_and(|it| matches!(it.conclusion, Conclusion::Failure | Conclusion::Cancelled))
+}
+
+#[cfg(test)]
+mod tests {
+    use steading_core::testkit::Stage;
+    use steading_model::RunId;
+
+    use super::*;
+
+    #[test]
+    fn a_cancel_has_nothing_planned_again_that_was_skipped_before_its_attempt() {
+        for (level, unknown) in [(8, &["c/old"][..]), (9, &[])] {
+            let mut stage = Stage::at_level(level);
+            stage.tell(
+                "0s agent A1
+                 0s admit R1 c:old(skipped) c:new(on=gpu)
+                 1s give-up job-2
+                 2s retry run-1 Q1
+                 3s cancel run-1 Q2",
+            );
+            let state = &stage.state;
+            let run = state.run(RunId::from_counter(1)).unwrap();
+            assert!(run.cancel.is_some() && keys_to_plan_again(&[], state, run).is_empty());
+            let attempts = Vec::from_iter(queued(state, run).iter().map(|it| (it.key, it.attempt)));
+            assert_eq!(attempts, [("c/new", 2), ("c/old", 1)]);
+            assert_eq!(Vec::from_iter(of_unknown_attempt(state, run)), unknown);
+        }
+    }
 }

@@ -43,7 +43,8 @@ pub use pipeline::{
 };
 pub use plan::{
     Alone, Deploys, Group, IF_IS_FALSE, NO_LEG, Plan, PlannedJob, Queued, RunName, Site,
-    Submission, Verdict, dependencies, needs_new_plan, plan, run_group, run_name,
+    Submission, Verdict, dependencies, is_called_by_attempt, needs_new_plan, plan, run_group,
+    run_name,
 };
 pub use rights::{CacheMode, Level, Permissions};
 pub use stored::{StoredSpec, StoredSpecError};

@@ -30,7 +30,7 @@ use crate::logs::Logs;
 use crate::mirror::Mirror;
 use crate::progress::Progress;
 use crate::replica::{ProposeError, Replica};
-use crate::retry::{keys_that_failed, keys_to_plan_again};
+use crate::retry::{keys_that_failed, keys_to_plan_again, of_unknown_attempt};
 use crate::run_watch::RunWatch;
 
 /// Runs on a page that asks for no number.
@@ -227,6 +227,15 @@ impl Pipelines for PipelinesService {
         again.extend(failed.map(str::to_owned));
         again.sort();
         again.dedup();
+        let is_unsure = |key: &&str| {
+            again.binary_search_by(|it| it.as_str().cmp(key)).is_err()
+                && steading_pipeline::is_called_by_attempt(&parsed.pipeline, key)
+        };
+        if let Some(key) = of_unknown_attempt(&state, row).find(is_unsure) {
+            return Err(Status::failed_precondition(format!(
+                "the call of `{key}` asks for `run_attempt`, and cannot be told which it had (its ids are too long, or the run is from before feature level 9): start a new run"
+            )));
+        }
         let revision = row.revision;
         let cluster = self.replica.cluster_id();
         kept_logs::keep_results(&self.documents, cluster, &state, run).await?;

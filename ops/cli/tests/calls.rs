@@ -164,6 +164,19 @@ jobs:
 }
 
 #[test]
+fn no_call_is_retried_that_cannot_be_told_its_attempt() {
+    let (place, id) = (Place::empty(), "x".repeat(70));
+    let calls = format!("{id}: {{uses: ./.github/workflows/q.yml");
+    place.write("src/.github/workflows/p.yml", called(&[&calls]));
+    place.write("src/.github/workflows/q.yml", called(&[&format!("{id}: {{name: it")]));
+    let call = "{uses: ./.github/workflows/p.yml, with: {n: '${{ github.run_attempt }}'}}";
+    let fails = "{runs-on: ubuntu-latest, steps: [run: 'false']}";
+    place.write("src/ci.yml", format!("on: push\njobs: {{{id}: {call}, b: {fails}}}"));
+    place.run(&["run", "src/ci.yml", "--data-dir", "data"]).ended(1);
+    retry(&place).ended(2).said("start a new run");
+}
+
+#[test]
 fn a_matrix_of_calls_keeps_its_legs_as_long_as_a_job_of_it_stays() {
     let retried = |first: &str| {
         let place = Place::empty();

@@ -24,7 +24,7 @@ use steading_model::{Conclusion, Digest, Resources, Spot};
 use crate::expression::{self, Contexts, Value, World as _};
 use crate::job::{EndedJob, Text};
 use crate::pipeline::{Job, Pipeline};
-pub use attempt::{Queued, needs_new_plan};
+pub use attempt::{Queued, is_called_by_attempt, needs_new_plan};
 use call::Halt;
 pub use concurrency::Group;
 pub use dependencies::dependencies;
