@@ -423,3 +423,14 @@ fn a_run_is_listed_by_its_run_name() {
     place.run(&["run", "p.yml", "--input", "to=north"]).ended(0);
     place.run(&["runs"]).ended(0).said("  Ship 1 to north\n");
 }
+
+#[test]
+fn a_log_that_is_streamed_gets_the_hint_for_missing_tags_too() {
+    let place = Place::empty();
+    place.write(
+        "p.yml",
+        "on: push\njobs: {a: {runs-on: host, steps: [run: git init -q; git describe]}}",
+    );
+    let said = place.run(&["run", "p.yml", "--verbose"]).ended(1).said("`fetch-depth: 0`");
+    assert_eq!(said.out.matches("No names found").count(), 1, "{said}");
+}

@@ -44,6 +44,9 @@ const TICK: Duration = Duration::from_millis(100);
 /// Longest name by which a command names its job, bytes: with the rest it fits 80 columns.
 const NAME_BYTES_MAX: usize = 36;
 
+/// The exit code of git's fatal errors.
+const GIT_FAILED: i32 = 128;
+
 /// How long a job's result is asked for while no coordinator answers.
 const RESULT_WAIT: Duration = Duration::from_secs(20);
 
@@ -411,13 +414,14 @@ impl Follower<'_> {
         let hung =
             cancelled_steps(&result).filter(|_| job.failure_class() == v1::FailureClass::Timeout);
         for step in failed_steps(&result).chain(hung) {
-            let (text, cut) = if self.options.verbose {
-                (String::new(), false)
-            } else {
-                last_lines((&self.coordinators, self.run), &job, &result, step).await
+            // Of a log that was streamed only for a hint, where git may have failed.
+            let is_shown = !self.options.verbose;
+            let (text, cut) = match is_shown || step.exit_code == Some(GIT_FAILED) {
+                true => last_lines((&self.coordinators, self.run), &job, &result, step).await,
+                false => (String::new(), false),
             };
             self.screen.prose(&failed_line(step));
-            self.screen.print(failed_step(step, &text, cut, &command));
+            self.screen.print(failed_step(step, (&text, cut), is_shown, &command));
         }
     }
 

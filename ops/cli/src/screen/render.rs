@@ -162,13 +162,21 @@ pub fn failed_line(step: &StepResult) -> String {
 
 /// What follows it: its last lines, and where the whole log is. `tail` is what the
 /// job printed, passed on as it is.
-pub fn failed_step(step: &StepResult, tail: &str, cut: bool, logs_command: &str) -> String {
+pub fn failed_step(
+    step: &StepResult,
+    (tail, cut): (&str, bool),
+    is_shown: bool,
+    logs_command: &str,
+) -> String {
     let mut text = String::new();
-    if cut {
+    if cut && is_shown {
         text.push_str("    …\n");
     }
     // Why it failed stands above.
-    for line in tail.lines().filter(|line| line.strip_prefix("##[error]") != Some(&step.message)) {
+    for line in tail
+        .lines()
+        .filter(|line| is_shown && line.strip_prefix("##[error]") != Some(&step.message))
+    {
         let _ = writeln!(text, "    {line}");
     }
     if !step.undeclared.is_empty() {
@@ -381,7 +389,7 @@ mod tests {
         };
         assert_eq!(failed_line(&step), "  step 2 Test: exit code 2");
         assert_eq!(
-            failed_step(&step, "x\ny\n", true, "stead logs run-1 b"),
+            failed_step(&step, ("x\ny\n", true), true, "stead logs run-1 b"),
             "    …\n    x\n    y\n  \
              its output names workspace files that it does not declare as inputs:\n    \
              src/b.h\n  hint: a cached step sees only its `cache.inputs`\n  \
