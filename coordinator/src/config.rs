@@ -24,115 +24,99 @@ const STORE_BYTES_MIN: u64 = 64 << 20;
 
 /// The coordinator's configuration file (JSON).
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(default, deny_unknown_fields)]
 pub struct Config {
     /// Everything that outlives the process. One coordinator at a time.
-    #[serde(default)]
     pub data_dir: PathBuf,
     /// Size of one segment of the write-ahead log, bytes. Preallocated, so that an
     /// append needs no change of the file's metadata.
-    #[serde(default = "segment_bytes_default")]
     pub segment_bytes: u64,
     /// The blobs' bound, bytes. Least recently used go first.
-    #[serde(default = "store_bytes_max_default")]
     pub store_bytes_max: u64,
     /// Memory for blobs on their way in or out over TLS, bytes. What does not fit waits for its turn.
-    #[serde(default = "transfer_bytes_max_default")]
     pub transfer_bytes_max: u64,
     /// Clients put source trees straight into this process' store, so that a
     /// submission's tree need not be walked to know that it is complete.
-    #[serde(default)]
     pub sources_are_local: bool,
     /// Ended runs that are still known, at most [`FINISHED_RUNS_MAX`]; the oldest go first.
-    #[serde(default = "finished_runs_kept_default")]
     pub finished_runs_kept: usize,
     /// A CA of the operator's, instead of one that is made on the first start.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub ca: Option<GivenCa>,
     /// With less than this free on its disk, bytes, a coordinator leads no more and takes no
     /// submissions, and with an eighth of it it stops. Zero: it never looks. None: a tenth
     /// and a fiftieth of the disk, but no more than 4 GiB and 512 MiB.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub disk_low_bytes: Option<u64>,
     /// Kept free, bytes, so that a coordinator whose disk ran full can start and compact its
     /// log. Zero: nothing is.
-    #[serde(default = "ballast_bytes_default")]
     pub ballast_bytes: u64,
     /// How long a job stays in the queue that no agent which is known could ever run,
     /// milliseconds; then it fails with class `config`. That it waits so is told at once.
-    #[serde(default = "unplaceable_ms_default")]
     pub unplaceable_ms: u64,
     /// How long an agent may be away before it is taken to be gone for good, milliseconds.
-    #[serde(default = "agent_away_ms_default")]
     pub agent_away_ms: u64,
     /// Where blobs and results of actions are durable. None: in this coordinator's own
     /// store, which several coordinators cannot share.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub object_store: Option<ObjectStore>,
     /// For how long a result of an action stays there after its last use, milliseconds: two days at least.
-    #[serde(default = "results_kept_ms_default")]
     pub results_kept_ms: u64,
     /// The leader does not collect there once a day, but only for `stead cache gc --delete`.
-    #[serde(default)]
     pub collect_by_hand: bool,
     /// Where the leader writes backups. None: it takes none by itself.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub backup_store: Option<ObjectStore>,
     /// One backup is taken in each period of so many milliseconds: a second to a day.
-    #[serde(default = "backup_period_ms_default")]
     pub backup_period_ms: u64,
     /// An RSA public key, PEM, which seals the key for secrets into each of these backups.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub recovery_key_file: Option<PathBuf>,
     /// For how long an upgrade can be taken back once the last coordinator has it, milliseconds.
-    #[serde(default = "upgrade_grace_ms_default")]
     pub upgrade_grace_ms: u64,
     /// By pool, what one slot costs in an hour, in any one currency.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub slot_hour_prices: BTreeMap<String, serde_json::Number>,
     /// By project, what its jobs may cost in a month before its submissions are refused.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub monthly_caps: BTreeMap<String, serde_json::Number>,
     /// Where other coordinators reach this one. None: as it was told before, or nowhere,
     /// and then it stays alone.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub advertise: Option<String>,
     /// Coordinators of the group that an empty directory joins. One that has joined
     /// keeps to its group.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub join: Vec<String>,
     /// The token that gets it a certificate first, where the others want one.
     /// Never printed.
-    #[serde(default, skip_serializing)]
+    #[serde(skip_serializing)]
     pub join_token: Option<String>,
     /// An empty directory finds the others through the object store, or founds the farm if none is
     /// there: all coordinators are started alike.
-    #[serde(default)]
     pub discover: bool,
     /// An empty directory may found a farm though the object store has things of another one.
-    #[serde(default)]
     pub another_farm: bool,
     /// Where the leader makes the pods of agents. None: somebody else starts them.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub pools: Option<PoolsSetting>,
     /// Where the keys are published that sign the identity tokens of jobs. None: they get none.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub issuer: Option<String>,
     /// Where browsers and forges reach the farm: `https://HOST[:PORT]`. None: there is no page, and no hook is made.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub http_url: Option<String>,
     /// The hosts that whoever manages a project may send webhooks to: `HOST[:PORT]` by HTTPS, or `http://HOST[:PORT]`. Admins may name any.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
     pub notify_hosts: Vec<String>,
     /// For how long a status may still reach its forge of which no answer was heard, milliseconds. After that
     /// the last one is told again.
-    #[serde(default = "status_in_doubt_ms_default")]
     pub status_in_doubt_ms: u64,
     /// It is a person's own machine, with one run at a time.
     #[serde(skip)]
     pub alone: Option<Alone>,
     /// The newest feature level that this version knows. No setting, but what the program is.
-    #[serde(skip, default = "feature_level_default")]
+    #[serde(skip)]
     pub feature_level: u32,
 }
 
@@ -195,53 +179,10 @@ impl ObjectStore {
     }
 }
 
-const fn segment_bytes_default() -> u64 {
-    64 << 20
-}
-
-const fn store_bytes_max_default() -> u64 {
-    50 << 30
-}
-
-const fn finished_runs_kept_default() -> usize {
-    FINISHED_RUNS_MAX
-}
-
-const fn transfer_bytes_max_default() -> u64 {
-    1 << 30
-}
-
-const fn ballast_bytes_default() -> u64 {
-    64 << 20
-}
-
-const fn backup_period_ms_default() -> u64 {
-    3_600_000
-}
-
-const fn upgrade_grace_ms_default() -> u64 {
-    24 * 3_600_000
-}
-
-const fn feature_level_default() -> u32 {
-    FEATURE_LEVEL
-}
-
-/// A day, as GitHub gives a job that waits for a runner of one's own.
-const fn unplaceable_ms_default() -> u64 {
-    24 * 3_600_000
-}
-
-const fn results_kept_ms_default() -> u64 {
-    30 * 86_400_000
-}
-
-const fn status_in_doubt_ms_default() -> u64 {
-    60_000
-}
-
-const fn agent_away_ms_default() -> u64 {
-    3_600_000
+impl Default for Config {
+    fn default() -> Self {
+        Self::new("")
+    }
 }
 
 impl Config {
@@ -249,25 +190,26 @@ impl Config {
     pub fn new(data_dir: impl Into<PathBuf>) -> Self {
         Self {
             data_dir: data_dir.into(),
-            segment_bytes: segment_bytes_default(),
-            store_bytes_max: store_bytes_max_default(),
-            transfer_bytes_max: transfer_bytes_max_default(),
+            segment_bytes: 64 << 20,
+            store_bytes_max: 50 << 30,
+            transfer_bytes_max: 1 << 30,
             sources_are_local: false,
-            finished_runs_kept: finished_runs_kept_default(),
+            finished_runs_kept: FINISHED_RUNS_MAX,
             ca: None,
             disk_low_bytes: None,
-            ballast_bytes: ballast_bytes_default(),
-            agent_away_ms: agent_away_ms_default(),
-            unplaceable_ms: unplaceable_ms_default(),
+            ballast_bytes: 64 << 20,
+            agent_away_ms: 3_600_000,
+            // A day, as GitHub gives a job that waits for a runner of one's own.
+            unplaceable_ms: 24 * 3_600_000,
             object_store: None,
-            results_kept_ms: results_kept_ms_default(),
+            results_kept_ms: 30 * 86_400_000,
             collect_by_hand: false,
             slot_hour_prices: BTreeMap::new(),
             monthly_caps: BTreeMap::new(),
             backup_store: None,
-            backup_period_ms: backup_period_ms_default(),
+            backup_period_ms: 3_600_000,
             recovery_key_file: None,
-            upgrade_grace_ms: upgrade_grace_ms_default(),
+            upgrade_grace_ms: 24 * 3_600_000,
             advertise: None,
             join: Vec::new(),
             join_token: None,
@@ -277,7 +219,7 @@ impl Config {
             issuer: None,
             http_url: None,
             notify_hosts: Vec::new(),
-            status_in_doubt_ms: status_in_doubt_ms_default(),
+            status_in_doubt_ms: 60_000,
             alone: None,
             feature_level: FEATURE_LEVEL,
         }
