@@ -38,7 +38,7 @@ pub struct Config {
     /// Clients put source trees straight into this process' store, so that a
     /// submission's tree need not be walked to know that it is complete.
     pub sources_are_local: bool,
-    /// Ended runs that are still known, at most [`FINISHED_RUNS_MAX`]; the oldest go first.
+    /// Ended runs that are still known, no more than by default; the oldest go first.
     pub finished_runs_kept: usize,
     /// A CA of the operator's, instead of one that is made on the first start.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -126,6 +126,7 @@ pub struct Config {
 pub struct GivenCa {
     /// Its certificate, then those of the CAs above it, if others are to follow a chain.
     pub certificate: PathBuf,
+    /// Its private key.
     pub key: PathBuf,
 }
 

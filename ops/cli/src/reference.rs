@@ -53,6 +53,7 @@ mod tests {
     use std::fmt::Write as _;
 
     use clap::{Arg, Command};
+    use steading_coordinator::Config;
 
     use super::*;
 
@@ -62,12 +63,46 @@ mod tests {
             "# Every verb and option\n\nMade from the program by a test, which says how when it \
                         is not so any more.\n"
                 .to_owned();
+        write_settings(&mut page);
         let mut cli = Cli::command();
         cli.build();
         cli.get_subcommands().filter(|verb| verb.get_name() != "help").for_each(|verb| {
             write_verb(&mut page, "stead", verb);
         });
         page
+    }
+
+    /// From the comments of the fields. serde says which there are.
+    fn write_settings(page: &mut String) {
+        let source = concat!(
+            include_str!("../../../coordinator/src/config.rs"),
+            include_str!("../../../coordinator/src/pools/kubernetes.rs")
+        );
+        let defaults = serde_json::json!(Config::default());
+        page.push_str("\n## A coordinator's file\n\nJSON, named by `--config` and read at the start. `backup_store` is written as `object_store` is.\n\n| setting | meaning |\n| --- | --- |\n");
+        for (above, kind) in [
+            ("", "Config"),
+            ("ca.", "GivenCa"),
+            ("object_store.", "ObjectStore"),
+            ("pools.", "PoolsSetting"),
+        ] {
+            let wrong = above
+                .split_terminator('.')
+                .fold(serde_json::json!({"?": 0}), |it, key| serde_json::json!({key: it}));
+            let refusal = serde_json::from_value::<Config>(wrong).unwrap_err().to_string();
+            let (_, fields) = source.split_once(&format!("pub struct {kind} {{")).unwrap();
+            for name in refusal.split('`').skip(3).step_by(2) {
+                let (before, _) = fields.split_once(&format!("pub {name}:")).unwrap();
+                let own = before.rsplit("\n    pub ").next().unwrap().lines();
+                let meaning = String::from_iter(own.filter_map(|it| it.strip_prefix("    ///")));
+                assert!(!meaning.is_empty(), "`{name}` wants a comment");
+                let default = defaults[name]
+                    .as_u64()
+                    .map(|it| format!(" [default: {it}]"))
+                    .unwrap_or_default();
+                let _ = writeln!(page, "| `{above}{name}` |{meaning}{default} |");
+            }
+        }
     }
 
     fn write_verb(page: &mut String, above: &str, verb: &Command) {
@@ -90,7 +125,9 @@ mod tests {
                 true => String::new(),
                 false => format!(" [default: {}]", default.join(", ")),
             };
-            let said = format!("| `{option}` | {help}{default} |\n");
+            let env =
+                option.get_env().map(|it| format!(" [env: {}]", it.display())).unwrap_or_default();
+            let said = format!("| `{option}` | {help}{env}{default} |\n");
             // Within a cell a bar would end it.
             let inner = said[2..said.len() - 3].replace(" | ", "\u{0}").replace('|', "\\|");
             let _ = writeln!(page, "| {} |", inner.replace('\u{0}', " | "));

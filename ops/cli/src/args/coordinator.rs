@@ -15,8 +15,8 @@ pub struct Coordinator {
     /// Where the log, the store and the logs of jobs are kept
     #[arg(long, value_name = "DIR", required_unless_present = "config")]
     pub data_dir: Option<PathBuf>,
-    /// A JSON file with `data_dir` and more settings, such as `store_bytes_max`,
-    /// `finished_runs_kept` and `disk_low_bytes`; other arguments win over what it says
+    /// A JSON file with `data_dir` and more settings, such as `store_bytes_max`
+    /// (ops/docs/options.md has all); other arguments win over what it says
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
     /// Where blobs are durable, for several coordinators: a directory that all of them see,

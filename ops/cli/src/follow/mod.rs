@@ -183,7 +183,7 @@ pub(crate) async fn cancel(
 }
 
 const LACKS_AGENTS: &str = "  hint: it waits for such an agent, and fails after a day unless the farm says \
-                            otherwise (`unplaceable_ms`)";
+                            otherwise (`unplaceable_ms` in a coordinator's `--config`)";
 
 struct Follower<'a> {
     coordinators: Coordinators,
