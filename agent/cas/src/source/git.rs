@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
 use super::program::{Git, NO_GIT};
-use super::{Listed, Listing, SourceError, State};
+use super::{Listed, Listing, STATE_FOLDER, SourceError, State, is_below};
 use crate::name::{os, text_of};
 
 /// Deepest nesting of submodules.
@@ -203,6 +203,8 @@ fn parse_status(bytes: &[u8], below: &str) -> Status {
         let (kind, rest) = record.split_once(' ').unwrap_or((record, ""));
         match kind {
             "#" => parse_header(rest, &mut status.state),
+            // It is no source, and is made while git looks: its `.gitignore` may come too late.
+            "?" if relative(rest, below).is_some_and(|path| is_below(&path, STATE_FOLDER)) => (),
             "?" => {
                 status.state.dirty = true;
                 status.untracked.extend(relative(rest, below));
@@ -251,4 +253,27 @@ fn relative(path: &str, below: &str) -> Option<String> {
 
 fn records(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     bytes.split(|&byte| byte == 0).filter(|record| !record.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_state_that_git_does_not_ignore_yet_is_no_change() {
+        for (path, below, is_change) in [
+            (".steading/state/.gitignore", "", false),
+            ("web/.steading/state/LOCK", "web", false),
+            ("web/.steading/state/LOCK", "", true),
+            (".steading/overlay.yml", "", true),
+            (".steading/state.yml", "", true),
+        ] {
+            let status = parse_status(format!("? {path}\0").as_bytes(), below);
+            assert_eq!(
+                [status.state.dirty, !status.untracked.is_empty()],
+                [is_change; 2],
+                "{path}"
+            );
+        }
+    }
 }
