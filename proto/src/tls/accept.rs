@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::stream::{self, Stream};
-use rustls::pki_types::CertificateDer;
 use steading_model::{Role, Timestamp};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
@@ -14,9 +13,9 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 
-use super::certificate::Certified;
+use super::certificate::{first, now};
 use super::connection::{Connection, Peer};
-use super::identity::{Identity, now};
+use super::identity::Identity;
 use crate::crowd::{Crowd, block};
 
 /// How long a handshake may take when many come from its address, if it may take longer alone.
@@ -156,10 +155,4 @@ async fn shake_hands(
         let _ = socket.set_tcp_notsent_lowat(super::UNSENT_BYTES_MAX);
     }
     Ok(Connection::new(stream, address, certified))
-}
-
-/// Of the peer itself.
-pub(super) fn first(chain: &[CertificateDer<'_>]) -> io::Result<Certified> {
-    let leaf = chain.first().ok_or_else(|| io::Error::other("a chain without certificates"))?;
-    Certified::read(leaf).map_err(io::Error::other)
 }

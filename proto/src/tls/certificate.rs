@@ -1,6 +1,7 @@
 //! What a certificate says of its owner.
 
 use std::fmt;
+use std::io;
 use std::str::FromStr;
 
 use rustls::pki_types::CertificateDer;
@@ -138,6 +139,17 @@ impl FromStr for SpkiHash {
         // One spelling only: no capitals.
         if hash.to_string() == text { Ok(hash) } else { Err(CertificateError::Form) }
     }
+}
+
+/// Of the peer itself.
+pub(super) fn first(chain: &[CertificateDer<'_>]) -> io::Result<Certified> {
+    let leaf = chain.first().ok_or_else(|| io::Error::other("a chain without certificates"))?;
+    Certified::read(leaf).map_err(io::Error::other)
+}
+
+/// What the machine's clock says.
+pub(super) fn now() -> Timestamp {
+    Timestamp::from_ms(steading_base::now_ms())
 }
 
 /// When a CA's certificate ends.

@@ -13,8 +13,7 @@ use tokio_rustls::client::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
 
-use super::accept::first;
-use super::certificate::SpkiHash;
+use super::certificate::{SpkiHash, first};
 use super::connection::Connection;
 use super::identity::Identity;
 use super::verify::Pinned;

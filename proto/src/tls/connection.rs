@@ -13,8 +13,7 @@ use tokio::time::{Instant, Sleep};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::transport::server::Connected;
 
-use super::certificate::Certified;
-use super::identity::now;
+use super::certificate::{Certified, now};
 use super::pace::Pace;
 
 /// Who is at the other end of a connection. In the extensions of every request that

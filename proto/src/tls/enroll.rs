@@ -15,10 +15,10 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::certificate::SpkiHash;
+use super::certificate::{SpkiHash, now};
 use super::connect::{ChannelError, channel, pinned_channel};
 use super::files::{FilesError, IdentityFiles};
-use super::identity::{Current, Identity, IdentityError, now};
+use super::identity::{Current, Identity, IdentityError};
 use super::token::JoinToken;
 use crate::leader::leader_of;
 use crate::v1;

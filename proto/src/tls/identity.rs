@@ -160,8 +160,3 @@ fn certificates(
         .collect::<Result<_, _>>()
         .map_err(|source| IdentityError::Pem { what, source })
 }
-
-/// What the machine's clock says.
-pub(super) fn now() -> Timestamp {
-    Timestamp::from_ms(steading_base::now_ms())
-}

@@ -51,7 +51,7 @@ async fn who_was_away_is_known_to_coordinators() {
     let server = farm.member("spiffe://c0ffee/coordinator/1");
     let agent = "spiffe://c0ffee/agent/a";
     let peer = meet(&server, &farm.identity(farm.leaf(agent, (-48, -24)))).await.unwrap();
-    assert!(peer.certified.unwrap().not_after < identity::now());
+    assert!(peer.certified.unwrap().not_after < certificate::now());
     refused(&server, &farm.identity(other.leaf(agent, (-48, -24)))).await;
 }
 

@@ -25,8 +25,7 @@ use rustls::{
 };
 use steading_model::{Role, Timestamp};
 
-use super::certificate::{Certified, SpkiHash, is_made_in, not_after, not_before};
-use super::identity::now;
+use super::certificate::{Certified, SpkiHash, is_made_in, not_after, not_before, now};
 use super::provider;
 
 /// The anchors among these certificates: those that are not over yet, for the library
