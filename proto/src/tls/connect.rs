@@ -16,7 +16,7 @@ use tonic::transport::{Channel, Endpoint};
 use super::certificate::{SpkiHash, first};
 use super::connection::Connection;
 use super::identity::Identity;
-use super::verify::Pinned;
+use super::verify::Servers;
 use super::{AGENT_NAME, ALPN, SERVER_NAME, UNSENT_BYTES_MAX, provider};
 
 /// How long a connection may take to come about, its handshake included.
@@ -142,8 +142,7 @@ pub async fn dial_agent(endpoint: &str, name: &str, identity: &Identity) -> io::
 /// It cannot be reached, or one side does not believe the other.
 pub async fn dial_stream(endpoint: &str, identity: &Identity) -> io::Result<Dialled> {
     let authority = authority(endpoint).map_err(io::Error::other)?;
-    let config = Arc::clone(&identity.current().client);
-    connect(&authority, config).await
+    connect(&authority, Arc::clone(&identity.current().client)).await
 }
 
 /// A channel of somebody who has no certificate yet: the coordinator is believed if its
@@ -161,7 +160,7 @@ pub(super) fn pinned_config(pin: SpkiHash) -> Result<Arc<ClientConfig>, rustls::
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Pinned { pin }))
+        .with_custom_certificate_verifier(Arc::new(Servers::Pinned(pin)))
         .with_no_client_auth();
     config.alpn_protocols = vec![ALPN.to_vec()];
     config.resumption = rustls::client::Resumption::disabled();

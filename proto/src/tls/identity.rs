@@ -132,7 +132,7 @@ impl Current {
         server.session_storage = Arc::new(NoServerSessionStorage {});
 
         let towards = |role| {
-            let servers = Servers::new(Arc::clone(&roots), (cluster, role), retired.clone())?;
+            let servers = Servers::known(Arc::clone(&roots), (cluster, role), retired.clone())?;
             let mut client = ClientConfig::builder_with_provider(provider())
                 .with_protocol_versions(&[&rustls::version::TLS13])?
                 .dangerous()

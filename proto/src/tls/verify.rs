@@ -44,30 +44,24 @@ pub(super) fn anchors(
     Ok(Arc::new(roots))
 }
 
-/// Believes a server of the cluster that has this role.
+/// Which servers a client believes.
 #[derive(Debug)]
-pub(super) struct Servers {
-    inner: Arc<WebPkiServerVerifier>,
-    role: Role,
-    cluster: String,
-    retired: Vec<SpkiHash>,
+pub(super) enum Servers {
+    /// Those of the cluster that have this role.
+    Known { inner: Arc<WebPkiServerVerifier>, role: Role, cluster: String, retired: Vec<SpkiHash> },
+    /// A coordinator whose CA has this key: all that a join token says.
+    Pinned(SpkiHash),
 }
 
 impl Servers {
-    pub(super) fn new(
+    pub(super) fn known(
         roots: Arc<RootCertStore>,
         (cluster, role): (&str, Role),
         retired: Vec<SpkiHash>,
     ) -> Result<Self, Error> {
         let cluster = cluster.to_owned();
-        Ok(Self { inner: server_verifier(roots)?, role, cluster, retired })
+        Ok(Self::Known { inner: server_verifier(roots)?, role, cluster, retired })
     }
-}
-
-/// Believes a coordinator whose CA has this key: all that a join token says.
-#[derive(Debug)]
-pub(super) struct Pinned {
-    pub(super) pin: SpkiHash,
 }
 
 /// Of a client: the certificate is optional, and what a caller without one may do is
@@ -163,67 +157,27 @@ impl ServerCertVerifier for Servers {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        // It ends at the first CA that is believed, whoever signed that long ago: the founder may be gone.
-        let chain = not_retired(intermediates, &self.retired);
-        let verified =
-            self.inner.verify_server_cert(end_entity, &chain, server_name, ocsp_response, now)?;
-        let id = certified(end_entity)?.id;
-        match id.role() == self.role && id.cluster() == self.cluster {
-            true => Ok(verified),
-            false => Err(refused()),
-        }
-    }
-
-    fn verify_tls12_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls12_signature(message, cert, dss)
-    }
-
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        cert: &CertificateDer<'_>,
-        dss: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        self.inner.verify_tls13_signature(message, cert, dss)
-    }
-
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.inner.supported_verify_schemes()
-    }
-}
-
-impl ServerCertVerifier for Pinned {
-    fn verify_server_cert(
-        &self,
-        end_entity: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-        server_name: &ServerName<'_>,
-        ocsp_response: &[u8],
-        now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        let is_pinned = |certificate: &&CertificateDer<'_>| {
-            SpkiHash::of(certificate).is_ok_and(|key| key == self.pin)
+        let verify = |by: &WebPkiServerVerifier, chain: &[CertificateDer<'_>]| {
+            let verified =
+                by.verify_server_cert(end_entity, chain, server_name, ocsp_response, now)?;
+            Ok::<_, Error>((verified, certified(end_entity)?.id))
         };
-        let Some(ca) = intermediates.iter().find(is_pinned) else {
-            return Err(Error::InvalidCertificate(CertificateError::UnknownIssuer));
-        };
-        let roots = anchors(&[ca.clone().into_owned()], now)?;
-        let verified = server_verifier(roots)?.verify_server_cert(
-            end_entity,
-            intermediates,
-            server_name,
-            ocsp_response,
-            now,
-        )?;
-        match certified(end_entity)?.id.role() {
-            Role::Coordinator => Ok(verified),
-            Role::Agent | Role::Client | Role::Admin => Err(refused()),
+        match self {
+            Self::Known { inner, role, cluster, retired } => {
+                // It ends at the first CA that is believed, whoever signed that long ago: the founder may be gone.
+                let (verified, id) = verify(inner, &not_retired(intermediates, retired))?;
+                (id.role() == *role && id.cluster() == cluster).then_some(verified)
+            }
+            Self::Pinned(pin) => {
+                let Some(ca) = intermediates.iter().find(|it| SpkiHash::of(it) == Ok(*pin)) else {
+                    return Err(Error::InvalidCertificate(CertificateError::UnknownIssuer));
+                };
+                let by = server_verifier(anchors(&[ca.clone().into_owned()], now)?)?;
+                let (verified, id) = verify(&by, intermediates)?;
+                (id.role() == Role::Coordinator).then_some(verified)
+            }
         }
+        .ok_or_else(refused)
     }
 
     fn verify_tls12_signature(
