@@ -308,6 +308,7 @@ mod tests {
     use clap::Parser as _;
 
     use super::*;
+    use crate::verbs::{Cli, Verb};
 
     #[test]
     fn other_users_do_not_look_into_the_data_directory() {
@@ -336,8 +337,8 @@ mod tests {
         let read = |words: &str| {
             let words = format!("stead coordinator --listen unix:s {words}");
             let words = words.replace("FILE", &file.display().to_string());
-            match args::Cli::try_parse_from(words.split_whitespace()).unwrap().verb {
-                args::Verb::Coordinator(args) => config(args),
+            match Cli::try_parse_from(words.split_whitespace()).unwrap().verb {
+                Verb::Coordinator(args) => config(args),
                 verb => panic!("{verb:?}"),
             }
         };

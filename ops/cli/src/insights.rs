@@ -7,10 +7,10 @@ use steading_model::duration_s;
 use steading_proto::v1;
 use steading_proto::v1::insights_client::InsightsClient;
 
+use crate::args::Of;
 use crate::connect::FIRST_ANSWER_MAX;
 use crate::exit::{Ended, Failure};
 use crate::out;
-use crate::projects::Of;
 use crate::reach::{Reach, run_id};
 use crate::services::refused;
 use crate::text::{clean, duration};

@@ -74,6 +74,7 @@ mod summary;
 mod text;
 mod token;
 mod upgrade;
+mod verbs;
 mod visitors;
 mod warnings;
 mod watch;
@@ -86,8 +87,9 @@ use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _};
 use steading_coordinator::Coordinator;
 use steading_core::FEATURE_LEVEL;
 
-use crate::args::{AgentOf, ArtifactsVerb, Cli, Verb};
+use crate::args::{AgentOf, ArtifactsVerb};
 use crate::exit::{Ended, Failure};
+use crate::verbs::{Cli, Verb};
 
 /// Threads that move bytes. What computes or waits for the disk has its own.
 const RUNTIME_THREADS: usize = 2;
@@ -121,7 +123,7 @@ pub fn main_of(edition: Edition) -> ExitCode {
     // clap's own errors exit with 2, which is what bad usage is here.
     steading_proto::tls::install_crypto_provider();
     let mut words = Cli::command().try_get_matches().unwrap_or_else(|error| {
-        let error = args::explained(error, &std::env::args_os().nth(1).unwrap_or_default());
+        let error = verbs::explained(error, &std::env::args_os().nth(1).unwrap_or_default());
         if error.use_stderr() && std::env::args_os().any(|word| word == "--json") {
             let text = error.to_string();
             let first = text.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();

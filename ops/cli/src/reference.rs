@@ -1,27 +1,12 @@
 //! All verbs and options, for shells, for `man` and for the documentation.
 
-use std::path::PathBuf;
-
 use anyhow::Context as _;
-use clap::{Args, CommandFactory as _};
-use clap_complete::Shell;
+use clap::CommandFactory as _;
 
-use crate::args::Cli;
+use crate::args::{Completions, Man};
 use crate::exit::{Ended, Failure};
 use crate::out;
-
-#[derive(Args, Debug)]
-pub struct Completions {
-    /// The shell that reads them
-    pub shell: Shell,
-}
-
-#[derive(Args, Debug)]
-pub struct Man {
-    /// The folder to write the pages into, as `man -M` wants it: `DIR/man1/stead.1` and so on
-    #[arg(value_name = "DIR")]
-    pub dir: PathBuf,
-}
+use crate::verbs::Cli;
 
 /// Prints what completes words in a shell.
 ///
@@ -53,6 +38,7 @@ mod tests {
     use std::fmt::Write as _;
 
     use clap::{Arg, Command};
+    use clap_complete::Shell;
     use steading_coordinator::Config;
 
     use super::*;

@@ -17,6 +17,7 @@ pub use args::{Approve, Connection, Dispatch, Events, Forge, Notify, Web};
 pub(crate) use forge::{check, connect, forge, problems};
 pub(crate) use notify::notify;
 
+use crate::args::Of;
 use crate::connect::FIRST_ANSWER_MAX;
 use crate::exit::{Ended, Failure};
 use crate::reach::{Reach, run_id};
@@ -199,11 +200,7 @@ async fn invite(farm: &Reach, for_a_program: bool) -> Result<v1::InviteResponse,
 }
 
 /// Waits for the event's end, for a while, and tells what came of it.
-async fn follow(
-    farm: &Reach,
-    of: &crate::projects::Of,
-    event: v1::Event,
-) -> Result<v1::Event, Failure> {
+async fn follow(farm: &Reach, of: &Of, event: v1::Event) -> Result<v1::Event, Failure> {
     let (number, mut waited) = (event.number, std::pin::pin!(wait(farm, &of.project, event)));
     let list = || offered::command(&format!("stead events --project {}", of.project));
     let event = match tokio::time::timeout(QUIET_MAX, &mut waited).await {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 
-use crate::args::Coordinated;
+use crate::args::{Coordinated, Of};
 
 #[derive(Args, Debug)]
 pub struct Project {
@@ -150,25 +150,6 @@ pub enum Right {
     Run,
     /// And change grants, secrets, variables and trusted refs
     Manage,
-}
-
-// Whose secrets, variables or events, and how they are told.
-#[derive(Args, Debug)]
-pub struct Of {
-    /// Of which project
-    #[arg(
-        long,
-        value_name = "NAME",
-        default_value = "default",
-        env = "STEADING_PROJECT",
-        global = true
-    )]
-    pub project: String,
-    #[command(flatten)]
-    pub coordinated: Coordinated,
-    /// One JSON object per line
-    #[arg(long, global = true)]
-    pub json: bool,
 }
 
 #[derive(Args, Debug)]

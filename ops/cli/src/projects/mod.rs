@@ -11,7 +11,7 @@ use steading_proto::v1::change_project_request::List;
 use steading_proto::v1::projects_client::ProjectsClient;
 
 use args::{Forks, OwnResults, ProjectVerb, Settings};
-pub use args::{Grant, Of, Project, Secret, Variable};
+pub use args::{Grant, Project, Secret, Variable};
 pub(crate) use grants::grant;
 pub(crate) use open::{may_be_mistyped, open};
 pub(crate) use values::{secret, variable};

@@ -13,8 +13,9 @@ use steading_model::limits::VALUE_BYTES_MAX;
 use steading_proto::v1::projects_client::ProjectsClient;
 use steading_proto::v1::{self, ValueKind};
 
-use super::args::{Of, Secret, SecretVerb, Variable, VariableVerb};
+use super::args::{Secret, SecretVerb, Variable, VariableVerb};
 use super::{print_table, with_farm};
+use crate::args::Of;
 use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::reach::Reach;

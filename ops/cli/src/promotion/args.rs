@@ -4,8 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
 
-use crate::args::Coordinated;
-use crate::projects::Of;
+use crate::args::{Coordinated, Of};
 use crate::text::since_ms;
 
 #[derive(Args, Debug)]

@@ -15,9 +15,9 @@ use steading_proto::v1::vote_request::Word;
 use super::args::{Environment, EnvironmentVerb};
 use super::votes::describe;
 use super::{environments, print, request_number};
+use crate::args::Of;
 use crate::exit::{Ended, Failure};
 use crate::out;
-use crate::projects::Of;
 use crate::reach::Reach;
 use crate::text::{date, row, table_sparing};
 

@@ -18,8 +18,8 @@ pub(crate) use releases::release;
 pub(crate) use verify::verify;
 pub(crate) use votes::{person, vote};
 
+use crate::args::Of;
 use crate::exit::{Ended, Failure};
-use crate::projects::Of;
 use crate::reach::Reach;
 use crate::text::clean;
 use crate::{out, watch};

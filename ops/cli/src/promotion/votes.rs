@@ -10,9 +10,9 @@ use steading_proto::v1::vote_request::Word as Wire;
 
 use super::args::{Aliases, Person, PersonVerb, Word};
 use super::{environments, print, request_number};
+use crate::args::Of;
 use crate::exit::{Ended, Failure};
 use crate::out;
-use crate::projects::Of;
 use crate::reach::{Reach, run_id};
 use crate::text::{count, date};
 

@@ -5,7 +5,8 @@ use std::ffi::OsStr;
 use clap::error::{ContextKind, ContextValue};
 use clap::{Args as _, CommandFactory as _};
 
-use super::{Cli, Host};
+use super::Cli;
+use crate::args::Host;
 
 /// Says so where `stead submit` got an option of `stead run`: clap would suggest one that is spelt alike.
 /// And which words there are, to who guessed one.
