@@ -20,10 +20,10 @@ use crate::coordinator::{check_token, open_files};
 use crate::doctor::own_engines;
 use crate::exit::{Ended, Failure};
 use crate::guest::variable;
+use crate::host::{cores, images, labels, program, resources};
 use crate::local;
 use crate::observed::{Observed, Observer};
 use crate::out;
-use crate::run::{cores, images, labels};
 use crate::signals::Signals;
 use crate::text::count;
 
@@ -124,7 +124,7 @@ pub(crate) async fn run(args: args::Agent) -> Result<Ended, Failure> {
         Some(uids) => steading_agent::RunAs::PerSlotUid { base: uids.base() },
         None => steading_agent::RunAs::SelfUser,
     };
-    let (health, seen) = (Health::default(), local::resources());
+    let (health, seen) = (Health::default(), resources());
     let config = steading_agent::Config {
         name,
         pool: args.pool,
@@ -153,7 +153,7 @@ pub(crate) async fn run(args: args::Agent) -> Result<Ended, Failure> {
             patient: true,
         },
         health: health.clone(),
-        program: local::program()?,
+        program: program()?,
         resources: Resources {
             cpu_milli: args.cpu_milli.unwrap_or(seen.cpu_milli),
             memory_mib: args.memory_mib.unwrap_or(seen.memory_mib),

@@ -10,7 +10,7 @@ use steading_agent::limits::Groups;
 use steading_agent::sandbox::{self, Support};
 
 use crate::exit::{Ended, Failure};
-use crate::local;
+use crate::host;
 use crate::out;
 use crate::text::{clean, columns, folded};
 
@@ -162,7 +162,7 @@ pub(crate) async fn own_engines() -> Result<String, (String, String)> {
 
 /// Cached steps run in namespaces of their own.
 fn isolation(scratch: &Path) -> Result<Finding, Failure> {
-    let state = match sandbox::support(&local::program()?, scratch) {
+    let state = match sandbox::support(&host::program()?, scratch) {
         Support::Enforced => State::Found("in namespaces".to_owned()),
         Support::Missing(why) => {
             let is_so = |name: &str, value: &str| {
@@ -181,7 +181,7 @@ fn isolation(scratch: &Path) -> Result<Finding, Failure> {
 }
 
 fn control_groups() -> Result<Finding, Failure> {
-    let state = match Groups::take(&local::program()?) {
+    let state = match Groups::take(&host::program()?) {
         Ok(groups) => {
             groups.remove();
             match groups.missing() {

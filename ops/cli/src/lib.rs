@@ -43,6 +43,7 @@ mod find;
 mod fleet;
 mod follow;
 mod guest;
+mod host;
 mod insights;
 mod leaving;
 mod lint;

@@ -15,7 +15,6 @@ use nix::fcntl::{Flock, FlockArg};
 use steading_agent::{ActionSettings, Cluster, Health, RunAs};
 use steading_cas::{Blobs, Store};
 use steading_coordinator::Coordinator;
-use steading_model::Resources;
 use steading_pipeline::Alone;
 use steading_proto::channel::{self, Port};
 use steading_proto::endpoint::no_address;
@@ -30,6 +29,7 @@ use tonic::transport::Channel;
 use crate::coordinators::Coordinators;
 use crate::exit::Failure;
 use crate::follow;
+use crate::host::{program, resources};
 use crate::visitors::Visitors;
 
 /// Where `stead run` keeps its state, in the source.
@@ -63,9 +63,6 @@ const AGENT_NAME: &str = "local";
 /// Leases that the one agent holds ahead for each slot: while short jobs run, the ends
 /// of those before and the starts of those after are committed several at a time.
 const LEASES_AHEAD_PER_SLOT: u32 = 3;
-
-/// What a host is taken to have that does not say, MiB.
-const MEMORY_MIB_UNKNOWN: u32 = 1024;
 
 /// Longest process id in a lock file, bytes.
 const PID_BYTES_MAX: u64 = 20;
@@ -342,41 +339,6 @@ fn channel(connect: &Port, sign: Option<CancellationToken>) -> Channel {
     })
 }
 
-/// How this program starts itself again for its hidden sub-commands.
-///
-/// # Errors
-///
-/// Its own path cannot be found out, or is no text.
-pub fn program() -> anyhow::Result<Vec<String>> {
-    let path = std::env::current_exe().context("find this program's own path")?;
-    let path = path.into_os_string().into_string();
-    Ok(vec![path.map_err(|path| anyhow::anyhow!("the path {path:?} of this program is no text"))?])
-}
-
-/// What this host has for jobs.
-pub fn resources() -> Resources {
-    let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
-    let memory_mib = memory_mib(&read("/proc/meminfo")).unwrap_or(MEMORY_MIB_UNKNOWN);
-    let limits = GROUP_LIMITS.map(|path| limit_mib(&read(path)).unwrap_or(u32::MAX));
-    let memory_mib = limits.into_iter().fold(memory_mib, u32::min);
-    Resources { cpu_milli: crate::run::cores().saturating_mul(1000), memory_mib }
-}
-
-/// Where a container finds how much memory it may use: the machine's is not all its own.
-const GROUP_LIMITS: [&str; 2] =
-    ["/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes"];
-
-/// Of `max`, nothing.
-fn limit_mib(text: &str) -> Option<u32> {
-    u32::try_from(text.trim().parse::<u64>().ok()? >> 20).ok()
-}
-
-fn memory_mib(meminfo: &str) -> Option<u32> {
-    let total = meminfo.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    let kib: u64 = total.trim().strip_suffix("kB")?.trim().parse().ok()?;
-    u32::try_from(kib / 1024).ok()
-}
-
 /// The socket of a farm of one, while it runs.
 pub fn socket(data_dir: &Path) -> PathBuf {
     data_dir.join("socket")
@@ -455,15 +417,6 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     use super::*;
-
-    #[test]
-    fn a_host_says_how_much_memory_it_has() {
-        assert_eq!(memory_mib("MemTotal:       24606712 kB\nMemFree: 1 kB\n"), Some(24_029));
-        assert_eq!(memory_mib("MemTotal: much\n"), None);
-        assert_eq!(limit_mib("11811160064\n"), Some(11_264));
-        // Without a limit, as either version of control groups has it.
-        assert_eq!((limit_mib("max\n"), limit_mib("9223372036854771712\n")), (None, None));
-    }
 
     #[test]
     fn the_state_is_ignored_by_git_and_taken_once() {

@@ -1,8 +1,6 @@
 //! `stead run`: a pipeline on this machine.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use steading_agent::cached::platform::{knows, memo_dir};
@@ -11,7 +9,6 @@ use steading_base::blocking;
 use steading_cas::source::Source;
 use steading_model::RunId;
 use steading_pipeline::Pipeline;
-use steading_pipeline::job::host_labels;
 use steading_pipeline::{Alone, NO_LEG};
 use steading_proto::v1;
 
@@ -22,6 +19,7 @@ use crate::coordinators::Coordinators;
 use crate::exit::{Ended, Failure};
 use crate::find;
 use crate::follow::{self, Options, Over};
+use crate::host::{cores, images, labels};
 use crate::local::{self, AgentOptions, Farm};
 use crate::pairs;
 use crate::played;
@@ -360,46 +358,9 @@ fn asked(id: RunId, given: Option<&Path>, data_dir: &Path) -> String {
     format!(" --data-dir {} {id}", quoted(&shown.to_string_lossy()))
 }
 
-/// The labels of this host, in the order of their first mention.
-pub fn labels(more: &[String]) -> Vec<String> {
-    host_labels(std::env::consts::ARCH, more.iter().map(String::as_str))
-}
-
-/// The images that stand for labels, `NAME=docker://IMAGE`, by these.
-///
-/// # Errors
-///
-/// [`Failure::Usage`]: a label stands for something else.
-pub fn images(labels: &[String]) -> Result<BTreeMap<String, String>, Failure> {
-    let with = labels.iter().filter_map(|label| Some((label, label.split_once('=')?)));
-    let image =
-        |(label, (name, place)): (&String, (&str, &str))| match place.strip_prefix("docker://") {
-            Some(image) if !image.is_empty() => Ok((name.trim().to_lowercase(), image.to_owned())),
-            _ => Err(Failure::usage(format!("the label `{label}`: want `NAME=docker://IMAGE`"))),
-        };
-    with.map(image).collect()
-}
-
-/// Jobs that this host can run at once.
-pub fn cores() -> u32 {
-    // It reads several files.
-    static CORES: LazyLock<usize> =
-        LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
-    u32::try_from(*CORES).unwrap_or(u32::MAX)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn this_host_has_the_usual_labels_and_those_that_are_given() {
-        let labels = labels(&[" GPU".to_owned(), "Self-Hosted".to_owned(), String::new()]);
-        assert!(labels.contains(&"ubuntu-latest".to_owned()));
-        assert!(labels.contains(&"linux".to_owned()));
-        assert_eq!(labels.last().map(String::as_str), Some("gpu"));
-        assert!(labels.len() <= steading_model::limits::LABELS_MAX);
-    }
 
     #[test]
     fn a_run_that_nobody_answers_says_why_its_coordinator_ended() {

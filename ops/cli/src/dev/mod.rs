@@ -145,7 +145,7 @@ impl Farm {
         let open = std::fs::Permissions::from_mode(DIR_MODE);
         std::fs::set_permissions(&dir, open).map_err(anyhow::Error::from)?;
         let lock = local::lock(&dir)?;
-        let program = local::program()?.remove(0);
+        let program = crate::host::program()?.remove(0);
         let addresses: BTreeMap<String, String> = match std::fs::read(dir.join(ADDRESSES)) {
             Ok(bytes) => serde_json::from_slice(&bytes)
                 .with_context(|| format!("read `{}`", dir.join(ADDRESSES).display()))?,
