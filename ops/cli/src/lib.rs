@@ -18,6 +18,7 @@ macro_rules! eprintln {
 }
 
 mod agent;
+mod approve;
 mod args;
 mod artifacts;
 mod backup;
@@ -79,6 +80,7 @@ mod verbs;
 mod visitors;
 mod warnings;
 mod watch;
+mod web;
 
 use std::path::Path;
 use std::process::ExitCode;
@@ -185,15 +187,15 @@ fn in_runtime(verb: Verb, edition: Edition) -> Result<Ended, Failure> {
         // The futures are large, and a stack is not the place for them.
         match verb {
             Verb::Watch(args::Watch { web: true, run, coordinated, .. }) => {
-                Box::pin(events::show_run(&coordinated, Some(&run), None)).await
+                Box::pin(web::show_run(&coordinated, Some(&run), None)).await
             }
             Verb::Logs(args::Logs { web: true, run, job, coordinated, .. })
             | Verb::Summary(args::Summary { web: true, run, job, coordinated })
             | Verb::Explain(args::Explain { web: true, run, job, coordinated, .. }) => {
-                Box::pin(events::show_run(&coordinated, run.as_deref(), job)).await
+                Box::pin(web::show_run(&coordinated, run.as_deref(), job)).await
             }
             Verb::Runs(args::Runs { web: true, project, coordinated, .. }) => {
-                Box::pin(events::show(
+                Box::pin(web::show(
                     &coordinated,
                     &project.map_or("/".to_owned(), |it| format!("/projects/{it}")),
                 ))
@@ -235,7 +237,7 @@ fn in_runtime(verb: Verb, edition: Edition) -> Result<Ended, Failure> {
             Verb::Variable(args) => Box::pin(projects::variable(args)).await,
             Verb::Forge(args) => Box::pin(events::forge(args)).await,
             Verb::Events(args) => Box::pin(events::list(args)).await,
-            Verb::Approve(args) => Box::pin(events::approve(args)).await,
+            Verb::Approve(args) => Box::pin(approve::run(args)).await,
             Verb::Dispatch(args) => Box::pin(events::dispatch(args)).await,
             Verb::Environment(args) => Box::pin(promotion::environment(args)).await,
             Verb::Person(args) => Box::pin(promotion::person(args)).await,
@@ -244,7 +246,7 @@ fn in_runtime(verb: Verb, edition: Edition) -> Result<Ended, Failure> {
             Verb::Release(args) => Box::pin(promotion::release(args)).await,
             Verb::Verify(args) => Box::pin(promotion::verify(args)).await,
             Verb::Audit(args) => Box::pin(promotion::audit(args)).await,
-            Verb::Web(args) => Box::pin(events::web(args)).await,
+            Verb::Web(args) => Box::pin(web::run(args)).await,
             Verb::Notify(args) => Box::pin(events::notify(args)).await,
             Verb::Search(args) => Box::pin(insights::search(args)).await,
             Verb::Tests(args) => Box::pin(insights::tests(args)).await,

@@ -72,11 +72,11 @@ pub enum Verb {
     /// List what happened in a project's repositories, and what came of it
     Events(crate::events::Events),
     /// Approve a request to deploy; let a stranger's commit run, or have an event that failed tried again
-    Approve(crate::events::Approve),
+    Approve(crate::approve::Approve),
     /// Start a workflow of a project's repository by hand
     Dispatch(crate::events::Dispatch),
     /// Print a link that signs you in on the farm's page
-    Web(crate::events::Web),
+    Web(crate::web::Web),
     /// Find lines in the logs of a project's runs; exits with 1 where there is none
     Search(crate::insights::Search),
     /// List the tests that fail, are flaky or slow, from the JUnit files that jobs left

@@ -66,20 +66,6 @@ pub struct Events {
 }
 
 #[derive(Args, Debug)]
-pub struct Approve {
-    /// request-7, or run-7 for all of its requests; or an event's number, as `stead events` has it
-    #[arg(value_name = "REQUEST|RUN|EVENT")]
-    pub what: String,
-    /// Only if it is of this commit, or one that begins so
-    #[arg(long, value_name = "SHA")]
-    pub commit: Option<String>,
-    #[command(flatten)]
-    pub word: crate::promotion::Word,
-    #[command(flatten)]
-    pub of: Of,
-}
-
-#[derive(Args, Debug)]
 pub struct Dispatch {
     /// The workflow's file, or its name alone; it says `on: workflow_dispatch`
     pub file: String,
@@ -94,18 +80,6 @@ pub struct Dispatch {
     pub inputs: Vec<String>,
     #[command(flatten)]
     pub of: Of,
-}
-
-#[derive(Args, Debug)]
-pub struct Web {
-    /// Where it leads: run-7, or a path of the page
-    #[arg(value_name = "RUN|PATH")]
-    pub to: Option<String>,
-    /// Print a token for programs instead: with `Authorization: Bearer TOKEN` and `?json` each address is JSON, for twelve hours
-    #[arg(long, conflicts_with = "to")]
-    pub token: bool,
-    #[command(flatten)]
-    pub coordinated: Coordinated,
 }
 
 #[derive(Args, Debug)]

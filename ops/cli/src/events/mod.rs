@@ -1,4 +1,4 @@
-//! The farm as a CI server: `stead forge`, `events`, `approve`, `dispatch` and `web`.
+//! The farm as a CI server: `stead forge`, `events`, `dispatch`, and `approve` of an event.
 
 mod args;
 mod forge;
@@ -10,18 +10,15 @@ use serde_json::{Value, json};
 use steading_proto::v1;
 use steading_proto::v1::event::State;
 use steading_proto::v1::events_client::EventsClient;
-use steading_proto::v1::visits_client::VisitsClient;
 use tokio::time::Instant;
 
-pub use args::{Approve, Connection, Dispatch, Events, Forge, Notify, Web};
+pub use args::{Connection, Dispatch, Events, Forge, Notify};
 pub(crate) use forge::{check, connect, forge, problems};
 pub(crate) use notify::notify;
 
 use crate::args::Of;
-use crate::connect::FIRST_ANSWER_MAX;
 use crate::exit::{Ended, Failure};
-use crate::reach::{Reach, run_id};
-use crate::services::refused;
+use crate::reach::Reach;
 use crate::text::{clean, date, row, table_sparing};
 use crate::{offered, out, pairs};
 
@@ -92,15 +89,7 @@ pub(crate) async fn list(Events { of, limit }: Events) -> Result<Ended, Failure>
 }
 
 /// Lets a stranger's commit run, and says which runs came of it.
-pub(crate) async fn approve(Approve { what, commit, word, of }: Approve) -> Result<Ended, Failure> {
-    let Ok(event) = what.parse() else {
-        return crate::promotion::vote(&what, commit, word, of).await;
-    };
-    if word.withdraw || word.sign_off || word.digest.or(word.reject).or(word.emergency).is_some() {
-        return Err(Failure::usage(format!(
-            "`{what}` is an event, and that is said of requests: `request-{what}`"
-        )));
-    }
+pub(crate) async fn approve(event: u64, commit: Option<String>, of: Of) -> Result<Ended, Failure> {
     let farm = Reach::farm(&of.coordinated).await?;
     let request = v1::ApproveEventRequest {
         project: of.project.clone(),
@@ -134,69 +123,6 @@ pub(crate) async fn dispatch(
         }
         _ => Ok(Ended::Success),
     }
-}
-
-/// Prints a link that signs the caller in on the page.
-pub(crate) async fn web(Web { to, token, coordinated }: Web) -> Result<Ended, Failure> {
-    let to = match to {
-        Some(path) if path.starts_with('/') => format!("?to={path}"),
-        Some(run) => format!("?to=/runs/{}", run_id(&run)?.counter()),
-        None => String::new(),
-    };
-    let invited = invite(&Reach::farm(&coordinated).await?, token).await?;
-    if token {
-        eprintln!("this token is you at {} for twelve hours", clean(&invited.link));
-        return out::line(clean(&invited.token)).map(|()| Ended::Success);
-    }
-    eprintln!("this link signs you in; it is good once, for five minutes");
-    out::line(format_args!("{}{to}", clean(&invited.link))).map(|()| Ended::Success)
-}
-
-/// `--web`: has a browser show this path of the page, where there is one, and prints the link.
-pub(crate) async fn show(
-    coordinated: &crate::args::Coordinated,
-    path: &str,
-) -> Result<Ended, Failure> {
-    let link = format!(
-        "{}?to={path}",
-        clean(&invite(&Reach::farm(coordinated).await?, false).await?.link)
-    );
-    let has_screen = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|it| std::env::var_os(it).is_some());
-    if let Some(browser) = std::env::var_os("BROWSER")
-        .or(has_screen.then(|| "xdg-open".into()))
-        .filter(|_| link.starts_with("http"))
-    {
-        let null = std::process::Stdio::null;
-        // The link is printed all the same.
-        let _ = std::process::Command::new(browser)
-            .arg(&link)
-            .stdin(null())
-            .stdout(null())
-            .stderr(null())
-            .spawn();
-    }
-    out::line(link).map(|()| Ended::Success)
-}
-
-/// The same for a run, or the first of its jobs that is called so.
-pub(crate) async fn show_run(
-    coordinated: &crate::args::Coordinated,
-    run: Option<&str>,
-    mut job: Option<String>,
-) -> Result<Ended, Failure> {
-    let id = crate::reach::run_before(run, &mut job)?;
-    let reach = Reach::farm(coordinated).await?;
-    let run = reach.run(crate::runs::or_newest(&reach, id).await?).await?;
-    let job = job.map(|named| crate::reach::jobs(&run, Some(&named))).transpose()?;
-    let job = job.iter().flatten().next().map(|it| format!("/jobs/{}", it.job_id));
-    show(coordinated, &format!("/runs/{}{}", run.run_id, job.unwrap_or_default())).await
-}
-
-async fn invite(farm: &Reach, for_a_program: bool) -> Result<v1::InviteResponse, Failure> {
-    let invited = farm.coordinators.call_over(FIRST_ANSWER_MAX, async |it| {
-        VisitsClient::new(it).invite(v1::InviteRequest { for_a_program }).await
-    });
-    invited.await.map_err(|status| refused("make a link", status))
 }
 
 /// Waits for the event's end, for a while, and tells what came of it.

@@ -1,0 +1,38 @@
+//! `stead approve`: of a request to deploy, or of an event.
+
+use clap::Args;
+
+use crate::args::Of;
+use crate::exit::{Ended, Failure};
+use crate::{events, promotion};
+
+#[derive(Args, Debug)]
+pub struct Approve {
+    /// request-7, or run-7 for all of its requests; or an event's number, as `stead events` has it
+    #[arg(value_name = "REQUEST|RUN|EVENT")]
+    pub what: String,
+    /// Only if it is of this commit, or one that begins so
+    #[arg(long, value_name = "SHA")]
+    pub commit: Option<String>,
+    #[command(flatten)]
+    pub word: promotion::Word,
+    #[command(flatten)]
+    pub of: Of,
+}
+
+/// A bare number is an event's.
+///
+/// # Errors
+///
+/// [`Failure`] where the farm does not answer, or refuses.
+pub(crate) async fn run(Approve { what, commit, word, of }: Approve) -> Result<Ended, Failure> {
+    let Ok(event) = what.parse() else {
+        return promotion::vote(&what, commit, word, of).await;
+    };
+    if word.withdraw || word.sign_off || word.digest.or(word.reject).or(word.emergency).is_some() {
+        return Err(Failure::usage(format!(
+            "`{what}` is an event, and that is said of requests: `request-{what}`"
+        )));
+    }
+    events::approve(event, commit, of).await
+}

@@ -1,0 +1,85 @@
+//! `stead web`, and `--web` of other verbs: links that sign people in on the farm's page.
+
+use clap::Args;
+use steading_proto::v1;
+use steading_proto::v1::visits_client::VisitsClient;
+
+use crate::args::Coordinated;
+use crate::connect::FIRST_ANSWER_MAX;
+use crate::exit::{Ended, Failure};
+use crate::out;
+use crate::reach::{Reach, jobs, run_before, run_id};
+use crate::services::refused;
+use crate::text::clean;
+
+#[derive(Args, Debug)]
+pub struct Web {
+    /// Where it leads: run-7, or a path of the page
+    #[arg(value_name = "RUN|PATH")]
+    pub to: Option<String>,
+    /// Print a token for programs instead: with `Authorization: Bearer TOKEN` and `?json` each address is JSON, for twelve hours
+    #[arg(long, conflicts_with = "to")]
+    pub token: bool,
+    #[command(flatten)]
+    pub coordinated: Coordinated,
+}
+
+/// Prints a link that signs the caller in on the page.
+pub(crate) async fn run(Web { to, token, coordinated }: Web) -> Result<Ended, Failure> {
+    let to = match to {
+        Some(path) if path.starts_with('/') => format!("?to={path}"),
+        Some(run) => format!("?to=/runs/{}", run_id(&run)?.counter()),
+        None => String::new(),
+    };
+    let invited = invite(&Reach::farm(&coordinated).await?, token).await?;
+    if token {
+        eprintln!("this token is you at {} for twelve hours", clean(&invited.link));
+        return out::line(clean(&invited.token)).map(|()| Ended::Success);
+    }
+    eprintln!("this link signs you in; it is good once, for five minutes");
+    out::line(format_args!("{}{to}", clean(&invited.link))).map(|()| Ended::Success)
+}
+
+/// `--web`: has a browser show this path of the page, where there is one, and prints the link.
+pub(crate) async fn show(coordinated: &Coordinated, path: &str) -> Result<Ended, Failure> {
+    let link = format!(
+        "{}?to={path}",
+        clean(&invite(&Reach::farm(coordinated).await?, false).await?.link)
+    );
+    let has_screen = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|it| std::env::var_os(it).is_some());
+    if let Some(browser) = std::env::var_os("BROWSER")
+        .or(has_screen.then(|| "xdg-open".into()))
+        .filter(|_| link.starts_with("http"))
+    {
+        let null = std::process::Stdio::null;
+        // The link is printed all the same.
+        let _ = std::process::Command::new(browser)
+            .arg(&link)
+            .stdin(null())
+            .stdout(null())
+            .stderr(null())
+            .spawn();
+    }
+    out::line(link).map(|()| Ended::Success)
+}
+
+/// The same for a run, or the first of its jobs that is called so.
+pub(crate) async fn show_run(
+    coordinated: &Coordinated,
+    run: Option<&str>,
+    mut job: Option<String>,
+) -> Result<Ended, Failure> {
+    let id = run_before(run, &mut job)?;
+    let reach = Reach::farm(coordinated).await?;
+    let run = reach.run(crate::runs::or_newest(&reach, id).await?).await?;
+    let job = job.map(|named| jobs(&run, Some(&named))).transpose()?;
+    let job = job.iter().flatten().next().map(|it| format!("/jobs/{}", it.job_id));
+    show(coordinated, &format!("/runs/{}{}", run.run_id, job.unwrap_or_default())).await
+}
+
+async fn invite(farm: &Reach, for_a_program: bool) -> Result<v1::InviteResponse, Failure> {
+    let invited = farm.coordinators.call_over(FIRST_ANSWER_MAX, async |it| {
+        VisitsClient::new(it).invite(v1::InviteRequest { for_a_program }).await
+    });
+    invited.await.map_err(|status| refused("make a link", status))
+}
