@@ -14,7 +14,7 @@ use steading_proto::v1::vote_request::Word;
 
 use super::args::{Environment, EnvironmentVerb};
 use super::votes::describe;
-use super::{environments, print, request_number};
+use super::{environments_of, print, request_number};
 use crate::args::Of;
 use crate::exit::{Ended, Failure};
 use crate::out;
@@ -49,14 +49,14 @@ pub(crate) async fn environment(Environment { verb, of }: Environment) -> Result
         Failure::usage(format!("project `{}` has no environment `{name}`", of.project))
     };
     let find = async |name: &str| {
-        environments(&farm, &of.project)
+        environments_of(&farm, &of.project)
             .await?
             .into_iter()
             .find(|it| it.name == name.to_lowercase())
             .ok_or_else(|| unknown(name))
     };
     match verb {
-        EnvironmentVerb::List => list(&environments(&farm, &of.project).await?, &of)?,
+        EnvironmentVerb::List => list(&environments_of(&farm, &of.project).await?, &of)?,
         EnvironmentVerb::Show { name } => show(&find(&name).await?, &of)?,
         EnvironmentVerb::Add { name } => match find(&name).await {
             Ok(it) if it.policy != Some(v1::Policy::default()) => {
@@ -103,7 +103,7 @@ async fn apply(
 ) -> Result<(), Failure> {
     let name = name.to_lowercase();
     // A project that is not there yet has none; whether it may be made, the next call says.
-    let known = match environments(farm, &of.project).await {
+    let known = match environments_of(farm, &of.project).await {
         Err(Failure::Usage(_)) => None,
         all => Some(all?),
     };

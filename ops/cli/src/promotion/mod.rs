@@ -115,7 +115,7 @@ async fn order(request: v1::PromoteRequest, how: args::Order, of: Of) -> Result<
     Ok(Ended::Success)
 }
 
-async fn environments(farm: &Reach, project: &str) -> Result<Vec<v1::Environment>, Failure> {
+async fn environments_of(farm: &Reach, project: &str) -> Result<Vec<v1::Environment>, Failure> {
     let request = v1::ListEnvironmentsRequest { project: project.to_owned() };
     let all = farm.ask("list the environments", &request, PromotionClient::list_environments);
     Ok(all.await?.environments)
@@ -126,7 +126,7 @@ pub(crate) async fn problems(farm: &Reach) -> Result<Vec<String>, Failure> {
     let mut lines = Vec::new();
     for project in crate::projects::all(farm).await? {
         // It may be gone by now.
-        for it in environments(farm, &project.name).await.unwrap_or_default() {
+        for it in environments_of(farm, &project.name).await.unwrap_or_default() {
             let is_stuck = |it: &v1::Rollout| it.phase() == v1::rollout::Phase::Stuck;
             if it.targets.iter().filter_map(|it| it.rollout.as_ref()).any(is_stuck) {
                 let show = format!("stead environment show {} --project {}", it.name, project.name);

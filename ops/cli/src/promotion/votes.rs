@@ -9,7 +9,7 @@ use steading_proto::v1::promotion_client::PromotionClient;
 use steading_proto::v1::vote_request::Word as Wire;
 
 use super::args::{Aliases, Person, PersonVerb, Word};
-use super::{environments, print, request_number};
+use super::{environments_of, print, request_number};
 use crate::args::Of;
 use crate::exit::{Ended, Failure};
 use crate::out;
@@ -41,7 +41,7 @@ pub(crate) async fn vote(
         (it.kind == "emergency") == sign_off
             && (it.number == number || run > 0 && it.run_id == run && it.stage != "deploys")
     };
-    let all = environments(&farm, &of.project).await?;
+    let all = environments_of(&farm, &of.project).await?;
     // Of a run, what has no approvers waits for something else.
     let meant =
         all.iter().flat_map(|it| it.requests.iter().map(move |request| (&it.name, request)));
