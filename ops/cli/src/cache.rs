@@ -88,23 +88,21 @@ pub(crate) async fn run(Cache { verb }: Cache) -> Result<Ended, Failure> {
         Verb::Gc { survey, .. } | Verb::Verify { survey, .. } => (survey, Purpose::Tell),
     };
     let coordinators = context::require(&args.farm)?.coordinators;
-    let ask = |channel| async move {
-        CacheClient::new(channel).survey(v1::SurveyRequest { purpose: purpose.into() }).await
-    };
-    let found =
-        coordinators.call_over(FIRST_ANSWER_MAX, ask).await.map_err(|it| match it.code() {
-            Code::Unimplemented => {
-                Failure::usage("the farm is of an earlier version: upgrade its coordinators")
-            }
-            Code::Unavailable if it.message().contains("origin") => {
-                anyhow::anyhow!("{}", it.message()).into()
-            }
-            Code::PermissionDenied if it.message().contains("may not call") => {
-                Failure::usage("the cache as a whole is for admins to look at")
-            }
-            Code::FailedPrecondition => refusal("look at the cache", it),
-            _ => failure("look at the cache", it),
-        })?;
+    let request = v1::SurveyRequest { purpose: purpose.into() };
+    let found = coordinators.call(FIRST_ANSWER_MAX, &request, CacheClient::survey);
+    let found = found.await.map_err(|it| match it.code() {
+        Code::Unimplemented => {
+            Failure::usage("the farm is of an earlier version: upgrade its coordinators")
+        }
+        Code::Unavailable if it.message().contains("origin") => {
+            anyhow::anyhow!("{}", it.message()).into()
+        }
+        Code::PermissionDenied if it.message().contains("may not call") => {
+            Failure::usage("the cache as a whole is for admins to look at")
+        }
+        Code::FailedPrecondition => refusal("look at the cache", it),
+        _ => failure("look at the cache", it),
+    })?;
     match verb {
         _ if args.json => out::line(as_json(&found, purpose))?,
         Verb::Gc { delete, .. } => out::prose(collected(&found, delete).trim_end())?,

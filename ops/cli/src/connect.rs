@@ -116,12 +116,12 @@ pub fn refusal(what: &str, status: Status) -> Failure {
 
 /// Adds to the failure of a change that is not repeated that only its answer may be lost. `look`: the
 /// command that tells.
-pub fn in_doubt(status: Status, look: &str, failure: impl FnOnce(Status) -> Failure) -> Failure {
+pub fn in_doubt(what: &str, status: Status, look: &str) -> Failure {
     let was_sent = !causes(&status).any(|cause| cause.is::<tonic::ConnectError>());
     if !was_sent || !is_transient(&status) {
-        return failure(status);
+        return failure(what, status);
     }
-    anyhow::anyhow!("{}\n  hint: it may have been done: see `{look}`", failure(status)).into()
+    anyhow::anyhow!("{}\n  hint: it may have been done: see `{look}`", failure(what, status)).into()
 }
 
 /// Pauses between attempts: doubled each time, with jitter, so that clients that lost
@@ -190,7 +190,7 @@ mod tests {
     #[test]
     fn a_change_is_in_doubt_unless_it_was_refused() {
         for (code, want) in [(Code::Unavailable, true), (Code::NotFound, false)] {
-            let said = in_doubt(Status::new(code, ""), "look", |it| failure("change", it));
+            let said = in_doubt("change", Status::new(code, ""), "look");
             assert_eq!(said.to_string().contains("may have been done"), want, "{said}");
         }
     }

@@ -6,7 +6,6 @@ use steading_proto::v1;
 use steading_proto::v1::costs_client::CostsClient;
 
 use crate::args::Coordinated;
-use crate::connect::{FIRST_ANSWER_MAX, failure};
 use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::reach::Reach;
@@ -34,13 +33,9 @@ pub struct Cost {
 pub(crate) async fn run(args: Cost) -> Result<Ended, Failure> {
     let reach = Reach::farm(&args.coordinated).await?;
     let request = v1::GetCostRequest { month: args.month.unwrap_or_default() };
-    let cost = reach.coordinators.call_over(FIRST_ANSWER_MAX, |channel| {
-        let request = request.clone();
-        async move { CostsClient::new(channel).get_cost(request).await }
-    });
-    let cost = cost.await;
+    let cost = reach.ask("ask what the month cost", &request, CostsClient::get_cost).await;
     reach.stop().await?;
-    let cost = cost.map_err(|status| failure("ask what the month cost", status))?;
+    let cost = cost?;
     match args.json {
         true => out::line(as_json(&cost))?,
         false => out::prose(as_text(&cost).trim_end())?,

@@ -8,11 +8,9 @@ use steading_proto::v1;
 use steading_proto::v1::insights_client::InsightsClient;
 
 use crate::args::Of;
-use crate::connect::FIRST_ANSWER_MAX;
 use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::reach::{Reach, run_id};
-use crate::services::refused;
 use crate::text::{clean, duration};
 
 /// The slowest tests that are printed.
@@ -84,10 +82,7 @@ pub(crate) async fn search(
         let (mut request, mut left) = (request.clone(), limit as usize);
         let at = &reach.arguments;
         loop {
-            let found = reach.coordinators.call_over(FIRST_ANSWER_MAX, async |it| {
-                InsightsClient::new(it).search_logs(request.clone()).await
-            });
-            let found = found.await.map_err(|status| refused("search the logs", status))?;
+            let found = reach.ask("search the logs", &request, InsightsClient::search_logs).await?;
             for it in found.hits.iter().take(left) {
                 let v1::GetAttemptRequest { run_id, job_id, attempt } = it.of.unwrap_or_default();
                 let step = u16::try_from(u64::from(it.stream) + 1)
@@ -131,12 +126,8 @@ pub(crate) async fn tests(Tests { run, git_ref, of }: Tests) -> Result<Ended, Fa
         r#ref: git_ref.unwrap_or_default(),
         run_id,
     };
-    let list = async |reach: &Reach| {
-        let found = reach.coordinators.call_over(FIRST_ANSWER_MAX, async |it| {
-            InsightsClient::new(it).list_tests(request.clone()).await
-        });
-        found.await.map_err(|status| refused("list the tests", status))
-    };
+    let list =
+        async |it: &Reach| it.ask("list the tests", &request, InsightsClient::list_tests).await;
     let reach = Reach::new(&of.coordinated).await?;
     let at = reach.arguments.clone();
     let it = reach.ask_and_stop(list).await?;

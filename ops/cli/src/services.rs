@@ -1,13 +1,7 @@
 //! The services of a farm: how each is spoken to, and what its refusals mean.
 
-use steading_proto::v1::bridges_client::BridgesClient;
-use steading_proto::v1::cluster_client::ClusterClient;
-use steading_proto::v1::events_client::EventsClient;
-use steading_proto::v1::fleet_client::FleetClient;
-use steading_proto::v1::identities_client::IdentitiesClient;
-use steading_proto::v1::oidc_client::OidcClient;
+use steading_proto::v1;
 use steading_proto::v1::pipelines_client::PipelinesClient;
-use steading_proto::v1::projects_client::ProjectsClient;
 use steading_proto::v1::promotion_client::PromotionClient;
 use tonic::codec::CompressionEncoding;
 use tonic::transport::Channel;
@@ -39,63 +33,33 @@ impl Service for Pipelines {
     }
 }
 
-impl Service for BridgesClient<Channel> {
-    fn over(channel: Channel) -> Self {
-        Self::new(channel)
-    }
-}
+/// Clients as they are generated, each with what tells its refusals.
+macro_rules! services {
+    ($($client:ty => $failure:ident,)*) => {$(
+        impl Service for $client {
+            fn over(channel: Channel) -> Self {
+                Self::new(channel)
+            }
 
-impl Service for ClusterClient<Channel> {
-    fn over(channel: Channel) -> Self {
-        Self::new(channel)
-    }
-}
-
-impl Service for FleetClient<Channel> {
-    fn over(channel: Channel) -> Self {
-        Self::new(channel)
-    }
-}
-
-impl Service for IdentitiesClient<Channel> {
-    fn over(channel: Channel) -> Self {
-        Self::new(channel)
-    }
-}
-
-impl Service for OidcClient<Channel> {
-    fn over(channel: Channel) -> Self {
-        Self::new(channel)
-    }
-
-    fn failure(what: &str, status: Status) -> Failure {
-        refused(what, status)
-    }
-}
-
-impl Service for EventsClient<Channel> {
-    fn over(channel: Channel) -> Self {
-        Self::new(channel)
-    }
-
-    fn failure(what: &str, status: Status) -> Failure {
-        refused(what, status)
-    }
-}
-
-impl Service for ProjectsClient<Channel> {
-    fn over(channel: Channel) -> Self {
-        Self::new(channel)
-    }
-
-    fn failure(what: &str, status: Status) -> Failure {
-        match status.code() {
-            Code::Unimplemented => Failure::Farm(anyhow::anyhow!(
-                "cannot {what}: the farm has no projects yet: upgrade all coordinators first"
-            )),
-            _ => failure(what, status),
+            fn failure(what: &str, status: Status) -> Failure {
+                $failure(what, status)
+            }
         }
-    }
+    )*};
+}
+
+services! {
+    v1::bridges_client::BridgesClient<Channel> => failure,
+    v1::cache_client::CacheClient<Channel> => failure,
+    v1::cluster_client::ClusterClient<Channel> => failure,
+    v1::costs_client::CostsClient<Channel> => failure,
+    v1::events_client::EventsClient<Channel> => refused,
+    v1::fleet_client::FleetClient<Channel> => failure,
+    v1::identities_client::IdentitiesClient<Channel> => failure,
+    v1::insights_client::InsightsClient<Channel> => refused,
+    v1::oidc_client::OidcClient<Channel> => refused,
+    v1::projects_client::ProjectsClient<Channel> => of_projects,
+    v1::visits_client::VisitsClient<Channel> => refused,
 }
 
 impl Service for PromotionClient<Channel> {
@@ -112,11 +76,21 @@ impl Service for PromotionClient<Channel> {
 }
 
 /// As [`failure`], for a call that an older farm does not know.
-pub fn refused(what: &str, status: Status) -> Failure {
+fn refused(what: &str, status: Status) -> Failure {
     match status.code() {
         Code::Unimplemented => {
             Failure::Farm(anyhow::anyhow!("cannot {what}: upgrade all coordinators first"))
         }
+        _ => failure(what, status),
+    }
+}
+
+/// Likewise, for a farm from before projects.
+fn of_projects(what: &str, status: Status) -> Failure {
+    match status.code() {
+        Code::Unimplemented => Failure::Farm(anyhow::anyhow!(
+            "cannot {what}: the farm has no projects yet: upgrade all coordinators first"
+        )),
         _ => failure(what, status),
     }
 }

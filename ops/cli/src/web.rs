@@ -5,11 +5,9 @@ use steading_proto::v1;
 use steading_proto::v1::visits_client::VisitsClient;
 
 use crate::args::Coordinated;
-use crate::connect::FIRST_ANSWER_MAX;
 use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::reach::{Reach, jobs, run_before, run_id};
-use crate::services::refused;
 use crate::text::clean;
 
 #[derive(Args, Debug)]
@@ -78,8 +76,5 @@ pub(crate) async fn show_run(
 }
 
 async fn invite(farm: &Reach, for_a_program: bool) -> Result<v1::InviteResponse, Failure> {
-    let invited = farm.coordinators.call_over(FIRST_ANSWER_MAX, async |it| {
-        VisitsClient::new(it).invite(v1::InviteRequest { for_a_program }).await
-    });
-    invited.await.map_err(|status| refused("make a link", status))
+    farm.ask("make a link", &v1::InviteRequest { for_a_program }, VisitsClient::invite).await
 }

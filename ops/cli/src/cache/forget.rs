@@ -6,7 +6,6 @@ use steading_proto::v1::cache_client::CacheClient;
 use steading_proto::v1::forget_request::Entries;
 
 use crate::args::Farm;
-use crate::connect::{FIRST_ANSWER_MAX, failure};
 use crate::exit::{Ended, Failure};
 use crate::{context, out};
 
@@ -41,10 +40,8 @@ pub(super) async fn run(args: &Forget) -> Result<Ended, Failure> {
     let request =
         &v1::ForgetRequest { project: args.project.clone(), entries, delete: args.delete };
     let coordinators = context::require(&args.farm)?.coordinators;
-    let ask = |channel| async move { CacheClient::new(channel).forget(request.clone()).await };
-    let found = coordinators.call_over(FIRST_ANSWER_MAX, ask).await;
-    let count =
-        found.map_err(|it| failure(&format!("forget entries of `{}`", args.project), it))?.entries;
+    let what = format!("forget entries of `{}`", args.project);
+    let count = coordinators.ask(&what, request, CacheClient::forget).await?.entries;
     let entries = if count == 1 { "entry" } else { "entries" };
     let project = &args.project;
     out::line(match args.delete {

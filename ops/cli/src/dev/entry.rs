@@ -65,10 +65,7 @@ impl Entry {
             uses: 1,
             ttl_ms: u64::try_from(TOKEN_TTL.as_millis())?,
         };
-        let made = self.sockets.call_over(TOKEN_MAX, |channel| {
-            let request = request.clone();
-            async move { IdentitiesClient::new(channel).create_token(request).await }
-        });
+        let made = self.sockets.call(TOKEN_MAX, &request, IdentitiesClient::create_token);
         let made = made.await.map_err(|status| anyhow::anyhow!("{}", status.message()));
         Ok(made.context("make a join token")?.token)
     }

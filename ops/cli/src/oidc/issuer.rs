@@ -13,7 +13,7 @@ use steading_proto::v1::oidc_client::OidcClient;
 
 use super::{ask, client};
 use crate::args::Farm;
-use crate::connect::{failure, in_doubt};
+use crate::connect::in_doubt;
 use crate::exit::{Ended, Failure};
 use crate::text::{self, clean, row};
 use crate::{curl, out, pairs};
@@ -105,8 +105,7 @@ pub(crate) async fn run(args: Issuer) -> Result<Ended, Failure> {
         Verb::Remove { name, farm } => {
             let request = v1::SetIssuerRequest { name: name.clone(), ..Default::default() };
             let removed = client(&farm)?.set_issuer(request).await;
-            let failed = |status| failure("remove the issuer", status);
-            removed.map_err(|status| in_doubt(status, "stead issuer list", failed))?;
+            removed.map_err(|status| in_doubt("remove the issuer", status, "stead issuer list"))?;
             out::line(format_args!("{name} lets nobody in any more"))?;
         }
     }

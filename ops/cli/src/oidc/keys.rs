@@ -10,7 +10,7 @@ use steading_proto::v1::oidc_client::OidcClient;
 
 use super::{ask, client};
 use crate::args::Farm;
-use crate::connect::{failure, in_doubt};
+use crate::connect::in_doubt;
 use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::text::{self, clean, row};
@@ -82,11 +82,8 @@ pub(crate) async fn run(args: Keys) -> Result<Ended, Failure> {
             // First: no key is to sign that could not be published.
             publish_quietly(&get(farm).await?, dir)?;
             let keys = client(farm)?.rotate_keys(v1::RotateKeysRequest { now: *now }).await;
-            let failed = |status| failure("rotate the keys", status);
-            publish(
-                keys.map_err(|status| in_doubt(status, "stead keys list", failed))?.get_ref(),
-                dir,
-            )?;
+            let keys = keys.map_err(|it| in_doubt("rotate the keys", it, "stead keys list"))?;
+            publish(keys.get_ref(), dir)?;
         }
     }
     Ok(Ended::Success)
