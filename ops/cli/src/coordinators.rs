@@ -33,7 +33,7 @@ use crate::connect::{
 };
 use crate::exit::Failure;
 use crate::guest::Guest;
-use crate::leaving::Leaving;
+use crate::leaving::{Leaving, leaving};
 use crate::services::{Pipelines, Service};
 
 /// How long one endpoint may take to answer a connection attempt: a coordinator that is
@@ -410,8 +410,7 @@ impl Route {
         state.refusals = 0;
         // Uploads do not stay behind.
         std::mem::take(&mut state.leave).cancel();
-        let left = Box::pin(state.leave.clone().cancelled_owned());
-        Leaving { stream, left }
+        leaving(stream, state.leave.clone())
     }
 
     /// Gives the connection up, unless that was done before or there is no other place.

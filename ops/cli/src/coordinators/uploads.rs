@@ -13,7 +13,8 @@ use tonic::codegen::http::Request;
 use tonic::transport::Channel;
 use tower::ServiceExt as _;
 
-use super::{Coordinators, Leaving, Route, SILENCE_MAX};
+use super::{Coordinators, Route, SILENCE_MAX};
+use crate::leaving::{Leaving, leaving};
 
 /// How long the answer to a ping may take on that connection.
 const ANSWER_MAX: Duration = Duration::from_secs(15);
@@ -79,7 +80,7 @@ impl Route {
             leave = CancellationToken::new();
         }
         let (.., stream) = self.open(candidates).await?;
-        Ok(Leaving { stream, left: Box::pin(leave.cancelled_owned()) })
+        Ok(leaving(stream, leave))
     }
 }
 
