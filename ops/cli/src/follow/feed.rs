@@ -36,22 +36,27 @@ pub enum Input {
     Away(Failure),
 }
 
-/// Follows the run's events until it has a conclusion.
+/// Follows the run's events until it has a conclusion, or nobody listens.
 pub(crate) async fn events(coordinators: Coordinators, run_id: u64, to: mpsc::Sender<Input>) {
     let mut token = 0;
     let mut backoff = Backoff::default();
     loop {
         let request = v1::WatchRunRequest { run_id, token };
         let connection = coordinators.connection();
-        let status = match coordinators.pipelines().watch_run(request).await {
-            Ok(response) => {
-                match pass_events(response.into_inner(), &mut token, &mut backoff, &to).await {
-                    Some(status) => status,
-                    None => return,
+        let passed = async {
+            let mut stream = coordinators.pipelines().watch_run(request).await?.into_inner();
+            while let Some(event) = stream.message().await? {
+                backoff.reset();
+                token = event.token;
+                let conclusion = event.run.as_ref().and_then(|run| run.conclusion().to_model());
+                if to.send(Input::Event(event)).await.is_err() || conclusion.is_some() {
+                    return Ok(());
                 }
             }
-            Err(status) => status,
+            // A coordinator that stops ends its streams before their time.
+            Err(tonic::Status::unavailable("the stream ended"))
         };
+        let Err(status) = passed.await else { return };
         coordinators.refused(connection, &status);
         if !is_transient(&status) || !backoff.wait_after(&status, coordinators.away_max()).await {
             // Nobody listens any more: then nobody needs to know.
@@ -77,34 +82,6 @@ fn broken(at: &Coordinators, status: tonic::Status) -> Input {
         }
         true => Input::Away(failure(what, status)),
         false => Input::Broken(failure(what, status)),
-    }
-}
-
-/// Passes events on; `None` when the run is over or nobody listens.
-async fn pass_events(
-    mut stream: tonic::Streaming<v1::WatchRunEvent>,
-    token: &mut u64,
-    backoff: &mut Backoff,
-    to: &mpsc::Sender<Input>,
-) -> Option<tonic::Status> {
-    loop {
-        match stream.message().await {
-            Ok(Some(event)) => {
-                backoff.reset();
-                *token = event.token;
-                let concluded = event
-                    .run
-                    .as_ref()
-                    .is_some_and(|run| run.conclusion() != v1::Conclusion::Unspecified);
-                to.send(Input::Event(event)).await.ok()?;
-                if concluded {
-                    return None;
-                }
-            }
-            // A coordinator that stops ends its streams before their time.
-            Ok(None) => return Some(tonic::Status::unavailable("the stream ended")),
-            Err(status) => return Some(status),
-        }
     }
 }
 
@@ -177,30 +154,23 @@ pub(crate) async fn read_log(
             offsets_attempt: place.attempt,
         };
         let connection = coordinators.connection();
-        let status = match coordinators.pipelines().read_log(request).await {
-            Ok(response) => {
-                let mut stream = response.into_inner();
-                loop {
-                    match stream.message().await {
-                        Ok(Some(chunk)) => {
-                            backoff.reset();
-                            if of.stream.is_some_and(|only| only != chunk.stream) {
-                                continue;
-                            }
-                            let is_notice = !chunk.notice.is_empty();
-                            let new = if is_notice { Some(chunk) } else { place.unseen(chunk) };
-                            let Some(chunk) = new else { continue };
-                            if to.send(chunk).await.is_err() {
-                                return Ok(());
-                            }
-                        }
-                        Ok(None) => return Ok(()),
-                        Err(status) => break status,
-                    }
+        let passed = async {
+            let mut stream = coordinators.pipelines().read_log(request).await?.into_inner();
+            while let Some(chunk) = stream.message().await? {
+                backoff.reset();
+                if of.stream.is_some_and(|only| only != chunk.stream) {
+                    continue;
+                }
+                let is_notice = !chunk.notice.is_empty();
+                let new = if is_notice { Some(chunk) } else { place.unseen(chunk) };
+                let Some(chunk) = new else { continue };
+                if to.send(chunk).await.is_err() {
+                    break;
                 }
             }
-            Err(status) => status,
+            Ok(())
         };
+        let Err(status) = passed.await else { return Ok(()) };
         coordinators.refused(connection, &status);
         let bound = if of.follow { coordinators.away_max() } else { FIRST_ANSWER_MAX };
         if !is_transient(&status) || !backoff.wait_after(&status, bound).await {
