@@ -14,6 +14,7 @@ use crate::args;
 use crate::coordinators::Coordinators;
 use crate::exit::Failure;
 use crate::guest::{Guest, PIN, variable};
+use crate::text::quoted_path;
 
 /// Names the coordinators.
 const COORDINATOR: &str = "STEADING_COORDINATOR";
@@ -113,12 +114,7 @@ pub fn require(farm: &args::Farm) -> Result<Named, Failure> {
 ///
 /// [`Failure::Usage`] where it cannot be used any more.
 pub fn of_login() -> Result<Option<Named>, Failure> {
-    let context = default_path().filter(|path| path.exists());
-    let said = |path: PathBuf| {
-        let arguments = format!(" --context {}", crate::text::quoted(&path.to_string_lossy()));
-        Said { coordinator: None, context: Some(path), arguments }
-    };
-    context.map(|path| named(said(path))).transpose()
+    default_path().filter(|path| path.exists()).map(|path| load(&path)).transpose()
 }
 
 /// Whether a verb that names no farm may ask one.
@@ -139,29 +135,20 @@ pub fn default_path() -> Option<PathBuf> {
 /// # Errors
 ///
 /// [`Failure::Usage`] where the file, or what it says, is wrong.
-pub fn load(path: &Path) -> Result<Coordinators, Failure> {
-    let said = Said { coordinator: None, context: Some(path.to_owned()), arguments: String::new() };
-    named(said).map(|named| named.coordinators)
+pub fn load(path: &Path) -> Result<Named, Failure> {
+    let arguments = format!(" --context {}", quoted_path(path));
+    named(Said { coordinator: None, context: Some(path.to_owned()), arguments })
 }
 
 /// The command line is stronger than the environment, and endpoints are stronger than
 /// those of a context, of which then only the certificate counts.
 fn said(farm: &args::Farm, variable: impl Fn(&str) -> Option<String>) -> Option<Said> {
-    let environment = || variable(CONTEXT).map(PathBuf::from);
-    let quoted = |path: &Path| crate::text::quoted(&path.to_string_lossy());
-    let (coordinator, context, arguments) = match (&farm.coordinator, &farm.context) {
-        (Some(coordinator), Some(context)) => {
-            let arguments = format!(" --coordinator {coordinator} --context {}", quoted(context));
-            (Some(coordinator.clone()), Some(context.clone()), arguments)
-        }
-        (Some(coordinator), None) => {
-            (Some(coordinator.clone()), environment(), format!(" --coordinator {coordinator}"))
-        }
-        (None, Some(context)) => {
-            (None, Some(context.clone()), format!(" --context {}", quoted(context)))
-        }
-        (None, None) => (variable(COORDINATOR), environment(), String::new()),
-    };
+    let of_environment = || variable(COORDINATOR).filter(|_| farm.context.is_none());
+    let coordinator = farm.coordinator.clone().or_else(of_environment);
+    let context = farm.context.clone().or_else(|| variable(CONTEXT).map(PathBuf::from));
+    let mut arguments = String::new();
+    arguments.extend(farm.coordinator.iter().map(|it| format!(" --coordinator {it}")));
+    arguments.extend(farm.context.iter().map(|it| format!(" --context {}", quoted_path(it))));
     let some = coordinator.is_some() || context.is_some();
     some.then_some(Said { coordinator, context, arguments })
 }

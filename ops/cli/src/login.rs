@@ -7,12 +7,11 @@ use steading_proto::tls::{self, EnrollError, JoinToken};
 
 use crate::args;
 use crate::context::{self, CONTEXT, Context};
-use crate::coordinators::Coordinators;
-use crate::coordinators::addresses;
+use crate::coordinators::{Coordinators, addresses};
 use crate::exit::{Ended, Failure};
 use crate::guest::variable;
 use crate::out;
-use crate::text::{count, quoted};
+use crate::text::{count, quoted_path};
 
 /// Redeems the token, and writes a context file with all coordinators, those that were named first.
 ///
@@ -35,7 +34,7 @@ pub(crate) async fn run(args: args::Login) -> Result<Ended, Failure> {
     if let Some(there) = in_force.as_ref().filter(|it| args.context.is_none() && it.is_file()) {
         return Err(Failure::usage(format!(
             "{CONTEXT} names a login that is there\n  hint: say --context {} to replace it, or name another file",
-            quoted(&there.to_string_lossy())
+            quoted_path(there)
         )));
     }
     let path = match args.context.or_else(|| in_force.clone()) {
@@ -98,7 +97,7 @@ pub(crate) async fn run(args: args::Login) -> Result<Ended, Failure> {
         ));
     }
     if in_force.or_else(context::default_path).as_ref() != Some(&path) {
-        eprintln!("now say\n  export STEADING_CONTEXT={}", quoted(&file.to_string()));
+        eprintln!("now say\n  export STEADING_CONTEXT={}", quoted_path(&path));
     }
     eprintln!("`stead status` says how the farm is, `stead submit --wait` runs a pipeline there");
     Ok(Ended::Success)

@@ -13,11 +13,12 @@ use steading_proto::v1;
 
 use crate::args::Coordinated;
 use crate::connect::{Backoff, FIRST_ANSWER_MAX, failure};
-use crate::context;
+use crate::context::{self, Named};
 use crate::coordinators::{Coordinators, with_blobs};
 use crate::exit::Failure;
 use crate::local::{self, Farm};
 use crate::services::{Pipelines, Service};
+use crate::text::{clean, quoted_path};
 
 /// How long a state is waited for whose process does not answer for it.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -30,6 +31,12 @@ pub struct Reach {
     /// What a command for people has to say to reach it again: ` --coordinator E`.
     pub arguments: String,
     farm: Option<Farm>,
+}
+
+impl From<Named> for Reach {
+    fn from(farm: Named) -> Self {
+        Self::remote(farm.coordinators, farm.arguments)
+    }
 }
 
 impl Reach {
@@ -47,17 +54,16 @@ impl Reach {
         // A state that is named is meant, whatever farm the environment names.
         let named = coordinated.data_dir.is_none() || coordinated.farm.is_named();
         if let Some(farm) = named.then(|| context::find(&coordinated.farm)).transpose()?.flatten() {
-            return Ok(Self::remote(farm.coordinators, farm.arguments));
+            return Ok(farm.into());
         }
-        let naming =
-            |dir: &Path| format!(" --data-dir {}", crate::text::quoted(&dir.to_string_lossy()));
+        let naming = |dir: &Path| format!(" --data-dir {}", quoted_path(dir));
         let (state, arguments) = match &coordinated.data_dir {
             Some(dir) => (dir.clone(), naming(dir)),
             None => {
                 let here = std::env::current_dir()?;
                 let Some(state) = state_above(&here) else {
                     if let Some(farm) = context::of_login()? {
-                        return Ok(Self::remote(farm.coordinators, farm.arguments));
+                        return Ok(farm.into());
                     }
                     return Err(Failure::usage(format!(
                         "no {0} in `{1}` or above it\n  hint: `stead run` makes it; or name the farm with --coordinator \
@@ -70,19 +76,19 @@ impl Reach {
                     && let Some(farm) = context::of_login()?.filter(|farm| farm.name == name)
                 {
                     // Both count their runs from 1.
-                    let dir = crate::text::quoted(&state.to_string_lossy());
+                    let dir = quoted_path(&state);
                     if !guesses && state.join("coordinator").is_dir() {
                         let login = context::default_path().unwrap_or_default();
                         return Err(Failure::usage(format!(
                             "this project ran here and on the farm, and both count runs from 1; nothing was changed\n  \
                              hint: say --data-dir {dir}, or --context {}",
-                            crate::text::quoted(&login.to_string_lossy())
+                            quoted_path(&login)
                         )));
                     }
                     crate::out::tell(format!(
                         "note: asks the farm, to which this was submitted last; for `stead run` say `--data-dir {dir}`\n"
                     ));
-                    return Ok(Self::remote(farm.coordinators, farm.arguments));
+                    return Ok(farm.into());
                 }
                 // A login that cannot be read keeps nobody from what ran here.
                 if let Ok(name) = std::fs::read_to_string(state.join(local::SUBMITTED_TO))
@@ -96,7 +102,7 @@ impl Reach {
                 } else if let Some(name) = last_submitted_to(&state) {
                     crate::out::tell(format!(
                         "note: this means the runs of `stead run`; the last one was submitted to {}: for that say `--context` or `--coordinator`\n",
-                        crate::text::clean(&name)
+                        clean(&name)
                     ));
                 }
                 // A farm has runs of the same numbers, and may be meant after the next submission.
@@ -145,15 +151,14 @@ impl Reach {
     ///
     /// [`Failure`] where nothing is named, or it cannot be used.
     pub async fn farm(coordinated: &Coordinated) -> Result<Self, Failure> {
-        if coordinated.data_dir.is_none() {
-            let farm = context::require(&coordinated.farm)?;
-            return Ok(Self::remote(farm.coordinators, farm.arguments));
+        match coordinated.data_dir {
+            None => context::require(&coordinated.farm).map(Self::from),
+            Some(_) => Self::new(coordinated).await,
         }
-        Self::new(coordinated).await
     }
 
     /// Reaches these coordinators.
-    pub fn remote(coordinators: Coordinators, arguments: String) -> Self {
+    fn remote(coordinators: Coordinators, arguments: String) -> Self {
         let blobs = coordinators.blobs();
         Self { coordinators, blobs, arguments, farm: None }
     }
@@ -190,7 +195,7 @@ impl Reach {
     fn elsewhere(&self) -> Option<String> {
         let state = state_above(&std::env::current_dir().ok()?)?;
         let is_other = self.farm.is_none() && !local::socket(&state).exists();
-        let dir = crate::text::quoted(&state.to_string_lossy());
+        let dir = quoted_path(&state);
         is_other.then(|| format!("; for those of `stead run` say `--data-dir {dir}`"))
     }
 
@@ -298,7 +303,7 @@ pub fn jobs<'a>(run: &'a v1::Run, named: Option<&str>) -> Result<Vec<&'a v1::Job
         by(&|job| job.key == named),
     ];
     candidates.into_iter().find(|found| !found.is_empty()).ok_or_else(|| {
-        let names: Vec<_> = run.jobs.iter().map(|job| crate::text::clean(&job.name)).collect();
+        let names: Vec<_> = run.jobs.iter().map(|job| clean(&job.name)).collect();
         Failure::usage(format!("the run has no job `{named}`; it has: {}", names.join(", ")))
     })
 }

@@ -29,7 +29,7 @@ use crate::services::Pipelines;
 use crate::signals::Signals;
 use crate::submission::{self, Prepared};
 use crate::summary::Summary;
-use crate::text::{clean, quoted};
+use crate::text::{clean, quoted_path};
 use crate::watch::{fetch_and_conclude, ms_since};
 
 /// How long the farm is given after a second signal. What it has started dies with it.
@@ -355,7 +355,7 @@ fn asked(id: RunId, given: Option<&Path>, data_dir: &Path) -> String {
         return format!(" {id}");
     }
     let shown = data_dir.strip_prefix(&here).unwrap_or(data_dir);
-    format!(" --data-dir {} {id}", quoted(&shown.to_string_lossy()))
+    format!(" --data-dir {} {id}", quoted_path(shown))
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Words for people: times, counts, and names that come from untrusted pipelines.
 
 use std::borrow::Cow;
+use std::path::Path;
 
 use chrono::{DateTime, NaiveDate, NaiveDateTime};
 use steading_base::now_ms;
@@ -178,6 +179,11 @@ pub fn quoted(word: &str) -> String {
     } else {
         format!("'{}'", word.replace('\'', "'\\''"))
     }
+}
+
+/// The same of a path.
+pub fn quoted_path(path: &Path) -> String {
+    quoted(&path.to_string_lossy())
 }
 
 #[cfg(test)]

@@ -51,8 +51,7 @@ struct Affected {
 ///
 /// [`Failure`] where the farm refuses, or does not answer.
 pub(crate) async fn run(args: &Quarantine) -> Result<Ended, Failure> {
-    let farm = context::require(&args.farm)?;
-    let reach = Reach::remote(farm.coordinators, farm.arguments);
+    let reach = Reach::from(context::require(&args.farm)?);
     let coordinators = &reach.coordinators;
     if let Some(agent) = args.agent.clone().filter(|_| args.lift || args.since.is_some()) {
         let request = v1::SetQuarantineRequest { agent, since_ms: args.since };

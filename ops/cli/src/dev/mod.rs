@@ -27,8 +27,7 @@ use crate::exit::{Ended, Failure};
 use crate::local;
 use crate::out;
 use crate::signals::Signals;
-use crate::text::count;
-use crate::text::quoted;
+use crate::text::{count, quoted_path};
 use child::Start;
 use entry::{Admission, Entry};
 use running::{Part, Running, pid};
@@ -329,7 +328,7 @@ impl Farm {
     async fn wait_for_group(&self) -> Result<(), Failure> {
         let wanted = (self.coordinators - 1) / 2 * 2 + 1;
         let named = context::load(&self.context())?;
-        let mut cluster = ClusterClient::new(named.channel());
+        let mut cluster = ClusterClient::new(named.coordinators.channel());
         let deadline = Instant::now() + GROUP_MAX;
         loop {
             let status = cluster.get_cluster_status(v1::GetClusterStatusRequest {}).await;
@@ -354,7 +353,7 @@ impl Farm {
 
     /// What to do with the farm.
     fn tell(&self) -> Result<(), Failure> {
-        let context = quoted(&self.context().to_string_lossy());
+        let context = quoted_path(&self.context());
         out::prose(format!(
             "{} and {} run in {}; ctrl-c stops them, and who is killed starts again",
             count(u64::from(self.coordinators), "coordinator"),

@@ -74,9 +74,9 @@ pub(crate) async fn run(args: Keys) -> Result<Ended, Failure> {
     match &args.verb {
         Verb::Publish { dir, farm } => publish(&get(farm).await?, dir)?,
         Verb::List { json, farm } => list(&get(farm).await?, *json)?,
-        Verb::Export { farm } => return crate::promotion::export_keys(farm.clone()).await,
+        Verb::Export { farm } => return crate::promotion::export_keys(farm).await,
         Verb::Rotate { dir: None, stolen_since, farm, .. } => {
-            return crate::promotion::rotate_key(farm.clone(), *stolen_since).await;
+            return crate::promotion::rotate_key(farm, *stolen_since).await;
         }
         Verb::Rotate { dir: Some(dir), now, farm, .. } => {
             // First: no key is to sign that could not be published.

@@ -4,20 +4,23 @@ use steading_coordinator::signing::pem;
 use steading_proto::v1;
 use steading_proto::v1::promotion_client::PromotionClient;
 
-use crate::args::{Coordinated, Farm};
+use crate::args::Farm;
 use crate::exit::{Ended, Failure};
-use crate::out;
 use crate::reach::Reach;
 use crate::text::date;
+use crate::{context, out};
 
 /// Prints those that were not stolen, the newest first: some verifiers read only one.
-pub(crate) async fn export_keys(farm: Farm) -> Result<Ended, Failure> {
-    print(&keys(&Reach::farm(&Coordinated { farm, data_dir: None }).await?).await?)
+pub(crate) async fn export_keys(farm: &Farm) -> Result<Ended, Failure> {
+    print(&keys(&Reach::from(context::require(farm)?)).await?)
 }
 
 /// Makes a key that signs from now on, and prints the same.
-pub(crate) async fn rotate_key(farm: Farm, stolen_since_ms: Option<u64>) -> Result<Ended, Failure> {
-    let farm = Reach::farm(&Coordinated { farm, data_dir: None }).await?;
+pub(crate) async fn rotate_key(
+    farm: &Farm,
+    stolen_since_ms: Option<u64>,
+) -> Result<Ended, Failure> {
+    let farm = Reach::from(context::require(farm)?);
     let request = v1::RotateReleaseKeyRequest { stolen_since_ms };
     let all = farm.ask("rotate the key", &request, PromotionClient::rotate_release_key).await?.keys;
     eprintln!(
