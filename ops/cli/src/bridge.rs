@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use serde_json::json;
-use steading_model::{Forge, duration_s};
+use steading_model::Forge;
 use steading_proto::v1;
 use steading_proto::v1::bridges_client::BridgesClient;
 use tonic::Code;
@@ -17,6 +17,7 @@ use crate::args::Coordinated;
 use crate::connect::{FIRST_ANSWER_MAX, failure};
 use crate::coordinators::Coordinators;
 use crate::exit::{Ended, Failure};
+use crate::given::duration_ms;
 use crate::out;
 use crate::reach::Reach;
 use crate::text::{clean, count, row, table_sparing};
@@ -179,14 +180,7 @@ async fn set(forge: Forge, args: Set) -> Result<(), Failure> {
     let end = url.rsplit('/').next().and_then(|end| end.split(':').next()).unwrap_or_default();
     let name = args.name.unwrap_or_else(|| end.to_ascii_lowercase());
     let labels = labels(&name, &args.labels)?;
-    let wrong = |it: &str| {
-        Failure::usage(format!(
-            "`{it}` is no duration
-  hint: write 90s or 5m"
-        ))
-    };
-    let idle =
-        args.idle.as_deref().map(|it| duration_s(it).ok_or_else(|| wrong(it))).transpose()?;
+    let idle_ms = args.idle.map(|it| duration_ms(&it, 0, "90s or 5m")).transpose()?;
     let key = match &args.key {
         Some(file) if file.as_os_str() == "-" => {
             std::io::read_to_string(std::io::stdin()).context("cannot read the key")
@@ -232,7 +226,7 @@ async fn set(forge: Forge, args: Set) -> Result<(), Failure> {
         foreign: args.foreign || known.foreign,
         group: args.group.unwrap_or(known.group),
         app: args.app.unwrap_or(known.app),
-        idle_ms: idle.map_or(known.idle_ms, |it| it.saturating_mul(1_000)),
+        idle_ms: idle_ms.unwrap_or(known.idle_ms),
     };
     let request = v1::SetBridgeRequest { name: name.clone(), bridge: Some(bridge), key, runner };
     let info = farm.ask("set the bridge", &request, BridgesClient::set_bridge).await?;

@@ -5,7 +5,7 @@ use steading_pipeline::expression::{self, Contexts, Status, Value, World};
 
 use crate::args;
 use crate::exit::{Ended, Failure};
-use crate::out;
+use crate::{given, out};
 
 /// Evaluates the expression and prints `{"kind","value"}`.
 ///
@@ -20,13 +20,7 @@ pub fn run(args: &args::Expr) -> Result<Ended, Failure> {
             let shown = path.display();
             let bytes = std::fs::read(path)
                 .map_err(|error| Failure::usage(format!("cannot read `{shown}`: {error}")))?;
-            match serde_json::from_slice(&bytes) {
-                Ok(Json::Object(contexts)) => contexts,
-                Ok(_) => return Err(Failure::usage(format!("`{shown}` is no JSON object"))),
-                Err(error) => {
-                    return Err(Failure::usage(format!("`{shown}` is no JSON: {error}")));
-                }
-            }
+            given::json_object(&format!("`{shown}`"), &bytes)?
         }
     };
     let answer = evaluate(&args.expression, &contexts)?;

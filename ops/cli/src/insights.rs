@@ -3,12 +3,12 @@
 use clap::Args;
 use serde_json::{Value, json};
 use steading_base::now_ms;
-use steading_model::duration_s;
 use steading_proto::v1;
 use steading_proto::v1::insights_client::InsightsClient;
 
 use crate::args::Of;
 use crate::exit::{Ended, Failure};
+use crate::given::duration_ms;
 use crate::out;
 use crate::reach::{Reach, run_id};
 use crate::text::{clean, duration};
@@ -59,14 +59,9 @@ pub struct Tests {
 pub(crate) async fn search(
     Search { words, job, git_ref, since, until, limit, of }: Search,
 ) -> Result<Ended, Failure> {
-    let ago = |text: Option<String>| match text.as_deref().map(|it| (it, duration_s(it))) {
+    let ago = |text: Option<String>| match text {
         None => Ok(0),
-        Some((_, Some(seconds))) => {
-            Ok(now_ms().saturating_sub(seconds.saturating_mul(1_000)).max(1))
-        }
-        Some((it, None)) => {
-            Err(Failure::usage(format!("`{it}` is no duration\n  hint: write 2h or 7d")))
-        }
+        Some(it) => duration_ms(&it, 0, "2h or 7d").map(|ms| now_ms().saturating_sub(ms).max(1)),
     };
     let request = v1::SearchLogsRequest {
         project: of.project.clone(),

@@ -43,6 +43,7 @@ mod expr;
 mod find;
 mod fleet;
 mod follow;
+mod given;
 mod guest;
 mod host;
 mod insights;

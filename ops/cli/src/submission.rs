@@ -4,7 +4,6 @@ use std::path::Path;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use serde_json::Value;
 use steading_agent::{ActionSource, Commits, fetch_workflow};
 use steading_cas::Store;
 use steading_cas::source::{self, Files, GitDirs, History, Source, SourceError};
@@ -20,6 +19,7 @@ use crate::coordinators::Coordinators;
 use crate::diagnostics::{Checked, said};
 use crate::exit::Failure;
 use crate::find::{self, Found};
+use crate::given::json_object;
 use crate::out;
 use crate::pairs;
 use crate::played::{self, Event, Known};
@@ -328,11 +328,7 @@ fn read_payload(path: &Path) -> Result<Vec<u8>, Failure> {
             limits::EVENT_BYTES_MAX
         )));
     }
-    match serde_json::from_slice(&bytes) {
-        Ok(Value::Object(_)) => Ok(bytes),
-        Ok(_) => Err(Failure::usage(format!("the event `{shown}` is no JSON object"))),
-        Err(error) => Err(Failure::usage(format!("the event `{shown}` is no JSON: {error}"))),
-    }
+    json_object(&format!("the event `{shown}`"), &bytes).map(|_| bytes)
 }
 
 fn actor() -> String {

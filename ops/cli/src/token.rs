@@ -1,9 +1,6 @@
 //! `stead token`, `stead deny` and `stead allow`: who is let in, and who is kept out.
 
-use std::time::Duration;
-
 use steading_base::now_ms;
-use steading_model::duration_s;
 use steading_proto::tls::JoinToken;
 use steading_proto::v1;
 use steading_proto::v1::identities_client::IdentitiesClient;
@@ -13,10 +10,10 @@ use crate::args::{self, TokenRole, TokenVerb};
 use crate::cluster::line_of_coordinator;
 use crate::connect::{FIRST_ANSWER_MAX, failure, refusal};
 use crate::context;
-use crate::coordinators::Coordinators;
-use crate::coordinators::addresses;
+use crate::coordinators::{Coordinators, addresses};
 use crate::door;
 use crate::exit::{Ended, Failure};
+use crate::given::duration_ms;
 use crate::out;
 use crate::text::{self, count, date, row, table, table_sparing};
 
@@ -59,13 +56,12 @@ async fn create(mut args: args::TokenCreate) -> Result<Ended, Failure> {
             "only agents are of a pool\n  hint: leave --pool out, or say --role agent",
         ));
     }
-    let ttl = duration(&args.ttl)?;
     let request = v1::CreateTokenRequest {
         role: role.into(),
         pool: args.pool.clone().unwrap_or_default(),
         name: args.name.clone().unwrap_or_default(),
         uses: args.uses,
-        ttl_ms: u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX),
+        ttl_ms: duration_ms(&args.ttl, 1, "15m, 12h or 7d")?,
     };
     // A token whose answer was lost lets nobody in: nobody knows its secret.
     let farm = reach(&args.farm)?;
@@ -227,13 +223,6 @@ fn gone<T>(what: &str, was_there: bool, answer: Result<T, Status>) -> Result<(),
     }
 }
 
-/// Reads `90s`, `15m`, `12h` or `7d`.
-fn duration(text: &str) -> Result<Duration, Failure> {
-    let wrong = || Failure::usage(format!("`{text}` is no duration\n  hint: write 15m, 12h or 7d"));
-    let seconds = duration_s(text).filter(|seconds| *seconds > 0).ok_or_else(wrong)?;
-    Ok(Duration::from_secs(seconds))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -267,15 +256,5 @@ mod tests {
         let check = |was_there, code| gone::<()>("", was_there, Err(Status::new(code, ""))).is_ok();
         assert!(check(true, Code::NotFound));
         assert!(!check(false, Code::NotFound) && !check(true, Code::Unavailable));
-    }
-
-    #[test]
-    fn a_duration_has_a_unit() {
-        for (text, want) in [("90s", Some(90)), ("15m", Some(900)), ("12h", Some(43_200))] {
-            assert_eq!(duration(text).ok(), want.map(Duration::from_secs), "{text}");
-        }
-        for text in ["", "15", "m", "-1m", "0s", "1w", "99999999999999999999d", "1.5h"] {
-            assert!(duration(text).is_err(), "{text}");
-        }
     }
 }

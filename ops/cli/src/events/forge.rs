@@ -4,7 +4,6 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use serde_json::json;
-use steading_model::duration_s;
 use steading_proto::v1;
 use steading_proto::v1::events_client::EventsClient;
 
@@ -12,6 +11,7 @@ use super::args::{Connection, Forge, ForgeVerb};
 use super::{events, wait};
 use crate::connect::FIRST_ANSWER_MAX;
 use crate::exit::{Ended, Failure};
+use crate::given::duration_ms;
 use crate::reach::Reach;
 use crate::text::{clean, row, table_sparing};
 use crate::{offered, out};
@@ -90,19 +90,13 @@ pub(crate) async fn connect(
     (forge, name): (&str, &str),
     how: &Connection,
 ) -> Result<(), Failure> {
-    let wrong =
-        |it: &str| Failure::usage(format!("`{it}` is no duration\n  hint: write 30s or 5m"));
-    let poll_s = how
-        .poll
-        .as_deref()
-        .map(|it| duration_s(it).filter(|s| *s > 0).ok_or_else(|| wrong(it)))
-        .transpose()?;
+    let poll_ms = how.poll.as_deref().map_or(Ok(0), |it| duration_ms(it, 1, "30s or 5m"))?;
     let request = v1::AddRepositoryRequest {
         project: project.to_owned(),
         forge: forge.to_owned(),
         name: name.to_owned(),
         token: how.token_file.as_deref().map(token).transpose()?,
-        poll_ms: poll_s.unwrap_or(0).saturating_mul(1_000),
+        poll_ms,
         without_hook: how.no_hook,
     };
     let added = farm.ask("add the repository", &request, EventsClient::add_repository).await?;

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, ensure};
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use steading_model::duration_s;
 use steading_proto::tls::audience_of;
 use steading_proto::v1;
 use steading_proto::v1::oidc_client::OidcClient;
@@ -16,7 +15,7 @@ use crate::args::Farm;
 use crate::connect::in_doubt;
 use crate::exit::{Ended, Failure};
 use crate::text::{self, clean, row};
-use crate::{curl, out, pairs};
+use crate::{curl, given, out, pairs};
 
 #[derive(Args, Debug)]
 pub struct Issuer {
@@ -117,9 +116,7 @@ async fn add(args: Add) -> Result<(), Failure> {
     if claims.len() < args.claims.len() {
         return Err(Failure::usage("a claim has one value\n  hint: add an issuer for each"));
     }
-    let wrong =
-        || Failure::usage(format!("`{}` is no duration\n  hint: write 90s or 5m", args.ttl));
-    let ttl_ms = duration_s(&args.ttl).ok_or_else(wrong)?.saturating_mul(1_000);
+    let ttl_ms = given::duration_ms(&args.ttl, 0, "90s or 5m")?;
     let jwks = jwks(&args.url, args.keys.as_deref()).await.map_err(Failure::Usage)?;
     let (name, audience) = (args.name, args.audience.unwrap_or_default());
     let stands_for = args.client.unwrap_or_else(|| name.clone());

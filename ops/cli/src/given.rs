@@ -1,0 +1,45 @@
+//! What several options take: durations, and files of JSON.
+
+use serde_json::{Map, Value};
+use steading_model::duration_s;
+
+use crate::exit::Failure;
+
+/// Reads `90s`, `15m`, `12h` or `7d`, of at least so many seconds. `examples`: for the hint.
+///
+/// # Errors
+///
+/// [`Failure::Usage`] for any other text.
+pub fn duration_ms(text: &str, least_s: u64, examples: &str) -> Result<u64, Failure> {
+    let wrong = || Failure::usage(format!("`{text}` is no duration\n  hint: write {examples}"));
+    let seconds = duration_s(text).filter(|seconds| *seconds >= least_s).ok_or_else(wrong)?;
+    Ok(seconds.saturating_mul(1_000))
+}
+
+/// Reads what a file holds. `shown`: what messages call that.
+///
+/// # Errors
+///
+/// [`Failure::Usage`] for anything but a JSON object.
+pub fn json_object(shown: &str, bytes: &[u8]) -> Result<Map<String, Value>, Failure> {
+    match serde_json::from_slice(bytes) {
+        Ok(Value::Object(object)) => Ok(object),
+        Ok(_) => Err(Failure::usage(format!("{shown} is no JSON object"))),
+        Err(error) => Err(Failure::usage(format!("{shown} is no JSON: {error}"))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_duration_has_a_unit() {
+        for (text, want) in [("90s", Some(90)), ("15m", Some(900)), ("12h", Some(43_200))] {
+            assert_eq!(duration_ms(text, 1, "").ok(), want.map(|it| it * 1_000), "{text}");
+        }
+        for text in ["", "15", "m", "-1m", "0s", "1w", "99999999999999999999d", "1.5h"] {
+            assert!(duration_ms(text, 1, "").is_err(), "{text}");
+        }
+    }
+}
