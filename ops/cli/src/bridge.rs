@@ -20,7 +20,7 @@ use crate::exit::{Ended, Failure};
 use crate::given::duration_ms;
 use crate::out;
 use crate::reach::Reach;
-use crate::text::{clean, count, row, table_sparing};
+use crate::text::{clean, count, row};
 
 /// What the label ends in whose jobs may run twice, unless that is said.
 const SPOT: &str = "-spot";
@@ -325,12 +325,10 @@ fn list(all: &[v1::BridgeInfo], json: bool) -> Result<(), Failure> {
             &bridge.url,
         ]));
     }
-    match (json, all.is_empty()) {
-        (true, _) => Ok(()),
-        (false, true) => out::line("no bridges yet: `stead bridge github --help`"),
-        (false, false) => {
-            out::print(table_sparing(&rows, &["MOST", "PROJECT", "RUNNER", "FORGE"]))?;
-            problems(all).try_for_each(|problem| out::line(format!("- {problem}")))
-        }
+    if json {
+        return Ok(());
     }
+    let without = "no bridges yet: `stead bridge github --help`";
+    out::table(&rows, &["MOST", "PROJECT", "RUNNER", "FORGE"], without)?;
+    problems(all).try_for_each(|problem| out::line(format!("- {problem}")))
 }

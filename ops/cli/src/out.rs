@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use crate::exit::Failure;
 use crate::offered;
-use crate::text::{columns, folded};
+use crate::text::{columns, folded, table_sparing};
 
 static HAS_ANSWERED: AtomicBool = AtomicBool::new(false);
 
@@ -81,6 +81,15 @@ pub(crate) async fn unread() {
 /// As [`print`].
 pub fn prose(text: impl AsRef<str>) -> Result<(), Failure> {
     line(folded(&offered::within(text.as_ref()), columns(stdout())))
+}
+
+/// Writes a table as [`table_sparing`] lays it out, or where it has only its head the line `without`.
+///
+/// # Errors
+///
+/// As [`print`].
+pub fn table(rows: &[Vec<String>], spare: &[&str], without: &str) -> Result<(), Failure> {
+    if rows.len() > 1 { print(table_sparing(rows, spare)) } else { line(without) }
 }
 
 /// Writes a line, as [`print`] does.

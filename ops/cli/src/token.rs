@@ -15,7 +15,7 @@ use crate::door;
 use crate::exit::{Ended, Failure};
 use crate::given::duration_ms;
 use crate::out;
-use crate::text::{self, count, date, row, table, table_sparing};
+use crate::text::{self, count, date, row};
 
 /// Makes, lists or revokes join tokens.
 ///
@@ -151,11 +151,7 @@ async fn list(args: args::TokenList) -> Result<Ended, Failure> {
         ]));
     }
     if !args.json {
-        out::print(if rows.len() > 1 {
-            table_sparing(&rows, &["POOL", "NAME", "BY"])
-        } else {
-            "no tokens\n".to_owned()
-        })?;
+        out::table(&rows, &["POOL", "NAME", "BY"], "no tokens")?;
     }
     Ok(Ended::Success)
 }
@@ -189,7 +185,7 @@ async fn list_denials(farm: &args::Farm) -> Result<Ended, Failure> {
     let mut rows = vec![row(["DENIED", "BY", "SINCE (UTC)", "REASON"])];
     let all = listed.denials.iter();
     rows.extend(all.map(|it| row([&it.subject, &it.by, &date(it.at_ms), &it.reason])));
-    out::print(if rows.len() > 1 { table(&rows) } else { "nobody is denied\n".to_owned() })?;
+    out::table(&rows, &[], "nobody is denied")?;
     Ok(Ended::Success)
 }
 

@@ -12,7 +12,7 @@ use crate::context;
 use crate::exit::{Ended, Failure};
 use crate::reach::Reach;
 use crate::services::Pipelines;
-use crate::text::{clean, count, date, row, since_ms, table};
+use crate::text::{clean, count, date, row, since_ms};
 use crate::{fleet, follow, out};
 
 /// Runs asked for at once.
@@ -100,12 +100,9 @@ fn list(all: &[v1::Quarantine], json: bool) -> Result<(), Failure> {
             out::line(json!({"agent": agent, "since_ms": since_ms, "by": by, "at_ms": at_ms}))
         });
     }
-    if all.is_empty() {
-        return out::line("no agent is in quarantine");
-    }
     let mut rows = vec![row(["AGENT", "SINCE", "BY", "AT"])];
     rows.extend(all.iter().map(|it| row([&it.agent, &date(it.since_ms), &it.by, &date(it.at_ms)])));
-    out::print(table(&rows))
+    out::table(&rows, &[], "no agent is in quarantine")
 }
 
 fn tell(affected: &[Affected], json: bool) -> Result<(), Failure> {

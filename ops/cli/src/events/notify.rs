@@ -8,7 +8,7 @@ use super::args::{Notify, NotifyVerb};
 use crate::exit::{Ended, Failure};
 use crate::out;
 use crate::reach::Reach;
-use crate::text::{clean, row, table_sparing};
+use crate::text::{clean, row};
 
 /// Adds, lists or removes webhooks.
 pub(crate) async fn notify(Notify { verb, of }: Notify) -> Result<Ended, Failure> {
@@ -75,11 +75,7 @@ async fn list(farm: &Reach, project: String, as_json: bool) -> Result<Ended, Fai
         }
     }
     if !as_json {
-        out::print(if all.is_empty() {
-            "no webhooks yet: `stead notify add --help`\n".to_owned()
-        } else {
-            table_sparing(&rows, &["REFS", "ON"])
-        })?;
+        out::table(&rows, &["REFS", "ON"], "no webhooks yet: `stead notify add --help`")?;
         all.iter()
             .filter(|it| !it.problem.is_empty())
             .try_for_each(|it| out::line(format_args!("- {}: {}", it.name, clean(&it.problem))))?;

@@ -232,9 +232,5 @@ fn rights(has: v1::Right, vouch: bool) -> String {
 
 /// Rows below their heading, unless they were told as JSON.
 fn print_table(rows: &[Vec<String>], json: bool, without: &str) -> Result<(), Failure> {
-    match rows {
-        _ if json => Ok(()),
-        [_heading] => out::line(without),
-        rows => out::print(table(rows)),
-    }
+    if json { Ok(()) } else { out::table(rows, &[], without) }
 }
