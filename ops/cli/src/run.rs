@@ -5,8 +5,6 @@ use std::time::{Duration, Instant};
 
 use steading_agent::cached::platform::{knows, memo_dir};
 use steading_agent::{ActionSource, RunAs};
-use steading_base::blocking;
-use steading_cas::source::Source;
 use steading_model::RunId;
 use steading_pipeline::Pipeline;
 use steading_pipeline::{Alone, NO_LEG};
@@ -216,7 +214,7 @@ async fn on_farm(
     let space = crate::projects::open(&coordinators, &args.submission.project, None).await?;
 
     let tree = tokio::select! {
-        tree = snapshot(farm.store().of(space), &mut prepared, data_dir) => tree?,
+        tree = prepared.take(farm.store().of(space), data_dir) => tree?,
         () = signals.next() => return Ok((Ended::Interrupted, false)),
     };
     let (source, triggers) = (prepared.found.source.clone(), prepared.triggers.clone());
@@ -325,17 +323,6 @@ async fn to_its_end(
         }
     }
     Ok(over)
-}
-
-async fn snapshot(
-    store: steading_cas::Store,
-    prepared: &mut Prepared,
-    data_dir: &Path,
-) -> Result<Source, Failure> {
-    let (take, memo) = (prepared.taking(), data_dir.join("source-memo"));
-    let taken = blocking(move || take(&store, &memo)).await;
-    let source = &prepared.found.source;
-    taken.map_err(anyhow::Error::from)?.map_err(|error| submission::not_taken(source, error))
 }
 
 fn heading(id: RunId, request: &v1::SubmitRequest, source: &Path) -> String {

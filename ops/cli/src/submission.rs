@@ -5,6 +5,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use steading_agent::{ActionSource, Commits, fetch_workflow};
+use steading_base::blocking;
 use steading_cas::Store;
 use steading_cas::source::{self, Files, GitDirs, History, Source, SourceError};
 use steading_cas::tree::TreeError;
@@ -192,17 +193,20 @@ impl Prepared {
         }
     }
 
-    /// What takes the source into a store, with a file for what it remembers. Once; it reads the
+    /// Takes the source into a store, with a file in `dir` for what it remembers. Once; it reads the
     /// disk.
-    pub fn taking(
-        &mut self,
-    ) -> impl FnOnce(&Store, &Path) -> Result<Source, SourceError> + Send + 'static {
-        let (files, history) = (self.files.take(), self.history.clone());
-        move |store, memo| {
-            let files = files.expect("a source is taken once");
+    ///
+    /// # Errors
+    ///
+    /// As [`not_taken`] has it.
+    pub async fn take(&mut self, store: Store, dir: &Path) -> Result<Source, Failure> {
+        let files = self.files.take().expect("a source is taken once");
+        let (history, memo) = (self.history.clone(), dir.join("source-memo"));
+        let taken = blocking(move || {
             let files = files.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-            source::snapshot_with(store, files, memo, &history)
-        }
+            source::snapshot_with(&store, files, &memo, &history)
+        });
+        taken.await.map_err(anyhow::Error::from)?.map_err(|it| not_taken(&self.found.source, it))
     }
 
     /// The request with the tree that was taken.
@@ -255,7 +259,7 @@ impl Prepared {
 
 /// Why a source could not be taken. What is in it is its owner's to change, the disk's failure is
 /// not.
-pub fn not_taken(dir: &Path, error: SourceError) -> Failure {
+fn not_taken(dir: &Path, error: SourceError) -> Failure {
     let cause = match &error {
         SourceError::Tree(TreeError::Io { source, .. }) => Some(source),
         SourceError::Walk(error) => error.io_error(),

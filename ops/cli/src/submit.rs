@@ -8,7 +8,6 @@ use anyhow::Context as _;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use steading_agent::ActionSource;
-use steading_base::blocking;
 use steading_cas::source::Source;
 use steading_cas::{Blobs, BlobsError, Store, StoreError, StoreOptions};
 use steading_proto::v1;
@@ -148,7 +147,6 @@ async fn upload(
     let is_foreign = Some(matches!(args.trust, Some(args::Trust::Foreign)));
     let opened = crate::projects::open(coordinators, &args.submission.project, is_foreign);
     let space = told(coordinators, UNANSWERED, opened).await?;
-    let take = prepared.taking();
     let dir = &prepared.found.source;
     // Below it, for git is told to ignore the state, and the folder may hold other things.
     let named = args.cache_dir.as_ref().map(|dir| dir.join(STATE));
@@ -159,10 +157,7 @@ async fn upload(
     }
     let place = Place::new(&named.unwrap_or_else(|| dir.join(STATE)))?;
     let store = place.store().map_err(anyhow::Error::from)?;
-    let (local, memo) = (store.clone(), place.path().join("source-memo"));
-    let taken = told(coordinators, UNREAD, blocking(move || take(&local, &memo))).await;
-    let taken = taken.map_err(anyhow::Error::from)?;
-    let taken = taken.map_err(|error| submission::not_taken(dir, error))?;
+    let taken = told(coordinators, UNREAD, prepared.take(store.clone(), place.path())).await?;
     // What is kept here is this person's, whichever farm or project it goes to.
     let remote = coordinators.uploads(space.to_string()).resuming();
     let blobs = Blobs::Tiered { local: store, remote };
