@@ -86,13 +86,9 @@ pub struct Dev {
 struct Farm {
     dir: PathBuf,
     program: String,
-    coordinators: u32,
-    agents: u32,
-    slots: Option<u32>,
+    args: Dev,
     /// Where each coordinator listens, by its name: members find each other there.
     addresses: BTreeMap<String, String>,
-    http: Option<std::net::SocketAddr>,
-    of_agents: Vec<String>,
     /// Nobody else uses the folder.
     _lock: Flock<File>,
 }
@@ -103,8 +99,8 @@ struct Farm {
 ///
 /// [`Failure`] where it does not come about, or its folder cannot be used.
 pub(crate) async fn run(args: Dev) -> Result<Ended, Failure> {
-    let mut signals = Signals::catch().map_err(anyhow::Error::from)?;
-    let mut farm = Farm::new(&args)?;
+    let mut signals = Signals::catch()?;
+    let mut farm = Farm::new(args)?;
     let (say, mut said) = mpsc::channel(SAID_MAX);
     let mut running = Running::new(say);
     // Whether all of it runs: a signal that comes before that ends it, whatever runs already.
@@ -133,16 +129,15 @@ pub(crate) async fn run(args: Dev) -> Result<Ended, Failure> {
 }
 
 impl Farm {
-    fn new(args: &Dev) -> Result<Self, Failure> {
-        let dir = std::path::absolute(&args.dir).map_err(anyhow::Error::from)?;
+    fn new(args: Dev) -> Result<Self, Failure> {
+        let dir = std::path::absolute(&args.dir)?;
         if nix::unistd::Uid::effective().is_root() {
             make_way(&dir)?;
         }
-        let made = local::make_state(&dir).with_context(|| format!("make `{}`", dir.display()));
-        made?;
+        local::make_state(&dir).with_context(|| format!("make `{}`", dir.display()))?;
         // Jobs that run as users of their own pass through it; the parts keep theirs private.
         let open = std::fs::Permissions::from_mode(DIR_MODE);
-        std::fs::set_permissions(&dir, open).map_err(anyhow::Error::from)?;
+        std::fs::set_permissions(&dir, open)?;
         let lock = local::lock(&dir)?;
         let program = crate::host::program()?.remove(0);
         let addresses: BTreeMap<String, String> = match std::fs::read(dir.join(ADDRESSES)) {
@@ -150,18 +145,7 @@ impl Farm {
                 .with_context(|| format!("read `{}`", dir.join(ADDRESSES).display()))?,
             Err(_) => BTreeMap::new(),
         };
-        let Dev { coordinators, agents, slots, http, .. } = *args;
-        let farm = Self {
-            dir,
-            program,
-            coordinators,
-            agents,
-            slots,
-            addresses,
-            http,
-            of_agents: args.of_agents.clone(),
-            _lock: lock,
-        };
+        let farm = Self { dir, program, args, addresses, _lock: lock };
         farm.check()?;
         Ok(farm)
     }
@@ -170,14 +154,14 @@ impl Farm {
     fn check(&self) -> Result<(), Failure> {
         let dir = self.dir.display();
         let known = self.addresses.len();
-        if self.coordinators as usize <= known / 2 {
+        if self.args.coordinators as usize <= known / 2 {
             return Err(Failure::usage(format!(
                 "the farm in `{dir}` has {known} coordinators, and {} of them cannot decide \
                  anything\n  hint: say --coordinators {known}, or another --dir",
-                self.coordinators
+                self.args.coordinators
             )));
         }
-        let socket = self.socket(self.coordinators);
+        let socket = self.socket(self.args.coordinators);
         if socket.as_os_str().len() > SOCKET_PATH_BYTES_MAX {
             return Err(Failure::usage(format!(
                 "`{}` is too long for the path of a socket\n  hint: say a shorter --dir",
@@ -189,7 +173,7 @@ impl Farm {
 
     async fn start(&mut self, running: &mut Running) -> Result<(), Failure> {
         // Who belongs to the group already has to be there for those who join it.
-        let mut numbers: Vec<u32> = (1..=self.coordinators).collect();
+        let mut numbers: Vec<u32> = (1..=self.args.coordinators).collect();
         numbers.sort_by_key(|number| !is_member(&self.data_dir(*number)));
         let founder = numbers.first().copied().filter(|first| !is_member(&self.data_dir(*first)));
         for number in numbers {
@@ -200,7 +184,7 @@ impl Farm {
         let identity = entry.admit_user(&at, &self.dir.join(IDENTITY)).await?;
         running.keep_user(entry, identity, at);
         self.wait_for_group().await?;
-        for number in 1..=self.agents {
+        for number in 1..=self.args.agents {
             let part = self.agent(number);
             let child = part.start().await?;
             out::line(format_args!("{} runs{}", part.start.name, pid(&child)))?;
@@ -227,7 +211,7 @@ impl Farm {
             self.addresses.insert(name, address);
         }
         let text = serde_json::to_vec_pretty(&self.addresses).map_err(anyhow::Error::from)?;
-        std::fs::write(self.dir.join(ADDRESSES), text).map_err(anyhow::Error::from)?;
+        std::fs::write(self.dir.join(ADDRESSES), text)?;
         // With the address that it has now: it is started again there.
         running.keep_coordinator(self.coordinator(number, false), child);
         Ok(())
@@ -238,17 +222,10 @@ impl Farm {
         let name = coordinator_name(number);
         let data_dir = self.data_dir(number);
         let address = self.addresses.get(&name).map_or(ANY_ADDRESS, String::as_str);
-        let mut arguments = vec![
-            "coordinator".to_owned(),
-            "--data-dir".to_owned(),
-            self.path(&name),
-            "--listen".to_owned(),
-            address.to_owned(),
-            "--object-store".to_owned(),
-            self.path("origin"),
-            "--commit-upgrades".to_owned(),
-        ];
-        if let Some(http) = self.http {
+        let mut arguments = words(["coordinator", "--data-dir", &self.path(&name)]);
+        arguments.extend(words(["--listen", address, "--object-store", &self.path("origin")]));
+        arguments.push("--commit-upgrades".to_owned());
+        if let Some(http) = self.args.http {
             arguments.push(format!("--http-url=http://{http}"));
             arguments.extend((number == 1).then(|| format!("--http={http}")));
         }
@@ -265,20 +242,13 @@ impl Farm {
 
     fn agent(&self, number: u32) -> Part {
         let name = format!("agent-{number}");
-        let mut arguments = vec![
-            "agent".to_owned(),
-            "--coordinator".to_owned(),
-            self.endpoints(""),
-            "--data-dir".to_owned(),
-            self.path(&name),
-            "--name".to_owned(),
-            name.clone(),
-        ];
-        if let Some(slots) = self.slots {
+        let mut arguments = words(["agent", "--coordinator", &self.endpoints("")]);
+        arguments.extend(words(["--data-dir", &self.path(&name), "--name", &name]));
+        if let Some(slots) = self.args.slots {
             arguments.extend(["--slots".to_owned(), slots.to_string()]);
         }
         let identity = self.dir.join(&name).join("identity");
-        arguments.extend(self.of_agents.iter().cloned());
+        arguments.extend(self.args.of_agents.iter().cloned());
         self.part(name.clone(), arguments, Admission::Agent { name, identity })
     }
 
@@ -289,7 +259,7 @@ impl Farm {
     }
 
     fn entry(&self) -> Entry {
-        Entry::new((1..=self.coordinators).map(|number| self.socket(number)))
+        Entry::new((1..=self.args.coordinators).map(|number| self.socket(number)))
     }
 
     fn data_dir(&self, number: u32) -> PathBuf {
@@ -326,7 +296,7 @@ impl Farm {
 
     /// Until every coordinator votes, or as many as make an odd number.
     async fn wait_for_group(&self) -> Result<(), Failure> {
-        let wanted = (self.coordinators - 1) / 2 * 2 + 1;
+        let wanted = (self.args.coordinators - 1) / 2 * 2 + 1;
         let named = context::load(&self.context())?;
         let mut cluster = ClusterClient::new(named.coordinators.channel());
         let deadline = Instant::now() + GROUP_MAX;
@@ -356,8 +326,8 @@ impl Farm {
         let context = quoted_path(&self.context());
         out::prose(format!(
             "{} and {} run in {}; ctrl-c stops them, and who is killed starts again",
-            count(u64::from(self.coordinators), "coordinator"),
-            count(u64::from(self.agents), "agent"),
+            count(u64::from(self.args.coordinators), "coordinator"),
+            count(u64::from(self.args.agents), "agent"),
             self.dir.display()
         ))?;
         out::line(format_args!(
@@ -396,4 +366,8 @@ fn make_way(dir: &Path) -> Result<(), Failure> {
 
 fn coordinator_name(number: u32) -> String {
     format!("coordinator-{number}")
+}
+
+fn words<const N: usize>(words: [&str; N]) -> Vec<String> {
+    words.map(str::to_owned).into()
 }
