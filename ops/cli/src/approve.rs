@@ -27,7 +27,7 @@ pub struct Approve {
 /// [`Failure`] where the farm does not answer, or refuses.
 pub(crate) async fn run(Approve { what, commit, word, of }: Approve) -> Result<Ended, Failure> {
     let Ok(event) = what.parse() else {
-        return promotion::vote(&what, commit, word, of).await;
+        return promotion::vote(&what, commit, word, of).await.map(|()| Ended::Success);
     };
     if word.withdraw || word.sign_off || word.digest.or(word.reject).or(word.emergency).is_some() {
         return Err(Failure::usage(format!(

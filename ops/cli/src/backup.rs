@@ -32,7 +32,7 @@ const FILE_MODE: u32 = 0o600;
 /// # Errors
 ///
 /// [`Failure`] where the farm does not answer, or the file cannot be written.
-pub(crate) async fn take(args: args::Backup) -> Result<Ended, Failure> {
+pub(crate) async fn take(args: args::Backup) -> Result<(), Failure> {
     let keys = args.include_keys.then(|| beside(&args.file, "keys"));
     for path in [Some(&args.file), keys.as_ref()].into_iter().flatten() {
         if path.exists() {
@@ -56,7 +56,7 @@ pub(crate) async fn take(args: args::Backup) -> Result<Ended, Failure> {
              folders `cas` and `objects` as well",
         )?;
     }
-    Ok(Ended::Success)
+    Ok(())
 }
 
 /// As [`receive_into`], and leaves nothing where that fails. Neither file was there before.
@@ -125,7 +125,7 @@ pub(crate) async fn restore(args: args::Restore) -> Result<Ended, Failure> {
     // So that the opened key is removed.
     let mut signals = crate::signals::Signals::catch()?.with_hangup()?;
     tokio::select! {
-        ended = Box::pin(fetch_and_restore(args)) => ended,
+        ended = Box::pin(fetch_and_restore(args)) => ended.map(|()| Ended::Success),
         () = signals.next() => {
             out::tell("the restoration was cut short, and --data-dir may hold the key: restore again, into an empty directory\n");
             Ok(Ended::Interrupted)
@@ -133,7 +133,7 @@ pub(crate) async fn restore(args: args::Restore) -> Result<Ended, Failure> {
     }
 }
 
-async fn fetch_and_restore(args: args::Restore) -> Result<Ended, Failure> {
+async fn fetch_and_restore(args: args::Restore) -> Result<(), Failure> {
     let mut restore = Restore {
         file: args.backup.clone().unwrap_or_default(),
         data_dir: std::path::absolute(&args.data_dir)?,
@@ -200,7 +200,7 @@ async fn fetch_and_restore(args: args::Restore) -> Result<Ended, Failure> {
             group.cluster_id
         ))?;
     }
-    Ok(Ended::Success)
+    Ok(())
 }
 
 /// Lets jobs begin in a farm that was restored.
@@ -224,7 +224,7 @@ pub(crate) async fn resume(coordinated: &args::Coordinated) -> Result<(), Failur
 /// # Errors
 ///
 /// [`Failure`] where it runs, holds nothing, or nobody accepted the loss.
-pub(crate) async fn recover(args: args::Recover) -> Result<Ended, Failure> {
+pub(crate) async fn recover(args: args::Recover) -> Result<(), Failure> {
     let dir = std::path::absolute(&args.data_dir)?;
     let at = dir.clone();
     let standpoint = blocking(move || recovery::standpoint(&at)).await?;
@@ -234,7 +234,7 @@ pub(crate) async fn recover(args: args::Recover) -> Result<Ended, Failure> {
         count(open_runs as u64, "open run")
     ))?;
     if args.show {
-        return Ok(Ended::Success);
+        return Ok(());
     }
     if !args.i_accept_data_loss {
         return Err(Failure::usage(
@@ -246,8 +246,7 @@ pub(crate) async fn recover(args: args::Recover) -> Result<Ended, Failure> {
     let at = dir.clone();
     let group = blocking(move || recovery::recover(&at)).await?;
     recovery::go_on_alone(&dir, &group.cluster_id, &cluster_id).await?;
-    tell_of(&group)?;
-    Ok(Ended::Success)
+    tell_of(&group)
 }
 
 fn tell_of(group: &NewGroup) -> Result<(), Failure> {

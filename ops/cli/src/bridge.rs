@@ -16,7 +16,7 @@ use tonic::Code;
 use crate::args::Coordinated;
 use crate::connect::{FIRST_ANSWER_MAX, failure};
 use crate::coordinators::Coordinators;
-use crate::exit::{Ended, Failure};
+use crate::exit::Failure;
 use crate::given::duration_ms;
 use crate::out;
 use crate::reach::Reach;
@@ -110,11 +110,11 @@ struct Set {
 /// # Errors
 ///
 /// [`Failure`] where a file cannot be read, or the farm or the forge refuses.
-pub(crate) async fn run(args: Bridge) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: Bridge) -> Result<(), Failure> {
     match args.verb {
-        Verb::Github(args) => set(Forge::GitHub, args).await?,
-        Verb::Forgejo(args) => set(Forge::Forgejo, args).await?,
-        Verb::Gitea(args) => set(Forge::Gitea, args).await?,
+        Verb::Github(args) => set(Forge::GitHub, args).await,
+        Verb::Forgejo(args) => set(Forge::Forgejo, args).await,
+        Verb::Gitea(args) => set(Forge::Gitea, args).await,
         Verb::Runner { name, file, coordinated } => {
             let farm = Reach::farm(&coordinated).await?.coordinators;
             let known =
@@ -129,10 +129,10 @@ pub(crate) async fn run(args: Bridge) -> Result<Ended, Failure> {
             let request = v1::SetRunnerRequest { name: name.clone(), runner };
             let set = farm.ask("set the runner", &request, BridgesClient::set_runner).await?;
             let version = set.runner.unwrap_or_default().version;
-            out::line(format_args!("bridge `{name}` starts {} from now on", clean(&version)))?;
+            out::line(format_args!("bridge `{name}` starts {} from now on", clean(&version)))
         }
         Verb::List { json, coordinated } => {
-            list(&all(&Reach::farm(&coordinated).await?.coordinators).await?, json)?
+            list(&all(&Reach::farm(&coordinated).await?.coordinators).await?, json)
         }
         Verb::Remove { name, coordinated } => {
             let (farm, request) =
@@ -145,10 +145,9 @@ pub(crate) async fn run(args: Bridge) -> Result<Ended, Failure> {
                 "bridge `{}` takes no more jobs{}",
                 it.name,
                 left.unwrap_or_default()
-            ))?;
+            ))
         }
     }
-    Ok(Ended::Success)
 }
 
 /// Those that the caller may see; none of a farm from before there were any.

@@ -13,7 +13,7 @@ use tonic::Code;
 use crate::args::Farm;
 use crate::connect::{FIRST_ANSWER_MAX, failure, refusal};
 use crate::context;
-use crate::exit::{Ended, Failure};
+use crate::exit::Failure;
 use crate::out;
 use crate::text::{bytes, clean, count, row, table};
 
@@ -78,7 +78,7 @@ struct Survey {
 /// # Errors
 ///
 /// [`Failure`] where the farm refuses or does not answer, and where `verify` finds something.
-pub(crate) async fn run(Cache { verb }: Cache) -> Result<Ended, Failure> {
+pub(crate) async fn run(Cache { verb }: Cache) -> Result<(), Failure> {
     let (args, purpose) = match &verb {
         Verb::Quarantine(args) => return Box::pin(quarantine::run(args)).await,
         Verb::Forget(args) => return Box::pin(forget::run(args)).await,
@@ -116,7 +116,7 @@ pub(crate) async fn run(Cache { verb }: Cache) -> Result<Ended, Failure> {
              so. See ops/runbooks/cache.md"
         )));
     }
-    Ok(Ended::Success)
+    Ok(())
 }
 
 fn stats(found: &v1::SurveyResponse) -> String {

@@ -1,7 +1,7 @@
 //! `stead cancel`: asks for the end of a run.
 
 use crate::args;
-use crate::exit::{Ended, Failure};
+use crate::exit::Failure;
 use crate::follow;
 use crate::out;
 use crate::reach::{Reach, run_id};
@@ -12,7 +12,7 @@ use crate::summary::going;
 /// # Errors
 ///
 /// [`Failure`] where there is no such run, or the farm does not answer.
-pub(crate) async fn run(args: args::Cancel) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: args::Cancel) -> Result<(), Failure> {
     let id = run_id(&args.run)?;
     let reach = Reach::surely(&args.coordinated).await?;
     let arguments = reach.arguments.clone();
@@ -24,11 +24,10 @@ pub(crate) async fn run(args: args::Cancel) -> Result<Ended, Failure> {
         })
         .await?;
     match args.json {
-        true => out::line(going(id, &arguments, &["watch"]))?,
-        false if args.force => out::line(format_args!("{id} is being cancelled"))?,
+        true => out::line(going(id, &arguments, &["watch"])),
+        false if args.force => out::line(format_args!("{id} is being cancelled")),
         false => out::line(format_args!(
             "{id} is being cancelled; what says `if: always()` goes on unless you add --force"
-        ))?,
+        )),
     }
-    Ok(Ended::Success)
 }

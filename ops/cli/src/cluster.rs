@@ -12,7 +12,7 @@ use tonic::Code;
 use crate::args::Coordinated;
 use crate::connect::refusal;
 pub(crate) use crate::coordinators::takes_part;
-use crate::exit::{Ended, Failure};
+use crate::exit::Failure;
 use crate::out;
 use crate::reach::Reach;
 use crate::text::{clean, count, duration, table_sparing};
@@ -93,34 +93,26 @@ pub struct ClusterTransfer {
 /// # Errors
 ///
 /// [`Failure`] where the farm does not answer, or refuses.
-pub(crate) async fn run(args: Cluster) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: Cluster) -> Result<(), Failure> {
     match args.verb {
         ClusterVerb::Status(args) => {
             let status = ask(&args.coordinated).await?;
-            if args.json {
-                out::line(as_json(&status))?;
-            } else {
-                out::print(as_text(&status))?;
-            }
+            if args.json { out::line(as_json(&status)) } else { out::print(as_text(&status)) }
         }
         ClusterVerb::Add(args) => {
             let line = line_to_join(&ask(&args.coordinated).await?);
             eprintln!("{}", crate::args::ALIKE);
             if args.json {
-                out::line(json!({ "run": line }))?;
-            } else {
-                out::line(
-                    "run this on the new machine, with a directory and an address of its own:",
-                )?;
-                out::line(line)?;
+                return out::line(json!({ "run": line }));
             }
+            out::line("run this on the new machine, with a directory and an address of its own:")?;
+            out::line(line)
         }
-        ClusterVerb::Remove(args) => remove(&args).await?,
-        ClusterVerb::Transfer(args) => transfer(&args).await?,
-        ClusterVerb::CommitUpgrade(coordinated) => upgrade::commit(&coordinated).await?,
-        ClusterVerb::Resume(coordinated) => crate::backup::resume(&coordinated).await?,
+        ClusterVerb::Remove(args) => remove(&args).await,
+        ClusterVerb::Transfer(args) => transfer(&args).await,
+        ClusterVerb::CommitUpgrade(coordinated) => upgrade::commit(&coordinated).await,
+        ClusterVerb::Resume(coordinated) => crate::backup::resume(&coordinated).await,
     }
-    Ok(Ended::Success)
 }
 
 async fn ask(coordinated: &Coordinated) -> Result<v1::ClusterStatus, Failure> {

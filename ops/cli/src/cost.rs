@@ -6,7 +6,7 @@ use steading_proto::v1;
 use steading_proto::v1::costs_client::CostsClient;
 
 use crate::args::Coordinated;
-use crate::exit::{Ended, Failure};
+use crate::exit::Failure;
 use crate::out;
 use crate::reach::Reach;
 use crate::text::{self, clean, table};
@@ -30,17 +30,16 @@ pub struct Cost {
 /// # Errors
 ///
 /// [`Failure`] where the farm does not answer, or the month is none.
-pub(crate) async fn run(args: Cost) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: Cost) -> Result<(), Failure> {
     let reach = Reach::farm(&args.coordinated).await?;
     let request = v1::GetCostRequest { month: args.month.unwrap_or_default() };
     let cost = reach.ask("ask what the month cost", &request, CostsClient::get_cost).await;
     reach.stop().await?;
     let cost = cost?;
     match args.json {
-        true => out::line(as_json(&cost))?,
-        false => out::prose(as_text(&cost).trim_end())?,
+        true => out::line(as_json(&cost)),
+        false => out::prose(as_text(&cost).trim_end()),
     }
-    Ok(Ended::Success)
 }
 
 fn as_text(cost: &v1::Cost) -> String {

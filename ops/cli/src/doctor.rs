@@ -9,7 +9,7 @@ use anyhow::Context as _;
 use steading_agent::limits::Groups;
 use steading_agent::sandbox::{self, Support};
 
-use crate::exit::{Ended, Failure};
+use crate::exit::Failure;
 use crate::host;
 use crate::out;
 use crate::text::{clean, columns, folded};
@@ -66,7 +66,7 @@ enum State {
 /// # Errors
 ///
 /// [`Failure::Farm`] where nothing can be tried here: there is no room for a temporary file.
-pub(crate) async fn run(args: Doctor) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: Doctor) -> Result<(), Failure> {
     let scratch = tempfile::tempdir().context("make a folder to try things in")?;
     let findings = [
         git().await,
@@ -77,13 +77,11 @@ pub(crate) async fn run(args: Doctor) -> Result<Ended, Failure> {
         control_groups()?,
     ];
     if args.json {
-        out::line(serde_json::json!({ "findings": findings }))?;
-        return Ok(Ended::Success);
+        return out::line(serde_json::json!({ "findings": findings }));
     }
     findings
         .iter()
-        .try_for_each(|finding| out::print(folded(&finding.text(), columns(std::io::stdout()))))?;
-    Ok(Ended::Success)
+        .try_for_each(|finding| out::print(folded(&finding.text(), columns(std::io::stdout()))))
 }
 
 impl Finding {

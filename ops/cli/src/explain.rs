@@ -7,7 +7,7 @@ use steading_proto::v1;
 
 use crate::args;
 use crate::connect::{FIRST_ANSWER_MAX, failure};
-use crate::exit::{Ended, Failure};
+use crate::exit::Failure;
 use crate::out;
 use crate::reach::{Reach, run_before};
 use crate::screen::render::{called, executed_again, under_way, waits};
@@ -20,7 +20,7 @@ use crate::text::{clean, columns, count, date, folded};
 /// # Errors
 ///
 /// [`Failure`] where there is no such run or job, or the farm does not answer.
-pub(crate) async fn run(mut args: args::Explain) -> Result<Ended, Failure> {
+pub(crate) async fn run(mut args: args::Explain) -> Result<(), Failure> {
     let id = run_before(args.run.as_deref(), &mut args.job)?;
     let reach = Reach::new(&args.coordinated).await?;
     reach
@@ -52,7 +52,7 @@ pub(crate) async fn run(mut args: args::Explain) -> Result<Ended, Failure> {
                 let line = format!("the run was cancelled: {}", clean(why));
                 out::line(folded(&line, columns(std::io::stdout())))?;
             }
-            Ok(Ended::Success)
+            Ok(())
         })
         .await
 }

@@ -10,7 +10,7 @@ use steading_proto::v1::fleet_client::FleetClient;
 use crate::args::{self, AgentVerb};
 use crate::context::{self, Named};
 use crate::coordinators::Coordinators;
-use crate::exit::{Ended, Failure};
+use crate::exit::Failure;
 use crate::out;
 use crate::text::{clean, date, row, table_sparing};
 
@@ -25,7 +25,7 @@ const PAGE_SIZE: u32 = 1_000;
 /// # Errors
 ///
 /// [`Failure`] where there is no such agent, or the farm does not answer.
-pub(crate) async fn run(verb: AgentVerb) -> Result<Ended, Failure> {
+pub(crate) async fn run(verb: AgentVerb) -> Result<(), Failure> {
     match verb {
         AgentVerb::Drain(args) => drain(args).await,
         AgentVerb::Cordon(args) => cordon(args, true).await,
@@ -39,7 +39,7 @@ pub(crate) async fn run(verb: AgentVerb) -> Result<Ended, Failure> {
 /// # Errors
 ///
 /// [`Failure`] where the farm does not answer.
-pub(crate) async fn list(args: args::Agents) -> Result<Ended, Failure> {
+pub(crate) async fn list(args: args::Agents) -> Result<(), Failure> {
     let Named { coordinators, .. } = context::require(&args.farm)?;
     let (mut agents, pools) = all(&coordinators).await?;
     if args.json {
@@ -58,8 +58,7 @@ pub(crate) async fn list(args: args::Agents) -> Result<Ended, Failure> {
     } else {
         out::print(as_table(&agents))?;
     }
-    agents.iter().filter(|_| !args.json).filter_map(trouble).try_for_each(out::prose)?;
-    Ok(Ended::Success)
+    agents.iter().filter(|_| !args.json).filter_map(trouble).try_for_each(out::prose)
 }
 
 /// All agents of a farm, and its pools if it has any.
@@ -84,28 +83,26 @@ pub(crate) async fn all(
     }
 }
 
-async fn cordon(args: args::AgentNamed, cordoned: bool) -> Result<Ended, Failure> {
+async fn cordon(args: args::AgentNamed, cordoned: bool) -> Result<(), Failure> {
     let Named { coordinators, .. } = context::require(&args.farm)?;
     let request = v1::CordonAgentRequest { name: args.name.clone(), cordoned };
     let what = if cordoned { "cordon the agent" } else { "uncordon the agent" };
     coordinators.ask(what, &request, FleetClient::cordon_agent).await?;
     let now = if cordoned { "gets no more work" } else { "gets work" };
-    out::line(format_args!("`{}` {now}", args.name))?;
-    Ok(Ended::Success)
+    out::line(format_args!("`{}` {now}", args.name))
 }
 
-async fn remove(args: args::AgentNamed) -> Result<Ended, Failure> {
+async fn remove(args: args::AgentNamed) -> Result<(), Failure> {
     let Named { coordinators, .. } = context::require(&args.farm)?;
     let request = v1::RemoveAgentRequest { name: args.name.clone() };
     coordinators.ask("remove the agent", &request, FleetClient::remove_agent).await?;
     out::line(format_args!(
         "`{}` is removed: what it runs is stopped, and runs elsewhere",
         args.name
-    ))?;
-    Ok(Ended::Success)
+    ))
 }
 
-async fn drain(args: args::Drain) -> Result<Ended, Failure> {
+async fn drain(args: args::Drain) -> Result<(), Failure> {
     let deadline_ms = match (args.force, args.deadline.as_str()) {
         (true, _) => Some(0),
         (false, "none") => None,
@@ -127,7 +124,7 @@ async fn drain(args: args::Drain) -> Result<Ended, Failure> {
     if args.monitor {
         monitor(&coordinators, &name).await?;
     }
-    Ok(Ended::Success)
+    Ok(())
 }
 
 /// Says how many jobs are left, until there are none, or somebody ends the drain.

@@ -114,7 +114,7 @@ pub(crate) async fn search(
 }
 
 /// Prints the tests that fail, those that are flaky, and the slowest.
-pub(crate) async fn tests(Tests { run, git_ref, of }: Tests) -> Result<Ended, Failure> {
+pub(crate) async fn tests(Tests { run, git_ref, of }: Tests) -> Result<(), Failure> {
     let run_id = run.as_deref().map(run_id).transpose()?.map_or(0, |it| it.counter());
     let request = v1::ListTestsRequest {
         project: of.project.clone(),
@@ -129,15 +129,13 @@ pub(crate) async fn tests(Tests { run, git_ref, of }: Tests) -> Result<Ended, Fa
     if of.json {
         let [failed, flaky, slowest] = [&it.failed, &it.flaky, &it.slowest]
             .map(|all| Value::from_iter(all.iter().map(|it| as_json(it, &at))));
-        out::line(
+        return out::line(
             json!({"ref": it.r#ref, "runs": it.runs, "passed": it.passed, "failures": it.failures, "failed": failed, "flaky": flaky, "slowest": slowest}),
-        )?;
-        return Ok(Ended::Success);
+        );
     } else if it.runs == 0 {
         return out::line(
             "no tests: they are read from the JUnit files that jobs leave in their workspace",
-        )
-        .map(|()| Ended::Success);
+        );
     }
     out::line(format_args!(
         "{}: {} passed, {} failed; history of {} run(s), oldest first",
@@ -170,7 +168,7 @@ pub(crate) async fn tests(Tests { run, git_ref, of }: Tests) -> Result<Ended, Fa
             ))?;
         }
     }
-    Ok(Ended::Success)
+    Ok(())
 }
 
 /// Without its colours.

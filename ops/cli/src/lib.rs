@@ -185,84 +185,83 @@ fn in_runtime(verb: Verb, edition: Edition) -> Result<Ended, Failure> {
         .build()?;
     let serves = matches!(verb, Verb::Coordinator(_));
     let ended = runtime.block_on(async {
-        // The futures are large, and a stack is not the place for them.
+        // The futures are large, and a stack is not the place for them. Verbs that can end otherwise
+        // than well say how.
         match verb {
             Verb::Watch(args::Watch { web: true, run, coordinated, .. }) => {
-                Box::pin(web::show_run(&coordinated, Some(&run), None)).await
+                Box::pin(web::show_run(&coordinated, Some(&run), None)).await?
             }
             Verb::Logs(args::Logs { web: true, run, job, coordinated, .. })
             | Verb::Summary(args::Summary { web: true, run, job, coordinated })
             | Verb::Explain(args::Explain { web: true, run, job, coordinated, .. }) => {
-                Box::pin(web::show_run(&coordinated, run.as_deref(), job)).await
+                Box::pin(web::show_run(&coordinated, run.as_deref(), job)).await?
             }
             Verb::Runs(args::Runs { web: true, project, coordinated, .. }) => {
-                Box::pin(web::show(
-                    &coordinated,
-                    &project.map_or("/".to_owned(), |it| format!("/projects/{it}")),
-                ))
-                .await
+                let path = project.map_or("/".to_owned(), |it| format!("/projects/{it}"));
+                Box::pin(web::show(&coordinated, &path)).await?
             }
-            Verb::Run(args) => Box::pin(run::run(args)).await,
-            Verb::Coordinator(args) => Box::pin(coordinator::run(args, edition)).await,
+            Verb::Run(args) => return Box::pin(run::run(args)).await,
+            Verb::Coordinator(args) => return Box::pin(coordinator::run(args, edition)).await,
             Verb::Agent(args) => match (args.verb, args.serve) {
-                (Some(verb), _) => Box::pin(fleet::run(verb)).await,
-                (None, Some(serve)) => Box::pin(agent::run(serve)).await,
-                (None, None) => Err(Failure::usage("`stead agent` wants --data-dir")),
+                (Some(verb), _) => Box::pin(fleet::run(verb)).await?,
+                (None, Some(serve)) => return Box::pin(agent::run(serve)).await,
+                (None, None) => return Err(Failure::usage("`stead agent` wants --data-dir")),
             },
-            Verb::Cache(args) => Box::pin(cache::run(args)).await,
-            Verb::Door(args) => Box::pin(door::run(args)).await,
-            Verb::Agents(args) => Box::pin(fleet::list(args)).await,
-            Verb::Submit(args) => Box::pin(submit::run(args)).await,
-            Verb::Watch(args) => Box::pin(watch::run(args)).await,
-            Verb::Logs(args) => Box::pin(logs::run(args)).await,
-            Verb::Summary(args) => Box::pin(summaries::run(args)).await,
-            Verb::Runs(args) => Box::pin(runs::run(args)).await,
-            Verb::Cancel(args) => Box::pin(cancel::run(args)).await,
-            Verb::Explain(args) => Box::pin(explain::run(args)).await,
-            Verb::Retry(args) => Box::pin(retry::run(args)).await,
-            Verb::Dev(args) => Box::pin(dev::run(args)).await,
-            Verb::Doctor(args) => Box::pin(doctor::run(args)).await,
-            Verb::Status(args) => Box::pin(status::run(args)).await,
-            Verb::Cost(args) => Box::pin(cost::run(args)).await,
-            Verb::Cluster(args) => Box::pin(cluster::run(args)).await,
+            Verb::Cache(args) => Box::pin(cache::run(args)).await?,
+            Verb::Door(args) => return Box::pin(door::run(args)).await,
+            Verb::Agents(args) => Box::pin(fleet::list(args)).await?,
+            Verb::Submit(args) => return Box::pin(submit::run(args)).await,
+            Verb::Watch(args) => return Box::pin(watch::run(args)).await,
+            Verb::Logs(args) => Box::pin(logs::run(args)).await?,
+            Verb::Summary(args) => Box::pin(summaries::run(args)).await?,
+            Verb::Runs(args) => Box::pin(runs::run(args)).await?,
+            Verb::Cancel(args) => Box::pin(cancel::run(args)).await?,
+            Verb::Explain(args) => Box::pin(explain::run(args)).await?,
+            Verb::Retry(args) => return Box::pin(retry::run(args)).await,
+            Verb::Dev(args) => return Box::pin(dev::run(args)).await,
+            Verb::Doctor(args) => Box::pin(doctor::run(args)).await?,
+            Verb::Status(args) => return Box::pin(status::run(args)).await,
+            Verb::Cost(args) => Box::pin(cost::run(args)).await?,
+            Verb::Cluster(args) => Box::pin(cluster::run(args)).await?,
             Verb::Artifacts(args) => {
                 let ArtifactsVerb::Get(args) = args.verb;
-                Box::pin(artifacts::run(args)).await
+                return Box::pin(artifacts::run(args)).await;
             }
-            Verb::Backup(args) => Box::pin(backup::take(args)).await,
-            Verb::Restore(args) => Box::pin(backup::restore(args)).await,
-            Verb::Recover(args) => Box::pin(backup::recover(args)).await,
-            Verb::Project(args) => Box::pin(projects::project(args)).await,
-            Verb::Grant(args) => Box::pin(projects::grant(args)).await,
-            Verb::Secret(args) => Box::pin(projects::secret(args)).await,
-            Verb::Variable(args) => Box::pin(projects::variable(args)).await,
-            Verb::Forge(args) => Box::pin(events::forge(args)).await,
-            Verb::Events(args) => Box::pin(events::list(args)).await,
-            Verb::Approve(args) => Box::pin(approve::run(args)).await,
-            Verb::Dispatch(args) => Box::pin(events::dispatch(args)).await,
-            Verb::Environment(args) => Box::pin(promotion::environment(args)).await,
-            Verb::Person(args) => Box::pin(promotion::person(args)).await,
-            Verb::Promote(args) => Box::pin(promotion::promote(args)).await,
-            Verb::Rollback(args) => Box::pin(promotion::rollback(args)).await,
-            Verb::Release(args) => Box::pin(promotion::release(args)).await,
-            Verb::Verify(args) => Box::pin(promotion::verify(args)).await,
-            Verb::Audit(args) => Box::pin(promotion::audit(args)).await,
-            Verb::Web(args) => Box::pin(web::run(args)).await,
-            Verb::Notify(args) => Box::pin(events::notify(args)).await,
-            Verb::Search(args) => Box::pin(insights::search(args)).await,
-            Verb::Tests(args) => Box::pin(insights::tests(args)).await,
-            Verb::Bridge(args) => Box::pin(bridge::run(args)).await,
-            Verb::Token(args) => Box::pin(token::run(args)).await,
-            Verb::Deny(args) => Box::pin(token::deny(args)).await,
-            Verb::Allow(args) => Box::pin(token::allow(args)).await,
-            Verb::Keys(args) => Box::pin(oidc::keys::run(args)).await,
-            Verb::Issuer(args) => Box::pin(oidc::issuer::run(args)).await,
-            Verb::Login(args) => Box::pin(login::run(args)).await,
-            Verb::Lint(args) => lint::run(&args),
-            Verb::Expr(args) => expr::run(&args),
-            Verb::Completions(args) => reference::completions(&args),
-            Verb::Man(args) => reference::man(&args),
+            Verb::Backup(args) => Box::pin(backup::take(args)).await?,
+            Verb::Restore(args) => return Box::pin(backup::restore(args)).await,
+            Verb::Recover(args) => Box::pin(backup::recover(args)).await?,
+            Verb::Project(args) => return Box::pin(projects::project(args)).await,
+            Verb::Grant(args) => Box::pin(projects::grant(args)).await?,
+            Verb::Secret(args) => return Box::pin(projects::secret(args)).await,
+            Verb::Variable(args) => Box::pin(projects::variable(args)).await?,
+            Verb::Forge(args) => Box::pin(events::forge(args)).await?,
+            Verb::Events(args) => Box::pin(events::list(args)).await?,
+            Verb::Approve(args) => return Box::pin(approve::run(args)).await,
+            Verb::Dispatch(args) => return Box::pin(events::dispatch(args)).await,
+            Verb::Environment(args) => Box::pin(promotion::environment(args)).await?,
+            Verb::Person(args) => Box::pin(promotion::person(args)).await?,
+            Verb::Promote(args) => return Box::pin(promotion::promote(args)).await,
+            Verb::Rollback(args) => return Box::pin(promotion::rollback(args)).await,
+            Verb::Release(args) => Box::pin(promotion::release(args)).await?,
+            Verb::Verify(args) => return Box::pin(promotion::verify(args)).await,
+            Verb::Audit(args) => Box::pin(promotion::audit(args)).await?,
+            Verb::Web(args) => Box::pin(web::run(args)).await?,
+            Verb::Notify(args) => Box::pin(events::notify(args)).await?,
+            Verb::Search(args) => return Box::pin(insights::search(args)).await,
+            Verb::Tests(args) => Box::pin(insights::tests(args)).await?,
+            Verb::Bridge(args) => Box::pin(bridge::run(args)).await?,
+            Verb::Token(args) => Box::pin(token::run(args)).await?,
+            Verb::Deny(args) => Box::pin(token::deny(args)).await?,
+            Verb::Allow(args) => Box::pin(token::allow(args)).await?,
+            Verb::Keys(args) => Box::pin(oidc::keys::run(args)).await?,
+            Verb::Issuer(args) => Box::pin(oidc::issuer::run(args)).await?,
+            Verb::Login(args) => Box::pin(login::run(args)).await?,
+            Verb::Lint(args) => return lint::run(&args),
+            Verb::Expr(args) => return expr::run(&args),
+            Verb::Completions(args) => return reference::completions(&args),
+            Verb::Man(args) => return reference::man(&args),
         }
+        Ok(Ended::Success)
     });
     // What still runs has been told to stop, and a blocking call must not hold the exit. Those
     // who are connected to a coordinator hear of its end even if its last write never ends.

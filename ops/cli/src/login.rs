@@ -8,7 +8,7 @@ use steading_proto::tls::{self, EnrollError, JoinToken};
 use crate::args;
 use crate::context::{self, CONTEXT, Context};
 use crate::coordinators::{Coordinators, addresses};
-use crate::exit::{Ended, Failure};
+use crate::exit::Failure;
 use crate::guest::variable;
 use crate::out;
 use crate::text::{count, quoted_path};
@@ -18,7 +18,7 @@ use crate::text::{count, quoted_path};
 /// # Errors
 ///
 /// [`Failure`] where the token is refused, or nothing can be written.
-pub(crate) async fn run(args: args::Login) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: args::Login) -> Result<(), Failure> {
     let token: JoinToken = args
         .token
         .parse()
@@ -100,7 +100,7 @@ pub(crate) async fn run(args: args::Login) -> Result<Ended, Failure> {
         eprintln!("now say\n  export STEADING_CONTEXT={}", quoted_path(&path));
     }
     eprintln!("`stead status` says how the farm is, `stead submit --wait` runs a pipeline there");
-    Ok(Ended::Success)
+    Ok(())
 }
 
 /// By its name alone: a copy of a context names the folder of the original. Those of `farm.admin` and `farm.ci` are two.

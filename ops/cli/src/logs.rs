@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 
 use crate::args;
 use crate::connect::failure;
-use crate::exit::{Ended, Failure};
+use crate::exit::Failure;
 use crate::explain;
 use crate::follow::feed::{INPUTS_MAX, LogOf, Place, ends, read_log};
 use crate::out;
@@ -30,13 +30,13 @@ const PLAN_POLL: Duration = Duration::from_millis(250);
 /// # Errors
 ///
 /// [`Failure`] where there is no such run or job, or the farm does not answer.
-pub(crate) async fn run(mut args: args::Logs) -> Result<Ended, Failure> {
+pub(crate) async fn run(mut args: args::Logs) -> Result<(), Failure> {
     let id = run_before(args.run.as_deref(), &mut args.job)?;
     let reach = Reach::new(&args.coordinated).await?;
     reach
         .ask_and_stop(async |reach| {
             let id = crate::runs::or_newest(reach, id).await?;
-            print_run(reach, id, &args).await.map(|()| Ended::Success)
+            print_run(reach, id, &args).await
         })
         .await
 }

@@ -4,7 +4,7 @@ use steading_model::{Principal, RunId};
 use steading_proto::v1;
 
 use crate::args;
-use crate::exit::{Ended, Failure};
+use crate::exit::Failure;
 use crate::out;
 use crate::reach::Reach;
 use crate::services::Pipelines;
@@ -15,7 +15,7 @@ use crate::text::{date, duration, row, table_sparing};
 /// # Errors
 ///
 /// [`Failure`] where the farm cannot be reached, or does not answer.
-pub(crate) async fn run(args: args::Runs) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: args::Runs) -> Result<(), Failure> {
     let reach = Reach::new(&args.coordinated).await?;
     let project = args.project.unwrap_or_default();
     let arguments = reach.arguments.clone();
@@ -32,18 +32,17 @@ pub(crate) async fn run(args: args::Runs) -> Result<Ended, Failure> {
         })
         .await?;
     if args.json {
-        for run in &runs {
+        runs.iter().try_for_each(|run| {
             // Of `stead run` only the last one can go on.
             let may_go_on = newest.as_ref().is_none_or(|it| it.run_id == run.run_id);
-            out::line(as_json(run, &arguments, may_go_on))?;
-        }
+            out::line(as_json(run, &arguments, may_go_on))
+        })
     } else if runs.is_empty() {
         let of = if project.is_empty() { "" } else { " of this project" };
-        out::line(format_args!("no runs{of} yet"))?;
+        out::line(format_args!("no runs{of} yet"))
     } else {
-        out::print(as_table(&runs))?;
+        out::print(as_table(&runs))
     }
-    Ok(Ended::Success)
 }
 
 /// The newest runs of a project, without their jobs; of all that may be read where it is empty.

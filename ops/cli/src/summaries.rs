@@ -1,7 +1,7 @@
 //! `stead summary`: what the steps of a run wrote for people, as Markdown.
 
 use crate::args;
-use crate::exit::{Ended, Failure};
+use crate::exit::Failure;
 use crate::out;
 use crate::reach::{Reach, jobs, run_before};
 use crate::text::{clean, clean_lines};
@@ -12,7 +12,7 @@ use crate::text::{clean, clean_lines};
 /// # Errors
 ///
 /// [`Failure`] where there is no such run or job, or the farm does not answer.
-pub(crate) async fn run(mut args: args::Summary) -> Result<Ended, Failure> {
+pub(crate) async fn run(mut args: args::Summary) -> Result<(), Failure> {
     let id = run_before(args.run.as_deref(), &mut args.job)?;
     let reach = Reach::new(&args.coordinated).await?;
     reach
@@ -30,8 +30,7 @@ pub(crate) async fn run(mut args: args::Summary) -> Result<Ended, Failure> {
             }
             out::print(document(&found))
         })
-        .await?;
-    Ok(Ended::Success)
+        .await
 }
 
 /// By job.

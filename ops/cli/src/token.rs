@@ -12,7 +12,7 @@ use crate::connect::{FIRST_ANSWER_MAX, failure, refusal};
 use crate::context;
 use crate::coordinators::{Coordinators, addresses};
 use crate::door;
-use crate::exit::{Ended, Failure};
+use crate::exit::Failure;
 use crate::given::duration_ms;
 use crate::out;
 use crate::text::{self, count, date, row};
@@ -22,7 +22,7 @@ use crate::text::{self, count, date, row};
 /// # Errors
 ///
 /// [`Failure`] where no farm is named, or it refuses.
-pub(crate) async fn run(args: args::Token) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: args::Token) -> Result<(), Failure> {
     match args.verb {
         TokenVerb::Create(args) => create(args).await,
         TokenVerb::List(args) => list(args).await,
@@ -35,13 +35,12 @@ pub(crate) async fn run(args: args::Token) -> Result<Ended, Failure> {
                 farm.ask(what, &v1::ListTokensRequest {}, IdentitiesClient::list_tokens).await?;
             let revoked = farm.call(FIRST_ANSWER_MAX, &request, IdentitiesClient::revoke_token);
             gone(what, all.tokens.iter().any(|it| it.id == args.id), revoked.await)?;
-            out::line(format_args!("token {} lets nobody in any more", args.id))?;
-            Ok(Ended::Success)
+            out::line(format_args!("token {} lets nobody in any more", args.id))
         }
     }
 }
 
-async fn create(mut args: args::TokenCreate) -> Result<Ended, Failure> {
+async fn create(mut args: args::TokenCreate) -> Result<(), Failure> {
     if args.for_cache.is_some() {
         args.role = TokenRole::Client;
     }
@@ -84,7 +83,7 @@ async fn create(mut args: args::TokenCreate) -> Result<Ended, Failure> {
         if args.for_cache.is_some() {
             object["lines"] = door::lines_for(&made.token).into();
         }
-        return out::line(object).map(|()| Ended::Success);
+        return out::line(object);
     }
     if args.for_cache.is_some() {
         // First, for they fill a screen.
@@ -105,7 +104,7 @@ async fn create(mut args: args::TokenCreate) -> Result<Ended, Failure> {
              {name} run --project {project}   # `read` finds, and keeps nothing\nand for as long as that door runs, tools find it by the lines above"
         );
     }
-    Ok(Ended::Success)
+    Ok(())
 }
 
 /// What whoever joins with the token runs.
@@ -123,7 +122,7 @@ fn line_to_join(role: TokenRole, name: Option<&str>, token: &str, farm: &str) ->
     }
 }
 
-async fn list(args: args::TokenList) -> Result<Ended, Failure> {
+async fn list(args: args::TokenList) -> Result<(), Failure> {
     let (farm, request) = (reach(&args.farm)?, v1::ListTokensRequest {});
     let listed = farm.ask("list the tokens", &request, IdentitiesClient::list_tokens).await?;
     let mut rows =
@@ -153,7 +152,7 @@ async fn list(args: args::TokenList) -> Result<Ended, Failure> {
     if !args.json {
         out::table(&rows, &["POOL", "NAME", "BY"], "no tokens")?;
     }
-    Ok(Ended::Success)
+    Ok(())
 }
 
 /// Nobody believes the member any more.
@@ -161,7 +160,7 @@ async fn list(args: args::TokenList) -> Result<Ended, Failure> {
 /// # Errors
 ///
 /// [`Failure`].
-pub(crate) async fn deny(args: args::Deny) -> Result<Ended, Failure> {
+pub(crate) async fn deny(args: args::Deny) -> Result<(), Failure> {
     let Some(subject) = args.subject.filter(|_| !args.list) else {
         return list_denials(&args.farm).await;
     };
@@ -176,17 +175,16 @@ pub(crate) async fn deny(args: args::Deny) -> Result<Ended, Failure> {
              copy gets in with that. To keep the key out, deny the member by its name"
         );
     }
-    Ok(Ended::Success)
+    Ok(())
 }
 
-async fn list_denials(farm: &args::Farm) -> Result<Ended, Failure> {
+async fn list_denials(farm: &args::Farm) -> Result<(), Failure> {
     let (farm, request) = (reach(farm)?, v1::ListDenialsRequest {});
     let listed = farm.ask("list who is denied", &request, IdentitiesClient::list_denials).await?;
     let mut rows = vec![row(["DENIED", "BY", "SINCE (UTC)", "REASON"])];
     let all = listed.denials.iter();
     rows.extend(all.map(|it| row([&it.subject, &it.by, &date(it.at_ms), &it.reason])));
-    out::table(&rows, &[], "nobody is denied")?;
-    Ok(Ended::Success)
+    out::table(&rows, &[], "nobody is denied")
 }
 
 /// Takes a denial back.
@@ -194,7 +192,7 @@ async fn list_denials(farm: &args::Farm) -> Result<Ended, Failure> {
 /// # Errors
 ///
 /// [`Failure`].
-pub(crate) async fn allow(args: args::Allow) -> Result<Ended, Failure> {
+pub(crate) async fn allow(args: args::Allow) -> Result<(), Failure> {
     let request = v1::AllowRequest { subject: args.subject.clone() };
     let (farm, what) = (reach(&args.farm)?, "allow the member");
     let all = farm.ask(what, &v1::ListDenialsRequest {}, IdentitiesClient::list_denials).await?;
@@ -202,8 +200,7 @@ pub(crate) async fn allow(args: args::Allow) -> Result<Ended, Failure> {
     let is_meant = |it: &v1::Denial| it.subject == args.subject || it.subject.ends_with(&short);
     let allowed = farm.call(FIRST_ANSWER_MAX, &request, IdentitiesClient::allow);
     gone(what, all.denials.iter().any(is_meant), allowed.await)?;
-    out::line(format_args!("{} is allowed again", args.subject))?;
-    Ok(Ended::Success)
+    out::line(format_args!("{} is allowed again", args.subject))
 }
 
 fn reach(farm: &args::Farm) -> Result<Coordinators, Failure> {

@@ -5,7 +5,7 @@ use steading_proto::v1;
 use steading_proto::v1::visits_client::VisitsClient;
 
 use crate::args::Coordinated;
-use crate::exit::{Ended, Failure};
+use crate::exit::Failure;
 use crate::out;
 use crate::reach::{Reach, jobs, run_before, run_id};
 use crate::text::clean;
@@ -23,7 +23,7 @@ pub struct Web {
 }
 
 /// Prints a link that signs the caller in on the page.
-pub(crate) async fn run(Web { to, token, coordinated }: Web) -> Result<Ended, Failure> {
+pub(crate) async fn run(Web { to, token, coordinated }: Web) -> Result<(), Failure> {
     let to = match to {
         Some(path) if path.starts_with('/') => format!("?to={path}"),
         Some(run) => format!("?to=/runs/{}", run_id(&run)?.counter()),
@@ -32,14 +32,14 @@ pub(crate) async fn run(Web { to, token, coordinated }: Web) -> Result<Ended, Fa
     let invited = invite(&Reach::farm(&coordinated).await?, token).await?;
     if token {
         eprintln!("this token is you at {} for twelve hours", clean(&invited.link));
-        return out::line(clean(&invited.token)).map(|()| Ended::Success);
+        return out::line(clean(&invited.token));
     }
     eprintln!("this link signs you in; it is good once, for five minutes");
-    out::line(format_args!("{}{to}", clean(&invited.link))).map(|()| Ended::Success)
+    out::line(format_args!("{}{to}", clean(&invited.link)))
 }
 
 /// `--web`: has a browser show this path of the page, where there is one, and prints the link.
-pub(crate) async fn show(coordinated: &Coordinated, path: &str) -> Result<Ended, Failure> {
+pub(crate) async fn show(coordinated: &Coordinated, path: &str) -> Result<(), Failure> {
     let link = format!(
         "{}?to={path}",
         clean(&invite(&Reach::farm(coordinated).await?, false).await?.link)
@@ -58,7 +58,7 @@ pub(crate) async fn show(coordinated: &Coordinated, path: &str) -> Result<Ended,
             .stderr(null())
             .spawn();
     }
-    out::line(link).map(|()| Ended::Success)
+    out::line(link)
 }
 
 /// The same for a run, or the first of its jobs that is called so.
@@ -66,7 +66,7 @@ pub(crate) async fn show_run(
     coordinated: &Coordinated,
     run: Option<&str>,
     mut job: Option<String>,
-) -> Result<Ended, Failure> {
+) -> Result<(), Failure> {
     let id = run_before(run, &mut job)?;
     let reach = Reach::farm(coordinated).await?;
     let run = reach.run(crate::runs::or_newest(&reach, id).await?).await?;

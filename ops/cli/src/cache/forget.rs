@@ -6,7 +6,7 @@ use steading_proto::v1::cache_client::CacheClient;
 use steading_proto::v1::forget_request::Entries;
 
 use crate::args::Farm;
-use crate::exit::{Ended, Failure};
+use crate::exit::Failure;
 use crate::{context, out};
 
 #[derive(Args, Debug)]
@@ -34,7 +34,7 @@ pub struct Forget {
     farm: Farm,
 }
 
-pub(super) async fn run(args: &Forget) -> Result<Ended, Failure> {
+pub(super) async fn run(args: &Forget) -> Result<(), Failure> {
     let of_tool = Entries::Tool(args.tool.clone().unwrap_or_default());
     let entries = Some(args.key.clone().map_or(of_tool, Entries::KeyPrefix));
     let request =
@@ -53,6 +53,5 @@ pub(super) async fn run(args: &Forget) -> Result<Ended, Failure> {
         false => format!(
             "{count} {entries} would go from `{project}` with --delete; nothing was changed"
         ),
-    })?;
-    Ok(Ended::Success)
+    })
 }

@@ -9,7 +9,7 @@ use steading_proto::v1::fleet_client::FleetClient;
 
 use crate::args::Farm;
 use crate::context;
-use crate::exit::{Ended, Failure};
+use crate::exit::Failure;
 use crate::reach::Reach;
 use crate::services::Pipelines;
 use crate::text::{clean, count, date, row, since_ms};
@@ -50,7 +50,7 @@ struct Affected {
 /// # Errors
 ///
 /// [`Failure`] where the farm refuses, or does not answer.
-pub(crate) async fn run(args: &Quarantine) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: &Quarantine) -> Result<(), Failure> {
     let reach = Reach::from(context::require(&args.farm)?);
     let coordinators = &reach.coordinators;
     if let Some(agent) = args.agent.clone().filter(|_| args.lift || args.since.is_some()) {
@@ -61,12 +61,12 @@ pub(crate) async fn run(args: &Quarantine) -> Result<Ended, Failure> {
     let all = coordinators.ask("list quarantines", &request, FleetClient::list_quarantines);
     let all = all.await?.quarantines;
     match args.agent.clone() {
-        None => list(&all, args.json)?,
+        None => list(&all, args.json),
         Some(agent) if args.lift && args.json => {
-            out::line(serde_json::json!({ "agent": agent, "lifted": true }))?
+            out::line(serde_json::json!({ "agent": agent, "lifted": true }))
         }
         Some(agent) if args.lift => {
-            out::line(format_args!("`{}` is believed again", clean(&agent)))?
+            out::line(format_args!("`{}` is believed again", clean(&agent)))
         }
         Some(agent) => {
             let its = all.iter().find(|it| it.agent == agent).ok_or_else(|| {
@@ -88,10 +88,9 @@ pub(crate) async fn run(args: &Quarantine) -> Result<Ended, Failure> {
                     clean(&agent)
                 );
             }
-            tell(&affected(&reach, its).await?, args.json)?;
+            tell(&affected(&reach, its).await?, args.json)
         }
     }
-    Ok(Ended::Success)
 }
 
 fn list(all: &[v1::Quarantine], json: bool) -> Result<(), Failure> {

@@ -10,14 +10,14 @@ use steading_proto::v1::events_client::EventsClient;
 use super::args::{Connection, Forge, ForgeVerb};
 use super::{events, wait};
 use crate::connect::FIRST_ANSWER_MAX;
-use crate::exit::{Ended, Failure};
+use crate::exit::Failure;
 use crate::given::duration_ms;
 use crate::reach::Reach;
 use crate::text::{clean, row, table_sparing};
 use crate::{offered, out};
 
 /// Adds, lists or removes forges.
-pub(crate) async fn forge(Forge { verb, coordinated, json }: Forge) -> Result<Ended, Failure> {
+pub(crate) async fn forge(Forge { verb, coordinated, json }: Forge) -> Result<(), Failure> {
     let farm = Reach::farm(&coordinated).await?;
     let (forges, said) = match verb {
         ForgeVerb::Add { name, kind, url, token_file, bot } => {
@@ -72,7 +72,7 @@ pub(crate) async fn forge(Forge { verb, coordinated, json }: Forge) -> Result<En
             json!({"name": it.name, "kind": it.kind, "url": it.url, "bot": it.bot, "repositories": it.repositories, "problems": it.problems}),
         )?;
     }
-    out::print(if json { "" } else { &said }).map(|()| Ended::Success)
+    out::print(if json { "" } else { &said })
 }
 
 /// What keeps failing at any forge, a line each; nothing for who is no admin, and of an older farm.

@@ -33,7 +33,7 @@ const QUIET_MAX: Duration = Duration::from_secs(5);
 /// # Errors
 ///
 /// [`Failure`] where the farm does not answer, or refuses; so for all of these.
-pub(crate) async fn list(Events { of, limit }: Events) -> Result<Ended, Failure> {
+pub(crate) async fn list(Events { of, limit }: Events) -> Result<(), Failure> {
     let farm = Reach::farm(&of.coordinated).await?;
     let request = v1::ListEventsRequest {
         project: of.project.clone(),
@@ -76,16 +76,13 @@ pub(crate) async fn list(Events { of, limit }: Events) -> Result<Ended, Failure>
         }
     }
     match (of.json, events.is_empty()) {
-        (true, _) => (),
-        (false, true) => {
-            out::prose(format!("no events yet: `stead project check {}`", of.project))?
-        }
+        (true, _) => Ok(()),
+        (false, true) => out::prose(format!("no events yet: `stead project check {}`", of.project)),
         (false, false) => {
             out::print(table_sparing(&rows, &["AT (UTC)", "BY"]))?;
-            notes.into_iter().try_for_each(out::line)?;
+            notes.into_iter().try_for_each(out::line)
         }
     }
-    Ok(Ended::Success)
 }
 
 /// Lets a stranger's commit run, and says which runs came of it.

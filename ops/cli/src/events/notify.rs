@@ -5,13 +5,13 @@ use steading_proto::v1;
 use steading_proto::v1::events_client::EventsClient;
 
 use super::args::{Notify, NotifyVerb};
-use crate::exit::{Ended, Failure};
+use crate::exit::Failure;
 use crate::out;
 use crate::reach::Reach;
 use crate::text::{clean, row};
 
 /// Adds, lists or removes webhooks.
-pub(crate) async fn notify(Notify { verb, of }: Notify) -> Result<Ended, Failure> {
+pub(crate) async fn notify(Notify { verb, of }: Notify) -> Result<(), Failure> {
     let (farm, project) = (Reach::farm(&of.coordinated).await?, of.project.clone());
     let request = match verb {
         NotifyVerb::List => return list(&farm, project, of.json).await,
@@ -28,22 +28,21 @@ pub(crate) async fn notify(Notify { verb, of }: Notify) -> Result<Ended, Failure
     };
     let secret = farm.ask("set the webhook", &request, EventsClient::set_webhook).await?.secret;
     match (of.json, secret.is_empty()) {
-        (true, true) => out::line(json!({"name": request.name, "secret": "", "removed": true}))?,
-        (true, false) => out::line(json!({"name": request.name, "secret": secret}))?,
-        (false, true) => out::line(format_args!("webhook `{}` is removed", request.name))?,
+        (true, true) => out::line(json!({"name": request.name, "secret": "", "removed": true})),
+        (true, false) => out::line(json!({"name": request.name, "secret": secret})),
+        (false, true) => out::line(format_args!("webhook `{}` is removed", request.name)),
         (false, false) => {
             eprintln!(
                 "`{}` hears of each {}. Who checks signatures (Standard Webhooks) needs this secret:",
                 request.name,
                 request.on.join(", ")
             );
-            out::line(secret)?;
+            out::line(secret)
         }
     }
-    Ok(Ended::Success)
 }
 
-async fn list(farm: &Reach, project: String, as_json: bool) -> Result<Ended, Failure> {
+async fn list(farm: &Reach, project: String, as_json: bool) -> Result<(), Failure> {
     let request = v1::ListWorkflowsRequest { project };
     let all = farm.ask("list the webhooks", &request, EventsClient::list_webhooks).await?.webhooks;
     let mut rows = vec![row(["WEBHOOK", "HOST", "ON", "REFS", "WAITING", "LAST"])];
@@ -80,5 +79,5 @@ async fn list(farm: &Reach, project: String, as_json: bool) -> Result<Ended, Fai
             .filter(|it| !it.problem.is_empty())
             .try_for_each(|it| out::line(format_args!("- {}: {}", it.name, clean(&it.problem))))?;
     }
-    Ok(Ended::Success)
+    Ok(())
 }

@@ -13,7 +13,7 @@ use steading_proto::v1::oidc_client::OidcClient;
 use super::{ask, client};
 use crate::args::Farm;
 use crate::connect::in_doubt;
-use crate::exit::{Ended, Failure};
+use crate::exit::Failure;
 use crate::text::{self, clean, row};
 use crate::{curl, given, out, pairs};
 
@@ -86,12 +86,12 @@ struct Add {
 /// # Errors
 ///
 /// [`Failure`] where the keys cannot be had, or the farm refuses.
-pub(crate) async fn run(args: Issuer) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: Issuer) -> Result<(), Failure> {
     match args.verb {
-        Verb::Add(args) => add(args).await?,
+        Verb::Add(args) => add(args).await,
         Verb::List { json, farm } => {
             let request = v1::ListIssuersRequest {};
-            list(ask(&farm, "list the issuers", &request, OidcClient::list_issuers).await?, json)?;
+            list(ask(&farm, "list the issuers", &request, OidcClient::list_issuers).await?, json)
         }
         Verb::Refresh { url, keys, farm } => {
             let jwks = jwks(&url, keys.as_deref()).await.map_err(Failure::Usage)?;
@@ -99,16 +99,15 @@ pub(crate) async fn run(args: Issuer) -> Result<Ended, Failure> {
             let all =
                 ask(&farm, "set the keys", &request, OidcClient::set_issuer_keys).await?.issuers;
             let keys = all.values().find(|it| it.url == url).map_or(0, |it| it.key_ids.len());
-            out::line(format_args!("{url} has {}", text::count(keys as u64, "key")))?;
+            out::line(format_args!("{url} has {}", text::count(keys as u64, "key")))
         }
         Verb::Remove { name, farm } => {
             let request = v1::SetIssuerRequest { name: name.clone(), ..Default::default() };
             let removed = client(&farm)?.set_issuer(request).await;
             removed.map_err(|status| in_doubt("remove the issuer", status, "stead issuer list"))?;
-            out::line(format_args!("{name} lets nobody in any more"))?;
+            out::line(format_args!("{name} lets nobody in any more"))
         }
     }
-    Ok(Ended::Success)
 }
 
 async fn add(args: Add) -> Result<(), Failure> {

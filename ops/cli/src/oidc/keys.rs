@@ -11,7 +11,7 @@ use steading_proto::v1::oidc_client::OidcClient;
 use super::{ask, client};
 use crate::args::Farm;
 use crate::connect::in_doubt;
-use crate::exit::{Ended, Failure};
+use crate::exit::Failure;
 use crate::out;
 use crate::text::{self, clean, row};
 
@@ -68,25 +68,24 @@ enum Verb {
 /// # Errors
 ///
 /// [`Failure`] where the farm refuses, or nothing can be written.
-pub(crate) async fn run(args: Keys) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: Keys) -> Result<(), Failure> {
     let get =
         async |farm| ask(farm, "read the keys", &v1::GetKeysRequest {}, OidcClient::get_keys).await;
     match &args.verb {
-        Verb::Publish { dir, farm } => publish(&get(farm).await?, dir)?,
-        Verb::List { json, farm } => list(&get(farm).await?, *json)?,
-        Verb::Export { farm } => return crate::promotion::export_keys(farm).await,
+        Verb::Publish { dir, farm } => publish(&get(farm).await?, dir),
+        Verb::List { json, farm } => list(&get(farm).await?, *json),
+        Verb::Export { farm } => crate::promotion::export_keys(farm).await,
         Verb::Rotate { dir: None, stolen_since, farm, .. } => {
-            return crate::promotion::rotate_key(farm, *stolen_since).await;
+            crate::promotion::rotate_key(farm, *stolen_since).await
         }
         Verb::Rotate { dir: Some(dir), now, farm, .. } => {
             // First: no key is to sign that could not be published.
             publish_quietly(&get(farm).await?, dir)?;
             let keys = client(farm)?.rotate_keys(v1::RotateKeysRequest { now: *now }).await;
             let keys = keys.map_err(|it| in_doubt("rotate the keys", it, "stead keys list"))?;
-            publish(keys.get_ref(), dir)?;
+            publish(keys.get_ref(), dir)
         }
     }
-    Ok(Ended::Success)
 }
 
 fn publish(keys: &v1::Keys, dir: &Path) -> Result<(), Failure> {

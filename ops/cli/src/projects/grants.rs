@@ -7,7 +7,7 @@ use steading_proto::v1::projects_client::ProjectsClient;
 
 use super::args::{Grant, GrantVerb, Grantee, Right};
 use super::{print_table, right, rights, with_farm};
-use crate::exit::{Ended, Failure};
+use crate::exit::Failure;
 use crate::out;
 use crate::reach::Reach;
 use crate::text::{clean, date, row, table};
@@ -17,7 +17,7 @@ use crate::text::{clean, date, row, table};
 /// # Errors
 ///
 /// [`Failure`] where no farm is named, or it refuses.
-pub(crate) async fn grant(Grant { verb, coordinated, json }: Grant) -> Result<Ended, Failure> {
+pub(crate) async fn grant(Grant { verb, coordinated, json }: Grant) -> Result<(), Failure> {
     with_farm(&coordinated, async |farm| match verb {
         GrantVerb::List { project } => list(farm, project.unwrap_or_default(), json).await,
         GrantVerb::Add { of, right, vouch } => {

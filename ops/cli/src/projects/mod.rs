@@ -218,8 +218,8 @@ fn as_json(it: &v1::Project) -> Value {
 async fn with_farm(
     coordinated: &Coordinated,
     verb: impl AsyncFnOnce(&Reach) -> Result<(), Failure>,
-) -> Result<Ended, Failure> {
-    Reach::farm(coordinated).await?.ask_and_stop(verb).await.map(|()| Ended::Success)
+) -> Result<(), Failure> {
+    Reach::farm(coordinated).await?.ask_and_stop(verb).await
 }
 
 fn right(right: v1::Right) -> Option<String> {

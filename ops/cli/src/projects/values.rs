@@ -36,7 +36,7 @@ const SHOWN_MAX: usize = 30;
 pub(crate) async fn secret(Secret { verb, environment, of }: Secret) -> Result<Ended, Failure> {
     let kind = ValueKind::Secret;
     let (name, value, trusted_only) = match verb {
-        SecretVerb::List => return list(&of, kind, environment).await,
+        SecretVerb::List => return list(&of, kind, environment).await.map(|()| Ended::Success),
         SecretVerb::Remove { name } => (name, None, None),
         // A value on the command line would be in the shell's history: so is no name with one told back.
         SecretVerb::Set { name, .. } if name.contains('=') => {
@@ -52,16 +52,9 @@ pub(crate) async fn secret(Secret { verb, environment, of }: Secret) -> Result<E
             (name, Some(value), trusted_only)
         }
     };
-    set(
-        &of,
-        v1::SetValueRequest {
-            name: within(environment, name),
-            value,
-            trusted_only,
-            ..request(&of, kind)
-        },
-    )
-    .await
+    let name = within(environment, name);
+    set(&of, v1::SetValueRequest { name, value, trusted_only, ..request(&of, kind) }).await?;
+    Ok(Ended::Success)
 }
 
 /// Lists, sets or removes variables.
@@ -69,9 +62,7 @@ pub(crate) async fn secret(Secret { verb, environment, of }: Secret) -> Result<E
 /// # Errors
 ///
 /// [`Failure`] where no farm is named, or it refuses.
-pub(crate) async fn variable(
-    Variable { verb, environment, of }: Variable,
-) -> Result<Ended, Failure> {
+pub(crate) async fn variable(Variable { verb, environment, of }: Variable) -> Result<(), Failure> {
     let kind = ValueKind::Variable;
     let (name, value) = match verb {
         VariableVerb::List => return list(&of, kind, environment).await,
@@ -82,7 +73,7 @@ pub(crate) async fn variable(
         .await
 }
 
-async fn list(of: &Of, kind: ValueKind, environment: Option<String>) -> Result<Ended, Failure> {
+async fn list(of: &Of, kind: ValueKind, environment: Option<String>) -> Result<(), Failure> {
     let request = v1::ListValuesRequest {
         project: of.project.clone(),
         kind: kind.into(),
@@ -121,7 +112,7 @@ async fn list(of: &Of, kind: ValueKind, environment: Option<String>) -> Result<E
     .await
 }
 
-async fn set(of: &Of, request: v1::SetValueRequest) -> Result<Ended, Failure> {
+async fn set(of: &Of, request: v1::SetValueRequest) -> Result<(), Failure> {
     let (kind, project) = (request.kind(), &of.project);
     let (noun, name) = (noun(kind), clean(&request.name).to_ascii_uppercase());
     let (environment, own) = name.rsplit_once('/').unwrap_or(("", &name));

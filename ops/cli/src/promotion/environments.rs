@@ -16,7 +16,7 @@ use super::args::{Environment, EnvironmentVerb};
 use super::votes::describe;
 use super::{environments_of, print, request_number};
 use crate::args::Of;
-use crate::exit::{Ended, Failure};
+use crate::exit::Failure;
 use crate::out;
 use crate::reach::Reach;
 use crate::text::{date, row, table_sparing};
@@ -43,7 +43,7 @@ struct Approvals {
 }
 
 /// Lists, shows, changes or removes environments.
-pub(crate) async fn environment(Environment { verb, of }: Environment) -> Result<Ended, Failure> {
+pub(crate) async fn environment(Environment { verb, of }: Environment) -> Result<(), Failure> {
     let farm = Reach::farm(&of.coordinated).await?;
     let unknown = |name: &str| {
         Failure::usage(format!("project `{}` has no environment `{name}`", of.project))
@@ -56,20 +56,16 @@ pub(crate) async fn environment(Environment { verb, of }: Environment) -> Result
             .ok_or_else(|| unknown(name))
     };
     match verb {
-        EnvironmentVerb::List => list(&environments_of(&farm, &of.project).await?, &of)?,
-        EnvironmentVerb::Show { name } => show(&find(&name).await?, &of)?,
+        EnvironmentVerb::List => list(&environments_of(&farm, &of.project).await?, &of),
+        EnvironmentVerb::Show { name } => show(&find(&name).await?, &of),
         EnvironmentVerb::Add { name } => match find(&name).await {
-            Ok(it) if it.policy != Some(v1::Policy::default()) => {
-                return Err(Failure::usage(format!(
-                    "`{name}` is there, with rules: `stead environment apply` changes them"
-                )));
-            }
-            Err(failure @ Failure::Farm(_)) => return Err(failure),
-            Ok(_) | Err(_) => apply(&farm, &of, name, Some(v1::Policy::default())).await?,
+            Ok(it) if it.policy != Some(v1::Policy::default()) => Err(Failure::usage(format!(
+                "`{name}` is there, with rules: `stead environment apply` changes them"
+            ))),
+            Err(failure @ Failure::Farm(_)) => Err(failure),
+            Ok(_) | Err(_) => apply(&farm, &of, name, Some(v1::Policy::default())).await,
         },
-        EnvironmentVerb::Remove { name } => {
-            apply(&farm, &of, find(&name).await?.name, None).await?
-        }
+        EnvironmentVerb::Remove { name } => apply(&farm, &of, find(&name).await?.name, None).await,
         EnvironmentVerb::Apply { files } => {
             let read = |file: &Path| {
                 read(file).map_err(|why| Failure::usage(format!("{}: {why}", file.display())))
@@ -79,6 +75,7 @@ pub(crate) async fn environment(Environment { verb, of }: Environment) -> Result
             {
                 apply(&farm, &of, name, Some(policy)).await?;
             }
+            Ok(())
         }
         EnvironmentVerb::Settle { request, serves } => {
             let word = if serves == "new" { Word::ServesNew } else { Word::ServesOld }.into();
@@ -89,10 +86,9 @@ pub(crate) async fn environment(Environment { verb, of }: Environment) -> Result
                 ..Default::default()
             };
             let all = farm.ask("settle the rollout", &request, PromotionClient::vote);
-            list(&all.await?.environments, &of)?;
+            list(&all.await?.environments, &of)
         }
     }
-    Ok(Ended::Success)
 }
 
 async fn apply(

@@ -5,21 +5,18 @@ use steading_proto::v1;
 use steading_proto::v1::promotion_client::PromotionClient;
 
 use crate::args::Farm;
-use crate::exit::{Ended, Failure};
+use crate::exit::Failure;
 use crate::reach::Reach;
 use crate::text::date;
 use crate::{context, out};
 
 /// Prints those that were not stolen, the newest first: some verifiers read only one.
-pub(crate) async fn export_keys(farm: &Farm) -> Result<Ended, Failure> {
+pub(crate) async fn export_keys(farm: &Farm) -> Result<(), Failure> {
     print(&keys(&Reach::from(context::require(farm)?)).await?)
 }
 
 /// Makes a key that signs from now on, and prints the same.
-pub(crate) async fn rotate_key(
-    farm: &Farm,
-    stolen_since_ms: Option<u64>,
-) -> Result<Ended, Failure> {
+pub(crate) async fn rotate_key(farm: &Farm, stolen_since_ms: Option<u64>) -> Result<(), Failure> {
     let farm = Reach::from(context::require(farm)?);
     let request = v1::RotateReleaseKeyRequest { stolen_since_ms };
     let all = farm.ask("rotate the key", &request, PromotionClient::rotate_release_key).await?.keys;
@@ -35,7 +32,7 @@ pub(super) async fn keys(farm: &Reach) -> Result<Vec<v1::release_keys::Key>, Fai
     Ok(all.await?.keys)
 }
 
-fn print(all: &[v1::release_keys::Key]) -> Result<Ended, Failure> {
+fn print(all: &[v1::release_keys::Key]) -> Result<(), Failure> {
     for key in all.iter().rev() {
         match key.stolen_since_ms {
             Some(ms) => eprintln!(
@@ -46,5 +43,5 @@ fn print(all: &[v1::release_keys::Key]) -> Result<Ended, Failure> {
             None => out::print(pem(&key.public))?,
         }
     }
-    Ok(Ended::Success)
+    Ok(())
 }

@@ -51,7 +51,7 @@ pub(crate) async fn rollback(
 /// Prints the audit trail, oldest first.
 pub(crate) async fn audit(
     Audit { since, project, seal, coordinated }: Audit,
-) -> Result<Ended, Failure> {
+) -> Result<(), Failure> {
     let farm = Reach::farm(&coordinated).await?;
     let (mut request, mut pages) = (
         v1::ReadAuditRequest {
@@ -69,7 +69,7 @@ pub(crate) async fn audit(
                 farm.ask("read the audit trail", &request, PromotionClient::read_audit).await?;
             pages.push(page.records);
             if page.next_page_token.is_empty() {
-                return Ok(Ended::Success);
+                return Ok(());
             }
             (request.page_token, request.seal) = (page.next_page_token, false);
         }

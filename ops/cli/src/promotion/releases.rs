@@ -11,13 +11,13 @@ use steading_proto::v1::promotion_client::PromotionClient;
 use super::args::{Release, ReleaseVerb};
 use super::print;
 use crate::artifacts::write_out;
-use crate::exit::{Ended, Failure};
+use crate::exit::Failure;
 use crate::out;
 use crate::reach::Reach;
 use crate::text::{date, row, table_sparing};
 
 /// Lists, shows or fetches releases.
-pub(crate) async fn release(Release { verb, of }: Release) -> Result<Ended, Failure> {
+pub(crate) async fn release(Release { verb, of }: Release) -> Result<(), Failure> {
     let farm = Reach::farm(&of.coordinated).await?;
     let (named, page_size) = match &verb {
         ReleaseVerb::List { limit } => ("", *limit),
@@ -47,12 +47,7 @@ pub(crate) async fn release(Release { verb, of }: Release) -> Result<Ended, Fail
             vec![format!("{image} has its provenance")]
         }
     };
-    if of.json {
-        releases.iter().try_for_each(|it| out::line(json_of(it)))?
-    } else {
-        print(lines)?
-    }
-    Ok(Ended::Success)
+    if of.json { releases.iter().try_for_each(|it| out::line(json_of(it))) } else { print(lines) }
 }
 
 /// `named`: empty for the newest.

@@ -11,7 +11,7 @@ use steading_proto::v1::vote_request::Word as Wire;
 use super::args::{Aliases, Person, PersonVerb, Word};
 use super::{environments_of, print, request_number};
 use crate::args::Of;
-use crate::exit::{Ended, Failure};
+use crate::exit::Failure;
 use crate::out;
 use crate::reach::{Reach, run_id};
 use crate::text::{count, date};
@@ -22,7 +22,7 @@ pub(crate) async fn vote(
     commit: Option<String>,
     word: Word,
     of: Of,
-) -> Result<Ended, Failure> {
+) -> Result<(), Failure> {
     let (farm, Word { digest, yes, withdraw, reject, emergency, sign_off }) =
         (Reach::farm(&of.coordinated).await?, word);
     let (said, reason, verb) = match (reject, emergency) {
@@ -116,11 +116,11 @@ pub(crate) async fn vote(
             false => print([format!("request-{} {standing}", it.number)])?,
         }
     }
-    Ok(Ended::Success)
+    Ok(())
 }
 
 /// Lists or changes persons.
-pub(crate) async fn person(Person { verb, coordinated, json }: Person) -> Result<Ended, Failure> {
+pub(crate) async fn person(Person { verb, coordinated, json }: Person) -> Result<(), Failure> {
     let farm = Reach::farm(&coordinated).await?;
     let set = async |person: v1::Person| {
         farm.ask("ask for persons", &person, PromotionClient::set_person).await.map(|it| it.persons)
@@ -173,7 +173,7 @@ pub(crate) async fn person(Person { verb, coordinated, json }: Person) -> Result
             print([format!("{}: {}", it.name, aliases.join(", "))])?
         }
     }
-    Ok(Ended::Success)
+    Ok(())
 }
 
 /// All that an approver is shown.
