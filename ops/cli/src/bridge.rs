@@ -138,14 +138,11 @@ pub(crate) async fn run(args: Bridge) -> Result<(), Failure> {
             let (farm, request) =
                 (Reach::farm(&coordinated).await?.coordinators, v1::RemoveBridgeRequest { name });
             let it = farm.ask("remove the bridge", &request, BridgesClient::remove_bridge).await?;
-            let left = Some(it.queued + it.idle + it.busy).filter(|left| *left > 0);
-            let left =
-                left.map(|left| format!(", and goes with its {}", count(left.into(), "runner")));
-            out::line(format_args!(
-                "bridge `{}` takes no more jobs{}",
-                it.name,
-                left.unwrap_or_default()
-            ))
+            let left = match it.queued + it.idle + it.busy {
+                0 => String::new(),
+                left => format!(", and goes with its {}", count(left.into(), "runner")),
+            };
+            out::line(format_args!("bridge `{}` takes no more jobs{left}", it.name))
         }
     }
 }
@@ -195,11 +192,8 @@ async fn set(forge: Forge, args: Set) -> Result<(), Failure> {
     if args.key.is_some() && key.trim().is_empty() {
         return Err(Failure::usage("the file that `--key` names is empty"));
     }
-    let known = all(&farm)
-        .await?
-        .into_iter()
-        .find(|it| it.name == name && !it.removed)
-        .and_then(|it| it.bridge);
+    let known = all(&farm).await?.into_iter().find(|it| it.name == name && !it.removed);
+    let known = known.and_then(|it| it.bridge);
     let labels =
         known.as_ref().filter(|_| args.labels.is_empty()).map_or(labels, |it| it.labels.clone());
     let usual =
@@ -232,15 +226,10 @@ async fn set(forge: Forge, args: Set) -> Result<(), Failure> {
     let bridge = info.bridge.unwrap_or_default();
     out::line(format_args!("bridge `{name}` takes the jobs of {} that say", clean(&bridge.url)))?;
     for (label, it) in bridge.labels.iter().collect::<BTreeMap<_, _>>() {
-        let again = if forge == Forge::GitHub || info.runner.is_none() {
-            "and again if that is lost"
-        } else {
-            "once"
-        };
-        let how = if it.spot {
-            format!("on a spot machine, {again}")
-        } else {
-            "on demand, never twice".to_owned()
+        let how = match (it.spot, forge == Forge::GitHub || info.runner.is_none()) {
+            (true, true) => "on a spot machine, and again if that is lost",
+            (true, false) => "on a spot machine, once",
+            (false, _) => "on demand, never twice",
         };
         out::line(format_args!("  runs-on: {label:<24} # {how}"))?;
     }

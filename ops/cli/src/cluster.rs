@@ -11,7 +11,7 @@ use tonic::Code;
 
 use crate::args::Coordinated;
 use crate::connect::refusal;
-pub(crate) use crate::coordinators::takes_part;
+use crate::coordinators::takes_part;
 use crate::exit::Failure;
 use crate::out;
 use crate::reach::Reach;

@@ -284,14 +284,13 @@ fn with_admin_socket(
     mut addresses: Vec<Address>,
     data_dir: &Path,
 ) -> (Vec<Address>, Option<PathBuf>) {
-    let is_tls = addresses.iter().any(|address| matches!(address, Address::Tls(_)));
+    if !addresses.iter().any(|address| matches!(address, Address::Tls(_))) {
+        return (addresses, None);
+    }
     let unix = addresses.iter().find_map(|address| match address {
         Address::Unix(path) => Some(path.clone()),
         Address::Loopback(_) | Address::Tls(_) => None,
     });
-    if !is_tls {
-        return (addresses, None);
-    }
     let is_first = !data_dir.join("identity").exists();
     let socket = unix.unwrap_or_else(|| {
         let socket = data_dir.join(ADMIN_SOCKET);

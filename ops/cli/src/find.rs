@@ -1,5 +1,6 @@
 //! Which pipeline is meant, and which tree is its source.
 
+use std::io::{ErrorKind, Read as _};
 use std::path::{Path, PathBuf};
 
 use steading_model::limits::PIPELINE_BYTES_MAX;
@@ -127,7 +128,6 @@ pub fn all(folder: &Path) -> Result<Vec<PathBuf>, FindError> {
 ///
 /// [`FindError`] where it cannot be read, is no file or is too large.
 pub fn read(path: &Path) -> Result<Vec<u8>, FindError> {
-    use std::io::Read as _;
     let failed = |source| failed(path, source);
     // A pipe would be waited for without end.
     let meta = std::fs::metadata(path).map_err(failed)?;
@@ -286,12 +286,7 @@ pub fn yaml_files(folder: &Path) -> Result<Vec<PathBuf>, FindError> {
     let failed = |source| FindError::Read { path: folder.to_owned(), source };
     let entries = match std::fs::read_dir(folder) {
         Ok(entries) => entries,
-        Err(error)
-            if matches!(
-                error.kind(),
-                std::io::ErrorKind::NotFound | std::io::ErrorKind::NotADirectory
-            ) =>
-        {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
             return Ok(Vec::new());
         }
         Err(error) => return Err(failed(error)),
@@ -328,7 +323,7 @@ fn canonical(path: &Path) -> Result<PathBuf, FindError> {
 
 fn failed(path: &Path, source: std::io::Error) -> FindError {
     match source.kind() {
-        std::io::ErrorKind::NotFound => FindError::NotThere(path.to_owned()),
+        ErrorKind::NotFound => FindError::NotThere(path.to_owned()),
         _ => FindError::Read { path: path.to_owned(), source },
     }
 }

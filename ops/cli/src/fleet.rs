@@ -201,13 +201,10 @@ fn as_table(agents: &[v1::AgentInfo]) -> String {
         let lacks = [(NO_NODE_LABEL, "(no node)"), (NO_BASH_LABEL, "(no bash)")].into_iter();
         let has = |label| agent.labels.iter().any(|it| steading_model::plain_label(it) == label);
         let lacks = lacks.filter_map(|(label, words)| has(label).then_some(words)).collect();
+        let is_unfit = agent.state() == State::Ready && !agent.declines.is_empty();
         rows.push(row([
             &agent.name,
-            if agent.state() == State::Ready && !agent.declines.is_empty() {
-                "unfit"
-            } else {
-                word(agent.state())
-            },
+            if is_unfit { "unfit" } else { word(agent.state()) },
             if agent.connected { "yes" } else { "no" },
             &format!("{}/{}", agent.slots_used, agent.slots),
             &agent.pool,

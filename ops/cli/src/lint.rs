@@ -13,7 +13,7 @@ use crate::diagnostics::{Checked, as_json, level, said};
 use crate::exit::{Ended, Failure, without_hint};
 use crate::find::{self, FindError};
 use crate::out;
-use crate::text::{columns, folded};
+use crate::text::{columns, count, folded};
 
 /// What the file of an action is called.
 const ACTIONS: [&str; 2] = ["action.yml", "action.yaml"];
@@ -68,10 +68,7 @@ pub fn run(args: &args::Lint) -> Result<Ended, Failure> {
     match format {
         // Where nobody looks, no news is good news.
         LintFormat::Text if is_good && std::io::IsTerminal::is_terminal(&std::io::stdout()) => {
-            out::line(format_args!(
-                "no errors in {}",
-                crate::text::count(files.len() as u64, "file")
-            ))?;
+            out::line(format_args!("no errors in {}", count(files.len() as u64, "file")))?;
         }
         LintFormat::Text => (),
         LintFormat::Json => out::line(Value::from_iter(all.iter().map(as_json)))?,

@@ -66,14 +66,11 @@ impl Observer {
     pub async fn listen(address: SocketAddr) -> Result<Self, Failure> {
         let listener = TcpListener::bind(address).await;
         let listener = listener.with_context(|| format!("cannot show metrics on {address}"))?;
+        let sync = Matcher::Full("steading_log_sync_seconds".into());
+        let others = Matcher::Suffix("_seconds".into());
         let known = PrometheusBuilder::new()
-            .set_buckets_for_metric(
-                Matcher::Full("steading_log_sync_seconds".into()),
-                &SYNC_BUCKETS,
-            )
-            .and_then(|it| {
-                it.set_buckets_for_metric(Matcher::Suffix("_seconds".into()), &JOB_BUCKETS)
-            })
+            .set_buckets_for_metric(sync, &SYNC_BUCKETS)
+            .and_then(|it| it.set_buckets_for_metric(others, &JOB_BUCKETS))
             .and_then(PrometheusBuilder::install_recorder)
             .context("cannot measure anything")?;
         steading_coordinator::describe();

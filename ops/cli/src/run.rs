@@ -268,16 +268,8 @@ async fn on_farm(
         json,
         asked: asked(id, args.data_dir.as_deref(), data_dir),
     };
-    let over = to_its_end(
-        farm,
-        id,
-        (&args.host, args.artifacts.as_deref()),
-        options,
-        &mut screen,
-        signals,
-        started,
-    )
-    .await?;
+    let wanted = (&args.host, args.artifacts.as_deref());
+    let over = to_its_end(farm, id, wanted, options, &mut screen, signals, started).await?;
     for job in over.view.jobs().filter(|_| args.host.keep) {
         let way_in = steading_agent::way_in(&farm.agent_dir(), job.job_id);
         if way_in.exists() {

@@ -50,16 +50,9 @@ pub(crate) async fn run(args: args::Runs) -> Result<(), Failure> {
 /// # Errors
 ///
 /// [`Failure`] where the farm does not answer.
-pub(crate) async fn list(
-    reach: &Reach,
-    project: &str,
-    page_size: u32,
-) -> Result<Vec<v1::Run>, Failure> {
-    listed(
-        reach,
-        v1::ListRunsRequest { project: project.to_owned(), page_size, ..Default::default() },
-    )
-    .await
+async fn list(reach: &Reach, project: &str, page_size: u32) -> Result<Vec<v1::Run>, Failure> {
+    let project = project.to_owned();
+    listed(reach, v1::ListRunsRequest { project, page_size, ..Default::default() }).await
 }
 
 /// The same, as it is asked for: so many as one page has.

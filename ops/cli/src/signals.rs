@@ -25,10 +25,7 @@ impl Signals {
     ///
     /// What the system says where it refuses a handler.
     pub fn catch() -> std::io::Result<Self> {
-        let parent = match std::env::var_os(END_WITH_STDIN) {
-            Some(_) => Some(watch_stdin()?),
-            None => None,
-        };
+        let parent = std::env::var_os(END_WITH_STDIN).map(|_| watch_stdin()).transpose()?;
         Ok(Self {
             interrupt: signal(SignalKind::interrupt())?,
             terminate: signal(SignalKind::terminate())?,

@@ -12,8 +12,9 @@ use steading_proto::v1::cluster_member::Role;
 
 use crate::args::Coordinated;
 use crate::bridge;
-use crate::cluster::{self, answers, takes_part};
+use crate::cluster::{self, answers};
 use crate::connect::{failure, nobody_listens};
+use crate::coordinators::takes_part;
 use crate::exit::{Ended, Failure};
 use crate::explain;
 use crate::fleet;
@@ -79,14 +80,8 @@ pub(crate) async fn run(args: Status) -> Result<Ended, Failure> {
                 Ok(rollouts) => others.extend(rollouts.unwrap_or_default()),
                 Err(_) => eprintln!("warning: the environments were not read in time, so that stuck rollouts are not told"),
             }
-            Ok((
-                group,
-                agents,
-                pools,
-                stuck,
-                bridge::all(&reach.coordinators).await?,
-                others,
-            ))
+            let bridges = bridge::all(&reach.coordinators).await?;
+            Ok((group, agents, pools, stuck, bridges, others))
         })
         .await?;
     let agents: Vec<&v1::AgentInfo> = agents.iter().collect();
@@ -138,11 +133,8 @@ async fn group(reach: &Reach) -> Result<v1::ClusterStatus, Failure> {
 
 /// The jobs of the newest open runs that no agent that is known could take.
 async fn stuck(reach: &Reach) -> Result<Vec<(RunId, v1::JobExplanation)>, Failure> {
-    let runs = runs::listed(
-        reach,
-        v1::ListRunsRequest { page_size: RUNS_MAX, open: true, ..Default::default() },
-    )
-    .await?;
+    let request = v1::ListRunsRequest { page_size: RUNS_MAX, open: true, ..Default::default() };
+    let runs = runs::listed(reach, request).await?;
     let open = runs.iter().filter(|run| run.conclusion() == v1::Conclusion::Unspecified);
     // A stranger must not be able to ring the operator's bell.
     let open = open.filter(|run| run.trust() != v1::Trust::Foreign);
@@ -176,12 +168,9 @@ fn members(group: &v1::ClusterStatus) -> usize {
 /// Those in use, and all. An agent that gets no work has no free ones.
 fn slots(agents: &[&v1::AgentInfo]) -> (u32, u32) {
     let connected = agents.iter().filter(|agent| agent.connected);
+    let is_open = |it: &v1::AgentInfo| it.state() == State::Ready && it.declines.is_empty();
     connected.fold((0, 0), |(used, all), it| {
-        let its = if it.state() == State::Ready && it.declines.is_empty() {
-            it.slots
-        } else {
-            it.slots_used
-        };
+        let its = if is_open(it) { it.slots } else { it.slots_used };
         (used + it.slots_used, all + its)
     })
 }
@@ -335,9 +324,8 @@ fn problems(
                 .into(),
         });
     }
-    let takes = |agent: &&&v1::AgentInfo| agent.connected && agent.state() == State::Ready;
     if agents.iter().any(|agent| agent.connected && !is_of_pool(agent))
-        && !agents.iter().any(|agent| takes(&agent))
+        && !agents.iter().any(|agent| agent.connected && agent.state() == State::Ready)
     {
         found.push(
             "every agent is cordoned or drained, so that no job starts: `stead agent uncordon NAME`"

@@ -25,7 +25,7 @@ use crate::out;
 use crate::pairs;
 use crate::played::{self, Event, Known};
 use crate::services::Pipelines;
-use crate::text::full_ref;
+use crate::text::{clean, count, full_ref};
 
 /// Warnings that are shown before a run begins: it is not what somebody asked for.
 const WARNINGS_MAX: usize = 3;
@@ -217,10 +217,10 @@ impl Prepared {
         request.repository_digest =
             source.repository.map(|digest| digest.to_string()).unwrap_or_default();
         if let Some(why) = &source.without {
-            eprintln!("warning: jobs get no `.git`: {}", crate::text::clean(why));
+            eprintln!("warning: jobs get no `.git`: {}", clean(why));
         }
         if source.left_out > 0 {
-            let files = crate::text::count(source.left_out as u64, "file");
+            let files = count(source.left_out as u64, "file");
             out::tell(format!(
                 "warning: this checkout is sparse, so that jobs lack {files} of the commit; `git sparse-checkout disable` brings all\n"
             ));
@@ -230,7 +230,7 @@ impl Prepared {
             request.r#ref = source.git_ref.clone().unwrap_or_else(|| REF_DEFAULT.to_owned());
             if source.git_ref.is_none() && source.head.is_some() {
                 request.r#ref = known.detached_ref();
-                let git_ref = crate::text::clean(&request.r#ref);
+                let git_ref = clean(&request.r#ref);
                 out::tell(format!(
                     "note: no branch is checked out: the run is of {git_ref}, unless `--ref` names another\n"
                 ));
@@ -297,7 +297,7 @@ pub(crate) async fn submit(
     match submitted.await {
         Ok(response) => {
             if !response.notice.is_empty() {
-                eprintln!("note: {}", crate::text::clean(&response.notice));
+                eprintln!("note: {}", clean(&response.notice));
             }
             Ok(RunId::from_counter(response.run_id))
         }
@@ -311,12 +311,8 @@ pub(crate) async fn submit(
 /// Diagnostics that the coordinator sent, one per line.
 fn refused(message: &str) -> Failure {
     for line in message.lines() {
-        let indented = line.starts_with(' ');
-        out::tell(format!(
-            "{}{}\n",
-            if indented { "" } else { "error: " },
-            crate::text::clean(line)
-        ));
+        let level = if line.starts_with(' ') { "" } else { "error: " };
+        out::tell(format!("{level}{}\n", clean(line)));
     }
     Failure::Printed(message.lines().next().unwrap_or_default().to_owned())
 }

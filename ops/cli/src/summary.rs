@@ -23,7 +23,7 @@ const ANNOTATIONS_MAX: usize = 1_000;
 const UNKNOWN: &str = "unknown";
 
 /// The one JSON object that `--json` prints. Its shape is stable.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Summary {
     /// None where the pipeline does not start.
     pub run: Option<String>,
@@ -148,13 +148,7 @@ impl Summary {
             run: (run.run_id > 0).then(|| RunId::from_counter(run.run_id).to_string()),
             result: run.conclusion().to_model().map_or(UNKNOWN, Conclusion::as_str),
             wall_ms,
-            jobs: Jobs::default(),
-            steps: Steps::default(),
-            cacheable: Cacheable::default(),
-            failures: Vec::new(),
-            annotations: Vec::new(),
-            artifacts: None,
-            next: Vec::new(),
+            ..Self::default()
         };
         for job in jobs {
             summary.jobs.total += 1;

@@ -53,20 +53,11 @@ pub(crate) async fn run(args: args::Watch) -> Result<Ended, Failure> {
         // It may have ended long ago.
         let run = over.view.run();
         let took_ms = run.finished_ms.checked_sub(run.began_ms()).filter(|_| run.created_ms > 0);
-        conclude_after(&screen, &over, took_ms.unwrap_or_else(|| ms_since(started)))?;
+        conclude(&screen, &over, took_ms.unwrap_or_else(|| ms_since(started)))?;
     } else if args.json {
-        conclude(&screen, &over, started)?;
+        conclude(&screen, &over, ms_since(started))?;
     }
     Ok(over.ended())
-}
-
-/// Prints how the run ended.
-///
-/// # Errors
-///
-/// [`Failure::Farm`] where the summary that a program waits for cannot be written.
-fn conclude(screen: &Screen, over: &Over, started: Instant) -> Result<(), Failure> {
-    conclude_after(screen, over, ms_since(started))
 }
 
 /// Puts the artifacts into `dir`, where there is one, and prints how the run ended: also where they cannot be had.
@@ -86,7 +77,7 @@ pub(crate) async fn fetch_and_conclude(
         fetched.iter().flatten().for_each(|one| screen.line(one.to_string()));
         over.left.is_fetched = fetched.is_ok();
     }
-    conclude(screen, over, started)?;
+    conclude(screen, over, ms_since(started))?;
     fetched.map(drop)
 }
 
@@ -94,7 +85,12 @@ pub fn ms_since(started: Instant) -> u64 {
     u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX)
 }
 
-fn conclude_after(screen: &Screen, over: &Over, wall_ms: u64) -> Result<(), Failure> {
+/// Prints how the run ended.
+///
+/// # Errors
+///
+/// [`Failure::Farm`] where the summary that a program waits for cannot be written.
+fn conclude(screen: &Screen, over: &Over, wall_ms: u64) -> Result<(), Failure> {
     let summary = Summary::new(over.view.run(), over.view.jobs(), wall_ms);
     let text = summary.text();
     let (first, rest) = text.split_once('\n').unwrap_or((&text, ""));

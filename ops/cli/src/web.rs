@@ -1,5 +1,7 @@
 //! `stead web`, and `--web` of other verbs: links that sign people in on the farm's page.
 
+use std::process::{Command, Stdio};
+
 use clap::Args;
 use steading_proto::v1;
 use steading_proto::v1::visits_client::VisitsClient;
@@ -40,23 +42,17 @@ pub(crate) async fn run(Web { to, token, coordinated }: Web) -> Result<(), Failu
 
 /// `--web`: has a browser show this path of the page, where there is one, and prints the link.
 pub(crate) async fn show(coordinated: &Coordinated, path: &str) -> Result<(), Failure> {
-    let link = format!(
-        "{}?to={path}",
-        clean(&invite(&Reach::farm(coordinated).await?, false).await?.link)
-    );
+    let invited = invite(&Reach::farm(coordinated).await?, false).await?;
+    let link = format!("{}?to={path}", clean(&invited.link));
     let has_screen = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|it| std::env::var_os(it).is_some());
     if let Some(browser) = std::env::var_os("BROWSER")
         .or(has_screen.then(|| "xdg-open".into()))
         .filter(|_| link.starts_with("http"))
     {
-        let null = std::process::Stdio::null;
+        let mut browser = Command::new(browser);
+        browser.arg(&link).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         // The link is printed all the same.
-        let _ = std::process::Command::new(browser)
-            .arg(&link)
-            .stdin(null())
-            .stdout(null())
-            .stderr(null())
-            .spawn();
+        let _ = browser.spawn();
     }
     out::line(link)
 }

@@ -49,10 +49,8 @@ pub(crate) async fn list(Events { of, limit }: Events) -> Result<(), Failure> {
         }
         let runs: Vec<String> = it.run_ids.iter().map(|run| format!("run-{run}")).collect();
         let git_ref = it.r#ref.trim_start_matches("refs/").trim_start_matches("heads/");
-        let (by, commit) = (
-            if it.actor.is_empty() { &it.cause } else { &it.actor },
-            it.commit.get(..8).unwrap_or_default(),
-        );
+        let by = if it.actor.is_empty() { &it.cause } else { &it.actor };
+        let commit = it.commit.get(..8).unwrap_or_default();
         let kind = if it.kind.is_empty() { "(read)" } else { &it.kind };
         rows.push(row([
             &it.number.to_string(),
@@ -136,16 +134,9 @@ async fn follow(farm: &Reach, of: &Of, event: v1::Event) -> Result<v1::Event, Fa
             waited.await?
         }
     };
+    let has_started = event.state() == State::Done && !event.run_ids.is_empty();
     for note in &event.notes {
-        eprintln!(
-            "{}: {}",
-            if event.state() == State::Done && !event.run_ids.is_empty() {
-                "note"
-            } else {
-                "error"
-            },
-            clean(note)
-        );
+        eprintln!("{}: {}", if has_started { "note" } else { "error" }, clean(note));
     }
     match event.state() {
         _ if of.json => out::line(as_json(&event, &of.project))?,
@@ -194,13 +185,9 @@ fn as_json(it: &v1::Event, project: &str) -> Value {
         .then(|| format!("stead events --project {project}"));
     let approve = matches!(it.state(), State::Asks | State::Failed)
         .then(|| format!("stead approve {} --project {project}", it.number));
-    let next = Vec::from_iter(
-        approve
-            .into_iter()
-            .chain(look)
-            .chain(runs.iter().map(|run| format!("stead watch {run}")))
-            .map(|it| offered::command(&it)),
-    );
+    let watch = runs.iter().map(|run| format!("stead watch {run}"));
+    let next = approve.into_iter().chain(look).chain(watch);
+    let next = Vec::from_iter(next.map(|it| offered::command(&it)));
     json!({
         "number": it.number, "state": state(it), "repository": it.repository, "kind": it.kind, "activity": it.activity,
         "cause": it.cause, "ref": it.r#ref, "commit": it.commit, "pull": it.pull, "actor": it.actor, "title": it.title,

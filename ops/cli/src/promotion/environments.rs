@@ -45,15 +45,11 @@ struct Approvals {
 /// Lists, shows, changes or removes environments.
 pub(crate) async fn environment(Environment { verb, of }: Environment) -> Result<(), Failure> {
     let farm = Reach::farm(&of.coordinated).await?;
-    let unknown = |name: &str| {
-        Failure::usage(format!("project `{}` has no environment `{name}`", of.project))
-    };
     let find = async |name: &str| {
-        environments_of(&farm, &of.project)
-            .await?
-            .into_iter()
-            .find(|it| it.name == name.to_lowercase())
-            .ok_or_else(|| unknown(name))
+        let all = environments_of(&farm, &of.project).await?;
+        all.into_iter().find(|it| it.name == name.to_lowercase()).ok_or_else(|| {
+            Failure::usage(format!("project `{}` has no environment `{name}`", of.project))
+        })
     };
     match verb {
         EnvironmentVerb::List => list(&environments_of(&farm, &of.project).await?, &of),
@@ -150,9 +146,8 @@ async fn apply(
 }
 
 fn read(file: &Path) -> Result<Vec<(String, v1::Policy)>, String> {
-    let all = match steading_pipeline::yaml_texts(
-        &std::fs::read_to_string(file).map_err(|it| it.to_string())?,
-    )? {
+    let text = std::fs::read_to_string(file).map_err(|it| it.to_string())?;
+    let all = match steading_pipeline::yaml_texts(&text)? {
         Value::Array(all) => all,
         one => vec![one],
     };
@@ -173,16 +168,9 @@ fn read(file: &Path) -> Result<Vec<(String, v1::Policy)>, String> {
             .map_or(("0".to_owned(), Vec::new()), |it| (it.count.unwrap_or("1".to_owned()), it.of));
         let approvals =
             count.parse().map_err(|_| format!("`count` is `{count}`, want a number"))?;
-        let policy = v1::Policy {
-            refs,
-            after_ms,
-            jobs,
-            approvals,
-            approvers,
-            wait_ms: wait.as_deref().map_or(Ok(0), ms)?,
-            closed,
-            workflow,
-        };
+        let wait_ms = wait.as_deref().map_or(Ok(0), ms)?;
+        let policy =
+            v1::Policy { refs, after_ms, jobs, approvals, approvers, wait_ms, closed, workflow };
         if name.is_empty() { Err("`name` is missing".to_owned()) } else { Ok((name, policy)) }
     };
     all.into_iter().map(one).collect()
@@ -260,12 +248,10 @@ fn show(it: &v1::Environment, of: &Of) -> Result<(), Failure> {
             }
         }
         for (place, stay) in target.history.iter().enumerate() {
-            let word = if place == 0 {
-                "live"
-            } else if stay.returned {
-                "returned"
-            } else {
-                "before"
+            let word = match place {
+                0 => "live",
+                _ if stay.returned => "returned",
+                _ => "before",
             };
             lines.push(format!(
                 "  {word:8} {:.19} {} {:.8} {:.18}",

@@ -18,7 +18,7 @@ pub(crate) use releases::release;
 pub(crate) use verify::verify;
 pub(crate) use votes::{person, vote};
 
-use crate::args::Of;
+use crate::args::{Of, Watch};
 use crate::exit::{Ended, Failure};
 use crate::reach::Reach;
 use crate::text::clean;
@@ -40,12 +40,8 @@ pub(crate) async fn rollback(
     Rollback { environment, name, to, how, of }: Rollback,
 ) -> Result<Ended, Failure> {
     let release = Vec::from_iter(name.into_iter().chain(to)).join("@");
-    order(
-        v1::PromoteRequest { environment, release, rollback: true, ..Default::default() },
-        how,
-        of,
-    )
-    .await
+    let request = v1::PromoteRequest { environment, release, rollback: true, ..Default::default() };
+    order(request, how, of).await
 }
 
 /// Prints the audit trail, oldest first.
@@ -53,15 +49,9 @@ pub(crate) async fn audit(
     Audit { since, project, seal, coordinated }: Audit,
 ) -> Result<(), Failure> {
     let farm = Reach::farm(&coordinated).await?;
-    let (mut request, mut pages) = (
-        v1::ReadAuditRequest {
-            project: project.unwrap_or_default(),
-            since_ms: since,
-            seal,
-            ..Default::default()
-        },
-        Vec::new(),
-    );
+    let project = project.unwrap_or_default();
+    let mut request = v1::ReadAuditRequest { project, since_ms: since, seal, ..Default::default() };
+    let mut pages = Vec::new();
     // What can be read is printed, also where the rest cannot.
     let read = async {
         loop {
@@ -97,14 +87,8 @@ async fn order(request: v1::PromoteRequest, how: args::Order, of: Of) -> Result<
         clean(&request.environment)
     );
     if how.wait {
-        return watch::run(crate::args::Watch {
-            run,
-            coordinated: of.coordinated,
-            verbose: false,
-            json: of.json,
-            web: false,
-        })
-        .await;
+        let Of { coordinated, json, .. } = of;
+        return watch::run(Watch { run, coordinated, verbose: false, json, web: false }).await;
     }
     match of.json {
         true => out::line(

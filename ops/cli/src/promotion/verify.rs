@@ -147,21 +147,12 @@ fn told(statement: &Value, sum: &str) -> Vec<String> {
     let [given, own] = ["external", "internal"]
         .map(|kind| move |name: &str| text(&format!("/buildDefinition/{kind}Parameters/{name}")));
     let mut subjects = statement["subject"].as_array().into_iter().flatten();
+    let subject = subjects.find(|it| it["digest"]["sha256"] == sum);
+    let (release, project) = (given("release/name"), own("project"));
     vec![
         format!("good: sha256:{sum}"),
-        format!(
-            "  subject {}",
-            subjects
-                .find(|it| it["digest"]["sha256"] == sum)
-                .and_then(|it| it["name"].as_str())
-                .unwrap_or_default()
-        ),
-        format!(
-            "  release {} of project {}, {}",
-            given("release/name"),
-            own("project"),
-            own("trust")
-        ),
+        format!("  subject {}", subject.and_then(|it| it["name"].as_str()).unwrap_or_default()),
+        format!("  release {release} of project {project}, {}", own("trust")),
         format!("  source  {}, {}", given("workflow/repository"), given("workflow/ref")),
         format!("  commit  {}", text("/buildDefinition/resolvedDependencies/0/digest/gitCommit")),
         format!(

@@ -57,12 +57,9 @@ pub(crate) async fn vote(
     for (environment, it) in &meant {
         describe(environment, it).iter().for_each(|line| eprintln!("{}", crate::text::clean(line)));
         let fits = |given: &Option<String>, own: &str| {
-            given.as_ref().is_none_or(|it| {
-                it.trim_start_matches("sha256:").len() >= 7
-                    && own
-                        .trim_start_matches("sha256:")
-                        .starts_with(it.trim_start_matches("sha256:"))
-            })
+            let given = given.as_deref().map(|it| it.trim_start_matches("sha256:"));
+            let own = own.trim_start_matches("sha256:");
+            given.is_none_or(|it| it.len() >= 7 && own.starts_with(it))
         };
         if !fits(&digest, &it.subject)
             || !fits(&commit, &it.commit)
@@ -134,10 +131,9 @@ pub(crate) async fn person(Person { verb, coordinated, json }: Person) -> Result
                 format!("{kind}:{}", if kind == "cert" { it.clone() } else { it.to_lowercase() })
             }))
         };
-        let (named, known) = (
-            [of_kind("cert", cert), of_kind("forge", forge), of_kind("mail", mail)].concat(),
-            all.iter().find(|it| it.name == name),
-        );
+        let named =
+            [of_kind("cert", cert), of_kind("forge", forge), of_kind("mail", mail)].concat();
+        let known = all.iter().find(|it| it.name == name);
         let mut aliases = known.map(|it| it.aliases.clone()).unwrap_or_default();
         match named.iter().find(|it| !aliases.contains_key(*it)) {
             _ if adds && named.is_empty() => {
@@ -185,23 +181,16 @@ pub(super) fn describe(environment: &str, it: &v1::DeployRequest) -> Vec<String>
         lines.extend((!text.trim().is_empty()).then(|| format!("  {name:9} {text}")))
     };
     if let Some(release) = &it.release {
-        say(
-            "release",
-            &format!(
-                "{}, {}, of run-{} {}",
-                release.name, release.trust, release.run_id, release.image
-            ),
-        );
+        let v1::Release { name, trust, run_id, image, .. } = release;
+        say("release", &format!("{name}, {trust}, of run-{run_id} {image}"));
         say("digest", release.digest.trim_start_matches("sha256:"));
         say("commit", &format!("{:.8} {}", release.commit, release.title));
         say("passed", &release.passed.join(", "));
         say("not", &release.not_passed.join(", "));
     }
     if it.release.as_ref().is_none_or(|release| release.commit != it.commit) {
-        say(
-            if it.release.is_some() { "scripts" } else { "commit" },
-            &format!("{:.8} {}", it.commit, it.title),
-        );
+        let name = if it.release.is_some() { "scripts" } else { "commit" };
+        say(name, &format!("{:.8} {}", it.commit, it.title));
     }
     say("runs", &it.given);
     say("live now", &format!("{:.8}", it.live_commit));

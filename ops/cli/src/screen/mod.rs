@@ -163,7 +163,7 @@ impl Live {
             Stream::Stdout => ProgressDrawTarget::stdout(),
             Stream::Stderr => ProgressDrawTarget::stderr(),
         });
-        let rest = bars.add(ProgressBar::new_spinner().with_style(plain_style()));
+        let rest = bars.add(ProgressBar::new_spinner().with_style(style("{wide_msg}")));
         let _echo = match stream {
             Stream::Stdout => echo::Plain::at(std::io::stdout()),
             Stream::Stderr => echo::Plain::at(std::io::stderr()),
@@ -189,7 +189,7 @@ impl Live {
         let mut lines = self.jobs.values().filter(|it| it.bar.is_some()).count();
         for Bar { bar, job, since } in self.jobs.values_mut() {
             if bar.is_none() && lines < LIVE_LINES_MAX {
-                let new = ProgressBar::new_spinner().with_style(spinner_style());
+                let new = ProgressBar::new_spinner().with_style(style("{spinner} {wide_msg}"));
                 *bar = Some(self.bars.insert_before(&self.rest, new));
                 lines += 1;
             }
@@ -213,14 +213,8 @@ fn rest_line(unseen: usize, waiting: usize) -> String {
     }
 }
 
-fn spinner_style() -> ProgressStyle {
-    ProgressStyle::with_template("{spinner} {wide_msg}")
-        .expect("the template is a constant that a test draws")
-}
-
-fn plain_style() -> ProgressStyle {
-    ProgressStyle::with_template("{wide_msg}")
-        .expect("the template is a constant that a test draws")
+fn style(template: &str) -> ProgressStyle {
+    ProgressStyle::with_template(template).expect("the template is a constant that a test draws")
 }
 
 #[cfg(test)]

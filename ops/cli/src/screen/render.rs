@@ -253,11 +253,8 @@ pub fn cached_line(result: &JobResult) -> Option<String> {
     let cached = || result.steps.iter().filter(|step| step.cached);
     let named = |step: &StepResult| {
         let is_shared = step.hit.as_ref().is_some_and(|hit| hit.shared);
-        format!(
-            "{}{}",
-            clean(&step.name),
-            if is_shared { " (shared with another job)" } else { "" }
-        )
+        let shared = if is_shared { " (shared with another job)" } else { "" };
+        format!("{}{shared}", clean(&step.name))
     };
     let mut names = Vec::from_iter(cached().take(STEPS_NAMED_MAX).map(named));
     let more = cached().count() - names.len();
