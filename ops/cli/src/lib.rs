@@ -185,8 +185,8 @@ fn in_runtime(verb: Verb, edition: Edition) -> Result<Ended, Failure> {
         .build()?;
     let serves = matches!(verb, Verb::Coordinator(_));
     let ended = runtime.block_on(async {
-        // The futures are large, and a stack is not the place for them. Verbs that can end otherwise
-        // than well say how.
+        // The futures are large, and a stack is not the place for them. A verb that can end in
+        // several ways returns which.
         match verb {
             Verb::Watch(args::Watch { web: true, run, coordinated, .. }) => {
                 Box::pin(web::show_run(&coordinated, Some(&run), None)).await?
