@@ -4,8 +4,6 @@
 //! only while every blob that it names is there: otherwise it goes, and the action is
 //! executed again.
 
-mod answers;
-
 use std::fs;
 use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
@@ -13,16 +11,14 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
-use steading_model::codec::{Decode, DecodeError, Encode, Reader as Decoder};
-use steading_model::{Digest, DigestFunction, RunId, Space};
+use steading_model::codec::Encode as _;
+use steading_model::{Digest, DigestFunction, Space};
 use steading_proto::reapi;
 
+use crate::entry::{ActionEntry, Found, decode, decode_any, encode};
 use crate::origin::OriginError;
 use crate::store::{Store, StoreError};
 use crate::tree::{self, TreeError};
-
-/// First bytes of an entry's file; the last one is the version.
-const MAGIC: &[u8; 8] = b"stactn\0\x01";
 
 /// Most entries of one of the 256 folders, and so a million in all.
 const FOLDER_ENTRIES_MAX: usize = 4096;
@@ -62,21 +58,6 @@ pub enum ActionCacheError {
     /// The sender's mistake.
     #[error("the result is malformed: {0}")]
     Malformed(String),
-}
-
-/// An entry with where it came from.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct ActionEntry {
-    pub result: reapi::ActionResult,
-    /// Who wrote it, `ROLE/ID` as their certificate says; `local` within one process, empty
-    /// where nobody asked.
-    pub writer: String,
-    /// Milliseconds since the Unix epoch.
-    pub written_ms: u64,
-    /// Whose job held the claim on the action. This and the next are kept in projects only.
-    pub run: Option<RunId>,
-    /// The action's `isolation` property; empty where it has none, or was not at hand.
-    pub isolation: String,
 }
 
 /// The action cache of a store. Clones share it.
@@ -371,80 +352,6 @@ pub(crate) fn named_blobs(
         }
     }
     Ok(named)
-}
-
-pub(crate) fn encode(
-    entry: &ActionEntry,
-    (space, scope): (Space, &str),
-    function: DigestFunction,
-    action: &Digest,
-) -> Vec<u8> {
-    let mut out = MAGIC.to_vec();
-    scope.to_owned().encode(&mut out);
-    function.as_str().to_owned().encode(&mut out);
-    action.encode(&mut out);
-    entry.writer.encode(&mut out);
-    entry.written_ms.encode(&mut out);
-    let result = prost::Message::encode_to_vec(&entry.result);
-    (result.len() as u64).encode(&mut out);
-    out.extend_from_slice(&result);
-    // What an earlier version reads is written as it would.
-    if space != Space::UNDIVIDED {
-        space.number().encode(&mut out);
-        entry.run.encode(&mut out);
-        entry.isolation.encode(&mut out);
-    }
-    let sum = blake3::hash(&out);
-    out.extend_from_slice(sum.as_bytes());
-    out
-}
-
-pub(crate) fn decode(
-    bytes: &[u8],
-    (space, scope): (Space, &str),
-    function: DigestFunction,
-    action: &Digest,
-) -> Result<ActionEntry, DecodeError> {
-    let found = decode_any(bytes)?;
-    let place = (found.space, found.scope.as_str(), found.function, &found.action);
-    if place != (space, scope, function, action) {
-        return Err(DecodeError::Invalid("action cache entry"));
-    }
-    Ok(found.entry)
-}
-
-/// An entry with the action that it is of.
-#[derive(Debug)]
-pub(crate) struct Found {
-    pub(crate) space: Space,
-    pub(crate) scope: String,
-    pub(crate) function: DigestFunction,
-    pub(crate) action: Digest,
-    pub(crate) entry: ActionEntry,
-}
-
-pub(crate) fn decode_any(bytes: &[u8]) -> Result<Found, DecodeError> {
-    let wrong = || DecodeError::Invalid("action cache entry");
-    let (body, sum) = bytes.split_last_chunk::<32>().ok_or(DecodeError::Truncated)?;
-    if blake3::hash(body).as_bytes() != sum || !body.starts_with(MAGIC) {
-        return Err(wrong());
-    }
-    let mut reader = Decoder::new(&body[MAGIC.len()..]);
-    let (scope, function) = (String::decode(&mut reader)?, String::decode(&mut reader)?);
-    let known = [DigestFunction::Blake3, DigestFunction::Sha256];
-    let function = known.into_iter().find(|known| known.as_str() == function).ok_or_else(wrong)?;
-    let action = Digest::decode(&mut reader)?;
-    let (writer, written_ms) = (String::decode(&mut reader)?, u64::decode(&mut reader)?);
-    let len = usize::try_from(u64::decode(&mut reader)?).map_err(|_| DecodeError::Truncated)?;
-    let result =
-        <reapi::ActionResult as prost::Message>::decode(reader.take(len)?).map_err(|_| wrong())?;
-    let mut entry = ActionEntry { result, writer, written_ms, ..ActionEntry::default() };
-    let mut space = Space::UNDIVIDED;
-    if !reader.is_empty() {
-        space = Space::from_number(u64::decode(&mut reader)?);
-        (entry.run, entry.isolation) = (Option::decode(&mut reader)?, String::decode(&mut reader)?);
-    }
-    Ok(Found { space, scope, function, action, entry })
 }
 
 fn io_error(what: &'static str, path: &Path, source: io::Error) -> ActionCacheError {

@@ -11,9 +11,11 @@ use tonic::codegen::http;
 use tower::Service;
 
 pub use crate::actions::FOUND_AT_ONCE;
-use crate::actions::{ActionCache, ActionCacheError, ActionEntry};
-use crate::blobs::status_passes_soon;
-use crate::remote::{FUNCTION, MESSAGE_BYTES_MAX, Way};
+use crate::actions::{ActionCache, ActionCacheError};
+use crate::entry::ActionEntry;
+use crate::failure::status_passes_soon;
+use crate::hash::FUNCTION;
+use crate::remote::{MESSAGE_BYTES_MAX, Way};
 
 /// Who writes into a cache of this process, as entries have it.
 const LOCAL: &str = "local";

@@ -16,8 +16,8 @@ use nix::sys::stat::{Mode, SFlag};
 use nix::sys::time::TimeSpec;
 use rustix::fs::FileType;
 
-use crate::sys;
-use crate::tree::FileStamp;
+use crate::remove;
+use crate::sys::{self, FileStamp};
 
 /// So deep [`usage`] looks: each level is an open file.
 const USAGE_DEPTH_MAX: usize = 200;
@@ -197,7 +197,7 @@ impl Dir {
     /// What could not be removed.
     pub fn remove(&self, name: &str) -> io::Result<()> {
         let name = CString::new(name).map_err(|_| io::Error::from(Errno::EINVAL))?;
-        sys::clear_away(&self.fd, &name)
+        remove::clear_away(&self.fd, &name)
     }
 
     /// Removes all that is in it, as [`Self::remove`] does, and lets its owner write to it.
@@ -222,8 +222,8 @@ impl Dir {
     pub fn clear_but(&self, kept: &str) -> io::Result<()> {
         let mut entries = sys::listing(&self.fd)?;
         entries.retain(|(name, _)| name.as_bytes() != kept.as_bytes());
-        sys::thin_out(&self.fd, entries.clone());
-        entries.iter().try_for_each(|(name, _)| sys::clear_away(&self.fd, name))
+        remove::thin_out(&self.fd, entries.clone());
+        entries.iter().try_for_each(|(name, _)| remove::clear_away(&self.fd, name))
     }
 
     pub(crate) fn fd(&self) -> &OwnedFd {
@@ -291,7 +291,7 @@ pub fn remove_tree(path: &Path) -> io::Result<()> {
     let parent = if parent.as_os_str().is_empty() { Path::new(".") } else { parent };
     let name = CString::new(name.as_bytes())?;
     match sys::open_root(parent) {
-        Ok(parent) => sys::clear_away(&parent, &name),
+        Ok(parent) => remove::clear_away(&parent, &name),
         Err(Errno::ENOENT) => Ok(()),
         Err(errno) => Err(errno.into()),
     }

@@ -33,9 +33,10 @@ use tonic::service::Routes;
 use tonic::{Extensions, Status};
 use tower::ServiceExt as _;
 
-use crate::actions::{ActionCache, ActionCacheError, ActionEntry};
+use crate::actions::{ActionCache, ActionCacheError};
 use crate::blobs::Blobs;
 use crate::client::Actions;
+use crate::entry::ActionEntry;
 pub use crate::front::Fared;
 use crate::front::{Front, Upstream};
 use crate::server::{Access, Scope, Wish, Writing, services};

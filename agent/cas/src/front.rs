@@ -21,7 +21,7 @@ use steading_model::{Digest, DigestFunction, Space};
 use tokio::runtime::Handle;
 
 use crate::actions::ActionCache;
-use crate::blobs::BlobsError;
+use crate::failure::BlobsError;
 use crate::origin::{Origin, OriginError};
 use crate::store::{Pin, Store, StoreError};
 use crate::tree::{self, DEPTH_MAX, TreeError};

@@ -3,6 +3,9 @@
 use sha2::Digest as _;
 use steading_model::{Digest, DigestFunction};
 
+/// What the farm's own programs name blobs by.
+pub(crate) const FUNCTION: DigestFunction = DigestFunction::Blake3;
+
 /// A running hash of one blob.
 #[derive(Debug)]
 pub struct Hasher {

@@ -13,8 +13,7 @@ use steading_model::Digest;
 use steading_model::codec::{Decode as _, DecodeError, Encode as _, Reader};
 
 use crate::name::os;
-use crate::sys;
-use crate::tree::{FileStamp, Wanted};
+use crate::sys::{self, FileStamp};
 use crate::witness::change_mark;
 
 /// First bytes of the file; the last one is the version.
@@ -26,6 +25,15 @@ const YOUNG: Duration = Duration::from_secs(2);
 
 /// Largest memory that is read, bytes.
 const MEMO_BYTES_MAX: u64 = 1 << 30;
+
+/// A regular file that is to be in the store.
+#[derive(Clone, Debug)]
+pub(crate) struct Wanted {
+    /// Relative to the root.
+    pub(crate) path: String,
+    pub(crate) stamp: FileStamp,
+    pub(crate) mode: u32,
+}
 
 /// A memory of one folder.
 #[derive(Debug)]

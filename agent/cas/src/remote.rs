@@ -28,18 +28,15 @@ use tower::Service;
 use tower::util::BoxCloneSyncService;
 
 use crate::batches::PACKED_BLOBS_MIN;
-use crate::blobs::{BlobsError, is_away, status_passes_soon};
 use crate::budget::{Refused, in_turn};
 use crate::compression;
-use crate::hash::digest_of;
+use crate::failure::{BlobsError, is_away, status_passes_soon};
+use crate::hash::{FUNCTION, digest_of};
 pub use crate::pieces::MESSAGE_BYTES_MAX;
 use crate::store::{Store, hash_reader};
 pub(crate) use batch::BATCH_READ_PATH;
 pub use fetch::{Fault, Holder, Peers};
 use stream::Source;
-
-/// What the farm's own programs name blobs by.
-pub(crate) const FUNCTION: DigestFunction = DigestFunction::Blake3;
 
 /// Digests of one existence question; a digest takes about 80 bytes.
 const FIND_DIGESTS_MAX: usize = 20_000;

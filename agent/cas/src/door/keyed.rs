@@ -22,9 +22,9 @@ use steading_proto::{reapi, reapi_digest};
 use tonic::body::Body;
 
 use super::Door;
-use crate::actions::{ActionCacheError, ActionEntry};
-use crate::hash::digest_of;
-use crate::remote::FUNCTION;
+use crate::actions::ActionCacheError;
+use crate::entry::ActionEntry;
+use crate::hash::{FUNCTION, digest_of};
 use crate::store::{Store, read_at};
 use crate::tree::wire_digest;
 

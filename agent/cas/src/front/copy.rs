@@ -8,8 +8,9 @@ use steading_base::off_thread;
 use steading_model::{Digest, DigestFunction, Space};
 
 use super::Front;
-use crate::actions::{ActionCacheError, Found};
-use crate::blobs::BlobsError;
+use crate::actions::ActionCacheError;
+use crate::entry::Found;
+use crate::failure::BlobsError;
 use crate::origin::OriginError;
 use crate::store::{Store, StoreError};
 use crate::tree::{self, TreeError};

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use steading_model::{Digest, DigestFunction, Space};
 
-use crate::actions::ActionEntry;
+use crate::entry::ActionEntry;
 
 /// What the kept results may weigh, bytes of their encoding.
 const BYTES_MAX: usize = 32 << 20;

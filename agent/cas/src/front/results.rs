@@ -6,8 +6,9 @@ use steading_model::{Digest, DigestFunction};
 use steading_proto::reapi;
 
 use super::{Front, Shared};
-use crate::actions::{self, ActionCacheError, ActionEntry};
-use crate::remote::FUNCTION;
+use crate::actions::{self, ActionCacheError};
+use crate::entry::{self, ActionEntry};
+use crate::hash::FUNCTION;
 use crate::tree;
 
 /// Entries that one call has under way from the origin.
@@ -43,7 +44,7 @@ impl Front {
             entries.remove(&key);
             return Ok(None);
         };
-        let found = match actions::decode(&bytes, (self.space(), scope), function, action) {
+        let found = match entry::decode(&bytes, (self.space(), scope), function, action) {
             Ok(entry) if !is_in_doubt => Some(entry),
             Ok(entry) => match Box::pin(self.check(function, &entry.result)).await {
                 Ok(()) => Some(entry),
@@ -106,7 +107,7 @@ impl Front {
             return off_thread(move || actions.update(&scope, function, &action, &entry)).await;
         };
         Box::pin(self.check(function, &entry.result)).await?;
-        let bytes = actions::encode(&entry, (self.space(), scope), function, action);
+        let bytes = entry::encode(&entry, (self.space(), scope), function, action);
         origin.put_entry(scope, function, action, bytes.into()).await?;
         entries.insert((self.space(), scope.to_owned(), function, *action), &entry);
         Ok(())

@@ -16,9 +16,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::entries::{Entries, FRESH};
-use crate::actions::ActionEntry;
-use crate::blobs::BlobsError;
 use crate::client::{Actions, ActionsError};
+use crate::entry::ActionEntry;
+use crate::failure::BlobsError;
 use crate::origin::OriginError;
 use crate::remote::RemoteBlobs;
 use crate::store::{Pin, Store};

@@ -8,7 +8,7 @@ use futures_util::TryStreamExt as _;
 use object_store::path::Path as ObjectPath;
 
 use super::{Origin, OriginError, TRANSFERS_MAX, object_error};
-use crate::actions::decode_any;
+use crate::entry::decode_any;
 
 /// For how long a write that failed is told of. Who waits with one tries it again sooner.
 const REFUSAL_KEPT: Duration = Duration::from_secs(60);

@@ -14,7 +14,8 @@ use steading_proto::reapi_digest;
 use tempfile::TempDir;
 
 use super::*;
-use crate::actions::{ActionCache, ActionEntry};
+use crate::actions::ActionCache;
+use crate::entry::ActionEntry;
 use crate::front::Front;
 use crate::hash::digest_of;
 use crate::store::{Store, StoreOptions};

@@ -17,8 +17,8 @@ use tonic_prost::ProstEncoder;
 use tower::{Service as _, ServiceExt as _};
 
 use super::RemoteBlobs;
-use crate::blobs::BlobsError;
 use crate::budget::in_turn;
+use crate::failure::BlobsError;
 use crate::hash::digest_of;
 use crate::pieces::{MESSAGE_BYTES_MAX, Pieces};
 
@@ -160,7 +160,7 @@ mod tests {
     use tonic::codegen::http::HeaderMap;
 
     use super::*;
-    use crate::blobs::is_away;
+    use crate::failure::is_away;
     use crate::pieces::OWN_FRAME_BYTES_MIN;
 
     const ASKED: usize = 5;

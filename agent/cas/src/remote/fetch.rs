@@ -20,7 +20,7 @@ use tokio::sync::{SetOnce, watch};
 use tokio::time::{Instant, timeout_at};
 
 use super::{CONCURRENT_REQUESTS, Inner, RemoteBlobs, batches, is_small};
-use crate::blobs::BlobsError;
+use crate::failure::BlobsError;
 use crate::peer::ask::BEGIN_MAX;
 use crate::peer::{Lines, Trouble};
 use crate::store::Store;

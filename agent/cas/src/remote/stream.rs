@@ -21,8 +21,8 @@ use steading_proto::bytestream::{
 use tonic::{Code, Streaming};
 
 use super::{CONCURRENT_REQUESTS, RemoteBlobs};
-use crate::blobs::BlobsError;
 use crate::budget::in_turn;
+use crate::failure::BlobsError;
 use crate::store::{BlobWriter, Store, StoreError, read_at};
 
 /// Bytes of one message of a stream.

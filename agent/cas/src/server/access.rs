@@ -8,7 +8,7 @@ use futures_util::stream::FuturesOrdered;
 use steading_model::{Digest, DigestFunction, RunId, Space};
 use tonic::{Extensions, Status};
 
-use crate::actions::ActionEntry;
+use crate::entry::ActionEntry;
 use crate::front::Front;
 
 /// Longest instance name, bytes.

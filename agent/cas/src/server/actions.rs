@@ -11,7 +11,8 @@ use tonic::{Request, Response, Status};
 
 use super::access::{Guarded, Writing, checked};
 use super::required;
-use crate::actions::{ActionEntry, FOUND_AT_ONCE};
+use crate::actions::FOUND_AT_ONCE;
+use crate::entry::ActionEntry;
 use crate::front::Front;
 use crate::hash::digest_of;
 use crate::lists;

@@ -12,7 +12,7 @@ use tonic::{Code, Extensions, Request, Response, Status};
 
 use super::access::{Guarded, Writing, checked};
 use super::required;
-use crate::actions::ActionEntry;
+use crate::entry::ActionEntry;
 use crate::hash::digest_of;
 
 /// Most URIs of a request.

@@ -129,7 +129,7 @@ impl From<StoreError> for Status {
 }
 
 fn out_of_order(mut status: Status) -> Status {
-    status.metadata_mut().insert(crate::blobs::OUT_OF_ORDER, 1.into());
+    status.metadata_mut().insert(crate::failure::OUT_OF_ORDER, 1.into());
     status
 }
 

@@ -18,8 +18,9 @@ use tonic::{Code, Extensions};
 
 use super::*;
 use crate::actions::ActionCache;
-use crate::blobs::{Blobs, BlobsError};
+use crate::blobs::Blobs;
 use crate::client::Actions;
+use crate::failure::BlobsError;
 use crate::hash::digest_of;
 use crate::remote::RemoteBlobs;
 use crate::store::Store;

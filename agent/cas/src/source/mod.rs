@@ -27,13 +27,12 @@ use std::time::SystemTime;
 use nix::errno::Errno;
 use nix::sys::stat::SFlag;
 
-use crate::memo::Memo;
+use crate::memo::{Memo, Wanted};
 use crate::name::{os, text_of};
 use crate::store::Store;
-use crate::sys;
+use crate::sys::{self, FileStamp};
 use crate::tree::{
-    self, Entry, FileEntry, FileStamp, Folder, Hashing, TreeError, TreeSummary, Wanted, read_link,
-    unsupported,
+    self, Entry, FileEntry, Folder, Hashing, TreeError, TreeSummary, read_link, unsupported,
 };
 use steading_model::Digest;
 

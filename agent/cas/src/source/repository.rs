@@ -15,6 +15,7 @@ use steading_model::{Digest, DigestFunction};
 
 use super::index;
 use crate::dir::{Dir, Kind};
+use crate::remove::remove_at;
 use crate::store::Store;
 use crate::sys;
 use crate::tree::{Materialize, TreeError, TreeReader, io_error, materialize_in, wire_digest};
@@ -109,7 +110,7 @@ pub fn lay_out(
     // Submodules that this checkout leaves alone have their repositories there.
     match is_folder {
         true => dest.beneath(Path::new(".git")).and_then(|git| git.clear_but("modules")),
-        false => sys::remove_at(dest.fd(), c".git").map_err(io::Error::from),
+        false => remove_at(dest.fd(), c".git").map_err(io::Error::from),
     }
     .map_err(failed("remove"))?;
     let make = |path: &str| dest.make_beneath(Path::new(path), owner).map_err(failed("make"));

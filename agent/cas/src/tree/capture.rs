@@ -1,6 +1,5 @@
 //! Making a tree of a folder on disk.
 
-use std::io::{self, Read};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
@@ -11,14 +10,14 @@ use nix::sys::stat::{FileStat, SFlag};
 use steading_model::Digest;
 
 use super::edit::{encoded, save_new};
-use super::hashing::Hashing;
+use super::hashing::{Hashing, Refuse};
 use super::{DEPTH_MAX, ENTRIES_MAX, Entry, FileEntry, Folder, MODE_BITS, Patterns, Times};
 use super::{TreeError, TreeSummary, io_error};
 use crate::dir::Dir;
-use crate::memo::Memo;
+use crate::memo::{Memo, Wanted};
 use crate::name::{os, text_of};
 use crate::store::Store;
-use crate::sys;
+use crate::sys::{self, FileStamp};
 
 /// Which permission bits a tree keeps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,11 +48,6 @@ impl std::fmt::Debug for CaptureOptions<'_> {
     }
 }
 
-/// Whether what stands at this path must not be in a tree: a file with its content, a link with
-/// its target, or a folder, which has none. What is already in the store comes with its digest,
-/// so that it need not be read where its content is known.
-pub type Refuse<'a> = &'a (dyn Fn(&str, Option<&Digest>, &mut dyn Read) -> io::Result<bool> + Sync);
-
 /// What becomes of a file or folder where links are followed.
 pub(super) enum Way {
     On,
@@ -82,38 +76,6 @@ pub struct Capture {
     pub rehashed: u32,
     /// Blobs that the store lacked before, files and messages.
     pub added: Vec<Digest>,
-}
-
-/// What tells a file that changed from one that did not.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct FileStamp {
-    pub(crate) dev: u64,
-    pub(crate) ino: u64,
-    pub(crate) size: u64,
-    /// Nanoseconds since the Unix epoch.
-    pub(crate) mtime_ns: i64,
-    pub(crate) ctime_ns: i64,
-}
-
-impl FileStamp {
-    pub(crate) fn new(stat: &FileStat) -> Self {
-        Self {
-            dev: stat.st_dev,
-            ino: stat.st_ino,
-            size: u64::try_from(stat.st_size).unwrap_or(0),
-            mtime_ns: stat.st_mtime.wrapping_mul(1_000_000_000).wrapping_add(stat.st_mtime_nsec),
-            ctime_ns: stat.st_ctime.wrapping_mul(1_000_000_000).wrapping_add(stat.st_ctime_nsec),
-        }
-    }
-}
-
-/// A regular file that is to be in the store.
-#[derive(Clone, Debug)]
-pub(crate) struct Wanted {
-    /// Relative to the root.
-    pub(crate) path: String,
-    pub(crate) stamp: FileStamp,
-    pub(crate) mode: u32,
 }
 
 /// [`capture`] of everything that the patterns choose, with executable bits only.

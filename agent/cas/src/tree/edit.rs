@@ -5,7 +5,8 @@ use std::collections::HashMap;
 use steading_model::{Digest, DigestFunction};
 use steading_proto::reapi;
 
-use super::wire::{Reader, file_entry, unix_mode, wire_digest};
+use super::named::wire_digest;
+use super::wire::{Reader, file_entry, unix_mode};
 use super::{DEPTH_MAX, Entry, Folder, Patterns, TreeError, TreeSummary, encode_directory};
 use crate::hash::digest_of;
 use crate::store::Store;

@@ -11,13 +11,14 @@ use std::path::{Path, PathBuf};
 use nix::sys::stat::{FileStat, SFlag};
 use steading_model::Digest;
 
-use super::capture::{CaptureOptions, Modes, Refuse, Way, capture_with};
+use super::capture::{CaptureOptions, Modes, Way, capture_with};
+use super::hashing::Refuse;
 use super::{
     ENTRIES_MAX, Entry, FOLLOWED_MAX, FileEntry, Folder, Patterns, Progress, TreeError, io_error,
 };
 use crate::dir::Dir;
+use crate::hash::FUNCTION;
 use crate::name::{os, text_of};
-use crate::remote::FUNCTION;
 use crate::store::Store;
 use crate::sys;
 

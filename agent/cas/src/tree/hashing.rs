@@ -11,14 +11,14 @@ use nix::sys::stat::SFlag;
 use parking_lot::Mutex;
 use steading_model::{Digest, DigestFunction};
 
-use super::capture::{FileStamp, Refuse, Wanted};
 use super::{TreeError, io_error};
 use crate::hash::digest_of;
 use crate::holes::Solid;
-use crate::memo::Memo;
+use crate::memo::{Memo, Wanted};
 use crate::name::os;
 use crate::store::{Store, StoreError};
-use crate::{sys, threads};
+use crate::sys::{self, FileStamp};
+use crate::threads;
 
 /// Files that a thread takes at a time.
 const TAKE_FILES: usize = 32;
@@ -34,6 +34,11 @@ const BATCH_BYTES: usize = 8 << 20;
 
 /// Most blobs in a batch.
 const BATCH_BLOBS: usize = 1024;
+
+/// Whether what stands at this path must not be in a tree: a file with its content, a link with
+/// its target, or a folder, which has none. What is already in the store comes with its digest,
+/// so that it need not be read where its content is known.
+pub type Refuse<'a> = &'a (dyn Fn(&str, Option<&Digest>, &mut dyn Read) -> io::Result<bool> + Sync);
 
 /// Refuses a small file by its content.
 pub(crate) type Inspect<'a> = &'a (dyn Fn(&str, &[u8]) -> Result<(), TreeError> + Sync);

@@ -12,6 +12,7 @@ use super::materialize::write;
 use super::{DEPTH_MAX, Entry, Folder, Materialize, Patterns, TreeError, io_error};
 use crate::dir::Dir;
 use crate::name::{c_name, os, text_of};
+use crate::remove::remove_at;
 use crate::store::Store;
 use crate::sys;
 
@@ -104,7 +105,7 @@ fn remove(dest: &Dir, path: &str, change: &Change<'_>) -> Result<(), Errno> {
             && change.chosen.matches(path)
             && !holds_others(parent, &name, path, change.replaced);
         if !is_folder || whole {
-            return sys::remove_at(parent, &name);
+            return remove_at(parent, &name);
         }
         nix::unistd::unlinkat(parent, name.as_c_str(), UnlinkatFlags::RemoveDir)
     };

@@ -16,15 +16,17 @@ use steading_model::{Digest, DigestFunction};
 use steading_proto::reapi;
 
 use super::io_error;
-use super::wire::{Reader, file_entry, unix_mode, wire_digest};
-use super::{DEPTH_MAX, Entry, FileEntry, FileStamp, Folder, MODE_BITS};
+use super::named::wire_digest;
+use super::wire::{Reader, file_entry, unix_mode};
+use super::{DEPTH_MAX, Entry, FileEntry, Folder, MODE_BITS};
 use super::{Materialize, MaterializeMode, Modes, Mtime};
 use super::{TreeError, TreeSummary};
 use crate::dir::Dir;
 use crate::holes;
 use crate::name::{c_name, os};
+use crate::remove::{open_up, remove_at};
 use crate::store::{FIXED_TIME_S, Linked, Store};
-use crate::sys;
+use crate::sys::{self, FileStamp};
 
 /// Threads that write. More than two only wait for each other in the file system.
 const THREADS: usize = 2;
@@ -290,10 +292,10 @@ impl Work<'_> {
                     if mode & 0o700 == 0o700 {
                         return Ok(None);
                     }
-                    sys::open_up(fd, &c_name(name))?;
+                    open_up(fd, &c_name(name))?;
                     return Ok(Some(mode));
                 }
-                sys::remove_at(fd, &c_name(name))?;
+                remove_at(fd, &c_name(name))?;
                 make()?;
             }
             Err(error) => return Err(error),
@@ -371,7 +373,7 @@ impl Work<'_> {
     ) -> Result<T, Errno> {
         match make() {
             Err(Errno::EEXIST) => {
-                sys::remove_at(fd, &c_name(name))?;
+                remove_at(fd, &c_name(name))?;
                 make()
             }
             result => result,

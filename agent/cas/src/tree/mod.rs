@@ -26,19 +26,21 @@ use steading_model::Digest;
 
 use crate::store::StoreError;
 
-pub use capture::{Capture, CaptureOptions, Modes, Refuse, capture, capture_in, snapshot_dir};
-pub(crate) use capture::{FileStamp, Wanted, read_link, unsupported};
+pub use capture::{Capture, CaptureOptions, Modes, capture, capture_in, snapshot_dir};
+pub(crate) use capture::{read_link, unsupported};
 pub(crate) use edit::load_with_messages;
 pub use edit::{Selection, load, save, select, walk};
 pub use follow::{Eyes, Stopped, capture_file, capture_followed};
 pub(crate) use hashing::Hashing;
+pub use hashing::Refuse;
 pub use layer::{Change, apply_layer};
 pub use links::{file_at, is_at, without_links};
 pub use materialize::{materialize, materialize_in};
+pub(crate) use named::wire_digest;
 pub use options::{Materialize, MaterializeMode, Mtime};
 pub use patterns::{NOTES_OF_BUILDS, PatternError, Patterns, Progress};
+pub(crate) use wire::Reader as TreeReader;
 pub use wire::blobs_below;
-pub(crate) use wire::{Reader as TreeReader, wire_digest};
 pub use wire::{decode_directory, encode_directory, tree_message};
 
 /// Deepest nesting of folders. Paths this deep exceed what Linux takes long before.

@@ -4,9 +4,7 @@
 use prost::Message as _;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use steading_model::Digest;
-use steading_proto::reapi;
-
-use super::wire_digest;
+use steading_proto::{blob_digest, reapi};
 
 /// Largest such message that is read, bytes: some 300,000 files.
 pub(super) const MESSAGE_BYTES_MAX: u64 = 32 << 20;
@@ -48,6 +46,11 @@ pub(crate) fn in_tree(bytes: &[u8], mut tell: impl FnMut(Digest)) -> Result<(), 
         }
     };
     fields(bytes, [ROOT, CHILDREN], |_, folder| in_folder(folder, &mut of_file))
+}
+
+pub(crate) fn wire_digest(digest: Option<&reapi::Digest>) -> Result<Digest, String> {
+    let digest = digest.ok_or("it has no digest")?;
+    blob_digest("digest", digest).map_err(|error| error.to_string())
 }
 
 /// Shows the messages that have one of these numbers.

@@ -5,9 +5,9 @@ use std::collections::HashMap;
 use bazel_remote_apis::google::protobuf::UInt32Value;
 use prost::Message as _;
 use steading_model::{Digest, DigestFunction};
-use steading_proto::reapi;
-use steading_proto::{blob_digest, reapi_digest};
+use steading_proto::{reapi, reapi_digest};
 
+use super::named::{self, wire_digest};
 use super::{
     DEPTH_MAX, ENTRIES_MAX, Entry, FileEntry, Folder, MODE_BITS, NAME_BYTES_MAX, TARGET_BYTES_MAX,
     TreeError,
@@ -66,8 +66,8 @@ fn properties(mode: Option<u32>) -> Option<reapi::NodeProperties> {
 pub fn decode_directory(digest: &Digest, bytes: &[u8]) -> Result<reapi::Directory, TreeError> {
     let malformed = |why: String| TreeError::Malformed { digest: *digest, why };
     if bytes.len() > SMALL_BYTES_MAX {
-        super::named::in_folder(bytes, &mut |_, _| ()).map_err(malformed)?;
-        let bytes_max = super::named::MESSAGE_BYTES_MAX as usize;
+        named::in_folder(bytes, &mut |_, _| ()).map_err(malformed)?;
+        let bytes_max = named::MESSAGE_BYTES_MAX as usize;
         lists::weigh(bytes, lists::DIRECTORY, bytes_max).map_err(malformed)?;
     }
     let message = reapi::Directory::decode(bytes).map_err(|error| malformed(error.to_string()))?;
@@ -119,11 +119,6 @@ pub(super) fn check_name(name: &str) -> Result<(), String> {
         }
         _ => Ok(()),
     }
-}
-
-pub(crate) fn wire_digest(digest: Option<&reapi::Digest>) -> Result<Digest, String> {
-    let digest = digest.ok_or("it has no digest")?;
-    blob_digest("digest", digest).map_err(|error| error.to_string())
 }
 
 pub(super) fn unix_mode(properties: Option<&reapi::NodeProperties>) -> Option<u32> {
@@ -198,7 +193,7 @@ impl<'a> Reader<'a> {
             Some(Some(message)) => message.clone(),
             once => {
                 let malformed = |why| TreeError::Malformed { digest: *digest, why };
-                super::named::check_size(digest).map_err(malformed)?;
+                named::check_size(digest).map_err(malformed)?;
                 let bytes =
                     self.store.get(self.function, digest)?.ok_or(TreeError::Missing(*digest))?;
                 let message = decode_directory(digest, &bytes)?;

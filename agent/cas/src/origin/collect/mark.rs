@@ -13,7 +13,7 @@ use steading_proto::reapi;
 
 use super::super::{Origin, OriginError, TRANSFERS_MAX, object_error};
 use super::{Pass, Purpose, Root, Tally, is_older};
-use crate::actions::decode_any;
+use crate::entry::decode_any;
 use crate::store::Store;
 use crate::tree::{named, wire_digest};
 

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::super::tests::bucket::{Bucket, Dice, Weather};
 use super::*;
-use crate::actions::{ActionEntry, encode};
+use crate::entry::{ActionEntry, encode};
 use crate::hash::digest_of;
 
 const HOUR: Duration = Duration::from_secs(3_600);

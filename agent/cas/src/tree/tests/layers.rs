@@ -1,6 +1,8 @@
 //! Layers, times, modes and refusals: what a step leaves to the next one.
 
 use super::*;
+use crate::memo::Wanted;
+use crate::sys::FileStamp;
 
 #[test]
 fn layers_replace_files_and_join_folders() {
