@@ -34,8 +34,8 @@ pub mod action {
 pub use diagnostic::Diagnostic;
 pub use event::refs_of;
 pub use parse::{
-    Called, ForgePipeline, LOCK_FILE, Locked, Parsed, action_of_forge, calls, check_overlay,
-    did_you_mean, gather, is_event, of_forge, parse, parse_here, parse_with, yaml_texts,
+    Called, ForgePipeline, LOCK_FILE, Parsed, action_of_forge, calls, check_overlay, did_you_mean,
+    gather, is_event, of_forge, parse, parse_here, parse_with, yaml_texts,
 };
 pub use pipeline::{
     Call, CallSecrets, Concurrency, Defaults, Environment, EventFilter, Input, InputKind, Job,
@@ -48,4 +48,4 @@ pub use plan::{
 };
 pub use rights::{CacheMode, Level, Permissions};
 pub use stored::{StoredSpec, StoredSpecError};
-pub use uses::is_yaml;
+pub use uses::{Locked, is_yaml};

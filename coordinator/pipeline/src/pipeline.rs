@@ -9,6 +9,7 @@ use crate::expression::template::has_expression;
 use crate::expression::{Object, Value};
 use crate::job::{ContainerSpec, EnvLayer, StepSpec, Text};
 use crate::rights::{CacheMode, Permissions};
+use crate::uses::Locked;
 
 /// A parsed, validated pipeline.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -30,7 +31,7 @@ pub struct Pipeline {
     /// Likewise.
     pub cache_mode: Option<CacheMode>,
     /// The commits of its actions, where a lock file lists the pipeline.
-    pub locked: Option<crate::Locked>,
+    pub locked: Option<Locked>,
     /// Its own part of [`Pipeline::weight`].
     pub unfolded_bytes: usize,
 }

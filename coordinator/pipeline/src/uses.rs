@@ -1,5 +1,6 @@
 //! What a step's `uses:` names.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
@@ -46,6 +47,9 @@ pub struct RemoteAction {
     /// A branch, a tag or a commit.
     pub reference: String,
 }
+
+/// Commits, by [`RemoteAction::locked_name`].
+pub type Locked = BTreeMap<String, String>;
 
 /// An action that is part of the agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,44 +1,14 @@
 //! From a tree to a value, within a bound of memory.
 
-use std::cell::Cell;
 use std::cmp::Ordering;
 use std::sync::Arc;
 
 use super::error::ExpressionError;
 use super::function::{self, Function};
-use super::number;
+use super::memory::Memory;
 use super::parser::{Comparison, Expr};
-use super::value::{Array, Value, fold_case};
+use super::value::{Array, Value, loosely_equal, order};
 use super::{Contexts, World};
-
-/// Bytes that the results of one evaluation may take at once. Counted as .NET
-/// counts them, two bytes a character, so that what GitHub refuses is refused here.
-#[derive(Debug)]
-pub(super) struct Memory {
-    max: usize,
-    live: Cell<usize>,
-}
-
-impl Memory {
-    pub(super) fn new(max: usize) -> Self {
-        Self { max, live: Cell::new(0) }
-    }
-
-    /// Whether a text under construction still has room.
-    pub(super) fn check_text(&self, text: &str) -> Result<(), ExpressionError> {
-        // Bytes are at most twice too few for what is not ASCII, which a bound may be.
-        self.check(text.len().saturating_mul(2))
-    }
-
-    fn check(&self, more: usize) -> Result<(), ExpressionError> {
-        if self.live.get().saturating_add(more) > self.max {
-            return Err(ExpressionError::evaluation(
-                "The maximum allowed memory size was exceeded",
-            ));
-        }
-        Ok(())
-    }
-}
 
 pub(super) struct Evaluator<'a> {
     pub(super) contexts: &'a Contexts,
@@ -193,35 +163,6 @@ fn compare(comparison: Comparison, left: &Value, right: &Value) -> bool {
     }
 }
 
-/// `==`: like kinds compare, others as numbers; strings in any case; arrays and
-/// objects are equal only to themselves.
-pub(crate) fn loosely_equal(left: &Value, right: &Value) -> bool {
-    match (left, right) {
-        (Value::Null, Value::Null) => true,
-        (Value::Array(left), Value::Array(right)) => Arc::ptr_eq(left, right),
-        (Value::Object(left), Value::Object(right)) => Arc::ptr_eq(left, right),
-        _ => order(left, right) == Some(Ordering::Equal),
-    }
-}
-
-/// How two primitives are ordered; none for NaN, null and null, arrays and objects.
-fn order(left: &Value, right: &Value) -> Option<Ordering> {
-    match (left, right) {
-        (Value::Null, Value::Null) => None,
-        (Value::Bool(left), Value::Bool(right)) => Some(left.cmp(right)),
-        (Value::String(left), Value::String(right)) => Some(order_text(left, right)),
-        _ if left.is_primitive() && right.is_primitive() => {
-            left.to_number().partial_cmp(&right.to_number())
-        }
-        _ => None,
-    }
-}
-
-/// By UTF-16 units in upper case, as .NET's `OrdinalIgnoreCase`.
-fn order_text(left: &str, right: &str) -> Ordering {
-    fold_case(left).encode_utf16().cmp(fold_case(right).encode_utf16())
-}
-
 /// About what a value takes, bytes. Members of contexts are shared and count only once, here as nothing.
 fn size(value: &Value) -> usize {
     /// Of any object in .NET.
@@ -231,23 +172,5 @@ fn size(value: &Value) -> usize {
         Value::String(string) => OBJECT + 2 * string.chars().count(),
         Value::Array(array) => OBJECT + array.items.len() * size_of::<Value>(),
         Value::Object(object) => OBJECT + object.len() * 4 * size_of::<Value>(),
-    }
-}
-
-impl Value {
-    /// Not an array or object.
-    pub(crate) const fn is_primitive(&self) -> bool {
-        !matches!(self, Self::Array(_) | Self::Object(_))
-    }
-
-    /// The value as a number, NaN where it is none.
-    pub(crate) fn to_number(&self) -> f64 {
-        match self {
-            Self::Null => 0.0,
-            Self::Bool(bool) => f64::from(u8::from(*bool)),
-            Self::Number(number) => *number,
-            Self::String(string) => number::from_text(string),
-            Self::Array(_) | Self::Object(_) => f64::NAN,
-        }
     }
 }

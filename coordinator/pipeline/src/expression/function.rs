@@ -4,9 +4,11 @@ use std::ops::RangeInclusive;
 
 use super::World;
 use super::error::ExpressionError;
-use super::evaluator::{Memory, loosely_equal};
-use super::parser::ARGUMENTS_MAX;
-use super::value::{Value, fold_case};
+use super::memory::Memory;
+use super::value::{Value, fold_case, loosely_equal};
+
+/// Most arguments of one call. What GitHub accepts.
+const ARGUMENTS_MAX: usize = 255;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Function {

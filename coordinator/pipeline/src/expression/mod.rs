@@ -8,6 +8,7 @@ pub(crate) mod function;
 mod json;
 mod lexer;
 mod members;
+mod memory;
 mod number;
 pub(crate) mod parser;
 pub(crate) mod template;
@@ -15,18 +16,18 @@ mod value;
 mod why;
 
 pub(crate) use documents::Documents;
-pub(crate) use evaluator::loosely_equal;
-use evaluator::{Evaluator, Memory};
+use evaluator::Evaluator;
 use function::Functions;
 pub(crate) use lexer::is_word;
 pub(crate) use members::Members;
+use memory::Memory;
 use parser::Scope;
 use template::{ConditionText, Piece};
 
 pub use error::{ErrorKind, ExpressionError};
 pub use json::read as read_json;
-pub(crate) use value::fold_case;
 pub use value::{Array, Object, Value};
+pub(crate) use value::{fold_case, loosely_equal};
 pub(crate) use why::why_false;
 
 /// How what came before went, for `success()`, `failure()` and `cancelled()`.

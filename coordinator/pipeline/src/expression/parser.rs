@@ -9,9 +9,6 @@ use super::value::Value;
 /// Deepest tree, in nodes, and deepest nesting, in brackets. What GitHub accepts.
 pub(super) const DEPTH_MAX: usize = 50;
 
-/// Most arguments of one call. What GitHub accepts.
-pub(super) const ARGUMENTS_MAX: usize = 255;
-
 #[derive(Clone, Debug)]
 pub(crate) enum Expr {
     Literal(Value),

@@ -1,6 +1,7 @@
 //! Values of the expression language.
 
 use std::borrow::Cow;
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -285,6 +286,22 @@ impl Value {
         }
     }
 
+    /// Not an array or object.
+    pub(crate) const fn is_primitive(&self) -> bool {
+        !matches!(self, Self::Array(_) | Self::Object(_))
+    }
+
+    /// The value as a number, NaN where it is none.
+    pub(crate) fn to_number(&self) -> f64 {
+        match self {
+            Self::Null => 0.0,
+            Self::Bool(bool) => f64::from(u8::from(*bool)),
+            Self::Number(number) => *number,
+            Self::String(string) => super::number::from_text(string),
+            Self::Array(_) | Self::Object(_) => f64::NAN,
+        }
+    }
+
     /// The value as text, as `${{ }}` puts it into a string.
     pub fn to_text(&self) -> String {
         match self {
@@ -296,6 +313,35 @@ impl Value {
             Self::Object(_) => "Object".to_owned(),
         }
     }
+}
+
+/// `==`: like kinds compare, others as numbers; strings in any case; arrays and
+/// objects are equal only to themselves.
+pub(crate) fn loosely_equal(left: &Value, right: &Value) -> bool {
+    match (left, right) {
+        (Value::Null, Value::Null) => true,
+        (Value::Array(left), Value::Array(right)) => Arc::ptr_eq(left, right),
+        (Value::Object(left), Value::Object(right)) => Arc::ptr_eq(left, right),
+        _ => order(left, right) == Some(Ordering::Equal),
+    }
+}
+
+/// How two primitives are ordered; none for NaN, null and null, arrays and objects.
+pub(super) fn order(left: &Value, right: &Value) -> Option<Ordering> {
+    match (left, right) {
+        (Value::Null, Value::Null) => None,
+        (Value::Bool(left), Value::Bool(right)) => Some(left.cmp(right)),
+        (Value::String(left), Value::String(right)) => Some(order_text(left, right)),
+        _ if left.is_primitive() && right.is_primitive() => {
+            left.to_number().partial_cmp(&right.to_number())
+        }
+        _ => None,
+    }
+}
+
+/// By UTF-16 units in upper case, as .NET's `OrdinalIgnoreCase`.
+fn order_text(left: &str, right: &str) -> Ordering {
+    fold_case(left).encode_utf16().cmp(fold_case(right).encode_utf16())
 }
 
 fn quote(text: &str) -> String {

@@ -1,61 +1,19 @@
 //! A job that calls another pipeline: `uses:`, and whether the two fit together.
 
-use std::collections::BTreeSet;
-
 use super::allowed;
-use super::concurrency;
-use super::extension;
-use super::job::{self, ParsedJob};
 use super::names::{did_you_mean, list};
 use super::reader::{Fields, Reader, diagnostic};
-use super::rights;
 use super::step;
 use super::yaml::{Node, Place};
 use crate::Diagnostic;
 use crate::expression::fold_case;
 use crate::expression::template::has_expression;
 use crate::job::Text;
-use crate::pipeline::{Call, CallSecrets, Input, InputKind, Job, Pipeline, Trigger};
+use crate::pipeline::{Call, CallSecrets, Input, InputKind, Pipeline, Trigger};
 use crate::uses::{RemoteAction, is_yaml};
 
-const KNOWN: &[&str] = &[
-    "name",
-    "uses",
-    "with",
-    "secrets",
-    "needs",
-    "if",
-    "permissions",
-    "concurrency",
-    "strategy",
-    "cache-mode",
-    "x-steading",
-];
-
-/// Reads a job with `uses`. What it calls is looked for once the whole file is known to be good.
-pub(super) fn read(
-    reader: &mut Reader<'_>,
-    name: String,
-    key: &Node,
-    node: &Node,
-) -> Option<ParsedJob> {
-    let fields = reader.fields(node, "a job with `uses`", KNOWN, &[])?;
-    let first = reader.references.len();
-    let call = call(reader, &fields);
-    let mut job = Job { call, ..job::common(reader, name, key, &fields) };
-    job.permissions = rights::permissions(reader, &fields);
-    job.cache_mode = rights::cache_mode(reader, &fields);
-    job.concurrency =
-        fields.get("concurrency").and_then(|node| concurrency::read(reader, node, allowed::JOB));
-    let mut parsed = ParsedJob { job, steps: Vec::new(), env_secrets: BTreeSet::new() };
-    if let Some(node) = fields.get("x-steading") {
-        extension::apply_to_job(reader, node, &mut parsed);
-    }
-    job::check_references(reader, first, &parsed);
-    Some(parsed)
-}
-
-fn call(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<Call> {
+/// Reads `uses`, and what goes along.
+pub(super) fn read(reader: &mut Reader<'_>, fields: &Fields<'_>) -> Option<Call> {
     let node = fields.get("uses")?;
     let workflow = reader.name(node, "`uses`")?;
     if resolve("", &workflow).is_none() {

@@ -6,11 +6,11 @@ use steading_model::duration_s;
 use steading_model::limits::PRIORITY_MAX;
 use steading_model::{Resources, Spot};
 
-use super::job::ParsedJob;
+use super::allowed;
 use super::names::list;
+use super::parsed::{ParsedJob, select};
 use super::reader::{CACHE_KEYS, Fields, Reader};
 use super::yaml::{Kind, Node};
-use super::{allowed, step};
 use crate::expression::{Value, fold_case};
 use crate::job::{CacheSpec, StepKind, StepSpec};
 use crate::pipeline::Pipeline;
@@ -425,7 +425,7 @@ fn overlay_job(reader: &mut Reader<'_>, key: &Node, section: &Node, jobs: &mut [
     let Some(steps) = fields.get("steps") else { return };
     for (key, section) in reader.mapping(steps, "`steps`").unwrap_or(&[]) {
         let Some(selector) = reader.name(key, "the step's id or name") else { continue };
-        match step::select(&job.steps, &selector).as_slice() {
+        match select(&job.steps, &selector).as_slice() {
             [at] => apply_to_step(reader, section, &mut job.steps[*at].spec),
             [] => {
                 let message = format!("no step of job `{name}` has the id or name `{selector}`");

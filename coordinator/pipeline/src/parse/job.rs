@@ -9,9 +9,10 @@ use super::container;
 use super::extension;
 use super::lint;
 use super::names::list;
+use super::parsed::ParsedJob;
 use super::reader::{Fields, Reader};
 use super::rights;
-use super::step::{self, Home, ParsedStep};
+use super::step::{self, Home};
 use super::yaml::{Kind, Node};
 use crate::expression::Value;
 use crate::expression::template::{self, Piece, has_expression, is_insert};
@@ -41,14 +42,20 @@ const KNOWN: &[&str] = &[
     "x-steading",
 ];
 
-/// A job, and what is checked of it once the overlay is known.
-#[derive(Debug)]
-pub(super) struct ParsedJob {
-    pub(super) job: Job,
-    pub(super) steps: Vec<ParsedStep>,
-    /// Secrets that its `env` uses.
-    pub(super) env_secrets: BTreeSet<String>,
-}
+/// Of a job with `uses`.
+const OF_CALLER: &[&str] = &[
+    "name",
+    "uses",
+    "with",
+    "secrets",
+    "needs",
+    "if",
+    "permissions",
+    "concurrency",
+    "strategy",
+    "cache-mode",
+    "x-steading",
+];
 
 /// Reads a job.
 pub(super) fn read(reader: &mut Reader<'_>, key: &Node, node: &Node) -> Option<ParsedJob> {
@@ -56,7 +63,7 @@ pub(super) fn read(reader: &mut Reader<'_>, key: &Node, node: &Node) -> Option<P
     step::check_id(reader, key, &name);
     reader.mapping(node, &format!("the job `{name}`"))?;
     if node.member("uses").is_some() {
-        return call::read(reader, name, key, node);
+        return caller(reader, name, key, node);
     }
     let fields = reader.fields(node, "a job", KNOWN, &[])?;
     let first = reader.references.len();
@@ -106,13 +113,26 @@ pub(super) fn read(reader: &mut Reader<'_>, key: &Node, node: &Node) -> Option<P
     Some(parsed)
 }
 
+/// Reads a job with `uses`. What it calls is looked for once the whole file is known to be good.
+fn caller(reader: &mut Reader<'_>, name: String, key: &Node, node: &Node) -> Option<ParsedJob> {
+    let fields = reader.fields(node, "a job with `uses`", OF_CALLER, &[])?;
+    let first = reader.references.len();
+    let call = call::read(reader, &fields);
+    let mut job = Job { call, ..common(reader, name, key, &fields) };
+    job.permissions = rights::permissions(reader, &fields);
+    job.cache_mode = rights::cache_mode(reader, &fields);
+    job.concurrency =
+        fields.get("concurrency").and_then(|node| concurrency::read(reader, node, allowed::JOB));
+    let mut parsed = ParsedJob { job, steps: Vec::new(), env_secrets: BTreeSet::new() };
+    if let Some(node) = fields.get("x-steading") {
+        extension::apply_to_job(reader, node, &mut parsed);
+    }
+    check_references(reader, first, &parsed);
+    Some(parsed)
+}
+
 /// What every job has, whether it has steps or calls another pipeline.
-pub(super) fn common(
-    reader: &mut Reader<'_>,
-    name: String,
-    key: &Node,
-    fields: &Fields<'_>,
-) -> Job {
+fn common(reader: &mut Reader<'_>, name: String, key: &Node, fields: &Fields<'_>) -> Job {
     Job {
         key: name,
         name: fields.get("name").and_then(|node| reader.text(node, "`name`", allowed::JOB)),
@@ -174,7 +194,7 @@ fn snapshot(reader: &mut Reader<'_>, fields: &Fields<'_>) {
 }
 
 /// Warns of `needs` and `steps` that are never there.
-pub(super) fn check_references(reader: &mut Reader<'_>, first: usize, parsed: &ParsedJob) {
+fn check_references(reader: &mut Reader<'_>, first: usize, parsed: &ParsedJob) {
     let needs = Vec::from_iter(parsed.job.needs.iter().map(|need| need.key.as_str()));
     for (place, name) in lint::unknown(reader, first, "needs", &needs) {
         let message = format!("`needs.{name}` is always empty: the job does not need `{name}`");

@@ -9,7 +9,7 @@ use super::call;
 use super::lock::{LOCK_FILE, Lock};
 use super::reader::{ERRORS_MAX, diagnostic};
 use super::yaml::Place;
-use super::{read_file, tree};
+use super::{Called, read_file, tree};
 use crate::Diagnostic;
 use crate::job::Text;
 use crate::pipeline::{Call, Job, Pipeline};
@@ -21,10 +21,6 @@ const LEVELS_MAX: usize = 10;
 /// Most bytes of text that all jobs of a run come from, a pipeline's counted for each call.
 /// What GitHub accepts of a whole template.
 const TEXT_BYTES_MAX: usize = 10 << 20;
-
-/// Texts of pipelines that may be called, by their path in the repository, or by
-/// `OWNER/REPO/PATH@REF`.
-pub type Called = BTreeMap<String, String>;
 
 /// The names, as in [`Called`], of what the pipeline `file` calls. Of a text that is no pipeline
 /// there is nothing to say here: [`super::parse`] tells what is wrong with it.

@@ -1,19 +1,16 @@
 //! `.github/workflows/actions.lock`: the commits that a repository's workflows mean when they name
 //! actions by tags or branches. It comes along among the texts of what a pipeline calls.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use super::reader::diagnostic;
 use super::yaml::Place;
 use super::{Called, decode, tree};
 use crate::Diagnostic;
-use crate::uses::RemoteAction;
+use crate::uses::{Locked, RemoteAction};
 
 /// Where it stands in a repository.
 pub const LOCK_FILE: &str = ".github/workflows/actions.lock";
-
-/// Commits, by [`RemoteAction::locked_name`].
-pub type Locked = BTreeMap<String, String>;
 
 /// A lock file; without one, nothing is locked.
 #[derive(Debug, Default)]

@@ -5,7 +5,6 @@ mod allowed;
 mod call;
 mod concurrency;
 mod container;
-mod control;
 mod extension;
 mod forge;
 mod graph;
@@ -14,6 +13,7 @@ mod library;
 mod lint;
 mod lock;
 mod names;
+mod parsed;
 mod reader;
 mod reference;
 mod rights;
@@ -21,7 +21,7 @@ mod step;
 mod trigger;
 mod yaml;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use steading_model::limits::{JOBS_PER_RUN_MAX, PIPELINE_BYTES_MAX};
 
@@ -30,16 +30,20 @@ use crate::import::OVERLAY_FILE;
 use crate::pipeline::Pipeline;
 pub use action::{check_action, parse_action};
 pub use forge::{ForgePipeline, action_of_forge, of_forge};
-use job::ParsedJob;
 use library::Library;
-pub use library::{Called, calls, gather};
+pub use library::{calls, gather};
+pub use lock::LOCK_FILE;
 use lock::Lock;
-pub use lock::{LOCK_FILE, Locked};
 pub use names::did_you_mean;
 pub(crate) use names::meant_by;
+use parsed::ParsedJob;
 use reader::{Fields, Reader, diagnostic};
 pub use trigger::is_event;
 use yaml::{Node, Place};
+
+/// Texts of pipelines that may be called, by their path in the repository, or by
+/// `OWNER/REPO/PATH@REF`.
+pub type Called = BTreeMap<String, String>;
 
 /// A pipeline, and what to say about it all the same.
 #[derive(Clone, Debug, PartialEq)]

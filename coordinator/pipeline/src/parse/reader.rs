@@ -6,9 +6,9 @@ use crate::expression::parser::{self, Scope};
 use crate::expression::template::{self, ConditionText, Piece};
 use crate::expression::{ExpressionError, Value};
 use crate::job::Text;
+use crate::uses::Locked;
 
 use super::allowed::Allowed;
-use super::lock::Locked;
 use super::names::{did_you_mean, list};
 use super::reference::{Found, Reference, collect_references};
 use super::yaml::{Kind, Node, Place};

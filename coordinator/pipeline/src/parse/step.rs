@@ -1,20 +1,20 @@
 //! `steps:`.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod control;
+
+use std::collections::BTreeMap;
 
 use steading_model::limits::STEPS_PER_JOB_MAX;
 
-use super::allowed;
-use super::lint;
 use super::names::Names;
+use super::parsed::ParsedStep;
 use super::reader::{Fields, Reader};
-use super::yaml::{Kind, Node, Place};
+use super::yaml::{Kind, Node};
+use super::{allowed, extension, lint};
+use crate::expression::is_word;
 use crate::expression::template::{INSERT, is_insert};
-use crate::expression::{fold_case, is_word};
 use crate::job::{EnvLayer, StepKind, StepSpec};
 use crate::uses::ActionReference;
-
-use super::{control, extension};
 
 const COMMON: &[&str] = &[
     "name",
@@ -50,7 +50,7 @@ impl Home {
     }
 
     /// For all but `if`.
-    pub(super) const fn texts(self) -> allowed::Allowed {
+    const fn texts(self) -> allowed::Allowed {
         match self {
             Self::Job => allowed::STEP,
             Self::Composite => allowed::COMPOSITE,
@@ -62,23 +62,6 @@ impl Home {
             Self::Job => allowed::STEP_IF,
             Self::Composite => allowed::COMPOSITE_IF,
         }
-    }
-}
-
-/// A step, and what is checked of it once the overlay is known.
-#[derive(Debug)]
-pub(super) struct ParsedStep {
-    pub(super) spec: StepSpec,
-    pub(super) place: Place,
-    /// Secrets that its own expressions use.
-    pub(super) secrets: BTreeSet<String>,
-    /// How many steps before it are its group: see [`control`].
-    pub(super) beside: usize,
-}
-
-impl ParsedStep {
-    pub(super) fn new(spec: StepSpec, place: Place) -> Self {
-        Self { spec, place, secrets: BTreeSet::new(), beside: 0 }
     }
 }
 
@@ -103,12 +86,7 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node, home: Home) -> Vec<Pars
     steps
 }
 
-pub(super) fn step(
-    reader: &mut Reader<'_>,
-    node: &Node,
-    names: &mut Names,
-    home: Home,
-) -> Option<ParsedStep> {
+fn step(reader: &mut Reader<'_>, node: &Node, names: &mut Names, home: Home) -> Option<ParsedStep> {
     let known: Vec<&str> = [home.common(), RUN, USES].concat();
     let texts = home.texts();
     let errors = reader.errors.len();
@@ -262,7 +240,7 @@ pub(super) fn env(reader: &mut Reader<'_>, node: &Node, allowed: allowed::Allowe
     layer
 }
 
-pub(super) fn id(reader: &mut Reader<'_>, node: &Node, names: &mut Names) -> Option<String> {
+fn id(reader: &mut Reader<'_>, node: &Node, names: &mut Names) -> Option<String> {
     let id = reader.name(node, "`id`")?;
     if !check_id(reader, node, &id) {
         return None;
@@ -330,18 +308,4 @@ fn action_id(action: &str) -> String {
     };
     let sane = |c: char| if c.is_ascii_alphanumeric() || c == '-' { c } else { '_' };
     name.chars().map(sane).take(ID_CHARS_MAX / 2).collect()
-}
-
-/// The step that a selector of the overlay means: by id, or by exact name.
-pub(super) fn select(steps: &[ParsedStep], selector: &str) -> Vec<usize> {
-    let wanted = fold_case(selector);
-    let by = |test: &dyn Fn(&StepSpec) -> bool| {
-        let found = steps.iter().enumerate().filter(|(_, step)| test(&step.spec));
-        found.map(|(at, _)| at).collect::<Vec<_>>()
-    };
-    let ids = by(&|step| fold_case(&step.id) == wanted);
-    if !ids.is_empty() {
-        return ids;
-    }
-    by(&|step| step.name.as_ref().is_some_and(|name| name.value == selector))
 }

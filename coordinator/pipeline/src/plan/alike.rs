@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::leg::{Planner, verbatim};
+use super::planner::{Planner, verbatim};
 use crate::StoredSpec;
 use crate::expression::{Members, Value};
 use crate::job::{EnvLayer, JobSpec, SecretScope, Text};

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::inputs::CALL;
-use super::leg::Planner;
+use super::planner::Planner;
 use crate::expression::{Contexts, Members, Object, Value};
 use crate::pipeline::{Call, Job, Node, Pipeline};
 

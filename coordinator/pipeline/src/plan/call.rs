@@ -3,65 +3,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use steading_model::limits::{NAME_BYTES_MAX, head};
-use steading_model::{Conclusion, Resources, Spot};
+use steading_model::Conclusion;
 
-use super::concurrency::Group;
 use super::inputs::CALL;
-use super::leg::{Planner, place};
 use super::lock::Standing;
 use super::part::NO_LEG;
+use super::planner::{Halt, Planner, Within, place};
 use super::results::{self, JobResult, Results};
 use super::{Planned, PlannedJob, Site, SoFar, Verdict, plan_pipeline, refusal};
 use crate::expression::{Contexts, Object, Value};
 use crate::job::SecretScope;
 use crate::matrix::Combination;
 use crate::pipeline::{Call, CallSecrets, Job, Trigger};
-use crate::rights::{CacheMode, ID_TOKEN, Level, Permissions};
-
-/// Of a key's digest, how many hexadecimal digits it ends in where it would be too long.
-const KEY_DIGEST_DIGITS: usize = 32;
-
-/// Where a called pipeline stands, and what its callers give it. The default is the submitted one.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Within {
-    /// Stands before the keys of its jobs: `deploy/`, or `deploy:2/` for the third leg of a matrix.
-    pub(super) keys: String,
-    /// Stands before their names: `Deploy / `.
-    names: String,
-    /// Somebody waits for its result.
-    needed: bool,
-    /// None: as the run.
-    halt: Option<Halt>,
-    /// By attempts of the run.
-    pub(super) earlier_inputs: BTreeMap<u32, Value>,
-    pub(super) secrets: Vec<Rc<SecretScope>>,
-    permissions: Option<Permissions>,
-    /// A caller lacks `id-token: write`, if only by saying nothing.
-    without_identity: bool,
-    cache_mode: Option<CacheMode>,
-    /// For its one job.
-    pub(super) group: Option<Group>,
-    /// Else for all of them together: the caller's, then its own.
-    pub(super) locks: Vec<Group>,
-    /// For jobs that say nothing of these, likewise.
-    resources: Resources,
-    pub(super) priority: Option<i32>,
-    pub(super) spot: Option<Spot>,
-    pub(super) deadline_ms: Option<u64>,
-    pub(super) retries: Option<u32>,
-}
-
-/// Why a pipeline does not start its ordinary jobs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Halt {
-    No,
-    Cancelled,
-    /// Another leg of a caller's matrix has failed.
-    Stopped,
-    /// A newer call has cancelled this one, in their concurrency group.
-    Lost,
-}
+use crate::rights::{ID_TOKEN, Level};
 
 /// How far a call is planned.
 #[derive(Default)]
@@ -229,49 +183,6 @@ struct Callees<'a> {
 }
 
 impl<'a> Planner<'a> {
-    /// The key of a job among all of the run.
-    pub(super) fn key(&self, job: &str) -> String {
-        let mut key = format!("{}{job}", self.within.keys);
-        if key.len() > NAME_BYTES_MAX {
-            let digest = blake3::hash(key.as_bytes()).to_hex();
-            key.truncate(head(&key, NAME_BYTES_MAX - KEY_DIGEST_DIGITS - 1).len());
-            key.push('-');
-            key.push_str(&digest[..KEY_DIGEST_DIGITS]);
-        }
-        key
-    }
-
-    pub(super) fn full_name(&self, name: &str) -> String {
-        format!("{}{name}", self.within.names)
-    }
-
-    pub(super) const fn is_needed(&self) -> bool {
-        self.within.needed
-    }
-
-    /// What the job asks for of a machine.
-    pub(super) fn resources(&self, job: &Job) -> Resources {
-        if job.resources == Resources::default() { self.within.resources } else { job.resources }
-    }
-
-    /// What the job's token may do, if somebody says it.
-    pub(super) fn permissions(&self, job: &Job) -> Option<Permissions> {
-        let own = job.permissions.as_ref().or(self.pipeline.permissions.as_ref());
-        let mut permissions = own.or(self.within.permissions.as_ref())?.clone();
-        if self.within.without_identity {
-            permissions.set(ID_TOKEN, Level::None);
-        }
-        Some(permissions)
-    }
-
-    /// A called pipeline gets no more than its caller has.
-    pub(super) fn cache_mode(&self, job: &Job) -> Option<CacheMode> {
-        match (job.cache_mode.or(self.pipeline.cache_mode), self.within.cache_mode) {
-            (Some(own), Some(given)) => Some(own.and(given)),
-            (own, given) => own.or(given),
-        }
-    }
-
     fn callees(
         &self,
         (job, call): (&'a Job, &'a Call),
@@ -366,11 +277,6 @@ impl<'a> Planner<'a> {
         Some(SecretScope { file: self.file().to_owned(), contexts: contexts.into(), secrets })
     }
 
-    pub(super) fn halt(&self) -> Halt {
-        let of_run = if self.submission.cancelled { Halt::Cancelled } else { Halt::No };
-        self.within.halt.unwrap_or(of_run)
-    }
-
     /// Whether a person's machine has left out a job of this pipeline, or a leg, that its `if` would have let run.
     fn has_left_out(&self, results: &Results<'a>) -> bool {
         let mut own = self.pipeline.jobs.iter().filter(|job| job.call.is_none());
@@ -395,11 +301,6 @@ impl<'a> Planner<'a> {
         let own = so_far.ended.range(keys.clone()..).take_while(|it| it.0.starts_with(keys));
         own.flat_map(|it| it.1)
             .any(|it| it.conclusion == Conclusion::Failure && !it.continue_on_error)
-    }
-
-    /// Whether the keys of its jobs begin with all that stands before them, however long they are.
-    fn has_whole_keys(&self) -> bool {
-        self.within.keys.len() + KEY_DIGEST_DIGITS < NAME_BYTES_MAX
     }
 
     /// Whether any job of this called pipeline is there already.

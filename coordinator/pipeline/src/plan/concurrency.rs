@@ -1,20 +1,10 @@
 //! Concurrency groups: from the expressions of a pipeline to names.
 
-use super::leg::Planner;
+use super::Group;
+use super::planner::Planner;
 use crate::expression::{Contexts, Object, Value};
 use crate::job::Text;
 use crate::pipeline::Concurrency;
-
-/// A concurrency group that a run or a job wants to be in.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Group {
-    /// In lower case: groups whose names differ in case are one.
-    pub name: String,
-    /// Who goes on is cancelled.
-    pub cancel_in_progress: bool,
-    /// All who wait stay in line, instead of the newest alone.
-    pub queue_all: bool,
-}
 
 impl Planner<'_> {
     /// The group that `wants` names; none where the name comes to nothing.
@@ -46,7 +36,7 @@ impl Planner<'_> {
             "" | "false" => false,
             "true" => true,
             other => {
-                let place = super::leg::place(self.file(), at);
+                let place = super::planner::place(self.file(), at);
                 return Err(format!(
                     "{place}: `cancel-in-progress` is `{other}`, want `true` or `false`"
                 ));

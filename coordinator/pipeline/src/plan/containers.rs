@@ -1,6 +1,6 @@
 //! The containers of a job: the one that its steps run in, and those that serve it.
 
-use super::leg::{Planner, place, verbatim};
+use super::planner::{Planner, place, verbatim};
 use crate::expression::{Contexts, Object, Value};
 use crate::job::{ContainerSpec, Text};
 use crate::pipeline::{Container, Job};

@@ -3,7 +3,7 @@
 use steading_model::Spot;
 use steading_model::limits::head;
 
-use super::leg::{Planner, place, verbatim};
+use super::planner::{Planner, place, verbatim};
 use super::{Deploys, PlannedJob, Site, Verdict};
 use crate::expression::{Contexts, Value, fold_case};
 use crate::job::{EnvironmentSpec, NATIVES_LABEL, OWN_LABELS, StepKind, Text};

@@ -1,6 +1,6 @@
 //! The inputs of a called pipeline.
 
-use super::leg::{Planner, place};
+use super::planner::{Planner, place};
 use crate::expression::template::has_expression;
 use crate::expression::{Contexts, Object, Value, fold_case};
 use crate::job::Text;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use steading_model::limits::LABELS_MAX;
 
-use super::leg::{Planner, place};
+use super::planner::{Planner, place};
 use crate::expression::{Contexts, Value};
 use crate::job::{BACKGROUND_LABEL, OWN_LABELS, StepSpec};
 use crate::pipeline::{Job, RunsOn};

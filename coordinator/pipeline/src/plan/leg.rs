@@ -1,38 +1,20 @@
 //! From a job whose needs have ended to its legs.
 
-use std::collections::BTreeSet;
-use std::rc::Rc;
-
 use super::alike::Alike;
-use super::call::Within;
-use super::ledger::Ledger;
-use super::{PlannedJob, Submission, Verdict};
+use super::planner::{Planner, literal_name, place};
+use super::{PlannedJob, Verdict};
 use crate::expression::template::{has_expression, is_insert};
-use crate::expression::{Contexts, Nothing, Object, Value, interpolate};
+use crate::expression::{Contexts, Object, Value};
 use crate::job::OWN_LABELS;
 use crate::job::{CONTAINERS_LABEL, DIALECT, JobSpec, PARTS_LABEL, Text};
 use crate::matrix::{self, Combination};
-use crate::pipeline::{Defaults, Job, Node, Pipeline, Strategy};
+use crate::pipeline::{Defaults, Job, Node, Strategy};
 
 /// How long a job may take, unless said, minutes. What GitHub gives.
 const TIMEOUT_MINUTES: f64 = 360.0;
 
 /// Longest that a job may take, minutes: 35 days, which is what GitHub gives a run.
 const TIMEOUT_MINUTES_MAX: f64 = 35.0 * 24.0 * 60.0;
-
-/// What all jobs of one pipeline share, be it the submitted one or one that is called.
-pub(super) struct Planner<'a> {
-    pub(super) submission: &'a Submission<'a>,
-    pub(super) pipeline: &'a Pipeline,
-    pub(super) within: Within,
-    pub(super) github: Value,
-    pub(super) inputs: Value,
-    pub(super) inputs_of_run: Value,
-    vars: Value,
-    pub(super) ledger: Rc<Ledger<'a>>,
-    /// Keys of the only jobs that are wanted of this pipeline; none: all are.
-    pub(super) chosen: Option<BTreeSet<&'a str>>,
-}
 
 /// Longest name that is made of a job's name and the values of its leg, characters. GitHub's: what
 /// waits for a job of that name has to find it.
@@ -48,85 +30,6 @@ pub(super) struct Spread {
 }
 
 impl<'a> Planner<'a> {
-    pub(super) fn new(submission: &'a Submission<'a>, ledger: Rc<Ledger<'a>>) -> Self {
-        let inputs = Value::from_json(submission.inputs);
-        let mut github = Value::from_json(submission.github);
-        if let (Value::Object(known), Some(run)) = (&github, submission.run) {
-            let mut named = Object::clone(known);
-            for name in ["run_id", "run_number"] {
-                named.insert(name, Value::string(run.id));
-            }
-            named.insert("run_attempt", Value::string(run.attempt.to_string()));
-            github = Value::object(named);
-        }
-        Self {
-            submission,
-            pipeline: submission.pipeline,
-            within: Within::default(),
-            github,
-            inputs: inputs.clone(),
-            inputs_of_run: inputs,
-            vars: Value::from_json(submission.vars),
-            ledger,
-            chosen: None,
-        }
-    }
-
-    /// The planner of a called pipeline.
-    pub(super) fn of_called(&self, pipeline: &'a Pipeline, inputs: Value, within: Within) -> Self {
-        let (github, vars) = (self.github.clone(), self.vars.clone());
-        let ledger = Rc::clone(&self.ledger);
-        let submission = self.submission;
-        Self {
-            submission,
-            pipeline,
-            within,
-            github,
-            inputs,
-            inputs_of_run: self.inputs_of_run.clone(),
-            vars,
-            ledger,
-            chosen: None,
-        }
-    }
-
-    /// The contexts of a job before its matrix.
-    pub(super) fn contexts(&self, needs: &Value) -> Contexts {
-        let mut contexts = Contexts::with(self.ledger.documents.clone());
-        contexts.set("github", self.github.clone());
-        contexts.set("inputs", self.inputs.clone());
-        contexts.set("vars", self.vars.clone());
-        contexts.set("needs", needs.clone());
-        contexts
-    }
-
-    /// A job that never runs.
-    pub(super) fn decided(&self, job: &Job, verdict: Verdict) -> PlannedJob {
-        let within = &self.within;
-        // Whoever stands closer to the job says it.
-        let own = Some(self.pipeline.priority).filter(|priority| *priority != 0);
-        let priority = job.priority.or(own).or(within.priority);
-        PlannedJob {
-            key: self.key(&job.key),
-            leg: 0,
-            name: self.full_name(literal_name(job)),
-            labels: Vec::new(),
-            resources: self.resources(job),
-            needed: false,
-            fail_fast: false,
-            max_parallel: 0,
-            continue_on_error: false,
-            priority: priority.unwrap_or(self.submission.pipeline.priority),
-            spot: job.spot.or(within.spot),
-            deadline_ms: job.deadline_ms.or(within.deadline_ms).unwrap_or(0),
-            retries: job.retries.or(within.retries).unwrap_or(0),
-            concurrency: None,
-            deploys: None,
-            outlives_cancel: false,
-            verdict,
-        }
-    }
-
     /// The legs of a job, one where it has no matrix.
     pub(super) fn legs(
         &self,
@@ -328,61 +231,6 @@ impl<'a> Planner<'a> {
         Ok(name)
     }
 
-    pub(super) fn file(&self) -> &str {
-        &self.pipeline.file
-    }
-
-    pub(super) fn value(
-        &self,
-        what: &str,
-        text: &Text,
-        contexts: &Contexts,
-    ) -> Result<Value, String> {
-        self.ledger.note_expression(&text.value, false);
-        interpolate(&text.value, contexts, &Nothing)
-            .map_err(|error| format!("{}: `{what}`: {error}", place(self.file(), text)))
-    }
-
-    /// `None` where there is no text, or its expression comes to nothing.
-    pub(super) fn boolean(
-        &self,
-        what: &str,
-        text: &Option<Text>,
-        contexts: &Contexts,
-    ) -> Result<Option<bool>, String> {
-        let Some(text) = text else { return Ok(None) };
-        let value = self.value(what, text, contexts)?;
-        match value.to_text().as_str() {
-            "" => Ok(None),
-            "true" => Ok(Some(true)),
-            "false" => Ok(Some(false)),
-            other => {
-                let place = place(self.file(), text);
-                Err(format!("{place}: `{what}` is `{other}`, want `true` or `false`"))
-            }
-        }
-    }
-
-    /// `None` where there is no text, or its expression comes to nothing.
-    pub(super) fn number(
-        &self,
-        what: &str,
-        text: &Option<Text>,
-        contexts: &Contexts,
-    ) -> Result<Option<f64>, String> {
-        let Some(text) = text else { return Ok(None) };
-        let value = self.value(what, text, contexts)?;
-        if value.to_text().trim().is_empty() {
-            return Ok(None);
-        }
-        let number = Value::string(value.to_text()).to_number();
-        if number.is_nan() {
-            let place = place(self.file(), text);
-            return Err(format!("{place}: `{what}` is `{}`, want a number", value.to_text()));
-        }
-        Ok(Some(number))
-    }
-
     /// A part of the matrix, evaluated.
     fn node(&self, node: &Node, contexts: &Contexts) -> Result<Value, String> {
         match node {
@@ -432,20 +280,6 @@ fn milliseconds(minutes: f64) -> u64 {
     (minutes * 60_000.0) as u64
 }
 
-fn literal_name(job: &Job) -> &str {
-    let literal = job.name.as_ref().map(|name| name.value.as_str());
-    literal.filter(|name| !name.is_empty() && !has_expression(name)).unwrap_or(&job.key)
-}
-
-/// A text that evaluates to itself, whatever is in it.
-pub(super) fn verbatim(value: &str) -> String {
-    if has_expression(value) {
-        format!("${{{{ '{}' }}}}", value.replace('\'', "''"))
-    } else {
-        value.to_owned()
-    }
-}
-
 #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "clamped")]
 fn whole(number: f64) -> u32 {
     number.clamp(0.0, f64::from(u32::MAX)) as u32
@@ -458,9 +292,4 @@ fn position(node: &Node) -> &Text {
         | Node::Sequence(_, text)
         | Node::Mapping(_, text) => text,
     }
-}
-
-/// `FILE:LINE:COLUMN`, as diagnostics write it.
-pub(super) fn place(file: &str, text: &Text) -> String {
-    if text.line == 0 { file.to_owned() } else { format!("{file}:{}:{}", text.line, text.column) }
 }

@@ -2,9 +2,8 @@
 
 use steading_model::Conclusion;
 
-use super::concurrency::Group;
-use super::leg::Planner;
-use super::{PlannedJob, SoFar, Verdict};
+use super::planner::Planner;
+use super::{Group, PlannedJob, SoFar, Verdict};
 use crate::pipeline::Job;
 
 /// How a call stands with its groups.

@@ -13,6 +13,7 @@ mod ledger;
 mod leg;
 mod lock;
 mod part;
+mod planner;
 mod results;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -25,12 +26,10 @@ use crate::expression::{self, Contexts, Value, World as _};
 use crate::job::{EndedJob, Text};
 use crate::pipeline::{Job, Pipeline};
 pub use attempt::{Queued, is_called_by_attempt, needs_new_plan};
-use call::Halt;
-pub use concurrency::Group;
 pub use dependencies::dependencies;
 use ledger::Ledger;
-use leg::{Planner, place};
 pub use part::{Alone, NO_LEG};
+use planner::{Halt, Planner, place};
 use results::{Ancestors, Results};
 
 /// How the reason begins of a job that its own `if` skips.
@@ -130,6 +129,17 @@ pub struct PlannedJob {
     /// Its `if` holds in a cancelled run, too.
     pub outlives_cancel: bool,
     pub verdict: Verdict,
+}
+
+/// A concurrency group that a run or a job wants to be in.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Group {
+    /// In lower case: groups whose names differ in case are one.
+    pub name: String,
+    /// Who goes on is cancelled.
+    pub cancel_in_progress: bool,
+    /// All who wait stay in line, instead of the newest alone.
+    pub queue_all: bool,
 }
 
 /// What a job with an environment asks of it.

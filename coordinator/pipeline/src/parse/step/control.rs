@@ -1,12 +1,13 @@
 //! Steps that do nothing themselves, but say when others run: `wait`, `wait-all`, `cancel` and
 //! `parallel`.
 
-use super::names::Names;
-use super::reader::Reader;
-use super::step::{self, Home, ParsedStep};
-use super::yaml::Node;
+use super::Home;
 use crate::expression::fold_case;
 use crate::job::{StepKind, StepSpec, Text};
+use crate::parse::names::Names;
+use crate::parse::parsed::ParsedStep;
+use crate::parse::reader::Reader;
+use crate::parse::yaml::Node;
 
 /// By the key that tells such a step, what it is called unless it says so itself. As on GitHub.
 const CONTROLS: [(&str, &str); 4] = [
@@ -45,7 +46,7 @@ pub(super) fn read(
                 if let Some((other, _)) = key_of(item) {
                     let message = format!("`{other}` cannot stand in `parallel`");
                     reader.error_with(item.place, message, "only `run` and `uses` can");
-                } else if let Some(mut step) = step::step(reader, item, names, Home::Job) {
+                } else if let Some(mut step) = super::step(reader, item, names, Home::Job) {
                     step.spec.background = true;
                     steps.push(step);
                     beside += 1;
@@ -74,7 +75,7 @@ pub(super) fn read(
     let given = fields.get("name").and_then(|node| reader.text(node, "`name`", Home::Job.texts()));
     let name = Text { value: name.to_owned(), ..Text::default() };
     let spec = StepSpec {
-        id: fields.get("id").and_then(|id| step::id(reader, id, names)).unwrap_or_default(),
+        id: fields.get("id").and_then(|id| super::id(reader, id, names)).unwrap_or_default(),
         name: Some(given.unwrap_or(name)),
         line: node.place.line,
         ..StepSpec::new(kind)

@@ -1,0 +1,281 @@
+//! What all jobs of one pipeline share: where it stands among its callers, and how its expressions get values.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use steading_model::limits::{NAME_BYTES_MAX, head};
+use steading_model::{Resources, Spot};
+
+use super::ledger::Ledger;
+use super::{Group, PlannedJob, Submission, Verdict};
+use crate::expression::template::has_expression;
+use crate::expression::{Contexts, Nothing, Object, Value, interpolate};
+use crate::job::{SecretScope, Text};
+use crate::pipeline::{Job, Pipeline};
+use crate::rights::{CacheMode, ID_TOKEN, Level, Permissions};
+
+/// Of a key's digest, how many hexadecimal digits it ends in where it would be too long.
+const KEY_DIGEST_DIGITS: usize = 32;
+
+/// What all jobs of one pipeline share, be it the submitted one or one that is called.
+pub(super) struct Planner<'a> {
+    pub(super) submission: &'a Submission<'a>,
+    pub(super) pipeline: &'a Pipeline,
+    pub(super) within: Within,
+    pub(super) github: Value,
+    pub(super) inputs: Value,
+    pub(super) inputs_of_run: Value,
+    vars: Value,
+    pub(super) ledger: Rc<Ledger<'a>>,
+    /// Keys of the only jobs that are wanted of this pipeline; none: all are.
+    pub(super) chosen: Option<BTreeSet<&'a str>>,
+}
+
+/// Where a called pipeline stands, and what its callers give it. The default is the submitted one.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Within {
+    /// Stands before the keys of its jobs: `deploy/`, or `deploy:2/` for the third leg of a matrix.
+    pub(super) keys: String,
+    /// Stands before their names: `Deploy / `.
+    pub(super) names: String,
+    /// Somebody waits for its result.
+    pub(super) needed: bool,
+    /// None: as the run.
+    pub(super) halt: Option<Halt>,
+    /// By attempts of the run.
+    pub(super) earlier_inputs: BTreeMap<u32, Value>,
+    pub(super) secrets: Vec<Rc<SecretScope>>,
+    pub(super) permissions: Option<Permissions>,
+    /// A caller lacks `id-token: write`, if only by saying nothing.
+    pub(super) without_identity: bool,
+    pub(super) cache_mode: Option<CacheMode>,
+    /// For its one job.
+    pub(super) group: Option<Group>,
+    /// Else for all of them together: the caller's, then its own.
+    pub(super) locks: Vec<Group>,
+    /// For jobs that say nothing of these, likewise.
+    pub(super) resources: Resources,
+    pub(super) priority: Option<i32>,
+    pub(super) spot: Option<Spot>,
+    pub(super) deadline_ms: Option<u64>,
+    pub(super) retries: Option<u32>,
+}
+
+/// Why a pipeline does not start its ordinary jobs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Halt {
+    No,
+    Cancelled,
+    /// Another leg of a caller's matrix has failed.
+    Stopped,
+    /// A newer call has cancelled this one, in their concurrency group.
+    Lost,
+}
+
+impl<'a> Planner<'a> {
+    pub(super) fn new(submission: &'a Submission<'a>, ledger: Rc<Ledger<'a>>) -> Self {
+        let inputs = Value::from_json(submission.inputs);
+        let mut github = Value::from_json(submission.github);
+        if let (Value::Object(known), Some(run)) = (&github, submission.run) {
+            let mut named = Object::clone(known);
+            for name in ["run_id", "run_number"] {
+                named.insert(name, Value::string(run.id));
+            }
+            named.insert("run_attempt", Value::string(run.attempt.to_string()));
+            github = Value::object(named);
+        }
+        Self {
+            submission,
+            pipeline: submission.pipeline,
+            within: Within::default(),
+            github,
+            inputs: inputs.clone(),
+            inputs_of_run: inputs,
+            vars: Value::from_json(submission.vars),
+            ledger,
+            chosen: None,
+        }
+    }
+
+    /// The planner of a called pipeline.
+    pub(super) fn of_called(&self, pipeline: &'a Pipeline, inputs: Value, within: Within) -> Self {
+        let (github, vars) = (self.github.clone(), self.vars.clone());
+        let ledger = Rc::clone(&self.ledger);
+        let submission = self.submission;
+        Self {
+            submission,
+            pipeline,
+            within,
+            github,
+            inputs,
+            inputs_of_run: self.inputs_of_run.clone(),
+            vars,
+            ledger,
+            chosen: None,
+        }
+    }
+
+    /// The contexts of a job before its matrix.
+    pub(super) fn contexts(&self, needs: &Value) -> Contexts {
+        let mut contexts = Contexts::with(self.ledger.documents.clone());
+        contexts.set("github", self.github.clone());
+        contexts.set("inputs", self.inputs.clone());
+        contexts.set("vars", self.vars.clone());
+        contexts.set("needs", needs.clone());
+        contexts
+    }
+
+    /// A job that never runs.
+    pub(super) fn decided(&self, job: &Job, verdict: Verdict) -> PlannedJob {
+        let within = &self.within;
+        // Whoever stands closer to the job says it.
+        let own = Some(self.pipeline.priority).filter(|priority| *priority != 0);
+        let priority = job.priority.or(own).or(within.priority);
+        PlannedJob {
+            key: self.key(&job.key),
+            leg: 0,
+            name: self.full_name(literal_name(job)),
+            labels: Vec::new(),
+            resources: self.resources(job),
+            needed: false,
+            fail_fast: false,
+            max_parallel: 0,
+            continue_on_error: false,
+            priority: priority.unwrap_or(self.submission.pipeline.priority),
+            spot: job.spot.or(within.spot),
+            deadline_ms: job.deadline_ms.or(within.deadline_ms).unwrap_or(0),
+            retries: job.retries.or(within.retries).unwrap_or(0),
+            concurrency: None,
+            deploys: None,
+            outlives_cancel: false,
+            verdict,
+        }
+    }
+
+    /// The key of a job among all of the run.
+    pub(super) fn key(&self, job: &str) -> String {
+        let mut key = format!("{}{job}", self.within.keys);
+        if key.len() > NAME_BYTES_MAX {
+            let digest = blake3::hash(key.as_bytes()).to_hex();
+            key.truncate(head(&key, NAME_BYTES_MAX - KEY_DIGEST_DIGITS - 1).len());
+            key.push('-');
+            key.push_str(&digest[..KEY_DIGEST_DIGITS]);
+        }
+        key
+    }
+
+    pub(super) fn full_name(&self, name: &str) -> String {
+        format!("{}{name}", self.within.names)
+    }
+
+    pub(super) const fn is_needed(&self) -> bool {
+        self.within.needed
+    }
+
+    /// What the job asks for of a machine.
+    pub(super) fn resources(&self, job: &Job) -> Resources {
+        if job.resources == Resources::default() { self.within.resources } else { job.resources }
+    }
+
+    /// What the job's token may do, if somebody says it.
+    pub(super) fn permissions(&self, job: &Job) -> Option<Permissions> {
+        let own = job.permissions.as_ref().or(self.pipeline.permissions.as_ref());
+        let mut permissions = own.or(self.within.permissions.as_ref())?.clone();
+        if self.within.without_identity {
+            permissions.set(ID_TOKEN, Level::None);
+        }
+        Some(permissions)
+    }
+
+    /// A called pipeline gets no more than its caller has.
+    pub(super) fn cache_mode(&self, job: &Job) -> Option<CacheMode> {
+        match (job.cache_mode.or(self.pipeline.cache_mode), self.within.cache_mode) {
+            (Some(own), Some(given)) => Some(own.and(given)),
+            (own, given) => own.or(given),
+        }
+    }
+
+    pub(super) fn halt(&self) -> Halt {
+        let of_run = if self.submission.cancelled { Halt::Cancelled } else { Halt::No };
+        self.within.halt.unwrap_or(of_run)
+    }
+
+    /// Whether the keys of its jobs begin with all that stands before them, however long they are.
+    pub(super) fn has_whole_keys(&self) -> bool {
+        self.within.keys.len() + KEY_DIGEST_DIGITS < NAME_BYTES_MAX
+    }
+
+    pub(super) fn file(&self) -> &str {
+        &self.pipeline.file
+    }
+
+    pub(super) fn value(
+        &self,
+        what: &str,
+        text: &Text,
+        contexts: &Contexts,
+    ) -> Result<Value, String> {
+        self.ledger.note_expression(&text.value, false);
+        interpolate(&text.value, contexts, &Nothing)
+            .map_err(|error| format!("{}: `{what}`: {error}", place(self.file(), text)))
+    }
+
+    /// `None` where there is no text, or its expression comes to nothing.
+    pub(super) fn boolean(
+        &self,
+        what: &str,
+        text: &Option<Text>,
+        contexts: &Contexts,
+    ) -> Result<Option<bool>, String> {
+        let Some(text) = text else { return Ok(None) };
+        let value = self.value(what, text, contexts)?;
+        match value.to_text().as_str() {
+            "" => Ok(None),
+            "true" => Ok(Some(true)),
+            "false" => Ok(Some(false)),
+            other => {
+                let place = place(self.file(), text);
+                Err(format!("{place}: `{what}` is `{other}`, want `true` or `false`"))
+            }
+        }
+    }
+
+    /// `None` where there is no text, or its expression comes to nothing.
+    pub(super) fn number(
+        &self,
+        what: &str,
+        text: &Option<Text>,
+        contexts: &Contexts,
+    ) -> Result<Option<f64>, String> {
+        let Some(text) = text else { return Ok(None) };
+        let value = self.value(what, text, contexts)?;
+        if value.to_text().trim().is_empty() {
+            return Ok(None);
+        }
+        let number = Value::string(value.to_text()).to_number();
+        if number.is_nan() {
+            let place = place(self.file(), text);
+            return Err(format!("{place}: `{what}` is `{}`, want a number", value.to_text()));
+        }
+        Ok(Some(number))
+    }
+}
+
+pub(super) fn literal_name(job: &Job) -> &str {
+    let literal = job.name.as_ref().map(|name| name.value.as_str());
+    literal.filter(|name| !name.is_empty() && !has_expression(name)).unwrap_or(&job.key)
+}
+
+/// A text that evaluates to itself, whatever is in it.
+pub(super) fn verbatim(value: &str) -> String {
+    if has_expression(value) {
+        format!("${{{{ '{}' }}}}", value.replace('\'', "''"))
+    } else {
+        value.to_owned()
+    }
+}
+
+/// `FILE:LINE:COLUMN`, as diagnostics write it.
+pub(super) fn place(file: &str, text: &Text) -> String {
+    if text.line == 0 { file.to_owned() } else { format!("{file}:{}:{}", text.line, text.column) }
+}
