@@ -8,7 +8,7 @@ use steading_base::off_thread;
 use steading_model::{Digest, Space};
 
 use crate::failure::BlobsError;
-use crate::hash::{FUNCTION, digest_of};
+use crate::hash::{FUNCTION, hashed};
 use crate::remote::{Peers, RemoteBlobs};
 use crate::store::{Pin, Store, StoreError};
 use crate::tree::{self, DEPTH_MAX, Entry, Folder, TreeError, TreeSummary};
@@ -132,7 +132,7 @@ impl Blobs {
         let bytes = remote.lasting(|| remote.get(&digest)).await?;
         if let (Some(store), Some(bytes)) = (self.local().cloned(), bytes.clone()) {
             note_lost_copy(
-                off_thread(move || store.put_hashed(FUNCTION, [(digest, &bytes[..])])).await,
+                off_thread(move || store.put_hashed(FUNCTION, &[(digest, bytes)])).await,
             );
         }
         Ok(bytes)
@@ -153,28 +153,20 @@ impl Blobs {
     ///
     /// As [`Blobs::get`].
     pub async fn put_many(&self, blobs: Vec<Bytes>) -> Result<Vec<Digest>, BlobsError> {
-        let local = self.local().cloned();
         let bytes: usize = blobs.iter().map(Bytes::len).sum();
         if let (Self::Local(store), true) = (self, bytes <= GROUPED_BYTES_MAX) {
-            let hashed: Vec<(Digest, Bytes)> =
-                blobs.into_iter().map(|bytes| (digest_of(FUNCTION, &bytes), bytes)).collect();
-            let digests = hashed.iter().map(|(digest, _)| *digest).collect();
-            store.put_grouped(FUNCTION, hashed).await?;
+            let (digests, blobs) = hashed(FUNCTION, blobs);
+            store.put_grouped(FUNCTION, blobs).await?;
             return Ok(digests);
         }
-        let is_copy = self.remote().is_some();
+        let (local, is_copy) = (self.local().cloned(), self.remote().is_some());
         let (digests, blobs) = off_thread(move || -> Result<_, BlobsError> {
-            let hashed: Vec<(Digest, Bytes)> =
-                blobs.into_iter().map(|bytes| (digest_of(FUNCTION, &bytes), bytes)).collect();
-            if let Some(store) = local {
-                let blobs = hashed.iter().map(|(digest, bytes)| (*digest, &bytes[..]));
-                match store.put_hashed(FUNCTION, blobs) {
-                    kept if is_copy => note_lost_copy(kept),
-                    kept => kept?,
-                }
+            let (digests, blobs) = hashed(FUNCTION, blobs);
+            match local.map_or(Ok(()), |store| store.put_hashed(FUNCTION, &blobs)) {
+                kept if is_copy => note_lost_copy(kept),
+                kept => kept?,
             }
-            let digests: Vec<Digest> = hashed.iter().map(|(digest, _)| *digest).collect();
-            Ok((digests, hashed))
+            Ok((digests, blobs))
         })
         .await?;
         if let Some(remote) = self.remote() {

@@ -22,6 +22,7 @@ use tokio::runtime::Handle;
 
 use crate::actions::ActionCache;
 use crate::failure::BlobsError;
+use crate::hash::hashed;
 use crate::origin::{Origin, OriginError};
 use crate::store::{Pin, Store, StoreError};
 use crate::tree::{self, DEPTH_MAX, TreeError};
@@ -185,9 +186,7 @@ impl Front {
         blobs: Vec<(Digest, Bytes)>,
     ) -> Result<(), OriginError> {
         let (store, local) = (self.store.clone(), blobs.clone());
-        let put = off_thread(move || {
-            store.put_hashed(function, local.iter().map(|(digest, bytes)| (*digest, &bytes[..])))
-        });
+        let put = off_thread(move || store.put_hashed(function, &local));
         match self.origin() {
             None => {
                 put.await?;
@@ -273,12 +272,8 @@ impl Front {
         if self.shared.is_none() {
             return Ok(self.store.put_many(function, blobs)?);
         }
-        let hashed: Vec<(Digest, Bytes)> = blobs
-            .into_iter()
-            .map(|bytes| (crate::hash::digest_of(function, bytes), Bytes::copy_from_slice(bytes)))
-            .collect();
-        let digests = hashed.iter().map(|(digest, _)| *digest).collect();
-        Handle::current().block_on(self.put_hashed(function, hashed))?;
+        let (digests, blobs) = hashed(function, blobs.into_iter().map(Bytes::copy_from_slice));
+        Handle::current().block_on(self.put_hashed(function, blobs))?;
         Ok(digests)
     }
 

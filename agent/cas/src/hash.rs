@@ -51,6 +51,15 @@ impl Hasher {
     }
 }
 
+/// The digests of these blobs in their order, and each blob with its own.
+pub(crate) fn hashed<B: AsRef<[u8]>>(
+    function: DigestFunction,
+    blobs: impl IntoIterator<Item = B>,
+) -> (Vec<Digest>, Vec<(Digest, B)>) {
+    let all = Vec::from_iter(blobs.into_iter().map(|it| (digest_of(function, it.as_ref()), it)));
+    (all.iter().map(|(digest, _)| *digest).collect(), all)
+}
+
 /// The digest of these bytes.
 pub fn digest_of(function: DigestFunction, bytes: &[u8]) -> Digest {
     let hash = match function {

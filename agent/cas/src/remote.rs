@@ -31,7 +31,7 @@ use crate::batches::PACKED_BLOBS_MIN;
 use crate::budget::{Refused, in_turn};
 use crate::compression;
 use crate::failure::{BlobsError, is_away, status_passes_soon};
-use crate::hash::{FUNCTION, digest_of};
+use crate::hash::{FUNCTION, digest_of, hashed};
 pub use crate::pieces::MESSAGE_BYTES_MAX;
 use crate::store::{Store, hash_reader};
 pub(crate) use batch::BATCH_READ_PATH;
@@ -235,14 +235,13 @@ impl RemoteBlobs {
     /// Sends blobs side by side, in requests too small for a pack: every coordinator keeps the index of each
     /// pack, and there would be one for each job.
     pub(crate) async fn put_loose(&self, blobs: Vec<Bytes>) -> Result<Vec<Digest>, BlobsError> {
-        let hashed =
-            Vec::from_iter(blobs.into_iter().map(|it| (digest_of(self.function, &it), it)));
-        let requests = Vec::from_iter(hashed.chunks(PACKED_BLOBS_MIN - 1).map(<[_]>::to_vec));
+        let (digests, blobs) = hashed(self.function, blobs);
+        let requests = Vec::from_iter(blobs.chunks(PACKED_BLOBS_MIN - 1).map(<[_]>::to_vec));
         let send =
             |few: Vec<(Digest, Bytes)>| async move { self.lasting(|| self.put(few.clone())).await };
         let sent = futures_util::stream::iter(requests).map(send);
         sent.buffer_unordered(CONCURRENT_REQUESTS).try_collect::<()>().await?;
-        Ok(hashed.into_iter().map(|(digest, _)| digest).collect())
+        Ok(digests)
     }
 
     /// Sends what a file holds, if the server lacks it.

@@ -133,5 +133,5 @@ fn copy(
             to.put_open_file::<StoreError>(function, &mut file, &path, &|_| Ok(()))?;
         }
     }
-    to.put_hashed(function, small.iter().map(|(digest, bytes)| (*digest, &bytes[..])))
+    to.put_hashed(function, &small)
 }

@@ -91,8 +91,7 @@ impl Origin {
                 return Ok(());
             }
             let (blobs, store) = (self.unpack(function, pack).await?, store.clone());
-            let put = move || store.put_hashed(function, blobs.iter().map(|it| (it.0, &it.1[..])));
-            Ok(off_thread(put).await?)
+            Ok(off_thread(move || store.put_hashed(function, &blobs)).await?)
         };
         stream::iter(packs).map(fetch).buffer_unordered(PARTS_MAX).try_collect().await
     }
@@ -106,9 +105,7 @@ impl Origin {
         let store = store.clone();
         if digest.size <= PART_BYTES as u64 {
             let Some(bytes) = self.read_blob(function, &digest).await? else { return Ok(()) };
-            return Ok(
-                off_thread(move || store.put_hashed(function, [(digest, &bytes[..])])).await?
-            );
+            return Ok(off_thread(move || store.put_hashed(function, &[(digest, bytes)])).await?);
         }
         let Some(mut parts) = self.read_parts(function, digest).await? else { return Ok(()) };
         let mut writer = off_thread(move || store.writer(function, Some(digest))).await?;

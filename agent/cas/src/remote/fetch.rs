@@ -282,9 +282,8 @@ impl RemoteBlobs {
                 off_thread(move || {
                     let got = answer.verified(function, &digests)?;
                     let lacked = got.iter().filter(|it| it.1.is_none()).map(|it| it.0).collect();
-                    let blobs =
-                        got.iter().filter_map(|(it, bytes)| Some((*it, &bytes.as_ref()?[..])));
-                    Ok(store.put_hashed(function, blobs).map(|()| lacked)?)
+                    let blobs = got.into_iter().filter_map(|(it, bytes)| Some((it, bytes?)));
+                    Ok(store.put_hashed(function, &Vec::from_iter(blobs)).map(|()| lacked)?)
                 })
                 .await
             }

@@ -41,7 +41,7 @@ impl Store {
         if self.contains(function, digest) || self.put_directly(function, digest, bytes) {
             return Ok(());
         }
-        self.put_hashed(function, [(*digest, bytes)])
+        self.put_hashed(function, &[(*digest, bytes)])
     }
 
     pub(crate) fn evict_if_full(&self) {

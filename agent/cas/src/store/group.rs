@@ -40,11 +40,7 @@ impl Store {
         if self.2 == super::Use::OnTrial {
             // What others put is not on trial.
             let store = self.clone();
-            let put = move || {
-                let blobs = blobs.iter().map(|(digest, bytes)| (*digest, &bytes[..]));
-                store.put_hashed(function, blobs)
-            };
-            return off_thread(put).await;
+            return off_thread(move || store.put_hashed(function, &blobs)).await;
         }
         let (done, answer) = oneshot::channel();
         let first = {
@@ -86,7 +82,6 @@ impl Store {
         let kind = |one: &Waiting| (one.space, one.function);
         if batch.len() > 1 && batch.iter().all(|one| kind(one) == kind(&batch[0])) {
             let blobs = batch.iter().flat_map(|one| &one.blobs);
-            let blobs = blobs.map(|(digest, bytes)| (*digest, &bytes[..]));
             if self.of(batch[0].space).put_hashed(batch[0].function, blobs).is_ok() {
                 for one in batch {
                     // Who does not wait any more does not want to know.
@@ -97,8 +92,7 @@ impl Store {
         }
         // Alone, so that each one hears of its own failure.
         for one in batch {
-            let blobs = one.blobs.iter().map(|(digest, bytes)| (*digest, &bytes[..]));
-            let _ = one.done.send(self.of(one.space).put_hashed(one.function, blobs));
+            let _ = one.done.send(self.of(one.space).put_hashed(one.function, &one.blobs));
         }
     }
 }

@@ -17,7 +17,7 @@ use steading_model::{Digest, DigestFunction};
 use super::index::{Index, Meta};
 use super::{Shared, Store, StoreError, io_error, scan};
 use crate::durable::{self, MANY, folders_above};
-use crate::hash::{Hasher, digest_of};
+use crate::hash::{Hasher, digest_of, hashed};
 use crate::holes::{self, Solid};
 
 /// Files up to this many bytes are read whole before they are put: nothing is written
@@ -68,21 +68,19 @@ impl Store {
         function: DigestFunction,
         blobs: impl IntoIterator<Item = &'a [u8]>,
     ) -> Result<Vec<Digest>, StoreError> {
-        let hashed: Vec<(Digest, &[u8])> =
-            blobs.into_iter().map(|bytes| (digest_of(function, bytes), bytes)).collect();
-        let digests = hashed.iter().map(|(digest, _)| *digest).collect();
-        self.put_hashed(function, hashed)?;
+        let (digests, blobs) = hashed(function, blobs);
+        self.put_hashed(function, &blobs)?;
         Ok(digests)
     }
 
     /// Puts blobs whose digests the caller has computed from these very bytes.
-    pub(crate) fn put_hashed<'a>(
+    pub(crate) fn put_hashed<'a, B: AsRef<[u8]> + 'a>(
         &self,
         function: DigestFunction,
-        blobs: impl IntoIterator<Item = (Digest, &'a [u8])>,
+        blobs: impl IntoIterator<Item = &'a (Digest, B)>,
     ) -> Result<(), StoreError> {
         let (mut staged, mut direct, mut pins) = (Vec::new(), Vec::new(), Vec::new());
-        for (digest, bytes) in blobs {
+        for (digest, bytes) in blobs.into_iter().map(|(digest, it)| (*digest, it.as_ref())) {
             if self.contains(function, &digest) {
                 continue;
             }
@@ -138,7 +136,7 @@ impl Store {
                     let digest = digest_of(function, &bytes);
                     if !self.contains(function, &digest) {
                         ask(&mut &bytes[..])?;
-                        self.put_hashed(function, [(digest, &bytes[..])])?;
+                        self.put_hashed(function, &[(digest, bytes)])?;
                     }
                     return Ok(digest);
                 }

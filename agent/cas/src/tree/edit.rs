@@ -84,8 +84,7 @@ pub(super) fn save_new(
     let (summary, messages) = encoded(folder)?;
     let is_new = |digest: &&Digest| !store.contains(DigestFunction::Blake3, digest);
     added.extend(messages.keys().filter(is_new));
-    let blobs = messages.iter().map(|(digest, bytes): (&Digest, &Vec<u8>)| (*digest, &bytes[..]));
-    store.put_hashed(DigestFunction::Blake3, blobs)?;
+    store.put_hashed(DigestFunction::Blake3, &Vec::from_iter(messages))?;
     Ok(summary)
 }
 

@@ -144,8 +144,7 @@ impl Hashing<'_> {
     }
 
     fn put(&self, batch: &mut Vec<(Digest, Vec<u8>)>) -> Result<(), TreeError> {
-        let blobs = batch.iter().map(|(digest, bytes)| (*digest, &bytes[..]));
-        self.store.put_hashed(DigestFunction::Blake3, blobs)?;
+        self.store.put_hashed(DigestFunction::Blake3, &*batch)?;
         batch.clear();
         Ok(())
     }
