@@ -18,7 +18,7 @@ use super::write::{BLOB_MODE, FIXED_TIME_S, finish};
 use super::{ACCESS_SAVE_S, Shared, Store, StoreError, Use, io_error, scan};
 use crate::hash::{Hasher, digest_of};
 use crate::name::os;
-use crate::threads;
+use crate::{sys, threads};
 
 /// Blobs that one thread looks for at a time: fewer are not worth another one.
 const LOOKS_AT_ONCE: usize = 512;
@@ -50,20 +50,15 @@ impl Store {
         }
         let known = self.look(function, digest);
         let Some(file) = self.open_file(function, digest, known)? else { return Ok(None) };
-        let path = || self.0.shared.path(&self.blob_path(function, digest));
         let mut bytes = Vec::new();
         // Many agents ask for the same.
         let is_lent = self.2 == Use::Lent && known == Known::Present;
-        match read_whole(&file, digest.size as usize, &mut bytes) {
-            Ok(()) if is_lent && self.is_intact(function, digest, &bytes) => (),
-            Ok(()) if digest_of(function, &bytes) == *digest => (),
-            Err(source) if !is_rot(&source) => return Err(io_error("read", &path(), source)),
-            Ok(()) | Err(_) => {
-                self.discard(function, digest, &file);
-                return Ok(None);
-            }
-        }
-        let there = known == Known::Present || self.admit(function, digest, &file);
+        let is_right = read_whole(&file, digest.size as usize, &mut bytes).map(|()| {
+            is_lent && self.is_intact(function, digest, &bytes)
+                || digest_of(function, &bytes) == *digest
+        });
+        let there = self.stays(function, digest, &file, is_right)?
+            && (known == Known::Present || self.admit(function, digest, &file));
         Ok(there.then(|| Bytes::from(bytes)))
     }
 
@@ -149,17 +144,8 @@ impl Store {
         if known == Known::Present && is_untouched(fstat(&file), digest) {
             return Ok(Some(file));
         }
-        match is_blob(function, digest, &file) {
-            Ok(true) => Ok(self.admit(function, digest, &file).then_some(file)),
-            Err(source) if !is_rot(&source) => {
-                let path = self.0.shared.path(&self.blob_path(function, digest));
-                Err(io_error("read", &path, source))
-            }
-            Ok(false) | Err(_) => {
-                self.discard(function, digest, &file);
-                Ok(None)
-            }
-        }
+        let stays = self.stays(function, digest, &file, is_blob(function, digest, &file))?;
+        Ok((stays && self.admit(function, digest, &file)).then_some(file))
     }
 
     /// Reads all of the blob, and says whether it is what its name says. It goes if not. No use of it.
@@ -170,16 +156,24 @@ impl Store {
     pub fn verify(&self, function: DigestFunction, digest: &Digest) -> Result<bool, StoreError> {
         // One that was evicted meanwhile is not corrupt.
         let Some(file) = self.open_file(function, digest, Known::Unknown)? else { return Ok(true) };
-        match is_blob(function, digest, &file) {
+        self.stays(function, digest, &file, is_blob(function, digest, &file))
+    }
+
+    /// Whether a blob stays whose file was read, and found to be right or not. A corrupt one is removed.
+    fn stays(
+        &self,
+        function: DigestFunction,
+        digest: &Digest,
+        file: &File,
+        is_right: io::Result<bool>,
+    ) -> Result<bool, StoreError> {
+        match is_right {
             Ok(true) => return Ok(true),
             Err(source) if !is_rot(&source) => {
-                return Err(io_error(
-                    "read",
-                    &self.0.shared.path(&self.blob_path(function, digest)),
-                    source,
-                ));
+                let path = self.0.shared.path(&self.blob_path(function, digest));
+                return Err(io_error("read", &path, source));
             }
-            Ok(false) | Err(_) => self.discard(function, digest, &file),
+            Ok(false) | Err(_) => self.discard(function, digest, file),
         }
         Ok(false)
     }
@@ -202,7 +196,7 @@ impl Store {
     }
 
     fn is_as_put(&self, path: &str, digest: &Digest) -> bool {
-        is_untouched(crate::sys::stat_at(self.0.shared.folders.blobs(), path), digest)
+        is_untouched(sys::stat_at(self.0.shared.folders.blobs(), path), digest)
     }
 
     fn look(&self, function: DigestFunction, digest: &Digest) -> Known {
@@ -382,11 +376,8 @@ impl Store {
     }
 
     fn inode(&self, function: DigestFunction, digest: &Digest) -> Result<u64, Errno> {
-        crate::sys::stat_at(
-            self.0.shared.folders.blobs(),
-            self.blob_path(function, digest).as_str(),
-        )
-        .map(|stat| stat.st_ino)
+        let path = self.blob_path(function, digest);
+        Ok(sys::stat_at(self.0.shared.folders.blobs(), path.as_str())?.st_ino)
     }
 }
 
