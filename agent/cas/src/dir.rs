@@ -7,7 +7,7 @@
 use std::ffi::{CString, OsStr, OsString};
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Component, Path, PathBuf};
 
@@ -186,7 +186,7 @@ impl Dir {
 
     /// A path that leads to this very folder, whatever its names are by now.
     pub fn place(&self) -> PathBuf {
-        PathBuf::from(format!("/proc/self/fd/{}", self.fd.as_raw_fd()))
+        sys::path_to(&self.fd)
     }
 
     /// Removes what stands under a name in it, with all below; nothing there is fine. What is

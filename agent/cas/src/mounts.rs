@@ -55,7 +55,7 @@ pub fn mounts_below(folder: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// Detaches what is mounted at a name in a folder and below it; the empty name is all below.
 pub(crate) fn detach(folder: impl AsFd, name: &OsStr) -> io::Result<()> {
-    let place = PathBuf::from(nix::fcntl::readlink(place_of(&folder).as_str())?);
+    let place = PathBuf::from(nix::fcntl::readlink(&sys::path_to(&folder))?);
     let below = mounts_below(&place)?;
     let below = below.iter().filter_map(|point| point.strip_prefix(&place).ok());
     // What is mounted within another mount goes with that one.
@@ -76,10 +76,10 @@ fn detach_one(folder: impl AsFd, point: &Path) -> Result<(), Errno> {
     let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     // By what was opened below the folder: the path may lead elsewhere by now.
     let mounted = sys::open_beneath(folder, point.as_os_str(), flags)?;
-    let (at, none) = (place_of(&mounted), None::<&str>);
+    let (at, none) = (sys::path_to(&mounted), None::<&str>);
     // What `mount --rbind` copied is tied to its originals, and they would go with it.
-    mount(none, at.as_str(), none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
-    umount2(at.as_str(), MntFlags::MNT_DETACH)
+    mount(none, &at, none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none)?;
+    umount2(&at, MntFlags::MNT_DETACH)
 }
 
 /// The number of the mount that an open file is on. For kernels without `openat2`, which do not
@@ -89,11 +89,6 @@ pub(crate) fn mount_of(file: impl AsFd) -> Result<String, Errno> {
     let about = std::fs::read_to_string(about).map_err(|_| Errno::ENOSYS)?;
     let mount = about.lines().find_map(|line| line.strip_prefix("mnt_id:"));
     mount.map(str::to_owned).ok_or(Errno::ENOSYS)
-}
-
-/// A path that leads to an open file, wherever that is.
-fn place_of(file: impl AsFd) -> String {
-    format!("/proc/self/fd/{}", file.as_fd().as_raw_fd())
 }
 
 /// `mountinfo` writes white space and backslashes as a backslash and three octal digits.

@@ -2,8 +2,8 @@
 
 use std::ffi::{CStr, CString, OsStr};
 use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, OwnedFd};
-use std::path::{Component, Path};
+use std::os::fd::{AsFd, AsRawFd as _, OwnedFd};
+use std::path::{Component, Path, PathBuf};
 
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, OpenHow, ResolveFlag, openat, openat2};
@@ -108,6 +108,11 @@ pub(crate) fn stat_at(
     path: &(impl nix::NixPath + ?Sized),
 ) -> Result<FileStat, Errno> {
     nix::sys::stat::fstatat(folder, path, AtFlags::AT_SYMLINK_NOFOLLOW)
+}
+
+/// A path that leads to an open file, whatever its names are by now.
+pub(crate) fn path_to(file: impl AsFd) -> PathBuf {
+    format!("/proc/self/fd/{}", file.as_fd().as_raw_fd()).into()
 }
 
 /// The kind bits of a file's mode.

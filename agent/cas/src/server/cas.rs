@@ -1,7 +1,5 @@
 //! The `ContentAddressableStorage` service.
 
-use std::pin::Pin;
-
 use bytes::Bytes;
 use prost::Message as _;
 use steading_base::off_thread;
@@ -11,7 +9,7 @@ use steading_proto::reapi;
 use steading_proto::reapi::content_addressable_storage_server::ContentAddressableStorage;
 use steading_proto::{blob_digest, reapi_digest};
 use steading_proto::{digest_function, google_rpc};
-use tokio_stream::Stream;
+use tonic::codegen::BoxStream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::access::{Guarded, Wish};
@@ -29,8 +27,6 @@ const TREE_PAGE_BYTES: usize = 2 << 20;
 
 /// What a batch may exceed the advertised bound by, bytes: clients reckon differently.
 const BATCH_SLACK_BYTES: u64 = 1 << 20;
-
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 /// Blobs in batches.
 #[derive(Clone, Debug)]
@@ -108,7 +104,7 @@ impl ContentAddressableStorage for CasService {
         Ok(Response::new(reapi::BatchReadBlobsResponse { responses }))
     }
 
-    type GetTreeStream = Answers<reapi::GetTreeResponse>;
+    type GetTreeStream = BoxStream<reapi::GetTreeResponse>;
 
     #[tracing::instrument(name = "tree.get", skip_all)]
     async fn get_tree(
@@ -154,7 +150,7 @@ impl ContentAddressableStorage for CasService {
         Err(Status::unimplemented("blobs are not spliced here"))
     }
 
-    type GetChunkMappingStream = Answers<reapi::GetChunkMappingResponse>;
+    type GetChunkMappingStream = BoxStream<reapi::GetChunkMappingResponse>;
 
     async fn get_chunk_mapping(
         &self,

@@ -2,7 +2,6 @@
 
 use std::fs::File;
 use std::io::{self, Write as _};
-use std::pin::Pin;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
@@ -13,7 +12,7 @@ use steading_proto::bytestream::{
     QueryWriteStatusRequest, QueryWriteStatusResponse, ReadRequest, ReadResponse, WriteRequest,
     WriteResponse,
 };
-use tokio_stream::Stream;
+use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::access::{Guarded, Opened, Wish};
@@ -29,8 +28,6 @@ const CHUNK_BYTES: usize = 1 << 20;
 
 /// How hard zstd tries: streams are bound by the network or the disk, not by it.
 const ZSTD_LEVEL: i32 = 1;
-
-type Answers = Pin<Box<dyn Stream<Item = Result<ReadResponse, Status>> + Send>>;
 
 /// Where an upload lies while its call waits for the next message.
 struct Shelf {
@@ -96,7 +93,7 @@ fn upload_key(opened: &Opened, name: &str) -> String {
 
 #[tonic::async_trait]
 impl ByteStream for ByteStreamService {
-    type ReadStream = Answers;
+    type ReadStream = BoxStream<ReadResponse>;
 
     #[tracing::instrument(name = "stream.read", skip_all)]
     async fn read(

@@ -13,7 +13,7 @@ use std::io::{Seek as _, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::Path;
 
-use steading_model::{Digest, DigestFunction};
+use steading_model::Digest;
 use tempfile::TempDir;
 
 use super::memory::{Memory, Pack};
@@ -21,11 +21,10 @@ use super::program::Git;
 use super::repository::{Depth, INDEX, OBJECTS, is_ref};
 use super::{GitDirs, SourceError, State};
 use crate::blobs::held_tree;
+use crate::hash::FUNCTION;
 use crate::name::os;
 use crate::store::Store;
 use crate::tree::{self, Entry, FileEntry, Folder};
-
-const FUNCTION: DigestFunction = DigestFunction::Blake3;
 
 /// How many packs a checkout gets before all is packed anew: git looks into each of them.
 const PACKS_MAX: usize = 12;
@@ -111,6 +110,11 @@ pub(super) fn take(
     Ok(Some(repository))
 }
 
+/// A file of a repository's tree, whose bytes are put into the store.
+pub(super) fn file(store: &Store, bytes: &[u8]) -> Result<Entry, tree::TreeError> {
+    Ok(Entry::File(FileEntry::with_mode(store.put(FUNCTION, bytes)?, 0o644)))
+}
+
 struct Taking<'a> {
     store: &'a Store,
     git: Git<'a>,
@@ -154,11 +158,12 @@ impl Taking<'_> {
                 for (name, object) in &end.refs {
                     let _ = writeln!(text, "{object} {name}");
                 }
-                folder.insert(&format!("{name}/packed-refs"), self.file(text.as_bytes())?)?;
+                folder
+                    .insert(&format!("{name}/packed-refs"), file(self.store, text.as_bytes())?)?;
             }
             if !end.shallow.is_empty() {
                 let text: String = end.shallow.iter().map(|commit| format!("{commit}\n")).collect();
-                folder.insert(&format!("{name}/shallow"), self.file(text.as_bytes())?)?;
+                folder.insert(&format!("{name}/shallow"), file(self.store, text.as_bytes())?)?;
             }
         }
         if self.wanted.wants_all() {
@@ -174,13 +179,8 @@ impl Taking<'_> {
                 folder.insert(&format!("{OBJECTS}/pack/pack-{}.{kind}", pack.name), file)?;
             }
         }
-        folder.insert(INDEX, self.file(&index)?)?;
+        folder.insert(INDEX, file(self.store, &index)?)?;
         Ok(tree::save(self.store, &folder)?.root)
-    }
-
-    fn file(&self, bytes: &[u8]) -> Result<Entry, SourceError> {
-        let digest = self.store.put(FUNCTION, bytes).map_err(tree::TreeError::Store)?;
-        Ok(Entry::File(FileEntry::with_mode(digest, 0o644)))
     }
 
     /// The refs that a clone of the person's repository would get. What the forge is known to

@@ -9,17 +9,16 @@
 
 use std::path::{Path, PathBuf};
 
-use steading_model::{Digest, DigestFunction};
+use steading_model::Digest;
 
 use super::program::Git;
 use super::repository::{Head, is_ref, lay_out};
 use super::{GitDirs, History, SourceError, State, history};
 use crate::dir::Dir;
+use crate::hash::FUNCTION;
 use crate::name::os;
 use crate::store::Store;
-use crate::tree::{self, Entry, FileEntry, Folder, TreeError, TreeReader, io_error, wire_digest};
-
-const FUNCTION: DigestFunction = DigestFunction::Blake3;
+use crate::tree::{self, Entry, Folder, TreeError, TreeReader, io_error, wire_digest};
 
 const LIST: &str = "submodules";
 
@@ -48,10 +47,7 @@ pub(super) fn add(
         return Ok(repository);
     }
     let (mut folder, mut list) = (tree::load(store, &repository)?, String::new());
-    let file = |text: &str| {
-        let digest = store.put(FUNCTION, text.as_bytes())?;
-        Ok::<_, TreeError>(Entry::File(FileEntry::with_mode(digest, 0o644)))
-    };
+    let file = |text: &str| history::file(store, text.as_bytes());
     let of_each = History { depths: wanted.depths.clone(), ..History::default() };
     for (number, (path, level, state)) in all.into_iter().take(SUBMODULES_MAX).enumerate() {
         let commit = state.head.as_deref().unwrap_or_default();

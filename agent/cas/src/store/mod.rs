@@ -32,15 +32,12 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use nix::fcntl::OFlag;
-use nix::sys::stat::Mode;
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use steading_model::{Digest, DigestFunction, Space};
 
 use index::{Index, Key, UseClock};
 pub(crate) use read::{Linked, read_at};
-pub(crate) use write::is_full;
-pub(crate) use write::{FIXED_TIME_S, hash_reader};
+pub(crate) use write::{FIXED_TIME_S, hash_reader, is_full};
 pub use writer::BlobWriter;
 
 /// How much an eviction leaves, in hundredths of the bound: it makes room for more
@@ -345,7 +342,8 @@ impl Store {
     /// the bound is exceeded. Puts do so by themselves, but pause for a while behind an
     /// eviction that found too little to remove.
     pub fn evict(&self) {
-        scan::evict_now(&self.0.shared);
+        *self.0.shared.evicting.lock() = None;
+        scan::evict(&self.0.shared);
     }
 
     /// Removes least recently used blobs that take so many bytes together, as far as there are
@@ -447,16 +445,12 @@ fn io_error(what: &'static str, path: &Path, source: impl Into<io::Error>) -> St
 /// Makes a folder that nobody else may enter: what a job may not read must not be
 /// readable through the store.
 fn make_dir(path: &Path) -> Result<(), StoreError> {
-    match fs::DirBuilder::new().recursive(true).mode(0o700).create(path) {
-        Ok(()) => Ok(()),
-        Err(source) => Err(io_error("make the folder", path, source)),
-    }
+    let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
+    made.map_err(|source| io_error("make the folder", path, source))
 }
 
 fn open_dir(path: &Path) -> Result<OwnedFd, StoreError> {
-    let flags = OFlag::O_DIRECTORY | OFlag::O_RDONLY | OFlag::O_CLOEXEC;
-    nix::fcntl::open(path, flags, Mode::empty())
-        .map_err(|source| io_error("open the folder", path, source))
+    crate::sys::open_root(path).map_err(|source| io_error("open the folder", path, source))
 }
 
 /// Removes what a killed process left.

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use nix::dir::Dir;
 use nix::errno::Errno;
-use nix::fcntl::{AtFlags, OFlag};
+use nix::fcntl::OFlag;
 use nix::sys::stat::Mode;
 use nix::unistd::UnlinkatFlags;
 use steading_model::{Digest, DigestFunction, Space};
@@ -109,12 +109,6 @@ fn parse_name(name: &CStr) -> Option<(Digest, bool)> {
     Some((Digest::from_hex(hash, size.parse().ok()?).ok()?, twin))
 }
 
-/// As [`evict`], also within the pause behind one that found nothing to remove.
-pub(super) fn evict_now(shared: &Shared) {
-    *shared.evicting.lock() = None;
-    evict(shared);
-}
-
 /// As [`evict`], where there is need.
 pub(super) fn evict_if_full(shared: &Shared) {
     if shared.bytes() > shared.bytes_max() {
@@ -191,11 +185,7 @@ fn last_use(shared: &Shared, key: &Key, meta: &Meta) -> u64 {
         return meta.used;
     }
     let path = key.path(meta.size);
-    match nix::sys::stat::fstatat(
-        shared.folders.blobs(),
-        path.as_str(),
-        AtFlags::AT_SYMLINK_NOFOLLOW,
-    ) {
+    match crate::sys::stat_at(shared.folders.blobs(), path.as_str()) {
         Ok(stat) => u64::try_from(stat.st_atime).unwrap_or(0) * 1_000_000,
         Err(_) => 0,
     }

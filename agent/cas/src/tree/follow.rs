@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::collections::HashSet;
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
 
@@ -197,7 +197,7 @@ impl Following<'_> {
 
 /// Where an open folder is.
 fn place_of(folder: &OwnedFd) -> io::Result<PathBuf> {
-    std::fs::read_link(format!("/proc/self/fd/{}", folder.as_raw_fd()))
+    std::fs::read_link(sys::path_to(folder))
 }
 
 fn remove_empty(folder: &mut Folder) {
