@@ -72,8 +72,6 @@ pub struct Capture {
     pub changed: Times,
     /// Choosing patterns that no path matched, as written.
     pub unmatched: Vec<String>,
-    /// Files that were read; the others were known from their times.
-    pub rehashed: u32,
     /// Blobs that the store lacked before, files and messages.
     pub added: Vec<Digest>,
 }
@@ -187,7 +185,7 @@ pub(super) fn capture_with(
     let mut times: Times =
         wanted.into_iter().map(|file| (file.path, file.stamp.mtime_ns)).collect();
     times.append(&mut others);
-    Ok(Capture { summary, folder, times, changed, unmatched, rehashed: stored.rehashed, added })
+    Ok(Capture { summary, folder, times, changed, unmatched, added })
 }
 
 struct Walk<'a> {

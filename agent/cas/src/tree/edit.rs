@@ -6,8 +6,8 @@ use steading_model::{Digest, DigestFunction};
 use steading_proto::reapi;
 
 use super::named::wire_digest;
-use super::wire::{Reader, file_entry, unix_mode};
-use super::{DEPTH_MAX, Entry, Folder, Patterns, TreeError, TreeSummary, encode_directory};
+use super::wire::{Reader, encode_directory, file_entry, unix_mode};
+use super::{DEPTH_MAX, Entry, Folder, Patterns, TreeError, TreeSummary};
 use crate::hash::digest_of;
 use crate::store::Store;
 
@@ -109,7 +109,7 @@ fn encode(
     }
     folder.entries.values().for_each(|entry| summary.count(entry));
     let message =
-        encode_directory(folder, &mut |_, below| encode(below, messages, summary, depth + 1))?;
+        encode_directory(folder, &mut |below| encode(below, messages, summary, depth + 1))?;
     let digest = digest_of(DigestFunction::Blake3, &message);
     messages.insert(digest, message);
     Ok(digest)

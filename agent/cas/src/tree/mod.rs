@@ -40,8 +40,7 @@ pub(crate) use named::wire_digest;
 pub use options::{Materialize, MaterializeMode, Mtime};
 pub use patterns::{NOTES_OF_BUILDS, PatternError, Patterns, Progress};
 pub(crate) use wire::Reader as TreeReader;
-pub use wire::blobs_below;
-pub use wire::{decode_directory, encode_directory, tree_message};
+pub use wire::{blobs_below, decode_directory, tree_message};
 
 /// Deepest nesting of folders. Paths this deep exceed what Linux takes long before.
 pub const DEPTH_MAX: usize = 256;

@@ -23,9 +23,9 @@ const SMALL_BYTES_MAX: usize = 64 << 10;
 const ENTRY_BYTES_MAX: usize = 512;
 
 /// One folder as a canonical message: names in byte order, the messages below by digest.
-pub fn encode_directory(
+pub(super) fn encode_directory(
     folder: &Folder,
-    digest_of_folder: &mut dyn FnMut(&str, &Folder) -> Result<Digest, TreeError>,
+    digest_of_folder: &mut dyn FnMut(&Folder) -> Result<Digest, TreeError>,
 ) -> Result<Vec<u8>, TreeError> {
     let mut message =
         reapi::Directory { node_properties: properties(folder.mode), ..<_>::default() };
@@ -45,7 +45,7 @@ pub fn encode_directory(
             }),
             Entry::Folder(below) => message.directories.push(reapi::DirectoryNode {
                 name: name.clone(),
-                digest: Some(reapi_digest(&digest_of_folder(name, below)?)),
+                digest: Some(reapi_digest(&digest_of_folder(below)?)),
             }),
         }
     }
