@@ -49,13 +49,7 @@ impl Blobs {
 
     /// Those of this space and no others, here as at the server. Costs nothing.
     pub fn of(&self, space: Space) -> Self {
-        match self {
-            Self::Local(store) => Self::Local(store.of(space)),
-            Self::Remote(remote) => Self::Remote(remote.of(space)),
-            Self::Tiered { local, remote } => {
-                Self::Tiered { local: local.of(space), remote: remote.of(space) }
-            }
-        }
+        self.by(|store| store.of(space), |remote| remote.of(space))
     }
 
     /// The same, of which much at once comes from these peers as far as they have it.
@@ -81,21 +75,25 @@ impl Blobs {
     /// The same, but what goes through the local store this way stays there while this lives: see
     /// [`Store::keeping`].
     pub fn keeping(&self) -> Self {
-        self.by(Store::keeping)
+        self.by(Store::keeping, RemoteBlobs::clone)
     }
 
     /// The same, but what goes through the local store this way may be taken back: see
     /// [`Store::on_trial`].
     pub fn on_trial(&self) -> Self {
-        self.by(Store::on_trial)
+        self.by(Store::on_trial, RemoteBlobs::clone)
     }
 
-    fn by(&self, handle: impl Fn(&Store) -> Store) -> Self {
+    fn by(
+        &self,
+        here: impl Fn(&Store) -> Store,
+        there: impl Fn(&RemoteBlobs) -> RemoteBlobs,
+    ) -> Self {
         match self {
-            Self::Local(store) => Self::Local(handle(store)),
-            Self::Remote(remote) => Self::Remote(remote.clone()),
+            Self::Local(store) => Self::Local(here(store)),
+            Self::Remote(remote) => Self::Remote(there(remote)),
             Self::Tiered { local, remote } => {
-                Self::Tiered { local: handle(local), remote: remote.clone() }
+                Self::Tiered { local: here(local), remote: there(remote) }
             }
         }
     }

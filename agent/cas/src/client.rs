@@ -29,6 +29,12 @@ pub enum ActionsError {
     Remote(Box<tonic::Status>),
 }
 
+impl From<tonic::Status> for ActionsError {
+    fn from(status: tonic::Status) -> Self {
+        Self::Remote(Box::new(status))
+    }
+}
+
 impl ActionsError {
     /// Whether trying again may help: the connection broke, or the server is busy.
     pub fn is_transient(&self) -> bool {
@@ -104,14 +110,9 @@ impl Actions {
                 let action_digests = wanted.iter().map(Digest::to_string).collect();
                 let request =
                     v1::FindResultsRequest { instance_name: scope.to_owned(), action_digests };
-                let answer = ResultsClient::new(way.clone()).find_results(request).await;
-                let found = answer.map_err(|status| ActionsError::Remote(Box::new(status)))?;
-                Ok(found
-                    .into_inner()
-                    .results
-                    .into_iter()
-                    .filter_map(ActionEntry::from_found)
-                    .collect())
+                let found =
+                    ResultsClient::new(way.clone()).find_results(request).await?.into_inner();
+                Ok(found.results.into_iter().filter_map(ActionEntry::from_found).collect())
             }
         }
     }
@@ -137,7 +138,7 @@ impl Actions {
                 match client(way).get_action_result(request).await {
                     Ok(response) => Ok(Some(ActionEntry::from_answer(response))),
                     Err(status) if status.code() == tonic::Code::NotFound => Ok(None),
-                    Err(status) => Err(ActionsError::Remote(Box::new(status))),
+                    Err(status) => Err(status.into()),
                 }
             }
         }
@@ -179,10 +180,8 @@ impl Actions {
                     results_cache_policy: None,
                     digest_function: reapi_digest_function(function),
                 };
-                match client(way).update_action_result(request).await {
-                    Ok(_) => Ok(()),
-                    Err(status) => Err(ActionsError::Remote(Box::new(status))),
-                }
+                client(way).update_action_result(request).await?;
+                Ok(())
             }
         }
     }

@@ -296,26 +296,22 @@ fn pages(
     skip: usize,
     page: usize,
 ) -> Result<Vec<reapi::GetTreeResponse>, Status> {
-    let total = folders.len();
-    if skip > 0 && skip >= total {
+    if skip > 0 && skip >= folders.len() {
         return Err(Status::invalid_argument("`page_token` is beyond the end of the tree"));
     }
-    let mut pages: Vec<reapi::GetTreeResponse> = vec![reapi::GetTreeResponse::default()];
-    let (mut bytes, mut sent) = (0, skip);
-    for folder in folders.into_iter().skip(skip) {
+    let (mut pages, mut open, mut bytes) = (Vec::new(), reapi::GetTreeResponse::default(), 0);
+    for (sent, folder) in folders.into_iter().enumerate().skip(skip) {
         let size = folder.encoded_len();
-        let last = pages.len() - 1;
-        let full = pages[last].directories.len() >= page || bytes + size > TREE_PAGE_BYTES;
-        if full && !pages[last].directories.is_empty() {
+        let full = open.directories.len() >= page || bytes + size > TREE_PAGE_BYTES;
+        if full && !open.directories.is_empty() {
             // Where to go on if the stream breaks after this page.
-            pages[last].next_page_token = sent.to_string();
-            pages.push(reapi::GetTreeResponse::default());
+            open.next_page_token = sent.to_string();
+            pages.push(std::mem::take(&mut open));
             bytes = 0;
         }
         bytes += size;
-        sent += 1;
-        let last = pages.len() - 1;
-        pages[last].directories.push(folder);
+        open.directories.push(folder);
     }
+    pages.push(open);
     Ok(pages)
 }
