@@ -5,8 +5,9 @@ use std::sync::Arc;
 
 use super::error::ExpressionError;
 use super::function::{self, Function};
+use super::lexer::Comparison;
 use super::memory::Memory;
-use super::parser::{Comparison, Expr};
+use super::parser::Expr;
 use super::value::{Array, Value, loosely_equal, order};
 use super::{Contexts, World};
 

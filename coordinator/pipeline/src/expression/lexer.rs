@@ -18,12 +18,24 @@ pub(super) enum Symbol {
     Not,
     And,
     Or,
+    Compare(Comparison),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Comparison {
     Equal,
     NotEqual,
     Less,
     LessOrEqual,
     Greater,
     GreaterOrEqual,
+}
+
+impl Comparison {
+    /// `==` and `!=`, which bind looser than the others.
+    pub(super) const fn is_equality(self) -> bool {
+        matches!(self, Self::Equal | Self::NotEqual)
+    }
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -95,13 +107,13 @@ impl Lexer<'_> {
             (',', _) => (Symbol::Comma, 1),
             ('*', _) => (Symbol::Star, 1),
             ('.', _) if self.can_be_followed_by_a_dot() => (Symbol::Dot, 1),
-            ('!', Some('=')) => (Symbol::NotEqual, 2),
+            ('!', Some('=')) => (Symbol::Compare(Comparison::NotEqual), 2),
             ('!', _) => (Symbol::Not, 1),
-            ('=', Some('=')) => (Symbol::Equal, 2),
-            ('<', Some('=')) => (Symbol::LessOrEqual, 2),
-            ('<', _) => (Symbol::Less, 1),
-            ('>', Some('=')) => (Symbol::GreaterOrEqual, 2),
-            ('>', _) => (Symbol::Greater, 1),
+            ('=', Some('=')) => (Symbol::Compare(Comparison::Equal), 2),
+            ('<', Some('=')) => (Symbol::Compare(Comparison::LessOrEqual), 2),
+            ('<', _) => (Symbol::Compare(Comparison::Less), 1),
+            ('>', Some('=')) => (Symbol::Compare(Comparison::GreaterOrEqual), 2),
+            ('>', _) => (Symbol::Compare(Comparison::Greater), 1),
             ('&', Some('&')) => (Symbol::And, 2),
             ('|', Some('|')) => (Symbol::Or, 2),
             _ => return None,

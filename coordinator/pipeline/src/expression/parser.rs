@@ -3,7 +3,7 @@
 
 use super::error::{ErrorKind, ExpressionError};
 use super::function::{Function, Functions};
-use super::lexer::{Symbol, Token, TokenKind, lex};
+use super::lexer::{Comparison, Symbol, Token, TokenKind, lex};
 use super::value::Value;
 
 /// Deepest tree, in nodes, and deepest nesting, in brackets. What GitHub accepts.
@@ -37,16 +37,6 @@ pub(crate) enum Expr {
         function: Function,
         arguments: Vec<Expr>,
     },
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Comparison {
-    Equal,
-    NotEqual,
-    Less,
-    LessOrEqual,
-    Greater,
-    GreaterOrEqual,
 }
 
 /// Which names an expression may use.
@@ -109,30 +99,14 @@ impl Parser<'_> {
     }
 
     fn equality(&mut self) -> Parsed {
-        self.comparisons(Self::order, |symbol| match symbol {
-            Symbol::Equal => Some(Comparison::Equal),
-            Symbol::NotEqual => Some(Comparison::NotEqual),
-            _ => None,
-        })
+        self.comparisons(true, |parser| parser.comparisons(false, Self::unary))
     }
 
-    fn order(&mut self) -> Parsed {
-        self.comparisons(Self::unary, |symbol| match symbol {
-            Symbol::Less => Some(Comparison::Less),
-            Symbol::LessOrEqual => Some(Comparison::LessOrEqual),
-            Symbol::Greater => Some(Comparison::Greater),
-            Symbol::GreaterOrEqual => Some(Comparison::GreaterOrEqual),
-            _ => None,
-        })
-    }
-
-    fn comparisons(
-        &mut self,
-        operand: fn(&mut Self) -> Parsed,
-        which: fn(Symbol) -> Option<Comparison>,
-    ) -> Parsed {
+    fn comparisons(&mut self, of_equality: bool, operand: fn(&mut Self) -> Parsed) -> Parsed {
         let (mut tree, mut depth) = operand(self)?;
-        while let Some(comparison) = self.peek_symbol().and_then(which) {
+        while let Some(Symbol::Compare(comparison)) = self.peek_symbol()
+            && comparison.is_equality() == of_equality
+        {
             self.at += 1;
             let (right, right_depth) = operand(self)?;
             let (left, right) = (Box::new(tree), Box::new(right));

@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use steading_model::limits::head;
 
-use super::parser::{Comparison, Expr};
+use super::parser::Expr;
 use super::template::{self, ConditionText};
 use super::{Contexts, TEMPLATE_BYTES_MAX, Value, World, evaluate_tree, parse};
 
@@ -72,7 +72,7 @@ fn tell(
         Expr::Literal(_) => (),
         Expr::Not(of) => below(of, Asked::WhetherEmpty),
         Expr::Compare { comparison, left, right } => {
-            let is_choice = matches!(comparison, Comparison::Equal | Comparison::NotEqual);
+            let is_choice = comparison.is_equality();
             let asked = |other: &Expr| match other {
                 Expr::Literal(word) if word.is_truthy() && is_choice => Asked::WhetherWord,
                 Expr::Literal(word) if !word.is_truthy() => Asked::WhetherEmpty,
