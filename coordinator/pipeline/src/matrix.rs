@@ -26,11 +26,7 @@ pub(super) struct Combination {
 impl Combination {
     /// The `matrix` context.
     pub(super) fn context(&self) -> Value {
-        let mut object = Object::new();
-        for (key, value) in &self.entries {
-            object.insert(key, value.clone());
-        }
-        Value::object(object)
+        Value::object(self.entries.iter().map(|(key, value)| (key, value.clone())).collect())
     }
 
     /// `a, b`: the values that tell the legs apart, also those within lists and objects. Empty where
@@ -186,10 +182,8 @@ fn add_included(
     let is_vector = |key: &str| vectors.iter().any(|(vector, _)| vector.eq_ignore_ascii_case(key));
     let of_vectors = legs.len();
     for entry in include {
-        let mut filter = Object::new();
-        for (key, value) in entry.entries().filter(|(key, _)| is_vector(key)) {
-            filter.insert(key, value.clone());
-        }
+        let chooses = entry.entries().filter(|(key, _)| is_vector(key));
+        let filter: Object = chooses.map(|(key, value)| (key, value.clone())).collect();
         let mut found = false;
         for leg in legs[..of_vectors].iter_mut().filter(|leg| matches(leg, &filter)) {
             found = true;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use steading_model::{Resources, Spot};
 
+use crate::expression::Value;
 use crate::expression::template::has_expression;
-use crate::expression::{Object, Value};
 use crate::job::{ContainerSpec, EnvLayer, StepSpec, Text};
 use crate::rights::{CacheMode, Permissions};
 use crate::uses::Locked;
@@ -271,12 +271,10 @@ impl Node {
                 items.iter().map(Self::literal).collect::<Option<_>>().map(Value::array)
             }
             Self::Mapping(members, _) => {
-                let mut object = Object::new();
-                for (key, value) in members {
-                    let key = Some(&key.value).filter(|key| !has_expression(key))?;
-                    object.insert(key, value.literal()?);
-                }
-                Some(Value::object(object))
+                let members = members.iter().map(|(key, value)| {
+                    Some((Some(&key.value).filter(|key| !has_expression(key))?, value.literal()?))
+                });
+                members.collect::<Option<_>>().map(Value::object)
             }
         }
     }

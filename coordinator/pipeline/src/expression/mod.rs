@@ -119,12 +119,7 @@ impl Contexts {
     pub fn from_json(object: &serde_json::Value) -> Self {
         let mut contexts = Self::new();
         for (name, value) in object.as_object().into_iter().flatten() {
-            let value = if name.eq_ignore_ascii_case("env") {
-                Value::from_json_case_sensitive(value)
-            } else {
-                Value::from_json(value)
-            };
-            contexts.set(name, value);
+            contexts.set(name, Value::read_json(value, name.eq_ignore_ascii_case("env")));
         }
         contexts
     }

@@ -113,6 +113,14 @@ impl Object {
     }
 }
 
+impl<K: AsRef<str>> FromIterator<(K, Value)> for Object {
+    fn from_iter<I: IntoIterator<Item = (K, Value)>>(entries: I) -> Self {
+        let mut object = Self::new();
+        entries.into_iter().for_each(|(key, value)| object.insert(key.as_ref(), value));
+        object
+    }
+}
+
 /// Upper case, character by character, as .NET's ordinal comparison without case
 /// does: characters whose upper case is longer stay as they are.
 pub(crate) fn fold_case(text: &str) -> String {
@@ -170,11 +178,7 @@ impl Value {
 
     /// An object of strings.
     pub fn strings<K: AsRef<str>, V: AsRef<str>>(pairs: impl IntoIterator<Item = (K, V)>) -> Self {
-        let mut object = Object::new();
-        for (key, value) in pairs {
-            object.insert(key.as_ref(), Self::string(value.as_ref()));
-        }
-        Self::object(object)
+        Self::object(pairs.into_iter().map(|(key, it)| (key, Self::string(it.as_ref()))).collect())
     }
 
     /// The kind's name in JSON: Null, Boolean, Number, String, Array, Object.
@@ -194,12 +198,8 @@ impl Value {
         Self::read_json(value, false)
     }
 
-    /// Reads a JSON value whose outermost object is case-sensitive, as `env` is.
-    pub fn from_json_case_sensitive(value: &serde_json::Value) -> Self {
-        Self::read_json(value, true)
-    }
-
-    fn read_json(value: &serde_json::Value, case_sensitive: bool) -> Self {
+    /// `case_sensitive`: its outermost object is, as `env`.
+    pub(super) fn read_json(value: &serde_json::Value, case_sensitive: bool) -> Self {
         match value {
             serde_json::Value::Null => Self::Null,
             serde_json::Value::Bool(bool) => Self::Bool(*bool),

@@ -131,15 +131,15 @@ impl<'a> Results<'a> {
     }
 
     fn context<'k>(&self, keys: impl Iterator<Item = &'k str>) -> Value {
-        let mut context = Object::new();
-        for key in keys {
-            let Some(result) = self.ended.get(key) else { continue };
-            let mut member = Object::new();
-            member.insert("result", Value::string(result.conclusion.as_str()));
-            member.insert("outputs", Value::strings(&result.outputs));
-            context.insert(key, Value::object(member));
-        }
-        Value::object(context)
+        let members = keys.filter_map(|key| {
+            let JobResult { conclusion, outputs } = self.ended.get(key)?;
+            let (result, outputs) = (Value::string(conclusion.as_str()), Value::strings(outputs));
+            Some((
+                key,
+                Value::object(Object::from_iter([("result", result), ("outputs", outputs)])),
+            ))
+        });
+        Value::object(members.collect())
     }
 }
 
