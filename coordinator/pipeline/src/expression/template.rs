@@ -60,6 +60,11 @@ pub(crate) fn pieces(text: &str) -> Result<Vec<Piece<'_>>, ExpressionError> {
     Ok(pieces)
 }
 
+/// Whether the text is one expression and nothing else, or too broken to tell.
+pub(crate) fn may_be_lone(text: &str) -> bool {
+    matches!(pieces(text).as_deref(), Ok([Piece::Expression { .. }]) | Err(_))
+}
+
 /// Where `}}` is that no string holds. A doubled quote closes and opens again,
 /// which comes to the same.
 fn end_of_expression(body: &str) -> Option<usize> {

@@ -1,10 +1,10 @@
 //! `action.yml`.
 
 use super::names::Names;
-use super::reader::{Fields, Reader, diagnostic};
+use super::reader::{Fields, Reader};
 use super::step::{self, Home};
-use super::yaml::{Kind, Node, Place};
-use super::{allowed, decode, lint, tree};
+use super::yaml::Node;
+use super::{allowed, decode, lint, root};
 use crate::Diagnostic;
 use crate::job::Text;
 use crate::metadata::{Action, ActionImage, ActionInput, Runs, Stages};
@@ -52,10 +52,7 @@ fn read(
     check: fn(&mut Reader<'_>, &Action),
 ) -> Result<(Action, Vec<Diagnostic>), Vec<Diagnostic>> {
     let text = decode(file, text)?;
-    let root = tree(file, text)?.ok_or_else(|| {
-        let start = Place { line: 1, column: 1 };
-        vec![diagnostic(file, start, "the file is empty".to_owned(), Some(SHAPE.to_owned()), false)]
-    })?;
+    let root = root(file, text, SHAPE)?;
     let mut reader = Reader::new(file, text);
     let action = action(&mut reader, &root).inspect(|action| check(&mut reader, action));
     match action {
@@ -69,9 +66,9 @@ fn read(
 }
 
 fn action(reader: &mut Reader<'_>, root: &Node) -> Option<Action> {
-    let entries = reader.mapping(root, "an action")?;
+    reader.mapping(root, "an action")?;
     // What else an action says is for catalogues.
-    let get = |name: &str| member(entries, |key| key == name);
+    let get = |name: &str| root.member(name);
     let Some(runs) = get("runs") else {
         reader.error_with(root.place, "`runs` is missing", SHAPE);
         return None;
@@ -84,14 +81,9 @@ fn action(reader: &mut Reader<'_>, root: &Node) -> Option<Action> {
     })
 }
 
-fn member(entries: &[(Node, Node)], is: impl Fn(&str) -> bool) -> Option<&Node> {
-    let found = entries.iter().find(|(key, _)| key.text().is_some_and(|key| is(&key)));
-    found.map(|(_, value)| value)
-}
-
 /// GitHub's runner evaluates what it finds there, without any context.
-fn description(reader: &mut Reader<'_>, entries: &[(Node, Node)]) {
-    let said = member(entries, |key| key == "description");
+fn description(reader: &mut Reader<'_>, of: &Node) {
+    let said = of.member("description");
     if let Some(node) = said.filter(|node| node.text().is_some_and(|text| text.contains("${{"))) {
         let message =
             "GitHub refuses an action whose `description` names a context within `${{ }}`";
@@ -113,9 +105,13 @@ fn inputs(reader: &mut Reader<'_>, node: &Node) -> Vec<ActionInput> {
         if !value.is_null() {
             let what = format!("the input `{}`", input.name);
             let Some(entries) = reader.mapping(value, &what) else { continue };
-            description(reader, entries);
+            description(reader, value);
             // As the runner does, which looks for these in any case.
-            let get = |name: &str| member(entries, |key| key.eq_ignore_ascii_case(name));
+            let get = |name: &str| {
+                let is_it =
+                    |key: &Node| key.text().is_some_and(|key| key.eq_ignore_ascii_case(name));
+                entries.iter().find(|(key, _)| is_it(key)).map(|(_, value)| value)
+            };
             input.default = get("default")
                 .and_then(|node| reader.text(node, "`default`", allowed::ACTION_DEFAULT));
             input.required = get("required")
@@ -135,14 +131,11 @@ fn outputs(reader: &mut Reader<'_>, node: &Node) -> Vec<(String, Text)> {
     }
     for (key, value) in reader.mapping(node, "`outputs`").unwrap_or(&[]) {
         let Some(name) = reader.name(key, "the output's name") else { continue };
-        let Kind::Mapping(entries) = &value.kind else {
-            if !value.is_null() {
-                reader.wanted(value, &format!("the output `{name}`"), "a mapping");
-            }
+        if value.is_null() || reader.mapping(value, &format!("the output `{name}`")).is_none() {
             continue;
-        };
-        description(reader, entries);
-        let Some(value) = member(entries, |key| key == "value") else { continue };
+        }
+        description(reader, value);
+        let Some(value) = value.member("value") else { continue };
         if let Some(text) = reader.text(value, "`value`", allowed::COMPOSITE_OUTPUT) {
             outputs.push((name, text));
         }
@@ -151,8 +144,8 @@ fn outputs(reader: &mut Reader<'_>, node: &Node) -> Vec<(String, Text)> {
 }
 
 fn runs(reader: &mut Reader<'_>, node: &Node) -> Option<Runs> {
-    let entries = reader.mapping(node, "`runs`")?;
-    let Some(using) = member(entries, |key| key == "using") else {
+    reader.mapping(node, "`runs`")?;
+    let Some(using) = node.member("using") else {
         reader.error_with(node.place, "`using` is missing in `runs`", SHAPE);
         return None;
     };

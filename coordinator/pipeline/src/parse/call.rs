@@ -70,10 +70,7 @@ pub(super) fn resolve(file: &str, workflow: &str) -> Option<String> {
 pub(super) fn check(file: &str, call: &Call, called: &Pipeline) -> Vec<Diagnostic> {
     let name = &call.workflow.value;
     let mut errors = Vec::new();
-    let mut tell = |at: &Text, message: String, hint: Option<String>| {
-        let place = Place { line: at.line, column: at.column };
-        errors.push(diagnostic(file, place, message, hint, false));
-    };
+    let mut tell = |at: &Text, message, hint| errors.push(told_at(file, at, message, hint));
     let Some(trigger) = called.on.iter().find(|trigger| trigger.event == "workflow_call") else {
         let message = format!("`{name}` cannot be called");
         tell(&call.workflow, message, Some("give it `on: workflow_call`".to_owned()));
@@ -134,6 +131,11 @@ fn check_secrets(
             tell(&call.workflow, message, Some(hint.to_owned()));
         }
     }
+}
+
+/// An error at a text of the file.
+pub(super) fn told_at(file: &str, at: &Text, message: String, hint: Option<String>) -> Diagnostic {
+    diagnostic(file, Place { line: at.line, column: at.column }, message, hint, false)
 }
 
 fn meant(name: &str, known: &[&str]) -> String {

@@ -251,8 +251,7 @@ fn cache(reader: &mut Reader<'_>, node: &Node) -> Option<CacheSpec> {
         );
     }
     let network_max_age_s = fields.get("network").and_then(|node| network(reader, node));
-    let strict = fields.get("strict").and_then(|node| reader.literal_bool(node, "`strict`"));
-    let strict = strict.unwrap_or(false);
+    let strict = reader.flag(&fields, "strict");
     let isolation_optional = fields.get("isolation").is_some_and(|node| isolation(reader, node));
     Some(CacheSpec {
         whole,

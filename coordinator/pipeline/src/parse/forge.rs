@@ -62,8 +62,8 @@ pub fn of_forge(
     needs: &[&str],
     (labels, github): (&[String], &Value),
 ) -> Result<ForgePipeline, String> {
-    let root = decode(file, payload).and_then(|text| Ok((tree(file, text)?, text)));
-    let (root, _) = root.map_err(|all| all.iter().map(ToString::to_string).collect::<String>())?;
+    let root = decode(file, payload).and_then(|text| tree(file, text));
+    let root = root.map_err(|all| all.iter().map(ToString::to_string).collect::<String>())?;
     let root = root.map(|root| to_json(&root, false)).unwrap_or_default();
     let jobs = root["jobs"].as_object().filter(|jobs| jobs.len() == 1);
     let (key, job) =

@@ -15,7 +15,7 @@ use super::rights;
 use super::step::{self, Home};
 use super::yaml::{Kind, Node};
 use crate::expression::Value;
-use crate::expression::template::{self, Piece, has_expression, is_insert};
+use crate::expression::template::{has_expression, is_insert, may_be_lone};
 use crate::job::Text;
 use crate::pipeline::{self, Defaults, Environment, Job, Need, RunsOn, Strategy};
 
@@ -354,9 +354,7 @@ fn expression(
 ) -> Option<pipeline::Node> {
     let text = node.text().unwrap_or_default();
     // A bad expression is told where the whole tree is read.
-    let good =
-        matches!(template::pieces(&text).as_deref(), Ok([Piece::Expression { .. }]) | Err(_));
-    if !good {
+    if !may_be_lone(&text) {
         reader.wanted(node, what, wanted);
         return None;
     }

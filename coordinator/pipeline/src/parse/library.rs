@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use steading_model::limits::{CALLED_FILES_MAX, JOBS_PER_RUN_MAX};
 
-use super::call;
+use super::call::{self, told_at};
 use super::lock::{LOCK_FILE, Lock};
 use super::reader::{ERRORS_MAX, diagnostic};
 use super::yaml::Place;
@@ -127,11 +127,7 @@ impl<'a> Library<'a> {
                     size.levels = size.levels.max(its.levels + 1);
                     size.jobs = size.jobs.saturating_add(its.jobs);
                     size.bytes = size.bytes.saturating_add(its.bytes);
-                    let told = call::check(&file, &call, &called);
-                    let (warnings, wrong): (Vec<_>, Vec<_>) =
-                        told.into_iter().partition(|one| one.warning);
-                    self.warnings.extend(warnings);
-                    errors.extend(wrong);
+                    errors.extend(call::check(&file, &call, &called));
                     if let Some(why) = too_much(size) {
                         errors.push(told_at(&file, &call.workflow, why, None));
                     }
@@ -189,10 +185,6 @@ impl<'a> Library<'a> {
         self.known.insert(name, found.clone());
         Ok(found)
     }
-}
-
-fn told_at(file: &str, at: &Text, message: String, hint: Option<String>) -> Diagnostic {
-    diagnostic(file, Place { line: at.line, column: at.column }, message, hint, false)
 }
 
 fn too_deep() -> String {

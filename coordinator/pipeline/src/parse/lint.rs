@@ -131,16 +131,6 @@ pub(super) fn unknown_steps<'a>(
     }
 }
 
-impl Reader<'_> {
-    /// Where nobody can tell which secret an expression reads, its job is given all.
-    pub(super) fn warn_of_all_secrets(&mut self, path: &[String], place: Place) {
-        if path[0] == "secrets" && path.get(1).is_none_or(|name| name == "*") {
-            let hint = "name each one that it needs, as `secrets.NAME`";
-            self.warning(place, "the job gets every secret that its run may have", hint);
-        }
-    }
-}
-
 /// The secrets among the references. `*` where all of them are used.
 pub(super) fn secrets(references: &[Reference]) -> BTreeSet<String> {
     let secrets = references.iter().filter(|reference| reference.path[0] == "secrets");

@@ -142,10 +142,7 @@ fn read_file(
     lock: &Lock,
 ) -> Result<(Pipeline, Vec<Diagnostic>), Vec<Diagnostic>> {
     let text = decode(file, pipeline)?;
-    let root = tree(file, text)?.ok_or_else(|| {
-        let start = Place { line: 1, column: 1 };
-        vec![diagnostic(file, start, "the file is empty".to_owned(), Some(SHAPE.to_owned()), false)]
-    })?;
+    let root = root(file, text, SHAPE)?;
     let mut reader = Reader::new(file, text);
     reader.locked = lock.of(file);
     let (mut parsed, mut jobs, secrets) = workflow(&mut reader, &root);
@@ -218,6 +215,13 @@ fn tree(file: &str, text: &str) -> Result<Option<Node>, Vec<Diagnostic>> {
         let hint = error.hint.map(str::to_owned);
         vec![diagnostic(file, error.place, error.message, hint, false)]
     })
+}
+
+/// The [`tree`] of a file that must not be empty. `shape`: what it has at least.
+fn root(file: &str, text: &str, shape: &str) -> Result<Node, Vec<Diagnostic>> {
+    let (start, hint) = (Place { line: 1, column: 1 }, Some(shape.to_owned()));
+    let empty = || vec![diagnostic(file, start, "the file is empty".to_owned(), hint, false)];
+    tree(file, text)?.ok_or_else(empty)
 }
 
 const KNOWN: &[&str] = &[

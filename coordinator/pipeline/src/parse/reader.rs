@@ -10,7 +10,7 @@ use crate::uses::Locked;
 
 use super::allowed::Allowed;
 use super::names::{did_you_mean, list};
-use super::reference::{Found, Reference, collect_references};
+use super::reference::{Reference, tell_references};
 use super::yaml::{Kind, Node, Place};
 
 /// Most errors that are told. What GitHub tells.
@@ -132,11 +132,6 @@ impl<'a> Reader<'a> {
         self.warnings
     }
 
-    /// Says that a thing is known but not built.
-    pub(super) fn unsupported(&mut self, place: Place, what: &str) {
-        self.error(place, format!("{what} is not supported yet"));
-    }
-
     /// The fields of a mapping. Keys that are not in `known` are errors, those in
     /// `later` are said to be not supported yet.
     pub(super) fn fields<'n>(
@@ -154,7 +149,7 @@ impl<'a> Reader<'a> {
             } else if name == "cache" && later.contains(&"cache") {
                 self.error(key.place, "`cache` belongs to a step");
             } else if later.contains(&name.as_str()) {
-                self.unsupported(key.place, &format!("`{name}`"));
+                self.error(key.place, format!("`{name}` is not supported yet"));
             } else if template::has_expression(&name) {
                 self.expression_not_allowed(key.place);
             } else {
@@ -241,6 +236,11 @@ impl<'a> Reader<'a> {
         }
         self.wanted(node, what, "`true` or `false`");
         None
+    }
+
+    /// The same of one of these keys; false unless it says so.
+    pub(super) fn flag(&mut self, fields: &Fields<'_>, key: &str) -> bool {
+        fields.get(key).and_then(|node| self.literal_bool(node, &format!("`{key}`"))) == Some(true)
     }
 
     /// A key that may hold expressions, `${{ insert }}` among them.
@@ -333,11 +333,7 @@ impl<'a> Reader<'a> {
     ) -> Option<Text> {
         let text = self.text(node, what, allowed)?;
         let Kind::Scalar { value: literal, .. } = &node.kind else { return None };
-        let one_expression = matches!(
-            template::pieces(&text.value).as_deref(),
-            Ok([Piece::Expression { .. }]) | Err(_)
-        );
-        if !fits(literal) && !one_expression {
+        if !fits(literal) && !template::may_be_lone(&text.value) {
             self.wanted(node, what, wanted);
             return None;
         }
@@ -393,20 +389,17 @@ impl<'a> Reader<'a> {
             |name: &str| allowed.contexts.iter().any(|known| known.eq_ignore_ascii_case(name));
         let scope = Scope { is_context: &is_context, functions: allowed.functions };
         match parser::parse(source, &scope) {
-            Ok(Some(tree)) => {
-                let mut found = Vec::new();
-                collect_references(&tree, &mut found);
-                for Found { path, position, is_shown } in found {
-                    let place = self.place_within(node, value, start + position);
-                    self.warn_of_all_secrets(&path, place);
-                    self.references.push(Reference { path, place, is_shown });
+            Ok(Some(tree)) => tell_references(&tree, &mut |path, position, is_shown| {
+                let place = self.place_within(node, value, start + position);
+                // Where nobody can tell which secret an expression reads, its job is given all.
+                if path[0] == "secrets" && path.get(1).is_none_or(|name| name == "*") {
+                    let hint = "name each one that it needs, as `secrets.NAME`";
+                    self.warning(place, "the job gets every secret that its run may have", hint);
                 }
-            }
+                self.references.push(Reference { path, place, is_shown });
+            }),
             Ok(None) => (),
-            Err(error) => {
-                let error = error.within(source, start);
-                self.expression_error(node, value, &error, allowed);
-            }
+            Err(error) => self.expression_error(node, value, &error.within(source, start), allowed),
         }
     }
 

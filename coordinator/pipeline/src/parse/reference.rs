@@ -14,24 +14,19 @@ pub(super) struct Reference {
     pub(super) is_shown: bool,
 }
 
-/// One in an expression, and at which byte of it.
-#[derive(Debug)]
-pub(super) struct Found {
-    pub(super) path: Vec<String>,
-    pub(super) position: usize,
-    pub(super) is_shown: bool,
-}
+/// Hears of a reference: its path, its position in the expression, and whether it is shown.
+type Found<'a> = dyn FnMut(Vec<String>, usize, bool) + 'a;
 
-/// The references of a tree, with their positions: the longest of each chain.
-pub(super) fn collect_references(tree: &Expr, found: &mut Vec<Found>) {
+/// Tells the references of a tree: the longest of each chain.
+pub(super) fn tell_references(tree: &Expr, found: &mut Found<'_>) {
     collect(tree, false, true, found);
 }
 
-fn collect(tree: &Expr, within_longer: bool, is_shown: bool, found: &mut Vec<Found>) {
+fn collect(tree: &Expr, within_longer: bool, is_shown: bool, found: &mut Found<'_>) {
     let reference = reference(tree);
     let is_reference = reference.is_some();
-    if !within_longer {
-        found.extend(reference.map(|(path, position)| Found { path, position, is_shown }));
+    if let Some((path, position)) = reference.filter(|_| !within_longer) {
+        found(path, position, is_shown);
     }
     match tree {
         Expr::Literal(_) | Expr::Context { .. } => (),

@@ -105,10 +105,7 @@ fn step(reader: &mut Reader<'_>, node: &Node, names: &mut Names, home: Home) -> 
         timeout_minutes: fields
             .get("timeout-minutes")
             .and_then(|node| reader.number_text(node, "`timeout-minutes`", texts)),
-        background: fields
-            .get("background")
-            .and_then(|node| reader.literal_bool(node, "`background`"))
-            .unwrap_or_default(),
+        background: reader.flag(&fields, "background"),
         line: node.place.line,
         ..StepSpec::new(kind)
     };

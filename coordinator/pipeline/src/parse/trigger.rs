@@ -333,7 +333,10 @@ fn call(reader: &mut Reader<'_>, config: &Node, trigger: &mut Trigger) {
     if let Some(node) = fields.get("secrets").filter(|node| !node.is_null()) {
         for (key, value) in reader.mapping(node, "`secrets`").unwrap_or(&[]) {
             let Some(name) = reader.name(key, "the secret's name") else { continue };
-            let required = required(reader, value, &["description", "required"]);
+            let known = ["description", "required"];
+            let fields =
+                (!value.is_null()).then(|| reader.fields(value, "the secret", &known, &[]));
+            let required = fields.flatten().is_some_and(|it| reader.flag(&it, "required"));
             trigger.secrets.push((name, required));
         }
     }
@@ -351,15 +354,6 @@ fn call(reader: &mut Reader<'_>, config: &Node, trigger: &mut Trigger) {
             }
         }
     }
-}
-
-fn required(reader: &mut Reader<'_>, node: &Node, known: &[&str]) -> bool {
-    if node.is_null() {
-        return false;
-    }
-    let Some(fields) = reader.fields(node, "the secret", known, &[]) else { return false };
-    let required = fields.get("required");
-    required.and_then(|node| reader.literal_bool(node, "`required`")).unwrap_or(false)
 }
 
 const INPUT_KEYS: &[&str] =
@@ -400,9 +394,7 @@ fn input(
         None => InputKind::String,
     };
     let description = fields.get("description").and_then(Node::text).unwrap_or_default();
-    let required = fields.get("required");
-    let required =
-        required.and_then(|node| reader.literal_bool(node, "`required`")).unwrap_or(false);
+    let required = reader.flag(fields, "required");
     let options = fields.get("options").map(|node| {
         let options = reader.one_or_more(node, "`options`").iter();
         Vec::from_iter(options.filter_map(|option| reader.literal(option, "`options`")))
