@@ -354,33 +354,25 @@ pub enum StepKind {
 
 /// `x-steading: {cache: …}` of a step. `cache: true` is `whole`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct CacheSpec {
     /// Input is the whole workspace but `.git`, output the whole workspace afterwards.
-    #[serde(default)]
     pub whole: bool,
     /// Glob patterns relative to the workspace, `!` excludes.
-    #[serde(default)]
     pub inputs: Vec<String>,
     /// Likewise; `?` before a pattern: may be missing.
-    #[serde(default)]
     pub outputs: Vec<String>,
     /// GITHUB_ and RUNNER_ variables that the step reads; they join the key.
-    #[serde(default)]
     pub env: Vec<String>,
     /// Absolute paths outside the workspace whose content joins the key.
-    #[serde(default)]
     pub tools: Vec<String>,
     /// Secrets that the step uses.
-    #[serde(default)]
     pub secrets: Vec<String>,
     /// The step uses the network; its result is believed for so many seconds.
-    #[serde(default)]
     pub network_max_age_s: Option<u64>,
     /// A write outside the outputs fails the step.
-    #[serde(default)]
     pub strict: bool,
     /// The result is kept on this machine also where the step cannot be isolated.
-    #[serde(default)]
     pub isolation_optional: bool,
 }
 

@@ -14,14 +14,12 @@ pub struct Action {
     pub runs: Runs,
 }
 
-/// An input that an action declares.
+/// An input that an action declares. Its `required` is for people: no runner enforces it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ActionInput {
     pub name: String,
     /// May hold expressions. `None` and an empty text come to the same.
     pub default: Option<Text>,
-    /// For people: no runner enforces it.
-    pub required: bool,
     /// What to say to those who use it all the same.
     pub deprecation: Option<String>,
 }

@@ -101,8 +101,6 @@ pub struct Trigger {
     pub secrets: Vec<(String, bool)>,
     /// `workflow_call` only: what a caller gets to see of the jobs.
     pub outputs: Vec<(String, Text)>,
-    pub line: u32,
-    pub column: u32,
 }
 
 impl Trigger {

@@ -6,25 +6,21 @@ use serde::{Deserialize, Serialize};
 
 /// What an attempt left, besides its exit.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct JobResult {
     /// The job's outputs, masked values left out.
-    #[serde(default)]
     pub outputs: BTreeMap<String, String>,
-    #[serde(default)]
     pub steps: Vec<StepResult>,
-    #[serde(default)]
     pub annotations: Vec<Annotation>,
     /// What steps wrote to GITHUB_STEP_SUMMARY, in step order.
-    #[serde(default)]
     pub summary: String,
     /// Complete logs, one blob per stream, as `HASH/SIZE`.
-    #[serde(default)]
     pub logs: BTreeMap<u32, String>,
     /// What the job waited for before it had an agent; empty where that took no time.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[serde(skip_serializing_if = "String::is_empty")]
     pub waited: String,
     /// Of the JUnit files that it left.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub tests: Option<Tested>,
 }
 

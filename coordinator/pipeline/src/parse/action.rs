@@ -101,7 +101,7 @@ fn inputs(reader: &mut Reader<'_>, node: &Node) -> Vec<ActionInput> {
         if !names.insert(&name) {
             reader.error(key.place, format!("input `{name}` is already defined"));
         }
-        let mut input = ActionInput { name, default: None, required: false, deprecation: None };
+        let mut input = ActionInput { name, default: None, deprecation: None };
         if !value.is_null() {
             let what = format!("the input `{}`", input.name);
             let Some(entries) = reader.mapping(value, &what) else { continue };
@@ -114,9 +114,6 @@ fn inputs(reader: &mut Reader<'_>, node: &Node) -> Vec<ActionInput> {
             };
             input.default = get("default")
                 .and_then(|node| reader.text(node, "`default`", allowed::ACTION_DEFAULT));
-            input.required = get("required")
-                .and_then(Node::text)
-                .is_some_and(|text| text.eq_ignore_ascii_case("true"));
             input.deprecation = get("deprecationMessage").and_then(Node::text);
         }
         inputs.push(input);

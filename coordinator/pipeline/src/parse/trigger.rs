@@ -172,8 +172,7 @@ fn trigger(reader: &mut Reader<'_>, name: &Node, config: Option<&Node>) -> Optio
         reader.error_with(name.place, format!("unknown event `{text}`"), hint);
         return None;
     };
-    let (line, column) = (name.place.line, name.place.column);
-    let mut trigger = Trigger { event: text, line, column, ..Trigger::default() };
+    let mut trigger = Trigger { event: text, ..Trigger::default() };
     // `push:` without anything after it is the bare event.
     let mut config = config.filter(|config| !config.is_null()).cloned();
     config.iter_mut().filter(|_| known.name != "workflow_call").for_each(spell);

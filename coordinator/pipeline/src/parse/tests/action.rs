@@ -62,7 +62,6 @@ branding: {icon: code, color: yellow}
         ActionInput {
             name: "retries".into(),
             default: action.inputs[2].default.clone(),
-            required: true,
             deprecation: Some("say less".into()),
         }
     );
