@@ -8,7 +8,7 @@ use steading_model::Conclusion;
 use super::inputs::CALL;
 use super::lock::Standing;
 use super::part::NO_LEG;
-use super::planner::{Halt, Planner, Within, place};
+use super::planner::{Halt, Planner, Within};
 use super::results::{self, JobResult, Results};
 use super::{Planned, PlannedJob, Site, SoFar, Verdict, plan_pipeline, refusal};
 use crate::expression::{Contexts, Object, Value};
@@ -75,8 +75,7 @@ pub(super) fn plan_call<'a>(
         }
         let stops = spread.fail_fast && failures > usize::from(has_failed);
         if stops && !has_begun(callee) {
-            let conclusion = Conclusion::Cancelled;
-            legs.push(Some(JobResult { conclusion, outputs: Default::default() }));
+            legs.push(Some(JobResult::bare(Conclusion::Cancelled)));
             continue;
         }
         // Also where it has begun: in a run that is retried all have.
@@ -90,9 +89,7 @@ pub(super) fn plan_call<'a>(
             Err(ended) => {
                 complete &= ended.is_some();
                 running += u32::from(ended.is_none());
-                legs.push(
-                    ended.map(|conclusion| JobResult { conclusion, outputs: Default::default() }),
-                );
+                legs.push(ended.map(JobResult::bare));
                 continue;
             }
         };
@@ -100,20 +97,19 @@ pub(super) fn plan_call<'a>(
         let result = planned.results.conclusion().map(|conclusion| {
             let in_part = planned.calls_in_part || callee.has_left_out(&planned.results);
             is_in_part |= in_part;
-            let (conclusion, outputs) = match callee.outputs(&planned.results) {
-                Ok(outputs) => (conclusion, outputs),
+            match callee.outputs(&planned.results) {
+                Ok(outputs) => JobResult { conclusion, outputs },
                 Err(_) if in_part || !needed || conclusion == Conclusion::Failure => {
-                    (conclusion, Default::default())
+                    JobResult::bare(conclusion)
                 }
                 Err(_) if conclusion == Conclusion::Cancelled || callee.halt() != Halt::No => {
-                    (Conclusion::Cancelled, Default::default())
+                    JobResult::bare(Conclusion::Cancelled)
                 }
                 Err(why) => {
                     lacks.get_or_insert(why);
-                    (Conclusion::Failure, Default::default())
+                    JobResult::bare(Conclusion::Failure)
                 }
-            };
-            JobResult { conclusion, outputs }
+            }
         });
         running += u32::from(result.is_none());
         let fails = result.as_ref().is_some_and(|one| one.conclusion == Conclusion::Failure);
@@ -172,7 +168,7 @@ fn decide(
     let conclusion = verdict.conclusion();
     planner.ledger.add_jobs(1);
     jobs.push(PlannedJob { needed, ..planner.decided(job, verdict) });
-    conclusion.map(|conclusion| JobResult { conclusion, outputs: Default::default() })
+    conclusion.map(JobResult::bare)
 }
 
 /// What a job calls, for each leg of its matrix.
@@ -245,17 +241,14 @@ impl<'a> Planner<'a> {
             if groups.len() == 1 && call.pipeline.is_one_job() {
                 callee.within.group = groups.pop();
             } else if !groups.is_empty() && !callee.has_whole_keys() {
-                let place = place(self.file(), &call.workflow);
-                return Err(format!(
-                    "{place}: with `concurrency` the calling jobs need shorter ids"
-                ));
+                let why = "with `concurrency` the calling jobs need shorter ids";
+                return Err(self.wrong(&call.workflow, why));
             }
             callee.within.locks = groups;
             Ok(callee)
         });
         let callees = callees.collect::<Result<_, String>>()?;
-        let (fail_fast, max_parallel) = (spread.fail_fast, spread.max_parallel);
-        Ok(Callees { callees, fail_fast, max_parallel })
+        Ok(Callees { callees, fail_fast: spread.fail_fast, max_parallel: spread.max_parallel })
     }
 
     /// What the called pipeline sees of this one's secrets; `None`: all.
@@ -328,14 +321,14 @@ impl<'a> Planner<'a> {
         let mut contexts =
             self.contexts_in(self.attempt_of_outputs(), &self.contexts(&Value::Null));
         contexts.set("jobs", results.jobs_context());
-        let outputs =
-            outputs.iter().map(|(name, text)| match self.value("value", text, &contexts)? {
-                Value::Object(_) | Value::Array(_) => Err(format!(
-                    "{}: the output `{name}` wants a text, as `toJSON` gives",
-                    place(self.file(), text)
-                )),
-                value => Ok((name.clone(), value.to_text())),
-            });
+        let outputs = outputs.iter().map(|(name, text)| {
+            let value = self.value("value", text, &contexts)?;
+            if !value.is_primitive() {
+                let why = format!("the output `{name}` wants a text, as `toJSON` gives");
+                return Err(self.wrong(text, why));
+            }
+            Ok((name.clone(), value.to_text()))
+        });
         outputs.collect()
     }
 }

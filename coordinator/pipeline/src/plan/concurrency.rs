@@ -36,10 +36,8 @@ impl Planner<'_> {
             "" | "false" => false,
             "true" => true,
             other => {
-                let place = super::planner::place(self.file(), at);
-                return Err(format!(
-                    "{place}: `cancel-in-progress` is `{other}`, want `true` or `false`"
-                ));
+                let why = format!("`cancel-in-progress` is `{other}`, want `true` or `false`");
+                return Err(self.wrong(at, why));
             }
         };
         group.queue_all |= member("queue") == "max";

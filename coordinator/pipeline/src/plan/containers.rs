@@ -1,6 +1,6 @@
 //! The containers of a job: the one that its steps run in, and those that serve it.
 
-use super::planner::{Planner, place, verbatim};
+use super::planner::{Planner, verbatim};
 use crate::expression::{Contexts, Object, Value};
 use crate::job::{ContainerSpec, Text};
 use crate::pipeline::{Container, Job};
@@ -38,8 +38,8 @@ impl Planner<'_> {
             }
             other if other.to_text().is_empty() => Ok(Vec::new()),
             other => {
-                let (place, other) = (place(self.file(), given), other.to_text());
-                Err(format!("{place}: `services` is `{other}`, want a mapping"))
+                let other = other.to_text();
+                Err(self.wrong(given, format!("`services` is `{other}`, want a mapping")))
             }
         }
     }

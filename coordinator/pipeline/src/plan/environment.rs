@@ -3,7 +3,7 @@
 use steading_model::Spot;
 use steading_model::limits::head;
 
-use super::planner::{Planner, place, verbatim};
+use super::planner::{Planner, verbatim};
 use super::{Deploys, PlannedJob, Site, Verdict};
 use crate::expression::{Contexts, Value, fold_case};
 use crate::job::{EnvironmentSpec, NATIVES_LABEL, OWN_LABELS, StepKind, Text};
@@ -43,18 +43,14 @@ impl Planner<'_> {
             }
             // Without its environment it would run unasked.
             Value::Object(_) | Value::Array(_) => {
-                let place = place(self.file(), &wants.name);
-                return Err(format!(
-                    "{place}: `environment` comes to a list, or a mapping without `name`"
-                ));
+                let why = "`environment` comes to a list, or a mapping without `name`";
+                return Err(self.wrong(&wants.name, why));
             }
             other => (other.to_text(), wants.url.clone()),
         };
         if let Some(text) = job.release.as_ref().filter(|_| name.is_empty()) {
-            return Err(format!(
-                "{}: the job deploys a release, and its `environment` comes to no name",
-                place(self.file(), text)
-            ));
+            let why = "the job deploys a release, and its `environment` comes to no name";
+            return Err(self.wrong(text, why));
         }
         let vars =
             self.submission.environment_vars.get(&name.to_lowercase()).cloned().unwrap_or_default();
@@ -73,11 +69,9 @@ impl Planner<'_> {
             release = self.value("release", text, contexts)?.to_text().trim().to_owned();
             // Else a mistyped output would make it a job that is approved for its commit.
             if release.is_empty() || release.len() > NAMED_BYTES_MAX {
-                return Err(format!(
-                    "{}: `release` comes to {} bytes, want a name or a digest",
-                    place(self.file(), text),
-                    release.len()
-                ));
+                let bytes = release.len();
+                let why = format!("`release` comes to {bytes} bytes, want a name or a digest");
+                return Err(self.wrong(text, why));
             }
         }
         let rollouts = job.steps.iter().filter_map(|step| match &step.kind {

@@ -1,6 +1,6 @@
 //! The inputs of a called pipeline.
 
-use super::planner::{Planner, place};
+use super::planner::Planner;
 use crate::expression::template::has_expression;
 use crate::expression::{Contexts, Object, Value, fold_case};
 use crate::job::Text;
@@ -28,16 +28,16 @@ impl Planner<'_> {
                         _ => typed(input, value),
                     };
                     typed.map_err(|want| {
-                        let place = place(self.file(), text);
-                        format!("{place}: the input `{}` wants {want}", input.name)
+                        self.wrong(text, format!("the input `{}` wants {want}", input.name))
                     })?
                 }
                 (None, Some(serde_json::Value::String(text))) if has_expression(text) => {
                     let text = Text { value: text.clone(), ..call.workflow.clone() };
                     let value = self.value("default", &text, contexts)?;
                     typed(input, value).map_err(|want| {
-                        let place = place(self.file(), &text);
-                        format!("{place}: the default of the input `{}` is not {want}", input.name)
+                        let why =
+                            format!("the default of the input `{}` is not {want}", input.name);
+                        self.wrong(&text, why)
                     })?
                 }
                 (None, Some(default)) => Value::from_json(default),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use steading_model::limits::LABELS_MAX;
 
-use super::planner::{Planner, place};
+use super::planner::Planner;
 use crate::expression::{Contexts, Value};
 use crate::job::{BACKGROUND_LABEL, OWN_LABELS, StepSpec};
 use crate::pipeline::{Job, RunsOn};
@@ -31,14 +31,13 @@ impl Planner<'_> {
             }
         }
         let at = job.runs_on.labels.first().or(group.as_ref()).cloned().unwrap_or_default();
-        let place = place(self.file(), &at);
         if labels.is_empty() {
-            return Err(format!("{place}: `runs-on` comes to no label"));
+            return Err(self.wrong(&at, "`runs-on` comes to no label"));
         }
         let max = LABELS_MAX - OWN_LABELS.len();
         if labels.len() > max {
             let count = labels.len();
-            return Err(format!("{place}: `runs-on` has {count} labels, at most {max}"));
+            return Err(self.wrong(&at, format!("`runs-on` has {count} labels, at most {max}")));
         }
         let mut own: BTreeSet<&str> = job.steps.iter().filter_map(StepSpec::label).collect();
         own.extend(job.steps.iter().any(StepSpec::is_concurrent).then_some(BACKGROUND_LABEL));

@@ -1,7 +1,7 @@
 //! From a job whose needs have ended to its legs.
 
 use super::alike::Alike;
-use super::planner::{Planner, literal_name, place};
+use super::planner::{Planner, literal_name};
 use super::{PlannedJob, Verdict};
 use crate::expression::template::{has_expression, is_insert};
 use crate::expression::{Contexts, Object, Value};
@@ -62,7 +62,7 @@ impl<'a> Planner<'a> {
     pub(super) fn spread(&self, job: &Job, contexts: &Contexts) -> Result<Spread, String> {
         let strategy = &job.strategy;
         if let Some(text) = &strategy.computed {
-            let wrong = |why: &str| Err(format!("{}: `strategy` {why}", place(self.file(), text)));
+            let wrong = |why: &str| Err(self.wrong(text, format!("`strategy` {why}")));
             let Value::Object(given) = self.value("strategy", text, contexts)? else {
                 return wrong("wants a mapping, as `fromJSON` gives");
             };
@@ -75,7 +75,7 @@ impl<'a> Planner<'a> {
             let value = self.node(node, contexts)?;
             let is_absent = strategy.computed.is_some() && matches!(value, Value::Null);
             if !is_absent {
-                let wrong = |why| format!("{}: {why}", place(self.file(), position(node)));
+                let wrong = |why| self.wrong(position(node), why);
                 // Where `exclude` leaves none, GitHub's runner makes one job without a matrix (`WorkflowTemplateEvaluator.cs`).
                 combinations = Some(matrix::combinations(&value).map_err(wrong)?)
                     .filter(|all| !all.is_empty());
@@ -121,8 +121,9 @@ impl<'a> Planner<'a> {
         let minutes = minutes.unwrap_or(TIMEOUT_MINUTES).min(TIMEOUT_MINUTES_MAX);
         if minutes <= 0.0 {
             let at = job.timeout_minutes.clone().unwrap_or_default();
-            let place = place(self.file(), &at);
-            return Err(format!("{place}: `timeout-minutes` is {minutes}, want more than 0"));
+            return Err(
+                self.wrong(&at, format!("`timeout-minutes` is {minutes}, want more than 0"))
+            );
         }
         let continue_on_error =
             self.boolean("continue-on-error", &job.continue_on_error, &contexts)?.unwrap_or(false);
@@ -148,6 +149,9 @@ impl<'a> Planner<'a> {
             contexts.set("vars", vars);
         }
         let (container, services) = self.containers(job, &contexts)?;
+        // A job's `defaults.run` replaces the workflow's as a whole: `InitializeJob` of GitHub's runner.
+        let has_own = job.defaults != Defaults::default();
+        let defaults = if has_own { &job.defaults } else { &self.pipeline.defaults };
         let spec = JobSpec {
             dialect: DIALECT.to_owned(),
             file: self.file().to_owned(),
@@ -159,9 +163,8 @@ impl<'a> Planner<'a> {
                 "strategy": strategy.to_json(),
                 "matrix": matrix_context.to_json(),
             }),
-            default_shell: self.default(job, |defaults| defaults.shell.as_ref()),
-            default_working_directory: self
-                .default(job, |defaults| defaults.working_directory.as_ref()),
+            default_shell: defaults.shell.clone(),
+            default_working_directory: defaults.working_directory.clone(),
             timeout_ms: milliseconds(minutes),
             cpu_milli: self.resources(job).cpu_milli,
             memory_mib: self.resources(job).memory_mib,
@@ -197,12 +200,6 @@ impl<'a> Planner<'a> {
             ..self.decided(job, verdict)
         };
         Ok(deploys.into_iter().fold(decided, PlannedJob::deploying))
-    }
-
-    /// A job's `defaults.run` replaces the workflow's as a whole: `InitializeJob` of GitHub's runner.
-    fn default(&self, job: &Job, which: impl Fn(&Defaults) -> Option<&Text>) -> Option<Text> {
-        let has_own = job.defaults != Defaults::default();
-        which(if has_own { &job.defaults } else { &self.pipeline.defaults }).cloned()
     }
 
     /// A name that is written out gets the values of the matrix behind it; a computed
@@ -263,10 +260,7 @@ impl<'a> Planner<'a> {
                                 .entries()
                                 .for_each(|(key, value)| object.insert(key, value.clone()));
                         }
-                        _ => {
-                            let place = place(self.file(), key);
-                            return Err(format!("{place}: what is inserted is no object"));
-                        }
+                        _ => return Err(self.wrong(key, "what is inserted is no object")),
                     }
                 }
                 Ok(Value::object(object))

@@ -29,7 +29,7 @@ pub use attempt::{Queued, is_called_by_attempt, needs_new_plan};
 pub use dependencies::dependencies;
 use ledger::Ledger;
 pub use part::{Alone, NO_LEG};
-use planner::{Halt, Planner, place};
+use planner::{Halt, Planner};
 use results::{Ancestors, Results};
 
 /// How the reason begins of a job that its own `if` skips.
@@ -410,7 +410,7 @@ fn refusal(
         }
         Err(error) => {
             let at = job.condition.clone().unwrap_or_default();
-            Some(Verdict::Fail(format!("{}: `if`: {error}", place(planner.file(), &at))))
+            Some(Verdict::Fail(planner.wrong(&at, format!("`if`: {error}"))))
         }
     }
 }

@@ -1,6 +1,7 @@
 //! What all jobs of one pipeline share: where it stands among its callers, and how its expressions get values.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::rc::Rc;
 
 use steading_model::limits::{NAME_BYTES_MAX, head};
@@ -99,18 +100,15 @@ impl<'a> Planner<'a> {
 
     /// The planner of a called pipeline.
     pub(super) fn of_called(&self, pipeline: &'a Pipeline, inputs: Value, within: Within) -> Self {
-        let (github, vars) = (self.github.clone(), self.vars.clone());
-        let ledger = Rc::clone(&self.ledger);
-        let submission = self.submission;
         Self {
-            submission,
+            submission: self.submission,
             pipeline,
             within,
-            github,
+            github: self.github.clone(),
             inputs,
             inputs_of_run: self.inputs_of_run.clone(),
-            vars,
-            ledger,
+            vars: self.vars.clone(),
+            ledger: Rc::clone(&self.ledger),
             chosen: None,
         }
     }
@@ -209,6 +207,14 @@ impl<'a> Planner<'a> {
         &self.pipeline.file
     }
 
+    /// What is wrong at a text, behind `FILE:LINE:COLUMN`, as diagnostics write it.
+    pub(super) fn wrong(&self, at: &Text, why: impl Display) -> String {
+        match at.line {
+            0 => format!("{}: {why}", self.file()),
+            line => format!("{}:{line}:{}: {why}", self.file(), at.column),
+        }
+    }
+
     pub(super) fn value(
         &self,
         what: &str,
@@ -217,7 +223,7 @@ impl<'a> Planner<'a> {
     ) -> Result<Value, String> {
         self.ledger.note_expression(&text.value, false);
         interpolate(&text.value, contexts, &Nothing)
-            .map_err(|error| format!("{}: `{what}`: {error}", place(self.file(), text)))
+            .map_err(|error| self.wrong(text, format!("`{what}`: {error}")))
     }
 
     /// `None` where there is no text, or its expression comes to nothing.
@@ -234,8 +240,7 @@ impl<'a> Planner<'a> {
             "true" => Ok(Some(true)),
             "false" => Ok(Some(false)),
             other => {
-                let place = place(self.file(), text);
-                Err(format!("{place}: `{what}` is `{other}`, want `true` or `false`"))
+                Err(self.wrong(text, format!("`{what}` is `{other}`, want `true` or `false`")))
             }
         }
     }
@@ -248,14 +253,13 @@ impl<'a> Planner<'a> {
         contexts: &Contexts,
     ) -> Result<Option<f64>, String> {
         let Some(text) = text else { return Ok(None) };
-        let value = self.value(what, text, contexts)?;
-        if value.to_text().trim().is_empty() {
+        let value = self.value(what, text, contexts)?.to_text();
+        if value.trim().is_empty() {
             return Ok(None);
         }
-        let number = Value::string(value.to_text()).to_number();
+        let number = Value::string(value.as_str()).to_number();
         if number.is_nan() {
-            let place = place(self.file(), text);
-            return Err(format!("{place}: `{what}` is `{}`, want a number", value.to_text()));
+            return Err(self.wrong(text, format!("`{what}` is `{value}`, want a number")));
         }
         Ok(Some(number))
     }
@@ -273,9 +277,4 @@ pub(super) fn verbatim(value: &str) -> String {
     } else {
         value.to_owned()
     }
-}
-
-/// `FILE:LINE:COLUMN`, as diagnostics write it.
-pub(super) fn place(file: &str, text: &Text) -> String {
-    if text.line == 0 { file.to_owned() } else { format!("{file}:{}:{}", text.line, text.column) }
 }

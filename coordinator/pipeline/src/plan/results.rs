@@ -20,6 +20,13 @@ pub(super) struct JobResult {
     pub(super) outputs: BTreeMap<String, String>,
 }
 
+impl JobResult {
+    /// Without outputs.
+    pub(super) const fn bare(conclusion: Conclusion) -> Self {
+        Self { conclusion, outputs: BTreeMap::new() }
+    }
+}
+
 /// The results of all keys that have ended.
 #[derive(Debug)]
 pub(super) struct Results<'a> {
@@ -104,8 +111,7 @@ impl<'a> Results<'a> {
             .map(|leg| Some((leg.verdict.conclusion()?, leg.continue_on_error)))
             .collect();
         let Some(conclusions) = conclusions else { return false };
-        let conclusion = of_legs(conclusions.into_iter());
-        self.end(job, JobResult { conclusion, outputs: BTreeMap::new() });
+        self.end(job, JobResult::bare(of_legs(conclusions.into_iter())));
         true
     }
 
