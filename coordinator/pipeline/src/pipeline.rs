@@ -56,6 +56,17 @@ impl Pipeline {
         self.jobs.iter().find(|job| job.key.eq_ignore_ascii_case(key))
     }
 
+    /// The callers of a key of the run and its job, each with its part of the key. `deploy:2/push` is a job `push`
+    /// that the third leg of `deploy` calls. The end of a key that was too long names no job.
+    pub(crate) fn way<'k>(&self, key: &'k str) -> impl Iterator<Item = (&'k str, &Job)> {
+        let mut within = Some(self);
+        key.split('/').map_while(move |part| {
+            let job = within?.job(part.split(':').next()?)?;
+            within = job.call.as_ref().map(|call| &*call.pipeline);
+            Some((part, job))
+        })
+    }
+
     /// Whether it is one job for one agent, which is in no concurrency group of its own.
     pub(crate) fn is_one_job(&self) -> bool {
         let [one] = self.jobs.as_slice() else { return false };

@@ -24,7 +24,7 @@ pub struct Queued<'a> {
 /// Whether a retry has to plan the job of this key anew, and not just queue it: it is called by a matrix with
 /// `max-parallel`, to which only a plan keeps, or what is decided for it asks which attempt this is.
 pub fn needs_new_plan(pipeline: &Pipeline, key: &str) -> bool {
-    way(pipeline, key).any(|job| {
+    pipeline.way(key).any(|(_, job)| {
         let Job { condition, runs_on, timeout_minutes, continue_on_error, strategy, .. } = job;
         let own = [&runs_on.group, timeout_minutes, continue_on_error].into_iter().flatten();
         own.chain(&runs_on.labels).any(|it| asks(&it.value, false))
@@ -36,20 +36,10 @@ pub fn needs_new_plan(pipeline: &Pipeline, key: &str) -> bool {
 
 /// Whether the inputs or the matrix of a call around this key depend on the attempt.
 pub fn is_called_by_attempt(pipeline: &Pipeline, key: &str) -> bool {
-    way(pipeline, key).any(|job| {
+    pipeline.way(key).any(|(_, job)| {
         job.call
             .as_ref()
             .is_some_and(|it| inputs_ask(it) || job.strategy.matrix.as_ref().is_some_and(node_asks))
-    })
-}
-
-/// The callers of a key and its job, as far as it is not cut.
-fn way<'a>(pipeline: &'a Pipeline, key: &str) -> impl Iterator<Item = &'a Job> {
-    let mut within = Some(pipeline);
-    key.split('/').map_while(move |part| {
-        let job = within?.job(part.split(':').next()?)?;
-        within = job.call.as_ref().map(|call| &*call.pipeline);
-        Some(job)
     })
 }
 

@@ -22,22 +22,17 @@ pub fn dependencies<'k>(
     }
     // Those without a caller are there already.
     for key in keys.filter(|key| key.contains('/')) {
-        let (mut prefix, mut within) = (String::new(), pipeline);
-        // `deploy:2/push`: a job `push` that the third leg of `deploy` calls.
-        for part in key.split('/') {
-            let name = part.split(':').next().unwrap_or(part);
-            // The end of a key that was too long names no job; then its callers' needs count.
-            let Some(job) = within.job(name) else { break };
-            let needed = needs(&prefix, job);
-            let caller = format!("{prefix}{name}");
+        let mut prefix = String::new();
+        // Where its end names no job, its callers' needs count.
+        for (part, job) in pipeline.way(key) {
+            let (needed, caller) = (needs(&prefix, job), format!("{prefix}{}", job.key));
             nodes.entry(key.to_owned()).or_default().extend(needed.iter().cloned());
-            if let Some(call) = &job.call {
+            if job.call.is_some() {
                 let node = nodes.entry(caller.clone()).or_default();
                 node.extend(needed);
                 if caller != key {
                     node.insert(key.to_owned());
                 }
-                within = &call.pipeline;
             }
             prefix = format!("{prefix}{part}/");
         }
