@@ -27,6 +27,23 @@ pub(crate) enum Function {
     Success,
 }
 
+/// How each is written, and how many arguments it takes. Messages list them in this order.
+const KNOWN: [(&str, Function, RangeInclusive<usize>); 13] = [
+    ("always", Function::Always, 0..=0),
+    ("cancelled", Function::Cancelled, 0..=0),
+    ("case", Function::Case, 3..=ARGUMENTS_MAX),
+    ("contains", Function::Contains, 2..=2),
+    ("endsWith", Function::EndsWith, 2..=2),
+    ("failure", Function::Failure, 0..=ARGUMENTS_MAX),
+    ("format", Function::Format, 1..=ARGUMENTS_MAX),
+    ("fromJSON", Function::FromJson, 1..=1),
+    ("hashFiles", Function::HashFiles, 1..=ARGUMENTS_MAX),
+    ("join", Function::Join, 1..=2),
+    ("startsWith", Function::StartsWith, 2..=2),
+    ("success", Function::Success, 0..=ARGUMENTS_MAX),
+    ("toJSON", Function::ToJson, 1..=1),
+];
+
 impl Function {
     /// Whether the text of its arguments is in what it gives.
     pub(crate) const fn gives_text(self) -> bool {
@@ -62,50 +79,18 @@ impl Functions {
 
     /// How those that there are are written.
     pub(crate) fn names(self) -> impl Iterator<Item = &'static str> {
-        const KNOWN: [&str; 13] = [
-            "always",
-            "cancelled",
-            "case",
-            "contains",
-            "endsWith",
-            "failure",
-            "format",
-            "fromJSON",
-            "hashFiles",
-            "join",
-            "startsWith",
-            "success",
-            "toJSON",
-        ];
-        KNOWN.into_iter().filter(move |name| self.find(name).is_some())
+        KNOWN.into_iter().map(|(name, ..)| name).filter(move |name| self.find(name).is_some())
     }
 
     /// The function of this name, in any case, and how many arguments it takes.
     pub(super) fn find(self, name: &str) -> Option<(Function, RangeInclusive<usize>)> {
-        const ANY: usize = ARGUMENTS_MAX;
-        let jobs = if self.status == StatusFunctions::Job { ANY } else { 0 };
-        let (function, arity) = match name.to_ascii_lowercase().as_str() {
-            "case" => (Function::Case, 3..=ANY),
-            "contains" => (Function::Contains, 2..=2),
-            "endswith" => (Function::EndsWith, 2..=2),
-            "format" => (Function::Format, 1..=ANY),
-            "fromjson" => (Function::FromJson, 1..=1),
-            "join" => (Function::Join, 1..=2),
-            "startswith" => (Function::StartsWith, 2..=2),
-            "tojson" => (Function::ToJson, 1..=1),
-            "hashfiles" => (Function::HashFiles, 1..=ANY),
-            "always" => (Function::Always, 0..=0),
-            "cancelled" => (Function::Cancelled, 0..=0),
-            "failure" => (Function::Failure, 0..=jobs),
-            "success" => (Function::Success, 0..=jobs),
-            _ => return None,
-        };
-        let there = match function {
-            Function::HashFiles => self.hash_files,
-            _ if function.is_status() => self.status != StatusFunctions::None,
-            _ => true,
-        };
-        there.then_some((function, arity))
+        let (_, function, arity) = KNOWN.into_iter().find(|it| it.0.eq_ignore_ascii_case(name))?;
+        match self.status {
+            _ if function == Function::HashFiles && !self.hash_files => None,
+            StatusFunctions::None if function.is_status() => None,
+            StatusFunctions::Step if function.is_status() => Some((function, 0..=0)),
+            _ => Some((function, arity)),
+        }
     }
 }
 
