@@ -17,7 +17,6 @@ mod program;
 mod repository;
 mod submodules;
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::unix::ffi::OsStrExt as _;
@@ -125,13 +124,14 @@ struct State {
 }
 
 /// Takes a snapshot of the source in `dir` into the store. `memo` is a file that
-/// remembers what its files hashed to.
+/// remembers what its files hashed to. The store's own folder never belongs to a source.
 ///
 /// # Errors
 ///
 /// [`SourceError`] says what stands in the way, by name.
 pub fn snapshot(store: &Store, dir: &Path, memo: &Path) -> Result<Source, SourceError> {
-    snapshot_excluding(store, dir, memo, &[])
+    let history = History::default();
+    snapshot_with(store, Files::of(dir, &history)?, memo, &history)
 }
 
 /// [`snapshot`] with what is wanted of the source's repository. Where git cannot give that, the
@@ -146,7 +146,7 @@ pub fn snapshot_with(
     memo: &Path,
     history: &History,
 ) -> Result<Source, SourceError> {
-    snapshot_at(SystemTime::now(), store, files, memo, &[], history)
+    snapshot_at(SystemTime::now(), store, files, memo, history)
 }
 
 /// The names of a source's files, and what git says of them: all that needs no store.
@@ -174,43 +174,22 @@ impl Files {
     }
 }
 
-/// [`snapshot`] without some folders below `dir`, such as a data directory that is
-/// kept there. The store's own folder never belongs to a source.
-///
-/// # Errors
-///
-/// As [`snapshot`].
-pub fn snapshot_excluding(
-    store: &Store,
-    dir: &Path,
-    memo: &Path,
-    exclude: &[&Path],
-) -> Result<Source, SourceError> {
-    let history = History::default();
-    let files = Files::of(dir, &history)?;
-    snapshot_at(SystemTime::now(), store, files, memo, exclude, &history)
-}
-
 /// `now`: a time before any file is looked at.
 fn snapshot_at(
     now: SystemTime,
     store: &Store,
     files: Files,
     memo: &Path,
-    exclude: &[&Path],
     history: &History,
 ) -> Result<Source, SourceError> {
     let mut memory = Memo::load(memo, now);
     let Files { dir, mut listing, state } = files;
     let dir = &dir;
-    let mut hidden = vec![STATE_FOLDER.to_owned()];
-    for path in exclude.iter().copied().chain([store.dir()]) {
-        let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-        let inside = path.strip_prefix(dir).ok().map(|path| text_of(path.as_os_str().as_bytes()));
-        hidden.extend(inside.map(Cow::into_owned));
+    let own = store.dir().canonicalize().unwrap_or_else(|_| store.dir().to_owned());
+    let own = own.strip_prefix(dir).ok().map(|path| text_of(path.as_os_str().as_bytes()));
+    for hidden in [STATE_FOLDER].into_iter().chain(own.as_deref().filter(|it| !it.is_empty())) {
+        listing.retain(|path, _| !is_below(path, hidden));
     }
-    hidden.retain(|path| !path.is_empty());
-    listing.retain(|path, _| !hidden.iter().any(|hidden| is_below(path, hidden)));
     // A folder that was made for the state is no source either: the first run did not find it.
     if !listing.keys().any(|path| path != OWN_FOLDER && is_below(path, OWN_FOLDER)) {
         listing.remove(OWN_FOLDER);

@@ -164,7 +164,7 @@ fn repositories_come_along_whatever_bytes_their_folders_have() {
         ["caf\u{10ffe9}/caf\u{10ffe9}/new", "caf\u{10ffe9}/caf\u{10ffe9}/tracked"]
     );
     let hidden = whole.path(".").join(latin).join(latin);
-    assert_eq!(whole.snapshot_with(&[&hidden]).paths, ["caf\u{10ffe9}/"]);
+    assert_eq!(whole.with_store_in(&hidden).snapshot().paths, ["caf\u{10ffe9}/"]);
 }
 
 #[test]
@@ -200,7 +200,7 @@ fn the_farms_own_state_is_no_source() {
         source.write(".steading/state/cas/x", "x");
         source.write("data/LOCK", "");
         let path = source.path("data");
-        let snapshot = source.snapshot_with(&[&path]);
+        let snapshot = source.with_store_in(&path).snapshot();
         assert_eq!(snapshot.paths, [".steading/pipelines/main.yml"]);
     }
     let trees = ["", ".steading/state/cas/x"].map(|state| {
@@ -385,15 +385,12 @@ impl Tree {
         let memo = self.dir.path().join("memo");
         let now = SystemTime::now() + self.later;
         let files = Files::of(&self.path(part), &History::default()).unwrap();
-        self.describe(
-            snapshot_at(now, &self.store, files, &memo, &[], &History::default()).unwrap(),
-        )
+        self.describe(snapshot_at(now, &self.store, files, &memo, &History::default()).unwrap())
     }
 
-    fn snapshot_with(&self, exclude: &[&Path]) -> Snapshot {
-        let memo = self.dir.path().join("memo");
-        let source = snapshot_excluding(&self.store, &self.path("."), &memo, exclude);
-        self.describe(source.unwrap())
+    fn with_store_in(self, folder: &Path) -> Self {
+        let options = StoreOptions { bytes_max: u64::MAX, durable: false };
+        Self { store: Store::open(folder, options).unwrap(), ..self }
     }
 
     fn try_snapshot(&self) -> Result<Source, SourceError> {
