@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use steading_cas::{Origin, OriginError};
 use steading_core::FEATURE_LEVEL;
 use steading_model::limits::FINISHED_RUNS_MAX;
 use steading_pipeline::Alone;
+use steading_proto::endpoint::Endpoint;
 use steading_proto::forge::Url;
-
-use crate::peers::check_endpoint;
-use crate::pools::PoolsSetting;
+use steading_proto::tls;
+use tonic::codegen::http::Uri;
 
 /// Smallest segment of the write-ahead log, bytes. One is made larger where a frame needs that.
 const SEGMENT_BYTES_MIN: u64 = 128 << 10;
@@ -128,6 +128,44 @@ pub struct GivenCa {
     pub certificate: PathBuf,
     /// Its private key.
     pub key: PathBuf,
+}
+
+/// Where the pools of a farm are.
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PoolsSetting {
+    /// Of the PodTemplates, their pods, and the Secret of their token.
+    pub namespace: String,
+    /// `https://HOST:PORT` of the API server. None: that of the cluster that this process is in.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub server: Option<String>,
+    /// A folder with `token` and `ca.crt`. None: those of this pod's service account.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub account: Option<PathBuf>,
+}
+
+impl PoolsSetting {
+    /// `HOST:PORT` of the API server.
+    ///
+    /// # Errors
+    ///
+    /// The setting makes no sense, or names no server outside of a cluster.
+    pub(crate) fn authority(&self) -> anyhow::Result<String> {
+        let namespace = &self.namespace;
+        ensure!(
+            is_label(namespace),
+            "the pools' namespace is `{namespace}`, want a namespace's name"
+        );
+        let of_pod = || {
+            let host = std::env::var("KUBERNETES_SERVICE_HOST").ok()?;
+            let host = if host.contains(':') { format!("[{host}]") } else { host };
+            Some(format!("https://{host}:{}", std::env::var("KUBERNETES_SERVICE_PORT").ok()?))
+        };
+        let server = self.server.clone().or_else(of_pod).context(
+            "pools want Kubernetes, and this is no pod: say --kubernetes and --kubernetes-account",
+        )?;
+        Ok(tls::authority(&server)?)
+    }
 }
 
 /// Where blobs are durable: exactly one of `directory` and `bucket`.
@@ -280,7 +318,7 @@ impl Config {
             bail!("`recovery_key_file` wants `backup_store`: it seals what is written there");
         }
         if let Some(issuer) = &self.issuer {
-            crate::oidc::check_url(issuer)?;
+            check_issuer(issuer)?;
             if issuer.ends_with('/') {
                 bail!("`issuer` ends in `/`: leave that out, here and for the clouds");
             }
@@ -305,7 +343,7 @@ impl Config {
         }
         within("backup_period_ms", self.backup_period_ms, 1_000, 24 * 3_600_000)?;
         for endpoint in self.advertise.iter().chain(&self.join) {
-            check_endpoint(endpoint)?;
+            endpoint.parse::<Endpoint>()?;
         }
         self.pools.as_ref().map(PoolsSetting::authority).transpose()?;
         within("ballast_bytes", self.ballast_bytes, 0, BALLAST_BYTES_MAX)?;
@@ -316,6 +354,28 @@ impl Config {
         let kept = self.finished_runs_kept as u64;
         within("finished_runs_kept", kept, 1, FINISHED_RUNS_MAX as u64)
     }
+}
+
+/// Whether this can be what tokens have as `iss`.
+///
+/// # Errors
+///
+/// What is wanted instead.
+pub(crate) fn check_issuer(url: &str) -> anyhow::Result<()> {
+    let uri: Uri = url.parse().unwrap_or_default();
+    let is_here = matches!(uri.host(), Some("127.0.0.1" | "localhost" | "[::1]"));
+    let is_safe = uri.scheme_str() == Some("https") || uri.scheme_str() == Some("http") && is_here;
+    ensure!(
+        is_safe && !url.contains(['?', '#', '@']),
+        "`{url}` is no issuer: want https://HOST[/PATH]"
+    );
+    Ok(())
+}
+
+/// Whether it may be a part of a host's name.
+pub(crate) fn is_label(text: &str) -> bool {
+    let is_allowed = |it: u8| it.is_ascii_lowercase() || it.is_ascii_digit() || it == b'-';
+    !text.is_empty() && text.bytes().all(is_allowed)
 }
 
 fn within(name: &str, value: u64, min: u64, max: u64) -> anyhow::Result<()> {

@@ -63,12 +63,12 @@ mod watchdog;
 mod zone;
 
 pub use auth::methods;
-pub use config::{Config, GivenCa, ObjectStore};
+pub use config::{Config, GivenCa, ObjectStore, PoolsSetting};
 pub use http::{HttpCertificate, json_of};
 pub use identity::join_cluster;
 pub use leases::{LeaseBook, Look};
 pub use observed::{describe, observe_certificate, observe_start};
-pub use pools::{Kubernetes, PoolsSetting};
+pub use pools::Kubernetes;
 pub use promotion::signing;
 pub use retry::keys_to_plan_again;
 

@@ -4,20 +4,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use steading_core::{Proposal, Rejection};
+use steading_proto::endpoint::Endpoint;
 use steading_proto::v1;
 use steading_proto::v1::cluster_member::Role;
 use steading_proto::v1::cluster_server::Cluster;
 use tonic::{Request, Response, Status};
 
 use super::Answer;
+use super::errors::invalid;
 use crate::backup::Hourly;
 use crate::collector::Collector;
 use crate::disk::Disk;
 use crate::group::Declined;
 use crate::intake::documents::Documents;
 use crate::leadership::Leadership;
+use crate::peers::Peers;
 use crate::peers::policy::may_leave;
-use crate::peers::{Peers, check_endpoint};
 use crate::replica::{ProposeError, Replica};
 use crate::{auth, group, origin, upgrade};
 
@@ -148,8 +150,7 @@ impl Cluster for ClusterService {
         if !request.cluster_id.is_empty() && request.cluster_id != me.cluster_id {
             return Err(Status::failed_precondition("this replica is of another group"));
         }
-        check_endpoint(&request.endpoint)
-            .map_err(|error| Status::invalid_argument(error.to_string()))?;
+        request.endpoint.parse::<Endpoint>().map_err(invalid)?;
         if request.own_origin || !self.shares_origin {
             return Err(Status::failed_precondition(
                 "several coordinators need one place for blobs that all of them see: start each of \

@@ -15,6 +15,7 @@ use super::agents::lease_stale;
 use super::errors::invalid;
 use super::{Answer, convert};
 use crate::blocking::blocking;
+use crate::config::check_issuer;
 use crate::identity::{Secured, token_time};
 use crate::intake::documents::Documents;
 use crate::oidc::{self, Subject};
@@ -209,7 +210,7 @@ impl OidcService {
 fn issuer_of(wire: v1::Issuer, jwks: &str, pin: SpkiHash, by: Principal) -> Result<Issuer, Status> {
     let v1::Issuer { url, audience, claims, client, ttl_ms, .. } = wire;
     let claims = claims.into_iter().collect();
-    oidc::check_url(&url).and_then(|()| oidc::check_claims(&claims)).map_err(invalid)?;
+    check_issuer(&url).and_then(|()| oidc::check_claims(&claims)).map_err(invalid)?;
     if auth::is_reserved(&client) {
         return Err(invalid("the name `local` is reserved"));
     }

@@ -7,7 +7,6 @@ use anyhow::{bail, ensure};
 use serde_json::Value;
 use steading_core::Issuer;
 use steading_model::limits::head;
-use tonic::codegen::http::Uri;
 
 use super::jwt::Shown;
 
@@ -36,22 +35,6 @@ const SKEW_S: f64 = 60.0;
 
 /// Of what a stranger wrote, how much is logged, bytes.
 const LOGGED_BYTES: usize = 200;
-
-/// Whether this can be what tokens have as `iss`.
-///
-/// # Errors
-///
-/// What is wanted instead.
-pub(crate) fn check_url(url: &str) -> anyhow::Result<()> {
-    let uri: Uri = url.parse().unwrap_or_default();
-    let is_here = matches!(uri.host(), Some("127.0.0.1" | "localhost" | "[::1]"));
-    let is_safe = uri.scheme_str() == Some("https") || uri.scheme_str() == Some("http") && is_here;
-    ensure!(
-        is_safe && !url.contains(['?', '#', '@']),
-        "`{url}` is no issuer: want https://HOST[/PATH]"
-    );
-    Ok(())
-}
 
 /// Whether these claims keep the issuer's other customers out, who can ask for any audience.
 ///

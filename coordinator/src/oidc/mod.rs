@@ -7,6 +7,6 @@ mod jwt;
 mod keys;
 
 pub(crate) use claims::Subject;
-pub(crate) use issuers::{check_claims, check_url, issuer_of};
+pub(crate) use issuers::{check_claims, issuer_of};
 pub(crate) use jwt::{read_jwks, sign as sign_claims};
 pub(crate) use keys::{documents, new_key, sign};

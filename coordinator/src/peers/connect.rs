@@ -52,12 +52,3 @@ impl Dialler {
         Ok(parsed.plain_channel(&settings))
     }
 }
-
-/// Whether `endpoint` can be dialled at all.
-///
-/// # Errors
-///
-/// [`EndpointError`].
-pub(crate) fn check_endpoint(endpoint: &str) -> Result<(), EndpointError> {
-    endpoint.parse::<Endpoint>().map(drop)
-}

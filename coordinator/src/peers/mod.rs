@@ -42,7 +42,7 @@ use tokio_util::task::TaskTracker;
 use tonic::Status;
 
 use crate::replica::{Replica, is_last_word};
-pub(crate) use connect::{Dialler, check_endpoint};
+pub(crate) use connect::Dialler;
 use link::{Link, Place};
 pub(crate) use service::ReplicationService;
 

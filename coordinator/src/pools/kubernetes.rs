@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{Context as _, anyhow};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use rustls::pki_types::pem::PemObject as _;
@@ -14,7 +14,6 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use steading_base::blocking;
-use steading_proto::tls;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
@@ -22,6 +21,8 @@ use tonic::body::Body;
 use tonic::codegen::http::{Request, StatusCode};
 use tonic::transport::{Channel, Endpoint};
 use tower::ServiceExt as _;
+
+use crate::config::PoolsSetting;
 
 /// Where a pod finds `token` and `ca.crt` of its service account.
 const ACCOUNT_DEFAULT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
@@ -34,50 +35,6 @@ const SILENT_MAX: Duration = Duration::from_secs(10);
 const PAGE_OBJECTS: usize = 500;
 const PAGES_MAX: usize = 100;
 const ANSWER_BYTES_MAX: usize = 64 << 20;
-
-/// Where the pools of a farm are.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct PoolsSetting {
-    /// Of the PodTemplates, their pods, and the Secret of their token.
-    pub namespace: String,
-    /// `https://HOST:PORT` of the API server. None: that of the cluster that this process is in.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub server: Option<String>,
-    /// A folder with `token` and `ca.crt`. None: those of this pod's service account.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub account: Option<PathBuf>,
-}
-
-impl PoolsSetting {
-    /// `HOST:PORT` of the API server.
-    ///
-    /// # Errors
-    ///
-    /// The setting makes no sense, or names no server outside of a cluster.
-    pub(crate) fn authority(&self) -> anyhow::Result<String> {
-        let namespace = &self.namespace;
-        ensure!(
-            is_label(namespace),
-            "the pools' namespace is `{namespace}`, want a namespace's name"
-        );
-        let of_pod = || {
-            let host = std::env::var("KUBERNETES_SERVICE_HOST").ok()?;
-            let host = if host.contains(':') { format!("[{host}]") } else { host };
-            Some(format!("https://{host}:{}", std::env::var("KUBERNETES_SERVICE_PORT").ok()?))
-        };
-        let server = self.server.clone().or_else(of_pod).context(
-            "pools want Kubernetes, and this is no pod: say --kubernetes and --kubernetes-account",
-        )?;
-        Ok(tls::authority(&server)?)
-    }
-}
-
-/// Whether it may be a part of a host's name.
-pub(super) fn is_label(text: &str) -> bool {
-    let is_allowed = |it: u8| it.is_ascii_lowercase() || it.is_ascii_digit() || it == b'-';
-    !text.is_empty() && text.bytes().all(is_allowed)
-}
 
 /// An API server. Clones share a connection, which is made when it is needed.
 #[derive(Clone, Debug)]

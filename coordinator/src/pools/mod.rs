@@ -25,6 +25,7 @@ use steading_proto::v1;
 use tokio::time::{Instant, MissedTickBehavior};
 use tonic::codegen::http::StatusCode;
 
+use crate::config::PoolsSetting;
 use crate::identity::Secured;
 use crate::leadership::Leadership;
 use crate::replica::Replica;
@@ -33,7 +34,7 @@ use kubernetes::Refusal;
 use listing::Listing;
 use template::Template;
 
-pub use kubernetes::{Kubernetes, PoolsSetting};
+pub use kubernetes::Kubernetes;
 pub(crate) use told::Told;
 
 /// How often is planned. A new leader waits as long for its agents to come.

@@ -10,7 +10,7 @@ use steading_model::limits::{AGENTS_MAX, LABELS_MAX};
 use steading_model::{Resources, Takes};
 use steading_pipeline::job::{ACTIONS_LABEL, CONTAINERS_LABEL, OWN_LABELS, host_labels};
 
-use super::kubernetes::is_label;
+use crate::config::is_label;
 
 /// Labels of pods: whose they are, and of which template.
 pub(super) const POOL_LABEL: &str = "steading.dev/pool";

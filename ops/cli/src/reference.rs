@@ -60,10 +60,7 @@ mod tests {
 
     /// From the comments of the fields. serde says which there are.
     fn write_settings(page: &mut String) {
-        let source = concat!(
-            include_str!("../../../coordinator/src/config.rs"),
-            include_str!("../../../coordinator/src/pools/kubernetes.rs")
-        );
+        let source = include_str!("../../../coordinator/src/config.rs");
         let defaults = serde_json::json!(Config::default());
         page.push_str("\n## A coordinator's file\n\nJSON, named by `--config` and read at the start. `backup_store` is written as `object_store` is.\n\n| setting | meaning |\n| --- | --- |\n");
         for (above, kind) in [
