@@ -1,4 +1,4 @@
-//! The `Costs` service, and projects' monthly caps. The state counts how long attempts hold slots; how
+//! The `Costs` service. The state counts how long attempts hold slots; how
 //! many slots are there only the leader knows, who adds that up, and proposes the sums now and then.
 
 use std::collections::BTreeMap;
@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use chrono::NaiveDate;
 use parking_lot::Mutex;
-use serde_json::Number;
 use steading_base::now_ms;
-use steading_core::{LEVEL_SECOND, Proposal, SlotTime, State, month_of};
-use steading_model::{ProjectName, Timestamp};
+use steading_core::{LEVEL_SECOND, Proposal, month_of};
+use steading_model::Timestamp;
 use steading_proto::v1;
 use steading_proto::v1::costs_server::Costs;
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -20,6 +19,7 @@ use tonic::{Request, Response, Status};
 use crate::access;
 use crate::auth;
 use crate::config::Config;
+use crate::prices::Prices;
 use crate::replica::Replica;
 use crate::sessions::Sessions;
 
@@ -28,103 +28,6 @@ const SAMPLE_PERIOD: Duration = Duration::from_secs(2);
 
 /// How often the sums are proposed, and so how much idle time a leader takes along when it ends.
 const RECORD_PERIOD: Duration = Duration::from_secs(300);
-
-/// From this part of its cap on a project is warned.
-const WARNED_FROM: f64 = 0.8;
-
-const HOUR_MS: f64 = 3_600_000.0;
-
-/// What slots cost, and what projects may.
-#[derive(Debug)]
-pub(crate) struct Prices {
-    slot_hour: BTreeMap<String, Number>,
-    monthly_caps: BTreeMap<String, Number>,
-}
-
-impl Prices {
-    pub(crate) fn of(config: &Config) -> Self {
-        Self {
-            slot_hour: config.slot_hour_prices.clone(),
-            monthly_caps: config.monthly_caps.clone(),
-        }
-    }
-
-    /// Whether the project may submit.
-    ///
-    /// # Errors
-    ///
-    /// OUT_OF_RANGE where its jobs have cost its cap in the month of `now`: no fault of the farm,
-    /// and of no use to ask again.
-    pub(crate) fn check_cap(
-        &self,
-        state: &State,
-        project: &ProjectName,
-        now: Timestamp,
-    ) -> Result<(), Status> {
-        let month = month_of(now);
-        let reached = self.cap(state, project.as_str(), &month).filter(|it| it.spent >= it.cap);
-        let Some(v1::Cap { spent, cap, .. }) = reached else { return Ok(()) };
-        Err(Status::out_of_range(format!(
-            "the jobs of project `{project}` have cost {spent:.2} in {month}, and its cap is {cap} \
-             (`stead cost`): wait for the next month, or have `monthly_caps` of the coordinators raised"
-        )))
-    }
-
-    /// What is said to whoever submits before the cap refuses them, or where it never would.
-    pub(crate) fn warning(&self, state: &State, project: &ProjectName) -> Option<String> {
-        let month = month_of(Timestamp::from_ms(now_ms()));
-        let v1::Cap { spent, cap, unpriced_pools, .. } =
-            self.cap(state, project.as_str(), &month)?;
-        let unpriced = unpriced_pools.first().map(|pool| {
-            format!("the cap of project `{project}` does not count its jobs in pool `{pool}`, which has no price (`stead cost`)")
-        });
-        let near = (spent >= cap * WARNED_FROM).then(|| {
-            format!("the jobs of project `{project}` have cost {spent:.2} in {month}: at {cap} its runs are refused (`stead cost`)")
-        });
-        near.or(unpriced)
-    }
-
-    fn cap(&self, state: &State, project: &str, month: &str) -> Option<v1::Cap> {
-        let cap = self.monthly_caps.get(project)?.as_f64()?;
-        let mut it = v1::Cap { project: project.to_owned(), cap, ..Default::default() };
-        for row in state.usage(month).filter(|row| row.project == Some(project)) {
-            match self.row(row) {
-                v1::CostRow { cost: Some(cost), .. } => it.spent += cost,
-                v1::CostRow { pool, .. } => it.unpriced_pools.push(pool),
-            }
-        }
-        Some(it)
-    }
-
-    fn cost<'a>(&self, month: &str, usage: impl Iterator<Item = SlotTime<'a>>) -> v1::Cost {
-        let (jobs, offered): (Vec<_>, Vec<_>) = usage.partition(|row| row.project.is_some());
-        let mut held: BTreeMap<&str, u64> = BTreeMap::new();
-        for row in &jobs {
-            let sum = held.entry(row.pool).or_default();
-            *sum = sum.saturating_add(row.slot_ms);
-        }
-        let idle = offered.into_iter().map(|row| {
-            let slot_ms = row.slot_ms.saturating_sub(held.get(row.pool).copied().unwrap_or(0));
-            self.row(SlotTime { slot_ms, ..row })
-        });
-        v1::Cost {
-            month: month.to_owned(),
-            idle: idle.collect(),
-            jobs: jobs.into_iter().map(|row| self.row(row)).collect(),
-            caps: Vec::new(),
-        }
-    }
-
-    fn row(&self, time: SlotTime<'_>) -> v1::CostRow {
-        let price = self.slot_hour.get(time.pool).and_then(Number::as_f64);
-        v1::CostRow {
-            project: time.project.unwrap_or_default().to_owned(),
-            pool: time.pool.to_owned(),
-            slot_ms: time.slot_ms,
-            cost: price.map(|price| price * time.slot_ms as f64 / HOUR_MS),
-        }
-    }
-}
 
 /// Answers what a month cost, and counts the slots. Clones share the sums.
 #[derive(Clone, Debug)]
@@ -208,33 +111,5 @@ impl CostsService {
         {
             tracing::debug!(%error, "some idle time is not counted");
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn what_no_job_held_of_a_pool_is_idle_and_a_pool_without_a_price_costs_nothing_known() {
-        let slot_hour = serde_json::from_str(r#"{"spot": 0.25, "short": 2}"#).unwrap();
-        let prices = Prices { slot_hour, monthly_caps: BTreeMap::new() };
-        let usage = [
-            (None, "own", 1),
-            (None, "short", 1),
-            (None, "spot", 10),
-            (Some("a"), "spot", 2),
-            (Some("b"), "short", 3),
-            (Some("b"), "spot", 4),
-        ];
-        let usage = usage.map(|(project, pool, hours)| SlotTime {
-            project,
-            pool,
-            slot_ms: hours * 3_600_000,
-        });
-        let cost = prices.cost("2026-11", usage.into_iter());
-        let costs = |rows: &[v1::CostRow]| rows.iter().map(|row| row.cost).collect::<Vec<_>>();
-        assert_eq!(costs(&cost.jobs), [Some(0.5), Some(6.0), Some(1.0)]);
-        assert_eq!(costs(&cost.idle), [None, Some(0.0), Some(1.0)]);
     }
 }

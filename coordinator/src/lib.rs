@@ -42,6 +42,7 @@ mod origin;
 mod peers;
 mod pins;
 mod pools;
+mod prices;
 mod progress;
 mod promotion;
 mod readers;

@@ -11,11 +11,11 @@ use tonic::Status;
 use crate::access::cache::may_bring_along;
 use crate::access::{self, Permit};
 use crate::auth::Caller;
-use crate::cost::Prices;
 use crate::intake::admission::{Sources, admit, answered};
 use crate::intake::documents::Documents;
 use crate::intake::submission::Received;
 use crate::intake::trust;
+use crate::prices::Prices;
 use crate::replica::Replica;
 
 /// Admits the run that the request asks for, or finds the one that it got before.

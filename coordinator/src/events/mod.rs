@@ -35,9 +35,9 @@ use steading_core::{Effect, NewEvent, NewRepository, NewRun, Proposal, Rejection
 use steading_model::Principal;
 use tokio::time::Instant;
 
-use crate::cost::Prices;
 use crate::intake::documents::Documents;
 use crate::lines::Lines;
+use crate::prices::Prices;
 use crate::replica::{ProposeError, Replica};
 use forge::{Api, Found, Secrets};
 use keeper::Chore;

@@ -14,10 +14,10 @@ use steading_pipeline::job::DIALECT;
 use tonic::Status;
 
 use crate::blocking::blocking;
-use crate::cost::Prices;
 use crate::intake::documents::{Documents, ProjectDocuments};
 use crate::intake::planner::{self, Planned, by_keys};
 use crate::intake::submission::{Received, Submission};
+use crate::prices::Prices;
 use crate::replica::{ProposeError, Replica};
 
 /// A submission, checked and planned, all its documents durable.

@@ -26,8 +26,8 @@ use tokio::time::MissedTickBehavior;
 
 pub(crate) use audit::record_json;
 
-use crate::cost::Prices;
 use crate::intake::documents::Documents;
+use crate::prices::Prices;
 use crate::replica::Replica;
 
 /// Between two looks whether time has changed something for a request.
