@@ -2,7 +2,7 @@
 //! of those that are up to date, and takes out who was removed. Everybody else tells the
 //! leader where it listens.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,10 +14,9 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-use crate::peers::policy::{Change, Group, Member, due};
 use crate::peers::{Me, Peers};
-use crate::replica::{Bar, GroupStatus, ProposeError, Replica};
-use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2};
+use crate::replica::policy::{Change, Group, as_seen, due, to_raft};
+use crate::replica::{Bar, ProposeError, Replica};
 
 /// How often the leader looks after the group where nothing wakes it. Not every proposal
 /// does: hardly any is about the group.
@@ -194,33 +193,6 @@ pub(crate) async fn seen(
     Ok(group)
 }
 
-/// What the leader knows of the group by Raft's status and the rows.
-pub(crate) fn as_seen(
-    leader: u64,
-    status: GroupStatus,
-    state: &State,
-    clocks_off: &BTreeSet<u64>,
-) -> Group {
-    let ids: BTreeSet<u64> =
-        status.membership.all().chain(state.replicas().map(|row| row.id)).collect();
-    let member = |id: u64| {
-        let row = state.replica(id);
-        let progress = status.progress.get(&id);
-        Member {
-            known: row.is_some(),
-            removed: row.is_some_and(|row| row.removed),
-            forced: row.is_some_and(|row| row.forced),
-            matched: progress.map_or(0, |progress| progress.matched),
-            active: progress.is_some_and(|progress| progress.active),
-            clock_is_off: clocks_off.contains(&id),
-            declined: 0,
-        }
-    };
-    let members = ids.into_iter().map(|id| (id, member(id))).collect();
-    let GroupStatus { commit, membership, .. } = status;
-    Group { leader, commit, membership, members }
-}
-
 /// Tells the leader where this replica listens, until it knows. Its answer is also how
 /// a replica that was away hears that it was removed.
 ///
@@ -310,29 +282,4 @@ pub(crate) fn update(me: &Me) -> Proposal {
         endpoint: me.endpoint.clone(),
         level: me.feature_level,
     }
-}
-
-/// The change as Raft has it. Learners change one at a time, voters in a joint
-/// configuration that stays until a change of its own ends it.
-pub(crate) fn to_raft(change: &Change) -> ConfChangeV2 {
-    let one = |kind, id| {
-        let mut one = ConfChangeSingle::default();
-        one.set_change_type(kind);
-        one.node_id = id;
-        one
-    };
-    let mut all = ConfChangeV2::default();
-    match change {
-        Change::AddLearner(id) => all.changes.push(one(ConfChangeType::AddLearnerNode, *id)),
-        Change::RemoveLearner(id) => all.changes.push(one(ConfChangeType::RemoveNode, *id)),
-        Change::Voters { add, remove } => {
-            all.set_transition(ConfChangeTransition::Explicit);
-            let add = add.iter().map(|id| one(ConfChangeType::AddNode, *id));
-            let remove = remove.iter().map(|id| one(ConfChangeType::RemoveNode, *id));
-            all.changes.extend(add.chain(remove));
-        }
-        // The empty change ends it. A transfer is none.
-        Change::LeaveJoint | Change::Transfer(_) => (),
-    }
-    all
 }

@@ -19,7 +19,7 @@ use crate::group::Declined;
 use crate::intake::documents::Documents;
 use crate::leadership::Leadership;
 use crate::peers::Peers;
-use crate::peers::policy::may_leave;
+use crate::replica::policy::may_leave;
 use crate::replica::{ProposeError, Replica};
 use crate::{auth, group, origin, upgrade};
 

@@ -20,7 +20,6 @@ mod clock;
 mod connect;
 mod link;
 mod outbox;
-pub(crate) mod policy;
 pub(crate) mod second;
 mod service;
 mod ship;

@@ -18,6 +18,7 @@ mod log;
 mod membership;
 mod node;
 mod open;
+pub(crate) mod policy;
 mod reads;
 mod recall;
 mod salvage;

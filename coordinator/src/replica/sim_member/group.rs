@@ -12,12 +12,11 @@ use tokio::sync::oneshot;
 use super::super::identity::{Identity, Joined};
 use super::super::membership::Membership;
 use super::super::open::StartError;
+use super::super::policy::{Change, as_seen, due, may_leave, to_raft};
 use super::super::snapshot::{self, Header};
 use super::super::testkit::Layout;
 use super::super::wal::{Position, Promise, Wal, WalOptions};
 use super::Member;
-use crate::group::{as_seen, to_raft};
-use crate::peers::policy::{Change, due, may_leave};
 
 /// Where the group's log begins: behind a snapshot that each founder has, and so not where
 /// the log of a group does that began with nothing.

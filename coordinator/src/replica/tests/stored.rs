@@ -22,8 +22,7 @@ use super::super::testkit::MemStore;
 use super::super::vfs::Vfs as _;
 use super::super::wal::{LogId, Position, Promise, Record, frame};
 use crate::backup::{self, Manifest};
-use crate::group::to_raft;
-use crate::peers::policy::Change;
+use crate::replica::policy::{Change, to_raft};
 use corpus::{Corpus, Fill, from_hex};
 
 #[path = "../../../core/src/tests/stored/corpus.rs"]

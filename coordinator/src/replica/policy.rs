@@ -8,7 +8,11 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::replica::Membership;
+use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2};
+use steading_core::State;
+
+use super::membership::Membership;
+use super::node::GroupStatus;
 
 /// Entries that a learner may be behind the commit and still become a voter. A voter
 /// that is behind counts for the majority, and commits wait for it.
@@ -162,6 +166,58 @@ impl Group {
             (Reverse(member.declined), member.matched, Reverse(*id))
         })
     }
+}
+
+/// What the leader knows of the group by Raft's status and the rows.
+pub(crate) fn as_seen(
+    leader: u64,
+    status: GroupStatus,
+    state: &State,
+    clocks_off: &BTreeSet<u64>,
+) -> Group {
+    let ids: BTreeSet<u64> =
+        status.membership.all().chain(state.replicas().map(|row| row.id)).collect();
+    let member = |id: u64| {
+        let row = state.replica(id);
+        let progress = status.progress.get(&id);
+        Member {
+            known: row.is_some(),
+            removed: row.is_some_and(|row| row.removed),
+            forced: row.is_some_and(|row| row.forced),
+            matched: progress.map_or(0, |progress| progress.matched),
+            active: progress.is_some_and(|progress| progress.active),
+            clock_is_off: clocks_off.contains(&id),
+            declined: 0,
+        }
+    };
+    let members = ids.into_iter().map(|id| (id, member(id))).collect();
+    let GroupStatus { commit, membership, .. } = status;
+    Group { leader, commit, membership, members }
+}
+
+/// The change as Raft has it. Learners change one at a time, voters in a joint
+/// configuration that stays until a change of its own ends it.
+pub(crate) fn to_raft(change: &Change) -> ConfChangeV2 {
+    let one = |kind, id| {
+        let mut one = ConfChangeSingle::default();
+        one.set_change_type(kind);
+        one.node_id = id;
+        one
+    };
+    let mut all = ConfChangeV2::default();
+    match change {
+        Change::AddLearner(id) => all.changes.push(one(ConfChangeType::AddLearnerNode, *id)),
+        Change::RemoveLearner(id) => all.changes.push(one(ConfChangeType::RemoveNode, *id)),
+        Change::Voters { add, remove } => {
+            all.set_transition(ConfChangeTransition::Explicit);
+            let add = add.iter().map(|id| one(ConfChangeType::AddNode, *id));
+            let remove = remove.iter().map(|id| one(ConfChangeType::RemoveNode, *id));
+            all.changes.extend(add.chain(remove));
+        }
+        // The empty change ends it. A transfer is none.
+        Change::LeaveJoint | Change::Transfer(_) => (),
+    }
+    all
 }
 
 #[cfg(test)]
