@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use steading_core::{NewDeploy, Order, Source, alias_of};
 use steading_model::Principal;
@@ -17,17 +16,6 @@ const TITLE_BYTES_MAX: usize = 100;
 /// Of what a run was given, approvers see so many bytes, and where that is too little so many of one name or value.
 const GIVEN_BYTES_MAX: usize = 1_000;
 const GIVEN_PART_BYTES_MAX: usize = 80;
-
-/// What `stead promote` or `stead rollback` asked for.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Ordered {
-    pub(crate) by: String,
-    pub(crate) environment: String,
-    /// `release-N`.
-    pub(crate) release: String,
-    pub(crate) rollback: bool,
-    pub(crate) supersede: bool,
-}
 
 impl Submission {
     /// `opens`: on a person's own machine.

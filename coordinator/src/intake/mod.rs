@@ -1,7 +1,7 @@
 //! From what somebody asks for to a run that is admitted and planned.
 
 pub(crate) mod admission;
-pub(crate) mod deploys;
+mod deploys;
 pub(crate) mod documents;
 mod github;
 mod inputs;

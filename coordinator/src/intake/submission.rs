@@ -80,7 +80,7 @@ pub(crate) struct Submission {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) own_vars: Vec<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub(crate) order: Option<super::deploys::Ordered>,
+    pub(crate) order: Option<Ordered>,
 }
 
 /// Stands for the run's number in its name, which is made before there is one.
@@ -91,6 +91,17 @@ pub(crate) const RUN_STAND_IN: &str = "\u{fffc}";
 pub(crate) struct Server {
     pub(crate) url: String,
     pub(crate) api_url: String,
+}
+
+/// What `stead promote` or `stead rollback` asked for.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Ordered {
+    pub(crate) by: String,
+    pub(crate) environment: String,
+    /// `release-N`.
+    pub(crate) release: String,
+    pub(crate) rollback: bool,
+    pub(crate) supersede: bool,
 }
 
 /// Contexts as a forge has made them.

@@ -16,9 +16,8 @@ use tonic::Status;
 use super::{Promoter, now};
 use crate::blocking::blocking;
 use crate::intake::admission::{Sources, admit, answered, check_source};
-use crate::intake::deploys::Ordered;
 use crate::intake::documents::ProjectDocuments;
-use crate::intake::submission::{Received, Submission};
+use crate::intake::submission::{Ordered, Received, Submission};
 use crate::intake::trust;
 
 const EVENT: &str = "workflow_dispatch";
