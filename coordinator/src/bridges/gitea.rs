@@ -14,7 +14,7 @@ use steading_proto::forge::{ForgeError, Method, ask, request};
 use tokio::sync::{Mutex, OnceCell};
 use tokio::time::Instant;
 
-use super::link::Removal;
+use super::Removal;
 
 /// How long a list of waiting jobs serves those who only look whether to ask for one.
 const LISTED_MAX: Duration = Duration::from_millis(500);

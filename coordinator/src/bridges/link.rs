@@ -15,9 +15,9 @@ use steading_proto::v1;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::Farm;
 use super::gitea::Gitea;
 use super::github::GitHub;
+use super::{Farm, Removal};
 
 /// How long the forge is left alone after a failure: at first, at most by ourselves, and at most where it
 /// says how long.
@@ -68,14 +68,6 @@ pub(super) struct OfLabel {
     pub(super) listens: bool,
     /// So many stand in for jobs that lost a spot machine.
     pub(super) on_demand: u32,
-}
-
-/// What became of a registration that was to be deleted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Removal {
-    Gone,
-    /// It has a job.
-    Busy,
 }
 
 /// A time that doubles.

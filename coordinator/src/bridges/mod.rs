@@ -12,9 +12,11 @@ mod gitea;
 mod github;
 mod hire;
 mod link;
+mod listen;
 mod room;
 mod settle;
 mod tasks;
+mod whose;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,11 +34,12 @@ use crate::leadership::Leadership;
 use crate::pools;
 use crate::replica::Replica;
 use crate::sessions::Sessions;
-pub(crate) use github::{Whose, check_key};
+pub(crate) use github::check_key;
 use link::Api;
-pub(crate) use link::{Link, Removal};
+pub(crate) use link::Link;
 use room::Counts;
 pub(crate) use tasks::Taken;
+pub(crate) use whose::Whose;
 
 /// Least time between two looks at a state that changes.
 const LOOK: Duration = Duration::from_millis(50);
@@ -60,6 +63,14 @@ pub(crate) struct Farm {
 pub(crate) struct Bridges {
     pub(crate) farm: Farm,
     links: Arc<Mutex<BTreeMap<String, Arc<Link>>>>,
+}
+
+/// What became of a registration that was to be deleted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Removal {
+    Gone,
+    /// It has a job.
+    Busy,
 }
 
 /// What a keeper was started for: it is another one's turn when any of it changes.
@@ -227,7 +238,7 @@ async fn keep(link: Arc<Link>, bridge: Bridge, stop: CancellationToken) -> Strin
         (Api::GitHub(github), Some(_)) => {
             let wake = tokio::sync::Notify::new();
             let hire = hire::keep(&link, label, &wake, &stop);
-            join(github::listen(&link, github, label, &wake, &stop), hire).await;
+            join(listen::listen(&link, github, label, &wake, &stop), hire).await;
         }
         (Api::Gitea(_), Some(_)) => {
             hire::keep(&link, label, &tokio::sync::Notify::new(), &stop).await;

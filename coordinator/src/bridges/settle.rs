@@ -12,11 +12,11 @@ use steading_proto::forge::ForgeError;
 use steading_proto::forge::runner_v1::Runner;
 use tokio::time::Instant;
 
-use super::LOOK;
 use super::github::{Rerun, SessionName};
 use super::hire::LIFE_MS_MAX;
-use super::link::{Api, Link, Pause, Removal, asked_rest};
+use super::link::{Api, Link, Pause, asked_rest};
 use super::tasks::Taken;
+use super::{LOOK, Removal};
 
 /// Longest time between two looks.
 const PERIOD: Duration = Duration::from_secs(1);

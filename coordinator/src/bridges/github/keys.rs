@@ -28,7 +28,7 @@ const RENEW_BEFORE_S: u64 = 60;
 const SHOWN_MAX: u32 = 4;
 const SHOW_AGAIN: Duration = Duration::from_millis(250);
 
-pub(super) struct Keys {
+pub(in crate::bridges) struct Keys {
     /// Of the REST API.
     api: String,
     url: String,
@@ -46,9 +46,9 @@ enum Key {
 
 /// Where the service for runners is, and an admin's token for it.
 #[derive(Clone, Deserialize)]
-pub(super) struct Service {
-    pub(super) url: String,
-    pub(super) token: String,
+pub(in crate::bridges) struct Service {
+    pub(in crate::bridges) url: String,
+    pub(in crate::bridges) token: String,
 }
 
 #[derive(Deserialize)]
@@ -99,7 +99,7 @@ impl Keys {
     }
 
     /// Whether runners of this scope can get jobs of the repository.
-    pub(super) fn covers(&self, repository: &str) -> bool {
+    pub(in crate::bridges) fn covers(&self, repository: &str) -> bool {
         let owner = repository.split('/').next().unwrap_or_default();
         match self.scope.split_once('/') {
             Some(("orgs", name)) => name.eq_ignore_ascii_case(owner),
@@ -121,7 +121,7 @@ impl Keys {
         answer
     }
 
-    pub(super) async fn service(&self) -> Result<Service, ForgeError> {
+    pub(in crate::bridges) async fn service(&self) -> Result<Service, ForgeError> {
         let mut known = self.service.lock().await;
         let soon = since_epoch().as_secs() + RENEW_BEFORE_S;
         if let Some(service) =

@@ -2,28 +2,25 @@
 //! 0.4, with the version 6.0-preview.
 
 mod keys;
-mod listen;
 mod runs;
 
 use std::collections::BTreeMap;
 
 use anyhow::Context as _;
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use steading_core::NewBridge;
 use steading_proto::forge::{ForgeError, Method, RequestBuilder, Url, ask, request};
 use tokio::sync::{Mutex, OnceCell};
 
-use super::link::Removal;
+use super::Removal;
 use crate::cache::Cache;
 use keys::Keys;
 pub(crate) use keys::check_key;
-pub(super) use listen::{SessionName, listen};
 pub(super) use runs::Rerun;
-pub(crate) use runs::Whose;
 
-const SETS: &str = "_apis/runtime/runnerscalesets";
+pub(super) const SETS: &str = "_apis/runtime/runnerscalesets";
 const RUNNERS: &str = "_apis/distributedtask/pools/0/agents";
 const VERSION: &str = "api-version=6.0-preview";
 
@@ -36,14 +33,21 @@ const RUNS_KNOWN_MAX: usize = 1_000;
 #[derive(Debug)]
 pub(super) struct GitHub {
     url: Url,
-    keys: Keys,
+    pub(super) keys: Keys,
     group_name: String,
     group: OnceCell<u64>,
     /// By label.
     sets: Mutex<BTreeMap<String, u64>>,
     /// By label: what its session said last.
     heard: parking_lot::Mutex<BTreeMap<String, Statistics>>,
-    runs: Cache<(String, u64), runs::WorkflowRun>,
+    pub(super) runs: Cache<(String, u64), runs::WorkflowRun>,
+}
+
+/// By which the next leader takes it up, or ends it.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(super) struct SessionName {
+    pub(super) set: u64,
+    pub(super) id: String,
 }
 
 #[derive(Deserialize)]
@@ -59,7 +63,7 @@ struct Named {
 
 #[derive(Clone, Copy, Debug, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Statistics {
+pub(super) struct Statistics {
     /// Those that run with them.
     #[serde(default)]
     total_assigned_jobs: u32,
@@ -103,7 +107,7 @@ impl GitHub {
         Ok(it.total_assigned_jobs.saturating_sub(it.total_running_jobs))
     }
 
-    fn hear(&self, label: &str, statistics: Option<Statistics>) {
+    pub(super) fn hear(&self, label: &str, statistics: Option<Statistics>) {
         self.heard.lock().extend(statistics.map(|it| (label.to_owned(), it)));
     }
 
@@ -182,12 +186,12 @@ impl GitHub {
         }
     }
 
-    async fn forget_set(&self, set: u64) {
+    pub(super) async fn forget_set(&self, set: u64) {
         self.sets.lock().await.retain(|_, known| *known != set);
     }
 
     /// Found by its name, or made.
-    async fn set(&self, label: &str) -> Result<u64, ForgeError> {
+    pub(super) async fn set(&self, label: &str) -> Result<u64, ForgeError> {
         let mut sets = self.sets.lock().await;
         if let Some(set) = sets.get(label) {
             return Ok(*set);
@@ -239,7 +243,7 @@ impl GitHub {
     }
 
     /// A call to the service for runners, once more with a new token where the one that it had is over.
-    async fn call<T: DeserializeOwned>(
+    pub(super) async fn call<T: DeserializeOwned>(
         &self,
         method: Method,
         path: &str,
@@ -262,7 +266,7 @@ impl GitHub {
     }
 }
 
-fn to_service(
+pub(super) fn to_service(
     method: Method,
     service: &str,
     path: &str,
@@ -273,6 +277,6 @@ fn to_service(
     request(method, url.as_str())
 }
 
-fn address(text: &str) -> Result<Url, ForgeError> {
+pub(super) fn address(text: &str) -> Result<Url, ForgeError> {
     text.parse().map_err(|_| ForgeError::Unreadable("an address that GitHub gave".to_owned()))
 }

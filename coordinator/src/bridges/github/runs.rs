@@ -2,27 +2,23 @@
 
 use serde::Deserialize;
 use serde_json::Value;
-use steading_core::{ForgeJob, Title};
-use steading_model::Trust;
+use steading_core::ForgeJob;
 use steading_proto::forge::{ForgeError, Method};
-use steading_proto::v1;
 
-use super::super::link::{Api, Link};
 use super::GitHub;
-use crate::intake::trust::{Origin, of_forge};
 
 /// Pages of a run's jobs that are read: of a larger one nothing is run again.
 const PAGES_MAX: u32 = 20;
 const PAGE_JOBS: usize = 100;
 
 #[derive(Clone, Debug, Deserialize)]
-pub(super) struct WorkflowRun {
-    name: Option<String>,
-    event: String,
-    head_branch: Option<String>,
+pub(in crate::bridges) struct WorkflowRun {
+    pub(in crate::bridges) name: Option<String>,
+    pub(in crate::bridges) event: String,
+    pub(in crate::bridges) head_branch: Option<String>,
     /// None where it was deleted.
-    head_repository: Option<Repository>,
-    actor: Option<Actor>,
+    pub(in crate::bridges) head_repository: Option<Repository>,
+    pub(in crate::bridges) actor: Option<Actor>,
     #[serde(default)]
     run_attempt: u32,
     status: Option<String>,
@@ -30,13 +26,13 @@ pub(super) struct WorkflowRun {
 }
 
 #[derive(Clone, Debug, Deserialize)]
-struct Repository {
-    full_name: String,
+pub(in crate::bridges) struct Repository {
+    pub(in crate::bridges) full_name: String,
 }
 
 #[derive(Clone, Debug, Deserialize)]
-struct Actor {
-    login: String,
+pub(in crate::bridges) struct Actor {
+    pub(in crate::bridges) login: String,
 }
 
 #[derive(Deserialize)]
@@ -55,16 +51,6 @@ struct Job {
     completed_at: Option<String>,
 }
 
-/// Whose job a runner has got.
-#[derive(Debug)]
-pub(crate) enum Whose {
-    /// Forgejo and Gitea do not tell of their own runners.
-    Unknown,
-    Known(ForgeJob, Title),
-    /// It is none that this bridge could have.
-    Elsewhere,
-}
-
 /// What became of jobs that lost their machines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::bridges) enum Rerun {
@@ -73,59 +59,6 @@ pub(in crate::bridges) enum Rerun {
     Begun,
     /// Somebody else did it, or something else failed too.
     Never,
-}
-
-impl Link {
-    /// `said`: by the runner, before anything of the job has run. It names the run; who is behind that, GitHub
-    /// is asked.
-    pub(crate) async fn whose(&self, said: &v1::BeginJobRequest) -> Result<Whose, ForgeError> {
-        let Api::GitHub(github) = &self.api else { return Ok(Whose::Unknown) };
-        let is_name = |part: &str| {
-            let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
-            part.bytes().all(is_plain) && part.bytes().any(|byte| byte != b'.')
-        };
-        let named = said.repository.split_once('/').filter(|(a, b)| is_name(a) && is_name(b));
-        let state = self.farm.replica.view();
-        let project = state.project(&self.definition.project.name);
-        let Some(project) =
-            project.filter(|_| named.is_some() && github.keys.covers(&said.repository))
-        else {
-            return Ok(Whose::Elsewhere);
-        };
-        let key = (said.repository.to_ascii_lowercase(), said.run_id);
-        let run = match github.runs.get(&key) {
-            Some(run) => run,
-            None => self.for_agent("whose", github.run(&key.0, key.1)).await?,
-        };
-        github.runs.insert(key, run.clone(), 1);
-        let short = ["refs/heads/", "refs/tags/"].iter().find_map(|it| said.r#ref.strip_prefix(it));
-        let origin = Origin {
-            repository: &said.repository,
-            head: run.head_repository.as_ref().map(|it| it.full_name.as_str()),
-            actor: run.actor.as_ref().map_or("", |it| &it.login),
-            event: &run.event,
-            git_ref: &said.r#ref,
-            is_confirmed: short.is_some() && short == run.head_branch.as_deref(),
-            bases: [&said.base_ref, &said.default_branch],
-        };
-        let (trust, refs) = of_forge(project, &origin, self.definition.foreign);
-        let (repository, workflow) = (said.repository.clone(), run.name.unwrap_or_default());
-        let title = Title {
-            name: format!("{repository}: {workflow} / {}", said.job),
-            link: format!("{}/{repository}/actions/runs/{}", github.server(), said.run_id),
-        };
-        let job = ForgeJob { repository, run: said.run_id, attempt: said.run_attempt, trust, refs };
-        Ok(Whose::Known(job, title))
-    }
-
-    /// Why a job of this trust must not run on this bridge's agents.
-    pub(crate) fn refusal(&self, trust: Trust) -> Option<String> {
-        (trust == Trust::Foreign && !self.definition.foreign).then(|| {
-            "this job is a fork's or Dependabot's, and the runner is on a machine that others' jobs trust: give \
-             it the label of a bridge that was made with `--foreign`"
-                .to_owned()
-        })
-    }
 }
 
 impl GitHub {
@@ -166,7 +99,11 @@ impl GitHub {
         Ok(Rerun::Never)
     }
 
-    async fn run(&self, repository: &str, run: u64) -> Result<WorkflowRun, ForgeError> {
+    pub(in crate::bridges) async fn run(
+        &self,
+        repository: &str,
+        run: u64,
+    ) -> Result<WorkflowRun, ForgeError> {
         self.keys.rest(Method::GET, &format!("repos/{repository}/actions/runs/{run}")).await
     }
 }

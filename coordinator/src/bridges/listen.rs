@@ -1,18 +1,18 @@
-//! The one session that a scale set may have, and its messages.
+//! The one session that a scale set of GitHub may have, and its messages.
 
 use std::time::Duration;
 
 use anyhow::Context as _;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::{Value, json};
 use steading_proto::forge::{ForgeError, Method, RequestBuilder, Url, ask, request};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::super::link::{Link, Pause};
-use super::super::room::Counts;
-use super::{GitHub, SETS, Statistics, address, to_service};
+use super::github::{GitHub, SETS, SessionName, Statistics, address, to_service};
+use super::link::{Link, Pause};
+use super::room::Counts;
 
 /// GitHub answers within some 50 seconds.
 const POLL_MAX: Duration = Duration::from_secs(90);
@@ -20,13 +20,6 @@ const POLL_MAX: Duration = Duration::from_secs(90);
 /// Least time of a poll that brings nothing, and how often it is seen whether the farm has more room than
 /// GitHub was told.
 const PERIOD: Duration = Duration::from_secs(1);
-
-/// By which the next leader takes it up, or ends it.
-#[derive(Clone, Debug, Deserialize, Serialize)]
-pub(in crate::bridges) struct SessionName {
-    pub(super) set: u64,
-    pub(super) id: String,
-}
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -59,7 +52,7 @@ struct Message {
 }
 
 /// Takes the jobs that GitHub offers, until `stop`. `wake` hears of every change.
-pub(in crate::bridges) async fn listen(
+pub(super) async fn listen(
     link: &Link,
     github: &GitHub,
     label: &str,
