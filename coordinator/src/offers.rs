@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use steading_base::blocking;
 use steading_core::{Job, Lease, Outcome, Proposal, State};
-use steading_model::{Conclusion, Digest, FailureClass, Space, StepCounts};
+use steading_model::{Digest, FailureClass, Space};
 use steading_proto::v1;
 use tokio::time::Instant;
 
@@ -149,13 +149,8 @@ impl Offers {
     }
 
     async fn give_up(&self, lease: Lease, error: &DocumentError) {
-        let outcome = Outcome {
-            conclusion: Conclusion::Failure,
-            class: Some(FailureClass::Config),
-            result: None,
-            counts: StepCounts::default(),
-            message: format!("the job cannot be started: {error}"),
-        };
+        let why = format!("the job cannot be started: {error}");
+        let outcome = Outcome::failure(FailureClass::Config, &why);
         if let Err(error) = self.replica.propose(Proposal::CompleteAttempt { lease, outcome }).await
         {
             // The lease expires, and the next attempt ends up here again.

@@ -64,9 +64,7 @@ impl State {
 
     /// Those of one key, or all of the run.
     pub(crate) fn forget_aside(&mut self, run: RunId, key: Option<&str>) {
-        for key in Vec::from_iter(self.aside_of(run, key).map(|(key, _)| key.clone())) {
-            self.aside.set(&key, None);
-        }
+        self.aside.remove_all(self.aside_of(run, key).map(|(key, _)| key.clone()).collect());
     }
 
     fn aside_of<'a>(

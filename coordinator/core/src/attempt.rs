@@ -129,10 +129,7 @@ impl State {
             self.deploy_requests.set(&key, None);
         }
         self.set_job(turn, id, None);
-        let attempts: Vec<u64> = self.earlier_attempts(id).map(|(number, _)| number).collect();
-        for number in attempts {
-            self.attempts.set(&(id, number), None);
-        }
+        self.attempts.remove_all(self.earlier_attempts(id).map(|it| (id, it.0)).collect());
         if self.deploys.get(&id).is_some() {
             self.deploys.set(&id, None);
         }

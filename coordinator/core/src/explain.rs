@@ -16,7 +16,7 @@ use crate::effect::Rejection;
 use crate::index::{Lane, Place};
 use crate::level::LEVEL_THIRD;
 use crate::limits::at_most;
-use crate::placement::{Lost, lacks};
+use crate::placement::{Lost, could_run, lacks};
 use crate::promotion::Unmet;
 use crate::proposal::Outcome;
 use crate::rows::{Agent, Job, Member, Run};
@@ -131,14 +131,8 @@ impl State {
                 continue;
             }
             if let Some(wait) = self.hopeless(&Lane::of(job)) {
-                let outcome = Outcome {
-                    conclusion: steading_model::Conclusion::Failure,
-                    class: Some(FailureClass::Config),
-                    result: None,
-                    counts: Default::default(),
-                    message: format!("it waited too long: {}", wait.in_a_row()),
-                };
-                self.finish_job(turn, id, outcome);
+                let why = format!("it waited too long: {}", wait.in_a_row());
+                self.finish_job(turn, id, Outcome::failure(FailureClass::Config, &why));
             }
         }
         Ok(())
@@ -195,9 +189,7 @@ impl State {
 
     /// Why no agent that is known, wherever it is now, could ever run jobs of the lane.
     fn hopeless(&self, lane: &Lane) -> Option<Wait> {
-        let able = |agent: &&Agent| has_labels(agent, lane) && has_kind(agent, lane);
-        let fits = |agent: &Agent| lane.resources.fits(agent.definition.resources);
-        if self.known_agents().filter(able).any(fits) {
+        if self.known_agents().any(|agent| could_run(agent, lane)) {
             return None;
         }
         if self.known_agents().next().is_none() {
@@ -239,8 +231,7 @@ impl State {
         let able: Vec<&Agent> = self
             .known_agents()
             .filter(|agent| lacks::lacks(&lane.labels, &agent.definition.labels) <= least)
-            .filter(|agent| has_labels(agent, lane) && has_kind(agent, lane))
-            .filter(|agent| lane.resources.fits(agent.definition.resources))
+            .filter(|agent| could_run(agent, lane))
             .collect();
         let names = |agents: &[&Agent]| {
             agents.iter().take(LISTED_MAX).map(|agent| agent.definition.name.clone()).collect()
@@ -286,18 +277,9 @@ impl State {
         let mut ahead = 0;
         let mut first: Option<Place> = None;
         let own = Lane::of(job);
-        let able: Vec<&Agent> = self
-            .known_agents()
-            .filter(|agent| has_labels(agent, &own) && has_kind(agent, &own))
-            .filter(|agent| own.resources.fits(agent.definition.resources))
-            .collect();
-        let shares = |lane: &Lane| {
-            able.iter().any(|agent| {
-                has_labels(agent, lane)
-                    && has_kind(agent, lane)
-                    && lane.resources.fits(agent.definition.resources)
-            })
-        };
+        let able: Vec<&Agent> =
+            self.known_agents().filter(|agent| could_run(agent, &own)).collect();
+        let shares = |lane: &Lane| able.iter().any(|agent| could_run(agent, lane));
         let lanes = self
             .index
             .queue

@@ -106,14 +106,8 @@ impl State {
         // Who comes late with one is told so for a while.
         let may_stay = self.is_at(LEVEL_SECOND) && self.tokens.len() < TOKENS_MAX;
         let stays_ms = if may_stay { TOKEN_MS_MAX } else { 0 };
-        let over: Vec<String> = self
-            .tokens()
-            .filter(|known| known.expires.plus_ms(stays_ms) <= turn.now)
-            .map(|known| known.definition.id.clone())
-            .collect();
-        for id in over {
-            self.tokens.set(&id, None);
-        }
+        let over = self.tokens().filter(|known| known.expires.plus_ms(stays_ms) <= turn.now);
+        self.tokens.remove_all(over.map(|known| known.definition.id.clone()).collect());
         let tokens = self.tokens.len();
         one_more("tokens", tokens, TOKENS_MAX)?;
         let row = Token {

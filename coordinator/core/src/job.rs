@@ -7,9 +7,7 @@ use steading_model::limits::{
     JOB_ROW_BYTES_MAX, JOB_ROW_GROWTH_BYTES_MAX, LABELS_MAX, OUTCOME_MESSAGE_BYTES_MAX,
     PRIORITY_MAX, head,
 };
-use steading_model::{
-    Conclusion, FOREIGN_PREFIX, FailureClass, JobId, RunId, StepCounts, Timestamp, Trust,
-};
+use steading_model::{Conclusion, FOREIGN_PREFIX, FailureClass, JobId, RunId, Timestamp, Trust};
 
 use crate::deploys::{Deploy, RequestStage};
 use crate::effect::{Effect, Rejection};
@@ -108,8 +106,7 @@ impl State {
             let message = format!(
                 "`runs-on` has `{label}`: the farm alone puts `{FOREIGN_PREFIX}` before labels, leave it out"
             );
-            let (conclusion, class) = (Conclusion::Failure, Some(FailureClass::Config));
-            return Some(Outcome { conclusion, class, ..cancelled(&message) });
+            return Some(Outcome::failure(FailureClass::Config, &message));
         }
         if trust == Trust::Foreign {
             // One without labels would fit everywhere.
@@ -199,11 +196,5 @@ impl State {
 const SIBLING_FAILED: &str = "another leg of the matrix failed, and `fail-fast` is on";
 
 pub(crate) fn cancelled(why: &str) -> Outcome {
-    Outcome {
-        conclusion: Conclusion::Cancelled,
-        class: Some(FailureClass::Cancelled),
-        result: None,
-        counts: StepCounts::default(),
-        message: why.to_owned(),
-    }
+    Outcome::decided(Conclusion::Cancelled, Some(FailureClass::Cancelled), why)
 }

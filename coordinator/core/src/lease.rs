@@ -3,7 +3,7 @@
 use steading_model::limits::{
     ASSIGNMENTS_PER_PROPOSAL_MAX, INFRASTRUCTURE_RETRIES_MAX, PREEMPTIONS_MAX,
 };
-use steading_model::{AgentId, Conclusion, FailureClass, Incarnation, JobId, StepCounts, Work};
+use steading_model::{AgentId, Conclusion, FailureClass, Incarnation, JobId, Work};
 
 use crate::effect::{Effect, Rejection};
 use crate::job::cancelled;
@@ -24,19 +24,16 @@ impl State {
         for assignment in assignments {
             // The dispatcher chose on a version that may be stale by now. The choice is
             // checked here, where every replica gets the same answer.
-            match self.check_assignment(assignment) {
-                Ok(()) if self.begin_deploy(turn, assignment.job) => self.grant(turn, assignment),
-                Ok(()) => turn.effects.push(Effect::NotAssigned {
-                    job: assignment.job,
-                    agent: assignment.agent,
-                    why: Rejection::JobNotQueued,
-                }),
-                Err(why) => turn.effects.push(Effect::NotAssigned {
-                    job: assignment.job,
-                    agent: assignment.agent,
-                    why,
-                }),
-            }
+            let why = match self.check_assignment(assignment) {
+                Ok(()) if self.begin_deploy(turn, assignment.job) => {
+                    self.grant(turn, assignment);
+                    continue;
+                }
+                Ok(()) => Rejection::JobNotQueued,
+                Err(why) => why,
+            };
+            let Assignment { job, agent, .. } = *assignment;
+            turn.effects.push(Effect::NotAssigned { job, agent, why });
         }
         Ok(())
     }
@@ -150,7 +147,7 @@ impl State {
                 true => FailureClass::Preempted,
                 false => FailureClass::AgentLost,
             };
-            self.retry_or_finish(turn, lease.work, failure(class, why));
+            self.retry_or_finish(turn, lease.work, Outcome::failure(class, why));
         }
     }
 
@@ -189,13 +186,14 @@ impl State {
             // This agent cannot do it, another may. Counted, so that a job that no agent
             // wants ends some day.
             (false, class) => {
-                self.retry_or_finish(turn, lease.work, failure(class, "no agent could start it"));
+                let outcome = Outcome::failure(class, "no agent could start it");
+                self.retry_or_finish(turn, lease.work, outcome);
             }
             (true, FailureClass::Cancelled) => {
                 self.finish_job(turn, job, cancelled(WAS_CANCELLED));
             }
             (true, class) => {
-                let outcome = failure(class, "its agent gave it back");
+                let outcome = Outcome::failure(class, "its agent gave it back");
                 if class.is_infrastructure() {
                     self.retry_or_finish(turn, lease.work, outcome);
                 } else {
@@ -329,7 +327,8 @@ impl State {
 
     pub(crate) fn requeue(&mut self, turn: &mut Turn, id: JobId) {
         if !self.may_begin_again(id) {
-            let lost = failure(FailureClass::AgentLost, "it had begun, and is not repeated");
+            let lost =
+                Outcome::failure(FailureClass::AgentLost, "it had begun, and is not repeated");
             return self.finish_job(turn, id, lost);
         }
         self.edit_job(turn, id, |job| job.status = JobStatus::Queued);
@@ -340,13 +339,3 @@ impl State {
 const NOT_REPEATED: &str =
     "; a deploy is not repeated by itself: look at what it did, then `stead retry`";
 pub(crate) const WAS_CANCELLED: &str = "it was cancelled";
-
-fn failure(class: FailureClass, why: &str) -> Outcome {
-    Outcome {
-        conclusion: Conclusion::Failure,
-        class: Some(class),
-        result: None,
-        counts: StepCounts::default(),
-        message: why.to_owned(),
-    }
-}

@@ -17,7 +17,6 @@ use std::sync::Arc;
 use steading_model::{Conclusion, JobId, RunId};
 
 use crate::deploys::RequestStage;
-use crate::job::cancelled;
 use crate::proposal::{NewJob, Outcome};
 use crate::rows::{Job, Matrix, Member};
 use crate::state::{State, Step, Turn};
@@ -80,8 +79,7 @@ impl State {
 
     /// Its turn has come.
     pub(crate) fn take_lock(&mut self, turn: &mut Turn, lock: JobId) {
-        let outcome = Outcome { conclusion: Conclusion::Success, class: None, ..cancelled("") };
-        self.finish_job(turn, lock, outcome);
+        self.finish_job(turn, lock, Outcome::decided(Conclusion::Success, None, ""));
     }
 
     /// Cancels a lock that holds its group.

@@ -70,9 +70,7 @@ impl State {
         let row = SigningKey { public, sealed, from };
         at_most("size of a key", row.to_bytes().len(), KEY_BYTES_MAX)?;
         let gone = self.keys.iter().map(|(id, _)| id.clone()).filter(|id| !stay.contains(id));
-        for id in gone.collect::<Vec<_>>() {
-            self.keys.set(&id, None);
-        }
+        self.keys.remove_all(gone.collect());
         self.keys.put(&row.public.id.clone(), row);
         Ok(())
     }

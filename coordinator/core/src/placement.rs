@@ -38,7 +38,7 @@ use room::Rooms;
 
 use crate::index::{Lane, Place};
 use crate::proposal::{Assignment, NewAgent};
-use crate::rows::Job;
+use crate::rows::{Agent, Job};
 use crate::state::State;
 
 /// How long smaller jobs may go before one that fits nowhere, milliseconds.
@@ -106,6 +106,12 @@ type Kind<'a> = (&'a [String], Option<Provisioning>);
 
 fn kind(lane: &Lane) -> Kind<'_> {
     (&lane.labels, lane.provisioning)
+}
+
+/// Whether the agent is one for jobs of this lane, when it runs nothing else.
+pub(crate) fn could_run(agent: &Agent, lane: &Lane) -> bool {
+    let NewAgent { labels, provisioning, resources, .. } = &*agent.definition;
+    admits(lane, labels, *provisioning) && lane.resources.fits(*resources)
 }
 
 pub(crate) fn admits(lane: &Lane, labels: &[String], provisioning: Provisioning) -> bool {

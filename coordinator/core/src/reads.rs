@@ -90,6 +90,11 @@ impl State {
         self.jobs.get(&job).map(Arc::as_ref)
     }
 
+    /// The run that has this job.
+    pub fn run_of(&self, job: JobId) -> Option<&Run> {
+        self.run(self.job(job)?.run)
+    }
+
     /// The jobs of a run by id.
     pub fn jobs_of(&self, run: RunId) -> impl Iterator<Item = &Job> {
         self.job_ids(run).filter_map(|job| self.job(job))

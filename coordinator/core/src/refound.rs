@@ -88,9 +88,7 @@ impl State {
                 .any(|role| who.starts_with(&subject(*role, "")))
         };
         let denied = self.denied.iter().map(|(who, _)| who.clone());
-        for who in denied.filter(|who| !is_name(who)).collect::<Vec<_>>() {
-            self.denied.set(&who, None);
-        }
+        self.denied.remove_all(denied.filter(|who| !is_name(who)).collect());
         // Whoever watched the old group may have seen them in a later state.
         let open: Vec<RunId> = self.open_runs().map(|run| run.id).collect();
         for run in open {
@@ -129,8 +127,5 @@ impl State {
 }
 
 fn clear<R: Row>(table: &mut Table<R>) {
-    let keys: Vec<R::Key> = table.iter().map(|(key, _)| key.clone()).collect();
-    for key in keys {
-        table.set(&key, None);
-    }
+    table.remove_all(table.iter().map(|(key, _)| key.clone()).collect());
 }

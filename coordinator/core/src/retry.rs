@@ -134,10 +134,7 @@ impl State {
     fn forget_jobs(&mut self, turn: &Turn, id: RunId, jobs: &[JobId]) {
         if !self.is_at(LEVEL_SECOND) {
             let artifacts = self.artifacts_of(id).filter(|(_, row)| jobs.contains(&row.job));
-            let artifacts: Vec<String> = artifacts.map(|(name, _)| name.to_owned()).collect();
-            for name in artifacts {
-                self.artifacts.set(&(id, name), None);
-            }
+            self.artifacts.remove_all(artifacts.map(|(name, _)| (id, name.to_owned())).collect());
         }
         if self.is_at(LEVEL_SIXTH) {
             self.set_aside(turn, id, jobs);

@@ -276,10 +276,7 @@ impl State {
     fn forget_earlier_attempts(&mut self, id: RunId, max: usize) {
         let jobs = self.job_ids(id);
         let attempts = jobs.flat_map(|job| self.earlier_attempts(job).map(move |it| (job, it.0)));
-        let attempts: Vec<(JobId, u64)> = attempts.take(max).collect();
-        for attempt in attempts {
-            self.attempts.set(&attempt, None);
-        }
+        self.attempts.remove_all(attempts.take(max).collect());
     }
 
     pub(crate) fn forget_run(&mut self, turn: &Turn, id: RunId) {
@@ -292,15 +289,9 @@ impl State {
         let of_run = |key: &(RunId, String)| (key.0 == id).then(|| key.clone());
         let from = (id, String::new());
         let matrices = self.matrices.range(from.clone()..);
-        let matrices: Vec<_> = matrices.map_while(|(key, _)| of_run(key)).collect();
-        for key in matrices {
-            self.matrices.set(&key, None);
-        }
+        self.matrices.remove_all(matrices.map_while(|(key, _)| of_run(key)).collect());
         let artifacts = self.artifacts.range(from..);
-        let artifacts: Vec<_> = artifacts.map_while(|(key, _)| of_run(key)).collect();
-        for key in artifacts {
-            self.artifacts.set(&key, None);
-        }
+        self.artifacts.remove_all(artifacts.map_while(|(key, _)| of_run(key)).collect());
         let project = self.run(id).map(|run| run.definition.request.project.clone());
         self.set_run(turn, id, None);
         if let Some(project) = project {

@@ -92,6 +92,13 @@ impl<R: Row> Table<R> {
         self.set(key, Some(Arc::new(row)))
     }
 
+    /// [`Table::set`] to none, for each of these keys.
+    pub(crate) fn remove_all(&mut self, keys: Vec<R::Key>) {
+        for key in keys {
+            self.set(&key, None);
+        }
+    }
+
     /// Like [`Table::set`], without joining the write-set: for undoing and loading.
     pub(crate) fn restore(&mut self, key: &R::Key, row: Option<Arc<R>>) -> Option<Arc<R>> {
         match row {

@@ -77,8 +77,6 @@ impl State {
 
     pub(crate) fn end_visits(&mut self, ends: impl Fn(&Visit) -> bool) {
         let ended = self.visits.iter().filter(|(_, it)| ends(it)).map(|(hash, _)| hash.clone());
-        for hash in ended.collect::<Vec<_>>() {
-            self.visits.set(&hash, None);
-        }
+        self.visits.remove_all(ended.collect());
     }
 }

@@ -158,9 +158,7 @@ impl State {
             .rev()
             .filter(|it| it.1.fate.is_some())
             .skip(SETTLED_MAX);
-        for key in old.map(|it| it.0.clone()).collect::<Vec<_>>() {
-            self.deliveries.set(&key, None);
-        }
+        self.deliveries.remove_all(old.map(|it| it.0.clone()).collect());
         Ok(())
     }
 
@@ -172,8 +170,6 @@ impl State {
 
     fn forget_webhook(&mut self, key: &(ProjectId, String)) {
         self.webhooks.set(key, None);
-        for key in self.deliveries(key.0, &key.1).map(|it| it.0.clone()).collect::<Vec<_>>() {
-            self.deliveries.set(&key, None);
-        }
+        self.deliveries.remove_all(self.deliveries(key.0, &key.1).map(|it| it.0.clone()).collect());
     }
 }

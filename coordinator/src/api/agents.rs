@@ -399,7 +399,7 @@ impl AgentsService {
     /// The documents and blobs of the lease's project, also where the lease has ended.
     pub(super) fn documents_of(&self, lease: Lease) -> Result<ProjectDocuments, Status> {
         let state = self.replica.view();
-        let run = state.job(lease.work.job).and_then(|job| state.run(job.run));
+        let run = state.run_of(lease.work.job);
         Ok(self.documents.of(run.ok_or_else(lease_stale)?.definition.space()))
     }
 }

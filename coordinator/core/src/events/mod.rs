@@ -215,7 +215,6 @@ fn below<'a, R: Row<Key = (String, String)>>(
 }
 
 fn clear_below<R: Row<Key = (String, String)>>(table: &mut Table<R>, repository: &str) {
-    for name in below(table, repository).map(|(name, _)| name.to_owned()).collect::<Vec<_>>() {
-        table.set(&(repository.to_owned(), name), None);
-    }
+    let keys = below(table, repository).map(|(name, _)| (repository.to_owned(), name.to_owned()));
+    table.remove_all(keys.collect());
 }

@@ -93,13 +93,9 @@ impl State {
     }
 
     pub(super) fn forget_reports(&mut self, repository: &str) {
-        for key in self.reports(repository).map(|it| it.0.clone()).collect::<Vec<_>>() {
-            self.reports.set(&key, None);
-        }
+        self.reports.remove_all(self.reports(repository).map(|it| it.0.clone()).collect());
         let its = self.checks.iter().filter(|(_, it)| it.repository == repository);
-        for run in its.map(|it| *it.0).collect::<Vec<_>>() {
-            self.checks.set(&run, None);
-        }
+        self.checks.remove_all(its.map(|it| *it.0).collect());
     }
 
     fn of_retired(&self, run: RunId) -> About {

@@ -4,7 +4,7 @@
 use steading_model::labels::{ACTIONS_LABEL, CONTAINERS_LABEL, NO_BASH_LABEL, NO_NODE_LABEL};
 use steading_model::plain_label;
 
-use super::admits;
+use super::could_run;
 use crate::index::Lane;
 use crate::state::State;
 
@@ -27,11 +27,9 @@ pub(super) fn lacks_any(labels: &[String]) -> bool {
 /// The fewest that an agent lacks which could run them: they go to none that lacks more. One that is
 /// busy, cordoned or not connected counts, or a change of leader would fail jobs; one that has left does not.
 pub(crate) fn least(state: &State, lane: &Lane) -> u8 {
-    let there = state.agents().filter(|it| !it.removed && !it.retired).map(|it| &it.definition);
-    let able = there.filter(|it| {
-        admits(lane, &it.labels, it.provisioning) && lane.resources.fits(it.resources)
-    });
-    let mut lacked = able.map(|it| lacks(&lane.labels, &it.labels));
+    let there = state.agents().filter(|it| !it.removed && !it.retired);
+    let able = there.filter(|it| could_run(it, lane));
+    let mut lacked = able.map(|it| lacks(&lane.labels, &it.definition.labels));
     // The usual farm is done with its first agent.
     lacked.try_fold(u8::MAX, |least, it| (it > 0).then(|| least.min(it))).unwrap_or(0)
 }

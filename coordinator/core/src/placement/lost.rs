@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use steading_model::{AgentId, FailureClass, Incarnation, Timestamp};
 
-use super::{admits, lacks};
+use super::{could_run, lacks};
 use crate::index::Lane;
 use crate::rows::{Agent, Job};
 use crate::state::State;
@@ -47,8 +47,7 @@ impl Lost {
         let would_do = |agent: &Agent| {
             let it = &agent.definition;
             agent.takes_work()
-                && admits(&lane, &it.labels, it.provisioning)
-                && lane.resources.fits(it.resources)
+                && could_run(agent, &lane)
                 && (!lacks::lacks_any(&it.labels)
                     || lacks::lacks(&lane.labels, &it.labels) <= *least)
         };

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use steading_model::{AgentId, Incarnation, JobId, ProjectName, Resources, Timestamp};
 
-use super::{Free, PASSED_BY_MS, Pass, admits, kind, project_of};
+use super::{Free, PASSED_BY_MS, Pass, could_run, kind, project_of};
 use crate::index::Lane;
 use crate::proposal::{NewAgent, NewJob};
 use crate::rows::{Agent, Job, JobStatus};
@@ -221,11 +221,9 @@ impl<'a> Pass<'a> {
     /// Whether the job could run there, were nothing else there.
     fn will_do(&self, agent: AgentId, lane: &Lane) -> bool {
         self.state.agent(agent).is_some_and(|agent| {
-            let definition = &agent.definition;
             agent.takes_work()
-                && lane.resources.fits(definition.resources)
-                && admits(lane, &definition.labels, definition.provisioning)
-                && self.is_equipped(lane, &definition.labels)
+                && could_run(agent, lane)
+                && self.is_equipped(lane, &agent.definition.labels)
         })
     }
 

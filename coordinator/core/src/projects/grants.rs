@@ -99,8 +99,6 @@ impl State {
 
     pub(super) fn forget_grants(&mut self, project: &ProjectName) {
         let its = self.grants().filter(|((_, of), _)| of == project.as_str());
-        for key in its.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
-            self.grants.set(&key, None);
-        }
+        self.grants.remove_all(its.map(|(key, _)| key.clone()).collect());
     }
 }

@@ -55,10 +55,7 @@ impl State {
         else {
             return Vec::new();
         };
-        let is_trusted = self
-            .job(job)
-            .and_then(|it| self.run(it.run))
-            .is_some_and(|it| it.definition.trust() == Trust::Trusted);
+        let is_trusted = self.run_of(job).is_some_and(|it| it.definition.trust() == Trust::Trusted);
         let all = self
             .values_of(project, &request.environment, ValueKind::Secret)
             .filter(|it| is_trusted || !it.1.definition.trusted_only);
@@ -137,9 +134,7 @@ impl State {
             let names = self
                 .values_of(project, environment, kind)
                 .map(|(name, _)| format!("{prefix}{name}"));
-            for name in names.collect::<Vec<_>>() {
-                self.values.set(&(project, kind, name), None);
-            }
+            self.values.remove_all(names.map(|name| (project, kind, name)).collect());
         }
     }
 }

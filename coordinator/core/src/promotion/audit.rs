@@ -192,9 +192,7 @@ impl State {
             return Err(Rejection::NoNews);
         }
         at_most("size of a segment's name", segment.len(), NAME_BYTES_MAX)?;
-        for number in Vec::from_iter(self.records.range(..=last).map(|it| *it.0)) {
-            self.records.set(&number, None);
-        }
+        self.records.remove_all(self.records.range(..=last).map(|it| *it.0).collect());
         ledger.segment = segment;
         self.ledger.put(&0, ledger);
         Ok(())

@@ -151,9 +151,8 @@ impl State {
 
     pub(super) fn forget_environment(&mut self, turn: &mut Turn, key: &EnvironmentKey) {
         self.void_requests(turn, key, "was removed");
-        for name in Vec::from_iter(self.targets(key.0, &key.1).map(|it| it.0.to_owned())) {
-            self.targets.set(&(key.0, key.1.clone(), name), None);
-        }
+        let targets = self.targets(key.0, &key.1).map(|it| (key.0, key.1.clone(), it.0.to_owned()));
+        self.targets.remove_all(targets.collect());
         self.forget_values_of(key.0, &key.1);
         self.environments.set(key, None);
     }

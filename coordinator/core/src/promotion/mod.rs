@@ -137,9 +137,7 @@ impl State {
         for name in names {
             self.forget_environment(turn, &(project, name));
         }
-        for number in Vec::from_iter(self.releases(project).map(|it| it.0)) {
-            self.releases.set(&(project, number), None);
-        }
+        self.releases.remove_all(self.releases(project).map(|it| (project, it.0)).collect());
     }
 
     /// Whoever had the key that signed at `stolen_since` may have had the later ones, too.

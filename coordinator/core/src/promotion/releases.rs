@@ -266,9 +266,7 @@ impl State {
             if is_full && gone.is_empty() {
                 gone.extend(free().min_by_key(|it| it.1.tenancy.trust).map(|it| it.0));
             }
-            for number in gone {
-                self.releases.set(&(project, number), None);
-            }
+            self.releases.remove_all(gone.into_iter().map(|number| (project, number)).collect());
         }
         one_more("releases of a project", self.releases(project).count(), RELEASES_OF_ONE_MAX)?;
         one_more("releases", self.releases.len(), RELEASES_MAX)

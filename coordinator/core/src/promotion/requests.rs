@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use steading_model::{Conclusion, FailureClass, JobId, Principal, ProjectId, RunId, Timestamp};
+use steading_model::{FailureClass, JobId, Principal, ProjectId, RunId, Timestamp};
 
 use super::persons::alias_of;
 use super::rules::Unmet;
@@ -14,7 +14,6 @@ use crate::deploys::{
     Deploy, DeployRequest, Environment, EnvironmentKey, NewDeploy, NewRelease, Policy,
     RequestStage, Target,
 };
-use crate::job::cancelled;
 use crate::limits::one_more;
 use crate::proposal::Outcome;
 use crate::rows::{Member, Run};
@@ -44,7 +43,7 @@ impl State {
     /// The request of a job that has not ended, and its project.
     pub fn request_of(&self, job: JobId) -> Option<(ProjectId, &DeployRequest)> {
         let number = self.deploy(job)?.request;
-        let project = self.run(self.job(job)?.run)?.definition.tenancy.as_ref()?.project;
+        let project = self.run_of(job)?.definition.tenancy.as_ref()?.project;
         Some((project, self.deploy_requests.get(&(project, number))?))
     }
 
@@ -103,7 +102,7 @@ impl State {
         deploy: Arc<NewDeploy>,
         again: Option<&Principal>,
     ) {
-        if self.job(job).and_then(|it| self.run(it.run)).is_some_and(|run| run.doubted) {
+        if self.run_of(job).is_some_and(|run| run.doubted) {
             self.cancel_job(turn, job, super::RESTORED);
         } else if let Err(why) = self.try_to_open(turn, job, deploy, again) {
             self.refuse_job(turn, job, &why);
@@ -118,7 +117,7 @@ impl State {
         again: Option<&Principal>,
     ) -> Result<(), String> {
         let (name, rolls_out) = (deploy.environment.clone(), deploy.rolls_out);
-        let run = self.job(job).and_then(|it| self.run(it.run)).cloned();
+        let run = self.run_of(job).cloned();
         let Some((project, run)) =
             run.and_then(|it| Some((it.definition.tenancy.as_ref()?.project, it)))
         else {
@@ -241,9 +240,7 @@ impl State {
             self.judge_anew(turn, project, request);
             return false;
         }
-        let row = self
-            .environment(project, &request.environment)
-            .zip(self.job(job).and_then(|it| self.run(it.run)));
+        let row = self.environment(project, &request.environment).zip(self.run_of(job));
         let counted = row.map(|(row, run)| {
             self.counted(turn.now, (run.definition.request.project.as_str(), row), &request.ballot)
         });
@@ -329,12 +326,7 @@ impl State {
     }
 
     pub(super) fn refuse_job(&mut self, turn: &mut Turn, job: JobId, why: &str) {
-        let outcome = Outcome {
-            conclusion: Conclusion::Failure,
-            class: Some(FailureClass::Config),
-            ..cancelled(why)
-        };
-        self.finish_job(turn, job, outcome);
+        self.finish_job(turn, job, Outcome::failure(FailureClass::Config, why));
     }
 
     pub(super) fn audit_request(

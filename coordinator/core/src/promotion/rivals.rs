@@ -22,7 +22,7 @@ impl State {
         let target = self.target(project, &request.environment, &release.definition.name);
         let history = target.map_or(&[][..], |it| &it.history);
         // Its run may have been on its way here while that was rolled back.
-        let begun = self.job(request.job).and_then(|it| self.run(it.run));
+        let begun = self.run_of(request.job);
         // A job that had deployed it is repeated only for what it needs, and asks for nothing anew.
         let had_deployed = self.earlier_attempts(request.job).any(|it| it.1.has_succeeded());
         // Built again, it may have another digest.
@@ -152,9 +152,7 @@ impl State {
         else {
             return;
         };
-        let is_started = |it: &DeployRequest| {
-            self.job(it.job).and_then(|job| self.run(job.run)).is_some_and(Run::is_started)
-        };
+        let is_started = |it: &DeployRequest| self.run_of(it.job).is_some_and(Run::is_started);
         let is_passed = |it: &&DeployRequest| {
             let stands_behind =
                 it.stage == RequestStage::Met && !is_started(it) && is_started(request);

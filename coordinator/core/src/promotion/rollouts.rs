@@ -283,9 +283,7 @@ impl State {
             .rfind(|it| it.digest == new.digest)
             .map(|it| it.handle.clone())
             .unwrap_or_default();
-        let stuck = target
-            .and_then(|it| it.rollout.as_ref())
-            .filter(|it| it.standing.phase == Phase::Stuck && it.new.digest != new.digest);
+        let stuck = target.and_then(|it| it.stuck()).filter(|it| it.new.digest != new.digest);
         let old = stuck.map(|it| &it.new).or(history.last()).cloned().unwrap_or_default();
         let (why, by_hand, new_handle) = (String::new(), String::new(), new.handle.clone());
         let standing = Standing {
@@ -394,7 +392,7 @@ impl State {
     }
 
     fn stay_of(&self, project: ProjectId, request: &DeployRequest) -> Stay {
-        let run = self.job(request.job).and_then(|it| self.run(it.run));
+        let run = self.run_of(request.job);
         Stay {
             release: request.release,
             digest: self.subject_of(project, request).to_owned(),

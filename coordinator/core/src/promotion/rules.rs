@@ -7,6 +7,7 @@ use steading_model::{JobId, ProjectId, ProjectName, Right, Timestamp, Trust, dur
 use super::{DAY_MS, listed};
 use crate::deploys::{
     DeployRequest, Environment, NewDeploy, Order, Phase, Policy, Release, RequestStage, Source,
+    Target,
 };
 use crate::rows::{Job, Run};
 use crate::state::State;
@@ -132,9 +133,7 @@ impl State {
                 "a rollback runs the workflow of `{digest}`'s own commit, which nobody approved: `stead promote` asks for it"
             ));
         }
-        let stuck = target
-            .and_then(|it| it.rollout.as_ref())
-            .filter(|it| it.standing.phase == Phase::Stuck);
+        let stuck = target.and_then(Target::stuck);
         match history[at + 1..].iter().chain(stuck.map(|it| &it.new)).find(|it| it.one_way) {
             Some(it) => Err(format!(
                 "`{}` came with `returns: false`: what was before cannot run",
@@ -177,8 +176,7 @@ impl State {
     /// Why not.
     pub fn check_fetch(&self, job: JobId, release: &Release) -> Result<(), String> {
         let Some((project, request)) = self.request_of(job) else { return Ok(()) };
-        let (environment, run) =
-            (&request.environment, self.job(job).and_then(|it| self.run(it.run)));
+        let (environment, run) = (&request.environment, self.run_of(job));
         if let Some(run) = run.filter(|_| !request.is_return()) {
             self.check_voucher(&run.definition.request.project, release)?;
         }

@@ -181,6 +181,19 @@ pub struct Outcome {
 
 record! { Outcome { conclusion, class, result, counts, message } }
 
+impl Outcome {
+    /// As the farm decides it: without a result, and without steps.
+    pub fn decided(conclusion: Conclusion, class: Option<FailureClass>, why: &str) -> Self {
+        let message = why.to_owned();
+        Self { conclusion, class, result: None, counts: StepCounts::default(), message }
+    }
+
+    /// The same for a failure.
+    pub fn failure(class: FailureClass, why: &str) -> Self {
+        Self::decided(Conclusion::Failure, Some(class), why)
+    }
+}
+
 /// An agent as it registers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewAgent {

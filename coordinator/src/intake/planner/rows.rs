@@ -7,7 +7,7 @@ use steading_model::limits::{
     GROUP_NAME_BYTES_MAX, JOB_ROW_BYTES_MAX, JOB_ROW_GROWTH_BYTES_MAX, OUTCOME_MESSAGE_BYTES_MAX,
     head,
 };
-use steading_model::{Conclusion, Digest, DigestFunction, FailureClass, StepCounts};
+use steading_model::{Conclusion, Digest, DigestFunction, FailureClass};
 use steading_pipeline::{Group, PlannedJob, Verdict};
 
 /// Longest name of a job, bytes; the rest is cut. It is part of a bounded row.
@@ -102,8 +102,7 @@ pub(super) fn outcome(
     class: Option<FailureClass>,
     message: String,
 ) -> Outcome {
-    let message = head(&message, OUTCOME_MESSAGE_BYTES_MAX).to_owned();
-    Outcome { conclusion, class, result: None, counts: StepCounts::default(), message }
+    Outcome::decided(conclusion, class, head(&message, OUTCOME_MESSAGE_BYTES_MAX))
 }
 
 /// The digest of nothing: a job that never runs has no spec.
