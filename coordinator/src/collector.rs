@@ -18,6 +18,7 @@ use steading_proto::v1::survey_request::Purpose as Wanted;
 use tokio::sync::Mutex;
 use tonic::{Request, Response, Status};
 
+use crate::answer::Answer;
 use crate::blocking::blocking;
 use crate::caches::Caches;
 use crate::intake::documents::Documents;
@@ -51,10 +52,7 @@ pub(crate) struct Collector {
 }
 
 impl v1::cache_server::Cache for Collector {
-    async fn survey(
-        &self,
-        request: Request<v1::SurveyRequest>,
-    ) -> Result<Response<v1::SurveyResponse>, Status> {
+    async fn survey(&self, request: Request<v1::SurveyRequest>) -> Answer<v1::SurveyResponse> {
         let purpose = match request.get_ref().purpose() {
             Wanted::Unspecified => Purpose::Count,
             Wanted::Tell => Purpose::Tell,
@@ -87,10 +85,7 @@ impl v1::cache_server::Cache for Collector {
         }))
     }
 
-    async fn forget(
-        &self,
-        request: Request<v1::ForgetRequest>,
-    ) -> Result<Response<v1::ForgetResponse>, Status> {
+    async fn forget(&self, request: Request<v1::ForgetRequest>) -> Answer<v1::ForgetResponse> {
         let by = crate::auth::principal(&request)?;
         self.leadership.term()?;
         let v1::ForgetRequest { project, entries: meant, delete } = request.into_inner();

@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
 use crate::access;
+use crate::answer::Answer;
 use crate::auth;
 use crate::config::Config;
 use crate::prices::Prices;
@@ -39,10 +40,7 @@ pub(crate) struct CostsService {
 }
 
 impl Costs for CostsService {
-    async fn get_cost(
-        &self,
-        request: Request<v1::GetCostRequest>,
-    ) -> Result<Response<v1::Cost>, Status> {
+    async fn get_cost(&self, request: Request<v1::GetCostRequest>) -> Answer<v1::Cost> {
         let caller = auth::caller(&request)?;
         let month = match request.into_inner().month.as_str() {
             "" => month_of(Timestamp::from_ms(now_ms())),

@@ -2,6 +2,7 @@
 //! the core asks for. `server` is the one place where the parts meet.
 
 mod access;
+mod answer;
 mod api;
 mod auth;
 mod away;

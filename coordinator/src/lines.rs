@@ -17,6 +17,7 @@ use steading_proto::v1;
 use tokio::sync::Semaphore;
 use tonic::Status;
 
+use crate::answer::internal;
 use crate::blocking::blocking;
 use crate::cache::Cache;
 use crate::intake::documents::{Documents, ProjectDocuments};
@@ -143,8 +144,7 @@ impl Lines {
             blobs.extend(
                 result.and_then(|it| documents.result(&it).ok()).iter().flat_map(|it| &it.logs),
             );
-            let files =
-                logs.streams(run, work).map_err(|error| Status::internal(error.to_string()))?;
+            let files = logs.streams(run, work).map_err(internal)?;
             let mut all: BTreeMap<_, _> =
                 files.into_iter().map(|(stream, len)| (stream, (len, None))).collect();
             for (stream, blob) in blobs {

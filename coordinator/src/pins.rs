@@ -12,6 +12,7 @@ use steading_proto::v1;
 use tokio::sync::OnceCell;
 use tonic::Status;
 
+use crate::answer::internal;
 use crate::run_objects::{PINS, lineage, of_run};
 
 /// Where a coordinator without an origin keeps what is no blob, in its data directory.
@@ -111,8 +112,7 @@ impl Pins {
                 return Err(Status::invalid_argument(format!("`{commit}` is no commit")));
             }
             let pin = Pin { action, commit: commit.clone(), tree: tree.clone() };
-            let bytes =
-                serde_json::to_vec(&pin).map_err(|error| Status::internal(error.to_string()))?;
+            let bytes = serde_json::to_vec(&pin).map_err(internal)?;
             if self.objects.create_object(name, bytes.into()).await? {
                 return Ok(v1::PinActionResponse { commit, tree });
             }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use steading_core::{Effect, Lease, NewAgent, Outcome, Proposal, Rejection};
+use steading_core::{Effect, Lease, NewAgent, Outcome, Proposal, Rejection, State};
 use steading_model::{
     AgentId, Digest, DigestFunction, FOREIGN_PREFIX, FailureClass, Incarnation, Provisioning,
     Resources, RunId, Space, StepCounts,
@@ -14,7 +14,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Answer, Answers, append_log, convert, fleet, session};
+use super::errors::{displaced, lease_stale};
+use super::{Answer, Answers, convert, fleet};
 use crate::access::cache::may_bring_along;
 use crate::auth;
 use crate::blocking::blocking;
@@ -48,6 +49,7 @@ pub(crate) struct AgentsService {
     pub(crate) claims: Arc<Claims>,
     pub(crate) progress: Arc<Progress>,
     pub(crate) watch: Arc<RunWatch>,
+    pub(crate) offers: Offers,
     pub(crate) pins: Pins,
     pub(crate) insights: Insights,
     pub(crate) caches: Caches,
@@ -79,7 +81,7 @@ impl Agents for AgentsService {
         drop(state);
         let effects = match self.replica.propose(Proposal::RegisterAgent { agent }).await {
             Err(ProposeError::Rejected(Rejection::IncarnationStale)) => {
-                return Err(session::displaced(&name));
+                return Err(displaced(&name));
             }
             answer => answer?,
         };
@@ -100,21 +102,8 @@ impl Agents for AgentsService {
         request: Request<Streaming<v1::AgentMessage>>,
     ) -> Answer<Self::SessionStream> {
         let term = self.leadership.term()?;
-        let parts = session::Parts {
-            replica: self.replica.clone(),
-            sessions: Arc::clone(&self.sessions),
-            leases: Arc::clone(&self.leases),
-            offers: Offers {
-                waited: self.insights.waited.clone(),
-                replica: self.replica.clone(),
-                documents: Arc::clone(&self.documents),
-            },
-            progress: Arc::clone(&self.progress),
-            watch: Arc::clone(&self.watch),
-        };
         let caller = auth::caller(&request)?;
-        let (inbound, stop) = (request.into_inner(), self.stop.clone());
-        Ok(Response::new(session::stream(parts, caller, inbound, &self.tasks, term, stop)))
+        Ok(Response::new(self.converse(caller, request.into_inner(), term)))
     }
 
     #[tracing::instrument(name = "attempt.complete", skip_all, fields(work))]
@@ -157,11 +146,8 @@ impl Agents for AgentsService {
         &self,
         request: Request<v1::ReleaseLeaseRequest>,
     ) -> Answer<v1::ReleaseLeaseResponse> {
-        self.leadership.term()?;
-        let caller = auth::caller(&request)?;
+        let (_, lease) = self.held(&request, request.get_ref().lease)?;
         let request = request.into_inner();
-        let lease = convert::lease(request.lease)?;
-        caller.holds(&self.replica.view(), lease)?;
         tracing::Span::current().record("work", tracing::field::display(lease.work));
         let class = request.failure_class().to_model().unwrap_or(FailureClass::Preempted);
         let started = request.started;
@@ -245,9 +231,7 @@ impl Agents for AgentsService {
         &self,
         request: Request<v1::ListRunArtifactsRequest>,
     ) -> Answer<v1::FindTestsResponse> {
-        self.leadership.term()?;
-        let (lease, state) = (convert::lease(request.get_ref().lease)?, self.replica.view());
-        auth::caller(&request)?.holds(&state, lease)?;
+        let (state, lease) = self.held(&request, request.get_ref().lease)?;
         let job = state.leased_job(lease).ok_or_else(lease_stale)?.clone();
         let digests = self.insights.work(move |it| it.recorded_tests(&state, &job)).await?;
         Ok(Response::new(v1::FindTestsResponse { digests }))
@@ -257,11 +241,8 @@ impl Agents for AgentsService {
         &self,
         request: Request<v1::PinActionRequest>,
     ) -> Answer<v1::PinActionResponse> {
-        self.leadership.term()?;
-        let caller = auth::caller(&request)?;
+        let (state, lease) = self.held(&request, request.get_ref().lease)?;
         let request = request.into_inner();
-        let (lease, state) = (convert::lease(request.lease)?, self.replica.view());
-        caller.holds(&state, lease)?;
         let run = state.leased_job(lease).ok_or_else(lease_stale)?.run;
         Ok(Response::new(self.pins.pin(self.replica.cluster_id(), run, request).await?))
     }
@@ -293,19 +274,24 @@ impl Agents for AgentsService {
     ) -> Answer<Self::AppendLogStream> {
         let term = self.leadership.term()?;
         let caller = auth::caller(&request)?;
-        Ok(Response::new(append_log::stream(
-            self.replica.clone(),
-            caller,
-            Arc::clone(&self.logs),
-            request.into_inner(),
-            &self.tasks,
-            term,
-            self.stop.clone(),
-        )))
+        Ok(Response::new(self.append(caller, request.into_inner(), term)))
     }
 }
 
 impl AgentsService {
+    /// The lease that a call names, where this replica leads and the caller holds it; with the state that says so.
+    pub(super) fn held<T>(
+        &self,
+        request: &Request<T>,
+        lease: Option<v1::Lease>,
+    ) -> Result<(Arc<State>, Lease), Status> {
+        self.leadership.term()?;
+        let (caller, lease) = (auth::caller(request)?, convert::lease(lease)?);
+        let state = self.replica.view();
+        caller.holds(&state, lease)?;
+        Ok((state, lease))
+    }
+
     /// An agent registers under its own name, and in the pool that its token was for.
     fn may_register(&self, caller: &auth::Caller, agent: &NewAgent) -> Result<(), Status> {
         caller.speaks_for(&agent.name)?;
@@ -404,10 +390,6 @@ impl AgentsService {
     }
 }
 
-pub(super) fn lease_stale() -> Status {
-    ProposeError::Rejected(Rejection::LeaseStale).into()
-}
-
 fn outcome(request: v1::CompleteAttemptRequest) -> Result<Outcome, Status> {
     let conclusion = request
         .conclusion()
@@ -432,12 +414,7 @@ fn new_agent(request: v1::RegisterRequest) -> Result<NewAgent, Status> {
     let texts = [&request.name, &request.pool].into_iter().chain(&request.labels);
     let texts = texts.chain(properties.iter().flat_map(|(name, value)| [name, value]));
     for text in texts {
-        if text.len() > TEXT_BYTES_MAX {
-            return Err(Status::invalid_argument(format!(
-                "a name, label or property has {} bytes, at most {TEXT_BYTES_MAX} are allowed",
-                text.len()
-            )));
-        }
+        convert::check_len("a name, label or property", text.len(), TEXT_BYTES_MAX)?;
     }
     if request.name.is_empty() {
         return Err(Status::invalid_argument("`name` is empty"));

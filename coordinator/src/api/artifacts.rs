@@ -6,7 +6,8 @@ use steading_model::{DigestFunction, Space};
 use steading_proto::v1;
 use tonic::{Request, Response, Status};
 
-use super::agents::{AgentsService, lease_stale};
+use super::agents::AgentsService;
+use super::errors::lease_stale;
 use super::{Answer, convert};
 use crate::access::cache::may_bring_along;
 use crate::auth;
@@ -16,11 +17,8 @@ impl AgentsService {
         &self,
         request: Request<v1::RecordArtifactRequest>,
     ) -> Answer<v1::RecordArtifactResponse> {
-        self.leadership.term()?;
-        let caller = auth::caller(&request)?;
-        let request = request.into_inner();
-        let lease = convert::lease(request.lease)?;
-        caller.holds(&self.replica.view(), lease)?;
+        let (_, lease) = self.held(&request, request.get_ref().lease)?;
+        let (caller, request) = (auth::caller(&request)?, request.into_inner());
         let v1::Artifact { name, root_digest, files, bytes } =
             request.artifact.ok_or_else(|| Status::invalid_argument("`artifact` is missing"))?;
         // Whoever fetches artifacts puts each into a folder of its name.

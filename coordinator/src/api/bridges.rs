@@ -11,9 +11,9 @@ use steading_proto::forge::ForgeError;
 use steading_proto::v1;
 use tonic::{Request, Response, Status};
 
-use super::agents::lease_stale;
-use super::errors::invalid;
+use super::errors::lease_stale;
 use super::{Answer, convert};
+use crate::answer::{internal, invalid};
 use crate::blocking::blocking;
 use crate::bridges::{Bridges, Link, Removal, Taken, Whose, check_key};
 use crate::intake::admission::check_source;
@@ -58,7 +58,7 @@ impl v1::bridges_server::Bridges for BridgesService {
             _ => {
                 check_key(&bridge.app, key).map_err(invalid)?;
                 let sealed = farm.documents.sealer().seal_for_forge(&bridge.url, &key);
-                sealed.map_err(|error| Status::internal(error.to_string()))?
+                sealed.map_err(internal)?
             }
         };
         let link = Link::new(farm.clone(), &name, Arc::new(bridge.clone())).map_err(invalid)?;

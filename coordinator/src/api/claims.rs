@@ -9,9 +9,11 @@ use steading_proto::v1::claim_action_response::{
 use steading_proto::v1::resolve_claim_request::Resolution as WireResolution;
 use tonic::{Request, Response, Status};
 
-use super::agents::{AgentsService, lease_stale};
+use super::agents::AgentsService;
+use super::errors::lease_stale;
 use super::{Answer, convert};
 use crate::access::cache::claim_scope;
+use crate::answer::stops;
 use crate::auth;
 use crate::claims::{Claims, Decision, Wait};
 use crate::leadership::Term;
@@ -52,11 +54,8 @@ impl AgentsService {
         &self,
         request: Request<v1::ResolveClaimRequest>,
     ) -> Answer<v1::ResolveClaimResponse> {
-        self.leadership.term()?;
-        let caller = auth::caller(&request)?;
+        let (_, lease) = self.held(&request, request.get_ref().lease)?;
         let request = request.into_inner();
-        let lease = convert::lease(request.lease)?;
-        caller.holds(&self.replica.view(), lease)?;
         let action = convert::parse("action_digest", &request.action_digest)?;
         let resolution = match request.resolution {
             Some(WireResolution::Published(_)) => Resolution::Published,
@@ -125,7 +124,7 @@ impl AgentsService {
             decision = decided => Ok(decision.unwrap_or(Decision::AskAgain)),
             // The decision is made elsewhere from now on.
             refusal = term.over() => Err(refusal),
-            () = self.stop.cancelled() => Err(Status::unavailable("the coordinator stops")),
+            () = self.stop.cancelled() => Err(stops()),
         }
     }
 }

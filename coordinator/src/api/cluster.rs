@@ -11,7 +11,7 @@ use steading_proto::v1::cluster_server::Cluster;
 use tonic::{Request, Response, Status};
 
 use super::Answer;
-use super::errors::invalid;
+use crate::answer::invalid;
 use crate::backup::Hourly;
 use crate::collector::Collector;
 use crate::disk::Disk;

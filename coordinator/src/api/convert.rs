@@ -10,6 +10,7 @@ use steading_proto::forge::Url;
 use steading_proto::v1;
 use tonic::Status;
 
+use crate::answer::invalid;
 use crate::events::event_of;
 use crate::intake::documents::Facts;
 use crate::intake::submission::RUN_STAND_IN;
@@ -157,4 +158,15 @@ pub(super) fn artifacts(state: &State, run: RunId) -> v1::ListArtifactsResponse 
         bytes: artifact.bytes,
     });
     v1::ListArtifactsResponse { artifacts: artifacts.collect() }
+}
+
+/// Refuses what has more than `max` bytes.
+pub(super) fn check_len(what: &str, len: usize, max: usize) -> Result<(), Status> {
+    let too_long = || invalid(format!("{what} has {len} bytes, at most {max} are allowed"));
+    if len > max { Err(too_long()) } else { Ok(()) }
+}
+
+/// How long a page is of which a size was `asked`, or none.
+pub(super) fn page_size(asked: u32, default: u32, max: u32) -> usize {
+    (if asked == 0 { default } else { asked.min(max) }) as usize
 }

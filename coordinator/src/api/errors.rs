@@ -93,7 +93,11 @@ impl From<SubmissionError> for Status {
     }
 }
 
-/// The caller's mistake, with its causes.
-pub(super) fn invalid(why: impl std::fmt::Display) -> Status {
-    Status::invalid_argument(format!("{why:#}"))
+/// Another process registered under the name.
+pub(super) fn displaced(name: &str) -> Status {
+    Status::already_exists(format!("another agent registered as `{name}`: leave"))
+}
+
+pub(super) fn lease_stale() -> Status {
+    ProposeError::Rejected(Rejection::LeaseStale).into()
 }

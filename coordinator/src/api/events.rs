@@ -10,9 +10,9 @@ use steading_proto::forge::Url;
 use steading_proto::v1;
 use tonic::{Request, Response, Status};
 
-use super::errors::invalid;
 use super::{Answer, convert};
 use crate::access::{self, Permit};
+use crate::answer::{internal, invalid};
 use crate::auth::{self, secret_hash};
 use crate::events::forge::Api;
 use crate::events::{Events, Field};
@@ -54,12 +54,8 @@ impl v1::events_server::Events for EventsService {
                 "{error}\n  hint: is that the address of a {forge}, and the token one of its?"
             ))
         })?;
-        let sealed = self
-            .0
-            .documents
-            .sealer()
-            .seal_for_forge(&url, &api.token)
-            .map_err(|error| Status::internal(error.to_string()))?;
+        let sealed =
+            self.0.documents.sealer().seal_for_forge(&url, &api.token).map_err(internal)?;
         let bot = bot.or_else(|| known.map(|it| it.bot.clone())).unwrap_or_default();
         tracing::info!(name, url, %by, "forge.set");
         let account = Account { forge, url, sealed, bot, by };

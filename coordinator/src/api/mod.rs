@@ -20,16 +20,8 @@ pub(crate) mod promotion;
 mod read_log;
 mod saved;
 mod session;
+mod stream;
 mod submit;
 mod watch;
 
-use std::pin::Pin;
-
-use tokio_stream::Stream;
-use tonic::{Response, Status};
-
-/// What a method answers with.
-type Answer<T> = Result<Response<T>, Status>;
-
-/// What a streaming method answers with.
-type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+use crate::answer::{Answer, Answers};

@@ -11,9 +11,9 @@ use steading_proto::v1;
 use steading_proto::v1::oidc_server::Oidc;
 use tonic::{Request, Response, Status};
 
-use super::agents::lease_stale;
-use super::errors::invalid;
+use super::errors::lease_stale;
 use super::{Answer, convert};
+use crate::answer::invalid;
 use crate::blocking::blocking;
 use crate::config::check_issuer;
 use crate::identity::{Secured, token_time};

@@ -66,10 +66,7 @@ impl Fleet for FleetService {
                 pools: None,
             }));
         }
-        let size = match page_size {
-            0 => PAGE_SIZE_DEFAULT,
-            size => size.min(PAGE_SIZE_MAX),
-        } as usize;
+        let size = convert::page_size(page_size, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX);
         let mut page: Vec<&Agent> =
             state.agents_by_name_after(&page_token).take(size + 1).collect();
         let more = page.len() > size;

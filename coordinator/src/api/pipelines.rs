@@ -13,7 +13,7 @@ use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status};
 
 use super::explain::{self, Waits};
-use super::{Answer, Answers, convert, read_log, submit, watch};
+use super::{Answer, Answers, convert, read_log, watch};
 use crate::access::{self, Permit};
 use crate::auth::{self, Caller};
 use crate::blocking::blocking;
@@ -71,10 +71,7 @@ impl Pipelines for PipelinesService {
     async fn submit(&self, request: Request<v1::SubmitRequest>) -> Answer<v1::SubmitResponse> {
         let caller = auth::caller(&request)?;
         self.disk.check()?;
-        let (local, request) = (self.sources_are_local, request.into_inner());
-        let answer =
-            submit::submit(&self.replica, &self.documents, &self.prices, local, &caller, request)
-                .await?;
+        let answer = self.admit(&caller, request.into_inner()).await?;
         tracing::Span::current().record("run", answer.run_id);
         Ok(Response::new(answer))
     }
@@ -146,12 +143,7 @@ impl Pipelines for PipelinesService {
     ) -> Answer<v1::CancelRunResponse> {
         let caller = auth::caller(&request)?;
         let v1::CancelRunRequest { run_id, request_id, reason, force } = request.into_inner();
-        if reason.len() > REASON_BYTES_MAX {
-            return Err(Status::invalid_argument(format!(
-                "`reason` has {} bytes, at most {REASON_BYTES_MAX} are allowed",
-                reason.len()
-            )));
-        }
+        convert::check_len("`reason`", reason.len(), REASON_BYTES_MAX)?;
         let run = RunId::from_counter(run_id);
         let state = self.current().await?;
         let (row, permit) = access::run(&state, &caller, run, Right::Run)?;
@@ -414,10 +406,7 @@ fn page<'a>(
             token.parse().map_err(|_| Status::invalid_argument("`page_token` is none of ours"))?
         }
     };
-    let size = match request.page_size {
-        0 => PAGE_SIZE_DEFAULT,
-        size => size.min(PAGE_SIZE_MAX),
-    } as usize;
+    let size = convert::page_size(request.page_size, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX);
     let one = request.project.as_str();
     if !one.is_empty() && !access::may_read(state, caller, one) {
         return Ok((Vec::new(), String::new()));

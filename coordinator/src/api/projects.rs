@@ -12,6 +12,7 @@ use tonic::{Request, Response, Status};
 
 use super::Answer;
 use crate::access::{self, Permit};
+use crate::answer::{internal, invalid};
 use crate::auth::{self, Caller};
 use crate::intake::documents::Documents;
 use crate::intake::submission::is_entry_name;
@@ -281,7 +282,7 @@ impl ProjectsService {
             ValueKind::Variable => text.into_bytes(),
             ValueKind::Secret => {
                 let sealed = self.documents.sealer().seal_value(permit.project()?.id, name, &text);
-                sealed.map_err(|error| Status::internal(error.to_string()))?
+                sealed.map_err(internal)?
             }
         };
         Ok(NewValue { bytes, trusted_only })
@@ -377,7 +378,7 @@ fn project(state: &State, row: &Project, rights: Rights) -> v1::Project {
 }
 
 fn name(text: &str) -> Result<ProjectName, Status> {
-    text.parse::<ProjectName>().map_err(|error| Status::invalid_argument(error.to_string()))
+    text.parse::<ProjectName>().map_err(invalid)
 }
 
 fn check_environment(state: &State, project: ProjectId, name: &str) -> Result<(), Status> {

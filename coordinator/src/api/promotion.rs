@@ -8,9 +8,9 @@ use steading_proto::v1;
 use steading_proto::v1::vote_request::Word as Wire;
 use tonic::{Code, Request, Response, Status};
 
-use super::agents::lease_stale;
-use super::errors::invalid;
+use super::errors::lease_stale;
 use super::{Answer, convert};
+use crate::answer::invalid;
 use crate::promotion::signing::sha256;
 use crate::promotion::windows::Window;
 use crate::promotion::{Promoter, views};
@@ -132,11 +132,7 @@ impl v1::promotion_server::Promotion for PromotionService {
         let v1::ListReleasesRequest { release, before, page_size, .. } = request.into_inner();
         let releases = if release.is_empty() {
             let older = state.releases(project.id).rev().filter(|it| before == 0 || it.0 < before);
-            let page = older.take(if page_size == 0 {
-                PAGE_SIZE_DEFAULT
-            } else {
-                page_size.min(PAGE_SIZE_MAX)
-            } as usize);
+            let page = older.take(convert::page_size(page_size, PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX));
             page.map(|it| views::release(&state, project.id, it)).collect()
         } else {
             vec![

@@ -14,6 +14,8 @@ use tokio_util::task::TaskTracker;
 use tonic::Status;
 
 use super::Answers;
+use super::stream::{self, Sender};
+use crate::answer::{internal, stops};
 use crate::blocking::blocking;
 use crate::intake::documents::{DocumentError, ProjectDocuments};
 use crate::kept_logs::{self, Index};
@@ -107,26 +109,11 @@ impl LogReader {
         term: Term,
         stop: CancellationToken,
     ) -> Answers<v1::LogChunk> {
-        let (sender, receiver) = mpsc::channel(SENT_MAX);
-        tasks.spawn(async move {
-            let ended = tokio::select! {
-                ended = self.send(&sender) => ended,
-                () = sender.closed() => return,
-                refusal = term.over() => Err(refusal),
-                () = stop.cancelled() => Err(Status::unavailable("the coordinator stops")),
-            };
-            if let Err(status) = ended {
-                // Full: the client sees the connection end.
-                let _ = sender.try_send(Err(status));
-            }
-        });
-        Box::pin(ReceiverStream::new(receiver))
+        let send = async |sender| self.send(&sender).await;
+        stream::spawn((tasks, stop), SENT_MAX, term.over(), send)
     }
 
-    async fn send(
-        mut self,
-        sender: &mpsc::Sender<Result<v1::LogChunk, Status>>,
-    ) -> Result<(), Status> {
+    async fn send(mut self, sender: &Sender<v1::LogChunk>) -> Result<(), Status> {
         loop {
             self.changes.mark_unchanged();
             let state = self.replica.view();
@@ -240,11 +227,7 @@ impl LogReader {
     }
 
     /// Says once that there is nothing to read, and why. False: the client is gone.
-    async fn tell(
-        &mut self,
-        sender: &mpsc::Sender<Result<v1::LogChunk, Status>>,
-        why: &str,
-    ) -> bool {
+    async fn tell(&mut self, sender: &Sender<v1::LogChunk>, why: &str) -> bool {
         let attempt = self.attempt.unwrap_or_default();
         self.told = true;
         let notice = format!("attempt {attempt}: {why}");
@@ -254,7 +237,7 @@ impl LogReader {
     /// Sends all that is there beyond the offsets. False: the client is gone.
     async fn send_new(
         &mut self,
-        sender: &mpsc::Sender<Result<v1::LogChunk, Status>>,
+        sender: &Sender<v1::LogChunk>,
         work: Work,
         blobs: BTreeMap<u32, Digest>,
     ) -> Result<bool, Status> {
@@ -288,7 +271,6 @@ impl Source {
         offsets: &BTreeMap<u32, u64>,
         blobs: &BTreeMap<u32, Digest>,
     ) -> Result<Vec<v1::LogChunk>, Status> {
-        let internal = |error: crate::logs::LogError| Status::internal(error.to_string());
         let files: BTreeMap<u32, u64> =
             self.logs.streams(self.run, work).map_err(internal)?.into_iter().collect();
         let streams: BTreeSet<u32> = files.keys().chain(blobs.keys()).copied().collect();
@@ -331,12 +313,12 @@ impl Source {
         if offset >= blob.size {
             return Ok(Vec::new());
         }
-        let internal = |error: &dyn std::error::Error| Status::internal(error.to_string());
+
         let Some(file) = self.documents.front().open_blocking(DigestFunction::Blake3, blob)? else {
             return Ok(Vec::new());
         };
         let mut data = vec![0; max];
-        let len = file.read_at(&mut data, offset).map_err(|error| internal(&error))?;
+        let len = file.read_at(&mut data, offset).map_err(internal)?;
         data.truncate(len);
         data.shrink_to_fit();
         Ok(data)

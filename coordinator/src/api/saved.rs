@@ -1,15 +1,19 @@
 //! What agents ask of the caches of actions, and of each other's stores.
 
+use std::sync::Arc;
+
 use steading_base::now_ms;
+use steading_core::{Lease, State};
 use steading_model::Trust;
 use steading_proto::tls::Peer;
 use steading_proto::v1;
 use tonic::{Request, Response, Status};
 
-use super::agents::{AgentsService, lease_stale};
-use super::{Answer, convert};
+use super::Answer;
+use super::agents::AgentsService;
+use super::errors::lease_stale;
 use crate::access::cache::check_quarantine;
-use crate::auth;
+use crate::answer::invalid;
 use crate::blocking::blocking;
 use crate::caches::Scope;
 use crate::shares::Asker;
@@ -19,21 +23,18 @@ impl AgentsService {
         &self,
         request: Request<v1::FindCacheRequest>,
     ) -> Answer<v1::FindCacheResponse> {
-        let caller = auth::caller(&request)?;
-        let request = request.into_inner();
-        let scope = self.cache_scope(&caller, request.lease).await?;
-        Ok(Response::new(v1::FindCacheResponse { entry: self.caches.find(&scope, request).await? }))
+        let scope = self.cache_scope(self.held(&request, request.get_ref().lease)?).await?;
+        let entry = self.caches.find(&scope, request.into_inner()).await?;
+        Ok(Response::new(v1::FindCacheResponse { entry }))
     }
 
     pub(super) async fn saved(
         &self,
         request: Request<v1::SaveCacheRequest>,
     ) -> Answer<v1::SaveCacheResponse> {
-        let caller = auth::caller(&request)?;
-        let v1::SaveCacheRequest { lease, entry } = request.into_inner();
-        let scope = self.cache_scope(&caller, lease).await?;
+        let scope = self.cache_scope(self.held(&request, request.get_ref().lease)?).await?;
         check_quarantine(&self.replica.view(), &scope.agent)?;
-        let entry = entry.ok_or_else(|| Status::invalid_argument("`entry` is missing"))?;
+        let entry = request.into_inner().entry.ok_or_else(|| invalid("`entry` is missing"))?;
         let created = self.caches.save(&scope, entry).await?;
         Ok(Response::new(v1::SaveCacheResponse { taken: !created }))
     }
@@ -42,9 +43,7 @@ impl AgentsService {
         &self,
         request: &Request<v1::ShareTreeRequest>,
     ) -> Result<Vec<v1::Holder>, Status> {
-        self.leadership.term()?;
-        let (lease, state) = (convert::lease(request.get_ref().lease)?, self.replica.view());
-        auth::caller(request)?.holds(&state, lease)?;
+        let (state, lease) = self.held(request, request.get_ref().lease)?;
         let job = state.leased_job(lease).ok_or_else(lease_stale)?;
         let found = state.run(job.run).zip(job.agent.and_then(|agent| state.agent(agent)));
         let (run, agent) = found.ok_or_else(lease_stale)?;
@@ -63,14 +62,7 @@ impl AgentsService {
     }
 
     /// Whose caches the job of the lease sees. Its run says so, not the request.
-    async fn cache_scope(
-        &self,
-        caller: &auth::Caller,
-        lease: Option<v1::Lease>,
-    ) -> Result<Scope, Status> {
-        self.leadership.term()?;
-        let (lease, state) = (convert::lease(lease)?, self.replica.view());
-        caller.holds(&state, lease)?;
+    async fn cache_scope(&self, (state, lease): (Arc<State>, Lease)) -> Result<Scope, Status> {
         let job = state.leased_job(lease).ok_or_else(lease_stale)?;
         let run = state.run(job.run).ok_or_else(|| Status::not_found("the job's run is gone"))?;
         let agent = job.agent.and_then(|agent| state.agent(agent)).ok_or_else(lease_stale)?;

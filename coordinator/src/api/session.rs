@@ -19,9 +19,12 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt as _};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
-use tonic::Status;
+use tonic::{Status, Streaming};
 
-use super::{Answers, convert, fleet};
+use super::agents::AgentsService;
+use super::errors::displaced;
+use super::{Answers, convert, fleet, stream};
+use crate::answer::stops;
 use crate::auth::Caller;
 use crate::leadership::Term;
 use crate::leases::Leases;
@@ -40,17 +43,6 @@ const IN_TURN_MAX: Duration = Duration::from_millis(100);
 /// Renewals and accepts that wait for one wave. An agent sends one every three seconds,
 /// and one per offer.
 const WAITING_MAX: usize = 4_096;
-
-/// What sessions need.
-#[derive(Clone, Debug)]
-pub(super) struct Parts {
-    pub(super) replica: Replica,
-    pub(super) sessions: Arc<Sessions>,
-    pub(super) leases: Arc<Leases>,
-    pub(super) offers: Offers,
-    pub(super) progress: Arc<Progress>,
-    pub(super) watch: Arc<RunWatch>,
-}
 
 /// Why a session ends: the connection, or what to tell the agent.
 enum End {
@@ -74,37 +66,29 @@ type Making = Pin<Box<dyn Future<Output = (Lease, Offered)> + Send>>;
 
 type Barrier = Pin<Box<dyn Future<Output = Result<(), ProposeError>> + Send>>;
 
-/// Runs the session beside the call; its messages are the answer.
-pub(super) fn stream(
-    parts: Parts,
-    caller: Caller,
-    inbound: impl Stream<Item = Result<v1::AgentMessage, Status>> + Send + Unpin + 'static,
-    tasks: &TaskTracker,
-    term: Term,
-    stop: CancellationToken,
-) -> Answers<v1::CoordinatorMessage> {
-    let (sender, receiver) = mpsc::channel(SENT_MAX);
-    tasks.spawn(async move {
-        let end = tokio::select! {
-            end = run(&parts, &caller, inbound, &sender) => end,
-            () = sender.closed() => End::Gone,
-            refusal = term.over() => End::Told(refusal),
-            () = stop.cancelled() => End::Told(Status::unavailable("the coordinator stops")),
+type Sender = stream::Sender<v1::CoordinatorMessage>;
+
+impl AgentsService {
+    /// Runs the session beside the call; its messages are the answer.
+    pub(super) fn converse(
+        &self,
+        caller: Caller,
+        inbound: Streaming<v1::AgentMessage>,
+        term: Term,
+    ) -> Answers<v1::CoordinatorMessage> {
+        let service = self.clone();
+        let converse = async move |sender| match run(&service, &caller, inbound, &sender).await {
+            End::Gone => Ok(()),
+            End::Told(status) => Err(status),
         };
-        if let End::Told(status) = end {
-            // Full: the agent sees the connection end.
-            let _ = sender.try_send(Err(status));
-        }
-    });
-    Box::pin(ReceiverStream::new(receiver))
+        stream::spawn((&self.tasks, self.stop.clone()), SENT_MAX, term.over(), converse)
+    }
 }
 
-type Sender = mpsc::Sender<Result<v1::CoordinatorMessage, Status>>;
-
 async fn run(
-    parts: &Parts,
+    service: &AgentsService,
     caller: &Caller,
-    mut inbound: impl Stream<Item = Result<v1::AgentMessage, Status>> + Send + Unpin,
+    mut inbound: Streaming<v1::AgentMessage>,
     sender: &Sender,
 ) -> End {
     let mut hello = match tokio::time::timeout(HELLO_TIMEOUT, inbound.next()).await {
@@ -128,16 +112,16 @@ async fn run(
     let incarnation = Incarnation::from_counter(hello.incarnation);
     // Of an earlier start, or another agent: it must not push aside the session of the
     // present one. What this replica does not know yet is looked at behind the barrier.
-    if let Some(known) = parts.replica.view().agent(agent)
+    if let Some(known) = service.replica.view().agent(agent)
         && (known.incarnation > incarnation || !is_named(known, &hello.name))
     {
         return End::Told(not_current(known, &hello.name));
     }
     // Before the state is read: what is granted from now on comes as a notice.
-    let session = parts.sessions.open(agent, incarnation);
+    let session = service.sessions.open(agent, incarnation);
     let known = hello.running.iter().map(convert::lease_of).collect();
     let (waiting, making) = (Vec::new(), FuturesUnordered::new());
-    let mut connected = Connected { parts, sender, session, agent, waiting, known, making };
+    let mut connected = Connected { service, sender, session, agent, waiting, known, making };
     if let Err(end) = connected.welcome(incarnation, &hello.name).await {
         return end;
     }
@@ -148,7 +132,7 @@ async fn run(
 }
 
 struct Connected<'a> {
-    parts: &'a Parts,
+    service: &'a AgentsService,
     sender: &'a Sender,
     session: Session,
     agent: AgentId,
@@ -164,8 +148,8 @@ struct Connected<'a> {
 impl Connected<'_> {
     /// The full sets: what the agent should hold, and offers of what it does not.
     async fn welcome(&mut self, incarnation: Incarnation, name: &str) -> Result<(), End> {
-        self.parts.replica.read_barrier().await.map_err(Status::from)?;
-        let state = self.parts.replica.view();
+        self.service.replica.read_barrier().await.map_err(Status::from)?;
+        let state = self.service.replica.view();
         match state.agent(self.agent) {
             Some(agent) if agent.incarnation == incarnation && is_named(agent, name) => {
                 let idle = state.leases_of(self.agent).next().is_none();
@@ -205,15 +189,12 @@ impl Connected<'_> {
         Ok(())
     }
 
-    async fn converse(
-        &mut self,
-        mut inbound: impl Stream<Item = Result<v1::AgentMessage, Status>> + Send + Unpin,
-    ) -> End {
+    async fn converse(&mut self, mut inbound: Streaming<v1::AgentMessage>) -> End {
         // One quorum round for everything that was asked before it began.
         let mut wave: Option<(Barrier, Vec<Asked>)> = None;
         loop {
             if wave.is_none() && !self.waiting.is_empty() {
-                let replica = self.parts.replica.clone();
+                let replica = self.service.replica.clone();
                 let barrier = Box::pin(async move { replica.read_barrier().await });
                 wave = Some((barrier, std::mem::take(&mut self.waiting)));
             }
@@ -257,19 +238,19 @@ impl Connected<'_> {
                 tracing::info!(agent = %self.agent, work = %lease.work, reason = decline.reason, "offer declined");
                 self.session.declined(&decline.reason);
                 // Only what it was offered may it decline.
-                if is_held_by(&self.parts.replica.view(), lease, self.agent) {
-                    give_back(self.parts, lease).await;
+                if is_held_by(&self.service.replica.view(), lease, self.agent) {
+                    give_back(self.service, lease).await;
                 }
                 Ok(())
             }
             Some(FromAgent::Progress(progress)) => {
                 let lease = convert::lease(progress.lease)?;
-                let state = self.parts.replica.view();
+                let state = self.service.replica.view();
                 if let Some(job) = state.leased_job(lease)
                     && is_held_by(&state, lease, self.agent)
                 {
-                    self.parts.progress.update(job.run, lease, progress.steps);
-                    self.parts.watch.changed(job.run);
+                    self.service.progress.update(job.run, lease, progress.steps);
+                    self.service.watch.changed(job.run);
                 }
                 Ok(())
             }
@@ -300,7 +281,7 @@ impl Connected<'_> {
     /// Acknowledges what is still held. The deadline is set first: an agent never counts
     /// on a lease for longer than this coordinator does.
     async fn renew(&mut self, asked: Vec<Asked>) -> Result<(), End> {
-        let state = self.parts.replica.view();
+        let state = self.service.replica.view();
         // What a removed agent holds ends when it gives it back, or soon by itself.
         let removed = state.agent(self.agent).is_some_and(|agent| agent.removed);
         let mut answers = Vec::with_capacity(asked.len());
@@ -310,8 +291,8 @@ impl Connected<'_> {
             // One that was chosen for expiry meanwhile is left out, and one whose expiry was
             // applied since the state was read.
             let held = if removed { Vec::new() } else { held };
-            let mut renewed = self.parts.leases.renew(&held);
-            let now = self.parts.replica.view();
+            let mut renewed = self.service.leases.renew(&held);
+            let now = self.service.replica.view();
             renewed.retain(|lease| now.leased_job(*lease).is_some());
             answers.push(v1::Renewed {
                 sequence,
@@ -336,7 +317,7 @@ impl Connected<'_> {
             }
             Notice::Cancel(lease) => self.pass_on_cancel(lease).await,
             Notice::Empty => {
-                let state = self.parts.replica.view();
+                let state = self.service.replica.view();
                 let agent = state.agent(self.agent);
                 // It holds nothing that it would have to give back first.
                 if agent.is_some_and(|agent| agent.removed)
@@ -357,7 +338,7 @@ impl Connected<'_> {
         if !self.known.insert(lease) {
             return Ok(());
         }
-        let offers = self.parts.offers.clone();
+        let offers = self.service.offers.clone();
         let mut making: Making = Box::pin(async move { (lease, offers.offer(lease).await) });
         // Jobs begin in the order of their offers, so the next one waits: unless the store is slow anyway.
         let made = match self.making.is_empty() {
@@ -372,7 +353,7 @@ impl Connected<'_> {
     }
 
     async fn offered(&mut self, lease: Lease, offered: Offered) -> Result<(), End> {
-        let state = self.parts.replica.view();
+        let state = self.service.replica.view();
         if !is_held_by(&state, lease, self.agent) {
             return Ok(());
         }
@@ -381,7 +362,7 @@ impl Connected<'_> {
             Offered::Nothing => return Ok(()),
             Offered::NotNow => {
                 self.session.rest();
-                give_back(self.parts, lease).await;
+                give_back(self.service, lease).await;
                 return Ok(());
             }
         }
@@ -393,7 +374,7 @@ impl Connected<'_> {
     }
 
     async fn pass_on_cancel(&mut self, lease: Lease) -> Result<(), End> {
-        let state = self.parts.replica.view();
+        let state = self.service.replica.view();
         let force = state.leased_job(lease).is_some_and(|job| state.is_forced(job));
         let lease = Some(convert::wire_lease(lease));
         self.tell(ToAgent::Cancel(v1::Cancel { lease, force })).await
@@ -410,11 +391,11 @@ fn was_removed() -> Status {
 }
 
 /// Puts the job back into the queue.
-async fn give_back(parts: &Parts, lease: Lease) {
+async fn give_back(service: &AgentsService, lease: Lease) {
     // Nothing was started, so that the class counts for nothing.
     let (class, started) = (FailureClass::Preempted, false);
-    match parts.replica.propose(Proposal::ReleaseLease { lease, class, started }).await {
-        Ok(_) => parts.leases.ended(lease),
+    match service.replica.propose(Proposal::ReleaseLease { lease, class, started }).await {
+        Ok(_) => service.leases.ended(lease),
         // It expires by itself.
         Err(error) => tracing::debug!(%error, "a lease was not given back"),
     }
@@ -442,11 +423,6 @@ fn is_named(agent: &Agent, name: &str) -> bool {
 /// end what runs there.
 fn not_current(agent: &Agent, name: &str) -> Status {
     if agent.definition.name == name { displaced(name) } else { unknown_agent() }
-}
-
-/// Another process registered under the name.
-pub(super) fn displaced(name: &str) -> Status {
-    Status::already_exists(format!("another agent registered as `{name}`: leave"))
 }
 
 fn unknown_agent() -> Status {

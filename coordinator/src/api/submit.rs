@@ -1,13 +1,12 @@
 //! `Submit`: from a request to an admitted run.
 
-use std::sync::Arc;
-
 use steading_core::Tenancy;
 use steading_model::{Digest, Trust};
 use steading_pipeline::Site;
 use steading_proto::v1;
 use tonic::Status;
 
+use super::pipelines::PipelinesService;
 use crate::access::cache::may_bring_along;
 use crate::access::{self, Permit};
 use crate::auth::Caller;
@@ -15,36 +14,34 @@ use crate::intake::admission::{Sources, admit, answered};
 use crate::intake::documents::Documents;
 use crate::intake::submission::Received;
 use crate::intake::trust;
-use crate::prices::Prices;
-use crate::replica::Replica;
 
-/// Admits the run that the request asks for, or finds the one that it got before.
-pub(super) async fn submit(
-    replica: &Replica,
-    documents: &Arc<Documents>,
-    prices: &Prices,
-    sources_are_local: bool,
-    caller: &Caller,
-    request: v1::SubmitRequest,
-) -> Result<v1::SubmitResponse, Status> {
-    let received = Received::from_wire(request)?;
-    let permit = access::open(replica, caller, &received.project).await?;
-    let principal = permit.principal()?;
-    let body = body_digest(documents, &received);
-    if let Some(run) = answered(replica, prices, &received, &principal, &body)? {
-        // The run is there already, with all its jobs.
-        return Ok(v1::SubmitResponse { run_id: run.counter(), ..Default::default() });
+impl PipelinesService {
+    /// Admits the run that the request asks for, or finds the one that it got before.
+    pub(super) async fn admit(
+        &self,
+        caller: &Caller,
+        request: v1::SubmitRequest,
+    ) -> Result<v1::SubmitResponse, Status> {
+        let Self { replica, documents, prices, .. } = self;
+        let received = Received::from_wire(request)?;
+        let permit = access::open(replica, caller, &received.project).await?;
+        let principal = permit.principal()?;
+        let body = body_digest(documents, &received);
+        if let Some(run) = answered(replica, prices, &received, &principal, &body)? {
+            // The run is there already, with all its jobs.
+            return Ok(v1::SubmitResponse { run_id: run.counter(), ..Default::default() });
+        }
+        let (tenancy, told) = tenancy(documents, &permit, &received)?;
+        let sources = Sources {
+            are_local: self.sources_are_local,
+            may_be_undivided: tenancy.is_some() && may_bring_along(&replica.view(), caller),
+        };
+        let of_cap = prices.warning(&replica.view(), &received.project);
+        let (run, warnings) =
+            admit(replica, documents, sources, (principal, body, tenancy), received).await?;
+        let notice = Vec::from_iter(told.into_iter().chain(of_cap)).join("; ");
+        Ok(v1::SubmitResponse { run_id: run.counter(), warnings, notice })
     }
-    let (tenancy, told) = tenancy(documents, &permit, &received)?;
-    let sources = Sources {
-        are_local: sources_are_local,
-        may_be_undivided: tenancy.is_some() && may_bring_along(&replica.view(), caller),
-    };
-    let of_cap = prices.warning(&replica.view(), &received.project);
-    let (run, warnings) =
-        admit(replica, documents, sources, (principal, body, tenancy), received).await?;
-    let notice = Vec::from_iter(told.into_iter().chain(of_cap)).join("; ");
-    Ok(v1::SubmitResponse { run_id: run.counter(), warnings, notice })
 }
 
 /// None where the farm has no projects yet.

@@ -5,18 +5,19 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use steading_core::{Job, Run, State};
 use steading_model::{JobId, RunId};
 use steading_proto::leader::not_leader;
 use steading_proto::v1;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::time::Instant;
-use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 
 use super::explain::Waits;
+use super::stream::{self, Sender};
 use super::{Answers, convert};
 use crate::intake::documents::Facts;
 use crate::mirror::Mirrored;
@@ -72,25 +73,15 @@ impl Watcher {
         alone: impl Future<Output = ()> + Send + 'static,
         stop: CancellationToken,
     ) -> Answers<v1::WatchRunEvent> {
-        let (sender, receiver) = mpsc::channel(EVENTS_MAX);
-        tasks.spawn(async move {
-            tokio::select! {
-                () = self.send_events(&sender) => (),
-                () = sender.closed() => (),
-                () = alone => {
-                    let _ = sender.try_send(Err(not_leader(None)));
-                }
-                () = stop.cancelled() => {
-                    // Full: the client sees the connection end.
-                    let _ = sender.try_send(Err(Status::unavailable("the coordinator stops")));
-                }
-            }
-        });
-        Box::pin(ReceiverStream::new(receiver))
+        let alone = alone.map(|()| not_leader(None));
+        stream::spawn((tasks, stop), EVENTS_MAX, alone, async |sender| {
+            self.send_events(&sender).await;
+            Ok(())
+        })
     }
 
     /// Ends with the run, or when the client is gone.
-    async fn send_events(mut self, sender: &mpsc::Sender<Result<v1::WatchRunEvent, Status>>) {
+    async fn send_events(mut self, sender: &Sender<v1::WatchRunEvent>) {
         let mut first = true;
         loop {
             self.changes.mark_unchanged();

@@ -12,6 +12,7 @@ use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status};
 
 use super::{Manifest, pack};
+use crate::answer::Answer;
 use crate::blocking::blocking;
 use crate::replica::Replica;
 
@@ -34,10 +35,7 @@ impl Backups for BackupsService {
     type BackupStream = ReceiverStream<Result<v1::BackupPart, Status>>;
 
     #[tracing::instrument(name = "backup.take", skip_all)]
-    async fn backup(
-        &self,
-        request: Request<v1::BackupRequest>,
-    ) -> Result<Response<Self::BackupStream>, Status> {
+    async fn backup(&self, request: Request<v1::BackupRequest>) -> Answer<Self::BackupStream> {
         let include_keys = request.into_inner().include_keys;
         self.replica.read_barrier().await?;
         let (state, data_dir) = (self.replica.view(), self.data_dir.clone());

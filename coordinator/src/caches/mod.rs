@@ -28,6 +28,8 @@ use steading_proto::v1;
 use tonic::Status;
 
 use place::{ENTRY, READ};
+
+use crate::answer::internal;
 pub(crate) use scope::Scope;
 pub(crate) use sweep::run as sweep;
 
@@ -148,8 +150,7 @@ impl Caches {
             let message = format!("`{}` is not in the cache, so it cannot be kept", kept.content());
             return Err(Status::failed_precondition(message));
         }
-        let bytes =
-            serde_json::to_vec(&kept).map_err(|error| Status::internal(error.to_string()))?;
+        let bytes = serde_json::to_vec(&kept).map_err(internal)?;
         let created = self.objects.create_object(&parts(&path), bytes.into()).await?;
         if created {
             self.swept.note(&branch.folder);

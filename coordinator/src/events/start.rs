@@ -21,6 +21,7 @@ use tonic::{Code, Status};
 use super::forge::Found;
 use super::payload::{is_commit, is_edit, text};
 use super::{Events, Link, clock};
+use crate::answer::invalid;
 use crate::blocking::giving_way;
 use crate::intake::admission::{Sources, admit, answered};
 use crate::intake::submission::{Received, Server, Submission};
@@ -212,7 +213,6 @@ impl Events {
         if activity != event.activity {
             told["action"] = activity.into();
         }
-        let invalid = |error: &dyn std::error::Error| Status::invalid_argument(error.to_string());
         let text_of = |path: &str| imported.texts.get(path).cloned().and_then(Result::ok);
         let inputs = payload["inputs"]
             .as_object()
@@ -255,8 +255,8 @@ impl Events {
             project: link.row.project.name.clone(),
             request_id: format!("event-{number}-{:.16}", body.hash_hex())
                 .parse()
-                .map_err(|error| invalid(&error))?,
-            source: imported.source.parse().map_err(|error| invalid(&error))?,
+                .map_err(invalid)?,
+            source: imported.source.parse().map_err(invalid)?,
             git: imported.git.parse().ok(),
             submission,
             secrets: BTreeMap::new(),

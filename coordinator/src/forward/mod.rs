@@ -31,6 +31,7 @@ use tonic::codegen::http::{HeaderValue, Request, Response, Version};
 use tonic::transport::Channel;
 use tower::Service as _;
 
+use crate::answer::stops;
 use crate::auth::{Caller, ON_BEHALF_OF};
 use crate::leadership::{LEADER_WAIT, Leader, Leadership};
 use body::Lent;
@@ -171,7 +172,7 @@ impl Forward {
         async move {
             tokio::select! {
                 () = leadership.clone().left(leader) => leadership.refusal(),
-                () = stop.cancelled() => Status::unavailable("the coordinator stops"),
+                () = stop.cancelled() => stops(),
             }
         }
     }

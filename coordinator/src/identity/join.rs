@@ -15,6 +15,7 @@ use tonic::{Request, Response, Status};
 
 use super::limiter::Limiter;
 use super::{Asked, Credentials, Secured, add_authority};
+use crate::answer::Answer;
 use crate::leadership::Leadership;
 use crate::replica::{ProposeError, Replica};
 use crate::{auth, oidc};
@@ -235,10 +236,7 @@ impl JoinService {
 
 impl Join for JoinService {
     #[tracing::instrument(name = "member.join", skip_all)]
-    async fn join(
-        &self,
-        request: Request<v1::JoinRequest>,
-    ) -> Result<Response<v1::Credentials>, Status> {
+    async fn join(&self, request: Request<v1::JoinRequest>) -> Answer<v1::Credentials> {
         let address = self.may_try(&request)?;
         let request = request.into_inner();
         // Whoever it is may have written a book there, or the whole token.
@@ -257,10 +255,7 @@ impl Join for JoinService {
     }
 
     #[tracing::instrument(name = "member.exchange", skip_all)]
-    async fn exchange(
-        &self,
-        request: Request<v1::ExchangeRequest>,
-    ) -> Result<Response<v1::Credentials>, Status> {
+    async fn exchange(&self, request: Request<v1::ExchangeRequest>) -> Answer<v1::Credentials> {
         const NOBODY: &str =
             "the identity token stands for nobody here: the coordinator's log tells an admin why";
         let (address, credentials) = (address_of(&request), self.credentials()?);
@@ -281,10 +276,7 @@ impl Join for JoinService {
     }
 
     #[tracing::instrument(name = "member.renew", skip_all)]
-    async fn renew(
-        &self,
-        request: Request<v1::RenewRequest>,
-    ) -> Result<Response<v1::Credentials>, Status> {
+    async fn renew(&self, request: Request<v1::RenewRequest>) -> Answer<v1::Credentials> {
         let caller = auth::caller(&request)?;
         let credentials = self.credentials()?;
         let Some(shown) = &caller.certified else {
@@ -307,10 +299,7 @@ impl Join for JoinService {
         self.answer(credentials, &asked, role, name, Vec::new()).map(Response::new)
     }
 
-    async fn get_bundle(
-        &self,
-        _: Request<v1::GetBundleRequest>,
-    ) -> Result<Response<v1::Bundle>, Status> {
+    async fn get_bundle(&self, _: Request<v1::GetBundleRequest>) -> Answer<v1::Bundle> {
         let credentials = self.credentials()?;
         // Whoever is told of too few CAs believes nobody else any more. A replica that has
         // just joined, or was away, does not know them all.

@@ -9,6 +9,7 @@ use tonic::{Request, Response, Status};
 
 use super::join::unsecured;
 use super::{Secured, Wanted, token_time};
+use crate::answer::Answer;
 use crate::auth;
 use crate::replica::{ProposeError, Replica};
 
@@ -27,7 +28,7 @@ impl Identities for IdentitiesService {
     async fn create_token(
         &self,
         request: Request<v1::CreateTokenRequest>,
-    ) -> Result<Response<v1::CreateTokenResponse>, Status> {
+    ) -> Answer<v1::CreateTokenResponse> {
         let by = auth::principal(&request)?;
         let credentials = self.secured.get().ok_or_else(unsecured)?;
         let request = request.into_inner();
@@ -61,7 +62,7 @@ impl Identities for IdentitiesService {
     async fn list_tokens(
         &self,
         _: Request<v1::ListTokensRequest>,
-    ) -> Result<Response<v1::ListTokensResponse>, Status> {
+    ) -> Answer<v1::ListTokensResponse> {
         self.replica.read_barrier().await?;
         let state = self.replica.view();
         let now = token_time(&state);
@@ -72,7 +73,7 @@ impl Identities for IdentitiesService {
     async fn revoke_token(
         &self,
         request: Request<v1::RevokeTokenRequest>,
-    ) -> Result<Response<v1::RevokeTokenResponse>, Status> {
+    ) -> Answer<v1::RevokeTokenResponse> {
         let (by, id) = (auth::principal(&request)?, request.into_inner().id);
         match self.replica.propose(Proposal::RevokeToken { id: id.clone() }).await {
             Err(ProposeError::Rejected(Rejection::TokenUnknown)) => {
@@ -84,10 +85,7 @@ impl Identities for IdentitiesService {
         Ok(Response::new(v1::RevokeTokenResponse {}))
     }
 
-    async fn deny(
-        &self,
-        request: Request<v1::DenyRequest>,
-    ) -> Result<Response<v1::DenyResponse>, Status> {
+    async fn deny(&self, request: Request<v1::DenyRequest>) -> Answer<v1::DenyResponse> {
         let by = auth::principal(&request)?;
         let v1::DenyRequest { subject, reason, force } = request.into_inner();
         let key = self.key(&subject)?;
@@ -100,10 +98,7 @@ impl Identities for IdentitiesService {
         Ok(Response::new(v1::DenyResponse {}))
     }
 
-    async fn allow(
-        &self,
-        request: Request<v1::AllowRequest>,
-    ) -> Result<Response<v1::AllowResponse>, Status> {
+    async fn allow(&self, request: Request<v1::AllowRequest>) -> Answer<v1::AllowResponse> {
         let (by, subject) = (auth::principal(&request)?, request.into_inner().subject);
         let key = self.key(&subject)?;
         self.replica.read_barrier().await?;
@@ -121,7 +116,7 @@ impl Identities for IdentitiesService {
     async fn list_denials(
         &self,
         _: Request<v1::ListDenialsRequest>,
-    ) -> Result<Response<v1::ListDenialsResponse>, Status> {
+    ) -> Answer<v1::ListDenialsResponse> {
         self.replica.read_barrier().await?;
         let state = self.replica.view();
         let denials = state.denials().map(|(key, denial)| self.wire_denial(key, denial));

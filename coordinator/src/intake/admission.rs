@@ -13,6 +13,7 @@ use steading_model::{Digest, DigestFunction, Principal, RunId, Space, Timestamp,
 use steading_pipeline::job::DIALECT;
 use tonic::Status;
 
+use crate::answer::{internal, invalid};
 use crate::blocking::blocking;
 use crate::intake::documents::{Documents, ProjectDocuments};
 use crate::intake::planner::{self, Planned, by_keys};
@@ -106,16 +107,14 @@ fn prepare(
     received: Received,
 ) -> Result<Prepared, Status> {
     let Received { project, request_id, source, git, mut submission, secrets, .. } = received;
-    let internal = |error: &dyn std::error::Error| Status::internal(error.to_string());
     let mut sealed = None;
     if !secrets.is_empty() {
-        let bytes = documents.all().sealer().seal(&secrets).map_err(|error| internal(&error))?;
+        let bytes = documents.all().sealer().seal(&secrets).map_err(internal)?;
         let digest = steading_cas::hash::digest_of(DigestFunction::Blake3, &bytes);
         submission.secrets = digest.to_string();
         sealed = Some(bytes);
     }
-    let mut parsed =
-        documents.parse(submission).map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let mut parsed = documents.parse(submission).map_err(invalid)?;
     parsed.submission.run_name = planner::run_name(&parsed);
     parsed.know_secrets(secrets);
     let repository = git.map(|git| sources.hold(documents.front(), &git)).transpose()?;

@@ -7,6 +7,7 @@ use steading_proto::tls::{self, Windows};
 use tonic::Status;
 use tonic::transport::Channel;
 
+use crate::answer::invalid;
 use crate::identity::Secured;
 
 /// Dials other coordinators as this one, with its certificate once it has one.
@@ -24,8 +25,7 @@ impl Dialler {
     ///
     /// An [`EndpointError`], as `INVALID_ARGUMENT`.
     pub(crate) fn channel(&self, endpoint: &str) -> Result<Channel, Status> {
-        self.channel_with(endpoint, Windows::FAST)
-            .map_err(|error| Status::invalid_argument(error.to_string()))
+        self.channel_with(endpoint, Windows::FAST).map_err(invalid)
     }
 
     /// The same with other windows.

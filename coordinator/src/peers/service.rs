@@ -12,6 +12,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::Peers;
 use super::link::Place;
+use crate::answer::{Answer, stops};
 use crate::auth;
 use crate::disk::Disk;
 
@@ -28,14 +29,14 @@ impl Replication for ReplicationService {
     async fn send(
         &self,
         request: Request<Streaming<v1::ReplicationBatch>>,
-    ) -> Result<Response<v1::ReplicationSent>, Status> {
+    ) -> Answer<v1::ReplicationSent> {
         let caller = auth::coordinator(&request)?;
         let mut batches = request.into_inner();
         let mut sender = None;
         loop {
             let batch = tokio::select! {
                 batch = batches.message() => batch?,
-                () = self.stop.cancelled() => return Err(Status::unavailable("the coordinator stops")),
+                () = self.stop.cancelled() => return Err(stops()),
             };
             let Some(batch) = batch else { return Ok(Response::new(v1::ReplicationSent {})) };
             if sender.is_none() {
@@ -52,19 +53,16 @@ impl Replication for ReplicationService {
     async fn snapshot(
         &self,
         request: Request<Streaming<v1::SnapshotPart>>,
-    ) -> Result<Response<v1::SnapshotTaken>, Status> {
+    ) -> Answer<v1::SnapshotTaken> {
         let caller = auth::coordinator(&request)?;
         let taken = self.peers.receive(caller.as_deref(), request.into_inner());
         match self.stop.run_until_cancelled(taken).await {
             Some(taken) => taken.map(|()| Response::new(v1::SnapshotTaken {})),
-            None => Err(Status::unavailable("the coordinator stops")),
+            None => Err(stops()),
         }
     }
 
-    async fn ping(
-        &self,
-        request: Request<v1::PingRequest>,
-    ) -> Result<Response<v1::PingResponse>, Status> {
+    async fn ping(&self, request: Request<v1::PingRequest>) -> Answer<v1::PingResponse> {
         let caller = auth::coordinator(&request)?;
         self.peers.check(caller.as_deref(), request.get_ref().sender.as_ref())?;
         let (disk, incarnation) = (self.disk.told(), self.peers.me().incarnation);

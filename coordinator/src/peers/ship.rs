@@ -25,6 +25,7 @@ use tonic::{Code, Status, Streaming};
 
 use super::link::Link;
 use super::{Me, Peers};
+use crate::answer::internal;
 use crate::blocking::blocking;
 use crate::replica::{Replica, Shipped};
 
@@ -167,7 +168,8 @@ impl Peers {
             return Err(Status::resource_exhausted("another snapshot is being taken in"));
         };
         let replica = self.replica.clone();
-        let mut incoming = blocking(move || replica.incoming_snapshot()).await?.map_err(failed)?;
+        let mut incoming =
+            blocking(move || replica.incoming_snapshot()).await?.map_err(internal)?;
         let (mut number, mut bytes) = (0, 0);
         while let Some(part) = next(&mut parts).await? {
             let Part::Chunk(chunk) = part else {
@@ -184,7 +186,7 @@ impl Peers {
                 if blake3::hash(&chunk.data).as_bytes()[..] != chunk.digest[..] {
                     return Err(Status::data_loss("a chunk has another digest"));
                 }
-                incoming.write_all(&chunk.data).map_err(failed)?;
+                incoming.write_all(&chunk.data).map_err(internal)?;
                 Ok(incoming)
             })
             .await??;
@@ -204,8 +206,4 @@ async fn next(parts: &mut Streaming<v1::SnapshotPart>) -> Result<Option<Part>, S
         Ok(part) => Ok(part?.and_then(|part| part.part)),
         Err(_) => Err(Status::deadline_exceeded("no chunk came")),
     }
-}
-
-fn failed(error: impl std::fmt::Display) -> Status {
-    Status::internal(error.to_string())
 }

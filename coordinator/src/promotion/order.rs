@@ -14,6 +14,7 @@ use steading_proto::v1;
 use tonic::Status;
 
 use super::{Promoter, now};
+use crate::answer::invalid;
 use crate::blocking::blocking;
 use crate::intake::admission::{Sources, admit, answered, check_source};
 use crate::intake::documents::ProjectDocuments;
@@ -82,13 +83,10 @@ impl Promoter {
         ]);
         let body =
             steading_cas::hash::digest_of(DigestFunction::Blake3, said.to_string().as_bytes());
-        let invalid = |error: &dyn std::error::Error| Status::invalid_argument(error.to_string());
         let received = Received {
             project: project.name.clone(),
-            request_id: format!("promote-{:.32}", body.hash_hex())
-                .parse()
-                .map_err(|it| invalid(&it))?,
-            source: submission.source.parse().map_err(|it| invalid(&it))?,
+            request_id: format!("promote-{:.32}", body.hash_hex()).parse().map_err(invalid)?,
+            source: submission.source.parse().map_err(invalid)?,
             git: submission.git.parse().ok(),
             submission,
             secrets: BTreeMap::new(),

@@ -20,6 +20,7 @@ use tonic::Status;
 use super::Promoter;
 use super::audit::rfc_3339;
 use super::signing::{IN_TOTO, PROVENANCE, STATEMENT, sha256};
+use crate::answer::invalid;
 use crate::blocking::blocking;
 use crate::intake::admission::check_source;
 use crate::intake::documents::Parsed;
@@ -69,10 +70,7 @@ impl Promoter {
             ));
         }
         let tree = |text: &str| {
-            (!text.is_empty())
-                .then(|| text.parse::<Digest>())
-                .transpose()
-                .map_err(|error| Status::invalid_argument(error.to_string()))
+            (!text.is_empty()).then(|| text.parse::<Digest>()).transpose().map_err(invalid)
         };
         let (files, sboms, front) =
             (tree(&wanted.files)?, tree(&wanted.sboms)?, documents.front().clone());
@@ -267,7 +265,7 @@ fn sums(front: &Front, root: Option<Digest>) -> Result<Sums, Status> {
         Entry::Symlink { .. } => entries.push((path.to_owned(), None)),
         Entry::Folder(_) => (),
     });
-    walked.map_err(|error| Status::invalid_argument(error.to_string()))?;
+    walked.map_err(invalid)?;
     entries.sort();
     let mut buffer = vec![0; 1 << 20];
     let sum = |(path, digest): (String, Option<Digest>)| {

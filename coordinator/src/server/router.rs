@@ -49,6 +49,7 @@ use crate::backup::BackupsService;
 use crate::forward::{Forward, ForwardLayer};
 use crate::identity::{IdentitiesService, JoinService};
 use crate::mirror::Mirror;
+use crate::offers::Offers;
 use crate::peers::{self, Dialler, ReplicationService};
 use crate::readers::Readers;
 
@@ -140,6 +141,11 @@ impl Coordinator {
             claims: Arc::clone(&parts.claims),
             progress: Arc::clone(&parts.progress),
             watch: Arc::clone(&parts.watch),
+            offers: Offers {
+                waited: parts.insights.waited.clone(),
+                replica: parts.replica.clone(),
+                documents: Arc::clone(&parts.documents),
+            },
             pins: parts.pins.clone(),
             insights: parts.insights.clone(),
             caches: parts.caches.clone(),
