@@ -14,7 +14,6 @@ use steading_model::{AgentId, Incarnation, Timestamp};
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-use crate::leadership::Leadership;
 use crate::replica::Replica;
 use crate::sessions::Sessions;
 
@@ -31,7 +30,6 @@ type Known = (AgentId, Incarnation);
 /// Runs until `stop`. `patience`: how long an agent may be away.
 pub(crate) async fn run(
     replica: Replica,
-    leadership: Leadership,
     sessions: Arc<Sessions>,
     patience: Duration,
     stop: CancellationToken,
@@ -40,7 +38,7 @@ pub(crate) async fn run(
     let mut ticks = tokio::time::interval((patience / 4).clamp(PERIOD_MIN, PERIOD_MAX));
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while stop.run_until_cancelled(ticks.tick()).await.is_some() {
-        if !leadership.standing().leads {
+        if !replica.standing().borrow().leads {
             away = Away::default();
             continue;
         }

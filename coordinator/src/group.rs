@@ -11,7 +11,6 @@ use steading_core::{Proposal, Rejection, State};
 use steading_proto::v1;
 use steading_proto::v1::cluster_client::ClusterClient;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
-use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use crate::peers::{Me, Peers};
@@ -48,39 +47,31 @@ const COPY_HEARD_MAX: Duration = Duration::from_secs(30);
 ///
 /// # Errors
 ///
-/// None: it ends with the replica.
-pub(crate) async fn run(
-    peers: Arc<Peers>,
-    replica: Replica,
-    stop: CancellationToken,
-) -> anyhow::Result<()> {
+/// None: it runs until it is dropped.
+pub(crate) async fn run(peers: Arc<Peers>, replica: Replica) -> anyhow::Result<()> {
     let mut standing = replica.standing();
     let mut members = replica.membership_changes();
     let mut ticks = interval(PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // By whom this leader's offers were declined, and when last.
     let mut offers = Offers::default();
-    let keep = async {
-        loop {
-            replica.bar(Bar::Clock, peers.clocks_off().contains(&peers.me().id));
-            let leads = standing.borrow_and_update().leads;
-            members.borrow_and_update();
-            if !leads {
-                offers = Offers::default();
-            }
-            if leads && let Err(error) = keep_up(&peers, &replica, &mut offers).await {
-                tracing::debug!(%error, "the group stays as it is for now");
-            }
-            tokio::select! {
-                _ = ticks.tick() => (),
-                changed = standing.changed() => if changed.is_err() { return },
-                changed = members.changed(), if leads => if changed.is_err() { return },
-            }
+    loop {
+        replica.bar(Bar::Clock, peers.clocks_off().contains(&peers.me().id));
+        let leads = standing.borrow_and_update().leads;
+        members.borrow_and_update();
+        if !leads {
+            offers = Offers::default();
         }
-    };
-    stop.run_until_cancelled(keep).await;
-    stop.cancelled().await;
-    Ok(())
+        if leads && let Err(error) = keep_up(&peers, &replica, &mut offers).await {
+            tracing::debug!(%error, "the group stays as it is for now");
+        }
+        tokio::select! {
+            _ = ticks.tick() => (),
+            changed = standing.changed() => if changed.is_err() { break },
+            changed = members.changed(), if leads => if changed.is_err() { break },
+        }
+    }
+    std::future::pending().await
 }
 
 /// Proposes the next change, if one is due.
@@ -199,11 +190,7 @@ pub(crate) async fn seen(
 /// # Errors
 ///
 /// The replica was removed, or its directory is another's: it must not go on.
-pub(crate) async fn announce(
-    peers: Arc<Peers>,
-    replica: Replica,
-    stop: CancellationToken,
-) -> anyhow::Result<()> {
+pub(crate) async fn announce(peers: Arc<Peers>, replica: Replica) -> anyhow::Result<()> {
     let me = peers.me();
     for other in replica.view().replicas().filter(|row| row.id != me.id && !row.removed) {
         if other.endpoint == me.endpoint {
@@ -215,12 +202,10 @@ pub(crate) async fn announce(
             );
         }
     }
-    let announced = stop.run_until_cancelled(announce_until_known(&peers, &replica)).await;
-    if let Some(Err(refused)) = announced {
+    if let Err(refused) = announce_until_known(&peers, &replica).await {
         bail!("{}", refused.message());
     }
-    stop.cancelled().await;
-    Ok(())
+    std::future::pending().await
 }
 
 async fn announce_until_known(peers: &Peers, replica: &Replica) -> Result<(), Status> {

@@ -30,7 +30,6 @@ use steading_cas::{Front, OriginError, Root};
 use steading_core::{LEVEL_SECOND, State};
 use steading_model::{Conclusion, Digest, DigestFunction, RunId, Space, Work};
 use tokio::time::MissedTickBehavior;
-use tokio_util::sync::CancellationToken;
 
 use crate::blocking::blocking;
 use crate::intake::documents::Documents;
@@ -116,7 +115,7 @@ fn fate(state: &State, run: RunId, work: Work, keeps_failed: bool) -> Fate {
     }
 }
 
-/// Looks after the logs on this disk until `stop`.
+/// Looks after the logs on this disk until it is dropped.
 ///
 /// # Errors
 ///
@@ -125,7 +124,6 @@ pub(crate) async fn run(
     replica: Replica,
     documents: Arc<Documents>,
     logs: Arc<Logs>,
-    stop: CancellationToken,
 ) -> anyhow::Result<()> {
     let listing = Arc::clone(&logs);
     let mut pending = match blocking(move || listing.attempts()).await {
@@ -139,22 +137,18 @@ pub(crate) async fn run(
     let mut ticks = tokio::time::interval(PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let mut last = None;
-    let look = async {
-        // What a crash left of the state may not know the newest jobs: their logs would go.
-        while replica.read_barrier_anywhere().await.is_err() {
-            ticks.tick().await;
+    // What a crash left of the state may not know the newest jobs: their logs would go.
+    while replica.read_barrier_anywhere().await.is_err() {
+        ticks.tick().await;
+    }
+    loop {
+        ticks.tick().await;
+        pending.extend(logs.take_written());
+        while pending.len() > PENDING_MAX {
+            pending.pop_first();
         }
-        loop {
-            ticks.tick().await;
-            pending.extend(logs.take_written());
-            while pending.len() > PENDING_MAX {
-                pending.pop_first();
-            }
-            pass(&replica, &documents, &logs, &mut pending, &mut last).await;
-        }
-    };
-    stop.run_until_cancelled(look).await;
-    Ok(())
+        pass(&replica, &documents, &logs, &mut pending, &mut last).await;
+    }
 }
 
 /// Looks after what is due behind `last`, and then from the beginning: what fails again and

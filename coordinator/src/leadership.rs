@@ -21,6 +21,9 @@ pub(crate) const LEADER_WAIT: Duration = Duration::from_secs(1);
 /// Beyond it, others may know more.
 const ALONE_MAX: Duration = Duration::from_secs(2);
 
+/// Before a term is waited for again that was over as soon as it was seen.
+const LOST_PAUSE: Duration = Duration::from_millis(50);
+
 /// This replica's place in the group, as it changes.
 #[derive(Clone, Debug)]
 pub(crate) struct Leadership {
@@ -132,6 +135,18 @@ impl Leadership {
     pub(crate) async fn leads(mut self) {
         // An error: the replica has stopped, which others see to.
         let _ = self.standing.wait_for(|standing| standing.leads).await;
+    }
+
+    /// Waits for a term in which this replica leads; never resolves once it has stopped.
+    pub(crate) async fn next_term(&self) -> Term {
+        loop {
+            self.clone().leads().await;
+            match self.term() {
+                Ok(term) => return term,
+                // The replica may have stopped.
+                Err(_) => tokio::time::sleep(LOST_PAUSE).await,
+            }
+        }
     }
 
     /// Waits for a change; never resolves once the replica has stopped.

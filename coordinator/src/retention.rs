@@ -10,7 +10,6 @@ use steading_core::Proposal;
 use steading_model::RunId;
 use steading_model::limits::RUNS_PER_RETIREMENT_MAX;
 use tokio::sync::Notify;
-use tokio_util::sync::CancellationToken;
 
 use crate::logs::Logs;
 use crate::replica::{ProposeError, Replica, Standing};
@@ -22,20 +21,18 @@ const REMOVALS_AT_ONCE: usize = 32;
 /// How often a leader looks whether more is left of retired runs.
 const LEFT_PERIOD: Duration = Duration::from_secs(3_600);
 
-/// Runs until `stop`. The last `keep` ended runs stay, as long as there is room for them.
+/// Runs until it is dropped. The last `keep` ended runs stay, as long as there is room for them.
 pub(crate) async fn run(
     replica: Replica,
     logs: Arc<Logs>,
     objects: Origin,
     run_finished: Arc<Notify>,
     keep: usize,
-    stop: CancellationToken,
 ) -> anyhow::Result<()> {
     let (standing, mut changes) = (replica.standing(), replica.changes());
     let (mut swept, mut left) = (None, tokio::time::interval(LEFT_PERIOD));
     loop {
         tokio::select! {
-            () = stop.cancelled() => return Ok(()),
             () = run_finished.notified() => (),
             _ = left.tick() => {
                 if standing.borrow().leads {
@@ -46,8 +43,7 @@ pub(crate) async fn run(
             // Runs that begin may need the room of ended ones, long before another one ends.
             changed = changes.changed() => {
                 if changed.is_err() {
-                    stop.cancelled().await;
-                    return Ok(());
+                    return std::future::pending().await;
                 }
                 let due = || !replica.view().runs_to_retire(keep, 1).is_empty();
                 if !standing.borrow().leads || !due() {

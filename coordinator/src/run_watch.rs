@@ -7,7 +7,6 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use steading_model::RunId;
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 
 use crate::leadership::Leadership;
 use crate::replica::Replica;
@@ -60,21 +59,15 @@ pub(crate) async fn follow(
     replica: Replica,
     leadership: Leadership,
     watch: Arc<RunWatch>,
-    stop: CancellationToken,
 ) -> anyhow::Result<()> {
     let mut changes = replica.changes();
-    loop {
-        tokio::select! {
-            () = stop.cancelled() => return Ok(()),
-            changed = changes.changed() => if changed.is_err() {
-                anyhow::bail!("the replica has stopped by itself; its log says why");
-            }
-        }
+    while changes.changed().await.is_ok() {
         if leadership.term().is_err() {
             watch.all_changed();
-            stop.run_until_cancelled(tokio::time::sleep(COALESCE)).await;
+            tokio::time::sleep(COALESCE).await;
         }
     }
+    anyhow::bail!("the replica has stopped by itself; its log says why")
 }
 
 #[cfg(test)]

@@ -329,7 +329,7 @@ impl Coordinator {
             let dir = self.config.data_dir.clone();
             let linked = peers().run(outbound, stop());
             self.task("peers", linked.inspect_err(move |error| second::note(&dir, error)));
-            self.task("group", group::run(peers(), replica(), stop()));
+            self.task_cut_off("group", group::run(peers(), replica()));
             self.task("watchdog", watchdog::run(peers(), replica(), stop()));
             if let Some(origin) = parts.documents.front().origin() {
                 self.task_cut_off("addresses", addresses::keep(peers(), origin.clone()));
@@ -343,7 +343,7 @@ impl Coordinator {
                     self.task_cut_off("discovery", discovery::keep(origin, secured, replica()));
                 }
             }
-            self.task("announcement", group::announce(peers(), replica(), stop()));
+            self.task_cut_off("announcement", group::announce(peers(), replica()));
         }
         let run_finished = Arc::new(Notify::new());
         let dispatcher =
@@ -372,15 +372,15 @@ impl Coordinator {
         let expiry = expiry::run(replica(), leadership(), leases, sessions(), silent);
         self.task_cut_off("expiry", expiry);
         let away = Duration::from_millis(self.config.agent_away_ms);
-        self.task("absent agents", away::run(replica(), leadership(), sessions(), away, stop()));
+        self.task("absent agents", away::run(replica(), sessions(), away, stop()));
         let patience = Duration::from_millis(self.config.unplaceable_ms);
-        self.task("unplaceable", unplaceable::run(replica(), leadership(), patience, stop()));
+        self.task("unplaceable", unplaceable::run(replica(), patience, stop()));
         let (watch, documents) = (Arc::clone(&parts.watch), Arc::clone(&parts.documents));
-        self.task("watches", run_watch::follow(replica(), leadership(), watch, stop()));
-        self.task("kept logs", kept_logs::run(replica(), documents, logs(), stop()));
+        self.task_cut_off("watches", run_watch::follow(replica(), leadership(), watch));
+        self.task_cut_off("kept logs", kept_logs::run(replica(), documents, logs()));
         self.task_cut_off("caches", caches::sweep(replica(), parts.caches.clone()));
         let (keep, objects) = (self.config.finished_runs_kept, parts.pins.objects());
-        let retention = retention::run(replica(), logs(), objects, run_finished, keep, stop());
+        let retention = retention::run(replica(), logs(), objects, run_finished, keep);
         self.task_cut_off("retention", retention);
     }
 
@@ -413,7 +413,7 @@ impl Coordinator {
             self.task_cut_off("backups", backups.run(replica()));
         }
         if let Some(origin) = parts.documents.front().origin() {
-            self.task("staged files", staged::sweep(origin.clone(), replica(), stop()));
+            self.task_cut_off("staged files", staged::sweep(origin.clone(), replica()));
             let collector =
                 parts.collector.clone().run(origin.clone(), !self.config.collect_by_hand);
             self.task_cut_off("collector", collector);

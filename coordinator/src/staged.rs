@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use steading_cas::Origin;
-use tokio_util::sync::CancellationToken;
 
 use crate::caches;
 use crate::peers::addresses;
@@ -17,27 +16,19 @@ const FOLDERS: [&str; 9] =
 /// Between two sweeps of one coordinator: each reads all those folders.
 const PERIOD: Duration = Duration::from_secs(24 * 3_600);
 
-/// Sweeps as soon as this replica leads, and then once a day while it does. Until `stop`.
+/// Sweeps as soon as this replica leads, and then once a day while it does. Until it is dropped.
 ///
 /// # Errors
 ///
 /// None: what fails is tried again.
-pub(crate) async fn sweep(
-    origin: Origin,
-    replica: Replica,
-    stop: CancellationToken,
-) -> anyhow::Result<()> {
+pub(crate) async fn sweep(origin: Origin, replica: Replica) -> anyhow::Result<()> {
     let mut standing = replica.standing();
-    let work = async {
-        while standing.wait_for(|standing| standing.leads).await.is_ok() {
-            match origin.sweep_staged(&FOLDERS).await {
-                Ok(removed) => tracing::info!(removed, "origin.swept"),
-                Err(error) => tracing::warn!(%error, "half-written files stay in the origin"),
-            }
-            tokio::time::sleep(PERIOD).await;
+    while standing.wait_for(|standing| standing.leads).await.is_ok() {
+        match origin.sweep_staged(&FOLDERS).await {
+            Ok(removed) => tracing::info!(removed, "origin.swept"),
+            Err(error) => tracing::warn!(%error, "half-written files stay in the origin"),
         }
-    };
-    stop.run_until_cancelled(work).await;
-    stop.cancelled().await;
-    Ok(())
+        tokio::time::sleep(PERIOD).await;
+    }
+    std::future::pending().await
 }

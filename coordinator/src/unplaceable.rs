@@ -13,7 +13,6 @@ use steading_model::limits::JOBS_PER_PROPOSAL_MAX;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-use crate::leadership::Leadership;
 use crate::replica::Replica;
 
 /// How often the queue is looked at. What is in it for good can wait as long.
@@ -24,7 +23,6 @@ const JOBS_MAX: usize = 10_000;
 /// Runs until `stop`. `patience`: how long such a job may wait.
 pub(crate) async fn run(
     replica: Replica,
-    leadership: Leadership,
     patience: Duration,
     stop: CancellationToken,
 ) -> anyhow::Result<()> {
@@ -32,7 +30,7 @@ pub(crate) async fn run(
     let mut ticks = tokio::time::interval(PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while stop.run_until_cancelled(ticks.tick()).await.is_some() {
-        if !leadership.standing().leads {
+        if !replica.standing().borrow().leads {
             waiting = Waiting::default();
             continue;
         }

@@ -159,12 +159,7 @@ impl Bridges {
     pub(crate) async fn run(self) -> anyhow::Result<()> {
         let leadership = Leadership::new(self.farm.replica.clone());
         loop {
-            leadership.clone().leads().await;
-            match leadership.term() {
-                Ok(term) => self.keep_all(term.over()).await,
-                // The replica may have stopped.
-                Err(_) => tokio::time::sleep(LOOK).await,
-            }
+            self.keep_all(leadership.next_term().await.over()).await;
             self.links.lock().clear();
             self.farm.silent.lock().clear();
         }

@@ -67,15 +67,11 @@ impl Events {
     pub(crate) async fn run(self) -> anyhow::Result<()> {
         let leadership = Leadership::new(self.replica.clone());
         loop {
-            leadership.clone().leads().await;
-            match leadership.term() {
-                Ok(term) => tokio::select! {
-                    _ = term.over() => (),
-                    () = self.keep() => (),
-                    () = self.notify() => (),
-                },
-                // The replica may have stopped.
-                Err(_) => tokio::time::sleep(LOOK_MAX).await,
+            let term = leadership.next_term().await;
+            tokio::select! {
+                _ = term.over() => (),
+                () = self.keep() => (),
+                () = self.notify() => (),
             }
             self.memory.problems.lock().clear();
             self.memory.polls.lock().clear();

@@ -69,12 +69,7 @@ impl Pools {
         let leadership = Leadership::new(self.replica.clone());
         loop {
             self.told.set(v1::Pools::default(), Vec::new());
-            leadership.clone().leads().await;
-            let Ok(term) = leadership.term() else {
-                // The replica may have stopped.
-                tokio::time::sleep(PERIOD).await;
-                continue;
-            };
+            let term = leadership.next_term().await;
             tokio::select! {
                 _ = term.over() => (),
                 () = Keeper::new(&self, &kubernetes).run() => (),
