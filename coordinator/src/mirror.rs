@@ -14,7 +14,6 @@
 //! another one: two confused replicas never watch each other. Nothing of it is on a disk.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -41,7 +40,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// The runs that are watched here while another replica leads. Clones share them.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(crate) struct Mirror {
     pub(crate) replica: Replica,
     pub(crate) leadership: Leadership,
@@ -50,12 +49,6 @@ pub(crate) struct Mirror {
     pub(crate) tasks: TaskTracker,
     /// Each as long as somebody watches it.
     pub(crate) runs: Arc<Mutex<BTreeMap<RunId, Weak<Mirrored>>>>,
-}
-
-impl fmt::Debug for Mirror {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Mirror").finish_non_exhaustive()
-    }
 }
 
 /// One run, in the hands of those who watch it.

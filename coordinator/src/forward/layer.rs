@@ -11,15 +11,11 @@ use tower::{Layer, Service};
 
 use super::{Forward, is_the_leaders};
 
-/// Puts a [`Forward`] in front of services.
-#[derive(Clone, Debug)]
-pub(crate) struct ForwardLayer(pub(crate) Forward);
-
-impl<S> Layer<S> for ForwardLayer {
+impl<S> Layer<S> for Forward {
     type Service = Forwarding<S>;
 
     fn layer(&self, inner: S) -> Forwarding<S> {
-        Forwarding { inner, forward: self.0.clone() }
+        Forwarding { inner, forward: self.clone() }
     }
 }
 

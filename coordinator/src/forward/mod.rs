@@ -17,7 +17,6 @@ mod body;
 mod layer;
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::future::Future;
 use std::sync::Arc;
 
@@ -34,9 +33,9 @@ use tower::Service as _;
 use crate::answer::stops;
 use crate::auth::{Caller, ON_BEHALF_OF};
 use crate::leadership::{LEADER_WAIT, Leader, Leadership};
+use crate::peers::Dialler;
 use body::Lent;
 pub(crate) use body::Until;
-pub(crate) use layer::ForwardLayer;
 
 /// Header of a request that was passed on.
 pub(crate) const HOP: &str = "steading-hop";
@@ -51,25 +50,16 @@ const SERVED_HERE: [&str; 1] = ["/steading.v1.Pipelines/WatchRun"];
 pub(crate) const READING: [&str; 2] =
     ["/steading.v1.Pipelines/WatchRun", "/steading.v1.Pipelines/ReadLog"];
 
-/// Makes channels to other replicas.
-pub(crate) type Dial = Arc<dyn Fn(&str, Windows) -> anyhow::Result<Channel> + Send + Sync>;
-
 /// The way to the leader, whoever it is.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub(crate) struct Forward {
     leadership: Leadership,
-    dial: Dial,
+    dialler: Dialler,
     /// By endpoint, and whether for readers: who does not read must not stall the calls of
     /// others. Those of replicas that no longer are go when the next is made.
     channels: Arc<Mutex<BTreeMap<(String, bool), Channel>>>,
     /// Ends what is being passed on.
     stop: CancellationToken,
-}
-
-impl fmt::Debug for Forward {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Forward").field("leadership", &self.leadership).finish_non_exhaustive()
-    }
 }
 
 /// As the gate in front of this found out.
@@ -84,8 +74,8 @@ enum Place {
 }
 
 impl Forward {
-    pub(crate) fn new(leadership: Leadership, dial: Dial, stop: CancellationToken) -> Self {
-        Self { leadership, dial, channels: Arc::default(), stop }
+    pub(crate) fn new(leadership: Leadership, dialler: Dialler, stop: CancellationToken) -> Self {
+        Self { leadership, dialler, channels: Arc::default(), stop }
     }
 
     /// Answers the request at the leader; `Err` gives it back, for this replica leads.
@@ -185,7 +175,8 @@ impl Forward {
         if let Some(channel) = channels.get(&key) {
             return Ok(channel.clone());
         }
-        let channel = (self.dial)(endpoint, windows).map_err(|error| {
+        let channel = self.dialler.channel_with(endpoint, windows).map_err(|error| {
+            let error = anyhow::Error::from(error);
             tracing::error!(endpoint, error = format!("{error:#}"), "the leader cannot be dialled");
             not_leader(Some(endpoint))
         })?;

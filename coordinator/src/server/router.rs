@@ -46,7 +46,7 @@ use crate::api::projects::ProjectsService;
 use crate::api::promotion::PromotionService;
 use crate::auth::{Caller, Gate, Trust};
 use crate::backup::BackupsService;
-use crate::forward::{Forward, ForwardLayer};
+use crate::forward::Forward;
 use crate::identity::{IdentitiesService, JoinService};
 use crate::mirror::Mirror;
 use crate::offers::Offers;
@@ -68,8 +68,7 @@ const SIGN_OF_LIFE: Duration = Duration::from_secs(20);
 const JOIN_BYTES_MAX: usize = 64 << 10;
 
 /// What stands in front of the services.
-type Layers =
-    Stack<ForwardLayer, Stack<Offer, Stack<Weigh, Stack<Readers, Stack<Gate, Identity>>>>>;
+type Layers = Stack<Forward, Stack<Offer, Stack<Weigh, Stack<Readers, Stack<Gate, Identity>>>>>;
 
 /// Whose memory a call takes. Not weighed: what comes from within the machine or from a coordinator, and the
 /// agents' own service with their logs: no election and no lease may hang on it.
@@ -104,9 +103,8 @@ impl Coordinator {
         let identities =
             IdentitiesService { replica: parts.replica.clone(), secured: parts.secured.clone() };
         let dialler = Dialler { secured: parts.secured.clone(), identity: None };
-        let dial: crate::forward::Dial =
-            Arc::new(move |to, windows| Ok(dialler.channel_with(to, windows)?));
-        let forward = Forward::new(parts.leadership.clone(), dial, stop.clone());
+
+        let forward = Forward::new(parts.leadership.clone(), dialler, stop.clone());
         let mirror = Mirror {
             replica: parts.replica.clone(),
             leadership: parts.leadership.clone(),
@@ -214,7 +212,7 @@ impl Coordinator {
             .layer(parts.readers.clone())
             .layer(Weigh { budget: parts.budget.clone(), payer })
             .layer(Offer { is_made: trust == Trust::Certificates })
-            .layer(ForwardLayer(forward))
+            .layer(forward)
             .add_service(JoinServer::new(join).max_decoding_message_size(JOIN_BYTES_MAX))
             .add_service(IdentitiesServer::new(identities))
             .add_service(OidcServer::new(OidcService {
