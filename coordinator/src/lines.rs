@@ -20,7 +20,7 @@ use tonic::Status;
 use crate::answer::internal;
 use crate::blocking::blocking;
 use crate::cache::Cache;
-use crate::intake::documents::{Documents, ProjectDocuments};
+use crate::intake::documents::{Documents, ProjectDocuments, unless_gone};
 use crate::kept_logs;
 use crate::logs::Logs;
 
@@ -166,10 +166,8 @@ impl Lines {
         work: Work,
     ) -> Result<bytes::Bytes, Status> {
         let (documents, result) = (self.documents_of(state, run)?, state.result_of(work));
-        match blocking(move || result.map(|it| documents.read("job result", &it))).await? {
-            Some(Err(error)) if error.is_transient() => Err(error.into()),
-            read => Ok(read.and_then(Result::ok).unwrap_or_default()),
-        }
+        let read = blocking(move || result.map(|it| documents.read("job result", &it))).await?;
+        Ok(read.map_or(Ok(None), unless_gone)?.unwrap_or_default())
     }
 
     pub(crate) async fn read(

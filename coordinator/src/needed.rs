@@ -13,7 +13,7 @@ use steading_core::{Progress, Run, State};
 use steading_model::{Digest, DigestFunction, Space, plain_label};
 use steading_pipeline::job::PARTS_LABEL;
 
-use crate::intake::documents::{DocumentError, Documents, ProjectDocuments};
+use crate::intake::documents::{DocumentError, Documents, ProjectDocuments, unless_gone};
 use crate::replica::Replica;
 
 const FUNCTION: DigestFunction = DigestFunction::Blake3;
@@ -176,13 +176,4 @@ pub(crate) fn below(front: &Front, roots: BTreeSet<Root>) -> Result<HashSet<Dige
         }
     }
     Ok(blobs)
-}
-
-/// A document; none where it is gone, or is none of ours. An error where that is not known.
-fn unless_gone<T>(read: Result<T, DocumentError>) -> Result<Option<T>, DocumentError> {
-    match read {
-        Ok(document) => Ok(Some(document)),
-        Err(error) if error.is_transient() => Err(error),
-        Err(_) => Ok(None),
-    }
 }

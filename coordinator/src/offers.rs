@@ -11,7 +11,7 @@ use steading_model::{Digest, FailureClass, Space};
 use steading_proto::v1;
 use tokio::time::Instant;
 
-use crate::intake::documents::{DocumentError, Documents};
+use crate::intake::documents::{DocumentError, Documents, SPEC, unreadable};
 use crate::replica::Replica;
 use crate::waited::Waited;
 
@@ -138,14 +138,7 @@ impl Offers {
             }
             Ok((bytes, secrets))
         });
-        match read.await {
-            Ok(read) => read,
-            Err(error) => Err(DocumentError::Unreadable {
-                what: "job spec",
-                digest: spec,
-                why: error.to_string(),
-            }),
-        }
+        read.await.map_err(unreadable(SPEC, &spec))?
     }
 
     async fn give_up(&self, lease: Lease, error: &DocumentError) {

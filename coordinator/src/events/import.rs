@@ -22,6 +22,7 @@ use steading_proto::forge::ForgeError;
 use super::forge::Found;
 use super::payload::{is_commit, is_none, tells_of_move, text};
 use super::{Events, FOUND_FOR, Link, event_of};
+use crate::intake::documents::unless_gone;
 use crate::intake::submission::Submission;
 
 /// Of its job, and the end of its request id.
@@ -165,11 +166,8 @@ impl Events {
             return Ok(Some(failure(format!("the import failed: {}", outcome.message))));
         };
         let documents = self.documents.of(key.0.into());
-        let imported = match blocking(move || documents.result(&result)).await? {
-            Err(error) if !error.is_transient() => None,
-            read => read?.outputs.get(OUTPUT).and_then(|it| serde_json::from_str(it).ok()),
-        };
-        match imported {
+        let read = unless_gone(blocking(move || documents.result(&result)).await?)?;
+        match read.and_then(|it| serde_json::from_str(it.outputs.get(OUTPUT)?).ok()) {
             Some(imported) => self
                 .start(&link, (key, &event.definition), (payload, is_moved), imported)
                 .await

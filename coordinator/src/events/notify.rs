@@ -23,7 +23,7 @@ use steading_proto::v1;
 use tokio::time::Instant;
 
 use super::{Events, event_of, speaks_for_its_ref};
-use crate::intake::documents::{Facts, ProjectDocuments};
+use crate::intake::documents::{Facts, ProjectDocuments, unless_gone};
 use crate::lines::first_failed;
 use crate::promotion::record_json;
 
@@ -288,9 +288,8 @@ fn message(
     }) else {
         return Ok(None);
     };
-    let facts = |run: &steading_core::Run| match documents.facts(&run.definition.submission) {
-        Err(error) if error.is_transient() => Err(error),
-        other => Ok(other.unwrap_or_default()),
+    let facts = |run: &steading_core::Run| {
+        unless_gone(documents.facts(&run.definition.submission)).map(Option::unwrap_or_default)
     };
     let (own, Facts { git_ref, sha, title, actor, schedule, .. }) =
         (&run.definition, &*facts(run)?);

@@ -11,7 +11,8 @@ use steading_proto::v1::artifact_part::Entry;
 use steading_proto::{blob_digest, reapi, v1};
 use tonic::Status;
 
-use super::{Insights, unless_gone};
+use super::Insights;
+use crate::intake::documents::unless_gone;
 
 const FUNCTION: DigestFunction = DigestFunction::Blake3;
 

@@ -13,8 +13,9 @@ use steading_pipeline::job::TestCase;
 use steading_proto::v1;
 use tonic::Status;
 
-use super::{Ended, Insights, full_ref, runs_of, unless_gone};
+use super::{Ended, Insights, full_ref, runs_of};
 use crate::events::speaks_for_its_ref;
+use crate::intake::documents::unless_gone;
 
 /// A history has so many runs with tests, and bytes in their lists; and so many runs and results are looked at for it.
 const HISTORY_MAX: usize = 30;

@@ -21,7 +21,7 @@ use tonic::Status;
 
 use crate::blocking::blocking;
 use crate::cache::Cache;
-use crate::intake::documents::{DocumentError, Documents, Facts};
+use crate::intake::documents::{Documents, Facts, unless_gone};
 use crate::waited::Waited;
 pub(crate) use timeline::{cached_step, kind_word};
 
@@ -185,12 +185,5 @@ fn full_ref(name: &str) -> String {
         name.to_owned()
     } else {
         format!("refs/heads/{name}")
-    }
-}
-
-fn unless_gone<T>(read: Result<T, DocumentError>) -> Result<Option<T>, Status> {
-    match read {
-        Err(error) if error.is_transient() => Err(error.into()),
-        other => Ok(other.ok()),
     }
 }

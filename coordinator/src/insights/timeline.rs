@@ -11,7 +11,8 @@ use steading_pipeline::job::{Moves, StepResult};
 use steading_proto::v1::{self, span::Kind};
 use tonic::Status;
 
-use super::{Insights, Left, runs_of, unless_gone};
+use super::{Insights, Left, runs_of};
+use crate::intake::documents::unless_gone;
 
 /// Longest text of a span, bytes.
 const TEXT_BYTES_MAX: usize = 200;

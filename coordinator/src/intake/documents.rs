@@ -10,7 +10,7 @@ use steading_cas::{Front, OriginError};
 use steading_model::limits::{NAME_BYTES_MAX, head};
 use steading_model::{Digest, DigestFunction, Space};
 use steading_pipeline::job::{JobResult, JobSpec};
-use steading_pipeline::{Alone, Diagnostic, Pipeline, Site, StoredSpec, StoredSpecError};
+use steading_pipeline::{Alone, Diagnostic, Pipeline, Site, StoredSpec};
 
 use crate::cache::Cache;
 use crate::intake::github;
@@ -61,6 +61,14 @@ impl DocumentError {
     pub(crate) const fn is_transient(&self) -> bool {
         let Self::Store(error) = self else { return false };
         !matches!(error, OriginError::Setting { .. } | OriginError::NotShared { .. })
+    }
+}
+
+/// A document; none where it is gone, or is none of ours. An error where that is not known.
+pub(crate) fn unless_gone<T>(read: Result<T, DocumentError>) -> Result<Option<T>, DocumentError> {
+    match read {
+        Err(error) if error.is_transient() => Err(error),
+        read => Ok(read.ok()),
     }
 }
 
@@ -288,9 +296,8 @@ impl ProjectDocuments {
         if let Some(parsed) = self.all.submissions.get(digest) {
             return Ok(parsed);
         }
-        let unreadable = |why| DocumentError::Unreadable { what: SUBMISSION, digest: *digest, why };
         let submission = self.read_submission(digest)?;
-        let parsed = self.parse(submission).map_err(|error| unreadable(error.to_string()))?;
+        let parsed = self.parse(submission).map_err(unreadable(SUBMISSION, digest))?;
         let parsed = Arc::new(parsed);
         self.know_submission(*digest, Arc::clone(&parsed));
         Ok(parsed)
@@ -299,12 +306,7 @@ impl ProjectDocuments {
     /// The blobs that a submission names. Blocks, unless it is remembered.
     pub(crate) fn named_by_submission(&self, digest: &Digest) -> Result<Named, DocumentError> {
         let named = |submission: &Submission| {
-            let source = submission.source.parse();
-            let source = source.map_err(|error| DocumentError::Unreadable {
-                what: SUBMISSION,
-                digest: *digest,
-                why: format!("{error}"),
-            })?;
+            let source = submission.source.parse().map_err(unreadable(SUBMISSION, digest))?;
             let [secrets, git] = [&submission.secrets, &submission.git].map(|d| d.parse().ok());
             Ok(Named { source, secrets, git })
         };
@@ -373,7 +375,7 @@ impl ProjectDocuments {
         if let Some(bytes) = self.all.specs.get(digest) {
             return Ok(bytes);
         }
-        let bytes = self.read("job spec", digest)?;
+        let bytes = self.read(SPEC, digest)?;
         self.know_spec(*digest, bytes.clone());
         Ok(bytes)
     }
@@ -381,13 +383,13 @@ impl ProjectDocuments {
     /// The blobs of which the spec is made besides its own. Blocks, unless it is remembered.
     pub(crate) fn parts_of_spec(&self, digest: &Digest) -> Result<Vec<Digest>, DocumentError> {
         let parts = StoredSpec::read(&self.spec(digest)?).and_then(|stored| stored.parts());
-        let parts = parts.map_err(unreadable_spec(digest))?;
+        let parts = parts.map_err(unreadable(SPEC, digest))?;
         Ok(parts.into_iter().map(|(_, part)| part).collect())
     }
 
     /// A spec with all of its parts. Blocks, where it has some.
     pub(crate) fn whole_spec(&self, digest: &Digest) -> Result<JobSpec, DocumentError> {
-        let unreadable = unreadable_spec(digest);
+        let unreadable = unreadable(SPEC, digest);
         let mut stored = StoredSpec::read(&self.spec(digest)?).map_err(&unreadable)?;
         for (place, part) in stored.parts().map_err(&unreadable)? {
             stored.fill(&place, &self.spec(&part)?).map_err(&unreadable)?;
@@ -400,11 +402,9 @@ impl ProjectDocuments {
         if let Some(facts) = self.all.results.get(&(self.front.space(), *digest)) {
             return Ok(facts);
         }
-        const WHAT: &str = "job result";
-        let bytes = self.read(WHAT, digest)?;
-        let result: JobResult = serde_json::from_slice(&bytes).map_err(|error| {
-            DocumentError::Unreadable { what: WHAT, digest: *digest, why: error.to_string() }
-        })?;
+        let bytes = self.read(RESULT, digest)?;
+        let result: JobResult =
+            serde_json::from_slice(&bytes).map_err(unreadable(RESULT, digest))?;
         let logs =
             result.logs.iter().filter_map(|(stream, blob)| Some((*stream, blob.parse().ok()?)));
         let facts = Arc::new(ResultFacts {
@@ -427,19 +427,20 @@ impl ProjectDocuments {
 
     fn read_submission(&self, digest: &Digest) -> Result<Submission, DocumentError> {
         let bytes = self.read(SUBMISSION, digest)?;
-        serde_json::from_slice(&bytes).map_err(|error| DocumentError::Unreadable {
-            what: SUBMISSION,
-            digest: *digest,
-            why: error.to_string(),
-        })
+        serde_json::from_slice(&bytes).map_err(unreadable(SUBMISSION, digest))
     }
 }
 
 const SUBMISSION: &str = "submission";
+pub(crate) const SPEC: &str = "job spec";
+const RESULT: &str = "job result";
 
-fn unreadable_spec(digest: &Digest) -> impl Fn(StoredSpecError) -> DocumentError {
-    let digest = *digest;
-    move |error| DocumentError::Unreadable { what: "job spec", digest, why: error.to_string() }
+/// The error for a document that is there, and cannot be read.
+pub(crate) fn unreadable<E: ToString>(
+    what: &'static str,
+    &digest: &Digest,
+) -> impl Fn(E) -> DocumentError {
+    move |why| DocumentError::Unreadable { what, digest, why: why.to_string() }
 }
 
 fn facts_of(submission: &Submission) -> Facts {
