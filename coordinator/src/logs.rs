@@ -114,7 +114,7 @@ impl Logs {
         let attempt = self.attempt(work);
         let mut streams = attempt.streams.lock();
         let entry = streams.entry(stream).or_insert_with(|| {
-            let path = self.stream_path(run, work, stream);
+            let path = self.file(run, work, stream);
             let len = std::fs::metadata(&path).map_or(0, |meta| meta.len());
             self.written.lock().insert((run, work));
             Stream { path, file: None, len, dirty: false }
@@ -149,7 +149,7 @@ impl Logs {
         offset: u64,
         max: usize,
     ) -> Result<Vec<u8>, LogError> {
-        let path = self.stream_path(run, work, stream);
+        let path = self.file(run, work, stream);
         let file = match File::open(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             other => other,
@@ -262,7 +262,7 @@ impl Logs {
     ) -> Result<(), LogError> {
         for (stream, len) in self.streams(run, work)? {
             if is_elsewhere(stream, len) {
-                let path = self.stream_path(run, work, stream);
+                let path = self.file(run, work, stream);
                 std::fs::remove_file(&path).map_err(|source| LogError::Io { path, source })?;
                 self.forget_bytes(len);
             }
@@ -275,7 +275,7 @@ impl Logs {
 
     /// Where the bytes of a stream are.
     pub(crate) fn file(&self, run: RunId, work: Work, stream: u32) -> PathBuf {
-        self.stream_path(run, work, stream)
+        self.job_dir(run, work).join(format!("{}-{stream}", work.attempt))
     }
 
     /// Removes the logs of a run that was retired.
@@ -328,10 +328,6 @@ impl Logs {
 
     fn job_dir(&self, run: RunId, work: Work) -> PathBuf {
         self.run_dir(run).join(work.job.counter().to_string())
-    }
-
-    fn stream_path(&self, run: RunId, work: Work, stream: u32) -> PathBuf {
-        self.job_dir(run, work).join(format!("{}-{stream}", work.attempt))
     }
 }
 

@@ -36,8 +36,6 @@ pub(crate) struct ClusterService {
     pub(crate) leadership: Leadership,
     pub(crate) peers: Arc<Peers>,
     pub(crate) documents: Arc<Documents>,
-    /// Other coordinators can have the blobs that this one takes.
-    pub(crate) shares_origin: bool,
     pub(crate) disk: Disk,
     pub(crate) upgrade_grace_ms: u64,
     pub(crate) backups: Option<Hourly>,
@@ -151,7 +149,7 @@ impl Cluster for ClusterService {
             return Err(Status::failed_precondition("this replica is of another group"));
         }
         request.endpoint.parse::<Endpoint>().map_err(invalid)?;
-        if request.own_origin || !self.shares_origin {
+        if request.own_origin || self.documents.front().origin().is_none() {
             return Err(Status::failed_precondition(
                 "several coordinators need one place for blobs that all of them see: start each of \
                  them with the same `object_store`",

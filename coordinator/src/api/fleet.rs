@@ -1,5 +1,6 @@
 //! What agents and operators are told of the fleet.
 
+use steading_base::now_ms;
 use steading_core::{Agent, State};
 use steading_model::Timestamp;
 use steading_proto::v1;
@@ -53,11 +54,12 @@ pub(super) fn endpoints(state: &State) -> Vec<String> {
 }
 
 /// What the agent is told where it is to be empty.
-pub(super) fn empty(agent: &Agent, now: Timestamp) -> Option<v1::Empty> {
+pub(super) fn empty(state: &State, agent: &Agent) -> Option<v1::Empty> {
     if agent.removed {
         return Some(v1::Empty { wanted: true, left_ms: Some(0) });
     }
     let drain = agent.drain.as_ref()?;
+    let now = Timestamp::from_ms(now_ms()).max(state.now());
     let left_ms = drain.deadline.map(|deadline| deadline.since_ms(now));
     Some(v1::Empty { wanted: true, left_ms })
 }

@@ -7,15 +7,14 @@ use std::sync::Arc;
 use steading_core::{Job, State};
 use steading_model::{Digest, DigestFunction, JobId, RunId, Work};
 use steading_proto::v1;
-use tokio::sync::{mpsc, watch};
-use tokio_stream::wrappers::ReceiverStream;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::Status;
 
 use super::Answers;
 use super::stream::{self, Sender};
-use crate::answer::{internal, stops};
+use crate::answer::internal;
 use crate::blocking::blocking;
 use crate::intake::documents::{DocumentError, ProjectDocuments};
 use crate::kept_logs::{self, Index};
@@ -130,7 +129,7 @@ impl LogReader {
             };
             self.attempt = Some(attempt);
             let work = Work { job: self.job, attempt };
-            let live = holds(job, work);
+            let live = state.lease(work).is_some();
             // Before the read, so that what is appended after it is heard of.
             let appended = (live && self.follow).then(|| self.source.logs.follow(work));
             let blobs = self.log_blobs(&state, work, live).await?;
@@ -141,7 +140,7 @@ impl LogReader {
             }
             // Its files may have gone while they were read: the rest is where the log lies now.
             let now = self.replica.view();
-            let has_ended = live && !now.job(self.job).is_some_and(|job| holds(job, work));
+            let has_ended = live && now.lease(work).is_none();
             if has_ended || (!live && self.offsets != before) {
                 self.kept = None;
                 continue;
@@ -258,11 +257,6 @@ impl LogReader {
     }
 }
 
-/// Whether this attempt of the job goes on.
-fn holds(job: &Job, work: Work) -> bool {
-    job.lease().is_some_and(|lease| lease.work == work)
-}
-
 impl Source {
     /// The next chunks, stream by stream. Blocks.
     fn read(
@@ -313,7 +307,6 @@ impl Source {
         if offset >= blob.size {
             return Ok(Vec::new());
         }
-
         let Some(file) = self.documents.front().open_blocking(DigestFunction::Blake3, blob)? else {
             return Ok(Vec::new());
         };

@@ -3,36 +3,26 @@
 use std::collections::BTreeSet;
 use std::future::Future;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::stream::FuturesUnordered;
-use steading_base::now_ms;
-use steading_core::{Agent, Job, JobStatus, Lease, Proposal, State};
-use steading_model::{AgentId, FailureClass, Incarnation, Timestamp};
+use steading_core::{Agent, Job, Lease, Proposal, State};
+use steading_model::{AgentId, FailureClass, Incarnation};
 use steading_proto::v1;
 use steading_proto::v1::agent_message::Message as FromAgent;
 use steading_proto::v1::coordinator_message::Message as ToAgent;
-use tokio::sync::mpsc;
-use tokio_stream::wrappers::ReceiverStream;
-use tokio_stream::{Stream, StreamExt as _};
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
+use tokio_stream::StreamExt as _;
 use tonic::{Status, Streaming};
 
 use super::agents::AgentsService;
 use super::errors::displaced;
 use super::{Answers, convert, fleet, stream};
-use crate::answer::stops;
 use crate::auth::Caller;
 use crate::leadership::Term;
-use crate::leases::Leases;
-use crate::offers::{Offered, Offers};
-use crate::progress::Progress;
-use crate::replica::{ProposeError, Replica};
-use crate::run_watch::RunWatch;
-use crate::sessions::{Notice, Session, Sessions};
+use crate::offers::Offered;
+use crate::replica::ProposeError;
+use crate::sessions::{Notice, Session};
 
 /// Messages that wait for a slow agent.
 const SENT_MAX: usize = 256;
@@ -167,14 +157,12 @@ impl Connected<'_> {
         }
         let held: Vec<&Job> = state.leases_of(self.agent).collect();
         let leases = || held.iter().filter_map(|job| job.lease());
-        let cancelling = held.iter().filter(|job| is_cancelling(job)).filter_map(|job| job.lease());
+        let cancelling = leases().filter(|lease| state.is_cancelling(*lease));
         let welcome = v1::Welcome {
             leases: leases().map(convert::wire_lease).collect(),
             cancelling: cancelling.map(convert::wire_lease).collect(),
             endpoints: fleet::endpoints(&state),
-            empty: state.agent(self.agent).and_then(|agent| {
-                fleet::empty(agent, Timestamp::from_ms(now_ms()).max(state.now()))
-            }),
+            empty: state.agent(self.agent).and_then(|agent| fleet::empty(&state, agent)),
         };
         let leases: Vec<Lease> = leases().collect();
         let forced = held.iter().filter(|job| state.is_forced(job)).filter_map(|job| job.lease());
@@ -325,9 +313,7 @@ impl Connected<'_> {
                 {
                     return Err(End::Told(was_removed()));
                 }
-                let empty = agent.and_then(|agent| {
-                    fleet::empty(agent, Timestamp::from_ms(now_ms()).max(state.now()))
-                });
+                let empty = agent.and_then(|agent| fleet::empty(&state, agent));
                 self.tell(ToAgent::Empty(empty.unwrap_or_default())).await
             }
         }
@@ -433,8 +419,4 @@ fn unknown_agent() -> Status {
 
 fn is_held_by(state: &State, lease: Lease, agent: AgentId) -> bool {
     state.holder(lease).is_some_and(|(holder, _)| holder == agent)
-}
-
-fn is_cancelling(job: &Job) -> bool {
-    matches!(job.status, JobStatus::Leased { cancelling: true, .. })
 }

@@ -69,7 +69,6 @@ pub(super) struct Parts {
     pub(super) budget: Budget,
     /// The other coordinators; none where nobody could reach this one.
     pub(super) peers: Option<Arc<Peers>>,
-    pub(super) shares_origin: bool,
     pub(super) secured: Secured,
     pub(super) connections: Arc<Connections>,
     pub(super) disk: Disk,
@@ -88,7 +87,7 @@ impl Parts {
     /// Lets blobs go that nobody needs, where this store is the only one that has them. Not
     /// before the state can tell.
     pub(super) async fn bound_store(&self, bytes_max: u64) -> anyhow::Result<()> {
-        if self.shares_origin {
+        if self.documents.front().origin().is_some() {
             return Ok(());
         }
         let store = self.documents.front().store().clone();
@@ -184,7 +183,6 @@ pub(super) fn open(
         progress: Arc::default(),
         watch: Arc::default(),
         peers,
-        shares_origin: config.shares_origin(),
         secured,
         connections: Arc::default(),
         disk,

@@ -103,7 +103,6 @@ impl Coordinator {
         let identities =
             IdentitiesService { replica: parts.replica.clone(), secured: parts.secured.clone() };
         let dialler = Dialler { secured: parts.secured.clone(), identity: None };
-
         let forward = Forward::new(parts.leadership.clone(), dialler, stop.clone());
         let mirror = Mirror {
             replica: parts.replica.clone(),
@@ -157,7 +156,6 @@ impl Coordinator {
                 leadership: parts.leadership.clone(),
                 peers: Arc::clone(peers),
                 documents: Arc::clone(&parts.documents),
-                shares_origin: parts.shares_origin,
                 disk: parts.disk.clone(),
                 upgrade_grace_ms: self.config.upgrade_grace_ms,
                 backups: parts.backups.clone(),
