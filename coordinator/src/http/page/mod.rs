@@ -86,44 +86,15 @@ impl<'a> Visitor<'a> {
         query: &Fields,
         form: Option<&Fields>,
     ) -> Result<Response, Status> {
-        let nowhere = || Status::not_found("there is nothing at this address");
-        let number = |text: &str| text.parse::<u64>().ok().filter(|it| *it > 0).ok_or_else(nowhere);
         // As the command line prints it, too.
         let run_id = |text: &str| number(text.strip_prefix("run-").unwrap_or(text));
         let page = match (path, form) {
             ([""], None) => self.all_runs(query).await?,
-            (["projects", project], None) => {
-                self.runs(&self.project(project).await?, query).await?
-            }
-            (["projects", project, "events"], None) => {
-                self.events(&self.project(project).await?, query).await?
-            }
-            (["projects", project, "events", event], None) => {
-                self.event(&self.project(project).await?, number(event)?).await?
+            (["projects", project, view @ ..], None) => {
+                self.of_project(project, view, query).await?
             }
             (["projects", project, "events", event, "approve"], Some(form)) => {
                 return self.approve(project, number(event)?, form).await;
-            }
-            (["projects", project, "workflows"], None) => {
-                self.workflows(&self.project(project).await?).await?
-            }
-            (["projects", project, "tests"], None) => {
-                self.tests(&self.project(project).await?, query).await?
-            }
-            (["projects", project, "search"], None) => {
-                self.search(&self.project(project).await?, query).await?
-            }
-            (["projects", project, "cache"], None) => {
-                self.cache(&self.project(project).await?).await?
-            }
-            (["projects", project, "deliveries"], None) => {
-                self.deliveries(&self.project(project).await?).await?
-            }
-            (["projects", project, "environments"], None) => {
-                self.environments(&self.project(project).await?).await?
-            }
-            (["projects", project, "releases"], None) => {
-                self.releases(&self.project(project).await?, query).await?
             }
             (["projects", project, "requests", request], Some(form)) => {
                 return self.vote(project, number(request)?, form).await;
@@ -166,6 +137,24 @@ impl<'a> Visitor<'a> {
             _ => return Err(nowhere()),
         };
         Ok(page.respond(self.door, Some(self)))
+    }
+
+    /// A view of a project. The project is asked for only where there is such a view.
+    async fn of_project(&self, name: &str, view: &[&str], query: &Fields) -> Result<Page, Status> {
+        let project = self.project(name);
+        match view {
+            [] => self.runs(&project.await?, query).await,
+            ["events"] => self.events(&project.await?, query).await,
+            ["events", event] => self.event(&project.await?, number(event)?).await,
+            ["workflows"] => self.workflows(&project.await?).await,
+            ["tests"] => self.tests(&project.await?, query).await,
+            ["search"] => self.search(&project.await?, query).await,
+            ["cache"] => self.cache(&project.await?).await,
+            ["deliveries"] => self.deliveries(&project.await?).await,
+            ["environments"] => self.environments(&project.await?).await,
+            ["releases"] => self.releases(&project.await?, query).await,
+            _ => Err(nowhere()),
+        }
     }
 
     fn ask<T>(&self, message: T) -> tonic::Request<T> {
@@ -300,4 +289,12 @@ impl Page {
         };
         whole(self.status, "text/html; charset=utf-8", page.0.into())
     }
+}
+
+fn number(text: &str) -> Result<u64, Status> {
+    text.parse().ok().filter(|it| *it > 0).ok_or_else(nowhere)
+}
+
+fn nowhere() -> Status {
+    Status::not_found("there is nothing at this address")
 }
