@@ -129,8 +129,8 @@ impl Gitea {
         }
         // Both answer with all of them where no page is asked for.
         let (jobs, waits) = match self.forge {
-            Forge::Forgejo => (self.call(Method::GET, "runners/jobs", None).await?, "waiting"),
-            _ => (self.call::<Jobs>(Method::GET, "jobs?status=queued", None).await?.jobs, "queued"),
+            Forge::Forgejo => (self.call(Method::GET, "runners/jobs").await?, "waiting"),
+            _ => (self.call::<Jobs>(Method::GET, "jobs?status=queued").await?.jobs, "queued"),
         };
         let mut jobs: Vec<Waiting> = jobs.unwrap_or_default();
         jobs.retain(|job| job.status == waits);
@@ -150,7 +150,7 @@ impl Gitea {
             token: String,
         }
         let method = if self.forge == Forge::Forgejo { Method::GET } else { Method::POST };
-        Ok(self.call::<Token>(method, "runners/registration-token", None).await?.token)
+        Ok(self.call::<Token>(method, "runners/registration-token").await?.token)
     }
 
     /// Deletes the runners of this name. Both forges would delete one that has a job, too.
@@ -163,7 +163,7 @@ impl Gitea {
             Forge::Forgejo => runners.iter().any(|runner| runner.status == "active"),
             // Its `busy` is false also for one that has a job.
             _ => {
-                let jobs: Value = self.call(Method::GET, "jobs?status=in_progress", None).await?;
+                let jobs: Value = self.call(Method::GET, "jobs?status=in_progress").await?;
                 jobs["jobs"].as_array().into_iter().flatten().any(|job| job["runner_name"] == name)
             }
         };
@@ -177,7 +177,7 @@ impl Gitea {
     }
 
     pub(super) async fn delete(&self, runner: i64) -> Result<(), ForgeError> {
-        match self.call::<Value>(Method::DELETE, &format!("runners/{runner}"), None).await {
+        match self.call::<Value>(Method::DELETE, &format!("runners/{runner}")).await {
             Err(error) if error.status() != Some(404) => Err(error),
             Ok(_) | Err(_) => Ok(()),
         }
@@ -197,26 +197,21 @@ impl Gitea {
         if self.forge == Forge::Forgejo {
             for page in 1..=PAGES_MAX {
                 let path = format!("runners?limit={PAGE_RUNNERS}&page={page}");
-                let listed: Option<Vec<Listed>> = self.call(Method::GET, &path, None).await?;
+                let listed: Option<Vec<Listed>> = self.call(Method::GET, &path).await?;
                 let Some(listed) = listed.filter(|listed| !listed.is_empty()) else { break };
                 all.extend(listed);
             }
         } else {
-            all = self.call::<Runners>(Method::GET, "runners", None).await?.runners.unwrap_or(all);
+            all = self.call::<Runners>(Method::GET, "runners").await?.runners.unwrap_or(all);
         }
         all.retain(|runner| runner.name == name);
         Ok(all)
     }
 
     /// A call below `actions` of the bridge's scope.
-    async fn call<T: DeserializeOwned>(
-        &self,
-        method: Method,
-        path: &str,
-        body: Option<&Value>,
-    ) -> Result<T, ForgeError> {
+    async fn call<T: DeserializeOwned>(&self, method: Method, path: &str) -> Result<T, ForgeError> {
         let Place { server, scope } = self.place().await?;
-        self.api(method, server, &format!("{scope}/actions/{path}"), body).await
+        self.api(method, server, &format!("{scope}/actions/{path}")).await
     }
 
     async fn api<T: DeserializeOwned>(
@@ -224,12 +219,11 @@ impl Gitea {
         method: Method,
         server: &str,
         path: &str,
-        body: Option<&Value>,
     ) -> Result<T, ForgeError> {
         let is_post = method == Method::POST;
         let request = request(method, &format!("{server}/api/v1/{path}"))?;
         let request = request.header("authorization", format!("token {}", self.token));
-        ask(if is_post { request.json(body.unwrap_or(&json!({}))) } else { request }).await
+        ask(if is_post { request.json(&json!({})) } else { request }).await
     }
 
     /// A server may be below a path of its own, so its API tells where that ends.
@@ -238,7 +232,7 @@ impl Gitea {
             let (mut server, mut names) = (self.url.as_str(), Vec::new());
             loop {
                 let above = server.rsplit_once('/').filter(|(above, _)| !above.ends_with('/'));
-                match (self.api::<Value>(Method::GET, server, "version", None).await, above) {
+                match (self.api::<Value>(Method::GET, server, "version").await, above) {
                     (Ok(_), _) => break,
                     (Err(error), Some((above, name))) if names.len() < 2 && !error.is_passing() => {
                         names.insert(0, name);
@@ -250,7 +244,7 @@ impl Gitea {
             let scope = match names[..] {
                 [] => "admin".to_owned(),
                 // A token that may not ask who it is, is an organisation's.
-                [name] => match self.api::<Value>(Method::GET, server, "user", None).await {
+                [name] => match self.api::<Value>(Method::GET, server, "user").await {
                     Err(error) if error.is_passing() => return Err(error),
                     Ok(user)
                         if user["login"]
