@@ -19,12 +19,12 @@ use steading_cas::{Dir, Store};
 use steading_model::Digest;
 
 use self::look::{Look, Size};
-use super::beside::OWN;
 use super::decoys::repositories;
 use super::fetched::literal;
+use super::home::{OWN, PACKAGES};
 use super::left::{Left, is_temporary, places};
 use super::platform::{OF_JOBS, Platform, asked_beside};
-use super::said::{self, Names};
+use super::said::{self, Names, says_whole, whole_word};
 use super::{CachedError, Request, secrets};
 use crate::mask::Search;
 use crate::sandbox::HOME;
@@ -67,17 +67,6 @@ const CREDENTIALS: [&str; 24] = [
 /// Those of them that whatever fetches something looks at.
 const OF_FETCHES: [&str; 5] =
     [".config/git/credentials", ".curlrc", ".git-credentials", ".netrc", ".wgetrc"];
-
-/// What programs fetched into a home, and cannot fetch again in a sandbox.
-pub(super) const PACKAGES: [(&str, &str); 7] = [
-    ("cargo", ".cargo/git"),
-    ("cargo", ".cargo/registry"),
-    ("dart", ".pub-cache/hosted"),
-    ("dotnet", ".nuget/packages"),
-    ("flutter", ".pub-cache/hosted"),
-    ("go", "go/pkg/mod"),
-    ("sbt", ".ivy2/cache"),
-];
 
 /// Where corepack notes which versions of these programs were chosen. The programs themselves it fetches again.
 const OF_COREPACK: (&str, [&str; 3]) =
@@ -379,56 +368,4 @@ fn names(
         }
     }
     names
-}
-
-/// Folders that a step may mean as a whole, by how it calls them.
-pub(super) const WHOLE: [&str; 5] = ["/tmp", "RUNNER_TEMP", "TEMP", "TMP", "TMPDIR"];
-
-/// The word that stands for such a folder among those of a step.
-pub(super) fn whole_word(folder: &str) -> String {
-    format!("{folder}/*")
-}
-
-/// Whether a text names a folder and nothing in it: `ls "$RUNNER_TEMP"`, `cp /tmp/* .`.
-pub(super) fn says_whole(text: &str, folder: &str) -> bool {
-    let is_name = |c: char| c.is_alphanumeric() || "._-".contains(c);
-    text.match_indices(folder).any(|(at, _)| {
-        // Where a program is to put what it makes for itself, unless the text goes on with it.
-        let is_told = ["TMPDIR=", "TMP=", "TEMP="].iter().any(|name| text[..at].ends_with(name));
-        let variables = ["$TMP", "${TMP", "$TEMP", "${TEMP"];
-        if is_told && !variables.iter().any(|variable| text.contains(variable)) {
-            return false;
-        }
-        let before = text[..at].chars().next_back();
-        if before.is_some_and(|c| is_name(c) || c == '/') {
-            return false;
-        }
-        let after = text[at + folder.len()..].trim_start_matches([')', '}', '"', '\'']);
-        if after.starts_with('=') {
-            return false;
-        }
-        match after.strip_prefix('/') {
-            Some(inside) => !inside.starts_with(is_name),
-            None => !after.starts_with(is_name),
-        }
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_folder_is_meant_as_a_whole_where_nothing_in_it_is_named() {
-        for (text, folder, whole) in [
-            ("ls \"$RUNNER_TEMP\"", "RUNNER_TEMP", true),
-            ("cp ${RUNNER_TEMP}/* .", "RUNNER_TEMP", true),
-            ("cd $RUNNER_TEMP && ls", "RUNNER_TEMP", true),
-            ("cat \"$RUNNER_TEMP\"/deps/x ${RUNNER_TEMP}/y", "RUNNER_TEMP", false),
-            ("find /tmp -name x", "/tmp", true),
-            ("cat /tmp/x; cat src/tmp; rm /tmpfs", "/tmp", false),
-        ] {
-            assert_eq!(says_whole(text, folder), whole, "{text}");
-        }
-    }
 }

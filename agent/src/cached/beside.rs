@@ -10,72 +10,11 @@ use std::path::{Path, PathBuf};
 use steading_cas::name::os;
 use steading_cas::tree::{Entry, Folder, Patterns};
 
-use super::fetched::Fetched;
-use super::key::Key;
-use super::platform::{IN_TMP, Toolset};
+use super::home::OWN;
+use super::key::{Key, shown};
+use super::platform::IN_TMP;
 use crate::sandbox::HOME;
 use crate::workspace::Seen;
-
-/// Begins why a step is not cached that leaves something there.
-pub(super) const WRITES_BESIDE: &str = "it writes outside of the workspace, which no result holds";
-
-/// What programs write into a home for themselves, and write again where it is missing. All else
-/// is meant: what was installed or set there. A cached step has no network, so what Maven puts
-/// into `.m2` is installed, too.
-pub(super) const OWN: [&str; 45] = [
-    // By the rules of desktops: pip, Go, ccache, Bazel and many more.
-    ".cache",
-    // But for browsers, which their installers put there for later steps.
-    "!.cache/Cypress",
-    "!.cache/bazel",
-    "!.cache/ms-playwright",
-    "!.cache/puppeteer",
-    // And what was built or installed there.
-    "!.cache/pypoetry/virtualenvs",
-    ".local/state",
-    ".ccache",
-    // Compilers and packagers: what they fetched, indexed or locked.
-    ".bundle/cache",
-    ".bun/install/cache",
-    ".cargo/.global-cache",
-    ".cargo/.package-cache*",
-    ".cargo/git",
-    ".cargo/registry",
-    // Where packages were built, for others to find.
-    ".cmake/packages",
-    ".gradle",
-    "!.gradle/*.properties",
-    "!.gradle/init*",
-    ".ivy2/cache",
-    ".local/share/pnpm/store",
-    ".local/share/virtualenv",
-    ".npm",
-    ".nuget",
-    ".pub-cache",
-    "!.pub-cache/bin",
-    "!.pub-cache/global_packages",
-    ".rustup",
-    "!.rustup/toolchains",
-    ".tox/distshare",
-    ".yarn/berry",
-    "go/pkg",
-    // That they ran before, when they look for a newer version, and what they count.
-    ".config/*-nodejs",
-    ".config/configstore",
-    ".config/go/telemetry",
-    ".dart-tool",
-    ".dotnet",
-    "!.dotnet/tools",
-    ".java",
-    ".local/share/NuGet",
-    ".templateengine",
-    // What was typed, and which servers want to be asked safely.
-    ".node_repl_history",
-    ".python_history",
-    ".lesshst",
-    ".pki",
-    ".wget-hsts",
-];
 
 /// Of these, what only saves time, also where a step names it.
 const SPARE: [&str; 5] =
@@ -137,13 +76,6 @@ fn changed(
 fn is_written(about: &Metadata, began_ns: i64) -> bool {
     let changed_ns = about.ctime().saturating_mul(1_000_000_000).saturating_add(about.ctime_nsec());
     changed_ns >= began_ns
-}
-
-/// Where a step sees tools.
-pub(super) fn shown<'a>(tools: &'a Toolset, of_job: &'a [Fetched]) -> Vec<&'a Path> {
-    let binds = tools.binds.iter().map(|bind| bind.target.as_path());
-    let links = tools.links.iter().map(|(link, _)| link.as_path());
-    binds.chain(links).chain(of_job.iter().map(|tool| tool.seen.as_path())).collect()
 }
 
 /// `shown`: what the sandbox showed, for which it made places. `words`: what the step says.

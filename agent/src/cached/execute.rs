@@ -27,14 +27,13 @@ use super::result::replace_path;
 use super::secrets::{self, Place, open_left};
 use super::servers::working_in;
 use super::tee::Tee;
-use super::{COMMAND_FILES, CachedError, Context, Request, STEADING_DIR, SideEffects, io_error};
+use super::{
+    COMMAND_FILE_BYTES_MAX, COMMAND_FILES, CachedError, Context, Request, STEADING_DIR,
+    SideEffects, io_error,
+};
 use crate::process::{Command, Exit, OutputSink};
 use crate::sandbox::{Bind, HOME, OUTER_ABOVE_JOB, OUTER_ID, Running, SUB_COMMAND, Spec, Support};
 use crate::workspace::{EVENT_FILE, Seen};
-
-/// Where a command file is as large as this, bytes, no cache takes it. GitHub's bound of all outputs
-/// of a job.
-pub(super) const COMMAND_FILE_BYTES_MAX: u64 = 50 << 20;
 
 /// Files of the host's `/etc` that a step with network needs. They say how to reach
 /// the network, not what is there, and are no part of the key.

@@ -19,7 +19,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::action::{command, digest, input_root, path_node, script_name};
 use super::around::{Around, TEMPORARY, around};
-use super::beside::shown;
 use super::decoys::repositories;
 use super::fetched::{Fetched, fetched};
 use super::left::Left;
@@ -27,13 +26,10 @@ use super::outside::{check_declared, check_links, leads_out};
 use super::path::JobPath;
 use super::platform::{Platform, ToolQuery, Toolset, asks_git, words};
 use super::said::{self, Names};
+use super::unfit::ASKS_GIT;
 use super::variables::{Environment, is_of_the_runner, variables};
-use super::why::{Parts, short_list};
+use super::why::{LIST_OF_INPUTS, ORDER, Parts, SCRIPT, short_list};
 use super::{CachedError, Isolation, Request, SideEffects, secrets};
-
-/// Why a step is not cached that asks for a version, or for the files of the repository.
-pub(super) const ASKS_GIT: &str = "it asks git, whose repository no cached step sees: leave \
-                                   `cache` off, or say `inputs` and `outputs` if it does not matter";
 
 /// Version of what a key means. Another one for another meaning: results of the
 /// earlier one are then not found.
@@ -41,9 +37,6 @@ const KEY_VERSION: &str = "10";
 
 /// Names those that a step does not see, where it is cached as a whole.
 const REPOSITORIES: &str = "repositories";
-
-/// Names among what a key was made of which step wrote what.
-pub(super) const ORDER: &str = "an earlier step that wrote its inputs, or the order of these,";
 
 /// A step's key, and what it was made of.
 #[derive(Debug)]
@@ -288,6 +281,13 @@ impl Key {
     }
 }
 
+/// Where a step sees tools.
+pub(super) fn shown<'a>(tools: &'a Toolset, of_job: &'a [Fetched]) -> Vec<&'a Path> {
+    let binds = tools.binds.iter().map(|bind| bind.target.as_path());
+    let links = tools.links.iter().map(|(link, _)| link.as_path());
+    binds.chain(links).chain(of_job.iter().map(|tool| tool.seen.as_path())).collect()
+}
+
 fn tool_query<'a>(
     request: &'a Request,
     (words, inputs): (&'a BTreeSet<String>, &'a Folder),
@@ -390,9 +390,6 @@ fn asks(request: &Request, Key { env, words, tools, .. }: &Key) -> String {
     }
     hasher.finalize().to_hex().to_string()
 }
-
-pub(super) const SCRIPT: &str = "the script";
-pub(super) const LIST_OF_INPUTS: &str = "the list of inputs";
 
 /// What people are told of when it changed, with the digest of each.
 fn named(request: &Request, key: &Key) -> BTreeMap<String, String> {

@@ -20,10 +20,8 @@ use super::decoys::Asked;
 use super::history::clock_ns;
 use super::key::Key;
 use super::order::{Given, Order};
+use super::unfit::MAKES_MUCH;
 use super::{CachedError, io_error};
-
-/// Begins why a step is not cached whose result would empty the store of all else.
-pub(super) const MAKES_MUCH: &str = "it makes more than a cache is for";
 
 /// Files that a thread takes out at a time. Threads in one folder wait for each other.
 const REMOVED_AT_ONCE: usize = 512;

@@ -17,6 +17,7 @@ mod execute;
 mod fetched;
 mod hidden;
 mod history;
+mod home;
 mod isolation;
 mod key;
 mod lack;
@@ -36,6 +37,7 @@ mod scopes;
 mod secrets;
 mod servers;
 mod tee;
+mod unfit;
 mod variables;
 mod why;
 
@@ -80,6 +82,10 @@ const COMMAND_FILES: [(&str, &str); 5] = [
     ("GITHUB_STATE", "state"),
     ("GITHUB_STEP_SUMMARY", "summary"),
 ];
+
+/// Where a command file is as large as this, bytes, no cache takes it. GitHub's bound of all outputs
+/// of a job.
+const COMMAND_FILE_BYTES_MAX: u64 = 50 << 20;
 
 /// How long a result waits for a coordinator that is away, to be kept or to be fetched.
 /// The job cannot end without the coordinator either, and a result that is given up is

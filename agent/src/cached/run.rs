@@ -8,32 +8,28 @@ mod lost;
 mod replay;
 
 use leave::Leaving;
-pub(super) use lost::{MISSES, WANTS};
 use replay::Found;
 
 use std::fs;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::Instant;
 
-use bytes::Bytes;
 use steading_base::{in_place, off_thread};
-use steading_cas::client::{Actions, ActionsError};
+use steading_cas::client::Actions;
 use steading_cas::tree;
-use steading_cas::{Blobs, BlobsError, Store, remove_tree};
+use steading_cas::{BlobsError, Store, remove_tree};
 use steading_model::{Digest, DigestFunction};
 use tokio_util::sync::CancellationToken;
 
-use super::claim::{self, Decided};
+use super::claim::Decided;
 use super::execute::{Executed, execute};
 use super::key::{Key, key};
-use super::order::Order;
-use super::result::{self, ORDER, Outcome};
+use super::result::Outcome;
+use super::unfit::MISSES;
 use super::{
-    AWAY_WAIT, CachedError, Context, Isolation, Ran, Request, SideEffects, io_error, isolation,
-    scan, servers,
+    CachedError, Context, Isolation, Ran, Request, SideEffects, io_error, isolation, scan, servers,
 };
-use crate::backoff::patiently;
-use crate::process::{Exit, OutputSink, Stream};
+use crate::process::{Exit, OutputSink};
 use crate::sandbox::Support;
 
 /// Most times that somebody else's result is looked for before the step is executed

@@ -11,7 +11,7 @@ use aho_corasick::{AhoCorasick, Input, MatchKind};
 use parking_lot::Mutex;
 use steading_model::Digest;
 
-use super::around::PACKAGES;
+use super::home::PACKAGES;
 use crate::mask::{SEARCHED_BYTES_MAX, Search, Window, in_windows};
 
 /// Where pipelines are.
@@ -184,9 +184,56 @@ pub(super) fn listen(
     })
 }
 
+/// Folders that a step may mean as a whole, by how it calls them.
+pub(super) const WHOLE: [&str; 5] = ["/tmp", "RUNNER_TEMP", "TEMP", "TMP", "TMPDIR"];
+
+/// The word that stands for such a folder among those of a step.
+pub(super) fn whole_word(folder: &str) -> String {
+    format!("{folder}/*")
+}
+
+/// Whether a text names a folder and nothing in it: `ls "$RUNNER_TEMP"`, `cp /tmp/* .`.
+pub(super) fn says_whole(text: &str, folder: &str) -> bool {
+    let is_name = |c: char| c.is_alphanumeric() || "._-".contains(c);
+    text.match_indices(folder).any(|(at, _)| {
+        // Where a program is to put what it makes for itself, unless the text goes on with it.
+        let is_told = ["TMPDIR=", "TMP=", "TEMP="].iter().any(|name| text[..at].ends_with(name));
+        let variables = ["$TMP", "${TMP", "$TEMP", "${TEMP"];
+        if is_told && !variables.iter().any(|variable| text.contains(variable)) {
+            return false;
+        }
+        let before = text[..at].chars().next_back();
+        if before.is_some_and(|c| is_name(c) || c == '/') {
+            return false;
+        }
+        let after = text[at + folder.len()..].trim_start_matches([')', '}', '"', '\'']);
+        if after.starts_with('=') {
+            return false;
+        }
+        match after.strip_prefix('/') {
+            Some(inside) => !inside.starts_with(is_name),
+            None => !after.starts_with(is_name),
+        }
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_folder_is_meant_as_a_whole_where_nothing_in_it_is_named() {
+        for (text, folder, whole) in [
+            ("ls \"$RUNNER_TEMP\"", "RUNNER_TEMP", true),
+            ("cp ${RUNNER_TEMP}/* .", "RUNNER_TEMP", true),
+            ("cd $RUNNER_TEMP && ls", "RUNNER_TEMP", true),
+            ("cat \"$RUNNER_TEMP\"/deps/x ${RUNNER_TEMP}/y", "RUNNER_TEMP", false),
+            ("find /tmp -name x", "/tmp", true),
+            ("cat /tmp/x; cat src/tmp; rm /tmpfs", "/tmp", false),
+        ] {
+            assert_eq!(says_whole(text, folder), whole, "{text}");
+        }
+    }
 
     #[test]
     fn names_are_whole_words_wherever_they_stand() {

@@ -18,9 +18,8 @@ use steading_cas::tree::{Capture, DEPTH_MAX, Entry, Folder, Patterns, TreeError}
 use steading_cas::{BlobsError, Dir, Kind, Solid, Store, StoreError, StoreOptions};
 use steading_model::{Digest, DigestFunction};
 
-use super::execute::COMMAND_FILE_BYTES_MAX;
 use super::result::Outcome;
-use super::{CachedError, Request, io_error};
+use super::{COMMAND_FILE_BYTES_MAX, CachedError, Request, io_error};
 use crate::mask::Search;
 
 /// Makes sure that nothing masked is in what every key holds, and nobody can leave out.

@@ -12,9 +12,6 @@ use crate::sandbox::is_meant;
 use crate::sandbox::listening::{Listener, listeners, sockets_of};
 use crate::supervisor::descendants;
 
-/// Begins why a step is not cached that leaves one running.
-pub(super) const SERVES: &str = "it leaves a server running, which later steps may ask";
-
 /// What took requests when a job began.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Before(BTreeSet<String>);

@@ -10,15 +10,13 @@ use steading_cas::Store;
 use steading_cas::tree::{self, Entry, Folder};
 use steading_model::Digest;
 
-use super::beside::WRITES_BESIDE;
-use super::key::{ASKS_GIT, LIST_OF_INPUTS, ORDER, SCRIPT};
-use super::layer::MAKES_MUCH;
 use super::platform::OF_STEPS;
-use super::run::{MISSES, WANTS};
-use super::servers::SERVES;
+use super::unfit::{MISSES, OF_THE_SCRIPT};
 
-/// How reasons begin that lie in what a script does, whatever its inputs are.
-const OF_THE_SCRIPT: [&str; 6] = [ASKS_GIT, MAKES_MUCH, MISSES, WANTS, WRITES_BESIDE, SERVES];
+/// Names among what a key was made of which step wrote what.
+pub(super) const ORDER: &str = "an earlier step that wrote its inputs, or the order of these,";
+pub(super) const SCRIPT: &str = "the script";
+pub(super) const LIST_OF_INPUTS: &str = "the list of inputs";
 
 /// How long a reason is believed: what the machine lacked it may have by then. Milliseconds.
 const BELIEVED_FOR_MS: u64 = 24 * 3_600_000;
@@ -170,6 +168,7 @@ mod tests {
     use steading_cas::StoreOptions;
     use steading_cas::tree::FileEntry;
 
+    use super::super::unfit::{ASKS_GIT, WRITES_BESIDE};
     use super::*;
 
     #[test]

@@ -17,17 +17,13 @@ use parking_lot::{Condvar, Mutex};
 use steading_cas::threads;
 
 use super::PlatformError;
-use super::watch::Watch;
+use super::watch::{BYTECODE, Watch};
 
 /// Most files below one root. More is not a tool but a mistake in PATH or `tools`.
 pub(super) const FILES_MAX: usize = 1_000_000;
 
 /// Most bytes of them: what is read within minutes.
 pub(super) const BYTES_MAX: u64 = 256 << 30;
-
-/// Bytecode that Python keeps beside a module, by whose time and size it is chosen. It
-/// is written at the first import, and then changes no tool.
-pub(super) const BYTECODE: &str = "__pycache__";
 
 /// The mode bits by which a program runs as its owner or group.
 const SET_ID: u32 = 0o6000;

@@ -14,6 +14,10 @@ use parking_lot::RwLock;
 
 use crate::sandbox::mounts::Changes;
 
+/// Bytecode that Python keeps beside a module, by whose time and size it is chosen. It
+/// is written at the first import, and then changes no tool.
+pub(super) const BYTECODE: &str = "__pycache__";
+
 /// How often a step asks for a watch of which the machine has none left, and the pause between.
 const TRIES_MAX: usize = 40;
 const PAUSE: Duration = Duration::from_millis(50);
@@ -100,5 +104,5 @@ impl Watch {
 fn matters(event: &InotifyEvent) -> bool {
     let name = event.name.as_ref().map_or(&b""[..], |name| name.as_encoded_bytes());
     let modified = event.mask.contains(AddWatchFlags::IN_MODIFY);
-    !(name == super::walk::BYTECODE.as_bytes() || (modified && name.ends_with(b".log")))
+    !(name == BYTECODE.as_bytes() || (modified && name.ends_with(b".log")))
 }

@@ -13,8 +13,8 @@ use steading_cas::tree::{Entry, Folder};
 use steading_cas::{Dir, Store, threads};
 use steading_model::DigestFunction;
 
-use super::super::around::{PACKAGES, WHOLE, says_whole, whole_word};
-use super::super::said::{Heard, Names, is_pipeline};
+use super::super::home::PACKAGES;
+use super::super::said::{Heard, Names, WHOLE, is_pipeline, says_whole, whole_word};
 use super::super::servers::ASKS_FOR_PROCESSES;
 use super::machine::{ASKS_FOR_FEATURES, ASKS_FOR_KERNEL};
 

@@ -11,10 +11,11 @@ use steading_cas::tree::{self, Change, Folder, Materialize, Modes, Mtime, TreeEr
 use steading_cas::{BlobsError, Dir, Store};
 use steading_model::Digest;
 
-use super::super::CachedError;
 use super::super::history::{SECOND_NS, clock_ns};
+use super::super::key::Key;
 use super::super::order::Order;
-use super::{Key, Request, Step};
+use super::super::{CachedError, Request};
+use super::Step;
 
 /// Removes what Python compiled of a module that was written: it tells new from old by the second
 /// and the size, and a result may come in the same second.

@@ -1,11 +1,22 @@
 //! What an execution leaves for others: its result, or the end of the claim.
 
+use std::time::Duration;
+
 use steading_base::in_one_line;
+use steading_cas::client::Actions;
 use steading_cas::tree::Entry;
+use steading_cas::{Blobs, BlobsError};
+use steading_model::Digest;
 use steading_proto::reapi;
 use steading_proto::v1::resolve_claim_request::Resolution;
+use tokio_util::sync::CancellationToken;
 
-use super::*;
+use super::super::execute::Executed;
+use super::super::result::{self, ORDER, Outcome};
+use super::super::{AWAY_WAIT, CachedError, Ran, claim};
+use super::Step;
+use crate::backoff::patiently;
+use crate::process::OutputSink;
 
 /// An outcome that is all in the local store, and stays there while this lives.
 pub(super) struct Leaving {

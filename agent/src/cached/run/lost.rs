@@ -3,10 +3,9 @@
 use nix::unistd::geteuid;
 use steading_cas::tree::Entry;
 
-use super::super::beside::WRITES_BESIDE;
 use super::super::execute::Executed;
-use super::super::key::ASKS_GIT;
-use super::super::servers::{SERVES, is_said};
+use super::super::servers::is_said;
+use super::super::unfit::{ASKS_GIT, MISSES, SERVES, WANTS, WRITES_BESIDE};
 use super::super::{SideEffects, scan};
 use super::Step;
 use crate::sandbox::{Bind, HOME, Missed};
@@ -24,12 +23,6 @@ const BARRED: [&str; 3] = ["invalid argument", "operation not permitted", "permi
 
 const ASKS_NETWORK: &str = "it asks for the network, which no step with `cache: true` has: declare its \
                             `inputs`, or say `cache: {network: true}`, if it is to be cached";
-
-/// Begins why a step is not cached that asked for what it does not get.
-pub(in super::super) const WANTS: &str = "it wants what is too large or holds a secret";
-
-/// Likewise for a program.
-pub(in super::super) const MISSES: &str = "it looks for the program";
 
 /// What to do for a step that looked for a program which it does not see.
 pub(super) fn missed(executed: &Executed) -> Option<String> {

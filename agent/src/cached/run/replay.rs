@@ -1,11 +1,21 @@
 //! Uses a result that was made before, or elsewhere.
 
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
 use serde::de::DeserializeOwned;
-use steading_cas::{ActionEntry, FetchedTree};
-use steading_model::RunId;
+use steading_cas::client::ActionsError;
+use steading_cas::{ActionEntry, Blobs, BlobsError, FetchedTree, Store};
+use steading_model::{Digest, DigestFunction, RunId};
 use steading_pipeline::job::Hit;
 
-use super::*;
+use super::super::key::Key;
+use super::super::order::Order;
+use super::super::result::{self, ORDER, Outcome};
+use super::super::{AWAY_WAIT, CachedError, Ran, Request, SideEffects};
+use super::{Step, apply, note};
+use crate::backoff::patiently;
+use crate::process::{OutputSink, Stream};
 
 /// What a result brings besides its layer: side effects and log.
 type Ready = (SideEffects, Bytes);
