@@ -25,8 +25,8 @@ use tokio::net::UnixStream;
 use tokio::task::JoinSet;
 use tokio::time::Sleep;
 
-use super::door::short;
-use super::engine::with_logins;
+use super::login::with_logins;
+use super::socket::short;
 
 /// Most that is heard and not yet used, bytes, of what is used as it comes; and of an answer that is
 /// read whole, which may take two hundred times as much memory.

@@ -7,8 +7,7 @@ use std::time::Duration;
 use bollard::Docker;
 use bollard::errors::Error::DockerResponseServerError;
 use bollard::models::{
-    ContainerCreateBody, EndpointSettings, HostConfig, HostConfigLogConfig, ImageConfig, Mount,
-    NetworkingConfig,
+    ContainerCreateBody, EndpointSettings, HostConfig, HostConfigLogConfig, Mount, NetworkingConfig,
 };
 use bollard::query_parameters::CreateContainerOptions;
 use nix::unistd::{geteuid, gethostname};
@@ -16,7 +15,10 @@ use steading_model::FailureClass;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-use super::made::{ANSWER_MAX, Made, why};
+use super::engine::About;
+use super::errors::why;
+use super::made::{ANSWER_MAX, Made};
+use super::network::{PROXIES, proxies};
 use super::options::Options;
 use super::own::Own;
 use super::owner::{SUB_COMMAND as OWNER_COMMAND, USER_COMMAND};
@@ -26,21 +28,6 @@ use crate::process::{Command, SupervisorError};
 use crate::supervisor::{self, Supervisor};
 use crate::uses::NotHad;
 use crate::workspace::Workspace;
-
-/// What an image that says nothing looks for programs in.
-const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-
-/// How an agent reaches the network.
-const PROXIES: [&str; 6] =
-    ["http_proxy", "https_proxy", "no_proxy", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"];
-
-/// What an agent tells its jobs of that: who logs in there is the agent alone, unless they may do with its
-/// machine what they like.
-pub(crate) fn proxies(are_trusted: bool) -> impl Iterator<Item = (String, String)> {
-    let known =
-        PROXIES.iter().filter_map(|name| Some(((*name).to_owned(), std::env::var(name).ok()?)));
-    known.filter(move |(_, value)| are_trusted || !value.contains('@'))
-}
 
 /// A variable of an image that is for what it starts, and would change the supervisor.
 const PRELOAD: &str = "LD_PRELOAD";
@@ -56,39 +43,6 @@ const OWN_MAX: Duration = Duration::from_secs(600);
 
 /// Characters of a container's id that make its host name.
 const SHORT_ID: usize = 12;
-
-/// An image that is here, and what it says of its containers.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct About {
-    pub(super) image: String,
-    pub(crate) config: ImageConfig,
-}
-
-impl About {
-    /// What it gives its processes.
-    pub(super) fn environment(&self) -> BTreeMap<String, String> {
-        let given = self.config.env.iter().flatten().filter_map(|one| one.split_once('='));
-        // Only a workflow says that it is not CI.
-        let given = given
-            .filter(|it| it.0 != "CI")
-            .map(|(name, value)| (name.to_owned(), value.to_owned()));
-        let path = ("PATH".to_owned(), PATH_DEFAULT.to_owned());
-        [path].into_iter().chain(given).collect()
-    }
-
-    /// What is started with these, as `docker run` decides it.
-    pub(crate) fn command(
-        &self,
-        entrypoint: Option<Vec<String>>,
-        arguments: Vec<String>,
-    ) -> Vec<String> {
-        let ImageConfig { entrypoint: own, cmd, .. } = &self.config;
-        let says_all = arguments.is_empty() && entrypoint.is_none();
-        let arguments = if says_all { cmd.clone().unwrap_or_default() } else { arguments };
-        let entrypoint = entrypoint.or_else(|| own.clone()).unwrap_or_default();
-        entrypoint.into_iter().chain(arguments).collect()
-    }
-}
 
 /// What the engine is asked for.
 #[derive(Clone, Debug)]

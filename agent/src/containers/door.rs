@@ -5,24 +5,19 @@
 //! listens at the socket and passes on to the port there.
 
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, File, OpenOptions, Permissions};
 use std::io;
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
-use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, chown};
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
 use std::thread;
-use std::time::Duration;
 
-use nix::fcntl::OFlag;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::UnixListener;
 use tokio::task::JoinSet;
 
 use super::container::Container;
 use super::made::ANSWER_MAX;
+use super::socket::{listen_in, serve, short};
 use super::text;
 use crate::workspace::Workspace;
 
@@ -33,9 +28,6 @@ pub(crate) const SUB_COMMAND: &str = "__door";
 
 /// Connections at once, as the service takes itself.
 const CONNECTIONS_MAX: usize = 512;
-
-/// How long nobody is let in after that went wrong.
-const ACCEPT_REST: Duration = Duration::from_millis(100);
 
 pub(crate) fn main(arguments: &[OsString]) -> ExitCode {
     let done = match arguments {
@@ -82,29 +74,6 @@ fn keep(place: &OsStr) -> io::Result<()> {
     }
 }
 
-/// A path for the socket that is never too long for one, as long as its folder stays open.
-pub(crate) fn short(socket: &Path) -> io::Result<(File, PathBuf)> {
-    // Some may pass through it and not look.
-    let path = OFlag::O_PATH.bits();
-    let folder =
-        OpenOptions::new().read(true).custom_flags(path).open(socket.parent().unwrap_or(socket))?;
-    let inside = PathBuf::from(format!("/proc/self/fd/{}", folder.as_raw_fd()));
-    Ok((folder, inside.join(socket.file_name().unwrap_or_default())))
-}
-
-/// Listens at a socket among the job's shared files, open to its user. The path is the agent's.
-pub(crate) fn listen_in(workspace: &Workspace, name: &str) -> io::Result<(PathBuf, UnixListener)> {
-    let socket = workspace.outside(&workspace.shared_file(name));
-    let (_folder, place) = short(&socket)?;
-    let listener = UnixListener::bind(place)?;
-    if let Some((_, group)) = workspace.user() {
-        // Root there may be somebody else here.
-        chown(&socket, None, Some(group))?;
-        fs::set_permissions(&socket, Permissions::from_mode(0o660))?;
-    }
-    Ok((socket, listener))
-}
-
 /// Passes on what each says to the other, until both have ended.
 fn join(inside: &TcpStream, outside: &UnixStream) {
     thread::scope(|scope| {
@@ -115,35 +84,6 @@ fn join(inside: &TcpStream, outside: &UnixStream) {
         let _ = io::copy(&mut &*outside, &mut &*inside);
         let _ = inside.shutdown(Shutdown::Write);
     });
-}
-
-/// Passes on whoever comes, for as long as anybody may.
-pub(super) async fn serve<S, F>(
-    listener: UnixListener,
-    connections_max: usize,
-    connect: impl Fn() -> F,
-) where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    F: Future<Output = io::Result<S>> + Send + 'static,
-{
-    let mut connections = JoinSet::new();
-    loop {
-        while connections.try_join_next().is_some() {}
-        if connections.len() >= connections_max {
-            connections.join_next().await;
-        }
-        let Ok((mut inside, _)) = listener.accept().await else {
-            // No more files may be open.
-            tokio::time::sleep(ACCEPT_REST).await;
-            continue;
-        };
-        let outside = connect();
-        connections.spawn(async move {
-            if let Ok(mut outside) = outside.await {
-                let _ = tokio::io::copy_bidirectional(&mut inside, &mut outside).await;
-            }
-        });
-    }
 }
 
 impl Container {

@@ -1,21 +1,17 @@
 //! The engine that runs containers: Docker, or Podman, which speaks its language.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bollard::Docker;
 use bollard::auth::DockerCredentials;
-use bollard::errors::Error::{
-    self, DockerContainerWaitError, DockerResponseServerError, DockerStreamError,
-};
-use bollard::models::ImageInspect;
+use bollard::errors::Error::{self, DockerResponseServerError};
+use bollard::models::{ImageConfig, ImageInspect};
 use bollard::query_parameters::CreateImageOptionsBuilder;
 use futures_util::TryStreamExt as _;
-use hyper::header::HeaderValue;
 use steading_model::FailureClass;
-use steading_model::limits::shortened;
 
-use super::client::is_too_much;
-use super::container::About;
+use super::errors::{FULL, answers, is_missing, said};
 use super::images::Images;
 use super::wanted::Login;
 
@@ -46,9 +42,6 @@ const PULLS_MAX: u32 = 3;
 /// What registries say to whom they do not give an image.
 const DENIED: [&str; 3] = ["denied", "no basic auth", "unauthorized"];
 
-/// What an engine says whose disk is full.
-pub(super) const FULL: &str = "no space left on device";
-
 /// How long is waited before it is asked for again.
 const PULL_REST: Duration = Duration::from_secs(2);
 
@@ -58,8 +51,8 @@ const DIGEST: &str = "sha256:";
 /// How long a registry's name for an image is: the beginning, and 64 digits.
 const DIGEST_BYTES: usize = DIGEST.len() + 64;
 
-/// Most that is told of what an engine says, bytes.
-const SAID_BYTES_MAX: usize = 2 << 10;
+/// What an image that says nothing looks for programs in.
+const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Writes to the log of whoever wants something.
 pub(super) type Say<'a> = &'a (dyn Fn(&str) + Sync);
@@ -74,39 +67,44 @@ pub(super) struct Shelf<'a> {
     pub(super) has_logins: bool,
 }
 
+/// An image that is here, and what it says of its containers.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct About {
+    pub(super) image: String,
+    pub(crate) config: ImageConfig,
+}
+
+impl About {
+    /// What it gives its processes.
+    pub(super) fn environment(&self) -> BTreeMap<String, String> {
+        let given = self.config.env.iter().flatten().filter_map(|one| one.split_once('='));
+        // Only a workflow says that it is not CI.
+        let given = given
+            .filter(|it| it.0 != "CI")
+            .map(|(name, value)| (name.to_owned(), value.to_owned()));
+        let path = ("PATH".to_owned(), PATH_DEFAULT.to_owned());
+        [path].into_iter().chain(given).collect()
+    }
+
+    /// What is started with these, as `docker run` decides it.
+    pub(crate) fn command(
+        &self,
+        entrypoint: Option<Vec<String>>,
+        arguments: Vec<String>,
+    ) -> Vec<String> {
+        let ImageConfig { entrypoint: own, cmd, .. } = &self.config;
+        let says_all = arguments.is_empty() && entrypoint.is_none();
+        let arguments = if says_all { cmd.clone().unwrap_or_default() } else { arguments };
+        let entrypoint = entrypoint.or_else(|| own.clone()).unwrap_or_default();
+        entrypoint.into_iter().chain(arguments).collect()
+    }
+}
+
 /// Which machine this is, and what it sees of its files.
 pub(super) fn place() -> String {
     let machine = std::fs::read_to_string("/etc/machine-id").unwrap_or_default();
     let view = std::fs::read_link("/proc/self/ns/mnt").unwrap_or_default();
     format!("{} {}", machine.trim(), view.display())
-}
-
-/// Whether it was the engine that said so: else it is away, or hangs.
-pub(super) fn answers(error: &Error) -> bool {
-    matches!(
-        error,
-        DockerResponseServerError { .. }
-            | DockerStreamError { .. }
-            | DockerContainerWaitError { .. }
-    ) || is_too_much(error)
-}
-
-/// bollard 0.21 writes them in an alphabet that engines do not read: they pass over them, or refuse.
-pub(super) fn with_logins(engine: Docker) -> Docker {
-    engine.with_request_modifier(|mut request| {
-        if let Some(login) = request.headers_mut().get_mut("X-Registry-Auth")
-            && let Ok(text) = login.to_str()
-            && let Ok(good) = HeaderValue::from_str(&text.replace('+', "-").replace('/', "_"))
-        {
-            *login = good;
-        }
-        request
-    })
-}
-
-/// What an engine says, or as much of it as people read.
-pub(super) fn said(error: &Error) -> String {
-    shortened(&error.to_string(), SAID_BYTES_MAX)
 }
 
 /// Brings an image, unless it is here: the one that the run's first job had. `platform`: empty for
@@ -283,11 +281,6 @@ fn failed(image: &str, error: &Error) -> NotHad {
 fn is_final(error: &Error) -> bool {
     matches!(error, DockerResponseServerError { status_code: 400 | 404, .. })
         || DENIED.iter().any(|why| error.to_string().contains(why))
-}
-
-/// Whether the engine says that there is no such thing.
-pub(super) fn is_missing(error: &Error) -> bool {
-    matches!(error, DockerResponseServerError { status_code: 404, .. })
 }
 
 /// An image's name and its tag or digest: without one the engine would bring all tags.

@@ -11,7 +11,7 @@ use bollard::Docker;
 use bollard::query_parameters::RemoveImageOptions;
 
 use super::Containers;
-use super::engine::is_missing;
+use super::errors::is_missing;
 
 /// An image that was wanted so lately may be about to be used.
 const REST: Duration = Duration::from_secs(600);

@@ -3,7 +3,8 @@
 use bollard::Docker;
 use nix::unistd::geteuid;
 
-use super::container::{About, Blueprint};
+use super::container::Blueprint;
+use super::engine::About;
 use super::options::Options;
 use super::{Containers, mount, text};
 use crate::workspace::Workspace;

@@ -7,7 +7,7 @@ use bollard::{API_DEFAULT_VERSION, Docker};
 use steading_model::FailureClass;
 use tokio::sync::watch;
 
-use super::engine::with_logins;
+use super::login::with_logins;
 use super::text;
 use crate::uses::NotHad;
 

@@ -13,7 +13,7 @@ use steading_model::FailureClass;
 use tokio_util::io::StreamReader;
 
 use super::client::Heard;
-use super::engine;
+use super::errors::{is_missing, why};
 use crate::supervisor::Supervisor;
 
 /// How often is asked whether a container is gone, and how long that is waited for.
@@ -94,26 +94,16 @@ impl Made {
             // monitor was killed only when it is asked again.
             if poll % POLLS_PER_REMOVAL == 0
                 && let Err(error) = engine.remove_container(id, Some(options.clone())).await
-                && !engine::is_missing(&error)
+                && !is_missing(&error)
             {
                 tracing::debug!(%error, id, "a container is not removed");
             }
             match engine.inspect_container(id, None).await {
-                Err(error) if engine::is_missing(&error) => return true,
+                Err(error) if is_missing(&error) => return true,
                 _ => tokio::time::sleep(GONE_POLL).await,
             }
         }
         tracing::warn!(id, "a container stays");
         false
     }
-}
-
-/// What an engine says, and whose fault it is: the job's, where it answers at all and has room.
-pub(super) fn why(error: &bollard::errors::Error) -> (FailureClass, String) {
-    let class = match engine::answers(error) {
-        true if error.to_string().contains(engine::FULL) => FailureClass::ImagePull,
-        true => FailureClass::Config,
-        false => FailureClass::AgentLost,
-    };
-    (class, engine::said(error))
 }

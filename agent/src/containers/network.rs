@@ -12,9 +12,9 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::UnixStream;
 use tokio::task::JoinSet;
 
-use super::door::short;
-use super::engine::{answers, is_missing, said};
+use super::errors::{answers, is_missing, said};
 use super::made::{ANSWER_MAX, Made};
+use super::socket::short;
 use crate::uses::NotHad;
 
 /// How many networks are tried that might be free.
@@ -22,6 +22,18 @@ const NETWORKS_TRIED_MAX: u32 = 20;
 
 /// Most removals that go on behind their jobs. Beyond them, a job ends when its network is gone.
 const REMOVALS_MAX: usize = 16;
+
+/// How an agent reaches the network.
+pub(super) const PROXIES: [&str; 6] =
+    ["http_proxy", "https_proxy", "no_proxy", "HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"];
+
+/// What an agent tells its jobs of that: who logs in there is the agent alone, unless they may do with its
+/// machine what they like.
+pub(crate) fn proxies(are_trusted: bool) -> impl Iterator<Item = (String, String)> {
+    let known =
+        PROXIES.iter().filter_map(|name| Some(((*name).to_owned(), std::env::var(name).ok()?)));
+    known.filter(move |(_, value)| are_trusted || !value.contains('@'))
+}
 
 /// Networks that the engine was asked to remove, which takes Docker a quarter of a second: longer than
 /// all else of a short job. Neither a job nor the agent waits for that. The engine goes on when who

@@ -22,11 +22,11 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use super::client::{Heard, client};
-use super::container::proxies;
-use super::door::{serve, short};
 use super::images::Images;
+use super::network::proxies;
 use super::podman_checks::keep_checked;
 use super::rootless::{self, SOCKET};
+use super::socket::{serve, short};
 use crate::limits::{Confinement, SlotGroup};
 use crate::process::{Command, OutputSink, Stream};
 use crate::supervisor::{LeaseHandle, Supervisor};

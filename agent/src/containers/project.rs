@@ -3,36 +3,30 @@
 //! sweeps up at once, and else the next job that wants a container.
 
 use std::collections::BTreeSet;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use bollard::Docker;
 use parking_lot::Mutex;
 use steading_base::random;
 use tokio::time::Instant;
 
 use super::client::Heard;
-use super::{Containers, sweep};
 
 /// How long what an engine cannot remove is left alone.
 const REST: Duration = Duration::from_secs(600);
-
-/// How long a job waits for an engine to remove what others left there.
-const SWEEP_MAX: Duration = Duration::from_secs(60);
 
 /// Those of the jobs that live.
 #[derive(Debug, Default)]
 pub(super) struct Projects {
     live: Mutex<BTreeSet<String>>,
     /// How many have left something.
-    left: AtomicU64,
-    more_left: tokio::sync::Notify,
+    pub(super) left: AtomicU64,
+    pub(super) more_left: tokio::sync::Notify,
     /// One more than there were of them at the last look.
-    swept: tokio::sync::Mutex<u64>,
+    pub(super) swept: tokio::sync::Mutex<u64>,
     /// When to look again, if something stayed.
-    again: Mutex<Option<Instant>>,
+    pub(super) again: Mutex<Option<Instant>>,
 }
 
 /// That of one job, which lives as long as somebody has this.
@@ -88,37 +82,4 @@ impl Drop for Project {
 /// How the names of all jobs begin that had this folder.
 pub(super) fn beginning(folder: &str) -> String {
     format!("job-{folder}-")
-}
-
-impl Containers {
-    /// Waits until a job has missed the machine's engine, and says why it did. Sweeps meanwhile: a service
-    /// that was left holds its port against jobs that want no container.
-    pub(crate) async fn missed(&self) -> String {
-        let Some(machine) = &self.0.machine else { return std::future::pending().await };
-        loop {
-            tokio::select! {
-                why = machine.missed() => return why,
-                () = self.0.projects.more_left.notified() => self.begin().await,
-            }
-        }
-    }
-
-    /// Removes what is left of jobs, unless nothing is.
-    pub(super) async fn sweep(&self, engine: &Docker, socket: &Path) {
-        let projects = &self.0.projects;
-        let mut swept = projects.swept.lock().await;
-        let wanted = projects.left.load(Ordering::Relaxed) + 1;
-        let is_due = projects.again.lock().take_if(|again| Instant::now() >= *again).is_some();
-        if *swept < wanted || is_due {
-            let swept_up =
-                tokio::time::timeout(SWEEP_MAX, sweep::sweep(engine, socket, self)).await;
-            let is_gone = swept_up.unwrap_or_else(|_| {
-                tracing::warn!("the engine does not say what earlier jobs left there");
-                Some(false)
-            });
-            // Else it was not even tried, and the next job does.
-            *swept = if is_gone.is_some() { wanted } else { 0 };
-            projects.swept(is_gone != Some(false));
-        }
-    }
 }

@@ -13,9 +13,10 @@ use futures_util::StreamExt as _;
 use steading_model::FailureClass;
 use tokio::time::Instant;
 
-use super::container::{About, Blueprint};
-use super::engine::Say;
-use super::made::{ANSWER_MAX, Made, why};
+use super::container::Blueprint;
+use super::engine::{About, Say};
+use super::errors::why;
+use super::made::{ANSWER_MAX, Made};
 use super::options::{Options, split};
 use super::{Containers, Wanted};
 use crate::limits::Share;

@@ -6,10 +6,13 @@ use std::fs::{self, File};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use bollard::Docker;
 use bollard::query_parameters::ListNetworksOptionsBuilder;
 use steading_base::random;
+use tokio::time::Instant;
 
 use super::compose;
 use super::engine::{FOLDER, JOB, LABEL, PLACE, place};
@@ -20,6 +23,9 @@ use crate::config::LOCK;
 
 /// The file with the number of an agent's folder.
 const NUMBER: &str = "containers.id";
+
+/// How long a job waits for an engine to remove what others left there.
+const SWEEP_MAX: Duration = Duration::from_secs(60);
 
 /// The number of an agent's folder, which gets one if it has none.
 pub(super) fn number_of(data_dir: &Path) -> io::Result<String> {
@@ -34,9 +40,41 @@ pub(super) fn number_of(data_dir: &Path) -> io::Result<String> {
     Ok(number)
 }
 
+impl Containers {
+    /// Waits until a job has missed the machine's engine, and says why it did. Sweeps meanwhile: a service
+    /// that was left holds its port against jobs that want no container.
+    pub(crate) async fn missed(&self) -> String {
+        let Some(machine) = &self.0.machine else { return std::future::pending().await };
+        loop {
+            tokio::select! {
+                why = machine.missed() => return why,
+                () = self.0.projects.more_left.notified() => self.begin().await,
+            }
+        }
+    }
+
+    /// Removes what is left of jobs, unless nothing is.
+    pub(super) async fn sweep(&self, engine: &Docker, socket: &Path) {
+        let projects = &self.0.projects;
+        let mut swept = projects.swept.lock().await;
+        let wanted = projects.left.load(Ordering::Relaxed) + 1;
+        let is_due = projects.again.lock().take_if(|again| Instant::now() >= *again).is_some();
+        if *swept < wanted || is_due {
+            let swept_up = tokio::time::timeout(SWEEP_MAX, sweep(engine, socket, self)).await;
+            let is_gone = swept_up.unwrap_or_else(|_| {
+                tracing::warn!("the engine does not say what earlier jobs left there");
+                Some(false)
+            });
+            // Else it was not even tried, and the next job does.
+            *swept = if is_gone.is_some() { wanted } else { 0 };
+            projects.swept(is_gone != Some(false));
+        }
+    }
+}
+
 /// Removes what is left of jobs that had this agent's folder, and all of agents whose folder nobody
 /// holds. False: something may be left still. None: the engine lists nothing.
-pub(super) async fn sweep(engine: &Docker, socket: &Path, containers: &Containers) -> Option<bool> {
+async fn sweep(engine: &Docker, socket: &Path, containers: &Containers) -> Option<bool> {
     let filters = HashMap::from([("label", vec![LABEL])]);
     let (own, Shared { folder, projects, images, removals, .. }) = (place(), &*containers.0);
     let is_left = |labels: &Option<HashMap<String, String>>| {
