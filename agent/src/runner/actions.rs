@@ -11,20 +11,19 @@ use steading_pipeline::job::{StepKind, StepSpec, Text};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::image::{self, Image, Source};
+use super::end::StepEnd;
+use super::given::{Call, Given, Image, Program, Source};
+use super::image;
 use super::output::OUTPUTS_BYTES_MAX;
 use super::prepared::{Prepared, Repository};
-use super::scope::{Scope, Within};
+use super::scope::{DEPTH_MAX, Scope, Within};
 use super::state::{Condition, JobState, TextError, path_text};
-use super::step::{Call, Given, Program, StepEnd, as_written};
+use super::step::as_written;
 use super::turn::{Place, Turn};
 use super::{Host, Job};
 use crate::native;
 use crate::results::{Admission, FORGE_TOKEN};
 use crate::uses::NotHad;
-
-/// How many actions may lead to a step: as many as for GitHub's runner.
-pub(super) const DEPTH_MAX: usize = 10;
 
 /// Most steps of a job, those of its actions counted as often as they are asked whether they run.
 const TURNS_MAX: u32 = 20_000;

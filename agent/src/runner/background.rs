@@ -18,9 +18,9 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::effects::Effects;
+use super::end::StepEnd;
 use super::stages::Stages;
 use super::state::JobState;
-use super::step::StepEnd;
 use super::turn::{Place, Turn, name_of};
 use super::{Before, Host, Job, JobEnd, Signals};
 use crate::cached::History;

@@ -12,10 +12,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::Host;
 use super::door::offer_door;
+use super::end::{Executed, StepEnd, end_of};
+use super::given::{Given, Script};
 use super::of_the_run::variables_of_the_run;
 use super::output::StepOutput;
 use super::state::JobState;
-use super::step::{Executed, Given, Script, StepEnd, begin_dated, end_of};
 use crate::cached::platform::Platform;
 use crate::cached::{
     Behind, CachedError, Claims, Context, Isolation, Ran, Request, Scopes, SideEffects,
@@ -73,6 +74,12 @@ pub(super) async fn through_cache(
     output.line(&format!("[steading] the step is not cached: {why}"));
     offer_door(state, host, given, output).await;
     Err(Some(format!("not cached: {why}")))
+}
+
+pub(super) async fn begin_dated(state: &mut JobState<'_>, mark: Option<[u8; 32]>) {
+    if let Some(mark) = mark {
+        state.history.begin_dated(mark).await;
+    }
 }
 
 async fn run_cached(

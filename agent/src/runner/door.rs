@@ -5,9 +5,9 @@ use std::io;
 use steading_pipeline::job::StepKind;
 
 use super::Host;
+use super::given::Given;
 use super::output::StepOutput;
 use super::state::JobState;
-use super::step::Given;
 use crate::tools::own_server;
 
 /// Opens it, if the step looks as if it had use for it. Where that fails, tools do without. Not for a step that

@@ -1,11 +1,15 @@
-//! How a step ended, and what the end of its process means.
+//! How a step and a job ended, and what the end of a process means.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use steading_model::{Conclusion, FailureClass};
+use steading_model::limits::STAGES_FROM;
+use steading_model::{Conclusion, FailureClass, StepCounts};
 use steading_pipeline::expression::Status;
+use steading_pipeline::job::{JobResult, StepResult};
 
 use super::output::Said;
+use crate::cached::SideEffects;
 use crate::process::Exit;
 
 /// How one step ended.
@@ -30,6 +34,10 @@ pub(super) struct StepEnd {
     /// The supervisor is gone: the job cannot go on.
     pub(super) lost: bool,
 }
+
+/// What executing gives: the end so far and the files that the step left, or an end
+/// of which nothing is left.
+pub(super) type Executed = Result<(StepEnd, SideEffects), StepEnd>;
 
 impl StepEnd {
     /// With these words, if it went well.
@@ -69,6 +77,50 @@ impl StepEnd {
             self.class = Some(FailureClass::User);
             self.message = message;
         }
+    }
+}
+
+/// How a job's attempt ended here.
+#[derive(Debug)]
+pub struct JobEnd {
+    pub result: JobResult,
+    pub conclusion: Conclusion,
+    pub class: Option<FailureClass>,
+    pub counts: StepCounts,
+    /// One line for people.
+    pub message: String,
+    /// The supervisor is of no more use.
+    pub lost: bool,
+    /// What the steps of a job that failed had in their environment, but for secrets. Of PATH only
+    /// what steps added.
+    pub variables: BTreeMap<String, String>,
+}
+
+impl JobEnd {
+    pub(crate) fn empty() -> Self {
+        Self {
+            result: JobResult::default(),
+            conclusion: Conclusion::Success,
+            class: None,
+            counts: StepCounts::default(),
+            message: String::new(),
+            lost: false,
+            variables: BTreeMap::new(),
+        }
+    }
+
+    pub(crate) fn failed(class: FailureClass, message: String) -> Self {
+        Self { class: Some(class), message, conclusion: Conclusion::Failure, ..Self::empty() }
+    }
+
+    /// Whether a job of so many steps ended by itself: what was cut short is no result.
+    pub(crate) fn is_whole(&self, steps: usize) -> bool {
+        let own = || self.result.steps.iter().filter(|step| step.index < STAGES_FROM);
+        // What a later step ended was to end.
+        let is_cut = |step: &StepResult| {
+            [&step.outcome, &step.conclusion].iter().all(|it| *it == Conclusion::Cancelled.as_str())
+        };
+        self.conclusion != Conclusion::Cancelled && own().count() == steps && !own().any(is_cut)
     }
 }
 
@@ -127,5 +179,30 @@ fn signal_name(number: i32) -> String {
     match nix::sys::signal::Signal::try_from(number) {
         Ok(signal) => format!("{signal} (signal {number})"),
         Err(_) => format!("signal {number}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_job_whose_last_step_was_stopped_has_no_result() {
+        // Outcomes of its steps, of three.
+        for (outcomes, whole) in [
+            (&["success", "skipped", "success"][..], true),
+            (&["success", "success", "cancelled"], false),
+            (&["success", "success"], false),
+            (&[], false),
+        ] {
+            let mut end = JobEnd::empty();
+            for (index, outcome) in outcomes.iter().enumerate() {
+                let step = serde_json::json!({
+                    "id": "", "name": "", "outcome": outcome, "conclusion": outcome, "index": index,
+                });
+                end.result.steps.push(serde_json::from_value(step).unwrap());
+            }
+            assert_eq!(end.is_whole(3), whole, "{outcomes:?}");
+        }
     }
 }

@@ -1,8 +1,7 @@
 //! Actions that are images: each of their stages is a container of its own, beside the job's.
 
-use std::collections::BTreeMap;
 use std::io::Read as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -12,10 +11,11 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::Host;
-use super::end::{StepEnd, end_of};
+use super::end::{Executed, StepEnd, end_of};
+use super::given::{Call, Given, Image, Source, environment_over};
 use super::output::StepOutput;
+use super::process::run_under;
 use super::state::{JobState, path_text};
-use super::step::{Call, Executed, Given, environment_over, run_under};
 use crate::containers::{ActionPlace, ENGINE_VARIABLES, split};
 use crate::process::{Command, Exit};
 use crate::uses::NotHad;
@@ -33,33 +33,6 @@ const RUNNER: u32 = 1001;
 /// Where an action finds the job's event, and works.
 const EVENT: &str = "/github/workflow/event.json";
 const WORKSPACE: &str = "/github/workspace";
-
-/// What is started of an image.
-#[derive(Debug)]
-pub(super) struct Image {
-    pub(super) source: Source,
-    /// Empty: what the image says.
-    pub(super) entrypoint: String,
-    pub(super) arguments: Vec<String>,
-    /// What the step does not set.
-    pub(super) env: BTreeMap<String, String>,
-    /// Of this machine's loopback, for its caches.
-    pub(super) port: Option<u16>,
-}
-
-/// Where an image comes from.
-#[derive(Debug)]
-pub(super) enum Source {
-    Name(String),
-    /// The file that it is built by, as steps call it.
-    File(PathBuf),
-}
-
-impl Image {
-    pub(super) fn parts(&self) -> Vec<&String> {
-        [&self.entrypoint].into_iter().chain(&self.arguments).collect()
-    }
-}
 
 /// Runs one stage of the action.
 pub(super) async fn run(

@@ -11,6 +11,7 @@ mod door;
 mod effects;
 mod end;
 mod files;
+mod given;
 mod hash_files;
 mod image;
 mod junit;
@@ -20,6 +21,7 @@ mod of_the_run;
 mod output;
 mod outputs;
 mod prepared;
+mod process;
 mod scope;
 mod shell;
 mod stages;
@@ -35,7 +37,7 @@ use std::time::{Duration, Instant};
 use steading_base::now_ms;
 use steading_cas::Blobs;
 use steading_model::limits::{JOB_LOG_STREAM, STAGES_FROM};
-use steading_model::{Conclusion, FailureClass, StepCounts};
+use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::expression::Status;
 use steading_pipeline::job::{
     Annotation, JobResult, JobSpec, StepResult, StepSpec, add_annotation, failed_by,
@@ -48,14 +50,14 @@ pub use cached::CacheHost;
 use clock::Clock;
 pub(crate) use contained::wanted_containers;
 use effects::written;
-use end::conclusion_of;
+pub use end::JobEnd;
+use end::{StepEnd, conclusion_of};
 use matchers::{Matchers, Problems};
 use output::{StepOutput, mask_annotation};
 pub(crate) use prepared::METADATA;
 use prepared::Prepared;
 use stages::Stages;
 use state::JobState;
-use step::StepEnd;
 use turn::{Place, Turn};
 
 use crate::agents::Agents;
@@ -118,22 +120,6 @@ pub struct Signals {
     pub cancel: CancellationToken,
     /// The job ends here and now: the agent leaves, or the lease is lost.
     pub stop: CancellationToken,
-}
-
-/// How a job's attempt ended here.
-#[derive(Debug)]
-pub struct JobEnd {
-    pub result: JobResult,
-    pub conclusion: Conclusion,
-    pub class: Option<FailureClass>,
-    pub counts: StepCounts,
-    /// One line for people.
-    pub message: String,
-    /// The supervisor is of no more use.
-    pub lost: bool,
-    /// What the steps of a job that failed had in their environment, but for secrets. Of PATH only
-    /// what steps added.
-    pub variables: BTreeMap<String, String>,
 }
 
 /// Runs all steps of the job and says how it ended. `progress` hears of every step.
@@ -439,30 +425,6 @@ impl Job<'_> {
     }
 }
 
-impl JobEnd {
-    pub(crate) fn empty() -> Self {
-        Self {
-            result: JobResult::default(),
-            conclusion: Conclusion::Success,
-            class: None,
-            counts: StepCounts::default(),
-            message: String::new(),
-            lost: false,
-            variables: BTreeMap::new(),
-        }
-    }
-
-    /// Whether a job of so many steps ended by itself: what was cut short is no result.
-    pub(crate) fn is_whole(&self, steps: usize) -> bool {
-        let own = || self.result.steps.iter().filter(|step| step.index < STAGES_FROM);
-        // What a later step ended was to end.
-        let is_cut = |step: &StepResult| {
-            [&step.outcome, &step.conclusion].iter().all(|it| *it == Conclusion::Cancelled.as_str())
-        };
-        self.conclusion != Conclusion::Cancelled && own().count() == steps && !own().any(is_cut)
-    }
-}
-
 /// Whether a secret, or else a variable, asks for `::debug::` to be shown and `runner.debug` to be set.
 fn wants_debug(spec: &JobSpec, secrets: &BTreeMap<String, String>) -> bool {
     let vars = spec.contexts["vars"].as_object().into_iter().flatten();
@@ -470,29 +432,4 @@ fn wants_debug(spec: &JobSpec, secrets: &BTreeMap<String, String>) -> bool {
     let mut all = secrets.iter().map(|(name, value)| (name, value.as_str())).chain(vars);
     let found = all.find(|(name, _)| name.eq_ignore_ascii_case("ACTIONS_STEP_DEBUG"));
     found.is_some_and(|(_, value)| value.trim().eq_ignore_ascii_case("true"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_job_whose_last_step_was_stopped_has_no_result() {
-        // Outcomes of its steps, of three.
-        for (outcomes, whole) in [
-            (&["success", "skipped", "success"][..], true),
-            (&["success", "success", "cancelled"], false),
-            (&["success", "success"], false),
-            (&[], false),
-        ] {
-            let mut end = JobEnd::empty();
-            for (index, outcome) in outcomes.iter().enumerate() {
-                let step = serde_json::json!({
-                    "id": "", "name": "", "outcome": outcome, "conclusion": outcome, "index": index,
-                });
-                end.result.steps.push(serde_json::from_value(step).unwrap());
-            }
-            assert_eq!(end.is_whole(3), whole, "{outcomes:?}");
-        }
-    }
 }

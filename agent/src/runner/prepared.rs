@@ -12,7 +12,7 @@ use steading_pipeline::action::{Action, ActionReference, RemoteAction, Runs, par
 use steading_pipeline::action_of_forge;
 use steading_pipeline::job::{StepKind, StepSpec};
 
-use super::actions::DEPTH_MAX;
+use super::scope::DEPTH_MAX;
 use super::{Host, Job};
 use crate::native;
 use crate::reach::open_own;

@@ -9,6 +9,9 @@ use steading_pipeline::action::RemoteAction;
 use steading_pipeline::expression::{Contexts, Object, Status, Value};
 use tokio::time::Instant;
 
+/// How many actions may lead to a step: as many as for GitHub's runner.
+pub(super) const DEPTH_MAX: usize = 10;
+
 /// What the steps of a list have in common.
 #[derive(Clone, Debug)]
 pub(super) struct Scope {

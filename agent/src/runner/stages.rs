@@ -10,10 +10,11 @@ use steading_pipeline::expression::{Object, Status};
 use steading_pipeline::job::{Annotation, StepSpec, Text, add_annotation};
 use steading_proto::v1;
 
+use super::end::StepEnd;
+use super::given::Given;
 use super::prepared::Prepared;
 use super::scope::Scope;
 use super::state::{Condition, JobState};
-use super::step::{Given, StepEnd};
 use super::turn::{Place, Turn, given, name_of, timeout_of};
 use super::{Host, JOB_ANNOTATIONS_MAX, JOB_SUMMARY_BYTES_MAX, Job};
 

@@ -2,80 +2,26 @@
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
-use std::time::Duration;
 
-use steading_model::{Conclusion, FailureClass};
+use steading_model::Conclusion;
 use steading_pipeline::expression::Contexts;
-use steading_pipeline::job::{StepKind, StepSpec, Text};
+use steading_pipeline::job::{StepKind, Text};
 use tokio_util::sync::CancellationToken;
 
-use super::cached::through_cache;
+use super::cached::{begin_dated, through_cache};
 use super::door::offer_door;
-use super::effects::{Effects, collect_files, prepare_files};
-use super::end::out_of_memory;
-pub(super) use super::end::{StepEnd, end_of};
-use super::image::Image;
+use super::effects::Effects;
+use super::end::{Executed, StepEnd, end_of, out_of_memory};
+use super::given::{Call, Given, Program, Script, environment};
 use super::of_the_run::{OF_THE_RUN, names_commit, variables_of_the_run};
 use super::output::StepOutput;
+use super::process::{not_done, run_process};
 use super::shell::Shell;
 use super::state::{JobState, is_expression, path_text};
 use super::{Host, builtin, image};
 use crate::cached::SideEffects;
 use crate::cached::in_any_run;
-use crate::process::{Command, Exit, SupervisorError};
-use crate::results;
-use crate::supervisor::Supervisor;
-
-/// What a step is executed with, evaluated.
-#[derive(Debug)]
-pub(super) struct Given<'a> {
-    pub(super) step: &'a StepSpec,
-    /// The job's environment with the step's own over it.
-    pub(super) env: BTreeMap<String, String>,
-    pub(super) contexts: Contexts,
-    pub(super) timeout: Option<Duration>,
-}
-
-/// What a `run:` comes to.
-#[derive(Debug)]
-pub(super) struct Script {
-    pub(super) text: String,
-    pub(super) shell: Shell,
-    /// Relative to the workspace where it was not written absolute; may be empty.
-    pub(super) working_directory: String,
-}
-
-/// One stage of an action that is a program.
-#[derive(Debug)]
-pub(super) struct Call {
-    pub(super) program: Program,
-    /// Inputs and state, and what tells the action who it is.
-    pub(super) env: Vec<(String, String)>,
-    /// What differs from job to job, whatever the step does: where the services for actions are.
-    pub(super) services: Vec<(String, String)>,
-}
-
-/// What an action starts.
-#[derive(Debug)]
-pub(super) enum Program {
-    /// Both as the step calls them.
-    Node {
-        node: String,
-        file: String,
-    },
-    Image(Image),
-}
-
-impl Call {
-    /// What tells it from others.
-    fn parts(&self) -> impl Iterator<Item = &String> {
-        let program: Vec<&String> = match &self.program {
-            Program::Node { file, .. } => vec![file],
-            Program::Image(image) => image.parts(),
-        };
-        program.into_iter().chain(self.env.iter().map(|(_, value)| value))
-    }
-}
+use crate::process::Exit;
 
 /// Executes a step whose `if` said yes, or a stage of its action, and applies what that left to
 /// the state.
@@ -184,12 +130,6 @@ async fn begin_processes(state: &mut JobState<'_>, mark: Option<[u8; 32]>) {
     }
 }
 
-pub(super) async fn begin_dated(state: &mut JobState<'_>, mark: Option<[u8; 32]>) {
-    if let Some(mark) = mark {
-        state.history.begin_dated(mark).await;
-    }
-}
-
 /// Tells what a step runs from what others do: see [`crate::cached::History`]. Of values that
 /// are secret, or differ from run to run, only the names count, also where they stand in `parts`.
 /// None in a job without a cached step: nobody else asks who wrote what.
@@ -292,10 +232,6 @@ pub(super) fn as_written(
     Ok(values)
 }
 
-/// What executing gives: the end so far and the files that the step left, or an end
-/// of which nothing is left.
-pub(super) type Executed = Result<(StepEnd, SideEffects), StepEnd>;
-
 /// Runs a built-in action. What it does here and now comes to its end, also when the step has
 /// ended: the workspace is not free before.
 async fn run_action(
@@ -366,123 +302,4 @@ async fn run_call(
     let env = call.environment(environment(state, host, given));
     let argv = vec![node.clone(), file.clone()];
     run_process(state, host, given, (argv, env, ""), output, cancel).await
-}
-
-impl Call {
-    /// What the action has in its environment besides the step's.
-    pub(super) fn environment(&self, mut env: Vec<(String, String)>) -> Vec<(String, String)> {
-        env.retain(|(name, _)| !self.env.iter().any(|(own, _)| own == name));
-        env.extend(self.env.iter().chain(&self.services).cloned());
-        results::pass_by_proxies(&mut env);
-        env
-    }
-}
-
-fn not_done(what: &str, error: std::io::Error) -> StepEnd {
-    let class = Some(FailureClass::Config);
-    StepEnd { class, ..StepEnd::failure(format!("{what}: {error}")) }
-}
-
-async fn run_process(
-    state: &JobState<'_>,
-    host: &mut Host<'_>,
-    given: &Given<'_>,
-    (argv, env, working_directory): (Vec<String>, Vec<(String, String)>, &str),
-    output: &mut StepOutput,
-    cancel: &CancellationToken,
-) -> Executed {
-    let (user, groups) = match &host.containers.steps {
-        Some(container) => (container.runs_as(), container.groups.clone()),
-        None => (state.workspace.user(), Vec::new()),
-    };
-    let command = Command {
-        argv,
-        env,
-        cwd: state.workspace.seen().workspace.join(working_directory),
-        user,
-        groups,
-        timeout: given.timeout,
-        ..Command::default()
-    };
-    let supervisor = match &mut host.containers.steps {
-        Some(container) => &mut container.supervisor,
-        None => &mut *host.supervisor,
-    };
-    let done = run_under(state, supervisor, command, output, cancel).await;
-    // It may have installed something.
-    host.cache.platform.distrust();
-    done
-}
-
-/// Runs a process that may tell the job something by its files.
-pub(super) async fn run_under(
-    state: &JobState<'_>,
-    supervisor: &mut Supervisor,
-    command: Command,
-    output: &mut StepOutput,
-    cancel: &CancellationToken,
-) -> Executed {
-    prepare_files(state.workspace)
-        .map_err(|error| not_done("the step's files cannot be made", error))?;
-    let timeout = command.timeout;
-    let end = match supervisor.run(command, output, cancel).await {
-        Ok(exit) => end_of(exit, timeout),
-        Err(error @ SupervisorError::NotStarted { .. }) => StepEnd::failure(error.to_string()),
-        Err(error) => {
-            return Err(StepEnd {
-                class: Some(FailureClass::AgentLost),
-                lost: true,
-                ..StepEnd::failure(error.to_string())
-            });
-        }
-    };
-    let written = collect_files(state.workspace, |text| state.secrets.mask(text))
-        .map_err(|error| not_done("the step's files cannot be read", error))?;
-    Ok((end, written))
-}
-
-/// The whole environment of a step's process.
-pub(super) fn environment(
-    state: &JobState<'_>,
-    host: &Host<'_>,
-    given: &Given<'_>,
-) -> Vec<(String, String)> {
-    let place = match &host.containers.steps {
-        Some(container) => container.environment.clone(),
-        None => host.environment.clone(),
-    };
-    let mut env = environment_over(place, state, host, given);
-    let before = super::effects::path_before(&state.path, state.workspace, &given.env);
-    if !before.is_empty() {
-        let path = env.remove("PATH").unwrap_or_default();
-        env.insert("PATH".to_owned(), format!("{}:{path}", before.join(":")));
-    }
-    crate::tools::own_server_of_step(&mut env, &host.environment);
-    let has_door = host.cache.door.as_ref().is_some_and(|door| door.tell(&mut env));
-    let mut env = env.into_iter().collect();
-    if has_door || !state.identity.is_empty() {
-        results::pass_by_proxies(&mut env);
-    }
-    env
-}
-
-/// What a step adds to what there is where it runs.
-pub(super) fn environment_over(
-    mut env: BTreeMap<String, String>,
-    state: &JobState<'_>,
-    host: &Host<'_>,
-    given: &Given<'_>,
-) -> BTreeMap<String, String> {
-    env.entry("CI".to_owned()).or_insert_with(|| "true".to_owned());
-    // Git in a workspace without a repository must not take one that this agent's own
-    // folder happens to be in.
-    if let Some(above) = state.workspace.seen().workspace.parent() {
-        env.entry("GIT_CEILING_DIRECTORIES".to_owned()).or_insert_with(|| path_text(above));
-    }
-    env.extend(given.env.clone());
-    // What speaks of the run is stronger than what anybody set.
-    env.extend(state.github_variables(&given.step.id));
-    env.extend(host.runner_variables());
-    env.extend(state.identity.clone());
-    env
 }

@@ -10,8 +10,10 @@ use steading_pipeline::job::{StepKind, StepSpec, Text};
 use steading_proto::v1;
 use tokio_util::sync::CancellationToken;
 
+use super::end::{StepEnd, end_of};
+use super::given::{Call, Given};
 use super::state::{Condition, JobState, TextError, is_expression};
-use super::step::{Call, Given, StepEnd, end_of, execute};
+use super::step::execute;
 use super::{Host, Job};
 use crate::native;
 use crate::process::Exit;

@@ -113,7 +113,9 @@ async fn work(agent: &Arc<Agent>, held: &Arc<Held>, offer: v1::Offer) {
     // Said after its last step, it comes too late.
     let ended_for = held.ended_for().filter(|_| end.conclusion != Conclusion::Success);
     end = match ended_for {
-        Some(why) => JobEnd { result: end.result, ..failed(FailureClass::User, why.clone()) },
+        Some(why) => {
+            JobEnd { result: end.result, ..JobEnd::failed(FailureClass::User, why.clone()) }
+        }
         None => agent.blame_disk(held, end).await,
     };
     end.result.waited = waited;
@@ -169,7 +171,7 @@ async fn execute(
 ) -> JobEnd {
     let mut job = match load(blobs, offer).await {
         Ok(job) => job.at_home(&agent.config.images),
-        Err((class, message)) => return failed(class, message),
+        Err((class, message)) => return JobEnd::failed(class, message),
     };
     // Behind `dyn`: the compiler's proof that all of an attempt is `Send` would go beyond its depth.
     let Some(spec) = job.spec.hired.clone().filter(|hired| hired.idle_ms.is_none()) else {
@@ -211,7 +213,9 @@ async fn execute_job(
     let share = agent.limits.set(index, asked, agent.config.resources, slots);
     let supervisor = match supervisor(agent, place, user) {
         Ok(supervisor) => supervisor,
-        Err(error) => return failed(FailureClass::AgentLost, steading_base::in_one_line(&error)),
+        Err(error) => {
+            return JobEnd::failed(FailureClass::AgentLost, steading_base::in_one_line(&error));
+        }
     };
     supervisor.show(view);
     let (lease, pid) = (supervisor.lease(), supervisor.id());
@@ -223,7 +227,7 @@ async fn execute_job(
         Err(error) => {
             place.spoil();
             let message = format!("the job's own engine cannot listen: {error}");
-            return JobEnd { lost: true, ..failed(FailureClass::AgentLost, message) };
+            return JobEnd { lost: true, ..JobEnd::failed(FailureClass::AgentLost, message) };
         }
     };
     let runner = agent.runner_context(&workspace);
@@ -424,7 +428,7 @@ async fn workspace(agent: &Agent, place: &mut Place<'_>, job: &Job) -> Result<Wo
         // Another slot may do: this one is not given back.
         place.spoil();
         let message = format!("the workspace cannot be made: {error}");
-        JobEnd { lost: true, ..failed(FailureClass::AgentLost, message) }
+        JobEnd { lost: true, ..JobEnd::failed(FailureClass::AgentLost, message) }
     })?;
     (place.workspace, place.unseen) = (Some(workspace.clone()), false);
     Ok(agent.sight.place(agent, workspace, &job.spec, &job.blobs).await)
@@ -473,8 +477,4 @@ async fn end_leftovers(agent: &Agent, slot: u32) -> bool {
         tracing::error!(?pids, slot, "processes of a lost supervisor cannot be ended");
     }
     ended.is_ok()
-}
-
-pub(super) fn failed(class: FailureClass, message: String) -> JobEnd {
-    JobEnd { class: Some(class), message, conclusion: Conclusion::Failure, ..JobEnd::empty() }
 }

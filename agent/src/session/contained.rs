@@ -15,7 +15,6 @@ use steading_proto::v1;
 use steading_proto::v1::step_progress::Status;
 
 use super::Agent;
-use super::attempt::failed;
 use super::held::Held;
 use super::job::Job;
 use super::leftovers::TRACKING_VARIABLE;
@@ -222,7 +221,10 @@ pub(super) async fn begin(
             let message = format!(
                 "the job's time of {minutes} minutes is over: its containers are not ready"
             );
-            JobEnd { conclusion: Conclusion::Cancelled, ..failed(FailureClass::Timeout, message) }
+            JobEnd {
+                conclusion: Conclusion::Cancelled,
+                ..JobEnd::failed(FailureClass::Timeout, message)
+            }
         }
         Ok(false) => {
             let (conclusion, lost) = (Conclusion::Cancelled, held.refused.is_cancelled());
@@ -234,7 +236,7 @@ pub(super) async fn begin(
             if !lost {
                 containers.told().await.iter().for_each(|said| say(said));
             }
-            JobEnd { lost, ..failed(class, secrets.mask(&message)) }
+            JobEnd { lost, ..JobEnd::failed(class, secrets.mask(&message)) }
         }
     };
     let stage = agent.end_stage(held, running, &end);
@@ -265,7 +267,7 @@ pub(super) async fn begin(
         Ok(workspace) => (workspace, Ok(())),
         Err(error) => {
             let message = format!("the workspace cannot be given to the container's user: {error}");
-            (workspace, Err(failed(FailureClass::Config, message)))
+            (workspace, Err(JobEnd::failed(FailureClass::Config, message)))
         }
     }
 }

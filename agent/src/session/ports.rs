@@ -15,7 +15,6 @@ use steading_pipeline::job::{Annotation, JobSpec, StepKind};
 use steading_proto::v1::step_progress::Status;
 
 use super::Agent;
-use super::attempt::failed;
 use super::held::Held;
 use super::job::Job;
 use crate::containers::Turn;
@@ -85,7 +84,7 @@ pub(super) async fn take_turn(
         }
         () = tokio::time::sleep(WAIT_MAX) => {
             let message = "other jobs of this machine have had its ports for a day: give each its own, or more machines";
-            (None, failed(FailureClass::Timeout, message.to_owned()))
+            (None, JobEnd::failed(FailureClass::Timeout, message.to_owned()))
         }
     };
     job.before.stage = waiting.map(|running| agent.end_stage(held, running, &end));

@@ -19,9 +19,9 @@ use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
 use super::super::Host;
+use super::super::end::{Executed, StepEnd};
 use super::super::output::StepOutput;
 use super::super::state::JobState;
-use super::super::step::{Executed, StepEnd};
 use super::{flag, input};
 use crate::cached::SideEffects;
 use crate::cached::platform::normal;

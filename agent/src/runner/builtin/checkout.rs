@@ -18,9 +18,10 @@ use steading_model::{Conclusion, Digest, FailureClass};
 use tokio_util::sync::CancellationToken;
 
 use super::super::Host;
+use super::super::end::{Executed, StepEnd};
+use super::super::given::Given;
 use super::super::output::StepOutput;
 use super::super::state::JobState;
-use super::super::step::{Executed, Given, StepEnd};
 use crate::cached::SideEffects;
 use crate::workspace::leaves_workspace;
 use inputs::{Checkout, Submodules, config, leaves};

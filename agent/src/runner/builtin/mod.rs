@@ -16,9 +16,10 @@ use steading_pipeline::job::{Moves, StepKind, StepSpec};
 use tokio_util::sync::CancellationToken;
 
 use super::Host;
+use super::end::{Executed, StepEnd};
+use super::given::Given;
 use super::output::StepOutput;
 use super::state::JobState;
-use super::step::{Executed, Given, StepEnd};
 use crate::cached::SideEffects;
 use steading_model::{Conclusion, FailureClass};
 

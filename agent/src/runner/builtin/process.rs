@@ -6,9 +6,10 @@ use steading_model::FailureClass;
 use tokio_util::sync::CancellationToken;
 
 use super::super::Host;
+use super::super::end::{StepEnd, end_of};
+use super::super::given::{Given, environment};
 use super::super::output::StepOutput;
 use super::super::state::JobState;
-use super::super::step::{Given, StepEnd, end_of, environment};
 use crate::process::{Command, OutputSink, Stream, SupervisorError};
 
 /// Of what a process says on each stream, so many bytes of the end are kept.

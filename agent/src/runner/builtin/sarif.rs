@@ -11,9 +11,9 @@ use steading_model::Conclusion;
 use steading_model::limits::head;
 use steading_pipeline::job::Annotation;
 
+use super::super::end::{Executed, StepEnd};
 use super::super::output::{StepOutput, mask_annotation};
 use super::super::state::JobState;
-use super::super::step::{Executed, StepEnd};
 use super::input;
 use super::split::files;
 use crate::cached::SideEffects;

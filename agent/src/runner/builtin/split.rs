@@ -15,9 +15,9 @@ use steading_pipeline::job::TestCase;
 use steading_proto::v1;
 
 use super::super::Host;
+use super::super::end::{Executed, StepEnd};
 use super::super::output::StepOutput;
 use super::super::state::JobState;
-use super::super::step::{Executed, StepEnd};
 use super::input;
 use crate::cached::SideEffects;
 use crate::results::one_file;

@@ -23,7 +23,6 @@ use tokio::net::UnixStream;
 use tokio::sync::{Mutex, OnceCell, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::super::attempt::failed;
 use super::super::job::Job;
 use super::asked::{Asker, SOCKET, Told};
 use super::contained::Contained;
@@ -129,7 +128,7 @@ pub(super) async fn run(
             tokio::time::sleep(Duration::from_millis(hired.spec.idle_ms.unwrap_or_default())).await;
             match result.starts_with("Succeeded") {
                 true => JobEnd::empty(),
-                false => failed(
+                false => JobEnd::failed(
                     FailureClass::User,
                     format!("the runner did not end after its job: {result}"),
                 ),
@@ -138,7 +137,7 @@ pub(super) async fn run(
         let _ = why.set(tokio::select! {
             end = lingers => end,
             () = hired.unwanted() => hired.stopped(),
-            (class, message) = known(&hooks.refusal) => JobEnd { lost: class.is_infrastructure(), ..failed(class, message) },
+            (class, message) = known(&hooks.refusal) => JobEnd { lost: class.is_infrastructure(), ..JobEnd::failed(class, message) },
             end = hired.dismissed(job, is_at_work) => end,
         });
         // The listener alone: then it tells GitHub, and runs no further step.
@@ -187,13 +186,13 @@ pub(super) async fn run(
         (None, Ok(Exit { code: Some(TOO_OLD), .. }), _) => {
             let why =
                 "GitHub refuses this runner as too old: give a new one by `stead bridge runner`";
-            failed(FailureClass::Config, why.to_owned())
+            JobEnd::failed(FailureClass::Config, why.to_owned())
         }
         (None, Ok(exit), Some("Canceled")) if exit.succeeded() => {
             cancelled("cancelled at GitHub".into())
         }
         (None, Ok(exit), Some(_)) if exit.succeeded() => {
-            failed(FailureClass::User, "the job failed: its log is at GitHub".to_owned())
+            JobEnd::failed(FailureClass::User, "the job failed: its log is at GitHub".to_owned())
         }
         (None, exit, _) => hired.ended(exit, has_job.into_inner(), &last),
     }

@@ -25,7 +25,6 @@ use tokio::sync::watch;
 use tonic::{Code, Status};
 
 use super::Agent;
-use super::attempt::failed;
 use super::held::Held;
 use super::job::Job;
 use super::leftovers::{LASTING_VARIABLE, TRACKING_VARIABLE};
@@ -86,7 +85,7 @@ pub(super) async fn run_runner(hired: Hired<'_>, job: &Job, place: Place<'_>) ->
         (Ok(((), registration)), Ok(forge)) => {
             gitea::run(hired, (job, forge), place, registration).await
         }
-        (Ok(_), Err(error)) => failed(FailureClass::Config, error.to_string()),
+        (Ok(_), Err(error)) => JobEnd::failed(FailureClass::Config, error.to_string()),
     };
     // The runner may hear that it has no registration before the agent does, and ends with an error.
     if end.class == Some(FailureClass::Config) && held.dismissed.load(Ordering::Relaxed) {
@@ -116,8 +115,9 @@ pub(super) async fn run_runner(hired: Hired<'_>, job: &Job, place: Place<'_>) ->
 /// Puts the runner's files into the workspace. They are hundreds of megabytes, so a job with a user of its own gets
 /// links: neither the files nor their folders are that user's.
 async fn lay_out(job: &Job, workspace: &Workspace) -> Result<(), Box<JobEnd>> {
-    let lacks =
-        |why: String| Box::new(failed(FailureClass::Cache, format!("the runner's files: {why}")));
+    let lacks = |why: String| {
+        Box::new(JobEnd::failed(FailureClass::Cache, format!("the runner's files: {why}")))
+    };
     let root: Digest = job.spec.source.parse().map_err(|error| lacks(format!("{error}")))?;
     let tree =
         job.blobs.fetch_tree(&root).await.map_err(|it| lacks(steading_base::in_one_line(&it)))?;
@@ -172,10 +172,13 @@ impl Hired<'_> {
             tokio::time::sleep(Duration::from_millis(self.spec.idle_ms.unwrap_or(u64::MAX))).await;
             if has_begun() {
                 tokio::time::sleep(Duration::from_millis(job.spec.timeout_ms)).await;
-                return failed(FailureClass::User, "the runner has outlived its job".to_owned());
+                return JobEnd::failed(
+                    FailureClass::User,
+                    "the runner has outlived its job".to_owned(),
+                );
             } else if has_job {
                 let why = "the runner took a job, and began nothing";
-                return failed(FailureClass::User, why.to_owned());
+                return JobEnd::failed(FailureClass::User, why.to_owned());
             }
             self.held.dismissed.store(true, Ordering::Relaxed);
             let asked = agents.call(&request, async |_, request| {
@@ -244,11 +247,11 @@ fn not_had(what: &str, status: &Status) -> JobEnd {
     // Its lease is over, or another agent may be luckier.
     let lost = is_transient(status) || status.code() == Code::FailedPrecondition;
     let class = if lost { FailureClass::AgentLost } else { FailureClass::Config };
-    JobEnd { lost, ..failed(class, format!("{what} cannot be had: {}", status.message())) }
+    JobEnd { lost, ..JobEnd::failed(class, format!("{what} cannot be had: {}", status.message())) }
 }
 
 fn not_prepared(error: &io::Error) -> JobEnd {
-    failed(FailureClass::Config, format!("the runner's folder cannot be prepared: {error}"))
+    JobEnd::failed(FailureClass::Config, format!("the runner's folder cannot be prepared: {error}"))
 }
 
 fn without_a_job() -> JobEnd {
@@ -256,7 +259,7 @@ fn without_a_job() -> JobEnd {
 }
 
 fn cancelled(message: String) -> JobEnd {
-    JobEnd { conclusion: Conclusion::Cancelled, ..failed(FailureClass::Cancelled, message) }
+    JobEnd { conclusion: Conclusion::Cancelled, ..JobEnd::failed(FailureClass::Cancelled, message) }
 }
 
 /// What a runner's own end comes to; `last`: what it said last. One that fails without a job makes its label rest.
@@ -266,18 +269,20 @@ fn ended(exit: Result<Exit, SupervisorError>, has_job: bool, last: &str) -> JobE
         Ok(exit) if exit.succeeded() && has_job => JobEnd::empty(),
         Ok(exit) if exit.fenced => JobEnd {
             lost: true,
-            ..failed(FailureClass::AgentLost, "its lease was over".to_owned())
+            ..JobEnd::failed(FailureClass::AgentLost, "its lease was over".to_owned())
         },
         Ok(Exit { out_of_memory_mib: Some(_), .. }) => {
-            failed(FailureClass::Oom, "the runner had too little memory".to_owned())
+            JobEnd::failed(FailureClass::Oom, "the runner had too little memory".to_owned())
         }
         Ok(exit) => {
             let how =
                 exit.code.map_or_else(|| "a signal".to_owned(), |code| format!("code {code}"));
-            failed(class, format!("the runner ended with {how}: {last}"))
+            JobEnd::failed(class, format!("the runner ended with {how}: {last}"))
         }
-        Err(error @ SupervisorError::NotStarted { .. }) => failed(class, error.to_string()),
-        Err(error) => JobEnd { lost: true, ..failed(FailureClass::AgentLost, error.to_string()) },
+        Err(error @ SupervisorError::NotStarted { .. }) => JobEnd::failed(class, error.to_string()),
+        Err(error) => {
+            JobEnd { lost: true, ..JobEnd::failed(FailureClass::AgentLost, error.to_string()) }
+        }
     }
 }
 

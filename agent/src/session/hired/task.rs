@@ -13,7 +13,6 @@ use steading_proto::v1;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::super::attempt::failed;
 use super::super::job::Job;
 use super::rows::Rows;
 use super::{AWAY_MAX, Hired, cancelled, not_had};
@@ -54,7 +53,7 @@ async fn take_up<'a>(hired: Hired<'a>, job: &mut Job) -> Result<Reporter<'a>, Bo
                 return Err(Box::new(cancelled(GONE.to_owned())));
             }
             Err(error) if Instant::now() >= until || !error.is_passing() => {
-                return Err(Box::new(failed(FailureClass::Cache, error.to_string())));
+                return Err(Box::new(JobEnd::failed(FailureClass::Cache, error.to_string())));
             }
             Err(_) => tokio::time::sleep(PERIOD).await,
         }

@@ -6,9 +6,9 @@ use steading_cas::tree::{Entry, Folder, TreeSummary, load, save};
 use steading_model::Digest;
 
 use super::super::super::Host;
+use super::super::super::end::{Executed, StepEnd};
 use super::super::super::output::StepOutput;
 use super::super::super::state::JobState;
-use super::super::super::step::{Executed, StepEnd};
 use super::super::input;
 use super::{bring, cache_end, keep, list, matching, name_of, record, switch};
 

@@ -11,8 +11,8 @@ use steading_proto::v1::promotion_client::PromotionClient;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use super::super::super::end::{Executed, StepEnd};
 use super::super::super::state::path_text;
-use super::super::super::step::{Executed, StepEnd};
 use super::super::process::{Place, Start, own};
 use super::super::{flag, input};
 use super::chosen::{Chosen, ChosenError};

@@ -6,8 +6,8 @@ use std::path::{Component, Path, PathBuf};
 use steading_cas::source::Depth;
 use steading_model::FailureClass;
 
+use super::super::super::end::StepEnd;
 use super::super::super::state::JobState;
-use super::super::super::step::StepEnd;
 use super::super::input;
 
 /// A checkout that was asked for.

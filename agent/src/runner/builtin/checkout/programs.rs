@@ -8,9 +8,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::super::super::Host;
 use super::super::super::effects::path_before;
+use super::super::super::end::{StepEnd, end_of};
+use super::super::super::given::Given;
 use super::super::super::output::StepOutput;
 use super::super::super::state::{JobState, path_text};
-use super::super::super::step::{Given, StepEnd, end_of};
 use super::inputs::{Checkout, Submodules, config};
 use super::token::{self, Include, header};
 use crate::process::{Command, Exit, OutputSink, Stream, SupervisorError};

@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use base64::Engine as _;
 use steading_cas::source::quoted;
 
+use super::super::super::end::StepEnd;
 use super::super::super::state::{JobState, path_text};
-use super::super::super::step::StepEnd;
 use super::inputs::Checkout;
 use crate::containers::{FILES_OF_IMAGES, WORKSPACE_OF_IMAGES};
 use crate::workspace::TOKEN_FILES;

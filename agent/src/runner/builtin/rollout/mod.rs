@@ -22,7 +22,7 @@ use steading_proto::v1::rollout::Phase;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::super::step::{Executed, StepEnd};
+use super::super::end::{Executed, StepEnd};
 use super::process::{Place, Start, own};
 use crate::cached::SideEffects;
 use crate::native::deploy::REGISTRY;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use steading_model::duration_s;
 
-use super::super::super::step::StepEnd;
+use super::super::super::end::StepEnd;
 use super::super::{flag, input};
 use crate::native::deploy::{CLOUD_RUN, KUBERNETES};
 

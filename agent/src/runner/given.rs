@@ -1,0 +1,145 @@
+//! What a step is given: its script or its action's program, and the environment of that.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use steading_pipeline::expression::Contexts;
+use steading_pipeline::job::StepSpec;
+
+use super::Host;
+use super::shell::Shell;
+use super::state::{JobState, path_text};
+use crate::results;
+
+/// What a step is executed with, evaluated.
+#[derive(Debug)]
+pub(super) struct Given<'a> {
+    pub(super) step: &'a StepSpec,
+    /// The job's environment with the step's own over it.
+    pub(super) env: BTreeMap<String, String>,
+    pub(super) contexts: Contexts,
+    pub(super) timeout: Option<Duration>,
+}
+
+/// What a `run:` comes to.
+#[derive(Debug)]
+pub(super) struct Script {
+    pub(super) text: String,
+    pub(super) shell: Shell,
+    /// Relative to the workspace where it was not written absolute; may be empty.
+    pub(super) working_directory: String,
+}
+
+/// One stage of an action that is a program.
+#[derive(Debug)]
+pub(super) struct Call {
+    pub(super) program: Program,
+    /// Inputs and state, and what tells the action who it is.
+    pub(super) env: Vec<(String, String)>,
+    /// What differs from job to job, whatever the step does: where the services for actions are.
+    pub(super) services: Vec<(String, String)>,
+}
+
+/// What an action starts.
+#[derive(Debug)]
+pub(super) enum Program {
+    /// Both as the step calls them.
+    Node {
+        node: String,
+        file: String,
+    },
+    Image(Image),
+}
+
+/// What is started of an image.
+#[derive(Debug)]
+pub(super) struct Image {
+    pub(super) source: Source,
+    /// Empty: what the image says.
+    pub(super) entrypoint: String,
+    pub(super) arguments: Vec<String>,
+    /// What the step does not set.
+    pub(super) env: BTreeMap<String, String>,
+    /// Of this machine's loopback, for its caches.
+    pub(super) port: Option<u16>,
+}
+
+/// Where an image comes from.
+#[derive(Debug)]
+pub(super) enum Source {
+    Name(String),
+    /// The file that it is built by, as steps call it.
+    File(PathBuf),
+}
+
+impl Call {
+    /// What tells it from others.
+    pub(super) fn parts(&self) -> impl Iterator<Item = &String> {
+        let program: Vec<&String> = match &self.program {
+            Program::Node { file, .. } => vec![file],
+            Program::Image(image) => image.parts(),
+        };
+        program.into_iter().chain(self.env.iter().map(|(_, value)| value))
+    }
+
+    /// What the action has in its environment besides the step's.
+    pub(super) fn environment(&self, mut env: Vec<(String, String)>) -> Vec<(String, String)> {
+        env.retain(|(name, _)| !self.env.iter().any(|(own, _)| own == name));
+        env.extend(self.env.iter().chain(&self.services).cloned());
+        results::pass_by_proxies(&mut env);
+        env
+    }
+}
+
+impl Image {
+    fn parts(&self) -> Vec<&String> {
+        [&self.entrypoint].into_iter().chain(&self.arguments).collect()
+    }
+}
+
+/// The whole environment of a step's process.
+pub(super) fn environment(
+    state: &JobState<'_>,
+    host: &Host<'_>,
+    given: &Given<'_>,
+) -> Vec<(String, String)> {
+    let place = match &host.containers.steps {
+        Some(container) => container.environment.clone(),
+        None => host.environment.clone(),
+    };
+    let mut env = environment_over(place, state, host, given);
+    let before = super::effects::path_before(&state.path, state.workspace, &given.env);
+    if !before.is_empty() {
+        let path = env.remove("PATH").unwrap_or_default();
+        env.insert("PATH".to_owned(), format!("{}:{path}", before.join(":")));
+    }
+    crate::tools::own_server_of_step(&mut env, &host.environment);
+    let has_door = host.cache.door.as_ref().is_some_and(|door| door.tell(&mut env));
+    let mut env = env.into_iter().collect();
+    if has_door || !state.identity.is_empty() {
+        results::pass_by_proxies(&mut env);
+    }
+    env
+}
+
+/// What a step adds to what there is where it runs.
+pub(super) fn environment_over(
+    mut env: BTreeMap<String, String>,
+    state: &JobState<'_>,
+    host: &Host<'_>,
+    given: &Given<'_>,
+) -> BTreeMap<String, String> {
+    env.entry("CI".to_owned()).or_insert_with(|| "true".to_owned());
+    // Git in a workspace without a repository must not take one that this agent's own
+    // folder happens to be in.
+    if let Some(above) = state.workspace.seen().workspace.parent() {
+        env.entry("GIT_CEILING_DIRECTORIES".to_owned()).or_insert_with(|| path_text(above));
+    }
+    env.extend(given.env.clone());
+    // What speaks of the run is stronger than what anybody set.
+    env.extend(state.github_variables(&given.step.id));
+    env.extend(host.runner_variables());
+    env.extend(state.identity.clone());
+    env
+}

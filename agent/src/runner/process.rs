@@ -1,0 +1,76 @@
+//! The process of a step: where and as whom it runs, and the files by which it tells its job something.
+
+use steading_model::FailureClass;
+use tokio_util::sync::CancellationToken;
+
+use super::Host;
+use super::effects::{collect_files, prepare_files};
+use super::end::{Executed, StepEnd, end_of};
+use super::given::Given;
+use super::output::StepOutput;
+use super::state::JobState;
+use crate::process::{Command, SupervisorError};
+use crate::supervisor::Supervisor;
+
+pub(super) async fn run_process(
+    state: &JobState<'_>,
+    host: &mut Host<'_>,
+    given: &Given<'_>,
+    (argv, env, working_directory): (Vec<String>, Vec<(String, String)>, &str),
+    output: &mut StepOutput,
+    cancel: &CancellationToken,
+) -> Executed {
+    let (user, groups) = match &host.containers.steps {
+        Some(container) => (container.runs_as(), container.groups.clone()),
+        None => (state.workspace.user(), Vec::new()),
+    };
+    let command = Command {
+        argv,
+        env,
+        cwd: state.workspace.seen().workspace.join(working_directory),
+        user,
+        groups,
+        timeout: given.timeout,
+        ..Command::default()
+    };
+    let supervisor = match &mut host.containers.steps {
+        Some(container) => &mut container.supervisor,
+        None => &mut *host.supervisor,
+    };
+    let done = run_under(state, supervisor, command, output, cancel).await;
+    // It may have installed something.
+    host.cache.platform.distrust();
+    done
+}
+
+/// Runs a process that may tell the job something by its files.
+pub(super) async fn run_under(
+    state: &JobState<'_>,
+    supervisor: &mut Supervisor,
+    command: Command,
+    output: &mut StepOutput,
+    cancel: &CancellationToken,
+) -> Executed {
+    prepare_files(state.workspace)
+        .map_err(|error| not_done("the step's files cannot be made", error))?;
+    let timeout = command.timeout;
+    let end = match supervisor.run(command, output, cancel).await {
+        Ok(exit) => end_of(exit, timeout),
+        Err(error @ SupervisorError::NotStarted { .. }) => StepEnd::failure(error.to_string()),
+        Err(error) => {
+            return Err(StepEnd {
+                class: Some(FailureClass::AgentLost),
+                lost: true,
+                ..StepEnd::failure(error.to_string())
+            });
+        }
+    };
+    let written = collect_files(state.workspace, |text| state.secrets.mask(text))
+        .map_err(|error| not_done("the step's files cannot be read", error))?;
+    Ok((end, written))
+}
+
+pub(super) fn not_done(what: &str, error: std::io::Error) -> StepEnd {
+    let class = Some(FailureClass::Config);
+    StepEnd { class, ..StepEnd::failure(format!("{what}: {error}")) }
+}
