@@ -1,5 +1,6 @@
 //! Caches as both protocols have them.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use steading_cas::{Blobs, BlobsError, Store};
@@ -20,6 +21,23 @@ pub(super) const AWAY_MAX: Duration = Duration::from_secs(10);
 pub(super) struct Found {
     pub(super) key: String,
     pub(super) path: String,
+}
+
+/// What the job gets for these keys.
+pub(super) async fn find(
+    results: &Results,
+    job: &Arc<Job>,
+    keys: (String, Vec<String>, String),
+) -> Result<Option<Found>, Refusal> {
+    let (what, results, of) = (format!("find {keys:?}"), results.clone(), Arc::clone(job));
+    job.once(what, async move { results.find(&of, keys).await }).await
+}
+
+/// Ends an upload.
+pub(super) async fn finish(results: &Results, job: &Arc<Job>, number: u64) -> Result<(), Refusal> {
+    let (results, of) = (results.clone(), Arc::clone(job));
+    let work = async move { results.finish(&of, number).await.map(|()| None) };
+    job.once(format!("finish {number}"), work).await.map(drop)
 }
 
 impl Results {

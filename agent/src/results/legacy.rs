@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde_json::json;
 
 use super::answer::{Body, Refusal};
-use super::{Job, Results, answer};
+use super::{Job, Results, answer, caches};
 
 #[derive(Deserialize)]
 struct Begin {
@@ -55,7 +55,7 @@ pub(super) async fn answer(
                 if !is_whole || upload.size() != Some(size) {
                     return Err(Refusal::invalid("a part was never sent"));
                 }
-                answer::finish(results, job, number).await?;
+                caches::finish(results, job, number).await?;
             }
             Ok(answer::reply(StatusCode::NO_CONTENT, "text/plain", Bytes::new()))
         }
@@ -78,7 +78,7 @@ async fn find(
     let of = |name| answer::parameter(request.uri(), name).unwrap_or_default();
     let mut keys = of("keys").split(',').map(str::to_owned).collect::<Vec<_>>().into_iter();
     let key = keys.next().unwrap_or_default();
-    match answer::find(results, job, (key, keys.collect(), of("version"))).await? {
+    match caches::find(results, job, (key, keys.collect(), of("version"))).await? {
         Some(found) => {
             let origin = answer::origin(request);
             let place = format!("{origin}/{}?sig={}", found.path, job.secret);

@@ -13,6 +13,7 @@ mod forge;
 mod id_token;
 mod legacy;
 mod messages;
+mod route;
 #[cfg(test)]
 mod tests;
 mod upload;
@@ -217,7 +218,7 @@ impl Results {
                 let answer = service_fn(move |request| {
                     let (results, of) = (shared.upgrade().map(Results), Arc::clone(&of));
                     async move {
-                        Ok::<_, std::convert::Infallible>(answer::to(results, &of, request).await)
+                        Ok::<_, std::convert::Infallible>(route::to(results, &of, request).await)
                     }
                 });
                 let mut server = http1::Builder::new();

@@ -165,7 +165,7 @@ fn a_range_behind_the_end_is_not_taken_for_the_whole() {
         ("bytes=4-2", 10, None),
         ("lines=1-2", 10, None),
     ] {
-        assert_eq!(answer::range_of(range, size), want, "{range} of {size}");
+        assert_eq!(route::range_of(range, size), want, "{range} of {size}");
     }
 }
 
