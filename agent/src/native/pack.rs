@@ -3,7 +3,7 @@
 use std::env;
 use std::io::{self, Write};
 use std::os::unix::ffi::OsStrExt as _;
-use std::path::{Component, Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 use super::places::Places;
@@ -66,27 +66,5 @@ impl Write for Counted<'_> {
 
     fn flush(&mut self) -> io::Result<()> {
         self.to.flush()
-    }
-}
-
-/// The way from one absolute path to another.
-pub(super) fn relative(path: &Path, from: &Path) -> PathBuf {
-    let shared = path.components().zip(from.components()).take_while(|(a, b)| a == b).count();
-    let up = from.components().skip(shared).map(|_| Component::ParentDir);
-    let way: PathBuf = up.chain(path.components().skip(shared)).collect();
-    if way.as_os_str().is_empty() { PathBuf::from(".") } else { way }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn paths_begin_at_the_workspace() {
-        for (path, wanted) in
-            [("/w/w/a/b", "a/b"), ("/w/w", "."), ("/w/x", "../x"), ("/home/me", "../../home/me")]
-        {
-            assert_eq!(relative(Path::new(path), Path::new("/w/w")), Path::new(wanted));
-        }
     }
 }

@@ -3,9 +3,8 @@
 //! they did, too, so that each finds at home what another one had there.
 
 use std::env;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 
-use super::pack::relative;
 use crate::cached::platform::normal;
 use crate::sandbox::{HOME, WORKSPACE};
 use crate::workspace::{SEEN_ABOVE, SEEN_TEMP, SEEN_TOOLS};
@@ -124,9 +123,26 @@ impl Places {
     }
 }
 
+/// The way from one absolute path to another.
+fn relative(path: &Path, from: &Path) -> PathBuf {
+    let shared = path.components().zip(from.components()).take_while(|(a, b)| a == b).count();
+    let up = from.components().skip(shared).map(|_| Component::ParentDir);
+    let way: PathBuf = up.chain(path.components().skip(shared)).collect();
+    if way.as_os_str().is_empty() { PathBuf::from(".") } else { way }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn paths_begin_at_the_workspace() {
+        for (path, wanted) in
+            [("/w/w/a/b", "a/b"), ("/w/w", "."), ("/w/x", "../x"), ("/home/me", "../../home/me")]
+        {
+            assert_eq!(relative(Path::new(path), Path::new("/w/w")), Path::new(wanted));
+        }
+    }
 
     #[test]
     fn jobs_that_see_other_paths_find_their_own() {
