@@ -1,6 +1,7 @@
 //! The clocks of the machine.
 
 use nix::time::{ClockId, clock_gettime};
+use tokio::time::Instant;
 
 /// Milliseconds on CLOCK_BOOTTIME: never set back, and goes on while the
 /// machine sleeps, so that a machine that was suspended does not wake up inside
@@ -9,4 +10,12 @@ pub fn boottime_ms() -> u64 {
     let now =
         clock_gettime(ClockId::CLOCK_BOOTTIME).expect("Linux has had this clock since 2.6.39");
     now.tv_sec() as u64 * 1000 + now.tv_nsec() as u64 / 1_000_000
+}
+
+/// For ever where there is no such time.
+pub(crate) async fn sleep_until(at: Option<Instant>) {
+    match at {
+        Some(at) => tokio::time::sleep_until(at).await,
+        None => std::future::pending().await,
+    }
 }

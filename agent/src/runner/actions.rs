@@ -262,7 +262,7 @@ impl Job<'_> {
             Err(message) => return self.refused(place, FailureClass::Config, message),
         };
         let outer = std::mem::replace(&mut self.state.scope, scope);
-        let mut whole = StepEnd::new(Conclusion::Success, "");
+        let mut whole = StepEnd::success();
         let mut refused = None;
         for (position, step) in steps.iter().enumerate() {
             if self.is_over() || whole.lost || self.state.scope.is_over() {

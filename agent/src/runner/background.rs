@@ -9,8 +9,8 @@ use std::sync::Arc;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use parking_lot::Mutex;
+use steading_model::Conclusion;
 use steading_model::limits::BACKGROUND_STEPS_MAX;
-use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::job::{Annotation, StepKind, StepSpec};
 use steading_proto::v1;
 use tokio::sync::Semaphore;
@@ -116,10 +116,7 @@ impl<'a> Background<'a> {
         let (mut supervisor, mut containers) = match self.beside(beside).await {
             Ok(beside) => beside,
             Err(error) => {
-                let class = Some(FailureClass::AgentLost);
-                let end = StepEnd { class, lost: true, ..StepEnd::failure(error.to_string()) };
-                let (name, conclusion) = (step.id.clone(), Conclusion::Failure);
-                let turn = Turn { name, end, conclusion, breaks: true, undecided: false };
+                let turn = Turn::of(step.id.clone(), StepEnd::lost(error), true);
                 return job.record(index, &step.id, turn, job.now_ms());
             }
         };
@@ -130,18 +127,13 @@ impl<'a> Background<'a> {
         let workspace = job.state.workspace.beside(index);
         let (turns, cancel, stop) =
             (Arc::clone(&self.turns), job.signals.cancel.clone(), job.signals.stop.clone());
-        let forked = Forked {
-            state: job.state.fork(),
-            clock: job.clock.clone(),
-            stages: job.stages.take(index),
-            ends: ends.clone(),
-        };
+        let (state, clock, stages) = (job.state.fork(), job.clock.clone(), job.stages.take(index));
+        self.open.insert(index, ends.clone());
         let Job { since, turns: counted, debug, logs, progress, .. } = *job;
         let (actions, with_pre) = (job.actions.clone(), job.with_pre.clone());
         let (admission, matchers) = (job.admission.clone(), job.matchers.clone());
         let run = async move {
             let signals = Signals { cancel, stop };
-            let Forked { state, clock, stages, ends } = forked;
             let mut host = Host {
                 supervisor: &mut supervisor,
                 containers: &mut containers,
@@ -204,7 +196,6 @@ impl<'a> Background<'a> {
                 turns,
             }
         };
-        self.open.insert(index, ends);
         self.running.push(Box::pin(run));
     }
 
@@ -245,8 +236,7 @@ impl<'a> Background<'a> {
         let end = StepEnd::new(outcome, message);
         job.count(step, &end);
         job.state.ended(&step.id, &end.outputs, outcome, outcome);
-        let turn = Turn { name, end, conclusion: outcome, breaks: false, undecided: false };
-        job.record(index, &step.id, turn, started_ms);
+        job.record(index, &step.id, Turn::of(name, end, false), started_ms);
     }
 
     /// Waits for all that is left: nothing runs beside what comes after the last step.
@@ -332,21 +322,7 @@ impl JobState<'_> {
 impl Job<'_> {
     /// The end of a step whose end was wanted before it began.
     fn unbegun(&self, step: &StepSpec) -> Turn {
-        let (name, conclusion) = (name_of(&self.state, step, None), Conclusion::Cancelled);
-        Turn {
-            name,
-            end: StepEnd::new(conclusion, "cancelled"),
-            conclusion,
-            breaks: false,
-            undecided: false,
-        }
+        let end = StepEnd::new(Conclusion::Cancelled, "cancelled");
+        Turn::of(name_of(&self.state, step, None), end, false)
     }
-}
-
-/// What a step in the background has of its own.
-struct Forked<'a> {
-    state: JobState<'a>,
-    clock: super::Clock,
-    stages: Stages,
-    ends: CancellationToken,
 }

@@ -8,12 +8,11 @@ use std::sync::Arc;
 use steading_cas::client::Actions;
 use steading_model::FailureClass;
 use steading_pipeline::job::CacheSpec;
-use tokio_util::sync::CancellationToken;
 
 use super::Host;
 use super::door::offer_door;
 use super::end::{Executed, StepEnd, end_of};
-use super::given::{Given, Script};
+use super::given::{Given, Script, Work};
 use super::of_the_run::variables_of_the_run;
 use super::output::StepOutput;
 use super::state::JobState;
@@ -53,26 +52,24 @@ pub struct CacheHost<'a> {
 ///
 /// It has to run like one that is not cached; why, if it asked.
 pub(super) async fn through_cache(
-    state: &mut JobState<'_>,
-    host: &mut Host<'_>,
-    (given, script, mark): (&Given<'_>, &Script, Option<[u8; 32]>),
-    output: &mut StepOutput,
-    cancel: &CancellationToken,
+    mut work: Work<'_, '_, '_>,
+    script: &Script,
+    mark: Option<[u8; 32]>,
 ) -> Result<Executed, Option<String>> {
-    let spec = given.step.cache.as_ref().ok_or(None)?;
-    let why = if host.is_beside {
+    let spec = work.given.step.cache.as_ref().ok_or(None)?;
+    let why = if work.host.is_beside {
         "another step runs at the same time".to_owned()
-    } else if host.containers.steps.is_some() {
+    } else if work.host.containers.steps.is_some() {
         "it runs in a container".to_owned()
     } else {
-        begin_dated(state, mark).await;
-        match run_cached(state, host, given, spec, script, output, cancel).await {
+        begin_dated(work.state, mark).await;
+        match run_cached(work.lend(), spec, script).await {
             Ok(done) => return Ok(done),
             Err(why) => why.to_string(),
         }
     };
-    output.line(&format!("[steading] the step is not cached: {why}"));
-    offer_door(state, host, given, output).await;
+    work.output.line(&format!("[steading] the step is not cached: {why}"));
+    offer_door(work).await;
     Err(Some(format!("not cached: {why}")))
 }
 
@@ -83,13 +80,9 @@ pub(super) async fn begin_dated(state: &mut JobState<'_>, mark: Option<[u8; 32]>
 }
 
 async fn run_cached(
-    state: &JobState<'_>,
-    host: &mut Host<'_>,
-    given: &Given<'_>,
+    Work { state, host, given, output, cancel }: Work<'_, '_, '_>,
     spec: &CacheSpec,
     script: &Script,
-    output: &mut StepOutput,
-    cancel: &CancellationToken,
 ) -> Result<Executed, CachedError> {
     // Of the machine a cached step sees these folders only.
     let tools = host.environment.iter().filter(|(name, value)| {
@@ -159,18 +152,14 @@ async fn run_cached(
             };
             Ok(ended(Ran { effects, ..ran }, given))
         }
-        Err(error @ CachedError::Supervisor(_)) => Err(StepEnd {
-            class: Some(FailureClass::AgentLost),
-            lost: true,
-            ..StepEnd::failure(error.to_string())
-        }),
+        Err(error @ CachedError::Supervisor(_)) => Err(StepEnd::lost(error)),
         Err(error) => {
             let class = match error {
                 CachedError::Blobs(_) | CachedError::Actions(_) => FailureClass::Cache,
                 _ => FailureClass::Config,
             };
             let error = anyhow::Error::from(error);
-            Err(StepEnd { class: Some(class), ..StepEnd::failure(format!("{error:#}")) })
+            Err(StepEnd::failed(class, format!("{error:#}")))
         }
     })
 }

@@ -4,20 +4,12 @@ use std::io;
 
 use steading_pipeline::job::StepKind;
 
-use super::Host;
-use super::given::Given;
-use super::output::StepOutput;
-use super::state::JobState;
+use super::given::Work;
 use crate::tools::own_server;
 
 /// Opens it, if the step looks as if it had use for it. Where that fails, tools do without. Not for a step that
 /// goes through the cache, which is told of no door.
-pub(super) async fn offer_door(
-    state: &JobState<'_>,
-    host: &mut Host<'_>,
-    given: &Given<'_>,
-    output: &mut StepOutput,
-) {
+pub(super) async fn offer_door(Work { state, host, given, output, .. }: Work<'_, '_, '_>) {
     // The way out of a container would end with this step.
     let is_passing = host.is_beside && host.containers.steps.is_some();
     let Some(door) = host.cache.door.clone().filter(|_| !is_passing) else { return };

@@ -67,8 +67,22 @@ impl StepEnd {
         }
     }
 
+    pub(super) fn success() -> Self {
+        Self::new(Conclusion::Success, "")
+    }
+
+    /// By the step's own fault.
     pub(super) fn failure(message: impl Into<String>) -> Self {
         Self::new(Conclusion::Failure, message)
+    }
+
+    pub(super) fn failed(class: FailureClass, message: impl Into<String>) -> Self {
+        Self { class: Some(class), ..Self::failure(message) }
+    }
+
+    /// Its supervisor is of no more use.
+    pub(super) fn lost(why: impl ToString) -> Self {
+        Self { lost: true, ..Self::failed(FailureClass::AgentLost, why.to_string()) }
     }
 
     pub(super) fn fail(&mut self, message: String) {
@@ -141,19 +155,16 @@ pub(super) fn minutes(timeout: Option<Duration>) -> f64 {
 /// What the end of a step's process means.
 pub(super) fn end_of(exit: Exit, timeout: Option<Duration>) -> StepEnd {
     let mut end = if exit.succeeded() {
-        StepEnd::new(Conclusion::Success, "")
+        StepEnd::success()
     } else if exit.timed_out {
         let minutes = minutes(timeout);
-        let class = Some(FailureClass::Timeout);
-        StepEnd { class, ..StepEnd::failure(format!("timed out after {minutes} minutes")) }
+        StepEnd::failed(FailureClass::Timeout, format!("timed out after {minutes} minutes"))
     } else if exit.cancelled {
         StepEnd::new(Conclusion::Cancelled, "cancelled")
     } else if exit.fenced {
-        let class = Some(FailureClass::AgentLost);
-        StepEnd { class, lost: true, ..StepEnd::failure("the lease was over for too long") }
+        StepEnd::lost("the lease was over for too long")
     } else if let Some(limit_mib) = exit.out_of_memory_mib {
-        let class = Some(FailureClass::Oom);
-        StepEnd { class, ..StepEnd::failure(out_of_memory(limit_mib)) }
+        StepEnd::failed(FailureClass::Oom, out_of_memory(limit_mib))
     } else {
         match (exit.code, exit.signal) {
             (Some(code), _) => StepEnd::failure(format!("exit code {code}")),

@@ -6,11 +6,23 @@ use std::time::Duration;
 
 use steading_pipeline::expression::Contexts;
 use steading_pipeline::job::StepSpec;
+use tokio_util::sync::CancellationToken;
 
 use super::Host;
+use super::effects::path_before;
+use super::output::StepOutput;
 use super::shell::Shell;
 use super::state::{JobState, path_text};
 use crate::results;
+
+/// A step at work, and what it works with.
+pub(super) struct Work<'w, 's, 'h> {
+    pub(super) state: &'w mut JobState<'s>,
+    pub(super) host: &'w mut Host<'h>,
+    pub(super) given: &'w Given<'w>,
+    pub(super) output: &'w mut StepOutput,
+    pub(super) cancel: &'w CancellationToken,
+}
 
 /// What a step is executed with, evaluated.
 #[derive(Debug)]
@@ -73,6 +85,14 @@ pub(super) enum Source {
     File(PathBuf),
 }
 
+impl<'s, 'h> Work<'_, 's, 'h> {
+    /// The same, for a part of it.
+    pub(super) fn lend(&mut self) -> Work<'_, 's, 'h> {
+        let Self { state, host, given, output, cancel } = self;
+        Work { state, host, given, output, cancel }
+    }
+}
+
 impl Call {
     /// What tells it from others.
     pub(super) fn parts(&self) -> impl Iterator<Item = &String> {
@@ -99,21 +119,14 @@ impl Image {
 }
 
 /// The whole environment of a step's process.
-pub(super) fn environment(
-    state: &JobState<'_>,
-    host: &Host<'_>,
-    given: &Given<'_>,
-) -> Vec<(String, String)> {
+pub(super) fn environment(work: &Work<'_, '_, '_>) -> Vec<(String, String)> {
+    let Work { state, host, given, .. } = work;
     let place = match &host.containers.steps {
         Some(container) => container.environment.clone(),
         None => host.environment.clone(),
     };
     let mut env = environment_over(place, state, host, given);
-    let before = super::effects::path_before(&state.path, state.workspace, &given.env);
-    if !before.is_empty() {
-        let path = env.remove("PATH").unwrap_or_default();
-        env.insert("PATH".to_owned(), format!("{}:{path}", before.join(":")));
-    }
+    add_to_path(&mut env, work);
     crate::tools::own_server_of_step(&mut env, &host.environment);
     let has_door = host.cache.door.as_ref().is_some_and(|door| door.tell(&mut env));
     let mut env = env.into_iter().collect();
@@ -142,4 +155,13 @@ pub(super) fn environment_over(
     env.extend(host.runner_variables());
     env.extend(state.identity.clone());
     env
+}
+
+/// Puts what the job has added before PATH.
+pub(super) fn add_to_path(env: &mut BTreeMap<String, String>, work: &Work<'_, '_, '_>) {
+    let before = path_before(&work.state.path, work.state.workspace, &work.given.env);
+    if !before.is_empty() {
+        let path = env.remove("PATH").unwrap_or_default();
+        env.insert("PATH".to_owned(), format!("{}:{path}", before.join(":")));
+    }
 }

@@ -12,10 +12,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::Host;
 use super::end::{Executed, StepEnd, end_of};
-use super::given::{Call, Given, Image, Source, environment_over};
+use super::given::{Call, Image, Source, Work, environment_over};
 use super::output::StepOutput;
 use super::process::run_under;
 use super::state::{JobState, path_text};
+use crate::clock::sleep_until;
 use crate::containers::{ActionPlace, ENGINE_VARIABLES, split};
 use crate::process::{Command, Exit};
 use crate::uses::NotHad;
@@ -35,14 +36,8 @@ const EVENT: &str = "/github/workflow/event.json";
 const WORKSPACE: &str = "/github/workspace";
 
 /// Runs one stage of the action.
-pub(super) async fn run(
-    state: &JobState<'_>,
-    host: &mut Host<'_>,
-    given: &Given<'_>,
-    (call, image): (&Call, &Image),
-    output: &mut StepOutput,
-    cancel: &CancellationToken,
-) -> Executed {
+pub(super) async fn run(work: Work<'_, '_, '_>, call: &Call, image: &Image) -> Executed {
+    let Work { state, host, given, output, cancel } = work;
     let until = given.timeout.map(|timeout| Instant::now() + timeout);
     let left = || until.map(|until| until.saturating_duration_since(Instant::now()));
     let name = match &image.source {
@@ -52,12 +47,9 @@ pub(super) async fn run(
         }
     };
     let unwanted = async {
-        match until {
-            Some(until) => tokio::select! {
-                () = cancel.cancelled() => (),
-                () = tokio::time::sleep_until(until) => (),
-            },
-            None => cancel.cancelled().await,
+        tokio::select! {
+            () = cancel.cancelled() => (),
+            () = sleep_until(until) => (),
         }
     };
     // Steps may have made links of its folders, or given them to somebody else.
@@ -189,7 +181,7 @@ async fn build(
 fn failed(NotHad { message, class }: NotHad) -> StepEnd {
     // The steps before it are not done again for that.
     let class = if class == FailureClass::ImagePull { FailureClass::Config } else { class };
-    StepEnd { class: Some(class), ..StepEnd::failure(message) }
+    StepEnd::failed(class, message)
 }
 
 /// What a step gives an image to do that says nothing itself: `with.args`. Its lines may be those

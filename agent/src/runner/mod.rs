@@ -63,6 +63,7 @@ use turn::{Place, Turn};
 use crate::agents::Agents;
 use crate::containers::JobContainers;
 use crate::logs::JobLogs;
+use crate::process::Command;
 use crate::results::{Admission, Results};
 use crate::supervisor::Supervisor;
 use crate::uses::{Library, NotHad};
@@ -107,6 +108,20 @@ pub struct Before {
 }
 
 impl Host<'_> {
+    /// Whether there is one where the steps run.
+    fn steps_have_bash(&self) -> bool {
+        self.containers.steps.as_ref().map_or(self.has_bash, |steps| steps.has_bash)
+    }
+
+    /// Under what the steps run, and as whom: a command that lacks all else.
+    fn place_of_steps(&mut self, workspace: &Workspace) -> (&mut Supervisor, Command) {
+        let (user, groups, supervisor) = match &mut self.containers.steps {
+            Some(it) => (it.runs_as(), it.groups.clone(), &mut it.supervisor),
+            None => (workspace.user(), Vec::new(), &mut *self.supervisor),
+        };
+        (supervisor, Command { user, groups, ..Command::default() })
+    }
+
     fn runner_variables(&self) -> impl Iterator<Item = (String, String)> {
         let runner = self.runner.iter();
         runner.map(|(name, value)| (format!("RUNNER_{}", name.to_ascii_uppercase()), value.clone()))

@@ -3,40 +3,21 @@
 use steading_model::FailureClass;
 use tokio_util::sync::CancellationToken;
 
-use super::Host;
 use super::effects::{collect_files, prepare_files};
 use super::end::{Executed, StepEnd, end_of};
-use super::given::Given;
+use super::given::Work;
 use super::output::StepOutput;
 use super::state::JobState;
 use crate::process::{Command, SupervisorError};
 use crate::supervisor::Supervisor;
 
 pub(super) async fn run_process(
-    state: &JobState<'_>,
-    host: &mut Host<'_>,
-    given: &Given<'_>,
+    Work { state, host, given, output, cancel }: Work<'_, '_, '_>,
     (argv, env, working_directory): (Vec<String>, Vec<(String, String)>, &str),
-    output: &mut StepOutput,
-    cancel: &CancellationToken,
 ) -> Executed {
-    let (user, groups) = match &host.containers.steps {
-        Some(container) => (container.runs_as(), container.groups.clone()),
-        None => (state.workspace.user(), Vec::new()),
-    };
-    let command = Command {
-        argv,
-        env,
-        cwd: state.workspace.seen().workspace.join(working_directory),
-        user,
-        groups,
-        timeout: given.timeout,
-        ..Command::default()
-    };
-    let supervisor = match &mut host.containers.steps {
-        Some(container) => &mut container.supervisor,
-        None => &mut *host.supervisor,
-    };
+    let (supervisor, command) = host.place_of_steps(state.workspace);
+    let cwd = state.workspace.seen().workspace.join(working_directory);
+    let command = Command { argv, env, cwd, timeout: given.timeout, ..command };
     let done = run_under(state, supervisor, command, output, cancel).await;
     // It may have installed something.
     host.cache.platform.distrust();
@@ -57,13 +38,7 @@ pub(super) async fn run_under(
     let end = match supervisor.run(command, output, cancel).await {
         Ok(exit) => end_of(exit, timeout),
         Err(error @ SupervisorError::NotStarted { .. }) => StepEnd::failure(error.to_string()),
-        Err(error) => {
-            return Err(StepEnd {
-                class: Some(FailureClass::AgentLost),
-                lost: true,
-                ..StepEnd::failure(error.to_string())
-            });
-        }
+        Err(error) => return Err(StepEnd::lost(error)),
     };
     let written = collect_files(state.workspace, |text| state.secrets.mask(text))
         .map_err(|error| not_done("the step's files cannot be read", error))?;
@@ -71,6 +46,5 @@ pub(super) async fn run_under(
 }
 
 pub(super) fn not_done(what: &str, error: std::io::Error) -> StepEnd {
-    let class = Some(FailureClass::Config);
-    StepEnd { class, ..StepEnd::failure(format!("{what}: {error}")) }
+    StepEnd::failed(FailureClass::Config, format!("{what}: {error}"))
 }

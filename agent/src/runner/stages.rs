@@ -315,15 +315,10 @@ impl Job<'_> {
         (name, started_ms): (String, u64),
         end: StepEnd,
     ) {
-        let (conclusion, before) = (end.outcome, self.state.scope.status);
-        self.state.concluded(conclusion);
+        let before = self.state.scope.status;
+        self.state.concluded(end.outcome);
         let breaks = before == Status::Success && self.state.scope.status == Status::Failure;
-        self.record(
-            place.index,
-            &step.id,
-            Turn { name, end, conclusion, breaks, undecided: false },
-            started_ms,
-        );
+        self.record(place.index, &step.id, Turn::of(name, end, breaks), started_ms);
     }
 }
 
@@ -331,8 +326,7 @@ impl StepEnd {
     /// Adds how another file of the same stage went. What failed stays so.
     fn add(&mut self, end: Self) {
         let worse = match end.outcome {
-            Conclusion::Failure => self.outcome != Conclusion::Failure,
-            Conclusion::Cancelled => self.outcome != Conclusion::Failure,
+            Conclusion::Failure | Conclusion::Cancelled => self.outcome != Conclusion::Failure,
             _ => self.outcome == Conclusion::Skipped,
         };
         if worse {

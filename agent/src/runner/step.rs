@@ -11,8 +11,8 @@ use tokio_util::sync::CancellationToken;
 use super::cached::{begin_dated, through_cache};
 use super::door::offer_door;
 use super::effects::Effects;
-use super::end::{Executed, StepEnd, end_of, out_of_memory};
-use super::given::{Call, Given, Program, Script, environment};
+use super::end::{Executed, StepEnd, out_of_memory};
+use super::given::{Call, Given, Program, Script, Work, environment};
 use super::of_the_run::{OF_THE_RUN, names_commit, variables_of_the_run};
 use super::output::StepOutput;
 use super::process::{not_done, run_process};
@@ -35,57 +35,8 @@ pub(super) async fn execute(
 ) -> StepEnd {
     let allowed = given.env.get("ACTIONS_ALLOW_UNSECURE_COMMANDS");
     output.allow_unsecure(allowed.is_some_and(|value| value.trim().eq_ignore_ascii_case("true")));
-    if given.step.cache.is_none() {
-        offer_door(state, host, given, &mut output).await;
-    }
-    let done = match (&given.step.kind, call) {
-        (StepKind::Wait { .. } | StepKind::Cancel { .. }, None) => {
-            Err(StepEnd::failure("it runs nothing"))
-        }
-        (_, Some(call)) => {
-            begin_processes(state, mark_of(state, given, call.parts())).await;
-            run_call(state, host, given, call, &mut output, cancel).await
-        }
-        (StepKind::Run { script, shell, working_directory }, None) => {
-            let steps = host.containers.steps.as_ref();
-            let has_bash = steps.map_or(host.has_bash, |steps| steps.has_bash);
-            let evaluate = |state: &JobState<'_>| {
-                evaluate_script(state, has_bash, given, script, shell, working_directory)
-            };
-            match state.evaluate(evaluate).await {
-                Ok(script) => {
-                    let parts = [&script.text, &script.working_directory];
-                    let mark =
-                        mark_of(state, given, parts.into_iter().chain(&script.shell.template));
-                    let step = (given, &script, mark);
-                    match Box::pin(through_cache(state, host, step, &mut output, cancel)).await {
-                        Ok(done) => done,
-                        Err(why) => {
-                            begin_processes(state, mark).await;
-                            let ran = run_script(state, host, given, &script, &mut output, cancel);
-                            ran.await.map(|(end, written)| (end.or_saying(why), written))
-                        }
-                    }
-                }
-                Err(message) => Err(StepEnd::failure(message)),
-            }
-        }
-        (StepKind::Uses { action, with }, None) => {
-            match state.evaluate(|state| evaluate_with(state, &given.contexts, with)).await {
-                Ok(with) => {
-                    let parts = with.iter().flat_map(|(name, value)| [name, value]);
-                    let mark = mark_of(state, given, [action].into_iter().chain(parts));
-                    begin_dated(state, mark).await;
-                    run_action(state, host, given, (action, &with), &mut output, cancel).await
-                }
-                Err(message) => Err(StepEnd::failure(message)),
-            }
-        }
-    };
-    let (mut end, written) = match done {
-        Ok((end, written)) => (end, written),
-        Err(end) => (end, SideEffects::default()),
-    };
+    let done = perform(Work { state, host, given, output: &mut output, cancel }, call).await;
+    let (mut end, written) = done.unwrap_or_else(|end| (end, SideEffects::default()));
     if end.outcome == Conclusion::Failure {
         match end.exit.filter(|exit| !exit.succeeded()) {
             None => output.error(&end.message),
@@ -122,6 +73,46 @@ pub(super) async fn execute(
     }
     settle(state, &mut end, effects);
     end
+}
+
+async fn perform(mut work: Work<'_, '_, '_>, call: Option<&Call>) -> Executed {
+    let given = work.given;
+    if given.step.cache.is_none() {
+        offer_door(work.lend()).await;
+    }
+    match (&given.step.kind, call) {
+        (StepKind::Wait { .. } | StepKind::Cancel { .. }, None) => {
+            Err(StepEnd::failure("it runs nothing"))
+        }
+        (_, Some(call)) => {
+            begin_processes(work.state, mark_of(work.state, given, call.parts())).await;
+            run_call(work, call).await
+        }
+        (StepKind::Run { script, shell, working_directory }, None) => {
+            let has_bash = work.host.steps_have_bash();
+            let evaluate = |state: &JobState<'_>| {
+                evaluate_script(state, has_bash, given, script, shell, working_directory)
+            };
+            let script = work.state.evaluate(evaluate).await.map_err(StepEnd::failure)?;
+            let parts = [&script.text, &script.working_directory];
+            let mark = mark_of(work.state, given, parts.into_iter().chain(&script.shell.template));
+            let why = match Box::pin(through_cache(work.lend(), &script, mark)).await {
+                Ok(done) => return done,
+                Err(why) => why,
+            };
+            begin_processes(work.state, mark).await;
+            let (end, written) = run_script(work, &script).await?;
+            Ok((end.or_saying(why), written))
+        }
+        (StepKind::Uses { action, with }, None) => {
+            let with = work.state.evaluate(|state| evaluate_with(state, &given.contexts, with));
+            let with = with.await.map_err(StepEnd::failure)?;
+            let parts = with.iter().flat_map(|(name, value)| [name, value]);
+            let mark = mark_of(work.state, given, [action].into_iter().chain(parts));
+            begin_dated(work.state, mark).await;
+            Ok((builtin::run(work, action, &with).await?, SideEffects::default()))
+        }
+    }
 }
 
 async fn begin_processes(state: &mut JobState<'_>, mark: Option<[u8; 32]>) {
@@ -232,44 +223,8 @@ pub(super) fn as_written(
     Ok(values)
 }
 
-/// Runs a built-in action. What it does here and now comes to its end, also when the step has
-/// ended: the workspace is not free before.
-async fn run_action(
-    state: &mut JobState<'_>,
-    host: &mut Host<'_>,
-    given: &Given<'_>,
-    (action, with): (&str, &BTreeMap<String, String>),
-    output: &mut StepOutput,
-    cancel: &CancellationToken,
-) -> Executed {
-    let time_is_over = async {
-        match given.timeout {
-            Some(timeout) => tokio::time::sleep(timeout).await,
-            None => std::future::pending().await,
-        }
-    };
-    let exit = tokio::select! {
-        done = Box::pin(builtin::run(state, host, action, with, output)) => {
-            let run = builtin::run_programs(state, host, (action, with), output, (given, cancel), done?);
-            return Box::pin(run).await;
-        }
-        () = cancel.cancelled() => Exit { cancelled: true, ..Exit::default() },
-        () = time_is_over => Exit { timed_out: true, ..Exit::default() },
-    };
-    state.threads.close();
-    state.threads.wait().await;
-    state.threads.reopen();
-    Err(StepEnd { exit: None, ..end_of(exit, given.timeout) })
-}
-
-async fn run_script(
-    state: &JobState<'_>,
-    host: &mut Host<'_>,
-    given: &Given<'_>,
-    script: &Script,
-    output: &mut StepOutput,
-    cancel: &CancellationToken,
-) -> Executed {
+async fn run_script(work: Work<'_, '_, '_>, script: &Script) -> Executed {
+    let Work { state, host, .. } = &work;
     let name = state.workspace.own_file(&format!("script{}", script.shell.extension));
     let mut text = script.shell.script(&script.text);
     // An engine starts its processes anew, and the runners of other forges ignore no signal.
@@ -281,25 +236,16 @@ async fn run_script(
         .put_shared(&name, text.as_bytes(), false)
         .map_err(|error| not_done("the script cannot be written", error))?;
     let argv = script.shell.argv(&path_text(&file));
-    let env = environment(state, host, given);
-    run_process(state, host, given, (argv, env, &script.working_directory), output, cancel).await
+    let env = environment(&work);
+    run_process(work, (argv, env, &script.working_directory)).await
 }
 
-async fn run_call(
-    state: &JobState<'_>,
-    host: &mut Host<'_>,
-    given: &Given<'_>,
-    call: &Call,
-    output: &mut StepOutput,
-    cancel: &CancellationToken,
-) -> Executed {
-    let (node, file) = match &call.program {
-        Program::Node { node, file } => (node, file),
-        Program::Image(image) => {
-            return Box::pin(image::run(state, host, given, (call, image), output, cancel)).await;
+async fn run_call(work: Work<'_, '_, '_>, call: &Call) -> Executed {
+    match &call.program {
+        Program::Image(image) => Box::pin(image::run(work, call, image)).await,
+        Program::Node { node, file } => {
+            let env = call.environment(environment(&work));
+            run_process(work, (vec![node.clone(), file.clone()], env, "")).await
         }
-    };
-    let env = call.environment(environment(state, host, given));
-    let argv = vec![node.clone(), file.clone()];
-    run_process(state, host, given, (argv, env, ""), output, cancel).await
+    }
 }

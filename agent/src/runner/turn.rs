@@ -58,6 +58,13 @@ pub(super) struct Turn {
     pub(super) undecided: bool,
 }
 
+impl Turn {
+    /// Of what nobody forgives, and whose `if` was not in doubt.
+    pub(super) fn of(name: String, end: StepEnd, breaks: bool) -> Self {
+        Self { name, conclusion: end.outcome, end, breaks, undecided: false }
+    }
+}
+
 impl Job<'_> {
     /// Runs one step of the present scope, or skips it.
     pub(super) async fn turn(
@@ -219,7 +226,7 @@ impl Job<'_> {
         let mut output = self.output(place.index);
         output.error(&message);
         let said = output.finish();
-        StepEnd { class: Some(class), said, ..StepEnd::failure(message) }
+        StepEnd { said, ..StepEnd::failed(class, message) }
     }
 
     /// Warns of something that nothing fails by.

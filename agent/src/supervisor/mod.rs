@@ -33,6 +33,7 @@ pub use lease::LeaseHandle;
 use reports::Ear;
 pub(crate) use tree::descendants;
 
+use crate::clock::sleep_until;
 pub use crate::limits::SUB_COMMAND;
 use crate::limits::{Confinement, GROUP_FLAG, SlotGroup};
 use crate::process::{Command, Exit, Leftovers, OutputSink, SupervisorError};
@@ -424,13 +425,6 @@ impl Supervisor {
             Err(_) => process.kill().await?,
         }
         Ok(())
-    }
-}
-
-async fn sleep_until(at: Option<Instant>) {
-    match at {
-        Some(at) => tokio::time::sleep_until(at).await,
-        None => std::future::pending().await,
     }
 }
 

@@ -13,17 +13,17 @@ use sha2::{Digest as _, Sha256};
 use steading_base::{blocking, in_one_line};
 use steading_cas::tree::{Entry, Folder, Materialize, TreeSummary, load, materialize_in, save};
 use steading_cas::{Blobs, Store};
-use steading_model::{Conclusion, Digest, DigestFunction, FailureClass};
+use steading_model::{Digest, DigestFunction, FailureClass};
 use steading_proto::v1;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
 use super::super::Host;
-use super::super::end::{Executed, StepEnd};
+use super::super::end::StepEnd;
+use super::super::given::Work;
 use super::super::output::StepOutput;
 use super::super::state::JobState;
-use super::{flag, input};
-use crate::cached::SideEffects;
+use super::{Done, With, flag, input};
 use crate::cached::platform::normal;
 use crate::results::{artifact_of, id_of, one_file};
 use crate::workspace::leaves_workspace;
@@ -40,12 +40,8 @@ const FILE_FORBIDDEN: &str = "\":<>|*?\r\n";
 /// Releases of `upload-artifact` from before hidden files were left out.
 const TAKE_HIDDEN: [&str; 8] = ["v1", "v2", "v3.0", "v3.1", "v4.0", "v4.1", "v4.2", "v4.3"];
 
-pub(super) async fn upload(
-    state: &mut JobState<'_>,
-    host: &mut Host<'_>,
-    (uses, with): (&str, &BTreeMap<String, String>),
-    output: &mut StepOutput,
-) -> Executed {
+pub(super) async fn upload(work: Work<'_, '_, '_>, uses: &str, with: &With) -> Done {
+    let Work { state, host, output, .. } = work;
     let name = name_of(with, "artifact")?;
     let is_archive = switch(with, "archive", true)?;
     let paths = input(with, "path")
@@ -108,7 +104,7 @@ fn is_release(uses: &str, tags: &[&str]) -> bool {
 }
 
 /// An input that is true or false. As for the original, one that is given is not empty.
-fn switch(with: &BTreeMap<String, String>, name: &str, default: bool) -> Result<bool, StepEnd> {
+fn switch(with: &With, name: &str, default: bool) -> Result<bool, StepEnd> {
     match with.get(name).is_some_and(|value| value.trim().is_empty()) {
         true => Err(StepEnd::failure(format!("input `{name}` is empty, want true or false"))),
         false => flag(with, name, default),
@@ -116,7 +112,7 @@ fn switch(with: &BTreeMap<String, String>, name: &str, default: bool) -> Result<
 }
 
 /// What decides nothing here, and is refused there.
-fn check(with: &BTreeMap<String, String>) -> Result<(), StepEnd> {
+fn check(with: &With) -> Result<(), StepEnd> {
     let is = |name: &str, good: &dyn Fn(&str) -> bool, want: &str| match with.get(name) {
         Some(value) if !good(value.trim()) => {
             Err(StepEnd::failure(format!("input `{name}` is `{value}`, want {want}")))
@@ -133,7 +129,7 @@ fn check(with: &BTreeMap<String, String>) -> Result<(), StepEnd> {
 }
 
 /// The name that the artifact is to have.
-fn name_of(with: &BTreeMap<String, String>, usual: &str) -> Result<String, StepEnd> {
+fn name_of(with: &With, usual: &str) -> Result<String, StepEnd> {
     let name = input(with, "name").unwrap_or(usual);
     match name.chars().find(|&c| NAME_FORBIDDEN.contains(c)) {
         Some(bad) => Err(StepEnd::failure(format!("the artifact's name `{name}` has a `{bad}`"))),
@@ -169,14 +165,14 @@ async fn keep(
     (name, taken, overwrite): (&str, &TreeSummary, bool),
     sha256: Option<String>,
     output: &mut StepOutput,
-) -> Executed {
+) -> Done {
     let artifact = record(state, host, (name, taken, overwrite)).await?;
     output.line(&format!(
         "artifact `{name}`: {}, {} bytes",
         super::files(taken.files),
         taken.bytes
     ));
-    let mut end = StepEnd::new(Conclusion::Success, "");
+    let mut end = StepEnd::success();
     let id = number(&artifact);
     let github = state.github_variables("").into_iter().collect::<BTreeMap<_, _>>();
     let of = |name: &str| github.get(name).map_or("", String::as_str);
@@ -195,7 +191,7 @@ async fn keep(
         ("artifact-url".to_owned(), url),
         ("artifact-digest".to_owned(), sha256.unwrap_or_else(|| taken.root.hash_hex())),
     ]);
-    Ok((end, SideEffects::default()))
+    Ok(end)
 }
 
 /// Refuses what the original refuses, so that whoever downloads it can write it.
@@ -259,27 +255,18 @@ async fn record(
     }
 }
 
-fn no_files(
-    with: &BTreeMap<String, String>,
-    name: &str,
-    paths: &str,
-    output: &mut StepOutput,
-) -> Executed {
+fn no_files(with: &With, name: &str, paths: &str, output: &mut StepOutput) -> Done {
     let text = format!("no files match `{}`: artifact `{name}` is not made", paths.trim());
     match input(with, "if-no-files-found").unwrap_or("warn") {
         "error" => return Err(StepEnd::failure(text)),
         "ignore" => output.line(&text),
         _ => output.warning(&text),
     }
-    Ok((StepEnd::new(Conclusion::Success, ""), SideEffects::default()))
+    Ok(StepEnd::success())
 }
 
-pub(super) async fn download(
-    state: &mut JobState<'_>,
-    host: &mut Host<'_>,
-    (uses, with): (&str, &BTreeMap<String, String>),
-    output: &mut StepOutput,
-) -> Executed {
+pub(super) async fn download(work: Work<'_, '_, '_>, uses: &str, with: &With) -> Done {
+    let Work { state, host, output, .. } = work;
     // Without a token the original takes those of its own run, whatever else it is told.
     let this = state.github_variables("").into_iter().collect::<BTreeMap<_, _>>();
     for (name, own) in [("run-id", "GITHUB_RUN_ID"), ("repository", "GITHUB_REPOSITORY")] {
@@ -329,9 +316,9 @@ pub(super) async fn download(
         state.downloaded.extend(artifact.root_digest.parse::<Digest>());
         output.line(&format!("artifact `{}`: {}", artifact.name, super::files(artifact.files)));
     }
-    let mut end = StepEnd::new(Conclusion::Success, "");
+    let mut end = StepEnd::success();
     end.outputs.push(("download-path".to_owned(), dest.to_string_lossy().into_owned()));
-    Ok((end, SideEffects::default()))
+    Ok(end)
 }
 
 async fn matching(
@@ -448,5 +435,5 @@ fn not_opened(action: &str, folder: &str, error: &std::io::Error) -> StepEnd {
 }
 
 fn cache_end(message: &str) -> StepEnd {
-    StepEnd { class: Some(FailureClass::Cache), ..StepEnd::failure(message) }
+    StepEnd::failed(FailureClass::Cache, message)
 }

@@ -7,22 +7,20 @@ mod inputs;
 mod programs;
 mod token;
 
-use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::Path;
 
 use steading_cas::Dir;
 use steading_cas::source::{self, Depth, Head};
 use steading_cas::tree::{Materialize, TreeError, materialize_in};
-use steading_model::{Conclusion, Digest, FailureClass};
-use tokio_util::sync::CancellationToken;
+use steading_model::{Digest, FailureClass};
 
 use super::super::Host;
-use super::super::end::{Executed, StepEnd};
-use super::super::given::Given;
+use super::super::end::StepEnd;
+use super::super::given::Work;
 use super::super::output::StepOutput;
 use super::super::state::JobState;
-use crate::cached::SideEffects;
+use super::{Done, With};
 use crate::workspace::leaves_workspace;
 use inputs::{Checkout, Submodules, config, leaves};
 
@@ -30,14 +28,10 @@ use inputs::{Checkout, Submodules, config, leaves};
 const CONFIG_BYTES_MAX: u64 = 1 << 20;
 
 /// Writes what the run has brought along.
-pub(super) async fn run(
-    state: &mut JobState<'_>,
-    host: &mut Host<'_>,
-    with: &BTreeMap<String, String>,
-    output: &mut StepOutput,
-) -> Executed {
+pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
+    let Work { state, host, output, .. } = work;
     let checkout = Checkout::read(state, with)?;
-    let mut end = StepEnd::new(Conclusion::Success, "");
+    let mut end = StepEnd::success();
     if checkout.elsewhere.is_some() {
         let (workspace, owner) = (state.workspace.clone(), state.workspace.user());
         let (inside, clean, url) = (checkout.inside.clone(), checkout.clean, checkout.url.clone());
@@ -50,7 +44,7 @@ pub(super) async fn run(
             true => leaves(&checkout.inside),
             false => StepEnd::failure(format!("the folder cannot be made: {error}")),
         })?;
-        return Ok((end, SideEffects::default()));
+        return Ok(end);
     }
     match put(state, host, &checkout, output).await {
         // What somebody removed behind the store's back is brought anew.
@@ -70,22 +64,14 @@ pub(super) async fn run(
         let value = state.github_member(member).unwrap_or_default();
         end.outputs.push((name.to_owned(), value));
     }
-    Ok((end, SideEffects::default()))
+    Ok(end)
 }
 
 /// Lets git do what is left to do, once [`run`] went well.
-pub(super) async fn run_programs(
-    state: &mut JobState<'_>,
-    host: &mut Host<'_>,
-    with: &BTreeMap<String, String>,
-    output: &mut StepOutput,
-    step: (&Given<'_>, &CancellationToken),
-    mut end: StepEnd,
-) -> Executed {
-    let checkout = Checkout::read(state, with)?;
-    let outputs = programs::run(state, host, &checkout, output, step).await?;
-    end.outputs.extend(outputs);
-    Ok((end, SideEffects::default()))
+pub(super) async fn run_programs(work: Work<'_, '_, '_>, with: &With, mut end: StepEnd) -> Done {
+    let checkout = Checkout::read(work.state, with)?;
+    end.outputs.extend(programs::run(work, &checkout).await?);
+    Ok(end)
 }
 
 async fn put(
@@ -100,12 +86,9 @@ async fn put(
         "" => None,
         repository => Some(digest(repository)?),
     };
-    let gone = |what: &str, error: steading_cas::BlobsError| StepEnd {
-        class: Some(FailureClass::Cache),
-        ..StepEnd::failure(format!(
-            "the source{what} cannot be had: {}",
-            steading_base::in_one_line(&error)
-        ))
+    let gone = |what: &str, error: steading_cas::BlobsError| {
+        let why = steading_base::in_one_line(&error);
+        StepEnd::failed(FailureClass::Cache, format!("the source{what} cannot be had: {why}"))
     };
     let blobs = host.blobs.insisting();
     let tree = blobs.fetch_tree(&source).await.map_err(|error| gone(" tree", error))?;
@@ -156,8 +139,10 @@ async fn put(
             false => {
                 let is_missing = matches!(error.downcast_ref(), Some(TreeError::Missing(_)));
                 let why = format!("the source tree cannot be written: {error:#}");
-                let class = is_missing.then_some(FailureClass::Cache);
-                StepEnd { class: class.or(Some(FailureClass::User)), ..StepEnd::failure(why) }
+                StepEnd::failed(
+                    if is_missing { FailureClass::Cache } else { FailureClass::User },
+                    why,
+                )
             }
         })?;
     drop((tree, history));

@@ -13,15 +13,18 @@ use std::convert::Infallible;
 use std::path::Path;
 
 use steading_pipeline::job::{Moves, StepKind, StepSpec};
-use tokio_util::sync::CancellationToken;
 
-use super::Host;
-use super::end::{Executed, StepEnd};
-use super::given::Given;
-use super::output::StepOutput;
+use super::end::{StepEnd, end_of};
+use super::given::Work;
 use super::state::JobState;
-use crate::cached::SideEffects;
-use steading_model::{Conclusion, FailureClass};
+use crate::process::Exit;
+use steading_model::FailureClass;
+
+/// The inputs of an action, by their names in small letters.
+type With = BTreeMap<String, String>;
+
+/// How it ended; an error where nothing of it goes on.
+type Done = Result<StepEnd, StepEnd>;
 
 /// The inputs that each has, in the newest release.
 const INPUTS: [(&str, &[&str]); 8] = [
@@ -121,14 +124,30 @@ const INPUTS: [(&str, &[&str]); 8] = [
     ),
 ];
 
-/// Runs the action that `uses` names.
-pub(super) async fn run(
-    state: &mut JobState<'_>,
-    host: &mut Host<'_>,
-    uses: &str,
-    with: &BTreeMap<String, String>,
-    output: &mut StepOutput,
-) -> Executed {
+/// Runs the action that `uses` names. What it does here and now comes to its end, also when the step has
+/// ended: the workspace is not free before.
+pub(super) async fn run(mut work: Work<'_, '_, '_>, uses: &str, with: &With) -> Done {
+    let (timeout, cancel) = (work.given.timeout, work.cancel);
+    let time_is_over = async {
+        match timeout {
+            Some(timeout) => tokio::time::sleep(timeout).await,
+            None => std::future::pending().await,
+        }
+    };
+    let exit = tokio::select! {
+        end = Box::pin(begin(work.lend(), uses, with)) => {
+            return Box::pin(run_programs(work, uses, with, end?)).await;
+        }
+        () = cancel.cancelled() => Exit { cancelled: true, ..Exit::default() },
+        () = time_is_over => Exit { timed_out: true, ..Exit::default() },
+    };
+    wait_for_threads(work.state).await;
+    Err(StepEnd { exit: None, ..end_of(exit, timeout) })
+}
+
+/// What the agent does of it by itself.
+async fn begin(mut work: Work<'_, '_, '_>, uses: &str, with: &With) -> Done {
+    let Work { state, host, output, .. } = work.lend();
     let name = name_of(uses);
     if let Some((_, known)) = INPUTS.iter().find(|(action, _)| *action == name) {
         for unknown in with.keys().filter(|input| !known.contains(&input.as_str())) {
@@ -150,22 +169,22 @@ pub(super) async fn run(
     }
     let with = &with;
     match name.as_str() {
-        "actions/checkout" => checkout::run(state, host, with, output).await,
-        "actions/upload-artifact" => artifacts::upload(state, host, (uses, with), output).await,
-        "actions/upload-artifact/merge" => artifacts::merge(state, host, with, output).await,
-        "actions/download-artifact" => artifacts::download(state, host, (uses, with), output).await,
-        "github/codeql-action/upload-sarif" => sarif::upload(state, with, output).await,
+        "actions/checkout" => checkout::run(work, with).await,
+        "actions/upload-artifact" => artifacts::upload(work, uses, with).await,
+        "actions/upload-artifact/merge" => artifacts::merge(work, with).await,
+        "actions/download-artifact" => artifacts::download(work, uses, with).await,
+        "github/codeql-action/upload-sarif" => sarif::upload(work, with).await,
         "steading/release" | "steading/release/download" | "steading/rollout" => {
-            Ok((StepEnd::new(Conclusion::Success, ""), SideEffects::default()))
+            Ok(StepEnd::success())
         }
-        "steading/split" => Box::pin(split::run(state, host, with, output)).await,
-        _ => Err(StepEnd {
-            class: Some(FailureClass::Config),
-            ..StepEnd::failure(format!(
+        "steading/split" => Box::pin(split::run(work, with)).await,
+        _ => Err(StepEnd::failed(
+            FailureClass::Config,
+            format!(
                 "action `{uses}` is not supported yet: actions/checkout, actions/upload-artifact \
                  and actions/download-artifact are; write what it does as `run:`"
-            ))
-        }),
+            ),
+        )),
     }
 }
 
@@ -199,10 +218,7 @@ fn as_here(state: &JobState<'_>, paths: &str) -> String {
 }
 
 /// Of a container only the job's own folders are seen from here.
-fn check_in_container(
-    state: &JobState<'_>,
-    with: &BTreeMap<String, String>,
-) -> Result<(), StepEnd> {
+fn check_in_container(state: &JobState<'_>, with: &With) -> Result<(), StepEnd> {
     let paths = with.get("path").into_iter().flat_map(|paths| paths.lines());
     let mut paths = paths.map(|path| Path::new(path.trim().trim_start_matches('!')));
     let inside = state.workspace.root();
@@ -216,52 +232,49 @@ fn check_in_container(
     }
 }
 
-/// Runs the programs that an action needs, once [`run`] went well. They end by themselves when
+/// Runs the programs that an action needs, once [`begin`] went well. They end by themselves when
 /// they are told to.
-pub(super) async fn run_programs(
-    state: &mut JobState<'_>,
-    host: &mut Host<'_>,
-    (uses, with): (&str, &BTreeMap<String, String>),
-    output: &mut StepOutput,
-    (given, cancel): (&Given<'_>, &CancellationToken),
-    (end, written): (StepEnd, SideEffects),
-) -> Executed {
+async fn run_programs(mut work: Work<'_, '_, '_>, uses: &str, with: &With, end: StepEnd) -> Done {
     let name = name_of(uses);
     if name == "actions/checkout" {
-        return checkout::run_programs(state, host, with, output, (given, cancel), end).await;
+        return checkout::run_programs(work, with, end).await;
     }
-    let (place, own) = (process::Place { state, host, given, output }, cancel.child_token());
-    let work = async {
+    let (timeout, own) = (work.given.timeout, work.cancel.child_token());
+    let timed = Work { cancel: &own, ..work.lend() };
+    let programs = async {
         match name.as_str() {
-            "steading/release" => Box::pin(artifacts::release::release(place, with, &own)).await,
+            "steading/release" => Box::pin(artifacts::release::release(timed, with)).await,
             "steading/release/download" => {
-                Box::pin(artifacts::release::download(place, with, &own)).await
+                Box::pin(artifacts::release::download(timed, with)).await
             }
-            "steading/rollout" => Box::pin(rollout::run(place, with, &own)).await,
-            _ => Ok((end, written)),
+            "steading/rollout" => Box::pin(rollout::run(timed, with)).await,
+            _ => Ok(end),
         }
     };
     let time_is_over = async {
-        if let Some(timeout) = given.timeout {
+        if let Some(timeout) = timeout {
             tokio::time::sleep(timeout).await;
             own.cancel();
         }
         std::future::pending::<Infallible>().await
     };
-    let done = tokio::select! { done = work => done, never = time_is_over => match never {} };
+    let done = tokio::select! { done = programs => done, never = time_is_over => match never {} };
     if !own.is_cancelled() {
         return done;
     }
+    wait_for_threads(work.state).await;
+    match done {
+        Err(end) if !work.cancel.is_cancelled() && !end.lost => {
+            Err(StepEnd::failed(FailureClass::Timeout, format!("timed out; {}", end.message)))
+        }
+        other => other,
+    }
+}
+
+async fn wait_for_threads(state: &JobState<'_>) {
     state.threads.close();
     state.threads.wait().await;
     state.threads.reopen();
-    match done {
-        Err(end) if !cancel.is_cancelled() && !end.lost => Err(StepEnd {
-            class: Some(FailureClass::Timeout),
-            ..StepEnd::failure(format!("timed out; {}", end.message))
-        }),
-        other => other,
-    }
 }
 
 fn name_of(uses: &str) -> String {
@@ -269,7 +282,7 @@ fn name_of(uses: &str) -> String {
 }
 
 /// An input that is true or false in YAML's words.
-fn flag(with: &BTreeMap<String, String>, name: &str, default: bool) -> Result<bool, StepEnd> {
+fn flag(with: &With, name: &str, default: bool) -> Result<bool, StepEnd> {
     match with.get(name).map(|value| value.trim().to_ascii_lowercase()).as_deref() {
         None | Some("") => Ok(default),
         Some("true") => Ok(true),
@@ -281,7 +294,7 @@ fn flag(with: &BTreeMap<String, String>, name: &str, default: bool) -> Result<bo
 }
 
 /// An input that is given and not empty.
-fn input<'a>(with: &'a BTreeMap<String, String>, name: &str) -> Option<&'a str> {
+fn input<'a>(with: &'a With, name: &str) -> Option<&'a str> {
     with.get(name).map(|value| value.trim()).filter(|value| !value.is_empty())
 }
 

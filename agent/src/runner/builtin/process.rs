@@ -2,26 +2,15 @@
 
 use std::time::Duration;
 
-use steading_model::FailureClass;
 use tokio_util::sync::CancellationToken;
 
-use super::super::Host;
 use super::super::end::{StepEnd, end_of};
-use super::super::given::{Given, environment};
+use super::super::given::{Work, environment};
 use super::super::output::StepOutput;
-use super::super::state::JobState;
 use crate::process::{Command, OutputSink, Stream, SupervisorError};
 
 /// Of what a process says on each stream, so many bytes of the end are kept.
 const KEPT_BYTES_MAX: usize = 64 << 10;
-
-/// A step, for as long as it starts processes.
-pub(super) struct Place<'p, 's, 'h> {
-    pub(super) state: &'p mut JobState<'s>,
-    pub(super) host: &'p mut Host<'h>,
-    pub(super) given: &'p Given<'p>,
-    pub(super) output: &'p mut StepOutput,
-}
 
 /// What is started.
 pub(super) struct Start<'a> {
@@ -57,25 +46,18 @@ impl OutputSink for Heard<'_> {
     }
 }
 
-impl Place<'_, '_, '_> {
+impl Work<'_, '_, '_> {
     /// The end of its standard output, if it succeeds.
     pub(super) async fn run(
         &mut self,
         Start { argv, env: more, timeout, is_quiet, cancel }: Start<'_>,
     ) -> Result<String, StepEnd> {
-        let mut env = environment(self.state, self.host, self.given);
+        let mut env = environment(self);
         env.retain(|(name, _)| more.iter().all(|it| it.0 != *name));
         env.extend(more);
-        let (supervisor, user, groups) = match &mut self.host.containers.steps {
-            Some(container) => {
-                let (user, groups) = (container.runs_as(), container.groups.clone());
-                (&mut container.supervisor, user, groups)
-            }
-            None => (&mut *self.host.supervisor, self.state.workspace.user(), Vec::new()),
-        };
+        let (supervisor, command) = self.host.place_of_steps(self.state.workspace);
         let cwd = self.state.workspace.seen().workspace.clone();
-        let command =
-            Command { argv, env, cwd, user, groups, timeout: Some(timeout), ..Command::default() };
+        let command = Command { argv, env, cwd, timeout: Some(timeout), ..command };
         let mut heard =
             Heard { shown: (!is_quiet).then_some(&mut *self.output), said: Default::default() };
         let exit = supervisor.run(command, &mut heard, cancel).await;
@@ -88,11 +70,7 @@ impl Place<'_, '_, '_> {
             }
             Ok(exit) => end_of(exit, None),
             Err(error @ SupervisorError::NotStarted { .. }) => StepEnd::failure(error.to_string()),
-            Err(error) => StepEnd {
-                class: Some(FailureClass::AgentLost),
-                lost: true,
-                ..StepEnd::failure(error.to_string())
-            },
+            Err(error) => StepEnd::lost(error),
         };
         for (stream, said) in [(Stream::Out, out), (Stream::Err, complaint)]
             .into_iter()
@@ -105,8 +83,7 @@ impl Place<'_, '_, '_> {
 
     /// What runs a line of the pipeline.
     pub(super) fn shell(&self, script: &str) -> Vec<String> {
-        let has_bash =
-            self.host.containers.steps.as_ref().map_or(self.host.has_bash, |it| it.has_bash);
+        let has_bash = self.host.steps_have_bash();
         let shell: &[&str] =
             if has_bash { &["bash", "-eo", "pipefail", "-c"] } else { &["sh", "-ec"] };
         shell.iter().chain([&script]).map(|it| (*it).to_owned()).collect()

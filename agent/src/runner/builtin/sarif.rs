@@ -7,16 +7,14 @@ use std::path::{Path, PathBuf};
 use percent_encoding::percent_decode_str;
 use serde_json::Value;
 use steading_cas::tree::Patterns;
-use steading_model::Conclusion;
 use steading_model::limits::head;
 use steading_pipeline::job::Annotation;
 
-use super::super::end::{Executed, StepEnd};
-use super::super::output::{StepOutput, mask_annotation};
-use super::super::state::JobState;
-use super::input;
+use super::super::end::StepEnd;
+use super::super::given::Work;
+use super::super::output::mask_annotation;
 use super::split::files;
-use crate::cached::SideEffects;
+use super::{Done, With, input};
 use crate::cached::platform::normal;
 use crate::workspace::Workspace;
 
@@ -33,11 +31,8 @@ const LEVELS: [&str; 3] = ["error", "warning", "notice"];
 /// Results of each level that are kept.
 const KEPT_MAX: usize = 100;
 
-pub(super) async fn upload(
-    state: &mut JobState<'_>,
-    with: &BTreeMap<String, String>,
-    output: &mut StepOutput,
-) -> Executed {
+pub(super) async fn upload(work: Work<'_, '_, '_>, with: &With) -> Done {
+    let Work { state, output, .. } = work;
     let name = input(with, "sarif_file").unwrap_or("../results").to_owned();
     let (workspace, path) =
         (state.workspace.clone(), normal(&state.workspace.seen().workspace.join(&name)));
@@ -58,7 +53,7 @@ pub(super) async fn upload(
         it.file = it.file.filter(|file| file.len() <= MESSAGE_BYTES_MAX);
         output.annotate_own(it);
     }
-    Ok((StepEnd::new(Conclusion::Success, ""), SideEffects::default()))
+    Ok(StepEnd::success())
 }
 
 /// A file, or the `.sarif` files below a folder: the first of each level, and how many there are. Blocks.

@@ -10,16 +10,16 @@ use anyhow::Context as _;
 use steading_cas::hash::digest_of;
 use steading_cas::tree::{self, Entry, Patterns};
 use steading_cas::{Dir, Kind};
-use steading_model::{Conclusion, Digest, DigestFunction, FailureClass};
+use steading_model::{Digest, DigestFunction, FailureClass};
 use steading_pipeline::job::TestCase;
 use steading_proto::v1;
 
 use super::super::Host;
-use super::super::end::{Executed, StepEnd};
+use super::super::end::StepEnd;
+use super::super::given::Work;
 use super::super::output::StepOutput;
 use super::super::state::JobState;
-use super::input;
-use crate::cached::SideEffects;
+use super::{Done, With, input};
 use crate::results::one_file;
 use crate::uses::Pins;
 
@@ -29,12 +29,8 @@ const ENTRIES_MAX: usize = 1_000_000;
 /// Most legs, as of a matrix.
 const LEGS_MAX: usize = 256;
 
-pub(super) async fn run(
-    state: &mut JobState<'_>,
-    host: &mut Host<'_>,
-    with: &BTreeMap<String, String>,
-    output: &mut StepOutput,
-) -> Executed {
+pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
+    let Work { state, host, output, .. } = work;
     let wrong = |why: &str| StepEnd::failure(format!("steading/split: {why}"));
     if state.spec.hired.is_some() {
         return Err(wrong(
@@ -92,9 +88,9 @@ pub(super) async fn run(
     let own: Vec<&str> =
         items.iter().zip(legs).filter(|it| it.1 == index).map(|it| it.0.as_str()).collect();
     output.line(&format!("leg {} of {total} has {} of {}", index + 1, own.len(), items.len()));
-    let mut end = StepEnd::new(Conclusion::Success, "");
+    let mut end = StepEnd::success();
     end.outputs.extend([("tests".to_owned(), own.join(" ")), ("lines".to_owned(), own.join("\n"))]);
-    Ok((end, SideEffects::default()))
+    Ok(end)
 }
 
 /// Blocks.

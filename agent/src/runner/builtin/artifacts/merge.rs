@@ -1,23 +1,15 @@
 //! `actions/upload-artifact/merge`: makes one artifact of several.
 
-use std::collections::BTreeMap;
-
 use steading_cas::tree::{Entry, Folder, TreeSummary, load, save};
 use steading_model::Digest;
 
-use super::super::super::Host;
-use super::super::super::end::{Executed, StepEnd};
-use super::super::super::output::StepOutput;
-use super::super::super::state::JobState;
-use super::super::input;
+use super::super::super::end::StepEnd;
+use super::super::super::given::Work;
+use super::super::{Done, With, input};
 use super::{bring, cache_end, keep, list, matching, name_of, record, switch};
 
-pub(in super::super) async fn merge(
-    state: &mut JobState<'_>,
-    host: &mut Host<'_>,
-    with: &BTreeMap<String, String>,
-    output: &mut StepOutput,
-) -> Executed {
+pub(in super::super) async fn merge(work: Work<'_, '_, '_>, with: &With) -> Done {
+    let Work { state, host, output, .. } = work;
     let name = name_of(with, "merged-artifacts")?;
     let text = input(with, "pattern").unwrap_or("*");
     let apart = switch(with, "separate-directories", false)?;

@@ -1,7 +1,6 @@
 //! `steading/release` and `steading/release/download`. The coordinator hashes, and signs; the job carries the
 //! provenance of an image to its registry, with its own login.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use steading_cas::tree::{TreeSummary, save};
@@ -11,23 +10,20 @@ use steading_proto::v1::promotion_client::PromotionClient;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::super::super::end::{Executed, StepEnd};
+use super::super::super::end::StepEnd;
+use super::super::super::given::Work;
 use super::super::super::state::path_text;
-use super::super::process::{Place, Start, own};
-use super::super::{flag, input};
+use super::super::process::{Start, own};
+use super::super::{Done, With, flag, input};
 use super::chosen::{Chosen, ChosenError};
 use super::{absolute, cache_end, home_of, put};
-use crate::cached::SideEffects;
 use crate::native::deploy::REGISTRY;
 
 /// How long a registry may take for all that is asked of it at once.
 const REGISTRY_MAX: Duration = Duration::from_secs(300);
 
-pub(in super::super) async fn release(
-    mut place: Place<'_, '_, '_>,
-    with: &BTreeMap<String, String>,
-    cancel: &CancellationToken,
-) -> Executed {
+pub(in super::super) async fn release(mut work: Work<'_, '_, '_>, with: &With) -> Done {
+    let cancel = work.cancel;
     let text = |name| input(with, name).unwrap_or_default();
     let (name, path, image, hidden) =
         (text("name"), text("path"), text("image"), flag(with, "include-hidden-files", false)?);
@@ -48,11 +44,11 @@ pub(in super::super) async fn release(
         }
     };
     let attaches = !image.is_empty() && flag(with, "attach", true)?;
-    if attaches && registry(&mut place, &["has", &image], cancel).await?.trim() != "yes" {
+    if attaches && registry(&mut work, &["has", &image]).await?.trim() != "yes" {
         return Err(failed(&format!("its registry does not have `{image}`: push it first")));
     }
     let mut request = v1::MakeReleaseRequest {
-        lease: Some(place.host.lease),
+        lease: Some(work.host.lease),
         name: name.to_owned(),
         image,
         from: text("from").to_owned(),
@@ -62,43 +58,40 @@ pub(in super::super) async fn release(
         .into_iter()
         .filter(|it| !it.1.is_empty())
     {
-        *tree = until(cancel, upload(&mut place, paths, hidden)).await?.root.to_string();
+        *tree = until(cancel, upload(&mut work, paths, hidden)).await?.root.to_string();
     }
-    let agents = place.host.agents.clone();
+    let agents = work.host.agents.clone();
     let made = agents.call(&request, async |_, it| {
         PromotionClient::new(agents.cluster().clone()).make_release(it).await
     });
     let release = until(cancel, async { made.await.map_err(refused) }).await?;
-    let end = told(&mut place, &release)?;
+    let end = told(&mut work, &release)?;
     if attaches {
         let provenance = end.outputs.iter().find(|it| it.0 == "provenance").map_or("", |it| &it.1);
         let words = ["attach", &request.image, provenance]
             .into_iter()
             .chain(text("sbom").lines().map(str::trim));
-        registry(&mut place, &Vec::from_iter(words.filter(|it| !it.is_empty())), cancel).await?;
+        registry(&mut work, &Vec::from_iter(words.filter(|it| !it.is_empty()))).await?;
     }
-    Ok((end, SideEffects::default()))
+    Ok(end)
 }
 
-pub(in super::super) async fn download(
-    mut place: Place<'_, '_, '_>,
-    with: &BTreeMap<String, String>,
-    cancel: &CancellationToken,
-) -> Executed {
+pub(in super::super) async fn download(mut work: Work<'_, '_, '_>, with: &With) -> Done {
+    let cancel = work.cancel;
     let request = v1::FindReleaseRequest {
-        lease: Some(place.host.lease),
+        lease: Some(work.host.lease),
         release: input(with, "release").unwrap_or_default().to_owned(),
     };
-    let agents = place.host.agents.clone();
+    let agents = work.host.agents.clone();
     let found = agents.call(&request, async |_, it| {
         PromotionClient::new(agents.cluster().clone()).find_release(it).await
     });
     let release = until(cancel, async { found.await.map_err(refused) }).await?;
     if !release.files.is_empty() {
-        let home = home_of(place.state, place.host);
+        let home = home_of(work.state, work.host);
         let to = absolute(
             input(with, "path").unwrap_or("."),
-            &place.state.workspace.seen().workspace,
+            &work.state.workspace.seen().workspace,
             home.as_deref(),
         );
         let files = v1::Artifact {
@@ -106,26 +99,26 @@ pub(in super::super) async fn download(
             root_digest: release.files.clone(),
             ..Default::default()
         };
-        until(cancel, put(place.state, place.host, &files, (to, false))).await?;
-        place.state.downloaded.extend(release.files.parse::<steading_model::Digest>());
+        until(cancel, put(work.state, work.host, &files, (to, false))).await?;
+        work.state.downloaded.extend(release.files.parse::<steading_model::Digest>());
     }
-    Ok((told(&mut place, &release)?, SideEffects::default()))
+    told(&mut work, &release)
 }
 
 async fn upload(
-    place: &mut Place<'_, '_, '_>,
+    work: &mut Work<'_, '_, '_>,
     paths: &str,
     hidden: bool,
 ) -> Result<TreeSummary, StepEnd> {
-    let (home, workspace) = (home_of(place.state, place.host), place.state.workspace.clone());
+    let (home, workspace) = (home_of(work.state, work.host), work.state.workspace.clone());
     let chosen = Chosen::parse(paths, hidden, &workspace.seen().workspace, home.as_deref())
         .map_err(|error| failed(&error.to_string()))?;
-    let (blobs, stop) = (place.host.blobs.keeping().insisting(), CancellationToken::new());
+    let (blobs, stop) = (work.host.blobs.keeping().insisting(), CancellationToken::new());
     let (store, _stopped) = (
         blobs.local().cloned().ok_or_else(|| cache_end("no local store"))?,
         stop.clone().drop_guard(),
     );
-    let taken = place
+    let taken = work
         .state
         .blocking(move || {
             Ok::<_, ChosenError>(save(&store, &chosen.take(&store, &workspace, &stop)?)?)
@@ -145,15 +138,15 @@ async fn upload(
 }
 
 /// A step that went well, with what later ones may want to know.
-fn told(place: &mut Place<'_, '_, '_>, it: &v1::Release) -> Result<StepEnd, StepEnd> {
-    let file = place.state.workspace.put_shared(
+fn told(work: &mut Work<'_, '_, '_>, it: &v1::Release) -> Result<StepEnd, StepEnd> {
+    let file = work.state.workspace.put_shared(
         &format!("{}.intoto.jsonl", it.name),
         format!("{}\n", it.provenance).as_bytes(),
         false,
     );
     let file =
         file.map_err(|error| failed(&format!("its provenance cannot be written: {error}")))?;
-    place.output.line(&format!("release-{} `{}`: {}", it.number, it.name, it.digest));
+    work.output.line(&format!("release-{} `{}`: {}", it.number, it.name, it.digest));
     let image =
         if it.image.is_empty() { String::new() } else { format!("{}@{}", it.image, it.digest) };
     let outputs = [
@@ -165,23 +158,19 @@ fn told(place: &mut Place<'_, '_, '_>, it: &v1::Release) -> Result<StepEnd, Step
     ];
     Ok(StepEnd {
         outputs: outputs.into_iter().map(|(name, it)| (name.to_owned(), it)).collect(),
-        ..StepEnd::new(Conclusion::Success, "")
+        ..StepEnd::success()
     })
 }
 
-async fn registry(
-    place: &mut Place<'_, '_, '_>,
-    words: &[&str],
-    cancel: &CancellationToken,
-) -> Result<String, StepEnd> {
+async fn registry(work: &mut Work<'_, '_, '_>, words: &[&str]) -> Result<String, StepEnd> {
     let start = Start {
         argv: own(&[&[REGISTRY], words].concat()),
         env: Vec::new(),
         timeout: REGISTRY_MAX,
         is_quiet: true,
-        cancel,
+        cancel: work.cancel,
     };
-    place.run(start).await.map_err(|end| StepEnd {
+    work.run(start).await.map_err(|end| StepEnd {
         message: format!("steading/release: the registry: {}", end.message),
         ..end
     })

@@ -1,6 +1,5 @@
 //! What `actions/checkout` is told, as its README has it.
 
-use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 
 use steading_cas::source::Depth;
@@ -8,7 +7,7 @@ use steading_model::FailureClass;
 
 use super::super::super::end::StepEnd;
 use super::super::super::state::JobState;
-use super::super::input;
+use super::super::{With, input};
 
 /// A checkout that was asked for.
 #[derive(Debug)]
@@ -48,10 +47,7 @@ pub(super) enum Submodules {
 }
 
 impl Checkout {
-    pub(super) fn read(
-        state: &JobState<'_>,
-        with: &BTreeMap<String, String>,
-    ) -> Result<Self, StepEnd> {
+    pub(super) fn read(state: &JobState<'_>, with: &With) -> Result<Self, StepEnd> {
         if input(with, "ssh-key").is_some() {
             return Err(config(
                 "actions/checkout with `ssh-key` is not supported: give it a `token`, or fetch with \
@@ -179,12 +175,12 @@ fn names_of_source(state: &JobState<'_>, has_token: bool) -> impl Iterator<Item 
 }
 
 /// Whether an input says `true`. Anything else means no, as the action has it.
-fn flag(with: &BTreeMap<String, String>, name: &str, default: bool) -> bool {
+fn flag(with: &With, name: &str, default: bool) -> bool {
     input(with, name).map_or(default, |value| value.eq_ignore_ascii_case("true"))
 }
 
 /// As the action reads them: what is no number, or less than one, is all.
-fn depth(with: &BTreeMap<String, String>) -> Depth {
+fn depth(with: &With) -> Depth {
     let commits = input(with, "fetch-depth").map_or(Some(1.0), |text| text.parse::<f64>().ok());
     let commits = commits.filter(|commits| *commits >= 1.0).unwrap_or(0.0);
     #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "saturates")]
@@ -213,5 +209,5 @@ pub(super) fn leaves(path: &Path) -> StepEnd {
 }
 
 pub(super) fn config(message: &str) -> StepEnd {
-    StepEnd { class: Some(FailureClass::Config), ..StepEnd::failure(message) }
+    StepEnd::failed(FailureClass::Config, message)
 }

@@ -7,15 +7,13 @@ use steading_cas::source::Depth;
 use tokio_util::sync::CancellationToken;
 
 use super::super::super::Host;
-use super::super::super::effects::path_before;
 use super::super::super::end::{StepEnd, end_of};
-use super::super::super::given::Given;
+use super::super::super::given::{Work, add_to_path};
 use super::super::super::output::StepOutput;
-use super::super::super::state::{JobState, path_text};
+use super::super::super::state::path_text;
 use super::inputs::{Checkout, Submodules, config};
 use super::token::{self, Include, header};
 use crate::process::{Command, Exit, OutputSink, Stream, SupervisorError};
-use steading_model::FailureClass;
 
 /// How often a server is asked, and how long it is left alone in between: where a person waits, and on a farm.
 const FETCH_TRIES: u32 = 3;
@@ -28,12 +26,10 @@ const RENEW: &str = include_str!("renew.sh");
 type Outputs = Vec<(String, String)>;
 
 pub(super) async fn run(
-    state: &mut JobState<'_>,
-    host: &mut Host<'_>,
+    mut work: Work<'_, '_, '_>,
     checkout: &Checkout,
-    output: &mut StepOutput,
-    (given, cancel): (&Given<'_>, &CancellationToken),
 ) -> Result<Outputs, StepEnd> {
+    let state = &mut work.state;
     let more = !checkout.sparse.is_empty() || checkout.lfs || checkout.submodules != Submodules::No;
     if checkout.elsewhere.is_none() && (!more || state.spec.git.is_empty()) {
         return match checkout.sparse.is_empty() {
@@ -48,7 +44,8 @@ pub(super) async fn run(
             format!("{} {:?} {:?}", checkout.url.clone(), checkout.elsewhere, checkout.sparse);
         state.history.begin_processes(*blake3::hash(mark.as_bytes()).as_bytes()).await;
     }
-    let env = environment(state, host, given, checkout)?;
+    let env = environment(&work, checkout)?;
+    let Work { state, host, given, output, cancel } = work;
     let folder = checkout.folder(state);
     let (user, timeout) = (state.workspace.user(), given.timeout);
     let git = Git { host, checkout, output, env, folder, user, timeout, cancel };
@@ -95,18 +92,13 @@ async fn check_out(mut git: Git<'_, '_>, includes: &[Include]) -> Result<Outputs
 
 /// As a step's, with the token for what git itself starts.
 fn environment(
-    state: &JobState<'_>,
-    host: &Host<'_>,
-    given: &Given<'_>,
+    work: &Work<'_, '_, '_>,
     checkout: &Checkout,
 ) -> Result<Vec<(String, String)>, StepEnd> {
+    let Work { state, host, given, .. } = work;
     let mut env = host.environment.clone();
     env.extend(given.env.clone());
-    let before = path_before(&state.path, state.workspace, &given.env);
-    if !before.is_empty() {
-        let path = env.remove("PATH").unwrap_or_default();
-        env.insert("PATH".to_owned(), format!("{}:{path}", before.join(":")));
-    }
+    add_to_path(&mut env, work);
     if let Some(above) = state.workspace.seen().workspace.parent() {
         env.insert("GIT_CEILING_DIRECTORIES".to_owned(), path_text(above));
     }
@@ -401,11 +393,7 @@ impl Git<'_, '_> {
                 "actions/checkout needs git here, for what the run did not bring along, and it \
                  cannot be started ({reason}): install git on this agent"
             ))),
-            Err(error) => Err(StepEnd {
-                class: Some(FailureClass::AgentLost),
-                lost: true,
-                ..StepEnd::failure(error.to_string())
-            }),
+            Err(error) => Err(StepEnd::lost(error)),
         }
     }
 }

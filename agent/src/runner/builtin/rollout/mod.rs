@@ -10,7 +10,6 @@
 mod plan;
 mod told;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -22,9 +21,10 @@ use steading_proto::v1::rollout::Phase;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::super::end::{Executed, StepEnd};
-use super::process::{Place, Start, own};
-use crate::cached::SideEffects;
+use super::super::end::StepEnd;
+use super::super::given::Work;
+use super::process::{Start, own};
+use super::{Done, With};
 use crate::native::deploy::REGISTRY;
 use plan::{Plan, Probes, Script, Weights};
 
@@ -43,8 +43,8 @@ const PAUSE: Duration = Duration::from_secs(1);
 const HANDLE_BYTES_MAX: usize = 200;
 
 struct Rollout<'p, 's, 'h> {
-    place: Place<'p, 's, 'h>,
-    with: &'p BTreeMap<String, String>,
+    work: Work<'p, 's, 'h>,
+    with: &'p With,
     plan: Plan,
     orders: v1::RolloutOrders,
     at: v1::Rollout,
@@ -63,15 +63,11 @@ enum Halt {
     Over(Box<StepEnd>),
 }
 
-pub(super) async fn run<'p>(
-    place: Place<'p, '_, '_>,
-    with: &'p BTreeMap<String, String>,
-    cancel: &CancellationToken,
-) -> Executed {
+pub(super) async fn run<'p>(work: Work<'p, '_, '_>, with: &'p With) -> Done {
     let (plan, cancel, (orders, at, probes)) =
-        (Plan::read(with)?, cancel.clone(), Default::default());
+        (Plan::read(with)?, work.cancel.clone(), Default::default());
     let mut it = Rollout {
-        place,
+        work,
         with,
         plan,
         orders,
@@ -91,10 +87,7 @@ pub(super) async fn run<'p>(
     let v1::Rollout { new, old, new_handle, .. } = it.at;
     let outputs = [("new", new), ("old", old), ("handle", new_handle)]
         .map(|(name, it)| (name.to_owned(), it));
-    Ok((
-        StepEnd { outputs: outputs.into(), ..StepEnd::new(Conclusion::Success, "") },
-        SideEffects::default(),
-    ))
+    Ok(StepEnd { outputs: outputs.into(), ..StepEnd::success() })
 }
 
 impl Rollout<'_, '_, '_> {
@@ -177,7 +170,7 @@ impl Rollout<'_, '_, '_> {
             }
             // The platform may have a login that the job lacks.
             Err(Halt::Failed(_)) if !self.cancel.is_cancelled() => self
-                .place
+                .work
                 .output
                 .warning(&format!("nobody can tell whether `{image}` can still be pulled")),
             other => drop(other?),
@@ -196,7 +189,7 @@ impl Rollout<'_, '_, '_> {
             .rfind(|it| !it.is_empty())
             .filter(|_| self.at.phase() == Phase::Shifting);
         if let Some(handle) = handle
-            .filter(|it| it.len() <= HANDLE_BYTES_MAX && !self.place.state.secrets.occur_in(it))
+            .filter(|it| it.len() <= HANDLE_BYTES_MAX && !self.work.state.secrets.occur_in(it))
         {
             handle.clone_into(&mut self.at.new_handle);
         }
@@ -246,7 +239,7 @@ impl Rollout<'_, '_, '_> {
 
     async fn go_back(&mut self, why: &str) -> Result<(), Halt> {
         self.at.why =
-            head(&self.place.state.secrets.mask(why), OUTCOME_MESSAGE_BYTES_MAX).to_owned();
+            head(&self.work.state.secrets.mask(why), OUTCOME_MESSAGE_BYTES_MAX).to_owned();
         if self.at.phase() == Phase::Observing || self.at.old == self.at.new {
             return self.end(Phase::Stopped).await;
         }
@@ -271,7 +264,7 @@ impl Rollout<'_, '_, '_> {
 
     /// Whether the shift came about.
     async fn insist(&mut self) -> Result<bool, Halt> {
-        self.cancel = self.place.state.stop.child_token();
+        self.cancel = self.work.state.stop.child_token();
         for tries in 1..=RETURN_TRIES {
             let Err(halt) = self.shift(SHIFT_MAX).await else { return Ok(true) };
             let Halt::Failed(why) = halt else { return Err(halt) };
@@ -279,7 +272,7 @@ impl Rollout<'_, '_, '_> {
             if tries < RETURN_TRIES {
                 self.rest(Instant::now() + PAUSE.min(self.plan.every)).await?;
             } else {
-                let why = self.place.state.secrets.mask(&why);
+                let why = self.work.state.secrets.mask(&why);
                 self.at.why = format!(
                     "{}; the way back failed: {}",
                     self.at.why,
@@ -300,7 +293,7 @@ impl Rollout<'_, '_, '_> {
             matches!(phase, Phase::Live | Phase::Returned) && self.at.old != self.at.new
         }) && let Err(Halt::Failed(why)) = self.script("finish", &script, SHIFT_MAX, false).await
         {
-            self.place.output.warning(&why);
+            self.work.output.warning(&why);
         }
         if phase != Phase::Live {
             return Err(self.verdict());
@@ -324,14 +317,14 @@ impl Rollout<'_, '_, '_> {
         phase: Phase,
     ) -> impl Future<Output = Result<v1::RolloutOrders, Halt>> + use<> {
         self.at.set_phase(phase);
-        let (lease, rollout) = (Some(self.place.host.lease), Some(self.at.clone()));
+        let (lease, rollout) = (Some(self.work.host.lease), Some(self.at.clone()));
         let request = v1::RecordPhaseRequest {
             lease,
             count: self.words,
             rollout,
             one_way: !self.plan.returns,
         };
-        let (agents, stop) = (self.place.host.agents.clone(), self.place.state.stop.clone());
+        let (agents, stop) = (self.work.host.agents.clone(), self.work.state.stop.clone());
         self.words += 1;
         Box::pin(async move {
             let call = agents.call(&request, async |_, it| {
@@ -360,7 +353,7 @@ impl Rollout<'_, '_, '_> {
     }
 
     fn cancelled(&self) -> Halt {
-        if self.place.state.stop.is_cancelled() {
+        if self.work.state.stop.is_cancelled() {
             left()
         } else {
             Halt::Failed("it was cancelled, or its time was over".to_owned())
@@ -377,7 +370,7 @@ impl Rollout<'_, '_, '_> {
                 .is_some_and(|it| it.len() == 64 && it.bytes().all(|it| it.is_ascii_hexdigit()))
         };
         let masked = |(name, it): (String, u32)| {
-            (if is_digest(&name) { name } else { self.place.state.secrets.mask(&name) }, it)
+            (if is_digest(&name) { name } else { self.work.state.secrets.mask(&name) }, it)
         };
         Weights::read(&said)
             .map(|it| Some(Weights(it.0.into_iter().map(masked).collect())))
@@ -392,7 +385,7 @@ impl Rollout<'_, '_, '_> {
         is_quiet: bool,
     ) -> Result<String, Halt> {
         let argv = match script {
-            Script::Line(line) => self.place.shell(line),
+            Script::Line(line) => self.work.shell(line),
             Script::Ready(program, verb) => own(&[program, verb]),
         };
         match self.start(argv, time, is_quiet).await {
@@ -413,8 +406,7 @@ impl Rollout<'_, '_, '_> {
             return Err(self.cancelled());
         }
         let (env, cancel) = (self.variables(), self.cancel.clone());
-        match Box::pin(self.place.run(Start { argv, env, timeout, is_quiet, cancel: &cancel }))
-            .await
+        match Box::pin(self.work.run(Start { argv, env, timeout, is_quiet, cancel: &cancel })).await
         {
             Ok(said) => Ok(said),
             Err(end) if end.lost => Err(Halt::Over(Box::new(end))),
@@ -432,7 +424,7 @@ impl Rollout<'_, '_, '_> {
     }
 
     fn line(&mut self, text: &str) {
-        self.place.output.line(&format!("[rollout] {text}"));
+        self.work.output.line(&format!("[rollout] {text}"));
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use steading_model::duration_s;
 
 use super::super::super::end::StepEnd;
-use super::super::{flag, input};
+use super::super::{With, flag, input};
 use crate::native::deploy::{CLOUD_RUN, KUBERNETES};
 
 const STEPS_MAX: usize = 20;
@@ -46,7 +46,7 @@ pub(super) enum Script {
 }
 
 impl Plan {
-    pub(super) fn read(with: &BTreeMap<String, String>) -> Result<Self, StepEnd> {
+    pub(super) fn read(with: &With) -> Result<Self, StepEnd> {
         let wrong = |why: &str| StepEnd::failure(format!("steading/rollout: {why}"));
         let words = input(with, "steps")
             .unwrap_or("100")

@@ -26,7 +26,7 @@ impl Rollout<'_, '_, '_> {
             ("NEW", at.new.clone()),
             ("OLD", old.to_owned()),
             ("WEIGHT", at.weight.to_string()),
-            ("NUMBER", (self.place.host.lease.epoch * SHIFTS_MAX + self.shifts).to_string()),
+            ("NUMBER", (self.work.host.lease.epoch * SHIFTS_MAX + self.shifts).to_string()),
             ("PHASE", self.word()),
             ("NEW_HANDLE", at.new_handle.clone()),
             ("OLD_HANDLE", if old.is_empty() { String::new() } else { at.old_handle.clone() }),
@@ -50,7 +50,7 @@ impl Rollout<'_, '_, '_> {
         };
         let words =
             self.variables().into_iter().map(|(name, it)| format!("{name}={} ", quoted(&it)));
-        let line = self.place.state.secrets.mask(&(String::from_iter(words) + &command));
+        let line = self.work.state.secrets.mask(&(String::from_iter(words) + &command));
         if line.len() <= BY_HAND_BYTES_MAX {
             line
         } else {
