@@ -13,8 +13,9 @@ use nix::errno::Errno;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, InotifyEvent, WatchDescriptor};
 use steading_cas::Dir;
 use steading_cas::name::os;
-use steading_cas::tree::{Entry, Folder};
+use steading_cas::tree::Folder;
 
+use super::listed;
 use super::platform::insist;
 
 const NAME: &str = ".git";
@@ -151,12 +152,7 @@ impl Decoys {
 
 /// Which of the inputs' folders are repositories; the empty path is the folder itself.
 pub(super) fn repositories(folder: &Path, inputs: &Folder) -> Vec<String> {
-    let mut folders = vec![String::new()];
-    inputs.visit(&mut |path, entry| {
-        if matches!(entry, Entry::Folder(_)) {
-            folders.push(path.to_owned());
-        }
-    });
+    let mut folders = listed::folders(inputs);
     // A link counts itself: where it leads is not this agent's to ask.
     folders.retain(|path| fs::symlink_metadata(folder.join(os(path)).join(".git")).is_ok());
     folders
@@ -182,6 +178,8 @@ mod tests {
     use std::os::unix::ffi::OsStrExt as _;
     use std::os::unix::fs::symlink;
     use std::process::Command;
+
+    use steading_cas::tree::Entry;
 
     use super::*;
 

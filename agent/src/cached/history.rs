@@ -23,6 +23,7 @@ use steading_pipeline::expression::{Contexts, Object, Value};
 
 use super::said::Heard;
 use super::secrets::Given;
+use crate::clock::nanoseconds;
 use crate::mask::Secrets;
 
 /// Nanoseconds of a second. Who writes a date down, an archive or a person, means whole ones.
@@ -282,7 +283,7 @@ fn file_clock_ns() -> i64 {
     let dated = FILE.get_or_init(|| tempfile::tempfile().ok()).as_ref().and_then(|file| {
         futimens(file, &TimeSpec::UTIME_NOW, &TimeSpec::UTIME_NOW).ok()?;
         let about = file.metadata().ok()?;
-        Some(about.mtime().wrapping_mul(SECOND_NS).wrapping_add(about.mtime_nsec()))
+        Some(nanoseconds(about.mtime(), about.mtime_nsec()))
     });
     dated.unwrap_or_else(|| clock_ns(ClockId::CLOCK_REALTIME_COARSE))
 }
@@ -290,7 +291,7 @@ fn file_clock_ns() -> i64 {
 /// Nanoseconds since the epoch.
 pub(super) fn clock_ns(clock: ClockId) -> i64 {
     let now = clock_gettime(clock).expect("Linux has had these clocks since 2.6.32");
-    now.tv_sec().wrapping_mul(1_000_000_000).wrapping_add(now.tv_nsec())
+    nanoseconds(now.tv_sec(), now.tv_nsec())
 }
 
 #[cfg(test)]

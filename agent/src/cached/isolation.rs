@@ -8,33 +8,12 @@ use super::platform::{Platform, machine_id};
 use crate::allowed;
 use crate::sandbox::{self, Support};
 
-/// How far a cached step saw nothing but its inputs.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Isolation {
-    Enforced,
-    /// Not at all, and why. The result is not kept, unless the pipeline asks for it by name;
-    /// then it stays on this machine.
-    Off(String),
-}
-
-impl Isolation {
-    /// Its value among the platform's properties.
-    pub(super) fn property(&self) -> String {
-        match self {
-            Self::Enforced => "enforced".to_owned(),
-            Self::Off(_) => format!("none:{}", machine_id()),
-        }
-    }
-
-    pub(super) fn is_enforced(&self) -> bool {
-        *self == Self::Enforced
-    }
-
-    pub(super) fn of(support: &Support) -> Self {
-        match support {
-            Support::Enforced => Self::Enforced,
-            Support::Missing(why) => Self::Off(why.clone()),
-        }
+/// Its value among the platform's properties. Without isolation a result is not kept, unless the pipeline asks for it
+/// by name; then it stays on this machine.
+pub(super) fn property(support: &Support) -> String {
+    match support {
+        Support::Enforced => "enforced".to_owned(),
+        Support::Missing(_) => format!("none:{}", machine_id()),
     }
 }
 

@@ -29,7 +29,8 @@ use super::said::{self, Names};
 use super::unfit::ASKS_GIT;
 use super::variables::{Environment, is_of_the_runner, variables};
 use super::why::{LIST_OF_INPUTS, ORDER, Parts, SCRIPT, short_list};
-use super::{CachedError, Isolation, Request, SideEffects, secrets};
+use super::{CachedError, Request, SideEffects, secrets};
+use crate::sandbox::Support;
 
 /// Version of what a key means. Another one for another meaning: results of the
 /// earlier one are then not found.
@@ -85,7 +86,7 @@ pub(super) fn key(
     request: &Request,
     platform: &Platform,
     store: &Store,
-    isolation: &Isolation,
+    isolation: &Support,
     cancel: &CancellationToken,
 ) -> Result<Key, CachedError> {
     check_working_directory(request)?;
@@ -467,10 +468,10 @@ fn output_patterns(request: &Request) -> Result<(Patterns, Vec<String>), CachedE
     Ok((Patterns::declared(&patterns)?, optional))
 }
 
-fn properties(request: &Request, tools: &Toolset, isolation: &Isolation) -> Vec<(String, String)> {
+fn properties(request: &Request, tools: &Toolset, isolation: &Support) -> Vec<(String, String)> {
     let mut all = tools.properties.clone();
     all.push(("steading-key".to_owned(), KEY_VERSION.to_owned()));
-    all.push(("isolation".to_owned(), isolation.property()));
+    all.push(("isolation".to_owned(), super::isolation::property(isolation)));
     all.push(("strict".to_owned(), request.spec.strict.to_string()));
     // How long a result is believed does not change what it is.
     let network = if request.spec.network_max_age_s.is_some() { "host" } else { "none" };

@@ -21,7 +21,8 @@ use super::history::clock_ns;
 use super::key::Key;
 use super::order::{Given, Order};
 use super::unfit::MAKES_MUCH;
-use super::{CachedError, io_error};
+use super::{CachedError, io_error, listed};
+use crate::clock::nanoseconds;
 
 /// Files that a thread takes out at a time. Threads in one folder wait for each other.
 const REMOVED_AT_ONCE: usize = 512;
@@ -61,13 +62,7 @@ pub(super) struct Copied {
 impl Copied {
     /// `closed`: only the command gets into the copy.
     pub(super) fn look_at(dir: &Path, inputs: &Folder, closed: bool) -> io::Result<Self> {
-        let mut paths = vec![String::new()];
-        inputs.visit(&mut |path, entry| {
-            if matches!(entry, Entry::Folder(_)) {
-                paths.push(path.to_owned());
-            }
-        });
-        let folders = paths.into_iter().map(|path| {
+        let folders = listed::folders(inputs).into_iter().map(|path| {
             let number = fs::symlink_metadata(dir.join(os(&path)))?.ino();
             Ok((path, number))
         });
@@ -262,8 +257,4 @@ impl Walk<'_> {
 
 fn modified_ns(about: &Metadata) -> i64 {
     nanoseconds(about.mtime(), about.mtime_nsec())
-}
-
-fn nanoseconds(seconds: i64, rest: i64) -> i64 {
-    seconds.wrapping_mul(1_000_000_000).wrapping_add(rest)
 }

@@ -24,6 +24,7 @@ mod lack;
 mod last;
 mod layer;
 mod left;
+mod listed;
 mod names;
 mod order;
 mod outside;
@@ -58,7 +59,6 @@ pub use claim::Claims;
 pub(crate) use execute::NETWORK_ENV;
 pub use history::History;
 pub(crate) use history::in_any_run;
-pub use isolation::Isolation;
 pub(crate) use last::Last;
 pub(crate) use names::{name_of_job, name_of_step};
 use platform::{Platform, PlatformError};
@@ -68,6 +68,7 @@ pub use scopes::Scopes;
 
 use crate::mask::Secrets;
 use crate::process::{Exit, SupervisorError};
+use crate::sandbox::Support;
 use crate::supervisor::Supervisor;
 use crate::workspace::Workspace;
 
@@ -156,7 +157,8 @@ pub struct Ran {
     pub undeclared: Vec<String>,
     /// What it wrote or removed outside of its outputs; undone.
     pub dropped: Vec<String>,
-    pub isolation: Isolation,
+    /// How far it saw nothing but its inputs.
+    pub isolation: Support,
     /// Of the REAPI `Action`.
     pub action: Digest,
     /// Why it was executed again, where an earlier execution is known: `executed again, because …`.

@@ -26,9 +26,7 @@ use super::execute::{Executed, execute};
 use super::key::{Key, key};
 use super::result::Outcome;
 use super::unfit::MISSES;
-use super::{
-    CachedError, Context, Isolation, Ran, Request, SideEffects, io_error, isolation, scan, servers,
-};
+use super::{CachedError, Context, Ran, Request, SideEffects, io_error, isolation, scan, servers};
 use crate::process::{Exit, OutputSink};
 use crate::sandbox::Support;
 
@@ -89,8 +87,9 @@ async fn run_in_scratch(
     log: &mut dyn OutputSink,
     cancel: &CancellationToken,
 ) -> Result<Ran, CachedError> {
-    let store = context.blobs.local().cloned().ok_or(BlobsError::NoStore)?;
-    let (platform, program) = (context.platform.clone(), context.program.to_vec());
+    let local = context.blobs.local().ok_or(BlobsError::NoStore)?;
+    let (store, platform, program) =
+        (local.clone(), context.platform.clone(), context.program.to_vec());
     let (asked, scratch) = (request.clone(), context.scratch.to_owned());
     let supervisor = context.supervisor.id();
     let is_local = matches!(context.actions, Actions::Local(_));
@@ -99,7 +98,7 @@ async fn run_in_scratch(
     let begin = move || {
         let has_network = asked.spec.network_max_age_s.is_some();
         let support = isolation::support(&program, &platform, &scratch);
-        let key = key(&asked, &platform, &store, &Isolation::of(&support), &ended)?;
+        let key = key(&asked, &platform, &store, &support, &ended)?;
         let served = (asked.spec.whole && !has_network)
             .then(|| servers::served(supervisor, &key.words))
             .flatten();
@@ -123,6 +122,7 @@ async fn run_in_scratch(
     let mut step = Step {
         context,
         request,
+        store: local,
         key: Arc::new(key),
         support,
         lost: None,
@@ -130,14 +130,14 @@ async fn run_in_scratch(
         cancel,
     };
     if let Some(why) = alone {
-        return Box::pin(step.execute_alone(why, log, cancel)).await;
+        return Box::pin(step.execute_alone(why, log)).await;
     }
     let ran = if let Some(found) = found
         && let Some(ran) = step.replay(found, log).await
     {
         ran
     } else {
-        Box::pin(step.find_or_execute(log, cancel)).await?
+        Box::pin(step.find_or_execute(log)).await?
     };
     if let Some(behind) = step.context.behind {
         behind.remember(request, step.key).await;
@@ -183,21 +183,20 @@ fn note((request, key): (&Request, &Key), store: &Store, outcome: &Outcome, made
 struct Step<'c, 'a> {
     context: &'c mut Context<'a>,
     request: &'c Arc<Request>,
+    /// The local one.
+    store: &'a Store,
     key: Arc<Key>,
     support: Support,
     /// The layer of a result whose blobs are gone: not to be tried again.
     lost: Option<Digest>,
     was_too_old: bool,
-    /// Ends the waiting for a coordinator that is away.
+    /// Ends its command, and the waiting for a coordinator that is away.
     cancel: &'c CancellationToken,
 }
 
 impl Step<'_, '_> {
-    async fn find_or_execute(
-        &mut self,
-        log: &mut dyn OutputSink,
-        cancel: &CancellationToken,
-    ) -> Result<Ran, CachedError> {
+    async fn find_or_execute(&mut self, log: &mut dyn OutputSink) -> Result<Ran, CachedError> {
+        let cancel = self.cancel;
         if let Some(behind) = self.context.behind {
             cancel.run_until_cancelled(behind.wait_for(&self.key.action)).await;
         }
@@ -210,7 +209,7 @@ impl Step<'_, '_> {
                 return Ok(ran);
             }
             if !self.request.scopes.writes() {
-                return Box::pin(self.execute_alone(READS_ONLY.to_owned(), log, cancel)).await;
+                return Box::pin(self.execute_alone(READS_ONLY.to_owned(), log)).await;
             }
             let action = self.key.action;
             let decided = match &self.context.claims {
@@ -218,7 +217,7 @@ impl Step<'_, '_> {
                 None => Decided::Build,
             };
             match decided {
-                Decided::Build => return self.build(log, cancel).await,
+                Decided::Build => return self.build(log).await,
                 Decided::Unclaimed => break,
                 Decided::Published if !self.request.scopes.reads() => break,
                 Decided::Failed(_) if !self.request.scopes.reads() => (),
@@ -234,22 +233,20 @@ impl Step<'_, '_> {
             }
         }
         // Nobody decides; or others say that they publish, and nothing is to be found.
-        self.execute(Some(UNCLAIMED.to_owned()), log, cancel).await.map(|(ran, _)| ran)
+        self.execute(Some(UNCLAIMED.to_owned()), log).await.map(|(ran, _)| ran)
     }
 
     async fn tools_are_the_same(&self) -> Result<bool, CachedError> {
-        let (platform, key) = (self.context.platform.clone(), self.key.clone());
-        let request = self.request.clone();
-        off_thread(move || key.tools_are_the_same(&request, &platform)).await
+        let platform = self.context.platform.clone();
+        self.aside(move |(request, key), _| key.tools_are_the_same(request, &platform)).await
     }
 
     async fn execute_alone(
         &mut self,
         why: String,
         log: &mut dyn OutputSink,
-        cancel: &CancellationToken,
     ) -> Result<Ran, CachedError> {
-        let (mut ran, _) = self.execute(Some(why), log, cancel).await?;
+        let (mut ran, _) = self.execute(Some(why), log).await?;
         // Told once a job by who asks.
         if !self.support.is_enforced() {
             ran.notes = self.key.env.note().into_iter().collect();
@@ -262,14 +259,14 @@ impl Step<'_, '_> {
         &mut self,
         alone: Option<String>,
         log: &mut dyn OutputSink,
-        cancel: &CancellationToken,
     ) -> Result<(Ran, Option<Leaving>), CachedError> {
         let scratch = self.context.scratch;
         fs::create_dir_all(scratch).map_err(io_error("create", scratch))?;
         let changed = self.changed_since_last().await?;
         let since_last = self.changed_at_farm();
         let began = Instant::now();
-        let executed = execute(self.context, self.request, &self.key, &self.support, log, cancel);
+        let executed =
+            execute(self.context, self.request, &self.key, &self.support, log, self.cancel);
         let (executed, since_last) = tokio::join!(Box::pin(executed), Box::pin(since_last));
         if let Err(CachedError::Unfit(why)) = &executed {
             self.remember_unfit(why).await;
@@ -363,14 +360,13 @@ impl Step<'_, '_> {
         })
     }
 
-    /// Does what blocks. None without a local store.
-    fn aside<T: Send + 'static, W>(&self, work: W) -> impl Future<Output = Option<T>> + use<T, W>
+    /// Does what blocks.
+    fn aside<T: Send + 'static, W>(&self, work: W) -> impl Future<Output = T> + use<T, W>
     where
         W: FnOnce((&Request, &Key), &Store) -> T + Send + 'static,
     {
-        let (request, key) = (self.request.clone(), self.key.clone());
-        let store = self.context.blobs.local().cloned();
-        off_thread(move || Some(work((&request, &key), &store?)))
+        let (request, key, store) = (self.request.clone(), self.key.clone(), self.store.clone());
+        off_thread(move || work((&request, &key), &store))
     }
 
     async fn note(&self, outcome: &Outcome, made: Vec<Digest>) {
@@ -434,7 +430,7 @@ impl Step<'_, '_> {
             effects: SideEffects::default(),
             undeclared: Vec::new(),
             dropped: Vec::new(),
-            isolation: Isolation::of(&self.support),
+            isolation: self.support.clone(),
             action: self.key.action,
             again: None,
             notes: self.key.env.note().into_iter().collect(),

@@ -14,12 +14,12 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use steading_base::in_one_line;
 use steading_cas::name::{os, text_of};
-use steading_cas::tree::{Capture, DEPTH_MAX, Entry, Folder, Patterns, TreeError};
+use steading_cas::tree::{Capture, DEPTH_MAX, Folder, Patterns, TreeError};
 use steading_cas::{BlobsError, Dir, Kind, Solid, Store, StoreError, StoreOptions};
 use steading_model::{Digest, DigestFunction};
 
 use super::result::Outcome;
-use super::{COMMAND_FILE_BYTES_MAX, CachedError, Request, io_error};
+use super::{COMMAND_FILE_BYTES_MAX, CachedError, Request, io_error, listed};
 use crate::mask::Search;
 
 /// Makes sure that nothing masked is in what every key holds, and nobody can leave out.
@@ -104,12 +104,7 @@ impl Given {
         if store.on_trial_among(DigestFunction::Blake3, &[order]).is_empty() {
             return;
         }
-        let mut given = HashSet::new();
-        inputs.visit(&mut |_, entry| {
-            if let Entry::File(file) = entry {
-                given.insert(file.digest);
-            }
-        });
+        let given: HashSet<Digest> = listed::files(inputs).into_iter().collect();
         let made = made.iter().copied().filter(|digest| !given.contains(digest));
         let blobs = made.chain(outcome.said()).collect();
         let mut known = self.0.lock();
@@ -125,11 +120,7 @@ impl Given {
     pub(super) fn note_files(&self, folder: &Folder, search: &Search) {
         let mut blobs = self.0.lock();
         blobs.search.get_or_insert_with(|| search.clone());
-        folder.visit(&mut |_, entry| {
-            if let Entry::File(file) = entry {
-                blobs.digests.insert(file.digest);
-            }
-        });
+        blobs.digests.extend(listed::files(folder));
     }
 
     pub(super) fn is_empty(&self) -> bool {

@@ -18,9 +18,10 @@ use super::output::StepOutput;
 use super::state::JobState;
 use crate::cached::platform::Platform;
 use crate::cached::{
-    Behind, CachedError, Claims, Context, Isolation, Ran, Request, Scopes, SideEffects,
-    name_of_job, name_of_step, run,
+    Behind, CachedError, Claims, Context, Ran, Request, Scopes, SideEffects, name_of_job,
+    name_of_step, run,
 };
+use crate::sandbox::Support;
 use crate::tools::JobDoor;
 
 /// What cached steps need of the agent.
@@ -166,7 +167,7 @@ async fn run_cached(
 
 /// Says what people should know besides the step's own output.
 fn tell(host: &mut Host<'_>, ran: &Ran, output: &mut StepOutput) {
-    if let Isolation::Off(why) = &ran.isolation
+    if let Support::Missing(why) = &ran.isolation
         && !std::mem::replace(&mut host.cache.isolation_told, true)
     {
         output.line(&format!(

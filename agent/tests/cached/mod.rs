@@ -12,8 +12,9 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::sync::Arc;
 use std::time::Duration;
 
+use steading_agent::cached::CachedError;
 use steading_agent::cached::platform::Platform;
-use steading_agent::cached::{CachedError, Isolation};
+use steading_agent::sandbox::Support;
 use steading_pipeline::job::CacheSpec;
 use steading_proto::v1::claim_action_response::Decision;
 use tokio_util::sync::CancellationToken;
@@ -41,7 +42,7 @@ async fn the_second_time_is_a_hit_and_looks_the_same() {
         assert_eq!(text(&farm_run.ran.effects.env), "X=/runner/work/w/x\n");
         assert_eq!(text(&farm_run.ran.effects.path), "/runner/work/w/bin\n");
     }
-    assert_eq!(second.ran.isolation, Isolation::Enforced);
+    assert_eq!(second.ran.isolation, Support::Enforced);
 }
 
 #[tokio::test]
@@ -440,7 +441,7 @@ async fn without_namespaces_the_step_runs_and_its_result_is_not_kept_unless_aske
     for (step, cached) in [(&step, false), (&step, false), (&optional, false), (&optional, true)] {
         let done = farm.run(step).await;
         assert_eq!((done.ran.cached, done.log.as_str()), (cached, "a.txt\nout.txt\n"), "{done:?}");
-        assert!(matches!(done.ran.isolation, Isolation::Off(_)));
+        assert!(matches!(done.ran.isolation, Support::Missing(_)));
         assert_ne!(done.ran.action, enforced.ran.action);
         assert_eq!(text(&done.ran.effects.env), "W=/runner/work/w\n");
         assert_eq!(tree(&done.workspace)["out.txt"].1, "a");

@@ -18,6 +18,7 @@ use steading_cas::threads;
 
 use super::PlatformError;
 use super::watch::{BYTECODE, Watch};
+use crate::clock::nanoseconds;
 
 /// Most files below one root. More is not a tool but a mistake in PATH or `tools`.
 pub(super) const FILES_MAX: usize = 1_000_000;
@@ -88,10 +89,6 @@ impl Stat {
             mark: 0,
         }
     }
-}
-
-fn nanoseconds(seconds: i64, nanoseconds: i64) -> i64 {
-    seconds.wrapping_mul(1_000_000_000).wrapping_add(nanoseconds)
 }
 
 /// Everything below a root.

@@ -48,12 +48,10 @@ impl Step<'_, '_> {
 
     /// Why it is executed again; from now on this execution is the last one.
     pub(super) async fn changed_since_last(&self) -> Result<Option<String>, CachedError> {
-        let Some(store) = self.context.blobs.local().cloned() else { return Ok(None) };
-        let (platform, request) = (self.context.platform.clone(), self.request.clone());
-        let key = self.key.clone();
-        off_thread(move || {
-            let name = name_of(&request, &store);
-            let (parts, dir) = (&key.parts(&request), platform.dir());
+        let platform = self.context.platform.clone();
+        self.aside(move |(request, key), store| {
+            let name = name_of(request, store);
+            let (parts, dir) = (&key.parts(request), platform.dir());
             let Some(last) = Parts::of_last(dir, &name) else {
                 parts.remember(dir, &name);
                 return Ok(None);
@@ -62,7 +60,7 @@ impl Step<'_, '_> {
                 return Err(CachedError::Unfit(why.clone()));
             }
             let changed =
-                parts.changed_since(&last, || last.differs_from(&store, &key.input_folder));
+                parts.changed_since(&last, || last.differs_from(store, &key.input_folder));
             parts.remember(dir, &name);
             Ok(changed)
         })
@@ -75,8 +73,7 @@ impl Step<'_, '_> {
         // What is masked in this run may not be in the next one.
         let unfit = Some(request.secrets.mask(why));
         let parts = Parts { unfit, unfit_ms: now_ms(), ..self.key.parts(&request) };
-        let Some(store) = self.context.blobs.local().cloned() else { return };
-        let name = name_of(&request, &store);
+        let name = name_of(&request, self.store);
         off_thread(move || parts.remember(platform.dir(), &name)).await;
     }
 }

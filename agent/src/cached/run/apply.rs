@@ -8,7 +8,7 @@ use nix::time::ClockId;
 use steading_base::off_thread;
 use steading_cas::name::os;
 use steading_cas::tree::{self, Change, Folder, Materialize, Modes, Mtime, TreeError};
-use steading_cas::{BlobsError, Dir, Store};
+use steading_cas::{Dir, Store};
 use steading_model::Digest;
 
 use super::super::history::{SECOND_NS, clock_ns};
@@ -52,11 +52,6 @@ fn a_second_apart(request: &Request, order: &Order) -> Option<i64> {
 }
 
 impl Step<'_, '_> {
-    pub(super) async fn apply_own(&self, layer: &Digest, order: &Order) -> Result<(), CachedError> {
-        let store = self.context.blobs.local().cloned().ok_or(BlobsError::NoStore)?;
-        self.apply(&store, layer, order).await
-    }
-
     /// Puts what the step changed into the workspace.
     pub(super) async fn apply(
         &self,

@@ -3,17 +3,15 @@
 use std::time::Duration;
 
 use steading_base::in_one_line;
+use steading_cas::Blobs;
 use steading_cas::client::Actions;
-use steading_cas::tree::Entry;
-use steading_cas::{Blobs, BlobsError};
 use steading_model::Digest;
 use steading_proto::reapi;
 use steading_proto::v1::resolve_claim_request::Resolution;
-use tokio_util::sync::CancellationToken;
 
 use super::super::execute::Executed;
 use super::super::result::{self, ORDER, Outcome};
-use super::super::{AWAY_WAIT, CachedError, Ran, claim};
+use super::super::{AWAY_WAIT, CachedError, Ran, claim, listed};
 use super::Step;
 use crate::backoff::patiently;
 use crate::process::OutputSink;
@@ -35,15 +33,11 @@ impl Step<'_, '_> {
     }
 
     /// Executes under a claim, and tells those who wait: on a farm, beside the job's next steps.
-    pub(super) async fn build(
-        &mut self,
-        log: &mut dyn OutputSink,
-        cancel: &CancellationToken,
-    ) -> Result<Ran, CachedError> {
+    pub(super) async fn build(&mut self, log: &mut dyn OutputSink) -> Result<Ran, CachedError> {
         // Who was granted the claim may have missed a result by a moment.
         let (mut ran, leaving, otherwise) = match self.look_up(log).await {
             Some(ran) => (Ok(ran), None, claim::published()),
-            None => match Box::pin(self.execute(None, log, cancel)).await {
+            None => match Box::pin(self.execute(None, log)).await {
                 Ok((ran, leaving)) => (Ok(ran), leaving, claim::abandoned()),
                 Err(error) => (Err(error), None, claim::abandoned()),
             },
@@ -88,18 +82,12 @@ impl Step<'_, '_> {
         (executed, took): (&Executed, Duration),
     ) -> Result<Leaving, CachedError> {
         let (blobs, given) = (self.context.blobs.clone(), &self.request.history.given);
-        let here = Blobs::Local(blobs.local().cloned().ok_or(BlobsError::NoStore)?);
+        let here = Blobs::Local(self.store.clone());
         outcome.effects = result::put_effects(&here, &executed.effects).await?;
         let order = serde_json::to_vec(&executed.made.order).expect("paths have a JSON form");
         let order = here.put(order.into()).await?;
         outcome.effects.push((ORDER.to_owned(), order.to_string()));
-        let mut made = Vec::new();
-        executed.made.outputs.visit(&mut |_, entry| {
-            if let Entry::File(file) = entry {
-                made.push(file.digest);
-            }
-        });
-        self.note(&outcome, made).await;
+        self.note(&outcome, listed::files(&executed.made.outputs)).await;
         let (mut others, end) = if outcome.succeeded() {
             // What it was given is nobody else's: the digests are all that others need.
             let mut others = here.put_many(self.key.messages.clone()).await?;

@@ -109,7 +109,7 @@ impl Step<'_, '_> {
         self.was_too_old |= is_too_old(self.request, &entry.result);
         let lost = self.lost;
         let found = self.aside(move |step, store| Found::of_entry(step, store, entry, lost));
-        self.replay(found.await??, log).await
+        self.replay(found.await?, log).await
     }
 
     /// The same failure as of the execution that this step waited for.
@@ -124,7 +124,7 @@ impl Step<'_, '_> {
             outcome,
             hit: None,
         });
-        self.replay(found.await?, log).await
+        self.replay(found.await, log).await
     }
 
     /// None where it is gone. A coordinator that is away has lost nothing.
@@ -162,7 +162,7 @@ impl Step<'_, '_> {
         let order = self.document::<Order>(outcome.order()).await?;
         let fetched = patiently(AWAY_WAIT, CachedError::is_transient, || self.fetch(outcome));
         let ready = match self.cancel.run_until_cancelled(fetched).await? {
-            Ok(ready) => self.apply_own(&outcome.layer, &order).await.map(|()| ready),
+            Ok(ready) => self.apply(self.store, &outcome.layer, &order).await.map(|()| ready),
             Err(error) => Err(error),
         };
         let action = self.key.action;
