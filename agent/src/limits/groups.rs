@@ -238,51 +238,40 @@ impl SlotGroup {
     /// How many processes the kernel killed here for want of memory; 0 where it does not
     /// say.
     pub fn oom_kills(&self) -> u64 {
-        let path = match &self.kind {
-            Kind::Unified(folder) => folder.join("memory.events"),
-            Kind::Separate(folders) => match folders.get("memory") {
-                Some(folder) => folder.join("memory.oom_control"),
-                None => return 0,
-            },
-        };
-        let text = fs::read_to_string(path).unwrap_or_default();
-        let mut counts = text.lines().filter_map(|line| line.strip_prefix("oom_kill "));
-        counts.next().and_then(|count| count.trim().parse().ok()).unwrap_or(0)
+        count(&self.read("memory", "memory.events", "memory.oom_control"), "oom_kill ")
     }
 
     /// How often a process could not be started here because there were too many; 0 where the
     /// kernel does not say.
     pub fn refused_processes(&self) -> u64 {
-        let text = self.read_pids("pids.events");
-        let mut counts = text.lines().filter_map(|line| line.strip_prefix("max "));
-        counts.next().and_then(|count| count.trim().parse().ok()).unwrap_or(0)
+        count(&self.read("pids", "pids.events", "pids.events"), "max ")
     }
 
     /// How many processes its members may be; 0: as many as they like.
     pub fn processes(&self) -> u64 {
-        self.read_pids("pids.max").trim().parse().unwrap_or(0)
-    }
-
-    fn read_pids(&self, name: &str) -> String {
-        let folder = match &self.kind {
-            Kind::Unified(folder) => Some(folder),
-            Kind::Separate(folders) => folders.get("pids"),
-        };
-        folder.and_then(|folder| fs::read_to_string(folder.join(name)).ok()).unwrap_or_default()
+        self.read("pids", "pids.max", "pids.max").trim().parse().unwrap_or(0)
     }
 
     /// What its members may have of memory, MiB; 0: as much as there is.
     pub fn memory_mib(&self) -> u64 {
-        let path = match &self.kind {
-            Kind::Unified(folder) => folder.join("memory.max"),
-            Kind::Separate(folders) => match folders.get("memory") {
-                Some(folder) => folder.join("memory.limit_in_bytes"),
-                None => return 0,
-            },
-        };
-        let text = fs::read_to_string(path).unwrap_or_default();
+        let text = self.read("memory", "memory.max", "memory.limit_in_bytes");
         text.trim().parse::<u64>().map_or(0, |bytes| bytes >> 20)
     }
+
+    /// A file of a controller, by its names in versions 2 and 1; empty where there is none.
+    fn read(&self, controller: &str, unified: &str, separate: &str) -> String {
+        let path = match &self.kind {
+            Kind::Unified(folder) => Some(folder.join(unified)),
+            Kind::Separate(folders) => folders.get(controller).map(|folder| folder.join(separate)),
+        };
+        path.and_then(|path| fs::read_to_string(path).ok()).unwrap_or_default()
+    }
+}
+
+/// The number in the line that begins so; 0 where there is none.
+fn count(text: &str, begin: &str) -> u64 {
+    let found = text.lines().find_map(|line| line.strip_prefix(begin));
+    found.and_then(|count| count.trim().parse().ok()).unwrap_or(0)
 }
 
 fn or_max(number: u64) -> String {

@@ -73,9 +73,8 @@ fn run(stream: &mut impl io::Read) -> Result<Report, SandboxError> {
     let outer_id = privileged.then(|| spec.outer_id.unwrap_or(OUTER_ID));
     build_root(&spec, outer_id)?;
     let path = spec.env.iter().find(|it| it.0 == "PATH").map_or("", |it| &it.1);
-    let unseen = Links::place(&spec.unseen, path, &spec.cwd).map_err(|source| {
-        SandboxError::System { what: "cannot mark what is not shown of PATH", source }
-    })?;
+    let unseen = Links::place(&spec.unseen, path, &spec.cwd)
+        .map_err(failed("cannot mark what is not shown of PATH"))?;
     sethostname(HOST_NAME).map_err(failed("cannot set the host's name"))?;
     umask(Mode::from_bits_truncate(0o022));
     clamp_limits();
@@ -87,7 +86,7 @@ fn run(stream: &mut impl io::Read) -> Result<Report, SandboxError> {
 }
 
 fn read_order(stream: &mut impl io::Read) -> Result<Order, SandboxError> {
-    let broken = |source| SandboxError::System { what: "cannot read the order", source };
+    let broken = &failed::<io::Error>("cannot read the order");
     let mut length = [0; 8];
     stream.read_exact(&mut length).map_err(broken)?;
     let length = u64::from_le_bytes(length);

@@ -1,6 +1,6 @@
 //! Brings the loopback interface of a new network namespace up.
 
-use std::io::IoSlice;
+use std::io::{Error, IoSlice};
 use std::os::fd::AsRawFd as _;
 
 use nix::sys::socket::{
@@ -44,10 +44,7 @@ pub(super) fn up() -> Result<(), SandboxError> {
         .map_err(failed("no answer about loopback"))?;
     match refusal(&answer[..length]) {
         None => Ok(()),
-        Some(errno) => Err(SandboxError::System {
-            what: "cannot bring loopback up",
-            source: std::io::Error::from_raw_os_error(errno),
-        }),
+        Some(errno) => Err(failed("cannot bring loopback up")(Error::from_raw_os_error(errno))),
     }
 }
 

@@ -23,7 +23,7 @@ mod unseen;
 
 use std::ffi::OsString;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 pub use left::Running;
@@ -83,6 +83,11 @@ pub fn main(arguments: &[OsString]) -> ExitCode {
 }
 
 /// Attaches what was tried to a system error.
-fn failed(what: &'static str) -> impl Fn(nix::errno::Errno) -> SandboxError {
-    move |errno| SandboxError::System { what, source: errno.into() }
+fn failed<E: Into<io::Error>>(what: &'static str) -> impl Fn(E) -> SandboxError {
+    move |error| SandboxError::System { what, source: error.into() }
+}
+
+/// Likewise, and where.
+fn at<E: Into<io::Error>>(what: &'static str, path: &Path) -> impl Fn(E) -> SandboxError {
+    move |error| SandboxError::Path { what, path: path.to_owned(), source: error.into() }
 }

@@ -14,7 +14,7 @@ use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::unistd::pivot_root;
 use steading_cas::mounts_below;
 
-use super::{Bind, Cover, SandboxError};
+use super::{Bind, Cover, SandboxError, at};
 
 /// Of the new root, which holds mount points, links and a few small files. KiB.
 const ROOT_KIB_MAX: u32 = 16 << 10;
@@ -52,7 +52,7 @@ pub(super) fn devices(root: &Path) -> Result<(), SandboxError> {
     for name in DEVICES {
         let source = Path::new("/dev").join(name);
         let target = dev.join(name);
-        fs::write(&target, b"").map_err(io_at("cannot create", &target))?;
+        fs::write(&target, b"").map_err(at("cannot create", &target))?;
         mount(Some(&source), &target, NONE, MsFlags::MS_BIND, NONE)
             .map_err(at("cannot show the device", &source))?;
     }
@@ -63,7 +63,7 @@ pub(super) fn devices(root: &Path) -> Result<(), SandboxError> {
         ("stderr", "/proc/self/fd/2"),
         ("ptmx", "pts/ptmx"),
     ] {
-        symlink(target, dev.join(name)).map_err(io_at("cannot link", &dev.join(name)))?;
+        symlink(target, dev.join(name)).map_err(at("cannot link", &dev.join(name)))?;
     }
     tmpfs(&folder(root, Path::new("/dev/shm"))?, "mode=1777")?;
     let pts = folder(root, Path::new("/dev/pts"))?;
@@ -77,7 +77,7 @@ pub(super) fn devices(root: &Path) -> Result<(), SandboxError> {
 /// Shows `bind.source` at `bind.target`, with all that is mounted below it.
 pub(super) fn bind(root: &Path, bind: &Bind) -> Result<(), SandboxError> {
     let source = &bind.source;
-    let about = fs::metadata(source).map_err(io_at("cannot find", source))?;
+    let about = fs::metadata(source).map_err(at("cannot find", source))?;
     let target =
         if about.is_dir() { folder(root, &bind.target)? } else { file(root, &bind.target, "")? };
     let opened = bind.exact.then(|| open_exact(source)).transpose()?;
@@ -86,7 +86,7 @@ pub(super) fn bind(root: &Path, bind: &Bind) -> Result<(), SandboxError> {
         .map_err(at("cannot show", source))?;
     restrict(&target, bind.writable)?;
     if about.is_dir() {
-        for below in mounts_below(&target).map_err(io_at("cannot list mounts in", &target))? {
+        for below in mounts_below(&target).map_err(at("cannot list mounts in", &target))? {
             restrict(&below, bind.writable)?;
         }
     }
@@ -113,12 +113,12 @@ pub(super) fn cover(root: &Path, cover: &Cover) -> Result<(), SandboxError> {
 fn open_exact(path: &Path) -> Result<OwnedFd, SandboxError> {
     let opened = open(path, OFlag::O_PATH | OFlag::O_CLOEXEC, Mode::empty())
         .map_err(at("cannot open", path))?;
-    let is = fs::read_link(path_of(&opened)).map_err(io_at("cannot look up", path))?;
+    let is = fs::read_link(path_of(&opened)).map_err(at("cannot look up", path))?;
     if is == path {
         return Ok(opened);
     }
     let moved = io::Error::other("it was replaced by a link");
-    Err(io_at("cannot show", path)(moved))
+    Err(at("cannot show", path)(moved))
 }
 
 /// A path that leads to an open file, whatever its names are.
@@ -151,11 +151,11 @@ fn restrict(target: &Path, writable: bool) -> Result<(), SandboxError> {
 /// Makes `root` the root, and the outside unreachable.
 pub(crate) fn pivot(root: &Path) -> Result<(), SandboxError> {
     let step = at("cannot make the root of", root);
-    std::env::set_current_dir(root).map_err(io_at("cannot enter", root))?;
+    std::env::set_current_dir(root).map_err(at("cannot enter", root))?;
     // The old root lands on top of the new one, and is taken off again.
     pivot_root(".", ".").map_err(&step)?;
     umount2(".", MntFlags::MNT_DETACH).map_err(&step)?;
-    std::env::set_current_dir("/").map_err(io_at("cannot enter", root))
+    std::env::set_current_dir("/").map_err(at("cannot enter", root))
 }
 
 /// The same, and nobody writes to it.
@@ -172,7 +172,7 @@ pub(super) fn enter(root: &Path) -> Result<(), SandboxError> {
 /// Makes sure of the folder `inside` below `root`, and returns where it is.
 pub(super) fn folder(root: &Path, inside: &Path) -> Result<PathBuf, SandboxError> {
     let path = straight(root, inside)?;
-    fs::create_dir_all(&path).map_err(io_at("cannot create the folder", &path))?;
+    fs::create_dir_all(&path).map_err(at("cannot create the folder", &path))?;
     Ok(path)
 }
 
@@ -183,9 +183,9 @@ pub(super) fn file(root: &Path, inside: &Path, content: &str) -> Result<PathBuf,
     }
     let path = straight(root, inside)?;
     if !path.exists() {
-        fs::write(&path, content).map_err(io_at("cannot write", &path))?;
+        fs::write(&path, content).map_err(at("cannot write", &path))?;
         fs::set_permissions(&path, fs::Permissions::from_mode(0o644))
-            .map_err(io_at("cannot open up", &path))?;
+            .map_err(at("cannot open up", &path))?;
     }
     Ok(path)
 }
@@ -195,7 +195,7 @@ pub(super) fn link(root: &Path, inside: &Path, target: &Path) -> Result<(), Sand
         folder(root, parent)?;
     }
     let path = straight(root, inside)?;
-    symlink(target, &path).map_err(io_at("cannot link", &path))
+    symlink(target, &path).map_err(at("cannot link", &path))
 }
 
 /// The path of `inside`, which no link may lead elsewhere: what is made there is made with this
@@ -204,13 +204,13 @@ pub(super) fn link(root: &Path, inside: &Path, target: &Path) -> Result<(), Sand
 fn straight(root: &Path, inside: &Path) -> Result<PathBuf, SandboxError> {
     let path = below(root, inside);
     if inside.components().any(|part| part == Component::ParentDir) {
-        return Err(io_at("cannot make a place at", inside)(io::Error::other("it has `..` in it")));
+        return Err(at("cannot make a place at", inside)(io::Error::other("it has `..` in it")));
     }
     let parts = path.ancestors().take_while(|above| above.parent() != Some(root) && *above != root);
     for above in parts {
         if above.is_symlink() {
             let why = io::Error::other("a link is in its way");
-            return Err(io_at("cannot make a place at", above)(why));
+            return Err(at("cannot make a place at", above)(why));
         }
     }
     Ok(path)
@@ -218,14 +218,6 @@ fn straight(root: &Path, inside: &Path) -> Result<PathBuf, SandboxError> {
 
 fn below(root: &Path, inside: &Path) -> PathBuf {
     root.join(inside.strip_prefix("/").unwrap_or(inside))
-}
-
-fn at(what: &'static str, path: &Path) -> impl Fn(nix::errno::Errno) -> SandboxError {
-    move |errno| SandboxError::Path { what, path: path.to_owned(), source: errno.into() }
-}
-
-fn io_at(what: &'static str, path: &Path) -> impl Fn(io::Error) -> SandboxError {
-    move |source| SandboxError::Path { what, path: path.to_owned(), source }
 }
 
 /// Hears of what is mounted or detached where it was made.

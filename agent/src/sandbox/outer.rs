@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use steading_base::in_one_line;
 
 use super::{
-    EXIT_NOT_MADE, INNER, Running, SPEC_BYTES_MAX, SUB_COMMAND, SandboxError, Spec, failed,
+    EXIT_NOT_MADE, INNER, Running, SPEC_BYTES_MAX, SUB_COMMAND, SandboxError, Spec, at, failed,
     loopback,
 };
 
@@ -88,10 +88,9 @@ pub(super) fn main(file: &Path) -> ExitCode {
 }
 
 fn read_spec(file: &Path) -> Result<Spec, SandboxError> {
-    let failed = |what, source| SandboxError::Path { what, path: file.to_owned(), source };
-    let bytes = fs::read(file).map_err(|source| failed("cannot read", source))?;
+    let bytes = fs::read(file).map_err(at("cannot read", file))?;
     // It holds the environment, and so perhaps secrets.
-    fs::remove_file(file).map_err(|source| failed("cannot remove", source))?;
+    fs::remove_file(file).map_err(at("cannot remove", file))?;
     serde_json::from_slice(&bytes).map_err(SandboxError::Spec)
 }
 
@@ -108,8 +107,7 @@ fn run(spec: Spec) -> Result<Report, SandboxError> {
     if !spec.network {
         loopback::up()?;
     }
-    let (ours, theirs) =
-        UnixStream::pair().map_err(|source| SandboxError::System { what: "socketpair", source })?;
+    let (ours, theirs) = UnixStream::pair().map_err(failed("socketpair"))?;
     let child = start_inner(theirs)?;
     let told = converse(ours, &Order { spec, privileged });
     end_of(child, told)
@@ -145,11 +143,7 @@ pub(crate) fn map_user(
     outer_gid: u32,
 ) -> Result<(), SandboxError> {
     let write = |path: &str, text: String| {
-        fs::write(path, text).map_err(|source| SandboxError::Path {
-            what: "cannot write",
-            path: path.into(),
-            source,
-        })
+        fs::write(path, text).map_err(at("cannot write", Path::new(path)))
     };
     write("/proc/self/setgroups", "deny".into())?;
     write("/proc/self/uid_map", format!("{uid} {outer_uid} 1"))?;
@@ -164,7 +158,7 @@ fn start_inner(stdin: UnixStream) -> Result<Child, SandboxError> {
         .current_dir("/")
         .stdin(Stdio::from(OwnedFd::from(stdin)))
         .spawn()
-        .map_err(|source| SandboxError::System { what: "cannot start the inner process", source })
+        .map_err(failed("cannot start the inner process"))
 }
 
 /// Sends the order, waits for the answer. None where the inner process died first.
@@ -178,16 +172,13 @@ fn converse(mut stream: UnixStream, order: &Order) -> io::Result<Option<Report>>
 }
 
 fn end_of(mut child: Child, told: io::Result<Option<Report>>) -> Result<Report, SandboxError> {
-    let status =
-        child.wait().map_err(|source| SandboxError::System { what: "cannot wait", source })?;
+    let status = child.wait().map_err(failed("cannot wait"))?;
     match (told, status.signal()) {
         (Ok(Some(report)), _) => Ok(report),
         // Somebody killed process 1 of the sandbox, and with it everything inside.
         (_, Some(signal)) => Ok(Ended::Signal(signal).into()),
         (Ok(None), None) => Err(SandboxError::Inner(format!("the inner process ended: {status}"))),
-        (Err(source), None) => {
-            Err(SandboxError::System { what: "cannot talk to the inner process", source })
-        }
+        (Err(source), None) => Err(failed("cannot talk to the inner process")(source)),
     }
 }
 
