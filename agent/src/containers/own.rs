@@ -4,7 +4,6 @@
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
-use std::fmt;
 use std::fs::{self, DirBuilder, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _, chown};
@@ -86,6 +85,7 @@ pub(crate) struct Own {
     pub(super) images: Images,
 }
 
+#[derive(Debug)]
 struct Engine {
     spec: OwnSpec,
     heard: Heard,
@@ -96,12 +96,6 @@ struct Engine {
     settled: CancellationToken,
     /// Nobody wants it any more.
     over: CancellationToken,
-}
-
-impl fmt::Debug for Engine {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Engine").field("spec", &self.spec).finish_non_exhaustive()
-    }
 }
 
 impl Own {

@@ -3,10 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use steading_base::now_ms;
 use steading_model::limits::STAGES_FROM;
 use steading_model::{Conclusion, FailureClass, StepCounts};
 use steading_pipeline::expression::Status;
 use steading_pipeline::job::{JobResult, StepResult};
+use steading_proto::v1;
 
 use super::output::Said;
 use crate::cached::SideEffects;
@@ -125,6 +127,25 @@ impl JobEnd {
 
     pub(crate) fn failed(class: FailureClass, message: String) -> Self {
         Self { class: Some(class), message, conclusion: Conclusion::Failure, ..Self::empty() }
+    }
+
+    /// The agent's fault, after which the supervisor is of no more use.
+    pub(crate) fn lost(message: String) -> Self {
+        Self { lost: true, ..Self::failed(FailureClass::AgentLost, message) }
+    }
+
+    /// What a job's result has of a step, or a stage, that ends so now.
+    pub(crate) fn of_step(&self, running: &v1::StepProgress) -> StepResult {
+        StepResult {
+            name: running.name.clone(),
+            outcome: self.conclusion.as_str().to_owned(),
+            conclusion: self.conclusion.as_str().to_owned(),
+            index: running.index,
+            message: self.message.clone(),
+            started_ms: running.started_ms,
+            finished_ms: now_ms(),
+            ..StepResult::default()
+        }
     }
 
     /// Whether a job of so many steps ended by itself: what was cut short is no result.

@@ -227,7 +227,7 @@ async fn execute_job(
         Err(error) => {
             place.spoil();
             let message = format!("the job's own engine cannot listen: {error}");
-            return JobEnd { lost: true, ..JobEnd::failed(FailureClass::AgentLost, message) };
+            return JobEnd::lost(message);
         }
     };
     let runner = agent.runner_context(&workspace);
@@ -428,7 +428,7 @@ async fn workspace(agent: &Agent, place: &mut Place<'_>, job: &Job) -> Result<Wo
         // Another slot may do: this one is not given back.
         place.spoil();
         let message = format!("the workspace cannot be made: {error}");
-        JobEnd { lost: true, ..JobEnd::failed(FailureClass::AgentLost, message) }
+        JobEnd::lost(message)
     })?;
     (place.workspace, place.unseen) = (Some(workspace.clone()), false);
     Ok(agent.sight.place(agent, workspace, &job.spec, &job.blobs).await)

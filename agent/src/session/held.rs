@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -22,7 +22,7 @@ pub(super) fn key(lease: &v1::Lease) -> Key {
 }
 
 /// One lease that the agent holds.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Held {
     pub(super) lease: v1::Lease,
     pub(super) signals: Signals,
@@ -64,23 +64,8 @@ const BEFORE_MAX: Duration = Duration::from_millis(100);
 impl Held {
     fn new(lease: v1::Lease, before: Option<CancellationToken>) -> Self {
         let leaving = CancellationToken::new();
-        Self {
-            lease,
-            signals: Signals { stop: leaving.child_token(), ..Signals::default() },
-            leaving,
-            ended_for: OnceLock::new(),
-            slot: OnceLock::new(),
-            refused: CancellationToken::new(),
-            dismissed: AtomicBool::new(false),
-            started: AtomicBool::new(false),
-            decided: AtomicBool::new(false),
-            deadline_ms: watch::Sender::new(0),
-            steps: Mutex::new(None),
-            told: Mutex::default(),
-            supervisor: Mutex::new(None),
-            in_line: CancellationToken::new(),
-            before,
-        }
+        let signals = Signals { stop: leaving.child_token(), ..Signals::default() };
+        Self { lease, signals, leaving, before, ..Self::default() }
     }
 
     /// The lease lasts until then. Never shortens it.
@@ -235,21 +220,21 @@ impl Held {
 /// All leases of the agent.
 #[derive(Debug, Default)]
 pub(super) struct AllHeld {
-    by_key: Mutex<BTreeMap<Key, std::sync::Arc<Held>>>,
+    by_key: Mutex<BTreeMap<Key, Arc<Held>>>,
     /// How many there are.
     count: watch::Sender<usize>,
 }
 
 impl AllHeld {
     /// Adds a lease; none where it is held already.
-    pub(super) fn add(&self, lease: v1::Lease) -> Option<std::sync::Arc<Held>> {
+    pub(super) fn add(&self, lease: v1::Lease) -> Option<Arc<Held>> {
         let mut held = self.by_key.lock();
         if held.contains_key(&key(&lease)) {
             return None;
         }
         let before =
             held.range(..key(&lease)).next_back().map(|(_, before)| before.in_line.clone());
-        let new = std::sync::Arc::new(Held::new(lease, before));
+        let new = Arc::new(Held::new(lease, before));
         held.insert(key(&lease), new.clone());
         self.count.send_replace(held.len());
         Some(new)
@@ -269,11 +254,11 @@ impl AllHeld {
         let _ = self.count.subscribe().wait_for(|count| *count == 0).await;
     }
 
-    pub(super) fn get(&self, lease: &v1::Lease) -> Option<std::sync::Arc<Held>> {
+    pub(super) fn get(&self, lease: &v1::Lease) -> Option<Arc<Held>> {
         self.by_key.lock().get(&key(lease)).cloned()
     }
 
-    pub(super) fn all(&self) -> Vec<std::sync::Arc<Held>> {
+    pub(super) fn all(&self) -> Vec<Arc<Held>> {
         self.by_key.lock().values().cloned().collect()
     }
 

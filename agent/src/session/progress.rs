@@ -58,16 +58,7 @@ impl Agent {
         running: v1::StepProgress,
         end: &JobEnd,
     ) -> StepResult {
-        let stage = StepResult {
-            name: running.name.clone(),
-            outcome: end.conclusion.as_str().to_owned(),
-            conclusion: end.conclusion.as_str().to_owned(),
-            index: STAGES_FROM,
-            message: end.message.clone(),
-            started_ms: running.started_ms,
-            finished_ms: now_ms(),
-            ..StepResult::default()
-        };
+        let stage = end.of_step(&running);
         let conclusion = v1::Conclusion::from(end.conclusion).into();
         let (status, finished_ms) = (Status::Done.into(), stage.finished_ms);
         self.tell(held, v1::StepProgress { status, conclusion, finished_ms, ..running });

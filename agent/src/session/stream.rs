@@ -195,16 +195,10 @@ impl Session<'_> {
 
     async fn hear(&mut self, message: Hear, attempts: &mut JoinSet<()>) -> Result<(), Status> {
         match message {
-            Hear::Welcome(welcome) => self.welcome(welcome).await,
-            Hear::Offer(offer) => self.offer(offer, attempts),
-            Hear::Renewed(renewed) => {
-                self.renewed(renewed).await;
-                Ok(())
-            }
-            Hear::Revoke(revoke) => {
-                self.refuse(&revoke.leases).await;
-                Ok(())
-            }
+            Hear::Welcome(welcome) => self.welcome(welcome).await?,
+            Hear::Offer(offer) => self.offer(offer, attempts)?,
+            Hear::Renewed(renewed) => self.renewed(renewed).await,
+            Hear::Revoke(revoke) => self.refuse(&revoke.leases).await,
             Hear::Cancel(cancel) => {
                 self.cancel(cancel.lease.iter());
                 if let Some(held) =
@@ -212,13 +206,10 @@ impl Session<'_> {
                 {
                     held.signals.stop.cancel();
                 }
-                Ok(())
             }
-            Hear::Empty(empty) => {
-                self.agent.ordered(Some(empty));
-                Ok(())
-            }
+            Hear::Empty(empty) => self.agent.ordered(Some(empty)),
         }
+        Ok(())
     }
 
     /// Both sides now know what the other knows.

@@ -198,8 +198,7 @@ async fn git(
     if status.success() {
         return Ok(out);
     }
-    let said = errors;
-    let last = said.lines().filter(|line| !line.trim().is_empty()).take(3);
+    let last = errors.lines().filter(|line| !line.trim().is_empty()).take(3);
     let message = format!("{}: {}", what(), last.collect::<Vec<_>>().join("; "));
     Err(match is_settled(&message) || says(&message, &REFUSED) {
         true => GitError::Settled(message),

@@ -18,7 +18,7 @@ use std::time::Duration;
 use steading_base::{blocking, now_ms};
 use steading_cas::tree::{Materialize, materialize_in};
 use steading_model::{Conclusion, Digest, FailureClass, Forge};
-use steading_pipeline::job::{HiredSpec, StepResult};
+use steading_pipeline::job::HiredSpec;
 use steading_proto::v1;
 use steading_proto::v1::bridges_client::BridgesClient;
 use tokio::sync::watch;
@@ -94,21 +94,9 @@ pub(super) async fn run_runner(hired: Hired<'_>, job: &Job, place: Place<'_>) ->
     if end.conclusion == Conclusion::Failure && !end.lost {
         hired.logs.append(0, format!("##[error]{}\n", end.message).as_bytes());
     }
-    let (conclusion, finished_ms) = (end.conclusion.as_str().to_owned(), now_ms());
     end.counts.executed = 1;
-    end.result.steps.push(StepResult {
-        name: running.name.clone(),
-        outcome: conclusion.clone(),
-        conclusion,
-        message: end.message.clone(),
-        started_ms: running.started_ms,
-        finished_ms,
-        ..StepResult::default()
-    });
-    let (status, conclusion) =
-        (v1::step_progress::Status::Done, v1::Conclusion::from(end.conclusion));
-    let (status, conclusion) = (status.into(), conclusion.into());
-    agent.tell_step(held, v1::StepProgress { status, conclusion, finished_ms, ..running });
+    let step = agent.end_stage(held, running, &end);
+    end.result.steps.push(step);
     end
 }
 
@@ -267,10 +255,7 @@ fn ended(exit: Result<Exit, SupervisorError>, has_job: bool, last: &str) -> JobE
     let class = if has_job { FailureClass::User } else { FailureClass::Config };
     match exit {
         Ok(exit) if exit.succeeded() && has_job => JobEnd::empty(),
-        Ok(exit) if exit.fenced => JobEnd {
-            lost: true,
-            ..JobEnd::failed(FailureClass::AgentLost, "its lease was over".to_owned())
-        },
+        Ok(exit) if exit.fenced => JobEnd::lost("its lease was over".to_owned()),
         Ok(Exit { out_of_memory_mib: Some(_), .. }) => {
             JobEnd::failed(FailureClass::Oom, "the runner had too little memory".to_owned())
         }
@@ -280,9 +265,7 @@ fn ended(exit: Result<Exit, SupervisorError>, has_job: bool, last: &str) -> JobE
             JobEnd::failed(class, format!("the runner ended with {how}: {last}"))
         }
         Err(error @ SupervisorError::NotStarted { .. }) => JobEnd::failed(class, error.to_string()),
-        Err(error) => {
-            JobEnd { lost: true, ..JobEnd::failed(FailureClass::AgentLost, error.to_string()) }
-        }
+        Err(error) => JobEnd::lost(error.to_string()),
     }
 }
 

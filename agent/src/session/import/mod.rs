@@ -13,7 +13,6 @@ use steading_cas::tree::ENTRIES_MAX;
 use steading_model::limits::head;
 use steading_model::{Conclusion, Digest, FailureClass};
 use steading_pipeline::import::{Changed, ImportSpec, Imported, NO_MERGE, OUTPUT, TOKEN};
-use steading_pipeline::job::StepResult;
 use steading_proto::v1;
 
 use super::Agent;
@@ -58,10 +57,8 @@ impl Import<'_> {
         let Self { agent, held, job, spec, workspace, logs } = self;
         let (name, started_ms) = (format!("Fetch {}", spec.git_ref), now_ms());
         let status = v1::step_progress::Status::Running.into();
-        agent.tell_step(
-            held,
-            v1::StepProgress { name: name.clone(), status, started_ms, ..Default::default() },
-        );
+        let running = v1::StepProgress { name, status, started_ms, ..Default::default() };
+        agent.tell_step(held, running.clone());
         let (token, cancel) =
             (job.secrets.get(TOKEN).map_or("", String::as_str), held.signals.cancel.child_token());
         let mut git = Git {
@@ -100,18 +97,8 @@ impl Import<'_> {
                 (end.class, end.message) = (Some(class), message);
             }
         }
-        let (conclusion, message) = (end.conclusion.as_str().to_owned(), end.message.clone());
-        let (outcome, finished_ms) = (conclusion.clone(), now_ms());
         end.counts.executed = 1;
-        end.result.steps.push(StepResult {
-            name,
-            outcome,
-            conclusion,
-            message,
-            started_ms,
-            finished_ms,
-            ..Default::default()
-        });
+        end.result.steps.push(end.of_step(&running));
         end
     }
 
