@@ -4,7 +4,7 @@ use steading_cas::tree::{Entry, Folder};
 use steading_model::Digest;
 
 /// The content of each file.
-pub(super) fn files(tree: &Folder) -> Vec<Digest> {
+pub(crate) fn files(tree: &Folder) -> Vec<Digest> {
     let mut all = Vec::new();
     tree.visit(&mut |_, entry| {
         if let Entry::File(file) = entry {

@@ -24,7 +24,7 @@ mod lack;
 mod last;
 mod layer;
 mod left;
-mod listed;
+pub(crate) mod listed;
 mod names;
 mod order;
 mod outside;

@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use quick_xml::Reader;
 use quick_xml::events::{BytesStart, Event};
 use steading_cas::hash::digest_of;
-use steading_cas::tree::{self, Entry};
+use steading_cas::tree;
 use steading_cas::{Blobs, Dir, Kind, Store};
 use steading_model::limits::{JOB_LOG_STREAM, head};
 use steading_model::{Conclusion, Digest, DigestFunction};
@@ -19,6 +19,7 @@ use steading_pipeline::job::{StepResult, TestCase, Tested};
 
 use super::effects::written;
 use super::state::JobState;
+use crate::cached::listed;
 use crate::logs::JobLogs;
 use crate::mask::Secrets;
 
@@ -193,15 +194,8 @@ fn is_report(root: &Dir, path: &Path) -> bool {
 }
 
 fn files_of(store: Option<&Store>, trees: &[Digest]) -> HashSet<Digest> {
-    let mut files = HashSet::new();
-    for folder in trees.iter().filter_map(|root| tree::load(store?, root).ok()) {
-        folder.visit(&mut |_, entry| {
-            if let Entry::File(file) = entry {
-                files.insert(file.digest);
-            }
-        });
-    }
-    files
+    let trees = trees.iter().filter_map(|root| tree::load(store?, root).ok());
+    trees.flat_map(|tree| listed::files(&tree)).collect()
 }
 
 /// The tests of a job so far, by suite, name and file.
