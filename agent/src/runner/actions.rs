@@ -58,15 +58,9 @@ impl Job<'_> {
         given: &Given<'_>,
         reference: &ActionReference,
         host: &mut Host<'_>,
-    ) -> StepEnd {
-        let action = match self.find(reference, host).await {
-            Ok(action) => action,
-            Err(NotHad { message, class }) => return self.refused(place, class, message),
-        };
-        let inputs = match self.inputs(given, &action).await {
-            Ok(inputs) => inputs,
-            Err(message) => return self.refused(place, FailureClass::Config, message),
-        };
+    ) -> Result<StepEnd, NotHad> {
+        let action = self.find(reference, host).await?;
+        let inputs = self.inputs(given, &action).await?;
         for warning in &inputs.warnings {
             self.warn(place, warning);
         }
@@ -87,8 +81,8 @@ impl Job<'_> {
         &self,
         given: &Given<'_>,
         action: &Prepared,
-    ) -> Result<Inputs, String> {
-        self.state.evaluate(|state| inputs(state, given, action)).await
+    ) -> Result<Inputs, NotHad> {
+        self.state.evaluate(|state| inputs(state, given, action)).await.map_err(NotHad::config)
     }
 
     /// Runs one stage of an action: its file in JavaScript, or a program of its image.
@@ -99,18 +93,11 @@ impl Job<'_> {
         (action, main, inputs): (&Prepared, &str, &Inputs),
         condition: Condition<'_>,
         host: &mut Host<'_>,
-    ) -> StepEnd {
-        let services = match self.services(host).await {
-            Ok(services) => services,
-            Err(message) => return self.refused(place, FailureClass::Config, message),
-        };
+    ) -> Result<StepEnd, NotHad> {
+        let services = self.services(host).await.map_err(NotHad::config)?;
         let program = match &action.metadata.runs {
-            Runs::Docker(image, _) => self.image(given, (action, image, main), inputs).await,
-            _ => self.script(action, main, host).await,
-        };
-        let program = match program {
-            Ok(program) => program,
-            Err(NotHad { message, class }) => return self.refused(place, class, message),
+            Runs::Docker(image, _) => self.image(given, (action, image, main), inputs).await?,
+            _ => self.script(action, main, host).await?,
         };
         let variable = |name: &str| format!("INPUT_{}", name.replace(' ', "_").to_uppercase());
         let values = inputs.values.iter().map(|(name, value)| (variable(name), value.clone()));
@@ -139,7 +126,7 @@ impl Job<'_> {
             end.message =
                 format!("{was}; it asks for node {wants} and ran with {has}: --node names another");
         }
-        end
+        Ok(end)
     }
 
     /// The script of an action, and what runs it where the steps are.
@@ -256,11 +243,8 @@ impl Job<'_> {
         given: &Given<'_>,
         (action, steps, inputs): (&Prepared, &[StepSpec], &Inputs),
         host: &mut Host<'_>,
-    ) -> StepEnd {
-        let scope = match self.scope_of(given, action, inputs) {
-            Ok(scope) => scope,
-            Err(message) => return self.refused(place, FailureClass::Config, message),
-        };
+    ) -> Result<StepEnd, NotHad> {
+        let scope = self.scope_of(given, action, inputs).map_err(NotHad::config)?;
         let outer = std::mem::replace(&mut self.state.scope, scope);
         let mut whole = StepEnd::success();
         let mut refused = None;
@@ -309,7 +293,7 @@ impl Job<'_> {
             self.warn(place, &message);
             whole.fail(message);
         }
-        whole
+        Ok(whole)
     }
 
     /// What the steps of an action begin with.

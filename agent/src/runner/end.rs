@@ -73,6 +73,10 @@ impl StepEnd {
         Self::new(Conclusion::Success, "")
     }
 
+    pub(super) fn skipped() -> Self {
+        Self::new(Conclusion::Skipped, "")
+    }
+
     /// By the step's own fault.
     pub(super) fn failure(message: impl Into<String>) -> Self {
         Self::new(Conclusion::Failure, message)

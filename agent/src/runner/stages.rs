@@ -17,6 +17,7 @@ use super::scope::Scope;
 use super::state::{Condition, JobState};
 use super::turn::{Place, Turn, given, name_of, timeout_of};
 use super::{Host, JOB_ANNOTATIONS_MAX, JOB_SUMMARY_BYTES_MAX, Job};
+use crate::uses::NotHad;
 
 /// What is known of stages that are yet to come.
 #[derive(Debug, Default)]
@@ -159,7 +160,7 @@ impl Job<'_> {
             let place = self.stages.place(vec![position]);
             let began = self.begin_stage("Pre", &place, step).await;
             let end = Box::pin(self.pre(&place, step, &action, host)).await;
-            let end = self.forgiven(&place, step, end).await;
+            let end = self.forgiven(&place, step, self.or_refused(&place, end)).await;
             self.end_stage(&place, step, began, end);
         }
     }
@@ -177,7 +178,7 @@ impl Job<'_> {
             let step = &self.state.spec.steps[position];
             let place = self.stages.place(vec![position]);
             let began = self.begin_stage("Post", &place, step).await;
-            let mut whole = StepEnd::new(Conclusion::Skipped, "");
+            let mut whole = StepEnd::skipped();
             for post in posts.into_iter().rev() {
                 if self.is_over() || whole.lost {
                     break;
@@ -205,28 +206,23 @@ impl Job<'_> {
         step: &StepSpec,
         action: &Arc<Prepared>,
         host: &mut Host<'_>,
-    ) -> StepEnd {
+    ) -> Result<StepEnd, NotHad> {
         let steps = match &action.metadata.runs {
             Runs::Node(stages) | Runs::Docker(_, stages) => {
-                let Some(pre) = &stages.pre else { return StepEnd::new(Conclusion::Skipped, "") };
+                let Some(pre) = &stages.pre else { return Ok(StepEnd::skipped()) };
                 let file = (pre.as_str(), stages.pre_if.as_ref());
                 return Box::pin(self.stage(place, step, action, file, host)).await;
             }
             Runs::Composite { steps } => steps,
         };
-        let given = match self.state.evaluate(|state| given(state, step)).await {
-            Ok(given) => given,
-            Err(message) => return self.refused(place, FailureClass::Config, message),
-        };
-        let inputs = self.inputs(&given, action).await;
-        let scope = inputs.and_then(|inputs| self.scope_of(&given, action, &inputs));
-        let scope = match scope {
-            Ok(scope) => Scope { status: self.state.scope.status, ..scope },
-            Err(message) => return self.refused(place, FailureClass::Config, message),
-        };
+        let given = self.state.evaluate(|state| given(state, step)).await;
+        let given = given.map_err(NotHad::config)?;
+        let inputs = self.inputs(&given, action).await?;
+        let scope = self.scope_of(&given, action, &inputs).map_err(NotHad::config)?;
+        let scope = Scope { status: self.state.scope.status, ..scope };
         let outer = std::mem::replace(&mut self.state.scope, scope);
         let repository = action.repository.as_ref().map(|known| known.action.clone());
-        let mut whole = StepEnd::new(Conclusion::Skipped, "");
+        let mut whole = StepEnd::skipped();
         for (position, step) in steps.iter().enumerate() {
             let Some(inner) = self.fetched(step, repository.as_ref()) else { continue };
             if !self.with_pre.contains(&inner.name) || self.is_over() || whole.lost {
@@ -237,16 +233,17 @@ impl Job<'_> {
                 break;
             }
             let place = place.inner(position);
-            whole.add(Box::pin(self.pre(&place, step, &inner, host)).await);
+            let done = Box::pin(self.pre(&place, step, &inner, host)).await;
+            whole.add(self.or_refused(&place, done));
         }
         self.state.scope = outer;
-        whole
+        Ok(whole)
     }
 
     async fn post(&mut self, place: &Place, post: Post, host: &mut Host<'_>) -> StepEnd {
         let Post { step, action, scope, .. } = post;
         let Some(stages) = action.metadata.runs.stages() else {
-            return StepEnd::new(Conclusion::Skipped, "");
+            return StepEnd::skipped();
         };
         let file = (stages.post.as_deref().unwrap_or_default(), stages.post_if.as_ref());
         let outer = self.state.scope.clone();
@@ -257,7 +254,7 @@ impl Job<'_> {
         }
         let end = Box::pin(self.stage(place, &step, &action, file, host)).await;
         self.state.scope = outer;
-        end
+        self.or_refused(place, end)
     }
 
     /// Runs one stage of an action, unless its condition is against it.
@@ -268,7 +265,7 @@ impl Job<'_> {
         action: &Arc<Prepared>,
         (file, condition): (&str, Option<&Text>),
         host: &mut Host<'_>,
-    ) -> StepEnd {
+    ) -> Result<StepEnd, NotHad> {
         self.notice_cancel();
         let condition = Condition::Stage(condition);
         let decide = |state: &JobState<'_>| {
@@ -284,18 +281,13 @@ impl Job<'_> {
             let timeout = state.scope.time_left(timeout);
             Ok::<_, String>(run.then_some(Given { timeout, ..given }))
         };
-        let given = match self.state.evaluate(decide).await {
-            Ok(Some(given)) => given,
-            Ok(None) => return StepEnd::new(Conclusion::Skipped, ""),
-            Err(message) => return self.refused(place, FailureClass::Config, message),
+        let Some(given) = self.state.evaluate(decide).await.map_err(NotHad::config)? else {
+            return Ok(StepEnd::skipped());
         };
-        let inputs = match self.inputs(&given, action).await {
-            Ok(inputs) => inputs,
-            Err(message) => return self.refused(place, FailureClass::Config, message),
-        };
+        let inputs = self.inputs(&given, action).await?;
         self.stages.note(place, step, action, &self.state.scope);
         let end = self.run_stage(place, &given, (action, file, &inputs), condition, host).await;
-        self.forgiven(place, step, end).await
+        Ok(self.forgiven(place, step, self.or_refused(place, end)).await)
     }
 
     async fn begin_stage(&self, stage: &str, place: &Place, step: &StepSpec) -> (String, u64) {

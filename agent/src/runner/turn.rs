@@ -17,6 +17,7 @@ use super::step::execute;
 use super::{Host, Job};
 use crate::native;
 use crate::process::Exit;
+use crate::uses::NotHad;
 
 /// Longest name of a step that is shown, bytes.
 const STEP_NAME_BYTES_MAX: usize = 200;
@@ -99,7 +100,7 @@ impl Job<'_> {
         let undecided = matches!(decision, Ok(Err(_)));
         let began = matches!(decision, Ok(Ok(_)));
         let end = match decision {
-            Ok(Ok(None)) => StepEnd::new(Conclusion::Skipped, ""),
+            Ok(Ok(None)) => StepEnd::skipped(),
             Ok(Ok(Some((given, problem)))) => {
                 if let Some(problem) = problem {
                     self.warn(place, &format!("the step has no time limit: {problem}"));
@@ -148,7 +149,10 @@ impl Job<'_> {
             Ok(ActionReference::Native { action, .. }) if native::metadata(action).is_none() => {
                 self.leaf(place, given, None, condition, host).await
             }
-            Ok(reference) => Box::pin(self.act(place, given, &reference, host)).await,
+            Ok(reference) => {
+                let done = Box::pin(self.act(place, given, &reference, host)).await;
+                self.or_refused(place, done)
+            }
             Err(error) => {
                 self.refused(place, FailureClass::Config, format!("{error}: {}", error.hint()))
             }
@@ -227,6 +231,11 @@ impl Job<'_> {
         output.error(&message);
         let said = output.finish();
         StepEnd { said, ..StepEnd::failed(class, message) }
+    }
+
+    /// The end of what may not have begun.
+    pub(super) fn or_refused(&self, place: &Place, done: Result<StepEnd, NotHad>) -> StepEnd {
+        done.unwrap_or_else(|NotHad { message, class }| self.refused(place, class, message))
     }
 
     /// Warns of something that nothing fails by.
