@@ -4,6 +4,7 @@
 mod backup;
 mod bridges;
 mod cache;
+mod circles;
 mod cluster;
 mod cost;
 mod documents;

@@ -1,4 +1,4 @@
-//! The house rules that Cargo and clippy do not keep: who may import whom, how
+//! The house rules that Cargo and clippy do not keep: which crate may import which, how
 //! long a file may be, and that every dependency has its reason.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,9 +38,6 @@ const IMPORTS: &[(&str, &[&str])] = &[
 ];
 
 const ANY: &[&str] = &["*"];
-
-/// Crates whose modules can be read one after the other.
-const STRAIGHT: [&str; 4] = ["agent", "coordinator/core", "coordinator/pipeline", "proto"];
 
 /// What the pure crates must not even name.
 const PURE: &[(&str, &[&str])] = &[
@@ -135,53 +132,6 @@ fn no_source_file_outgrows_its_noun() {
 }
 
 #[test]
-fn modules_do_not_import_each_other_in_a_circle() {
-    for folder in STRAIGHT {
-        let found = circle(imports(&root().join(folder).join("src")));
-        assert!(found.is_empty(), "in {folder} these import each other: {found:?}");
-    }
-    let on_purpose = [("a", "b"), ("b", "c"), ("c", "a"), ("d", "a"), ("c", "e")];
-    let on_purpose = on_purpose.map(|(module, other)| (module.to_owned(), other.to_owned()));
-    assert_eq!(circle(on_purpose.into()), ["a", "b", "c"]);
-}
-
-/// Which module of a crate names which other one, but for tests.
-fn imports(folder: &Path) -> BTreeSet<(String, String)> {
-    let mut found = BTreeSet::new();
-    for path in sources().into_iter().filter(|path| path.starts_with(folder)) {
-        let below = path.strip_prefix(folder).expect("it is below").to_string_lossy().into_owned();
-        let module = below.split(['/', '.']).next().unwrap_or_default().to_owned();
-        if below.contains("tests") || ["lib", "main", "testkit"].contains(&module.as_str()) {
-            continue;
-        }
-        let text = read(&path);
-        let code = text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default();
-        let lines = code.lines().filter(|line| !line.trim_start().starts_with("//"));
-        for named in lines.flat_map(|line| line.split("crate::").skip(1)) {
-            let end = named.find(|it: char| !it.is_ascii_lowercase() && it != '_');
-            let other = &named[..end.unwrap_or(named.len())];
-            found.insert((module.clone(), other.to_owned()));
-        }
-    }
-    found.retain(|(module, other)| module != other);
-    found
-}
-
-/// Those of a circle, and between two: whoever imports none that is left goes, and whom none imports.
-fn circle(mut imports: BTreeSet<(String, String)>) -> Vec<String> {
-    loop {
-        let before = imports.len();
-        let importing: BTreeSet<String> =
-            imports.iter().map(|(module, _)| module.clone()).collect();
-        let imported: BTreeSet<String> = imports.iter().map(|(_, other)| other.clone()).collect();
-        imports.retain(|(module, other)| imported.contains(module) && importing.contains(other));
-        if imports.len() == before {
-            return importing.into_iter().collect();
-        }
-    }
-}
-
-#[test]
 fn every_file_of_tests_is_part_of_a_program() {
     for main in sources().into_iter().filter(|path| path.ends_with("tests/main.rs")) {
         let (text, folder) = (read(&main), main.parent().expect("it lies in a folder"));
@@ -245,7 +195,7 @@ fn packages() -> BTreeMap<String, Package> {
 }
 
 /// Every Rust file that git tracks or would track.
-fn sources() -> Vec<PathBuf> {
+pub(crate) fn sources() -> Vec<PathBuf> {
     // A snapshot of the source has no `.git`, and may stand in a folder that another
     // repository ignores: walk it.
     if !root().join(".git").exists() {
@@ -282,10 +232,10 @@ fn walk(dir: &Path, files: &mut Vec<PathBuf>) {
     }
 }
 
-fn root() -> PathBuf {
+pub(crate) fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("the crate is in the workspace").into()
 }
 
-fn read(path: &Path) -> String {
+pub(crate) fn read(path: &Path) -> String {
     std::fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }

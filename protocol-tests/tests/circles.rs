@@ -1,0 +1,219 @@
+//! No modules import each other in a circle, however deep they lie: those of a folder can be read one after the other.
+//!
+//! A module stands for all below it. One that uses its parent's own items, or its children, makes no circle; what the
+//! parent only passes on counts as its owner's. The sources are read as rustfmt lays them out. Not seen: a method that
+//! is called on a value whose type nobody names.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::tidy::{read, root, sources};
+
+/// Where there are none.
+const STRAIGHT: [&str; 9] = [
+    "agent",
+    "agent/cas",
+    "coordinator",
+    "coordinator/core",
+    "coordinator/pipeline",
+    "ops/cli",
+    "proto",
+    "proto/base",
+    "proto/model",
+];
+
+/// How often a name may be passed on.
+const REEXPORTS_MAX: usize = 8;
+
+#[test]
+fn modules_do_not_import_each_other_in_a_circle() {
+    let (sources, mut found) = (sources(), Vec::new());
+    for folder in STRAIGHT {
+        let top = root().join(folder).join("src");
+        let files = sources.iter().filter_map(|path| Some((path.strip_prefix(&top).ok()?, path)));
+        let files = Vec::from_iter(files.map(|(name, path)| (name.to_string_lossy(), read(path))));
+        assert!(files.len() > 1, "`{folder}` has no modules");
+        let circles = Crate::of(files.iter().map(|(name, text)| (&**name, &**text))).circles();
+        found.extend(circles.into_iter().map(|import| format!("{folder}: {import}")));
+    }
+    assert!(found.is_empty(), "these imports go round: {found:#?}");
+}
+
+#[test]
+fn a_circle_is_found_wherever_and_however_it_is_written() {
+    // `x/a.rs` uses `x/b.rs`, whose text is the first.
+    let table = [
+        ("use super::a::A;", true),
+        ("pub(crate) use crate::x::a::{self, A};", true),
+        ("use crate::{\n    y::Y,\n    x::{Own, a::A as Other},\n};", true),
+        ("fn f() { super::a::f() }", true),
+        ("use super::PassedOn;", true),
+        ("use crate::FromTheRoot;", true),
+        ("use crate::x;\nfn f() { x::a::f() }", true),
+        ("#[cfg(test)]\nmod tests {\n}\nuse super::a::A;", true),
+        ("use super::Own;", false),
+        ("use crate::y::Y;", false),
+        ("/// See [`super::a::A`].\nfn f(a: std::a::A) {}", false),
+        ("#[cfg(test)]\nmod tests {\n    use crate::x::a::A;\n}\n", false),
+        ("#[cfg(test)]\nmod below;", false),
+    ];
+    for (text, goes_round) in table {
+        let files = [
+            ("lib.rs", "pub use x::PassedOn as FromTheRoot;"),
+            ("y.rs", ""),
+            ("x/mod.rs", "pub use a::A as PassedOn;\npub struct Own(b::B);"),
+            ("x/a.rs", "use super::b::B;"),
+            ("x/b.rs", text),
+            ("x/b/below.rs", if text.contains("below") { "use crate::x::a::A;" } else { "" }),
+        ];
+        let found = Crate::of(files).circles();
+        assert_eq!(found.len(), if goes_round { 2 } else { 0 }, "{text}: {found:?}");
+    }
+    let far = [
+        ("a.rs", ""),
+        ("a/deep.rs", "use crate::b::B;"),
+        ("b.rs", "use crate::c::C;\nuse crate::e::E;"),
+        ("c.rs", "use crate::a::deep::A;"),
+        ("d.rs", "use crate::a::A;"),
+        ("e.rs", ""),
+    ];
+    assert_eq!(Crate::of(far).circles(), ["a uses b (B)", "b uses c (C)", "c uses a (A)"]);
+}
+
+/// The parts of a path between its `::`.
+type Path = Vec<String>;
+
+/// Of each module but those of tests, the paths in its code, each with the name that a `use` gives it.
+struct Crate(BTreeMap<Path, Vec<(Path, Option<String>)>>);
+
+impl Crate {
+    /// Of files by their paths below `src`.
+    fn of<'a>(files: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
+        let (mut modules, mut of_tests) = (BTreeMap::new(), Vec::new());
+        for (file, text) in files {
+            let mut module = Vec::from_iter(file.split(['/', '.']).map(str::to_owned));
+            module.retain(|part| !["rs", "mod", "lib", "main"].contains(&part.as_str()));
+            let mut code = String::new();
+            let mut lines = text.lines().filter(|line| !line.trim_start().starts_with("//"));
+            while let Some(mut line) = lines.next() {
+                if line == "#[cfg(test)]" || line.starts_with("#[cfg(all(test,") {
+                    line = lines.next().unwrap_or_default();
+                    match line.split_once("mod ").map(|(_, name)| name.strip_suffix(';')) {
+                        Some(Some(name)) => of_tests.push([&module[..], &[name.into()]].concat()),
+                        Some(None) => _ = lines.find(|line| *line == "}"),
+                        None => (),
+                    }
+                    continue;
+                }
+                code.extend([line, "\n"]);
+            }
+            modules.insert(module, paths(&code));
+        }
+        modules.retain(|module, _| !of_tests.iter().any(|tests| module.starts_with(tests)));
+        Self(modules)
+    }
+
+    /// The imports that are part of a circle, or lie between two.
+    fn circles(&self) -> Vec<String> {
+        let mut imports = BTreeMap::<_, BTreeSet<&str>>::new();
+        for (module, paths) in &self.0 {
+            for (path, _) in paths {
+                let name = path.last().map_or("", String::as_str);
+                let Some(owner) = self.owner(module, path, REEXPORTS_MAX) else { continue };
+                assert!(name != "*", "`{}` hides what it uses behind a `*`", module.join("::"));
+                if let Some(parting) = module.iter().zip(&owner).position(|(a, b)| a != b) {
+                    let pair = (module[..=parting].join("::"), owner[..=parting].join("::"));
+                    imports.entry(pair).or_default().insert(name);
+                }
+            }
+        }
+        // Whoever imports none that is left goes, and whom none imports.
+        loop {
+            let (using, used): (BTreeSet<_>, BTreeSet<_>) = imports.keys().cloned().unzip();
+            let before = imports.len();
+            imports.retain(|(module, other), _| used.contains(module) && using.contains(other));
+            if imports.len() == before {
+                break;
+            }
+        }
+        let told = imports.into_iter().map(|((module, other), names)| {
+            format!("{module} uses {other} ({})", Vec::from_iter(names).join(", "))
+        });
+        told.collect()
+    }
+
+    /// The module that has what `module` calls so; none where that is not another one of this crate.
+    fn owner(&self, module: &Path, path: &[String], turns: usize) -> Option<Path> {
+        let mut at = module.clone();
+        for (index, part) in path.iter().enumerate() {
+            let child = [&at[..], std::slice::from_ref(part)].concat();
+            match part.as_str() {
+                "crate" => at.clear(),
+                "super" => drop(at.pop()),
+                "self" => (),
+                _ if self.0.contains_key(&child) => at = child,
+                _ => {
+                    let mut names = self.0.get(&at).into_iter().flatten();
+                    let Some((from, _)) = names.find(|(_, name)| name.as_ref() == Some(part))
+                    else {
+                        return (index > 0).then_some(at);
+                    };
+                    let whole = [from, &path[index + 1..]].concat();
+                    return self.owner(&at, &whole, turns.checked_sub(1)?);
+                }
+            }
+        }
+        Some(at)
+    }
+}
+
+/// Every path of two parts or more.
+fn paths(code: &str) -> Vec<(Path, Option<String>)> {
+    let is_letter = |it: char| it.is_alphanumeric() || it == '_';
+    let (mut tokens, mut rest) = (Vec::new(), code.trim_start());
+    while let Some(first) = rest.chars().next() {
+        let length = match rest.find(|it| !is_letter(it)).unwrap_or(rest.len()) {
+            0 if rest.starts_with("::") => 2,
+            0 => first.len_utf8(),
+            word => word,
+        };
+        tokens.push(&rest[..length]);
+        rest = rest[length..].trim_start();
+    }
+    let (mut found, mut rest) = (Vec::new(), &tokens[..]);
+    while !rest.is_empty() {
+        rest = match rest {
+            ["use", tree @ ..] if tree.get(1) == Some(&"::") => add(tree, &[], true, &mut found),
+            [word, "::", ..] if word.starts_with(is_letter) => add(rest, &[], false, &mut found),
+            _ => &rest[1..],
+        };
+    }
+    found
+}
+
+/// Adds the path with which `tokens` begin, or all of a tree of them in braces. Returns what follows.
+fn add<'a>(
+    tokens: &'a [&'a str],
+    before: &[String],
+    is_use: bool,
+    found: &mut Vec<(Path, Option<String>)>,
+) -> &'a [&'a str] {
+    let with = |part: &str| [before, &[part.to_owned()]].concat();
+    let (last, name, rest) = match tokens {
+        ["{", ..] => {
+            let mut rest = tokens;
+            while matches!(rest, ["{" | ",", next, ..] if *next != "}") {
+                rest = add(&rest[1..], before, is_use, found);
+            }
+            // A comma may stand before the brace.
+            let rest = rest.strip_prefix(&[","]).unwrap_or(rest);
+            return rest.get(1..).unwrap_or_default();
+        }
+        [part, "::", rest @ ..] => return add(rest, &with(part), is_use, found),
+        [last, "as", name, rest @ ..] => (*last, *name, rest),
+        ["self", rest @ ..] => ("self", before.last().map_or("", String::as_str), rest),
+        [last, rest @ ..] => (*last, *last, rest),
+        [] => return tokens,
+    };
+    found.push((with(last), is_use.then(|| name.to_owned())));
+    rest
+}
