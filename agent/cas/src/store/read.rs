@@ -54,7 +54,7 @@ impl Store {
         // Many agents ask for the same.
         let is_lent = self.2 == Use::Lent && known == Known::Present;
         let is_right = read_whole(&file, digest.size as usize, &mut bytes).map(|()| {
-            is_lent && self.is_intact(function, digest, &bytes)
+            (is_lent && self.is_intact(function, digest, &bytes))
                 || digest_of(function, &bytes) == *digest
         });
         let there = self.stays(function, digest, &file, is_right)?

@@ -85,8 +85,10 @@ impl Functions {
     /// The function of this name, in any case, and how many arguments it takes.
     pub(super) fn find(self, name: &str) -> Option<(Function, RangeInclusive<usize>)> {
         let (_, function, arity) = KNOWN.into_iter().find(|it| it.0.eq_ignore_ascii_case(name))?;
+        if function == Function::HashFiles && !self.hash_files {
+            return None;
+        }
         match self.status {
-            _ if function == Function::HashFiles && !self.hash_files => None,
             StatusFunctions::None if function.is_status() => None,
             StatusFunctions::Step if function.is_status() => Some((function, 0..=0)),
             _ => Some((function, arity)),

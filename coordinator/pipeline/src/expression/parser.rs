@@ -99,7 +99,11 @@ impl Parser<'_> {
     }
 
     fn equality(&mut self) -> Parsed {
-        self.comparisons(true, |parser| parser.comparisons(false, Self::unary))
+        self.comparisons(true, Self::order)
+    }
+
+    fn order(&mut self) -> Parsed {
+        self.comparisons(false, Self::unary)
     }
 
     fn comparisons(&mut self, of_equality: bool, operand: fn(&mut Self) -> Parsed) -> Parsed {
