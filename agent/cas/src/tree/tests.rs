@@ -346,7 +346,8 @@ fn trees_without_end_are_refused() {
     assert_eq!(blobs_below(&farm.store, BLAKE3, &below).unwrap().len(), 41);
 
     let mut deep = farm.store.put(BLAKE3, b"").unwrap();
-    for _ in 0..DEPTH_MAX + 2 {
+    for depth in 0..DEPTH_MAX + 2 {
+        assert_eq!(tree_message(&farm.store, &deep).is_ok(), depth <= DEPTH_MAX, "{depth} deep");
         let node = reapi::DirectoryNode { name: "d".to_owned(), digest: Some(reapi_digest(&deep)) };
         let message = reapi::Directory { directories: vec![node], ..<_>::default() };
         deep = farm.store.put(BLAKE3, &message.encode_to_vec()).unwrap();

@@ -149,7 +149,7 @@ pub fn tree_message(store: &Store, root: &Digest) -> Result<reapi::Tree, TreeErr
     let mut tree = reapi::Tree { root: Some(root_message.clone()), children: Vec::new() };
     let mut seen = std::collections::HashSet::new();
     let mut level = vec![root_message];
-    for _ in 0..DEPTH_MAX {
+    for _ in 0..=DEPTH_MAX {
         let mut below = Vec::new();
         for node in level.iter().flat_map(|message| &message.directories) {
             let digest = wire_digest(node.digest.as_ref())
