@@ -116,16 +116,20 @@ pub(crate) async fn run(args: Bridge) -> Result<(), Failure> {
         Verb::Forgejo(args) => set(Forge::Forgejo, args).await,
         Verb::Gitea(args) => set(Forge::Gitea, args).await,
         Verb::Runner { name, file, coordinated } => {
-            let farm = Reach::farm(&coordinated).await?.coordinators;
-            let known =
-                all(&farm).await?.into_iter().find(|it| it.name == name).and_then(|it| it.bridge);
+            let farm = Reach::farm(&coordinated).await?;
+            let known = all(&farm.coordinators)
+                .await?
+                .into_iter()
+                .find(|it| it.name == name)
+                .and_then(|it| it.bridge);
             let known = known.ok_or_else(|| {
                 Failure::usage(format!(
                     "there is no bridge `{name}`: `stead bridge list` names them"
                 ))
             })?;
             let forge = known.forge.parse().map_err(anyhow::Error::from)?;
-            let runner = Some(runner::upload(&farm, &known.project, forge, &file).await?);
+            let runner =
+                Some(runner::upload(&farm.coordinators, &known.project, forge, &file).await?);
             let request = v1::SetRunnerRequest { name: name.clone(), runner };
             let set = farm.ask("set the runner", &request, BridgesClient::set_runner).await?;
             let version = set.runner.unwrap_or_default().version;
@@ -136,7 +140,7 @@ pub(crate) async fn run(args: Bridge) -> Result<(), Failure> {
         }
         Verb::Remove { name, coordinated } => {
             let (farm, request) =
-                (Reach::farm(&coordinated).await?.coordinators, v1::RemoveBridgeRequest { name });
+                (Reach::farm(&coordinated).await?, v1::RemoveBridgeRequest { name });
             let it = farm.ask("remove the bridge", &request, BridgesClient::remove_bridge).await?;
             let left = match it.queued + it.idle + it.busy {
                 0 => String::new(),
@@ -187,12 +191,12 @@ async fn set(forge: Forge, args: Set) -> Result<(), Failure> {
         }
         None => Ok(String::new()),
     };
-    let (key, farm) =
-        (key.map_err(Failure::Usage)?, Reach::farm(&args.coordinated).await?.coordinators);
+    let (key, farm) = (key.map_err(Failure::Usage)?, Reach::farm(&args.coordinated).await?);
     if args.key.is_some() && key.trim().is_empty() {
         return Err(Failure::usage("the file that `--key` names is empty"));
     }
-    let known = all(&farm).await?.into_iter().find(|it| it.name == name && !it.removed);
+    let known =
+        all(&farm.coordinators).await?.into_iter().find(|it| it.name == name && !it.removed);
     let known = known.and_then(|it| it.bridge);
     let labels =
         known.as_ref().filter(|_| args.labels.is_empty()).map_or(labels, |it| it.labels.clone());
@@ -207,7 +211,7 @@ async fn set(forge: Forge, args: Set) -> Result<(), Failure> {
         )));
     }
     let runner = match &args.runner {
-        Some(file) => Some(runner::upload(&farm, &project, forge, file).await?),
+        Some(file) => Some(runner::upload(&farm.coordinators, &project, forge, file).await?),
         None => None,
     };
     let bridge = v1::Bridge {

@@ -39,6 +39,11 @@ impl From<Named> for Reach {
     }
 }
 
+/// Keeps everybody from moving a part out: without the rest, the coordinator of a state is gone.
+impl Drop for Reach {
+    fn drop(&mut self) {}
+}
+
 impl Reach {
     /// Reaches the coordinator that is named, or else the state of `stead run`.
     ///
@@ -251,8 +256,8 @@ impl Reach {
     /// # Errors
     ///
     /// [`Failure::Farm`] where it cannot stop well.
-    pub async fn stop(self) -> Result<(), Failure> {
-        match self.farm {
+    pub async fn stop(mut self) -> Result<(), Failure> {
+        match self.farm.take() {
             Some(farm) => Ok(farm.stop().await?),
             None => Ok(()),
         }

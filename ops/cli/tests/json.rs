@@ -205,3 +205,14 @@ fn no_number_of_warnings_hides_an_error() {
     let all = said["annotations"].as_array().unwrap();
     assert_eq!((all.len(), all[999]["message"].as_str()), (1_000, Some("the cause")));
 }
+
+#[test]
+fn verbs_of_a_farm_are_answered_by_a_state_that_is_named() {
+    let place = Place::empty();
+    place.write("p.yml", "on: push\njobs: {a: {runs-on: host, steps: [{run: 'true'}]}}");
+    place.run(&["run", "p.yml", "--data-dir", "data"]).ended(0);
+    for words in ["bridge remove none", "bridge runner none p.yml"] {
+        let words = Vec::from_iter(words.split(' ').chain(["--data-dir", "data"]));
+        place.run(&words).ended(2).said("no bridge");
+    }
+}
