@@ -38,6 +38,8 @@ pub struct Summary {
     pub failures: Vec<Failed>,
     /// What steps and the farm remarked, in the order in which jobs ended.
     pub annotations: Vec<Remark>,
+    /// Jobs whose results cannot be read: their steps and annotations are lacking.
+    pub unread: Vec<String>,
     /// Names of what the run left; none where the farm did not say.
     pub artifacts: Option<Vec<String>>,
     /// Commands that somebody may want now.
@@ -88,6 +90,8 @@ pub struct Left {
     pub is_fetched: bool,
     /// Whether a job wrote one for people.
     pub has_summary: bool,
+    /// As in [`Summary`].
+    pub unread: Vec<String>,
     steps: BTreeMap<String, Vec<FailedStep>>,
     annotations: Vec<Remark>,
 }
@@ -180,7 +184,7 @@ impl Summary {
 
     /// The same with what the run left. `asked`: what commands about it end with, as ` run-7`.
     pub fn with(mut self, left: Left, asked: &str) -> Self {
-        let Left { artifacts, is_fetched, has_summary, mut steps, annotations } = left;
+        let Left { artifacts, is_fetched, has_summary, unread, mut steps, annotations } = left;
         for failed in &mut self.failures {
             failed.steps = steps.remove(&failed.job).unwrap_or_default();
         }
@@ -193,7 +197,7 @@ impl Summary {
         ];
         let others = others.into_iter().filter_map(|(fits, command)| fits.then_some(command));
         let next = logs.chain(others).chain(self.going_on(asked)).collect();
-        Self { next, artifacts, annotations, ..self }
+        Self { next, artifacts, annotations, unread, ..self }
     }
 
     /// Where the run may go on, the commands that are left.
@@ -294,7 +298,7 @@ mod tests {
 
     #[test]
     fn the_json_object_has_the_promised_shape() {
-        let want = r#"{"run":"run-3","result":"failure","wall_ms":1234,"jobs":{"total":4,"succeeded":1,"failed":1,"cancelled":1,"skipped":1,"unfinished":0},"steps":{"executed":3,"cached":2,"skipped":4},"cacheable":{"hit":2,"executed":1},"failures":[{"job":"job-2","name":"te\nst","class":"user","message":"exit code 1","allowed":false,"steps":[]}],"annotations":[],"artifacts":["dist"],"next":["stead logs run-3 job-2","stead artifacts get run-3 --dir artifacts","stead explain run-3"]}"#;
+        let want = r#"{"run":"run-3","result":"failure","wall_ms":1234,"jobs":{"total":4,"succeeded":1,"failed":1,"cancelled":1,"skipped":1,"unfinished":0},"steps":{"executed":3,"cached":2,"skipped":4},"cacheable":{"hit":2,"executed":1},"failures":[{"job":"job-2","name":"te\nst","class":"user","message":"exit code 1","allowed":false,"steps":[]}],"annotations":[],"unread":[],"artifacts":["dist"],"next":["stead logs run-3 job-2","stead artifacts get run-3 --dir artifacts","stead explain run-3"]}"#;
         let artifacts = || Some(vec!["dist".into()]);
         let left = |is_fetched| {
             summary().with(Left { artifacts: artifacts(), is_fetched, ..Left::default() }, " run-3")

@@ -216,3 +216,18 @@ fn verbs_of_a_farm_are_answered_by_a_state_that_is_named() {
         place.run(&words).ended(2).said("no bridge");
     }
 }
+
+#[test]
+fn a_result_that_is_gone_does_not_pass_for_one_without_annotations() {
+    let place = Place::empty();
+    place.write(
+        "p.yml",
+        "on: push\njobs: {a: {runs-on: host, steps: [{run: 'echo ::warning::x'}]}}",
+    );
+    let ask = |words: &[&str]| place.run(&[words, &["--json", "--data-dir", "data"]].concat());
+    let whole = ask(&["run", "p.yml"]).ended(0).json();
+    assert_eq!((&whole["unread"], &whole["annotations"][0]["message"]), (&json!([]), &json!("x")));
+    std::fs::remove_dir_all(place.path().join("data/coordinator/cas")).unwrap();
+    let gone = ask(&["watch", "1"]).ended(0).said("its result cannot be read").json();
+    assert_eq!([&gone["unread"], &gone["annotations"]], [&json!(["job-1"]), &json!([])]);
+}

@@ -363,7 +363,9 @@ impl Follower<'_> {
         self.screen.print(self.lines.finish(&name, id));
         let ends = self.ends.of(id);
         self.tell(ends);
-        let result = self.result(&job).await.unwrap_or_default();
+        let result = self.result(&job).await;
+        let is_unread = result.is_none() && !job.result_digest.is_empty();
+        let result = result.unwrap_or_default();
         if !self.screen.is_live() && !self.view.is_kept(id) {
             let told = |step: &&StepResult| self.view.is_told(id, step.index);
             for step in result.steps.iter().filter(|step| !told(step)) {
@@ -386,6 +388,10 @@ impl Follower<'_> {
         }
         let kept = if self.view.is_kept(id) { " (before the retry)" } else { "" };
         self.screen.verdicts(&format!("{}{kept}\n", job_line(&job)));
+        if is_unread {
+            self.left.unread.push(format!("job-{id}"));
+            self.screen.prose("  its result cannot be read: steps and annotations are lacking");
+        }
         if let Some(line) = cached_line(&result).filter(|_| self.screen.is_live()) {
             self.screen.prose(&format!("  {line}"));
         }
