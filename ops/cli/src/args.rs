@@ -257,10 +257,13 @@ pub struct Summary {
     pub run: Option<String>,
     /// The job's name, its key in the pipeline, or job-9; by default all jobs
     pub job: Option<String>,
+    /// One JSON object per line
+    #[arg(long)]
+    pub json: bool,
     #[command(flatten)]
     pub coordinated: Coordinated,
     /// Open it on the farm's page instead
-    #[arg(long, conflicts_with = "data_dir")]
+    #[arg(long, conflicts_with_all = ["json", "data_dir"])]
     pub web: bool,
 }
 

@@ -46,6 +46,13 @@ pub(crate) async fn take(args: args::Backup) -> Result<(), Failure> {
     let manifest =
         reach.ask_and_stop(async |reach| receive(reach, &args.file, keys.as_deref()).await).await?;
     let (cluster, file) = (&manifest.cluster_id, args.file.display());
+    if args.json {
+        return out::line(serde_json::json!({
+            "file": file.to_string(), "keys": keys.map(|it| it.display().to_string()),
+            "cluster": cluster, "index": manifest.index, "taken_ms": manifest.taken_ms,
+            "shared_store": manifest.shared_origin,
+        }));
+    }
     out::prose(format!("backup of cluster {cluster}, as it is now, in `{file}`"))?;
     if let Some(keys) = keys {
         out::prose(format!("key for secrets in `{}`: keep it apart", keys.display()))?;

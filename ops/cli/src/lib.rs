@@ -192,7 +192,7 @@ fn in_runtime(verb: Verb, edition: Edition) -> Result<Ended, Failure> {
                 Box::pin(web::show_run(&coordinated, Some(&run), None)).await?
             }
             Verb::Logs(args::Logs { web: true, run, job, coordinated, .. })
-            | Verb::Summary(args::Summary { web: true, run, job, coordinated })
+            | Verb::Summary(args::Summary { web: true, run, job, coordinated, .. })
             | Verb::Explain(args::Explain { web: true, run, job, coordinated, .. }) => {
                 Box::pin(web::show_run(&coordinated, run.as_deref(), job)).await?
             }

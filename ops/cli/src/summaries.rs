@@ -1,5 +1,7 @@
 //! `stead summary`: what the steps of a run wrote for people, as Markdown.
 
+use serde_json::json;
+
 use crate::args;
 use crate::exit::Failure;
 use crate::out;
@@ -18,17 +20,32 @@ pub(crate) async fn run(mut args: args::Summary) -> Result<(), Failure> {
     reach
         .ask_and_stop(async |reach| {
             let run = reach.run(crate::runs::or_newest(reach, id).await?).await?;
-            let mut found = Vec::new();
+            let (mut found, mut is_whole) = (Vec::new(), true);
             for job in jobs(&run, args.job.as_deref())? {
-                let summary = reach.sure_result(&run, job).await?.unwrap_or_default().summary;
-                if !summary.is_empty() {
-                    found.push((clean(&job.name).into_owned(), summary));
+                let result = reach.sure_result(&run, job).await?;
+                if result.is_none() && !job.result_digest.is_empty() {
+                    is_whole = false;
+                    let name = clean(&job.name);
+                    out::tell(format!(
+                        "warning: the result of `{name}` cannot be read, nor its summary\n"
+                    ));
                 }
+                let summary = result.unwrap_or_default().summary;
+                if summary.is_empty() {
+                    continue;
+                }
+                if args.json {
+                    let (run, id) = (format!("run-{}", run.run_id), format!("job-{}", job.job_id));
+                    out::line(
+                        json!({ "run": run, "job": id, "name": job.name, "markdown": summary }),
+                    )?;
+                }
+                found.push((clean(&job.name).into_owned(), summary));
             }
-            if found.is_empty() {
+            if found.is_empty() && is_whole {
                 out::tell("note: no job that has ended wrote to GITHUB_STEP_SUMMARY\n");
             }
-            out::print(document(&found))
+            if args.json { Ok(()) } else { out::print(document(&found)) }
         })
         .await
 }

@@ -162,7 +162,7 @@ async fn list(args: args::TokenList) -> Result<(), Failure> {
 /// [`Failure`].
 pub(crate) async fn deny(args: args::Deny) -> Result<(), Failure> {
     let Some(subject) = args.subject.filter(|_| !args.list) else {
-        return list_denials(&args.farm).await;
+        return list_denials(&args.farm, args.json).await;
     };
     let request =
         v1::DenyRequest { subject: subject.clone(), reason: args.reason, force: args.force };
@@ -178,9 +178,14 @@ pub(crate) async fn deny(args: args::Deny) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn list_denials(farm: &args::Farm) -> Result<(), Failure> {
+async fn list_denials(farm: &args::Farm, json: bool) -> Result<(), Failure> {
     let (farm, request) = (reach(farm)?, v1::ListDenialsRequest {});
     let listed = farm.ask("list who is denied", &request, IdentitiesClient::list_denials).await?;
+    if json {
+        return listed.denials.iter().try_for_each(|v1::Denial { subject, by, at_ms, reason }| {
+            out::line(serde_json::json!({ "subject": subject, "by": by, "at_ms": at_ms, "reason": reason }))
+        });
+    }
     let mut rows = vec![row(["DENIED", "BY", "SINCE (UTC)", "REASON"])];
     let all = listed.denials.iter();
     rows.extend(all.map(|it| row([&it.subject, &it.by, &date(it.at_ms), &it.reason])));

@@ -57,6 +57,9 @@ fn a_script_learns_where_a_run_failed_and_can_run_what_it_is_offered() {
     );
     is_as_told(&ask("runs", 0)[0], "`runs`");
     is_as_told(&ask("artifacts get 1 --dir got", 0)[0], "`artifacts get`");
+    let [summary] = &ask("summary", 0)[..] else { panic!() };
+    is_as_told(summary, "`summary`");
+    assert_eq!([&summary["job"], &summary["markdown"]], ["job-1", "made\n"]);
     let status = &ask("status", 0)[0];
     is_as_told(status, "`status`");
     assert_eq!([&status["coordinators"], &status["agents"], &status["slots_used"]], [1, 1, 0]);
@@ -85,6 +88,37 @@ fn a_script_learns_where_a_run_failed_and_can_run_what_it_is_offered() {
     let unknown = &ask("release show x", 2)[0];
     let offered = unknown["error"].as_str().unwrap().split('`').nth(3).unwrap();
     pasted(&place, &offered.into()).ended(0).said("no releases");
+}
+
+#[test]
+fn a_script_of_an_operator_learns_what_it_has_changed_and_kept() {
+    let (farm, place) = (Farm::start(), Place::empty());
+    let at = ["--coordinator", &farm.endpoint];
+    let run = |words: &str| place.run(&Vec::from_iter(words.split(' ').chain(at))).ended(0);
+    let backup = run("backup kept --include-keys --json").json();
+    is_as_told(&backup, "`backup`");
+    assert!(
+        ["file", "keys"].iter().all(|it| place.path().join(backup[it].as_str().unwrap()).exists())
+    );
+    run("project add default");
+    for (grant, changed) in [
+        ("ada run --project default", true),
+        ("ada run --project default", false),
+        ("bob run --project default", true),
+        ("ada run --project *", true),
+        ("ada read --project default", true),
+        ("bob run --project default --vouch", true),
+    ] {
+        let said = run(&format!("grant add {grant} --json")).json();
+        is_as_told(&said, "`grant add`, `grant remove`");
+        assert_eq!(said["changed"], changed, "{grant}");
+    }
+    assert_eq!(run("deny --list --json").out, "");
+    run("deny serial:ab --force --reason left");
+    let denied = run("deny --list --json").json();
+    is_as_told(&denied, "`deny --list`");
+    assert_eq!(denied["reason"], "left");
+    run(&format!("allow {}", denied["subject"].as_str().unwrap()));
 }
 
 #[test]
@@ -230,4 +264,5 @@ fn a_result_that_is_gone_does_not_pass_for_one_without_annotations() {
     std::fs::remove_dir_all(place.path().join("data/coordinator/cas")).unwrap();
     let gone = ask(&["watch", "1"]).ended(0).said("its result cannot be read").json();
     assert_eq!([&gone["unread"], &gone["annotations"]], [&json!(["job-1"]), &json!([])]);
+    ask(&["summary", "1"]).ended(0).said("the result of `a` cannot be read");
 }

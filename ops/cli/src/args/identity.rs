@@ -112,6 +112,9 @@ pub struct Deny {
     /// Show who is denied, and why
     #[arg(long, conflicts_with_all = ["subject", "reason", "force"])]
     pub list: bool,
+    /// With --list: one JSON object per line
+    #[arg(long, conflicts_with = "subject")]
+    pub json: bool,
     #[command(flatten)]
     pub farm: Farm,
 }

@@ -13,6 +13,10 @@ pub struct Backup {
     /// Also write the key that opens submitted secrets, to FILE.keys
     #[arg(long)]
     pub include_keys: bool,
+    /// Print one JSON object
+    #[arg(long)]
+    pub json: bool,
+    /// Where it goes; none may be there
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
 }

@@ -27,18 +27,26 @@ pub(crate) async fn grant(Grant { verb, coordinated, json }: Grant) -> Result<()
                 Right::Manage => v1::Right::Manage,
             };
             let request = v1::SetGrantRequest { right: right.into(), vouch, ..request(of) };
-            tell(&request, &set(farm, &request).await?, json)
+            let is_it = |it: &v1::Grant| {
+                (&it.client, &it.project, it.right, it.vouch)
+                    == (&request.client, &request.project, request.right, vouch)
+            };
+            let had = json && all(farm, String::new()).await?.iter().any(is_it);
+            tell(&request, &set(farm, &request).await?, json.then_some(!had))
         }
         GrantVerb::Remove { of, yes } => remove(farm, request(of), yes, json).await,
     })
     .await
 }
 
-async fn list(farm: &Reach, project: String, json: bool) -> Result<(), Failure> {
+async fn all(farm: &Reach, project: String) -> Result<Vec<v1::Grant>, Failure> {
     let request = v1::ListGrantsRequest { project };
-    let listed = farm.ask("list grants", &request, ProjectsClient::list_grants);
+    Ok(farm.ask("list grants", &request, ProjectsClient::list_grants).await?.grants)
+}
+
+async fn list(farm: &Reach, project: String, json: bool) -> Result<(), Failure> {
     let mut rows = vec![row(["NAME", "PROJECT", "MAY", "BY", "SINCE"])];
-    for it in listed.await?.grants {
+    for it in all(farm, project).await? {
         if json {
             out::line(json!({
                 "name": it.client, "project": it.project, "right": right(it.right()),
@@ -76,13 +84,14 @@ async fn remove(
              hint: give them rights first (`stead grant add NAME run --project PROJECT`), or say --yes",
         ));
     }
-    tell(&request, &set(farm, &request).await?, json)
+    tell(&request, &set(farm, &request).await?, json.then_some(true))
 }
 
+/// `changed`: for a program, whether the grant was another one before.
 fn tell(
     request: &v1::SetGrantRequest,
     answer: &v1::SetGrantResponse,
-    json: bool,
+    changed: Option<bool>,
 ) -> Result<(), Failure> {
     let (name, project) = (clean(&request.client), clean(&request.project));
     let gives = request.right() != v1::Right::Unspecified;
@@ -94,9 +103,9 @@ fn tell(
              somebody in: `{create}`"
         );
     }
-    if json {
+    if let Some(changed) = changed {
         return out::line(json!({
-            "changed": true, "name": name, "project": project, "right": right(request.right()),
+            "changed": changed, "name": name, "project": project, "right": right(request.right()),
             "vouch": request.vouch, "losses": losses_json(answer),
         }));
     }
