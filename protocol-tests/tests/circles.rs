@@ -1,8 +1,8 @@
 //! No modules import each other in a circle, however deep they lie: those of a folder can be read one after the other.
 //!
 //! A module stands for all below it. One that uses its parent's own items, or its children, makes no circle; what the
-//! parent only passes on counts as its owner's. The sources are read as rustfmt lays them out. Not seen: a method that
-//! is called on a value whose type nobody names.
+//! parent only passes on counts as its owner's. The sources are read as rustfmt lays them out. Not seen: calls of
+//! methods, so neither those among the files that share the `impl` of one type; aliases by `type`; modules within a file.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,6 +50,9 @@ fn a_circle_is_found_wherever_and_however_it_is_written() {
         ("use crate::FromTheRoot;", true),
         ("use crate::x;\nfn f() { x::a::f() }", true),
         ("#[cfg(test)]\nmod tests {\n}\nuse super::a::A;", true),
+        ("use super::z::A;", true),
+        ("use super::a::OnlyPassedOn;", true),
+        ("#[cfg(test)]\nmod tests {}\nuse super::a::A;\nfn f() {\n}", true),
         ("use super::Own;", false),
         ("use crate::y::Y;", false),
         ("/// See [`super::a::A`].\nfn f(a: std::a::A) {}", false),
@@ -59,9 +62,10 @@ fn a_circle_is_found_wherever_and_however_it_is_written() {
     for (text, goes_round) in table {
         let files = [
             ("lib.rs", "pub use x::PassedOn as FromTheRoot;"),
+            ("main.rs", ""),
             ("y.rs", ""),
-            ("x/mod.rs", "pub use a::A as PassedOn;\npub struct Own(b::B);"),
-            ("x/a.rs", "use super::b::B;"),
+            ("x/mod.rs", "use a as z;\npub use a::A as PassedOn;\npub struct Own(b::B);"),
+            ("x/a.rs", "use super::b::B;\npub use crate::y::OnlyPassedOn;"),
             ("x/b.rs", text),
             ("x/b/below.rs", if text.contains("below") { "use crate::x::a::A;" } else { "" }),
         ];
@@ -88,7 +92,7 @@ struct Crate(BTreeMap<Path, Vec<(Path, Option<String>)>>);
 impl Crate {
     /// Of files by their paths below `src`.
     fn of<'a>(files: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
-        let (mut modules, mut of_tests) = (BTreeMap::new(), Vec::new());
+        let (mut modules, mut of_tests) = (BTreeMap::<Path, Vec<_>>::new(), Vec::new());
         for (file, text) in files {
             let mut module = Vec::from_iter(file.split(['/', '.']).map(str::to_owned));
             module.retain(|part| !["rs", "mod", "lib", "main"].contains(&part.as_str()));
@@ -99,14 +103,15 @@ impl Crate {
                     line = lines.next().unwrap_or_default();
                     match line.split_once("mod ").map(|(_, name)| name.strip_suffix(';')) {
                         Some(Some(name)) => of_tests.push([&module[..], &[name.into()]].concat()),
-                        Some(None) => _ = lines.find(|line| *line == "}"),
-                        None => (),
+                        Some(None) if line.ends_with('{') => _ = lines.find(|line| *line == "}"),
+                        _ => (),
                     }
                     continue;
                 }
                 code.extend([line, "\n"]);
             }
-            modules.insert(module, paths(&code));
+            // `lib.rs` and `main.rs` are one.
+            modules.entry(module).or_default().extend(paths(&code));
         }
         modules.retain(|module, _| !of_tests.iter().any(|tests| module.starts_with(tests)));
         Self(modules)
@@ -118,11 +123,12 @@ impl Crate {
         for (module, paths) in &self.0 {
             for (path, _) in paths {
                 let name = path.last().map_or("", String::as_str);
-                let Some(owner) = self.owner(module, path, REEXPORTS_MAX) else { continue };
-                assert!(name != "*", "`{}` hides what it uses behind a `*`", module.join("::"));
-                if let Some(parting) = module.iter().zip(&owner).position(|(a, b)| a != b) {
-                    let pair = (module[..=parting].join("::"), owner[..=parting].join("::"));
-                    imports.entry(pair).or_default().insert(name);
+                for owner in self.way(module, path, REEXPORTS_MAX) {
+                    assert!(name != "*", "`{}` hides what it uses behind a `*`", module.join("::"));
+                    if let Some(parting) = module.iter().zip(&owner).position(|(a, b)| a != b) {
+                        let pair = (module[..=parting].join("::"), owner[..=parting].join("::"));
+                        imports.entry(pair).or_default().insert(name);
+                    }
                 }
             }
         }
@@ -141,8 +147,8 @@ impl Crate {
         told.collect()
     }
 
-    /// The module that has what `module` calls so; none where that is not another one of this crate.
-    fn owner(&self, module: &Path, path: &[String], turns: usize) -> Option<Path> {
+    /// The modules of this crate that pass on what `module` calls so, and the one that has it.
+    fn way(&self, module: &Path, path: &[String], turns: usize) -> Vec<Path> {
         let mut at = module.clone();
         for (index, part) in path.iter().enumerate() {
             let child = [&at[..], std::slice::from_ref(part)].concat();
@@ -153,20 +159,22 @@ impl Crate {
                 _ if self.0.contains_key(&child) => at = child,
                 _ => {
                     let mut names = self.0.get(&at).into_iter().flatten();
-                    let Some((from, _)) = names.find(|(_, name)| name.as_ref() == Some(part))
-                    else {
-                        return (index > 0).then_some(at);
-                    };
-                    let whole = [from, &path[index + 1..]].concat();
-                    return self.owner(&at, &whole, turns.checked_sub(1)?);
+                    let from = names.find(|(_, name)| name.as_ref() == Some(part) && turns > 0);
+                    let whole = from.map(|(from, _)| [from, &path[index + 1..]].concat());
+                    let further = whole.map(|whole| self.way(&at, &whole, turns - 1));
+                    return (index > 0)
+                        .then_some(at)
+                        .into_iter()
+                        .chain(further.unwrap_or_default())
+                        .collect();
                 }
             }
         }
-        Some(at)
+        vec![at]
     }
 }
 
-/// Every path of two parts or more.
+/// Every path of two parts or more, and those that get another name.
 fn paths(code: &str) -> Vec<(Path, Option<String>)> {
     let is_letter = |it: char| it.is_alphanumeric() || it == '_';
     let (mut tokens, mut rest) = (Vec::new(), code.trim_start());
@@ -182,7 +190,9 @@ fn paths(code: &str) -> Vec<(Path, Option<String>)> {
     let (mut found, mut rest) = (Vec::new(), &tokens[..]);
     while !rest.is_empty() {
         rest = match rest {
-            ["use", tree @ ..] if tree.get(1) == Some(&"::") => add(tree, &[], true, &mut found),
+            ["use", tree @ ..] if matches!(tree, [_, "::" | "as", ..]) => {
+                add(tree, &[], true, &mut found)
+            }
             [word, "::", ..] if word.starts_with(is_letter) => add(rest, &[], false, &mut found),
             _ => &rest[1..],
         };

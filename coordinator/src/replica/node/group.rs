@@ -309,7 +309,7 @@ impl Node {
 
     /// Whether it had better not lead, for this reason. One whose disk or origin fails hands over if
     /// it leads: each time that it is said to another, for who is to take over may be barred
-    /// itself. One whose clock is wrong does so by `peers::policy`, which knows whose is right.
+    /// itself. One whose clock is wrong does so by `replica::policy`, which knows whose is right.
     pub(crate) fn bar(&mut self, why: Bar, barred: bool) {
         self.bars.set(why, barred);
         if !barred || why == Bar::Clock || self.raw.raft.lead_transferee.is_some() {
