@@ -173,7 +173,7 @@ impl Written {
 fn assert_clear(error: &WalError, name: &str) {
     let text = error.to_string();
     assert!(text.contains("Nothing was changed"), "{name}: {text}");
-    assert!(!matches!(error, WalError::Io { .. }), "{name}: {text}");
+    assert!(!matches!(error, WalError::Io(_)), "{name}: {text}");
 }
 
 fn options() -> WalOptions {

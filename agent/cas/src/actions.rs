@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
+use steading_base::FileError;
 use steading_model::codec::Encode as _;
 use steading_model::{Digest, DigestFunction, Space};
 use steading_proto::reapi;
@@ -45,13 +46,8 @@ pub enum ActionCacheError {
     Store(#[from] StoreError),
     #[error(transparent)]
     Origin(#[from] OriginError),
-    #[error("cannot {what} `{path}`")]
-    Io {
-        what: &'static str,
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    #[error(transparent)]
+    Io(#[from] FileError),
     /// Upload them first.
     #[error("{} blobs that the result names are not in the store, the first is `{}`", .0.len(), .0[0])]
     Incomplete(Vec<Digest>),
@@ -354,8 +350,8 @@ pub(crate) fn named_blobs(
     Ok(named)
 }
 
-fn io_error(what: &'static str, path: &Path, source: io::Error) -> ActionCacheError {
-    ActionCacheError::Io { what, path: path.to_owned(), source }
+fn io_error(doing: &'static str, path: &Path, source: io::Error) -> ActionCacheError {
+    ActionCacheError::Io(FileError { doing, path: path.to_owned(), source })
 }
 
 #[cfg(test)]

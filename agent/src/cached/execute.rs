@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use nix::time::ClockId;
 use nix::unistd::geteuid;
-use steading_base::in_one_line;
 use steading_base::off_thread;
+use steading_base::{in_one_line, io_error};
 use steading_cas::tree::{self, Materialize, Modes, Mtime};
 use steading_cas::{Dir, Store, remove_tree};
 use tokio_util::sync::CancellationToken;
@@ -28,8 +28,7 @@ use super::secrets::{self, Place, open_left};
 use super::servers::working_in;
 use super::tee::Tee;
 use super::{
-    COMMAND_FILE_BYTES_MAX, COMMAND_FILES, CachedError, Context, Request, STEADING_DIR,
-    SideEffects, io_error,
+    COMMAND_FILE_BYTES_MAX, COMMAND_FILES, CachedError, Context, Request, STEADING_DIR, SideEffects,
 };
 use crate::process::{Command, Exit, OutputSink};
 use crate::sandbox::{Bind, HOME, OUTER_ABOVE_JOB, OUTER_ID, Running, SUB_COMMAND, Spec, Support};
@@ -179,7 +178,7 @@ pub(super) async fn execute(
 fn after(error: CachedError, whole: bool, network: bool) -> CachedError {
     let error = match error {
         CachedError::Tree(error) => secrets::of_inputs(error, whole),
-        error @ CachedError::Io { .. } if whole => CachedError::Unfit(in_one_line(&error)),
+        error @ CachedError::Io(_) if whole => CachedError::Unfit(in_one_line(&error)),
         error => error,
     };
     if network && error.is_harmless() { CachedError::Spent(in_one_line(&error)) } else { error }
@@ -325,7 +324,7 @@ impl Desk {
     fn give(&self, path: &Path) -> Result<(), CachedError> {
         match self.owner {
             Some((uid, gid)) => {
-                chown(path, Some(uid), Some(gid)).map_err(io_error("give away", path))
+                Ok(chown(path, Some(uid), Some(gid)).map_err(io_error("give away", path))?)
             }
             None => Ok(()),
         }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
+use steading_base::io_error;
 use steading_cas::Store;
 use steading_cas::tree::{self, CaptureOptions, Entry, Folder, Modes, Patterns, Refuse, Times};
 use steading_model::Digest;
@@ -95,7 +96,7 @@ pub(super) fn key(
     let variables = variables(request, &search)?;
     let (outputs, optional) = output_patterns(request)?;
     let workspace = request.workspace.open();
-    let workspace = workspace.map_err(super::io_error("open", request.workspace.dir()))?;
+    let workspace = workspace.map_err(io_error("open", request.workspace.dir()))?;
     let path = job_path(request, platform);
     let home = &request.workspace.seen().home;
     if let Some(folder) = path.elsewhere.iter().find(|it| *it == home || climbs(it)) {

@@ -11,6 +11,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
 use nix::time::ClockId;
+use steading_base::io_error;
 use steading_cas::name::{os, text_of};
 use steading_cas::tree::{self, CaptureOptions, DEPTH_MAX, Entry, Folder, Modes, TreeError};
 use steading_cas::{Store, threads};
@@ -21,7 +22,7 @@ use super::history::clock_ns;
 use super::key::Key;
 use super::order::{Given, Order};
 use super::unfit::MAKES_MUCH;
-use super::{CachedError, io_error, listed};
+use super::{CachedError, listed};
 use crate::clock::nanoseconds;
 
 /// Files that a thread takes out at a time. Threads in one folder wait for each other.

@@ -48,6 +48,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use steading_base::FileError;
 use steading_cas::client::{Actions, ActionsError};
 use steading_cas::tree::{PatternError, TreeError};
 use steading_cas::{Blobs, BlobsError};
@@ -224,13 +225,8 @@ pub enum CachedError {
     WorkingDirectory(String),
     #[error("the sandbox cannot be made: {0}")]
     Sandbox(String),
-    #[error("cannot {what} `{path}`")]
-    Io {
-        what: &'static str,
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    #[error(transparent)]
+    Io(#[from] FileError),
 }
 
 impl CachedError {
@@ -252,8 +248,4 @@ impl CachedError {
             _ => false,
         }
     }
-}
-
-fn io_error(what: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> CachedError {
-    move |source| CachedError::Io { what, path: path.into(), source }
 }

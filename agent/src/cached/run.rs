@@ -14,7 +14,7 @@ use std::fs;
 use std::sync::Arc;
 use std::time::Instant;
 
-use steading_base::{in_place, off_thread};
+use steading_base::{in_place, io_error, off_thread};
 use steading_cas::client::Actions;
 use steading_cas::tree;
 use steading_cas::{BlobsError, Store, remove_tree};
@@ -26,7 +26,7 @@ use super::execute::{Executed, execute};
 use super::key::{Key, key};
 use super::result::Outcome;
 use super::unfit::MISSES;
-use super::{CachedError, Context, Ran, Request, SideEffects, io_error, isolation, scan, servers};
+use super::{CachedError, Context, Ran, Request, SideEffects, isolation, scan, servers};
 use crate::process::{Exit, OutputSink};
 use crate::sandbox::Support;
 

@@ -12,14 +12,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use steading_base::in_one_line;
+use steading_base::{in_one_line, io_error};
 use steading_cas::name::{os, text_of};
 use steading_cas::tree::{Capture, DEPTH_MAX, Folder, Patterns, TreeError};
 use steading_cas::{BlobsError, Dir, Kind, Solid, Store, StoreError, StoreOptions};
 use steading_model::{Digest, DigestFunction};
 
 use super::result::Outcome;
-use super::{COMMAND_FILE_BYTES_MAX, CachedError, Request, io_error, listed};
+use super::{COMMAND_FILE_BYTES_MAX, CachedError, Request, listed};
 use crate::mask::Search;
 
 /// Makes sure that nothing masked is in what every key holds, and nobody can leave out.

@@ -4,9 +4,10 @@ use std::fs::File;
 use std::io::{BufWriter, Write as _};
 use std::path::Path;
 
+use steading_base::io_error;
 use steading_model::limits;
 
-use super::{CachedError, io_error};
+use super::CachedError;
 use crate::process::{OutputSink, Stream};
 
 /// Longest line of the log that is kept whole, bytes: above the largest command.

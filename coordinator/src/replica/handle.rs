@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use raft::eraftpb::{ConfChangeV2, Message, MessageType};
-use steading_base::blocking;
+use steading_base::{blocking, io_error};
 use tokio::sync::{oneshot, watch};
 
 use super::membership::Membership;
@@ -259,8 +259,7 @@ pub enum InstallError {
 
 /// Makes the file durable, checks it and gives it its name. Blocks.
 fn stage(incoming: &Incoming, dir: &Path, at: Position) -> Result<Staged, SnapshotError> {
-    let failed = |source| SnapshotError::Io { doing: "keep", path: dir.to_owned(), source };
-    incoming.file.sync_all().map_err(failed)?;
+    incoming.file.sync_all().map_err(io_error("keep", dir))?;
     let (header, state) = snapshot::stage(&RealFs, dir, &incoming.path, at)?;
     Ok(Staged { header, state })
 }

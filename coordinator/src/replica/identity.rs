@@ -6,6 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
+use steading_base::{FileError, io_error};
 
 use super::vfs::{RealFs, Vfs, read_all};
 use super::wal::LogId;
@@ -35,13 +36,8 @@ pub fn is_member(data_dir: &Path) -> bool {
 /// Why a directory is not this replica's.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    #[error("cannot {doing} `{}`", path.display())]
-    Io {
-        doing: &'static str,
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    #[error(transparent)]
+    Io(#[from] FileError),
     #[error("`{}` is used by another process; stop that one first", path.display())]
     Locked { path: PathBuf },
     #[error("`{}` cannot be read: put back a copy of the data directory", path.display())]
@@ -114,7 +110,7 @@ impl Identity {
         let file = match vfs.open(&path) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(io_error("open", &path)(error)),
+            Err(error) => return Err(io_error("open", &path)(error).into()),
         };
         let bytes = read_all(&*file).map_err(io_error("read", &path))?;
         let identity: Self = serde_json::from_slice(&bytes)
@@ -139,7 +135,7 @@ impl Identity {
         file.write_at(0, &bytes).map_err(io_error("write", &tmp))?;
         file.sync_all().map_err(io_error("sync", &tmp))?;
         vfs.rename(&tmp, &path).map_err(io_error("rename", &tmp))?;
-        vfs.sync_dir(dir).map_err(io_error("sync", dir))
+        Ok(vfs.sync_dir(dir).map_err(io_error("sync", dir))?)
     }
 }
 
@@ -159,9 +155,4 @@ impl DirLock {
         let taken = steading_base::try_lock(&path, 0o666).map_err(io_error("lock", &path))?;
         taken.map(Self).ok_or(IdentityError::Locked { path })
     }
-}
-
-/// For `map_err`: what was being done, and to what.
-fn io_error(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> IdentityError {
-    move |source| IdentityError::Io { doing, path: path.to_owned(), source }
 }

@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use steading_base::io_error;
 use steading_core::{FEATURE_LEVEL, State};
 
 use super::identity::{Identity, IdentityError};
@@ -37,12 +38,8 @@ pub(crate) struct Salvaged {
 /// [`StartError`].
 pub(crate) fn salvage(dir: &Path, segment_bytes: u64) -> Result<Salvaged, StartError> {
     let vfs = Arc::new(RealFs);
-    let missing = || IdentityError::Io {
-        doing: "read",
-        path: dir.join("node.json"),
-        source: std::io::ErrorKind::NotFound.into(),
-    };
-    Identity::load(&*vfs, dir)?.ok_or_else(missing)?;
+    let missing = || io_error("read", dir.join("node.json"))(std::io::ErrorKind::NotFound.into());
+    Identity::load(&*vfs, dir)?.ok_or_else(|| IdentityError::Io(missing()))?;
     let place = Place {
         vfs: vfs.clone(),
         dir: dir.to_owned(),

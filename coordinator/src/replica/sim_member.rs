@@ -207,10 +207,7 @@ impl Member {
         let at = Position { index: metadata.index, term: metadata.term };
         let (vfs, dir) = (&*self.keeper.vfs, &self.keeper.snapshots);
         let coming = dir.join(format!("0{}", snapshot::INCOMING));
-        let failed = |doing| {
-            let path = coming.clone();
-            move |source| SnapshotError::Io { doing, path, source }
-        };
+        let failed = |doing| steading_base::io_error(doing, &coming);
         let mut file = vfs.create(&coming).map_err(failed("make"))?;
         file.write_at(0, bytes).map_err(failed("write"))?;
         file.sync_all().map_err(failed("sync"))?;

@@ -8,6 +8,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use steading_base::{FileError, io_error};
 use steading_core::State;
 use steading_model::codec::{Decode, DecodeError, Encode, Reader, record};
 
@@ -29,13 +30,8 @@ const LEVEL: i32 = 1;
 /// Why a snapshot is none.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    #[error("cannot {doing} `{}`", path.display())]
-    Io {
-        doing: &'static str,
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    #[error(transparent)]
+    Io(#[from] FileError),
     #[error("snapshot is damaged: {0}")]
     Damaged(&'static str),
     #[error("snapshot cannot be decoded")]
@@ -175,7 +171,7 @@ pub(crate) fn stage(
 pub(crate) fn adopt(vfs: &dyn Vfs, dir: &Path, at: Position) -> Result<(), SnapshotError> {
     let staged = staged_path(dir, at);
     vfs.rename(&staged, &dir.join(name_of(at))).map_err(io_error("rename", &staged))?;
-    vfs.sync_dir(dir).map_err(io_error("sync", dir))
+    Ok(vfs.sync_dir(dir).map_err(io_error("sync", dir))?)
 }
 
 /// After a start: makes the staged snapshot count that the log begins with, and removes
@@ -204,7 +200,7 @@ pub(crate) fn settle(vfs: &dyn Vfs, dir: &Path, base: Position) -> Result<(), Sn
 /// [`SnapshotError::Io`]; there is none, or not any more.
 pub(crate) fn find(vfs: &dyn Vfs, dir: &Path, index: u64) -> Result<PathBuf, SnapshotError> {
     let found = list(vfs, dir)?.into_iter().find(|(at, _)| at.index == index);
-    let missing = || io_error("find", dir)(io::ErrorKind::NotFound.into());
+    let missing = || io_error("find", dir)(io::ErrorKind::NotFound.into()).into();
     found.map(|(_, path)| path).ok_or_else(missing)
 }
 
@@ -236,7 +232,7 @@ pub(crate) fn prune(
                     continue;
                 }
                 // It may be whole, and may be read the next time.
-                Err(error @ SnapshotError::Io { .. }) => {
+                Err(error @ SnapshotError::Io(_)) => {
                     tracing::warn!(path = %path.display(), %error, "a snapshot is not relied on");
                     continue;
                 }
@@ -341,7 +337,7 @@ impl<'a> Writer<'a> {
         let mut end = 0u32.to_le_bytes().to_vec();
         end.extend_from_slice(self.digests.finalize().as_bytes());
         self.put(&end)?;
-        self.file.sync_all().map_err(io_error("sync", self.path))
+        Ok(self.file.sync_all().map_err(io_error("sync", self.path))?)
     }
 
     fn put(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
@@ -413,9 +409,4 @@ fn append(out: &mut Vec<u8>, bytes: &[u8]) {
 fn take<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], DecodeError> {
     let len = usize::try_from(u64::decode(reader)?).map_err(|_| DecodeError::Truncated)?;
     reader.take(len)
-}
-
-/// For `map_err`: what was being done, and to what.
-fn io_error(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> SnapshotError {
-    move |source| SnapshotError::Io { doing, path: path.to_owned(), source }
 }

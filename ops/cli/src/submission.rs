@@ -261,7 +261,7 @@ impl Prepared {
 /// not.
 fn not_taken(dir: &Path, error: SourceError) -> Failure {
     let cause = match &error {
-        SourceError::Tree(TreeError::Io { source, .. }) => Some(source),
+        SourceError::Tree(TreeError::Io(error)) => Some(&error.source),
         SourceError::Walk(error) => error.io_error(),
         _ => None,
     };
@@ -407,7 +407,7 @@ mod tests {
     #[test]
     fn a_file_that_is_closed_to_its_submitter_is_no_fault_of_the_farm() {
         let told = |errno: nix::errno::Errno| {
-            let error = TreeError::Io { what: "open", path: "db".into(), source: errno.into() };
+            let error = TreeError::Io(steading_base::io_error("open", "db")(errno.into()));
             not_taken(Path::new("."), error.into())
         };
         let closed = told(nix::errno::Errno::EACCES);

@@ -1,10 +1,27 @@
-//! Files that are locked, and files that are replaced in one piece: a reader sees all of the new
-//! bytes, or what was there before.
+//! Files: what failed with one, those that are locked, and those that are replaced in one piece: a
+//! reader sees all of the new bytes, or what was there before.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+
+/// What could not be done, and to which file or folder.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot {doing} `{path}`")]
+pub struct FileError {
+    pub doing: &'static str,
+    pub path: PathBuf,
+    pub source: io::Error,
+}
+
+/// For `map_err`: what was being done, and to what.
+pub fn io_error(
+    doing: &'static str,
+    path: impl Into<PathBuf>,
+) -> impl FnOnce(io::Error) -> FileError {
+    move |source| FileError { doing, path: path.into(), source }
+}
 
 /// For what a power cut may take, and several may write at once. Only its owner may read it.
 ///

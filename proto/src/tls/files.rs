@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject as _;
+use steading_base::{FileError, io_error, replace_durably};
 
 use super::certificate::SpkiHash;
 
@@ -33,13 +34,8 @@ const DIR_MODE: u32 = 0o700;
 /// Why an identity directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum FilesError {
-    #[error("cannot {doing} `{}`", path.display())]
-    Io {
-        doing: &'static str,
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    #[error(transparent)]
+    Io(#[from] FileError),
     #[error("`{}` can be read by other users: chmod 600 it", .0.display())]
     Open(PathBuf),
     #[error("`{}` is longer than {FILE_BYTES_MAX} bytes", .0.display())]
@@ -87,7 +83,7 @@ impl IdentityFiles {
             certificates: read(&dir.join(CERTIFICATE))?,
             bundle: read(&dir.join(BUNDLE))?,
             retired: match read(&dir.join(RETIRED)) {
-                Err(FilesError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => {
+                Err(FilesError::Io(error)) if error.source.kind() == io::ErrorKind::NotFound => {
                     String::new()
                 }
                 read => read?,
@@ -102,7 +98,7 @@ impl IdentityFiles {
     /// [`FilesError`].
     pub fn key_or(dir: &Path, make: impl FnOnce() -> String) -> Result<String, FilesError> {
         match read_key(dir) {
-            Err(FilesError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => (),
+            Err(FilesError::Io(error)) if error.source.kind() == io::ErrorKind::NotFound => (),
             read => return read,
         }
         make_dir(dir)?;
@@ -172,19 +168,12 @@ fn read(path: &Path) -> Result<String, FilesError> {
 }
 
 fn make_dir(dir: &Path) -> Result<(), FilesError> {
-    std::fs::DirBuilder::new()
-        .recursive(true)
-        .mode(DIR_MODE)
-        .create(dir)
-        .map_err(io_error("make", dir))
+    let made = std::fs::DirBuilder::new().recursive(true).mode(DIR_MODE).create(dir);
+    Ok(made.map_err(io_error("make", dir))?)
 }
 
 /// Durable when this returns; a reader sees all of the text, or what was there before.
 fn write(dir: &Path, name: &str, text: &str, mode: u32) -> Result<(), FilesError> {
     let path = dir.join(name);
-    steading_base::replace_durably(&path, text.as_bytes(), mode).map_err(io_error("write", &path))
-}
-
-fn io_error(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> FilesError {
-    move |source| FilesError::Io { doing, path: path.to_owned(), source }
+    Ok(replace_durably(&path, text.as_bytes(), mode).map_err(io_error("write", &path))?)
 }

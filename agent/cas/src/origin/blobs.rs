@@ -20,7 +20,7 @@ use super::{Origin, OriginError, TRANSFERS_MAX, object_error};
 use crate::batches::PACKED_BLOBS_MIN;
 use crate::durable::{self, folders_above};
 use crate::hash::Hasher;
-use crate::store::{Store, StoreError};
+use crate::store::{Store, StoreError, io_error};
 
 /// Blobs up to this many bytes travel in one piece, larger ones in parts of this size.
 pub(super) const PART_BYTES: usize = 8 << 20;
@@ -256,11 +256,8 @@ impl Origin {
                 Ok::<_, std::io::Error>((file, hasher, part))
             });
             let part;
-            (file, hasher, part) = read.await.map_err(|source| StoreError::Io {
-                what: "read",
-                path: store.dir().join(digest.to_string()),
-                source,
-            })?;
+            let failed = |source| io_error("read", &store.dir().join(digest.to_string()), source);
+            (file, hasher, part) = read.await.map_err(failed)?;
             if part.is_empty() {
                 break;
             }

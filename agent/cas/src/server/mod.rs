@@ -21,8 +21,8 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use bazel_remote_apis::build::bazel::remote::asset::v1::fetch_server::FetchServer;
 use bazel_remote_apis::build::bazel::remote::asset::v1::push_server::PushServer;
-use steading_base::causes;
 use steading_base::since_epoch;
+use steading_base::{FileError, causes};
 use steading_model::Digest;
 use steading_proto::bytestream::byte_stream_server::ByteStreamServer;
 use steading_proto::reapi::action_cache_server::ActionCacheServer;
@@ -104,7 +104,7 @@ impl From<StoreError> for Status {
             StoreError::Mismatch { .. } | StoreError::TooLong { .. } => {
                 Self::invalid_argument(error.to_string())
             }
-            StoreError::Io { source, .. } => {
+            StoreError::Io(FileError { source, .. }) => {
                 // Of a full disk each try would say the same, into a log on it.
                 let now_s = since_epoch().as_secs();
                 if !is_full(source) || now_s >= FULL_TOLD_S.load(Relaxed) + FULL_PAUSE_S {
@@ -173,7 +173,7 @@ impl From<TreeError> for Status {
         match error {
             TreeError::Store(error) => error.into(),
             TreeError::Missing(digest) => not_found(&digest),
-            TreeError::Io { .. } => Self::internal(error.to_string()),
+            TreeError::Io(_) => Self::internal(error.to_string()),
             TreeError::Malformed { .. }
             | TreeError::Unsupported { .. }
             | TreeError::TooDeep { .. }
@@ -191,7 +191,7 @@ impl From<ActionCacheError> for Status {
         match error {
             ActionCacheError::Store(error) => error.into(),
             ActionCacheError::Origin(error) => error.into(),
-            ActionCacheError::Io { ref source, .. } => {
+            ActionCacheError::Io(FileError { ref source, .. }) => {
                 tracing::error!(%error, cause = %source, "the action cache failed");
                 Self::internal("the server's action cache failed: see its log")
             }

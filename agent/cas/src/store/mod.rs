@@ -33,6 +33,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use steading_base::FileError;
 use steading_model::{Digest, DigestFunction, Space};
 
 use index::{Index, Key, UseClock};
@@ -79,13 +80,8 @@ pub struct StoreOptions {
 /// Why the store could not do it.
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    #[error("cannot {what} `{path}`")]
-    Io {
-        what: &'static str,
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    #[error(transparent)]
+    Io(#[from] FileError),
     /// The sender's mistake.
     #[error("the bytes are those of `{actual}`, not of `{expected}`")]
     Mismatch { expected: Digest, actual: Digest },
@@ -438,8 +434,12 @@ impl Shared {
     }
 }
 
-fn io_error(what: &'static str, path: &Path, source: impl Into<io::Error>) -> StoreError {
-    StoreError::Io { what, path: path.to_owned(), source: source.into() }
+pub(crate) fn io_error(
+    doing: &'static str,
+    path: &Path,
+    source: impl Into<io::Error>,
+) -> StoreError {
+    StoreError::Io(FileError { doing, path: path.to_owned(), source: source.into() })
 }
 
 /// Makes a folder that nobody else may enter: what a job may not read must not be

@@ -207,7 +207,7 @@ impl Store {
         let mut source = match self.open_blob(function, digest) {
             Ok(Some(file)) => file,
             Ok(None) => return Ok(false),
-            Err(StoreError::Io { source, .. }) => return Err(errno(source)),
+            Err(StoreError::Io(error)) => return Err(errno(error.source)),
             Err(_) => return Err(Errno::EIO),
         };
         let mut tmp = self

@@ -22,6 +22,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 
+use steading_base::FileError;
 use steading_model::Digest;
 
 use crate::store::StoreError;
@@ -170,13 +171,8 @@ pub enum TreeError {
     Followed { path: PathBuf },
     #[error("`{0}` is not a path within a tree")]
     Path(String),
-    #[error("cannot {what} `{path}`")]
-    Io {
-        what: &'static str,
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    #[error(transparent)]
+    Io(#[from] FileError),
 }
 
 impl Folder {
@@ -259,11 +255,11 @@ impl Folder {
 }
 
 pub(crate) fn io_error(
-    what: &'static str,
+    doing: &'static str,
     path: impl Into<PathBuf>,
     source: impl Into<io::Error>,
 ) -> TreeError {
-    TreeError::Io { what, path: path.into(), source: source.into() }
+    TreeError::Io(FileError { doing, path: path.into(), source: source.into() })
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use nix::time::ClockId;
-use steading_base::off_thread;
+use steading_base::{io_error, off_thread};
 use steading_cas::name::os;
 use steading_cas::tree::{self, Change, Folder, Materialize, Modes, Mtime, TreeError};
 use steading_cas::{Dir, Store};
@@ -85,11 +85,8 @@ pub(super) fn apply(
     if times.is_empty() && key.outputs.is_empty() {
         return Ok(());
     }
-    let workspace = request.workspace.open().map_err(|source| TreeError::Io {
-        what: "open",
-        path: request.workspace.dir(),
-        source,
-    })?;
+    let workspace = request.workspace.open().map_err(io_error("open", request.workspace.dir()));
+    let workspace = workspace.map_err(TreeError::Io)?;
     // A folder on the way to its outputs, which the step found missing and others have made, stays as it is.
     times.retain(|path, _| {
         key.outputs.matches_as(path, made.get(path).is_some_and(|it| !it.is_folder()))

@@ -1,7 +1,9 @@
 //! Whether a step kept to what it declared, and what it lacked where it failed.
 
+use steading_base::io_error;
+
 use super::super::execute::Executed;
-use super::super::{CachedError, Ran, io_error, scan};
+use super::super::{CachedError, Ran, scan};
 use super::Step;
 use super::lost::missed;
 

@@ -37,6 +37,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
+use steading_base::{FileError, io_error};
 use steading_model::codec::Encode;
 
 pub use frame::{LogId, Position, Promise, Record};
@@ -58,13 +59,8 @@ const SEGMENT_BYTES_FIRST: u64 = 4 << 20;
 /// Why the log cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum WalError {
-    #[error("cannot {doing} `{}`", path.display())]
-    Io {
-        doing: &'static str,
-        path: PathBuf,
-        #[source]
-        source: io::Error,
-    },
+    #[error(transparent)]
+    Io(#[from] FileError),
     #[error(
         "the log is damaged: frame {seq} at byte {offset} of `{}` was on the disk once and cannot be read any more. \
          Nothing was changed. Put back a copy of the data directory, or, in a group, remove this replica and let \
@@ -320,7 +316,7 @@ impl Wal {
     }
 
     fn failed(&self, doing: &'static str, source: io::Error) -> WalError {
-        WalError::Io { doing, path: path_of(&self.options.dir, self.number), source }
+        WalError::Io(FileError { doing, path: path_of(&self.options.dir, self.number), source })
     }
 }
 
@@ -340,7 +336,7 @@ pub fn remove_segments(vfs: &dyn Vfs, paths: &[PathBuf]) -> Result<(), WalError>
     for path in paths {
         match vfs.remove(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(io_error("remove", path)(error));
+                return Err(io_error("remove", path)(error).into());
             }
             Ok(()) | Err(_) => (),
         }
@@ -359,11 +355,6 @@ pub fn holds_more_than_its_first_frame(bytes: &[u8]) -> bool {
         .map_or(0, |len| u32::from_le_bytes(*len));
     let first = frame::size_of(usize::try_from(len).unwrap_or(usize::MAX / 2));
     bytes.get(first..).is_some_and(|rest| !frame::is_zero(rest))
-}
-
-/// For `map_err`: what was being done, and to what.
-fn io_error(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> WalError {
-    move |source| WalError::Io { doing, path: path.to_owned(), source }
 }
 
 #[cfg(test)]

@@ -4,10 +4,12 @@ use std::collections::VecDeque;
 use std::path::Path;
 use std::sync::Arc;
 
+use steading_base::io_error;
+
 use super::super::vfs::{Vfs, VfsFile};
 use super::frame::{self, ALIGN, Position, Promise, Record};
 use super::segment::{Next, number_of, path_of, zero};
-use super::{SEGMENT_BYTES_MIN, Wal, WalError, WalOptions, io_error};
+use super::{SEGMENT_BYTES_MIN, Wal, WalError, WalOptions};
 
 /// How much of a segment is read at once, bytes.
 const READ_BYTES: usize = 32 << 10;

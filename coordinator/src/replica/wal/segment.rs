@@ -4,8 +4,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
+use steading_base::io_error;
+
 use super::super::vfs::{Vfs, VfsFile};
-use super::{WalError, WalOptions, io_error};
+use super::{WalError, WalOptions};
 
 /// How much is zeroed with one write, bytes. Linux may keep that as one page (a large folio), which each later
 /// entry dirties as a whole: its sync takes longer, and all of it is counted as written.
@@ -101,7 +103,7 @@ pub(super) fn prepare(
     if let Err(error) = zero(&mut *file, 0, size) {
         // It would keep all the room that there is.
         let _ = vfs.remove(&path);
-        return Err(io_error("write", &path)(error));
+        return Err(io_error("write", &path)(error).into());
     }
     file.sync_all().map_err(io_error("sync", &path))?;
     vfs.sync_dir(dir).map_err(io_error("sync", dir))?;
