@@ -5,6 +5,8 @@ use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
+use steading_base::if_there;
+
 /// Lets others pass, in a folder's mode.
 const OTHERS_PASS: u32 = 0o001;
 
@@ -19,10 +21,8 @@ pub fn closed_to_others(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut above = dir.ancestors();
     let real = loop {
         let Some(folder) = above.next() else { return Ok(Vec::new()) };
-        match folder.canonicalize() {
-            Ok(real) => break real,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => (),
-            Err(error) => return Err(error),
+        if let Some(real) = if_there(folder.canonicalize())? {
+            break real;
         }
     };
     let mut closed = Vec::new();

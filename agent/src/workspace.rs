@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 
 use nix::unistd::{getegid, geteuid};
+use steading_base::if_there;
 use steading_cas::{Dir, remove_tree};
 
 pub(crate) use folders::leaves_workspace;
@@ -224,11 +225,12 @@ impl Workspace {
 
     /// Makes the folder an empty one of the steps' user, but for what is `kept`.
     fn fresh(&self, path: &Path, mode: u32, kept: &str) -> io::Result<()> {
-        match fs::symlink_metadata(path) {
-            Ok(meta) if self.is_ours(path, &meta, mode) => return Dir::open(path)?.clear_but(kept),
-            Ok(_) => remove_tree(path)?,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => (),
-            Err(error) => return Err(error),
+        match if_there(fs::symlink_metadata(path))? {
+            Some(meta) if self.is_ours(path, &meta, mode) => {
+                return Dir::open(path)?.clear_but(kept);
+            }
+            Some(_) => remove_tree(path)?,
+            None => (),
         }
         DirBuilder::new().mode(mode).create(path)?;
         // Whatever the agent's umask is.

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use serde::{Deserialize, Serialize};
+use steading_base::if_there;
 use steading_cas::Origin;
 use steading_proto::v1::cluster_client::ClusterClient;
 use steading_proto::{leader, v1};
@@ -86,13 +87,9 @@ pub(crate) async fn join(
 /// The name cannot be read or stored.
 pub(crate) fn storage_id(data_dir: &Path) -> io::Result<String> {
     let path = data_dir.join(FILE);
-    match std::fs::read(&path) {
-        Ok(bytes) => {
-            let joining: Joining = serde_json::from_slice(&bytes)?;
-            return Ok(joining.storage_id);
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => (),
-        Err(error) => return Err(error),
+    if let Some(bytes) = if_there(std::fs::read(&path))? {
+        let joining: Joining = serde_json::from_slice(&bytes)?;
+        return Ok(joining.storage_id);
     }
     let storage_id = hex::encode(steading_base::random_bytes::<16>()?);
     let text = serde_json::to_vec(&Joining { storage_id: storage_id.clone() })?;

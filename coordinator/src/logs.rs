@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use parking_lot::Mutex;
+use steading_base::{if_there, read_at};
 use steading_model::limits::{
     JOB_LOG_STREAM, STAGES_PER_JOB_MAX, STEP_LOG_BYTES_MAX, STEPS_PER_JOB_MAX,
 };
@@ -150,13 +151,10 @@ impl Logs {
         max: usize,
     ) -> Result<Vec<u8>, LogError> {
         let path = self.file(run, work, stream);
-        let file = match File::open(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            other => other,
-        };
-        let read = file.and_then(|file| {
+        let read = if_there(File::open(&path)).and_then(|file| {
+            let Some(file) = file else { return Ok(Vec::new()) };
             let mut bytes = vec![0; max];
-            let len = read_up_to(&file, offset, &mut bytes)?;
+            let len = read_at(&file, &mut bytes, offset)?;
             bytes.truncate(len);
             // It may wait for a slow reader.
             bytes.shrink_to_fit();
@@ -170,12 +168,9 @@ impl Logs {
         let dir = self.job_dir(run, work);
         let prefix = format!("{}-", work.attempt);
         let mut streams = Vec::new();
-        let entries = match std::fs::read_dir(&dir) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(streams),
-            other => other.map_err(|source| LogError::Io { path: dir.clone(), source })?,
-        };
-        for entry in entries {
-            let entry = entry.map_err(|source| LogError::Io { path: dir.clone(), source })?;
+        let failed = |source| LogError::Io { path: dir.clone(), source };
+        for entry in if_there(std::fs::read_dir(&dir)).map_err(failed)?.into_iter().flatten() {
+            let entry = entry.map_err(failed)?;
             let name = entry.file_name();
             let number = name.to_str().and_then(|name| name.strip_prefix(&prefix));
             if let Some(number) = number.and_then(|number| number.parse().ok()) {
@@ -385,19 +380,6 @@ fn entries(dir: &Path) -> io::Result<Vec<DirEntry>> {
         }
         Err(error) => Err(error),
     }
-}
-
-fn read_up_to(file: &File, offset: u64, out: &mut [u8]) -> io::Result<usize> {
-    let mut len = 0;
-    while len < out.len() {
-        match file.read_at(&mut out[len..], offset + len as u64) {
-            Ok(0) => break,
-            Ok(more) => len += more,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => (),
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(len)
 }
 
 #[cfg(test)]

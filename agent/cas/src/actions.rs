@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
-use steading_base::FileError;
+use steading_base::{FileError, if_there};
 use steading_model::codec::Encode as _;
 use steading_model::{Digest, DigestFunction, Space};
 use steading_proto::reapi;
@@ -117,10 +117,9 @@ impl ActionCache {
         let mut bytes = Vec::with_capacity(ENTRY_BYTES_USUAL);
         // A `File`'s own `read_to_end` first asks for size and position: two system calls of each hit.
         let read = |file: fs::File| (&file).take(u64::MAX).read_to_end(&mut bytes).map(|_| file);
-        let file = match fs::File::open(&path).and_then(read) {
-            Ok(file) => file,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(source) => return Err(io_error("read", &path, source)),
+        let file = if_there(fs::File::open(&path).and_then(read));
+        let Some(file) = file.map_err(|source| io_error("read", &path, source))? else {
+            return Ok(None);
         };
         let entry = match decode(&bytes, (self.store.space(), scope), function, action) {
             Ok(entry) => entry,
@@ -248,11 +247,7 @@ impl ActionCache {
     }
 
     pub(crate) fn remove(&self, path: &Path) -> Result<(), ActionCacheError> {
-        match fs::remove_file(path) {
-            Ok(()) => Ok(()),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            Err(source) => Err(io_error("remove", path, source)),
-        }
+        if_there(fs::remove_file(path)).map(drop).map_err(|source| io_error("remove", path, source))
     }
 
     /// Counts the new entry, and removes the oldest of its folder if that is full.

@@ -7,6 +7,8 @@ use std::os::unix::fs::{MetadataExt as _, lchown};
 use std::path::Path;
 use std::process::ExitCode;
 
+use steading_base::if_there;
+
 /// The hidden sub-command that gives folders with all below them to whom the first belongs: else the agent could
 /// not remove what root made in a container, where it is not root itself.
 pub(crate) const SUB_COMMAND: &str = "__owner";
@@ -94,11 +96,8 @@ fn give_below(folder: &Path, owner: (u32, u32)) -> io::Result<()> {
         let given = lchown(entry.path(), Some(owner.0), Some(owner.1)).and_then(|()| {
             if entry.file_type()?.is_dir() { give_below(&entry.path(), owner) } else { Ok(()) }
         });
-        match given {
-            // It went meanwhile.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => (),
-            given => given?,
-        }
+        // It may have gone meanwhile.
+        if_there(given)?;
     }
     Ok(())
 }

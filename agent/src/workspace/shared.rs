@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
+use steading_base::if_there;
 use steading_cas::{Dir, remove_tree};
 
 use super::{ACTIONS, EVENT_FILE, FILES, Workspace};
@@ -111,10 +112,8 @@ impl Workspace {
 
     /// What the run is about, as all steps may read it.
     pub(crate) fn event(&self) -> io::Result<Vec<u8>> {
-        match fs::read(self.root.join(FILES).join(EVENT_FILE)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(b"{}".to_vec()),
-            event => event,
-        }
+        let event = if_there(fs::read(self.root.join(FILES).join(EVENT_FILE)))?;
+        Ok(event.unwrap_or_else(|| b"{}".to_vec()))
     }
 
     /// Reads what a step left in a shared file.
@@ -131,12 +130,9 @@ impl Workspace {
             return Ok(Vec::new());
         }
         let flags = O_NOFOLLOW | O_NONBLOCK;
-        let file = match OpenOptions::new().read(true).custom_flags(flags).open(&path) {
-            Ok(file) => file,
-            // The step deleted it: it said nothing.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(error) => return Err(error),
-        };
+        let file = if_there(OpenOptions::new().read(true).custom_flags(flags).open(&path))?;
+        // A step that deleted it said nothing.
+        let Some(file) = file else { return Ok(Vec::new()) };
         let meta = file.metadata()?;
         if !meta.is_file() {
             return Err(io::Error::new(

@@ -4,11 +4,11 @@
 //! Everything is made beside the replica's directory and takes its place at the end, by
 //! one exchange of names: a power cut leaves what was there, or all of the new.
 
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
+use steading_base::if_there;
 use steading_core::{FEATURE_LEVEL, Proposal, State};
 
 use super::identity::{FIRST_REPLICA, Identity};
@@ -52,11 +52,8 @@ pub(crate) fn found(
     drop(state.take_writes());
 
     let new = dir.with_extension("new");
-    match std::fs::remove_dir_all(&new) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(io_error(&new)(error)),
-        // Of a try that was cut off.
-        _ => (),
-    }
+    // Of a try that was cut off.
+    if_there(std::fs::remove_dir_all(&new)).map_err(io_error(&new))?;
     let snapshots = new.join("snapshots");
     for dir in [&new, &snapshots] {
         vfs.create_dir(dir).map_err(io_error(dir))?;

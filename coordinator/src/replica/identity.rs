@@ -2,11 +2,10 @@
 //! that a directory without it holds nothing that was ever acknowledged.
 
 use std::fs::File;
-use std::io;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use steading_base::{FileError, io_error};
+use steading_base::{FileError, if_there, io_error};
 
 use super::vfs::{RealFs, Vfs, read_all};
 use super::wal::LogId;
@@ -107,11 +106,8 @@ impl Identity {
     /// [`IdentityError`].
     pub(crate) fn load(vfs: &dyn Vfs, dir: &Path) -> Result<Option<Self>, IdentityError> {
         let path = dir.join(FILE);
-        let file = match vfs.open(&path) {
-            Ok(file) => file,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(io_error("open", &path)(error).into()),
-        };
+        let file = if_there(vfs.open(&path)).map_err(io_error("open", &path))?;
+        let Some(file) = file else { return Ok(None) };
         let bytes = read_all(&*file).map_err(io_error("read", &path))?;
         let identity: Self = serde_json::from_slice(&bytes)
             .map_err(|source| IdentityError::Damaged { path: path.clone(), source })?;

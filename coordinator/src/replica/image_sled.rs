@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
+use steading_base::if_there;
 
 use super::image::{ImageError, ImageStore, Write, free_name};
 
@@ -129,8 +130,7 @@ fn remove_beyond(aside: &Path) {
         return;
     };
     if let Some(old) = number.checked_sub(SET_ASIDE_MAX)
-        && let Err(error) = std::fs::remove_dir_all(aside.with_extension(old.to_string()))
-        && error.kind() != std::io::ErrorKind::NotFound
+        && let Err(error) = if_there(std::fs::remove_dir_all(aside.with_extension(old.to_string())))
     {
         tracing::warn!(%error, "cannot remove an image that was set aside");
     }

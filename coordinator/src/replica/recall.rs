@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use steading_base::if_there;
 
 use super::vfs::{Vfs, read_all};
 
@@ -95,11 +96,8 @@ impl Recall {
     ///
     /// The disk's.
     pub(crate) fn verdict(&self) -> io::Result<Option<String>> {
-        match self.vfs.open(&self.verdict_path()) {
-            Ok(file) => Ok(Some(String::from_utf8_lossy(&read_all(&*file)?).into_owned())),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        }
+        let Some(file) = if_there(self.vfs.open(&self.verdict_path()))? else { return Ok(None) };
+        Ok(Some(String::from_utf8_lossy(&read_all(&*file)?).into_owned()))
     }
 
     /// Makes it so that this replica never goes on.

@@ -3,7 +3,7 @@
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 /// What could not be done, and to which file or folder.
@@ -21,6 +21,36 @@ pub fn io_error(
     path: impl Into<PathBuf>,
 ) -> impl FnOnce(io::Error) -> FileError {
     move |source| FileError { doing, path: path.into(), source }
+}
+
+/// None where the file or folder is not there.
+///
+/// # Errors
+///
+/// What else the file system says.
+pub fn if_there<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+/// Reads up to `buffer.len()` bytes at `offset`; fewer only at the end.
+///
+/// # Errors
+///
+/// What the file system says.
+pub fn read_at(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
+    let mut filled = 0;
+    while filled < buffer.len() {
+        match file.read_at(&mut buffer[filled..], offset + filled as u64) {
+            Ok(0) => break,
+            Ok(count) => filled += count,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => (),
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(filled)
 }
 
 /// For what a power cut may take, and several may write at once. Only its owner may read it.
@@ -41,10 +71,7 @@ pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
 ///
 /// What the file system says.
 pub fn check_writable(dir: &Path) -> io::Result<()> {
-    match tempfile::tempfile_in(dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        made => made.map(drop),
-    }
+    if_there(tempfile::tempfile_in(dir)).map(drop)
 }
 
 /// For what has one writer, and must be on the disk when this returns. `mode`: as for `open`.
@@ -56,10 +83,7 @@ pub fn replace_durably(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     let mut new = path.as_os_str().to_owned();
     new.push(".tmp");
     // What a power cut left may have another mode.
-    match fs::remove_file(&new) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        Ok(()) | Err(_) => (),
-    }
+    if_there(fs::remove_file(&new))?;
     let mut file = File::options().write(true).create_new(true).mode(mode).open(&new)?;
     file.write_all(bytes)?;
     file.sync_all()?;

@@ -9,5 +9,7 @@ mod random;
 pub use blocking::{Panicked, blocking, in_place, off_thread};
 pub use causes::{causes, in_one_line};
 pub use clock::{now_ms, since_epoch};
-pub use files::{FileError, check_writable, io_error, replace, replace_durably, try_lock};
+pub use files::{
+    FileError, check_writable, if_there, io_error, read_at, replace, replace_durably, try_lock,
+};
 pub use random::{jittered, random, random_bytes, uuid};

@@ -16,7 +16,7 @@ use http_body_util::{BodyExt as _, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
-use steading_base::{in_one_line, now_ms, off_thread};
+use steading_base::{in_one_line, now_ms, off_thread, read_at};
 use steading_model::Digest;
 use steading_proto::{reapi, reapi_digest};
 use tonic::body::Body;
@@ -25,7 +25,7 @@ use super::Door;
 use crate::actions::ActionCacheError;
 use crate::entry::ActionEntry;
 use crate::hash::{FUNCTION, digest_of};
-use crate::store::{Store, read_at};
+use crate::store::Store;
 use crate::tree::wire_digest;
 
 /// What paths begin with, and whose they are.

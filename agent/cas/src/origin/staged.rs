@@ -13,7 +13,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use steading_base::off_thread;
+use steading_base::{if_there, off_thread};
 
 use super::{Origin, OriginError};
 
@@ -37,13 +37,10 @@ impl Origin {
         let now = off_thread(move || tempfile::tempfile_in(dir)?.metadata()?.modified());
         let (now, mut removed) = (now.await.map_err(failed)?, 0);
         while let Some(folder) = left.pop() {
-            match off_thread(move || sweep(&folder, now)).await {
-                Ok((count, below)) => {
-                    removed += count;
-                    left.extend(below);
-                }
-                Err(error) if error.kind() == io::ErrorKind::NotFound => (),
-                Err(error) => return Err(failed(error)),
+            let swept = off_thread(move || sweep(&folder, now)).await;
+            if let Some((count, below)) = if_there(swept).map_err(failed)? {
+                removed += count;
+                left.extend(below);
             }
         }
         Ok(removed)

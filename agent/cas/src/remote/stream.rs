@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use steading_base::off_thread;
+use steading_base::{off_thread, read_at};
 use steading_model::Digest;
 use steading_proto::bytestream::{
     QueryWriteStatusRequest, ReadRequest, ReadResponse, WriteRequest,
@@ -23,7 +23,7 @@ use tonic::{Code, Streaming};
 use super::{CONCURRENT_REQUESTS, RemoteBlobs};
 use crate::budget::in_turn;
 use crate::failure::BlobsError;
-use crate::store::{BlobWriter, Store, StoreError, read_at};
+use crate::store::{BlobWriter, Store, StoreError};
 
 /// Bytes of one message of a stream.
 const CHUNK_BYTES: usize = 1 << 20;

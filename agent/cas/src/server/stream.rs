@@ -5,7 +5,7 @@ use std::io::{self, Write as _};
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
-use steading_base::off_thread;
+use steading_base::{off_thread, read_at};
 use steading_model::{Digest, DigestFunction};
 use steading_proto::bytestream::byte_stream_server::ByteStream;
 use steading_proto::bytestream::{
@@ -21,7 +21,7 @@ use super::not_found;
 use super::partial::{PARTIAL_UPLOAD_TIME, PartialUploads};
 use crate::budget::room_for;
 use crate::hash::Hasher;
-use crate::store::{BlobWriter, Store, StoreError, read_at};
+use crate::store::{BlobWriter, Store, StoreError};
 
 /// Bytes of one message of a read.
 const CHUNK_BYTES: usize = 1 << 20;

@@ -33,11 +33,11 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
-use steading_base::FileError;
+use steading_base::{FileError, if_there};
 use steading_model::{Digest, DigestFunction, Space};
 
 use index::{Index, Key, UseClock};
-pub(crate) use read::{Linked, read_at};
+pub(crate) use read::Linked;
 pub(crate) use write::{FIXED_TIME_S, hash_reader, is_full};
 pub use writer::BlobWriter;
 
@@ -458,11 +458,7 @@ fn sweep(tmp: &Path) -> Result<(), StoreError> {
     if fs::read_dir(tmp).is_ok_and(|mut left| left.next().is_none()) {
         return Ok(());
     }
-    match fs::remove_dir_all(tmp) {
-        Ok(()) => (),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => (),
-        Err(source) => return Err(io_error("sweep out", tmp, source)),
-    }
+    if_there(fs::remove_dir_all(tmp)).map_err(|source| io_error("sweep out", tmp, source))?;
     make_dir(tmp)
 }
 

@@ -4,13 +4,12 @@ use std::fs::File;
 use std::io;
 use std::num::NonZeroU32;
 use std::os::fd::AsFd;
-use std::os::unix::fs::FileExt;
 
 use bytes::Bytes;
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag};
 use nix::sys::stat::{FileStat, Mode, fstat};
-use steading_base::off_thread;
+use steading_base::{off_thread, read_at};
 use steading_model::{Digest, DigestFunction};
 
 use super::index::{Key, Known, Twin};
@@ -431,18 +430,4 @@ pub(crate) enum Linked {
     Missing,
     /// The file system takes no more links of this file: copy it.
     TooMany,
-}
-
-/// Reads up to `buffer.len()` bytes at `offset`; fewer only at the end.
-pub(crate) fn read_at(file: &File, buffer: &mut [u8], offset: u64) -> io::Result<usize> {
-    let mut filled = 0;
-    while filled < buffer.len() {
-        match file.read_at(&mut buffer[filled..], offset + filled as u64) {
-            Ok(0) => break,
-            Ok(count) => filled += count,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => (),
-            Err(error) => return Err(error),
-        }
-    }
-    Ok(filled)
 }

@@ -33,11 +33,11 @@ mod segment;
 
 use std::collections::VecDeque;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
-use steading_base::{FileError, io_error};
+use steading_base::{FileError, if_there, io_error};
 use steading_model::codec::Encode;
 
 pub use frame::{LogId, Position, Promise, Record};
@@ -334,12 +334,7 @@ impl Drop for Wal {
 /// [`WalError::Io`]. What is left is removed by a later cut.
 pub fn remove_segments(vfs: &dyn Vfs, paths: &[PathBuf]) -> Result<(), WalError> {
     for path in paths {
-        match vfs.remove(path) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(io_error("remove", path)(error).into());
-            }
-            Ok(()) | Err(_) => (),
-        }
+        if_there(vfs.remove(path)).map_err(io_error("remove", path))?;
         if let Some(dir) = path.parent() {
             vfs.sync_dir(dir).map_err(io_error("sync", dir))?;
         }
