@@ -6,8 +6,6 @@
 //! within that time that it differs from theirs, and take the lead from its replica.
 //! Where nobody does (the others jumped as well, or there are none) it was set right.
 
-use std::time::SystemTime;
-
 use nix::time::{ClockId, clock_gettime};
 use steading_model::Timestamp;
 
@@ -38,9 +36,8 @@ pub(crate) struct Clock {
 impl Clock {
     /// What to stamp now.
     pub(crate) fn now(&mut self) -> Timestamp {
-        let wall = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
+        let wall_ms = steading_base::now_ms();
         let boot = clock_gettime(ClockId::CLOCK_BOOTTIME);
-        let wall_ms = wall.map_or(0, |wall| wall.as_millis() as u64);
         let boot_ms = boot.map_or(0, |boot| {
             let (seconds, nanoseconds) = (boot.tv_sec().max(0), boot.tv_nsec().max(0));
             seconds as u64 * 1_000 + nanoseconds as u64 / 1_000_000

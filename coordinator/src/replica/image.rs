@@ -13,6 +13,7 @@ use steading_core::State;
 use steading_model::codec::{Decode, DecodeError, Encode, record};
 
 use super::membership::Membership;
+use super::snapshot::Header;
 use super::wal::Position;
 
 /// Largest row, bytes. Larger values would go to files of their own in sled, which it
@@ -71,21 +72,10 @@ pub trait ImageStore: Debug + Send {
     fn set_aside(&mut self) -> Result<(), ImageError>;
 }
 
-/// What the image is an image of.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ImageMeta {
-    pub applied: Position,
-    pub membership: Membership,
-    pub chain: [u8; 32],
-    /// As in [`super::snapshot::Header`].
-    pub hashed_by: u32,
-}
-
 /// The row behind [`META_KEY`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct MetaRow {
-    index: u64,
-    term: u64,
+    at: Position,
     membership: Membership,
     chain: [u8; 32],
     hashed_by: u32,
@@ -95,7 +85,7 @@ struct MetaRow {
     sum_high: u64,
 }
 
-record! { MetaRow { index, term, membership, chain, rows, sum_low, sum_high, hashed_by } }
+record! { MetaRow { at, membership, chain, rows, sum_low, sum_high, hashed_by } }
 
 /// The image, with the digest over all of its rows.
 #[derive(Debug)]
@@ -115,7 +105,7 @@ impl Image {
     /// # Errors
     ///
     /// [`ImageError`]; then the image should be set aside.
-    pub(crate) fn load(&mut self) -> Result<Option<(ImageMeta, State)>, ImageError> {
+    pub(crate) fn load(&mut self) -> Result<Option<(Header, State)>, ImageError> {
         let mut meta = None;
         let mut rows = Vec::new();
         let mut sum = 0u128;
@@ -151,9 +141,8 @@ impl Image {
         if state.chain() != row.chain {
             return Err(ImageError::ChainDiffers);
         }
-        let applied = Position { index: row.index, term: row.term };
-        let MetaRow { membership, chain, hashed_by, .. } = row;
-        Ok(Some((ImageMeta { applied, membership, chain, hashed_by }, state)))
+        let MetaRow { at, membership, chain, hashed_by, .. } = row;
+        Ok(Some((Header { at, membership, chain, hashed_by }, state)))
     }
 
     /// Brings the image to `meta` by `writes`, all or nothing.
@@ -161,7 +150,7 @@ impl Image {
     /// # Errors
     ///
     /// [`ImageError`]; then the image should be set aside.
-    pub(crate) fn write(&mut self, meta: &ImageMeta, writes: Vec<Write>) -> Result<(), ImageError> {
+    pub(crate) fn write(&mut self, meta: &Header, writes: Vec<Write>) -> Result<(), ImageError> {
         let mut batch = Vec::with_capacity(writes.len() + 1);
         let (mut rows, mut sum) = (self.rows, self.sum);
         for (key, value) in writes {
@@ -185,8 +174,7 @@ impl Image {
             batch.push((stored_key, stored));
         }
         let row = MetaRow {
-            index: meta.applied.index,
-            term: meta.applied.term,
+            at: meta.at,
             membership: meta.membership.clone(),
             chain: meta.chain,
             hashed_by: meta.hashed_by,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use steading_core::State;
 
-use super::image::{Image, ImageMeta, Write};
+use super::image::{Image, Write};
 use super::recall::Remembered;
 use super::snapshot::{self, Header};
 use super::vfs::Vfs;
@@ -16,7 +16,7 @@ use super::wal::{self, Position};
 #[derive(Debug)]
 pub(crate) enum Job {
     Checkpoint {
-        meta: ImageMeta,
+        meta: Header,
         writes: Writes,
         /// Of the other members.
         remembered: Option<Remembered>,
@@ -87,7 +87,7 @@ impl Keeper {
         }
     }
 
-    fn checkpoint(&mut self, meta: &ImageMeta, writes: Writes) -> bool {
+    fn checkpoint(&mut self, meta: &Header, writes: Writes) -> bool {
         let written = match writes {
             Writes::Changes(writes) => self.image.write(meta, writes),
             Writes::All(state) => self.image.empty().and_then(|()| {

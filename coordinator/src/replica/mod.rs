@@ -107,17 +107,10 @@ impl Options {
 
     /// For one that lives in another program and starts often. Each start reads the log back to the
     /// older snapshot, and applies it from the image on: both are kept short.
-    pub const fn embedded(dir: PathBuf) -> Self {
+    pub fn embedded(dir: PathBuf) -> Self {
         let cadence =
             Cadence { checkpoint_entries: 150, checkpoint_ms: 30_000, snapshot_bytes: 256 << 10 };
-        Self {
-            dir,
-            segment_bytes: 4 << 20,
-            cadence,
-            join: None,
-            feature_level: FEATURE_LEVEL,
-            recalls: false,
-        }
+        Self { segment_bytes: 4 << 20, cadence, recalls: false, ..Self::server(dir) }
     }
 }
 

@@ -21,10 +21,10 @@ use steading_model::Timestamp;
 use steading_model::codec::{Decode, DecodeError, Encode, Reader};
 use tokio::sync::{mpsc, oneshot};
 
-use super::image::ImageMeta;
 use super::log::Log;
 use super::membership::Membership;
 use super::reads::{Reader_, Reads};
+use super::snapshot::Header;
 use super::wal::{Position, WalError};
 use super::{ProposeError, slog_bridge};
 
@@ -167,7 +167,7 @@ pub(crate) struct Node {
     patience: Patience,
     /// The newest feature level that this version knows.
     known: u32,
-    /// As in [`super::snapshot::Header`], of what is applied.
+    /// As in [`Header`], of what is applied.
     hashed_by: u32,
     /// Why it cannot go on, found between two rounds.
     failed: Option<ReplicaError>,
@@ -194,12 +194,12 @@ impl Node {
         replica: u64,
         log: Log,
         state: State,
-        meta: &ImageMeta,
+        meta: &Header,
         keeping: (Cadence, bool),
         (memory, start): (Memory, u64),
     ) -> Result<Self, ReplicaError> {
         let (cadence, image_is_current) = keeping;
-        let applied = meta.applied;
+        let applied = meta.at;
         let single = Membership::from(log.conf_state()).is_single(replica);
         let raw =
             RawNode::new(&group::config(replica, applied.index), log, &slog_bridge::logger())?;
@@ -210,7 +210,7 @@ impl Node {
             state,
             applied,
             waiters: BTreeMap::new(),
-            reads: Reads::new(replica),
+            reads: Reads::new(replica, start),
             ticks: 0,
             heard: BTreeMap::new(),
             leads: 0,
@@ -228,7 +228,6 @@ impl Node {
         };
         // Who was alone when the image was written may have others since.
         let single = single && node.knows_members();
-        node.reads.set_start(start);
         if !node.memory.begin(start, single) && single {
             node.raw.campaign()?;
         }

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use steading_core::State;
 
 use super::identity::{FIRST_REPLICA, Identity, IdentityError, Joined};
-use super::image::{Image, ImageMeta, ImageStore};
+use super::image::{Image, ImageStore};
 use super::keeper::Keeper;
 use super::log::Log;
 use super::membership::Membership;
 use super::node::{Cadence, Memory, Node, ReplicaError};
 use super::recall::Recall;
-use super::snapshot::{self, SnapshotError};
+use super::snapshot::{self, Header, SnapshotError};
 use super::vfs::Vfs;
 use super::wal::{Position, Promise, Record, Recovered, Wal, WalError, WalOptions};
 
@@ -138,12 +138,12 @@ pub(crate) fn open(
     };
     tracing::debug!(
         entries = recovered.entries.len(),
-        applied = meta.applied.index,
+        applied = meta.at.index,
         torn = recovered.torn,
         image = current,
         "log.opened"
     );
-    let log = Log::new(wal, recovered, meta.applied, newest, (&meta.membership).into());
+    let log = Log::new(wal, recovered, meta.at, newest, (&meta.membership).into());
     let start = random()?.first_chunk().map_or(0, |start| u64::from_le_bytes(*start));
     let (keeping, memory) = ((place.cadence, current), (memory, start));
     let node = Node::new(identity.replica_id, log, state, &meta, keeping, memory)?;
@@ -225,7 +225,7 @@ fn clear_unfinished(place: &Place) -> Result<(), StartError> {
 pub(super) fn read_image(
     image: &mut Image,
     recovered: &Recovered,
-) -> Result<Option<(ImageMeta, State)>, StartError> {
+) -> Result<Option<(Header, State)>, StartError> {
     let loaded = match image.load() {
         Ok(Some(loaded)) => loaded,
         Ok(None) => return Ok(None),
@@ -238,7 +238,7 @@ pub(super) fn read_image(
         }
     };
     // Too old to go on from (a restored copy, say): a snapshot reaches further.
-    let reachable = reaches(recovered, loaded.0.applied, "image")?;
+    let reachable = reaches(recovered, loaded.0.at, "image")?;
     Ok(reachable.then_some(loaded))
 }
 
@@ -249,13 +249,12 @@ pub(super) fn read_snapshot(
     dir: &Path,
     recovered: &Recovered,
     identity: &Identity,
-) -> Result<(ImageMeta, State), StartError> {
+) -> Result<(Header, State), StartError> {
     for (_, path) in snapshot::list(vfs, dir)? {
         match snapshot::load(vfs, &path) {
             Ok((header, state)) => {
                 if reaches(recovered, header.at, "snapshot")? {
-                    let snapshot::Header { at: applied, membership, chain, hashed_by } = header;
-                    return Ok((ImageMeta { applied, membership, chain, hashed_by }, state));
+                    return Ok((header, state));
                 }
             }
             Err(error) => {
@@ -271,9 +270,7 @@ pub(super) fn read_snapshot(
         base => return Err(StartError::NothingToStartFrom { base: base.index }),
     };
     let state = State::default();
-    let (applied, chain) = (recovered.base, state.chain());
-    let meta = ImageMeta { applied, membership, chain, hashed_by: 0 };
-    Ok((meta, state))
+    Ok((Header { at: recovered.base, membership, chain: state.chain(), hashed_by: 0 }, state))
 }
 
 /// Whether the log goes on from `held`.

@@ -50,21 +50,17 @@ pub(crate) struct Reads {
 }
 
 impl Reads {
-    pub(crate) const fn new(replica: u64) -> Self {
+    /// `start` must differ from that of every other start of this replica.
+    pub(crate) const fn new(replica: u64, start: u64) -> Self {
         Self {
             replica,
-            start: 0,
+            start,
             last: 0,
             asked_at: 0,
             new: Vec::new(),
             asked: BTreeMap::new(),
             ready: BTreeMap::new(),
         }
-    }
-
-    /// `start` must differ from that of every other start of this replica.
-    pub(crate) const fn set_start(&mut self, start: u64) {
-        self.start = start;
     }
 
     pub(crate) fn add(&mut self, reads: Vec<Reader_>, lead: bool, tick: u64) {

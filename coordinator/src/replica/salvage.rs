@@ -60,10 +60,10 @@ pub(crate) fn salvage(dir: &Path, segment_bytes: u64) -> Result<Salvaged, StartE
         Some(found) => found,
         None => read_snapshot(&*vfs, &dir.join("snapshots"), &recovered, &identity)?,
     };
-    let mut last = meta.applied;
+    let mut last = meta.at;
     for record in recovered.entries {
         let Record::Entry { at, kind, data, .. } = record else { continue };
-        if at.index <= meta.applied.index {
+        if at.index <= meta.at.index {
             continue;
         }
         last = at;

@@ -42,7 +42,7 @@ pub enum SnapshotError {
     ChunkTooLarge(usize),
 }
 
-/// What the snapshot is of.
+/// What a snapshot, or the image, is of.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
     pub at: Position,
@@ -53,16 +53,7 @@ pub(crate) struct Header {
     pub hashed_by: u32,
 }
 
-#[derive(Debug)]
-struct HeaderRow {
-    index: u64,
-    term: u64,
-    membership: Membership,
-    chain: [u8; 32],
-    hashed_by: u32,
-}
-
-record! { HeaderRow { index, term, membership, chain, hashed_by } }
+record! { Header { at, membership, chain, hashed_by } }
 
 /// Writes a snapshot of `state`, reads it back and compares.
 ///
@@ -78,14 +69,7 @@ pub(crate) fn write(
     let path = dir.join(name_of(header.at));
     let tmp = path.with_extension("tmp");
     let mut writer = Writer::new(vfs.create(&tmp).map_err(io_error("make", &tmp))?, &tmp)?;
-    let row = HeaderRow {
-        index: header.at.index,
-        term: header.at.term,
-        membership: header.membership.clone(),
-        chain: header.chain,
-        hashed_by: header.hashed_by,
-    };
-    writer.chunk(&row.to_bytes())?;
+    writer.chunk(&header.to_bytes())?;
     let mut chunk = Vec::new();
     for (key, value) in state.rows() {
         append(&mut chunk, &key);
@@ -286,7 +270,7 @@ fn read(
         return Err(SnapshotError::Damaged("it is of another format"));
     }
     let first = source.chunk()?.ok_or(SnapshotError::Damaged("it is empty"))?;
-    let row = HeaderRow::from_bytes(&first)?;
+    let header = Header::from_bytes(&first)?;
     while let Some(chunk) = source.chunk()? {
         let mut reader = Reader::new(&chunk);
         while !reader.is_empty() {
@@ -297,12 +281,7 @@ fn read(
             }
         }
     }
-    Ok(Header {
-        at: Position { index: row.index, term: row.term },
-        membership: row.membership,
-        chain: row.chain,
-        hashed_by: row.hashed_by,
-    })
+    Ok(header)
 }
 
 struct Writer<'a> {

@@ -279,16 +279,12 @@ impl Node {
             return false;
         }
         // One at a time: another target would begin anew.
-        let to = to.or(self.raw.raft.lead_transferee).or_else(|| self.successor());
+        let to =
+            to.or(self.raw.raft.lead_transferee).or_else(|| self.successors().first().copied());
         if let Some(to) = to {
             self.raw.transfer_leader(to);
         }
         to.is_some()
-    }
-
-    /// The voter that has most of the log, of those that were heard of lately.
-    fn successor(&self) -> Option<u64> {
-        self.successors().first().copied()
     }
 
     /// The voters that were heard of lately, as a leader knows; who has most of the log first.

@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 
-use super::super::image::ImageMeta;
 use super::super::keeper::{Job, Kept, Writes};
 use super::super::membership::Membership;
 use super::super::snapshot::Header;
@@ -88,7 +87,7 @@ impl Node {
         } else if may_try && (self.raw.store().take_wanted() || log >= keeping.snapshot_at_bytes) {
             Job::Snapshot { header: header(), state: Box::new(self.state.clone()) }
         } else if keeping.checkpoint_is_due(clock_ms) {
-            let Header { at: applied, membership, chain, hashed_by } = header();
+            let meta = header();
             (keeping.entries, keeping.since_ms) = (0, None);
             // Taken in any case, so that they do not pile up.
             let changes = self.state.take_writes();
@@ -97,7 +96,6 @@ impl Node {
             } else {
                 Writes::Changes(changes)
             };
-            let meta = ImageMeta { applied, membership, chain, hashed_by };
             Job::Checkpoint { meta, writes, remembered: self.memory.remembered() }
         } else {
             return None;

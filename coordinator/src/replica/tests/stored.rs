@@ -13,7 +13,7 @@ use steading_model::Timestamp;
 use steading_model::codec::{Decode, DecodeError, Encode, Reader};
 
 use super::super::identity::Identity;
-use super::super::image::{Image, ImageMeta};
+use super::super::image::Image;
 use super::super::membership::Membership;
 use super::super::node::{decode_wave, encode_wave};
 use super::super::sim_fs::SimFs;
@@ -58,7 +58,7 @@ fn what_was_stored_is_read_as_what_it_was() {
             format: 1,
         })
     });
-    corpus.check("Image", |f| Stored((image_meta(f), state())));
+    corpus.check("Image", |f| Stored(InImage(header(f), state())));
     corpus.check("Snapshot", |f| Stored((header(f), state())));
     corpus.check("Backup", |f| Stored((manifest(f), state())));
     corpus.verdict().unwrap_or_else(|what| panic!("{what}"));
@@ -176,7 +176,10 @@ impl File for Identity {
     }
 }
 
-impl File for (ImageMeta, State) {
+#[derive(Debug, PartialEq)]
+struct InImage(Header, State);
+
+impl File for InImage {
     fn write(&self) -> Vec<u8> {
         let store = MemStore::default();
         let rows = self.1.rows().map(|(key, row)| (key, Some(row))).collect();
@@ -187,7 +190,8 @@ impl File for (ImageMeta, State) {
     fn read(bytes: &[u8]) -> Option<Self> {
         let store = MemStore::default();
         store.with(|rows| *rows = BTreeMap::from_bytes(bytes).unwrap());
-        Image::new(Box::new(store)).load().ok()?
+        let (header, state) = Image::new(Box::new(store)).load().ok()??;
+        Some(Self(header, state))
     }
 }
 
@@ -236,11 +240,6 @@ fn state() -> State {
     let (key, row) = ("030000000000000001027432", "020103");
     let rows = [("00", meta), (key, row)].map(|(key, row)| (from_hex(key), from_hex(row)));
     State::from_rows(rows).unwrap()
-}
-
-fn image_meta(f: &mut Fill) -> ImageMeta {
-    let Header { at: applied, membership, chain, hashed_by } = header(f);
-    ImageMeta { applied, membership, chain, hashed_by }
 }
 
 fn header(f: &mut Fill) -> Header {

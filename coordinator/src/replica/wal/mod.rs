@@ -294,7 +294,7 @@ impl Wal {
         self.sync()?;
         let number = self.number + 1;
         let want = size + SEGMENT_BYTES_MIN;
-        let (file, size) = match std::mem::take(&mut self.next).finish()? {
+        let (file, size) = match std::mem::take(&mut self.next).finish() {
             Some((file, size)) if size >= want => (file, size),
             _ => {
                 let size = self.options.bytes_of(number).max(want);
@@ -323,7 +323,7 @@ impl Wal {
 impl Drop for Wal {
     /// Nobody may find a segment half made by a thread of an earlier owner.
     fn drop(&mut self) {
-        let _ = std::mem::take(&mut self.next).finish();
+        std::mem::take(&mut self.next).finish();
     }
 }
 

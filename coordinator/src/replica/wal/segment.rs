@@ -51,22 +51,17 @@ impl Next {
         Ok(Self::Ready(prepare(&**vfs, &options.dir, number, size)?, size))
     }
 
-    /// Waits until it is made.
-    ///
-    /// # Errors
-    ///
-    /// None: one that could not be made ahead is `Ok(None)`, and made again by the caller.
-    pub(super) fn finish(self) -> Result<Option<Made>, WalError> {
+    /// Waits until it is made. One that could not be made ahead is made again by the caller.
+    pub(super) fn finish(self) -> Option<Made> {
         match self {
-            Self::None => Ok(None),
-            Self::Ready(file, size) => Ok(Some((file, size))),
-            Self::Making(thread) => match thread.join() {
-                Ok(Ok(made)) => Ok(Some(made)),
-                Ok(Err(error)) => {
+            Self::None => None,
+            Self::Ready(file, size) => Some((file, size)),
+            Self::Making(thread) => match thread.join().ok()? {
+                Ok(made) => Some(made),
+                Err(error) => {
                     tracing::warn!(error = %error, "cannot make the next log segment ahead");
-                    Ok(None)
+                    None
                 }
-                Err(_) => Ok(None),
             },
         }
     }
