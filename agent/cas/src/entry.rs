@@ -2,7 +2,7 @@
 
 mod answers;
 
-use steading_model::codec::{Decode, DecodeError, Encode, Reader as Decoder};
+use steading_model::codec::{Decode, DecodeError, Encode, Reader as Decoder, encode_bytes};
 use steading_model::{Digest, DigestFunction, RunId, Space};
 use steading_proto::reapi;
 
@@ -36,9 +36,7 @@ pub(crate) fn encode(
     action.encode(&mut out);
     entry.writer.encode(&mut out);
     entry.written_ms.encode(&mut out);
-    let result = prost::Message::encode_to_vec(&entry.result);
-    (result.len() as u64).encode(&mut out);
-    out.extend_from_slice(&result);
+    encode_bytes(&mut out, &prost::Message::encode_to_vec(&entry.result));
     // What an earlier version reads is written as it would.
     if space != Space::UNDIVIDED {
         space.number().encode(&mut out);
@@ -86,9 +84,8 @@ pub(crate) fn decode_any(bytes: &[u8]) -> Result<Found, DecodeError> {
     let function = known.into_iter().find(|known| known.as_str() == function).ok_or_else(wrong)?;
     let action = Digest::decode(&mut reader)?;
     let (writer, written_ms) = (String::decode(&mut reader)?, u64::decode(&mut reader)?);
-    let len = usize::try_from(u64::decode(&mut reader)?).map_err(|_| DecodeError::Truncated)?;
     let result =
-        <reapi::ActionResult as prost::Message>::decode(reader.take(len)?).map_err(|_| wrong())?;
+        <reapi::ActionResult as prost::Message>::decode(reader.bytes()?).map_err(|_| wrong())?;
     let mut entry = ActionEntry { result, writer, written_ms, ..ActionEntry::default() };
     let mut space = Space::UNDIVIDED;
     if !reader.is_empty() {

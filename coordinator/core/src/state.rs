@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use imbl::Vector;
-use steading_model::codec::{DecodeError, Encode, record};
+use steading_model::codec::{DecodeError, Encode, encode_bytes, record};
 use steading_model::{
     AgentId, Digest, Epoch, Incarnation, JobId, ProjectId, ProjectName, RunId, Timestamp,
 };
@@ -480,19 +480,13 @@ impl Meta {
         bytes.extend_from_slice(&self.chain);
         (self.applied, self.now).encode(&mut bytes);
         accepted.encode(&mut bytes);
-        append(&mut bytes, proposal);
+        encode_bytes(&mut bytes, proposal);
         self.counters.encode(&mut bytes);
         for (key, row) in writes {
-            append(&mut bytes, key);
+            encode_bytes(&mut bytes, key);
             row.is_some().encode(&mut bytes);
-            append(&mut bytes, row.as_deref().unwrap_or_default());
+            encode_bytes(&mut bytes, row.as_deref().unwrap_or_default());
         }
         *blake3::hash(&bytes).as_bytes()
     }
-}
-
-/// Appends bytes behind their length, so that no two lists run into one.
-fn append(out: &mut Vec<u8>, bytes: &[u8]) {
-    (bytes.len() as u64).encode(out);
-    out.extend_from_slice(bytes);
 }

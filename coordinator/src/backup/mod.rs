@@ -17,7 +17,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use steading_core::{FEATURE_LEVEL, State};
-use steading_model::codec::{Decode as _, DecodeError, Encode as _, Reader};
+use steading_model::codec::{DecodeError, Reader, encode_bytes};
 
 pub(crate) use hourly::Hourly;
 pub(crate) use service::BackupsService;
@@ -112,10 +112,8 @@ pub(crate) fn pack(
     }
     let mut rows = Vec::new();
     for (key, value) in state.rows() {
-        for bytes in [key, value] {
-            (bytes.len() as u64).encode(&mut rows);
-            rows.extend_from_slice(&bytes);
-        }
+        encode_bytes(&mut rows, &key);
+        encode_bytes(&mut rows, &value);
         if rows.len() >= FRAME_BYTES {
             if !each(frame(&rows)?) {
                 return Ok(());
@@ -152,7 +150,7 @@ pub fn read(path: &Path) -> Result<(Manifest, State), BackupError> {
     while let Some(frame) = source.frame()? {
         let mut reader = Reader::new(&frame);
         while !reader.is_empty() {
-            rows.push((take(&mut reader)?, take(&mut reader)?));
+            rows.push((reader.bytes()?.to_vec(), reader.bytes()?.to_vec()));
         }
     }
     let state = State::from_rows(rows)?;
@@ -169,11 +167,6 @@ fn check_level(level: u32) -> Result<(), BackupError> {
         true => Err(BackupError::Level { level, known: FEATURE_LEVEL }),
         false => Ok(()),
     }
-}
-
-fn take(reader: &mut Reader<'_>) -> Result<Vec<u8>, DecodeError> {
-    let len = usize::try_from(u64::decode(reader)?).map_err(|_| DecodeError::Truncated)?;
-    reader.take(len).map(<[u8]>::to_vec)
 }
 
 struct Source {

@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use steading_base::{FileError, io_error};
 use steading_core::State;
-use steading_model::codec::{Decode, DecodeError, Encode, Reader, record};
+use steading_model::codec::{Decode, DecodeError, Encode, Reader, encode_bytes, record};
 
 use super::membership::Membership;
 use super::vfs::{Vfs, VfsFile};
@@ -72,8 +72,8 @@ pub(crate) fn write(
     writer.chunk(&header.to_bytes())?;
     let mut chunk = Vec::new();
     for (key, value) in state.rows() {
-        append(&mut chunk, &key);
-        append(&mut chunk, &value);
+        encode_bytes(&mut chunk, &key);
+        encode_bytes(&mut chunk, &value);
         if chunk.len() >= CHUNK_BYTES {
             writer.chunk(&chunk)?;
             chunk.clear();
@@ -274,8 +274,8 @@ fn read(
     while let Some(chunk) = source.chunk()? {
         let mut reader = Reader::new(&chunk);
         while !reader.is_empty() {
-            let key = take(&mut reader)?;
-            let value = take(&mut reader)?;
+            let key = reader.bytes()?;
+            let value = reader.bytes()?;
             if !each(key, value) {
                 return Err(SnapshotError::Damaged("it reads back as another state"));
             }
@@ -378,14 +378,4 @@ fn name_of(at: Position) -> String {
 fn position_of(name: &str) -> Option<Position> {
     let (index, term) = name.strip_suffix(".snap")?.split_once('-')?;
     Some(Position { index: index.parse().ok()?, term: term.parse().ok()? })
-}
-
-fn append(out: &mut Vec<u8>, bytes: &[u8]) {
-    (bytes.len() as u64).encode(out);
-    out.extend_from_slice(bytes);
-}
-
-fn take<'a>(reader: &mut Reader<'a>) -> Result<&'a [u8], DecodeError> {
-    let len = usize::try_from(u64::decode(reader)?).map_err(|_| DecodeError::Truncated)?;
-    reader.take(len)
 }

@@ -108,6 +108,16 @@ impl<'a> Reader<'a> {
         Ok(*head)
     }
 
+    /// What [`encode_bytes`] wrote.
+    ///
+    /// # Errors
+    ///
+    /// As [`Decode::decode`].
+    pub fn bytes(&mut self) -> Result<&'a [u8], DecodeError> {
+        let len = self.len()?;
+        self.take(len)
+    }
+
     /// A length that what is left can hold (every item has at least one byte).
     fn len(&mut self) -> Result<usize, DecodeError> {
         let len = u64::decode(self)?;
@@ -118,12 +128,17 @@ impl<'a> Reader<'a> {
     }
 }
 
+/// Appends bytes as they are, behind their length, so that no two lists run into one.
+pub fn encode_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
+    (bytes.len() as u64).encode(out);
+    out.extend_from_slice(bytes);
+}
+
 /// Starts a record: its body follows, behind its length. For [`record!`] and enums.
 pub fn encode_record(out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
     let mut bytes = Vec::new();
     body(&mut bytes);
-    (bytes.len() as u64).encode(out);
-    out.extend_from_slice(&bytes);
+    encode_bytes(out, &bytes);
 }
 
 /// The body of a record. What a later version appended to it is skipped.
@@ -132,8 +147,7 @@ pub fn encode_record(out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
 ///
 /// [`DecodeError::Truncated`].
 pub fn decode_record<'a>(reader: &mut Reader<'a>) -> Result<Reader<'a>, DecodeError> {
-    let len = reader.len()?;
-    reader.take(len).map(Reader::new)
+    reader.bytes().map(Reader::new)
 }
 
 /// The next field of a record, or what it is in a record older than the field.
@@ -246,8 +260,7 @@ impl Decode for bool {
 
 impl Encode for str {
     fn encode(&self, out: &mut Vec<u8>) {
-        (self.len() as u64).encode(out);
-        out.extend_from_slice(self.as_bytes());
+        encode_bytes(out, self.as_bytes());
     }
 }
 
@@ -259,9 +272,7 @@ impl Encode for String {
 
 impl Decode for String {
     fn decode(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let len = reader.len()?;
-        let bytes = reader.take(len)?;
-        std::str::from_utf8(bytes).map(str::to_owned).map_err(|_| DecodeError::Utf8)
+        std::str::from_utf8(reader.bytes()?).map(str::to_owned).map_err(|_| DecodeError::Utf8)
     }
 
     fn missing() -> Option<Self> {

@@ -13,7 +13,7 @@
 //! neither another log's frames nor bytes that a client chose pass for a frame.
 
 use bytes::Bytes;
-use steading_model::codec::{Decode, DecodeError, Encode, Reader};
+use steading_model::codec::{Decode, DecodeError, Encode, Reader, encode_bytes};
 
 /// Bytes before the payload.
 pub(crate) const HEADER: usize = 32;
@@ -260,8 +260,8 @@ impl Decode for Record {
             2 => Self::Entry {
                 at: Position::decode(reader)?,
                 kind: reader.array::<1>()?[0],
-                context: decode_bytes(reader)?,
-                data: decode_bytes(reader)?,
+                context: Bytes::copy_from_slice(reader.bytes()?),
+                data: Bytes::copy_from_slice(reader.bytes()?),
             },
             3 => Self::Promise(Promise::decode(reader)?),
             4 => Self::Cut(Position::decode(reader)?),
@@ -271,16 +271,6 @@ impl Decode for Record {
             }
         })
     }
-}
-
-fn encode_bytes(out: &mut Vec<u8>, bytes: &[u8]) {
-    (bytes.len() as u64).encode(out);
-    out.extend_from_slice(bytes);
-}
-
-fn decode_bytes(reader: &mut Reader<'_>) -> Result<Bytes, DecodeError> {
-    let len = usize::try_from(u64::decode(reader)?).map_err(|_| DecodeError::Truncated)?;
-    reader.take(len).map(Bytes::copy_from_slice)
 }
 
 /// The records of a payload.
