@@ -229,8 +229,7 @@ impl Collector {
 
     /// All that was acknowledged before this began is among them.
     async fn roots(&self) -> Result<Roots, Status> {
-        self.replica.read_barrier().await?;
-        let state = self.replica.view();
+        let state = self.replica.view_after_barrier().await?;
         let mut roots = Roots::new();
         let mut add = |space, all: Vec<Root>| roots.entry(space).or_default().extend(all);
         let mut entries = self.caches.roots().await?;

@@ -49,8 +49,7 @@ impl Costs for CostsService {
                 .map_err(|_| Status::invalid_argument("that is no month: write it as 2026-11"))?,
         };
         self.record().await;
-        self.replica.read_barrier().await?;
-        let state = self.replica.view();
+        let state = self.replica.view_after_barrier().await?;
         let mut cost = self.prices.cost(&month, state.usage(&month));
         cost.jobs.retain(|row| access::may_read(&state, &caller, &row.project));
         let capped = self.prices.monthly_caps.keys();

@@ -70,8 +70,7 @@ impl AgentsService {
         let caller = auth::caller(&request)?;
         let lease = convert::lease(request.into_inner().lease)?;
         // What an upload was acknowledged for is seen.
-        self.replica.read_barrier().await?;
-        let state = self.replica.view();
+        let state = self.replica.view_after_barrier().await?;
         caller.holds(&state, lease)?;
         let job = state.leased_job(lease).ok_or_else(lease_stale)?;
         Ok(Response::new(convert::artifacts(&state, job.run)))

@@ -96,8 +96,7 @@ impl v1::bridges_server::Bridges for BridgesService {
         request: Request<v1::ListBridgesRequest>,
     ) -> Answer<v1::ListBridgesResponse> {
         let caller = auth::caller(&request)?;
-        self.0.farm.replica.read_barrier().await?;
-        let state = self.0.farm.replica.view();
+        let state = self.0.farm.replica.view_after_barrier().await?;
         let seen = state.bridges();
         let seen = seen.filter(|(_, it)| {
             access::may_read(&state, &caller, it.definition.project.name.as_str())
@@ -224,8 +223,7 @@ impl BridgesService {
     ) -> Result<Held, Status> {
         let (caller, lease) = (auth::caller(request)?, convert::lease(lease)?);
         // A leader that was deposed would end the registration of a later attempt.
-        self.0.farm.replica.read_barrier().await?;
-        let state = self.0.farm.replica.view();
+        let state = self.0.farm.replica.view_after_barrier().await?;
         caller.holds(&state, lease)?;
         let run = state.leased_job(lease).ok_or_else(lease_stale)?.run;
         let hire = state.hire(run).ok_or_else(|| invalid("no bridge hired this run"))?.clone();

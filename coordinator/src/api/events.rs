@@ -84,8 +84,7 @@ impl v1::events_server::Events for EventsService {
         &self,
         _: Request<v1::ListForgesRequest>,
     ) -> Answer<v1::ListForgesResponse> {
-        self.0.replica.read_barrier().await?;
-        let state = self.0.replica.view();
+        let state = self.0.replica.view_after_barrier().await?;
         let forges = state.accounts().map(|(name, it)| self.info(&state, name, it)).collect();
         Ok(Response::new(v1::ListForgesResponse { forges }))
     }

@@ -48,8 +48,7 @@ impl Fleet for FleetService {
         auth::principal(&request)?;
         let v1::ListAgentsRequest { page_size, page_token, name } = request.into_inner();
         // What was acknowledged to an operator is seen by the next question.
-        self.replica.read_barrier().await?;
-        let state = self.replica.view();
+        let state = self.replica.view_after_barrier().await?;
         let (connected, mut declined) = (self.sessions.connected(), self.sessions.unfit());
         let mut info = |agent: &Agent| {
             let here = connected.contains(&(agent.id, agent.incarnation));
@@ -140,8 +139,7 @@ impl Fleet for FleetService {
         &self,
         _: Request<v1::ListQuarantinesRequest>,
     ) -> Answer<v1::ListQuarantinesResponse> {
-        self.replica.read_barrier().await?;
-        let state = self.replica.view();
+        let state = self.replica.view_after_barrier().await?;
         let quarantines = state.quarantines().map(|(agent, row)| v1::Quarantine {
             agent: agent.to_owned(),
             since_ms: row.since.as_ms(),

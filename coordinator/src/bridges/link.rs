@@ -163,8 +163,7 @@ impl Link {
         &self,
         label: &str,
     ) -> anyhow::Result<Option<T>> {
-        self.farm.replica.read_barrier().await?;
-        let state = self.farm.replica.view();
+        let state = self.farm.replica.view_after_barrier().await?;
         Ok(state.bridge(&self.name).and_then(|row| self.open(row.sessions.get(label)?)))
     }
 

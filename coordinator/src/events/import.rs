@@ -69,8 +69,7 @@ fn is_passing(state: &State, event: &Event, run: RunId) -> bool {
 impl Events {
     /// Takes the event one step further.
     pub(super) async fn advance(&self, key: EventKey) -> anyhow::Result<()> {
-        self.replica.read_barrier().await?;
-        let state = self.replica.view();
+        let state = self.replica.view_after_barrier().await?;
         let Some(event) = state.event(key).filter(|it| is_ready(&state, it)) else { return Ok(()) };
         let after = if let Progress::Imports { run } = event.progress { Some(run) } else { None };
         let of = (key, &*event.definition);

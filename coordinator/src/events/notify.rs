@@ -186,8 +186,7 @@ impl Events {
 
     /// Sends the first delivery that is of interest.
     async fn round(&self, key: &Key) -> anyhow::Result<()> {
-        self.replica.read_barrier().await?;
-        let state = self.replica.view();
+        let state = self.replica.view_after_barrier().await?;
         let Some((_, webhook)) = state.webhooks_of(key.0).find(|it| it.0 == key.1) else {
             return Ok(());
         };

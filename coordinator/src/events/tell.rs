@@ -102,8 +102,7 @@ impl Events {
         let (mut settled, mut refusals, mut trouble) = (Vec::new(), 0, None);
         for key in due {
             // A leader that was deposed knows less than the one who tells now.
-            self.replica.read_barrier().await?;
-            let state = self.replica.view();
+            let state = self.replica.view_after_barrier().await?;
             let Some(report) = state.report(&key) else { continue };
             let (last, began) = (last_since(&state, report), Instant::now());
             let sent = match &link {

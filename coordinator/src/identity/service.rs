@@ -63,8 +63,7 @@ impl Identities for IdentitiesService {
         &self,
         _: Request<v1::ListTokensRequest>,
     ) -> Answer<v1::ListTokensResponse> {
-        self.replica.read_barrier().await?;
-        let state = self.replica.view();
+        let state = self.replica.view_after_barrier().await?;
         let now = token_time(&state);
         let live = state.tokens().filter(|token| token.expires > now);
         Ok(Response::new(v1::ListTokensResponse { tokens: live.map(wire_token).collect() }))
@@ -117,8 +116,7 @@ impl Identities for IdentitiesService {
         &self,
         _: Request<v1::ListDenialsRequest>,
     ) -> Answer<v1::ListDenialsResponse> {
-        self.replica.read_barrier().await?;
-        let state = self.replica.view();
+        let state = self.replica.view_after_barrier().await?;
         let denials = state.denials().map(|(key, denial)| self.wire_denial(key, denial));
         Ok(Response::new(v1::ListDenialsResponse { denials: denials.collect() }))
     }

@@ -319,6 +319,16 @@ impl Replica {
         self.read(true).await
     }
 
+    /// The state behind a [`Replica::read_barrier`].
+    ///
+    /// # Errors
+    ///
+    /// [`ProposeError`].
+    pub(crate) async fn view_after_barrier(&self) -> Result<Arc<State>, ProposeError> {
+        self.read_barrier().await?;
+        Ok(self.view())
+    }
+
     /// Returns once [`Replica::view`] holds everything that was acknowledged before the
     /// call, whichever replica acknowledged it. Any replica can, for it asks the leader; so
     /// it proves nothing of who leads. Ends within two seconds.
