@@ -10,13 +10,13 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::future::{Either, Map};
 use futures_util::stream::BoxStream;
 use futures_util::{FutureExt as _, Stream, StreamExt as _};
 use http_body::{Body as HttpBody, Frame};
 use nix::sys::resource::{Resource, getrlimit};
 use parking_lot::Mutex;
 use steading_model::Role;
+use steading_proto::layer::{Answer, Middleware, Next};
 use steading_proto::tls::Room;
 use steading_proto::{Crowd, channel};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -24,9 +24,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 use tonic::body::Body;
-use tonic::codegen::http::{Request, Response};
+use tonic::codegen::http::Request;
 use tonic::transport::server::Connected;
-use tower::{Layer, Service};
 
 use crate::auth::Caller;
 use crate::forward::{READING, Until};
@@ -210,58 +209,26 @@ impl Drop for Seated {
     }
 }
 
-impl<S> Layer<S> for Readers {
-    type Service = Reading<S>;
-
-    fn layer(&self, inner: S) -> Reading<S> {
-        Reading { inner, readers: self.clone() }
-    }
-}
-
-/// Services whose readers are bounded.
-#[derive(Clone, Debug)]
-pub(crate) struct Reading<S> {
-    inner: S,
-    readers: Readers,
-}
-
-type Answered<E> = Result<Response<Body>, E>;
-
-impl<S> Service<Request<Body>> for Reading<S>
-where
-    S: Service<Request<Body>, Response = Response<Body>>,
-{
-    type Response = Response<Body>;
-    type Error = S::Error;
-    type Future = Either<
-        Map<S::Future, Box<dyn FnOnce(Answered<S::Error>) -> Answered<S::Error> + Send>>,
-        S::Future,
-    >;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.inner.poll_ready(context)
-    }
-
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
+impl Middleware for Readers {
+    fn call(&self, request: Request<Body>, next: &mut impl Next) -> Answer {
         // Coordinators ask for those who read at them, which are bounded there.
         let caller = request.extensions().get::<Caller>();
         let caller = caller.filter(|caller| caller.role != Role::Coordinator);
         let caller = caller.filter(|_| READING.contains(&request.uri().path()));
         let caller = caller.map(ToString::to_string);
-        let answer = self.inner.call(request);
-        let Some(caller) = caller else { return Either::Right(answer) };
-        let readers = self.readers.clone();
-        Either::Left(answer.map(Box::new(move |answered: Answered<S::Error>| {
-            answered.map(|response| response.map(|body| readers.seat(caller, body)))
-        })))
+        let answer = next.call(request);
+        let Some(caller) = caller else { return Box::pin(answer) };
+        let readers = self.clone();
+        Box::pin(async move { Ok(answer.await?.map(|body| readers.seat(caller, body))) })
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::future::poll_fn;
+    use std::future::{poll_fn, ready};
 
     use tokio::sync::mpsc;
+    use tonic::codegen::http::Response;
 
     use super::*;
 
@@ -301,14 +268,13 @@ mod tests {
         {
             tokio::time::advance(TURN).await;
             let (sender, receiver) = mpsc::channel(1);
-            let answer =
-                std::future::ready(Ok::<_, Status>(Response::new(Body::new(Endless(receiver)))));
-            let mut answer = Some(answer);
-            let answer = tower::service_fn(move |_| answer.take().unwrap());
+            let answer = Response::new(Body::new(Endless(receiver)));
+            let answer = Arc::new(Mutex::new(Some(answer)));
+            let mut next = tower::service_fn(move |_| ready(Ok(answer.lock().take().unwrap())));
             let mut request = Request::new(Body::empty());
             *request.uri_mut() = READING[0].parse().unwrap();
             request.extensions_mut().insert(Caller { role, ..Caller::local() });
-            open.push((sender, readers.layer(answer).call(request).await.unwrap()));
+            open.push((sender, readers.call(request, &mut next).await.unwrap()));
             assert_eq!(!open[0].0.is_closed(), stays, "{role:?}");
         }
     }

@@ -6,6 +6,7 @@ mod convert;
 mod crowd;
 pub mod endpoint;
 pub mod forge;
+pub mod layer;
 pub mod leader;
 pub mod tls;
 

@@ -1,19 +1,16 @@
 //! In front of every service: who calls, and whether they may.
 
-use std::convert::Infallible;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
-use futures_util::future::{Either, Ready, ready};
 use steading_base::now_ms;
 use steading_core::{Authority, Denial, REMOVED, State, serial_subject, subject};
 use steading_model::limits::RETURN_MS;
 use steading_model::{Role, Timestamp};
+use steading_proto::layer::{Answer, Middleware, Next};
 use steading_proto::tls::{Certified, Peer, expired};
 use tonic::Status;
 use tonic::body::Body;
-use tonic::codegen::http::{Request, Response};
-use tower::{Layer, Service};
+use tonic::codegen::http::Request;
 
 use super::table::{ADMINS, is_of_the_door, who};
 use super::{Caller, Connections, ON_BEHALF_OF};
@@ -224,37 +221,11 @@ fn gone() -> Status {
     Status::unavailable("this coordinator is not of the group: ask another one")
 }
 
-impl<S> Layer<S> for Gate {
-    type Service = Gated<S>;
-
-    fn layer(&self, inner: S) -> Gated<S> {
-        Gated { gate: self.clone(), inner }
-    }
-}
-
-/// Services with a [`Gate`] in front of them.
-#[derive(Clone, Debug)]
-pub(crate) struct Gated<S> {
-    gate: Gate,
-    inner: S,
-}
-
-impl<S> Service<Request<Body>> for Gated<S>
-where
-    S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
-{
-    type Response = Response<Body>;
-    type Error = Infallible;
-    type Future = Either<Ready<Result<Response<Body>, Infallible>>, S::Future>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
-        self.inner.poll_ready(context)
-    }
-
-    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        match self.gate.admit(&mut request) {
-            Ok(()) => Either::Right(self.inner.call(request)),
-            Err(status) => Either::Left(ready(Ok(status.into_http()))),
+impl Middleware for Gate {
+    fn call(&self, mut request: Request<Body>, next: &mut impl Next) -> Answer {
+        match self.admit(&mut request) {
+            Ok(()) => Box::pin(next.call(request)),
+            Err(status) => Box::pin(async { Ok(status.into_http()) }),
         }
     }
 }

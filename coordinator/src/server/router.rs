@@ -7,6 +7,7 @@ use anyhow::Context as _;
 use steading_cas::budget::{Payer, Weigh};
 use steading_cas::compression::Offer;
 use steading_model::Role;
+use steading_proto::layer::InFront;
 use steading_proto::tls::{Peer, Windows};
 use steading_proto::v1::agents_server::AgentsServer;
 use steading_proto::v1::backups_server::BackupsServer;
@@ -68,7 +69,8 @@ const SIGN_OF_LIFE: Duration = Duration::from_secs(20);
 const JOIN_BYTES_MAX: usize = 64 << 10;
 
 /// What stands in front of the services.
-type Layers = Stack<Forward, Stack<Offer, Stack<Weigh, Stack<Readers, Stack<Gate, Identity>>>>>;
+type Layers = After<Forward, After<Offer, After<Weigh, After<Readers, After<Gate, Identity>>>>>;
+type After<M, Before> = Stack<InFront<M>, Before>;
 
 /// Whose memory a call takes. Not weighed: what comes from within the machine or from a coordinator, and the
 /// agents' own service with their logs: no election and no lease may hang on it.
@@ -206,11 +208,11 @@ impl Coordinator {
             .initial_connection_window_size(Windows::FAST.connection)
             .max_frame_size(Windows::UPLOAD_FRAME_BYTES)
             // First, so that nothing is reached around it.
-            .layer(gate)
-            .layer(parts.readers.clone())
-            .layer(Weigh { budget: parts.budget.clone(), payer })
-            .layer(Offer { is_made: trust == Trust::Certificates })
-            .layer(forward)
+            .layer(InFront(gate))
+            .layer(InFront(parts.readers.clone()))
+            .layer(InFront(Weigh { budget: parts.budget.clone(), payer }))
+            .layer(InFront(Offer { is_made: trust == Trust::Certificates }))
+            .layer(InFront(forward))
             .add_service(JoinServer::new(join).max_decoding_message_size(JOIN_BYTES_MAX))
             .add_service(IdentitiesServer::new(identities))
             .add_service(OidcServer::new(OidcService {

@@ -1,16 +1,14 @@
 //! Weighs calls as they come. It stands in front of whatever collects a message.
 
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
 use http_body_util::{BodyExt as _, BodyStream, StreamBody};
+use steading_proto::layer::{Answer, Middleware, Next};
 use tonic::Status;
 use tonic::body::Body;
-use tonic::codegen::BoxFuture;
-use tonic::codegen::http::{Request, Response};
-use tower::{Layer, Service};
+use tonic::codegen::http::Request;
 
 use super::{Account, Budget, Payer};
 use crate::compression::{ENCODING, expanded_bytes_max};
@@ -29,33 +27,10 @@ pub struct Weigh {
     pub payer: fn(&Request<Body>) -> Option<Payer>,
 }
 
-/// The services behind a [`Weigh`].
-#[derive(Clone, Debug)]
-pub struct Weighing<S>(Weigh, S);
-
-impl<S> Layer<S> for Weigh {
-    type Service = Weighing<S>;
-
-    fn layer(&self, services: S) -> Weighing<S> {
-        Weighing(self.clone(), services)
-    }
-}
-
-impl<S> Service<Request<Body>> for Weighing<S>
-where
-    S: Service<Request<Body>, Response = Response<Body>, Future: Send + 'static>,
-{
-    type Response = Response<Body>;
-    type Error = S::Error;
-    type Future = BoxFuture<Response<Body>, S::Error>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.1.poll_ready(context)
-    }
-
-    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let Some(payer) = (self.0.payer)(&request) else { return Box::pin(self.1.call(request)) };
-        let (budget, path) = (self.0.budget.clone(), request.uri().path());
+impl Middleware for Weigh {
+    fn call(&self, mut request: Request<Body>, next: &mut impl Next) -> Answer {
+        let Some(payer) = (self.payer)(&request) else { return Box::pin(next.call(request)) };
+        let (budget, path) = (self.budget.clone(), request.uri().path());
         let is_of_blobs = OF_BLOBS.iter().any(|it| path.ends_with(it));
         let account = Arc::new(Account { budget, payer, is_of_blobs, held: <_>::default() });
         // Its chunks shrink each in their own way, and it is not to be turned away halfway.
@@ -65,7 +40,7 @@ where
             return Box::pin(async { Ok(busy.into_http()) });
         }
         request.extensions_mut().insert(Arc::clone(&account));
-        let answer = self.1.call(request.map(|body| weighed(body, Arc::clone(&account))));
+        let answer = next.call(request.map(|body| weighed(body, Arc::clone(&account))));
         Box::pin(async move { Ok(answer.await?.map(|body| holding(body, account))) })
     }
 }

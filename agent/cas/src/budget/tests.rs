@@ -7,6 +7,7 @@ use hyper::body::Frame;
 use proptest::prelude::*;
 use prost::Message as _;
 use steading_model::DigestFunction::Blake3;
+use steading_proto::layer::InFront;
 use tokio::time::timeout;
 use tonic::Code;
 use tonic::body::Body;
@@ -164,8 +165,8 @@ impl Stage {
         let payer = |request: &Request<Body>| {
             Some(Payer::Member(request.extensions().get().copied().unwrap_or("a").to_owned()))
         };
-        let server =
-            Weigh { budget: budget.clone(), payer }.layer(Offer { is_made: true }.layer(routes));
+        let server = InFront(Weigh { budget: budget.clone(), payer })
+            .layer(InFront(Offer { is_made: true }).layer(routes));
         Self { _dir: dir, near, far, budget, server: BoxCloneSyncService::new(server) }
     }
 

@@ -14,17 +14,16 @@ mod body;
 mod tests;
 
 use std::sync::Arc;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use steading_proto::layer::{Answer, Middleware, Next};
 use steading_proto::tls::{Pace, Peer};
 use tokio::time::Instant;
 use tonic::body::Body;
 use tonic::codegen::BoxFuture;
 use tonic::codegen::http::{HeaderMap, HeaderValue, Request, Response};
 use tonic::{Code, Status};
-use tower::{Layer, Service};
 
 pub(crate) use body::expanded_bytes_max;
 use body::{Change, changed};
@@ -109,33 +108,10 @@ pub struct Offer {
     pub is_made: bool,
 }
 
-/// The services behind an [`Offer`].
-#[derive(Clone, Debug)]
-pub struct Offering<S>(Offer, S);
-
-impl<S> Layer<S> for Offer {
-    type Service = Offering<S>;
-
-    fn layer(&self, services: S) -> Offering<S> {
-        Offering(*self, services)
-    }
-}
-
-impl<S> Service<Request<Body>> for Offering<S>
-where
-    S: Service<Request<Body>, Response = Response<Body>, Future: Send + 'static>,
-{
-    type Response = Response<Body>;
-    type Error = S::Error;
-    type Future = BoxFuture<Response<Body>, S::Error>;
-
-    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
-        self.1.poll_ready(context)
-    }
-
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
-        let Some(method) = known_method(&request).filter(|_| self.0.is_made) else {
-            return Box::pin(self.1.call(request));
+impl Middleware for Offer {
+    fn call(&self, request: Request<Body>, next: &mut impl Next) -> Answer {
+        let Some(method) = known_method(&request).filter(|_| self.is_made) else {
+            return Box::pin(next.call(request));
         };
         let is_wanted = DOWN.contains(&method) && accepts(request.headers());
         let (mut head, body) = request.into_parts();
@@ -143,7 +119,7 @@ where
         // Or a leader, to whom the call is passed on, would compress it, too.
         head.headers.remove(ACCEPTED);
         let body = expanded(&mut head.headers, body);
-        let answer = self.1.call(Request::from_parts(head, body));
+        let answer = next.call(Request::from_parts(head, body));
         Box::pin(async move {
             let (mut head, body) = answer.await?.into_parts();
             head.headers.insert(ACCEPTED, ZSTD);

@@ -7,10 +7,11 @@ use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Body as _, Frame};
 use proptest::prelude::*;
 use steading_proto::bytestream::WriteRequest;
+use steading_proto::layer::InFront;
 use tonic::Streaming;
 use tonic::codec::{CompressionEncoding, EncodeBody};
 use tonic_prost::{ProstDecoder, ProstEncoder};
-use tower::{ServiceExt as _, service_fn};
+use tower::{Layer as _, ServiceExt as _, service_fn};
 
 use super::body::{PLAIN_BYTES_MAX, RATIO_MAX};
 use super::*;
@@ -128,7 +129,7 @@ async fn a_client_compresses_once_that_is_offered_and_outlasts_a_coordinator_tha
 #[tokio::test]
 async fn who_asks_for_no_zstd_gets_none_and_nothing_is_expanded_for_a_stranger() {
     let (server, plain) =
-        (Offer { is_made: true }.layer(service_fn(echo)), framed(0, &text(9_000)));
+        (InFront(Offer { is_made: true }).layer(service_fn(echo)), framed(0, &text(9_000)));
     let ask = async |path, header, value| {
         let request = Request::post(path).header(header, value).body(cut(plain.clone(), &[]));
         server.clone().oneshot(request.unwrap()).await.unwrap()
@@ -146,7 +147,7 @@ async fn shrinks(client: &Client, path: &str, is_made: bool) -> Result<[bool; 2]
         let (head, body) = request.into_parts();
         let up = all(body).await?;
         let request = Request::from_parts(head, cut(up.clone(), &[]));
-        let Ok(answer) = Offer { is_made }.layer(service_fn(echo)).oneshot(request).await;
+        let Ok(answer) = InFront(Offer { is_made }).layer(service_fn(echo)).oneshot(request).await;
         let (mut head, body) = answer.into_parts();
         let down = all(body).await?;
         head.extensions.insert([up.len(), down.len()]);
