@@ -1,7 +1,7 @@
 //! Conversions between wire and model. Parsing happens here; what comes out is trusted.
 
 use steading_model::{
-    Conclusion, Digest, DigestFunction, Epoch, FailureClass, JobId, Right, Trust, Work,
+    Conclusion, Digest, DigestFunction, Epoch, FailureClass, JobId, Right, Role, Trust, Work,
 };
 
 use crate::{reapi, v1};
@@ -82,107 +82,38 @@ pub fn reapi_digest_function(function: DigestFunction) -> i32 {
     }
 }
 
-impl From<Conclusion> for v1::Conclusion {
-    fn from(conclusion: Conclusion) -> Self {
-        match conclusion {
-            Conclusion::Success => Self::Success,
-            Conclusion::Failure => Self::Failure,
-            Conclusion::Cancelled => Self::Cancelled,
-            Conclusion::Skipped => Self::Skipped,
+/// Converts an enum of the model to that of the wire with the same names, and back.
+macro_rules! same_variants {
+    ($name:ident { $($variant:ident),* }) => {
+        impl From<$name> for v1::$name {
+            fn from(model: $name) -> Self {
+                match model {
+                    $($name::$variant => Self::$variant,)*
+                }
+            }
         }
-    }
+
+        impl v1::$name {
+            /// The model's; none where it is unspecified.
+            pub fn to_model(self) -> Option<$name> {
+                match self {
+                    Self::Unspecified => None,
+                    $(Self::$variant => Some($name::$variant),)*
+                }
+            }
+        }
+    };
 }
 
-impl v1::Conclusion {
-    /// The model's conclusion; none while there is none yet.
-    pub fn to_model(self) -> Option<Conclusion> {
-        match self {
-            Self::Unspecified => None,
-            Self::Success => Some(Conclusion::Success),
-            Self::Failure => Some(Conclusion::Failure),
-            Self::Cancelled => Some(Conclusion::Cancelled),
-            Self::Skipped => Some(Conclusion::Skipped),
-        }
-    }
+// Unspecified while there is none yet.
+same_variants! { Conclusion { Success, Failure, Cancelled, Skipped } }
+// Unspecified for a success.
+same_variants! {
+    FailureClass { User, Timeout, Cancelled, AgentLost, Preempted, ImagePull, Cache, Config, Oom }
 }
-
-impl From<FailureClass> for v1::FailureClass {
-    fn from(class: FailureClass) -> Self {
-        match class {
-            FailureClass::User => Self::User,
-            FailureClass::Timeout => Self::Timeout,
-            FailureClass::Cancelled => Self::Cancelled,
-            FailureClass::AgentLost => Self::AgentLost,
-            FailureClass::Preempted => Self::Preempted,
-            FailureClass::ImagePull => Self::ImagePull,
-            FailureClass::Cache => Self::Cache,
-            FailureClass::Config => Self::Config,
-            FailureClass::Oom => Self::Oom,
-        }
-    }
-}
-
-impl v1::FailureClass {
-    /// The model's class; none for a success.
-    pub fn to_model(self) -> Option<FailureClass> {
-        match self {
-            Self::Unspecified => None,
-            Self::User => Some(FailureClass::User),
-            Self::Timeout => Some(FailureClass::Timeout),
-            Self::Cancelled => Some(FailureClass::Cancelled),
-            Self::AgentLost => Some(FailureClass::AgentLost),
-            Self::Preempted => Some(FailureClass::Preempted),
-            Self::ImagePull => Some(FailureClass::ImagePull),
-            Self::Cache => Some(FailureClass::Cache),
-            Self::Config => Some(FailureClass::Config),
-            Self::Oom => Some(FailureClass::Oom),
-        }
-    }
-}
-
-impl From<Right> for v1::Right {
-    fn from(right: Right) -> Self {
-        match right {
-            Right::Read => Self::Read,
-            Right::Run => Self::Run,
-            Right::Manage => Self::Manage,
-        }
-    }
-}
-
-impl v1::Right {
-    /// The model's; none for no right.
-    pub fn to_model(self) -> Option<Right> {
-        match self {
-            Self::Unspecified => None,
-            Self::Read => Some(Right::Read),
-            Self::Run => Some(Right::Run),
-            Self::Manage => Some(Right::Manage),
-        }
-    }
-}
-
-impl From<Trust> for v1::Trust {
-    fn from(trust: Trust) -> Self {
-        match trust {
-            Trust::Foreign => Self::Foreign,
-            Trust::Own => Self::Own,
-            Trust::Trusted => Self::Trusted,
-        }
-    }
-}
-
-impl v1::Trust {
-    /// The model's; none where nothing is said.
-    pub fn to_model(self) -> Option<Trust> {
-        match self {
-            Self::Unspecified => None,
-            Self::Foreign => Some(Trust::Foreign),
-            Self::Own => Some(Trust::Own),
-            Self::Trusted => Some(Trust::Trusted),
-        }
-    }
-}
+same_variants! { Right { Read, Run, Manage } }
+same_variants! { Role { Coordinator, Agent, Client, Admin } }
+same_variants! { Trust { Foreign, Own, Trusted } }
 
 impl v1::Run {
     /// From when its time counts: what lay between its end and a retry is none of it.

@@ -216,15 +216,9 @@ impl IdentitiesService {
 
 fn wire_token(token: &Token) -> v1::Token {
     let definition = &token.definition;
-    let role = match definition.role {
-        Role::Coordinator => v1::Role::Coordinator,
-        Role::Agent => v1::Role::Agent,
-        Role::Client => v1::Role::Client,
-        Role::Admin => v1::Role::Admin,
-    };
     v1::Token {
         id: definition.id.clone(),
-        role: role.into(),
+        role: v1::Role::from(definition.role).into(),
         pool: definition.pool.clone(),
         name: definition.name.clone(),
         uses_left: token.uses_left(),
@@ -236,11 +230,5 @@ fn wire_token(token: &Token) -> v1::Token {
 }
 
 fn role(wire: v1::Role) -> Result<Role, Status> {
-    match wire {
-        v1::Role::Coordinator => Ok(Role::Coordinator),
-        v1::Role::Agent => Ok(Role::Agent),
-        v1::Role::Client => Ok(Role::Client),
-        v1::Role::Admin => Ok(Role::Admin),
-        v1::Role::Unspecified => Err(Status::invalid_argument("`role` is missing")),
-    }
+    wire.to_model().ok_or_else(|| Status::invalid_argument("`role` is missing"))
 }
