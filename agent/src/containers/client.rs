@@ -20,8 +20,9 @@ use hyper::header::{HOST, HeaderValue};
 use hyper::{Request, Response, Uri};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, ReadBuf};
 use tokio::net::UnixStream;
+use tokio::net::unix::OwnedReadHalf;
 use tokio::task::JoinSet;
 use tokio::time::Sleep;
 
@@ -113,11 +114,11 @@ async fn send(
     mut request: BollardRequest,
 ) -> Result<Response<Incoming>, Error> {
     let (_folder, place) = short(socket)?;
-    let stream = UnixStream::connect(place).await?;
+    let (stream, writing) = UnixStream::connect(place).await?.into_split();
     let origin = request.uri().path_and_query().cloned();
     *request.uri_mut() = origin.map(Uri::from).unwrap_or_default();
     request.headers_mut().insert(HOST, HeaderValue::from_static("engine"));
-    let stream = TokioIo::new(Bounded { stream, left, until });
+    let stream = TokioIo::new(tokio::io::join(Bounded { stream, left, until }, writing));
     let (mut sender, connection) = http1::handshake(stream).await?;
     {
         let mut all = connections.lock();
@@ -139,10 +140,10 @@ pub(super) fn is_too_much(error: &(dyn std::error::Error + 'static)) -> bool {
     inner.is_some_and(|inner| inner.is::<TooMuch>()) || error.source().is_some_and(is_too_much)
 }
 
-/// A connection that fails beyond its bounds.
+/// What reads of a connection, and fails beyond its bounds.
 #[derive(Debug)]
 struct Bounded {
-    stream: UnixStream,
+    stream: OwnedReadHalf,
     left: Heard,
     until: Option<Pin<Box<Sleep>>>,
 }
@@ -166,24 +167,6 @@ impl AsyncRead for Bounded {
             Ok(_) => read,
             Err(_) => Poll::Ready(Err(io::Error::other(TooMuch))),
         }
-    }
-}
-
-impl AsyncWrite for Bounded {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
     }
 }
 

@@ -13,8 +13,7 @@ use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use steading_base::blocking;
-use steading_proto::{Crowd, block};
-use tokio::io::{AsyncRead, AsyncWrite};
+use steading_proto::{Crowd, block, channel};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout};
@@ -118,7 +117,7 @@ impl Door {
     async fn connection(self, stream: TcpStream, tls: Option<TlsAcceptor>) {
         // Best effort: small answers are later without it.
         let _ = stream.set_nodelay(true);
-        let stream: Box<dyn Stream> = match tls {
+        let stream: channel::Stream = match tls {
             None => Box::new(stream),
             Some(tls) => match timeout(HEAD_MAX, tls.accept(stream)).await {
                 Ok(Ok(stream)) => Box::new(stream),
@@ -135,7 +134,3 @@ impl Door {
         }
     }
 }
-
-trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
-
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
