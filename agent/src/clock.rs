@@ -1,6 +1,7 @@
 //! The clocks of the machine.
 
 use nix::time::{ClockId, clock_gettime};
+use steading_base::if_any;
 use tokio::time::Instant;
 
 /// Milliseconds on CLOCK_BOOTTIME: never set back, and goes on while the
@@ -14,10 +15,7 @@ pub fn boottime_ms() -> u64 {
 
 /// For ever where there is no such time.
 pub(crate) async fn sleep_until(at: Option<Instant>) {
-    match at {
-        Some(at) => tokio::time::sleep_until(at).await,
-        None => std::future::pending().await,
-    }
+    if_any(at.map(tokio::time::sleep_until)).await;
 }
 
 /// Of a time as the kernel tells it.

@@ -10,6 +10,8 @@ pub mod gce;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use steading_base::if_any;
+
 /// How often the file is looked for: a small part of the shortest window there is.
 const FILE_POLL: Duration = Duration::from_millis(100);
 
@@ -51,21 +53,9 @@ impl Preemption {
 
     /// Waits for the first notice, for ever where none can come. Returns who gave it.
     pub async fn noticed(&self) -> &'static str {
-        let file = async {
-            match &self.file {
-                Some(path) => appears(path).await,
-                None => std::future::pending().await,
-            }
-        };
-        let gce = async {
-            match &self.gce {
-                Some(host) => gce::noticed(host).await,
-                None => std::future::pending().await,
-            }
-        };
         tokio::select! {
-            () = file => "file",
-            notice = gce => notice,
+            () = if_any(self.file.as_deref().map(appears)) => "file",
+            notice = if_any(self.gce.as_deref().map(gce::noticed)) => notice,
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use steading_base::if_any;
 use steading_model::limits::head;
 use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::action::ActionReference;
@@ -184,6 +185,7 @@ impl Job<'_> {
         let work = execute(&mut self.state, host, given, call, output, &cancel);
         tokio::pin!(work);
         loop {
+            let ends = self.ends.as_ref().map(CancellationToken::cancelled);
             tokio::select! {
                 end = &mut work => return end,
                 () = self.signals.stop.cancelled(), if !leaving => {
@@ -192,7 +194,7 @@ impl Job<'_> {
                     let _ = lease.hurry().await;
                     cancel.cancel();
                 }
-                () = ends(&self.ends), if !cancel.is_cancelled() => cancel.cancel(),
+                () = if_any(ends), if !cancel.is_cancelled() => cancel.cancel(),
                 () = self.signals.cancel.cancelled(), if !self.clock.cancelled => {
                     self.clock.cancel(false);
                     if !survives_cancel {
@@ -250,13 +252,6 @@ impl Job<'_> {
         let mut output = self.output(place.index);
         line.lines().for_each(|line| output.line(line));
         output.finish();
-    }
-}
-
-async fn ends(token: &Option<CancellationToken>) {
-    match token {
-        Some(token) => token.cancelled().await,
-        None => std::future::pending().await,
     }
 }
 

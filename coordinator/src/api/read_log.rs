@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 
+use steading_base::if_any;
 use steading_core::{Job, State};
 use steading_model::{Digest, DigestFunction, JobId, RunId, Work};
 use steading_proto::v1;
@@ -186,16 +187,10 @@ impl LogReader {
     }
 
     /// Waits for appends, or for a change of the run. False: neither will ever come.
-    async fn changed(&mut self, appended: Option<watch::Receiver<u64>>) -> bool {
-        let appended = async {
-            match appended {
-                // An error is a change as well: the attempt's log was closed.
-                Some(mut appended) => drop(appended.changed().await),
-                None => std::future::pending().await,
-            }
-        };
+    async fn changed(&mut self, mut appended: Option<watch::Receiver<u64>>) -> bool {
         tokio::select! {
-            () = appended => true,
+            // An error is a change as well: the attempt's log was closed.
+            _ = if_any(appended.as_mut().map(watch::Receiver::changed)) => true,
             changed = self.changes.changed() => changed.is_ok(),
         }
     }

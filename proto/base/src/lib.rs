@@ -5,6 +5,7 @@ mod causes;
 mod clock;
 mod files;
 mod random;
+mod wait;
 
 pub use blocking::{Panicked, blocking, in_place, off_thread};
 pub use causes::{causes, in_one_line};
@@ -13,3 +14,4 @@ pub use files::{
     FileError, check_writable, if_there, io_error, read_at, replace, replace_durably, try_lock,
 };
 pub use random::{jittered, random, random_bytes, uuid};
+pub use wait::if_any;

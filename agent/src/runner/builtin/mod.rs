@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::Path;
 
+use steading_base::if_any;
 use steading_pipeline::job::{Moves, StepKind, StepSpec};
 
 use super::end::{StepEnd, end_of};
@@ -128,12 +129,7 @@ const INPUTS: [(&str, &[&str]); 8] = [
 /// ended: the workspace is not free before.
 pub(super) async fn run(mut work: Work<'_, '_, '_>, uses: &str, with: &With) -> Done {
     let (timeout, cancel) = (work.given.timeout, work.cancel);
-    let time_is_over = async {
-        match timeout {
-            Some(timeout) => tokio::time::sleep(timeout).await,
-            None => std::future::pending().await,
-        }
-    };
+    let time_is_over = if_any(timeout.map(tokio::time::sleep));
     let exit = tokio::select! {
         end = Box::pin(begin(work.lend(), uses, with)) => {
             return Box::pin(run_programs(work, uses, with, end?)).await;
