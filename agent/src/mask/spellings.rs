@@ -90,8 +90,7 @@ fn encodings(value: &str, out: &mut BTreeSet<Vec<u8>>) {
     for part in powershell(value).into_iter().flatten() {
         add(part, POWERSHELL_PART_BYTES_MIN, out);
     }
-    let hex = |byte: u8| format!("{byte:02x}");
-    let hex: String = value.bytes().map(hex).collect();
+    let hex = hex::encode(value);
     add(&hex, ENCODED_BYTES_MIN, out);
     add(&hex.to_ascii_uppercase(), ENCODED_BYTES_MIN, out);
     base64(value, out);
