@@ -1,5 +1,11 @@
 //! The `Agents` service.
 
+mod append_log;
+mod artifacts;
+mod claims;
+mod saved;
+mod session;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -280,7 +286,7 @@ impl Agents for AgentsService {
 
 impl AgentsService {
     /// The lease that a call names, where this replica leads and the caller holds it; with the state that says so.
-    pub(super) fn held<T>(
+    fn held<T>(
         &self,
         request: &Request<T>,
         lease: Option<v1::Lease>,

@@ -1,10 +1,7 @@
 //! The services: authenticate, convert, propose, answer.
 
 pub(crate) mod agents;
-mod append_log;
-mod artifacts;
 pub(crate) mod bridges;
-mod claims;
 pub(crate) mod cluster;
 mod convert;
 mod errors;
@@ -18,10 +15,7 @@ pub(crate) mod pipelines;
 pub(crate) mod projects;
 pub(crate) mod promotion;
 mod read_log;
-mod saved;
-mod session;
 mod stream;
-mod submit;
 mod watch;
 
 use crate::answer::{Answer, Answers};

@@ -1,5 +1,7 @@
 //! The `Pipelines` service.
 
+mod submit;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

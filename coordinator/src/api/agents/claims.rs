@@ -9,11 +9,11 @@ use steading_proto::v1::claim_action_response::{
 use steading_proto::v1::resolve_claim_request::Resolution as WireResolution;
 use tonic::{Request, Response, Status};
 
-use super::agents::AgentsService;
-use super::errors::lease_stale;
-use super::{Answer, convert};
+use super::AgentsService;
 use crate::access::cache::claim_scope;
 use crate::answer::stops;
+use crate::api::errors::lease_stale;
+use crate::api::{Answer, convert};
 use crate::auth;
 use crate::claims::{Claims, Decision, Wait};
 use crate::leadership::Term;

@@ -6,7 +6,7 @@ use steading_pipeline::Site;
 use steading_proto::v1;
 use tonic::Status;
 
-use super::pipelines::PipelinesService;
+use super::PipelinesService;
 use crate::access::cache::may_bring_along;
 use crate::access::{self, Permit};
 use crate::auth::Caller;

@@ -6,10 +6,10 @@ use steading_model::{DigestFunction, Space};
 use steading_proto::v1;
 use tonic::{Request, Response, Status};
 
-use super::agents::AgentsService;
-use super::errors::lease_stale;
-use super::{Answer, convert};
+use super::AgentsService;
 use crate::access::cache::may_bring_along;
+use crate::api::errors::lease_stale;
+use crate::api::{Answer, convert};
 use crate::auth;
 
 impl AgentsService {

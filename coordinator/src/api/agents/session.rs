@@ -15,9 +15,9 @@ use steading_proto::v1::coordinator_message::Message as ToAgent;
 use tokio_stream::StreamExt as _;
 use tonic::{Status, Streaming};
 
-use super::agents::AgentsService;
-use super::errors::displaced;
-use super::{Answers, convert, fleet, stream};
+use super::AgentsService;
+use crate::api::errors::displaced;
+use crate::api::{Answers, convert, fleet, stream};
 use crate::auth::Caller;
 use crate::leadership::Term;
 use crate::offers::Offered;

@@ -9,11 +9,11 @@ use steading_proto::tls::Peer;
 use steading_proto::v1;
 use tonic::{Request, Response, Status};
 
-use super::Answer;
-use super::agents::AgentsService;
-use super::errors::lease_stale;
+use super::AgentsService;
 use crate::access::cache::check_quarantine;
 use crate::answer::invalid;
+use crate::api::Answer;
+use crate::api::errors::lease_stale;
 use crate::blocking::blocking;
 use crate::caches::Scope;
 use crate::shares::Asker;

@@ -10,8 +10,8 @@ use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::agents::AgentsService;
-use super::{Answers, convert};
+use super::AgentsService;
+use crate::api::{Answers, convert};
 use crate::auth::Caller;
 use crate::blocking::blocking;
 use crate::leadership::Term;
