@@ -20,12 +20,11 @@ impl Visitor<'_> {
     }
 
     pub(super) async fn environments(&self, project: &v1::Project) -> Result<Page, Status> {
-        let (name, request) =
-            (&project.name, v1::ListEnvironmentsRequest { project: project.name.clone() });
-        let all = self.json.note_all(
-            "environments",
-            self.promotion().list_environments(self.ask(request)).await?.into_inner().environments,
-        );
+        let name = &project.name;
+        let request = v1::ListEnvironmentsRequest { project: name.clone() };
+        let all =
+            self.promotion().list_environments(self.ask(request)).await?.into_inner().environments;
+        self.json.note_all("environments", &all);
         let body = html! {
             @if all.is_empty() { p.quiet { "None. Who manages the project makes one: " code { "stead environment apply FILE" } } }
             @for it in &all {
@@ -78,10 +77,8 @@ impl Visitor<'_> {
             before: query.number("before"),
             page_size: RELEASES_SHOWN,
         };
-        let all = self.json.note_all(
-            "releases",
-            self.promotion().list_releases(self.ask(request)).await?.into_inner().releases,
-        );
+        let all = self.promotion().list_releases(self.ask(request)).await?.into_inner().releases;
+        self.json.note_all("releases", &all);
         let body = html! {
             @if all.is_empty() { p.quiet { "None. A step with " code { "uses: steading/release" } " makes one." } } @else {
                 ul.rows { @for it in &all {

@@ -27,10 +27,9 @@ impl Visitor<'_> {
             before,
             page_size: EVENTS_SHOWN,
         };
-        Ok(self.json.note_all(
-            "events",
-            self.happenings().list_events(self.ask(request)).await?.into_inner().events,
-        ))
+        let events = self.happenings().list_events(self.ask(request)).await?.into_inner().events;
+        self.json.note_all("events", &events);
+        Ok(events)
     }
 
     pub(super) async fn events(
@@ -67,7 +66,8 @@ impl Visitor<'_> {
             .into_iter()
             .flatten()
             .collect();
-        let (name, state, runs) = (&project.name, it.state(), self.json.note_all("runs", runs));
+        self.json.note_all("runs", &runs);
+        let (name, state) = (&project.name, it.state());
         let asks = state == State::Asks
             || state == State::Failed && it.foreign && it.approved_by.is_empty();
         let body = html! {
@@ -126,12 +126,11 @@ impl Visitor<'_> {
     }
 
     pub(super) async fn workflows(&self, project: &v1::Project) -> Result<Page, Status> {
-        let (name, request) =
-            (&project.name, v1::ListWorkflowsRequest { project: project.name.clone() });
-        let workflows = self.json.note_all(
-            "workflows",
-            self.happenings().list_workflows(self.ask(request)).await?.into_inner().workflows,
-        );
+        let name = &project.name;
+        let request = v1::ListWorkflowsRequest { project: name.clone() };
+        let workflows =
+            self.happenings().list_workflows(self.ask(request)).await?.into_inner().workflows;
+        self.json.note_all("workflows", &workflows);
         let body = html! {
             @if workflows.is_empty() { p.quiet { "None is known of a default branch. " code { "stead project check " (name) } " says why." } }
             @for it in &workflows {

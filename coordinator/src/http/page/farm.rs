@@ -19,10 +19,9 @@ impl Visitor<'_> {
             fleet.list_agents(self.ask(request)),
             insights.list_queue(self.ask(v1::ListQueueRequest {}))
         )?;
-        let (fleet, queue) = (
-            self.json.note("fleet", fleet.into_inner()),
-            self.json.note("queue", queue.into_inner()),
-        );
+        let (fleet, queue) = (fleet.into_inner(), queue.into_inner());
+        self.json.note("fleet", &fleet);
+        self.json.note("queue", &queue);
         let body = html! {
             h1 { "Farm" }
             h2 { "Queue" }
@@ -65,12 +64,10 @@ impl Visitor<'_> {
     }
 
     pub(super) async fn deliveries(&self, project: &v1::Project) -> Result<Page, Status> {
-        let (name, request) =
-            (&project.name, v1::ListWorkflowsRequest { project: project.name.clone() });
-        let all = self.json.note_all(
-            "webhooks",
-            self.happenings().list_webhooks(self.ask(request)).await?.into_inner().webhooks,
-        );
+        let name = &project.name;
+        let request = v1::ListWorkflowsRequest { project: name.clone() };
+        let all = self.happenings().list_webhooks(self.ask(request)).await?.into_inner().webhooks;
+        self.json.note_all("webhooks", &all);
         let body = html! {
             p.quiet { "What went out to webhooks. What came in from the forge is among the " a href={ "/projects/" (name) "/events" } { "events" } "." }
             @for hook in &all {

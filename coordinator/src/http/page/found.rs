@@ -22,9 +22,8 @@ impl Visitor<'_> {
             r#ref: query.text("branch").trim().to_owned(),
             run_id,
         };
-        let it = self
-            .json
-            .note("tests", self.insights().list_tests(self.ask(request)).await?.into_inner());
+        let it = self.insights().list_tests(self.ask(request)).await?.into_inner();
+        self.json.note("tests", &it);
         let body = html! {
             form.inline { input name="branch" value=(it.r#ref.trim_start_matches("refs/heads/")) aria-label="Branch"; button { "Show" } }
             @if it.runs == 0 { p.quiet { "None. Tests are read from the JUnit files that jobs leave in their workspace, wherever that is." } } @else {
@@ -64,14 +63,11 @@ impl Visitor<'_> {
             page_token: query.text("from"),
             ..Default::default()
         };
-        let found =
-            match words.is_empty() {
-                true => None,
-                false => Some(self.json.note(
-                    "found",
-                    self.insights().search_logs(self.ask(request)).await?.into_inner(),
-                )),
-            };
+        let mut found = None;
+        if !words.is_empty() {
+            let it = self.insights().search_logs(self.ask(request)).await?.into_inner();
+            self.json.note("found", found.insert(it));
+        }
         let body = html! {
             form.inline role="search" {
                 input.wide type="search" name="q" value=(words) aria-label="Words" placeholder="words, \"in a row\", -without" autofocus[words.is_empty()];
@@ -103,11 +99,10 @@ impl Visitor<'_> {
     }
 
     pub(super) async fn cache(&self, project: &v1::Project) -> Result<Page, Status> {
-        let (name, request) =
-            (&project.name, v1::ListCachedRequest { project: project.name.clone() });
-        let all = self
-            .json
-            .note("cached", self.insights().list_cached(self.ask(request)).await?.into_inner());
+        let name = &project.name;
+        let request = v1::ListCachedRequest { project: name.clone() };
+        let all = self.insights().list_cached(self.ask(request)).await?.into_inner();
+        self.json.note("cached", &all);
         let body = html! {
             p.quiet { "The cached steps of the last " (all.runs) " run(s); what saved most first." }
             @if !all.steps.is_empty() { ul.rows { @for it in &all.steps { li {

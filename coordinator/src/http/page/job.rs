@@ -114,15 +114,14 @@ impl Visitor<'_> {
             .iter()
             .find(|it| step.is_some_and(|step| step.stream == it.index))
             .and_then(|it| cached_step(it, (0, "")));
-        let notes = match result.annotations.is_empty() {
-            true => None,
-            false => Some(self.json.note(
-                "annotations",
-                self.insights().list_annotations(self.ask(of)).await?.into_inner(),
-            )),
-        };
+        let mut notes = None;
+        if !result.annotations.is_empty() {
+            let it = self.insights().list_annotations(self.ask(of)).await?.into_inner();
+            self.json.note("annotations", notes.insert(it));
+        }
         self.json.put("result", || serde_json::json!(result));
-        let (run, job) = (self.json.note("run", run), self.json.note("job", job));
+        self.json.note("run", &run);
+        self.json.note("job", &job);
         let earlier = if attempt.succeeded {
             Sign::Passed
         } else {
@@ -182,9 +181,8 @@ impl Visitor<'_> {
             count: if is_first { LINES_AT_FAILURE } else { LINES } as u32,
             find: String::new(),
         };
-        let log = self
-            .json
-            .note("log", self.pipelines().read_lines(self.ask(request)).await?.into_inner());
+        let log = self.pipelines().read_lines(self.ask(request)).await?.into_inner();
+        self.json.note("log", &log);
         let (here, next) = (address(&of, step.stream), log.from + log.lines.len() as u64);
         Ok(html! {
             div.bar {

@@ -16,21 +16,18 @@ static TYPES: LazyLock<DescriptorPool> = LazyLock::new(|| {
 pub(super) struct Json(pub(super) Option<Mutex<Map<String, Value>>>);
 
 impl Json {
-    pub(super) fn note<T: Message>(&self, name: &str, message: T) -> T {
-        self.put(name, || json_of(&message));
-        message
+    pub(super) fn note(&self, name: &str, message: &impl Message) {
+        self.put(name, || json_of(message));
     }
 
-    pub(super) fn note_all<T: Message>(&self, name: &str, messages: Vec<T>) -> Vec<T> {
+    pub(super) fn note_all(&self, name: &str, messages: &[impl Message]) {
         self.put(name, || messages.iter().map(json_of).collect());
-        messages
     }
 
     pub(super) fn put(&self, name: &str, value: impl FnOnce() -> Value) {
-        self.0
-            .iter()
-            .zip([value])
-            .for_each(|(all, value)| drop(all.lock().insert(name.to_owned(), value())));
+        if let Some(all) = &self.0 {
+            all.lock().insert(name.to_owned(), value());
+        }
     }
 }
 

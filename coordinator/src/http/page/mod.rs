@@ -192,9 +192,7 @@ impl<'a> Visitor<'a> {
     async fn may_run(&self, project: &str) -> bool {
         self.project(project).await.is_ok_and(|it| it.right() >= v1::Right::Run)
     }
-}
 
-impl Visitor<'_> {
     /// Why there is no view.
     pub(super) fn trouble(&self, status: &Status) -> Response {
         self.json.put("error", || status.message().into());

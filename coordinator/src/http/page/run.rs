@@ -28,16 +28,12 @@ impl Visitor<'_> {
             insights.get_timeline(self.ask(v1::GetRunRequest { run_id })),
             pipelines.list_artifacts(self.ask(v1::ListArtifactsRequest { run_id }))
         )?;
-        let mut all = self.json.note("timeline", all.into_inner());
-        let (run, artifacts) = (
-            all.run.take().unwrap_or_default(),
-            self.json.note_all("artifacts", artifacts.into_inner().artifacts),
-        );
-        let (lens, sign, (left, buttons)) = (
-            Lens::new(&run, &all, query),
-            sign(&run),
-            tokio::join!(self.left(&run, &all), self.buttons(&run)),
-        );
+        let (mut all, artifacts) = (all.into_inner(), artifacts.into_inner().artifacts);
+        self.json.note("timeline", &all);
+        self.json.note_all("artifacts", &artifacts);
+        let run = all.run.take().unwrap_or_default();
+        let (lens, sign) = (Lens::new(&run, &all, query), sign(&run));
+        let (left, buttons) = tokio::join!(self.left(&run, &all), self.buttons(&run));
         let failed = run.jobs.iter().find(|job| Sign::of_job(job) == Sign::Failed);
         let body = html! {
             div.top {
@@ -97,16 +93,13 @@ impl Visitor<'_> {
             (sum(|it| it.tests_passed), sum(|it| it.tests_failed), None, None);
         if failed > 0 {
             let request = self.ask(v1::ListTestsRequest { run_id, ..Default::default() });
-            report = Some(
-                self.json.note("tests", self.insights().list_tests(request).await?.into_inner()),
-            );
+            let it = self.insights().list_tests(request).await?.into_inner();
+            self.json.note("tests", report.insert(it));
         }
         if sum(|it| it.annotations) > 0 {
             let request = self.ask(v1::GetAttemptRequest { run_id, ..Default::default() });
-            notes = Some(self.json.note(
-                "annotations",
-                self.insights().list_annotations(request).await?.into_inner(),
-            ));
+            let it = self.insights().list_annotations(request).await?.into_inner();
+            self.json.note("annotations", notes.insert(it));
         }
         let summaries = Vec::from_iter(
             run.jobs.iter().zip(&all.jobs).filter(|it| it.1.has_summary).take(SHOWN_MAX),
@@ -138,8 +131,8 @@ impl Visitor<'_> {
         };
         let first = self.insights().read_artifact(self.ask(wanted.clone())).await?.into_inner();
         let Ok(digest) = first.digest.parse::<Digest>() else {
-            let (first, title) =
-                (self.json.note("folder", first), format!("{}/{}", wanted.name, wanted.path));
+            self.json.note("folder", &first);
+            let title = format!("{}/{}", wanted.name, wanted.path);
             let body = html! {
                 h1 { bdi { (title) } }
                 ul.rows { @for it in &first.entries {

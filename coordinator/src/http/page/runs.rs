@@ -13,7 +13,7 @@ const RUNS_SHOWN: u32 = 40;
 impl Visitor<'_> {
     pub(super) async fn all_runs(&self, query: &Fields) -> Result<Page, Status> {
         let (projects, runs) = tokio::try_join!(self.projects(""), self.list("", query))?;
-        let projects = self.json.note_all("projects", projects);
+        self.json.note_all("projects", &projects);
         let body = html! {
             h1 { "Projects" }
             nav.facts aria-label="Projects" {
@@ -38,9 +38,8 @@ impl Visitor<'_> {
             page_token: query.text("before"),
             open: false,
         };
-        let list = self
-            .json
-            .note("list", self.pipelines().list_runs(self.ask(request)).await?.into_inner());
+        let list = self.pipelines().list_runs(self.ask(request)).await?.into_inner();
+        self.json.note("list", &list);
         Ok(html! {
             @if list.runs.is_empty() {
                 p.quiet { "No runs yet. A push starts one, and so does " code { "stead submit" } "." }
