@@ -17,6 +17,11 @@ pub(crate) fn invalid(why: impl Display) -> Status {
     Status::invalid_argument(format!("{why:#}"))
 }
 
+/// What cannot be done as things stand.
+pub(crate) fn refused(why: impl Into<String>) -> Status {
+    Status::failed_precondition(why)
+}
+
 /// The farm's own failure.
 pub(crate) fn internal(error: impl Display) -> Status {
     Status::internal(error.to_string())

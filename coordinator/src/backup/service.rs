@@ -12,7 +12,7 @@ use tokio_util::task::TaskTracker;
 use tonic::{Request, Response, Status};
 
 use super::{Manifest, pack};
-use crate::answer::Answer;
+use crate::answer::{Answer, internal};
 use crate::blocking::blocking;
 use crate::replica::Replica;
 
@@ -62,7 +62,7 @@ fn send(manifest: &Manifest, state: &Arc<State>, key: Option<Vec<u8>>, parts: &P
         parts.blocking_send(Ok(part)).is_ok()
     });
     let last = match (packed, key) {
-        (Err(error), _) => Err(Status::internal(error.to_string())),
+        (Err(error), _) => Err(internal(error)),
         (Ok(()), Some(key)) => {
             Ok(v1::BackupPart { data: Default::default(), seal_key: key.into() })
         }

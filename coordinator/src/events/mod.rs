@@ -23,7 +23,7 @@ mod poll;
 mod start;
 mod tell;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -94,10 +94,7 @@ impl Events {
     pub(crate) fn problems(&self, repository: &str) -> Vec<String> {
         let problems = self.memory.problems.lock();
         let its = problems.values().filter(|(of, _)| of == repository).map(|(_, why)| why.clone());
-        let mut its: Vec<String> = its.collect();
-        its.sort();
-        its.dedup();
-        its
+        Vec::from_iter(BTreeSet::from_iter(its))
     }
 
     /// Why an event that has not ended does not get on.
@@ -108,8 +105,7 @@ impl Events {
     /// Sets the figure for monitors; zero where another one leads.
     pub(crate) fn observe(&self) {
         let problems = self.memory.problems.lock();
-        let troubled: std::collections::BTreeSet<&String> =
-            problems.values().map(|(of, _)| of).collect();
+        let troubled: BTreeSet<&String> = problems.values().map(|(of, _)| of).collect();
         metrics::gauge!("steading_repositories_troubled").set(troubled.len() as f64);
     }
 

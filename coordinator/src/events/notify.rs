@@ -25,7 +25,7 @@ use tokio::time::Instant;
 use super::{Events, event_of, speaks_for_its_ref};
 use crate::intake::documents::{Facts, ProjectDocuments, unless_gone};
 use crate::lines::first_failed;
-use crate::promotion::record_json;
+use crate::promotion::{record_json, rfc_3339};
 
 /// What a webhook can ask for: ends of runs, and topics of the audit trail.
 const ENDS: [&str; 7] =
@@ -355,12 +355,10 @@ fn message(
         run.id,
         if job.is_empty() { "" } else { ", " }
     );
-    Ok(Some(
-        json!({"type": format!("run.{end}"), "timestamp": format!("{}Z", it.at.date().replace(' ', "T")), "data": {
-            "end": end, "project": project, "run": run.id.to_string(), "workflow": own.name, "file": own.file, "ref": git_ref, "commit": sha,
-            "title": title, "actor": actor, "job": job, "url": url, "text": text.trim_end(),
-        }}),
-    ))
+    Ok(Some(json!({"type": format!("run.{end}"), "timestamp": rfc_3339(it.at), "data": {
+        "end": end, "project": project, "run": run.id.to_string(), "workflow": own.name, "file": own.file, "ref": git_ref, "commit": sha,
+        "title": title, "actor": actor, "job": job, "url": url, "text": text.trim_end(),
+    }})))
 }
 
 /// The link opens the page, and approves nothing.

@@ -4,10 +4,10 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
-use aws_lc_rs::digest::{SHA256, digest};
 use steading_base::now_ms;
+use steading_cas::hash::digest_of;
 use steading_core::{Effect, Proposal, Rejection, subject};
-use steading_model::{Role, Timestamp};
+use steading_model::{DigestFunction, Role, Timestamp};
 use steading_proto::tls::{Peer, expired};
 use steading_proto::v1;
 use steading_proto::v1::join_server::Join;
@@ -15,7 +15,7 @@ use tonic::{Request, Response, Status};
 
 use super::limiter::Limiter;
 use super::{Asked, Credentials, Secured, add_authority};
-use crate::answer::Answer;
+use crate::answer::{Answer, invalid, refused};
 use crate::leadership::Leadership;
 use crate::replica::{ProposeError, Replica};
 use crate::{auth, oidc};
@@ -48,18 +48,14 @@ impl JoinService {
         }
     }
 
-    fn credentials(&self) -> Result<&Credentials, Status> {
-        self.secured.get().ok_or_else(unsecured)
-    }
-
     async fn admit(&self, request: v1::JoinRequest) -> Result<v1::Credentials, Status> {
-        let credentials = self.credentials()?;
+        let credentials = self.secured.required()?;
         let asked = read(&request.csr)?;
         if request.secret.len() > SECRET_BYTES_MAX {
             return Err(ProposeError::Rejected(Rejection::TokenUnknown).into());
         }
         if auth::is_reserved(&request.name) {
-            return Err(Status::invalid_argument("the name `local` is reserved"));
+            return Err(invalid("the name `local` is reserved"));
         }
         // The leader alone knows every token that was made. Another one says who leads.
         self.leadership.term()?;
@@ -177,11 +173,11 @@ impl JoinService {
                 }
                 Ok(Some(authority))
             }
-            (Role::Coordinator, true) => Err(Status::invalid_argument(
+            (Role::Coordinator, true) => Err(invalid(
                 "the token is for a coordinator: use it with `stead coordinator --join`",
             )),
             (Role::Agent | Role::Client | Role::Admin, true) => Ok(None),
-            (Role::Agent | Role::Client | Role::Admin, false) => Err(Status::invalid_argument(
+            (Role::Agent | Role::Client | Role::Admin, false) => Err(invalid(
                 "the token makes no coordinator: `stead token create --role coordinator`",
             )),
         }
@@ -258,7 +254,7 @@ impl Join for JoinService {
     async fn exchange(&self, request: Request<v1::ExchangeRequest>) -> Answer<v1::Credentials> {
         const NOBODY: &str =
             "the identity token stands for nobody here: the coordinator's log tells an admin why";
-        let (address, credentials) = (address_of(&request), self.credentials()?);
+        let (address, credentials) = (address_of(&request), self.secured.required()?);
         // Nobody guesses a signature, and many repositories share a runner's address: who fails often
         // troubles neither the leader nor the log, and shuts nobody out.
         if !self.refused.may_try(address)
@@ -278,13 +274,13 @@ impl Join for JoinService {
     #[tracing::instrument(name = "member.renew", skip_all)]
     async fn renew(&self, request: Request<v1::RenewRequest>) -> Answer<v1::Credentials> {
         let caller = auth::caller(&request)?;
-        let credentials = self.credentials()?;
+        let credentials = self.secured.required()?;
         let Some(shown) = &caller.certified else {
-            return Err(Status::failed_precondition("only a certificate is renewed"));
+            return Err(refused("only a certificate is renewed"));
         };
         let asked = read(&request.get_ref().csr)?;
         if asked.key != shown.key {
-            return Err(Status::invalid_argument("the request is not of the certificate's key"));
+            return Err(invalid("the request is not of the certificate's key"));
         }
         let (role, name) = (caller.role, caller.id.as_str());
         let key = asked.key.0;
@@ -300,7 +296,7 @@ impl Join for JoinService {
     }
 
     async fn get_bundle(&self, _: Request<v1::GetBundleRequest>) -> Answer<v1::Bundle> {
-        let credentials = self.credentials()?;
+        let credentials = self.secured.required()?;
         // Whoever is told of too few CAs believes nobody else any more. A replica that has
         // just joined, or was away, does not know them all.
         self.replica.read_barrier_anywhere().await?;
@@ -314,21 +310,12 @@ fn address_of<T>(request: &Request<T>) -> IpAddr {
 }
 
 fn read(csr: &[u8]) -> Result<Asked, Status> {
-    Asked::read(csr)
-        .map_err(|error| Status::invalid_argument(format!("`csr` cannot be used: {error}")))
+    Asked::read(csr).map_err(|error| invalid(format!("`csr` cannot be used: {error}")))
 }
 
 /// SHA-256. Enough for a secret that nobody can guess.
 pub(super) fn hash(bytes: &[u8]) -> [u8; 32] {
-    let mut hash = [0; 32];
-    hash.copy_from_slice(digest(&SHA256, bytes).as_ref());
-    hash
-}
-
-pub(super) fn unsecured() -> Status {
-    Status::failed_precondition(
-        "this coordinator listens on this machine only: start it with --listen https://HOST:PORT",
-    )
+    digest_of(DigestFunction::Sha256, bytes).hash
 }
 
 pub(super) fn internal(error: impl std::fmt::Display) -> Status {

@@ -79,7 +79,13 @@ impl Secured {
     ///
     /// FAILED_PRECONDITION where the coordinator listens on its machine only.
     pub(crate) fn pin(&self, state: &State) -> Result<SpkiHash, tonic::Status> {
-        self.get().ok_or_else(join::unsecured)?.pin(state).map_err(join::internal)
+        self.required()?.pin(state).map_err(join::internal)
+    }
+
+    /// For a call that cannot be answered without them.
+    fn required(&self) -> Result<&Credentials, tonic::Status> {
+        let why = "this coordinator listens on this machine only: start it with --listen https://HOST:PORT";
+        self.get().ok_or_else(|| tonic::Status::failed_precondition(why))
     }
 
     /// Opens the credentials in the data directory, making what is missing. Blocks.

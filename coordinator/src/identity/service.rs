@@ -7,9 +7,8 @@ use steading_proto::v1;
 use steading_proto::v1::identities_server::Identities;
 use tonic::{Request, Response, Status};
 
-use super::join::unsecured;
 use super::{Secured, Wanted, token_time};
-use crate::answer::Answer;
+use crate::answer::{Answer, invalid, refused};
 use crate::auth;
 use crate::replica::{ProposeError, Replica};
 
@@ -30,17 +29,17 @@ impl Identities for IdentitiesService {
         request: Request<v1::CreateTokenRequest>,
     ) -> Answer<v1::CreateTokenResponse> {
         let by = auth::principal(&request)?;
-        let credentials = self.secured.get().ok_or_else(unsecured)?;
+        let credentials = self.secured.required()?;
         let request = request.into_inner();
-        let role = role(request.role())?;
+        let role = request.role().to_model().ok_or_else(|| invalid("`role` is missing"))?;
         let within = |what: &str, given: u64, max: u64| match (1..=max).contains(&given) {
             true => Ok(()),
-            false => Err(Status::invalid_argument(format!("`{what}` is {given}, want 1 to {max}"))),
+            false => Err(invalid(format!("`{what}` is {given}, want 1 to {max}"))),
         };
         within("uses", request.uses.into(), TOKEN_USES_MAX.into())?;
         within("ttl_ms", request.ttl_ms, TOKEN_MS_MAX)?;
         if auth::is_reserved(&request.name) {
-            return Err(Status::invalid_argument("the name `local` is reserved"));
+            return Err(invalid("the name `local` is reserved"));
         }
         let wanted = Wanted {
             role,
@@ -103,7 +102,7 @@ impl Identities for IdentitiesService {
         self.replica.read_barrier().await?;
         let is_it = |name: &str| steading_core::subject(Role::Agent, name) == key;
         if self.replica.view().agents().any(|it| it.removed && is_it(&it.definition.name)) {
-            return Err(Status::failed_precondition(format!(
+            return Err(refused(format!(
                 "`{subject}` was removed, and may come back under another name only, with a new token"
             )));
         }
@@ -140,7 +139,7 @@ impl IdentitiesService {
         let is_me = credentials.is_some_and(|it| it.identity.current().certified.id == id);
         let votes = is_me || state.replica_by_storage(id.id()).is_some_and(|row| !row.removed);
         if id.role() == Role::Coordinator && votes {
-            return Err(Status::failed_precondition(format!(
+            return Err(refused(format!(
                 "`{text}` is a coordinator of this group: all whose certificates it signed would \
                  be kept out with it, agents and admins too. Take it out with `stead cluster \
                  remove`, and deny it then. With --force it is denied at once; `stead allow` takes \
@@ -154,12 +153,12 @@ impl IdentitiesService {
         let roles = [Role::Admin, Role::Client, Role::Agent];
         match roles.into_iter().find(|role| state.member(*role, id.id()).is_some()) {
             _ if is_known => Ok(()),
-            Some(role) => Err(Status::failed_precondition(format!(
+            Some(role) => Err(refused(format!(
                 "`{name}` is no {}, and would stay in: say `{role}/{name}`, or --force if another one is meant",
                 id.role(),
                 name = id.id()
             ))),
-            None => Err(Status::failed_precondition(format!(
+            None => Err(refused(format!(
                 "no {} of the name `{}` has a certificate: correct it, or deny it all the same \
                  with --force, as for the guests of an issuer that was removed",
                 id.role(),
@@ -174,9 +173,7 @@ impl IdentitiesService {
             let digits = !serial.is_empty() && serial.bytes().all(|byte| byte.is_ascii_hexdigit());
             return match digits {
                 true => Ok(serial_subject(&serial.to_ascii_lowercase())),
-                false => Err(Status::invalid_argument(format!(
-                    "`{text}` is no serial number: want serial:HEX"
-                ))),
+                false => Err(invalid(format!("`{text}` is no serial number: want serial:HEX"))),
             };
         }
         self.member(text).map(|id| subject(id.role(), id.id()))
@@ -187,15 +184,15 @@ impl IdentitiesService {
         let own = format!("spiffe://{}/{text}", self.cluster().unwrap_or_default());
         let whole = if text.contains("://") { text } else { &own };
         let id: SpiffeId = whole.parse().map_err(|error| {
-            Status::invalid_argument(format!(
+            invalid(format!(
                 "`{text}` names no member: {error}; say `agent/NAME`, `client/NAME` or `admin/NAME`"
             ))
         })?;
         if self.cluster().is_some_and(|cluster| cluster != id.cluster()) {
-            return Err(Status::invalid_argument(format!("`{text}` is of another cluster")));
+            return Err(invalid(format!("`{text}` is of another cluster")));
         }
         if auth::is_reserved(id.id()) {
-            return Err(Status::invalid_argument("who is on the machine cannot be denied"));
+            return Err(invalid("who is on the machine cannot be denied"));
         }
         Ok(id)
     }
@@ -227,8 +224,4 @@ fn wire_token(token: &Token) -> v1::Token {
         created_by: definition.by.to_string(),
         joined: token.redeemed.values().cloned().collect(),
     }
-}
-
-fn role(wire: v1::Role) -> Result<Role, Status> {
-    wire.to_model().ok_or_else(|| Status::invalid_argument("`role` is missing"))
 }

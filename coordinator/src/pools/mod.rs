@@ -308,8 +308,7 @@ impl<'a> Keeper<'a> {
             let refusal = self.refused.get(name).map(|refused| refused.why.as_str());
             told::of_pool(name, &tally, &self.listing, refusal)
         });
-        let usable = self.listing.templates.values().flatten().map(|it| it.pool.clone()).collect();
         let pools = v1::Pools { pools: pools.collect(), problem: self.problem.clone() };
-        self.pools.told.set(pools, usable);
+        self.pools.told.set(pools, self.listing.pools());
     }
 }

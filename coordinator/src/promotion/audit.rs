@@ -45,7 +45,7 @@ pub(crate) fn record_json(number: u64, record: &Record) -> Value {
     it
 }
 
-pub(super) fn rfc_3339(at: Timestamp) -> String {
+pub(crate) fn rfc_3339(at: Timestamp) -> String {
     format!("{}Z", at.date().replace(' ', "T"))
 }
 

@@ -24,7 +24,7 @@ use steading_model::Timestamp;
 use tokio::sync::Semaphore;
 use tokio::time::MissedTickBehavior;
 
-pub(crate) use audit::record_json;
+pub(crate) use audit::{record_json, rfc_3339};
 
 use crate::intake::documents::Documents;
 use crate::prices::Prices;

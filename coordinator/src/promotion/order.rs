@@ -14,7 +14,7 @@ use steading_proto::v1;
 use tonic::Status;
 
 use super::{Promoter, now};
-use crate::answer::invalid;
+use crate::answer::{invalid, refused};
 use crate::blocking::blocking;
 use crate::intake::admission::{Sources, admit, answered, check_source};
 use crate::intake::documents::ProjectDocuments;
@@ -33,7 +33,9 @@ impl Promoter {
         wanted: v1::PromoteRequest,
     ) -> Result<(RunId, u64), Status> {
         if matches!(self.documents.site(), steading_pipeline::Site::Alone(_)) {
-            return Err(refused("that takes a farm; here say `stead run FILE --environment NAME --input environment=NAME --input release=DIGEST`".to_owned()));
+            return Err(refused(
+                "that takes a farm; here say `stead run FILE --environment NAME --input environment=NAME --input release=DIGEST`",
+            ));
         }
         let name = wanted.environment.to_lowercase();
         let row = state.environment(project.id, &name).ok_or_else(|| {
@@ -229,8 +231,4 @@ fn submission(
         order: Some(order),
         ..Submission::default()
     })
-}
-
-fn refused(why: String) -> Status {
-    Status::failed_precondition(why)
 }

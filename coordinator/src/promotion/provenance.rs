@@ -20,7 +20,7 @@ use tonic::Status;
 use super::Promoter;
 use super::audit::rfc_3339;
 use super::signing::{IN_TOTO, PROVENANCE, STATEMENT, sha256};
-use crate::answer::invalid;
+use crate::answer::{invalid, refused};
 use crate::blocking::blocking;
 use crate::intake::admission::check_source;
 use crate::intake::documents::Parsed;
@@ -81,7 +81,7 @@ impl Promoter {
         })
         .await??;
         if of_sboms.len() > SBOMS_MAX {
-            return Err(refused(&format!(
+            return Err(refused(format!(
                 "`sbom` names {} files, at most {SBOMS_MAX}",
                 of_sboms.len()
             )));
@@ -97,7 +97,7 @@ impl Promoter {
         if !wanted.from.is_empty() {
             let it = &state
                 .find_release(project, Some(run.id), &wanted.from)
-                .map_err(|why| refused(&format!("`from`: {why}")))?
+                .map_err(|why| refused(format!("`from`: {why}")))?
                 .1
                 .definition;
             used.push(json!({"name": "from", "uri": format!("urn:steading:release:{}", it.name), "digest": {"sha256": it.digest.trim_start_matches("sha256:")}}));
@@ -105,7 +105,7 @@ impl Promoter {
         definition["resolvedDependencies"] = used.into();
         let bytes = statement.to_string();
         if bytes.len() > STATEMENT_BYTES_MAX {
-            return Err(refused(&format!(
+            return Err(refused(format!(
                 "its provenance has {} bytes, at most {STATEMENT_BYTES_MAX}: release an archive",
                 bytes.len()
             )));
@@ -127,7 +127,7 @@ impl Promoter {
             .replica
             .view()
             .find_release(project, Some(run.id), &wanted.name)
-            .map_err(|why| refused(&why))?
+            .map_err(refused)?
             .0;
         Ok((project, number))
     }
@@ -271,7 +271,7 @@ fn sums(front: &Front, root: Option<Digest>) -> Result<Sums, Status> {
     let sum = |(path, digest): (String, Option<Digest>)| {
         let digest = digest.filter(|_| !path.contains(['\\', '\n', '\r']));
         let digest = digest.ok_or_else(|| {
-            refused(&format!(
+            refused(format!(
                 "`{path}` is a link, or has a name that `sha256sum` cannot list: release an archive"
             ))
         })?;
@@ -293,8 +293,4 @@ fn sums(front: &Front, root: Option<Digest>) -> Result<Sums, Status> {
         }
     };
     entries.into_iter().map(sum).collect()
-}
-
-fn refused(why: &str) -> Status {
-    Status::failed_precondition(why)
 }
