@@ -10,7 +10,7 @@ use sha2::{Digest as _, Sha256};
 use steading_pipeline::CacheMode;
 
 use super::places::Places;
-use super::service::{Refused, Service};
+use super::service::Service;
 use super::{input, is_on, line, lines, pack, paths, required, say, tell, unpack, venv};
 
 /// How many keys may be asked for, and how long one may be, characters.
@@ -137,15 +137,9 @@ fn try_save(key: &str) -> Result<(), String> {
         return Err(format!("none of `{}` exists", paths.join("`, `")));
     }
     let (service, version) = (Service::new()?, version(&paths, &places));
-    let url = match service.create(key, &version) {
-        Ok(url) => url,
-        Err(Refused::Taken) => {
-            return Err(format!("`{key}` was saved by another job, or is being saved"));
-        }
-        Err(Refused::Other(why)) => return Err(why),
-    };
-    let bytes = pack::pack(&chosen, &places, &mut service.upload(url))?;
-    service.finish(key, &version, bytes)
+    let mut upload = service.create(key, &version)?;
+    pack::pack(&chosen, &places, &mut upload)?;
+    service.finish(key, &version, upload.bytes)
 }
 
 /// Tells apart what was made of other paths.

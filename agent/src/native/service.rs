@@ -16,18 +16,8 @@ const ANSWER_MAX: Duration = Duration::from_secs(3_600);
 
 const CACHES: &str = "twirp/github.actions.results.api.v1.CacheService";
 
-/// Why an entry is not begun.
-#[derive(Debug)]
-pub(super) enum Refused {
-    Taken,
-    Other(String),
-}
-
-impl From<String> for Refused {
-    fn from(why: String) -> Self {
-        Self::Other(why)
-    }
-}
+/// What a conflict means where nothing more is known of it.
+const THERE_ALREADY: &str = "it is there already";
 
 /// The service, as the job may ask it.
 #[derive(Debug)]
@@ -60,7 +50,7 @@ impl Service {
     ) -> Result<Option<(String, String)>, String> {
         let (key, others) = keys.split_first().ok_or("no key")?;
         let asked = json!({"key": key, "restore_keys": others, "version": version});
-        let found = self.ask("GetCacheEntryDownloadURL", &asked)?;
+        let found = self.ask("GetCacheEntryDownloadURL", &asked)?.ok_or(THERE_ALREADY)?;
         let text = |name: &str| found[name].as_str().map(str::to_owned);
         Ok(text("matched_key").zip(text("signed_download_url")))
     }
@@ -73,45 +63,42 @@ impl Service {
         }
     }
 
-    /// Where the archive is taken.
-    pub(super) fn create(&self, key: &str, version: &str) -> Result<String, Refused> {
+    /// Begins an entry, and gives what takes its archive.
+    pub(super) fn create(&self, key: &str, version: &str) -> Result<Upload<'_>, String> {
         let made = self.ask("CreateCacheEntry", &json!({"key": key, "version": version}))?;
-        let url = made["signed_upload_url"].as_str();
-        Ok(url.ok_or_else(|| "the service says no address".to_owned())?.to_owned())
-    }
-
-    pub(super) fn upload(&self, url: String) -> Upload<'_> {
-        Upload { service: self, url, block: Vec::new(), sent: Vec::new() }
+        let made =
+            made.ok_or_else(|| format!("`{key}` was saved by another job, or is being saved"))?;
+        let url = made["signed_upload_url"].as_str().ok_or("the service says no address")?;
+        Ok(Upload {
+            service: self,
+            url: url.to_owned(),
+            block: Vec::new(),
+            sent: Vec::new(),
+            bytes: 0,
+        })
     }
 
     pub(super) fn finish(&self, key: &str, version: &str, bytes: u64) -> Result<(), String> {
         let asked = json!({"key": key, "version": version, "size_bytes": bytes.to_string()});
-        Ok(self.ask("FinalizeCacheEntryUpload", &asked).map(drop)?)
+        self.ask("FinalizeCacheEntryUpload", &asked)?.ok_or(THERE_ALREADY)?;
+        Ok(())
     }
 
-    fn ask(&self, method: &str, asked: &Value) -> Result<Value, Refused> {
+    /// None: the entry is somebody else's already.
+    fn ask(&self, method: &str, asked: &Value) -> Result<Option<Value>, String> {
         let request = self.agent.post(format!("{}{CACHES}/{method}", self.origin));
         let request = request
             .header("authorization", format!("Bearer {}", self.token))
             .header("content-type", "application/json");
         let mut response = request.send(asked.to_string()).map_err(|error| error.to_string())?;
         if response.status() == 409 {
-            return Err(Refused::Taken);
+            return Ok(None);
         }
         if !response.status().is_success() {
-            return Err(Refused::Other(why(response)));
+            return Err(why(response));
         }
         let text = response.body_mut().read_to_string().map_err(|error| error.to_string())?;
-        serde_json::from_str(&text).map_err(|error| error.to_string().into())
-    }
-}
-
-impl From<Refused> for String {
-    fn from(refused: Refused) -> Self {
-        match refused {
-            Refused::Taken => "it is there already".to_owned(),
-            Refused::Other(why) => why,
-        }
+        serde_json::from_str(&text).map(Some).map_err(|error| error.to_string())
     }
 }
 
@@ -128,6 +115,8 @@ pub(super) struct Upload<'a> {
     url: String,
     block: Vec<u8>,
     sent: Vec<String>,
+    /// How much was written.
+    pub(super) bytes: u64,
 }
 
 impl Upload<'_> {
@@ -150,6 +139,7 @@ impl Write for Upload<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let part = &bytes[..bytes.len().min(BLOCK_BYTES - self.block.len())];
         self.block.extend_from_slice(part);
+        self.bytes += part.len() as u64;
         if self.block.len() == BLOCK_BYTES {
             self.send()?;
         }
