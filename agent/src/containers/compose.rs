@@ -6,12 +6,11 @@ use std::time::Duration;
 
 use bollard::Docker;
 use bollard::query_parameters::{
-    ListImagesOptionsBuilder, ListNetworksOptionsBuilder, ListVolumesOptionsBuilder,
-    RemoveImageOptions, RemoveVolumeOptions,
+    ListImagesOptionsBuilder, ListVolumesOptionsBuilder, RemoveImageOptions, RemoveVolumeOptions,
 };
 
 use super::images::Images;
-use super::listed::{Listed, labelled};
+use super::listed::{Listed, labelled, networks};
 use super::made::Made;
 use super::network;
 use super::project::{Projects, beginning};
@@ -29,13 +28,12 @@ const ANSWER_MAX: Duration = Duration::from_secs(5);
 pub(super) async fn remove(engine: &Docker, socket: &Path, images: &Images, project: &str) -> bool {
     let label = format!("{LABEL}={project}");
     let filters = HashMap::from([("label", vec![label.as_str()])]);
-    let networks = ListNetworksOptionsBuilder::default().filters(&filters).build();
     let volumes = ListVolumesOptionsBuilder::default().filters(&filters).build();
     let built = ListImagesOptionsBuilder::default().filters(&filters).build();
     let listed = async {
         tokio::try_join!(
             labelled(socket, &label),
-            engine.list_networks(Some(networks)),
+            networks(engine, &label),
             engine.list_volumes(Some(volumes)),
             engine.list_images(Some(built)),
         )
@@ -83,9 +81,7 @@ pub(super) async fn sweep(
     folder: &str,
     projects: &Projects,
 ) -> bool {
-    let filters = HashMap::from([("label", vec![LABEL])]);
-    let options = ListNetworksOptionsBuilder::default().filters(&filters).build();
-    let listed = tokio::try_join!(labelled(socket, LABEL), engine.list_networks(Some(options)));
+    let listed = tokio::try_join!(labelled(socket, LABEL), networks(engine, LABEL));
     let Ok((containers, networks)) = listed else { return false };
     let labels = containers.into_iter().map(|it| it.labels);
     let labels = labels.chain(networks.into_iter().map(|it| it.labels)).flatten();

@@ -124,9 +124,9 @@ pub(super) async fn pull(
         image,
         config: about.config.unwrap_or_default(),
     };
-    let known = match engine.has_logins {
-        true => login::known(image, login).await,
-        false => login.cloned(),
+    let known = match login {
+        None if engine.has_logins => login::known(image).await,
+        given => given.cloned(),
     };
     let login = known.or(token.cloned());
     let (login, (name, tag)) = (login.as_ref(), tagged(image));

@@ -1,17 +1,20 @@
-//! Which containers an engine has. bollard 0.21 reads no list with one that has just ended: Podman calls
-//! that `stopped` there, a word that Docker does not have.
+//! Which containers and networks an engine has. bollard 0.21 reads no list with a container that has just ended:
+//! Podman calls that `stopped` there, a word that Docker does not have.
 
 use std::collections::HashMap;
 use std::path::Path;
 
+use bollard::Docker;
 use bollard::errors::Error;
+use bollard::models::Network;
+use bollard::query_parameters::ListNetworksOptionsBuilder;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::client::{HEARD_BYTES_MAX, get};
 
-/// One of them.
+/// One of its containers.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Listed {
@@ -34,6 +37,14 @@ pub(super) async fn list(
 /// Those of a machine's engine that have this label.
 pub(super) async fn labelled(socket: &Path, label: &str) -> Result<Vec<Listed>, Error> {
     list(socket, &json!({ "label": [label] }), HEARD_BYTES_MAX).await
+}
+
+/// The networks that have this label.
+pub(super) async fn networks(engine: &Docker, label: &str) -> Result<Vec<Network>, Error> {
+    let filters = HashMap::from([("label", vec![label])]);
+    engine
+        .list_networks(Some(ListNetworksOptionsBuilder::default().filters(&filters).build()))
+        .await
 }
 
 #[cfg(test)]

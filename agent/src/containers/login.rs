@@ -8,14 +8,8 @@ use steading_base::blocking;
 /// What `docker login` calls the registry of images that name none.
 const HUB: &str = "https://index.docker.io/v1/";
 
-/// Name and password: those that the pipeline gives, or that `docker login` left on this machine.
-pub(crate) async fn known(
-    image: &str,
-    given: Option<&(String, String)>,
-) -> Option<(String, String)> {
-    if let Some(given) = given {
-        return Some(given.clone());
-    }
+/// Name and password that `docker login` left on this machine.
+pub(crate) async fn known(image: &str) -> Option<(String, String)> {
     let server = server_of(image).to_owned();
     // It may ask another program.
     match blocking(move || get_credential(&server)).await {

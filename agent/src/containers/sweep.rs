@@ -10,13 +10,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bollard::Docker;
-use bollard::query_parameters::ListNetworksOptionsBuilder;
 use steading_base::random;
 use tokio::time::Instant;
 
 use super::compose;
 use super::engine::{FOLDER, JOB, LABEL, PLACE, place};
-use super::listed::{Listed, labelled};
+use super::listed::{Listed, labelled, networks};
 use super::made::Made;
 use super::{Containers, Shared};
 use crate::config::LOCK;
@@ -75,7 +74,6 @@ impl Containers {
 /// Removes what is left of jobs that had this agent's folder, and all of agents whose folder nobody
 /// holds. False: something may be left still. None: the engine lists nothing.
 async fn sweep(engine: &Docker, socket: &Path, containers: &Containers) -> Option<bool> {
-    let filters = HashMap::from([("label", vec![LABEL])]);
     let (own, Shared { folder, projects, images, removals, .. }) = (place(), &*containers.0);
     let is_left = |labels: &Option<HashMap<String, String>>| {
         let label = |name: &str| labels.as_ref().and_then(|labels| labels.get(name));
@@ -85,11 +83,7 @@ async fn sweep(engine: &Docker, socket: &Path, containers: &Containers) -> Optio
         // Elsewhere nobody here sees who holds it.
         label(PLACE) == Some(&own) && label(LABEL).is_some_and(|folder| !is_held(Path::new(folder)))
     };
-    let listed = tokio::try_join!(labelled(socket, LABEL), async {
-        engine
-            .list_networks(Some(ListNetworksOptionsBuilder::default().filters(&filters).build()))
-            .await
-    });
+    let listed = tokio::try_join!(labelled(socket, LABEL), networks(engine, LABEL));
     let (containers, networks) = match listed {
         Ok(listed) => listed,
         Err(error) => {

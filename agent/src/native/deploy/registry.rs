@@ -139,7 +139,7 @@ impl Repository {
         }) {
             url = format!("http://{host}/v2/{path}/").parse()?;
         }
-        Ok((Self { url, login: login_for(image, None).await, authorization: None }, digest))
+        Ok((Self { url, login: login_for(image).await, authorization: None }, digest))
     }
 
     /// One artifact of one file, unless one with its mark is there.
