@@ -97,13 +97,10 @@ pub async fn machine(host: &str, is_spot: bool) -> anyhow::Result<Machine> {
         Some(value.rsplit('/').next().unwrap_or_default().to_owned())
     };
     let ask = |entry: &'static str| async move {
-        match ask(host, entry, None).await {
-            Ok(answer) => answer,
-            Err(error) => {
-                tracing::warn!(entry, %error, "the metadata server does not say");
-                None
-            }
-        }
+        ask(host, entry, None).await.unwrap_or_else(|error| {
+            tracing::warn!(entry, %error, "the metadata server does not say");
+            None
+        })
     };
     Ok(Machine {
         zone: last(ask("instance/zone").await),

@@ -50,6 +50,10 @@ impl Refusal {
         Self::new(StatusCode::BAD_REQUEST, "invalid_argument", message)
     }
 
+    pub(super) fn unreadable(error: impl std::fmt::Display) -> Self {
+        Self::invalid(&format!("it is unreadable: {error}"))
+    }
+
     /// Worth another try.
     pub(super) fn unavailable(why: impl std::fmt::Display) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", &why.to_string())

@@ -45,8 +45,8 @@ pub(super) async fn to(
     request: Request<Incoming>,
     url: impl Fn(&str) -> String,
 ) -> Result<Response<Body>, Refusal> {
-    let asked: Value = serde_json::from_slice(&whole(request).await?)
-        .map_err(|error| Refusal::invalid(&format!("it is unreadable: {error}")))?;
+    let asked: Value =
+        serde_json::from_slice(&whole(request).await?).map_err(Refusal::unreadable)?;
     let text = |name: &str| asked[name].as_str().filter(|text| !text.is_empty()).map(str::to_owned);
     let named = || text("name").ok_or_else(|| Refusal::invalid("`name` is missing"));
     let told = match method {

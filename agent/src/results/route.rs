@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Frame, Incoming};
-use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, HeaderMap, RANGE};
+use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, CONTENT_TYPE, RANGE};
 use hyper::{Method, Request, Response, StatusCode};
 use prost::Message;
 use serde::Serialize;
@@ -158,22 +158,13 @@ impl Kind {
 async fn read<M: Message + DeserializeOwned + Default>(
     request: Request<Incoming>,
 ) -> Result<(M, Kind), Refusal> {
-    let is_json = is_json(request.headers());
+    let kind = request.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
+    let is_protobuf = kind.is_some_and(|kind| kind.starts_with("application/protobuf"));
     let bytes = whole(request).await?;
-    let unreadable =
-        |error: &dyn std::fmt::Display| Refusal::invalid(&format!("it is unreadable: {error}"));
-    match is_json {
-        true => {
-            let message = serde_json::from_slice(&bytes).map_err(|error| unreadable(&error))?;
-            Ok((message, Kind::Json))
-        }
-        false => Ok((M::decode(bytes).map_err(|error| unreadable(&error))?, Kind::Protobuf)),
-    }
-}
-
-fn is_json(headers: &HeaderMap) -> bool {
-    let kind = headers.get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
-    !kind.starts_with("application/protobuf")
+    Ok(match is_protobuf {
+        true => (M::decode(bytes).map_err(Refusal::unreadable)?, Kind::Protobuf),
+        false => (serde_json::from_slice(&bytes).map_err(Refusal::unreadable)?, Kind::Json),
+    })
 }
 
 /// Takes a blob, or a block of one: the part of Azure's protocol that clients use.

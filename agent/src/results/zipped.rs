@@ -84,11 +84,6 @@ pub(crate) fn pack(store: &Store, root: &Digest, scratch: &Path) -> anyhow::Resu
 
 fn put(store: &Store, content: &mut dyn Read) -> anyhow::Result<Digest> {
     let mut writer = store.writer(DigestFunction::Blake3, None)?;
-    let mut piece = vec![0; PIECE_BYTES];
-    loop {
-        match content.read(&mut piece)? {
-            0 => return Ok(writer.commit()?),
-            length => writer.push(&piece[..length])?,
-        }
-    }
+    io::copy(&mut io::BufReader::with_capacity(PIECE_BYTES, content), &mut writer)?;
+    Ok(writer.commit()?)
 }

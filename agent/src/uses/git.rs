@@ -113,13 +113,10 @@ pub(super) async fn take(
     scratch: &Path,
     files: &Path,
 ) -> Result<(), GitError> {
-    let dir = Some(scratch);
-    git(dir, None, &["init", "--quiet", "--bare", "--template="]).await?;
-    let fetch = ["fetch", "--quiet", "--no-tags", "--depth=1", "--", &place.url, commit];
-    git(dir, Some(place), &fetch).await?;
-    git(dir, None, &["read-tree", commit]).await?;
+    fetch(place, commit, scratch).await?;
+    git(Some(scratch), None, &["read-tree", commit]).await?;
     let files = format!("--work-tree={}", files.display());
-    git(dir, None, &[&files, "checkout-index", "--all", "--force"]).await?;
+    git(Some(scratch), None, &[&files, "checkout-index", "--all", "--force"]).await?;
     Ok(())
 }
 
@@ -130,11 +127,15 @@ pub(super) async fn text_of(
     scratch: &Path,
     file: &str,
 ) -> Result<String, GitError> {
-    let dir = Some(scratch);
-    git(dir, None, &["init", "--quiet", "--bare", "--template="]).await?;
+    fetch(place, commit, scratch).await?;
+    git(Some(scratch), None, &["cat-file", "blob", &format!("{commit}:{file}")]).await
+}
+
+/// Makes `scratch` a repository that has this one commit.
+async fn fetch(place: &Remote, commit: &str, scratch: &Path) -> Result<(), GitError> {
+    git(Some(scratch), None, &["init", "--quiet", "--bare", "--template="]).await?;
     let fetch = ["fetch", "--quiet", "--no-tags", "--depth=1", "--", &place.url, commit];
-    git(dir, Some(place), &fetch).await?;
-    git(dir, None, &["cat-file", "blob", &format!("{commit}:{file}")]).await
+    git(Some(scratch), Some(place), &fetch).await.map(drop)
 }
 
 async fn git(

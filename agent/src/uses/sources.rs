@@ -72,18 +72,16 @@ impl FromStr for ActionSource {
         let host = pattern.find("://").and_then(|at| Some(at + 3 + pattern[at + 3..].find('/')?));
         let (server, pattern) =
             host.map_or((GITHUB, pattern), |end| (&pattern[..end], &pattern[end + 1..]));
+        let wrong = || ParseActionSourceError::Pattern(pattern.to_owned());
         let name = |name: &str| match name {
             "*" => Ok(None),
-            "" => Err(ParseActionSourceError::Pattern(pattern.to_owned())),
-            _ if name.contains(['*', '/', '@']) => {
-                Err(ParseActionSourceError::Pattern(pattern.to_owned()))
-            }
+            _ if name.is_empty() || name.contains(['*', '/', '@']) => Err(wrong()),
             _ => Ok(Some(name.to_owned())),
         };
         let (owner, repo) = match pattern.split_once('/') {
             Some((owner, repo)) => (name(owner)?, name(repo)?),
             None if pattern == "*" => (None, None),
-            None => return Err(ParseActionSourceError::Pattern(pattern.to_owned())),
+            None => return Err(wrong()),
         };
         // What git would take for an option, or find relative to wherever the agent stands.
         if !place.starts_with('/') && !place.contains(':') {

@@ -337,12 +337,10 @@ fn node(folder: &Path) -> Option<Tool> {
 /// What pyenv installed, a folder for each version.
 fn pyenv(versions: &Path) -> Vec<Tool> {
     let is_version = |name: &str| name.split('.').all(|part| part.parse::<u32>().is_ok());
-    let entries = fs::read_dir(versions).into_iter().flatten().flatten();
-    let found = entries.filter_map(|entry| {
-        let version = entry.file_name().into_string().ok().filter(|name| is_version(name))?;
+    let found = named(versions, is_version).filter_map(|version| {
         let minor = version.strip_prefix("3.")?.split('.').next()?.to_owned();
-        let program = entry.path().join("bin/python");
-        let packages = entry.path().join(format!("lib/python3.{minor}/site-packages"));
+        let program = versions.join(&version).join("bin/python");
+        let packages = versions.join(&version).join(format!("lib/python3.{minor}/site-packages"));
         let packages = Some(packages).filter(|packages| packages.is_dir());
         program.exists().then_some(Tool {
             name: "Python",
@@ -364,12 +362,10 @@ fn pythons(folder: &Path) -> Vec<Tool> {
 print(os.path.realpath(sys.executable))
 try: import pip; print(os.path.dirname(os.path.dirname(pip.__file__)))
 except ImportError: pass";
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    let found = entries.filter_map(|entry| {
-        let name = entry.file_name().into_string().ok()?;
+    let found = named(folder, |_| true).filter_map(|name| {
         let minor = name.strip_prefix("python3.")?;
         minor.parse::<u32>().ok()?;
-        let program = entry.path();
+        let program = folder.join(&name);
         let said = said(&program, &["-c", ASK])?;
         let mut lines = said.lines().map(str::trim);
         let (version, real) = (lines.next()?.to_owned(), lines.next().map(PathBuf::from));
