@@ -4,7 +4,7 @@
 //! kept, and whatever goes wrong with a GET is a 404. A body that breaks off is never kept.
 
 use std::fs::File;
-use std::io;
+use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use http_body_util::{BodyExt as _, Full, StreamBody};
 use hyper::body::{Frame, Incoming};
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode};
-use steading_base::{in_one_line, now_ms, off_thread, read_at};
+use steading_base::{in_one_line, now_ms, off_thread};
 use steading_model::Digest;
 use steading_proto::{reapi, reapi_digest};
 use tonic::body::Body;
@@ -236,10 +236,7 @@ fn content(file: File, size: u64) -> Body {
         let held = Arc::clone(&held);
         off_thread(move || {
             let mut piece = vec![0; PIECE_BYTES.min((size - at) as usize)];
-            match read_at(&held, &mut piece, at)? == piece.len() {
-                true => Ok(Frame::data(Bytes::from(piece))),
-                false => Err(io::Error::from(io::ErrorKind::UnexpectedEof)),
-            }
+            held.read_exact_at(&mut piece, at).map(|()| Frame::data(Bytes::from(piece)))
         })
     };
     Body::new(StreamBody::new(stream::iter((0..size).step_by(PIECE_BYTES)).then(piece)))

@@ -7,8 +7,6 @@ use tonic::Status;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Resource {
     pub(super) instance: String,
-    /// Of an upload.
-    pub(super) upload: Option<String>,
     pub(super) function: DigestFunction,
     /// Of the blob itself, not of its compressed form.
     pub(super) digest: Digest,
@@ -58,7 +56,6 @@ fn split<'a>(parts: &'a [&'a str], upload: bool) -> Option<(Resource, &'a [&'a s
             if id.is_empty() {
                 return None;
             }
-            blob.upload = Some((*id).to_owned());
             instance
         } else {
             &parts[..at]
@@ -81,7 +78,7 @@ const RESERVED: [&str; 7] = [
     "compressed-blobs",
 ];
 
-/// The blob that `parts` begin with, without instance and upload, and the parts behind it.
+/// The blob that `parts` begin with, without instance, and the parts behind it.
 fn blob_at<'a>(parts: &'a [&'a str]) -> Option<(Resource, &'a [&'a str])> {
     let (zstd, parts) = match parts {
         ["blobs", rest @ ..] => (false, rest),
@@ -97,7 +94,7 @@ fn blob_at<'a>(parts: &'a [&'a str]) -> Option<(Resource, &'a [&'a str])> {
     let [hash, size, rest @ ..] = parts else { return None };
     // As `digest` would have it: no sign, no leading zeros.
     let digest: Digest = format!("{hash}/{size}").parse().ok()?;
-    Some((Resource { instance: String::new(), upload: None, function, digest, zstd }, rest))
+    Some((Resource { instance: String::new(), function, digest, zstd }, rest))
 }
 
 #[cfg(test)]
@@ -113,9 +110,9 @@ mod tests {
         Some((resource.instance, resource.function, resource.digest.size, resource.zstd))
     }
 
-    fn write(name: &str) -> Option<(String, String, DigestFunction, bool)> {
+    fn write(name: &str) -> Option<(String, DigestFunction, bool)> {
         let resource = Resource::parse_write(&name.replace("HASH", HASH)).ok()?;
-        Some((resource.instance, resource.upload?, resource.function, resource.zstd))
+        Some((resource.instance, resource.function, resource.zstd))
     }
 
     #[test]
@@ -130,11 +127,11 @@ mod tests {
         );
         assert_eq!(
             write("a/b/uploads/u-1/blobs/HASH/7/foo.c/blobs"),
-            Some((instance("a/b"), instance("u-1"), Sha256, false))
+            Some((instance("a/b"), Sha256, false))
         );
         assert_eq!(
             write("uploads/u/compressed-blobs/zstd/blake3/HASH/7"),
-            Some((instance(""), instance("u"), Blake3, true))
+            Some((instance(""), Blake3, true))
         );
     }
 
