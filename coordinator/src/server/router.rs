@@ -57,7 +57,7 @@ use crate::readers::Readers;
 use super::Coordinator;
 
 /// Largest message that a client may send, bytes: a submission with all its parts at
-/// their bounds, or a batch of blobs.
+/// their bounds. The cache's services have a bound of their own.
 const MESSAGE_BYTES_MAX: usize = 8 << 20;
 /// Calls at once over one connection: that of a replica carries those of all its clients.
 const STREAMS_MAX: u32 = 4_096;

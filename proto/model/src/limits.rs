@@ -175,7 +175,8 @@ pub const STAGES_PER_JOB_MAX: usize = 2 * STEPS_PER_JOB_MAX;
 /// The log stream of what belongs to no step: set-up, the end of the job.
 pub const JOB_LOG_STREAM: u32 = 65_535;
 
-/// How long a member's certificate lasts, milliseconds.
+/// How long a member's certificate lasts, milliseconds. `apply` counts with it, so another value takes a feature level.
+/// Renewal is due by a life that includes the day of backdating: at 12 hours or less, at once.
 pub const CERTIFICATE_MS: u64 = 24 * 3_600_000;
 
 /// How long the certificate lasts at most that a token of another system is exchanged for, milliseconds.
