@@ -6,29 +6,25 @@ use crate::args;
 use crate::exit::Failure;
 use crate::out;
 use crate::reach::{Reach, jobs, run_before};
-use crate::text::{clean, clean_lines};
+use crate::text::{clean, clean_lines, count};
 
 /// Prints the summaries of the jobs that have ended, in the run's order, each under its job's name
 /// where more than one is printed.
 ///
 /// # Errors
 ///
-/// [`Failure`] where there is no such run or job, or the farm does not answer.
+/// [`Failure`] where there is no such run or job, the farm does not answer, or has lost a result.
 pub(crate) async fn run(mut args: args::Summary) -> Result<(), Failure> {
     let id = run_before(args.run.as_deref(), &mut args.job)?;
     let reach = Reach::new(&args.coordinated).await?;
     reach
         .ask_and_stop(async |reach| {
             let run = reach.run(crate::runs::or_newest(reach, id).await?).await?;
-            let (mut found, mut is_whole) = (Vec::new(), true);
+            let (mut found, mut unread) = (Vec::new(), Vec::new());
             for job in jobs(&run, args.job.as_deref())? {
                 let result = reach.sure_result(&run, job).await?;
                 if result.is_none() && !job.result_digest.is_empty() {
-                    is_whole = false;
-                    let name = clean(&job.name);
-                    out::tell(format!(
-                        "warning: the result of `{name}` cannot be read, nor its summary\n"
-                    ));
+                    unread.push(format!("`{}`", clean(&job.name)));
                 }
                 let summary = result.unwrap_or_default().summary;
                 if summary.is_empty() {
@@ -42,10 +38,17 @@ pub(crate) async fn run(mut args: args::Summary) -> Result<(), Failure> {
                 }
                 found.push((clean(&job.name).into_owned(), summary));
             }
-            if found.is_empty() && is_whole {
+            if found.is_empty() && unread.is_empty() {
                 out::tell("note: no job that has ended wrote to GITHUB_STEP_SUMMARY\n");
             }
-            if args.json { Ok(()) } else { out::print(document(&found)) }
+            if !args.json { out::print(document(&found))?; }
+            match unread.first() {
+                None => Ok(()),
+                Some(first) => Err(Failure::Farm(anyhow::anyhow!(
+                    "the store has no result of {} any more (the first is {first}), so summaries may be lacking\n  hint: run the pipeline again",
+                    count(unread.len() as u64, "job")
+                ))),
+            }
         })
         .await
 }

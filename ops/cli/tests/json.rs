@@ -264,5 +264,5 @@ fn a_result_that_is_gone_does_not_pass_for_one_without_annotations() {
     std::fs::remove_dir_all(place.path().join("data/coordinator/cas")).unwrap();
     let gone = ask(&["watch", "1"]).ended(0).said("its result cannot be read").json();
     assert_eq!([&gone["unread"], &gone["annotations"]], [&json!(["job-1"]), &json!([])]);
-    ask(&["summary", "1"]).ended(0).said("the result of `a` cannot be read");
+    ask(&["summary", "1"]).ended(3).said("no result of 1 job any more");
 }
