@@ -103,7 +103,7 @@ fn a_script_of_an_operator_learns_what_it_has_changed_and_kept() {
     run("project add default");
     for (grant, changed) in [
         ("ada run --project default", true),
-        ("ada run --project default", false),
+        ("client/ada run --project default", false),
         ("bob run --project default", true),
         ("ada run --project *", true),
         ("ada read --project default", true),

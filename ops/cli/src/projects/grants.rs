@@ -117,7 +117,11 @@ fn tell(
         }
         false => out::line(format_args!("the grant of {who} in {of} is gone")),
     }?;
-    if answer.losses.is_empty() { Ok(()) } else { out::print(losses("KEEPS", answer)) }
+    if answer.losses.is_empty() {
+        return Ok(());
+    }
+    out::line("by that these have lost rights:")?;
+    out::print(losses("KEEPS", answer))
 }
 
 fn losses(heading: &str, answer: &v1::SetGrantResponse) -> String {
@@ -136,7 +140,9 @@ fn losses_json(answer: &v1::SetGrantResponse) -> Vec<Value> {
 }
 
 fn request(Grantee { name, project }: Grantee) -> v1::SetGrantRequest {
-    v1::SetGrantRequest { client: name, project, ..Default::default() }
+    // As `stead deny` has it.
+    let client = name.strip_prefix("client/").unwrap_or(&name).to_owned();
+    v1::SetGrantRequest { client, project, ..Default::default() }
 }
 
 async fn set(farm: &Reach, request: &v1::SetGrantRequest) -> Result<v1::SetGrantResponse, Failure> {
