@@ -42,6 +42,12 @@ pub(crate) async fn take(args: args::Backup) -> Result<(), Failure> {
             )));
         }
     }
+    if let Some(folder) = args.file.parent().filter(|it| *it != Path::new("") && !it.is_dir()) {
+        return Err(Failure::usage(format!(
+            "there is no folder `{}`\n  hint: make it first",
+            folder.display()
+        )));
+    }
     let reach = Reach::farm(&args.coordinated).await?;
     let manifest =
         reach.ask_and_stop(async |reach| receive(reach, &args.file, keys.as_deref()).await).await?;

@@ -100,6 +100,7 @@ fn a_script_of_an_operator_learns_what_it_has_changed_and_kept() {
     assert!(
         ["file", "keys"].iter().all(|it| place.path().join(backup[it].as_str().unwrap()).exists())
     );
+    place.run(&[&["backup", "no/kept"], &at[..]].concat()).ended(2).said("no folder `no`");
     run("project add default");
     for (grant, changed) in [
         ("ada run --project default", true),
