@@ -210,7 +210,7 @@ pub async fn keep(identity: Arc<Identity>, endpoints: impl Fn() -> Vec<String>) 
             Err(error) => {
                 let until = identity.current().certified.not_after;
                 tracing::warn!(%error, %until, "the certificate was not renewed");
-                CHECK_AGAIN
+                pause_after(&error, is_over(&identity))
             }
         };
         // By a clock that is hours ahead each one is due at once.
@@ -221,6 +221,12 @@ pub async fn keep(identity: Arc<Identity>, endpoints: impl Fn() -> Vec<String>) 
             tokio::time::sleep(LOOK).await;
         }
     }
+}
+
+/// Whose certificate `is_over` can do nothing else, so it goes on asking where nobody answered.
+fn pause_after(error: &EnrollError, is_over: bool) -> Duration {
+    let is_away = matches!(error, EnrollError::Refused(it) if it.code() == Code::Unavailable);
+    if is_over && is_away { LOOK } else { CHECK_AGAIN }
 }
 
 /// Asks which CAs to believe.
@@ -388,4 +394,18 @@ pub fn to_pem(certificates: &[impl AsRef<[u8]>]) -> String {
         text += "-----END CERTIFICATE-----\n";
     }
     text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_who_is_locked_out_and_was_not_refused_asks_again_soon() {
+        let pause =
+            |code, is_over| pause_after(&EnrollError::Refused(Status::new(code, "")), is_over);
+        assert!(pause(Code::Unavailable, true) <= Duration::from_secs(5));
+        assert_eq!(pause(Code::Unavailable, false), CHECK_AGAIN);
+        assert_eq!(pause(Code::PermissionDenied, true), CHECK_AGAIN);
+    }
 }
