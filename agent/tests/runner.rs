@@ -242,6 +242,16 @@ async fn nothing_that_is_told_of_a_job_holds_a_secret() {
 }
 
 #[tokio::test]
+async fn a_step_that_the_workflow_ends_is_told_as_its_result_has_it() {
+    let server = StepSpec { background: true, ..run_step("exec tail -f /dev/null") };
+    let cancel = StepSpec { kind: StepKind::Cancel { step: "s0".into() }, ..run_step("") };
+    let ended = job(vec![server, cancel]).check("cancelled success").await;
+    assert_eq!(ended.end.result.steps[0].conclusion, "success");
+    let told = ended.progress.iter().rfind(|it| it.contains("index: 0")).unwrap();
+    assert!(told.contains("conclusion: Success"), "{told}");
+}
+
+#[tokio::test]
 async fn checkout_puts_writable_copies_of_the_source() {
     let mut steps = vec![uses("actions/checkout@v4", &[("path", "src")])];
     steps.push(run_step("cat src/a.txt; echo more >> src/a.txt; test -x src/run.sh"));

@@ -179,7 +179,8 @@ impl<'a> Background<'a> {
                 false => Box::pin(job.turn(&place, step, &mut host)).await,
             };
             let done = v1::step_progress::Status::Done;
-            job.tell(index, &turn.name, done, Some((turn.conclusion, &turn.end)), started_ms);
+            let conclusion = as_kept(turn.conclusion, ends.is_cancelled());
+            job.tell(index, &turn.name, done, Some((conclusion, &turn.end)), started_ms);
             let times_ms = (started_ms, job.now_ms());
             let Job { state, stages, turns, end, .. } = job;
             let annotations = end.result.annotations;
@@ -284,14 +285,16 @@ impl<'a> Background<'a> {
                 failed.push(turn.name.clone());
             }
             job.count(step, &turn.end);
-            let conclusion = match turn.conclusion {
-                Conclusion::Cancelled if ended => Conclusion::Success,
-                conclusion => conclusion,
-            };
+            let conclusion = as_kept(turn.conclusion, ended);
             job.keep(index, &step.id, Turn { breaks, conclusion, ..turn }, times_ms);
         }
         failed
     }
+}
+
+/// A step whose end the workflow itself wanted went well.
+fn as_kept(conclusion: Conclusion, was_wanted: bool) -> Conclusion {
+    if was_wanted && conclusion == Conclusion::Cancelled { Conclusion::Success } else { conclusion }
 }
 
 impl JobState<'_> {
