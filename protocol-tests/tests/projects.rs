@@ -69,6 +69,7 @@ fn runs_and_rights_outlast_a_rolling_upgrade_and_no_old_replica_gets_a_foreign_r
                 &format!("{submit} --trust foreign"),
                 "upgrade all coordinators first",
             );
+            says(&farm, new, &format!("{submit} --job first"), "would run all of it");
             says(&farm, new, "project list", "upgrade all coordinators first");
             says(&farm, new, "explain run-1 first", "first");
         }

@@ -40,10 +40,13 @@ pub(crate) const LEVEL_EIGHTH: u32 = 8;
 /// From here on a job knows in which attempt of its run it was queued.
 pub(crate) const LEVEL_NINTH: u32 = 9;
 
+/// From here on a submission may ask for a part of its pipeline, of which an earlier leader would plan all. Nothing changes in `apply`.
+pub const LEVEL_TENTH: u32 = 10;
+
 /// The newest level that this version knows. Replicas and coordinators are told it when they
 /// are made, so that the tests of upgrades can make some of the next version: what this
 /// one is to that, its predecessor was to this.
-pub const FEATURE_LEVEL: u32 = LEVEL_NINTH;
+pub const FEATURE_LEVEL: u32 = LEVEL_TENTH;
 
 impl Proposal {
     /// The level from which on it may be proposed. Every kind is named: one that is forgotten

@@ -42,7 +42,7 @@ pub use pipeline::{
     Need, Node, Pipeline, RunsOn, Strategy, Trigger,
 };
 pub use plan::{
-    Alone, Deploys, Group, IF_IS_FALSE, NO_LEG, Plan, PlannedJob, Queued, RunName, Site,
+    Alone, Deploys, Group, IF_IS_FALSE, NO_LEG, Part, Plan, PlannedJob, Queued, RunName, Site,
     Submission, Verdict, dependencies, is_called_by_attempt, needs_new_plan, plan, run_group,
     run_name,
 };

@@ -186,6 +186,7 @@ fn play(dice: &mut Dice) -> bool {
             run: (round > 0).then_some(RunName::new("7", 1)),
             jobs: created.len(),
             cancelled: dice.below(9) == 0,
+            part: &Default::default(),
             site: match dice.below(3) {
                 0 => Site::Nowhere,
                 1 => Site::Farm,

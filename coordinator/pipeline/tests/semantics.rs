@@ -53,6 +53,7 @@ fn planned(text: &str) -> Plan {
         run: None,
         jobs: 0,
         site: Site::Nowhere,
+        part: &Default::default(),
     };
     plan(&submission, &BTreeMap::new(), &BTreeSet::new()).expect("a small plan fits")
 }

@@ -88,6 +88,7 @@ fn planned(pipeline: &Pipeline, event: &str) -> Result<(), String> {
         run: None,
         jobs: 0,
         site: Site::Nowhere,
+        part: &Default::default(),
     };
     let plan = plan(&submission, &BTreeMap::new(), &BTreeSet::new())?;
     for job in plan.jobs {

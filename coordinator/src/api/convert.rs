@@ -67,6 +67,7 @@ pub(super) fn run(state: &State, run: &Run, facts: &Facts) -> v1::Run {
             name => name.replace(RUN_STAND_IN, &run.id.counter().to_string()),
         },
         actor: facts.actor.clone(),
+        part: facts.part.clone(),
         event: event_of(&run.definition).map_or(0, |it| it.0),
         retries: run.retries,
         retried_ms: run.retried.unwrap_or_default().as_ms(),

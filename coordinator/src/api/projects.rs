@@ -374,6 +374,7 @@ fn project(state: &State, row: &Project, rights: Rights) -> v1::Project {
         jobs_queued: load.queued.iter().sum(),
         jobs_running: load.leased.iter().sum(),
         runs: load.runs,
+        feature_level: state.feature_level(),
     }
 }
 

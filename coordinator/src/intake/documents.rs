@@ -163,6 +163,8 @@ pub(crate) struct Facts {
     /// Of its pull request, or the first line of its commit's message.
     pub(crate) title: String,
     pub(crate) actor: String,
+    /// What was asked for of its pipeline; empty for all of it.
+    pub(crate) part: String,
 }
 
 /// What a submission names.
@@ -450,6 +452,7 @@ fn facts_of(submission: &Submission) -> Facts {
     Facts {
         title: head(title.unwrap_or_default(), NAME_BYTES_MAX).to_owned(),
         actor: head(&submission.actor, NAME_BYTES_MAX).to_owned(),
+        part: head(&submission.part.to_string(), NAME_BYTES_MAX).to_owned(),
         schedule: head(submission.event["schedule"].as_str().unwrap_or_default(), NAME_BYTES_MAX)
             .to_owned(),
         run_name: submission.run_name.clone(),

@@ -376,6 +376,7 @@ pub(super) fn submission<'a>(
         jobs: 0,
         cancelled: false,
         site,
+        part: &parsed.submission.part,
     }
 }
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use steading_model::limits::{CALLED_FILES_MAX, EVENT_BYTES_MAX, PIPELINE_BYTES_MAX};
 use steading_model::{Digest, ProjectName, RequestId, Trust};
-use steading_pipeline::LOCK_FILE;
+use steading_pipeline::{LOCK_FILE, Part};
 use steading_proto::v1;
 
 /// Longest path, ref, repository or other name of a submission, bytes.
@@ -81,6 +81,8 @@ pub(crate) struct Submission {
     pub(crate) own_vars: Vec<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) order: Option<Ordered>,
+    #[serde(default, skip_serializing_if = "Part::is_whole")]
+    pub(crate) part: Part,
 }
 
 /// Stands for the run's number in its name, which is made before there is one.
@@ -155,6 +157,8 @@ pub(crate) enum SubmissionError {
     Sha,
     #[error("`{name}` is no name for an entry of `{field}`: want letters, digits and `_`")]
     EntryName { field: &'static str, name: String },
+    #[error("`{0}` is no entry of `matrix`: want KEY=VALUE")]
+    Matrix(String),
     #[error("{0}")]
     Input(String),
 }
@@ -208,6 +212,7 @@ impl Received {
             repository_url: bounded("repository_url", request.repository_url)?,
             file,
             author: bounded("author", request.author)?,
+            part: part(request.jobs, &request.matrix)?,
             ..Submission::default()
         };
         for (field, map) in [("inputs", &submission.inputs), ("env", &submission.env)] {
@@ -258,6 +263,25 @@ fn called(
         return Err(SubmissionError::TooLong { field, len, max: PIPELINE_BYTES_MAX });
     }
     Ok(files.into_iter().collect())
+}
+
+fn part(jobs: Vec<String>, pairs: &[String]) -> Result<Part, SubmissionError> {
+    // Empty ones count, too: each leg is compared with all.
+    let len = jobs.iter().chain(pairs).map(|text| text.len() + 1).sum();
+    if len > TEXT_BYTES_MAX {
+        return Err(SubmissionError::TooLong {
+            field: "jobs`, with `matrix",
+            len,
+            max: TEXT_BYTES_MAX,
+        });
+    }
+    let mut matrix = BTreeMap::<String, Vec<String>>::new();
+    for pair in pairs {
+        let (key, value) =
+            pair.split_once('=').ok_or_else(|| SubmissionError::Matrix(pair.clone()))?;
+        matrix.entry(key.to_owned()).or_default().push(value.to_owned());
+    }
+    Ok(Part { jobs, matrix })
 }
 
 fn event(payload: &[u8]) -> Result<serde_json::Value, SubmissionError> {
@@ -335,6 +359,8 @@ mod tests {
         check(|request| request.request_id.clear(), "a request id is empty");
         check(|request| request.file.clear(), "`file` is empty");
         check(|request| request.source_digest = "x".into(), "no `/` between hash and size");
+        check(|request| request.matrix = vec!["os".into()], "`os` is no entry of `matrix`");
+        check(|request| request.jobs = vec![String::new(); 5000], "with `matrix` has 5000 bytes");
         check(|request| request.sha = "main".into(), "`sha` is not 40 hexadecimal digits");
         check(
             |request| request.event_payload = Bytes::from_static(b"[]"),

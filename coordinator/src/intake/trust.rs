@@ -155,11 +155,13 @@ pub(crate) fn trusts(project: &Project, git_ref: &str) -> bool {
     project.trusted_refs.iter().any(|pattern| matches(pattern, git_ref))
 }
 
-/// Why it is not known that the source is what the ref has.
+/// Why it is not known that what runs is what the ref has.
 fn doubt(project: &Project, received: &Received) -> Option<String> {
     let submission = &received.submission;
     if submission.dirty {
         Some("the source is not what its commit has".to_owned())
+    } else if !submission.part.is_whole() {
+        Some("it runs a part of its pipeline".to_owned())
     } else if !received.ref_is_known || submission.git_ref.is_empty() || submission.sha.is_empty() {
         Some(
             "it names no ref by `--ref` or a checked-out branch, or no commit (`--sha`)".to_owned(),
@@ -224,6 +226,8 @@ mod tests {
         assert_eq!(trust(true, |it| it.r#ref = "refs/tags/v1.2".into()), "trusted vouched");
         assert_eq!(trust(true, |it| it.dirty = true), "own, told");
         assert_eq!(trust(true, |it| it.ref_is_known = false), "own, told", "as older clients say");
+        assert_eq!(trust(true, |it| it.jobs = vec!["deploy".into()]), "own, told");
+        assert_eq!(trust(true, |it| it.matrix = vec!["os=a".into()]), "own, told");
         assert_eq!(trust(true, |it| it.sha.clear()), "own, told");
         assert_eq!(trust(true, |it| it.repository = "acme/shop".into()), "own, told");
         assert_eq!(trust(true, |it| it.set_trust_max(v1::Trust::Own)), "own");

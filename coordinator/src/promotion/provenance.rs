@@ -64,9 +64,15 @@ impl Promoter {
         let own = documents.clone();
         let parsed = blocking(move || own.submission(&submission)).await??;
         // On a person's own machine the key is theirs, and says no more than that.
-        if parsed.submission.dirty && !matches!(self.documents.site(), Site::Alone(_)) {
+        let is_farm = !matches!(self.documents.site(), Site::Alone(_));
+        if is_farm && parsed.submission.dirty {
             return Err(refused(
                 "the source is not what its commit has, and makes no release: commit it",
+            ));
+        }
+        if is_farm && !parsed.submission.part.is_whole() {
+            return Err(refused(
+                "a part of a pipeline makes no release: submit it without `--job` and `--matrix`",
             ));
         }
         let tree = |text: &str| {

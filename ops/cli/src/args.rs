@@ -39,6 +39,13 @@ pub struct Submission {
     /// .github, else the repository or the folder that holds the file
     #[arg(long, value_name = "DIR")]
     pub source: Option<PathBuf>,
+    /// Run only this job, and those that it needs; may be given several times
+    #[arg(long = "job", value_name = "ID")]
+    pub jobs: Vec<String>,
+    /// Run only the legs whose matrix has this value, where it has this key; `a.b` is `b` of
+    /// the object `a`
+    #[arg(long, value_name = "KEY=VALUE")]
+    pub matrix: Vec<String>,
     /// A secret for the jobs; with the name alone its value is taken from the environment
     #[arg(long = "secret", value_name = "KEY[=VALUE]")]
     pub secrets: Vec<String>,
@@ -67,6 +74,13 @@ pub struct Submission {
     /// Print the summary as one JSON object on stdout, and all else on stderr
     #[arg(long)]
     pub json: bool,
+}
+
+impl Submission {
+    /// Whether less than the whole pipeline is asked for.
+    pub fn is_part(&self) -> bool {
+        !self.jobs.is_empty() || !self.matrix.is_empty()
+    }
 }
 
 #[derive(Args, Debug)]

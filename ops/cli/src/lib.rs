@@ -57,6 +57,7 @@ mod offered;
 mod oidc;
 mod out;
 mod pairs;
+mod part;
 mod played;
 mod pools;
 mod projects;

@@ -1,6 +1,6 @@
 //! `KEY=VALUE` arguments.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::ffi::OsString;
 
 use crate::exit::Failure;
@@ -28,20 +28,6 @@ fn last_of_each(
 ) -> Result<HashMap<String, String>, Failure> {
     let by_name = pairs.map(|pair| pair.map(|pair| (pair.0.to_ascii_uppercase(), pair)));
     Ok(by_name.collect::<Result<HashMap<_, _>, _>>()?.into_values().collect())
-}
-
-/// Like [`read`], with all values of a key.
-///
-/// # Errors
-///
-/// As [`read`].
-pub fn read_all(flag: &str, texts: &[String]) -> Result<BTreeMap<String, Vec<String>>, Failure> {
-    let mut all = BTreeMap::<String, Vec<String>>::new();
-    for text in texts {
-        let (key, value) = pair(flag, text)?;
-        all.entry(key).or_default().push(value);
-    }
-    Ok(all)
 }
 
 fn pair(flag: &str, text: &str) -> Result<(String, String), Failure> {

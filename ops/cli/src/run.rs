@@ -6,8 +6,7 @@ use std::time::{Duration, Instant};
 use steading_agent::cached::platform::{knows, memo_dir};
 use steading_agent::{ActionSource, RunAs};
 use steading_model::RunId;
-use steading_pipeline::Pipeline;
-use steading_pipeline::{Alone, NO_LEG};
+use steading_pipeline::Alone;
 use steading_proto::v1;
 
 use crate::args;
@@ -19,7 +18,7 @@ use crate::find;
 use crate::follow::{self, Options, Over};
 use crate::host::{cores, images, labels};
 use crate::local::{self, AgentOptions, Farm};
-use crate::pairs;
+use crate::part::{check_has_run, names};
 use crate::played;
 use crate::played::Event;
 use crate::screen::{Screen, Stream};
@@ -33,7 +32,8 @@ use crate::watch::{fetch_and_conclude, ms_since};
 /// How long the farm is given after a second signal. What it has started dies with it.
 const ABANDON_MAX: Duration = Duration::from_secs(1);
 
-/// The file of the state that has the number of the last run, and its [`args::Host`].
+/// The file of the state that has the number of the last run, its [`args::Host`], and its `--job`. That of a version
+/// which kept the part here, and not in the submission, is not read: all of its pipeline would run.
 const LAST_RUN: &str = "last-run.json";
 
 const FIRST_CACHED: &str =
@@ -44,11 +44,8 @@ const FIRST_CACHED: &str =
 /// # Errors
 ///
 /// [`Failure`] for a bad pipeline, a state that is in use, or a fault of the farm.
-pub(crate) async fn run(mut args: args::Run) -> Result<Ended, Failure> {
+pub(crate) async fn run(args: args::Run) -> Result<Ended, Failure> {
     let started = Instant::now();
-    if args.submission.pipeline.is_none() && !args.host.jobs.is_empty() {
-        args.submission.pipeline = with_jobs(&args.host.jobs, args.event.as_deref())?;
-    }
     let event = Event { name: args.event.clone(), payload: args.event_payload.clone() };
     let mut sources = args.actions.sources.clone();
     sources.push(ActionSource::github());
@@ -57,40 +54,9 @@ pub(crate) async fn run(mut args: args::Run) -> Result<Ended, Failure> {
     let data_dir =
         args.data_dir.clone().unwrap_or_else(|| prepared.found.source.join(local::STATE));
     let agent = agent(&args.host, &args.actions, prepared.uses_actions)?;
-    let mut farm = Farm::start(&data_dir, alone(&args.host)?, Some(agent)).await?;
+    let mut farm = Farm::start(&data_dir, alone(&args.host), Some(agent)).await?;
     let outcome = on_farm(&mut farm, &args, prepared, &data_dir, &mut signals, started).await;
     stop(farm, outcome).await
-}
-
-/// The pipeline that has these jobs and runs on that event, where that is not the usual one, and no other has them.
-fn with_jobs(jobs: &[String], event: Option<&str>) -> Result<Option<PathBuf>, Failure> {
-    let here = std::env::current_dir()?;
-    let has = |it: &Pipeline, key: &String| it.jobs.iter().any(|job| job.key == *key);
-    let (have, lack): (Vec<_>, Vec<_>) = find::parsed(&here).partition(|(_, it)| {
-        jobs.iter().all(|key| has(it, key))
-            && event.is_none_or(|event| it.on.iter().any(|on| on.event == event))
-    });
-    let have = Vec::from_iter(have.into_iter().map(|(found, _)| found));
-    // One with errors may have them, too, and they are to be told.
-    let may_have = |usual| lack.iter().all(|(found, _)| *found != usual);
-    let are_apart = jobs.iter().all(|key| lack.iter().any(|(_, it)| has(it, key)))
-        && !lack.iter().any(|(_, it)| jobs.iter().all(|key| has(it, key)));
-    match &have[..] {
-        _ if find::pipeline(None, None, &here).is_ok_and(may_have) => Ok(None),
-        [] if are_apart => Err(Failure::usage(
-            "these jobs are of different pipelines\n  hint: a run is of one pipeline, so make one for each",
-        )),
-        [] => Ok(None),
-        [one] => Ok(Some(one.file.clone())),
-        _ => Err(Failure::usage(format!(
-            "several pipelines have that job: {}\n  hint: name one of them",
-            names(&have)
-        ))),
-    }
-}
-
-fn names(pipelines: &[find::Found]) -> String {
-    clean(&Vec::from_iter(pipelines.iter().map(|it| &*it.shown)).join(", ")).into_owned()
 }
 
 /// Lets the last run of the state go on, with the files and options that it had, and follows it.
@@ -107,8 +73,8 @@ pub(crate) async fn again(
 ) -> Result<Ended, Failure> {
     let started = Instant::now();
     let last = std::fs::read(data_dir.join(LAST_RUN)).unwrap_or_default();
-    let last = serde_json::from_slice::<(u64, args::Host)>(&last).ok();
-    let Some((_, host)) = last.filter(|(last, _)| *last == id.counter()) else {
+    let last = serde_json::from_slice::<(u64, args::Host, Vec<String>)>(&last).ok();
+    let Some((_, host, jobs)) = last.filter(|(last, ..)| *last == id.counter()) else {
         return Err(Failure::usage(format!(
             "only the last `stead run` here can go on, and {id} is not that\n  \
              hint: run the pipeline again; cached steps are not executed again"
@@ -116,7 +82,7 @@ pub(crate) async fn again(
     };
     let mut signals = Signals::catch()?.with_hangup()?;
     let agent = agent(&host, actions, false)?;
-    let mut farm = Farm::start(data_dir, alone(&host)?, Some(agent)).await?;
+    let mut farm = Farm::start(data_dir, alone(&host), Some(agent)).await?;
     let outcome = async {
         retry(&Coordinators::here(farm.channel()), id).await?;
         farm.open();
@@ -126,7 +92,7 @@ pub(crate) async fn again(
         let asked = format!("{arguments} {id}");
         let options = Options { verbose: false, cancel_on_signal: true, json, asked };
         let over =
-            to_its_end(&mut farm, id, (&host, None), options, &mut screen, &mut signals, started)
+            to_its_end(&mut farm, id, (&jobs, None), options, &mut screen, &mut signals, started)
                 .await?;
         Ok((over.ended(), over.abandoned))
     };
@@ -145,13 +111,8 @@ pub(crate) async fn retry(coordinators: &Coordinators, id: RunId) -> Result<(), 
     retried.await.map(drop).map_err(|status| refusal("retry the run", status))
 }
 
-fn alone(host: &args::Host) -> Result<Alone, Failure> {
-    Ok(Alone {
-        environments: host.environments.clone(),
-        labels: labels(&host.labels),
-        jobs: host.jobs.clone(),
-        matrix: pairs::read_all("matrix", &host.matrix)?,
-    })
+fn alone(host: &args::Host) -> Alone {
+    Alone { environments: host.environments.clone(), labels: labels(&host.labels) }
 }
 
 /// `expected`: a job with actions is on its way.
@@ -251,7 +212,7 @@ async fn on_farm(
     // Without it, `stead retry` says to run the pipeline again.
     let _ = std::fs::write(
         data_dir.join(LAST_RUN),
-        serde_json::json!([id.counter(), args.host]).to_string(),
+        serde_json::json!([id.counter(), args.host, request.jobs]).to_string(),
     );
 
     let json = args.submission.json;
@@ -268,7 +229,7 @@ async fn on_farm(
         json,
         asked: asked(id, args.data_dir.as_deref(), data_dir),
     };
-    let wanted = (&args.host, args.artifacts.as_deref());
+    let wanted = (&request.jobs[..], args.artifacts.as_deref());
     let over = to_its_end(farm, id, wanted, options, &mut screen, signals, started).await?;
     for job in over.view.jobs().filter(|_| args.host.keep) {
         let way_in = steading_agent::way_in(&farm.agent_dir(), job.job_id);
@@ -283,7 +244,7 @@ async fn on_farm(
 async fn to_its_end(
     farm: &mut Farm,
     id: RunId,
-    (host, artifacts): (&args::Host, Option<&Path>),
+    (jobs, artifacts): (&[String], Option<&Path>),
     options: Options,
     screen: &mut Screen,
     signals: &mut Signals,
@@ -295,17 +256,7 @@ async fn to_its_end(
         error = farm.agent_ended() => return Err(Failure::Farm(error)),
     };
     if over.ended() == Ended::Success {
-        if let Some(why) = over.left_out() {
-            return Err(Failure::usage(format!("no job runs here: {}", clean(why))));
-        }
-        // Its matrix was not known when the run began.
-        let no_leg = over.view.jobs().find(|job| job.message.contains(NO_LEG));
-        if let Some(job) = no_leg.filter(|_| !host.jobs.is_empty()) {
-            return Err(Failure::usage(clean(&format!("`{}`: {}", job.name, job.message))));
-        }
-        if let Some(v1::Job { name, message, .. }) = over.left_out_of(&host.jobs) {
-            return Err(Failure::usage(clean(&format!("`{name}` does not run here: {message}"))));
-        }
+        check_has_run(&Vec::from_iter(over.view.jobs()), jobs)?;
     }
     match over.abandoned {
         true => screen.line("left at once; the next run here ends what this one left"),

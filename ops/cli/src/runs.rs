@@ -125,11 +125,12 @@ fn as_table(runs: &[v1::Run]) -> String {
     for run in runs {
         let file = run.file.rsplit('/').next().unwrap_or_default();
         let took_ms = run.finished_ms.checked_sub(run.began_ms()).filter(|_| run.finished_ms > 0);
+        let name = if run.name == run.file { file } else { &run.name };
         rows.push(row([
             &RunId::from_counter(run.run_id).to_string(),
             if run.waiting { "waiting" } else { state(run) },
             if has_projects { &run.project } else { "" },
-            if run.name == run.file { file } else { &run.name },
+            &if run.part.is_empty() { name.to_owned() } else { format!("{name} (part)") },
             &run.event_name,
             run.r#ref.strip_prefix("refs/heads/").unwrap_or(&run.r#ref),
             &run.principal,
@@ -178,6 +179,7 @@ fn as_json(run: &v1::Run, arguments: &str, may_go_on: bool) -> String {
         "name": run.name,
         "title": run.title,
         "file": run.file,
+        "part": (!run.part.is_empty()).then_some(&run.part),
         "link": link(run),
         "event": run.event_name,
         "ref": run.r#ref,

@@ -23,6 +23,7 @@ use crate::find::{self, Found};
 use crate::given::json_object;
 use crate::out;
 use crate::pairs;
+use crate::part;
 use crate::played::{self, Event, Known};
 use crate::services::Pipelines;
 use crate::text::{clean, count, full_ref};
@@ -64,7 +65,12 @@ pub fn prepare(
     sources: &[ActionSource],
 ) -> Result<Prepared, Failure> {
     let here = std::env::current_dir()?;
-    let found = find::pipeline(args.pipeline.as_deref(), args.source.as_deref(), &here)?;
+    let file = match &args.pipeline {
+        None => part::pipeline_with(&args.jobs, event.name.as_deref())?,
+        named => named.clone(),
+    };
+    let found = find::pipeline(file.as_deref(), args.source.as_deref(), &here)?;
+    pairs::read("matrix", &args.matrix)?;
     let (source, commit) = (found.source.clone(), args.sha.clone().unwrap_or_default());
     let known = std::thread::spawn(move || Known::of(&source, &commit));
     let pipeline = find::read(&found.file)?;
@@ -122,6 +128,8 @@ pub fn prepare(
         vars: pairs::names("var", &args.vars)?,
         env: pairs::read("env", &args.env)?,
         secrets: pairs::secrets(&args.secrets, |name| std::env::var_os(name))?,
+        jobs: args.jobs.clone(),
+        matrix: args.matrix.clone(),
         ..Default::default()
     };
     name_ref(&mut request, &found.source);

@@ -22,6 +22,7 @@ use crate::local::STATE;
 use crate::out;
 use crate::played;
 use crate::played::Event;
+use crate::projects::Wanted;
 use crate::screen::{Screen, Stream};
 use crate::signals::Signals;
 use crate::submission::{self, Prepared};
@@ -120,6 +121,9 @@ pub(crate) async fn run(args: args::Submit) -> Result<Ended, Failure> {
     let followed = coordinators.clone();
     let mut over =
         follow::follow(followed, blobs.clone(), id, options, &mut screen, &mut signals).await?;
+    if args.submission.is_part() && over.ended() == Ended::Success {
+        crate::part::check_has_run(&Vec::from_iter(over.view.jobs()), &request.jobs)?;
+    }
     let dir = args.artifacts.as_deref();
     fetch_and_conclude((coordinators, &blobs), dir, (&screen, &mut over), started).await?;
     Ok(over.ended())
@@ -144,8 +148,9 @@ async fn upload(
     coordinators: &Coordinators,
     args: &args::Submit,
 ) -> Result<Source, Failure> {
-    let is_foreign = Some(matches!(args.trust, Some(args::Trust::Foreign)));
-    let opened = crate::projects::open(coordinators, &args.submission.project, is_foreign);
+    let is_foreign = matches!(args.trust, Some(args::Trust::Foreign));
+    let wanted = Wanted { is_foreign, is_part: args.submission.is_part() };
+    let opened = crate::projects::open(coordinators, &args.submission.project, Some(wanted));
     let space = told(coordinators, UNANSWERED, opened).await?;
     let dir = &prepared.found.source;
     // Below it, for git is told to ignore the state, and the folder may hold other things.

@@ -35,7 +35,9 @@ pub(crate) async fn run(args: args::Watch) -> Result<Ended, Failure> {
                 () = signals.next() => return Ok(None),
             };
             let jobs = count(run.jobs.len() as u64, "job");
-            screen.line(format!("{id}: {}, {jobs} so far", clean(&run.name)));
+            let only = if run.part.is_empty() { "" } else { " with " };
+            let so_far = if run.conclusion().to_model().is_none() { " so far" } else { "" };
+            screen.line(clean(&format!("{id}: {}{only}{}, {jobs}{so_far}", run.name, run.part)));
             let options = Options {
                 verbose: args.verbose,
                 cancel_on_signal: false,

@@ -1,5 +1,6 @@
 //! A part of a pipeline, run alone.
 
+use crate::farm::Farm;
 use crate::support::Place;
 
 const PIPELINE: &str = r#"
@@ -78,6 +79,58 @@ fn a_job_is_found_in_whichever_workflow_has_it_and_an_event_is_told_its_own() {
     // It may have that job, too.
     write("ci", "pusj", "test");
     place.run(&["run", "--job", "links"]).ended(2).said("ci.yml:1:");
+}
+
+#[test]
+fn a_farm_runs_a_part_so_that_a_leg_for_windows_holds_nothing_up() {
+    let (farm, place) = (Farm::start(), Place::empty());
+    let by_os = "runs-on: ${{ matrix.os }}\n    strategy: {matrix: {os: [ubuntu-latest, windows-latest], n: [1]}}";
+    let text = PIPELINE.replacen(
+        "runs-on: ubuntu-latest\n    strategy: {matrix: {os: [a, b], n: [1, 2]}}",
+        by_os,
+        1,
+    );
+    place.write(".github/workflows/all.yml", text);
+    place.write(
+        ".github/workflows/ci.yml",
+        "on: push\njobs: {lint: {runs-on: none, steps: [{run: a}]}}",
+    );
+    let ask = |words: &str| {
+        place.run(
+            &[Vec::from_iter(words.split(' ')), vec!["--coordinator", &farm.endpoint]].concat(),
+        )
+    };
+    let said = ask("submit --wait --job test --matrix os=ubuntu-latest").ended(0);
+    assert_eq!(
+        Vec::from_iter(said.out.lines().filter_map(did)),
+        ["builds ubuntu-latest1", "tests"]
+    );
+    ask("runs").said("all.yml (part)");
+    assert_eq!(ask("runs --json").json()["part"], "--job test --matrix os=ubuntu-latest");
+    ask("watch 1").said("all.yml with --job test --matrix os=ubuntu-latest, 2 jobs\n");
+    ask("submit all --job tests").ended(2).said("there is no job `tests`");
+    ask("submit all --matrix os=mac")
+        .ended(2)
+        .said("it has `os=ubuntu-latest`, `os=windows-latest`");
+
+    // A retry stays within the part.
+    let gate = place.path().join("gate");
+    place.replace(
+        ".github/workflows/all.yml",
+        "echo \"tests\"",
+        &format!("test -e {}", gate.display()),
+    );
+    ask("submit --wait --job test --matrix os=ubuntu-latest").ended(1);
+    std::fs::write(gate, "").unwrap();
+    ask("retry 2").ended(0);
+    assert_eq!(ask("watch 2 --json").ended(0).json()["jobs"]["total"], 2);
+
+    // Known only once `build` has ended: that is no success.
+    let late = "needs: build\n    strategy: {matrix: {v: ['${{ needs.build.result }}']}}";
+    place.replace(".github/workflows/all.yml", "needs: build", late);
+    ask("submit --wait --job test --matrix os=ubuntu-latest --matrix v=2")
+        .ended(2)
+        .said("it has `v=success`");
 }
 
 fn did(line: &str) -> Option<String> {

@@ -133,6 +133,8 @@ fn old_signatures_stay_good_and_a_stolen_key_vouches_only_for_what_the_farm_knew
     shop.say("ci", "verify two/shop");
     std::fs::remove_file(shop.path("two/shop/b")).unwrap();
     shop.refused("ci", "verify two/shop", "not all of it");
+    let part = "submit --wait source/.github/workflows/build.yml --job build";
+    shop.refused("ci", part, "a part of a pipeline makes no release");
     shop.write("source/version", "not committed");
     shop.refused("ci", "submit --wait source/.github/workflows/build.yml", "commit");
 }

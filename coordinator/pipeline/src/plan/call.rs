@@ -10,7 +10,7 @@ use super::lock::Standing;
 use super::part::NO_LEG;
 use super::planner::{Halt, Planner, Within};
 use super::results::{self, JobResult, Results};
-use super::{Planned, PlannedJob, Site, SoFar, Verdict, plan_pipeline, refusal};
+use super::{Planned, PlannedJob, SoFar, Verdict, plan_pipeline, refusal};
 use crate::expression::{Contexts, Object, Value};
 use crate::job::SecretScope;
 use crate::matrix::Combination;
@@ -20,7 +20,7 @@ use crate::rights::{ID_TOKEN, Level};
 /// How far a call is planned.
 #[derive(Default)]
 pub(super) struct Called {
-    /// A person's machine left a job of it out.
+    /// A job of it was left out.
     pub(super) is_in_part: bool,
     pub(super) complete: bool,
     pub(super) result: Option<JobResult>,
@@ -194,7 +194,7 @@ impl<'a> Planner<'a> {
         let may_stop = spread.fail_fast && spread.legs.len() > 1 && (has_later || may_wait);
         let needed = needed || spread.max_parallel > 0 || may_stop;
         let legs = spread.legs.iter().zip(0_u32..);
-        let legs = legs.filter(|((_, matrix), _)| self.submission.site.wants(matrix.as_ref()));
+        let legs = legs.filter(|((_, matrix), _)| self.submission.part.wants(matrix.as_ref()));
         let callees = legs.map(|((strategy, matrix), leg)| {
             let matrix_context = matrix.as_ref().map_or(Value::Null, Combination::context);
             let mut contexts = contexts.clone();
@@ -270,10 +270,10 @@ impl<'a> Planner<'a> {
         Some(SecretScope { file: self.file().to_owned(), contexts: contexts.into(), secrets })
     }
 
-    /// Whether a person's machine has left out a job of this pipeline, or a leg, that its `if` would have let run.
+    /// Whether a job of this pipeline was left out, or a leg, that its `if` would have let run.
     fn has_left_out(&self, results: &Results<'a>) -> bool {
         let mut own = self.pipeline.jobs.iter().filter(|job| job.call.is_none());
-        matches!(self.submission.site, Site::Alone(_))
+        self.submission.leaves_out()
             && own.any(|job| {
                 results.is_skipped(&job.key) && {
                     let needs = results.needs_context(&job.needs);

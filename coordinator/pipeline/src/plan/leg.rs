@@ -39,11 +39,11 @@ impl<'a> Planner<'a> {
     ) -> Result<Vec<PlannedJob>, String> {
         let Spread { mut legs, fail_fast, max_parallel, has_matrix } =
             self.spread(job, contexts)?;
-        let site = &self.submission.site;
-        if let Some(why) = site.wants_none(legs.iter().map(|(_, matrix)| matrix.as_ref())) {
+        let part = self.submission.part;
+        if let Some(why) = part.wants_none(legs.iter().map(|(_, matrix)| matrix.as_ref())) {
             return Ok(vec![self.decided(job, Verdict::LeaveOut(why))]);
         }
-        legs.retain(|(_, matrix)| site.wants(matrix.as_ref()));
+        legs.retain(|(_, matrix)| part.wants(matrix.as_ref()));
         self.ledger.check_room(legs.len())?;
         let alike = self.alike(job, needs, legs.len())?;
         let legs = legs.iter().zip(0_u32..);

@@ -28,7 +28,7 @@ use crate::pipeline::{Job, Pipeline};
 pub use attempt::{Queued, is_called_by_attempt, needs_new_plan};
 pub use dependencies::dependencies;
 use ledger::Ledger;
-pub use part::{Alone, NO_LEG};
+pub use part::{NO_LEG, Part};
 use planner::{Halt, Planner};
 use results::{Ancestors, Results};
 
@@ -60,6 +60,14 @@ pub struct Submission<'a> {
     /// The run is being cancelled: only what says `always()` or `cancelled()` starts.
     pub cancelled: bool,
     pub site: Site<'a>,
+    pub part: &'a Part,
+}
+
+impl Submission<'_> {
+    /// Whether a job may be skipped although its `if` would let it run.
+    fn leaves_out(&self) -> bool {
+        matches!(self.site, Site::Alone(_)) || !self.part.is_whole()
+    }
 }
 
 /// Which run is planned, as `github` tells expressions that the planner evaluates. Specs do not
@@ -89,6 +97,15 @@ pub enum Site<'a> {
     /// Beside other runs.
     Farm,
     Alone(&'a Alone),
+}
+
+/// A person's machine, where no other run goes on, and no other agent will come.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Alone {
+    /// A job with another environment is left out, and what needs it.
+    pub environments: Vec<String>,
+    /// So is one that asks for another label.
+    pub labels: Vec<String>,
 }
 
 /// What to create now.
@@ -193,10 +210,8 @@ pub fn plan(
     let ledger = Rc::new(Ledger::new(submission));
     let complete = {
         let mut planner = Planner::new(submission, Rc::clone(&ledger));
-        if let Site::Alone(alone) = submission.site {
-            planner.chosen = alone.chosen(submission.pipeline)?;
-            alone.check_matrix(submission.pipeline, planner.chosen.as_ref())?;
-        }
+        planner.chosen = submission.part.chosen(submission.pipeline)?;
+        submission.part.check_matrix(submission.pipeline, planner.chosen.as_ref())?;
         plan_pipeline(&planner, so_far, &mut jobs).complete
     };
     if let Some(why) = ledger.refusal() {
@@ -219,7 +234,7 @@ struct Planned<'a> {
     /// Every key has its jobs.
     complete: bool,
     results: Results<'a>,
-    /// A person's machine left something out of what it calls.
+    /// Something was left out of what it calls.
     calls_in_part: bool,
 }
 
@@ -423,14 +438,14 @@ fn remedy(condition: &str) -> &'static str {
     }
 }
 
-/// What the job needs and a person's machine left out, at least in part: first what its `if` asks about.
+/// What the job needs and was left out, at least in part: first what its `if` asks about.
 fn left_out<'j>(planner: &Planner<'_>, results: &Results<'_>, job: &'j Job) -> Option<&'j str> {
-    let is_alone = matches!(planner.submission.site, Site::Alone(_));
+    let leaves_out = planner.submission.leaves_out();
     let is_asked = |need: &str| {
         job.condition.as_ref().is_some_and(|it| it.value.contains(&format!("needs.{need}.")))
     };
     let needs = job.needs.iter().map(|need| need.key.as_str());
-    needs.filter(|need| is_alone && results.is_skipped(need)).min_by_key(|need| !is_asked(need))
+    needs.filter(|need| leaves_out && results.is_skipped(need)).min_by_key(|need| !is_asked(need))
 }
 
 impl PlannedJob {

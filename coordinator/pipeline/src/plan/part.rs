@@ -1,22 +1,17 @@
-//! Runs on a person's machine, where somebody may want a part of a pipeline alone.
+//! Runs of a part of a pipeline: some of its jobs, some legs of their matrices.
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use serde::{Deserialize, Serialize};
 use steading_model::limits::head;
 
 use crate::expression::Value;
 use crate::matrix::{Combination, combinations};
 use crate::pipeline::{Job, Pipeline};
 
-use super::Site;
-
-/// A machine where no other run goes on, and no other agent will come.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Alone {
-    /// A job with another environment is left out, and what needs it.
-    pub environments: Vec<String>,
-    /// So is one that asks for another label.
-    pub labels: Vec<String>,
+/// What is wanted of a pipeline; by default all of it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Part {
     /// Only these jobs run, with those that they need. Empty: all.
     pub jobs: Vec<String>,
     /// Only legs run whose matrix has one of these values, where it has these keys. `a.b` is
@@ -30,17 +25,32 @@ pub const NO_LEG: &str = "no leg of its matrix has the values that were asked fo
 /// How much is told of the values that a matrix has, bytes.
 const VALUES_BYTES_MAX: usize = 400;
 
-impl Site<'_> {
+/// As the command line has it; nothing of the whole.
+impl std::fmt::Display for Part {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let jobs = self.jobs.iter().map(|job| format!("--job {job}"));
+        let legs = self.matrix.iter().flat_map(|(key, values)| {
+            values.iter().map(move |value| format!("--matrix {key}={value}"))
+        });
+        f.write_str(&Vec::from_iter(jobs.chain(legs)).join(" "))
+    }
+}
+
+impl Part {
+    /// Whether nothing is left out.
+    pub fn is_whole(&self) -> bool {
+        self.jobs.is_empty() && self.matrix.is_empty()
+    }
+
     /// Whether the leg is one of those that are wanted.
     pub(super) fn wants(&self, leg: Option<&Combination>) -> bool {
-        let Self::Alone(alone) = self else { return true };
         let Some(leg) = leg else { return true };
         let is_it = |value: &Value, wanted: &String| match value {
             // `1.10` in the file is 1.1.
             Value::Number(number) if wanted.parse() == Ok(*number) => true,
             value => value.to_text() == *wanted,
         };
-        alone.matrix.iter().all(|(key, wanted)| {
+        self.matrix.iter().all(|(key, wanted)| {
             value_of(leg, key).is_none_or(|value| wanted.iter().any(|wanted| is_it(&value, wanted)))
         })
     }
@@ -50,8 +60,7 @@ impl Site<'_> {
         &self,
         legs: impl Iterator<Item = Option<&'l Combination>> + Clone,
     ) -> Option<String> {
-        let Self::Alone(alone) = self else { return None };
-        if legs.clone().any(|leg| self.wants(leg)) {
+        if self.matrix.is_empty() || legs.clone().any(|leg| self.wants(leg)) {
             return None;
         }
         let told = |leg| {
@@ -61,7 +70,7 @@ impl Site<'_> {
                 }
                 value => Some(format!("{key}={}", value.to_text())),
             };
-            format!("`{}`", Vec::from_iter(alone.matrix.keys().filter_map(pair)).join(" "))
+            format!("`{}`", Vec::from_iter(self.matrix.keys().filter_map(pair)).join(" "))
         };
         let there = Vec::from_iter(BTreeSet::from_iter(legs.flatten().map(told))).join(", ");
         Some(format!("{NO_LEG}; it has {}", head(&there, VALUES_BYTES_MAX)))
@@ -86,7 +95,7 @@ fn known_legs(job: &Job) -> Option<Vec<Combination>> {
     }
 }
 
-impl Alone {
+impl Part {
     /// Refuses values that leave out a job that was chosen, or else every job that they are about.
     pub(super) fn check_matrix(
         &self,
@@ -112,7 +121,7 @@ impl Alone {
                 && self.matrix.keys().any(|key| may_have(legs, key))
         });
         let left_out = Vec::from_iter(jobs.iter().filter_map(|(job, legs)| {
-            let why = Site::Alone(self).wants_none(legs.as_ref()?.iter().map(Some))?;
+            let why = self.wants_none(legs.as_ref()?.iter().map(Some))?;
             Some(format!("`{job}`: {why}"))
         }));
         match left_out.first() {

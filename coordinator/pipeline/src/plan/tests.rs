@@ -346,11 +346,7 @@ impl Story {
 
     fn with_submission<T>(&mut self, then: impl FnOnce(&Submission<'_>) -> T) -> T {
         let known = ["Test".to_owned()];
-        let alone = Alone {
-            environments: known.to_vec(),
-            labels: vec!["x".to_owned()],
-            ..Alone::default()
-        };
+        let alone = Alone { environments: known.to_vec(), labels: vec!["x".to_owned()] };
         then(&Submission {
             pipeline: &self.pipeline,
             source: "00/0",
@@ -364,6 +360,7 @@ impl Story {
             run: None,
             jobs: 0,
             cancelled: self.cancelled,
+            part: &Default::default(),
             site: match self.is_alone {
                 true => Site::Alone(&alone),
                 false => Site::Farm,

@@ -1,6 +1,6 @@
 //! `Submit`: from a request to an admitted run.
 
-use steading_core::Tenancy;
+use steading_core::{LEVEL_TENTH, Tenancy};
 use steading_model::{Digest, Trust};
 use steading_pipeline::Site;
 use steading_proto::v1;
@@ -30,6 +30,10 @@ impl PipelinesService {
         if let Some(run) = answered(replica, prices, &received, &principal, &body)? {
             // The run is there already, with all its jobs.
             return Ok(v1::SubmitResponse { run_id: run.counter(), ..Default::default() });
+        }
+        // On a person's own machine no other coordinator will lead.
+        if !received.submission.part.is_whole() && matches!(documents.site(), Site::Farm) {
+            access::current_at(replica, LEVEL_TENTH, "runs no part of a pipeline").await?;
         }
         let (tenancy, told) = tenancy(documents, &permit, &received)?;
         let sources = Sources {

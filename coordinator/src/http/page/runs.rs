@@ -128,6 +128,7 @@ pub(super) fn facts(run: &v1::Run) -> Markup {
     html! {
         (place(&run.r#ref, &run.sha))
         span { (run.event_name) @if !run.actor.is_empty() { " by " bdi { (run.actor) } } }
+        @if !run.part.is_empty() { span { "only " bdi { (run.part) } } }
         @if run.cancelling && sign(run) == Sign::Runs { span { "is being cancelled" } }
     }
 }

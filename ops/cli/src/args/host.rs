@@ -1,4 +1,4 @@
-//! What `stead run` is told of this machine, and of what is to run on it.
+//! What `stead run` is told of this machine.
 
 use clap::Args;
 
@@ -16,13 +16,6 @@ pub struct Host {
     /// are left out, and what needs them
     #[arg(long = "environment", value_name = "NAME")]
     pub environments: Vec<String>,
-    /// Run only this job, and those that it needs; may be given several times
-    #[arg(long = "job", value_name = "ID")]
-    pub jobs: Vec<String>,
-    /// Run only the legs whose matrix has this value, where it has this key; `a.b` is `b` of
-    /// the object `a`
-    #[arg(long, value_name = "KEY=VALUE")]
-    pub matrix: Vec<String>,
     /// Give the steps your own home and environment, with all settings and keys in them, instead of
     /// a new home and the variables that find your tools
     #[arg(long)]

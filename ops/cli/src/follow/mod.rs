@@ -183,7 +183,8 @@ pub(crate) async fn cancel(
 }
 
 const LACKS_AGENTS: &str = "  hint: it waits for such an agent, and fails after a day unless the farm says \
-                            otherwise (`unplaceable_ms` in a coordinator's `--config`)";
+                            otherwise (`unplaceable_ms` in a coordinator's `--config`); \
+                            `stead submit --matrix KEY=VALUE` or `--job ID` runs a part without it";
 
 struct Follower<'a> {
     coordinators: Coordinators,
@@ -258,7 +259,9 @@ impl Follower<'_> {
                 for change in self.view.apply(event) {
                     self.show(change).await;
                 }
-                if self.view.run().cancelling && !was_cancelling && self.cancelled_at.is_none() {
+                let is_news =
+                    !was_cancelling && self.cancelled_at.is_none() && !self.view.is_over();
+                if self.view.run().cancelling && is_news {
                     self.screen.line(format!("{} is being cancelled", self.run));
                 }
             }

@@ -1,7 +1,6 @@
 //! What following a run has come to.
 
 use steading_model::{Conclusion, FailureClass};
-use steading_pipeline::IF_IS_FALSE;
 use steading_proto::v1;
 
 use super::view::View;
@@ -34,24 +33,6 @@ pub struct Over {
 }
 
 impl Over {
-    /// Why nothing ran, where all jobs were left out. One whose own `if` says no is not.
-    pub fn left_out(&self) -> Option<&str> {
-        let is_left_out = |job: &v1::Job| {
-            job.conclusion() == v1::Conclusion::Skipped && !job.message.starts_with(IF_IS_FALSE)
-        };
-        let all = self.view.jobs().all(is_left_out);
-        self.view.jobs().next().map(|job| job.message.as_str()).filter(|_| all)
-    }
-
-    /// The same of the pipeline's jobs with these keys, though what they need may have run.
-    pub fn left_out_of(&self, keys: &[String]) -> Option<&v1::Job> {
-        let is_of = |job: &v1::Job, key: &str| job.key.split(['/', ':']).next() == Some(key);
-        let own = || self.view.jobs().filter(|job| keys.iter().any(|key| is_of(job, key)));
-        let all = own().all(|job| job.conclusion() == v1::Conclusion::Skipped)
-            && !self.view.jobs().any(|job| job.message.starts_with(IF_IS_FALSE));
-        own().next().filter(|_| all)
-    }
-
     /// What the exit code says.
     pub fn ended(&self) -> Ended {
         if self.interrupted {

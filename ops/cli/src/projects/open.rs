@@ -1,5 +1,6 @@
 //! The project that a source is put into, before it is submitted.
 
+use steading_core::LEVEL_TENTH;
 use steading_model::Space;
 use steading_proto::v1::projects_client::ProjectsClient;
 use steading_proto::{leader, v1};
@@ -9,17 +10,30 @@ use crate::connect::{AWAY_MAX, FIRST_ANSWER_MAX, failure};
 use crate::coordinators::Coordinators;
 use crate::exit::Failure;
 
+/// What a submission says that an older farm would pass over.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Wanted {
+    /// The run is to be a stranger's.
+    pub is_foreign: bool,
+    /// It is of a part of its pipeline.
+    pub is_part: bool,
+}
+
+const RUNS_ALL: &str = "the farm runs no part of a pipeline yet, and would run all of it\n  \
+    hint: upgrade all coordinators first, then `stead cluster commit-upgrade`; or use `stead run`";
+
 /// Where the blobs of this project are, which is made by this if there is none. A farm from before
-/// projects has one place for all. `is_foreign`: the run is to be a stranger's; none in `stead run`.
+/// projects has one place for all. `wanted`: none in `stead run`.
 ///
 /// # Errors
 ///
-/// [`Failure`] where the farm refuses or stays away, or could not keep a stranger's run apart.
+/// [`Failure`] where the farm refuses or stays away, or cannot do what is wanted.
 pub(crate) async fn open(
     coordinators: &Coordinators,
     project: &str,
-    is_foreign: Option<bool>,
+    wanted: Option<Wanted>,
 ) -> Result<Space, Failure> {
+    let Wanted { is_foreign, is_part } = wanted.unwrap_or_default();
     let name = if project.is_empty() { "default" } else { project };
     let request = v1::OpenProjectRequest { name: name.to_owned() };
     let ask = |bound| coordinators.call(bound, &request, ProjectsClient::open_project);
@@ -29,9 +43,12 @@ pub(crate) async fn open(
         opened => opened,
     };
     let status = match opened {
+        Ok(project) if is_part && project.feature_level < LEVEL_TENTH => {
+            return Err(Failure::usage(RUNS_ALL));
+        }
         Ok(project) => {
             // Its name may be mistyped. After `stead run` that command would go to another farm.
-            if project.runs == 0 && !project.configured && is_foreign.is_some() {
+            if project.runs == 0 && !project.configured && wanted.is_some() {
                 may_be_mistyped(name);
             }
             return Ok(Space::from_number(project.number));
@@ -41,7 +58,8 @@ pub(crate) async fn open(
     let is_older = status.code() == Code::Unimplemented
         || status.code() == Code::FailedPrecondition
             && status.message().contains("no projects yet");
-    match (is_older, is_foreign == Some(true)) {
+    match (is_older, is_foreign) {
+        (true, _) if is_part => Err(Failure::usage(RUNS_ALL)),
         (true, false) => Ok(Space::UNDIVIDED),
         (true, true) => Err(Failure::usage(
             "the farm has no projects yet, and would take a stranger's run for anybody's: upgrade all \

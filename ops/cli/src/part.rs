@@ -1,0 +1,70 @@
+//! `--job` and `--matrix`: which pipeline is meant, and whether what was asked for has run.
+
+use std::path::PathBuf;
+
+use steading_pipeline::{IF_IS_FALSE, NO_LEG, Pipeline};
+use steading_proto::v1;
+
+use crate::exit::Failure;
+use crate::find;
+use crate::text::clean;
+
+/// The pipeline that has these jobs and runs on that event, where that is not the usual one, and no other has them.
+pub(crate) fn pipeline_with(
+    jobs: &[String],
+    event: Option<&str>,
+) -> Result<Option<PathBuf>, Failure> {
+    if jobs.is_empty() {
+        return Ok(None);
+    }
+    let here = std::env::current_dir()?;
+    let has = |it: &Pipeline, key: &String| it.jobs.iter().any(|job| job.key == *key);
+    let (have, lack): (Vec<_>, Vec<_>) = find::parsed(&here).partition(|(_, it)| {
+        jobs.iter().all(|key| has(it, key))
+            && event.is_none_or(|event| it.on.iter().any(|on| on.event == event))
+    });
+    let have = Vec::from_iter(have.into_iter().map(|(found, _)| found));
+    // One with errors may have them, too, and they are to be told.
+    let may_have = |usual| lack.iter().all(|(found, _)| *found != usual);
+    let are_apart = jobs.iter().all(|key| lack.iter().any(|(_, it)| has(it, key)))
+        && !lack.iter().any(|(_, it)| jobs.iter().all(|key| has(it, key)));
+    match &have[..] {
+        _ if find::pipeline(None, None, &here).is_ok_and(may_have) => Ok(None),
+        [] if are_apart => Err(Failure::usage(
+            "these jobs are of different pipelines\n  hint: a run is of one pipeline, so make one for each",
+        )),
+        [] => Ok(None),
+        [one] => Ok(Some(one.file.clone())),
+        _ => Err(Failure::usage(format!(
+            "several pipelines have that job: {}\n  hint: name one of them",
+            names(&have)
+        ))),
+    }
+}
+
+/// For a message.
+pub(crate) fn names(pipelines: &[find::Found]) -> String {
+    clean(&Vec::from_iter(pipelines.iter().map(|it| &*it.shown)).join(", ")).into_owned()
+}
+
+/// Refuses the success of a run with these jobs that has left out all of them, or those that were `wanted`. One whose own
+/// `if` says no was not left out.
+pub(crate) fn check_has_run(jobs: &[&v1::Job], wanted: &[String]) -> Result<(), Failure> {
+    let refuse = |why: String| Err(Failure::usage(clean(&why)));
+    let is_skipped = |job: &&v1::Job| job.conclusion() == v1::Conclusion::Skipped;
+    let says_no = jobs.iter().any(|job| job.message.starts_with(IF_IS_FALSE));
+    if let Some(job) = jobs.first().filter(|_| jobs.iter().all(is_skipped) && !says_no) {
+        return refuse(format!("no job runs here: {}", job.message));
+    }
+    // Its matrix was not known when the run began.
+    if let Some(job) = jobs.iter().find(|job| job.message.contains(NO_LEG) && !wanted.is_empty()) {
+        return refuse(format!("`{}`: {}", job.name, job.message));
+    }
+    // What they need may have run.
+    let is_of = |job: &v1::Job, key: &str| job.key.split(['/', ':']).next() == Some(key);
+    let own = || jobs.iter().copied().filter(|job| wanted.iter().any(|key| is_of(job, key)));
+    match own().next().filter(|_| own().all(|job| is_skipped(&job)) && !says_no) {
+        Some(job) => refuse(format!("`{}` does not run here: {}", job.name, job.message)),
+        None => Ok(()),
+    }
+}
