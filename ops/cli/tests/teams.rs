@@ -47,6 +47,10 @@ fn a_farm_of_one_team_becomes_one_of_several() {
 
     // Closing says first who would lose what.
     farm.admin("grant remove * --project *").ended(2).said("ada   web").said("nothing was changed");
+    farm.admin("grant add * read --project *")
+        .ended(2)
+        .said("ada   web")
+        .said("nothing was changed");
     farm.admin("grant add ada manage --project web").ended(0);
     farm.admin("project add shop --slots 2").ended(0).said("at most 2");
     farm.admin("grant add bo run --project shop").ended(0);
@@ -71,6 +75,10 @@ fn a_farm_of_one_team_becomes_one_of_several() {
         .said("npm=8 deploy=0 in eu, *** Actions false");
     farm.as_("ci", submit).ended(0).said("on plain npm=8 deploy=8 in eu, *** Actions true");
     farm.as_("ci", &format!("{submit} --ref topic")).ended(0).said("npm=8 deploy=0");
+    farm.as_("ci", &format!("{submit} --job a"))
+        .ended(0)
+        .said("a part of its")
+        .said("npm=8 deploy=0");
     farm.as_("ci", &format!("{submit} --trust own")).ended(0).said("npm=8 deploy=0");
     farm.0.place.write("fork.json", FORK);
     let fork = format!("{submit} --event pull_request --event-payload fork.json");

@@ -122,6 +122,9 @@ pub enum GrantVerb {
         /// Their word on a run's ref and commit counts: for CI systems, not for people
         #[arg(long)]
         vouch: bool,
+        /// Also where everybody's grant becomes less, and somebody loses by that
+        #[arg(long)]
+        yes: bool,
     },
     /// Take a grant away; that of '*' in '*' closes the farm
     Remove {

@@ -20,7 +20,7 @@ use crate::text::{clean, date, row, table};
 pub(crate) async fn grant(Grant { verb, coordinated, json }: Grant) -> Result<(), Failure> {
     with_farm(&coordinated, async |farm| match verb {
         GrantVerb::List { project } => list(farm, project.unwrap_or_default(), json).await,
-        GrantVerb::Add { of, right, vouch } => {
+        GrantVerb::Add { of, right, vouch, yes } => {
             let right = match right {
                 Right::Read => v1::Right::Read,
                 Right::Run => v1::Right::Run,
@@ -31,6 +31,9 @@ pub(crate) async fn grant(Grant { verb, coordinated, json }: Grant) -> Result<()
                 (&it.client, &it.project, it.right, it.vouch)
                     == (&request.client, &request.project, request.right, vouch)
             };
+            if request.client == ANY && !yes {
+                check_losses(&tried(farm, &request).await?, json)?;
+            }
             let had = json && all(farm, String::new()).await?.iter().any(is_it);
             tell(&request, &set(farm, &request).await?, json.then_some(!had))
         }
@@ -66,7 +69,7 @@ async fn remove(
     yes: bool,
     json: bool,
 ) -> Result<(), Failure> {
-    let would = set(farm, &v1::SetGrantRequest { dry_run: true, ..request.clone() }).await?;
+    let would = tried(farm, &request).await?;
     if !would.existed {
         return Err(Failure::usage(format!(
             "`{}` has no grant of its own in `{}`\n  hint: `stead grant list` shows those that there are",
@@ -74,17 +77,23 @@ async fn remove(
             clean(&request.project)
         )));
     }
-    if request.client == ANY && !yes && !would.losses.is_empty() {
-        match json {
-            true => out::line(json!({ "changed": false, "losses": losses_json(&would) }))?,
-            false => out::print(losses("WOULD KEEP", &would))?,
-        }
-        return Err(Failure::usage(
-            "these would lose what they have; nothing was changed\n  \
-             hint: give them rights first (`stead grant add NAME run --project PROJECT`), or say --yes",
-        ));
+    if request.client == ANY && !yes {
+        check_losses(&would, json)?;
     }
     tell(&request, &set(farm, &request).await?, json.then_some(true))
+}
+
+/// Who changes everybody's grant does not know whom that hits.
+fn check_losses(would: &v1::SetGrantResponse, json: bool) -> Result<(), Failure> {
+    match json {
+        _ if would.losses.is_empty() => return Ok(()),
+        true => out::line(json!({ "changed": false, "losses": losses_json(would) }))?,
+        false => out::print(losses("WOULD KEEP", would))?,
+    }
+    Err(Failure::usage(
+        "these would lose what they have; nothing was changed\n  \
+         hint: give them rights first (`stead grant add NAME run --project PROJECT`), or say --yes",
+    ))
 }
 
 /// `changed`: for a program, whether the grant was another one before.
@@ -147,4 +156,12 @@ fn request(Grantee { name, project }: Grantee) -> v1::SetGrantRequest {
 
 async fn set(farm: &Reach, request: &v1::SetGrantRequest) -> Result<v1::SetGrantResponse, Failure> {
     farm.ask("change the grant", request, ProjectsClient::set_grant).await
+}
+
+/// What would come of it.
+async fn tried(
+    farm: &Reach,
+    request: &v1::SetGrantRequest,
+) -> Result<v1::SetGrantResponse, Failure> {
+    set(farm, &v1::SetGrantRequest { dry_run: true, ..request.clone() }).await
 }
