@@ -66,7 +66,7 @@ pub async fn identity(
             (Err(refused), Some(over)) => {
                 let back = come_back(over, &secure).await;
                 back.map_err(|error| {
-                    tracing::warn!(%error, "the certificate is over, and was not renewed");
+                    tracing::warn!(%error, "the certificate has expired, and was not renewed");
                     refused
                 })
                 .context("join the farm")?
@@ -112,7 +112,7 @@ async fn come_back(
         Err(tls::EnrollError::Refused(status)) if status.code() == tonic::Code::Unavailable => {
             tracing::warn!(
                 why = status.message(),
-                "the certificate is over, and nobody renews it yet"
+                "the certificate has expired, and nobody renews it yet"
             );
             Ok(over)
         }

@@ -177,7 +177,7 @@ const UNDER_WAY_MS: u64 = 2_000;
 
 /// A guest has its name beside whoever else has it, and for no longer than its certificate says.
 fn check_guest(shown: &Certified, path: &str, now: Timestamp) -> Result<(), Status> {
-    const OVER: &str = "the certificate is over: it takes a new identity token to get another";
+    const OVER: &str = "the certificate has expired: it takes a new identity token to get another";
     if path == RENEWS {
         Err(Status::permission_denied("what was given for an identity token is not renewed"))
     } else if path == "/steading.v1.Visits/Invite" {

@@ -97,7 +97,7 @@ pub(crate) fn issuer_of<'a>(
     }
     let (time, now) = (|name: &str| shown.claims.get(name).map(Value::as_f64), now_s as f64);
     if !time("exp").flatten().is_some_and(|end| now < end) {
-        return Err(format!("it is over: {}", said("exp")));
+        return Err(format!("it has expired: {}", said("exp")));
     }
     if time("nbf").is_some_and(|start| start.is_none_or(|start| now + SKEW_S < start)) {
         return Err(format!("it is yet to begin: {}", said("nbf")));
@@ -150,9 +150,9 @@ mod tests {
             ("aud", json!(["cloud", "farm"]), "any"),
             ("aud", json!("cloud"), "its `aud` is \"cloud\""),
             ("iss", json!("https://ci/"), "its `iss` is"),
-            ("exp", json!(1_000), "it is over"),
-            ("exp", json!("2000"), "it is over"),
-            ("exp", json!(null), "it is over"),
+            ("exp", json!(1_000), "it has expired"),
+            ("exp", json!("2000"), "it has expired"),
+            ("exp", json!(null), "it has expired"),
             ("nbf", json!(1_060), "any"),
             ("nbf", json!(1_061), "it is yet to begin"),
             ("nbf", json!("0"), "it is yet to begin"),

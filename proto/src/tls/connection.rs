@@ -89,7 +89,7 @@ impl<S> Connection<S> {
             return Err(io::Error::new(io::ErrorKind::ConnectionAborted, why));
         }
         if self.over.as_mut().poll(context).is_ready() {
-            let over = "the time of the peer's certificate is over";
+            let over = "the peer's certificate has expired";
             return Err(io::Error::new(io::ErrorKind::TimedOut, over));
         }
         Ok(())

@@ -48,7 +48,7 @@ fn a_token_with_the_right_claims_stands_for_a_name_and_nothing_else_does() {
     let mut answers = Vec::new();
     for (token, logged) in [
         (system.token("a cloud", json!({})), "its `aud` is"),
-        (system.token(&audience, json!({"exp": now_s() - 1})), "it is over"),
+        (system.token(&audience, json!({"exp": now_s() - 1})), "it has expired"),
         (system.token(&audience, json!({"repository_id": "8"})), "its `repository_id` is"),
         (other_key.token(&audience, json!({})), "no key of `ci` signed it"),
     ] {
