@@ -181,7 +181,8 @@ impl IdentitiesService {
 
     /// Reads a member's whole name, or `ROLE/NAME`, which is of this cluster.
     fn member(&self, text: &str) -> Result<SpiffeId, Status> {
-        let own = format!("spiffe://{}/{text}", self.cluster().unwrap_or_default());
+        // Without TLS the cluster has no name, and any will do.
+        let own = format!("spiffe://{}/{text}", self.cluster().as_deref().unwrap_or("any"));
         let whole = if text.contains("://") { text } else { &own };
         let id: SpiffeId = whole.parse().map_err(|error| {
             invalid(format!(
@@ -198,9 +199,10 @@ impl IdentitiesService {
     }
 
     fn wire_denial(&self, key: &str, denial: &Denial) -> v1::Denial {
-        let subject = match key.strip_prefix("serial/") {
-            Some(serial) => format!("{SERIAL}{serial}"),
-            None => format!("spiffe://{}/{key}", self.cluster().unwrap_or_default()),
+        let subject = match (key.strip_prefix("serial/"), self.cluster()) {
+            (Some(serial), _) => format!("{SERIAL}{serial}"),
+            (None, Some(cluster)) => format!("spiffe://{cluster}/{key}"),
+            (None, None) => key.to_owned(),
         };
         v1::Denial {
             subject,
