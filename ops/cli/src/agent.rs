@@ -13,9 +13,10 @@ use steading_agent::preemption::{Preemption, gce};
 use steading_agent::uids::{self, Uids};
 use steading_agent::{ActionSettings, Cluster, ContainersSetting, Health, Sharing, dial};
 use steading_model::{Resources, Takes};
-use steading_proto::tls::Identity;
+use steading_proto::tls::{EnrollError, Identity};
 
 use crate::args::{self, Containers, Foreign, JobUser};
+use crate::connect::is_transient;
 use crate::coordinator::{check_token, open_files};
 use crate::doctor::own_engines;
 use crate::exit::{Ended, Failure};
@@ -104,7 +105,8 @@ pub(crate) async fn run(args: args::Agent) -> Result<Ended, Failure> {
     let dir = args.identity.unwrap_or_else(|| data_dir.join("identity"));
     let identity =
         steading_agent::identity((&dir, &data_dir), &name, &endpoints, args.join.as_deref())
-            .await?;
+            .await
+            .map_err(not_joined)?;
     let (listen, endpoint) = (args.cache_listen, args.cache_endpoint);
     let sharing = identity.clone().map(|identity| Sharing { identity, listen, endpoint });
     if listen.is_some() && sharing.is_none() {
@@ -188,6 +190,15 @@ pub(crate) async fn run(args: args::Agent) -> Result<Ended, Failure> {
         () = signals.next() => return Ok(Ended::Interrupted),
     }
     Ok(Ended::Success)
+}
+
+/// A token, a name or a certificate that will not do is its operator's to change.
+fn not_joined(error: anyhow::Error) -> Failure {
+    match error.downcast_ref() {
+        Some(EnrollError::Refused(status)) if !is_transient(status) => Failure::Usage(error),
+        Some(EnrollError::Files(_)) | None => Failure::of_named(error),
+        Some(_) => Failure::Farm(error),
+    }
 }
 
 /// What monitors see of an agent.

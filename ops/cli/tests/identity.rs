@@ -45,7 +45,7 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
     place.run(&["runs"]).ended(0);
     let words = ["agent", "--coordinator", &farm.endpoint, "--data-dir", "agent", "--user", "self"];
     let named = [&words[..], &["--name", "a"]].concat();
-    place.run(&named).ended(3).said("stead token create --role agent");
+    place.run(&named).ended(2).said("stead token create --role agent");
     let first = Running(place.stead(&[&named[..], &["--join", &token]].concat()).spawn().unwrap());
     place.write(
         "work/ci.yml",
@@ -54,6 +54,9 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
     let submit = ["submit", "work/ci.yml", "--source", "work", "--wait", "--context"];
     place.run(&[&submit[..], &["admin.json"]].concat()).ended(0).said("a | it ran");
     place.run(&["status"]).ended(0).said("all is well");
+    let another = farm.token(&["--role", "agent"]);
+    let twin = ["agent", "--coordinator", &farm.endpoint, "--data-dir", "twin", "--user", "self"];
+    place.run(&[&twin[..], &["--name", "a", "--join", &another]].concat()).ended(2).said("--name");
     place.write("work/gpu.yml", "on: push\njobs: {b: {runs-on: gpu, steps: [{run: 'true'}]}}");
     place.run(&["submit", "work/gpu.yml", "--project", "other"]).ended(0).said("has no runs yet");
     place
