@@ -24,8 +24,8 @@ pub const LOCAL_AWAY_MAX: Duration = Duration::from_secs(2);
 /// its restart, short enough for a mistyped address.
 pub const FIRST_ANSWER_MAX: Duration = Duration::from_secs(20);
 
-/// How long is tried again without a word.
-const SILENT_MAX: Duration = Duration::from_secs(4);
+/// How long is tried again without a word, and one pause more: an election takes less.
+const SILENT_MAX: Duration = Duration::from_secs(2);
 
 /// People were told, and nothing has worked since. Of the whole process: each log that is followed tries for itself.
 static WAS_SAID: AtomicBool = AtomicBool::new(false);
