@@ -225,7 +225,8 @@ impl LogReader {
         let attempt = self.attempt.unwrap_or_default();
         self.told = true;
         let notice = format!("attempt {attempt}: {why}");
-        sender.send(Ok(v1::LogChunk { attempt, notice, ..Default::default() })).await.is_ok()
+        let lost = why != NOTHING_KEPT;
+        sender.send(Ok(v1::LogChunk { attempt, notice, lost, ..Default::default() })).await.is_ok()
     }
 
     /// Sends all that is there beyond the offsets. False: the client is gone.
@@ -289,7 +290,7 @@ impl Source {
                     offset,
                     data: data.into(),
                     attempt: work.attempt,
-                    notice: String::new(),
+                    ..Default::default()
                 });
                 offset = next;
             }

@@ -213,7 +213,7 @@ fn in_runtime(verb: Verb, edition: Edition) -> Result<Ended, Failure> {
             Verb::Agents(args) => Box::pin(fleet::list(args)).await?,
             Verb::Submit(args) => return Box::pin(submit::run(args)).await,
             Verb::Watch(args) => return Box::pin(watch::run(args)).await,
-            Verb::Logs(args) => Box::pin(logs::run(args)).await?,
+            Verb::Logs(args) => return Box::pin(logs::run(args)).await,
             Verb::Summary(args) => Box::pin(summaries::run(args)).await?,
             Verb::Runs(args) => Box::pin(runs::run(args)).await?,
             Verb::Cancel(args) => Box::pin(cancel::run(args)).await?,

@@ -1,6 +1,7 @@
 //! `stead logs`: what the jobs of a run printed.
 
 use std::borrow::Cow;
+use std::cell::Cell;
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use tokio::sync::mpsc;
 
 use crate::args;
 use crate::connect::failure;
-use crate::exit::Failure;
+use crate::exit::{Ended, Failure};
 use crate::explain;
 use crate::follow::feed::{INPUTS_MAX, LogOf, Place, ends, read_log};
 use crate::out;
@@ -25,23 +26,30 @@ use crate::text::clean;
 const PLAN_POLL: Duration = Duration::from_millis(250);
 
 /// Prints the logs as they are: one job after the other, each step under its name
-/// where more than one step is printed.
+/// where more than one step is printed. That the store has lost one is the farm's fault.
 ///
 /// # Errors
 ///
 /// [`Failure`] where there is no such run or job, or the farm does not answer.
-pub(crate) async fn run(mut args: args::Logs) -> Result<(), Failure> {
+pub(crate) async fn run(mut args: args::Logs) -> Result<Ended, Failure> {
     let id = run_before(args.run.as_deref(), &mut args.job)?;
     let reach = Reach::new(&args.coordinated).await?;
     reach
         .ask_and_stop(async |reach| {
             let id = crate::runs::or_newest(reach, id).await?;
-            print_run(reach, id, &args).await
+            let lost = Cell::new(false);
+            print_run(reach, id, &args, &lost).await?;
+            Ok(if lost.get() { Ended::FarmFailed } else { Ended::Success })
         })
         .await
 }
 
-async fn print_run(reach: &Reach, id: RunId, args: &args::Logs) -> Result<(), Failure> {
+async fn print_run(
+    reach: &Reach,
+    id: RunId,
+    args: &args::Logs,
+    lost: &Cell<bool>,
+) -> Result<(), Failure> {
     let (named, mut printed) = (args.job.as_deref(), HashSet::new());
     loop {
         let run = reach.run(id).await?;
@@ -83,7 +91,7 @@ async fn print_run(reach: &Reach, id: RunId, args: &args::Logs) -> Result<(), Fa
             let heading =
                 if several { format!("=== {}\n", clean(&job.name)) } else { String::new() };
             // Who went away, as `head` does, has read enough.
-            if !out::bytes(heading.as_bytes())? || !print_job(reach, &run, job, args).await? {
+            if !out::bytes(heading.as_bytes())? || !print_job(reach, &run, job, args, lost).await? {
                 return Ok(());
             }
         }
@@ -107,6 +115,7 @@ async fn print_job(
     run: &v1::Run,
     job: &v1::Job,
     args: &args::Logs,
+    lost: &Cell<bool>,
 ) -> Result<bool, Failure> {
     let of = LogOf {
         run: run.run_id,
@@ -134,6 +143,7 @@ async fn print_job(
         has_headings: args.step.is_none(),
         current: None,
         is_in_line: false,
+        lost,
     };
     let is_whole = !result.steps.is_empty();
     if let Some(step) = args.step.filter(|step| is_whole && !log.names.contains_key(&(step - 1))) {
@@ -174,6 +184,8 @@ struct Log<'a> {
     current: Option<u32>,
     /// What stands last has no end of line.
     is_in_line: bool,
+    /// Some log of the run was there, and is no more.
+    lost: &'a Cell<bool>,
 }
 
 impl Log<'_> {
@@ -221,6 +233,7 @@ impl Log<'_> {
     fn chunk(&mut self, chunk: &v1::LogChunk) -> Result<bool, Failure> {
         if !chunk.notice.is_empty() {
             eprintln!("{}: {}", self.job, clean(&chunk.notice));
+            self.lost.set(self.lost.get() || chunk.lost);
             return Ok(true);
         }
         if self.has_headings && self.current != Some(chunk.stream) {

@@ -118,6 +118,10 @@ fn a_script_of_an_operator_learns_what_it_has_changed_and_kept() {
     run("deny serial:ab --force --reason left");
     let denied = run("deny --list --json").json();
     is_as_told(&denied, "`deny --list`");
+    // Without TLS the cluster has no name.
+    run("deny client/ada --force");
+    run("deny --list --json").said(r#""subject":"client/ada""#);
+    run("allow client/ada");
     assert_eq!(denied["reason"], "left");
     run(&format!("allow {}", denied["subject"].as_str().unwrap()));
 }
@@ -266,4 +270,6 @@ fn a_result_that_is_gone_does_not_pass_for_one_without_annotations() {
     let gone = ask(&["watch", "1"]).ended(0).said("its result cannot be read").json();
     assert_eq!([&gone["unread"], &gone["annotations"]], [&json!(["job-1"]), &json!([])]);
     ask(&["summary", "1"]).ended(3).said("no result of 1 job any more");
+    std::fs::remove_dir_all(place.path().join("data/coordinator/logs")).unwrap();
+    place.run(&["logs", "1", "--data-dir", "data"]).ended(3).said("lost from the store");
 }

@@ -264,6 +264,11 @@ fn an_interrupt_cancels_the_run_and_leaves_no_process_and_a_clean_state() {
         assert!(rest.iter().any(|line| line.contains("cancelled")), "{rest:?}");
         // The state can be used again, and knows how the run ended.
         place.run(&["runs", "--data-dir", ".steading/state"]).ended(0).said("cancelled");
+        let later = place.run(&["watch", "1"]).ended(1);
+        assert!(
+            !later.out.contains("is being cancelled") && !later.out.contains("so far"),
+            "{later}"
+        );
     }
 }
 

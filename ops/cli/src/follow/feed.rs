@@ -234,7 +234,7 @@ mod tests {
                 offset: *offset,
                 data: data.as_bytes().to_vec().into(),
                 attempt: *attempt,
-                notice: String::new(),
+                ..Default::default()
             };
             let got = place.unseen(chunk).map_or("-".to_owned(), |chunk| {
                 format!("{}:{}", chunk.offset, String::from_utf8_lossy(&chunk.data))
