@@ -270,7 +270,7 @@ fn part(jobs: Vec<String>, pairs: &[String]) -> Result<Part, SubmissionError> {
     let len = jobs.iter().chain(pairs).map(|text| text.len() + 1).sum();
     if len > TEXT_BYTES_MAX {
         return Err(SubmissionError::TooLong {
-            field: "jobs`, with `matrix",
+            field: "--job` with `--matrix",
             len,
             max: TEXT_BYTES_MAX,
         });
@@ -360,7 +360,7 @@ mod tests {
         check(|request| request.file.clear(), "`file` is empty");
         check(|request| request.source_digest = "x".into(), "no `/` between hash and size");
         check(|request| request.matrix = vec!["os".into()], "`os` is no entry of `matrix`");
-        check(|request| request.jobs = vec![String::new(); 5000], "with `matrix` has 5000 bytes");
+        check(|request| request.jobs = vec![String::new(); 5000], "with `--matrix` has 5000 bytes");
         check(|request| request.sha = "main".into(), "`sha` is not 40 hexadecimal digits");
         check(
             |request| request.event_payload = Bytes::from_static(b"[]"),

@@ -42,7 +42,7 @@ pub struct Submission {
     /// Run only this job, and those that it needs; may be given several times
     #[arg(long = "job", value_name = "ID")]
     pub jobs: Vec<String>,
-    /// Run only the legs whose matrix has this value, where it has this key; `a.b` is `b` of
+    /// Run only the legs whose matrix has this value, in jobs that have this key; `a.b` is `b` of
     /// the object `a`
     #[arg(long, value_name = "KEY=VALUE")]
     pub matrix: Vec<String>,

@@ -34,7 +34,9 @@ fn pair(flag: &str, text: &str) -> Result<(String, String), Failure> {
     match text.split_once('=') {
         Some((key, value)) if !key.is_empty() => Ok((key.to_owned(), value.to_owned())),
         _ => Err(Failure::usage(format!(
-            "`--{flag} {text}` has no value\n  hint: write --{flag} KEY=VALUE"
+            "`--{flag} {}` has no {}\n  hint: write --{flag} KEY=VALUE",
+            crate::text::clean(text),
+            if text.starts_with('=') { "key" } else { "value" }
         ))),
     }
 }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use steading_pipeline::{IF_IS_FALSE, NO_LEG, Pipeline};
+use steading_pipeline::{IF_IS_FALSE, Pipeline};
 use steading_proto::v1;
 
 use crate::exit::Failure;
@@ -55,10 +55,6 @@ pub(crate) fn check_has_run(jobs: &[&v1::Job], wanted: &[String]) -> Result<(), 
     let says_no = jobs.iter().any(|job| job.message.starts_with(IF_IS_FALSE));
     if let Some(job) = jobs.first().filter(|_| jobs.iter().all(is_skipped) && !says_no) {
         return refuse(format!("no job runs here: {}", job.message));
-    }
-    // Its matrix was not known when the run began.
-    if let Some(job) = jobs.iter().find(|job| job.message.contains(NO_LEG) && !wanted.is_empty()) {
-        return refuse(format!("`{}`: {}", job.name, job.message));
     }
     // What they need may have run.
     let is_of = |job: &v1::Job, key: &str| job.key.split(['/', ':']).next() == Some(key);

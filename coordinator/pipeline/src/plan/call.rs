@@ -7,7 +7,6 @@ use steading_model::Conclusion;
 
 use super::inputs::CALL;
 use super::lock::Standing;
-use super::part::NO_LEG;
 use super::planner::{Halt, Planner, Within};
 use super::results::{self, JobResult, Results};
 use super::{Planned, PlannedJob, SoFar, Verdict, plan_pipeline, refusal};
@@ -53,10 +52,7 @@ pub(super) fn plan_call<'a>(
         Ok(spread) if spread.callees.iter().any(has_begun) => None,
         _ => refused,
     };
-    let verdict = verdict.or_else(|| {
-        let none = spread.as_ref().is_ok_and(|spread| spread.callees.is_empty());
-        none.then(|| Verdict::LeaveOut(NO_LEG.to_owned()))
-    });
+    let verdict = verdict.or_else(|| spread.as_ref().ok()?.none_is_wanted.clone());
     let mut spread = match (verdict, spread) {
         (None, Ok(spread)) => spread,
         (verdict, spread) => {
@@ -174,6 +170,8 @@ fn decide(
 /// What a job calls, for each leg of its matrix.
 struct Callees<'a> {
     callees: Vec<Planner<'a>>,
+    /// What becomes of the job where there is none.
+    none_is_wanted: Option<Verdict>,
     fail_fast: bool,
     max_parallel: u32,
 }
@@ -193,9 +191,11 @@ impl<'a> Planner<'a> {
         let may_wait = job.concurrency.is_some() || call.pipeline.concurrency.is_some();
         let may_stop = spread.fail_fast && spread.legs.len() > 1 && (has_later || may_wait);
         let needed = needed || spread.max_parallel > 0 || may_stop;
-        let legs = spread.legs.iter().zip(0_u32..);
-        let legs = legs.filter(|((_, matrix), _)| self.submission.part.wants(matrix.as_ref()));
-        let callees = legs.map(|((strategy, matrix), leg)| {
+        let legs = Vec::from_iter(spread.legs.iter().zip(0_u32..));
+        let legs =
+            self.open.wanted((self.submission.part, job), legs, |((_, matrix), _)| matrix.as_ref());
+        let none_is_wanted = legs.as_ref().err().cloned();
+        let callees = legs.into_iter().flatten().map(|((strategy, matrix), leg)| {
             let matrix_context = matrix.as_ref().map_or(Value::Null, Combination::context);
             let mut contexts = contexts.clone();
             contexts.set("strategy", strategy.clone());
@@ -248,7 +248,12 @@ impl<'a> Planner<'a> {
             Ok(callee)
         });
         let callees = callees.collect::<Result<_, String>>()?;
-        Ok(Callees { callees, fail_fast: spread.fail_fast, max_parallel: spread.max_parallel })
+        Ok(Callees {
+            callees,
+            none_is_wanted,
+            fail_fast: spread.fail_fast,
+            max_parallel: spread.max_parallel,
+        })
     }
 
     /// What the called pipeline sees of this one's secrets; `None`: all.

@@ -37,13 +37,14 @@ impl<'a> Planner<'a> {
         contexts: &Contexts,
         needs: &Value,
     ) -> Result<Vec<PlannedJob>, String> {
-        let Spread { mut legs, fail_fast, max_parallel, has_matrix } =
-            self.spread(job, contexts)?;
-        let part = self.submission.part;
-        if let Some(why) = part.wants_none(legs.iter().map(|(_, matrix)| matrix.as_ref())) {
-            return Ok(vec![self.decided(job, Verdict::LeaveOut(why))]);
-        }
-        legs.retain(|(_, matrix)| part.wants(matrix.as_ref()));
+        let Spread { legs, fail_fast, max_parallel, has_matrix } = self.spread(job, contexts)?;
+        let legs = match self
+            .open
+            .wanted((self.submission.part, job), legs, |(_, matrix)| matrix.as_ref())
+        {
+            Ok(legs) => legs,
+            Err(verdict) => return Ok(vec![self.decided(job, verdict)]),
+        };
         self.ledger.check_room(legs.len())?;
         let alike = self.alike(job, needs, legs.len())?;
         let legs = legs.iter().zip(0_u32..);

@@ -28,7 +28,7 @@ use crate::pipeline::{Job, Pipeline};
 pub use attempt::{Queued, is_called_by_attempt, needs_new_plan};
 pub use dependencies::dependencies;
 use ledger::Ledger;
-pub use part::{NO_LEG, Part};
+pub use part::Part;
 use planner::{Halt, Planner};
 use results::{Ancestors, Results};
 
@@ -211,7 +211,8 @@ pub fn plan(
     let complete = {
         let mut planner = Planner::new(submission, Rc::clone(&ledger));
         planner.chosen = submission.part.chosen(submission.pipeline)?;
-        submission.part.check_matrix(submission.pipeline, planner.chosen.as_ref())?;
+        planner.open =
+            Rc::new(submission.part.check_matrix(submission.pipeline, planner.chosen.as_ref())?);
         plan_pipeline(&planner, so_far, &mut jobs).complete
     };
     if let Some(why) = ledger.refusal() {
@@ -347,7 +348,10 @@ fn plan_pipeline<'a>(
 pub fn run_group(submission: &Submission<'_>) -> Result<Option<Group>, String> {
     let Some(wants) = &submission.pipeline.concurrency else { return Ok(None) };
     let planner = Planner::new(submission, Rc::new(Ledger::new(submission)));
-    planner.group(wants, &planner.contexts(&Value::Null))
+    let group = planner.group(wants, &planner.contexts(&Value::Null))?;
+    // A part does not do the work of a run that it would end, or take the place of.
+    let waiting = |group| Group { cancel_in_progress: false, queue_all: true, ..group };
+    Ok(if submission.part.is_whole() { group } else { group.map(waiting) })
 }
 
 /// What `run-name` comes to. A run is not refused for that.

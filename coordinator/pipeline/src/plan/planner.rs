@@ -8,6 +8,7 @@ use steading_model::limits::{NAME_BYTES_MAX, head};
 use steading_model::{Resources, Spot};
 
 use super::ledger::Ledger;
+use super::part::Open;
 use super::{Group, PlannedJob, Submission, Verdict};
 use crate::expression::template::has_expression;
 use crate::expression::{Contexts, Nothing, Object, Value, interpolate};
@@ -30,6 +31,7 @@ pub(super) struct Planner<'a> {
     pub(super) ledger: Rc<Ledger<'a>>,
     /// Keys of the only jobs that are wanted of this pipeline; none: all are.
     pub(super) chosen: Option<BTreeSet<&'a str>>,
+    pub(super) open: Rc<Open>,
 }
 
 /// Where a called pipeline stands, and what its callers give it. The default is the submitted one.
@@ -95,6 +97,7 @@ impl<'a> Planner<'a> {
             vars: Value::from_json(submission.vars),
             ledger,
             chosen: None,
+            open: Rc::default(),
         }
     }
 
@@ -110,6 +113,7 @@ impl<'a> Planner<'a> {
             vars: self.vars.clone(),
             ledger: Rc::clone(&self.ledger),
             chosen: None,
+            open: Rc::clone(&self.open),
         }
     }
 
