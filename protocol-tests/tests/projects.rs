@@ -99,6 +99,24 @@ fn runs_and_rights_outlast_a_rolling_upgrade_and_no_old_replica_gets_a_foreign_r
     says(&farm, new, "explain run-3 first", "no agent was started with `--foreign`");
 }
 
+#[test]
+fn a_part_is_not_sent_to_a_farm_that_would_run_all_of_its_pipeline() {
+    let links = tempfile::tempdir().unwrap();
+    let before = links.path().join("stead-before-parts");
+    std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_stead-next-under-test"), &before).unwrap();
+    let (mut farm, new) = (Cluster::start(before.to_str().unwrap(), 1, 0, 1), Path::new(STEAD));
+    farm.farm().project("web", PIPELINE, &[]);
+    let admin = farm.farm().dir().join("c0/admin.sock");
+    let submit = format!("submit web --job first --coordinator unix:{}", admin.display());
+    says(&farm, new, &submit, "would run all of it");
+    farm.terminate(0);
+    farm.start_coordinator_as(0, new);
+    wait_for("it to say what it knows", || !farm.status()["upgrade"].is_null());
+    says(&farm, new, &submit, "would run all of it");
+    farm.stead(&["cluster", "commit-upgrade"]);
+    says(&farm, new, &submit, "run-1");
+}
+
 /// The program says so to the client `ada`, or to whom `--coordinator` makes it.
 fn says(farm: &Cluster, program: &Path, line: &str, want: &str) {
     let mut words: Vec<&str> = line.split(' ').collect();

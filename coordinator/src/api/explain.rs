@@ -7,10 +7,10 @@ use steading_core::pools::pool_of;
 use steading_core::{Explainer, Job, JobStatus, State, Wait};
 use steading_model::limits::ATTEMPTS_KEPT_MAX;
 use steading_model::{AgentId, Conclusion, FailureClass, Incarnation, JobId, RunId};
-use steading_pipeline::Pipeline;
 use steading_proto::v1;
 
 use super::convert::{UNRECORDED, followed};
+use crate::intake::documents::Parsed;
 use crate::leadership::Leadership;
 use crate::pools::Told;
 use crate::sessions::Sessions;
@@ -121,7 +121,7 @@ pub(super) fn explain(
     state: &State,
     waits: &Waits,
     run: RunId,
-    pipeline: Option<&Pipeline>,
+    parsed: Option<&Parsed>,
     named: &str,
 ) -> Vec<v1::JobExplanation> {
     let (connected, declined, growing) =
@@ -139,7 +139,9 @@ pub(super) fn explain(
         v1::JobExplanation { hopeless: it.hopeless && !waits.pools.grow_for(job), ..it }
     }));
     let goes_on = state.run(run).is_some_and(|run| !run.complete);
-    let unplanned = pipeline.into_iter().flat_map(|pipeline| &pipeline.jobs).filter(|job| {
+    let left_out = parsed.map(Parsed::left_out).unwrap_or_default();
+    let all = parsed.into_iter().flat_map(|parsed| &parsed.pipeline.jobs);
+    let unplanned = all.filter(|job| !left_out.contains(&*job.key)).filter(|job| {
         goes_on && wants(&job.key, &job.key, None) && key_of(state, run, &job.key).is_none()
     });
     explained.extend(unplanned.map(|job| v1::JobExplanation {

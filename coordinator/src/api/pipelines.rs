@@ -173,8 +173,7 @@ impl Pipelines for PipelinesService {
         if let Err(error) = &parsed {
             tracing::warn!(%run, %error, "a submission cannot be read");
         }
-        let pipeline = parsed.as_ref().ok().map(|parsed| &*parsed.pipeline);
-        let jobs = explain::explain(&state, &self.waits, run, pipeline, &job);
+        let jobs = explain::explain(&state, &self.waits, run, parsed.as_deref().ok(), &job);
         if jobs.is_empty() && !job.is_empty() {
             return Err(Status::not_found(format!("`{run}` has no job `{job}`")));
         }

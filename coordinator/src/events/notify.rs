@@ -290,8 +290,12 @@ fn message(
     let facts = |run: &steading_core::Run| {
         unless_gone(documents.facts(&run.definition.submission)).map(Option::unwrap_or_default)
     };
-    let (own, Facts { git_ref, sha, title, actor, schedule, .. }) =
+    let (own, Facts { git_ref, sha, title, actor, schedule, part, .. }) =
         (&run.definition, &*facts(run)?);
+    // What fails may be what it has left out.
+    if !part.is_empty() {
+        return Ok(None);
+    }
     let is_idle = |run: &steading_core::Run| run.counts.skipped == run.counts.total;
     let alike = state.runs_newest_first().filter(|other| {
         (&other.definition.request.project, &other.definition.file)
@@ -307,7 +311,8 @@ fn message(
         // Of a workflow with several schedules each has its own jobs, as a rule.
         let is_alike =
             [schedule.as_str(), ""].contains(&its.schedule.as_str()) || schedule.is_empty();
-        before.extend((its.git_ref == *git_ref && is_alike).then_some(other));
+        before
+            .extend((its.git_ref == *git_ref && its.part.is_empty() && is_alike).then_some(other));
     }
     // Something had failed, as the last that was told or this run before its retry; and nothing newer fails still.
     let has_failed = |it: &&steading_core::Run| it.conclusion == Some(Conclusion::Failure);

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use steading_core::{Job, Project, Run, State};
-use steading_model::{Conclusion, Digest, Trust};
+use steading_model::{Conclusion, Digest, RunId, Trust};
 use steading_pipeline::job::TestCase;
 use steading_proto::v1;
 use tonic::Status;
@@ -53,15 +53,16 @@ impl Insights {
         if let Some(known) = self.reports.get(&key) {
             return Ok(known);
         }
-        let (it, git_ref) = (&run.definition, self.facts(run)?.git_ref.clone());
+        let (it, facts) = (&run.definition, self.facts(run)?);
+        let git_ref = facts.git_ref.clone();
         let is_alike = |other: &&Run| {
             other.definition.file == it.file
-                && (other.id == run.id || speaks_for_its_ref(state, other))
+                && (other.id == run.id || facts.part.is_empty() && speaks_for_its_ref(state, other))
         };
         let mut history = self.history(
             state,
             runs_of(state, it.request.project.as_str(), run.id.counter() + 1).filter(is_alike),
-            &git_ref,
+            (&git_ref, Some(run.id)),
         )?;
         if history.first().is_some_and(|it| it.run.id != run.id) {
             history.clear();
@@ -95,7 +96,7 @@ impl Insights {
             );
         }
         for git_ref in &refs {
-            let history = self.history(state, runs(), git_ref)?;
+            let history = self.history(state, runs(), (git_ref, None))?;
             if !history.is_empty() {
                 return Ok(report(&history, git_ref.clone()));
             }
@@ -139,18 +140,20 @@ impl Insights {
         Ok(found)
     }
 
-    /// Newest first.
+    /// Newest first. A part of a pipeline may lack the leg in which a test fails, and is there only as the run `asked` for, alone.
     fn history<'a>(
         &self,
         state: &'a State,
         runs: impl Iterator<Item = &'a Run>,
-        git_ref: &str,
+        (git_ref, asked): (&str, Option<RunId>),
     ) -> Result<Vec<Tested<'a>>, Status> {
         let (mut history, mut results, mut bytes) = (Vec::new(), 0, 0_u64);
         for run in runs.take(RUNS_MAX) {
             if history.len() == HISTORY_MAX || results >= RESULTS_MAX || bytes > BYTES_MAX {
                 break;
-            } else if self.facts(run)?.git_ref != git_ref {
+            }
+            let facts = self.facts(run)?;
+            if facts.git_ref != git_ref || !facts.part.is_empty() && asked != Some(run.id) {
                 continue;
             }
             let (space, mut attempts) = (run.definition.space(), Vec::new());

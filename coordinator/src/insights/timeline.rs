@@ -90,7 +90,10 @@ impl Insights {
         )?;
         let keys = || state.jobs_of(run.id).map(|job| job.definition.key.as_str());
         let needs = parsed.map(|it| {
-            steading_pipeline::dependencies(&it.pipeline, BTreeSet::from_iter(keys()).into_iter())
+            let (keys, left_out) = (BTreeSet::from_iter(keys()).into_iter(), it.left_out());
+            let mut needs = steading_pipeline::dependencies(&it.pipeline, keys);
+            needs.retain(|(key, _)| !left_out.contains(key.as_str()));
+            needs
         });
         let last = last_legs(&told.jobs, until_ms);
         let needs = without_callers(needs.unwrap_or_default().into_iter().collect(), &last);

@@ -60,6 +60,8 @@ impl Submission {
             part if part.len() < text.len() => format!("{part}…"),
             whole => whole.to_owned(),
         };
+        let part =
+            (!self.part.is_whole()).then(|| format!("only {}", short(&self.part.to_string())));
         let secrets = (!self.secrets.is_empty()).then(|| "--secret".to_owned());
         let env = self.env.keys().map(|it| format!("--env {}", short(it)));
         let vars = self.own_vars.iter().map(|it| format!("--var {}", short(it)));
@@ -67,7 +69,7 @@ impl Submission {
         let inputs = inputs.map(|(name, it)| format!("input {}={}", short(name), short(&it)));
         let (mut all, mut left_out) =
             (format!("{} of {}", short(&self.file), short(&self.git_ref)), 0);
-        for part in secrets.into_iter().chain(env).chain(vars).chain(inputs) {
+        for part in part.into_iter().chain(secrets).chain(env).chain(vars).chain(inputs) {
             match all.len() + part.len() < GIVEN_BYTES_MAX {
                 true => all.extend(["; ", &part]),
                 false => left_out += 1,

@@ -1,7 +1,7 @@
 //! The coordinator's documents in the store, with bounded memory of the recent ones:
 //! submissions, job specs, job results.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
@@ -133,6 +133,14 @@ impl Parsed {
             submission,
             secrets: OnceLock::new(),
         })
+    }
+
+    /// The keys of the jobs of the pipeline that are not of the run's part.
+    pub(crate) fn left_out(&self) -> BTreeSet<&str> {
+        let Ok(Some(chosen)) = self.submission.part.chosen(&self.pipeline) else {
+            return BTreeSet::new();
+        };
+        self.pipeline.jobs.iter().map(|job| &*job.key).filter(|key| !chosen.contains(key)).collect()
     }
 
     /// The secrets are at hand: they need not be read and opened again.

@@ -76,7 +76,7 @@ pub(crate) async fn again(
     let last = serde_json::from_slice::<(u64, args::Host, Vec<String>)>(&last).ok();
     let Some((_, host, jobs)) = last.filter(|(last, ..)| *last == id.counter()) else {
         return Err(Failure::usage(format!(
-            "only the last `stead run` here can go on, and {id} is not that\n  \
+            "only the last `stead run` here can go on, and {id} is not that, or is of an earlier version\n  \
              hint: run the pipeline again; cached steps are not executed again"
         )));
     };

@@ -29,6 +29,8 @@ pub struct Summary {
     pub run: Option<String>,
     /// success, failure or cancelled; skipped where the pipeline does not start; unknown where it was left before its end.
     pub result: &'static str,
+    /// What was asked for of the pipeline, as `--job test`; none where all of it was.
+    pub part: Option<String>,
     /// From the command's start, milliseconds.
     pub wall_ms: u64,
     pub jobs: Jobs,
@@ -151,6 +153,7 @@ impl Summary {
         let mut summary = Self {
             run: (run.run_id > 0).then(|| RunId::from_counter(run.run_id).to_string()),
             result: run.conclusion().to_model().map_or(UNKNOWN, Conclusion::as_str),
+            part: (!run.part.is_empty()).then(|| run.part.clone()),
             wall_ms,
             ..Self::default()
         };
@@ -298,7 +301,7 @@ mod tests {
 
     #[test]
     fn the_json_object_has_the_promised_shape() {
-        let want = r#"{"run":"run-3","result":"failure","wall_ms":1234,"jobs":{"total":4,"succeeded":1,"failed":1,"cancelled":1,"skipped":1,"unfinished":0},"steps":{"executed":3,"cached":2,"skipped":4},"cacheable":{"hit":2,"executed":1},"failures":[{"job":"job-2","name":"te\nst","class":"user","message":"exit code 1","allowed":false,"steps":[]}],"annotations":[],"unread":[],"artifacts":["dist"],"next":["stead logs run-3 job-2","stead artifacts get run-3 --dir artifacts","stead explain run-3"]}"#;
+        let want = r#"{"run":"run-3","result":"failure","part":null,"wall_ms":1234,"jobs":{"total":4,"succeeded":1,"failed":1,"cancelled":1,"skipped":1,"unfinished":0},"steps":{"executed":3,"cached":2,"skipped":4},"cacheable":{"hit":2,"executed":1},"failures":[{"job":"job-2","name":"te\nst","class":"user","message":"exit code 1","allowed":false,"steps":[]}],"annotations":[],"unread":[],"artifacts":["dist"],"next":["stead logs run-3 job-2","stead artifacts get run-3 --dir artifacts","stead explain run-3"]}"#;
         let artifacts = || Some(vec!["dist".into()]);
         let left = |is_fetched| {
             summary().with(Left { artifacts: artifacts(), is_fetched, ..Left::default() }, " run-3")

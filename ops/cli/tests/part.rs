@@ -49,11 +49,20 @@ fn one_job_runs_with_what_it_needs_and_no_other() {
     run(&["--matrix", "os"]).0.ended(2).said("write --matrix KEY=VALUE");
     place.replace("ci.yml", "needs: build", "needs: build\n    strategy: {matrix: {p: [v: 1]}}");
     let (said, did) = run(&["--matrix", "p.v=2"]);
-    assert_eq!(did, "", "{}", said.ended(2).said("it has `p.v=1`"));
+    assert_eq!(did, "", "{}", said.ended(2).said("there is `p.v=1`"));
     // Known only once `build` has ended.
     place.replace("ci.yml", "[v: 1]", "[v: '${{ needs.build.result }}']");
-    run(&["--job", "test", "--matrix", "p.v=2"]).0.ended(2).said("it has `p.v=success`");
-    run(&["--job", "build", "--matrix", "so=a"]).0.ended(2).said("no job has a matrix with `so`");
+    run(&["--job", "test", "--matrix", "p.v=2"]).0.ended(1).said("there is `p.v=success`");
+    for slip in [&["p.v=2"][..], &["q=2"], &["p.v=success", "--matrix", "p.v=2"]] {
+        let (said, did) = run(&[&["--matrix"], slip].concat());
+        assert!(!did.contains("tests") && !did.contains("deploys"), "{said}");
+        said.ended(1);
+    }
+    assert_eq!(
+        run(&["--matrix", "p.v=success", "--matrix", "os=b", "--matrix", "n=2"]).1,
+        "builds b2, deploys, tests"
+    );
+    run(&["--job", "build", "--matrix", "so=a"]).0.ended(2).said("has a matrix with `so`");
 }
 
 #[test]
@@ -111,7 +120,7 @@ fn a_farm_runs_a_part_so_that_a_leg_for_windows_holds_nothing_up() {
     ask("submit all --job tests").ended(2).said("there is no job `tests`");
     ask("submit all --matrix os=mac")
         .ended(2)
-        .said("it has `os=ubuntu-latest`, `os=windows-latest`");
+        .said("there is `os=ubuntu-latest`, `os=windows-latest`");
 
     // A retry stays within the part.
     let gate = place.path().join("gate");
@@ -128,9 +137,68 @@ fn a_farm_runs_a_part_so_that_a_leg_for_windows_holds_nothing_up() {
     // Known only once `build` has ended: that is no success.
     let late = "needs: build\n    strategy: {matrix: {v: ['${{ needs.build.result }}']}}";
     place.replace(".github/workflows/all.yml", "needs: build", late);
-    ask("submit --wait --job test --matrix os=ubuntu-latest --matrix v=2")
-        .ended(2)
-        .said("it has `v=success`");
+    ask("submit --job test --matrix os=ubuntu-latest --matrix v=2").ended(0);
+    ask("watch 3").ended(1).said("there is `v=success`");
+
+    // What is left out is not said to be still to come.
+    ask("submit --job test --matrix os=windows-latest").ended(0);
+    let told = ask("explain 4").said("test");
+    assert!(!told.out.contains("deploy"), "{told}");
+
+    // It does not end a whole run, whose work it does not do.
+    let group = "on: push\nconcurrency: {group: one, cancel-in-progress: true}";
+    place.replace(".github/workflows/ci.yml", "on: push", group);
+    for words in ["submit ci", "submit ci --job lint"] {
+        ask(words).ended(0);
+    }
+    ask("explain 5").said("no agent has label `none`");
+}
+
+#[test]
+fn a_value_means_the_legs_that_have_it_and_a_slip_leaves_no_run_that_succeeds() {
+    let place = Place::empty();
+    let job = |matrix: &str| {
+        let steps = "[{run: 'echo ${{ github.job }}${{ strategy.job-index }}'}]";
+        format!("{{runs-on: host, strategy: {{matrix: {matrix}}}, steps: {steps}}}")
+    };
+    let (both, win) = (job("{os: [l, w]}"), job("{os: [w]}"));
+    place.write(
+        ".github/workflows/lib.yml",
+        format!("on: workflow_call\njobs: {{both: {both}, win: {win}}}"),
+    );
+    let py = job("{py: [3.1, '3.10', 3.20], include: [{py: 3.2, cov: true, k: [a]}]}");
+    let call = "{uses: ./.github/workflows/lib.yml}";
+    let gate = "{name: All is well, needs: call, runs-on: host, steps: [{run: 'true'}]}";
+    place.write(
+        ".github/workflows/ci.yml",
+        format!("on: push\njobs: {{py: {py}, call: {call}, gate: {gate}}}"),
+    );
+    for (words, code, want) in [
+        ("--job py --matrix py=3.10", 0, "py1"),
+        ("--job py --matrix py=3.20", 0, "py2"),
+        ("--job py --matrix cov=true", 0, "py2"),
+        (r#"--job py --matrix k=["a"]"#, 0, "py2"),
+        ("--job call --matrix os=l", 0, "both0"),
+        ("--matrix os=l --matrix cov=true", 0, "both0 py2"),
+        ("--matrix cov=ture", 2, "no leg has `cov=ture`; there is `cov=true`"),
+        ("--matrix py=3.1 --matrix py=4", 2, "no leg has `py=4`"),
+        ("--matrix py=3.10 --matrix cov=true", 2, "`py`: no leg of its matrix has"),
+        ("--matrix os=x", 2, "there is `os=l`, `os=w`"),
+        ("--matrix so=l", 2, "no job of this run has a matrix with `so`"),
+        ("--job gate --matrix os=l", 2, "`win`: no leg of its matrix has"),
+    ] {
+        let said = place
+            .run(&Vec::from_iter(["run", "-v"].into_iter().chain(words.split(' '))))
+            .ended(code);
+        let mut did = Vec::from_iter(said.out.lines().filter_map(did));
+        did.sort();
+        let did = did.join(" ");
+        assert!(
+            if code == 0 { did == want } else { did.is_empty() && said.err.contains(want) },
+            "{words}: {said}"
+        );
+    }
+    place.run(&["run", "--job", "All is well"]).ended(2).said("say its id, `gate`");
 }
 
 fn did(line: &str) -> Option<String> {

@@ -1,19 +1,23 @@
 //! `stead` of the next version, as the tests of upgrades start it: it knows one more
 //! feature level, with its one kind of proposal. Nothing but the tests proposes that:
 //! whoever connects to the socket [`PROBES`] in a coordinator's data directory is told what
-//! came of one. Under the name `stead-before-projects` it knows the second level and no later one.
+//! came of one. Under the name `stead-before-projects` it knows the second level and no later one,
+//! and as `stead-before-parts` the ninth.
 
 use std::io::Write as _;
 use std::os::unix::net::UnixListener;
 use std::path::Path;
 
 use steading_coordinator::Coordinator;
-use steading_core::{FEATURE_LEVEL, LEVEL_SECOND, Proposal};
+use steading_core::{FEATURE_LEVEL, LEVEL_SECOND, LEVEL_TENTH, Proposal};
 use steading_protocol_tests::cluster::PROBES;
 
 fn main() -> std::process::ExitCode {
-    let is_before = std::env::args().next().is_some_and(|it| it.ends_with("stead-before-projects"));
-    let feature_level = if is_before { LEVEL_SECOND } else { FEATURE_LEVEL + 1 };
+    let feature_level = match std::env::args().next().unwrap_or_default() {
+        name if name.ends_with("stead-before-projects") => LEVEL_SECOND,
+        name if name.ends_with("stead-before-parts") => LEVEL_TENTH - 1,
+        _ => FEATURE_LEVEL + 1,
+    };
     stead::main_of(stead::Edition { feature_level, started })
 }
 

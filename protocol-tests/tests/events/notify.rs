@@ -128,6 +128,37 @@ fn a_failure_and_its_recovery_are_told_in_order_and_signed_though_receiver_and_l
 }
 
 #[test]
+fn a_part_that_passes_puts_nothing_right_and_makes_no_broken_test_flaky() {
+    let site = Site::start(1);
+    let it = serve(|url| Receiver { url, status: Mutex::new(200), got: Mutex::default() });
+    site.say("project add web");
+    site.say(&format!("notify add chat {} --project web", it.url));
+    let script = r#"echo "<testsuite><testcase name='t'>$(test $ON = a || echo '<failure/>')</testcase></testsuite>" >junit.xml; test $ON = a"#;
+    let job = json!({
+        "runs-on": "ubuntu-latest", "strategy": {"fail-fast": false, "matrix": {"on": ["a", "b"]}},
+        "steps": [{"run": script, "env": {"ON": "${{ matrix.on }}"}}],
+    });
+    let text = json!({"on": "push", "jobs": {"it": job}}).to_string();
+    let source = site.farm.farm().project("parts", &text, &[]);
+    let submit = |more: &[&str]| {
+        let words = ["submit", "--wait", "--project", "web", source.to_str().unwrap()];
+        site.farm.output(&[&words[..], more].concat()).status.code()
+    };
+    assert_eq!([submit(&[]), submit(&["--matrix", "on=a"])], [Some(1), Some(0)]);
+    let report: Value = serde_json::from_str(&site.say("tests --project web --json")).unwrap();
+    assert_eq!((&report["flaky"], &report["failed"][0]["history"]), (&json!([]), &json!("F")));
+
+    site.farm.farm().project("parts", &text.replace("test $ON = a", "true"), &[]);
+    assert_eq!(submit(&[]), Some(0));
+    site.until("the recovery to be told", || it.got.lock().len() > 1);
+    let told = Vec::from_iter(it.got.lock().iter().map(|(call, _)| {
+        let body: Value = serde_json::from_slice(call.body()).unwrap();
+        format!("{} {}", body["type"].as_str().unwrap(), body["data"]["run"].as_str().unwrap())
+    }));
+    assert_eq!(told, ["run.failure run-1", "run.recovery run-3"]);
+}
+
+#[test]
 fn one_schedule_does_not_put_right_what_another_of_its_workflow_broke() {
     let site = Site::start(1);
     let it = serve(|url| Receiver { url, status: Mutex::new(200), got: Mutex::default() });

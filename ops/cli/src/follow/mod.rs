@@ -182,9 +182,8 @@ pub(crate) async fn cancel(
     Ok(())
 }
 
-const LACKS_AGENTS: &str = "  hint: it waits for such an agent, and fails after a day unless the farm says \
-                            otherwise (`unplaceable_ms` in a coordinator's `--config`); \
-                            `stead submit --matrix KEY=VALUE` or `--job ID` runs a part without it";
+const LACKS_AGENTS: &str = "  hint: `stead submit` goes without it if `--job ID` or `--matrix KEY=VALUE` names the others. \
+                            Here it waits for such an agent, and fails after a day (a coordinator's `unplaceable_ms`)";
 
 struct Follower<'a> {
     coordinators: Coordinators,
