@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use steading_base::if_any;
 use steading_core::{Job, State};
+use steading_model::limits::JOB_LOG_STREAM;
 use steading_model::{Digest, DigestFunction, JobId, RunId, Work};
 use steading_proto::v1;
 use tokio::sync::watch;
@@ -136,7 +137,7 @@ impl LogReader {
             let blobs = self.log_blobs(&state, work, live).await?;
             let had_some = blobs.values().any(|blob| blob.size > 0);
             let before = self.offsets.clone();
-            if !self.send_new(sender, work, blobs).await? {
+            if !self.send_new(sender, work, blobs.clone()).await? {
                 return Ok(());
             }
             // Its files may have gone while they were read: the rest is where the log lies now.
@@ -160,8 +161,19 @@ impl LogReader {
                 }
                 _ => "",
             };
-            if is_lost && !why.is_empty() && !self.tell(sender, why).await {
+            if is_lost && !why.is_empty() && !self.tell(sender, JOB_LOG_STREAM, why).await {
                 return Ok(());
+            }
+            // The store gives each of them up by itself.
+            let is_short =
+                |stream: &u32| self.offsets.get(stream).copied().unwrap_or(0) < blobs[stream].size;
+            for stream in
+                Vec::from_iter(blobs.keys().copied().filter(|it| !self.told && is_short(it)))
+            {
+                let why = "the log of a step was removed from the store, which was full or lost it";
+                if !self.tell(sender, stream, why).await {
+                    return Ok(());
+                }
             }
             if !self.follow {
                 return Ok(());
@@ -220,13 +232,16 @@ impl LogReader {
         Ok(logs)
     }
 
-    /// Says once that there is nothing to read, and why. False: the client is gone.
-    async fn tell(&mut self, sender: &Sender<v1::LogChunk>, why: &str) -> bool {
+    /// Says that there is nothing to read, and why: of a step, or in the job's own stream of all. False: the client is gone.
+    async fn tell(&mut self, sender: &Sender<v1::LogChunk>, stream: u32, why: &str) -> bool {
         let attempt = self.attempt.unwrap_or_default();
         self.told = true;
         let notice = format!("attempt {attempt}: {why}");
         let lost = why != NOTHING_KEPT;
-        sender.send(Ok(v1::LogChunk { attempt, notice, lost, ..Default::default() })).await.is_ok()
+        sender
+            .send(Ok(v1::LogChunk { stream, attempt, notice, lost, ..Default::default() }))
+            .await
+            .is_ok()
     }
 
     /// Sends all that is there beyond the offsets. False: the client is gone.

@@ -272,4 +272,28 @@ fn a_result_that_is_gone_does_not_pass_for_one_without_annotations() {
     ask(&["summary", "1"]).ended(3).said("no result of 1 job any more");
     std::fs::remove_dir_all(place.path().join("data/coordinator/logs")).unwrap();
     place.run(&["logs", "1", "--data-dir", "data"]).ended(3).said("lost from the store");
+    place.run(&["logs", "1", "a", "--step", "1", "--data-dir", "data"]).ended(3);
+}
+
+#[test]
+fn a_log_of_which_one_step_is_gone_does_not_pass_for_whole() {
+    let place = Place::empty();
+    place.write(
+        "p.yml",
+        "on: push\njobs: {a: {runs-on: host, steps: [run: seq 3, run: seq 77 79]}}",
+    );
+    let ask = |words: &[&str]| place.run(&[words, &["--data-dir", "data"]].concat());
+    ask(&["run", "p.yml"]).ended(0);
+    let lose = "rm -r logs; grep -rlx 78 cas | xargs rm";
+    let mut sh = Command::new("sh");
+    assert!(
+        sh.args(["-c", lose])
+            .current_dir(place.path().join("data/coordinator"))
+            .status()
+            .unwrap()
+            .success()
+    );
+    ask(&["logs", "1"]).ended(3).said("1\n2\n3\n").said("the log of a step was removed");
+    ask(&["logs", "1", "a", "--step", "2"]).ended(3);
+    ask(&["logs", "1", "a", "--step", "1"]).ended(0);
 }

@@ -4,6 +4,7 @@
 use std::collections::HashMap;
 
 use steading_model::Digest;
+use steading_model::limits::JOB_LOG_STREAM;
 use steading_pipeline::job::JobResult;
 use steading_proto::v1;
 use tokio::sync::mpsc;
@@ -158,10 +159,11 @@ pub(crate) async fn read_log(
             let mut stream = coordinators.pipelines().read_log(request).await?.into_inner();
             while let Some(chunk) = stream.message().await? {
                 backoff.reset();
-                if of.stream.is_some_and(|only| only != chunk.stream) {
+                let is_notice = !chunk.notice.is_empty();
+                let is_of_all = is_notice && chunk.stream == JOB_LOG_STREAM;
+                if of.stream.is_some_and(|only| only != chunk.stream) && !is_of_all {
                     continue;
                 }
-                let is_notice = !chunk.notice.is_empty();
                 let new = if is_notice { Some(chunk) } else { place.unseen(chunk) };
                 let Some(chunk) = new else { continue };
                 if to.send(chunk).await.is_err() {
