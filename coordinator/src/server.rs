@@ -139,12 +139,20 @@ impl Coordinator {
         let known = async {
             tokio::select! {
                 () = coordinator.parts.leadership.clone().leads() => (),
+                () = coordinator.failed() => (),
                 // That there are others may stand in the log that is being applied.
                 _ = members.wait_for(|members| !members.is_single(id)) => (),
             }
         };
         if tokio::time::timeout(CURRENT_MAX, known).await.is_err() {
             tracing::warn!("serving before the whole log is known to be applied");
+        }
+        // As with the state of a later version. Else its one client would take it for away, and wait.
+        if config.alone.is_some() && coordinator.failure.happened.is_cancelled() {
+            return coordinator
+                .stop()
+                .await
+                .and(Err(anyhow::anyhow!("the coordinator has failed")));
         }
         coordinator.parts.bound_store(config.store_bytes_max).await?;
         Ok(coordinator)

@@ -1,6 +1,7 @@
 //! Whose a blob and a result are, over the wire, with real certificates.
 
 mod blobs;
+mod levels;
 mod results;
 mod table;
 
