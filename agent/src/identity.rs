@@ -88,6 +88,11 @@ pub async fn identity(
     Ok(Some(identity))
 }
 
+/// The farm has denied or removed this agent: to start it again does not help.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct KeptOut(pub(crate) String);
+
 fn not_renewed(error: &tls::EnrollError) -> anyhow::Error {
     match error.is_expired() {
         // The coordinator knows better which token it takes.

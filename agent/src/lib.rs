@@ -44,7 +44,7 @@ pub use connect::{Dial, connect, dial};
 pub use containers::JobContainers;
 pub use depths::asked_history;
 pub use hidden::hidden_main;
-pub use identity::{identity, keep_identity};
+pub use identity::{KeptOut, identity, keep_identity};
 pub use native::deploy::registry::attach;
 pub use observed::{Health, describe};
 pub use passable::{closed_to_others, command_to_open};

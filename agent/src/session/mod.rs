@@ -49,6 +49,7 @@ use crate::cached::platform::{Platform, memo_dir};
 use crate::cluster::Cluster;
 use crate::config::{BlobsSetting, Config, ContainersSetting, RunAs};
 use crate::containers::{Containers, Machine};
+use crate::identity::KeptOut;
 use crate::limits::Limits;
 use crate::peers::Neighbours;
 use crate::results::Results;
@@ -319,7 +320,12 @@ impl Agent {
 
     fn refused(&self, status: &Status) -> anyhow::Error {
         let (name, why) = (&self.config.name, status.message());
-        anyhow::anyhow!("the coordinator refuses agent `{name}`: {why}")
+        let said = format!("the coordinator refuses agent `{name}`: {why}");
+        if status.code() == Code::PermissionDenied {
+            KeptOut(said).into()
+        } else {
+            anyhow::Error::msg(said)
+        }
     }
 
     fn displaced(&self) -> anyhow::Error {

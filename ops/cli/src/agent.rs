@@ -181,7 +181,7 @@ pub(crate) async fn run(args: args::Agent) -> Result<Ended, Failure> {
     tokio::pin!(serve);
     for step in [&leave, &stop] {
         tokio::select! {
-            served = &mut serve => return served.map(|()| Ended::Success).map_err(Failure::from),
+            served = &mut serve => return served.map(|()| Ended::Success).map_err(not_served),
             () = signals.next() => step.cancel(),
         }
     }
@@ -199,6 +199,10 @@ fn not_joined(error: anyhow::Error) -> Failure {
         Some(EnrollError::Files(_)) | None => Failure::of_named(error),
         Some(_) => Failure::Farm(error),
     }
+}
+
+fn not_served(error: anyhow::Error) -> Failure {
+    if error.is::<steading_agent::KeptOut>() { Failure::Usage(error) } else { Failure::Farm(error) }
 }
 
 /// What monitors see of an agent.

@@ -75,6 +75,9 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
     let runs = place.stead(&["runs"]).current_dir(place.path().join("work")).output().unwrap();
     Said::of(runs).ended(0).said("for the farm say `--context ");
     drop(first);
+    place.run(&["deny", "agent/a", "--context", "admin.json"]).ended(0);
+    place.run(&named).ended(2).said("access was revoked");
+    place.run(&["allow", "agent/a", "--context", "admin.json"]).ended(0);
     let _second = Running(place.stead(&named).spawn().unwrap());
     place.run(&[&submit[..], &["admin.json"]].concat()).ended(0).said("a | it ran");
 
