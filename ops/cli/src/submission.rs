@@ -87,7 +87,10 @@ pub fn prepare(
         alone => alone,
     };
     if let (Ok(parsed), Some(overlay)) = (&mut parsed, &overlay) {
-        parsed.warnings.extend(find::check_sections(&found.source, overlay).unwrap_or_default());
+        // First, for only some are shown: nothing else tells that its steps are not cached.
+        parsed
+            .warnings
+            .splice(..0, find::check_sections(&found.source, overlay).unwrap_or_default());
     }
     let checked = Checked {
         said: said(&parsed),
