@@ -164,12 +164,11 @@ impl LogReader {
             if is_lost && !why.is_empty() && !self.tell(sender, JOB_LOG_STREAM, why).await {
                 return Ok(());
             }
-            // The store gives each of them up by itself.
-            let is_short =
-                |stream: &u32| self.offsets.get(stream).copied().unwrap_or(0) < blobs[stream].size;
-            for stream in
-                Vec::from_iter(blobs.keys().copied().filter(|it| !self.told && is_short(it)))
-            {
+            // The store gives each step's up by itself.
+            let sent = |stream: &u32| self.offsets.get(stream).copied().unwrap_or(0);
+            let steps = blobs.iter().filter(|(stream, _)| !self.told && **stream != JOB_LOG_STREAM);
+            let short = steps.filter(|(stream, blob)| sent(stream) < blob.size);
+            for stream in Vec::from_iter(short.map(|(stream, _)| *stream)) {
                 let why = "the log of a step was removed from the store, which was full or lost it";
                 if !self.tell(sender, stream, why).await {
                     return Ok(());
