@@ -37,7 +37,7 @@ impl Combination {
         texts.join(", ")
     }
 
-    fn get(&self, key: &str) -> Option<&Value> {
+    pub(super) fn get(&self, key: &str) -> Option<&Value> {
         let found = self.entries.iter().find(|(known, _)| known.eq_ignore_ascii_case(key));
         found.map(|(_, value)| value)
     }

@@ -14,6 +14,9 @@ const TEXT_BYTES_MAX: usize = 4 << 10;
 /// Most bytes of all inputs, variables and secrets together. GitHub takes 48 KiB a
 /// secret; together with pipeline, overlay and event a message stays below 4 MiB.
 const VALUES_BYTES_MAX: usize = 512 << 10;
+/// Most values of `--matrix`: each leg is compared with all.
+const MATRIX_VALUES_MAX: usize = 32;
+
 /// The project of a submission that names none.
 const PROJECT_DEFAULT: &str = "default";
 
@@ -159,6 +162,8 @@ pub(crate) enum SubmissionError {
     EntryName { field: &'static str, name: String },
     #[error("`{0}` is no entry of `matrix`: want KEY=VALUE")]
     Matrix(String),
+    #[error("`--matrix` is given {0} times, at most {MATRIX_VALUES_MAX} are allowed")]
+    MatrixValues(usize),
     #[error("{0}")]
     Input(String),
 }
@@ -266,7 +271,10 @@ fn called(
 }
 
 fn part(jobs: Vec<String>, pairs: &[String]) -> Result<Part, SubmissionError> {
-    // Empty ones count, too: each leg is compared with all.
+    if pairs.len() > MATRIX_VALUES_MAX {
+        return Err(SubmissionError::MatrixValues(pairs.len()));
+    }
+    // Empty ones count, too.
     let len = jobs.iter().chain(pairs).map(|text| text.len() + 1).sum();
     if len > TEXT_BYTES_MAX {
         return Err(SubmissionError::TooLong {
@@ -361,6 +369,7 @@ mod tests {
         check(|request| request.source_digest = "x".into(), "no `/` between hash and size");
         check(|request| request.matrix = vec!["os".into()], "`os` is no entry of `matrix`");
         check(|request| request.jobs = vec![String::new(); 5000], "with `--matrix` has 5000 bytes");
+        check(|request| request.matrix = vec!["a=b".into(); 33], "is given 33 times");
         check(|request| request.sha = "main".into(), "`sha` is not 40 hexadecimal digits");
         check(
             |request| request.event_payload = Bytes::from_static(b"[]"),

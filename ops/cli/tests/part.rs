@@ -39,9 +39,7 @@ fn one_job_runs_with_what_it_needs_and_no_other() {
     assert_eq!(run(&["--matrix", "os=b", "--matrix", "n=2"]).1, "builds b2, deploys, tests");
     let (said, did) = run(&["--job", "test", "--matrix", "os=c"]);
     assert_eq!(did, "");
-    said.ended(2)
-        .said("`build`: no leg of its matrix has the values")
-        .said("it has `os=a`, `os=b`");
+    said.ended(2).said("no leg has `os=c`; there is `os=a`, `os=b`");
     run(&["--job", "tests"])
         .0
         .ended(2)
@@ -53,7 +51,7 @@ fn one_job_runs_with_what_it_needs_and_no_other() {
     // Known only once `build` has ended.
     place.replace("ci.yml", "[v: 1]", "[v: '${{ needs.build.result }}']");
     run(&["--job", "test", "--matrix", "p.v=2"]).0.ended(1).said("there is `p.v=success`");
-    for slip in [&["p.v=2"][..], &["q=2"], &["p.v=success", "--matrix", "p.v=2"]] {
+    for slip in [&["p.v=2"][..], &["p.v=success", "--matrix", "p.v=2"]] {
         let (said, did) = run(&[&["--matrix"], slip].concat());
         assert!(!did.contains("tests") && !did.contains("deploys"), "{said}");
         said.ended(1);
@@ -62,7 +60,7 @@ fn one_job_runs_with_what_it_needs_and_no_other() {
         run(&["--matrix", "p.v=success", "--matrix", "os=b", "--matrix", "n=2"]).1,
         "builds b2, deploys, tests"
     );
-    run(&["--job", "build", "--matrix", "so=a"]).0.ended(2).said("has a matrix with `so`");
+    run(&["--job", "build", "--matrix", "so=a"]).0.ended(2).said("no leg has a `so`");
 }
 
 #[test]
@@ -157,11 +155,7 @@ fn a_farm_runs_a_part_so_that_a_leg_for_windows_holds_nothing_up() {
 #[test]
 fn a_value_means_the_legs_that_have_it_and_a_slip_leaves_no_run_that_succeeds() {
     let place = Place::empty();
-    let job = |matrix: &str| {
-        let steps = "[{run: 'echo ${{ github.job }}${{ strategy.job-index }}'}]";
-        format!("{{runs-on: host, strategy: {{matrix: {matrix}}}, steps: {steps}}}")
-    };
-    let (both, win) = (job("{os: [l, w]}"), job("{os: [w]}"));
+    let (both, win) = (job("{os: [l, w]}"), job("{os: [w], v: ['${{ github.event_name }}']}"));
     place.write(
         ".github/workflows/lib.yml",
         format!("on: workflow_call\njobs: {{both: {both}, win: {win}}}"),
@@ -173,32 +167,51 @@ fn a_value_means_the_legs_that_have_it_and_a_slip_leaves_no_run_that_succeeds() 
         ".github/workflows/ci.yml",
         format!("on: push\njobs: {{py: {py}, call: {call}, gate: {gate}}}"),
     );
-    for (words, code, want) in [
-        ("--job py --matrix py=3.10", 0, "py1"),
-        ("--job py --matrix py=3.20", 0, "py2"),
-        ("--job py --matrix cov=true", 0, "py2"),
-        (r#"--job py --matrix k=["a"]"#, 0, "py2"),
-        ("--job call --matrix os=l", 0, "both0"),
-        ("--matrix os=l --matrix cov=true", 0, "both0 py2"),
-        ("--matrix cov=ture", 2, "no leg has `cov=ture`; there is `cov=true`"),
-        ("--matrix py=3.1 --matrix py=4", 2, "no leg has `py=4`"),
-        ("--matrix py=3.10 --matrix cov=true", 2, "`py`: no leg of its matrix has"),
-        ("--matrix os=x", 2, "there is `os=l`, `os=w`"),
-        ("--matrix so=l", 2, "no job of this run has a matrix with `so`"),
-        ("--job gate --matrix os=l", 2, "`win`: no leg of its matrix has"),
-    ] {
-        let said = place
-            .run(&Vec::from_iter(["run", "-v"].into_iter().chain(words.split(' '))))
-            .ended(code);
-        let mut did = Vec::from_iter(said.out.lines().filter_map(did));
-        did.sort();
-        let did = did.join(" ");
-        assert!(
-            if code == 0 { did == want } else { did.is_empty() && said.err.contains(want) },
-            "{words}: {said}"
-        );
-    }
+    check(&place, "--job py --matrix py=3.10", 0, "py1", "");
+    check(&place, "--job py --matrix py=3.20", 0, "py2", "");
+    check(&place, "--job py --matrix cov=true", 0, "py2", "");
+    check(&place, r#"--job py --matrix k=["a"]"#, 0, "py2", "");
+    check(&place, "--job call --matrix os=l", 0, "both0", "");
+    check(&place, "--matrix os=l --matrix cov=true", 0, "both0 py2", "it has `os=w`");
+    check(&place, "--matrix cov=ture", 2, "", "no leg has `cov=ture`; there is `cov=true`");
+    check(&place, "--matrix py=3.1 --matrix py=4", 2, "", "no leg has `py=4`");
+    check(&place, "--matrix os=x", 2, "", "there is `os=l`, `os=w`");
+    check(&place, "--matrix so=l", 2, "", "no leg has a `so`");
+    check(&place, "--job py --matrix py=3.10 --matrix cov=true", 1, "", "asked for together");
+    check(&place, "--job gate --matrix os=l", 1, "both0", "it has `os=w`");
     place.run(&["run", "--job", "All is well"]).ended(2).said("say its id, `gate`");
+}
+
+#[test]
+fn a_slip_that_only_an_expression_could_show_lets_nothing_deploy() {
+    let place = Place::empty();
+    let (build, test) = (job("{os: [a, b]}"), job(r#"'${{ fromJSON(''{"os": ["a", "c"]}'') }}'"#));
+    let test = test.replacen('{', "{needs: build, ", 1);
+    let ship = job("{n: [1]}").replacen('{', "{needs: test, if: '!failure()', ", 1);
+    place.write(
+        ".github/workflows/ci.yml",
+        format!("on: push\njobs: {{build: {build}, test: {test}, ship: {ship}}}"),
+    );
+    check(&place, "--matrix os=a", 0, "build0 ship0 test0", "");
+    check(&place, "--matrix os=a --matrix os=c", 0, "build0 ship0 test0 test1", "");
+    check(&place, "--matrix os=typo", 1, "", "it has `os=a`, `os=b`");
+    check(&place, "--matrix os=a --matrix os=typo", 1, "build0", "no leg has `os=typo`");
+    check(&place, "--matrix so=a", 1, "build0 build1", "no leg has a `so`");
+}
+
+/// It prints its id and the number of its leg.
+fn job(matrix: &str) -> String {
+    let steps = "[{run: 'echo ${{ github.job }}${{ strategy.job-index }}'}]";
+    format!("{{runs-on: host, strategy: {{matrix: {matrix}}}, steps: {steps}}}")
+}
+
+#[track_caller]
+fn check(place: &Place, words: &str, code: i32, legs: &str, says: &str) {
+    let said = place.run(&Vec::from_iter(["run", "-v"].into_iter().chain(words.split(' '))));
+    let mut did = Vec::from_iter(said.out.lines().filter_map(did));
+    did.sort();
+    assert_eq!((said.code, &*did.join(" ")), (Some(code), legs), "{said}");
+    said.said(says);
 }
 
 fn did(line: &str) -> Option<String> {

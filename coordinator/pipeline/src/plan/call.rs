@@ -193,7 +193,8 @@ impl<'a> Planner<'a> {
         let needed = needed || spread.max_parallel > 0 || may_stop;
         let legs = Vec::from_iter(spread.legs.iter().zip(0_u32..));
         let legs =
-            self.open.wanted((self.submission.part, job), legs, |((_, matrix), _)| matrix.as_ref());
+            self.wanted_legs
+                .wanted((job, || self.must_run(job)), legs, |((_, matrix), _)| matrix.as_ref());
         let none_is_wanted = legs.as_ref().err().cloned();
         let callees = legs.into_iter().flatten().map(|((strategy, matrix), leg)| {
             let matrix_context = matrix.as_ref().map_or(Value::Null, Combination::context);

@@ -211,7 +211,7 @@ pub fn plan(
     let complete = {
         let mut planner = Planner::new(submission, Rc::clone(&ledger));
         planner.chosen = submission.part.chosen(submission.pipeline)?;
-        planner.open =
+        planner.wanted_legs =
             Rc::new(submission.part.check_matrix(submission.pipeline, planner.chosen.as_ref())?);
         plan_pipeline(&planner, so_far, &mut jobs).complete
     };
@@ -297,9 +297,9 @@ fn plan_pipeline<'a>(
 ) -> Planned<'a> {
     let pipeline = planner.pipeline;
     let mut results = Results::new(pipeline, |key| so_far.ended.get(&planner.key(key)));
-    let needs = pipeline.jobs.iter().flat_map(|job| &job.needs);
-    let needed: BTreeSet<&str> = needs.map(|need| need.key.as_str()).collect();
     let is_chosen = |key: &str| planner.chosen.as_ref().is_none_or(|chosen| chosen.contains(key));
+    let needs = pipeline.jobs.iter().filter(|job| is_chosen(&job.key)).flat_map(|job| &job.needs);
+    let needed: BTreeSet<&str> = needs.map(|need| need.key.as_str()).collect();
     let is_open = |job: &&Job| {
         is_chosen(job.key.as_str()) && !so_far.created.contains(&planner.key(&job.key))
     };

@@ -1,17 +1,19 @@
 //! Runs of a part of a pipeline: some of its jobs, some legs of their matrices.
 //!
-//! A slip in what is asked for must not leave a run that succeeds. What the files show is refused; what only a computed matrix
-//! shows fails its job.
+//! A slip in what is asked for must not leave a run that succeeds. A key or value that no matrix can have is refused. One that only
+//! an expression can give fails each job that might have had it and has not, and no job is left out for it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use steading_model::limits::head;
 
 use super::Verdict;
 use crate::expression::Value;
-use crate::matrix::{Combination, combinations};
-use crate::pipeline::{Job, Pipeline};
+use crate::expression::template::has_expression;
+use crate::matrix::Combination;
+use crate::pipeline::{Job, Node, Pipeline};
 
 /// What is wanted of a pipeline; by default all of it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,7 +25,7 @@ pub struct Part {
     pub matrix: BTreeMap<String, Vec<String>>,
 }
 
-/// Why a job is left out of which no leg is wanted.
+/// Why a job does not run of which no leg is wanted.
 const NO_LEG: &str = "no leg of its matrix has the values that were asked for";
 
 /// How much is told of the values that a matrix has, bytes.
@@ -82,157 +84,175 @@ impl Part {
         Ok(Some(chosen))
     }
 
-    /// Those legs of one job that are wanted. Where there is none, [`NO_LEG`] and what they have instead.
-    fn of_legs<T>(
+    /// Refuses a key or a value that no matrix has, or may come to have. No matrix is multiplied out for that.
+    pub(super) fn check_matrix<'a>(
+        &'a self,
+        pipeline: &Pipeline,
+        chosen: Option<&BTreeSet<&str>>,
+    ) -> Result<Legs<'a>, String> {
+        let own = pipeline.jobs.iter().filter(|job| chosen.is_none_or(|it| it.contains(&*job.key)));
+        let mut jobs = Vec::from_iter(own.filter(|_| !self.matrix.is_empty()));
+        let (mut files, mut seen) = (BTreeSet::new(), 0);
+        while let Some(job) = jobs.get(seen) {
+            seen += 1;
+            let call = job.call.as_ref().filter(|call| files.insert(Arc::as_ptr(&call.pipeline)));
+            jobs.extend(call.into_iter().flat_map(|call| &call.pipeline.jobs));
+        }
+        let mut unwritten = Vec::new();
+        for (key, wanted) in &self.matrix {
+            let mut all = Written::default();
+            jobs.iter().for_each(|job| all.add_matrix(job, key));
+            for value in wanted {
+                match check_value(&all.values, key, value) {
+                    Err(_) if all.is_open => unwritten.push((key.as_str(), value.as_str())),
+                    checked => checked?,
+                }
+            }
+        }
+        Ok(Legs { matrix: Vec::from_iter(&self.matrix), unwritten })
+    }
+}
+
+/// Which legs of a run are wanted.
+#[derive(Debug, Default)]
+pub(super) struct Legs<'a> {
+    matrix: Vec<(&'a String, &'a Vec<String>)>,
+    /// Keys and values that only an expression can give.
+    unwritten: Vec<(&'a str, &'a str)>,
+}
+
+impl Legs<'_> {
+    /// Those of a job's legs that are wanted, or else what becomes of the job. `must_run`: it, or what needs it, was asked for.
+    pub(super) fn wanted<T>(
         &self,
+        (job, must_run): (&Job, impl FnOnce() -> bool),
         mut legs: Vec<T>,
         matrix: impl Fn(&T) -> Option<&Combination>,
-    ) -> Result<Vec<T>, String> {
-        if self.matrix.is_empty() {
-            return Ok(legs);
-        }
-        let all = Vec::from_iter(legs.iter().filter_map(matrix));
-        let mut is_wanted = vec![true; all.len()];
-        for (key, wanted) in self.matrix.iter().filter(|(key, _)| has_key(&all, key)) {
-            let having = BTreeSet::from_iter(wanted.iter().flat_map(|it| having(&all, key, it)));
+    ) -> Result<Vec<T>, Verdict> {
+        let mut is_wanted = vec![true; legs.len()];
+        // What it has at a key where it has nothing that is wanted.
+        let mut instead = None;
+        for (key, wanted) in &self.matrix {
+            let column = legs
+                .iter()
+                .enumerate()
+                .filter_map(|(at, leg)| Some((at, value_of(matrix(leg)?, key)?)));
+            let (places, values): (Vec<usize>, Vec<Value>) = column.unzip();
+            for (_, value) in self.unwritten.iter().filter(|it| it.0 == *key) {
+                let mut own = Written::default();
+                own.add_matrix(job, key);
+                if own.is_open {
+                    check_value(&values, key, value).map_err(Verdict::Fail)?;
+                }
+            }
+            if values.is_empty() {
+                continue;
+            }
+            let having = wanted.iter().flat_map(|it| having(&values, it));
+            let having = BTreeSet::from_iter(having.map(|at| places[at]));
             is_wanted.iter_mut().enumerate().for_each(|(leg, it)| *it &= having.contains(&leg));
-        }
-        if !all.is_empty() && !is_wanted.contains(&true) {
-            return Err(format!("{NO_LEG}; it has {}", values(&all, self.matrix.keys())));
+            instead = instead.or_else(|| having.is_empty().then(|| told(key, &values)));
         }
         let mut is_wanted = is_wanted.into_iter();
         legs.retain(|_| is_wanted.next().unwrap_or(true));
-        Ok(legs)
-    }
-
-    /// Refuses a slip that the files show, and answers what they leave open.
-    pub(super) fn check_matrix(
-        &self,
-        pipeline: &Pipeline,
-        chosen: Option<&BTreeSet<&str>>,
-    ) -> Result<Open, String> {
-        if self.matrix.is_empty() {
-            return Ok(Open::default());
+        match instead {
+            _ if !legs.is_empty() => Ok(legs),
+            None => Err(Verdict::Fail(format!("{NO_LEG} together"))),
+            // A value that is written nowhere may be a slip, which no later job would find if it needs this one.
+            Some(there) if self.unwritten.is_empty() && !must_run() => {
+                Err(Verdict::LeaveOut(format!("{NO_LEG}; it has {there}")))
+            }
+            Some(there) => Err(Verdict::Fail(format!("{NO_LEG}; it has {there}"))),
         }
-        let own = Vec::from_iter(
-            pipeline.jobs.iter().filter(|job| chosen.is_none_or(|it| it.contains(&*job.key))),
-        );
-        let needed = BTreeSet::from_iter(own.iter().flat_map(|it| &it.needs).map(|it| &*it.key));
-        let (mut written, mut computed) = (Vec::new(), 0);
-        let (mut left_out, mut has_some) = (None, false);
-        for caller in own {
-            let called = caller.call.iter().flat_map(|call| call.pipeline.all_jobs());
-            // A call of which a job is left out counts as skipped.
-            let called = called.map(|job| (job, needed.contains(&*caller.key)));
-            for (job, must_run) in std::iter::once((caller, true)).chain(called) {
-                let Some(legs) = written_legs(job) else {
-                    computed += 1;
-                    continue;
-                };
-                let all = Vec::from_iter(&legs);
-                let is_about_it = self.matrix.keys().any(|key| has_key(&all, key));
-                match self
-                    .of_legs(all, |leg| Some(leg))
-                    .map_err(|why| format!("`{}`: {why}", job.key))
-                {
-                    Ok(_) => has_some |= is_about_it,
-                    Err(why) if must_run && chosen.is_some() => return Err(why),
-                    Err(why) => left_out = left_out.or(Some(why)),
+    }
+}
+
+/// What files say of one key of their matrices.
+#[derive(Debug, Default)]
+struct Written {
+    values: Vec<Value>,
+    /// An expression may give more.
+    is_open: bool,
+}
+
+impl Written {
+    fn add_matrix(&mut self, job: &Job, key: &str) {
+        for (name, node) in
+            job.strategy.matrix.iter().flat_map(|it| self.members(it)).collect::<Vec<_>>()
+        {
+            match name {
+                "exclude" => (),
+                "include" => {
+                    for entry in self.items(node) {
+                        for (name, node) in self.members(entry) {
+                            self.add_values(name, std::slice::from_ref(node), key);
+                        }
+                    }
                 }
-                written.extend(legs.into_iter().filter(|_| is_about_it));
+                name if rest_of(key, name).is_some() => {
+                    let items = self.items(node);
+                    self.add_values(name, items, key);
+                }
+                _ => (),
             }
         }
-        let all = Vec::from_iter(&written);
-        let pairs = self.matrix.iter().flat_map(|(key, all)| all.iter().map(move |it| (key, it)));
-        let lacking = pairs.filter(|(key, value)| having(&all, key, value).is_empty());
-        let lacking = Vec::from_iter(lacking.map(|(key, value)| (key.clone(), value.clone())));
-        if computed > 0 {
-            let needs_a_leg = chosen.is_some() || !has_some || !lacking.is_empty();
-            return Ok(Open {
-                needs_a_leg,
-                owed: if computed == 1 { lacking } else { Vec::new() },
-            });
+    }
+
+    fn add_values(&mut self, name: &str, nodes: &[Node], key: &str) {
+        let Some(rest) = rest_of(key, name) else { return };
+        for node in nodes {
+            match node.literal() {
+                Some(value) => self.values.extend(within(&value, rest)),
+                None => self.is_open = true,
+            }
         }
-        check_values(&all, &lacking)?;
-        left_out.filter(|_| !has_some).map_or_else(|| Ok(Open::default()), Err)
+    }
+
+    fn members<'n>(&mut self, node: &'n Node) -> Vec<(&'n str, &'n Node)> {
+        let Node::Mapping(members, _) = node else {
+            self.is_open = true;
+            return Vec::new();
+        };
+        self.is_open |= members.iter().any(|(name, _)| has_expression(&name.value));
+        members.iter().map(|(name, node)| (name.value.as_str(), node)).collect()
+    }
+
+    fn items<'n>(&mut self, node: &'n Node) -> &'n [Node] {
+        self.is_open |= matches!(node, Node::String(_));
+        if let Node::Sequence(items, _) = node { items } else { &[] }
     }
 }
 
-/// What jobs whose matrices are computed have to show.
-#[derive(Debug, Default)]
-pub(super) struct Open {
-    /// It may be a slip that one has no wanted leg.
-    needs_a_leg: bool,
-    /// Keys and values that no file has, where there is only one such job.
-    owed: Vec<(String, String)>,
-}
-
-impl Open {
-    /// Those of a job's legs that are wanted, or else what becomes of the job.
-    pub(super) fn wanted<T>(
-        &self,
-        (part, job): (&Part, &Job),
-        legs: Vec<T>,
-        matrix: impl Fn(&T) -> Option<&Combination>,
-    ) -> Result<Vec<T>, Verdict> {
-        let is_open = self.needs_a_leg && written_legs(job).is_none();
-        if is_open {
-            let all = Vec::from_iter(legs.iter().filter_map(&matrix));
-            check_values(&all, &self.owed).map_err(Verdict::Fail)?;
+fn check_value(values: &[Value], key: &str, wanted: &str) -> Result<(), String> {
+    match values {
+        [] => Err(format!("no leg has a `{key}` in its matrix")),
+        _ if having(values, wanted).is_empty() => {
+            Err(format!("no leg has `{key}={wanted}`; there is {}", told(key, values)))
         }
-        part.of_legs(legs, matrix).map_err(if is_open { Verdict::Fail } else { Verdict::LeaveOut })
+        _ => Ok(()),
     }
 }
 
-/// Refuses the first of these keys and values that no leg has.
-fn check_values(legs: &[&Combination], pairs: &[(String, String)]) -> Result<(), String> {
-    match pairs.iter().find(|(key, value)| having(legs, key, value).is_empty()) {
-        None => Ok(()),
-        Some((key, _)) if !has_key(legs, key) => {
-            Err(format!("no job of this run has a matrix with `{key}`"))
-        }
-        Some((key, value)) => {
-            Err(format!("no leg has `{key}={value}`; there is {}", values(legs, [key].into_iter())))
-        }
-    }
-}
-
-/// The legs of the job's matrix. None: what an expression gives nobody knows yet.
-fn written_legs(job: &Job) -> Option<Vec<Combination>> {
-    match &job.strategy.matrix {
-        Some(matrix) => combinations(&matrix.literal()?).ok(),
-        None => Some(Vec::new()),
-    }
-}
-
-fn has_key(legs: &[&Combination], key: &str) -> bool {
-    legs.iter().any(|leg| value_of(leg, key).is_some())
-}
-
-/// The positions of the legs with this value. `1.10` in the file is 1.1, and is meant unless another leg has that text.
-fn having(legs: &[&Combination], key: &str, wanted: &str) -> Vec<usize> {
-    let those = |is_it: &dyn Fn(Value) -> bool| {
-        Vec::from_iter((0..legs.len()).filter(|leg| value_of(legs[*leg], key).is_some_and(is_it)))
+/// The positions of the values that are this one. `1.10` in the file is 1.1, and is meant unless another has that text.
+fn having(values: &[Value], wanted: &str) -> Vec<usize> {
+    let those = |is_it: &dyn Fn(&Value) -> bool| {
+        Vec::from_iter((0..values.len()).filter(|at| is_it(&values[*at])))
     };
-    match those(&|value| text(&value) == wanted) {
+    match those(&|value| text(value) == wanted) {
         none if none.is_empty() => {
-            those(&|value| matches!(value, Value::Number(it) if wanted.parse() == Ok(it)))
+            those(&|value| matches!(value, Value::Number(it) if wanted.parse() == Ok(*it)))
         }
         some => some,
     }
 }
 
-/// What the legs have at these keys, for a message.
-fn values<'k>(legs: &[&Combination], keys: impl Iterator<Item = &'k String> + Clone) -> String {
-    let told = |leg: &&Combination| {
-        let pair = |key: &String| match value_of(leg, key)? {
-            object @ Value::Object(_) => Some(format!("{key}.NAME=VALUE` of `{}", text(&object))),
-            value => Some(format!("{key}={}", text(&value))),
-        };
-        let pairs = Vec::from_iter(keys.clone().filter_map(pair));
-        (!pairs.is_empty()).then(|| format!("`{}`", pairs.join(" ")))
+/// For a message.
+fn told(key: &str, values: &[Value]) -> String {
+    let pair = |value: &Value| match value {
+        Value::Object(_) => format!("`{key}.NAME=VALUE` of `{}`", text(value)),
+        _ => format!("`{key}={}`", text(value)),
     };
-    let there = Vec::from_iter(BTreeSet::from_iter(legs.iter().filter_map(told))).join(", ");
+    let there = Vec::from_iter(BTreeSet::from_iter(values.iter().map(pair))).join(", ");
     head(&there, VALUES_BYTES_MAX).to_owned()
 }
 
@@ -244,9 +264,25 @@ fn text(value: &Value) -> String {
 }
 
 fn value_of(leg: &Combination, key: &str) -> Option<Value> {
-    let get = |value: Value, key: &str| match value {
-        Value::Object(object) => object.get(key).cloned(),
+    let (name, rest) = key.split_once('.').unwrap_or((key, ""));
+    leg.get(key).cloned().or_else(|| within(leg.get(name)?, rest))
+}
+
+/// What the key says behind this name of a matrix; none where it is of another.
+fn rest_of<'k>(key: &'k str, name: &str) -> Option<&'k str> {
+    let (first, rest) = key.split_once('.').unwrap_or((key, ""));
+    if key.eq_ignore_ascii_case(name) {
+        Some("")
+    } else {
+        first.eq_ignore_ascii_case(name).then_some(rest)
+    }
+}
+
+/// The member at this path, as `b.c`; the value itself where that is empty.
+fn within(value: &Value, path: &str) -> Option<Value> {
+    let member = |value: Value, name| match value {
+        Value::Object(object) => object.get(name).cloned(),
         _ => None,
     };
-    get(leg.context(), key).or_else(|| key.split('.').try_fold(leg.context(), get))
+    path.split_terminator('.').try_fold(value.clone(), member)
 }

@@ -8,7 +8,7 @@ use steading_model::limits::{NAME_BYTES_MAX, head};
 use steading_model::{Resources, Spot};
 
 use super::ledger::Ledger;
-use super::part::Open;
+use super::part::Legs;
 use super::{Group, PlannedJob, Submission, Verdict};
 use crate::expression::template::has_expression;
 use crate::expression::{Contexts, Nothing, Object, Value, interpolate};
@@ -31,7 +31,7 @@ pub(super) struct Planner<'a> {
     pub(super) ledger: Rc<Ledger<'a>>,
     /// Keys of the only jobs that are wanted of this pipeline; none: all are.
     pub(super) chosen: Option<BTreeSet<&'a str>>,
-    pub(super) open: Rc<Open>,
+    pub(super) wanted_legs: Rc<Legs<'a>>,
 }
 
 /// Where a called pipeline stands, and what its callers give it. The default is the submitted one.
@@ -97,7 +97,7 @@ impl<'a> Planner<'a> {
             vars: Value::from_json(submission.vars),
             ledger,
             chosen: None,
-            open: Rc::default(),
+            wanted_legs: Rc::default(),
         }
     }
 
@@ -113,7 +113,7 @@ impl<'a> Planner<'a> {
             vars: self.vars.clone(),
             ledger: Rc::clone(&self.ledger),
             chosen: None,
-            open: Rc::clone(&self.open),
+            wanted_legs: Rc::clone(&self.wanted_legs),
         }
     }
 
@@ -172,6 +172,13 @@ impl<'a> Planner<'a> {
 
     pub(super) const fn is_needed(&self) -> bool {
         self.within.needed
+    }
+
+    /// Whether to leave the job out would leave out one that was asked for by its id, or what that calls and needs.
+    pub(super) fn must_run(&self, job: &Job) -> bool {
+        let mut needs = self.pipeline.jobs.iter().flat_map(|it| &it.needs);
+        !self.submission.part.jobs.is_empty()
+            && (self.chosen.is_some() || self.is_needed() || needs.any(|it| it.key == job.key))
     }
 
     /// What the job asks for of a machine.
