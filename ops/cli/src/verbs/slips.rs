@@ -20,7 +20,7 @@ pub fn explained(mut error: clap::Error, verb: &OsStr) -> clap::Error {
     if verb != "submit" || !is_of_run {
         return error;
     }
-    let why = format!("`{said}` is for `stead run`: a farm runs whole pipelines, on its agents\n");
+    let why = format!("`{said}` is for `stead run`: a farm runs jobs on its own agents\n");
     clap::Error::raw(error.kind(), why)
 }
 

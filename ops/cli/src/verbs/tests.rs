@@ -105,7 +105,7 @@ fn what_is_valid_parses_and_what_is_not_is_bad_usage() {
 #[test]
 fn bad_usage_says_what_would_do() {
     for (verb, rest, want) in [
-        ("submit", "--job a", "`--job` is for `stead run`"),
+        ("submit", "--slots 2", "`--slots` is for `stead run`"),
         ("submit", "--jsno", "--json"),
         ("agent", "list", "`stead agents` lists them"),
         ("explain", "2 --project web", "leave it out"),
