@@ -136,12 +136,14 @@ impl Coordinator {
         // be heard for that, so it serves at once, and says that it does not lead.
         let replica = &coordinator.parts.replica;
         let (id, mut members) = (replica.id(), replica.membership_changes());
+        let mut standing = replica.standing();
         let known = async {
             tokio::select! {
-                () = coordinator.parts.leadership.clone().leads() => (),
+                // A replica that stops closes its channels before that is known as a failure.
                 () = coordinator.failed() => (),
+                Ok(_) = standing.wait_for(|standing| standing.leads) => (),
                 // That there are others may stand in the log that is being applied.
-                _ = members.wait_for(|members| !members.is_single(id)) => (),
+                Ok(_) = members.wait_for(|members| !members.is_single(id)) => (),
             }
         };
         if tokio::time::timeout(CURRENT_MAX, known).await.is_err() {
