@@ -1,9 +1,8 @@
-//! `--job` and `--matrix`: which pipeline is meant, and whether what was asked for has run.
+//! `--job`: which pipeline is meant.
 
 use std::path::PathBuf;
 
-use steading_pipeline::{IF_IS_FALSE, Pipeline};
-use steading_proto::v1;
+use steading_pipeline::Pipeline;
 
 use crate::exit::Failure;
 use crate::find;
@@ -45,22 +44,4 @@ pub(crate) fn pipeline_with(
 /// For a message.
 pub(crate) fn names(pipelines: &[find::Found]) -> String {
     clean(&Vec::from_iter(pipelines.iter().map(|it| &*it.shown)).join(", ")).into_owned()
-}
-
-/// Refuses the success of a run with these jobs that has left out all of them, or those that were `wanted`. One whose own
-/// `if` says no was not left out.
-pub(crate) fn check_has_run(jobs: &[&v1::Job], wanted: &[String]) -> Result<(), Failure> {
-    let refuse = |why: String| Err(Failure::usage(clean(&why)));
-    let is_skipped = |job: &&v1::Job| job.conclusion() == v1::Conclusion::Skipped;
-    let says_no = jobs.iter().any(|job| job.message.starts_with(IF_IS_FALSE));
-    if let Some(job) = jobs.first().filter(|_| jobs.iter().all(is_skipped) && !says_no) {
-        return refuse(format!("no job runs here: {}", job.message));
-    }
-    // What they need may have run.
-    let is_of = |job: &v1::Job, key: &str| job.key.split(['/', ':']).next() == Some(key);
-    let own = || jobs.iter().copied().filter(|job| wanted.iter().any(|key| is_of(job, key)));
-    match own().next().filter(|_| own().all(|job| is_skipped(&job)) && !says_no) {
-        Some(job) => refuse(format!("`{}` does not run here: {}", job.name, job.message)),
-        None => Ok(()),
-    }
 }

@@ -18,7 +18,7 @@ use crate::find;
 use crate::follow::{self, Options, Over};
 use crate::host::{cores, images, labels};
 use crate::local::{self, AgentOptions, Farm};
-use crate::part::{check_has_run, names};
+use crate::part::names;
 use crate::played;
 use crate::played::Event;
 use crate::screen::{Screen, Stream};
@@ -73,8 +73,8 @@ pub(crate) async fn again(
 ) -> Result<Ended, Failure> {
     let started = Instant::now();
     let last = std::fs::read(data_dir.join(LAST_RUN)).unwrap_or_default();
-    let last = serde_json::from_slice::<(u64, args::Host, Vec<String>)>(&last).ok();
-    let Some((_, host, jobs)) = last.filter(|(last, ..)| *last == id.counter()) else {
+    let last = serde_json::from_slice::<(u64, args::Host)>(&last).ok();
+    let Some((_, host)) = last.filter(|(last, _)| *last == id.counter()) else {
         return Err(Failure::usage(format!(
             "only the last `stead run` here can go on, and {id} is not that, or is of an earlier version\n  \
              hint: run the pipeline again; cached steps are not executed again"
@@ -92,8 +92,7 @@ pub(crate) async fn again(
         let asked = format!("{arguments} {id}");
         let options = Options { verbose: false, cancel_on_signal: true, json, asked };
         let over =
-            to_its_end(&mut farm, id, (&jobs, None), options, &mut screen, &mut signals, started)
-                .await?;
+            to_its_end(&mut farm, id, None, options, &mut screen, &mut signals, started).await?;
         Ok((over.ended(), over.abandoned))
     };
     let outcome = outcome.await;
@@ -212,7 +211,7 @@ async fn on_farm(
     // Without it, `stead retry` says to run the pipeline again.
     let _ = std::fs::write(
         data_dir.join(LAST_RUN),
-        serde_json::json!([id.counter(), args.host, request.jobs]).to_string(),
+        serde_json::json!([id.counter(), args.host]).to_string(),
     );
 
     let json = args.submission.json;
@@ -229,8 +228,8 @@ async fn on_farm(
         json,
         asked: asked(id, args.data_dir.as_deref(), data_dir),
     };
-    let wanted = (&request.jobs[..], args.artifacts.as_deref());
-    let over = to_its_end(farm, id, wanted, options, &mut screen, signals, started).await?;
+    let artifacts = args.artifacts.as_deref();
+    let over = to_its_end(farm, id, artifacts, options, &mut screen, signals, started).await?;
     for job in over.view.jobs().filter(|_| args.host.keep) {
         let way_in = steading_agent::way_in(&farm.agent_dir(), job.job_id);
         if way_in.exists() {
@@ -244,7 +243,7 @@ async fn on_farm(
 async fn to_its_end(
     farm: &mut Farm,
     id: RunId,
-    (jobs, artifacts): (&[String], Option<&Path>),
+    artifacts: Option<&Path>,
     options: Options,
     screen: &mut Screen,
     signals: &mut Signals,
@@ -255,9 +254,6 @@ async fn to_its_end(
         over = follow::follow(coordinators.clone(), blobs.clone(), id, options, screen, signals) => over?,
         error = farm.agent_ended() => return Err(Failure::Farm(error)),
     };
-    if over.ended() == Ended::Success {
-        check_has_run(&Vec::from_iter(over.view.jobs()), jobs)?;
-    }
     match over.abandoned {
         true => screen.line("left at once; the next run here ends what this one left"),
         false => {

@@ -121,9 +121,6 @@ pub(crate) async fn run(args: args::Submit) -> Result<Ended, Failure> {
     let followed = coordinators.clone();
     let mut over =
         follow::follow(followed, blobs.clone(), id, options, &mut screen, &mut signals).await?;
-    if args.submission.is_part() && over.ended() == Ended::Success {
-        crate::part::check_has_run(&Vec::from_iter(over.view.jobs()), &request.jobs)?;
-    }
     let dir = args.artifacts.as_deref();
     fetch_and_conclude((coordinators, &blobs), dir, (&screen, &mut over), started).await?;
     Ok(over.ended())

@@ -196,7 +196,66 @@ fn a_slip_that_only_an_expression_could_show_lets_nothing_deploy() {
     check(&place, "--matrix os=a --matrix os=c", 0, "build0 ship0 test0 test1", "");
     check(&place, "--matrix os=typo", 1, "", "it has `os=a`, `os=b`");
     check(&place, "--matrix os=a --matrix os=typo", 1, "build0", "no leg has `os=typo`");
-    check(&place, "--matrix so=a", 1, "build0 build1", "no leg has a `so`");
+    check(&place, "--job ship --matrix so=a", 1, "build0 build1", "no leg has a `so`");
+    // The job that might have it may never be due, or too late.
+    check(&place, "--matrix so=a", 2, "", "say with `--job`");
+}
+
+#[test]
+fn what_was_asked_for_runs_or_the_run_fails_and_no_deploy_goes_without_its_tests() {
+    let place = Place::empty();
+    let write = |name: &str, jobs: String| {
+        let text =
+            format!("on: [push, workflow_call]\njobs: {{lint: {}, {jobs}}}", job("{n: [1]}"));
+        place.write(&format!(".github/workflows/{name}.yml"), text);
+    };
+    let with = |more: &str, job: &str| job.replacen('{', &format!("{{{more}, "), 1);
+    let (linux, win, call) =
+        (job("{os: [l]}"), job("{os: [w]}"), "{uses: ./.github/workflows/lib.yml}");
+    write("ci", format!("linux: {linux}, win: {}", with("needs: linux", &win)));
+    check(&place, "--matrix os=w", 1, "lint0", "cannot do without it; it has `os=l`");
+    check(&place, "--matrix os=l", 0, "lint0 linux0", "");
+    write("ci", format!("test: {}", job("{os: [l, w], exclude: [os: w]}")));
+    check(&place, "--matrix os=w", 1, "lint0", "it has `os=l`");
+    write("ci", format!("a: {}, b: {}", job("{os: [l], v: [1]}"), job("{os: [w], v: [2]}")));
+    check(&place, "--matrix os=l --matrix v=2", 2, "", "no job with `os=l` has all");
+
+    write("lib", format!("linux: {linux}, win: {win}"));
+    write("ci", format!("call: {call}, win: {}", with("needs: call", &win)));
+    check(&place, "--matrix os=w", 1, "lint0 lint0 win0", "cannot do without it");
+    // That legs of a call wait for one another does not make its jobs needed.
+    write(
+        "ci",
+        format!("call: {}", with("strategy: {max-parallel: 1, matrix: {v: [1, 2]}}", call)),
+    );
+    check(&place, "--job call --matrix os=w", 0, "lint0 lint0 win0 win0", "");
+    write("leaf", format!("test: {}", job("{n: [1]}")));
+    write(
+        "lib",
+        "test: {strategy: {matrix: {os: [l]}}, uses: ./.github/workflows/leaf.yml}".into(),
+    );
+    write(
+        "ci",
+        format!("win: {win}, call: {call}, ship: {}", with("needs: call", &job("{n: [1]}"))),
+    );
+    check(&place, "--matrix os=w", 0, "lint0 lint0 win0", "needs `call`, which was skipped");
+}
+
+#[test]
+fn a_job_that_this_machine_leaves_out_is_not_excused_by_others() {
+    let place = Place::empty();
+    let job = |more: &str| format!("{{{more}, steps: [run: 'true']}}");
+    let (off, build) = (job("runs-on: host, if: false"), job("runs-on: host"));
+    let win = job("runs-on: windows-latest, if: always(), needs: off");
+    let gated = job("runs-on: host, needs: off");
+    let write =
+        |jobs| place.write(".github/workflows/ci.yml", format!("on: push\njobs: {{{jobs}}}"));
+    write(format!("off: {off}, win: {win}, build: {build}, gated: {gated}"));
+    check(&place, "--job win", 2, "", "`win` does not run here");
+    check(&place, "--job build --job win", 1, "", "it does not run here");
+    check(&place, "--job gated --job off", 0, "", "");
+    write(format!("off: {off}, win: {win}"));
+    place.run(&["run"]).ended(2).said("no job runs here: it runs on `windows-latest`");
 }
 
 /// It prints its id and the number of its leg.

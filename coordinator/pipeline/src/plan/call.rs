@@ -195,7 +195,7 @@ impl<'a> Planner<'a> {
         let legs =
             self.wanted_legs
                 .wanted((job, || self.must_run(job)), legs, |((_, matrix), _)| matrix.as_ref());
-        let none_is_wanted = legs.as_ref().err().cloned();
+        let (none_is_wanted, awaited) = (legs.as_ref().err().cloned(), self.is_awaited(job));
         let callees = legs.into_iter().flatten().map(|((strategy, matrix), leg)| {
             let matrix_context = matrix.as_ref().map_or(Value::Null, Combination::context);
             let mut contexts = contexts.clone();
@@ -211,6 +211,7 @@ impl<'a> Planner<'a> {
                 keys,
                 names: self.full_name(&self.name(job, &contexts, matrix.as_ref())?) + " / ",
                 needed,
+                awaited,
                 halt: None,
                 secrets: self.within.secrets.clone(),
                 permissions: self.permissions(job),
@@ -277,20 +278,22 @@ impl<'a> Planner<'a> {
     }
 
     /// Whether a job of this pipeline was left out, or a leg, that its `if` would have let run.
-    fn has_left_out(&self, results: &Results<'a>) -> bool {
-        let mut own = self.pipeline.jobs.iter().filter(|job| job.call.is_none());
+    pub(super) fn has_left_out(&self, results: &Results<'a>) -> bool {
+        let is_left_out = |verdict: &Verdict| matches!(verdict, Verdict::LeaveOut(_));
+        let mut skipped = self.pipeline.jobs.iter().filter(|job| results.is_skipped(&job.key));
         self.submission.leaves_out()
-            && own.any(|job| {
-                results.is_skipped(&job.key) && {
-                    let needs = results.needs_context(&job.needs);
-                    let contexts = self.contexts(&needs);
-                    let is_left_out =
-                        |leg: &PlannedJob| matches!(leg.verdict, Verdict::LeaveOut(_));
-                    refusal(self, results, job, &contexts).is_none()
-                        && self
+            && skipped.any(|job| {
+                let needs = results.needs_context(&job.needs);
+                let contexts = self.contexts(&needs);
+                refusal(self, results, job, &contexts).is_none()
+                    && match &job.call {
+                        Some(call) => self
+                            .callees((job, call), &contexts, &needs, false)
+                            .is_ok_and(|it| it.none_is_wanted.as_ref().is_some_and(is_left_out)),
+                        None => self
                             .legs(job, &contexts, &needs)
-                            .is_ok_and(|legs| legs.iter().any(is_left_out))
-                }
+                            .is_ok_and(|legs| legs.iter().any(|leg| is_left_out(&leg.verdict))),
+                    }
             })
     }
 

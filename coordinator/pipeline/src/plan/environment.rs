@@ -4,10 +4,9 @@ use steading_model::Spot;
 use steading_model::limits::head;
 
 use super::planner::{Planner, verbatim};
-use super::{Deploys, PlannedJob, Site, Verdict};
-use crate::expression::{Contexts, Value, fold_case};
-use crate::job::{EnvironmentSpec, NATIVES_LABEL, OWN_LABELS, StepKind, Text};
-use crate::parse::meant_by;
+use super::{Deploys, PlannedJob};
+use crate::expression::{Contexts, Value};
+use crate::job::{EnvironmentSpec, NATIVES_LABEL, StepKind, Text};
 use crate::pipeline::Job;
 use crate::uses::{ActionReference, NativeAction};
 
@@ -95,38 +94,5 @@ impl Planner<'_> {
             deployment.map(|text| self.value("deployment", text, contexts)).transpose()?;
         let is_beside = deployment.is_some_and(|it| it.to_text().eq_ignore_ascii_case("false"));
         Ok(Deploys { environment, release, rolls_out: !rollouts.is_empty(), one_way, is_beside })
-    }
-
-    /// What to do on a person's machine with a job whose environment they have not named.
-    pub(super) fn stranger(&self, name: &str) -> Option<Verdict> {
-        let Site::Alone(alone) = self.submission.site else { return None };
-        let is_named = alone.environments.iter().any(|one| fold_case(one) == fold_case(name));
-        (!is_named).then(|| {
-            Verdict::LeaveOut(format!("it deploys to `{name}`: `--environment {name}` runs it"))
-        })
-    }
-
-    /// What to do with a job that runs elsewhere than on a person's machine: no other one will come.
-    ///
-    /// # Errors
-    ///
-    /// A label is mistyped: left out, its job would let the run succeed.
-    pub(super) fn foreign(&self, wanted: &[String]) -> Result<Option<Verdict>, String> {
-        let Site::Alone(alone) = self.submission.site else { return Ok(None) };
-        let has = |label: &str| alone.labels.iter().any(|one| one.eq_ignore_ascii_case(label));
-        let missing = |label: &&String| !has(label) && !OWN_LABELS.contains(&label.as_str());
-        let missing: Vec<&str> = wanted.iter().filter(missing).map(String::as_str).collect();
-        if missing.is_empty() {
-            return Ok(None);
-        }
-        if let Some((label, meant)) = missing.iter().find_map(|it| Some((it, meant_by(it)?))) {
-            return Err(format!(
-                "it runs on `{label}`: did you mean `{meant}`? If not, `--labels {label}` runs it here"
-            ));
-        }
-        let (named, given) = (missing.join("`, `"), missing.join(","));
-        Ok(Some(Verdict::LeaveOut(format!(
-            "it runs on `{named}`, which this machine is not: `--labels {given}` runs it all the same"
-        ))))
     }
 }

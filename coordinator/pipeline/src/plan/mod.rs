@@ -1,6 +1,7 @@
 //! From a pipeline and the results so far to the jobs to create next.
 
 mod alike;
+mod alone;
 mod attempt;
 mod call;
 mod concurrency;
@@ -33,7 +34,7 @@ use planner::{Halt, Planner};
 use results::{Ancestors, Results};
 
 /// How the reason begins of a job that its own `if` skips.
-pub const IF_IS_FALSE: &str = "its `if` is false";
+const IF_IS_FALSE: &str = "its `if` is false";
 
 /// What was submitted, and all that the planner may know besides results.
 #[derive(Clone, Debug)]
@@ -213,7 +214,13 @@ pub fn plan(
         planner.chosen = submission.part.chosen(submission.pipeline)?;
         planner.wanted_legs =
             Rc::new(submission.part.check_matrix(submission.pipeline, planner.chosen.as_ref())?);
-        plan_pipeline(&planner, so_far, &mut jobs).complete
+        let planned = plan_pipeline(&planner, so_far, &mut jobs);
+        let has_left_out = || planned.calls_in_part || planner.has_left_out(&planned.results);
+        // What is left out may depend on which run it is.
+        if !ledger.asks_for_run() && ledger.refusal().is_none() {
+            planner.check_has_run(&mut jobs, created, has_left_out)?;
+        }
+        planned.complete
     };
     if let Some(why) = ledger.refusal() {
         return Err(why.clone());
@@ -412,7 +419,11 @@ fn refusal(
                 }
                 (Some(need), None) => Verdict::LeaveOut(format!(
                     "it needs `{need}`, which was skipped, or a part of it{}",
-                    remedy(condition)
+                    results
+                        .job(need)
+                        .and_then(|it| planner.own_legs(it))
+                        .as_deref()
+                        .unwrap_or(remedy(condition))
                 )),
                 (Some(need), Some(why)) => {
                     Verdict::LeaveOut(format!("`{need}` was skipped, and {why}"))

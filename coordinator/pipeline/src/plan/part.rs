@@ -1,10 +1,11 @@
 //! Runs of a part of a pipeline: some of its jobs, some legs of their matrices.
 //!
 //! A slip in what is asked for must not leave a run that succeeds. A key or value that no matrix can have is refused. One that only
-//! an expression can give fails each job that might have had it and has not, and no job is left out for it.
+//! an expression can give fails each job that might have had it and has not, and no job is left out for it. Nor is one that a job
+//! needs which was asked for, by its id or by a value.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::ptr::from_ref;
 
 use serde::{Deserialize, Serialize};
 use steading_model::limits::head;
@@ -90,27 +91,55 @@ impl Part {
         pipeline: &Pipeline,
         chosen: Option<&BTreeSet<&str>>,
     ) -> Result<Legs<'a>, String> {
-        let own = pipeline.jobs.iter().filter(|job| chosen.is_none_or(|it| it.contains(&*job.key)));
-        let mut jobs = Vec::from_iter(own.filter(|_| !self.matrix.is_empty()));
-        let (mut files, mut seen) = (BTreeSet::new(), 0);
-        while let Some(job) = jobs.get(seen) {
-            seen += 1;
-            let call = job.call.as_ref().filter(|call| files.insert(Arc::as_ptr(&call.pipeline)));
-            jobs.extend(call.into_iter().flat_map(|call| &call.pipeline.jobs));
+        let mut legs = Legs { matrix: Vec::from_iter(&self.matrix), ..Legs::default() };
+        if self.matrix.is_empty() {
+            return Ok(legs);
         }
-        let mut unwritten = Vec::new();
+        let own = pipeline.jobs.iter().filter(|job| chosen.is_none_or(|it| it.contains(&*job.key)));
+        let (jobs, fitting) =
+            (with_called(own.clone(), |_| true), with_called(own, |it| legs.fits(it)));
         for (key, wanted) in &self.matrix {
-            let mut all = Written::default();
-            jobs.iter().for_each(|job| all.add_matrix(job, key));
+            let (all, of_fitting) = (Written::of(&jobs, key), Written::of(&fitting, key));
+            // Were it a slip, all their legs would run, whatever the expression gives and whether or not it is ever asked.
+            let is_written =
+                |job: &&Job| job.strategy.matrix.is_some() && !Written::of(&[job], key).is_open;
+            if all.is_open && !all.is_named && chosen.is_none() && jobs.iter().any(is_written) {
+                return Err(format!(
+                    "no leg has a `{key}` as the file is written; if an expression gives it, say with `--job` which job is meant"
+                ));
+            }
             for value in wanted {
+                let together = || {
+                    check_value(&of_fitting.values, key, value).map_err(|_| {
+                        format!("no job with `{key}={value}` has all that was asked for together")
+                    })
+                };
                 match check_value(&all.values, key, value) {
-                    Err(_) if all.is_open => unwritten.push((key.as_str(), value.as_str())),
-                    checked => checked?,
+                    Err(why) if !all.is_open => return Err(why),
+                    Ok(()) if together().is_ok() => (),
+                    _ if of_fitting.is_open => legs.unwritten.push((key, value)),
+                    _ => together()?,
                 }
             }
         }
-        Ok(Legs { matrix: Vec::from_iter(&self.matrix), unwritten })
+        legs.mark(pipeline, &mut BTreeMap::new());
+        Ok(legs)
     }
+}
+
+/// Those of the jobs that `counts` takes, and likewise of all that these call.
+fn with_called<'j>(
+    own: impl Iterator<Item = &'j Job>,
+    counts: impl Fn(&Job) -> bool,
+) -> Vec<&'j Job> {
+    let mut jobs = Vec::from_iter(own.filter(|job| counts(job)));
+    let (mut files, mut seen) = (BTreeSet::new(), 0);
+    while let Some(job) = jobs.get(seen) {
+        seen += 1;
+        let call = job.call.as_ref().filter(|call| files.insert(from_ref(&*call.pipeline)));
+        jobs.extend(call.into_iter().flat_map(|it| &it.pipeline.jobs).filter(|job| counts(job)));
+    }
+    jobs
 }
 
 /// Which legs of a run are wanted.
@@ -119,10 +148,20 @@ pub(super) struct Legs<'a> {
     matrix: Vec<(&'a String, &'a Vec<String>)>,
     /// Keys and values that only an expression can give.
     unwritten: Vec<(&'a str, &'a str)>,
+    /// Jobs that are asked for by a value: their files give them one, or a job that they call.
+    asked: BTreeSet<*const Job>,
+    /// What those need, at any distance.
+    awaited: BTreeSet<*const Job>,
 }
 
 impl Legs<'_> {
-    /// Those of a job's legs that are wanted, or else what becomes of the job. `must_run`: it, or what needs it, was asked for.
+    /// Whether a job needs this one that is asked for by a value.
+    pub(super) fn awaits(&self, job: &Job) -> bool {
+        self.awaited.contains(&from_ref(job))
+    }
+
+    /// Those of a job's legs that are wanted, or else what becomes of the job. `must_run`: it was asked for by its id, or what needs
+    /// it in any way.
     pub(super) fn wanted<T>(
         &self,
         (job, must_run): (&Job, impl FnOnce() -> bool),
@@ -139,9 +178,7 @@ impl Legs<'_> {
                 .filter_map(|(at, leg)| Some((at, value_of(matrix(leg)?, key)?)));
             let (places, values): (Vec<usize>, Vec<Value>) = column.unzip();
             for (_, value) in self.unwritten.iter().filter(|it| it.0 == *key) {
-                let mut own = Written::default();
-                own.add_matrix(job, key);
-                if own.is_open {
+                if Written::of(&[job], key).is_open {
                     check_value(&values, key, value).map_err(Verdict::Fail)?;
                 }
             }
@@ -159,12 +196,57 @@ impl Legs<'_> {
             _ if !legs.is_empty() => Ok(legs),
             None => Err(Verdict::Fail(format!("{NO_LEG} together"))),
             // A value that is written nowhere may be a slip, which no later job would find if it needs this one.
-            Some(there) if self.unwritten.is_empty() && !must_run() => {
-                Err(Verdict::LeaveOut(format!("{NO_LEG}; it has {there}")))
+            Some(there) if !self.unwritten.is_empty() || self.asked.contains(&from_ref(job)) => {
+                Err(Verdict::Fail(format!("{NO_LEG}; it has {there}")))
             }
-            Some(there) => Err(Verdict::Fail(format!("{NO_LEG}; it has {there}"))),
+            Some(there) if must_run() => Err(Verdict::Fail(format!(
+                "{NO_LEG}, and the run cannot do without it; it has {there}"
+            ))),
+            Some(there) => Err(Verdict::LeaveOut(format!("{NO_LEG}; it has {there}"))),
         }
     }
+
+    /// For each key of which the job's file gives it values: whether a wanted one is among them, and whether there may be more.
+    fn has(&self, job: &Job) -> impl Iterator<Item = (bool, bool)> {
+        self.matrix.iter().filter_map(|(key, wanted)| {
+            let Written { values, is_open, .. } = Written::of(&[job], key);
+            let has = wanted.iter().any(|it| !having(&values, it).is_empty());
+            (!values.is_empty()).then_some((has, is_open))
+        })
+    }
+
+    /// Whether it may have a leg that is wanted, for all that its file says.
+    fn fits(&self, job: &Job) -> bool {
+        self.has(job).all(|(has, is_open)| has || is_open)
+    }
+
+    /// Notes the jobs that are asked for, and those that they need, and says whether there is one. `known`: that of each file.
+    fn mark(&mut self, pipeline: &Pipeline, known: &mut BTreeMap<*const Pipeline, bool>) -> bool {
+        if let Some(has_one) = known.get(&from_ref(pipeline)) {
+            return *has_one;
+        }
+        let mut open = Vec::new();
+        for job in &pipeline.jobs {
+            let calls_one = job.call.as_ref().is_some_and(|it| self.mark(&it.pipeline, known));
+            if self.fits(job) && (calls_one || self.has(job).any(|(has, _)| has)) {
+                self.asked.insert(from_ref(job));
+                open.push(job);
+            }
+        }
+        let has_one = !open.is_empty();
+        let by_key = BTreeMap::from_iter(pipeline.jobs.iter().map(|job| (&job.key, job)));
+        while let Some(job) = open.pop() {
+            let needs = job.needs.iter().filter_map(|need| by_key.get(&need.key).copied());
+            open.extend(needs.filter(|need| self.awaited.insert(from_ref(need))));
+        }
+        known.insert(from_ref(pipeline), has_one);
+        has_one
+    }
+}
+
+/// The values that its file gives a job at this key of its matrix.
+pub(super) fn written(job: &Job, key: &str) -> Vec<String> {
+    Vec::from_iter(Written::of(&[job], key).values.iter().map(text))
 }
 
 /// What files say of one key of their matrices.
@@ -173,9 +255,17 @@ struct Written {
     values: Vec<Value>,
     /// An expression may give more.
     is_open: bool,
+    /// The key stands there, whatever its values are.
+    is_named: bool,
 }
 
 impl Written {
+    fn of(jobs: &[&Job], key: &str) -> Self {
+        let mut all = Self::default();
+        jobs.iter().for_each(|job| all.add_matrix(job, key));
+        all
+    }
+
     fn add_matrix(&mut self, job: &Job, key: &str) {
         for (name, node) in
             job.strategy.matrix.iter().flat_map(|it| self.members(it)).collect::<Vec<_>>()
@@ -200,6 +290,7 @@ impl Written {
 
     fn add_values(&mut self, name: &str, nodes: &[Node], key: &str) {
         let Some(rest) = rest_of(key, name) else { return };
+        self.is_named = true;
         for node in nodes {
             match node.literal() {
                 Some(value) => self.values.extend(within(&value, rest)),

@@ -66,6 +66,10 @@ impl<'a> Results<'a> {
         Self { jobs, ended: ended.collect(), upstream: RefCell::default() }
     }
 
+    pub(super) fn job(&self, key: &str) -> Option<&'a Job> {
+        self.jobs.get(key).copied()
+    }
+
     pub(super) fn has_ended(&self, key: &str) -> bool {
         self.ended.contains_key(key)
     }
