@@ -5,8 +5,7 @@ use steading_model::{AgentId, Incarnation, RequestId, Role};
 
 use crate::effect::{Effect, Rejection};
 use crate::identity::{REMOVED, subject};
-use crate::job::cancelled;
-use crate::lease::WAS_CANCELLED;
+use crate::job::{WAS_CANCELLED, cancelled};
 use crate::level::LEVEL_SECOND;
 use crate::limits::{DENIED_MAX, at_most, one_more};
 use crate::proposal::Lease;

@@ -149,14 +149,33 @@ impl State {
         let matrix = (run, key.to_owned());
         let row = self.matrices.get(&matrix).map(|row| Matrix::clone(row)).unwrap_or_default();
         self.matrices.put(&matrix, Matrix { failed: true, ..row });
-        let first = (run, key.to_owned(), 0);
-        let last = (run, key.to_owned(), u32::MAX);
-        let legs: Vec<JobId> = self.index.legs.range(first..=last).map(|(_, job)| *job).collect();
-        for leg in legs {
-            if self.job(leg).is_some_and(|job| job.definition.fail_fast) {
-                self.cancel_job(turn, leg, SIBLING_FAILED);
-            }
+        let legs = self.legs_of(run, key).filter(|job| job.definition.fail_fast);
+        for leg in Vec::from_iter(legs.map(|job| job.id)) {
+            self.cancel_job(turn, leg, SIBLING_FAILED);
         }
+    }
+
+    /// What is to be said of a job's end. The outcome of one that was cancelled while it ran does not know why.
+    pub fn why_ended<'j>(&self, job: &'j Job) -> &'j str {
+        let Some(outcome) = job.outcome() else { return "" };
+        let has_failed_before = |leg: &Job| {
+            leg.finished <= job.finished
+                && leg.definition.fail_fast
+                && !leg.definition.continue_on_error
+                && leg.outcome().is_some_and(|it| it.conclusion == Conclusion::Failure)
+        };
+        let is_for_sibling = outcome.conclusion == Conclusion::Cancelled
+            && matches!(&*outcome.message, "" | "cancelled" | WAS_CANCELLED)
+            && job.definition.fail_fast
+            && self.run(job.run).is_some_and(|run| run.cancel.is_none())
+            && self.legs_of(job.run, &job.definition.key).any(has_failed_before);
+        if is_for_sibling { SIBLING_FAILED } else { &outcome.message }
+    }
+
+    /// The jobs of one key.
+    pub(crate) fn legs_of(&self, run: RunId, key: &str) -> impl Iterator<Item = &Job> {
+        let (first, last) = ((run, key.to_owned(), 0), (run, key.to_owned(), u32::MAX));
+        self.index.legs.range(first..=last).filter_map(|(_, job)| self.job(*job))
     }
 
     /// Whether a cancel without force leaves it alone. Never one that still asks to deploy, nor a rollout, which a cancel
@@ -193,6 +212,7 @@ impl State {
     }
 }
 
+pub(crate) const WAS_CANCELLED: &str = "it was cancelled";
 const SIBLING_FAILED: &str = "another leg of the matrix failed, and `fail-fast` is on";
 
 pub(crate) fn cancelled(why: &str) -> Outcome {

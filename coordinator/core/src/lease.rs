@@ -6,7 +6,7 @@ use steading_model::limits::{
 use steading_model::{AgentId, Conclusion, FailureClass, Incarnation, JobId, Work};
 
 use crate::effect::{Effect, Rejection};
-use crate::job::cancelled;
+use crate::job::{WAS_CANCELLED, cancelled};
 use crate::level::{LEVEL_SECOND, LEVEL_SEVENTH};
 use crate::limits::at_most;
 use crate::proposal::{Assignment, Lease, Outcome};
@@ -338,4 +338,3 @@ impl State {
 
 const NOT_REPEATED: &str =
     "; a deploy is not repeated by itself: look at what it did, then `stead retry`";
-pub(crate) const WAS_CANCELLED: &str = "it was cancelled";

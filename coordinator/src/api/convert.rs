@@ -96,7 +96,7 @@ pub(super) fn job(state: &State, job: &Job, progress: &Progress) -> v1::Job {
         status: status.into(),
         conclusion: conclusion.map_or(v1::Conclusion::Unspecified, Into::into).into(),
         failure_class: class.map_or(v1::FailureClass::Unspecified, Into::into).into(),
-        message: outcome.map_or_else(String::new, |outcome| outcome.message.clone()),
+        message: state.why_ended(job).to_owned(),
         attempt: job.attempts,
         agent: agent.map_or_else(String::new, |agent| agent.definition.name.clone()),
         queued_ms: job.queued.as_ms(),
@@ -140,7 +140,7 @@ fn requeued(state: &State, job: &Job) -> String {
     // Offers that were declined since are not why.
     let all = state.earlier_attempts(job.id);
     match all.filter(|(known, it)| *known == number || it.started >= job.queued).last() {
-        None => format!("the last one {UNRECORDED}"),
+        None => format!("it {UNRECORDED}"),
         Some((_, ended)) if ended.has_succeeded() => String::new(),
         Some((_, ended)) if !ended.message.is_empty() => ended.told(),
         Some((_, ended)) => {

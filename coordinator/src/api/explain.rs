@@ -211,7 +211,7 @@ fn of_job(
                 true => format!(", attempt {} at {agent}", job.attempts),
                 false => String::new(),
             };
-            let message = match outcome.message.as_str() {
+            let message = match state.why_ended(job) {
                 "" | "cancelled" => String::new(),
                 message => format!(": {message}"),
             };

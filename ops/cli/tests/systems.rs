@@ -45,7 +45,12 @@ fn a_run_is_not_green_for_what_the_job_needs_that_was_asked_for() {
     let place = Place::empty();
     place.write("p.yml", PIPELINE);
     place.run(&["run", "p.yml", "--job", "test"]).ended(0);
-    place.run(&["run", "p.yml", "--job", "release"]).ended(2).said("`release` does not run here");
+    place.run(&["run", "p.yml", "--job", "release"]).ended(1).said("it does not run here");
+    assert_eq!(place.run(&["runs", "-n", "1", "--json"]).json()["state"], "failure");
+    let offered = "--matrix os=ubuntu-latest";
+    place.run(&["run", "p.yml"]).ended(0).said(&format!("`{offered}` leaves the other legs out"));
+    let words = Vec::from_iter(["run", "p.yml", "-v"].into_iter().chain(offered.split(' ')));
+    place.run(&words).ended(0).said("| released");
     place.replace("p.yml", "  test:\n", "  test:\n    if: false\n");
     place.run(&["run", "p.yml", "--job", "release"]).ended(0);
 }
@@ -57,4 +62,20 @@ fn a_mistyped_label_lets_no_run_succeed() {
     let run = ["run", "p.yml", "--labels", "macos-latest,windows-latest"];
     place.run(&run).ended(1).said("did you mean `ubuntu-latest`?");
     place.run(&[&run[..], &["--labels", "ubuntu-lastest"]].concat()).ended(0);
+}
+
+#[test]
+fn a_leg_that_is_cancelled_while_it_runs_says_that_another_has_failed() {
+    let place = Place::empty();
+    let begun = place.path().join("begun");
+    nix::unistd::mkfifo(&begun, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    let legs = format!("['cat {0}; false', 'echo >{0}; exec tail -f /dev/null']", begun.display());
+    let job = format!("runs-on: host, strategy: {{matrix: {{do: {legs}}}}}");
+    place.write(
+        "p.yml",
+        format!("on: push\njobs: {{a: {{{job}, steps: [run: '${{{{ matrix.do }}}}']}}}}"),
+    );
+    let why = "another leg of the matrix failed";
+    place.run(&["run", "p.yml", "--slots", "2", "--host-env"]).ended(1).said(why);
+    place.run(&["explain"]).ended(0).said(&format!("attempt 1 at local: {why}"));
 }

@@ -114,18 +114,14 @@ impl State {
         let Some(run) = self.run(release.run).filter(|it| !it.has_ended()) else {
             return !release.replaced && release.passed.contains(key);
         };
-        let legs =
-            self.index.legs.range((run.id, key.to_owned(), 0)..=(run.id, key.to_owned(), u32::MAX));
-        let mut ends = legs
-            .map(|(_, job)| self.job(*job).and_then(|it| it.outcome()).map(|it| it.conclusion))
-            .peekable();
+        let mut ends =
+            self.legs_of(run.id, key).map(|it| Some(it.outcome()?.conclusion)).peekable();
         !release.replaced && ends.peek().is_some() && ends.all(|it| it == Some(Conclusion::Success))
     }
 
     /// Whether one of them failed there, or was cancelled.
     pub(super) fn has_failed(&self, release: &Release, key: &str) -> bool {
-        let legs = (release.run, key.to_owned(), 0)..=(release.run, key.to_owned(), u32::MAX);
-        let mut ends = self.index.legs.range(legs).filter_map(|it| self.job(*it.1)?.outcome());
+        let mut ends = self.legs_of(release.run, key).filter_map(|it| it.outcome());
         ends.any(|it| matches!(it.conclusion, Conclusion::Failure | Conclusion::Cancelled))
     }
 
