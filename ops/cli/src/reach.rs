@@ -68,6 +68,15 @@ impl Reach {
                 let here = std::env::current_dir()?;
                 let Some(state) = state_above(&here) else {
                     if let Some(farm) = context::of_login()? {
+                        let last = here
+                            .ancestors()
+                            .find_map(|it| last_submitted_to(&it.join(local::STATE)));
+                        if let Some(other) = last.filter(|name| *name != farm.name) {
+                            crate::out::tell(format!(
+                                "note: asks the farm of your login; the last run was submitted to {}: for that say `--context` or `--coordinator`\n",
+                                clean(&other)
+                            ));
+                        }
                         return Ok(farm.into());
                     }
                     return Err(Failure::usage(format!(
@@ -102,11 +111,11 @@ impl Reach {
                 {
                     let say = farm.arguments.trim_start();
                     crate::out::tell(format!(
-                        "note: this means the runs of `stead run`, which was used last; for the farm say `{say}`\n"
+                        "note: asks the state of `stead run`, which was used last; for the farm say `{say}`\n"
                     ));
                 } else if let Some(name) = last_submitted_to(&state) {
                     crate::out::tell(format!(
-                        "note: this means the runs of `stead run`; the last one was submitted to {}: for that say `--context` or `--coordinator`\n",
+                        "note: asks the state of `stead run`; the last one was submitted to {}: for that say `--context` or `--coordinator`\n",
                         clean(&name)
                     ));
                 }

@@ -315,8 +315,8 @@ fn problems(
     if agents.is_empty() && pools.is_none() {
         found.push(match left.iter().find(|agent| agent.state() != State::Removed) {
             Some(agent) => format!(
-                "all its agents were stopped: start `stead agent` again, as where `{}` ran; after `stead restore` or \
-                 `stead recover` with `--join` and a new token",
+                "all its agents were stopped: start `stead agent` again, as where `{}` ran; after 30 days, \
+                 `stead restore` or `stead recover` with `--join` and a new token",
                 clean(&agent.name)
             ),
             None => "it has no agents: start one with `stead agent --coordinator ADDRESS --data-dir DIR`; where \

@@ -36,7 +36,7 @@ fn a_farm_for_trying_out_survives_kills_and_goes_on_in_its_folder() {
     let mut farm = Dev::start(&place, 4);
     farm.submit(1);
     // Both have a run of that number.
-    place.run(&["logs", "1"]).ended(0).said("note: this means the runs of `stead run`");
+    place.run(&["logs", "1"]).ended(0).said("note: asks the state of `stead run`");
     farm.asked(&["cluster", "status"]).said("3 voters").said("https://127.0.0.1:");
     farm.has_agents(&["agent-1", "agent-4"]);
     let address = farm.address("coordinator-1");

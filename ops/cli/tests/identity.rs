@@ -71,6 +71,11 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
         .said("admin:eve")
         .said("admin:root");
     place.run(&["cancel", "run-2"]).ended(0);
+    // By another way the runs may be others, of the same numbers.
+    place.run(&["submit", "work/ci.yml", "--wait", "--coordinator", &farm.socket]).ended(0);
+    let runs = place.stead(&["runs"]).current_dir(place.path().join("work")).output().unwrap();
+    Said::of(runs).ended(0).said("the last run was submitted to unix:");
+    place.run(&["submit", "work/ci.yml", "--wait"]).ended(0);
     place.run(&["run", "work/ci.yml"]).ended(0);
     let runs = place.stead(&["runs"]).current_dir(place.path().join("work")).output().unwrap();
     Said::of(runs).ended(0).said("for the farm say `--context ");

@@ -330,10 +330,13 @@ impl Farm {
             count(u64::from(self.args.agents), "agent"),
             self.dir.display()
         ))?;
-        out::line(format_args!(
-            "every verb means it after `export {}={context}`",
-            context::CONTEXT
-        ))?;
+        if !self.args.of_agents.iter().any(|it| it.starts_with("--actions")) {
+            out::prose(
+                "for jobs that use actions, start it with `-- --actions '*=https://github.com'`",
+            )?;
+        }
+        let name = context::CONTEXT;
+        out::line(format_args!("all commands ask this farm after `export {name}={context}`"))?;
         out::line("in a folder with a pipeline, submit it with")?;
         out::line(format_args!("stead submit --wait --context {context}"))
     }

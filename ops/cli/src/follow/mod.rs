@@ -182,8 +182,9 @@ pub(crate) async fn cancel(
     Ok(())
 }
 
-const LACKS_AGENTS: &str = "  hint: `stead submit` goes without it if `--job ID` or `--matrix KEY=VALUE` names the others. \
-                            Here it waits for such an agent, and fails after a day (a coordinator's `unplaceable_ms`)";
+const LACKS_AGENTS: &str = "  hint: it waits until such an agent joins, and fails if none does (after a day, unless the farm is set otherwise)";
+const LEAVE_IT_OUT: &str =
+    "  to run the others alone, submit with `--job ID` or `--matrix KEY=VALUE`";
 
 struct Follower<'a> {
     coordinators: Coordinators,
@@ -312,8 +313,8 @@ impl Follower<'_> {
                 self.screen.job_rests(job);
                 let name = self.name(job);
                 let why = clean(self.view.job(job).map_or("", |job| &job.requeued));
-                let colon = if why.is_empty() { "" } else { ": " };
-                self.screen.prose(&format!("{name}  another attempt is made{colon}{why}"));
+                let last = if why.is_empty() { "" } else { "; last time: " };
+                self.screen.prose(&format!("{name}  another attempt is made{last}{why}"));
             }
             Change::Waits { job } => {
                 if let Some(job) = self.view.job(job) {
@@ -325,6 +326,9 @@ impl Follower<'_> {
                         && !std::mem::replace(&mut self.lacks_agents, true)
                     {
                         self.screen.prose(LACKS_AGENTS);
+                        if self.view.jobs().count() > 1 {
+                            self.screen.prose(LEAVE_IT_OUT);
+                        }
                         self.screen
                             .line(format!("  to end it now: stead cancel{}", self.options.asked));
                     }
