@@ -12,6 +12,7 @@ use crate::config::ObjectStore;
 use crate::identity::{CA_DIR, IDENTITY_DIR};
 use crate::intake::secrets::{self, Sealer, SecretsError};
 use crate::promotion::signing::sha256;
+pub use crate::replica::Founded;
 use crate::replica::{DirLock, Position, found, free_name, salvage};
 use crate::{discovery, origin, run_objects, takeover};
 
@@ -32,16 +33,6 @@ pub struct Restore {
     pub take_over: bool,
 }
 
-/// A group that was made anew.
-#[derive(Clone, Debug)]
-pub struct NewGroup {
-    pub cluster_id: String,
-    /// Runs that go on.
-    pub open_runs: usize,
-    /// Where what was there before is now.
-    pub set_aside: Option<PathBuf>,
-}
-
 /// What a stopped replica could go on from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Standpoint {
@@ -59,7 +50,7 @@ pub struct Standpoint {
 /// # Errors
 ///
 /// The backup is none, the directory is somebody's, or the origin is another one.
-pub async fn restore(restore: Restore) -> anyhow::Result<(Manifest, NewGroup)> {
+pub async fn restore(restore: Restore) -> anyhow::Result<(Manifest, Founded)> {
     let origin = match restore.object_store.clone() {
         Some(setting) => Some(blocking(move || setting.open()).await??),
         None => None,
@@ -121,9 +112,7 @@ pub async fn restore(restore: Restore) -> anyhow::Result<(Manifest, NewGroup)> {
         )?;
     }
     go_on_alone(&dir, &founded.cluster_id, &manifest.cluster_id).await?;
-    let group =
-        NewGroup { cluster_id: founded.cluster_id, open_runs: founded.open_runs, set_aside: None };
-    Ok((manifest, group))
+    Ok((manifest, founded))
 }
 
 /// Lets a new group without an origin find what the runs of the earlier one have in its directory.
@@ -161,7 +150,7 @@ pub fn standpoint(data_dir: &Path) -> anyhow::Result<Standpoint> {
 /// # Errors
 ///
 /// As [`standpoint`].
-pub fn recover(data_dir: &Path) -> anyhow::Result<NewGroup> {
+pub fn recover(data_dir: &Path) -> anyhow::Result<Founded> {
     let _lock = lock_existing(data_dir)?;
     let dir = data_dir.join("replica");
     let salvaged = salvage(&dir, SEGMENT_BYTES)?;
@@ -172,9 +161,7 @@ pub fn recover(data_dir: &Path) -> anyhow::Result<NewGroup> {
         );
     }
     set_identity_aside(data_dir)?;
-    let founded = found(&dir, SEGMENT_BYTES, salvaged.last, salvaged.state, false)?;
-    let (open_runs, set_aside) = (founded.open_runs, founded.set_aside);
-    Ok(NewGroup { cluster_id: founded.cluster_id, open_runs, set_aside })
+    Ok(found(&dir, SEGMENT_BYTES, salvaged.last, salvaged.state, false)?)
 }
 
 fn lock_existing(data_dir: &Path) -> anyhow::Result<DirLock> {

@@ -149,7 +149,7 @@ fn a_leader_without_its_object_store_hands_over_and_is_named() {
     farm.origin = own.clone();
     farm.start_coordinator(0);
     farm.wait_until_whole();
-    farm.stead(&["cluster", "transfer", "1"]);
+    assert_eq!(farm.stead(&["cluster", "transfer", "1", "--json"]).trim(), r#"{"leader":1}"#);
     assert_eq!(farm.leader(), 0);
     std::fs::rename(own.join("clusters"), dir.join("away")).unwrap();
 

@@ -21,13 +21,15 @@ use super::wal::{self, Position, Promise, Wal, WalOptions};
 
 /// A group that was just made.
 #[derive(Clone, Debug)]
-pub(crate) struct Founded {
+pub struct Founded {
     /// Names the new group.
-    pub(crate) cluster_id: String,
+    pub cluster_id: String,
     /// Runs that go on in it.
-    pub(crate) open_runs: usize,
+    pub open_runs: usize,
+    /// No job begins before an admin says so.
+    pub held: bool,
     /// Where the directory of the old group is now, if there was one.
-    pub(crate) set_aside: Option<PathBuf>,
+    pub set_aside: Option<PathBuf>,
 }
 
 /// Makes `dir` the directory of the one replica of a new group, which goes on from `state`,
@@ -76,7 +78,8 @@ pub(crate) fn found(
     identity.store(&*vfs, &new)?;
 
     let set_aside = take_place(&*vfs, &new, dir)?;
-    Ok(Founded { cluster_id: identity.cluster_id, open_runs: state.open_runs().count(), set_aside })
+    let (open_runs, held) = (state.open_runs().count(), state.is_held());
+    Ok(Founded { cluster_id: identity.cluster_id, open_runs, held, set_aside })
 }
 
 /// Puts `new` where `dir` is.

@@ -50,6 +50,7 @@ use steading_model::limits::PROPOSAL_BYTES_MAX;
 use tokio::sync::{RwLock, mpsc, oneshot, watch};
 
 pub(crate) use clock::Clock;
+pub use found::Founded;
 pub(crate) use found::found;
 pub use handle::{Incoming, InstallError, Shipped};
 pub(crate) use identity::node_file;

@@ -7,7 +7,8 @@ use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use steading_coordinator::recovery::{self, NewGroup, Restore, Standpoint};
+use serde_json::json;
+use steading_coordinator::recovery::{self, Founded, Restore, Standpoint};
 use steading_coordinator::{ObjectStore, backup};
 use steading_proto::v1;
 use steading_proto::v1::backups_client::BackupsClient;
@@ -53,7 +54,7 @@ pub(crate) async fn take(args: args::Backup) -> Result<(), Failure> {
         reach.ask_and_stop(async |reach| receive(reach, &args.file, keys.as_deref()).await).await?;
     let (cluster, file) = (&manifest.cluster_id, args.file.display());
     if args.json {
-        return out::line(serde_json::json!({
+        return out::line(json!({
             "file": file.to_string(), "keys": keys.map(|it| it.display().to_string()),
             "cluster": cluster, "index": manifest.index, "taken_ms": manifest.taken_ms,
             "shared_store": manifest.shared_origin,
@@ -154,7 +155,7 @@ async fn fetch_and_restore(args: args::Restore) -> Result<(), Failure> {
         keys: args.keys,
         take_over: args.take_over,
     };
-    let mut fetched_name = None;
+    let (json, mut fetched_name) = (args.json, None);
     // Held until what was fetched into it is read.
     let _fetched = match args.backup_store.as_deref().map(ObjectStore::from_text) {
         Some(store) => {
@@ -166,12 +167,15 @@ async fn fetch_and_restore(args: args::Restore) -> Result<(), Failure> {
                 backup::fetch(&store, wanted.as_deref(), private_key_file, dir.path())
                     .await
                     .map_err(Failure::of_named)?;
-            out::line(format_args!("fetched backup {name}"))?;
+            out::say(json, format_args!("fetched backup {name}"))?;
             if let Some(later) = later {
-                out::line(format_args!(
-                    "{later} was passed over: by this machine's clock it is of the future. If that \
+                out::say(
+                    json,
+                    format_args!(
+                        "{later} was passed over: by this machine's clock it is of the future. If that \
                      clock is wrong, restore again and name it"
-                ))?;
+                    ),
+                )?;
             }
             (restore.file, restore.keys, fetched_name) = (file, keys.or(restore.keys), Some(name));
             Some(dir)
@@ -188,30 +192,39 @@ async fn fetch_and_restore(args: args::Restore) -> Result<(), Failure> {
             _ => Failure::of_named(error),
         }
     })?;
-    out::line(format_args!(
-        "restored cluster {} as of proposal {}",
-        manifest.cluster_id, manifest.index
-    ))?;
-    tell_of(&group)?;
-    if manifest.feature_level >= steading_core::LEVEL_THIRD {
-        out::line("no job begins before `stead cluster resume`: it may deploy")?;
-        out::line("before that, deny, quarantine and take away again what was since the backup")?;
+    out::say(
+        json,
+        format_args!("restored cluster {} as of proposal {}", manifest.cluster_id, manifest.index),
+    )?;
+    tell_of(&group, (&manifest.cluster_id, manifest.index), json)?;
+    if group.held {
+        out::say(
+            json,
+            "before that, deny, quarantine and take away again what was since the backup",
+        )?;
     } else {
-        out::line("its jobs begin as soon as an agent joins, in a drill too: they may deploy")?;
+        out::say(
+            json,
+            "its jobs begin as soon as an agent joins, in a drill too: they may deploy",
+        )?;
     }
     if args.object_store.is_some() && !args.take_over {
-        out::line(
+        out::say(
+            json,
             "without --take-over the object store may be two farms', and is not collected then",
         )?;
     }
     if without_key {
-        out::line(format_args!(
-            "without --keys or --private-key-file no secret can be opened: jobs that were submitted with \
+        out::say(
+            json,
+            format_args!(
+                "without --keys or --private-key-file no secret can be opened: jobs that were submitted with \
              some fail, and those of projects must be set again (`stead secret set`). If there is a FILE.keys \
              of `stead backup --include-keys`, restore again with it, into an empty directory, and remove \
              `clusters/{}` from an object store: else nothing is collected there",
-            group.cluster_id
-        ))?;
+                group.cluster_id
+            ),
+        )?;
     }
     Ok(())
 }
@@ -221,15 +234,10 @@ async fn fetch_and_restore(args: args::Restore) -> Result<(), Failure> {
 /// # Errors
 ///
 /// [`Failure`] where the farm does not answer.
-pub(crate) async fn resume(coordinated: &args::Coordinated) -> Result<(), Failure> {
-    let resumed = Reach::farm(coordinated).await?.ask_and_stop(async |reach| {
-        reach.ask("resume the farm", &v1::ResumeRequest {}, FleetClient::resume).await
-    });
-    out::line(if resumed.await?.was_held {
-        "jobs begin from now on"
-    } else {
-        "the farm was not held"
-    })
+pub(crate) async fn resume(reach: &Reach, json: bool) -> Result<(), Failure> {
+    let resumed = reach.ask("resume the farm", &v1::ResumeRequest {}, FleetClient::resume).await?;
+    let said = if resumed.was_held { "jobs begin from now on" } else { "the farm was not held" };
+    out::answer(json, json!({ "was_held": resumed.was_held }), said)
 }
 
 /// Goes on from what one stopped coordinator holds.
@@ -242,13 +250,16 @@ pub(crate) async fn recover(args: args::Recover) -> Result<(), Failure> {
     let at = dir.clone();
     let standpoint = blocking(move || recovery::standpoint(&at)).await?;
     let Standpoint { cluster_id, replica_id, term, index, open_runs } = standpoint;
-    out::line(format_args!(
-        "replica {replica_id} of cluster {cluster_id}: term {term}, index {index}, {}",
-        count(open_runs as u64, "open run")
-    ))?;
+    let runs = count(open_runs as u64, "open run");
+    let holds =
+        format!("replica {replica_id} of cluster {cluster_id}: term {term}, index {index}, {runs}");
     if args.show {
-        return Ok(());
+        let object = json!({
+            "cluster": cluster_id, "id": replica_id, "term": term, "index": index, "open_runs": open_runs,
+        });
+        return out::answer(args.json, object, holds);
     }
+    out::say(args.json, holds)?;
     if !args.i_accept_data_loss {
         return Err(Failure::usage(
             "what only the lost coordinators had is lost for ever\n  hint: look at each survivor \
@@ -259,19 +270,25 @@ pub(crate) async fn recover(args: args::Recover) -> Result<(), Failure> {
     let at = dir.clone();
     let group = blocking(move || recovery::recover(&at)).await?;
     recovery::go_on_alone(&dir, &group.cluster_id, &cluster_id).await?;
-    tell_of(&group)
+    tell_of(&group, (&cluster_id, index), args.json)
 }
 
-fn tell_of(group: &NewGroup) -> Result<(), Failure> {
-    out::line(format_args!("cluster {} has one coordinator now", group.cluster_id))?;
-    out::line(format_args!(
-        "{} will go on; agents and further coordinators have to join again",
-        count(group.open_runs as u64, "run")
-    ))?;
-    if let Some(dir) = &group.set_aside {
-        out::line(format_args!("what was there before is in `{}`", dir.display()))?;
-    }
-    Ok(())
+/// `from`: the cluster whose state it has, and up to which proposal.
+fn tell_of(group: &Founded, from: (&str, u64), json: bool) -> Result<(), Failure> {
+    let (cluster, runs) = (&group.cluster_id, count(group.open_runs as u64, "run"));
+    let mut said = format!(
+        "cluster {cluster} has one coordinator now\n{runs} will go on; agents and further coordinators have to join again"
+    );
+    let set_aside = group.set_aside.as_ref().map(|dir| dir.display().to_string());
+    said.extend(set_aside.iter().map(|dir| format!("\nwhat was there before is in `{dir}`")));
+    said.extend(
+        group.held.then_some("\nno job begins before `stead cluster resume`: it may deploy"),
+    );
+    let object = json!({
+        "cluster": cluster, "from_cluster": from.0, "index": from.1, "open_runs": group.open_runs,
+        "held": group.held, "set_aside": set_aside,
+    });
+    out::answer(json, object, said)
 }
 
 async fn blocking<T: Send + 'static>(

@@ -2,12 +2,12 @@
 
 mod runner;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::PathBuf;
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
-use serde_json::json;
+use serde_json::{Value, json};
 use steading_model::Forge;
 use steading_proto::v1;
 use steading_proto::v1::bridges_client::BridgesClient;
@@ -29,6 +29,11 @@ const SPOT: &str = "-spot";
 pub struct Bridge {
     #[command(subcommand)]
     verb: Verb,
+    #[command(flatten)]
+    coordinated: Coordinated,
+    /// One JSON object per line
+    #[arg(long, global = true)]
+    json: bool,
 }
 
 #[derive(Debug, Subcommand)]
@@ -45,23 +50,13 @@ enum Verb {
         name: String,
         /// GitHub's `actions-runner-linux-….tar.gz`, or its folder; the program of Forgejo or Gitea
         file: PathBuf,
-        #[command(flatten)]
-        coordinated: Coordinated,
     },
     /// List them, what they are doing, and what is wrong with them
-    List {
-        /// One JSON object per line
-        #[arg(long)]
-        json: bool,
-        #[command(flatten)]
-        coordinated: Coordinated,
-    },
+    List,
     /// Take no more jobs. Those that run come to their end, then its labels are removed at the forge
     Remove {
         /// The bridge's
         name: String,
-        #[command(flatten)]
-        coordinated: Coordinated,
     },
 }
 
@@ -101,8 +96,6 @@ struct Set {
     /// How long a runner waits for a job [default: 2m]
     #[arg(long, value_name = "DURATION")]
     idle: Option<String>,
-    #[command(flatten)]
-    coordinated: Coordinated,
 }
 
 /// Makes, lists or removes bridges.
@@ -110,19 +103,14 @@ struct Set {
 /// # Errors
 ///
 /// [`Failure`] where a file cannot be read, or the farm or the forge refuses.
-pub(crate) async fn run(args: Bridge) -> Result<(), Failure> {
-    match args.verb {
-        Verb::Github(args) => set(Forge::GitHub, args).await,
-        Verb::Forgejo(args) => set(Forge::Forgejo, args).await,
-        Verb::Gitea(args) => set(Forge::Gitea, args).await,
-        Verb::Runner { name, file, coordinated } => {
-            let farm = Reach::farm(&coordinated).await?;
-            let known = all(&farm.coordinators)
-                .await?
-                .into_iter()
-                .find(|it| it.name == name)
-                .and_then(|it| it.bridge);
-            let known = known.ok_or_else(|| {
+pub(crate) async fn run(Bridge { verb, coordinated, json }: Bridge) -> Result<(), Failure> {
+    let work = async |farm: &Reach| match verb {
+        Verb::Github(args) => set(farm, Forge::GitHub, args, json).await,
+        Verb::Forgejo(args) => set(farm, Forge::Forgejo, args, json).await,
+        Verb::Gitea(args) => set(farm, Forge::Gitea, args, json).await,
+        Verb::Runner { name, file } => {
+            let known = all(&farm.coordinators).await?.into_iter().find(|it| it.name == name);
+            let known = known.and_then(|it| it.bridge).ok_or_else(|| {
                 Failure::usage(format!(
                     "there is no bridge `{name}`: `stead bridge list` names them"
                 ))
@@ -131,24 +119,30 @@ pub(crate) async fn run(args: Bridge) -> Result<(), Failure> {
             let runner =
                 Some(runner::upload(&farm.coordinators, &known.project, forge, &file).await?);
             let request = v1::SetRunnerRequest { name: name.clone(), runner };
-            let set = farm.ask("set the runner", &request, BridgesClient::set_runner).await?;
-            let version = set.runner.unwrap_or_default().version;
-            out::line(format_args!("bridge `{name}` starts {} from now on", clean(&version)))
+            let it = farm.ask("set the runner", &request, BridgesClient::set_runner).await?;
+            let version = clean(it.runner.as_ref().map_or("", |it| &it.version));
+            out::answer(
+                json,
+                as_json(&it),
+                format_args!("bridge `{name}` starts {version} from now on"),
+            )
         }
-        Verb::List { json, coordinated } => {
-            list(&all(&Reach::farm(&coordinated).await?.coordinators).await?, json)
-        }
-        Verb::Remove { name, coordinated } => {
-            let (farm, request) =
-                (Reach::farm(&coordinated).await?, v1::RemoveBridgeRequest { name });
+        Verb::List => list(&all(&farm.coordinators).await?, json),
+        Verb::Remove { name } => {
+            let request = v1::RemoveBridgeRequest { name };
             let it = farm.ask("remove the bridge", &request, BridgesClient::remove_bridge).await?;
             let left = match it.queued + it.idle + it.busy {
                 0 => String::new(),
                 left => format!(", and goes with its {}", count(left.into(), "runner")),
             };
-            out::line(format_args!("bridge `{}` takes no more jobs{left}", it.name))
+            out::answer(
+                json,
+                as_json(&it),
+                format_args!("bridge `{}` takes no more jobs{left}", it.name),
+            )
         }
-    }
+    };
+    Reach::farm(&coordinated).await?.ask_and_stop(work).await
 }
 
 /// Those that the caller may see; none of a farm from before there were any.
@@ -175,7 +169,7 @@ pub fn problems(all: &[v1::BridgeInfo]) -> impl Iterator<Item = String> {
     })
 }
 
-async fn set(forge: Forge, args: Set) -> Result<(), Failure> {
+async fn set(farm: &Reach, forge: Forge, args: Set, json: bool) -> Result<(), Failure> {
     let url = args.url.trim_end_matches('/').trim_end_matches(".git").to_owned();
     let end = url.rsplit('/').next().and_then(|end| end.split(':').next()).unwrap_or_default();
     let name = args.name.unwrap_or_else(|| end.to_ascii_lowercase());
@@ -191,7 +185,7 @@ async fn set(forge: Forge, args: Set) -> Result<(), Failure> {
         }
         None => Ok(String::new()),
     };
-    let (key, farm) = (key.map_err(Failure::Usage)?, Reach::farm(&args.coordinated).await?);
+    let key = key.map_err(Failure::Usage)?;
     if args.key.is_some() && key.trim().is_empty() {
         return Err(Failure::usage("the file that `--key` names is empty"));
     }
@@ -227,15 +221,16 @@ async fn set(forge: Forge, args: Set) -> Result<(), Failure> {
     };
     let request = v1::SetBridgeRequest { name: name.clone(), bridge: Some(bridge), key, runner };
     let info = farm.ask("set the bridge", &request, BridgesClient::set_bridge).await?;
-    let bridge = info.bridge.unwrap_or_default();
-    out::line(format_args!("bridge `{name}` takes the jobs of {} that say", clean(&bridge.url)))?;
+    let bridge = info.bridge.clone().unwrap_or_default();
+    let said = format!("bridge `{name}` takes the jobs of {} that say", clean(&bridge.url));
+    out::answer(json, as_json(&info), said)?;
     for (label, it) in bridge.labels.iter().collect::<BTreeMap<_, _>>() {
         let how = match (it.spot, forge == Forge::GitHub || info.runner.is_none()) {
             (true, true) => "on a spot machine, and again if that is lost",
             (true, false) => "on a spot machine, once",
             (false, _) => "on demand, never twice",
         };
-        out::line(format_args!("  runs-on: {label:<24} # {how}"))?;
+        out::say(json, format_args!("  runs-on: {label:<24} # {how}"))?;
     }
     if forge != Forge::GitHub && info.runner.is_some() && !bridge.foreign {
         eprintln!(
@@ -274,31 +269,34 @@ fn labels(name: &str, given: &[String]) -> Result<HashMap<String, v1::bridge::La
     if given.is_empty() { &usual[..] } else { given }.iter().map(read).collect()
 }
 
+fn as_json(it: &v1::BridgeInfo) -> Value {
+    let bridge = it.bridge.clone().unwrap_or_default();
+    let labels = bridge.labels.iter();
+    let labels = labels.map(|(name, it)| (name, json!({"spot": it.spot, "needs": it.needs})));
+    json!({
+        "name": it.name, "forge": bridge.forge, "url": bridge.url, "project": bridge.project,
+        "labels": BTreeMap::from_iter(labels),
+        "most": bridge.most, "foreign": bridge.foreign, "group": bridge.group, "app": bridge.app,
+        "runner": it.runner.as_ref().map(|it| json!({"version": it.version, "since_ms": it.since_ms})),
+        "removed": it.removed, "hired": it.hired, "queued": it.queued, "idle": it.idle, "busy": it.busy,
+        "problems": it.problems,
+    })
+}
+
 fn list(all: &[v1::BridgeInfo], json: bool) -> Result<(), Failure> {
+    if json {
+        return all.iter().map(as_json).try_for_each(out::line);
+    }
     let mut rows = vec![row([
         "BRIDGE", "LABELS", "BUSY", "IDLE", "QUEUED", "MOST", "PROJECT", "RUNNER", "FORGE",
     ])];
     for it in all {
         let bridge = it.bridge.clone().unwrap_or_default();
-        let labels = bridge
-            .labels
-            .iter()
-            .map(|(name, it)| (name.as_str(), json!({"spot": it.spot, "needs": it.needs})));
-        let labels: BTreeMap<_, _> = labels.collect();
         let runner = it.runner.as_ref();
-        if json {
-            out::line(json!({
-                "name": it.name, "forge": bridge.forge, "url": bridge.url, "project": bridge.project, "labels": labels,
-                "most": bridge.most, "foreign": bridge.foreign, "group": bridge.group, "app": bridge.app,
-                "runner": runner.map(|it| json!({"version": it.version, "since_ms": it.since_ms})),
-                "removed": it.removed, "hired": it.hired, "queued": it.queued, "idle": it.idle, "busy": it.busy,
-                "problems": it.problems,
-            }))?;
-        }
         let labels = if it.removed {
             "(goes)".to_owned()
         } else {
-            labels.into_keys().collect::<Vec<_>>().join(",")
+            Vec::from_iter(BTreeSet::from_iter(bridge.labels.into_keys())).join(",")
                 + if bridge.foreign { " (foreign)" } else { "" }
         };
         let [busy, idle, queued, most] =
@@ -316,9 +314,6 @@ fn list(all: &[v1::BridgeInfo], json: bool) -> Result<(), Failure> {
             runner,
             &bridge.url,
         ]));
-    }
-    if json {
-        return Ok(());
     }
     let without = "no bridges yet: `stead bridge github --help`";
     out::table(&rows, &["MOST", "PROJECT", "RUNNER", "FORGE"], without)?;

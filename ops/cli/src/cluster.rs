@@ -30,62 +30,39 @@ const CHANGE_MAX: Duration = Duration::from_secs(60);
 #[derive(Args, Debug)]
 pub struct Cluster {
     #[command(subcommand)]
-    pub verb: ClusterVerb,
+    verb: Verb,
+    #[command(flatten)]
+    coordinated: Coordinated,
+    /// One JSON object
+    #[arg(long, global = true)]
+    json: bool,
 }
 
 #[derive(Debug, Subcommand)]
-pub enum ClusterVerb {
+enum Verb {
     /// List the coordinators, as the one that leads sees them
-    Status(ClusterStatus),
+    Status,
     /// Say what to run on a machine that shall be another coordinator
-    Add(ClusterAdd),
+    Add,
     /// Take a coordinator out of the group
-    Remove(ClusterRemove),
+    Remove {
+        /// As `stead cluster status` lists it
+        #[arg(value_name = "ID")]
+        replica: u64,
+        /// Also where no other can take its place, so that the number of voters becomes even
+        #[arg(long)]
+        force: bool,
+    },
     /// Let another coordinator lead
-    Transfer(ClusterTransfer),
+    Transfer {
+        /// As `stead cluster status` lists it [default: whoever is most up to date]
+        #[arg(value_name = "ID")]
+        replica: Option<u64>,
+    },
     /// Use what the new version of all coordinators brings, now and not after a day: there is no way back
-    CommitUpgrade(Coordinated),
+    CommitUpgrade,
     /// Let jobs begin in a farm that was restored
-    Resume(Coordinated),
-}
-
-#[derive(Args, Debug)]
-pub struct ClusterStatus {
-    #[command(flatten)]
-    pub coordinated: Coordinated,
-    /// One JSON object
-    #[arg(long)]
-    pub json: bool,
-}
-
-#[derive(Args, Debug)]
-pub struct ClusterAdd {
-    #[command(flatten)]
-    pub coordinated: Coordinated,
-    /// The same as one JSON object
-    #[arg(long)]
-    pub json: bool,
-}
-
-#[derive(Args, Debug)]
-pub struct ClusterRemove {
-    /// As `stead cluster status` lists it
-    #[arg(value_name = "ID")]
-    pub replica: u64,
-    /// Also where no other can take its place, so that the number of voters becomes even
-    #[arg(long)]
-    pub force: bool,
-    #[command(flatten)]
-    pub coordinated: Coordinated,
-}
-
-#[derive(Args, Debug)]
-pub struct ClusterTransfer {
-    /// As `stead cluster status` lists it [default: whoever is most up to date]
-    #[arg(value_name = "ID")]
-    pub replica: Option<u64>,
-    #[command(flatten)]
-    pub coordinated: Coordinated,
+    Resume,
 }
 
 /// Asks about the group, or changes it.
@@ -93,30 +70,32 @@ pub struct ClusterTransfer {
 /// # Errors
 ///
 /// [`Failure`] where the farm does not answer, or refuses.
-pub(crate) async fn run(args: Cluster) -> Result<(), Failure> {
-    match args.verb {
-        ClusterVerb::Status(args) => {
-            let status = ask(&args.coordinated).await?;
-            if args.json { out::line(as_json(&status)) } else { out::print(as_text(&status)) }
+pub(crate) async fn run(Cluster { verb, coordinated, json }: Cluster) -> Result<(), Failure> {
+    let work = async |reach: &Reach| match verb {
+        Verb::Status => {
+            let status = of(reach).await?;
+            if json { out::line(as_json(&status)) } else { out::print(as_text(&status)) }
         }
-        ClusterVerb::Add(args) => {
-            let line = line_to_join(&ask(&args.coordinated).await?);
+        Verb::Add => {
+            let line = line_to_join(&of(reach).await?);
             eprintln!("{}", crate::args::ALIKE);
-            if args.json {
-                return out::line(json!({ "run": line }));
-            }
-            out::line("run this on the new machine, with a directory and an address of its own:")?;
-            out::line(line)
+            let lead = "run this on the new machine, with a directory and an address of its own:";
+            out::answer(json, json!({ "run": line }), format_args!("{lead}\n{line}"))
         }
-        ClusterVerb::Remove(args) => remove(&args).await,
-        ClusterVerb::Transfer(args) => transfer(&args).await,
-        ClusterVerb::CommitUpgrade(coordinated) => upgrade::commit(&coordinated).await,
-        ClusterVerb::Resume(coordinated) => crate::backup::resume(&coordinated).await,
-    }
-}
-
-async fn ask(coordinated: &Coordinated) -> Result<v1::ClusterStatus, Failure> {
-    Reach::farm(coordinated).await?.ask_and_stop(of).await
+        Verb::Remove { replica, force } => remove(reach, replica, force, json).await,
+        Verb::Transfer { replica } => {
+            let moved = ask_to_transfer(reach, replica).await;
+            let leader = moved.map_err(|status| refusal("transfer the leadership", status))?;
+            out::answer(
+                json,
+                json!({ "leader": leader }),
+                format_args!("coordinator {leader} leads"),
+            )
+        }
+        Verb::CommitUpgrade => upgrade::commit(reach, json).await,
+        Verb::Resume => crate::backup::resume(reach, json).await,
+    };
+    Reach::farm(&coordinated).await?.ask_and_stop(work).await
 }
 
 /// The coordinators, as the one that leads sees them.
@@ -129,14 +108,12 @@ pub(crate) async fn of(reach: &Reach) -> Result<v1::ClusterStatus, Failure> {
     reach.ask("ask for the coordinators", &request, ClusterClient::get_cluster_status).await
 }
 
-async fn remove(args: &ClusterRemove) -> Result<(), Failure> {
-    let reach = Reach::farm(&args.coordinated).await?;
-    let request = v1::RemoveReplicaRequest { replica_id: args.replica, force: args.force };
-    let removed =
-        reach.coordinators.call(CHANGE_MAX, &request, ClusterClient::remove_replica).await;
-    reach.stop().await?;
-    removed.map_err(|status| not_removed(status, args.force))?;
-    out::line(format_args!("coordinator {} is out of the group", args.replica))?;
+async fn remove(reach: &Reach, replica_id: u64, force: bool, json: bool) -> Result<(), Failure> {
+    let request = v1::RemoveReplicaRequest { replica_id, force };
+    let removed = reach.coordinators.call(CHANGE_MAX, &request, ClusterClient::remove_replica);
+    removed.await.map_err(|status| not_removed(status, force))?;
+    let said = format!("coordinator {replica_id} is out of the group");
+    out::done(json, &replica_id.to_string(), "removed", said)?;
     eprintln!(
         "note: contexts that are not used, or cannot be written, learn of no other coordinators: see runbooks/voter-missing.md"
     );
@@ -152,14 +129,6 @@ fn not_removed(status: tonic::Status, forced: bool) -> Failure {
         )),
         _ => refusal("remove the coordinator", status),
     }
-}
-
-async fn transfer(args: &ClusterTransfer) -> Result<(), Failure> {
-    let reach = Reach::farm(&args.coordinated).await?;
-    let moved = ask_to_transfer(&reach, args.replica).await;
-    reach.stop().await?;
-    let leader = moved.map_err(|status| refusal("transfer the leadership", status))?;
-    out::line(format_args!("coordinator {leader} leads"))
 }
 
 /// Who leads afterwards. The leader that hands over may be gone before its answer is

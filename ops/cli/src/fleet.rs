@@ -88,18 +88,16 @@ async fn cordon(args: args::AgentNamed, cordoned: bool) -> Result<(), Failure> {
     let request = v1::CordonAgentRequest { name: args.name.clone(), cordoned };
     let what = if cordoned { "cordon the agent" } else { "uncordon the agent" };
     coordinators.ask(what, &request, FleetClient::cordon_agent).await?;
-    let now = if cordoned { "gets no more work" } else { "gets work" };
-    out::line(format_args!("`{}` {now}", args.name))
+    let (done, now) = if cordoned { ("cordoned", "no more work") } else { ("uncordoned", "work") };
+    out::done(args.json, &args.name, done, format!("`{}` gets {now}", args.name))
 }
 
 async fn remove(args: args::AgentNamed) -> Result<(), Failure> {
     let Named { coordinators, .. } = context::require(&args.farm)?;
     let request = v1::RemoveAgentRequest { name: args.name.clone() };
     coordinators.ask("remove the agent", &request, FleetClient::remove_agent).await?;
-    out::line(format_args!(
-        "`{}` is removed: what it runs is stopped, and runs elsewhere",
-        args.name
-    ))
+    let said = format!("`{}` is removed: what it runs is stopped, and runs elsewhere", args.name);
+    out::done(args.json, &args.name, "removed", said)
 }
 
 async fn drain(args: args::Drain) -> Result<(), Failure> {
@@ -110,25 +108,27 @@ async fn drain(args: args::Drain) -> Result<(), Failure> {
             Failure::usage(format!("`{text}` is no time: write 90s, 30m, 2h, or none"))
         })?),
     };
-    let Named { coordinators, .. } = context::require(&args.agent.farm)?;
-    let name = args.agent.name;
+    let args::AgentNamed { name, farm, json } = args.agent;
+    let Named { coordinators, .. } = context::require(&farm)?;
     let request = v1::DrainAgentRequest {
         name: name.clone(),
         request_id: steading_base::uuid(),
         deadline_ms,
     };
     coordinators.ask("drain the agent", &request, FleetClient::drain_agent).await?;
-    out::line(format_args!(
+    let said = format!(
         "`{name}` gets no more work; once `stead agents` says `drained`, its jobs have ended"
-    ))?;
-    if args.monitor {
-        monitor(&coordinators, &name).await?;
+    );
+    if !args.monitor {
+        return out::done(json, &name, "draining", said);
     }
-    Ok(())
+    out::say(json, said)?;
+    monitor(&coordinators, &name, json).await?;
+    out::done(json, &name, "drained", format!("`{name}` is empty"))
 }
 
 /// Says how many jobs are left, until there are none, or somebody ends the drain.
-async fn monitor(coordinators: &Coordinators, name: &str) -> Result<(), Failure> {
+async fn monitor(coordinators: &Coordinators, name: &str, json: bool) -> Result<(), Failure> {
     let mut told = None;
     loop {
         let request =
@@ -143,13 +143,10 @@ async fn monitor(coordinators: &Coordinators, name: &str) -> Result<(), Failure>
                 if told != Some(agent.slots_used) {
                     told = Some(agent.slots_used);
                     let left = crate::text::count(u64::from(agent.slots_used), "job");
-                    out::line(format_args!("`{name}`: {left} left"))?;
+                    out::say(json, format_args!("`{name}`: {left} left"))?;
                 }
             }
-            State::Draining | State::Drained | State::Removed | State::Gone => {
-                out::line(format_args!("`{name}` is empty"))?;
-                return Ok(());
-            }
+            State::Draining | State::Drained | State::Removed | State::Gone => return Ok(()),
             _ => {
                 return Err(Failure::Farm(anyhow::anyhow!("somebody ended the drain of `{name}`")));
             }

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
+use serde_json::json;
 use steading_proto::endpoint::Endpoint;
 use steading_proto::tls::{self, EnrollError, JoinToken};
 
@@ -83,11 +84,14 @@ pub(crate) async fn run(args: args::Login) -> Result<(), Failure> {
     let context = Context { coordinators: endpoints, identity: Some(beside(&path, &identity)) };
     context::store(&path, &context).map_err(Failure::of_named)?;
     crate::door::tokens(&path, Some(&args.token))?;
+    let (name, file) = (id.rsplit('/').next().unwrap_or(&id), path.display());
     // For scripts: people are told below.
-    if !std::io::IsTerminal::is_terminal(&std::io::stdout()) {
+    if args.json {
+        let (file, all) = (file.to_string(), context.coordinators);
+        out::line(json!({ "id": id, "name": name, "context": file, "coordinators": all }))?;
+    } else if !std::io::IsTerminal::is_terminal(&std::io::stdout()) {
         out::line(&id)?;
     }
-    let (name, file) = (id.rsplit('/').next().unwrap_or(&id), path.display());
     out::tell(format!("logged in as `{name}`, to {known}; kept in `{file}`\n"));
     if let Some(before) = before {
         let before = before.rsplit('/').next().unwrap_or_default();

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use anyhow::Context as _;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use serde_json::{Value, json};
 use tokio::sync::watch;
 
 use crate::exit::Failure;
@@ -99,4 +100,36 @@ pub fn table(rows: &[Vec<String>], spare: &[&str], without: &str) -> Result<(), 
 /// As [`print`].
 pub fn line(text: impl std::fmt::Display) -> Result<(), Failure> {
     print(format_args!("{text}\n"))
+}
+
+/// Writes a line for people: to stdout, unless that is a program's, which asked for JSON.
+///
+/// # Errors
+///
+/// As [`print`].
+pub fn say(as_json: bool, text: impl std::fmt::Display) -> Result<(), Failure> {
+    if !as_json {
+        return line(text);
+    }
+    eprintln!("{text}");
+    Ok(())
+}
+
+/// Writes what [`say`] does, and for a program the object.
+///
+/// # Errors
+///
+/// As [`print`].
+pub fn answer(as_json: bool, object: Value, text: impl std::fmt::Display) -> Result<(), Failure> {
+    say(as_json, text)?;
+    if as_json { line(object) } else { Ok(()) }
+}
+
+/// The [`answer`] of a verb that did one thing to what has that name. `done`: as `removed`.
+///
+/// # Errors
+///
+/// As [`print`].
+pub fn done(as_json: bool, name: &str, done: &str, text: String) -> Result<(), Failure> {
+    answer(as_json, json!({ "name": name, "done": done }), text)
 }

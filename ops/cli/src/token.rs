@@ -35,7 +35,8 @@ pub(crate) async fn run(args: args::Token) -> Result<(), Failure> {
                 farm.ask(what, &v1::ListTokensRequest {}, IdentitiesClient::list_tokens).await?;
             let revoked = farm.call(FIRST_ANSWER_MAX, &request, IdentitiesClient::revoke_token);
             gone(what, all.tokens.iter().any(|it| it.id == args.id), revoked.await)?;
-            out::line(format_args!("token {} lets nobody in any more", args.id))
+            let said = format!("token {} lets nobody in any more", args.id);
+            out::done(args.json, &args.id, "revoked", said)
         }
     }
 }
@@ -168,7 +169,7 @@ pub(crate) async fn deny(args: args::Deny) -> Result<(), Failure> {
         v1::DenyRequest { subject: subject.clone(), reason: args.reason, force: args.force };
     let denied = reach(&args.farm)?.call(FIRST_ANSWER_MAX, &request, IdentitiesClient::deny).await;
     denied.map_err(|status| refusal("deny the member", status))?;
-    out::line(format_args!("{subject} is denied"))?;
+    out::done(args.json, &subject, "denied", format!("{subject} is denied"))?;
     if subject.starts_with("serial:") {
         eprintln!(
             "hint: that keeps this certificate out, and not the key that it is of: who has an older \
@@ -205,7 +206,7 @@ pub(crate) async fn allow(args: args::Allow) -> Result<(), Failure> {
     let is_meant = |it: &v1::Denial| it.subject == args.subject || it.subject.ends_with(&short);
     let allowed = farm.call(FIRST_ANSWER_MAX, &request, IdentitiesClient::allow);
     gone(what, all.denials.iter().any(is_meant), allowed.await)?;
-    out::line(format_args!("{} is allowed again", args.subject))
+    out::done(args.json, &args.subject, "allowed", format!("{} is allowed again", args.subject))
 }
 
 fn reach(farm: &args::Farm) -> Result<Coordinators, Failure> {

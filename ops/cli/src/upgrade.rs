@@ -3,7 +3,6 @@
 use steading_proto::v1;
 use steading_proto::v1::cluster_client::ClusterClient;
 
-use crate::args::Coordinated;
 use crate::connect::{FIRST_ANSWER_MAX, refusal};
 use crate::exit::Failure;
 use crate::out;
@@ -15,17 +14,14 @@ use crate::text::date;
 /// # Errors
 ///
 /// [`Failure`] where the farm does not answer, or a coordinator is of the older version.
-pub(crate) async fn commit(coordinated: &Coordinated) -> Result<(), Failure> {
-    let reach = Reach::farm(coordinated).await?;
+pub(crate) async fn commit(reach: &Reach, json: bool) -> Result<(), Failure> {
     let request = v1::CommitUpgradeRequest {};
     let committed =
         reach.coordinators.call(FIRST_ANSWER_MAX, &request, ClusterClient::commit_upgrade).await;
-    reach.stop().await?;
-    let committed = committed.map_err(|status| refusal("commit the upgrade", status))?;
-    out::line(format_args!(
-        "the farm is at feature level {}: no version that knows less starts any more",
-        committed.feature_level
-    ))
+    let level = committed.map_err(|status| refusal("commit the upgrade", status))?.feature_level;
+    let said =
+        format!("the farm is at feature level {level}: no version that knows less starts any more");
+    out::answer(json, serde_json::json!({ "feature_level": level }), said)
 }
 
 /// One line for people, without its end.

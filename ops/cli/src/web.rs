@@ -20,18 +20,25 @@ pub struct Web {
     /// Print a token for programs instead: with `Authorization: Bearer TOKEN` and `?json` each address is JSON, for twelve hours
     #[arg(long, conflicts_with = "to")]
     pub token: bool,
+    /// One JSON object
+    #[arg(long)]
+    pub json: bool,
     #[command(flatten)]
     pub coordinated: Coordinated,
 }
 
 /// Prints a link that signs the caller in on the page.
-pub(crate) async fn run(Web { to, token, coordinated }: Web) -> Result<(), Failure> {
+pub(crate) async fn run(Web { to, token, json, coordinated }: Web) -> Result<(), Failure> {
     let to = match to {
         Some(path) if path.starts_with('/') => format!("?to={path}"),
         Some(run) => format!("?to=/runs/{}", run_id(&run)?.counter()),
         None => String::new(),
     };
     let invited = invite(&Reach::farm(&coordinated).await?, token).await?;
+    if json {
+        let (link, token) = (invited.link + &to, token.then_some(invited.token));
+        return out::line(serde_json::json!({ "link": link, "token": token }));
+    }
     if token {
         eprintln!("this token is you at {} for twelve hours", clean(&invited.link));
         return out::line(clean(&invited.token));

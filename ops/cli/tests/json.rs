@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
+use steading_core::FEATURE_LEVEL;
 
 use crate::farm::Farm;
 use crate::support::{Place, Said, wait_for};
@@ -119,11 +120,63 @@ fn a_script_of_an_operator_learns_what_it_has_changed_and_kept() {
     let denied = run("deny --list --json").json();
     is_as_told(&denied, "`deny --list`");
     // Without TLS the cluster has no name.
-    run("deny client/ada --force");
+    let check = |words: &str, name: &str, done: &str| {
+        let said = run(&format!("{words} --json")).json();
+        is_as_told(&said, "Verbs that do one thing");
+        assert_eq!([&said["name"], &said["done"]], [name, done]);
+    };
+    check("deny client/ada --force", "client/ada", "denied");
     run("deny --list --json").said(r#""subject":"client/ada""#);
-    run("allow client/ada");
+    check("allow client/ada", "client/ada", "allowed");
+    let agent = run("agents --json").json()["name"].as_str().unwrap().to_owned();
+    for (verb, done) in [
+        ("cordon", "cordoned"),
+        ("drain", "draining"),
+        ("uncordon", "uncordoned"),
+        ("drain --monitor", "drained"),
+        ("remove", "removed"),
+    ] {
+        check(&format!("agent {verb} {agent}"), &agent, done);
+    }
+    assert_eq!(run("cluster resume --json").json(), json!({"was_held": false}));
+    assert_eq!(
+        run("cluster commit-upgrade --json").json(),
+        json!({"feature_level": FEATURE_LEVEL})
+    );
+
+    let alone = |words: &str| place.run(&Vec::from_iter(words.split(' '))).ended(0).json();
+    let restored = alone("restore kept --keys kept.keys --data-dir new --json");
+    is_as_told(&restored, "`restore`, `recover`");
+    assert_eq!([&restored["from_cluster"], &restored["held"]], [&backup["cluster"], &json!(true)]);
+    let shown = alone("recover --data-dir new --show --json");
+    is_as_told(&shown, "`recover --show`");
+    let recovered = alone("recover --data-dir new --i-accept-data-loss --json");
+    assert_eq!([&shown["cluster"], &recovered["from_cluster"]], [&restored["cluster"]; 2]);
+    assert_eq!(recovered["held"], true);
     assert_eq!(denied["reason"], "left");
     run(&format!("allow {}", denied["subject"].as_str().unwrap()));
+}
+
+#[test]
+fn a_script_gets_in_and_lets_others_in() {
+    let farm = crate::identity::Farm::start();
+    let run = |words: &str| farm.place.run(&Vec::from_iter(words.split(' '))).ended(0);
+    let token = farm.token(&["--role", "admin", "--name", "ada"]);
+    let login =
+        run(&format!("login --token {token} --coordinator {} --json", farm.endpoint)).json();
+    is_as_told(&login, "`login`");
+    assert_eq!([&login["name"], &login["coordinators"][0]], ["ada", &farm.endpoint]);
+    let id = run("token create --json").json()["id"].as_str().unwrap().to_owned();
+    assert_eq!(
+        run(&format!("token revoke {id} --json")).json(),
+        json!({"name": id, "done": "revoked"})
+    );
+    let keys = lines(&run("keys rotate --releases --json"));
+    assert_eq!(keys, lines(&run("keys export --json")));
+    assert_eq!(
+        String::from_iter(keys.iter().map(|it| it["pem"].as_str().unwrap())),
+        run("keys export").out
+    );
 }
 
 #[test]

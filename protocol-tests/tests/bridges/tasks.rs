@@ -62,7 +62,8 @@ fn a_job_gets_what_its_forge_gives_and_nothing_of_the_projects_and_the_forge_hea
         let (ended, log) = forge.ended(forge.queue_with("org", &job, |_| ()));
         assert!(ended == result && log.contains(said), "{job}: {ended}, {log}");
     }
-    ok(&farm, &["bridge", "remove", "org"]);
+    let removed = ok(&farm, &["bridge", "remove", "org", "--json"]);
+    assert_eq!(serde_json::from_str::<serde_json::Value>(&removed).unwrap()["removed"], true);
     bridge_when(&farm, serde_json::Value::is_null);
     assert!(forge.state.lock().runners.is_empty());
 }

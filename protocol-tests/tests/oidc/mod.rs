@@ -103,7 +103,8 @@ fn whoever_leads_signs_with_a_published_key_also_after_a_rotation_and_a_restore(
     let first = signer(&farm, &source);
 
     // The next key is out a day before it signs. Who joined later than the first was made has it.
-    well(&farm.output(&["keys", "rotate", "site"]));
+    let rotated = farm.stead(&["keys", "rotate", "site", "--json"]);
+    assert_eq!(rotated, farm.stead(&["keys", "list", "--json"]));
     assert_eq!(published(&farm).len(), 2);
     farm.terminate(0);
     assert_eq!(signer(&farm, &source), first);

@@ -63,7 +63,8 @@ fn a_token_with_the_right_claims_stands_for_a_name_and_nothing_else_does() {
 
     // The system has changed its key.
     std::fs::write(farm.farm().dir().join("jwks"), other_key.jwks().to_string()).unwrap();
-    well(&farm.output(&["issuer", "refresh", &system.url, "--keys", "jwks"]));
+    let refreshed = farm.stead(&["issuer", "refresh", &system.url, "--keys", "jwks", "--json"]);
+    assert_eq!(refreshed.trim(), json!({"url": system.url, "key_ids": ["1"]}).to_string());
     assert!(said(&with(good())).contains(REFUSED));
     let good = || other_key.token(&audience, json!({}));
     well(&with(good()));
@@ -72,7 +73,8 @@ fn a_token_with_the_right_claims_stands_for_a_name_and_nothing_else_does() {
     assert!(said(&with(good())).contains(REFUSED));
     well(&farm.output(&["allow", "client/ci"]));
     well(&with(good()));
-    well(&farm.output(&["issuer", "remove", "ci"]));
+    let removed = farm.stead(&["issuer", "remove", "ci", "--json"]);
+    assert_eq!(removed.trim(), json!({"name": "ci", "done": "removed"}).to_string());
     (0..11).for_each(|_| assert!(said(&with(good())).contains(REFUSED)));
     // However often its neighbours on the runner fail, a job with a good token gets in.
     system.add_to(&farm, &[]);

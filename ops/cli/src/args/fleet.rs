@@ -36,6 +36,9 @@ pub struct AgentNamed {
     pub name: String,
     #[command(flatten)]
     pub farm: Farm,
+    /// One JSON object
+    #[arg(long)]
+    pub json: bool,
 }
 
 #[derive(Args, Debug)]

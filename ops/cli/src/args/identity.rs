@@ -21,6 +21,9 @@ pub struct Login {
     /// [default: what STEADING_CONTEXT names, if that is not there yet; without it ~/.config/steading/context.json]
     #[arg(long, value_name = "FILE")]
     pub context: Option<PathBuf>,
+    /// One JSON object
+    #[arg(long)]
+    pub json: bool,
 }
 
 #[derive(Args, Debug)]
@@ -94,6 +97,9 @@ pub struct TokenList {
 pub struct TokenRevoke {
     /// The token, or its part before the first dot
     pub id: String,
+    /// One JSON object
+    #[arg(long)]
+    pub json: bool,
     #[command(flatten)]
     pub farm: Farm,
 }
@@ -112,8 +118,8 @@ pub struct Deny {
     /// Show who is denied, and why
     #[arg(long, conflicts_with_all = ["subject", "reason", "force"])]
     pub list: bool,
-    /// With --list: one JSON object per line
-    #[arg(long, conflicts_with = "subject")]
+    /// One JSON object per line
+    #[arg(long)]
     pub json: bool,
     #[command(flatten)]
     pub farm: Farm,
@@ -123,6 +129,9 @@ pub struct Deny {
 pub struct Allow {
     /// As it was denied
     pub subject: String,
+    /// One JSON object
+    #[arg(long)]
+    pub json: bool,
     #[command(flatten)]
     pub farm: Farm,
 }

@@ -13,7 +13,7 @@ pub struct Backup {
     /// Also write the key that opens submitted secrets, to FILE.keys
     #[arg(long)]
     pub include_keys: bool,
-    /// Print one JSON object
+    /// One JSON object
     #[arg(long)]
     pub json: bool,
     /// Where it goes; none may be there
@@ -45,6 +45,9 @@ pub struct Restore {
     /// The old farm's coordinators end and start no more, wherever they see this object store. Not for a drill
     #[arg(long, requires = "object_store")]
     pub take_over: bool,
+    /// One JSON object
+    #[arg(long)]
+    pub json: bool,
 }
 
 #[derive(Args, Debug)]
@@ -58,4 +61,7 @@ pub struct Recover {
     /// What only the lost coordinators had is lost
     #[arg(long)]
     pub i_accept_data_loss: bool,
+    /// One JSON object
+    #[arg(long)]
+    pub json: bool,
 }

@@ -21,6 +21,11 @@ use crate::{curl, given, out, pairs};
 pub struct Issuer {
     #[command(subcommand)]
     verb: Verb,
+    #[command(flatten)]
+    farm: Farm,
+    /// One JSON object per line
+    #[arg(long, global = true)]
+    json: bool,
 }
 
 #[derive(Debug, Subcommand)]
@@ -28,13 +33,7 @@ enum Verb {
     /// Let tokens with these claims stand for a client; replaces what had the name
     Add(Add),
     /// List them, and what their holders know the farm by
-    List {
-        /// One JSON object per line
-        #[arg(long)]
-        json: bool,
-        #[command(flatten)]
-        farm: Farm,
-    },
+    List,
     /// Take the keys that a system signs with now, for all that have its URL
     Refresh {
         /// As it was added
@@ -42,15 +41,11 @@ enum Verb {
         /// A file with them (JWKS) [default: fetched from the URL, by curl]
         #[arg(long, value_name = "FILE")]
         keys: Option<PathBuf>,
-        #[command(flatten)]
-        farm: Farm,
     },
     /// Let nobody in by it any more. Who is in stays for some minutes: `stead deny --force client/NAME` ends that
     Remove {
         /// As it was added
         name: String,
-        #[command(flatten)]
-        farm: Farm,
     },
 }
 
@@ -77,8 +72,6 @@ struct Add {
     /// For how long one lets in, 15m at most
     #[arg(long, value_name = "DURATION", default_value = "15m")]
     ttl: String,
-    #[command(flatten)]
-    farm: Farm,
 }
 
 /// Adds, lists, refreshes or removes issuers.
@@ -86,31 +79,32 @@ struct Add {
 /// # Errors
 ///
 /// [`Failure`] where the keys cannot be had, or the farm refuses.
-pub(crate) async fn run(args: Issuer) -> Result<(), Failure> {
-    match args.verb {
-        Verb::Add(args) => add(args).await,
-        Verb::List { json, farm } => {
+pub(crate) async fn run(Issuer { verb, farm, json }: Issuer) -> Result<(), Failure> {
+    match verb {
+        Verb::Add(args) => add(args, &farm, json).await,
+        Verb::List => {
             let request = v1::ListIssuersRequest {};
             list(ask(&farm, "list the issuers", &request, OidcClient::list_issuers).await?, json)
         }
-        Verb::Refresh { url, keys, farm } => {
+        Verb::Refresh { url, keys } => {
             let jwks = jwks(&url, keys.as_deref()).await.map_err(Failure::Usage)?;
             let request = v1::SetIssuerKeysRequest { url: url.clone(), jwks };
             let all =
                 ask(&farm, "set the keys", &request, OidcClient::set_issuer_keys).await?.issuers;
-            let keys = all.values().find(|it| it.url == url).map_or(0, |it| it.key_ids.len());
-            out::line(format_args!("{url} has {}", text::count(keys as u64, "key")))
+            let ids = all.into_values().find(|it| it.url == url).unwrap_or_default().key_ids;
+            let said = format!("{url} has {}", text::count(ids.len() as u64, "key"));
+            out::answer(json, json!({ "url": url, "key_ids": ids }), said)
         }
-        Verb::Remove { name, farm } => {
+        Verb::Remove { name } => {
             let request = v1::SetIssuerRequest { name: name.clone(), ..Default::default() };
             let removed = client(&farm)?.set_issuer(request).await;
             removed.map_err(|status| in_doubt("remove the issuer", status, "stead issuer list"))?;
-            out::line(format_args!("{name} lets nobody in any more"))
+            out::done(json, &name, "removed", format!("{name} lets nobody in any more"))
         }
     }
 }
 
-async fn add(args: Add) -> Result<(), Failure> {
+async fn add(args: Add, farm: &Farm, json: bool) -> Result<(), Failure> {
     let claims = pairs::read("claim", &args.claims)?;
     if claims.len() < args.claims.len() {
         return Err(Failure::usage("a claim has one value\n  hint: add an issuer for each"));
@@ -128,7 +122,12 @@ async fn add(args: Add) -> Result<(), Failure> {
         ..Default::default()
     };
     let request = v1::SetIssuerRequest { name, issuer: Some(issuer), jwks };
-    let pin = ask(&args.farm, "add the issuer", &request, OidcClient::set_issuer).await?.pin;
+    let mut all = ask(farm, "add the issuer", &request, OidcClient::set_issuer).await?;
+    if json {
+        all.issuers.retain(|name, _| *name == request.name);
+        return list(all, json);
+    }
+    let pin = all.pin;
     eprintln!("such tokens stand for `{stands_for}`. Jobs say this, and STEADING_COORDINATOR:");
     out::line(format_args!("STEADING_PIN={}", clean(&pin)))?;
     if !audience.is_empty() && pin.parse().map(audience_of).as_ref() != Ok(&audience) {

@@ -19,6 +19,11 @@ use crate::text::{self, clean, row};
 pub struct Keys {
     #[command(subcommand)]
     verb: Verb,
+    #[command(flatten)]
+    farm: Farm,
+    /// One JSON object per line
+    #[arg(long, global = true)]
+    json: bool,
 }
 
 #[derive(Debug, Subcommand)]
@@ -27,22 +32,11 @@ enum Verb {
     Publish {
         /// What is served at that URL; `.well-known` is made in it
         dir: PathBuf,
-        #[command(flatten)]
-        farm: Farm,
     },
     /// List the keys, and when each signs
-    List {
-        /// One JSON object per line
-        #[arg(long)]
-        json: bool,
-        #[command(flatten)]
-        farm: Farm,
-    },
+    List,
     /// Print the public keys that sign releases, as PEM, the newest first: for `stead verify --key` and cosign
-    Export {
-        #[command(flatten)]
-        farm: Farm,
-    },
+    Export,
     /// Make a key that signs identity tokens from tomorrow on, and publish it; or one that signs releases from now on
     Rotate {
         /// As for `publish`
@@ -58,8 +52,6 @@ enum Verb {
         /// refuse jobs until they have fetched it
         #[arg(long)]
         now: bool,
-        #[command(flatten)]
-        farm: Farm,
     },
 }
 
@@ -68,29 +60,28 @@ enum Verb {
 /// # Errors
 ///
 /// [`Failure`] where the farm refuses, or nothing can be written.
-pub(crate) async fn run(args: Keys) -> Result<(), Failure> {
-    let get =
-        async |farm| ask(farm, "read the keys", &v1::GetKeysRequest {}, OidcClient::get_keys).await;
-    match &args.verb {
-        Verb::Publish { dir, farm } => publish(&get(farm).await?, dir),
-        Verb::List { json, farm } => list(&get(farm).await?, *json),
-        Verb::Export { farm } => crate::promotion::export_keys(farm).await,
-        Verb::Rotate { dir: None, stolen_since, farm, .. } => {
-            crate::promotion::rotate_key(farm, *stolen_since).await
+pub(crate) async fn run(Keys { verb, farm, json }: Keys) -> Result<(), Failure> {
+    let get = || ask(&farm, "read the keys", &v1::GetKeysRequest {}, OidcClient::get_keys);
+    match &verb {
+        Verb::Publish { dir } => publish(&get().await?, dir, json),
+        Verb::List => list(&get().await?, json),
+        Verb::Export => crate::promotion::export_keys(&farm, json).await,
+        Verb::Rotate { dir: None, stolen_since, .. } => {
+            crate::promotion::rotate_key(&farm, *stolen_since, json).await
         }
-        Verb::Rotate { dir: Some(dir), now, farm, .. } => {
+        Verb::Rotate { dir: Some(dir), now, .. } => {
             // First: no key is to sign that could not be published.
-            publish_quietly(&get(farm).await?, dir)?;
-            let keys = client(farm)?.rotate_keys(v1::RotateKeysRequest { now: *now }).await;
+            publish_quietly(&get().await?, dir)?;
+            let keys = client(&farm)?.rotate_keys(v1::RotateKeysRequest { now: *now }).await;
             let keys = keys.map_err(|it| in_doubt("rotate the keys", it, "stead keys list"))?;
-            publish(keys.get_ref(), dir)
+            publish(keys.get_ref(), dir, json)
         }
     }
 }
 
-fn publish(keys: &v1::Keys, dir: &Path) -> Result<(), Failure> {
+fn publish(keys: &v1::Keys, dir: &Path, json: bool) -> Result<(), Failure> {
     publish_quietly(keys, dir)?;
-    list(keys, false)?;
+    list(keys, json)?;
     let (dir, issuer) = (dir.display(), clean(&keys.issuer));
     eprintln!("serve `{dir}/.well-known` as {issuer}/.well-known, with the type application/json");
     Ok(())

@@ -11,19 +11,23 @@ use crate::text::date;
 use crate::{context, out};
 
 /// Prints those that were not stolen, the newest first: some verifiers read only one.
-pub(crate) async fn export_keys(farm: &Farm) -> Result<(), Failure> {
-    print(&keys(&Reach::from(context::require(farm)?)).await?)
+pub(crate) async fn export_keys(farm: &Farm, json: bool) -> Result<(), Failure> {
+    print(&keys(&Reach::from(context::require(farm)?)).await?, json)
 }
 
 /// Makes a key that signs from now on, and prints the same.
-pub(crate) async fn rotate_key(farm: &Farm, stolen_since_ms: Option<u64>) -> Result<(), Failure> {
+pub(crate) async fn rotate_key(
+    farm: &Farm,
+    stolen_since_ms: Option<u64>,
+    json: bool,
+) -> Result<(), Failure> {
     let farm = Reach::from(context::require(farm)?);
     let request = v1::RotateReleaseKeyRequest { stolen_since_ms };
     let all = farm.ask("rotate the key", &request, PromotionClient::rotate_release_key).await?.keys;
     eprintln!(
         "hand these out. `stead release get` signs with the new key, and `stead release attach` tells registries"
     );
-    print(&all)
+    print(&all, json)
 }
 
 pub(super) async fn keys(farm: &Reach) -> Result<Vec<v1::release_keys::Key>, Failure> {
@@ -32,7 +36,7 @@ pub(super) async fn keys(farm: &Reach) -> Result<Vec<v1::release_keys::Key>, Fai
     Ok(all.await?.keys)
 }
 
-fn print(all: &[v1::release_keys::Key]) -> Result<(), Failure> {
+fn print(all: &[v1::release_keys::Key], json: bool) -> Result<(), Failure> {
     for key in all.iter().rev() {
         match key.stolen_since_ms {
             Some(ms) => eprintln!(
@@ -40,6 +44,9 @@ fn print(all: &[v1::release_keys::Key]) -> Result<(), Failure> {
                 key.id,
                 date(ms)
             ),
+            None if json => {
+                out::line(serde_json::json!({ "id": key.id, "pem": pem(&key.public) }))?
+            }
             None => out::print(pem(&key.public))?,
         }
     }

@@ -18,6 +18,21 @@ fn a_verbs_own_help_begins_with_its_line_in_the_list_of_all() {
 }
 
 #[test]
+fn a_verb_has_json_unless_it_serves_or_prints_something_else() {
+    fn without(verb: &clap::Command, above: &str) -> Vec<String> {
+        let name = format!("{above} {}", verb.get_name());
+        let below = Vec::from_iter(verb.get_subcommands().filter(|it| it.get_name() != "help"));
+        let has = verb.get_arguments().any(|it| it.get_long() == Some("json"));
+        let lacks = (below.is_empty() && !has).then(|| name.clone());
+        below.into_iter().flat_map(|it| without(it, &name)).chain(lacks).collect()
+    }
+    let mut all = Cli::command();
+    all.build();
+    let without = without(&all, "").concat().replace(" stead", "");
+    assert_eq!(without, " expr coordinator logs audit door dev completions man");
+}
+
+#[test]
 fn what_is_valid_parses_and_what_is_not_is_bad_usage() {
     let valid = [
         "run",
