@@ -42,8 +42,8 @@ pub use pipeline::{
     Need, Node, Pipeline, RunsOn, Strategy, Trigger,
 };
 pub use plan::{
-    Alone, Deploys, Group, Part, Plan, PlannedJob, Queued, RunName, Site, Submission, Verdict,
-    dependencies, is_called_by_attempt, needs_new_plan, plan, run_group, run_name,
+    Alone, Deploys, Fate, Group, Part, Plan, PlannedJob, Queued, RunName, Site, Submission,
+    Verdict, dependencies, is_called_by_attempt, needs_new_plan, plan, run_group, run_name,
 };
 pub use rights::{CacheMode, Level, Permissions};
 pub use stored::{StoredSpec, StoredSpecError};

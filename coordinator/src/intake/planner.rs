@@ -19,7 +19,7 @@ use steading_core::{
 use steading_model::limits::{JOBS_PER_PROPOSAL_MAX, NAME_BYTES_MAX, head};
 use steading_model::{Conclusion, FailureClass, JobId, RunId};
 use steading_pipeline::job::EndedJob;
-use steading_pipeline::{RunName, Site, Verdict};
+use steading_pipeline::{Fate, RunName, Site, Verdict};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -242,8 +242,12 @@ fn plan_run(
     let parsed = documents.submission(&run.definition.submission)?;
     let results = results_of(documents, state, run.id)?;
     let (id, queued) = (run.id.counter().to_string(), crate::retry::queued(state, run));
+    let fates = Vec::from_iter(state.jobs_of(run.id).map(|job| {
+        let skipped = job.outcome().filter(|it| it.conclusion == Conclusion::Skipped);
+        Fate { key: &job.definition.key, skipped: skipped.map(|it| &*it.message) }
+    }));
     let submission = steading_pipeline::Submission {
-        run: Some(RunName { id: &id, attempt: run.retries + 1, queued: &queued }),
+        run: Some(RunName { id: &id, attempt: run.retries + 1, queued: &queued, fates: &fates }),
         jobs: run.counts.total as usize,
         cancelled: run.cancel.is_some(),
         ..submission(&parsed, documents.all().site())

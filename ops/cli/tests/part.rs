@@ -153,6 +153,28 @@ fn a_farm_runs_a_part_so_that_a_leg_for_windows_holds_nothing_up() {
 }
 
 #[test]
+fn a_part_of_which_nothing_ran_is_a_failure_to_everybody_who_asks_the_farm() {
+    let (farm, place) = (Farm::start(), Place::empty());
+    let lib = format!("on: workflow_call\njobs: {{win: {}}}", job("{os: [w]}"));
+    place.write(".github/workflows/lib.yml", lib);
+    let (build, call) = (
+        job("{os: [l, w]}").replace("host", "self-hosted"),
+        "{needs: build, uses: ./.github/workflows/lib.yml}",
+    );
+    place.write(
+        ".github/workflows/two.yml",
+        format!("on: push\njobs: {{build: {build}, call: {call}}}"),
+    );
+    let ask = |words: &str| {
+        place.run(&Vec::from_iter(words.split(' ').chain(["--coordinator", &farm.endpoint])))
+    };
+    ask("submit two --wait --job call --matrix os=l").ended(1).said("`call/win` is left out");
+    assert_eq!(ask("runs --json").json()["state"], "failure");
+    ask("retry 1").ended(0);
+    ask("watch 1").ended(1).said("`call` does not run");
+}
+
+#[test]
 fn a_value_means_the_legs_that_have_it_and_a_slip_leaves_no_run_that_succeeds() {
     let place = Place::empty();
     let (both, win) = (job("{os: [l, w]}"), job("{os: [w], v: ['${{ github.event_name }}']}"));
@@ -196,9 +218,13 @@ fn a_slip_that_only_an_expression_could_show_lets_nothing_deploy() {
     check(&place, "--matrix os=a --matrix os=c", 0, "build0 ship0 test0 test1", "");
     check(&place, "--matrix os=typo", 1, "", "it has `os=a`, `os=b`");
     check(&place, "--matrix os=a --matrix os=typo", 1, "build0", "no leg has `os=typo`");
-    check(&place, "--job ship --matrix so=a", 1, "build0 build1", "no leg has a `so`");
+    check(&place, "--job test --matrix so=a", 1, "build0 build1", "no leg has a `so`");
     // The job that might have it may never be due, or too late.
-    check(&place, "--matrix so=a", 2, "", "say with `--job`");
+    for words in ["--matrix so=a", "--job ship --matrix so=a"] {
+        check(&place, words, 2, "", "name only that job with `--job`");
+    }
+    place.replace(".github/workflows/ci.yml", "needs: build,", "needs: build, if: false,");
+    check(&place, "--job test --matrix so=a", 1, "build0 build1", "might have `so=a`");
 }
 
 #[test]
@@ -213,7 +239,8 @@ fn what_was_asked_for_runs_or_the_run_fails_and_no_deploy_goes_without_its_tests
     let (linux, win, call) =
         (job("{os: [l]}"), job("{os: [w]}"), "{uses: ./.github/workflows/lib.yml}");
     write("ci", format!("linux: {linux}, win: {}", with("needs: linux", &win)));
-    check(&place, "--matrix os=w", 1, "lint0", "cannot do without it; it has `os=l`");
+    check(&place, "--matrix os=w", 1, "lint0", "no leg with `os=w` runs: `linux` is left out");
+    place.run(&["retry"]).ended(1).said("no leg with `os=w` runs");
     check(&place, "--matrix os=l", 0, "lint0 linux0", "");
     write("ci", format!("test: {}", job("{os: [l, w], exclude: [os: w]}")));
     check(&place, "--matrix os=w", 1, "lint0", "it has `os=l`");
@@ -222,7 +249,10 @@ fn what_was_asked_for_runs_or_the_run_fails_and_no_deploy_goes_without_its_tests
 
     write("lib", format!("linux: {linux}, win: {win}"));
     write("ci", format!("call: {call}, win: {}", with("needs: call", &win)));
-    check(&place, "--matrix os=w", 1, "lint0 lint0 win0", "cannot do without it");
+    check(&place, "--job win --matrix os=w", 1, "lint0 win0", "`win` does not run: `call/linux`");
+    // A leg with the value has run.
+    check(&place, "--matrix os=w", 0, "lint0 lint0 win0", "needs `call`, which was skipped");
+    check(&place, "--job call --matrix os=w", 0, "lint0 win0", "");
     // That legs of a call wait for one another does not make its jobs needed.
     write(
         "ci",
@@ -251,11 +281,16 @@ fn a_job_that_this_machine_leaves_out_is_not_excused_by_others() {
     let write =
         |jobs| place.write(".github/workflows/ci.yml", format!("on: push\njobs: {{{jobs}}}"));
     write(format!("off: {off}, win: {win}, build: {build}, gated: {gated}"));
-    check(&place, "--job win", 2, "", "`win` does not run here");
-    check(&place, "--job build --job win", 1, "", "it does not run here");
+    check(&place, "--job win", 2, "", "`win` does not run: `win` is left out");
+    check(&place, "--job build --job win", 1, "", "`win` does not run");
+    place.run(&["retry"]).ended(1);
     check(&place, "--job gated --job off", 0, "", "");
+    let both = job("runs-on: '${{ matrix.os }}', strategy: {matrix: {os: [host, windows-latest]}}");
+    write(format!("off: {off}, gated: {gated}, both: {both}"));
+    check(&place, "--job gated --job both", 0, "", "");
+    check(&place, "--matrix os=windows-latest", 2, "", "no leg with `os=windows-latest` runs");
     write(format!("off: {off}, win: {win}"));
-    place.run(&["run"]).ended(2).said("no job runs here: it runs on `windows-latest`");
+    place.run(&["run"]).ended(2).said("no job runs here: `win` is left out, for it runs on");
 }
 
 /// It prints its id and the number of its leg.

@@ -45,10 +45,13 @@ fn a_run_is_not_green_for_what_the_job_needs_that_was_asked_for() {
     let place = Place::empty();
     place.write("p.yml", PIPELINE);
     place.run(&["run", "p.yml", "--job", "test"]).ended(0);
-    place.run(&["run", "p.yml", "--job", "release"]).ended(1).said("it does not run here");
+    place
+        .run(&["run", "p.yml", "--job", "release"])
+        .ended(1)
+        .said("`release` does not run: `test` is left out");
     assert_eq!(place.run(&["runs", "-n", "1", "--json"]).json()["state"], "failure");
     let offered = "--matrix os=ubuntu-latest";
-    place.run(&["run", "p.yml"]).ended(0).said(&format!("`{offered}` leaves the other legs out"));
+    place.run(&["run", "p.yml"]).ended(0).said(&format!("with `{offered}` its other legs"));
     let words = Vec::from_iter(["run", "p.yml", "-v"].into_iter().chain(offered.split(' ')));
     place.run(&words).ended(0).said("| released");
     place.replace("p.yml", "  test:\n", "  test:\n    if: false\n");

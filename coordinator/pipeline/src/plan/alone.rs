@@ -1,18 +1,18 @@
-//! What a person's machine leaves out, and when a run cannot do without that.
+//! What a person's machine leaves out.
 
 use std::collections::BTreeSet;
 
 use super::part::written;
 use super::planner::Planner;
-use super::{IF_IS_FALSE, PlannedJob, Site, Verdict};
+use super::{Site, Verdict};
 use crate::expression::fold_case;
 use crate::job::OWN_LABELS;
 use crate::parse::meant_by;
 use crate::pipeline::Job;
 
 /// How the reasons begin for which a job is left out.
-const DEPLOYS_TO: &str = "it deploys to";
-const RUNS_ON: &str = "it runs on";
+pub(super) const DEPLOYS_TO: &str = "it deploys to";
+pub(super) const RUNS_ON: &str = "it runs on";
 
 impl Planner<'_> {
     /// What to do on a person's machine with a job whose environment they have not named.
@@ -57,53 +57,7 @@ impl Planner<'_> {
         let (own, others): (BTreeSet<_>, _) = written(need, key).into_iter().partition(is_own);
         let words = Vec::from_iter(own.iter().map(|value| format!("--matrix {key}={value}")));
         let helps = !own.is_empty() && !others.is_empty() && self.submission.part.matrix.is_empty();
-        helps.then(|| format!("; `{}` leaves the other legs out, and runs this", words.join(" ")))
-    }
-
-    /// Lets no run succeed in which all was skipped, or a job that was asked for by its id, where this machine has left
-    /// something out. `jobs`: a plan; what runs nothing is decided in one. `has_left_out`: of all plans so far.
-    ///
-    /// # Errors
-    ///
-    /// Nothing has run, and nothing will. Otherwise that job fails.
-    pub(super) fn check_has_run(
-        &self,
-        jobs: &mut [PlannedJob],
-        created: &BTreeSet<String>,
-        has_left_out: impl Fn() -> bool,
-    ) -> Result<(), String> {
-        let Site::Alone(_) = self.submission.site else { return Ok(()) };
-        let is_skipped = |job: &PlannedJob| why_skipped(job).is_some();
-        let is_cause = |why: &&str| why.starts_with(DEPLOYS_TO) || why.starts_with(RUNS_ON);
-        let cause = jobs.iter().filter_map(why_skipped).find(is_cause).map(str::to_owned);
-        let runs_nothing = created.is_empty() && jobs.iter().all(is_skipped);
-        let wanted = &self.submission.part.jobs;
-        if let Some(why) = cause.as_ref().filter(|_| runs_nothing && wanted.is_empty()) {
-            return Err(format!("no job runs here: {why}"));
-        }
-        for key in wanted {
-            let is_own = |whole: &str| whole.split(['/', ':']).next() == Some(key);
-            let own = || jobs.iter().enumerate().filter(|(_, job)| is_own(&job.key));
-            // One whose own `if` says no would not run anywhere.
-            let mut reasons = own().filter_map(|(at, job)| Some((at, why_skipped(job)?)));
-            let Some((at, why)) = reasons.find(|it| !it.1.starts_with(IF_IS_FALSE)) else {
-                continue;
-            };
-            let has_run = own().any(|it| !is_skipped(it.1)) || created.iter().any(|it| is_own(it));
-            if !has_run && (cause.is_some() || has_left_out()) {
-                if runs_nothing {
-                    return Err(format!("`{}` does not run here: {why}", jobs[at].name));
-                }
-                jobs[at].verdict = Verdict::Fail(format!("it does not run here: {why}"));
-            }
-        }
-        Ok(())
-    }
-}
-
-fn why_skipped(job: &PlannedJob) -> Option<&str> {
-    match &job.verdict {
-        Verdict::Skip(why) | Verdict::LeaveOut(why) => Some(why),
-        _ => None,
+        (helps && need.condition.is_none())
+            .then(|| format!("; with `{}` its other legs are not missed", words.join(" ")))
     }
 }

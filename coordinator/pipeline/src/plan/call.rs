@@ -192,10 +192,8 @@ impl<'a> Planner<'a> {
         let may_stop = spread.fail_fast && spread.legs.len() > 1 && (has_later || may_wait);
         let needed = needed || spread.max_parallel > 0 || may_stop;
         let legs = Vec::from_iter(spread.legs.iter().zip(0_u32..));
-        let legs =
-            self.wanted_legs
-                .wanted((job, || self.must_run(job)), legs, |((_, matrix), _)| matrix.as_ref());
-        let (none_is_wanted, awaited) = (legs.as_ref().err().cloned(), self.is_awaited(job));
+        let legs = self.wanted_legs.wanted(job, legs, |((_, matrix), _)| matrix.as_ref());
+        let none_is_wanted = legs.as_ref().err().cloned();
         let callees = legs.into_iter().flatten().map(|((strategy, matrix), leg)| {
             let matrix_context = matrix.as_ref().map_or(Value::Null, Combination::context);
             let mut contexts = contexts.clone();
@@ -211,7 +209,6 @@ impl<'a> Planner<'a> {
                 keys,
                 names: self.full_name(&self.name(job, &contexts, matrix.as_ref())?) + " / ",
                 needed,
-                awaited,
                 halt: None,
                 secrets: self.within.secrets.clone(),
                 permissions: self.permissions(job),
@@ -278,7 +275,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Whether a job of this pipeline was left out, or a leg, that its `if` would have let run.
-    pub(super) fn has_left_out(&self, results: &Results<'a>) -> bool {
+    fn has_left_out(&self, results: &Results<'a>) -> bool {
         let is_left_out = |verdict: &Verdict| matches!(verdict, Verdict::LeaveOut(_));
         let mut skipped = self.pipeline.jobs.iter().filter(|job| results.is_skipped(&job.key));
         self.submission.leaves_out()

@@ -38,14 +38,10 @@ impl<'a> Planner<'a> {
         needs: &Value,
     ) -> Result<Vec<PlannedJob>, String> {
         let Spread { legs, fail_fast, max_parallel, has_matrix } = self.spread(job, contexts)?;
-        let legs =
-            match self
-                .wanted_legs
-                .wanted((job, || self.must_run(job)), legs, |(_, matrix)| matrix.as_ref())
-            {
-                Ok(legs) => legs,
-                Err(verdict) => return Ok(vec![self.decided(job, verdict)]),
-            };
+        let legs = match self.wanted_legs.wanted(job, legs, |(_, matrix)| matrix.as_ref()) {
+            Ok(legs) => legs,
+            Err(verdict) => return Ok(vec![self.decided(job, verdict)]),
+        };
         self.ledger.check_room(legs.len())?;
         let alike = self.alike(job, needs, legs.len())?;
         let legs = legs.iter().zip(0_u32..);

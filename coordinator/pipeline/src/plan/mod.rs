@@ -2,6 +2,7 @@
 
 mod alike;
 mod alone;
+mod asked;
 mod attempt;
 mod call;
 mod concurrency;
@@ -26,6 +27,7 @@ use steading_model::{Conclusion, Digest, Resources, Spot};
 use crate::expression::{self, Contexts, Value, World as _};
 use crate::job::{EndedJob, Text};
 use crate::pipeline::{Job, Pipeline};
+pub use asked::Fate;
 pub use attempt::{Queued, is_called_by_attempt, needs_new_plan};
 pub use dependencies::dependencies;
 use ledger::Ledger;
@@ -80,12 +82,14 @@ pub struct RunName<'a> {
     pub attempt: u32,
     /// Of a run that was retried, in the order of the keys.
     pub queued: &'a [Queued<'a>],
+    /// Of all jobs so far.
+    pub fates: &'a [Fate<'a>],
 }
 
 impl<'a> RunName<'a> {
     /// Of a run that has no job of an earlier attempt.
     pub const fn new(id: &'a str, attempt: u32) -> Self {
-        Self { id, attempt, queued: &[] }
+        Self { id, attempt, queued: &[], fates: &[] }
     }
 }
 
@@ -214,13 +218,11 @@ pub fn plan(
         planner.chosen = submission.part.chosen(submission.pipeline)?;
         planner.wanted_legs =
             Rc::new(submission.part.check_matrix(submission.pipeline, planner.chosen.as_ref())?);
-        let planned = plan_pipeline(&planner, so_far, &mut jobs);
-        let has_left_out = || planned.calls_in_part || planner.has_left_out(&planned.results);
-        // What is left out may depend on which run it is.
-        if !ledger.asks_for_run() && ledger.refusal().is_none() {
-            planner.check_has_run(&mut jobs, created, has_left_out)?;
+        let complete = plan_pipeline(&planner, so_far, &mut jobs).complete;
+        if complete && submission.leaves_out() && !submission.cancelled && !ledger.asks_for_run() {
+            planner.check_has_run(&mut jobs)?;
         }
-        planned.complete
+        complete
     };
     if let Some(why) = ledger.refusal() {
         return Err(why.clone());

@@ -1,8 +1,8 @@
 //! Runs of a part of a pipeline: some of its jobs, some legs of their matrices.
 //!
 //! A slip in what is asked for must not leave a run that succeeds. A key or value that no matrix can have is refused. One that only
-//! an expression can give fails each job that might have had it and has not, and no job is left out for it. Nor is one that a job
-//! needs which was asked for, by its id or by a value.
+//! an expression can give fails each job that might have had it and has not, and no job is left out for it.
+//! Whether what was asked for has run is judged at the end: see [`super::asked`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ptr::from_ref;
@@ -27,7 +27,7 @@ pub struct Part {
 }
 
 /// Why a job does not run of which no leg is wanted.
-const NO_LEG: &str = "no leg of its matrix has the values that were asked for";
+pub(super) const NO_LEG: &str = "no leg of its matrix has the values that were asked for";
 
 /// How much is told of the values that a matrix has, bytes.
 const VALUES_BYTES_MAX: usize = 400;
@@ -96,6 +96,8 @@ impl Part {
             return Ok(legs);
         }
         let own = pipeline.jobs.iter().filter(|job| chosen.is_none_or(|it| it.contains(&*job.key)));
+        let named = own.clone().filter(|job| chosen.is_none() || self.jobs.contains(&job.key));
+        let named = with_called(named, |_| true);
         let (jobs, fitting) =
             (with_called(own.clone(), |_| true), with_called(own, |it| legs.fits(it)));
         for (key, wanted) in &self.matrix {
@@ -103,9 +105,9 @@ impl Part {
             // Were it a slip, all their legs would run, whatever the expression gives and whether or not it is ever asked.
             let is_written =
                 |job: &&Job| job.strategy.matrix.is_some() && !Written::of(&[job], key).is_open;
-            if all.is_open && !all.is_named && chosen.is_none() && jobs.iter().any(is_written) {
+            if all.is_open && !all.is_named && named.iter().any(is_written) {
                 return Err(format!(
-                    "no leg has a `{key}` as the file is written; if an expression gives it, say with `--job` which job is meant"
+                    "no leg has a `{key}` as the file is written; if an expression gives it, name only that job with `--job`"
                 ));
             }
             for value in wanted {
@@ -122,13 +124,12 @@ impl Part {
                 }
             }
         }
-        legs.mark(pipeline, &mut BTreeMap::new());
         Ok(legs)
     }
 }
 
 /// Those of the jobs that `counts` takes, and likewise of all that these call.
-fn with_called<'j>(
+pub(super) fn with_called<'j>(
     own: impl Iterator<Item = &'j Job>,
     counts: impl Fn(&Job) -> bool,
 ) -> Vec<&'j Job> {
@@ -147,24 +148,14 @@ fn with_called<'j>(
 pub(super) struct Legs<'a> {
     matrix: Vec<(&'a String, &'a Vec<String>)>,
     /// Keys and values that only an expression can give.
-    unwritten: Vec<(&'a str, &'a str)>,
-    /// Jobs that are asked for by a value: their files give them one, or a job that they call.
-    asked: BTreeSet<*const Job>,
-    /// What those need, at any distance.
-    awaited: BTreeSet<*const Job>,
+    pub(super) unwritten: Vec<(&'a str, &'a str)>,
 }
 
 impl Legs<'_> {
-    /// Whether a job needs this one that is asked for by a value.
-    pub(super) fn awaits(&self, job: &Job) -> bool {
-        self.awaited.contains(&from_ref(job))
-    }
-
-    /// Those of a job's legs that are wanted, or else what becomes of the job. `must_run`: it was asked for by its id, or what needs
-    /// it in any way.
+    /// Those of a job's legs that are wanted, or else what becomes of the job.
     pub(super) fn wanted<T>(
         &self,
-        (job, must_run): (&Job, impl FnOnce() -> bool),
+        job: &Job,
         mut legs: Vec<T>,
         matrix: impl Fn(&T) -> Option<&Combination>,
     ) -> Result<Vec<T>, Verdict> {
@@ -196,52 +187,25 @@ impl Legs<'_> {
             _ if !legs.is_empty() => Ok(legs),
             None => Err(Verdict::Fail(format!("{NO_LEG} together"))),
             // A value that is written nowhere may be a slip, which no later job would find if it needs this one.
-            Some(there) if !self.unwritten.is_empty() || self.asked.contains(&from_ref(job)) => {
+            Some(there) if !self.unwritten.is_empty() => {
                 Err(Verdict::Fail(format!("{NO_LEG}; it has {there}")))
             }
-            Some(there) if must_run() => Err(Verdict::Fail(format!(
-                "{NO_LEG}, and the run cannot do without it; it has {there}"
-            ))),
             Some(there) => Err(Verdict::LeaveOut(format!("{NO_LEG}; it has {there}"))),
         }
     }
 
-    /// For each key of which the job's file gives it values: whether a wanted one is among them, and whether there may be more.
-    fn has(&self, job: &Job) -> impl Iterator<Item = (bool, bool)> {
-        self.matrix.iter().filter_map(|(key, wanted)| {
-            let Written { values, is_open, .. } = Written::of(&[job], key);
-            let has = wanted.iter().any(|it| !having(&values, it).is_empty());
-            (!values.is_empty()).then_some((has, is_open))
-        })
-    }
-
     /// Whether it may have a leg that is wanted, for all that its file says.
     fn fits(&self, job: &Job) -> bool {
-        self.has(job).all(|(has, is_open)| has || is_open)
+        self.matrix.iter().all(|(key, wanted)| {
+            let own = Written::of(&[job], key);
+            own.values.is_empty() || wanted.iter().any(|value| own.may_have(value))
+        })
     }
+}
 
-    /// Notes the jobs that are asked for, and those that they need, and says whether there is one. `known`: that of each file.
-    fn mark(&mut self, pipeline: &Pipeline, known: &mut BTreeMap<*const Pipeline, bool>) -> bool {
-        if let Some(has_one) = known.get(&from_ref(pipeline)) {
-            return *has_one;
-        }
-        let mut open = Vec::new();
-        for job in &pipeline.jobs {
-            let calls_one = job.call.as_ref().is_some_and(|it| self.mark(&it.pipeline, known));
-            if self.fits(job) && (calls_one || self.has(job).any(|(has, _)| has)) {
-                self.asked.insert(from_ref(job));
-                open.push(job);
-            }
-        }
-        let has_one = !open.is_empty();
-        let by_key = BTreeMap::from_iter(pipeline.jobs.iter().map(|job| (&job.key, job)));
-        while let Some(job) = open.pop() {
-            let needs = job.needs.iter().filter_map(|need| by_key.get(&need.key).copied());
-            open.extend(needs.filter(|need| self.awaited.insert(from_ref(need))));
-        }
-        known.insert(from_ref(pipeline), has_one);
-        has_one
-    }
+/// Whether its file gives the job a leg with this value, or an expression might.
+pub(super) fn may_have(job: &Job, key: &str, value: &str) -> bool {
+    Written::of(&[job], key).may_have(value)
 }
 
 /// The values that its file gives a job at this key of its matrix.
@@ -264,6 +228,10 @@ impl Written {
         let mut all = Self::default();
         jobs.iter().for_each(|job| all.add_matrix(job, key));
         all
+    }
+
+    fn may_have(&self, value: &str) -> bool {
+        self.is_open || !having(&self.values, value).is_empty()
     }
 
     fn add_matrix(&mut self, job: &Job, key: &str) {

@@ -43,8 +43,6 @@ pub(super) struct Within {
     pub(super) names: String,
     /// Somebody waits for its result.
     pub(super) needed: bool,
-    /// A job of a part that was asked for does: see [`Planner::is_awaited`].
-    pub(super) awaited: bool,
     /// None: as the run.
     pub(super) halt: Option<Halt>,
     /// By attempts of the run.
@@ -174,20 +172,6 @@ impl<'a> Planner<'a> {
 
     pub(super) const fn is_needed(&self) -> bool {
         self.within.needed
-    }
-
-    /// Whether to leave the job out would leave out one that was asked for by its id, or what that needs.
-    pub(super) fn must_run(&self, job: &Job) -> bool {
-        self.chosen.is_some() || self.is_awaited(job)
-    }
-
-    /// Whether a job that was asked for needs this one, or a call that it is of. With `--job` all that is planned counts as asked for.
-    pub(super) fn is_awaited(&self, job: &Job) -> bool {
-        let is_chosen = |it: &&Job| self.chosen.as_ref().is_none_or(|all| all.contains(&*it.key));
-        let mut needs = self.pipeline.jobs.iter().filter(is_chosen).flat_map(|it| &it.needs);
-        self.within.awaited
-            || self.wanted_legs.awaits(job)
-            || !self.submission.part.jobs.is_empty() && needs.any(|it| it.key == job.key)
     }
 
     /// What the job asks for of a machine.
