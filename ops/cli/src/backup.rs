@@ -248,7 +248,8 @@ pub(crate) async fn resume(reach: &Reach, json: bool) -> Result<(), Failure> {
 pub(crate) async fn recover(args: args::Recover) -> Result<(), Failure> {
     let dir = std::path::absolute(&args.data_dir)?;
     let at = dir.clone();
-    let standpoint = blocking(move || recovery::standpoint(&at)).await?;
+    let standpoint =
+        blocking(move || recovery::standpoint(&at)).await.map_err(Failure::of_named)?;
     let Standpoint { cluster_id, replica_id, term, index, open_runs } = standpoint;
     let runs = count(open_runs as u64, "open run");
     let holds =

@@ -32,7 +32,7 @@ pub struct Bridge {
     #[command(flatten)]
     coordinated: Coordinated,
     /// One JSON object per line
-    #[arg(long, global = true)]
+    #[arg(long, global = true, display_order = 100)]
     json: bool,
 }
 
@@ -109,7 +109,7 @@ pub(crate) async fn run(Bridge { verb, coordinated, json }: Bridge) -> Result<()
         Verb::Forgejo(args) => set(farm, Forge::Forgejo, args, json).await,
         Verb::Gitea(args) => set(farm, Forge::Gitea, args, json).await,
         Verb::Runner { name, file } => {
-            let known = all(&farm.coordinators).await?.into_iter().find(|it| it.name == name);
+            let known = all(farm).await?.into_iter().find(|it| it.name == name);
             let known = known.and_then(|it| it.bridge).ok_or_else(|| {
                 Failure::usage(format!(
                     "there is no bridge `{name}`: `stead bridge list` names them"
@@ -127,7 +127,7 @@ pub(crate) async fn run(Bridge { verb, coordinated, json }: Bridge) -> Result<()
                 format_args!("bridge `{name}` starts {version} from now on"),
             )
         }
-        Verb::List => list(&all(&farm.coordinators).await?, json),
+        Verb::List => list(&all(farm).await?, json),
         Verb::Remove { name } => {
             let request = v1::RemoveBridgeRequest { name };
             let it = farm.ask("remove the bridge", &request, BridgesClient::remove_bridge).await?;
@@ -145,16 +145,21 @@ pub(crate) async fn run(Bridge { verb, coordinated, json }: Bridge) -> Result<()
     Reach::farm(&coordinated).await?.ask_and_stop(work).await
 }
 
-/// Those that the caller may see; none of a farm from before there were any.
+/// Those that the caller may see.
+async fn all(farm: &Reach) -> Result<Vec<v1::BridgeInfo>, Failure> {
+    let request = v1::ListBridgesRequest {};
+    Ok(farm.ask("list the bridges", &request, BridgesClient::list_bridges).await?.bridges)
+}
+
+/// The same for a caller that the farm has just let in; none of one from before there were any, whose gate knows no such method.
 ///
 /// # Errors
 ///
 /// [`Failure`] where the farm does not answer.
-pub(crate) async fn all(farm: &Coordinators) -> Result<Vec<v1::BridgeInfo>, Failure> {
+pub(crate) async fn if_any(farm: &Coordinators) -> Result<Vec<v1::BridgeInfo>, Failure> {
     match farm.call(FIRST_ANSWER_MAX, &v1::ListBridgesRequest {}, BridgesClient::list_bridges).await
     {
         Ok(all) => Ok(all.bridges),
-        // Its gate knows no such method.
         Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
             Ok(Vec::new())
         }
@@ -189,8 +194,7 @@ async fn set(farm: &Reach, forge: Forge, args: Set, json: bool) -> Result<(), Fa
     if args.key.is_some() && key.trim().is_empty() {
         return Err(Failure::usage("the file that `--key` names is empty"));
     }
-    let known =
-        all(&farm.coordinators).await?.into_iter().find(|it| it.name == name && !it.removed);
+    let known = all(farm).await?.into_iter().find(|it| it.name == name && !it.removed);
     let known = known.and_then(|it| it.bridge);
     let labels =
         known.as_ref().filter(|_| args.labels.is_empty()).map_or(labels, |it| it.labels.clone());

@@ -146,6 +146,13 @@ async fn monitor(coordinators: &Coordinators, name: &str, json: bool) -> Result<
                     out::say(json, format_args!("`{name}`: {left} left"))?;
                 }
             }
+            State::Draining | State::Drained | State::Removed
+                if told.is_some() && (!agent.connected || agent.state() == State::Removed) =>
+            {
+                return Err(Failure::Farm(anyhow::anyhow!(
+                    "`{name}` was lost or removed while it had jobs, which may have been cut off\n  hint: `stead runs` says how they are"
+                )));
+            }
             State::Draining | State::Drained | State::Removed | State::Gone => return Ok(()),
             _ => {
                 return Err(Failure::Farm(anyhow::anyhow!("somebody ended the drain of `{name}`")));

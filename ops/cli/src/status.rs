@@ -80,7 +80,7 @@ pub(crate) async fn run(args: Status) -> Result<Ended, Failure> {
                 Ok(rollouts) => others.extend(rollouts.unwrap_or_default()),
                 Err(_) => eprintln!("warning: the environments were not read in time, so that stuck rollouts are not told"),
             }
-            let bridges = bridge::all(&reach.coordinators).await?;
+            let bridges = bridge::if_any(&reach.coordinators).await?;
             Ok((group, agents, pools, stuck, bridges, others))
         })
         .await?;
@@ -315,8 +315,8 @@ fn problems(
     if agents.is_empty() && pools.is_none() {
         found.push(match left.iter().find(|agent| agent.state() != State::Removed) {
             Some(agent) => format!(
-                "all its agents were stopped: start `stead agent` again, as where `{}` ran; after 30 days, \
-                 `stead restore` or `stead recover` with `--join` and a new token",
+                "all its agents were stopped: start `stead agent` again, as where `{}` ran; it needs `--join` and a \
+                 new token if it was away for 30 days, or the farm was restored or recovered",
                 clean(&agent.name)
             ),
             None => "it has no agents: start one with `stead agent --coordinator ADDRESS --data-dir DIR`; where \

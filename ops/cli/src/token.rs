@@ -8,7 +8,7 @@ use tonic::{Code, Status};
 
 use crate::args::{self, TokenRole, TokenVerb};
 use crate::cluster::line_of_coordinator;
-use crate::connect::{FIRST_ANSWER_MAX, failure, refusal};
+use crate::connect::{FIRST_ANSWER_MAX, refusal};
 use crate::context;
 use crate::coordinators::{Coordinators, addresses};
 use crate::door;
@@ -218,7 +218,7 @@ fn reach(farm: &args::Farm) -> Result<Coordinators, Failure> {
 fn gone<T>(what: &str, was_there: bool, answer: Result<T, Status>) -> Result<(), Failure> {
     match answer {
         Err(status) if was_there && status.code() == Code::NotFound => Ok(()),
-        answer => answer.map(drop).map_err(|status| failure(what, status)),
+        answer => answer.map(drop).map_err(|status| refusal(what, status)),
     }
 }
 

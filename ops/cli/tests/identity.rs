@@ -108,6 +108,7 @@ fn a_farm_over_mtls_is_joined_by_tokens_and_left_by_denial() {
 
     place.run(&["deny", &ada, "--context", "admin.json"]).ended(0);
     place.run(&["runs", "--context", "ada.json"]).ended(2).said("access was revoked");
+    place.run(&["bridge", "list", "--context", "ada.json"]).ended(2).said("access was revoked");
     place.run(&["allow", &ada, "--context", "admin.json"]).ended(0);
     place.run(&["runs", "--context", "ada.json"]).ended(0).said("run-1");
 

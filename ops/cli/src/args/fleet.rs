@@ -51,7 +51,7 @@ pub struct Drain {
     /// Stop what runs now
     #[arg(long, conflicts_with = "deadline")]
     pub force: bool,
-    /// Wait until the agent is empty, and say how it goes
+    /// Wait until the agent is empty, and say how it goes; ends with 3 where it is lost or removed before
     #[arg(long)]
     pub monitor: bool,
 }
