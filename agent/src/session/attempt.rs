@@ -124,7 +124,10 @@ async fn work(agent: &Arc<Agent>, held: &Arc<Held>, offer: v1::Offer) {
         // What is told of the job needs the room more than what it leaves.
         clean(agent, &mut place).await;
     }
-    if ended_for.is_some() || end.lost && !end.message.is_empty() {
+    // No step has failed, whose log would say it.
+    let is_late =
+        (end.conclusion, end.class) == (Conclusion::Cancelled, Some(FailureClass::Timeout));
+    if ended_for.is_some() || is_late || end.lost && !end.message.is_empty() {
         logs.append(JOB_LOG_STREAM, format!("##[error]{}\n", end.message).as_bytes());
     }
     logs.close();

@@ -56,6 +56,7 @@ pub(super) fn run(state: &State, run: &Run, facts: &Facts) -> v1::Run {
         event_name: facts.event_name.clone(),
         conclusion: run.conclusion.map_or(v1::Conclusion::Unspecified, Into::into).into(),
         cancelling: run.cancel.is_some(),
+        cancel_reason: run.cancel.as_ref().map_or_else(String::new, |it| it.reason.clone()),
         created_ms: run.created.as_ms(),
         finished_ms: run.finished.as_ms(),
         jobs: Vec::new(),

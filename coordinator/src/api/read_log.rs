@@ -7,7 +7,7 @@ use std::sync::Arc;
 use steading_base::if_any;
 use steading_core::{Job, State};
 use steading_model::limits::JOB_LOG_STREAM;
-use steading_model::{Digest, DigestFunction, JobId, RunId, Work};
+use steading_model::{Conclusion, Digest, DigestFunction, JobId, RunId, Work};
 use steading_proto::v1;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -153,8 +153,12 @@ impl LogReader {
             if let Some(away) = self.no_result.take_if(is_away).filter(|_| is_lost) {
                 return Err(away.into());
             }
+            let is_cancelled =
+                job.outcome().is_some_and(|it| it.conclusion == Conclusion::Cancelled);
             let why = match self.kept {
                 _ if had_some => "its log was removed from the store, which was full or lost it",
+                // As a rule before its turn at its agent.
+                Some(None) if job.attempts == attempt && is_cancelled => "",
                 Some(None) => NOTHING_KEPT,
                 _ if self.no_result.is_some() => {
                     "its result, which names its log, was lost from the store"

@@ -152,7 +152,7 @@ pub struct Coordinated {
     pub farm: Farm,
     /// The state of `stead run`, where no farm is named [default for what asks of runs:
     /// .steading/state, here or in a folder above]
-    #[arg(long, value_name = "DIR", global = true)]
+    #[arg(long, value_name = "DIR", global = true, display_order = 100)]
     pub data_dir: Option<PathBuf>,
 }
 
@@ -165,26 +165,28 @@ pub struct Of {
         value_name = "NAME",
         default_value = "default",
         env = "STEADING_PROJECT",
-        global = true
+        global = true,
+        display_order = 100
     )]
     pub project: String,
     #[command(flatten)]
     pub coordinated: Coordinated,
     /// One JSON object per line
-    #[arg(long, global = true)]
+    #[arg(long, global = true, display_order = 100)]
     pub json: bool,
 }
 
+// Options that a group of verbs shares have a `display_order`: they would else stand among those of each verb.
 // Which farm is spoken to. What is said here is stronger than the environment.
 #[derive(Args, Clone, Debug, Default)]
 pub struct Farm {
     /// https://HOST:PORT, unix:/PATH or http://127.0.0.1:PORT; of several coordinators any,
     /// or all, separated by commas [env: STEADING_COORDINATOR]
-    #[arg(long, value_name = "ENDPOINT,...", global = true)]
+    #[arg(long, value_name = "ENDPOINT,...", global = true, display_order = 100)]
     pub coordinator: Option<String>,
     /// A file that says where the coordinators are, and which certificate to show to them
     /// [env: STEADING_CONTEXT]
-    #[arg(long, value_name = "FILE", global = true)]
+    #[arg(long, value_name = "FILE", global = true, display_order = 100)]
     pub context: Option<PathBuf>,
 }
 

@@ -34,7 +34,7 @@ pub struct Cluster {
     #[command(flatten)]
     coordinated: Coordinated,
     /// One JSON object
-    #[arg(long, global = true)]
+    #[arg(long, global = true, display_order = 100)]
     json: bool,
 }
 

@@ -34,6 +34,12 @@ pub(crate) async fn run(mut args: args::Explain) -> Result<(), Failure> {
                 if let Some(step) = row.and_then(under_way) {
                     let why = waits(step).map_or_else(String::new, |why| format!(" ({why})"));
                     job.state += &format!(": {}{why}", called(step.index, &step.name));
+                } else if row.is_some_and(|it| {
+                    it.status() == v1::job::Status::Running && it.steps.is_empty()
+                }) {
+                    job.state += "; no step has begun yet";
+                } else if row.is_some_and(summary::is_allowed) {
+                    job.state += " (allowed by `continue-on-error`)";
                 }
                 let result = match row.filter(|row| row.cacheable_executed > 0) {
                     Some(job) => reach.result(&run, job).await.unwrap_or_default(),
@@ -139,6 +145,7 @@ fn json(
         "state": job.state,
         "result": result.map(Conclusion::as_str),
         "class": row.filter(|row| summary::has_failed(row)).map(summary::class),
+        "allowed": row.is_some_and(summary::is_allowed),
         "message": ended.map(|row| &row.message),
         "agent": begun.map(|row| &row.agent),
         "started_ms": begun.map(|row| row.started_ms),

@@ -97,8 +97,10 @@ async fn print_run(
         }
         if !may_grow && printed.is_empty() {
             let arguments = &reach.arguments;
-            let what = if named.is_some() { "it has not" } else { "no job has" };
-            out::tell(format!("note: {what} begun; `stead explain{arguments} {id}` says why\n"));
+            let what = if named.is_some() { "it has no log" } else { "no job has a log" };
+            out::tell(format!(
+                "note: {what}: no step has run; `stead explain{arguments} {id}` says why\n"
+            ));
         }
         if !may_grow || (named.is_some() && !new.is_empty()) {
             return Ok(());

@@ -31,6 +31,8 @@ pub struct Summary {
     pub result: &'static str,
     /// What was asked for of the pipeline, as `--job test`; none where all of it was.
     pub part: Option<String>,
+    /// Why somebody, or another run, asked for its end.
+    pub cancel_reason: Option<String>,
     /// From the command's start, milliseconds.
     pub wall_ms: u64,
     pub jobs: Jobs,
@@ -154,6 +156,7 @@ impl Summary {
             run: (run.run_id > 0).then(|| RunId::from_counter(run.run_id).to_string()),
             result: run.conclusion().to_model().map_or(UNKNOWN, Conclusion::as_str),
             part: (!run.part.is_empty()).then(|| run.part.clone()),
+            cancel_reason: (!run.cancel_reason.is_empty()).then(|| run.cancel_reason.clone()),
             wall_ms,
             ..Self::default()
         };
@@ -172,7 +175,7 @@ impl Summary {
                     name: job.name.clone(),
                     class: class(job),
                     message: job.message.clone(),
-                    allowed: job.continue_on_error && job.conclusion() == v1::Conclusion::Failure,
+                    allowed: is_allowed(job),
                     steps: Vec::new(),
                 });
             }
@@ -252,6 +255,7 @@ impl Summary {
         if !names.is_empty() {
             text += &format!("\n  failed: {}", names.join(", "));
         }
+        text.extend(self.cancel_reason.iter().map(|why| format!("\n  cancelled: {}", clean(why))));
         text + "\n"
     }
 }
@@ -261,6 +265,11 @@ pub fn has_failed(job: &v1::Job) -> bool {
     let is_over = job.failure_class() == v1::FailureClass::Timeout;
     job.conclusion() == v1::Conclusion::Failure
         || job.conclusion() == v1::Conclusion::Cancelled && is_over
+}
+
+/// Whether it has failed, and the run need not for that.
+pub fn is_allowed(job: &v1::Job) -> bool {
+    job.continue_on_error && job.conclusion() == v1::Conclusion::Failure
 }
 
 /// Whose fault it was that the job failed.
@@ -301,7 +310,7 @@ mod tests {
 
     #[test]
     fn the_json_object_has_the_promised_shape() {
-        let want = r#"{"run":"run-3","result":"failure","part":null,"wall_ms":1234,"jobs":{"total":4,"succeeded":1,"failed":1,"cancelled":1,"skipped":1,"unfinished":0},"steps":{"executed":3,"cached":2,"skipped":4},"cacheable":{"hit":2,"executed":1},"failures":[{"job":"job-2","name":"te\nst","class":"user","message":"exit code 1","allowed":false,"steps":[]}],"annotations":[],"unread":[],"artifacts":["dist"],"next":["stead logs run-3 job-2","stead artifacts get run-3 --dir artifacts","stead explain run-3"]}"#;
+        let want = r#"{"run":"run-3","result":"failure","part":null,"cancel_reason":null,"wall_ms":1234,"jobs":{"total":4,"succeeded":1,"failed":1,"cancelled":1,"skipped":1,"unfinished":0},"steps":{"executed":3,"cached":2,"skipped":4},"cacheable":{"hit":2,"executed":1},"failures":[{"job":"job-2","name":"te\nst","class":"user","message":"exit code 1","allowed":false,"steps":[]}],"annotations":[],"unread":[],"artifacts":["dist"],"next":["stead logs run-3 job-2","stead artifacts get run-3 --dir artifacts","stead explain run-3"]}"#;
         let artifacts = || Some(vec!["dist".into()]);
         let left = |is_fetched| {
             summary().with(Left { artifacts: artifacts(), is_fetched, ..Left::default() }, " run-3")

@@ -77,7 +77,10 @@ fn a_script_learns_where_a_run_failed_and_can_run_what_it_is_offered() {
     kill(Pid::from_raw(watch.id().try_into().unwrap()), Signal::SIGINT).unwrap();
     let left = Said::of(watch.wait_with_output().unwrap()).ended(130).json();
     assert_eq!([&left["run"], &left["result"]], ["run-2", "unknown"]);
-    pasted(&place, &ask("cancel 2", 0)[0]["next"][0]).ended(1).said("run-2: cancelled");
+    pasted(&place, &ask("cancel 2 --reason enough", 0)[0]["next"][0])
+        .ended(1)
+        .said("cancelled: enough");
+    assert_eq!(ask("watch 2", 1)[0]["cancel_reason"], "enough");
 
     let unknown = ask("runs --project nope", 2)[0]["error"].to_string();
     assert!(
@@ -96,6 +99,9 @@ fn a_script_of_an_operator_learns_what_it_has_changed_and_kept() {
     let (farm, place) = (Farm::start(), Place::empty());
     let at = ["--coordinator", &farm.endpoint];
     let run = |words: &str| place.run(&Vec::from_iter(words.split(' ').chain(at))).ended(0);
+    // So that the agent is there.
+    place.write("p.yml", "on: push\njobs: {a: {runs-on: self-hosted, steps: [run: 'true']}}");
+    run("submit p.yml --wait");
     let backup = run("backup kept --include-keys --json").json();
     is_as_told(&backup, "`backup`");
     assert!(
@@ -145,6 +151,7 @@ fn a_script_of_an_operator_learns_what_it_has_changed_and_kept() {
     );
 
     let alone = |words: &str| place.run(&Vec::from_iter(words.split(' '))).ended(0).json();
+    place.run(&["recover", "--data-dir", "none", "--show"]).ended(2).said("holds no coordinator");
     let restored = alone("restore kept --keys kept.keys --data-dir new --json");
     is_as_told(&restored, "`restore`, `recover`");
     assert_eq!([&restored["from_cluster"], &restored["held"]], [&backup["cluster"], &json!(true)]);
@@ -155,6 +162,28 @@ fn a_script_of_an_operator_learns_what_it_has_changed_and_kept() {
     assert_eq!(recovered["held"], true);
     assert_eq!(denied["reason"], "left");
     run(&format!("allow {}", denied["subject"].as_str().unwrap()));
+}
+
+#[test]
+fn a_drain_is_not_said_to_have_gone_well_where_its_agent_is_removed_with_a_job() {
+    let (farm, place) = (Farm::start(), Place::empty());
+    let stead = |words: &str| {
+        place.stead(&Vec::from_iter(words.split(' ').chain(["--coordinator", &farm.endpoint])))
+    };
+    let run = |words: &str| Said::of(stead(words).output().unwrap());
+    let start =
+        |words: &str| stead(words).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let steps = "[run: echo begun; exec tail -f /dev/null]";
+    place
+        .write("p.yml", format!("on: push\njobs: {{a: {{runs-on: self-hosted, steps: {steps}}}}}"));
+    let agent = || run("agents --json").ended(0).json()["name"].as_str().unwrap().to_owned();
+    wait_for(start("submit p.yml --wait"), &["| begun"], || {
+        let agent = agent();
+        let drain = start(&format!("agent drain {agent} --deadline none --monitor"));
+        let remove = || drop(run(&format!("agent remove {agent}")).ended(0));
+        wait_for(drain, &["1 job left"], remove).ended(3).said("may have been cut off");
+        run("cancel 1").ended(0);
+    });
 }
 
 #[test]

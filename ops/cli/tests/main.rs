@@ -38,5 +38,6 @@ mod startup;
 mod support;
 mod systems;
 mod teams;
+mod told;
 mod toolkit;
 mod unfit;

@@ -13,7 +13,7 @@ pub struct Forge {
     #[command(flatten)]
     pub coordinated: Coordinated,
     /// One JSON object per line
-    #[arg(long, global = true)]
+    #[arg(long, global = true, display_order = 100)]
     pub json: bool,
 }
 

@@ -63,5 +63,11 @@ pub(super) async fn last_lines(
         }
         Err(_) => tracing::warn!(job = job.job_id, "the step's log takes too long"),
     }
+    // Steps of an action may clean up behind the one that failed.
+    let end =
+        format!("##[error]Process completed with exit code {}.\n", step.exit_code.unwrap_or(0));
+    if let Some(at) = bytes.windows(end.len()).rposition(|it| it == end.as_bytes()) {
+        bytes.truncate(at + end.len());
+    }
     tail(&bytes, TAIL_LINES, whole)
 }

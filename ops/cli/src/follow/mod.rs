@@ -33,16 +33,13 @@ use crate::screen::{Lines, Screen};
 use crate::services::Pipelines;
 use crate::signals::Signals;
 use crate::summary::{Left, cancelled_steps, failed_steps};
-use crate::text::{clean, quoted};
+use crate::text::clean;
 
 pub use over::{Options, Over};
 pub use view::{Change, View};
 
 /// How often the clocks of live lines move on.
 const TICK: Duration = Duration::from_millis(100);
-
-/// Longest name by which a command names its job, bytes: with the rest it fits 80 columns.
-const NAME_BYTES_MAX: usize = 36;
 
 /// The exit code of git's fatal errors.
 const GIT_FAILED: i32 = 128;
@@ -372,6 +369,16 @@ impl Follower<'_> {
         let result = self.result(&job).await;
         let is_unread = result.is_none() && !job.result_digest.is_empty();
         let result = result.unwrap_or_default();
+        // What it waited at its agent is none of its time, also to whoever did not see it begin.
+        match result.steps.iter().map(|it| it.started_ms).filter(|at| *at > 0).min() {
+            Some(began_ms) => job.started_ms = job.started_ms.max(began_ms.min(job.finished_ms)),
+            None if job.result_digest.is_empty()
+                && job.conclusion() == v1::Conclusion::Cancelled =>
+            {
+                job.started_ms = 0
+            }
+            None => (),
+        }
         if !self.screen.is_live() && !self.view.is_kept(id) {
             let told = |step: &&StepResult| self.view.is_told(id, step.index);
             for step in result.steps.iter().filter(|step| !told(step)) {
@@ -410,17 +417,14 @@ impl Follower<'_> {
         // A log that is streamed has said it.
         let mut again = executed_again(&result).filter(|_| !self.options.verbose);
         again.by_ref().take(STEPS_NAMED_MAX).for_each(|it| self.screen.prose(&format!("  {it}")));
-        // A command that is broken cannot be copied.
-        let named = Some(quoted(&job.name)).filter(|it| it.len() <= NAME_BYTES_MAX);
-        let named =
-            format!("{} {}", self.options.asked, named.unwrap_or_else(|| format!("job-{id}")));
+        let named = || format!("{} {}", self.options.asked, self.view.word_for(&job));
         if let more @ 1.. = again.count() {
-            self.screen.line(format!("  and {more} more: stead explain{named}"));
+            self.screen.line(format!("  and {more} more: stead explain{}", named()));
         }
-        let command = format!("stead logs{named}");
+        let command = || format!("stead logs{}", named());
         if let Some(hint) = job_hint(&job) {
             self.screen.prose(hint);
-            self.screen.line(format!("  whole log: {command}"));
+            self.screen.line(format!("  whole log: {}", command()));
         }
         // What it said last tells why it hung.
         let hung =
@@ -433,7 +437,7 @@ impl Follower<'_> {
                 false => (String::new(), false),
             };
             self.screen.prose(&failed_line(step));
-            self.screen.print(failed_step(step, (&text, cut), is_shown, &command));
+            self.screen.print(failed_step(step, (&text, cut), is_shown, &command()));
         }
     }
 

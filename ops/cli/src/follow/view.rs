@@ -4,6 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use steading_proto::v1;
 
+use crate::text::{clean, quoted};
+
+/// Longest name by which a command names its job, bytes: with the rest it fits 80 columns.
+const NAME_BYTES_MAX: usize = 36;
+
 /// A run as the watch stream tells it.
 #[derive(Debug, Default)]
 pub struct View {
@@ -80,6 +85,19 @@ impl View {
     /// In the order of their ids.
     pub fn jobs(&self) -> impl Iterator<Item = &v1::Job> {
         self.jobs.values().map(|known| &known.job)
+    }
+
+    /// What means this job and no other in a command, which is to fit a line: its name, or else its id.
+    pub fn word_for(&self, job: &v1::Job) -> String {
+        let is_meant = |it: &v1::Job| it.name == job.name || it.key.eq_ignore_ascii_case(&job.name);
+        let is_alone = || !self.jobs().any(|it| it.job_id != job.job_id && is_meant(it));
+        let name = quoted(&job.name);
+        let is_plain = clean(&job.name) == job.name && !job.name.starts_with('-');
+        if name.len() <= NAME_BYTES_MAX && is_plain && is_alone() {
+            name
+        } else {
+            format!("job-{}", job.job_id)
+        }
     }
 
     /// Jobs that wait, jobs that run.

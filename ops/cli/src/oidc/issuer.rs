@@ -24,7 +24,7 @@ pub struct Issuer {
     #[command(flatten)]
     farm: Farm,
     /// One JSON object per line
-    #[arg(long, global = true)]
+    #[arg(long, global = true, display_order = 100)]
     json: bool,
 }
 

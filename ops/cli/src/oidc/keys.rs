@@ -22,7 +22,7 @@ pub struct Keys {
     #[command(flatten)]
     farm: Farm,
     /// One JSON object per line
-    #[arg(long, global = true)]
+    #[arg(long, global = true, display_order = 100)]
     json: bool,
 }
 

@@ -13,7 +13,7 @@ pub struct Project {
     #[command(flatten)]
     pub coordinated: Coordinated,
     /// One JSON object per line
-    #[arg(long, global = true)]
+    #[arg(long, global = true, display_order = 100)]
     pub json: bool,
 }
 
@@ -102,7 +102,7 @@ pub struct Grant {
     #[command(flatten)]
     pub coordinated: Coordinated,
     /// One JSON object per line
-    #[arg(long, global = true)]
+    #[arg(long, global = true, display_order = 100)]
     pub json: bool,
 }
 
@@ -160,7 +160,7 @@ pub struct Secret {
     #[command(subcommand)]
     pub verb: SecretVerb,
     /// Of this environment: only jobs that deploy there have them, and they are stronger than the project's
-    #[arg(long, value_name = "NAME", global = true)]
+    #[arg(long, value_name = "NAME", global = true, display_order = 100)]
     pub environment: Option<String>,
     #[command(flatten)]
     pub of: Of,
@@ -189,7 +189,7 @@ pub struct Variable {
     #[command(subcommand)]
     pub verb: VariableVerb,
     /// Of this environment: only jobs that deploy there have them, and they are stronger than the project's
-    #[arg(long, value_name = "NAME", global = true)]
+    #[arg(long, value_name = "NAME", global = true, display_order = 100)]
     pub environment: Option<String>,
     #[command(flatten)]
     pub of: Of,

@@ -59,7 +59,7 @@ pub struct Person {
     #[command(flatten)]
     pub coordinated: Coordinated,
     /// One JSON object per line
-    #[arg(long, global = true)]
+    #[arg(long, global = true, display_order = 100)]
     pub json: bool,
 }
 

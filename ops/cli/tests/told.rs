@@ -1,0 +1,64 @@
+//! What people are told of jobs that end otherwise than by a step that fails.
+
+use crate::support::Place;
+
+#[test]
+fn the_log_that_is_offered_is_that_of_the_job_that_failed() {
+    let place = Place::empty();
+    let job =
+        |name: &str, run: &str| format!("{{name: {name}, runs-on: host, steps: [run: '{run}']}}");
+    let jobs = [
+        ("a", job("Twin", "echo good")),
+        ("b", job("Twin", "echo b; false")),
+        ("c", job(r#""two\nlines""#, "echo c; false")),
+        ("d", job("Alone", "echo d; false")),
+    ];
+    let jobs = Vec::from_iter(jobs.map(|(key, job)| format!("{key}: {job}"))).join(", ");
+    place.write("p.yml", format!("on: push\njobs: {{{jobs}}}"));
+    let said = place.run(&["run", "p.yml"]).ended(1).said("run-1 Alone --step 1");
+    let offered = said.out.lines().filter_map(|it| it.strip_prefix("  whole log: stead "));
+    let logs = offered.map(|it| place.run(&Vec::from_iter(it.split(' '))).ended(0).out);
+    let mut first = Vec::from_iter(logs.map(|log| log.lines().next().unwrap().to_owned()));
+    first.sort();
+    assert_eq!(first, ["b", "c", "d"]);
+}
+
+#[test]
+fn the_last_lines_of_an_action_are_those_of_its_step_that_failed() {
+    let place = Place::empty();
+    let steps =
+        "[{shell: sh, run: 'echo the cause; exit 9'}, {if: always(), shell: sh, run: seq 60}]";
+    place.write("tool/action.yml", format!("name: x\nruns: {{using: composite, steps: {steps}}}"));
+    let steps = "[uses: actions/checkout@v6, uses: ./tool]";
+    place.write("p.yml", format!("on: push\njobs: {{a: {{runs-on: host, steps: {steps}}}}}"));
+    let said = place.run(&["run", "p.yml"]).ended(1).said("    the cause\n");
+    assert!(!said.out.contains("    60\n"), "{said}");
+}
+
+#[test]
+fn logs_and_explanations_tell_of_a_time_out_a_skip_and_a_failure_that_is_allowed() {
+    let place = Place::empty();
+    place.write(
+        "p.yml",
+        "on: push
+jobs:
+  late: {runs-on: host, timeout-minutes: 0.01, steps: [run: exec tail -f /dev/null]}
+  soft: {runs-on: host, continue-on-error: true, steps: [run: 'false']}
+  idle: {runs-on: host, if: false, steps: [run: 'true']}",
+    );
+    place.run(&["run", "p.yml"]).ended(1);
+    place.run(&["logs", "late"]).ended(0).said("the job's time of 0.01 minutes is over");
+    place.run(&["logs", "idle"]).ended(0).said("it has no log");
+    place.run(&["explain", "soft"]).ended(0).said("allowed by `continue-on-error`");
+    assert_eq!(place.run(&["explain", "soft", "--json"]).json()["allowed"], true);
+}
+
+#[test]
+fn a_leg_that_never_had_its_turn_has_lost_no_log() {
+    let place = Place::empty();
+    let job = "runs-on: host, strategy: {matrix: {n: [1, 2, 3]}}, steps: [run: 'false']";
+    place.write("p.yml", format!("on: push\njobs: {{a: {{{job}}}}}"));
+    let said = place.run(&["run", "p.yml", "--slots", "1"]).ended(1);
+    let logs = place.run(&["logs"]).ended(0);
+    assert!(!logs.err.contains("lost"), "{logs}\n{said}");
+}
