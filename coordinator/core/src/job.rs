@@ -167,7 +167,9 @@ impl State {
         let is_for_sibling = outcome.conclusion == Conclusion::Cancelled
             && matches!(&*outcome.message, "" | "cancelled" | WAS_CANCELLED)
             && job.definition.fail_fast
-            && self.run(job.run).is_some_and(|run| run.cancel.is_none())
+            && self
+                .run(job.run)
+                .is_some_and(|run| run.cancel.as_ref().is_none_or(|it| it.at > job.finished))
             && self.legs_of(job.run, &job.definition.key).any(has_failed_before);
         if is_for_sibling { SIBLING_FAILED } else { &outcome.message }
     }

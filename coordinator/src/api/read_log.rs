@@ -36,6 +36,9 @@ const SENT_MAX: usize = 2;
 const NOTHING_KEPT: &str = "it ended without a result, and nothing of its log is left: it had \
                             printed nothing, or the coordinator that had it is lost or away";
 
+/// The same of one that was cancelled: as a rule before its turn at its agent.
+const CANCELLED: &str = "it was cancelled, and no log of it is kept";
+
 /// One client that reads the log of one job.
 #[derive(Debug)]
 pub(super) struct LogReader {
@@ -157,8 +160,7 @@ impl LogReader {
                 job.outcome().is_some_and(|it| it.conclusion == Conclusion::Cancelled);
             let why = match self.kept {
                 _ if had_some => "its log was removed from the store, which was full or lost it",
-                // As a rule before its turn at its agent.
-                Some(None) if job.attempts == attempt && is_cancelled => "",
+                Some(None) if job.attempts == attempt && is_cancelled => CANCELLED,
                 Some(None) => NOTHING_KEPT,
                 _ if self.no_result.is_some() => {
                     "its result, which names its log, was lost from the store"
@@ -240,7 +242,7 @@ impl LogReader {
         let attempt = self.attempt.unwrap_or_default();
         self.told = true;
         let notice = format!("attempt {attempt}: {why}");
-        let lost = why != NOTHING_KEPT;
+        let lost = ![NOTHING_KEPT, CANCELLED].contains(&why);
         sender
             .send(Ok(v1::LogChunk { stream, attempt, notice, lost, ..Default::default() }))
             .await

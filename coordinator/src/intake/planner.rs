@@ -244,7 +244,9 @@ fn plan_run(
     let (id, queued) = (run.id.counter().to_string(), crate::retry::queued(state, run));
     let fates = Vec::from_iter(state.jobs_of(run.id).map(|job| {
         let skipped = job.outcome().filter(|it| it.conclusion == Conclusion::Skipped);
-        Fate { key: &job.definition.key, skipped: skipped.map(|it| &*it.message) }
+        let has_failed = job.outcome().is_some_and(|it| it.conclusion == Conclusion::Failure)
+            && !job.definition.continue_on_error;
+        Fate { key: &job.definition.key, skipped: skipped.map(|it| &*it.message), has_failed }
     }));
     let submission = steading_pipeline::Submission {
         run: Some(RunName { id: &id, attempt: run.retries + 1, queued: &queued, fates: &fates }),

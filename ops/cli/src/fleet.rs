@@ -129,7 +129,8 @@ async fn drain(args: args::Drain) -> Result<(), Failure> {
 
 /// Says how many jobs are left, until there are none, or somebody ends the drain.
 async fn monitor(coordinators: &Coordinators, name: &str, json: bool) -> Result<(), Failure> {
-    let mut told = None;
+    // With which start of the agent, once it is seen to have jobs.
+    let (mut told, mut had_jobs) = (None, None);
     loop {
         let request =
             v1::ListAgentsRequest { name: name.to_owned(), ..v1::ListAgentsRequest::default() };
@@ -140,6 +141,7 @@ async fn monitor(coordinators: &Coordinators, name: &str, json: bool) -> Result<
         };
         match agent.state() {
             State::Draining | State::Removed if agent.slots_used > 0 => {
+                had_jobs.get_or_insert(agent.incarnation);
                 if told != Some(agent.slots_used) {
                     told = Some(agent.slots_used);
                     let left = crate::text::count(u64::from(agent.slots_used), "job");
@@ -147,10 +149,12 @@ async fn monitor(coordinators: &Coordinators, name: &str, json: bool) -> Result<
                 }
             }
             State::Draining | State::Drained | State::Removed
-                if told.is_some() && (!agent.connected || agent.state() == State::Removed) =>
+                if had_jobs.is_some_and(|it| {
+                    it != agent.incarnation || !agent.connected || agent.state() == State::Removed
+                }) =>
             {
                 return Err(Failure::Farm(anyhow::anyhow!(
-                    "`{name}` was lost or removed while it had jobs, which may have been cut off\n  hint: `stead runs` says how they are"
+                    "`{name}` was lost, started anew or removed while it had jobs, which may have been cut off\n  hint: `stead runs` says how they are"
                 )));
             }
             State::Draining | State::Drained | State::Removed | State::Gone => return Ok(()),

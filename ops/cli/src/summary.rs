@@ -62,6 +62,9 @@ pub struct Failed {
     pub allowed: bool,
     /// Those that failed, where its result could be read.
     pub steps: Vec<FailedStep>,
+    /// An agent has had it, so that it may have a log.
+    #[serde(skip)]
+    has_begun: bool,
 }
 
 /// A step that failed.
@@ -177,6 +180,7 @@ impl Summary {
                     message: job.message.clone(),
                     allowed: is_allowed(job),
                     steps: Vec::new(),
+                    has_begun: job.started_ms > 0 || job.attempt > 0,
                 });
             }
             summary.steps.executed += u64::from(job.steps_executed);
@@ -194,7 +198,11 @@ impl Summary {
         for failed in &mut self.failures {
             failed.steps = steps.remove(&failed.job).unwrap_or_default();
         }
-        let logs = self.failures.iter().map(|it| format!("stead logs{asked} {}", it.job));
+        let logs = self
+            .failures
+            .iter()
+            .filter(|it| it.has_begun)
+            .map(|it| format!("stead logs{asked} {}", it.job));
         let has_some = artifacts.as_ref().is_some_and(|all| !all.is_empty());
         let others = [
             (has_some && !is_fetched, format!("stead artifacts get{asked} --dir artifacts")),

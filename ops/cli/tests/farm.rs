@@ -401,12 +401,13 @@ impl Farm {
         let place = Place::empty();
         let endpoint = format!("unix:{}/s", place.path().display());
         let coordinator = start_coordinator(&place, &endpoint, more);
-        let agent = place
-            .stead(&["agent", "--coordinator", &endpoint, "--data-dir", "agent", "--user", "self"])
-            .args(["--slots", "2"])
-            .spawn()
-            .unwrap();
+        let agent = start_agent(&place, &endpoint);
         Self { place, endpoint, coordinator, agent }
+    }
+
+    pub(crate) fn kill_and_start_agent(&mut self) {
+        self.agent.kill().and_then(|()| self.agent.wait()).unwrap();
+        self.agent = start_agent(&self.place, &self.endpoint);
     }
 
     fn kill_coordinator(&mut self) {
@@ -428,6 +429,11 @@ impl Drop for Farm {
             let _ = child.wait();
         }
     }
+}
+
+fn start_agent(place: &Place, endpoint: &str) -> Child {
+    let words = ["agent", "--coordinator", endpoint, "--data-dir", "agent", "--user", "self"];
+    place.stead(&words).args(["--slots", "2"]).spawn().unwrap()
 }
 
 fn start_coordinator(place: &Place, endpoint: &str, more: &[&str]) -> Child {

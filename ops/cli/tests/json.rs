@@ -165,25 +165,34 @@ fn a_script_of_an_operator_learns_what_it_has_changed_and_kept() {
 }
 
 #[test]
-fn a_drain_is_not_said_to_have_gone_well_where_its_agent_is_removed_with_a_job() {
-    let (farm, place) = (Farm::start(), Place::empty());
-    let stead = |words: &str| {
-        place.stead(&Vec::from_iter(words.split(' ').chain(["--coordinator", &farm.endpoint])))
-    };
-    let run = |words: &str| Said::of(stead(words).output().unwrap());
-    let start =
-        |words: &str| stead(words).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    let steps = "[run: echo begun; exec tail -f /dev/null]";
-    place
-        .write("p.yml", format!("on: push\njobs: {{a: {{runs-on: self-hosted, steps: {steps}}}}}"));
-    let agent = || run("agents --json").ended(0).json()["name"].as_str().unwrap().to_owned();
-    wait_for(start("submit p.yml --wait"), &["| begun"], || {
-        let agent = agent();
-        let drain = start(&format!("agent drain {agent} --deadline none --monitor"));
-        let remove = || drop(run(&format!("agent remove {agent}")).ended(0));
-        wait_for(drain, &["1 job left"], remove).ended(3).said("may have been cut off");
-        run("cancel 1").ended(0);
-    });
+fn a_drain_is_not_said_to_have_gone_well_where_its_agent_dies_or_is_removed_with_a_job() {
+    for dies in [true, false] {
+        let (mut farm, place) = (Farm::start(), Place::empty());
+        let at = farm.endpoint.clone();
+        let stead = |words: &str| {
+            place.stead(&Vec::from_iter(words.split(' ').chain(["--coordinator", &at])))
+        };
+        let run = |words: &str| Said::of(stead(words).output().unwrap()).ended(0);
+        let start = |words: &str| {
+            stead(words).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
+        };
+        let steps = "[run: echo begun; exec tail -f /dev/null]";
+        place.write(
+            "p.yml",
+            format!("on: push\njobs: {{a: {{runs-on: self-hosted, steps: {steps}}}}}"),
+        );
+        wait_for(start("submit p.yml --wait"), &["| begun"], || {
+            let agent = run("agents --json").json()["name"].as_str().unwrap().to_owned();
+            let drain = start(&format!("agent drain {agent} --deadline none --monitor"));
+            let end = || match dies {
+                true => farm.kill_and_start_agent(),
+                false => drop(run(&format!("agent remove {agent}"))),
+            };
+            let drained = wait_for(drain, &["1 job left"], end);
+            run("cancel 1");
+            drained.ended(3).said("may have been cut off");
+        });
+    }
 }
 
 #[test]

@@ -281,8 +281,8 @@ fn a_job_that_this_machine_leaves_out_is_not_excused_by_others() {
     let write =
         |jobs| place.write(".github/workflows/ci.yml", format!("on: push\njobs: {{{jobs}}}"));
     write(format!("off: {off}, win: {win}, build: {build}, gated: {gated}"));
-    check(&place, "--job win", 2, "", "`win` does not run: `win` is left out");
-    check(&place, "--job build --job win", 1, "", "`win` does not run");
+    check(&place, "--job win", 2, "", "`win` is left out (it runs on");
+    check(&place, "--job build --job win", 1, "", "`win` is left out");
     place.run(&["retry"]).ended(1);
     check(&place, "--job gated --job off", 0, "", "");
     let both = job("runs-on: '${{ matrix.os }}', strategy: {matrix: {os: [host, windows-latest]}}");
@@ -290,7 +290,42 @@ fn a_job_that_this_machine_leaves_out_is_not_excused_by_others() {
     check(&place, "--job gated --job both", 0, "", "");
     check(&place, "--matrix os=windows-latest", 2, "", "no leg with `os=windows-latest` runs");
     write(format!("off: {off}, win: {win}"));
-    place.run(&["run"]).ended(2).said("no job runs here: `win` is left out, for it runs on");
+    place.run(&["run"]).ended(2).said("no job runs here: `win` is left out (it runs on");
+}
+
+#[test]
+fn only_what_would_have_run_is_missed_and_no_other_job_stands_in_for_it() {
+    let place = Place::empty();
+    let with = |more: &str, job: &str| job.replacen('{', &format!("{{{more}, "), 1);
+    let (linux, win, plain) = (job("{os: [l]}"), job("{os: [w]}"), job("{n: [1]}"));
+    let write = |jobs: String| {
+        place.write(
+            ".github/workflows/ci.yml",
+            format!("on: push\njobs: {{linux: {linux}, {jobs}}}"),
+        )
+    };
+    place.write(".github/workflows/lib.yml", format!("on: workflow_call\njobs: {{win: {win}}}"));
+    let (behind, never) = (with("needs: linux", &win), with("if: false", &win));
+    write(format!("win: {behind}, any: {}", job(r#"'${{ fromJSON(''{"p": [1]}'') }}'"#)));
+    check(&place, "--matrix os=w", 1, "any0", "`linux` is left out");
+    write(format!("never: {never}, call: {{needs: linux, uses: ./.github/workflows/lib.yml}}"));
+    check(&place, "--matrix os=w", 2, "", "`linux` is left out");
+    let late = with("needs: between, if: success()", &win);
+    write(format!("between: {}, win: {late}", with("needs: linux, if: always()", &plain)));
+    check(&place, "--matrix os=w", 1, "between0", "`linux` is left out");
+    write(format!("win: {}", with("needs: linux, if: github.event_name == 'release'", &win)));
+    check(&place, "--matrix os=w", 0, "", "");
+
+    // Behind a failure it is judged with the retry.
+    let gate = place.path().join("gate");
+    let first = format!("{{runs-on: host, steps: [run: test -e {}]}}", gate.display());
+    write(format!("first: {first}, win: {}", with("needs: [linux, first]", &win)));
+    let said = place.run(&["run", "--matrix", "os=w", "--host-env"]).ended(1);
+    assert!(!said.out.contains("what was asked for"), "{said}");
+    std::fs::write(gate, "").unwrap();
+    let said = place.run(&["retry", "--json"]).ended(1).json();
+    assert_eq!(said["failures"][0]["name"], "what was asked for");
+    assert!(!said["next"].to_string().contains("logs"), "{said}");
 }
 
 /// It prints its id and the number of its leg.

@@ -203,9 +203,11 @@ impl Legs<'_> {
     }
 }
 
-/// Whether its file gives the job a leg with this value, or an expression might.
-pub(super) fn may_have(job: &Job, key: &str, value: &str) -> bool {
-    Written::of(&[job], key).may_have(value)
+/// Whether its file gives the job a leg with this value, or an expression might. One that may give any key counts only for a
+/// value that `is_unwritten`: it would else stand in for every job.
+pub(super) fn may_have(job: &Job, (key, value): (&str, &str), is_unwritten: bool) -> bool {
+    let own = Written::of(&[job], key);
+    own.may_have(value) && (own.is_named || is_unwritten)
 }
 
 /// The values that its file gives a job at this key of its matrix.

@@ -47,7 +47,8 @@ impl Visitor<'_> {
             .jobs
             .iter()
             .filter(|job| Sign::of_job(job) == Sign::Failed)
-            .min_by_key(|job| job.finished_ms);
+            // One that never began has no line.
+            .min_by_key(|job| (job.attempt == 0, job.finished_ms));
         // The log of one that a retry found impossible is of the attempt before.
         let Some(job) = failed.filter(|it| it.started_ms > 0 || it.attempt == 0) else {
             return Ok(None);
