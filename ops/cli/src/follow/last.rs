@@ -17,6 +17,9 @@ const TAIL_LINES: usize = 30;
 /// What is read of a log to show its last lines, bytes.
 const TAIL_BYTES: u64 = 64 << 10;
 
+/// How a step of an action begins in the log of the step that uses it.
+const NEXT_STEP: &[u8] = b"##[group]";
+
 /// How long the last lines of a log are waited for. The run is over without them, too.
 const TAIL_WAIT: Duration = Duration::from_secs(10);
 
@@ -66,8 +69,10 @@ pub(super) async fn last_lines(
     // Steps of an action may clean up behind the one that failed.
     let end =
         format!("##[error]Process completed with exit code {}.\n", step.exit_code.unwrap_or(0));
-    if let Some(at) = bytes.windows(end.len()).rposition(|it| it == end.as_bytes()) {
-        bytes.truncate(at + end.len());
+    if let Some(at) = bytes.windows(end.len()).rposition(|it| it == end.as_bytes())
+        && let Some(more) = bytes[at..].windows(NEXT_STEP.len()).position(|it| it == NEXT_STEP)
+    {
+        bytes.truncate(at + more);
     }
     tail(&bytes, TAIL_LINES, whole)
 }
