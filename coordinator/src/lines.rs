@@ -45,7 +45,7 @@ const LINE_BYTES_MAX: usize = 4 << 10;
 
 /// Begins an error's annotation, and the one that only says that the step is over.
 const ERROR: &[u8] = b"##[error]";
-const LAST_ERROR: &[u8] = b"##[error]Process completed with";
+const LAST_ERROR: &[u8] = steading_pipeline::job::PROCESS_FAILED.as_bytes();
 
 /// What stands before the message of an annotation.
 const MARKS: [&[u8]; 3] = [ERROR, b"##[warning]", b"##[notice]"];
@@ -97,11 +97,7 @@ struct Index {
 
 /// The job that failed a run first.
 pub(crate) fn first_failed(state: &State, run: RunId) -> Option<&Job> {
-    let failed = |job: &&Job| {
-        !job.definition.continue_on_error
-            && job.outcome().is_some_and(|it| it.conclusion == Conclusion::Failure)
-    };
-    state.jobs_of(run).filter(failed).min_by_key(|job| job.finished)
+    state.jobs_of(run).filter(|job| job.fails_its_run()).min_by_key(|job| job.finished)
 }
 
 /// The stream of the step that failed a job first.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use steading_model::Conclusion;
 use steading_pipeline::expression::Contexts;
-use steading_pipeline::job::{StepKind, Text};
+use steading_pipeline::job::{PROCESS_FAILED, StepKind, Text};
 use tokio_util::sync::CancellationToken;
 
 use super::cached::{begin_dated, through_cache};
@@ -42,7 +42,7 @@ pub(super) async fn execute(
             None => output.error(&end.message),
             // No annotation: whoever shows those says how the step ended.
             Some(_) if end.message.starts_with("exit code") => {
-                output.line(&format!("##[error]Process completed with {}.", end.message));
+                output.line(&format!("{PROCESS_FAILED} {}.", end.message));
             }
             Some(_) => output.line(&format!("##[error]{}", end.message)),
         }

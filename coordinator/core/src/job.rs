@@ -159,10 +159,7 @@ impl State {
     pub fn why_ended<'j>(&self, job: &'j Job) -> &'j str {
         let Some(outcome) = job.outcome() else { return "" };
         let has_failed_before = |leg: &Job| {
-            leg.finished <= job.finished
-                && leg.definition.fail_fast
-                && !leg.definition.continue_on_error
-                && leg.outcome().is_some_and(|it| it.conclusion == Conclusion::Failure)
+            leg.finished <= job.finished && leg.definition.fail_fast && leg.fails_its_run()
         };
         let is_for_sibling = outcome.conclusion == Conclusion::Cancelled
             && matches!(&*outcome.message, "" | "cancelled" | WAS_CANCELLED)

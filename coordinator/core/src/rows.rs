@@ -218,6 +218,12 @@ impl Job {
         }
     }
 
+    /// Whether it has failed, and may not.
+    pub fn fails_its_run(&self) -> bool {
+        !self.definition.continue_on_error
+            && self.outcome().is_some_and(|it| it.conclusion == Conclusion::Failure)
+    }
+
     pub const fn is_queued(&self) -> bool {
         matches!(self.status, JobStatus::Queued)
     }

@@ -11,7 +11,8 @@ use steading_model::{Conclusion, FailureClass};
 
 use crate::import::ImportSpec;
 pub use crate::result::{
-    Annotation, Hit, JobResult, Moves, StepResult, TestCase, Tested, add_annotation, failed_by,
+    Annotation, Hit, JobResult, Moves, PROCESS_FAILED, StepResult, TestCase, Tested,
+    add_annotation, failed_by,
 };
 use crate::uses::ActionReference;
 

@@ -70,6 +70,9 @@ pub fn failed_by(step: &str, message: &str) -> String {
     format!("step `{step}`: {message}")
 }
 
+/// Begins the line with which a step's log tells the exit code of a process that has failed, as GitHub's runner does.
+pub const PROCESS_FAILED: &str = "##[error]Process completed with";
+
 /// How one step ended.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct StepResult {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use steading_model::RunId;
-use steading_pipeline::job::{JobResult, StepResult};
+use steading_pipeline::job::{JobResult, PROCESS_FAILED, StepResult};
 use steading_proto::v1;
 use tokio::sync::mpsc;
 
@@ -67,8 +67,7 @@ pub(super) async fn last_lines(
         Err(_) => tracing::warn!(job = job.job_id, "the step's log takes too long"),
     }
     // Steps of an action may clean up behind the one that failed.
-    let end =
-        format!("##[error]Process completed with exit code {}.\n", step.exit_code.unwrap_or(0));
+    let end = format!("{PROCESS_FAILED} exit code {}.\n", step.exit_code.unwrap_or(0));
     if let Some(at) = bytes.windows(end.len()).rposition(|it| it == end.as_bytes())
         && let Some(more) = bytes[at..].windows(NEXT_STEP.len()).position(|it| it == NEXT_STEP)
     {
