@@ -242,17 +242,18 @@ fn plan_run(
     let parsed = documents.submission(&run.definition.submission)?;
     let results = results_of(documents, state, run.id)?;
     let (id, queued) = (run.id.counter().to_string(), crate::retry::queued(state, run));
-    let fates = Vec::from_iter(state.jobs_of(run.id).map(|job| {
+    let submission = submission(&parsed, documents.all().site());
+    let leaves_out = submission.leaves_out();
+    let fates = Vec::from_iter(state.jobs_of(run.id).take_while(|_| leaves_out).map(|job| {
         let skipped = job.outcome().filter(|it| it.conclusion == Conclusion::Skipped);
-        let has_failed = job.outcome().is_some_and(|it| it.conclusion == Conclusion::Failure)
-            && !job.definition.continue_on_error;
-        Fate { key: &job.definition.key, skipped: skipped.map(|it| &*it.message), has_failed }
+        let skipped = skipped.map(|it| &*it.message);
+        Fate { key: &job.definition.key, skipped, has_failed: job.fails_its_run() }
     }));
     let submission = steading_pipeline::Submission {
         run: Some(RunName { id: &id, attempt: run.retries + 1, queued: &queued, fates: &fates }),
         jobs: run.counts.total as usize,
         cancelled: run.cancel.is_some(),
-        ..submission(&parsed, documents.all().site())
+        ..submission
     };
     plan(
         documents,

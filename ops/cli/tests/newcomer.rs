@@ -287,9 +287,9 @@ fn a_job_that_is_skipped_says_why() {
         .said("- lint  skipped: it needs `build`, which failed")
         .said("- tell  skipped: `build` failed, and that counts however far back")
         .said("- both  skipped: it needs `build`, which failed")
-        .said("- asks  skipped: `test` was skipped, and its `if` is false")
+        .said("- asks  skipped: its `if` is false: `needs.test.outputs.x`")
         .said("- mend  skipped: it needs `build`, which failed; its `if` counts then only with")
-        .said("- last  skipped: `lint` was skipped, and its `if` is false: `github.job` is");
+        .said("- last  skipped: its `if` is false: `github.job` is");
 }
 
 #[test]

@@ -251,7 +251,7 @@ fn what_was_asked_for_runs_or_the_run_fails_and_no_deploy_goes_without_its_tests
     write("ci", format!("call: {call}, win: {}", with("needs: call", &win)));
     check(&place, "--job win --matrix os=w", 1, "lint0 win0", "`win` does not run: `call/linux`");
     // A leg with the value has run.
-    check(&place, "--matrix os=w", 0, "lint0 lint0 win0", "needs `call`, which was skipped");
+    check(&place, "--matrix os=w", 0, "lint0 lint0 win0", "depends on `call`, which was left out");
     check(&place, "--job call --matrix os=w", 0, "lint0 win0", "");
     // That legs of a call wait for one another does not make its jobs needed.
     write(
@@ -268,7 +268,7 @@ fn what_was_asked_for_runs_or_the_run_fails_and_no_deploy_goes_without_its_tests
         "ci",
         format!("win: {win}, call: {call}, ship: {}", with("needs: call", &job("{n: [1]}"))),
     );
-    check(&place, "--matrix os=w", 0, "lint0 lint0 win0", "needs `call`, which was skipped");
+    check(&place, "--matrix os=w", 0, "lint0 lint0 win0", "depends on `call`, which was left out");
 }
 
 #[test]
@@ -326,6 +326,62 @@ fn only_what_would_have_run_is_missed_and_no_other_job_stands_in_for_it() {
     let said = place.run(&["retry", "--json"]).ended(1).json();
     assert_eq!(said["failures"][0]["name"], "what was asked for");
     assert!(!said["next"].to_string().contains("logs"), "{said}");
+}
+
+#[test]
+fn a_job_is_missed_just_where_it_would_run_had_nothing_been_left_out() {
+    let place = Place::empty();
+    let job = |more: &str| format!("{{runs-on: host, {more}, steps: [run: 'true']}}");
+    let (off, after) = (job("if: false"), job("needs: off"));
+    let lib = format!("on: workflow_call\njobs: {{off: {off}, after: {after}}}");
+    place.write(".github/workflows/lib.yml", lib);
+    let common = [
+        "win: {runs-on: windows-latest, steps: [run: 'true']}".to_owned(),
+        format!("between: {}", job("needs: win, if: always()")),
+        format!("off: {off}"),
+        format!("never: {}", job("needs: win, if: github.ref == 'x'")),
+    ];
+    for (asked, code) in [
+        (job("needs: between, if: success() && needs.between.result == 'success'"), 1),
+        (job("needs: win, if: Needs.WIN.result == 'success'"), 2),
+        (job("needs: win, if: needs.win.outputs.x == 'y'"), 2),
+        (job("needs: win, if: always() && needs.win.outputs.x"), 2),
+        (job("needs: win, if: '!success()'").replace("host", "windows-latest"), 2),
+        (job("needs: [off, between], if: always() && needs.off.result == 'success'"), 0),
+        (job("needs: [off, win], if: needs.win.outputs.x"), 0),
+        (job("needs: win, if: \"contains(github.ref, 'needs-ci')\""), 0),
+        (job("needs: win, if: failure() && needs.win.result == 'failure'"), 0),
+        (job("needs: never"), 0),
+        ("{needs: win, if: always(), uses: ./.github/workflows/lib.yml}".to_owned(), 0),
+    ] {
+        let jobs = format!("{}, asked: {asked}", common.join(", "));
+        place.write(".github/workflows/ci.yml", format!("on: push\njobs: {{{jobs}}}"));
+        let said = place.run(&["run", "--job", "asked"]);
+        assert_eq!(said.code, Some(code), "{asked}: {said}");
+    }
+}
+
+#[test]
+fn a_computed_matrix_counts_for_the_values_that_it_came_to() {
+    let place = Place::empty();
+    let with = |more: &str, job: &str| job.replacen('{', &format!("{{{more}, "), 1);
+    let on_os = |job: String| job.replace("runs-on: host", "runs-on: '${{ matrix.os }}'");
+    let computed = job(r#"'${{ fromJSON(''{"os": ["host", "windows-latest"]}'') }}'"#);
+    let test = with("needs: first", &on_os(computed));
+    let release = on_os(job("{os: [host, windows-latest]}"));
+    let (first, last) = (job("{n: [1]}"), with("needs: test, if: always()", &job("{n: [1]}")));
+    let write =
+        |jobs| place.write(".github/workflows/ci.yml", format!("on: push\njobs: {{{jobs}}}"));
+    let before = format!("first: {first}, test: {test}, last: {last}");
+    write(format!("{before}, release: {}", with("if: false", &release)));
+    check(&place, "--matrix os=windows-latest", 1, "first0 last0", "runs: `test` is left out");
+    write(format!("{before}, release: {}", with("environment: prod", &release)));
+    check(&place, "--matrix os=host", 0, "first0 last0 test0", "");
+
+    let lint = job("{cfg: [name: '${{ github.job }}']}");
+    let test = on_os(job("{cfg: [os: host, os: windows-latest]}")).replace("x.os", "x.cfg.os");
+    write(format!("lint: {lint}, test: {test}"));
+    check(&place, "--matrix cfg.os=windows-latest", 1, "lint0", "runs: `test` is left out");
 }
 
 /// It prints its id and the number of its leg.

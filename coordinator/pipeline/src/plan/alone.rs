@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::fate::{DEPLOYS_TO, RUNS_ON};
 use super::part::written;
 use super::planner::Planner;
 use super::{Site, Verdict};
@@ -9,10 +10,6 @@ use crate::expression::fold_case;
 use crate::job::OWN_LABELS;
 use crate::parse::meant_by;
 use crate::pipeline::Job;
-
-/// How the reasons begin for which a job is left out.
-pub(super) const DEPLOYS_TO: &str = "it deploys to";
-pub(super) const RUNS_ON: &str = "it runs on";
 
 impl Planner<'_> {
     /// What to do on a person's machine with a job whose environment they have not named.

@@ -1,32 +1,40 @@
 //! Whether a run that leaves jobs out does what it was asked for. That is judged once, by its last plan.
 //!
-//! Asked for are the jobs of `--job`, a job with each value of `--matrix`, and else any job at all. One that is skipped only
-//! for an `if` would not have run anywhere, and is not missed; nor is one behind a failure, with whose retry it is judged again.
+//! Asked for are the jobs of `--job`, a job with each value of `--matrix`, and else any job at all. Missed is only one
+//! that is left out ([`super::refusal`] tells that from an `if`), and not behind a failure, with whose retry it is judged again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ptr::from_ref;
 
-use super::alone::{DEPLOYS_TO, RUNS_ON};
-use super::part::{NO_LEG, may_have, with_called};
+use super::fate::Fate;
+use super::part::with_called;
 use super::planner::Planner;
-use super::{IF_IS_FALSE, PlannedJob, Verdict};
-use crate::expression::{Nothing, Value, condition};
+use super::refusal::refusal;
+use super::results::Results;
+use super::{PlannedJob, Verdict};
 use crate::pipeline::{Job, Pipeline};
 
 /// Key and name of the job that fails in place of what is missed. No job of a pipeline has such a key.
 const MISSED: &str = "what was asked for";
 
-/// A job of a run, as far as it counts here.
-#[derive(Clone, Copy, Debug)]
-pub struct Fate<'a> {
-    pub key: &'a str,
-    /// Why it was skipped; none where it runs, has run, or has failed.
-    pub skipped: Option<&'a str>,
-    /// And the run with it.
-    pub has_failed: bool,
-}
-
 impl Planner<'_> {
+    /// Notes which values computed matrices came to. Those of earlier plans are computed again: no job's row has its values.
+    pub(super) fn note_computed_legs<'j>(
+        &self,
+        results: &Results<'_>,
+        jobs: impl Iterator<Item = &'j Job>,
+    ) {
+        for job in jobs.filter(|job| self.wanted_legs.is_computed(job)) {
+            let contexts = self.contexts(&results.needs_context(&job.needs));
+            if refusal(self, results, job, &contexts).is_none()
+                && let Ok(spread) = self.spread(job, &contexts)
+            {
+                self.wanted_legs
+                    .note(job, &Vec::from_iter(spread.legs.iter().flat_map(|it| &it.1)));
+            }
+        }
+    }
+
     /// Lets the run fail by one more job, where it would end without what was asked for.
     ///
     /// # Errors
@@ -66,21 +74,23 @@ impl Planner<'_> {
     }
 
     fn missed_value(&self, all: &[Fate<'_>], key: &str, value: &str) -> Option<String> {
-        let is_unwritten = self.wanted_legs.unwritten.contains(&(key, value));
         let having = with_called(self.pipeline.jobs.iter(), |_| true);
-        let having = having.into_iter().filter(|job| may_have(job, (key, value), is_unwritten));
+        let having = having.into_iter().filter(|job| self.wanted_legs.may_have(job, key, value));
         let having = BTreeSet::from_iter(having.map(from_ref));
         let has = |job: &Job| having.contains(&from_ref(job));
         let own = Vec::from_iter(all.iter().filter(|it| it.is_of(self.pipeline, has)));
         let is_owner = |job: &&Job| with_called([*job].into_iter(), |_| true).into_iter().any(has);
         let owners = || self.pipeline.jobs.iter().filter(is_owner);
-        // Nothing else would show that it is no slip.
-        if is_unwritten && own.iter().all(|it| it.skipped.is_some()) {
-            let why = format!("no job runs whose matrix might have `{key}={value}`");
-            return self.before(all, owners()).map(|_| why);
+        let is_unseen = self.wanted_legs.unwritten.contains(&(key, value))
+            && own.iter().all(|it| it.skipped.is_some());
+        match self.cause(all, own, owners()) {
+            Some(cause) => Some(format!("no leg with `{key}={value}` runs: {cause}")),
+            // Nothing else would show that it is no slip.
+            None if is_unseen && all.iter().all(|it| !it.has_failed) => {
+                Some(format!("no job runs whose matrix might have `{key}={value}`"))
+            }
+            None => None,
         }
-        let cause = self.cause(all, own, owners())?;
-        Some(format!("no leg with `{key}={value}` runs: {cause}"))
     }
 
     /// What was left out, so that none of `own` runs. `owners`: the jobs of the submitted file that these are, or are called by.
@@ -93,24 +103,11 @@ impl Planner<'_> {
         if own.iter().any(|it| it.skipped.is_none()) {
             return None;
         }
-        // Of a job that asks nothing of its needs it can be told whether it would run, had all gone well. Else its reason has to do.
-        let contexts = self.contexts(&Value::Null);
-        let would_run = |job: &Job| {
-            let text = job.condition.as_ref().map_or("", |it| &it.value);
-            condition(text, &contexts, &Nothing).ok().filter(|_| !text.contains("needs"))
-        };
-        let owners = BTreeMap::from_iter(owners.map(|job| (&*job.key, (job, would_run(job)))));
-        own.retain(|it| match owners.get(it.outermost()) {
-            Some((job, Some(runs))) if !runs || job.key == it.key => *runs,
-            _ => it.skipped.is_some_and(|why| !why.starts_with(IF_IS_FALSE)),
-        });
-        let missed = own.iter().filter_map(|it| Some(owners.get(it.outermost())?.0));
-        let before = self.before(all, missed)?;
-        own.into_iter().chain(before).find_map(|it| {
-            let is_left_out =
-                |why: &&str| [NO_LEG, RUNS_ON, DEPLOYS_TO].iter().any(|it| why.starts_with(it));
-            Some(format!("`{}` is left out ({})", it.key, it.skipped.filter(is_left_out)?))
-        })
+        own.retain(|it| it.is_left_out());
+        let missed = BTreeSet::from_iter(own.iter().map(|it| it.outermost()));
+        let before = self.before(all, owners.filter(|job| missed.contains(&*job.key)))?;
+        let told = |it: &Fate<'_>| Some(format!("`{}` is left out ({})", it.key, it.own_reason()?));
+        own.into_iter().chain(before).find_map(told)
     }
 
     /// The fates of these jobs of the submitted file, and of all that they need; none where one has failed.
@@ -132,15 +129,6 @@ impl Planner<'_> {
 }
 
 impl<'a> Fate<'a> {
-    fn of(job: &'a PlannedJob) -> Self {
-        let skipped = match &job.verdict {
-            Verdict::Skip(why) | Verdict::LeaveOut(why) => Some(why.as_str()),
-            _ => None,
-        };
-        let has_failed = matches!(job.verdict, Verdict::Fail(_)) && !job.continue_on_error;
-        Self { key: &job.key, skipped, has_failed }
-    }
-
     /// The id of its job in the submitted file.
     fn outermost(&self) -> &'a str {
         self.key.split(['/', ':']).next().unwrap_or_default()

@@ -20,8 +20,6 @@ use crate::rights::{ID_TOKEN, Level};
 /// How far a call is planned.
 #[derive(Default)]
 pub(super) struct Called {
-    /// A job of it was left out.
-    pub(super) is_in_part: bool,
     pub(super) complete: bool,
     pub(super) result: Option<JobResult>,
 }
@@ -59,12 +57,12 @@ pub(super) fn plan_call<'a>(
         (verdict, spread) => {
             let failure = || Verdict::Fail(spread.err().unwrap_or_default());
             let result = decide(planner, (job, needed), verdict.unwrap_or_else(failure), jobs);
-            return Called { complete: true, result, is_in_part: false };
+            return Called { complete: true, result };
         }
     };
     let failed = Vec::from_iter(spread.callees.iter().map(|callee| callee.has_failed(so_far)));
     let mut failures = failed.iter().filter(|failed| **failed).count();
-    let (mut complete, mut running, mut lacks, mut is_in_part) = (true, 0, None, false);
+    let (mut complete, mut running, mut lacks) = (true, 0, None);
     let mut legs = Vec::with_capacity(spread.callees.len());
     for (callee, has_failed) in spread.callees.iter_mut().zip(failed) {
         if planner.ledger.refusal().is_some() {
@@ -92,12 +90,11 @@ pub(super) fn plan_call<'a>(
         };
         complete &= planned.complete;
         let result = planned.results.conclusion().map(|conclusion| {
-            let in_part = planned.calls_in_part || callee.has_left_out(&planned.results);
-            is_in_part |= in_part;
+            let is_in_part = planned.results.is_in_part();
             match callee.outputs(&planned.results) {
-                Ok(outputs) => JobResult { conclusion, outputs },
-                Err(_) if in_part || !needed || conclusion == Conclusion::Failure => {
-                    JobResult::bare(conclusion)
+                Ok(outputs) => JobResult { conclusion, outputs, is_in_part },
+                Err(_) if is_in_part || !needed || conclusion == Conclusion::Failure => {
+                    JobResult { is_in_part, ..JobResult::bare(conclusion) }
                 }
                 Err(_) if conclusion == Conclusion::Cancelled || callee.halt() != Halt::No => {
                     JobResult::bare(Conclusion::Cancelled)
@@ -117,9 +114,9 @@ pub(super) fn plan_call<'a>(
     let result = legs.and_then(|legs| match lacks {
         // What depends on it must not go on with other outputs than it has, and only a job can fail the run.
         Some(why) => decide(planner, (job, needed), Verdict::Fail(why), jobs),
-        None => Some(results::of_calls(legs, is_in_part)),
+        None => Some(results::of_calls(legs)),
     });
-    Called { complete, result, is_in_part }
+    Called { complete, result }
 }
 
 /// Plans one leg of a call, once that has its groups. Else the error says how it has ended without them, if it has.
@@ -162,10 +159,9 @@ fn decide(
     verdict: Verdict,
     jobs: &mut Vec<PlannedJob>,
 ) -> Option<JobResult> {
-    let conclusion = verdict.conclusion();
     planner.ledger.add_jobs(1);
     jobs.push(PlannedJob { needed, ..planner.decided(job, verdict) });
-    conclusion.map(JobResult::bare)
+    JobResult::of_decided(&jobs[jobs.len() - 1..])
 }
 
 /// What a job calls, for each leg of its matrix.
@@ -273,26 +269,6 @@ impl<'a> Planner<'a> {
         let contexts: serde_json::Map<String, serde_json::Value> =
             contexts.map(|(name, value)| (name.to_owned(), value.to_json())).collect();
         Some(SecretScope { file: self.file().to_owned(), contexts: contexts.into(), secrets })
-    }
-
-    /// Whether a job of this pipeline was left out, or a leg, that its `if` would have let run.
-    fn has_left_out(&self, results: &Results<'a>) -> bool {
-        let is_left_out = |verdict: &Verdict| matches!(verdict, Verdict::LeaveOut(_));
-        let mut skipped = self.pipeline.jobs.iter().filter(|job| results.is_skipped(&job.key));
-        self.submission.leaves_out()
-            && skipped.any(|job| {
-                let needs = results.needs_context(&job.needs);
-                let contexts = self.contexts(&needs);
-                refusal(self, results, job, &contexts).is_none()
-                    && match &job.call {
-                        Some(call) => self
-                            .callees((job, call), &contexts, &needs, false)
-                            .is_ok_and(|it| it.none_is_wanted.as_ref().is_some_and(is_left_out)),
-                        None => self
-                            .legs(job, &contexts, &needs)
-                            .is_ok_and(|legs| legs.iter().any(|leg| is_left_out(&leg.verdict))),
-                    }
-            })
     }
 
     /// Whether a job of this called pipeline has failed that must not.

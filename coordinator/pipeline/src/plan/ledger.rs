@@ -1,7 +1,7 @@
 //! What one plan takes of its bounds, and what its specs have alike.
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use serde::Serialize;
@@ -47,12 +47,15 @@ pub(super) struct Ledger<'a> {
     /// Large texts that were counted, by their addresses, which no other one gets meanwhile.
     texts: RefCell<BTreeMap<usize, Arc<str>>>,
     pub(super) documents: Documents,
+    /// Keys of which earlier plans have left out a leg.
+    left_out: BTreeSet<&'a str>,
     is_run_known: bool,
     asks_for_run: Cell<bool>,
 }
 
 impl<'a> Ledger<'a> {
     pub(super) fn new(submission: &Submission<'a>) -> Self {
+        let fates = submission.run.iter().flat_map(|run| run.fates);
         Self {
             file: &submission.pipeline.file,
             room: Cell::new(JOBS_PER_RUN_MAX.saturating_sub(submission.jobs)),
@@ -62,6 +65,7 @@ impl<'a> Ledger<'a> {
             shared: RefCell::default(),
             texts: RefCell::default(),
             documents: Documents::default(),
+            left_out: fates.filter(|it| it.is_left_out()).map(|it| it.key).collect(),
             is_run_known: submission.run.is_some(),
             asks_for_run: Cell::new(false),
         }
@@ -70,6 +74,10 @@ impl<'a> Ledger<'a> {
     /// Why there is no plan, as soon as that is known: nothing more is planned then.
     pub(super) fn refusal(&self) -> Option<&String> {
         self.refusal.get()
+    }
+
+    pub(super) fn was_left_out(&self, key: &str) -> bool {
+        self.left_out.contains(key)
     }
 
     /// Whether an expression wanted to know which run it is, and was not told.

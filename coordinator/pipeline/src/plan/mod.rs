@@ -9,6 +9,7 @@ mod concurrency;
 mod containers;
 mod dependencies;
 mod environment;
+mod fate;
 mod inputs;
 mod labels;
 mod ledger;
@@ -28,17 +29,14 @@ use steading_model::{Conclusion, Digest, Resources, Spot};
 use crate::expression::Value;
 use crate::job::EndedJob;
 use crate::pipeline::{Job, Pipeline};
-pub use asked::Fate;
 pub use attempt::{Queued, is_called_by_attempt, needs_new_plan};
 pub use dependencies::dependencies;
+pub use fate::Fate;
 use ledger::Ledger;
 pub use part::Part;
 use planner::Planner;
 use refusal::{outlives_cancel, refusal};
-use results::Results;
-
-/// How the reason begins of a job that its own `if` skips.
-const IF_IS_FALSE: &str = "its `if` is false";
+use results::{JobResult, Results};
 
 /// What was submitted, and all that the planner may know besides results.
 #[derive(Clone, Debug)]
@@ -70,7 +68,7 @@ pub struct Submission<'a> {
 
 impl Submission<'_> {
     /// Whether a job may be skipped although its `if` would let it run.
-    fn leaves_out(&self) -> bool {
+    pub fn leaves_out(&self) -> bool {
         matches!(self.site, Site::Alone(_)) || !self.part.is_whole()
     }
 }
@@ -84,7 +82,7 @@ pub struct RunName<'a> {
     pub attempt: u32,
     /// Of a run that was retried, in the order of the keys.
     pub queued: &'a [Queued<'a>],
-    /// Of all jobs so far.
+    /// Of all jobs so far, where the submission [leaves some out](Submission::leaves_out).
     pub fates: &'a [Fate<'a>],
 }
 
@@ -187,7 +185,7 @@ pub enum Verdict {
     Run(Vec<u8>),
     /// Its `if` said no, and why.
     Skip(String),
-    /// It counts as skipped, and why.
+    /// It counts as skipped, though it would run in a whole run on a farm that has all; and why, as [`Fate`] knows it.
     LeaveOut(String),
     /// It would have started, had not another leg of a caller's matrix failed, or its call been cancelled. It counts as cancelled, so a retry plans it.
     Stop(String),
@@ -246,8 +244,6 @@ struct Planned<'a> {
     /// Every key has its jobs.
     complete: bool,
     results: Results<'a>,
-    /// Something was left out of what it calls.
-    calls_in_part: bool,
 }
 
 /// Jobs that are not planned yet. Each need is looked at once, so that a chain of thousands
@@ -307,7 +303,10 @@ fn plan_pipeline<'a>(
     jobs: &mut Vec<PlannedJob>,
 ) -> Planned<'a> {
     let pipeline = planner.pipeline;
-    let mut results = Results::new(pipeline, |key| so_far.ended.get(&planner.key(key)));
+    let mut results = Results::new(pipeline, |key| {
+        let key = planner.key(key);
+        Some((so_far.ended.get(&key)?, planner.ledger.was_left_out(&key)))
+    });
     let is_chosen = |key: &str| planner.chosen.as_ref().is_none_or(|chosen| chosen.contains(key));
     let needs = pipeline.jobs.iter().filter(|job| is_chosen(&job.key)).flat_map(|job| &job.needs);
     let needed: BTreeSet<&str> = needs.map(|need| need.key.as_str()).collect();
@@ -315,7 +314,7 @@ fn plan_pipeline<'a>(
         is_chosen(job.key.as_str()) && !so_far.created.contains(&planner.key(&job.key))
     };
     let mut waiting = Waiting::new(pipeline.jobs.iter().filter(is_open), &results);
-    let (mut complete, mut calls_in_part) = (true, false);
+    let mut complete = true;
     loop {
         let ready = waiting.take_ready();
         if ready.is_empty() {
@@ -323,13 +322,12 @@ fn plan_pipeline<'a>(
         }
         for job in ready {
             if planner.ledger.refusal().is_some() {
-                return Planned { complete: false, results, calls_in_part };
+                return Planned { complete: false, results };
             }
             let needed = planner.is_needed() || needed.contains(job.key.as_str());
             if let Some(call) = &job.call {
                 let called = call::plan_call(planner, &results, (job, call), needed, so_far, jobs);
                 complete &= called.complete;
-                calls_in_part |= called.is_in_part;
                 if let Some(result) = called.result {
                     results.end(job, result);
                     waiting.end(&job.key);
@@ -340,14 +338,19 @@ fn plan_pipeline<'a>(
             for leg in &mut legs {
                 leg.needed = needed;
             }
-            if results.decide(job, &legs) {
+            if let Some(result) = JobResult::of_decided(&legs) {
+                results.end(job, result);
                 waiting.end(&job.key);
             }
             planner.ledger.add_jobs(legs.len());
             jobs.extend(legs);
         }
     }
-    Planned { complete: complete && waiting.is_empty(), results, calls_in_part }
+    complete &= waiting.is_empty();
+    if complete {
+        planner.note_computed_legs(&results, pipeline.jobs.iter().filter(|it| is_chosen(&it.key)));
+    }
+    Planned { complete, results }
 }
 
 /// The concurrency group of the whole run. `github` must tell runs apart wherever the

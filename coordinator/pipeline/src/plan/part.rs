@@ -4,6 +4,7 @@
 //! an expression can give fails each job that might have had it and has not, and no job is left out for it.
 //! Whether what was asked for has run is judged at the end: see [`super::asked`].
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ptr::from_ref;
 
@@ -11,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use steading_model::limits::head;
 
 use super::Verdict;
+use super::fate::NO_LEG;
 use crate::expression::Value;
 use crate::expression::template::has_expression;
 use crate::matrix::Combination;
@@ -25,9 +27,6 @@ pub struct Part {
     /// `b` of the object `a`.
     pub matrix: BTreeMap<String, Vec<String>>,
 }
-
-/// Why a job does not run of which no leg is wanted.
-pub(super) const NO_LEG: &str = "no leg of its matrix has the values that were asked for";
 
 /// How much is told of the values that a matrix has, bytes.
 const VALUES_BYTES_MAX: usize = 400;
@@ -149,9 +148,36 @@ pub(super) struct Legs<'a> {
     matrix: Vec<(&'a String, &'a Vec<String>)>,
     /// Keys and values that only an expression can give.
     pub(super) unwritten: Vec<(&'a str, &'a str)>,
+    /// By the addresses of jobs whose matrix was computed: which of the wanted keys and values it came to have.
+    computed: RefCell<BTreeMap<usize, BTreeSet<(&'a str, &'a str)>>>,
 }
 
 impl Legs<'_> {
+    /// Whether an expression may give the job a wanted value.
+    pub(super) fn is_computed(&self, job: &Job) -> bool {
+        self.matrix.iter().any(|(key, _)| Written::of(&[job], key).is_open)
+    }
+
+    /// What such a matrix came to.
+    pub(super) fn note(&self, job: &Job, legs: &[&Combination]) {
+        let mut computed = self.computed.borrow_mut();
+        let has = computed.entry(from_ref(job).addr()).or_default();
+        for &(key, wanted) in &self.matrix {
+            let values = Vec::from_iter(legs.iter().filter_map(|leg| value_of(leg, key)));
+            let found = wanted.iter().filter(|it| !having(&values, it).is_empty());
+            has.extend(found.map(|value| (&**key, &**value)));
+        }
+    }
+
+    /// Whether its file gives the job a leg with this value, or an expression has, or might have had it been asked.
+    pub(super) fn may_have(&self, job: &Job, key: &str, value: &str) -> bool {
+        let own = Written::of(&[job], key);
+        match self.computed.borrow().get(&from_ref(job).addr()) {
+            Some(has) => has.contains(&(key, value)) || !having(&own.values, value).is_empty(),
+            None => own.may_have(value),
+        }
+    }
+
     /// Those of a job's legs that are wanted, or else what becomes of the job.
     pub(super) fn wanted<T>(
         &self,
@@ -201,13 +227,6 @@ impl Legs<'_> {
             own.values.is_empty() || wanted.iter().any(|value| own.may_have(value))
         })
     }
-}
-
-/// Whether its file gives the job a leg with this value, or an expression might. One that may give any key counts only for a
-/// value that `is_unwritten`: it would else stand in for every job.
-pub(super) fn may_have(job: &Job, (key, value): (&str, &str), is_unwritten: bool) -> bool {
-    let own = Written::of(&[job], key);
-    own.may_have(value) && (own.is_named || is_unwritten)
 }
 
 /// The values that its file gives a job at this key of its matrix.

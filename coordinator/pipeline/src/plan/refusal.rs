@@ -1,9 +1,12 @@
 //! Whether a job's `if` lets it start, and if not, why.
+//!
+//! Behind a job that was left out the `if` is asked twice: where it would hold had that job gone well, this one is left out, too.
 
+use super::Verdict;
+use super::fate::DEPENDS_ON;
 use super::planner::{Halt, Planner};
 use super::results::{Ancestors, Results};
-use super::{IF_IS_FALSE, Verdict};
-use crate::expression::{self, Contexts, World as _};
+use crate::expression::{self, Contexts, Members, World as _};
 use crate::job::Text;
 use crate::pipeline::Job;
 
@@ -30,33 +33,7 @@ pub(super) fn refusal(
         Ok(false) if halt == Halt::Lost => Some(Verdict::Stop(
             "a newer one has cancelled its call, in their concurrency group".to_owned(),
         )),
-        Ok(false) => {
-            let is_false = expression::why_false(condition, contexts, &ancestors).map(|values| {
-                format!(
-                    "{IF_IS_FALSE}{}{}",
-                    if values.is_empty() { "" } else { ": " },
-                    values.join(", ")
-                )
-            });
-            Some(match (left_out(planner, results, job), is_false) {
-                (Some(_), None) if ancestors.failure(&[]) => {
-                    Verdict::LeaveOut(ancestors.why_no_success() + remedy(condition))
-                }
-                (Some(need), None) => Verdict::LeaveOut(format!(
-                    "it needs `{need}`, which was skipped, or a part of it{}",
-                    results
-                        .job(need)
-                        .and_then(|it| planner.own_legs(it))
-                        .as_deref()
-                        .unwrap_or(remedy(condition))
-                )),
-                (Some(need), Some(why)) => {
-                    Verdict::LeaveOut(format!("`{need}` was skipped, and {why}"))
-                }
-                (None, Some(why)) => Verdict::Skip(why),
-                (None, None) => Verdict::Skip(ancestors.why_no_success() + remedy(condition)),
-            })
-        }
+        Ok(false) => Some(skipped(planner, results, (job, condition), contexts, &ancestors)),
         Ok(true) => {
             // Nothing was cancelled that `cancelled()` would have to undo: so both must hold.
             let tidies = || ancestors.failure(&[]) || outlives_cancel(results, job, contexts);
@@ -78,12 +55,37 @@ fn remedy(condition: &str) -> &'static str {
     }
 }
 
-/// What the job needs and was left out, at least in part: first what its `if` asks about.
-fn left_out<'j>(planner: &Planner<'_>, results: &Results<'_>, job: &'j Job) -> Option<&'j str> {
-    let leaves_out = planner.submission.leaves_out();
-    let is_asked = |need: &str| {
-        job.condition.as_ref().is_some_and(|it| it.value.contains(&format!("needs.{need}.")))
+/// What becomes of a job whose `if` is false.
+fn skipped(
+    planner: &Planner<'_>,
+    results: &Results<'_>,
+    (job, condition): (&Job, &str),
+    contexts: &Contexts,
+    ancestors: &Ancestors<'_, '_>,
+) -> Verdict {
+    let is_false = |contexts, ancestors| {
+        let values = expression::why_false(condition, contexts, ancestors)?;
+        let colon = if values.is_empty() { "" } else { ": " };
+        Some(format!("its `if` is false{colon}{}", values.join(", ")))
     };
-    let needs = job.needs.iter().map(|need| need.key.as_str());
-    needs.filter(|need| leaves_out && results.is_skipped(need)).min_by_key(|need| !is_asked(need))
+    let (whole, whole_contexts) =
+        (ancestors.as_whole(), planner.contexts(&results.needs_as_whole(&job.needs)));
+    let mut read = Members::default();
+    read.read(condition, true, "needs");
+    let mut needs = job.needs.iter().map(|need| need.key.as_str());
+    let asked = needs.find(|it| results.is_left_out(it) && read.has(&it.to_ascii_lowercase()));
+    let why = is_false(&whole_contexts, &whole);
+    // What it would have written may be just what is asked for.
+    let might_hold =
+        why.is_some() && asked.is_some() && condition.to_ascii_lowercase().contains("outputs");
+    let holds = || expression::condition(condition, &whole_contexts, &whole).unwrap_or(true);
+    let Some(need) = asked.or(results.left_out_before(job)).filter(|_| might_hold || holds())
+    else {
+        return Verdict::Skip(why.unwrap_or_else(|| whole.why_no_success() + remedy(condition)));
+    };
+    let more = is_false(contexts, ancestors)
+        .map(|why| format!("; {why}"))
+        .or_else(|| planner.own_legs(results.job(need)?))
+        .unwrap_or_else(|| remedy(condition).to_owned());
+    Verdict::LeaveOut(format!("{DEPENDS_ON} `{need}`, which was left out, or a part of it{more}"))
 }

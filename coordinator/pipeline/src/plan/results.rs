@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use steading_model::Conclusion;
 
-use super::PlannedJob;
+use super::{PlannedJob, Verdict};
 use crate::expression::{Nothing, Object, Status, Value, World};
 use crate::job::EndedJob;
 use crate::pipeline::{Job, Need, Pipeline};
@@ -18,12 +18,32 @@ const LOOKED_BACK_MAX: usize = 8;
 pub(super) struct JobResult {
     pub(super) conclusion: Conclusion,
     pub(super) outputs: BTreeMap<String, String>,
+    /// A leg of it was left out, or a job that it calls.
+    pub(super) is_in_part: bool,
 }
 
 impl JobResult {
     /// Without outputs.
     pub(super) const fn bare(conclusion: Conclusion) -> Self {
-        Self { conclusion, outputs: BTreeMap::new() }
+        Self { conclusion, outputs: BTreeMap::new(), is_in_part: false }
+    }
+
+    /// Of legs none of which runs.
+    pub(super) fn of_decided(legs: &[PlannedJob]) -> Option<Self> {
+        let ends = legs.iter().map(|leg| Some((leg.verdict.conclusion()?, leg.continue_on_error)));
+        let conclusion = of_legs(ends.collect::<Option<Vec<_>>>()?.into_iter());
+        let is_in_part = legs.iter().any(|leg| matches!(leg.verdict, Verdict::LeaveOut(_)));
+        Some(Self { is_in_part, ..Self::bare(conclusion) })
+    }
+
+    /// Whether it counts as skipped for that alone.
+    fn is_left_out(&self) -> bool {
+        self.is_in_part && self.conclusion == Conclusion::Skipped
+    }
+
+    /// `as_whole`: what was left out is taken to have gone well.
+    fn seen(&self, as_whole: bool) -> Conclusion {
+        if as_whole && self.is_left_out() { Conclusion::Success } else { self.conclusion }
     }
 }
 
@@ -33,30 +53,39 @@ pub(super) struct Results<'a> {
     jobs: BTreeMap<&'a str, &'a Job>,
     ended: BTreeMap<&'a str, JobResult>,
     /// Found once, however many jobs ask: chains may be thousands long.
-    upstream: RefCell<BTreeMap<&'a str, Upstream>>,
+    upstream: RefCell<BTreeMap<&'a str, Upstream<'a>>>,
 }
 
 /// What a job and all before it came to.
 #[derive(Clone, Copy, Debug, Default)]
-struct Upstream {
+struct Upstream<'a> {
     /// One of them failed.
     failed: bool,
-    /// One of them did not succeed.
+    /// One of them did not succeed, and was not left out.
     imperfect: bool,
+    /// The nearest that was.
+    left_out: Option<&'a str>,
 }
 
-impl Upstream {
-    const fn and(self, other: Self) -> Self {
-        let failed = self.failed || other.failed;
-        Self { failed, imperfect: self.imperfect || other.imperfect }
+impl Upstream<'_> {
+    fn and(self, other: Self) -> Self {
+        Self {
+            failed: self.failed || other.failed,
+            imperfect: self.imperfect || other.imperfect,
+            left_out: self.left_out.or(other.left_out),
+        }
+    }
+
+    const fn went_well(self, as_whole: bool) -> bool {
+        !self.imperfect && (as_whole || self.left_out.is_none())
     }
 }
 
 impl<'a> Results<'a> {
-    /// `legs_of`: how the legs of a key ended, if all have.
+    /// `legs_of`: how the legs of a key ended, if all have, and whether one was left out.
     pub(super) fn new<'e>(
         pipeline: &'a Pipeline,
-        legs_of: impl Fn(&str) -> Option<&'e Vec<EndedJob>>,
+        legs_of: impl Fn(&str) -> Option<(&'e Vec<EndedJob>, bool)>,
     ) -> Self {
         let jobs = pipeline.jobs.iter().map(|job| (job.key.as_str(), job)).collect();
         let ended = pipeline.jobs.iter().filter_map(|job| {
@@ -74,12 +103,22 @@ impl<'a> Results<'a> {
         self.ended.contains_key(key)
     }
 
-    pub(super) fn is_skipped(&self, key: &str) -> bool {
-        self.ended.get(key).is_some_and(|result| result.conclusion == Conclusion::Skipped)
+    pub(super) fn is_left_out(&self, key: &str) -> bool {
+        self.ended.get(key).is_some_and(JobResult::is_left_out)
+    }
+
+    /// Whether anything of the pipeline was left out.
+    pub(super) fn is_in_part(&self) -> bool {
+        self.ended.values().any(|it| it.is_in_part)
+    }
+
+    /// One that the job needs, directly or not, and that was left out.
+    pub(super) fn left_out_before(&self, job: &Job) -> Option<&'a str> {
+        self.upstream(job).left_out
     }
 
     /// What all came to that the job needs, directly or not.
-    fn upstream(&self, job: &Job) -> Upstream {
+    fn upstream(&self, job: &Job) -> Upstream<'a> {
         let mut known = self.upstream.borrow_mut();
         let named = |job: &Job| -> Vec<&'a str> {
             let keys = job.needs.iter().filter_map(|need| self.jobs.get_key_value(&*need.key));
@@ -96,8 +135,11 @@ impl<'a> Results<'a> {
             let before = open.len();
             open.extend(needs.iter().copied().filter(is_open));
             if open.len() == before {
-                let failed = result.conclusion == Conclusion::Failure;
-                let own = Upstream { failed, imperfect: result.conclusion != Conclusion::Success };
+                let own = Upstream {
+                    failed: result.conclusion == Conclusion::Failure,
+                    imperfect: result.seen(true) != Conclusion::Success,
+                    left_out: result.is_left_out().then_some(key),
+                };
                 let all = needs.iter().filter_map(|need| known.get(need).copied());
                 let all = all.fold(own, Upstream::and);
                 known.insert(key, all);
@@ -106,17 +148,6 @@ impl<'a> Results<'a> {
         }
         let all = job.needs.iter().filter_map(|need| known.get(&*need.key).copied());
         all.fold(Upstream::default(), Upstream::and)
-    }
-
-    /// Notes a key that ends in being planned, because none of its legs runs; whether it does.
-    pub(super) fn decide(&mut self, job: &'a Job, legs: &[PlannedJob]) -> bool {
-        let conclusions: Option<Vec<_>> = legs
-            .iter()
-            .map(|leg| Some((leg.verdict.conclusion()?, leg.continue_on_error)))
-            .collect();
-        let Some(conclusions) = conclusions else { return false };
-        self.end(job, JobResult::bare(of_legs(conclusions.into_iter())));
-        true
     }
 
     /// Notes how a key ended.
@@ -132,18 +163,24 @@ impl<'a> Results<'a> {
 
     /// The `jobs` context, of which the outputs of a called pipeline are made.
     pub(super) fn jobs_context(&self) -> Value {
-        self.context(self.jobs.keys().copied())
+        self.context(self.jobs.keys().copied(), false)
     }
 
     /// The `needs` context of a job.
     pub(super) fn needs_context(&self, needs: &[Need]) -> Value {
-        self.context(needs.iter().map(|need| need.key.as_str()))
+        self.context(needs.iter().map(|need| need.key.as_str()), false)
     }
 
-    fn context<'k>(&self, keys: impl Iterator<Item = &'k str>) -> Value {
+    /// The same, had all gone well that was left out. What that would have written, nobody knows.
+    pub(super) fn needs_as_whole(&self, needs: &[Need]) -> Value {
+        self.context(needs.iter().map(|need| need.key.as_str()), true)
+    }
+
+    fn context<'k>(&self, keys: impl Iterator<Item = &'k str>, as_whole: bool) -> Value {
         let members = keys.filter_map(|key| {
-            let JobResult { conclusion, outputs } = self.ended.get(key)?;
-            let (result, outputs) = (Value::string(conclusion.as_str()), Value::strings(outputs));
+            let ended = self.ended.get(key)?;
+            let result = Value::string(ended.seen(as_whole).as_str());
+            let outputs = Value::strings(&ended.outputs);
             Some((
                 key,
                 Value::object(Object::from_iter([("result", result), ("outputs", outputs)])),
@@ -153,22 +190,31 @@ impl<'a> Results<'a> {
     }
 }
 
-/// One result of the legs of a call, which are pipelines. The outputs of those that succeeded win. `is_in_part`: a job of
-/// them was left out, so nothing may be made of the others alone.
-pub(super) fn of_calls(mut legs: Vec<JobResult>, is_in_part: bool) -> JobResult {
+/// One result of the legs of a call, which are pipelines. The outputs of those that succeeded win. Where a job of
+/// them was left out, nothing may be made of the others alone.
+pub(super) fn of_calls(mut legs: Vec<JobResult>) -> JobResult {
+    let is_in_part = legs.iter().any(|leg| leg.is_in_part);
     legs.sort_by_key(|leg| leg.conclusion == Conclusion::Success);
     let conclusion = match summary(legs.iter().map(|leg| (leg.conclusion, false))) {
         Conclusion::Success if is_in_part => Conclusion::Skipped,
         other => other,
     };
-    JobResult { conclusion, outputs: last_written(legs.iter().flat_map(|leg| &leg.outputs)) }
+    JobResult {
+        conclusion,
+        outputs: last_written(legs.iter().flat_map(|leg| &leg.outputs)),
+        is_in_part,
+    }
 }
 
 /// One result of several legs, in the order in which they ended. Of an output that several wrote,
 /// the last one's wins that wrote anything.
-fn summarise(legs: &[EndedJob]) -> JobResult {
+fn summarise((legs, is_in_part): (&Vec<EndedJob>, bool)) -> JobResult {
     let conclusion = of_legs(legs.iter().map(|leg| (leg.conclusion, leg.continue_on_error)));
-    JobResult { conclusion, outputs: last_written(legs.iter().flat_map(|leg| &leg.outputs)) }
+    JobResult {
+        conclusion,
+        outputs: last_written(legs.iter().flat_map(|leg| &leg.outputs)),
+        is_in_part,
+    }
 }
 
 fn last_written<'o>(
@@ -212,18 +258,24 @@ pub(super) struct Ancestors<'r, 'a> {
     results: &'r Results<'a>,
     job: &'r Job,
     cancelled: bool,
+    as_whole: bool,
 }
 
 impl<'r, 'a> Ancestors<'r, 'a> {
     pub(super) const fn new(results: &'r Results<'a>, job: &'r Job, cancelled: bool) -> Self {
-        Self { results, job, cancelled }
+        Self { results, job, cancelled, as_whole: false }
+    }
+
+    /// The same, had all gone well that was left out.
+    pub(super) const fn as_whole(&self) -> Self {
+        Self { as_whole: true, ..*self }
     }
 
     /// Why `success()` is false, for people.
     pub(super) fn why_no_success(&self) -> String {
         let worst = |job: &Job| {
             let ended = job.needs.iter().filter_map(|need| {
-                let how = match self.results.ended.get(need.key.as_str())?.conclusion {
+                let how = match self.results.ended.get(need.key.as_str())?.seen(self.as_whole) {
                     Conclusion::Success => return None,
                     Conclusion::Failure => (0, "failed"),
                     Conclusion::Cancelled => (1, "was cancelled"),
@@ -236,7 +288,9 @@ impl<'r, 'a> Ancestors<'r, 'a> {
         let before = |job: &&Job| {
             let needed =
                 job.needs.iter().filter_map(|need| self.results.jobs.get(&*need.key).copied());
-            needed.take(LOOKED_BACK_MAX).find(|job| self.results.upstream(job).imperfect)
+            needed
+                .take(LOOKED_BACK_MAX)
+                .find(|job| !self.results.upstream(job).went_well(self.as_whole))
         };
         let mut way =
             std::iter::successors(Some(self.job), before).take(LOOKED_BACK_MAX).enumerate();
@@ -260,7 +314,7 @@ impl<'r, 'a> Ancestors<'r, 'a> {
             if seen.insert(key) {
                 open.extend(self.results.jobs.get(key).iter().flat_map(|job| &job.needs));
                 if named.iter().any(|job| job.eq_ignore_ascii_case(key)) {
-                    found.push(result.conclusion);
+                    found.push(result.seen(self.as_whole));
                 }
             }
         }
@@ -286,7 +340,7 @@ impl World for Ancestors<'_, '_> {
     fn success(&self, jobs: &[String]) -> bool {
         !self.cancelled
             && match jobs {
-                [] => !self.results.upstream(self.job).imperfect,
+                [] => self.results.upstream(self.job).went_well(self.as_whole),
                 jobs => self.of(jobs).iter().all(|result| *result == Conclusion::Success),
             }
     }

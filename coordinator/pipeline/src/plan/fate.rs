@@ -1,0 +1,43 @@
+//! What has become of a run's jobs. The state knows one way to be skipped: who was left out is told by how the reason begins.
+
+use super::{PlannedJob, Verdict};
+
+/// Of one of which no leg is wanted.
+pub(super) const NO_LEG: &str = "no leg of its matrix has the values that were asked for";
+/// Of those that a person's machine leaves out.
+pub(super) const DEPLOYS_TO: &str = "it deploys to";
+pub(super) const RUNS_ON: &str = "it runs on";
+/// Of one that would run if none of these was left out.
+pub(super) const DEPENDS_ON: &str = "it depends on";
+
+/// A job of a run, as far as it counts for a plan that leaves some out.
+#[derive(Clone, Copy, Debug)]
+pub struct Fate<'a> {
+    pub key: &'a str,
+    /// Why it was skipped; none where it runs, has run, or has failed.
+    pub skipped: Option<&'a str>,
+    /// And the run with it.
+    pub has_failed: bool,
+}
+
+impl<'a> Fate<'a> {
+    pub(super) fn of(job: &'a PlannedJob) -> Self {
+        let skipped = match &job.verdict {
+            Verdict::Skip(why) | Verdict::LeaveOut(why) => Some(why.as_str()),
+            _ => None,
+        };
+        let has_failed = matches!(job.verdict, Verdict::Fail(_)) && !job.continue_on_error;
+        Self { key: &job.key, skipped, has_failed }
+    }
+
+    /// Whether it is skipped, and would run in a whole run on a farm that has all.
+    pub(super) fn is_left_out(&self) -> bool {
+        self.own_reason().is_some() || self.skipped.is_some_and(|why| why.starts_with(DEPENDS_ON))
+    }
+
+    /// Why it is left out, unless for another job.
+    pub(super) fn own_reason(&self) -> Option<&'a str> {
+        self.skipped
+            .filter(|why| [NO_LEG, RUNS_ON, DEPLOYS_TO].iter().any(|it| why.starts_with(it)))
+    }
+}
