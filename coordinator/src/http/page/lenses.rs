@@ -288,11 +288,11 @@ impl<'a> Lens<'a> {
                         aria-current=[(*key == middle.job.key).then_some("true")] {
                         title { (name) ": " (sign.looks().2) }
                         rect x=(x) y=(y) width=(BOX.0) height=(BOX.1) rx="6" {}
-                        text x=(x + 8) y=(y + 20) { tspan.(sign.looks().1) { (sign.looks().0) } " " (name.chars().take(NAME_CHARS).collect::<String>()) }
+                        text x=(x + 8) y=(y + 20) { tspan.(sign.looks().1) { (sign.looks().0) } " " @let is_cut = name.chars().count() > NAME_CHARS; (name.chars().take(NAME_CHARS - usize::from(is_cut)).collect::<String>()) @if is_cut { "…" } }
                     }
                 }
             } }
-            @let others = self.all.needs.len().saturating_sub(places.len());
+            @let others = self.all.needs.iter().filter(|it| !places.contains_key(&*it.key)).count();
             @if others > 0 { p.quiet { (others) " other key(s) of the pipeline are not drawn" @if left_out > 0 { ", " (left_out) " of them as near as these" } ". Select a job to see what is around it." } }
         }
     }
