@@ -32,6 +32,10 @@ pub enum ParseActionSourceError {
     Pattern(String),
     #[error("`{0}` is no place: want a URL that git takes, or an absolute path")]
     Place(String),
+    #[error(
+        "the place has an `@` behind its host: in a password write `/` as `%2F`, in a path `@` as `%40`"
+    )]
+    Credentials,
 }
 
 impl ActionSource {
@@ -87,6 +91,11 @@ impl FromStr for ActionSource {
         if !place.starts_with('/') && !place.contains(':') {
             return Err(ParseActionSourceError::Place(place.to_owned()));
         }
+        // What stands before it would count as host and path, which every job is shown.
+        let behind = place.strip_prefix("https://").or_else(|| place.strip_prefix("http://"));
+        if behind.and_then(|it| it.split_once('/')).is_some_and(|(_, path)| path.contains('@')) {
+            return Err(ParseActionSourceError::Credentials);
+        }
         Ok(Self { server: server.to_ascii_lowercase(), owner, repo, place: place.to_owned() })
     }
 }
@@ -123,6 +132,7 @@ mod tests {
             ("actions=/srv/mirror", "is no pattern"),
             ("a*/b=/srv", "is no pattern"),
             ("*=mirror", "is no place"),
+            ("*=https://me:a/b@forge.example", "write `/` as `%2F`"),
             ("*=--upload-pack", "is no place"),
         ] {
             let error = text.parse::<ActionSource>().unwrap_err().to_string();

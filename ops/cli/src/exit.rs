@@ -6,6 +6,7 @@ use serde_json::{Value, json};
 use steading_cas::OriginError;
 use steading_pipeline::Diagnostic;
 use steading_proto::endpoint::EndpointError;
+use steading_proto::tls::JoinToken;
 
 use crate::find::FindError;
 use crate::text::{columns, folded};
@@ -80,10 +81,28 @@ impl Failure {
     /// What `--json` prints of it.
     pub fn as_json(&self, code: u8) -> Value {
         let all = if let Self::Pipeline(all) = self { &all[..] } else { &[] };
-        let text = self.to_string();
+        let text = without_secrets(&self.to_string());
         // What a pipeline says is quoted, not offered.
         as_json(&if all.is_empty() { offered::within(&text) } else { text }, all, code)
     }
+}
+
+/// An error without the passwords of URLs and the secrets of join tokens that the command line has: it quotes a word that
+/// stands in the wrong place, and logs of CI servers are read by many.
+pub fn without_secrets(text: &str) -> String {
+    std::env::args_os().filter_map(|it| it.into_string().ok()).fold(
+        text.to_owned(),
+        |text, word| {
+            let behind = ["https://", "http://"].iter().find_map(|it| word.split_once(it));
+            let who = behind.and_then(|it| it.1.rsplit_once('@')).map(|it| it.0);
+            let token = word.rsplit('=').next().filter(|it| it.parse::<JoinToken>().is_ok());
+            match (who, token.and_then(|it| it.split('.').nth(1))) {
+                (Some(who), _) => text.replace(&format!("//{who}@"), "//***@"),
+                (_, Some(secret)) => text.replace(&format!(".{secret}."), ".***."),
+                (None, None) => text,
+            }
+        },
+    )
 }
 
 /// What an error says, and apart from that its hint.
@@ -117,7 +136,7 @@ fn is_breakdown(cause: &(dyn std::error::Error + 'static)) -> bool {
 
 /// Prints it for people.
 pub fn tell(failure: &Failure) {
-    let text = offered::within(&format!("error: {failure}\n"));
+    let text = offered::within(&without_secrets(&format!("error: {failure}\n")));
     eprint!("{}", folded(&text, columns(std::io::stderr())));
 }
 

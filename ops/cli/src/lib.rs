@@ -129,11 +129,14 @@ pub fn main_of(edition: Edition) -> ExitCode {
     steading_proto::tls::install_crypto_provider();
     let mut words = Cli::command().try_get_matches().unwrap_or_else(|error| {
         let error = verbs::explained(error, &std::env::args_os().nth(1).unwrap_or_default());
+        let text = exit::without_secrets(&error.to_string());
         if error.use_stderr() && std::env::args_os().any(|word| word == "--json") {
-            let text = error.to_string();
             let first = text.trim_start_matches("error: ").split("\n\n").next().unwrap_or_default();
             let sentence = Vec::from_iter(first.split_whitespace()).join(" ");
             let _ = out::line(exit::as_json(&sentence, &[], 2));
+        }
+        if error.use_stderr() && text != error.to_string() {
+            clap::Error::raw(error.kind(), text.trim_start_matches("error: ")).exit()
         }
         error.exit()
     });

@@ -60,6 +60,9 @@ pub fn secrets(
         None => {
             let value = variable(text).and_then(|value| value.into_string().ok());
             let value = value.ok_or_else(|| {
+                // Else it may be the value itself.
+                let is_name = text.bytes().all(|it| matches!(it, b'A'..=b'Z' | b'0'..=b'9' | b'_'));
+                let text = if is_name { text } else { "NAME" };
                 Failure::usage(format!(
                     "`--secret {text}` has no value, and no variable of that name has one\n  \
                          hint: write --secret {text}=VALUE, or set {text}"

@@ -260,3 +260,24 @@ fn bomb() -> String {
     }
     text
 }
+
+#[test]
+fn a_secret_in_the_wrong_place_is_not_said_again() {
+    let place = Place::empty();
+    place.write("p.yml", "on: push\njobs: {a: {runs-on: host, steps: [run: 'true']}}");
+    let token = format!("7f3a.hunter2.{}", "ab".repeat(32));
+    for (words, says) in [
+        ("run p.yml --actions https://me:hunter2@forge.example", "has no `=`"),
+        ("run p.yml --actions me=https://me:hunter2@forge.example", "is no pattern"),
+        ("run p.yml --actions=*=https://me:a/hunter2@forge.example", "`%2F`"),
+        ("run p.yml --secret TOKEN:hunter2", "NAME=VALUE"),
+        ("secret set TOKEN hunter2", "comes from stdin"),
+        (&format!("login {token}"), "7f3a.***."),
+        (&format!("runs --coordinator {token}"), ""),
+    ] {
+        for json in [None, Some("--json")] {
+            let said = place.run(&Vec::from_iter(words.split(' ').chain(json))).said(says);
+            assert!(said.code != Some(0) && !said.to_string().contains("hunter2"), "{said}");
+        }
+    }
+}

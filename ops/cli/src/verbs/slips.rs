@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 
-use clap::error::{ContextKind, ContextValue};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Args as _, CommandFactory as _};
 
 use super::Cli;
@@ -15,6 +15,10 @@ pub fn explained(mut error: clap::Error, verb: &OsStr) -> clap::Error {
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }
     let said = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
+    if verb == "secret" && error.kind() == ErrorKind::UnknownArgument && !said.starts_with('-') {
+        let why = "one word too many: a secret's value comes from stdin, or --from-file\n";
+        return clap::Error::raw(error.kind(), why);
+    }
     let of_run = Host::augment_args(clap::Command::new("run"));
     let is_of_run = of_run.get_arguments().any(|it| it.get_long() == said.strip_prefix("--"));
     if verb != "submit" || !is_of_run {
