@@ -22,7 +22,7 @@ impl Job<'_> {
             Ok(values) => values,
             Err(error) => {
                 let message = format!("the job's outputs cannot be evaluated: {error}");
-                self.tell_outputs("error", &message);
+                self.annotate("error", &message);
                 if self.state.scope.status == Status::Success {
                     self.state.scope.status = Status::Failure;
                     self.failed_class = Some(FailureClass::Config);
@@ -45,11 +45,12 @@ impl Job<'_> {
                 self.end.result.outputs.insert(name, value);
                 continue;
             };
-            self.tell_outputs("warning", &format!("output `{name}` is left out: {why}"));
+            self.annotate("warning", &format!("output `{name}` is left out: {why}"));
         }
     }
 
-    fn tell_outputs(&mut self, level: &str, message: &str) {
+    /// Of the job as a whole.
+    pub(super) fn annotate(&mut self, level: &str, message: &str) {
         self.log(level, message);
         let (level, message) = (level.to_owned(), message.to_owned());
         self.end.result.annotations.push(Annotation { level, message, ..Annotation::default() });

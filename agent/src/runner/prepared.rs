@@ -9,8 +9,8 @@ use steading_cas::FetchedTree;
 use steading_cas::tree::{self, Materialize, materialize_in};
 use steading_model::DigestFunction;
 use steading_pipeline::action::{Action, ActionReference, RemoteAction, Runs, parse_action};
-use steading_pipeline::action_of_forge;
 use steading_pipeline::job::{StepKind, StepSpec};
+use steading_pipeline::{action_of_forge, is_yaml};
 
 use super::scope::DEPTH_MAX;
 use super::{Host, Job};
@@ -29,6 +29,10 @@ pub(crate) const METADATA: [&str; 2] = ["action.yml", "action.yaml"];
 
 /// What will do in its place: the action is the image that this builds.
 const IMAGE_FILES: [&str; 2] = ["Dockerfile", "dockerfile"];
+
+/// For who names a file.
+const NO_FOLDER: &str =
+    ": a step uses the folder of an action, and a workflow is called by a job's `uses`";
 
 /// An action that is here.
 #[derive(Debug)]
@@ -218,6 +222,11 @@ impl Job<'_> {
             host.library.get(action, self.state.spec.locked.as_ref(), host.blobs, &pins).await?;
         let (commit, from) = (&had.commit, if had.fetched { "fetched" } else { "known" });
         self.log_line(&format!("action {owner}/{repo}@{reference}: commit {commit}, {from}"));
+        if had.is_remembered {
+            self.annotate("warning", &format!(
+                "`{owner}/{repo}` does not answer, so `{reference}` is what it was last time: commit {commit}"
+            ));
+        }
         let inside = Path::new(owner).join(repo).join(reference);
         let workspace = self.state.workspace.clone();
         let store = host.blobs.local().cloned().ok_or_else(|| NotHad::config("no local store"))?;
@@ -266,9 +275,9 @@ impl Job<'_> {
         let name = format!("./{path}");
         let read = blocking(read).await.map_err(io::Error::other).and_then(|read| read);
         let read = read.map_err(|error| match error.kind() {
-            io::ErrorKind::NotADirectory => NotHad::config(format!(
-                "`{name}` is a file: a step uses the folder of an action, and a workflow is called by a job's `uses`"
-            )),
+            io::ErrorKind::NotADirectory => {
+                NotHad::config(format!("`{name}` is a file{NO_FOLDER}"))
+            }
             _ => NotHad::config(format!("`{name}`: {error}")),
         })?;
         prepare(
@@ -319,8 +328,12 @@ fn prepare(
 ) -> Result<Arc<Prepared>, NotHad> {
     let Some((path, text)) = read else {
         let hint = match repository {
+            Some(it) if is_yaml(&it.action.path) => NO_FOLDER,
             Some(_) => "",
-            None => ": was the source checked out before this step?",
+            None if name.contains('@') => ": a `./path` takes no version",
+            None => {
+                ": is it spelt so, counted from the workspace, and was the source checked out before this step?"
+            }
         };
         return Err(NotHad::config(format!("`{name}` has no `action.yml`{hint}")));
     };

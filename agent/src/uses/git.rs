@@ -20,7 +20,9 @@ const REFERENCES_BYTES_MAX: u64 = 1 << 20;
 const ERRORS_BYTES_MAX: u64 = 64 << 10;
 
 /// What git says where another try gives the same, in its own words.
-const SETTLED: [&str; 7] = [
+const SETTLED: [&str; 9] = [
+    "is not a git command",
+    "unable to find remote helper",
     "not our ref",
     "couldn't find remote ref",
     "dubious ownership",
@@ -93,8 +95,8 @@ fn unescaped(text: &str) -> String {
 /// The commit that a tag or else a branch of the repository stands for now.
 pub(super) async fn commit_of(place: &Remote, reference: &str) -> Result<String, GitError> {
     let (tag, branch) = (format!("refs/tags/{reference}"), format!("refs/heads/{reference}"));
-    let peeled = format!("{tag}^{{}}");
-    let asked = ["ls-remote", "--", &place.url, &tag, &peeled, &branch, reference];
+    let (peeled, releases) = (format!("{tag}^{{}}"), format!("{tag}.*"));
+    let asked = ["ls-remote", "--", &place.url, &tag, &peeled, &branch, reference, &releases];
     let said = git(None, Some(place), &asked).await?;
     let find = |name: &str| {
         let lines = said.lines().filter_map(|line| line.split_once('\t'));
@@ -102,7 +104,16 @@ pub(super) async fn commit_of(place: &Remote, reference: &str) -> Result<String,
     };
     let found = [&peeled, &tag, &branch].into_iter().find_map(|name| find(name));
     found.or_else(|| find(reference)).ok_or_else(|| {
-        GitError::Settled(format!("`{place}` has no tag and no branch `{reference}`"))
+        let tags = said.lines().filter_map(|line| line.split_once("\trefs/tags/"));
+        let mut longer =
+            tags.map(|it| it.1).filter(|it| it.starts_with(reference) && !it.ends_with('}'));
+        let is_short = reference.len() >= 7 && reference.bytes().all(|it| it.is_ascii_hexdigit());
+        let hint = match longer.next_back() {
+            Some(tag) => format!("; it has `{tag}`"),
+            None if is_short => "; a commit is named by all its digits".to_owned(),
+            None => String::new(),
+        };
+        GitError::Settled(format!("`{place}` has no tag and no branch `{reference}`{hint}"))
     })
 }
 

@@ -69,7 +69,7 @@ impl ActionSettings {
 #[derive(Debug)]
 pub struct Library {
     settings: ActionSettings,
-    /// Which tree a commit has, a file each.
+    /// Which tree a commit has, and on a person's machine which commit a tag or branch last was; a file each.
     known: PathBuf,
     /// No two jobs fetch the same repository at once, and few wait for another one's.
     fetching: [Mutex<()>; FETCHES_MAX],
@@ -82,6 +82,8 @@ pub(crate) struct Had {
     pub(crate) commit: String,
     /// For this, and not known before.
     pub(crate) fetched: bool,
+    /// It is what the reference was when its repository last answered.
+    pub(crate) is_remembered: bool,
     /// Its files, which stay in the store meanwhile.
     pub(crate) tree: FetchedTree,
 }
@@ -185,23 +187,58 @@ impl Library {
         if let Some(commit) = &pinned
             && let Ok(tree) = blobs.fetch_tree(&commit.tree).await
         {
-            return Ok(Had { commit: commit.id.clone(), fetched: false, tree });
+            return Ok(Had {
+                commit: commit.id.clone(),
+                fetched: false,
+                is_remembered: false,
+                tree,
+            });
         }
         let place = Remote::new(&place);
-        let id = match pinned {
-            Some(commit) => commit.id,
-            None if action.is_pinned() => reference.to_lowercase(),
-            None => {
-                patiently(&name, self.settings.patient, || git::commit_of(&place, reference))
-                    .await?
-            }
+        let (id, is_remembered) = match pinned {
+            Some(commit) => (commit.id, false),
+            None if action.is_pinned() => (reference.to_lowercase(), false),
+            None => self.commit_of(&name, &place, reference).await?,
         };
         let (found, fetched) = self.commit(&place, id, blobs).await?;
         let stands = pins.say(&name, found).await.map_err(refused)?;
         let tree = blobs.fetch_tree(&stands.tree).await;
         let tree =
             tree.map_err(|error| NotHad::passing(format!("the files of `{name}`: {error}")))?;
-        Ok(Had { commit: stands.id, fetched, tree })
+        Ok(Had { commit: stands.id, fetched, is_remembered, tree })
+    }
+
+    /// The commit of a tag or a branch, and whether it is only the one of last time: a person works on without a network.
+    async fn commit_of(
+        &self,
+        name: &str,
+        place: &Remote,
+        reference: &str,
+    ) -> Result<(String, bool), NotHad> {
+        let asked =
+            patiently(name, self.settings.patient, || git::commit_of(place, reference)).await;
+        if self.settings.patient {
+            return Ok((asked?, false));
+        }
+        let note = self.note(place, &format!("@{reference}"));
+        let last = fs::read_to_string(&note).ok().filter(|it| [40, 64].contains(&it.len()));
+        match asked {
+            Ok(commit) if last.as_ref() == Some(&commit) => Ok((commit, false)),
+            Ok(commit) => {
+                self.remember(&note, &commit);
+                Ok((commit, false))
+            }
+            Err(error) if error.class == FailureClass::Config => {
+                // What its repository has taken back must not return with the next outage.
+                let _ = fs::remove_file(note);
+                Err(error)
+            }
+            Err(error) => last.map(|commit| (commit, true)).ok_or(error),
+        }
+    }
+
+    fn note(&self, place: &Remote, of: &str) -> PathBuf {
+        self.known.join(&*blake3::hash(format!("{place}\n{of}").as_bytes()).to_hex())
     }
 
     /// The tree of a commit, from here or from where the repository is.
@@ -211,8 +248,7 @@ impl Library {
         id: String,
         blobs: &Blobs,
     ) -> Result<(Commit, bool), NotHad> {
-        let name = blake3::hash(format!("{place}\n{id}").as_bytes());
-        let note = self.known.join(&*name.to_hex());
+        let note = self.note(place, &id);
         if let Some(tree) = known(&note, blobs).await {
             return Ok((Commit { id, tree }, false));
         }
@@ -246,7 +282,7 @@ impl Library {
         .await?;
         let upload = blobs.upload_tree(&tree).await;
         upload.map_err(|error| NotHad::passing(format!("`{place}` cannot be kept: {error}")))?;
-        self.remember(&note, &tree);
+        self.remember(&note, &tree.to_string());
         Ok((Commit { id, tree }, true))
     }
 
@@ -256,14 +292,14 @@ impl Library {
     }
 
     /// Lost, it costs another fetch.
-    fn remember(&self, note: &Path, tree: &Digest) {
+    fn remember(&self, note: &Path, text: &str) {
         let full = fs::read_dir(&self.known).is_ok_and(|known| known.count() > KNOWN_MAX);
         let forgotten = if full { steading_cas::remove_tree(&self.known) } else { Ok(()) };
         let kept = forgotten
             .and_then(|()| fs::create_dir_all(&self.known))
-            .and_then(|()| fs::write(note, tree.to_string()));
+            .and_then(|()| fs::write(note, text));
         if let Err(error) = kept {
-            tracing::debug!(%error, "the tree of an action is not remembered");
+            tracing::debug!(%error, "what an action is, is not remembered");
         }
     }
 }

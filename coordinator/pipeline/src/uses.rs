@@ -160,10 +160,13 @@ pub enum ParseActionReferenceError {
 
 impl ParseActionReferenceError {
     /// What would be right.
-    pub const fn hint(&self) -> &'static str {
+    pub fn hint(&self) -> &'static str {
         match self {
             Self::Shape(_) | Self::Repository(_) | Self::Path(_) => {
                 "want `{org}/{repo}[/path]@ref`, as in `actions/checkout@v4`, or `./path`"
+            }
+            Self::NoReference(text) if text.starts_with('.') => {
+                "a folder of this repository begins with `./`"
             }
             Self::NoReference(_) => "say which version, as in `actions/checkout@v4`",
             Self::Reference(_) => {

@@ -2,8 +2,8 @@
 
 use std::os::unix::fs::PermissionsExt as _;
 
-use crate::support::Place;
 use crate::support::forge::{Forge, check_order};
+use crate::support::{Place, Said, kept_port};
 
 /// Says who it is, what it got, and at which stage.
 const GREET: &[(&str, &str)] = &[
@@ -285,4 +285,57 @@ jobs:
     // Whoever only looks needs no network.
     let lint = forge.place.run(&["lint", "src/p.yml"]);
     lint.ended(0).said("`me/shared/.github/workflows/outer.yml@v2` is not looked into");
+}
+
+#[test]
+fn who_names_an_action_wrongly_is_told_what_would_be_right() {
+    let Some(forge) = Forge::new() else { return };
+    let action = "runs: {using: composite, steps: [{shell: sh, run: 'true'}]}";
+    forge.publish("me/tool", "v1.2.0", &[("action.yml", action)]);
+    for (uses, code, says) in [
+        ("me/tool@v1", 1, "no branch `v1`; it has `v1.2.0`"),
+        ("me/tool@abc1234", 1, "by all its digits"),
+        ("me/tool/action.yml@v1.2.0", 1, "a step uses the folder of an action"),
+        ("me/other@v1", 1, "if it is private"),
+        ("./tool@v1", 1, "takes no version"),
+        (".github/actions/tool", 2, "begins with `./`"),
+    ] {
+        let said = forge.run(&format!("      - uses: {uses}\n")).ended(code).said(says);
+        assert_eq!(said.out.contains("--actions"), uses == "me/other@v1", "{said}");
+    }
+    for (reference, is_odd) in [("mian", true), ("4", true), ("v4.1.7", false), ("main", false)] {
+        let job = format!("{{runs-on: host, steps: [uses: actions/checkout@{reference}]}}");
+        forge.place.write("p.yml", format!("on: push\njobs: {{a: {job}}}"));
+        let said = forge.place.run(&["lint", "p.yml"]);
+        assert_eq!(said.to_string().contains("names no release"), is_odd, "{said}");
+    }
+}
+
+#[test]
+fn without_a_network_an_action_is_what_it_was_last_time_and_that_is_said() {
+    let Some(forge) = Forge::new() else { return };
+    let action = "runs: {using: composite, steps: [{shell: sh, run: echo it has run}]}";
+    forge.publish("me/tool", "v1", &[("action.yml", action)]);
+    let job = "{runs-on: host, steps: [uses: me/tool@v1]}";
+    forge.place.write("src/p.yml", format!("on: push\njobs: {{a: {job}}}"));
+    let run = |leads_to: &str| {
+        let source = "*=https://forge.example";
+        let mut stead =
+            forge.place.stead(&["run", "src/p.yml", "--source=src", "-v", "--actions", source]);
+        stead
+            .env("GIT_CONFIG_COUNT", "1")
+            .env("GIT_CONFIG_KEY_0", format!("url.{leads_to}.insteadOf"));
+        Said::of(stead.env("GIT_CONFIG_VALUE_0", "https://forge.example").output().unwrap())
+    };
+    let (there, away) =
+        (forge.place.path().join("forge"), format!("git://127.0.0.1:{}", kept_port()));
+    run(&away).ended(3).said("cannot be had");
+    let said = run(there.to_str().unwrap()).ended(0);
+    assert!(!said.to_string().contains("last time"), "{said}");
+    let commit = forge.commit_of("me/tool", "v1");
+    run(&away).ended(0).said("it has run").said(&format!("what it was last time: commit {commit}"));
+    // Not what was taken back.
+    std::fs::remove_file(there.join("me/tool/.git/refs/tags/v1")).unwrap();
+    run(there.to_str().unwrap()).ended(1).said("no tag and no branch");
+    run(&away).ended(3);
 }

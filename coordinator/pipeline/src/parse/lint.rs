@@ -98,6 +98,20 @@ pub(super) fn unpinned(reader: &mut Reader<'_>, place: Place, action: &RemoteAct
     }
 }
 
+/// Warns of a built-in action's reference that its original is not likely to have: here nobody asks that.
+pub(super) fn no_release(reader: &mut Reader<'_>, place: Place, action: &RemoteAction) {
+    let name = action.reference.trim_start_matches("releases/");
+    let is_release =
+        name.strip_prefix('v').is_some_and(|it| it.starts_with(|c: char| c.is_ascii_digit()));
+    if !is_release && !["main", "master"].contains(&name) && !action.is_pinned() {
+        reader.warning(
+            place,
+            format!("`{action}` names no release: it is built in here, and may fail on GitHub"),
+            "write one as `v4`, or a commit with all its 40 digits",
+        );
+    }
+}
+
 /// Warns of a label that is a slip away from one of GitHub's: on a farm its job would wait for a day.
 pub(super) fn mistyped(reader: &mut Reader<'_>, place: Place, label: &str) {
     if let Some(meant) = meant_by(label) {

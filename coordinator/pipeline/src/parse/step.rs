@@ -206,6 +206,9 @@ pub(super) fn check_shell(reader: &mut Reader<'_>, node: &Node, shell: &str) {
 fn check_action(reader: &mut Reader<'_>, node: &Node, action: &str) {
     match action.parse() {
         Ok(ActionReference::Remote(remote)) => lint::unpinned(reader, node.place, &remote),
+        Ok(ActionReference::Native { original, .. }) => {
+            lint::no_release(reader, node.place, &original)
+        }
         Ok(_) => (),
         Err(error) => reader.error_with(node.place, error.to_string(), error.hint()),
     }

@@ -103,9 +103,10 @@ pub fn job_line(job: &v1::Job) -> String {
 
 /// What to do about a job that ended before any step of it could fail.
 pub fn job_hint(job: &v1::Job) -> Option<&'static str> {
-    let lacks_an_action = job.message.starts_with('`') && job.message.contains("` cannot be had: ");
+    let lacks_an_action =
+        job.message.starts_with('`') && job.message.contains("` cannot be had: git ");
     lacks_an_action
-        .then_some("  hint: `--actions PATTERN=PLACE` names a mirror: a URL, or an absolute folder with git repositories at OWNER/REPO")
+        .then_some("  hint: `--actions PATTERN=PLACE` of `stead run`, or of a farm's agent, says where it is: a URL, with USER:PASSWORD@ if it is private, or an absolute folder with git repositories at OWNER/REPO")
 }
 
 /// The same lines, of which the marks that they begin with are green, red or yellow.

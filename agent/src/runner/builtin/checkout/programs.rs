@@ -323,7 +323,7 @@ impl Git<'_, '_> {
                 ended => return ended,
             }
         }
-        self.run(arguments).await
+        self.run(arguments).await.map_err(|end| self.given_up(end))
     }
 
     async fn ask_again(&mut self, arguments: &[&str]) -> Result<String, StepEnd> {
@@ -333,7 +333,16 @@ impl Git<'_, '_> {
                 ended => return ended,
             }
         }
-        self.ask(arguments).await
+        self.ask(arguments).await.map_err(|end| self.given_up(end))
+    }
+
+    /// Git says of a private repository only that it is not found, or that it cannot ask for a name.
+    fn given_up(&self, mut end: StepEnd) -> StepEnd {
+        let has_token = self.env.iter().any(|(_, it)| it.ends_with(".extraheader"));
+        if refused(&end) && self.checkout.origin().is_some() && !has_token {
+            end.message += "; a private repository wants a `token`, or the secret GITHUB_TOKEN";
+        }
+        end
     }
 
     async fn pause(&mut self) {
