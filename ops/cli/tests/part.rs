@@ -352,6 +352,8 @@ fn a_job_is_missed_just_where_it_would_run_had_nothing_been_left_out() {
         (job("needs: win, if: \"contains(github.ref, 'needs-ci')\""), 0),
         (job("needs: win, if: failure() && needs.win.result == 'failure'"), 0),
         (job("needs: never"), 0),
+        (job("needs: between, if: needs.between.outputs.x"), 1),
+        (job("needs: [off, win], if: always() && needs.off.outputs.x && needs.win.result"), 0),
         ("{needs: win, if: always(), uses: ./.github/workflows/lib.yml}".to_owned(), 0),
     ] {
         let jobs = format!("{}, asked: {asked}", common.join(", "));
@@ -359,6 +361,13 @@ fn a_job_is_missed_just_where_it_would_run_had_nothing_been_left_out() {
         let said = place.run(&["run", "--job", "asked"]);
         assert_eq!(said.code, Some(code), "{asked}: {said}");
     }
+    let (ship, alarm) =
+        (job("environment: prod"), job("needs: win, if: needs.win.result == 'failure'"));
+    let asked = job("needs: [win, ship], if: always() && needs.ship.result == 'success'");
+    let jobs = format!("{}, ship: {ship}, asked: {asked}, alarm: {alarm}", common[0]);
+    place.write(".github/workflows/ci.yml", format!("on: push\njobs: {{{jobs}}}"));
+    check(&place, "--job asked", 2, "", "`asked` does not run: `ship` is left out");
+    check(&place, "--job alarm", 0, "", "had `win` run, its `if` is false");
 }
 
 #[test]

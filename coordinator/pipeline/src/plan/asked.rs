@@ -5,17 +5,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ptr::from_ref;
+use std::rc::Rc;
 
 use super::fate::Fate;
+use super::ledger::Ledger;
 use super::part::with_called;
 use super::planner::Planner;
 use super::refusal::refusal;
 use super::results::Results;
-use super::{PlannedJob, Verdict};
+use super::{PlannedJob, SoFar, Verdict, plan_pipeline};
 use crate::pipeline::{Job, Pipeline};
 
 /// Key and name of the job that fails in place of what is missed. No job of a pipeline has such a key.
 const MISSED: &str = "what was asked for";
+
+/// Through how many jobs the one is looked for that keeps another from running.
+const FOLLOWED_MAX: usize = 16;
 
 impl Planner<'_> {
     /// Notes which values computed matrices came to. Those of earlier plans are computed again: no job's row has its values.
@@ -40,7 +45,19 @@ impl Planner<'_> {
     /// # Errors
     ///
     /// Likewise, where it is no run yet, and would run nothing.
-    pub(super) fn check_has_run(&self, last: &mut Vec<PlannedJob>) -> Result<(), String> {
+    pub(super) fn check_has_run(
+        &self,
+        so_far: SoFar<'_>,
+        last: &mut Vec<PlannedJob>,
+    ) -> Result<(), String> {
+        let legs = &self.wanted_legs;
+        if with_called(self.pipeline.jobs.iter(), |_| true).iter().any(|it| legs.is_computed(it)) {
+            // Only now is it known that this plan is the last. Each would else compute all matrices before it.
+            let mut again = Planner::new(self.submission, Rc::new(Ledger::new(self.submission)));
+            (again.chosen, again.wanted_legs) = (self.chosen.clone(), Rc::clone(legs));
+            legs.is_noting.set(true);
+            plan_pipeline(&again, so_far, &mut Vec::new());
+        }
         let earlier = self.submission.run.map_or(&[][..], |run| run.fates);
         let all = Vec::from_iter(earlier.iter().copied().chain(last.iter().map(Fate::of)));
         let Some((why, job)) = self.missed(&all).zip(self.pipeline.jobs.first()) else {
@@ -107,7 +124,17 @@ impl Planner<'_> {
         let missed = BTreeSet::from_iter(own.iter().map(|it| it.outermost()));
         let before = self.before(all, owners.filter(|job| missed.contains(&*job.key)))?;
         let told = |it: &Fate<'_>| Some(format!("`{}` is left out ({})", it.key, it.own_reason()?));
-        own.into_iter().chain(before).find_map(told)
+        // First the way that their reasons tell: of the others that are left out, none may matter.
+        let next = |it: &&Fate<'_>| {
+            let need = it.depends_on()?;
+            let is_of = |key: &str| {
+                key.strip_prefix(&need)
+                    .is_some_and(|it| it.is_empty() || it.starts_with(['/', ':']))
+            };
+            before.iter().copied().find(|it| it.is_left_out() && is_of(it.key))
+        };
+        let way = std::iter::successors(own.first().copied(), next).take(FOLLOWED_MAX);
+        way.chain(own.iter().chain(&before).copied()).find_map(told)
     }
 
     /// The fates of these jobs of the submitted file, and of all that they need; none where one has failed.

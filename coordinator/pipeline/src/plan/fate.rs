@@ -35,6 +35,12 @@ impl<'a> Fate<'a> {
         self.own_reason().is_some() || self.skipped.is_some_and(|why| why.starts_with(DEPENDS_ON))
     }
 
+    /// The key of the job for which it is left out.
+    pub(super) fn depends_on(&self) -> Option<String> {
+        let id = self.skipped?.strip_prefix(DEPENDS_ON)?.split('`').nth(1)?;
+        Some(format!("{}{id}", &self.key[..self.key.rfind('/').map_or(0, |at| at + 1)]))
+    }
+
     /// Why it is left out, unless for another job.
     pub(super) fn own_reason(&self) -> Option<&'a str> {
         self.skipped

@@ -220,7 +220,7 @@ pub fn plan(
             Rc::new(submission.part.check_matrix(submission.pipeline, planner.chosen.as_ref())?);
         let complete = plan_pipeline(&planner, so_far, &mut jobs).complete;
         if complete && submission.leaves_out() && !submission.cancelled && !ledger.asks_for_run() {
-            planner.check_has_run(&mut jobs)?;
+            planner.check_has_run(so_far, &mut jobs)?;
         }
         complete
     };
@@ -347,7 +347,7 @@ fn plan_pipeline<'a>(
         }
     }
     complete &= waiting.is_empty();
-    if complete {
+    if complete && planner.wanted_legs.is_noting.get() {
         planner.note_computed_legs(&results, pipeline.jobs.iter().filter(|it| is_chosen(&it.key)));
     }
     Planned { complete, results }

@@ -4,7 +4,7 @@
 //! an expression can give fails each job that might have had it and has not, and no job is left out for it.
 //! Whether what was asked for has run is judged at the end: see [`super::asked`].
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ptr::from_ref;
 
@@ -148,6 +148,8 @@ pub(super) struct Legs<'a> {
     matrix: Vec<(&'a String, &'a Vec<String>)>,
     /// Keys and values that only an expression can give.
     pub(super) unwritten: Vec<(&'a str, &'a str)>,
+    /// The run is walked through once more, to fill `computed`.
+    pub(super) is_noting: Cell<bool>,
     /// By the addresses of jobs whose matrix was computed: which of the wanted keys and values it came to have.
     computed: RefCell<BTreeMap<usize, BTreeSet<(&'a str, &'a str)>>>,
 }

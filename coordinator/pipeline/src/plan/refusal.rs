@@ -6,7 +6,7 @@ use super::Verdict;
 use super::fate::DEPENDS_ON;
 use super::planner::{Halt, Planner};
 use super::results::{Ancestors, Results};
-use crate::expression::{self, Contexts, Members, World as _};
+use crate::expression::{self, Contexts, World as _};
 use crate::job::Text;
 use crate::pipeline::Job;
 
@@ -70,22 +70,35 @@ fn skipped(
     };
     let (whole, whole_contexts) =
         (ancestors.as_whole(), planner.contexts(&results.needs_as_whole(&job.needs)));
-    let mut read = Members::default();
-    read.read(condition, true, "needs");
-    let mut needs = job.needs.iter().map(|need| need.key.as_str());
-    let asked = needs.find(|it| results.is_left_out(it) && read.has(&it.to_ascii_lowercase()));
-    let why = is_false(&whole_contexts, &whole);
-    // What it would have written may be just what is asked for.
-    let might_hold =
-        why.is_some() && asked.is_some() && condition.to_ascii_lowercase().contains("outputs");
-    let holds = || expression::condition(condition, &whole_contexts, &whole).unwrap_or(true);
-    let Some(need) = asked.or(results.left_out_before(job)).filter(|_| might_hold || holds())
-    else {
-        return Verdict::Skip(why.unwrap_or_else(|| whole.why_no_success() + remedy(condition)));
+    let text = condition.to_ascii_lowercase().replace("['", ".").replace("']", "");
+    let reads = |need: &str, what: &str| {
+        [&need.to_ascii_lowercase(), "*"]
+            .iter()
+            .any(|it| text.contains(&format!("needs.{it}.{what}")))
     };
-    let more = is_false(contexts, ancestors)
-        .map(|why| format!("; {why}"))
-        .or_else(|| planner.own_legs(results.job(need)?))
-        .unwrap_or_else(|| remedy(condition).to_owned());
-    Verdict::LeaveOut(format!("{DEPENDS_ON} `{need}`, which was left out, or a part of it{more}"))
+    let needs = || job.needs.iter().map(|need| need.key.as_str());
+    let why = is_false(&whole_contexts, &whole);
+    // What was not written may be just what is asked for, also where a job that has run passes it on.
+    let unknown = needs().filter(|it| why.is_some() && reads(it, "outputs")).find_map(|it| {
+        if results.is_left_out(it) { Some(it) } else { results.left_out_before(results.job(it)?) }
+    });
+    let asked = needs().find(|it| results.is_left_out(it) && reads(it, ""));
+    let need = unknown.or(asked).or(results.left_out_before(job));
+    let holds = || expression::condition(condition, &whole_contexts, &whole).unwrap_or(true);
+    let seen = || is_false(contexts, ancestors);
+    Verdict::Skip(match (need, why) {
+        (Some(need), _) if unknown.is_some() || holds() => {
+            let hint = results.job(need).and_then(|it| planner.own_legs(it));
+            let more = hint.or_else(|| Some(format!("; {}", seen()?)));
+            let more = more.as_deref().unwrap_or(remedy(condition));
+            return Verdict::LeaveOut(format!(
+                "{DEPENDS_ON} `{need}`, which was left out, or a part of it{more}"
+            ));
+        }
+        (Some(need), Some(why)) if asked.is_some() => {
+            seen().unwrap_or_else(|| format!("had `{need}` run, {why}"))
+        }
+        (_, Some(why)) => why,
+        (_, None) => whole.why_no_success() + remedy(condition),
+    })
 }
