@@ -37,7 +37,7 @@ pub(crate) async fn run(mut args: args::Explain) -> Result<(), Failure> {
                 } else if row.is_some_and(|it| {
                     it.status() == v1::job::Status::Running && it.steps.is_empty()
                 }) {
-                    job.state += "; no step has begun yet";
+                    job.state += "; no step is known to have begun";
                 } else if row.is_some_and(summary::is_allowed) {
                     job.state += " (allowed by `continue-on-error`)";
                 }
