@@ -222,10 +222,13 @@ impl Job<'_> {
             host.library.get(action, self.state.spec.locked.as_ref(), host.blobs, &pins).await?;
         let (commit, from) = (&had.commit, if had.fetched { "fetched" } else { "known" });
         self.log_line(&format!("action {owner}/{repo}@{reference}: commit {commit}, {from}"));
-        if had.is_remembered {
-            self.annotate("warning", &format!(
-                "`{owner}/{repo}` does not answer, so `{reference}` is what it was last time: commit {commit}"
-            ));
+        if let Some(why) = &had.unconfirmed {
+            self.annotate(
+                "warning",
+                &format!(
+                    "`{owner}/{repo}@{reference}` is what it was last time: commit {commit} ({why})"
+                ),
+            );
         }
         let inside = Path::new(owner).join(repo).join(reference);
         let workspace = self.state.workspace.clone();

@@ -20,7 +20,9 @@ const REFERENCES_BYTES_MAX: u64 = 1 << 20;
 const ERRORS_BYTES_MAX: u64 = 64 << 10;
 
 /// What git says where another try gives the same, in its own words.
-const SETTLED: [&str; 9] = [
+const SETTLED: [&str; 11] = [
+    "error: 410",
+    "error: 451",
     "is not a git command",
     "unable to find remote helper",
     "not our ref",
@@ -105,10 +107,11 @@ pub(super) async fn commit_of(place: &Remote, reference: &str) -> Result<String,
     let found = [&peeled, &tag, &branch].into_iter().find_map(|name| find(name));
     found.or_else(|| find(reference)).ok_or_else(|| {
         let tags = said.lines().filter_map(|line| line.split_once("\trefs/tags/"));
-        let mut longer =
+        let longer =
             tags.map(|it| it.1).filter(|it| it.starts_with(reference) && !it.ends_with('}'));
         let is_short = reference.len() >= 7 && reference.bytes().all(|it| it.is_ascii_hexdigit());
-        let hint = match longer.next_back() {
+        let release = |tag: &&str| Vec::from_iter(tag.split('.').map(|it| it.parse::<u32>().ok()));
+        let hint = match longer.max_by_key(release) {
             Some(tag) => format!("; it has `{tag}`"),
             None if is_short => "; a commit is named by all its digits".to_owned(),
             None => String::new(),

@@ -37,6 +37,9 @@ const TRIES: usize = 3;
 /// What a patient agent adds to each pause between these. A job's six attempts then outlast half a minute without a forge.
 const PATIENCE: Duration = Duration::from_millis(2_500);
 
+/// How long a person waits to hear whether a tag or a branch has moved.
+const KNOWN_WAIT: Duration = Duration::from_secs(10);
+
 /// Commits whose trees are remembered. Beyond, all are forgotten.
 const KNOWN_MAX: usize = 1_000;
 
@@ -82,8 +85,8 @@ pub(crate) struct Had {
     pub(crate) commit: String,
     /// For this, and not known before.
     pub(crate) fetched: bool,
-    /// It is what the reference was when its repository last answered.
-    pub(crate) is_remembered: bool,
+    /// Why its repository did not say which it is, so that it is the one of last time.
+    pub(crate) unconfirmed: Option<String>,
     /// Its files, which stay in the store meanwhile.
     pub(crate) tree: FetchedTree,
 }
@@ -187,54 +190,52 @@ impl Library {
         if let Some(commit) = &pinned
             && let Ok(tree) = blobs.fetch_tree(&commit.tree).await
         {
-            return Ok(Had {
-                commit: commit.id.clone(),
-                fetched: false,
-                is_remembered: false,
-                tree,
-            });
+            return Ok(Had { commit: commit.id.clone(), fetched: false, unconfirmed: None, tree });
         }
         let place = Remote::new(&place);
-        let (id, is_remembered) = match pinned {
-            Some(commit) => (commit.id, false),
-            None if action.is_pinned() => (reference.to_lowercase(), false),
+        let (id, unconfirmed) = match pinned {
+            Some(commit) => (commit.id, None),
+            None if action.is_pinned() => (reference.to_lowercase(), None),
             None => self.commit_of(&name, &place, reference).await?,
         };
         let (found, fetched) = self.commit(&place, id, blobs).await?;
+        if !self.settings.patient && !action.is_pinned() {
+            self.remember(&self.last_time(&place, reference), &found.id);
+        }
         let stands = pins.say(&name, found).await.map_err(refused)?;
         let tree = blobs.fetch_tree(&stands.tree).await;
         let tree =
             tree.map_err(|error| NotHad::passing(format!("the files of `{name}`: {error}")))?;
-        Ok(Had { commit: stands.id, fetched, is_remembered, tree })
+        Ok(Had { commit: stands.id, fetched, unconfirmed, tree })
     }
 
-    /// The commit of a tag or a branch, and whether it is only the one of last time: a person works on without a network.
+    /// The commit of a tag or a branch; or that of last time, and why: a person works on without a network.
     async fn commit_of(
         &self,
         name: &str,
         place: &Remote,
         reference: &str,
-    ) -> Result<(String, bool), NotHad> {
-        let asked =
-            patiently(name, self.settings.patient, || git::commit_of(place, reference)).await;
-        if self.settings.patient {
-            return Ok((asked?, false));
-        }
-        let note = self.note(place, &format!("@{reference}"));
-        let last = fs::read_to_string(&note).ok().filter(|it| [40, 64].contains(&it.len()));
-        match asked {
-            Ok(commit) if last.as_ref() == Some(&commit) => Ok((commit, false)),
-            Ok(commit) => {
-                self.remember(&note, &commit);
-                Ok((commit, false))
-            }
-            Err(error) if error.class == FailureClass::Config => {
+    ) -> Result<(String, Option<String>), NotHad> {
+        let (ask, note) = (|| git::commit_of(place, reference), self.last_time(place, reference));
+        let is_whole = |commit: &String| [40, 64].contains(&commit.len());
+        let last =
+            fs::read_to_string(&note).ok().filter(|it| is_whole(it) && !self.settings.patient);
+        let asked = patiently(name, self.settings.patient, ask);
+        let Some(last) = last else { return Ok((asked.await?, None)) };
+        match tokio::time::timeout(KNOWN_WAIT, asked).await {
+            Ok(Ok(commit)) => Ok((commit, None)),
+            Ok(Err(error)) if error.class == FailureClass::Config => {
                 // What its repository has taken back must not return with the next outage.
                 let _ = fs::remove_file(note);
                 Err(error)
             }
-            Err(error) => last.map(|commit| (commit, true)).ok_or(error),
+            Ok(Err(error)) => Ok((last, Some(error.message))),
+            Err(_) => Ok((last, Some(format!("no answer in {} s", KNOWN_WAIT.as_secs())))),
         }
+    }
+
+    fn last_time(&self, place: &Remote, reference: &str) -> PathBuf {
+        self.note(place, &format!("@{reference}"))
     }
 
     fn note(&self, place: &Remote, of: &str) -> PathBuf {

@@ -1,5 +1,6 @@
 //! Where the repositories of actions are.
 
+use std::path::Path;
 use std::str::FromStr;
 
 use steading_pipeline::action::{GITHUB, RemoteAction};
@@ -21,19 +22,17 @@ pub struct ActionSource {
     place: String,
 }
 
-/// Why a text is no [`ActionSource`].
+/// Why a text is no [`ActionSource`]. None of it is said again: it may have a password.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ParseActionSourceError {
+    #[error("it has no `=`: want PATTERN=PLACE, as in `*=https://github.com/{{owner}}/{{repo}}`")]
+    NoPlace,
+    #[error("what stands before `=` is no pattern: want `*`, `OWNER/*` or `OWNER/REPO`")]
+    Pattern,
+    #[error("what stands behind `=` is no place: want a URL that git takes, or an absolute path")]
+    Place,
     #[error(
-        "`{0}` has no `=`: want PATTERN=PLACE, as in `*=https://github.com/{{owner}}/{{repo}}`"
-    )]
-    NoPlace(String),
-    #[error("`{0}` is no pattern: want `*`, `OWNER/*` or `OWNER/REPO`")]
-    Pattern(String),
-    #[error("`{0}` is no place: want a URL that git takes, or an absolute path")]
-    Place(String),
-    #[error(
-        "the place has an `@` behind its host: in a password write `/` as `%2F`, in a path `@` as `%40`"
+        "a password wants `https://USER:PASSWORD@HOST`, with `%2F` for a `/` in it; in a path write `@` as `%40`"
     )]
     Credentials,
 }
@@ -43,6 +42,15 @@ impl ActionSource {
     pub fn github() -> Self {
         let place = format!("{GITHUB}/{OWNER}/{REPO}");
         Self { server: GITHUB.to_owned(), owner: None, repo: None, place }
+    }
+
+    /// Its place, where that is a folder of this machine which is not there.
+    pub fn missing_folder(&self) -> Option<&str> {
+        let fixed = self
+            .place
+            .split_once('{')
+            .map_or(&*self.place, |(before, _)| before.trim_end_matches(|it| it != '/'));
+        (fixed.starts_with('/') && !Path::new(fixed).exists()).then_some(fixed)
     }
 
     fn matches(&self, action: &RemoteAction) -> bool {
@@ -71,29 +79,35 @@ impl FromStr for ActionSource {
     type Err = ParseActionSourceError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let (pattern, place) =
-            text.split_once('=').ok_or_else(|| ParseActionSourceError::NoPlace(text.to_owned()))?;
+        let (pattern, place) = text.split_once('=').ok_or(ParseActionSourceError::NoPlace)?;
         let host = pattern.find("://").and_then(|at| Some(at + 3 + pattern[at + 3..].find('/')?));
         let (server, pattern) =
             host.map_or((GITHUB, pattern), |end| (&pattern[..end], &pattern[end + 1..]));
-        let wrong = || ParseActionSourceError::Pattern(pattern.to_owned());
         let name = |name: &str| match name {
             "*" => Ok(None),
-            _ if name.is_empty() || name.contains(['*', '/', '@']) => Err(wrong()),
+            _ if name.is_empty() || name.contains(['*', '/', '@']) => {
+                Err(ParseActionSourceError::Pattern)
+            }
             _ => Ok(Some(name.to_owned())),
         };
         let (owner, repo) = match pattern.split_once('/') {
             Some((owner, repo)) => (name(owner)?, name(repo)?),
             None if pattern == "*" => (None, None),
-            None => return Err(wrong()),
+            None => return Err(ParseActionSourceError::Pattern),
         };
         // What git would take for an option, or find relative to wherever the agent stands.
         if !place.starts_with('/') && !place.contains(':') {
-            return Err(ParseActionSourceError::Place(place.to_owned()));
+            return Err(ParseActionSourceError::Place);
         }
-        // What stands before it would count as host and path, which every job is shown.
-        let behind = place.strip_prefix("https://").or_else(|| place.strip_prefix("http://"));
-        if behind.and_then(|it| it.split_once('/')).is_some_and(|(_, path)| path.contains('@')) {
+        // Every job is shown a place, but for the password of a well-formed URL.
+        let (scheme, rest) = place.split_once("://").unwrap_or(("", place));
+        let shows_password = match scheme {
+            "https" | "http" => rest.split_once('/').is_some_and(|(_, path)| path.contains('@')),
+            _ => {
+                !rest.starts_with('/') && rest.split_once('@').is_some_and(|it| it.0.contains(':'))
+            }
+        };
+        if shows_password {
             return Err(ParseActionSourceError::Credentials);
         }
         Ok(Self { server: server.to_ascii_lowercase(), owner, repo, place: place.to_owned() })
@@ -126,13 +140,30 @@ mod tests {
     }
 
     #[test]
+    fn a_folder_that_is_not_there_is_noticed() {
+        for (place, want) in [
+            ("/no/such", Some("/no/such")),
+            ("/no/a-{repo}", Some("/no/")),
+            ("/a-{repo}", None),
+            ("h:/no", None),
+        ] {
+            assert_eq!(
+                format!("*={place}").parse::<ActionSource>().unwrap().missing_folder(),
+                want
+            );
+        }
+    }
+
+    #[test]
     fn what_is_no_source_is_told_why() {
         for (text, want) in [
             ("/srv/mirror", "has no `=`"),
             ("actions=/srv/mirror", "is no pattern"),
             ("a*/b=/srv", "is no pattern"),
             ("*=mirror", "is no place"),
-            ("*=https://me:a/b@forge.example", "write `/` as `%2F`"),
+            ("*=https://me:a/b@forge.example", "`%2F`"),
+            ("*=htps://me:b@forge.example", "a password wants"),
+            ("*=me:b@forge.example", "a password wants"),
             ("*=--upload-pack", "is no place"),
         ] {
             let error = text.parse::<ActionSource>().unwrap_err().to_string();

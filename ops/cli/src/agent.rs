@@ -57,6 +57,11 @@ pub(crate) async fn run(args: args::Agent) -> Result<Ended, Failure> {
         }
         None => (),
     }
+    for folder in args.sources.iter().filter_map(|it| it.missing_folder()) {
+        eprintln!(
+            "warning: `{folder}` of --actions is not there: jobs that use its actions fail at this agent"
+        );
+    }
     let endpoints: Vec<String> = endpoints.iter().map(ToString::to_string).collect();
     let host = args.gce_metadata_host.unwrap_or_else(|| gce::HOST_DEFAULT.to_owned());
     let gce = args.gce.then_some(host);

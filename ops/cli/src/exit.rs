@@ -6,7 +6,6 @@ use serde_json::{Value, json};
 use steading_cas::OriginError;
 use steading_pipeline::Diagnostic;
 use steading_proto::endpoint::EndpointError;
-use steading_proto::tls::JoinToken;
 
 use crate::find::FindError;
 use crate::text::{columns, folded};
@@ -87,22 +86,23 @@ impl Failure {
     }
 }
 
-/// An error without the passwords of URLs and the secrets of join tokens that the command line has: it quotes a word that
-/// stands in the wrong place, and logs of CI servers are read by many.
+/// An error without the passwords of URLs and the secrets of join tokens that the command line and our variables have: it quotes
+/// what stands in the wrong place, and logs of CI servers are read by many.
 pub fn without_secrets(text: &str) -> String {
-    std::env::args_os().filter_map(|it| it.into_string().ok()).fold(
-        text.to_owned(),
-        |text, word| {
-            let behind = ["https://", "http://"].iter().find_map(|it| word.split_once(it));
-            let who = behind.and_then(|it| it.1.rsplit_once('@')).map(|it| it.0);
-            let token = word.rsplit('=').next().filter(|it| it.parse::<JoinToken>().is_ok());
-            match (who, token.and_then(|it| it.split('.').nth(1))) {
-                (Some(who), _) => text.replace(&format!("//{who}@"), "//***@"),
-                (_, Some(secret)) => text.replace(&format!(".{secret}."), ".***."),
-                (None, None) => text,
+    let ours = std::env::vars_os().filter(|it| it.0.as_encoded_bytes().starts_with(b"STEADING_"));
+    let words = std::env::args_os().chain(ours.map(|it| it.1));
+    words.filter_map(|it| it.into_string().ok()).fold(text.to_owned(), |text, word| {
+        let who = word.split_once("://").and_then(|it| it.1.rsplit_once('@')).map(|it| it.0);
+        // Also of a token that was cut short.
+        let is_hex = |it: &str| it.bytes().take_while(u8::is_ascii_hexdigit).count() >= 8;
+        match (who, &Vec::from_iter(word.split('.'))[..]) {
+            (Some(who), _) if who.contains(':') || !who.contains('/') => {
+                text.replace(&format!("//{who}@"), "//***@")
             }
-        },
-    )
+            (_, [_, secret, pin]) if is_hex(pin) => text.replace(&format!(".{secret}."), ".***."),
+            _ => text,
+        }
+    })
 }
 
 /// What an error says, and apart from that its hint.

@@ -62,6 +62,7 @@ pub fn secrets(
             let value = value.ok_or_else(|| {
                 // Else it may be the value itself.
                 let is_name = text.bytes().all(|it| matches!(it, b'A'..=b'Z' | b'0'..=b'9' | b'_'));
+                let is_name = is_name || text.bytes().all(|it| matches!(it, b'a'..=b'z' | b'_'));
                 let text = if is_name { text } else { "NAME" };
                 Failure::usage(format!(
                     "`--secret {text}` has no value, and no variable of that name has one\n  \

@@ -291,11 +291,13 @@ jobs:
 fn who_names_an_action_wrongly_is_told_what_would_be_right() {
     let Some(forge) = Forge::new() else { return };
     let action = "runs: {using: composite, steps: [{shell: sh, run: 'true'}]}";
-    forge.publish("me/tool", "v1.2.0", &[("action.yml", action)]);
+    for tag in ["v1.9.0", "v1.10.0", "v1.10.0-rc1"] {
+        forge.publish("me/tool", tag, &[("action.yml", action), ("version", tag)]);
+    }
     for (uses, code, says) in [
-        ("me/tool@v1", 1, "no branch `v1`; it has `v1.2.0`"),
+        ("me/tool@v1", 1, "no branch `v1`; it has `v1.10.0`"),
         ("me/tool@abc1234", 1, "by all its digits"),
-        ("me/tool/action.yml@v1.2.0", 1, "a step uses the folder of an action"),
+        ("me/tool/action.yml@v1.10.0", 1, "a step uses the folder of an action"),
         ("me/other@v1", 1, "if it is private"),
         ("./tool@v1", 1, "takes no version"),
         (".github/actions/tool", 2, "begins with `./`"),
@@ -334,8 +336,16 @@ fn without_a_network_an_action_is_what_it_was_last_time_and_that_is_said() {
     assert!(!said.to_string().contains("last time"), "{said}");
     let commit = forge.commit_of("me/tool", "v1");
     run(&away).ended(0).said("it has run").said(&format!("what it was last time: commit {commit}"));
-    // Not what was taken back.
-    std::fs::remove_file(there.join("me/tool/.git/refs/tags/v1")).unwrap();
+    // Not one that could not be fetched.
+    let tag = there.join("me/tool/.git/refs/tags/v1");
+    forge.publish("me/tool", "v1", &[("more", "")]);
+    let tree = forge.commit_of("me/tool", "v1^{tree}");
+    std::fs::remove_file(there.join(format!("me/tool/.git/objects/{}/{}", &tree[..2], &tree[2..])))
+        .unwrap();
+    run(there.to_str().unwrap()).said("cannot be had");
+    run(&away).ended(0).said(&commit);
+    // Nor what was taken back.
+    std::fs::remove_file(tag).unwrap();
     run(there.to_str().unwrap()).ended(1).said("no tag and no branch");
     run(&away).ended(3);
 }

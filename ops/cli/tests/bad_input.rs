@@ -270,6 +270,8 @@ fn a_secret_in_the_wrong_place_is_not_said_again() {
         ("run p.yml --actions https://me:hunter2@forge.example", "has no `=`"),
         ("run p.yml --actions me=https://me:hunter2@forge.example", "is no pattern"),
         ("run p.yml --actions=*=https://me:a/hunter2@forge.example", "`%2F`"),
+        ("run p.yml --actions HTTPS://me:hunter2=@forge.example", "is no pattern"),
+        (&format!("login {},", &token[..40]), "7f3a.***."),
         ("run p.yml --secret TOKEN:hunter2", "NAME=VALUE"),
         ("secret set TOKEN hunter2", "comes from stdin"),
         (&format!("login {token}"), "7f3a.***."),
@@ -280,4 +282,7 @@ fn a_secret_in_the_wrong_place_is_not_said_again() {
             assert!(said.code != Some(0) && !said.to_string().contains("hunter2"), "{said}");
         }
     }
+    let said =
+        Said::of(place.stead(&["runs"]).env("STEADING_COORDINATOR", token).output().unwrap());
+    said.ended(2).said("7f3a.***.");
 }

@@ -405,7 +405,7 @@ fn a_private_repository_gets_one_token_from_the_checkout_from_steps_and_from_who
     place.run(&["run", "ci.yml", "--verbose"]).ended(0).said("again in 3 seconds").said("403");
     let with = format!("ref: other, github-server-url: '{server}'");
     place.write("ci.yml", pipeline(&format!("- {{uses: actions/checkout@v4, with: {{{with}}}}}")));
-    place.run(&["run", "ci.yml"]).ended(1).said("a private repository wants a `token`");
+    place.run(&["run", "ci.yml"]).ended(1).said("is private, it wants a `token`");
 }
 
 /// As `o/r`, by git's dumb protocol. It is away at first, and like GitHub takes no two tokens. Returns its address.

@@ -100,9 +100,11 @@ pub(super) fn unpinned(reader: &mut Reader<'_>, place: Place, action: &RemoteAct
 
 /// Warns of a built-in action's reference that its original is not likely to have: here nobody asks that.
 pub(super) fn no_release(reader: &mut Reader<'_>, place: Place, action: &RemoteAction) {
-    let name = action.reference.trim_start_matches("releases/");
-    let is_release =
-        name.strip_prefix('v').is_some_and(|it| it.starts_with(|c: char| c.is_ascii_digit()));
+    let name = action.reference.rsplit('/').next().unwrap_or_default();
+    let is_release = name
+        .split('-')
+        .filter_map(|it| it.strip_prefix('v'))
+        .any(|it| it.starts_with(|c: char| c.is_ascii_digit()));
     if !is_release && !["main", "master"].contains(&name) && !action.is_pinned() {
         reader.warning(
             place,

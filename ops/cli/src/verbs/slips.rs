@@ -16,7 +16,7 @@ pub fn explained(mut error: clap::Error, verb: &OsStr) -> clap::Error {
     }
     let said = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
     if verb == "secret" && error.kind() == ErrorKind::UnknownArgument && !said.starts_with('-') {
-        let why = "one word too many: a secret's value comes from stdin, or --from-file\n";
+        let why = "one word too many; the value of `secret set` comes from stdin, or --from-file\n";
         return clap::Error::raw(error.kind(), why);
     }
     let of_run = Host::augment_args(clap::Command::new("run"));

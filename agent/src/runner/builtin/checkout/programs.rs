@@ -340,7 +340,7 @@ impl Git<'_, '_> {
     fn given_up(&self, mut end: StepEnd) -> StepEnd {
         let has_token = self.env.iter().any(|(_, it)| it.ends_with(".extraheader"));
         if refused(&end) && self.checkout.origin().is_some() && !has_token {
-            end.message += "; a private repository wants a `token`, or the secret GITHUB_TOKEN";
+            end.message += " (the log says why; if the repository is private, it wants a `token` or the secret GITHUB_TOKEN)";
         }
         end
     }
