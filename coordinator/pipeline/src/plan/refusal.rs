@@ -6,7 +6,7 @@ use super::Verdict;
 use super::fate::DEPENDS_ON;
 use super::planner::{Halt, Planner};
 use super::results::{Ancestors, Results};
-use crate::expression::{self, Contexts, World as _};
+use crate::expression::{self, Contexts, Members, World as _};
 use crate::job::Text;
 use crate::pipeline::Job;
 
@@ -70,19 +70,13 @@ fn skipped(
     };
     let (whole, whole_contexts) =
         (ancestors.as_whole(), planner.contexts(&results.needs_as_whole(&job.needs)));
-    let text = condition.to_ascii_lowercase().replace("['", ".").replace("']", "");
-    let reads = |need: &str, what: &str| {
-        [&need.to_ascii_lowercase(), "*"]
-            .iter()
-            .any(|it| text.contains(&format!("needs.{it}.{what}")))
-    };
+    let (read, beyond_results) = needs_read(job, condition);
     let needs = || job.needs.iter().map(|need| need.key.as_str());
     let why = is_false(&whole_contexts, &whole);
     // What was not written may be just what is asked for, also where a job that has run passes it on.
-    let unknown = needs().filter(|it| why.is_some() && reads(it, "outputs")).find_map(|it| {
-        if results.is_left_out(it) { Some(it) } else { results.left_out_before(results.job(it)?) }
-    });
-    let asked = needs().find(|it| results.is_left_out(it) && reads(it, ""));
+    let mut writers = needs().filter(|it| why.is_some() && beyond_results.has(&it.to_lowercase()));
+    let unknown = writers.find_map(|it| results.unwritten_for(it));
+    let asked = needs().find(|it| results.is_left_out(it) && read.has(&it.to_lowercase()));
     let need = unknown.or(asked).or(results.left_out_before(job));
     let holds = || expression::condition(condition, &whole_contexts, &whole).unwrap_or(true);
     let seen = || is_false(contexts, ancestors);
@@ -101,4 +95,18 @@ fn skipped(
         (_, Some(why)) => why,
         (_, None) => whole.why_no_success() + remedy(condition),
     })
+}
+
+/// Which of its needs an `if` reads, and of which it may read more than the result.
+fn needs_read(job: &Job, condition: &str) -> (Members, Members) {
+    let (mut read, mut beyond_results) = (Members::default(), Members::default());
+    read.read(condition, true, "needs");
+    let named =
+        job.needs.iter().map(|it| it.key.to_lowercase()).filter(|it| read.named.contains(it));
+    let rest = named.chain(["*".to_owned()]).fold(condition.to_lowercase(), |text, id| {
+        text.replace(&format!("needs.{id}.result"), "null")
+            .replace(&format!("needs['{id}'].result"), "null")
+    });
+    beyond_results.read(&rest, true, "needs");
+    (read, beyond_results)
 }

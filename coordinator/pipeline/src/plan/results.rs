@@ -117,6 +117,15 @@ impl<'a> Results<'a> {
         self.upstream(job).left_out
     }
 
+    /// One that was left out, for which outputs of this key may be others than in a whole run.
+    pub(super) fn unwritten_for(&self, key: &str) -> Option<&'a str> {
+        let (key, result) = self.ended.get_key_value(key)?;
+        match result.conclusion {
+            Conclusion::Skipped => result.is_in_part.then_some(key),
+            _ => self.left_out_before(self.job(key)?),
+        }
+    }
+
     /// What all came to that the job needs, directly or not.
     fn upstream(&self, job: &Job) -> Upstream<'a> {
         let mut known = self.upstream.borrow_mut();
