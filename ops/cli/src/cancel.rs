@@ -19,8 +19,13 @@ pub(crate) async fn run(args: args::Cancel) -> Result<(), Failure> {
     reach
         .ask_and_stop(async |reach| {
             // Names the run that is not there, where it is not.
-            reach.run(id).await?;
-            follow::cancel(&reach.coordinators, id, &args.reason, args.force).await
+            let ended = reach.run(id).await?.conclusion().to_model();
+            match (follow::cancel(&reach.coordinators, id, &args.reason, args.force).await, ended) {
+                (Err(Failure::Usage(why)), Some(how)) => {
+                    Err(Failure::usage(format!("{why} ({id}: {how})")))
+                }
+                (answer, _) => answer,
+            }
         })
         .await?;
     match args.json {

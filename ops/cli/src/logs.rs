@@ -101,6 +101,8 @@ async fn print_run(
             out::tell(format!(
                 "note: {what}: no step has run; `stead explain{arguments} {id}` says why\n"
             ));
+        } else if !may_grow && !out::has_answered() && !lost.get() {
+            out::tell("note: the log is empty\n");
         }
         if !may_grow || (named.is_some() && !new.is_empty()) {
             return Ok(());

@@ -42,7 +42,7 @@ pub fn print(text: impl std::fmt::Display) -> Result<(), Failure> {
 ///
 /// As [`print`].
 pub fn bytes(bytes: &[u8]) -> Result<bool, Failure> {
-    HAS_ANSWERED.store(true, Ordering::Relaxed);
+    HAS_ANSWERED.fetch_or(!bytes.is_empty(), Ordering::Relaxed);
     let mut out = stdout().lock();
     match out.write_all(bytes).and_then(|()| out.flush()) {
         Ok(()) => Ok(true),

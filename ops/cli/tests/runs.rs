@@ -310,7 +310,7 @@ fn two_runs_do_not_share_one_state() {
     let rest: Vec<String> = lines.map_while(Result::ok).collect();
     assert_eq!(child.wait().unwrap().code(), Some(1), "{rest:?}");
     place.run(&["explain"]).ended(0).said("the run was cancelled: too slow");
-    place.run(&["cancel", "run-1"]).ended(2).said("run has ended");
+    place.run(&["cancel", "run-1"]).ended(2).said("run has ended (run-1: cancelled)");
 }
 
 #[test]

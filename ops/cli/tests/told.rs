@@ -62,3 +62,17 @@ fn a_leg_that_never_had_its_turn_has_lost_no_log() {
     let logs = place.run(&["logs"]).ended(0);
     assert!(!logs.err.contains("lost"), "{logs}\n{said}");
 }
+
+#[test]
+fn a_log_without_a_line_is_said_to_be_empty() {
+    let place = Place::empty();
+    for (script, is_empty) in [("true", true), ("echo", false)] {
+        place.write(
+            "p.yml",
+            format!("on: push\njobs: {{a: {{runs-on: host, steps: [run: '{script}']}}}}"),
+        );
+        place.run(&["run", "p.yml"]).ended(0);
+        let said = place.run(&["logs"]).ended(0);
+        assert_eq!(said.err.contains("the log is empty"), is_empty, "{said}");
+    }
+}
