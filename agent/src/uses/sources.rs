@@ -102,7 +102,11 @@ impl FromStr for ActionSource {
         // Every job is shown a place, but for the password of a well-formed URL.
         let (scheme, rest) = place.split_once("://").unwrap_or(("", place));
         let shows_password = match scheme {
-            "https" | "http" => rest.split_once('/').is_some_and(|(_, path)| path.contains('@')),
+            "https" | "http" => {
+                let (server, path) = rest.split_once('/').unwrap_or((rest, ""));
+                let port = server.rsplit(['@', ']']).next().and_then(|host| host.split_once(':'));
+                path.contains('@') || port.is_some_and(|it| it.1.parse::<u16>().is_err())
+            }
             _ => {
                 !rest.starts_with('/') && rest.split_once('@').is_some_and(|it| it.0.contains(':'))
             }
@@ -145,7 +149,7 @@ mod tests {
             ("/no/such", Some("/no/such")),
             ("/no/a-{repo}", Some("/no/")),
             ("/a-{repo}", None),
-            ("h:/no", None),
+            ("https://me:b@[::1]:80/no", None),
         ] {
             assert_eq!(
                 format!("*={place}").parse::<ActionSource>().unwrap().missing_folder(),
@@ -163,6 +167,7 @@ mod tests {
             ("*=mirror", "is no place"),
             ("*=https://me:a/b@forge.example", "`%2F`"),
             ("*=htps://me:b@forge.example", "a password wants"),
+            ("*=https://me:b/forge.example", "a password wants"),
             ("*=me:b@forge.example", "a password wants"),
             ("*=--upload-pack", "is no place"),
         ] {

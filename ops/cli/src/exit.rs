@@ -86,23 +86,37 @@ impl Failure {
     }
 }
 
+/// How long the second part of a join token is.
+const TOKEN_SECRET_DIGITS: usize = 48;
+
 /// An error without the passwords of URLs and the secrets of join tokens that the command line and our variables have: it quotes
 /// what stands in the wrong place, and logs of CI servers are read by many.
 pub fn without_secrets(text: &str) -> String {
     let ours = std::env::vars_os().filter(|it| it.0.as_encoded_bytes().starts_with(b"STEADING_"));
     let words = std::env::args_os().chain(ours.map(|it| it.1));
-    words.filter_map(|it| it.into_string().ok()).fold(text.to_owned(), |text, word| {
-        let who = word.split_once("://").and_then(|it| it.1.rsplit_once('@')).map(|it| it.0);
-        // Also of a token that was cut short.
-        let is_hex = |it: &str| it.bytes().take_while(u8::is_ascii_hexdigit).count() >= 8;
-        match (who, &Vec::from_iter(word.split('.'))[..]) {
-            (Some(who), _) if who.contains(':') || !who.contains('/') => {
-                text.replace(&format!("//{who}@"), "//***@")
-            }
-            (_, [_, secret, pin]) if is_hex(pin) => text.replace(&format!(".{secret}."), ".***."),
-            _ => text,
+    let words = words.filter_map(|it| it.into_string().ok());
+    words.fold(text.to_owned(), |text, word| match secret_in(&word) {
+        Some((before, secret, behind)) => {
+            text.replace(&format!("{before}{secret}{behind}"), &format!("{before}***{behind}"))
         }
+        None => text,
     })
+}
+
+/// With what stands before and behind it. The word may be malformed, or cut short.
+fn secret_in(word: &str) -> Option<(&str, &str, &str)> {
+    let Some((who, _)) = word.rsplit_once('@') else {
+        let is_secret = |it: &&str| {
+            it.len() == TOKEN_SECRET_DIGITS && it.bytes().all(|it| it.is_ascii_hexdigit())
+        };
+        return word.split('.').skip(1).find(is_secret).map(|it| (".", it, ""));
+    };
+    let (scheme, who) = who.split_once("://").unwrap_or(("", who));
+    let is_port = |it: &str| it.split_once('/').is_some_and(|it| it.0.parse::<u16>().is_ok());
+    match who.split_once(':') {
+        Some((_, password)) => (!is_port(password)).then_some((":", password, "@")),
+        None => (scheme.contains("http") && !who.contains('/')).then_some(("//", who, "@")),
+    }
 }
 
 /// What an error says, and apart from that its hint.

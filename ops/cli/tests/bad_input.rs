@@ -265,13 +265,18 @@ fn bomb() -> String {
 fn a_secret_in_the_wrong_place_is_not_said_again() {
     let place = Place::empty();
     place.write("p.yml", "on: push\njobs: {a: {runs-on: host, steps: [run: 'true']}}");
-    let token = format!("7f3a.hunter2.{}", "ab".repeat(32));
+    let token = format!("7f3a.{}.{}", "c0ffee".repeat(8), "ab".repeat(32));
     for (words, says) in [
         ("run p.yml --actions https://me:hunter2@forge.example", "has no `=`"),
         ("run p.yml --actions me=https://me:hunter2@forge.example", "is no pattern"),
         ("run p.yml --actions=*=https://me:a/hunter2@forge.example", "`%2F`"),
         ("run p.yml --actions HTTPS://me:hunter2=@forge.example", "is no pattern"),
-        (&format!("login {},", &token[..40]), "7f3a.***."),
+        (&format!("login {},", &token[..60]), "7f3a.***."),
+        ("run p.yml --actions *=me:hunter2@forge.example", "a password wants"),
+        // No secrets.
+        ("run farm.db.20270103 --var RANGE=0a1b2c3d..4e5f6a7b", "farm.db.20270103"),
+        ("runs ssh://git@forge.example/a", "ssh://git@forge.example/a"),
+        ("runs https://forge.example:8443/a@v1", "https://forge.example:8443/a@v1"),
         ("run p.yml --secret TOKEN:hunter2", "NAME=VALUE"),
         ("secret set TOKEN hunter2", "comes from stdin"),
         (&format!("login {token}"), "7f3a.***."),
@@ -279,7 +284,11 @@ fn a_secret_in_the_wrong_place_is_not_said_again() {
     ] {
         for json in [None, Some("--json")] {
             let said = place.run(&Vec::from_iter(words.split(' ').chain(json))).said(says);
-            assert!(said.code != Some(0) && !said.to_string().contains("hunter2"), "{said}");
+            assert!(
+                said.code != Some(0)
+                    && !["hunter2", "c0ffee"].iter().any(|it| said.to_string().contains(it)),
+                "{said}"
+            );
         }
     }
     let said =

@@ -200,6 +200,8 @@ fn a_script_gets_in_and_lets_others_in() {
     let farm = crate::identity::Farm::start();
     let run = |words: &str| farm.place.run(&Vec::from_iter(words.split(' '))).ended(0);
     let token = farm.token(&["--role", "admin", "--name", "ada"]);
+    let secret = token.split('.').nth(1).unwrap();
+    assert!(!farm.place.run(&["login", &token, "--json"]).ended(2).to_string().contains(secret));
     let login =
         run(&format!("login --token {token} --coordinator {} --json", farm.endpoint)).json();
     is_as_told(&login, "`login`");
