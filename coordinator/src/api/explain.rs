@@ -7,6 +7,7 @@ use steading_core::pools::pool_of;
 use steading_core::{Explainer, Job, JobStatus, State, Wait};
 use steading_model::limits::ATTEMPTS_KEPT_MAX;
 use steading_model::{AgentId, Conclusion, FailureClass, Incarnation, JobId, RunId};
+use steading_pipeline::is_of;
 use steading_proto::v1;
 
 use super::convert::{UNRECORDED, followed};
@@ -159,11 +160,6 @@ fn counter(id: JobId) -> String {
 
 fn key_of<'a>(state: &'a State, run: RunId, key: &str) -> Option<&'a Job> {
     state.jobs_of(run).find(|job| is_of(&job.definition.key, key))
-}
-
-/// Whether a job is the pipeline's job `key`, or one of those that it calls.
-fn is_of(job: &str, key: &str) -> bool {
-    job.strip_prefix(key).is_some_and(|rest| rest.is_empty() || rest.starts_with(['/', ':']))
 }
 
 fn not_planned(state: &State, run: RunId, job: &steading_pipeline::Job) -> String {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ptr::from_ref;
 use std::rc::Rc;
 
-use super::fate::Fate;
+use super::fate::{Fate, is_of, outermost};
 use super::ledger::Ledger;
 use super::part::with_called;
 use super::planner::Planner;
@@ -80,7 +80,7 @@ impl Planner<'_> {
             return Some(format!("no job runs here: {cause}"));
         }
         let by_id = part.jobs.iter().find_map(|key| {
-            let own = all.iter().filter(|it| it.outermost() == key).collect();
+            let own = all.iter().filter(|it| outermost(it.key) == key).collect();
             let cause = self.cause(all, own, jobs.iter().filter(|job| job.key == *key))?;
             let is_itself = cause.starts_with(&format!("`{key}` "));
             Some(if is_itself { cause } else { format!("`{key}` does not run: {cause}") })
@@ -121,17 +121,13 @@ impl Planner<'_> {
             return None;
         }
         own.retain(|it| it.is_left_out());
-        let missed = BTreeSet::from_iter(own.iter().map(|it| it.outermost()));
+        let missed = BTreeSet::from_iter(own.iter().map(|it| outermost(it.key)));
         let before = self.before(all, owners.filter(|job| missed.contains(&*job.key)))?;
         let told = |it: &Fate<'_>| Some(format!("`{}` is left out ({})", it.key, it.own_reason()?));
         // First the way that their reasons tell: of the others that are left out, none may matter.
         let next = |it: &&Fate<'_>| {
             let need = it.depends_on()?;
-            let is_of = |key: &str| {
-                key.strip_prefix(&need)
-                    .is_some_and(|it| it.is_empty() || it.starts_with(['/', ':']))
-            };
-            before.iter().copied().find(|it| it.is_left_out() && is_of(it.key))
+            before.iter().copied().find(|it| it.is_left_out() && is_of(it.key, &need))
         };
         let way = std::iter::successors(own.first().copied(), next).take(FOLLOWED_MAX);
         way.chain(own.iter().chain(&before).copied()).find_map(told)
@@ -150,17 +146,12 @@ impl Planner<'_> {
                 open.extend(job.needs.iter().filter_map(|need| by_key.get(&need.key)));
             }
         }
-        let fates = all.iter().filter(|it| keys.contains(it.outermost()));
+        let fates = all.iter().filter(|it| keys.contains(outermost(it.key)));
         fates.map(|it| (!it.has_failed).then_some(it)).collect()
     }
 }
 
-impl<'a> Fate<'a> {
-    /// The id of its job in the submitted file.
-    fn outermost(&self) -> &'a str {
-        self.key.split(['/', ':']).next().unwrap_or_default()
-    }
-
+impl Fate<'_> {
     /// Whether it is such a job, or called by one. Of a key that was too long and ends in a digest that cannot be told: it may be.
     fn is_of(&self, mut pipeline: &Pipeline, is_such: impl Fn(&Job) -> bool) -> bool {
         for id in self.key.split_terminator('/').filter_map(|it| it.split(':').next()) {

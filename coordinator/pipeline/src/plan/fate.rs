@@ -10,6 +10,16 @@ pub(super) const RUNS_ON: &str = "it runs on";
 /// Of one that would run if none of these was left out.
 pub(super) const DEPENDS_ON: &str = "it depends on";
 
+/// Whether the job of this key is the pipeline's job `id`, or one of those that it calls.
+pub fn is_of(key: &str, id: &str) -> bool {
+    key.strip_prefix(id).is_some_and(|rest| rest.is_empty() || rest.starts_with(['/', ':']))
+}
+
+/// The id that the job of this key has in the submitted file, or that its first caller has.
+pub fn outermost(key: &str) -> &str {
+    key.split(['/', ':']).next().unwrap_or(key)
+}
+
 /// A job of a run, as far as it counts for a plan that leaves some out.
 #[derive(Clone, Copy, Debug)]
 pub struct Fate<'a> {

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use maud::{Markup, html};
 use steading_model::duration_text;
+use steading_pipeline::outermost;
 use steading_proto::v1::{self, span::Kind};
 
 use super::parts::{Sign, either, query_of, took};
@@ -126,19 +127,19 @@ impl<'a> Lens<'a> {
     /// The legs of a matrix, and the jobs of a called pipeline, are folded into one row. What failed stands on top.
     fn tree(&self, wanted: &[&Row<'_>], shown: &[&Row<'_>]) -> Markup {
         let mut groups: BTreeMap<&str, (Vec<&Row<'_>>, Vec<&Row<'_>>)> = BTreeMap::new();
-        wanted.iter().for_each(|it| groups.entry(top(&it.job.key)).or_default().0.push(it));
-        shown.iter().for_each(|it| groups.entry(top(&it.job.key)).or_default().1.push(it));
+        wanted.iter().for_each(|it| groups.entry(outermost(&it.job.key)).or_default().0.push(it));
+        shown.iter().for_each(|it| groups.entry(outermost(&it.job.key)).or_default().1.push(it));
         let mut groups =
             Vec::from_iter(groups.into_iter().filter(|it| it.1.0.len() > 1 || !it.1.1.is_empty()));
         groups.sort_by_cached_key(|(_, (all, _))| {
             (all.iter().all(|it| it.sign != Sign::Failed), all.iter().map(|it| it.job.job_id).min())
         });
         groups.iter_mut().for_each(|it| it.1.1.sort_by_key(|it| it.sign != Sign::Failed));
-        let planned = BTreeSet::from_iter(self.rows.iter().map(|it| top(&it.job.key)));
+        let planned = BTreeSet::from_iter(self.rows.iter().map(|it| outermost(&it.job.key)));
         let later = self.all.needs.iter().filter(|it| {
             self.run.finished_ms == 0
                 && wanted.len() == self.rows.len()
-                && !planned.contains(top(&it.key))
+                && !planned.contains(outermost(&it.key))
         });
         html! {
             ul.rows {
@@ -296,9 +297,4 @@ impl<'a> Lens<'a> {
             @if others > 0 { p.quiet { (others) " other key(s) of the pipeline are not drawn" @if left_out > 0 { ", " (left_out) " of them as near as these" } ". Select a job to see what is around it." } }
         }
     }
-}
-
-/// The key that the run's own pipeline has for it.
-fn top(key: &str) -> &str {
-    key.split(['/', ':']).next().unwrap_or(key)
 }
