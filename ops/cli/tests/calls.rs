@@ -52,7 +52,7 @@ fn a_retry_does_what_fail_fast_held_back_and_in_its_order() {
         "tidy: {needs: deploy, if: always(), uses: ./.github/workflows/tidy.yml",
     ];
     // The second leg's build ends only when it is known that the first one's has failed.
-    let shared = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let shared = crate::support::seen_by_jobs();
     let known = shared.path().join("known").display().to_string();
     let tells = format!("run: 'touch {known}; ");
     let waits =
@@ -240,7 +240,7 @@ fn a_retry_takes_the_group_of_a_call_again_but_only_of_one_that_has_work_left() 
 #[test]
 fn calls_of_one_group_follow_each_other_whole_and_what_tidies_up_outlives_their_cancel() {
     let (farm, place) = (Farm::start(), Place::empty());
-    let shared = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let shared = crate::support::seen_by_jobs();
     let job = |more: &str| {
         let does = "cd $AT; echo $GITHUB_RUN_ID$GITHUB_JOB >> did; until [ -e $GITHUB_RUN_ID$GITHUB_JOB ]; do sleep 0.05; done; echo ok >> did";
         format!("{{{more}runs-on: ubuntu-latest, steps: [run: '{does}']}}")

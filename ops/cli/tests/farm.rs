@@ -71,8 +71,7 @@ fn a_repository_goes_along_with_its_source() {
 #[test]
 fn who_follows_a_runs_logs_gets_those_of_jobs_that_are_planned_later() {
     let farm = Farm::start();
-    let (place, beside) =
-        (Place::empty(), tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap());
+    let (place, beside) = (Place::empty(), crate::support::seen_by_jobs());
     let go = beside.path().join("go");
     let wait = format!("echo waits; until [ -e {} ]; do sleep 0.05; done", go.display());
     place.write(

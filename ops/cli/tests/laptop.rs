@@ -250,7 +250,7 @@ jobs:
 ";
     place.write("ci.yml", pipeline);
     // Not below `/tmp`, of which each job has its own.
-    let data = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let data = crate::support::seen_by_jobs();
     let data = data.path().to_str().unwrap();
     let said = place.run(&["run", "ci.yml", "--verbose", "--data-dir", data]).ended(0);
     assert!(!said.out.contains("| mine"), "{said}");
@@ -302,8 +302,7 @@ fn what_somebody_mounts_over_a_workspace_is_not_emptied_with_it() {
     let Some(mut command) = with_own_mounts() else {
         return println!("skipped: it wants mounts of its own");
     };
-    let (place, beside) =
-        (Place::empty(), tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap());
+    let (place, beside) = (Place::empty(), crate::support::seen_by_jobs());
     let step = format!(
         "[ $N = 1 ] || {{ echo > {0}/runs; read < {0}/mounted; }}",
         beside.path().display()

@@ -20,7 +20,7 @@ fn legs(place: &Place, steps: &str) -> Command {
 
 /// A folder that all jobs see, and a line by which each leg waits there for the other.
 fn meeting() -> (tempfile::TempDir, String) {
-    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let dir = crate::support::seen_by_jobs();
     let at = dir.path().display();
     let meet = format!("touch {at}/$LEG; until [ -e {at}/a -a -e {at}/b ]; do sleep 0.02; done");
     (dir, meet)

@@ -169,3 +169,10 @@ pub fn wait_for(mut child: Child, texts: &[&str], then: impl FnOnce()) -> Said {
     out.read_to_string(&mut seen).unwrap();
     Said { out: seen, ..Said::of(child.wait_with_output().unwrap()) }
 }
+
+/// A folder that jobs see as it is. They have their own `/tmp` and `/var/tmp`, where a clone may lie.
+pub fn seen_by_jobs() -> tempfile::TempDir {
+    let built = std::fs::canonicalize(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let is_hidden = ["/tmp", "/var/tmp"].iter().any(|it| built.starts_with(it));
+    tempfile::tempdir_in(std::env::home_dir().filter(|_| is_hidden).unwrap_or(built)).unwrap()
+}
