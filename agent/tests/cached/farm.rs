@@ -359,6 +359,10 @@ pub(crate) fn open(dir: &Path) {
 /// where there is no such place.
 pub(crate) fn open_place() -> Option<tempfile::TempDir> {
     let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    if ["/tmp", "/var/tmp"].iter().any(|it| dir.path().starts_with(it)) {
+        println!("skipped: jobs do not see `{}`", dir.path().display());
+        return None;
+    }
     open(dir.path());
     let is_closed = |above: &Path| fs::metadata(above).unwrap().permissions().mode() & 1 == 0;
     if let Some(closed) = dir.path().ancestors().find(|above| is_closed(above)) {
