@@ -76,3 +76,18 @@ fn a_log_without_a_line_is_said_to_be_empty() {
         assert_eq!(said.err.contains("the log is empty"), is_empty, "{said}");
     }
 }
+
+#[test]
+fn the_last_lines_have_the_runners_marks_in_words_and_say_nothing_twice() {
+    let place = Place::empty();
+    let script = "echo ::notice::far above; seq 40; echo ::group::Schema; echo ::error::it is old; \
+                  echo ::endgroup::; echo '::warning file=a.c,line=3::unused'; exit 4";
+    place.write("p.yml", format!("on: push\njobs:\n  a:\n    runs-on: host\n    steps:\n      - {{name: Check, run: \"{script}\"}}"));
+    let said = place.run(&["run", "p.yml"]).ended(1);
+    let said = said.said("a: notice: far above\na: warning: a.c:3: unused\n");
+    let said =
+        said.said("    40\n    ▸ Schema\n    error: it is old\n    warning: unused\n  whole log:");
+    for once in ["it is old", "exit code 4"] {
+        assert_eq!(said.out.matches(once).count(), 1, "{said}");
+    }
+}

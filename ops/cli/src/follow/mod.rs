@@ -27,7 +27,7 @@ use crate::follow::feed::{INPUTS_MAX, Input, LogOf};
 use crate::follow::last::last_lines;
 use crate::screen::render::{
     STEPS_NAMED_MAX, agent_line, annotation_line, as_progress, cached_line, executed_again,
-    failed_line, failed_step, job_hint, job_line, step_line,
+    failed_line, failed_step, is_among, job_hint, job_line, step_line,
 };
 use crate::screen::{Lines, Screen};
 use crate::services::Pipelines;
@@ -394,10 +394,14 @@ impl Follower<'_> {
         }
         self.left.add(id, &result);
         let is_of_a_step = |text: &str| failed_steps(&result).any(|step| step.message == text);
-        for annotation in
-            result.annotations.iter().filter(|it| it.file.is_some() || !is_of_a_step(&it.message))
-        {
-            self.screen.prose(&annotation_line(&name, annotation));
+        let (failed, is_shown) =
+            (self.failed_with_tails(&job, &result).await, !self.options.verbose);
+        for it in &result.annotations {
+            let is_below = it.file.is_none() && is_of_a_step(&it.message)
+                || is_shown && failed.iter().any(|(_, (tail, _))| is_among(it, tail));
+            if !is_below {
+                self.screen.prose(&annotation_line(&name, it));
+            }
         }
         let is_skipped = job.conclusion() == v1::Conclusion::Skipped;
         let is_known = is_skipped && !self.reasons.insert((job.key.clone(), job.message.clone()));
@@ -436,19 +440,30 @@ impl Follower<'_> {
             self.screen.prose(hint);
             self.screen.line(format!("  whole log: {}", command()));
         }
-        // What it said last tells why it hung.
-        let hung =
-            cancelled_steps(&result).filter(|_| job.failure_class() == v1::FailureClass::Timeout);
-        for step in failed_steps(&result).chain(hung) {
-            // Of a log that was streamed only for a hint, where git may have failed.
-            let is_shown = !self.options.verbose;
-            let (text, cut) = match is_shown || step.exit_code == Some(GIT_FAILED) {
-                true => last_lines((&self.coordinators, self.run), &job, &result, step).await,
-                false => (String::new(), false),
-            };
+        for (step, (text, cut)) in failed {
             self.screen.prose(&failed_line(step));
             self.screen.print(failed_step(step, (&text, cut), is_shown, &command()));
         }
+    }
+
+    /// The steps that failed or hung, each with its [`last_lines`].
+    async fn failed_with_tails<'r>(
+        &self,
+        job: &v1::Job,
+        result: &'r JobResult,
+    ) -> Vec<(&'r StepResult, (String, bool))> {
+        let hung =
+            cancelled_steps(result).filter(|_| job.failure_class() == v1::FailureClass::Timeout);
+        let mut all = Vec::new();
+        for step in failed_steps(result).chain(hung) {
+            // Of a log that was streamed only for a hint, where git may have failed.
+            let tail = match !self.options.verbose || step.exit_code == Some(GIT_FAILED) {
+                true => last_lines((&self.coordinators, self.run), job, result, step).await,
+                false => (String::new(), false),
+            };
+            all.push((step, tail));
+        }
+        all
     }
 
     /// What the attempt left; nothing where it cannot be had, which fails no run.

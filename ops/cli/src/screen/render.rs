@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use steading_model::limits::STAGES_FROM;
 use steading_model::{Conclusion, FailureClass};
-use steading_pipeline::job::{Annotation, JobResult, StepResult};
+use steading_pipeline::job::{Annotation, JobResult, PROCESS_FAILED, StepResult};
 use steading_proto::v1;
 
 use crate::summary::mark;
@@ -183,12 +183,10 @@ pub fn failed_step(
         text.push_str("    …\n");
     }
     // Why it failed stands above.
-    for line in tail
-        .lines()
-        .filter(|line| is_shown && line.strip_prefix("##[error]") != Some(&step.message))
-    {
-        let _ = writeln!(text, "    {line}");
-    }
+    let end = format!("{PROCESS_FAILED} {}.\n", step.message);
+    let lines = tail.strip_suffix(&end).unwrap_or(tail).lines();
+    let lines = lines.filter(|it| is_shown && it.strip_prefix("##[error]") != Some(&step.message));
+    text.extend(lines.filter_map(in_words).map(|line| format!("    {line}\n")));
     if !step.undeclared.is_empty() {
         text.push_str("  its output names workspace files that it does not declare as inputs:\n");
         for file in step.undeclared.iter().take(NAMED_MAX) {
@@ -207,6 +205,26 @@ pub fn failed_step(
         _ => writeln!(text, "  whole log: {logs_command}"),
     };
     text
+}
+
+/// A line of a log with the runner's mark in words; none where it is only a mark.
+fn in_words(line: &str) -> Option<String> {
+    match line.strip_prefix("##[").and_then(|it| it.split_once(']')) {
+        Some(("endgroup", "")) => None,
+        Some(("group", name)) => Some(format!("▸ {name}")),
+        Some((level @ ("error" | "warning" | "notice" | "debug"), rest)) => {
+            Some(format!("{level}: {rest}"))
+        }
+        Some(_) | None => Some(line.to_owned()),
+    }
+}
+
+/// Whether these last lines of a log say all that the annotation does.
+pub fn is_among(annotation: &Annotation, tail: &str) -> bool {
+    let Annotation { level, message, file: None, title: None, .. } = annotation else {
+        return false;
+    };
+    tail.contains(&format!("##[{level}]{message}\n"))
 }
 
 /// The exit code or signal, and what the agent says of it.
