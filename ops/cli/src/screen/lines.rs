@@ -15,7 +15,8 @@ const HELD_MAX: Duration = Duration::from_secs(10);
 /// The unfinished lines of the streams of all jobs.
 #[derive(Debug, Default)]
 pub struct Lines {
-    unfinished: BTreeMap<(u64, u32), Vec<u8>>,
+    /// None where all of the line was shown before its end came.
+    unfinished: BTreeMap<(u64, u32), Option<Vec<u8>>>,
     /// By job: since when something is held back, and none of its lines was shown.
     since: BTreeMap<u64, Instant>,
 }
@@ -28,8 +29,10 @@ impl Lines {
             // A step begins: what the ones before it left unfinished they leave so.
             self.end_lines(&mut out, prefix, job);
         }
-        let held = self.unfinished.entry((job, stream)).or_default();
-        let mut rest = data;
+        let held = self.unfinished.entry((job, stream)).or_insert_with(|| Some(Vec::new()));
+        let late_end = data.strip_prefix(b"\n").or(data.strip_prefix(b"\r\n"));
+        let mut rest = late_end.filter(|_| held.is_none()).unwrap_or(data);
+        let held = held.get_or_insert_default();
         while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
             held.extend_from_slice(&rest[..end]);
             write_line(&mut out, prefix, held);
@@ -72,9 +75,8 @@ impl Lines {
 
     fn end_lines(&mut self, out: &mut Vec<u8>, prefix: &str, job: u64) {
         for (_, held) in self.unfinished.range_mut((job, 0)..=(job, u32::MAX)) {
-            if !held.is_empty() {
-                write_line(out, prefix, held);
-                held.clear();
+            if let Some(line) = held.take_if(|it| !it.is_empty()) {
+                write_line(out, prefix, &line);
             }
         }
     }
@@ -121,6 +123,15 @@ mod tests {
         assert_eq!(lines.push("a", 1, 1, b"second\nthi"), b"a | 1.2.3\na | second\n");
         assert_eq!(lines.push("a", 1, 0, b"late\n"), b"a | late\n");
         assert_eq!(lines.finish("a", 1), b"a | thi\n");
+    }
+
+    #[test]
+    fn the_end_of_a_line_that_was_shown_for_its_age_is_no_empty_line() {
+        let mut lines = Lines::default();
+        lines.push("a", 1, 0, b"wait...");
+        let later = Instant::now() + 2 * HELD_MAX;
+        assert_eq!(lines.overdue(later, |_| "a".to_owned()), b"a | wait...\n");
+        assert_eq!(lines.push("a", 1, 0, b"\n\ndone\n"), b"a | \na | done\n");
     }
 
     #[test]
