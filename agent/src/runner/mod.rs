@@ -401,6 +401,7 @@ impl Job<'_> {
             let minutes = self.state.spec.timeout_ms as f64 / 60_000.0;
             self.end.message = format!("the job's time of {minutes} minutes is over");
         }
+        self.give_url().await;
         self.mask();
         self.end
     }

@@ -1,18 +1,21 @@
-//! What a job gives to those that need it.
+//! What a job gives to those that need it, and where it has deployed.
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
 
-use steading_model::FailureClass;
 use steading_model::limits::OUTPUT_BYTES_MAX;
+use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::expression::Status;
-use steading_pipeline::job::Annotation;
+use steading_pipeline::job::{Annotation, Text};
 
 use super::state::JobState;
 use super::{Job, written};
 
 /// Most bytes of all outputs of a job: they travel in one message.
 const JOB_OUTPUTS_BYTES_MAX: usize = 20 << 20;
+
+/// Longest `environment.url`, bytes.
+const URL_BYTES_MAX: usize = 4 << 10;
 
 impl Job<'_> {
     /// Evaluates the job's outputs. As on GitHub, one that has no value fails the job, which then
@@ -49,6 +52,21 @@ impl Job<'_> {
         }
     }
 
+    /// Evaluates `environment.url`. Unlike on GitHub, one that has no value fails nothing: the farm
+    /// would not know what is live.
+    pub(super) async fn give_url(&mut self) {
+        if self.end.conclusion != Conclusion::Success || url_of(&self.state).is_none() {
+            return;
+        }
+        let why = match self.state.evaluate(url).await {
+            Err(error) => error.to_string(),
+            Ok(url) if self.state.secrets.occur_in(&url) => "it may contain a secret".to_owned(),
+            Ok(url) if url.len() > URL_BYTES_MAX => format!("it has {} bytes", url.len()),
+            Ok(url) => return url.trim().clone_into(&mut self.end.result.environment_url),
+        };
+        self.annotate("warning", &format!("`environment.url` is left out: {why}"));
+    }
+
     /// Of the job as a whole.
     pub(super) fn annotate(&mut self, level: &str, message: &str) {
         self.log(level, message);
@@ -61,4 +79,14 @@ fn values(state: &JobState<'_>) -> Result<BTreeMap<String, String>, String> {
     let contexts = LazyCell::new(|| state.contexts(&state.env, ""));
     let value = |text| state.text(text, &contexts).map_err(|error| error.to_string());
     state.spec.outputs.iter().map(|(name, text)| Ok((name.clone(), value(text)?))).collect()
+}
+
+fn url_of<'a>(state: &'a JobState<'_>) -> Option<&'a Text> {
+    state.spec.environment.as_ref()?.url.as_ref()
+}
+
+fn url(state: &JobState<'_>) -> Result<String, String> {
+    let contexts = LazyCell::new(|| state.contexts(&state.env, ""));
+    let value = url_of(state).map(|text| state.text(text, &contexts)).transpose();
+    value.map(Option::unwrap_or_default).map_err(|error| error.to_string())
 }

@@ -22,6 +22,9 @@ pub struct JobResult {
     /// Of the JUnit files that it left.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub tests: Option<Tested>,
+    /// What `environment.url` came to, in a job that succeeded. It may be any text.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub environment_url: String,
 }
 
 /// The tests of an attempt.

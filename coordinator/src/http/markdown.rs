@@ -42,6 +42,11 @@ const CELLS_MAX: usize = 100_000;
 /// Tags that are open at once.
 const OPEN_MAX: usize = 32;
 
+/// Whether a link that a job has made may lead there.
+pub(super) fn is_web(url: &str) -> bool {
+    url.starts_with("https://") || url.starts_with("http://")
+}
+
 pub(super) fn render(text: &str) -> Markup {
     let (mut open, is_cut, text) = (Vec::new(), text.len() > BYTES_MAX, head(text, BYTES_MAX));
     // Short rows are filled up: a few bytes can stand for many cells.
@@ -54,15 +59,12 @@ pub(super) fn render(text: &str) -> Markup {
         Event::Start(
             Tag::Link { link_type, dest_url, title, id }
             | Tag::Image { link_type, dest_url, title, id },
-        ) => {
-            let is_web = dest_url.starts_with("https://") || dest_url.starts_with("http://");
-            Event::Start(Tag::Link {
-                link_type,
-                dest_url: if is_web { dest_url } else { "#summary".into() },
-                title,
-                id,
-            })
-        }
+        ) => Event::Start(Tag::Link {
+            link_type,
+            dest_url: if is_web(&dest_url) { dest_url } else { "#summary".into() },
+            title,
+            id,
+        }),
         Event::End(TagEnd::Image) => Event::End(TagEnd::Link),
         Event::Start(Tag::Heading { level, id, classes, attrs }) => {
             Event::Start(Tag::Heading { level: below(level), id, classes, attrs })

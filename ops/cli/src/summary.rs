@@ -46,6 +46,8 @@ pub struct Summary {
     pub unread: Vec<String>,
     /// Names of what the run left; none where the farm did not say.
     pub artifacts: Option<Vec<String>>,
+    /// By job, what its `environment.url` came to.
+    pub urls: BTreeMap<String, String>,
     /// Commands that somebody may want now.
     pub next: Vec<String>,
 }
@@ -101,6 +103,7 @@ pub struct Left {
     pub unread: Vec<String>,
     steps: BTreeMap<String, Vec<FailedStep>>,
     annotations: Vec<Remark>,
+    urls: BTreeMap<String, String>,
 }
 
 impl Left {
@@ -108,6 +111,9 @@ impl Left {
     pub fn add(&mut self, job: u64, result: &JobResult) {
         let job = JobId::from_counter(job).to_string();
         self.has_summary |= !result.summary.is_empty();
+        if !result.environment_url.is_empty() {
+            self.urls.insert(job.clone(), result.environment_url.clone());
+        }
         for it in &result.annotations {
             let Annotation { level, message, title, file, line, column, .. } = it.clone();
             let remark = Remark { job: job.clone(), level, message, title, file, line, column };
@@ -208,7 +214,8 @@ impl Summary {
     /// The same with what the run left. `asked`: what commands about it end with, as ` run-7`.
     pub fn with(mut self, left: Left, asked: &str) -> Self {
         let has_unfetched = left.unfetched().is_some();
-        let Left { artifacts, is_fetched: _, has_summary, unread, mut steps, annotations } = left;
+        let Left { artifacts, is_fetched: _, has_summary, unread, mut steps, annotations, urls } =
+            left;
         for failed in &mut self.failures {
             failed.steps = steps.remove(&failed.job).unwrap_or_default();
         }
@@ -224,7 +231,7 @@ impl Summary {
         ];
         let others = others.into_iter().filter_map(|(fits, command)| fits.then_some(command));
         let next = logs.chain(others).chain(self.going_on(asked)).collect();
-        Self { next, artifacts, annotations, unread, ..self }
+        Self { next, artifacts, annotations, unread, urls, ..self }
     }
 
     /// Where the run may go on, the commands that are left.

@@ -1,5 +1,7 @@
 //! What people are told of jobs that end otherwise than by a step that fails.
 
+use serde_json::json;
+
 use crate::support::Place;
 
 #[test]
@@ -89,5 +91,40 @@ fn the_last_lines_have_the_runners_marks_in_words_and_say_nothing_twice() {
         said.said("    40\n    ▸ Schema\n    error: it is old\n    warning: unused\n  whole log:");
     for once in ["it is old", "exit code 4"] {
         assert_eq!(said.out.matches(once).count(), 1, "{said}");
+    }
+}
+
+#[test]
+fn a_job_that_has_deployed_says_where_unless_that_is_secret() {
+    let place = Place::empty();
+    let job = |url: &str, end: &str| {
+        let step = format!("{{id: up, run: 'echo host=v7.example.com >>$GITHUB_OUTPUT; {end}'}}");
+        format!("{{runs-on: host, environment: {{name: dev, url: \"{url}\"}}, steps: [{step}]}}")
+    };
+    let known = "https://${{ steps.up.outputs.host }}/";
+    for (job, code, urls, told) in [
+        (
+            job(known, "true"),
+            0,
+            json!({"job-1": "https://v7.example.com/"}),
+            "  url: https://v7.example.com/\n",
+        ),
+        (job(known, "false"), 1, json!({}), "exit code 1"),
+        (
+            job(known, "echo ::add-mask::v7.example"),
+            0,
+            json!({}),
+            "is left out: it may contain a secret",
+        ),
+        (
+            job("${{ fromJSON(steps.up.outputs.host) }}", "true"),
+            0,
+            json!({}),
+            "`environment.url` is left out",
+        ),
+    ] {
+        place.write("p.yml", format!("on: push\njobs: {{a: {job}}}"));
+        let said = place.run(&["run", "p.yml", "--environment", "dev", "--json"]);
+        assert_eq!(said.ended(code).said(told).json()["urls"], urls, "{job}");
     }
 }

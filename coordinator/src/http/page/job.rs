@@ -136,6 +136,8 @@ impl Visitor<'_> {
                 bdi { (either(&run.title, &run.name)) } (place(&run.r#ref, &run.sha))
                 @if is_last && job.started_ms == 0 && job.attempt > 0 { span { "below: the attempt before" } }
                 @else if is_last && !job.agent.is_empty() { span { "on " (job.agent) } (took(job.started_ms, job.finished_ms)) }
+                @let url = &result.environment_url;
+                @if markdown::is_web(url) { a href=(url) { bdi { (url) } } } @else if !url.is_empty() { bdi { (url) } }
             }
             @if is_last && !why.is_empty() { p.note.error[sign == Sign::Failed] { (why) } }
             div.job {

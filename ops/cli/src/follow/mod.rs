@@ -415,6 +415,9 @@ impl Follower<'_> {
         if let Some(line) = agent_line(&job) {
             self.screen.prose(&line);
         }
+        if !result.environment_url.is_empty() {
+            self.screen.line(format!("  url: {}", clean(&result.environment_url)));
+        }
         if is_unread {
             self.left.unread.push(format!("job-{id}"));
             self.screen.prose("  its result cannot be read: steps and annotations are lacking");
