@@ -13,7 +13,7 @@ use steading_cas::source::{self, Files, History, Source, SourceError};
 use steading_cas::tree::TreeError;
 use steading_model::{RunId, limits};
 use steading_pipeline::job::ACTIONS_LABEL;
-use steading_pipeline::{Trigger, parse_with};
+use steading_pipeline::{NOT_FOR_GITHUB, Trigger, parse_with};
 use steading_proto::v1;
 
 use crate::args;
@@ -92,6 +92,13 @@ pub fn prepare(
         alone => alone,
     };
     find::warn_of_sections(parsed.as_mut().ok(), &found.source, overlay.as_deref());
+    let remote = remote(&found.source);
+    // Others would read it with every run; `stead lint` tells all.
+    if let Ok(parsed) = &mut parsed
+        && !remote.as_ref().is_some_and(|it| it.to_ascii_lowercase().contains("github"))
+    {
+        parsed.warnings.retain(|it| it.message != NOT_FOR_GITHUB);
+    }
     let checked = Checked {
         said: said(&parsed),
         found: &found,
@@ -106,7 +113,6 @@ pub fn prepare(
     let steps = || parsed.all_jobs().into_iter().flat_map(|job| &job.steps);
     let uses_actions = steps().any(|step| step.label() == Some(ACTIONS_LABEL));
     let caches = steps().any(|step| step.cache.is_some());
-    let remote = remote(&found.source);
     let payload = event.payload.as_deref().map_or_else(|| Ok(Vec::new()), read_payload)?;
     let mut request = v1::SubmitRequest {
         project: args.project.clone(),

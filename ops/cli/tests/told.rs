@@ -1,5 +1,7 @@
 //! What people are told of jobs that end otherwise than by a step that fails.
 
+use std::process::Command;
+
 use serde_json::json;
 
 use crate::support::Place;
@@ -126,5 +128,27 @@ fn a_job_that_has_deployed_says_where_unless_that_is_secret() {
         place.write("p.yml", format!("on: push\njobs: {{a: {job}}}"));
         let said = place.run(&["run", "p.yml", "--environment", "dev", "--json"]);
         assert_eq!(said.ended(code).said(told).json()["urls"], urls, "{job}");
+    }
+}
+
+#[test]
+fn only_a_run_of_a_clone_of_githubs_is_warned_of_keys_that_github_refuses() {
+    const WARNING: &str = "GitHub refuses a workflow with `x-steading`";
+    let place = Place::empty();
+    let job = "runs-on: host, x-steading: {retry: 1}, steps: [run: 'true']";
+    place.write(".github/workflows/ci.yml", format!("on: push\njobs: {{a: {{{job}}}}}"));
+    let git = |words: &[&str]| {
+        assert!(
+            Command::new("git").args(words).current_dir(place.path()).status().unwrap().success()
+        );
+    };
+    git(&["init", "--quiet"]);
+    for (remote, is_warned) in
+        [("git@github.com:acme/web", true), ("git@forge.example:acme/web", false)]
+    {
+        git(&["config", "remote.origin.url", remote]);
+        let said = place.run(&["run"]).ended(0);
+        assert_eq!(said.err.contains(WARNING), is_warned, "{said}");
+        place.run(&["lint"]).ended(0).said(WARNING);
     }
 }

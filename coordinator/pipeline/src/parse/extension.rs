@@ -24,6 +24,9 @@ const STEP_KEYS: &[&str] = &["cache", "mounts"];
 
 const GITHUB_FOLDER: &str = ".github/workflows/";
 
+/// The warning of `x-steading` in a file that GitHub would read.
+pub const NOT_FOR_GITHUB: &str = "GitHub refuses a workflow with `x-steading`";
+
 /// Most retries that a job may ask for.
 const RETRIES_MAX: u32 = 10;
 
@@ -37,11 +40,10 @@ fn fields<'n>(
     known: &[&str],
     later: &[&str],
 ) -> Option<Fields<'n>> {
-    const REFUSED: &str = "GitHub refuses a workflow with `x-steading`";
-    let is_told = reader.warnings.iter().any(|one| one.message == REFUSED);
+    let is_told = reader.warnings.iter().any(|one| one.message == NOT_FOR_GITHUB);
     if reader.file.contains(GITHUB_FOLDER) && !is_told {
         let hint = "where this one is to run there too, say it in `.steading/overlay.yml`";
-        reader.warning(node.place, REFUSED, hint);
+        reader.warning(node.place, NOT_FOR_GITHUB, hint);
     }
     reader.fields(node, "`x-steading`", known, later)
 }

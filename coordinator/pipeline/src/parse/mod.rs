@@ -29,6 +29,7 @@ use crate::Diagnostic;
 use crate::import::OVERLAY_FILE;
 use crate::pipeline::Pipeline;
 pub use action::{check_action, parse_action};
+pub use extension::NOT_FOR_GITHUB;
 pub use forge::{ForgePipeline, action_of_forge, of_forge};
 use library::Library;
 pub use library::{calls, gather};
