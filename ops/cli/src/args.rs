@@ -291,7 +291,7 @@ pub struct Runs {
     #[arg(long, short = 'n', value_name = "N", default_value_t = 20,
           value_parser = clap::value_parser!(u32).range(1..=1000))]
     pub limit: u32,
-    /// Only those of this project [default: of all that you may read]
+    /// Only those of this project [default: on a farm STEADING_PROJECT, else all that you may read]
     #[arg(long, value_name = "NAME")]
     pub project: Option<String>,
     /// One JSON object per line

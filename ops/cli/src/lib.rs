@@ -201,7 +201,9 @@ fn in_runtime(verb: Verb, edition: Edition) -> Result<Ended, Failure> {
                 Box::pin(web::show_run(&coordinated, run.as_deref(), job)).await?
             }
             Verb::Runs(args::Runs { web: true, project, coordinated, .. }) => {
-                let path = project.map_or("/".to_owned(), |it| format!("/projects/{it}"));
+                let path = project
+                    .filter(|it| !it.is_empty())
+                    .map_or("/".to_owned(), |it| format!("/projects/{it}"));
                 Box::pin(web::show(&coordinated, &path)).await?
             }
             Verb::Run(args) => return Box::pin(run::run(args)).await,

@@ -18,7 +18,16 @@ use crate::text::{clean, date, duration, row, table_sparing};
 /// [`Failure`] where the farm cannot be reached, or does not answer.
 pub(crate) async fn run(args: args::Runs) -> Result<(), Failure> {
     let reach = Reach::new(&args.coordinated).await?;
-    let project = args.project.unwrap_or_default();
+    let project = args.project.unwrap_or_else(|| {
+        let project = project_in_force(&reach);
+        if !project.is_empty() {
+            let name = clean(&project);
+            out::tell(format!(
+                "note: of the project `{name}`; `--project ''` lists those of all\n"
+            ));
+        }
+        project
+    });
     let arguments = reach.arguments.clone();
     let (runs, newest) = reach
         .ask_and_stop(async |reach| {
@@ -73,7 +82,7 @@ pub(crate) async fn listed(
     }
 }
 
-/// The run that is named, or else the first that `stead runs` lists: on a farm, of the project that `STEADING_PROJECT` names.
+/// The run that is named, or else the first that `stead runs` lists.
 ///
 /// # Errors
 ///
@@ -82,7 +91,7 @@ pub(crate) async fn or_newest(reach: &Reach, named: Option<RunId>) -> Result<Run
     if let Some(id) = named {
         return Ok(id);
     }
-    let project = variable("STEADING_PROJECT").filter(|_| !reach.is_local()).unwrap_or_default();
+    let project = project_in_force(reach);
     let of = if project.is_empty() {
         String::new()
     } else {
@@ -93,6 +102,11 @@ pub(crate) async fn or_newest(reach: &Reach, named: Option<RunId>) -> Result<Run
     let id = RunId::from_counter(run.run_id);
     out::tell(format!("note: the newest{of} is {id}\n"));
     Ok(id)
+}
+
+/// The one that `STEADING_PROJECT` names on a farm; else empty.
+fn project_in_force(reach: &Reach) -> String {
+    variable("STEADING_PROJECT").filter(|_| !reach.is_local()).unwrap_or_default()
 }
 
 fn state(run: &v1::Run) -> &'static str {

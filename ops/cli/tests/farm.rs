@@ -24,9 +24,12 @@ fn a_submitted_run_streams_its_logs_and_hands_its_artifacts_over() {
     place.run(&[&["runs"], &at[..]].concat()).ended(0).said("run-2");
     place.run(&[&["logs", "run-1", "program"], &at[..]].concat()).ended(0).said("list: ok");
     place.run(&[&["watch", "1"], &at[..]].concat()).ended(0).said("run-1: success");
-    let mut of_other = place.stead(&[&["artifacts", "list"], &at[..]].concat());
-    let of_other = Said::of(of_other.env("STEADING_PROJECT", "other").output().unwrap());
-    of_other.ended(2).said("no run of the project `other` yet");
+    let of_other = |words: &[&str]| {
+        Said::of(place.stead(words).args(at).env("STEADING_PROJECT", "other").output().unwrap())
+    };
+    of_other(&["artifacts", "list"]).ended(2).said("no run of the project `other` yet");
+    of_other(&["runs"]).ended(2).said("no project `other`");
+    of_other(&["runs", "--project", ""]).ended(0).said("run-2");
     let mut get = place.stead(&[&["artifacts", "get", "1", "--dir", "got"], &at[..]].concat());
     Said::of(get.env("TMPDIR", "/proc").output().unwrap()).ended(0).said("artifact dist");
 }
