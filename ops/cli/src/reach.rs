@@ -86,11 +86,12 @@ impl Reach {
                         here.display()
                     )));
                 };
+                let shown = state.strip_prefix(&here).unwrap_or(&state);
                 if let Some(name) = last_submitted_to(&state)
                     && let Some(farm) = context::of_login()?.filter(|farm| farm.name == name)
                 {
                     // Both count their runs from 1.
-                    let dir = quoted_path(&state);
+                    let dir = quoted_path(shown);
                     if !guesses && state.join("coordinator").is_dir() {
                         let login = context::default_path().unwrap_or_default();
                         return Err(Failure::usage(format!(
@@ -120,8 +121,7 @@ impl Reach {
                     ));
                 }
                 // A farm has runs of the same numbers, and may be meant after the next submission.
-                let arguments =
-                    if context::knows_a_farm() { naming(&state) } else { String::new() };
+                let arguments = if context::knows_a_farm() { naming(shown) } else { String::new() };
                 (state, arguments)
             }
         };

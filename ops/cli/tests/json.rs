@@ -294,7 +294,7 @@ fn who_is_logged_in_is_offered_commands_that_stay_with_the_runs_of_this_machine(
     place.run(&["run", "p.yml"]).ended(1);
     place.write("steading/context.json", "{}");
     let runs = place.stead(&["runs", "--json"]).env("XDG_CONFIG_HOME", place.path()).output();
-    Said::of(runs.unwrap()).ended(0).said("--data-dir");
+    Said::of(runs.unwrap()).ended(0).said("stead watch --data-dir .steading/state run-1");
 }
 
 fn lines(said: &Said) -> Vec<Value> {
