@@ -1,67 +1,102 @@
 //! How much of a repository has to go along with a run.
 
+use std::collections::BTreeSet;
+
 use steading_cas::source::{Depth, History};
 use steading_pipeline::Pipeline;
+use steading_pipeline::action::{ActionReference, NativeAction};
 use steading_pipeline::job::{StepKind, Text};
+
+/// Most actions of the source that are read; a checkout in a further one fetches what it lacks.
+const ACTIONS_MAX: usize = 256;
+
+/// What a computed depth mostly comes to, and how many numbers of its expression are taken besides.
+const USUAL: [u32; 3] = [0, 1, 2];
+const NUMBERS_MAX: usize = 4;
 
 /// What the checkouts of the pipeline ask for, and those of what it calls: how much history, and whether submodules. A value
 /// that is only known later may be anything, so that all goes along. `text_of` reads a file of the source.
 pub fn asked_history(pipeline: &Pipeline, text_of: &dyn Fn(&str) -> Option<Vec<u8>>) -> History {
-    let (mut depths, mut submodules) = (std::collections::BTreeSet::new(), false);
+    let (mut depths, mut submodules) = (BTreeSet::new(), false);
+    let mut used = Vec::new();
     for step in pipeline.all_jobs().into_iter().flat_map(|job| &job.steps) {
         let StepKind::Uses { action, with } = &step.kind else { continue };
         let value = |name: &str| {
             let found = with.iter().find(|(key, _)| key.eq_ignore_ascii_case(name));
             found.map(|(_, Text { value, .. })| value.trim())
         };
-        for text in texts_of(action, text_of) {
-            depths.extend(depths_named_in(&text));
-            submodules |= text.contains("submodules:");
-        }
-        if action.to_ascii_lowercase().starts_with("actions/checkout@") {
-            depths.insert(depth(value("fetch-depth"), value("fetch-tags")));
+        match action.parse() {
+            Ok(ActionReference::Native { action: NativeAction::Checkout, .. }) => {
+                depths.extend(possible(value("fetch-depth"), value("fetch-tags")));
+            }
+            other => used.extend(other),
         }
         submodules |= value("submodules").is_some_and(|it| it != "false");
+    }
+    let mut read = BTreeSet::new();
+    while let Some(action) = used.pop() {
+        match action {
+            ActionReference::Local { path } | ActionReference::SameRepository { path }
+                if read.len() < ACTIONS_MAX && read.insert(path.clone()) =>
+            {
+                for text in texts_of(&path, text_of) {
+                    depths.extend(depths_named_in(&text));
+                    submodules |= text.contains("submodules:");
+                    used.extend(values(&text, "uses:").filter_map(|it| it.parse().ok()));
+                }
+            }
+            // It may be the one that checks out.
+            ActionReference::Remote(_) => depths.extend([Depth::COMMIT]),
+            _ => (),
+        }
     }
     History { depths: depths.into_iter().collect(), submodules, ..History::default() }
 }
 
-/// The file of an action that lies in the source.
+/// The file of the action that lies in this folder of the source.
 fn texts_of(
-    action: &str,
+    folder: &str,
     text_of: &dyn Fn(&str) -> Option<Vec<u8>>,
 ) -> impl Iterator<Item = String> {
-    let names = ["action.yml", "action.yaml"].into_iter().filter(|_| action.starts_with("./"));
-    let texts = names.filter_map(move |name| text_of(&format!("{action}/{name}")));
+    let folder = if folder.is_empty() { "." } else { folder };
+    let names = ["action.yml", "action.yaml"].into_iter();
+    let texts = names.filter_map(move |name| text_of(&format!("{folder}/{name}")));
     texts.map(|text| String::from_utf8_lossy(&text).into_owned())
 }
 
-/// The depths of an action's file, of which nothing else matters here.
-fn depths_named_in(text: &str) -> Vec<Depth> {
-    let values = |name: &str| {
-        let lines =
-            text.lines().filter_map(|line| line.split_once(name)?.1.split(['#', ',', '}']).next());
-        lines
-            .map(|value| value.trim().trim_matches(['"', '\'']))
-            .map(str::to_owned)
-            .collect::<Vec<_>>()
-    };
-    if !text.contains("actions/checkout@") {
-        return Vec::new();
-    }
-    let tags = values("fetch-tags:").pop();
-    let named = values("fetch-depth:");
-    let named = named.iter().map(|value| depth(Some(value), tags.as_deref()));
-    named.chain([depth(None, tags.as_deref())]).collect()
+/// What stands behind a key in an action's file, of which nothing else matters here.
+fn values<'a>(text: &'a str, key: &str) -> impl Iterator<Item = &'a str> {
+    let rests = text.split(key).skip(1);
+    let values = rests.filter_map(|rest| rest.split(['#', ',', '}', ']', '\n']).next());
+    values.map(|value| value.trim().trim_matches(['"', '\'']))
 }
 
-fn depth(commits: Option<&str>, tags: Option<&str>) -> Depth {
+fn depths_named_in(text: &str) -> BTreeSet<Depth> {
+    if !text.contains("actions/checkout@") {
+        return BTreeSet::new();
+    }
+    let tags = values(text, "fetch-tags:").last();
+    let named = values(text, "fetch-depth:").map(Some).chain([None]);
+    named.flat_map(|commits| possible(commits, tags)).collect()
+}
+
+/// What a checkout with these inputs may want.
+fn possible(commits: Option<&str>, tags: Option<&str>) -> BTreeSet<Depth> {
     let commits = match commits {
-        None | Some("") => 1,
-        Some(text) => text.parse().unwrap_or(0),
+        None | Some("") => vec![1],
+        Some(text) if text.contains("${{") => {
+            let numbers =
+                text.split(|c: char| !c.is_alphanumeric()).filter_map(|it| it.parse().ok());
+            numbers.take(NUMBERS_MAX).chain(USUAL).collect()
+        }
+        Some(text) => vec![text.parse().unwrap_or(0)],
     };
-    let tags = tags.is_some_and(|tags| !tags.is_empty() && !tags.eq_ignore_ascii_case("false"));
-    if commits == 0 { Depth::ALL } else { Depth { commits, tags } }
+    let tags = match tags.unwrap_or_default() {
+        text if text.contains("${{") => vec![false, true],
+        text => vec![text.eq_ignore_ascii_case("true")],
+    };
+    let depth = |commits, tags| if commits == 0 { Depth::ALL } else { Depth { commits, tags } };
+    commits.iter().flat_map(|commits| tags.iter().map(|tags| depth(*commits, *tags))).collect()
 }
 
 #[cfg(test)]
@@ -69,21 +104,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_depth_that_is_not_known_yet_is_all_history() {
+    fn of_a_depth_that_is_not_known_yet_all_history_goes_along_and_what_it_may_come_to() {
         for (commits, tags, want) in [
-            (None, None, Depth::COMMIT),
-            (Some("0"), None, Depth::ALL),
-            (Some("0"), Some("false"), Depth::ALL),
-            (Some("${{ inputs.depth }}"), None, Depth::ALL),
-            (Some("-1"), None, Depth::ALL),
-            (Some("20"), Some("${{ inputs.tags }}"), Depth { commits: 20, tags: true }),
+            (None, None, "1"),
+            (Some("0"), None, "0t"),
+            (Some("0"), Some("false"), "0t"),
+            (Some("${{ inputs.depth5 }}"), None, "0t 1 2"),
+            (Some("${{ inputs.deep && 50 || '1' }}"), Some("true"), "0t 1t 2t 50t"),
+            (Some("-1"), None, "0t"),
+            (Some("20"), Some("${{ inputs.tags }}"), "20 20t"),
         ] {
-            assert_eq!(depth(commits, tags), want, "{commits:?} {tags:?}");
+            assert_eq!(short(possible(commits, tags)), want, "{commits:?} {tags:?}");
         }
         let action =
             "runs:\n  steps:\n    - uses: actions/checkout@v4\n      with: {fetch-depth: 3}\n";
-        let three = Depth { commits: 3, tags: false };
-        assert_eq!(depths_named_in(action), [three, Depth::COMMIT]);
-        assert_eq!(depths_named_in("fetch-depth: 3"), []);
+        assert_eq!(short(depths_named_in(action)), "1 3");
+        assert_eq!(short(depths_named_in("fetch-depth: 3")), "");
+    }
+
+    fn short(all: BTreeSet<Depth>) -> String {
+        let one = |it: &Depth| format!("{}{}", it.commits, if it.tags { "t" } else { "" });
+        Vec::from_iter(all.iter().map(one)).join(" ")
     }
 }

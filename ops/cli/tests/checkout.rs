@@ -446,13 +446,13 @@ fn add_submodule(to: &Place, which: &Place, path: &str) {
     commit(to, "with a submodule");
 }
 
-fn pipeline(steps: &str) -> String {
+pub(crate) fn pipeline(steps: &str) -> String {
     let steps: String = steps.lines().map(|line| format!("      {}\n", line.trim())).collect();
     format!("on: push\njobs:\n  a:\n    runs-on: ubuntu-latest\n    steps:\n{steps}")
 }
 
 /// One with a commit and a tag.
-fn repository() -> Place {
+pub(crate) fn repository() -> Place {
     let place = Place::empty();
     git(&place, &["init", "-q", "-b", "main"]);
     place.write("a", "a\n");
@@ -461,7 +461,7 @@ fn repository() -> Place {
     place
 }
 
-fn commit(place: &Place, subject: &str) {
+pub(crate) fn commit(place: &Place, subject: &str) {
     git(place, &["add", "."]);
     git(place, &["commit", "-q", "-m", subject]);
 }

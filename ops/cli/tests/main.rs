@@ -15,6 +15,7 @@ mod checkout;
 mod container_paths;
 mod containers;
 mod delivered;
+mod depths;
 mod dev;
 mod doctor;
 mod engine_lost;

@@ -27,6 +27,9 @@ use inputs::{Checkout, Submodules, config, leaves};
 /// Most bytes that are read of a repository's settings.
 const CONFIG_BYTES_MAX: u64 = 1 << 20;
 
+/// In the state that [`run`] leaves to [`run_programs`].
+const LACKS_HISTORY: &str = "lacks-history";
+
 /// Writes what the run has brought along.
 pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
     let Work { state, host, output, .. } = work;
@@ -46,7 +49,7 @@ pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
         })?;
         return Ok(end);
     }
-    match put(state, host, &checkout, output).await {
+    let lacks_history = match put(state, host, &checkout, output).await {
         // What somebody removed behind the store's back is brought anew.
         Err(end) if end.class == Some(FailureClass::Cache) => {
             if let Ok(source) = state.spec.source.parse::<Digest>()
@@ -55,10 +58,11 @@ pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
                 // The farm was waited for already.
                 return Err(end);
             }
-            put(state, host, &checkout, output).await?;
+            put(state, host, &checkout, output).await?
         }
         put => put?,
-    }
+    };
+    end.state.extend(lacks_history.then(|| (LACKS_HISTORY.to_owned(), String::new())));
     state.source_at.clone_from(&checkout.inside);
     for (name, member) in [("ref", "ref"), ("commit", "sha")] {
         let value = state.github_member(member).unwrap_or_default();
@@ -70,16 +74,18 @@ pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
 /// Lets git do what is left to do, once [`run`] went well.
 pub(super) async fn run_programs(work: Work<'_, '_, '_>, with: &With, mut end: StepEnd) -> Done {
     let checkout = Checkout::read(work.state, with)?;
-    end.outputs.extend(programs::run(work, &checkout).await?);
+    let lacks_history = end.state.pop_if(|(name, _)| name == LACKS_HISTORY).is_some();
+    end.outputs.extend(programs::run(work, &checkout, lacks_history).await?);
     Ok(end)
 }
 
+/// Answers whether less history came along than is wanted.
 async fn put(
     state: &JobState<'_>,
     host: &Host<'_>,
     checkout: &Checkout,
     output: &mut StepOutput,
-) -> Result<(), StepEnd> {
+) -> Result<bool, StepEnd> {
     let digest = |text: &str| text.parse::<Digest>().map_err(|error| config(&error.to_string()));
     let source = digest(&state.spec.source)?;
     let repository = match state.spec.git.as_str() {
@@ -161,14 +167,14 @@ async fn put(
             lacking.join("`, `")
         ));
     }
-    if let Some(laid) = laid.filter(|laid| lacks(*laid, depth)) {
+    let is_lacking = laid.is_some_and(|laid| lacks(laid, depth));
+    if laid.is_some_and(|laid| laid != depth) && !is_lacking {
         output.warning(&format!(
-            "fetch-depth {} did not come along with the run, which has {}: write it as a number \
-             into the workflow's own file",
-            depth.commits, laid.commits
+            "the checkout has more history than `fetch-depth: {}`: write that as a number into the workflow's own file",
+            depth.commits
         ));
     }
-    Ok(())
+    Ok(is_lacking)
 }
 
 /// Whether a checkout of this repository is in the folder.

@@ -21,6 +21,9 @@ const FETCH_TRIES: u32 = 3;
 const FETCH_PAUSE: Duration = Duration::from_secs(3);
 const PATIENT_PAUSE: Duration = Duration::from_secs(15);
 
+const BRANCHES: &str = "+refs/heads/*:refs/remotes/origin/*";
+const TAGS: &str = "+refs/tags/*:refs/tags/*";
+
 const RENEW: &str = include_str!("renew.sh");
 
 /// What a checkout leaves to be found as its outputs.
@@ -29,10 +32,11 @@ type Outputs = Vec<(String, String)>;
 pub(super) async fn run(
     mut work: Work<'_, '_, '_>,
     checkout: &Checkout,
+    lacks_history: bool,
 ) -> Result<Outputs, StepEnd> {
     let state = &mut work.state;
     let more = !checkout.sparse.is_empty() || checkout.lfs || checkout.submodules != Submodules::No;
-    if checkout.elsewhere.is_none() && (!more || state.spec.git.is_empty()) {
+    if checkout.elsewhere.is_none() && (!more && !lacks_history || state.spec.git.is_empty()) {
         return match checkout.sparse.is_empty() {
             true => Ok(Outputs::new()),
             false => {
@@ -53,14 +57,21 @@ pub(super) async fn run(
     let includes = token::keep(state, checkout)?;
     // Meanwhile it is in the environment alone: git-lfs would send both.
     token::write(state, checkout, "")?;
-    let done = check_out(git, &includes).await;
+    let done = check_out(git, &includes, lacks_history).await;
     let kept = token::keep(state, checkout);
     done.and_then(|outputs| kept.map(|_| outputs))
 }
 
-async fn check_out(mut git: Git<'_, '_>, includes: &[Include]) -> Result<Outputs, StepEnd> {
+async fn check_out(
+    mut git: Git<'_, '_>,
+    includes: &[Include],
+    lacks_history: bool,
+) -> Result<Outputs, StepEnd> {
     let checkout = git.checkout;
     let Some(wanted) = &checkout.elsewhere else {
+        if lacks_history {
+            git.deepen().await?;
+        }
         git.leave_out().await?;
         git.bring_files(includes, false).await?;
         return Ok(Outputs::new());
@@ -144,7 +155,7 @@ impl Git<'_, '_> {
         self.run(&["init", "--quiet", "."]).await?;
         // One of an earlier checkout may be there, where nothing was to be cleaned.
         self.run(&["config", "remote.origin.url", &url]).await?;
-        self.run(&["config", "remote.origin.fetch", "+refs/heads/*:refs/remotes/origin/*"]).await?;
+        self.run(&["config", "remote.origin.fetch", BRANCHES]).await?;
         self.run(&["config", "--local", "gc.auto", "0"]).await?;
         for Include { condition, path } in includes {
             self.run(&["config", "--local", &format!("includeIf.{condition}.path"), path]).await?;
@@ -154,7 +165,6 @@ impl Git<'_, '_> {
 
     /// Brings the ref or the commit. Returns what to check out, and for a branch where it is.
     async fn fetch(&mut self, wanted: &str) -> Result<(String, Option<String>), StepEnd> {
-        const TAGS: &str = "+refs/tags/*:refs/tags/*";
         let is_short = !wanted.starts_with("refs/");
         let wanted = match wanted {
             "" => self.default_branch().await?,
@@ -164,7 +174,7 @@ impl Git<'_, '_> {
         let Depth { commits, tags } = self.checkout.depth;
         let named = |name: &str| wanted.strip_prefix(name).map(str::to_owned);
         let mut specs = if commits == 0 {
-            vec!["+refs/heads/*:refs/remotes/origin/*".to_owned(), TAGS.to_owned()]
+            vec![BRANCHES.to_owned(), TAGS.to_owned()]
         } else if tags {
             vec![TAGS.to_owned()]
         } else {
@@ -223,6 +233,28 @@ impl Git<'_, '_> {
             return Ok((format!("refs/remotes/pull/{pull}"), None));
         }
         Ok((wanted, None))
+    }
+
+    /// Fetches the history that has not come along. A commit that was not pushed has none there, and goes on without.
+    async fn deepen(&mut self) -> Result<(), StepEnd> {
+        let Depth { commits, tags } = self.checkout.depth;
+        let commit = self.ask(&["rev-parse", "HEAD"]).await?;
+        // The largest is what `--unshallow` means.
+        let depth = format!("--depth={}", if commits == 0 { i32::MAX as u32 } else { commits });
+        let mut arguments = vec!["-c", "protocol.version=2", "fetch", "--no-tags"];
+        arguments.extend(["--no-recurse-submodules", &depth, "origin", commit.trim()]);
+        arguments
+            .extend((commits == 0).then_some(BRANCHES).into_iter().chain(tags.then_some(TAGS)));
+        match self.run(&arguments).await {
+            Err(end) if refused(&end) => self.output.warning(&format!(
+                "the checkout has less history than `fetch-depth: {commits}` asks for, and git cannot fetch it: \
+                 write its inputs into a checkout of the workflow's own file, so that it comes along with the run"
+            )),
+            fetched => fetched?,
+        }
+        // The branch may have moved on.
+        let Some(branch) = self.checkout.named.strip_prefix("refs/heads/") else { return Ok(()) };
+        self.run(&["update-ref", &format!("refs/remotes/origin/{branch}"), "HEAD"]).await
     }
 
     /// Of a branch, or else a tag.

@@ -1,0 +1,66 @@
+//! How much history a checkout has whose `fetch-depth` is not written out in the workflow.
+
+use crate::checkout::{commit, git, pipeline, repository};
+use crate::support::{Place, Said};
+
+const COUNT: &str = "- run: echo \"commits=$(git rev-list --count HEAD) tags=[$(git tag)]\"";
+const DEEP: &str =
+    "runs: {using: composite, steps: [{uses: actions/checkout@v6, with: {fetch-depth: 0}}]}";
+
+#[test]
+fn a_depth_that_is_computed_is_kept_or_said_not_to_be() {
+    let place = of_four_commits();
+    for (with, want, is_warned) in [
+        ("fetch-depth: '${{ vars.ONE }}'", "commits=1 tags=[]", false),
+        ("fetch-depth: '${{ vars.ONE && 3 || 0 }}'", "commits=3 tags=[]", false),
+        ("fetch-depth: 2, fetch-tags: '${{ vars.NONE }}'", "commits=2 tags=[]", false),
+        ("fetch-depth: '${{ vars.THREE }}'", "commits=4 tags=[v1.0]", true),
+    ] {
+        let said = run(&place, &format!("- {{uses: actions/checkout@v6, with: {{{with}}}}}"), &[]);
+        let said = said.said(want);
+        assert_eq!(said.out.contains("has more history than"), is_warned, "{said}");
+    }
+}
+
+#[test]
+fn a_checkout_within_actions_of_the_source_has_its_history() {
+    let place = of_four_commits();
+    place.write("inner/action.yml", DEEP);
+    let steps = "[{uses: ./outer, if: 'false'}, uses: ./inner]";
+    place.write("outer/action.yml", format!("runs: {{using: composite, steps: {steps}}}"));
+    for steps in ["- uses: actions/checkout@v6\n- uses: ./outer", "- uses: $/inner"] {
+        run(&place, steps, &[]).said("commits=4 tags=[v1.0]");
+    }
+}
+
+#[test]
+fn a_checkout_within_an_action_of_others_fetches_the_history_of_a_commit_that_is_pushed() {
+    let (place, forge, action) = (of_four_commits(), Place::empty(), repository());
+    action.write("action.yml", DEEP);
+    commit(&action, "it checks out");
+    let at = |name: &str| forge.path().join(name).display().to_string();
+    git(&action, &["clone", "-q", "--bare", ".", &at("acme/setup")]);
+    git(&place, &["clone", "-q", "--bare", ".", &at("acme/web")]);
+    git(&place, &["remote", "add", "origin", &format!("file://{}", at("acme/web"))]);
+    // Jobs are to see the forge, in the machine's `/tmp`.
+    let more = ["--actions", &format!("*={}", at("")), "--host-env"];
+    run(&place, "- uses: acme/setup@main", &more).said("commits=4 tags=[v1.0]");
+    commit(&place, "not pushed");
+    let said = run(&place, "- uses: acme/setup@main", &more);
+    said.said("commits=1 tags=[]").said("has less history than `fetch-depth: 0` asks for");
+}
+
+fn of_four_commits() -> Place {
+    let place = repository();
+    for text in ["2", "3", "4"] {
+        place.write("a", text);
+        commit(&place, text);
+    }
+    place
+}
+
+fn run(place: &Place, steps: &str, more: &[&str]) -> Said {
+    place.write("ci.yml", pipeline(&format!("{steps}\n{COUNT}")));
+    let words = ["run", "ci.yml", "--verbose", "--var", "ONE=1", "--var", "THREE=3"];
+    place.run(&[&words, more].concat()).ended(0)
+}
