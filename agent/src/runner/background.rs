@@ -103,6 +103,15 @@ impl<'a> Background<'a> {
         host: &mut Host<'a>,
     ) {
         let place = Place { index, path: vec![index as usize] };
+        // One that is skipped, or cannot begin, is so for the next step already.
+        let (started_ms, decided) = (job.now_ms(), self.beside(job.decide(step)).await);
+        if !decided.runs() {
+            let turn = Box::pin(job.follow(&place, step, decided, host)).await;
+            job.count(step, &turn.end);
+            return job.record(index, &step.id, turn, started_ms);
+        }
+        // Its own files are others: it is given all anew.
+        drop(decided);
         if matches!(step.kind, StepKind::Uses { .. })
             && let Err(why) = self.beside(job.services(host)).await
         {

@@ -67,6 +67,22 @@ impl Turn {
     }
 }
 
+/// What a step's `env` and `if` have come to.
+pub(super) struct Decided<'s> {
+    name: String,
+    /// The outer error is that of the `env`; none: it is skipped.
+    decision: Result<Result<Option<Limited<'s>>, String>, String>,
+}
+
+/// What a step that runs is given, and why it has no time limit although it names one.
+type Limited<'s> = (Given<'s>, Option<String>);
+
+impl Decided<'_> {
+    pub(super) const fn runs(&self) -> bool {
+        matches!(self.decision, Ok(Ok(Some(_))))
+    }
+}
+
 impl Job<'_> {
     /// Runs one step of the present scope, or skips it.
     pub(super) async fn turn(
@@ -75,9 +91,14 @@ impl Job<'_> {
         step: &StepSpec,
         host: &mut Host<'_>,
     ) -> Turn {
+        let decided = self.decide(step).await;
+        self.follow(place, step, decided, host).await
+    }
+
+    /// Asks whether the step runs, and with what.
+    pub(super) async fn decide<'s>(&mut self, step: &'s StepSpec) -> Decided<'s> {
         self.notice_cancel();
-        let (name, decision) = self
-            .state
+        self.state
             .evaluate(|state| {
                 let given = given(state, step);
                 let name = name_of(state, step, given.as_ref().ok());
@@ -95,9 +116,19 @@ impl Job<'_> {
                 };
                 let limited =
                     decided.map(|it| it.map(|given| given.map(|given| limit(state, given))));
-                (name, limited)
+                Decided { name, decision: limited }
             })
-            .await;
+            .await
+    }
+
+    /// Does as it was decided.
+    pub(super) async fn follow(
+        &mut self,
+        place: &Place,
+        step: &StepSpec,
+        Decided { name, decision }: Decided<'_>,
+        host: &mut Host<'_>,
+    ) -> Turn {
         let undecided = matches!(decision, Ok(Err(_)));
         let began = matches!(decision, Ok(Ok(_)));
         let end = match decision {
@@ -282,7 +313,7 @@ pub(super) fn is_skipped_in_any_case(
 
 /// Adds the time limit of a step that runs, and says why that has no value. As on GitHub the step runs
 /// then all the same.
-fn limit<'s>(state: &JobState<'_>, given: Given<'s>) -> (Given<'s>, Option<String>) {
+fn limit<'s>(state: &JobState<'_>, given: Given<'s>) -> Limited<'s> {
     let timeout = timeout_of(state, given.step.timeout_minutes.as_ref(), &given.contexts);
     let (timeout, problem) = match timeout {
         Ok(timeout) => (timeout, None),

@@ -212,3 +212,15 @@ fn the_end_of_a_step_may_be_wanted_before_it_begins() {
 ");
     said.ended(0).said("a | it was cancelled");
 }
+
+#[test]
+fn a_step_that_does_not_begin_has_its_end_before_the_next_one() {
+    let said = run("
+      - {id: idle, if: false, background: true, run: exec tail -f /dev/null}
+      - cancel: idle
+      - run: echo \"it was ${{ steps.idle.outcome }}\"
+      - {background: true, env: {A: \"${{ fromJSON('{') }}\"}, run: exec tail -f /dev/null}
+      - {name: Deploy, run: 'true'}
+");
+    said.ended(1).said("a | it was skipped").said("step 5 Deploy … skipped");
+}
