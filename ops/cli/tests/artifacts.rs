@@ -77,6 +77,8 @@ fn inputs_are_refused_that_github_refuses() {
         (upload, "{path: a, retention-days: week}", "`retention-days` is `week`"),
         (upload, "{path: a, compression-level: 12}", "`compression-level` is `12`"),
         (upload, "{path: a, if-no-files-found: fail}", "`if-no-files-found` is `fail`"),
+        (upload, "{path: a, name: '${{ vars.NONE }}'}", "`name` comes to nothing"),
+        ("actions/download-artifact@v8", "{artifact-ids: '1, dist'}", "has `dist`, want numbers"),
         ("actions/download-artifact@v8", "{name: a, artifact-ids: 1}", "cannot be used together"),
     ] {
         run(&format!("- run: echo x > a\n      - {{uses: {action}, with: {with}}}"))
@@ -93,9 +95,9 @@ fn an_upload_says_how_its_artifact_is_found() {
     let said = run("- run: echo x > a
       - {uses: actions/upload-artifact@v7, id: up, with: {path: a}}
       - run: echo 'id ${{ steps.up.outputs.artifact-id }} at ${{ steps.up.outputs.artifact-url }}'
-      - {uses: actions/download-artifact@v8, with: {artifact-ids: '${{ steps.up.outputs.artifact-id }}', path: got}}
+      - {uses: actions/download-artifact@v8, with: {artifact-ids: '${{ steps.up.outputs.artifact-id }}, 7', path: got}}
       - run: cat got/a");
-    let said = said.ended(0).said("| x\n");
+    let said = said.ended(0).said("| x\n").said("no artifact `7`: the others are downloaded");
     let line = said.out.lines().find_map(|line| line.strip_prefix("a | id ")).unwrap();
     let (id, url) = line.split_once(" at ").unwrap();
     assert!(id.parse::<u32>().is_ok() && url.ends_with(&format!("/artifacts/{id}")), "{line}");

@@ -42,8 +42,9 @@ const TAKE_HIDDEN: [&str; 8] = ["v1", "v2", "v3.0", "v3.1", "v4.0", "v4.1", "v4.
 
 pub(super) async fn upload(work: Work<'_, '_, '_>, uses: &str, with: &With) -> Done {
     let Work { state, host, output, .. } = work;
-    let name = name_of(with, "artifact")?;
     let is_archive = switch(with, "archive", true)?;
+    // One that is no archive has the name of its file.
+    let name = if is_archive { name_of(with, "artifact")? } else { "artifact".to_owned() };
     let paths = input(with, "path")
         .ok_or_else(|| StepEnd::failure("upload-artifact: input `path` is missing"))?;
     let hidden = switch(with, "include-hidden-files", is_release(uses, &TAKE_HIDDEN))?;
@@ -130,9 +131,10 @@ fn check(with: &With) -> Result<(), StepEnd> {
 
 /// The name that the artifact is to have.
 fn name_of(with: &With, usual: &str) -> Result<String, StepEnd> {
-    let name = input(with, "name").unwrap_or(usual);
+    let name = with.get("name").map_or(usual, |name| name.trim());
     match name.chars().find(|&c| NAME_FORBIDDEN.contains(c)) {
         Some(bad) => Err(StepEnd::failure(format!("the artifact's name `{name}` has a `{bad}`"))),
+        None if name.is_empty() => Err(StepEnd::failure("the artifact's `name` comes to nothing")),
         // Each is put into a folder of its name.
         None if matches!(name, "." | "..") => {
             Err(StepEnd::failure(format!("an artifact cannot be called `{name}`")))
@@ -285,6 +287,12 @@ pub(super) async fn download(work: Work<'_, '_, '_>, uses: &str, with: &With) ->
         let why = "`name` and `artifact-ids` cannot be used together: say one of them";
         return Err(StepEnd::failure(why));
     }
+    if let Some(id) = ids.iter().flatten().find(|id| !id.starts_with(|c: char| c.is_ascii_digit()))
+    {
+        return Err(StepEnd::failure(format!(
+            "`artifact-ids` has `{id}`, want numbers: a name goes into `name`"
+        )));
+    }
     let as_archives = flag(with, "skip-decompress", false)?;
     let merges = switch(with, "merge-multiple", false)?;
     let path = input(with, "path").unwrap_or(".");
@@ -299,6 +307,9 @@ pub(super) async fn download(work: Work<'_, '_, '_>, uses: &str, with: &With) ->
     }
     if let (Some(name), true) = (wanted.or(input(with, "artifact-ids")), found.is_empty()) {
         return Err(StepEnd::failure(format!("this run has no artifact `{name}`")));
+    }
+    for id in ids.iter().flatten().filter(|id| found.iter().all(|it| number(it) != **id)) {
+        output.warning(&format!("this run has no artifact `{id}`: the others are downloaded"));
     }
     if found.is_empty() {
         let which = input(with, "pattern").map(|pattern| format!(" that matches `{pattern}`"));
