@@ -245,13 +245,15 @@ impl Git<'_, '_> {
         arguments.extend(["--no-recurse-submodules", &depth, "origin", commit.trim()]);
         arguments
             .extend((commits == 0).then_some(BRANCHES).into_iter().chain(tags.then_some(TAGS)));
-        match self.run(&arguments).await {
-            Err(end) if refused(&end) => self.output.warning(&format!(
+        let fetched = self.run(&arguments).await;
+        if fetched.as_ref().is_err_and(refused) {
+            self.output.warning(&format!(
                 "the checkout has less history than `fetch-depth: {commits}` asks for, and git cannot fetch it: \
                  write its inputs into a checkout of the workflow's own file, so that it comes along with the run"
-            )),
-            fetched => fetched?,
+            ));
+            return Ok(());
         }
+        fetched?;
         // The branch may have moved on.
         let Some(branch) = self.checkout.named.strip_prefix("refs/heads/") else { return Ok(()) };
         self.run(&["update-ref", &format!("refs/remotes/origin/{branch}"), "HEAD"]).await
