@@ -310,15 +310,11 @@ fn a_step_can_fetch_submodules_for_itself() {
     let run =
         || place.run(&["run", "ci.yml", "--host-env", "--env", "GIT_ALLOW_PROTOCOL=file"]).ended(0);
     assert!(!run().out.contains("warning"));
-    // Nobody looks that far for what a run has to bring along.
-    let action = |step: &str| format!("runs: {{using: composite, steps: [{step}]}}");
-    place.write("outer/action.yml", action("uses: ./inner"));
-    place
-        .write("inner/action.yml", action("{uses: actions/checkout@v6, with: {submodules: true}}"));
-    place.write(
-        "ci.yml",
-        pipeline("- uses: actions/checkout@v6\n- uses: ./outer\n- run: test -f lib/a"),
-    );
+    // Nobody looks into what a step writes for what a run has to bring along.
+    let step = "{uses: actions/checkout@v6, with: {submodules: true}}";
+    place.write("later.yml", format!("runs: {{using: composite, steps: [{step}]}}"));
+    let steps = "- uses: actions/checkout@v6\n- run: mv later.yml action.yml\n- uses: ./\n- run: test -f lib/a";
+    place.write("ci.yml", pipeline(steps));
     run().said("git fetches `lib`, without what was changed there");
     // One that git fetched outlives a checkout that cleans nothing.
     git(&place, &["submodule", "--quiet", "deinit", "--force", "lib"]);
