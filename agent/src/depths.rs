@@ -35,6 +35,10 @@ pub fn asked_history(pipeline: &Pipeline, text_of: &dyn Fn(&str) -> Option<Vec<u
     }
     let mut read = BTreeSet::new();
     while let Some(action) = used.pop() {
+        // What is not read here may be the one that checks out: `$/` of another repository's workflow, too.
+        if matches!(action, ActionReference::Remote(_) | ActionReference::SameRepository { .. }) {
+            depths.insert(Depth::COMMIT);
+        }
         match action {
             ActionReference::Local { path } | ActionReference::SameRepository { path }
                 if read.len() < ACTIONS_MAX && read.insert(path.clone()) =>
@@ -45,8 +49,6 @@ pub fn asked_history(pipeline: &Pipeline, text_of: &dyn Fn(&str) -> Option<Vec<u
                     used.extend(values(&text, "uses:").filter_map(|it| it.parse().ok()));
                 }
             }
-            // It may be the one that checks out.
-            ActionReference::Remote(_) => depths.extend([Depth::COMMIT]),
             _ => (),
         }
     }

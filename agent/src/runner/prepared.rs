@@ -4,16 +4,16 @@ use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use steading_base::blocking;
+use steading_base::{blocking, in_one_line};
 use steading_cas::FetchedTree;
 use steading_cas::tree::{self, Materialize, materialize_in};
-use steading_model::DigestFunction;
+use steading_model::{Digest, DigestFunction};
 use steading_pipeline::action::{Action, ActionReference, RemoteAction, Runs, parse_action};
 use steading_pipeline::job::{StepKind, StepSpec};
 use steading_pipeline::{action_of_forge, is_yaml};
 
 use super::scope::DEPTH_MAX;
-use super::{Host, Job};
+use super::{Host, Job, workflow};
 use crate::native;
 use crate::reach::open_own;
 use crate::uses::{NotHad, Pins, Where};
@@ -67,7 +67,8 @@ impl Prepared {
 impl Job<'_> {
     /// Brings the actions that the job's steps name, and those that these name.
     pub(super) async fn fetch_actions(&mut self, host: &mut Host<'_>) -> Result<(), NotHad> {
-        let mut level = remote_of(&self.state.spec.steps, None);
+        let own = workflow::repository(self.state.spec);
+        let mut level = remote_of(&self.state.spec.steps, own.as_ref());
         for _ in 0..DEPTH_MAX {
             let mut below = Vec::new();
             for action in std::mem::take(&mut level) {
@@ -140,6 +141,7 @@ impl Job<'_> {
     ) -> Result<Arc<Prepared>, NotHad> {
         let within = self.state.scope.within.as_ref();
         let repository = within.and_then(|within| within.repository.clone());
+        let repository = repository.or_else(|| workflow::repository(self.state.spec));
         match (reference, repository) {
             (ActionReference::Remote(action), _) => self.fetch(action, host).await,
             (ActionReference::SameRepository { path }, Some(repository)) => {
@@ -217,23 +219,11 @@ impl Job<'_> {
         host: &mut Host<'_>,
     ) -> Result<Repository, NotHad> {
         let RemoteAction { owner, repo, reference, .. } = action;
-        let pins = Pins { agents: host.agents.clone(), lease: host.lease };
-        let had =
-            host.library.get(action, self.state.spec.locked.as_ref(), host.blobs, &pins).await?;
-        let (commit, from) = (&had.commit, if had.fetched { "fetched" } else { "known" });
-        self.log_line(&format!("action {owner}/{repo}@{reference}: commit {commit}, {from}"));
-        if let Some(why) = &had.unconfirmed {
-            self.annotate(
-                "warning",
-                &format!(
-                    "`{owner}/{repo}@{reference}` is what it was last time: commit {commit} ({why})"
-                ),
-            );
-        }
+        let files = self.files_of(action, host).await?;
         let inside = Path::new(owner).join(repo).join(reference);
         let workspace = self.state.workspace.clone();
         let store = host.blobs.local().cloned().ok_or_else(|| NotHad::config("no local store"))?;
-        let tree = had.tree.summary.root;
+        let tree = files.summary.root;
         let put = move || -> anyhow::Result<PathBuf> {
             let options = Materialize { owner: workspace.user(), ..Materialize::WRITABLE };
             let (folder, seen) = workspace.make_action_folder(&inside)?;
@@ -253,7 +243,38 @@ impl Job<'_> {
         if host.containers.steps.is_none() {
             self.offer_tools(action, host).await;
         }
-        Ok(Repository { action: action.clone(), tree: Arc::new(had.tree), folder })
+        Ok(Repository { action: action.clone(), tree: Arc::new(files), folder })
+    }
+
+    /// Of the action's repository. The run's own are as they came, whatever a step has checked out.
+    async fn files_of(
+        &mut self,
+        action: &RemoteAction,
+        host: &Host<'_>,
+    ) -> Result<FetchedTree, NotHad> {
+        if workflow::is_of_source(self.state.spec, action) {
+            let gone =
+                |why: String| NotHad::passing(format!("the source tree cannot be had: {why}"));
+            let source = self.state.spec.source.parse::<Digest>();
+            let source = source.map_err(|error| NotHad::config(error.to_string()))?;
+            let files = host.blobs.insisting().fetch_tree(&source).await;
+            return files.map_err(|error| gone(in_one_line(&error)));
+        }
+        let RemoteAction { owner, repo, reference, .. } = action;
+        let pins = Pins { agents: host.agents.clone(), lease: host.lease };
+        let had =
+            host.library.get(action, self.state.spec.locked.as_ref(), host.blobs, &pins).await?;
+        let (commit, from) = (&had.commit, if had.fetched { "fetched" } else { "known" });
+        self.log_line(&format!("action {owner}/{repo}@{reference}: commit {commit}, {from}"));
+        if let Some(why) = &had.unconfirmed {
+            self.annotate(
+                "warning",
+                &format!(
+                    "`{owner}/{repo}@{reference}` is what it was last time: commit {commit} ({why})"
+                ),
+            );
+        }
+        Ok(had.tree)
     }
 
     /// An action in the workspace, as it is now.

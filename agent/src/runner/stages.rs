@@ -149,8 +149,9 @@ impl Job<'_> {
     /// Runs what actions do before the first step.
     pub(super) async fn run_pre(&mut self, host: &mut Host<'_>) {
         let spec = self.state.spec;
+        let own = super::workflow::repository(spec);
         for (position, step) in spec.steps.iter().enumerate() {
-            let action = self.fetched(step, None);
+            let action = self.fetched(step, own.as_ref());
             let Some(action) = action.filter(|action| self.with_pre.contains(&action.name)) else {
                 continue;
             };

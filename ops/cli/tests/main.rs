@@ -29,6 +29,7 @@ mod masked;
 mod neighbours;
 mod newcomer;
 mod observed;
+mod own_actions;
 mod own_engine;
 mod part;
 mod procureflow;

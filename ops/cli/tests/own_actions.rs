@@ -1,0 +1,59 @@
+//! `uses: $/PATH`: an action of the repository, and the commit, that the workflow is of.
+
+use crate::support::Place;
+use crate::support::forge::{Forge, check_order};
+
+#[test]
+fn it_needs_no_checkout_and_is_not_what_a_step_has_put_into_the_workspace() {
+    let forge = Forge { place: Place::empty() };
+    forge.place.write("src/greet/action.yml", says("the source", ", uses: $/early"));
+    forge.place.write("src/early/action.yml", "runs: {using: node20, pre: pre, main: main}");
+    forge.place.write("src/early/pre", "echo before all");
+    forge.place.write("src/early/main", "echo in its turn");
+    forge.place.write("src/outer/action.yml", says("outer", ", uses: $/greet"));
+    let said = forge.run_job(
+        "steps:
+      - run: echo \"first [$(ls)]\"
+      - uses: $/greet
+      - uses: actions/checkout@v6
+      - run: sed -i 's/the source/a stranger/' greet/action.yml
+      - uses: ./greet
+      - uses: ./outer
+      - run: echo last",
+    );
+    let lines = [
+        "before all",
+        "first []",
+        "I am the source",
+        "in its turn",
+        "I am a stranger",
+        "I am outer",
+    ];
+    let said = said.ended(0);
+    check_order(&said, &lines.map(|it| format!("| {it}\n")).each_ref().map(String::as_str));
+    assert_eq!(said.out.matches("| I am the source\n").count(), 2, "{said}");
+
+    forge.run_job("steps: [uses: $/greeet]").ended(1).said("/greeet@").said("has no `action.yml`");
+}
+
+#[test]
+fn in_a_workflow_of_another_repository_it_is_that_ones() {
+    let forge = Forge { place: Place::empty() };
+    let steps = "[uses: actions/checkout@v6, uses: $/greet, uses: ./greet]";
+    let called = format!("on: workflow_call\njobs: {{b: {{runs-on: host, steps: {steps}}}}}");
+    let files = [
+        (".github/workflows/shared.yml", &*called),
+        ("greet/action.yml", &says("the library", "")),
+    ];
+    forge.publish("me/library", "v1", &files);
+    forge.place.write("src/greet/action.yml", says("the caller", ""));
+    let calling = "on: push\njobs: {a: {uses: me/library/.github/workflows/shared.yml@v1}}";
+    check_order(
+        &forge.run_pipeline(calling).ended(0),
+        &["| I am the library\n", "| I am the caller\n"],
+    );
+}
+
+fn says(who: &str, more: &str) -> String {
+    format!("runs: {{using: composite, steps: [{{shell: sh, run: echo I am {who}}}{more}]}}")
+}
