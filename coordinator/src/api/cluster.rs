@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use steading_core::{Proposal, Rejection};
+use steading_core::{Project, Proposal, Rejection, State, ValueKind};
 use steading_proto::endpoint::Endpoint;
 use steading_proto::v1;
 use steading_proto::v1::cluster_member::Role;
@@ -12,6 +12,7 @@ use tonic::{Request, Response, Status};
 
 use super::Answer;
 use crate::answer::invalid;
+use crate::auth::Caller;
 use crate::backup::Hourly;
 use crate::collector::Collector;
 use crate::disk::Disk;
@@ -21,7 +22,7 @@ use crate::leadership::Leadership;
 use crate::peers::Peers;
 use crate::replica::policy::may_leave;
 use crate::replica::{ProposeError, Replica};
-use crate::{auth, group, origin, upgrade};
+use crate::{access, auth, group, origin, upgrade};
 
 /// How long a removal or transfer is waited for.
 const CHANGE_MAX: Duration = Duration::from_secs(30);
@@ -40,6 +41,18 @@ pub(crate) struct ClusterService {
     pub(crate) upgrade_grace_ms: u64,
     pub(crate) backups: Option<Hourly>,
     pub(crate) collector: Collector,
+}
+
+impl ClusterService {
+    fn with_lost_secrets(&self, state: &State, caller: &Caller) -> Vec<String> {
+        let is_lost = self.documents.sealer().lost_values();
+        let has_one = |it: &&Project| {
+            state.all_values(it.id, ValueKind::Secret).any(|it| is_lost(&it.1.definition.bytes))
+        };
+        let names =
+            state.projects().filter(|it| !it.removed).filter(has_one).map(|it| it.name.to_string());
+        names.filter(|name| access::may_read(state, caller, name)).collect()
+    }
 }
 
 fn unknown(id: u64) -> Status {
@@ -104,6 +117,7 @@ impl Cluster for ClusterService {
             upgrade: upgrade::pending(&state, self.upgrade_grace_ms),
             backup: self.backups.as_ref().map(Hourly::status),
             collector_error: self.collector.error().unwrap_or_default(),
+            projects_with_lost_secrets: self.with_lost_secrets(&state, &auth::caller(&request)?),
             held: state.is_held(),
             log_ahead_ms: state.now().as_ms().saturating_sub(steading_base::now_ms()),
             object_store_error: usable.err().unwrap_or_default(),

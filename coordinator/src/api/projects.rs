@@ -180,6 +180,7 @@ impl Projects for ProjectsService {
         if !request.environment.is_empty() {
             check_environment(&state, permit.project()?.id, &request.environment)?;
         }
+        let is_lost = self.documents.sealer().lost_values();
         let values = state.values_of(permit.project()?.id, &request.environment, kind).map(
             |(name, value)| v1::ValueInfo {
                 name: name.to_owned(),
@@ -190,6 +191,7 @@ impl Projects for ProjectsService {
                 trusted_only: value.definition.trusted_only,
                 by: value.by.to_string(),
                 at_ms: value.at.as_ms(),
+                lost: kind == ValueKind::Secret && is_lost(&value.definition.bytes),
             },
         );
         let environments = state

@@ -121,6 +121,12 @@ impl Sealer {
         String::from_utf8(plain).map_err(|_| SecretsError::Open)
     }
 
+    /// Tells of what [`Sealer::seal_value`] made whether another key did, as before a restore without keys.
+    pub(crate) fn lost_values(&self) -> impl Fn(&[u8]) -> bool + use<> {
+        let head = self.value_head();
+        move |sealed| !sealed.starts_with(&head)
+    }
+
     /// Encrypts a key that signs identity tokens. It opens under this id alone.
     pub(crate) fn seal_signing_key(&self, id: &str, key: &[u8]) -> Result<Vec<u8>, SecretsError> {
         self.encrypt(SIGNING_MAGIC, id.as_bytes(), key.to_vec())

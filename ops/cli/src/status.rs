@@ -215,6 +215,13 @@ fn problems(
             "the farm was restored, and begins no job before `stead cluster resume`".to_owned(),
         );
     }
+    found.extend(group.projects_with_lost_secrets.iter().take(NAMES_MAX).map(|it| {
+        let name = clean(it);
+        format!(
+            "secrets of project `{name}` were sealed with a key that is lost, and fail the jobs that read them: \
+             set or remove those that `stead secret list --project {name}` names"
+        )
+    }));
     if group.log_ahead_ms > LOG_AHEAD_MS_MAX {
         found.push(format!(
             "the farm's time stands still, {} ahead of the leader's clock, and runs seem to take none; \

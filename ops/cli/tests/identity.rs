@@ -328,7 +328,7 @@ impl Drop for Running {
 
 /// A coordinator that listens for members, in a folder of its own.
 pub(crate) struct Farm {
-    coordinators: Vec<Running>,
+    pub(crate) coordinators: Vec<Running>,
     pub(crate) place: Place,
     pub(crate) endpoint: String,
     pub(crate) socket: String,
@@ -344,7 +344,7 @@ impl Farm {
     }
 
     /// Starts a coordinator. Where it listens for members, and for admins.
-    fn listen(&mut self, name: &str, words: &[&str]) -> (String, String) {
+    pub(crate) fn listen(&mut self, name: &str, words: &[&str]) -> (String, String) {
         let listen = ["coordinator", "--data-dir", name, "--listen", "https://127.0.0.1:0"];
         let shared = ["--object-store", "blobs"];
         let mut child = self

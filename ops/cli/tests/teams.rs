@@ -208,6 +208,25 @@ fn slips_on_a_new_farm_are_told_for_what_they_are() {
 }
 
 /// A farm over mTLS, with clients whose contexts are `NAME.json`.
+#[test]
+fn secrets_that_a_restore_without_keys_has_lost_are_told_until_they_are_set_again() {
+    const LOST: &str = "secrets of project `web` were sealed with a key that is lost";
+    let mut farm = Teams::start(&[]);
+    farm.0.place.write("npm", "hunter22");
+    let set = "secret set npm --project web --from-file npm";
+    farm.admin(set).ended(0);
+    assert!(!farm.admin("status").out.contains("sealed"));
+    farm.admin("backup b").ended(0);
+    farm.0.coordinators.clear();
+    farm.run("restore b --data-dir new --object-store blobs --take-over").ended(0);
+    (farm.0.endpoint, farm.0.socket) = farm.0.listen("new", &[]);
+    farm.admin("status --json").ended(3).said(LOST);
+    farm.admin("secret list --project web").ended(0).said("lost with its key");
+    farm.admin(set).ended(0);
+    assert!(!farm.admin("status --json").out.contains(LOST));
+    assert_eq!(farm.admin("secret list --project web --json").json()["lost"], false);
+}
+
 struct Teams(Farm);
 
 impl Teams {

@@ -90,7 +90,8 @@ async fn list(of: &Of, kind: ValueKind, environment: Option<String>) -> Result<(
                 json!({ "name": it.name, "by": it.by, "at_ms": it.at_ms, "age_ms": age_ms });
             let second = if is_secret {
                 object["trusted_only"] = it.trusted_only.into();
-                runs(it.trusted_only).to_owned()
+                object["lost"] = it.lost.into();
+                if it.lost { "nobody: lost with its key" } else { runs(it.trusted_only) }.to_owned()
             } else {
                 object["value"] = it.value.as_str().into();
                 let more = it.value.chars().nth(SHOWN_MAX).map(|_| '…');
