@@ -19,8 +19,8 @@ use parking_lot::Mutex;
 use steading_cas::{Blobs, BlobsError, Outages, RemoteBlobs};
 use steading_proto::channel::{self, Stream};
 use steading_proto::endpoint::{Endpoint, no_address};
-use steading_proto::leader;
 use steading_proto::tls::{self, Identity};
+use steading_proto::{leader, v1};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
@@ -129,7 +129,15 @@ impl Coordinators {
         })
     }
 
-    /// Whether it is that.
+    /// Writes the farm's coordinators into the context whose certificate this shows, if there is one.
+    pub fn note_members(&self, members: &[v1::ClusterMember]) {
+        let Route { context, identity, endpoints, .. } = &*self.route;
+        let is_its_farm =
+            identity.is_some() && endpoints.iter().all(|it| matches!(it, Endpoint::Tls(_)));
+        context.iter().filter(|_| is_its_farm).for_each(|path| addresses::note(path, members));
+    }
+
+    /// Whether it is that of a `stead run`.
     pub fn is_of_local_run(&self) -> bool {
         self.route.is_local
     }
@@ -367,10 +375,8 @@ impl Route {
         match renewed {
             Ok(Ok(())) => {
                 let farm = || Coordinators::new(self.all(), Some(Arc::clone(identity)));
-                if let Some(path) = &self.context
-                    && let Err(error) = addresses::update(path, &farm()).await
-                {
-                    tracing::debug!(%error, "the context stays as it is");
+                if let Some(path) = &self.context {
+                    addresses::note(path, &addresses::members(&farm()).await);
                 }
             }
             // The farm answers the call itself in the same words.

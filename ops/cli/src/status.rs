@@ -67,6 +67,8 @@ pub(crate) async fn run(args: Status) -> Result<Ended, Failure> {
     let (group, agents, pools, stuck, bridges, others) = reach
         .ask_and_stop(async |reach| {
             let group = group(reach).await?;
+            // A monitor is to outlast the one coordinator that there was at its login.
+            reach.coordinators.note_members(&group.members);
             let (agents, pools) = fleet::all(&reach.coordinators).await?;
             // Runs are read from the object store. What is known of the farm is told without them, too.
             let look = tokio::time::timeout(LOOK_MAX, stuck(reach));

@@ -269,6 +269,12 @@ fn coordinators_join_by_token_and_any_of_them_lets_others_in() {
     farm.place.run(&["token", "list", "--context", "c.json"]).ended(0).said("root");
     farm.place.run(&["cluster", "status", "--context", "c.json"]).ended(0).said("3 voters");
 
+    farm.place
+        .write("c.json", format!(r#"{{"coordinators": ["{first}"], "identity": "c.identity"}}"#));
+    farm.place.run(&["status", "--context", "c.json"]).said("3 coordinators");
+    let context = std::fs::read_to_string(farm.place.path().join("c.json")).unwrap();
+    assert!(joined.iter().all(|it| context.contains(it)), "it learns by asking: {context}");
+
     // With a new certificate a context learns who has come and gone, and keeps other names.
     let (path, balancer) = (farm.place.path().join("c.json"), "https://127.0.0.1:1");
     let old =

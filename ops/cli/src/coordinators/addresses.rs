@@ -25,7 +25,7 @@ pub(crate) async fn addresses(coordinators: &Coordinators, for_people: bool) -> 
     present(&members(coordinators).await, for_people)
 }
 
-async fn members(coordinators: &Coordinators) -> Vec<v1::ClusterMember> {
+pub(super) async fn members(coordinators: &Coordinators) -> Vec<v1::ClusterMember> {
     let request = v1::GetClusterStatusRequest {};
     let asked = coordinators.call(ADDRESSES_MAX, &request, ClusterClient::get_cluster_status);
     let group = tokio::time::timeout(ADDRESSES_MAX, asked).await;
@@ -43,9 +43,14 @@ fn present(members: &[v1::ClusterMember], for_people: bool) -> Vec<String> {
 
 /// Writes into a context file who has joined, and takes out who has left. Names that the farm does not
 /// know stay: one may lead to a load balancer.
-pub(super) async fn update(context: &Path, coordinators: &Coordinators) -> anyhow::Result<()> {
-    let members = members(coordinators).await;
-    let (present, path) = (present(&members, true), context.canonicalize()?);
+pub(super) fn note(context: &Path, members: &[v1::ClusterMember]) {
+    if let Err(error) = update(context, members) {
+        tracing::debug!(%error, "the context stays as it is");
+    }
+}
+
+fn update(context: &Path, members: &[v1::ClusterMember]) -> anyhow::Result<()> {
+    let (present, path) = (present(members, true), context.canonicalize()?);
     let mut file: Value = serde_json::from_slice(&std::fs::read(&path)?)?;
     let Some(Value::Array(listed)) = file.get_mut("coordinators") else { return Ok(()) };
     let has_left = |it: &Value| members.iter().any(|member| *it == *member.endpoint);
