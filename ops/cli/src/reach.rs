@@ -71,7 +71,7 @@ impl Reach {
                         let last = here
                             .ancestors()
                             .find_map(|it| last_submitted_to(&it.join(local::STATE)));
-                        if let Some(other) = last.filter(|name| *name != farm.name) {
+                        if let Some(other) = last.filter(|name| !is_one_farm(name, &farm.name)) {
                             crate::out::tell(format!(
                                 "note: asks the farm of your login; the last run was submitted to {}: for that say `--context` or `--coordinator`\n",
                                 clean(&other)
@@ -88,7 +88,8 @@ impl Reach {
                 };
                 let shown = state.strip_prefix(&here).unwrap_or(&state);
                 if let Some(name) = last_submitted_to(&state)
-                    && let Some(farm) = context::of_login()?.filter(|farm| farm.name == name)
+                    && let Some(farm) =
+                        context::of_login()?.filter(|farm| is_one_farm(&name, &farm.name))
                 {
                     // Both count their runs from 1.
                     let dir = quoted_path(shown);
@@ -108,7 +109,7 @@ impl Reach {
                 // A login that cannot be read keeps nobody from what ran here.
                 if let Ok(name) = std::fs::read_to_string(state.join(local::SUBMITTED_TO))
                     && let Ok(Some(farm)) = context::of_login()
-                    && farm.name == name
+                    && is_one_farm(&name, &farm.name)
                 {
                     let say = farm.arguments.trim_start();
                     crate::out::tell(format!(
@@ -334,6 +335,11 @@ fn last_submitted_to(state: &Path) -> Option<String> {
     name.filter(|_| written(local::SUBMITTED_TO) > written("agent/work"))
 }
 
+/// Of two lists of addresses: coordinators come and go, and each login has its own first.
+fn is_one_farm(one: &str, other: &str) -> bool {
+    one.split(',').any(|address| other.split(',').any(|it| it == address))
+}
+
 fn state_above(here: &Path) -> Option<PathBuf> {
     // `stead submit` keeps something beside it.
     let mut states = here.ancestors().map(|folder| folder.join(local::STATE));
@@ -343,6 +349,12 @@ fn state_above(here: &Path) -> Option<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_farm_is_known_by_any_of_its_coordinators() {
+        assert!(is_one_farm("https://a:7,https://b:7", "https://c:7,https://a:7"));
+        assert!(!is_one_farm("https://a:7,https://b:7", "https://a:70"));
+    }
 
     #[test]
     fn a_job_is_meant_by_id_name_or_key() {
