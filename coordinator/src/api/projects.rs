@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use steading_core::{ANY, NewValue, Project, ProjectChange, Proposal, Rights, State, ValueKind};
 use steading_model::limits::VALUE_BYTES_MAX;
-use steading_model::{ProjectId, ProjectName, Right, Role};
+use steading_model::{ProjectName, Right, Role};
 use steading_proto::v1;
 use steading_proto::v1::projects_server::Projects;
 use tonic::{Request, Response, Status};
@@ -178,7 +178,7 @@ impl Projects for ProjectsService {
         let permit = access::permit(&state, &caller, &name(&request.project)?, Right::Run)?;
         let kind = kind(request.kind())?;
         if !request.environment.is_empty() {
-            check_environment(&state, permit.project()?.id, &request.environment)?;
+            check_environment(&state, permit.project()?, &request.environment)?;
         }
         let is_lost = self.documents.sealer().lost_values();
         let values = state.values_of(permit.project()?.id, &request.environment, kind).map(
@@ -223,7 +223,7 @@ impl Projects for ProjectsService {
         let (project, name) = (permit.project()?.key(), request.name.to_ascii_uppercase());
         let (environment, own) = name.rsplit_once('/').unwrap_or(("", &name));
         if name != own {
-            check_environment(&state, project.id, environment)?;
+            check_environment(&state, permit.project()?, environment)?;
         }
         let rules = state.environment(project.id, &environment.to_ascii_lowercase());
         let open_to_all = state.rights(ANY, of.as_str()).is_some_and(|it| it.right >= Right::Run)
@@ -384,10 +384,12 @@ fn name(text: &str) -> Result<ProjectName, Status> {
     text.parse::<ProjectName>().map_err(invalid)
 }
 
-fn check_environment(state: &State, project: ProjectId, name: &str) -> Result<(), Status> {
+fn check_environment(state: &State, project: &Project, name: &str) -> Result<(), Status> {
     let name = name.to_lowercase();
-    let unknown = || format!("there is no environment `{name}`: `stead environment list`");
-    state.environment(project, &name).map(drop).ok_or_else(|| Status::not_found(unknown()))
+    let unknown = || {
+        format!("project `{}` has no environment `{name}`: `stead environment list`", project.name)
+    };
+    state.environment(project.id, &name).map(drop).ok_or_else(|| Status::not_found(unknown()))
 }
 
 fn kind(kind: v1::ValueKind) -> Result<ValueKind, Status> {

@@ -27,7 +27,7 @@ pub(crate) fn new_key(sealer: &Sealer) -> anyhow::Result<(PublicKey, Vec<u8>)> {
 pub(crate) fn sign(sealer: &Sealer, key: &SigningKey, claims: &Value) -> anyhow::Result<String> {
     let private = sealer.open_signing_key(&key.public.id, &key.sealed).context(
         "the farm's key cannot be opened, as after a restore without `seal.key`: an admin makes \
-         another by `stead keys rotate --now`",
+         another by `stead keys rotate DIR --now`",
     )?;
     jwt::sign(&KeyPair::from_pkcs8(&private)?, &key.public.id, claims)
 }

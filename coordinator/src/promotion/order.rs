@@ -39,7 +39,10 @@ impl Promoter {
         }
         let name = wanted.environment.to_lowercase();
         let row = state.environment(project.id, &name).ok_or_else(|| {
-            refused(format!("there is no environment `{name}`: `stead environment list`"))
+            refused(format!(
+                "project `{}` has no environment `{name}`: `stead environment list`",
+                project.name
+            ))
         })?;
         if row.policy.workflow.is_empty() {
             return Err(refused(format!(

@@ -23,7 +23,7 @@ use super::signing::{IN_TOTO, PROVENANCE, STATEMENT, sha256};
 use crate::answer::{invalid, refused};
 use crate::blocking::blocking;
 use crate::intake::admission::check_source;
-use crate::intake::documents::Parsed;
+use crate::intake::documents::{DocumentError, Parsed};
 use crate::pins;
 use crate::replica::ProposeError;
 
@@ -142,8 +142,14 @@ impl Promoter {
     pub(crate) async fn provenance(&self, release: &Release) -> Result<String, Status> {
         let (documents, statement) =
             (self.documents.of(release.tenancy.project.into()), release.definition.statement);
-        self.sign(IN_TOTO, &blocking(move || documents.read("provenance", &statement)).await??)
-            .await
+        let read = blocking(move || documents.read("provenance", &statement)).await?;
+        let statement = read.map_err(|error| match error {
+            DocumentError::Missing { digest, .. } => Status::data_loss(format!(
+                "the release's provenance `{digest}` is lost from the store: see runbooks/cache.md"
+            )),
+            error => error.into(),
+        })?;
+        self.sign(IN_TOTO, &statement).await
     }
 
     /// The source, and the actions and images that the run has pinned so far.

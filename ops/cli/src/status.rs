@@ -192,7 +192,8 @@ fn overview(group: &v1::ClusterStatus, agents: &[&v1::AgentInfo]) -> String {
         });
     let backup = group.backup.as_ref().map_or(String::new(), |backup| match backup.exists {
         true => format!("; last backup {} ago", duration(backup.age_ms)),
-        false => "; no backup yet".to_owned(),
+        false if backup.error.is_empty() => "; no backup yet".to_owned(),
+        false => "; no backup is known".to_owned(),
     });
     format!(
         "{}{}; {}{}, {used} of {} in use{backup}",

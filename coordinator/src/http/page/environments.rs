@@ -33,7 +33,7 @@ impl Visitor<'_> {
                     p.facts { @for rule in it.rules.split("; ") { span { (rule.replace('`', "")) } } }
                     @for note in &it.notes { p.note { (note) } }
                     @for one in it.requests.iter().filter(|it| it.stage != "deploys" || it.release.is_none()) { (self::request(name, one)) }
-                    @if !it.targets.is_empty() { ul.rows { @for one in &it.targets { (target(&it.name, one)) } } }
+                    @if !it.targets.is_empty() { ul.rows { @for one in &it.targets { (target((name, &it.name), one)) } } }
                 }
             }
         };
@@ -147,7 +147,7 @@ fn facts(it: &v1::Release) -> Markup {
     }
 }
 
-fn target(environment: &str, it: &v1::Target) -> Markup {
+fn target((project, environment): (&str, &str), it: &v1::Target) -> Markup {
     let (live, rollout) =
         (it.history.first(), it.rollout.as_ref().filter(|it| it.phase() != Phase::Live));
     let sign = match rollout.map(v1::Rollout::phase) {
@@ -170,7 +170,7 @@ fn target(environment: &str, it: &v1::Target) -> Markup {
                         @if !it.why.is_empty() { ": " (it.why) }
                         @if it.run_id > 0 { " " a href={ "/runs/" (it.run_id) } { "run-" (it.run_id) } }
                     }
-                    @if sign == Sign::Failed { pre { (it.by_hand) "\nstead environment settle request-" (it.request) " --serves old" } }
+                    @if sign == Sign::Failed { pre { (it.by_hand) "\nstead environment settle request-" (it.request) " --serves old --project " (project) } }
                 }
                 @if it.history.len() > 1 {
                     details { summary.quiet { (it.history.len() - 1) " before" } @for it in &it.history[1..] { p.facts { (stay(it)) (ago(it.since_ms)) @if it.returned { span.red { "returned" } } } } }

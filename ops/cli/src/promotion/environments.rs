@@ -240,10 +240,11 @@ fn show(it: &v1::Environment, of: &Of) -> Result<(), Failure> {
         for rollout in target.rollout.iter().filter(|it| it.phase() != Phase::Live) {
             lines.push(format!("  {}", standing(rollout)));
             if rollout.phase() == Phase::Stuck {
-                lines.extend(
-                    (!rollout.by_hand.is_empty())
-                        .then(|| format!("  by hand: {}", rollout.by_hand)),
-                );
+                lines.push(match (&*rollout.by_hand, rollout.weight) {
+                    ("", 0) => "  see on the platform what serves, and let one release have all".to_owned(),
+                    ("", weight) => format!("  its last shift was to {weight}%: see on the platform what serves, and let one release have all"),
+                    (command, _) => format!("  by hand: {command}"),
+                });
                 lines.push(format!("  then `stead environment settle request-{} --serves old` (or `new`); or `stead rollback {} {}`", rollout.request, it.name, target.name));
             }
         }

@@ -306,7 +306,7 @@ impl Rollout<'_, '_, '_> {
         if self.at.phase() == Phase::Stuck {
             let v1::Rollout { by_hand, request, .. } = self.at.clone();
             (!by_hand.is_empty()).then(|| self.line(&format!("by hand: {by_hand}")));
-            self.line(&format!("then say what serves: `stead environment settle request-{request} --serves old` (or `new`)"));
+            self.line(&format!("then say what serves: `stead environment settle request-{request} --serves old` (or `new`), with the run's `--project`"));
         }
         Halt::Failed(format!("{}: {}", self.word(), self.at.why))
     }
