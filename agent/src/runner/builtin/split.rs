@@ -207,16 +207,27 @@ fn times(cases: &[TestCase]) -> HashMap<String, u64> {
     let mut runs: BTreeMap<_, Vec<u64>> = BTreeMap::new();
     cases
         .iter()
-        .for_each(|it| runs.entry((&it.suite, &it.name, &it.file)).or_default().push(it.us));
-    let mut times = HashMap::new();
-    for ((suite, name, file), mut all) in runs {
+        .for_each(|it| runs.entry((&*it.suite, &*it.name, &*it.file)).or_default().push(it.us));
+    let medians = BTreeMap::from_iter(runs.into_iter().map(|(case, mut all)| {
         all.sort_unstable();
+        (case, all[(all.len() - 1) / 2])
+    }));
+    // A test of Go has the time of its subtests in its own, unless they run in parallel.
+    let mut own = medians.clone();
+    for ((suite, name, file), us) in &medians {
+        let parent = name.rsplit_once('/').and_then(|(it, _)| own.get_mut(&(*suite, it, *file)));
+        parent.into_iter().for_each(|it| *it = it.saturating_sub(*us));
+    }
+    let mut times = HashMap::new();
+    for ((suite, name, file), us) in own {
         let whole = [parts(suite), parts(name)].concat();
         let beginnings = (1..=whole.len()).map(|len| whole[..len].join("."));
-        for key in BTreeSet::from_iter(beginnings.chain([file, name].map(|it| parts(it).join("."))))
-        {
+        let above = name.match_indices('/').map(|(at, _)| &name[..at]);
+        let above = above.filter(|it| medians.contains_key(&(suite, *it, file)));
+        let named = above.chain([file, name]).map(|it| parts(it).join("."));
+        for key in BTreeSet::from_iter(beginnings.chain(named)) {
             let sum: &mut u64 = times.entry(key).or_default();
-            *sum = sum.saturating_add(all[(all.len() - 1) / 2]);
+            *sum = sum.saturating_add(us);
         }
     }
     times
@@ -236,6 +247,19 @@ fn parts(name: &str) -> Vec<&str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_subtest_of_go_counts_once_whether_it_ran_in_parallel_or_not() {
+        let case = |(name, us): (&str, u64)| TestCase {
+            suite: "shop".into(),
+            name: name.into(),
+            us,
+            ..TestCase::default()
+        };
+        let all = [("TestA", 10), ("TestA/x", 4), ("TestA/y", 5), ("TestB", 0), ("TestB/x", 7)];
+        let times = times(&all.map(case));
+        assert_eq!(["TestA", "TestB", "TestA.x", "shop"].map(|it| times[it]), [10, 7, 4, 17]);
+    }
 
     #[test]
     fn a_test_is_found_by_its_file_class_package_or_name() {
