@@ -262,8 +262,10 @@ impl Job<'_> {
         }
         let RemoteAction { owner, repo, reference, .. } = action;
         let pins = Pins { agents: host.agents.clone(), lease: host.lease };
-        let had =
-            host.library.get(action, self.state.spec.locked.as_ref(), host.blobs, &pins).await?;
+        let had = host
+            .library
+            .get(action, workflow::locked(self.state.spec, action), host.blobs, &pins)
+            .await?;
         let (commit, from) = (&had.commit, if had.fetched { "fetched" } else { "known" });
         self.log_line(&format!("action {owner}/{repo}@{reference}: commit {commit}, {from}"));
         if let Some(why) = &had.unconfirmed {

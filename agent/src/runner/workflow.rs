@@ -1,5 +1,6 @@
 //! Which workflow a job is written in, as the `job` context tells it and as `$/` means it: in a called one `github` speaks of the caller.
 
+use steading_pipeline::Locked;
 use steading_pipeline::action::RemoteAction;
 use steading_pipeline::expression::{Object, Value};
 use steading_pipeline::job::JobSpec;
@@ -31,6 +32,12 @@ pub(super) fn repository(spec: &JobSpec) -> Option<RemoteAction> {
 /// Whether the action lies in what the run has brought along.
 pub(super) fn is_of_source(spec: &JobSpec, action: &RemoteAction) -> bool {
     spec.hired.is_none() && RemoteAction { path: action.path.clone(), ..source(spec) } == *action
+}
+
+/// The commits that the action has to be one of. A lock file does not list its own repository, which `$/` means.
+pub(super) fn locked<'a>(spec: &'a JobSpec, action: &RemoteAction) -> Option<&'a Locked> {
+    let is_own = repository(spec).is_some_and(|it| it.locked_name() == action.locked_name());
+    spec.locked.as_ref().filter(|_| !is_own)
 }
 
 /// What the run's source is called as a repository of actions.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use percent_encoding::percent_decode_str;
+use steading_pipeline::LOCK_FILE;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::process::Command;
 
@@ -134,7 +135,7 @@ pub(super) async fn take(
     Ok(())
 }
 
-/// The text of a file as it is in a commit. `scratch` is an empty folder.
+/// The text of a file as it is in a commit. `scratch` is an empty folder. A lock file that is not there is empty.
 pub(super) async fn text_of(
     place: &Remote,
     commit: &str,
@@ -142,6 +143,11 @@ pub(super) async fn text_of(
     file: &str,
 ) -> Result<String, GitError> {
     fetch(place, commit, scratch).await?;
+    if file == LOCK_FILE
+        && git(Some(scratch), None, &["ls-tree", commit, "--", file]).await?.is_empty()
+    {
+        return Ok(String::new());
+    }
     git(Some(scratch), None, &["cat-file", "blob", &format!("{commit}:{file}")]).await
 }
 

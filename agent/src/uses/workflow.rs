@@ -12,7 +12,7 @@ use super::{ActionSource, patiently, sources};
 /// other are of one commit.
 pub type Commits = Mutex<BTreeMap<String, String>>;
 
-/// The text of a workflow, `OWNER/REPO/PATH@REF`, from where the sources say that its repository is.
+/// The text of a workflow or lock file, `OWNER/REPO/PATH@REF`, from where the sources say that its repository is.
 ///
 /// # Errors
 ///

@@ -35,8 +35,8 @@ pub use diagnostic::Diagnostic;
 pub use event::refs_of;
 pub use parse::{
     Called, ForgePipeline, LOCK_FILE, NOT_FOR_GITHUB, Parsed, action_of_forge, calls,
-    check_overlay, did_you_mean, gather, is_event, of_forge, parse, parse_here, parse_with,
-    yaml_texts,
+    check_overlay, count_workflows, did_you_mean, gather, is_event, of_forge, parse, parse_here,
+    parse_with, yaml_texts,
 };
 pub use pipeline::{
     Call, CallSecrets, Concurrency, Defaults, Environment, EventFilter, Input, InputKind, Job,

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use steading_model::limits::{CALLED_FILES_MAX, EVENT_BYTES_MAX, PIPELINE_BYTES_MAX};
 use steading_model::{Digest, ProjectName, RequestId, Trust};
-use steading_pipeline::{LOCK_FILE, Part};
+use steading_pipeline::Part;
 use steading_proto::v1;
 
 /// Longest path, ref, repository or other name of a submission, bytes.
@@ -257,7 +257,7 @@ fn called(
     files: HashMap<String, String>,
     pipeline_len: usize,
 ) -> Result<BTreeMap<String, String>, SubmissionError> {
-    let count = files.keys().filter(|name| *name != LOCK_FILE).count();
+    let count = steading_pipeline::count_workflows(files.keys());
     if count > CALLED_FILES_MAX {
         return Err(SubmissionError::Called(count));
     }

@@ -57,3 +57,25 @@ fn in_a_workflow_of_another_repository_it_is_that_ones() {
 fn says(who: &str, more: &str) -> String {
     format!("runs: {{using: composite, steps: [{{shell: sh, run: echo I am {who}}}{more}]}}")
 }
+
+#[test]
+fn a_workflow_of_another_repository_runs_what_that_ones_lock_file_says() {
+    let forge = Forge { place: Place::empty() };
+    forge.publish("me/tool", "v1", &[("action.yml", &says("locked", ""))]);
+    let commit = forge.commit_of("me/tool", "v1");
+    forge.publish("me/tool", "v1", &[("action.yml", &says("moved", ""))]);
+    let file = ".github/workflows/shared.yml";
+    let lock = format!(
+        "workflows: {{{file}: [me/tool@v1]}}\ndependencies: {{me/tool@v1: {{commit: sha1-{commit}}}}}"
+    );
+    let called =
+        "on: workflow_call\njobs: {b: {runs-on: host, steps: [uses: me/tool@v1, uses: $/greet]}}";
+    let files = [
+        (file, called),
+        (".github/workflows/actions.lock", &lock),
+        ("greet/action.yml", &says("its own", "")),
+    ];
+    forge.publish("me/library", "v1", &files);
+    let calling = format!("on: push\njobs: {{a: {{uses: me/library/{file}@v1}}}}");
+    check_order(&forge.run_pipeline(&calling).ended(0), &["| I am locked\n", "| I am its own\n"]);
+}

@@ -1,12 +1,12 @@
 //! The pipelines that a pipeline calls, however far down.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use steading_model::limits::{CALLED_FILES_MAX, JOBS_PER_RUN_MAX};
 
 use super::call::{self, told_at};
-use super::lock::{LOCK_FILE, Lock};
+use super::lock::{self, LOCK_FILE, Lock, count_workflows};
 use super::reader::{ERRORS_MAX, diagnostic};
 use super::yaml::Place;
 use super::{Called, read_file, tree};
@@ -32,7 +32,7 @@ pub fn calls(file: &str, text: &[u8]) -> Vec<String> {
     uses.filter_map(|workflow| call::resolve(file, &workflow)).collect()
 }
 
-/// The lock file, what the pipeline `file` calls, and what that calls, as far as `text_of` has them. What is
+/// The lock files, what the pipeline `file` calls, and what that calls, as far as `text_of` has them. What is
 /// missing the parser tells, at its place.
 ///
 /// # Errors
@@ -45,14 +45,19 @@ pub fn gather<E>(
 ) -> Result<Called, E> {
     let mut called =
         Called::from_iter(text_of(LOCK_FILE)?.map(|lock| (LOCK_FILE.to_owned(), lock)));
-    let mut open = calls(file, text);
+    let (mut open, mut asked) = (calls(file, text), BTreeSet::new());
     // One more than there can be is enough for the parser to refuse them.
-    while let Some(name) = open.pop().filter(|_| called.len() <= CALLED_FILES_MAX + 1) {
+    while let Some(name) = open.pop().filter(|_| count_workflows(called.keys()) <= CALLED_FILES_MAX)
+    {
         if !called.contains_key(&name)
             && name != file
             && let Some(text) = text_of(&name)?
         {
             open.extend(calls(&name, text.as_bytes()));
+            if let Some((_, lock)) = lock::of_others(&name).filter(|it| asked.insert(it.1.clone()))
+            {
+                called.extend(text_of(&lock)?.filter(|it| !it.is_empty()).map(|it| (lock, it)));
+            }
             called.insert(name, text);
         }
     }
@@ -91,7 +96,7 @@ impl<'a> Library<'a> {
         pipeline: &mut Pipeline,
         bytes: usize,
     ) -> Result<(), Vec<Diagnostic>> {
-        let count = self.texts.keys().filter(|name| *name != LOCK_FILE).count();
+        let count = count_workflows(self.texts.keys());
         if count > CALLED_FILES_MAX {
             let message =
                 format!("{count} workflows are called, at most {CALLED_FILES_MAX} can be");
@@ -171,7 +176,12 @@ impl<'a> Library<'a> {
             };
             return wrong(format!("the workflow `{written}` is not there"), hint);
         };
-        let read = read_file(&name, text.as_bytes(), self.overlay, self.lock);
+        let theirs = lock::of_others(&name)
+            .map(|(path, lock)| Ok::<_, Vec<_>>((path, Lock::find(self.texts, &lock)?)));
+        let theirs = theirs.transpose()?;
+        let locked =
+            self.lock.of(&name).or_else(|| theirs.as_ref().and_then(|(path, it)| it.of(path)));
+        let read = read_file(&name, text.as_bytes(), self.overlay, locked);
         let read = read.and_then(|(mut read, told)| {
             self.warnings.extend(told);
             let size = self.attach(&mut read, text.len())?;

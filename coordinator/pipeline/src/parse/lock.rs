@@ -1,5 +1,6 @@
 //! `.github/workflows/actions.lock`: the commits that a repository's workflows mean when they name
-//! actions by tags or branches. It comes along among the texts of what a pipeline calls.
+//! actions by tags or branches. It comes along among the texts of what a pipeline calls, as does that
+//! of each other repository whose workflows are called.
 
 use std::collections::BTreeSet;
 
@@ -7,10 +8,24 @@ use super::reader::diagnostic;
 use super::yaml::Place;
 use super::{Called, decode, tree};
 use crate::Diagnostic;
-use crate::uses::{Locked, RemoteAction};
+use crate::uses::{Locked, RemoteAction, is_yaml};
 
 /// Where it stands in a repository.
 pub const LOCK_FILE: &str = ".github/workflows/actions.lock";
+
+/// Of a workflow of another repository: its path there, and the name of that one's lock file among the texts.
+pub(super) fn of_others(workflow: &str) -> Option<(String, String)> {
+    let workflow: RemoteAction = workflow.parse().ok().filter(|_| !is_yaml(workflow))?;
+    let path = workflow.path.clone();
+    Some((path, RemoteAction { path: LOCK_FILE.to_owned(), ..workflow }.to_string()))
+}
+
+/// How many of these names of texts are those of workflows, and not of lock files.
+pub fn count_workflows<'a>(names: impl Iterator<Item = &'a String>) -> usize {
+    names
+        .filter(|name| !name.split('@').next().is_some_and(|path| path.ends_with(LOCK_FILE)))
+        .count()
+}
 
 /// A lock file; without one, nothing is locked.
 #[derive(Debug, Default)]
@@ -21,19 +36,19 @@ pub(super) struct Lock {
 }
 
 impl Lock {
-    /// The one among these texts.
+    /// The one that has this name among these texts.
     ///
     /// # Errors
     ///
     /// What is wrong with it: then nobody knows what was meant to run.
-    pub(super) fn find(texts: &Called) -> Result<Self, Vec<Diagnostic>> {
-        let Some(text) = texts.get(LOCK_FILE) else { return Ok(Self::default()) };
-        let Some(root) = tree(LOCK_FILE, decode(LOCK_FILE, text.as_bytes())?)? else {
+    pub(super) fn find(texts: &Called, file: &str) -> Result<Self, Vec<Diagnostic>> {
+        let Some(text) = texts.get(file) else { return Ok(Self::default()) };
+        let Some(root) = tree(file, decode(file, text.as_bytes())?)? else {
             return Ok(Self::default());
         };
         let wrong = |place: Place, message: String| {
             let hint = Some("write the file anew with the program that made it".to_owned());
-            vec![diagnostic(LOCK_FILE, place, message, hint, false)]
+            vec![diagnostic(file, place, message, hint, false)]
         };
         let members = |name: &str| root.member(name).map(|node| node.members()).unwrap_or_default();
         let workflows = members("workflows").iter().filter_map(|(file, _)| file.text()).collect();

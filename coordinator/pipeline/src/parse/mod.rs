@@ -28,13 +28,14 @@ use steading_model::limits::{JOBS_PER_RUN_MAX, PIPELINE_BYTES_MAX};
 use crate::Diagnostic;
 use crate::import::OVERLAY_FILE;
 use crate::pipeline::Pipeline;
+use crate::uses::Locked;
 pub use action::{check_action, parse_action};
 pub use extension::NOT_FOR_GITHUB;
 pub use forge::{ForgePipeline, action_of_forge, of_forge};
 use library::Library;
 pub use library::{calls, gather};
-pub use lock::LOCK_FILE;
 use lock::Lock;
+pub use lock::{LOCK_FILE, count_workflows};
 pub use names::did_you_mean;
 pub(crate) use names::meant_by;
 use parsed::ParsedJob;
@@ -124,8 +125,8 @@ fn parse_all(
     overlay: Option<&[u8]>,
     (called, is_whole): (&Called, bool),
 ) -> Result<Parsed, Vec<Diagnostic>> {
-    let lock = Lock::find(called)?;
-    let (mut parsed, mut warnings) = read_file(file, pipeline, overlay, &lock)?;
+    let lock = Lock::find(called, LOCK_FILE)?;
+    let (mut parsed, mut warnings) = read_file(file, pipeline, overlay, lock.of(file))?;
     if parsed.jobs.iter().any(|job| job.call.is_some()) {
         let mut library = Library::new(called, overlay, &lock);
         library.is_whole = is_whole;
@@ -140,12 +141,12 @@ fn read_file(
     file: &str,
     pipeline: &[u8],
     overlay: Option<&[u8]>,
-    lock: &Lock,
+    locked: Option<&Locked>,
 ) -> Result<(Pipeline, Vec<Diagnostic>), Vec<Diagnostic>> {
     let text = decode(file, pipeline)?;
     let root = root(file, text, SHAPE)?;
     let mut reader = Reader::new(file, text);
-    reader.locked = lock.of(file);
+    reader.locked = locked;
     let (mut parsed, mut jobs, secrets) = workflow(&mut reader, &root);
     (parsed.locked, parsed.unfolded_bytes) = (reader.locked.cloned(), root.unfolded_bytes());
     if let Some(overlay) = overlay {
