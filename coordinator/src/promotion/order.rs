@@ -172,8 +172,10 @@ fn submission(
     let _held = check_source(documents.front(), &root)?;
     let source = tree::load(documents.front().store(), &root)
         .map_err(|error| Status::data_loss(error.to_string()))?;
+    // No file of the source stands in for another repository's by having its name.
+    let is_own = |path: &str| !path.contains('@') || steading_pipeline::is_yaml(path);
     let mut text_of = |path: &str| match source.get(path.trim_start_matches("./")) {
-        Some(Entry::File(it)) if it.digest.size <= PIPELINE_BYTES_MAX as u64 => {
+        Some(Entry::File(it)) if is_own(path) && it.digest.size <= PIPELINE_BYTES_MAX as u64 => {
             Ok::<_, Status>(String::from_utf8(documents.read("workflow", &it.digest)?.into()).ok())
         }
         // Of other repositories: as the release's run had them.
