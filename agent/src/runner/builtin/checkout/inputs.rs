@@ -2,6 +2,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
+use serde_json::Value;
 use steading_cas::source::Depth;
 use steading_model::FailureClass;
 
@@ -79,6 +80,14 @@ impl Checkout {
             false => state.github_member("sha").is_some_and(|it| it == git_ref),
         };
         let own = repository.eq_ignore_ascii_case(&own);
+        if !(own && git_ref.is_empty() || flag(with, "allow-unsafe-pr-checkout", false))
+            && is_of_a_fork(&state.spec.contexts["github"], &repository, git_ref)
+        {
+            return Err(config(&format!(
+                "actions/checkout: `{repository}` at `{git_ref}` is the code of a fork's pull request, and this event has \
+                 the secrets of its target: use `pull_request`, or say `allow-unsafe-pr-checkout: true` where nothing runs that code"
+            )));
+        }
         let is_the_runs = own && (ours || git_ref.is_empty());
         // A forge's job has brought nothing along.
         let at_forge = is_the_runs && state.spec.hired.is_some();
@@ -172,6 +181,34 @@ fn names_of_source(state: &JobState<'_>, has_token: bool) -> impl Iterator<Item 
     let by_head = !pushes && !is_fork && github["event_name"] != "pull_request_target";
     let names = ["ref", "ref_name", "sha"].into_iter().chain(by_head.then_some("head_ref"));
     names.filter_map(|name| state.github_member(name))
+}
+
+/// Whether this is what a stranger proposes, in an event that is trusted: the action refuses that since release 7, and in
+/// the last one of each before.
+fn is_of_a_fork(github: &Value, repository: &str, git_ref: &str) -> bool {
+    let event = &github["event"];
+    let (pull, run) = (&event["pull_request"], &event["workflow_run"]);
+    let (from, commits) = match (github["event_name"].as_str(), run["event"].as_str()) {
+        (Some("pull_request_target"), _) => {
+            (&pull["head"]["repo"], [&pull["head"]["sha"], &pull["merge_commit_sha"]])
+        }
+        // Its `head_sha` is the target's.
+        (Some("workflow_run"), Some("pull_request_target")) => {
+            (&run["head_repository"], [&run["head_commit"]["id"]; 2])
+        }
+        (Some("workflow_run"), Some(cause)) if cause.starts_with("pull_request") => {
+            (&run["head_repository"], [&run["head_commit"]["id"], &run["head_sha"]])
+        }
+        _ => return false,
+    };
+    let ids = from["id"].as_u64().zip(event["repository"]["id"].as_u64());
+    let is = |value: &Value, text: &str| {
+        value.as_str().is_some_and(|it| !it.is_empty() && it.eq_ignore_ascii_case(text))
+    };
+    ids.is_some_and(|(from, own)| from != own)
+        && (is(&from["full_name"], repository)
+            || git_ref.starts_with("refs/pull/")
+            || commits.iter().any(|it| is(it, git_ref)))
 }
 
 /// Whether an input says `true`. Anything else means no, as the action has it.
