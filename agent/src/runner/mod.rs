@@ -151,7 +151,7 @@ pub async fn run(
     let debug = wants_debug(spec, secret_values);
     host.runner.extend(debug.then(|| ("debug".to_owned(), "1".to_owned())));
     let mut state = JobState::new(spec, workspace, secrets, secret_values, &host.runner);
-    state.around = workflow::named(host.containers.context(), state.spec);
+    state.around = workflow::named(host.containers.context(), state.spec, host.lease);
     state.stop = signals.stop.clone();
     // What its services say is shown after its end.
     host.containers.secrets = state.secrets.clone();

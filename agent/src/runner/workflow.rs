@@ -4,15 +4,18 @@ use steading_pipeline::Locked;
 use steading_pipeline::action::RemoteAction;
 use steading_pipeline::expression::{Object, Value};
 use steading_pipeline::job::JobSpec;
+use steading_proto::v1;
 
 /// Adds that to the context. Of another repository's the commit is known only where it is written or locked: else the tag
 /// or branch stands for it, by which a checkout finds it, too.
-pub(super) fn named(mut job: Object, spec: &JobSpec) -> Object {
+pub(super) fn named(mut job: Object, spec: &JobSpec, lease: v1::Lease) -> Object {
     let github = |name: &str| spec.contexts["github"][name].as_str().unwrap_or_default().to_owned();
     let (repository, path, at, sha) = match of_others(spec) {
         Some((it, sha)) => (format!("{}/{}", it.owner, it.repo), it.path, it.reference, sha),
         None => (github("repository"), spec.file.clone(), github("ref"), github("workflow_sha")),
     };
+    // No check of a forge has it; as there, no other attempt of a job does.
+    job.insert("check_run_id", Value::Number(lease.epoch as f64));
     job.insert("workflow_ref", Value::string(format!("{repository}/{path}@{at}")));
     job.insert("workflow_sha", Value::string(sha));
     job.insert("workflow_repository", Value::string(repository));

@@ -36,8 +36,9 @@ pub struct Text {
 
 /// What `runs-on` may ask for on any host: GitHub's names for its own, and those that
 /// every agent here has.
-pub const USUAL_LABELS: [&str; 8] = [
+pub const USUAL_LABELS: [&str; 9] = [
     "ubuntu-latest",
+    "ubuntu-26.04",
     "ubuntu-24.04",
     "ubuntu-22.04",
     "ubuntu-20.04",

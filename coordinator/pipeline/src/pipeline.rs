@@ -97,8 +97,8 @@ impl Pipeline {
 pub struct Concurrency {
     pub group: Text,
     pub cancel_in_progress: Option<Text>,
-    /// `queue: max`: all who wait stay in line.
-    pub queue_all: bool,
+    /// Where it comes to `max`, all who wait stay in line.
+    pub queue: Option<Text>,
 }
 
 /// One event under `on:`.

@@ -28,6 +28,7 @@ mod lost;
 mod masked;
 mod neighbours;
 mod newcomer;
+mod newer;
 mod observed;
 mod own_actions;
 mod own_engine;

@@ -28,16 +28,17 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node, allowed: Allowed) -> Op
     let cancels = fields.get("cancel-in-progress");
     let cancel_in_progress =
         cancels.and_then(|node| reader.bool_text(node, "`cancel-in-progress`", allowed));
-    let mut queue_all = false;
+    let mut queue = None;
     if let Some(node) = fields.get("queue") {
         match node.text().as_deref() {
-            Some("single") => {}
-            Some("max") => queue_all = true,
+            Some(text) if matches!(text, "single" | "max") || has_expression(text) => {
+                queue = reader.full_text(node, "`queue`", allowed);
+            }
             _ => reader.wanted(node, "`queue`", "`single` or `max`"),
         }
         let always =
             |node: &Node| matches!(node.kind, Kind::Scalar { value: Value::Bool(true), .. });
-        if queue_all && cancels.is_some_and(always) {
+        if queue.as_ref().is_some_and(|it| it.value == "max") && cancels.is_some_and(always) {
             reader.error_with(
                 node.place,
                 "`queue: max` contradicts `cancel-in-progress: true`",
@@ -45,7 +46,7 @@ pub(super) fn read(reader: &mut Reader<'_>, node: &Node, allowed: Allowed) -> Op
             );
         }
     }
-    Some(Concurrency { group, cancel_in_progress, queue_all })
+    Some(Concurrency { group, cancel_in_progress, queue })
 }
 
 fn group(reader: &mut Reader<'_>, node: &Node, what: &str, allowed: Allowed) -> Option<Text> {

@@ -181,7 +181,7 @@ fn snapshot(reader: &mut Reader<'_>, fields: &Fields<'_>) {
         None => reader.error(node.place, "`image-name` is missing in `snapshot`"),
     }
     if let Some(node) = fields.get("if") {
-        reader.condition(node, allowed::JOB);
+        reader.condition(node, allowed::STEP_IF);
     }
     let Some(node) = fields.get("version") else { return };
     let Some(version) = reader.full_text(node, "`version`", allowed::JOB) else { return };

@@ -91,7 +91,7 @@ mod tests {
             ("ubunut-latest", Some("ubuntu-latest")),
             ("ubuntu24.04", Some("ubuntu-24.04")),
             ("self_hosted", Some("self-hosted")),
-            ("ubuntu-26.04", None),
+            ("ubuntu-28.04", None),
             ("ubuntu-24.04-arm", None),
             ("ubuntu-latest-m", None),
             ("ubuntu-latest8", None),

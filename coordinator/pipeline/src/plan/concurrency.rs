@@ -14,7 +14,18 @@ impl Planner<'_> {
         contexts: &Contexts,
     ) -> Result<Option<Group>, String> {
         let value = self.value("concurrency", &wants.group, contexts)?;
-        let mut group = Group { queue_all: wants.queue_all, ..Group::default() };
+        let mut group = Group::default();
+        if let Some(text) = &wants.queue {
+            group.queue_all = match &*self.value("queue", text, contexts)?.to_text() {
+                "" | "single" => false,
+                "max" => true,
+                other => {
+                    return Err(
+                        self.wrong(text, format!("`queue` is `{other}`, want `single` or `max`"))
+                    );
+                }
+            };
+        }
         match &value {
             Value::Object(object) => self.computed(&wants.group, object, &mut group)?,
             other => group.name = other.to_text(),

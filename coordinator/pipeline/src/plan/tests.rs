@@ -169,6 +169,11 @@ fn groups_are_named_by_expressions() {
             Ok(("7", true, false)),
         ),
         ("'${{ github.nothing }}'", Ok(("", false, false))),
+        ("{group: g, queue: \"${{ github.ref && 'max' }}\"}", Ok(("g", false, true))),
+        (
+            "{group: g, queue: '${{ 2 }}'}",
+            Err("ci.yml:2:32: `queue` is `2`, want `single` or `max`"),
+        ),
         (
             "{group: g, cancel-in-progress: '${{ github.ref }}'}",
             Err("ci.yml:2:45: `cancel-in-progress` is `refs/heads/main`, want `true` or `false`"),

@@ -1,0 +1,56 @@
+//! What GitHub has added to its workflows since 2025.
+
+use std::collections::BTreeSet;
+
+use serde_json::json;
+
+use crate::support::Place;
+
+#[test]
+fn legs_on_the_newest_ubuntu_run_and_have_numbers_of_their_own() {
+    let place = Place::empty();
+    place.write(
+        "p.yml",
+        "on: push
+jobs:
+  a:
+    runs-on: ${{ matrix.os }}
+    strategy: {matrix: {os: [ubuntu-24.04, ubuntu-26.04]}}
+    snapshot: {image-name: mine, if: \"success() && steps.say.outcome == 'success'\"}
+    steps: [{id: say, run: 'echo number ${{ job.check_run_id }}'}]",
+    );
+    let said = place.run(&["run", "p.yml", "--verbose"]).ended(0);
+    let numbers =
+        said.out.lines().filter_map(|it| it.split_once("| number ")?.1.parse::<u64>().ok());
+    assert_eq!(BTreeSet::from_iter(numbers).len(), 2, "{said}");
+}
+
+#[test]
+fn a_forks_code_is_checked_out_beside_the_secrets_of_its_target_only_where_that_is_said() {
+    const REFUSED: &str = "is the code of a fork's pull request";
+    let (place, commit) = (Place::empty(), "a".repeat(40));
+    for (event, from, with, is_refused) in [
+        ("pull_request_target", 2, "repository: Eve/web".to_owned(), true),
+        ("pull_request_target", 2, format!("ref: {commit}"), true),
+        ("workflow_run", 2, "ref: refs/pull/7/head".to_owned(), true),
+        ("pull_request_target", 2, format!("ref: {commit}, allow-unsafe-pr-checkout: true"), false),
+        ("pull_request_target", 1, format!("ref: {commit}"), false),
+        ("pull_request_target", 2, String::new(), false),
+        ("pull_request", 2, format!("ref: {commit}"), false),
+    ] {
+        let head = json!({"id": from, "full_name": "eve/web"});
+        let payload = json!({
+            "action": if event == "workflow_run" { "completed" } else { "opened" },
+            "repository": {"id": 1},
+            "pull_request": {"number": 7, "head": {"sha": commit, "ref": "x", "repo": head}},
+            "workflow_run": {"event": "pull_request", "head_repository": head, "head_sha": commit},
+        });
+        place.write("event.json", payload.to_string());
+        let steps = format!("[{{uses: actions/checkout@v7, with: {{{with}}}}}]");
+        place
+            .write("p.yml", format!("on: {event}\njobs: {{a: {{runs-on: host, steps: {steps}}}}}"));
+        let said = place.run(&["run", "p.yml", "--event", event, "--event-payload", "event.json"]);
+        let said = said.said("step 1 Run actions/checkout");
+        assert_eq!(said.out.contains(REFUSED), is_refused, "{event} {with}: {said}");
+    }
+}
