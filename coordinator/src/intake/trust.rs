@@ -8,9 +8,17 @@ use tonic::Status;
 
 use crate::intake::submission::{Received, Submission};
 
-/// Events that give a stranger's words to the code of a trusted ref.
-pub(crate) const EVENTS_OF_STRANGERS: [&str; 3] =
-    ["pull_request_target", "issue_comment", "workflow_run"];
+/// Events that give a stranger's words, if only a name, to the code of a trusted ref.
+pub(crate) const EVENTS_OF_STRANGERS: [&str; 8] = [
+    "pull_request_target",
+    "issue_comment",
+    "workflow_run",
+    "issues",
+    "discussion",
+    "discussion_comment",
+    "fork",
+    "watch",
+];
 
 /// What it proposes comes from other people's packages.
 pub(crate) const DEPENDABOT: &str = "dependabot[bot]";
@@ -283,6 +291,7 @@ mod tests {
         assert_eq!(of(|it| it.is_confirmed = false).0, Trust::Own);
         assert_eq!(of(|it| it.git_ref = "refs/heads/topic"), (Trust::Own, false));
         assert_eq!(of(|it| it.event = "issue_comment"), (Trust::Own, false));
+        assert_eq!(of(|it| it.event = "issues"), (Trust::Own, false));
         assert_eq!(of(|it| it.head = Some("eve/web")), (Trust::Foreign, false));
         assert_eq!(of(|it| it.head = None), (Trust::Foreign, false));
         assert_eq!(of(|it| it.actor = DEPENDABOT), (Trust::Foreign, false));
