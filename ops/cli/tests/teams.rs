@@ -207,7 +207,6 @@ fn slips_on_a_new_farm_are_told_for_what_they_are() {
     }
 }
 
-/// A farm over mTLS, with clients whose contexts are `NAME.json`.
 #[test]
 fn secrets_that_a_restore_without_keys_has_lost_are_told_until_they_are_set_again() {
     const LOST: &str = "secrets of project `web` were sealed with a key that is lost";
@@ -227,6 +226,7 @@ fn secrets_that_a_restore_without_keys_has_lost_are_told_until_they_are_set_agai
     assert_eq!(farm.admin("secret list --project web --json").json()["lost"], false);
 }
 
+/// A farm over mTLS, with clients whose contexts are `NAME.json`.
 struct Teams(Farm);
 
 impl Teams {
