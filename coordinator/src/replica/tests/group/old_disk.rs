@@ -99,9 +99,16 @@ fn listening(dir: &Path) -> super::super::Options {
     super::super::Options { recalls: true, ..options_of(dir, None) }
 }
 
-/// Copies a directory over another, file by file.
+/// Copies a directory over another, file by file. By no program: until that has begun, it holds the locks of all other stories.
 fn put_back(from: &Path, to: &Path) {
     let _ = std::fs::remove_dir_all(to);
-    let copied = std::process::Command::new("cp").arg("-a").args([from, to]).status().unwrap();
-    assert!(copied.success());
+    std::fs::create_dir_all(to).unwrap();
+    for entry in std::fs::read_dir(from).unwrap().map(Result::unwrap) {
+        let (from, to) = (entry.path(), to.join(entry.file_name()));
+        if from.is_dir() {
+            put_back(&from, &to)
+        } else {
+            std::fs::copy(from, to).map(drop).unwrap()
+        }
+    }
 }
