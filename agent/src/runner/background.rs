@@ -1,5 +1,6 @@
 //! Steps in the background: they run beside those that follow. What such a step tells its job, and
-//! whether it failed, counts once it was waited for, in the order of the waits, as on GitHub.
+//! whether it failed, counts once it was waited for, in the order of the waits, as on GitHub. One that is
+//! skipped, or whose `env` or `if` has no value, never gets there, and counts at once.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -104,7 +105,7 @@ impl<'a> Background<'a> {
     ) {
         let place = Place { index, path: vec![index as usize] };
         // One that is skipped, or cannot begin, is so for the next step already.
-        let (started_ms, decided) = (job.now_ms(), self.beside(job.decide(step)).await);
+        let (started_ms, decided) = (job.now_ms(), self.beside(job.decide(step, false)).await);
         if !decided.runs() {
             let turn = Box::pin(job.follow(&place, step, decided, host)).await;
             job.count(step, &turn.end);
@@ -185,7 +186,10 @@ impl<'a> Background<'a> {
             let started_ms = job.now_ms();
             let turn = match ends.is_cancelled() {
                 true => job.unbegun(step),
-                false => Box::pin(job.turn(&place, step, &mut host)).await,
+                false => {
+                    let decided = job.decide(step, true).await;
+                    Box::pin(job.follow(&place, step, decided, &mut host)).await
+                }
             };
             let done = v1::step_progress::Status::Done;
             let conclusion = as_kept(turn.conclusion, ends.is_cancelled());

@@ -91,13 +91,14 @@ impl Job<'_> {
         step: &StepSpec,
         host: &mut Host<'_>,
     ) -> Turn {
-        let decided = self.decide(step).await;
+        let decided = self.decide(step, false).await;
         self.follow(place, step, decided, host).await
     }
 
-    /// Asks whether the step runs, and with what.
-    pub(super) async fn decide<'s>(&mut self, step: &'s StepSpec) -> Decided<'s> {
+    /// Asks whether the step runs, and with what. `was_to_run`: its `if` has said so, which stands but for a cancel.
+    pub(super) async fn decide<'s>(&mut self, step: &'s StepSpec, was_to_run: bool) -> Decided<'s> {
         self.notice_cancel();
+        let runs = was_to_run && self.state.scope.status != Status::Cancelled;
         self.state
             .evaluate(|state| {
                 let given = given(state, step);
@@ -112,6 +113,7 @@ impl Job<'_> {
                     {
                         Ok(Ok(None))
                     }
+                    Ok(given) if runs => Ok(Ok(Some(given))),
                     given => given.map(|given| decide(state, given)),
                 };
                 let limited =

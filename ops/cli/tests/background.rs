@@ -224,3 +224,16 @@ fn a_step_that_does_not_begin_has_its_end_before_the_next_one() {
 ");
     said.ended(1).said("a | it was skipped").said("step 5 Deploy … skipped");
 }
+
+/// It has its turn only behind ten others, which end once the file is there.
+#[test]
+fn a_step_runs_by_what_its_if_said_before_the_next_one() {
+    let others = "      - {background: true, run: 'flock ../gate true'}\n".repeat(10);
+    let said = run(&format!(
+        "      - run: mkfifo ../held ../open; flock ../gate sh -c 'echo >../held; cat ../open' >/dev/null 2>&1 & cat ../held
+{others}      - {{background: true, if: \"hashFiles('f') == ''\", run: echo it runs}}
+      - run: echo 1 >f; echo >../open
+"
+    ));
+    said.ended(0).said("a | it runs");
+}
