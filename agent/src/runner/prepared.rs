@@ -220,7 +220,11 @@ impl Job<'_> {
     ) -> Result<Repository, NotHad> {
         let RemoteAction { owner, repo, reference, .. } = action;
         let files = self.files_of(action, host).await?;
-        let inside = Path::new(owner).join(repo).join(reference);
+        // Not by its commit: on PATH that would be in the keys of cached steps.
+        let inside = match action.is_of_source() {
+            true => PathBuf::from("_source"),
+            false => Path::new(owner).join(repo).join(reference),
+        };
         let workspace = self.state.workspace.clone();
         let store = host.blobs.local().cloned().ok_or_else(|| NotHad::config("no local store"))?;
         let tree = files.summary.root;
@@ -252,7 +256,7 @@ impl Job<'_> {
         action: &RemoteAction,
         host: &Host<'_>,
     ) -> Result<FetchedTree, NotHad> {
-        if workflow::is_of_source(self.state.spec, action) {
+        if action.is_of_source() {
             let gone =
                 |why: String| NotHad::passing(format!("the source tree cannot be had: {why}"));
             let source = self.state.spec.source.parse::<Digest>();
@@ -364,8 +368,8 @@ fn prepare(
         return Err(NotHad::config(format!("`{name}` has no `action.yml`{hint}")));
     };
     let image = IMAGE_FILES.into_iter().find(|file| Path::new(&path).ends_with(file));
-    let file = match &repository {
-        Some(Repository { action: RemoteAction { owner, repo, reference, .. }, .. }) => {
+    let file = match repository.as_ref().map(|it| &it.action).filter(|it| !it.is_of_source()) {
+        Some(RemoteAction { owner, repo, reference, .. }) => {
             format!("{owner}/{repo}@{reference}/{path}")
         }
         None => path,

@@ -36,7 +36,7 @@ pub(super) struct Within {
     pub(super) inputs: Value,
     /// The action's folder, as steps call it.
     pub(super) folder: String,
-    /// What `$/` stands for; none: the workspace.
+    /// What `$/` stands for; none in an action of the workspace, where it is as in the job's own steps.
     pub(super) repository: Option<RemoteAction>,
     /// How the job went when the steps began.
     pub(super) job: Status,

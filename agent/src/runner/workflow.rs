@@ -9,7 +9,7 @@ use steading_proto::v1;
 /// Adds that to the context. Of another repository's the commit is known only where it is written or locked: else the tag
 /// or branch stands for it, by which a checkout finds it, too.
 pub(super) fn named(mut job: Object, spec: &JobSpec, lease: v1::Lease) -> Object {
-    let github = |name: &str| spec.contexts["github"][name].as_str().unwrap_or_default().to_owned();
+    let github = |name: &str| github(spec, name).to_owned();
     let (repository, path, at, sha) = match of_others(spec) {
         Some((it, sha)) => (format!("{}/{}", it.owner, it.repo), it.path, it.reference, sha),
         None => (github("repository"), spec.file.clone(), github("ref"), github("workflow_sha")),
@@ -28,13 +28,8 @@ pub(super) fn repository(spec: &JobSpec) -> Option<RemoteAction> {
     match of_others(spec) {
         _ if spec.hired.is_some() => None,
         Some((it, reference)) => Some(RemoteAction { reference, ..it }),
-        None => Some(source(spec)),
+        None => Some(RemoteAction::source(github(spec, "repository"), github(spec, "sha"))),
     }
-}
-
-/// Whether the action lies in what the run has brought along.
-pub(super) fn is_of_source(spec: &JobSpec, action: &RemoteAction) -> bool {
-    spec.hired.is_none() && RemoteAction { path: action.path.clone(), ..source(spec) } == *action
 }
 
 /// The commits that the action has to be one of. A lock file does not list its own repository, which `$/` means.
@@ -43,15 +38,8 @@ pub(super) fn locked<'a>(spec: &'a JobSpec, action: &RemoteAction) -> Option<&'a
     spec.locked.as_ref().filter(|_| !is_own)
 }
 
-/// What the run's source is called as a repository of actions.
-fn source(spec: &JobSpec) -> RemoteAction {
-    let github = |name: &str| spec.contexts["github"][name].as_str().unwrap_or_default();
-    let named = format!("{}@{}", github("repository"), github("sha")).parse().ok();
-    // A tag of that name is not the source.
-    named.filter(|it: &RemoteAction| it.is_pinned() && it.server.is_empty()).unwrap_or_else(|| {
-        let [server, owner, repo, path] = ["", "local", "source", ""].map(str::to_owned);
-        RemoteAction { server, owner, repo, path, reference: "0".repeat(40) }
-    })
+fn github<'a>(spec: &'a JobSpec, name: &str) -> &'a str {
+    spec.contexts["github"][name].as_str().unwrap_or_default()
 }
 
 /// The job's workflow where it is another repository's, and what stands for its commit.

@@ -118,6 +118,19 @@ impl NativeAction {
 }
 
 impl RemoteAction {
+    /// What `$/` means in a workflow of the run's own source. No text parses to it, and its parts name no folders.
+    pub fn source(repository: &str, commit: &str) -> Self {
+        let (owner, repo) = repository.split_once('/').unwrap_or(("", repository));
+        let [server, owner, repo, path, reference] =
+            ["$", owner, repo, "", commit].map(str::to_owned);
+        Self { server, owner, repo, path, reference }
+    }
+
+    /// Whether it is in that.
+    pub fn is_of_source(&self) -> bool {
+        self.server == "$"
+    }
+
     /// Whether the reference is a whole commit, which nobody can move.
     pub fn is_pinned(&self) -> bool {
         steading_model::is_commit(&self.reference)
@@ -134,6 +147,9 @@ impl RemoteAction {
 impl fmt::Display for RemoteAction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { server, owner, repo, path, reference } = self;
+        if self.is_of_source() {
+            return write!(f, "$/{path}");
+        }
         if !server.is_empty() {
             write!(f, "{server}/")?;
         }

@@ -1,5 +1,6 @@
 //! `uses: $/PATH`: an action of the repository, and the commit, that the workflow is of.
 
+use crate::checkout::git;
 use crate::support::Place;
 use crate::support::forge::{Forge, check_order};
 
@@ -33,7 +34,7 @@ fn it_needs_no_checkout_and_is_not_what_a_step_has_put_into_the_workspace() {
     check_order(&said, &lines.map(|it| format!("| {it}\n")).each_ref().map(String::as_str));
     assert_eq!(said.out.matches("| I am the source\n").count(), 2, "{said}");
 
-    forge.run_job("steps: [uses: $/greeet]").ended(1).said("/greeet@").said("has no `action.yml`");
+    forge.run_job("steps: [uses: $/greeet]").ended(1).said("`$/greeet` has no `action.yml`");
 }
 
 #[test]
@@ -52,6 +53,36 @@ fn in_a_workflow_of_another_repository_it_is_that_ones() {
         &forge.run_pipeline(calling).ended(0),
         &["| I am the library\n", "| I am the caller\n"],
     );
+}
+
+#[test]
+fn it_lies_in_one_folder_whatever_the_commit_and_is_not_what_names_that_commit() {
+    let forge = Forge { place: Place::empty() };
+    let path = ", {shell: sh, run: 'echo in $GITHUB_ACTION_PATH'}";
+    forge.publish("me/web", "v1", &[("greet/action.yml", &says("committed", ""))]);
+    let commit = forge.commit_of("me/web", "v1");
+    forge.place.write("src/greet/action.yml", says("the source", path));
+    let steps = format!("[uses: $/greet, uses: me/web/greet@{commit}]");
+    forge
+        .place
+        .write("src/p.yml", format!("on: push\njobs: {{a: {{runs-on: host, steps: {steps}}}}}"));
+    for words in [
+        &["init", "-q", "src"][..],
+        &["-C", "src", "remote", "add", "origin", "https://forge.example/me/web"],
+    ] {
+        git(&forge.place, words);
+    }
+    let actions = format!("*={}", forge.place.path().join("forge").display());
+    let said = forge.place.run(&[
+        "run",
+        "src/p.yml",
+        "--verbose",
+        "--sha",
+        &commit,
+        "--actions",
+        &actions,
+    ]);
+    check_order(&said.ended(0), &["| I am the source\n", "/_source/greet\n", "| I am committed\n"]);
 }
 
 fn says(who: &str, more: &str) -> String {
