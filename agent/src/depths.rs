@@ -7,10 +7,12 @@ use steading_pipeline::Pipeline;
 use steading_pipeline::action::{ActionReference, NativeAction};
 use steading_pipeline::job::{StepKind, Text};
 
+use crate::runner::METADATA;
+
 /// Most actions of the source that are read; a checkout in a further one fetches what it lacks.
 const ACTIONS_MAX: usize = 256;
 
-/// What a computed depth mostly comes to, and how many numbers of its expression are taken besides.
+/// What a computed depth mostly comes to, and how many numbers of its expression, or of an action's file, are taken besides.
 const USUAL: [u32; 3] = [0, 1, 2];
 const NUMBERS_MAX: usize = 4;
 
@@ -29,7 +31,15 @@ pub fn asked_history(pipeline: &Pipeline, text_of: &dyn Fn(&str) -> Option<Vec<u
             Ok(ActionReference::Native { action: NativeAction::Checkout, .. }) => {
                 depths.extend(possible(value("fetch-depth"), value("fetch-tags")));
             }
-            other => used.extend(other),
+            other => {
+                used.extend(other);
+                // It may pass that on.
+                depths.extend(
+                    value("fetch-depth")
+                        .iter()
+                        .flat_map(|it| possible(Some(it), value("fetch-tags"))),
+                );
+            }
         }
         submodules |= value("submodules").is_some_and(|it| it != "false");
     }
@@ -61,8 +71,7 @@ fn texts_of(
     text_of: &dyn Fn(&str) -> Option<Vec<u8>>,
 ) -> impl Iterator<Item = String> {
     let folder = if folder.is_empty() { "." } else { folder };
-    let names = ["action.yml", "action.yaml"].into_iter();
-    let texts = names.filter_map(move |name| text_of(&format!("{folder}/{name}")));
+    let texts = METADATA.into_iter().filter_map(move |name| text_of(&format!("{folder}/{name}")));
     texts.map(|text| String::from_utf8_lossy(&text).into_owned())
 }
 
@@ -77,9 +86,13 @@ fn depths_named_in(text: &str) -> BTreeSet<Depth> {
     if !text.contains("actions/checkout@") {
         return BTreeSet::new();
     }
-    let tags = values(text, "fetch-tags:").last();
-    let named = values(text, "fetch-depth:").map(Some).chain([None]);
-    named.flat_map(|commits| possible(commits, tags)).collect()
+    let named =
+        |key| BTreeSet::from_iter(values(text, key).take(NUMBERS_MAX).map(Some).chain([None]));
+    let (commits, tags) = (named("fetch-depth:"), named("fetch-tags:"));
+    commits
+        .iter()
+        .flat_map(|commits| tags.iter().flat_map(|tags| possible(*commits, *tags)))
+        .collect()
 }
 
 /// What a checkout with these inputs may want.
@@ -121,6 +134,7 @@ mod tests {
         let action =
             "runs:\n  steps:\n    - uses: actions/checkout@v4\n      with: {fetch-depth: 3}\n";
         assert_eq!(short(depths_named_in(action)), "1 3");
+        assert_eq!(short(depths_named_in(&format!("{action}fetch-tags: true"))), "1 1t 3 3t");
         assert_eq!(short(depths_named_in("fetch-depth: 3")), "");
     }
 

@@ -45,9 +45,15 @@ fn a_checkout_within_an_action_of_others_fetches_the_history_of_a_commit_that_is
     // Jobs are to see the forge, in the machine's `/tmp`.
     let more = ["--actions", &format!("*={}", at("")), "--host-env"];
     run(&place, "- uses: acme/setup@main", &more).said("commits=4 tags=[v1.0]");
+    // The run's own tag stays at its commit, where origin has it elsewhere.
+    let steps = "- uses: acme/setup@main\n- run: test \"$(git tag --points-at HEAD)\" = v1.0";
+    run(&place, steps, &[&more[..], &["--ref", "refs/tags/v1.0"]].concat()).said("commits=4");
     commit(&place, "not pushed");
     let said = run(&place, "- uses: acme/setup@main", &more);
-    said.said("commits=1 tags=[]").said("has less history than `fetch-depth: 0` asks for");
+    said.said("commits=1 tags=[]").said("has less history, or fewer tags, than it asks for");
+    // What it is told by the workflow comes along.
+    let told = "- {uses: acme/setup@main, with: {fetch-depth: 0}}";
+    run(&place, told, &more).said("commits=5 tags=[v1.0]");
 }
 
 fn of_four_commits() -> Place {

@@ -168,7 +168,8 @@ async fn put(
         ));
     }
     let is_lacking = laid.is_some_and(|laid| lacks(laid, depth));
-    if laid.is_some_and(|laid| laid != depth) && !is_lacking {
+    // What an action asks for is not the workflow's to write.
+    if laid.is_some_and(|laid| laid != depth) && !is_lacking && state.scope.within.is_none() {
         output.warning(&format!(
             "the checkout has more history than `fetch-depth: {}`: write that as a number into the workflow's own file",
             depth.commits

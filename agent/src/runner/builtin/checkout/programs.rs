@@ -245,18 +245,26 @@ impl Git<'_, '_> {
         arguments.extend(["--no-recurse-submodules", &depth, "origin", commit.trim()]);
         arguments
             .extend((commits == 0).then_some(BRANCHES).into_iter().chain(tags.then_some(TAGS)));
-        let fetched = self.run(&arguments).await;
+        // The run's own branch or tag may be elsewhere there.
+        let own = self.checkout.named.replacen("refs/heads/", "refs/remotes/origin/", 1);
+        let was = self.ask(&["rev-parse", "--quiet", "--verify", &own]).await.ok();
+        // A person hears of it at once, and works on without a network.
+        let insists = self.host.library.is_patient() && !self.checkout.is_nowhere;
+        let fetched =
+            if insists { self.try_again(&arguments).await } else { self.run(&arguments).await };
         if fetched.as_ref().is_err_and(refused) {
-            self.output.warning(&format!(
-                "the checkout has less history than `fetch-depth: {commits}` asks for, and git cannot fetch it: \
-                 write its inputs into a checkout of the workflow's own file, so that it comes along with the run"
-            ));
-            return Ok(());
+            self.output.warning(
+                "the checkout has less history, or fewer tags, than it asks for, and git cannot fetch them: \
+                 write its inputs into a checkout of the workflow's own file, so that they come along with the run",
+            );
+            // Only a commit that origin lacks is an excuse.
+            let is_away =
+                insists && self.ask(&["ls-remote", "--quiet", "origin", "HEAD"]).await.is_err();
+            return if is_away { fetched } else { Ok(()) };
         }
         fetched?;
-        // The branch may have moved on.
-        let Some(branch) = self.checkout.named.strip_prefix("refs/heads/") else { return Ok(()) };
-        self.run(&["update-ref", &format!("refs/remotes/origin/{branch}"), "HEAD"]).await
+        let Some(was) = was.filter(|_| own.starts_with("refs/")) else { return Ok(()) };
+        self.run(&["update-ref", &own, was.trim()]).await
     }
 
     /// Of a branch, or else a tag.
