@@ -215,7 +215,9 @@ fn times(cases: &[TestCase]) -> HashMap<String, u64> {
     // A test of Go has the time of its subtests in its own, unless they run in parallel.
     let mut own = medians.clone();
     for ((suite, name, file), us) in &medians {
-        let parent = name.rsplit_once('/').and_then(|(it, _)| own.get_mut(&(*suite, it, *file)));
+        let above = name.rmatch_indices('/').map(|(at, _)| (*suite, &name[..at], *file));
+        let parent =
+            above.into_iter().find(|it| medians.contains_key(it)).and_then(|it| own.get_mut(&it));
         parent.into_iter().for_each(|it| *it = it.saturating_sub(*us));
     }
     let mut times = HashMap::new();
@@ -256,7 +258,8 @@ mod tests {
             us,
             ..TestCase::default()
         };
-        let all = [("TestA", 10), ("TestA/x", 4), ("TestA/y", 5), ("TestB", 0), ("TestB/x", 7)];
+        let all =
+            [("TestA", 10), ("TestA/x", 4), ("TestA/GET /y", 5), ("TestB", 0), ("TestB/x", 7)];
         let times = times(&all.map(case));
         assert_eq!(["TestA", "TestB", "TestA.x", "shop"].map(|it| times[it]), [10, 7, 4, 17]);
     }
