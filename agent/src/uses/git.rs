@@ -2,6 +2,7 @@
 //! files are written, and neither hooks nor configuration come with a fetch.
 
 use std::fmt;
+use std::fs::File;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -9,6 +10,7 @@ use std::time::Duration;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use percent_encoding::percent_decode_str;
+use steading_base::blocking;
 use steading_pipeline::LOCK_FILE;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::process::Command;
@@ -130,9 +132,31 @@ pub(super) async fn take(
 ) -> Result<(), GitError> {
     fetch(place, commit, scratch).await?;
     git(Some(scratch), None, &["read-tree", commit]).await?;
+    if text_if_any(commit, scratch, ".gitattributes").await?.contains("export-subst") {
+        return export(place, commit, scratch, files).await;
+    }
     let files = format!("--work-tree={}", files.display());
     git(Some(scratch), None, &[&files, "checkout-index", "--all", "--force"]).await?;
     Ok(())
+}
+
+/// The same as a forge's archive has them, which GitHub's runner takes: `psf/black` reads its release from what `git describe`
+/// has written into one, and that wants all history.
+async fn export(
+    place: &Remote,
+    commit: &str,
+    scratch: &Path,
+    files: &Path,
+) -> Result<(), GitError> {
+    let all = ["fetch", "--quiet", "--tags", "--depth=2147483647", "--", &place.url, commit];
+    git(Some(scratch), Some(place), &all).await?;
+    let (archive, files) = (scratch.join("files.tar"), files.to_owned());
+    let output = format!("--output={}", archive.display());
+    git(Some(scratch), None, &["-c", "tar.umask=022", "archive", "--format=tar", &output, commit])
+        .await?;
+    let unpacked = blocking(move || tar::Archive::new(File::open(archive)?).unpack(files)).await;
+    let unpacked = unpacked.map_err(std::io::Error::other).flatten();
+    unpacked.map_err(|error| GitError::Passing(format!("its archive cannot be unpacked: {error}")))
 }
 
 /// The text of a file as it is in a commit. `scratch` is an empty folder. A lock file that is not there is empty.
@@ -143,11 +167,19 @@ pub(super) async fn text_of(
     file: &str,
 ) -> Result<String, GitError> {
     fetch(place, commit, scratch).await?;
-    if file == LOCK_FILE
-        && git(Some(scratch), None, &["ls-tree", commit, "--", file]).await?.is_empty()
-    {
-        return Ok(String::new());
+    if file == LOCK_FILE {
+        text_if_any(commit, scratch, file).await
+    } else {
+        text(commit, scratch, file).await
     }
+}
+
+async fn text_if_any(commit: &str, scratch: &Path, file: &str) -> Result<String, GitError> {
+    let listed = git(Some(scratch), None, &["ls-tree", commit, "--", file]).await?;
+    if listed.contains(" blob ") { text(commit, scratch, file).await } else { Ok(String::new()) }
+}
+
+async fn text(commit: &str, scratch: &Path, file: &str) -> Result<String, GitError> {
     git(Some(scratch), None, &["cat-file", "blob", &format!("{commit}:{file}")]).await
 }
 

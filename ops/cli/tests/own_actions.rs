@@ -1,4 +1,4 @@
-//! `uses: $/PATH`: an action of the repository, and the commit, that the workflow is of.
+//! Which files an action has: of `uses: $/PATH` those of the repository, and the commit, that the workflow is of.
 
 use crate::checkout::git;
 use crate::support::Place;
@@ -83,6 +83,23 @@ fn it_lies_in_one_folder_whatever_the_commit_and_is_not_what_names_that_commit()
         &actions,
     ]);
     check_order(&said.ended(0), &["| I am the source\n", "/_source/greet\n", "| I am committed\n"]);
+}
+
+#[test]
+fn an_action_knows_its_release_by_what_an_archive_writes_into_it() {
+    let forge = Forge { place: Place::empty() };
+    let action = says("here", ", {shell: sh, run: 'cat $GITHUB_ACTION_PATH/release'}");
+    let files = [
+        ("action.yml", &*action),
+        (".gitattributes", "release export-subst\n"),
+        ("release", "of $Format:%(describe:tags)$.\n"),
+    ];
+    forge.publish("me/lint", "26.5.1", &files);
+    forge.publish("me/lint", "later", &[("more", "")]);
+    let later = forge.commit_of("me/lint", "later");
+    git(&forge.place, &["-C", "forge/me/lint", "tag", "--delete", "later"]);
+    let said = forge.run_job(&format!("steps: [uses: me/lint@26.5.1, uses: me/lint@{later}]"));
+    check_order(&said.ended(0), &["| of 26.5.1.\n", "| of 26.5.1-1-g"]);
 }
 
 fn says(who: &str, more: &str) -> String {
