@@ -45,8 +45,8 @@ pub fn asked_history(pipeline: &Pipeline, text_of: &dyn Fn(&str) -> Option<Vec<u
     }
     let mut read = BTreeSet::new();
     while let Some(action) = used.pop() {
-        // What is not read here may be the one that checks out: `$/` of another repository's workflow, too.
-        if matches!(action, ActionReference::Remote(_) | ActionReference::SameRepository { .. }) {
+        // What is not read here may be the one that checks out: one of others, or one that a step writes.
+        if !matches!(action, ActionReference::Native { .. } | ActionReference::Docker { .. }) {
             depths.insert(Depth::COMMIT);
         }
         match action {

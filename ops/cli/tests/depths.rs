@@ -31,6 +31,8 @@ fn a_checkout_within_actions_of_the_source_has_its_history() {
     for steps in ["- uses: actions/checkout@v6\n- uses: ./outer", "- uses: $/inner"] {
         run(&place, steps, &[]).said("commits=4 tags=[v1.0]");
     }
+    let written = "echo 'runs: {using: composite, steps: [uses: actions/checkout@v6]}' >action.yml";
+    run(&place, &format!("- run: \"{written}\"\n- uses: ./"), &[]).said("commits=1 tags=[]");
 }
 
 #[test]
