@@ -1,9 +1,10 @@
-//! What GitHub has added to its workflows since 2025.
+//! What GitHub has added to its workflows since 2025, and to its checkout.
 
 use std::collections::BTreeSet;
 
 use serde_json::json;
 
+use crate::checkout::{git, pipeline, repository};
 use crate::support::Place;
 
 #[test]
@@ -23,6 +24,23 @@ jobs:
     let numbers =
         said.out.lines().filter_map(|it| it.split_once("| number ")?.1.parse::<u64>().ok());
     assert_eq!(BTreeSet::from_iter(numbers).len(), 2, "{said}");
+}
+
+#[test]
+fn a_checkouts_settings_are_plain_and_have_no_token_where_that_wish_comes_to_nothing() {
+    let place = repository();
+    git(&place, &["remote", "add", "origin", "https://forge.example/acme/web"]);
+    for (with, has_token) in [("", true), ("persist-credentials: '${{ vars.NONE }}'", false)] {
+        let steps = format!(
+            "- {{uses: actions/checkout@v7, with: {{{with}}}}}\n- run: cat .git/config; git config --list"
+        );
+        place.write("p.yml", pipeline(&steps));
+        let said =
+            place.run(&["run", "p.yml", "--verbose", "--secret", "GITHUB_TOKEN=a-token"]).ended(0);
+        let said =
+            said.said("url = https://forge.example/acme/web\n").said("merge = refs/heads/main\n");
+        assert_eq!(said.out.contains(".extraheader="), has_token, "{said}");
+    }
 }
 
 #[test]

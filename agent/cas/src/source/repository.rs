@@ -186,17 +186,23 @@ fn config(head: &Head<'_>, branch: Option<&str>) -> String {
     };
     let branch = branch.map(|branch| {
         let section = branch.replace('"', "\\\"");
-        let merge = quoted(&format!("refs/heads/{branch}"));
+        let merge = as_git_writes(&format!("refs/heads/{branch}"));
         format!("[branch \"{section}\"]\n\tremote = origin\n\tmerge = {merge}\n")
     });
     format!(
         "[core]\n\trepositoryformatversion = {version}\n\tfilemode = true\n\tbare = false\n\
          \tlogallrefupdates = true\n{format}[remote \"origin\"]\n\turl = {}\n\
          \tfetch = +refs/heads/*:refs/remotes/origin/*\n[gc]\n\tauto = 0\n{}{}",
-        quoted(head.url),
+        as_git_writes(head.url),
         branch.unwrap_or_default(),
         head.config,
     )
+}
+
+/// In quotes only where it may need them: `npm init` reads the file itself, and keeps them.
+fn as_git_writes(value: &str) -> String {
+    let is_plain = |c: char| !c.is_whitespace() && !c.is_control() && !"#;\"\\".contains(c);
+    if value.chars().all(is_plain) { value.to_owned() } else { quoted(value) }
 }
 
 /// A value of git's configuration.

@@ -136,7 +136,12 @@ impl Checkout {
             url: known.unwrap_or_else(|| format!("{server}/{repository}")),
             is_nowhere,
             token,
-            persist_credentials: flag(with, "persist-credentials", true),
+            // One that is empty means no, unlike the others.
+            persist_credentials: flag(
+                with,
+                "persist-credentials",
+                !with.contains_key("persist-credentials"),
+            ),
             filter: input(with, "filter").map(str::to_owned),
             sparse: sparse
                 .lines()
