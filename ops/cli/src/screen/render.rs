@@ -35,7 +35,12 @@ pub fn step_line(job: &str, step: &v1::StepProgress) -> String {
         None => waits(step).unwrap_or("ended"),
     };
     let took = if end == "skipped" { "" } else { took.as_str() };
-    let cached = if step.cached { "(cached)" } else { "" };
+    // No failure is kept: it is that of a job which this one has waited for.
+    let cached = match step.cached {
+        true if end.starts_with("failed") => "(as in another job)",
+        true => "(cached)",
+        false => "",
+    };
     let words = [end, took, cached].into_iter().filter(|word| !word.is_empty());
     let words: Vec<&str> = words.collect();
     format!("{}  {} … {}", clean(job), called(step.index, &step.name), words.join(" "))
@@ -305,6 +310,7 @@ mod tests {
             (v1::Conclusion::Success, false, 1_250, "b  step 2 Link … ok 1.2s"),
             (v1::Conclusion::Success, true, 3, "b  step 2 Link … ok 3ms (cached)"),
             (v1::Conclusion::Failure, false, 3, "b  step 2 Link … failed 3ms"),
+            (v1::Conclusion::Failure, true, 3, "b  step 2 Link … failed 3ms (as in another job)"),
             (v1::Conclusion::Skipped, false, 0, "b  step 2 Link … skipped"),
         ];
         for (conclusion, cached, took, want) in table {
