@@ -9,7 +9,7 @@ use steading_cas::FetchedTree;
 use steading_cas::tree::{self, Materialize, materialize_in};
 use steading_model::{Digest, DigestFunction};
 use steading_pipeline::action::{Action, ActionReference, RemoteAction, Runs, parse_action};
-use steading_pipeline::job::{StepKind, StepSpec};
+use steading_pipeline::job::{JobSpec, StepKind, StepSpec};
 use steading_pipeline::{action_of_forge, is_yaml};
 
 use super::scope::DEPTH_MAX;
@@ -68,7 +68,7 @@ impl Job<'_> {
     /// Brings the actions that the job's steps name, and those that these name.
     pub(super) async fn fetch_actions(&mut self, host: &mut Host<'_>) -> Result<(), NotHad> {
         let own = workflow::repository(self.state.spec);
-        let mut level = remote_of(&self.state.spec.steps, own.as_ref());
+        let mut level = remote_of(self.state.spec, &self.state.spec.steps, own.as_ref());
         for _ in 0..DEPTH_MAX {
             let mut below = Vec::new();
             for action in std::mem::take(&mut level) {
@@ -77,7 +77,7 @@ impl Job<'_> {
                 }
                 let prepared = self.fetch(&action, host).await?;
                 if let Runs::Composite { steps } = &prepared.metadata.runs {
-                    below.extend(remote_of(steps, Some(&action)));
+                    below.extend(remote_of(self.state.spec, steps, Some(&action)));
                 }
             }
             level = below;
@@ -95,7 +95,7 @@ impl Job<'_> {
                 Runs::Node(stages) | Runs::Docker(_, stages) => stages.pre.is_some(),
                 Runs::Composite { steps } => {
                     let repository = action.repository.as_ref().map(|known| &known.action);
-                    let inner = remote_of(steps, repository);
+                    let inner = remote_of(self.state.spec, steps, repository);
                     inner.iter().any(|inner| self.with_pre.contains(&inner.to_string()))
                 }
             };
@@ -142,11 +142,9 @@ impl Job<'_> {
         let within = self.state.scope.within.as_ref();
         let repository = within.and_then(|within| within.repository.clone());
         let repository = repository.or_else(|| workflow::repository(self.state.spec));
-        match (reference, repository) {
-            (ActionReference::Remote(action), _) => self.fetch(action, host).await,
-            (ActionReference::SameRepository { path }, Some(repository)) => {
-                self.fetch(&RemoteAction { path: path.clone(), ..repository }, host).await
-            }
+        match (reference, workflow::meant(self.state.spec, reference, repository.as_ref())) {
+            (_, Some(action)) => self.fetch(&action, host).await,
+            (ActionReference::Remote(action), None) => self.fetch(action, host).await,
             (ActionReference::Local { path } | ActionReference::SameRepository { path }, _) => {
                 self.local(path).await
             }
@@ -329,25 +327,25 @@ impl Job<'_> {
         step: &StepSpec,
         repository: Option<&RemoteAction>,
     ) -> Option<Arc<Prepared>> {
-        let [action] = &remote_of(std::slice::from_ref(step), repository)[..] else { return None };
+        let [action] = &remote_of(self.state.spec, std::slice::from_ref(step), repository)[..]
+        else {
+            return None;
+        };
         self.actions.get(&action.to_string()).cloned()
     }
 }
 
 /// Actions of repositories that the steps name.
-fn remote_of(steps: &[StepSpec], repository: Option<&RemoteAction>) -> Vec<RemoteAction> {
+fn remote_of(
+    spec: &JobSpec,
+    steps: &[StepSpec],
+    repository: Option<&RemoteAction>,
+) -> Vec<RemoteAction> {
     let named = steps.iter().filter_map(|step| match &step.kind {
         StepKind::Uses { action, .. } => action.parse().ok(),
         _ => None,
     });
-    let remote = named.filter_map(|reference| match (reference, repository) {
-        (ActionReference::Remote(action), _) => Some(action),
-        (ActionReference::SameRepository { path }, Some(repository)) => {
-            Some(RemoteAction { path, ..repository.clone() })
-        }
-        _ => None,
-    });
-    remote.collect()
+    named.filter_map(|reference| workflow::meant(spec, &reference, repository)).collect()
 }
 
 fn prepare(

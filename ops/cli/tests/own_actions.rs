@@ -102,28 +102,47 @@ fn an_action_knows_its_release_by_what_an_archive_writes_into_it() {
     check_order(&said.ended(0), &["| of 26.5.1.\n", "| of 26.5.1-1-g"]);
 }
 
-fn says(who: &str, more: &str) -> String {
-    format!("runs: {{using: composite, steps: [{{shell: sh, run: echo I am {who}}}{more}]}}")
-}
-
 #[test]
 fn a_workflow_of_another_repository_runs_what_that_ones_lock_file_says() {
     let forge = Forge { place: Place::empty() };
-    forge.publish("me/tool", "v1", &[("action.yml", &says("locked", ""))]);
-    let commit = forge.commit_of("me/tool", "v1");
-    forge.publish("me/tool", "v1", &[("action.yml", &says("moved", ""))]);
-    let file = ".github/workflows/shared.yml";
-    let lock = format!(
-        "workflows: {{{file}: [me/tool@v1]}}\ndependencies: {{me/tool@v1: {{commit: sha1-{commit}}}}}"
+    let [tool, own] = ["tool", "library"].map(|name| {
+        let repository = format!("me/{name}");
+        forge.publish(
+            &repository,
+            "v1",
+            &[("action.yml", &says(&format!("the locked {name}"), ""))],
+        );
+        let commit = forge.commit_of(&repository, "v1");
+        forge.publish(
+            &repository,
+            "v1",
+            &[("action.yml", &says(&format!("the moved {name}"), ""))],
+        );
+        format!("{repository}@v1: {{commit: sha1-{commit}}}")
+    });
+    let (file, calling) = (
+        ".github/workflows/shared.yml",
+        "on: push\njobs: {a: {uses: me/library/.github/workflows/shared.yml@v1}}",
     );
-    let called =
-        "on: workflow_call\njobs: {b: {runs-on: host, steps: [uses: me/tool@v1, uses: $/greet]}}";
-    let files = [
-        (file, called),
-        (".github/workflows/actions.lock", &lock),
-        ("greet/action.yml", &says("its own", "")),
-    ];
-    forge.publish("me/library", "v1", &files);
-    let calling = format!("on: push\njobs: {{a: {{uses: me/library/{file}@v1}}}}");
-    check_order(&forge.run_pipeline(&calling).ended(0), &["| I am locked\n", "| I am its own\n"]);
+    let steps = "[uses: me/tool@v1, uses: me/library@v1, uses: $/]";
+    let called = format!("on: workflow_call\njobs: {{b: {{runs-on: host, steps: {steps}}}}}");
+    let run = |lock: &str| {
+        forge.publish(
+            "me/library",
+            "v1",
+            &[(file, &called), (".github/workflows/actions.lock", lock)],
+        );
+        forge.run_pipeline(calling)
+    };
+    let said = run(&format!("workflows: {{{file}: []}}\ndependencies: {{{tool}, {own}}}")).ended(0);
+    check_order(
+        &said,
+        &["| I am the locked tool\n", "| I am the locked library\n", "| I am the moved library\n"],
+    );
+    // As git tells of a link.
+    run("../../elsewhere.lock").ended(2).said("it is no mapping");
+}
+
+fn says(who: &str, more: &str) -> String {
+    format!("runs: {{using: composite, steps: [{{shell: sh, run: echo I am {who}}}{more}]}}")
 }

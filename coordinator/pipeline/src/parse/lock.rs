@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use super::reader::diagnostic;
-use super::yaml::Place;
+use super::yaml::{Kind, Place};
 use super::{Called, decode, tree};
 use crate::Diagnostic;
 use crate::uses::{Locked, RemoteAction, is_yaml};
@@ -50,6 +50,9 @@ impl Lock {
             let hint = Some("write the file anew with the program that made it".to_owned());
             vec![diagnostic(file, place, message, hint, false)]
         };
+        if !matches!(root.kind, Kind::Mapping(_)) {
+            return Err(wrong(root.place, "it is no mapping: a link is not followed".to_owned()));
+        }
         let members = |name: &str| root.member(name).map(|node| node.members()).unwrap_or_default();
         let workflows = members("workflows").iter().filter_map(|(file, _)| file.text()).collect();
         let mut commits = Locked::new();
