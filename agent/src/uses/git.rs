@@ -23,7 +23,8 @@ const REFERENCES_BYTES_MAX: u64 = 1 << 20;
 const ERRORS_BYTES_MAX: u64 = 64 << 10;
 
 /// What git says where another try gives the same, in its own words.
-const SETTLED: [&str; 11] = [
+const SETTLED: [&str; 12] = [
+    "unadvertised object",
     "error: 410",
     "error: 451",
     "is not a git command",
@@ -253,7 +254,7 @@ async fn git(
     }
     let last = errors.lines().filter(|line| !line.trim().is_empty()).take(3);
     let message = format!("{}: {}", what(), last.collect::<Vec<_>>().join("; "));
-    Err(match is_settled(&message) || says(&message, &REFUSED) {
+    Err(match stays(&message) {
         true => GitError::Settled(message),
         false => GitError::Passing(message),
     })
@@ -262,6 +263,11 @@ async fn git(
 /// Whether another try gives the same, with whatever token, by what git said.
 pub(crate) fn is_settled(said: &str) -> bool {
     says(said, &SETTLED)
+}
+
+/// Likewise with this one.
+pub(crate) fn stays(said: &str) -> bool {
+    is_settled(said) || says(said, &REFUSED)
 }
 
 fn says(said: &str, any: &[&str]) -> bool {

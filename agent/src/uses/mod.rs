@@ -22,8 +22,8 @@ use tokio::sync::{Mutex, OnceCell};
 
 use crate::backoff::Backoff;
 use crate::workspace::Workspace;
-pub(crate) use git::is_settled;
 use git::{GitError, Remote};
+pub(crate) use git::{is_settled, stays};
 pub use node::find as find_node;
 use pins::Commit;
 pub(crate) use pins::Pins;

@@ -50,6 +50,10 @@ fn a_checkout_within_an_action_of_others_fetches_the_history_of_a_commit_that_is
     // The run's own tag stays at its commit, where origin has it elsewhere.
     let steps = "- uses: acme/setup@main\n- run: test \"$(git tag --points-at HEAD)\" = v1.0";
     run(&place, steps, &[&more[..], &["--ref", "refs/tags/v1.0"]].concat()).said("commits=4");
+    // One that is at that commit keeps its annotation.
+    git(&forge, &["-C", "acme/web", "tag", "--message=two", "v2", "HEAD"]);
+    let steps = "- uses: acme/setup@main\n- run: test \"$(git describe)\" = v2";
+    run(&place, steps, &[&more[..], &["--ref", "refs/tags/v2"]].concat());
     commit(&place, "not pushed");
     let said = run(&place, "- uses: acme/setup@main", &more);
     said.said("commits=1 tags=[]").said("has less history, or fewer tags, than it asks for");

@@ -15,6 +15,7 @@ use super::super::super::state::path_text;
 use super::inputs::{Checkout, Submodules, config};
 use super::token::{self, Include, header};
 use crate::process::{Command, Exit, OutputSink, Stream, SupervisorError};
+use crate::uses::stays;
 
 /// How often a server is asked, and how long it is left alone in between: where a person waits, and on a farm.
 const FETCH_TRIES: u32 = 3;
@@ -23,6 +24,8 @@ const PATIENT_PAUSE: Duration = Duration::from_secs(15);
 
 const BRANCHES: &str = "+refs/heads/*:refs/remotes/origin/*";
 const TAGS: &str = "+refs/tags/*:refs/tags/*";
+
+const BRING: &str = "write its inputs into a checkout of the workflow's own file, so that they come along with the run";
 
 const RENEW: &str = include_str!("renew.sh");
 
@@ -53,7 +56,17 @@ pub(super) async fn run(
     let Work { state, host, given, output, cancel } = work;
     let folder = checkout.folder(state);
     let (user, timeout) = (state.workspace.user(), given.timeout);
-    let git = Git { host, checkout, output, env, folder, user, timeout, cancel };
+    let git = Git {
+        host,
+        checkout,
+        output,
+        env,
+        folder,
+        user,
+        timeout,
+        cancel,
+        complaint: String::new(),
+    };
     let includes = token::keep(state, checkout)?;
     // Meanwhile it is in the environment alone: git-lfs would send both.
     token::write(state, checkout, "")?;
@@ -146,6 +159,8 @@ struct Git<'g, 'h> {
     user: Option<(u32, u32)>,
     timeout: Option<Duration>,
     cancel: &'g CancellationToken,
+    /// Of the last question that failed.
+    complaint: String,
 }
 
 impl Git<'_, '_> {
@@ -245,26 +260,30 @@ impl Git<'_, '_> {
         arguments.extend(["--no-recurse-submodules", &depth, "origin", commit.trim()]);
         arguments
             .extend((commits == 0).then_some(BRANCHES).into_iter().chain(tags.then_some(TAGS)));
-        // The run's own branch or tag may be elsewhere there.
         let own = self.checkout.named.replacen("refs/heads/", "refs/remotes/origin/", 1);
-        let was = self.ask(&["rev-parse", "--quiet", "--verify", &own]).await.ok();
         // A person hears of it at once, and works on without a network.
         let insists = self.host.library.is_patient() && !self.checkout.is_nowhere;
-        let fetched =
-            if insists { self.try_again(&arguments).await } else { self.run(&arguments).await };
-        if fetched.as_ref().is_err_and(refused) {
-            self.output.warning(
-                "the checkout has less history, or fewer tags, than it asks for, and git cannot fetch them: \
-                 write its inputs into a checkout of the workflow's own file, so that they come along with the run",
-            );
-            // Only a commit that origin lacks is an excuse.
-            let is_away =
-                insists && self.ask(&["ls-remote", "--quiet", "origin", "HEAD"]).await.is_err();
-            return if is_away { fetched } else { Ok(()) };
+        for left in (0..FETCH_TRIES).rev() {
+            match self.ask(&arguments).await {
+                Ok(_) => break,
+                Err(end) if !refused(&end) => return Err(end),
+                Err(_) if !insists || stays(&self.complaint) => {
+                    self.output.warning(&format!("the checkout has less history, or fewer tags, than it asks for, and git cannot fetch them: {BRING}"));
+                    return Ok(());
+                }
+                Err(end) if left == 0 => {
+                    return Err(StepEnd { message: format!("{}: {BRING}", end.message), ..end });
+                }
+                Err(_) => self.pause().await,
+            }
         }
-        fetched?;
-        let Some(was) = was.filter(|_| own.starts_with("refs/")) else { return Ok(()) };
-        self.run(&["update-ref", &own, was.trim()]).await
+        // The run's own branch or tag may be elsewhere there.
+        let there = ["for-each-ref", "--format=%(objectname) %(*objectname)", "--", &own];
+        let there = self.ask(&there).await?;
+        if there.is_empty() || there.contains(commit.trim()) || !own.starts_with("refs/") {
+            return Ok(());
+        }
+        self.run(&["update-ref", &own, commit.trim()]).await
     }
 
     /// Of a branch, or else a tag.
@@ -405,6 +424,7 @@ impl Git<'_, '_> {
         let judged = self.judge(arguments, exit);
         if judged.is_err() {
             self.output.write(Stream::Err, &answer.complaint);
+            self.complaint = String::from_utf8_lossy(&answer.complaint).into_owned();
         }
         judged.map(|()| String::from_utf8_lossy(&answer.text).into_owned())
     }
