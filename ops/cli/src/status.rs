@@ -222,7 +222,7 @@ fn problems(
         let name = clean(it);
         format!(
             "secrets of project `{name}` were sealed with a key that is lost, and fail the jobs that read them: \
-             set or remove those that `stead secret list --project {name}` names"
+             set or remove those that `stead secret list --project {name}` names, also with `--environment`"
         )
     }));
     if group.log_ahead_ms > LOG_AHEAD_MS_MAX {
