@@ -264,7 +264,8 @@ impl Library {
         id: String,
         blobs: &Blobs,
     ) -> Result<(Commit, bool), NotHad> {
-        let note = self.note(place, &id);
+        // The number changes with what the files of a commit are.
+        let note = self.note(place, &format!("{id} 2"));
         if let Some(tree) = known(&note, blobs).await {
             return Ok((Commit { id, tree }, false));
         }
