@@ -304,7 +304,7 @@ mod tests {
     #[test]
     fn a_template_says_what_is_wrong_with_it() {
         let (notes, agent) = ("/metadata/annotations", "/template/spec/containers/1");
-        let many: Vec<String> = (0..18).map(|number| number.to_string()).collect();
+        let many: Vec<String> = (0..17).map(|number| number.to_string()).collect();
         for (at, key, value, want) in [
             (notes, "steading.dev/labels", json!(many.join(",")), "1 more than an agent may have"),
             (agent, "args", json!([]), "its agent runs no containers"),
