@@ -12,6 +12,17 @@ use crate::bridges::tool;
 /// The kinds that start something.
 const KINDS: [&str; 4] = ["push", "pull_request", "release", "merge_group"];
 
+/// Of those that start nothing, the ones that say why.
+const OF_STRANGERS: [&str; 7] = [
+    "issue_comment",
+    "workflow_run",
+    "issues",
+    "discussion",
+    "discussion_comment",
+    "fork",
+    "watch",
+];
+
 #[test]
 fn each_of_githubs_payloads_comes_to_what_its_kind_should_and_none_passes_for_another() {
     let Some(file) = tool("STEADING_WEBHOOKS", "webhooks") else { return };
@@ -47,7 +58,7 @@ fn each_of_githubs_payloads_comes_to_what_its_kind_should_and_none_passes_for_an
             ("pull_request", "opened" | "synchronize" | "reopened" | "labeled") => "event",
             ("release", _) if example["release"]["draft"] == true => "its body is not",
             ("pull_request" | "release", _) => "no workflow of the default branch listens",
-            ("issue_comment" | "workflow_run", _) => &format!("`{kind}` gives a stranger's words"),
+            _ if OF_STRANGERS.contains(&kind) => &format!("`{kind}` gives a stranger's words"),
             ("ping", _) => "the hook arrives",
             _ => "events of this kind start nothing",
         };
