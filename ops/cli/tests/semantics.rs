@@ -317,8 +317,8 @@ fn a_step_that_may_fail_says_that_it_did() {
       - run: echo deployed";
     let said = Forge { place: Place::empty() }.run_job(steps).ended(0).said("| deployed");
     let said = said.said("tests … failed (allowed)").said("slow … failed (allowed)");
-    let said = said.said("##[error]Process completed with exit code 7.");
-    said.said("##[error]timed out after 0.01 minutes").said("##[error]killed by SIGKILL");
+    let said = said.said("| error: Process completed with exit code 7.");
+    said.said("| error: timed out after 0.01 minutes").said("| error: killed by SIGKILL");
 }
 
 #[test]

@@ -76,7 +76,7 @@ fn what_a_step_told_that_was_tried_with_a_cache_does_not_count() {
     );
     let said = run(&place).ended(0).said("told yes.").said("it failed").said("at home");
     let said =
-        said.said("##[warning]the result is not kept, and later steps miss something: it writes");
+        said.said("| warning: the result is not kept, and later steps miss something: it writes");
     let counted = |said: &Said| said.out.lines().filter(|line| line.contains("it is none")).count();
     assert_eq!(counted(&said), 1, "the log has it, the list of errors does not: {said}");
     run(&place).ended(0).said("told yes.").said("at home").said("| found");
@@ -177,7 +177,7 @@ print ask($ARGV[0]) ? qq(found $ARGV[0]\n) : qq(skipped\n);";
         x-steading: {cache: {inputs: [web/src], outputs: [out/n]}}
       - run: echo $(stat -c 'mode %a of' out) $(cat out/n)",
     );
-    let warning = "##[warning]the step saw no file at all: its `inputs` are `web/src`";
+    let warning = "| warning: the step saw no file at all: its `inputs` are `web/src`";
     run(&place).ended(0).said(warning).said("a | mode 700 of 2");
     run(&place).ended(0).said(warning).said("a | mode 700 of 2").said("2 cached");
 }

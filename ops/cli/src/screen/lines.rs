@@ -83,10 +83,24 @@ impl Lines {
 }
 
 fn write_line(out: &mut Vec<u8>, prefix: &str, line: &[u8]) {
-    out.extend_from_slice(prefix.as_bytes());
-    out.extend_from_slice(b" | ");
-    out.extend(last_drawn(line));
-    out.push(b'\n');
+    if let Some((word, rest)) = in_words(&last_drawn(line)) {
+        for part in [prefix.as_bytes(), b" | ", word.as_bytes(), rest, b"\n"] {
+            out.extend_from_slice(part);
+        }
+    }
+}
+
+/// The word for the runner's mark that a line begins with, and the rest of it; none where it is only a mark.
+pub(super) fn in_words(line: &[u8]) -> Option<(&'static str, &[u8])> {
+    const WORDS: [(&[u8], &str); 5] = [
+        (b"##[group]", "▸ "),
+        (b"##[error]", "error: "),
+        (b"##[warning]", "warning: "),
+        (b"##[notice]", "notice: "),
+        (b"##[debug]", "debug: "),
+    ];
+    let marked = WORDS.iter().find_map(|(mark, word)| Some((*word, line.strip_prefix(*mark)?)));
+    (line != b"##[endgroup]").then(|| marked.unwrap_or(("", line)))
 }
 
 /// The last `lines_max` lines of what was read, and whether something came before them.
@@ -139,6 +153,17 @@ mod tests {
         let mut lines = Lines::default();
         let drawn = b"10%\r\x1b[2K100%\x1b[?25h\r\r\n\x1b[1;31mred\x1b[0m\n";
         assert_eq!(lines.push("a", 1, 0, drawn), b"a | 100%\na | \x1b[1;31mred\x1b[0m\n");
+    }
+
+    #[test]
+    fn the_runners_marks_are_words_wherever_a_log_is_cut() {
+        let log = b"##[group]Build\n##[warning]old\n##[endgroup]\r\n##[other]a ##[error]b\n";
+        for size in 1..=log.len() {
+            let mut lines = Lines::default();
+            let shown = Vec::from_iter(log.chunks(size).flat_map(|it| lines.push("a", 1, 0, it)));
+            let want = "a | ▸ Build\na | warning: old\na | ##[other]a ##[error]b\n";
+            assert_eq!(String::from_utf8_lossy(&shown), want, "in parts of {size}");
+        }
     }
 
     #[test]

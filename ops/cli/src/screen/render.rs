@@ -7,6 +7,7 @@ use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::job::{Annotation, JobResult, PROCESS_FAILED, StepResult};
 use steading_proto::v1;
 
+use super::lines::in_words;
 use crate::summary::mark;
 use crate::text::{clean, count, duration};
 
@@ -191,7 +192,9 @@ pub fn failed_step(
     let end = format!("{PROCESS_FAILED} {}.\n", step.message);
     let lines = tail.strip_suffix(&end).unwrap_or(tail).lines();
     let lines = lines.filter(|it| is_shown && it.strip_prefix("##[error]") != Some(&step.message));
-    text.extend(lines.filter_map(in_words).map(|line| format!("    {line}\n")));
+    for (word, rest) in lines.filter_map(|line| in_words(line.as_bytes())) {
+        let _ = writeln!(text, "    {word}{}", String::from_utf8_lossy(rest));
+    }
     if !step.undeclared.is_empty() {
         text.push_str("  its output names workspace files that it does not declare as inputs:\n");
         for file in step.undeclared.iter().take(NAMED_MAX) {
@@ -210,18 +213,6 @@ pub fn failed_step(
         _ => writeln!(text, "  whole log: {logs_command}"),
     };
     text
-}
-
-/// A line of a log with the runner's mark in words; none where it is only a mark.
-fn in_words(line: &str) -> Option<String> {
-    match line.strip_prefix("##[").and_then(|it| it.split_once(']')) {
-        Some(("endgroup", "")) => None,
-        Some(("group", name)) => Some(format!("▸ {name}")),
-        Some((level @ ("error" | "warning" | "notice" | "debug"), rest)) => {
-            Some(format!("{level}: {rest}"))
-        }
-        Some(_) | None => Some(line.to_owned()),
-    }
 }
 
 /// Whether these last lines of a log say all that the annotation does.
