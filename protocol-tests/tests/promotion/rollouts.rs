@@ -116,7 +116,8 @@ fn where_it_cannot_know_or_cannot_go_back_it_stops_and_asks_for_people() {
     assert!(words(&shop, "stuck").ends_with("failed returning-0 returning-0 returning-0"));
     assert_eq!((&*proxy.serves("stuck"), &*shop.row("stuck").1), ("bad 10, v1 90", "stuck"));
     let next = promote(&shop, &proxy, "v2", "stuck");
-    shop.until("it waits", || shop.say("ci", &format!("explain {next}")).contains("is stuck"));
+    let why = "is stuck: `stead environment show stuck --project default`";
+    shop.until("it waits", || shop.say("ci", &format!("explain {next} --json")).contains(why));
     shop.refused("root", "status", "a rollout is stuck; see `stead environment show stuck ");
     // What it prints can be run as it is.
     let rollout = shop.json("environment show stuck")["targets"][0]["rollout"].take();

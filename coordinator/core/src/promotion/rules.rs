@@ -236,7 +236,7 @@ impl State {
     fn lacks_of_release(
         &self,
         now: Timestamp,
-        Case { project, request, row, release, .. }: &Case<'_>,
+        Case { project, request, run, row, release, .. }: &Case<'_>,
     ) -> Vec<String> {
         let Some(release) = release else { return Vec::new() };
         let (it, mut lacks) = (&release.definition, Vec::new());
@@ -245,8 +245,8 @@ impl State {
             .and_then(|it| it.rollout.as_ref());
         if let Some(stuck) = rollout.filter(|it| it.standing.phase == Phase::Stuck) {
             lacks.push(format!(
-                "the rollout of request-{} is stuck: `stead environment show {}`",
-                stuck.new.request, request.environment
+                "the rollout of request-{} is stuck: `stead environment show {} --project {}`",
+                stuck.new.request, request.environment, run.definition.request.project
             ));
         }
         for (other, ms) in &row.policy.after {
@@ -332,7 +332,8 @@ impl State {
                 .then(|| format!("it is closed: {}", listed(&policy.closed))),
         );
         lacks.extend(row.emergencies.keys().next().map(|it| {
-            format!("an emergency is not signed off: `stead approve request-{it} --sign-off`")
+            let name = &run.definition.request.project;
+            format!("an emergency is not signed off: `stead approve request-{it} --sign-off --project {name}`")
         }));
         lacks
     }

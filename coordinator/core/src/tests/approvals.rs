@@ -173,7 +173,7 @@ fn an_emergency_goes_at_once_and_the_next_request_waits_until_it_is_signed_off()
          4s admit R2 ship(to=production) trust=trusted by=ci
          5s approve 2 by=ada
          5s approve 2 by=bo           -> nothing
-         5s show wait job-2 agent-1   -> request-2 for `production`: an emergency is not signed off: `stead approve request-1 --sign-off`
+         5s show wait job-2 agent-1   -> request-2 for `production`: an emergency is not signed off: `stead approve request-1 --sign-off --project p`
          6s sign-off 1 by=boss        -> ! `boss` is none of the approvers, who are `ada`, `bo`, `cy`
          6s sign-off 1 by=cy          -> dispatch"
     ));
