@@ -19,13 +19,13 @@ jobs:
   staging:
     needs: build
     runs-on: ubuntu-latest
-    environment: staging
+    environment: {name: staging, url: 'https://staging.example.com/'}
     x-steading: {release: shop}
     steps: [{uses: steading/rollout, with: {shift: 'true'}}]
   production:
     needs: staging
     runs-on: ubuntu-latest
-    environment: production
+    environment: {name: production, url: 'mailto:shop@example.com'}
     x-steading: {release: shop}
     steps: [{uses: steading/rollout, with: {shift: 'true'}}]";
 
@@ -61,4 +61,20 @@ fn an_approver_sees_what_would_go_live_and_says_yes_with_a_button() {
     browser.follow("Releases");
     browser.wait_for_text("live in production, staging");
     check(&mut browser, "releases", &["web", "Releases"]);
+
+    // Where a job has deployed is a link only if that leads into the web.
+    let run = get("/")["list"]["runs"][0]["run_id"].take();
+    for (name, url, links) in [
+        ("staging", "https://staging.example.com/", 1),
+        ("production", "mailto:shop@example.com", 0),
+    ] {
+        let jobs = get(&format!("/runs/{run}"))["timeline"]["run"]["jobs"].take();
+        let job = jobs.as_array().unwrap().iter().find(|it| it["name"] == name).unwrap();
+        browser.open(&format!("{}/runs/{run}/jobs/{}", site.front.url, job["job_id"]));
+        browser.wait_for_text(url);
+        assert_eq!(
+            browser.value(&format!("document.querySelectorAll('a[href=\"{url}\"]').length")),
+            links
+        );
+    }
 }

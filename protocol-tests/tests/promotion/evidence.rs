@@ -172,3 +172,26 @@ fn an_image_has_its_provenance_in_both_forms_and_no_rollout_begins_that_could_no
     shop.refused("ci", &format!("promote {new} live --wait"), "no return could pull");
     assert_eq!(shop.row("live"), (old, "stopped".to_owned()));
 }
+
+#[test]
+fn no_file_of_a_releases_source_stands_in_for_a_workflow_of_another_repository() {
+    const SHARED: &str = "acme/library/.github/workflows/shared.yml";
+    let shop = Shop::start(1, 1);
+    let says = |who: &str| {
+        format!("on: workflow_call\njobs: {{it: {{runs-on: host, steps: [run: echo I am {who}]}}}}")
+    };
+    shop.write(&format!("forge/{SHARED}"), &says("theirs"));
+    shop.commit("forge/acme/library", "shared");
+    shop.write(&format!("source/{SHARED}@main"), &says("the source"));
+    for (name, text) in [("build.yml", BUILD), ("deploy.yml", DEPLOY)] {
+        let calling = format!("{text}\n  shared: {{uses: {SHARED}@main}}");
+        shop.write(&format!("source/.github/workflows/{name}"), &calling);
+    }
+    shop.write("source/version", "v1");
+    shop.commit("source", "v1");
+    let actions = format!("--actions *={}", shop.path("forge").display());
+    shop.say("ci", &format!("submit --wait source/.github/workflows/build.yml {actions}"));
+    shop.environments(&["staging"], "deploy.yml");
+    let log = shop.ends(&shop.order("ci", "promote shop staging"), true);
+    assert!(log.contains("| I am theirs"), "{log}");
+}
