@@ -22,6 +22,9 @@ const GIT_S_MAX: u64 = 300;
 const REFERENCES_BYTES_MAX: u64 = 1 << 20;
 const ERRORS_BYTES_MAX: u64 = 64 << 10;
 
+/// Files are as they lie in the repository, whatever a person's own settings are.
+const SETTINGS: [&str; 3] = ["core.autocrlf=false", "core.hooksPath=/dev/null", "tar.umask=022"];
+
 /// What git says where another try gives the same, in its own words.
 const SETTLED: [&str; 12] = [
     "unadvertised object",
@@ -124,37 +127,44 @@ pub(super) async fn commit_of(place: &Remote, reference: &str) -> Result<String,
     })
 }
 
-/// Writes the files of a commit into `files`, an empty folder. `scratch` is another one.
+/// Writes the files of a commit into `files`, an empty folder. `scratch` is another one. Whether they depend on the
+/// repository's tags as well.
 pub(super) async fn take(
     place: &Remote,
     commit: &str,
     scratch: &Path,
     files: &Path,
-) -> Result<(), GitError> {
+) -> Result<bool, GitError> {
     fetch(place, commit, scratch).await?;
     git(Some(scratch), None, &["read-tree", commit]).await?;
-    if text_if_any(commit, scratch, ".gitattributes").await?.contains("export-subst") {
-        return export(place, commit, scratch, files).await;
+    let is_exported =
+        text_if_any(commit, scratch, ".gitattributes").await?.contains("export-subst");
+    if is_exported && fetch_plain_tags(place, commit, scratch).await? {
+        return export(commit, scratch, files).await.map(|()| true);
     }
     let files = format!("--work-tree={}", files.display());
     git(Some(scratch), None, &[&files, "checkout-index", "--all", "--force"]).await?;
-    Ok(())
+    Ok(is_exported)
+}
+
+/// Fetches all history and tags. Whether those that lead to the commit have only names that may be written into its
+/// files: who can push a tag must not thereby write code into an action that is pinned.
+async fn fetch_plain_tags(place: &Remote, commit: &str, scratch: &Path) -> Result<bool, GitError> {
+    let all = ["fetch", "--quiet", "--tags", "--depth=2147483647", "--", &place.url, commit];
+    git(Some(scratch), Some(place), &all).await?;
+    // An annotated one has a second name within.
+    let list = ["for-each-ref", "--format=%(refname)%(tag)", "--merged", commit];
+    let names = git(Some(scratch), None, &list).await?;
+    let is_plain = |it: u8| it.is_ascii_alphanumeric() || b"._/+-@\n".contains(&it);
+    Ok((names.len() as u64) < REFERENCES_BYTES_MAX && names.bytes().all(is_plain))
 }
 
 /// The same as a forge's archive has them, which GitHub's runner takes: `psf/black` reads its release from what `git describe`
-/// has written into one, and that wants all history.
-async fn export(
-    place: &Remote,
-    commit: &str,
-    scratch: &Path,
-    files: &Path,
-) -> Result<(), GitError> {
-    let all = ["fetch", "--quiet", "--tags", "--depth=2147483647", "--", &place.url, commit];
-    git(Some(scratch), Some(place), &all).await?;
+/// has written into one.
+async fn export(commit: &str, scratch: &Path, files: &Path) -> Result<(), GitError> {
     let (archive, files) = (scratch.join("files.tar"), files.to_owned());
     let output = format!("--output={}", archive.display());
-    git(Some(scratch), None, &["-c", "tar.umask=022", "archive", "--format=tar", &output, commit])
-        .await?;
+    git(Some(scratch), None, &["archive", "--format=tar", &output, commit]).await?;
     let unpacked = blocking(move || tar::Archive::new(File::open(archive)?).unpack(files)).await;
     let unpacked = unpacked.map_err(std::io::Error::other).flatten();
     unpacked.map_err(|error| GitError::Passing(format!("its archive cannot be unpacked: {error}")))
@@ -197,8 +207,7 @@ async fn git(
     arguments: &[&str],
 ) -> Result<String, GitError> {
     let mut command = Command::new("git");
-    // As it lies in the repository, whatever a person's own settings are.
-    command.args(["-c", "core.autocrlf=false", "-c", "core.hooksPath=/dev/null"]);
+    command.args(SETTINGS.into_iter().flat_map(|it| ["-c", it]));
     if let Some(dir) = dir {
         command.arg("--git-dir").arg(dir);
     }
@@ -213,6 +222,8 @@ async fn git(
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .kill_on_drop(true);
+    // An archive may ask gpg of a signature, whatever `gpg.program` says (2.39): not with anybody's keys and settings.
+    command.envs(remote.is_none().then_some(("GNUPGHOME", "/dev/null")));
     if let Some((server, [user, password])) = remote.and_then(|one| one.credentials.as_ref()) {
         let count = std::env::var("GIT_CONFIG_COUNT").ok().and_then(|count| count.parse().ok());
         let at = count.unwrap_or(0_usize);

@@ -208,7 +208,8 @@ impl Library {
             None if action.is_pinned() => (reference.to_lowercase(), None),
             None => self.commit_of(&name, (source, &place), reference).await.map_err(or_astray)?,
         };
-        let (found, fetched) = self.commit(&place, id, blobs).await.map_err(or_astray)?;
+        let (found, fetched) =
+            self.commit(&place, (id, reference), blobs).await.map_err(or_astray)?;
         if !self.settings.patient && !action.is_pinned() {
             self.remember(&self.last_time(&place, reference), &found.id);
         }
@@ -261,24 +262,27 @@ impl Library {
     async fn commit(
         &self,
         place: &Remote,
-        id: String,
+        (id, reference): (String, &str),
         blobs: &Blobs,
     ) -> Result<(Commit, bool), NotHad> {
         // The number changes with what the files of a commit are.
         let note = self.note(place, &format!("{id} 2"));
-        if let Some(tree) = known(&note, blobs).await {
+        // Files that name their release are others once the commit has got the tag that is asked for.
+        let of_release = self.note(place, &format!("{id} 2 {reference}"));
+        let noted = || async { known(&note, blobs).await.or(known(&of_release, blobs).await) };
+        if let Some(tree) = noted().await {
             return Ok((Commit { id, tree }, false));
         }
         let turn = usize::from(blake3::hash(place.to_string().as_bytes()).as_bytes()[0]);
         let _fetching = self.fetching[turn % FETCHES_MAX].lock().await;
         // Whoever was first may have brought it.
-        if let Some(tree) = known(&note, blobs).await {
+        if let Some(tree) = noted().await {
             return Ok((Commit { id, tree }, false));
         }
         // What is taken stays until it is uploaded.
         let blobs = &blobs.keeping();
         let store = blobs.local().cloned().ok_or_else(|| NotHad::config("no local store"))?;
-        let tree = patiently(&place.to_string(), self.settings.patient, || async {
+        let (tree, goes_by_tags) = patiently(&place.to_string(), self.settings.patient, || async {
             let passing = |error: std::io::Error| GitError::Passing(error.to_string());
             // Not among the notes, which may all be forgotten meanwhile.
             let scratch = self.known.with_extension("new");
@@ -286,7 +290,7 @@ impl Library {
             let scratch = tempfile::tempdir_in(&scratch).map_err(passing)?;
             let (objects, files) = (scratch.path().join("git"), scratch.path().join("files"));
             fs::create_dir(&files).map_err(passing)?;
-            git::take(place, &id, &objects, &files).await?;
+            let goes_by_tags = git::take(place, &id, &objects, &files).await?;
             let store = store.clone();
             let taken = blocking(move || {
                 let taken = snapshot_dir(&store, &files, &Patterns::whole_workspace(), None);
@@ -294,12 +298,12 @@ impl Library {
                 taken
             });
             let taken = taken.await.map_err(|error| GitError::Passing(error.to_string()))?;
-            Ok(taken.map_err(|error| GitError::Settled(error.to_string()))?.root)
+            Ok((taken.map_err(|error| GitError::Settled(error.to_string()))?.root, goes_by_tags))
         })
         .await?;
         let upload = blobs.upload_tree(&tree).await;
         upload.map_err(|error| NotHad::passing(format!("`{place}` cannot be kept: {error}")))?;
-        self.remember(&note, &tree.to_string());
+        self.remember(if goes_by_tags { &of_release } else { &note }, &tree.to_string());
         Ok((Commit { id, tree }, true))
     }
 

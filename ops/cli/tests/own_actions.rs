@@ -100,6 +100,12 @@ fn an_action_knows_its_release_by_what_an_archive_writes_into_it() {
     git(&forge.place, &["-C", "forge/me/lint", "tag", "--delete", "later"]);
     let said = forge.run_job(&format!("steps: [uses: me/lint@26.5.1, uses: me/lint@{later}]"));
     check_order(&said.ended(0), &["| of 26.5.1.\n", "| of 26.5.1-1-g"]);
+    // A commit that has run before gets its tag; then another, which is no name to write into a program.
+    let tag = |name| git(&forge.place, &["-C", "forge/me/lint", "tag", name]);
+    tag("26.6.0");
+    forge.run_job("steps: [uses: me/lint@26.6.0]").ended(0).said("| of 26.6.0.\n");
+    let _ = ["26,7", "26.7.0"].map(tag);
+    forge.run_job("steps: [uses: me/lint@26.7.0]").ended(0).said("| of $Format:");
 }
 
 #[test]
