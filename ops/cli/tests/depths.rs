@@ -1,7 +1,10 @@
 //! How much history a checkout has whose `fetch-depth` is not written out in the workflow.
 
+use std::process::Stdio;
+
 use crate::checkout::{commit, git, pipeline, repository};
-use crate::support::{Place, Said};
+use crate::farm::Farm;
+use crate::support::{Place, Said, kept_port, seen_by_jobs, wait_for};
 
 const COUNT: &str = "- run: echo \"commits=$(git rev-list --count HEAD) tags=[$(git tag)]\"";
 const DEEP: &str =
@@ -54,12 +57,41 @@ fn a_checkout_within_an_action_of_others_fetches_the_history_of_a_commit_that_is
     git(&forge, &["-C", "acme/web", "tag", "--message=two", "v2", "HEAD"]);
     let steps = "- uses: acme/setup@main\n- run: test \"$(git describe)\" = v2";
     run(&place, steps, &[&more[..], &["--ref", "refs/tags/v2"]].concat());
+    // So does one that was made anew here.
+    git(&forge, &["-C", "acme/web", "tag", "--force", "--message=old", "v2", "HEAD~"]);
+    git(&place, &["tag", "--message=new", "v2"]);
+    run(&place, steps, &[&more[..], &["--ref", "refs/tags/v2"]].concat());
+    git(&place, &["tag", "--delete", "v2"]);
     commit(&place, "not pushed");
     let said = run(&place, "- uses: acme/setup@main", &more);
     said.said("commits=1 tags=[]").said("has less history, or fewer tags, than it asks for");
     // What it is told by the workflow comes along.
     let told = "- {uses: acme/setup@main, with: {fetch-depth: 0}}";
     run(&place, told, &more).said("commits=5 tags=[v1.0]");
+}
+
+#[test]
+fn a_farm_waits_for_a_forge_that_is_away_and_not_for_one_that_lacks_the_commit() {
+    let (farm, place, forge) = (Farm::start(), of_four_commits(), seen_by_jobs());
+    let steps = format!("- run: \"echo '{DEEP}' >action.yml\"\n- uses: ./\n{COUNT}");
+    place.write("ci.yml", pipeline(&steps));
+    let origin = format!("file://{}/acme/web", forge.path().display());
+    git(&place, &["clone", "-q", "--bare", ".", &origin["file://".len()..]]);
+    git(&place, &["remote", "add", "origin", &origin]);
+    let submit = ["submit", "ci.yml", "--wait", "--coordinator", &farm.endpoint];
+    place.run(&submit).ended(0).said("commits=4 tags=[v1.0]");
+    git(&place, &["push", "-q", &origin, "HEAD:refs/heads/fix/a"]);
+    place.run(&[&submit[..], &["--ref", "refs/heads/fix"]].concat()).ended(0).said("commits=4");
+    commit(&place, "not pushed");
+    place.run(&submit).ended(0).said("commits=1 tags=[]").said("has less history");
+
+    let away = format!("http://127.0.0.1:{}/acme/web", kept_port());
+    git(&place, &["remote", "set-url", "origin", &away]);
+    let waits = place.stead(&submit).stdout(Stdio::piped()).spawn().unwrap();
+    let said = wait_for(waits, &["again in 15 seconds"], || {
+        place.run(&["cancel", "run-4", "--coordinator", &farm.endpoint]).ended(0);
+    });
+    assert!(!said.out.contains("| commits=") && !said.out.contains("has less history"), "{said}");
 }
 
 fn of_four_commits() -> Place {

@@ -438,7 +438,7 @@ impl Drop for Farm {
 
 fn start_agent(place: &Place, endpoint: &str) -> Child {
     let words = ["agent", "--coordinator", endpoint, "--data-dir", "agent", "--user", "self"];
-    place.stead(&words).args(["--slots", "2"]).spawn().unwrap()
+    place.stead(&words).args(["--slots", "2", "--actions", "none/*=/"]).spawn().unwrap()
 }
 
 fn start_coordinator(place: &Place, endpoint: &str, more: &[&str]) -> Child {

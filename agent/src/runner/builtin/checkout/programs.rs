@@ -27,6 +27,9 @@ const TAGS: &str = "+refs/tags/*:refs/tags/*";
 
 const BRING: &str = "write its inputs into a checkout of the workflow's own file, so that they come along with the run";
 
+/// What git says where origin has a branch `fix/a`, and the run's is `fix`.
+const CLASH: &str = "some local refs could not be updated";
+
 const RENEW: &str = include_str!("renew.sh");
 
 /// What a checkout leaves to be found as its outputs.
@@ -128,6 +131,8 @@ fn environment(
         env.insert("GIT_CEILING_DIRECTORIES".to_owned(), path_text(above));
     }
     env.insert("GIT_TERMINAL_PROMPT".to_owned(), "0".to_owned());
+    // What git complains of is read.
+    env.insert("LANGUAGE".to_owned(), "en".to_owned());
     let mut settings = Vec::new();
     if let (Some(origin), Some(header)) = (checkout.origin(), header(state, checkout)?) {
         settings.push((format!("http.{origin}/.extraheader"), header));
@@ -261,13 +266,14 @@ impl Git<'_, '_> {
         arguments
             .extend((commits == 0).then_some(BRANCHES).into_iter().chain(tags.then_some(TAGS)));
         let own = self.checkout.named.replacen("refs/heads/", "refs/remotes/origin/", 1);
+        let was = self.ask(&["rev-parse", "--quiet", "--verify", &own]).await.ok();
         // A person hears of it at once, and works on without a network.
         let insists = self.host.library.is_patient() && !self.checkout.is_nowhere;
         for left in (0..FETCH_TRIES).rev() {
             match self.ask(&arguments).await {
                 Ok(_) => break,
                 Err(end) if !refused(&end) => return Err(end),
-                Err(_) if !insists || stays(&self.complaint) => {
+                Err(_) if !insists || stays(&self.complaint) || self.complaint.contains(CLASH) => {
                     self.output.warning(&format!("the checkout has less history, or fewer tags, than it asks for, and git cannot fetch them: {BRING}"));
                     return Ok(());
                 }
@@ -278,12 +284,11 @@ impl Git<'_, '_> {
             }
         }
         // The run's own branch or tag may be elsewhere there.
-        let there = ["for-each-ref", "--format=%(objectname) %(*objectname)", "--", &own];
-        let there = self.ask(&there).await?;
-        if there.is_empty() || there.contains(commit.trim()) || !own.starts_with("refs/") {
+        let there = ["rev-parse", "--quiet", "--verify", &format!("{own}^{{commit}}")];
+        if !own.starts_with("refs/") || !self.ask(&there).await.is_ok_and(|it| it != commit) {
             return Ok(());
         }
-        self.run(&["update-ref", &own, commit.trim()]).await
+        self.run(&["update-ref", &own, was.as_ref().unwrap_or(&commit).trim()]).await
     }
 
     /// Of a branch, or else a tag.
