@@ -11,7 +11,7 @@ use serde_json::Value;
 use steading_protocol_tests::farm::{skipped, wait_for};
 
 use super::cloud::Cloud;
-use super::{BUILD, DEPLOY, Shop, program, said};
+use super::{BUILD, DEPLOY, Shop, program, said, well};
 
 /// `farm.pem`, and `other.pem`, which is another farm's.
 fn keys(shop: &Shop) {
@@ -189,8 +189,10 @@ fn no_file_of_a_releases_source_stands_in_for_a_workflow_of_another_repository()
     }
     shop.write("source/version", "v1");
     shop.commit("source", "v1");
-    let actions = format!("--actions *={}", shop.path("forge").display());
-    shop.say("ci", &format!("submit --wait source/.github/workflows/build.yml {actions}"));
+    let instead = format!("url.{}/.insteadOf", shop.path("forge").display());
+    let mut submit = shop.farm.command(&["submit", "--wait", "source/.github/workflows/build.yml"]);
+    submit.env("GIT_CONFIG_COUNT", "1").env("GIT_CONFIG_KEY_0", instead);
+    well(submit.env("GIT_CONFIG_VALUE_0", "https://github.com/"));
     shop.environments(&["staging"], "deploy.yml");
     let log = shop.ends(&shop.order("ci", "promote shop staging"), true);
     assert!(log.contains("| I am theirs"), "{log}");
