@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use parking_lot::Mutex;
 use steading_core::Lease;
 use steading_model::RunId;
-use steading_model::limits::{STAGES_PER_JOB_MAX, STEPS_PER_JOB_MAX};
+use steading_model::limits::{STAGES_PER_JOB_MAX, STEPS_PER_JOB_MAX, turn_of};
 use steading_proto::v1::StepProgress;
 
 /// Steps of an attempt, and stages of their actions.
@@ -41,7 +41,10 @@ impl Progress {
         let entry = inner.runs.entry(run).or_default().entry(lease).or_default();
         entry.sequence = sequence;
         for step in steps.into_iter().take(STEPS_MAX) {
-            match entry.steps.binary_search_by_key(&step.index, |known| known.index) {
+            match entry
+                .steps
+                .binary_search_by_key(&turn_of(step.index), |known| turn_of(known.index))
+            {
                 Ok(at) => entry.steps[at] = step,
                 Err(at) if entry.steps.len() < STEPS_MAX => entry.steps.insert(at, step),
                 Err(_) => (),

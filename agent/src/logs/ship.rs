@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
-use steading_model::limits::LOG_CHUNK_BYTES_MAX;
+use steading_model::limits::{LOG_CHUNK_BYTES_MAX, turn_of};
 use steading_proto::v1;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -158,11 +158,12 @@ impl Position {
         if let Some(stream) = self.unsure.first() {
             return Some((*stream, self.sent.get(stream).copied().unwrap_or(0), 0));
         }
-        logs.lengths().into_iter().find_map(|(stream, len)| {
+        let unsent = logs.lengths().into_iter().filter_map(|(stream, len)| {
             let sent = self.sent.get(&stream).copied().unwrap_or(0);
             let left = len.saturating_sub(sent).min(LOG_CHUNK_BYTES_MAX as u64);
             (left > 0).then_some((stream, sent, left as usize))
-        })
+        });
+        unsent.min_by_key(|(stream, ..)| turn_of(*stream))
     }
 
     fn acknowledged(&mut self, ack: &v1::LogAck) {
@@ -183,6 +184,8 @@ impl Position {
 
 #[cfg(test)]
 mod tests {
+    use steading_model::limits::{FIRST_STAGES_FROM, JOB_LOG_STREAM, STAGES_FROM};
+
     use super::*;
 
     #[test]
@@ -206,6 +209,20 @@ mod tests {
         assert_eq!(sent(&mut position, &logs), [(0, 5, ""), (7, 3, "")]);
         acknowledge(&mut position, &[(0, 5), (7, 3)]);
         assert_eq!(sent(&mut position, &logs), []);
+    }
+
+    #[test]
+    fn what_was_said_before_the_first_step_is_sent_first() {
+        let dir = tempfile::tempdir().unwrap();
+        let logs = JobLogs::new(dir.path().join("logs"));
+        let all = [
+            (FIRST_STAGES_FROM, 0, "pre"),
+            (0, 0, "main"),
+            (STAGES_FROM, 0, "post"),
+            (JOB_LOG_STREAM, 0, "job"),
+        ];
+        all.iter().for_each(|(stream, _, text)| logs.append(*stream, text.as_bytes()));
+        assert_eq!(sent(&mut Position::default(), &logs), all);
     }
 
     fn sent(position: &mut Position, logs: &JobLogs) -> Vec<(u32, u64, &'static str)> {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use steading_model::limits::STAGES_FROM;
+use steading_model::limits::{FIRST_STAGES_FROM, STAGES_FROM};
 use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::action::Runs;
 use steading_pipeline::expression::{Object, Status};
@@ -28,8 +28,8 @@ pub(super) struct Stages {
     posts: Vec<Post>,
     /// Whose end was noted: once is enough.
     noted: BTreeSet<Vec<usize>>,
-    /// Stages that had a place so far.
-    count: u32,
+    /// The number of the next stage that gets a place.
+    next: u32,
     /// Counts what was noted so far.
     clock: u64,
     /// Of the step that this is about, when it began to run beside others.
@@ -51,7 +51,7 @@ struct Post {
 impl Stages {
     /// `is_one`: there was one already, of the job's containers.
     pub(super) fn behind(is_one: bool) -> Self {
-        Self { count: u32::from(is_one), ..Self::default() }
+        Self { next: FIRST_STAGES_FROM + u32::from(is_one), ..Self::default() }
     }
 
     /// Takes what is known of one step, which runs beside others.
@@ -64,8 +64,8 @@ impl Stages {
         self.noted = others;
         let posts = self.posts.extract_if(.., |post| is_its(&post.path)).collect();
         self.clock += 1;
-        let (count, clock) = (self.count, self.clock);
-        Self { state, posts, noted, count, clock, began: Some(clock) }
+        let (next, clock) = (self.next, self.clock);
+        Self { state, posts, noted, next, clock, began: Some(clock) }
     }
 
     /// Adds it again, with what is new.
@@ -123,8 +123,8 @@ impl Stages {
     }
 
     fn place(&mut self, path: Vec<usize>) -> Place {
-        let index = STAGES_FROM + self.count;
-        self.count += 1;
+        let index = self.next;
+        self.next += 1;
         Place { index, path }
     }
 
@@ -168,6 +168,7 @@ impl Job<'_> {
 
     /// Runs what actions do after the last one, the last action first.
     pub(super) async fn run_post(&mut self, host: &mut Host<'_>) {
+        self.stages.next = STAGES_FROM;
         loop {
             let posts = self.stages.last();
             let Some(position) = posts.first().and_then(|post| post.path.first()).copied() else {

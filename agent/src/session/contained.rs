@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use steading_base::{blocking, now_ms};
-use steading_model::limits::{JOB_LOG_STREAM, STAGES_FROM};
+use steading_model::limits::{FIRST_STAGES_FROM, JOB_LOG_STREAM};
 use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::job::StepSpec;
 use steading_proto::v1;
@@ -195,7 +195,7 @@ pub(super) async fn begin(
     };
     let secrets = containers.secrets.clone();
     let say = |line: &str| {
-        logs.append(STAGES_FROM, format!("{}\n", secrets.mask(line.trim_end())).as_bytes());
+        logs.append(FIRST_STAGES_FROM, format!("{}\n", secrets.mask(line.trim_end())).as_bytes());
     };
     let begun = async {
         let wanted = wanted_containers(&job.spec, &job.secrets, &workspace, &runner).await?;

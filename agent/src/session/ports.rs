@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use nix::unistd::Pid;
 use steading_base::blocking;
-use steading_model::limits::STAGES_FROM;
+use steading_model::limits::FIRST_STAGES_FROM;
 use steading_model::{Conclusion, FailureClass};
 use steading_pipeline::job::{Annotation, JobSpec, StepKind};
 use steading_proto::v1::step_progress::Status;
@@ -55,7 +55,7 @@ pub(super) async fn take_turn(
         waiting.get_or_insert_with(|| {
             // Its name may be of another project.
             logs.append(
-                STAGES_FROM,
+                FIRST_STAGES_FROM,
                 format!("another job on this machine uses port {port}\n").as_bytes(),
             );
             agent.begin_stage(held, format!("Wait for port {port}"), Status::Waiting)

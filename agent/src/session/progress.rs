@@ -1,7 +1,7 @@
 //! What the coordinator is told of a job's steps while they run.
 
 use steading_base::now_ms;
-use steading_model::limits::STAGES_FROM;
+use steading_model::limits::FIRST_STAGES_FROM;
 use steading_pipeline::job::StepResult;
 use steading_proto::v1;
 use steading_proto::v1::step_progress::Status;
@@ -45,7 +45,7 @@ impl Agent {
         if status != Status::Waiting {
             held.mark_started();
         }
-        let (index, status, started_ms) = (STAGES_FROM, status.into(), now_ms());
+        let (index, status, started_ms) = (FIRST_STAGES_FROM, status.into(), now_ms());
         let running = v1::StepProgress { index, name, status, started_ms, ..<_>::default() };
         self.tell(held, running.clone());
         running

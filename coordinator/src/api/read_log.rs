@@ -1,12 +1,12 @@
 //! `ReadLog`: the bytes of an attempt's log streams, while it runs and after.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 
 use steading_base::if_any;
 use steading_core::{Job, State};
-use steading_model::limits::JOB_LOG_STREAM;
+use steading_model::limits::{JOB_LOG_STREAM, turn_of};
 use steading_model::{Conclusion, Digest, DigestFunction, JobId, RunId, Work};
 use steading_proto::v1;
 use tokio::sync::watch;
@@ -283,7 +283,9 @@ impl Source {
     ) -> Result<Vec<v1::LogChunk>, Status> {
         let files: BTreeMap<u32, u64> =
             self.logs.streams(self.run, work).map_err(internal)?.into_iter().collect();
-        let streams: BTreeSet<u32> = files.keys().chain(blobs.keys()).copied().collect();
+        let mut streams = Vec::from_iter(files.keys().chain(blobs.keys()).copied());
+        streams.sort_by_key(|it| turn_of(*it));
+        streams.dedup();
         let (mut chunks, mut left) = (Vec::new(), READ_BYTES);
         for stream in streams {
             let mut offset = offsets.get(&stream).copied().unwrap_or(0);

@@ -49,7 +49,7 @@ fn only_a_steps_number_names_a_stream() {
     let dir = tempfile::tempdir().unwrap();
     let logs = Logs::open(dir.path()).unwrap();
     for (stream, good) in
-        [(0, true), (2_999, true), (3_000, false), (JOB_LOG_STREAM, true), (u32::MAX, false)]
+        [(0, true), (3_000, true), (3_001, false), (JOB_LOG_STREAM, true), (u32::MAX, false)]
     {
         let taken = logs.append(RUN, WORK, stream, 0, b"x", false);
         assert_eq!(taken.is_ok(), good, "stream {stream}");

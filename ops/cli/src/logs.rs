@@ -160,7 +160,7 @@ async fn print_job(
     }
     let mut place = Place::default();
     if of.stream.is_none() {
-        // What actions did before the first step is numbered after all steps.
+        // Of an older agent or coordinator, what actions did before the first step comes after all steps.
         let first = result.steps.iter().map(|step| step.index);
         let first: Vec<u32> = first.take_while(|index| *index >= STAGES_FROM).collect();
         if !first.is_empty() {

@@ -45,11 +45,12 @@ fn an_action_has_its_say_before_the_first_step_and_after_the_last_one() {
         .said("has no input volume");
     let order =
         ["pre for you", "pre for them", "first", "said hello", "post for them", "post for you"];
-    // Who follows and falls behind gets what came before the first step last.
-    check_order(&said, &order[2..]);
-    let said = said.said(order[0]).said(order[1]);
-    assert!(!said.out.contains("step 1001"), "{said}");
-    check_order(&forge.place.run(&["logs", "run-1", "--data-dir", "data"]).ended(0), &order);
+    check_order(&said, &order);
+    assert!(!said.out.contains("step 1001") && !said.out.contains("step 2001"), "{said}");
+    for late in [&["logs"][..], &["watch", "--verbose"]] {
+        let said = forge.place.run(&[late, &["run-1", "--data-dir", "data"]].concat());
+        check_order(&said.ended(0), &order);
+    }
     // One that failed has nothing to save.
     let said = forge.run("      - uses: me/greet@v1\n      - run: exit 3\n").ended(1);
     assert!(!said.out.contains("post for"), "{said}");

@@ -169,8 +169,16 @@ pub const SUMMARY_BYTES_MAX: usize = 1 << 20;
 /// steps of the job are below: positions in what the job shows, and log streams.
 pub const STAGES_FROM: u32 = STEPS_PER_JOB_MAX as u32;
 
-/// Most of those: one before and one after each step.
-pub const STAGES_PER_JOB_MAX: usize = 2 * STEPS_PER_JOB_MAX;
+/// Those before the first step are numbered from here; older agents count them with the others.
+pub const FIRST_STAGES_FROM: u32 = 2 * STAGES_FROM;
+
+/// Most stages: one before and one after each step, and that of the job's containers.
+pub const STAGES_PER_JOB_MAX: usize = 2 * STEPS_PER_JOB_MAX + 1;
+
+/// Sorts steps, stages and their log streams as they have their turns, with the job's own stream last.
+pub fn turn_of(index: u32) -> impl Ord {
+    (!(FIRST_STAGES_FROM..JOB_LOG_STREAM).contains(&index), index)
+}
 
 /// The log stream of what belongs to no step: set-up, the end of the job.
 pub const JOB_LOG_STREAM: u32 = 65_535;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use steading_model::limits::{JOB_LOG_STREAM, STAGES_FROM};
+use steading_model::limits::{JOB_LOG_STREAM, turn_of};
 use steading_proto::v1::LogChunk;
 
 /// How long either waits. Behind a step that says nothing, nothing tells that there is no more.
@@ -76,8 +76,7 @@ impl Ends {
                 continue;
             }
             if step != JOB_LOG_STREAM {
-                let is_before = |end: &End| end.step < step || end.step >= STAGES_FROM;
-                due.extend(self.take(|end| end.job == job && end.step != step && is_before(end)));
+                due.extend(self.take(|end| end.job == job && turn_of(end.step) < turn_of(step)));
             }
             due.push(Due::Log(job, chunk));
         }
@@ -91,6 +90,8 @@ impl Ends {
 
 #[cfg(test)]
 mod tests {
+    use steading_model::limits::FIRST_STAGES_FROM;
+
     use super::*;
 
     fn log(ends: &mut Ends, job: u64, stream: u32) {
@@ -111,11 +112,11 @@ mod tests {
         for (job, step) in [(1, 0), (2, 0), (1, 1)] {
             ends.hold(job, step, format!("{job}.{step}"));
         }
-        ends.hold(3, STAGES_FROM, "first".to_owned());
-        for (job, step) in [(3, STAGES_FROM), (3, 0), (1, 0), (1, 1)] {
+        ends.hold(3, FIRST_STAGES_FROM, "first".to_owned());
+        for (job, step) in [(3, FIRST_STAGES_FROM), (3, 0), (1, 0), (1, 1)] {
             log(&mut ends, job, step);
         }
-        let want = format!("log3.{STAGES_FROM} first log3.0 log1.0 1.0 log1.1");
+        let want = format!("log3.{FIRST_STAGES_FROM} first log3.0 log1.0 1.0 log1.1");
         assert_eq!(words(ends.logs(|_, _, _| true)), want);
         assert_eq!([words(ends.of(1)), words(ends.of(2))], ["1.1", "2.0"]);
     }
