@@ -266,9 +266,12 @@ impl Library {
         blobs: &Blobs,
     ) -> Result<(Commit, bool), NotHad> {
         // The number changes with what the files of a commit are.
-        let note = self.note(place, &format!("{id} 2"));
+        let note = self.note(place, &format!("{id} 3"));
         // Files that name their release are others once the commit has got the tag that is asked for.
-        let of_release = self.note(place, &format!("{id} 2 {reference}"));
+        let as_named = |name: &str| self.note(place, &format!("{id} 3 {name}"));
+        let by_commit = as_named(&id);
+        let is_by_commit = reference.eq_ignore_ascii_case(&id);
+        let of_release = if is_by_commit { by_commit.clone() } else { as_named(reference) };
         let noted = || async { known(&note, blobs).await.or(known(&of_release, blobs).await) };
         if let Some(tree) = noted().await {
             return Ok((Commit { id, tree }, false));
@@ -304,6 +307,10 @@ impl Library {
         let upload = blobs.upload_tree(&tree).await;
         upload.map_err(|error| NotHad::passing(format!("`{place}` cannot be kept: {error}")))?;
         self.remember(if goes_by_tags { &of_release } else { &note }, &tree.to_string());
+        // Who pins or locks what has run here needs no network for it.
+        if goes_by_tags && !by_commit.exists() {
+            self.remember(&by_commit, &tree.to_string());
+        }
         Ok((Commit { id, tree }, true))
     }
 

@@ -106,6 +106,10 @@ fn an_action_knows_its_release_by_what_an_archive_writes_into_it() {
     forge.run_job("steps: [uses: me/lint@26.6.0]").ended(0).said("| of 26.6.0.\n");
     let _ = ["26,7", "26.7.0"].map(tag);
     forge.run_job("steps: [uses: me/lint@26.7.0]").ended(0).said("| of $Format:");
+    // What has run by its tag runs by its commit without the forge.
+    let first = forge.commit_of("me/lint", "26.5.1").to_uppercase();
+    std::fs::remove_dir_all(forge.place.path().join("forge/me/lint")).unwrap();
+    forge.run_job(&format!("steps: [uses: me/lint@{first}]")).ended(0).said("| of 26.5.1.\n");
 }
 
 #[test]
