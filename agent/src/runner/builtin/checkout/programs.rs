@@ -28,7 +28,7 @@ const TAGS: &str = "+refs/tags/*:refs/tags/*";
 const BRING: &str = "write its inputs into a checkout of the workflow's own file, so that they come along with the run";
 
 /// What git says where origin has a branch `fix/a`, and the run's is `fix`.
-const CLASH: &str = "some local refs could not be updated";
+const CLASH: &str = "exists; cannot create";
 
 const RENEW: &str = include_str!("renew.sh");
 
@@ -275,7 +275,7 @@ impl Git<'_, '_> {
                 Err(end) if !refused(&end) => return Err(end),
                 Err(_) if !insists || stays(&self.complaint) || self.complaint.contains(CLASH) => {
                     self.output.warning(&format!("the checkout has less history, or fewer tags, than it asks for, and git cannot fetch them: {BRING}"));
-                    return Ok(());
+                    break;
                 }
                 Err(end) if left == 0 => {
                     return Err(StepEnd { message: format!("{}: {BRING}", end.message), ..end });
