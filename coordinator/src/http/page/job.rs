@@ -5,7 +5,7 @@ use http_body::Frame;
 use http_body_util::StreamBody;
 use hyper::StatusCode;
 use maud::{Markup, html};
-use steading_model::limits::{JOB_LOG_STREAM, STAGES_FROM};
+use steading_model::limits::{JOB_LOG_STREAM, STAGES_FROM, turn_of};
 use steading_pipeline::job::JobResult;
 use steading_proto::v1::pipelines_client::PipelinesClient;
 use steading_proto::v1::{self, Conclusion};
@@ -302,7 +302,7 @@ fn steps(attempt: &v1::Attempt, result: &JobResult) -> Vec<Step> {
         .copied()
         .filter(|it| steps.iter().all(|step| step.stream != *it))
         .collect();
-    others.sort_unstable();
+    others.sort_by_key(|it| turn_of(*it));
     steps.extend(others.into_iter().map(|stream| {
         let name = if stream == JOB_LOG_STREAM {
             "The job itself".to_owned()

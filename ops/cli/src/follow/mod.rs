@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use steading_cas::Blobs;
-use steading_model::limits::FIRST_STAGES_FROM;
+use steading_model::limits::STAGES_FROM;
 use steading_model::{Digest, RunId, Space, limits};
 use steading_pipeline::job::{JobResult, StepResult, failed_by};
 use steading_proto::v1;
@@ -427,7 +427,7 @@ impl Follower<'_> {
         }
         // It is part of the job's time.
         let is_wait =
-            |it: &&StepResult| it.index == FIRST_STAGES_FROM && self.view.has_waited(id, it.index);
+            |it: &&StepResult| it.index >= STAGES_FROM && self.view.has_waited(id, it.index);
         if let Some(step) = result.steps.iter().find(is_wait).filter(|_| self.screen.is_live()) {
             self.screen.line(step_line("", &as_progress(step)));
         }
