@@ -27,8 +27,8 @@ const TAGS: &str = "+refs/tags/*:refs/tags/*";
 
 const BRING: &str = "write its inputs into a checkout of the workflow's own file, so that they come along with the run";
 
-/// What git says where origin has a branch `fix/a`, and the run's is `fix`.
-const CLASH: &str = "exists; cannot create";
+/// What git says where origin has a branch `fix/a`, and the run's is `fix`: 2.39 of packed refs only the first, 2.56 only the second.
+const CLASH: [&str; 2] = ["exists; cannot create", "some local refs could not be updated"];
 
 const RENEW: &str = include_str!("renew.sh");
 
@@ -269,11 +269,12 @@ impl Git<'_, '_> {
         let was = self.ask(&["rev-parse", "--quiet", "--verify", &own]).await.ok();
         // A person hears of it at once, and works on without a network.
         let insists = self.host.library.is_patient() && !self.checkout.is_nowhere;
+        let is_final = |said: &str| stays(said) || CLASH.iter().any(|it| said.contains(it));
         for left in (0..FETCH_TRIES).rev() {
             match self.ask(&arguments).await {
                 Ok(_) => break,
                 Err(end) if !refused(&end) => return Err(end),
-                Err(_) if !insists || stays(&self.complaint) || self.complaint.contains(CLASH) => {
+                Err(_) if !insists || is_final(&self.complaint) => {
                     self.output.warning(&format!("the checkout has less history, or fewer tags, than it asks for, and git cannot fetch them: {BRING}"));
                     break;
                 }
