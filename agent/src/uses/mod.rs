@@ -307,8 +307,8 @@ impl Library {
         let upload = blobs.upload_tree(&tree).await;
         upload.map_err(|error| NotHad::passing(format!("`{place}` cannot be kept: {error}")))?;
         self.remember(if goes_by_tags { &of_release } else { &note }, &tree.to_string());
-        // Who pins or locks what has run here needs no network for it.
-        if goes_by_tags && !by_commit.exists() {
+        // Who pins or locks what has run here needs no network for it, and gets what the forge said last.
+        if goes_by_tags {
             self.remember(&by_commit, &tree.to_string());
         }
         Ok((Commit { id, tree }, true))

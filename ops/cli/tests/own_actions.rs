@@ -104,6 +104,7 @@ fn an_action_knows_its_release_by_what_an_archive_writes_into_it() {
     let tag = |name| git(&forge.place, &["-C", "forge/me/lint", "tag", name]);
     tag("26.6.0");
     forge.run_job("steps: [uses: me/lint@26.6.0]").ended(0).said("| of 26.6.0.\n");
+    forge.run_job(&format!("steps: [uses: me/lint@{later}]")).ended(0).said("| of 26.6.0.\n");
     let _ = ["26,7", "26.7.0"].map(tag);
     forge.run_job("steps: [uses: me/lint@26.7.0]").ended(0).said("| of $Format:");
     // What has run by its tag runs by its commit without the forge.
