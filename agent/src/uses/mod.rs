@@ -269,10 +269,14 @@ impl Library {
         let note = self.note(place, &format!("{id} 3"));
         // Files that name their release are others once the commit has got the tag that is asked for.
         let as_named = |name: &str| self.note(place, &format!("{id} 3 {name}"));
-        let by_commit = as_named(&id);
         let is_by_commit = reference.eq_ignore_ascii_case(&id);
-        let of_release = if is_by_commit { by_commit.clone() } else { as_named(reference) };
-        let noted = || async { known(&note, blobs).await.or(known(&of_release, blobs).await) };
+        let of_release = as_named(if is_by_commit { &id } else { reference });
+        let noted = || async {
+            match known(&note, blobs).await {
+                None => known(&of_release, blobs).await,
+                tree => tree,
+            }
+        };
         if let Some(tree) = noted().await {
             return Ok((Commit { id, tree }, false));
         }
@@ -308,8 +312,8 @@ impl Library {
         upload.map_err(|error| NotHad::passing(format!("`{place}` cannot be kept: {error}")))?;
         self.remember(if goes_by_tags { &of_release } else { &note }, &tree.to_string());
         // Who pins or locks what has run here needs no network for it, and gets what the forge said last.
-        if goes_by_tags {
-            self.remember(&by_commit, &tree.to_string());
+        if goes_by_tags && !is_by_commit {
+            self.remember(&as_named(&id), &tree.to_string());
         }
         Ok((Commit { id, tree }, true))
     }
