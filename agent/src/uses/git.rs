@@ -147,16 +147,31 @@ pub(super) async fn take(
     Ok(is_exported)
 }
 
-/// Fetches all history and tags. Whether those that lead to the commit have only names that may be written into its
-/// files: who can push a tag must not thereby write code into an action that is pinned.
+/// Fetches all history and tags, and drops the odd ones: who can push a tag must not thereby write code into an action that
+/// is pinned. Whether none of them is left.
 async fn fetch_plain_tags(place: &Remote, commit: &str, scratch: &Path) -> Result<bool, GitError> {
     let all = ["fetch", "--quiet", "--tags", "--depth=2147483647", "--", &place.url, commit];
     git(Some(scratch), Some(place), &all).await?;
     // An annotated one has a second name within.
-    let list = ["for-each-ref", "--format=%(refname)%(tag)", "--merged", commit];
-    let names = git(Some(scratch), None, &list).await?;
-    let is_plain = |it: u8| it.is_ascii_alphanumeric() || b"._/+-@\n".contains(&it);
-    Ok((names.len() as u64) < REFERENCES_BYTES_MAX && names.bytes().all(is_plain))
+    let list = ["for-each-ref", "--format=%(refname:strip=2) %(tag)", "refs/tags"];
+    let mut tags = git(Some(scratch), None, &list).await?;
+    if odd_among(&tags).next().is_some() {
+        let drop = Vec::from_iter(["tag", "--delete", "--"].into_iter().chain(odd_among(&tags)));
+        // A name that is no text stays, and is found again.
+        let _ = git(Some(scratch), None, &drop).await;
+        tags = git(Some(scratch), None, &list).await?;
+    }
+    Ok((tags.len() as u64) < REFERENCES_BYTES_MAX && odd_among(&tags).next().is_none())
+}
+
+/// The tags whose names may not be written into a program, or mean something else to git.
+fn odd_among(tags: &str) -> impl Iterator<Item = &str> {
+    let is_plain = |it: u8| it.is_ascii_alphanumeric() || b"._/+-@".contains(&it);
+    tags.split_terminator('\n').filter_map(move |line| {
+        let (name, within) = line.split_once(' ').unwrap_or((line, ""));
+        let is_plain = name.bytes().chain(within.bytes()).all(is_plain);
+        (!is_plain || name.eq_ignore_ascii_case("HEAD")).then_some(name)
+    })
 }
 
 /// The same as a forge's archive has them, which GitHub's runner takes: `psf/black` reads its release from what `git describe`

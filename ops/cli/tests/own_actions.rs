@@ -1,5 +1,8 @@
 //! Which files an action has: of `uses: $/PATH` those of the repository, and the commit, that the workflow is of.
 
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt as _;
+
 use crate::checkout::git;
 use crate::support::Place;
 use crate::support::forge::{Forge, check_order};
@@ -106,11 +109,36 @@ fn an_action_knows_its_release_by_what_an_archive_writes_into_it() {
     forge.run_job("steps: [uses: me/lint@26.6.0]").ended(0).said("| of 26.6.0.\n");
     forge.run_job(&format!("steps: [uses: me/lint@{later}]")).ended(0).said("| of 26.6.0.\n");
     let _ = ["26,7", "26.7.0"].map(tag);
-    forge.run_job("steps: [uses: me/lint@26.7.0]").ended(0).said("| of $Format:");
+    // Git takes the first by name, which that one would be.
+    forge.run_job("steps: [uses: me/lint@26.7.0]").ended(0).said("fetched").said("| of 26.6.0.\n");
+    // One that cannot be dropped by its name.
+    let tags = forge.place.path().join("forge/me/lint/.git/refs/tags");
+    std::fs::write(tags.join(OsStr::from_bytes(b"26\xff8")), format!("{later}\n")).unwrap();
+    tag("26.8.0");
+    forge.run_job("steps: [uses: me/lint@26.8.0]").ended(0).said("| of $Format:");
     // What has run by its tag runs by its commit without the forge.
     let first = forge.commit_of("me/lint", "26.5.1").to_uppercase();
     std::fs::remove_dir_all(forge.place.path().join("forge/me/lint")).unwrap();
     forge.run_job(&format!("steps: [uses: me/lint@{first}]")).ended(0).said("| of 26.5.1.\n");
+}
+
+#[test]
+fn no_tag_brings_words_of_another_commit_into_a_pinned_action() {
+    let forge = Forge { place: Place::empty() };
+    let action = says("here", ", {shell: sh, run: 'cat $GITHUB_ACTION_PATH/by'}");
+    let files = [
+        ("action.yml", &*action),
+        (".gitattributes", "by export-subst\n"),
+        ("by", "by $Format:%aN$.\n"),
+    ];
+    forge.publish("me/lint", "v1", &files);
+    let git = |words: &[&str]| git(&forge.place, &[&["-C", "forge/me/lint"], words].concat());
+    let author = |part: &str| git(&["log", "-1", &format!("--format={part}")]);
+    let (name, address) = (author("%an"), author("%ae"));
+    forge.publish("me/lint", "v2", &[(".mailmap", &format!("Another <{address}>\n"))]);
+    git(&["update-ref", "refs/tags/HEAD", "v2"]);
+    let pinned = format!("steps: [uses: me/lint@{}]", forge.commit_of("me/lint", "v1"));
+    forge.run_job(&pinned).ended(0).said(&format!("| by {name}.\n"));
 }
 
 #[test]
