@@ -3,6 +3,7 @@
 //! What the run has brought along needs no git here. All else is git's work, which runs as a
 //! step's processes do: never as the agent, in a folder that a job can write to.
 
+mod git;
 mod inputs;
 mod programs;
 mod token;

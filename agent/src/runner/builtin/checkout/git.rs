@@ -1,0 +1,147 @@
+//! Starts a checkout's `git`, asks again where a server is away, and judges how it ended.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use super::super::super::Host;
+use super::super::super::end::{StepEnd, end_of};
+use super::super::super::output::StepOutput;
+use super::inputs::{Checkout, config};
+use crate::process::{Command, Exit, OutputSink, Stream, SupervisorError};
+
+/// How often a server is asked, and how long it is left alone in between: where a person waits, and on a farm.
+pub(super) const FETCH_TRIES: u32 = 3;
+const FETCH_PAUSE: Duration = Duration::from_secs(3);
+const PATIENT_PAUSE: Duration = Duration::from_secs(15);
+
+/// Whether git itself said no: it was neither lost nor ended by somebody.
+pub(super) fn refused(end: &StepEnd) -> bool {
+    end.exit.is_some_and(|exit| exit.code.is_some() && !exit.cancelled && !exit.timed_out)
+}
+
+/// `git` in the checkout's folder, as a process of the job.
+pub(super) struct Git<'g, 'h> {
+    pub(super) host: &'g mut Host<'h>,
+    pub(super) checkout: &'g Checkout,
+    pub(super) output: &'g mut StepOutput,
+    pub(super) env: Vec<(String, String)>,
+    pub(super) folder: PathBuf,
+    pub(super) user: Option<(u32, u32)>,
+    pub(super) timeout: Option<Duration>,
+    pub(super) cancel: &'g CancellationToken,
+    /// Of the last question that failed.
+    pub(super) complaint: String,
+}
+
+impl Git<'_, '_> {
+    pub(super) async fn try_again(&mut self, arguments: &[&str]) -> Result<(), StepEnd> {
+        for _ in 1..FETCH_TRIES {
+            match self.run(arguments).await {
+                Err(end) if refused(&end) => self.pause().await,
+                ended => return ended,
+            }
+        }
+        self.run(arguments).await.map_err(|end| self.given_up(end))
+    }
+
+    pub(super) async fn ask_again(&mut self, arguments: &[&str]) -> Result<String, StepEnd> {
+        for _ in 1..FETCH_TRIES {
+            match self.ask(arguments).await {
+                Err(end) if refused(&end) => self.pause().await,
+                ended => return ended,
+            }
+        }
+        self.ask(arguments).await.map_err(|end| self.given_up(end))
+    }
+
+    /// Git says of a private repository only that it is not found, or that it cannot ask for a name.
+    fn given_up(&self, mut end: StepEnd) -> StepEnd {
+        let has_token = self.env.iter().any(|(_, it)| it.ends_with(".extraheader"));
+        if refused(&end) && self.checkout.origin().is_some() && !has_token {
+            end.message += " (the log says why; if the repository is private, it wants a `token` or the secret GITHUB_TOKEN)";
+        }
+        end
+    }
+
+    pub(super) async fn pause(&mut self) {
+        let pause = if self.host.library.is_patient() { PATIENT_PAUSE } else { FETCH_PAUSE };
+        self.output.line(&format!("again in {} seconds", pause.as_secs()));
+        let _ = self.cancel.run_until_cancelled(tokio::time::sleep(pause)).await;
+    }
+
+    pub(super) async fn run(&mut self, arguments: &[&str]) -> Result<(), StepEnd> {
+        self.output.line(&format!("[command]git {}", arguments.join(" ")));
+        let command = self.command(arguments);
+        let exit = self.host.supervisor.run(command, self.output, self.cancel).await;
+        self.judge(arguments, exit)
+    }
+
+    /// Its answer, which is not shown; what it complains of is, if it fails.
+    pub(super) async fn ask(&mut self, arguments: &[&str]) -> Result<String, StepEnd> {
+        let command = self.command(arguments);
+        let mut answer = Answer::default();
+        let exit = self.host.supervisor.run(command, &mut answer, self.cancel).await;
+        let judged = self.judge(arguments, exit);
+        if judged.is_err() {
+            self.output.write(Stream::Err, &answer.complaint);
+            self.complaint = String::from_utf8_lossy(&answer.complaint).into_owned();
+        }
+        judged.map(|()| String::from_utf8_lossy(&answer.text).into_owned())
+    }
+
+    fn command(&self, arguments: &[&str]) -> Command {
+        let argv = std::iter::once("git").chain(arguments.iter().copied()).map(str::to_owned);
+        Command {
+            argv: argv.collect(),
+            env: self.env.clone(),
+            cwd: self.folder.clone(),
+            user: self.user,
+            timeout: self.timeout,
+            ..Command::default()
+        }
+    }
+
+    fn judge(
+        &self,
+        arguments: &[&str],
+        exit: Result<Exit, SupervisorError>,
+    ) -> Result<(), StepEnd> {
+        match exit {
+            Ok(exit) if exit.succeeded() => Ok(()),
+            Ok(exit) => {
+                let end = end_of(exit, self.timeout);
+                let what = arguments.iter().find(|word| {
+                    !word.starts_with('-')
+                        && word.bytes().all(|b| b.is_ascii_lowercase() || b == b'-')
+                });
+                let message = format!("git {}: {}", what.unwrap_or(&""), end.message);
+                Err(StepEnd { message, ..end })
+            }
+            Err(SupervisorError::NotStarted { reason, .. }) => Err(config(&format!(
+                "actions/checkout needs git here, for what the run did not bring along, and it \
+                 cannot be started ({reason}): install git on this agent"
+            ))),
+            Err(error) => Err(StepEnd::lost(error)),
+        }
+    }
+}
+
+/// Longest answer of git that is taken, bytes.
+const ANSWER_BYTES_MAX: usize = 64 << 20;
+
+/// What a program says on its two streams.
+#[derive(Default)]
+struct Answer {
+    text: Vec<u8>,
+    complaint: Vec<u8>,
+}
+
+impl OutputSink for Answer {
+    fn write(&mut self, stream: Stream, bytes: &[u8]) {
+        let said = if stream == Stream::Out { &mut self.text } else { &mut self.complaint };
+        let room = ANSWER_BYTES_MAX.saturating_sub(said.len());
+        said.extend_from_slice(&bytes[..bytes.len().min(room)]);
+    }
+}
