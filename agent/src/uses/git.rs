@@ -2,7 +2,7 @@
 //! files are written, and neither hooks nor configuration come with a fetch.
 
 use std::fmt;
-use std::fs::File;
+use std::fs::{self, File};
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
@@ -22,8 +22,14 @@ const GIT_S_MAX: u64 = 300;
 const REFERENCES_BYTES_MAX: u64 = 1 << 20;
 const ERRORS_BYTES_MAX: u64 = 64 << 10;
 
-/// Files are as they lie in the repository, whatever a person's own settings are.
-const SETTINGS: [&str; 3] = ["core.autocrlf=false", "core.hooksPath=/dev/null", "tar.umask=022"];
+/// Files are as they lie in the repository, whatever a person's own settings are; and nothing tidies up behind a fetch.
+const SETTINGS: [&str; 5] = [
+    "core.autocrlf=false",
+    "core.hooksPath=/dev/null",
+    "tar.umask=022",
+    "gc.auto=0",
+    "maintenance.auto=false",
+];
 
 /// What git says where another try gives the same, in its own words.
 const SETTLED: [&str; 12] = [
@@ -42,7 +48,8 @@ const SETTLED: [&str; 12] = [
 ];
 
 /// Likewise until somebody gives another token.
-const REFUSED: [&str; 6] = [
+const REFUSED: [&str; 7] = [
+    "host key verification failed",
     "authentication failed",
     "could not read username",
     "could not read password",
@@ -139,39 +146,46 @@ pub(super) async fn take(
     git(Some(scratch), None, &["read-tree", commit]).await?;
     let is_exported =
         text_if_any(commit, scratch, ".gitattributes").await?.contains("export-subst");
-    if is_exported && fetch_plain_tags(place, commit, scratch).await? {
+    if is_exported {
+        fetch_plain_tags(place, commit, scratch).await?;
         return export(commit, scratch, files).await.map(|()| true);
     }
     let files = format!("--work-tree={}", files.display());
     git(Some(scratch), None, &[&files, "checkout-index", "--all", "--force"]).await?;
-    Ok(is_exported)
+    Ok(false)
 }
 
-/// Fetches all history and tags, and drops the odd ones: who can push a tag must not thereby write code into an action that
-/// is pinned. Whether none of them is left.
-async fn fetch_plain_tags(place: &Remote, commit: &str, scratch: &Path) -> Result<bool, GitError> {
+/// Fetches all history and tags, and lets only the plain ones stand: who can push a tag must not thereby write code into an
+/// action that is pinned.
+async fn fetch_plain_tags(place: &Remote, commit: &str, scratch: &Path) -> Result<(), GitError> {
     let all = ["fetch", "--quiet", "--tags", "--depth=2147483647", "--", &place.url, commit];
     git(Some(scratch), Some(place), &all).await?;
     // An annotated one has a second name within.
-    let list = ["for-each-ref", "--format=%(refname:strip=2) %(tag)", "refs/tags"];
-    let mut tags = git(Some(scratch), None, &list).await?;
-    if odd_among(&tags).next().is_some() {
-        let drop = Vec::from_iter(["tag", "--delete", "--"].into_iter().chain(odd_among(&tags)));
-        // A name that is no text stays, and is found again.
-        let _ = git(Some(scratch), None, &drop).await;
-        tags = git(Some(scratch), None, &list).await?;
-    }
-    Ok((tags.len() as u64) < REFERENCES_BYTES_MAX && odd_among(&tags).next().is_none())
+    let list = ["for-each-ref", "--format=%(objectname) %(refname) %(tag)", "refs/tags"];
+    let plain = plain_among(&git(Some(scratch), None, &list).await?);
+    let scratch = scratch.to_owned();
+    let written = blocking(move || {
+        fs::remove_dir_all(scratch.join("refs/tags"))?;
+        fs::write(scratch.join("packed-refs"), plain)
+    });
+    let written = written.await.map_err(std::io::Error::other).flatten();
+    written.map_err(|error| GitError::Passing(format!("its tags cannot be chosen: {error}")))
 }
 
-/// The tags whose names may not be written into a program, or mean something else to git.
-fn odd_among(tags: &str) -> impl Iterator<Item = &str> {
-    let is_plain = |it: u8| it.is_ascii_alphanumeric() || b"._/+-@".contains(&it);
-    tags.split_terminator('\n').filter_map(move |line| {
-        let (name, within) = line.split_once(' ').unwrap_or((line, ""));
-        let is_plain = name.bytes().chain(within.bytes()).all(is_plain);
-        (!is_plain || name.eq_ignore_ascii_case("HEAD")).then_some(name)
-    })
+/// As lines of `packed-refs`: the tags whose names may be written into a program, and mean nothing else to git.
+fn plain_among(tags: &str) -> String {
+    let is_plain = |name: &str| {
+        name.bytes().all(|it| it.is_ascii_alphanumeric() || b"._/+-@".contains(&it))
+            && !name.contains("..")
+            && !name.eq_ignore_ascii_case("refs/tags/HEAD")
+    };
+    // The last line may have been cut.
+    let lines = tags.split_inclusive('\n').filter_map(|line| {
+        let (object, names) = line.strip_suffix('\n')?.split_once(' ')?;
+        let (name, within) = names.split_once(' ')?;
+        (is_plain(name) && is_plain(within)).then(|| format!("{object} {name}\n"))
+    });
+    lines.collect()
 }
 
 /// The same as a forge's archive has them, which GitHub's runner takes: `psf/black` reads its release from what `git describe`
@@ -231,6 +245,7 @@ async fn git(
         .env("GIT_TERMINAL_PROMPT", "0")
         .env("GIT_ASKPASS", "true")
         .env("GIT_LFS_SKIP_SMUDGE", "1")
+        .env("GIT_DEFAULT_REF_FORMAT", "files")
         .env("LC_ALL", "C")
         .process_group(0)
         .stdin(Stdio::null())
@@ -357,6 +372,13 @@ mod tests {
             let found = credentials.map(|(server, pair)| format!("{server} {}", pair.join(" ")));
             assert_eq!(found.unwrap_or_default(), told, "{place}");
         }
+    }
+
+    #[test]
+    fn a_tag_stands_only_where_both_its_names_are_whole_and_plain() {
+        let tags = "1 refs/tags/v1 \n2 refs/tags/v2 v2.0\n3 refs/tags/v3 v 3\n4 refs/tags/v4 ../v4\n\
+                    5 refs/tags/v,5 \n6 refs/tags/head \n7 refs/tags/v7 v7";
+        assert_eq!(plain_among(tags), "1 refs/tags/v1\n2 refs/tags/v2\n");
     }
 
     #[tokio::test]

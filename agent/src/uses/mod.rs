@@ -268,7 +268,7 @@ impl Library {
         // The number changes with what the files of a commit are.
         let note = self.note(place, &format!("{id} 3"));
         // Files that name their release are others once the commit has got the tag that is asked for.
-        let as_named = |name: &str| self.note(place, &format!("{id} 3 {name}"));
+        let as_named = |name: &str| self.note(place, &format!("{id} 4 {name}"));
         let is_by_commit = reference.eq_ignore_ascii_case(&id);
         let of_release = as_named(if is_by_commit { &id } else { reference });
         let noted = || async {

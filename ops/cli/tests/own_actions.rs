@@ -111,11 +111,11 @@ fn an_action_knows_its_release_by_what_an_archive_writes_into_it() {
     let _ = ["26,7", "26.7.0"].map(tag);
     // Git takes the first by name, which that one would be.
     forge.run_job("steps: [uses: me/lint@26.7.0]").ended(0).said("fetched").said("| of 26.6.0.\n");
-    // One that cannot be dropped by its name.
+    // Nor is one that is no text, and it hinders no other.
     let tags = forge.place.path().join("forge/me/lint/.git/refs/tags");
     std::fs::write(tags.join(OsStr::from_bytes(b"26\xff8")), format!("{later}\n")).unwrap();
     tag("26.8.0");
-    forge.run_job("steps: [uses: me/lint@26.8.0]").ended(0).said("| of $Format:");
+    forge.run_job("steps: [uses: me/lint@26.8.0]").ended(0).said("| of 26.6.0.\n");
     // What has run by its tag runs by its commit without the forge.
     let first = forge.commit_of("me/lint", "26.5.1").to_uppercase();
     std::fs::remove_dir_all(forge.place.path().join("forge/me/lint")).unwrap();
