@@ -90,7 +90,7 @@ fn write_line(out: &mut Vec<u8>, prefix: &str, line: &[u8]) {
     }
 }
 
-/// The word for the runner's mark that a line begins with, and the rest of it; none where it is only a mark.
+/// The word for the runner's mark that a line begins with, and the rest of it; none for the end of a group.
 pub(super) fn in_words(line: &[u8]) -> Option<(&'static str, &[u8])> {
     const WORDS: [(&[u8], &str); 5] = [
         (b"##[group]", "▸ "),
@@ -100,7 +100,7 @@ pub(super) fn in_words(line: &[u8]) -> Option<(&'static str, &[u8])> {
         (b"##[debug]", "debug: "),
     ];
     let marked = WORDS.iter().find_map(|(mark, word)| Some((*word, line.strip_prefix(*mark)?)));
-    (line != b"##[endgroup]").then(|| marked.unwrap_or(("", line)))
+    (!line.starts_with(b"##[endgroup]")).then(|| marked.unwrap_or(("", line)))
 }
 
 /// The last `lines_max` lines of what was read, and whether something came before them.
@@ -157,7 +157,7 @@ mod tests {
 
     #[test]
     fn the_runners_marks_are_words_wherever_a_log_is_cut() {
-        let log = b"##[group]Build\n##[warning]old\n##[endgroup]\r\n##[other]a ##[error]b\n";
+        let log = b"##[group]Build\n##[warning]old\n##[endgroup]\r\n##[endgroup]Build\n##[other]a ##[error]b\n";
         for size in 1..=log.len() {
             let mut lines = Lines::default();
             let shown = Vec::from_iter(log.chunks(size).flat_map(|it| lines.push("a", 1, 0, it)));
