@@ -275,7 +275,6 @@ async fn what_is_not_supported_is_refused_by_name() {
     for (action, with, want) in [
         ("./local", &[][..], "`./local` has no `action.yml`"),
         ("docker://alpine", &[], "this agent runs no containers"),
-        ("actions/checkout@v4", &[("ssh-key", "x")], "not supported: give it a `token`"),
         ("actions/checkout@v4", &[("path", "../up")], "leaves the workspace"),
     ] {
         let ended = job(vec![uses(action, with)]).check("failure").await;

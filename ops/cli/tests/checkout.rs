@@ -435,7 +435,7 @@ fn serve_privately(git_dir: PathBuf) -> String {
     address
 }
 
-fn add_submodule(to: &Place, which: &Place, path: &str) {
+pub(crate) fn add_submodule(to: &Place, which: &Place, path: &str) {
     let submodule = ["-c", "protocol.file.allow=always", "submodule", "--quiet"];
     git(to, &[&submodule[..], &["add", &which.path().to_string_lossy(), path]].concat());
     git(to, &[&submodule[..], &["update", "--init", "--recursive"]].concat());

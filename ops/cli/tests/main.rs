@@ -36,6 +36,7 @@ mod part;
 mod procureflow;
 mod runs;
 mod semantics;
+mod ssh;
 mod stages;
 mod startup;
 mod support;

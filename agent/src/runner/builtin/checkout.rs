@@ -6,6 +6,7 @@
 mod git;
 mod inputs;
 mod programs;
+mod ssh;
 mod token;
 
 use std::io::Read as _;
@@ -113,6 +114,11 @@ async fn put(
     let (git_ref, url) = (checkout.named.clone(), checkout.url.clone());
     let includes = if repository.is_some() { token::keep(state, checkout)? } else { Vec::new() };
     let mut settings = String::from_iter(includes.iter().map(token::Include::lines));
+    let keeps_key = repository.is_some() && checkout.persist_credentials;
+    ssh::write(state, checkout, keeps_key)?;
+    if let Some(command) = ssh::command(state, checkout).filter(|_| keeps_key) {
+        settings += &format!("[core]\n\tsshCommand = {}\n", source::quoted(&command));
+    }
     if let Some((owner, _)) = url.rsplit_once('/').filter(|_| checkout.is_nowhere) {
         // At the forge it may be anybody's. The name is one that nobody can have: RFC 2606.
         let made_up = source::quoted(&format!("{owner}/"));

@@ -59,7 +59,12 @@ impl Git<'_, '_> {
     /// Git says of a private repository only that it is not found, or that it cannot ask for a name.
     fn given_up(&self, mut end: StepEnd) -> StepEnd {
         let has_token = self.env.iter().any(|(_, it)| it.ends_with(".extraheader"));
-        if refused(&end) && self.checkout.origin().is_some() && !has_token {
+        if !refused(&end) {
+            return end;
+        }
+        if self.checkout.ssh.is_some() {
+            end.message += " (the log says why; `ssh-key` wants the program `ssh`, and for another server than github.com `ssh-known-hosts`)";
+        } else if self.checkout.origin.is_some() && !has_token {
             end.message += " (the log says why; if the repository is private, it wants a `token` or the secret GITHUB_TOKEN)";
         }
         end

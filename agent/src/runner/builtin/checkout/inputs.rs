@@ -9,9 +9,9 @@ use steading_model::FailureClass;
 use super::super::super::end::StepEnd;
 use super::super::super::state::JobState;
 use super::super::{With, input};
+use super::ssh::{self, Ssh};
 
 /// A checkout that was asked for.
-#[derive(Debug)]
 pub(super) struct Checkout {
     /// `owner/name`.
     pub(super) repository: String,
@@ -30,7 +30,10 @@ pub(super) struct Checkout {
     pub(super) url: String,
     /// The source has no remote: that address is made up.
     pub(super) is_nowhere: bool,
+    /// The server that gets the token, with a key too: submodules may want it.
+    pub(super) origin: Option<String>,
     pub(super) token: String,
+    pub(super) ssh: Option<Ssh>,
     pub(super) persist_credentials: bool,
     pub(super) filter: Option<String>,
     pub(super) sparse: Vec<String>,
@@ -49,12 +52,11 @@ pub(super) enum Submodules {
 
 impl Checkout {
     pub(super) fn read(state: &JobState<'_>, with: &With) -> Result<Self, StepEnd> {
-        if input(with, "ssh-key").is_some() {
-            return Err(config(
-                "actions/checkout with `ssh-key` is not supported: give it a `token`, or fetch with \
-                 git and ssh in a `run:`",
-            ));
-        }
+        let ssh = input(with, "ssh-key").map(|key| Ssh {
+            key: key.to_owned(),
+            known_hosts: input(with, "ssh-known-hosts").unwrap_or_default().to_owned(),
+            strict: flag(with, "ssh-strict", true),
+        });
         let own = state.github_member("repository").unwrap_or_default();
         let given = input(with, "repository");
         let repository = given.unwrap_or(&own).to_owned();
@@ -75,7 +77,8 @@ impl Checkout {
         let server = input(with, "github-server-url").map(|it| it.trim_end_matches('/').to_owned());
         let forge = state.github_member("server_url").unwrap_or_default();
         let ours = match server.as_ref().is_none_or(|it| it.eq_ignore_ascii_case(&forge)) {
-            true => names_of_source(state, !token.is_empty()).any(|known| known == git_ref),
+            true => names_of_source(state, !token.is_empty() || ssh.is_some())
+                .any(|known| known == git_ref),
             // At another server a branch of that name may be anywhere.
             false => state.github_member("sha").is_some_and(|it| it == git_ref),
         };
@@ -119,6 +122,8 @@ impl Checkout {
         }
         let server = server.unwrap_or(forge);
         let server = server.trim_end_matches('/');
+        let url = known.unwrap_or_else(|| format!("{server}/{repository}"));
+        let by_ssh = ssh::address(&url, input(with, "ssh-user").unwrap_or("git"));
         let path = input(with, "path").unwrap_or(".");
         let sparse = input(with, "sparse-checkout").unwrap_or_default();
         let submodules = match input(with, "submodules").map(str::to_ascii_lowercase).as_deref() {
@@ -133,9 +138,11 @@ impl Checkout {
             inside: destination(&state.workspace.seen().workspace, path)?,
             clean: flag(with, "clean", true),
             depth: depth(with),
-            url: known.unwrap_or_else(|| format!("{server}/{repository}")),
+            origin: origin(&url),
+            url: by_ssh.filter(|_| ssh.is_some() && !is_nowhere).unwrap_or(url),
             is_nowhere,
             token,
+            ssh,
             // One that is empty means no, unlike the others.
             persist_credentials: flag(
                 with,
@@ -163,17 +170,17 @@ impl Checkout {
         folder.extend(self.inside.components());
         folder
     }
+}
 
-    /// `SCHEME://HOST[:PORT]`, where it is a server that takes tokens.
-    pub(super) fn origin(&self) -> Option<&str> {
-        let after = self.url.strip_prefix("https://").or(self.url.strip_prefix("http://"))?;
-        let end = self.url.len() - after.len() + after.find('/').unwrap_or(after.len());
-        Some(&self.url[..end])
-    }
+/// `SCHEME://HOST[:PORT]`, where it is a server that takes tokens.
+fn origin(url: &str) -> Option<String> {
+    let after = url.strip_prefix("https://").or(url.strip_prefix("http://"))?;
+    let end = url.len() - after.len() + after.find('/').unwrap_or(after.len());
+    Some(url[..end].to_owned())
 }
 
 /// The refs by which a checkout gets what the run has brought along.
-fn names_of_source(state: &JobState<'_>, has_token: bool) -> impl Iterator<Item = String> {
+fn names_of_source(state: &JobState<'_>, may_push: bool) -> impl Iterator<Item = String> {
     let github = &state.spec.contexts["github"];
     let (event, pull) = (&github["event"], &github["event"]["pull_request"]);
     // A fork's branch may be called like any of the repository's own.
@@ -182,7 +189,7 @@ fn names_of_source(state: &JobState<'_>, has_token: bool) -> impl Iterator<Item 
         .iter()
         .any(|own| !own.is_null() && *own != from && !pull.is_null());
     // Who asks for a forge's pull request by its branch mostly wants to push there: that takes the branch itself.
-    let pushes = has_token && !from.is_null() && state.spec.hired.is_none();
+    let pushes = may_push && !from.is_null() && state.spec.hired.is_none();
     let by_head = !pushes && !is_fork && github["event_name"] != "pull_request_target";
     let names = ["ref", "ref_name", "sha"].into_iter().chain(by_head.then_some("head_ref"));
     names.filter_map(|name| state.github_member(name))

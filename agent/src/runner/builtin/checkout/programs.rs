@@ -8,6 +8,7 @@ use super::super::super::given::{Work, add_to_path};
 use super::super::super::state::path_text;
 use super::git::{FETCH_TRIES, Git, refused};
 use super::inputs::{Checkout, Submodules, config};
+use super::ssh;
 use super::token::{self, Include, header};
 use crate::uses::stays;
 
@@ -23,6 +24,13 @@ const RENEW: &str = include_str!("renew.sh");
 
 /// What a checkout leaves to be found as its outputs.
 type Outputs = Vec<(String, String)>;
+
+/// How the git of later steps finds its credentials.
+struct Kept {
+    includes: Vec<Include>,
+    /// `core.sshCommand`.
+    ssh: Option<String>,
+}
 
 pub(super) async fn run(
     mut work: Work<'_, '_, '_>,
@@ -62,14 +70,17 @@ pub(super) async fn run(
     let includes = token::keep(state, checkout)?;
     // Meanwhile it is in the environment alone: git-lfs would send both.
     token::write(state, checkout, "")?;
-    let done = check_out(git, &includes, lacks_history).await;
-    let kept = token::keep(state, checkout);
+    ssh::write(state, checkout, true)?;
+    let ssh = ssh::command(state, checkout).filter(|_| checkout.persist_credentials);
+    let done = check_out(git, &Kept { includes, ssh }, lacks_history).await;
+    let kept =
+        ssh::write(state, checkout, checkout.persist_credentials).and(token::keep(state, checkout));
     done.and_then(|outputs| kept.map(|_| outputs))
 }
 
 async fn check_out(
     mut git: Git<'_, '_>,
-    includes: &[Include],
+    kept: &Kept,
     lacks_history: bool,
 ) -> Result<Outputs, StepEnd> {
     let checkout = git.checkout;
@@ -78,10 +89,10 @@ async fn check_out(
             git.deepen().await?;
         }
         git.leave_out().await?;
-        git.bring_files(includes, false).await?;
+        git.bring_files(kept, false).await?;
         return Ok(Outputs::new());
     };
-    git.begin(includes).await?;
+    git.begin(kept).await?;
     let (name, start) = git.fetch(wanted).await?;
     if !checkout.clean && git.is_sparse().await {
         git.run(&["sparse-checkout", "disable"]).await?;
@@ -99,7 +110,7 @@ async fn check_out(
         None => arguments.push(&name),
     }
     git.run(&arguments).await?;
-    git.bring_files(includes, true).await?;
+    git.bring_files(kept, true).await?;
     let commit = git.ask(&["log", "-1", "--format=%H"]).await?.trim().to_owned();
     let named = if is_commit(wanted) { "" } else { wanted.as_str() };
     let named = if wanted.is_empty() { format!("refs/heads/{name}") } else { named.to_owned() };
@@ -123,12 +134,14 @@ fn environment(
     // What git complains of is read.
     env.insert("LANGUAGE".to_owned(), "en".to_owned());
     let mut settings = Vec::new();
-    if let (Some(origin), Some(header)) = (checkout.origin(), header(state, checkout)?) {
+    if let (Some(origin), Some(header)) = (&checkout.origin, header(state, checkout)?) {
         settings.push((format!("http.{origin}/.extraheader"), header));
         let host = origin.split_once("://").map_or("", |(_, host)| host);
         let host = host.split_once(':').map_or(host, |(host, _)| host);
-        settings.push((format!("url.{origin}/.insteadOf"), format!("git@{host}:")));
+        let instead = (format!("url.{origin}/.insteadOf"), format!("git@{host}:"));
+        settings.extend(checkout.ssh.is_none().then_some(instead));
     }
+    env.extend(ssh::command(state, checkout).map(|it| ("GIT_SSH_COMMAND".to_owned(), it)));
     let count = env.get("GIT_CONFIG_COUNT").and_then(|count| count.parse().ok()).unwrap_or(0_usize);
     for (at, (key, value)) in settings.iter().enumerate() {
         env.insert(format!("GIT_CONFIG_KEY_{}", count + at), key.clone());
@@ -140,14 +153,17 @@ fn environment(
 
 impl Git<'_, '_> {
     /// An empty repository that knows where the other one is.
-    async fn begin(&mut self, includes: &[Include]) -> Result<(), StepEnd> {
+    async fn begin(&mut self, kept: &Kept) -> Result<(), StepEnd> {
         let url = self.checkout.url.clone();
         self.run(&["init", "--quiet", "."]).await?;
         // One of an earlier checkout may be there, where nothing was to be cleaned.
         self.run(&["config", "remote.origin.url", &url]).await?;
         self.run(&["config", "remote.origin.fetch", BRANCHES]).await?;
         self.run(&["config", "--local", "gc.auto", "0"]).await?;
-        for Include { condition, path } in includes {
+        if let Some(ssh) = &kept.ssh {
+            self.run(&["config", "--local", "core.sshCommand", ssh]).await?;
+        }
+        for Include { condition, path } in &kept.includes {
             self.run(&["config", "--local", &format!("includeIf.{condition}.path"), path]).await?;
         }
         Ok(())
@@ -309,7 +325,7 @@ impl Git<'_, '_> {
     }
 
     /// Large files and submodules, as far as they are wanted and not there.
-    async fn bring_files(&mut self, includes: &[Include], fetched: bool) -> Result<(), StepEnd> {
+    async fn bring_files(&mut self, kept: &Kept, fetched: bool) -> Result<(), StepEnd> {
         if self.checkout.lfs {
             self.run(&["lfs", "install", "--local"]).await?;
             self.try_again(&["lfs", "pull", "origin"]).await?;
@@ -343,10 +359,13 @@ impl Git<'_, '_> {
         }
         update.extend(recursive);
         self.try_again(&update).await?;
-        let Some(first) = includes.first() else {
-            return Ok(());
-        };
-        let include = ["git", "config", "--local", "include.path", &first.path];
-        self.run(&[&["submodule", "--quiet", "foreach"], recursive, &include].concat()).await
+        let include = kept.includes.first().map(|it| ["include.path", &it.path]);
+        let ssh = kept.ssh.as_ref().map(|it| ["core.sshCommand", it]);
+        for setting in include.iter().chain(&ssh) {
+            let set = ["git", "config", "--local"];
+            self.run(&[&["submodule", "--quiet", "foreach"], recursive, &set, setting].concat())
+                .await?;
+        }
+        Ok(())
     }
 }

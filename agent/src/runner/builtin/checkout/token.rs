@@ -37,7 +37,7 @@ pub(super) fn keep(state: &JobState<'_>, checkout: &Checkout) -> Result<Vec<Incl
     if line.is_none() && checkout.clean && checkout.persist_credentials {
         return Ok(Vec::new());
     }
-    let (folder, origin) = (checkout.folder(state), checkout.origin().unwrap_or_default());
+    let (folder, origin) = (checkout.folder(state), checkout.origin.as_deref().unwrap_or_default());
     let text = line.map(|it| format!("[http \"{origin}/\"]\n\textraheader = {}\n", quoted(&it)));
     let text = text.unwrap_or_default();
     let (name, file) = write(state, checkout, &text)?;
@@ -62,10 +62,15 @@ pub(super) fn write(
     checkout: &Checkout,
     text: &str,
 ) -> Result<(String, PathBuf), StepEnd> {
-    let name = blake3::hash(checkout.inside.as_os_str().as_encoded_bytes()).to_hex();
-    let name = format!("{TOKEN_FILES}{name:.16}.config");
+    let name = format!("{}.config", stem(checkout));
     let file = state.workspace.put_shared(&name, text.as_bytes(), false).map_err(failed)?;
     Ok((name, file))
+}
+
+/// What the names of this checkout's files begin with.
+pub(super) fn stem(checkout: &Checkout) -> String {
+    let folder = blake3::hash(checkout.inside.as_os_str().as_encoded_bytes()).to_hex();
+    format!("{TOKEN_FILES}{folder:.16}")
 }
 
 fn failed(error: impl std::fmt::Display) -> StepEnd {
@@ -74,7 +79,7 @@ fn failed(error: impl std::fmt::Display) -> StepEnd {
 
 /// The line of a request that holds the token, if there is one and a server to take it.
 pub(super) fn header(state: &JobState<'_>, checkout: &Checkout) -> Result<Option<String>, StepEnd> {
-    if checkout.token.is_empty() || checkout.origin().is_none() {
+    if checkout.token.is_empty() || checkout.origin.is_none() {
         return Ok(None);
     }
     let pair = format!("x-access-token:{}", checkout.token);
