@@ -40,6 +40,16 @@ const PASSED_OVER: [&str; 9] = [
     "incremental",
     ".fingerprint",
 ];
+/// Why CTest did not run a test that it counts as failed, and writes down as skipped.
+const NOT_RUN: [&str; 7] = [
+    "Unable to find executable",
+    "Required Files Missing",
+    "Fixture dependency failed",
+    "Failed to change working directory",
+    "Failed to start",
+    "Insufficient resources",
+    "Missing Configuration",
+];
 /// Within so many bytes a report says that it is one; and the bytes of all reports.
 const BEGINNING_BYTES: u64 = 8 << 10;
 const BYTES_MAX: u64 = 256 << 20;
@@ -319,7 +329,15 @@ fn read(text: &str, found: &mut dyn FnMut(TestCase, bool)) -> Result<(), quick_x
                     b"error" => (it.failed, in_failure, is_skipped) = (true, true, false),
                     b"failure" => (it.failed, in_failure) = (true, true),
                     b"flakyFailure" | b"flakyError" => (it.rerun, in_failure) = (true, true),
+                    // Its `status` has said so before.
+                    b"skipped" if is_skipped && NOT_RUN.contains(&&*attribute(tag, "message")) => {
+                        (it.failed, is_skipped) = (true, false);
+                    }
                     b"skipped" => is_skipped = !it.failed,
+                    // Elsewhere CTest says a word at most.
+                    b"system-out" => {
+                        in_failure = it.failed && it.message.split_whitespace().nth(1).is_none()
+                    }
                     _ => (),
                 }
                 attribute(tag, "message") + "\n"
@@ -360,7 +378,7 @@ fn unescaped(text: &str) -> String {
 mod tests {
     use super::*;
 
-    /// The shapes are those of pytest 9.2, gotestsum 1.13, node 20.20, Surefire 3.5 and mocha-junit-reporter 2.2.
+    /// The shapes are those of pytest 9.2, gotestsum 1.13, node 20.20, Surefire 3.5, CTest 4.4 and mocha-junit-reporter 2.2.
     #[test]
     fn reports_are_read_as_their_runners_mean_them_and_half_a_file_counts() {
         let (fails, passes) = (
@@ -379,6 +397,15 @@ mod tests {
                 r#"<testcase name="a" status="notrun"/><testcase name="b" status="disabled"/>"#,
                 true,
                 "",
+            ),
+            (
+                r#"<testcase name="a" status="notrun"><skipped message="Required Files Missing"/><system-out>no file</system-out></testcase>
+                   <testcase name="b" status="notrun"><skipped message="SKIP_RETURN_CODE=77"/><system-out/></testcase>
+                   <testcase name="c" status="fail"><failure message="Failed"/><system-out>1 != 2</system-out></testcase>
+                   <testcase name="d" status="run"><system-out>fine</system-out></testcase>
+                   <testcase name="e"><skipped message="Insufficient resources"/></testcase>"#,
+                false,
+                "|a||0|failed|no file; |c||0|failed|Failed\n\n1 != 2; |d||0|passed|",
             ),
             (
                 r#"<testcase name="x" time="NaN"><flakyFailure message="a"><stackTrace>b</stackTrace></flakyFailure></testcase>"#,
