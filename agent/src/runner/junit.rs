@@ -19,7 +19,7 @@ use super::state::JobState;
 use crate::cached::listed;
 use crate::logs::JobLogs;
 use crate::mask::Secrets;
-use report::{NAME_BYTES_MAX, read};
+use report::{Around, NAME_BYTES_MAX, read};
 
 /// Names that are looked at, those near the top first; and of one folder's files, how many may be no report before
 /// only those are opened whose names have one of these words.
@@ -114,8 +114,8 @@ fn find(
         {
             continue;
         }
-        let read = read(&String::from_utf8_lossy(&bytes), &mut |case, is_first| {
-            cases.add(case, is_first, secrets)
+        let read = read(&String::from_utf8_lossy(&bytes), &mut |case, around| {
+            cases.add(case, around, secrets)
         });
         notes.extend(
             read.err()
@@ -207,13 +207,16 @@ struct Cases {
 
 impl Cases {
     /// Tests of one name may be different ones, so one that fails is hidden by one that passes only where the runner
-    /// was content in the end, and both are in one suite: then it has tried it again, as `gotestsum` does.
-    fn add(&mut self, mut case: TestCase, is_first_of_suite: bool, secrets: &Secrets) {
-        if is_first_of_suite {
+    /// was content in the end, and both are in a suite whose names are unique: then it has tried it again, as `gotestsum` does.
+    fn add(&mut self, mut case: TestCase, around: Around, secrets: &Secrets) {
+        if around.is_first_of_suite {
             self.failed_here = HashSet::new();
         }
         let TestCase { suite, name, file, message, .. } = &mut case;
-        *file = file.strip_prefix(&self.root).unwrap_or(file).to_owned();
+        // Linters call a suite by its file.
+        for path in [&mut *file, &mut *suite] {
+            *path = path.strip_prefix(&self.root).unwrap_or(path).to_owned();
+        }
         for (text, max) in [
             (suite, NAME_BYTES_MAX),
             (name, NAME_BYTES_MAX),
@@ -230,7 +233,7 @@ impl Cases {
         }
         let key = [&case.suite, &case.name, &case.file].map(String::clone);
         let has_room = self.all.len() < CASES_MAX + if case.failed { LATE_FAILURES_MAX } else { 0 };
-        if case.failed && self.all.get(&key).map_or(has_room, |it| !it.failed) {
+        if case.failed && around.is_unique && self.all.get(&key).map_or(has_room, |it| !it.failed) {
             self.failed_here.insert(key.clone());
         }
         match self.all.get_mut(&key) {
@@ -238,6 +241,9 @@ impl Cases {
                 let us = known.us.saturating_add(case.us);
                 if case.failed && !known.failed {
                     *known = case;
+                } else if case.failed && !known.message.contains(&case.message) {
+                    let both = format!("{}\n{}", known.message, case.message);
+                    known.message = head(both.trim(), MESSAGE_BYTES_MAX).to_owned();
                 } else if !case.failed && self.is_green && self.failed_here.remove(&key) {
                     (known.failed, known.rerun) = (false, true);
                 }
@@ -253,18 +259,52 @@ impl Cases {
 mod tests {
     use super::*;
 
-    /// The shapes are those of pytest 9.2, gotestsum 1.13, node 20.20, Surefire 3.5, CTest 4.4 and mocha-junit-reporter 2.2.
+    /// The shapes are those of pytest 9.2, gotestsum 1.13, node 20.20, Surefire 3.5, CTest 4.4, googletest 1.18, nextest 0.9, Gradle 9.3, doctest 2.5,
+    /// TAP::Formatter::JUnit 0.11, unittest-xml-reporting 4.0, ruff 0.17 and mocha-junit-reporter 2.2.
     #[test]
     fn reports_are_read_as_their_runners_mean_them_and_half_a_file_counts() {
         let (fails, passes) = (
             r#"<testcase classname="A" name="x" time="1,200.5"><failure message="no"/></testcase>"#,
             r#"<testcase classname="A" name="x" time="1,000"/>"#,
         );
+        let go = r#"<properties><property name="go.version" value="go1.26"/></properties>"#;
         for (text, is_green, want) in [
-            (&*format!("{fails}{passes}"), false, "A|x||1201500000|failed|no"),
-            (&format!("{fails}{passes}"), true, "A|x||1201500000|rerun|no"),
+            (&*format!("{go}{fails}{passes}"), false, "A|x||1201500000|failed|no"),
+            (&format!("{fails}{passes}"), true, "A|x||1201500000|failed|no"),
+            (&format!("{go}{fails}{passes}"), true, "A|x||1201500000|rerun|no"),
             (
-                &format!("<testsuite>{fails}</testsuite><testsuite>{passes}</testsuite>"),
+                &format!("{fails}{passes}").replace("\"x\"", "\"x()\""),
+                true,
+                "A|x()||1201500000|rerun|no",
+            ),
+            (
+                &format!("{fails}{fails}{}", fails.replace("\"no", "\"nor")),
+                false,
+                "A|x||3601500000|failed|no\nnor",
+            ),
+            (
+                r#"<testcase name="a" result="completed"><skipped/><failure message="a.cc:4">a.cc:4 why</failure></testcase>
+                   <testcase name="b" result="skipped"><skipped/></testcase>"#,
+                false,
+                "|a||0|failed|a.cc:4 why",
+            ),
+            (
+                r#"<testsuite name="b_t"><testcase name="a"/><error message="it died"/></testsuite>"#,
+                false,
+                "b_t|||0|failed|it died; b_t|a||0|passed|",
+            ),
+            (
+                r#"<testsuite name="Holder-20270104125624"><testcase name="a"/><testcase classname="/w/a.py" name="b"><failure type="WARN"/></testcase></testsuite>"#,
+                true,
+                "Holder|a||0|passed|; a.py|b||0|passed|",
+            ),
+            (
+                r#"<testcase name="a"><failure type="test timeout"/><rerunFailure><system-out>again</system-out></rerunFailure><system-out>out</system-out><system-err>why</system-err></testcase>"#,
+                false,
+                "|a||0|failed|test timeout\nout\nwhy",
+            ),
+            (
+                &format!("<testsuite>{go}{fails}</testsuite><testsuite>{go}{passes}</testsuite>"),
                 true,
                 "A|x||1201500000|failed|no",
             ),
@@ -280,12 +320,12 @@ mod tests {
                    <testcase name="d" status="run"><system-out>fine</system-out></testcase>
                    <testcase name="e"><skipped message="Insufficient resources"/></testcase>"#,
                 false,
-                "|a||0|failed|no file; |c||0|failed|Failed\n\n1 != 2; |d||0|passed|",
+                "|a||0|failed|no file; |c||0|failed|Failed\n1 != 2; |d||0|passed|",
             ),
             (
                 r#"<testcase name="x" time="NaN"><flakyFailure message="a"><stackTrace>b</stackTrace></flakyFailure></testcase>"#,
                 true,
-                "|x||0|rerun|a\n\nb",
+                "|x||0|rerun|a\nb",
             ),
             (
                 r#"<testcase name="a"><skipped/></testcase><testcase name="b"><skipped type="todo"/><failure/></testcase>"#,
@@ -316,7 +356,7 @@ mod tests {
             let secrets = Secrets::of(&[("KEY".to_owned(), "hun\"ter22".to_owned())].into());
             let mut cases = Cases { root: "/w/".to_owned(), is_green, ..Cases::default() };
             assert_eq!(
-                read(text, &mut |case, is_first| cases.add(case, is_first, &secrets)).is_err(),
+                read(text, &mut |case, around| cases.add(case, around, &secrets)).is_err(),
                 text.ends_with("cut")
             );
             let end = |it: &TestCase| {

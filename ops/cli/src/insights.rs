@@ -17,6 +17,9 @@ use crate::text::{clean, duration};
 /// The slowest tests that are printed.
 const SLOWEST_SHOWN: usize = 10;
 
+/// A line of a failure that is shorter says too little alone.
+const GIST_BYTES_MIN: usize = 24;
+
 #[derive(Args, Debug)]
 pub struct Search {
     /// Whole words, all in one line, in any case; '"in a row"'; after `--` also -without
@@ -162,24 +165,32 @@ pub(crate) async fn tests(Tests { run, git_ref, of }: Tests) -> Result<(), Failu
     ] {
         for test in all {
             let more = match title {
-                "failed" => format!(
-                    "since run-{}: {}",
-                    test.since_run_id,
-                    test.message.lines().next().unwrap_or_default()
-                ),
+                "failed" => format!("since run-{}: {}", test.since_run_id, gist(&test.message)),
                 "flaky" => test.flaky.clone(),
                 _ => duration(test.us / 1_000),
             };
+            let suite = if test.suite == test.name { "" } else { &test.suite };
             out::line(format_args!(
-                "{title:8} {}  {} {}  {}",
+                "{title:8} {}  {}  {}",
                 test.history,
-                clean(&test.suite),
-                clean(&test.name),
+                clean(format!("{suite} {}", test.name).trim()),
                 plain(&more)
             ))?;
         }
     }
     Ok(())
+}
+
+/// The first lines as one: many runners begin with a place, or with `Failed`.
+fn gist(message: &str) -> String {
+    let mut gist = String::new();
+    for line in message.lines().map(str::trim).filter(|it| !it.is_empty()) {
+        if gist.len() >= GIST_BYTES_MIN {
+            break;
+        }
+        gist.extend([if gist.is_empty() { "" } else { " " }, line]);
+    }
+    gist
 }
 
 /// `at`: see [`Reach::arguments`].
@@ -191,4 +202,21 @@ fn as_json(it: &v1::Test, at: &str) -> Value {
         "suite": it.suite, "name": it.name, "job": it.job, "us": it.us, "history": it.history, "flaky": it.flaky, "message": it.message,
         "since": (it.since_run_id > 0).then(|| format!("run-{}", it.since_run_id)), "next": Vec::from_iter(next),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_is_told_by_as_many_lines_as_say_something() {
+        assert_eq!(
+            gist("a.cc:2\n\n  Expected equality of these values:\n1"),
+            "a.cc:2 Expected equality of these values:"
+        );
+        assert_eq!(
+            gist("AssertionError: one is not two\ndef test():"),
+            "AssertionError: one is not two"
+        );
+    }
 }

@@ -21,104 +21,215 @@ pub(super) const NAME_BYTES_MAX: usize = 250;
 /// Of suites within suites, so many name a test.
 const NESTED_MAX: usize = 3;
 
-/// What stands before a fault counts: a runner that was killed leaves half a file. `found` hears whether a test is the
-/// first of its suite.
+/// Of one test, so many are told.
+const FAILURES_MAX: usize = 20;
+/// How `unittest-xml-reporting` dates the names of its suites: `-20270104125624`.
+const STAMP_DIGITS: usize = 14;
+
+/// What a report says around a test.
+#[derive(Clone, Copy)]
+pub(super) struct Around {
+    pub(super) is_first_of_suite: bool,
+    /// No other test of the suite can have its name: who meets that again meets another try.
+    pub(super) is_unique: bool,
+}
+
+/// What stands before a fault counts: a runner that was killed leaves half a file.
 pub(super) fn read(
     text: &str,
-    found: &mut dyn FnMut(TestCase, bool),
+    found: &mut dyn FnMut(TestCase, Around),
 ) -> Result<(), quick_xml::Error> {
     let mut reader = Reader::from_str(text);
     reader.config_mut().expand_empty_elements = true;
     reader.config_mut().allow_dangling_amp = true;
-    // Each suite that is open with its name, and the last file that one named: Cypress has it on an empty one alone.
-    let (mut suites, mut file) = (Vec::<String>::new(), String::new());
-    let (mut case, mut in_failure, mut is_skipped) = (None::<TestCase>, false, false);
-    let mut is_first = true;
+    let (mut suites, mut open) = (Suites::default(), None::<Case>);
     loop {
-        let event = reader.read_event()?;
-        let said = match (&event, &mut case) {
+        match (reader.read_event()?, &mut open) {
             (Event::Eof, _) => return Ok(()),
-            (Event::Start(tag), None) if tag.name().as_ref() == b"testsuite" => {
+            (Event::Start(tag), None) => open = suites.begin(&tag),
+            (Event::End(tag), None) if tag.name().as_ref() == b"testsuite" => suites.end(),
+            (Event::Start(tag), Some(case)) => case.begin(&tag),
+            (Event::End(_), Some(case)) => {
+                case.end();
+                if let Some(test) = open.take_if(|it| it.depth == 0).and_then(Case::finish) {
+                    // A method of JUnit 5 or of Swift. With parameters, those of two methods are called alike.
+                    let is_unique = suites.is_of_gotestsum || test.name.ends_with("()");
+                    let is_first_of_suite = !std::mem::replace(&mut suites.has_tests, true);
+                    found(test, Around { is_first_of_suite, is_unique });
+                }
+            }
+            (Event::Text(text), Some(case)) => case.hear(&text),
+            (Event::CData(text), Some(case)) => case.hear(&text),
+            (Event::GeneralRef(name), Some(case)) => {
+                case.hear(unescaped(&format!("&{};", String::from_utf8_lossy(&name))).as_bytes());
+            }
+            _ => (),
+        }
+    }
+}
+
+/// Those that are open.
+#[derive(Default)]
+struct Suites {
+    names: Vec<String>,
+    /// The last one that a suite named: Cypress has it on an empty one alone.
+    file: String,
+    /// Since one began or ended.
+    has_tests: bool,
+    is_of_gotestsum: bool,
+}
+
+impl Suites {
+    /// Of an element outside tests. The test, where it is one.
+    fn begin(&mut self, tag: &BytesStart<'_>) -> Option<Case> {
+        match tag.name().as_ref() {
+            b"testsuite" => {
                 // Each of its tests gets them.
-                let [name, own] = ["name", "file"].map(|name| {
+                let [name, file] = ["name", "file"].map(|name| {
                     Some(attribute(tag, name))
                         .filter(|it| (1..=2 * NAME_BYTES_MAX).contains(&it.len()))
                 });
-                file = own.unwrap_or(file);
-                suites.push(name.unwrap_or_default());
-                is_first = true;
-                continue;
+                self.file = file.unwrap_or(std::mem::take(&mut self.file));
+                self.names.push(undated(&name.unwrap_or_default()).to_owned());
+                (self.has_tests, self.is_of_gotestsum) = (false, false);
             }
-            (Event::End(tag), None) if tag.name().as_ref() == b"testsuite" => {
-                suites.pop();
-                is_first = true;
-                continue;
+            b"property" => self.is_of_gotestsum |= attribute(tag, "name") == "go.version",
+            b"testcase" => {
+                let (test, depth) = (self.test(tag), 1);
+                // As googletest and CTest say it.
+                let is_skipped = matches!(&*attribute(tag, "status"), "notrun" | "disabled");
+                let has_run = attribute(tag, "result") == "completed";
+                return Some(Case { test, depth, is_skipped, has_run, ..Case::default() });
             }
-            (Event::Start(tag), None) if tag.name().as_ref() == b"testcase" => {
-                let time = attribute(tag, "time");
-                let us = (time
-                    .replace(',', if time.contains('.') { "" } else { "." })
-                    .parse()
-                    .unwrap_or(0.0)
-                    * 1e6_f64)
-                    .round() as u64;
-                let file = Some(attribute(tag, "file"))
-                    .filter(|it| !it.is_empty())
-                    .unwrap_or_else(|| file.clone());
-                // Node calls every class `test`.
-                let suite = Some(attribute(tag, "classname"))
-                    .filter(|it| !matches!(it.as_str(), "" | "test"));
-                let suite = suite
-                    .unwrap_or_else(|| suites[suites.len().saturating_sub(NESTED_MAX)..].join(" "));
-                (case, is_skipped) = (
-                    Some(TestCase {
-                        suite,
-                        name: attribute(tag, "name"),
-                        file,
-                        us,
-                        ..TestCase::default()
-                    }),
-                    // As googletest and CTest say it.
-                    matches!(attribute(tag, "status").as_str(), "notrun" | "disabled"),
-                );
-                continue;
+            // Of a whole file that has died, as under `prove`.
+            b"error" | b"failure" if !self.names.is_empty() => {
+                let mut case = Case { test: self.test(tag), ..Case::default() };
+                case.begin(tag);
+                return Some(case);
             }
-            (Event::Start(tag), Some(it)) => {
-                match tag.name().as_ref() {
-                    // To pytest a test that is skipped can still fail in its teardown; node's `todo` may fail.
-                    b"error" => (it.failed, in_failure, is_skipped) = (true, true, false),
-                    b"failure" => (it.failed, in_failure) = (true, true),
-                    b"flakyFailure" | b"flakyError" => (it.rerun, in_failure) = (true, true),
-                    // Its `status` has said so before.
-                    b"skipped" if is_skipped && NOT_RUN.contains(&&*attribute(tag, "message")) => {
-                        (it.failed, is_skipped) = (true, false);
-                    }
-                    b"skipped" => is_skipped = !it.failed,
-                    // Elsewhere CTest says a word at most.
-                    b"system-out" => {
-                        in_failure = it.failed && it.message.split_whitespace().nth(1).is_none()
-                    }
-                    _ => (),
-                }
-                attribute(tag, "message") + "\n"
+            _ => (),
+        }
+        None
+    }
+
+    fn end(&mut self) {
+        self.names.pop();
+        (self.has_tests, self.is_of_gotestsum) = (false, false);
+    }
+
+    fn test(&self, tag: &BytesStart<'_>) -> TestCase {
+        let time = attribute(tag, "time");
+        let time = time.replace(',', if time.contains('.') { "" } else { "." });
+        let us = (time.parse().unwrap_or(0.0) * 1e6_f64).round() as u64;
+        let file = Some(attribute(tag, "file")).filter(|it| !it.is_empty());
+        let file = file.unwrap_or_else(|| self.file.clone());
+        // Node calls every class `test`.
+        let suite = Some(attribute(tag, "classname")).filter(|it| !matches!(&**it, "" | "test"));
+        let inner = &self.names[self.names.len().saturating_sub(NESTED_MAX)..];
+        let suite = suite.unwrap_or_else(|| inner.join(" "));
+        TestCase { suite, name: attribute(tag, "name"), file, us, ..TestCase::default() }
+    }
+}
+
+fn undated(name: &str) -> &str {
+    let is_stamp = |it: &str| it.len() == STAMP_DIGITS && it.bytes().all(|it| it.is_ascii_digit());
+    name.rsplit_once('-').filter(|(_, end)| is_stamp(end)).map_or(name, |(name, _)| name)
+}
+
+/// A test that is being read.
+#[derive(Default)]
+struct Case {
+    test: TestCase,
+    /// Of the elements that are open.
+    depth: usize,
+    is_skipped: bool,
+    /// To its end, whatever it says of skipping: with googletest that ends only a part.
+    has_run: bool,
+    failures: Vec<Failure>,
+    /// Behind a failure.
+    output: String,
+    /// Where text goes, until the element of that depth ends.
+    heard: Option<(Heard, usize)>,
+}
+
+#[derive(Clone, Copy)]
+enum Heard {
+    Failure,
+    Output,
+}
+
+struct Failure {
+    kind: String,
+    message: String,
+    text: String,
+}
+
+impl Case {
+    fn begin(&mut self, tag: &BytesStart<'_>) {
+        self.depth += 1;
+        let kind = attribute(tag, "type");
+        match tag.name().as_ref() {
+            // Of doctest, which lets the test pass.
+            b"failure" if kind == "WARN" || kind.starts_with("WARN_") => return,
+            // To pytest a test that is skipped can still fail in its teardown; node's `todo` may fail.
+            b"error" => (self.test.failed, self.is_skipped) = (true, false),
+            b"failure" => self.test.failed = true,
+            b"flakyFailure" | b"flakyError" => self.test.rerun = true,
+            // Its `status` has said so before.
+            b"skipped" if self.is_skipped && NOT_RUN.contains(&&*attribute(tag, "message")) => {
+                (self.test.failed, self.is_skipped) = (true, false);
+                return;
             }
-            (Event::End(tag), Some(_)) => {
-                in_failure = false;
-                case.take_if(|_| tag.name().as_ref() == b"testcase")
-                    .filter(|_| !is_skipped)
-                    .into_iter()
-                    .for_each(|it| found(it, std::mem::take(&mut is_first)));
-                continue;
+            b"skipped" => return self.is_skipped = !self.test.failed,
+            b"system-out" | b"system-err" if self.test.failed && self.depth == 2 => {
+                self.output.push('\n');
+                return self.heard = Some((Heard::Output, self.depth));
             }
-            (Event::Text(text), _) if in_failure => String::from_utf8_lossy(text).into_owned(),
-            (Event::CData(text), _) if in_failure => String::from_utf8_lossy(text).into_owned(),
-            (Event::GeneralRef(name), _) if in_failure => {
-                unescaped(&format!("&{};", String::from_utf8_lossy(name)))
-            }
-            _ => continue,
+            _ => return,
+        }
+        if self.failures.len() < FAILURES_MAX {
+            self.failures.push(Failure {
+                kind,
+                message: attribute(tag, "message"),
+                text: String::new(),
+            });
+            self.heard = Some((Heard::Failure, self.depth));
+        }
+    }
+
+    fn hear(&mut self, text: &[u8]) {
+        let into = match (self.heard, self.failures.last_mut()) {
+            (Some((Heard::Failure, _)), Some(failure)) => &mut failure.text,
+            (Some((Heard::Output, _)), _) => &mut self.output,
+            _ => return,
         };
-        // All of it: it is masked before it is cut.
-        case.iter_mut().filter(|_| in_failure).for_each(|it| it.message.push_str(&said));
+        into.push_str(&String::from_utf8_lossy(text));
+    }
+
+    fn end(&mut self) {
+        self.heard.take_if(|(_, depth)| *depth == self.depth);
+        self.depth -= 1;
+    }
+
+    /// None where it was skipped. Its message is whole: that is masked before it is cut.
+    fn finish(self) -> Option<TestCase> {
+        if self.is_skipped && !(self.has_run && self.test.failed) {
+            return None;
+        }
+        let (mut parts, mut is_mute) = (Vec::new(), true);
+        for Failure { kind, message, text } in &self.failures {
+            let (message, text) = (message.trim(), text.trim());
+            is_mute &= text.is_empty() && !message.contains(char::is_whitespace);
+            match (message, text) {
+                ("", "") => parts.push(kind.trim()),
+                _ if text.starts_with(message) => parts.push(text),
+                _ => parts.extend([message, text]),
+            }
+        }
+        // CTest, meson and nextest say why nowhere else.
+        parts.extend(is_mute.then(|| self.output.trim()));
+        parts.retain(|it| !it.is_empty());
+        Some(TestCase { message: parts.join("\n"), ..self.test })
     }
 }
 
