@@ -51,6 +51,8 @@ const LATE_FAILURES_MAX: usize = 1_000;
 /// About what their list takes, bytes.
 const LIST_BYTES_MAX: usize = 12 << 20;
 const MESSAGE_BYTES_MAX: usize = 2 << 10;
+/// In place of the middle of a longer one.
+const CUT: &str = "\n…\n";
 
 /// None where there are none, or they cannot be kept, which fails nothing.
 pub(super) async fn collect(
@@ -229,6 +231,12 @@ impl Cases {
                 // Names with parameters differ at their ends.
                 text.extend(["…", &blake3::hash(all.as_bytes()).to_hex()[..8]]);
             }
+            if max == MESSAGE_BYTES_MAX && all.trim().len() > max {
+                // Why a program failed it says last.
+                let (all, half) = (all.trim(), max / 2 - CUT.len());
+                let end = (all.len() - half..all.len()).find_map(|from| all.get(from..));
+                *text = [head(all, half), CUT, end.unwrap_or_default()].concat();
+            }
             text.retain(|c| max == MESSAGE_BYTES_MAX || !c.is_control());
         }
         let key = [&case.suite, &case.name, &case.file].map(String::clone);
@@ -316,11 +324,11 @@ mod tests {
             (
                 r#"<testcase name="a" status="notrun"><skipped message="Required Files Missing"/><system-out>no file</system-out></testcase>
                    <testcase name="b" status="notrun"><skipped message="SKIP_RETURN_CODE=77"/><system-out/></testcase>
-                   <testcase name="c" status="fail"><failure message="Failed"/><system-out>1 != 2</system-out></testcase>
+                   <testcase name="c" status="fail"><failure message="Subprocess aborted"/><system-out>1 != 2</system-out></testcase>
                    <testcase name="d" status="run"><system-out>fine</system-out></testcase>
                    <testcase name="e"><skipped message="Insufficient resources"/></testcase>"#,
                 false,
-                "|a||0|failed|no file; |c||0|failed|Failed\n1 != 2; |d||0|passed|",
+                "|a||0|failed|no file; |c||0|failed|Subprocess aborted\n1 != 2; |d||0|passed|",
             ),
             (
                 r#"<testcase name="x" time="NaN"><flakyFailure message="a"><stackTrace>b</stackTrace></flakyFailure></testcase>"#,
@@ -373,6 +381,17 @@ mod tests {
             });
             assert_eq!(Vec::from_iter(said).join("; "), want, "{text}");
         }
+    }
+
+    #[test]
+    fn a_long_message_keeps_both_its_ends() {
+        let (long, outputs) = ("é".repeat(500_000), "<system-out/>".repeat(20_000));
+        let text = format!("<testcase><failure>first {long} last</failure>{outputs}</testcase>");
+        let mut cases = Cases::default();
+        read(&text, &mut |case, around| cases.add(case, around, &Secrets::default())).unwrap();
+        let message = cases.all.pop_first().unwrap().1.message;
+        assert!(message.starts_with("first é") && message.ends_with("é last"), "{message}");
+        assert!(message.len() <= MESSAGE_BYTES_MAX);
     }
 
     #[test]

@@ -150,6 +150,21 @@ fn steps_in_a_container_have_its_name_and_a_tool_cache_and_need_no_capabilities(
 }
 
 #[test]
+fn a_checkout_takes_the_containers_git_where_the_machines_cannot_be_started() {
+    let Some(engine) = engine() else { return };
+    let place = Place::empty();
+    let with = format!("container: {{image: '{IMAGE}', options: --user app}}");
+    // Nothing on the machine runs it, nor is another one on the step's PATH.
+    let steps = format!(
+        "- run: cd $RUNNER_TEMP; printf '#!/bin/busybox sh\\n/bin/cat /etc/where' >git; busybox chmod +x git
+      - {{uses: actions/checkout@v6, with: {{repository: o/r, ref: {}}}, env: {{PATH: '${{{{ runner.temp }}}}'}}}}",
+        "a".repeat(40)
+    );
+    let said = Said::of(engine.run_with(&place, &with, &steps).output().unwrap()).ended(0);
+    said.said("a | o/r at the image");
+}
+
+#[test]
 fn who_is_not_root_can_remove_what_a_service_wrote_into_the_workspace() {
     let Some(engine) = engine() else { return };
     let place = Place::empty();

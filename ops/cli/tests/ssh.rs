@@ -28,10 +28,12 @@ fn a_job_pushes_by_the_key_of_its_checkout_and_by_no_key_that_was_not_to_stay() 
     let steps = "- {uses: actions/checkout@v6, with: {ssh-key: '${{ secrets.KEY }}', fetch-depth: 0}}
          - run: git remote get-url origin && git push origin HEAD:refs/heads/pushed
          - run: \"! grep -r 'PRIVATE KEY' . $RUNNER_TEMP --exclude=ci.yml\"
-         - run: echo \"$(git config core.sshCommand)\" | cut -d'\"' -f2 >$RUNNER_TEMP/where
-         - run: test -s \"$(cat $RUNNER_TEMP/where)\"
-         - {uses: actions/checkout@v6, with: {ssh-key: '${{ secrets.KEY }}', persist-credentials: false}}
-         - run: test ! -s \"$(cat $RUNNER_TEMP/where)\" && ! git config core.sshCommand";
+         - run: grep -rl 'PRIVATE KEY' \"$(dirname $GITHUB_EVENT_PATH)\"/git-*
+         - run: mkdir $RUNNER_TEMP/moved && cp -r .git $RUNNER_TEMP/moved
+         - {uses: actions/checkout@v6, with: {ssh-key: another}}
+         - run: git -C $RUNNER_TEMP/moved fetch && ! git fetch
+         - {uses: actions/checkout@v6, with: {persist-credentials: false}}
+         - run: \"! grep -rl 'PRIVATE KE[Y]' $(dirname $GITHUB_EVENT_PATH) && ! git config core.sshCommand\"";
     place.write(".gitignore", "ci.yml\n");
     commit(&place, "without its pipeline");
     server.run(&place, steps).ended(0).said("| git@github.com:o/r.git\n");
@@ -46,19 +48,19 @@ fn another_repository_and_its_submodule_come_by_ssh_from_a_server_that_is_known(
     let Some(server) = Server::start() else { return };
     let (place, library, part) = (repository(), repository(), repository());
     add_submodule(&library, &part, "part");
-    let url = "me@forge.example:o/part.git";
+    let url = "git@forge.example:o/part.git";
     git(&library, &["config", "--file=.gitmodules", "submodule.part.url", url]);
     commit(&library, "at the forge");
     server.serve("me@forge.example/o/library.git", &library);
-    server.serve("me@forge.example/o/part.git", &part);
+    server.serve("git@forge.example/o/part.git", &part);
     let with = "repository: o/library, github-server-url: 'https://forge.example:8443', ssh-user: me, \
                 ssh-key: '${{ secrets.KEY }}', token: unused, submodules: true";
     let known = format!("ssh-known-hosts: forge.example {}", server.read("key.pub").trim());
     let steps = format!(
         "- {{uses: actions/checkout@v6, with: {{{with}, {known}}}}}
          - run: test -e part/a && git fetch && git -C part fetch
-         - {{uses: actions/checkout@v6, with: {{{with}, {known}, persist-credentials: false}}}}
-         - run: test -e part/a && ! git fetch && ! git -C part fetch && ! grep -rl 'PRIVATE KE[Y]' \"$(dirname $GITHUB_EVENT_PATH)\"
+         - {{uses: actions/checkout@v6, with: {{{with}, {known}, persist-credentials: false, clean: false}}}}
+         - run: test -e part/a && ! git config core.sshCommand && ! git -C part fetch && ! grep -rl 'PRIVATE KE[Y]' \"$(dirname $GITHUB_EVENT_PATH)\"
          - {{uses: actions/checkout@v6, with: {{{with}}}, name: Unknown}}"
     );
     let said = server.run(&place, &steps).ended(1).said("Unknown: git ls-remote");

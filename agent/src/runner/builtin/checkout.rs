@@ -114,9 +114,10 @@ async fn put(
     let (git_ref, url) = (checkout.named.clone(), checkout.url.clone());
     let includes = if repository.is_some() { token::keep(state, checkout)? } else { Vec::new() };
     let mut settings = String::from_iter(includes.iter().map(token::Include::lines));
+    ssh::forget(state, checkout)?;
     let keeps_key = repository.is_some() && checkout.persist_credentials;
-    ssh::write(state, checkout, keeps_key)?;
     if let Some(command) = ssh::command(state, checkout).filter(|_| keeps_key) {
+        ssh::write(state, checkout)?;
         settings += &format!("[core]\n\tsshCommand = {}\n", source::quoted(&command));
     }
     if let Some((owner, _)) = url.rsplit_once('/').filter(|_| checkout.is_nowhere) {

@@ -97,9 +97,18 @@ impl Suites {
             b"testcase" => {
                 let (test, depth) = (self.test(tag), 1);
                 // As googletest and CTest say it.
-                let is_skipped = matches!(&*attribute(tag, "status"), "notrun" | "disabled");
+                let status = attribute(tag, "status");
+                let (is_skipped, is_of_ctest) =
+                    (matches!(&*status, "notrun" | "disabled"), status == "fail");
                 let has_run = attribute(tag, "result") == "completed";
-                return Some(Case { test, depth, is_skipped, has_run, ..Case::default() });
+                return Some(Case {
+                    test,
+                    depth,
+                    is_skipped,
+                    is_of_ctest,
+                    has_run,
+                    ..Case::default()
+                });
             }
             // Of a whole file that has died, as under `prove`.
             b"error" | b"failure" if !self.names.is_empty() => {
@@ -145,6 +154,8 @@ struct Case {
     is_skipped: bool,
     /// To its end, whatever it says of skipping: with googletest that ends only a part.
     has_run: bool,
+    /// Its message only says how the program ended.
+    is_of_ctest: bool,
     failures: Vec<Failure>,
     /// Behind a failure.
     output: String,
@@ -227,7 +238,7 @@ impl Case {
             }
         }
         // CTest, meson and nextest say why nowhere else.
-        parts.extend(is_mute.then(|| self.output.trim()));
+        parts.extend((is_mute || self.is_of_ctest).then(|| self.output.trim()));
         parts.retain(|it| !it.is_empty());
         Some(TestCase { message: parts.join("\n"), ..self.test })
     }

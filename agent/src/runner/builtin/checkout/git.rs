@@ -3,6 +3,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use nix::unistd::User;
+use steading_base::blocking;
 use tokio_util::sync::CancellationToken;
 
 use super::super::super::Host;
@@ -10,6 +12,8 @@ use super::super::super::end::{StepEnd, end_of};
 use super::super::super::output::StepOutput;
 use super::inputs::{Checkout, config};
 use crate::process::{Command, Exit, OutputSink, Stream, SupervisorError};
+use crate::supervisor::Supervisor;
+use crate::workspace::Workspace;
 
 /// How often a server is asked, and how long it is left alone in between: where a person waits, and on a farm.
 pub(super) const FETCH_TRIES: u32 = 3;
@@ -28,7 +32,9 @@ pub(super) struct Git<'g, 'h> {
     pub(super) output: &'g mut StepOutput,
     pub(super) env: Vec<(String, String)>,
     pub(super) folder: PathBuf,
-    pub(super) user: Option<(u32, u32)>,
+    pub(super) workspace: &'g Workspace,
+    /// It is that of the job's container, not the machine's.
+    pub(super) is_contained: bool,
     pub(super) timeout: Option<Duration>,
     pub(super) cancel: &'g CancellationToken,
     /// Of the last question that failed.
@@ -79,15 +85,16 @@ impl Git<'_, '_> {
     pub(super) async fn run(&mut self, arguments: &[&str]) -> Result<(), StepEnd> {
         self.output.line(&format!("[command]git {}", arguments.join(" ")));
         let command = self.command(arguments);
-        let exit = self.host.supervisor.run(command, self.output, self.cancel).await;
+        let (supervisor, command) = place(self.host, self.workspace, self.is_contained, command);
+        let exit = supervisor.run(command, self.output, self.cancel).await;
         self.judge(arguments, exit)
     }
 
     /// Its answer, which is not shown; what it complains of is, if it fails.
     pub(super) async fn ask(&mut self, arguments: &[&str]) -> Result<String, StepEnd> {
-        let command = self.command(arguments);
-        let mut answer = Answer::default();
-        let exit = self.host.supervisor.run(command, &mut answer, self.cancel).await;
+        let (command, mut answer) = (self.command(arguments), Answer::default());
+        let (supervisor, command) = place(self.host, self.workspace, self.is_contained, command);
+        let exit = supervisor.run(command, &mut answer, self.cancel).await;
         let judged = self.judge(arguments, exit);
         if judged.is_err() {
             self.output.write(Stream::Err, &answer.complaint);
@@ -96,13 +103,27 @@ impl Git<'_, '_> {
         judged.map(|()| String::from_utf8_lossy(&answer.text).into_owned())
     }
 
+    /// Whether the machine's can work for the user of a container. That may not reach the folder there, and ssh refuses
+    /// one who has no name.
+    pub(super) async fn works_on_machine(&mut self) -> bool {
+        let user = self.workspace.user().filter(|_| self.checkout.ssh.is_some());
+        if let Some((id, _)) = user
+            && matches!(blocking(move || User::from_uid(id.into())).await, Ok(Ok(None)))
+        {
+            return false;
+        }
+        let (command, mut answer) = (self.command(&["--version"]), Answer::default());
+        let exit = self.host.supervisor.run(command, &mut answer, self.cancel).await;
+        !matches!(exit, Err(SupervisorError::NotStarted { .. }))
+    }
+
     fn command(&self, arguments: &[&str]) -> Command {
         let argv = std::iter::once("git").chain(arguments.iter().copied()).map(str::to_owned);
         Command {
             argv: argv.collect(),
             env: self.env.clone(),
             cwd: self.folder.clone(),
-            user: self.user,
+            user: self.workspace.user(),
             timeout: self.timeout,
             ..Command::default()
         }
@@ -126,11 +147,26 @@ impl Git<'_, '_> {
             }
             Err(SupervisorError::NotStarted { reason, .. }) => Err(config(&format!(
                 "actions/checkout needs git here, for what the run did not bring along, and it \
-                 cannot be started ({reason}): install git on this agent"
+                 cannot be started ({reason}): install git {}",
+                if self.is_contained { "in the job's image" } else { "on this agent" }
             ))),
             Err(error) => Err(StepEnd::lost(error)),
         }
     }
+}
+
+/// Under what it runs, and as whom.
+fn place<'h>(
+    host: &'h mut Host<'_>,
+    workspace: &Workspace,
+    is_contained: bool,
+    command: Command,
+) -> (&'h mut Supervisor, Command) {
+    if !is_contained {
+        return (host.supervisor, command);
+    }
+    let (supervisor, Command { user, groups, .. }) = host.place_of_steps(workspace);
+    (supervisor, Command { user, groups, ..command })
 }
 
 /// Longest answer of git that is taken, bytes.

@@ -123,7 +123,7 @@ impl Checkout {
         let server = server.unwrap_or(forge);
         let server = server.trim_end_matches('/');
         let url = known.unwrap_or_else(|| format!("{server}/{repository}"));
-        let by_ssh = ssh::address(&url, input(with, "ssh-user").unwrap_or("git"));
+        let by_ssh = ssh::address(&url, server, input(with, "ssh-user").unwrap_or("git"));
         let path = input(with, "path").unwrap_or(".");
         let sparse = input(with, "sparse-checkout").unwrap_or_default();
         let submodules = match input(with, "submodules").map(str::to_ascii_lowercase).as_deref() {

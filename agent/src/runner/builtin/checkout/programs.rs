@@ -1,5 +1,7 @@
 //! What only git can do for a checkout, by the steps of `actions/checkout`.
 
+use std::collections::BTreeMap;
+
 use steading_cas::source::Depth;
 use steading_model::is_commit;
 
@@ -52,29 +54,36 @@ pub(super) async fn run(
             format!("{} {:?} {:?}", checkout.url.clone(), checkout.elsewhere, checkout.sparse);
         state.history.begin_processes(*blake3::hash(mark.as_bytes()).as_bytes()).await;
     }
-    let env = environment(&work, checkout)?;
+    let env = environment(&work, checkout, &work.host.environment)?;
+    let container = work.host.containers.steps.as_ref();
+    let within = container.map(|it| environment(&work, checkout, &it.environment)).transpose()?;
     let Work { state, host, given, output, cancel } = work;
     let folder = checkout.folder(state);
-    let (user, timeout) = (state.workspace.user(), given.timeout);
-    let git = Git {
+    let (workspace, timeout) = (state.workspace, given.timeout);
+    let mut git = Git {
         host,
         checkout,
         output,
         env,
         folder,
-        user,
+        workspace,
+        is_contained: false,
         timeout,
         cancel,
         complaint: String::new(),
     };
+    if let Some(env) = within
+        && !git.works_on_machine().await
+    {
+        (git.is_contained, git.env) = (true, env);
+    }
     let includes = token::keep(state, checkout)?;
     // Meanwhile it is in the environment alone: git-lfs would send both.
     token::write(state, checkout, "")?;
-    ssh::write(state, checkout, true)?;
+    ssh::write(state, checkout)?;
     let ssh = ssh::command(state, checkout).filter(|_| checkout.persist_credentials);
     let done = check_out(git, &Kept { includes, ssh }, lacks_history).await;
-    let kept =
-        ssh::write(state, checkout, checkout.persist_credentials).and(token::keep(state, checkout));
+    let kept = ssh::forget(state, checkout).and(token::keep(state, checkout));
     done.and_then(|outputs| kept.map(|_| outputs))
 }
 
@@ -122,9 +131,10 @@ async fn check_out(
 fn environment(
     work: &Work<'_, '_, '_>,
     checkout: &Checkout,
+    of_place: &BTreeMap<String, String>,
 ) -> Result<Vec<(String, String)>, StepEnd> {
-    let Work { state, host, given, .. } = work;
-    let mut env = host.environment.clone();
+    let Work { state, given, .. } = work;
+    let mut env = of_place.clone();
     env.extend(given.env.clone());
     add_to_path(&mut env, work);
     if let Some(above) = state.workspace.seen().workspace.parent() {
@@ -162,6 +172,9 @@ impl Git<'_, '_> {
         self.run(&["config", "--local", "gc.auto", "0"]).await?;
         if let Some(ssh) = &kept.ssh {
             self.run(&["config", "--local", "core.sshCommand", ssh]).await?;
+        } else if !self.checkout.clean && !self.checkout.persist_credentials {
+            // Mostly there is none.
+            let _ = self.ask(&["config", "--local", "--unset", "core.sshCommand"]).await;
         }
         for Include { condition, path } in &kept.includes {
             self.run(&["config", "--local", &format!("includeIf.{condition}.path"), path]).await?;

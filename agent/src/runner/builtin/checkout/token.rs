@@ -1,6 +1,6 @@
 //! Where the git of later steps finds a checkout's token: as with the action's release 6, by `includeIf` and a file
 //! `git-credentials-*.config` in RUNNER_TEMP. Actions that have a token of their own take one of these away, for GitHub
-//! refuses a request with two. Here that file only names another one, which no artifact and no cached step gets.
+//! refuses a request with two. Here that file only names another one, which no cached step gets, and no artifact that does not name it.
 
 use std::path::{Path, PathBuf};
 
