@@ -6,6 +6,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 use steading_cas::source::GitDirs;
+use steading_model::limits::EVENT_BYTES_MAX;
 use steading_pipeline::Trigger;
 use steading_pipeline::event::{self, NoMatch};
 use steading_proto::v1;
@@ -27,6 +28,10 @@ const DEFAULTS: [&str; 5] = [
 
 /// A commit, as `git log` is asked for it.
 const COMMIT: &str = "--format=%H%x00%T%x00%cI%x00%an%x00%ae%x00%cn%x00%ce%x00%B";
+const COMMIT_FIELDS: usize = 8;
+
+/// Of a push, as GitHub tells no more.
+const COMMITS_MAX: usize = 2_048;
 
 /// A ref and the one that it stands for, then the fields of [`COMMIT`].
 const REF: &str = "--format=%(refname)%00%(symref)%00%(objectname)%00%(tree)%00\
@@ -93,6 +98,8 @@ pub struct Known {
     base: Option<String>,
     /// The branch that is checked out, and the earlier commit of it that `origin` has.
     pushed: Option<(String, String)>,
+    /// Those since, the oldest first.
+    commits: Vec<Value>,
 }
 
 impl Known {
@@ -149,10 +156,11 @@ impl Known {
             |it: &String| git(source, &["merge-base", "--is-ancestor", it, "HEAD"]).is_some();
         let pushed =
             remote.filter(|it| !is_at(it)).and_then(|it| commit_at(&it)).filter(is_earlier);
+        let commits = pushed.as_ref().map(|it| commits_since(source, it)).unwrap_or_default();
         let pushed = branch.map(str::to_owned).zip(pushed);
         let branch = branch.filter(|_| default_branch.is_none() && !has_remotes(source));
         let branch = branch.map(|it| it.trim_start_matches("refs/heads/").to_owned());
-        Self { default_branch, branch, head, at_default, base, pushed }
+        Self { default_branch, branch, head, at_default, base, pushed, commits }
     }
 
     /// Whether a pull request of this commit would change nothing.
@@ -166,6 +174,21 @@ impl Known {
     pub fn detached_ref(&self) -> String {
         format!("refs/heads/{}", self.at_default.as_deref().unwrap_or("detached"))
     }
+}
+
+/// The newest, as far as a payload has room for them.
+fn commits_since(source: &Path, before: &str) -> Vec<Value> {
+    let (most, range) = (format!("-{COMMITS_MAX}"), format!("{before}..HEAD"));
+    let ask = ["log", "-z", &most, "--no-show-signature", "--encoding=UTF-8", COMMIT, &range, "--"];
+    let said = git(source, &ask).unwrap_or_default();
+    let (fields, mut bytes) = (Vec::from_iter(said.split('\0')), 0);
+    let commits = fields.chunks(COMMIT_FIELDS).filter_map(commit_of).take_while(|it| {
+        bytes += it.to_string().len();
+        bytes <= EVENT_BYTES_MAX / 4
+    });
+    let mut commits = Vec::from_iter(commits);
+    commits.reverse();
+    commits
 }
 
 fn commit_of(fields: &[&str]) -> Option<Value> {
@@ -223,15 +246,17 @@ pub fn payload(request: &v1::SubmitRequest, known: Known) -> Value {
         },
         "sender": { "login": request.actor },
     });
+    let before = known.pushed.filter(|it| it.0 == request.r#ref).map(|it| it.1);
+    let commits = Some(known.commits).filter(|it| before.is_some() && !it.is_empty());
     let more = match request.event_name.as_str() {
         "push" => json!({
             "ref": request.r#ref,
-            "before": known.pushed.as_ref().filter(|it| it.0 == request.r#ref).map_or(SHA_NONE, |it| &it.1),
+            "before": before.as_deref().unwrap_or(SHA_NONE),
             "after": request.sha,
             "created": false,
             "deleted": false,
             "forced": false,
-            "commits": [head.clone()],
+            "commits": commits.unwrap_or_else(|| vec![head.clone()]),
             "head_commit": head,
             "pusher": { "name": request.actor },
         }),
@@ -365,7 +390,14 @@ pub mod tests {
         assert_eq!(played("pull_request", "")["pull_request"]["base"]["sha"], base);
         let is_in_base = |commit: &str| Known::of(dir.path(), "").is_in_base(dir.path(), commit);
         assert!(is_in_base(&base) && !is_in_base(&pushed));
-        gits(dir.path(), "reset --hard HEAD~2");
+        gits(dir.path(), "commit --allow-empty -m four");
+        let messages = |r#ref| {
+            let commits = played("push", r#ref)["commits"].as_array().unwrap().clone();
+            Value::from_iter(commits.iter().map(|it| it["message"].clone()))
+        };
+        assert_eq!(messages("refs/heads/a"), json!(["three", "four"]));
+        assert_eq!(messages("refs/tags/v1"), json!(["four"]));
+        gits(dir.path(), "reset --hard HEAD~3");
         assert_eq!(before("refs/heads/a"), SHA_NONE, "origin is ahead");
     }
 
