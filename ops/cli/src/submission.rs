@@ -141,6 +141,15 @@ pub fn prepare(
         matrix: args.matrix.clone(),
         ..Default::default()
     };
+    if request.secrets.contains_key("GITHUB_TOKEN")
+        && uses_actions
+        && let Some(host) = remote::other_forge(&request.repository_url)
+    {
+        out::tell(format!(
+            "warning: `origin` is at {}, but actions of others take GITHUB_TOKEN to github.com\n",
+            clean(host)
+        ));
+    }
     name_ref(&mut request, &found.source);
     args.git_ref.iter().for_each(|said| tell_of_doubts(said, &found.source));
     let given = |text: &String| (!text.is_empty()).then(|| text.clone());

@@ -123,6 +123,18 @@ fn an_action_knows_its_release_by_what_an_archive_writes_into_it() {
 }
 
 #[test]
+fn who_gives_the_token_of_another_forge_hears_where_actions_take_it() {
+    let place = crate::checkout::repository();
+    place.write("act/action.yml", says("here", ""));
+    place.write("ci.yml", crate::checkout::pipeline("- uses: actions/checkout@v6\n- uses: ./act"));
+    for (origin, warns) in [("git@forge.example:o/r", true), ("git@github.com-work:o/r", false)] {
+        git(&place, &["config", "remote.origin.url", origin]);
+        let said = place.run(&["run", "ci.yml", "--secret", "GITHUB_TOKEN=a-token"]).ended(0);
+        assert_eq!(said.err.contains("take GITHUB_TOKEN to github.com"), warns, "{said}");
+    }
+}
+
+#[test]
 fn no_tag_brings_words_of_another_commit_into_a_pinned_action() {
     let forge = Forge { place: Place::empty() };
     let action = says("here", ", {shell: sh, run: 'cat $GITHUB_ACTION_PATH/by'}");

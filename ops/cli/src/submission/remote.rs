@@ -70,6 +70,12 @@ pub(super) fn url_of(remote: &str) -> String {
     }
 }
 
+/// The server of what [`url_of`] gave, unless it is GitHub: also by a name of ssh's settings, as `github.com-work`.
+pub(super) fn other_forge(url: &str) -> Option<&str> {
+    let rest = url.strip_prefix("https://").or(url.strip_prefix("http://"))?;
+    rest.split('/').next().filter(|host| !host.to_ascii_lowercase().contains("github.com"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
