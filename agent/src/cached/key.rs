@@ -35,7 +35,7 @@ use crate::sandbox::Support;
 
 /// Version of what a key means. Another one for another meaning: results of the
 /// earlier one are then not found.
-const KEY_VERSION: &str = "10";
+const KEY_VERSION: &str = "11";
 
 /// Names those that a step does not see, where it is cached as a whole.
 const REPOSITORIES: &str = "repositories";
@@ -79,8 +79,11 @@ pub(super) struct Key {
     properties: Vec<reapi::platform::Property>,
 }
 
-/// How scripts ask for `__pycache__`, which holds the dates of its sources.
-const COMPILES_PYTHON: &str = "compileall";
+/// Whether a script is there to make or to remove `__pycache__`, which holds the dates of its sources.
+fn minds_bytecode(script: &str) -> bool {
+    let says = |words: [&str; 2]| words.iter().any(|it| script.contains(it));
+    says(["compileall", "pyclean"]) || says(["__pycache__", ".pyc"]) && says(["rm ", "-delete"])
+}
 
 /// Makes the key. Reads the workspace and the tools.
 pub(super) fn key(
@@ -125,7 +128,7 @@ pub(super) fn key(
         return Err(CachedError::Unfit(format!("its working directory `{inside}` is not there")));
     }
     // Who asks for these wants them, dates and all.
-    if request.spec.whole && request.script.contains(COMPILES_PYTHON) {
+    if request.spec.whole && minds_bytecode(&request.script) {
         return Err(CachedError::Unfit("no result holds what Python compiled".to_owned()));
     }
     if !request.spec.whole {

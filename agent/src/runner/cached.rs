@@ -13,7 +13,7 @@ use super::Host;
 use super::door::offer_door;
 use super::end::{Executed, StepEnd, end_of};
 use super::given::{Given, Script, Work};
-use super::of_the_run::variables_of_the_run;
+use super::of_the_run::{has_options, variables_of_the_run};
 use super::output::StepOutput;
 use super::state::JobState;
 use crate::cached::platform::Platform;
@@ -102,6 +102,8 @@ async fn run_cached(
     let mut spec = spec.clone();
     // What it sets itself it needs, whoever reads it.
     spec.env.extend(given.step.env.iter().map(|(name, _)| name.clone()));
+    let mut of_the_run = variables_of_the_run(state, given.step);
+    of_the_run.retain(|name| !env.get(name).is_some_and(|it| has_options(it)));
     let request = Request {
         name: format!(
             "{}\n{}",
@@ -113,7 +115,7 @@ async fn run_cached(
         shell: script.shell.template.clone(),
         env,
         of_the_runner,
-        of_the_run: variables_of_the_run(state, given.step),
+        of_the_run,
         path_prefix: super::effects::path_before(&state.path, state.workspace, &given.env),
         working_directory: working_directory.to_owned(),
         workspace: state.workspace.clone(),

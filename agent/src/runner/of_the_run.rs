@@ -18,10 +18,13 @@ const SHORT_LETTERS: usize = 7;
 pub(super) fn variables_of_the_run(state: &JobState<'_>, step: &StepSpec) -> BTreeSet<String> {
     let layers = state.spec.env.iter().chain([&step.env]);
     let tells = |text: &Text| {
-        let has_all =
-            || text.value.to_ascii_lowercase().replace(' ', "").contains("tojson(github)");
-        is_expression(&text.value)
-            && (OF_THE_RUN.iter().any(|name| text.value.contains(name)) || has_all())
+        let text = text.value.to_ascii_lowercase().replace(' ', "");
+        let names = |name: &&str| {
+            [format!("github.{name}"), format!("github['{name}']")]
+                .iter()
+                .any(|it| text.contains(it))
+        };
+        is_expression(&text) && (OF_THE_RUN.iter().any(names) || text.contains("tojson(github)"))
     };
     let found = layers.flatten().filter(|(_, text)| tells(text));
     let found = found.map(|(name, _)| name.clone());
@@ -32,6 +35,15 @@ pub(super) fn variables_of_the_run(state: &JobState<'_>, step: &StepSpec) -> BTr
     let named = state.env.iter().filter(|(_, value)| is_it(value));
     // An action may have passed the addresses on to all steps.
     found.chain(named.map(|(name, _)| name.clone())).chain(ADDRESSES.map(str::to_owned)).collect()
+}
+
+/// Whether a value sets something besides, as `CFLAGS` does: its program reads that, though nothing names it.
+pub(super) fn has_options(value: &str) -> bool {
+    let is_option = |word: &str| {
+        word.len() > 1 && word.starts_with('-') || word.contains('=') && !word.contains("://")
+    };
+    // The whole context has all kinds of words.
+    !value.starts_with('{') && value.split_whitespace().any(is_option)
 }
 
 /// Whether a value has the commit's name in it.

@@ -23,7 +23,7 @@ use super::left::{Left, Running, sought};
 use super::outer::{Ended, Order, Report, map_user};
 use super::spec::HOST_NAME;
 use super::unseen::Links;
-use super::{OUTER_ID, SPEC_BYTES_MAX, SandboxError, Spec, USER_ID};
+use super::{Bind, OUTER_ID, SPEC_BYTES_MAX, SandboxError, Spec, USER_ID};
 use super::{failed, mounts};
 
 /// Most files that the command may have open: what build tools ask for at most.
@@ -115,14 +115,17 @@ fn build_root(spec: &Spec, outer_id: Option<u32>) -> Result<(), SandboxError> {
     for (inside, target) in &spec.links {
         mounts::link(root, inside, target)?;
     }
-    for bind in &spec.binds {
-        mounts::bind(root, bind)?;
+    // These are empty but for tools that lie below them, as those of fnm and NixOS do.
+    let own = ["/run", "/var/tmp"].map(Path::new);
+    let is_below = |it: &&Bind| it.target.ancestors().skip(1).any(|above| own.contains(&above));
+    let (below, others): (Vec<_>, Vec<_>) = spec.binds.iter().partition(is_below);
+    others.into_iter().try_for_each(|bind| mounts::bind(root, bind))?;
+    for folder in own {
+        mounts::tmpfs(&mounts::folder(root, folder)?, "mode=1777")?;
     }
+    below.into_iter().try_for_each(|bind| mounts::bind(root, bind))?;
     for cover in &spec.covers {
         mounts::cover(root, cover)?;
-    }
-    for name in ["/run", "/var/tmp"] {
-        mounts::tmpfs(&mounts::folder(root, Path::new(name))?, "mode=1777")?;
     }
     mounts::devices(root)?;
     mounts::proc(root)?;

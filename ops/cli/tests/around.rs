@@ -3,7 +3,7 @@
 use crate::support::{Place, Said};
 
 /// What a step finds prepared, what it runs, and what the next one says.
-const STORIES: [(&str, [&str; 3]); 61] = [
+const STORIES: [(&str, [&str; 3]); 62] = [
     ("closed", ["mkdir d; echo a > d/a; chmod 555 d", "chmod 755 d; rm d/a", "ls d; echo end"]),
     (
         "path",
@@ -184,6 +184,14 @@ const STORIES: [(&str, [&str; 3]); 61] = [
     (
         "bytecode",
         ["echo", "mkdir __pycache__; echo of compileall > __pycache__/a", "cat __pycache__/a"],
+    ),
+    (
+        "no-bytecode",
+        [
+            "mkdir __pycache__; touch __pycache__/a.pyc",
+            "rm -r __pycache__",
+            "[ -e __pycache__ ] || echo gone",
+        ],
     ),
     (
         "network",

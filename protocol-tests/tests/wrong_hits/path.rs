@@ -47,6 +47,18 @@ fn a_folder_of_path_before_or_after_those_of_the_system() {
     );
 }
 
+/// As fnm has it.
+#[test]
+fn a_folder_of_path_below_one_that_is_empty_for_the_step() {
+    let tools = TWO_TOOLS.replace("/srv", "/run");
+    check(
+        &format!("mount -t tmpfs own /run; {tools} echo 'PATH=/run/mine:$PATH' > start"),
+        "story > out.txt",
+        "sed -i 's/echo/echo new/' /run/mine/story",
+        Then::Right,
+    );
+}
+
 /// Of the workspace, as a shell finds it there.
 #[test]
 fn an_entry_of_path_that_is_relative_or_empty() {

@@ -29,6 +29,22 @@ fn the_runs_number() {
     }
 }
 
+/// A compiler reads its own, which no file names.
+#[test]
+fn options_beside_the_runs_number_and_what_is_only_called_like_it() {
+    for (value, want) in [
+        ("-O2 -DBUILD=${{ github.run_number }}", "-O2 -DBUILD=1\n"),
+        ("${{ vars.dry_run_id || 'fast' }}", "fast\n"),
+    ] {
+        let Some(machine) = Machine::new(STEAD, &[]) else { return };
+        machine.sh("echo x > src/in.txt; printf '#!/bin/sh\\necho \"$CFLAGS\"\\n' > /usr/bin/story; chmod +x /usr/bin/story");
+        let env = format!("env: {{CFLAGS: \"{value}\"}}\njobs:");
+        let ran =
+            machine.run("cached", &pipeline(&cached("story > out.txt")).replacen("jobs:", &env, 1));
+        assert_eq!(ran.said, want, "{}", ran.log);
+    }
+}
+
 #[test]
 fn all_that_begin_alike() {
     let Some(machine) = Machine::new(STEAD, &[]) else { return };
