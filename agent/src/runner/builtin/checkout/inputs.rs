@@ -9,7 +9,6 @@ use steading_model::FailureClass;
 use super::super::super::end::StepEnd;
 use super::super::super::state::JobState;
 use super::super::{With, input};
-use super::ssh::{self, Ssh};
 
 /// A checkout that was asked for.
 pub(super) struct Checkout {
@@ -41,6 +40,13 @@ pub(super) struct Checkout {
     pub(super) progress: bool,
     pub(super) lfs: bool,
     pub(super) submodules: Submodules,
+}
+
+/// `ssh-key`, and what goes with it.
+pub(super) struct Ssh {
+    pub(super) key: String,
+    pub(super) known_hosts: String,
+    pub(super) strict: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -123,7 +129,7 @@ impl Checkout {
         let server = server.unwrap_or(forge);
         let server = server.trim_end_matches('/');
         let url = known.unwrap_or_else(|| format!("{server}/{repository}"));
-        let by_ssh = ssh::address(&url, server, input(with, "ssh-user").unwrap_or("git"));
+        let with_key = by_ssh(&url, server, input(with, "ssh-user").unwrap_or("git"));
         let path = input(with, "path").unwrap_or(".");
         let sparse = input(with, "sparse-checkout").unwrap_or_default();
         let submodules = match input(with, "submodules").map(str::to_ascii_lowercase).as_deref() {
@@ -139,7 +145,7 @@ impl Checkout {
             clean: flag(with, "clean", true),
             depth: depth(with),
             origin: origin(&url),
-            url: by_ssh.filter(|_| ssh.is_some() && !is_nowhere).unwrap_or(url),
+            url: with_key.filter(|_| ssh.is_some() && !is_nowhere).unwrap_or(url),
             is_nowhere,
             token,
             ssh,
@@ -177,6 +183,17 @@ fn origin(url: &str) -> Option<String> {
     let after = url.strip_prefix("https://").or(url.strip_prefix("http://"))?;
     let end = url.len() - after.len() + after.find('/').unwrap_or(after.len());
     Some(url[..end].to_owned())
+}
+
+/// The address by ssh of a repository that is served by HTTP. Neither the port nor the path of `server` count there.
+fn by_ssh(url: &str, server: &str, user: &str) -> Option<String> {
+    let rest = url.strip_prefix("https://").or(url.strip_prefix("http://"))?;
+    let (place, path) = rest.split_once('/')?;
+    let host = place.rsplit_once(':').filter(|(_, port)| !port.ends_with(']'));
+    let path = url.strip_prefix(server).and_then(|it| it.strip_prefix('/')).unwrap_or(path);
+    let path = path.trim_end_matches('/');
+    let path = path.strip_suffix(".git").unwrap_or(path);
+    Some(format!("{user}@{}:{path}.git", host.map_or(place, |(host, _)| host)))
 }
 
 /// The refs by which a checkout gets what the run has brought along.
@@ -259,4 +276,23 @@ pub(super) fn leaves(path: &Path) -> StepEnd {
 
 pub(super) fn config(message: &str) -> StepEnd {
     StepEnd::failed(FailureClass::Config, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_address_by_ssh_has_neither_port_nor_path_of_its_server() {
+        for (url, want) in [
+            ("https://forge.example/o/r", Some("git@forge.example:o/r.git")),
+            ("http://forge.example:3000/a/o/r.git/", Some("git@forge.example:a/o/r.git")),
+            ("https://forge.example/gitea/o/r", Some("git@forge.example:o/r.git")),
+            ("https://[::1]/o/r", Some("git@[::1]:o/r.git")),
+            ("https://[::1]:8443/o/r", Some("git@[::1]:o/r.git")),
+            ("/srv/o/r", None),
+        ] {
+            assert_eq!(by_ssh(url, "https://forge.example/gitea", "git").as_deref(), want);
+        }
+    }
 }
