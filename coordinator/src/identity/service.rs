@@ -86,6 +86,7 @@ impl Identities for IdentitiesService {
     async fn deny(&self, request: Request<v1::DenyRequest>) -> Answer<v1::DenyResponse> {
         let by = auth::principal(&request)?;
         let v1::DenyRequest { subject, reason, force } = request.into_inner();
+        let subject = self.as_certified(subject);
         let key = self.key(&subject)?;
         if !force {
             self.replica.read_barrier().await?;
@@ -97,7 +98,8 @@ impl Identities for IdentitiesService {
     }
 
     async fn allow(&self, request: Request<v1::AllowRequest>) -> Answer<v1::AllowResponse> {
-        let (by, subject) = (auth::principal(&request)?, request.into_inner().subject);
+        let (by, subject) =
+            (auth::principal(&request)?, self.as_certified(request.into_inner().subject));
         let key = self.key(&subject)?;
         self.replica.read_barrier().await?;
         let is_it = |name: &str| steading_core::subject(Role::Agent, name) == key;
@@ -125,6 +127,14 @@ impl IdentitiesService {
     fn cluster(&self) -> Option<String> {
         let credentials = self.secured.get()?;
         Some(credentials.identity.current().certified.id.cluster().to_owned())
+    }
+
+    /// People know a coordinator by its number, and its certificate names its directory.
+    fn as_certified(&self, text: String) -> String {
+        let (state, role) = (self.replica.view(), Role::Coordinator);
+        let number = text.strip_prefix(&format!("{role}/")).and_then(|it| it.parse().ok());
+        let row = number.and_then(|number| state.replica(number));
+        row.map_or(text, |row| format!("{role}/{}", row.storage_id))
     }
 
     /// Whether a denial does what is meant by it.

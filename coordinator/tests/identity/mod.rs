@@ -262,10 +262,14 @@ async fn a_denied_agents_session_ends_and_it_comes_back_when_it_is_allowed() {
 
 #[tokio::test]
 async fn a_denial_that_is_not_meant_so_needs_force() {
-    let farm = Farm::start().await;
+    let farm = Farm::start_group().await;
     let agent = farm.member(v1::Role::Agent, "a").await.current().certified.id.to_string();
     let leader = farm.coordinator().await;
-    for (subject, want) in [(format!("{agent}x"), "no agent"), (leader, "cluster remove")] {
+    for (subject, want) in [
+        (format!("{agent}x"), "no agent"),
+        (leader, "cluster remove"),
+        ("coordinator/1".into(), "cluster remove"),
+    ] {
         let mut request = v1::DenyRequest { subject, reason: "typo".into(), force: false };
         let refused = farm.admin().deny(request.clone()).await.unwrap_err();
         assert_eq!(refused.code(), Code::FailedPrecondition);

@@ -106,7 +106,7 @@ pub struct TokenRevoke {
 
 #[derive(Args, Debug)]
 pub struct Deny {
-    /// ROLE/NAME as `client/ada`, spiffe://CLUSTER/ROLE/NAME, or serial:HEX for one certificate
+    /// ROLE/NAME as `client/ada` or `coordinator/3`, spiffe://CLUSTER/ROLE/NAME, or serial:HEX for one certificate
     #[arg(required_unless_present = "list")]
     pub subject: Option<String>,
     /// Why, for those who read it later
