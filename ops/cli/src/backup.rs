@@ -194,7 +194,12 @@ async fn fetch_and_restore(args: args::Restore) -> Result<(), Failure> {
     })?;
     out::say(
         json,
-        format_args!("restored cluster {} as of proposal {}", manifest.cluster_id, manifest.index),
+        format_args!(
+            "restored cluster {} as of proposal {}, of {} UTC",
+            manifest.cluster_id,
+            manifest.index,
+            crate::text::date(manifest.taken_ms)
+        ),
     )?;
     tell_of(&group, (&manifest.cluster_id, manifest.index), json)?;
     if group.held {

@@ -127,6 +127,11 @@ pub fn in_doubt(what: &str, status: Status, look: &str) -> Failure {
     anyhow::anyhow!("{}\n  hint: it may have been done: see `{look}`", failure(what, status)).into()
 }
 
+/// Whether [`Backoff::wait_after`] has told of what goes on now.
+pub fn has_said_why() -> bool {
+    WAS_SAID.load(Ordering::Relaxed)
+}
+
 /// Pauses between attempts: doubled each time, with jitter, so that clients that lost
 /// the same coordinator do not all come back in the same instant.
 #[derive(Debug)]

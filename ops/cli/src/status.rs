@@ -240,7 +240,8 @@ fn problems(
     }
     let members = || group.members.iter().filter(|member| takes_part(member));
     let voters = || members().filter(|member| member.role() == Role::Voter);
-    let (all, there) = (voters().count(), voters().filter(|member| answers(member)).count());
+    let is_there = |member: &v1::ClusterMember| answers(member) && !member.stopped;
+    let (all, there) = (voters().count(), voters().filter(|member| is_there(member)).count());
     if all > 2 && there == all / 2 + 1 {
         found.push("if one more coordinator is lost, nothing goes on".to_owned());
     }
@@ -253,6 +254,16 @@ fn problems(
     }
     for member in members() {
         let who = format!("coordinator {} at {}", member.replica_id, clean(&member.endpoint));
+        let place = |other: &&v1::ClusterMember| {
+            other.replica_id > member.replica_id && other.endpoint == member.endpoint
+        };
+        if let Some(new) = members().filter(|_| !is_there(member)).find(place) {
+            let (old, new) = (member.replica_id, new.replica_id);
+            found.push(format!(
+                "coordinator {new} stands where {old} was: `stead cluster remove {old}`"
+            ));
+            continue;
+        }
         if member.stopped {
             found.push(format!(
                 "{who} stopped for good: let a new one join (`stead cluster add`), then `stead cluster remove {}`",
@@ -260,25 +271,18 @@ fn problems(
             ));
             continue;
         }
-        let place = |other: &&v1::ClusterMember| {
-            other.replica_id > member.replica_id && other.endpoint == member.endpoint
-        };
-        if let Some(new) = members().filter(|_| !answers(member)).find(place) {
-            let (old, new) = (member.replica_id, new.replica_id);
-            found.push(format!(
-                "coordinator {new} stands where {old} was: `stead cluster remove {old}`"
-            ));
-            continue;
-        }
+        let disk = member.disk.filter(|disk| disk.room() != v1::disk::Room::Enough);
         if !answers(member) {
             let since = u64::try_from(member.silent_ms)
                 .map_or(String::new(), |ms| format!(" since {}", duration(ms)));
-            found.push(format!(
-                "{who} does not answer{since}: is its machine on, and its clock right?"
-            ));
+            let why = match disk {
+                Some(_) => "it had trouble with its disk; see runbooks/full-disk.md",
+                None => "is its machine on, and its clock right? See runbooks/voter-missing.md",
+            };
+            found.push(format!("{who} does not answer{since}: {why}"));
             continue;
         }
-        if let Some(disk) = member.disk.filter(|disk| disk.room() != v1::disk::Room::Enough) {
+        if let Some(disk) = disk {
             let what = match disk.room() {
                 v1::disk::Room::Unwritable => {
                     "cannot write to its disk, and takes no runs while it leads: see its log, and"
@@ -325,8 +329,8 @@ fn problems(
     if agents.is_empty() && pools.is_none() {
         found.push(match left.iter().find(|agent| agent.state() != State::Removed) {
             Some(agent) => format!(
-                "all its agents were stopped: start `stead agent` again, as where `{}` ran; it needs `--join` and a \
-                 new token if it was away for 30 days, or the farm was restored or recovered",
+                "all its agents have left: start `stead agent` again, as where `{}` ran. After a restore, a recovery or \
+                 30 days away it needs `--join` and a new token; one that still runs has to end first",
                 clean(&agent.name)
             ),
             None => "it has no agents: start one with `stead agent --coordinator ADDRESS --data-dir DIR`; where \
@@ -434,7 +438,7 @@ mod tests {
             problems(&group, &[&one, &two], None),
             [
                 "if one more coordinator is lost, nothing goes on",
-                "coordinator 3 at https://c3:7 does not answer since 1m30s: is its machine on, and its clock right?",
+                "coordinator 3 at https://c3:7 does not answer since 1m30s: is its machine on, and its clock right? See runbooks/voter-missing.md",
                 "not connected: two; start `stead agent` there again, unless `stead deny --list` \
                  has it. `stead agent remove NAME` \
                  forgets one that is gone for good, and its name with it",
@@ -446,7 +450,13 @@ mod tests {
         let told = problems(&group, &[&one], None);
         let wanted = "coordinator 4 stands where 3 was: `stead cluster remove 3`".to_owned();
         assert!(told.contains(&wanted), "{told:?}");
+        let mut since = group.clone();
+        (since.members[2].stopped, since.members[2].silent_ms) = (true, 5);
+        assert_eq!(problems(&since, &[&one], None), told, "one that has just stopped for good");
         group.members.pop();
+        let mut full = group.clone();
+        full.members[2].disk.as_mut().unwrap().room = v1::disk::Room::Unwritable.into();
+        assert!(problems(&full, &[&one], None)[1].ends_with("runbooks/full-disk.md"));
         let cordoned = v1::AgentInfo { state: State::Cordoned.into(), ..one.clone() };
         assert!(problems(&group, &[&cordoned], None)[2].contains("every agent is cordoned"));
         group.members[2].silent_ms = 5;

@@ -126,12 +126,12 @@ pub(crate) async fn run(args: args::Submit) -> Result<Ended, Failure> {
     Ok(over.ended())
 }
 
-/// Says after a while what takes so long. Of a farm that cannot be reached, that has been said.
+/// Says after a while what takes so long. Of a farm that cannot be reached, or has given a reason, that has been said.
 async fn told<T>(farm: &Coordinators, what: &str, work: impl Future<Output = T>) -> T {
     tokio::pin!(work);
     match tokio::time::timeout(SILENT_MAX, &mut work).await {
         Ok(done) => done,
-        Err(_) if farm.connection() == 0 => work.await,
+        Err(_) if farm.connection() == 0 || crate::connect::has_said_why() => work.await,
         Err(_) => {
             eprintln!("{what}");
             work.await
