@@ -418,9 +418,6 @@ impl<'a> JobState<'a> {
             let twins = twins.map(|(name, it)| (name.replacen("GITHUB", &forge, 1), it.clone()));
             variables.extend(twins.collect::<Vec<_>>());
         }
-        // As under GitHub's runner where the feature is off: what is declared is dropped, and the list is empty.
-        let off = |name: &str| (name.to_owned(), "/dev/null".to_owned());
-        variables.extend(["GITHUB_ARTIFACTS", "GITHUB_ARTIFACTS_LIST"].map(off));
         variables
     }
 

@@ -27,16 +27,6 @@ jobs:
 }
 
 #[test]
-fn a_step_may_declare_artifacts_and_nothing_comes_of_it() {
-    let place = Place::empty();
-    let steps = r#"- run: touch built && echo built >>"$GITHUB_ARTIFACTS"
-        - {run: 'echo built >>"$GITHUB_ARTIFACTS"', x-steading: {cache: {inputs: [built]}}}
-        - run: cmp "$GITHUB_ARTIFACTS_LIST" built"#;
-    place.write("p.yml", pipeline(steps));
-    place.run(&["run", "p.yml"]).ended(0);
-}
-
-#[test]
 fn a_checkouts_settings_are_plain_and_have_no_token_where_that_wish_comes_to_nothing() {
     let place = repository();
     git(&place, &["remote", "add", "origin", "https://forge.example/acme/web"]);
