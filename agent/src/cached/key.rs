@@ -81,8 +81,11 @@ pub(super) struct Key {
 
 /// Whether a script is there to make or to remove `__pycache__`, which holds the dates of its sources.
 fn minds_bytecode(script: &str) -> bool {
-    let says = |words: [&str; 2]| words.iter().any(|it| script.contains(it));
-    says(["compileall", "pyclean"]) || says(["__pycache__", ".pyc"]) && says(["rm ", "-delete"])
+    let removes = |line: &str| {
+        (line.contains("__pycache__") || line.contains(".pyc"))
+            && line.split_whitespace().any(|word| ["rm", "-delete"].contains(&word))
+    };
+    script.contains("compileall") || script.contains("pyclean") || script.lines().any(removes)
 }
 
 /// Makes the key. Reads the workspace and the tools.

@@ -219,26 +219,16 @@ impl Cases {
         for path in [&mut *file, &mut *suite] {
             *path = path.strip_prefix(&self.root).unwrap_or(path).to_owned();
         }
-        for (text, max) in [
-            (suite, NAME_BYTES_MAX),
-            (name, NAME_BYTES_MAX),
-            (file, NAME_BYTES_MAX),
-            (message, MESSAGE_BYTES_MAX),
-        ] {
+        for text in [suite, name, file] {
             let all = secrets.mask(text);
-            *text = head(all.trim(), max).to_owned();
-            if max == NAME_BYTES_MAX && all.trim().len() > max {
+            *text = head(all.trim(), NAME_BYTES_MAX).to_owned();
+            if all.trim().len() > NAME_BYTES_MAX {
                 // Names with parameters differ at their ends.
                 text.extend(["…", &blake3::hash(all.as_bytes()).to_hex()[..8]]);
             }
-            if max == MESSAGE_BYTES_MAX && all.trim().len() > max {
-                // Why a program failed it says last.
-                let (all, half) = (all.trim(), max / 2 - CUT.len());
-                let end = (all.len() - half..all.len()).find_map(|from| all.get(from..));
-                *text = [head(all, half), CUT, end.unwrap_or_default()].concat();
-            }
-            text.retain(|c| max == MESSAGE_BYTES_MAX || !c.is_control());
+            text.retain(|c| !c.is_control());
         }
+        *message = both_ends(&secrets.mask(message));
         let key = [&case.suite, &case.name, &case.file].map(String::clone);
         let has_room = self.all.len() < CASES_MAX + if case.failed { LATE_FAILURES_MAX } else { 0 };
         if case.failed && around.is_unique && self.all.get(&key).map_or(has_room, |it| !it.failed) {
@@ -249,9 +239,8 @@ impl Cases {
                 let us = known.us.saturating_add(case.us);
                 if case.failed && !known.failed {
                     *known = case;
-                } else if case.failed && !known.message.contains(&case.message) {
-                    let both = format!("{}\n{}", known.message, case.message);
-                    known.message = head(both.trim(), MESSAGE_BYTES_MAX).to_owned();
+                } else if case.failed && !known.message.ends_with(&case.message) {
+                    known.message = both_ends(&format!("{}\n{}", known.message, case.message));
                 } else if !case.failed && self.is_green && self.failed_here.remove(&key) {
                     (known.failed, known.rerun) = (false, true);
                 }
@@ -261,6 +250,16 @@ impl Cases {
             None => (),
         }
     }
+}
+
+/// As much of a message as is kept. Why a program failed it says last.
+fn both_ends(message: &str) -> String {
+    let (all, half) = (message.trim(), MESSAGE_BYTES_MAX / 2 - CUT.len());
+    if all.len() <= MESSAGE_BYTES_MAX {
+        return all.to_owned();
+    }
+    let end = (all.len() - half..all.len()).find_map(|from| all.get(from..));
+    [head(all, half), CUT, end.unwrap_or_default()].concat()
 }
 
 #[cfg(test)]
@@ -297,7 +296,7 @@ mod tests {
                 "|a||0|failed|a.cc:4 why",
             ),
             (
-                r#"<testsuite name="b_t"><testcase name="a"/><error message="it died"/></testsuite>"#,
+                r#"<testsuite name="b_t"><testcase name="a"/><failure type="WARN"/><error message="it died"/></testsuite>"#,
                 false,
                 "b_t|||0|failed|it died; b_t|a||0|passed|",
             ),

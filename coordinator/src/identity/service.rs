@@ -86,11 +86,14 @@ impl Identities for IdentitiesService {
     async fn deny(&self, request: Request<v1::DenyRequest>) -> Answer<v1::DenyResponse> {
         let by = auth::principal(&request)?;
         let v1::DenyRequest { subject, reason, force } = request.into_inner();
-        let subject = self.as_certified(subject);
-        let key = self.key(&subject)?;
+        let unknown = || {
+            refused(format!("there is no `{subject}`: `stead cluster status` has their numbers"))
+        };
+        let certified = self.as_certified(&subject).await?.ok_or_else(unknown)?;
+        let key = self.key(&certified)?;
         if !force {
             self.replica.read_barrier().await?;
-            self.check_denial(&subject)?;
+            self.check_denial(&subject, &certified)?;
         }
         tracing::info!(subject, %by, reason, "member denied");
         self.replica.propose(Proposal::Deny { subject: key, reason, by }).await?;
@@ -98,9 +101,8 @@ impl Identities for IdentitiesService {
     }
 
     async fn allow(&self, request: Request<v1::AllowRequest>) -> Answer<v1::AllowResponse> {
-        let (by, subject) =
-            (auth::principal(&request)?, self.as_certified(request.into_inner().subject));
-        let key = self.key(&subject)?;
+        let (by, subject) = (auth::principal(&request)?, request.into_inner().subject);
+        let key = self.key(self.as_certified(&subject).await?.as_ref().unwrap_or(&subject))?;
         self.replica.read_barrier().await?;
         let is_it = |name: &str| steading_core::subject(Role::Agent, name) == key;
         if self.replica.view().agents().any(|it| it.removed && is_it(&it.definition.name)) {
@@ -129,21 +131,22 @@ impl IdentitiesService {
         Some(credentials.identity.current().certified.id.cluster().to_owned())
     }
 
-    /// People know a coordinator by its number, and its certificate names its directory.
-    fn as_certified(&self, text: String) -> String {
-        let (state, role) = (self.replica.view(), Role::Coordinator);
+    /// People know a coordinator by its number, and its certificate names its directory. None: there is no such number.
+    async fn as_certified(&self, text: &str) -> Result<Option<String>, Status> {
+        let role = Role::Coordinator;
         let number = text.strip_prefix(&format!("{role}/")).and_then(|it| it.parse().ok());
-        let row = number.and_then(|number| state.replica(number));
-        row.map_or(text, |row| format!("{role}/{}", row.storage_id))
+        let Some(number) = number else { return Ok(Some(text.to_owned())) };
+        let state = self.replica.view_after_barrier().await?;
+        Ok(state.replica(number).map(|row| format!("{role}/{}", row.storage_id)))
     }
 
     /// Whether a denial does what is meant by it.
-    fn check_denial(&self, text: &str) -> Result<(), Status> {
+    fn check_denial(&self, text: &str, certified: &str) -> Result<(), Status> {
         // Which certificates there are nobody keeps.
         if text.starts_with(SERIAL) {
             return Ok(());
         }
-        let id = self.member(text)?;
+        let id = self.member(certified)?;
         let state = self.replica.view();
         let credentials = self.secured.get();
         let is_me = credentials.is_some_and(|it| it.identity.current().certified.id == id);

@@ -279,6 +279,8 @@ async fn a_denial_that_is_not_meant_so_needs_force() {
             farm.admin().deny(request).await.unwrap();
         }
     }
+    let nobody = v1::DenyRequest { subject: "coordinator/9".into(), force: true, ..<_>::default() };
+    assert!(farm.admin().deny(nobody).await.unwrap_err().message().contains("there is no"));
     farm.stop().await;
 }
 

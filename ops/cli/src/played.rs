@@ -6,7 +6,6 @@ use std::process::{Command, Stdio};
 
 use serde_json::{Value, json};
 use steading_cas::source::GitDirs;
-use steading_model::limits::EVENT_BYTES_MAX;
 use steading_pipeline::Trigger;
 use steading_pipeline::event::{self, NoMatch};
 use steading_proto::v1;
@@ -30,8 +29,9 @@ const DEFAULTS: [&str; 5] = [
 const COMMIT: &str = "--format=%H%x00%T%x00%cI%x00%an%x00%ae%x00%cn%x00%ce%x00%B";
 const COMMIT_FIELDS: usize = 8;
 
-/// Of a push, as GitHub tells no more.
-const COMMITS_MAX: usize = 2_048;
+/// Of a push. Workflows put the whole event into a variable, of which Linux passes on 128 KiB.
+const COMMITS_MAX: usize = 100;
+const COMMITS_BYTES_MAX: usize = 32 << 10;
 
 /// A ref and the one that it stands for, then the fields of [`COMMIT`].
 const REF: &str = "--format=%(refname)%00%(symref)%00%(objectname)%00%(tree)%00\
@@ -184,7 +184,7 @@ fn commits_since(source: &Path, before: &str) -> Vec<Value> {
     let (fields, mut bytes) = (Vec::from_iter(said.split('\0')), 0);
     let commits = fields.chunks(COMMIT_FIELDS).filter_map(commit_of).take_while(|it| {
         bytes += it.to_string().len();
-        bytes <= EVENT_BYTES_MAX / 4
+        bytes <= COMMITS_BYTES_MAX
     });
     let mut commits = Vec::from_iter(commits);
     commits.reverse();

@@ -127,7 +127,9 @@ fn who_gives_the_token_of_another_forge_hears_where_actions_take_it() {
     let place = crate::checkout::repository();
     place.write("act/action.yml", says("here", ""));
     place.write("ci.yml", crate::checkout::pipeline("- uses: actions/checkout@v6\n- uses: ./act"));
-    for (origin, warns) in [("git@forge.example:o/r", true), ("git@github.com-work:o/r", false)] {
+    for (origin, warns) in
+        [("git@github.company.com:o/r", true), ("git@github.com-work:o/r", false)]
+    {
         git(&place, &["config", "remote.origin.url", origin]);
         let said = place.run(&["run", "ci.yml", "--secret", "GITHUB_TOKEN=a-token"]).ended(0);
         assert_eq!(said.err.contains("take GITHUB_TOKEN to github.com"), warns, "{said}");

@@ -73,7 +73,7 @@ impl Plan {
         plan.unseen = unseen.filter(|it| !it.is_linked || !plan.shows(it.tool.as_ref())).collect();
         // A job with a user of its own must not see through a tool what that user may not reach.
         if query.workspace.user().is_some() {
-            plan.hide(&of_the_system, query.tools)?;
+            plan.hide(&of_the_system, query)?;
         }
         Ok(plan)
     }
@@ -271,17 +271,19 @@ impl Plan {
 
     /// Takes out what a pipeline named and its job's user could not reach. Shown in a
     /// sandbox, a folder is open even where the ones above it are closed.
-    fn hide(&mut self, of_the_system: &[Bind], tools: &[String]) -> Result<(), PlatformError> {
+    fn hide(&mut self, of_the_system: &[Bind], query: &ToolQuery<'_>) -> Result<(), PlatformError> {
         let all = std::mem::take(&mut self.binds).into_iter();
         let (system, others): (Vec<Bind>, Vec<Bind>) =
             all.partition(|bind| of_the_system.contains(bind));
         self.binds = system;
         for mut bind in others {
-            if let Some(real) = reachable(&bind.source) {
+            if let Some(real) = reachable(query, &bind.source) {
                 bind.source = real;
                 bind.exact = true;
                 self.binds.push(bind);
-            } else if let Some(tool) = tools.iter().find(|tool| bind.source == Path::new(tool)) {
+            } else if let Some(tool) =
+                query.tools.iter().find(|tool| bind.source == Path::new(tool))
+            {
                 return Err(PlatformError::Hidden(tool.clone()));
             }
         }
@@ -300,7 +302,7 @@ fn is_named((link, program): &(PathBuf, PathBuf), words: &BTreeSet<String>) -> b
 /// Whether the job's user may know what is in a folder.
 fn may_list(query: &ToolQuery<'_>, dir: &Path) -> bool {
     let is_open = |dir| fs::metadata(dir).is_ok_and(|about| about.mode() & 0o5 == 0o5);
-    query.workspace.user().is_none() || reachable(dir).is_some_and(is_open)
+    query.workspace.user().is_none() || reachable(query, dir).is_some_and(is_open)
 }
 
 fn name_of(path: &Path) -> String {
@@ -308,8 +310,14 @@ fn name_of(path: &Path) -> String {
 }
 
 /// The path without links, if a user who owns nothing of the machine gets there.
-fn reachable(path: &Path) -> Option<PathBuf> {
+fn reachable(query: &ToolQuery<'_>, path: &Path) -> Option<PathBuf> {
     let real = fs::canonicalize(path).ok()?;
+    // The job has its own of these. A link of its making leads this agent into the machine's, or above them.
+    let own = query.workspace.view().unwrap_or_default().folders.into_iter().map(|(_, at)| at);
+    let mut own = own.chain(["/proc", "/dev"].map(PathBuf::from));
+    if own.any(|at| real.starts_with(&at) || real != path && at.starts_with(&real)) {
+        return None;
+    }
     let open = |folder: &Path| fs::metadata(folder).is_ok_and(|about| about.mode() & 0o1 != 0);
     real.ancestors().skip(1).all(open).then_some(real)
 }

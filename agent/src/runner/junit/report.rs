@@ -114,7 +114,7 @@ impl Suites {
             b"error" | b"failure" if !self.names.is_empty() => {
                 let mut case = Case { test: self.test(tag), ..Case::default() };
                 case.begin(tag);
-                return Some(case);
+                return case.test.failed.then_some(case);
             }
             _ => (),
         }

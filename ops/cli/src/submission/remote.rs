@@ -73,7 +73,10 @@ pub(super) fn url_of(remote: &str) -> String {
 /// The server of what [`url_of`] gave, unless it is GitHub: also by a name of ssh's settings, as `github.com-work`.
 pub(super) fn other_forge(url: &str) -> Option<&str> {
     let rest = url.strip_prefix("https://").or(url.strip_prefix("http://"))?;
-    rest.split('/').next().filter(|host| !host.to_ascii_lowercase().contains("github.com"))
+    let host = rest.split(['/', ':']).next()?;
+    let name = format!(".{}", host.to_ascii_lowercase());
+    let is_github = name.split(['-', '_']).next().is_some_and(|it| it.ends_with(".github.com"));
+    (!is_github).then_some(host)
 }
 
 #[cfg(test)]
