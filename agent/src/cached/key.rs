@@ -260,10 +260,11 @@ impl Key {
     /// What a step told its job, with the job's own PATH in place of the one that it saw.
     pub(super) fn told(&self, mut effects: SideEffects) -> SideEffects {
         let (seen, own) = (self.tools.path.join(":"), &self.path.written);
-        effects.env = match String::from_utf8(effects.env) {
-            Ok(env) => env.replace(&seen, own).into_bytes(),
-            Err(error) => error.into_bytes(),
-        };
+        for said in [&mut effects.env, &mut effects.path] {
+            if let Ok(text) = str::from_utf8(said) {
+                *said = text.replace(&seen, own).into_bytes();
+            }
+        }
         effects
     }
 

@@ -125,26 +125,26 @@ pub(super) fn leads_out(
     let home = home.map_or(&*request.workspace.seen().home, Path::new);
     let mut variables = env.all.iter().filter(|(name, _)| !NOT_READ.contains(&name.as_str()));
     let of_variable = variables.find_map(|(name, value)| {
-        let path = job.unseen_in(value).or_else(|| job.unseen_of_machine(value))?;
+        let path = job.unseen_in(value).or_else(|| job.unseen_of_machine(value, true))?;
         Some(format!("the variable `{name}` leads to `{path}`, which no cached step sees"))
     });
     let of_script = || {
         let script = job.with_places(&request.script, home);
-        let path = job.unseen_in(&script).or_else(|| job.unseen_of_machine(&script));
+        let path = job.unseen_in(&script).or_else(|| job.unseen_of_machine(&script, false));
         let path = path.or_else(|| tool_cache_in(&script))?;
         Some(format!("it names `{path}`, which no cached step sees"))
     };
     let of_called = || {
         let called = shell_scripts(&request.script, workspace, &request.working_directory, inputs);
         called.iter().find_map(|(file, text)| {
-            let path = job.unseen_of_machine(text).or_else(|| tool_cache_in(text))?;
+            let path = job.unseen_of_machine(text, false).or_else(|| tool_cache_in(text))?;
             Some(format!("`{file}` names `{path}`, which no cached step sees"))
         })
     };
     of_variable
         .or_else(of_script)
         .or_else(of_called)
-        .or_else(|| job.unseen_link(inputs))
+        .or_else(|| job.unseen_link(inputs, words))
         .or_else(|| of_login(request))
         .or_else(|| job.unseen_rust(words))
         .or_else(|| job.unseen_tools(words))
@@ -214,17 +214,20 @@ impl<'a> Job<'a> {
     }
 
     /// Likewise of the machine, that a script or a variable names by itself.
-    fn unseen_of_machine<'t>(&self, script: &'t str) -> Option<&'t str> {
+    fn unseen_of_machine<'t>(&self, script: &'t str, is_variable: bool) -> Option<&'t str> {
         let mut all = code(script).flat_map(paths).map(|(path, _)| path);
-        all.find(|path| {
-            let path = Path::new(path);
-            let is_made = path.parent().is_none() || MADE.iter().any(|made| path.starts_with(made));
-            let is_seen = is_made
-                || path.starts_with(&self.request.workspace.seen().workspace)
-                || self.places.iter().any(|place| path.starts_with(place))
-                || self.shown.iter().any(|it| path.starts_with(it) || it.starts_with(path));
-            !is_seen && fs::symlink_metadata(path).is_ok()
-        })
+        all.find(|path| self.is_unseen_of_machine(Path::new(path), is_variable))
+    }
+
+    /// `whole`: it does not do that something below it is shown, as `bin` of a `CMAKE_PREFIX_PATH`.
+    fn is_unseen_of_machine(&self, path: &Path, whole: bool) -> bool {
+        let in_part = !whole || path.components().count() < 3;
+        let is_seen = path.parent().is_none()
+            || MADE.iter().any(|made| path.starts_with(made))
+            || path.starts_with(&self.request.workspace.seen().workspace)
+            || self.places.iter().any(|place| path.starts_with(place))
+            || self.shown.iter().any(|it| path.starts_with(it) || in_part && it.starts_with(path));
+        !is_seen && fs::symlink_metadata(path).is_ok()
     }
 
     /// A script with the names of the job's folders in place of the variables.
@@ -241,7 +244,7 @@ impl<'a> Job<'a> {
         script
     }
 
-    fn unseen_link(&self, inputs: &Folder) -> Option<String> {
+    fn unseen_link(&self, inputs: &Folder, words: &BTreeSet<String>) -> Option<String> {
         let mut found = None;
         let workspace = &self.request.workspace.seen().workspace;
         inputs.visit(&mut |path, entry| {
@@ -249,7 +252,12 @@ impl<'a> Job<'a> {
             if found.is_none() && (target.starts_with('/') || target.contains("..")) {
                 let link = workspace.join(os(path));
                 let target = link.parent().map(|folder| normal(&folder.join(os(target))));
-                if target.is_some_and(|target| self.is_unseen(&target)) {
+                // A virtual environment's Python, without which the system's runs.
+                let is_run = path.rsplit_once("bin/").is_some_and(|it| words.contains(it.1));
+                let is_lost = |it: PathBuf| {
+                    self.is_unseen(&it) || is_run && self.is_unseen_of_machine(&it, false)
+                };
+                if target.is_some_and(is_lost) {
                     found = Some(format!("`{path}` is a link to what no cached step sees"));
                 }
             }

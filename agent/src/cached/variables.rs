@@ -20,6 +20,15 @@ fn beginnings(script: &str) -> BTreeSet<&str> {
     words.filter(|word| word.starts_with("GITHUB") || word.starts_with("RUNNER")).collect()
 }
 
+/// Whether a value is a program's options, which that reads though nothing names it. A key by itself has no such words.
+fn has_flags(value: &str) -> bool {
+    let is_flag = |word: &str| {
+        let name = word.strip_prefix("--").or(word.strip_prefix('-'));
+        name.is_some_and(|it| it.starts_with(char::is_alphabetic))
+    };
+    value.contains(' ') && value.split(' ').any(is_flag)
+}
+
 /// What is known of them before the inputs were looked into.
 #[derive(Debug)]
 pub(super) struct Variables<'a> {
@@ -73,6 +82,7 @@ pub(super) fn variables<'a>(
         given.push((name, value));
         let needs = is_masked
             && (spec.network_max_age_s.is_some()
+                || has_flags(value)
                 || named.iter().any(|it| !it.is_empty() && value.contains(it.as_str())));
         let matters = is_masked || request.of_the_run.contains(name);
         if matters && !needs && !spec.env.contains(name) {

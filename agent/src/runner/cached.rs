@@ -16,10 +16,10 @@ use super::given::{Given, Script, Work};
 use super::of_the_run::{has_options, variables_of_the_run};
 use super::output::StepOutput;
 use super::state::JobState;
-use crate::cached::platform::Platform;
+use crate::cached::platform::{Platform, is_jdk};
 use crate::cached::{
-    Behind, CachedError, Claims, Context, Ran, Request, Scopes, SideEffects, name_of_job,
-    name_of_step, run,
+    Behind, CachedError, Claims, Context, NETWORK_ENV, Ran, Request, Scopes, SideEffects,
+    name_of_job, name_of_step, run,
 };
 use crate::sandbox::Support;
 use crate::tools::JobDoor;
@@ -46,6 +46,22 @@ pub struct CacheHost<'a> {
     pub behind: Option<Arc<Behind>>,
     /// For build tools.
     pub door: Option<Arc<JobDoor>>,
+}
+
+/// Whether a sandbox has a variable of its own by that name, or none is missed.
+fn is_of_any_step(name: &str) -> bool {
+    const OWN: [&str; 14] = [
+        "CI", "HOME", "HOSTNAME", "LANG", "LOGNAME", "OLDPWD", "PATH", "PWD", "SHELL", "SHLVL",
+        "TMPDIR", "TZ", "USER", "_",
+    ];
+    OWN.contains(&name) || NETWORK_ENV.contains(&name) || name.starts_with("RUNNER_")
+}
+
+/// Whether a script says `$NAME` or `${NAME`.
+fn expands(script: &str, name: &str) -> bool {
+    let goes_on = |rest: &str| rest.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '_');
+    let mut words = script.split('$').skip(1).map(|it| it.strip_prefix('{').unwrap_or(it));
+    words.any(|it| it.strip_prefix(name).is_some_and(|rest| !goes_on(rest)))
 }
 
 /// Runs a script through the cache, if its step asks for that.
@@ -90,10 +106,18 @@ async fn run_cached(
     let tools = host.environment.iter().filter(|(name, value)| {
         let is_shown = ["/opt/", "/usr/"].iter().any(|above| value.starts_with(above));
         *name != "PATH" && is_shown && Path::new(value).is_dir()
+            || *name == "JAVA_HOME" && is_jdk(Path::new(value))
     });
     let mut env: BTreeMap<_, _> =
         tools.map(|(name, value)| (name.clone(), value.clone())).collect();
     env.extend(given.env.clone());
+    let is_dropped = |name: &&String| !env.contains_key(*name) && !is_of_any_step(name);
+    let mut dropped = host.environment.keys().filter(is_dropped);
+    if let Some(name) = dropped.find(|it| spec.env.contains(it) || expands(&script.text, it)) {
+        return Err(CachedError::Unfit(format!(
+            "it names `{name}` of this machine's environment, which no cached step gets: set it in `env`"
+        )));
+    }
     let own = state.github_variables(&given.step.id).into_iter().chain(host.runner_variables());
     let of_the_runner: Vec<(String, String)> = own.collect();
     env.retain(|name, _| of_the_runner.iter().all(|(own, _)| own != name));

@@ -4,6 +4,7 @@
 mod alike;
 mod jobs;
 mod kept;
+mod managers;
 mod meanwhile;
 mod misses;
 mod path;

@@ -357,7 +357,7 @@ fn latest<'a>(version: &str, installed: &'a [String]) -> Option<&'a String> {
 }
 
 /// Names in a folder that are UTF-8, sorted. None where it cannot be listed.
-fn names(dir: &Path) -> Vec<String> {
+pub(super) fn names(dir: &Path) -> Vec<String> {
     let Ok(listing) = fs::read_dir(dir) else { return Vec::new() };
     let mut names: Vec<String> =
         listing.flatten().filter_map(|entry| entry.file_name().into_string().ok()).collect();

@@ -5,8 +5,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Component, Path, PathBuf};
 
-use super::homes::{Home, Manager, home_of, tool_of};
-use super::links::{Links, normal};
+use super::homes::{Home, Manager, home_of, names, tool_of};
+use super::links::{Links, WATCHED, normal};
 use super::{PlatformError, ToolQuery};
 use crate::cached::path::Place;
 use crate::sandbox::{self, Bind, UNSEEN, Unseen};
@@ -66,7 +66,14 @@ impl Plan {
         let of_the_system = plan.binds.clone();
         plan.named_tools(query)?;
         plan.search_path(query, env, known)?;
-        query.linked.iter().for_each(|program| plan.show(program));
+        for program in query.linked {
+            // The interpreter of a virtual environment would take the system's library.
+            let tool = program.parent().and_then(|folder| tool_of(folder, env));
+            plan.show(tool.as_ref().unwrap_or(program));
+        }
+        // Maven and Gradle ask this before PATH.
+        let java = env.get("JAVA_HOME").map(Path::new);
+        java.into_iter().filter(|it| is_jdk(it)).for_each(|jdk| plan.show(jdk));
         plan.untangle();
         // What came later on PATH may have brought it.
         let unseen = std::mem::take(&mut plan.unseen).into_iter();
@@ -178,6 +185,7 @@ impl Plan {
                             self.home(home, query, env, links)?
                         }
                         Some(_) => (),
+                        None if has_shims(dir) => self.shims(dir, query)?,
                         None if dir.is_dir() => {
                             self.show(dir);
                             // A JDK of somebody's own.
@@ -240,6 +248,29 @@ impl Plan {
         Ok(())
     }
 
+    /// Those of mise, asdf, rbenv and Volta go by settings in a home. Without these they start the system's program.
+    fn shims(&mut self, dir: &Path, query: &ToolQuery<'_>) -> Result<(), PlatformError> {
+        let mut programs = names(dir);
+        programs.truncate(UNSEEN_MAX);
+        let before =
+            Vec::from_iter(self.path.iter().map(|it| query.workspace.outside(Path::new(it))));
+        let is_reached =
+            |name: &&String| !before.iter().any(|it| it.join(name).symlink_metadata().is_ok());
+        let mut named = programs.iter().filter(|it| query.words.contains(*it));
+        // Which are reached is the job's to say, so this answers no other step's question.
+        self.opened |= named.clone().next().is_some();
+        if !may_list(query, dir) {
+            return Ok(());
+        }
+        let is_tool = query.tools.iter().any(|it| dir.starts_with(it));
+        if let Some(name) = named.find(is_reached).or(programs.first().filter(|_| is_tool)) {
+            return Err(PlatformError::Shim(name.clone(), dir.to_owned()));
+        }
+        self.listened_for.extend(programs.clone());
+        self.leave_out(dir.display().to_string(), programs, false);
+        Ok(())
+    }
+
     /// A program that a plain folder links to, as pipx has it: with what it needs only where the step names it.
     fn linked(
         &mut self,
@@ -289,6 +320,17 @@ impl Plan {
         }
         Ok(())
     }
+}
+
+/// Below the system's folders a step sees them with all that they choose from.
+fn has_shims(dir: &Path) -> bool {
+    (dir.ends_with("shims") || dir.ends_with(".volta/bin"))
+        && !WATCHED.iter().any(|it| dir.starts_with(it))
+}
+
+/// Whether this is the folder of a Java.
+pub(crate) fn is_jdk(folder: &Path) -> bool {
+    folder.is_absolute() && folder.join("release").is_file()
 }
 
 /// Whether a step that says these words may run a link, or the program behind it: `python3.11` by `python3`.
