@@ -81,11 +81,10 @@ pub(super) struct Key {
 
 /// Whether a script is there to make or to remove `__pycache__`, which holds the dates of its sources.
 fn minds_bytecode(script: &str) -> bool {
-    let removes = |line: &str| {
-        (line.contains("__pycache__") || line.contains(".pyc"))
-            && line.split_whitespace().any(|word| ["rm", "-delete"].contains(&word))
-    };
-    script.contains("compileall") || script.contains("pyclean") || script.lines().any(removes)
+    let says = |words: [&str; 2]| words.iter().any(|it| script.contains(it));
+    let mut words = script.split(|c: char| !c.is_alphanumeric() && c != '-');
+    says(["compileall", "pyclean"])
+        || says(["__pycache__", ".pyc"]) && words.any(|it| ["rm", "-delete"].contains(&it))
 }
 
 /// Makes the key. Reads the workspace and the tools.

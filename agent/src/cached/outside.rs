@@ -253,7 +253,9 @@ impl<'a> Job<'a> {
                 let link = workspace.join(os(path));
                 let target = link.parent().map(|folder| normal(&folder.join(os(target))));
                 // A virtual environment's Python, without which the system's runs.
-                let is_run = path.rsplit_once("bin/").is_some_and(|it| words.contains(it.1));
+                let is_run = path
+                    .rsplit_once("bin/")
+                    .is_some_and(|it| [it.1, "activate"].iter().any(|it| words.contains(*it)));
                 let is_lost = |it: PathBuf| {
                     self.is_unseen(&it) || is_run && self.is_unseen_of_machine(&it, false)
                 };

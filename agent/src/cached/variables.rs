@@ -26,7 +26,8 @@ fn has_flags(value: &str) -> bool {
         let name = word.strip_prefix("--").or(word.strip_prefix('-'));
         name.is_some_and(|it| it.starts_with(char::is_alphabetic))
     };
-    value.contains(' ') && value.split(' ').any(is_flag)
+    // An event has all kinds of words.
+    !value.starts_with('{') && value.contains(' ') && value.split(' ').any(is_flag)
 }
 
 /// What is known of them before the inputs were looked into.
@@ -112,6 +113,7 @@ impl Variables<'_> {
         });
         self.given.append(&mut self.of_the_runner);
         let mut all = constant(request.workspace.seen());
+        all.extend(tools.java.clone().map(|it| ("JAVA_HOME".to_owned(), it)));
         for (name, value) in self.given {
             if !(is_of_the_runner(name) && all.contains_key(name)) {
                 all.insert(name.clone(), value.clone());

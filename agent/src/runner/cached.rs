@@ -50,9 +50,9 @@ pub struct CacheHost<'a> {
 
 /// Whether a sandbox has a variable of its own by that name, or none is missed.
 fn is_of_any_step(name: &str) -> bool {
-    const OWN: [&str; 14] = [
+    const OWN: [&str; 15] = [
         "CI", "HOME", "HOSTNAME", "LANG", "LOGNAME", "OLDPWD", "PATH", "PWD", "SHELL", "SHLVL",
-        "TMPDIR", "TZ", "USER", "_",
+        "TERM", "TMPDIR", "TZ", "USER", "_",
     ];
     OWN.contains(&name) || NETWORK_ENV.contains(&name) || name.starts_with("RUNNER_")
 }
@@ -106,13 +106,15 @@ async fn run_cached(
     let tools = host.environment.iter().filter(|(name, value)| {
         let is_shown = ["/opt/", "/usr/"].iter().any(|above| value.starts_with(above));
         *name != "PATH" && is_shown && Path::new(value).is_dir()
-            || *name == "JAVA_HOME" && is_jdk(Path::new(value))
     });
     let mut env: BTreeMap<_, _> =
         tools.map(|(name, value)| (name.clone(), value.clone())).collect();
     env.extend(given.env.clone());
-    let is_dropped = |name: &&String| !env.contains_key(*name) && !is_of_any_step(name);
-    let mut dropped = host.environment.keys().filter(is_dropped);
+    let is_dropped = |(name, value): &(&String, &String)| {
+        let is_java = *name == "JAVA_HOME" && is_jdk(Path::new(value));
+        !env.contains_key(*name) && !is_of_any_step(name) && !is_java
+    };
+    let mut dropped = host.environment.iter().filter(is_dropped).map(|(name, _)| name);
     if let Some(name) = dropped.find(|it| spec.env.contains(it) || expands(&script.text, it)) {
         return Err(CachedError::Unfit(format!(
             "it names `{name}` of this machine's environment, which no cached step gets: set it in `env`"

@@ -77,12 +77,13 @@ async fn tools_show_a_job_nothing_that_its_user_cannot_reach() {
     let error = farm.try_run(&tool).await.unwrap_err();
     assert!(error.to_string().contains("not to be reached"), "{error}");
     // Nor by a link of its making into what jobs have to themselves.
-    let link = root.join("limits");
-    std::os::unix::fs::symlink("/proc/self/limits", &link).unwrap();
-    let linked =
-        step("true >out.txt", "h").with(|step| step.spec.tools = vec![link.display().to_string()]);
-    let error = farm.try_run(&linked).await.unwrap_err();
-    assert!(error.to_string().contains("not to be reached"), "{error}");
+    for (link, target) in [(root.join("limits"), "/proc/self/limits"), (root.join("all"), "/")] {
+        std::os::unix::fs::symlink(target, &link).unwrap();
+        let linked = step("true >out.txt", "h")
+            .with(|step| step.spec.tools = vec![link.display().to_string()]);
+        let error = farm.try_run(&linked).await.unwrap_err();
+        assert!(error.to_string().contains("not to be reached"), "{error}");
+    }
     // A person's own jobs see what the person sees.
     let ran = farm.run(&tool.with(|step| step.owner = None)).await;
     assert!(ran.ran.succeeded(), "{ran:?}");

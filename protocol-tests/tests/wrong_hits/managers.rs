@@ -54,6 +54,14 @@ fn a_java_that_only_its_variable_names() {
 }
 
 #[test]
+fn a_java_is_nothing_to_a_step_that_names_none() {
+    let java =
+        |home: &str| format!("touch /srv/one/release; echo 'export JAVA_HOME={home}' > start");
+    let (before, between) = (format!("{TOOLS}{}", java("/srv/one")), java("/srv/one/bin/.."));
+    check(&before, "cat in.txt > out.txt", &format!("{UPGRADE}; {between}"), Then::Hit);
+}
+
+#[test]
 fn another_variable_of_the_machine() {
     let steps = cached("echo ${ANDROID_HOME:-none} > out.txt");
     tell("export ANDROID_HOME=/srv/one", &steps, Then::NeverKept);

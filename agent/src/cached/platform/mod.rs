@@ -211,6 +211,8 @@ pub struct Toolset {
     pub path: Vec<String>,
     /// What else is on PATH outside. In no key: it is different for everybody.
     pub unseen: Vec<Unseen>,
+    /// JAVA_HOME of the machine, where that is shown for this step.
+    pub java: Option<String>,
     /// Of each of `binds`: see [`memo::Sums`].
     stamps: Vec<Hash>,
 }
@@ -396,8 +398,9 @@ impl Platform {
             return Err(PlatformError::TooManyCovers { path });
         }
         properties.sort();
-        let Plan { binds, links, path, unseen, opened, listened_for } = plan;
-        let seen = Arc::new(Toolset { properties, binds, covers, links, path, unseen, stamps });
+        let Plan { binds, links, path, unseen, java, opened, listened_for } = plan;
+        let seen =
+            Arc::new(Toolset { properties, binds, covers, links, path, unseen, java, stamps });
         // Which tools of a home a step has, its workspace may say.
         if query.tools.is_empty() && !opened && known.seen.len() < SEEN_MAX {
             known.seen.push((now, Asked::of(query, listened_for), Arc::clone(&seen)));

@@ -41,12 +41,29 @@ const UNSEEN_MAX: usize = 10_000;
 const RUN_PIP: [&str; 9] =
     ["-mpip", "ensurepip", "nox", "pip", "pip3", "pipx", "tox", "venv", "virtualenv"];
 
+/// These go by JAVA_HOME.
+const RUN_JAVA: [&str; 12] = [
+    "JAVA_HOME",
+    "ant",
+    "clojure",
+    "gradle",
+    "gradlew",
+    "java",
+    "javac",
+    "kotlinc",
+    "lein",
+    "mvn",
+    "mvnw",
+    "sbt",
+];
+
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     pub binds: Vec<Bind>,
     pub links: Vec<(PathBuf, PathBuf)>,
     pub path: Vec<String>,
     pub unseen: Vec<Unseen>,
+    pub java: Option<String>,
     /// Some home is in it.
     pub opened: bool,
     /// Programs by which words decided: where no home is in it, only their beginnings count.
@@ -71,9 +88,7 @@ impl Plan {
             let tool = program.parent().and_then(|folder| tool_of(folder, env));
             plan.show(tool.as_ref().unwrap_or(program));
         }
-        // Maven and Gradle ask this before PATH.
-        let java = env.get("JAVA_HOME").map(Path::new);
-        java.into_iter().filter(|it| is_jdk(it)).for_each(|jdk| plan.show(jdk));
+        plan.java(query, env);
         plan.untangle();
         // What came later on PATH may have brought it.
         let unseen = std::mem::take(&mut plan.unseen).into_iter();
@@ -248,12 +263,31 @@ impl Plan {
         Ok(())
     }
 
+    /// Maven and Gradle ask JAVA_HOME before PATH. The key of a C program must not depend on it.
+    fn java(&mut self, query: &ToolQuery<'_>, env: &BTreeMap<String, String>) {
+        let is_own = |it: &&String| {
+            is_jdk(Path::new(it)) && !WATCHED.iter().any(|seen| it.starts_with(&format!("{seen}/")))
+        };
+        let Some(jdk) = env.get("JAVA_HOME").filter(is_own) else { return };
+        self.listened_for.extend(RUN_JAVA.map(str::to_owned));
+        if RUN_JAVA.iter().any(|it| query.words.contains(*it)) {
+            self.show(Path::new(jdk));
+            (self.opened, self.java) = (true, Some(jdk.clone()));
+        }
+    }
+
     /// Those of mise, asdf, rbenv and Volta go by settings in a home. Without these they start the system's program.
     fn shims(&mut self, dir: &Path, query: &ToolQuery<'_>) -> Result<(), PlatformError> {
         let mut programs = names(dir);
         programs.truncate(UNSEEN_MAX);
-        let before =
-            Vec::from_iter(self.path.iter().map(|it| query.workspace.outside(Path::new(it))));
+        let before = query.path.iter().map_while(|place| match place {
+            Place::Machine(it) => (it != dir).then(|| it.clone()),
+            Place::Job(it) => {
+                let here = query.workspace.seen().workspace.join(query.working_directory);
+                Some(query.workspace.outside(&here.join(it)))
+            }
+        });
+        let before = Vec::from_iter(before);
         let is_reached =
             |name: &&String| !before.iter().any(|it| it.join(name).symlink_metadata().is_ok());
         let mut named = programs.iter().filter(|it| query.words.contains(*it));
@@ -308,7 +342,7 @@ impl Plan {
             all.partition(|bind| of_the_system.contains(bind));
         self.binds = system;
         for mut bind in others {
-            if let Some(real) = reachable(query, &bind.source) {
+            if let Some(real) = reachable(query, &bind.source, &bind.target) {
                 bind.source = real;
                 bind.exact = true;
                 self.binds.push(bind);
@@ -330,7 +364,7 @@ fn has_shims(dir: &Path) -> bool {
 
 /// Whether this is the folder of a Java.
 pub(crate) fn is_jdk(folder: &Path) -> bool {
-    folder.is_absolute() && folder.join("release").is_file()
+    folder.is_absolute() && normal(folder) == folder && folder.join("release").is_file()
 }
 
 /// Whether a step that says these words may run a link, or the program behind it: `python3.11` by `python3`.
@@ -344,7 +378,7 @@ fn is_named((link, program): &(PathBuf, PathBuf), words: &BTreeSet<String>) -> b
 /// Whether the job's user may know what is in a folder.
 fn may_list(query: &ToolQuery<'_>, dir: &Path) -> bool {
     let is_open = |dir| fs::metadata(dir).is_ok_and(|about| about.mode() & 0o5 == 0o5);
-    query.workspace.user().is_none() || reachable(query, dir).is_some_and(is_open)
+    query.workspace.user().is_none() || reachable(query, dir, dir).is_some_and(is_open)
 }
 
 fn name_of(path: &Path) -> String {
@@ -352,12 +386,12 @@ fn name_of(path: &Path) -> String {
 }
 
 /// The path without links, if a user who owns nothing of the machine gets there.
-fn reachable(query: &ToolQuery<'_>, path: &Path) -> Option<PathBuf> {
+fn reachable(query: &ToolQuery<'_>, path: &Path, seen_at: &Path) -> Option<PathBuf> {
     let real = fs::canonicalize(path).ok()?;
     // The job has its own of these. A link of its making leads this agent into the machine's, or above them.
     let own = query.workspace.view().unwrap_or_default().folders.into_iter().map(|(_, at)| at);
     let mut own = own.chain(["/proc", "/dev"].map(PathBuf::from));
-    if own.any(|at| real.starts_with(&at) || real != path && at.starts_with(&real)) {
+    if own.any(|at| real.starts_with(&at) || real != seen_at && at.starts_with(&real)) {
         return None;
     }
     let open = |folder: &Path| fs::metadata(folder).is_ok_and(|about| about.mode() & 0o1 != 0);
