@@ -170,6 +170,22 @@ fn other_repositories_and_refs_come_from_the_forge() {
 }
 
 #[test]
+fn git_repacks_no_checkout_behind_the_steps_backs() {
+    let (place, library) = (repository(), repository());
+    git(&library, &["clone", "-q", "--bare", ".", "farm/library"]);
+    let server = format!("github-server-url: 'file://{}'", library.path().display());
+    let commit = "git -c user.name=a -c user.email=a@b commit -q --allow-empty -m more";
+    let steps = format!(
+        "- uses: actions/checkout@v6
+         - {{uses: actions/checkout@v6, with: {{repository: farm/library, {server}, path: lib}}}}
+         - run: for it in . lib; do (cd $it && GIT_TRACE=1 {commit}); done 2>&1 | tee trace
+         - run: test $(grep -c 'built-in. git commit' trace) = 2 && ! grep maintenance trace"
+    );
+    place.write("ci.yml", pipeline(&steps));
+    place.run(&["run", "ci.yml", "--verbose"]).ended(0);
+}
+
+#[test]
 fn a_source_without_a_remote_asks_no_forge_for_its_refs() {
     let place = repository();
     let steps = "- {uses: actions/checkout@v6, with: {ref: v1.0}}
@@ -467,6 +483,8 @@ pub(crate) fn git(place: &Place, words: &[&str]) -> String {
     let output = Command::new("git")
         .current_dir(path)
         .args(["-c", "user.name=t", "-c", "user.email=t@example.org"])
+        // Or a newer git goes on writing when the command has ended.
+        .args(["-c", "maintenance.auto=false"])
         .args(words)
         .output()
         .unwrap();

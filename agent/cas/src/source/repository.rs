@@ -179,6 +179,7 @@ pub(super) fn is_ref(name: &str) -> bool {
         && name.split('/').all(fine)
 }
 
+/// `gc.auto` alone does not keep git 2.54 from repacking in the background.
 fn config(head: &Head<'_>, branch: Option<&str>) -> String {
     let (version, format) = match head.commit.len() {
         64 => (1, "[extensions]\n\tobjectformat = sha256\n"),
@@ -192,7 +193,8 @@ fn config(head: &Head<'_>, branch: Option<&str>) -> String {
     format!(
         "[core]\n\trepositoryformatversion = {version}\n\tfilemode = true\n\tbare = false\n\
          \tlogallrefupdates = true\n{format}[remote \"origin\"]\n\turl = {}\n\
-         \tfetch = +refs/heads/*:refs/remotes/origin/*\n[gc]\n\tauto = 0\n{}{}",
+         \tfetch = +refs/heads/*:refs/remotes/origin/*\n[gc]\n\tauto = 0\n\
+         [maintenance]\n\tauto = false\n{}{}",
         as_git_writes(head.url),
         branch.unwrap_or_default(),
         head.config,

@@ -363,6 +363,8 @@ impl Tree {
             .arg("-C")
             .arg(self.path("."))
             .args(["-c", "user.name=t", "-c", "user.email=t@example.org"])
+            // Or a newer git goes on writing when the command has ended.
+            .args(["-c", "maintenance.auto=false"])
             .args(arguments)
             .env("GIT_CONFIG_GLOBAL", "/dev/null")
             .env("GIT_CONFIG_SYSTEM", "/dev/null")

@@ -483,9 +483,10 @@ fn git(dir: &Path, words: &[&str]) -> Output {
     Command::new("git")
         .current_dir(dir)
         .args(["-c", "user.name=t", "-c", "user.email=t@example.org"])
+        // Or a newer git goes on writing when the command has ended.
+        .args(["-c", "maintenance.auto=false"])
         .args(words)
-        .env("GIT_CONFIG_GLOBAL", "/dev/null")
-        .env("GIT_CONFIG_SYSTEM", "/dev/null")
+        .envs([("GIT_CONFIG_GLOBAL", "/dev/null"), ("GIT_CONFIG_SYSTEM", "/dev/null")])
         .output()
         .unwrap()
 }

@@ -170,6 +170,8 @@ impl Git<'_, '_> {
         self.run(&["config", "remote.origin.url", &url]).await?;
         self.run(&["config", "remote.origin.fetch", BRANCHES]).await?;
         self.run(&["config", "--local", "gc.auto", "0"]).await?;
+        // Git 2.54 would repack in the background all the same.
+        self.run(&["config", "--local", "maintenance.auto", "false"]).await?;
         if let Some(ssh) = &kept.ssh {
             self.run(&["config", "--local", "core.sshCommand", ssh]).await?;
         } else if !self.checkout.clean && !self.checkout.persist_credentials {
