@@ -150,6 +150,12 @@ impl Disk {
         }
     }
 
+    /// The free bytes of another folder's disk, where they are critical by the same marks. Blocks.
+    pub(crate) fn last_bytes_of(&self, dir: &Path) -> Option<u64> {
+        let (room, free) = Self::new(dir, self.low, 0).look(Room::Enough);
+        (room == Room::Critical).then_some(free)
+    }
+
     /// What others are told of it; nothing where nobody looks.
     pub(crate) fn told(&self) -> Option<v1::Disk> {
         let (room, free_bytes) = self.look(Room::Enough);

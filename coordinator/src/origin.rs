@@ -16,6 +16,7 @@ use steading_cas::{Front, Origin, OriginError};
 use crate::auth::{Connections, Turned};
 use crate::blocking::blocking;
 use crate::config::Config;
+use crate::disk::Disk;
 use crate::peers::Peers;
 use crate::pins::OWN_OBJECTS;
 use crate::replica::{Bar, FIRST_REPLICA, Membership, Replica};
@@ -184,9 +185,17 @@ fn unusable(error: OriginError) -> String {
 /// # Errors
 ///
 /// As [`is_usable`].
-pub(crate) async fn is_writable(front: &Front, cluster: &str) -> Result<(), String> {
+pub(crate) async fn is_writable(front: &Front, cluster: &str, disk: &Disk) -> Result<(), String> {
     is_usable(front, cluster).await?;
-    front.origin().map_or(Ok(()), |it| took_writes(it).and(gave_reads(it)))
+    let Some(origin) = front.origin() else { return Ok(()) };
+    took_writes(origin).and(gave_reads(origin))?;
+    // In an idle farm no write tells of it.
+    let (Some(dir), disk) = (origin.dir().map(Path::to_owned), disk.clone()) else { return Ok(()) };
+    let free = tokio::time::timeout(ANSWER_MAX, blocking(move || disk.last_bytes_of(&dir))).await;
+    match free.map_err(|_| NO_ANSWER)? {
+        Ok(Some(free)) => Err(format!("its object store has {} MiB left: make room", free >> 20)),
+        _ => Ok(()),
+    }
 }
 
 fn gave_reads(origin: &Origin) -> Result<(), String> {

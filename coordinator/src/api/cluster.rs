@@ -66,7 +66,8 @@ impl Cluster for ClusterService {
     ) -> Answer<v1::ClusterStatus> {
         auth::principal(&request)?;
         self.leadership.term()?;
-        let usable = origin::is_writable(self.documents.front(), self.replica.cluster_id()).await;
+        let (front, cluster) = (self.documents.front(), self.replica.cluster_id());
+        let usable = origin::is_writable(front, cluster, &self.disk).await;
         let status = self.replica.status().await.map_err(|error| self.refused(error))?;
         let state = self.replica.view();
         let clocks = self.peers.clocks_ahead_ms();

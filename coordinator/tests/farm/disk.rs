@@ -5,8 +5,10 @@ use std::io::Write as _;
 use std::path::Path;
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use steading_coordinator::Config;
+use steading_coordinator::{Config, ObjectStore};
 use steading_proto::v1::Conclusion::Success;
+use steading_proto::v1::GetClusterStatusRequest;
+use steading_proto::v1::cluster_client::ClusterClient;
 use tonic::Code;
 
 use crate::farm::ONE;
@@ -41,6 +43,28 @@ async fn a_full_disk_refuses_submissions_and_lets_what_runs_end() {
     assert_eq!(ended(&farm.run(run).await).1, Success);
     disk.free();
     farm.submit("r2", ONE).await;
+    farm.stop().await;
+}
+
+#[tokio::test]
+async fn an_object_store_that_is_full_is_told_of_before_anything_is_written() {
+    let (dir, objects) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let Some(disk) = SmallDisk::mount(objects.path()) else { return };
+    let mut config = config(dir.path());
+    let directory = Some(objects.path().join("objects"));
+    config.object_store = Some(ObjectStore { directory, ..ObjectStore::default() });
+    config.advertise = Some(format!("unix:{}", dir.path().join("socket").display()));
+    let farm = Farm::start_with(config).await;
+    let cluster = ClusterClient::new(farm.channel());
+    let trouble = async || {
+        let status = cluster.clone().get_cluster_status(GetClusterStatusRequest {}).await;
+        status.unwrap().into_inner().object_store_error
+    };
+    assert_eq!(trouble().await, "");
+    disk.fill_up_to(0);
+    assert_eq!(trouble().await, "its object store has 0 MiB left: make room");
+    disk.free();
+    assert_eq!(trouble().await, "");
     farm.stop().await;
 }
 

@@ -213,6 +213,11 @@ impl Origin {
         &self.0.place
     }
 
+    /// None of a bucket.
+    pub fn dir(&self) -> Option<&Path> {
+        self.0.dir.as_deref()
+    }
+
     /// Says that this group keeps its blobs here.
     ///
     /// # Errors
