@@ -172,8 +172,10 @@ fn other_repositories_and_refs_come_from_the_forge() {
 #[test]
 fn git_repacks_no_checkout_behind_the_steps_backs() {
     let (place, library) = (repository(), repository());
-    git(&library, &["clone", "-q", "--bare", ".", "farm/library"]);
-    let server = format!("github-server-url: 'file://{}'", library.path().display());
+    let forge = Place::empty();
+    let at = forge.path().join("farm/library");
+    git(&library, &["clone", "-q", "--bare", ".", at.to_str().unwrap()]);
+    let server = format!("github-server-url: 'file://{}'", forge.path().display());
     let commit = "git -c user.name=a -c user.email=a@b commit -q --allow-empty -m more";
     let steps = format!(
         "- uses: actions/checkout@v6
@@ -182,7 +184,7 @@ fn git_repacks_no_checkout_behind_the_steps_backs() {
          - run: test $(grep -c 'built-in. git commit' trace) = 2 && ! grep maintenance trace"
     );
     place.write("ci.yml", pipeline(&steps));
-    place.run(&["run", "ci.yml", "--verbose"]).ended(0);
+    place.run(&["run", "ci.yml", "--verbose", "--host-env"]).ended(0);
 }
 
 #[test]
