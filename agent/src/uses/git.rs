@@ -293,12 +293,26 @@ async fn git(
     if status.success() {
         return Ok(out);
     }
-    let last = errors.lines().filter(|line| !line.trim().is_empty()).take(3);
-    let message = format!("{}: {}", what(), last.collect::<Vec<_>>().join("; "));
-    Err(match stays(&message) {
+    let lines = Vec::from_iter(errors.lines().filter(|line| !line.trim().is_empty()).take(3));
+    let message = format!("{}: {}", what(), cause_first(&lines));
+    Err(match stays(&lines.join("; ")) {
         true => GitError::Settled(message),
         false => GitError::Passing(message),
     })
+}
+
+/// What git has said, without its general advice: of an attempt's message only the beginning is kept.
+fn cause_first(lines: &[&str]) -> String {
+    let is_advice = |line: &&str| line.starts_with("fatal: Could not read from remote repository");
+    let causes = lines.iter().position(is_advice).filter(|at| *at > 0).unwrap_or(lines.len());
+    let told = lines[..causes].iter().map(|line| {
+        let line = line.trim_start_matches("fatal: ");
+        match line.strip_prefix("unable to access '").and_then(|it| it.split_once("': ")) {
+            Some((url, why)) => format!("{why}, at {url}"),
+            None => line.to_owned(),
+        }
+    });
+    Vec::from_iter(told).join("; ")
 }
 
 /// Whether another try gives the same, with whatever token, by what git said.
@@ -343,6 +357,19 @@ async fn beginning(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_cause_comes_first_and_general_advice_not_at_all() {
+        let (advice, more) = ("fatal: Could not read from remote repository.", "Please make sure");
+        for (said, want) in [
+            (&["fatal: unable to access 'https://f/a/': no host"][..], "no host, at https://f/a/"),
+            (&["remote: gone", "fatal: not found", advice], "remote: gone; not found"),
+            (&["fatal: '/a' is none", advice, more], "'/a' is none"),
+            (&[advice], "Could not read from remote repository."),
+        ] {
+            assert_eq!(cause_first(said), want);
+        }
+    }
 
     #[test]
     fn who_asks_is_told_to_the_server_alone() {

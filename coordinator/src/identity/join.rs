@@ -76,10 +76,10 @@ impl JoinService {
             name: request.name.clone(),
         };
         let effects = self.replica.propose(redeem).await.map_err(|error| match error {
-            ProposeError::Rejected(taken @ Rejection::MemberDiffers) => {
+            ProposeError::Rejected(Rejection::MemberDiffers) => {
                 let name = if request.name.is_empty() { "NAME" } else { &request.name };
                 Status::already_exists(format!(
-                    "{taken}: if this is the same machine, installed anew, join with a token \
+                    "there is already a member `{name}`, with another key: if this is the same machine, installed anew, join with a token \
                      that is bound to the name (`stead token create --role {role} --name {name}`), \
                      else choose another `--name`"
                 ))

@@ -87,9 +87,16 @@ pub(crate) async fn jobs(
 
 fn lines(job: &v1::JobExplanation, again: &[String]) -> String {
     let mut text = format!("{}  {}", clean(&job.name), clean(&job.state));
-    for ended in &job.attempts {
+    let is_alike = |one: &v1::EndedAttempt, next: &v1::EndedAttempt| {
+        one.attempt + 1 == next.attempt && one.agent == next.agent && how(one) == how(next)
+    };
+    for alike in job.attempts.chunk_by(is_alike) {
+        let (which, ended) = match alike {
+            [first, .., last] => (format!("attempts {} to {}", first.attempt, last.attempt), last),
+            _ => (format!("attempt {}", alike[0].attempt), &alike[0]),
+        };
         let agent = if ended.agent.is_empty() { "an agent that is gone" } else { &ended.agent };
-        text += &format!("\n  attempt {} at {}: {}", ended.attempt, clean(agent), how(ended));
+        text += &format!("\n  {which} at {}: {}", clean(agent), how(ended));
     }
     text.extend(again.iter().map(|line| format!("\n  {line}")));
     if job.stale_results > 0 {
@@ -193,5 +200,13 @@ mod tests {
             json((RunId::from_counter(1), ""), (&job, None), &[])["attempts"][0]["failure_class"],
             "preempted"
         );
+        let at = |attempt, agent: &str| v1::EndedAttempt {
+            attempt,
+            agent: agent.into(),
+            ..<_>::default()
+        };
+        let attempts = vec![at(1, "a"), at(2, "a"), at(3, "a"), at(4, "b")];
+        let told = lines(&v1::JobExplanation { attempts, ..<_>::default() }, &[]);
+        assert_eq!(told.trim(), "attempts 1 to 3 at a: given back\n  attempt 4 at b: given back");
     }
 }

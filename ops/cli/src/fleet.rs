@@ -211,10 +211,14 @@ fn as_table(agents: &[v1::AgentInfo]) -> String {
         let lacks = [(NO_NODE_LABEL, "(no node)"), (NO_BASH_LABEL, "(no bash)")].into_iter();
         let lacks = lacks.filter_map(|(label, words)| has(label).then_some(words)).collect();
         let no_actions = Vec::from_iter((!has(ACTIONS_LABEL)).then_some("(no actions)"));
-        let is_unfit = agent.state() == State::Ready && !agent.declines.is_empty();
+        let state = match agent.state() {
+            State::Ready if !agent.connected => "offline",
+            State::Ready if !agent.declines.is_empty() => "unfit",
+            state => word(state),
+        };
         rows.push(row([
             &agent.name,
-            if is_unfit { "unfit" } else { word(agent.state()) },
+            state,
             if agent.connected { "yes" } else { "no" },
             &format!("{}/{}", agent.slots_used, agent.slots),
             &agent.pool,
@@ -287,6 +291,8 @@ mod tests {
         assert!(
             as_table(&[v1::AgentInfo { state: State::Ready.into(), ..full }]).contains("unfit")
         );
+        let dead = v1::AgentInfo { state: State::Ready.into(), connected: false, ..agent.clone() };
+        assert!(as_table(&[dead]).contains("offline  no"));
         let json: serde_json::Value = serde_json::from_str(&as_json(&agent)).unwrap();
         assert_eq!((&json["state"], &json["slots_used"]), (&"draining".into(), &1.into()));
     }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use steading_pipeline::Pipeline;
+use steading_pipeline::{Pipeline, did_you_mean};
 
 use crate::exit::Failure;
 use crate::find;
@@ -32,6 +32,22 @@ pub(crate) fn pipeline_with(
         [] if are_apart => Err(Failure::usage(
             "these jobs are of different pipelines\n  hint: a run is of one pipeline, so make one for each",
         )),
+        // Else it would be asked which pipeline is meant, and none is.
+        [] if find::pipeline(None, None, &here).is_err() && !lack.is_empty() => {
+            let Some(key) = jobs.iter().find(|key| !lack.iter().any(|(_, it)| has(it, key))) else {
+                return Ok(None);
+            };
+            let all = lack.iter().flat_map(|(_, it)| it.jobs.iter().map(|job| &job.key));
+            let hint = did_you_mean(key, &Vec::from_iter(all));
+            let hint = hint
+                .as_deref()
+                .unwrap_or("say its id, not its name; `stead lint` tells of files with errors");
+            Err(Failure::usage(format!(
+                "no pipeline has a job `{}`\n  hint: {}",
+                clean(key),
+                clean(hint)
+            )))
+        }
         [] => Ok(None),
         [one] => Ok(Some(one.file.clone())),
         _ => Err(Failure::usage(format!(

@@ -86,6 +86,9 @@ fn a_job_is_found_in_whichever_workflow_has_it_and_an_event_is_told_its_own() {
     // It may have that job, too.
     write("ci", "pusj", "test");
     place.run(&["run", "--job", "links"]).ended(2).said("ci.yml:1:");
+    std::fs::remove_file(place.path().join(".github/workflows/ci.yml")).unwrap();
+    let said = place.run(&["run", "--job", "lnks"]).ended(2);
+    said.said("no pipeline has a job `lnks`").said("did you mean `links`?");
 }
 
 #[test]
