@@ -81,7 +81,9 @@ pub(super) struct Key {
 
 /// Whether a script is there to make or to remove `__pycache__`, which holds the dates of its sources.
 fn minds_bytecode(script: &str) -> bool {
-    let says = |words: [&str; 2]| words.iter().any(|it| script.contains(it));
+    // To leave it out of an archive is neither.
+    let said = || script.split_whitespace().filter(|it| !it.starts_with("--exclude="));
+    let says = |words: [&str; 2]| said().any(|said| words.iter().any(|it| said.contains(it)));
     let mut words = script.split(|c: char| !c.is_alphanumeric() && c != '-');
     says(["compileall", "pyclean"])
         || says(["__pycache__", ".pyc"]) && words.any(|it| ["rm", "-delete"].contains(&it))
@@ -162,20 +164,14 @@ pub(super) fn key(
         all_around = found;
     }
     words.extend(all_around.iter().flat_map(|it| it.asked.iter().cloned()));
+    words.extend(request.spec.env.iter().filter(|it| *it == "JAVA_HOME").cloned());
     let tools = platform.tools(&tool_query(request, (&words, &captured.folder), &path, cancel))?;
     let env = variables.settle(request, &tools, &all_said, &words);
     check_shared(request, &env)?;
-    if request.spec.whole {
-        let (shown, home) = (shown(&tools, &tools_of_job), platform.env().get("HOME"));
-        if let Some(why) = leads_out(
-            request,
-            (&env, home),
-            &words,
-            (&workspace, &captured.folder),
-            (&shown, &all_around),
-        ) {
-            return Err(CachedError::Unfit(why));
-        }
+    let (shown, home) = (shown(&tools, &tools_of_job), platform.env().get("HOME"));
+    let (inside, outside) = ((&workspace, &captured.folder), (&shown[..], &all_around[..]));
+    if let Some(why) = leads_out(request, (&env, home), &words, inside, outside) {
+        return Err(CachedError::Unfit(why));
     }
     let script_name = script_name(&request.shell);
 
@@ -310,6 +306,7 @@ fn tool_query<'a>(
         path: &path.places,
         linked: &path.linked,
         python: request.env.get("PYENV_VERSION").map(String::as_str),
+        java: request.env.get("JAVA_HOME").map(String::as_str),
         workspace: &request.workspace,
         inputs,
         working_directory: &request.working_directory,

@@ -121,6 +121,9 @@ pub(super) fn leads_out(
     (shown, around): (&[&Path], &[Around]),
 ) -> Option<String> {
     let job = Job::new(request, shown, around);
+    if !request.spec.whole {
+        return job.unseen_link(inputs, words).or_else(|| needs_network(request));
+    }
     let home = home.filter(|_| !request.workspace.has_home());
     let home = home.map_or(&*request.workspace.seen().home, Path::new);
     let mut variables = env.all.iter().filter(|(name, _)| !NOT_READ.contains(&name.as_str()));
@@ -148,15 +151,15 @@ pub(super) fn leads_out(
         .or_else(|| of_login(request))
         .or_else(|| job.unseen_rust(words))
         .or_else(|| job.unseen_tools(words))
-        .or_else(|| {
-            let fetch = fetches(&request.script)?;
-            request.spec.network_max_age_s.is_none().then(|| {
-                format!(
-                    "`{fetch}` needs the network, which a cached step has not unless it says so: with \
-                     `cache: {{inputs: […], outputs: […], network: true}}` its result is kept"
-                )
-            })
-        })
+        .or_else(|| needs_network(request))
+}
+
+fn needs_network(request: &Request) -> Option<String> {
+    let fetch = fetches(&request.script).filter(|_| request.spec.network_max_age_s.is_none())?;
+    Some(format!(
+        "`{fetch}` needs the network, which a cached step has not unless it says so: with \
+         `cache: {{inputs: […], outputs: […], network: true}}` its result is kept"
+    ))
 }
 
 /// Of the tool cache a step sees what is on PATH. Who says its name wants more.
@@ -257,7 +260,8 @@ impl<'a> Job<'a> {
                     .rsplit_once("bin/")
                     .is_some_and(|it| [it.1, "activate"].iter().any(|it| words.contains(*it)));
                 let is_lost = |it: PathBuf| {
-                    self.is_unseen(&it) || is_run && self.is_unseen_of_machine(&it, false)
+                    (is_run || self.request.spec.whole) && self.is_unseen(&it)
+                        || is_run && self.is_unseen_of_machine(&it, false)
                 };
                 if target.is_some_and(is_lost) {
                     found = Some(format!("`{path}` is a link to what no cached step sees"));

@@ -113,12 +113,12 @@ impl Variables<'_> {
         });
         self.given.append(&mut self.of_the_runner);
         let mut all = constant(request.workspace.seen());
-        all.extend(tools.java.clone().map(|it| ("JAVA_HOME".to_owned(), it)));
         for (name, value) in self.given {
             if !(is_of_the_runner(name) && all.contains_key(name)) {
                 all.insert(name.clone(), value.clone());
             }
         }
+        all.extend(tools.java.clone().map(|it| ("JAVA_HOME".to_owned(), it)));
         all.insert("PATH".to_owned(), tools.path.join(":"));
         Environment { all, masked: self.masked, left_out }
     }

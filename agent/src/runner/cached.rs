@@ -16,7 +16,7 @@ use super::given::{Given, Script, Work};
 use super::of_the_run::{has_options, variables_of_the_run};
 use super::output::StepOutput;
 use super::state::JobState;
-use crate::cached::platform::{Platform, is_jdk};
+use crate::cached::platform::{Platform, jdk};
 use crate::cached::{
     Behind, CachedError, Claims, Context, NETWORK_ENV, Ran, Request, Scopes, SideEffects,
     name_of_job, name_of_step, run,
@@ -55,6 +55,24 @@ fn is_of_any_step(name: &str) -> bool {
         "TERM", "TMPDIR", "TZ", "USER", "_",
     ];
     OWN.contains(&name) || NETWORK_ENV.contains(&name) || name.starts_with("RUNNER_")
+}
+
+/// Whether compilers and their like read it though nothing names it. Only those that hold no passwords: the cache keeps them.
+fn steers_builds(name: &str) -> bool {
+    const OTHERS: [&str; 9] = [
+        "CC",
+        "CGO_ENABLED",
+        "CXX",
+        "GOARCH",
+        "GOOS",
+        "NODE_ENV",
+        "NODE_OPTIONS",
+        "PYTEST_ADDOPTS",
+        "SOURCE_DATE_EPOCH",
+    ];
+    const FLAGS: [&str; 9] = ["AS", "C", "CPP", "CXX", "F", "GO", "LD", "RUST", "RUSTDOC"];
+    let of_flags = name.trim_start_matches("CGO_").strip_suffix("FLAGS");
+    OTHERS.contains(&name) || of_flags.is_some_and(|it| FLAGS.contains(&it))
 }
 
 /// Whether a script says `$NAME` or `${NAME`.
@@ -102,16 +120,19 @@ async fn run_cached(
     spec: &CacheSpec,
     script: &Script,
 ) -> Result<Executed, CachedError> {
-    // Of the machine a cached step sees these folders only.
+    // Of the machine a cached step sees these folders only. What else is there tells one from another.
     let tools = host.environment.iter().filter(|(name, value)| {
         let is_shown = ["/opt/", "/usr/"].iter().any(|above| value.starts_with(above));
-        *name != "PATH" && is_shown && Path::new(value).is_dir()
+        *name != "PATH" && is_shown && Path::new(value).is_dir() || steers_builds(name)
     });
     let mut env: BTreeMap<_, _> =
         tools.map(|(name, value)| (name.clone(), value.clone())).collect();
+    // The sandbox has none of its own.
+    let terminal = host.environment.iter().filter(|it| it.0 == "TERM" && spec.env.contains(it.0));
+    env.extend(terminal.map(|(name, value)| (name.clone(), value.clone())));
     env.extend(given.env.clone());
     let is_dropped = |(name, value): &(&String, &String)| {
-        let is_java = *name == "JAVA_HOME" && is_jdk(Path::new(value));
+        let is_java = *name == "JAVA_HOME" && jdk(Path::new(value)).is_some();
         !env.contains_key(*name) && !is_of_any_step(name) && !is_java
     };
     let mut dropped = host.environment.iter().filter(is_dropped).map(|(name, _)| name);

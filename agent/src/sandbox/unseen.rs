@@ -27,6 +27,8 @@ pub struct Unseen {
     pub before: Vec<String>,
     /// A folder of PATH links to it: it may be found inside, but without what it needs.
     pub is_linked: bool,
+    /// Why no step gets them, whatever it names, as the end of a sentence about one.
+    pub barred: Option<String>,
 }
 
 /// One of them that was looked for.
@@ -36,6 +38,8 @@ pub struct Missed {
     pub tool: String,
     /// The search went on to another one of that name.
     pub has_other: bool,
+    /// See [`Unseen::barred`].
+    pub barred: Option<String>,
 }
 
 /// The links: program and tool of each.
@@ -70,16 +74,19 @@ impl<'a> Links<'a> {
         Ok(Self(links))
     }
 
-    /// The first one that was looked for; of those that were not found at all, if there are any.
+    /// The first one that was looked for; of those that are barred, else of those not found at all, if there are any.
     pub(super) fn missed(&self, path: &str, cwd: &Path) -> Option<Missed> {
-        let used = self.0.iter().filter_map(|&(program, Unseen { tool, is_linked, .. })| {
-            let about = Path::new(UNSEEN).join(program).symlink_metadata().ok();
-            let about = about.filter(|it| it.atime() != 0)?;
-            let has_other =
-                !is_linked && path.split(':').any(|dir| cwd.join(dir).join(program).is_file());
-            Some((has_other, about.atime(), about.atime_nsec(), program, tool))
-        });
-        let (has_other, .., program, tool) = used.min()?;
-        Some(Missed { program: program.to_owned(), tool: tool.to_owned(), has_other })
+        let used =
+            self.0.iter().filter_map(|&(program, Unseen { tool, is_linked, barred, .. })| {
+                let about = Path::new(UNSEEN).join(program).symlink_metadata().ok();
+                let about = about.filter(|it| it.atime() != 0)?;
+                let has_other =
+                    !is_linked && path.split(':').any(|dir| cwd.join(dir).join(program).is_file());
+                let when = (about.atime(), about.atime_nsec());
+                Some((barred.is_none(), has_other, when, program, tool, barred))
+            });
+        let (_, has_other, _, program, tool, barred) = used.min()?;
+        let (program, tool, barred) = (program.to_owned(), tool.clone(), barred.clone());
+        Some(Missed { program, tool, has_other, barred })
     }
 }

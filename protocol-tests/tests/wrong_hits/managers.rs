@@ -35,22 +35,80 @@ fn a_shim_is_not_passed_over_and_hinders_no_step_that_does_not_reach_it() {
 }
 
 #[test]
+fn a_shim_that_another_program_runs() {
+    let start = "PATH=/srv/manager/shims:$PATH";
+    tell(start, &cached("$(echo STORY | tr A-Z a-z) > out.txt"), Then::NeverKept);
+}
+
+#[test]
+fn a_profile_of_nix() {
+    let before = format!(
+        "{TOOLS} at=/srv/nix/store/0123456789abcdfghijklmnpqrsvwxyz; mkdir -p $at-{{sh,story,profile}}/bin
+         cp /bin/sh $at-sh/bin; echo one > $at-version
+         program $at-story/bin/story \"cat $at-version\"; sed -i \"1s|/bin|$at-sh/bin|\" $at-story/bin/story
+         ln -s $at-story/bin/story $at-profile/bin; ln -s $at-profile /srv/profile
+         echo 'PATH=/srv/profile/bin:$PATH' > start"
+    );
+    let steps = cached("env story > out.txt");
+    for (steps, then) in [
+        (steps.clone(), Then::NeverKept),
+        (steps.replace("inputs:", "tools: [/srv/nix/store], inputs:"), Then::Right),
+        (cached("cat in.txt > out.txt"), Then::Hit),
+    ] {
+        let Some(machine) = Machine::new(STEAD, &[]) else { return };
+        let between = "echo two | tee /srv/nix/store/*-version";
+        machine.tell(&Story { before: &before, steps: &steps, between, then });
+    }
+}
+
+#[test]
 fn a_program_that_the_job_links_to() {
     let link = "- run: mkdir -p env/bin; ln -s /srv/one/bin/story env/bin";
     let on_path =
         format!("{link}; echo $PWD/env/bin >> $GITHUB_PATH\n{}", cached("story > out.txt"));
     tell("", &on_path, Then::Right);
     tell("", &format!("{link}\n{}", whole("PATH=env/bin:$PATH; story > out.txt")), Then::NeverKept);
+    let declared = cached("PATH=env/bin:$PATH; story > out.txt").replace("in.txt", "env");
+    tell("", &format!("{link}\n{declared}"), Then::NeverKept);
+    let with_tool = declared.replace("inputs:", "tools: [/srv/one], inputs:");
+    tell("", &format!("{link}\n{with_tool}"), Then::Right);
 }
 
 #[test]
 fn a_java_that_only_its_variable_names() {
-    check(
-        &format!("{TOOLS} touch /srv/one/release; echo 'export JAVA_HOME=/srv/one' > start"),
-        "${JAVA_HOME:-/usr}/bin/story > out.txt",
-        UPGRADE,
-        Then::Right,
-    );
+    let links = "ln -s /srv/one /srv/now; ln -s /srv/now /usr/local/java; ln -s /srv/one /etc/alternatives/sdk";
+    for home in ["/srv/one", "/srv/one/bin/..", "/usr/local/java", "/etc/alternatives/sdk"] {
+        let start = format!("echo 'export JAVA_HOME={home}' > start");
+        check(
+            &format!(
+                "{TOOLS} touch /srv/one/release; mkdir -p /etc/alternatives; {links}; {start}"
+            ),
+            "[ -d \"$JAVA_HOME\" ] || JAVA_HOME=/usr; $JAVA_HOME/bin/story > out.txt",
+            UPGRADE,
+            Then::Right,
+        );
+    }
+}
+
+#[test]
+fn a_java_that_is_declared_or_that_the_job_has_chosen() {
+    let starter = "touch /srv/one/release; program /usr/bin/mvn '$JAVA_HOME/bin/story || story'; cp /usr/bin/mvn /usr/bin/other";
+    let with = |key| cached("other > out.txt").replace("inputs:", &format!("{key}, inputs:"));
+    let chosen = "- run: echo JAVA_HOME=/srv/one >> $GITHUB_ENV";
+    for (start, steps) in [
+        ("export JAVA_HOME=/srv/one", with("env: [JAVA_HOME]")),
+        ("export JAVA_HOME=/srv/one", with("tools: [/srv/one]")),
+        ("", format!("{chosen}\n{}", cached("mvn > out.txt"))),
+    ] {
+        let Some(machine) = Machine::new(STEAD, &[]) else { return };
+        let before = format!("{TOOLS} {starter}; echo '{start}' > start");
+        machine.tell(&Story {
+            before: &before,
+            steps: &steps,
+            between: UPGRADE,
+            then: Then::Right,
+        });
+    }
 }
 
 #[test]
@@ -66,6 +124,24 @@ fn another_variable_of_the_machine() {
     let steps = cached("echo ${ANDROID_HOME:-none} > out.txt");
     tell("export ANDROID_HOME=/srv/one", &steps, Then::NeverKept);
     tell("export ANDROID_HOME=/srv/one", &steps.replace("_HOME", "_HOMES"), Then::Hit);
+}
+
+#[test]
+fn flags_for_compilers_in_a_persons_environment() {
+    let Some(machine) = Machine::new(STEAD, &[]) else { return };
+    let start = |flags| format!("echo 'WITH=--host-env; export CFLAGS={flags} OTHER=$$' > start");
+    let before = format!("{TOOLS} program /usr/bin/story 'echo $CFLAGS.'; {}", start("-O1"));
+    let (steps, between) = (cached("story > out.txt"), start("-O2"));
+    machine.tell(&Story { before: &before, steps: &steps, between: &between, then: Then::Right });
+}
+
+#[test]
+fn a_step_with_inputs_that_fetches_is_not_left_without_a_network() {
+    let Some(machine) = Machine::new(STEAD, &[]) else { return };
+    let before =
+        format!("{TOOLS} program /usr/bin/npm '[ -d /steading ] && echo alone || echo ok'");
+    let steps = cached("npm ci > out.txt");
+    machine.tell(&Story { before: &before, steps: &steps, between: "true", then: Then::NeverKept });
 }
 
 #[test]

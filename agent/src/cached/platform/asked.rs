@@ -23,6 +23,8 @@ pub struct ToolQuery<'a> {
     pub linked: &'a [PathBuf],
     /// PYENV_VERSION of the step, where it sets one.
     pub python: Option<&'a str>,
+    /// Likewise JAVA_HOME.
+    pub java: Option<&'a str>,
     pub workspace: &'a Workspace,
     /// What it sees of that.
     pub inputs: &'a Folder,
@@ -40,6 +42,7 @@ pub(super) struct Asked {
     words: Vec<String>,
     path: Vec<Place>,
     linked: Vec<PathBuf>,
+    java: Option<String>,
     workspace: PathBuf,
 }
 
@@ -53,6 +56,7 @@ impl Asked {
             listened_for,
             path: query.path.to_vec(),
             linked: query.linked.to_vec(),
+            java: query.java.map(str::to_owned),
             workspace: query.workspace.dir(),
         }
     }
@@ -62,6 +66,7 @@ impl Asked {
         query.tools.is_empty()
             && self.workspace == query.workspace.dir()
             && (&self.path[..], &self.linked[..]) == (query.path, query.linked)
+            && self.java.as_deref() == query.java
             && heard(&self.listened_for, query.words).eq(&self.words)
     }
 }
@@ -110,6 +115,7 @@ mod tests {
                 path: &path,
                 linked,
                 python,
+                java: None,
                 workspace,
                 inputs,
                 working_directory,

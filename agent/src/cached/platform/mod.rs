@@ -48,7 +48,7 @@ pub use machine::machine_id;
 use memo::Hash;
 pub use memo::{knows, memo_dir};
 use plan::Plan;
-pub(crate) use plan::is_jdk;
+pub(crate) use plan::jdk;
 use walk::{Kind, Looked, Stat};
 use watch::Watch;
 pub(super) use watch::insist;
@@ -116,11 +116,9 @@ pub enum PlatformError {
     Tool(String),
     #[error("which Python of pyenv's it would run cannot be told: {0}")]
     Python(String),
-    #[error(
-        "`{0}` is chosen by a shim in `{1}`, which a cached step cannot ask: put the folder of the \
-         version itself on PATH, as `mise activate` does"
-    )]
-    Shim(String, PathBuf),
+    /// A program, and the rest of the sentence.
+    #[error("`{0}` {1}")]
+    Barred(String, String),
     #[error("it was cancelled while this machine's tools were read")]
     Cancelled,
 }
@@ -320,7 +318,7 @@ impl Platform {
     ) -> Result<bool, PlatformError> {
         let now = match self.look(query, Duration::ZERO) {
             // The step itself has changed which one is asked for.
-            Err(PlatformError::Python(_) | PlatformError::Shim(..)) => return Ok(false),
+            Err(PlatformError::Python(_) | PlatformError::Barred(..)) => return Ok(false),
             now => now?,
         };
         Ok(now.properties == before.properties && now.stamps == before.stamps)

@@ -41,21 +41,12 @@ const UNSEEN_MAX: usize = 10_000;
 const RUN_PIP: [&str; 9] =
     ["-mpip", "ensurepip", "nox", "pip", "pip3", "pipx", "tox", "venv", "virtualenv"];
 
-/// These go by JAVA_HOME.
-const RUN_JAVA: [&str; 12] = [
-    "JAVA_HOME",
-    "ant",
-    "clojure",
-    "gradle",
-    "gradlew",
-    "java",
-    "javac",
-    "kotlinc",
-    "lein",
-    "mvn",
-    "mvnw",
-    "sbt",
-];
+/// These go by JAVA_HOME: programs, and packages of CMake.
+const RUN_JAVA: &str = "JAVA_HOME JNI Java ant bazel bazelisk clojure gradle gradlew groovy java javac kotlin kotlinc \
+                        lein mvn mvnw pyspark sbt scala spark-submit";
+
+/// Letters of the hash with which each name in a store of Nix or Guix begins.
+const STORE_HASH_LETTERS: usize = 32;
 
 #[derive(Debug, Default)]
 pub(super) struct Plan {
@@ -180,10 +171,17 @@ impl Plan {
         env: &BTreeMap<String, String>,
         links: &mut Links,
     ) -> Result<(), PlatformError> {
-        let mut homes: Vec<Home> = Vec::new();
+        let (mut homes, mut barred) = (Vec::<Home>::new(), BTreeMap::new());
         for place in query.path {
             let Place::Machine(dir) = place else { continue };
-            let Some((manager, home)) = home_of(dir, env) else { continue };
+            if let Some(why) = of_store(dir, query) {
+                barred.insert(dir, why);
+                continue;
+            }
+            let Some((manager, home)) = home_of(dir, env) else {
+                barred.extend(shims(dir).map(|why| (dir, why)));
+                continue;
+            };
             match homes.iter_mut().find(|known| known.dir == home) {
                 Some(known) => known.programs.push(dir.clone()),
                 None => homes.push(Home { manager, programs: vec![dir.clone()], dir: home }),
@@ -200,7 +198,7 @@ impl Plan {
                             self.home(home, query, env, links)?
                         }
                         Some(_) => (),
-                        None if has_shims(dir) => self.shims(dir, query)?,
+                        None if barred.contains_key(dir) => self.bar(dir, &barred[dir], query)?,
                         None if dir.is_dir() => {
                             self.show(dir);
                             // A JDK of somebody's own.
@@ -244,7 +242,7 @@ impl Plan {
         if !home.is_among(query.tools) && !is_named && !is_for_cmake && !is_for_pip {
             let programs = names.iter().take(UNSEEN_MAX).cloned().collect();
             if home.programs.iter().all(|dir| may_list(query, dir)) {
-                self.leave_out(home.name(), programs, false);
+                self.leave_out(Unseen { tool: home.name(), programs, ..Unseen::default() });
             }
             self.listened_for.extend(names);
             return Ok(());
@@ -265,19 +263,30 @@ impl Plan {
 
     /// Maven and Gradle ask JAVA_HOME before PATH. The key of a C program must not depend on it.
     fn java(&mut self, query: &ToolQuery<'_>, env: &BTreeMap<String, String>) {
-        let is_own = |it: &&String| {
-            is_jdk(Path::new(it)) && !WATCHED.iter().any(|seen| it.starts_with(&format!("{seen}/")))
-        };
-        let Some(jdk) = env.get("JAVA_HOME").filter(is_own) else { return };
-        self.listened_for.extend(RUN_JAVA.map(str::to_owned));
-        if RUN_JAVA.iter().any(|it| query.words.contains(*it)) {
-            self.show(Path::new(jdk));
-            (self.opened, self.java) = (true, Some(jdk.clone()));
+        let Some(home) = query.java.or(env.get("JAVA_HOME").map(String::as_str)) else { return };
+        let home = Path::new(home);
+        let Some(real) = jdk(home).filter(|_| may_list(query, home)) else { return };
+        // What the job has installed is an input.
+        let own = query.workspace.own_places().into_iter();
+        let mut own = own.chain(query.workspace.seen().workspace.parent().map(Path::to_owned));
+        if own.any(|at| home.starts_with(&at) || real.starts_with(&at)) {
+            return;
+        }
+        let is_of_system = |path: &Path| WATCHED.iter().any(|it| path.starts_with(it));
+        let is_tool = query.tools.iter().any(|it| home.starts_with(it) || real.starts_with(it));
+        self.listened_for.extend(RUN_JAVA.split(' ').map(str::to_owned));
+        if is_tool || RUN_JAVA.split(' ').any(|it| query.words.contains(it)) {
+            // Inside there may be no way from the one to the other.
+            let leads_there = normal(home) == home && (!is_of_system(home) || is_of_system(&real));
+            let seen = if leads_there { home } else { &real };
+            self.opened |= !is_of_system(seen);
+            self.show(seen);
+            self.java = seen.to_str().map(str::to_owned);
         }
     }
 
-    /// Those of mise, asdf, rbenv and Volta go by settings in a home. Without these they start the system's program.
-    fn shims(&mut self, dir: &Path, query: &ToolQuery<'_>) -> Result<(), PlatformError> {
+    /// A folder whose programs would not work: no step that reaches one is cached.
+    fn bar(&mut self, dir: &Path, why: &str, query: &ToolQuery<'_>) -> Result<(), PlatformError> {
         let mut programs = names(dir);
         programs.truncate(UNSEEN_MAX);
         let before = query.path.iter().map_while(|place| match place {
@@ -298,10 +307,11 @@ impl Plan {
         }
         let is_tool = query.tools.iter().any(|it| dir.starts_with(it));
         if let Some(name) = named.find(is_reached).or(programs.first().filter(|_| is_tool)) {
-            return Err(PlatformError::Shim(name.clone(), dir.to_owned()));
+            return Err(PlatformError::Barred(name.clone(), why.to_owned()));
         }
         self.listened_for.extend(programs.clone());
-        self.leave_out(dir.display().to_string(), programs, false);
+        let (tool, barred) = (dir.display().to_string(), Some(why.to_owned()));
+        self.leave_out(Unseen { tool, programs, barred, ..Unseen::default() });
         Ok(())
     }
 
@@ -319,7 +329,8 @@ impl Plan {
         match tools.first() {
             Some(tool) if !is_named(both, query.words) && !self.shows(tool) => {
                 if may_list(query, tool) && link.parent().is_some_and(|dir| may_list(query, dir)) {
-                    self.leave_out(tool.display().to_string(), vec![name_of(link)], true);
+                    let (tool, programs) = (tool.display().to_string(), vec![name_of(link)]);
+                    self.leave_out(Unseen { tool, programs, is_linked: true, ..Unseen::default() });
                 }
             }
             _ => tools.iter().for_each(|tool| self.show(tool)),
@@ -329,9 +340,9 @@ impl Plan {
     }
 
     /// These programs would be next on PATH.
-    fn leave_out(&mut self, tool: String, programs: Vec<String>, is_linked: bool) {
+    fn leave_out(&mut self, unseen: Unseen) {
         let before = self.path.iter().filter(|it| *it != UNSEEN).cloned().collect();
-        self.unseen.push(Unseen { tool, programs, before, is_linked });
+        self.unseen.push(Unseen { before, ..unseen });
     }
 
     /// Takes out what a pipeline named and its job's user could not reach. Shown in a
@@ -356,15 +367,37 @@ impl Plan {
     }
 }
 
-/// Below the system's folders a step sees them with all that they choose from.
-fn has_shims(dir: &Path) -> bool {
-    (dir.ends_with("shims") || dir.ends_with(".volta/bin"))
-        && !WATCHED.iter().any(|it| dir.starts_with(it))
+/// Why a folder is barred, if it has shims. Those of mise, asdf, rbenv and Volta go by settings in a home, and start the
+/// system's program without these. Below the system's folders a step sees them with all that they choose from.
+fn shims(dir: &Path) -> Option<String> {
+    let has_shims = dir.ends_with("shims") || dir.ends_with(".volta/bin");
+    (has_shims && !WATCHED.iter().any(|it| dir.starts_with(it))).then(|| {
+        format!(
+            "is chosen by a shim in `{}`, and a cached step cannot ask that: put the folder of the \
+             version itself on PATH, as `mise activate` does",
+            dir.display()
+        )
+    })
 }
 
-/// Whether this is the folder of a Java.
-pub(crate) fn is_jdk(folder: &Path) -> bool {
-    folder.is_absolute() && normal(folder) == folder && folder.join("release").is_file()
+/// Likewise if it is of Nix or Guix, and the step does not see their store. Its programs need others there, up to their
+/// loader: without that, `env` goes on to the system's.
+fn of_store(dir: &Path, query: &ToolQuery<'_>) -> Option<String> {
+    let is_item = |it: &&Path| name_of(it).find('-') == Some(STORE_HASH_LETTERS);
+    let real = dir.canonicalize().ok()?;
+    let mut above = real.ancestors().filter(is_item).filter_map(Path::parent);
+    let store = above.find(|it| it.ends_with("store"))?;
+    let mut seen = query.tools.iter().map(String::as_str).chain(WATCHED);
+    (!seen.any(|it| store.starts_with(it))).then(|| {
+        let store = store.display();
+        format!("needs `{store}`: say `tools: [{store}]` in the step's `cache`")
+    })
+}
+
+/// The path without links, if this is the folder of a Java.
+pub(crate) fn jdk(folder: &Path) -> Option<PathBuf> {
+    (folder.is_absolute() && folder.join("release").is_file())
+        .then(|| folder.canonicalize().ok())?
 }
 
 /// Whether a step that says these words may run a link, or the program behind it: `python3.11` by `python3`.

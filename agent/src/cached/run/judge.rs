@@ -5,7 +5,7 @@ use steading_base::io_error;
 use super::super::execute::Executed;
 use super::super::{CachedError, Ran, scan};
 use super::Step;
-use super::lost::missed;
+use super::lost::{is_barred, missed};
 
 /// What Python compiles beside its modules, and would again.
 const BYTECODE: &str = "__pycache__/";
@@ -30,7 +30,7 @@ impl Step<'_, '_> {
             .take(DROPPED_MAX)
             .cloned()
             .collect();
-        ran.warnings.extend(missed(executed).filter(|_| !spec.whole));
+        ran.warnings.extend(missed(executed).filter(|_| !spec.whole && !is_barred(executed)));
         let unmatched = spec.inputs.iter().filter(|it| self.key.unmatched.contains(it));
         let patterns = Vec::from_iter(unmatched.map(String::as_str)).join("`, `");
         if !patterns.is_empty() {

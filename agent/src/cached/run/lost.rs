@@ -26,11 +26,19 @@ const ASKS_NETWORK: &str = "it asks for the network, which no step with `cache: 
 
 /// What to do for a step that looked for a program which it does not see.
 pub(super) fn missed(executed: &Executed) -> Option<String> {
-    let Missed { program, tool, .. } = executed.running.missed.as_ref()?;
+    let Missed { program, tool, barred, .. } = executed.running.missed.as_ref()?;
+    if let Some(why) = barred {
+        return Some(format!("{MISSES} `{program}`, which {why}"));
+    }
     Some(format!(
         "{MISSES} `{program}` of {tool}, which a cached step sees only if it names it: say \
          `tools: [{tool}]` in its `cache`"
     ))
+}
+
+/// Whether it would not get that program by its name either.
+pub(super) fn is_barred(executed: &Executed) -> bool {
+    executed.running.missed.as_ref().is_some_and(|it| it.barred.is_some())
 }
 
 /// Whether it found no other one of that name either.
@@ -50,7 +58,7 @@ impl Step<'_, '_> {
             let path = path.display();
             return Some(format!("{WANTS}: `{path}`"));
         }
-        if let Some(why) = missed(executed).filter(|_| whole) {
+        if let Some(why) = missed(executed).filter(|_| whole || is_barred(executed)) {
             return Some(why);
         }
         if let Some(path) = &executed.made.beside {
