@@ -220,7 +220,14 @@ fn has_remotes(source: &Path) -> bool {
 
 /// The text of the file `HEAD`.
 fn head(source: &Path) -> Option<String> {
-    std::fs::read_to_string(GitDirs::of(find::repository_of(source)?).own.join("HEAD")).ok()
+    let file = GitDirs::of(find::repository_of(source)?).own.join("HEAD");
+    let text = std::fs::read_to_string(file).ok()?;
+    // What it always says where refs are kept in a reftable.
+    if text.trim_end() != "ref: refs/heads/.invalid" {
+        return Some(text);
+    }
+    let branch = git(source, &["symbolic-ref", "--quiet", "HEAD"]);
+    branch.map(|it| format!("ref: {it}")).or_else(|| git(source, &["rev-parse", "HEAD"]))
 }
 
 /// What git says in a folder; nothing where there is none, or no repository.

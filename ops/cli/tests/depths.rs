@@ -71,6 +71,40 @@ fn a_checkout_within_an_action_of_others_fetches_the_history_of_a_commit_that_is
 }
 
 #[test]
+fn what_a_shallow_clone_lacks_is_fetched_or_warned_of() {
+    let (origin, place) = (of_four_commits(), Place::empty());
+    let url = format!("file://{}", origin.path().display());
+    git(&place, &["clone", "-q", "--depth=2", &url, "."]);
+    let with = |depth: u32| {
+        let steps = format!("- {{uses: actions/checkout@v6, with: {{fetch-depth: {depth}}}}}");
+        run(&place, &steps, &["--host-env"])
+    };
+    with(0).said("commits=4 tags=[v1.0]");
+    with(3).said("commits=3");
+    git(&place, &["remote", "set-url", "origin", &format!("{url}/gone")]);
+    with(0).said("commits=2").said("has less history, or fewer tags, than it asks for");
+    let enough = with(2).said("commits=2");
+    assert!(!enough.out.contains("less history"), "{enough}");
+}
+
+#[test]
+fn a_repository_with_a_reftable_plays_the_same_events() {
+    let (origin, place) = (of_four_commits(), Place::empty());
+    let mut clone = std::process::Command::new("git");
+    clone.args(["clone", "-q", "--ref-format=reftable"]).args([origin.path(), place.path()]);
+    if !clone.output().unwrap().status.success() {
+        return println!("skipped: this git knows no reftable");
+    }
+    let pushed = git(&place, &["rev-parse", "HEAD"]);
+    git(&place, &["commit", "-q", "--allow-empty", "-m", "not pushed"]);
+    let steps =
+        "- uses: actions/checkout@v6\n- run: echo $GITHUB_REF after ${{ github.event.before }}";
+    run(&place, steps, &[]).said(&format!("refs/heads/main after {pushed}"));
+    git(&place, &["checkout", "-q", "v1.0"]);
+    run(&place, steps, &[]).said("refs/tags/v1.0 after").said("tags=[v1.0]");
+}
+
+#[test]
 fn a_farm_waits_for_a_forge_that_is_away_and_not_for_one_that_lacks_the_commit() {
     let (farm, place, forge) = (Farm::start(), of_four_commits(), seen_by_jobs());
     let steps = format!("- run: \"echo '{DEEP}' >action.yml\"\n- uses: ./\n{COUNT}");

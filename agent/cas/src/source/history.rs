@@ -18,7 +18,7 @@ use tempfile::TempDir;
 
 use super::memory::{Memory, Pack};
 use super::program::Git;
-use super::repository::{Depth, INDEX, OBJECTS, is_ref};
+use super::repository::{CUT, Depth, INDEX, OBJECTS, is_ref};
 use super::{GitDirs, SourceError, State};
 use crate::blobs::held_tree;
 use crate::hash::FUNCTION;
@@ -133,6 +133,8 @@ struct End {
     refs: BTreeMap<String, String>,
     /// Commits whose parents are missing.
     shallow: BTreeSet<String>,
+    /// Of some because the person has none, though the depth asks for them.
+    is_cut: bool,
 }
 
 impl Taking<'_> {
@@ -153,6 +155,9 @@ impl Taking<'_> {
             shallow.extend(end.shallow.iter().cloned());
             let name = depth.name();
             folder.insert(&name, Entry::Folder(Folder::default()))?;
+            if end.is_cut {
+                folder.insert(&format!("{name}{CUT}"), file(self.store, b"")?)?;
+            }
             if !end.refs.is_empty() {
                 let mut text = "# pack-refs with: sorted \n".to_owned();
                 for (name, object) in &end.refs {
@@ -219,7 +224,7 @@ impl Taking<'_> {
         cut: &BTreeSet<String>,
     ) -> Result<End, SourceError> {
         if depth.commits == 0 {
-            return Ok(End { refs: refs.clone(), shallow: cut.clone() });
+            return Ok(End { refs: refs.clone(), shallow: cut.clone(), is_cut: !cut.is_empty() });
         }
         let mut refs = refs.clone();
         refs.retain(|name, _| {
@@ -227,7 +232,7 @@ impl Taking<'_> {
                 && (depth.tags || Some(name.as_str()) == self.wanted.tag())
         });
         if refs.is_empty() && depth.commits == 1 {
-            return Ok(End { refs, shallow: [self.commit.to_owned()].into() });
+            return Ok(End { refs, shallow: [self.commit.to_owned()].into(), is_cut: false });
         }
         let objects = refs.values().map(String::as_str).chain([self.commit]);
         let input = self.input(objects)?;
@@ -237,7 +242,8 @@ impl Taking<'_> {
         let parents: HashMap<&str, &str> =
             listed.lines().map(|line| line.split_once(' ').unwrap_or((line, ""))).collect();
         if depth.commits == 1 {
-            return Ok(End { refs, shallow: parents.into_keys().map(str::to_owned).collect() });
+            let shallow = parents.into_keys().map(str::to_owned).collect();
+            return Ok(End { refs, shallow, is_cut: false });
         }
         // Tags may name tags, so that what they stand for is asked of git.
         let input = self.input(refs.values().map(String::as_str).chain([self.commit]))?;
@@ -255,7 +261,8 @@ impl Taking<'_> {
         }
         let ends = level.into_iter().filter(|commit| !seen.contains(commit)).map(str::to_owned);
         let here = cut.iter().filter(|commit| seen.contains(commit.as_str())).cloned();
-        Ok(End { refs, shallow: ends.chain(here).collect() })
+        let is_cut = here.clone().next().is_some();
+        Ok(End { refs, shallow: ends.chain(here).collect(), is_cut })
     }
 
     /// Packs of all that can be reached from the roots, up to where history is cut.

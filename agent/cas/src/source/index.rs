@@ -79,13 +79,16 @@ pub(super) fn encode(mut rows: Vec<Row>) -> Option<Vec<u8>> {
 
 /// Notes how the files stand below `root`, so that git need not read them to know that they are
 /// what was checked out. `hash_bytes`: of an object's name. None: the bytes are no index.
-pub(super) fn look_at(root: &OwnedFd, index: &mut [u8], hash_bytes: usize) -> Option<()> {
+///
+/// No file stays [assumed](Row::assumed), for git would miss what steps do to it. Answers the newest second that one of
+/// these is dated with, or 0: git reads those again that are of the same second as the index.
+pub(super) fn look_at(root: &OwnedFd, index: &mut [u8], hash_bytes: usize) -> Option<u64> {
     let end = index.len().checked_sub(hash_bytes)?;
     if index.get(..4)? != b"DIRC" {
         return None;
     }
     let count = u32::from_be_bytes(index.get(8..12)?.try_into().ok()?);
-    let mut at = 12;
+    let (mut at, mut newest_s) = (12, 0);
     for _ in 0..count {
         let flags_at = at + STAT_BYTES + hash_bytes;
         let flags = u16::from_be_bytes(index.get(flags_at..flags_at + 2)?.try_into().ok()?);
@@ -100,13 +103,17 @@ pub(super) fn look_at(root: &OwnedFd, index: &mut [u8], hash_bytes: usize) -> Op
             && let Some(stat) = stat
         {
             note(&mut index[at..at + STAT_BYTES], &stat);
+            if flags & ASSUMED != 0 {
+                newest_s = newest_s.max(u64::try_from(stat.st_mtime).unwrap_or_default());
+                index[flags_at..flags_at + 2].copy_from_slice(&(flags & !ASSUMED).to_be_bytes());
+            }
         }
         at += ((path_at + length - at) / 8 + 1) * 8;
     }
     let algorithm = if hash_bytes == 20 { &SHA1_FOR_LEGACY_USE_ONLY } else { &SHA256 };
     let hash = digest(algorithm, &index[..end]);
     index[end..].copy_from_slice(hash.as_ref().get(..hash_bytes)?);
-    Some(())
+    Some(newest_s)
 }
 
 /// All numbers are cut to 32 bits, as git cuts them.

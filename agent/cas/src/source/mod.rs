@@ -37,7 +37,7 @@ use steading_model::Digest;
 
 pub use git::GitDirs;
 pub use history::History;
-pub use repository::{Depth, Head, lay_out, quoted};
+pub use repository::{Depth, Head, Laid, lay_out, quoted};
 pub use submodules::lay_out_submodules;
 
 /// What a source tree never holds: the farm's own state.

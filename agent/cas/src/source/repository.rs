@@ -8,6 +8,7 @@
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::Path;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nix::fcntl::{OFlag, openat};
 use nix::sys::stat::Mode;
@@ -22,6 +23,12 @@ use crate::tree::{Materialize, TreeError, TreeReader, io_error, materialize_in, 
 
 pub(super) const OBJECTS: &str = "objects";
 pub(super) const INDEX: &str = "index";
+
+/// Behind the name of a depth, of an empty file: the person's own history ends before it.
+pub(super) const CUT: &str = ".cut";
+
+/// From a file's second until files are surely dated with the next one: their clock lags by a tick.
+const NEXT_SECOND: Duration = Duration::from_millis(1_020);
 
 /// How much history a checkout gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,6 +66,15 @@ impl Depth {
     }
 }
 
+/// The history that a checkout has got.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Laid {
+    /// Another one than was asked for where that did not come along.
+    pub depth: Depth,
+    /// It has less even than that, for the source is a shallow clone.
+    pub is_cut: bool,
+}
+
 /// What a checkout is of.
 #[derive(Clone, Copy, Debug)]
 pub struct Head<'a> {
@@ -76,8 +92,7 @@ pub struct Head<'a> {
 }
 
 /// Makes `.git` in a folder into which the source was just written. One that stood there is
-/// gone, but for its `modules`. Blocks. Returns the depth that it has: another one than was asked for where that did
-/// not come along.
+/// gone, but for its `modules`. Blocks; for up to a second where the source has files that a filter wrote.
 ///
 /// No program runs for it, and nothing that a job may have put there is read.
 ///
@@ -90,7 +105,7 @@ pub fn lay_out(
     dest: &Dir,
     head: &Head<'_>,
     owner: Option<(u32, u32)>,
-) -> Result<Depth, TreeError> {
+) -> Result<Laid, TreeError> {
     let failed = |what| move |source: io::Error| io_error(what, dest.path().join(".git"), source);
     let malformed = |why: &str| TreeError::Malformed { digest: *repository, why: why.to_owned() };
     let function = DigestFunction::Blake3;
@@ -136,10 +151,17 @@ pub fn lay_out(
     let index = index.ok_or_else(|| malformed("it has no index"))?;
     let index = wire_digest(index.digest.as_ref()).map_err(|why| malformed(&why))?;
     let mut index = store.get(function, &index)?.ok_or(TreeError::Missing(index))?.to_vec();
-    index::look_at(dest.fd(), &mut index, head.commit.len() / 2)
+    let filtered_s = index::look_at(dest.fd(), &mut index, head.commit.len() / 2)
         .ok_or_else(|| malformed("its index is none"))?;
+    // Only an index of a later second keeps git from comparing them, with a filter that it may lack.
+    let later = UNIX_EPOCH + Duration::from_secs(filtered_s.min(u32::MAX.into())) + NEXT_SECOND;
+    if let Ok(wait) = later.duration_since(SystemTime::now()) {
+        #[expect(clippy::disallowed_methods, reason = "the clock itself is waited for")]
+        std::thread::sleep(wait.min(NEXT_SECOND));
+    }
     put(&git, "index", &index, owner).map_err(failed("write"))?;
-    Ok(depth)
+    let cut = depth.name() + CUT;
+    Ok(Laid { depth, is_cut: parts.files.iter().any(|node| node.name == cut) })
 }
 
 /// Where the commit is known by which name, as `actions/checkout` leaves it.

@@ -161,7 +161,9 @@ async fn put(
         })?;
     drop((tree, history));
 
+    let (is_cut, laid) = (laid.is_some_and(|it| it.is_cut), laid.map(|it| it.depth));
     let git = match laid {
+        Some(_) if is_cut => "with the history of a shallow clone".to_owned(),
         Some(Depth { commits: 0, .. }) => "with all history".to_owned(),
         Some(Depth { commits: 1, .. }) => "with its last commit".to_owned(),
         Some(Depth { commits, .. }) => format!("with its last {commits} commits"),
@@ -175,7 +177,7 @@ async fn put(
             lacking.join("`, `")
         ));
     }
-    let is_lacking = laid.is_some_and(|laid| lacks(laid, depth));
+    let is_lacking = laid.is_some_and(|laid| lacks(laid, depth) || is_cut && depth.commits != 1);
     // What an action asks for is not the workflow's to write.
     if laid.is_some_and(|laid| laid != depth) && !is_lacking && state.scope.within.is_none() {
         output.warning(&format!(

@@ -77,7 +77,7 @@ impl Taking<'_> {
     }
 
     /// What a filter of the person's settings wrote, as Git LFS does, is not what a job's git
-    /// would write: that one believes it to be unchanged.
+    /// would write: that one is not to compare it, until a step has touched it.
     fn assume_filtered(&self, files: &Folder, rows: &mut [Row]) -> Result<(), SourceError> {
         let mut digests = Vec::new();
         files.visit(&mut |path, entry| match entry {

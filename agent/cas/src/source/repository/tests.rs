@@ -338,7 +338,8 @@ fn what_a_filter_wrote_is_unchanged_where_there_is_none() {
     let job = person.checkout(Depth::COMMIT);
     assert_eq!(fs::read_to_string(job.path("large.bin")).unwrap(), "large");
     job.git(&["diff", "--exit-code"]);
-    assert_eq!(job.git(&["ls-files", "-v", "*.bin"]), "h large.bin\nh new.bin\nH pointer.bin");
+    fs::write(job.path("large.bin"), "LARGE").unwrap();
+    assert_eq!(job.git(&["diff", "--name-only"]), "large.bin", "what a step does to it is seen");
     job.git(&["fsck", "--strict"]);
 }
 
@@ -460,7 +461,7 @@ impl Person {
         materialize_in(&self.store, &source.root, &dest, &Materialize::WRITABLE).unwrap();
         let head = self.head(git_ref, depth);
         let laid = lay_out(&self.store, &repository, &dest, &head.borrowed(), None).unwrap();
-        assert_eq!(laid, depth);
+        assert_eq!(laid.depth, depth);
         job
     }
 }

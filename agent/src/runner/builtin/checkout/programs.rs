@@ -17,7 +17,7 @@ use crate::uses::stays;
 const BRANCHES: &str = "+refs/heads/*:refs/remotes/origin/*";
 const TAGS: &str = "+refs/tags/*:refs/tags/*";
 
-const BRING: &str = "write its inputs into a checkout of the workflow's own file, so that they come along with the run";
+const BRING: &str = "write its inputs into a checkout of the workflow's own file, and start the run from a clone that has that history, so that it comes along";
 
 /// What git says where origin has a branch `fix/a`, and the run's is `fix`: 2.39 of packed refs only the first, 2.56 only the second.
 const CLASH: [&str; 2] = ["exists; cannot create", "some local refs could not be updated"];
