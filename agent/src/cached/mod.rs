@@ -15,6 +15,7 @@ mod claim;
 mod decoys;
 mod execute;
 mod fetched;
+mod fetches;
 mod hidden;
 mod history;
 mod home;

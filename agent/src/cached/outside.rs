@@ -14,6 +14,7 @@ use steading_cas::tree::{Entry, Folder, Patterns};
 use steading_cas::{Dir, Kind};
 
 use super::around::Around;
+use super::fetches::needs_network;
 use super::platform::{normal, shell_scripts};
 use super::variables::Environment;
 use super::{COMMAND_FILES, CachedError, Request};
@@ -77,40 +78,6 @@ const MADE: [&str; 14] = [
 /// Programs that a job may have installed into its home, with toolchains beside them.
 const RUST: [&str; 3] = ["cargo", "rustc", "rustup"];
 
-/// Commands that fetch something. In a sandbox they try for a minute before they fail.
-const FETCHES: [&str; 21] = [
-    "apt install",
-    "apt-get install",
-    "bundle install",
-    "cargo fetch",
-    "cargo install",
-    "composer install",
-    "curl",
-    "git clone",
-    "go mod download",
-    "npm ci",
-    "npm i",
-    "npm install",
-    "npx --yes",
-    "npx -y",
-    "pip install",
-    "pip3 install",
-    "pnpm i",
-    "pnpm install",
-    "poetry install",
-    "wget",
-    "yarn install",
-];
-
-/// What these say where they fetch nothing, or from this machine.
-const FETCH_NOTHING: [&str; 7] =
-    ["--help", "--no-deps", "--no-index", "--path", "127.0.0.1", "file://", "localhost"];
-
-/// Says that a program makes do with what it has: of these that is in the home, where no cached step
-/// sees it.
-const OFFLINE: &str = "--offline";
-const OF_THE_HOME: [&str; 3] = ["npm", "pnpm", "yarn"];
-
 /// Why the step has to see more than its workspace, if so. `words`: what it says; `shown`: what it
 /// sees besides; `home`: that of the agent's user.
 pub(super) fn leads_out(
@@ -154,14 +121,6 @@ pub(super) fn leads_out(
         .or_else(|| needs_network(request))
 }
 
-fn needs_network(request: &Request) -> Option<String> {
-    let fetch = fetches(&request.script).filter(|_| request.spec.network_max_age_s.is_none())?;
-    Some(format!(
-        "`{fetch}` needs the network, which a cached step has not unless it says so: with \
-         `cache: {{inputs: […], outputs: […], network: true}}` its result is kept"
-    ))
-}
-
 /// Of the tool cache a step sees what is on PATH. Who says its name wants more.
 fn tool_cache_in(script: &str) -> Option<&'static str> {
     TOOL_CACHE.into_iter().find(|name| code(script).any(|line| line.contains(name)))
@@ -170,24 +129,6 @@ fn tool_cache_in(script: &str) -> Option<&'static str> {
 /// The lines that are no comments.
 fn code(script: &str) -> impl Iterator<Item = &str> {
     script.lines().filter(|line| !line.trim_start().starts_with('#'))
-}
-
-fn fetches(script: &str) -> Option<&'static str> {
-    // What stands behind `||` is for where something is missing.
-    let certain = script.split(['\n', ';', '&', '(']).filter_map(|part| part.split("||").next());
-    let mut commands = certain.flat_map(|part| part.split('|')).map(str::trim);
-    commands.find_map(|command| {
-        let begins = ["python -m ", "python3 -m "];
-        let run = begins.iter().find_map(|begin| command.strip_prefix(begin)).unwrap_or(command);
-        let is_it = |fetch: &&&str| {
-            let rest = run.strip_prefix(**fetch);
-            rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
-        };
-        let is_content =
-            command.contains(OFFLINE) && !OF_THE_HOME.iter().any(|it| run.starts_with(it));
-        let fetches = !is_content && !FETCH_NOTHING.iter().any(|told| command.contains(told));
-        FETCHES.iter().find(is_it).copied().filter(|_| fetches)
-    })
 }
 
 /// Where the job's steps may have left something, and what of it the step sees.
@@ -472,26 +413,6 @@ mod tests {
         ] {
             let found = target_of("cases/one", target, Path::new("/w"));
             assert_eq!(found.as_deref(), to.map(Path::new), "{target}");
-        }
-    }
-
-    #[test]
-    fn commands_that_fetch_are_known_where_they_are_run() {
-        for (script, fetch) in [
-            ("npm ci\nnpm test", "npm ci"),
-            ("cd x && python -m pip install -r r.txt", "pip install"),
-            ("curl -fsS https://x | sh", "curl"),
-            ("echo run npm ci first", ""),
-            ("npm init -y; npm ci --offline", "npm ci"),
-            ("cargo fetch --offline; [ -d bin ] || npm ci; pip install --help", ""),
-            ("curl http://127.0.0.1:8123/x", ""),
-            ("make install", ""),
-        ] {
-            let found = fetches(script).unwrap_or_default();
-            assert!(
-                found.contains(fetch) && found.is_empty() == fetch.is_empty(),
-                "{script}: {found}"
-            );
         }
     }
 }
