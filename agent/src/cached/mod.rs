@@ -66,6 +66,7 @@ use platform::{Platform, PlatformError};
 pub(crate) use result::replace_path;
 pub use run::run;
 pub use scopes::Scopes;
+pub(crate) use variables::steers_builds;
 
 use crate::mask::Secrets;
 use crate::process::{Exit, SupervisorError};

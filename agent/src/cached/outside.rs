@@ -15,8 +15,8 @@ use steading_cas::{Dir, Kind};
 
 use super::around::Around;
 use super::fetches::needs_network;
-use super::platform::{normal, shell_scripts};
-use super::variables::Environment;
+use super::platform::{is_way_open, names_java, normal, shell_scripts};
+use super::variables::{Environment, steers_builds};
 use super::{COMMAND_FILES, CachedError, Request};
 
 /// Variables that say nothing of what a step reads, or name what a program makes where there is
@@ -88,16 +88,22 @@ pub(super) fn leads_out(
     (shown, around): (&[&Path], &[Around]),
 ) -> Option<String> {
     let job = Job::new(request, shown, around);
-    if !request.spec.whole {
-        return job.unseen_link(inputs, words).or_else(|| needs_network(request));
-    }
-    let home = home.filter(|_| !request.workspace.has_home());
-    let home = home.map_or(&*request.workspace.seen().home, Path::new);
-    let mut variables = env.all.iter().filter(|(name, _)| !NOT_READ.contains(&name.as_str()));
-    let of_variable = variables.find_map(|(name, value)| {
+    let whole = request.spec.whole;
+    // What is declared needs no more, but for what its programs are told of.
+    let is_read = |name: &str| match whole {
+        true => !NOT_READ.contains(&name),
+        false => steers_builds(name) || name == "JAVA_HOME" && names_java(words),
+    };
+    let of_variable = env.all.iter().filter(|it| is_read(it.0)).find_map(|(name, value)| {
         let path = job.unseen_in(value).or_else(|| job.unseen_of_machine(value, true))?;
         Some(format!("the variable `{name}` leads to `{path}`, which no cached step sees"))
     });
+    let of_link = || job.unseen_link(inputs, words, env);
+    if !whole {
+        return of_variable.or_else(of_link).or_else(|| needs_network(request));
+    }
+    let home = home.filter(|_| !request.workspace.has_home());
+    let home = home.map_or(&*request.workspace.seen().home, Path::new);
     let of_script = || {
         let script = job.with_places(&request.script, home);
         let path = job.unseen_in(&script).or_else(|| job.unseen_of_machine(&script, false));
@@ -114,7 +120,7 @@ pub(super) fn leads_out(
     of_variable
         .or_else(of_script)
         .or_else(of_called)
-        .or_else(|| job.unseen_link(inputs, words))
+        .or_else(of_link)
         .or_else(|| of_login(request))
         .or_else(|| job.unseen_rust(words))
         .or_else(|| job.unseen_tools(words))
@@ -171,7 +177,8 @@ impl<'a> Job<'a> {
             || path.starts_with(&self.request.workspace.seen().workspace)
             || self.places.iter().any(|place| path.starts_with(place))
             || self.shown.iter().any(|it| path.starts_with(it) || in_part && it.starts_with(path));
-        !is_seen && fs::symlink_metadata(path).is_ok()
+        let may_know = || self.request.workspace.user().is_none() || is_way_open(path);
+        !is_seen && may_know() && fs::symlink_metadata(path).is_ok()
     }
 
     /// A script with the names of the job's folders in place of the variables.
@@ -188,25 +195,38 @@ impl<'a> Job<'a> {
         script
     }
 
-    fn unseen_link(&self, inputs: &Folder, words: &BTreeSet<String>) -> Option<String> {
+    fn unseen_link(
+        &self,
+        inputs: &Folder,
+        words: &BTreeSet<String>,
+        env: &Environment,
+    ) -> Option<String> {
         let mut found = None;
         let workspace = &self.request.workspace.seen().workspace;
+        let here = workspace.join(&self.request.working_directory);
+        let searched = ["PATH", "JAVA_HOME"].into_iter().filter_map(|it| env.all.get(it));
+        let searched = searched.flat_map(|it| it.split(':')).map(|it| normal(&here.join(it)));
+        let searched = LazyCell::new(|| Vec::from_iter(searched));
         inputs.visit(&mut |path, entry| {
             let Entry::Symlink { target } = entry else { return };
-            if found.is_none() && (target.starts_with('/') || target.contains("..")) {
-                let link = workspace.join(os(path));
-                let target = link.parent().map(|folder| normal(&folder.join(os(target))));
-                // A virtual environment's Python, without which the system's runs.
-                let is_run = path
-                    .rsplit_once("bin/")
-                    .is_some_and(|it| [it.1, "activate"].iter().any(|it| words.contains(*it)));
-                let is_lost = |it: PathBuf| {
-                    (is_run || self.request.spec.whole) && self.is_unseen(&it)
-                        || is_run && self.is_unseen_of_machine(&it, false)
-                };
-                if target.is_some_and(is_lost) {
-                    found = Some(format!("`{path}` is a link to what no cached step sees"));
-                }
+            if found.is_some() || !target.starts_with('/') && !target.contains("..") {
+                return;
+            }
+            let link = workspace.join(os(path));
+            let Some(target) = link.parent().map(|it| normal(&it.join(os(target)))) else { return };
+            // Without it the system's program runs: a virtual environment's Python, the `result` of Nix.
+            let is_run = || {
+                let (folder, name) = path.rsplit_once('/').unwrap_or(("", path));
+                let is_beside = matches!(inputs.get(folder), Some(Entry::Folder(it))
+                    if folder.ends_with("bin") && it.entries.keys().any(|it| words.contains(it)));
+                is_beside || words.contains(name) || searched.iter().any(|it| it.starts_with(&link))
+            };
+            let is_lost = match self.is_unseen(&target) {
+                true => self.request.spec.whole || is_run(),
+                false => self.is_unseen_of_machine(&target, false) && is_run(),
+            };
+            if is_lost {
+                found = Some(format!("`{path}` is a link to what no cached step sees"));
             }
         });
         found

@@ -144,6 +144,24 @@ impl Environment {
     }
 }
 
+/// Whether compilers and their like read it though nothing names it. Not those that are used for passwords, as `MAVEN_OPTS`.
+pub(crate) fn steers_builds(name: &str) -> bool {
+    const OTHERS: [&str; 9] = [
+        "CC",
+        "CGO_ENABLED",
+        "CXX",
+        "GOARCH",
+        "GOOS",
+        "NODE_ENV",
+        "NODE_OPTIONS",
+        "PYTEST_ADDOPTS",
+        "SOURCE_DATE_EPOCH",
+    ];
+    const FLAGS: [&str; 9] = ["AS", "C", "CPP", "CXX", "F", "GO", "LD", "RUST", "RUSTDOC"];
+    let of_flags = name.trim_start_matches("CGO_").strip_suffix("FLAGS");
+    OTHERS.contains(&name) || of_flags.is_some_and(|it| FLAGS.contains(&it))
+}
+
 pub(super) fn is_of_the_runner(name: &str) -> bool {
     PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }

@@ -19,7 +19,7 @@ use super::state::JobState;
 use crate::cached::platform::{Platform, jdk};
 use crate::cached::{
     Behind, CachedError, Claims, Context, NETWORK_ENV, Ran, Request, Scopes, SideEffects,
-    name_of_job, name_of_step, run,
+    name_of_job, name_of_step, run, steers_builds,
 };
 use crate::sandbox::Support;
 use crate::tools::JobDoor;
@@ -55,24 +55,6 @@ fn is_of_any_step(name: &str) -> bool {
         "TERM", "TMPDIR", "TZ", "USER", "_",
     ];
     OWN.contains(&name) || NETWORK_ENV.contains(&name) || name.starts_with("RUNNER_")
-}
-
-/// Whether compilers and their like read it though nothing names it. Only those that hold no passwords: the cache keeps them.
-fn steers_builds(name: &str) -> bool {
-    const OTHERS: [&str; 9] = [
-        "CC",
-        "CGO_ENABLED",
-        "CXX",
-        "GOARCH",
-        "GOOS",
-        "NODE_ENV",
-        "NODE_OPTIONS",
-        "PYTEST_ADDOPTS",
-        "SOURCE_DATE_EPOCH",
-    ];
-    const FLAGS: [&str; 9] = ["AS", "C", "CPP", "CXX", "F", "GO", "LD", "RUST", "RUSTDOC"];
-    let of_flags = name.trim_start_matches("CGO_").strip_suffix("FLAGS");
-    OTHERS.contains(&name) || of_flags.is_some_and(|it| FLAGS.contains(&it))
 }
 
 /// Whether a script says `$NAME` or `${NAME`.
@@ -127,6 +109,13 @@ async fn run_cached(
     });
     let mut env: BTreeMap<_, _> =
         tools.map(|(name, value)| (name.clone(), value.clone())).collect();
+    // The cache would keep it.
+    let has_password = |it: &str| it.split("://").skip(1).any(|rest| rest.contains('@'));
+    if let Some((name, _)) = env.iter().find(|it| steers_builds(it.0) && has_password(it.1)) {
+        return Err(CachedError::Unfit(format!(
+            "`{name}` of this machine's environment has an address with a user in it: unset it"
+        )));
+    }
     // The sandbox has none of its own.
     let terminal = host.environment.iter().filter(|it| it.0 == "TERM" && spec.env.contains(it.0));
     env.extend(terminal.map(|(name, value)| (name.clone(), value.clone())));

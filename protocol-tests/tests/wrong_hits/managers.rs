@@ -75,6 +75,49 @@ fn a_program_that_the_job_links_to() {
 }
 
 #[test]
+fn a_folder_of_path_behind_a_link_and_a_link_to_a_link() {
+    let result = "- run: ln -s /srv/one result; echo $PWD/result/bin >> $GITHUB_PATH";
+    let env = "- run: mkdir -p env/bin; ln -s /srv/one/bin/story env/bin/story3; ln -s story3 env/bin/story";
+    for (link, script) in
+        [(result, "story > out.txt"), (env, "PATH=env/bin:$PATH; story > out.txt")]
+    {
+        for step in [whole(script), cached(script).replace("in.txt", "in.txt, env")] {
+            tell("", &format!("{link}\n{step}"), Then::NeverKept);
+        }
+    }
+}
+
+#[test]
+fn flags_that_lead_to_what_is_not_seen_or_hold_a_password() {
+    let steps = cached("cat ${CPPFLAGS#-I}/version > out.txt || true");
+    let start = "WITH=--host-env; export CPPFLAGS=-I/srv/one/lib";
+    tell(start, &steps, Then::NeverKept);
+    tell(start, &steps.replace("inputs:", "tools: [/srv/one], inputs:"), Then::Right);
+    let start = "WITH=--host-env; export PYTEST_ADDOPTS=--db=pg://me:word@db";
+    tell(start, &cached("cat in.txt > out.txt"), Then::NeverKept);
+}
+
+#[test]
+fn a_java_of_conda_and_one_that_the_job_has_put_somewhere() {
+    let mvn = "program /usr/bin/mvn '$JAVA_HOME/bin/java || story'; mkdir -p /srv/one/{conda-meta,lib/jvm/bin}
+        for at in bin lib/jvm/bin; do cp /srv/one/bin/story /srv/one/$at/java; done";
+    let put = |how: &str, at: &str| {
+        format!("- run: {how} /srv/one {at}; echo JAVA_HOME={at} >> $GITHUB_ENV\n")
+    };
+    for (start, first, then) in [
+        ("export JAVA_HOME=/srv/one", String::new(), Then::Right),
+        ("export JAVA_HOME=/srv/one/lib/jvm", String::new(), Then::Right),
+        ("", put("cp -r", "$RUNNER_TEMP/j"), Then::NeverKept),
+        ("", put("ln -s", "$PWD/j"), Then::NeverKept),
+    ] {
+        let Some(machine) = Machine::new(STEAD, &[]) else { return };
+        let before = format!("{TOOLS} {mvn}; echo '{start}' > start");
+        let steps = first + &cached("mvn > out.txt").replace("in.txt", "in.txt, j");
+        machine.tell(&Story { before: &before, steps: &steps, between: UPGRADE, then });
+    }
+}
+
+#[test]
 fn a_java_that_only_its_variable_names() {
     let links = "ln -s /srv/one /srv/now; ln -s /srv/now /usr/local/java; ln -s /srv/one /etc/alternatives/sdk";
     for home in ["/srv/one", "/srv/one/bin/..", "/usr/local/java", "/etc/alternatives/sdk"] {

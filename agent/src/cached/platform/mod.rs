@@ -48,7 +48,7 @@ pub use machine::machine_id;
 use memo::Hash;
 pub use memo::{knows, memo_dir};
 use plan::Plan;
-pub(crate) use plan::jdk;
+pub(crate) use plan::{is_way_open, jdk, names_java};
 use walk::{Kind, Looked, Stat};
 use watch::Watch;
 pub(super) use watch::insist;

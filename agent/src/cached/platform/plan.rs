@@ -275,12 +275,17 @@ impl Plan {
         let is_of_system = |path: &Path| WATCHED.iter().any(|it| path.starts_with(it));
         let is_tool = query.tools.iter().any(|it| home.starts_with(it) || real.starts_with(it));
         self.listened_for.extend(RUN_JAVA.split(' ').map(str::to_owned));
-        if is_tool || RUN_JAVA.split(' ').any(|it| query.words.contains(it)) {
+        if is_tool || names_java(query.words) {
             // Inside there may be no way from the one to the other.
             let leads_there = normal(home) == home && (!is_of_system(home) || is_of_system(&real));
             let seen = if leads_there { home } else { &real };
             self.opened |= !is_of_system(seen);
             self.show(seen);
+            // One of conda has its libraries above it.
+            if let Some(prefix) = real.ancestors().find(|it| it.join("conda-meta").is_dir()) {
+                self.opened = true;
+                self.show(prefix);
+            }
             self.java = seen.to_str().map(str::to_owned);
         }
     }
@@ -396,8 +401,20 @@ fn of_store(dir: &Path, query: &ToolQuery<'_>) -> Option<String> {
 
 /// The path without links, if this is the folder of a Java.
 pub(crate) fn jdk(folder: &Path) -> Option<PathBuf> {
-    (folder.is_absolute() && folder.join("release").is_file())
-        .then(|| folder.canonicalize().ok())?
+    let is_one = ["release", "bin/java"].iter().any(|it| folder.join(it).is_file());
+    (folder.is_absolute() && is_one).then(|| folder.canonicalize().ok())?
+}
+
+/// Whether a step that says these words goes by JAVA_HOME.
+pub(crate) fn names_java(words: &BTreeSet<String>) -> bool {
+    RUN_JAVA.split(' ').any(|it| words.contains(it))
+}
+
+/// Whether a user who owns nothing of the machine may go through the folders that a path names. Else they must not
+/// learn from this agent what is there.
+pub(crate) fn is_way_open(path: &Path) -> bool {
+    let open = |folder: &Path| fs::metadata(folder).is_ok_and(|about| about.mode() & 0o1 != 0);
+    path.ancestors().skip(1).all(open)
 }
 
 /// Whether a step that says these words may run a link, or the program behind it: `python3.11` by `python3`.
@@ -427,6 +444,24 @@ fn reachable(query: &ToolQuery<'_>, path: &Path, seen_at: &Path) -> Option<PathB
     if own.any(|at| real.starts_with(&at) || real != seen_at && at.starts_with(&real)) {
         return None;
     }
-    let open = |folder: &Path| fs::metadata(folder).is_ok_and(|about| about.mode() & 0o1 != 0);
-    real.ancestors().skip(1).all(open).then_some(real)
+    (is_way_open(path) && is_way_open(&real)).then_some(real)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::PermissionsExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_way_through_a_closed_folder_is_none_though_it_ends_in_an_open_one() {
+        let dir = tempfile::tempdir_in("/tmp").unwrap();
+        for (folder, mode) in [("", 0o755), ("open", 0o755), ("closed", 0o700)] {
+            let folder = dir.path().join(folder);
+            fs::create_dir_all(&folder).unwrap();
+            fs::set_permissions(folder, fs::Permissions::from_mode(mode)).unwrap();
+        }
+        assert!(is_way_open(&dir.path().join("open/a")));
+        assert!(!is_way_open(&dir.path().join("closed/../open/a")));
+    }
 }
