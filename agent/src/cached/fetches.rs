@@ -41,21 +41,20 @@ const FETCH_NOTHING: [&str; 9] = [
 ];
 
 /// Says that a program makes do with what it has: of these that is in the home, where no cached step
-/// sees it.
+/// sees it, unless they are told another place.
 const OFFLINE: &str = "--offline";
+const ELSEWHERE: [&str; 2] = ["--cache", "--store-dir"];
 const OF_THE_HOME: [&str; 3] = ["npm", "pnpm", "yarn"];
 
 pub(super) fn needs_network(request: &Request) -> Option<String> {
-    let fetch = fetches(&request.script, request.spec.whole)
-        .filter(|_| request.spec.network_max_age_s.is_none())?;
+    let fetch = fetches(&request.script).filter(|_| request.spec.network_max_age_s.is_none())?;
     Some(format!(
         "`{fetch}` needs the network, which a cached step has not unless it says so: with \
          `cache: {{inputs: […], outputs: […], network: true}}` its result is kept"
     ))
 }
 
-/// `whole`: else what a program makes do with may be among its inputs.
-fn fetches(script: &str, whole: bool) -> Option<&'static str> {
+fn fetches(script: &str) -> Option<&'static str> {
     // What stands behind `||` is for where something is missing.
     let certain = script.split(['\n', ';', '&', '(']).filter_map(|part| part.split("||").next());
     let mut commands = certain.flat_map(|part| part.split('|')).map(str::trim);
@@ -66,8 +65,9 @@ fn fetches(script: &str, whole: bool) -> Option<&'static str> {
             let rest = run.strip_prefix(**fetch);
             rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
         };
-        let is_content = command.contains(OFFLINE)
-            && !(whole && OF_THE_HOME.iter().any(|it| run.starts_with(it)));
+        let is_at_home = OF_THE_HOME.iter().any(|it| run.starts_with(it))
+            && !ELSEWHERE.iter().any(|it| command.contains(it));
+        let is_content = command.contains(OFFLINE) && !is_at_home;
         let fetches = !is_content && !FETCH_NOTHING.iter().any(|told| command.contains(told));
         FETCHES.iter().find(is_it).copied().filter(|_| fetches)
     })
@@ -87,14 +87,13 @@ mod tests {
             ("npm init -y; npm ci --offline", "npm ci"),
             ("cargo fetch --offline; [ -d bin ] || npm ci; pip install --help", ""),
             ("curl http://127.0.0.1:8123/x", ""),
-            ("make install; curl --version", ""),
+            ("npm ci --offline --cache vendor; make install; curl --version", ""),
         ] {
-            let found = fetches(script, true).unwrap_or_default();
+            let found = fetches(script).unwrap_or_default();
             assert!(
                 found.contains(fetch) && found.is_empty() == fetch.is_empty(),
                 "{script}: {found}"
             );
         }
-        assert_eq!(fetches("npm ci --offline --cache vendor", false), None);
     }
 }

@@ -95,7 +95,11 @@ pub(super) fn leads_out(
         false => steers_builds(name) || name == "JAVA_HOME" && names_java(words),
     };
     let of_variable = env.all.iter().filter(|it| is_read(it.0)).find_map(|(name, value)| {
-        let path = job.unseen_in(value).or_else(|| job.unseen_of_machine(value, true))?;
+        let unseen = |text| job.unseen_in(text).or_else(|| job.unseen_of_machine(text, true));
+        let path = match whole {
+            true => unseen(value)?,
+            false => value.split(' ').filter(|it| !reads_nothing(it)).find_map(unseen)?,
+        };
         Some(format!("the variable `{name}` leads to `{path}`, which no cached step sees"))
     });
     let of_link = || job.unseen_link(inputs, words, env);
@@ -125,6 +129,12 @@ pub(super) fn leads_out(
         .or_else(|| job.unseen_rust(words))
         .or_else(|| job.unseen_tools(words))
         .or_else(|| needs_network(request))
+}
+
+/// Whether the path in an option is only a text, or a place to write to.
+fn reads_nothing(option: &str) -> bool {
+    ["-D", "--basetemp", "--junit", "--remap-path-prefix"].iter().any(|it| option.starts_with(it))
+        || option.contains("-prefix-map")
 }
 
 /// Of the tool cache a step sees what is on PATH. Who says its name wants more.
@@ -217,9 +227,17 @@ impl<'a> Job<'a> {
             // Without it the system's program runs: a virtual environment's Python, the `result` of Nix.
             let is_run = || {
                 let (folder, name) = path.rsplit_once('/').unwrap_or(("", path));
-                let is_beside = matches!(inputs.get(folder), Some(Entry::Folder(it))
-                    if folder.ends_with("bin") && it.entries.keys().any(|it| words.contains(it)));
-                is_beside || words.contains(name) || searched.iter().any(|it| it.starts_with(&link))
+                let leads_here = |(name, entry): (&String, &Entry)| {
+                    words.contains(name)
+                        && (name == "activate" || matches!(entry, Entry::Symlink { .. }))
+                };
+                let is_said = match inputs.get(folder) {
+                    Some(Entry::Folder(it)) if folder.ends_with("bin") => {
+                        it.entries.iter().any(leads_here)
+                    }
+                    _ => folder.is_empty() && words.contains(name),
+                };
+                is_said || searched.iter().any(|it| it.starts_with(&link))
             };
             let is_lost = match self.is_unseen(&target) {
                 true => self.request.spec.whole || is_run(),

@@ -83,8 +83,16 @@ fn what_a_shallow_clone_lacks_is_fetched_or_warned_of() {
     with(3).said("commits=3");
     git(&place, &["remote", "set-url", "origin", &format!("{url}/gone")]);
     with(0).said("commits=2").said("has less history, or fewer tags, than it asks for");
-    let enough = with(2).said("commits=2");
-    assert!(!enough.out.contains("less history"), "{enough}");
+    let is_enough = |said: Said| assert!(!said.out.contains("less history"), "{said}");
+    is_enough(with(2).said("commits=2"));
+    // Cut at the first commit, and in what is no part of it.
+    git(&place, &["fetch", "-q", "--depth=4", &url]);
+    git(&origin, &["checkout", "-q", "--orphan", "other"]);
+    for subject in ["apart", "more"] {
+        git(&origin, &["commit", "-q", "--allow-empty", "-m", subject]);
+    }
+    git(&place, &["fetch", "-q", "--depth=1", &url, "other"]);
+    [0, 9].into_iter().for_each(|depth| is_enough(with(depth).said("commits=4")));
 }
 
 #[test]

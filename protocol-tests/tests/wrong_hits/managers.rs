@@ -85,6 +85,9 @@ fn a_folder_of_path_behind_a_link_and_a_link_to_a_link() {
             tell("", &format!("{link}\n{step}"), Then::NeverKept);
         }
     }
+    let beside =
+        format!("{env}; cp /usr/bin/cat env/bin\n{}", whole("env/bin/cat in.txt > out.txt"));
+    tell("", &beside, Then::Hit);
 }
 
 #[test]
@@ -93,6 +96,8 @@ fn flags_that_lead_to_what_is_not_seen_or_hold_a_password() {
     let start = "WITH=--host-env; export CPPFLAGS=-I/srv/one/lib";
     tell(start, &steps, Then::NeverKept);
     tell(start, &steps.replace("inputs:", "tools: [/srv/one], inputs:"), Then::Right);
+    let start = "WITH=--host-env; export CFLAGS=\"-DAT=/srv/one -ffile-prefix-map=/srv/one=.\"";
+    tell(start, &cached("cat in.txt > out.txt"), Then::Hit);
     let start = "WITH=--host-env; export PYTEST_ADDOPTS=--db=pg://me:word@db";
     tell(start, &cached("cat in.txt > out.txt"), Then::NeverKept);
 }

@@ -224,7 +224,13 @@ impl Taking<'_> {
         cut: &BTreeSet<String>,
     ) -> Result<End, SourceError> {
         if depth.commits == 0 {
-            return Ok(End { refs: refs.clone(), shallow: cut.clone(), is_cut: !cut.is_empty() });
+            // Something else may have been fetched in part.
+            let is_cut = !cut.is_empty() && {
+                let tips = self.input(refs.values().map(String::as_str).chain([self.commit]))?;
+                let first = self.git.run_with("rev-list", &["--stdin", "--max-parents=0"], tips)?;
+                self.have_parents(String::from_utf8_lossy(&first).lines())?
+            };
+            return Ok(End { refs: refs.clone(), shallow: cut.clone(), is_cut });
         }
         let mut refs = refs.clone();
         refs.retain(|name, _| {
@@ -260,9 +266,20 @@ impl Taking<'_> {
             }
         }
         let ends = level.into_iter().filter(|commit| !seen.contains(commit)).map(str::to_owned);
-        let here = cut.iter().filter(|commit| seen.contains(commit.as_str())).cloned();
-        let is_cut = here.clone().next().is_some();
-        Ok(End { refs, shallow: ends.chain(here).collect(), is_cut })
+        let here = Vec::from_iter(cut.iter().map(String::as_str).filter(|it| seen.contains(it)));
+        let is_cut = !here.is_empty() && self.have_parents(here.iter().copied())?;
+        Ok(End { refs, shallow: ends.chain(here.into_iter().map(str::to_owned)).collect(), is_cut })
+    }
+
+    /// Whether one of these commits names any. A clone that was cut at its very first commit lacks nothing.
+    fn have_parents<'c>(
+        &self,
+        commits: impl Iterator<Item = &'c str>,
+    ) -> Result<bool, SourceError> {
+        let told = self.git.run_with("cat-file", &["--batch"], self.input(commits)?)?;
+        let told = String::from_utf8_lossy(&told);
+        let mut pairs = told.lines().zip(told.lines().skip(1));
+        Ok(pairs.any(|(one, next)| one.starts_with("tree ") && next.starts_with("parent ")))
     }
 
     /// Packs of all that can be reached from the roots, up to where history is cut.

@@ -23,6 +23,9 @@ const STAT_BYTES: usize = 40;
 /// Where the mode is among them.
 const MODE_AT: usize = 24;
 
+/// Of a file that is [`Filtered::Large`], this byte of its times is 1 until it is looked at. Who does not know that overwrites it.
+const LARGE_AT: usize = 0;
+
 /// In the flags: git is not to look whether the file was changed.
 const ASSUMED: u16 = 0x8000;
 /// In the flags: two more bytes of them follow.
@@ -41,8 +44,23 @@ pub(super) struct Row {
     pub(super) object: String,
     /// Not on the disk, and not missed.
     pub(super) skipped: bool,
-    /// Other bytes on the disk than in the object, which only the person's git can compare.
-    pub(super) assumed: bool,
+    pub(super) filtered: Filtered,
+}
+
+/// Whether there are other bytes on the disk than in the object, which only the person's git can compare.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Filtered {
+    No,
+    /// By Git LFS. A job's git goes by the file's time and size.
+    Large,
+    /// A job's git never looks at it: it would commit in the clear what the filter encrypts.
+    Otherwise,
+}
+
+/// The name that git gives to a file of these bytes, by the hash of the name `like`.
+pub(super) fn name_of_blob(bytes: &[u8], like: &str) -> String {
+    let blob = [format!("blob {}\0", bytes.len()).as_bytes(), bytes].concat();
+    hex::encode(digest(if like.len() == 40 { &SHA1_FOR_LEGACY_USE_ONLY } else { &SHA256 }, &blob))
 }
 
 /// Writes rows as an index that has seen none of the files. None: an object's name is none.
@@ -57,13 +75,14 @@ pub(super) fn encode(mut rows: Vec<Row>) -> Option<Vec<u8>> {
         let begin = bytes.len();
         bytes.resize(begin + STAT_BYTES, 0);
         bytes[begin + MODE_AT..begin + MODE_AT + 4].copy_from_slice(&row.mode.to_be_bytes());
+        bytes[begin + LARGE_AT] = u8::from(row.filtered == Filtered::Large);
         let object = hex::decode(&*row.object).ok().filter(|id| matches!(id.len(), 20 | 32))?;
         hash_bytes = object.len();
         bytes.extend(object);
         let path = os(&row.path);
         let length = u16::try_from(path.len()).map_or(PATH_BYTES_MAX, |l| l.min(PATH_BYTES_MAX));
         let skipped = if row.skipped { EXTENDED } else { 0 };
-        let assumed = if row.assumed { ASSUMED } else { 0 };
+        let assumed = if row.filtered == Filtered::No { 0 } else { ASSUMED };
         bytes.extend((length | skipped | assumed).to_be_bytes());
         if row.skipped {
             bytes.extend(SKIPPED.to_be_bytes());
@@ -80,8 +99,8 @@ pub(super) fn encode(mut rows: Vec<Row>) -> Option<Vec<u8>> {
 /// Notes how the files stand below `root`, so that git need not read them to know that they are
 /// what was checked out. `hash_bytes`: of an object's name. None: the bytes are no index.
 ///
-/// No file stays [assumed](Row::assumed), for git would miss what steps do to it. Answers the newest second that one of
-/// these is dated with, or 0: git reads those again that are of the same second as the index.
+/// Answers the newest second that a [large](Filtered::Large) file is dated with, or 0: git reads those again that are of
+/// the same second as the index.
 pub(super) fn look_at(root: &OwnedFd, index: &mut [u8], hash_bytes: usize) -> Option<u64> {
     let end = index.len().checked_sub(hash_bytes)?;
     if index.get(..4)? != b"DIRC" {
@@ -102,8 +121,9 @@ pub(super) fn look_at(root: &OwnedFd, index: &mut [u8], hash_bytes: usize) -> Op
         if mode != SUBMODULE.to_be_bytes()
             && let Some(stat) = stat
         {
+            let is_large = index[at + LARGE_AT] == 1;
             note(&mut index[at..at + STAT_BYTES], &stat);
-            if flags & ASSUMED != 0 {
+            if is_large {
                 newest_s = newest_s.max(u64::try_from(stat.st_mtime).unwrap_or_default());
                 index[flags_at..flags_at + 2].copy_from_slice(&(flags & !ASSUMED).to_be_bytes());
             }

@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt as _;
 use steading_model::Digest;
 
 use super::super::git::Tracked;
-use super::super::index::{self, Row};
+use super::super::index::{self, Filtered, Row};
 use super::super::memory::Pack;
 use super::super::{SourceError, is_below};
 use super::{FUNCTION, Taking};
@@ -21,6 +21,9 @@ const FILTER: &[u8] = b"filter=";
 /// How Git LFS begins what stands for a file that it has not fetched, and how long that may be.
 const POINTER: &[u8] = b"version https://git-lfs.github.com/spec/v1\n";
 const POINTER_BYTES_MAX: u64 = 1024;
+
+/// Of a larger file with another filter it is not found out whether that has left it as it was.
+const COMPARED_BYTES_MAX: u64 = 16 << 20;
 
 impl Taking<'_> {
     /// The index of the source as it was taken, and the objects that no commit has.
@@ -50,11 +53,11 @@ impl Taking<'_> {
                 }
             }
             let object = object.unwrap_or_default();
-            let (path, skipped, assumed) = (path.to_owned(), false, false);
-            rows.push(Row { path, mode, object, skipped, assumed });
+            let (path, filtered) = (path.to_owned(), Filtered::No);
+            rows.push(Row { path, mode, object, skipped: false, filtered });
         });
-        self.assume_filtered(files, &mut rows)?;
         let changes = self.hash(&mut rows, &new, &links)?;
+        self.find_filtered(files, &mut rows)?;
         // What is in a sparse checkout's index, and submodules.
         for (path, tracked) in tracked {
             let submodule =
@@ -67,7 +70,7 @@ impl Taking<'_> {
                 let own = self.state.submodules.get(&*path).and_then(|it| it.head.as_deref());
                 let object = own.unwrap_or(tracked.object).to_owned();
                 let path = path.into_owned();
-                rows.push(Row { path, mode, object, skipped, assumed: false });
+                rows.push(Row { path, mode, object, skipped, filtered: Filtered::No });
             }
         }
         let index = index::encode(rows);
@@ -77,8 +80,8 @@ impl Taking<'_> {
     }
 
     /// What a filter of the person's settings wrote, as Git LFS does, is not what a job's git
-    /// would write: that one is not to compare it, until a step has touched it.
-    fn assume_filtered(&self, files: &Folder, rows: &mut [Row]) -> Result<(), SourceError> {
+    /// would write.
+    fn find_filtered(&self, files: &Folder, rows: &mut [Row]) -> Result<(), SourceError> {
         let mut digests = Vec::new();
         files.visit(&mut |path, entry| match entry {
             Entry::File(file) if path.rsplit('/').next() == Some(".gitattributes") => {
@@ -100,16 +103,22 @@ impl Taking<'_> {
         // PATH, `filter` and its value.
         let values = told.split(|byte| *byte == 0).skip(2).step_by(3);
         for (row, value) in rows.iter_mut().zip(values) {
-            let is_pointer = || match files.get(&row.path) {
-                Some(Entry::File(file)) if file.digest.size <= POINTER_BYTES_MAX => {
-                    let text = self.store.get(FUNCTION, &file.digest).ok().flatten();
-                    text.is_some_and(|text| text.starts_with(POINTER))
-                }
-                _ => false,
+            let Some(Entry::File(file)) = files.get(&row.path) else { continue };
+            let bytes = |most| {
+                let bytes =
+                    (file.digest.size <= most).then(|| self.store.get(FUNCTION, &file.digest));
+                bytes?.ok()?
             };
-            row.assumed = ![&b"unspecified"[..], b"unset", b"set"].contains(&value)
-                && row.mode != index::SYMLINK
-                && !is_pointer();
+            let is_object = |it: &[u8]| index::name_of_blob(it, &row.object) == row.object;
+            row.filtered = match value {
+                b"unspecified" | b"unset" | b"set" => Filtered::No,
+                b"lfs" if bytes(POINTER_BYTES_MAX).is_some_and(|it| it.starts_with(POINTER)) => {
+                    Filtered::No
+                }
+                b"lfs" => Filtered::Large,
+                _ if bytes(COMPARED_BYTES_MAX).is_some_and(|it| is_object(&it)) => Filtered::No,
+                _ => Filtered::Otherwise,
+            };
         }
         Ok(())
     }

@@ -1,5 +1,7 @@
 //! From a person's repository to the `.git` of a job, with the real git on both sides.
 
+mod filters;
+
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
@@ -318,29 +320,6 @@ fn submodules_are_neither_new_nor_changed() {
     assert!(job.path("vendor/lib/lib.c").exists());
     assert_eq!(job.git(&["status", "--porcelain"]), "");
     assert!(job.git(&["submodule", "status"]).starts_with('-'));
-}
-
-#[test]
-fn what_a_filter_wrote_is_unchanged_where_there_is_none() {
-    let person = Person::new();
-    person.git(&[
-        "config",
-        "filter.lfs.clean",
-        "printf 'version https://git-lfs.github.com/spec/v1\\n'",
-    ]);
-    person.git(&["config", "filter.lfs.smudge", "printf large"]);
-    person.commit(".gitattributes", "*.bin filter=lfs -text\n*.bat text eol=crlf\n");
-    person.commit("large.bin", "large");
-    person.commit("pointer.bin", "version https://git-lfs.github.com/spec/v1\n");
-    person.commit("run.bat", "one\r\ntwo\r\n");
-    fs::write(person.path("new.bin"), "new and large").unwrap();
-    fs::write(person.path("new.bat"), "new\r\n").unwrap();
-    let job = person.checkout(Depth::COMMIT);
-    assert_eq!(fs::read_to_string(job.path("large.bin")).unwrap(), "large");
-    job.git(&["diff", "--exit-code"]);
-    fs::write(job.path("large.bin"), "LARGE").unwrap();
-    assert_eq!(job.git(&["diff", "--name-only"]), "large.bin", "what a step does to it is seen");
-    job.git(&["fsck", "--strict"]);
 }
 
 #[test]

@@ -1,0 +1,41 @@
+//! Files that a filter of the person's has written.
+
+use super::*;
+
+#[test]
+fn what_a_filter_wrote_is_unchanged_where_there_is_none() {
+    let person = Person::new();
+    person.git(&[
+        "config",
+        "filter.lfs.clean",
+        "printf 'version https://git-lfs.github.com/spec/v1\\n'",
+    ]);
+    person.git(&["config", "filter.lfs.smudge", "printf large"]);
+    person.commit(".gitattributes", "*.bin filter=lfs -text\n*.bat text eol=crlf\n");
+    person.commit("large.bin", "large");
+    person.commit("pointer.bin", "version https://git-lfs.github.com/spec/v1\n");
+    person.commit("run.bat", "one\r\ntwo\r\n");
+    fs::write(person.path("new.bin"), "new and large").unwrap();
+    fs::write(person.path("new.bat"), "new\r\n").unwrap();
+    let job = person.checkout(Depth::COMMIT);
+    assert_eq!(fs::read_to_string(job.path("large.bin")).unwrap(), "large");
+    fs::hard_link(job.path("large.bin"), job.path("link")).unwrap();
+    job.git(&["diff", "--exit-code"]);
+    fs::write(job.path("large.bin"), "LARGE").unwrap();
+    assert_eq!(job.git(&["diff", "--name-only"]), "large.bin", "what a step does to it is seen");
+    job.git(&["fsck", "--strict"]);
+}
+
+#[test]
+fn what_a_filter_has_decrypted_is_never_committed_and_what_it_left_alone_is_a_file_like_others() {
+    let person = Person::new();
+    person.git(&["config", "filter.hide.clean", "tr a-z A-Z"]);
+    person.commit(".gitattributes", "*.key filter=hide\n*.note filter=unknown\n");
+    person.commit("a.key", "secret");
+    person.commit("a.note", "old");
+    let job = person.checkout(Depth::COMMIT);
+    fs::write(job.path("a.key"), "secret too").unwrap();
+    fs::write(job.path("a.note"), "new").unwrap();
+    job.git(&["commit", "-qam", "all"]);
+    assert_eq!(job.git(&["show", "HEAD:a.key", "HEAD:a.note"]), "SECRETnew");
+}
