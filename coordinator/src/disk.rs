@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use nix::fcntl::posix_fallocate;
-use nix::sys::statvfs::statvfs;
+use nix::sys::statvfs::{FsFlags, statvfs};
 use parking_lot::Mutex;
 use steading_proto::v1;
 use tokio::time::MissedTickBehavior;
@@ -150,10 +150,13 @@ impl Disk {
         }
     }
 
-    /// The free bytes of another folder's disk, where they are critical by the same marks. Blocks.
-    pub(crate) fn last_bytes_of(&self, dir: &Path) -> Option<u64> {
+    /// What is wrong with another folder's disk, whose room is judged by the same marks. Blocks.
+    pub(crate) fn trouble_of(&self, dir: &Path) -> Option<String> {
+        if statvfs(dir).is_ok_and(|it| it.flags().contains(FsFlags::ST_RDONLY)) {
+            return Some("is mounted read-only".to_owned());
+        }
         let (room, free) = Self::new(dir, self.low, 0).look(Room::Enough);
-        (room == Room::Critical).then_some(free)
+        (room == Room::Critical).then(|| format!("has {} MiB left: make room", free >> 20))
     }
 
     /// What others are told of it; nothing where nobody looks.

@@ -191,9 +191,9 @@ pub(crate) async fn is_writable(front: &Front, cluster: &str, disk: &Disk) -> Re
     took_writes(origin).and(gave_reads(origin))?;
     // In an idle farm no write tells of it.
     let (Some(dir), disk) = (origin.dir().map(Path::to_owned), disk.clone()) else { return Ok(()) };
-    let free = tokio::time::timeout(ANSWER_MAX, blocking(move || disk.last_bytes_of(&dir))).await;
-    match free.map_err(|_| NO_ANSWER)? {
-        Ok(Some(free)) => Err(format!("its object store has {} MiB left: make room", free >> 20)),
+    let look = tokio::time::timeout(ANSWER_MAX, blocking(move || disk.trouble_of(&dir))).await;
+    match look.map_err(|_| NO_ANSWER)? {
+        Ok(Some(trouble)) => Err(format!("its object store {trouble}")),
         _ => Ok(()),
     }
 }

@@ -17,6 +17,8 @@ use tokio::process::Command;
 
 /// Longest time of one run of git, seconds.
 const GIT_S_MAX: u64 = 300;
+/// Likewise where it only asks what a name stands for: a job holds its slot meanwhile, and says nothing.
+const ASKING_S_MAX: u64 = 60;
 
 /// Most bytes that are kept of what a repository says of its references, and of what went wrong.
 const REFERENCES_BYTES_MAX: u64 = 1 << 20;
@@ -113,7 +115,11 @@ pub(super) async fn commit_of(place: &Remote, reference: &str) -> Result<String,
     let (tag, branch) = (format!("refs/tags/{reference}"), format!("refs/heads/{reference}"));
     let (peeled, releases) = (format!("{tag}^{{}}"), format!("{tag}.*"));
     let asked = ["ls-remote", "--", &place.url, &tag, &peeled, &branch, reference, &releases];
-    let said = git(None, Some(place), &asked).await?;
+    let bound = Duration::from_secs(ASKING_S_MAX);
+    let said = tokio::time::timeout(bound, git(None, Some(place), &asked)).await;
+    let said = said.map_err(|_| {
+        GitError::Passing(format!("git ls-remote: no answer in {ASKING_S_MAX} s, at {place}"))
+    })??;
     let find = |name: &str| {
         let lines = said.lines().filter_map(|line| line.split_once('\t'));
         lines.into_iter().find(|(_, known)| *known == name).map(|(commit, _)| commit.to_owned())
@@ -357,6 +363,15 @@ async fn beginning(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_server_that_says_nothing_is_given_up_and_named() {
+        let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let url = format!("git://{}/a/b", silent.local_addr().unwrap());
+        let asked = commit_of(&Remote { url: url.clone(), credentials: None }, "v1").await;
+        let Err(GitError::Passing(why)) = asked else { panic!("it has not waited") };
+        assert_eq!(why, format!("git ls-remote: no answer in 60 s, at {url}"));
+    }
 
     #[test]
     fn the_cause_comes_first_and_general_advice_not_at_all() {

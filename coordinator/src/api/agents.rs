@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use steading_core::{Effect, Lease, NewAgent, Outcome, Proposal, Rejection, State};
+use steading_model::limits::{OUTCOME_MESSAGE_BYTES_MAX, shortened};
 use steading_model::{
     AgentId, Digest, DigestFunction, FOREIGN_PREFIX, FailureClass, Incarnation, Provisioning,
     Resources, RunId, Space, StepCounts,
@@ -412,7 +413,15 @@ fn outcome(request: v1::CompleteAttemptRequest) -> Result<Outcome, Status> {
         skipped: request.steps_skipped,
         cacheable_executed: request.cacheable_executed,
     };
-    Ok(Outcome { conclusion, class, result, counts, message: request.message })
+    // The state adds which attempt was the last, and cuts off what is too long then.
+    let message = match class.is_some_and(|it| it.is_infrastructure()) {
+        true => shortened(
+            &request.message,
+            OUTCOME_MESSAGE_BYTES_MAX - " (attempt 99, the last one)".len(),
+        ),
+        false => request.message,
+    };
+    Ok(Outcome { conclusion, class, result, counts, message })
 }
 
 fn new_agent(request: v1::RegisterRequest) -> Result<NewAgent, Status> {
@@ -439,4 +448,21 @@ fn new_agent(request: v1::RegisterRequest) -> Result<NewAgent, Status> {
         properties,
         start: request.start,
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_message_of_an_attempt_that_may_be_the_last_keeps_its_end() {
+        let request = v1::CompleteAttemptRequest {
+            conclusion: v1::Conclusion::Failure.into(),
+            failure_class: v1::FailureClass::Cache.into(),
+            message: format!("{}: the disk is full", "far ".repeat(60)),
+            ..Default::default()
+        };
+        let told = outcome(request).unwrap().message + " (attempt 12, the last one)";
+        assert!(told.len() <= OUTCOME_MESSAGE_BYTES_MAX && told.contains("disk is full"), "{told}");
+    }
 }

@@ -65,6 +65,10 @@ async fn an_object_store_that_is_full_is_told_of_before_anything_is_written() {
     assert_eq!(trouble().await, "its object store has 0 MiB left: make room");
     disk.free();
     assert_eq!(trouble().await, "");
+    // Of this mount alone, where it does not matter who has a file open for reading.
+    let flags = MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY;
+    mount(None::<&str>, objects.path(), None::<&str>, flags, None::<&str>).unwrap();
+    assert_eq!(trouble().await, "its object store is mounted read-only");
     farm.stop().await;
 }
 
