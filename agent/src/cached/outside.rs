@@ -98,7 +98,13 @@ pub(super) fn leads_out(
         let unseen = |text| job.unseen_in(text).or_else(|| job.unseen_of_machine(text, true));
         let path = match whole {
             true => unseen(value)?,
-            false => value.split(' ').filter(|it| !reads_nothing(it)).find_map(unseen)?,
+            false => {
+                value.split_whitespace().filter(|it| !reads_nothing(it)).find_map(|option| {
+                    // A macro may name a header.
+                    let is_file = |it: &&str| request.workspace.outside(Path::new(it)).is_file();
+                    unseen(option).filter(|it| !option.starts_with("-D") || is_file(it))
+                })?
+            }
         };
         Some(format!("the variable `{name}` leads to `{path}`, which no cached step sees"))
     });
@@ -133,7 +139,7 @@ pub(super) fn leads_out(
 
 /// Whether the path in an option is only a text, or a place to write to.
 fn reads_nothing(option: &str) -> bool {
-    ["-D", "--basetemp", "--junit", "--remap-path-prefix"].iter().any(|it| option.starts_with(it))
+    ["--basetemp", "--junit", "--remap-path-prefix"].iter().any(|it| option.starts_with(it))
         || option.contains("-prefix-map")
 }
 

@@ -98,6 +98,10 @@ fn flags_that_lead_to_what_is_not_seen_or_hold_a_password() {
     tell(start, &steps.replace("inputs:", "tools: [/srv/one], inputs:"), Then::Right);
     let start = "WITH=--host-env; export CFLAGS=\"-DAT=/srv/one -ffile-prefix-map=/srv/one=.\"";
     tell(start, &cached("cat in.txt > out.txt"), Then::Hit);
+    for flags in ["-DAT=/srv/one/lib/version", "-DA\n-I/srv/one/lib"] {
+        let start = format!("WITH=--host-env; export CFLAGS=\"{flags}\"");
+        tell(&start, &cached("cat in.txt > out.txt"), Then::NeverKept);
+    }
     let start = "WITH=--host-env; export PYTEST_ADDOPTS=--db=pg://me:word@db";
     tell(start, &cached("cat in.txt > out.txt"), Then::NeverKept);
 }

@@ -51,7 +51,7 @@ pub(super) struct Row {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Filtered {
     No,
-    /// By Git LFS. A job's git goes by the file's time and size.
+    /// By Git LFS. A job's git believes it to be unchanged as long as nothing touches it.
     Large,
     /// A job's git never looks at it: it would commit in the clear what the filter encrypts.
     Otherwise,

@@ -30,9 +30,6 @@ pub(super) const CUT: &str = ".cut";
 /// From a file's second until files are surely dated with the next one: their clock lags by a tick.
 const NEXT_SECOND: Duration = Duration::from_millis(1_020);
 
-/// Else `chmod -R` or a copy of the checkout would make git read such files, too.
-const BY_TIME_AND_SIZE: &str = "[core]\n\ttrustctime = false\n\tcheckStat = minimal\n";
-
 /// How much history a checkout gets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Depth {
@@ -147,6 +144,7 @@ pub fn lay_out(
         put(&folder, name, format!("{}\n", head.commit).as_bytes(), owner)
             .map_err(failed("write"))?;
     }
+    put(&git, "config", config(head, refs.branch).as_bytes(), owner).map_err(failed("write"))?;
     put(&git, "HEAD", refs.head.as_bytes(), owner).map_err(failed("write"))?;
 
     let index = parts.files.iter().find(|node| node.name == INDEX);
@@ -155,9 +153,6 @@ pub fn lay_out(
     let mut index = store.get(function, &index)?.ok_or(TreeError::Missing(index))?.to_vec();
     let filtered_s = index::look_at(dest.fd(), &mut index, head.commit.len() / 2)
         .ok_or_else(|| malformed("its index is none"))?;
-    let more = if filtered_s > 0 { BY_TIME_AND_SIZE } else { "" };
-    let settings = config(head, refs.branch) + more;
-    put(&git, "config", settings.as_bytes(), owner).map_err(failed("write"))?;
     // Only an index of a later second keeps git from comparing them, with a filter that it may lack.
     let later = UNIX_EPOCH + Duration::from_secs(filtered_s.min(u32::MAX.into())) + NEXT_SECOND;
     if let Ok(wait) = later.duration_since(SystemTime::now()) {

@@ -12,6 +12,8 @@ fn what_a_filter_wrote_is_unchanged_where_there_is_none() {
     ]);
     person.git(&["config", "filter.lfs.smudge", "printf large"]);
     person.commit(".gitattributes", "*.bin filter=lfs -text\n*.bat text eol=crlf\n");
+    person.commit("one", "1");
+    person.commit("two", "2");
     person.commit("large.bin", "large");
     person.commit("pointer.bin", "version https://git-lfs.github.com/spec/v1\n");
     person.commit("run.bat", "one\r\ntwo\r\n");
@@ -19,10 +21,11 @@ fn what_a_filter_wrote_is_unchanged_where_there_is_none() {
     fs::write(person.path("new.bat"), "new\r\n").unwrap();
     let job = person.checkout(Depth::COMMIT);
     assert_eq!(fs::read_to_string(job.path("large.bin")).unwrap(), "large");
-    fs::hard_link(job.path("large.bin"), job.path("link")).unwrap();
     job.git(&["diff", "--exit-code"]);
     fs::write(job.path("large.bin"), "LARGE").unwrap();
     assert_eq!(job.git(&["diff", "--name-only"]), "large.bin", "what a step does to it is seen");
+    fs::rename(job.path("two"), job.path("one")).unwrap();
+    assert_eq!(job.git(&["diff", "--name-only", "one"]), "one", "of the same size and second");
     job.git(&["fsck", "--strict"]);
 }
 
