@@ -209,7 +209,7 @@ pub struct Toolset {
     pub path: Vec<String>,
     /// What else is on PATH outside. In no key: it is different for everybody.
     pub unseen: Vec<Unseen>,
-    /// JAVA_HOME of the machine, where that is shown for this step.
+    /// JAVA_HOME, the job's or the machine's, where that Java is shown for this step.
     pub java: Option<String>,
     /// Of each of `binds`: see [`memo::Sums`].
     stamps: Vec<Hash>,
