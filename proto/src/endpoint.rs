@@ -129,8 +129,10 @@ impl Endpoint {
                 let stream = TcpStream::connect((host, uri.port_u16().unwrap_or_default())).await?;
                 // Small messages must not wait for the peer's acknowledgement.
                 stream.set_nodelay(true)?;
-                if until_answered {
-                    stream.readable().await?;
+                // A server of TLS gives up on a client that does not speak first.
+                if until_answered && stream.peek(&mut [0]).await? == 0 {
+                    let why = "closed without a word; does it listen at https://?";
+                    return Err(std::io::Error::new(std::io::ErrorKind::UnexpectedEof, why));
                 }
                 Ok(Box::new(stream))
             }
@@ -176,6 +178,15 @@ mod tests {
         for bad in ["", ",", "unix:/a,b"] {
             assert!(Endpoint::read_all(bad).is_err(), "{bad}");
         }
+    }
+
+    #[tokio::test]
+    async fn who_hangs_up_without_a_word_has_not_answered() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let at: Endpoint = format!("http://{}", listener.local_addr().unwrap()).parse().unwrap();
+        let hang_up = async { drop(listener.accept().await.unwrap()) };
+        let (opened, ()) = tokio::join!(at.open(None), hang_up);
+        assert!(opened.err().unwrap().to_string().ends_with("does it listen at https://?"));
     }
 
     fn check(text: &str, want: &str) {

@@ -78,7 +78,12 @@ pub(crate) const OUT_OF_ORDER: &str = "steading-out-of-order";
 
 /// Whether it will go well without an operator.
 pub(crate) fn status_passes_soon(status: &tonic::Status) -> bool {
-    status_is_transient(status) && !status.metadata().contains_key(OUT_OF_ORDER)
+    status_is_transient(status) && !is_out_of_order(status)
+}
+
+/// Whether the server's store is full or fails.
+pub(crate) fn is_out_of_order(status: &tonic::Status) -> bool {
+    status.metadata().contains_key(OUT_OF_ORDER)
 }
 
 /// Whether the same request may go well a little later.

@@ -30,7 +30,7 @@ use tower::util::BoxCloneSyncService;
 use crate::batches::PACKED_BLOBS_MIN;
 use crate::budget::{Refused, in_turn};
 use crate::compression;
-use crate::failure::{BlobsError, is_away, status_passes_soon};
+use crate::failure::{BlobsError, is_away, is_out_of_order};
 use crate::hash::{FUNCTION, digest_of, hashed};
 pub use crate::pieces::MESSAGE_BYTES_MAX;
 use crate::store::{Store, hash_reader};
@@ -117,7 +117,7 @@ impl RemoteBlobs {
         Self { patience: ELECTION_MAX, ..self }
     }
 
-    /// A patient one then waits longer, and also for a server whose store fails.
+    /// A patient one then waits longer, and also for a server whose store is full or fails.
     pub(crate) fn insisting(&self) -> Self {
         let patience = if self.patience.is_zero() { Duration::ZERO } else { OUTAGE_MAX };
         Self { patience, ..self.clone() }
@@ -143,8 +143,11 @@ impl RemoteBlobs {
                 since = None;
             }
             let waited = since.get_or_insert_with(tokio::time::Instant::now).elapsed();
-            let may_pass = self.patience == OUTAGE_MAX || status_passes_soon(status);
-            if !is_away(status) || !may_pass || waited >= self.patience {
+            let waits = match is_out_of_order(status) {
+                true => self.patience == OUTAGE_MAX,
+                false => is_away(status),
+            };
+            if !waits || waited >= self.patience {
                 return answer;
             }
             tokio::time::sleep(AGAIN_AFTER.max(waited / 16)).await;

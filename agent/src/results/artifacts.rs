@@ -147,7 +147,7 @@ impl Results {
         };
         let taken = blocking(take).await.map_err(Refusal::unavailable)?;
         let taken = taken.map_err(|error| Refusal::invalid(&format!("`{name}`: {error:#}")))?;
-        blobs.upload_tree(&taken.root).await.map_err(Refusal::unavailable)?;
+        blobs.insisting().upload_tree(&taken.root).await.map_err(Refusal::unavailable)?;
         let kept = self.record(job, name, &taken, false).await?;
         job.note_saved(number, &upload);
         Ok(Found { key: id_of(&kept).to_string(), path: String::new() })

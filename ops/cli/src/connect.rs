@@ -104,6 +104,15 @@ pub fn failure(what: &str, status: Status) -> Failure {
             "cannot {what}: the coordinator does not answer: {message}\n  \
              hint: is it running, and is that its address? The context says it, unless --coordinator or STEADING_COORDINATOR does"
         )),
+        // tonic's own words are "transport error".
+        Code::Unknown | Code::Internal if is_broken(&status) => {
+            let cause =
+                causes(&status).skip(1).last().map_or(message.to_owned(), |it| it.to_string());
+            Failure::Farm(anyhow::anyhow!(
+                "cannot {what}: the connection to the coordinator broke: {cause}\n  \
+                 hint: is it running, and does all that stands between let gRPC through?"
+            ))
+        }
         Code::FailedPrecondition => Failure::Farm(anyhow::anyhow!("cannot {what}: {message}")),
         code => Failure::Farm(anyhow::anyhow!("cannot {what}: {message} ({code:?})")),
     }
@@ -190,6 +199,14 @@ mod tests {
     fn a_coordinator_that_answered_is_not_said_to_be_silent() {
         let said = failure("submit", Status::unavailable("the origin is not there"));
         assert_eq!(said.to_string(), "cannot submit: the origin is not there");
+    }
+
+    #[test]
+    fn a_connection_that_broke_is_told_with_its_cause() {
+        let broke = Status::from_error(std::io::Error::other("reset by peer").into());
+        let said = failure("ask", broke).to_string();
+        let want = "cannot ask: the connection to the coordinator broke: reset by peer\n";
+        assert!(said.starts_with(want), "{said}");
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use steading_base::now_ms;
 use steading_model::{Conclusion, FailureClass, JobId, RunId};
 use steading_proto::v1;
 
@@ -13,7 +14,10 @@ use crate::reach::{Reach, run_before};
 use crate::screen::render::{called, executed_again, under_way, waits};
 use crate::services::Pipelines;
 use crate::summary;
-use crate::text::{clean, columns, count, date, folded};
+use crate::text::{clean, columns, count, date, duration, folded};
+
+/// For so long no step of a job may run before that is said, milliseconds.
+const BETWEEN_STEPS_MS_MAX: u64 = 5_000;
 
 /// Prints a line a job, what became of its earlier attempts, and why cached steps ran again.
 ///
@@ -31,16 +35,7 @@ pub(crate) async fn run(mut args: args::Explain) -> Result<(), Failure> {
             let rows = BTreeMap::from_iter(run.jobs.iter().map(|row| (row.job_id, row)));
             for job in &mut explained {
                 let row = rows.get(&job.job_id).copied();
-                if let Some(step) = row.and_then(under_way) {
-                    let why = waits(step).map_or_else(String::new, |why| format!(" ({why})"));
-                    job.state += &format!(": {}{why}", called(step.index, &step.name));
-                } else if row.is_some_and(|it| {
-                    it.status() == v1::job::Status::Running && it.steps.is_empty()
-                }) {
-                    job.state += "; no step is known to have begun";
-                } else if row.is_some_and(summary::is_allowed) {
-                    job.state += " (allowed by `continue-on-error`)";
-                }
+                job.state += &row.map_or_else(String::new, |row| doing(row, now_ms()));
                 let result = match row.filter(|row| row.cacheable_executed > 0) {
                     Some(job) => reach.result(&run, job).await.unwrap_or_default(),
                     None => Default::default(),
@@ -83,6 +78,27 @@ pub(crate) async fn jobs(
         )),
         _ => failure("explain the run", status),
     })
+}
+
+/// What its row adds to the farm's words of a job. Steps are timed by their agent's clock.
+fn doing(row: &v1::Job, now_ms: u64) -> String {
+    if let Some(step) = under_way(row) {
+        let why = waits(step).map_or_else(String::new, |why| format!(" ({why})"));
+        let since = duration(now_ms.saturating_sub(step.started_ms));
+        return format!(": {}{why}, for {since}", called(step.index, &step.name));
+    }
+    if row.status() != v1::job::Status::Running {
+        let allowed = summary::is_allowed(row).then_some(" (allowed by `continue-on-error`)");
+        return allowed.unwrap_or_default().to_owned();
+    }
+    match row.steps.iter().map(|step| now_ms.saturating_sub(step.finished_ms)).min() {
+        None => "; no step is known to have begun".to_owned(),
+        Some(..BETWEEN_STEPS_MS_MAX) => String::new(),
+        Some(ms) => format!(
+            "; no step has run for {}: if its result waits for the object store, `stead status` says why",
+            duration(ms)
+        ),
+    }
 }
 
 fn lines(job: &v1::JobExplanation, again: &[String]) -> String {
@@ -171,6 +187,26 @@ fn json(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_job_that_runs_is_told_with_what_it_is_at_and_since_when() {
+        use v1::step_progress::Status::{Done, Running};
+        let step = |status: v1::step_progress::Status, ms| v1::StepProgress {
+            name: "Build".into(),
+            status: status.into(),
+            started_ms: ms,
+            finished_ms: if status == Done { ms } else { 0 },
+            ..Default::default()
+        };
+        let told = |steps| {
+            let status = v1::job::Status::Running.into();
+            doing(&v1::Job { status, steps, ..Default::default() }, 60_000)
+        };
+        assert_eq!(told(vec![]), "; no step is known to have begun");
+        assert_eq!(told(vec![step(Running, 55_000)]), ": step 1 Build, for 5.0s");
+        assert_eq!(told(vec![step(Done, 0), step(Done, 59_000)]), "");
+        assert!(told(vec![step(Done, 30_000)]).starts_with("; no step has run for 30.0s: "));
+    }
 
     #[test]
     fn a_job_is_told_with_its_earlier_attempts() {

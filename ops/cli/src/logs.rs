@@ -104,7 +104,11 @@ async fn print_run(
                 "note: {what}: no step has run; `stead explain{arguments} {id}` says why\n"
             ));
         } else if !may_grow && !out::has_answered() && !lost.get() {
-            out::tell("note: the log is empty\n");
+            // A new leader has only what was sent to it: the rest comes with the result.
+            out::tell(match new.iter().all(|job| job.status() == v1::job::Status::Done) {
+                true => "note: the log is empty\n",
+                false => "note: nothing of the log is here yet; `--follow` waits for it\n",
+            });
         }
         if !may_grow || (named.is_some() && !new.is_empty()) {
             return Ok(());

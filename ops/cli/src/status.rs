@@ -309,7 +309,7 @@ fn problems(
     if !group.collector_error.is_empty() && group.object_store_error.is_empty() {
         let why = clean(&group.collector_error);
         found.push(format!(
-            "the object store was not collected, and grows: {why}; `stead cache gc --delete` tries again"
+            "the object store grows, for its last collection failed (at that time: {why}); `stead cache gc --delete` tries again"
         ));
     }
     found.extend(pools.into_iter().flat_map(pools::problems));

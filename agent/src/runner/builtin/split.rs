@@ -123,7 +123,7 @@ async fn standing(
     (items, total): (&[String], usize),
     output: &mut StepOutput,
 ) -> anyhow::Result<Vec<usize>> {
-    let blobs = host.blobs.keeping();
+    let blobs = host.blobs.keeping().insisting();
     let store = blobs.local().cloned().context("no local store")?;
     let list = digest_of(DigestFunction::Blake3, items.join("\n").as_bytes()).hash_hex();
     let (pins, name) = (

@@ -105,9 +105,15 @@ async fn one_batch_finds_out_that_a_holder_is_silent_while_the_others_go_on() {
 
 #[tokio::test(start_paused = true)]
 async fn an_election_is_waited_for_and_an_operator_only_by_who_insists() {
-    let mut read_only = Status::unavailable("the origin cannot write");
-    read_only.metadata_mut().insert(crate::failure::OUT_OF_ORDER, 1.into());
-    for (said, waits) in [(Status::unavailable("no leader"), true), (read_only, false)] {
+    let lasting =
+        [Status::unavailable("it cannot write"), Status::resource_exhausted("it is full")];
+    let [read_only, full] = lasting.map(|mut it| {
+        it.metadata_mut().insert(crate::failure::OUT_OF_ORDER, 1.into());
+        it
+    });
+    for (said, waits) in
+        [(Status::unavailable("no leader"), true), (read_only, false), (full, false)]
+    {
         let refuses = tower::service_fn(move |_| std::future::ready(Ok(said.clone().into_http())));
         let (remote, began) = (RemoteBlobs::new(refuses, String::new()).patient(), Instant::now());
         crate::Blobs::Remote(remote.clone()).put("a layer".into()).await.unwrap_err();
