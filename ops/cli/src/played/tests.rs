@@ -1,0 +1,143 @@
+use super::*;
+
+#[test]
+fn a_commit_is_told_alike_by_its_branch_and_by_its_name_whatever_the_settings() {
+    let dir = repository();
+    let dir = dir.path();
+    let signature = "\ngpgsig -----BEGIN SSH SIGNATURE-----\n -----END SSH SIGNATURE-----\n\n";
+    let signed = git(dir, &["cat-file", "commit", "HEAD"]).unwrap().replacen("\n\n", signature, 1);
+    std::fs::write(dir.join("signed"), signed).unwrap();
+    let id = git(dir, &["hash-object", "-w", "-t", "commit", "signed"]).unwrap();
+    gits(dir, &format!("update-ref HEAD {}", id.trim()));
+    gits(dir, "config log.showSignature true; config i18n.logOutputEncoding latin1");
+    let head = Known::of(dir, "").head.unwrap();
+    assert_eq!([&head["id"], &head["message"]], [id.trim(), "café\n\nmore"]);
+    assert_eq!(Known::of(dir, "HEAD").head, Some(head));
+}
+
+#[test]
+fn the_default_branch_and_a_tag_that_is_checked_out_are_found() {
+    let dir = repository();
+    for (commands, default, want) in [
+        ("branch main/fix; tag -am v v1", "master", None),
+        ("branch -m topic; update-ref refs/remotes/origin/main HEAD", "main", None),
+        ("checkout v1", "main", Some("refs/tags/v1")),
+        ("commit --allow-empty -m two", "main", None),
+    ] {
+        gits(dir.path(), commands);
+        assert_eq!(Known::of(dir.path(), "").default_branch.unwrap(), default, "{commands}");
+        assert_eq!(tag(dir.path(), "").as_deref(), want, "{commands}");
+    }
+}
+
+#[test]
+fn a_push_begins_where_origin_is_and_a_pull_request_at_the_default_branch() {
+    let dir = repository();
+    let id = || git(dir.path(), &["rev-parse", "HEAD"]).unwrap().trim().to_owned();
+    let played = |name: &str, r#ref: &str| {
+        let (event_name, r#ref) = (name.to_owned(), r#ref.to_owned());
+        payload(
+            &v1::SubmitRequest { event_name, r#ref, ..Default::default() },
+            Known::of(dir.path(), ""),
+        )
+    };
+    let before = |r#ref| played("push", r#ref)["before"].clone();
+    let base = id();
+    gits(
+        dir.path(),
+        "update-ref refs/remotes/origin/master HEAD; commit --allow-empty -m unpushed",
+    );
+    gits(
+        dir.path(),
+        "checkout -b a; commit --allow-empty -m two; update-ref refs/remotes/origin/a HEAD",
+    );
+    assert_eq!(before("refs/heads/a"), SHA_NONE, "nobody knows where it was before");
+    let pushed = id();
+    gits(dir.path(), "commit --allow-empty -m three");
+    assert_eq!([before("refs/heads/a"), before("refs/tags/v1")], [&pushed, SHA_NONE]);
+    assert_eq!(played("pull_request", "")["pull_request"]["base"]["sha"], base);
+    let is_in_base = |commit: &str| Known::of(dir.path(), "").is_in_base(dir.path(), commit);
+    assert!(is_in_base(&base) && !is_in_base(&pushed));
+    gits(dir.path(), "commit --allow-empty -m four");
+    let messages = |r#ref| {
+        let commits = played("push", r#ref)["commits"].as_array().unwrap().clone();
+        Value::from_iter(commits.iter().map(|it| it["message"].clone()))
+    };
+    assert_eq!(messages("refs/heads/a"), json!(["three", "four"]));
+    assert_eq!(messages("refs/tags/v1"), json!(["four"]));
+    gits(dir.path(), "reset --hard HEAD~3");
+    assert_eq!(before("refs/heads/a"), SHA_NONE, "origin is ahead");
+}
+
+#[test]
+fn a_push_and_a_release_name_their_ref() {
+    assert_eq!(ref_of("push", br#"{"ref":"refs/tags/v1"}"#).unwrap(), "refs/tags/v1");
+    assert_eq!(ref_of("release", br#"{"release":{"tag_name":"v"}}"#).unwrap(), "refs/tags/v");
+}
+
+#[test]
+fn a_queue_and_a_new_tag_name_their_ref_and_filters_look_at_the_payloads_branch() {
+    let queue = r#"{"merge_group":{"head_ref":"refs/heads/q","base_ref":"refs/heads/main"}}"#;
+    assert_eq!(ref_of("merge_group", queue.as_bytes()).unwrap(), "refs/heads/q");
+    assert_eq!(ref_of("create", br#"{"ref":"v","ref_type":"tag"}"#).unwrap(), "refs/tags/v");
+    let text =
+        "on: {merge_group: {branches: [main]}, workflow_run: {workflows: [a], branches: [main]}}
+jobs: {a: {runs-on: x, steps: []}}";
+    let parsed =
+        steading_pipeline::parse_with("ci.yml", text.as_bytes(), None, &Default::default());
+    let on = parsed.unwrap().pipeline.on;
+    for (name, payload, here, starts) in [
+        ("merge_group", queue, "topic", true),
+        ("workflow_run", r#"{"workflow_run":{"head_branch":"main"}}"#, "topic", true),
+        ("workflow_run", r#"{"workflow_run":{"head_branch":"topic"}}"#, "main", false),
+    ] {
+        let request = v1::SubmitRequest {
+            event_name: name.to_owned(),
+            event_payload: payload.into(),
+            r#ref: format!("refs/heads/{here}"),
+            ..Default::default()
+        };
+        assert_eq!(not_started(&request, true, &on, &[]).is_none(), starts, "{payload}");
+    }
+}
+
+#[test]
+fn a_pull_request_is_built_as_it_would_be_merged() {
+    let of = |name: &str, payload: Value| ref_of(name, payload.to_string().as_bytes());
+    let request = json!({"number": 7, "pull_request": {"base": {"ref": "next"}}});
+    assert_eq!(of("pull_request", request.clone()).unwrap(), "refs/pull/7/merge");
+    assert_eq!(of("pull_request_target", request).unwrap(), "refs/heads/next");
+    assert_eq!(of("pull_request", json!({})), None);
+    assert_eq!(of("push", json!({"number": 7})), None);
+}
+
+#[test]
+fn a_payload_has_githubs_shape() {
+    let request = v1::SubmitRequest {
+        event_name: "push".to_owned(),
+        repository: "acme/anvil".to_owned(),
+        r#ref: "refs/heads/main".to_owned(),
+        sha: "abc".to_owned(),
+        ..Default::default()
+    };
+    let payload = payload(&request, Known::default());
+    assert_eq!(payload["ref"], "refs/heads/main");
+    assert_eq!(payload["head_commit"]["id"], "abc");
+    assert_eq!(payload["repository"]["owner"]["login"], "acme");
+}
+
+/// Runs these commands of git, which `; ` separates.
+pub fn gits(folder: &Path, commands: &str) {
+    for command in commands.split("; ") {
+        let words = format!("-c user.name=a -c user.email=a@b {command}");
+        git(folder, &words.split(' ').collect::<Vec<_>>()).expect(command);
+    }
+}
+
+/// A repository with one commit on `master`.
+pub fn repository() -> tempfile::TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::create_dir(dir.path().join(".git")).unwrap();
+    gits(dir.path(), "init -b master; commit --allow-empty -m café -m more");
+    dir
+}
