@@ -249,10 +249,13 @@ impl Disk {
             });
             let (now, free) = looked.await.context("look at the disk")?;
             if is_gone(&self.dir).await {
+                let cure = match replica.membership().is_single(replica.id()) {
+                    true => "else the next start begins anew",
+                    false => "or start the coordinator with an empty one, which joins the others",
+                };
+                let dir = self.dir.display();
                 anyhow::bail!(
-                    "the data folder `{}` was removed while the coordinator ran: bring it back, or start the \
-                     coordinator with an empty one, which joins the others",
-                    self.dir.display()
+                    "the data folder `{dir}` was removed while it was in use: bring it back, {cure}"
                 );
             }
             if now != room {

@@ -201,7 +201,7 @@ fn why_leaderless(standing: &Standing, voters: usize, known: Timestamp) -> Strin
                          `lost-quorum`; if they run, or have new addresses, `no-leader`"
             .to_owned(),
     };
-    format!("this replica hears of none that leads, {last}{why}")
+    format!("this coordinator hears of none that leads, {last}{why}")
 }
 
 impl Term {

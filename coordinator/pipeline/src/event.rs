@@ -28,6 +28,8 @@ pub enum NoMatch {
     Activity(String),
     #[error("its filter of branches leaves out `{0}`")]
     Branch(String),
+    #[error("only a tag starts it by a push, and `{0}` is a branch")]
+    NoTag(String),
     #[error("its filter of tags leaves out `{0}`")]
     Tag(String),
     #[error("its filter of paths leaves out all that changed")]
@@ -91,9 +93,14 @@ impl Filters<'_> {
             return if good { Ok(true) } else { Err(NoMatch::Tag(tag.to_owned())) };
         }
         let branch = event.git_ref.strip_prefix("refs/heads/").unwrap_or(event.git_ref);
-        let good = branch.is_empty()
-            || if branches.is_silent() { tags.is_silent() } else { branches.takes(branch) };
-        if good { Ok(false) } else { Err(NoMatch::Branch(branch.to_owned())) }
+        match branch {
+            "" => Ok(false),
+            _ if branches.is_silent() && !tags.is_silent() => {
+                Err(NoMatch::NoTag(branch.to_owned()))
+            }
+            _ if branches.takes(branch) => Ok(false),
+            _ => Err(NoMatch::Branch(branch.to_owned())),
+        }
     }
 
     fn paths(&self, event: &Event<'_>) -> Result<(), NoMatch> {
@@ -157,10 +164,10 @@ mod tests {
         for (on, wanted) in [
             ("push", "main:yes x/y:yes v1:yes"),
             ("push: {branches: [main]}", "main:yes x/y:branch v1:tag"),
-            ("push: {tags: [v*]}", "main:branch x/y:branch v1:yes"),
+            ("push: {tags: [v*]}", "main:no-tag x/y:no-tag v1:yes"),
             ("push: {branches: [main], tags: [w*]}", "main:yes x/y:branch v1:tag"),
             ("push: {branches-ignore: [x/**]}", "main:yes x/y:branch v1:tag"),
-            ("push: {tags-ignore: [w*]}", "main:branch x/y:branch v1:yes"),
+            ("push: {tags-ignore: [w*]}", "main:no-tag x/y:no-tag v1:yes"),
             ("push: {branches: ['**', '!x/**']}", "main:yes x/y:branch"),
             ("push: {branches: ['**', '!x/**', x/y]}", "main:yes x/y:yes x/z:branch"),
             ("push: {branches: ['!x/**', '**']}", "main:yes x/y:yes"),
@@ -235,6 +242,7 @@ mod tests {
             Err(NoMatch::Event(_)) => "event",
             Err(NoMatch::Activity(_)) => "activity",
             Err(NoMatch::Branch(_)) => "branch",
+            Err(NoMatch::NoTag(_)) => "no-tag",
             Err(NoMatch::Tag(_)) => "tag",
             Err(NoMatch::Paths) => "paths",
             Err(NoMatch::Workflow(_)) => "workflow",

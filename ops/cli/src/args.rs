@@ -87,11 +87,11 @@ impl Submission {
 pub struct Run {
     #[command(flatten)]
     pub submission: Submission,
-    /// The event that the run plays [default: push, unless only people or workflows start it]; with this or `--changed`, the pipeline runs
-    /// only if its `on:` says so
+    /// The event that the run plays [default: push, or else one of its `on:`]; it chooses among pipelines, and with
+    /// this or `--changed` one runs only if its `on:` says so
     #[arg(long, value_name = "NAME")]
     pub event: Option<String>,
-    /// A path that changed, for the filters of `on:`
+    /// A path that changed, or several on a line each, for the filters of `on:`
     #[arg(long, value_name = "PATH")]
     pub changed: Vec<String>,
     /// A file with the event's payload, a JSON object

@@ -10,7 +10,7 @@ use steading_proto::tls;
 use tonic::{Code, Status};
 
 use crate::exit::Failure;
-use crate::text::clean;
+use crate::text::{clean, duration};
 
 /// How long a coordinator may be away before a client that has a run there gives up.
 /// Jobs stay frozen as long (`FROZEN_MS_MAX`), so giving up earlier would lose a run
@@ -174,7 +174,8 @@ impl Backoff {
         let goes_on = self.wait(bound).await;
         let failing = self.failing_since.map_or(Duration::ZERO, |since| since.elapsed());
         if goes_on && failing >= SILENT_MAX && !WAS_SAID.swap(true, Ordering::Relaxed) {
-            eprintln!("still trying: {}", clean(status.message()));
+            let most = duration(bound.as_millis() as u64);
+            eprintln!("still trying: {} (for {most} at most)", clean(status.message()));
         }
         goes_on
     }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use steading_model::limits::PIPELINE_BYTES_MAX;
 use steading_pipeline::import::OVERLAY_FILE;
 use steading_pipeline::{
-    Called, Diagnostic, LOCK_FILE, Pipeline, check_overlay, did_you_mean, parse_here,
+    Called, Diagnostic, LOCK_FILE, Pipeline, check_overlay, did_you_mean, is_event, parse_here,
 };
 
 /// Where pipelines are looked for, in this order: the first folder that has any decides.
@@ -212,14 +212,21 @@ pub fn holds_pipelines(folder: &Path) -> bool {
 
 /// The pipelines that a name may mean here, but for those with errors.
 pub fn parsed(here: &Path) -> impl Iterator<Item = (Found, Pipeline)> {
-    let parsed = |file: PathBuf| {
-        let found = pipeline(Some(&file), None, here).ok()?;
-        let text = read(&file).ok()?;
-        let called = called(&found, &text, &|_| None).ok()?;
-        let pipeline = parse_here(&found.name, &text, None, &called).ok()?.pipeline;
-        Some((found, pipeline))
-    };
-    around(here).filter_map(parsed)
+    around(here).filter_map(|file| parse(&file, here))
+}
+
+/// The first of those with errors that seems to have this job.
+pub fn broken_with(job: &str, here: &Path) -> Option<PathBuf> {
+    let has = |text: Vec<u8>| String::from_utf8_lossy(&text).contains(&format!("{job}:"));
+    around(here).find(|file| read(file).is_ok_and(has) && parse(file, here).is_none())
+}
+
+fn parse(file: &Path, here: &Path) -> Option<(Found, Pipeline)> {
+    let found = pipeline(Some(file), None, here).ok()?;
+    let text = read(file).ok()?;
+    let called = called(&found, &text, &|_| None).ok()?;
+    let pipeline = parse_here(&found.name, &text, None, &called).ok()?.pipeline;
+    Some((found, pipeline))
 }
 
 /// The folder of `git`'s repository that holds the path.
@@ -248,6 +255,7 @@ fn misspelt(name: &Path, here: &Path) -> Option<FindError> {
     let is_job = is_word && parsed(here).any(|(_, it)| it.jobs.iter().any(|job| job.key == word));
     let hint = match is_job {
         true => format!("it is a job: `stead run --job {word}` runs that alone"),
+        false if is_event(word) => format!("it is an event: `stead run --event {word}` plays it"),
         false => did_you_mean(name.with_extension("").to_str()?, &stems).or_else(all)?,
     };
     Some(FindError::Misspelt { name: name.display().to_string(), hint })
@@ -269,8 +277,8 @@ fn search_upwards(here: &Path) -> Result<PathBuf, FindError> {
 }
 
 fn one_of(folder: &Path) -> Result<Option<PathBuf>, FindError> {
-    // It may be one of these itself.
-    let itself = holds_pipelines(folder).then_some("");
+    // It may be one of these itself, or Forgejo's.
+    let itself = (holds_pipelines(folder) || folder.ends_with("workflows")).then_some("");
     for pipelines in itself.into_iter().chain(FOLDERS) {
         let files = yaml_files(&folder.join(pipelines))?;
         if let [file] = files.as_slice() {

@@ -274,13 +274,16 @@ impl Farm {
         }
     }
 
-    /// Resolves when the agent has ended by itself, which it should not.
-    pub async fn agent_ended(&mut self) -> anyhow::Error {
-        match self.agent.join_next().await {
-            None => std::future::pending().await,
-            Some(Ok(Ok(()))) => anyhow::anyhow!("the agent ended by itself"),
-            Some(Ok(Err(error))) => error.context("the agent failed"),
-            Some(Err(error)) => anyhow::Error::from(error).context("the agent failed"),
+    /// Resolves when the agent or the coordinator has ended by itself, which neither should. Why the latter has,
+    /// [`Farm::stop`] says.
+    pub async fn broken(&mut self) -> anyhow::Error {
+        tokio::select! {
+            () = self.coordinator.failed() => anyhow::anyhow!("the run cannot go on"),
+            Some(ended) = self.agent.join_next() => match ended {
+                Ok(Ok(())) => anyhow::anyhow!("the agent ended by itself"),
+                Ok(Err(error)) => error.context("the agent failed"),
+                Err(error) => anyhow::Error::from(error).context("the agent failed"),
+            },
         }
     }
 

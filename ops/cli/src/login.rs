@@ -89,9 +89,11 @@ pub(crate) async fn run(args: args::Login) -> Result<(), Failure> {
     })?;
     let id = joined.identity.current().certified.id.to_string();
     let mut others = addresses(&Coordinators::new(named, Some(joined.identity)), true).await;
+    // One may be named otherwise than it calls itself.
+    let known = if others.is_empty() { endpoints.len() } else { others.len() };
+    let known = count(known as u64, "coordinator");
     others.retain(|other| !endpoints.contains(other));
     endpoints.extend(others);
-    let known = count(endpoints.len() as u64, "coordinator");
     let context = Context { coordinators: endpoints, identity: Some(beside(&path, &identity)) };
     context::store(&path, &context).map_err(Failure::of_named)?;
     crate::door::tokens(&path, Some(&args.token))?;

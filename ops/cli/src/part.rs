@@ -1,4 +1,4 @@
-//! `--job`: which pipeline is meant.
+//! `--job` and `--event`: which pipeline is meant.
 
 use std::path::PathBuf;
 
@@ -6,14 +6,14 @@ use steading_pipeline::{Pipeline, did_you_mean};
 
 use crate::exit::Failure;
 use crate::find;
+use crate::played::Event;
 use crate::text::clean;
 
 /// The pipeline that has these jobs and runs on that event, where that is not the usual one, and no other has them.
-pub(crate) fn pipeline_with(
-    jobs: &[String],
-    event: Option<&str>,
-) -> Result<Option<PathBuf>, Failure> {
-    if jobs.is_empty() {
+/// What is submitted is not chosen by its event alone: a CI system passes on whichever it has.
+pub(crate) fn pipeline_with(jobs: &[String], event: &Event) -> Result<Option<PathBuf>, Failure> {
+    let (is_played, event) = (event.is_played, event.name.as_deref());
+    if jobs.is_empty() && !(is_played && event.is_some()) {
         return Ok(None);
     }
     let here = std::env::current_dir()?;
@@ -25,20 +25,28 @@ pub(crate) fn pipeline_with(
     let have = Vec::from_iter(have.into_iter().map(|(found, _)| found));
     // One with errors may have them, too, and they are to be told.
     let may_have = |usual| lack.iter().all(|(found, _)| *found != usual);
-    let are_apart = jobs.iter().all(|key| lack.iter().any(|(_, it)| has(it, key)))
+    let are_apart = !jobs.is_empty()
+        && jobs.iter().all(|key| lack.iter().any(|(_, it)| has(it, key)))
         && !lack.iter().any(|(_, it)| jobs.iter().all(|key| has(it, key)));
+    // Its errors are what somebody who is at work on it wants to hear.
+    let is_unknown = |key: &&String| !lack.iter().any(|(_, it)| has(it, key));
+    let unknown = jobs.iter().find(is_unknown).filter(|_| have.is_empty());
+    let broken = unknown.and_then(|key| find::broken_with(key, &here));
     match &have[..] {
         _ if find::pipeline(None, None, &here).is_ok_and(may_have) => Ok(None),
+        [] if broken.is_some() => Ok(broken),
         [] if are_apart => Err(Failure::usage(
             "these jobs are of different pipelines\n  hint: a run is of one pipeline, so make one for each",
         )),
-        // Else it would be asked which pipeline is meant, and none is.
-        [] if find::pipeline(None, None, &here).is_err() && !lack.is_empty() => {
-            let Some(key) = jobs.iter().find(|key| !lack.iter().any(|(_, it)| has(it, key))) else {
-                return Ok(None);
-            };
+        // Else it would be asked which pipeline is meant, and none is; or only one would be looked through.
+        [] if lack.len() > 1 || find::pipeline(None, None, &here).is_err() && !lack.is_empty() => {
+            let Some(key) = unknown else { return Ok(None) };
             let all = lack.iter().flat_map(|(_, it)| it.jobs.iter().map(|job| &job.key));
             let hint = did_you_mean(key, &Vec::from_iter(all));
+            // The usual one lists its own.
+            if hint.is_none() && find::pipeline(None, None, &here).is_ok() {
+                return Ok(None);
+            }
             let hint = hint
                 .as_deref()
                 .unwrap_or("say its id, not its name; `stead lint` tells of files with errors");
@@ -51,7 +59,8 @@ pub(crate) fn pipeline_with(
         [] => Ok(None),
         [one] => Ok(Some(one.file.clone())),
         _ => Err(Failure::usage(format!(
-            "several pipelines have that job: {}\n  hint: name one of them",
+            "several pipelines {}: {}\n  hint: name one of them",
+            if jobs.is_empty() { "run on that event" } else { "have that job" },
             names(&have)
         ))),
     }

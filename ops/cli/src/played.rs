@@ -11,7 +11,7 @@ use steading_pipeline::event::{self, NoMatch};
 use steading_proto::v1;
 
 use crate::exit::Failure;
-use crate::{args, find};
+use crate::{args, find, out};
 
 /// How GitHub spells the commit before the first one.
 const SHA_NONE: &str = "0000000000000000000000000000000000000000";
@@ -39,12 +39,24 @@ const REF: &str = "--format=%(refname)%00%(symref)%00%(objectname)%00%(tree)%00\
     %(committeremail:trim)%00%(contents)%00";
 const REF_FIELDS: usize = 10;
 
+/// Of a pull request that is played. No forge has one of that number, so that no action writes to somebody's.
+const PULL_REQUEST_REF: &str = "refs/pull/0/merge";
+
+const DISPATCH: &str = "workflow_dispatch";
+const CALL: &str = "workflow_call";
+
+/// Events whose payload is made up, as far as workflows look at it; the likeliest to be meant first.
+const MADE_UP: [&str; 7] =
+    ["push", "pull_request", DISPATCH, "schedule", "release", "pull_request_target", CALL];
+
 /// Which event a run is told that it comes from.
 #[derive(Clone, Debug, Default)]
 pub struct Event {
     pub name: Option<String>,
     /// A file with a JSON object.
     pub payload: Option<PathBuf>,
+    /// Nothing has happened: `stead run` plays it. Of a submission the CI system knows what has.
+    pub is_played: bool,
 }
 
 pub fn event_name(
@@ -52,14 +64,19 @@ pub fn event_name(
     args: &args::Submission,
     on: &[Trigger],
 ) -> Result<String, Failure> {
-    const DISPATCH: &str = "workflow_dispatch";
-    const CALL: &str = "workflow_call";
     let has = |name: &str| on.iter().any(|it| it.event == name);
     // Such a one counts on its inputs: under a push `dry-run` would be off, whatever its default.
     let is_by_hand = on.iter().all(|it| [DISPATCH, CALL].contains(&&*it.event));
     let default = match is_by_hand || !args.inputs.is_empty() {
         true if has(CALL) && !has(DISPATCH) => CALL,
         true => DISPATCH,
+        // As a push it would lack what its steps look at, and checks of that would pass.
+        false if event.is_played && payload.is_empty() && event.name.is_none() && !has("push") => {
+            let mut listed = MADE_UP.into_iter().chain(on.iter().map(|it| &*it.event));
+            let name = listed.find(|it| has(it)).unwrap_or("push");
+            out::tell(format!("note: it does not run on `push`, so `{name}` is played\n"));
+            name
+        }
         false => "push",
     };
     let name = event.name.as_deref().unwrap_or(default);
@@ -90,11 +107,15 @@ pub struct Known {
     default_branch: Option<String>,
     /// The one that is checked out, in a repository without remotes: what was fetched of another says nothing.
     branch: Option<String>,
+    /// The one that is checked out, in any repository.
+    checked_out: Option<String>,
     /// The commit that is built.
     head: Option<Value>,
     /// The default branch, if that is at this commit.
     at_default: Option<String>,
-    /// The commit of the default branch, at `origin` if that is known.
+    /// The branch that a pull request goes to, if that is not the default one.
+    target: Option<String>,
+    /// The commit of that or the default branch, at `origin` if that is known.
     base: Option<String>,
     /// The branch that is checked out, and the earlier commit of it that `origin` has.
     pushed: Option<(String, String)>,
@@ -158,9 +179,45 @@ impl Known {
             remote.filter(|it| !is_at(it)).and_then(|it| commit_at(&it)).filter(is_earlier);
         let commits = pushed.as_ref().map(|it| commits_since(source, it)).unwrap_or_default();
         let pushed = branch.map(str::to_owned).zip(pushed);
-        let branch = branch.filter(|_| default_branch.is_none() && !has_remotes(source));
-        let branch = branch.map(|it| it.trim_start_matches("refs/heads/").to_owned());
-        Self { default_branch, branch, head, at_default, base, pushed, commits }
+        let checked_out = branch.map(|it| it.trim_start_matches("refs/heads/").to_owned());
+        let branch =
+            checked_out.clone().filter(|_| default_branch.is_none() && !has_remotes(source));
+        let target = None;
+        Self {
+            default_branch,
+            branch,
+            checked_out,
+            head,
+            at_default,
+            target,
+            base,
+            pushed,
+            commits,
+        }
+    }
+
+    /// Where the filters of a pull request leave out the default branch, it goes to the first one that they take
+    /// and name outright.
+    pub fn aim(&mut self, source: &Path, name: &str, on: &[Trigger]) {
+        let takes = |git_ref: &str| {
+            event::matches(&event::Event { name, git_ref, ..Default::default() }, on).is_ok()
+        };
+        if takes(&self.default_name()) {
+            return;
+        }
+        let named = on.iter().filter(|it| it.event == name).filter_map(|it| it.filter("branches"));
+        let is_name = |it: &&String| !it.contains(['*', '?', '+', '[', '!', '\\']);
+        let Some(target) = named.flatten().filter(is_name).find(|it| takes(it)) else { return };
+        self.base = ["refs/remotes/origin", "refs/heads"].iter().find_map(|folder| {
+            let said =
+                git(source, &["show-ref", "--hash", "--verify", &format!("{folder}/{target}")]);
+            Some(said?.trim_end().to_owned())
+        });
+        self.target = Some(target.clone());
+    }
+
+    fn default_name(&self) -> String {
+        self.default_branch.as_deref().or(self.branch.as_deref()).unwrap_or("main").to_owned()
     }
 
     /// Whether a pull request of this commit would change nothing.
@@ -206,9 +263,23 @@ fn commit_of(fields: &[&str]) -> Option<Value> {
     }))
 }
 
+/// The ref that an event without a payload has, where that is not the branch that is checked out: jobs deploy by that
+/// one. `commit`: as in [`Known::of`].
+pub fn own_ref(name: &str, source: &Path, commit: &str) -> Option<String> {
+    match name {
+        "pull_request" => Some(PULL_REQUEST_REF.to_owned()),
+        "release" => tag_at(source, commit),
+        _ => None,
+    }
+}
+
 /// `refs/tags/NAME` of the commit, where no branch is checked out. `commit`: as in [`Known::of`].
 pub fn tag(source: &Path, commit: &str) -> Option<String> {
     head(source).filter(|head| !head.starts_with("ref: "))?;
+    tag_at(source, commit)
+}
+
+fn tag_at(source: &Path, commit: &str) -> Option<String> {
     let commit = if commit.is_empty() { "HEAD" } else { commit };
     let name = git(source, &["describe", "--tags", "--exact-match", commit])?;
     Some(format!("refs/tags/{}", name.trim_end()))
@@ -240,8 +311,12 @@ pub fn git(folder: &Path, arguments: &[&str]) -> Option<String> {
 }
 
 /// The payload of an event that only the command line tells of.
-pub fn payload(request: &v1::SubmitRequest, known: Known) -> Value {
-    let default_branch = known.default_branch.or(known.branch).unwrap_or_else(|| "main".to_owned());
+pub fn payload(request: &v1::SubmitRequest, known: Known, on: &[Trigger]) -> Value {
+    let default_branch = known.default_name();
+    let detached = known.head.as_ref().map(|_| known.detached_ref());
+    let branch = (request.r#ref.strip_prefix("refs/heads/").or(known.checked_out.as_deref()))
+        .or_else(|| detached.as_ref()?.strip_prefix("refs/heads/"));
+    let tag = request.r#ref.strip_prefix("refs/tags/");
     let head = known.head.unwrap_or_else(|| json!({ "id": request.sha, "message": "" }));
     let (owner, name) = request.repository.split_once('/').unwrap_or(("", &request.repository));
     let mut payload = json!({
@@ -270,10 +345,15 @@ pub fn payload(request: &v1::SubmitRequest, known: Known) -> Value {
         "workflow_dispatch" => json!({ "ref": request.r#ref, "inputs": request.inputs }),
         // Nothing is said of whose it is, which would decide on its trust.
         "pull_request" | "pull_request_target" => json!({ "pull_request": {
-            "head": { "ref": request.r#ref.strip_prefix("refs/heads/").unwrap_or("main"), "sha": request.sha },
+            "head": { "ref": branch.unwrap_or("main"), "sha": request.sha },
             // Without one `git diff BASE...HEAD` would find no change, and checks of these would pass.
-            "base": { "ref": payload["repository"]["default_branch"], "sha": known.base.as_deref().unwrap_or(SHA_NONE) },
+            "base": { "ref": known.target.unwrap_or(default_branch), "sha": known.base.as_deref().unwrap_or(SHA_NONE) },
         } }),
+        "release" if tag.is_some() => json!({ "release": { "tag_name": tag } }),
+        "schedule" => {
+            let cron = on.iter().find_map(|it| it.filter("cron")?.first());
+            cron.map_or_else(|| json!({}), |cron| json!({ "schedule": cron }))
+        }
         _ => json!({}),
     };
     if let (Value::Object(payload), Value::Object(more)) = (&mut payload, more) {
@@ -282,28 +362,64 @@ pub fn payload(request: &v1::SubmitRequest, known: Known) -> Value {
     payload
 }
 
+/// What [`payload`] cannot make up, for a note.
+pub fn lack(request: &v1::SubmitRequest) -> Option<String> {
+    let name = &*request.event_name;
+    match name {
+        "release" if !request.r#ref.starts_with("refs/tags/") => {
+            Some("the release has no tag: say `--ref refs/tags/NAME`".to_owned())
+        }
+        _ if MADE_UP.contains(&name) || !steading_pipeline::is_event(name) => None,
+        _ => {
+            Some(format!("`github.event` says nothing of the `{name}`: that takes --event-payload"))
+        }
+    }
+}
+
 /// The ref that the event is about, if that is another one than what is checked out: a pull
 /// request is built as it would be merged.
 pub fn ref_of(event_name: &str, payload: &[u8]) -> Option<String> {
     let payload: Value = serde_json::from_slice(payload).ok()?;
     match event_name {
-        "push" => payload["ref"].as_str().filter(|it| it.starts_with("refs/")).map(str::to_owned),
+        "push" | DISPATCH => {
+            payload["ref"].as_str().filter(|it| it.starts_with("refs/")).map(str::to_owned)
+        }
         "release" => Some(format!("refs/tags/{}", payload["release"]["tag_name"].as_str()?)),
         "merge_group" => payload["merge_group"]["head_ref"].as_str().map(str::to_owned),
         "create" => {
             let kind = if payload["ref_type"].as_str()? == "tag" { "tags" } else { "heads" };
             Some(format!("refs/{kind}/{}", payload["ref"].as_str()?))
         }
-        "pull_request" | "pull_request_review" | "pull_request_review_comment" => {
+        "pull_request" | "pull_request_review" | "pull_request_review_comment"
+            if payload["action"] != "closed" || payload["pull_request"]["merged"] != true =>
+        {
             let number = payload.get("number").or_else(|| payload.pointer("/pull_request/number"));
             Some(format!("refs/pull/{}/merge", number?.as_u64()?))
         }
-        "pull_request_target" => {
+        "pull_request" | "pull_request_target" => {
             let base = payload.pointer("/pull_request/base/ref")?.as_str()?;
             Some(format!("refs/heads/{base}"))
         }
         _ => None,
     }
+}
+
+/// The paths of `--changed` as git has them, from the source's root. Each may have several lines, as `git diff
+/// --name-only` prints them; one that is only `here` is meant from there.
+pub fn changed(said: &[String], source: &Path, here: &Path) -> Vec<String> {
+    let paths = said.iter().flat_map(|it| it.trim_end_matches('\n').split('\n')).map(|line| {
+        let is_here =
+            line.starts_with("./") || line.starts_with("../") || !source.join(line).exists();
+        let from_here = here.join(line);
+        let path = if is_here && from_here.exists() { from_here } else { source.join(line) };
+        let folder = path.parent().and_then(|it| it.canonicalize().ok());
+        let path =
+            folder.zip(path.file_name()).map_or(path.clone(), |(folder, name)| folder.join(name));
+        let name = path.strip_prefix(source).map_or(line.into(), Path::to_string_lossy);
+        // Something in it has changed.
+        if path.is_dir() && !name.is_empty() { format!("{name}/") } else { name.into_owned() }
+    });
+    paths.collect()
 }
 
 /// Why the event would not start the pipeline, as the filters of its `on:` have it. `has_payload`:
@@ -323,12 +439,11 @@ pub fn not_started(
         name if name.starts_with("pull_request") => text("/pull_request/base/ref"),
         _ => &request.r#ref,
     };
-    let changed = Vec::from_iter(changed.iter().map(|it| it.trim_start_matches("./").to_owned()));
     let event = event::Event {
         name: &request.event_name,
         activity: text("/action"),
         git_ref,
-        changed: (!changed.is_empty()).then_some(&changed[..]),
+        changed: (!changed.is_empty()).then_some(changed),
         workflow: text("/workflow_run/name"),
     };
     event::matches(&event, triggers).err()

@@ -59,6 +59,17 @@ impl Reach {
         // A state that is named is meant, whatever farm the environment names.
         let named = coordinated.data_dir.is_none() || coordinated.farm.is_named();
         if let Some(farm) = named.then(|| context::find(&coordinated.farm)).transpose()?.flatten() {
+            let here = std::env::current_dir().unwrap_or_default();
+            let ran_last =
+                |it: &PathBuf| it.join("coordinator").is_dir() && last_submitted_to(it).is_none();
+            if !coordinated.farm.is_named()
+                && let Some(state) = state_above(&here).filter(ran_last)
+            {
+                let dir = quoted_path(state.strip_prefix(&here).unwrap_or(&state));
+                crate::out::tell(format!(
+                    "note: asks the farm that the environment names; for the last `stead run` say `--data-dir {dir}`\n"
+                ));
+            }
             return Ok(farm.into());
         }
         let naming = |dir: &Path| format!(" --data-dir {}", quoted_path(dir));

@@ -7,6 +7,7 @@ use steading_agent::cached::platform::{knows, memo_dir};
 use steading_agent::{ActionSource, RunAs};
 use steading_model::RunId;
 use steading_pipeline::Alone;
+use steading_pipeline::event::NoMatch;
 use steading_proto::v1;
 
 use crate::args;
@@ -36,6 +37,8 @@ const ABANDON_MAX: Duration = Duration::from_secs(1);
 /// which kept the part here, and not in the submission, is not read: all of its pipeline would run.
 const LAST_RUN: &str = "last-run.json";
 
+const SAY_A_TAG: &str = "  hint: say `--ref refs/tags/NAME`, or check a tag out";
+
 const FIRST_CACHED: &str =
     "the first cached step here reads this machine's tools, which may take a minute";
 
@@ -46,7 +49,8 @@ const FIRST_CACHED: &str =
 /// [`Failure`] for a bad pipeline, a state that is in use, or a fault of the farm.
 pub(crate) async fn run(args: args::Run) -> Result<Ended, Failure> {
     let started = Instant::now();
-    let event = Event { name: args.event.clone(), payload: args.event_payload.clone() };
+    let event =
+        Event { name: args.event.clone(), payload: args.event_payload.clone(), is_played: true };
     let mut sources = args.actions.sources.clone();
     sources.push(ActionSource::github());
     let prepared = submission::prepare(&args.submission, &event, &sources)?;
@@ -180,11 +184,24 @@ async fn on_farm(
     let (source, triggers) = (prepared.found.source.clone(), prepared.triggers.clone());
     let is_first = prepared.caches && !knows(&memo_dir(&farm.agent_dir()), Path::new("/usr"));
     let request = prepared.with_source(&tree);
+    let here = std::env::current_dir()?;
+    let changed = played::changed(&args.changed, &source, &here);
     let not_started =
-        |on: &[_]| played::not_started(&request, args.event_payload.is_some(), on, &args.changed);
-    if (args.event.is_some() || !args.changed.is_empty())
-        && let Some(why) = not_started(&triggers)
-    {
+        |on: &[_]| played::not_started(&request, args.event_payload.is_some(), on, &changed);
+    let others = || {
+        let is_other = |it: &find::Found| it.source == source && it.name != request.file;
+        let all = find::parsed(&here)
+            .filter(|(found, it)| is_other(found) && not_started(&it.on).is_none());
+        Some(names(&Vec::from_iter(all.map(|(found, _)| found)))).filter(|it| !it.is_empty())
+    };
+    let heeds_filters = args.event.is_some() || !changed.is_empty();
+    let why_not = not_started(&triggers);
+    let for_a_tag = matches!(why_not, Some(NoMatch::NoTag(_))).then_some(SAY_A_TAG);
+    if let Some((why, hint)) = why_not.as_ref().zip(for_a_tag).filter(|_| !heeds_filters) {
+        // Its steps take the branch's name for a version.
+        eprintln!("warning: it runs, though {}\n{hint}", clean(&why.to_string()));
+    }
+    if let Some(why) = why_not.filter(|_| heeds_filters) {
         if !steading_pipeline::is_event(&request.event_name) {
             let events = Vec::from_iter(triggers.iter().map(|it| &*it.event)).join("`, `");
             let said = &request.event_name;
@@ -193,12 +210,10 @@ async fn on_farm(
             )));
         }
         eprintln!("{} does not start: {}", clean(&request.file), clean(&why.to_string()));
-        let here = std::env::current_dir()?;
-        let others = find::parsed(&here)
-            .filter(|(found, it)| found.source == source && not_started(&it.on).is_none());
-        let others = Vec::from_iter(others.map(|(found, _)| found));
-        if !others.is_empty() {
-            eprintln!("  hint: it would start {}; name one to run it", names(&others));
+        if let Some(hint) = for_a_tag {
+            eprintln!("{hint}");
+        } else if let Some(others) = others() {
+            eprintln!("  hint: it would start {others}; name one to run it");
         }
         if args.submission.json {
             let conclusion = v1::Conclusion::Skipped.into();
@@ -206,6 +221,13 @@ async fn on_farm(
             crate::out::line(Summary::new(&none, std::iter::empty(), ms_since(started)).json())?;
         }
         return Ok((Ended::Success, false));
+    }
+    let is_all_meant = args.submission.pipeline.is_none() && args.submission.jobs.is_empty();
+    if heeds_filters
+        && is_all_meant
+        && let Some(others) = others()
+    {
+        eprintln!("note: it would also start {others}; name one to run it");
     }
     let id = submission::submit(&coordinators, &request, FIRST_ANSWER_MAX).await?;
     // Without it, `stead retry` says to run the pipeline again.
@@ -252,7 +274,7 @@ async fn to_its_end(
     let (coordinators, blobs) = (Coordinators::here(farm.channel()), farm.blobs());
     let mut over = tokio::select! {
         over = follow::follow(coordinators.clone(), blobs.clone(), id, options, screen, signals) => over?,
-        error = farm.agent_ended() => return Err(Failure::Farm(error)),
+        error = farm.broken() => return Err(Failure::Farm(error)),
     };
     match over.abandoned {
         true => screen.line("left at once; the next run here ends what this one left"),

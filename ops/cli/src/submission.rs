@@ -71,7 +71,7 @@ pub fn prepare(
     let secrets = pairs::secrets(&args.secrets, |name| std::env::var_os(name))?;
     let here = std::env::current_dir()?;
     let file = match &args.pipeline {
-        None => part::pipeline_with(&args.jobs, event.name.as_deref())?,
+        None => part::pipeline_with(&args.jobs, event)?,
         named => named.clone(),
     };
     let found = find::pipeline(file.as_deref(), args.source.as_deref(), &here)?;
@@ -149,6 +149,10 @@ pub fn prepare(
             "warning: `origin` is at {}, but actions of others take GITHUB_TOKEN to github.com\n",
             clean(host)
         ));
+    }
+    if event.is_played && event.payload.is_none() && request.r#ref.is_empty() {
+        let own = played::own_ref(&request.event_name, &found.source, &request.sha);
+        request.r#ref = own.unwrap_or_default();
     }
     name_ref(&mut request, &found.source);
     args.git_ref.iter().for_each(|said| tell_of_doubts(said, &found.source));
@@ -251,7 +255,7 @@ impl Prepared {
                 "warning: this checkout is sparse, so that jobs lack {files} of the commit; `git sparse-checkout disable` brings all\n"
             ));
         }
-        let known = self.known.join().unwrap_or_default();
+        let mut known = self.known.join().unwrap_or_default();
         if request.r#ref.is_empty() {
             request.r#ref = source.git_ref.clone().unwrap_or_else(|| REF_DEFAULT.to_owned());
             if source.git_ref.is_none() && source.head.is_some() {
@@ -270,14 +274,17 @@ impl Prepared {
             !source.head.as_ref().is_some_and(|it| it.eq_ignore_ascii_case(&request.sha));
         request.author = known.author();
         if request.event_payload.is_empty() {
-            if request.event_name.starts_with("pull_request")
-                && known.is_in_base(&self.found.source, &request.sha)
-            {
-                out::tell(
-                    "note: the default branch has this commit: checks of what a pull request has committed find nothing\n",
-                );
+            if request.event_name.starts_with("pull_request") {
+                known.aim(&self.found.source, &request.event_name, &self.triggers);
+                if known.is_in_base(&self.found.source, &request.sha) {
+                    out::tell(
+                        "note: the base branch has this commit: checks of what a pull request has committed find nothing\n",
+                    );
+                }
             }
-            request.event_payload = played::payload(&request, known).to_string().into();
+            played::lack(&request).iter().for_each(|lack| out::tell(format!("note: {lack}\n")));
+            request.event_payload =
+                played::payload(&request, known, &self.triggers).to_string().into();
         }
         request
     }
@@ -354,7 +361,9 @@ fn read_payload(path: &Path) -> Result<Vec<u8>, Failure> {
             limits::EVENT_BYTES_MAX
         )));
     }
-    json_object(&format!("the event `{shown}`"), &bytes).map(|_| bytes)
+    // As PowerShell writes it.
+    let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes);
+    json_object(&format!("the event `{shown}`"), bytes).map(|_| bytes.to_vec())
 }
 
 fn actor() -> String {
@@ -399,7 +408,8 @@ mod tests {
     #[test]
     fn an_event_that_is_no_object_is_bad_usage() {
         let dir = tempfile::tempdir().unwrap();
-        for (text, good) in [("{\"a\":1}", true), ("[]", false), ("{", false)] {
+        for (text, good) in [("{\"a\":1}", true), ("\u{feff}{}", true), ("[]", false), ("{", false)]
+        {
             let path = dir.path().join("event.json");
             std::fs::write(&path, text).unwrap();
             assert_eq!(read_payload(&path).is_ok(), good, "{text}");

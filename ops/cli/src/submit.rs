@@ -10,6 +10,7 @@ use nix::fcntl::{Flock, FlockArg};
 use steading_agent::ActionSource;
 use steading_cas::source::Source;
 use steading_cas::{Blobs, BlobsError, Store, StoreError, StoreOptions};
+use steading_pipeline::event::NoMatch;
 use steading_proto::v1;
 
 use crate::args;
@@ -52,7 +53,8 @@ const STORE_BYTES_MAX: u64 = 10 << 30;
 pub(crate) async fn run(args: args::Submit) -> Result<Ended, Failure> {
     let started = Instant::now();
     let farm = context::require(&args.farm)?;
-    let event = Event { name: args.event.clone(), payload: args.event_payload.clone() };
+    let event =
+        Event { name: args.event.clone(), payload: args.event_payload.clone(), is_played: false };
     let mut prepared = submission::prepare(&args.submission, &event, &[ActionSource::github()])?;
     prepared.take_actor_of_ci();
     let mut signals = Signals::catch()?;
@@ -64,8 +66,9 @@ pub(crate) async fn run(args: args::Submit) -> Result<Ended, Failure> {
         tree = upload(&mut prepared, coordinators, &args) => prepared.with_source(&tree?),
         () = signals.next() => return Ok(Ended::Interrupted),
     };
-    if args.event.is_some()
-        && let Some(why) = played::not_started(&request, event.payload.is_some(), &triggers, &[])
+    // Any branch may be tried; under another event, or without its tag, steps lack what they look at.
+    if let Some(why) = played::not_started(&request, event.payload.is_some(), &triggers, &[])
+        && (args.event.is_some() || matches!(why, NoMatch::Event(_) | NoMatch::NoTag(_)))
     {
         let (file, why) = (clean(&request.file), why.to_string());
         eprintln!("warning: {file} runs because it is submitted, though {}", clean(&why));

@@ -33,6 +33,7 @@ mod observed;
 mod own_actions;
 mod own_engine;
 mod part;
+mod played;
 mod procureflow;
 mod runs;
 mod semantics;

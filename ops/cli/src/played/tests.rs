@@ -39,6 +39,7 @@ fn a_push_begins_where_origin_is_and_a_pull_request_at_the_default_branch() {
         payload(
             &v1::SubmitRequest { event_name, r#ref, ..Default::default() },
             Known::of(dir.path(), ""),
+            &[],
         )
     };
     let before = |r#ref| played("push", r#ref)["before"].clone();
@@ -107,6 +108,10 @@ fn a_pull_request_is_built_as_it_would_be_merged() {
     let request = json!({"number": 7, "pull_request": {"base": {"ref": "next"}}});
     assert_eq!(of("pull_request", request.clone()).unwrap(), "refs/pull/7/merge");
     assert_eq!(of("pull_request_target", request).unwrap(), "refs/heads/next");
+    let closed = |merged: bool| json!({"action": "closed", "number": 7, "pull_request": {"merged": merged, "base": {"ref": "next"}}});
+    assert_eq!(of("pull_request", closed(true)).unwrap(), "refs/heads/next");
+    assert_eq!(of("pull_request", closed(false)).unwrap(), "refs/pull/7/merge");
+    assert_eq!(of("workflow_dispatch", json!({"ref": "refs/tags/v1"})).unwrap(), "refs/tags/v1");
     assert_eq!(of("pull_request", json!({})), None);
     assert_eq!(of("push", json!({"number": 7})), None);
 }
@@ -120,7 +125,7 @@ fn a_payload_has_githubs_shape() {
         sha: "abc".to_owned(),
         ..Default::default()
     };
-    let payload = payload(&request, Known::default());
+    let payload = payload(&request, Known::default(), &[]);
     assert_eq!(payload["ref"], "refs/heads/main");
     assert_eq!(payload["head_commit"]["id"], "abc");
     assert_eq!(payload["repository"]["owner"]["login"], "acme");

@@ -8,10 +8,27 @@ use clap::{Args as _, CommandFactory as _};
 use super::Cli;
 use crate::args::Host;
 
+/// What people know from `act`, and how it is said here.
+const OF_ACT: [(&[&str], &str); 7] = [
+    (&["-W", "--workflows"], "name the file or folder, as in `stead run ci.yml`"),
+    (&["-e", "--eventpath"], "it is `--event NAME --event-payload FILE`"),
+    (&["-s"], "it is `--secret NAME`"),
+    (&["-P", "--platform"], "it is `--labels ubuntu-latest=docker://IMAGE` of `stead run`"),
+    (&["-n", "--dryrun", "--dry-run"], "`stead lint` checks pipelines, and runs nothing"),
+    (&["--secret-file"], "export them (`set -a; . ./FILE`), and say `--secret NAME` for each"),
+    (&["--env-file", "--var-file", "--input-file"], "say each by `--env`, `--var` or `--input`"),
+];
+
 /// Says so where `stead submit` got an option of `stead run`: clap would suggest one that is spelt alike.
 /// And which words there are, to who guessed one.
 pub fn explained(mut error: clap::Error, verb: &OsStr) -> clap::Error {
+    // No file or run begins with a dash.
+    let tips = error.get(ContextKind::Suggested).map(ToString::to_string).unwrap_or_default();
+    if tips.contains("as a value, use '--") && verb != "search" {
+        error.remove(ContextKind::Suggested);
+    }
     if let Some(tip) = tip(&error, &verb.to_string_lossy()) {
+        error.remove(ContextKind::SuggestedArg);
         error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     }
     let said = error.get(ContextKind::InvalidArg).map(ToString::to_string).unwrap_or_default();
@@ -36,6 +53,18 @@ pub fn explained(mut error: clap::Error, verb: &OsStr) -> clap::Error {
 fn tip(error: &clap::Error, verb: &str) -> Option<String> {
     let word = error.get(ContextKind::InvalidSubcommand);
     let said = word.or(error.get(ContextKind::InvalidArg))?.to_string();
+    if let Some((_, tip)) = OF_ACT.iter().find(|(flags, _)| flags.contains(&&*said))
+        && ["run", "submit"].contains(&verb)
+    {
+        return Some((*tip).to_owned());
+    }
+    match (verb, &*said) {
+        ("run", "--wait") => return Some("leave it out: `stead run` always waits".to_owned()),
+        ("submit", "--changed") => {
+            return Some("what is submitted runs, whatever has changed".to_owned());
+        }
+        _ => (),
+    }
     let mut all = Cli::command();
     all.build();
     let (known, plural) = (all.find_subcommand(verb)?, format!("{}s", verb.trim_end_matches('s')));

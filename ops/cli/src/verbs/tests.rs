@@ -122,6 +122,9 @@ fn bad_usage_says_what_would_do() {
     for (verb, rest, want) in [
         ("submit", "--slots 2", "`--slots` is for `stead run`"),
         ("submit", "--jsno", "--json"),
+        ("run", "--secret-file .secrets", "`--secret NAME` for each"),
+        ("run", "--wait", "always waits"),
+        ("run", "-n", "`stead lint` checks"),
         ("agent", "list", "`stead agents` lists them"),
         ("explain", "2 --project web", "leave it out"),
         ("runs", "ls", "`stead runs` lists them"),
@@ -131,6 +134,8 @@ fn bad_usage_says_what_would_do() {
         let said = explained(parse(&format!("{verb} {rest}")).unwrap_err(), verb.as_ref());
         assert!(said.to_string().contains(want), "{said}");
     }
+    let tips = |verb: &str| explained(parse(&format!("{verb} -l")).unwrap_err(), verb.as_ref());
+    assert_eq!(["run", "search"].map(|it| tips(it).to_string().contains("'-- -l'")), [false, true]);
 }
 
 fn parse(line: &str) -> Result<Cli, clap::Error> {

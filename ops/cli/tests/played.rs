@@ -1,0 +1,106 @@
+//! The event that `stead run` plays where nobody has given it a payload.
+
+use std::process::Stdio;
+
+use crate::checkout::{commit, git, repository};
+use crate::support::{Place, Said, wait_for};
+
+#[test]
+fn a_workflow_that_no_push_starts_gets_an_event_of_its_own() {
+    let place = repository();
+    let by_hand = "workflow_dispatch: {inputs: {dry: {type: boolean, default: true}}}";
+    let nightly = "schedule: [cron: '1 2 * * *']";
+    for (on, want) in [
+        ("release: , pull_request: ".to_owned(), "pull_request refs/pull/0/merge"),
+        (format!("{nightly}, {by_hand}"), "workflow_dispatch refs/heads/main true"),
+        (nightly.to_owned(), "schedule refs/heads/main 1 2 * * *"),
+        ("release: ".to_owned(), "release refs/tags/v1.0 v1.0"),
+        (format!("push: , {by_hand}"), "push refs/heads/main"),
+    ] {
+        let of_event = "inputs.dry || github.event.schedule || github.event.release.tag_name";
+        let said = echoed(&place, &on, &["github.event_name", "github.ref", of_event], "");
+        assert_eq!(said.err.contains("is played"), !on.contains("push"), "{said}");
+        said.said(&format!("| [{want}"));
+    }
+    let said = echoed(&place, "push: {tags: ['v*']}", &[], "");
+    said.said("only a tag starts it by a push").said("say `--ref refs/tags/NAME`");
+    assert!(echoed(&place, "push: {tags: ['v*']}", &[], "--ref refs/tags/v1").err.is_empty());
+    echoed(&place, "issues: ", &[], "").said("says nothing of the `issues`");
+    place.write("b", "");
+    commit(&place, "two");
+    echoed(&place, "release: ", &[], "").said("the release has no tag");
+}
+
+#[test]
+fn a_pull_request_is_of_the_branch_that_is_checked_out_and_goes_where_its_filter_wants() {
+    let place = repository();
+    git(&place, &["checkout", "-q", "-b", "develop"]);
+    place.write("b", "");
+    commit(&place, "two");
+    let [main, develop] = ["main", "develop"].map(|it| git(&place, &["rev-parse", it]));
+    git(&place, &["checkout", "-q", "-b", "topic"]);
+    let told = ["github.head_ref", "github.base_ref", "github.event.pull_request.base.sha"];
+    for (filter, more, want) in [
+        ("", "", format!("topic main {main}")),
+        ("", "--ref refs/pull/7/merge", format!("topic main {main}")),
+        ("{branches: ['v*', develop]}", "", format!("topic develop {develop}")),
+        ("{branches: [develop, main]}", "", format!("topic main {main}")),
+    ] {
+        let said = echoed(&place, &format!("pull_request: {filter}"), &told, more);
+        said.said(&format!("| [{}]", want.trim_end()));
+    }
+    git(&place, &["checkout", "-q", "--detach"]);
+    echoed(&place, "pull_request: ", &told, "").said("| [detached main");
+}
+
+#[test]
+fn what_has_changed_may_be_said_from_here_by_its_folder_or_as_git_lists_it() {
+    let place = repository();
+    let file = place.write("src/a.c", "");
+    place.write("docs/a.md", "");
+    let job = "{runs-on: host, steps: [run: 'true']}";
+    place.write(
+        ".github/workflows/ci.yml",
+        format!("on: {{push: {{paths: ['src/**']}}}}\njobs: {{a: {job}}}"),
+    );
+    for (here, changed, starts) in [
+        ("", file.canonicalize().unwrap().to_str().unwrap(), true),
+        ("", "src", true),
+        ("", "docs/a.md\nsrc/gone.c\n", true),
+        ("", "docs/a.md\n", false),
+        ("", "", false),
+        ("src", "a.c", true),
+        ("src", "src/a.c", true),
+        ("src", "../docs/a.md", false),
+        ("src", "docs/gone.md", false),
+    ] {
+        let mut run = place.stead(&["run", "--changed", changed]);
+        let said = Said::of(run.current_dir(place.path().join(here)).output().unwrap()).ended(0);
+        assert_eq!(!said.err.contains("does not start"), starts, "{changed}: {said}");
+    }
+}
+
+#[test]
+fn a_run_ends_when_its_state_is_removed() {
+    let place = Place::empty();
+    let step = "echo it waits; sleep 600";
+    place.write(
+        "p.yml",
+        format!("on: push\njobs: {{a: {{runs-on: host, steps: [run: '{step}']}}}}"),
+    );
+    let mut run = place.stead(&["run", "p.yml", "-v"]);
+    let run = run.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    let [state, gone] = [".steading/state", "gone"].map(|it| place.path().join(it));
+    let said = wait_for(run, &["| it waits"], || std::fs::rename(state, gone).unwrap());
+    said.ended(3).said("was removed while it was in use");
+}
+
+/// Runs a workflow that prints these expressions within brackets.
+fn echoed(place: &Place, on: &str, expressions: &[&str], more: &str) -> Said {
+    let words = Vec::from_iter(expressions.iter().map(|it| format!("${{{{ {it} }}}}"))).join(" ");
+    let job = format!("runs-on: host\n    steps:\n      - run: echo '[{words}]'");
+    place.write("p.yml", format!("on: {{{on}}}\njobs:\n  a:\n    {job}\n"));
+    place
+        .run(&Vec::from_iter(["run", "p.yml", "-v"].into_iter().chain(more.split_whitespace())))
+        .ended(0)
+}
