@@ -215,13 +215,15 @@ pub fn parsed(here: &Path) -> impl Iterator<Item = (Found, Pipeline)> {
     around(here).filter_map(|file| parse(&file, here))
 }
 
-/// The first of those with errors that seems to have this job.
-pub fn broken_with(job: &str, here: &Path) -> Option<PathBuf> {
-    let has = |text: Vec<u8>| String::from_utf8_lossy(&text).contains(&format!("{job}:"));
+/// The first of those with errors that has this word, as a job's key or an event is written.
+pub fn broken_with(word: &str, here: &Path) -> Option<PathBuf> {
+    let is_gap = |byte: &u8| b" \r\n[]{},".contains(byte);
+    let has = |text: Vec<u8>| text.split(is_gap).any(|it| it == word.as_bytes());
     around(here).find(|file| read(file).is_ok_and(has) && parse(file, here).is_none())
 }
 
-fn parse(file: &Path, here: &Path) -> Option<(Found, Pipeline)> {
+/// None for one with errors.
+pub fn parse(file: &Path, here: &Path) -> Option<(Found, Pipeline)> {
     let found = pipeline(Some(file), None, here).ok()?;
     let text = read(file).ok()?;
     let called = called(&found, &text, &|_| None).ok()?;
@@ -278,7 +280,9 @@ fn search_upwards(here: &Path) -> Result<PathBuf, FindError> {
 
 fn one_of(folder: &Path) -> Result<Option<PathBuf>, FindError> {
     // It may be one of these itself, or Forgejo's.
-    let itself = (holds_pipelines(folder) || folder.ends_with("workflows")).then_some("");
+    let is_of_a_forge =
+        [".forgejo/workflows", ".gitea/workflows"].iter().any(|it| folder.ends_with(it));
+    let itself = (holds_pipelines(folder) || is_of_a_forge).then_some("");
     for pipelines in itself.into_iter().chain(FOLDERS) {
         let files = yaml_files(&folder.join(pipelines))?;
         if let [file] = files.as_slice() {

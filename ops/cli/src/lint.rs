@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 use steading_pipeline::action::check_action;
 use steading_pipeline::import::OVERLAY_FILE;
+use steading_pipeline::job::StepKind;
 use steading_pipeline::{Diagnostic, parse_here};
 
 use crate::args::{self, LintFormat};
@@ -119,6 +120,21 @@ fn actions_in(folder: &Path) -> Vec<PathBuf> {
     files.filter(|file| is_action(file) && file.is_file()).collect()
 }
 
+/// Those of its source that a workflow names by `./`, wherever they lie.
+fn actions_used(workflow: &Path) -> Vec<PathBuf> {
+    let Some((found, pipeline)) = find::parse(workflow, Path::new(".")) else { return Vec::new() };
+    let steps = pipeline.all_jobs().into_iter().flat_map(|job| &job.steps);
+    let folders = steps.filter_map(|step| match &step.kind {
+        StepKind::Uses { action, .. } => Some(found.source.join(action.strip_prefix("./")?)),
+        _ => None,
+    });
+    let files = folders.flat_map(|folder| {
+        ACTIONS.map(|name| folder.join(name)).into_iter().find(|it| it.is_file())
+    });
+    let is_own = |file: &PathBuf| file.canonicalize().is_ok_and(|it| it.starts_with(&found.source));
+    files.filter(|file| is_action(file) && is_own(file)).collect()
+}
+
 /// Among workflows, that is the name of one more.
 fn is_action(file: &Path) -> bool {
     ACTIONS.iter().any(|name| file.ends_with(name))
@@ -134,15 +150,17 @@ fn in_folder(folder: &Path) -> Result<Vec<PathBuf>, FindError> {
     }
     if files.is_empty() {
         files = find::yaml_files(folder)?;
+        let are_all = folder.canonicalize().is_ok_and(|it| find::holds_pipelines(&it));
         files.retain(|file| {
             // What cannot be read is told.
-            let text = find::read(file);
-            text.map_or(true, |text| {
-                text.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"jobs:"))
-            })
+            are_all
+                || find::read(file).map_or(true, |text| {
+                    text.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"jobs:"))
+                })
         });
     }
-    files.extend(actions_in(folder));
+    let used = BTreeSet::from_iter(files.iter().flat_map(|file| actions_used(file)));
+    files.extend(actions_in(folder).into_iter().chain(used));
     files.extend(
         Some(folder.join(OVERLAY_FILE)).filter(|overlay| overlay.is_file() && !files.is_empty()),
     );
@@ -265,6 +283,28 @@ mod tests {
         let file = dir.path().join(".github/workflows/ci.yml");
         std::fs::write(&file, "").unwrap();
         assert_eq!(files(&[], &dir.path().join("src/deep")).unwrap(), [file]);
+    }
+
+    #[test]
+    fn all_in_a_folder_of_workflows_is_checked_and_the_actions_that_these_use() {
+        let dir = tempfile::tempdir().unwrap();
+        let top = dir.path().canonicalize().unwrap();
+        let using = "on: push\njobs: {a: {runs-on: x, steps: [uses: ./tools/ci/node]}}";
+        let all = [
+            (".github/workflows/bad.yml", "job:"),
+            (".github/workflows/ci.yml", using),
+            ("tools/ci/node/action.yml", ""),
+        ];
+        let all = all.map(|(name, text)| {
+            let file = top.join(name);
+            std::fs::create_dir_all(file.parent().unwrap()).unwrap();
+            std::fs::write(&file, text).unwrap();
+            file
+        });
+        let workflows = top.join(".github/workflows");
+        assert_eq!(files(&[], &top).unwrap(), all);
+        assert_eq!(files(&[], &workflows).unwrap(), all);
+        assert_eq!(files(&[workflows], &top).unwrap(), all);
     }
 
     #[test]

@@ -4,7 +4,7 @@ use super::error::{ErrorKind, ExpressionError};
 use super::number;
 
 /// Longest expression, characters. What GitHub accepts.
-pub(super) const LENGTH_MAX: usize = 21_000;
+pub(crate) const LENGTH_MAX: usize = 21_000;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Symbol {

@@ -18,7 +18,7 @@ mod why;
 pub(crate) use documents::Documents;
 use evaluator::Evaluator;
 use function::Functions;
-pub(crate) use lexer::is_word;
+pub(crate) use lexer::{LENGTH_MAX, is_word};
 pub(crate) use members::Members;
 use memory::Memory;
 use parser::Scope;

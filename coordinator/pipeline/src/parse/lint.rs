@@ -6,6 +6,8 @@ use super::names::meant_by;
 use super::reader::{Reader, WARNINGS_MAX};
 use super::reference::Reference;
 use super::yaml::Place;
+use crate::expression::LENGTH_MAX;
+use crate::expression::template::has_expression;
 use crate::job::StepSpec;
 use crate::uses::RemoteAction;
 
@@ -122,6 +124,47 @@ pub(super) fn mistyped(reader: &mut Reader<'_>, place: Place, label: &str) {
     }
 }
 
+/// Warns of a script that GitHub refuses: one with an expression becomes a single call of `format` there.
+pub(super) fn too_long(reader: &mut Reader<'_>, place: Place, script: &str) {
+    if script.len() > LENGTH_MAX && script.chars().count() > LENGTH_MAX && has_expression(script) {
+        reader.warning(
+            place,
+            format!(
+                "GitHub refuses a script with an expression and more than {LENGTH_MAX} characters"
+            ),
+            "put the expressions into `env`, or the script into a file",
+        );
+    }
+}
+
+/// Warns of a number that its field of a cron pattern cannot have.
+pub(super) fn never_due(reader: &mut Reader<'_>, place: Place, cron: &str) {
+    let fields = [
+        ("minute", 0..=59),
+        ("hour", 0..=23),
+        ("day", 1..=31),
+        ("month", 1..=12),
+        ("weekday", 0..=7),
+    ];
+    for (field, (name, range)) in cron.split_whitespace().zip(fields) {
+        // What stands behind a slash is a step.
+        let ends =
+            field.split(',').flat_map(|it| it.split('/').take(1)).flat_map(|it| it.split('-'));
+        if let Some(number) = ends.flat_map(str::parse::<u32>).find(|it| !range.contains(it)) {
+            let message = format!("`{cron}` is never due: there is no {name} {number}");
+            reader.warning(place, message, format!("want {} to {}", range.start(), range.end()));
+        }
+    }
+}
+
+/// Warns of a secret of `workflow_call` that has the token's name.
+pub(super) fn reserved(reader: &mut Reader<'_>, place: Place, secret: &str) {
+    if secret.eq_ignore_ascii_case("github_token") {
+        let message = format!("GitHub refuses a secret that is called `{secret}`");
+        reader.warning(place, message, "take it out: a called workflow has that token anyway");
+    }
+}
+
 /// What the references from `first` on name of a context, and is not in it.
 pub(super) fn unknown(
     reader: &Reader<'_>,
@@ -151,4 +194,28 @@ pub(super) fn unknown_steps<'a>(
 pub(super) fn secrets(references: &[Reference]) -> BTreeSet<String> {
     let secrets = references.iter().filter(|reference| reference.path[0] == "secrets");
     secrets.map(|secret| secret.path.get(1).map_or("*", String::as_str).to_owned()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn what_runs_here_and_not_on_github_is_warned_of() {
+        let long = "x".repeat(21_000);
+        for (on, script, want) in [
+            ("schedule: [cron: '*/90 0-23 1,31 JAN-12 0-7']", "a", ""),
+            ("schedule: [cron: '0 24 * * *']", "a", "there is no hour 24"),
+            ("schedule: [cron: '1,5-60/2 0 * * *']", "a", "there is no minute 60"),
+            ("schedule: [cron: '0 0 0 * *']", "a", "there is no day 0"),
+            ("workflow_call: {secrets: {token: }}", "a", ""),
+            ("workflow_call: {secrets: {GITHUB_TOKEN: }}", "a", "called `GITHUB_TOKEN`"),
+            ("push: ", &format!("a {long}"), ""),
+            ("push: ", &format!("${{{{ github.sha }}}} {long}"), "more than 21000 characters"),
+        ] {
+            let text =
+                format!("on: {{{on}}}\njobs: {{a: {{runs-on: x, steps: [run: '{script}']}}}}");
+            let warnings = crate::parse("ci.yml", text.as_bytes(), None).unwrap().warnings;
+            let told = String::from_iter(warnings.into_iter().map(|it| it.message));
+            assert!(told.ends_with(want) && told.is_empty() == want.is_empty(), "{on}: {told}");
+        }
+    }
 }

@@ -141,6 +141,7 @@ fn kind(
             let first = reader.references.len();
             let script = reader.text(run, "`run`", texts)?;
             lint::injections(reader, first);
+            lint::too_long(reader, run.place, &script.value);
             let shell =
                 fields.get("shell").and_then(|node| reader.full_text(node, "`shell`", texts));
             match (&shell, fields.get("shell")) {

@@ -1,9 +1,9 @@
 //! `on:`: events, their filters, the inputs of manual and called runs.
 
-use super::allowed;
 use super::names::{Names, list};
 use super::reader::{Fields, Reader};
 use super::yaml::{Kind, Node};
+use super::{allowed, lint};
 use crate::expression::Value;
 use crate::expression::template::has_expression;
 use crate::glob::PATTERN_CHARS_MAX;
@@ -300,6 +300,7 @@ fn schedule(reader: &mut Reader<'_>, config: &Node, trigger: &mut Trigger) {
             let hint = "want five fields: minute, hour, day of month, month, day of week";
             reader.error_with(node.place, message, hint);
         }
+        lint::never_due(reader, node.place, &cron);
         patterns.push(cron);
         zones.push(zone.unwrap_or_default());
     }
@@ -332,6 +333,7 @@ fn call(reader: &mut Reader<'_>, config: &Node, trigger: &mut Trigger) {
     if let Some(node) = fields.get("secrets").filter(|node| !node.is_null()) {
         for (key, value) in reader.mapping(node, "`secrets`").unwrap_or(&[]) {
             let Some(name) = reader.name(key, "the secret's name") else { continue };
+            lint::reserved(reader, key.place, &name);
             let known = ["description", "required"];
             let fields =
                 (!value.is_null()).then(|| reader.fields(value, "the secret", &known, &[]));
