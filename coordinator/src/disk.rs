@@ -6,8 +6,9 @@
 //! kept meanwhile: when it is removed, a stopped coordinator can start and compact its log.
 
 use std::fs::File;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -234,9 +235,9 @@ impl Disk {
         let started = tokio::time::Instant::now();
         let mut ticks = tokio::time::interval(PERIOD);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        let mut room = Room::Enough;
+        let (mut room, first) = (Room::Enough, Arc::new(OnceLock::new()));
         while stop.run_until_cancelled(ticks.tick()).await.is_some() {
-            let disk = self.clone();
+            let (disk, first) = (self.clone(), Arc::clone(&first));
             let looked = blocking(move || {
                 if disk.low != Some(0) {
                     disk.try_writing();
@@ -245,10 +246,10 @@ impl Disk {
                 if now == Room::Enough {
                     disk.keep_ballast();
                 }
-                (now, free)
+                (now, free, is_gone(&disk.dir, &first))
             });
-            let (now, free) = looked.await.context("look at the disk")?;
-            if is_gone(&self.dir).await {
+            let (now, free, is_gone) = looked.await.context("look at the disk")?;
+            if is_gone {
                 let cure = match replica.membership().is_single(replica.id()) {
                     true => "else the next start begins anew",
                     false => "or start the coordinator with an empty one, which joins the others",
@@ -283,10 +284,15 @@ impl Disk {
     }
 }
 
-/// Files that are open go on, so that it would seem well.
-async fn is_gone(dir: &Path) -> bool {
-    let looked = tokio::fs::symlink_metadata(dir).await;
-    looked.is_err_and(|error| error.kind() == std::io::ErrorKind::NotFound)
+/// Files that are open go on, so that it would seem well, also where another folder has taken its name. `first`: the one
+/// that was there at the first look; while it is open no other gets its number. Blocks.
+fn is_gone(dir: &Path, first: &OnceLock<Option<File>>) -> bool {
+    let first =
+        first.get_or_init(|| File::open(dir).ok()).as_ref().and_then(|it| it.metadata().ok());
+    match dir.metadata() {
+        Ok(now) => first.is_some_and(|it| (it.dev(), it.ino()) != (now.dev(), now.ino())),
+        Err(error) => error.kind() == std::io::ErrorKind::NotFound,
+    }
 }
 
 #[cfg(test)]

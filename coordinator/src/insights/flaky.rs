@@ -274,6 +274,7 @@ fn report(history: &[Tested<'_>], git_ref: String) -> v1::TestReport {
     v1::TestReport {
         r#ref: git_ref,
         runs: history.len() as u32,
+        last_run_id: history.iter().map(|it| it.run.id.counter()).max().unwrap_or_default(),
         passed: (tests.len() - failed.len()) as u32,
         failures: failed.len() as u32,
         failed: listed(&failed),

@@ -338,7 +338,7 @@ pub struct Explain {
 #[derive(Args, Debug)]
 pub struct Retry {
     /// run-7, or 7. Of `stead run` only the last one, which need not be named: it goes on here with the same options, but for
-    /// those of actions and `--artifacts`
+    /// those of actions
     pub run: Option<String>,
     /// One JSON object
     #[arg(long)]

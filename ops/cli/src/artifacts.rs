@@ -137,13 +137,24 @@ pub(crate) async fn fetch(
         let made = std::fs::create_dir_all(dir);
         made.with_context(|| format!("cannot make `{}` for artifacts", dir.display()))
             .map_err(Failure::of_named)?;
-        let other_files = write_out(blobs, artifact, dest.clone())
-            .await
-            .with_context(|| format!("cannot fetch the artifact `{}`", clean(&artifact.name)))?;
+        let what = format!("cannot fetch the artifact `{}`", clean(&artifact.name));
+        let other_files =
+            write_out(blobs, artifact, dest.clone()).await.map_err(|it| not_written(it, what))?;
         let v1::Artifact { name, files, bytes, .. } = artifact.clone();
         fetched.push(Fetched { name, dir: dest.display().to_string(), files, bytes, other_files });
     }
     Ok(fetched)
+}
+
+/// Something of a person's stands where a tree is to go. Only files are written over.
+#[derive(Debug, thiserror::Error)]
+#[error("`{}` is in its way\n  hint: move that away, or name another folder", clean(&.0.to_string_lossy()))]
+struct InTheWay(PathBuf);
+
+/// What an error of [`write_out`] means for the caller.
+pub(crate) fn not_written(error: anyhow::Error, what: String) -> Failure {
+    let whose = if error.is::<InTheWay>() { Failure::Usage } else { Failure::Farm };
+    whose(error.context(what))
 }
 
 /// Returns how many other files are there.
@@ -170,11 +181,18 @@ pub(crate) async fn write_out(
         }
     };
     let write = move || {
+        let (mut own, mut in_the_way) = (0, dest.is_file().then(|| dest.clone()));
+        tree::load(&store, &root)?.visit(&mut |path, entry| {
+            if !matches!(entry, Entry::Folder(_)) {
+                own += 1;
+                let path = dest.join(path);
+                if path.symlink_metadata().is_ok_and(|it| it.is_dir()) {
+                    in_the_way.get_or_insert(path);
+                }
+            }
+        });
+        in_the_way.map_or(Ok(()), |path| Err(InTheWay(path)))?;
         tree::materialize(&store, &root, &dest, &Materialize::WRITABLE)?;
-        let mut own = 0;
-        let count =
-            &mut |_: &str, entry: &Entry| own += u64::from(!matches!(entry, Entry::Folder(_)));
-        tree::load(&store, &root)?.visit(count);
         Ok(files_in(&dest)?.saturating_sub(own))
     };
     blocking(write).await?

@@ -9,6 +9,7 @@ use steading_proto::v1;
 use crate::args;
 use crate::connect::{FIRST_ANSWER_MAX, failure};
 use crate::exit::Failure;
+use crate::host::AGENT_NAME;
 use crate::out;
 use crate::reach::{Reach, run_before};
 use crate::screen::render::{called, executed_again, under_way, waits};
@@ -35,6 +36,7 @@ pub(crate) async fn run(mut args: args::Explain) -> Result<(), Failure> {
             let rows = BTreeMap::from_iter(run.jobs.iter().map(|row| (row.job_id, row)));
             for job in &mut explained {
                 let row = rows.get(&job.job_id).copied();
+                job.state = without_this_machine(&job.state);
                 job.state += &row.map_or_else(String::new, |row| doing(row, now_ms()));
                 let result = match row.filter(|row| row.cacheable_executed > 0) {
                     Some(job) => reach.result(&run, job).await.unwrap_or_default(),
@@ -80,6 +82,12 @@ pub(crate) async fn jobs(
     })
 }
 
+/// `stead run` has no other agent. What follows a colon is a job's own message.
+fn without_this_machine(state: &str) -> String {
+    let (head, message) = state.split_at(state.find(':').unwrap_or(state.len()));
+    head.strip_suffix(&format!(" at {AGENT_NAME}")).unwrap_or(head).to_owned() + message
+}
+
 /// What its row adds to the farm's words of a job. Steps are timed by their agent's clock.
 fn doing(row: &v1::Job, now_ms: u64) -> String {
     if let Some(step) = under_way(row) {
@@ -111,8 +119,12 @@ fn lines(job: &v1::JobExplanation, again: &[String]) -> String {
             [first, .., last] => (format!("attempts {} to {}", first.attempt, last.attempt), last),
             _ => (format!("attempt {}", alike[0].attempt), &alike[0]),
         };
-        let agent = if ended.agent.is_empty() { "an agent that is gone" } else { &ended.agent };
-        text += &format!("\n  {which} at {}: {}", clean(agent), how(ended));
+        let at = match &*ended.agent {
+            "" => " at an agent that is gone".to_owned(),
+            AGENT_NAME => String::new(),
+            agent => format!(" at {}", clean(agent)),
+        };
+        text += &format!("\n  {which}{at}: {}", how(ended));
     }
     text.extend(again.iter().map(|line| format!("\n  {line}")));
     if job.stale_results > 0 {

@@ -140,11 +140,12 @@ pub(crate) async fn tests(Tests { run, git_ref, of }: Tests) -> Result<(), Failu
     let reach = Reach::new(&of.coordinated).await?;
     let at = reach.arguments.clone();
     let it = reach.ask_and_stop(list).await?;
+    let last = (it.last_run_id > 0).then(|| format!("run-{}", it.last_run_id));
     if of.json {
         let [failed, flaky, slowest] = [&it.failed, &it.flaky, &it.slowest]
             .map(|all| Value::from_iter(all.iter().map(|it| as_json(it, &at))));
         return out::line(
-            json!({"ref": it.r#ref, "runs": it.runs, "passed": it.passed, "failures": it.failures, "failed": failed, "flaky": flaky, "slowest": slowest}),
+            json!({"ref": it.r#ref, "runs": it.runs, "last_run": last, "passed": it.passed, "failures": it.failures, "failed": failed, "flaky": flaky, "slowest": slowest}),
         );
     } else if it.runs == 0 {
         return out::line(
@@ -152,8 +153,9 @@ pub(crate) async fn tests(Tests { run, git_ref, of }: Tests) -> Result<(), Failu
         );
     }
     out::line(format_args!(
-        "{}: {} passed, {} failed; history of {} run(s), oldest first",
+        "{}{}: {} passed, {} failed; history of {} run(s), oldest first",
         clean(&it.r#ref),
+        last.map(|run| format!(" as of {run}")).unwrap_or_default(),
         it.passed,
         it.failures,
         it.runs

@@ -25,6 +25,7 @@ mod backup;
 mod bridge;
 mod cache;
 mod cancel;
+mod changed;
 mod cluster;
 mod connect;
 mod context;

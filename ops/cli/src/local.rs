@@ -15,6 +15,7 @@ use nix::fcntl::{Flock, FlockArg};
 use steading_agent::{ActionSettings, Cluster, Health, RunAs};
 use steading_cas::{Blobs, Store};
 use steading_coordinator::Coordinator;
+use steading_model::Resources;
 use steading_pipeline::Alone;
 use steading_proto::channel::{self, Port};
 use steading_proto::endpoint::no_address;
@@ -87,7 +88,7 @@ impl AgentOptions {
         self,
         data_dir: PathBuf,
         store: Store,
-        health: Health,
+        (health, resources): (Health, Resources),
     ) -> anyhow::Result<steading_agent::Config> {
         Ok(steading_agent::Config {
             name: crate::host::AGENT_NAME.to_owned(),
@@ -111,7 +112,7 @@ impl AgentOptions {
             actions: self.actions,
             health,
             program: program()?,
-            resources: resources(),
+            resources,
         })
     }
 }
@@ -158,7 +159,8 @@ impl Farm {
         config.segment_bytes = SEGMENT_BYTES;
         config.store_bytes_max = STORE_BYTES_MAX;
         config.sources_are_local = true;
-        config.alone = Some(alone);
+        let resources = resources();
+        config.alone = Some(Alone { resources: Some(resources), ..alone });
         config.finished_runs_kept = FINISHED_RUNS_KEPT;
         // A person's own disk: its owner knows how full it may be.
         (config.disk_low_bytes, config.ballast_bytes) = (Some(0), 0);
@@ -171,7 +173,7 @@ impl Farm {
             let (dir, stop, health) =
                 (data_dir.join(AGENT_DIR), stop_agent.clone(), health.clone());
             agent.spawn(async move {
-                let config = options.config(dir, store.await?, health)?;
+                let config = options.config(dir, store.await?, (health, resources))?;
                 steading_agent::run(config, cluster, stop).await
             });
         }

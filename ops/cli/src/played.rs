@@ -72,8 +72,11 @@ pub fn event_name(
         true => DISPATCH,
         // As a push it would lack what its steps look at, and checks of that would pass.
         false if event.is_played && payload.is_empty() && event.name.is_none() && !has("push") => {
-            let mut listed = MADE_UP.into_iter().chain(on.iter().map(|it| &*it.event));
-            let name = listed.find(|it| has(it)).unwrap_or("push");
+            let asks =
+                |it: &Trigger| it.inputs.iter().any(|it| it.required && it.default.is_none());
+            let rank = |it: &&Trigger| MADE_UP.iter().position(|name| *name == it.event);
+            let first = on.iter().min_by_key(|it| (asks(it), rank(it).unwrap_or(usize::MAX)));
+            let name = first.map_or("push", |it| &it.event);
             out::tell(format!("note: it does not run on `push`, so `{name}` is played\n"));
             name
         }
@@ -197,23 +200,31 @@ impl Known {
     }
 
     /// Where the filters of a pull request leave out the default branch, it goes to the first one that they take
-    /// and name outright.
-    pub fn aim(&mut self, source: &Path, name: &str, on: &[Trigger]) {
+    /// and name outright, and that is there. Where there is none it stays, and the answer is a note.
+    pub fn aim(&mut self, source: &Path, name: &str, on: &[Trigger]) -> Option<String> {
         let takes = |git_ref: &str| {
             event::matches(&event::Event { name, git_ref, ..Default::default() }, on).is_ok()
         };
-        if takes(&self.default_name()) {
-            return;
+        let default = self.default_name();
+        if takes(&default) || on.iter().all(|it| it.event != name) {
+            return None;
         }
-        let named = on.iter().filter(|it| it.event == name).filter_map(|it| it.filter("branches"));
-        let is_name = |it: &&String| !it.contains(['*', '?', '+', '[', '!', '\\']);
-        let Some(target) = named.flatten().filter(is_name).find(|it| takes(it)) else { return };
-        self.base = ["refs/remotes/origin", "refs/heads"].iter().find_map(|folder| {
+        let commit_of = |branch: &String| {
+            let names = ["refs/remotes/origin", "refs/heads"].map(|it| format!("{it}/{branch}"));
             let said =
-                git(source, &["show-ref", "--hash", "--verify", &format!("{folder}/{target}")]);
-            Some(said?.trim_end().to_owned())
-        });
-        self.target = Some(target.clone());
+                names.iter().find_map(|it| git(source, &["show-ref", "--hash", "--verify", it]));
+            Some((branch.clone(), said?.trim_end().to_owned()))
+        };
+        let named = on.iter().filter(|it| it.event == name).filter_map(|it| it.filter("branches"));
+        // A pattern is no ref's name.
+        let Some((target, commit)) = named.flatten().filter(|it| takes(it)).find_map(commit_of)
+        else {
+            return Some(format!(
+                "its base is `{default}`, which the filter leaves out: --event-payload may name another"
+            ));
+        };
+        (self.target, self.base) = (Some(target), Some(commit));
+        None
     }
 
     fn default_name(&self) -> String {
@@ -402,24 +413,6 @@ pub fn ref_of(event_name: &str, payload: &[u8]) -> Option<String> {
         }
         _ => None,
     }
-}
-
-/// The paths of `--changed` as git has them, from the source's root. Each may have several lines, as `git diff
-/// --name-only` prints them; one that is only `here` is meant from there.
-pub fn changed(said: &[String], source: &Path, here: &Path) -> Vec<String> {
-    let paths = said.iter().flat_map(|it| it.trim_end_matches('\n').split('\n')).map(|line| {
-        let is_here =
-            line.starts_with("./") || line.starts_with("../") || !source.join(line).exists();
-        let from_here = here.join(line);
-        let path = if is_here && from_here.exists() { from_here } else { source.join(line) };
-        let folder = path.parent().and_then(|it| it.canonicalize().ok());
-        let path =
-            folder.zip(path.file_name()).map_or(path.clone(), |(folder, name)| folder.join(name));
-        let name = path.strip_prefix(source).map_or(line.into(), Path::to_string_lossy);
-        // Something in it has changed.
-        if path.is_dir() && !name.is_empty() { format!("{name}/") } else { name.into_owned() }
-    });
-    paths.collect()
 }
 
 /// Why the event would not start the pipeline, as the filters of its `on:` have it. `has_payload`:

@@ -33,7 +33,7 @@ use crate::watch::{fetch_and_conclude, ms_since};
 /// How long the farm is given after a second signal. What it has started dies with it.
 const ABANDON_MAX: Duration = Duration::from_secs(1);
 
-/// The file of the state that has the number of the last run, its [`args::Host`], and its `--job`. That of a version
+/// The file of the state that has the number of the last run, its [`args::Host`], and its `--artifacts`. That of a version
 /// which kept the part here, and not in the submission, is not read: all of its pipeline would run.
 const LAST_RUN: &str = "last-run.json";
 
@@ -77,8 +77,8 @@ pub(crate) async fn again(
 ) -> Result<Ended, Failure> {
     let started = Instant::now();
     let last = std::fs::read(data_dir.join(LAST_RUN)).unwrap_or_default();
-    let last = serde_json::from_slice::<(u64, args::Host)>(&last).ok();
-    let Some((_, host)) = last.filter(|(last, _)| *last == id.counter()) else {
+    let last = serde_json::from_slice::<(u64, args::Host, Option<PathBuf>)>(&last).ok();
+    let Some((_, host, artifacts)) = last.filter(|(last, ..)| *last == id.counter()) else {
         return Err(Failure::usage(format!(
             "only the last `stead run` here can go on, and {id} is not that, or is of an earlier version\n  \
              hint: run the pipeline again; cached steps are not executed again"
@@ -95,8 +95,16 @@ pub(crate) async fn again(
             .line(format!("{id} goes on with the files that it had; `stead run` takes them anew"));
         let asked = format!("{arguments} {id}");
         let options = Options { verbose: false, cancel_on_signal: true, json, asked };
-        let over =
-            to_its_end(&mut farm, id, None, options, &mut screen, &mut signals, started).await?;
+        let over = to_its_end(
+            &mut farm,
+            id,
+            artifacts.as_deref(),
+            options,
+            &mut screen,
+            &mut signals,
+            started,
+        )
+        .await?;
         Ok((over.ended(), over.abandoned))
     };
     let outcome = outcome.await;
@@ -115,7 +123,7 @@ pub(crate) async fn retry(coordinators: &Coordinators, id: RunId) -> Result<(), 
 }
 
 fn alone(host: &args::Host) -> Alone {
-    Alone { environments: host.environments.clone(), labels: labels(&host.labels) }
+    Alone { environments: host.environments.clone(), labels: labels(&host.labels), resources: None }
 }
 
 /// `expected`: a job with actions is on its way.
@@ -185,7 +193,7 @@ async fn on_farm(
     let is_first = prepared.caches && !knows(&memo_dir(&farm.agent_dir()), Path::new("/usr"));
     let request = prepared.with_source(&tree);
     let here = std::env::current_dir()?;
-    let changed = played::changed(&args.changed, &source, &here);
+    let changed = crate::changed::paths(&args.changed, &source, &here);
     let not_started =
         |on: &[_]| played::not_started(&request, args.event_payload.is_some(), on, &changed);
     let others = || {
@@ -231,10 +239,8 @@ async fn on_farm(
     }
     let id = submission::submit(&coordinators, &request, FIRST_ANSWER_MAX).await?;
     // Without it, `stead retry` says to run the pipeline again.
-    let _ = std::fs::write(
-        data_dir.join(LAST_RUN),
-        serde_json::json!([id.counter(), args.host]).to_string(),
-    );
+    let last = (id.counter(), &args.host, args.artifacts.as_ref().map(|it| here.join(it)));
+    let _ = std::fs::write(data_dir.join(LAST_RUN), serde_json::to_vec(&last).unwrap_or_default());
 
     let json = args.submission.json;
     let mut screen = Screen::new(if json { Stream::Stderr } else { Stream::Stdout });

@@ -275,7 +275,8 @@ impl Prepared {
         request.author = known.author();
         if request.event_payload.is_empty() {
             if request.event_name.starts_with("pull_request") {
-                known.aim(&self.found.source, &request.event_name, &self.triggers);
+                let note = known.aim(&self.found.source, &request.event_name, &self.triggers);
+                note.iter().for_each(|note| out::tell(format!("note: {}\n", clean(note))));
                 if known.is_in_base(&self.found.source, &request.sha) {
                     out::tell(
                         "note: the base branch has this commit: checks of what a pull request has committed find nothing\n",

@@ -144,3 +144,29 @@ fn run(steps: &str) -> Said {
     place.write("ci.yml", format!("on: push\njobs:\n  a:\n    {job}"));
     place.run(&["run", "ci.yml", "--verbose"])
 }
+
+#[test]
+fn a_retry_fetches_again_and_no_folder_of_a_person_gives_way_to_a_file() {
+    let place = Place::empty();
+    place.write(
+        "p.yml",
+        "on: push
+jobs:
+  a:
+    runs-on: host
+    x-steading: {resources: {cpu: 4000}}
+    steps:
+      - run: echo $GITHUB_RUN_ATTEMPT >app
+      - {uses: actions/upload-artifact@v4, with: {name: app, path: app}}
+      - run: test $GITHUB_RUN_ATTEMPT = 2",
+    );
+    place.run(&["run", "p.yml", "--artifacts", "out"]).ended(1);
+    place.run(&["retry"]).ended(0);
+    assert_eq!(std::fs::read_to_string(place.path().join("out/app/app")).unwrap(), "2\n");
+    for (own, dir, named) in [("a/app/app/main.py", "a", "a/app/app"), ("b/app", "b", "b/app")] {
+        let own = place.write(own, "mine");
+        let said = place.run(&["artifacts", "get", "--dir", dir]).ended(2);
+        said.said(&format!("`{named}` is in its way"));
+        assert_eq!(std::fs::read_to_string(own).unwrap(), "mine");
+    }
+}

@@ -89,6 +89,9 @@ fn a_job_is_found_in_whichever_workflow_has_it_and_an_event_is_told_its_own() {
     place.run(&["run", "--event", "pull_request"]).ended(2).said("several pipelines run on that");
     write("more", "pusj", "new");
     place.run(&["run", "--job", "new"]).ended(2).said("more.yml:1:");
+    place.run(&["run", "--job", "ew"]).ended(2).said("job `ew`");
+    write("more", "[pusj, release]", "new");
+    place.run(&["run", "--event", "release"]).ended(2).said("more.yml:1:");
     write("more", "push", "links");
     place.run(&["run", "--job", "links"]).ended(2).said("docs.yml, .github/workflows/more.yml");
     place.run(&["run", "--job", "links", "--event", "push"]).ended(0).said("more.yml on");

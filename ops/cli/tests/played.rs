@@ -3,6 +3,7 @@
 use std::process::Stdio;
 
 use crate::checkout::{commit, git, repository};
+use crate::farm::Farm;
 use crate::support::{Place, Said, wait_for};
 
 #[test]
@@ -14,6 +15,7 @@ fn a_workflow_that_no_push_starts_gets_an_event_of_its_own() {
         ("release: , pull_request: ".to_owned(), "pull_request refs/pull/0/merge"),
         (format!("{nightly}, {by_hand}"), "workflow_dispatch refs/heads/main true"),
         (nightly.to_owned(), "schedule refs/heads/main 1 2 * * *"),
+        ("release: , workflow_dispatch: {inputs: {v: {required: true}}}".to_owned(), "release"),
         ("release: ".to_owned(), "release refs/tags/v1.0 v1.0"),
         (format!("push: , {by_hand}"), "push refs/heads/main"),
     ] {
@@ -43,14 +45,37 @@ fn a_pull_request_is_of_the_branch_that_is_checked_out_and_goes_where_its_filter
     for (filter, more, want) in [
         ("", "", format!("topic main {main}")),
         ("", "--ref refs/pull/7/merge", format!("topic main {main}")),
-        ("{branches: ['v*', develop]}", "", format!("topic develop {develop}")),
+        ("{branches: ['v*', gone, develop]}", "", format!("topic develop {develop}")),
         ("{branches: [develop, main]}", "", format!("topic main {main}")),
     ] {
         let said = echoed(&place, &format!("pull_request: {filter}"), &told, more);
         said.said(&format!("| [{}]", want.trim_end()));
     }
+    echoed(&place, "pull_request: {branches: ['v*']}", &told, "").said("the filter leaves out");
     git(&place, &["checkout", "-q", "--detach"]);
     echoed(&place, "pull_request: ", &told, "").said("| [detached main");
+}
+
+#[test]
+fn the_branch_of_a_played_pull_request_has_what_is_not_pushed() {
+    let place = repository();
+    git(&place, &["checkout", "-q", "-b", "topic"]);
+    git(&place, &["update-ref", "refs/remotes/origin/topic", "HEAD"]);
+    place.write(
+        "p.yml",
+        "on: pull_request
+jobs:
+  a:
+    runs-on: host
+    steps:
+      - {uses: actions/checkout@v6, with: {fetch-depth: 0}}
+      - run: git diff --name-only origin/$GITHUB_BASE_REF...origin/$GITHUB_HEAD_REF",
+    );
+    commit(&place, "not pushed");
+    for words in [&["checkout", "-q", "topic"], &["checkout", "-q", "--detach"]] {
+        git(&place, words);
+        place.run(&["run", "p.yml", "-v"]).ended(0).said("a | p.yml");
+    }
 }
 
 #[test]
@@ -58,14 +83,21 @@ fn what_has_changed_may_be_said_from_here_by_its_folder_or_as_git_lists_it() {
     let place = repository();
     let file = place.write("src/a.c", "");
     place.write("docs/a.md", "");
+    std::os::unix::fs::symlink("docs", place.path().join("link")).unwrap();
     let job = "{runs-on: host, steps: [run: 'true']}";
     place.write(
         ".github/workflows/ci.yml",
-        format!("on: {{push: {{paths: ['src/**']}}}}\njobs: {{a: {job}}}"),
+        format!("on: {{push: {{paths: ['src/*.c', link, 'é*']}}}}\njobs: {{a: {job}}}"),
     );
     for (here, changed, starts) in [
         ("", file.canonicalize().unwrap().to_str().unwrap(), true),
         ("", "src", true),
+        ("", ".", true),
+        ("", "docs", false),
+        ("", "link", true),
+        ("", r#""\303\251.md""#, true),
+        ("docs", ".", false),
+        ("docs", "..", true),
         ("", "docs/a.md\nsrc/gone.c\n", true),
         ("", "docs/a.md\n", false),
         ("", "", false),
@@ -81,6 +113,22 @@ fn what_has_changed_may_be_said_from_here_by_its_folder_or_as_git_lists_it() {
 }
 
 #[test]
+fn what_is_submitted_is_a_push_with_a_warning_and_a_later_run_here_is_not_overlooked() {
+    let (farm, place) = (Farm::start(), Place::empty());
+    let job = "{runs-on: ubuntu-latest, steps: [run: 'echo [$GITHUB_EVENT_NAME]']}";
+    place.write("p.yml", format!("on: pull_request\njobs: {{a: {job}}}"));
+    let ask = |words: &[&str]| {
+        Said::of(place.stead(words).env("STEADING_COORDINATOR", &farm.endpoint).output().unwrap())
+            .ended(0)
+    };
+    let said = ask(&["submit", "p.yml", "--wait"]);
+    said.said("runs because it is submitted, though it does not run on `push`");
+    assert!(!ask(&["logs"]).said("[push]").err.contains("--data-dir"));
+    ask(&["run", "p.yml"]);
+    ask(&["logs"]).said("[push]").said("for the last `stead run` say `--data-dir .steading/state`");
+}
+
+#[test]
 fn a_run_ends_when_its_state_is_removed() {
     let place = Place::empty();
     let step = "echo it waits; sleep 600";
@@ -91,7 +139,11 @@ fn a_run_ends_when_its_state_is_removed() {
     let mut run = place.stead(&["run", "p.yml", "-v"]);
     let run = run.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let [state, gone] = [".steading/state", "gone"].map(|it| place.path().join(it));
-    let said = wait_for(run, &["| it waits"], || std::fs::rename(state, gone).unwrap());
+    let said = wait_for(run, &["| it waits"], || {
+        std::fs::rename(&state, gone).unwrap();
+        // As the next run would.
+        std::fs::create_dir_all(state.join("coordinator")).unwrap();
+    });
     said.ended(3).said("was removed while it was in use");
 }
 

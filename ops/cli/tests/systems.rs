@@ -80,5 +80,5 @@ fn a_leg_that_is_cancelled_while_it_runs_says_that_another_has_failed() {
     );
     let why = "another leg of the matrix failed";
     place.run(&["run", "p.yml", "--slots", "2", "--host-env"]).ended(1).said(why);
-    place.run(&["explain"]).ended(0).said(&format!("attempt 1 at local: {why}"));
+    place.run(&["explain"]).ended(0).said(&format!("attempt 1: {why}"));
 }

@@ -82,6 +82,8 @@ pub struct Head<'a> {
     pub commit: &'a str,
     /// `github.ref`.
     pub git_ref: &'a str,
+    /// Of a pull request: its branch, where that is at this commit whatever `origin` has. Else empty.
+    pub pulled: &'a str,
     pub depth: Depth,
     /// How many levels of submodules are wanted.
     pub submodules: u32,
@@ -183,8 +185,9 @@ impl<'a> Refs<'a> {
             };
         }
         let pull = named.strip_prefix("refs/pull/").map(|pull| format!("refs/remotes/pull/{pull}"));
+        let pulled = Some(format!("refs/remotes/origin/{}", head.pulled)).filter(|it| is_ref(it));
         let head = format!("{}\n", head.commit);
-        Self { head, branch: None, at_the_commit: pull.into_iter().collect() }
+        Self { head, branch: None, at_the_commit: pull.into_iter().chain(pulled).collect() }
     }
 }
 

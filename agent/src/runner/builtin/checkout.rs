@@ -127,6 +127,10 @@ async fn put(
             "[url \"https://the-source-has-no-remote.invalid/\"]\n\tinsteadOf = {made_up}\n"
         );
     }
+    // One that is played is nobody's, and no merge. A fork's branch may be called like any of `origin`'s.
+    let head = &state.spec.contexts["github"]["event"]["pull_request"]["head"];
+    let is_played = head.get("repo").is_none() && head["sha"] == *commit;
+    let pulled = state.github_member("head_ref").filter(|_| is_played).unwrap_or_default();
     let submodules = match checkout.submodules {
         Submodules::No => 0,
         Submodules::Yes => 1,
@@ -141,7 +145,8 @@ async fn put(
         }
         let summary = materialize_in(&store, &source, &dest, &options)?;
         let (commit, git_ref, url) = (&*commit, &*git_ref, &*url);
-        let head = Head { commit, git_ref, depth, submodules, url, config: &settings };
+        let head =
+            Head { commit, git_ref, pulled: &pulled, depth, submodules, url, config: &settings };
         let Some(root) = repository else { return anyhow::Ok((summary, None, Vec::new())) };
         let laid = source::lay_out(&store, &root, &dest, &head, owner)?;
         Ok((summary, Some(laid), source::lay_out_submodules(&store, &root, &dest, &head, owner)?))

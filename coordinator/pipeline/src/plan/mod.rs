@@ -111,6 +111,8 @@ pub struct Alone {
     pub environments: Vec<String>,
     /// So is one that asks for another label.
     pub labels: Vec<String>,
+    /// What it has, where that is known. A job that asks for more gets all of it.
+    pub resources: Option<Resources>,
 }
 
 /// What to create now.

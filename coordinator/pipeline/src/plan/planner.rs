@@ -9,7 +9,7 @@ use steading_model::{Resources, Spot};
 
 use super::ledger::Ledger;
 use super::part::Legs;
-use super::{Group, PlannedJob, Submission, Verdict};
+use super::{Alone, Group, PlannedJob, Site, Submission, Verdict};
 use crate::expression::template::has_expression;
 use crate::expression::{Contexts, Nothing, Object, Value, interpolate};
 use crate::job::{SecretScope, Text};
@@ -176,7 +176,13 @@ impl<'a> Planner<'a> {
 
     /// What the job asks for of a machine.
     pub(super) fn resources(&self, job: &Job) -> Resources {
-        if job.resources == Resources::default() { self.within.resources } else { job.resources }
+        let own = Some(job.resources).filter(|it| *it != Resources::default());
+        let asked = own.unwrap_or(self.within.resources);
+        match self.submission.site {
+            // No larger one will come.
+            Site::Alone(Alone { resources: Some(all), .. }) => asked.minus(asked.minus(*all)),
+            _ => asked,
+        }
     }
 
     /// What the job's token may do, if somebody says it.

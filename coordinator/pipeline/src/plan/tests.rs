@@ -359,7 +359,8 @@ impl Story {
 
     fn with_submission<T>(&mut self, then: impl FnOnce(&Submission<'_>) -> T) -> T {
         let known = ["Test".to_owned()];
-        let alone = Alone { environments: known.to_vec(), labels: vec!["x".to_owned()] };
+        let alone =
+            Alone { environments: known.to_vec(), labels: vec!["x".to_owned()], resources: None };
         then(&Submission {
             pipeline: &self.pipeline,
             source: "00/0",

@@ -2,7 +2,6 @@
 
 use std::path::Path;
 
-use anyhow::Context as _;
 use steading_coordinator::json_of;
 use steading_model::Space;
 use steading_proto::v1;
@@ -10,7 +9,7 @@ use steading_proto::v1::promotion_client::PromotionClient;
 
 use super::args::{Release, ReleaseVerb};
 use super::print;
-use crate::artifacts::write_out;
+use crate::artifacts::{not_written, write_out};
 use crate::exit::Failure;
 use crate::out;
 use crate::reach::Reach;
@@ -120,7 +119,9 @@ async fn get(
         }
         let tree = v1::Artifact { root_digest: root.clone(), ..Default::default() };
         let blobs = farm.coordinators.downloads().unwrap_or_else(|| farm.blobs.clone());
-        write_out(&blobs.of(space), &tree, to.clone()).await.context("cannot fetch the release")?;
+        write_out(&blobs.of(space), &tree, to.clone())
+            .await
+            .map_err(|it| not_written(it, "cannot fetch the release".to_owned()))?;
         written.push(to.display().to_string());
     }
     let file = dir.join(format!("{name}.intoto.jsonl"));
