@@ -5,27 +5,31 @@ use std::path::Path;
 use crate::played::git;
 
 /// From the source's root. Each may have several lines, as `git diff --name-only` prints them; one that is only `here` is
-/// meant from there, and a folder stands for all that is in it, too.
+/// meant from there, and a folder stands for all that is in it.
 pub(crate) fn paths(said: &[String], source: &Path, here: &Path) -> Vec<String> {
     let mut all = Vec::new();
     for line in said.iter().flat_map(|it| it.trim_end_matches('\n').split('\n')).map(unquoted) {
-        let is_here =
-            matches!(line.split('/').next(), Some("." | "..")) || !source.join(&line).exists();
-        let from_here = Some(here.join(&line)).filter(|it| is_here && it.exists());
-        let path = from_here.unwrap_or_else(|| source.join(&line));
+        let (there, from_here) = (source.join(&line), here.join(&line));
+        let is_dotted = matches!(line.split('/').next(), Some("." | ".."));
+        let path =
+            if is_dotted || !there.exists() && from_here.exists() { from_here } else { there };
         // Not the last part, which may be a link that has changed.
         let folder = path.parent().and_then(|it| it.canonicalize().ok());
         let whole = folder.zip(path.file_name()).map(|(folder, name)| folder.join(name));
         let path = whole.or_else(|| path.canonicalize().ok()).unwrap_or(path);
         let name = path.strip_prefix(source).map_or(line.as_str().into(), Path::to_string_lossy);
-        if !line.is_empty() && path.is_dir() {
-            let list = ["ls-files", "-z", "--cached", "--others", "--exclude-standard"];
-            let folder = if name.is_empty() { String::new() } else { format!("{name}/") };
-            let files = git(&path, &list).unwrap_or_default();
-            // The last is empty: something in it, also where git knows of nothing.
-            all.extend(files.split('\0').map(|file| format!("{folder}{file}")));
+        // To git a link or a submodule is one file.
+        let is_folder = path.symlink_metadata().is_ok_and(|it| it.is_dir())
+            && (name.is_empty() || !path.join(".git").exists());
+        if line.is_empty() || !is_folder {
+            all.push(name.into_owned());
+            continue;
         }
-        all.push(name.into_owned());
+        let list = ["ls-files", "-z", "--cached", "--others", "--exclude-standard"];
+        let folder = if name.is_empty() { String::new() } else { format!("{name}/") };
+        // Where git knows of nothing, it is something in it.
+        let files = git(&path, &list).unwrap_or_default();
+        all.extend(files.trim_end_matches('\0').split('\0').map(|file| format!("{folder}{file}")));
     }
     all
 }

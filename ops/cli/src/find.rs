@@ -207,7 +207,8 @@ pub fn called(found: &Found, pipeline: &[u8], fetch: &Fetch<'_>) -> Result<Calle
 
 /// Whether all files of YAML in this very folder are taken for pipelines.
 pub fn holds_pipelines(folder: &Path) -> bool {
-    FOLDERS.iter().any(|pipelines| folder.ends_with(pipelines))
+    let of_forges = [".forgejo/workflows", ".gitea/workflows"];
+    FOLDERS.iter().chain(&of_forges).any(|pipelines| folder.ends_with(pipelines))
 }
 
 /// The pipelines that a name may mean here, but for those with errors.
@@ -216,9 +217,13 @@ pub fn parsed(here: &Path) -> impl Iterator<Item = (Found, Pipeline)> {
 }
 
 /// The first of those with errors that has this word, as a job's key or an event is written.
-pub fn broken_with(word: &str, here: &Path) -> Option<PathBuf> {
+/// `until`: nothing behind this word counts.
+pub fn broken_with(word: &str, until: Option<&str>, here: &Path) -> Option<PathBuf> {
     let is_gap = |byte: &u8| b" \r\n[]{},".contains(byte);
-    let has = |text: Vec<u8>| text.split(is_gap).any(|it| it == word.as_bytes());
+    let has = |text: Vec<u8>| {
+        let mut words = text.split(is_gap).take_while(|it| Some(*it) != until.map(str::as_bytes));
+        words.any(|it| it == word.as_bytes())
+    };
     around(here).find(|file| read(file).is_ok_and(has) && parse(file, here).is_none())
 }
 
@@ -279,10 +284,8 @@ fn search_upwards(here: &Path) -> Result<PathBuf, FindError> {
 }
 
 fn one_of(folder: &Path) -> Result<Option<PathBuf>, FindError> {
-    // It may be one of these itself, or Forgejo's.
-    let is_of_a_forge =
-        [".forgejo/workflows", ".gitea/workflows"].iter().any(|it| folder.ends_with(it));
-    let itself = (holds_pipelines(folder) || is_of_a_forge).then_some("");
+    // It may be one of these itself.
+    let itself = holds_pipelines(folder).then_some("");
     for pipelines in itself.into_iter().chain(FOLDERS) {
         let files = yaml_files(&folder.join(pipelines))?;
         if let [file] = files.as_slice() {

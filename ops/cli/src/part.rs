@@ -38,7 +38,8 @@ pub(crate) fn pipeline_with(jobs: &[String], event: &Event) -> Result<Option<Pat
         }
         _ => Vec::new(),
     };
-    let broken = words.iter().find_map(|word| find::broken_with(word, &here));
+    let until = jobs.is_empty().then_some("jobs:");
+    let broken = words.iter().find_map(|word| find::broken_with(word, until, &here));
     match &have[..] {
         _ if find::pipeline(None, None, &here).is_ok_and(may_have) => Ok(None),
         [] if broken.is_some() => Ok(broken),

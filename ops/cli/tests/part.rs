@@ -90,6 +90,8 @@ fn a_job_is_found_in_whichever_workflow_has_it_and_an_event_is_told_its_own() {
     write("more", "pusj", "new");
     place.run(&["run", "--job", "new"]).ended(2).said("more.yml:1:");
     place.run(&["run", "--job", "ew"]).ended(2).said("job `ew`");
+    write("more", "pusj", "release");
+    place.run(&["run", "--event", "release"]).ended(0).said("does not run on `release`");
     write("more", "[pusj, release]", "new");
     place.run(&["run", "--event", "release"]).ended(2).said("more.yml:1:");
     write("more", "push", "links");

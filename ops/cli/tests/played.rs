@@ -72,10 +72,15 @@ jobs:
       - run: git diff --name-only origin/$GITHUB_BASE_REF...origin/$GITHUB_HEAD_REF",
     );
     commit(&place, "not pushed");
+    git(&place, &["update-ref", "refs/remotes/origin/main", "main"]);
     for words in [&["checkout", "-q", "topic"], &["checkout", "-q", "--detach"]] {
         git(&place, words);
         place.run(&["run", "p.yml", "-v"]).ended(0).said("a | p.yml");
     }
+    // On the base itself, that stays where it was pushed.
+    git(&place, &["checkout", "-q", "-B", "main"]);
+    place.replace("p.yml", "origin/$GITHUB_HEAD_REF", "HEAD");
+    place.run(&["run", "p.yml", "-v"]).ended(0).said("a | p.yml");
 }
 
 #[test]
@@ -87,7 +92,7 @@ fn what_has_changed_may_be_said_from_here_by_its_folder_or_as_git_lists_it() {
     let job = "{runs-on: host, steps: [run: 'true']}";
     place.write(
         ".github/workflows/ci.yml",
-        format!("on: {{push: {{paths: ['src/*.c', link, 'é*']}}}}\njobs: {{a: {job}}}"),
+        format!("on: {{push: {{paths: ['src/*.c', link, 'doc*', 'docs/**', '!**.md', 'é*']}}}}\njobs: {{a: {job}}}"),
     );
     for (here, changed, starts) in [
         ("", file.canonicalize().unwrap().to_str().unwrap(), true),
@@ -102,6 +107,7 @@ fn what_has_changed_may_be_said_from_here_by_its_folder_or_as_git_lists_it() {
         ("", "docs/a.md\n", false),
         ("", "", false),
         ("src", "a.c", true),
+        ("src", "./gone.c", true),
         ("src", "src/a.c", true),
         ("src", "../docs/a.md", false),
         ("src", "docs/gone.md", false),

@@ -130,7 +130,10 @@ async fn put(
     // One that is played is nobody's, and no merge. A fork's branch may be called like any of `origin`'s.
     let head = &state.spec.contexts["github"]["event"]["pull_request"]["head"];
     let is_played = head.get("repo").is_none() && head["sha"] == *commit;
-    let pulled = state.github_member("head_ref").filter(|_| is_played).unwrap_or_default();
+    // The base stays where it is, or nothing would differ from it.
+    let is_apart = |name: &String| state.github_member("base_ref").as_ref() != Some(name);
+    let pulled =
+        state.github_member("head_ref").filter(|it| is_played && is_apart(it)).unwrap_or_default();
     let submodules = match checkout.submodules {
         Submodules::No => 0,
         Submodules::Yes => 1,
