@@ -144,7 +144,7 @@ fn what_runs_and_caches_name_outlives_collections_and_nothing_else_does() {
     let is_told = || {
         let status = cluster.output(&["status", "--json"]).stdout;
         String::from_utf8_lossy(&status)
-            .contains("not collected, and grows: the object store is also")
+            .contains("last collection failed (at that time: the object store is also")
     };
     // Only the leader that has tried knows.
     let fails = || !cluster.output(&["cache", "gc", "--delete"]).status.success();
