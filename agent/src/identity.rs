@@ -78,7 +78,13 @@ pub async fn identity(
         },
     };
     let id = identity.current().certified.id.clone();
-    if id.role() != steading_model::Role::Agent || id.id() != name {
+    if id.role() != steading_model::Role::Agent {
+        let dir = dir.display();
+        bail!(
+            "the certificate in `{dir}` is that of `{id}`, and no agent's: give the agent a --data-dir of its own"
+        );
+    }
+    if id.id() != name {
         bail!(
             "the certificate in `{}` is that of `{id}`, not of agent `{name}`: start it as that one \
              (--name), or remove this folder, and join with a new token",

@@ -15,9 +15,17 @@ const AVOIDED_FOR: Duration = Duration::from_secs(600);
 const TOLD_FROM: u32 = 3;
 const TOLD_FOR: Duration = Duration::from_secs(3_600);
 
+/// So many starts are told of, each within so long of the one before, and until so long after the last.
+const STARTS_TOLD_FROM: u32 = 10;
+const STARTS_WITHIN: Duration = Duration::from_secs(15);
+
 /// What this leader has heard of them.
 #[derive(Debug, Default)]
-pub(crate) struct Losses(Mutex<BTreeMap<AgentId, InARow>>);
+pub(crate) struct Losses {
+    in_a_row: Mutex<BTreeMap<AgentId, InARow>>,
+    /// Of those that have just started anew: how often in a row, and when last.
+    starts: Mutex<BTreeMap<AgentId, (u32, Instant)>>,
+}
 
 #[derive(Debug)]
 struct InARow {
@@ -38,7 +46,7 @@ impl Losses {
         else {
             return;
         };
-        let mut all = self.0.lock();
+        let mut all = self.in_a_row.lock();
         if class.is_some_and(FailureClass::is_loss) {
             let (count, is_to_blame) = all.get(&agent).map_or((1, false), |it| {
                 (it.count.saturating_add((job.version > it.version).into()), it.is_to_blame)
@@ -60,29 +68,62 @@ impl Losses {
 
     /// It is starting anew: with that it loses what it holds, and else it may be mended.
     pub(crate) fn note_start(&self, state: &State, agent: AgentId) {
+        let mut starts = self.starts.lock();
+        starts.retain(|_, (_, at)| at.elapsed() < STARTS_WITHIN);
+        let count = starts.get(&agent).map_or(1, |(count, _)| count.saturating_add(1));
+        starts.insert(agent, (count, Instant::now()));
+        drop(starts);
         match state.leases_of(agent).find_map(Job::lease) {
             Some(lease) => self.note(state, lease, Some(FailureClass::AgentLost)),
-            None => drop(self.0.lock().remove(&agent)),
+            None => drop(self.in_a_row.lock().remove(&agent)),
         }
     }
 
     /// Another leader hears of them from now on.
     pub(crate) fn forget_all(&self) {
-        self.0.lock().clear();
+        self.in_a_row.lock().clear();
     }
 
     /// Those that get a job only where no other has room for it.
     pub(crate) fn avoided(&self) -> BTreeSet<AgentId> {
-        let mut all = self.0.lock();
+        let mut all = self.in_a_row.lock();
         all.retain(|_, it| it.at.elapsed() < TOLD_FOR);
         all.iter().filter(|(_, it)| it.at.elapsed() < AVOIDED_FOR).map(|(id, _)| *id).collect()
     }
 
     /// What operators are told of the agent, if anything.
     pub(crate) fn told(&self, agent: AgentId) -> Option<String> {
-        let all = self.0.lock();
+        if let Some((count @ STARTS_TOLD_FROM.., at)) = self.starts.lock().get(&agent).copied()
+            && at.elapsed() < STARTS_WITHIN
+        {
+            return Some(format!(
+                "it has started {count} times in a row; it crashes, or another machine has a copy of its data folder"
+            ));
+        }
+        let all = self.in_a_row.lock();
         let InARow { count, is_to_blame, at, log, .. } = all.get(&agent)?;
         (*is_to_blame && *count >= TOLD_FROM && at.elapsed() < TOLD_FOR)
             .then(|| format!("{count} in a row, and others can run them; see `{log}`"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_agent_that_starts_again_and_again_is_told_of_while_that_lasts() {
+        let (state, agent) = (State::default(), AgentId::from_counter(1));
+        for (pause, is_told) in [(STARTS_WITHIN, false), (STARTS_WITHIN / 2, true)] {
+            let losses = Losses::default();
+            for _ in 0..STARTS_TOLD_FROM {
+                assert_eq!(losses.told(agent), None);
+                tokio::time::advance(pause).await;
+                losses.note_start(&state, agent);
+            }
+            assert_eq!(losses.told(agent).is_some(), is_told);
+            tokio::time::advance(STARTS_WITHIN).await;
+            assert_eq!(losses.told(agent), None);
+        }
     }
 }

@@ -114,6 +114,7 @@ pub(crate) async fn run(args: args::Agent) -> Result<Ended, Failure> {
     let takes = takes(args.foreign, uids.is_some() && args.containers != Containers::Trusted)?;
     let data_dir = local::made(&args.data_dir)?;
     steading_agent::check_unused(&data_dir)?;
+    crate::host::check_store(&data_dir)?;
     let containers = containers(args.containers, uids.is_some(), &data_dir).await?;
     let dir = args.identity.unwrap_or_else(|| data_dir.join("identity"));
     let identity =

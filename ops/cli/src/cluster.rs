@@ -230,7 +230,7 @@ fn as_text(status: &v1::ClusterStatus) -> String {
         Some(match answers(one) {
             false => format!("replica {new} stands where {old} was: `stead cluster remove {old}`\n"),
             true => format!(
-                "replicas {old} and {new} have one endpoint: each needs a --data-dir and a --listen of \
+                "replicas {old} and {new} have one endpoint: each needs a --data-dir and an address of \
                  its own\n"
             ),
         })

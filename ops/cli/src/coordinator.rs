@@ -66,6 +66,7 @@ pub(crate) async fn run(args: args::Coordinator, edition: Edition) -> Result<End
     let (addresses, socket) = with_admin_socket(addresses, &data_dir);
     // The socket lies in it, and is bound first.
     make_data_dir(&data_dir)?;
+    crate::host::check_store(&data_dir)?;
     open_files(u64::MAX);
     let mut signals = Signals::catch()?;
     // Bound first, so that the others can be told where this one is, whatever port it got.

@@ -257,11 +257,14 @@ fn problems(
         let place = |other: &&v1::ClusterMember| {
             other.replica_id > member.replica_id && other.endpoint == member.endpoint
         };
-        if let Some(new) = members().filter(|_| !is_there(member)).find(place) {
+        if let Some(new) = members().find(place).filter(|_| !member.removed || !is_there(member)) {
             let (old, new) = (member.replica_id, new.replica_id);
-            found.push(format!(
-                "coordinator {new} stands where {old} was: `stead cluster remove {old}`"
-            ));
+            found.push(match is_there(member) {
+                true => format!("{who} and {new} have one address: each needs its own --advertise"),
+                false => format!(
+                    "coordinator {new} stands where {old} was: `stead cluster remove {old}`"
+                ),
+            });
             continue;
         }
         if member.stopped {
@@ -453,6 +456,8 @@ mod tests {
         let mut since = group.clone();
         (since.members[2].stopped, since.members[2].silent_ms) = (true, 5);
         assert_eq!(problems(&since, &[&one], None), told, "one that has just stopped for good");
+        since.members[2].stopped = false;
+        assert!(problems(&since, &[&one], None).concat().contains("and 4 have one address"));
         group.members.pop();
         let mut full = group.clone();
         full.members[2].disk.as_mut().unwrap().room = v1::disk::Room::Unwritable.into();

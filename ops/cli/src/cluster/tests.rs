@@ -37,7 +37,7 @@ fn a_coordinator_that_was_replaced_at_its_place_is_shown_to_programs_only() {
     let said = "\nreplica 4 stands where 3 was: `stead cluster remove 3`\n";
     assert!(as_text(&status).ends_with(said), "{}", as_text(&status));
     status.members[2].silent_ms = 0;
-    assert!(as_text(&status).ends_with("\nreplicas 3 and 4 have one endpoint: each needs a --data-dir and a --listen of its own\n"), "{}", as_text(&status));
+    assert!(as_text(&status).ends_with("\nreplicas 3 and 4 have one endpoint: each needs a --data-dir and an address of its own\n"), "{}", as_text(&status));
 }
 
 #[test]
