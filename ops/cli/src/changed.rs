@@ -20,7 +20,8 @@ pub(crate) fn paths(said: &[String], source: &Path, here: &Path) -> Vec<String> 
         let name = path.strip_prefix(source).map_or(line.as_str().into(), Path::to_string_lossy);
         // To git a link or a submodule is one file.
         let is_folder = path.symlink_metadata().is_ok_and(|it| it.is_dir())
-            && (name.is_empty() || !path.join(".git").exists());
+            && (name.is_empty() || !path.join(".git").exists())
+            || line.ends_with('/') && !path.exists();
         if line.is_empty() || !is_folder {
             all.push(name.into_owned());
             continue;

@@ -216,13 +216,21 @@ pub fn parsed(here: &Path) -> impl Iterator<Item = (Found, Pipeline)> {
     around(here).filter_map(|file| parse(&file, here))
 }
 
-/// The first of those with errors that has this word, as a job's key or an event is written.
-/// `until`: nothing behind this word counts.
-pub fn broken_with(word: &str, until: Option<&str>, here: &Path) -> Option<PathBuf> {
-    let is_gap = |byte: &u8| b" \r\n[]{},".contains(byte);
+/// The first of those with errors that has this word below a key of the top, as `jobs` has a job's and `on` an event's.
+pub fn broken_with(top: &str, word: &str, here: &Path) -> Option<PathBuf> {
     let has = |text: Vec<u8>| {
-        let mut words = text.split(is_gap).take_while(|it| Some(*it) != until.map(str::as_bytes));
-        words.any(|it| it == word.as_bytes())
+        let text = String::from_utf8_lossy(&text);
+        let words =
+            |line| str::split(line, |it| " []{},:'\"".contains(it)).filter(|it| !it.is_empty());
+        let mut is_below = false;
+        text.lines().any(|line| {
+            if !line.is_empty() && !line.starts_with([' ', '-', '#']) {
+                is_below = words(line).next() == Some(top);
+            }
+            is_below
+                && words(line).any(|it| it == word)
+                && (top == "on" || line.contains(&format!("{word}:")))
+        })
     };
     around(here).find(|file| read(file).is_ok_and(has) && parse(file, here).is_none())
 }

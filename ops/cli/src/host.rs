@@ -96,10 +96,12 @@ fn first_below(folder: &Path, depth: u8, is_it: &dyn Fn(&Path) -> bool) -> Optio
     // `@PROJECT/FUNCTION/AB`, or without the first.
     let inside =
         (depth < 2).then(|| std::fs::read_dir(folder)).into_iter().flatten().flatten().flatten();
-    inside.filter(|it| it.file_type().is_ok_and(|it| it.is_dir())).find_map(|it| {
-        let is_project = it.file_name().as_encoded_bytes().starts_with(b"@");
-        first_below(&it.path(), depth + u8::from(!is_project), is_it)
-    })
+    inside
+        .filter(|it| it.file_type().is_ok_and(|it| it.is_dir()) && it.file_name() != "lost+found")
+        .find_map(|it| {
+            let is_project = it.file_name().as_encoded_bytes().starts_with(b"@");
+            first_below(&it.path(), depth + u8::from(!is_project), is_it)
+        })
 }
 
 /// Where a container finds how much memory it may use: the machine's is not all its own.

@@ -31,15 +31,13 @@ pub(crate) fn pipeline_with(jobs: &[String], event: &Event) -> Result<Option<Pat
     // Its errors are what somebody who is at work on it wants to hear.
     let is_unknown = |key: &&String| !lack.iter().any(|(_, it)| has(it, key));
     let unknown = jobs.iter().find(is_unknown).filter(|_| have.is_empty());
-    let words = match (unknown, event) {
-        (Some(key), _) => vec![format!("{key}:")],
+    let broken = match (unknown, event) {
+        (Some(key), _) => find::broken_with("jobs", key, &here),
         (None, Some(name)) if jobs.is_empty() && have.is_empty() => {
-            vec![name.to_owned(), format!("{name}:")]
+            find::broken_with("on", name, &here)
         }
-        _ => Vec::new(),
+        _ => None,
     };
-    let until = jobs.is_empty().then_some("jobs:");
-    let broken = words.iter().find_map(|word| find::broken_with(word, until, &here));
     match &have[..] {
         _ if find::pipeline(None, None, &here).is_ok_and(may_have) => Ok(None),
         [] if broken.is_some() => Ok(broken),

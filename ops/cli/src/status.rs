@@ -260,7 +260,9 @@ fn problems(
         if let Some(new) = members().find(place).filter(|_| !member.removed || !is_there(member)) {
             let (old, new) = (member.replica_id, new.replica_id);
             found.push(match is_there(member) {
-                true => format!("{who} and {new} have one address: each needs its own --advertise"),
+                true => format!(
+                    "{who} and {new} have one address: if both run, each needs its own --advertise"
+                ),
                 false => format!(
                     "coordinator {new} stands where {old} was: `stead cluster remove {old}`"
                 ),

@@ -94,6 +94,8 @@ fn a_job_is_found_in_whichever_workflow_has_it_and_an_event_is_told_its_own() {
     place.run(&["run", "--event", "release"]).ended(0).said("does not run on `release`");
     write("more", "[pusj, release]", "new");
     place.run(&["run", "--event", "release"]).ended(2).said("more.yml:1:");
+    place.write(".github/workflows/more.yml", "jobs:\n  a: {}\n'on':\n  release:\n");
+    place.run(&["run", "--event", "release"]).ended(2).said("more.yml:2:");
     write("more", "push", "links");
     place.run(&["run", "--job", "links"]).ended(2).said("docs.yml, .github/workflows/more.yml");
     place.run(&["run", "--job", "links", "--event", "push"]).ended(0).said("more.yml on");

@@ -92,7 +92,7 @@ fn what_has_changed_may_be_said_from_here_by_its_folder_or_as_git_lists_it() {
     let job = "{runs-on: host, steps: [run: 'true']}";
     place.write(
         ".github/workflows/ci.yml",
-        format!("on: {{push: {{paths: ['src/*.c', link, 'doc*', 'docs/**', '!**.md', 'é*']}}}}\njobs: {{a: {job}}}"),
+        format!("on: {{push: {{paths: ['src/*.c', link, 'doc*', 'gone/**', 'docs/**', '!**.md', 'é*']}}}}\njobs: {{a: {job}}}"),
     );
     for (here, changed, starts) in [
         ("", file.canonicalize().unwrap().to_str().unwrap(), true),
@@ -100,6 +100,7 @@ fn what_has_changed_may_be_said_from_here_by_its_folder_or_as_git_lists_it() {
         ("", ".", true),
         ("", "docs", false),
         ("", "link", true),
+        ("", "gone/", true),
         ("", r#""\303\251.md""#, true),
         ("docs", ".", false),
         ("docs", "..", true),
