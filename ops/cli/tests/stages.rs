@@ -114,7 +114,7 @@ jobs:
         "on ${{ github.ref }}",
         "${{ github.head_ref }} to ${{ github.base_ref }}",
     );
-    run(&["--event", "pull_request"]).said("| main to develop fast=");
+    run(&["--event", "pull_request"]).said("| main to main fast=").said("the filter leaves out");
 }
 
 #[test]
