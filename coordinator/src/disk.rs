@@ -6,7 +6,6 @@
 //! kept meanwhile: when it is removed, a stopped coordinator can start and compact its log.
 
 use std::fs::File;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -284,14 +283,11 @@ impl Disk {
     }
 }
 
-/// Files that are open go on, so that it would seem well, also where another folder has taken its name. `first`: the one
-/// that was there at the first look; while it is open no other gets its number. Blocks.
+/// Files that are open go on, so that it would seem well. `first`: the folder that was there at the first look. Blocks.
 fn is_gone(dir: &Path, first: &OnceLock<Option<File>>) -> bool {
-    let first =
-        first.get_or_init(|| File::open(dir).ok()).as_ref().and_then(|it| it.metadata().ok());
-    match dir.metadata() {
-        Ok(now) => first.is_some_and(|it| (it.dev(), it.ino()) != (now.dev(), now.ino())),
-        Err(error) => error.kind() == std::io::ErrorKind::NotFound,
+    match first.get_or_init(|| File::open(dir).ok()) {
+        Some(first) => steading_base::is_replaced(first, dir),
+        None => matches!(dir.try_exists(), Ok(false)),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::ops::Range;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
@@ -71,15 +71,7 @@ impl Home {
 
     /// Whether the folder is the one that was taken: somebody may have removed it.
     pub(super) fn is_there(&self) -> bool {
-        let (Ok(ours), there) =
-            (self.lock.metadata(), fs::symlink_metadata(self.work.with_file_name(LOCK)))
-        else {
-            return true;
-        };
-        match there {
-            Ok(there) => (there.dev(), there.ino()) == (ours.dev(), ours.ino()),
-            Err(error) => error.kind() != std::io::ErrorKind::NotFound,
-        }
+        !steading_base::is_replaced(&self.lock, &self.work.with_file_name(LOCK))
     }
 
     /// Where the job of a slot works.

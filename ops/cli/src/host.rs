@@ -94,9 +94,12 @@ fn first_below(folder: &Path, depth: u8, is_it: &dyn Fn(&Path) -> bool) -> Optio
         return Some(folder.to_owned());
     }
     // `@PROJECT/FUNCTION/AB`, or without the first.
-    let inside =
-        (depth < 2).then(|| std::fs::read_dir(folder)).into_iter().flatten().flatten().flatten();
-    inside
+    if depth == 2 {
+        return None;
+    }
+    std::fs::read_dir(folder)
+        .ok()?
+        .flatten()
         .filter(|it| it.file_type().is_ok_and(|it| it.is_dir()) && it.file_name() != "lost+found")
         .find_map(|it| {
             let is_project = it.file_name().as_encoded_bytes().starts_with(b"@");

@@ -3,7 +3,7 @@
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, Write as _};
-use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{FileExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
 /// What could not be done, and to which file or folder.
@@ -74,6 +74,15 @@ pub fn check_writable(dir: &Path) -> io::Result<()> {
     if_there(tempfile::tempfile_in(dir)).map(drop)
 }
 
+/// Whether `path` leads to nothing any more, or to another file or folder than the one that is open. While that is open
+/// no other gets its number. False where nobody can tell.
+pub fn is_replaced(open: &File, path: &Path) -> bool {
+    match (open.metadata(), path.metadata()) {
+        (Ok(ours), Ok(there)) => (ours.dev(), ours.ino()) != (there.dev(), there.ino()),
+        (_, there) => there.is_err_and(|error| error.kind() == io::ErrorKind::NotFound),
+    }
+}
+
 /// For what has one writer, and must be on the disk when this returns. `mode`: as for `open`.
 ///
 /// # Errors
@@ -112,7 +121,6 @@ fn folder_of(path: &Path) -> &Path {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::MetadataExt as _;
 
     use super::*;
 

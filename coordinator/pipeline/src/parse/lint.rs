@@ -126,7 +126,7 @@ pub(super) fn mistyped(reader: &mut Reader<'_>, place: Place, label: &str) {
 
 /// Warns of a script that GitHub refuses: one with an expression becomes a single call of `format` there.
 pub(super) fn too_long(reader: &mut Reader<'_>, place: Place, script: &str) {
-    if script.len() > LENGTH_MAX && script.chars().count() > LENGTH_MAX && has_expression(script) {
+    if script.chars().count() > LENGTH_MAX && has_expression(script) {
         reader.warning(
             place,
             format!(

@@ -179,7 +179,7 @@ impl<'a> Planner<'a> {
         let own = Some(job.resources).filter(|it| *it != Resources::default());
         let asked = own.unwrap_or(self.within.resources);
         match self.submission.site {
-            // No larger one will come.
+            // The smaller one of each: no larger machine will come.
             Site::Alone(Alone { resources: Some(all), .. }) => asked.minus(asked.minus(*all)),
             _ => asked,
         }
