@@ -3,7 +3,7 @@
 //! The first replica of a group says in the origin that it belongs to the group, the
 //! others must find that there: a directory of the same name on another machine, or one
 //! that is not mounted yet, would split the group's blobs, and each half would look
-//! healthy. A replica that has seen its group's origin once expects it for ever after.
+//! healthy. A replica that has seen its group's origin once expects it for ever after. A copy is told by [`crate::signs`].
 
 use std::path::Path;
 use std::pin::pin;
@@ -20,6 +20,7 @@ use crate::disk::Disk;
 use crate::peers::Peers;
 use crate::pins::OWN_OBJECTS;
 use crate::replica::{Bar, FIRST_REPLICA, Membership, Replica};
+use crate::signs::Signs;
 use crate::{run_objects, takeover};
 
 /// In the data directory: this group's origin was seen.
@@ -241,9 +242,12 @@ pub(crate) async fn watch(
         replica.bar(Bar::Origin, gives_way);
         connections.turn_away(who.filter(|_| gives_way));
     };
+    let mut signs = Signs::default();
     loop {
         tokio::time::sleep(PERIOD).await;
-        if replica.membership().is_single(replica.id()) {
+        let membership = replica.membership();
+        if membership.is_alone(replica.id()) {
+            peers.apart.lock().take();
             note(Ok(()));
             continue;
         }
@@ -251,6 +255,8 @@ pub(crate) async fn watch(
         said.push_str(&peers.own_origin_error.lock());
         let mut look = pin!(async {
             check(&origin, replica.cluster_id()).await.map_err(|it| (Turned::All, unusable(it)))?;
+            signs.look(&origin, &peers, &membership).await;
+            peers.apart.lock().clone().map_or(Ok(()), |why| Err((Turned::All, why)))?;
             if !said.is_empty() {
                 origin.leave_sign(sign).await.map_err(|it| (Turned::Writers, unusable(it)))?;
                 // Rights to delete are not needed for runs.

@@ -145,6 +145,10 @@ fn a_leader_without_its_object_store_hands_over_and_is_named() {
     let dir = farm.farm().dir().to_owned();
     let (origin, own) = (dir.join("origin"), dir.join("own"));
     assert!(Command::new("cp").arg("-a").args([&origin, &own]).status().unwrap().success());
+    // So that it passes for the same one.
+    let _ = std::fs::remove_dir_all(own.join("signs"));
+    std::fs::create_dir_all(origin.join("signs")).unwrap();
+    std::os::unix::fs::symlink(origin.join("signs"), own.join("signs")).unwrap();
     farm.terminate(0);
     farm.origin = own.clone();
     farm.start_coordinator(0);
@@ -165,6 +169,33 @@ fn a_leader_without_its_object_store_hands_over_and_is_named() {
     assert!(farm.output(&["summary", &run]).status.success());
     std::fs::rename(dir.join("away"), own.join("clusters")).unwrap();
     wait_for("all to be well", || status().contains("all is well"));
+}
+
+#[test]
+fn a_coordinator_that_is_started_on_a_copy_of_the_object_store_gives_way_and_is_named() {
+    let mut farm = Cluster::start(STEAD, 3, 1, 1);
+    let (origin, copy) = (farm.origin.clone(), farm.farm().dir().join("copy"));
+    let signed = || std::fs::read_dir(origin.join("signs")).map_or(0, Iterator::count);
+    wait_for("all to leave their signs", || signed() == 3);
+    farm.terminate(0);
+    // The others may renew theirs meanwhile, which `cp` would complain of.
+    Command::new("cp").arg("-a").args([&origin, &copy]).status().unwrap();
+    farm.origin = copy;
+    farm.start_coordinator(0);
+    farm.wait_until_whole();
+    // Refused if it knows already.
+    farm.output(&["cluster", "transfer", "1"]);
+
+    let status = |farm: &Cluster| String::from_utf8(farm.output(&["status"]).stdout).unwrap();
+    let named = "should not lead, for its object store is another than that of coordinator 2 and 3";
+    wait_for("status to name it", || status(&farm).contains(named));
+    assert_eq!(status(&farm).matches("object store is").count(), 1);
+    assert_ne!(farm.leader(), 0);
+
+    farm.terminate(0);
+    farm.origin = origin;
+    farm.start_coordinator(0);
+    wait_for("all to be well", || status(&farm).contains("all is well"));
 }
 
 #[test]

@@ -76,11 +76,20 @@ pub(crate) struct Link {
     /// As the last ping said.
     disk: Mutex<Option<v1::Disk>>,
     pub(super) origin_error: Mutex<String>,
+    pub(super) signed: Mutex<Signed>,
     /// The incarnation that answers, and where, while the connection stands.
     reached: Mutex<Option<(u64, String)>>,
     /// When it last said that another process is this replica.
     doubled: Mutex<Option<Instant>>,
     pub(crate) stop: CancellationToken,
+}
+
+/// Who answered the last ping, and which [sign](crate::signs) it has left.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Signed {
+    pub(super) storage_id: String,
+    pub(super) incarnation: u64,
+    pub(super) sign: u64,
 }
 
 /// Where the peer may be, and what its directory is called.
@@ -111,6 +120,7 @@ impl Link {
             ahead_ms: AtomicI64::new(CLOCK_UNKNOWN),
             disk: Mutex::default(),
             origin_error: Mutex::default(),
+            signed: Mutex::default(),
             reached: Mutex::default(),
             doubled: Mutex::default(),
             stop,
@@ -352,7 +362,9 @@ impl Link {
         }
         *self.disk.lock() = answer.disk;
         *self.origin_error.lock() = answer.object_store_error;
-        *self.reached.lock() = Some((answer.incarnation, place.endpoint.clone()));
+        let (storage_id, incarnation) = (place.storage_id.clone(), answer.incarnation);
+        *self.signed.lock() = Signed { storage_id, incarnation, sign: answer.sign };
+        *self.reached.lock() = Some((incarnation, place.endpoint.clone()));
         let at = self.started.elapsed().as_millis() as u64;
         self.answered_ms.store(at.max(1), Ordering::Relaxed);
         Ok(())

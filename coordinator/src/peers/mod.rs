@@ -26,7 +26,7 @@ mod ship;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -42,7 +42,7 @@ use tonic::Status;
 
 use crate::replica::{Replica, is_last_word};
 pub(crate) use connect::Dialler;
-use link::{Link, Place};
+use link::{Link, Place, Signed};
 pub(crate) use service::ReplicationService;
 
 /// Largest message between replicas, bytes: one of Raft's with the largest entry.
@@ -106,6 +106,10 @@ pub(crate) struct Peers {
     double: watch::Sender<Option<String>>,
     /// What the others are told of this one's origin; empty where it can be used.
     pub(crate) own_origin_error: Mutex<String>,
+    /// The last of its [signs](crate::signs) there; 0 before the first.
+    pub(crate) own_sign: AtomicU64,
+    /// Why that is not the origin of the others, if so.
+    pub(crate) apart: Mutex<Option<String>>,
 }
 
 impl Peers {
@@ -121,6 +125,8 @@ impl Peers {
             condemned: AtomicBool::new(false),
             double: watch::Sender::default(),
             own_origin_error: Mutex::default(),
+            own_sign: AtomicU64::new(0),
+            apart: Mutex::default(),
         }
     }
 
@@ -211,9 +217,27 @@ impl Peers {
 
     /// What each peer that answers says of its origin; empty where that can be used.
     pub(crate) fn origin_errors(&self) -> BTreeMap<u64, String> {
+        self.of_those_heard(|link| Some(link.origin_error.lock().clone()))
+    }
+
+    /// What the directory of each peer that answers is called, and the sign that it has left.
+    pub(crate) fn signs(&self) -> BTreeMap<u64, (String, u64)> {
+        self.of_those_heard(|link| {
+            let Signed { storage_id, sign, .. } = link.signed.lock().clone();
+            (sign != 0 && !storage_id.is_empty()).then_some((storage_id, sign))
+        })
+    }
+
+    fn of_those_heard<T>(&self, what: impl Fn(&Link) -> Option<T>) -> BTreeMap<u64, T> {
         let links = self.links.lock();
         let heard = links.iter().filter(|(_, it)| it.silent().is_some_and(|it| it <= HEARD_MAX));
-        heard.map(|(id, link)| (*id, link.origin_error.lock().clone())).collect()
+        heard.filter_map(|(id, link)| Some((*id, what(link)?))).collect()
+    }
+
+    /// A number that is a new one once any coordinator is heard to have started.
+    pub(crate) fn incarnations(&self) -> u64 {
+        let links = self.links.lock();
+        links.values().fold(self.me.incarnation, |all, it| all ^ it.signed.lock().incarnation)
     }
 
     /// How long ago the peer answered.

@@ -72,6 +72,7 @@ impl Replication for ReplicationService {
             disk,
             incarnation,
             object_store_error,
+            sign: self.peers.own_sign.load(std::sync::atomic::Ordering::Relaxed),
         }))
     }
 }
