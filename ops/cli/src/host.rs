@@ -1,13 +1,10 @@
 //! What this machine has for jobs: labels, cores, memory, a store that it may write, and this program.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::LazyLock;
 
 use anyhow::Context as _;
-use nix::errno::Errno;
-use nix::fcntl::{AT_FDCWD, AtFlags};
-use nix::unistd::{AccessFlags, faccessat};
 use steading_model::Resources;
 use steading_pipeline::job::host_labels;
 
@@ -74,37 +71,13 @@ pub fn resources() -> Resources {
 ///
 /// [`Failure::Usage`] with the first of them.
 pub fn check_store(data_dir: &Path) -> Result<(), Failure> {
-    let is_closed = |it: &Path| {
-        faccessat(AT_FDCWD, it, AccessFlags::W_OK, AtFlags::AT_EACCESS) == Err(Errno::EACCES)
-    };
-    let Some(closed) = first_below(&data_dir.join("cas/blobs"), 0, &is_closed) else {
-        return Ok(());
-    };
+    let Some(closed) = steading_cas::closed_folder(&data_dir.join("cas")) else { return Ok(()) };
     Err(Failure::usage(format!(
         "this user cannot write into `{}`\n  hint: if it was once started as another one: chown -R {} {}",
         closed.display(),
         nix::unistd::geteuid(),
         crate::text::quoted_path(data_dir)
     )))
-}
-
-/// Of the folders of a store, without looking at its blobs. `depth`: of this one, below a project's.
-fn first_below(folder: &Path, depth: u8, is_it: &dyn Fn(&Path) -> bool) -> Option<PathBuf> {
-    if is_it(folder) {
-        return Some(folder.to_owned());
-    }
-    // `@PROJECT/FUNCTION/AB`, or without the first.
-    if depth == 2 {
-        return None;
-    }
-    std::fs::read_dir(folder)
-        .ok()?
-        .flatten()
-        .filter(|it| it.file_type().is_ok_and(|it| it.is_dir()) && it.file_name() != "lost+found")
-        .find_map(|it| {
-            let is_project = it.file_name().as_encoded_bytes().starts_with(b"@");
-            first_below(&it.path(), depth + u8::from(!is_project), is_it)
-        })
 }
 
 /// Where a container finds how much memory it may use: the machine's is not all its own.
@@ -125,16 +98,6 @@ fn memory_mib(meminfo: &str) -> Option<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn every_folder_of_a_store_is_looked_at_and_nothing_among_its_blobs() {
-        let dir = tempfile::tempdir().unwrap();
-        for name in ["@1/blake3/ab/x", "sha256/cd/x"] {
-            std::fs::create_dir_all(dir.path().join(name)).unwrap();
-        }
-        let finds = |name: &&str| first_below(dir.path(), 0, &|it| it.ends_with(name)).is_some();
-        assert_eq!(["@1", "ab", "cd", "x"].each_ref().map(finds), [true, true, true, false]);
-    }
 
     #[test]
     fn this_host_has_the_usual_labels_and_those_that_are_given() {

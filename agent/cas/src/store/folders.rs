@@ -4,11 +4,13 @@ use std::fs;
 use std::io::ErrorKind;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::DirBuilderExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use nix::errno::Errno;
+use nix::fcntl::{AT_FDCWD, AtFlags};
 use nix::sys::stat::{Mode, fstat, mkdirat};
+use nix::unistd::{AccessFlags, faccessat};
 use parking_lot::RwLock;
 
 use super::{Shared, StoreError, open_dir};
@@ -79,5 +81,46 @@ impl Shared {
             }
             made => made.map(|()| 1),
         }
+    }
+}
+
+/// The first folder for blobs of the store in `dir` that this user may not write. Blocks.
+pub fn closed_folder(dir: &Path) -> Option<PathBuf> {
+    first_below(&dir.join("blobs"), 0, &|it| {
+        faccessat(AT_FDCWD, it, AccessFlags::W_OK, AtFlags::AT_EACCESS) == Err(Errno::EACCES)
+    })
+}
+
+/// Of the folders of a store, without looking at its blobs. `depth`: of this one, below a project's.
+fn first_below(folder: &Path, depth: u8, is_it: &dyn Fn(&Path) -> bool) -> Option<PathBuf> {
+    if is_it(folder) {
+        return Some(folder.to_owned());
+    }
+    // `@PROJECT/FUNCTION/AB`, or without the first.
+    if depth == 2 {
+        return None;
+    }
+    fs::read_dir(folder)
+        .ok()?
+        .flatten()
+        .filter(|it| it.file_type().is_ok_and(|it| it.is_dir()) && it.file_name() != "lost+found")
+        .find_map(|it| {
+            let is_project = it.file_name().as_encoded_bytes().starts_with(b"@");
+            first_below(&it.path(), depth + u8::from(!is_project), is_it)
+        })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_folder_of_a_store_is_looked_at_and_nothing_among_its_blobs() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["@1/blake3/ab/x", "sha256/cd/x"] {
+            fs::create_dir_all(dir.path().join(name)).unwrap();
+        }
+        let finds = |name: &&str| first_below(dir.path(), 0, &|it| it.ends_with(name)).is_some();
+        assert_eq!(["@1", "ab", "cd", "x"].each_ref().map(finds), [true, true, true, false]);
     }
 }

@@ -36,6 +36,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use steading_base::{FileError, if_there};
 use steading_model::{Digest, DigestFunction, Space};
 
+pub use folders::closed_folder;
 use index::{Index, Key, UseClock};
 pub(crate) use read::Linked;
 pub(crate) use write::{FIXED_TIME_S, hash_reader, is_full};
