@@ -238,7 +238,11 @@ pub(crate) async fn watch(
         let others = peers.origin_errors();
         let can_lead =
             |(id, why): (&u64, &String)| why.is_empty() && replica.membership().votes(*id);
-        let gives_way = failed >= FAILED_LOOKS_MAX && others.iter().any(can_lead);
+        let gives_way = match peers.is_with_most() {
+            Ok(()) => failed >= FAILED_LOOKS_MAX && others.iter().any(can_lead),
+            // At once, and to whoever comes back: what is written into a copy is lost.
+            Err(_) => others.is_empty() || others.iter().any(can_lead),
+        };
         replica.bar(Bar::Origin, gives_way);
         connections.turn_away(who.filter(|_| gives_way));
     };
@@ -256,7 +260,7 @@ pub(crate) async fn watch(
         let mut look = pin!(async {
             check(&origin, replica.cluster_id()).await.map_err(|it| (Turned::All, unusable(it)))?;
             signs.look(&origin, &peers, &membership).await;
-            peers.apart.lock().clone().map_or(Ok(()), |why| Err((Turned::All, why)))?;
+            peers.is_with_most().map_err(|why| (Turned::All, why))?;
             if !said.is_empty() {
                 origin.leave_sign(sign).await.map_err(|it| (Turned::Writers, unusable(it)))?;
                 // Rights to delete are not needed for runs.

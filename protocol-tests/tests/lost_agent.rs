@@ -192,6 +192,14 @@ fn a_coordinator_that_is_started_on_a_copy_of_the_object_store_gives_way_and_is_
     assert_eq!(status(&farm).matches("object store is").count(), 1);
     assert_ne!(farm.leader(), 0);
 
+    // One of the others is away, and the last one starts anew: it is still known who is apart.
+    farm.terminate(2);
+    farm.terminate(1);
+    farm.start_coordinator(1);
+    wait_for("status to name it again", || status(&farm).contains(named));
+    assert_eq!(farm.leader(), 1);
+    farm.start_coordinator(2);
+
     farm.terminate(0);
     farm.origin = origin;
     farm.start_coordinator(0);

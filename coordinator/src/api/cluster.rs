@@ -68,7 +68,9 @@ impl Cluster for ClusterService {
         self.leadership.term()?;
         let (front, cluster) = (self.documents.front(), self.replica.cluster_id());
         let usable = origin::is_writable(front, cluster, &self.disk).await;
-        let usable = usable.and_then(|()| self.peers.apart.lock().clone().map_or(Ok(()), Err));
+        let usable = usable.and_then(|()| {
+            self.peers.apart.lock().as_ref().map_or(Ok(()), |it| Err(it.why.clone()))
+        });
         let status = self.replica.status().await.map_err(|error| self.refused(error))?;
         let state = self.replica.view();
         let clocks = self.peers.clocks_ahead_ms();

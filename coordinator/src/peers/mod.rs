@@ -108,8 +108,16 @@ pub(crate) struct Peers {
     pub(crate) own_origin_error: Mutex<String>,
     /// The last of its [signs](crate::signs) there; 0 before the first.
     pub(crate) own_sign: AtomicU64,
-    /// Why that is not the origin of the others, if so.
-    pub(crate) apart: Mutex<Option<String>>,
+    pub(crate) apart: Mutex<Option<Apart>>,
+}
+
+/// This coordinator's origin is not that of the others.
+#[derive(Debug)]
+pub(crate) struct Apart {
+    /// As it is said of a coordinator.
+    pub(crate) why: String,
+    /// They are more.
+    pub(crate) is_outvoted: bool,
 }
 
 impl Peers {
@@ -232,6 +240,12 @@ impl Peers {
         let links = self.links.lock();
         let heard = links.iter().filter(|(_, it)| it.silent().is_some_and(|it| it <= HEARD_MAX));
         heard.filter_map(|(id, link)| Some((*id, what(link)?))).collect()
+    }
+
+    /// Fails with the reason where most voters have another origin than this one.
+    pub(crate) fn is_with_most(&self) -> Result<(), String> {
+        let apart = self.apart.lock();
+        apart.as_ref().filter(|it| it.is_outvoted).map_or(Ok(()), |it| Err(it.why.clone()))
     }
 
     /// A number that is a new one once any coordinator is heard to have started.

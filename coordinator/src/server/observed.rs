@@ -110,6 +110,7 @@ impl Coordinator {
         if let Some(old) = old {
             return Err(format!("it has yet to take the place of coordinator {}", old.id));
         }
+        self.parts.peers.as_ref().map_or(Ok(()), |peers| peers.is_with_most())?;
         origin::is_usable(self.parts.documents.front(), replica.cluster_id()).await
     }
 }
