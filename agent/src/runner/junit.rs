@@ -4,6 +4,7 @@ mod report;
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::io::Read as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -41,8 +42,9 @@ const PASSED_OVER: [&str; 9] = [
 /// Within so many bytes a report says that it is one; and the bytes of all reports.
 const BEGINNING_BYTES: u64 = 8 << 10;
 const BYTES_MAX: u64 = 256 << 20;
-/// How far the dates of files may be behind the clock, milliseconds.
-const DATES_OFF_MS: u64 = 2_000;
+/// How far the dates of files may be behind the clock: by the kernel's ticks, and where only seconds are kept.
+const DATES_OFF: Duration = Duration::from_millis(20);
+const COARSE_DATES_OFF: Duration = Duration::from_secs(2);
 /// Tests of a job, and those of them that keep a message.
 const CASES_MAX: usize = 100_000;
 const MESSAGES_MAX: usize = 200;
@@ -65,11 +67,7 @@ pub(super) async fn collect(
     let trees = Vec::from_iter(
         state.spec.source.parse().into_iter().chain(state.downloaded.iter().copied()),
     );
-    let source = (
-        blobs.local().cloned(),
-        trees,
-        UNIX_EPOCH + Duration::from_millis(began_ms.saturating_sub(DATES_OFF_MS)),
-    );
+    let source = (blobs.local().cloned(), trees, UNIX_EPOCH + Duration::from_millis(began_ms));
     let root = format!("{}/", workspace.seen().workspace.display());
     let good = [Conclusion::Success, Conclusion::Skipped].map(Conclusion::as_str);
     let is_green = steps.iter().all(|it| good.contains(&it.outcome.as_str()));
@@ -102,7 +100,10 @@ fn find(
     let (mut notes, mut brought, mut left) = (Vec::new(), None, BYTES_MAX);
     // What a cache restores keeps its date.
     let is_new = |path: &PathBuf| {
-        root.file(path).and_then(|it| it.metadata()?.modified()).is_ok_and(|at| at >= since)
+        root.file(path).and_then(|it| it.metadata()).is_ok_and(|meta| {
+            let off = if meta.ctime_nsec() == 0 { COARSE_DATES_OFF } else { DATES_OFF };
+            meta.modified().is_ok_and(|at| at >= since.checked_sub(off).unwrap_or(since))
+        })
     };
     for path in reports(root).into_iter().filter(is_new) {
         let mut bytes = Vec::new();

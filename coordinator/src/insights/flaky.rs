@@ -1,7 +1,8 @@
 //! Tests over the history of a ref: which fail, which are slow, and which cannot be believed.
 //!
 //! A test is its workflow, its job's key, its suite and its name: it may move between legs. In a run it has failed if it
-//! did in any leg, so one that always fails on one system is broken, and not flaky.
+//! did in any leg, so one that always fails on one system is broken, and not flaky: that it passed in the others
+//! says nothing in a run where that leg left no report. Legs of a job's callers are legs of the job.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -10,6 +11,7 @@ use std::sync::Arc;
 use steading_core::{Job, Project, Run, State};
 use steading_model::{Conclusion, Digest, RunId, Trust};
 use steading_pipeline::job::TestCase;
+use steading_pipeline::outermost;
 use steading_proto::v1;
 use tonic::Status;
 
@@ -34,6 +36,8 @@ struct Tested<'a> {
     run: &'a Run,
     source: Option<Digest>,
     attempts: Vec<(Ended<'a>, Arc<[TestCase]>)>,
+    /// The names of its jobs that have not passed, and have no report.
+    silent: BTreeSet<&'a str>,
 }
 
 /// A test in one run.
@@ -118,16 +122,14 @@ impl Insights {
                 && it.definition.trust() != Trust::Foreign
                 && it.cancel.is_none()
         };
-        let (mut found, mut runs, mut bytes) = (Vec::new(), 0, 0_u64);
+        let (key, mut found, mut runs, mut bytes) = (of_any_leg(job), Vec::new(), 0, 0_u64);
         for run in runs_of(state, own.request.project.as_str(), u64::MAX)
             .filter(|it| it.has_ended())
             .filter(is_alike)
             .take(HISTORY_MAX)
         {
-            let (ended, before) = (
-                self.ended(state, run, |it| it.definition.key == job.definition.key)?,
-                found.len(),
-            );
+            let (ended, before) =
+                (self.ended(state, run, |it| of_any_leg(it) == key)?, found.len());
             for digest in ended.iter().filter(|it| it.is_last()).filter_map(list_of) {
                 bytes = bytes.saturating_add(digest.size);
                 found.extend((bytes <= RECORDED_BYTES_MAX).then(|| digest.to_string()));
@@ -198,7 +200,11 @@ impl Insights {
                 let source =
                     unless_gone(documents.named_by_submission(&run.definition.submission))?
                         .map(|it| it.source);
-                history.push(Tested { run, source, attempts });
+                let told = BTreeSet::from_iter(attempts.iter().map(|it| it.0.job.id));
+                let silent =
+                    state.jobs_of(run.id).filter(|it| !has_passed(it) && !told.contains(&it.id));
+                let silent = silent.map(|it| it.definition.name.as_str()).collect();
+                history.push(Tested { run, source, attempts, silent });
             }
         }
         Ok(history)
@@ -207,6 +213,17 @@ impl Insights {
 
 fn list_of(it: &Ended<'_>) -> Option<Digest> {
     it.left.result.tests.as_ref()?.cases.parse().ok()
+}
+
+/// Or was skipped.
+fn has_passed(job: &Job) -> bool {
+    job.outcome()
+        .is_some_and(|it| matches!(it.conclusion, Conclusion::Success | Conclusion::Skipped))
+}
+
+/// Its key without the numbers of its callers' legs: `call/test` of `call:2/test`.
+fn of_any_leg(job: &Job) -> String {
+    Vec::from_iter(job.definition.key.split('/').map(outermost)).join("/")
 }
 
 fn report(history: &[Tested<'_>], git_ref: String) -> v1::TestReport {
@@ -218,7 +235,7 @@ fn report(history: &[Tested<'_>], git_ref: String) -> v1::TestReport {
         for (it, case) in
             of.attempts.iter().flat_map(|(it, cases)| cases.iter().map(move |case| (it, case)))
         {
-            let key = (it.job.id, &it.job.definition.key, (&case.suite, &case.file), &case.name);
+            let key = (it.job.id, (&case.suite, &case.file), &case.name);
             let before = legs.get(&key).and_then(|it| it.failure);
             let failure = (case.failed || case.rerun).then_some((it, case)).or(before);
             legs.insert(
@@ -234,14 +251,13 @@ fn report(history: &[Tested<'_>], git_ref: String) -> v1::TestReport {
         }
         // What failed and is gone when its job passes, or is skipped, was no test, but a file that could not be loaded, say.
         legs.retain(|_, it| {
-            let has_passed = |job: &Job| {
-                job.outcome().is_some_and(|it| {
-                    matches!(it.conclusion, Conclusion::Success | Conclusion::Skipped)
-                })
-            };
             !it.failed || it.failure.is_none_or(|(it, _)| it.is_last() || !has_passed(it.job))
         });
-        for ((_, job, suite, name), seen) in legs {
+        let jobs =
+            of.attempts.iter().map(|(it, _)| (it.job.id, Arc::<str>::from(of_any_leg(it.job))));
+        let jobs = BTreeMap::from_iter(jobs);
+        for ((job, suite, name), seen) in legs {
+            let job = Arc::clone(&jobs[&job]);
             let all = tests.entry((&of.run.definition.file, job, suite, name)).or_default();
             match all.last_mut().filter(|it| it.of.run.id == of.run.id) {
                 Some(known) => {
@@ -257,7 +273,7 @@ fn report(history: &[Tested<'_>], git_ref: String) -> v1::TestReport {
     tests.retain(|(file, ..), all| all.last().is_some_and(|it| it.of.run.id == newest[file]));
     let mut tests: Vec<v1::Test> = tests
         .into_iter()
-        .map(|((_, job, suite, name), all)| test((job, suite.0, name), &all))
+        .map(|((_, job, suite, name), all)| test((&job, suite.0, name), &all))
         .collect();
     tests.sort_by(|one, other| {
         (other.us, &one.suite, &one.name, &one.job).cmp(&(
@@ -285,23 +301,23 @@ fn report(history: &[Tested<'_>], git_ref: String) -> v1::TestReport {
 
 /// `all`: oldest first.
 fn test((job, suite, name): (&str, &str, &str), all: &[Seen<'_>]) -> v1::Test {
-    let history: String = all
-        .iter()
-        .map(|it| {
-            if it.failed {
-                'F'
-            } else if it.rerun {
-                'R'
-            } else {
-                '.'
-            }
-        })
-        .collect();
+    let letters = |all: &[Seen<'_>]| {
+        String::from_iter(all.iter().map(|it| match (it.failed, it.rerun) {
+            (true, _) => 'F',
+            (false, true) => 'R',
+            (false, false) => '.',
+        }))
+    };
+    let failures = all.iter().filter_map(|it| it.failure);
+    let failed_in = BTreeSet::from_iter(failures.map(|it| it.0.job.definition.name.as_str()));
+    let counts = |it: &Seen<'_>| it.failure.is_some() || it.of.silent.is_disjoint(&failed_in);
+    let sure = Vec::from_iter(all.iter().copied().filter(counts));
     let failed_on =
         BTreeSet::from_iter(all.iter().filter(|it| it.failed).filter_map(|it| it.of.source));
-    let is_torn = all
+    let is_torn = sure
         .iter()
         .any(|it| !it.failed && it.of.source.is_some_and(|source| failed_on.contains(&source)));
+    let fails = all.last().is_some_and(|it| it.failed);
     let mut times = Vec::from_iter(all.iter().map(|it| it.us));
     times.sort_unstable();
     let failure = all.iter().rev().find_map(|it| it.failure);
@@ -310,14 +326,14 @@ fn test((job, suite, name): (&str, &str, &str), all: &[Seen<'_>]) -> v1::Test {
         name: name.to_owned(),
         job: job.to_owned(),
         us: times[times.len() / 2],
-        flaky: flaky(&history, is_torn),
-        history,
+        flaky: flaky(&letters(&sure), is_torn),
+        history: letters(all),
         failure: failure.map(|it| it.0.name()),
         message: failure.map(|it| it.1.message.clone()).unwrap_or_default(),
-        since_run_id: all
+        since_run_id: sure
             .iter()
             .rev()
-            .take_while(|it| it.failed)
+            .take_while(|it| fails && it.failed)
             .last()
             .map_or(0, |it| it.of.run.id.counter()),
     }
