@@ -191,6 +191,11 @@ pub struct HiredSpec {
 }
 
 impl JobSpec {
+    /// What its name says of the jobs that call it, and of their legs: `deploy (eu) / ` of `deploy (eu) / build`.
+    pub fn callers(&self) -> &str {
+        self.name.rfind(" / ").map_or("", |at| &self.name[..at + " / ".len()])
+    }
+
     /// Whether it may ask for identity tokens, as far as its pipeline goes.
     pub fn has_identity(&self) -> bool {
         let level = self.permissions.as_ref().and_then(|all| all.get(ID_TOKEN));
