@@ -147,7 +147,11 @@ pub(super) fn explain(
     let mut explainer = Explainer::new(state, &connected).declined(&declined);
     let wants = |key: &str, name: &str, id: Option<JobId>| {
         let is_id = id.is_some_and(|id| named == id.to_string() || named == counter(id));
-        named.is_empty() || key.eq_ignore_ascii_case(named) || name == named || is_id
+        named.is_empty()
+            || key.eq_ignore_ascii_case(named)
+            || is_of(key, named)
+            || name == named
+            || is_id
     };
     let jobs = state
         .jobs_of(run)
@@ -160,7 +164,11 @@ pub(super) fn explain(
     let left_out = parsed.map(Parsed::left_out).unwrap_or_default();
     let all = parsed.into_iter().flat_map(|parsed| &parsed.pipeline.jobs);
     let unplanned = all.filter(|job| !left_out.contains(&*job.key)).filter(|job| {
-        goes_on && wants(&job.key, &job.key, None) && key_of(state, run, &job.key).is_none()
+        let name = job.name.as_ref().map_or(&job.key, |name| &name.value);
+        let is_called = named.strip_prefix(name).is_some_and(|rest| rest.starts_with(" / "));
+        let is_wanted = wants(&job.key, name, None)
+            || job.call.is_some() && (is_called || is_of(named, &job.key));
+        goes_on && is_wanted && key_of(state, run, &job.key).is_none()
     });
     explained.extend(unplanned.map(|job| v1::JobExplanation {
         key: job.key.clone(),

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use steading_model::RunId;
 use steading_model::limits::{JOB_LOG_STREAM, STAGES_FROM};
+use steading_pipeline::is_of;
 use steading_pipeline::job::JobResult;
 use steading_proto::v1;
 use tokio::sync::mpsc;
@@ -53,29 +54,42 @@ async fn print_run(
     lost: &Cell<bool>,
 ) -> Result<(), Failure> {
     let (named, mut printed) = (args.job.as_deref(), HashSet::new());
+    let mut told = HashSet::new();
     loop {
         let run = reach.run(id).await?;
         // A job that needs others is planned when these have ended.
-        let may_grow = args.follow && run.conclusion() == v1::Conclusion::Unspecified;
+        let goes_on = run.conclusion() == v1::Conclusion::Unspecified;
+        let may_grow = args.follow && goes_on;
         let wanted = match jobs(&run, named) {
-            Err(error) if may_grow => {
+            Err(error) if goes_on => {
                 let to_come = explain::jobs(reach, id, named.unwrap_or_default().to_owned()).await;
-                to_come.map(|_| Vec::new()).map_err(|_| error)?
+                let to_come = to_come.ok().and_then(|it| it.into_iter().next()).ok_or(error)?;
+                if told.insert(to_come.state.clone()) && to_come.job_id == 0 {
+                    let (name, why) = (clean(&to_come.name), clean(&to_come.state));
+                    out::tell(format!("note: no log of `{name}` can be read yet: {why}\n"));
+                }
+                if !args.follow {
+                    return Ok(());
+                }
+                Vec::new()
             }
             wanted => wanted?,
         };
         let several = wanted.len() > 1;
-        // Not all were tried as often. Where none was, each says so.
+        // Not all were tried as often.
         let has_it = |job: &&v1::Job| {
-            job.attempt >= args.attempt.unwrap_or(0)
-                || args.follow && job.status() != v1::job::Status::Done
+            job.attempt >= args.attempt.unwrap_or(0) || args.follow && !is_done(job)
         };
-        let has_none = !wanted.iter().any(has_it);
+        let last = wanted.iter().map(|job| job.attempt).max().unwrap_or(0);
+        if let Some(asked) = args.attempt.filter(|_| last > 0 && !wanted.iter().any(has_it)) {
+            let of = named.map_or_else(|| id.to_string(), |it| format!("`{}`", clean(it)));
+            return Err(Failure::usage(format!("{of} has no attempt {asked}; the last is {last}")));
+        }
         // A retry may have skipped one that ran before.
         let has_run = |job: &&v1::Job| {
             job.attempt > 0
                 && (args.attempt.is_some() || job.conclusion() != v1::Conclusion::Skipped)
-                || job.attempt == 0 && args.follow
+                || job.attempt == 0 && args.follow && !is_done(job)
         };
         if let [job] = wanted[..]
             && job.attempt > 0
@@ -87,11 +101,25 @@ async fn print_run(
             ));
             return Ok(());
         }
-        let begun = wanted.into_iter().filter(|job| has_run(job) && (has_none || has_it(job)));
-        let new = Vec::from_iter(begun.filter(|job| printed.insert(job.job_id)));
+        // One that may wait for long holds up no other's log.
+        let (waiting, begun): (Vec<&v1::Job>, Vec<_>) = (wanted.iter().copied())
+            .filter(|job| has_run(job) && has_it(job) && !printed.contains(&job.job_id))
+            .partition(|job| may_grow && args.attempt.is_none() && !job.waiting.is_empty());
+        if let Some(job) = waiting.first().filter(|job| told.insert(job.name.clone())) {
+            out::tell(format!("note: `{}` waits: {}\n", clean(&job.name), clean(&job.waiting)));
+        }
+        let new = Vec::from_iter(begun.into_iter().filter(|job| printed.insert(job.job_id)));
+        // Who calls a workflow gets more jobs as those of it end.
+        let is_call =
+            wanted.iter().any(|job| named.is_some_and(|it| job.key != it && is_of(&job.key, it)));
+        let may_grow =
+            may_grow && (named.is_none() || wanted.is_empty() || !waiting.is_empty() || is_call);
         for job in &new {
-            let heading =
-                if several { format!("=== {}\n", clean(&job.name)) } else { String::new() };
+            let heading = if several || is_call {
+                format!("=== {}\n", clean(&job.name))
+            } else {
+                String::new()
+            };
             // Who went away, as `head` does, has read enough.
             if !out::bytes(heading.as_bytes())? || !print_job(reach, &run, job, args, lost).await? {
                 return Ok(());
@@ -105,18 +133,22 @@ async fn print_run(
             ));
         } else if !may_grow && !out::has_answered() && !lost.get() {
             // A new leader has only what was sent to it: the rest comes with the result.
-            out::tell(match new.iter().all(|job| job.status() == v1::job::Status::Done) {
+            out::tell(match new.iter().all(|job| args.follow || is_done(job)) {
                 true => "note: the log is empty\n",
                 false => "note: nothing of the log is here yet; `--follow` waits for it\n",
             });
         }
-        if !may_grow || (named.is_some() && !new.is_empty()) {
+        if !may_grow {
             return Ok(());
         }
         if new.is_empty() && tokio::time::timeout(PLAN_POLL, out::unread()).await.is_ok() {
             return Ok(());
         }
     }
+}
+
+fn is_done(job: &v1::Job) -> bool {
+    job.status() == v1::job::Status::Done
 }
 
 /// Whether somebody still reads.

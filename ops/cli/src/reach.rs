@@ -7,8 +7,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use steading_cas::{Blobs, BlobsError};
 use steading_model::{JobId, RunId, Space};
-use steading_pipeline::Alone;
 use steading_pipeline::job::JobResult;
+use steading_pipeline::{Alone, is_of};
 use steading_proto::v1;
 
 use crate::args::Coordinated;
@@ -317,7 +317,7 @@ pub fn run_before(run: Option<&str>, job: &mut Option<String>) -> Result<Option<
     run_id(word).map(Some)
 }
 
-/// The jobs that `named` means: one by its id, all of a key, or all of a name.
+/// The jobs that `named` means: one by its id, or all of a name or key, with those that it calls.
 ///
 /// # Errors
 ///
@@ -330,8 +330,7 @@ pub fn jobs<'a>(run: &'a v1::Run, named: Option<&str>) -> Result<Vec<&'a v1::Job
     };
     let candidates = [
         by(&|job| by_id.is_some_and(|id| id.counter() == job.job_id)),
-        by(&|job| job.name == named),
-        by(&|job| job.key == named),
+        by(&|job| job.name == named || is_of(&job.key, named)),
     ];
     candidates.into_iter().find(|found| !found.is_empty()).ok_or_else(|| {
         let names: Vec<_> = run.jobs.iter().map(|job| clean(&job.name)).collect();
@@ -373,9 +372,12 @@ mod tests {
         check(Some("test (a)"), "2");
         check(Some("test"), "2 3");
         check(Some("build"), "1");
-        check(None, "1 2 3");
-        check(Some("deploy"), "the run has no job `deploy`; it has: build, test (a), test (b)");
-        check(Some("job-9"), "the run has no job `job-9`; it has: build, test (a), test (b)");
+        check(Some("call"), "4");
+        check(None, "1 2 3 4");
+        for lacking in ["cal", "job-9"] {
+            let has = "build, test (a), test (b), call (x) / t";
+            check(Some(lacking), &format!("the run has no job `{lacking}`; it has: {has}"));
+        }
     }
 
     #[test]
@@ -408,6 +410,7 @@ mod tests {
                 job(1, "build", "build"),
                 job(2, "test", "test (a)"),
                 job(3, "test", "test (b)"),
+                job(4, "call:0/t", "call (x) / t"),
             ],
             ..Default::default()
         };

@@ -1,0 +1,48 @@
+//! `stead logs` of jobs that have not begun, and of those that a call has.
+
+use std::process::Stdio;
+
+use crate::farm::Farm;
+use crate::support::{Place, Said, wait_for};
+
+#[test]
+fn a_job_that_waits_is_told_of_and_holds_up_no_other_log() {
+    let (farm, place) = (Farm::start(), Place::empty());
+    let steps = "steps: [run: echo hello]";
+    place.write(
+        "p.yml",
+        format!(
+            "on: push\njobs:\n  g: {{runs-on: gpu, {steps}}}\n  h: {{runs-on: ubuntu-latest, {steps}}}\n  \
+             last: {{name: The end, needs: g, runs-on: ubuntu-latest, {steps}}}\n  \
+             never: {{if: false, runs-on: ubuntu-latest, {steps}}}\n"
+        ),
+    );
+    let stead = |words: &[&str]| place.stead(&[words, &["--coordinator", &farm.endpoint]].concat());
+    let run = |words: &[&str]| Said::of(stead(words).output().unwrap());
+    run(&["submit", "p.yml"]).ended(0);
+    for name in ["last", "The end"] {
+        run(&["logs", "1", name]).ended(0).said("it waits for the jobs that it needs: g");
+    }
+    run(&["logs", "1", "lost"]).ended(2).said("has no job `lost`");
+    run(&["logs", "-f", "1", "never"]).ended(0).said("no step has run");
+    let logs = stead(&["logs", "-f", "1"]).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+    let said = wait_for(logs.unwrap(), &["hello"], || drop(run(&["cancel", "1"]).ended(0)));
+    said.ended(0).said("`g` waits: ");
+}
+
+#[test]
+fn a_caller_stands_for_the_jobs_that_it_calls() {
+    let place = Place::empty();
+    let job = |word| format!("runs-on: host, steps: [run: echo {word}]");
+    let (t, u) = (job("one"), job("two"));
+    let called = format!("on: workflow_call\njobs: {{t: {{{t}}}, u: {{needs: t, {u}}}}}");
+    place.write(".github/workflows/lib.yml", called);
+    place.write(
+        ".github/workflows/ci.yml",
+        "on: push\njobs: {call: {uses: ./.github/workflows/lib.yml}}",
+    );
+    place.run(&["run"]).ended(0);
+    for verb in ["logs", "explain"] {
+        place.run(&[verb, "1", "call"]).ended(0).said("call / t").said("call / u");
+    }
+}
