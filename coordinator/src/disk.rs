@@ -255,7 +255,7 @@ impl Disk {
                 };
                 let dir = self.dir.display();
                 anyhow::bail!(
-                    "the data folder `{dir}` was removed while it was in use: bring it back, {cure}"
+                    "the data folder `{dir}` was removed or replaced while it was in use: bring it back, {cure}"
                 );
             }
             if now != room {

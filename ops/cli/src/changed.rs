@@ -1,38 +1,67 @@
 //! `--changed`: paths as people and git say them, as the filters of `on:` want them.
 
-use std::path::Path;
+use std::cell::LazyCell;
+use std::collections::BTreeSet;
+use std::path::{Component, Path, PathBuf};
 
+use crate::find::repository_of;
 use crate::played::git;
 
 /// From the source's root. Each may have several lines, as `git diff --name-only` prints them; one that is only `here` is
-/// meant from there, and a folder stands for all that is in it.
+/// meant from there, and a folder stands for all that is in it, or that git knows to have been.
 pub(crate) fn paths(said: &[String], source: &Path, here: &Path) -> Vec<String> {
+    let known = LazyCell::new(|| {
+        let files = git(source, &["ls-files", "-z", "--cached", "--others", "--exclude-standard"]);
+        BTreeSet::from_iter(files.unwrap_or_default().split_terminator('\0').map(str::to_owned))
+    });
     let mut all = Vec::new();
     for line in said.iter().flat_map(|it| it.trim_end_matches('\n').split('\n')).map(unquoted) {
-        let (there, from_here) = (source.join(&line), here.join(&line));
-        let is_dotted = matches!(line.split('/').next(), Some("." | ".."));
-        let path =
-            if is_dotted || !there.exists() && from_here.exists() { from_here } else { there };
-        // Not the last part, which may be a link that has changed.
-        let folder = path.parent().and_then(|it| it.canonicalize().ok());
-        let whole = folder.zip(path.file_name()).map(|(folder, name)| folder.join(name));
-        let path = whole.or_else(|| path.canonicalize().ok()).unwrap_or(path);
-        let name = path.strip_prefix(source).map_or(line.as_str().into(), Path::to_string_lossy);
+        let path = resolved(&meant(&line, source, here));
+        let Some(name) = path.strip_prefix(source).ok().filter(|_| !line.is_empty()) else {
+            all.push(line);
+            continue;
+        };
+        let name = name.to_string_lossy().into_owned();
         // To git a link or a submodule is one file.
-        let is_folder = path.symlink_metadata().is_ok_and(|it| it.is_dir())
-            && (name.is_empty() || !path.join(".git").exists())
-            || line.ends_with('/') && !path.exists();
-        if line.is_empty() || !is_folder {
-            all.push(name.into_owned());
+        let is_folder = path
+            .symlink_metadata()
+            .ok()
+            .map(|it| it.is_dir() && (name.is_empty() || !path.join(".git").exists()));
+        if is_folder == Some(false) {
+            all.push(name);
             continue;
         }
-        let list = ["ls-files", "-z", "--cached", "--others", "--exclude-standard"];
-        let folder = if name.is_empty() { String::new() } else { format!("{name}/") };
-        // Where git knows of nothing, it is something in it.
-        let files = git(&path, &list).unwrap_or_default();
-        all.extend(files.trim_end_matches('\0').split('\0').map(|file| format!("{folder}{file}")));
+        let (folder, before) =
+            (if name.is_empty() { String::new() } else { format!("{name}/") }, all.len());
+        all.extend(known.range(folder.clone()..).take_while(|it| it.starts_with(&folder)).cloned());
+        if all.len() == before {
+            // Where git knows of nothing, it is something in it.
+            all.push(if is_folder.unwrap_or(line.ends_with('/')) { folder } else { name });
+        }
     }
     all
+}
+
+fn meant(line: &str, source: &Path, here: &Path) -> PathBuf {
+    let (there, from_here) = (source.join(line), here.join(line));
+    let is_dotted = matches!(line.split('/').next(), Some("." | ".."));
+    if is_dotted || !there.exists() && from_here.exists() {
+        return from_here;
+    }
+    // Git names them from the top of the repository, of which the source may be a folder.
+    let from_top = repository_of(source).map(|top| top.join(line));
+    from_top.filter(|it| !there.exists() && it.starts_with(source)).unwrap_or(there)
+}
+
+/// Without `..` and links, also where it is gone. But for its last part, which may be a link that has changed.
+fn resolved(path: &Path) -> PathBuf {
+    path.components().fold(PathBuf::new(), |so_far, part| {
+        let so_far = so_far.canonicalize().unwrap_or(so_far);
+        match part {
+            Component::ParentDir => so_far.parent().unwrap_or(&so_far).to_owned(),
+            part => so_far.join(part),
+        }
+    })
 }
 
 /// Git puts a name with other characters than those of ASCII within quotes, and these in octal.

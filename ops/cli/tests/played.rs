@@ -88,6 +88,12 @@ fn what_has_changed_may_be_said_from_here_by_its_folder_or_as_git_lists_it() {
     let place = repository();
     let file = place.write("src/a.c", "");
     place.write("docs/a.md", "");
+    place.write("gone/deep/a", "");
+    place.write("docs/old/a.md", "");
+    git(&place, &["add", "."]);
+    for gone in ["gone", "docs/old"] {
+        std::fs::remove_dir_all(place.path().join(gone)).unwrap();
+    }
     std::os::unix::fs::symlink("docs", place.path().join("link")).unwrap();
     let job = "{runs-on: host, steps: [run: 'true']}";
     place.write(
@@ -101,6 +107,10 @@ fn what_has_changed_may_be_said_from_here_by_its_folder_or_as_git_lists_it() {
         ("", "docs", false),
         ("", "link", true),
         ("", "gone/", true),
+        ("", "gone", true),
+        ("", "gone/never/", true),
+        ("src", "../gone/deep/a", true),
+        ("", "docs/old/", false),
         ("", r#""\303\251.md""#, true),
         ("docs", ".", false),
         ("docs", "..", true),
@@ -117,6 +127,12 @@ fn what_has_changed_may_be_said_from_here_by_its_folder_or_as_git_lists_it() {
         let said = Said::of(run.current_dir(place.path().join(here)).output().unwrap()).ended(0);
         assert_eq!(!said.err.contains("does not start"), starts, "{changed}: {said}");
     }
+    place.write(
+        "web/.github/workflows/ci.yml",
+        format!("on: {{push: {{paths: ['lib/*']}}}}\njobs: {{a: {job}}}"),
+    );
+    let said = place.run(&["run", "web", "--changed", "web/lib/a"]).ended(0);
+    assert!(!said.err.contains("does not start"), "{said}");
 }
 
 #[test]
@@ -151,7 +167,7 @@ fn a_run_ends_when_its_state_is_removed() {
         // As the next run would.
         std::fs::create_dir_all(state.join("coordinator")).unwrap();
     });
-    said.ended(3).said("was removed while it was in use");
+    said.ended(3).said("was removed or replaced while it was in use");
 }
 
 /// Runs a workflow that prints these expressions within brackets.
