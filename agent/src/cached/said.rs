@@ -15,7 +15,8 @@ use super::home::PACKAGES;
 use crate::mask::{SEARCHED_BYTES_MAX, Search, Window, in_windows};
 
 /// Where pipelines are.
-const PIPELINES: [&str; 2] = [".github/workflows/", ".steading/"];
+const PIPELINES: [&str; 4] =
+    [".github/workflows/", ".gitea/workflows/", ".forgejo/workflows/", ".steading/"];
 
 /// Most answers that a job remembers, of some 100 bytes each. Further files are read by each step.
 const HEARD_MAX: usize = 400_000;

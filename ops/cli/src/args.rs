@@ -32,7 +32,8 @@ pub enum LogFormat {
 #[derive(Args, Clone, Debug)]
 pub struct Submission {
     /// The pipeline's file or its name alone, or a folder that holds one; by default it is looked for
-    /// here: .steading/pipelines/*.yml, then .github/workflows/*.yml
+    /// here, in the first of .steading/pipelines, .forgejo/workflows, .gitea/workflows and
+    /// .github/workflows that has any
     #[arg(value_name = "FILE|DIR")]
     pub pipeline: Option<PathBuf>,
     /// The tree that jobs check out; by default the folder that holds .steading or

@@ -4,13 +4,10 @@ use std::io::{ErrorKind, Read as _};
 use std::path::{Path, PathBuf};
 
 use steading_model::limits::PIPELINE_BYTES_MAX;
-use steading_pipeline::import::OVERLAY_FILE;
+use steading_pipeline::import::{FOLDERS, OVERLAY_FILE};
 use steading_pipeline::{
     Called, Diagnostic, LOCK_FILE, Pipeline, check_overlay, did_you_mean, is_event, parse_here,
 };
-
-/// Where pipelines are looked for, in this order: the first folder that has any decides.
-const FOLDERS: [&str; 2] = [".steading/pipelines", ".github/workflows"];
 
 /// Which of several pipelines is meant where none is named, in this order.
 const PREFERRED: [&str; 2] = ["main", "ci"];
@@ -207,8 +204,7 @@ pub fn called(found: &Found, pipeline: &[u8], fetch: &Fetch<'_>) -> Result<Calle
 
 /// Whether all files of YAML in this very folder are taken for pipelines.
 pub fn holds_pipelines(folder: &Path) -> bool {
-    let of_forges = [".forgejo/workflows", ".gitea/workflows"];
-    FOLDERS.iter().chain(&of_forges).any(|pipelines| folder.ends_with(pipelines))
+    FOLDERS.iter().any(|pipelines| folder.ends_with(pipelines))
 }
 
 /// The pipelines that a name may mean here, but for those with errors.
@@ -216,23 +212,10 @@ pub fn parsed(here: &Path) -> impl Iterator<Item = (Found, Pipeline)> {
     around(here).filter_map(|file| parse(&file, here))
 }
 
-/// The first of those with errors that has this word below a key of the top, as `jobs` has a job's and `on` an event's.
-pub fn broken_with(top: &str, word: &str, here: &Path) -> Option<PathBuf> {
-    let has = |text: Vec<u8>| {
-        let text = String::from_utf8_lossy(&text);
-        let words =
-            |line| str::split(line, |it| " []{},:'\"".contains(it)).filter(|it| !it.is_empty());
-        let mut is_below = false;
-        text.lines().any(|line| {
-            if !line.is_empty() && !line.starts_with([' ', '-', '#']) {
-                is_below = words(line).next() == Some(top);
-            }
-            is_below
-                && words(line).any(|it| it == word)
-                && (top == "on" || line.contains(&format!("{word}:")))
-        })
-    };
-    around(here).find(|file| read(file).is_ok_and(has) && parse(file, here).is_none())
+/// The first of those with errors of whose text this is true.
+pub fn broken(here: &Path, is_it: impl Fn(&str) -> bool) -> Option<PathBuf> {
+    let is_it = |text: Vec<u8>| is_it(&String::from_utf8_lossy(&text));
+    around(here).find(|file| read(file).is_ok_and(is_it) && parse(file, here).is_none())
 }
 
 /// None for one with errors.
@@ -342,7 +325,7 @@ pub fn yaml_files(folder: &Path) -> Result<Vec<PathBuf>, FindError> {
     Ok(files)
 }
 
-/// The folder that `.steading/pipelines` or `.github/workflows` lies in; for a file
+/// The folder that one of [`FOLDERS`] lies in; for a file
 /// elsewhere its repository, or else its folder.
 fn source_of(file: &Path) -> PathBuf {
     let folder = file.parent().unwrap_or(Path::new("/"));
@@ -379,6 +362,10 @@ mod tests {
             "",
             ".steading/pipelines/a.yml in .",
         );
+        // As a farm chooses for an event.
+        let both = [".forgejo/workflows/a.yml", ".github/workflows/ci.yml"];
+        check(&both, None, "", ".forgejo/workflows/a.yml in .");
+        check(&[".gitea/workflows/a.yml"], Some("a"), "", ".gitea/workflows/a.yml in .");
         check(&[".github/workflows/b.yaml", "x"], None, "", ".github/workflows/b.yaml in .");
         check(
             &["ops/x/.steading/pipelines/a.yml"],

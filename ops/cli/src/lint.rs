@@ -25,8 +25,8 @@ const ACTIONS_FOLDER: &str = ".github/actions";
 /// What was said, by file, line and column: the overlay and called workflows are checked with each that has them.
 type Known = BTreeSet<(PathBuf, u32, u32, String)>;
 
-/// Checks the files named, those in the folders named, or all that are found here, and prints what
-/// is wrong.
+/// Checks the files named, those in the folders named, or all that are found here, with the source's own actions that
+/// they use, and prints what is wrong.
 ///
 /// # Errors
 ///
@@ -102,6 +102,7 @@ fn files(named: &[PathBuf], here: &Path) -> Result<Vec<PathBuf>, FindError> {
             None => own?,
         };
     }
+    files.extend(BTreeSet::from_iter(files.iter().flat_map(|file| actions_used(&here.join(file)))));
     let mut known = BTreeSet::new();
     files.retain(|file| known.insert(here.join(file).canonicalize().unwrap_or(file.clone())));
     Ok(files)
@@ -159,8 +160,7 @@ fn in_folder(folder: &Path) -> Result<Vec<PathBuf>, FindError> {
                 })
         });
     }
-    let used = BTreeSet::from_iter(files.iter().flat_map(|file| actions_used(file)));
-    files.extend(actions_in(folder).into_iter().chain(used));
+    files.extend(actions_in(folder));
     files.extend(
         Some(folder.join(OVERLAY_FILE)).filter(|overlay| overlay.is_file() && !files.is_empty()),
     );
@@ -305,6 +305,7 @@ mod tests {
         assert_eq!(files(&[], &top).unwrap(), all);
         assert_eq!(files(&[], &workflows).unwrap(), all);
         assert_eq!(files(&[workflows], &top).unwrap(), all);
+        assert_eq!(files(&all[1..2], &top).unwrap(), all[1..]);
     }
 
     #[test]

@@ -32,9 +32,9 @@ pub(crate) fn pipeline_with(jobs: &[String], event: &Event) -> Result<Option<Pat
     let is_unknown = |key: &&String| !lack.iter().any(|(_, it)| has(it, key));
     let unknown = jobs.iter().find(is_unknown).filter(|_| have.is_empty());
     let broken = match (unknown, event) {
-        (Some(key), _) => find::broken_with("jobs", key, &here),
+        (Some(key), _) => find::broken(&here, |text| may_have_job(text, key)),
         (None, Some(name)) if jobs.is_empty() && have.is_empty() => {
-            find::broken_with("on", name, &here)
+            find::broken(&here, |text| may_run_on(text, name))
         }
         _ => None,
     };
@@ -72,7 +72,54 @@ pub(crate) fn pipeline_with(jobs: &[String], event: &Event) -> Result<Option<Pat
     }
 }
 
+/// Of a text that may be no YAML, and be indented anyhow.
+fn may_have_job(text: &str, key: &str) -> bool {
+    text.lines().any(|line| line.split(':').rev().skip(1).any(|it| words(it).last() == Some(key)))
+}
+
+/// Likewise.
+fn may_run_on(text: &str, event: &str) -> bool {
+    let mut is_below = false;
+    text.lines().any(|line| {
+        match words(line).next() {
+            Some("on") => is_below = true,
+            Some("jobs") => is_below = false,
+            Some(_) if !line.starts_with([' ', '\t', '-']) => is_below = false,
+            _ => (),
+        }
+        is_below && words(line).take_while(|it| !it.starts_with("branches")).any(|it| it == event)
+    })
+}
+
+/// Of a line, before its comment.
+fn words(line: &str) -> impl Iterator<Item = &str> {
+    let line = line.split('#').next().unwrap_or_default();
+    line.split(|it: char| !it.is_alphanumeric() && !"-_".contains(it)).filter(|it| !it.is_empty())
+}
+
 /// For a message.
 pub(crate) fn names(pipelines: &[find::Found]) -> String {
     clean(&Vec::from_iter(pipelines.iter().map(|it| &*it.shown)).join(", ")).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_job_and_an_event_are_seen_in_a_workflow_that_is_broken() {
+        for (text, job, event) in [
+            ("on: release\njobs:\nb:\n  runs-on: x", true, true),
+            ("  on: [push, release]\n  job:\n    \"b\": {}", true, true),
+            ("\u{feff}on:\n\trelease:\njobs: {a: {}, b: {}}", true, true),
+            ("on: push # not on release\njobs:\n  # b:\n  a: {needs: b}", false, false),
+            ("on:\n  push: {branches: [release]}\njobs:\n  release:", false, false),
+        ] {
+            assert_eq!(
+                (may_have_job(text, "b"), may_run_on(text, "release")),
+                (job, event),
+                "{text}"
+            );
+        }
+    }
 }
