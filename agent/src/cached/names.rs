@@ -3,9 +3,9 @@
 use steading_pipeline::job::{JobSpec, StepSpec};
 
 /// A reusable workflow's job is another one for each caller.
-pub(crate) fn name_of_job(spec @ JobSpec { file, key, contexts, .. }: &JobSpec) -> String {
-    let (workflow, callers) = (&contexts["github"]["workflow"], spec.callers());
-    format!("{workflow} {file} {callers}{key} {}", contexts["matrix"])
+pub(crate) fn name_of_job(JobSpec { file, key, contexts, callers, .. }: &JobSpec) -> String {
+    let callers = callers.as_ref().map_or("", |it| &it.legs);
+    format!("{} {file} {key} {}{callers}", contexts["github"]["workflow"], contexts["matrix"])
 }
 
 /// Its `id`, else its `name`, else its outputs; with a number where cached steps before it have the same. An id that was

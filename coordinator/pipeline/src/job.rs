@@ -98,6 +98,15 @@ pub fn host_labels<'a>(
     labels
 }
 
+/// Short digests of the jobs through which one is called.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Callers {
+    /// Of their keys.
+    pub jobs: String,
+    /// Of these and the values of their matrices.
+    pub legs: String,
+}
+
 /// One job for one agent.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct JobSpec {
@@ -108,6 +117,9 @@ pub struct JobSpec {
     pub key: String,
     /// For people.
     pub name: String,
+    /// Of a called pipeline: what tells its callers from others, also in the next run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub callers: Option<Callers>,
     /// Root `Directory` of the source in the CAS, `HASH/SIZE`.
     pub source: String,
     /// What a checkout makes a `.git` of, likewise; empty where there is nothing.
@@ -191,11 +203,6 @@ pub struct HiredSpec {
 }
 
 impl JobSpec {
-    /// What its name says of the jobs that call it, and of their legs: `deploy (eu) / ` of `deploy (eu) / build`.
-    pub fn callers(&self) -> &str {
-        self.name.rfind(" / ").map_or("", |at| &self.name[..at + " / ".len()])
-    }
-
     /// Whether it may ask for identity tokens, as far as its pipeline goes.
     pub fn has_identity(&self) -> bool {
         let level = self.permissions.as_ref().and_then(|all| all.get(ID_TOKEN));

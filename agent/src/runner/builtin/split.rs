@@ -10,7 +10,6 @@ use anyhow::Context as _;
 use steading_cas::hash::digest_of;
 use steading_cas::tree::{self, Entry, Patterns};
 use steading_cas::{Dir, Kind};
-use steading_model::limits::head;
 use steading_model::{Digest, DigestFunction, FailureClass};
 use steading_pipeline::job::TestCase;
 use steading_proto::v1;
@@ -29,8 +28,6 @@ const ITEMS_MAX: usize = 100_000;
 const ENTRIES_MAX: usize = 1_000_000;
 /// Most legs, as of a matrix.
 const LEGS_MAX: usize = 256;
-/// Of the names of a job's callers, in that of a pin.
-const CALLERS_BYTES_MAX: usize = 500;
 
 pub(super) async fn run(work: Work<'_, '_, '_>, with: &With) -> Done {
     let Work { state, host, output, .. } = work;
@@ -148,9 +145,8 @@ async fn standing(
                 .context("the coordinators are too old to keep a deal")?
         }
     };
-    // Without a matrix of its own, its legs are its caller's.
-    let callers = if state.spec.contexts["matrix"].is_null() { "" } else { state.spec.callers() };
-    let job = format!("{}{}", head(callers, CALLERS_BYTES_MAX), state.spec.key);
+    let job =
+        format!("{}{}", state.spec.key, state.spec.callers.as_ref().map_or("", |it| &it.jobs));
     if pins.tree(&format!("steading/split {total} of {job}"), Some(root)).await? != Some(root) {
         output.warning("another leg of this job has dealt other tests: unless that is meant, some run twice and some never");
     }

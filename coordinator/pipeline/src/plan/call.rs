@@ -12,7 +12,7 @@ use super::refusal::refusal;
 use super::results::{self, JobResult, Results};
 use super::{Planned, PlannedJob, SoFar, Verdict, plan_pipeline};
 use crate::expression::{Contexts, Object, Value};
-use crate::job::SecretScope;
+use crate::job::{Callers, SecretScope};
 use crate::matrix::Combination;
 use crate::pipeline::{Call, CallSecrets, Job, Trigger};
 use crate::rights::{ID_TOKEN, Level};
@@ -201,7 +201,14 @@ impl<'a> Planner<'a> {
                 true => format!("{}{}:{leg}/", self.within.keys, job.key),
                 false => format!("{}{}/", self.within.keys, job.key),
             };
+            let Callers { jobs, legs } = self.within.callers.clone().unwrap_or_default();
+            let short = |text: String| blake3::hash(text.as_bytes()).to_hex()[..16].to_owned();
+            let (jobs, legs) = (
+                short(jobs + &job.key),
+                short(format!("{legs}{} {}", job.key, matrix_context.to_json())),
+            );
             let mut within = Within {
+                callers: Some(Callers { jobs, legs }),
                 earlier_inputs: self.earlier_inputs(call, &keys, &contexts)?,
                 keys,
                 names: self.full_name(&self.name(job, &contexts, matrix.as_ref())?) + " / ",

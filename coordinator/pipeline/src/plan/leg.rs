@@ -155,6 +155,7 @@ impl<'a> Planner<'a> {
             file: self.file().to_owned(),
             key: job.key.clone(),
             name: name.clone(),
+            callers: self.within.callers.clone(),
             source: self.submission.source.to_owned(),
             git: self.submission.git.to_owned(),
             contexts: serde_json::json!({

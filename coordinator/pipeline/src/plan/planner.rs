@@ -12,7 +12,7 @@ use super::part::Legs;
 use super::{Alone, Group, PlannedJob, Site, Submission, Verdict};
 use crate::expression::template::has_expression;
 use crate::expression::{Contexts, Nothing, Object, Value, interpolate};
-use crate::job::{SecretScope, Text};
+use crate::job::{Callers, SecretScope, Text};
 use crate::pipeline::{Job, Pipeline};
 use crate::rights::{CacheMode, ID_TOKEN, Level, Permissions};
 
@@ -41,6 +41,7 @@ pub(super) struct Within {
     pub(super) keys: String,
     /// Stands before their names: `Deploy / `.
     pub(super) names: String,
+    pub(super) callers: Option<Callers>,
     /// Somebody waits for its result.
     pub(super) needed: bool,
     /// None: as the run.
