@@ -42,7 +42,7 @@ const PASSED_OVER: [&str; 9] = [
 /// Within so many bytes a report says that it is one; and the bytes of all reports.
 const BEGINNING_BYTES: u64 = 8 << 10;
 const BYTES_MAX: u64 = 256 << 20;
-/// How far the dates of files may be behind the clock: by the kernel's ticks, and where only seconds are kept.
+/// How far the dates of files may be behind the clock: by the kernel's ticks, and where only seconds are kept, as by `tar`.
 const DATES_OFF: Duration = Duration::from_millis(20);
 const COARSE_DATES_OFF: Duration = Duration::from_secs(2);
 /// Tests of a job, and those of them that keep a message.
@@ -101,7 +101,7 @@ fn find(
     // What a cache restores keeps its date.
     let is_new = |path: &PathBuf| {
         root.file(path).and_then(|it| it.metadata()).is_ok_and(|meta| {
-            let off = if meta.ctime_nsec() == 0 { COARSE_DATES_OFF } else { DATES_OFF };
+            let off = if meta.mtime_nsec() == 0 { COARSE_DATES_OFF } else { DATES_OFF };
             meta.modified().is_ok_and(|at| at >= since.checked_sub(off).unwrap_or(since))
         })
     };

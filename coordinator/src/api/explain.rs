@@ -146,11 +146,14 @@ pub(super) fn explain(
         (waits.connected(state), waits.declined(), waits.growing());
     let mut explainer = Explainer::new(state, &connected).declined(&declined);
     let wants = |key: &str, name: &str, id: Option<JobId>| {
+        let is_called =
+            key.contains('/') && name.strip_prefix(named).is_some_and(|it| it.starts_with(" / "));
         let is_id = id.is_some_and(|id| named == id.to_string() || named == counter(id));
         named.is_empty()
             || key.eq_ignore_ascii_case(named)
             || is_of(key, named)
             || name == named
+            || is_called
             || is_id
     };
     let jobs = state

@@ -36,7 +36,7 @@ struct Tested<'a> {
     run: &'a Run,
     source: Option<Digest>,
     attempts: Vec<(Ended<'a>, Arc<[TestCase]>)>,
-    /// The names of its jobs that have not passed, and have no report.
+    /// The names of its jobs that have not succeeded, and have no report.
     silent: BTreeSet<&'a str>,
 }
 
@@ -201,8 +201,9 @@ impl Insights {
                     unless_gone(documents.named_by_submission(&run.definition.submission))?
                         .map(|it| it.source);
                 let told = BTreeSet::from_iter(attempts.iter().map(|it| it.0.job.id));
-                let silent =
-                    state.jobs_of(run.id).filter(|it| !has_passed(it) && !told.contains(&it.id));
+                let silent = state
+                    .jobs_of(run.id)
+                    .filter(|it| !ended_as(it, Conclusion::Success) && !told.contains(&it.id));
                 let silent = silent.map(|it| it.definition.name.as_str()).collect();
                 history.push(Tested { run, source, attempts, silent });
             }
@@ -215,10 +216,8 @@ fn list_of(it: &Ended<'_>) -> Option<Digest> {
     it.left.result.tests.as_ref()?.cases.parse().ok()
 }
 
-/// Or was skipped.
-fn has_passed(job: &Job) -> bool {
-    job.outcome()
-        .is_some_and(|it| matches!(it.conclusion, Conclusion::Success | Conclusion::Skipped))
+fn ended_as(job: &Job, conclusion: Conclusion) -> bool {
+    job.outcome().is_some_and(|it| it.conclusion == conclusion)
 }
 
 /// Its key without the numbers of its callers' legs: `call/test` of `call:2/test`.
@@ -251,6 +250,8 @@ fn report(history: &[Tested<'_>], git_ref: String) -> v1::TestReport {
         }
         // What failed and is gone when its job passes, or is skipped, was no test, but a file that could not be loaded, say.
         legs.retain(|_, it| {
+            let has_passed =
+                |job| ended_as(job, Conclusion::Success) || ended_as(job, Conclusion::Skipped);
             !it.failed || it.failure.is_none_or(|(it, _)| it.is_last() || !has_passed(it.job))
         });
         let jobs =

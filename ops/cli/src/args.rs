@@ -258,7 +258,7 @@ pub struct Logs {
     /// Only this attempt; each job counts its own [default: the last]
     #[arg(long, value_name = "N")]
     pub attempt: Option<u32>,
-    /// Go on until the jobs have ended
+    /// Go on until the jobs have ended; for one that calls a workflow, until the run has
     #[arg(long, short)]
     pub follow: bool,
     #[command(flatten)]

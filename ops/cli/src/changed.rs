@@ -10,10 +10,7 @@ use crate::played::git;
 /// From the source's root. Each may have several lines, as `git diff --name-only` prints them; one that is only `here` is
 /// meant from there, and a folder stands for all that is in it, or that git knows to have been.
 pub(crate) fn paths(said: &[String], source: &Path, here: &Path) -> Vec<String> {
-    let known = LazyCell::new(|| {
-        let files = git(source, &["ls-files", "-z", "--cached", "--others", "--exclude-standard"]);
-        BTreeSet::from_iter(files.unwrap_or_default().split_terminator('\0').map(str::to_owned))
-    });
+    let known = LazyCell::new(|| files_in(source));
     let mut all = Vec::new();
     for line in said.iter().flat_map(|it| it.trim_end_matches('\n').split('\n')).map(unquoted) {
         let path = resolved(&meant(&line, source, here));
@@ -34,12 +31,23 @@ pub(crate) fn paths(said: &[String], source: &Path, here: &Path) -> Vec<String> 
         let (folder, before) =
             (if name.is_empty() { String::new() } else { format!("{name}/") }, all.len());
         all.extend(known.range(folder.clone()..).take_while(|it| it.starts_with(&folder)).cloned());
+        if all.len() == before && is_folder == Some(true) {
+            // Of a submodule.
+            all.extend(files_in(&path).iter().map(|file| format!("{folder}{file}")));
+        }
         if all.len() == before {
             // Where git knows of nothing, it is something in it.
             all.push(if is_folder.unwrap_or(line.ends_with('/')) { folder } else { name });
         }
     }
     all
+}
+
+/// What git knows of there, also in the last commit if there is one.
+fn files_in(folder: &Path) -> BTreeSet<String> {
+    let list = ["ls-files", "-z", "--cached", "--others", "--exclude-standard", "--with-tree=HEAD"];
+    let files = git(folder, &list).or_else(|| git(folder, &list[..list.len() - 1]));
+    files.unwrap_or_default().split_terminator('\0').map(str::to_owned).collect()
 }
 
 fn meant(line: &str, source: &Path, here: &Path) -> PathBuf {

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use steading_model::RunId;
 use steading_model::limits::{JOB_LOG_STREAM, STAGES_FROM};
-use steading_pipeline::is_of;
 use steading_pipeline::job::JobResult;
 use steading_proto::v1;
 use tokio::sync::mpsc;
@@ -19,7 +18,7 @@ use crate::exit::{Ended, Failure};
 use crate::explain;
 use crate::follow::feed::{INPUTS_MAX, LogOf, Place, ends, read_log};
 use crate::out;
-use crate::reach::{Reach, jobs, run_before};
+use crate::reach::{Reach, is_called, jobs, run_before};
 use crate::screen::Harmless;
 use crate::screen::render::called;
 use crate::services::Pipelines;
@@ -61,6 +60,8 @@ async fn print_run(
         let goes_on = run.conclusion() == v1::Conclusion::Unspecified;
         let may_grow = args.follow && goes_on;
         let wanted = match jobs(&run, named) {
+            // It was to come, and its caller has been planned since.
+            Err(_) if may_grow && !told.is_empty() => Vec::new(),
             Err(error) if goes_on => {
                 let to_come = explain::jobs(reach, id, named.unwrap_or_default().to_owned()).await;
                 let to_come = to_come.ok().and_then(|it| it.into_iter().next()).ok_or(error)?;
@@ -110,8 +111,7 @@ async fn print_run(
         }
         let new = Vec::from_iter(begun.into_iter().filter(|job| printed.insert(job.job_id)));
         // Who calls a workflow gets more jobs as those of it end.
-        let is_call =
-            wanted.iter().any(|job| named.is_some_and(|it| job.key != it && is_of(&job.key, it)));
+        let is_call = wanted.iter().any(|job| named.is_some_and(|it| is_called(job, it)));
         let may_grow =
             may_grow && (named.is_none() || wanted.is_empty() || !waiting.is_empty() || is_call);
         for job in &new {

@@ -22,7 +22,10 @@ pub(crate) fn pipeline_with(jobs: &[String], event: &Event) -> Result<Option<Pat
         jobs.iter().all(|key| has(it, key))
             && event.is_none_or(|event| it.on.iter().any(|on| on.event == event))
     });
-    let have = Vec::from_iter(have.into_iter().map(|(found, _)| found));
+    let mut have = Vec::from_iter(have.into_iter().map(|(found, _)| found));
+    // A project may keep the same for two forges: the first folder decides.
+    let first = have.first().and_then(|it| Some(it.file.parent()?.to_owned()));
+    have.retain(|it| it.file.parent() == first.as_deref());
     // One with errors may have them, too, and they are to be told.
     let may_have = |usual| lack.iter().all(|(found, _)| *found != usual);
     let are_apart = !jobs.is_empty()
@@ -74,26 +77,30 @@ pub(crate) fn pipeline_with(jobs: &[String], event: &Event) -> Result<Option<Pat
 
 /// Of a text that may be no YAML, and be indented anyhow.
 fn may_have_job(text: &str, key: &str) -> bool {
-    text.lines().any(|line| line.split(':').rev().skip(1).any(|it| words(it).last() == Some(key)))
+    let mut keys = lines(text, false).flat_map(|line| line.split(':').rev().skip(1));
+    keys.any(|it| words(it).last() == Some(key))
 }
 
 /// Likewise.
 fn may_run_on(text: &str, event: &str) -> bool {
-    let mut is_below = false;
-    text.lines().any(|line| {
+    lines(text, true).flat_map(words).any(|it| it == event)
+}
+
+/// Those of `on:`, or all others; without comments.
+fn lines(text: &str, of_on: bool) -> impl Iterator<Item = &str> {
+    let mut is_on = false;
+    text.lines().filter_map(|line| line.split('#').next()).filter(move |line| {
         match words(line).next() {
-            Some("on") => is_below = true,
-            Some("jobs") => is_below = false,
-            Some(_) if !line.starts_with([' ', '\t', '-']) => is_below = false,
+            Some("on") => is_on = true,
+            Some("jobs" | "job") => is_on = false,
+            Some(_) if !line.starts_with([' ', '\t', '-']) => is_on = false,
             _ => (),
         }
-        is_below && words(line).take_while(|it| !it.starts_with("branches")).any(|it| it == event)
+        is_on == of_on
     })
 }
 
-/// Of a line, before its comment.
 fn words(line: &str) -> impl Iterator<Item = &str> {
-    let line = line.split('#').next().unwrap_or_default();
     line.split(|it: char| !it.is_alphanumeric() && !"-_".contains(it)).filter(|it| !it.is_empty())
 }
 
@@ -113,7 +120,8 @@ mod tests {
             ("  on: [push, release]\n  job:\n    \"b\": {}", true, true),
             ("\u{feff}on:\n\trelease:\njobs: {a: {}, b: {}}", true, true),
             ("on: push # not on release\njobs:\n  # b:\n  a: {needs: b}", false, false),
-            ("on:\n  push: {branches: [release]}\njobs:\n  release:", false, false),
+            ("on:\n  x: {inputs: {b: {}}}\njobs:\n  release:", false, false),
+            ("on: {push: {branches: [main]}, release: {}}", false, true),
         ] {
             assert_eq!(
                 (may_have_job(text, "b"), may_run_on(text, "release")),

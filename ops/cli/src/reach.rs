@@ -330,12 +330,19 @@ pub fn jobs<'a>(run: &'a v1::Run, named: Option<&str>) -> Result<Vec<&'a v1::Job
     };
     let candidates = [
         by(&|job| by_id.is_some_and(|id| id.counter() == job.job_id)),
-        by(&|job| job.name == named || is_of(&job.key, named)),
+        by(&|job| job.name == named || job.key == named || is_called(job, named)),
     ];
     candidates.into_iter().find(|found| !found.is_empty()).ok_or_else(|| {
         let names: Vec<_> = run.jobs.iter().map(|job| clean(&job.name)).collect();
         Failure::usage(format!("the run has no job `{named}`; it has: {}", names.join(", ")))
     })
+}
+
+/// Whether a job of this key or name calls it.
+pub fn is_called(job: &v1::Job, named: &str) -> bool {
+    job.key != named && is_of(&job.key, named)
+        || job.key.contains('/')
+            && job.name.strip_prefix(named).is_some_and(|it| it.starts_with(" / "))
 }
 
 /// The farm that took a run of the project after its last `stead run`, whose agent writes there too.
@@ -373,6 +380,7 @@ mod tests {
         check(Some("test"), "2 3");
         check(Some("build"), "1");
         check(Some("call"), "4");
+        check(Some("call (x)"), "4");
         check(None, "1 2 3 4");
         for lacking in ["cal", "job-9"] {
             let has = "build, test (a), test (b), call (x) / t";

@@ -90,10 +90,9 @@ fn what_has_changed_may_be_said_from_here_by_its_folder_or_as_git_lists_it() {
     place.write("docs/a.md", "");
     place.write("gone/deep/a", "");
     place.write("docs/old/a.md", "");
-    git(&place, &["add", "."]);
-    for gone in ["gone", "docs/old"] {
-        std::fs::remove_dir_all(place.path().join(gone)).unwrap();
-    }
+    commit(&place, "all");
+    git(&place, &["rm", "-r", "gone"]);
+    std::fs::remove_dir_all(place.path().join("docs/old")).unwrap();
     std::os::unix::fs::symlink("docs", place.path().join("link")).unwrap();
     let job = "{runs-on: host, steps: [run: 'true']}";
     place.write(
